@@ -1,20 +1,24 @@
 #!/usr/bin/env python3
-"""Checks the walls of the house: which crate may import which, and what only `executor` may name.
+"""Checks the order of imports between crates and between the modules of `shard`, and what only `executor` may use.
 
-ARCHITECTURE.md, "Invariants of absence", lists the rules. Prints each breach; exits 1 if there is one.
+ARCHITECTURE.md lists the rules under "Invariants". Prints each violation, and exits with 1 if there is one.
 """
+
 import json
-import pathlib
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
-ALLOWED = {
+# The workspace crates that each crate may import.
+ALLOWED: dict[str, set[str]] = {
     "base": set(),
     "proto": {"base"},
     "executor": {"base"},
     "net": {"base", "proto", "executor"},
-    "raftstore": {"base", "proto"},
+    "raftstore": {"base", "proto", "raft-proto"},
     "mvcc": {"base", "proto"},
     "engine": {"base", "executor", "mvcc"},
     "raftlog": {"base", "executor"},
@@ -24,10 +28,11 @@ ALLOWED = {
     "server": {"base", "proto", "executor", "net", "mvcc", "engine", "raftlog", "pd-client", "shard", "service"},
     "pd": {"base", "proto", "executor", "net", "raftstore"},
 }
-# Third-party crates that only these crates may name (dev-dependencies are free).
+# Third-party crates that only these crates may import, except as dev-dependencies.
 OWNERS = {
     "rocksdb": {"engine"},
     "h2": {"net", "perf"},
+    "hyper": {"net"},
     "rustls": {"net"},
     "x509-cert": {"net"},
     "glommio": {"executor"},
@@ -35,53 +40,100 @@ OWNERS = {
     "tokio": {"executor"},
     "raft": {"raftstore"},
 }
-# Look at everything, and nobody imports them but tests.
+# Test and benchmark crates, which may import anything.
 TESTERS = {"basalt-tests", "basalt-wire", "perf", "test-certificates"}
-# What must not be written outside of `executor`, in code that ships.
+# The modules of `shard`. Each may import only those before it.
+SHARD_MODULES = [
+    "types",
+    "peer",
+    "apply",
+    "state",
+    "locks",
+    "raft",
+    "router",
+    "read",
+    "lifecycle",
+    "gc",
+    "snapshot",
+    "admin",
+    "migration",
+    "consistency",
+    "maintenance",
+    "status",
+    "driver",
+]
+# Clocks, threads, sockets and runtimes, which the simulator could not control outside `executor`.
 FORBIDDEN = re.compile(
     r"std::time::(Instant|SystemTime)|\bInstant::now\(\)|SystemTime::now\(\)|std::thread\b|std::net::(Tcp|Udp)|"
     r"thread_rng\(\)|rand::rng\(\)|\b(glommio|tokio)::"
 )
-PURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
+IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
 PURE_CRATES = ("base", "mvcc", "raftstore")
 
 
-def main():
-    bad = []
-    metadata = json.loads(
-        subprocess.check_output(["cargo", "metadata", "--format-version", "1", "--no-deps"])
-    )
-    root = pathlib.Path(metadata["workspace_root"])
-    members = {package["name"] for package in metadata["packages"]}
-    for package in metadata["packages"]:
+def code_lines(path: Path) -> Iterator[tuple[int, str]]:
+    """Yields the numbered lines of a file, without comments and without its unit tests."""
+    text = path.read_text().split("#[cfg(test)]\nmod tests {")[0]
+    for number, line in enumerate(text.splitlines(), 1):
+        yield number, line.split("//")[0]
+
+
+def check_dependencies(packages: list[dict[str, Any]]) -> Iterator[str]:
+    members = {package["name"] for package in packages}
+    for package in packages:
         name = package["name"]
-        for dependency in package["dependencies"]:
-            if dependency["kind"] == "dev":
-                continue
-            other = dependency["name"]
+        for other in (dependency["name"] for dependency in package["dependencies"] if dependency["kind"] != "dev"):
             if other in members and name in ALLOWED and other not in ALLOWED[name]:
-                if other != "raft-proto":
-                    bad.append(f"{name} must not import {other}")
+                yield f"{name} must not import {other}"
             if other in OWNERS and name not in OWNERS[other] and name not in TESTERS:
-                bad.append(f"{name} must not name {other}; only {', '.join(sorted(OWNERS[other]))} may")
-    for crate in [*ALLOWED, "src"]:
-        folder = root / crate / ("src" if crate != "src" else "")
-        if crate == "executor":
-            continue
-        for path in sorted(folder.rglob("*.rs")):
-            text = path.read_text()
-            text = text.split("#[cfg(test)]\nmod tests {")[0]
-            for number, line in enumerate(text.splitlines(), 1):
-                code = line.split("//")[0]
+                yield f"{name} must not import {other}; only {', '.join(sorted(OWNERS[other]))} may"
+
+
+def check_effects(root: Path) -> Iterator[str]:
+    for directory in ["src", *(f"{crate}/src" for crate in ALLOWED if crate != "executor")]:
+        for path in sorted((root / directory).rglob("*.rs")):
+            for number, code in code_lines(path):
                 place = f"{path.relative_to(root)}:{number}"
                 if FORBIDDEN.search(code):
-                    bad.append(f"{place}: clock, thread, socket or runtime outside of executor: {line.strip()}")
-                if crate in PURE_CRATES and PURE.search(code):
-                    bad.append(f"{place}: {crate} is pure: {line.strip()}")
-    for line in bad:
-        print(line)
-    print(f"layering: {len(bad)} breaches")
-    return 1 if bad else 0
+                    yield f"{place}: clock, thread, socket or runtime outside executor: {code.strip()}"
+                if directory.startswith(PURE_CRATES) and IMPURE.search(code):
+                    yield f"{place}: this crate must stay pure: {code.strip()}"
 
 
-sys.exit(main())
+def check_shard(source: Path) -> Iterator[str]:
+    """Checks the module order. Methods could bypass it, so each type's methods must be in the type's own module."""
+    defined: dict[str, set[str]] = {}
+    impls: list[tuple[str, str, Path]] = []
+    for path in sorted(source.rglob("*.rs")):
+        module = path.relative_to(source).parts[0]
+        if module == "lib.rs" or path.name == "tests.rs":
+            continue
+        if module not in SHARD_MODULES:
+            yield f"{path}: add the module to SHARD_MODULES"
+            continue
+        earlier = SHARD_MODULES[: SHARD_MODULES.index(module) + 1]
+        for number, code in code_lines(path):
+            for target in re.findall(r"\b(?:crate|super::super)::(\w*)", code):
+                if target not in earlier:
+                    yield f"{path}:{number}: {module} may import only by a path into an earlier module: {code.strip()}"
+            if match := re.match(r"(?:pub\S* )?(?:struct|enum) (\w+)", code):
+                defined.setdefault(match[1], set()).add(module)
+            if match := re.match(r"impl(?:<.*?>)? (\w+)(?:<[^>]*>)? \{", code):
+                impls.append((match[1], module, path))
+    for name, module, path in impls:
+        if module not in defined.get(name, ()):
+            yield f"{path}: `impl {name}` belongs in the module that defines {name}"
+        if name == "Shard" and path != source / "state" / "shard.rs":
+            yield f"{path}: `impl Shard` belongs in state/shard.rs; write a function over the handle"
+
+
+def main() -> int:
+    metadata = json.loads(subprocess.check_output(["cargo", "metadata", "--format-version", "1", "--no-deps"]))
+    root = Path(metadata["workspace_root"])
+    violations = [*check_dependencies(metadata["packages"]), *check_effects(root), *check_shard(root / "shard" / "src")]
+    print(*violations, f"layering: {len(violations)} violations", sep="\n")
+    return 1 if violations else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

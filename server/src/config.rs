@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use crate::balance::BalanceConfig;
 use pd_client::PdOptions;
 use raftlog::LogConfig;
-use shard::spread::BalanceConfig;
 use shard::{ApiMode, ShardConfig, SnapshotConfig};
 
 use crate::DiskConfig;

@@ -8,8 +8,10 @@ use base::{CoreId, RegionId, ShardId};
 use executor::{Class, MailReceiver};
 use futures_util::future::LocalBoxFuture;
 use proto::rpc::LocalFuture;
-use shard::directory::Tombstones;
-use shard::{Control, CoreHost, CoreOutlet, DiskUsage, Opened, RaftClient, ShardConfig, core_of, reply};
+use shard::Tombstones;
+use shard::{
+    CoordinatorMessage, CoreHost, DiskUsage, Environment, Opened, RaftClient, ShardConfig, ShardEvent, core_of, reply,
+};
 
 use crate::coordinator::{self, Coordinator};
 use crate::node::{CoreStart, FromCore, ToCore};
@@ -56,27 +58,24 @@ async fn run_shards(
         return Ok(());
     };
     let host: Rc<CoreHost> = CoreHost::new(core, shared);
-    let outlet: Rc<CoreOutlet> = Rc::new(CoreOutlet {
-        host: Rc::downgrade(&host),
-        on_failure: {
-            let node = node.clone();
-            Rc::new(move |shard, reason| node.fail(format!("shard {shard}: {reason}")))
-        },
-        on_leader: {
-            let node = node.clone();
-            Rc::new(move |region, peer, term| node.source.on_leader(region, peer, term))
-        },
-        raft_client: raft_client(&host, node.config.channel_config(), &node.config.shard),
-    });
+    let observer = node.clone();
+    let observe = move |shard, event| match event {
+        ShardEvent::Failed(reason) => observer.fail(format!("shard {shard}: {reason}")),
+        ShardEvent::BecameLeader { region, peer, term } => observer.source.on_leader(region, peer, term),
+        _ => {}
+    };
+    let raft_client = raft_client(&host, node.config.channel_config(), &node.config.shard);
+    let environment = shard::core_environment(&host, raft_client, observe);
     let local_shards = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mailboxes.len()) == core);
     let mut opened: Vec<Opened> = Vec::new();
     for shard in local_shards {
-        opened.push(open_shard(node, &ident, shard, outlet.clone()).await?);
+        opened.push(open_shard(node, &ident, shard, environment.clone()).await?);
     }
     let claims = opened.iter().flat_map(|opened| opened.claims.iter().cloned()).collect();
     let mut tombstones = Tombstones::new();
-    opened.iter().for_each(|opened| shard::directory::merge_tombstones(&mut tombstones, &opened.tombstones));
-    let corrupt = opened.iter().filter(|opened| opened.corruption.is_some()).map(|opened| opened.shard.id).collect();
+    opened.iter().for_each(|opened| shard::merge_tombstones(&mut tombstones, &opened.tombstones));
+    let corrupt =
+        opened.iter().filter(|opened| opened.corruption.is_some()).map(|opened| opened.shard.ctx.id).collect();
     let lost = opened.iter().flat_map(|opened| opened.lost.iter().copied()).collect();
     if node.to_coordinator.send(FromCore::Opened { claims, tombstones, corrupt, lost }).await.is_err() {
         return Err(NodeError::Stopped);
@@ -86,7 +85,7 @@ async fn run_shards(
     };
     host.update_routes(&routes);
     for opened in opened {
-        let id = opened.shard.id;
+        let id = opened.shard.ctx.id;
         let to_erase: Vec<RegionId> =
             erase.iter().filter(|(shard, _)| *shard == id).map(|(_, region)| *region).collect();
         host.add_shard(opened.start(&to_erase).await?);
@@ -110,13 +109,13 @@ async fn run_shards(
     ticker.cancel();
     dispatcher.max_ts_sync.cancel();
     for shard in host.shards() {
-        shard.close().await;
+        shard::close(&shard).await;
     }
     dispatcher.reader.cancel();
     for shard in host.shards() {
-        let engine = shard.engine.clone();
+        let engine = shard.ctx.engine.clone();
         if let Err(error) = executor::blocking(Class::Background, move || engine.close()).await {
-            tracing::warn!(shard = shard.id.0, %error, "failed to close the engine");
+            tracing::warn!(shard = shard.ctx.id.0, %error, "failed to close the engine");
         }
     }
     Ok(())
@@ -129,13 +128,13 @@ fn raft_client(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &Shard
         let host = resolve_host.upgrade();
         Box::pin(async move {
             let (reply, response) = reply();
-            host?.control(CoreId(0), Control::StoreAddress { store, lookup, reply });
+            host?.control(CoreId(0), CoordinatorMessage::StoreAddress { store, lookup, reply });
             response.wait().await?
         })
     };
     let on_unreachable = move |region, peer| {
         if let Some(shard) = unreachable_host.upgrade().and_then(|host| host.local(region).ok()) {
-            shard.unreachable(region, peer);
+            shard::unreachable(&shard, region, peer);
         }
     };
     RaftClient::new(host.node.cluster, Rc::new(resolve), Rc::new(on_unreachable), channels, config)
@@ -161,21 +160,21 @@ async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
     loop {
         node.source.tick(executor::unix_time().seconds());
         let shards = host.shards();
-        let raft_tick = shards.iter().filter(|shard| shard.needs_ticks()).map(|shard| shard.config.tick).min();
+        let raft_tick = shards.iter().filter(|shard| shard.needs_ticks()).map(|shard| shard.ctx.config.tick).min();
         let tick = raft_tick.unwrap_or(SECOND);
         executor::sleep(tick).await;
-        let is_full = host.node.disk.usage() > DiskUsage::Normal;
+        let is_full = host.node.resources.disk.usage() > DiskUsage::Normal;
         let before = std::mem::take(&mut unflushed);
         for shard in shards {
-            shard.watch_log(tick);
-            shard.trim_entry_cache();
+            shard::raft::watch_log(&shard, tick);
+            shard::raft::trim_entry_cache(&shard);
             shard.tick();
-            unflushed += shard.metrics.log_unflushed_bytes.get();
+            unflushed += shard.ctx.metrics.log_unflushed_bytes.get();
             if is_full {
-                shard.evict_leaders_for_space(DISK_FULL_TRANSFERS_PER_TICK);
+                shard::raft::evict_leaders_for_space(&shard, DISK_FULL_TRANSFERS_PER_TICK);
             }
         }
-        host.node.disk.update_unflushed(before, unflushed);
+        host.node.resources.disk.update_unflushed(before, unflushed);
     }
 }
 
@@ -183,7 +182,7 @@ async fn open_shard(
     node: &Arc<Node>,
     ident: &NodeIdent,
     shard: ShardId,
-    outlet: Rc<CoreOutlet>,
+    environment: Environment,
 ) -> Result<Opened, NodeError> {
     let dir = shard_dir(&node.config.data_dir, shard);
     for subdir in ["engine", "log", "snap"] {
@@ -211,7 +210,7 @@ async fn open_shard(
         &dir.join("snap"),
         node.config.shard.clone(),
         node.config.log.clone(),
-        outlet,
+        environment,
         seed,
     )
     .await?;

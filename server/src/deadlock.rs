@@ -22,7 +22,7 @@ use mvcc::txn::{TimeStamp, Wait, WaitGraph, key_hash};
 use proto::deadlock::{DeadlockClient, DeadlockRequest, DeadlockRequestType as Tp, DeadlockResponse};
 use proto::rpc::{CallContext, Code, Status};
 use service::deadlock::{entry_of, wait_of};
-use shard::{Control, Reply, reply};
+use shard::{Reply, ShardMessage, reply};
 
 use crate::coordinator::Coordinator;
 
@@ -237,7 +237,7 @@ impl Coordinator {
         let waiter = self.region_map.borrow().overlapping(RegionId(0), b"", &[0]).first().copied();
         if let Some((region, shard)) = waiter {
             let (reply, response) = reply();
-            host.control(host.core_of(shard), Control::GetPeerView { shard, region, reply });
+            host.control(host.core_of(shard), ShardMessage::GetPeerView { shard, region, reply });
             if let Some(peer) = response.wait().await.flatten().and_then(|view| view.leader) {
                 return Some(self.detector_leader_at(peer.store_id.into()));
             }
@@ -280,7 +280,7 @@ impl Coordinator {
     async fn run_detect_stream(&self, store: StoreId) -> Result<(), Status> {
         let unknown = || Status::unavailable("the store's address is unknown");
         let shard = self.host().ok().and_then(|host| host.shards().first().cloned()).ok_or_else(unknown)?;
-        let channel = shard.outlet.channel(store).await.ok_or_else(unknown)?;
+        let channel = shard.ctx.transport.channel(store).await.ok_or_else(unknown)?;
         let (requests, mut responses) = DeadlockClient::new(channel).detect(CallContext::default()).await?;
         loop {
             // The leader has changed.

@@ -103,14 +103,14 @@ async fn create_reserve_file(config: &NodeConfig, bytes: u64) -> bool {
 
 /// Returns the store's capacity and free space, as reported to PD.
 pub(crate) async fn space(node: &Node, coordinator: &Coordinator) -> Space {
-    let used = coordinator.host().map_or(0, |host| host.node.storage.file_bytes());
+    let used = coordinator.host().map_or(0, |host| host.node.resources.storage.file_bytes());
     query_space(&node.config).await.map_or(Space::default(), |disk| node.config.disk.limit(disk, used))
 }
 
 /// Polls the disk, and publishes changes of its usage level to all cores and to PD.
 pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let Ok(host) = coordinator.host() else { return };
-    let (gauge, config) = (&host.node.disk, &node.config);
+    let (gauge, config) = (&host.node.resources.disk, &node.config);
     let mut has_reserve = false;
     loop {
         let space = space(&node, &coordinator).await;

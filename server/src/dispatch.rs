@@ -8,7 +8,8 @@ use executor::{Class, MailReceiver, Task};
 use proto::deadlock::DeadlockService;
 use service::deadlock::DeadlockHandle;
 use service::{self, Forwarding, TikvService};
-use shard::{Control, CoreHost, CoreMessage, compare, destroy_range, moves, orders, record_vote, snapshots};
+use shard::{Control, CoordinatorMessage, CoreHost, CoreMessage, MigrationMessage, ShardMessage, TxnMessage};
+use shard::{admin, consistency, gc, lifecycle, migration, snapshot};
 
 use crate::coordinator::Coordinator;
 use crate::{Node, status};
@@ -49,77 +50,27 @@ pub(crate) fn start(
         }
         CoreMessage::Requests { from, requests } => service::serve_remote(&service, from, requests),
         CoreMessage::Control(control) => match *control {
-            control @ Control::MigrationActivate { region, .. } => {
-                handler_host.invalidate_timestamps(region);
-                moves::handle(&handler_host, control);
+            Control::Shard(message) => handle_shard_message(&handler_host, message),
+            Control::Txn(message) => handle_txn_message(&service, message),
+            Control::Snapshot(message) => snapshot::handle(&handler_host, message),
+            Control::Migration(message) => {
+                if let MigrationMessage::Activate { region, .. } = message {
+                    // The region's previous core may have served higher timestamps.
+                    handler_host.invalidate_timestamps(region);
+                }
+                migration::handle(&handler_host, message);
             }
-            control @ (Control::Migrate { .. }
-            | Control::MigrationPrepare { .. }
-            | Control::MigrationCancel { .. }
-            | Control::MigrationData { .. }
-            | Control::MigrationFlush { .. }
-            | Control::MigrationInstall { .. }) => moves::handle(&handler_host, control),
-            Control::Report => report_regions(&handler_host),
-            Control::Operator(operator) => orders::spawn(&handler_host, operator),
-            // Raft messages are routed to the region's core, or to core 0 if the region is unknown.
+            Control::Coordinator(message) => {
+                if let Some(coordinator) = &coordinator {
+                    coordinator.handle(message);
+                }
+            }
             Control::Raft(message) => match (handler_host.local(RegionId(message.region_id)), &coordinator) {
                 (Err(_), Some(coordinator)) if handler_host.route(RegionId(message.region_id)) == CoreId(0) => {
-                    coordinator.handle(Control::Raft(message));
+                    coordinator.step_uninitialized(&message)
                 }
                 _ => handler_host.deliver(message),
             },
-            control
-            @ (Control::SnapshotSst { .. } | Control::SnapshotInstall { .. } | Control::SnapshotDrop { .. }) => {
-                snapshots::handle(&handler_host, control)
-            }
-            Control::RollbackMerge { shard, region, target } => {
-                if let Some(shard) = handler_host.shard(shard) {
-                    shard.rollback_merge(region, target);
-                }
-            }
-            Control::MergeSourceDestroyed { shard, region, source, peer } => {
-                if let Some(shard) = handler_host.shard(shard) {
-                    shard.merge_source_destroyed(region, source, peer);
-                }
-            }
-            Control::RecordVote { vote, reply } => record_vote(&handler_host, vote, reply),
-            Control::GetPeerView { shard, region, reply } => {
-                reply.send(handler_host.shard(shard).and_then(|shard| shard.peer_of(region)));
-            }
-            Control::DestroyPeer { shard, region, peer, reply } => {
-                let shard = handler_host.shard(shard);
-                executor::spawn_local(Class::Background, async move {
-                    if let Some(shard) = shard
-                        && let Err(error) = shard.destroy(region, peer).await
-                    {
-                        tracing::debug!(%region, %error, "failed to destroy a stale peer");
-                    }
-                    reply.send(());
-                });
-            }
-            Control::DestroyRange { start, end, reply } => {
-                destroy_range::start_destroy_range(&handler_host, start, end, reply)
-            }
-            Control::TxnStatus(statuses) => service.record_txn_statuses(&statuses),
-            Control::SafeTs { start, end, reply } => reply.send(service.min_safe_ts(&start, &end)),
-            Control::Resolve { fresh, reply } => {
-                let service = service.clone();
-                executor::spawn_local(Class::Background, async move { reply.send(service.resolve(fresh).await) });
-            }
-            Control::CheckLeaders { leaders, reply } => reply.send(service.confirm_leaders(&leaders)),
-            Control::SafePoint(safe_point) => {
-                handler_host.shards().iter().for_each(|shard| shard.raise_safe_point(safe_point.clone()));
-            }
-            Control::ComputeHash { region, safe_point, reply } => {
-                compare::start(&handler_host, region, safe_point, reply);
-            }
-            Control::TakeLoad { reply } => {
-                reply.send(handler_host.shards().iter().flat_map(|shard| shard.take_load()).collect());
-            }
-            Control::Describe { reply } => {
-                let core = handler_host.core;
-                reply.send(handler_host.shards().iter().map(|shard| shard.describe(core)).collect());
-            }
             Control::Metrics { reply } => {
                 let mut text = status::metrics_text(&handler_host, &metrics, &service);
                 if let Some(coordinator) = &coordinator {
@@ -128,11 +79,7 @@ pub(crate) fn start(
                 }
                 reply.send(text);
             }
-            other => {
-                if let Some(coordinator) = &coordinator {
-                    coordinator.handle(other);
-                }
-            }
+            Control::Routes(updates) => handler_host.update_routes(&updates),
         },
         CoreMessage::Replies(_) => {}
     };
@@ -140,17 +87,74 @@ pub(crate) fn start(
     Dispatcher { max_ts_sync, reader, server, health }
 }
 
+fn handle_shard_message(host: &Rc<CoreHost>, message: ShardMessage) {
+    match message {
+        ShardMessage::Report => report_regions(host),
+        ShardMessage::Operator(operator) => admin::spawn_operator(host, operator),
+        ShardMessage::RollbackMerge { shard, region, target } => {
+            if let Some(shard) = host.shard(shard) {
+                admin::rollback_merge(&shard, region, target);
+            }
+        }
+        ShardMessage::MergeSourceDestroyed { shard, region, source, peer } => {
+            if let Some(shard) = host.shard(shard) {
+                admin::merge_source_destroyed(&shard, region, source, peer);
+            }
+        }
+        ShardMessage::RecordVote { vote, reply } => lifecycle::record_vote(host, vote, reply),
+        ShardMessage::GetPeerView { shard, region, reply } => {
+            reply.send(host.shard(shard).and_then(|shard| shard::status::peer_of(&shard, region)));
+        }
+        ShardMessage::DestroyPeer { shard, region, peer, reply } => {
+            let shard = host.shard(shard);
+            executor::spawn_local(Class::Background, async move {
+                if let Some(shard) = shard
+                    && let Err(error) = lifecycle::destroy_peer(&shard, region, peer).await
+                {
+                    tracing::debug!(%region, %error, "failed to destroy a stale peer");
+                }
+                reply.send(());
+            });
+        }
+        ShardMessage::DestroyRange { start, end, reply } => admin::start_destroy_range(host, start, end, reply),
+        ShardMessage::SafePoint(points) => {
+            host.shards().iter().for_each(|shard| gc::raise_safe_point(shard, points.clone()))
+        }
+        ShardMessage::ComputeHash { region, safe_point, reply } => {
+            consistency::start_check(host, region, safe_point, reply)
+        }
+        ShardMessage::TakeLoad { reply } => {
+            reply.send(host.shards().iter().flat_map(|shard| shard::status::take_load(shard)).collect())
+        }
+        ShardMessage::Describe { reply } => {
+            reply.send(host.shards().iter().map(|shard| shard::status::describe(shard, host.core)).collect())
+        }
+    }
+}
+
+fn handle_txn_message(service: &Rc<TikvService>, message: TxnMessage) {
+    match message {
+        TxnMessage::TxnStatus(statuses) => service.record_txn_statuses(&statuses),
+        TxnMessage::SafeTs { start, end, reply } => reply.send(service.min_safe_ts(&start, &end)),
+        TxnMessage::Resolve { fresh, reply } => {
+            let service = service.clone();
+            executor::spawn_local(Class::Background, async move { reply.send(service.resolve(fresh).await) });
+        }
+        TxnMessage::CheckLeaders { leaders, reply } => reply.send(service.confirm_leaders(&leaders)),
+    }
+}
+
 /// Sends the reports of this core's leaders to the coordinator, in batches because there may be thousands.
 fn report_regions(host: &Rc<CoreHost>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         for shard in host.shards() {
-            host.control(CoreId(0), Control::Sizes(shard.follower_sizes()));
+            host.control(CoreId(0), CoordinatorMessage::Sizes(shard::status::follower_sizes(&shard)));
             let mut from = RegionId(0);
             loop {
-                let (reports, next) = shard.reports(from, REPORTS_PER_MESSAGE);
+                let (reports, next) = shard::status::reports(&shard, from, REPORTS_PER_MESSAGE);
                 if !reports.is_empty() {
-                    host.control(CoreId(0), Control::Heartbeats(reports));
+                    host.control(CoreId(0), CoordinatorMessage::Heartbeats(reports));
                 }
                 let Some(next) = next else { break };
                 from = next;

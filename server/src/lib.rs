@@ -34,6 +34,7 @@ mod pd;
 mod shutdown;
 mod status;
 
+pub use balance::{BalanceConfig, BalancePolicy, MigrationPlan};
 pub use config::{DEFAULT_MAILBOX_CAPACITY, MemoryBudget, NodeConfig};
 pub use core_main::run_core;
 pub use disk_monitor::DiskConfig;

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::Engine;
 use executor::{MailReceiver, MailSender};
-use shard::directory::{Claim, Tombstones};
+use shard::{Claim, Tombstones};
 use shard::{CoreMessage, NodeShared};
 
 use crate::{NodeConfig, NodeIdent};

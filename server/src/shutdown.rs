@@ -32,7 +32,7 @@ pub(crate) async fn evict_leaders(host: &CoreHost) {
     let mut initial = None;
     let mut quiet_since = None;
     loop {
-        let left: usize = host.shards().iter().map(|shard| shard.evict_leaders(LEADERS_PER_ROUND)).sum();
+        let left: usize = host.shards().iter().map(|shard| shard::raft::evict_leaders(shard, LEADERS_PER_ROUND)).sum();
         let (initial, now) = (*initial.get_or_insert(left), executor::now());
         // Transfers to this node may still be in flight. Those leaders are evicted too.
         quiet_since = (left == 0).then(|| quiet_since.unwrap_or(now));

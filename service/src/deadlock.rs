@@ -10,7 +10,7 @@ use proto::deadlock::{
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
 use crate::txn::waiter_manager;
-use shard::{Control, CoreHost, reply};
+use shard::{CoordinatorMessage, CoreHost, reply};
 
 /// One core's handle to the deadlock service.
 pub struct DeadlockHandle(pub Rc<CoreHost>);
@@ -36,7 +36,7 @@ impl Deadlock for DeadlockHandle {
     ) -> Result<(), Status> {
         while let Some(request) = requests.next().await? {
             let (reply, receiver) = reply();
-            self.0.control(CoreId(0), Control::Detect { request: Box::new(request), reply });
+            self.0.control(CoreId(0), CoordinatorMessage::Detect { request: Box::new(request), reply });
             let response = receiver.wait().await.ok_or_else(|| Status::unavailable("TiKV is Closing"))??;
             if let Some(response) = response {
                 responses.send(&response).await?;

@@ -11,7 +11,7 @@ use proto::rpc::{CallContext, Channel as _, LocalFuture, RawInbound, RawOutbound
 use proto::tikvpb;
 
 use crate::{ServiceHandle, TikvService};
-use shard::{Control, reply};
+use shard::{CoordinatorMessage, reply};
 
 /// Metadata key with the target store's `host:port`.
 const FORWARDED_HOST: &str = "tikv-forwarded-host";
@@ -48,7 +48,7 @@ impl StoreChannels {
         }
         let host = &self.service.host;
         let (reply, receiver) = reply();
-        host.control(CoreId(0), Control::StoreAt { address: address.to_owned(), reply });
+        host.control(CoreId(0), CoordinatorMessage::StoreAt { address: address.to_owned(), reply });
         let unknown = || Status::unavailable(format!("no store of this cluster is known at {address}"));
         let store = receiver.wait().await.flatten().ok_or_else(unknown)?;
         let channel = (store != host.node.store).then(|| net::Channel::new(address.to_owned(), self.config.clone()));

@@ -7,7 +7,7 @@ use proto::raft_serverpb::{Done, RaftMessage};
 use proto::rpc::{CallContext, Code, Inbound, Outbound, RawInbound, RawOutbound, Status};
 use proto::tikvpb::BatchRaftMessage;
 
-use shard::{CLUSTER_ID_KEY, CoreHost, SMALL_BATCH_BYTES, TO_STORE_ID_KEY, snapshots};
+use shard::{CLUSTER_ID_KEY, CoreHost, SMALL_BATCH_BYTES, TO_STORE_ID_KEY, snapshot};
 
 /// Messages to receive before yielding to other tasks.
 const MESSAGES_PER_PASS: usize = 256;
@@ -44,7 +44,7 @@ pub(super) async fn serve(
     let done = match method.as_str() {
         "Raft" => receive_messages(&host, Inbound::new(inbound), |message: RaftMessage| vec![message]).await?,
         "BatchRaft" => receive_messages(&host, Inbound::new(inbound), |batch: BatchRaftMessage| batch.msgs).await?,
-        _ => snapshots::receive(&host, Inbound::new(inbound)).await?,
+        _ => snapshot::receive(&host, Inbound::new(inbound)).await?,
     };
     Outbound::new(outbound).send(&done).await
 }

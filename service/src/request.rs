@@ -140,8 +140,9 @@ impl Request {
 
     /// Returns the response to a failed read. If this replica is corrupt and others exist, the client is redirected.
     fn read_failure<R: ErrorResponse>(&self, error: String) -> R {
-        let is_replicated =
-            |region: &RegionId| self.service.host.local(*region).is_ok_and(|shard| shard.start_repair(*region));
+        let is_replicated = |region: &RegionId| {
+            self.service.host.local(*region).is_ok_and(|shard| shard::maintenance::start_repair(&shard, *region))
+        };
         match self.region.get().filter(|_| error.contains("Corruption")).filter(is_replicated) {
             Some(region) => {
                 let not_leader = region_error(RegionError::NotLeader { region, leader: None });
@@ -174,7 +175,7 @@ impl Request {
         ts: TimeStamp,
     ) -> Result<(Rc<Shard>, RegionRead), RegionError> {
         let shard = self.shard(context)?;
-        shard.wait_for_lease(RegionId(context.region_id)).await?;
+        shard::read::wait_for_lease(&shard, RegionId(context.region_id)).await?;
         let read = shard.read(context, ts)?;
         self.tracker.snapshot = executor::now();
         Ok((shard, read))

@@ -6,7 +6,8 @@ use proto::kvrpcpb as kv;
 
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
-use shard::{SplitError, split_at, split_keys_inside};
+use shard::SplitError;
+use shard::admin::{split_at, split_keys_inside};
 
 impl Request {
     pub(crate) async fn split_region(&mut self, message: kv::SplitRegionRequest) -> Outcome<kv::SplitRegionResponse> {
@@ -16,14 +17,19 @@ impl Request {
         let requested = if message.split_keys.is_empty() { vec![message.split_key] } else { message.split_keys };
         let encoded = !message.is_raw_kv || self.mode() == RawMode::V2;
         let key = |key: &Bytes| if encoded { base::codec::memcomparable(key) } else { key.to_vec() };
-        let bounds =
-            shard.safe_bounds(self.service.host.node.api, &read.region, requested.iter().map(key).collect()).await;
+        let bounds = shard::admin::safe_bounds(
+            &shard,
+            self.service.host.node.api,
+            &read.region,
+            requested.iter().map(key).collect(),
+        )
+        .await;
         let keys = split_keys_inside(&read.region, bounds.map_err(CommandError::Request)?);
         if keys.is_empty() {
             return Err(CommandError::Request("no split key is inside the region".into()));
         }
         let region = (*read.region).clone();
-        let regions = split_at(&self.service.host, shard.id, region, keys).await.map_err(|error| match error {
+        let regions = split_at(&self.service.host, shard.ctx.id, region, keys).await.map_err(|error| match error {
             SplitError::Region(error) => CommandError::Region(error),
             SplitError::Pd(reason) => CommandError::Request(reason),
         })?;

@@ -17,7 +17,7 @@ use crate::txn::StaleReads;
 use crate::txn::concurrency_manager::ConcurrencyManager;
 use crate::txn::waiter_manager::{self, WaiterManager};
 use crate::{batch, command, raft};
-use shard::{Control, CoreHost, Reply};
+use shard::{Control, CoreHost, Reply, ShardMessage, TxnMessage};
 
 /// TiKV's error text for a request that addresses another cluster.
 const WRONG_CLUSTER: &str = "the cluster id of the request does not match the TiKV cluster";
@@ -85,14 +85,14 @@ impl TikvService {
             return Ok(());
         }
         let (start, end) = (mvcc::txn::key::encode(start), mvcc::txn::key::encode(end));
-        let message = |reply| Control::DestroyRange { start: start.clone(), end: end.clone(), reply };
+        let message = |reply| ShardMessage::DestroyRange { start: start.clone(), end: end.clone(), reply }.into();
         self.broadcast(message).await?.into_iter().collect()
     }
 
     /// Returns the lowest safe timestamp of this store's peers in `range`, or 0 if none is known.
     async fn store_safe_ts(&self, range: kvrpcpb::KeyRange) -> Result<u64, String> {
         let kvrpcpb::KeyRange { start_key, end_key } = range;
-        let message = |reply| Control::SafeTs { start: start_key.clone(), end: end_key.clone(), reply };
+        let message = |reply| TxnMessage::SafeTs { start: start_key.clone(), end: end_key.clone(), reply }.into();
         let min = self.broadcast(message).await?.into_iter().flatten().min();
         Ok(min.map_or(0, |ts| ts.0))
     }
@@ -103,7 +103,7 @@ impl TikvService {
         request: kvrpcpb::CheckLeaderRequest,
     ) -> Result<kvrpcpb::CheckLeaderResponse, String> {
         let leaders: Arc<[_]> = request.regions.into();
-        let message = |reply| Control::CheckLeaders { leaders: leaders.clone(), reply };
+        let message = |reply| TxnMessage::CheckLeaders { leaders: leaders.clone(), reply }.into();
         let regions = self.broadcast(message).await?.concat();
         Ok(kvrpcpb::CheckLeaderResponse { regions, ts: request.ts })
     }

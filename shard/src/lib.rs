@@ -1,91 +1,81 @@
-//! Shards and the cores that host them: the Raft loop, recovery, routing between cores, and region migration.
+//! Shards and the cores that host them. A shard is one RocksDB instance, one Raft log and the peers in them.
+//!
+//! [`open`] recovers a shard and starts its Raft loop. [`Shard`] is the handle for reads and proposals. Other
+//! operations are functions over that handle, in the public modules.
+//!
+//! A module imports only those before it: `types`, `peer`, `apply`, `state`, `locks`, `raft`, `router`, `read`, `lifecycle`,
+//! `gc`, `snapshot`, `admin`, `migration`, `consistency`, `maintenance`, `status`, `driver`.
 
-mod absent;
-mod ahead;
+/// Implements `From` for each variant of `$outer` that wraps a nested enum.
+macro_rules! from_nested {
+    ($outer:ident: $($variant:ident($inner:ty)),+) => {$(
+        impl From<$inner> for $outer {
+            fn from(inner: $inner) -> $outer {
+                $outer::$variant(inner)
+            }
+        }
+    )+};
+}
+
+pub mod admin;
 mod apply;
-mod away;
-mod birth;
-mod chain;
-pub mod compare;
-mod config;
-pub mod destroy_range;
-pub mod directory;
-mod disk;
-mod entry_cache;
-mod error;
-mod flashback;
-mod flow_control;
-mod flush;
-mod follower;
-mod gc;
-mod host;
-mod ingest;
-mod inspect;
-mod latches;
-mod leaderless;
-mod lease;
-mod leave;
-mod lifecycle;
-mod lines;
-mod mail;
-mod maintenance;
-mod measure;
-mod membership;
-mod merge;
-mod meta;
-pub mod moves;
-pub mod orders;
-mod outbox;
+pub mod consistency;
+mod driver;
+pub mod gc;
+pub mod lifecycle;
+pub mod locks;
+pub mod maintenance;
+pub mod migration;
 mod peer;
-mod pessimistic;
-mod planted;
-mod proposal;
-pub mod records;
-mod recovery;
-mod removal;
-mod repair;
-mod replication;
-mod rows;
-mod scrub;
-mod shard;
-pub mod snapshots;
-mod split;
-mod split_keys;
-pub mod spread;
-mod stall;
-mod standing;
-mod stats;
-mod turn;
-mod undecided;
-mod work;
+pub mod raft;
+pub mod read;
+mod router;
+pub mod snapshot;
+mod state;
+pub mod status;
+mod types;
 
-pub use absent::{UninitializedPeers, UninitializedVote, record_vote};
-pub use compare::RegionHash;
-pub use config::{MaintenanceConfig, ShardConfig, SnapshotConfig};
-pub use disk::{DiskGauge, DiskUsage};
-pub use error::RegionError;
-pub use flow_control::StorageGauge;
-pub use gc::GcConfig;
-pub use host::{ApiMode, CoreHost, CoreOutlet, NodeShared, Overloaded, SplitError, core_of, split_at};
-pub use inspect::{StoredPair, StoredPeer, live_data, stored_data, stored_peers};
-pub use latches::LatchGuard;
-pub use latches::Latches;
-pub use lines::{CLUSTER_ID_KEY, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
-pub use lines::{Lookup, MessageFaults, RaftClient};
-pub use mail::{
-    Control, CoreMessage, MigrationError, PeerView, RegionDescription, RegionReport, RemoteRequest, RemoteResponse,
-    Reply, ReplyReceiver, ResolvedTimestamps, Route, ShardDescription, reply,
+pub use admin::split::SplitError;
+pub use consistency::inspect::{StoredPair, StoredPeer, live_data, stored_data, stored_peers};
+pub use driver::events::core_environment;
+pub use driver::log_repair::{Acceptance, CorruptRegion, CorruptionReport, PeerSet, inspect_corruption};
+pub use driver::raft_loop::close;
+pub use driver::recovery::{Opened, open};
+pub use driver::replay::OpenError;
+pub use lifecycle::uninitialized::UninitializedPeers;
+pub use peer::checks::{RegionStatus, check_store};
+pub use peer::messages::merged_response;
+pub use peer::proposal::{Retry, WriteResponse};
+pub use peer::report::hex;
+pub use peer::stats::Measured;
+pub use router::control::{
+    Control, CoordinatorMessage, MigrationMessage, MigrationReply, ShardMessage, SnapshotMessage, SnapshotReply,
+    TxnMessage,
 };
-pub use peer::check_store;
-pub use peer::{WriteResponse, hex};
-pub use pessimistic::PessimisticConfig;
-pub use planted::InjectedBug;
-pub use proposal::Retry;
-pub use recovery::{Acceptance, CorruptRegion, CorruptionReport, OpenError, Opened, PeerSet, inspect_corruption, open};
-pub use replication::merged_response;
-pub use rows::{KeyKind, Row};
-pub use shard::{Outlet, RegionRead, Shard, ShardMetrics};
-pub use split::{Measured, split_keys_inside};
-pub use standing::RegionStatus;
-pub use turn::ShardFailure;
-pub use work::RegionLoad;
+pub use router::core::{CoreHost, NodeShared, Overloaded, core_of, push_raft, unreachable};
+pub use router::message::{CoreMessage, RemoteRequest, RemoteResponse, Reply, ReplyReceiver, Route, reply};
+pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
+pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};
+pub use state::input::UninitializedVote;
+pub use state::latches::{LatchGuard, Latches};
+pub use state::read_cache::RegionRead;
+pub use state::row_cache::{KeyKind, Row};
+pub use state::shard::{Environment, Shard};
+pub use state::write::PendingWrite;
+pub use types::config::{
+    ApiMode, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig, SnapshotConfig,
+};
+pub use types::context::{EventHandler, ShardContext, ShardEvent, Transport};
+pub use types::disk_usage::{DiskGauge, DiskUsage};
+pub use types::error::{MigrationError, RegionError, ShardFailure};
+pub use types::injected_bug::InjectedBug;
+pub use types::load::RegionLoad;
+pub use types::metrics::ShardMetrics;
+pub use types::operator::{Operator, SplitOperator};
+pub use types::records::{
+    ApplyHashRecord, ApplyingRecord, DestroyRangeRecord, EndRecord, MergeRecord, PeerExtra, PeerRecord,
+    SHARD_STATE_KEY, ShardState, SplitRecord,
+};
+pub use types::report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
+pub use types::resources::{NodeResources, StorageGauge};
+pub use types::tombstone::{Merged, Tombstone, Tombstones, merge_tombstones};

@@ -3,6 +3,8 @@
 //! Region counts are evened out immediately. Load is sampled periodically and passed to the policy, [`BalancePolicy`]. A
 //! migration that the policy proposes waits for the one in progress.
 
+mod policy;
+
 use std::cell::{Cell, RefCell};
 use std::fmt::Write as _;
 use std::rc::Rc;
@@ -10,9 +12,9 @@ use std::time::Duration;
 
 use base::{CoreId, ShardId};
 use futures_util::FutureExt as _;
-use shard::directory::MigrationTicket;
-use shard::spread::{BalanceConfig, BalancePolicy, MigrationPlan};
-use shard::{Control, DiskUsage, RegionLoad, reply};
+pub use policy::{BalanceConfig, BalancePolicy, MigrationPlan};
+use shard::MigrationTicket;
+use shard::{DiskUsage, RegionLoad, ShardMessage, reply};
 
 use crate::coordinator::Coordinator;
 
@@ -48,7 +50,7 @@ impl Balancer {
 impl Coordinator {
     /// Reserves the migration proposed for load, or else one that evens out region counts. The flag is true for load.
     fn next_migration(&self) -> Option<(MigrationTicket, bool)> {
-        if self.host().is_ok_and(|host| host.node.disk.usage() > DiskUsage::AlmostFull) {
+        if self.host().is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::AlmostFull) {
             // A migration needs free space for a second copy, and stalls halfway without it.
             return None;
         }
@@ -69,7 +71,7 @@ impl Coordinator {
         let host = self.host().ok()?;
         let request = |core| {
             let (reply, response) = reply();
-            host.control(CoreId(core), Control::TakeLoad { reply });
+            host.control(CoreId(core), ShardMessage::TakeLoad { reply });
             response
         };
         let responses: Vec<_> = (0..host.node.mailboxes.len()).map(|core| request(core as u16)).collect();

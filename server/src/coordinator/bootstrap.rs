@@ -40,7 +40,9 @@ impl Coordinator {
                     }],
                     ..Default::default()
                 };
-                shard.create(region.clone()).await.map_err(|error| NodeError::Refused(error.to_string()))?;
+                shard::lifecycle::create_peer(&shard, region.clone())
+                    .await
+                    .map_err(|error| NodeError::Refused(error.to_string()))?;
                 self.register_region(ShardId(0), &region, 0);
                 region
             }
@@ -69,7 +71,9 @@ impl Coordinator {
         let first = self.pd()?.first_region().await.map_err(pd_error)?;
         if first.is_some_and(|first| first.id != region.0) {
             tracing::info!(%region, "another node bootstrapped the cluster; destroying the local first region");
-            shard.destroy(region, PeerId(peer.id)).await.map_err(|error| NodeError::Pd(error.to_string()))?;
+            shard::lifecycle::destroy_peer(&shard, region, PeerId(peer.id))
+                .await
+                .map_err(|error| NodeError::Pd(error.to_string()))?;
         }
         Ok(())
     }

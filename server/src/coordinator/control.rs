@@ -5,68 +5,69 @@ use std::rc::Rc;
 use base::StoreId;
 use executor::Class;
 use proto::{metapb, pdpb};
-use shard::directory::{Tombstones, merge_tombstones};
-use shard::{Control, Reply};
+use shard::{CoordinatorMessage, Reply};
+use shard::{Tombstones, merge_tombstones};
 
 use super::Coordinator;
 use crate::error::{NodeError, pd_error};
 
 impl Coordinator {
     /// Handles a control message that is addressed to the coordinator.
-    pub(crate) fn handle(self: &Rc<Self>, control: Control) {
-        match control {
-            Control::Heartbeats(reports) => reports.into_iter().for_each(|report| self.heartbeat(report)),
-            Control::Sizes(sizes) => {
+    pub(crate) fn handle(self: &Rc<Self>, message: CoordinatorMessage) {
+        match message {
+            CoordinatorMessage::Heartbeats(reports) => reports.into_iter().for_each(|report| self.heartbeat(report)),
+            CoordinatorMessage::Sizes(sizes) => {
                 let mut region_map = self.region_map.borrow_mut();
                 sizes.into_iter().for_each(|(region, bytes)| region_map.set_size(region, bytes));
             }
-            Control::AskSplit { region, count, reply } => {
+            CoordinatorMessage::AskSplit { region, count, reply } => {
                 let coordinator = self.clone();
                 executor::spawn_local(Class::Background, async move {
                     reply.send(coordinator.ask_split(region, count).await.map_err(|error| error.to_string()));
                 });
             }
-            Control::SplitDone { shard, is_leader, regions, bytes } => self.on_split(shard, is_leader, regions, bytes),
-            Control::MigrationCommit { ticket, reply } => {
+            CoordinatorMessage::SplitDone { shard, is_leader, regions, bytes } => {
+                self.on_split(shard, is_leader, regions, bytes)
+            }
+            CoordinatorMessage::MigrationCommit { ticket, reply } => {
                 self.on_migrated(&ticket);
                 reply.send(Ok(()));
             }
-            Control::Timestamps { count, reply } => self.fetch_timestamps(count, reply),
-            Control::Wait { id: wait_id, wait, on_deadlock } => self.add_wait(wait_id, wait, on_deadlock),
-            Control::WaitEnded { txn, id: wait_id } => self.remove_wait(txn, wait_id),
-            Control::Waits { reply } => reply.send(self.detector.list()),
-            Control::Detect { request, reply } => self.detect(*request, reply),
-            Control::Raft(message) => self.step_uninitialized(&message),
-            Control::StoreAddress { store, lookup, reply } => self.store_address(store, lookup, reply),
-            Control::StoreAt { address, reply } => {
+            CoordinatorMessage::Timestamps { count, reply } => self.fetch_timestamps(count, reply),
+            CoordinatorMessage::Wait { id: wait_id, wait, on_deadlock } => self.add_wait(wait_id, wait, on_deadlock),
+            CoordinatorMessage::WaitEnded { txn, id: wait_id } => self.remove_wait(txn, wait_id),
+            CoordinatorMessage::Waits { reply } => reply.send(self.detector.list()),
+            CoordinatorMessage::Detect { request, reply } => self.detect(*request, reply),
+
+            CoordinatorMessage::StoreAddress { store, lookup, reply } => self.store_address(store, lookup, reply),
+            CoordinatorMessage::StoreAt { address, reply } => {
                 let coordinator = self.clone();
                 executor::spawn_local(Class::Background, async move {
                     reply.send(coordinator.find_store_by_address(&address).await)
                 });
             }
-            Control::SnapshotReserve { region, peer, term, reply } => {
+            CoordinatorMessage::SnapshotReserve { region, peer, term, reply } => {
                 reply.send(self.reserve_snapshot(&region, peer, term).map_err(|error| error.to_string()));
             }
-            Control::SnapshotRelease { region } => {
+            CoordinatorMessage::SnapshotRelease { region } => {
                 tracing::debug!(%region, "finished or aborted receiving a snapshot");
                 self.region_map.borrow_mut().release_snapshot(region);
             }
-            Control::PeerCreated { shard, region, bytes } => self.register_region(shard, &region, bytes),
-            Control::Colocate { source, target, version } => self.colocate(source, target, version),
-            Control::LeaderMissing { shard, peer } => self.check_stale_peer(shard, *peer),
-            Control::MergedRemotely { shard, region, peer, target } => {
+            CoordinatorMessage::PeerCreated { shard, region, bytes } => self.register_region(shard, &region, bytes),
+            CoordinatorMessage::Colocate { source, target, version } => self.colocate(source, target, version),
+            CoordinatorMessage::LeaderMissing { shard, peer } => self.check_stale_peer(shard, *peer),
+            CoordinatorMessage::MergedRemotely { shard, region, peer, target } => {
                 let coordinator = self.clone();
                 executor::spawn_local(Class::Background, async move {
                     coordinator.destroy_stale_source(shard, region, peer, &target).await;
                 });
             }
-            Control::RangeChanged { shard, region, bytes } => self.on_range_changed(shard, &region, bytes),
-            Control::PeerDestroyed { region, tombstone } => {
+            CoordinatorMessage::RangeChanged { shard, region, bytes } => self.on_range_changed(shard, &region, bytes),
+            CoordinatorMessage::PeerDestroyed { region, tombstone } => {
                 merge_tombstones(&mut self.tombstones.borrow_mut(), &Tombstones::from([(region, tombstone)]));
                 self.region_map.borrow_mut().remove(region);
                 self.broadcast(&[(region, None)]);
             }
-            _ => {}
         }
     }
 

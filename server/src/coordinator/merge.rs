@@ -6,8 +6,8 @@ use std::time::Duration;
 use base::{PeerId, RegionId, ShardId};
 use executor::Class;
 use proto::metapb;
-use shard::directory::MigrationTicket;
-use shard::{Control, MigrationError, PeerView, reply};
+use shard::MigrationTicket;
+use shard::{MigrationError, MigrationMessage, PeerView, ShardMessage, reply};
 
 use super::Coordinator;
 
@@ -76,7 +76,7 @@ impl Coordinator {
         if let (Some(since), Some(shard), Ok(host)) = (since, source_shard, self.host())
             && since <= version
         {
-            host.control(host.core_of(shard), Control::RollbackMerge { shard, region: source, target });
+            host.control(host.core_of(shard), ShardMessage::RollbackMerge { shard, region: source, target });
         }
     }
 
@@ -86,7 +86,10 @@ impl Coordinator {
         let Some(tombstone) = self.tombstones.borrow().get(&source).cloned() else { return };
         if let (Some(shard), Ok(host)) = (target_shard, self.host()) {
             let peer = tombstone.peer;
-            host.control(host.core_of(shard), Control::MergeSourceDestroyed { shard, region: target, source, peer });
+            host.control(
+                host.core_of(shard),
+                ShardMessage::MergeSourceDestroyed { shard, region: target, source, peer },
+            );
         }
     }
 
@@ -94,7 +97,7 @@ impl Coordinator {
     pub(crate) async fn migrate(&self, ticket: &MigrationTicket, force: bool) -> Option<Result<(), MigrationError>> {
         let host = self.host().ok()?;
         let (reply, response) = reply();
-        host.control(host.core_of(ticket.source), Control::Migrate { ticket: ticket.clone(), force, reply });
+        host.control(host.core_of(ticket.source), MigrationMessage::Migrate { ticket: ticket.clone(), force, reply });
         let result = response.wait().await;
         self.region_map.borrow_mut().release(ticket);
         result
@@ -122,7 +125,7 @@ impl Coordinator {
         let host = self.host().ok()?;
         let shard = self.region_map.borrow().placement(region)?.shard;
         let (reply, response) = reply();
-        host.control(host.core_of(shard), Control::GetPeerView { shard, region, reply });
+        host.control(host.core_of(shard), ShardMessage::GetPeerView { shard, region, reply });
         response.wait().await?
     }
 
@@ -168,7 +171,7 @@ impl Coordinator {
         let Some(host) = self.host().ok().filter(|_| !will_merge) else { return };
         tracing::info!(%region, target = target.id, "destroying a stale peer whose region was merged on other stores");
         let (reply, _) = reply();
-        host.control(host.core_of(shard), Control::DestroyPeer { shard, region, peer, reply });
+        host.control(host.core_of(shard), ShardMessage::DestroyPeer { shard, region, peer, reply });
     }
 }
 

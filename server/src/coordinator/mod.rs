@@ -15,8 +15,8 @@ use std::rc::Rc;
 use base::{RegionId, ShardId};
 use pd_client::PdClient;
 use proto::metapb;
-use shard::directory::{RegionMap, Tombstones};
 use shard::{CoreHost, UninitializedPeers};
+use shard::{RegionMap, Tombstones};
 
 use crate::NodeError;
 use crate::balance::Balancer;

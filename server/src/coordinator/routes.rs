@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use base::{CoreId, PeerId, RegionId, ShardId};
 use proto::metapb;
-use shard::directory::{MigrationTicket, Placement, SnapshotRefusal};
 use shard::{Control, Route};
+use shard::{MigrationTicket, Placement, SnapshotRefusal};
 
 use super::Coordinator;
 

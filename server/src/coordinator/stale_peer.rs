@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use base::{RegionId, ShardId};
 use executor::Class;
-use shard::{Control, PeerView, reply};
+use shard::{PeerView, ShardMessage, reply};
 
 use super::Coordinator;
 
@@ -20,7 +20,7 @@ impl Coordinator {
                 let region = RegionId(peer.region.id);
                 tracing::info!(%region, peer = peer.peer.0, "destroying a stale peer that was removed from its region");
                 let (reply, _) = reply();
-                host.control(host.core_of(shard), Control::DestroyPeer { shard, region, peer: peer.peer, reply });
+                host.control(host.core_of(shard), ShardMessage::DestroyPeer { shard, region, peer: peer.peer, reply });
             }
         });
     }

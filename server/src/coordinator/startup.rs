@@ -10,7 +10,7 @@ use executor::{Class, MailReceiver};
 use futures_util::FutureExt as _;
 use pd_client::{PdClient, PdClientError, StoreStart};
 use proto::metapb;
-use shard::directory::{Claim, RegionMap, Tombstone, Tombstones, merge_tombstones};
+use shard::{Claim, RegionMap, Tombstone, Tombstones, merge_tombstones};
 use shard::{CoreHost, CoreMessage, NodeShared, Route, core_of};
 
 use super::Coordinator;
@@ -156,12 +156,7 @@ async fn start(
         store: ident.store_id.into(),
         mailboxes: node.mailboxes.clone(),
         api: node.config.api,
-        disk: Default::default(),
-        storage: Default::default(),
-        stalls: Default::default(),
-        snapshot_io: Arc::new(node.config.snapshots.bucket()),
-        gc_io: Arc::new(node.config.shard.gc.bucket()),
-        lock_bytes: Default::default(),
+        resources: shard::NodeResources::new(node.config.snapshots.bucket(), node.config.shard.gc.bucket()),
         small_snapshot_bytes: node.config.snapshots.small_bytes,
     });
     send_to_cores(node, || ToCore::Open { shared: shared.clone(), shards: ident.shards, ident: ident.clone() }).await?;

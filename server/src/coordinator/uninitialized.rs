@@ -6,20 +6,20 @@ use std::rc::Rc;
 use base::{CoreId, RegionId, StoreId};
 use executor::Class;
 use proto::{metapb, raft_serverpb};
-use shard::{Control, UninitializedVote, merged_response, reply};
+use shard::{ShardMessage, UninitializedVote, merged_response, reply};
 
 use super::Coordinator;
 
 impl Coordinator {
     /// Handles a Raft message for a region that has no initialized peer on this node.
-    pub(super) fn step_uninitialized(self: &Rc<Self>, message: &raft_serverpb::RaftMessage) {
+    pub(crate) fn step_uninitialized(self: &Rc<Self>, message: &raft_serverpb::RaftMessage) {
         let Ok(host) = self.host() else { return };
         let (region, to) = (RegionId(message.region_id), message.to_peer.map_or(0, |peer| peer.id));
         let tombstone = self.tombstones.borrow().get(&region).cloned();
         if let Some(merged) = tombstone.as_ref().and_then(|tombstone| tombstone.merged.as_ref())
             && let (None, Some(from), Some(shard)) = (&message.merge_target, message.from_peer, host.shards().first())
         {
-            shard.outlet.send_raft(from.store_id.into(), merged_response(message, &merged.target));
+            shard.ctx.transport.send_raft(from.store_id.into(), merged_response(message, &merged.target));
             return;
         }
         let is_tombstone = tombstone.is_some_and(|last| last.peer.0 >= to);
@@ -38,11 +38,11 @@ impl Coordinator {
             };
             self.region_map.borrow().may_split_into(region, &sender_view, &BTreeSet::new())
         };
-        let (store, timeout) = (host.node.store, shard.election_timeout());
+        let (store, timeout) = (host.node.store, shard.ctx.config.election_timeout());
         let response = self.uninitialized.borrow_mut().respond(message, store, timeout, awaits_split);
         let Some((response, vote)) = response else { return };
         let to = StoreId(response.to_peer.map_or(0, |peer| peer.store_id));
-        let Some(vote) = vote else { return shard.outlet.send_raft(to, response) };
+        let Some(vote) = vote else { return shard.ctx.transport.send_raft(to, response) };
         let coordinator = self.clone();
         executor::spawn_local(Class::Raft, async move {
             let is_persisted = coordinator.persist_vote(vote).await;
@@ -51,7 +51,7 @@ impl Coordinator {
             let is_destroyed = coordinator.tombstones.borrow().get(&region).is_some_and(|last| last.peer >= vote.peer);
             if is_persisted && !is_initialized && !is_destroyed {
                 tracing::info!(%region, peer = %vote.peer, term = vote.term, "granted a vote as an uninitialized peer");
-                shard.outlet.send_raft(to, response);
+                shard.ctx.transport.send_raft(to, response);
             }
         });
     }
@@ -61,7 +61,7 @@ impl Coordinator {
         let Ok(host) = self.host() else { return false };
         let request = |core: usize| {
             let (reply, receiver) = reply();
-            host.control(CoreId(core as u16), Control::RecordVote { vote, reply });
+            host.control(CoreId(core as u16), ShardMessage::RecordVote { vote, reply });
             receiver
         };
         let responses: Vec<_> = (0..host.node.mailboxes.len()).map(request).collect();

@@ -14,7 +14,7 @@ use pd_client::PdClient;
 use proto::command::RegionCommand;
 use proto::rpc::{CallContext, Status};
 use proto::{kvrpcpb as kv, tikvpb::TikvClient};
-use shard::{ApiMode, Outlet};
+use shard::{ApiMode, Transport};
 
 use super::worker::GcWorkerError;
 
@@ -83,13 +83,13 @@ fn check(start_ts: u64, error: Option<kv::KeyError>) -> Result<(), GcWorkerError
 
 pub(super) struct LockResolver {
     pd: PdClient,
-    outlet: Rc<dyn Outlet>,
+    transport: Rc<dyn Transport>,
     api: ApiMode,
 }
 
 impl LockResolver {
-    pub(super) fn new(pd: PdClient, outlet: Rc<dyn Outlet>, api: ApiMode) -> LockResolver {
-        LockResolver { pd, outlet, api }
+    pub(super) fn new(pd: PdClient, transport: Rc<dyn Transport>, api: ApiMode) -> LockResolver {
+        LockResolver { pd, transport, api }
     }
 
     /// Resolves all locks with a start timestamp up to `safe_point`. Returns their number.
@@ -270,7 +270,7 @@ impl LockResolver {
         let Some((region, Some(leader))) = self.pd.region(at.clone()).await? else {
             return Ok(Err(AttemptError::NoLeader));
         };
-        let Some(channel) = self.outlet.channel(StoreId(leader.store_id)).await else {
+        let Some(channel) = self.transport.channel(StoreId(leader.store_id)).await else {
             return Ok(Err(AttemptError::UnknownStore(leader.store_id)));
         };
         let mut command = command.clone();

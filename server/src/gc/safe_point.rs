@@ -9,7 +9,7 @@ use std::sync::Arc;
 use base::CoreId;
 use engine::SafePoints;
 use pd_client::{PdClient, PdClientError};
-use shard::{ApiMode, Control};
+use shard::{ApiMode, ShardMessage};
 
 use crate::Node;
 use crate::coordinator::Coordinator;
@@ -24,7 +24,7 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
                 known = Some(safe_points.clone());
                 tracing::info!(safe_point = safe_points.cluster, "updated the GC safe point");
                 for core in 0..host.node.mailboxes.len() {
-                    host.control(CoreId(core as u16), Control::SafePoint(safe_points.clone()));
+                    host.control(CoreId(core as u16), ShardMessage::SafePoint(safe_points.clone()));
                 }
             }
             Ok(_) => {}

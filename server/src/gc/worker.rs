@@ -45,11 +45,11 @@ pub(super) enum GcWorkerError {
 /// Periodically advances the safe point to `life_time` ago. Does nothing if that is zero or under API V1 with TTL.
 pub(crate) async fn run(coordinator: Rc<Coordinator>, api: ApiMode, life_time: Duration) {
     let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
-    let Some(outlet) = host.shards().first().map(|shard| shard.outlet.clone()) else { return };
+    let Some(transport) = host.shards().first().map(|shard| shard.ctx.transport.clone()) else { return };
     if life_time.is_zero() || api == ApiMode::V1Ttl {
         return;
     }
-    let resolver = LockResolver::new(pd.clone(), outlet, api);
+    let resolver = LockResolver::new(pd.clone(), transport, api);
     loop {
         let percent = executor::with_rng(|rng| rng.range(80, 121));
         executor::sleep((life_time / 6).min(PERIOD_MAX) * percent as u32 / 100).await;

@@ -8,7 +8,7 @@ use base::{CoreId, RegionId};
 use futures_util::FutureExt as _;
 use pd_client::PdClient;
 use proto::{metapb, pdpb};
-use shard::{Control, CoreHost, DiskUsage, RegionReport};
+use shard::{CoreHost, DiskUsage, RegionReport, ShardMessage};
 
 use crate::Node;
 use crate::coordinator::Coordinator;
@@ -104,9 +104,9 @@ impl Coordinator {
         let region_map = self.region_map.borrow();
         let Space { capacity, available } = space;
         let host = self.host();
-        let is_slow = host.as_ref().is_ok_and(|host| host.node.stalls.load(Ordering::Relaxed) > 0);
-        let used_size = host.as_ref().map_or(0, |host| host.node.storage.file_bytes());
-        let is_full = host.is_ok_and(|host| host.node.disk.usage() > DiskUsage::Normal);
+        let is_slow = host.as_ref().is_ok_and(|host| host.node.resources.stalls.load(Ordering::Relaxed) > 0);
+        let used_size = host.as_ref().map_or(0, |host| host.node.resources.storage.file_bytes());
+        let is_full = host.is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::Normal);
         // A busy store gets no new replicas or leaders. Upstream PD does not check `is_stopping` everywhere.
         let is_busy = is_slow || is_full || self.is_stopping.get();
         let mut stats = pdpb::StoreStats {
@@ -151,7 +151,7 @@ pub(crate) async fn report_splits(coordinator: Rc<Coordinator>) {
             let children = regions.into_iter().filter(|region| region.id != parent);
             coordinator.unannounced.borrow_mut().extend(children.map(|child| (parent, child)));
         }
-        host.control(host.core_of(shard), Control::Report);
+        host.control(host.core_of(shard), ShardMessage::Report);
     }
 }
 
@@ -186,6 +186,6 @@ pub(crate) async fn region_heartbeats(node: Arc<Node>, host: Rc<CoreHost>) {
 /// Requests a report for each leader on each core.
 pub(crate) fn request_reports(host: &CoreHost) {
     for core in 0..host.node.mailboxes.len() {
-        host.control(CoreId(core as u16), Control::Report);
+        host.control(CoreId(core as u16), ShardMessage::Report);
     }
 }

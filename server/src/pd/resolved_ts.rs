@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::RegionId;
 use mvcc::txn::TimeStamp;
 use pd_client::{PdClient, PdClientError};
-use shard::{Control, CoreHost, ResolvedTimestamps};
+use shard::{CoreHost, ResolvedTimestamps, TxnMessage};
 
 use crate::coordinator::Coordinator;
 
@@ -24,7 +24,7 @@ pub(crate) async fn advance(coordinator: Rc<Coordinator>, pause: Duration) {
 
 async fn round(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
     let fresh = TimeStamp(pd.timestamps(1).await?);
-    let Some(per_core) = host.request_all(|reply| Control::Resolve { fresh, reply }).await else { return Ok(()) };
+    let Some(per_core) = host.request_all(|reply| TxnMessage::Resolve { fresh, reply }).await else { return Ok(()) };
     let resolved: ResolvedTimestamps = per_core.into_iter().flatten().collect();
     let min_ts = min_resolved_ts(coordinator.region_map.borrow().versions(), &resolved, fresh);
     match min_ts {

@@ -11,8 +11,8 @@ use base::{PeerId, RegionId};
 use pd_client::PdEvent;
 use proto::pdpb::RegionHeartbeatResponse;
 use proto::{pdpb, raft_cmdpb};
-use shard::Control;
-use shard::orders::{Operator, SplitOperator};
+use shard::ShardMessage;
+use shard::{Operator, SplitOperator};
 
 use super::heartbeat::request_reports;
 use crate::NodeError;
@@ -157,7 +157,7 @@ impl Coordinator {
 
     fn send_operator(&self, region: RegionId, operator: Operator) {
         if let Ok(host) = self.host() {
-            host.control(host.route(region), Control::Operator(operator));
+            host.control(host.route(region), ShardMessage::Operator(operator));
         }
     }
 }

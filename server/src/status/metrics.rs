@@ -77,8 +77,8 @@ pub(crate) fn metrics_text(host: &CoreHost, net: &NetMetrics, service: &TikvServ
         let _ = writeln!(out, "{name}{{core=\"{core}\"{labels}}} {value}");
     };
     for shard in host.shards() {
-        let label = format!(",shard=\"{}\"", shard.id.0);
-        let metrics = &shard.metrics;
+        let label = format!(",shard=\"{}\"", shard.ctx.id.0);
+        let metrics = &shard.ctx.metrics;
         let counters: [(&str, &Cell<u64>); 30] = [
             ("basalt_shard_turns_total", &metrics.turns_total),
             ("basalt_shard_proposals_total", &metrics.proposals_total),
@@ -115,14 +115,14 @@ pub(crate) fn metrics_text(host: &CoreHost, net: &NetMetrics, service: &TikvServ
             line(name, &label, cell.get());
         }
         line("basalt_shard_regions", &label, shard.regions() as u64);
-        line("basalt_shard_lock_memory_bytes", &label, shard.lock_memory_bytes() as u64);
+        line("basalt_shard_lock_memory_bytes", &label, shard::locks::lock_memory_bytes(&shard) as u64);
         line("basalt_shard_row_bytes", &label, shard.row_bytes());
-        line("basalt_shard_entry_cache_bytes", &label, shard.entry_cache_bytes() as u64);
-        line("basalt_shard_memtable_bytes", &label, shard.engine.memtable_bytes());
+        line("basalt_shard_entry_cache_bytes", &label, shard::raft::entry_cache_bytes(&shard) as u64);
+        line("basalt_shard_memtable_bytes", &label, shard.ctx.engine.memtable_bytes());
         for (name, value) in storage_metrics(&shard) {
             line(name, &label, value);
         }
-        let garbage = shard.engine.gc_context();
+        let garbage = shard.ctx.engine.gc_context();
         line("basalt_shard_gc_safe_point", &label, garbage.safe_point());
         line("basalt_shard_gc_filtered_total", &label, garbage.dropped_total());
         line("basalt_shard_gc_handed_over_total", &label, garbage.deferred_keys_total());
@@ -202,14 +202,14 @@ fn net_lines(net: &NetMetrics, line: &mut impl FnMut(&str, &str, u64)) {
 
 /// Returns the name and value of each metric of a shard's SSTs, compactions and repairs.
 fn storage_metrics(shard: &Shard) -> [(&'static str, u64); 14] {
-    let (metrics, engine) = (&shard.metrics, shard.engine_stats());
+    let (metrics, engine) = (&shard.ctx.metrics, shard::status::engine_stats(shard));
     [
         ("basalt_shard_sst_bytes", engine.disk_bytes),
         ("basalt_shard_l0_files", engine.l0_files),
         ("basalt_shard_pending_compaction_bytes", engine.pending_compaction_bytes),
         ("basalt_shard_block_cache_bytes", engine.block_cache_bytes),
         ("basalt_shard_memtable_tombstones", engine.memtable_tombstones),
-        ("basalt_shard_write_pressure_permille", shard.write_pressure()),
+        ("basalt_shard_write_pressure_permille", shard::status::write_pressure(shard)),
         ("basalt_shard_throttled_writes_total", metrics.throttled_writes_total.get()),
         ("basalt_shard_measured_bytes_total", metrics.measured_bytes_total.get()),
         ("basalt_shard_compactions_total", metrics.compactions_total.get()),
@@ -217,6 +217,6 @@ fn storage_metrics(shard: &Shard) -> [(&'static str, u64); 14] {
         ("basalt_shard_scrub_passes_total", metrics.scrub_passes_total.get()),
         ("basalt_shard_corruptions_total", metrics.corruptions_total.get()),
         ("basalt_shard_repairs_total", metrics.repairs_total.get()),
-        ("basalt_shard_corrupt_ranges", shard.corrupt_files() as u64),
+        ("basalt_shard_corrupt_ranges", shard::status::corrupt_files(shard) as u64),
     ]
 }

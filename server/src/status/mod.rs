@@ -10,7 +10,7 @@ use base::{CoreId, RegionId};
 use executor::{Class, LogFault};
 use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics};
 use proto::rpc::LocalFuture;
-use shard::{Control, CoreHost, ShardDescription, reply};
+use shard::{CoreHost, ShardDescription, ShardMessage, reply};
 
 use crate::config::ANNOUNCED_VERSION;
 use crate::{Node, NodeIdent};
@@ -120,7 +120,7 @@ impl Status {
         let mut shards = Vec::new();
         for core in 0..self.host.node.mailboxes.len() {
             let (sender, response) = reply();
-            self.host.control(CoreId(core as u16), Control::Describe { reply: sender });
+            self.host.control(CoreId(core as u16), ShardMessage::Describe { reply: sender });
             shards.extend(response.wait().await.unwrap_or_default());
         }
         shards.sort_by_key(|shard: &ShardDescription| shard.shard);
@@ -142,7 +142,7 @@ impl Status {
         let Some(region) = query_region(query) else { return missing_region() };
         let (sender, response) = reply();
         let safe_point = query_number(query, "safe_point").unwrap_or(0);
-        let control = Control::ComputeHash { region, safe_point, reply: sender };
+        let control = ShardMessage::ComputeHash { region, safe_point, reply: sender };
         self.host.control(self.host.route(region), control);
         match response.wait().await.unwrap_or_else(|| Err("the node is shutting down".into())) {
             Ok(index) => HttpResponse::json(200, format!("{{\"region\": {region}, \"index\": {index}}}")),
@@ -154,7 +154,7 @@ impl Status {
     async fn region(&self, query: &str) -> HttpResponse {
         let Some(region) = query_region(query) else { return missing_region() };
         let (sender, response) = reply();
-        self.host.control(self.host.route(region), Control::Describe { reply: sender });
+        self.host.control(self.host.route(region), ShardMessage::Describe { reply: sender });
         let shards = response.wait().await.unwrap_or_default();
         let found = shards.into_iter().flat_map(|shard| shard.regions).find(|found| found.id == region.0);
         match found {

@@ -81,7 +81,7 @@ impl SharedRead {
             Request::new(service.clone(), None, Tracker { arrived, started: executor::now(), ..Tracker::default() });
         let reader = request.reader(&context, "", []).ok()?;
         let shard = request.shard(&context).ok()?;
-        if context.replica_read || context.stale_read || shard.lacks_lease(RegionId(context.region_id)) {
+        if context.replica_read || context.stale_read || shard::read::lacks_lease(&shard, RegionId(context.region_id)) {
             return None;
         }
         let read = shard.read(&context, TimeStamp::MAX).ok()?;

@@ -327,7 +327,7 @@ fn take_responses(stream: &Stream) -> Vec<Command> {
 /// Returns a score from 1 (healthy) to 100. Clients send replica reads to other stores while it is high.
 fn slow_score(service: &TikvService) -> i32 {
     let node = &service.host.node;
-    match (node.stalls.load(Ordering::Relaxed) > 0, node.storage.is_throttled()) {
+    match (node.resources.stalls.load(Ordering::Relaxed) > 0, node.resources.storage.is_throttled()) {
         (true, _) => 100,
         // The lowest score at which client-go prefers other replicas.
         (false, true) => 80,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::{CoreId, RegionId};
 
 use crate::txn::concurrency_manager::busy;
-use shard::{Control, CoreHost, RegionError, reply};
+use shard::{CoordinatorMessage, CoreHost, RegionError, reply};
 
 /// Timestamps per batch. Unused ones are skipped.
 const BATCH_SIZE: u32 = 256;
@@ -39,7 +39,7 @@ impl CausalTsProvider {
             }
             let generation = host.ts_generation();
             let (reply, receiver) = reply();
-            host.control(CoreId(0), Control::Timestamps { count: BATCH_SIZE, reply });
+            host.control(CoreId(0), CoordinatorMessage::Timestamps { count: BATCH_SIZE, reply });
             let last = match executor::timeout(PD_TIMEOUT, receiver.wait()).await {
                 Ok(response) => response.ok_or(RegionError::Closing)?.map_err(busy)?,
                 Err(_) => return Err(busy("PD did not respond in time".into())),

@@ -25,7 +25,7 @@ impl Request {
             return self.leader_snapshot(context).await;
         }
         let shard = self.shard(context)?;
-        let read = shard.replica_read(context).await?;
+        let read = shard::read::replica_read(&shard, context).await?;
         self.tracker.snapshot = executor::now();
         Ok((shard, read))
     }

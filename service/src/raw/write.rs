@@ -58,8 +58,8 @@ impl Request {
     /// Writes `changes`. With a `term`, fails unless this peer is still the leader of that term.
     async fn write_in_term(&mut self, term: Option<u64>, context: &Context, changes: Vec<Modify>) -> Outcome<()> {
         let shard = self.shard(context)?;
-        let is_retried = shard.config.is_injected(InjectedBug::UndecidedWriteRetried);
-        let retry = if is_retried { Retry::Safe } else { self.unsafe_retry_policy(context, shard.config.tick) };
+        let is_retried = shard.ctx.config.is_injected(InjectedBug::UndecidedWriteRetried);
+        let retry = if is_retried { Retry::Safe } else { self.unsafe_retry_policy(context, shard.ctx.config.tick) };
         // A leader change between the entries of one write would leave it half applied.
         let is_atomic = shard.fits_one_entry(&changes);
         match shard.write_in_term(term, context, changes, is_atomic, self.deadline, retry).await {
@@ -212,7 +212,7 @@ impl Request {
         expires: u64,
         message: kv::RawCasRequest,
     ) -> Outcome<kv::RawCasResponse> {
-        let unlatched = self.shard(&context)?.config.is_injected(InjectedBug::NoLatches);
+        let unlatched = self.shard(&context)?.ctx.config.is_injected(InjectedBug::NoLatches);
         let latched = (!unlatched).then_some(&message.key[..]);
         let _latches = self.latch(&context, latched).await?;
         let (_, read) = self.leader_snapshot(&context).await?;
@@ -227,7 +227,7 @@ impl Request {
             let ts = self.timestamp(&context, reader).await?;
             let change = put_change(reader, &message.key, &message.value, expires, ts);
             // Another leader may have written between two terms of this peer.
-            let ignores_term = self.shard(&context)?.config.is_injected(InjectedBug::SwapAcrossTerms);
+            let ignores_term = self.shard(&context)?.ctx.config.is_injected(InjectedBug::SwapAcrossTerms);
             let term = (!ignores_term).then_some(read.term);
             self.write_in_term(term, &context, vec![change]).await?;
         }

@@ -184,7 +184,7 @@ impl Request {
             let (shard, read) = self.leader_snapshot(&context).await?;
             let (start, end) = (&read.region.start_key, &read.region.end_key);
             let mut scan = LockScan::new(filter.clone(), &from, b"", start, end, LOCKS_PER_BATCH);
-            shard.with_memory_locks(RegionId(read.region.id), |locks| scan.look_beside(locks))?;
+            shard::locks::with_memory_locks(&shard, RegionId(read.region.id), |locks| scan.look_beside(locks))?;
             let found = self.run_scan(&read, scan, 0).await?.into_locks();
             drop(read);
             let mut keys: Vec<Bytes> = found.into_iter().map(|(key, _)| key).collect();
@@ -218,10 +218,10 @@ impl Request {
             return Ok(kv::DeleteRangeResponse::default());
         }
         let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
-        let replaced = shard.with_memory_locks(region, |locks| locks.replaced_by(&changes));
-        let retry = self.unsafe_retry_policy(&context, shard.config.tick);
+        let replaced = shard::locks::with_memory_locks(&shard, region, |locks| locks.replaced_by(&changes));
+        let retry = self.unsafe_retry_policy(&context, shard.ctx.config.tick);
         let done = shard.write_in_term(None, &context, changes, true, self.deadline, retry).await?;
-        shard.remove_memory_locks(region, &replaced);
+        shard::locks::remove_memory_locks(&shard, region, &replaced);
         shard.record_range_deletion(region);
         self.tracker.record_write(&done);
         Ok(kv::DeleteRangeResponse::default())

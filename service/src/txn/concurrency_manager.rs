@@ -14,7 +14,7 @@ use bytes::Bytes;
 use mvcc::txn::{Lock, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 
 use crate::TikvService;
-use shard::{Control, CoreHost, InjectedBug, RegionError, Shard, reply};
+use shard::{CoordinatorMessage, CoreHost, InjectedBug, RegionError, Shard, reply};
 
 /// How long a transaction waits for PD. This covers a PD restart or leader transfer, which matters because some clients
 /// pass `ServerIsBusy` on to the application.
@@ -188,7 +188,7 @@ impl ConcurrencyManager {
 
     async fn fetch(&self, host: &CoreHost, wait: Duration) -> Result<TimeStamp, String> {
         let (reply, receiver) = reply();
-        host.control(CoreId(0), Control::Timestamps { count: 1, reply });
+        host.control(CoreId(0), CoordinatorMessage::Timestamps { count: 1, reply });
         let response = executor::timeout(wait, receiver.wait()).await;
         let response = response.map_err(|_| "PD did not respond in time".to_owned())?;
         let ts = TimeStamp(response.ok_or_else(|| "the node is shutting down".to_owned())??);
@@ -201,7 +201,7 @@ impl TikvService {
     /// Syncs `max_ts` after each invalidation, so that a region's first async commit need not wait for PD.
     pub async fn keep_max_ts_synced(self: Rc<Self>) {
         let (concurrency, host) = (&self.concurrency, &self.host);
-        if host.shards().iter().any(|shard| shard.config.is_injected(InjectedBug::MaxTsNotSynced)) {
+        if host.shards().iter().any(|shard| shard.ctx.config.is_injected(InjectedBug::MaxTsNotSynced)) {
             return;
         }
         loop {

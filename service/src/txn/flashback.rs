@@ -32,7 +32,7 @@ impl Request {
             let range = (&read.region.start_key, &read.region.end_key);
             super::gc_horizon::check_read(&read, TimeStamp(message.version), [range])?;
         }
-        self.shard(&context)?.prepare_flashback(&context, start_ts).await?;
+        shard::admin::prepare_flashback(&*self.shard(&context)?, &context, start_ts).await?;
         self.run_flashback(&context, start_ts, work).await?;
         Ok(kv::PrepareFlashbackToVersionResponse::default())
     }
@@ -49,7 +49,7 @@ impl Request {
         service.concurrency.validate_ts(&service.host, commit_ts).await?;
         service.concurrency.update_max_ts(commit_ts);
         self.run_flashback(&context, start_ts, work).await?;
-        self.shard(&context)?.finish_flashback(&context, start_ts).await?;
+        shard::admin::finish_flashback(&*self.shard(&context)?, &context, start_ts).await?;
         Ok(kv::FlashbackToVersionResponse::default())
     }
 
@@ -63,7 +63,8 @@ impl Request {
             if changes.is_empty() {
                 return Ok(());
             }
-            self.tracker.record_write(&shard.write_flashback(context, start_ts, changes, self.deadline).await?);
+            self.tracker
+                .record_write(&shard::admin::write_flashback(&shard, context, start_ts, changes, self.deadline).await?);
         }
     }
 }

@@ -179,7 +179,7 @@ impl Request {
     /// Records how many entries a read visited for its results. GC starts with the regions that have most garbage.
     fn record_visited(&self, context: &Context, stepped: u64, found: u64) {
         if let Ok(shard) = self.service.host.local(RegionId(context.region_id)) {
-            shard.record_scan(RegionId(context.region_id), stepped, found);
+            shard::gc::record_scan(&shard, RegionId(context.region_id), stepped, found);
         }
     }
 

@@ -13,7 +13,7 @@ use super::{encode_all, reader};
 use crate::request::Request;
 use crate::response::{Outcome, check_response_size};
 use engine::RegionView;
-use shard::Control;
+use shard::TxnMessage;
 
 impl Request {
     pub(super) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
@@ -66,7 +66,7 @@ impl Request {
         service.record_txn_statuses(&statuses);
         let cores = (0..service.host.node.mailboxes.len()).map(|core| CoreId(core as u16));
         for other in cores.filter(|core| *core != service.host.core) {
-            service.host.control_lossy(other, Control::TxnStatus(statuses.clone()));
+            service.host.control_lossy(other, TxnMessage::TxnStatus(statuses.clone()));
         }
         Ok(kv::BroadcastTxnStatusResponse::default())
     }

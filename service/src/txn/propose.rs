@@ -43,31 +43,31 @@ impl Request {
             locks.iter().for_each(|(key, value)| service.waiters.on_locked(key, value));
             service.waiters.on_released(&released);
         };
-        if !met_stored_lock && shard.keep_in_memory(term, &context, &changes)? {
+        if !met_stored_lock && shard::locks::keep_in_memory(&shard, term, &context, &changes)? {
             notify_waiters();
             return Ok(());
         }
-        let replaced = shard.with_memory_locks(region, |locks| locks.replaced_by(&changes));
+        let replaced = shard::locks::with_memory_locks(&shard, region, |locks| locks.replaced_by(&changes));
         // client-rust and client-java make unary calls, and report a failure if their retries find no leader. client-go
         // batches commands and remembers a failed one, so it should try the next leader at once.
         let awaits_result = commits && self.deadline.is_some();
-        let retry = if awaits_result { self.unsafe_retry_policy(&context, shard.config.tick) } else { Retry::Safe };
+        let retry = if awaits_result { self.unsafe_retry_policy(&context, shard.ctx.config.tick) } else { Retry::Safe };
         let writing = shard.start_write(term, &context, changes, is_atomic, self.deadline, retry).await?;
         let replaced =
-            if shard.config.is_injected(InjectedBug::ReplacedLockRemembered) { Vec::new() } else { replaced };
+            if shard.ctx.config.is_injected(InjectedBug::ReplacedLockRemembered) { Vec::new() } else { replaced };
         let lock_shard = shard.clone();
         let completion = async move {
             let _latches = latched;
             let done = writing.wait().await;
             if matches!(done, Ok(_) | Err(RegionError::Undetermined)) {
-                lock_shard.remove_memory_locks(region, &replaced);
+                shard::locks::remove_memory_locks(&lock_shard, region, &replaced);
             }
             if done.is_ok() {
                 notify_waiters();
             }
             done
         };
-        if !is_pipelined || !shard.config.pessimistic.pipelined {
+        if !is_pipelined || !shard.ctx.config.pessimistic.pipelined {
             self.tracker.record_write(&completion.await?);
             return Ok(());
         }
@@ -80,7 +80,7 @@ impl Request {
             }
         };
         let done = match done {
-            None if shard.will_apply(&context) => {
+            None if shard::locks::will_apply(&shard, &context) => {
                 // Later commands on these keys wait for the latches.
                 executor::spawn_local(Class::Foreground, completion);
                 return Ok(());

@@ -160,7 +160,9 @@ impl Request {
         let mut scan = LockScan::new(Whose::UpTo(max), &message.start_key, &message.end_key, start, end, limit);
         let (lower, upper) = scan.bounds();
         self.service.concurrency.check_scan_lock(lower, upper, max)?;
-        self.shard(&context)?.with_memory_locks(RegionId(read.region.id), |locks| scan.look_beside(locks))?;
+        shard::locks::with_memory_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
+            scan.look_beside(locks)
+        })?;
         let locks = self.run_scan(&read, scan, 0).await?.into_locks();
         let locks = txn::lock_infos(&locks);
         Ok(kv::ScanLockResponse { locks, ..Default::default() })
@@ -190,7 +192,9 @@ impl Request {
         let read = self.leader_snapshot(&context).await?.1;
         let (start, end) = (&read.region.start_key, &read.region.end_key);
         let mut search = StartTsSearch::new(TimeStamp(message.start_ts), start, end);
-        self.shard(&context)?.with_memory_locks(RegionId(read.region.id), |locks| search.look_beside(locks))?;
+        shard::locks::with_memory_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
+            search.look_beside(locks)
+        })?;
         let Some(key) = self.run_scan(&read, search, 0).await?.into_key() else {
             return Ok(kv::MvccGetByStartTsResponse::default());
         };
@@ -231,7 +235,9 @@ impl Request {
 
     async fn mvcc_info(&mut self, read: &RegionRead, key: Bytes) -> Outcome<kv::MvccInfo> {
         let shard = self.service.host.local(RegionId(read.region.id))?;
-        let locks = shard.with_memory_locks(RegionId(read.region.id), |locks| locks.of([&txn::key::encode(&key)]));
+        let locks = shard::locks::with_memory_locks(&shard, RegionId(read.region.id), |locks| {
+            locks.of([&txn::key::encode(&key)])
+        });
         let work = move |view: &RegionView| mvcc_by_key(&reader(view).beside(&locks), &key);
         self.point_read(read, usize::MAX, info_bytes, work).await
     }

@@ -36,12 +36,12 @@ impl Request {
         ranges: Vec<kv::KeyRange>,
     ) -> Outcome<Option<RegionRead>> {
         let shard = self.shard(context)?;
-        let Some(leader) = shard.remote_leader(context)? else { return Ok(None) };
-        let is_planted = |fault| shard.config.is_injected(fault);
+        let Some(leader) = shard::read::remote_leader(&shard, context)? else { return Ok(None) };
+        let is_planted = |fault| shard.ctx.config.is_injected(fault);
         let skips_read_index = is_planted(InjectedBug::ReplicaReadUnasked) || is_planted(InjectedBug::TxnReadUnasked);
         let index =
             if skips_read_index { 0 } else { request_read_index(&shard, leader, context, options.ts, ranges).await? };
-        Ok(Some(shard.read_applied(context, index, options.ts).await?))
+        Ok(Some(shard::read::read_applied(&shard, context, index, options.ts).await?))
     }
 
     /// Serves `ReadIndex`: returns the index that a replica must apply before it reads, or a blocking memory lock.
@@ -89,7 +89,7 @@ pub(super) async fn request_read_index(
     let store = StoreId(leader.store_id);
     let no_leader = || RegionError::NotLeader { region: context.region_id.into(), leader: None };
     let call = async {
-        let channel = shard.outlet.channel(store).await;
+        let channel = shard.ctx.transport.channel(store).await;
         let channel = channel.ok_or_else(|| Status::unavailable("the store's address is unknown"))?;
         let deadline = Some(executor::now() + READ_INDEX_TIMEOUT);
         TikvClient::new(channel).read_index(CallContext { deadline, ..Default::default() }, &request).await

@@ -55,7 +55,7 @@ impl TikvService {
                 executor::yield_now().await;
             }
         }
-        self.host.shards().iter().flat_map(|shard| shard.resolved_timestamps()).collect()
+        self.host.shards().iter().flat_map(|shard| shard::read::resolved_timestamps(shard)).collect()
     }
 
     /// Resolves one region. Returns the update and the stores to send it to, or `None` if this peer does not serve it.
@@ -68,9 +68,9 @@ impl TikvService {
         let (context, version) = shard.context_of(region)?;
         let (read, ts) =
             Request::new(self.clone(), None, Tracker::default()).oldest_lock(&context, fresh).await.ok()?;
-        shard.set_resolved_ts(region, version, read.applied_index, ts).await.ok()?;
+        shard::read::set_resolved_ts(shard, region, version, read.applied_index, ts).await.ok()?;
         let applied_index =
-            if shard.config.is_injected(InjectedBug::SafeBeforeApplied) { 0 } else { read.applied_index };
+            if shard.ctx.config.is_injected(InjectedBug::SafeBeforeApplied) { 0 } else { read.applied_index };
         let info = kv::LeaderInfo {
             region_id: region.0,
             peer_id: context.peer?.id,
@@ -79,7 +79,7 @@ impl TikvService {
             read_state: Some(kv::ReadState { applied_index, safe_ts: ts.0 }),
         };
         let stores = read.region.peers.iter().map(|peer| StoreId(peer.store_id));
-        Some((info, stores.filter(|store| *store != shard.store).collect()))
+        Some((info, stores.filter(|store| *store != shard.ctx.store).collect()))
     }
 }
 
@@ -97,7 +97,7 @@ impl Request {
 
 /// Ignores the response, because the lease has already confirmed the leadership.
 fn send_check_leader(shard: &Shard, store: StoreId, request: kv::CheckLeaderRequest) {
-    let channel = shard.outlet.channel(store);
+    let channel = shard.ctx.transport.channel(store);
     let call = async move { TikvClient::new(channel.await?).check_leader(CallContext::default(), &request).await.ok() };
     executor::spawn_local(Class::Background, executor::timeout(CHECK_LEADER_TIMEOUT, call));
 }

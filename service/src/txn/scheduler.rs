@@ -155,7 +155,7 @@ impl Request {
             let status = shard.region_status(region);
             concurrency.update_max_ts(reads_at);
             self.check_inside(&read, &encoded)?;
-            let locks = shard.with_memory_locks(region, |locks| locks.of(&encoded));
+            let locks = shard::locks::with_memory_locks(&shard, region, |locks| locks.of(&encoded));
             let work = work.clone();
             let execute = move |view: &RegionView| {
                 let reader = reader(view).beside(&locks);

@@ -63,10 +63,10 @@ impl Request {
             return Ok(concurrency.validate_ts(host, ts).await?);
         }
         let (shard, region) = (self.shard(context)?, RegionId(context.region_id));
-        if ts.is_max() || ts <= shard.safe_ts(region) {
+        if ts.is_max() || ts <= shard::read::safe_ts(&shard, region) {
             return Ok(());
         }
-        let is_leader = shard.remote_leader(context)?.is_none();
+        let is_leader = shard::read::remote_leader(&shard, context)?.is_none();
         let raises_nothing = is_leader && ts <= concurrency.max_ts();
         if raises_nothing || concurrency.allocated(host, ts).await.is_ok_and(|allocated| ts <= allocated) {
             return Ok(());
@@ -84,26 +84,26 @@ impl Request {
     ) -> Outcome<Option<RegionRead>> {
         let shard = self.shard(context)?;
         let region = RegionId(context.region_id);
-        let leader = shard.remote_leader(context);
+        let leader = shard::read::remote_leader(&shard, context);
         if matches!(leader, Ok(None)) {
             return Ok(None);
         }
         if !options.ts.is_max() {
             mark_active(&self.service, region);
         }
-        if shard.safe_ts(region) >= options.ts {
-            return Ok(Some(shard.read_applied(context, 0, options.ts).await?));
+        if shard::read::safe_ts(&shard, region) >= options.ts {
+            return Ok(Some(shard::read::read_applied(&shard, context, 0, options.ts).await?));
         }
         let Some(leader) = leader? else { return Ok(None) };
         let index = request_read_index(&shard, leader, context, options.ts, ranges()).await?;
-        Ok(Some(shard.read_applied(context, index, options.ts).await?))
+        Ok(Some(shard::read::read_applied(&shard, context, index, options.ts).await?))
     }
 }
 
 impl TikvService {
     /// Returns the lowest safe timestamp of this core's peers that overlap the encoded range `[start, end)`.
     pub fn min_safe_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
-        self.host.shards().iter().filter_map(|shard| shard.min_safe_ts(start, end)).min()
+        self.host.shards().iter().filter_map(|shard| shard::read::min_safe_ts(shard, start, end)).min()
     }
 
     /// Returns the regions of `leaders` whose peers on this core agree on the leader, term and epoch. Each such peer
@@ -113,7 +113,7 @@ impl TikvService {
         for leader in leaders {
             let region = RegionId(leader.region_id);
             let Ok(shard) = self.host.local(region) else { continue };
-            let Some(version) = shard.version_if_following(leader) else { continue };
+            let Some(version) = shard::read::version_if_following(&shard, leader) else { continue };
             confirmed.push(leader.region_id);
             if let Some(kv::ReadState { applied_index, safe_ts: ts @ 1.. }) = leader.read_state
                 && !TimeStamp(ts).is_max()
@@ -135,7 +135,7 @@ impl TikvService {
             if allocated.as_ref().map_or_else(|_| self.concurrency.is_plausible(ts), |allocated| ts <= *allocated) {
                 executor::spawn_local(Class::Background, async move {
                     // After a failure the next round brings a newer one.
-                    let _ = shard.set_resolved_ts(region, version, applied_index, ts).await;
+                    let _ = shard::read::set_resolved_ts(&shard, region, version, applied_index, ts).await;
                 });
             }
         }
@@ -182,7 +182,7 @@ async fn advance_all(service: &Rc<TikvService>) -> bool {
 
 async fn advance_region(shard: &Rc<Shard>, region: RegionId, ts: TimeStamp) -> Outcome<()> {
     let Some((context, version)) = shard.context_of(region) else { return Ok(()) };
-    let Some(leader) = shard.remote_leader(&context)? else { return Ok(()) };
+    let Some(leader) = shard::read::remote_leader(shard, &context)? else { return Ok(()) };
     let request_index = || request_read_index(shard, leader, &context, ts, vec![kv::KeyRange::default()]);
     let index = match request_index().await {
         // A busy region always has a commit in flight. Those that start after the first request commit above `ts`.
@@ -192,6 +192,6 @@ async fn advance_region(shard: &Rc<Shard>, region: RegionId, ts: TimeStamp) -> O
         }
         response => response?,
     };
-    shard.set_safe_ts(region, version, index, ts).await?;
+    shard::read::set_safe_ts(shard, region, version, index, ts).await?;
     Ok(())
 }

@@ -23,7 +23,7 @@ use mvcc::txn::{LockWaits, Released, TimeStamp, TxnError, Wait, Waiter, WaiterId
 use proto::{deadlock, kvrpcpb as kv};
 
 use crate::deadlock::entry_of;
-use shard::{Control, CoreHost, ReplyReceiver, reply};
+use shard::{CoordinatorMessage, CoreHost, ReplyReceiver, reply};
 
 /// Maximum number of waiting requests per core.
 const WAITERS_MAX: usize = 10_000;
@@ -208,12 +208,12 @@ impl Edge {
         let (sender, cycles) = reply();
         let id = host.unique_id();
         let sender = Some(sender).filter(|_| !is_first);
-        host.control(CoreId(0), Control::Wait { id, wait: wait.clone(), on_deadlock: sender });
+        host.control(CoreId(0), CoordinatorMessage::Wait { id, wait: wait.clone(), on_deadlock: sender });
         (id, cycles)
     }
 
     fn retract(&self) {
-        self.host.control(CoreId(0), Control::WaitEnded { txn: self.wait.txn, id: self.id });
+        self.host.control(CoreId(0), CoordinatorMessage::WaitEnded { txn: self.wait.txn, id: self.id });
     }
 
     /// Points the edge at a new holder. A first lock does not report this: on a hot key it would cost a message per
@@ -257,7 +257,7 @@ impl Drop for Edge {
 /// If the node is shutting down.
 pub(crate) async fn all(host: &CoreHost) -> Result<Vec<deadlock::WaitForEntry>, String> {
     let (reply, receiver) = reply();
-    host.control(CoreId(0), Control::Waits { reply });
+    host.control(CoreId(0), CoordinatorMessage::Waits { reply });
     let waits = receiver.wait().await.ok_or("TiKV is Closing")?;
     let entry = |(wait, elapsed): (Wait, Duration)| deadlock::WaitForEntry {
         wait_time: elapsed.as_millis() as u64,

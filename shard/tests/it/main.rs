@@ -2,4 +2,3 @@
 
 mod engine_corruption;
 mod single_node;
-mod spread_scripts;

@@ -16,26 +16,12 @@ use mvcc::txn::{ReadOptions, Reader, TimeStamp, WriteKind, WriteRecord, get, key
 use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb};
 use raftlog::LogConfig;
-use shard::directory::Tombstone;
-use shard::{GcConfig, InjectedBug, Outlet, RegionReport, Shard, ShardConfig, live_data, open, stored_data};
+use shard::{GcConfig, InjectedBug, Shard, ShardConfig, live_data, open, stored_data};
 
 const STORE: StoreId = StoreId(1);
 const REGION: RegionId = RegionId(2);
 const KEYS: u64 = 12;
 const LIMIT: Duration = Duration::from_secs(60);
-
-/// An outlet for a shard that runs without a node.
-struct NullOutlet;
-
-impl Outlet for NullOutlet {
-    fn report(&self, _: RegionReport) {}
-    fn split(&self, _: ShardId, _: bool, _: Vec<metapb::Region>, _: u64) {}
-    fn split_due(&self, _: ShardId, _: metapb::Region, _: Vec<Vec<u8>>) {}
-    fn failed(&self, _: ShardId, why: String) {
-        panic!("{why}");
-    }
-    fn peer_destroyed(&self, _: ShardId, _: RegionId, _: Tombstone) {}
-}
 
 pub(super) fn region() -> metapb::Region {
     metapb::Region {
@@ -54,7 +40,7 @@ pub(super) fn context() -> kvrpcpb::Context {
 pub(super) async fn start(engine: Engine, config: ShardConfig, seed: u64) -> Rc<Shard> {
     let log = LogConfig { segment_bytes: 64 << 10, ..LogConfig::default() };
     let (log_dir, snap_dir) = (Path::new("/log"), Path::new("/snap"));
-    let opened = open(ShardId(0), STORE, engine, log_dir, snap_dir, config, log, Rc::new(NullOutlet), seed).await;
+    let opened = open(ShardId(0), STORE, engine, log_dir, snap_dir, config, log, super::detached(), seed).await;
     opened.expect("open the shard").start(&[]).await.expect("start the shard")
 }
 
@@ -145,7 +131,7 @@ impl ShardRun {
         let shard = start(self.engine.clone(), config, self.prng.next_u64()).await;
         self.shard = Some(shard.clone());
         if shard.region_by_id(REGION).is_none() {
-            shard.create(region()).await.expect("create the region");
+            shard::lifecycle::create_peer(&shard, region()).await.expect("create the region");
         }
         while shard.region(&context()).is_err() {
             executor::sleep(Duration::from_millis(5)).await;
@@ -153,7 +139,7 @@ impl ShardRun {
         self.model.borrow_mut().runs += 1;
         self.resolve_pending_write();
         self.check_all();
-        shard.raise_safe_point(self.model.borrow().safe_point);
+        shard::gc::raise_safe_point(&shard, self.model.borrow().safe_point);
         for _ in 0..if last { 20 } else { 400 } {
             match self.prng.below(8) {
                 0..=4 => self.write(&shard).await,
@@ -163,13 +149,13 @@ impl ShardRun {
                         model.safe_point = self.prng.range(model.safe_point, model.now + 1);
                         model.safe_point
                     };
-                    shard.raise_safe_point(ts);
+                    shard::gc::raise_safe_point(&shard, ts);
                 }
                 6 => executor::sleep(Duration::from_millis(self.prng.below(40))).await,
                 _ => self.check_random_read(),
             }
         }
-        self.model.borrow_mut().deleted += shard.metrics.gc_deleted_total.get();
+        self.model.borrow_mut().deleted += shard.ctx.metrics.gc_deleted_total.get();
         if last {
             self.wait_until_clean(&shard).await;
         }
@@ -253,7 +239,7 @@ impl ShardRun {
             model.safe_point = model.now;
             model.now
         };
-        shard.raise_safe_point(safe_point);
+        shard::gc::raise_safe_point(shard, safe_point);
         let started = executor::now();
         loop {
             let all = stored_data(&self.engine, b"z", b"{").expect("readable");
@@ -312,7 +298,9 @@ fn region_whose_reads_skip_the_most_versions_is_collected_first() {
         for index in 0..3 {
             let (id, start_key, end_key) =
                 (10 + index as u64, key::encode(NAMES[index]), key::encode(NAMES[index + 1]));
-            shard.create(metapb::Region { id, start_key, end_key, ..region() }).await.expect("create the region");
+            shard::lifecycle::create_peer(&shard, metapb::Region { id, start_key, end_key, ..region() })
+                .await
+                .expect("create the region");
             executor::sleep(Duration::from_secs(1)).await;
             let record = |ts| WriteRecord::new(WriteKind::Put, TimeStamp(ts - 1), Some("v".into())).encode();
             let versions =
@@ -320,9 +308,9 @@ fn region_whose_reads_skip_the_most_versions_is_collected_first() {
             let context = kvrpcpb::Context { region_id: id, ..context() };
             shard.write(&context, versions.into(), true, None).await.expect("the peer is the leader");
         }
-        shard.record_scan(RegionId(10 + read_region as u64), 100, 1);
-        shard.raise_safe_point(30);
-        while shard.metrics.gc_deleted_total.get() == 0 {
+        shard::gc::record_scan(&shard, RegionId(10 + read_region as u64), 100, 1);
+        shard::gc::raise_safe_point(&shard, 30);
+        while shard.ctx.metrics.gc_deleted_total.get() == 0 {
             executor::sleep(Duration::from_micros(1)).await;
         }
         let is_gone = |index: &usize| {

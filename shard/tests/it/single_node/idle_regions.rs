@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb, raft_cmdpb};
 use raftlog::{HardState, LogConfig};
-use shard::{Opened, Outlet, RegionReport, Shard, ShardConfig, open};
+use shard::{Opened, Shard, ShardConfig, open};
 
 const REGIONS: u64 = 10_000;
 const CAP: u64 = 4 << 20;
@@ -24,17 +24,6 @@ const CAP: u64 = 4 << 20;
 const VALUE: usize = 16 << 10;
 const LOG: &str = "/data/log";
 const LIMIT: Duration = Duration::from_secs(3600);
-
-struct NullOutlet;
-
-impl Outlet for NullOutlet {
-    fn report(&self, _: RegionReport) {}
-    fn split(&self, _: ShardId, _: bool, _: Vec<metapb::Region>, _: u64) {}
-    fn split_due(&self, _: ShardId, _: metapb::Region, _: Vec<Vec<u8>>) {}
-    fn failed(&self, shard: ShardId, why: String) {
-        panic!("shard {shard}: {why}");
-    }
-}
 
 struct Machine {
     sim: Sim,
@@ -58,7 +47,7 @@ impl Machine {
         };
         let opening = async move {
             let (log_dir, snap_dir) = (Path::new(LOG), Path::new("/data/snap"));
-            open(ShardId(0), StoreId(1), engine.into(), log_dir, snap_dir, config, log, Rc::new(NullOutlet), 1).await
+            open(ShardId(0), StoreId(1), engine.into(), log_dir, snap_dir, config, log, super::detached(), 1).await
         };
         let opened = self.sim.block_on(self.node, opening, LIMIT).expect("in time").expect("open the shard");
         assert_eq!(opened.corruption, None);
@@ -73,7 +62,7 @@ impl Machine {
         let shard = self.run(async move { opened.start(&[]).await.expect("start the shard") });
         let serving = shard.clone();
         self.run(async move {
-            while serving.reports(RegionId(0), usize::MAX).0.len() < serving.regions()
+            while shard::status::reports(&serving, RegionId(0), usize::MAX).0.len() < serving.regions()
                 || regions(&serving).iter().any(|r| !serves(&serving, r))
             {
                 executor::sleep(Duration::from_millis(20)).await;
@@ -98,14 +87,17 @@ fn serves(shard: &Shard, region: &metapb::Region) -> bool {
 }
 
 fn regions(shard: &Shard) -> Vec<metapb::Region> {
-    let described = shard.describe(CoreId(0)).regions;
+    let described = shard::status::describe(shard, CoreId(0)).regions;
     let metas = described.iter().map(|region| shard.region_by_id(RegionId(region.id)).expect("the region exists"));
     metas.map(|meta| (*meta).clone()).collect()
 }
 
 fn states(shard: &Shard) -> BTreeMap<u64, HardState> {
-    let described = shard.describe(CoreId(0)).regions;
-    described.iter().map(|r| (r.id, shard.hard_state(RegionId(r.id)).expect("the region exists"))).collect()
+    let described = shard::status::describe(shard, CoreId(0)).regions;
+    described
+        .iter()
+        .map(|r| (r.id, shard::status::hard_state(shard, RegionId(r.id)).expect("the region exists")))
+        .collect()
 }
 
 /// Returns the term and vote of each region.
@@ -124,7 +116,7 @@ fn first_region() -> metapb::Region {
 
 /// Splits the last region, which keeps id 1, at a hundred keys at a time until there are [`REGIONS`] regions.
 async fn split_all(shard: Rc<Shard>) {
-    shard.create(first_region()).await.expect("created");
+    shard::lifecycle::create_peer(&shard, first_region()).await.expect("created");
     let mut next = 2;
     while next <= REGIONS {
         let last = shard.region_by_id(RegionId(1)).expect("the region exists");
@@ -135,7 +127,7 @@ async fn split_all(shard: Rc<Shard>) {
             new_peer_ids: vec![id],
             ..Default::default()
         });
-        match shard.split(&last, requests.collect()).await {
+        match shard::admin::propose_split(&shard, &last, requests.collect()).await {
             Ok(_) => next = ids.end,
             // The peer is not the leader yet.
             Err(_) => executor::sleep(Duration::from_millis(1)).await,
@@ -225,7 +217,7 @@ fn idle_regions_keep_their_hard_state_while_the_log_stays_small() {
     assert!(before.iter().all(|(region, state)| after[region].commit >= state.commit));
     let shard = machine.start(opened);
     machine.run(async move {
-        let snapshot = shard.engine.clone();
+        let snapshot = shard.ctx.engine.clone();
         for region in regions(&shard) {
             let key = base::keys::data_key(&[region.start_key.as_ref(), b"\0k"].concat());
             let value = snapshot.get(Cf::Default, &key, engine::Tier::Disk);

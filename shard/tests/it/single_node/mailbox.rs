@@ -9,7 +9,7 @@ use base::{CoreId, Prng, RegionId, ShardId, StoreId};
 use executor::sim::{Sim, SimConfig};
 use executor::{Class, mailbox};
 use proto::raft_serverpb::RaftMessage;
-use shard::{Control, CoreHost, CoreMessage, RemoteResponse};
+use shard::{Control, CoreHost, CoreMessage, RemoteResponse, ShardMessage};
 
 const MESSAGES: u64 = 300;
 const OTHER: CoreId = CoreId(1);
@@ -19,7 +19,7 @@ fn numbers(message: CoreMessage) -> Vec<u64> {
     match message {
         CoreMessage::Replies(replies) => replies.iter().map(|(token, _)| *token).collect(),
         CoreMessage::Control(control) => match *control {
-            Control::SafePoint(number) => vec![number.cluster],
+            Control::Shard(ShardMessage::SafePoint(number)) => vec![number.cluster],
             Control::Raft(message) => vec![message.region_id],
             _ => unreachable!("the test sends no such message"),
         },
@@ -50,7 +50,7 @@ async fn exchange(mut prng: Prng) -> Vec<u64> {
                 host.deliver(Box::new(RaftMessage { region_id: number, ..Default::default() }));
             }
             1 => host.reply(OTHER, number, RemoteResponse::InTransition(RegionId(1))),
-            _ => host.control(OTHER, Control::SafePoint(number.into())),
+            _ => host.control(OTHER, ShardMessage::SafePoint(number.into())),
         }
         if prng.one_in(2) {
             executor::sleep(Duration::from_micros(prng.below(50))).await;
@@ -105,7 +105,7 @@ fn raft_messages_are_queued_up_to_a_limit_and_then_dropped() {
             CoreHost::new(CoreId(0), crate::single_node::node_shared(StoreId(1), vec![own, sender]));
         host.update_routes(&[(RegionId(1), Some(ShardId(1)))]);
         (0..5 * BURST).for_each(|_| host.deliver(Box::new(RaftMessage { region_id: 1, ..Default::default() })));
-        host.control(OTHER, Control::SafePoint(2.into()));
+        host.control(OTHER, ShardMessage::SafePoint(2.into()));
         let mut arrived = 0;
         while numbers(receiver.recv().await.expect("the host has a sender")) == [1] {
             arrived += 1;

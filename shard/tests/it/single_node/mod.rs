@@ -6,11 +6,12 @@ mod mailbox;
 mod recovery;
 mod region_isolation;
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use base::{ClusterId, StoreId, TokenBucket};
 use executor::MailSender;
-use shard::{ApiMode, CoreMessage, NodeShared};
+use shard::{ApiMode, CoreMessage, Environment, NodeResources, NodeShared, RaftClient, ShardEvent};
 
 /// Returns the shared state of a node whose cores have these mailboxes.
 fn node_shared(store: StoreId, mailboxes: Vec<MailSender<CoreMessage>>) -> Arc<NodeShared> {
@@ -19,12 +20,17 @@ fn node_shared(store: StoreId, mailboxes: Vec<MailSender<CoreMessage>>) -> Arc<N
         store,
         mailboxes,
         api: ApiMode::V1,
-        disk: Default::default(),
-        storage: Default::default(),
-        stalls: Default::default(),
-        snapshot_io: Arc::new(TokenBucket::unbounded()),
-        gc_io: Arc::new(TokenBucket::unbounded()),
-        lock_bytes: Default::default(),
+        resources: unlimited(),
         small_snapshot_bytes: 0,
     })
+}
+
+fn unlimited() -> Arc<NodeResources> {
+    NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded())
+}
+
+/// Returns the environment of a shard that runs without a node. A failure of the shard panics.
+fn detached() -> Environment {
+    let on_event = Rc::new(|shard, event| assert!(!matches!(event, ShardEvent::Failed(_)), "shard {shard}: {event:?}"));
+    Environment { transport: Rc::new(RaftClient::default()), on_event, resources: unlimited(), latches: Rc::default() }
 }

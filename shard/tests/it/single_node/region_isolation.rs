@@ -15,7 +15,7 @@ use mvcc::raw::RawMode;
 use mvcc::txn::key;
 use mvcc::{Cf, Modify};
 use proto::{kvrpcpb, metapb};
-use shard::records::{ApplyingRecord, PeerRecord};
+use shard::{ApplyingRecord, PeerRecord};
 use shard::{Shard, ShardConfig, stored_data};
 
 use super::gc::{context, region, start};
@@ -35,7 +35,9 @@ fn run(test: impl Future<Output = ()> + 'static) {
 }
 
 async fn create(shard: &Shard, id: u64, start_key: Bytes, end_key: Bytes) {
-    shard.create(metapb::Region { id, start_key, end_key, ..region() }).await.expect("create the region");
+    shard::lifecycle::create_peer(shard, metapb::Region { id, start_key, end_key, ..region() })
+        .await
+        .expect("create the region");
     executor::sleep(SECOND).await;
 }
 
@@ -90,7 +92,9 @@ fn other_regions_are_written_while_a_snapshot_is_ingested() {
         // The flush before the record succeeds, and the ingest then waits.
         limited.left.store(1, Ordering::Relaxed);
         let ingesting = shard.clone();
-        let ingest = executor::spawn_local(Class::Background, async move { ingesting.ingest(record).await });
+        let ingest = executor::spawn_local(Class::Background, async move {
+            shard::snapshot::install_snapshot(&ingesting, record).await
+        });
         executor::sleep(SECOND).await;
         put(&shard, 10, "a".into(), "written".into()).await;
         assert!(!ingest.is_done());
@@ -120,10 +124,10 @@ fn raw_versions_are_collected_at_their_keyspace_safe_point() {
                 stored_data(&engine, &[b'z', b'r', 0, 0, id], &[b'z', b'r', 0, 0, id + 1]).expect("readable").len()
             })
         };
-        shard.raise_safe_point(SafePoints { cluster: 25, keyspaces: [(1, 0), (2, 30)].into() });
+        shard::gc::raise_safe_point(&shard, SafePoints { cluster: 25, keyspaces: [(1, 0), (2, 30)].into() });
         executor::sleep(10 * SECOND).await;
         assert_eq!(left(), [2, 3, 0]);
-        shard.raise_safe_point(SafePoints { cluster: 30, keyspaces: [(1, 19), (2, 30)].into() });
+        shard::gc::raise_safe_point(&shard, SafePoints { cluster: 30, keyspaces: [(1, 19), (2, 30)].into() });
         executor::sleep(10 * SECOND).await;
         assert_eq!(left(), [0, 3, 0]);
     });

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::RegionId;
 use bytes::Bytes;
-use shard::spread::BalanceConfig;
+use server::BalanceConfig;
 use shard::stored_peers;
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};

@@ -13,8 +13,8 @@ use base::{Instant, Prng, RegionId, StoreId};
 use executor::sim::{Link, Sim, SimConfig, SimNode};
 use executor::{Io, IoKind};
 use pd_client::PdOptions;
+use server::BalanceConfig;
 use server::{DEFAULT_MAILBOX_CAPACITY, DiskConfig, Node, NodeConfig, NodeReady, run_core};
-use shard::spread::BalanceConfig;
 use shard::{ApiMode, InjectedBug, MessageFaults, ShardConfig, SnapshotConfig};
 
 use super::durability::{Disks, NodeDisks};

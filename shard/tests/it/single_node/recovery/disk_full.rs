@@ -38,7 +38,7 @@ async fn write(node: &RunningNode<SimBackend>, number: usize) -> Result<(), Regi
 }
 
 fn has_key(node: &RunningNode<SimBackend>, number: usize) -> bool {
-    let found = node.shard(0).engine.get(Cf::Default, &base::keys::data_key(&key(number)), Tier::Disk);
+    let found = node.shard(0).ctx.engine.get(Cf::Default, &base::keys::data_key(&key(number)), Tier::Disk);
     found.is_ok_and(|value| value.is_some())
 }
 
@@ -52,10 +52,10 @@ async fn run_ticks(node: &RunningNode<SimBackend>) {
 /// Fills the disk. Writes succeed until the log reaches its replay cap and are then rejected. The region keeps serving.
 pub(crate) async fn fill_disk(node: RunningNode<SimBackend>) -> Result<(), String> {
     let shard = node.shard(0);
-    shard.create(region()).await.map_err(|error| error.to_string())?;
+    shard::lifecycle::create_peer(&shard, region()).await.map_err(|error| error.to_string())?;
     node.wait_until_serving().await?;
     node.shared.backend.set_full(true);
-    node.host.node.disk.set(DiskUsage::Exhausted);
+    node.host.node.resources.disk.set(DiskUsage::Exhausted);
     let mut written = 0;
     let rejection = loop {
         match write(&node, written).await {
@@ -70,7 +70,7 @@ pub(crate) async fn fill_disk(node: RunningNode<SimBackend>) -> Result<(), Strin
     }
     run_ticks(&node).await;
     node.wait_until_serving().await?;
-    let refused = shard.metrics.flushes_refused_total.get();
+    let refused = shard.ctx.metrics.flushes_refused_total.get();
     if refused < 2 || !(0..written).all(|number| has_key(&node, number)) {
         return Err(format!("expected at least 2 failed flushes (got {refused}) and all {written} writes"));
     }
@@ -95,6 +95,6 @@ pub(crate) async fn free_disk(node: RunningNode<SimBackend>) -> Result<(), Strin
     }
     flush.await.map_err(|error| error.to_string())?;
     write(&node, 0).await.map_err(|error| error.to_string())?;
-    let unflushed = shard.metrics.log_unflushed_bytes.get();
+    let unflushed = shard.ctx.metrics.log_unflushed_bytes.get();
     if unflushed > 2 * VALUE as u64 { Err(format!("{unflushed} bytes are not flushed")) } else { Ok(()) }
 }

@@ -11,9 +11,10 @@ use prost::Message as _;
 use proto::{metapb, raft_serverpb};
 use raftstore::command::{CfName, Header, WriteOp, encode_write};
 use raftstore::eraftpb::{Entry, Message, MessageType};
-use shard::directory::MigrationTicket;
-use shard::records::{ApplyingRecord, PeerRecord};
-use shard::{MigrationError, UninitializedVote, moves, record_vote, reply};
+use shard::MigrationTicket;
+use shard::lifecycle::record_vote;
+use shard::{ApplyingRecord, PeerRecord};
+use shard::{MigrationError, UninitializedVote, migration, reply};
 
 use super::harness::{Backend, RunningNode, STORE};
 
@@ -71,7 +72,7 @@ fn snapshot(index: u64, term: u64) -> ApplyingRecord {
 async fn wait_applied<S: Backend>(node: &RunningNode<S>, index: u64) -> Result<(), String> {
     let started = executor::now();
     loop {
-        let regions = node.shard(0).describe(base::CoreId(0)).regions;
+        let regions = shard::status::describe(&node.shard(0), base::CoreId(0)).regions;
         let applied = regions.iter().find(|region| region.id == REGION.0).map(|region| region.applied_index);
         if applied == Some(index) {
             return Ok(());
@@ -90,20 +91,23 @@ pub(crate) async fn install_snapshot_amid_entries<S: Backend>(
     is_late: bool,
 ) -> Result<(), String> {
     let shard = node.shard(0);
-    shard.ingest(snapshot(FIRST, TERM - 1)).await.map_err(|error| error.to_string())?;
+    shard::snapshot::install_snapshot(&shard, snapshot(FIRST, TERM - 1)).await.map_err(|error| error.to_string())?;
     wait_applied(&node, FIRST).await?;
-    shard.push_raft(from_leader(Message {
-        msg_type: MessageType::MsgAppend as i32,
-        index: FIRST,
-        log_term: TERM - 1,
-        commit: FIRST + 1,
-        entries: (FIRST + 1..=LAST).map(|index| Entry { index, term: TERM, ..Entry::default() }).collect(),
-        ..Message::default()
-    }));
+    shard::push_raft(
+        &shard,
+        from_leader(Message {
+            msg_type: MessageType::MsgAppend as i32,
+            index: FIRST,
+            log_term: TERM - 1,
+            commit: FIRST + 1,
+            entries: (FIRST + 1..=LAST).map(|index| Entry { index, term: TERM, ..Entry::default() }).collect(),
+            ..Message::default()
+        }),
+    );
     if is_late {
         wait_applied(&node, FIRST + 1).await?;
     }
-    shard.ingest(snapshot(MIDDLE, TERM)).await.map_err(|error| error.to_string())?;
+    shard::snapshot::install_snapshot(&shard, snapshot(MIDDLE, TERM)).await.map_err(|error| error.to_string())?;
     wait_applied(&node, MIDDLE).await
 }
 
@@ -111,7 +115,7 @@ pub(crate) async fn install_snapshot_amid_entries<S: Backend>(
 pub(crate) async fn commit_acknowledged_entries<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
     wait_applied(&node, MIDDLE).await?;
     let heartbeat = Message { msg_type: MessageType::MsgHeartbeat as i32, commit: LAST, ..Message::default() };
-    node.shard(0).push_raft(from_leader(heartbeat));
+    shard::push_raft(&node.shard(0), from_leader(heartbeat));
     wait_applied(&node, LAST).await
 }
 
@@ -123,10 +127,10 @@ const RESPONSE_TIME_MAX: Duration = Duration::from_millis(500);
 /// and it must eventually apply the committed ones.
 pub(crate) async fn respond_during_ingest<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
     let shard = node.shard(0);
-    shard.ingest(snapshot(FIRST, TERM)).await.map_err(|error| error.to_string())?;
+    shard::snapshot::install_snapshot(&shard, snapshot(FIRST, TERM)).await.map_err(|error| error.to_string())?;
     wait_applied(&node, FIRST).await?;
     let name = format!("neighbour.{}", Cf::Default.name());
-    let (engine, path) = (shard.engine.clone(), shard.snap_dir.join(&name));
+    let (engine, path) = (shard.ctx.engine.clone(), shard.ctx.snap_dir.join(&name));
     let entries = vec![(Bytes::from(base::keys::data_key(b"n")), Bytes::from_static(b"value"))];
     let built = executor::blocking(Class::Background, move || engine.build_sst(Cf::Default, &path, entries)).await;
     built.map_err(|error| error.to_string())?;
@@ -136,21 +140,28 @@ pub(crate) async fn respond_during_ingest<S: Backend>(node: RunningNode<S>) -> R
         (neighbour.id, neighbour.start_key, neighbour.end_key) = (REGION.0 + 1, "m".into(), Bytes::new());
     }
     let ingesting = shard.clone();
-    let ingest = executor::spawn_local(Class::Background, async move { ingesting.ingest(record).await });
+    let ingest =
+        executor::spawn_local(
+            Class::Background,
+            async move { shard::snapshot::install_snapshot(&ingesting, record).await },
+        );
 
     let (started, mut index, mut longest) = (executor::now(), FIRST, Duration::ZERO);
     while !ingest.is_done() {
-        let (appended_at, sent) = (executor::now(), shard.metrics.raft_sent_total.get());
-        shard.push_raft(from_leader(Message {
-            msg_type: MessageType::MsgAppend as i32,
-            index,
-            log_term: TERM,
-            commit: index,
-            entries: vec![Entry { index: index + 1, term: TERM, ..Entry::default() }],
-            ..Message::default()
-        }));
+        let (appended_at, sent) = (executor::now(), shard.ctx.metrics.raft_sent_total.get());
+        shard::push_raft(
+            &shard,
+            from_leader(Message {
+                msg_type: MessageType::MsgAppend as i32,
+                index,
+                log_term: TERM,
+                commit: index,
+                entries: vec![Entry { index: index + 1, term: TERM, ..Entry::default() }],
+                ..Message::default()
+            }),
+        );
         index += 1;
-        while shard.metrics.raft_sent_total.get() == sent {
+        while shard.ctx.metrics.raft_sent_total.get() == sent {
             executor::sleep(Duration::from_millis(1)).await;
         }
         longest = longest.max(executor::now().since(appended_at));
@@ -191,8 +202,10 @@ pub(crate) async fn keep_vote_after_initialization<S: Backend>(node: RunningNode
     if request_vote(&node, VOTE_TERM, PeerId(LEADER)).await {
         return Err("the peer voted twice in a term".into());
     }
-    node.shard(1).ingest(snapshot(FIRST, TERM)).await.map_err(|error| error.to_string())?;
-    let state = node.shard(1).hard_state(REGION).map(|state| (state.term, PeerId(state.vote)));
+    shard::snapshot::install_snapshot(&node.shard(1), snapshot(FIRST, TERM))
+        .await
+        .map_err(|error| error.to_string())?;
+    let state = shard::status::hard_state(&node.shard(1), REGION).map(|state| (state.term, PeerId(state.vote)));
     if state != Some((VOTE_TERM, CANDIDATE)) {
         return Err(format!("the peer was initialized with {state:?}"));
     }
@@ -208,7 +221,7 @@ fn start_migration<S: Backend>(node: &RunningNode<S>) -> Task<Result<(), Migrati
         node.host.clone(),
         MigrationTicket { region: REGION, source: ShardId(0), target: ShardId(1), migration_number: 1 },
     );
-    executor::spawn_local(Class::Background, async move { moves::migrate(&host, &ticket, true).await })
+    executor::spawn_local(Class::Background, async move { migration::migrate(&host, &ticket, true).await })
 }
 
 /// Appends an entry during a migration, after the pre-copy has reached the target shard. The entry must not be lost.
@@ -218,11 +231,11 @@ pub(crate) async fn append_during_precopy<S: Backend>(node: RunningNode<S>) -> R
         value: "1".into(),
     };
     let data = ApplyingRecord { pairs: vec![old], ..snapshot(FIRST, TERM - 1) };
-    node.shard(0).ingest(data).await.map_err(|error| error.to_string())?;
+    shard::snapshot::install_snapshot(&node.shard(0), data).await.map_err(|error| error.to_string())?;
     wait_applied(&node, FIRST).await?;
     let migration = start_migration(&node);
     let is_copied = || {
-        let copy = node.shard(1).engine.snapshot().get(Cf::Default, &base::keys::data_key(b"kept"), Tier::Disk);
+        let copy = node.shard(1).ctx.engine.snapshot().get(Cf::Default, &base::keys::data_key(b"kept"), Tier::Disk);
         copy.is_ok_and(|value| value.is_some())
     };
     while !is_copied() {
@@ -239,14 +252,17 @@ pub(crate) async fn append_during_precopy<S: Backend>(node: RunningNode<S>) -> R
     };
     let new = WriteOp::Put { cf: CfName::Default, key: "late", value: "2" };
     let data = encode_write(&header, &[new]);
-    node.shard(0).push_raft(from_leader(Message {
-        msg_type: MessageType::MsgAppend as i32,
-        index: FIRST,
-        log_term: TERM - 1,
-        commit: FIRST + 1,
-        entries: vec![Entry { index: FIRST + 1, term: TERM, data, ..Entry::default() }],
-        ..Message::default()
-    }));
+    shard::push_raft(
+        &node.shard(0),
+        from_leader(Message {
+            msg_type: MessageType::MsgAppend as i32,
+            index: FIRST,
+            log_term: TERM - 1,
+            commit: FIRST + 1,
+            entries: vec![Entry { index: FIRST + 1, term: TERM, data, ..Entry::default() }],
+            ..Message::default()
+        }),
+    );
     migration.await.map_err(|error| error.to_string())?;
     let found = node.regions()?;
     let region = found.get(&REGION.0).ok_or("the region is gone")?;
@@ -267,11 +283,13 @@ pub(crate) async fn respect_lease_after_migration<S: Backend>(
     node: RunningNode<S>,
     silence: Duration,
 ) -> Result<(), String> {
-    node.shard(0).ingest(snapshot(FIRST, TERM)).await.map_err(|error| error.to_string())?;
+    shard::snapshot::install_snapshot(&node.shard(0), snapshot(FIRST, TERM))
+        .await
+        .map_err(|error| error.to_string())?;
     wait_applied(&node, FIRST).await?;
     let last_heartbeat = executor::now();
     let heartbeat = Message { msg_type: MessageType::MsgHeartbeat as i32, commit: FIRST, ..Message::default() };
-    node.shard(0).push_raft(from_leader(heartbeat));
+    shard::push_raft(&node.shard(0), from_leader(heartbeat));
     executor::sleep(silence).await;
     start_migration(&node).await.map_err(|error| error.to_string())?;
     let latest = executor::now().since(last_heartbeat).max(ELECTION) + Duration::from_millis(100);
@@ -282,10 +300,12 @@ pub(crate) async fn respect_lease_after_migration<S: Backend>(
             log_term: TERM,
             ..Message::default()
         };
-        node.shard(1).push_raft(raft_message(CANDIDATE.0, VOTE_TERM, vote_request));
+        shard::push_raft(&node.shard(1), raft_message(CANDIDATE.0, VOTE_TERM, vote_request));
         executor::sleep(Duration::from_millis(10)).await;
-        let (vote, since) =
-            (node.shard(1).hard_state(REGION).map(|state| state.vote), executor::now().since(last_heartbeat));
+        let (vote, since) = (
+            shard::status::hard_state(&node.shard(1), REGION).map(|state| state.vote),
+            executor::now().since(last_heartbeat),
+        );
         match vote == Some(CANDIDATE.0) {
             true if since < LEASE => return Err(format!("the peer voted after {since:?}")),
             true => return Ok(()),

@@ -17,11 +17,11 @@ use executor::sim::{Sim, SimConfig, SimNode};
 use mvcc::Cf;
 use proto::kvrpcpb;
 use raftlog::LogConfig;
-use shard::directory::{Claim, RegionMap, merge_tombstones};
 use shard::{
-    Acceptance, Control, CoreHost, CoreMessage, CoreOutlet, InjectedBug, Opened, RaftClient, Shard, ShardConfig,
-    inspect_corruption, moves, open,
+    Acceptance, Control, CoreHost, CoreMessage, InjectedBug, Opened, RaftClient, Shard, ShardConfig, ShardEvent,
+    inspect_corruption, migration, open,
 };
+use shard::{Claim, RegionMap, merge_tombstones};
 
 use super::crash_points::{CrashHook, Steps};
 use super::model::{Model, Region};
@@ -333,16 +333,12 @@ impl<S: Backend> RunningNode<S> {
         let (sender, receiver) = executor::mailbox(1024);
         let host = CoreHost::new(CoreId(0), crate::single_node::node_shared(STORE, vec![sender]));
         let failure: Rc<RefCell<Option<String>>> = Rc::default();
-        let outlet = {
+        let environment = {
             let failure = failure.clone();
-            let on_failure = Rc::new(move |shard: ShardId, why: String| {
-                failure.borrow_mut().get_or_insert(format!("shard {shard}: {why}"));
-            });
-            Rc::new(CoreOutlet {
-                host: Rc::downgrade(&host),
-                on_failure,
-                on_leader: Rc::new(|_, _, _| {}),
-                raft_client: RaftClient::default(),
+            shard::core_environment(&host, RaftClient::default(), move |shard, event| {
+                if let ShardEvent::Failed(why) = event {
+                    failure.borrow_mut().get_or_insert(format!("shard {shard}: {why}"));
+                }
             })
         };
         let mut opened = Vec::new();
@@ -351,7 +347,7 @@ impl<S: Backend> RunningNode<S> {
             let (log_dir, snap_dir) = (PathBuf::from(format!("/log-{shard}")), shared.backend.snap_dir(shard));
             let (config, log) = (shared.config.clone(), shared.log.clone());
             let result =
-                open(shard, STORE, engine.clone(), &log_dir, &snap_dir, config, log, outlet.clone(), seed).await;
+                open(shard, STORE, engine.clone(), &log_dir, &snap_dir, config, log, environment.clone(), seed).await;
             let shard = result.map_err(|error| error.to_string())?;
             if let Some(damage) = &shard.corruption {
                 return Err(format!("corrupt log: {damage:?}"));
@@ -377,7 +373,7 @@ impl<S: Backend> RunningNode<S> {
         };
         executor::spawn_local(executor::Class::Foreground, host.clone().run_mailbox(receiver, handler));
         for shard in opened {
-            let id = shard.shard.id;
+            let id = shard.shard.ctx.id;
             let to_erase: Vec<RegionId> = erase.iter().filter(|(on, _)| *on == id).map(|(_, region)| *region).collect();
             host.add_shard(shard.start(&to_erase).await.map_err(|error| error.to_string())?);
         }
@@ -396,7 +392,7 @@ impl<S: Backend> RunningNode<S> {
                 return Err(why);
             }
             let rejection = self.host.shards().iter().find_map(|shard| {
-                let regions = shard.describe(CoreId(0)).regions;
+                let regions = shard::status::describe(shard, CoreId(0)).regions;
                 regions.iter().find_map(|region| {
                     let meta = shard.region_by_id(RegionId(region.id))?;
                     shard.region(&context(&meta)).err().map(|error| format!("region {}: {error}", region.id))
@@ -433,8 +429,9 @@ impl<S: Backend> RunningNode<S> {
     pub(crate) fn record_hard_states(&self) -> Result<(), String> {
         let mut model = self.shared.model.borrow_mut();
         for shard in self.host.shards() {
-            for region in shard.describe(CoreId(0)).regions {
-                let state = shard.hard_state(RegionId(region.id)).ok_or("a region has no hard state")?;
+            for region in shard::status::describe(&shard, CoreId(0)).regions {
+                let state =
+                    shard::status::hard_state(&shard, RegionId(region.id)).ok_or("a region has no hard state")?;
                 model.check_hard_state(region.id, region.peer, state, true)?;
                 model.record_hard_state(region.id, region.peer, state);
             }
@@ -451,11 +448,11 @@ fn check_hard_states<S: Backend>(
     let model = shared.model.borrow();
     for shard in opened {
         let shard = &shard.shard;
-        for region in shard.describe(CoreId(0)).regions {
-            if erase.contains(&(shard.id, RegionId(region.id))) {
+        for region in shard::status::describe(shard, CoreId(0)).regions {
+            if erase.contains(&(shard.ctx.id, RegionId(region.id))) {
                 continue;
             }
-            let state = shard.hard_state(RegionId(region.id)).ok_or("a region has no hard state")?;
+            let state = shard::status::hard_state(shard, RegionId(region.id)).ok_or("a region has no hard state")?;
             model.check_hard_state(region.id, region.peer, state, false)?;
         }
     }
@@ -473,37 +470,32 @@ pub(crate) fn context(region: &proto::metapb::Region) -> kvrpcpb::Context {
 }
 
 fn handle_migration(host: &Rc<CoreHost>, control: Control) {
-    if let Control::MigrationPrepare { .. }
-    | Control::MigrationCancel { .. }
-    | Control::MigrationData { .. }
-    | Control::MigrationFlush { .. }
-    | Control::MigrationInstall { .. }
-    | Control::MigrationActivate { .. } = control
-    {
-        moves::handle(host, control);
+    if let Control::Migration(message) = control {
+        migration::handle(host, message);
     }
 }
 
 /// Returns all regions of a shard with their data. Fails if a key belongs to none of them.
 fn regions_of(shard: &Shard) -> Result<Vec<Region>, String> {
     let mut regions = Vec::new();
-    for description in shard.describe(CoreId(0)).regions {
+    for description in shard::status::describe(shard, CoreId(0)).regions {
         let meta = shard.region_by_id(RegionId(description.id)).ok_or("a region has no metadata")?;
         regions.push(Region {
             meta: (*meta).clone(),
-            shard: shard.id.0,
+            shard: shard.ctx.id.0,
             move_number: description.moves,
             data: Default::default(),
         });
     }
-    let snapshot = shard.engine.snapshot();
+    let snapshot = shard.ctx.engine.snapshot();
     for cf in Cf::DATA {
         let mut iter = snapshot.iter(cf, b"", b"", Tier::Disk, false);
         let mut entry = iter.first().map_err(|error| error.to_string())?;
         while let Some((key, value)) = entry {
             let key = base::keys::origin_key(key).ok_or("a key lacks the data prefix")?;
             let owner = regions.iter_mut().find(|region| region.contains(key));
-            let owner = owner.ok_or_else(|| format!("{} of shard {} is in no region", key.escape_ascii(), shard.id))?;
+            let owner =
+                owner.ok_or_else(|| format!("{} of shard {} is in no region", key.escape_ascii(), shard.ctx.id))?;
             owner.data[cf.index()].insert(key.to_vec(), value.to_vec());
             entry = iter.next().map_err(|error| error.to_string())?;
         }

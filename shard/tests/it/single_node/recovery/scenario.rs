@@ -12,9 +12,9 @@ use futures_util::future::join_all;
 use mvcc::{Cf, Modify};
 use proto::raft_serverpb::KeyValue;
 use proto::{metapb, raft_cmdpb};
-use shard::directory::MigrationTicket;
-use shard::moves;
-use shard::records::{ApplyingRecord, PeerRecord};
+use shard::MigrationTicket;
+use shard::migration;
+use shard::{ApplyingRecord, PeerRecord};
 use shard::{RegionError, WriteResponse};
 
 use super::crash_points::Steps;
@@ -38,7 +38,7 @@ pub(crate) async fn run<S: Backend>(
     workload.node.check()?;
     if plan.close {
         for shard in workload.node.host.shards() {
-            shard.close().await;
+            shard::close(&shard).await;
         }
         shared.record_event("close");
     }
@@ -218,7 +218,7 @@ impl<S: Backend> Workload<S> {
         after.push(rest);
         let (shard, meta) = (self.node.shard(parent.shard), parent.meta.clone());
         let op_id = self.start_op(vec![parent], after);
-        shard.split(&meta, requests).await.map_err(|error| format!("split: {error}"))?;
+        shard::admin::propose_split(&shard, &meta, requests).await.map_err(|error| format!("split: {error}"))?;
         self.finish_op(op_id, "split")
     }
 
@@ -227,14 +227,14 @@ impl<S: Backend> Workload<S> {
         let shard = self.node.shard(region.shard);
         let (id, peer) = (RegionId(region.id()), PeerId(region.peer()));
         if self.prng.one_in(4) {
-            let error = shard.destroy(id, PeerId(peer.0 + 1)).await;
+            let error = shard::lifecycle::destroy_peer(&shard, id, PeerId(peer.0 + 1)).await;
             let expected = RegionError::MismatchPeerId { region: id, request: PeerId(peer.0 + 1), actual: peer };
             if error != Err(expected) {
                 return Err(format!("destroying the wrong peer of {id} returned: {error:?}"));
             }
         }
         let op_id = self.start_op(vec![region], vec![]);
-        shard.destroy(id, peer).await.map_err(|error| format!("destroy: {error}"))?;
+        shard::lifecycle::destroy_peer(&shard, id, peer).await.map_err(|error| format!("destroy: {error}"))?;
         self.finish_op(op_id, "destroy")
     }
 
@@ -304,7 +304,7 @@ impl<S: Backend> Workload<S> {
         let region = self.region(id, start, end);
         let (shard, meta) = (self.node.shard(region.shard), region.meta.clone());
         let op_id = self.start_op(vec![], vec![region]);
-        shard.create(meta).await.map_err(|error| format!("create: {error}"))?;
+        shard::lifecycle::create_peer(&shard, meta).await.map_err(|error| format!("create: {error}"))?;
         self.finish_op(op_id, "create")
     }
 
@@ -312,7 +312,7 @@ impl<S: Backend> Workload<S> {
     async fn replace(&mut self) -> Result<(), String> {
         let Some(before) = self.idle_region() else { return Ok(()) };
         let shard = self.node.shard(before.shard);
-        let descriptions = shard.describe(base::CoreId(0)).regions;
+        let descriptions = shard::status::describe(&shard, base::CoreId(0)).regions;
         let current = descriptions.iter().find(|r| r.id == before.id()).ok_or("the region is described")?;
         let (index, term) = (current.applied_index + self.prng.range(1, 10), current.term + self.prng.below(2));
         let mut after = before.clone();
@@ -361,12 +361,12 @@ impl<S: Backend> Workload<S> {
                 continue;
             }
             let name = format!("{}.{}", self.node.shared.model.borrow_mut().next_id(), cf.name());
-            let path = shard.snap_dir.join(&name);
+            let path = shard.ctx.snap_dir.join(&name);
             let entries: Vec<(Bytes, Bytes)> = data
                 .iter()
                 .map(|(key, value)| (base::keys::data_key(key).into(), Bytes::copy_from_slice(value)))
                 .collect();
-            let engine = shard.engine.clone();
+            let engine = shard.ctx.engine.clone();
             let built = executor::blocking(Class::Background, move || engine.build_sst(cf, &path, entries)).await;
             built.map_err(|error| format!("build SST: {error}"))?;
             files.push(name);
@@ -382,8 +382,8 @@ impl<S: Backend> Workload<S> {
         };
         let record = ApplyingRecord { peer: Some(home), files, pairs };
         let op_id = self.start_op(before.into_iter().collect(), vec![after]);
-        shard.ingest(record).await.map_err(|error| format!("{event}: {error}"))?;
-        let left = shard.engine.external_ssts(&shard.snap_dir).map_err(|error| error.to_string())?;
+        shard::snapshot::install_snapshot(&shard, record).await.map_err(|error| format!("{event}: {error}"))?;
+        let left = shard.ctx.engine.external_ssts(&shard.ctx.snap_dir).map_err(|error| error.to_string())?;
         if !left.is_empty() {
             return Err(format!("leftover snapshot SSTs: {left:?}"));
         }
@@ -406,7 +406,7 @@ impl<S: Backend> Workload<S> {
             migration_number: after.move_number,
         };
         let op_id = self.start_op(vec![before], vec![after]);
-        moves::migrate(&self.node.host, &ticket, true).await.map_err(|error| format!("migrate: {error}"))?;
+        migration::migrate(&self.node.host, &ticket, true).await.map_err(|error| format!("migrate: {error}"))?;
         self.finish_op(op_id, "migrate")
     }
 
@@ -420,12 +420,13 @@ impl<S: Backend> Workload<S> {
         let id = tombstones[self.prng.below(tombstones.len() as u64) as usize];
         let mut region = self.region(id, start, end);
         // Only the shard that destroyed the peer has its tombstone. In a real node, the coordinator covers the others.
-        let find_tombstone =
-            |shard: u32| Some((self.node.shard(shard), self.node.shard(shard).tombstone_peer(RegionId(id))?));
+        let find_tombstone = |shard: u32| {
+            Some((self.node.shard(shard), shard::lifecycle::tombstone_peer(&self.node.shard(shard), RegionId(id))?))
+        };
         let (shard, peer) =
             (0..SHARDS).find_map(find_tombstone).ok_or_else(|| format!("no shard has a tombstone for region {id}"))?;
         region.meta.peers[0].id = peer.0;
-        let rejection = shard.create(region.meta).await;
+        let rejection = shard::lifecycle::create_peer(&shard, region.meta).await;
         if rejection != Err(RegionError::StaleCommand) {
             return Err(format!("peer {peer} of region {id} was created again: {rejection:?}"));
         }

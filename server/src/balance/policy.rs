@@ -1,0 +1,201 @@
+//! The policy that balances load between a node's cores by migrating regions.
+//!
+//! ```text
+//!  every round: each region's load ─▶ moving average (half old, half new)
+//!  the same core is overloaded for several rounds
+//!     └▶ migrate the region to the idlest core that most lowers the higher of both loads; then cool down
+//! ```
+//!
+//! The policy is pure: the caller passes in the load and the time. It proposes one migration at a time, and only for a
+//! gain of at least 10%, so a single hot region stays in place.
+//!
+//! The region map balances region *counts*. It uses [`BalancePolicy::migration_cost`] to pick the least loaded region
+//! that does not overload the target, so neither balancer undoes the other's work.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::{CoreId, Instant, RegionId, ShardId};
+
+use shard::RegionLoad;
+
+/// Cooldown after a failed migration. An election finishes within this time.
+const FAILURE_COOLDOWN: Duration = Duration::from_secs(2);
+
+/// Settings of [`BalancePolicy`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BalanceConfig {
+    /// Interval between rounds; zero disables load balancing. Each round visits the regions of every core.
+    pub interval: Duration,
+    /// Consecutive rounds for which the same core must be overloaded. Shorter bursts end before a migration would.
+    pub rounds: u32,
+    /// Overload threshold in percent of the mean core load. Latency suffers from saturation, not from imbalance, so a
+    /// small excess is not worth a copy.
+    pub overload_percent: u64,
+    /// Node load per round below which nothing migrates. The default is about 1,000 requests per second.
+    pub load_min: u64,
+    /// How long a migrated region stays in place.
+    pub cooldown: Duration,
+}
+
+impl Default for BalanceConfig {
+    fn default() -> BalanceConfig {
+        BalanceConfig {
+            interval: Duration::from_secs(2),
+            rounds: 5,
+            overload_percent: 130,
+            load_min: 2000,
+            cooldown: Duration::from_secs(60),
+        }
+    }
+}
+
+/// A proposed migration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MigrationPlan {
+    /// The region to migrate.
+    pub region: RegionId,
+    /// The destination shard.
+    pub target: ShardId,
+}
+
+/// Tracks the load of a node's cores and proposes migrations.
+#[derive(Debug, Default)]
+pub struct BalancePolicy {
+    config: BalanceConfig,
+    /// The shards that take part in migrations, with their cores.
+    shard_cores: BTreeMap<ShardId, CoreId>,
+    regions: BTreeMap<RegionId, (ShardId, u64)>,
+    /// The load per core, and in total.
+    loads: BTreeMap<CoreId, u64>,
+    total: u64,
+    /// The overloaded core, and for how many rounds it has been overloaded.
+    overloaded: Option<(CoreId, u32)>,
+    /// When each region's cooldown ends.
+    cooldowns: BTreeMap<RegionId, Instant>,
+}
+
+impl BalancePolicy {
+    /// Creates a policy without history. `shard_cores` lists the shards that take part in migrations, with their cores.
+    pub fn new(config: BalanceConfig, shard_cores: impl IntoIterator<Item = (ShardId, CoreId)>) -> BalancePolicy {
+        BalancePolicy { config, shard_cores: shard_cores.into_iter().collect(), ..BalancePolicy::default() }
+    }
+
+    /// Adds the load since the last round, and returns a migration if one is due. `may_migrate` returns false for
+    /// regions that are pinned to their shard.
+    ///
+    /// Runs on core 0, in time linear in the number of recently active regions.
+    pub fn run_round(
+        &mut self,
+        now: Instant,
+        samples: &[RegionLoad],
+        may_migrate: impl Fn(RegionId) -> bool,
+    ) -> Option<MigrationPlan> {
+        self.update_loads(samples);
+        self.cooldowns.retain(|_, until| now < *until);
+        let Some(core) = self.overloaded_core() else {
+            self.overloaded = None;
+            return None;
+        };
+        let rounds = self.overloaded.filter(|(before, _)| *before == core).map_or(1, |(_, rounds)| rounds + 1);
+        self.overloaded = Some((core, rounds));
+        if rounds < self.config.rounds {
+            return None;
+        }
+        let plan = self.best_migration(core, may_migrate)?;
+        self.overloaded = None;
+        self.record_migration(now, plan.region);
+        Some(plan)
+    }
+
+    /// Starts the cooldown of a region that migrates for any reason.
+    pub fn record_migration(&mut self, now: Instant, region: RegionId) {
+        self.start_cooldown(now, region, self.config.cooldown);
+    }
+
+    /// Starts a short cooldown after a failed migration, so that other regions are tried first.
+    pub fn record_failure(&mut self, now: Instant, region: RegionId) {
+        self.start_cooldown(now, region, FAILURE_COOLDOWN);
+    }
+
+    fn start_cooldown(&mut self, now: Instant, region: RegionId, cooldown: Duration) {
+        self.cooldowns.retain(|_, until| now < *until);
+        self.cooldowns.insert(region, now + cooldown);
+    }
+
+    /// Returns the load that `region` would add to `target`, or `None` if it is cooling down or would overload it.
+    pub fn migration_cost(&self, now: Instant, region: RegionId, target: ShardId) -> Option<u64> {
+        if self.cooldowns.get(&region).is_some_and(|until| now < *until) {
+            return None;
+        }
+        let region_load = self.regions.get(&region).map_or(0, |(_, region_load)| *region_load);
+        let is_idle = region_load == 0 || self.total < self.config.load_min;
+        let Some(load) = self.shard_cores.get(&target).and_then(|core| self.loads.get(core)).filter(|_| !is_idle)
+        else {
+            return Some(region_load);
+        };
+        (!self.is_overloaded(load + region_load)).then_some(region_load)
+    }
+
+    /// Averages each region's old and new load. A region without history takes its new load.
+    fn update_loads(&mut self, samples: &[RegionLoad]) {
+        let mut sums: BTreeMap<RegionId, (ShardId, u64)> = BTreeMap::new();
+        for sample in samples {
+            // A region that has migrated during the round is counted on both shards.
+            let sum = sums.entry(sample.region).or_default();
+            *sum = (sample.shard, sum.1 + sample.load);
+        }
+        let known = std::mem::take(&mut self.regions);
+        for (region, (shard, before)) in &known {
+            let (shard, new) = sums.get(region).copied().unwrap_or((*shard, 0));
+            sums.insert(*region, (shard, (before + new) / 2));
+        }
+        sums.retain(|_, (_, region_load)| *region_load > 0);
+        self.regions = sums;
+        self.loads = self.shard_cores.values().map(|core| (*core, 0)).collect();
+        for (shard, region_load) in self.regions.values() {
+            if let Some(load) = self.shard_cores.get(shard).and_then(|core| self.loads.get_mut(core)) {
+                *load += region_load;
+            }
+        }
+        self.total = self.loads.values().sum();
+    }
+
+    fn is_overloaded(&self, load: u64) -> bool {
+        let (load, total, cores) = (u128::from(load), u128::from(self.total), self.loads.len() as u128);
+        load * cores * 100 > total * u128::from(self.config.overload_percent)
+    }
+
+    /// Returns the busiest core if it is overloaded.
+    fn overloaded_core(&self) -> Option<CoreId> {
+        let (core, load) = self.loads.iter().max_by_key(|(core, load)| (**load, std::cmp::Reverse(**core)))?;
+        (self.total >= self.config.load_min && self.is_overloaded(*load)).then_some(*core)
+    }
+
+    fn best_migration(&self, from: CoreId, may_migrate: impl Fn(RegionId) -> bool) -> Option<MigrationPlan> {
+        let (to, low) = self.loads.iter().min_by_key(|(core, load)| (**load, **core))?;
+        let high = self.loads.get(&from)?;
+        let after = |region_load: u64| (high - region_load).max(low + region_load);
+        let candidates = self.regions.iter().filter(|(region, (shard, region_load))| {
+            *region_load > 0
+                && self.shard_cores.get(shard) == Some(&from)
+                && !self.cooldowns.contains_key(region)
+                && may_migrate(**region)
+        });
+        let (region, (_, region_load)) =
+            candidates.min_by_key(|(region, (_, region_load))| (after(*region_load), **region))?;
+        if after(*region_load) * 10 > high * 9 {
+            return None;
+        }
+        Some(MigrationPlan { region: *region, target: self.idlest_shard(*to)? })
+    }
+
+    /// Returns the least loaded shard of `core`.
+    fn idlest_shard(&self, core: CoreId) -> Option<ShardId> {
+        let load_of = |id: ShardId| -> u64 {
+            self.regions.values().filter(|(shard, _)| *shard == id).map(|(_, load)| load).sum()
+        };
+        let shards = self.shard_cores.iter().filter(|(_, owner)| **owner == core).map(|(shard, _)| *shard);
+        shards.min_by_key(|shard| (load_of(*shard), *shard))
+    }
+}

@@ -1,0 +1,3 @@
+//! The integration tests of `server`.
+
+mod balance_scripts;

@@ -1,0 +1,335 @@
+//! Region merge: the target region takes over the range of its neighbour, the source, which is destroyed.
+//!
+//! ```text
+//!  source's leader                 every node                          target's leader
+//!  wait for all followers,
+//!  refuse requests, drain
+//!  ── PrepareMerge ──────────────▶ freeze the source; migrate it to
+//!                                  the target's shard if necessary
+//!                                  source and target are co-located ─▶ ── CommitMerge ──┐
+//!                                  the target pauses at the entry ◀─────────────────────┘
+//!                                  the source applies up to PrepareMerge
+//!                                  flush ─▶ record `commit merge` ─▶ the target has the range
+//!                                  and resumes; the source leaves a tombstone
+//! ```
+//!
+//! PrepareMerge is proposed only when every follower has the whole log, and is valid only at the very next index. So a
+//! peer can lack no entry but PrepareMerge itself, which changes no data. Unlike TiKV's, CommitMerge therefore carries
+//! no source entries, and a source whose log stayed on another shard can still be merged.
+//!
+//! Both peers are then in one engine, so no data is copied: one record destroys the source and widens the target. The
+//! record discards the source's log, and the preceding flush ensures that no replay needs it.
+//!
+//! PrepareMerge names the target's epoch, and CommitMerge is valid only in that epoch. If the target changes first, the
+//! source's leader proposes RollbackMerge. The proof must come from the target's peer on the same node, which must have
+//! applied its log without a gap since that epoch, because a snapshot could hide the merge. The tombstone of a target
+//! that was itself merged away is proof too: its own merge waited for every source that it absorbed.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::RegionId;
+use executor::Class;
+use proto::raft_cmdpb::AdminCmdType;
+use proto::raft_serverpb::MergeState;
+use proto::{metapb, raft_cmdpb};
+use raftstore::command;
+use raftstore::epoch::epoch_of;
+
+use crate::locks::persist::persist_locks;
+use crate::peer::checks::epoch_not_match;
+use crate::peer::meta::PeerMeta;
+use crate::peer::proposal::{Proposal, header};
+use crate::peer::state::{PeerState, Phase};
+use crate::raft::transfer_leader::step_transfer;
+use crate::state::input::MergeInput;
+use crate::state::peer_table::PeersMut;
+use crate::state::shard::Shard;
+use crate::types::context::ShardEvent;
+use crate::types::error::RegionError;
+use crate::types::injected_bug::InjectedBug;
+use crate::types::ready::ReadyBatch;
+
+/// How long the source's leader keeps serving and waits for its followers before it abandons the merge.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Entries that a follower may lag and still count as caught up.
+const CATCH_UP_LAG_MAX: u64 = 64;
+
+/// How long the leader refuses requests until all followers have the whole log. client-rust retries for about 1.5 s.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(300);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Ticks between two checks of a prepared merge.
+const CHECK_TICKS: u32 = 5;
+
+/// Checks after which a source leader that cannot decide on a rollback transfers its leadership.
+const CHECKS_BEFORE_TRANSFER: u32 = 20;
+
+/// Checks after which a source leader requests the target's leadership. The source's keys are unavailable meanwhile.
+const CHECKS_BEFORE_RECLAIM: u32 = 3;
+
+fn follower_lagging() -> RegionError {
+    RegionError::ServerIsBusy { reason: "a follower is behind".into(), backoff_ms: 1000 }
+}
+
+/// Returns whether the target's local peer proves that no CommitMerge for `state` was or will be applied.
+fn must_roll_back(target: &PeerMeta, state: &MergeState) -> bool {
+    let expected = state.target.as_ref().map(epoch_of).unwrap_or_default();
+    let (version, conf_ver) = (target.version(), target.conf_ver());
+    let has_changed = version > expected.version || conf_ver > expected.conf_ver;
+    // An unchanged version rules out a merge. Otherwise the peer must have applied every entry since that version.
+    has_changed && (version == expected.version || target.began_version <= expected.version)
+}
+
+fn same_voters(one: &metapb::Region, other: &metapb::Region) -> bool {
+    let is_voter = |peer: &metapb::Peer| peer.role() == metapb::PeerRole::Voter;
+    let has = |store: u64| other.peers.iter().any(|peer| peer.store_id == store && is_voter(peer));
+    one.peers.len() == other.peers.len() && one.peers.iter().all(|peer| is_voter(peer) && has(peer.store_id))
+}
+
+/// Starts merging a region led by this shard into `target`. On return the source is frozen, and the merge is later
+/// committed or rolled back in the background.
+///
+/// # Errors
+/// [`RegionError::EpochNotMatch`] if `epoch` is stale; [`RegionError::StaleCommand`] if the regions cannot merge or
+/// merges are disabled; [`RegionError::ServerIsBusy`] if a follower lags; otherwise the same as for a write.
+pub(crate) async fn prepare_merge(
+    shard: &Shard,
+    region: RegionId,
+    epoch: &metapb::RegionEpoch,
+    target: metapb::Region,
+) -> Result<(), RegionError> {
+    if !shard.ctx.config.merges {
+        return Err(RegionError::StaleCommand);
+    }
+    wait_for_followers(shard, region, epoch, &target).await?;
+    persist_locks(shard, region).await?;
+    start_preparing_merge(shard, region, epoch, &target)?;
+    let outcome = match drain(shard, region, epoch, &target).await {
+        Ok(data) => shard.propose(region, Proposal::Admin(data)).await.map(drop),
+        Err(error) => Err(error),
+    };
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
+        peer.merging.preparing = false;
+    }
+    outcome
+}
+
+fn followers_have(shard: &Shard, peer: &PeerState, index: u64) -> bool {
+    peer.followers_have(index) || shard.ctx.config.is_injected(InjectedBug::MergeWithoutCatchUp)
+}
+
+/// Waits until no follower lags far behind.
+async fn wait_for_followers(
+    shard: &Shard,
+    region: RegionId,
+    epoch: &metapb::RegionEpoch,
+    target: &metapb::Region,
+) -> Result<(), RegionError> {
+    let started = executor::now();
+    loop {
+        {
+            let peers = shard.peers.borrow();
+            let peer = check_merge_source(shard, &peers, region, epoch, target)?;
+            if followers_have(shard, peer, peer.raft.last_index().saturating_sub(CATCH_UP_LAG_MAX)) {
+                return Ok(());
+            }
+        }
+        if executor::now().since(started) > CATCH_UP_TIMEOUT {
+            return Err(follower_lagging());
+        }
+        executor::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the source's peer if it can be merged into `target`.
+fn check_merge_source<'a>(
+    shard: &Shard,
+    peers: &'a BTreeMap<RegionId, PeerState>,
+    region: RegionId,
+    epoch: &metapb::RegionEpoch,
+    target: &metapb::Region,
+) -> Result<&'a PeerState, RegionError> {
+    let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
+    if !peer.can_serve() || peer.phase != Phase::Serving {
+        return Err(RegionError::NotLeader { region, leader: peer.leader_peer() });
+    }
+    shard.check_writable(peer)?;
+    if epoch_of(&peer.meta.region) != *epoch {
+        return Err(epoch_not_match(&peer.meta, vec![(*peer.meta.region).clone()]));
+    }
+    let source = raftstore::merge::prepare(&peer.meta.region);
+    let is_valid = same_voters(&source, target) && raftstore::merge::commit(&source, target).is_ok();
+    if !is_valid || target.is_in_flashback {
+        return Err(RegionError::StaleCommand);
+    }
+    Ok(peer)
+}
+
+fn start_preparing_merge(
+    shard: &Shard,
+    region: RegionId,
+    epoch: &metapb::RegionEpoch,
+    target: &metapb::Region,
+) -> Result<(), RegionError> {
+    let mut peers = shard.peers.borrow_mut();
+    check_merge_source(shard, &peers, region, epoch, target)?;
+    if let Some(peer) = peers.get_mut(&region) {
+        // Only reads that have already started may finish.
+        peer.merging.preparing = true;
+        peer.lease.revoke();
+    }
+    Ok(())
+}
+
+/// Waits until all proposals are applied and every follower has the whole log. Returns the encoded PrepareMerge.
+async fn drain(
+    shard: &Shard,
+    region: RegionId,
+    epoch: &metapb::RegionEpoch,
+    target: &metapb::Region,
+) -> Result<bytes::Bytes, RegionError> {
+    let started = executor::now();
+    loop {
+        {
+            let peer = &*shard.peers.find(region)?;
+            if !peer.is_leader() || !peer.role.readable || peer.phase != Phase::Serving {
+                return Err(RegionError::NotLeader { region, leader: peer.leader_peer() });
+            }
+            // A drained proposal may have been a conf change or a split.
+            if epoch_of(&peer.meta.region) != *epoch {
+                return Err(epoch_not_match(&peer.meta, vec![(*peer.meta.region).clone()]));
+            }
+            let last = peer.raft.last_index();
+            let is_drained = peer.proposals.waiting.is_empty() && peer.meta.applied_index == last;
+            if is_drained && followers_have(shard, peer, last) {
+                let request = raft_cmdpb::AdminRequest {
+                    cmd_type: AdminCmdType::PrepareMerge as i32,
+                    prepare_merge: Some(raft_cmdpb::PrepareMergeRequest {
+                        min_index: last + 1,
+                        target: Some(target.clone()),
+                    }),
+                    ..Default::default()
+                };
+                return Ok(command::encode_admin(&header(peer), request));
+            }
+        }
+        if executor::now().since(started) > DRAIN_TIMEOUT {
+            return Err(follower_lagging());
+        }
+        executor::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Runs on each tick, and periodically schedules a check of a source's prepared merge.
+pub(crate) fn tick_merge(shard: &Shard, region: RegionId, peer: &mut PeerState) {
+    if peer.meta.merge.is_none() || peer.phase != Phase::Serving {
+        return;
+    }
+    peer.merging.ticks += 1;
+    if peer.merging.ticks >= CHECK_TICKS || peer.raft.is_sole_voter() {
+        peer.merging.ticks = 0;
+        shard.inbox.push(MergeInput::Check(region));
+    }
+}
+
+/// Checks a prepared merge, and takes the next step if that falls to this node.
+pub(crate) fn check_merge(shard: &Rc<Shard>, region: RegionId, ready: &mut ReadyBatch) {
+    let mut peers = shard.peers.borrow_mut();
+    let Some(source) = peers.get(&region).filter(|peer| peer.phase == Phase::Serving) else { return };
+    let Some(state) = source.meta.merge.clone().filter(|_| !source.merging.proposed) else { return };
+    let expected = state.target.clone().unwrap_or_default();
+    let target_id = RegionId(expected.id);
+    let is_leader = source.is_leader() && source.role.readable;
+    // Send this even if they are co-located: it keeps the balancer from separating them during the merge.
+    shard.ctx.emit(ShardEvent::Colocate { source: region, target: target_id, version: epoch_of(&expected).version });
+    let Some(target) = peers.get(&target_id) else {
+        if is_leader {
+            // Without a peer of the target, this node cannot decide on a rollback.
+            count_undecided_check(shard, region, peers, ready);
+        }
+        return;
+    };
+    if epoch_of(&target.meta.region) == epoch_of(&expected) {
+        let can_propose = target.is_leader() && target.role.readable && target.phase == Phase::Serving;
+        if can_propose && target.merging.parked.is_empty() && !target.is_merging() {
+            let request = raft_cmdpb::AdminRequest {
+                cmd_type: AdminCmdType::CommitMerge as i32,
+                commit_merge: Some(raft_cmdpb::CommitMergeRequest {
+                    source: Some((*source.meta.region).clone()),
+                    commit: state.commit,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let data = command::encode_admin(&header(target), request);
+            peers.get_mut(&region).expect("the source was found above").merging.proposed = true;
+            propose_merge_step(shard, region, target_id, data);
+        } else if is_leader && !target.is_leader() {
+            // Lead the target from this node: on its leader's node the source may lag and get no more snapshots.
+            let source = peers.get_mut(&region).expect("the source was found above");
+            source.merging.checks += 1;
+            if source.merging.checks.is_multiple_of(CHECKS_BEFORE_RECLAIM) {
+                peers.get_mut(&target_id).expect("the target was found above").role.reclaim_ticks = 1;
+            }
+        }
+    } else if is_leader && must_roll_back(&target.meta, &state) {
+        propose_rollback(shard, region, peers.get_mut(&region).expect("the source was found above"), &state);
+    } else if is_leader {
+        count_undecided_check(shard, region, peers, ready);
+    }
+}
+
+/// Counts an undecided check, and periodically transfers the source's leadership so that another node can decide.
+fn count_undecided_check(shard: &Rc<Shard>, region: RegionId, mut peers: PeersMut<'_>, ready: &mut ReadyBatch) {
+    let source = peers.get_mut(&region).expect("the caller found the source");
+    source.merging.checks += 1;
+    if source.merging.checks.is_multiple_of(CHECKS_BEFORE_TRANSFER)
+        && let Some(transferee) = source.transferee()
+    {
+        drop(peers);
+        step_transfer(shard, region, transferee, ready);
+    }
+}
+
+/// Rolls back the prepared merge of `region`, because `target` was merged away without it.
+pub fn rollback_merge(shard: &Rc<Shard>, region: RegionId, target: RegionId) {
+    let mut peers = shard.peers.borrow_mut();
+    let Some(source) = peers.get_mut(&region).filter(|peer| peer.phase == Phase::Serving) else { return };
+    let Some(state) = source.meta.merge.clone().filter(|_| !source.merging.proposed) else { return };
+    let is_target = state.target.as_ref().is_some_and(|named| named.id == target.0);
+    if is_target && source.is_leader() && source.role.readable {
+        propose_rollback(shard, region, source, &state);
+    }
+}
+
+fn propose_rollback(shard: &Rc<Shard>, region: RegionId, source: &mut PeerState, state: &MergeState) {
+    let request = raft_cmdpb::AdminRequest {
+        cmd_type: AdminCmdType::RollbackMerge as i32,
+        rollback_merge: Some(raft_cmdpb::RollbackMergeRequest { commit: state.commit }),
+        ..Default::default()
+    };
+    source.merging.proposed = true;
+    propose_merge_step(shard, region, region, command::encode_admin(&header(source), request));
+}
+
+/// Proposes a merge step to region `to`, and allows the next check of source `region` once it has finished.
+fn propose_merge_step(shard: &Rc<Shard>, region: RegionId, to: RegionId, data: bytes::Bytes) {
+    let proposed = shard.propose(to, Proposal::Admin(data));
+    let shard = shard.clone();
+    executor::spawn_local(Class::Raft, async move {
+        if let Err(error) = proposed.await {
+            tracing::debug!(%region, %to, %error, "a merge proposal was refused");
+        }
+        shard.inbox.push(MergeInput::StepFinished(region));
+    });
+}
+
+pub(crate) fn step_merge_proposal_done(shard: &Shard, region: RegionId) {
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
+        peer.merging.proposed = false;
+    }
+}

@@ -1,0 +1,21 @@
+//! Admin commands: splits, merges, conf changes and flashbacks, and the PD operators that request them.
+
+pub(crate) mod conf_change;
+pub(crate) mod destroy_range;
+pub(crate) mod flashback;
+pub(crate) mod merge;
+pub(crate) mod merge_commit;
+pub(crate) mod operator;
+pub(crate) mod region_size;
+pub(crate) mod split;
+pub(crate) mod split_check;
+pub(crate) mod split_keys;
+
+pub use destroy_range::start_destroy_range;
+pub use flashback::{finish_flashback, prepare_flashback, write_flashback};
+pub use merge::rollback_merge;
+pub use merge_commit::merge_source_destroyed;
+pub use operator::spawn_operator;
+pub use split::{propose_split, split_at};
+pub use split_check::split_keys_inside;
+pub use split_keys::safe_bounds;

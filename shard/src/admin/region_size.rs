@@ -1,0 +1,94 @@
+//! Scans a region for its size and split keys, and applies the result.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::RegionId;
+use executor::Class;
+use futures_channel::oneshot;
+
+use crate::admin::split_check::scan_region;
+use crate::peer::meta::PeerMeta;
+use crate::peer::state::{PeerState, Phase};
+use crate::peer::stats::Measured;
+use crate::state::input::StatsInput;
+use crate::state::run_state::Background;
+use crate::state::shard::Shard;
+use crate::types::context::ShardEvent;
+use crate::types::metrics::add;
+
+/// Delay before the periodic check retries a failed scan.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Starts a scan of a region that may have grown large enough to split.
+pub(crate) fn measure_if_due(shard: &Rc<Shard>, peer: &mut PeerState) {
+    let (bytes, keys) = peer.activity.unmeasured;
+    let due = bytes >= shard.ctx.config.split_check_diff_bytes || keys >= (shard.ctx.config.region_max_keys / 8).max(1);
+    let large = peer.meta.approximate_bytes >= shard.ctx.config.region_max_bytes
+        || peer.meta.stats.write_records >= shard.ctx.config.region_max_keys;
+    if due && large && peer.phase == Phase::Serving {
+        drop(start_measuring(shard, peer));
+    }
+}
+
+/// Starts a scan unless one is running. The receiver gets the bytes read once the result is applied.
+pub(crate) fn start_measuring(shard: &Rc<Shard>, peer: &mut PeerState) -> oneshot::Receiver<u64> {
+    let (reply, receiver) = oneshot::channel();
+    if std::mem::replace(&mut peer.activity.measuring, true) {
+        return receiver;
+    }
+    peer.activity.unmeasured = (0, 0);
+    let (shard, config, before) = (shard.clone(), shard.ctx.config.clone(), Box::new(peer.meta.clone()));
+    let (snapshot, ttl, region) = (shard.ctx.engine.snapshot(), shard.ctx.engine.ttl(), before.region.clone());
+    executor::spawn_local(Class::Background, async move {
+        let work = move || scan_region(&snapshot, &region, &config, ttl.as_ref());
+        let result = executor::blocking(Class::Background, work).await;
+        shard.inbox.push(StatsInput::Measured { before, result, reply });
+    });
+    receiver
+}
+
+pub(crate) fn step_measured(
+    shard: &Shard,
+    before: &PeerMeta,
+    result: Result<Measured, String>,
+    reply: oneshot::Sender<u64>,
+) {
+    let region = before.region_id();
+    let mut peers = shard.peers.borrow_mut();
+    // A Raft snapshot or a migration replaces the peer's state, and the new one is not measuring.
+    let Some(peer) = peers.get_mut(&region).filter(|peer| peer.activity.measuring) else { return };
+    peer.activity.measuring = false;
+    let measured = match result {
+        Ok(measured) if peer.meta.version() == before.version() => measured,
+        Ok(_) => return shard.run_state.wake(Background::Maintenance),
+        Err(error) => {
+            peer.activity.checks.retry_at = executor::now() + RETRY_DELAY;
+            return tracing::warn!(%region, %error, "failed to measure a region");
+        }
+    };
+    add(&shard.ctx.metrics.measured_bytes_total, measured.bytes);
+    let reported = peer.reported_bytes(&shard.ctx);
+    peer.activity.checks.record_scan(before.stats.measured_bytes, &measured);
+    peer.meta.record_scan(&measured, before);
+    if peer.is_leader() && !measured.split_keys.is_empty() {
+        shard.ctx.emit(ShardEvent::SplitDue { region: (*peer.meta.region).clone(), keys: measured.split_keys });
+    } else if peer.is_leader() && peer.reported_bytes(&shard.ctx) != reported {
+        peer.report(&shard.ctx);
+    }
+    drop(peers);
+    save_stats(shard, region);
+    // Most callers do not wait.
+    let _ = reply.send(measured.bytes + measured.expired_bytes);
+}
+
+/// Writes a peer's statistics with its apply state. Call only between applies, when that state matches the engine.
+pub(crate) fn save_stats(shard: &Shard, region: RegionId) {
+    let mut batch = shard.ctx.engine.batch();
+    match shard.peers.borrow().get(&region) {
+        Some(peer) if peer.phase == Phase::Serving => peer.meta.put_applied(&mut batch),
+        _ => return,
+    }
+    // If this fails, the next apply writes them or reports the failure. A restart before that scans again.
+    let _ = shard.read_cache.write_through(&shard.ctx, batch);
+}

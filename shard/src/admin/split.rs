@@ -1,0 +1,88 @@
+//! Proposes region splits.
+
+use std::rc::Rc;
+
+use base::{CoreId, RegionId, ShardId};
+use proto::{metapb, pdpb, raft_cmdpb};
+use raftstore::command;
+
+use crate::locks::persist::persist_locks;
+use crate::peer::proposal::{Proposal, header};
+use crate::router::control::CoordinatorMessage;
+use crate::router::core::CoreHost;
+use crate::router::message::reply;
+use crate::state::shard::Shard;
+use crate::types::error::RegionError;
+
+/// Why a split failed.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum SplitError {
+    /// PD did not allocate the ids.
+    #[error("failed to allocate split ids from PD: {0}")]
+    Pd(String),
+    /// The region refused the split.
+    #[error(transparent)]
+    Region(#[from] RegionError),
+}
+
+/// Splits `region`, which is on `shard` of this core, at `keys`. Gets ids from PD through core 0, then proposes one
+/// entry. Returns all resulting regions in key order.
+///
+/// # Errors
+/// See [`SplitError`].
+pub async fn split_at(
+    host: &Rc<CoreHost>,
+    shard: ShardId,
+    region: metapb::Region,
+    keys: Vec<Vec<u8>>,
+) -> Result<Vec<metapb::Region>, SplitError> {
+    let (reply, receiver) = reply();
+    let count = u32::try_from(keys.len()).unwrap_or(u32::MAX);
+    host.control(CoreId(0), CoordinatorMessage::AskSplit { region: region.clone(), count, reply });
+    let ids: Vec<pdpb::SplitId> =
+        receiver.wait().await.ok_or_else(|| SplitError::Pd("core 0 is closing".into()))?.map_err(SplitError::Pd)?;
+    if ids.len() != keys.len() {
+        return Err(SplitError::Pd(format!("got {} ids for {} keys", ids.len(), keys.len())));
+    }
+    let requests = keys
+        .into_iter()
+        .zip(ids)
+        .map(|(key, id)| proto::raft_cmdpb::SplitRequest {
+            split_key: key.into(),
+            new_region_id: id.new_region_id,
+            new_peer_ids: id.new_peer_ids,
+            ..Default::default()
+        })
+        .collect();
+    let shard = host.shard(shard).ok_or(RegionError::RegionNotFound(RegionId(region.id)))?;
+    Ok(propose_split(&shard, &region, requests).await?)
+}
+
+/// Splits `region` at the keys of `requests`. Returns all resulting regions in key order.
+///
+/// # Errors
+/// Any [`RegionError`] of the write checks.
+pub async fn propose_split(
+    shard: &Shard,
+    region: &metapb::Region,
+    requests: Vec<raft_cmdpb::SplitRequest>,
+) -> Result<Vec<metapb::Region>, RegionError> {
+    let id = RegionId(region.id);
+    persist_locks(shard, id).await?;
+    let admin = raft_cmdpb::AdminRequest {
+        cmd_type: raft_cmdpb::AdminCmdType::BatchSplit as i32,
+        splits: Some(raft_cmdpb::BatchSplitRequest { requests, right_derive: true, ..Default::default() }),
+        ..Default::default()
+    };
+    let data = {
+        let peer = &*shard.peers.find(id)?;
+        if !peer.is_leader() || !peer.role.readable {
+            return Err(RegionError::NotLeader { region: id, leader: None });
+        }
+        shard.check_writable(peer)?;
+        let epoch = region.region_epoch.unwrap_or_default();
+        command::encode_admin(&command::Header { epoch, ..header(peer) }, admin)
+    };
+    let done = shard.propose(id, Proposal::Admin(data)).await?;
+    Ok(done.regions)
+}

@@ -1,0 +1,82 @@
+//! Loads the peers and tombstones from the engine's Raft CF.
+
+use base::StoreId;
+use engine::{Engine, Tier};
+use mvcc::Cf;
+use prost::Message as _;
+use proto::raft_serverpb;
+
+use crate::peer::apply_hash::{ApplyExtra, ApplyHash};
+use crate::peer::meta::PeerMeta;
+use crate::types::records::{PeerExtra, SHARD_STATE_KEY, ShardState, peer_extra_key};
+use crate::types::tombstone::{Tombstone, Tombstones, merged_away};
+
+/// The contents of the Raft CF.
+pub(crate) struct Stored {
+    pub(crate) metas: Vec<PeerMeta>,
+    pub(crate) tombstones: Tombstones,
+    pub(crate) last_event: u64,
+}
+
+/// Reads all peers, the tombstones and the last event number from the Raft CF.
+pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<Stored, String> {
+    let snapshot = engine.snapshot();
+    let get = |key: &[u8]| snapshot.get(Cf::Raft, key, Tier::Disk).map_err(|error| error.to_string());
+    let last_event = match get(SHARD_STATE_KEY)? {
+        Some(bytes) => ShardState::decode(bytes).map_err(|error| error.to_string())?.last_event,
+        None => 0,
+    };
+    let mut metas = Vec::new();
+    let mut tombstones = Tombstones::new();
+    let mut iter = snapshot.iter(Cf::Raft, &[0x01, 0x03], &[0x01, 0x04], Tier::Disk, false);
+    let mut at = iter.seek(&[0x01, 0x03]).map_err(|error| error.to_string())?;
+    while let Some((key, value)) = at {
+        if let Some(region) = base::keys::decode_region_state(key) {
+            let state = raft_serverpb::RegionLocalState::decode(value).map_err(|error| error.to_string())?;
+            if state.state() == raft_serverpb::PeerState::Tombstone {
+                let destroyed = state.region.and_then(|region| PeerMeta::initial(region, store));
+                let peer = destroyed.ok_or("a tombstone has no peer on this store")?.peer_id();
+                let extra = get(&peer_extra_key(region))?.map(PeerExtra::decode);
+                let extra = extra.transpose().map_err(|error| error.to_string())?;
+                let target = state.merge_state.and_then(|merge| merge.target);
+                let merged = extra.zip(target).map(|(extra, target)| merged_away(extra.began_version, &target));
+                tombstones.insert(region, Tombstone { peer, merged });
+                at = iter.next().map_err(|error| error.to_string())?;
+                continue;
+            }
+            let applied = get(&base::keys::apply_state(region))?.ok_or("a region has no apply state")?;
+            let extra = get(&peer_extra_key(region))?.unwrap_or_default();
+            metas.push(load_meta(state, &applied, &extra, store)?);
+        }
+        at = iter.next().map_err(|error| error.to_string())?;
+    }
+    Ok(Stored { metas, tombstones, last_event })
+}
+
+fn load_meta(
+    state: raft_serverpb::RegionLocalState,
+    applied: &[u8],
+    extra: &[u8],
+    store: StoreId,
+) -> Result<PeerMeta, String> {
+    let region = state.region.ok_or("a region state has no region")?;
+    let merge = state.merge_state;
+    let ApplyExtra { apply_hash, stats } = ApplyExtra::decode(applied).map_err(|error| error.to_string())?;
+    let applied = raft_serverpb::RaftApplyState::decode(applied).map_err(|error| error.to_string())?;
+    let extra = PeerExtra::decode(extra).map_err(|error| error.to_string())?;
+    let mut meta = PeerMeta::initial(region, store).ok_or("a region has no peer on this store")?;
+    meta.applied_index = applied.applied_index;
+    meta.applied_term = applied.commit_term;
+    meta.apply_hash = ApplyHash::from_record(apply_hash, meta.region_id(), applied.applied_index);
+    meta.migration_number = extra.migration_number;
+    meta.approximate_bytes = extra.approximate_bytes;
+    meta.approximate_keys = extra.approximate_keys;
+    if let Some(stats) = &stats {
+        meta.load_stats(stats);
+    }
+    meta.merge = merge;
+    if extra.began_version > 0 {
+        meta.began_version = extra.began_version;
+    }
+    Ok(meta)
+}

@@ -1,0 +1,6 @@
+//! Comparison of the replicas' stored data.
+
+pub(crate) mod check;
+pub(crate) mod inspect;
+
+pub use check::{compute_hash, start_check};

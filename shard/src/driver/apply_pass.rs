@@ -1,0 +1,298 @@
+//! Applies committed entries to the engine, and responds to their proposals.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{Instant, RegionId};
+use engine::EncodedBatch;
+use futures_util::FutureExt as _;
+use mvcc::txn::TimeStamp;
+use proto::metapb;
+use raftlog::LifecycleKind;
+use raftstore::{Committed, Input as RaftInput};
+
+use crate::admin::merge_commit::MergeTargets;
+use crate::admin::region_size::measure_if_due;
+use crate::apply::admin::{apply_conf_change, apply_flashback, apply_merge_state, committed_merge, removes_self};
+use crate::apply::entry::{Outcome, apply_entry, apply_split};
+use crate::apply::injected::{apply_unchecked, maybe_tampered};
+use crate::consistency::check::start_hash;
+use crate::lifecycle::event::fresh_peer;
+use crate::lifecycle::record::{initial_hard_state, lifecycle_record, start_effect};
+use crate::lifecycle::removal::{log_conf_change, start_removal};
+use crate::peer::meta::PeerMeta;
+use crate::peer::proposal::{Waiter, WriteResponse};
+use crate::peer::state::{PeerState, Phase};
+use crate::raft::campaign::retry_campaign;
+use crate::raft::log_writer::LogWriter;
+use crate::state::input::{MergeInput, PeerInput};
+use crate::state::run_state::Background;
+use crate::state::shard::{Shard, WRITE_PAUSE_MAX};
+use crate::types::context::ShardEvent;
+use crate::types::error::{RegionError, ShardFailure};
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+use crate::types::ready::ReadyBatch;
+use crate::types::records::{SplitRecord, put_event};
+
+/// One apply pass: a write batch, and the actions that follow its write.
+pub(crate) struct ApplyPass<'a> {
+    shard: &'a Rc<Shard>,
+    log: &'a LogWriter,
+    ready: &'a mut ReadyBatch,
+    merges: &'a mut MergeTargets,
+    /// The longest pause before a refused write is retried.
+    write_pause_max: Duration,
+    batch: EncodedBatch,
+    persisted: Instant,
+    /// Bytes of locks and write records applied.
+    txn_bytes: u64,
+    touched: BTreeSet<RegionId>,
+    responses: Vec<(Waiter, Result<WriteResponse, RegionError>)>,
+    /// Each child, with whether its parent is the leader, the parent's resolved ts, and its repair generation.
+    children: Vec<(PeerMeta, bool, Option<TimeStamp>, u64)>,
+    regions_to_report: Vec<RegionId>,
+    /// Consistency checks to start: region, entry index, safe point and expiry.
+    hashes: Vec<(RegionId, u64, u64, u64)>,
+    /// Applied splits: whether the parent is the leader, the resulting regions, and the approximate bytes.
+    splits: Vec<(bool, Vec<metapb::Region>, u64)>,
+}
+
+impl<'a> ApplyPass<'a> {
+    pub(crate) fn new(
+        shard: &'a Rc<Shard>,
+        log: &'a LogWriter,
+        ready: &'a mut ReadyBatch,
+        merges: &'a mut MergeTargets,
+        is_ingesting: bool,
+    ) -> ApplyPass<'a> {
+        ApplyPass {
+            shard,
+            log,
+            ready,
+            merges,
+            // An ingest pauses only briefly between its files.
+            write_pause_max: if is_ingesting { Duration::from_millis(1) } else { WRITE_PAUSE_MAX },
+            batch: shard.ctx.engine.batch(),
+            persisted: log.written_at(),
+            txn_bytes: 0,
+            touched: BTreeSet::new(),
+            responses: Vec::new(),
+            children: Vec::new(),
+            regions_to_report: Vec::new(),
+            hashes: Vec::new(),
+            splits: Vec::new(),
+        }
+    }
+}
+
+impl ApplyPass<'_> {
+    /// Applies entries of `region`, in batches of about `entry_cut_bytes`, each with its peers' apply states.
+    pub(crate) async fn apply(&mut self, region: RegionId, entries: Vec<Committed>) -> Result<(), ShardFailure> {
+        let mut entries = entries.into_iter().peekable();
+        while entries.peek().is_some() {
+            self.apply_some(region, &mut entries);
+            if self.batch.data_bytes() >= self.shard.ctx.config.entry_cut_bytes || !self.hashes.is_empty() {
+                self.write_pass().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the last batch. Returns the bytes of locks and write records that the pass has applied.
+    pub(crate) async fn finish(&mut self) -> Result<u64, ShardFailure> {
+        self.write_pass().await?;
+        Ok(self.txn_bytes)
+    }
+
+    /// Applies entries of one region until the batch is full or no entry is left.
+    fn apply_some(&mut self, region: RegionId, entries: &mut std::iter::Peekable<std::vec::IntoIter<Committed>>) {
+        let mut peers = self.shard.peers.borrow_mut();
+        // A stopped peer applies nothing more, because the flush that it waits for would not cover it.
+        let Some(peer) =
+            peers.get_mut(&region).filter(|peer| peer.phase != Phase::Stopped && !peer.removal.pending_remove)
+        else {
+            entries.by_ref().for_each(drop);
+            return;
+        };
+        if !peer.merging.parked.is_empty() {
+            peer.merging.parked.extend(entries);
+            return;
+        }
+        self.touched.insert(region);
+        // A consistency check hashes the engine's contents, so its entry must be the last of a batch.
+        while self.batch.data_bytes() < self.shard.ctx.config.entry_cut_bytes && self.hashes.is_empty() {
+            let Some(Committed { entry, proposal }) = entries.next() else { return };
+            if removes_self(&peer.meta, &entry) {
+                start_removal(self.shard, region, peer);
+                entries.by_ref().for_each(drop);
+                return;
+            }
+            if committed_merge(&peer.meta, &entry).is_some() {
+                peer.merging.is_stranded = false;
+                peer.merging.parked.push(Committed { entry, proposal });
+                peer.merging.parked.extend(entries);
+                self.merges.add(region);
+                return;
+            }
+            add(&self.shard.ctx.metrics.applied_total, 1);
+            let entry = maybe_tampered(&self.shard.ctx.config, peer, entry);
+            let effect = match self.shard.ctx.config.is_injected(InjectedBug::EpochUnchecked) {
+                true => apply_unchecked(&mut peer.meta, &entry, &mut self.batch),
+                false => apply_entry(&mut peer.meta, &entry, &mut self.batch),
+            };
+            peer.consistency.hash_checkpoints.record(&peer.meta);
+            self.txn_bytes += effect.txn_bytes;
+            peer.activity.unmeasured.0 += effect.bytes;
+            peer.activity.unmeasured.1 += effect.keys;
+            peer.activity.traffic.bytes_written += effect.bytes;
+            peer.activity.traffic.keys_written += effect.keys;
+            peer.activity.load.count_operation();
+            peer.activity.load.count_data(effect.keys, effect.bytes);
+            let mut done = WriteResponse { index: entry.index, ..Default::default() };
+            let mut result = Ok(());
+            match effect.outcome {
+                Outcome::Done => {}
+                Outcome::Refused(error) => result = Err(error),
+                Outcome::Hash { safe_point, expiry } => self.hashes.push((region, entry.index, safe_point, expiry)),
+                Outcome::ConfChange { change, region: next } => {
+                    let before = peer.meta.region.clone();
+                    apply_conf_change(&mut peer.meta, next.clone(), &mut self.batch);
+                    peer.lease.revoke();
+                    if peer.is_leader() || !self.shard.ctx.config.is_injected(InjectedBug::MembersForgotten) {
+                        peer.raft.handle(RaftInput::ConfChanged { change, region: next });
+                    }
+                    log_conf_change(self.shard, region, peer, &before, entry.index, self.ready);
+                    self.regions_to_report.push(region);
+                }
+                Outcome::Merging { region: next, merge } => {
+                    add(&self.shard.ctx.metrics.merge_rollbacks_total, u64::from(merge.is_none()));
+                    let frozen = merge.is_some();
+                    apply_merge_state(&mut peer.meta, next, merge, &mut self.batch);
+                    peer.raft.set_region((*peer.meta.region).clone());
+                    peer.lease.revoke();
+                    self.regions_to_report.push(region);
+                    // The node withholds the region's heartbeats until it knows the new version.
+                    self.shard.ctx.emit(ShardEvent::RangeChanged {
+                        region: (*peer.meta.region).clone(),
+                        bytes: peer.meta.approximate_bytes,
+                    });
+                    if frozen {
+                        tracing::info!(%region, is_leader = peer.is_leader(), "merge prepared, region frozen");
+                        // Send the commit index to the followers without waiting for the next heartbeat.
+                        peer.raft.handle(RaftInput::Ping);
+                        self.shard.inbox.push(MergeInput::Check(region));
+                    }
+                }
+                Outcome::Flashback(next) => {
+                    tracing::info!(%region, start_ts = next.flashback_start_ts, active = next.is_in_flashback, "flashback");
+                    if !next.is_in_flashback {
+                        peer.proposals.last_flashback_ts =
+                            peer.proposals.last_flashback_ts.max(peer.meta.region.flashback_start_ts);
+                    }
+                    apply_flashback(&mut peer.meta, next, &mut self.batch);
+                    peer.raft.set_region((*peer.meta.region).clone());
+                    peer.pessimistic_locks.clear();
+                    self.regions_to_report.push(region);
+                }
+                Outcome::Split(regions) => {
+                    done.regions = regions.clone();
+                    self.apply_split(peer, entry.index, regions);
+                }
+            }
+            if let Some(waiter) = proposal.and_then(|id| peer.proposals.waiting.remove(&id)) {
+                self.responses.push((waiter, result.map(|()| done)));
+            }
+        }
+    }
+
+    fn apply_split(&mut self, peer: &mut PeerState, index: u64, regions: Vec<proto::metapb::Region>) {
+        let event = self.shard.peers.next_event();
+        let record = SplitRecord { index, regions: regions.clone() };
+        let resolved_ts = peer.resolved_ts();
+        let children = apply_split(&mut peer.meta, regions.clone(), self.shard.ctx.store, &mut self.batch);
+        peer.inherit_resolved_ts(resolved_ts);
+        let starts = children.iter().map(|child| start_effect(child, initial_hard_state())).collect();
+        self.ready.add_record(lifecycle_record(event, LifecycleKind::Split, &peer.meta, starts, &record));
+        peer.raft.set_region((*peer.meta.region).clone());
+        peer.record_split(&regions);
+        peer.pessimistic_locks.retain_in_region(&peer.meta.region);
+        // The children can elect leaders only after the followers have applied the split.
+        peer.raft.handle(RaftInput::Ping);
+        put_event(&mut self.batch, event);
+        add(&self.shard.ctx.metrics.splits_total, 1);
+        self.splits.push((peer.is_leader(), regions, peer.meta.approximate_bytes));
+        let (is_leader, rewritten) = (peer.is_leader(), peer.repair.rewritten);
+        self.children.extend(children.into_iter().map(|child| (child, is_leader, resolved_ts, rewritten)));
+        self.shard.run_state.wake(Background::Maintenance);
+    }
+
+    /// Writes the pass's batch, responds to its proposals, and starts the children of its splits.
+    ///
+    /// The engine may flush after any write, so split records must be durable before the batch that creates the
+    /// children. Recovery treats a peer that is in the engine but not in the log as log corruption.
+    async fn write_pass(&mut self) -> Result<(), ShardFailure> {
+        let bugs = [InjectedBug::SplitBeforeRecord, InjectedBug::EngineBeforeRecord];
+        if !self.splits.is_empty() && !bugs.into_iter().any(|bug| self.shard.ctx.config.is_injected(bug)) {
+            self.log.write(self.ready).await?;
+        }
+        for region in &self.touched {
+            if let Some(peer) = self.shard.peers.borrow_mut().get_mut(region) {
+                peer.record_delta(&self.batch);
+                peer.meta.put_applied(&mut self.batch);
+            }
+        }
+        let batch = std::mem::replace(&mut self.batch, self.shard.ctx.engine.batch());
+        if batch.count() > 0 {
+            self.shard.write_engine(batch, self.write_pause_max).await?;
+        }
+        let now = executor::now();
+        let mut peers = self.shard.peers.borrow_mut();
+        for region in std::mem::take(&mut self.touched) {
+            let Some(peer) = peers.get_mut(&region) else { continue };
+            peer.raft.handle(RaftInput::Applied { index: peer.meta.applied_index });
+            self.ready.mark_dirty(region);
+            if peer.is_leader() && !peer.role.readable && peer.meta.applied_term == peer.role.term {
+                peer.role.readable = true;
+                tracing::debug!(%region, term = peer.role.term, "leader is ready");
+                self.shard.ctx.emit(ShardEvent::LeaderReady(region));
+                peer.report(&self.shard.ctx);
+            }
+            peer.finish_reads(&self.shard.ctx, self.ready);
+            measure_if_due(self.shard, peer);
+        }
+        for (region, index, safe_point, expiry) in self.hashes.drain(..) {
+            if let Some(peer) = peers.get_mut(&region) {
+                start_hash(self.shard, peer, index, safe_point, expiry);
+            }
+        }
+        for region in self.regions_to_report.drain(..) {
+            if let Some(peer) = peers.get_mut(&region).filter(|peer| peer.is_leader()) {
+                peer.report(&self.shard.ctx);
+            }
+        }
+        drop(peers);
+        for (child, is_leader, resolved_ts, rewritten) in self.children.drain(..) {
+            let region = child.region_id();
+            let mut child = fresh_peer(self.shard, child, self.log);
+            child.inherit_resolved_ts(resolved_ts);
+            child.repair.rewritten = rewritten;
+            tracing::debug!(%region, is_leader, "peer created by a split");
+            if is_leader && !child.raft.is_sole_voter() {
+                retry_campaign(self.shard, &child);
+            }
+            self.shard.peers.insert(child);
+            let next = if is_leader { PeerInput::ForceCampaign(region) } else { PeerInput::Activate(region) };
+            self.shard.inbox.push_from_loop(next);
+        }
+        for (is_leader, regions, bytes) in self.splits.drain(..) {
+            self.shard.ctx.emit(ShardEvent::Split { is_leader, regions, bytes });
+        }
+        for (waiter, result) in self.responses.drain(..) {
+            let (proposed, persisted) = (waiter.proposed, self.persisted);
+            waiter.respond(result.map(|done| WriteResponse { proposed, persisted, applied: now, ..done }));
+        }
+        Ok(())
+    }
+}

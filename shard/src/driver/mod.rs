@@ -1,0 +1,9 @@
+//! Recovery and the Raft loop, which orders the work of all other modules.
+
+pub(crate) mod apply_pass;
+pub(crate) mod events;
+pub(crate) mod log_repair;
+pub(crate) mod raft_loop;
+pub(crate) mod recovery;
+pub(crate) mod replay;
+pub(crate) mod sst_gate;

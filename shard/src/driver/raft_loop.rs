@@ -1,0 +1,403 @@
+//! A shard's Raft loop. Each iteration, a turn, steps the inputs, writes the log once, applies and responds.
+//!
+//! ```text
+//!  inbox ─▶ step all ─▶ one log write ─▶ persisted ─▶ apply to the engine ─▶ responses
+//!    ▲                     (awaits)                      (awaits if refused)     │
+//!    └──────── new inputs queue up meanwhile; the next turn takes them all ◀─────┘
+//! ```
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{RegionId, hash};
+use engine::EngineError;
+use futures_channel::oneshot;
+use futures_util::FutureExt as _;
+use raftlog::{RaftLog, Record};
+use raftstore::{Committed, Input as RaftInput};
+
+use crate::admin::merge::{check_merge, step_merge_proposal_done, tick_merge};
+use crate::admin::merge_commit::{MergeTargets, merge_flushed};
+use crate::admin::region_size::{save_stats, step_measured};
+use crate::driver::apply_pass::ApplyPass;
+use crate::driver::sst_gate::{SstGate, SstOp};
+use crate::lifecycle::event::{destroy_flushed, install_migrated, remove_migrated, step_create, step_destroy};
+use crate::lifecycle::removal::conf_changes_logged;
+use crate::lifecycle::stale_peer::check_leader_missing;
+use crate::lifecycle::uninitialized::step_vote;
+use crate::locks::persist::persist_sole_voter_locks;
+use crate::maintenance::repair::{drop_dead_files, files_dropped, tick_repairs};
+use crate::migration::freeze::{FrozenPeers, unfreeze};
+use crate::migration::precopy::step_precopy;
+use crate::raft::campaign::activate_peer;
+use crate::raft::effects::{collect_effects, notify_persisted, send_persisted_messages, start_fetches, step_fetched};
+use crate::raft::flush::{AfterFlush, Flusher, final_flush};
+use crate::raft::log_stall::resign_leaders;
+use crate::raft::log_writer::LogWriter;
+use crate::raft::step::{step_propose, step_raft, tick_peer};
+use crate::raft::transfer_leader::{step_reclaim, step_transfer};
+use crate::read::read_index::step_read;
+use crate::snapshot::install::{finish_ingest, ingest_done, ingest_flushed, step_ingest};
+use crate::snapshot::send::{SnapshotSender, step_snapshot_sent};
+use crate::state::input::{EngineInput, Input, LifecycleInput, MergeInput, MigrationInput, PeerInput, StatsInput};
+use crate::state::shard::Shard;
+use crate::types::context::ShardEvent;
+use crate::types::disk_usage::DiskUsage;
+use crate::types::error::{RegionError, ShardFailure, engine_failed};
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+use crate::types::ready::ReadyBatch;
+
+/// A shard's Raft loop. It owns the state that no other task accesses, and alone orders the work of those owners.
+pub(crate) struct RaftLoop {
+    shard: Rc<Shard>,
+    log: LogWriter,
+    ready: ReadyBatch,
+    flusher: Flusher,
+    gate: SstGate,
+    snapshots: SnapshotSender,
+    frozen: FrozenPeers,
+    merges: MergeTargets,
+    barriers: Vec<oneshot::Sender<()>>,
+    close_waiters: Vec<oneshot::Sender<()>>,
+}
+
+impl RaftLoop {
+    /// Runs the Raft loop on the recovered `log` until the shard is closed or fails.
+    pub(crate) async fn run(shard: Rc<Shard>, log: RaftLog) {
+        let (log, ready) = (LogWriter::new(shard.clone(), log), ReadyBatch::new(first_request_id(&shard)));
+        let (flusher, gate, snapshots, frozen, merges, barriers, close_waiters) = Default::default();
+        let mut raft_loop = RaftLoop {
+            shard: shard.clone(),
+            log,
+            ready,
+            flusher,
+            gate,
+            snapshots,
+            frozen,
+            merges,
+            barriers,
+            close_waiters,
+        };
+        if shard.run_state.is_log_corrupt() {
+            raft_loop.close_waiters.push(reject_until_closed(&shard).await);
+        } else if let Err(failure) = raft_loop.run_turns().await {
+            shard.run_state.start_closing();
+            tracing::error!(shard = shard.ctx.id.0, %failure, "shard failed, stopping");
+            resign_leaders(&shard, executor::now());
+            shard.ctx.emit(ShardEvent::Failed(failure.to_string()));
+        }
+        shard.run_state.finish();
+        shard.notify_watchers();
+        shard.run_state.wake_all();
+        shard.read_cache.release_snapshot();
+        shard.peers.borrow_mut().values_mut().for_each(|peer| peer.fail_waiters(&RegionError::Undetermined));
+        shard.inbox.close();
+        for waiter in raft_loop.close_waiters.drain(..) {
+            let _ = waiter.send(());
+        }
+    }
+
+    async fn run_turns(&mut self) -> Result<(), ShardFailure> {
+        let shard = &self.shard.clone();
+        loop {
+            self.wait().await?;
+            let inputs = shard.inbox.take_turn();
+            add(&shard.ctx.metrics.turns_total, u64::from(!inputs.is_empty()));
+            for input in inputs {
+                self.step(input).await?;
+            }
+            self.drain_effects().await?;
+            // While the gate is closed, the entries that merges and migrations wait for may be deferred.
+            if !self.gate.is_closed() {
+                self.merges.advance(shard, &mut self.ready, &mut self.flusher);
+            }
+            start_fetches(shard, &mut self.ready, &self.log);
+            self.snapshots.start(shard, &mut self.ready);
+            if !self.gate.is_closed() {
+                self.frozen.release(shard, &self.log);
+            }
+            self.maintain().await?;
+            shard.notify_watchers();
+            if shard.run_state.is_closing() && !self.close_waiters.is_empty() && shard.inbox.is_empty() {
+                self.log.stop_maintenance().await;
+                // The next start redoes an unfinished ingest.
+                let last_event = self.gate.ingesting().map_or(shard.peers.last_event(), |ingest| ingest.event() - 1);
+                final_flush(shard, last_event, &self.log).await?;
+                return self.log.close().await;
+            }
+        }
+    }
+
+    /// Waits for inputs, and seals the log if none arrive in time.
+    async fn wait(&self) -> Result<(), ShardFailure> {
+        let inbox = &self.shard.inbox;
+        while inbox.is_empty() {
+            let Some(due) = self.log.raft_log().next_seal() else {
+                inbox.notified().await;
+                continue;
+            };
+            futures_util::select_biased! {
+                () = inbox.notified().fuse() => {}
+                () = executor::sleep_until(due).fuse() => self.log.seal().await?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn step(&mut self, input: Input) -> Result<(), ShardFailure> {
+        let (shard, ready) = (&self.shard, &mut self.ready);
+        match input {
+            Input::Propose { region, body, replies } => step_propose(shard, region, body, replies, ready),
+            Input::Barrier { reply } => self.barriers.push(reply),
+            Input::Read { region, reply } => step_read(shard, region, reply, ready),
+            Input::Raft(message) => step_raft(shard, &message, ready),
+            Input::Tick => self.step_tick(),
+            Input::RecordVote { vote, reply } => {
+                let is_ingesting = self.gate.ingesting().is_some_and(|ingest| ingest.region() == vote.region);
+                step_vote(shard, &vote, is_ingesting, reply, ready, &self.log)?;
+            }
+            Input::LogFailed(why) => return Err(ShardFailure::Log(why)),
+            Input::Flush { reply } => self.flusher.after_flush(AfterFlush::Reply(reply)),
+            Input::Close { reply } => self.close_waiters.push(reply),
+            Input::Peer(input) => self.step_peer(input),
+            Input::Lifecycle(event) => {
+                if let Some(event) = self.gate.admit_event(event) {
+                    self.step_lifecycle(event).await?;
+                }
+            }
+            Input::Migration(MigrationInput::Precopy { region, reply }) => step_precopy(shard, region, reply),
+            Input::Migration(MigrationInput::Freeze { region, reply }) => self.frozen.freeze(shard, region, reply),
+            Input::Migration(MigrationInput::Unfreeze(region)) => unfreeze(shard, region),
+            Input::Migration(MigrationInput::ReclaimLeadership(region)) => step_reclaim(shard, region),
+            Input::Merge(MergeInput::Check(region)) => check_merge(shard, region, ready),
+            Input::Merge(MergeInput::StepFinished(region)) => step_merge_proposal_done(shard, region),
+            Input::Stats(StatsInput::Measured { before, result, reply }) => {
+                step_measured(shard, &before, result, reply)
+            }
+            Input::Stats(StatsInput::Save(region)) => save_stats(shard, region),
+            Input::Engine(EngineInput::Flushed(result)) => {
+                if self.flusher.finish(shard, result)? {
+                    self.log.on_flushed();
+                    self.run_flushed().await?;
+                }
+            }
+            Input::Engine(EngineInput::SstOpFinished(result)) => self.finish_sst_op(result).await?,
+        }
+        Ok(())
+    }
+
+    fn step_peer(&mut self, input: PeerInput) {
+        let (shard, ready) = (&self.shard, &mut self.ready);
+        match input {
+            PeerInput::Activate(region) | PeerInput::ForceCampaign(region) => {
+                if activate_peer(shard, region, matches!(input, PeerInput::ForceCampaign(_)), ready) {
+                    // The peer may be a merge source that its target is waiting for.
+                    self.merges.recheck();
+                }
+            }
+            PeerInput::Fetched { region, low, entries } => step_fetched(shard, region, low, entries, ready),
+            PeerInput::SnapshotSent { region, to } => step_snapshot_sent(shard, region, to),
+            PeerInput::TransferLeader { region, to } => step_transfer(shard, region, to, ready),
+            PeerInput::Unreachable { region, peer } => {
+                if let Some(local) = shard.peers.borrow_mut().get_mut(&region) {
+                    local.raft.handle(RaftInput::Unreachable { peer });
+                }
+            }
+        }
+    }
+
+    async fn step_lifecycle(&mut self, event: LifecycleInput) -> Result<(), ShardFailure> {
+        let (shard, flusher, log) = (&self.shard, &mut self.flusher, &self.log);
+        match event {
+            LifecycleInput::Create { region, reply } => drop(reply.send(step_create(shard, *region, log).await?)),
+            LifecycleInput::Install { record, tail, leader_seen_at, reply } => {
+                drop(reply.send(install_migrated(shard, *record, tail, leader_seen_at, log).await?));
+            }
+            LifecycleInput::MigrateOut { region, reply } => {
+                drop(reply.send(remove_migrated(shard, region, log).await?))
+            }
+            LifecycleInput::Destroy { region, peer, reply } => {
+                step_destroy(shard, region, peer, reply, flusher, log).await?
+            }
+            LifecycleInput::Ingest { record, reply } => step_ingest(shard, record, reply, flusher, log).await?,
+        }
+        Ok(())
+    }
+
+    fn step_tick(&mut self) {
+        let shard = &self.shard;
+        shard.inbox.start_tick();
+        shard.read_cache.release_snapshot();
+        self.merges.recheck();
+        for (region, peer) in shard.peers.borrow_mut().iter_mut() {
+            tick_merge(shard, *region, peer);
+            check_leader_missing(shard, peer);
+            tick_peer(&shard.ctx, peer, &mut self.ready);
+        }
+        if tick_repairs(shard)
+            && !self.is_engine_busy()
+            && let Some(numbers) = drop_dead_files(shard)
+        {
+            self.gate.close(SstOp::Drop(numbers));
+        }
+    }
+
+    /// Executes the peers' Raft effects until none are left, alternating log writes and apply passes.
+    async fn drain_effects(&mut self) -> Result<(), ShardFailure> {
+        let shard = &self.shard.clone();
+        loop {
+            collect_effects(shard, &mut self.ready);
+            for barrier in self.barriers.drain(..) {
+                // The caller may have left after a rejection.
+                let _ = barrier.send(());
+            }
+            if shard.ctx.config.is_injected(InjectedBug::AnswerBeforeLog) {
+                self.apply_unlogged().await?;
+            }
+            self.log.write(&mut self.ready).await?;
+            send_persisted_messages(shard, &mut self.ready);
+            conf_changes_logged(shard, &mut self.ready);
+            notify_persisted(shard, &mut self.ready);
+            if self.ready.is_drained() {
+                return Ok(());
+            }
+            collect_effects(shard, &mut self.ready);
+            self.apply(Vec::new()).await?;
+        }
+    }
+
+    /// The injected bug that applies entries and responds before the log write.
+    async fn apply_unlogged(&mut self) -> Result<(), ShardFailure> {
+        notify_persisted(&self.shard, &mut self.ready);
+        let mut records: Vec<Record> = self.ready.drain_records().collect();
+        collect_effects(&self.shard, &mut self.ready);
+        self.apply(Vec::new()).await?;
+        records.extend(self.ready.drain_records());
+        records.into_iter().for_each(|record| self.ready.add_record(record));
+        Ok(())
+    }
+
+    /// Applies the `deferred` entries and then the newly committed ones. While a peer's entries are deferred,
+    /// [`raftstore::RaftConfig::applying_bytes_max`] bounds its backlog.
+    async fn apply(&mut self, deferred: Vec<(RegionId, Vec<Committed>)>) -> Result<(), ShardFailure> {
+        let (committed, is_ingesting) = (self.ready.take_committed(), self.gate.ingesting().is_some());
+        let mut pass = ApplyPass::new(&self.shard, &self.log, &mut self.ready, &mut self.merges, is_ingesting);
+        for (region, entries) in deferred.into_iter().chain(committed) {
+            if let Some(entries) = self.gate.admit_entries(region, entries) {
+                pass.apply(region, entries).await?;
+            }
+        }
+        self.flusher.count_txn_bytes(pass.finish().await?);
+        Ok(())
+    }
+
+    fn is_engine_busy(&self) -> bool {
+        self.flusher.is_running() || self.gate.is_closed()
+    }
+
+    /// Runs between turns: starts a flush if one is due, and lets the log recycle its unused segments.
+    async fn maintain(&mut self) -> Result<(), ShardFailure> {
+        let (shard, log) = (&self.shard.clone(), self.log.raft_log().clone());
+        let ctx = &shard.ctx;
+        ctx.metrics.log_bytes.set(log.size_bytes());
+        ctx.metrics.log_unflushed_bytes.set(log.unflushed_bytes());
+        ctx.metrics.inbox_bytes.set(shard.inbox.bytes() as u64);
+        if !self.gate.is_closed() {
+            self.flusher.start_if_due(shard, &self.log);
+        }
+        self.log.maintain().await;
+        // The cap is a hard limit and the last resort after flow control. An exhausted disk may never allow a flush,
+        // so writes are refused instead.
+        while self.is_engine_busy()
+            && log.unflushed_bytes() >= ctx.config.replay_cap_bytes
+            && ctx.disk() < DiskUsage::Exhausted
+        {
+            let completion = loop {
+                match shard.inbox.take_engine_completion() {
+                    Some(completion) => break completion,
+                    None => executor::sleep(Duration::from_millis(1)).await,
+                }
+            };
+            self.step(completion).await?;
+            if !self.gate.is_closed() {
+                self.flusher.start_if_awaited(shard, &self.log);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the actions whose flush has finished, until one of them starts an ingest.
+    async fn run_flushed(&mut self) -> Result<(), ShardFailure> {
+        let (shard, log) = (&self.shard, &self.log);
+        while !self.gate.is_closed()
+            && let Some(action) = self.flusher.pop_flushed()
+        {
+            match action {
+                AfterFlush::Reply(reply) => drop(reply.send(())),
+                AfterFlush::Destroy { region, reply } => destroy_flushed(shard, region, reply, log).await?,
+                AfterFlush::Ingest { record, reply, keeps_log } => {
+                    if let Some(ingesting) = ingest_flushed(shard, record, reply, keeps_log, log).await? {
+                        self.gate.close(SstOp::Ingest(ingesting));
+                    }
+                }
+                AfterFlush::Ingested { record, reply } => ingest_done(shard, record, reply, log).await?,
+                AfterFlush::Merge { target } => merge_flushed(shard, target, &mut self.ready, log).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the end of an ingest or of a removal of corrupt SSTs, and resumes the work that was deferred.
+    async fn finish_sst_op(&mut self, result: Result<(), EngineError>) -> Result<(), ShardFailure> {
+        let (operation, entries, events) = self.gate.open();
+        match operation {
+            SstOp::Drop(numbers) => files_dropped(&self.shard, &numbers, result)?,
+            SstOp::Ingest(ingesting) => {
+                result.map_err(engine_failed)?;
+                finish_ingest(&self.shard, *ingesting, &mut self.flusher, &self.log).await?;
+            }
+        }
+        // Apply the deferred entries first: the deferred events may replace their peers.
+        self.apply(entries).await?;
+        self.shard.inbox.requeue(events);
+        self.run_flushed().await
+    }
+}
+
+/// Runs instead of the turns if the log is corrupt. Rejects every request, and returns the reply of `Close`.
+async fn reject_until_closed(shard: &Shard) -> oneshot::Sender<()> {
+    let corrupt = RegionError::LogCorrupt;
+    loop {
+        while let Some(input) = shard.inbox.pop() {
+            match input {
+                Input::Close { reply } => return reply,
+                Input::Propose { region, replies, .. } => replies.respond(Err(corrupt(region))),
+                Input::Read { region, reply } => drop(reply.send(Err(corrupt(region)))),
+                Input::Migration(MigrationInput::Freeze { region, reply }) => drop(reply.send(Err(corrupt(region)))),
+                Input::Lifecycle(event) => event.reject(corrupt),
+                Input::Flush { reply } | Input::Barrier { reply } => drop(reply.send(())),
+                Input::RecordVote { reply, .. } => drop(reply.send(false)),
+                _ => {}
+            }
+        }
+        shard.inbox.notified().await;
+    }
+}
+
+/// Returns the first id for the proposals and reads of this run of the shard. The start time in nanoseconds is
+/// hashed to 62 bits, so each id used by an earlier run or another shard collides with a probability of 2^-60.
+fn first_request_id(shard: &Shard) -> u64 {
+    let started = [executor::unix_time().0, executor::now().0, u64::from(shard.ctx.id.0), shard.peers.last_event()];
+    started.into_iter().fold(shard.ctx.seed, hash::fold) >> 2
+}
+
+/// Closes the shard: rejects new writes, applies pending proposals, flushes the engine and seals the log.
+pub async fn close(shard: &Shard) {
+    persist_sole_voter_locks(shard).await;
+    shard.run_state.start_closing();
+    let (reply, receiver) = oneshot::channel();
+    shard.inbox.push(Input::Close { reply });
+    // If the Raft loop has already exited, there is nothing to close.
+    let _ = receiver.await;
+}

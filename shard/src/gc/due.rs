@@ -1,0 +1,67 @@
+//! Decides which regions are due for a GC sweep.
+
+use std::collections::VecDeque;
+
+use base::RegionId;
+use engine::SafePoints;
+use futures_util::FutureExt as _;
+
+use crate::peer::state::{PeerState, Phase};
+use crate::state::shard::Shard;
+use crate::types::metrics::add;
+
+/// A region is swept when 1/N of it is estimated to be garbage. Equivalent to TiKV's `gc.ratio-threshold`.
+const GARBAGE_FRACTION: u64 = 10;
+
+/// A region up to this size is swept for any garbage.
+const SMALL_REGION_BYTES: u64 = 1 << 20;
+
+/// A region is collected first once reads have skipped this many of its entries.
+const HOT_SKIPPED_ENTRIES: u64 = 10_000;
+
+/// Records that a read of `region` scanned `scanned` entries for `found` results.
+pub fn record_scan(shard: &Shard, region: RegionId, scanned: u64, found: u64) {
+    let skipped = scanned.saturating_sub(found);
+    if skipped == 0 {
+        return;
+    }
+    let peers = shard.peers.borrow();
+    let Some(peer) = peers.get(&region) else { return };
+    add(&peer.activity.garbage.skipped, skipped);
+    let is_due =
+        || shard.ctx.engine.gc_context().safe_points().is_some_and(|points| due_bytes(peer, &points).is_some());
+    if peer.activity.garbage.skipped.get() >= HOT_SKIPPED_ENTRIES && is_due() {
+        shard.gc_queue.push(region);
+    }
+}
+
+/// Returns the regions that are due for a sweep, ordered by skipped entries and then by garbage, descending.
+pub(crate) fn due_regions(shard: &Shard, safe_points: &SafePoints) -> VecDeque<RegionId> {
+    let peers = shard.peers.borrow();
+    let rank = |(region, peer): (&RegionId, &PeerState)| {
+        Some((peer.activity.garbage.skipped.get(), due_bytes(peer, safe_points)?, *region))
+    };
+    let mut due: Vec<(u64, u64, RegionId)> = peers.iter().filter_map(rank).collect();
+    due.sort_unstable_by(|a, b| b.cmp(a));
+    due.into_iter().map(|(.., region)| region).collect()
+}
+
+/// Returns a region's estimated bytes of garbage, if a sweep is due.
+pub(crate) fn due_bytes(peer: &PeerState, safe_points: &SafePoints) -> Option<u64> {
+    let meta = &peer.meta;
+    let safe_point = safe_points.for_range(&meta.region.start_key, &meta.region.end_key);
+    if safe_point == 0 || !is_collectable(peer) || executor::now() < peer.activity.garbage.retry_at {
+        return None;
+    }
+    let Some(forecast) = &meta.stats.garbage else { return Some(0) };
+    let bytes = forecast.bytes_at(safe_point);
+    let is_due = bytes >= meta.approximate_bytes / GARBAGE_FRACTION
+        || meta.approximate_bytes <= SMALL_REGION_BYTES
+        || peer.activity.garbage.skipped.get() >= HOT_SKIPPED_ENTRIES.max(meta.stats.write_records);
+    (bytes > 0 && is_due).then_some(bytes)
+}
+
+/// Returns whether GC may delete a peer's data: the peer is serving, and is neither being removed nor merging.
+pub(crate) fn is_collectable(peer: &PeerState) -> bool {
+    peer.phase == Phase::Serving && !peer.removal.pending_remove && !peer.is_merging()
+}

@@ -1,0 +1,8 @@
+//! Garbage collection of old versions and dropped ranges.
+
+pub(crate) mod due;
+pub(crate) mod safe_point;
+pub(crate) mod worker;
+
+pub use due::record_scan;
+pub use safe_point::{raise_safe_point, safe_point};

@@ -1,0 +1,10 @@
+//! The creation and destruction of peers.
+
+pub(crate) mod event;
+pub(crate) mod record;
+pub(crate) mod removal;
+pub(crate) mod stale_peer;
+pub(crate) mod uninitialized;
+
+pub use event::{create_peer, destroy_peer, tombstone_peer};
+pub use uninitialized::record_vote;

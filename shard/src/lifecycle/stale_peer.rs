@@ -1,0 +1,32 @@
+//! Detects stale peers: peers that were removed from their region without learning of it.
+//!
+//! A removed voter finds out when it campaigns. Learners and peers with a corrupt log never campaign. So a peer that
+//! has had no leader for a long time periodically makes the node check with PD. Learners and broken peers also ask the
+//! other peers, which report whether the region was merged away.
+
+use proto::metapb;
+
+use crate::peer::state::{PeerState, Phase};
+use crate::state::shard::Shard;
+use crate::types::context::ShardEvent;
+use crate::types::injected_bug::InjectedBug;
+
+/// Runs on each tick. Reports `peer` to the node if it has had no leader for too long.
+pub(crate) fn check_leader_missing(shard: &Shard, peer: &mut PeerState) {
+    let now = executor::now();
+    let may_be_destroyed = peer.phase == Phase::Serving || peer.is_broken();
+    // A broken peer may have lost the entries that added other voters.
+    let is_sole_voter = peer.raft.is_sole_voter() && !peer.is_broken();
+    if peer.is_leader() || is_sole_voter || !may_be_destroyed {
+        peer.role.leader_seen_at = now;
+    }
+    let is_missing = now.since(peer.role.leader_seen_at) > shard.ctx.config.leader_missing_timeout;
+    if is_missing && !shard.ctx.config.is_injected(InjectedBug::StalePeerStays) {
+        peer.role.leader_seen_at = now;
+        shard.ctx.emit(ShardEvent::LeaderMissing(peer.view()));
+        if peer.is_broken() || peer.meta.peer.role() == metapb::PeerRole::Learner {
+            // PD does not know a region that was merged away.
+            peer.probe_peers(&shard.ctx);
+        }
+    }
+}

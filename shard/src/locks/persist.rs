@@ -1,0 +1,93 @@
+//! Writes in-memory pessimistic locks to the Raft log before their region or its leader changes.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{PeerId, RegionId};
+use bytes::Bytes;
+use executor::Class;
+use mvcc::txn::{LocksByKey, to_store};
+use proto::kvrpcpb;
+
+use crate::locks::memory::{remove_memory_locks, with_memory_locks};
+use crate::peer::proposal::Retry;
+use crate::peer::state::PeerState;
+use crate::state::input::PeerInput;
+use crate::state::shard::Shard;
+use crate::types::error::RegionError;
+
+/// How long new locks bypass memory after a region's locks are persisted. The operation that follows takes less time.
+const SUSPEND_DURATION: Duration = Duration::from_secs(3);
+
+const LOCKS_PER_ENTRY: usize = 256;
+
+/// Persists the in-memory locks of `region` before it or its leader changes, and suspends in-memory locking.
+///
+/// # Errors
+/// Those of a write. Some locks may have been persisted.
+pub(crate) async fn persist_locks(shard: &Shard, region: RegionId) -> Result<(), RegionError> {
+    let latches = &shard.latches;
+    loop {
+        let keys = {
+            let mut peers = shard.peers.borrow_mut();
+            let Some(peer) = peers.get_mut(&region) else { return Ok(()) };
+            peer.pessimistic_locks.suspended_until = Some(executor::now() + SUSPEND_DURATION);
+            peer.pessimistic_locks.locks.first(LOCKS_PER_ENTRY)
+        };
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let _latched = latches.lock(keys.iter().map(|key| &key[..])).await;
+        // Their transactions may have released some locks during the wait.
+        let locks = with_memory_locks(shard, region, |locks| locks.of(&keys));
+        persist_lock_batch(shard, region, &locks).await?;
+    }
+}
+
+async fn persist_lock_batch(shard: &Shard, region: RegionId, locks: &LocksByKey) -> Result<(), RegionError> {
+    let term = shard.peers.borrow().get(&region).map(|peer| peer.role.term);
+    let Some((mut context, _)) = shard.context_of(region).filter(|_| !locks.is_empty()) else { return Ok(()) };
+    // Allowed on a full disk: the locks take no more space than the transactions behind them free.
+    context.set_disk_full_opt(kvrpcpb::DiskFullOpt::AllowedOnAlreadyFull);
+    let stored = shard.write_in_term(term, &context, to_store(locks), true, None, Retry::Safe).await;
+    if matches!(stored, Ok(_) | Err(RegionError::Undetermined)) {
+        let keys: Vec<Bytes> = locks.keys().cloned().collect();
+        remove_memory_locks(shard, region, &keys);
+    }
+    stored.map(drop)
+}
+
+/// Persists the locks of sole voters, so that they survive a restart.
+pub(crate) async fn persist_sole_voter_locks(shard: &Shard) {
+    let needs_persist = |peer: &PeerState| peer.raft.is_sole_voter() && !peer.pessimistic_locks.locks.is_empty();
+    let regions: Vec<RegionId> =
+        shard.peers.borrow().iter().filter(|(_, peer)| needs_persist(peer)).map(|(region, _)| *region).collect();
+    for region in regions {
+        if let Err(error) = persist_locks(shard, region).await {
+            tracing::debug!(%region, %error, "failed to persist pessimistic locks at shutdown");
+        }
+    }
+}
+
+/// Persists the in-memory locks and then transfers the leadership to `to`. Returns false if there are no locks.
+pub(crate) fn persist_locks_before_transfer(shard: &Rc<Shard>, region: RegionId, to: PeerId) -> bool {
+    let mut peers = shard.peers.borrow_mut();
+    let Some(peer) = peers.get_mut(&region).filter(|peer| !peer.pessimistic_locks.locks.is_empty()) else {
+        return false;
+    };
+    if !std::mem::replace(&mut peer.pessimistic_locks.is_transferring, true) {
+        let shard = shard.clone();
+        executor::spawn_local(Class::Raft, async move {
+            let stored = persist_locks(&shard, region).await;
+            if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
+                peer.pessimistic_locks.is_transferring = false;
+            }
+            match stored {
+                Ok(()) => shard.inbox.push(PeerInput::TransferLeader { region, to }),
+                // The requester retries the transfer.
+                Err(error) => tracing::debug!(%region, %error, "failed to persist locks for a leader transfer"),
+            }
+        });
+    }
+    true
+}

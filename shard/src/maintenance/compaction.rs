@@ -1,0 +1,289 @@
+//! Keeps region sizes accurate and reclaims the space of dead data, on leaders and followers, busy or idle.
+//!
+//! RocksDB compacts by level size, so dead data stays once writes stop. Each check scans the regions whose size may
+//! have drifted, then compacts the regions, and gaps between them, whose SSTs are much larger than their live data.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use base::{Instant, RegionId, keys};
+use engine::data_range;
+use executor::Class;
+use futures_util::FutureExt as _;
+use mvcc::Cf;
+
+use crate::admin::region_size::start_measuring;
+use crate::maintenance::gaps::gaps;
+use crate::peer::state::{PeerState, Phase};
+use crate::peer::stats::{DEAD_BYTES_MIN, PeerChecks};
+use crate::state::corrupt_files::EngineRange;
+use crate::state::run_state::Background;
+use crate::state::shard::Shard;
+use crate::types::disk_usage::DiskUsage;
+use crate::types::metrics::add;
+
+/// A region is rescanned when its size may be off by 1/N: while it is written to, and once it is idle.
+const BUSY_DRIFT: u64 = 2;
+
+const IDLE_DRIFT: u64 = 16;
+
+/// A region up to this size is rescanned after any range delete, without estimating the deleted bytes.
+const SMALL_REGION_BYTES: u64 = 16 << 20;
+
+/// Per-entry overhead of an uncompressed SST.
+const ENTRY_OVERHEAD_BYTES: u64 = 16;
+
+/// The number of checks that still examine the SSTs after the engine's last change.
+const CHECKS_AFTER_CHANGE: u32 = 3;
+
+/// Maximum doublings of the backoff for a range that stays too large after a compaction.
+const RETRY_DOUBLINGS_MAX: u32 = 10;
+
+/// Free file system space that a compaction needs on an exhausted store, in addition to twice its live data.
+const COMPACTION_SPARE_BYTES: u64 = 16 << 20;
+
+/// A range that may need a compaction.
+struct Candidate {
+    region: Option<RegionId>,
+    range: EngineRange,
+    live_bytes: u64,
+    /// The SST size from which it is compacted.
+    threshold_bytes: u64,
+}
+
+/// A shard's maintenance task.
+pub(crate) struct Maintenance {
+    shard: Rc<Shard>,
+    /// Ranges that stayed too large after a compaction, by start key: the attempts so far and the earliest retry.
+    retries: RefCell<BTreeMap<Vec<u8>, (u32, Instant)>>,
+}
+
+impl Maintenance {
+    pub(crate) fn new(shard: Rc<Shard>) -> Maintenance {
+        Maintenance { shard, retries: RefCell::default() }
+    }
+
+    /// Runs until the shard closes.
+    pub(crate) async fn run(self) {
+        let config = self.shard.ctx.config.maintenance;
+        let (mut next_check, mut sequence, mut checks_left) =
+            (executor::now() + config.period(), 0, CHECKS_AFTER_CHANGE);
+        while !self.shard.run_state.is_closing() {
+            self.measure_new_regions().await;
+            if executor::now() >= next_check {
+                self.measure_drifted_regions().await;
+                if std::mem::replace(&mut sequence, self.shard.ctx.engine.last_sequence()) != sequence {
+                    checks_left = CHECKS_AFTER_CHANGE;
+                }
+                if checks_left > 0 && !config.check_interval.is_zero() && self.reclaim_space().await {
+                    checks_left = checks_left.saturating_sub(1);
+                }
+                // A flush may come long after the last write.
+                checks_left = checks_left.max(u32::from(self.shard.ctx.engine.memtable_bytes() >= DEAD_BYTES_MIN));
+                next_check = executor::now() + config.period();
+            }
+            futures_util::select_biased! {
+                () = self.shard.run_state.woken(Background::Maintenance).fuse() => {}
+                () = executor::sleep_until(next_check).fuse() => {}
+            }
+        }
+    }
+
+    fn serving_regions(&self, is_wanted: impl Fn(&mut PeerState) -> bool) -> Vec<RegionId> {
+        let mut peers = self.shard.peers.borrow_mut();
+        let serving = peers.iter_mut().filter(|(_, peer)| peer.phase == Phase::Serving);
+        serving.filter_map(|(region, peer)| is_wanted(peer).then_some(*region)).collect()
+    }
+
+    /// Scans the regions of unknown size for up to one period, small ones first. The SSTs give a lower bound meanwhile.
+    async fn measure_new_regions(&self) {
+        let regions = self.serving_regions(|peer| peer.meta.stats.measured_bytes.is_none() && !peer.activity.measuring);
+        if regions.is_empty() {
+            return;
+        }
+        let ranges = regions.iter().map(|region| self.range_of(*region)).collect();
+        let mut regions: Vec<(u64, RegionId)> = self.sst_bytes(ranges).await.into_iter().zip(regions).collect();
+        regions.sort_unstable();
+        for (bytes, region) in &regions {
+            if let Some(peer) = self.shard.peers.borrow_mut().get_mut(region).filter(|peer| !peer.activity.measuring) {
+                peer.meta.approximate_bytes = peer.meta.approximate_bytes.max(*bytes);
+            }
+        }
+        let until = executor::now() + self.shard.ctx.config.maintenance.period();
+        for (_, region) in regions {
+            if executor::now() >= until {
+                return self.shard.run_state.wake(Background::Maintenance);
+            }
+            self.measure_paced(region).await;
+        }
+    }
+
+    async fn measure_drifted_regions(&self) {
+        let (now, unix_seconds) = (executor::now(), self.shard.ctx.engine.ttl().map_or(0, |ttl| ttl.now()));
+        let regions = self.serving_regions(|peer| {
+            let (checks, stats) = (&mut peer.activity.checks, &peer.meta.stats);
+            checks.is_idle =
+                std::mem::replace(&mut checks.applied_index, peer.meta.applied_index) == checks.applied_index;
+            stats.drift_bytes > 0 || !stats.deleted_ranges.is_empty() || stats.expires_at.is_some()
+        });
+        for region in regions {
+            let deleted_bytes = self.estimate_deleted_bytes(region).await;
+            let is_due = self.shard.peers.borrow_mut().get_mut(&region).is_some_and(|peer| {
+                let (checks, stats) = (&mut peer.activity.checks, &mut peer.meta.stats);
+                if stats.expires_at.is_some_and(|at| at <= unix_seconds) && now >= checks.next_expiry_scan {
+                    checks.next_expiry_scan = now + self.shard.ctx.config.maintenance.ttl_interval;
+                    return true;
+                }
+                let drift_bytes = stats.drift_bytes.saturating_add(deleted_bytes);
+                if checks.is_idle && checks.applied_index == peer.meta.applied_index {
+                    stats.drift_bytes = drift_bytes;
+                    stats.deleted_ranges.clear();
+                }
+                let fraction = if checks.is_idle { IDLE_DRIFT } else { BUSY_DRIFT };
+                stats.measured_bytes.is_some_and(|measured| drift_bytes > measured / fraction)
+            });
+            if is_due {
+                self.measure_paced(region).await;
+            }
+        }
+    }
+
+    /// Estimates the bytes that range deletes have removed from a region since its last scan.
+    async fn estimate_deleted_bytes(&self, region: RegionId) -> u64 {
+        let (mut ranges, bytes, is_idle) = match self.shard.peers.borrow().get(&region) {
+            Some(peer) if !peer.meta.stats.deleted_ranges.is_empty() => {
+                (peer.meta.stats.deleted_ranges.clone(), peer.meta.approximate_bytes, peer.activity.checks.is_idle)
+            }
+            _ => return 0,
+        };
+        if bytes <= SMALL_REGION_BYTES {
+            return bytes;
+        }
+        ranges.push(self.range_of(region));
+        let mut covered = self.sst_bytes(ranges).await;
+        let total = covered.pop().unwrap_or(0).max(1);
+        let in_ssts = u128::from(bytes) * u128::from(covered.iter().sum::<u64>().min(total)) / u128::from(total);
+        // The ranges may also cover any part of the memtables. Assume that once, after the writes have stopped.
+        in_ssts as u64 + if is_idle { self.shard.ctx.engine.memtable_bytes().min(bytes) } else { 0 }
+    }
+
+    /// Scans a region and charges the bytes to the node's GC rate limit.
+    async fn measure_paced(&self, region: RegionId) {
+        let scan = match self.shard.peers.borrow_mut().get_mut(&region) {
+            Some(peer)
+                if peer.phase == Phase::Serving
+                    && !self.shard.run_state.is_closing()
+                    && executor::now() >= peer.activity.checks.retry_at =>
+            {
+                start_measuring(&self.shard, peer)
+            }
+            _ => return,
+        };
+        let bytes = scan.await.unwrap_or(0);
+        let wait = self.shard.ctx.resources.gc_io.take(executor::now(), bytes);
+        if !wait.is_zero() {
+            executor::sleep(wait).await;
+        }
+    }
+
+    /// Compacts the ranges with much dead data. Returns `true` if there were none.
+    async fn reclaim_space(&self) -> bool {
+        let candidates = self.compaction_candidates();
+        let sizes = self.sst_bytes(candidates.iter().map(|candidate| candidate.range.clone()).collect()).await;
+        let large = candidates.into_iter().zip(sizes).filter(|(candidate, bytes)| *bytes >= candidate.threshold_bytes);
+        let large: BTreeMap<Vec<u8>, Candidate> =
+            large.map(|(candidate, _)| (candidate.range.0.clone(), candidate)).collect();
+        self.retries.borrow_mut().retain(|start, _| large.contains_key(start));
+        let (is_done, period) = (large.is_empty(), self.shard.ctx.config.maintenance.period());
+        let (storage, until) = (&self.shard.ctx.resources.storage, executor::now() + period);
+        for (start, candidate) in large {
+            let (attempts, next) = self.retries.borrow().get(&start).copied().unwrap_or_default();
+            if executor::now() < next || !self.has_space_to_compact(&candidate).await {
+                continue;
+            }
+            let Some(_permit) = storage.try_start_compaction().filter(|_| !self.shard.run_state.is_closing()) else {
+                break;
+            };
+            // An open engine snapshot keeps dead data, so one compaction may not be enough.
+            if !self.compact(candidate).await {
+                let backoff = period.saturating_mul(1 << attempts.min(RETRY_DOUBLINGS_MAX));
+                self.retries.borrow_mut().insert(start, (attempts + 1, executor::now() + backoff));
+            }
+            if executor::now() >= until {
+                break;
+            }
+        }
+        is_done
+    }
+
+    /// A store may exhaust `raftstore.capacity` while its file system has space, and only compactions can recover it.
+    async fn has_space_to_compact(&self, candidate: &Candidate) -> bool {
+        let needed = 2 * candidate.live_bytes + COMPACTION_SPARE_BYTES;
+        self.shard.ctx.disk() < DiskUsage::Exhausted
+            || executor::fs::disk_space(&self.shard.ctx.snap_dir).await.is_ok_and(|(_, free)| free >= needed)
+    }
+
+    fn compaction_candidates(&self) -> Vec<Candidate> {
+        let peers = self.shard.peers.borrow();
+        let serving =
+            peers.iter().filter(|(_, peer)| peer.phase == Phase::Serving && peer.meta.stats.measured_bytes.is_some());
+        let regions = serving.map(|(region, peer)| {
+            let live_bytes = peer.meta.approximate_bytes + peer.meta.stats.entries * ENTRY_OVERHEAD_BYTES;
+            let expected_bytes = match &peer.activity.checks {
+                PeerChecks { has_shrunk: true, .. } => 0,
+                PeerChecks { is_idle: true, .. } => live_bytes + live_bytes / 2,
+                // RocksDB's own compactions are running.
+                _ => 3 * live_bytes,
+            };
+            let threshold_bytes = expected_bytes + DEAD_BYTES_MIN;
+            let range = data_range(&peer.meta.region.start_key, &peer.meta.region.end_key);
+            Candidate { region: Some(*region), range, live_bytes, threshold_bytes }
+        });
+        let gap = |range| Candidate { region: None, range, live_bytes: 0, threshold_bytes: DEAD_BYTES_MIN };
+        let gaps = gaps(&self.shard).into_iter().map(gap);
+        gaps.chain(regions).filter(|candidate| !self.shard.repairs.overlaps(&candidate.range)).collect()
+    }
+
+    /// Compacts a range. Returns `false` if it is still too large afterwards.
+    async fn compact(&self, Candidate { region, range, live_bytes, threshold_bytes }: Candidate) -> bool {
+        // An earlier compaction may have covered this range too.
+        if self.sst_bytes(vec![range.clone()]).await[0] < threshold_bytes {
+            return true;
+        }
+        self.shard.read_cache.release_snapshot();
+        let (engine, (start, end)) = (self.shard.ctx.engine.clone(), range.clone());
+        let work = move || Cf::DATA.into_iter().try_for_each(|cf| engine.compact(cf, &start, &end));
+        if let Err(error) = executor::blocking(Class::Background, work).await {
+            tracing::warn!(shard = self.shard.ctx.id.0, %error, "failed to compact a range with dead data");
+        }
+        add(&self.shard.ctx.metrics.compactions_total, 1);
+        if let Some(region) = region
+            && let Some(peer) = self.shard.peers.borrow_mut().get_mut(&region)
+        {
+            peer.activity.checks.has_shrunk = false;
+            // Under API V2, the compaction has turned expired values into tombstones for GC.
+            if std::mem::take(&mut peer.activity.checks.has_expired) && self.shard.ctx.config.versioned_raw_keys {
+                peer.meta.stats.garbage = None;
+            }
+        }
+        self.sst_bytes(vec![range]).await[0] < threshold_bytes.max(live_bytes + DEAD_BYTES_MIN)
+    }
+
+    /// Returns the range of a region; empty if the region is not on this shard.
+    fn range_of(&self, region: RegionId) -> EngineRange {
+        let none = || (keys::DATA_MAX.to_vec(), keys::DATA_MAX.to_vec());
+        self.shard.region_by_id(region).map_or_else(none, |region| data_range(&region.start_key, &region.end_key))
+    }
+
+    /// Returns the SST bytes of each range, summed over the data CFs.
+    async fn sst_bytes(&self, ranges: Vec<EngineRange>) -> Vec<u64> {
+        let engine = self.shard.ctx.engine.clone();
+        executor::blocking(Class::Background, move || {
+            let ranges: Vec<(&[u8], &[u8])> = ranges.iter().map(|(start, end)| (&start[..], &end[..])).collect();
+            let by_cf = Cf::DATA.map(|cf| engine.approximate_bytes(cf, &ranges));
+            (0..ranges.len()).map(|at| by_cf.iter().map(|bytes| bytes[at]).sum()).collect()
+        })
+        .await
+    }
+}

@@ -1,0 +1,48 @@
+//! Polls the engine's statistics for flow control, and flushes memtables with many tombstones, which slow down scans.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::Instant;
+use executor::Class;
+use futures_util::FutureExt as _;
+
+use crate::state::run_state::Background;
+use crate::state::shard::Shard;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The number of memtable tombstones that justifies a flush.
+const TOMBSTONES_MIN: u64 = 1024;
+
+/// Polls the engine until the shard closes.
+pub(crate) async fn watch_engine(shard: Rc<Shard>) {
+    let (storage, period) = (&shard.ctx.resources.storage, shard.ctx.config.maintenance.period());
+    let (mut file_bytes, mut next_flush) = (0, Instant::default());
+    let (mut written_at, mut flushed_for_scans) = (executor::now(), 0);
+    while !shard.run_state.is_closing() {
+        let engine = shard.ctx.engine.clone();
+        let stats = executor::blocking(Class::Background, move || engine.stats()).await;
+        let now = executor::now();
+        let previous = shard.flow.update(&shard.ctx, &stats, shard.repairs.has_corrupt_files());
+        let before = std::mem::replace(&mut file_bytes, stats.disk_bytes + shard.ctx.metrics.log_bytes.get());
+        storage.update_file_bytes(before, file_bytes);
+        if previous.last_sequence != stats.last_sequence {
+            written_at = now;
+        }
+        let is_useful = stats.slow_scans != flushed_for_scans || now.since(written_at) >= period;
+        if stats.memtable_tombstones >= TOMBSTONES_MIN && is_useful && now >= next_flush {
+            (next_flush, flushed_for_scans) = (now + period, stats.slow_scans);
+            let engine = shard.ctx.engine.clone();
+            // The Raft loop's next flush reports and handles a persistent failure.
+            executor::spawn_local(
+                Class::Background,
+                executor::blocking(Class::Background, move || drop(engine.flush())),
+            );
+        }
+        futures_util::select_biased! {
+            () = shard.run_state.woken(Background::EngineMonitor).fuse() => {}
+            () = executor::sleep(POLL_INTERVAL).fuse() => {}
+        }
+    }
+}

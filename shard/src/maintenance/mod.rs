@@ -1,0 +1,9 @@
+//! Background work on the engine: size scans, compactions, the scrub and repairs.
+
+pub(crate) mod compaction;
+pub(crate) mod engine_monitor;
+pub(crate) mod gaps;
+pub(crate) mod repair;
+pub(crate) mod scrub;
+
+pub use repair::start_repair;

@@ -1,0 +1,71 @@
+//! Verifies all SSTs in the background at a bounded rate, to find corruption while other replicas are still intact.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::TokenBucket;
+use engine::{ScrubCursor, SstFile};
+use executor::Class;
+use mvcc::Cf;
+
+use crate::state::run_state::Background;
+use crate::state::shard::Shard;
+use crate::types::config::MaintenanceConfig;
+use crate::types::metrics::add;
+
+const SLICE_BYTES: u64 = 256 << 10;
+
+const POLL: Duration = Duration::from_secs(1);
+
+/// Maximum delay of the first pass, so that a node that restarts often is scrubbed too.
+const FIRST_PASS: Duration = Duration::from_secs(600);
+
+/// Minimum interval between passes that read errors trigger.
+const REQUESTED_PAUSE: Duration = Duration::from_secs(5);
+
+/// Runs until the shard closes. If periodic scrubbing is off, only errors trigger a pass.
+pub(crate) async fn run_scrub(shard: Rc<Shard>) {
+    let (config, reports) = (shard.ctx.config.maintenance, shard.ctx.engine.corruption());
+    let is_on = config.scrub_bytes_per_second > 0;
+    let rate = if is_on { config.scrub_bytes_per_second } else { MaintenanceConfig::default().scrub_bytes_per_second };
+    let bandwidth = TokenBucket::new(rate, rate / 10);
+    let (mut next_pass, mut next_requested) =
+        (executor::now() + config.scrub_interval.min(FIRST_PASS), executor::now());
+    while !shard.run_state.is_closing() {
+        let now = executor::now();
+        if (is_on && now >= next_pass) || (now >= next_requested && reports.take_scrub_request()) {
+            next_pass = now + config.scrub_interval;
+            scrub_all(&shard, &bandwidth).await;
+            next_requested = executor::now() + REQUESTED_PAUSE;
+        }
+        let _ = executor::timeout(POLL, shard.run_state.woken(Background::Scrub)).await;
+    }
+}
+
+async fn scrub_all(shard: &Shard, bandwidth: &TokenBucket) {
+    let engine = shard.ctx.engine.clone();
+    let Ok(mut files) = executor::blocking(Class::Background, move || engine.sst_files()).await else { return };
+    // Start at a random file, so that restarts favour none. The Raft CF goes first: recovery reads all of it.
+    files.sort_by_key(|file| file.number);
+    let first = executor::with_rng(|rng| rng.below(files.len().max(1) as u64));
+    files.rotate_left(first as usize);
+    files.sort_by_key(|file| file.cf != Cf::Raft);
+    for file in files {
+        scrub_file(shard, file, bandwidth).await;
+    }
+    add(&shard.ctx.metrics.scrub_passes_total, 1);
+}
+
+async fn scrub_file(shard: &Shard, mut file: SstFile, bandwidth: &TokenBucket) {
+    let (mut cursor, mut is_done) = (ScrubCursor::default(), false);
+    while !is_done && !shard.run_state.is_closing() {
+        let (engine, before) = (shard.ctx.engine.clone(), cursor.bytes);
+        let work = move || (engine.scrub(&file, &mut cursor, SLICE_BYTES), file, cursor);
+        (is_done, file, cursor) = executor::blocking(Class::Background, work).await;
+        add(&shard.ctx.metrics.scrubbed_bytes_total, cursor.bytes - before);
+        let wait = bandwidth.take(executor::now(), cursor.bytes - before);
+        if !wait.is_zero() {
+            let _ = executor::timeout(wait, shard.run_state.woken(Background::Scrub)).await;
+        }
+    }
+}

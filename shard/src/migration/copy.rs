@@ -1,0 +1,109 @@
+//! Sends a region's data to the target shard of a migration, in chunks.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use base::CoreId;
+use engine::{EncodedBatch, data_range};
+use executor::Class;
+use futures_util::TryFutureExt as _;
+use mvcc::Cf;
+use proto::metapb;
+
+use crate::router::control::{Control, MigrationMessage, MigrationReply};
+use crate::router::core::CoreHost;
+use crate::router::message::{ReplyReceiver, reply};
+use crate::router::region_map::MigrationTicket;
+use crate::snapshot::format::{CHUNK_BYTES, read_chunk};
+use crate::state::shard::Shard;
+use crate::types::error::MigrationError;
+
+/// Maximum chunks in flight. The source reads the next chunk while the target writes earlier ones.
+const CHUNKS_IN_FLIGHT: usize = 4;
+
+/// Clears the region's range at the target and copies its data there.
+pub(crate) async fn copy(
+    host: &Rc<CoreHost>,
+    source: &Rc<Shard>,
+    ticket: &MigrationTicket,
+    region: &metapb::Region,
+) -> Result<(), MigrationError> {
+    let (shard, start, end) = (ticket.target, region.start_key.clone(), region.end_key.clone());
+    let prepare = |reply| MigrationMessage::Prepare { shard, region: ticket.region, start, end, reply };
+    call_core(host, host.core_of(shard), prepare).await?;
+    let mut in_flight = VecDeque::new();
+    let mut copied = send_data(host, source, ticket, region, &mut in_flight).await;
+    for written in in_flight {
+        // Wait for all chunks even after an error. A late write could corrupt the next attempt.
+        copied = copied.and(await_reply(written).await);
+    }
+    copied
+}
+
+/// Sends a delta in order, one chunk at a time.
+pub(crate) async fn send_changes(
+    host: &Rc<CoreHost>,
+    ticket: &MigrationTicket,
+    delta: &EncodedBatch,
+) -> Result<(), MigrationError> {
+    let (shard, mut ops) = (ticket.target, delta.ops().peekable());
+    while ops.peek().is_some() {
+        let mut changes = EncodedBatch::new();
+        while changes.data_bytes() < CHUNK_BYTES
+            && let Some(op) = ops.next()
+        {
+            changes.add(op);
+        }
+        call_core(host, host.core_of(shard), |reply| MigrationMessage::Data { shard, changes, reply }).await?;
+    }
+    Ok(())
+}
+
+/// Sends the region's data to the target. The last chunks are still `in_flight` on return.
+async fn send_data(
+    host: &CoreHost,
+    source: &Shard,
+    ticket: &MigrationTicket,
+    region: &metapb::Region,
+    in_flight: &mut VecDeque<ReplyReceiver<Result<(), MigrationError>>>,
+) -> Result<(), MigrationError> {
+    let (target, shard) = (host.core_of(ticket.target), ticket.target);
+    let snapshot = source.ctx.engine.snapshot();
+    let (lower, upper) = data_range(&region.start_key, &region.end_key);
+    for cf in Cf::DATA {
+        let mut from = Some(lower.clone());
+        while let Some(at) = from {
+            let (snapshot, upper) = (snapshot.clone(), upper.clone());
+            let work = move || read_chunk(&snapshot, cf, &at, &upper);
+            let entries;
+            (entries, from) = executor::blocking(Class::Background, work).await.map_err(MigrationError::Failed)?;
+            if !entries.is_empty() {
+                let (reply, written) = reply();
+                let mut changes = EncodedBatch::with_capacity(2 * CHUNK_BYTES);
+                entries.iter().for_each(|(cf, key, value)| changes.put(*cf, key, value));
+                host.control(target, MigrationMessage::Data { shard, changes, reply });
+                in_flight.push_back(written);
+            }
+            if in_flight.len() >= CHUNKS_IN_FLIGHT
+                && let Some(written) = in_flight.pop_front()
+            {
+                await_reply(written).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn call_core<C: Into<Control>>(
+    host: &Rc<CoreHost>,
+    core: CoreId,
+    message: impl FnOnce(MigrationReply) -> C,
+) -> Result<(), MigrationError> {
+    let (reply, receiver) = reply();
+    host.control(core, message(reply));
+    await_reply(receiver).await
+}
+
+async fn await_reply(receiver: ReplyReceiver<Result<(), MigrationError>>) -> Result<(), MigrationError> {
+    receiver.wait().await.ok_or(MigrationError::Closing)?
+}

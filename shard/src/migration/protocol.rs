@@ -1,0 +1,177 @@
+//! Migration of a region between two shards of a node.
+//!
+//! ```text
+//!  source (drives)                              target
+//!  ──────────────── prepare ──────────────▶  clear the range
+//!  snapshot ─────── data, in chunks ──────▶  write
+//!  transfer leadership, unless sole voter
+//!  request a migration permit
+//!  freeze: reject writes, drain
+//!  ──────────────── delta ────────────────▶  write
+//!  ───── install, with the log's tail ────▶  flush, log the peer's record; inactive
+//!  flush, log the departure, erase
+//!  ──────────────── route, activate ──────▶  campaign, serve
+//!  flush; the region may migrate again
+//! ```
+//!
+//! A small region or a merge source skips the pre-copy: it is frozen before it is copied.
+//!
+//! A sole voter applies its whole log first, and accepts no writes while frozen. Any other peer drops Raft messages
+//! while frozen, and its region continues without it. A leader transfers its leadership first and reclaims it later.
+//!
+//! A crash before the target's record leaves orphan data at the target, which recovery erases. A crash after it leaves
+//! two copies, and the higher migration number wins. The final flush makes it safe to migrate back: recovery cannot
+//! replay the old entries over the returned data.
+
+use std::rc::Rc;
+
+use base::CoreId;
+use executor::Class;
+use futures_channel::oneshot;
+use futures_util::TryFutureExt as _;
+use futures_util::future::{LocalBoxFuture, join, try_join};
+
+use crate::gc::safe_point::gc_horizon;
+use crate::locks::persist::persist_locks;
+use crate::migration::copy::{call_core, copy};
+use crate::migration::precopy::{catch_up, discard_delta, precopy, send_delta};
+use crate::migration::step_down::step_down;
+use crate::router::control::{CoordinatorMessage, MigrationMessage};
+use crate::router::core::CoreHost;
+use crate::router::region_map::MigrationTicket;
+use crate::state::input::{Departure, LifecycleInput, MigrationInput};
+use crate::state::shard::Shard;
+use crate::types::error::{MigrationError, RegionError};
+use crate::types::records::region_of;
+
+/// Migrates `ticket.region` from a shard of this core, and returns when both sides have finished. `at_once` is for a
+/// merge source, whose other peers may be gone: it waits for neither a leader nor a permit.
+///
+/// # Errors
+/// See [`MigrationError`]. The region serves at the source again, unless the process is shutting down.
+pub fn migrate<'a>(
+    host: &'a Rc<CoreHost>,
+    ticket: &'a MigrationTicket,
+    at_once: bool,
+) -> LocalBoxFuture<'a, Result<(), MigrationError>> {
+    Box::pin(async move {
+        let source = host.shard(ticket.source).ok_or(RegionError::RegionNotFound(ticket.region))?;
+        let result = run_migration(host, &source, ticket, at_once).await;
+        // Without a reply the target may own the region durably, so the source must stay frozen.
+        if let Err(error) = &result
+            && !matches!(error, MigrationError::Closing)
+        {
+            discard_delta(&source, ticket.region);
+            source.inbox.push(MigrationInput::Unfreeze(ticket.region));
+            let (shard, region) = (ticket.target, ticket.region);
+            let cancelled =
+                call_core(host, host.core_of(shard), |reply| MigrationMessage::Cancel { shard, region, reply }).await;
+            if let Err(why) = cancelled {
+                // The data is harmless, and the next start removes it.
+                tracing::warn!(%region, %shard, %why, "failed to erase the data of a cancelled migration");
+            }
+        }
+        result
+    })
+}
+
+async fn run_migration(
+    host: &Rc<CoreHost>,
+    source: &Rc<Shard>,
+    ticket: &MigrationTicket,
+    at_once: bool,
+) -> Result<(), MigrationError> {
+    let (shard, region) = (ticket.target, ticket.region);
+    let is_precopied = precopy(host, source, ticket, at_once).await?;
+    let was_leader = step_down(source, region, at_once, true).await?;
+    persist_locks(&source, region).await?;
+    if is_precopied {
+        catch_up(host, source, ticket).await?;
+    }
+    let frozen = executor::now();
+    let (reply, receiver) = oneshot::channel();
+    source.inbox.push(MigrationInput::Freeze { region, reply });
+    let mut departure = receiver.await.map_err(|_| MigrationError::Closing)??;
+    departure.record.migration_number = ticket.migration_number;
+    // Children of earlier splits must be durable before the log drops the region's entries.
+    // The flush may wait for disk space. It runs concurrently, so that a failure at the target unfreezes at once.
+    let flushed = source.flush().map_err(|_| MigrationError::Closing);
+    try_join(install_at_target(host, source, ticket, is_precopied, departure), flushed).await?;
+    // Requests go to the target, which holds them until the peer is activated.
+    host.update_routes(&[(region, Some(shard))]);
+    let (reply, receiver) = oneshot::channel();
+    source.inbox.push(LifecycleInput::MigrateOut { region, reply });
+    receiver.await.map_err(|_| MigrationError::Closing)??;
+    host.control(host.core_of(shard), MigrationMessage::Activate { shard, region, was_leader });
+    let pause = executor::now().since(frozen);
+    tracing::debug!(%region, ?pause, is_precopied, "region migrated to another shard");
+    // The region map must learn the new shard before it releases the region. A closing core releases nothing.
+    let arrived = |reply| CoordinatorMessage::MigrationCommit { ticket: ticket.clone(), reply };
+    let (flushed, _) = join(source.flush(), call_core(host, CoreId(0), arrived)).await;
+    Ok(flushed?)
+}
+
+async fn install_at_target(
+    host: &Rc<CoreHost>,
+    source: &Rc<Shard>,
+    ticket: &MigrationTicket,
+    is_precopied: bool,
+    departure: Departure,
+) -> Result<(), MigrationError> {
+    let Departure { mut record, tail, delta, leader_seen_at } = departure;
+    if is_precopied {
+        send_delta(host, ticket, delta).await?;
+    } else {
+        let region = record.region.clone().unwrap_or_default();
+        copy(host, source, ticket, &region).await?;
+    }
+    record.gc_horizon = record.region.as_ref().map(|region| gc_horizon(&source, region).into());
+    let shard = ticket.target;
+    call_core(host, host.core_of(shard), |reply| MigrationMessage::Install {
+        shard,
+        record,
+        tail,
+        leader_seen_at,
+        reply,
+    })
+    .await
+}
+
+/// Handles a migration message in the background.
+pub fn handle(host: &Rc<CoreHost>, message: MigrationMessage) {
+    let host = host.clone();
+    executor::spawn_local(Class::Background, async move {
+        let find = |shard| {
+            host.shard(shard).ok_or_else(|| MigrationError::Failed(format!("shard {shard} is not on this core")))
+        };
+        match message {
+            MigrationMessage::Migrate { ticket, force, reply } => reply.send(migrate(&host, &ticket, force).await),
+            MigrationMessage::Prepare { shard, region, start, end, reply } => {
+                reply.send(async { super::target::prepare(&find(shard)?, region, start, end).await }.await)
+            }
+            MigrationMessage::Cancel { shard, region, reply } => {
+                reply.send(async { super::target::cancel(&find(shard)?, region).await }.await)
+            }
+            MigrationMessage::Data { shard, changes, reply } => {
+                reply.send(async { super::target::receive(&find(shard)?, &changes).await }.await)
+            }
+            MigrationMessage::Flush { shard, reply } => {
+                reply.send(async { super::target::flush(&find(shard)?).await }.await)
+            }
+            MigrationMessage::Install { shard, record, tail, leader_seen_at, reply } => {
+                let region = region_of(&record);
+                let result = async { super::target::install(&find(shard)?, record, tail, leader_seen_at).await }.await;
+                if result.is_ok() {
+                    // Update the route first, so that requests forwarded by the source do not bounce back.
+                    host.update_routes(&[(region, Some(shard))]);
+                }
+                reply.send(result);
+            }
+            MigrationMessage::Activate { shard, region, was_leader } => {
+                if let Ok(shard) = find(shard) {
+                    super::target::activate(&shard, region, was_leader);
+                }
+            }
+        }
+    });
+}

@@ -1,0 +1,160 @@
+//! Prepares a peer to leave its group for the time of a migration: transfers its leadership and obtains a permit.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{PeerId, RegionId};
+
+use crate::peer::state::PeerState;
+use crate::raft::transfer_leader::transfer_leader;
+use crate::state::input::MigrationInput;
+use crate::state::shard::Shard;
+use crate::types::error::{MigrationError, RegionError};
+
+/// Timeout and poll interval for the leader transfer and the permit.
+const STEP_DOWN_LIMIT: Duration = Duration::from_secs(3);
+
+const STEP_DOWN_PAUSE: Duration = Duration::from_millis(20);
+
+/// Permit refusals to tolerate. Another migrating peer may be back soon.
+const REFUSALS_MAX: u32 = 20;
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Transfers the leadership if needed, and obtains a migration permit. Returns whether the peer was the leader. With
+/// `migrates_now` false, it only checks that the peer could migrate.
+///
+/// The region needs a leader and a quorum without this peer: an election may need its vote, and a new leader its first
+/// response. If two of three peers migrated at once, writes would stop until one had finished.
+pub(crate) async fn step_down(
+    source: &Rc<Shard>,
+    region: RegionId,
+    at_once: bool,
+    migrates_now: bool,
+) -> Result<bool, MigrationError> {
+    let started = executor::now();
+    let (mut was_leader, mut refusals) = (false, 0);
+    loop {
+        let step = {
+            let peer = &*source.peers.find(region)?;
+            let is_merge_source = at_once || peer.meta.merge.is_some();
+            next_step(role_of(peer, is_merge_source), was_leader, is_merge_source)
+        };
+        match step {
+            Step::Proceed => return Ok(was_leader),
+            Step::TransferLeader(_) if !migrates_now => return Ok(was_leader),
+            Step::TransferLeader(transferee) => {
+                transfer_leader(&source, region, transferee);
+                was_leader = true;
+            }
+            Step::RequestPermit => match request_permit(&source, region).await {
+                Ok(true) => {
+                    if !migrates_now {
+                        source.inbox.push(MigrationInput::Unfreeze(region));
+                    }
+                    return Ok(was_leader);
+                }
+                Ok(false) => refusals += 1,
+                // The peer is the leader again, or there is none. The next iteration handles both.
+                Err(_) => {}
+            },
+            Step::Wait => {}
+            Step::Abort => return Err(RegionError::NotLeader { region, leader: None }.into()),
+        }
+        if refusals > REFUSALS_MAX || executor::now().since(started) > STEP_DOWN_LIMIT {
+            let reason = "the region has no quorum without this peer".into();
+            return Err(RegionError::ServerIsBusy { reason, backoff_ms: 1000 }.into());
+        }
+        executor::sleep(STEP_DOWN_PAUSE).await;
+    }
+}
+
+/// Requests a migration permit from the leader of `region`. Returns `false` if it is denied or times out.
+///
+/// # Errors
+/// [`RegionError::NotLeader`] if no leader is known, or this peer is the leader.
+async fn request_permit(shard: &Shard, region: RegionId) -> Result<bool, RegionError> {
+    let receiver = {
+        let mut peers = shard.peers.borrow_mut();
+        peers.get_mut(&region).ok_or(RegionError::RegionNotFound(region))?.request_permit(&shard.ctx)?
+    };
+    Ok(matches!(executor::timeout(RESPONSE_TIMEOUT, receiver).await, Ok(Ok(true))))
+}
+
+/// The Raft role of a peer that is about to migrate.
+#[derive(Clone, Copy, Debug)]
+enum Role {
+    SoleVoter,
+    /// Carries the transferee, if one is up to date and the region has a quorum without this peer.
+    Leader(Option<PeerId>),
+    Follower,
+    /// The peer knows no leader.
+    Leaderless,
+    /// A former leader with writes whose outcome is still unknown.
+    Undecided,
+}
+
+/// A leader that the quorum needs gets no transferee, unless it is a merge source. Otherwise two peers that want to
+/// migrate would pass the leadership back and forth, and neither would keep it long enough to replace a lost third.
+fn role_of(peer: &PeerState, is_merge_source: bool) -> Role {
+    match peer.role.leader {
+        _ if peer.raft.is_sole_voter() => Role::SoleVoter,
+        _ if !peer.is_leader() && peer.has_undecided_writes() => Role::Undecided,
+        None => Role::Leaderless,
+        Some(_) if peer.is_leader() => {
+            Role::Leader(peer.transferee().filter(|_| is_merge_source || peer.can_spare_itself()))
+        }
+        Some(_) => Role::Follower,
+    }
+}
+
+/// The next action of [`step_down`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Proceed,
+    TransferLeader(PeerId),
+    RequestPermit,
+    Wait,
+    Abort,
+}
+
+fn next_step(role: Role, was_leader: bool, is_merge_source: bool) -> Step {
+    match role {
+        Role::SoleVoter => Step::Proceed,
+        Role::Undecided => Step::Wait,
+        Role::Leader(transferee) => transferee.map_or(Step::Wait, Step::TransferLeader),
+        // A merge source accepts no writes, so it delays none. It must not wait for a leader either: if the other peers
+        // have already merged, none is ever elected.
+        Role::Follower | Role::Leaderless if is_merge_source => Step::Proceed,
+        Role::Follower => Step::RequestPermit,
+        // The transferee may not have won yet.
+        Role::Leaderless if was_leader => Step::Wait,
+        Role::Leaderless => Step::Abort,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn migration_preserves_leader_and_quorum() {
+        assert_eq!(next_step(Role::Leader(Some(PeerId(7))), false, false), Step::TransferLeader(PeerId(7)));
+        assert_eq!(next_step(Role::Leader(None), false, false), Step::Wait);
+        assert_eq!(next_step(Role::Leaderless, true, false), Step::Wait, "waits for the transferee");
+        assert_eq!(next_step(Role::Follower, true, false), Step::RequestPermit);
+        assert_eq!(next_step(Role::Leaderless, false, false), Step::Abort);
+        assert_eq!(next_step(Role::SoleVoter, false, false), Step::Proceed);
+    }
+
+    /// The target serves nothing while it waits for its source.
+    #[test]
+    fn merge_source_needs_no_leader_or_permit() {
+        for role in [Role::Follower, Role::Leaderless] {
+            for was_leader in [true, false] {
+                assert_eq!(next_step(role, was_leader, true), Step::Proceed, "{role:?}, was leader: {was_leader}");
+            }
+        }
+        assert_eq!(next_step(Role::Leader(Some(PeerId(7))), false, true), Step::TransferLeader(PeerId(7)));
+    }
+}

@@ -1,0 +1,235 @@
+//! Leader leases and ReadIndex.
+//!
+//! A region with one voter needs no lease. Any other leader confirms its leadership with ReadIndex, and may then read
+//! locally while no peer of that quorum can vote for another candidate. That is the minimum election timeout, counted
+//! from *sending* the request, less a margin for clock drift. Concurrent reads share one request.
+//!
+//! The lease is checked before a read and not again after it. The reader takes its engine snapshot without an await in
+//! between, so the snapshot is at least as new as the region was at the check, even if the process is paused. The check
+//! lies between the client's request and the response, which makes the read linearizable. A read without a lease gets
+//! the same guarantee from a ReadIndex round that starts after the read arrives.
+//!
+//! Two unadjusted clocks measure the lease ([`Clocks`]), one of which runs during suspend. They must agree.
+//!
+//! Peers do not vote while they have a live leader (pre-vote and check-quorum), for [`no_vote_ticks`] after they start,
+//! or for [`no_vote_period`] after their last leader contact before a migration. A leader transfer bypasses these
+//! rules, so the leader has no lease for the rest of the term once it starts one.
+
+use std::time::Duration;
+
+use base::Instant;
+use executor::Clocks;
+use futures_channel::oneshot;
+use raftstore::Input as RaftInput;
+
+use crate::peer::state::PeerState;
+use crate::types::config::ShardConfig;
+use crate::types::context::ShardContext;
+use crate::types::error::RegionError;
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+use crate::types::ready::ReadyBatch;
+
+/// How long a read waits for its read index. Clients give up after a few such timeouts.
+pub(crate) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Ticks after which a follower resends its request. Longer than a round trip, a heartbeat round and two turns.
+const RESEND_TICKS: u32 = 2;
+
+/// A peer's lease, and the reads that wait for one.
+#[derive(Default)]
+pub(crate) struct Lease {
+    /// When the last confirmed ReadIndex request was sent.
+    start: Option<Clocks>,
+    /// A leader transfer was started in this term. `MsgTimeoutNow` may arrive at any time, so no lease starts.
+    transfer_started: bool,
+    pending: Option<ReadIndexRequest>,
+    /// Reads that arrived after the pending request was sent.
+    queued: Vec<ReadReply>,
+    /// Reads that wait for an index to be applied.
+    awaiting_apply: Vec<(u64, ReadReply)>,
+}
+
+impl Lease {
+    pub(crate) fn holds(&self, config: &ShardConfig) -> bool {
+        let Some(start) = self.start else { return false };
+        let (now, limit) = (executor::clocks(), lease_duration(config));
+        if config.is_injected(InjectedBug::LeaseByOneClock) {
+            return now.monotonic_raw.since(start.monotonic_raw) < limit;
+        }
+        now.within(limit, start)
+    }
+
+    /// Ends the lease and fails all waiting reads.
+    pub(crate) fn fail_reads(&mut self, error: &RegionError) {
+        self.start = None;
+        let pending = self.pending.take().into_iter().flat_map(|request| request.readers);
+        let awaiting_apply = self.awaiting_apply.drain(..).map(|(_, reader)| reader);
+        for reader in pending.chain(self.queued.drain(..)).chain(awaiting_apply) {
+            let _ = reader.send(Err(error.clone()));
+        }
+    }
+
+    /// Releases the reads that wait for an index up to `applied`.
+    fn on_applied(&mut self, applied: u64) {
+        let ready = self.awaiting_apply.extract_if(.., |(index, _)| *index <= applied);
+        for (_, reader) in ready {
+            let _ = reader.send(Ok(applied));
+        }
+    }
+
+    /// Ends the lease, for example after a conf change, which may change the quorum.
+    pub(crate) fn revoke(&mut self) {
+        self.start = None;
+    }
+
+    /// Ends the lease for the rest of the term. The transferee does not wait for it to expire, and may campaign late.
+    /// If the transfer fails, every read in this term needs a ReadIndex round.
+    pub(crate) fn start_transfer(&mut self) {
+        self.start = None;
+        self.transfer_started = true;
+    }
+
+    /// Returns whether a leader transfer was started in this term. It may complete at any time.
+    pub(crate) fn is_transfer_started(&self) -> bool {
+        self.transfer_started
+    }
+
+    /// Resets the lease after a change of term or leader.
+    pub(crate) fn reset(&mut self, error: &RegionError) {
+        self.fail_reads(error);
+        self.transfer_started = false;
+    }
+
+    /// Queues a read for the next ReadIndex request.
+    pub(crate) fn queue(&mut self, reply: ReadReply) {
+        self.queued.push(reply);
+    }
+
+    /// Queues a read that waits for `index` to be applied, and drops the cancelled ones.
+    pub(crate) fn await_apply(&mut self, index: u64, reply: ReadReply) {
+        self.awaiting_apply.retain(|(_, reader)| !reader.is_canceled());
+        self.awaiting_apply.push((index, reply));
+    }
+}
+
+/// Releases a waiting read, with the applied index that it must observe.
+pub(crate) type ReadReply = oneshot::Sender<Result<u64, RegionError>>;
+
+struct ReadIndexRequest {
+    id: u64,
+    sent: Instant,
+    sent_by_clocks: Clocks,
+    /// When a follower last sent the request, which may be lost.
+    resent: Instant,
+    /// The confirmed commit index, which must be applied before the reads proceed.
+    index: Option<u64>,
+    readers: Vec<ReadReply>,
+}
+
+/// Returns the lease's length. One tick is subtracted, because a follower's first tick may come immediately.
+fn lease_duration(config: &ShardConfig) -> Duration {
+    if config.is_injected(InjectedBug::LeaseTooLong) {
+        return config.tick * config.raft.election_ticks * 2;
+    }
+    config.tick * config.raft.election_ticks.saturating_sub(1) * 9 / 10
+}
+
+/// Returns the ticks for which a restarted peer neither votes nor campaigns. It may have confirmed a lease before.
+pub(crate) fn no_vote_ticks(config: &ShardConfig) -> u32 {
+    if config.is_injected(InjectedBug::VoteAtOnce) { 0 } else { config.raft.election_ticks }
+}
+
+/// Returns how long a migrated peer does not vote, counted from its last leader contact. Longer than any lease.
+///
+/// The migration does not restart this period. Any lease that the peer has confirmed started before that contact, and
+/// the time of the contact migrates with the peer, since all cores read the same clock.
+pub(crate) fn no_vote_period(config: &ShardConfig) -> Duration {
+    config.tick * no_vote_ticks(config).saturating_sub(1)
+}
+
+impl PeerState {
+    /// Returns whether this leader may serve a local read now.
+    pub(crate) fn may_read(&self, config: &ShardConfig) -> bool {
+        (self.raft.is_sole_voter() || self.lease.holds(config)) && self.raft.has_applied_what_others_read()
+    }
+
+    pub(crate) fn send_read_index(&mut self, ctx: &ShardContext, ready: &mut ReadyBatch) {
+        let now = executor::now();
+        // A lost request gets no response, so replace it after the timeout.
+        let is_lost = |request: &ReadIndexRequest| now.since(request.sent) > READ_INDEX_TIMEOUT;
+        if self.lease.queued.is_empty() || self.lease.pending.as_ref().is_some_and(|request| !is_lost(request)) {
+            return;
+        }
+        let id = ready.next_request_id();
+        let lost = self.lease.pending.take().into_iter().flat_map(|request| request.readers);
+        let readers = lost.chain(std::mem::take(&mut self.lease.queued)).collect();
+        self.lease.pending = Some(ReadIndexRequest {
+            id,
+            sent: now,
+            sent_by_clocks: executor::clocks(),
+            resent: now,
+            index: None,
+            readers,
+        });
+        self.raft.handle(RaftInput::ReadIndex { id });
+        add(&ctx.metrics.read_index_total, 1);
+        ready.mark_dirty(self.meta.region_id());
+    }
+
+    /// Resends a follower's pending request under its id, which the leader deduplicates. Replaces a timed-out request.
+    pub(crate) fn resend_read_index(&mut self, ctx: &ShardContext, ready: &mut ReadyBatch) {
+        if self.lease.pending.is_none() && self.lease.queued.is_empty() {
+            return;
+        }
+        let now = executor::now();
+        let interval = RESEND_TICKS * ctx.config.tick;
+        let is_follower = !self.is_leader();
+        if let Some(request) = self.lease.pending.as_mut()
+            && is_follower
+            && request.index.is_none()
+            && now.since(request.resent) >= interval
+        {
+            request.resent = now;
+            self.raft.handle(RaftInput::ReadIndex { id: request.id });
+        }
+        self.send_read_index(ctx, ready);
+    }
+
+    /// Handles a confirmed read index.
+    pub(crate) fn read_ready(&mut self, ctx: &ShardContext, id: u64, index: u64, ready: &mut ReadyBatch) {
+        if let Some(request) = self.lease.pending.as_mut().filter(|request| request.id == id) {
+            request.index = Some(index);
+            self.finish_reads(ctx, ready);
+        }
+    }
+
+    /// Fails the reads of request `id`, which Raft has rejected. Returns `false` if `id` is not the pending request.
+    pub(crate) fn read_rejected(&mut self, id: u64, error: &RegionError) -> bool {
+        let is_pending = self.lease.pending.as_ref().is_some_and(|request| request.id == id);
+        if is_pending {
+            let pending = self.lease.pending.take().map_or_else(Vec::new, |request| request.readers);
+            for reader in pending {
+                let _ = reader.send(Err(error.clone()));
+            }
+        }
+        is_pending
+    }
+
+    /// Releases the reads whose read index is applied, and renews the lease on a leader.
+    pub(crate) fn finish_reads(&mut self, ctx: &ShardContext, ready: &mut ReadyBatch) {
+        let applied = self.meta.applied_index;
+        self.lease.on_applied(applied);
+        let is_ready = |request: &ReadIndexRequest| request.index.is_some_and(|index| index <= applied);
+        if let Some(request) = self.lease.pending.take_if(|request| is_ready(request)) {
+            if self.is_leader() && !self.lease.transfer_started {
+                let counts_from_response = ctx.config.is_injected(InjectedBug::LeaseFromReceipt);
+                self.lease.start = Some(if counts_from_response { executor::clocks() } else { request.sent_by_clocks });
+            }
+            for reader in request.readers {
+                let _ = reader.send(Ok(applied));
+            }
+            self.send_read_index(ctx, ready);
+        }
+    }
+}

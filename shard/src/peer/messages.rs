@@ -1,0 +1,218 @@
+//! The Raft messages that a peer sends, and its knowledge of their recipients.
+//!
+//! Votes and acknowledgements are sent after the log write that makes them durable. All other messages are sent before
+//! it, so that followers write in parallel with the leader.
+
+use std::collections::BTreeMap;
+
+use base::StoreId;
+use bytes::Bytes;
+use prost::Message as _;
+use proto::{metapb, raft_serverpb};
+use raftstore::eraftpb::{Message, MessageType};
+
+use crate::peer::state::PeerState;
+use crate::types::config::ShardConfig;
+use crate::types::context::ShardContext;
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+use crate::types::ready::ReadyBatch;
+
+/// Maximum senders outside the region's configuration that a peer remembers in order to respond to them.
+const PEER_CACHE_MAX: usize = 16;
+
+/// A peer's knowledge of the peers that it exchanges messages with.
+#[derive(Debug, Default)]
+pub(crate) struct Contacts {
+    /// Senders that the region does not list, by id: removed candidates, or peers whose addition is not applied yet.
+    peer_cache: BTreeMap<u64, metapb::Peer>,
+    /// When each peer's last message arrived.
+    last_seen: BTreeMap<u64, base::Instant>,
+    /// The `conf_ver` for which store addresses were last prefetched.
+    prefetched_conf_ver: u64,
+}
+
+impl Contacts {
+    pub(crate) fn record(&mut self, region: &metapb::Region, from: metapb::Peer) {
+        self.last_seen.insert(from.id, executor::now());
+        self.last_seen.retain(|id, _| *id == from.id || region.peers.iter().any(|peer| peer.id == *id));
+        if region.peers.iter().any(|peer| peer.id == from.id) {
+            self.peer_cache.remove(&from.id);
+        } else {
+            if self.peer_cache.len() >= PEER_CACHE_MAX {
+                self.peer_cache.pop_first();
+            }
+            self.peer_cache.insert(from.id, from);
+        }
+    }
+
+    /// Returns when the last message of `peer` arrived. If none has, records and returns `now`.
+    pub(crate) fn last_seen_or(&mut self, peer: u64, now: base::Instant) -> base::Instant {
+        *self.last_seen.entry(peer).or_insert(now)
+    }
+
+    /// Returns whether a message of `peer` arrived within `limit` before `now`.
+    pub(crate) fn seen_within(&self, peer: u64, now: base::Instant, limit: std::time::Duration) -> bool {
+        self.last_seen.get(&peer).is_some_and(|seen| now.since(*seen) <= limit)
+    }
+
+    /// Resets the arrival times after a leader change.
+    pub(crate) fn reset(&mut self) {
+        self.last_seen.clear();
+    }
+}
+
+impl PeerState {
+    /// Wraps `message` for the transport. Returns `None` if the recipient's store is unknown.
+    pub(crate) fn envelope(&self, message: &Message) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
+        let region = &self.meta.region;
+        let listed = region.peers.iter().find(|peer| peer.id == message.to);
+        let to = *listed.or_else(|| self.replication.contacts.peer_cache.get(&message.to))?;
+        let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
+        // A store without this peer needs the range to tell whether a pending split will create it.
+        let range = is_vote.then(|| (region.start_key.clone(), region.end_key.clone()));
+        let (start_key, end_key) = range.unwrap_or_default();
+        let envelope = raft_serverpb::RaftMessage {
+            region_id: region.id,
+            from_peer: Some(self.meta.peer),
+            to_peer: Some(to),
+            message: message.encode_to_vec().into(),
+            region_epoch: region.region_epoch,
+            start_key,
+            end_key,
+            extra_ctx: match message.msg_type() {
+                MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => self.hash_report(),
+                _ => Bytes::new(),
+            },
+            ..Default::default()
+        };
+        Some((StoreId(to.store_id), envelope))
+    }
+
+    /// Builds a snapshot request to the leader, for a peer that has the log but cannot use it.
+    pub(crate) fn snapshot_request(&self) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
+        let leader = self.leader_peer()?;
+        let last = self.raft.last_index();
+        self.envelope(&Message {
+            msg_type: MessageType::MsgAppendResponse as i32,
+            from: self.meta.peer.id,
+            to: leader.id,
+            term: self.role.term,
+            index: last,
+            reject: true,
+            reject_hint: last,
+            request_snapshot: last,
+            ..Message::default()
+        })
+    }
+
+    /// Builds the message that tells a removed peer to destroy itself.
+    pub(crate) fn tombstone_message(&self, to: metapb::Peer) -> raft_serverpb::RaftMessage {
+        raft_serverpb::RaftMessage {
+            region_id: self.meta.region.id,
+            from_peer: Some(self.meta.peer),
+            to_peer: Some(to),
+            region_epoch: self.meta.region.region_epoch,
+            is_tombstone: true,
+            ..Default::default()
+        }
+    }
+
+    /// Sends messages of this peer, immediately or after the turn's log write.
+    pub(crate) fn send_messages(
+        &self,
+        ctx: &ShardContext,
+        messages: &[Message],
+        after_log: bool,
+        ready: &mut ReadyBatch,
+    ) {
+        let envelopes = messages.iter().filter_map(|message| self.envelope(message));
+        let disk_usage = ctx.disk().to_wire() as i32;
+        for (to, envelope) in envelopes {
+            let envelope = raft_serverpb::RaftMessage { disk_usage, ..envelope };
+            if after_log && !is_sent_early(&ctx.config, &envelope) {
+                ready.after_log().messages.push((to, envelope));
+            } else {
+                add(&ctx.metrics.raft_sent_total, 1);
+                ctx.transport.send_raft(to, envelope);
+            }
+        }
+    }
+
+    /// Prefetches the store addresses of new peers. A follower contacts other followers only when it campaigns.
+    pub(crate) fn prefetch_addresses(&mut self, ctx: &ShardContext) {
+        let conf_ver = self.meta.conf_ver();
+        if std::mem::replace(&mut self.replication.contacts.prefetched_conf_ver, conf_ver) != conf_ver {
+            for other in self.meta.region.peers.iter().filter(|other| other.store_id != ctx.store.0) {
+                ctx.transport.prefetch_address(StoreId(other.store_id));
+            }
+        }
+    }
+
+    /// Counts down `reclaim_ticks`, and requests a leader transfer at zero.
+    pub(crate) fn tick_reclaim(&mut self, ctx: &ShardContext) {
+        self.role.reclaim_ticks -= 1;
+        let leader = self.leader_peer().filter(|leader| leader.id != self.meta.peer.id);
+        let (Some(leader), 0) = (leader, self.role.reclaim_ticks) else { return };
+        let message = Message {
+            msg_type: MessageType::MsgTransferLeader as i32,
+            from: self.meta.peer.id,
+            to: leader.id,
+            term: self.role.term,
+            ..Message::default()
+        };
+        if let Some((to, envelope)) = self.envelope(&message) {
+            ctx.transport.send_raft(to, envelope);
+        }
+    }
+
+    /// Ticks a removed peer, which probes the others once per election timeout.
+    pub(crate) fn tick_removal(&mut self, ctx: &ShardContext) {
+        self.removal.removal_probe_ticks = self.removal.removal_probe_ticks.saturating_sub(1);
+        if self.removal.removal_probe_ticks > 0 {
+            return;
+        }
+        self.removal.removal_probe_ticks = ctx.config.raft.election_ticks;
+        self.probe_peers(ctx);
+    }
+
+    /// Asks the other peers whether this peer and its region still exist. The probe is a pre-vote with an empty log,
+    /// which no peer grants. A peer with a newer configuration responds with a tombstone message.
+    pub(crate) fn probe_peers(&self, ctx: &ShardContext) {
+        let own = self.meta.peer.id;
+        for other in self.meta.region.peers.iter().filter(|other| other.id != own) {
+            let probe = Message {
+                msg_type: MessageType::MsgRequestPreVote as i32,
+                from: own,
+                to: other.id,
+                term: self.role.term + 1,
+                ..Message::default()
+            };
+            if let Some((to, message)) = self.envelope(&probe) {
+                ctx.transport.send_raft(to, message);
+            }
+        }
+    }
+}
+
+/// Returns whether an injected bug sends this message before it is durable.
+fn is_sent_early(config: &ShardConfig, envelope: &raft_serverpb::RaftMessage) -> bool {
+    let kind = match config.injected_bug {
+        Some(InjectedBug::AckBeforeSync) => MessageType::MsgAppendResponse,
+        Some(InjectedBug::VoteBeforePersist) => MessageType::MsgRequestVoteResponse,
+        _ => return false,
+    };
+    Message::decode(envelope.message.clone()).is_ok_and(|message| message.msg_type() == kind)
+}
+
+/// Builds the response that tells a peer that its region has merged into `target`, given in its pre-merge state.
+pub fn merged_response(envelope: &raft_serverpb::RaftMessage, target: &metapb::Region) -> raft_serverpb::RaftMessage {
+    raft_serverpb::RaftMessage {
+        region_id: envelope.region_id,
+        from_peer: envelope.to_peer,
+        to_peer: envelope.from_peer,
+        region_epoch: envelope.region_epoch,
+        merge_target: Some(target.clone()),
+        ..Default::default()
+    }
+}

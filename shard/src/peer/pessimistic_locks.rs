@@ -1,0 +1,73 @@
+//! The pessimistic locks that a leader keeps in memory.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use base::Instant;
+use bytes::Bytes;
+use mvcc::txn::PessimisticLocks as LockTable;
+use mvcc::{Cf, Modify};
+use proto::metapb;
+
+use crate::peer::state::PeerState;
+
+/// One region's in-memory locks.
+#[derive(Default)]
+pub(crate) struct PessimisticLocks {
+    pub(crate) locks: LockTable,
+    /// The node's total, including these locks.
+    pub(crate) node_bytes: Option<Arc<AtomicUsize>>,
+    pub(crate) suspended_until: Option<Instant>,
+    /// The locks are being persisted for a leader transfer.
+    pub(crate) is_transferring: bool,
+}
+
+impl PessimisticLocks {
+    pub(crate) fn change<T>(&mut self, change: impl FnOnce(&mut LockTable) -> T) -> T {
+        let before = self.locks.bytes();
+        let out = change(&mut self.locks);
+        if let Some(node_bytes) = &self.node_bytes {
+            node_bytes.fetch_add(self.locks.bytes().wrapping_sub(before), Ordering::Relaxed);
+        }
+        out
+    }
+
+    /// Drops all locks, as after a term change.
+    pub(crate) fn clear(&mut self) {
+        self.change(|locks| *locks = LockTable::default());
+        self.suspended_until = None;
+    }
+
+    /// Drops the locks outside `region` after a split.
+    pub(crate) fn retain_in_region(&mut self, region: &metapb::Region) {
+        self.change(|locks| {
+            let is_outside = |key: &Bytes| !base::keys::contains(&region.start_key, &region.end_key, key);
+            let outside: Vec<Bytes> = locks.first(usize::MAX).into_iter().filter(is_outside).collect();
+            locks.forget(&outside);
+        });
+    }
+
+    /// Drops the locks in `[start, end)` after a range deletion.
+    pub(crate) fn remove_range(&mut self, start: &Bytes, end: &Bytes) {
+        let removal = Modify::DeleteRange { cf: Cf::Lock, start: start.clone(), end: end.clone() };
+        self.change(|locks| locks.forget(&locks.replaced_by(&[removal])));
+    }
+}
+
+impl Drop for PessimisticLocks {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+impl PeerState {
+    pub(crate) fn accepts_memory_locks(&mut self) -> bool {
+        let Some(until) = self.pessimistic_locks.suspended_until else { return true };
+        // On a slow disk a split can outlast the suspension, and would lose its children's locks.
+        if executor::now() < until || self.has_pending_admin() {
+            return false;
+        }
+        self.pessimistic_locks.suspended_until = None;
+        true
+    }
+}

@@ -1,0 +1,296 @@
+//! The in-memory state of a peer: its Raft node, applied state and pending requests.
+
+use std::collections::BTreeMap;
+
+use base::Instant;
+use engine::{BatchOp, EncodedBatch, data_range};
+use mvcc::txn::TimeStamp;
+use proto::metapb;
+use raftstore::Committed;
+
+use crate::peer::apply_hash::{HashCheckpoints, PeerHashes};
+use crate::peer::lease::Lease;
+use crate::peer::messages::Contacts;
+use crate::peer::meta::PeerMeta;
+use crate::peer::migration_permit::MigrationPermits;
+use crate::peer::pessimistic_locks::PessimisticLocks;
+use crate::peer::proposal::Waiter;
+use crate::peer::repair::PeerRepair;
+use crate::peer::report::Traffic;
+use crate::peer::stats::{PeerChecks, PeerGcState};
+use crate::peer::undecided::StalledProposals;
+use crate::types::error::RegionError;
+use crate::types::load::LoadCounter;
+use crate::types::report::RegionHash;
+
+/// How long requests are held for an election. After that the region has no quorum or this peer is partitioned, and
+/// clients should try another peer. A lost leader is detected within 1.2 s, and the first election may fail.
+pub(crate) const ELECTION_WAIT_MAX: std::time::Duration = std::time::Duration::from_millis(2500);
+
+/// A peer's lifecycle phase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// Fully operational.
+    Serving,
+    /// Migrating to another shard: serves reads and rejects writes.
+    Frozen,
+    /// Migrated in, while the source copy still serves reads: inactive until it is activated.
+    Inactive,
+    /// Being destroyed, or about to be replaced by a snapshot: permanently inactive.
+    Stopped,
+    /// Its log is corrupt: inactive, but keeps its term and vote.
+    Corrupt,
+    /// Its data differs from the majority's: inactive until it is replaced.
+    Diverged,
+}
+
+/// The state of one replica of a region.
+pub(crate) struct PeerState {
+    pub(crate) meta: PeerMeta,
+    pub(crate) raft: raftstore::Peer,
+    pub(crate) phase: Phase,
+    pub(crate) role: RoleState,
+    pub(crate) proposals: Proposals,
+    pub(crate) lease: Lease,
+    pub(crate) reads: ReadState,
+    pub(crate) replication: Replication,
+    pub(crate) removal: Removal,
+    pub(crate) migration: MigrationState,
+    pub(crate) merging: MergeProgress,
+    pub(crate) consistency: Consistency,
+    pub(crate) activity: Activity,
+    pub(crate) repair: PeerRepair,
+    pub(crate) pessimistic_locks: PessimisticLocks,
+}
+
+/// The peer's Raft role, as of the last effects that the Raft loop has executed.
+#[derive(Default)]
+pub(crate) struct RoleState {
+    pub(crate) term: u64,
+    pub(crate) leader: Option<u64>,
+    /// This leader has applied an entry of its own term, and with it everything committed by earlier leaders.
+    pub(crate) readable: bool,
+    /// When the peer last heard from a leader, or last reported that it has none.
+    pub(crate) leader_seen_at: Instant,
+    /// Until then the peer votes only in leader transfers, because it may have confirmed a lease before it migrated.
+    pub(crate) no_vote_until: Instant,
+    /// Ticks until the peer requests the leadership, as a former leader does after its migration; 0 for never.
+    pub(crate) reclaim_ticks: u32,
+}
+
+/// The proposals that wait for their entries to be applied.
+#[derive(Default)]
+pub(crate) struct Proposals {
+    /// By proposal id.
+    pub(crate) waiting: BTreeMap<u64, Waiter>,
+    /// When the peer lost its leadership. Set while proposals of that term are pending.
+    pub(crate) deposed_at: Option<Instant>,
+    /// A write has timed out since this peer last knew a leader, so requests are not held for an election.
+    pub(crate) is_isolated: bool,
+    /// The proposals that were pending when the peer resigned outside the Raft loop.
+    pub(super) stalled_proposals: Option<Box<StalledProposals>>,
+    /// Term and last log index at the time when pending requests were abandoned. Those released their latches and
+    /// in-memory locks, so the peer serves nothing in that term until it has applied up to that index.
+    abandoned_up_to: Option<(u64, u64)>,
+    /// The `start_ts` of the last finished flashback. An older PrepareFlashback is not proposed.
+    pub(crate) last_flashback_ts: u64,
+}
+
+/// The state that reads depend on, besides the lease.
+#[derive(Default)]
+pub(crate) struct ReadState {
+    /// The region version, and the timestamp up to which stale reads are safe at that version.
+    pub(crate) safe_ts: Option<(u64, TimeStamp)>,
+    /// The region version, and the timestamp up to which nothing can commit. Unlike `safe_ts`, it never passes a lock.
+    pub(crate) resolved_ts: Option<(u64, TimeStamp)>,
+    /// Counts range deletions, which remove locks without waking their waiters.
+    pub(crate) range_deletions: u64,
+    /// The other regions that the last split produced, for EpochNotMatch responses to the pre-split epoch.
+    pub(super) split_off: Vec<metapb::Region>,
+}
+
+/// The peer's knowledge of the other peers, beyond Raft's progress.
+#[derive(Default)]
+pub(crate) struct Replication {
+    pub(crate) contacts: Contacts,
+    /// For each follower that is sent a snapshot, the earliest time for the next one.
+    pub(crate) snapshots: BTreeMap<u64, Instant>,
+    /// The number of pending peers in the last report to PD.
+    pub(crate) reported_pending: usize,
+}
+
+/// The progress of conf changes that remove this peer or others.
+#[derive(Default)]
+pub(crate) struct Removal {
+    /// A committed entry removes this peer, so it applies nothing more and waits to be destroyed.
+    pub(crate) pending_remove: bool,
+    /// Ticks until a removed peer asks again whether it may destroy itself.
+    pub(super) removal_probe_ticks: u32,
+    /// The log durably records that the last conf change is committed.
+    pub(crate) conf_change_durable: bool,
+}
+
+/// The state of this peer's migration, and of those that it permits as leader.
+#[derive(Default)]
+pub(crate) struct MigrationState {
+    pub(super) permits: MigrationPermits,
+    pub(crate) delta: Delta,
+}
+
+/// The state of the comparisons with the other replicas.
+#[derive(Default)]
+pub(crate) struct Consistency {
+    pub(crate) hash_checkpoints: HashCheckpoints,
+    /// The apply hashes that other peers have reported to this leader.
+    pub(super) peer_hashes: PeerHashes,
+    /// The result of the last consistency check.
+    pub(crate) hashed: Option<Box<RegionHash>>,
+    /// The index of the running consistency check.
+    pub(crate) hashing: Option<u64>,
+}
+
+/// The in-memory statistics that drive balancing, size scans, GC and compactions.
+#[derive(Default)]
+pub(crate) struct Activity {
+    pub(crate) traffic: Traffic,
+    pub(crate) load: LoadCounter,
+    /// Bytes and keys written since the size was measured.
+    pub(crate) unmeasured: (u64, u64),
+    pub(crate) measuring: bool,
+    pub(crate) garbage: PeerGcState,
+    pub(crate) checks: PeerChecks,
+}
+
+/// A peer's in-memory merge state.
+#[derive(Default)]
+pub(crate) struct MergeProgress {
+    /// This leader is about to propose PrepareMerge and refuses requests.
+    pub(crate) preparing: bool,
+    /// This node has a CommitMerge or RollbackMerge for this source in flight.
+    pub(crate) proposed: bool,
+    /// Ticks since the last check, and checks that made no progress.
+    pub(crate) ticks: u32,
+    pub(crate) checks: u32,
+    /// While this target waits for its source: the CommitMerge entry and the committed entries after it.
+    pub(crate) parked: Vec<Committed>,
+    /// This target's source was destroyed on this node. Only a snapshot can advance it, and its group may be gone.
+    pub(crate) is_stranded: bool,
+    /// The earliest time for the next snapshot request.
+    pub(crate) next_snapshot_request: Instant,
+    /// The flush that precedes the merge record is pending.
+    pub(crate) committing: bool,
+}
+
+/// The writes applied to a region since its pre-copy started. `None` without a pre-copy, or if the delta overflowed.
+pub(crate) type Delta = Option<EncodedBatch>;
+
+/// Maximum size of a delta. A region that is written faster than it is copied does not migrate.
+const DELTA_BYTES_MAX: usize = 64 << 20;
+
+impl PeerState {
+    pub(crate) fn new(meta: PeerMeta, raft: raftstore::Peer, phase: Phase) -> PeerState {
+        PeerState {
+            meta,
+            raft,
+            phase,
+            role: RoleState { leader_seen_at: executor::now(), ..RoleState::default() },
+            proposals: Proposals::default(),
+            lease: Lease::default(),
+            reads: ReadState::default(),
+            replication: Replication::default(),
+            removal: Removal { conf_change_durable: true, ..Removal::default() },
+            migration: MigrationState::default(),
+            merging: MergeProgress::default(),
+            consistency: Consistency::default(),
+            activity: Activity { traffic: Traffic::start(), ..Activity::default() },
+            repair: PeerRepair::default(),
+            pessimistic_locks: PessimisticLocks::default(),
+        }
+    }
+
+    /// Records the regions of an applied split. Cancels a running pre-copy, whose range is out of date.
+    pub(crate) fn record_split(&mut self, regions: &[metapb::Region]) {
+        self.migration.delta = None;
+        let own = self.meta.region.id;
+        self.reads.split_off = regions.iter().filter(|region| region.id != own).cloned().collect();
+    }
+
+    pub(crate) fn is_leader(&self) -> bool {
+        self.role.leader == Some(self.meta.peer.id)
+    }
+
+    /// Returns whether this peer is the leader and has applied every write that a client may have seen succeed.
+    pub(crate) fn can_serve(&self) -> bool {
+        let is_settled = |(term, index): (u64, u64)| term != self.role.term || self.raft.applied() >= index;
+        self.is_leader() && self.role.readable && self.proposals.abandoned_up_to.is_none_or(is_settled)
+    }
+
+    /// Returns the leader hint for clients.
+    pub(crate) fn leader_peer(&self) -> Option<metapb::Peer> {
+        let leader = self.role.leader?;
+        self.meta.region.peers.iter().find(|peer| peer.id == leader).cloned()
+    }
+
+    /// Returns whether this peer is the source of a merge and refuses requests.
+    pub(crate) fn is_merging(&self) -> bool {
+        self.merging.preparing || self.meta.merge.is_some()
+    }
+
+    /// Returns whether the peer can only be replaced: its log is corrupt, it has diverged, or it is a merge target with
+    /// neither a source nor a leader.
+    pub(crate) fn is_broken(&self) -> bool {
+        let is_stranded = self.merging.is_stranded && !self.merging.parked.is_empty() && self.role.leader.is_none();
+        matches!(self.phase, Phase::Corrupt | Phase::Diverged) || is_stranded
+    }
+
+    pub(crate) fn safe_ts(&self) -> Option<TimeStamp> {
+        self.if_current(self.reads.safe_ts)
+    }
+
+    pub(crate) fn resolved_ts(&self) -> Option<TimeStamp> {
+        self.if_current(self.reads.resolved_ts)
+    }
+
+    /// Sets the resolved timestamp after a split. The parent's holds for every resulting region.
+    pub(crate) fn inherit_resolved_ts(&mut self, resolved_ts: Option<TimeStamp>) {
+        self.reads.resolved_ts = resolved_ts.map(|ts| (self.meta.version(), ts));
+    }
+
+    fn if_current(&self, stored: Option<(u64, TimeStamp)>) -> Option<TimeStamp> {
+        stored.filter(|(version, _)| *version == self.meta.version()).map(|(_, ts)| ts)
+    }
+
+    /// Adds this region's operations in `batch` to the delta, if a pre-copy is running.
+    pub(crate) fn record_delta(&mut self, batch: &EncodedBatch) {
+        let Some(delta) = &mut self.migration.delta else { return };
+        let (lower, upper) = data_range(&self.meta.region.start_key, &self.meta.region.end_key);
+        let is_own = |key: &[u8]| (&lower[..]..&upper[..]).contains(&key);
+        for op in batch.ops() {
+            let (BatchOp::Put(_, first, _) | BatchOp::Delete(_, first) | BatchOp::DeleteRange(_, first, _)) = op;
+            if is_own(first) {
+                delta.add(op);
+            }
+        }
+        if delta.data_bytes() > DELTA_BYTES_MAX {
+            self.migration.delta = None;
+        }
+    }
+
+    /// Fails pending reads and retryable requests, although this peer may still apply their entries.
+    pub(crate) fn abandon_waiters(&mut self) {
+        self.proposals.abandoned_up_to = Some((self.role.term, self.raft.last_index()));
+        self.lease.fail_reads(&RegionError::NotLeader { region: self.meta.region_id(), leader: None });
+        self.abandon_writes(executor::now(), true);
+    }
+
+    /// Fails all pending requests with `error`.
+    pub(crate) fn fail_waiters(&mut self, error: &RegionError) {
+        // A read has no effect, so it is never undetermined.
+        let is_undetermined = *error == RegionError::Undetermined;
+        let refused = RegionError::NotLeader { region: self.meta.region_id(), leader: None };
+        self.lease.fail_reads(if is_undetermined { &refused } else { error });
+        for waiter in std::mem::take(&mut self.proposals.waiting).into_values() {
+            waiter.respond(Err(error.clone()));
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Executes the effects of the peers' Raft nodes, before and after the turn's log write.
+
+use std::rc::Rc;
+
+use base::RegionId;
+use futures_util::FutureExt as _;
+use prost::Message as _;
+use raftlog::{HardState, Record};
+use raftstore::{Effect, Input as RaftInput, RejectReason};
+
+use crate::peer::proposal::WriteResponse;
+use crate::peer::state::{PeerState, Phase};
+use crate::raft::log_writer::LogWriter;
+use crate::state::input::PeerInput;
+use crate::state::shard::Shard;
+use crate::types::context::ShardEvent;
+use crate::types::error::RegionError;
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+use crate::types::ready::{Fetch, ReadyBatch};
+use crate::types::records::{decode_entries, log_entry};
+
+pub(crate) fn collect_effects(shard: &Shard, ready: &mut ReadyBatch) {
+    let mut peers = shard.peers.borrow_mut();
+    for region in ready.take_dirty() {
+        let Some(peer) = peers.get_mut(&region) else { continue };
+        while let Some(effect) = peer.raft.poll_effect() {
+            execute_effect(shard, region, peer, effect, ready);
+        }
+    }
+}
+
+fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect: Effect, ready: &mut ReadyBatch) {
+    match effect {
+        Effect::Persist { number, hard_state, entries } => {
+            let region_peer = peer.meta.peer_id();
+            if let Some(state) = hard_state.filter(|_| !shard.ctx.config.is_injected(InjectedBug::HardStateLost)) {
+                let state = HardState { term: state.term, vote: state.vote, commit: state.commit };
+                ready.add_record(Record::HardState { region, peer: region_peer, state });
+            }
+            if let Some(first) = entries.first() {
+                let first_index = first.index;
+                let entries = entries.iter().map(log_entry).collect();
+                ready.add_record(Record::Entries { region, peer: region_peer, first_index, entries });
+            }
+            ready.add_persisted(region, number);
+        }
+        Effect::Apply(entries) => ready.add_committed(region, entries),
+        Effect::Rejected { id, reason } => {
+            let error = rejection(peer, reason);
+            if !peer.read_rejected(id, &error)
+                && let Some(waiter) = peer.proposals.waiting.remove(&id)
+            {
+                waiter.respond(Err(error));
+            }
+        }
+        Effect::Role(role) => {
+            let leader = role.leader.map(|leader| leader.0);
+            let changed = peer.role.term != role.term || peer.role.leader != leader;
+            let (was_leader, is_leader) = (peer.is_leader(), leader == Some(peer.meta.peer.id));
+            if was_leader != is_leader {
+                peer.proposals.deposed_at = was_leader.then(executor::now);
+                if was_leader {
+                    tracing::debug!(%region, term = role.term, next = leader, "lost leadership");
+                }
+            }
+            peer.role.term = role.term;
+            peer.role.leader = leader;
+            peer.proposals.is_isolated &= leader.is_none();
+            peer.role.readable &= !changed;
+            if changed && peer.is_leader() {
+                shard.ctx.emit(ShardEvent::BecameLeader { region, peer: peer.meta.peer_id(), term: role.term });
+            }
+            if changed {
+                peer.pessimistic_locks.clear();
+                peer.lease.reset(&peer.not_leader());
+                peer.replication.contacts.reset();
+                peer.clear_hash_reports();
+                peer.replication.snapshots.clear();
+                peer.send_permit_release(&shard.ctx);
+            }
+            peer.role.readable |= shard.ctx.config.is_injected(InjectedBug::ReadTooEarly);
+        }
+        Effect::Send { messages, after_persist } => {
+            peer.send_messages(&shard.ctx, &messages, after_persist.is_some(), ready)
+        }
+        Effect::FetchEntries { low, high, max_bytes } => {
+            ready.add_fetch(Fetch { region, low, high, max_bytes });
+        }
+        Effect::SnapshotWanted { to } => ready.want_snapshot(region, to),
+        Effect::ReadReady { id, index } => peer.read_ready(&shard.ctx, id, index, ready),
+    }
+}
+
+fn rejection(peer: &PeerState, reason: RejectReason) -> RegionError {
+    let region = peer.meta.region_id();
+    match reason {
+        RejectReason::NotLeader { .. } => peer.not_leader(),
+        RejectReason::Stale => RegionError::StaleCommand,
+        RejectReason::Busy => RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 },
+        RejectReason::Unknown => RegionError::Undetermined,
+        // These states are usually brief. Holding the request is faster than the client's backoff.
+        RejectReason::Transferring | RejectReason::NotReady => RegionError::InTransition(region),
+        RejectReason::ConfChangeRefused => RegionError::NotLeader { region, leader: None },
+    }
+}
+
+/// Notifies the peers whose records have been persisted.
+pub(crate) fn notify_persisted(shard: &Shard, ready: &mut ReadyBatch) {
+    for (region, number) in ready.take_persisted() {
+        if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
+            if shard.ctx.config.is_injected(InjectedBug::AnswerBeforeCommit) {
+                std::mem::take(&mut peer.proposals.waiting)
+                    .into_values()
+                    .for_each(|waiter| waiter.respond(Ok(WriteResponse::default())));
+            }
+            peer.raft.handle(RaftInput::Persisted { number });
+            ready.mark_dirty(region);
+        }
+    }
+}
+
+/// Sends the messages and vote replies that waited for the log write.
+pub(crate) fn send_persisted_messages(shard: &Shard, ready: &mut ReadyBatch) {
+    for (to, envelope) in ready.durable().messages.drain(..) {
+        add(&shard.ctx.metrics.raft_sent_total, 1);
+        shard.ctx.transport.send_raft(to, envelope);
+    }
+    for vote in ready.durable().votes.drain(..) {
+        // The caller may have dropped its receiver.
+        let _ = vote.send(true);
+    }
+}
+
+/// Starts the log reads for lagging followers. They run concurrently with the Raft loop.
+pub(crate) fn start_fetches(shard: &Rc<Shard>, ready: &mut ReadyBatch, log: &LogWriter) {
+    for fetch in ready.take_fetches() {
+        let (shard, log) = (shard.clone(), log.raft_log().clone());
+        executor::spawn_local(executor::Class::Raft, async move {
+            let Fetch { region, low, high, max_bytes } = fetch;
+            let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
+            let found = log.entries(region, low, high, max_bytes).await;
+            shard.inbox.push(PeerInput::Fetched { region, low, entries: found.ok() });
+        });
+    }
+}
+
+/// Passes fetched entries to Raft. If the log no longer has them, Raft falls back to a snapshot.
+pub(crate) fn step_fetched(
+    shard: &Shard,
+    region: RegionId,
+    low: u64,
+    entries: Option<Vec<raftlog::LogEntry>>,
+    ready: &mut ReadyBatch,
+) {
+    let mut peers = shard.peers.borrow_mut();
+    let Some(peer) = peers.get_mut(&region).filter(|peer| peer.phase == Phase::Serving) else { return };
+    let entries = match entries {
+        Some(entries) => decode_entries(entries).collect(),
+        None => {
+            peer.raft.handle(RaftInput::Compacted { index: peer.raft.applied() });
+            Vec::new()
+        }
+    };
+    peer.raft.handle(RaftInput::Fetched { low, entries });
+    ready.mark_dirty(region);
+}

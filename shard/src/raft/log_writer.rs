@@ -1,0 +1,180 @@
+//! Writes, seals and purges a shard's Raft log.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::Instant;
+use engine::EncodedBatch;
+use executor::{Class, Task};
+use raftlog::{LogError, RaftLog, Record};
+
+use crate::state::input::Input;
+use crate::state::shard::{Shard, WRITE_PAUSE_MAX};
+use crate::types::disk_usage::DiskUsage;
+use crate::types::error::{ShardFailure, log_failed};
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+use crate::types::ready::ReadyBatch;
+
+/// Minimum interval of log maintenance, which a log on a full disk would otherwise request continuously.
+pub(super) const LOG_MAINTENANCE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long after a space shortage the log keeps deleting its free segments.
+const LOW_SPACE_PERIOD: Duration = Duration::from_secs(60);
+
+/// The only writer of a shard's Raft log. The Raft loop owns it.
+pub(crate) struct LogWriter {
+    shard: Rc<Shard>,
+    log: Rc<RaftLog>,
+    /// When the last turn's records became durable.
+    written_at: Cell<Instant>,
+    /// When the oldest write that no flush covers became durable.
+    unflushed_since: Cell<Option<Instant>>,
+    /// When log maintenance last started, and its task.
+    maintained_at: Instant,
+    maintenance: Option<Task<()>>,
+    short_of_space_until: Instant,
+}
+
+impl LogWriter {
+    pub(crate) fn new(shard: Rc<Shard>, log: RaftLog) -> LogWriter {
+        // Entries that recovery replayed are only in the memtables.
+        let unflushed_since = Cell::new((log.unflushed_bytes() > 0).then(executor::now));
+        let (written_at, maintained_at, maintenance, short_of_space_until) = Default::default();
+        LogWriter {
+            shard,
+            log: Rc::new(log),
+            written_at,
+            unflushed_since,
+            maintained_at,
+            maintenance,
+            short_of_space_until,
+        }
+    }
+
+    /// Returns the log, for reading.
+    pub(crate) fn raft_log(&self) -> &Rc<RaftLog> {
+        &self.log
+    }
+
+    pub(crate) fn written_at(&self) -> Instant {
+        self.written_at.get()
+    }
+
+    pub(crate) fn unflushed_since(&self) -> Option<Instant> {
+        self.unflushed_since.get()
+    }
+
+    /// Records that a flush of all applied entries has started.
+    pub(crate) fn on_flush_started(&self) {
+        self.unflushed_since.set(None);
+    }
+
+    /// Lets maintenance run at once, because a flush has left segments to free.
+    pub(crate) fn on_flushed(&mut self) {
+        self.maintained_at = Instant::default();
+    }
+
+    pub(crate) fn append(&self, record: Record) -> Result<(), ShardFailure> {
+        self.log.append(record).map_err(log_failed).map(drop)
+    }
+
+    /// Makes the appended records durable. On a full disk the loop stalls until the log or anything else frees space.
+    pub(crate) async fn commit(&self) -> Result<(), ShardFailure> {
+        let Shard { ctx, stall, run_state, .. } = &*self.shard;
+        assert!(!run_state.is_log_corrupt(), "a corrupt log accepts no records");
+        let committed = stall.monitor(ctx, async {
+            loop {
+                match self.log.commit().await {
+                    Err(LogError::DiskFull(_)) if !run_state.is_closing() => purge_log(&self.log).await?,
+                    committed => return committed,
+                }
+                executor::sleep(LOG_MAINTENANCE_INTERVAL).await;
+            }
+        });
+        committed.await.map_err(log_failed)?;
+        add(&ctx.metrics.log_commits_total, 1);
+        Ok(())
+    }
+
+    /// Makes the turn's records durable.
+    pub(crate) async fn write(&self, ready: &mut ReadyBatch) -> Result<(), ShardFailure> {
+        ready.drain_records().try_for_each(|record| self.append(record))?;
+        if self.log.pending_bytes() > 0 {
+            self.commit().await?;
+            self.written_at.set(executor::now());
+            self.unflushed_since.set(self.unflushed_since().or(Some(self.written_at())));
+        }
+        Ok(())
+    }
+
+    /// Persists the record of a lifecycle event, then writes its effects to the engine.
+    pub(crate) async fn commit_event(&self, record: Record, batch: EncodedBatch) -> Result<(), ShardFailure> {
+        if self.shard.ctx.config.is_injected(InjectedBug::EngineBeforeRecord) {
+            self.shard.write_engine(batch, WRITE_PAUSE_MAX).await?;
+            self.append(record)?;
+            return self.commit().await;
+        }
+        self.append(record)?;
+        self.commit().await?;
+        self.shard.write_engine(batch, WRITE_PAUSE_MAX).await
+    }
+
+    /// Seals the log while the shard is idle.
+    pub(crate) async fn seal(&self) -> Result<(), ShardFailure> {
+        match self.shard.stall.monitor(&self.shard.ctx, self.log.seal()).await {
+            Err(LogError::DiskFull(_)) => executor::sleep(LOG_MAINTENANCE_INTERVAL).await,
+            sealed => drop(sealed.map_err(log_failed)?),
+        }
+        Ok(())
+    }
+
+    /// Purges the log and preallocates segments in a separate task, because that takes as long as hundreds of writes.
+    /// Waits for the task only if the log is oversized.
+    pub(crate) async fn maintain(&mut self) {
+        let now = executor::now();
+        // Unflushed bytes count twice, so the flush that frees the segments also ends the shortage. Keep it in effect.
+        if self.shard.ctx.disk() > DiskUsage::Normal {
+            self.short_of_space_until = now + LOW_SPACE_PERIOD;
+        }
+        self.log.set_low_on_space(now < self.short_of_space_until);
+        let is_idle = self.maintenance.as_ref().is_none_or(Task::is_done);
+        if is_idle && now.since(self.maintained_at) >= LOG_MAINTENANCE_INTERVAL && self.log.needs_purge() {
+            self.maintained_at = now;
+            let (shard, log) = (self.shard.clone(), self.log.clone());
+            self.maintenance = Some(executor::spawn_local(Class::Raft, async move {
+                if let Err(error) = purge_log(&log).await {
+                    shard.inbox.push(Input::LogFailed(error.to_string()));
+                }
+            }));
+        }
+        if let Some(maintenance) = self.maintenance.take_if(|_| self.log.is_oversized()) {
+            self.shard.stall.monitor(&self.shard.ctx, maintenance).await;
+        }
+    }
+
+    /// Waits for the maintenance task, before the final flush.
+    pub(crate) async fn stop_maintenance(&mut self) {
+        if let Some(maintenance) = self.maintenance.take() {
+            maintenance.await;
+        }
+    }
+
+    /// Purges and seals the log after the final flush.
+    pub(crate) async fn close(&self) -> Result<(), ShardFailure> {
+        purge_log(&self.log).await.map_err(log_failed)?;
+        match self.log.seal().await {
+            Err(LogError::DiskFull(_)) => Ok(()),
+            sealed => sealed.map_err(log_failed).map(drop),
+        }
+    }
+}
+
+/// Purges the log, as far as the disk has space for the records that this writes.
+pub(super) async fn purge_log(log: &RaftLog) -> Result<(), LogError> {
+    match log.purge().await {
+        Err(LogError::DiskFull(_)) => Ok(()),
+        maintained => maintained.map(drop),
+    }
+}

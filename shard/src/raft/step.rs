@@ -1,0 +1,178 @@
+//! Steps proposals, ticks and incoming messages into the peers' Raft nodes.
+//!
+//! Messages for uninitialized peers do not reach a shard. Core 0 responds to them.
+
+use base::{PeerId, RegionId, StoreId};
+use futures_util::FutureExt as _;
+use prost::Message as _;
+use proto::{metapb, raft_serverpb};
+use raftstore::Input as RaftInput;
+use raftstore::eraftpb::{Message, MessageType};
+
+use crate::peer::proposal::{Proposal, Replies, Waiter};
+use crate::peer::state::{PeerState, Phase};
+use crate::state::input::{LifecycleInput, PeerInput};
+use crate::state::shard::Shard;
+use crate::types::context::{ShardContext, ShardEvent};
+use crate::types::disk_usage::DiskUsage;
+use crate::types::error::RegionError;
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+use crate::types::ready::ReadyBatch;
+
+pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, replies: Replies, ready: &mut ReadyBatch) {
+    shard.inbox.release(&body);
+    let mut peers = shard.peers.borrow_mut();
+    let rejection = match peers.get_mut(&region) {
+        None => Some(RegionError::RegionNotFound(region)),
+        Some(peer) if peer.phase != Phase::Serving => Some(RegionError::InTransition(region)),
+        Some(peer) => {
+            let now = executor::now();
+
+            let is_admin = matches!(body, Proposal::Admin(_));
+            let (id, index) = (ready.next_request_id(), peer.raft.last_index() + 1);
+            peer.raft.handle(match body {
+                Proposal::Write { data, .. } => {
+                    RaftInput::Propose { id, data: data.into(), context: Default::default() }
+                }
+                Proposal::Admin(data) => RaftInput::Propose { id, data, context: Default::default() },
+                Proposal::ConfChange(change) => {
+                    RaftInput::ProposeConfChange { id, change, context: Default::default() }
+                }
+            });
+            let term = (peer.raft.last_index() == index).then(|| peer.raft.hard_state().term);
+            peer.proposals.waiting.insert(id, Waiter { proposed: now, index, term, is_admin, replies });
+            ready.mark_dirty(region);
+            add(&shard.ctx.metrics.proposals_total, 1);
+            return;
+        }
+    };
+    if let Some(error) = rejection {
+        replies.respond(Err(error));
+    }
+}
+
+/// Advances the clock of a peer that has other peers.
+pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut ReadyBatch) {
+    if peer.phase != Phase::Serving || peer.meta.region.peers.len() <= 1 {
+        return;
+    }
+    peer.raft.handle(RaftInput::Tick);
+    ready.mark_dirty(peer.meta.region_id());
+    if peer.role.reclaim_ticks > 0 {
+        peer.tick_reclaim(ctx);
+    }
+    if peer.removal.pending_remove {
+        peer.tick_removal(ctx);
+    }
+    peer.resend_read_index(ctx, ready);
+    peer.tick_undecided(ctx);
+    peer.start_apply_hash();
+    // Report a peer that has caught up at once, even if others are still pending: PD waits for it.
+    if peer.replication.reported_pending > 0
+        && peer.is_leader()
+        && peer.pending_peers().len() < peer.replication.reported_pending
+    {
+        peer.report(ctx);
+    }
+}
+
+/// Handles an incoming Raft message. One for another peer id is dropped, or shows that the local peer is stale.
+pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, ready: &mut ReadyBatch) {
+    let region = RegionId(envelope.region_id);
+    let (Some(from), Some(to)) = (envelope.from_peer, envelope.to_peer) else { return };
+    let mut peers = shard.peers.borrow_mut();
+    let Some(peer) = peers.get_mut(&region) else { return };
+    let own = peer.meta.peer;
+    let conf_ver = envelope.region_epoch.as_ref().map_or(0, |epoch| epoch.conf_ver);
+    // A shard with a corrupt log cannot log a peer's destruction until the corruption is accepted.
+    if to.store_id != shard.ctx.store.0 || (peer.phase == Phase::Corrupt && shard.run_state.is_log_corrupt()) {
+        return;
+    }
+    if let Some(target) = &envelope.merge_target {
+        if to.id == own.id {
+            shard.ctx.emit(ShardEvent::MergedRemotely { region, peer: PeerId(own.id), target: target.clone() });
+        }
+        return;
+    }
+    // The sender knows a newer peer on this store, or that this one was removed. Both need a conf change, which a
+    // sole voter would have committed itself. It ignores the claim unless it is broken and may have lost it.
+    let is_superseded = to.id > own.id || (envelope.is_tombstone && to.id == own.id);
+    if is_superseded && shard.ctx.config.is_injected(InjectedBug::StalePeerStays) {
+        return;
+    }
+    if is_superseded && conf_ver > peer.meta.conf_ver() && (peer.is_broken() || !peer.raft.is_sole_voter()) {
+        tracing::info!(%region, peer = own.id, "peer was removed from its region, destroying it");
+        shard.inbox.push(LifecycleInput::remove_peer(region, PeerId(own.id)));
+        return;
+    }
+    if to.id != own.id || envelope.is_tombstone {
+        return;
+    }
+    if envelope.message.is_empty() {
+        return peer.step_permit(&shard.ctx, from, &envelope.extra_ctx);
+    }
+    let Ok(message) = Message::decode(envelope.message.clone()) else {
+        tracing::warn!(%region, "failed to decode a Raft message");
+        return;
+    };
+    let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
+    let is_listed = peer.meta.region.peers.iter().any(|other| other.id == from.id);
+    if is_vote && !is_listed && conf_ver < peer.meta.conf_ver() {
+        if peer.removal.conf_change_durable && peer.meta.peer.role() != metapb::PeerRole::Learner {
+            shard.ctx.transport.send_raft(StoreId(from.store_id), peer.tombstone_message(from));
+        }
+        return;
+    }
+    // A frozen peer's log is migrating, and a stopped peer has none. A region's only peer ignores all messages: it
+    // gets no ticks, so it would never campaign again after a stray message with a higher term.
+    if peer.phase != Phase::Serving || message.from != from.id || peer.meta.region.peers.len() == 1 {
+        return;
+    }
+    let is_from_leader = matches!(message.msg_type(), MessageType::MsgHeartbeat | MessageType::MsgAppend);
+    if is_from_leader && message.term >= peer.role.term {
+        peer.role.leader_seen_at = executor::now();
+    }
+    add(&shard.ctx.metrics.raft_received_total, 1);
+    shard.full_stores.record(StoreId(from.store_id), envelope.disk_usage());
+    if message.msg_type() == MessageType::MsgAppend
+        && !message.entries.is_empty()
+        && shard.ctx.disk() == DiskUsage::Exhausted
+    {
+        // Drop the append. The leader retransmits it, and proceeds with the peers that have space.
+        add(&shard.ctx.metrics.disk_refused_total, 1);
+        return;
+    }
+    peer.replication.contacts.record(&peer.meta.region, from);
+    peer.prefetch_addresses(&shard.ctx);
+    if message.msg_type() == MessageType::MsgAppend
+        && message.term == peer.role.term
+        && (peer.skips_for_repair(&message)
+            || (!message.entries.is_empty() && shard.flow.is_flush_behind(&shard.ctx, &shard.inbox)))
+    {
+        // The leader retransmits it.
+        return;
+    }
+    if message.request_snapshot > 0 {
+        ready.want_snapshot(region, PeerId(from.id));
+        return;
+    }
+    if message.msg_type() == MessageType::MsgTransferLeader {
+        // The transfer must revoke the lease first.
+        shard.inbox.push(PeerInput::TransferLeader { region, to: PeerId(from.id) });
+        return;
+    }
+    // A message of an earlier term carries an outdated apply hash, so it goes straight to Raft.
+    let should_step = match message.msg_type() {
+        _ if message.term < peer.role.term => true,
+        MessageType::MsgHeartbeat => peer.check_leader_hash(&shard.ctx, from.id, &envelope.extra_ctx),
+        MessageType::MsgHeartbeatResponse => peer.check_follower_hash(&shard.ctx, from.id, &envelope.extra_ctx),
+        _ if is_vote => executor::now() >= peer.role.no_vote_until || raftstore::is_transfer(&message),
+        _ => true,
+    };
+    if !should_step {
+        return;
+    }
+    peer.raft.handle(RaftInput::Step(message));
+    ready.mark_dirty(region);
+}

@@ -1,0 +1,79 @@
+//! Leader transfers, and the eviction of all leaders before a node shuts down and while its disk is full.
+
+use std::rc::Rc;
+
+use base::{PeerId, RegionId};
+use proto::metapb;
+use raftstore::Input as RaftInput;
+
+use crate::locks::persist::persist_locks_before_transfer;
+use crate::peer::lease::no_vote_ticks;
+use crate::peer::state::{PeerState, Phase};
+use crate::state::input::PeerInput;
+use crate::state::shard::Shard;
+use crate::types::injected_bug::InjectedBug;
+use crate::types::ready::ReadyBatch;
+
+/// Transfers the leadership of `region` to peer `to`, if this shard leads it and `to` is active and up to date. The
+/// outcome shows only in later region reports.
+pub fn transfer_leader(shard: &Rc<Shard>, region: RegionId, to: base::PeerId) {
+    shard.inbox.push(PeerInput::TransferLeader { region, to });
+}
+
+pub(crate) fn step_transfer(shard: &Rc<Shard>, region: RegionId, to: base::PeerId, ready: &mut ReadyBatch) {
+    let can_transfer =
+        |peer: &PeerState| peer.is_leader() && peer.phase == Phase::Serving && peer.raft.can_take_over(to);
+    let may_start = shard.peers.borrow().get(&region).is_some_and(can_transfer);
+    if !may_start || persist_locks_before_transfer(shard, region, to) {
+        return;
+    }
+    let mut peers = shard.peers.borrow_mut();
+    let Some(peer) = peers.get_mut(&region) else { return };
+    if !shard.ctx.config.is_injected(InjectedBug::TransferKeepsLease) {
+        peer.lease.start_transfer();
+    }
+    peer.raft.handle(RaftInput::TransferLeader { to });
+    ready.mark_dirty(region);
+}
+
+/// Schedules a migrated former leader to request its leadership back once it may vote again.
+pub(crate) fn step_reclaim(shard: &Shard, region: RegionId) {
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region).filter(|peer| !peer.raft.is_sole_voter()) {
+        peer.role.reclaim_ticks = no_vote_ticks(&shard.ctx.config) + 2;
+    }
+}
+
+/// Starts up to `limit` leader transfers to the best followers, not counting transfers in progress. Returns the
+/// number of local leaders that have other voters, including those being transferred.
+pub fn evict_leaders(shard: &Rc<Shard>, limit: usize) -> usize {
+    evict_leaders_to(shard, limit, |_| true)
+}
+
+/// Like [`evict_leaders`], but only to stores that have not reported a full disk.
+pub fn evict_leaders_for_space(shard: &Rc<Shard>, limit: usize) -> usize {
+    evict_leaders_to(shard, limit, |peer| shard.full_stores.has_free_space(peer))
+}
+
+fn evict_leaders_to(shard: &Rc<Shard>, limit: usize, is_eligible: impl Fn(&metapb::Peer) -> bool) -> usize {
+    if shard.run_state.is_finished() {
+        return 0;
+    }
+    let (mut remaining, mut transfers) = (0, Vec::new());
+    for (region, peer) in shard.peers.borrow().iter() {
+        if !peer.is_leader() || peer.phase != Phase::Serving || peer.raft.is_sole_voter() {
+            continue;
+        }
+        remaining += 1;
+        if transfers.len() < limit
+            && let Some(to) = peer.raft.successor_among(|id: PeerId| {
+                peer.meta.region.peers.iter().any(|other| other.id == id.0 && is_eligible(other))
+            })
+        {
+            transfers.push((*region, to));
+        }
+    }
+    for (region, to) in transfers {
+        transfer_leader(shard, region, to);
+    }
+    remaining
+}

@@ -1,0 +1,78 @@
+//! Waits for a leader's lease, for a read index, or for an index to be applied.
+
+use base::RegionId;
+use futures_channel::oneshot;
+
+use crate::peer::lease::{READ_INDEX_TIMEOUT, ReadReply};
+use crate::peer::state::{PeerState, Phase};
+use crate::state::input::Input;
+use crate::state::shard::Shard;
+use crate::types::error::RegionError;
+use crate::types::injected_bug::InjectedBug;
+use crate::types::ready::ReadyBatch;
+
+/// Waits until the local leader of `region` may read. Returns at once on other peers, which [`Shard::read`]
+/// rejects. The caller must call [`Shard::read`] before its next await.
+///
+/// # Errors
+/// [`RegionError::NotLeader`] if the peer loses its leadership or no quorum responds in time.
+pub async fn wait_for_lease(shard: &Shard, region: RegionId) -> Result<(), RegionError> {
+    if lacks_lease(shard, region) { read_index(shard, region).await.map(drop) } else { Ok(()) }
+}
+
+/// Returns whether [`wait_for_lease`] would wait.
+pub fn lacks_lease(shard: &Shard, region: RegionId) -> bool {
+    let lacks =
+        shard.peers.borrow().get(&region).is_some_and(|peer| peer.can_serve() && !peer.may_read(&shard.ctx.config));
+    lacks && !shard.ctx.config.is_injected(InjectedBug::LeaseUnchecked)
+}
+
+/// Gets a read index from the leader and waits until the local peer has applied it.
+///
+/// # Errors
+/// [`RegionError::NotLeader`] if no leader is known, the leader changes, or the request times out.
+pub(crate) async fn read_index(shard: &Shard, region: RegionId) -> Result<u64, RegionError> {
+    if let Some(peer) = shard.peers.borrow().get(&region) {
+        shard.check_stall(peer)?;
+    }
+    let (reply, receiver) = oneshot::channel();
+    shard.inbox.push(Input::Read { region, reply });
+    match executor::timeout(READ_INDEX_TIMEOUT, receiver).await {
+        Ok(result) => result.map_err(|_| RegionError::Closing)?,
+        Err(_) => Err(RegionError::NotLeader { region, leader: None }),
+    }
+}
+
+/// Waits until the local peer has applied `index`.
+///
+/// # Errors
+/// [`RegionError::NotLeader`] if the leader changes or the wait times out.
+pub(crate) async fn wait_applied(shard: &Shard, region: RegionId, index: u64) -> Result<(), RegionError> {
+    let (reply, receiver) = oneshot::channel();
+    {
+        let mut peers = shard.peers.borrow_mut();
+        let peer = peers.get_mut(&region).ok_or(RegionError::RegionNotFound(region))?;
+        if shard.readable_index(peer) >= index {
+            return Ok(());
+        }
+        peer.lease.await_apply(index, reply);
+    }
+    match executor::timeout(READ_INDEX_TIMEOUT, receiver).await {
+        Ok(result) => result.map_err(|_| RegionError::Closing)?.map(drop),
+        Err(_) => Err(RegionError::NotLeader { region, leader: None }),
+    }
+}
+
+/// Queues a read, and sends a ReadIndex request unless one is pending.
+pub(crate) fn step_read(shard: &Shard, region: RegionId, reply: ReadReply, ready: &mut ReadyBatch) {
+    let mut peers = shard.peers.borrow_mut();
+    let is_ready = |peer: &PeerState| peer.role.leader.is_some() && peer.phase == Phase::Serving;
+    let Some(peer) = peers.get_mut(&region).filter(|peer| is_ready(peer)) else {
+        let unknown = RegionError::NotLeader { region, leader: None };
+        let error = peers.get(&region).map_or(unknown, PeerState::not_leader);
+        let _ = reply.send(Err(error));
+        return;
+    };
+    peer.lease.queue(reply);
+    peer.send_read_index(&shard.ctx, ready);
+}

@@ -1,0 +1,80 @@
+//! Each peer's safe timestamp, up to which it serves stale reads, and its resolved timestamp.
+
+use base::{PeerId, RegionId};
+use mvcc::txn::TimeStamp;
+use proto::kvrpcpb;
+
+use crate::peer::state::PeerState;
+use crate::read::read_index::wait_applied;
+use crate::state::shard::Shard;
+use crate::types::error::RegionError;
+use crate::types::report::ResolvedTimestamps;
+
+/// Returns the region's version if the local peer agrees with `leader` on the leader, term and epoch.
+pub fn version_if_following(shard: &Shard, leader: &kvrpcpb::LeaderInfo) -> Option<u64> {
+    let peers = shard.peers.borrow();
+    let peer = peers.get(&RegionId(leader.region_id))?;
+    let raft = (peer.raft.leader(), peer.raft.term());
+    let is_same =
+        raft == (Some(PeerId(leader.peer_id)), leader.term) && peer.meta.region.region_epoch == leader.region_epoch;
+    is_same.then(|| peer.meta.version())
+}
+
+/// Returns the timestamp up to which the local peer can serve reads without its leader; zero if there is none.
+pub fn safe_ts(shard: &Shard, region: RegionId) -> TimeStamp {
+    shard.peers.borrow().get(&region).and_then(PeerState::safe_ts).unwrap_or_default()
+}
+
+/// Returns the lowest safe timestamp of the peers that overlap the encoded range `[start, end)`. Scans all peers.
+pub fn min_safe_ts(shard: &Shard, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
+    let is_inside =
+        |peer: &&PeerState| base::keys::overlaps(&peer.meta.region.start_key, &peer.meta.region.end_key, start, end);
+    shard.peers.borrow().values().filter(is_inside).filter_map(PeerState::safe_ts).min()
+}
+
+/// Returns the known resolved timestamps of this shard's regions.
+pub fn resolved_timestamps(shard: &Shard) -> ResolvedTimestamps {
+    let peers = shard.peers.borrow();
+    peers.iter().filter_map(|(id, peer)| Some(((*id, peer.meta.version()), peer.resolved_ts()?))).collect()
+}
+
+/// Like [`set_safe_ts`], and also advances the resolved timestamp. No lock may be below `ts`.
+///
+/// # Errors
+/// As [`set_safe_ts`].
+pub async fn set_resolved_ts(
+    shard: &Shard,
+    region: RegionId,
+    version: u64,
+    index: u64,
+    ts: TimeStamp,
+) -> Result<(), RegionError> {
+    set_safe_ts(shard, region, version, index, ts).await?;
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
+        peer.reads.resolved_ts = peer.reads.resolved_ts.max(Some((version, ts)));
+    }
+    Ok(())
+}
+
+/// Advances the safe timestamp to the leader's `ts` once `index` is applied. Does nothing unless the region still
+/// has this `version`, because another version may cover more keys.
+///
+/// # Errors
+/// As [`wait_applied`].
+pub async fn set_safe_ts(
+    shard: &Shard,
+    region: RegionId,
+    version: u64,
+    index: u64,
+    ts: TimeStamp,
+) -> Result<(), RegionError> {
+    wait_applied(shard, region, index).await?;
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region)
+        && peer.meta.version() == version
+        && shard.readable_index(peer) >= index
+    {
+        let before = peer.reads.safe_ts.filter(|(stored, _)| *stored == version);
+        peer.reads.safe_ts = before.max(Some((version, ts)));
+    }
+    Ok(())
+}

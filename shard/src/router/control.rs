@@ -1,0 +1,178 @@
+//! Internal messages between the cores of a node, grouped by their handler.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{Instant, PeerId, RegionId, ShardId, StoreId};
+use bytes::Bytes;
+use engine::EncodedBatch;
+use mvcc::Cf;
+use mvcc::txn::TimeStamp;
+use proto::rpc::Status;
+use proto::{deadlock, kvrpcpb, metapb, pdpb, raft_serverpb};
+use raftlog::LogEntry;
+
+use crate::router::message::{Reply, Route};
+use crate::router::raft_client::Lookup;
+use crate::router::region_map::MigrationTicket;
+use crate::state::input::UninitializedVote;
+use crate::types::error::MigrationError;
+use crate::types::load::RegionLoad;
+use crate::types::operator::Operator;
+use crate::types::records::{ApplyingRecord, PeerRecord};
+use crate::types::report::{PeerView, RegionReport, ResolvedTimestamps, ShardDescription};
+use crate::types::tombstone::Tombstone;
+
+/// Internal messages between cores. Each `reply` is sent once, or dropped if the receiving core is closing.
+#[allow(missing_docs, reason = "each variant documents its fields")]
+pub enum Control {
+    /// To every core: route updates.
+    Routes(Vec<Route>),
+    /// To the core of a region, or to core 0 if the region is unknown: a Raft message.
+    Raft(Box<raft_serverpb::RaftMessage>),
+    /// To every core: render its metrics in the Prometheus text format.
+    Metrics { reply: Reply<String> },
+    /// To core 0.
+    Coordinator(CoordinatorMessage),
+    /// To one shard, or to all shards of a core.
+    Shard(ShardMessage),
+    /// To the source or the target core of a migration.
+    Migration(MigrationMessage),
+    /// To the core that installs a Raft snapshot.
+    Snapshot(SnapshotMessage),
+    /// To the transaction layer of every core.
+    Txn(TxnMessage),
+}
+
+from_nested!(Control: Coordinator(CoordinatorMessage), Shard(ShardMessage), Migration(MigrationMessage));
+from_nested!(Control: Snapshot(SnapshotMessage), Txn(TxnMessage));
+
+/// A message to the coordinator on core 0, which owns the region map, the PD client and the deadlock detector.
+#[allow(missing_docs, reason = "each variant documents its fields")]
+pub enum CoordinatorMessage {
+    /// Region heartbeats for PD.
+    Heartbeats(Vec<RegionReport>),
+    /// The estimated sizes of regions whose local peer is not the leader.
+    Sizes(Vec<(RegionId, u64)>),
+    /// Allocates ids for `count` new regions from PD.
+    AskSplit { region: metapb::Region, count: u32, reply: Reply<Result<Vec<pdpb::SplitId>, String>> },
+    /// A split has produced `regions`, in key order, of about `bytes` each. `is_leader` refers to the parent.
+    SplitDone { shard: ShardId, is_leader: bool, regions: Vec<metapb::Region>, bytes: u64 },
+    /// A region has left its source shard and is durable at the target. Replies when the region map is updated.
+    MigrationCommit { ticket: MigrationTicket, reply: MigrationReply },
+    /// Allocates `count` timestamps from PD, and replies with the last.
+    Timestamps { count: u32, reply: Reply<Result<u64, String>> },
+    /// A transaction starts waiting for a lock; `id` is unique on this node. `on_deadlock` receives the cycle, this
+    /// edge first, or is dropped when the wait ends. `None` skips detection.
+    Wait { id: u64, wait: mvcc::txn::Wait, on_deadlock: Option<Reply<Vec<mvcc::txn::Wait>>> },
+    /// The lock wait `id` of `txn` has ended.
+    WaitEnded { txn: TimeStamp, id: u64 },
+    /// Lists the lock waits on this node, each with its duration so far.
+    Waits { reply: Reply<Vec<(mvcc::txn::Wait, Duration)>> },
+    /// A `deadlock.Deadlock` request from another store. Not every request has a response.
+    Detect { request: Box<deadlock::DeadlockRequest>, reply: Reply<Result<Option<deadlock::DeadlockResponse>, Status>> },
+    /// Resolves a store's address.
+    StoreAddress { store: StoreId, lookup: Lookup, reply: Reply<Option<String>> },
+    /// Finds the store that advertises `address`; `None` if PD knows none or does not respond.
+    StoreAt { address: String, reply: Reply<Option<StoreId>> },
+    /// Reserves a range and a shard for a snapshot to `peer` from the leader of `term`.
+    SnapshotReserve { region: metapb::Region, peer: PeerId, term: u64, reply: Reply<Result<ShardId, String>> },
+    /// Releases the reservation of a snapshot that was installed or aborted.
+    SnapshotRelease { region: RegionId },
+    /// A snapshot of about `bytes` has created a peer.
+    PeerCreated { shard: ShardId, region: metapb::Region, bytes: u64 },
+    /// Co-locates the source and target of a merge. `version` is the target's when the merge was prepared.
+    Colocate { source: RegionId, target: RegionId, version: u64 },
+    /// Another node reports that `region` was merged into `target`, which is given in its pre-merge state.
+    MergedRemotely { shard: ShardId, region: RegionId, peer: PeerId, target: Box<metapb::Region> },
+    /// A merge step has changed a region's range or version.
+    RangeChanged { shard: ShardId, region: metapb::Region, bytes: u64 },
+    /// A peer has had no leader for a long time. The coordinator checks with PD whether it was removed.
+    LeaderMissing { shard: ShardId, peer: Box<PeerView> },
+    /// A peer was durably destroyed.
+    PeerDestroyed { region: RegionId, tombstone: Tombstone },
+}
+
+/// A message to `shard`, to the shard of a region, or to all shards of the receiving core.
+#[allow(missing_docs, reason = "each variant documents its fields")]
+pub enum ShardMessage {
+    /// Runs an operator from PD.
+    Operator(Operator),
+    /// Sends the heartbeats of all leaders to core 0.
+    Report,
+    /// Starts a consistency check that excludes garbage at `safe_point`. Replies with the index that is hashed.
+    ComputeHash { region: RegionId, safe_point: u64, reply: Reply<Result<u64, String>> },
+    /// The source that the merge target `region` waits for was destroyed on this node; `peer` was its last peer.
+    MergeSourceDestroyed { shard: ShardId, region: RegionId, source: RegionId, peer: PeerId },
+    /// Rolls back the prepared merge of `region`, because `target` was merged away without it.
+    RollbackMerge { shard: ShardId, region: RegionId, target: RegionId },
+    /// Persists the vote of an uninitialized peer, and replies whether all shards have.
+    RecordVote { vote: UninitializedVote, reply: Reply<bool> },
+    /// Gets a peer's view of its region; `None` if the shard has no such peer.
+    GetPeerView { shard: ShardId, region: RegionId, reply: Reply<Option<PeerView>> },
+    /// Destroys a stale peer. Replies even if that fails.
+    DestroyPeer { shard: ShardId, region: RegionId, peer: PeerId, reply: Reply<()> },
+    /// Durably deletes `[start, end)`. The keys have no `z` prefix, and `end` is not empty.
+    DestroyRange { start: Bytes, end: Bytes, reply: Reply<Result<(), String>> },
+    /// New GC safe points.
+    SafePoint(engine::SafePoints),
+    /// Reports and resets the load of the regions. Idle regions are omitted.
+    TakeLoad { reply: Reply<Vec<RegionLoad>> },
+    /// Describes the shards for the status page.
+    Describe { reply: Reply<Vec<ShardDescription>> },
+}
+
+/// Receives the result of a migration step.
+pub type MigrationReply = Reply<Result<(), MigrationError>>;
+
+/// A step of a migration. `Migrate` goes to the source core, and all others to the core of the target `shard`.
+#[allow(missing_docs, reason = "each variant documents its fields")]
+pub enum MigrationMessage {
+    /// Migrates a region. `force`, for the source of a merge, waits for neither a leader nor a permit.
+    Migrate { ticket: MigrationTicket, force: bool, reply: MigrationReply },
+    /// Reserves and erases `[start, end)`. An empty `end` is unbounded.
+    Prepare { shard: ShardId, region: RegionId, start: Bytes, end: Bytes, reply: MigrationReply },
+    /// Erases the data copied so far.
+    Cancel { shard: ShardId, region: RegionId, reply: MigrationReply },
+    /// Writes a chunk of the region's data, with engine keys.
+    Data { shard: ShardId, changes: EncodedBatch, reply: MigrationReply },
+    /// Flushes the data received so far.
+    Flush { shard: ShardId, reply: MigrationReply },
+    /// Durably installs the peer, inactive, with its unapplied entries and the time of its last leader contact.
+    Install {
+        shard: ShardId,
+        record: Box<PeerRecord>,
+        tail: Vec<LogEntry>,
+        leader_seen_at: Instant,
+        reply: MigrationReply,
+    },
+    /// Activates the peer, after the source has removed its copy.
+    Activate { shard: ShardId, region: RegionId, was_leader: bool },
+}
+
+/// A message from the core that receives a Raft snapshot to the core of the `shard` that installs it.
+#[allow(missing_docs, reason = "each variant documents its fields")]
+pub enum SnapshotMessage {
+    /// Durably writes `entries`, which have ascending engine keys, to the SST `name`.
+    BuildSst { shard: ShardId, cf: Cf, name: String, entries: Vec<(Bytes, Bytes)>, reply: SnapshotReply },
+    /// Installs a fully received snapshot from `leader` of `term`. Replies when the peer serves.
+    Install { shard: ShardId, record: Box<ApplyingRecord>, leader: metapb::Peer, term: u64, reply: SnapshotReply },
+    /// Removes the files of an aborted snapshot.
+    Discard { shard: ShardId, files: Vec<String> },
+}
+
+/// Receives the result of a snapshot step.
+pub type SnapshotReply = Reply<Result<(), String>>;
+
+/// A message to the transaction layer of every core.
+#[allow(missing_docs, reason = "each variant documents its fields")]
+pub enum TxnMessage {
+    /// Gets the lowest safe timestamp of the core's peers in the encoded range `[start, end)`.
+    SafeTs { start: Bytes, end: Bytes, reply: Reply<Option<TimeStamp>> },
+    /// Advances the leaders' resolved timestamps towards `fresh`, just allocated. Replies with those of all peers.
+    Resolve { fresh: TimeStamp, reply: Reply<ResolvedTimestamps> },
+    /// Handles CheckLeader, and replies with the regions whose local peer follows the given leader.
+    CheckLeaders { leaders: Arc<[kvrpcpb::LeaderInfo]>, reply: Reply<Vec<u64>> },
+    /// Transaction statuses broadcast by their coordinators.
+    TxnStatus(Arc<Vec<kvrpcpb::TxnStatus>>),
+}

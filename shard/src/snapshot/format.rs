@@ -1,0 +1,109 @@
+//! Sends and receives Raft snapshots.
+//!
+//! ```text
+//!  leader's core                            connection's core                 new peer's core
+//!  engine snapshot, read in chunks
+//!  ── SnapshotChunk: header ─────────────▶  reserve a shard (core 0)
+//!  ── SnapshotChunk: pairs … ────────────▶  buffer ─── one SST of data ─────▶  build and sync the SST
+//!  ── SnapshotChunk: checksums ──────────▶  verify ─── record ──────────────▶  ingest (redo), peer serves
+//!  ◀── Done ────────────────────────────────────────────────────────────────
+//! ```
+//!
+//! As in TiKV, the first chunk holds a `MsgSnapshot` with its metadata and `RaftSnapshotData`. The key-value pairs
+//! follow in `RaftSnapshotData.data`, CF by CF in key order, each key prefixed with its CF's index. The last chunk
+//! holds each CF's size and checksum (`SnapshotMeta.cf_files`). On a mismatch the whole snapshot is discarded; SSTs
+//! have no effect before their record is logged. A small snapshot is stored inline in the record. A waiting sender
+//! sends empty chunks as keepalives, and the receiver aborts if they stop.
+//!
+//! Three limits protect foreground requests. Snapshots run in the background class, which gets at most half of the
+//! blocking pool. Their tasks wait for the node's [rate limiter](super::NodeShared::snapshot_io) before sending or
+//! writing data. A shard sends at most `SENDING_MAX` at a time, and the region map bounds how many a node receives.
+
+use std::time::Duration;
+
+use base::TokenBucket;
+use bytes::BufMut as _;
+use bytes::{Bytes, BytesMut};
+use engine::{EngineSnapshot, HorizonRecord, Tier};
+use futures_util::TryFutureExt as _;
+use mvcc::Cf;
+use proto::raft_serverpb;
+
+/// Interval of the sender's keepalives while it waits for the disk or the rate limiter.
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Basalt's extension of the last chunk. Release 0.1.0 neither sends nor reads it.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct SnapshotExtra {
+    #[prost(message, optional, tag = "1000")]
+    pub(crate) gc_horizon: Option<HorizonRecord>,
+}
+
+/// The size and checksum of one CF's pairs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct CfChecksum {
+    pub(crate) bytes: u64,
+    checksum: u32,
+}
+
+impl CfChecksum {
+    pub(crate) fn update(&mut self, key: &[u8], value: &[u8]) {
+        self.bytes += (key.len() + value.len()) as u64;
+        let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes).concat();
+        for part in [&lengths[..], key, value] {
+            self.checksum = crc32c::crc32c_append(self.checksum, part);
+        }
+    }
+
+    pub(crate) fn file(self, cf: Cf) -> raft_serverpb::SnapshotCfFile {
+        raft_serverpb::SnapshotCfFile { cf: cf.name().into(), size: self.bytes, checksum: self.checksum }
+    }
+}
+
+/// Returns `key` prefixed with the index of its CF.
+pub(crate) fn with_cf_prefix(cf: usize, key: &[u8]) -> Bytes {
+    let mut prefixed = BytesMut::with_capacity(key.len() + 1);
+    prefixed.put_u8(cf as u8);
+    prefixed.extend_from_slice(key);
+    prefixed.freeze()
+}
+
+/// Waits until the rate limiter has tokens, then takes `bytes`. A caller that is cancelled while waiting takes none.
+/// Otherwise a repeatedly rejected snapshot would starve the one that blocks it.
+pub(crate) async fn acquire_bandwidth(io: &TokenBucket, bytes: usize) {
+    loop {
+        let wait = io.take(executor::now(), 0);
+        if wait.is_zero() {
+            break;
+        }
+        executor::sleep(wait).await;
+    }
+    io.take(executor::now(), bytes as u64);
+}
+
+/// Bytes of keys and values per chunk.
+pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+
+type Entries = Vec<(Cf, Bytes, Bytes)>;
+
+/// Reads about [`CHUNK_BYTES`] starting at `at`. Also returns the key to continue from, if there is more.
+pub(crate) fn read_chunk(
+    snapshot: &EngineSnapshot,
+    cf: Cf,
+    at: &[u8],
+    upper: &[u8],
+) -> Result<(Entries, Option<Vec<u8>>), String> {
+    let mut iter = snapshot.iter(cf, at, upper, Tier::Disk, false);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    let mut entry = iter.seek(at).map_err(|error| error.to_string())?;
+    while let Some((key, value)) = entry {
+        if bytes >= CHUNK_BYTES {
+            return Ok((entries, Some(key.to_vec())));
+        }
+        bytes += key.len() + value.len();
+        entries.push((cf, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+        entry = iter.next().map_err(|error| error.to_string())?;
+    }
+    Ok((entries, None))
+}

@@ -1,0 +1,446 @@
+//! Installs a received Raft snapshot as a peer. The module on lifecycle events shows the order of the steps.
+
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{RegionId, StoreId};
+use bytes::BufMut as _;
+use bytes::Bytes;
+use engine::{EncodedBatch, Engine, EngineError, Tier, WriteMode, data_range};
+use executor::Class;
+use mvcc::Cf;
+use prost::Message as _;
+use proto::{metapb, raft_serverpb};
+use raftlog::{LifecycleKind, LogEntry};
+use raftstore::LogPosition;
+use raftstore::eraftpb::{Message, MessageType};
+
+use crate::gc::safe_point::adopt_gc_horizon;
+use crate::lifecycle::event::{inactive_peer, may_create, stop_peer};
+use crate::lifecycle::record::{initial_hard_state, lifecycle_record, logged_hard_state, start_effect_with};
+use crate::peer::meta::{PeerMeta, erase_range, meta_from_record, range_of};
+use crate::peer::state::{PeerState, Phase};
+use crate::raft::flush::{AfterFlush, Flusher, retry_on_no_space};
+use crate::raft::log_writer::LogWriter;
+use crate::router::control::SnapshotMessage;
+use crate::router::core::CoreHost;
+use crate::state::input::{EngineInput, EventReply, LifecycleInput, PeerInput};
+use crate::state::shard::{Shard, WRITE_PAUSE_MAX};
+use crate::types::disk_usage::DiskUsage;
+use crate::types::error::{RegionError, ShardFailure, busy};
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+use crate::types::records::{ApplyingRecord, PeerRecord, TAIL_BYTES_MAX, hard_state_from_record, put_event, region_of};
+
+/// The pause after each ingested SST, during which the core can write to the engine.
+const INGEST_PAUSE: Duration = Duration::from_millis(3);
+
+/// A snapshot whose SSTs the engine is ingesting.
+pub(crate) struct Ingesting {
+    record: Box<ApplyingRecord>,
+    reply: EventReply,
+    peer_record: PeerRecord,
+    meta: PeerMeta,
+    /// The log entries that the peer keeps after the snapshot's index.
+    tail: Vec<LogEntry>,
+    /// The repair generation at the start of the range's erasure.
+    repair_generation: u64,
+    /// The number of its lifecycle event. The engine contains neither this event nor a later one.
+    event: u64,
+}
+
+impl Ingesting {
+    pub(crate) fn region(&self) -> RegionId {
+        self.meta.region_id()
+    }
+
+    pub(crate) fn event(&self) -> u64 {
+        self.event
+    }
+}
+
+/// On the new peer's core: handles a message from the core that receives the snapshot.
+pub fn handle(host: &Rc<CoreHost>, message: SnapshotMessage) {
+    let host = host.clone();
+    executor::spawn_local(Class::Background, async move {
+        let find = |shard| host.shard(shard).ok_or_else(|| format!("shard {shard} is not on this core"));
+        match message {
+            SnapshotMessage::BuildSst { shard, cf, name, entries, reply } => {
+                let result = match find(shard) {
+                    Err(why) => Err(why),
+                    Ok(shard) => {
+                        let (engine, path) = (shard.ctx.engine.clone(), shard.ctx.snap_dir.join(name));
+                        let build = move || engine.build_sst(cf, &path, entries).map(drop);
+                        executor::blocking(Class::Background, build).await.map_err(|error| error.to_string())
+                    }
+                };
+                reply.send(result);
+            }
+            SnapshotMessage::Install { shard, record, leader, term, reply } => {
+                let result = match find(shard) {
+                    Err(why) => Err(why),
+                    Ok(shard) => {
+                        let region = record.peer.as_ref().map_or(RegionId(0), region_of);
+                        let files = record.files.clone();
+                        let result = match adopt_gc_horizon(&shard, &record.peer.clone().unwrap_or_default()).await {
+                            Ok(()) => install_snapshot(&shard, *record).await,
+                            Err(error) => Err(busy(&error.to_string())),
+                        };
+                        if result.as_ref().is_err_and(|error| *error != RegionError::Closing) {
+                            remove_files(&shard, files).await;
+                        }
+                        let result = result.map_err(|error| error.to_string());
+                        // Acknowledge a duplicate too: the leader has missed the first acknowledgement.
+                        acknowledge_snapshot(&shard, region, leader, term);
+                        result
+                    }
+                };
+                reply.send(result);
+            }
+            SnapshotMessage::Discard { shard, files } => {
+                if let Ok(shard) = find(shard) {
+                    remove_files(&shard, files).await;
+                }
+            }
+        }
+    });
+}
+
+/// Acknowledges a snapshot with an append response, as Raft would. Until then the leader considers the peer empty.
+fn acknowledge_snapshot(shard: &Shard, region: RegionId, leader: metapb::Peer, term: u64) {
+    let peers = shard.peers.borrow();
+    let Some(peer) = peers.get(&region).filter(|peer| peer.phase != Phase::Stopped) else { return };
+    let response = Message {
+        msg_type: MessageType::MsgAppendResponse as i32,
+        from: peer.meta.peer.id,
+        to: leader.id,
+        // The peer may have voted in a later term while it was uninitialized.
+        term: term.max(peer.raft.term()),
+        index: peer.meta.applied_index,
+        ..Message::default()
+    };
+    let envelope = raft_serverpb::RaftMessage {
+        region_id: region.0,
+        from_peer: Some(peer.meta.peer),
+        to_peer: Some(leader),
+        message: response.encode_to_vec().into(),
+        region_epoch: peer.meta.region.region_epoch,
+        ..Default::default()
+    };
+    shard.ctx.transport.send_raft(StoreId(leader.store_id), envelope);
+}
+
+/// Removes snapshot SSTs that no record refers to.
+async fn remove_files(shard: &Shard, files: Vec<String>) {
+    let (engine, dir) = (shard.ctx.engine.clone(), shard.ctx.snap_dir.clone());
+    let mut files = files.into_iter().filter(|name| !name.is_empty());
+    let remove = move || files.try_for_each(|name| engine.remove_external_sst(&dir.join(name)));
+    if let Err(error) = executor::blocking(Class::Background, remove).await {
+        tracing::warn!(%error, "failed to remove snapshot SSTs; the next start removes them");
+    }
+}
+
+/// Installs a Raft snapshot, creating or advancing the peer. The data is in SSTs in [`Shard::snap_dir`] or, if
+/// small, inline in the record. When this returns, the peer serves and the SSTs are removed.
+///
+/// The caller has synced the SSTs and reserved the range. The SSTs hold all of the region's data, as engine keys
+/// (prefix `z`); other data in the range is erased. Once the record is logged, recovery redoes the ingestion until
+/// it is durable. SSTs cost two shared flushes, one small flush and three durable writes, and delay other regions'
+/// splits and merges. Inline data costs one durable write, one engine write, and a shared flush if it replaces a
+/// peer. The core writes inline data itself, so it should not exceed 256 KiB.
+///
+/// # Errors
+/// [`RegionError::StaleCommand`] if the region has no such peer on this store, another local region overlaps it,
+/// the peer id is not above the region's tombstone, or the local state is at least as new.
+/// [`RegionError::ServerIsBusy`] while the peer migrates or is being destroyed, or SSTs for the range are pending.
+/// After [`RegionError::Closing`] the outcome is unknown.
+pub async fn install_snapshot(shard: &Shard, record: ApplyingRecord) -> Result<(), RegionError> {
+    shard.call(|reply| LifecycleInput::Ingest { record: Box::new(record), reply }).await?
+}
+
+/// Validates a snapshot and stops the peer that it replaces, if any. A snapshot without SSTs for a new peer is
+/// installed at once. All others wait for the next flush.
+pub(crate) async fn step_ingest(
+    shard: &Shard,
+    record: Box<ApplyingRecord>,
+    reply: EventReply,
+    flusher: &mut Flusher,
+    log: &LogWriter,
+) -> Result<(), ShardFailure> {
+    let Some(meta) = record.peer.as_ref().and_then(|peer_record| meta_from_record(peer_record, shard.ctx.store)) else {
+        drop(reply.send(Err(RegionError::StaleCommand)));
+        return Ok(());
+    };
+    let is_new = !shard.peers.borrow().contains_key(&meta.region_id());
+    let is_corrupt = |peer: &PeerState| peer.phase == Phase::Corrupt;
+    let keeps_log = !shard.peers.borrow().get(&meta.region_id()).is_some_and(is_corrupt);
+    let accepted = if flusher.has_snapshot_in(&meta.region) {
+        Err(busy("a snapshot is being installed in the range"))
+    } else if !record.files.is_empty() && shard.ctx.disk() == DiskUsage::Exhausted {
+        // The ingest would wait for disk space and block other events meanwhile.
+        Err(RegionError::DiskFull { stores: vec![shard.ctx.store] })
+    } else if may_create(shard, &meta) || may_replace(shard, &meta) {
+        stop_peer(shard, meta.region_id())
+    } else {
+        Err(RegionError::StaleCommand)
+    };
+    match accepted {
+        Ok(()) if is_new && record.files.is_empty() => {
+            return ingest_pairs(shard, record, Vec::new(), reply, log).await;
+        }
+        Ok(()) => flusher.after_flush(AfterFlush::Ingest { record, reply, keeps_log }),
+        Err(error) => drop(reply.send(Err(error))),
+    }
+    Ok(())
+}
+
+/// Returns whether `meta` is a newer state of a local peer, and no other region overlaps its range.
+fn may_replace(shard: &Shard, meta: &PeerMeta) -> bool {
+    let peers = shard.peers.borrow();
+    let region = &meta.region;
+    !shard.incoming_ranges.is_reserved_by_other(meta.region_id(), &region.start_key, &region.end_key)
+        && peers.get(&meta.region_id()).is_some_and(|current| {
+            // A snapshot at the same index may replace corrupt data.
+            current.meta.peer_id() == meta.peer_id()
+                && meta.applied_index + u64::from(shard.repairs.needs_snapshot(current)) > current.meta.applied_index
+                && meta.version() >= current.meta.version()
+        })
+        && !shard.peers.overlaps(Some(meta.region_id()), &region.start_key, &region.end_key)
+}
+
+/// Returns the peer that `record` creates. It inherits the migration number of the peer that it replaces, because
+/// the sender does not know this node's migrations.
+fn incoming_peer(shard: &Shard, record: &mut ApplyingRecord) -> (PeerRecord, PeerMeta) {
+    let peer_record = record.peer.as_mut().expect("step_ingest validated the record");
+    if let Some(replaced) = shard.peers.borrow().get(&region_of(peer_record)) {
+        peer_record.migration_number = replaced.meta.migration_number;
+    }
+    let meta = meta_from_record(peer_record, shard.ctx.store).expect("step_ingest validated the record");
+    (peer_record.clone(), meta)
+}
+
+/// Returns the ranges to erase: that of the replaced peer, if any, and that of `meta`.
+fn ranges_to_erase(shard: &Shard, meta: &PeerMeta) -> Vec<(Bytes, Bytes)> {
+    let peers = shard.peers.borrow();
+    peers.get(&meta.region_id()).map(|replaced| &replaced.meta).into_iter().chain([meta]).map(range_of).collect()
+}
+
+/// Inserts the new peer, with `tail` as its log, in place of any existing one.
+fn insert_ingested_peer(
+    shard: &Shard,
+    peer_record: &PeerRecord,
+    meta: PeerMeta,
+    tail: Vec<LogEntry>,
+    repair_generation: u64,
+    log: &LogWriter,
+) -> Result<(), ShardFailure> {
+    let region = meta.region_id();
+    let mut peer =
+        inactive_peer(shard, meta, logged_hard_state(log, region, hard_state_from_record(peer_record)), tail, None)?;
+    peer.repair.rewritten = repair_generation;
+    shard.peers.insert(peer);
+    add(&shard.ctx.metrics.ingests_total, 1);
+    Ok(())
+}
+
+/// Installs a snapshot without SSTs: logs the record and `tail`, then writes the data and peer state in one batch.
+async fn ingest_pairs(
+    shard: &Shard,
+    mut record: Box<ApplyingRecord>,
+    tail: Vec<LogEntry>,
+    reply: EventReply,
+    log: &LogWriter,
+) -> Result<(), ShardFailure> {
+    let (peer_record, meta) = incoming_peer(shard, &mut record);
+    let event = shard.peers.next_event();
+    let starts = vec![start_effect_with(&meta, hard_state_from_record(&peer_record), &tail)];
+    let applying = lifecycle_record(event, LifecycleKind::Applying, &meta, starts, &*record);
+    if shard.ctx.config.is_injected(InjectedBug::SnapshotHalfApplied) {
+        record.pairs.pop();
+    }
+    let mut batch = shard.ctx.engine.batch();
+    write_snapshot_pairs(&mut batch, &ranges_to_erase(shard, &meta), &record.pairs).map_err(ShardFailure::Engine)?;
+    meta.put_all(&mut batch);
+    put_event(&mut batch, event);
+    let repair_generation = shard.repairs.generation();
+    log.commit_event(applying, batch).await?;
+    let region = meta.region_id();
+    insert_ingested_peer(shard, &peer_record, meta, tail, repair_generation, log)?;
+    shard.inbox.push(PeerInput::Activate(region));
+    let _ = reply.send(Ok(()));
+    Ok(())
+}
+
+/// Continues after the flush: logs the record, then ingests the SSTs in a background task.
+pub(crate) async fn ingest_flushed(
+    shard: &Rc<Shard>,
+    mut record: Box<ApplyingRecord>,
+    reply: EventReply,
+    keeps_log: bool,
+    log: &LogWriter,
+) -> Result<Option<Box<Ingesting>>, ShardFailure> {
+    let (peer_record, meta) = incoming_peer(shard, &mut record);
+    let region = meta.region_id();
+    let from = LogPosition { index: peer_record.applied_index, term: peer_record.applied_term };
+    let tail = if keeps_log { tail_after(shard, region, from, log).await } else { Some(Vec::new()) };
+    let Some(tail) = tail else {
+        reopen(shard, region, log).await?;
+        // A later snapshot will leave a shorter tail.
+        drop(reply.send(Err(busy("too many log entries follow the snapshot"))));
+        return Ok(None);
+    };
+    if record.files.is_empty() {
+        return ingest_pairs(shard, record, tail, reply, log).await.map(|()| None);
+    }
+    let event = shard.peers.next_event();
+    let starts = vec![start_effect_with(&meta, hard_state_from_record(&peer_record), &tail)];
+    log.append(lifecycle_record(event, LifecycleKind::Applying, &meta, starts, &*record))?;
+    log.commit().await?;
+    let ranges = ranges_to_erase(shard, &meta);
+    shard.peers.remove(region);
+    let (engine, dir, mut files) = (shard.ctx.engine.clone(), shard.ctx.snap_dir.clone(), record.files.clone());
+    if shard.ctx.config.is_injected(InjectedBug::SnapshotHalfApplied) {
+        files.pop();
+    }
+
+    let (repair_generation, always_erases) = (shard.repairs.generation(), shard.repairs.has_corrupt_files());
+
+    let shard = shard.clone();
+    executor::spawn_local(Class::Background, async move {
+        shard.inbox.push(EngineInput::SstOpFinished(ingest_files(&engine, &dir, &files, ranges, always_erases).await));
+    });
+    Ok(Some(Box::new(Ingesting { record, reply, peer_record, meta, tail, repair_generation, event })))
+}
+
+/// Writes the peer's state after its SSTs are ingested. The peer serves after the next flush.
+pub(crate) async fn finish_ingest(
+    shard: &Rc<Shard>,
+    ingesting: Ingesting,
+    flusher: &mut Flusher,
+    log: &LogWriter,
+) -> Result<(), ShardFailure> {
+    let Ingesting { record, reply, peer_record, meta, tail, repair_generation, event } = ingesting;
+
+    let mut batch = shard.ctx.engine.batch();
+    meta.put_all(&mut batch);
+    put_event(&mut batch, event);
+    shard.write_engine(batch, WRITE_PAUSE_MAX).await?;
+    insert_ingested_peer(shard, &peer_record, meta, tail, repair_generation, log)?;
+    if shard.ctx.config.is_injected(InjectedBug::IngestWithoutFlush) {
+        ingest_done(shard, record, reply, log).await?;
+    } else {
+        flusher.after_flush(AfterFlush::Ingested { record, reply });
+    }
+    Ok(())
+}
+
+/// Returns the stopped peer's log entries after the snapshot position `from`, which it has acknowledged and must
+/// keep. They are empty if the log does not contain `from`. Returns `None` if they are too large or unreadable.
+async fn tail_after(shard: &Shard, region: RegionId, from: LogPosition, log: &LogWriter) -> Option<Vec<LogEntry>> {
+    let last = {
+        let peers = shard.peers.borrow();
+        let current = peers.get(&region).filter(|current| current.raft.holds(from));
+        current.map_or(from.index, |current| current.raft.last_index())
+    };
+    if last <= from.index {
+        return Some(Vec::new());
+    }
+    let tail = log.raft_log().entries(region, from.index + 1, last + 1, TAIL_BYTES_MAX).await.ok()?;
+    (tail.len() as u64 == last - from.index).then_some(tail)
+}
+
+/// Restarts a stopped peer from its apply state and its log.
+async fn reopen(shard: &Shard, region: RegionId, log: &LogWriter) -> Result<(), ShardFailure> {
+    let (meta, last) = {
+        let peers = shard.peers.borrow();
+        let peer = peers.get(&region).expect("a stopped peer exists until it is destroyed or replaced");
+        (peer.meta.clone(), peer.raft.last_index())
+    };
+    let low = meta.applied_index + 1;
+    let entries = log.raft_log().entries(region, low, last + 1, usize::MAX).await;
+    let entries = entries.map_err(|error| ShardFailure::Log(error.to_string()))?;
+    let peer = inactive_peer(shard, meta, logged_hard_state(log, region, initial_hard_state()), entries, None)?;
+    shard.peers.insert(peer);
+    shard.inbox.push(PeerInput::Activate(region));
+    Ok(())
+}
+
+/// Activates the peer and deletes the snapshot's files, once its data and state are durable in the engine.
+pub(crate) async fn ingest_done(
+    shard: &Rc<Shard>,
+    record: Box<ApplyingRecord>,
+    reply: EventReply,
+    log: &LogWriter,
+) -> Result<(), ShardFailure> {
+    let meta = record.peer.as_ref().and_then(|peer_record| meta_from_record(peer_record, shard.ctx.store));
+    let meta = meta.expect("step_ingest validated the record");
+    let event = shard.peers.next_event();
+    log.append(lifecycle_record(event, LifecycleKind::Applied, &meta, Vec::new(), &()))?;
+    log.commit().await?;
+    shard.inbox.push(PeerInput::Activate(meta.region_id()));
+    let (shard, files) = (shard.clone(), record.files);
+    executor::spawn_local(Class::Background, async move {
+        remove_files(&shard, files).await;
+        let _ = reply.send(Ok(()));
+    });
+    Ok(())
+}
+
+/// Erases `ranges` and puts `pairs`. Each key is prefixed with the index of its CF.
+///
+/// # Errors
+/// If a pair is malformed.
+pub(crate) fn write_snapshot_pairs(
+    batch: &mut EncodedBatch,
+    ranges: &[(Bytes, Bytes)],
+    pairs: &[raft_serverpb::KeyValue],
+) -> Result<(), String> {
+    for (start, end) in ranges {
+        erase_range(batch, start, end);
+    }
+    for pair in pairs {
+        let (&cf_index, key) = pair.key.split_first().ok_or("a snapshot pair has an empty key")?;
+        let cf = Cf::DATA.get(usize::from(cf_index)).ok_or_else(|| format!("CF {cf_index} is not a data CF"))?;
+        batch.put(*cf, key, &pair.value);
+    }
+    Ok(())
+}
+
+/// Erases `ranges` and ingests the SSTs. Idempotent while the files exist. An empty range gets no range tombstone
+/// unless `always_erases` is set, so that its SSTs go straight to the last level.
+pub(crate) async fn ingest_files(
+    engine: &Engine,
+    dir: &Path,
+    files: &[String],
+    ranges: Vec<(Bytes, Bytes)>,
+    always_erases: bool,
+) -> Result<(), EngineError> {
+    let erase_engine = engine.clone();
+    retry_on_no_space(move || erase_for_ingest(&erase_engine, &ranges, always_erases)).await?;
+    for name in files {
+        let matches_cf = |cf: &Cf| Path::new(name).extension().is_some_and(|extension| extension == cf.name());
+        let Some(cf) = Cf::DATA.into_iter().find(matches_cf) else { continue };
+        let (engine, file) = (engine.clone(), [dir.join(name)]);
+        retry_on_no_space(move || engine.ingest(cf, &file)).await?;
+        executor::sleep(INGEST_PAUSE).await;
+    }
+    Ok(())
+}
+
+fn erase_for_ingest(engine: &Engine, ranges: &[(Bytes, Bytes)], always_erases: bool) -> Result<(), EngineError> {
+    let (snapshot, mut batch) = (engine.snapshot(), engine.batch());
+    for (lower, upper) in ranges.iter().map(|(start, end)| data_range(start, end)) {
+        for cf in Cf::DATA {
+            if always_erases || !matches!(snapshot.iter(cf, &lower, &upper, Tier::Disk, false).first(), Ok(None)) {
+                batch.delete_range(cf, &lower, &upper);
+            }
+        }
+    }
+    drop(snapshot);
+    if !batch.is_empty() {
+        engine.write(batch, WriteMode::Blocking)?;
+    }
+    // Ingested SSTs are durable before the memtables. The ingest would also block writes to flush overlapping ones.
+    engine.flush()
+}

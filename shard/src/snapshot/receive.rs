@@ -1,0 +1,274 @@
+//! Receives a Raft snapshot on its connection's core, verifies it, and has the target shard build its SSTs.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{PeerId, RegionId, ShardId};
+use bytes::Bytes;
+use engine::data_range;
+use executor::Class;
+use mvcc::Cf;
+use prost::Message as _;
+use proto::rpc::{Inbound, Status};
+use proto::{metapb, raft_serverpb};
+use raftstore::eraftpb::Message;
+
+use crate::peer::apply_hash::reported_hash_at;
+use crate::router::control::{CoordinatorMessage, SnapshotMessage};
+use crate::router::core::CoreHost;
+use crate::router::message::{Reply, reply};
+use crate::snapshot::format::{CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, with_cf_prefix};
+use crate::types::disk_usage::DiskUsage;
+use crate::types::injected_bug::InjectedBug;
+use crate::types::records::{ApplyingRecord, PeerRecord};
+
+/// The receiver aborts and frees the range after waiting this long without any data, even part of a chunk.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Bytes of keys and values per SST.
+const SST_BYTES: usize = 8 << 20;
+
+/// A key range reserved on a shard, and the SSTs built for it. Dropping it releases both, which covers a handler that
+/// is cancelled by a broken connection.
+struct Reservation {
+    host: Rc<CoreHost>,
+    region: RegionId,
+    shard: ShardId,
+    files: Vec<String>,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let (shard, files) = (self.shard, std::mem::take(&mut self.files));
+        if !files.is_empty() {
+            self.host.control(self.host.core_of(shard), SnapshotMessage::Discard { shard, files });
+        }
+        self.host.control(base::CoreId(0), CoordinatorMessage::SnapshotRelease { region: self.region });
+    }
+}
+
+/// A snapshot being received.
+struct IncomingSnapshot {
+    reservation: Reservation,
+    /// The sender and its term.
+    leader: metapb::Peer,
+    term: u64,
+    record: PeerRecord,
+    prefix: String,
+    /// The current CF, and its pairs that are not in an SST yet.
+    cf: usize,
+    buffer: Vec<(Bytes, Bytes)>,
+    buffer_bytes: usize,
+    /// The pairs of finished CFs, while the snapshot may still be small enough to be inline.
+    inline: Vec<(usize, Vec<(Bytes, Bytes)>)>,
+    sums: [CfChecksum; 3],
+    last_key: Bytes,
+}
+
+/// Receives a snapshot on its connection's core. When this returns, the peer serves.
+///
+/// # Errors
+/// The snapshot is invalid or cannot be accepted now. None of its data remains.
+pub async fn receive(
+    host: &Rc<CoreHost>,
+    mut chunks: Inbound<raft_serverpb::SnapshotChunk>,
+) -> Result<raft_serverpb::Done, Status> {
+    let first = next_chunk(&mut chunks).await?.and_then(|chunk| chunk.message);
+    let first = first.ok_or_else(|| Status::invalid_argument("the first snapshot chunk has no Raft message"))?;
+    let mut incoming = start_receiving(host, &first).await?;
+    receive_chunks(host, &mut incoming, &mut chunks).await?;
+    // Spawned, because the region map must learn of the new peer even if the sender disconnects.
+    executor::spawn_local(Class::Background, install(host.clone(), incoming)).await?;
+    Ok(raft_serverpb::Done::default())
+}
+
+async fn install(host: Rc<CoreHost>, mut incoming: IncomingSnapshot) -> Result<(), Status> {
+    let (shard, leader, term) = (incoming.reservation.shard, incoming.leader, incoming.term);
+    // The shard owns the SSTs from this point. If it closes, its log may hold a record that needs them in recovery.
+    let files = std::mem::take(&mut incoming.reservation.files);
+    let pairs = std::mem::take(&mut incoming.inline).into_iter().flat_map(|(cf, entries)| {
+        entries.into_iter().map(move |(key, value)| raft_serverpb::KeyValue { key: with_cf_prefix(cf, &key), value })
+    });
+    let record = Box::new(ApplyingRecord { peer: Some(incoming.record.clone()), files, pairs: pairs.collect() });
+    call_shard(&host, shard, |reply| SnapshotMessage::Install { shard, record, leader, term, reply }).await?;
+    let region = incoming.record.region.clone().unwrap_or_default();
+    let bytes = incoming.sums.iter().map(|sum| sum.bytes).sum();
+    host.update_routes(&[(RegionId(region.id), Some(shard))]);
+    host.control(base::CoreId(0), CoordinatorMessage::PeerCreated { shard, region, bytes });
+    Ok(())
+}
+
+async fn start_receiving(
+    host: &Rc<CoreHost>,
+    envelope: &raft_serverpb::RaftMessage,
+) -> Result<IncomingSnapshot, Status> {
+    let invalid = || Status::invalid_argument("invalid snapshot header");
+    if host.node.resources.disk.usage() == DiskUsage::Exhausted {
+        return Err(Status::unavailable("the disk is full"));
+    }
+    let message = Message::decode(envelope.message.clone()).map_err(|_| invalid())?;
+    let snapshot = message.snapshot.ok_or_else(invalid)?;
+    let metadata = snapshot.metadata.ok_or_else(invalid)?;
+    let data = raft_serverpb::RaftSnapshotData::decode(snapshot.data).map_err(|_| invalid())?;
+    let region = data.region.ok_or_else(invalid)?;
+    let to = envelope.to_peer.ok_or_else(invalid)?;
+    let is_listed = region.peers.iter().any(|peer| peer.id == to.id && peer.store_id == host.node.store.0);
+    if !is_listed || region.id != envelope.region_id || metadata.index == 0 || metadata.term == 0 {
+        return Err(invalid());
+    }
+    // Spawned, so that the reservation is released even if the connection breaks before core 0 replies.
+    let reserved = reserve(host.clone(), region.clone(), PeerId(to.id), message.term);
+    let reservation = executor::spawn_local(Class::Background, reserved).await?;
+    let record = PeerRecord {
+        region: Some(region),
+        peer_id: to.id,
+        term: message.term,
+        applied_index: metadata.index,
+        applied_term: metadata.term,
+        apply_hash: reported_hash_at(&envelope.extra_ctx, metadata.index),
+        ..Default::default()
+    };
+    Ok(IncomingSnapshot {
+        reservation,
+        leader: envelope.from_peer.ok_or_else(invalid)?,
+        term: message.term,
+        prefix: format!("{}-{}-{}-{}", envelope.region_id, to.id, metadata.index, host.unique_name()),
+        record,
+        cf: 0,
+        buffer: Vec::new(),
+        buffer_bytes: 0,
+        inline: Vec::new(),
+        sums: Default::default(),
+        last_key: Bytes::new(),
+    })
+}
+
+/// Asks core 0 to reserve the region's range on a shard.
+async fn reserve(host: Rc<CoreHost>, region: metapb::Region, peer: PeerId, term: u64) -> Result<Reservation, Status> {
+    let id = RegionId(region.id);
+    let (reply, receiver) = reply();
+    host.control(base::CoreId(0), CoordinatorMessage::SnapshotReserve { region, peer, term, reply });
+    let closing = || Status::unavailable("the node is closing");
+    let shard = receiver.wait().await.ok_or_else(closing)?.map_err(Status::failed_precondition)?;
+    Ok(Reservation { host, region: id, shard, files: Vec::new() })
+}
+
+/// Returns the next chunk, or fails after `IDLE_TIMEOUT` without data.
+pub(crate) async fn next_chunk(
+    chunks: &mut Inbound<raft_serverpb::SnapshotChunk>,
+) -> Result<Option<raft_serverpb::SnapshotChunk>, Status> {
+    let (mut arrived, mut idle) = (0, Duration::ZERO);
+    while idle < IDLE_TIMEOUT {
+        if let Ok(next) = executor::timeout(KEEPALIVE_INTERVAL, chunks.next()).await {
+            return next;
+        }
+        let before = std::mem::replace(&mut arrived, chunks.partial_bytes());
+        idle = if arrived > before { Duration::ZERO } else { idle + KEEPALIVE_INTERVAL };
+    }
+    Err(Status::deadline_exceeded("timed out waiting for snapshot data"))
+}
+
+async fn receive_chunks(
+    host: &Rc<CoreHost>,
+    incoming: &mut IncomingSnapshot,
+    chunks: &mut Inbound<raft_serverpb::SnapshotChunk>,
+) -> Result<(), Status> {
+    let mut last = None;
+    while let Some(chunk) = next_chunk(chunks).await? {
+        let invalid = |_| Status::invalid_argument("failed to decode a snapshot chunk");
+        let data = raft_serverpb::RaftSnapshotData::decode(chunk.data.clone()).map_err(invalid)?;
+        if data.meta.is_some() {
+            incoming.record.gc_horizon = SnapshotExtra::decode(chunk.data).map_err(invalid)?.gc_horizon;
+        }
+        for pair in data.data {
+            incoming.add_pair(host, pair).await?;
+        }
+        last = data.meta;
+    }
+    incoming.finish_cf(host).await?;
+    let sums = Cf::DATA.into_iter().zip(incoming.sums).map(|(cf, sum)| sum.file(cf)).collect::<Vec<_>>();
+    if last.is_none_or(|meta| meta.cf_files != sums) {
+        return Err(Status::data_loss("snapshot size or checksum mismatch"));
+    }
+    incoming.record.approximate_bytes = incoming.sums.iter().map(|sum| sum.bytes).sum();
+    // Data in SSTs has already passed the rate limiter.
+    let inline = incoming.inline.iter().flat_map(|(_, entries)| entries);
+    acquire_bandwidth(&host.node.resources.snapshot_io, inline.map(|(key, value)| key.len() + value.len()).sum()).await;
+    Ok(())
+}
+
+impl IncomingSnapshot {
+    async fn add_pair(&mut self, host: &Rc<CoreHost>, pair: raft_serverpb::KeyValue) -> Result<(), Status> {
+        let invalid = || Status::invalid_argument("snapshot key is out of order, out of range, or in no known CF");
+        let (&cf, _) = pair.key.split_first().ok_or_else(invalid)?;
+        let (cf, key) = (usize::from(cf), pair.key.slice(1..));
+        // Keys outside the region would overwrite other local regions.
+        let region = self.record.region.as_ref().ok_or_else(invalid)?;
+        let (lower, mut upper) = data_range(&region.start_key, &region.end_key);
+        let shards = host.shards();
+        if shards.iter().any(|shard| shard.ctx.config.is_injected(InjectedBug::SnapshotTooWide)) {
+            upper = base::keys::DATA_MAX.to_vec();
+        }
+        if key[..] < lower[..]
+            || key[..] >= upper[..]
+            || cf >= self.sums.len()
+            || cf < self.cf
+            || (cf == self.cf && key <= self.last_key)
+        {
+            return Err(invalid());
+        }
+        if cf != self.cf {
+            self.finish_cf(host).await?;
+            self.cf = cf;
+        } else if self.buffer_bytes >= SST_BYTES {
+            self.build_ssts(host).await?;
+        }
+        self.sums[cf].update(&key, &pair.value);
+        self.buffer_bytes += key.len() + pair.value.len();
+        self.last_key = key.clone();
+        self.buffer.push((key, pair.value));
+        Ok(())
+    }
+
+    /// Finishes the current CF. Its pairs become SSTs unless the snapshot may still be inline.
+    async fn finish_cf(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
+        let bytes: u64 = self.sums.iter().map(|sum| sum.bytes).sum();
+        if !self.reservation.files.is_empty() || bytes > host.node.small_snapshot_bytes {
+            return self.build_ssts(host).await;
+        }
+        self.inline.push((self.cf, std::mem::take(&mut self.buffer)));
+        self.buffer_bytes = 0;
+        Ok(())
+    }
+
+    /// Builds SSTs from all buffered pairs.
+    async fn build_ssts(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
+        let mut cfs = std::mem::take(&mut self.inline);
+        cfs.push((self.cf, std::mem::take(&mut self.buffer)));
+        self.buffer_bytes = 0;
+        for (cf, entries) in cfs.into_iter().filter(|(_, entries)| !entries.is_empty()) {
+            acquire_bandwidth(
+                &host.node.resources.snapshot_io,
+                entries.iter().map(|(key, value)| key.len() + value.len()).sum(),
+            )
+            .await;
+            let cf = Cf::DATA[cf];
+            let name = format!("{}-{}.{}", self.prefix, self.reservation.files.len(), cf.name());
+            self.reservation.files.push(name.clone());
+            let shard = self.reservation.shard;
+            call_shard(host, shard, |reply| SnapshotMessage::BuildSst { shard, cf, name, entries, reply }).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn call_shard(
+    host: &Rc<CoreHost>,
+    shard: ShardId,
+    message: impl FnOnce(Reply<Result<(), String>>) -> SnapshotMessage,
+) -> Result<(), Status> {
+    let (reply, receiver) = reply();
+    host.control(host.core_of(shard), message(reply));
+    let closing = || Status::unavailable("the node is closing");
+    receiver.wait().await.ok_or_else(closing)?.map_err(Status::failed_precondition)
+}

@@ -1,0 +1,229 @@
+//! Sends Raft snapshots from a shard's leaders.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{PeerId, RegionId, StoreId, TokenBucket};
+use engine::{EngineSnapshot, data_range};
+use executor::Class;
+use mvcc::Cf;
+use prost::Message as _;
+use proto::rpc::{CallContext, Outbound, Status};
+use proto::{metapb, raft_serverpb, tikvpb};
+use raftstore::eraftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
+
+use crate::gc::safe_point::gc_horizon;
+use crate::peer::apply_hash::snapshot_hash_report;
+use crate::peer::meta::PeerMeta;
+use crate::peer::state::Phase;
+use crate::snapshot::format::{
+    CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, read_chunk, with_cf_prefix,
+};
+use crate::state::input::PeerInput;
+use crate::state::shard::Shard;
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+use crate::types::ready::ReadyBatch;
+
+/// Send timeout without rate limiting. Even a slow network transfers a typical region within minutes.
+const SEND_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Delay before another snapshot to the same follower, during which its acknowledgement can reach the leader.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Maximum concurrent snapshots that a shard sends. Others wait until Raft requests them again.
+const SENDING_MAX: usize = 4;
+
+/// Why sending a snapshot failed.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum SnapshotError {
+    #[error("store {0} is unreachable")]
+    Unreachable(StoreId),
+    #[error("engine: {0}")]
+    Engine(String),
+    #[error(transparent)]
+    Rpc(#[from] Status),
+}
+
+/// A snapshot to send.
+struct SendJob {
+    meta: PeerMeta,
+    to: metapb::Peer,
+    term: u64,
+    snapshot: EngineSnapshot,
+    timeout: Duration,
+}
+
+/// Returns the timeout for a snapshot of `bytes`, assuming that it shares `rate` bytes per second with the maximum
+/// number of concurrent snapshots, and that the receiver has the same rate.
+fn send_timeout(bytes: u64, rate: u64) -> Duration {
+    let concurrent = (SENDING_MAX * executor::cores()) as u64;
+    let throttled_seconds = bytes.saturating_mul(concurrent).checked_div(rate).unwrap_or(0);
+    SEND_TIMEOUT.saturating_add(Duration::from_secs(throttled_seconds))
+}
+
+/// Sends a shard's snapshots, at most `SENDING_MAX` at a time.
+#[derive(Default)]
+pub(crate) struct SnapshotSender {
+    /// The number of running transfers, shared with their tasks.
+    sending: Rc<Cell<usize>>,
+}
+
+impl SnapshotSender {
+    /// Starts the snapshots that Raft requested in this turn. All applied entries are in the engine at this point.
+    pub(crate) fn start(&self, shard: &Rc<Shard>, ready: &mut ReadyBatch) {
+        for (region, to) in ready.take_snapshots() {
+            let now = executor::now();
+            let mut peers = shard.peers.borrow_mut();
+            let sending: usize = self.sending.get();
+            let Some(peer) = peers.get_mut(&region).filter(|peer| peer.is_leader() && peer.phase == Phase::Serving)
+            else {
+                continue;
+            };
+            if peer.meta.merge.is_some() {
+                // All peers had the log at PrepareMerge. One that lacks the rest catches up through the target.
+                continue;
+            }
+            let recipient = peer.meta.region.peers.iter().find(|recipient| recipient.id == to.0).copied();
+            let Some(recipient) = recipient else { continue };
+            let is_busy = peer.replication.snapshots.get(&to.0).is_some_and(|until| now < *until);
+            if is_busy || sending >= SENDING_MAX {
+                continue;
+            }
+            let timeout = send_timeout(peer.meta.approximate_bytes, shard.ctx.resources.snapshot_io.rate());
+            peer.replication.snapshots.insert(to.0, now + timeout);
+            self.sending.set(sending + 1);
+            add(&shard.ctx.metrics.snapshots_sent_total, 1);
+            let job = SendJob {
+                meta: peer.meta.clone(),
+                to: recipient,
+                term: peer.role.term,
+                snapshot: shard.ctx.engine.snapshot(),
+                timeout,
+            };
+            let (shard, sending) = (shard.clone(), self.sending.clone());
+            executor::spawn_local(Class::Background, async move {
+                let result = send_snapshot(&shard, job).await;
+                if let Err(error) = &result {
+                    tracing::debug!(%region, to = recipient.id, %error, "failed to send a snapshot");
+                }
+                sending.set(sending.get().checked_sub(1).expect("a transfer finishes once"));
+                shard.inbox.push(PeerInput::SnapshotSent { region, to });
+            });
+        }
+    }
+}
+
+/// Records that a transfer has finished or failed. Raft requests another snapshot if it still needs one.
+pub(crate) fn step_snapshot_sent(shard: &Shard, region: RegionId, to: PeerId) {
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
+        peer.replication.snapshots.insert(to.0, executor::now() + RETRY_PAUSE);
+    }
+}
+
+async fn send_snapshot(shard: &Shard, job: SendJob) -> Result<(), SnapshotError> {
+    let store = StoreId(job.to.store_id);
+    let channel = shard.ctx.transport.snapshot_channel(store).await.ok_or(SnapshotError::Unreachable(store))?;
+    let context = CallContext { deadline: Some(executor::now() + job.timeout), ..Default::default() };
+    let io = &shard.ctx.resources.snapshot_io;
+    let (chunks, done) = tikvpb::TikvClient::new(channel).snapshot(context).await?;
+    match send_chunks(shard, &job, &io, &chunks).await {
+        Ok(()) => chunks.close(),
+        // The receiver closed the stream. Its status, read below, has the reason.
+        Err(SnapshotError::Rpc(_)) => {}
+        Err(error) => return Err(error),
+    }
+    done.one().await?;
+    Ok(())
+}
+
+async fn send_chunks(
+    shard: &Shard,
+    job: &SendJob,
+    io: &TokenBucket,
+    chunks: &Outbound<raft_serverpb::SnapshotChunk>,
+) -> Result<(), SnapshotError> {
+    chunks.send(&raft_serverpb::SnapshotChunk { message: Some(header_message(job)), ..Default::default() }).await?;
+    let region = job.meta.region.clone();
+    let (lower, mut upper) = data_range(&region.start_key, &region.end_key);
+    if shard.ctx.config.is_injected(InjectedBug::SnapshotTooWide) {
+        upper = base::keys::DATA_MAX.to_vec();
+    }
+    let mut sums = Vec::new();
+    for cf in Cf::DATA {
+        let mut sum = CfChecksum::default();
+        let mut from = Some(lower.clone());
+        while let Some(at) = from {
+            let (snapshot, upper) = (job.snapshot.clone(), upper.clone());
+            let read = async {
+                let work = move || read_chunk(&snapshot, cf, &at, &upper);
+                let (entries, next) = executor::blocking(Class::Background, work).await?;
+                let bytes = entries.iter().map(|(_, key, value)| key.len() + value.len()).sum();
+                acquire_bandwidth(io, bytes).await;
+                Ok((entries, next, bytes))
+            };
+            let (entries, next, bytes) = with_keepalives(chunks, read).await?.map_err(SnapshotError::Engine)?;
+            from = next;
+            let mut chunk = raft_serverpb::RaftSnapshotData::default();
+            add(&shard.ctx.metrics.snapshot_read_bytes_total, bytes as u64);
+            for (cf, key, value) in entries {
+                sum.update(&key, &value);
+                chunk.data.push(raft_serverpb::KeyValue { key: with_cf_prefix(cf.index(), &key), value });
+            }
+            if !chunk.data.is_empty() {
+                let data = chunk.encode_to_vec().into();
+                chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() }).await?;
+            }
+        }
+        sums.push(sum.file(cf));
+    }
+    let meta = raft_serverpb::SnapshotMeta { cf_files: sums, ..Default::default() };
+    let last = raft_serverpb::RaftSnapshotData { meta: Some(meta), ..Default::default() };
+    // Read the GC horizon last, because a compaction filter may have dropped versions during the scan.
+    let extra = SnapshotExtra { gc_horizon: Some(gc_horizon(shard, &region).into()) };
+    let data = [last.encode_to_vec(), extra.encode_to_vec()].concat().into();
+    chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() }).await?;
+    Ok(())
+}
+
+/// Awaits `work`, and sends empty chunks as keepalives meanwhile.
+async fn with_keepalives<T>(
+    chunks: &Outbound<raft_serverpb::SnapshotChunk>,
+    work: impl Future<Output = T>,
+) -> Result<T, Status> {
+    let mut work = std::pin::pin!(work);
+    loop {
+        match executor::timeout(KEEPALIVE_INTERVAL, work.as_mut()).await {
+            Ok(done) => return Ok(done),
+            Err(_) => chunks.send(&raft_serverpb::SnapshotChunk::default()).await?,
+        }
+    }
+}
+
+fn header_message(job: &SendJob) -> raft_serverpb::RaftMessage {
+    let region = &job.meta.region;
+    let data = raft_serverpb::RaftSnapshotData { region: Some((**region).clone()), version: 2, ..Default::default() };
+    let metadata = SnapshotMetadata {
+        conf_state: Some(raftstore::conf_state(region)),
+        index: job.meta.applied_index,
+        term: job.meta.applied_term,
+    };
+    let message = Message {
+        msg_type: MessageType::MsgSnapshot as i32,
+        from: job.meta.peer.id,
+        to: job.to.id,
+        term: job.term,
+        snapshot: Some(Snapshot { data: data.encode_to_vec().into(), metadata: Some(metadata) }),
+        ..Message::default()
+    };
+    raft_serverpb::RaftMessage {
+        region_id: region.id,
+        from_peer: Some(job.meta.peer),
+        to_peer: Some(job.to),
+        message: message.encode_to_vec().into(),
+        region_epoch: region.region_epoch,
+        extra_ctx: snapshot_hash_report(&job.meta),
+        ..Default::default()
+    }
+}

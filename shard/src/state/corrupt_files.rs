@@ -1,0 +1,117 @@
+//! The corrupt SSTs of a shard that are not repaired yet.
+
+use std::cell::{Cell, Ref, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::Instant;
+use engine::{CorruptionReports, SstFile};
+use futures_util::FutureExt as _;
+
+use crate::peer::state::PeerState;
+use crate::types::metrics::add;
+
+/// Interval between checks whether a compaction has already replaced a corrupt SST.
+const RELIST_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) struct CorruptFile {
+    pub(crate) file: SstFile,
+    /// The number of corrupt files found up to this one.
+    pub(crate) generation: u64,
+}
+
+/// A shard's corrupt SSTs.
+pub(crate) struct Repairs {
+    reports: Arc<CorruptionReports>,
+    files: RefCell<BTreeMap<u64, CorruptFile>>,
+    generation: Cell<u64>,
+    /// `None` while the SSTs are being listed.
+    next_listing: Cell<Option<Instant>>,
+    next_drop: Cell<Instant>,
+}
+
+impl Repairs {
+    pub(crate) fn new(reports: Arc<CorruptionReports>) -> Repairs {
+        let next_listing = Cell::new(Some(Instant::default()));
+        Repairs {
+            reports,
+            files: RefCell::default(),
+            generation: Cell::new(0),
+            next_listing,
+            next_drop: Cell::default(),
+        }
+    }
+
+    pub(crate) fn has_corrupt_files(&self) -> bool {
+        !self.files.borrow().is_empty()
+    }
+
+    /// Returns the current generation. A range erased after this call has no live data in corrupt SSTs up to it.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.get()
+    }
+
+    pub(crate) fn overlaps(&self, (start, end): &EngineRange) -> bool {
+        self.files.borrow().values().any(|corrupt| corrupt.file.first < *end && *start <= corrupt.file.last)
+    }
+
+    /// Returns the generation of the newest corrupt SST in the peer's range.
+    pub(crate) fn newest_in(&self, peer: &PeerState) -> Option<u64> {
+        let (files, region) = (self.files.borrow(), &peer.meta.region);
+        let overlapping = files.values().filter(|corrupt| corrupt.file.overlaps(&region.start_key, &region.end_key));
+        overlapping.map(|corrupt| corrupt.generation).max()
+    }
+
+    /// Returns whether the peer may have live data in a corrupt SST.
+    pub(crate) fn needs_snapshot(&self, peer: &PeerState) -> bool {
+        self.newest_in(peer).is_some_and(|generation| generation > peer.repair.rewritten)
+    }
+
+    pub(crate) fn files(&self) -> Ref<'_, BTreeMap<u64, CorruptFile>> {
+        self.files.borrow()
+    }
+
+    /// Starts a listing of the SSTs if one is due and none is running. Returns the newly reported file numbers.
+    pub(crate) fn start_listing(&self) -> Option<BTreeSet<u64>> {
+        let next_listing = self.next_listing.get()?;
+        let mut reported = if self.reports.has_reports() { self.reports.take() } else { Default::default() };
+        reported.retain(|number| !self.files.borrow().contains_key(number));
+        if reported.is_empty() && (!self.has_corrupt_files() || executor::now() < next_listing) {
+            return None;
+        }
+        self.next_listing.set(None);
+        Some(reported)
+    }
+
+    /// Forgets the corrupt SSTs that are no longer `live`. After a failed listing, keeps `reported` for the next one.
+    pub(crate) fn finish_listing(&self, reported: &BTreeSet<u64>, live: Option<&[SstFile]>) {
+        let running = self.next_listing.replace(Some(executor::now() + RELIST_INTERVAL));
+        assert!(running.is_none(), "only a running listing finishes");
+        match live {
+            Some(live) => self.files.borrow_mut().retain(|number, _| live.iter().any(|file| file.number == *number)),
+            None => reported.iter().for_each(|number| self.reports.report(*number)),
+        }
+    }
+
+    /// Adds a corrupt SST, which starts a new generation.
+    pub(crate) fn add(&self, file: SstFile) {
+        add(&self.generation, 1);
+        self.files.borrow_mut().insert(file.number, CorruptFile { file, generation: self.generation() });
+    }
+
+    pub(crate) fn remove(&self, numbers: &[u64]) {
+        self.files.borrow_mut().retain(|number, _| !numbers.contains(number));
+    }
+
+    pub(crate) fn may_drop(&self) -> bool {
+        executor::now() >= self.next_drop.get()
+    }
+
+    pub(crate) fn postpone_drop(&self) {
+        self.next_drop.set(executor::now() + RELIST_INTERVAL);
+    }
+}
+
+/// A range of engine keys.
+pub(crate) type EngineRange = (Vec<u8>, Vec<u8>);

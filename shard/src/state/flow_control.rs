@@ -1,0 +1,126 @@
+//! Throttles client writes while flushes or compactions lag, so that the engine never stalls the Raft loop.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use base::Instant;
+use engine::EngineStats;
+
+use crate::state::inbox::Inbox;
+use crate::types::config::MaintenanceConfig;
+use crate::types::context::ShardContext;
+use crate::types::error::RegionError;
+use crate::types::metrics::add;
+
+/// Pressure is in thousandths. At the maximum, writes are refused.
+const PRESSURE_MAX: u64 = 1000;
+
+/// A shard's write rate at the lowest and at the highest pressure, in bytes per second.
+const RATES: (u64, u64) = (128 << 20, 256 << 10);
+
+/// Only a flush slower than this holds back appends. A follower may need them to commit the entries that it has.
+const SLOW_FLUSH: Duration = Duration::from_millis(100);
+
+/// A shard's flow control.
+#[derive(Default)]
+pub(crate) struct FlowControl {
+    stats: RefCell<EngineStats>,
+    pressure: Cell<u64>,
+    /// The earliest start of the next throttled write.
+    next_write: Cell<Instant>,
+    flush_started: Cell<Option<Instant>>,
+}
+
+impl FlowControl {
+    pub(crate) fn stats(&self) -> EngineStats {
+        self.stats.borrow().clone()
+    }
+
+    pub(crate) fn pressure(&self) -> u64 {
+        self.pressure.get()
+    }
+
+    /// Sets the pressure from new statistics, and returns the previous ones.
+    pub(crate) fn update(&self, ctx: &ShardContext, stats: &EngineStats, has_corrupt_files: bool) -> EngineStats {
+        // Throttling does not help if a corrupt SST blocks compactions.
+        let pressure = if has_corrupt_files { 0 } else { pressure(stats, &ctx.config.maintenance) };
+        let was_throttled = self.pressure.replace(pressure) > 0;
+        ctx.resources.storage.update_throttled(was_throttled, pressure > 0);
+        self.stats.replace(stats.clone())
+    }
+
+    /// Records the start of a flush, or its end with `None`.
+    pub(crate) fn set_flush_started(&self, started: Option<Instant>) {
+        self.flush_started.set(started);
+    }
+
+    /// Returns whether writes must wait for the running flush. Reaching the replay cap would block the Raft loop.
+    pub(crate) fn is_flush_behind(&self, ctx: &ShardContext, inbox: &Inbox) -> bool {
+        self.flush_started.get().is_some_and(|started| {
+            let bytes = ctx.metrics.log_unflushed_bytes.get() + inbox.bytes() as u64;
+            bytes >= ctx.config.replay_cap_bytes / 8 * 7 && executor::now().since(started) >= SLOW_FLUSH
+        })
+    }
+
+    /// Delays a client write of `bytes` according to the compaction debt.
+    ///
+    /// # Errors
+    /// [`RegionError::ServerIsBusy`] or [`RegionError::DeadlineExceeded`] if the delay would be too long.
+    pub(crate) async fn throttle(
+        &self,
+        ctx: &ShardContext,
+        bytes: impl FnOnce() -> usize,
+        deadline: Option<Instant>,
+    ) -> Result<(), RegionError> {
+        let pressure = self.pressure.get();
+        if pressure == 0 {
+            return Ok(());
+        }
+        add(&ctx.metrics.throttled_writes_total, 1);
+        let now = executor::now();
+        let start = self.next_write.get().max(now);
+        if pressure == PRESSURE_MAX || start.since(now) > ctx.config.busy_timeout {
+            return Err(RegionError::ServerIsBusy { reason: "compactions are behind".into(), backoff_ms: 500 });
+        }
+        if deadline.is_some_and(|deadline| start >= deadline) {
+            return Err(RegionError::DeadlineExceeded);
+        }
+        self.next_write.set(start + Duration::from_secs_f64(bytes() as f64 / bytes_per_second(pressure) as f64));
+        executor::sleep_until(start).await;
+        Ok(())
+    }
+}
+
+/// Returns the position of the compaction debt between the soft and the hard limit, in thousandths.
+fn pressure(stats: &EngineStats, config: &MaintenanceConfig) -> u64 {
+    let between = |value: u64, soft: u64, hard: u64| {
+        let share = u128::from(value.saturating_sub(soft)) * u128::from(PRESSURE_MAX);
+        share.div_ceil(u128::from(hard.saturating_sub(soft).max(1))).min(u128::from(PRESSURE_MAX)) as u64
+    };
+    let l0 = between(stats.l0_depth, config.l0_files_threshold, config.l0_files_threshold.saturating_mul(3));
+    let pending = between(stats.pending_compaction_bytes, config.soft_pending_bytes, config.hard_pending_bytes);
+    if config.flow_control { l0.max(pending) } else { 0 }
+}
+
+fn bytes_per_second(pressure: u64) -> u64 {
+    (RATES.0 * (PRESSURE_MAX - pressure).pow(2) / PRESSURE_MAX.pow(2)).max(RATES.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pressure_rises_from_the_soft_to_the_hard_limit() {
+        let config = MaintenanceConfig { soft_pending_bytes: 100, hard_pending_bytes: 200, ..Default::default() };
+        let at = |l0_depth, pending_compaction_bytes| EngineStats {
+            l0_depth,
+            pending_compaction_bytes,
+            ..Default::default()
+        };
+        let found = [at(20, 100), at(21, 0), at(40, 110), at(0, 150), at(60, 0), at(0, u64::MAX)];
+        assert_eq!(found.each_ref().map(|stats| pressure(stats, &config)), [0, 25, 500, 500, 1000, 1000]);
+        assert_eq!(pressure(&found[4], &MaintenanceConfig { flow_control: false, ..config }), 0);
+        assert_eq!([500, 999].map(bytes_per_second), [32 << 20, RATES.1]);
+    }
+}

@@ -1,0 +1,212 @@
+//! The queue between a shard's callers and its Raft loop.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+
+use base::RegionId;
+use executor::Notify;
+use futures_util::FutureExt as _;
+use proto::raft_serverpb;
+
+use crate::peer::proposal::{Proposal, Replies, Responder};
+use crate::state::input::{EngineInput, Input, LifecycleInput};
+use crate::types::error::RegionError;
+
+/// Inbox length at which appends are dropped; other Raft messages are dropped at twice this length.
+/// [`raftstore::RaftConfig::message_bytes_max`] and the in-flight limit per follower bound their bytes.
+const RAFT_INBOX_MAX: usize = 8192;
+
+/// Maximum inputs per turn. Bounds the latency of the first one.
+const INPUTS_PER_TURN: usize = 4096;
+
+/// The inputs for a shard's next turns, in arrival order.
+#[derive(Default)]
+pub(crate) struct Inbox {
+    queue: RefCell<VecDeque<Input>>,
+    /// Bytes of the proposals that Raft has not seen yet.
+    bytes: Cell<usize>,
+    wake: Notify,
+    is_tick_queued: Cell<bool>,
+    is_closed: Cell<bool>,
+}
+
+impl Inbox {
+    /// Queues `input`. After the last turn it is dropped, and its closed reply channel notifies the caller.
+    pub(crate) fn push(&self, input: impl Into<Input>) {
+        if !self.is_closed.get() {
+            self.queue.borrow_mut().push_back(input.into());
+            self.wake.notify();
+        }
+    }
+
+    /// Like [`push`](Self::push), for the Raft loop, which need not wake itself.
+    pub(crate) fn push_from_loop(&self, input: impl Into<Input>) {
+        self.queue.borrow_mut().push_back(input.into());
+    }
+
+    /// Puts deferred events back at the front, so that later inputs do not overtake them.
+    pub(crate) fn requeue(&self, events: Vec<LifecycleInput>) {
+        events.into_iter().rev().for_each(|event| self.queue.borrow_mut().push_front(event.into()));
+    }
+
+    /// Queues a proposal, or adds it to the region's last queued write if they total at most `join_bytes_max`.
+    pub(crate) fn propose(
+        &self,
+        region: RegionId,
+        body: Proposal,
+        reply: Responder,
+        valid_at: Option<u64>,
+        join_bytes_max: usize,
+    ) {
+        if let Some((waiting, replies)) = last_write(&mut self.queue.borrow_mut(), region)
+            && let Some(added_bytes) = waiting.join(&body, join_bytes_max)
+        {
+            self.bytes.set(self.bytes.get() + added_bytes);
+            return replies.add(reply);
+        }
+        self.bytes.set(self.bytes.get() + body.len());
+        self.push(Input::Propose { region, body, replies: Replies::new(reply, valid_at) });
+    }
+
+    /// Stops counting a proposal that has left the inbox.
+    pub(crate) fn release(&self, body: &Proposal) {
+        self.bytes.set(self.bytes.get().checked_sub(body.len()).expect("a proposal is released once"));
+    }
+
+    /// Queues a Raft message. Returns `false` if it is dropped because the inbox is full.
+    pub(crate) fn push_raft(&self, message: Box<raft_serverpb::RaftMessage>, is_append: bool) -> bool {
+        let has_space = self.queue.borrow().len() < if is_append { RAFT_INBOX_MAX } else { 2 * RAFT_INBOX_MAX };
+        if has_space {
+            self.push(Input::Raft(message));
+        }
+        has_space
+    }
+
+    /// Queues a tick, unless one is queued.
+    pub(crate) fn push_tick(&self) {
+        if !self.is_tick_queued.replace(true) {
+            self.push(Input::Tick);
+        }
+    }
+
+    /// Allows the next tick to be queued.
+    pub(crate) fn start_tick(&self) {
+        assert!(self.is_tick_queued.replace(false), "ticks are queued only by push_tick");
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.get()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.borrow().is_empty()
+    }
+
+    /// Waits for the next push.
+    pub(crate) async fn notified(&self) {
+        self.wake.notified().await;
+    }
+
+    /// Takes the inputs of one turn. The turn ends with a finished SST operation, which requeues deferred events.
+    pub(crate) fn take_turn(&self) -> Vec<Input> {
+        let mut queue = self.queue.borrow_mut();
+        let is_last = |input: &Input| matches!(input, Input::Engine(EngineInput::SstOpFinished(_)));
+        let last = queue.iter().take(INPUTS_PER_TURN).position(is_last);
+        let count = last.map_or(queue.len().min(INPUTS_PER_TURN), |at| at + 1);
+        queue.drain(..count).collect()
+    }
+
+    /// Takes the completion of the engine's running operation, out of order.
+    pub(crate) fn take_engine_completion(&self) -> Option<Input> {
+        let mut queue = self.queue.borrow_mut();
+        let at = queue.iter().position(|input| matches!(input, Input::Engine(_)))?;
+        queue.remove(at)
+    }
+
+    /// Calls `observe` with each queued Raft message.
+    pub(crate) fn for_each_raft(&self, observe: impl Fn(&raft_serverpb::RaftMessage)) {
+        for input in self.queue.borrow().iter() {
+            if let Input::Raft(envelope) = input {
+                observe(envelope);
+            }
+        }
+    }
+
+    /// Fails the queued proposals and reads of the regions whose leader `has_resigned`. None has reached a log.
+    pub(crate) fn reject(&self, has_resigned: impl Fn(RegionId) -> bool) {
+        let mut queue = self.queue.borrow_mut();
+        for input in std::mem::take(&mut *queue) {
+            match input {
+                Input::Propose { region, body, replies } if has_resigned(region) => {
+                    self.release(&body);
+                    replies.respond(Err(RegionError::NotLeader { region, leader: None }));
+                }
+                Input::Read { region, reply } if has_resigned(region) => {
+                    drop(reply.send(Err(RegionError::NotLeader { region, leader: None })));
+                }
+                other => queue.push_back(other),
+            }
+        }
+    }
+
+    /// Refuses further inputs, and fails the queued proposals.
+    pub(crate) fn close(&self) {
+        self.is_closed.set(true);
+        for input in self.queue.take() {
+            if let Input::Propose { replies, .. } = input {
+                replies.respond(Err(RegionError::Closing));
+            }
+        }
+    }
+
+    pub(crate) fn pop(&self) -> Option<Input> {
+        self.queue.borrow_mut().pop_front()
+    }
+}
+
+/// Returns the last queued write to `region`, provided that only writes to other regions follow it.
+fn last_write(inbox: &mut VecDeque<Input>, region: RegionId) -> Option<(&mut Proposal, &mut Replies)> {
+    /// With more active regions than this, few writes of a turn share a region.
+    const LOOKBACK_MAX: usize = 32;
+    let mut writes = inbox.iter_mut().rev().take(LOOKBACK_MAX).map_while(|input| match input {
+        Input::Propose { region, body: body @ Proposal::Write { .. }, replies } => Some((*region, body, replies)),
+        _ => None,
+    });
+    writes.find(|(target, ..)| *target == region).map(|(_, body, replies)| (body, replies))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::peer::proposal::Retry;
+    use crate::state::input::PeerInput;
+    use futures_channel::oneshot;
+
+    #[test]
+    fn rejecting_a_region_releases_only_its_proposals() {
+        let inbox = Inbox::default();
+        let [mut first, mut second] = [1, 2].map(|region| {
+            let (sender, receiver) = oneshot::channel();
+            let body = Proposal::Admin(vec![0; 10 * region as usize].into());
+            inbox.propose(RegionId(region), body, Responder { sender, retry: Retry::Safe }, None, 0);
+            receiver
+        });
+        assert_eq!(inbox.bytes(), 30);
+        inbox.reject(|region| region == RegionId(1));
+        assert_eq!(inbox.bytes(), 20);
+        assert!(matches!(first.try_recv(), Ok(Some(Err(RegionError::NotLeader { .. })))));
+        inbox.close();
+        assert!(matches!(second.try_recv(), Ok(Some(Err(RegionError::Closing)))));
+    }
+
+    #[test]
+    fn ticks_collapse_and_a_turn_ends_with_an_sst_operation() {
+        let inbox = Inbox::default();
+        inbox.push_tick();
+        inbox.push_tick();
+        inbox.push(EngineInput::SstOpFinished(Ok(())));
+        inbox.push(PeerInput::Activate(RegionId(1)));
+        assert!(matches!(inbox.take_turn()[..], [Input::Tick, Input::Engine(_)]));
+        assert!(matches!(inbox.take_turn()[..], [Input::Peer(_)]));
+    }
+}

@@ -1,0 +1,18 @@
+//! The [`Shard`](crate::Shard) handle, and the state that requests and background tasks share with the Raft loop.
+
+pub(crate) mod corrupt_files;
+pub(crate) mod flow_control;
+pub(crate) mod full_stores;
+pub(crate) mod gc_queue;
+pub(crate) mod inbox;
+pub(crate) mod incoming_ranges;
+pub(crate) mod input;
+pub(crate) mod latches;
+pub(crate) mod peer_table;
+pub(crate) mod read_cache;
+pub(crate) mod region_watch;
+pub(crate) mod row_cache;
+pub(crate) mod run_state;
+pub(crate) mod shard;
+pub(crate) mod stall_detector;
+pub(crate) mod write;

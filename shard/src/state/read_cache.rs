@@ -1,0 +1,89 @@
+//! The engine snapshot and the rows that a shard's reads share.
+
+use std::cell::{Ref, RefCell};
+use std::sync::Arc;
+
+use base::ShardId;
+use engine::{EncodedBatch, Engine, EngineSnapshot, GcContext, WriteError, WriteMode};
+use proto::metapb;
+
+use crate::state::row_cache::{KeyKind, Row, RowCache};
+use crate::types::context::ShardContext;
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+
+/// When the cache is nearly full, one in this many misses is admitted.
+const ADMIT_ONE_IN: u64 = 4;
+
+/// A point-in-time view of a region for one read.
+pub struct RegionRead {
+    /// The shard that held the region.
+    pub shard: ShardId,
+    /// The region.
+    pub region: Arc<metapb::Region>,
+    /// The engine snapshot.
+    pub snapshot: EngineSnapshot,
+    /// The engine's GC state.
+    pub garbage: Arc<GcContext>,
+    /// Index of the last entry that the snapshot contains.
+    pub applied_index: u64,
+    /// The peer's term when the view was taken.
+    pub term: u64,
+    /// Whether a short scan may fill the block cache (the inverse of `Context.not_fill_cache`).
+    pub fills_cache: bool,
+}
+
+/// The state that a shard's reads share: the row cache and the last engine snapshot.
+pub(crate) struct ReadCache {
+    rows: RefCell<RowCache>,
+    snapshot: RefCell<Option<EngineSnapshot>>,
+}
+
+impl ReadCache {
+    pub(crate) fn new(ctx: &ShardContext) -> ReadCache {
+        let rows = RowCache::new(ctx.config.row_cache_bytes, ctx.config.versioned_raw_keys, ctx.seed);
+        ReadCache { rows: rows.into(), snapshot: RefCell::default() }
+    }
+
+    /// Returns a current engine snapshot. Reads with no write between them share one, because each new snapshot takes
+    /// RocksDB's mutex twice and allocates read options.
+    pub(crate) fn snapshot(&self, engine: &Engine) -> EngineSnapshot {
+        let mut cached = self.snapshot.borrow_mut();
+        match &*cached {
+            Some(snapshot) if snapshot.sequence() == engine.last_sequence() => snapshot.clone(),
+            _ => cached.insert(engine.snapshot()).clone(),
+        }
+    }
+
+    /// Drops the cached snapshot, which keeps compactions from discarding overwritten data.
+    pub(crate) fn release_snapshot(&self) {
+        drop(self.snapshot.take());
+    }
+
+    pub(crate) fn rows(&self) -> Ref<'_, RowCache> {
+        self.rows.borrow()
+    }
+
+    /// Caches a row. A nearly full cache admits only a sample, which keeps one-off reads cheap and still admits hot
+    /// keys soon.
+    pub(crate) fn admit(&self, ctx: &ShardContext, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row) {
+        add(&ctx.metrics.row_misses_total, 1);
+        let mut rows = self.rows.borrow_mut();
+        let is_admitted = rows.has_space() || ctx.metrics.row_misses_total.get().is_multiple_of(ADMIT_ONE_IN);
+        if read.shard == ctx.id && is_admitted {
+            rows.insert(read.snapshot.sequence(), kind, key, row);
+        }
+    }
+
+    /// Writes `batch` without blocking, and invalidates its rows. Every engine write from a core must use this.
+    pub(crate) fn write_through(&self, ctx: &ShardContext, batch: EncodedBatch) -> Result<(), WriteError> {
+        let count = batch.count() as u64;
+        let mut rows = self.rows.borrow_mut();
+        if !ctx.config.is_injected(InjectedBug::RowsKeepOld) {
+            rows.invalidate(&batch);
+        }
+        ctx.engine.write(batch, WriteMode::Core)?;
+        rows.advance(count, ctx.engine.last_sequence());
+        Ok(())
+    }
+}

@@ -1,0 +1,327 @@
+//! The row cache, which serves repeated point reads without an engine lookup.
+//!
+//! A row is a raw key's value, or an unlocked transactional key's newest committed value. Missing keys are not cached.
+//!
+//! All rows belong to one engine sequence number, and only reads at exactly that number hit or fill the cache. A write
+//! from the core first invalidates its keys, and then advances the number by its count of changes. If the engine is
+//! further ahead, the blocking pool has written, and all rows are invalidated. An SST ingestion may not advance the
+//! number, but the range deletion before it does, and the range is not read until the ingestion has finished.
+
+use std::hash::{BuildHasher, Hash, Hasher};
+use std::rc::Rc;
+
+use base::{hash, keys};
+use bytes::Bytes;
+use engine::{BatchOp, EncodedBatch};
+use mvcc::Cf;
+use quick_cache::unsync::{Cache, DefaultLifecycle};
+use quick_cache::{Equivalent, Weighter};
+
+/// Longer values are not cached, because copying one takes as long as the lookup.
+const VALUE_BYTES_MAX: usize = 16 << 10;
+
+/// Overhead per row: an allocation and a cache slot.
+const ROW_OVERHEAD_BYTES: usize = 192;
+
+/// Length of a versioned key's timestamp suffix.
+const VERSION_BYTES: usize = 8;
+
+/// The API that a key belongs to. The same bytes can be both a raw and a transactional key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyKind {
+    /// A raw key as stored in the default CF, without its version.
+    Raw,
+    /// An encoded transactional key.
+    Txn,
+}
+
+/// A cached read result.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row<B = Bytes> {
+    /// The value.
+    pub value: B,
+    /// For a raw key, its expiry in Unix seconds, or 0. For a transactional key, its commit timestamp.
+    pub time: u64,
+}
+
+/// The row cache of one shard.
+pub(crate) struct RowCache {
+    cache: Cache<CacheKey, Entry, Weight, SeededState, DefaultLifecycle<CacheKey, Entry>>,
+    /// The engine sequence number at which the rows are valid.
+    sequence: u64,
+    /// Rows of earlier generations are invalid, and are evicted over time.
+    generation: u64,
+    versioned_raw_keys: bool,
+}
+
+struct Entry {
+    generation: u64,
+    time: u64,
+    /// The key and then the value, shared with the [`CacheKey`], so a key comparison also prefetches the value.
+    pair: Rc<[u8]>,
+}
+
+impl RowCache {
+    /// Creates a cache of about `bytes_max`; 0 disables it. Eviction is deterministic for a given `seed`.
+    pub(crate) fn new(bytes_max: u64, versioned_raw_keys: bool, seed: u64) -> RowCache {
+        let cache = Cache::with(bytes_max, Weight, SeededState(seed), DefaultLifecycle::default());
+        RowCache { cache, sequence: 0, generation: 0, versioned_raw_keys }
+    }
+
+    /// Returns the memory in use, including invalidated rows.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.cache.weight()
+    }
+
+    /// Returns whether every miss is admitted. The last eighth of the capacity is reserved for frequently read keys.
+    pub(crate) fn has_space(&self) -> bool {
+        self.bytes() < self.cache.capacity() / 8 * 7
+    }
+
+    pub(crate) fn get(&self, sequence: u64, kind: KeyKind, key: &[u8]) -> Option<Row<&[u8]>> {
+        if sequence != self.sequence {
+            return None;
+        }
+        let entry = self.cache.get(&KeyRef { kind, key }).filter(|entry| entry.generation == self.generation)?;
+        Some(Row { value: &entry.pair[key.len()..], time: entry.time })
+    }
+
+    pub(crate) fn insert(&mut self, sequence: u64, kind: KeyKind, key: &[u8], row: &Row) {
+        if sequence < self.sequence || row.value.len() > VALUE_BYTES_MAX || self.cache.capacity() == 0 {
+            return;
+        }
+        if sequence > self.sequence {
+            self.advance(0, sequence);
+        }
+        // Copy the value, because it may pin a block of the engine's block cache.
+        let pair: Rc<[u8]> = [key, &row.value].concat().into();
+        let cache_key = CacheKey { kind, key_len: key.len() as u32, pair: pair.clone() };
+        self.cache.insert(cache_key, Entry { generation: self.generation, time: row.time, pair });
+    }
+
+    /// Removes the rows that `batch` is about to change.
+    pub(crate) fn invalidate(&mut self, batch: &EncodedBatch) {
+        if self.cache.is_empty() {
+            return;
+        }
+        for change in batch.ops() {
+            let (cf, key) = match change {
+                BatchOp::Put(cf, key, _) | BatchOp::Delete(cf, key) => (cf, key),
+                BatchOp::DeleteRange(Cf::Raft, ..) => continue,
+                BatchOp::DeleteRange(..) => {
+                    self.generation += 1;
+                    return;
+                }
+            };
+            let Some(key) = keys::origin_key(key) else { continue };
+            let (kind, key) = match cf {
+                Cf::Default if self.versioned_raw_keys => (KeyKind::Raw, without_version(key)),
+                Cf::Default => (KeyKind::Raw, key),
+                Cf::Lock => (KeyKind::Txn, key),
+                Cf::Write => (KeyKind::Txn, without_version(key)),
+                Cf::Raft => continue,
+            };
+            self.cache.remove(&KeyRef { kind, key });
+        }
+    }
+
+    /// Advances to `sequence` after `count` invalidated changes. Any other change in between invalidates all rows.
+    pub(crate) fn advance(&mut self, count: u64, sequence: u64) {
+        if self.sequence + count != sequence {
+            self.generation += 1;
+        }
+        self.sequence = sequence;
+    }
+}
+
+fn without_version(key: &[u8]) -> &[u8] {
+    &key[..key.len().saturating_sub(VERSION_BYTES)]
+}
+
+struct CacheKey {
+    kind: KeyKind,
+    key_len: u32,
+    pair: Rc<[u8]>,
+}
+
+/// A borrowed [`CacheKey`] for lookups.
+struct KeyRef<'a> {
+    kind: KeyKind,
+    key: &'a [u8],
+}
+
+impl CacheKey {
+    fn key_ref(&self) -> KeyRef<'_> {
+        KeyRef { kind: self.kind, key: &self.pair[..self.key_len as usize] }
+    }
+}
+
+impl Hash for KeyRef<'_> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u8(self.kind as u8);
+        state.write(self.key);
+    }
+}
+
+impl Hash for CacheKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.key_ref().hash(state);
+    }
+}
+
+impl PartialEq for CacheKey {
+    fn eq(&self, other: &CacheKey) -> bool {
+        self.key_ref().equivalent(other)
+    }
+}
+
+impl Eq for CacheKey {}
+
+impl Equivalent<CacheKey> for KeyRef<'_> {
+    fn equivalent(&self, name: &CacheKey) -> bool {
+        self.kind == name.kind && self.key == name.key_ref().key
+    }
+}
+
+#[derive(Clone)]
+struct Weight;
+
+impl Weighter<CacheKey, Entry> for Weight {
+    fn weight(&self, _: &CacheKey, entry: &Entry) -> u64 {
+        (entry.pair.len() + ROW_OVERHEAD_BYTES) as u64
+    }
+}
+
+/// A seeded hasher. The standard one differs between processes, which would make eviction nondeterministic.
+#[derive(Clone)]
+struct SeededState(u64);
+
+impl BuildHasher for SeededState {
+    type Hasher = FoldHasher;
+
+    fn build_hasher(&self) -> FoldHasher {
+        FoldHasher(self.0)
+    }
+}
+
+struct FoldHasher(u64);
+
+impl Hasher for FoldHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = hash::fold_bytes(self.0, bytes);
+    }
+
+    fn write_u8(&mut self, value: u8) {
+        self.0 ^= u64::from(value);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use engine::EncodedBatch;
+
+    fn row(value: &'static str) -> Row {
+        Row { value: value.into(), time: 0 }
+    }
+
+    /// Returns a cache with rows `a` and `b` of both kinds, at sequence number 10.
+    fn filled() -> RowCache {
+        let mut rows = RowCache::new(1 << 20, false, 1);
+        for kind in [KeyKind::Raw, KeyKind::Txn] {
+            rows.insert(10, kind, b"a", &row("one"));
+            rows.insert(10, kind, b"b", &row("two"));
+        }
+        rows
+    }
+
+    fn found(rows: &RowCache, sequence: u64) -> [bool; 4] {
+        [(KeyKind::Raw, b"a"), (KeyKind::Raw, b"b"), (KeyKind::Txn, b"a"), (KeyKind::Txn, b"b")]
+            .map(|(kind, key)| rows.get(sequence, kind, key).is_some())
+    }
+
+    fn write(rows: &mut RowCache, batch: &EncodedBatch, sequence: u64) {
+        rows.invalidate(batch);
+        rows.advance(batch.count() as u64, sequence);
+    }
+
+    #[test]
+    fn reads_at_another_sequence_number_miss() {
+        let rows = filled();
+        assert_eq!(rows.get(10, KeyKind::Raw, b"a"), Some(Row { value: &b"one"[..], time: 0 }));
+        assert_eq!((found(&rows, 9), found(&rows, 10), found(&rows, 11)), ([false; 4], [true; 4], [false; 4]));
+    }
+
+    #[test]
+    fn write_invalidates_its_keys() {
+        let mut rows = filled();
+        let mut batch = EncodedBatch::new();
+        batch.put_data(Cf::Default, b"a", b"three");
+        batch.put_data(Cf::Write, b"b12345678", b"a record");
+        batch.put(Cf::Raft, b"za", b"not data");
+        write(&mut rows, &batch, 13);
+        assert_eq!(found(&rows, 13), [false, true, true, false]);
+        batch.clear();
+        batch.delete_data(Cf::Lock, b"a");
+        write(&mut rows, &batch, 14);
+        assert_eq!(found(&rows, 14), [false, true, false, false]);
+    }
+
+    #[test]
+    fn raw_keys_may_have_versions() {
+        let mut rows = RowCache::new(1 << 20, true, 1);
+        rows.insert(1, KeyKind::Raw, b"a", &row("one"));
+        let mut batch = EncodedBatch::new();
+        batch.put_data(Cf::Default, b"a12345678", b"two");
+        write(&mut rows, &batch, 2);
+        assert_eq!(rows.get(2, KeyKind::Raw, b"a"), None);
+    }
+
+    #[test]
+    fn untracked_writes_and_range_deletions_invalidate_all_rows() {
+        let mut batch = EncodedBatch::new();
+        batch.put_data(Cf::Default, b"c", b"three");
+        let mut rows = filled();
+        write(&mut rows, &batch, 12);
+        assert_eq!(found(&rows, 12), [false; 4]);
+
+        let mut rows = filled();
+        rows.insert(12, KeyKind::Raw, b"c", &row("three"));
+        assert_eq!(found(&rows, 12), [false; 4]);
+        assert!(rows.get(12, KeyKind::Raw, b"c").is_some());
+
+        let mut rows = filled();
+        batch.clear();
+        batch.delete_range(Cf::Default, b"zx", b"zy");
+        write(&mut rows, &batch, 11);
+        assert_eq!(found(&rows, 11), [false; 4]);
+    }
+
+    #[test]
+    fn row_read_before_a_write_is_not_cached_after_it() {
+        let mut rows = filled();
+        let mut batch = EncodedBatch::new();
+        batch.put_data(Cf::Default, b"a", b"three");
+        write(&mut rows, &batch, 11);
+        rows.insert(10, KeyKind::Raw, b"a", &row("one"));
+        assert_eq!(rows.get(11, KeyKind::Raw, b"a"), None);
+    }
+
+    #[test]
+    fn memory_is_bounded() {
+        let mut rows = RowCache::new(10_000, false, 1);
+        assert!(rows.has_space());
+        for key in 0..1000_u32 {
+            rows.insert(1, KeyKind::Raw, &key.to_be_bytes(), &row("value"));
+        }
+        assert!((1000..=10_000).contains(&rows.bytes()), "{}", rows.bytes());
+        assert!(!rows.has_space());
+        let mut none = RowCache::new(0, false, 1);
+        none.insert(1, KeyKind::Raw, b"a", &row("one"));
+        assert_eq!((none.bytes(), none.get(1, KeyKind::Raw, b"a")), (0, None));
+    }
+}

@@ -1,0 +1,482 @@
+//! The handle through which requests read and propose.
+//!
+//! Proposals go through the inbox to the Raft loop. Reads bypass the loop: they check the peer's state and take an
+//! engine snapshot.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{Instant, RegionId};
+use bytes::Bytes;
+use engine::{EncodedBatch, WriteError, WriteMode};
+use executor::Class;
+use futures_channel::oneshot;
+use futures_util::FutureExt as _;
+use mvcc::Modify;
+use mvcc::txn::TimeStamp;
+use proto::{kvrpcpb, metapb};
+use raftstore::command;
+
+use crate::apply::entry::check_changes;
+use crate::peer::checks::{RegionStatus, check_store};
+use crate::peer::proposal::{Proposal, Responder, Retry, WriteResponse, header};
+use crate::peer::state::{PeerState, Phase};
+use crate::state::corrupt_files::Repairs;
+use crate::state::flow_control::FlowControl;
+use crate::state::full_stores::FullStores;
+use crate::state::gc_queue::GcQueue;
+use crate::state::inbox::Inbox;
+use crate::state::incoming_ranges::IncomingRanges;
+use crate::state::input::Input;
+use crate::state::latches::Latches;
+use crate::state::peer_table::PeerTable;
+use crate::state::read_cache::{ReadCache, RegionRead};
+use crate::state::region_watch::RegionWatchers;
+use crate::state::row_cache::{KeyKind, Row};
+use crate::state::run_state::RunState;
+use crate::state::stall_detector::StallDetector;
+use crate::state::write::{HEADER_BYTES_MAX, OP_OVERHEAD_BYTES, PendingWrite, WriteReceiver, split_into_entries};
+use crate::types::context::{EventHandler, ShardContext, Transport};
+use crate::types::error::{RegionError, ShardFailure};
+use crate::types::injected_bug::InjectedBug;
+use crate::types::metrics::add;
+use crate::types::resources::NodeResources;
+
+/// The longest pause before a write that the engine has refused is retried.
+pub(crate) const WRITE_PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// A shard's connections to its core and its node.
+#[derive(Clone)]
+pub struct Environment {
+    /// The connection to other stores.
+    pub transport: Rc<dyn Transport>,
+    /// Receives the shard's events.
+    pub on_event: EventHandler,
+    /// The node's gauges and rate limiters.
+    pub resources: Arc<NodeResources>,
+    /// The core's transaction latches.
+    pub latches: Rc<Latches>,
+}
+
+/// One RocksDB instance, one Raft log, and the peers that they store.
+pub struct Shard {
+    /// Identity, engine, settings and metrics.
+    pub ctx: ShardContext,
+    pub(crate) peers: PeerTable,
+    pub(crate) inbox: Inbox,
+    pub(crate) run_state: RunState,
+    pub(crate) read_cache: ReadCache,
+    pub(crate) stall: StallDetector,
+    pub(crate) flow: FlowControl,
+    pub(crate) full_stores: FullStores,
+    pub(crate) incoming_ranges: IncomingRanges,
+    pub(crate) repairs: Repairs,
+    pub(crate) gc_queue: GcQueue,
+    pub(crate) latches: Rc<Latches>,
+    watchers: RegionWatchers,
+}
+
+impl Shard {
+    pub(crate) fn new(ctx: ShardContext, peers: PeerTable, run_state: RunState, latches: Rc<Latches>) -> Shard {
+        let (read_cache, repairs) = (ReadCache::new(&ctx), Repairs::new(ctx.engine.corruption()));
+        let (inbox, stall, flow, full_stores, incoming_ranges, gc_queue, watchers) = Default::default();
+        Shard {
+            ctx,
+            peers,
+            inbox,
+            run_state,
+            read_cache,
+            stall,
+            flow,
+            full_stores,
+            incoming_ranges,
+            repairs,
+            gc_queue,
+            latches,
+            watchers,
+        }
+    }
+
+    /// Takes the engine snapshot for a read of `peer` that has passed its checks.
+    pub(crate) fn start_read(&self, peer: &PeerState, context: &kvrpcpb::Context) -> RegionRead {
+        peer.activity.load.count_operation();
+        RegionRead {
+            shard: self.ctx.id,
+            region: peer.meta.region.clone(),
+            snapshot: self.read_cache.snapshot(&self.ctx.engine),
+            garbage: self.ctx.engine.gc_context(),
+            applied_index: self.readable_index(peer),
+            term: peer.role.term,
+            fills_cache: !context.not_fill_cache,
+        }
+    }
+
+    /// Checks `context` and returns a view of its region for a read at `ts`, or [`TimeStamp::MAX`] for the latest data.
+    /// On [`RegionError::InTransition`] or [`RegionError::RegionNotFound`] the caller routes the request again.
+    ///
+    /// # Errors
+    /// Any [`RegionError`] of the read checks.
+    pub fn read(&self, context: &kvrpcpb::Context, ts: TimeStamp) -> Result<RegionRead, RegionError> {
+        check_store(self.ctx.store, context)?;
+        if self.run_state.is_finished() {
+            // A stopped shard no longer learns of leader changes.
+            return Err(RegionError::Closing);
+        }
+        let region = RegionId(context.region_id);
+        let peer = &*self.peers.find(region)?;
+        let is_follower = |error: &RegionError| matches!(error, RegionError::NotLeader { .. });
+        match peer.check(self.ctx.store, context) {
+            Err(error) if is_follower(&error) && self.ctx.config.is_injected(InjectedBug::FollowerReads) => {}
+            checked => checked?,
+        }
+        peer.check_flashback(ts)?;
+        Ok(self.start_read(peer, context))
+    }
+
+    /// Returns the current metadata of the region of `context`.
+    ///
+    /// # Errors
+    /// Those of [`read`](Self::read).
+    pub fn region(&self, context: &kvrpcpb::Context) -> Result<Arc<metapb::Region>, RegionError> {
+        self.read(context, TimeStamp::MAX).map(|read| read.region)
+    }
+
+    /// Records the size of a read, for PD's statistics and for load balancing.
+    pub fn record_read(&self, region: RegionId, keys: u64, bytes: u64) {
+        if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
+            peer.activity.traffic.keys_read += keys;
+            peer.activity.traffic.bytes_read += bytes;
+            peer.activity.load.count_data(keys, bytes);
+        }
+    }
+
+    /// Counts `requests` more requests towards the core's load. They shared the view of one [`read`](Self::read).
+    pub fn record_shared_reads(&self, region: RegionId, requests: u64) {
+        if let Some(peer) = self.peers.borrow().get(&region) {
+            peer.activity.load.count_shared_reads(requests);
+        }
+    }
+
+    /// Returns the applied index that an engine snapshot reflects, for callers outside the Raft loop. `peer.meta` is
+    /// ahead of it while a batch waits for the engine or is written on the blocking pool.
+    pub(crate) fn readable_index(&self, peer: &PeerState) -> u64 {
+        let is_early = self.ctx.config.is_injected(InjectedBug::ReadBeforeWritten);
+        if is_early { peer.meta.applied_index } else { peer.raft.applied() }
+    }
+
+    /// Returns the memory that the row cache uses.
+    pub fn row_bytes(&self) -> u64 {
+        self.read_cache.rows().bytes()
+    }
+
+    /// Returns the cached row of `key` if it is valid for the snapshot of `read`.
+    pub fn find_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8]) -> Option<Row> {
+        self.with_row(read, kind, key, |row| Row { value: Bytes::copy_from_slice(row.value), time: row.time })
+    }
+
+    /// Like [`find_row`](Self::find_row), but passes the row to `take` without copying it.
+    pub fn with_row<T>(
+        &self,
+        read: &RegionRead,
+        kind: KeyKind,
+        key: &[u8],
+        take: impl FnOnce(Row<&[u8]>) -> T,
+    ) -> Option<T> {
+        let sequence = Some(read.snapshot.sequence()).filter(|_| read.shard == self.ctx.id)?;
+        let taken = take(self.read_cache.rows().get(sequence, kind, key)?);
+        add(&self.ctx.metrics.row_hits_total, 1);
+        Some(taken)
+    }
+
+    /// Caches a row that `read` found in the engine.
+    pub fn cache_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row) {
+        self.read_cache.admit(&self.ctx, read, kind, key, row);
+    }
+
+    /// Replicates `changes` and returns once they are applied. They form one entry if they fit into `entry_cut_bytes`
+    /// or are `atomic`, and several consecutive entries otherwise.
+    ///
+    /// # Errors
+    /// Any [`RegionError`] of the write checks. [`RegionError::Undetermined`] if the shard closed meanwhile.
+    pub async fn write(
+        &self,
+        context: &kvrpcpb::Context,
+        changes: Vec<Modify>,
+        atomic: bool,
+        deadline: Option<Instant>,
+    ) -> Result<WriteResponse, RegionError> {
+        self.write_in_term(None, context, changes, atomic, deadline, Retry::Safe).await
+    }
+
+    /// Like [`write`](Self::write), but only if this peer is still the leader of `term`. Data read in that term can
+    /// then have changed only by this peer's own writes.
+    ///
+    /// # Errors
+    /// Those of [`write`](Self::write), and [`RegionError::NotLeader`] if the term has changed.
+    pub async fn write_in_term(
+        &self,
+        term: Option<u64>,
+        context: &kvrpcpb::Context,
+        changes: Vec<Modify>,
+        atomic: bool,
+        deadline: Option<Instant>,
+        retry: Retry,
+    ) -> Result<WriteResponse, RegionError> {
+        self.start_write(term, context, changes, atomic, deadline, retry).await?.wait().await
+    }
+
+    /// Like [`write_in_term`](Self::write_in_term), but returns as soon as the changes are proposed.
+    ///
+    /// # Errors
+    /// Those of [`write_in_term`](Self::write_in_term). Nothing is proposed on error.
+    pub async fn start_write(
+        &self,
+        term: Option<u64>,
+        context: &kvrpcpb::Context,
+        changes: Vec<Modify>,
+        atomic: bool,
+        deadline: Option<Instant>,
+        retry: Retry,
+    ) -> Result<PendingWrite, RegionError> {
+        self.flow.throttle(&self.ctx, || changes.iter().map(Modify::data_bytes).sum(), deadline).await?;
+        let entries = split_into_entries(&self.ctx.config, RegionId(context.region_id), changes, atomic)?;
+        self.wait_for_capacity(deadline).await?;
+        let mut receivers = Vec::with_capacity(entries.len());
+        for ops in &entries {
+            match self.propose_write(term, context, ops, retry) {
+                Ok(receiver) => receivers.push(receiver),
+                Err(error) if receivers.is_empty() => return Err(error),
+                Err(error) => return Ok(PendingWrite { receivers, refused: Some(error) }),
+            }
+        }
+        Ok(PendingWrite { receivers, refused: None })
+    }
+
+    /// Waits until Raft has accepted or rejected all earlier proposals.
+    pub async fn proposal_barrier(&self) {
+        // A closed shard accepts nothing, and fails the proposals themselves.
+        let _ = self.call(|reply| Input::Barrier { reply }).await;
+    }
+
+    /// Returns whether `changes` can be written atomically.
+    pub fn fits_one_entry(&self, changes: &[Modify]) -> bool {
+        let bytes: usize = changes.iter().map(|change| change.data_bytes() + OP_OVERHEAD_BYTES).sum();
+        (bytes + HEADER_BYTES_MAX) as u64 <= self.ctx.config.entry_max_bytes
+    }
+
+    pub(crate) async fn wait_for_capacity(&self, deadline: Option<Instant>) -> Result<(), RegionError> {
+        let started = executor::now();
+        while self.inbox.bytes() > self.ctx.config.inbox_max_bytes || self.flow.is_flush_behind(&self.ctx, &self.inbox)
+        {
+            let now = executor::now();
+            if deadline.is_some_and(|deadline| now >= deadline) {
+                return Err(RegionError::DeadlineExceeded);
+            }
+            if now.since(started) > self.ctx.config.busy_timeout {
+                return Err(RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 });
+            }
+            executor::sleep(std::time::Duration::from_millis(1)).await;
+        }
+        Ok(())
+    }
+
+    fn propose_write(
+        &self,
+        term: Option<u64>,
+        context: &kvrpcpb::Context,
+        ops: &[command::WriteOp],
+        retry: Retry,
+    ) -> Result<WriteReceiver, RegionError> {
+        check_store(self.ctx.store, context)?;
+        let region = RegionId(context.region_id);
+        let (data, valid_at) = {
+            let peer = &*self.peers.find(region)?;
+            self.check_write(term, peer, context)?;
+            let header = header(peer);
+            let is_valid = check_changes(&peer.meta, &header, ops).is_ok();
+            let data = Proposal::Write { data: command::EncodedWrite::new(&header, ops), is_valid };
+            (data, is_valid.then(|| peer.meta.version()))
+        };
+        if data.len() as u64 > self.ctx.config.entry_max_bytes {
+            return Err(RegionError::EntryTooLarge { region, entry_bytes: data.len() as u64 });
+        }
+        Ok(self.enqueue(region, data, retry, valid_at))
+    }
+
+    /// Checks that `peer` can accept a client's write, and that its term is `term` if one is given.
+    pub(crate) fn check_write(
+        &self,
+        term: Option<u64>,
+        peer: &PeerState,
+        context: &kvrpcpb::Context,
+    ) -> Result<(), RegionError> {
+        let is_stale_epoch = |error: &RegionError| matches!(error, RegionError::EpochNotMatch { .. });
+        match peer.check(self.ctx.store, context) {
+            Err(error) if is_stale_epoch(&error) && self.ctx.config.is_injected(InjectedBug::EpochUnchecked) => {}
+            checked => checked?,
+        }
+        self.check_writable(peer)?;
+        self.full_stores.check(&self.ctx, &peer.meta.region, context)?;
+        if term.is_some_and(|term| term != peer.role.term) {
+            return Err(RegionError::NotLeader { region: peer.meta.region_id(), leader: None });
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_writable(&self, peer: &PeerState) -> Result<(), RegionError> {
+        if self.run_state.is_closing() {
+            return Err(RegionError::Closing);
+        }
+        self.check_stall(peer)?;
+        match peer.phase {
+            _ if peer.is_merging() => Err(RegionError::Merging(peer.meta.region_id())),
+            Phase::Frozen => Err(RegionError::InTransition(peer.meta.region_id())),
+            _ => peer.check_flashback(TimeStamp::MAX),
+        }
+    }
+
+    /// Checks that a request to `peer` would not wait for a stalled Raft loop.
+    ///
+    /// # Errors
+    /// [`RegionError::NotLeader`] if the log is stalled and another voter can take over.
+    pub(crate) fn check_stall(&self, peer: &PeerState) -> Result<(), RegionError> {
+        match self.stall.is_stalled() && peer.can_resign() {
+            true => Err(RegionError::NotLeader { region: peer.meta.region_id(), leader: None }),
+            false => Ok(()),
+        }
+    }
+
+    /// Proposes an entry that is safe to retry. It is queued at once; the future only waits for the result.
+    pub(crate) fn propose(
+        &self,
+        region: RegionId,
+        body: Proposal,
+    ) -> impl Future<Output = Result<WriteResponse, RegionError>> + use<> {
+        let receiver = self.enqueue(region, body, Retry::Safe, None);
+        async move { receiver.await.map_err(|_| RegionError::Undetermined)? }
+    }
+
+    fn enqueue(&self, region: RegionId, body: Proposal, retry: Retry, valid_at: Option<u64>) -> WriteReceiver {
+        let (sender, receiver) = oneshot::channel();
+        // A quarter of an apply batch keeps the latency of the entry's first write low.
+        self.inbox.propose(region, body, Responder { sender, retry }, valid_at, self.ctx.config.entry_cut_bytes / 4);
+        receiver
+    }
+
+    /// Queues the input that `request` builds, and waits for its reply.
+    pub(crate) async fn call<T, I: Into<Input>>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<T>) -> I,
+    ) -> Result<T, RegionError> {
+        let (reply, receiver) = oneshot::channel();
+        self.inbox.push(request(reply));
+        receiver.await.map_err(|_| RegionError::Closing)
+    }
+
+    /// Writes `batch` without blocking inside the engine. Backs off and retries while the engine refuses it.
+    pub(crate) async fn write_engine(&self, mut batch: EncodedBatch, pause_max: Duration) -> Result<(), ShardFailure> {
+        let is_large = batch.data_bytes() > self.ctx.config.entry_cut_bytes * 2;
+        let mut pause = std::time::Duration::from_micros(200);
+        loop {
+            let written = if is_large {
+                // A large entry would block the core, so it is written on the blocking pool.
+                let engine = self.ctx.engine.clone();
+                executor::blocking(Class::Foreground, move || engine.write(batch, WriteMode::Blocking)).await
+            } else {
+                self.read_cache.write_through(&self.ctx, batch)
+            };
+            match written {
+                Ok(()) => return Ok(()),
+                Err(WriteError::Incomplete(refused)) => {
+                    batch = refused;
+                    add(&self.ctx.metrics.engine_refusals_total, 1);
+                    executor::sleep(pause).await;
+                    pause = (pause * 2).min(pause_max);
+                }
+                Err(error) => return Err(ShardFailure::Engine(error.to_string())),
+            }
+        }
+    }
+
+    /// Flushes the engine and waits until the flush is recorded in the log.
+    pub async fn flush(&self) -> Result<(), RegionError> {
+        self.call(|reply| Input::Flush { reply }).await
+    }
+
+    /// Queues a tick, which advances Raft's clock and triggers flush and log maintenance.
+    ///
+    /// Ticks missed while the loop is blocked collapse into one, so a local stall does not look like remote silence.
+    pub fn tick(&self) {
+        self.inbox.push_tick();
+    }
+
+    /// Returns whether any region has more than one peer. Only such regions need Raft ticks.
+    pub fn needs_ticks(&self) -> bool {
+        self.peers.borrow().values().any(|peer| peer.meta.region.peers.len() > 1)
+    }
+
+    /// Returns the regions that have a peer on this shard.
+    pub fn region_ids(&self) -> Vec<RegionId> {
+        self.peers.borrow().keys().copied().collect()
+    }
+
+    /// Returns whether the local peer of `region` is its leader.
+    pub fn is_leader(&self, region: RegionId) -> bool {
+        self.peers.borrow().get(&region).is_some_and(|peer| peer.is_leader())
+    }
+
+    /// Returns the number of regions on this shard.
+    pub fn regions(&self) -> usize {
+        self.peers.borrow().len()
+    }
+
+    /// Returns a region's metadata, whether or not the local peer is its leader.
+    pub fn region_by_id(&self, region: RegionId) -> Option<Arc<metapb::Region>> {
+        self.peers.borrow().get(&region).map(|peer| peer.meta.region.clone())
+    }
+
+    /// Returns a request context for the local peer of `region`, and the region's version.
+    pub fn context_of(&self, region: RegionId) -> Option<(kvrpcpb::Context, u64)> {
+        let peers = self.peers.borrow();
+        let peer = peers.get(&region)?;
+        let context = kvrpcpb::Context {
+            region_id: region.0,
+            region_epoch: peer.meta.region.region_epoch,
+            peer: Some(peer.meta.peer),
+            ..Default::default()
+        };
+        Some((context, peer.meta.version()))
+    }
+
+    /// Returns the status of `region`, or `None` if it has no peer on this shard or the shard has stopped.
+    pub fn region_status(&self, region: RegionId) -> Option<RegionStatus> {
+        let peers = self.peers.borrow();
+        let peer = peers.get(&region).filter(|_| !self.run_state.is_finished())?;
+        Some(peer.status(self.check_stall(peer).is_err()))
+    }
+
+    /// Waits until the status of `region` differs from `seen`.
+    pub async fn wait_for_status_change(&self, region: RegionId, seen: Option<RegionStatus>) {
+        if self.region_status(region) == seen {
+            let (_watch, changed) = self.watchers.watch(region, seen);
+            // The sender signals by being dropped.
+            let _ = changed.await;
+        }
+    }
+
+    /// Records a range deletion in `region`, and wakes its watchers.
+    pub fn record_range_deletion(&self, region: RegionId) {
+        if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
+            peer.reads.range_deletions += 1;
+        }
+        self.notify_watchers();
+    }
+
+    /// Wakes the watchers of regions whose status has changed.
+    ///
+    /// Checks every watched region after each turn. There are few, because a wait lasts about a second.
+    pub(crate) fn notify_watchers(&self) {
+        self.watchers.notify(|region| self.region_status(region));
+    }
+}

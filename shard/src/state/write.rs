@@ -1,0 +1,114 @@
+//! A client's write on its way into Raft entries.
+
+use base::RegionId;
+use futures_channel::oneshot;
+use mvcc::Modify;
+use raftstore::command;
+
+use crate::peer::proposal::WriteResponse;
+use crate::types::config::ShardConfig;
+use crate::types::error::RegionError;
+
+/// Upper bounds on an entry's encoding overhead: per operation, and for the header.
+pub(crate) const OP_OVERHEAD_BYTES: usize = 32;
+
+pub(crate) const HEADER_BYTES_MAX: usize = 128;
+
+/// Receives the result of one entry.
+pub(crate) type WriteReceiver = oneshot::Receiver<Result<WriteResponse, RegionError>>;
+
+/// A write whose entries are proposed and not yet applied.
+pub struct PendingWrite {
+    pub(super) receivers: Vec<WriteReceiver>,
+    /// The error that kept the rest of the write from being proposed.
+    pub(super) refused: Option<RegionError>,
+}
+
+impl PendingWrite {
+    /// Waits until all entries are applied.
+    ///
+    /// # Errors
+    /// The first error if no entry was applied; [`RegionError::Undetermined`] if some may have been.
+    pub async fn wait(self) -> Result<WriteResponse, RegionError> {
+        let mut results = Vec::with_capacity(self.receivers.len() + 1);
+        for receiver in self.receivers {
+            results.push(receiver.await.unwrap_or(Err(RegionError::Undetermined)));
+        }
+        results.extend(self.refused.map(Err));
+        combine_results(results)
+    }
+}
+
+/// Combines the results of a write's entries. A partial write is undetermined: any other error lets the client or
+/// another core retry, which would apply some entries twice.
+fn combine_results(results: Vec<Result<WriteResponse, RegionError>>) -> Result<WriteResponse, RegionError> {
+    let may_be_applied =
+        |result: &Result<WriteResponse, RegionError>| matches!(result, Ok(_) | Err(RegionError::Undetermined));
+    let is_undetermined = results.iter().any(may_be_applied);
+    let mut done = WriteResponse::default();
+    for result in results {
+        done = result.map_err(|error| if is_undetermined { RegionError::Undetermined } else { error })?;
+    }
+    Ok(done)
+}
+
+pub(crate) fn split_into_entries(
+    config: &ShardConfig,
+    region: RegionId,
+    changes: Vec<Modify>,
+    atomic: bool,
+) -> Result<Vec<Vec<command::WriteOp>>, RegionError> {
+    let mut entries = vec![Vec::with_capacity(changes.len())];
+    let mut bytes = 0;
+    for change in changes {
+        let size = change.data_bytes() + OP_OVERHEAD_BYTES;
+        if bytes > 0 && bytes + size > config.entry_cut_bytes && !atomic {
+            entries.push(Vec::new());
+            bytes = 0;
+        }
+        bytes += size;
+        if bytes as u64 > config.entry_max_bytes {
+            return Err(RegionError::EntryTooLarge { region, entry_bytes: bytes as u64 });
+        }
+        if let Some(entry) = entries.last_mut() {
+            entry.push(write_op(change));
+        }
+    }
+    Ok(entries)
+}
+
+fn write_op(change: Modify) -> command::WriteOp {
+    match change {
+        Modify::Put { cf, key, value } => command::WriteOp::Put { cf: cf_name(cf), key, value },
+        Modify::Delete { cf, key } => command::WriteOp::Delete { cf: cf_name(cf), key },
+        Modify::DeleteRange { cf, start, end } => {
+            command::WriteOp::DeleteRange { cf: cf_name(cf), start, end, notify_only: false }
+        }
+    }
+}
+
+fn cf_name(cf: mvcc::Cf) -> command::CfName {
+    match cf {
+        mvcc::Cf::Default => command::CfName::Default,
+        mvcc::Cf::Lock => command::CfName::Lock,
+        mvcc::Cf::Write => command::CfName::Write,
+        mvcc::Cf::Raft => unreachable!("no command writes to the Raft CF"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partially_applied_write_is_undetermined() {
+        let moving = || Err(RegionError::InTransition(RegionId(7)));
+        let outcome = |results| combine_results(results).map(drop);
+        assert_eq!(outcome(vec![Ok(WriteResponse::default()), Ok(WriteResponse::default())]), Ok(()));
+        assert_eq!(outcome(vec![moving(), Err(RegionError::StaleCommand)]), moving().map(drop), "none applied");
+        for results in [vec![Ok(WriteResponse::default()), moving()], vec![moving(), Ok(WriteResponse::default())]] {
+            assert_eq!(outcome(results), Err(RegionError::Undetermined));
+        }
+        assert_eq!(outcome(vec![Err(RegionError::Undetermined), moving()]), Err(RegionError::Undetermined));
+    }
+}

@@ -1,0 +1,83 @@
+//! Describes a shard for PD, for core 0 and for the status page.
+
+use base::RegionId;
+use engine::EngineStats;
+use futures_util::FutureExt as _;
+use raftlog::HardState;
+
+use crate::peer::state::PeerState;
+use crate::state::shard::Shard;
+use crate::types::load::RegionLoad;
+use crate::types::report::{PeerView, RegionReport, ShardDescription};
+
+/// Returns the term, vote and commit index of the peer of `region`. The log may be one write behind.
+pub fn hard_state(shard: &Shard, region: RegionId) -> Option<HardState> {
+    let peers = shard.peers.borrow();
+    let state = peers.get(&region)?.raft.hard_state();
+    Some(HardState { term: state.term, vote: state.vote, commit: state.commit })
+}
+
+/// Returns the local peer's view of `region`.
+pub fn peer_of(shard: &Shard, region: RegionId) -> Option<PeerView> {
+    let peers = shard.peers.borrow();
+    let peer = peers.get(&region)?;
+    let mut view = peer.view();
+    view.is_broken |= shard.repairs.needs_snapshot(peer);
+    Some(view)
+}
+
+/// Returns reports for the leaders among the `limit` regions starting at `from`, and the region to continue from.
+/// Resets the traffic counters of the reported regions.
+pub fn reports(shard: &Shard, from: RegionId, limit: usize) -> (Vec<RegionReport>, Option<RegionId>) {
+    let mut peers = shard.peers.borrow_mut();
+    let mut rest = peers.range_mut(from..);
+    let leaders = rest.by_ref().take(limit).filter(|(_, peer)| peer.is_leader() && peer.removal.conf_change_durable);
+    let reports = leaders.map(|(_, peer)| peer.take_report(&shard.ctx)).collect();
+    (reports, rest.next().map(|(region, _)| *region))
+}
+
+/// Returns and resets the load of each region. Omits regions without load.
+pub fn take_load(shard: &Shard) -> Vec<RegionLoad> {
+    let peers = shard.peers.borrow();
+    let work = peers.iter().map(|(region, peer)| RegionLoad {
+        shard: shard.ctx.id,
+        region: *region,
+        load: peer.activity.load.take(),
+    });
+    work.filter(|counted| counted.load > 0).collect()
+}
+
+/// Returns the approximate size of each region whose local peer is not the leader.
+pub fn follower_sizes(shard: &Shard) -> Vec<(RegionId, u64)> {
+    let peers = shard.peers.borrow();
+    let followers = peers.iter().filter(|(_, peer)| !peer.is_leader());
+    followers.map(|(region, peer)| (*region, peer.meta.approximate_bytes)).collect()
+}
+
+/// Describes the shard for the status page.
+pub fn describe(shard: &Shard, core: base::CoreId) -> ShardDescription {
+    ShardDescription {
+        shard: shard.ctx.id.0,
+        core: core.0,
+        regions: shard.peers.borrow().values().map(PeerState::describe).collect(),
+        log_bytes: shard.ctx.metrics.log_bytes.get(),
+        log_bytes_unflushed: shard.ctx.metrics.log_unflushed_bytes.get(),
+        memtable_bytes: shard.ctx.engine.memtable_bytes(),
+        corrupt_files: corrupt_files(shard),
+    }
+}
+
+/// Returns the engine's statistics from the last poll.
+pub fn engine_stats(shard: &Shard) -> EngineStats {
+    shard.flow.stats()
+}
+
+/// Returns the write pressure, from 0 (not throttled) to 1000 (writes are refused).
+pub fn write_pressure(shard: &Shard) -> u64 {
+    shard.flow.pressure()
+}
+
+/// Returns the number of corrupt SSTs that are not repaired yet.
+pub fn corrupt_files(shard: &Shard) -> usize {
+    shard.repairs.files().len()
+}

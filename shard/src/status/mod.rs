@@ -1,0 +1,7 @@
+//! Descriptions of a shard for PD, for core 0 and for the status page.
+
+pub(crate) mod describe;
+
+pub use describe::{
+    corrupt_files, describe, engine_stats, follower_sizes, hard_state, peer_of, reports, take_load, write_pressure,
+};

@@ -1,0 +1,289 @@
+//! Shard configuration and the reasons for its defaults.
+
+use std::time::Duration;
+
+use base::TokenBucket;
+
+use crate::types::injected_bug::InjectedBug;
+
+/// The configuration of a shard.
+#[derive(Clone, Debug)]
+pub struct ShardConfig {
+    /// A region above this many bytes is split (`coprocessor.region-max-size`).
+    pub region_max_bytes: u64,
+    /// Target size of the regions that a split creates (`coprocessor.region-split-size`).
+    pub region_split_bytes: u64,
+    /// A region above this many keys is split (`coprocessor.region-max-keys`).
+    pub region_max_keys: u64,
+    /// Target key count of the regions that a split creates (`coprocessor.region-split-keys`).
+    pub region_split_keys: u64,
+    /// Bytes written to a region between two split checks (`raftstore.region-split-check-diff`).
+    pub split_check_diff_bytes: u64,
+    /// Maximum split keys per split (`coprocessor.batch-split-limit`). The next check splits the rest.
+    pub batch_split_limit: usize,
+    /// Maximum bytes of log per shard that a restart has to replay. 256 MiB replay within seconds.
+    pub replay_cap_bytes: u64,
+    /// Size of the sorted batches that the replay writes. Large batches improve key locality: replaying 256 MiB of
+    /// small puts takes 4.5 s with 8 MiB and 3.2 s with 32 MiB. Up to three batches are in memory at once.
+    pub replay_batch_bytes: usize,
+    /// Unflushed log bytes that trigger a flush. Half the replay cap, so that writes continue during the flush.
+    pub flush_at_bytes: u64,
+    /// A shard flushes early once its memtables reach this size and a quarter of its SST size
+    /// (`basalt.flush-min-size`), unless a quarter of them are locks and write records. Large memtables save
+    /// compactions only on large shards, and small ones fit the CPU cache: with 15 MiB of data, a put takes 20% less
+    /// CPU at 16 MiB than at 128 MiB, flushes included.
+    pub flush_bytes_min: u64,
+    /// Age of the oldest unflushed write that triggers a flush, so that an idle shard can purge its log.
+    pub flush_age: Duration,
+    /// Minimum region size for a pre-copy. A smaller region is frozen while it is copied, for tens of milliseconds.
+    pub precopy_bytes: u64,
+    /// Maximum size of a Raft entry, in bytes (`raftstore.raft-entry-max-size`).
+    pub entry_max_bytes: u64,
+    /// Size at which raw batches are split into several entries, and of the write batches that a core writes itself. A
+    /// larger write would block the core for milliseconds.
+    pub entry_cut_bytes: usize,
+    /// Bytes of proposals in the inbox above which writers wait.
+    pub inbox_max_bytes: usize,
+    /// Bytes of cached Raft entries for all peers together. Enough for 64 full caches, more than are busy at a time.
+    pub entry_cache_bytes: usize,
+    /// Bytes of outgoing Raft messages that a core queues for all stores together.
+    pub raft_queue_bytes: usize,
+    /// Bytes of large requests that a core processes at a time.
+    pub request_bytes: u64,
+    /// Bytes of responses that a core buffers until their sockets accept them.
+    pub response_bytes: u64,
+    /// How long a throttled writer waits before it gets `ServerIsBusy`.
+    pub busy_timeout: Duration,
+    /// Raw keys end in an 8-byte timestamp (API V2), which split keys must omit.
+    pub versioned_raw_keys: bool,
+    /// How long a log write may take before the shard's leaders step down (`basalt.log-stall`). A healthy disk takes
+    /// milliseconds, and followers start an election after 700 ms without a heartbeat.
+    pub log_stall: Duration,
+    /// Raft tick interval for peers that have other voters.
+    pub tick: Duration,
+    /// Raft settings, in ticks.
+    pub raft: raftstore::RaftConfig,
+    /// GC settings.
+    pub gc: GcConfig,
+    /// Compaction checks, the scrub and flow control.
+    pub maintenance: MaintenanceConfig,
+    /// Interval at which leaders advance the resolved timestamp (`resolved-ts.advance-ts-interval`); zero disables it.
+    /// The default is TiKV's, which TiDB's timeouts assume.
+    pub advance_ts_interval: Duration,
+    /// Where pessimistic locks are kept.
+    pub pessimistic: PessimisticConfig,
+    /// This shard's part of the node's row cache, in bytes (`basalt.row-cache`); 0 disables it.
+    pub row_cache_bytes: u64,
+    /// Whether to carry out PD's merge operators.
+    pub merges: bool,
+    /// How long a peer goes without a leader before it asks PD whether it was removed, and the interval between such
+    /// requests. Each peer of a region without a quorum sends one request per interval.
+    pub leader_missing_timeout: Duration,
+    /// For tests: panic on any apply hash mismatch.
+    pub halts_on_divergence: bool,
+    /// For tests: faults to inject into outgoing Raft messages.
+    pub message_faults: Option<MessageFaults>,
+    /// For tests: a bug to inject, which the test must detect.
+    pub injected_bug: Option<InjectedBug>,
+}
+
+/// Compaction checks, the scrub and flow control. Rates and sizes are per node; a [`ShardConfig`] holds a shard's part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MaintenanceConfig {
+    /// Interval of the checks for regions to compact (`raftstore.region-compact-check-interval`); zero disables them.
+    pub check_interval: Duration,
+    /// Minimum time between two compactions of a region for expired values (`storage.ttl-check-poll-interval`).
+    pub ttl_interval: Duration,
+    /// Read rate of the scrub (`basalt.scrub-max-bytes-per-sec`); 0 turns it off.
+    pub scrub_bytes_per_second: u64,
+    /// Time between two passes of the scrub (`basalt.scrub-interval`).
+    pub scrub_interval: Duration,
+    /// Whether writes are slowed while compactions lag (`storage.flow-control.enable`).
+    pub flow_control: bool,
+    /// Level-0 files from which writes are slowed (`storage.flow-control.l0-files-threshold`).
+    pub l0_files_threshold: u64,
+    /// Compaction debt from which writes are slowed (`storage.flow-control.soft-pending-compaction-bytes-limit`).
+    pub soft_pending_bytes: u64,
+    /// Compaction debt from which writes are refused (`storage.flow-control.hard-pending-compaction-bytes-limit`).
+    pub hard_pending_bytes: u64,
+}
+
+impl Default for MaintenanceConfig {
+    fn default() -> Self {
+        MaintenanceConfig {
+            check_interval: Duration::from_secs(10),
+            ttl_interval: Duration::from_secs(60),
+            scrub_bytes_per_second: 8 << 20,
+            scrub_interval: Duration::from_secs(24 * 3600),
+            flow_control: true,
+            l0_files_threshold: 20,
+            soft_pending_bytes: 192 << 30,
+            hard_pending_bytes: 1024 << 30,
+        }
+    }
+}
+
+/// Node-wide limits for Raft snapshots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotConfig {
+    /// Disk bandwidth for sending and receiving snapshots (`server.snap-io-max-bytes-per-sec`); 0 is unlimited. The
+    /// default leaves capacity for requests and copies a typical region within seconds.
+    pub bytes_per_second: u64,
+    /// A snapshot with at most this many bytes of keys and values is written as one batch, without SSTs or flushes. The
+    /// core writes the batch itself, so this must stay small.
+    pub small_bytes: u64,
+}
+
+impl SnapshotConfig {
+    /// Returns a rate limiter with a burst of 100 ms.
+    pub fn bucket(&self) -> TokenBucket {
+        TokenBucket::new(self.bytes_per_second, self.bytes_per_second / 10)
+    }
+}
+
+impl Default for SnapshotConfig {
+    fn default() -> Self {
+        SnapshotConfig { bytes_per_second: 100 << 20, small_bytes: 64 << 10 }
+    }
+}
+
+impl ShardConfig {
+    /// Returns the memtable size for an early flush. See [`flush_bytes_min`](Self::flush_bytes_min).
+    pub fn early_flush_bytes(&self, file_bytes: u64) -> u64 {
+        self.flush_bytes_min.max(file_bytes / 4)
+    }
+
+    /// Returns whether `bug` is injected.
+    pub fn is_injected(&self, bug: InjectedBug) -> bool {
+        self.injected_bug == Some(bug)
+    }
+
+    /// Returns the minimum election timeout.
+    pub fn election_timeout(&self) -> Duration {
+        self.tick * self.raft.election_ticks
+    }
+}
+
+impl Default for ShardConfig {
+    fn default() -> Self {
+        ShardConfig {
+            region_max_bytes: 384 << 20,
+            region_split_bytes: 256 << 20,
+            region_max_keys: 3_840_000,
+            region_split_keys: 2_560_000,
+            split_check_diff_bytes: 16 << 20,
+            batch_split_limit: 10,
+            replay_cap_bytes: 256 << 20,
+            replay_batch_bytes: 32 << 20,
+            flush_at_bytes: 128 << 20,
+            flush_bytes_min: 16 << 20,
+            flush_age: Duration::from_secs(600),
+            precopy_bytes: 2 << 20,
+            entry_max_bytes: 8 << 20,
+            entry_cut_bytes: 256 << 10,
+            inbox_max_bytes: 64 << 20,
+            entry_cache_bytes: 64 << 20,
+            raft_queue_bytes: 256 << 20,
+            request_bytes: 256 << 20,
+            response_bytes: 256 << 20,
+            busy_timeout: Duration::from_secs(1),
+            versioned_raw_keys: false,
+            log_stall: Duration::from_millis(500),
+            tick: Duration::from_millis(100),
+            raft: raftstore::RaftConfig::default(),
+            gc: GcConfig::default(),
+            maintenance: MaintenanceConfig::default(),
+            advance_ts_interval: Duration::from_secs(20),
+            pessimistic: PessimisticConfig::default(),
+            row_cache_bytes: 8 << 20,
+            merges: true,
+            leader_missing_timeout: Duration::from_secs(300),
+            halts_on_divergence: false,
+            message_faults: None,
+            injected_bug: None,
+        }
+    }
+}
+
+impl MaintenanceConfig {
+    /// Returns the interval between checks. Sizes are checked even if compactions are disabled.
+    pub(crate) fn period(&self) -> Duration {
+        if self.check_interval.is_zero() { MaintenanceConfig::default().check_interval } else { self.check_interval }
+    }
+}
+
+/// GC settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GcConfig {
+    /// How long old versions are kept (`basalt.gc-life-time`). Without TiDB, the node that leads the first region
+    /// advances the safe point to this age; zero leaves that to clients. Older transactions may be refused, and not
+    /// every client holds the safe point back, so the default is a day rather than TiDB's ten minutes.
+    pub life_time: Duration,
+    /// Interval at which the safe point is fetched from PD (`basalt.gc-poll-interval`). The default is TiKV's.
+    pub poll_interval: Duration,
+    /// Node-wide rate limit for GC reads and deletions (`basalt.gc-io-max-bytes-per-sec`); 0 is unlimited. The default
+    /// is a third of that for snapshots, because GC runs continuously.
+    pub bytes_per_second: u64,
+}
+
+impl Default for GcConfig {
+    fn default() -> Self {
+        GcConfig {
+            life_time: Duration::from_secs(86_400),
+            poll_interval: Duration::from_secs(10),
+            bytes_per_second: 32 << 20,
+        }
+    }
+}
+
+impl GcConfig {
+    /// Returns a rate limiter with a burst of 100 ms.
+    pub fn bucket(&self) -> TokenBucket {
+        TokenBucket::new(self.bytes_per_second, self.bytes_per_second / 10)
+    }
+}
+
+/// Settings for pessimistic locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PessimisticConfig {
+    /// Respond once the locks are in the leader's log, without waiting for the apply (`pessimistic-txn.pipelined`).
+    pub pipelined: bool,
+    /// Keep locks in memory within the limits below. Requires `pipelined` (`pessimistic-txn.in-memory`).
+    pub in_memory: bool,
+    /// Memory limit per region (`pessimistic-txn.in-memory-peer-size-limit`).
+    pub region_bytes_max: usize,
+    /// Memory limit per node (`pessimistic-txn.in-memory-instance-size-limit`).
+    pub node_bytes_max: usize,
+}
+
+impl Default for PessimisticConfig {
+    /// TiKV's defaults.
+    fn default() -> Self {
+        PessimisticConfig { pipelined: true, in_memory: true, region_bytes_max: 512 << 10, node_bytes_max: 100 << 20 }
+    }
+}
+
+/// The combination of `storage.api-version` and `storage.enable-ttl`. Fixed at the first start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ApiMode {
+    /// Plain raw values, and transactions.
+    #[default]
+    V1,
+    /// Raw values with an expiry time.
+    V1Ttl,
+    /// Keyspaces. Raw keys start with `r` and transactional keys with `x`. Raw values are versioned and have flags.
+    V2,
+}
+
+/// Faults injected into outgoing Raft messages. Each affects one message in N; 0 disables it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MessageFaults {
+    /// The message is dropped silently.
+    pub lose_one_in: u64,
+    /// The message is sent twice.
+    pub duplicate_one_in: u64,
+    /// The message is delayed, so that later ones overtake it.
+    pub delay_one_in: u64,
+    /// The maximum delay.
+    pub delay_max: Duration,
+}

@@ -1,0 +1,92 @@
+//! A shard's context: its identity, its engine, and its connections to its core and to other stores.
+
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use base::{PeerId, RegionId, ShardId, StoreId};
+use engine::Engine;
+use proto::rpc::LocalFuture;
+use proto::{metapb, raft_serverpb};
+
+use crate::types::config::ShardConfig;
+use crate::types::disk_usage::DiskUsage;
+use crate::types::metrics::ShardMetrics;
+use crate::types::report::{PeerView, RegionReport};
+use crate::types::resources::NodeResources;
+use crate::types::tombstone::Tombstone;
+
+/// A shard's connection to other stores.
+pub trait Transport {
+    /// Sends a Raft message to another store. The message may be lost.
+    fn send_raft(&self, to: StoreId, message: raft_serverpb::RaftMessage);
+    /// Returns a channel to `store` for small RPCs, or `None` if the store is unknown.
+    fn channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>>;
+    /// Returns a dedicated connection to `store` for one snapshot, or `None` if the store is unknown.
+    fn snapshot_channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>>;
+    /// Resolves the address of `store` in advance, because it may be needed while PD is down.
+    fn prefetch_address(&self, store: StoreId);
+}
+
+/// An event that a shard reports to its core.
+#[derive(Debug)]
+#[allow(missing_docs, reason = "each variant documents its fields")]
+pub enum ShardEvent {
+    /// A leader's region heartbeat for PD.
+    Heartbeat(RegionReport),
+    /// A split was applied, producing `regions` in key order. If `is_leader`, this node reports them to PD.
+    Split { is_leader: bool, regions: Vec<metapb::Region>, bytes: u64 },
+    /// `region` is too large and should be split at `keys`.
+    SplitDue { region: metapb::Region, keys: Vec<Vec<u8>> },
+    /// The shard has failed. The process must exit without acknowledging anything more.
+    Failed(String),
+    /// A local peer has won an election.
+    BecameLeader { region: RegionId, peer: PeerId, term: u64 },
+    /// A new leader has applied an entry of its term and is about to serve requests.
+    LeaderReady(RegionId),
+    /// A peer has had no leader for a long time.
+    LeaderMissing(PeerView),
+    /// A merge needs its source on its target's shard. `version` is the target's at PrepareMerge.
+    Colocate { source: RegionId, target: RegionId, version: u64 },
+    /// A remote peer reports that `region` has merged into `target`, which is given in its pre-merge state.
+    MergedRemotely { region: RegionId, peer: PeerId, target: metapb::Region },
+    /// A merge step has changed a region's range or version.
+    RangeChanged { region: metapb::Region, bytes: u64 },
+    /// A peer was destroyed durably.
+    PeerDestroyed { region: RegionId, tombstone: Tombstone },
+}
+
+/// Receives the events of shards. It is called while the peers are borrowed, so it must not call the shard.
+pub type EventHandler = Rc<dyn Fn(ShardId, ShardEvent)>;
+
+/// The parts of a shard that never change while it runs.
+pub struct ShardContext {
+    /// The shard's id within the node.
+    pub id: ShardId,
+    /// The node's store id.
+    pub store: StoreId,
+    /// The storage engine.
+    pub engine: Engine,
+    /// Settings.
+    pub config: ShardConfig,
+    /// Directory of the SSTs that wait to be ingested. Opening the shard empties it.
+    pub snap_dir: PathBuf,
+    /// Counters.
+    pub metrics: ShardMetrics,
+    /// The connection to other stores.
+    pub transport: Rc<dyn Transport>,
+    pub(crate) resources: Arc<NodeResources>,
+    pub(crate) on_event: EventHandler,
+    pub(crate) seed: u64,
+}
+
+impl ShardContext {
+    pub(crate) fn emit(&self, event: ShardEvent) {
+        (self.on_event)(self.id, event);
+    }
+
+    /// Returns how full the node's disk is.
+    pub(crate) fn disk(&self) -> DiskUsage {
+        self.resources.disk.usage()
+    }
+}

@@ -1,0 +1,133 @@
+//! The work of one turn of the Raft loop, gathered from all peers of the shard.
+
+use std::collections::BTreeSet;
+
+use base::{PeerId, RegionId, StoreId};
+use futures_channel::oneshot;
+use proto::{metapb, raft_serverpb};
+use raftlog::Record;
+use raftstore::Committed;
+
+/// The work that stepping the peers has produced, and that the Raft loop has yet to carry out.
+#[derive(Default)]
+pub(crate) struct ReadyBatch {
+    /// Peers whose Raft node may have effects.
+    dirty: BTreeSet<RegionId>,
+    /// Records for the next log write.
+    records: Vec<Record>,
+    /// The ready numbers to acknowledge to Raft after that write.
+    persisted: Vec<(RegionId, u64)>,
+    after_log: AfterLog,
+    committed: Vec<(RegionId, Vec<Committed>)>,
+    fetches: Vec<Fetch>,
+    /// Followers that need a snapshot.
+    snapshots: Vec<(RegionId, PeerId)>,
+    /// The last id allocated to a proposal or read.
+    last_request_id: u64,
+}
+
+/// The promises that may leave the node only after the next log write.
+#[derive(Default)]
+pub(crate) struct AfterLog {
+    pub(crate) messages: Vec<(StoreId, raft_serverpb::RaftMessage)>,
+    /// Replies for the votes of uninitialized peers.
+    pub(crate) votes: Vec<oneshot::Sender<bool>>,
+    /// Regions with an applied conf change, each with its removed peers.
+    pub(crate) conf_changes: Vec<(RegionId, Vec<metapb::Peer>)>,
+}
+
+impl ReadyBatch {
+    pub(crate) fn new(last_request_id: u64) -> ReadyBatch {
+        ReadyBatch { last_request_id, ..ReadyBatch::default() }
+    }
+
+    /// Allocates the id of a proposal or a ReadIndex request.
+    pub(crate) fn next_request_id(&mut self) -> u64 {
+        self.last_request_id += 1;
+        self.last_request_id
+    }
+
+    pub(crate) fn mark_dirty(&mut self, region: RegionId) {
+        self.dirty.insert(region);
+    }
+
+    pub(crate) fn take_dirty(&mut self) -> BTreeSet<RegionId> {
+        std::mem::take(&mut self.dirty)
+    }
+
+    pub(crate) fn add_record(&mut self, record: Record) {
+        self.records.push(record);
+    }
+
+    pub(crate) fn drain_records(&mut self) -> impl Iterator<Item = Record> {
+        self.records.drain(..)
+    }
+
+    pub(crate) fn add_persisted(&mut self, region: RegionId, number: u64) {
+        self.persisted.push((region, number));
+    }
+
+    pub(crate) fn take_persisted(&mut self) -> Vec<(RegionId, u64)> {
+        std::mem::take(&mut self.persisted)
+    }
+
+    pub(crate) fn after_log(&mut self) -> &mut AfterLog {
+        &mut self.after_log
+    }
+
+    /// Returns the promises that the log write has made durable, for the caller to drain.
+    pub(crate) fn durable(&mut self) -> &mut AfterLog {
+        assert!(self.records.is_empty(), "promises must not leave before their records are logged");
+        &mut self.after_log
+    }
+
+    pub(crate) fn add_committed(&mut self, region: RegionId, entries: Vec<Committed>) {
+        self.committed.push((region, entries));
+    }
+
+    pub(crate) fn take_committed(&mut self) -> Vec<(RegionId, Vec<Committed>)> {
+        std::mem::take(&mut self.committed)
+    }
+
+    pub(crate) fn add_fetch(&mut self, fetch: Fetch) {
+        self.fetches.push(fetch);
+    }
+
+    pub(crate) fn take_fetches(&mut self) -> Vec<Fetch> {
+        std::mem::take(&mut self.fetches)
+    }
+
+    pub(crate) fn want_snapshot(&mut self, region: RegionId, to: PeerId) {
+        self.snapshots.push((region, to));
+    }
+
+    pub(crate) fn take_snapshots(&mut self) -> Vec<(RegionId, PeerId)> {
+        std::mem::take(&mut self.snapshots)
+    }
+
+    /// Returns whether no peer has effects to collect or entries to apply.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.dirty.is_empty() && self.committed.is_empty()
+    }
+}
+
+/// A log read for a lagging follower.
+pub(crate) struct Fetch {
+    pub(crate) region: RegionId,
+    pub(crate) low: u64,
+    pub(crate) high: u64,
+    pub(crate) max_bytes: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "before their records are logged")]
+    fn promises_wait_for_the_log_write() {
+        let mut ready = ReadyBatch::default();
+        ready.add_record(Record::HardState { region: RegionId(1), peer: PeerId(2), state: Default::default() });
+        ready.durable();
+    }
+}

@@ -1,0 +1,77 @@
+//! The resources that all shards of a node share.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use base::TokenBucket;
+
+use crate::types::disk_usage::DiskGauge;
+
+/// The gauges and rate limiters that all shards of a node share.
+pub struct NodeResources {
+    /// The disk usage level.
+    pub disk: DiskGauge,
+    /// File sizes and throttling state.
+    pub storage: StorageGauge,
+    /// The number of shards whose Raft log is stalled.
+    pub stalls: AtomicUsize,
+    /// The disk rate limit for sending and receiving snapshots.
+    pub snapshot_io: TokenBucket,
+    /// The rate limit for GC reads and deletions.
+    pub gc_io: TokenBucket,
+    /// Bytes used by in-memory pessimistic locks.
+    pub lock_bytes: Arc<AtomicUsize>,
+}
+
+impl NodeResources {
+    /// Creates the resources of a node with the given rate limiters.
+    pub fn new(snapshot_io: TokenBucket, gc_io: TokenBucket) -> Arc<NodeResources> {
+        let (disk, storage, stalls, lock_bytes) = Default::default();
+        Arc::new(NodeResources { disk, storage, stalls, snapshot_io, gc_io, lock_bytes })
+    }
+}
+
+/// Storage statistics shared by all shards of a node.
+#[derive(Debug, Default)]
+pub struct StorageGauge {
+    file_bytes: AtomicU64,
+    throttled_shards: AtomicUsize,
+    compactions: AtomicUsize,
+}
+
+impl StorageGauge {
+    /// Returns the size of all SSTs and Raft logs.
+    pub fn file_bytes(&self) -> u64 {
+        self.file_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether compaction debt throttles the writes of any shard.
+    pub fn is_throttled(&self) -> bool {
+        self.throttled_shards.load(Ordering::Relaxed) > 0
+    }
+
+    /// Acquires a permit. Manual compactions are limited because they occupy blocking-pool threads that flushes need.
+    pub(crate) fn try_start_compaction(&self) -> Option<CompactionPermit<'_>> {
+        let running = self.compactions.fetch_add(1, Ordering::Relaxed);
+        Some(CompactionPermit(&self.compactions)).filter(|_| running < (executor::cores() / 4).max(1))
+    }
+
+    /// Replaces a shard's contribution `before` to the file size with `now`.
+    pub(crate) fn update_file_bytes(&self, before: u64, now: u64) {
+        self.file_bytes.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
+    }
+
+    /// Records a change in whether a shard is throttled.
+    pub(crate) fn update_throttled(&self, before: bool, now: bool) {
+        self.throttled_shards.fetch_add(usize::from(now).wrapping_sub(before.into()), Ordering::Relaxed);
+    }
+}
+
+/// A permit to run a manual compaction.
+pub(crate) struct CompactionPermit<'a>(&'a AtomicUsize);
+
+impl Drop for CompactionPermit<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
