@@ -80,7 +80,7 @@ audit:
 fuzz:
 	scripts/fuzz.sh $(or $(MINUTES),10) $(DECODER)
 
-## The simulator: `make sim SEED=42` replays one seed, `make sim N=2000` runs many, `SIM_FLAGS=--drawn` with what each chooses.
+## The simulator: `make sim SEED=42` replays one seed, `make sim N=2000` runs many, `SIM_FLAGS=--random-plan` with what each chooses.
 sim:
 	$(BUILD) --package basalt-tests --bin sim
 	$(TARGET)/release/sim $(if $(SEED),--seed $(SEED),--count $(N)) $(SIM_FLAGS)

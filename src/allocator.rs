@@ -8,7 +8,7 @@ use mimalloc::MiMalloc;
 
 /// Requests make many small allocations, and glibc's allocator would take a third of a read's CPU time.
 #[global_allocator]
-static ALLOCATOR: executor::Counting<Allocator> = executor::Counting(Allocator);
+static ALLOCATOR: executor::CountingAllocator<Allocator> = executor::CountingAllocator(Allocator);
 
 /// mimalloc, bypassing its slower aligned allocation when every block already has the requested alignment.
 struct Allocator;

@@ -14,7 +14,7 @@ pub(crate) fn run(args: PdArgs) -> Result<()> {
         .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
     executor::LogFile::allow_buffered(args.allow_buffered);
     // Raise the open file limit: each client connection takes a descriptor.
-    executor::open_files_max();
+    executor::raise_open_files_limit();
     let io = executor::preflight(args.io, Some(&args.data_dir))?;
     let config = pd::PdConfig {
         listen: args.addr,

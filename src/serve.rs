@@ -22,7 +22,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
     std::fs::create_dir_all(&args.data_dir)
         .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
     executor::LogFile::allow_buffered(args.allow_buffered);
-    args.inject_fault.plant();
+    args.inject_fault.inject();
     let io = executor::preflight(args.io, Some(&args.data_dir))?;
     tracing::info!(kind = ?io.kind, reason = io.reason, "I/O backend");
     let cores = sizing.cores;

@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
 use base::keys;
 use bytes::Bytes;
 use mvcc::Horizon;
-use mvcc::txn::{Judge, TimeStamp, Verdict, WriteRecord, key};
+use mvcc::txn::{GcClassifier, GcDecision, TimeStamp, WriteRecord, key};
 
 use super::{Horizons, SafePoints};
 
@@ -150,7 +150,7 @@ pub struct WriteCompactionFilter {
 #[derive(Debug)]
 struct CurrentKey {
     encoded: Vec<u8>,
-    judge: Judge,
+    judge: GcClassifier,
     /// The key is a valid memcomparable key, as transactions write them.
     is_txn_key: bool,
     is_deferred: bool,
@@ -184,17 +184,18 @@ impl WriteCompactionFilter {
         }
         if self.key.as_ref().is_none_or(|current| current.encoded != encoded) {
             let is_txn_key = key::decode(encoded).is_ok();
-            let judge = Judge::new(safe_point);
+            let judge = GcClassifier::new(safe_point);
             self.key = Some(CurrentKey { encoded: encoded.to_vec(), judge, is_txn_key, is_deferred: false });
         }
         let current = self.key.as_mut().filter(|current| current.is_txn_key)?;
         let record = WriteRecord::decode(&Bytes::copy_from_slice(value)).ok()?;
-        let verdict = current.judge.judge(commit_ts, &record);
-        let must_defer = verdict == Verdict::GoesLast || (verdict == Verdict::Goes && record.has_long_value());
+        let verdict = current.judge.classify(commit_ts, &record);
+        let must_defer =
+            verdict == GcDecision::RemoveLast || (verdict == GcDecision::Remove && record.has_long_value());
         if must_defer && !std::mem::replace(&mut current.is_deferred, true) {
             self.gc.defer_key(encoded);
         }
-        Some(verdict == Verdict::Goes && !must_defer)
+        Some(verdict == GcDecision::Remove && !must_defer)
     }
 }
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 use executor::io::{AsyncReadExt, AsyncWriteExt};
 use executor::net::{TcpListener, TcpStream};
 use executor::{
-    AlignedBuf, Class, CoresConfig, IoChoice, LogFile, LogSync, MailReceiver, MailSender, blocking, mailbox, now,
+    AlignedBuf, Class, CoresConfig, IoChoice, LogFile, LogSync, MailboxReceiver, MailboxSender, blocking, mailbox, now,
     run_cores, spawn_local, yield_now,
 };
 
 const ROUNDS: u64 = 20_000;
 
-type Ends = (Vec<MailSender<u64>>, Option<MailReceiver<u64>>);
+type Ends = (Vec<MailboxSender<u64>>, Option<MailboxReceiver<u64>>);
 
 fn main() {
     for (io, spin) in [(IoChoice::Uring, 0), (IoChoice::Uring, 20), (IoChoice::Epoll, 0)] {
@@ -117,7 +117,7 @@ async fn single_core() {
 }
 
 /// Measures round trips to the other core, then one-way throughput.
-async fn run_sender(senders: &[MailSender<u64>], mut receiver: MailReceiver<u64>) {
+async fn run_sender(senders: &[MailboxSender<u64>], mut receiver: MailboxReceiver<u64>) {
     let start = now();
     for number in 0..ROUNDS {
         senders[1].send(number).await.expect("open");
@@ -132,7 +132,7 @@ async fn run_sender(senders: &[MailSender<u64>], mut receiver: MailReceiver<u64>
     report("mailbox: one-way stream to another core", start, 50 * ROUNDS);
 }
 
-async fn run_receiver(senders: &[MailSender<u64>], mut receiver: MailReceiver<u64>) {
+async fn run_receiver(senders: &[MailboxSender<u64>], mut receiver: MailboxReceiver<u64>) {
     for _ in 0..ROUNDS {
         let number = receiver.recv().await.expect("open");
         senders[0].send(number).await.expect("open");

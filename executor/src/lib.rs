@@ -36,17 +36,17 @@ pub use facade::task::{Task, spawn_local, yield_now};
 pub use facade::time::{Clocks, Elapsed, Sleep, clocks, now, sleep, sleep_until, timeout, unix_time};
 pub use facade::{fs, net};
 pub use runtime::run::{StartError, run_cores, run_one};
-pub use runtime::watchdog::STALL;
-pub use sync::mailbox::{Closed, Full, MailReceiver, MailSender, mailbox};
+pub use runtime::watchdog::STALL_THRESHOLD;
+pub use sync::mailbox::{Closed, Full, MailboxReceiver, MailboxSender, mailbox};
 pub use sync::notify::{Notified, Notify};
-pub use system::affinity::{behind_cores, give_way};
-pub use system::allocations::{Counting, allocations};
+pub use system::affinity::{with_low_priority, yield_cpu};
+pub use system::allocations::{CountingAllocator, allocations};
 pub use system::probe::{PreflightError, preflight};
 pub use system::process::{
-    allowed_cpus, die_with_parent, memory_bytes, open_files_max, resident_bytes, terminate, usable_cpus,
+    allowed_cpus, die_with_parent, memory_bytes, raise_open_files_limit, resident_bytes, terminate, usable_cpus,
 };
 pub use types::{
-    ALIGNMENT, AlignedBuf, Class, CoreMetrics, CoresConfig, Haste, Io, IoChoice, IoKind, LocalFuture, LogFault,
+    ALIGNMENT, AlignedBuf, Class, CoreMetrics, CoresConfig, FillRate, Io, IoChoice, IoKind, LocalFuture, LogFault,
     LogSync, UnknownIo,
 };
 

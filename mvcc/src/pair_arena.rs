@@ -7,10 +7,9 @@ const CHUNK_BYTES_MAX: u64 = 16 << 10;
 
 /// The unused rest of the last allocation.
 #[derive(Clone, Debug, Default)]
-//RENAME Chunks PairArena
-pub(crate) struct Chunks(BytesMut);
+pub(crate) struct PairArena(BytesMut);
 
-impl Chunks {
+impl PairArena {
     /// Copies a key and its value. Allocations grow with `scanned_bytes`, so short scans waste little memory.
     pub(crate) fn copy(&mut self, pair: [&[u8]; 2], scanned_bytes: u64) -> [Bytes; 2] {
         let len = pair[0].len() + pair[1].len();

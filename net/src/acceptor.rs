@@ -2,15 +2,14 @@
 //!
 //! Clients open one to four long-lived connections, so hashing would leave some cores without any.
 
-use executor::MailSender;
+use executor::MailboxSender;
 use executor::net::{StreamHandoff, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Delay after a failed accept, which usually means that the process is out of file descriptors.
-//RENAME ERROR_WAIT ACCEPT_RETRY_DELAY
-const ERROR_WAIT: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The connection counts of one core, shared between the core and the acceptor.
 #[derive(Clone, Debug, Default)]
@@ -76,31 +75,32 @@ impl Drop for ConnectionGuard {
 
 /// A connection in transit to its core, which passes it to [`Server::serve_placed`](crate::Server::serve_placed).
 #[derive(Debug)]
-//RENAME Placed PlacedConnection
-pub struct Placed {
+pub struct PlacedConnection {
     pub(crate) stream: StreamHandoff,
     pub(crate) guard: ConnectionGuard,
 }
 
 /// Sends a connection to a core. Returns the connection if the core cannot take it.
-//RENAME Send SendConnection
-type Send = Box<dyn Fn(Placed) -> Result<(), Placed>>;
+type SendConnection = Box<dyn Fn(PlacedConnection) -> Result<(), PlacedConnection>>;
 
 /// A core that serves connections.
 pub struct Target {
     counter: ConnectionCounter,
-    send: Send,
+    send: SendConnection,
 }
 
 impl Target {
     /// Creates a target that receives connections through `send`. `send` must not block, and returns a rejected
     /// connection.
-    pub fn new(counter: ConnectionCounter, send: impl Fn(Placed) -> Result<(), Placed> + 'static) -> Target {
+    pub fn new(
+        counter: ConnectionCounter,
+        send: impl Fn(PlacedConnection) -> Result<(), PlacedConnection> + 'static,
+    ) -> Target {
         Target { counter, send: Box::new(send) }
     }
 
     /// Creates a target that receives connections through a mailbox.
-    pub fn mailbox(counter: ConnectionCounter, mailbox: MailSender<Placed>) -> Target {
+    pub fn mailbox(counter: ConnectionCounter, mailbox: MailboxSender<PlacedConnection>) -> Target {
         Target::new(counter, move |placed| mailbox.try_send(placed).map_err(|full| full.0))
     }
 }
@@ -126,7 +126,7 @@ impl Acceptor {
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => self.place(stream),
-                Err(_) => executor::sleep(ERROR_WAIT).await,
+                Err(_) => executor::sleep(ACCEPT_RETRY_DELAY).await,
             }
         }
     }
@@ -139,7 +139,7 @@ impl Acceptor {
         };
         for index in self.order() {
             let target = &self.targets[index];
-            match (target.send)(Placed { stream, guard: target.counter.count() }) {
+            match (target.send)(PlacedConnection { stream, guard: target.counter.count() }) {
                 Ok(()) => {
                     self.next = index + 1;
                     return;

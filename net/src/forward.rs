@@ -9,16 +9,15 @@ use std::rc::Rc;
 use std::task::Poll;
 
 /// A set of `/service/method` paths. Kept in a `static`, it provides the `&'static str` that a channel needs.
-//RENAME Paths MethodPaths
-pub struct Paths(BTreeSet<String>);
+pub struct MethodPaths(BTreeSet<String>);
 
-impl Paths {
+impl MethodPaths {
     /// Collects the paths of all methods of `services`.
-    pub fn new(services: &[(&str, &[(&str, Shape)])]) -> Paths {
+    pub fn new(services: &[(&str, &[(&str, Shape)])]) -> MethodPaths {
         let paths_of = |(name, methods): &(&str, &[(&str, Shape)])| {
             methods.iter().map(|(method, _)| format!("/{name}/{method}")).collect::<Vec<_>>()
         };
-        Paths(services.iter().flat_map(paths_of).collect())
+        MethodPaths(services.iter().flat_map(paths_of).collect())
     }
 
     /// Returns the path of a method, or `None` if the method is unknown.
@@ -28,8 +27,7 @@ impl Paths {
 }
 
 /// Returns the context for a forwarded call. It omits the metadata key `name`, so that the call is not forwarded again.
-//RENAME onward forwarded_context
-pub fn onward(cx: &CallContext, name: &str) -> CallContext {
+pub fn forwarded_context(cx: &CallContext, name: &str) -> CallContext {
     let mut metadata = Metadata::new();
     let others = cx.metadata.iter().filter(|(other, _)| *other != name);
     others.for_each(|(name, value)| metadata.push(name, value));
@@ -73,7 +71,7 @@ mod tests {
 
     #[test]
     fn a_path_is_found_for_methods_that_exist() {
-        let paths = Paths::new(&[("a.A", &[("One", Shape::Unary)]), ("b.B", &[("Two", Shape::Bidi)])]);
+        let paths = MethodPaths::new(&[("a.A", &[("One", Shape::Unary)]), ("b.B", &[("Two", Shape::Bidi)])]);
         assert_eq!(paths.find("a.A", "One"), Some("/a.A/One"));
         assert_eq!(paths.find("a.A", "Two"), None);
     }
@@ -83,7 +81,7 @@ mod tests {
         let mut metadata = Metadata::new();
         metadata.push("target", "b:2");
         metadata.push("kept", "1");
-        let forwarded = onward(&CallContext { metadata, ..CallContext::default() }, "target");
+        let forwarded = forwarded_context(&CallContext { metadata, ..CallContext::default() }, "target");
         assert_eq!((forwarded.metadata.get("target"), forwarded.metadata.get_str("kept")), (None, Some("1")));
     }
 }

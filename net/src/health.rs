@@ -20,9 +20,8 @@ pub enum Serving {
 }
 
 impl Serving {
-    //RENAME answer to_response
-    fn answer(self) -> HealthCheckResponse {
-        answer(match self {
+    fn to_response(self) -> HealthCheckResponse {
+        health_response(match self {
             Serving::Yes => ServingStatus::Serving,
             Serving::No => ServingStatus::NotServing,
             Serving::Unknown => ServingStatus::Unknown,
@@ -30,8 +29,7 @@ impl Serving {
     }
 }
 
-//RENAME answer health_response
-fn answer(status: ServingStatus) -> HealthCheckResponse {
+fn health_response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
@@ -85,7 +83,7 @@ impl health::Health for Health {
     async fn check(&self, _cx: CallContext, request: HealthCheckRequest) -> Result<HealthCheckResponse, Status> {
         let serving = self.find(&request.service);
         let serving = serving.ok_or_else(|| Status::not_found(format!("unknown service {}", request.service)))?;
-        Ok(serving.answer())
+        Ok(serving.to_response())
     }
 
     async fn watch(
@@ -99,8 +97,8 @@ impl health::Health for Health {
             let changed = self.changed.notified();
             let serving = self.find(&request.service);
             if last_sent != Some(serving) {
-                let unknown = answer(ServingStatus::ServiceUnknown);
-                responses.send(&serving.map_or(unknown, Serving::answer)).await?;
+                let unknown = health_response(ServingStatus::ServiceUnknown);
+                responses.send(&serving.map_or(unknown, Serving::to_response)).await?;
                 last_sent = Some(serving);
                 continue;
             }

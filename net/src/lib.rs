@@ -31,11 +31,11 @@ mod server;
 mod socket;
 mod tls;
 
-pub use acceptor::{Acceptor, ConnectionCounter, Placed, Target};
+pub use acceptor::{Acceptor, ConnectionCounter, PlacedConnection, Target};
 pub use channel::{Channel, Transport};
 pub use config::{ChannelConfig, ServerConfig};
 pub use fetch::fetch;
-pub use forward::{Paths, onward, relay};
+pub use forward::{MethodPaths, forwarded_context, relay};
 pub use health::{Health, Serving};
 pub use http1::{HttpHandler, HttpRequest, HttpResponse};
 pub use memory::SMALL_WINDOW;

@@ -8,8 +8,7 @@ const STEP_MIN: Duration = Duration::from_secs(1);
 /// While ahead of the wall clock, the steady clock runs slow by 1/`SLOWDOWN`.
 const SLOWDOWN: u32 = 20;
 /// Within this offset the steady clock runs at half speed. Every leader starts up to this far ahead, at the TSO bound.
-//RENAME SHORT_LEAD SMALL_OFFSET
-const SHORT_LEAD: Duration = Duration::from_millis(crate::tso::WINDOW_MS);
+const SMALL_OFFSET: Duration = Duration::from_millis(crate::tso::WINDOW_MS);
 
 /// Returns the boot time clock, which also advances during suspend, so that a lease expires while the machine sleeps.
 pub(crate) fn lease_now() -> Instant {
@@ -46,7 +45,7 @@ impl SteadyClock {
         let elapsed = monotonic.since(self.monotonic);
         let now = since_epoch(wall);
         let offset = (since_epoch(self.time) + elapsed).saturating_sub(now);
-        let gentle = elapsed.min(offset.saturating_sub(SHORT_LEAD) * SLOWDOWN);
+        let gentle = elapsed.min(offset.saturating_sub(SMALL_OFFSET) * SLOWDOWN);
         let offset = offset.saturating_sub(gentle / SLOWDOWN + (elapsed - gentle) / 2);
         let expected = since_epoch(self.wall) + elapsed;
         let time = UnixTime(u64::try_from((now + offset).as_nanos()).unwrap_or(u64::MAX));
@@ -71,8 +70,7 @@ impl SteadyClock {
     }
 
     /// Returns how far this clock was ahead of the wall clock at the last update.
-    //RENAME lead offset
-    pub(crate) fn lead(&self) -> Duration {
+    pub(crate) fn offset(&self) -> Duration {
         since_epoch(self.time).saturating_sub(since_epoch(self.wall))
     }
 }
@@ -106,6 +104,6 @@ mod tests {
         let mut clock = SteadyClock::new(UnixTime(105 * SECOND), Instant(0), UnixTime(100 * SECOND));
         assert_eq!(read(&mut clock, 2, 102), (None, 106_000));
         assert_eq!(read(&mut clock, 10, 110), (None, 110_000));
-        assert_eq!(clock.lead(), Duration::ZERO);
+        assert_eq!(clock.offset(), Duration::ZERO);
     }
 }

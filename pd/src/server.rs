@@ -2,13 +2,15 @@
 
 use crate::config::PdConfig;
 use crate::member::{
-    Front, GroupError, Initial, Known, Member, RunError, full, join, names, new_cluster_id, number_alone,
-    number_of_old, scheme, where_they_are,
+    GroupError, InitialCluster, LocalInfo, Member, RestHandler, RunError, fetch_member_urls, join, legacy_group_id,
+    member_names, new_cluster_id, scheme, single_member_group_id, with_scheme,
 };
 use crate::metrics::PdMetrics;
-use crate::raft::{MemberRecord, MemberRole, Node, NodeConfig, NodeError, Roster, Stage, Stored, StoredError};
+use crate::raft::{
+    MemberRecord, MemberRole, Membership, Node, NodeConfig, NodeError, PersistentState, PersistentStateError, Stage,
+};
 use crate::state::{LoadError, State};
-use crate::storage::{FileJournal, JournalError, Opened};
+use crate::storage::{FileJournal, JournalError, Recovered};
 use base::ClusterId;
 use executor::net::{TcpListener, TcpStream};
 use executor::{Class, Task};
@@ -34,8 +36,7 @@ const KEEP_BYTES: usize = 1 << 20;
 pub enum PdError {
     /// The data directory cannot be created or locked.
     #[error("failed to open the data directory {path}")]
-    //RENAME Folder DataDir
-    Folder {
+    DataDir {
         /// The directory.
         path: PathBuf,
         /// The cause.
@@ -50,8 +51,7 @@ pub enum PdError {
     State(#[from] LoadError),
     /// The Raft state in the journal is invalid.
     #[error("the Raft log in the journal is invalid")]
-    //RENAME Stored PersistentState
-    Stored(#[from] StoredError),
+    PersistentState(#[from] PersistentStateError),
     /// The Raft state machine failed.
     #[error("the member's Raft state machine failed")]
     Node(#[from] NodeError),
@@ -110,7 +110,7 @@ impl PdServer {
     /// # Errors
     /// [`PdError`] if the data directory, the journal, the group or the port is unusable.
     pub async fn start(config: PdConfig) -> Result<PdServer, PdError> {
-        let dir_error = |source| PdError::Folder { path: config.data_dir.clone(), source };
+        let dir_error = |source| PdError::DataDir { path: config.data_dir.clone(), source };
         executor::fs::create_dir_all(&config.data_dir).await.map_err(dir_error)?;
         let lock = executor::fs::lock_dir(&config.data_dir).await.map_err(dir_error)?;
         let (journal, recovered) = FileJournal::open(&config.data_dir, config.journal.clone()).await?;
@@ -118,7 +118,7 @@ impl PdServer {
         let listen = |source| PdError::Listen { addr: config.listen, source };
         let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
         let addr = listener.local_addr().map_err(listen)?;
-        let url = advertised(&config, addr)?;
+        let url = advertised_url(&config, addr)?;
         let (local, persisted) = load(&config, &recovered, &url).await?;
         let node_config = NodeConfig {
             tick: config.raft_tick,
@@ -139,14 +139,14 @@ impl PdServer {
         let health = Health::new();
         let router = member.routes(Router::new().add(health.service()));
         let metrics = Rc::new(NetMetrics::default());
-        let http_handler = Rc::new(Front { member: Rc::clone(&member), net: Rc::clone(&metrics) });
+        let http_handler = Rc::new(RestHandler { member: Rc::clone(&member), net: Rc::clone(&metrics) });
         let server = Server::new(Rc::new(router), Some(http_handler), server_config, Rc::clone(&metrics));
         let accept = executor::spawn_local(Class::Foreground, accept(listener, server.clone()));
         let run = executor::spawn_local(Class::Foreground, Rc::clone(&member).run());
         let publishing = Rc::clone(&member);
         let publish = executor::spawn_local(Class::Background, async move {
-            publishing.found().await;
-            publishing.announce().await;
+            publishing.bootstrap().await;
+            publishing.publish_attributes().await;
         });
         let tasks = vec![accept, publish];
         let inner = Inner { member, server, health, metrics, run: Some(run), tasks, _lock: lock };
@@ -154,7 +154,7 @@ impl PdServer {
         if is_alone {
             server.inner.member.until_serving().await;
         }
-        if server.inner.member.is_over() {
+        if server.inner.member.is_stopping() {
             return Err(server.failed().await);
         }
         tracing::info!(cluster_id = %server.cluster_id(), %addr, url = server.url, "PD is serving");
@@ -196,7 +196,7 @@ impl PdServer {
     /// # Errors
     /// Always returns the cause of the failure.
     pub async fn failed(&mut self) -> PdError {
-        self.inner.member.until_over().await;
+        self.inner.member.until_stopped().await;
         match self.inner.run.take() {
             Some(run) => match run.await {
                 Err(error) => error.into(),
@@ -213,7 +213,7 @@ impl PdServer {
     /// [`PdError`] if the pending changes cannot be persisted.
     pub async fn stop(mut self) -> Result<(), PdError> {
         self.inner.health.set("", Serving::No);
-        self.inner.member.hand_over(None).await;
+        self.inner.member.transfer_leader(None).await;
         self.inner.member.stop();
         self.inner.server.drain();
         let idle = async {
@@ -307,83 +307,87 @@ impl From<RunError> for PdError {
 }
 
 /// Loads or creates the persistent state, and collects the member URLs known from other sources.
-async fn load(config: &PdConfig, recovered: &Opened, url: &str) -> Result<(Known, Stored), PdError> {
-    if let Some((path, offset)) = &recovered.cut {
+async fn load(config: &PdConfig, recovered: &Recovered, url: &str) -> Result<(LocalInfo, PersistentState), PdError> {
+    if let Some((path, offset)) = &recovered.torn_tail {
         tracing::warn!(path = %path.display(), offset, "discarded a torn, unacknowledged record at the end of the journal");
     }
-    let initial = (config.initial_cluster.len() > 1).then(|| Initial::named(config)).transpose()?;
+    let initial = (config.initial_cluster.len() > 1).then(|| InitialCluster::from_config(config)).transpose()?;
     let is_new = recovered.image.is_none() && recovered.records.is_empty();
     let persisted = if is_new && !config.join.is_empty() {
         join(config, url).await.map_err(PdError::Join)?
     } else if is_new || recovered.is_first_version {
-        begin(config, recovered, url, initial.as_ref())?
+        bootstrap(config, recovered, url, initial.as_ref())?
     } else {
         resume(recovered, initial.as_ref())?
     };
-    let at_start = |id: u64| persisted.roster.find(id).map(|member| member.url.clone()).unwrap_or_default();
+    let at_start = |id: u64| persisted.membership.find(id).map(|member| member.url.clone()).unwrap_or_default();
     let configured = initial.iter().flat_map(|initial| &initial.members);
     let mut hints: BTreeMap<u64, (String, String)> =
         configured.map(|(id, _, url)| (*id, (url.clone(), at_start(*id)))).collect();
     // The initial members may not have published their URLs yet, either in the local log or in the coming snapshot.
     let lacks_url = |member: &MemberRecord| member.id != persisted.own_id && member.url.is_empty();
-    let discovered = if persisted.roster.members().iter().any(lacks_url) {
-        where_they_are(config, url, &persisted.roster).await
+    let discovered = if persisted.membership.members().iter().any(lacks_url) {
+        fetch_member_urls(config, url, &persisted.membership).await
     } else {
-        persisted.roster.members().iter().map(|member| (member.id, member.url.clone())).collect()
+        persisted.membership.members().iter().map(|member| (member.id, member.url.clone())).collect()
     };
     for (id, url) in discovered.into_iter().filter(|(_, url)| !url.is_empty()) {
         hints.entry(id).or_insert((url, String::new()));
     }
-    let local = Known { own_id: persisted.own_id, name: config.name.clone(), url: url.to_owned(), hints };
+    let local =
+        LocalInfo { own_id: persisted.own_id, name: config.name.clone(), url: url.to_owned(), url_hints: hints };
     Ok((local, persisted))
 }
 
 /// Creates the state of a new group, or upgrades a version 1 data directory, which had no group.
-//RENAME begin bootstrap
-fn begin(config: &PdConfig, recovered: &Opened, url: &str, initial: Option<&Initial>) -> Result<Stored, PdError> {
+fn bootstrap(
+    config: &PdConfig,
+    recovered: &Recovered,
+    url: &str,
+    initial: Option<&InitialCluster>,
+) -> Result<PersistentState, PdError> {
     let is_new = recovered.image.is_none() && recovered.records.is_empty();
     let load = || State::load(recovered.image.iter().chain(&recovered.records));
     let alone = |cluster_id: ClusterId| {
-        let id = number_alone(cluster_id);
+        let id = single_member_group_id(cluster_id);
         let (name, url) = (config.name.clone(), url.to_owned());
-        Roster::new(id, vec![MemberRecord { id, role: MemberRole::Voter, name, url }], Vec::new())
+        Membership::new(id, vec![MemberRecord { id, role: MemberRole::Voter, name, url }], Vec::new())
     };
     if let Some(initial) = initial {
         if !is_new {
             initial.check(0, &alone(load()?.cluster_id()))?;
         }
-        return Ok(Stored::founding(initial.own_id, initial.roster()));
+        return Ok(PersistentState::bootstrapping(initial.own_id, initial.membership()));
     }
     let state = if is_new { State::create(new_cluster_id()) } else { load()? };
     let membership = alone(state.cluster_id());
-    Ok(Stored::first(state, membership.group, membership))
+    Ok(PersistentState::initial(state, membership.group, membership))
 }
 
 /// Loads an existing data directory. The flags of the first start stay valid after membership changes.
-fn resume(recovered: &Opened, initial: Option<&Initial>) -> Result<Stored, PdError> {
-    let mut persisted = Stored::read(recovered.image.as_ref(), &recovered.records)?;
-    if persisted.roster.group == 0 {
-        persisted.roster.group = number_of_old(&persisted.roster, persisted.state.cluster_id());
+fn resume(recovered: &Recovered, initial: Option<&InitialCluster>) -> Result<PersistentState, PdError> {
+    let mut persisted = PersistentState::read(recovered.image.as_ref(), &recovered.records)?;
+    if persisted.membership.group == 0 {
+        persisted.membership.group = legacy_group_id(&persisted.membership, persisted.state.cluster_id());
     }
     if let Some(initial) = initial {
-        initial.check(persisted.own_id, &persisted.roster)?;
+        initial.check(persisted.own_id, &persisted.membership)?;
     }
-    if persisted.stage == Stage::Out {
+    if persisted.stage == Stage::Removed {
         return Err(GroupError::Removed.into());
     }
     let has_url = |member: &MemberRecord| member.id == persisted.own_id || !member.url.is_empty();
-    if initial.is_none() && !persisted.roster.members().iter().all(has_url) {
-        let members = names(&persisted.roster);
+    if initial.is_none() && !persisted.membership.members().iter().all(has_url) {
+        let members = member_names(&persisted.membership);
         tracing::warn!(members, "the data directory lacks the URLs of some PD members; set --initial-cluster");
     }
     Ok(persisted)
 }
 
-//RENAME advertised advertised_url
-fn advertised(config: &PdConfig, addr: SocketAddr) -> Result<String, PdError> {
+fn advertised_url(config: &PdConfig, addr: SocketAddr) -> Result<String, PdError> {
     let named = config.initial_cluster.iter().find(|(name, _)| *name == config.name).map(|(_, url)| url);
     let url = match config.advertise_url.as_ref().or(named) {
-        Some(url) => full(url, config),
+        Some(url) => with_scheme(url, config),
         None => format!("{}://{addr}", scheme(config)),
     };
     let host = url.split("://").nth(1).unwrap_or_default();

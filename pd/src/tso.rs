@@ -44,14 +44,11 @@ impl Timestamp {
 
 /// The reason an allocation has to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME NotNow AllocError
-pub enum NotNow {
+pub enum AllocError {
     /// The logical range of this millisecond is exhausted. Retry after the next [`Oracle::tick`].
-    //RENAME NextTick LogicalExhausted
-    NextTick,
+    LogicalExhausted,
     /// A new upper bound must be persisted first; see [`Oracle::wanted_bound`].
-    //RENAME Bound BoundReached
-    Bound,
+    BoundReached,
 }
 
 /// Allocates strictly increasing timestamps.
@@ -66,8 +63,7 @@ pub struct Oracle {
     /// An allocation did not fit, so the next tick advances physical even if the clock has not moved.
     exhausted: bool,
     /// The clock has passed the bound, so any timestamp below the bound would be in the past.
-    //RENAME behind is_past_bound
-    behind: bool,
+    is_past_bound: bool,
     /// The minimum value that ticks assume for the clock.
     floor: u64,
     /// The widening of the window because of slow saves, in milliseconds.
@@ -85,7 +81,7 @@ impl Oracle {
             durable,
             wanted: durable,
             exhausted: true,
-            behind: true,
+            is_past_bound: true,
             floor: 0,
             margin: 0,
         }
@@ -105,8 +101,8 @@ impl Oracle {
         if next + RENEW_MS + self.margin >= self.durable {
             self.wanted = self.wanted.max(next + WINDOW_MS + self.margin);
         }
-        self.behind = next >= self.durable;
-        if next > self.physical && !self.behind {
+        self.is_past_bound = next >= self.durable;
+        if next > self.physical && !self.is_past_bound {
             self.physical = next;
             self.logical = 0;
             self.exhausted = false;
@@ -125,8 +121,7 @@ impl Oracle {
 
     /// Records the duration of the last save. A slow disk widens the window, so that a bound is not used up by the time
     /// it is durable.
-    //RENAME save_took record_save_duration
-    pub fn save_took(&mut self, millis: u64) {
+    pub fn record_save_duration(&mut self, millis: u64) {
         let margin = millis.saturating_mul(2).clamp(self.margin, MARGIN_MS_MAX);
         self.margin = if millis > SLOW_SAVE_MS { margin } else { 0 };
     }
@@ -144,17 +139,16 @@ impl Oracle {
     ///
     /// # Errors
     /// [`AllocError`] if the caller must wait for a tick, or for a save followed by a tick.
-    //RENAME take allocate
-    pub fn take(&mut self, count: u32) -> Result<Timestamp, NotNow> {
+    pub fn allocate(&mut self, count: u32) -> Result<Timestamp, AllocError> {
         assert!(count > 0, "the caller refuses a count of zero");
         let logical = self.logical + u64::from(count);
-        if !self.behind && logical < LOGICAL_END {
+        if !self.is_past_bound && logical < LOGICAL_END {
             self.logical = logical;
             return Ok(Timestamp { physical: self.physical, logical });
         }
         self.exhausted = true;
-        let stuck = self.behind || self.physical + 1 >= self.durable;
-        Err(if stuck { NotNow::Bound } else { NotNow::NextTick })
+        let stuck = self.is_past_bound || self.physical + 1 >= self.durable;
+        Err(if stuck { AllocError::BoundReached } else { AllocError::LogicalExhausted })
     }
 }
 
@@ -168,13 +162,12 @@ mod tests {
         oracle: Oracle,
         disk: u64,
         last: u64,
-        //RENAME given batches
-        given: u64,
+        batches: u64,
     }
 
     impl Model {
         fn new() -> Model {
-            Model { oracle: Oracle::resume(0), disk: 0, last: 0, given: 0 }
+            Model { oracle: Oracle::resume(0), disk: 0, last: 0, batches: 0 }
         }
 
         fn save(&mut self) {
@@ -185,14 +178,13 @@ mod tests {
             }
         }
 
-        //RENAME take allocate
-        fn take(&mut self, count: u32) -> Option<Timestamp> {
-            let timestamp = self.oracle.take(count).ok()?;
+        fn allocate(&mut self, count: u32) -> Option<Timestamp> {
+            let timestamp = self.oracle.allocate(count).ok()?;
             assert!(timestamp.logical < LOGICAL_END && timestamp.physical < self.disk);
             let first = timestamp.compose() - u64::from(count) + 1;
             assert!(first > self.last, "{first} after {}", self.last);
             self.last = timestamp.compose();
-            self.given += 1;
+            self.batches += 1;
             Some(timestamp)
         }
     }
@@ -200,14 +192,14 @@ mod tests {
     #[test]
     fn nothing_is_allocated_before_a_bound_is_durable() {
         let mut oracle = Oracle::resume(0);
-        assert_eq!(oracle.take(1), Err(NotNow::Bound));
+        assert_eq!(oracle.allocate(1), Err(AllocError::BoundReached));
         oracle.tick(1_000);
-        assert_eq!(oracle.take(1), Err(NotNow::Bound));
+        assert_eq!(oracle.allocate(1), Err(AllocError::BoundReached));
         assert_eq!(oracle.wanted_bound(), Some(1_000 + WINDOW_MS));
         oracle.saved(1_000 + WINDOW_MS);
-        assert_eq!(oracle.take(1), Err(NotNow::Bound));
+        assert_eq!(oracle.allocate(1), Err(AllocError::BoundReached));
         oracle.tick(1_000);
-        assert_eq!(oracle.take(3), Ok(Timestamp { physical: 1_000, logical: 3 }));
+        assert_eq!(oracle.allocate(3), Ok(Timestamp { physical: 1_000, logical: 3 }));
         assert_eq!(oracle.wanted_bound(), None);
     }
 
@@ -217,12 +209,12 @@ mod tests {
         model.oracle.tick(1_000);
         model.save();
         model.oracle.tick(1_000);
-        assert!(model.take(1).is_some());
+        assert!(model.allocate(1).is_some());
         model.oracle.tick(60_000);
-        assert_eq!(model.oracle.take(1), Err(NotNow::Bound));
+        assert_eq!(model.oracle.allocate(1), Err(AllocError::BoundReached));
         model.save();
         model.oracle.tick(60_000);
-        assert_eq!(model.take(1).map(|timestamp| timestamp.physical), Some(60_000));
+        assert_eq!(model.allocate(1).map(|timestamp| timestamp.physical), Some(60_000));
     }
 
     #[test]
@@ -231,20 +223,20 @@ mod tests {
         model.oracle.tick(1_000);
         model.save();
         model.oracle.tick(1_000);
-        assert!(model.take(1).is_some());
+        assert!(model.allocate(1).is_some());
         model.oracle.raise(90_000);
         model.oracle.tick(1_000);
-        assert_eq!(model.oracle.take(1), Err(NotNow::Bound), "the raised bound is not durable yet");
+        assert_eq!(model.oracle.allocate(1), Err(AllocError::BoundReached), "the raised bound is not durable yet");
         model.save();
         for now in [1_000, 1_050, 89_000] {
             model.oracle.tick(now);
-            assert_eq!(model.take(1).map(|timestamp| timestamp.physical), Some(90_000));
+            assert_eq!(model.allocate(1).map(|timestamp| timestamp.physical), Some(90_000));
         }
         model.oracle = Oracle::resume(model.disk);
         model.oracle.tick(2_000);
         model.save();
         model.oracle.tick(2_000);
-        assert!(model.take(1).is_some_and(|timestamp| timestamp.physical > 90_000));
+        assert!(model.allocate(1).is_some_and(|timestamp| timestamp.physical > 90_000));
     }
 
     #[test]
@@ -253,11 +245,11 @@ mod tests {
         model.oracle.tick(1_000);
         model.save();
         model.oracle.tick(1_000);
-        assert!(model.take((LOGICAL_END - 1) as u32).is_some());
-        assert_eq!(model.oracle.take(1), Err(NotNow::NextTick));
+        assert!(model.allocate((LOGICAL_END - 1) as u32).is_some());
+        assert_eq!(model.oracle.allocate(1), Err(AllocError::LogicalExhausted));
         model.oracle.tick(1_000);
-        assert_eq!(model.take(1), Some(Timestamp { physical: 1_001, logical: 1 }));
-        assert_eq!(model.oracle.take(LOGICAL_END as u32), Err(NotNow::NextTick));
+        assert_eq!(model.allocate(1), Some(Timestamp { physical: 1_001, logical: 1 }));
+        assert_eq!(model.oracle.allocate(LOGICAL_END as u32), Err(AllocError::LogicalExhausted));
     }
 
     #[test]
@@ -268,9 +260,9 @@ mod tests {
         for _ in 0..20_000 {
             model.oracle.tick(3);
             model.save();
-            model.take(200_000);
+            model.allocate(200_000);
         }
-        assert!(model.given > 19_000, "{}", model.given);
+        assert!(model.batches > 19_000, "{}", model.batches);
     }
 
     #[test]
@@ -295,10 +287,10 @@ mod tests {
                     41..=59 => model.save(),
                     60 => model.oracle.raise(clock.max(0) as u64 + prng.below(2_000)),
                     61..=70 => clock += prng.below(60) as i64,
-                    _ => drop(model.take(1 + prng.below(50_000) as u32)),
+                    _ => drop(model.allocate(1 + prng.below(50_000) as u32)),
                 }
             }
-            assert!(model.given > 50, "seed {seed} allocated {} batches", model.given);
+            assert!(model.batches > 50, "seed {seed} allocated {} batches", model.batches);
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::{errorpb, tikvpb};
 /// A request to one region.
 pub trait RegionCommand: Clone + 'static {
     /// The response type.
-    type Answer: 'static;
+    type Response: 'static;
 
     /// Returns the `context` field, which names the region, its epoch and the peer.
     fn context(&mut self) -> &mut Option<kv::Context>;
@@ -20,16 +20,16 @@ pub trait RegionCommand: Clone + 'static {
         &self,
         to: &tikvpb::TikvClient<C>,
         cx: CallContext,
-    ) -> impl Future<Output = Result<Self::Answer, Status>>;
+    ) -> impl Future<Output = Result<Self::Response, Status>>;
 
     /// Takes the `region_error` field out of a response.
-    fn region_error(response: &mut Self::Answer) -> Option<errorpb::Error>;
+    fn region_error(response: &mut Self::Response) -> Option<errorpb::Error>;
 }
 
 macro_rules! commands {
     ($($request:ident, $response:ident, $method:ident;)+) => {$(
         impl RegionCommand for kv::$request {
-            type Answer = kv::$response;
+            type Response = kv::$response;
 
             fn context(&mut self) -> &mut Option<kv::Context> {
                 &mut self.context

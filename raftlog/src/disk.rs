@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base::Instant;
-use executor::{AlignedBuf, Haste, LogFile, LogSync};
+use executor::{AlignedBuf, FillRate, LogFile, LogSync};
 
 const SUFFIX: &str = ".raftlog";
 const PROBE: &str = "probe.tmp";
@@ -32,7 +32,7 @@ pub trait Disk {
     /// Lists the names of all files in the directory.
     fn list(&self) -> impl Future<Output = io::Result<Vec<String>>>;
     /// Creates a file of `len` zero bytes, and syncs both the file and the directory.
-    fn create(&self, name: &str, len: u64, haste: Haste) -> impl Future<Output = io::Result<Self::File>>;
+    fn create(&self, name: &str, len: u64, haste: FillRate) -> impl Future<Output = io::Result<Self::File>>;
     /// Opens a file.
     fn open(&self, name: &str) -> impl Future<Output = io::Result<Self::File>>;
     /// Removes a file.
@@ -132,7 +132,7 @@ impl Disk for LogFiles {
         executor::fs::read_dir(&self.dir).await
     }
 
-    async fn create(&self, name: &str, len: u64, haste: Haste) -> io::Result<SegmentFile> {
+    async fn create(&self, name: &str, len: u64, haste: FillRate) -> io::Result<SegmentFile> {
         LogFile::create_with(&self.dir.join(name), len, self.sync, haste).await.map(|file| self.segment(file))
     }
 

@@ -8,7 +8,7 @@
 use std::io;
 
 use base::RegionId;
-use executor::Haste;
+use executor::FillRate;
 
 use super::block::Flags;
 use super::record::Record;
@@ -263,7 +263,7 @@ impl<D: Disk> RaftLog<D> {
                 drop(segment);
                 self.disk.remove(&name).await.map_err(|error| self.fail(&error.to_string()))?;
             } else if missing {
-                match self.create_file(self.config.segment_bytes, Haste::Ahead).await {
+                match self.create_file(self.config.segment_bytes, FillRate::Throttled).await {
                     Ok(segment) => self.state.borrow_mut().free.push(segment),
                     Err(error) if is_full(&error) => {
                         stats.disk_full = true;

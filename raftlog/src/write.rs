@@ -8,7 +8,7 @@ use std::task::{Poll, Waker};
 
 use base::{Instant, PeerId, RegionId};
 use bytes::Bytes;
-use executor::{AlignedBuf, Haste};
+use executor::{AlignedBuf, FillRate};
 
 use super::block::{self, Flags, Header, UNIT};
 use super::record::{self, LogEffect, LogEntry};
@@ -456,7 +456,7 @@ impl<D: Disk> RaftLog<D> {
     }
 
     async fn allocate_file(&self, units: u32, reserve: Reserve) -> Result<Segment<D::File>, LogError> {
-        let error = match self.create_file(u64::from(units) * UNIT as u64, Haste::Now).await {
+        let error = match self.create_file(u64::from(units) * UNIT as u64, FillRate::Full).await {
             Ok(segment) => return Ok(segment),
             Err(error) => error,
         };
@@ -474,7 +474,7 @@ impl<D: Disk> RaftLog<D> {
         }
     }
 
-    pub(crate) async fn create_file(&self, bytes: u64, haste: Haste) -> io::Result<Segment<D::File>> {
+    pub(crate) async fn create_file(&self, bytes: u64, haste: FillRate) -> io::Result<Segment<D::File>> {
         let name = {
             let mut state = self.state.borrow_mut();
             state.next_name += 1;

@@ -52,8 +52,7 @@ pub enum CfName {
 }
 
 impl CfName {
-    //RENAME on_wire wire_name
-    fn on_wire(self) -> &'static str {
+    fn wire_name(self) -> &'static str {
         match self {
             CfName::Default => "",
             CfName::Lock => "lock",

@@ -32,8 +32,7 @@ pub struct RaftConfig {
     /// Bytes of applied entries to cache for lagging followers. A group with one peer caches none.
     pub cache_bytes: usize,
     /// For tests: panic if the leader commits entries that this peer acknowledged and then lost.
-    //RENAME halts_on_loss panic_on_log_loss
-    pub halts_on_loss: bool,
+    pub panic_on_log_loss: bool,
 }
 
 impl Default for RaftConfig {
@@ -50,7 +49,7 @@ impl Default for RaftConfig {
             proposals_max: 16 << 10,
             reads_max: 4 << 10,
             cache_bytes: 1 << 20,
-            halts_on_loss: false,
+            panic_on_log_loss: false,
         }
     }
 }
@@ -71,13 +70,12 @@ impl RaftConfig {
             proposals_max: prng.range(1, 1000) as usize,
             reads_max: prng.range(1, 100) as usize,
             cache_bytes: prng.range(0, 16 << 10) as usize,
-            halts_on_loss: false,
+            panic_on_log_loss: false,
         }
     }
 
     /// Returns the half-open range of election timeouts, in ticks.
-    //RENAME patience_ticks election_timeout_range
-    pub(crate) fn patience_ticks(&self) -> (usize, usize) {
+    pub(crate) fn election_timeout_range(&self) -> (usize, usize) {
         let (low, high) = (self.election_ticks as usize, 2 * self.election_ticks as usize);
         (low + (self.election_margin_ticks as usize).min((high - low) / 2), high)
     }

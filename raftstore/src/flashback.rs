@@ -26,8 +26,7 @@ pub fn finish(region: &Region) -> Region {
 /// Runs when a command is applied, so it must be deterministic.
 ///
 /// Follows `check_flashback_state` of TiKV 8.5.
-//RENAME takes accepts
-pub fn takes(region: &Region, kind: CommandKind, flags: u64) -> bool {
+pub fn accepts(region: &Region, kind: CommandKind, flags: u64) -> bool {
     match kind {
         CommandKind::Admin(AdminCmdType::PrepareFlashback | AdminCmdType::FinishFlashback) => true,
         // The source is already frozen and cannot apply PrepareFlashback. It joins the flashback by merging.

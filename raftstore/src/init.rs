@@ -38,33 +38,30 @@ pub struct PeerInit {
     /// Ticks during which the peer ignores vote requests and [`Input::Campaign`](crate::Input::Campaign), because it
     /// may have granted a lease before it stopped. Set it to the longest lease. Sole voters and leader transfers are
     /// exempt.
-    //RENAME quiet_ticks no_vote_ticks
-    pub quiet_ticks: u32,
+    pub no_vote_ticks: u32,
     /// Election timeouts are derived from this seed, the peer id and the term.
     pub seed: u64,
 }
 
 impl PeerInit {
     /// Returns the initial state of a peer of a region created by bootstrap or split.
-    //RENAME first for_new_region
-    pub fn first(region: metapb::Region, peer: metapb::Peer) -> PeerInit {
+    pub fn for_new_region(region: metapb::Region, peer: metapb::Peer) -> PeerInit {
         let start = LogPosition { index: RAFT_INIT_LOG_INDEX, term: RAFT_INIT_LOG_TERM };
         PeerInit {
             region,
             peer,
-            hard_state: first_hard_state(),
+            hard_state: initial_hard_state(),
             truncated: start,
             applied: start,
             entries: Vec::new(),
-            quiet_ticks: 0,
+            no_vote_ticks: 0,
             seed: 0,
         }
     }
 }
 
 /// Returns the hard state of every peer of a new region.
-//RENAME first_hard_state initial_hard_state
-pub fn first_hard_state() -> HardState {
+pub fn initial_hard_state() -> HardState {
     HardState { term: RAFT_INIT_LOG_TERM, vote: 0, commit: RAFT_INIT_LOG_INDEX }
 }
 
@@ -151,7 +148,7 @@ impl PeerInit {
             _ => self.applied,
         };
         entries.retain(|entry| entry.index > start.index);
-        self.check_chain(start, &entries)?;
+        self.check_contiguous(start, &entries)?;
 
         let last = entries.last().map_or(start.index, |entry| entry.index);
         let commit = self.hard_state.commit.max(self.applied.index);
@@ -164,8 +161,7 @@ impl PeerInit {
         Ok(LogView::new(self.hard_state, conf_state(&self.region), runs, start.index, entries))
     }
 
-    //RENAME check_chain check_contiguous
-    fn check_chain(&self, start: LogPosition, entries: &[Entry]) -> Result<(), InitError> {
+    fn check_contiguous(&self, start: LogPosition, entries: &[Entry]) -> Result<(), InitError> {
         let mut previous = start;
         for entry in entries {
             if entry.index != previous.index + 1 {
@@ -188,7 +184,7 @@ mod tests {
     fn init() -> PeerInit {
         let peer = metapb::Peer { id: 2, store_id: 1, ..Default::default() };
         let region = metapb::Region { id: 1, peers: vec![peer], ..Default::default() };
-        PeerInit::first(region, peer)
+        PeerInit::for_new_region(region, peer)
     }
 
     fn entries(range: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {

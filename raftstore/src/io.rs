@@ -138,8 +138,7 @@ pub enum Effect {
         index: u64,
     },
     /// A follower needs entries that the log no longer holds.
-    //RENAME SnapshotWanted SnapshotNeeded
-    SnapshotWanted {
+    SnapshotNeeded {
         /// The follower.
         to: PeerId,
     },

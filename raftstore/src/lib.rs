@@ -8,7 +8,7 @@
 //!
 //! Only this crate depends on raft-rs 0.7. Its messages come from the local `raft-proto` crate, which uses `Bytes`
 //! instead of `Vec<u8>`. [`command::encode_write`] encodes an entry once. raft-rs's log, the entry cache,
-//! [`Effect::Persist`], [`Effect::Send`] and [`Effect::Apply`] then share that buffer. It is copied only into the log
+//! [`Effect::Persist`], [`Effect::SendConnection`] and [`Effect::Apply`] then share that buffer. It is copied only into the log
 //! block, each follower's frame and the engine's write batch. A follower slices entries out of the received frame.
 
 pub mod command;
@@ -30,7 +30,7 @@ mod validate;
 
 pub use config::RaftConfig;
 pub use init::{
-    InitError, LogPosition, PeerInit, RAFT_INIT_LOG_INDEX, RAFT_INIT_LOG_TERM, conf_state, first_hard_state,
+    InitError, LogPosition, PeerInit, RAFT_INIT_LOG_INDEX, RAFT_INIT_LOG_TERM, conf_state, initial_hard_state,
 };
 pub use io::{Committed, Effect, Input, RejectReason, Role, RoleKind};
 pub use peer::{Peer, PeerLoad, is_transfer, read_context};

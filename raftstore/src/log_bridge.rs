@@ -19,12 +19,12 @@ impl Drain for Bridge {
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
         match record.level() {
             Level::Critical | Level::Error => {
-                tracing::error!(target: "raft", "{}", text(record, values))
+                tracing::error!(target: "raft", "{}", format_record(record, values))
             }
-            Level::Warning => tracing::warn!(target: "raft", "{}", text(record, values)),
-            Level::Info => tracing::debug!(target: "raft", "{}", text(record, values)),
+            Level::Warning => tracing::warn!(target: "raft", "{}", format_record(record, values)),
+            Level::Info => tracing::debug!(target: "raft", "{}", format_record(record, values)),
             Level::Debug | Level::Trace => {
-                tracing::trace!(target: "raft", "{}", text(record, values))
+                tracing::trace!(target: "raft", "{}", format_record(record, values))
             }
         }
         Ok(())
@@ -32,8 +32,7 @@ impl Drain for Bridge {
 }
 
 /// Formats the message and its key-value pairs as one line. Called only if the event is enabled.
-//RENAME text format_record
-fn text(record: &Record<'_>, values: &OwnedKVList) -> String {
+fn format_record(record: &Record<'_>, values: &OwnedKVList) -> String {
     let mut line = Line(record.msg().to_string());
     // Writing into a String does not fail.
     let _ = record.kv().serialize(record, &mut line);
@@ -55,15 +54,14 @@ mod tests {
     use super::*;
     use std::sync::{Arc, Mutex};
 
-    //RENAME Keep Capture
-    struct Keep(Arc<Mutex<String>>);
+    struct Capture(Arc<Mutex<String>>);
 
-    impl Drain for Keep {
+    impl Drain for Capture {
         type Ok = ();
         type Err = Never;
 
         fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
-            *self.0.lock().expect("one thread") = text(record, values);
+            *self.0.lock().expect("one thread") = format_record(record, values);
             Ok(())
         }
     }
@@ -71,7 +69,7 @@ mod tests {
     #[test]
     fn a_record_becomes_one_line_with_its_pairs() {
         let captured = Arc::new(Mutex::new(String::new()));
-        let logger = slog::Logger::root(Keep(captured.clone()), slog::o!("raft_id" => 7));
+        let logger = slog::Logger::root(Capture(captured.clone()), slog::o!("raft_id" => 7));
         slog::warn!(logger, "stepped down from {}", "lead"; "term" => 9);
         assert_eq!(*captured.lock().expect("one thread"), "stepped down from lead term=9 raft_id=7");
     }

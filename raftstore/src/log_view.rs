@@ -18,8 +18,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 
 /// Maximum pending fetches, and pending snapshot requests. raft-rs retries others at the next heartbeat response.
-//RENAME WANTED_MAX PENDING_MAX
-const WANTED_MAX: usize = 8;
+const PENDING_MAX: usize = 8;
 /// Maximum raft-rs calls that wait for one fetch. Further calls are repeats and are dropped.
 const WAITERS_MAX: usize = 8;
 
@@ -34,8 +33,7 @@ pub(crate) struct TermRun {
 
 /// The range `[low, high)` of uncached entries that a follower needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Range FetchRange
-pub(crate) struct Range {
+pub(crate) struct FetchRange {
     /// First index, inclusive.
     pub(crate) low: u64,
     /// End index, exclusive.
@@ -45,11 +43,9 @@ pub(crate) struct Range {
 }
 
 #[derive(Debug)]
-//RENAME Wanted PendingFetch
-struct Wanted {
-    range: Range,
-    //RENAME told is_issued
-    told: bool,
+struct PendingFetch {
+    range: FetchRange,
+    is_issued: bool,
     waiters: Vec<GetEntriesContext>,
 }
 
@@ -66,10 +62,8 @@ pub(crate) struct LogView {
     cache: VecDeque<(Entry, u32)>,
     cache_bytes: usize,
     fetched: Vec<Entry>,
-    //RENAME wanted pending_fetches
-    wanted: RefCell<Vec<Wanted>>,
-    //RENAME snapshot_wanted snapshot_requests
-    snapshot_wanted: RefCell<Vec<u64>>,
+    pending_fetches: RefCell<Vec<PendingFetch>>,
+    snapshot_requests: RefCell<Vec<u64>>,
 }
 
 impl LogView {
@@ -93,8 +87,8 @@ impl LogView {
             cache: VecDeque::new(),
             cache_bytes: 0,
             fetched: Vec::new(),
-            wanted: RefCell::default(),
-            snapshot_wanted: RefCell::default(),
+            pending_fetches: RefCell::default(),
+            snapshot_requests: RefCell::default(),
         };
         view.append(entries);
         view
@@ -124,7 +118,7 @@ impl LogView {
             self.truncated,
             self.last
         );
-        self.cut(first);
+        self.truncate_suffix(first);
         for entry in entries {
             assert_eq!(entry.index, self.last + 1, "entries must be contiguous");
             if self.runs.back().is_none_or(|run| run.term != entry.term) {
@@ -138,8 +132,7 @@ impl LogView {
     }
 
     /// Removes all entries from index `from` on.
-    //RENAME cut truncate_suffix
-    fn cut(&mut self, from: u64) {
+    fn truncate_suffix(&mut self, from: u64) {
         while self.last >= from {
             self.last -= 1;
             if let Some((_, size)) = self.cache.pop_back() {
@@ -153,8 +146,7 @@ impl LogView {
     }
 
     /// Removes all entries up to and including `index`, and keeps the term of `index`.
-    //RENAME truncate compact_to
-    pub(crate) fn truncate(&mut self, index: u64) {
+    pub(crate) fn compact_to(&mut self, index: u64) {
         if index <= self.truncated {
             return;
         }
@@ -193,30 +185,27 @@ impl LogView {
     }
 
     /// Returns the ranges requested since the last call.
-    //RENAME take_wanted take_new_fetches
-    pub(crate) fn take_wanted(&mut self) -> Vec<Range> {
+    pub(crate) fn take_new_fetches(&mut self) -> Vec<FetchRange> {
         let mut new = Vec::new();
-        for pending in self.wanted.get_mut().iter_mut().filter(|pending| !pending.told) {
-            pending.told = true;
+        for pending in self.pending_fetches.get_mut().iter_mut().filter(|pending| !pending.is_issued) {
+            pending.is_issued = true;
             new.push(pending.range);
         }
         new
     }
 
     /// Returns the peers that came to need a snapshot since the last call.
-    //RENAME take_snapshot_wanted take_snapshot_requests
-    pub(crate) fn take_snapshot_wanted(&mut self) -> Vec<u64> {
-        std::mem::take(self.snapshot_wanted.get_mut())
+    pub(crate) fn take_snapshot_requests(&mut self) -> Vec<u64> {
+        std::mem::take(self.snapshot_requests.get_mut())
     }
 
     /// Stores the result of a fetch, and returns the raft-rs calls that waited for it.
     ///
     /// The entries are kept until [`LogView::drop_fetched`]. Entries that were overwritten or compacted meanwhile are
     /// dropped. If none remain, the waiters request the range again.
-    //RENAME fetched on_fetched
-    pub(crate) fn fetched(&mut self, low: u64, entries: Vec<Entry>) -> Vec<GetEntriesContext> {
-        let pending = self.wanted.get_mut();
-        let Some(at) = pending.iter().position(|pending| pending.range.low == low && pending.told) else {
+    pub(crate) fn on_fetched(&mut self, low: u64, entries: Vec<Entry>) -> Vec<GetEntriesContext> {
+        let pending = self.pending_fetches.get_mut();
+        let Some(at) = pending.iter().position(|pending| pending.range.low == low && pending.is_issued) else {
             return Vec::new();
         };
         let pending = pending.remove(at);
@@ -237,22 +226,20 @@ impl LogView {
         self.fetched = Vec::new();
     }
 
-    //RENAME want request_fetch
-    fn want(&self, range: Range, waiter: GetEntriesContext) {
-        let mut fetches = self.wanted.borrow_mut();
+    fn request_fetch(&self, range: FetchRange, waiter: GetEntriesContext) {
+        let mut fetches = self.pending_fetches.borrow_mut();
         if let Some(pending) = fetches.iter_mut().find(|pending| pending.range.low == range.low) {
             if pending.waiters.len() < WAITERS_MAX {
                 pending.waiters.push(waiter);
             }
-        } else if fetches.len() < WANTED_MAX {
-            fetches.push(Wanted { range, told: false, waiters: vec![waiter] });
+        } else if fetches.len() < PENDING_MAX {
+            fetches.push(PendingFetch { range, is_issued: false, waiters: vec![waiter] });
         }
     }
 }
 
 /// Returns the longest prefix of `entries` within `max_bytes`, and at least one entry.
-//RENAME limited limit_size
-fn limited<'a>(entries: impl Iterator<Item = (&'a Entry, u64)>, max_bytes: u64) -> Vec<Entry> {
+fn limit_size<'a>(entries: impl Iterator<Item = (&'a Entry, u64)>, max_bytes: u64) -> Vec<Entry> {
     let mut sum = 0u64;
     entries
         .take_while(|(_, size)| {
@@ -284,17 +271,17 @@ impl Storage for LogView {
         if low >= self.cache_first() {
             let skip = (low - self.cache_first()) as usize;
             let found = self.cache.iter().skip(skip).take((high - low) as usize);
-            return Ok(limited(found.map(|(entry, size)| (entry, u64::from(*size))), max_bytes));
+            return Ok(limit_size(found.map(|(entry, size)| (entry, u64::from(*size))), max_bytes));
         }
         if let Some(at) = self.fetched.iter().position(|entry| entry.index == low) {
             let found = self.fetched[at..].iter().take((high - low) as usize);
-            return Ok(limited(found.map(|entry| (entry, entry.encoded_len() as u64)), max_bytes));
+            return Ok(limit_size(found.map(|entry| (entry, entry.encoded_len() as u64)), max_bytes));
         }
         if !context.can_async() {
             return Err(Error::Store(StorageError::Unavailable));
         }
         let high = high.min(self.cache_first());
-        self.want(Range { low, high, max_bytes }, context);
+        self.request_fetch(FetchRange { low, high, max_bytes }, context);
         Err(Error::Store(StorageError::LogTemporarilyUnavailable))
     }
 
@@ -317,8 +304,8 @@ impl Storage for LogView {
     }
 
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let mut requests = self.snapshot_wanted.borrow_mut();
-        if !requests.contains(&to) && requests.len() < WANTED_MAX {
+        let mut requests = self.snapshot_requests.borrow_mut();
+        if !requests.contains(&to) && requests.len() < PENDING_MAX {
             requests.push(to);
         }
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))

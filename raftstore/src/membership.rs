@@ -71,7 +71,7 @@ pub fn change_peers(region: &Region, changes: &[ChangePeerRequest]) -> Result<Re
         (false, []) => return Err(ChangeError::NotJoint(region.id)),
         (true, _) => return Err(ChangeError::Joint(region.id)),
         (false, _) => {
-            enter(&mut next, changes)?;
+            apply_changes(&mut next, changes)?;
             changes.len() as u64
         }
     };
@@ -116,8 +116,7 @@ fn leave_joint(region: &mut Region) -> u64 {
     changed
 }
 
-//RENAME enter apply_changes
-fn enter(region: &mut Region, changes: &[ChangePeerRequest]) -> Result<(), ChangeError> {
+fn apply_changes(region: &mut Region, changes: &[ChangePeerRequest]) -> Result<(), ChangeError> {
     let joint = changes.len() > 1;
     let mut seen = BTreeSet::new();
     for change in changes {

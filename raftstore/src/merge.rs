@@ -8,8 +8,7 @@ use proto::metapb::{Region, RegionEpoch};
 pub enum MergeError {
     /// The regions are not adjacent.
     #[error("regions {source_id} and {target_id} are not adjacent")]
-    //RENAME NotNeighbours NotAdjacent
-    NotNeighbours {
+    NotAdjacent {
         /// The source region.
         source_id: u64,
         /// The target region.
@@ -46,7 +45,7 @@ pub fn commit(source: &Region, target: &Region) -> Result<Region, MergeError> {
     } else if !target.end_key.is_empty() && target.end_key == source.start_key {
         merged.end_key = source.end_key.clone();
     } else {
-        return Err(MergeError::NotNeighbours { source_id: source.id, target_id: target.id });
+        return Err(MergeError::NotAdjacent { source_id: source.id, target_id: target.id });
     }
     Ok(merged)
 }

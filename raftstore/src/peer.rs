@@ -22,8 +22,8 @@ use crate::init::{InitError, PeerInit, conf_state};
 use crate::io::{Effect, Input, RejectReason, Role, RoleKind};
 use crate::log_view::LogView;
 use crate::proposals::Proposals;
-use crate::send_order::Outstanding;
-use crate::validate::{self, Bounds, Refusal};
+use crate::send_order::PendingPersists;
+use crate::validate::{self, Bounds, MessageError};
 use base::hash;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
@@ -41,33 +41,27 @@ pub struct Peer {
     region: metapb::Region,
     peer: metapb::Peer,
     seed: u64,
-    //RENAME quiet_ticks no_vote_ticks
-    quiet_ticks: u32,
+    no_vote_ticks: u32,
     /// The peer is being removed: it votes and acknowledges appends, but never campaigns.
     is_retired: bool,
     effects: VecDeque<Effect>,
     role: Role,
     proposals: Proposals,
-    //RENAME outstanding pending_persists
-    outstanding: Outstanding,
+    pending_persists: PendingPersists,
     /// The hard state of the last `Persist`, or the recovered one.
     hard_state: HardState,
     /// The last index and size of each unfinished `Apply`.
     applying: VecDeque<(u64, usize)>,
     applying_bytes: usize,
     /// The last index emitted in an `Apply`.
-    //RENAME handed_out last_applying_index
-    handed_out: u64,
+    last_applying_index: u64,
     loss_reported: bool,
     /// The number of ReadIndex requests received from other peers while leader.
-    //RENAME questions_taken read_index_seq
-    questions_taken: u64,
+    read_index_seq: u64,
     /// Whether another peer sent a ReadIndex request in this term.
-    //RENAME others_read has_follower_reads
-    others_read: bool,
+    has_follower_reads: bool,
     /// The highest commit index sent to other peers.
-    //RENAME told_commit sent_commit
-    told_commit: u64,
+    sent_commit: u64,
 }
 
 impl Peer {
@@ -88,20 +82,20 @@ impl Peer {
             region: init.region,
             peer: init.peer,
             seed: init.seed,
-            quiet_ticks: init.quiet_ticks,
+            no_vote_ticks: init.no_vote_ticks,
             is_retired: false,
             effects: VecDeque::new(),
             role,
             proposals: Proposals::default(),
-            outstanding: Outstanding::default(),
+            pending_persists: PendingPersists::default(),
             hard_state: recovered,
             applying: VecDeque::new(),
             applying_bytes: 0,
-            handed_out: init.applied.index,
+            last_applying_index: init.applied.index,
             loss_reported: false,
-            questions_taken: 0,
-            others_read: false,
-            told_commit: 0,
+            read_index_seq: 0,
+            has_follower_reads: false,
+            sent_commit: 0,
         })
     }
 
@@ -133,7 +127,7 @@ impl Peer {
     /// Returns the next effect of the inputs so far, or `None` if there are no more.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         if self.effects.is_empty() {
-            self.collect();
+            self.collect_effects();
         }
         self.effects.pop_front()
     }
@@ -146,7 +140,7 @@ impl Peer {
     }
 
     fn tick(&mut self) {
-        self.quiet_ticks = self.quiet_ticks.saturating_sub(1);
+        self.no_vote_ticks = self.no_vote_ticks.saturating_sub(1);
         if !self.may_campaign() {
             return;
         }
@@ -165,7 +159,7 @@ impl Peer {
     /// alike. They campaign two ticks apart, which avoids split votes. The first campaigns one tick after the others
     /// become free to vote. A peer without a leader, such as a failed candidate, uses a pseudo-random timeout.
     fn election_timeout(&self) -> usize {
-        let (low, high) = self.config.patience_ticks();
+        let (low, high) = self.config.election_timeout_range();
         let raft = &self.node.raft;
         if raft.leader_id == raft::INVALID_ID {
             let draw = hash::fold(hash::fold(self.seed, self.peer.id), raft.term);
@@ -185,7 +179,7 @@ impl Peer {
     }
 
     fn campaign(&mut self) {
-        let must_wait = self.quiet_ticks > 0 && !self.is_sole_voter();
+        let must_wait = self.no_vote_ticks > 0 && !self.is_sole_voter();
         if !self.is_leader() && !must_wait && !self.is_retired && self.may_campaign() && self.node.raft.promotable() {
             self.node.campaign().expect("MsgHup is always accepted");
         }
@@ -194,11 +188,11 @@ impl Peer {
     fn step(&mut self, mut message: Message) {
         let bounds = Bounds { id: self.peer.id, last_index: self.node.raft.raft_log.last_index() };
         if let Err(error) = validate::check(&message, bounds) {
-            return self.refused(&message, error);
+            return self.on_invalid_message(&message, error);
         }
         match message.msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if self.quiet_ticks > 0 && !self.is_sole_voter() && !is_transfer(&message) =>
+                if self.no_vote_ticks > 0 && !self.is_sole_voter() && !is_transfer(&message) =>
             {
                 return;
             }
@@ -208,7 +202,7 @@ impl Peer {
             {
                 return;
             }
-            MessageType::MsgReadIndex if self.is_leader() => self.rename_question(&mut message),
+            MessageType::MsgReadIndex if self.is_leader() => self.make_read_context_unique(&mut message),
             MessageType::MsgAppend if self.applying_bytes > self.config.applying_bytes_max => {
                 // The response still reports the matched index, and the leader retries after its next heartbeat.
                 message.entries.clear();
@@ -224,26 +218,24 @@ impl Peer {
     /// A retried or duplicated request repeats its context, possibly after the first was completed. raft-rs would count
     /// late acks of the first for the second, and for all the leader's reads in between, which would grant a false
     /// lease.
-    //RENAME rename_question make_read_context_unique
-    fn rename_question(&mut self, message: &mut Message) {
-        self.questions_taken += 1;
-        self.others_read = true;
+    fn make_read_context_unique(&mut self, message: &mut Message) {
+        self.read_index_seq += 1;
+        self.has_follower_reads = true;
         if let Some(entry) = message.entries.first_mut() {
             let mut context = BytesMut::from(&entry.data[..]);
-            context.put_u64(self.questions_taken);
+            context.put_u64(self.read_index_seq);
             entry.data = context.freeze();
         }
     }
 
     /// Logs a dropped message. Only data loss is logged as an error, and only once, so that a sender cannot flood the
     /// log.
-    //RENAME refused on_invalid_message
-    fn refused(&mut self, message: &Message, error: Refusal) {
+    fn on_invalid_message(&mut self, message: &Message, error: MessageError) {
         let (region, peer, from) = (self.region.id, self.peer.id, message.from);
-        if error == Refusal::Lost && !self.loss_reported {
+        if error == MessageError::LogLost && !self.loss_reported {
             self.loss_reported = true;
             assert!(
-                !self.config.halts_on_loss,
+                !self.config.panic_on_log_loss,
                 "region {region}: peer {peer} lost entries up to {} that it had acknowledged to leader {from}",
                 message.commit
             );
@@ -253,7 +245,7 @@ impl Peer {
     }
 
     fn propose(&mut self, id: u64, entry: Entry) {
-        if let Err(reason) = self.may_propose() {
+        if let Err(reason) = self.check_propose() {
             return self.reject(id, reason);
         }
         let message = Message {
@@ -271,8 +263,7 @@ impl Peer {
         }
     }
 
-    //RENAME may_propose check_propose
-    fn may_propose(&self) -> Result<(), RejectReason> {
+    fn check_propose(&self) -> Result<(), RejectReason> {
         if !self.is_leader() {
             Err(RejectReason::NotLeader { leader: self.leader() })
         } else if self.node.raft.lead_transferee.is_some() {
@@ -302,13 +293,17 @@ impl Peer {
     }
 
     fn persisted(&mut self, number: u64) {
-        if let Some(number) = self.outstanding.persisted(number) {
+        if let Some(number) = self.pending_persists.persisted(number) {
             self.node.on_persist_ready(number);
         }
     }
 
     fn applied_to(&mut self, index: u64) {
-        assert!(index <= self.handed_out, "applied up to {index}, but the last Apply ended at {}", self.handed_out);
+        assert!(
+            index <= self.last_applying_index,
+            "applied up to {index}, but the last Apply ended at {}",
+            self.last_applying_index
+        );
         if index <= self.applied() {
             return;
         }
@@ -317,7 +312,7 @@ impl Peer {
             self.applying_bytes -= bytes;
         }
         self.node.advance_apply_to(index);
-        self.trim(self.cache_bytes());
+        self.evict_entry_cache(self.cache_bytes());
     }
 
     fn cache_bytes(&self) -> usize {
@@ -354,7 +349,7 @@ impl Peer {
     }
 
     fn fetched(&mut self, low: u64, entries: Vec<Entry>) {
-        for waiter in self.node.mut_store().fetched(low, entries) {
+        for waiter in self.node.mut_store().on_fetched(low, entries) {
             self.node.on_entries_fetched(waiter);
         }
         self.node.mut_store().drop_fetched();
@@ -362,7 +357,7 @@ impl Peer {
 
     fn compacted(&mut self, index: u64) {
         assert!(index <= self.applied(), "compacting up to {index}, applied is {}", self.applied());
-        self.node.mut_store().truncate(index);
+        self.node.mut_store().compact_to(index);
     }
 
     fn reject(&mut self, id: u64, reason: RejectReason) {

@@ -32,8 +32,7 @@ impl Proposals {
     /// Returns the id of the proposal that became `entry`, and calls `stale` for each proposal that `entry` rules out.
     ///
     /// Takes constant time per proposal: terms never decrease along the queue, so stale proposals are at its front.
-    //RENAME applied on_apply
-    pub(crate) fn applied(&mut self, entry: &Entry, mut stale: impl FnMut(u64)) -> Option<u64> {
+    pub(crate) fn on_apply(&mut self, entry: &Entry, mut stale: impl FnMut(u64)) -> Option<u64> {
         while self.pending.front().is_some_and(|first| first.term < entry.term) {
             stale(self.pending.pop_front().expect("checked above").id);
         }
@@ -63,7 +62,7 @@ mod tests {
     fn apply(proposals: &mut Proposals, index: u64, term: u64) -> (Option<u64>, Vec<u64>) {
         let mut stale = Vec::new();
         let entry = Entry { index, term, ..Default::default() };
-        let done = proposals.applied(&entry, |id| stale.push(id));
+        let done = proposals.on_apply(&entry, |id| stale.push(id));
         (done, stale)
     }
 

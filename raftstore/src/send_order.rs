@@ -14,8 +14,7 @@ use std::collections::VecDeque;
 
 /// The `Persist`s that are not durable yet.
 #[derive(Debug, Default)]
-//RENAME Outstanding PendingPersists
-pub(crate) struct Outstanding {
+pub(crate) struct PendingPersists {
     numbers: VecDeque<u64>,
     /// The last pending `Persist` that changed the term or vote.
     vote: Option<u64>,
@@ -23,13 +22,12 @@ pub(crate) struct Outstanding {
     last_ready: u64,
 }
 
-impl Outstanding {
+impl PendingPersists {
     pub(crate) fn len(&self) -> usize {
         self.numbers.len()
     }
 
-    //RENAME begin push
-    pub(crate) fn begin(&mut self, number: u64, vote_changed: bool) {
+    pub(crate) fn push(&mut self, number: u64, vote_changed: bool) {
         self.numbers.push_back(number);
         if vote_changed {
             self.vote = Some(number);
@@ -60,8 +58,7 @@ impl Outstanding {
     }
 
     /// Records a `Ready`, and returns its number if no `Persist` is pending.
-    //RENAME nothing_to_wait_for on_ready
-    pub(crate) fn nothing_to_wait_for(&mut self, ready: u64) -> Option<u64> {
+    pub(crate) fn on_ready(&mut self, ready: u64) -> Option<u64> {
         self.last_ready = ready;
         self.numbers.is_empty().then_some(ready)
     }
@@ -70,46 +67,42 @@ impl Outstanding {
 /// Messages grouped by the write that they wait for.
 #[derive(Debug, Default)]
 pub(crate) struct Batches {
-    //RENAME at_once immediate
-    pub(crate) at_once: Vec<Message>,
+    pub(crate) immediate: Vec<Message>,
     pub(crate) after_vote: Vec<Message>,
     pub(crate) after_log: Vec<Message>,
 }
 
 /// Groups messages by their dependency, and keeps their order within each batch.
-//RENAME split_by_promise split_by_dependency
-pub(crate) fn split_by_promise(messages: Vec<Message>, pending: &Outstanding) -> Batches {
+pub(crate) fn split_by_dependency(messages: Vec<Message>, pending: &PendingPersists) -> Batches {
     let mut batches = Batches::default();
     let (vote, log) = (pending.last_vote(), pending.last());
     for message in messages {
-        let batch = match promise(&message) {
-            Promise::Log if log.is_some() => &mut batches.after_log,
-            Promise::Vote if vote.is_some() => &mut batches.after_vote,
-            _ => &mut batches.at_once,
+        let batch = match dependency(&message) {
+            Dependency::Log if log.is_some() => &mut batches.after_log,
+            Dependency::Vote if vote.is_some() => &mut batches.after_vote,
+            _ => &mut batches.immediate,
         };
         batch.push(message);
     }
     batches
 }
 
-//RENAME Promise Dependency
-enum Promise {
+enum Dependency {
     Nothing,
     Vote,
     Log,
 }
 
-//RENAME promise dependency
-fn promise(message: &Message) -> Promise {
+fn dependency(message: &Message) -> Dependency {
     match message.msg_type() {
-        MessageType::MsgAppendResponse if !message.reject => Promise::Log,
+        MessageType::MsgAppendResponse if !message.reject => Dependency::Log,
         MessageType::MsgAppendResponse
         | MessageType::MsgRequestPreVote
         | MessageType::MsgRequestPreVoteResponse
         | MessageType::MsgReadIndex
-        | MessageType::MsgTransferLeader => Promise::Nothing,
-        MessageType::MsgRequestVoteResponse if message.reject => Promise::Nothing,
-        _ => Promise::Vote,
+        | MessageType::MsgTransferLeader => Dependency::Nothing,
+        MessageType::MsgRequestVoteResponse if message.reject => Dependency::Nothing,
+        _ => Dependency::Vote,
     }
 }
 
@@ -119,13 +112,13 @@ mod tests {
 
     #[test]
     fn ready_without_a_write_completes_with_the_last_write() {
-        let mut pending = Outstanding::default();
-        assert_eq!(pending.nothing_to_wait_for(1), Some(1));
-        pending.begin(2, true);
-        assert_eq!(pending.nothing_to_wait_for(2), None);
-        pending.begin(3, false);
-        assert_eq!(pending.nothing_to_wait_for(3), None);
-        assert_eq!(pending.nothing_to_wait_for(4), None);
+        let mut pending = PendingPersists::default();
+        assert_eq!(pending.on_ready(1), Some(1));
+        pending.push(2, true);
+        assert_eq!(pending.on_ready(2), None);
+        pending.push(3, false);
+        assert_eq!(pending.on_ready(3), None);
+        assert_eq!(pending.on_ready(4), None);
         assert_eq!((pending.last_vote(), pending.last()), (Some(2), Some(3)));
         assert_eq!(pending.persisted(1), None);
         assert_eq!(pending.persisted(2), Some(2));

@@ -50,7 +50,7 @@ pub fn decode_apply_state(bytes: &[u8]) -> Result<ApplyState, DecodeError> {
     Ok(ApplyState { applied: LogPosition { index, term }, truncated })
 }
 
-/// Encodes a `RegionLocalState`. `merge` is for [`PeerState::Merging`].
+/// Encodes a `RegionLocalState`. `merge` is for [`PeerState::MergeState`].
 pub fn encode_region_state(state: PeerState, region: &Region, merge: Option<MergeState>) -> Vec<u8> {
     let state = RegionLocalState {
         state: state as i32,

@@ -13,63 +13,59 @@ pub(crate) struct Bounds {
 
 /// Why a message must not reach raft-rs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-//RENAME Refusal MessageError
-pub(crate) enum Refusal {
+pub(crate) enum MessageError {
     /// No correct peer of this group sends such a message.
     #[error("{0}")]
-    //RENAME Dishonest Invalid
-    Dishonest(&'static str),
+    Invalid(&'static str),
     /// The message type is valid, but must not be stepped directly.
     #[error("message type is not accepted from the network")]
-    //RENAME NotHere UnexpectedType
-    NotHere,
+    UnexpectedType,
     /// The leader commits entries that this peer acknowledged and then lost. The peer stays behind until it is
     /// replaced.
     #[error("commit index is beyond the last log index")]
-    //RENAME Lost LogLost
-    Lost,
+    LogLost,
 }
 
 /// Checks a message before it is stepped into raft-rs.
-pub(crate) fn check(message: &Message, bounds: Bounds) -> Result<(), Refusal> {
-    let kind = MessageType::try_from(message.msg_type).map_err(|_| Refusal::Dishonest("unknown type"))?;
+pub(crate) fn check(message: &Message, bounds: Bounds) -> Result<(), MessageError> {
+    let kind = MessageType::try_from(message.msg_type).map_err(|_| MessageError::Invalid("unknown type"))?;
     if message.to != bounds.id {
-        return Err(Refusal::Dishonest("not for this peer"));
+        return Err(MessageError::Invalid("not for this peer"));
     }
     if message.from == 0 || message.from == bounds.id {
-        return Err(Refusal::Dishonest("invalid sender"));
+        return Err(MessageError::Invalid("invalid sender"));
     }
     // Term 0 marks a local message, for which raft-rs skips its term checks.
     if message.term == 0 && kind != MessageType::MsgReadIndex {
-        return Err(Refusal::Dishonest("no term"));
+        return Err(MessageError::Invalid("no term"));
     }
     match kind {
         MessageType::MsgAppend => check_append(message),
-        MessageType::MsgHeartbeat if message.commit > bounds.last_index => Err(Refusal::Lost),
+        MessageType::MsgHeartbeat if message.commit > bounds.last_index => Err(MessageError::LogLost),
         MessageType::MsgAppendResponse if !message.reject && message.index > bounds.last_index => {
-            Err(Refusal::Dishonest("acknowledged index is beyond the last log index"))
+            Err(MessageError::Invalid("acknowledged index is beyond the last log index"))
         }
-        MessageType::MsgReadIndex if message.entries.len() != 1 => Err(Refusal::Dishonest("bad ReadIndex context")),
+        MessageType::MsgReadIndex if message.entries.len() != 1 => Err(MessageError::Invalid("bad ReadIndex context")),
         MessageType::MsgHup
         | MessageType::MsgBeat
         | MessageType::MsgUnreachable
         | MessageType::MsgSnapStatus
         | MessageType::MsgCheckQuorum
-        | MessageType::MsgPropose => Err(Refusal::Dishonest("a local message")),
+        | MessageType::MsgPropose => Err(MessageError::Invalid("a local message")),
         // The shard installs snapshots itself, and a transfer starts with `Input::TransferLeader`.
-        MessageType::MsgSnapshot | MessageType::MsgTransferLeader => Err(Refusal::NotHere),
+        MessageType::MsgSnapshot | MessageType::MsgTransferLeader => Err(MessageError::UnexpectedType),
         _ => Ok(()),
     }
 }
 
-fn check_append(message: &Message) -> Result<(), Refusal> {
+fn check_append(message: &Message) -> Result<(), MessageError> {
     if message.log_term == 0 && message.index != 0 {
-        return Err(Refusal::Dishonest("append has no previous log term"));
+        return Err(MessageError::Invalid("append has no previous log term"));
     }
     let mut previous = (message.index, message.log_term);
     for entry in &message.entries {
         if previous.0.checked_add(1) != Some(entry.index) || entry.term < previous.1 || entry.term > message.term {
-            return Err(Refusal::Dishonest("entries are out of sequence"));
+            return Err(MessageError::Invalid("entries are out of sequence"));
         }
         previous = (entry.index, entry.term);
     }
@@ -97,8 +93,7 @@ mod tests {
 
     type Change = fn(&mut Message);
 
-    //RENAME refused error_after
-    fn refused(kind: MessageType, change: Change) -> Option<Refusal> {
+    fn error_after(kind: MessageType, change: Change) -> Option<MessageError> {
         let mut message = append();
         message.set_msg_type(kind);
         change(&mut message);
@@ -109,7 +104,7 @@ mod tests {
     #[test]
     fn invalid_messages_are_rejected() {
         use MessageType::*;
-        assert_eq!(refused(MsgAppend, |_| {}), None);
+        assert_eq!(error_after(MsgAppend, |_| {}), None);
         let cases: [(MessageType, Change); 14] = [
             (MsgAppend, |m| m.to = 3),
             (MsgAppend, |m| m.from = 0),
@@ -127,14 +122,14 @@ mod tests {
             (MsgPropose, |_| {}),
         ];
         for (kind, change) in cases {
-            assert!(refused(kind, change).is_some(), "{kind:?} passed");
+            assert!(error_after(kind, change).is_some(), "{kind:?} passed");
         }
         assert_eq!(
-            refused(MsgAppend, |m| {
+            error_after(MsgAppend, |m| {
                 m.index = u64::MAX;
                 m.entries.truncate(1);
             }),
-            Some(Refusal::Dishonest("entries are out of sequence"))
+            Some(MessageError::Invalid("entries are out of sequence"))
         );
     }
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use base::{CoreId, RegionId, ShardId};
-use executor::{Class, MailReceiver};
+use executor::{Class, MailboxReceiver};
 use futures_util::future::LocalBoxFuture;
 use proto::rpc::LocalFuture;
 use shard::Tombstones;
@@ -141,7 +141,7 @@ fn raft_client(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &Shard
 }
 
 /// Returns the next message from the coordinator, or `None` if shutdown is requested first.
-async fn receive(commands: &mut MailReceiver<ToCore>) -> Option<ToCore> {
+async fn receive(commands: &mut MailboxReceiver<ToCore>) -> Option<ToCore> {
     use futures_util::FutureExt as _;
     futures_util::select_biased! {
         message = commands.recv().fuse() => message,

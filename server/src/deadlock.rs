@@ -174,7 +174,9 @@ impl Coordinator {
             return;
         }
         match reported_to {
-            Some(DetectorLeader::Local) => detector.graph.borrow_mut().end_wait(wait.txn, wait.holder, &wait.key),
+            Some(DetectorLeader::Local) => {
+                detector.graph.borrow_mut().clean_up_wait_for(wait.txn, wait.holder, &wait.key)
+            }
             Some(DetectorLeader::Remote(_)) => detector.enqueue(Tp::CleanUpWaitFor, &wait),
             None => {}
         }
@@ -340,11 +342,11 @@ impl Coordinator {
                 })
             }
             Tp::CleanUpWaitFor => {
-                self.detector.graph.borrow_mut().end_wait(wait.txn, wait.holder, &wait.key);
+                self.detector.graph.borrow_mut().clean_up_wait_for(wait.txn, wait.holder, &wait.key);
                 None
             }
             Tp::CleanUp => {
-                self.detector.graph.borrow_mut().clean(wait.txn);
+                self.detector.graph.borrow_mut().clean_up(wait.txn);
                 None
             }
         }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::{CoreId, RegionId};
-use executor::{Class, MailReceiver, Task};
+use executor::{Class, MailboxReceiver, Task};
 use proto::deadlock::DeadlockService;
 use service::deadlock::DeadlockHandle;
 use service::{self, Forwarding, TikvService};
@@ -31,7 +31,7 @@ pub(crate) fn start(
     node: &Arc<Node>,
     host: &Rc<CoreHost>,
     coordinator: Option<&Rc<Coordinator>>,
-    mailbox: MailReceiver<CoreMessage>,
+    mailbox: MailboxReceiver<CoreMessage>,
 ) -> Dispatcher {
     let service = TikvService::new(host.clone(), &node.config.shard);
     let max_ts_sync = executor::spawn_local(Class::Foreground, service.clone().keep_max_ts_synced());

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::Engine;
-use executor::{MailReceiver, MailSender};
+use executor::{MailboxReceiver, MailboxSender};
 use shard::{Claim, Tombstones};
 use shard::{CoreMessage, NodeShared};
 
@@ -77,8 +77,8 @@ pub(crate) enum FromCore {
 
 /// The receivers that a core takes when it starts.
 pub(crate) struct CoreStart {
-    pub(crate) commands: MailReceiver<ToCore>,
-    pub(crate) mailbox: MailReceiver<CoreMessage>,
+    pub(crate) commands: MailboxReceiver<ToCore>,
+    pub(crate) mailbox: MailboxReceiver<CoreMessage>,
 }
 
 /// The state that all cores of a node share.
@@ -86,11 +86,11 @@ pub struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) source: Arc<dyn EngineSource>,
     pub(crate) io: executor::Io,
-    pub(crate) mailboxes: Vec<MailSender<CoreMessage>>,
-    pub(crate) to_cores: Vec<MailSender<ToCore>>,
-    pub(crate) to_coordinator: MailSender<FromCore>,
+    pub(crate) mailboxes: Vec<MailboxSender<CoreMessage>>,
+    pub(crate) to_cores: Vec<MailboxSender<ToCore>>,
+    pub(crate) to_coordinator: MailboxSender<FromCore>,
     starts: Mutex<Vec<Option<CoreStart>>>,
-    pub(crate) from_cores: Mutex<Option<MailReceiver<FromCore>>>,
+    pub(crate) from_cores: Mutex<Option<MailboxReceiver<FromCore>>>,
     pub(crate) on_ready: Box<dyn Fn(NodeReady) + Send + Sync>,
     failure: Mutex<Option<String>>,
     pub(crate) connections: Vec<net::ConnectionCounter>,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base::CoreId;
-use executor::MailReceiver;
+use executor::MailboxReceiver;
 use shard::CoreHost;
 
 use crate::dispatch::Dispatcher;
@@ -50,7 +50,7 @@ pub(crate) async fn evict_leaders(host: &CoreHost) {
 
 /// Finishes the RPCs on this core's connections, then waits for the other cores, whose RPCs may need this core's
 /// shards.
-pub(crate) async fn drain(node: &Node, core: CoreId, dispatcher: &Dispatcher, commands: &mut MailReceiver<ToCore>) {
+pub(crate) async fn drain(node: &Node, core: CoreId, dispatcher: &Dispatcher, commands: &mut MailboxReceiver<ToCore>) {
     dispatcher.health.stop();
     let left = dispatcher.server.stop(DRAIN_LIMIT).await;
     if left > 0 {
@@ -64,7 +64,7 @@ pub(crate) async fn drain(node: &Node, core: CoreId, dispatcher: &Dispatcher, co
 
 /// Waits until every core has evicted its leaders or exited. Adds the drained cores to `drained`.
 pub(crate) async fn wait_all_evicted(
-    from_cores: &mut MailReceiver<FromCore>,
+    from_cores: &mut MailboxReceiver<FromCore>,
     drained: &mut BTreeSet<CoreId>,
     cores: usize,
 ) {
@@ -84,7 +84,7 @@ pub(crate) async fn wait_all_evicted(
 
 /// Waits until every core has reported that it has no RPCs in flight.
 pub(crate) async fn wait_all_drained(
-    from_cores: &mut MailReceiver<FromCore>,
+    from_cores: &mut MailboxReceiver<FromCore>,
     drained: &mut BTreeSet<CoreId>,
     cores: usize,
 ) {

@@ -16,7 +16,7 @@ use shard::{CoordinatorMessage, reply};
 /// Metadata key with the target store's `host:port`.
 const FORWARDED_HOST: &str = "tikv-forwarded-host";
 
-static PATHS: OnceLock<net::Paths> = OnceLock::new();
+static PATHS: OnceLock<net::MethodPaths> = OnceLock::new();
 
 /// Wraps one core's service. Calls that name another store of the cluster are forwarded unchanged.
 pub struct Forwarding {
@@ -62,7 +62,7 @@ fn forwarded_host(cx: &CallContext) -> Option<String> {
 }
 
 fn path_of(method: &str) -> Result<&'static str, Status> {
-    let paths = PATHS.get_or_init(|| net::Paths::new(&[(tikvpb::TIKV_NAME, tikvpb::TIKV_METHODS)]));
+    let paths = PATHS.get_or_init(|| net::MethodPaths::new(&[(tikvpb::TIKV_NAME, tikvpb::TIKV_METHODS)]));
     paths.find(tikvpb::TIKV_NAME, method).ok_or_else(|| Status::no_method(tikvpb::TIKV_NAME, method))
 }
 
@@ -80,7 +80,9 @@ impl Service for Forwarding {
         let (stores, method) = (self.stores.clone(), method.to_owned());
         Box::pin(async move {
             match stores.channel_to(&address).await? {
-                Some(channel) => channel.unary(path_of(&method)?, net::onward(&cx, FORWARDED_HOST), request).await,
+                Some(channel) => {
+                    channel.unary(path_of(&method)?, net::forwarded_context(&cx, FORWARDED_HOST), request).await
+                }
                 None => ServiceHandle(stores.service.clone()).unary(&method, cx, request).await,
             }
         })
@@ -98,7 +100,8 @@ impl Service for Forwarding {
         Box::pin(async move {
             match stores.channel_to(&address).await? {
                 Some(channel) => {
-                    let streams = channel.stream(path_of(&method)?, net::onward(&cx, FORWARDED_HOST)).await?;
+                    let streams =
+                        channel.stream(path_of(&method)?, net::forwarded_context(&cx, FORWARDED_HOST)).await?;
                     net::relay(streams, inbound, outbound).await
                 }
                 None => ServiceHandle(stores.service.clone()).stream(&method, cx, inbound, outbound).await,

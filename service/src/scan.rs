@@ -74,7 +74,7 @@ impl Request {
                     if step == Step::Done || scan.bytes() >= enough {
                         return Ok::<_, ReadError>((scan, step));
                     }
-                    executor::give_way();
+                    executor::yield_cpu();
                 }
                 Ok((scan, Step::More))
             };
@@ -146,7 +146,7 @@ impl Scanner for LockScan {
     }
 
     fn bytes(&self) -> u64 {
-        self.held() as u64 * LOCK_BYTES
+        self.buffered() as u64 * LOCK_BYTES
     }
 
     fn stepped(&self) -> u64 {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mvcc::txn::Fates;
+use mvcc::txn::TxnStatusCache;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 use proto::{kvrpcpb, shallow};
 
@@ -30,7 +30,7 @@ pub struct TikvService {
     pub(crate) waiters: Rc<WaiterManager>,
     pub(crate) stale_reads: StaleReads,
     /// The transaction statuses received through `BroadcastTxnStatus`, if any.
-    pub(crate) txn_statuses: RefCell<Option<Arc<Fates>>>,
+    pub(crate) txn_statuses: RefCell<Option<Arc<TxnStatusCache>>>,
     pub(crate) causal_ts: CausalTsProvider,
     pub(crate) response_quota: ResponseQuota,
     pub(crate) miss_rate: MissRate,
@@ -69,7 +69,7 @@ impl TikvService {
         let mut cache = self.txn_statuses.borrow_mut();
         // Copy on write: reads in progress keep the old cache.
         let cache = Arc::make_mut(cache.get_or_insert_default());
-        statuses.iter().for_each(|status| cache.note(status));
+        statuses.iter().for_each(|status| cache.update(status));
     }
 
     /// Removes all versions and locks of the user keys in `[start, end)` from this store.

@@ -29,7 +29,7 @@ impl Machine {
             allowed_cpus: executor::allowed_cpus(),
             usable_cpus: executor::usable_cpus(),
             memory_bytes: executor::memory_bytes(),
-            open_files: executor::open_files_max(),
+            open_files: executor::raise_open_files_limit(),
         }
     }
 

@@ -30,7 +30,7 @@ impl script_runner::World for World {
 
 #[test]
 fn scripts() {
-    script_runner::run_folder::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 6);
+    script_runner::run_dir::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 6);
 }
 
 /// Waits match a naive bucket whose balance may go negative. No window exceeds the rate plus the burst or one request.

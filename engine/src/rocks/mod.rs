@@ -77,7 +77,7 @@ impl SpaceReservation {
     fn reserve(path: &Path, bytes: u64) -> Result<SpaceReservation, EngineError> {
         let needed = FLUSHING_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes + FLUSH_OVERHEAD_BYTES;
         let reservation = SpaceReservation(bytes);
-        match executor::fs::space(path) {
+        match executor::fs::disk_space_blocking(path) {
             Ok((_, free)) if free < needed => {
                 Err(EngineError::NoSpace(format!("a flush needs up to {needed} bytes, but only {free} are free")))
             }

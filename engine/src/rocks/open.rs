@@ -38,7 +38,7 @@ impl Opener {
             ffi::survive_corrupt_compactions(&mut db_options, &self.corruption);
             ffi::record_file_checksums(&mut db_options);
             let cf_descriptors = options::cf_descriptors(&self.options, &self.cache, &self.gc)?;
-            executor::behind_cores(|| DB::open_cf_descriptors(&db_options, path, cf_descriptors))
+            executor::with_low_priority(|| DB::open_cf_descriptors(&db_options, path, cf_descriptors))
         };
         let db = match attempt(true) {
             Err(error) if error.as_ref().contains(".sst") && error.kind() != ErrorKind::IOError => {

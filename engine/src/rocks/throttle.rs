@@ -47,7 +47,7 @@ impl Throttle {
     /// Reads the clock for each key that the compaction filter sees, which excludes tombstones and hidden entries.
     pub(super) fn step(&mut self) {
         if self.is_due(executor::now()) {
-            executor::give_way();
+            executor::yield_cpu();
             self.0 = executor::now();
         }
     }

@@ -11,7 +11,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::time::timeout;
-use crate::sync::mailbox::{MailSender, mailbox};
+use crate::sync::mailbox::{MailboxSender, mailbox};
 
 /// How long a caller waits for fresh addresses if cached ones exist. A healthy resolver responds sooner.
 const REFRESH_WAIT: Duration = Duration::from_millis(100);
@@ -37,7 +37,7 @@ struct Resolver {
 struct Name {
     last: Option<Vec<IpAddr>>,
     /// The callers that wait for the running lookup; `None` if no lookup is running.
-    waiters: Option<Vec<MailSender<Addresses>>>,
+    waiters: Option<Vec<MailboxSender<Addresses>>>,
 }
 
 impl Resolver {
@@ -60,7 +60,7 @@ impl Resolver {
     }
 
     /// Adds `waiter` to the lookup of `host`, and starts one if none is running. Returns the cached addresses.
-    fn join(self: &Arc<Self>, host: &str, waiter: MailSender<Addresses>) -> io::Result<Option<Vec<IpAddr>>> {
+    fn join(self: &Arc<Self>, host: &str, waiter: MailboxSender<Addresses>) -> io::Result<Option<Vec<IpAddr>>> {
         let mut names = self.names();
         let name = names.entry(host.to_owned()).or_default();
         if name.waiters.is_none() {

@@ -123,15 +123,14 @@ pub async fn lock_dir(path: impl AsRef<Path>) -> io::Result<DirLock> {
 /// # Errors
 /// Returns the OS error.
 pub async fn disk_space(path: impl AsRef<Path>) -> io::Result<(u64, u64)> {
-    on_disk!(path, sim::fs::disk_space, space)
+    on_disk!(path, sim::fs::disk_space, disk_space_blocking)
 }
 
 /// The blocking form of [`disk_space`], for code on a pool thread. Always queries the real filesystem.
 ///
 /// # Errors
 /// Returns the OS error.
-//RENAME space disk_space_blocking
-pub fn space(path: &Path) -> io::Result<(u64, u64)> {
+pub fn disk_space_blocking(path: &Path) -> io::Result<(u64, u64)> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: all-zero is a valid value of this plain struct.
     let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };

@@ -31,7 +31,7 @@ pub(crate) fn run<T: 'static>(
         IoKind::Uring => {
             // An unpinned core would spin on a CPU that other threads are waiting for.
             let idle_spin = if cpu.is_some() { idle_spin } else { Duration::ZERO };
-            let (sizes, worker_cpus) = (uring::RingSizes::default(), core.helper_cpus.clone());
+            let (sizes, worker_cpus) = (uring::RingSizes::default(), core.pool_cpus.clone());
             uring::run(uring::Settings { mode, sizes, idle_spin, worker_cpus, metrics }, ready, main)
         }
         IoKind::Glommio => glommio::run(&glommio::Settings { cpu, idle_spin, metrics }, ready, main),
@@ -41,11 +41,10 @@ pub(crate) fn run<T: 'static>(
 }
 
 /// Lets the core's tasks run. Only for the future that was passed to [`run`].
-//RENAME give_way yield_to_tasks
-pub(crate) async fn give_way() {
+pub(crate) async fn yield_to_tasks() {
     match context::backend() {
         // glommio stays on a task queue while it has a runnable task, so a self-wake would starve the other queues.
-        IoKind::Glommio => glommio::Looked::default().await,
+        IoKind::Glommio => glommio::ReactorPoll::default().await,
         _ => reschedule().await,
     }
 }

@@ -13,11 +13,11 @@ use super::blocking::blocking;
 use crate::backend::{sim, uring};
 use crate::pool::log_thread::LogThread;
 use crate::runtime::context;
-use crate::sync::oneshot::Filled;
+use crate::sync::oneshot::OneshotReceiver;
 use crate::system::direct_file::{BUFFERED_ALLOWED, DirectFile};
-use crate::types::log::Work;
-use crate::types::metrics::{add, less};
-use crate::types::{ALIGNMENT, AlignedBuf, Class, CoreMetrics, Haste, IoKind, LogFault, LogSync};
+use crate::types::log::LogIo;
+use crate::types::metrics::{add, decrement};
+use crate::types::{ALIGNMENT, AlignedBuf, Class, CoreMetrics, FillRate, IoKind, LogFault, LogSync};
 
 /// A fixed-length log file. Operations own their buffers and run to completion even if their future is dropped.
 ///
@@ -67,7 +67,7 @@ impl LogFile {
     /// Returns `AlreadyExists` if the file exists, `InvalidInput` for a bad length, `Unsupported` if the filesystem has
     /// no `O_DIRECT`, or another OS error.
     pub async fn create(path: impl AsRef<Path>, len_bytes: u64, sync: LogSync) -> io::Result<LogFile> {
-        LogFile::create_with(path, len_bytes, sync, Haste::Now).await
+        LogFile::create_with(path, len_bytes, sync, FillRate::Full).await
     }
 
     /// Like [`create`](LogFile::create), but fills the file at the given rate.
@@ -78,7 +78,7 @@ impl LogFile {
         path: impl AsRef<Path>,
         len_bytes: u64,
         sync: LogSync,
-        rate: Haste,
+        rate: FillRate,
     ) -> io::Result<LogFile> {
         let path = path.as_ref().to_owned();
         if len_bytes == 0 || !is_aligned(len_bytes) {
@@ -159,11 +159,11 @@ impl LogFile {
                 if durable || file.sync == LogSync::Dsync {
                     add(&core.metrics.log_durable_total, 1);
                 }
-                let fault = LogFault::planted();
+                let fault = LogFault::active();
                 let sync = durable && file.sync == LogSync::Fdatasync && !fault.skips_sync();
-                let written = file.start(Work::Write { offset, bytes, sync }, Ok);
+                let written = file.start(LogIo::Write { offset, bytes, sync }, Ok);
                 if durable && fault == LogFault::LateSync {
-                    drop(file.start(Work::Sync, Ok));
+                    drop(file.start(LogIo::Sync, Ok));
                 }
                 written
             }
@@ -181,7 +181,7 @@ impl LogFile {
             Kind::Real(file) if file.sync == LogSync::Dsync => LogOp::done(()),
             Kind::Real(file) => {
                 add(&context::current().metrics.log_durable_total, 1);
-                file.start(Work::Sync, |_| Ok(()))
+                file.start(LogIo::Sync, |_| Ok(()))
             }
             Kind::Sim(file) => LogOp::sim(file.sync()),
         }
@@ -196,7 +196,7 @@ impl LogFile {
             Kind::Real(file) => {
                 let bytes = AlignedBuf::zeroed(len);
                 match file.check(offset, bytes.len()) {
-                    Ok(()) => file.start(Work::Read { offset, bytes }, Ok),
+                    Ok(()) => file.start(LogIo::Read { offset, bytes }, Ok),
                     Err(error) => LogOp::failed(error),
                 }
             }
@@ -216,7 +216,7 @@ impl RealFile {
         Err(io::Error::new(io::ErrorKind::InvalidInput, message))
     }
 
-    fn start<T: 'static>(&self, op: Work, finish: fn(AlignedBuf) -> io::Result<T>) -> LogOp<T> {
+    fn start<T: 'static>(&self, op: LogIo, finish: fn(AlignedBuf) -> io::Result<T>) -> LogOp<T> {
         let core = context::current();
         let pending = match &self.driver {
             Driver::Ring(file) => Pending::Ring(file.start(op)),
@@ -234,7 +234,7 @@ fn log_thread(core: &context::Core) -> io::Result<&LogThread> {
     if let Some(thread) = core.log_thread.get() {
         return Ok(thread);
     }
-    let thread = LogThread::start(&format!("{}-{}", core.name, core.core.0), core.helper_cpus.clone())?;
+    let thread = LogThread::start(&format!("{}-{}", core.name, core.core.0), core.pool_cpus.clone())?;
     Ok(core.log_thread.get_or_init(|| thread))
 }
 
@@ -250,7 +250,7 @@ enum State<T> {
 
 enum Pending {
     Ring(uring::FileOp),
-    LogThread(Filled<io::Result<AlignedBuf>>),
+    LogThread(OneshotReceiver<io::Result<AlignedBuf>>),
 }
 
 struct Running<T> {
@@ -261,7 +261,7 @@ struct Running<T> {
 
 impl<T> Drop for Running<T> {
     fn drop(&mut self) {
-        less(&self.metrics.log_queued);
+        decrement(&self.metrics.log_queued);
     }
 }
 

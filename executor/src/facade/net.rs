@@ -18,8 +18,7 @@ use crate::system::socket::bound_listener;
 use crate::types::IoKind;
 
 /// Retry interval and limit of a bind to a port that is in use.
-//RENAME BIND_PAUSE BIND_RETRY_INTERVAL
-const BIND_PAUSE: Duration = Duration::from_millis(10);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const BIND_TRIES: u32 = 50;
 
 /// A listening socket of one core.
@@ -288,7 +287,7 @@ impl AsyncWrite for TcpStream {
 async fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     for _ in 0..BIND_TRIES {
         match bound_listener(address) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => sleep(BIND_PAUSE).await,
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => sleep(BIND_RETRY_INTERVAL).await,
             bound => return bound,
         }
     }

@@ -4,7 +4,7 @@ use std::future::{Future, poll_fn};
 
 use crate::backend::sim;
 use crate::runtime::context;
-use crate::sync::remote_wake::WakePlace;
+use crate::sync::remote_wake::RemoteWaker;
 use crate::system::signal;
 use crate::types::IoKind;
 
@@ -20,7 +20,7 @@ pub fn shutdown_signal() -> impl Future<Output = ()> {
         match (sim, signals) {
             (Some(sim), _) => sim.await,
             (None, Some(signals)) => {
-                let (mut remote_waker, waiter) = (WakePlace::default(), signals.waiter());
+                let (mut remote_waker, waiter) = (RemoteWaker::default(), signals.waiter());
                 poll_fn(|cx| waiter.poll(remote_waker.waker(cx))).await;
             }
             (None, None) => unreachable!("either the simulator or the kernel sends signals"),

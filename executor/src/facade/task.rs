@@ -19,8 +19,8 @@ use crate::runtime::context::{self, Core};
 use crate::runtime::registry::TaskState;
 use crate::runtime::watchdog;
 use crate::system::clock::Stopwatch;
-use crate::types::future::{Kept, reschedule};
-use crate::types::metrics::{add, less};
+use crate::types::future::{OnOutput, reschedule};
+use crate::types::metrics::{add, decrement};
 use crate::types::{Class, IoKind, LocalFuture};
 
 /// Spawns a task on the current core. It first runs after the caller yields.
@@ -91,7 +91,7 @@ type Shared<T> = TaskState<Cell<Option<T>>>;
 fn start<T: 'static>(core: &Rc<Core>, class: Class, future: impl Future<Output = T> + 'static) -> Rc<Shared<T>> {
     let shared = Rc::new(Shared::default());
     let for_task = Rc::clone(&shared);
-    let work = Box::pin(Kept::new(future, move |output| for_task.output.set(Some(output))));
+    let work = Box::pin(OnOutput::new(future, move |output| for_task.output.set(Some(output))));
     launch(core, class, Rc::clone(&shared) as Rc<TaskState>, work);
     shared
 }
@@ -100,7 +100,7 @@ fn launch(core: &Rc<Core>, class: Class, state: Rc<TaskState>, work: LocalFuture
     add(&core.metrics.tasks, 1);
     add(&core.metrics.tasks_spawned_total, 1);
     let key = core.tasks.add(Rc::clone(&state));
-    let runner = Runner { work: Some(work), control: Some(state), core: Rc::clone(core), class, place: key };
+    let runner = Runner { work: Some(work), state: Some(state), core: Rc::clone(core), class, key };
     match core.kind {
         IoKind::Uring => uring::spawn(class, Box::pin(runner)),
         IoKind::Glommio => glommio::spawn(class, runner),
@@ -113,21 +113,19 @@ fn launch(core: &Rc<Core>, class: Class, state: Rc<TaskState>, work: LocalFuture
 struct Runner {
     work: Option<LocalFuture<()>>,
     /// Taken when the task finishes.
-    //RENAME control state
-    control: Option<Rc<TaskState>>,
+    state: Option<Rc<TaskState>>,
     core: Rc<Core>,
     class: Class,
-    //RENAME place key
-    place: usize,
+    key: usize,
 }
 
 impl Runner {
     fn finish(&mut self) {
-        let Some(state) = self.control.take() else { return };
+        let Some(state) = self.state.take() else { return };
         state.done.set(true);
         state.waker.take();
-        self.core.tasks.remove(self.place);
-        less(&self.core.metrics.tasks);
+        self.core.tasks.remove(self.key);
+        decrement(&self.core.metrics.tasks);
         if let Some(waiter) = state.waiter.take() {
             waiter.wake();
         }
@@ -139,7 +137,7 @@ impl Future for Runner {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        let (state, work) = (this.control.as_ref().expect("task polled after completion"), &mut this.work);
+        let (state, work) = (this.state.as_ref().expect("task polled after completion"), &mut this.work);
         let stopwatch = Stopwatch::start();
         let polled = catch_unwind(AssertUnwindSafe(|| {
             let polled = match state.cancelled.get() {

@@ -35,14 +35,13 @@ pub struct Clocks {
 impl Clocks {
     /// The clocks may differ by the measured limit divided by this. That tolerates a preemption between the two
     /// readings, but not a suspended machine.
-    //RENAME APART_MAX DRIFT_DIVISOR
-    const APART_MAX: u32 = 20;
+    const DRIFT_DIVISOR: u32 = 20;
 
     /// Returns whether both clocks show less than `limit` since `earlier` and agree within the drift allowance. If they
     /// disagree, the result is false, so that the caller renews its lease.
     pub fn within(self, limit: Duration, earlier: Clocks) -> bool {
         let (boottime, raw) = (self.boottime.since(earlier.boottime), self.monotonic_raw.since(earlier.monotonic_raw));
-        boottime.max(raw) < limit && boottime.abs_diff(raw) <= limit / Clocks::APART_MAX
+        boottime.max(raw) < limit && boottime.abs_diff(raw) <= limit / Clocks::DRIFT_DIVISOR
     }
 }
 

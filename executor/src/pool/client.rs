@@ -12,10 +12,10 @@ use super::lane::Lane;
 use super::queues::Job;
 use super::workers::Pool;
 use crate::sync::oneshot::oneshot;
-use crate::sync::remote_wake::WakePlace;
+use crate::sync::remote_wake::RemoteWaker;
 use crate::types::CoreMetrics;
 use crate::types::future::reschedule;
-use crate::types::metrics::{add, less};
+use crate::types::metrics::{add, decrement};
 
 pub(crate) struct PoolClient {
     pool: Arc<Pool>,
@@ -48,8 +48,8 @@ impl PoolClient {
         add(&self.metrics.blocking_total[class], 1);
         add(&self.metrics.blocking_queued[class], 1);
         // If the caller is cancelled, the job still runs, but the gauge no longer counts it.
-        let _queued = OnDrop(|| less(&self.metrics.blocking_queued[class]));
-        self.announce(lane).await;
+        let _queued = OnDrop(|| decrement(&self.metrics.blocking_queued[class]));
+        self.schedule(lane).await;
         receiver.await.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
@@ -57,21 +57,20 @@ impl PoolClient {
         let sender = &self.pool.queues.queue(lane, self.core).sender;
         let Err(full) = sender.try_send(job) else { return };
         // The job may enter the queue just before the caller is cancelled.
-        let _schedule = OnDrop(|| self.pool.announce(lane, self.core));
-        let (mut remote_waker, mut send) = (WakePlace::default(), Box::pin(sender.send_async(full.into_inner())));
+        let _schedule = OnDrop(|| self.pool.schedule(lane, self.core));
+        let (mut remote_waker, mut send) = (RemoteWaker::default(), Box::pin(sender.send_async(full.into_inner())));
         let sent = poll_fn(|cx| Pin::new(&mut send).poll(&mut Context::from_waker(&remote_waker.waker(cx)))).await;
         assert!(sent.is_ok(), "the pool owns the receiver");
     }
 
-    //RENAME announce schedule
-    async fn announce(&self, lane: Lane) {
+    async fn schedule(&self, lane: Lane) {
         if lane != Lane::Reads {
-            self.pool.announce(lane, self.core);
+            self.pool.schedule(lane, self.core);
         } else if !self.is_gathering_reads.replace(true) {
             // The other runnable tasks add their reads first, so that one wake-up of a worker serves them all.
             let _schedule = OnDrop(|| {
                 self.is_gathering_reads.set(false);
-                self.pool.announce(lane, self.core);
+                self.pool.schedule(lane, self.core);
             });
             add(&self.metrics.read_batches_total, 1);
             reschedule().await;

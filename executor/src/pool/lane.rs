@@ -44,14 +44,13 @@ impl Lane {
 
 /// One worker's choice among lanes, by stride scheduling.
 #[derive(Default)]
-//RENAME Strides StrideScheduler
-pub(super) struct Strides {
+pub(super) struct StrideScheduler {
     /// The virtual time of each lane: jobs served, divided by its shares.
     served: [u64; Lane::COUNT],
     now: u64,
 }
 
-impl Strides {
+impl StrideScheduler {
     /// Returns the lanes in ascending order of virtual time.
     pub(super) fn order(&self) -> [Lane; Lane::COUNT] {
         let mut lanes = Lane::ALL;

@@ -6,30 +6,26 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use crate::sync::oneshot::{Fill, Filled, oneshot};
+use crate::sync::oneshot::{OneshotReceiver, OneshotSender, oneshot};
 use crate::system::affinity::{self, CpuSet};
 use crate::system::direct_file::DirectFile;
 use crate::system::panic::ABORT_ON_PANIC;
-use crate::types::fault::Injected;
-use crate::types::log::Work;
+use crate::types::fault::FaultAction;
+use crate::types::log::LogIo;
 use crate::types::{AlignedBuf, LogFault};
 
 /// A queued operation, which owns its file and buffer.
-//RENAME Op Request
-struct Op {
+struct Request {
     file: Arc<DirectFile>,
-    //RENAME work op
-    work: Work,
-    //RENAME fill reply
-    fill: Fill<io::Result<AlignedBuf>>,
+    op: LogIo,
+    reply: OneshotSender<io::Result<AlignedBuf>>,
 }
 
 /// One core's log thread. Dropping it waits for the queued operations and stops the thread.
 #[derive(Debug)]
 pub(crate) struct LogThread {
     /// Bounded by the callers, each of which waits for its operation; `CoreMetrics::log_queued` counts them.
-    //RENAME ops requests
-    ops: Option<flume::Sender<Op>>,
+    requests: Option<flume::Sender<Request>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
@@ -41,18 +37,18 @@ impl LogThread {
             ABORT_ON_PANIC.set(fatal);
             // The thread inherits the pinned core's affinity. Both calls only affect latency, so errors are ignored.
             let _ = cpus.apply();
-            let _ = affinity::ask_for_short_slices();
-            for Op { file, work: mut op, fill: reply } in queue {
+            let _ = affinity::request_short_time_slice();
+            for Request { file, mut op, reply } in queue {
                 let result = perform(&file, &mut op);
-                reply.fill(result.map(|()| op.into_bytes()));
+                reply.send(result.map(|()| op.into_bytes()));
             }
         })?;
-        Ok(LogThread { ops: Some(requests), thread: Some(thread) })
+        Ok(LogThread { requests: Some(requests), thread: Some(thread) })
     }
 
-    pub(crate) fn submit(&self, file: Arc<DirectFile>, op: Work) -> Filled<io::Result<AlignedBuf>> {
+    pub(crate) fn submit(&self, file: Arc<DirectFile>, op: LogIo) -> OneshotReceiver<io::Result<AlignedBuf>> {
         let (reply, receiver) = oneshot();
-        let sent = self.ops.as_ref().expect("taken only when dropped").send(Op { file, work: op, fill: reply });
+        let sent = self.requests.as_ref().expect("taken only when dropped").send(Request { file, op, reply });
         assert!(sent.is_ok(), "the log thread lives as long as its core");
         receiver
     }
@@ -60,33 +56,33 @@ impl LogThread {
 
 impl Drop for LogThread {
     fn drop(&mut self) {
-        self.ops = None;
+        self.requests = None;
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-fn perform(file: &DirectFile, op: &mut Work) -> io::Result<()> {
+fn perform(file: &DirectFile, op: &mut LogIo) -> io::Result<()> {
     if !op.is_read() {
         apply_injected_fault()?;
     }
     match op {
-        Work::Write { offset, bytes, sync } => {
+        LogIo::Write { offset, bytes, sync } => {
             file.write_all_at(bytes.as_slice(), *offset)?;
             if *sync { file.sync_data() } else { Ok(()) }
         }
-        Work::Read { offset, bytes } => file.read_exact_at(bytes.as_mut_slice(), *offset),
-        Work::Sync => file.sync_data(),
+        LogIo::Read { offset, bytes } => file.read_exact_at(bytes.as_mut_slice(), *offset),
+        LogIo::Sync => file.sync_data(),
     }
 }
 
 fn apply_injected_fault() -> io::Result<()> {
     loop {
         match LogFault::before_write() {
-            Injected::Nothing => return Ok(()),
-            Injected::Error(error) => return Err(error),
-            Injected::Delay { duration, again } => {
+            FaultAction::Proceed => return Ok(()),
+            FaultAction::Error(error) => return Err(error),
+            FaultAction::Delay { duration, recheck: again } => {
                 std::thread::sleep(duration);
                 if !again {
                     return Ok(());

@@ -5,7 +5,7 @@ use std::task::Waker;
 
 use crossbeam_queue::ArrayQueue;
 
-use super::lane::{Lane, Strides};
+use super::lane::{Lane, StrideScheduler};
 
 /// The number of jobs that one core may queue in one lane. Further callers wait.
 const QUEUE_MAX: usize = 1024;
@@ -18,15 +18,13 @@ pub(super) struct Queue {
     pub(super) sender: flume::Sender<Job>,
     pub(super) receiver: flume::Receiver<Job>,
     /// Whether the core is on its lane's ready list, or a worker has just popped it.
-    //RENAME is_listed is_ready
-    is_listed: AtomicBool,
+    is_ready: AtomicBool,
 }
 
 struct LaneQueues {
     cores: Vec<Queue>,
     /// Cores that have jobs, in the order in which they are served.
-    //RENAME listed ready
-    listed: ArrayQueue<usize>,
+    ready: ArrayQueue<usize>,
     /// Workers in this lane; only counted for long lanes.
     running: AtomicUsize,
 }
@@ -50,11 +48,11 @@ impl Queues {
     pub(super) fn new(cores: usize, workers: usize) -> Queues {
         let queue = |_| {
             let (sender, receiver) = flume::bounded(QUEUE_MAX);
-            Queue { sender, receiver, is_listed: AtomicBool::new(false) }
+            Queue { sender, receiver, is_ready: AtomicBool::new(false) }
         };
         let lane = |_| LaneQueues {
             cores: (0..cores).map(queue).collect(),
-            listed: ArrayQueue::new(cores),
+            ready: ArrayQueue::new(cores),
             running: AtomicUsize::new(0),
         };
         Queues {
@@ -70,18 +68,17 @@ impl Queues {
     }
 
     /// Adds a non-empty queue to its lane's ready list, unless it is already on it. Returns whether the queue has jobs.
-    //RENAME list mark_ready
-    pub(super) fn list(&self, lane: Lane, core: usize) -> bool {
+    pub(super) fn mark_ready(&self, lane: Lane, core: usize) -> bool {
         let queue = self.queue(lane, core);
         let has_jobs = !queue.receiver.is_empty();
-        if has_jobs && !queue.is_listed.swap(true, Ordering::SeqCst) {
-            self.lanes[lane.index()].listed.push(core).expect("each core is on the ready list at most once");
+        if has_jobs && !queue.is_ready.swap(true, Ordering::SeqCst) {
+            self.lanes[lane.index()].ready.push(core).expect("each core is on the ready list at most once");
         }
         has_jobs
     }
 
     /// Pops the next ready queue that the lane limits allow.
-    pub(super) fn claim(&self, strides: &mut Strides) -> Option<Claim> {
+    pub(super) fn claim(&self, strides: &mut StrideScheduler) -> Option<Claim> {
         let claim = strides.order().into_iter().find_map(|lane| self.claim_in(lane))?;
         strides.charge(claim.lane);
         Some(claim)
@@ -89,9 +86,9 @@ impl Queues {
 
     fn claim_in(&self, lane: Lane) -> Option<Claim> {
         let queues = &self.lanes[lane.index()];
-        while !queues.listed.is_empty() && self.reserve(lane) {
-            if let Some(core) = queues.listed.pop() {
-                queues.cores[core].is_listed.store(false, Ordering::SeqCst);
+        while !queues.ready.is_empty() && self.reserve(lane) {
+            if let Some(core) = queues.ready.pop() {
+                queues.cores[core].is_ready.store(false, Ordering::SeqCst);
                 fence(Ordering::SeqCst);
                 return Some(Claim { lane, core });
             }
@@ -108,7 +105,7 @@ impl Queues {
                 queues.running.load(Ordering::SeqCst) < self.long_lane_max
                     && self.long_running.load(Ordering::SeqCst) < self.long_max
             };
-            !queues.listed.is_empty() && (!lane.is_long() || is_within_limits())
+            !queues.ready.is_empty() && (!lane.is_long() || is_within_limits())
         })
     }
 
@@ -140,7 +137,7 @@ impl Queues {
     /// Takes one job from a claimed queue, and marks the queue ready again if it has more.
     pub(super) fn take_one(&self, Claim { lane, core }: Claim) -> Option<Job> {
         let job = self.queue(lane, core).receiver.try_recv().ok();
-        self.list(lane, core);
+        self.mark_ready(lane, core);
         job
     }
 }
@@ -153,29 +150,28 @@ mod tests {
     const WORKERS: usize = 4;
 
     /// The queues and one worker's scheduler.
-    struct Fixture(Queues, Strides);
+    struct Fixture(Queues, StrideScheduler);
 
     impl Fixture {
         fn new(cores: usize) -> Fixture {
-            Fixture(Queues::new(cores, WORKERS), Strides::default())
+            Fixture(Queues::new(cores, WORKERS), StrideScheduler::default())
         }
 
         fn submit(&self, class: Class, core: usize, jobs: usize) {
             for _ in 0..jobs {
                 assert!(self.0.queue(Lane::Class(class), core).sender.try_send(Box::new(|| None)).is_ok());
-                self.0.list(Lane::Class(class), core);
+                self.0.mark_ready(Lane::Class(class), core);
             }
         }
 
-        //RENAME begin start_job
-        fn begin(&mut self) -> Option<Claim> {
+        fn start_job(&mut self) -> Option<Claim> {
             let claim = self.0.claim(&mut self.1)?;
             assert!(self.0.take_one(claim).is_some());
             Some(claim)
         }
 
         fn serve(&mut self, jobs: usize) -> Vec<Claim> {
-            let mut serve_one = |_| self.begin().inspect(|claim| self.0.release(claim.lane)).expect("more work");
+            let mut serve_one = |_| self.start_job().inspect(|claim| self.0.release(claim.lane)).expect("more work");
             (0..jobs).map(&mut serve_one).collect()
         }
     }
@@ -189,7 +185,7 @@ mod tests {
         let mut pool = Fixture::new(1);
         pool.submit(Class::Scan, 0, 10);
         pool.submit(Class::Background, 0, 10);
-        let taken: Vec<Claim> = std::iter::from_fn(|| pool.begin()).collect();
+        let taken: Vec<Claim> = std::iter::from_fn(|| pool.start_job()).collect();
         assert_eq!(taken.len(), WORKERS - 1);
         assert!(count(&taken, Class::Scan) <= WORKERS / 2 && count(&taken, Class::Background) <= WORKERS / 2);
         assert!(!pool.0.has_claimable());
@@ -222,6 +218,6 @@ mod tests {
             pool.submit(Class::Raft, core, jobs);
         }
         assert_eq!(pool.serve(5).iter().map(|claim| claim.core).collect::<Vec<_>>(), [0, 1, 2, 0, 0]);
-        assert_eq!(pool.begin(), None);
+        assert_eq!(pool.start_job(), None);
     }
 }

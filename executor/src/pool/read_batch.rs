@@ -14,8 +14,7 @@ use crossbeam_queue::SegQueue;
 /// How long a worker runs reads before it wakes their tasks.
 const BATCH_NANOS: u64 = 500_000;
 /// The weight of the previous average read time, relative to 1 for the newest read.
-//RENAME HISTORY HISTORY_WEIGHT
-const HISTORY: u64 = 15;
+const HISTORY_WEIGHT: u64 = 15;
 
 #[derive(Default)]
 pub(super) struct ReadBatches {
@@ -24,8 +23,7 @@ pub(super) struct ReadBatches {
     /// A moving average. Concurrent updates may lose a sample.
     read_nanos: AtomicU64,
     /// When a batch last started or a read last finished.
-    //RENAME progress last_progress
-    progress: AtomicU64,
+    last_progress: AtomicU64,
     /// Wakers of tasks whose results are ready. Any worker that finishes a batch wakes them all.
     finished: SegQueue<Waker>,
 }
@@ -34,33 +32,30 @@ impl ReadBatches {
     /// Returns whether `queued` reads need another worker.
     pub(super) fn needs_worker(&self, queued: usize, now: u64) -> bool {
         let workers = self.workers.load(Ordering::SeqCst) as u64;
-        let is_stalled = now.saturating_sub(self.progress.load(Ordering::Relaxed)) > BATCH_NANOS;
+        let is_stalled = now.saturating_sub(self.last_progress.load(Ordering::Relaxed)) > BATCH_NANOS;
         let expected = (queued as u64 + workers) * self.read_nanos.load(Ordering::Relaxed);
         queued > 0 && (workers == 0 || is_stalled || expected > workers * BATCH_NANOS)
     }
 
-    //RENAME begin start_batch
-    pub(super) fn begin(&self, now: u64) {
-        self.progress.store(now, Ordering::Relaxed);
+    pub(super) fn start_batch(&self, now: u64) {
+        self.last_progress.store(now, Ordering::Relaxed);
         self.workers.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Records a finished read. Returns whether the batch that started at `batch_start` has time for another.
-    //RENAME finish finish_read
-    pub(super) fn finish(&self, waker: Option<Waker>, batch_start: u64, read_start: u64, now: u64) -> bool {
+    pub(super) fn finish_read(&self, waker: Option<Waker>, batch_start: u64, read_start: u64, now: u64) -> bool {
         if let Some(waker) = waker {
             self.finished.push(waker);
         }
         // Capped, so that one preemption of the worker does not look like a slow disk.
         let sample = (now - read_start).min(BATCH_NANOS);
-        let average = (self.read_nanos.load(Ordering::Relaxed) * HISTORY + sample) / (HISTORY + 1);
+        let average = (self.read_nanos.load(Ordering::Relaxed) * HISTORY_WEIGHT + sample) / (HISTORY_WEIGHT + 1);
         self.read_nanos.store(average, Ordering::Relaxed);
-        self.progress.store(now, Ordering::Relaxed);
+        self.last_progress.store(now, Ordering::Relaxed);
         now - batch_start + average < BATCH_NANOS
     }
 
-    //RENAME end finish_batch
-    pub(super) fn end(&self) {
+    pub(super) fn finish_batch(&self) {
         self.workers.fetch_sub(1, Ordering::SeqCst);
         while let Some(waker) = self.finished.pop() {
             waker.wake();
@@ -75,9 +70,9 @@ mod tests {
     /// Returns the state of a running batch after many reads of `nanos` each, and the current time.
     fn after_reads_of(nanos: u64) -> (ReadBatches, u64) {
         let reads = ReadBatches::default();
-        reads.begin(0);
+        reads.start_batch(0);
         for read in 0..200 {
-            reads.finish(None, 0, read * nanos, (read + 1) * nanos);
+            reads.finish_read(None, 0, read * nanos, (read + 1) * nanos);
         }
         (reads, 200 * nanos)
     }
@@ -87,7 +82,7 @@ mod tests {
         let (reads, now) = after_reads_of(8_000);
         assert!(!reads.needs_worker(50, now));
         assert!(reads.needs_worker(80, now));
-        assert!(reads.finish(None, now, now, now + 8_000));
+        assert!(reads.finish_read(None, now, now, now + 8_000));
     }
 
     #[test]
@@ -95,7 +90,7 @@ mod tests {
         let (reads, now) = after_reads_of(1_000_000);
         assert!(reads.needs_worker(1, now));
         assert!(!reads.needs_worker(0, now));
-        assert!(!reads.finish(None, now, now, now + 1_000_000));
+        assert!(!reads.finish_read(None, now, now, now + 1_000_000));
     }
 
     #[test]
@@ -103,7 +98,7 @@ mod tests {
         let (reads, now) = after_reads_of(8_000);
         assert!(!reads.needs_worker(1, now));
         assert!(reads.needs_worker(1, now + 2 * BATCH_NANOS));
-        reads.end();
+        reads.finish_batch();
         assert!(reads.needs_worker(1, now));
     }
 }

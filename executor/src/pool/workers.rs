@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::thread::{JoinHandle, Thread};
 
-use super::lane::{Lane, Strides};
+use super::lane::{Lane, StrideScheduler};
 use super::queues::{Claim, Queues};
 use super::read_batch::ReadBatches;
 use crate::system::affinity::CpuSet;
@@ -21,8 +21,7 @@ pub(crate) struct Pool {
     /// One per core.
     reads: Vec<ReadBatches>,
     workers: Vec<Worker>,
-    //RENAME is_ended is_stopping
-    is_ended: AtomicBool,
+    is_stopping: AtomicBool,
 }
 
 #[derive(Default)]
@@ -46,7 +45,7 @@ impl Pool {
             queues: Queues::new(cores, count),
             reads: (0..cores).map(|_| ReadBatches::default()).collect(),
             workers: (0..count).map(|_| Worker::default()).collect(),
-            is_ended: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
         });
         let mut started = PoolThreads { pool: Arc::clone(&pool), threads: Vec::new() };
         for number in 0..count {
@@ -62,12 +61,11 @@ impl Pool {
     }
 
     /// Ensures that a worker will run the jobs in a queue.
-    //RENAME announce schedule
-    pub(super) fn announce(&self, lane: Lane, core: usize) {
+    pub(super) fn schedule(&self, lane: Lane, core: usize) {
         fence(Ordering::SeqCst);
         let queued = || self.queues.queue(lane, core).receiver.len();
         let needs_worker = lane != Lane::Reads || self.reads[core].needs_worker(queued(), monotonic_nanos());
-        if needs_worker && self.queues.list(lane, core) {
+        if needs_worker && self.queues.mark_ready(lane, core) {
             self.wake_one(core);
         }
     }
@@ -84,10 +82,10 @@ impl Pool {
 
     fn serve(&self, worker: &Worker) {
         worker.thread.get_or_init(std::thread::current);
-        let mut strides = Strides::default();
+        let mut strides = StrideScheduler::default();
         loop {
             // Load before checking the ready lists, so that no job queued before the shutdown is missed.
-            let is_stopping = self.is_ended.load(Ordering::SeqCst);
+            let is_stopping = self.is_stopping.load(Ordering::SeqCst);
             match self.queues.claim(&mut strides) {
                 Some(Claim { lane: Lane::Reads, core }) => self.run_reads(core),
                 Some(claim) => self.run_job(claim),
@@ -100,14 +98,13 @@ impl Pool {
     fn sleep(&self, worker: &Worker) {
         worker.is_idle.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
-        if !self.queues.has_claimable() && !self.is_ended.load(Ordering::SeqCst) {
+        if !self.queues.has_claimable() && !self.is_stopping.load(Ordering::SeqCst) {
             std::thread::park();
         }
         worker.is_idle.store(false, Ordering::SeqCst);
     }
 
-    //RENAME wake_for_the_rest wake_if_more_work
-    fn wake_for_the_rest(&self, core: usize) {
+    fn wake_if_more_work(&self, core: usize) {
         if self.queues.has_claimable() {
             self.wake_one(core);
         }
@@ -115,7 +112,7 @@ impl Pool {
 
     fn run_job(&self, claim: Claim) {
         let job = self.queues.take_one(claim);
-        self.wake_for_the_rest(claim.core);
+        self.wake_if_more_work(claim.core);
         if let Some(waker) = job.and_then(|job| job()) {
             waker.wake();
         }
@@ -125,25 +122,25 @@ impl Pool {
     fn run_reads(&self, core: usize) {
         let (reads, receiver) = (&self.reads[core], &self.queues.queue(Lane::Reads, core).receiver);
         let batch_start = monotonic_nanos();
-        reads.begin(batch_start);
-        self.wake_for_the_rest(core);
+        reads.start_batch(batch_start);
+        self.wake_if_more_work(core);
         let (mut now, mut woke_another) = (batch_start, false);
         while let Ok(job) = receiver.try_recv() {
-            if !woke_another && reads.needs_worker(receiver.len(), now) && self.queues.list(Lane::Reads, core) {
+            if !woke_another && reads.needs_worker(receiver.len(), now) && self.queues.mark_ready(Lane::Reads, core) {
                 // At most once per batch: the next worker wakes a third if two are not enough.
                 woke_another = true;
                 self.wake_one(core);
             }
             let waker = job();
             let read_start = std::mem::replace(&mut now, monotonic_nanos());
-            if !reads.finish(waker, batch_start, read_start, now) {
+            if !reads.finish_read(waker, batch_start, read_start, now) {
                 break;
             }
         }
-        reads.end();
+        reads.finish_batch();
         // The core may rely on this worker for the remaining reads. It claims them next, or wakes another worker first.
         fence(Ordering::SeqCst);
-        self.queues.list(Lane::Reads, core);
+        self.queues.mark_ready(Lane::Reads, core);
     }
 }
 
@@ -155,7 +152,7 @@ impl PoolThreads {
 
 impl Drop for PoolThreads {
     fn drop(&mut self) {
-        self.pool.is_ended.store(true, Ordering::SeqCst);
+        self.pool.is_stopping.store(true, Ordering::SeqCst);
         self.threads.iter().for_each(|thread| thread.thread().unpark());
         for thread in self.threads.drain(..) {
             // Jobs catch their panics, so there is none to report.

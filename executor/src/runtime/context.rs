@@ -23,23 +23,21 @@ pub(crate) struct Core {
     pub(crate) metrics: Rc<CoreMetrics>,
     pub(crate) rng: RefCell<Prng>,
     pub(crate) pool: PoolClient,
-    //RENAME helper_cpus pool_cpus
-    pub(crate) helper_cpus: CpuSet,
+    pub(crate) pool_cpus: CpuSet,
     /// Started with the first log operation; never on io_uring.
     pub(crate) log_thread: OnceCell<LogThread>,
     pub(crate) tasks: Registry,
     /// The payload of a task's panic, held until the core's main loop takes it.
     pub(crate) panic: Cell<Option<Box<dyn Any + Send>>>,
     /// Wakes the core's main loop to check `panic`.
-    //RENAME main main_waker
-    pub(crate) main: Cell<Option<Waker>>,
+    pub(crate) main_waker: Cell<Option<Waker>>,
 }
 
 impl Core {
     /// Stops the core with a task's panic.
     pub(crate) fn fail(&self, panic: Box<dyn Any + Send>) {
         self.panic.set(Some(panic));
-        if let Some(main) = self.main.take() {
+        if let Some(main) = self.main_waker.take() {
             main.wake();
         }
     }
@@ -64,18 +62,17 @@ pub(crate) fn current() -> Rc<Core> {
 }
 
 /// Makes `core` this thread's core until the guard drops.
-pub(crate) fn enter(core: Rc<Core>) -> Entered {
+pub(crate) fn enter(core: Rc<Core>) -> EnterGuard {
     CORE.with(|slot| {
         let previous = slot.borrow_mut().replace(core);
         assert!(previous.is_none(), "a thread runs one core at a time");
     });
-    Entered
+    EnterGuard
 }
 
-//RENAME Entered EnterGuard
-pub(crate) struct Entered;
+pub(crate) struct EnterGuard;
 
-impl Drop for Entered {
+impl Drop for EnterGuard {
     fn drop(&mut self) {
         let core = CORE.with(|slot| slot.borrow_mut().take());
         drop(core);

@@ -16,7 +16,7 @@ use base::{CoreId, Prng};
 
 use super::context::{self, Core};
 use super::registry::Registry;
-use crate::facade::launch::{self, Launch, give_way};
+use crate::facade::launch::{self, Launch, yield_to_tasks};
 use crate::facade::task::spawn_local;
 use crate::facade::time;
 use crate::pool::{Pool, PoolClient, PoolThreads};
@@ -70,7 +70,7 @@ pub fn run_cores(
     tracing::info!(
         cores = config.cores,
         pinned = !node.plan.cores.is_empty(),
-        pool_threads = config.helpers.unwrap_or_else(|| default_helpers(config.cores)),
+        pool_threads = config.pool_threads.unwrap_or_else(|| default_pool_threads(config.cores)),
         io = %io.kind,
         reason = io.reason,
         "starting cores"
@@ -82,7 +82,7 @@ pub fn run_cores(
     let mut start_senders = Vec::new();
     for number in 0..config.cores {
         let (start_sender, start_signal) = channel();
-        let core_thread = node.seat(&config, &io, number, report.clone(), start_signal);
+        let core_thread = node.core_thread(&config, &io, number, report.clone(), start_signal);
         let main = Arc::clone(&main);
         let id = core_thread.id;
         let thread = std::thread::Builder::new().name(format!("{}-{number}", config.name)).spawn(move || {
@@ -99,7 +99,7 @@ pub fn run_cores(
         start_senders.push(start_sender);
     }
     drop(report);
-    started = started.and_then(|()| all_ready(&reports, config.cores));
+    started = started.and_then(|()| wait_until_ready(&reports, config.cores));
     for start_sender in start_senders {
         // A core that failed to start has dropped its receiver.
         let _ = start_sender.send(started.is_ok());
@@ -126,16 +126,15 @@ where
         let work = main();
         Box::pin(async move { drop(sender.send(work.await)) })
     };
-    run_alone(io, Box::new(main));
+    run_single_core(io, Box::new(main));
     result.try_recv().expect("`main` has returned")
 }
 
-//RENAME run_alone run_single_core
-fn run_alone(io: IoChoice, main: Box<dyn FnOnce() -> LocalFuture<()> + Send>) {
+fn run_single_core(io: IoChoice, main: Box<dyn FnOnce() -> LocalFuture<()> + Send>) {
     let config = CoresConfig {
         io,
         pin: false,
-        helpers: Some(2),
+        pool_threads: Some(2),
         name: "one".to_owned(),
         idle_spin: Duration::ZERO,
         ..CoresConfig::default()
@@ -144,10 +143,10 @@ fn run_alone(io: IoChoice, main: Box<dyn FnOnce() -> LocalFuture<()> + Send>) {
     let node = Node::start(&config, false).unwrap_or_else(|error| panic!("{error:?}"));
     let (report, reports) = channel();
     let (start_sender, start_signal) = channel();
-    let core_thread = node.seat(&config, &io, 0, report, start_signal);
+    let core_thread = node.core_thread(&config, &io, 0, report, start_signal);
     start_sender.send(true).expect("the core holds the receiver");
     let thread = std::thread::spawn(move || core_thread.run(main));
-    all_ready(&reports, 1).unwrap_or_else(|error| panic!("{error:?}"));
+    wait_until_ready(&reports, 1).unwrap_or_else(|error| panic!("{error:?}"));
     match thread.join() {
         Ok(Some(())) => {}
         Ok(None) => panic!("the core did not start"),
@@ -155,8 +154,7 @@ fn run_alone(io: IoChoice, main: Box<dyn FnOnce() -> LocalFuture<()> + Send>) {
     }
 }
 
-//RENAME all_ready wait_until_ready
-fn all_ready(reports: &Receiver<(CoreId, io::Result<()>)>, cores: usize) -> Result<(), StartError> {
+fn wait_until_ready(reports: &Receiver<(CoreId, io::Result<()>)>, cores: usize) -> Result<(), StartError> {
     for _ in 0..cores {
         match reports.recv() {
             Ok((_, Ok(()))) => {}
@@ -169,14 +167,13 @@ fn all_ready(reports: &Receiver<(CoreId, io::Result<()>)>, cores: usize) -> Resu
     Ok(())
 }
 
-//RENAME default_helpers default_pool_threads
-fn default_helpers(cores: usize) -> usize {
+fn default_pool_threads(cores: usize) -> usize {
     (2 * cores).max(8)
 }
 
 /// Resources shared by the cores of one process.
 struct Node {
-    plan: affinity::Plan,
+    plan: affinity::CpuPlan,
     pool: PoolThreads,
     seed: u64,
 }
@@ -184,60 +181,56 @@ struct Node {
 impl Node {
     fn start(config: &CoresConfig, fatal: bool) -> Result<Node, StartError> {
         clock::prepare();
-        let plan = affinity::Plan::new(&affinity::CpuSet::allowed(), config.cores, config.pin);
-        let count = config.helpers.unwrap_or_else(|| default_helpers(config.cores));
-        let pool = Pool::start(count, config.cores, &config.name, &plan.helpers, fatal).map_err(StartError::Thread)?;
+        let plan = affinity::CpuPlan::new(&affinity::CpuSet::allowed(), config.cores, config.pin);
+        let count = config.pool_threads.unwrap_or_else(|| default_pool_threads(config.cores));
+        let pool = Pool::start(count, config.cores, &config.name, &plan.pool, fatal).map_err(StartError::Thread)?;
         let seed = if config.seed == 0 { entropy() } else { config.seed };
         Ok(Node { plan, pool, seed })
     }
 
-    //RENAME seat core_thread
-    fn seat(
+    fn core_thread(
         &self,
         config: &CoresConfig,
         io: &Selected,
         number: usize,
         report: Sender<(CoreId, io::Result<()>)>,
         start_signal: Receiver<bool>,
-    ) -> Seat {
+    ) -> CoreThread {
         let id = CoreId(u16::try_from(number).expect("checked in run_cores"));
-        Seat {
+        CoreThread {
             id,
             kind: io.kind,
             mode: io.mode,
             cores: config.cores,
             name: config.name.clone(),
             cpu: self.plan.cores.get(number).copied(),
-            helper_cpus: self.plan.helpers.clone(),
+            pool_cpus: self.plan.pool.clone(),
             idle_spin: config.idle_spin,
             rng: Prng::new(base::hash::mix64(self.seed ^ base::hash::mix64(number as u64 + 1))),
             pool: self.pool.pool(),
             report,
-            go: start_signal,
+            start_signal,
         }
     }
 }
 
 /// The arguments of one core's thread.
-//RENAME Seat CoreThread
-struct Seat {
+struct CoreThread {
     id: CoreId,
     kind: IoKind,
     mode: RingMode,
     cores: usize,
     name: String,
     cpu: Option<usize>,
-    //RENAME helper_cpus pool_cpus
-    helper_cpus: affinity::CpuSet,
+    pool_cpus: affinity::CpuSet,
     idle_spin: Duration,
     rng: Prng,
     pool: Arc<Pool>,
     report: Sender<(CoreId, io::Result<()>)>,
-    //RENAME go start_signal
-    go: Receiver<bool>,
+    start_signal: Receiver<bool>,
 }
 
-impl Seat {
+impl CoreThread {
     /// Runs the core on this thread until `main` returns. Returns `None` if this core or another failed to start.
     fn run(self, main: Main) -> Option<()> {
         if let Some(cpu) = self.cpu
@@ -254,53 +247,50 @@ impl Seat {
             pool: PoolClient::new(self.pool, usize::from(self.id.0), Rc::clone(&metrics)),
             metrics,
             rng: RefCell::new(self.rng),
-            helper_cpus: self.helper_cpus,
+            pool_cpus: self.pool_cpus,
             log_thread: OnceCell::new(),
             tasks: Registry::default(),
             panic: Cell::new(None),
-            main: Cell::new(None),
+            main_waker: Cell::new(None),
         });
         let _entered = context::enter(Rc::clone(&core));
-        let (report, start_signal, id) = (self.report, self.go, self.id);
+        let (report, start_signal, id) = (self.report, self.start_signal, self.id);
         let ready = move |result: io::Result<()>| {
             let is_ok = result.is_ok();
             report.send((id, result)).is_ok() && is_ok && start_signal.recv().unwrap_or(false)
         };
         let launch = Launch { mode: self.mode, cpu: self.cpu, idle_spin: self.idle_spin };
-        let outcome = launch::run(&core, launch, ready, live(Rc::clone(&core), main));
+        let outcome = launch::run(&core, launch, ready, run_and_shut_down(Rc::clone(&core), main));
         outcome.map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 }
 
 type Main = Box<dyn FnOnce() -> LocalFuture<()>>;
-//RENAME Ended Outcome
-type Ended = Result<(), Box<dyn Any + Send>>;
+type Outcome = Result<(), Box<dyn Any + Send>>;
 
 /// Runs `main`, then cancels the remaining tasks.
-//RENAME live run_and_shut_down
-async fn live(core: Rc<Core>, main: Main) -> Ended {
+async fn run_and_shut_down(core: Rc<Core>, main: Main) -> Outcome {
     let result = run_main(&core, main).await;
-    end_tasks(&core).await;
+    cancel_tasks(&core).await;
     core.panic.take().map_or(result, Err)
 }
 
 /// Runs `main` as an ordinary task, until it returns or any task panics.
-async fn run_main(core: &Rc<Core>, main: Main) -> Ended {
+async fn run_main(core: &Rc<Core>, main: Main) -> Outcome {
     let main = catch_unwind(AssertUnwindSafe(main))?;
     let mut main = spawn_local(Class::Foreground, main);
     poll_fn(|cx| {
         if let Some(panic) = core.panic.take() {
             return Poll::Ready(Err(panic));
         }
-        core.main.set(Some(cx.waker().clone()));
+        core.main_waker.set(Some(cx.waker().clone()));
         Pin::new(&mut main).poll(cx).map(Ok)
     })
     .await
 }
 
 /// Drops all tasks while the runtime still runs. Destructors may spawn more tasks, so this repeats for up to `LIMIT`.
-//RENAME end_tasks cancel_tasks
-async fn end_tasks(core: &Rc<Core>) {
+async fn cancel_tasks(core: &Rc<Core>) {
     const LIMIT: Duration = Duration::from_secs(1);
     let start = time::now();
     while core.tasks.cancel_all() > 0 {
@@ -312,7 +302,7 @@ async fn end_tasks(core: &Rc<Core>) {
             );
             return;
         }
-        give_way().await;
+        yield_to_tasks().await;
     }
 }
 

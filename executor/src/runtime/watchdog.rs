@@ -7,23 +7,21 @@ use crate::types::Class;
 use crate::types::metrics::add;
 
 /// A poll that takes longer than this is counted and logged as a stall.
-//RENAME STALL STALL_THRESHOLD
-pub const STALL: Duration = Duration::from_millis(10);
+pub const STALL_THRESHOLD: Duration = Duration::from_millis(10);
 
-const STALL_NANOS: u64 = STALL.as_nanos() as u64;
+const STALL_NANOS: u64 = STALL_THRESHOLD.as_nanos() as u64;
 
 pub(crate) fn record(core: &Core, class: Class, nanos: u64) {
     let (index, metrics) = (class.index(), &core.metrics);
     add(&metrics.polls_total[index], 1);
     add(&metrics.busy_nanos_total[index], nanos);
     if nanos > STALL_NANOS {
-        stalled(core, class, nanos);
+        record_stall(core, class, nanos);
     }
 }
 
 #[cold]
-//RENAME stalled record_stall
-fn stalled(core: &Core, class: Class, nanos: u64) {
+fn record_stall(core: &Core, class: Class, nanos: u64) {
     let (index, metrics) = (class.index(), &core.metrics);
     add(&metrics.stalls_total[index], 1);
     metrics.stall_nanos_max[index].set(metrics.stall_nanos_max[index].get().max(nanos));

@@ -12,12 +12,12 @@ use std::task::{Context, Poll, Waker};
 use crossbeam_queue::ArrayQueue;
 use futures_util::task::AtomicWaker;
 
-use super::remote_wake::WakePlace;
+use super::remote_wake::RemoteWaker;
 
 /// Creates a channel that holds up to `capacity` messages (at least 1), with many senders and one receiver.
 ///
 /// The memory for `capacity` messages is allocated up front.
-pub fn mailbox<T: Send + 'static>(capacity: usize) -> (MailSender<T>, MailReceiver<T>) {
+pub fn mailbox<T: Send + 'static>(capacity: usize) -> (MailboxSender<T>, MailboxReceiver<T>) {
     let shared = Arc::new(Shared {
         queue: ArrayQueue::new(capacity.max(1)),
         asleep: AtomicBool::new(false),
@@ -26,9 +26,9 @@ pub fn mailbox<T: Send + 'static>(capacity: usize) -> (MailSender<T>, MailReceiv
         senders: AtomicUsize::new(1),
         waiting: AtomicUsize::new(0),
         waiters: Mutex::new(VecDeque::new()),
-        tickets: AtomicU64::new(0),
+        next_waiter_id: AtomicU64::new(0),
     });
-    (MailSender { shared: Arc::clone(&shared) }, MailReceiver { shared, place: WakePlace::default() })
+    (MailboxSender { shared: Arc::clone(&shared) }, MailboxReceiver { shared, remote_waker: RemoteWaker::default() })
 }
 
 struct Shared<T> {
@@ -43,8 +43,7 @@ struct Shared<T> {
     waiting: AtomicUsize,
     /// Senders that wait for capacity, in FIFO order. Bounded by the number of sending tasks.
     waiters: Mutex<VecDeque<(u64, Waker)>>,
-    //RENAME tickets next_waiter_id
-    tickets: AtomicU64,
+    next_waiter_id: AtomicU64,
 }
 
 impl<T> Shared<T> {
@@ -77,12 +76,11 @@ impl<T> Shared<T> {
 
     fn pop(&self) -> Option<T> {
         let message = self.queue.pop()?;
-        self.made_room();
+        self.notify_capacity();
         Some(message)
     }
 
-    //RENAME made_room notify_capacity
-    fn made_room(&self) {
+    fn notify_capacity(&self) {
         fence(Ordering::SeqCst);
         if self.waiting.load(Ordering::Relaxed) > 0 {
             self.wake_one_sender();
@@ -128,19 +126,18 @@ pub struct Full<T>(pub T);
 pub struct Closed<T>(pub T);
 
 /// The sending end of a [`mailbox`]. Clones send to the same receiver.
-//RENAME MailSender MailboxSender
-pub struct MailSender<T> {
+pub struct MailboxSender<T> {
     shared: Arc<Shared<T>>,
 }
 
-impl<T> Clone for MailSender<T> {
-    fn clone(&self) -> MailSender<T> {
+impl<T> Clone for MailboxSender<T> {
+    fn clone(&self) -> MailboxSender<T> {
         self.shared.senders.fetch_add(1, Ordering::Relaxed);
-        MailSender { shared: Arc::clone(&self.shared) }
+        MailboxSender { shared: Arc::clone(&self.shared) }
     }
 }
 
-impl<T> Drop for MailSender<T> {
+impl<T> Drop for MailboxSender<T> {
     fn drop(&mut self) {
         if self.shared.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.shared.close();
@@ -148,13 +145,13 @@ impl<T> Drop for MailSender<T> {
     }
 }
 
-impl<T> std::fmt::Debug for MailSender<T> {
+impl<T> std::fmt::Debug for MailboxSender<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "MailboxSender({} of {})", self.len(), self.capacity())
     }
 }
 
-impl<T: Send + 'static> MailSender<T> {
+impl<T: Send + 'static> MailboxSender<T> {
     /// Sends without waiting, from any thread.
     ///
     /// # Errors
@@ -168,7 +165,7 @@ impl<T: Send + 'static> MailSender<T> {
     /// # Errors
     /// Returns the message in [`Closed`] if the receiver has been dropped.
     pub async fn send(&self, message: T) -> Result<(), Closed<T>> {
-        let mut waiter = Room { shared: &self.shared, ticket: None, place: WakePlace::default() };
+        let mut waiter = SendWaiter { shared: &self.shared, id: None, remote_waker: RemoteWaker::default() };
         let mut message = Some(message);
         poll_fn(|cx| {
             let unsent = message.take().expect("polled only until it is ready");
@@ -184,7 +181,7 @@ impl<T: Send + 'static> MailSender<T> {
     }
 }
 
-impl<T> MailSender<T> {
+impl<T> MailboxSender<T> {
     /// Returns whether the receiver has been dropped.
     pub fn is_closed(&self) -> bool {
         self.shared.closed.load(Ordering::Acquire)
@@ -207,32 +204,28 @@ impl<T> MailSender<T> {
 }
 
 /// A sender that waits for capacity.
-//RENAME Room SendWaiter
-struct Room<'a, T> {
+struct SendWaiter<'a, T> {
     shared: &'a Shared<T>,
-    //RENAME ticket id
-    ticket: Option<u64>,
-    //RENAME place remote_waker
-    place: WakePlace,
+    id: Option<u64>,
+    remote_waker: RemoteWaker,
 }
 
-impl<T> Room<'_, T> {
+impl<T> SendWaiter<'_, T> {
     /// Returns the message in `Err` if the mailbox is full. The sender is then registered and retries when woken.
     fn poll_push(&mut self, cx: &Context<'_>, message: T) -> Result<Result<(), Closed<T>>, T> {
-        let message = match self.attempt(message) {
+        let message = match self.try_push(message) {
             Ok(done) => return Ok(done),
             Err(message) => message,
         };
-        self.queue_up(cx);
+        self.register(cx);
         // A slot may have become free between the first attempt and the registration.
-        self.attempt(message)
+        self.try_push(message)
     }
 
-    //RENAME attempt try_push
-    fn attempt(&mut self, message: T) -> Result<Result<(), Closed<T>>, T> {
+    fn try_push(&mut self, message: T) -> Result<Result<(), Closed<T>>, T> {
         match self.shared.push(message) {
             Ok(()) => {
-                self.leave();
+                self.deregister();
                 Ok(Ok(()))
             }
             Err(message) if self.shared.closed.load(Ordering::Acquire) => Ok(Err(Closed(message))),
@@ -240,10 +233,9 @@ impl<T> Room<'_, T> {
         }
     }
 
-    //RENAME queue_up register
-    fn queue_up(&mut self, cx: &Context<'_>) {
-        let waker = self.place.waker(cx);
-        let id = *self.ticket.get_or_insert_with(|| self.shared.tickets.fetch_add(1, Ordering::Relaxed));
+    fn register(&mut self, cx: &Context<'_>) {
+        let waker = self.remote_waker.waker(cx);
+        let id = *self.id.get_or_insert_with(|| self.shared.next_waiter_id.fetch_add(1, Ordering::Relaxed));
         let mut waiters = self.shared.waiters();
         match waiters.iter_mut().find(|(other, _)| *other == id) {
             Some((_, old)) => *old = waker,
@@ -254,9 +246,8 @@ impl<T> Room<'_, T> {
     }
 
     /// Removes the sender from the wait queue. Returns false if it was already dequeued, and so has consumed a wake-up.
-    //RENAME leave deregister
-    fn leave(&mut self) -> bool {
-        let Some(id) = self.ticket.take() else {
+    fn deregister(&mut self) -> bool {
+        let Some(id) = self.id.take() else {
             return true;
         };
         let mut waiters = self.shared.waiters();
@@ -267,24 +258,22 @@ impl<T> Room<'_, T> {
     }
 }
 
-impl<T> Drop for Room<'_, T> {
+impl<T> Drop for SendWaiter<'_, T> {
     fn drop(&mut self) {
         // The send was cancelled after its wake-up. Pass the wake-up on to the next waiting sender.
-        if self.ticket.is_some() && !self.leave() && !self.shared.queue.is_full() {
+        if self.id.is_some() && !self.deregister() && !self.shared.queue.is_full() {
             self.shared.wake_one_sender();
         }
     }
 }
 
 /// The receiving end of a [`mailbox`]. It may move to another core, and is used by one task at a time.
-//RENAME MailReceiver MailboxReceiver
-pub struct MailReceiver<T> {
+pub struct MailboxReceiver<T> {
     shared: Arc<Shared<T>>,
-    //RENAME place remote_waker
-    place: WakePlace,
+    remote_waker: RemoteWaker,
 }
 
-impl<T> Drop for MailReceiver<T> {
+impl<T> Drop for MailboxReceiver<T> {
     fn drop(&mut self) {
         self.shared.close();
         drop(self.shared.receiver.take());
@@ -294,16 +283,16 @@ impl<T> Drop for MailReceiver<T> {
     }
 }
 
-impl<T> std::fmt::Debug for MailReceiver<T> {
+impl<T> std::fmt::Debug for MailboxReceiver<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "MailboxReceiver({} of {})", self.shared.queue.len(), self.shared.queue.capacity())
     }
 }
 
-impl<T: Send + 'static> MailReceiver<T> {
+impl<T: Send + 'static> MailboxReceiver<T> {
     /// Receives the next message, or `None` once the mailbox is empty and all senders are dropped. Cancel-safe.
     pub async fn recv(&mut self) -> Option<T> {
-        let guard = Awake { receiver: self };
+        let guard = RecvGuard { receiver: self };
         poll_fn(|cx| guard.receiver.poll_recv(cx)).await
     }
 
@@ -339,7 +328,7 @@ impl<T: Send + 'static> MailReceiver<T> {
         if let Some(message) = self.shared.pop() {
             return Poll::Ready(Some(message));
         }
-        let waker = self.place.waker(cx);
+        let waker = self.remote_waker.waker(cx);
         self.shared.receiver.register(&waker);
         self.shared.asleep.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
@@ -348,7 +337,7 @@ impl<T: Send + 'static> MailReceiver<T> {
         match self.shared.pop() {
             None if !closed => Poll::Pending,
             found => {
-                self.awake();
+                self.mark_awake();
                 Poll::Ready(found)
             }
         }
@@ -365,26 +354,24 @@ impl<T: Send + 'static> MailReceiver<T> {
     }
 }
 
-impl<T> MailReceiver<T> {
-    //RENAME awake mark_awake
-    fn awake(&mut self) {
+impl<T> MailboxReceiver<T> {
+    fn mark_awake(&mut self) {
         self.shared.asleep.store(false, Ordering::Relaxed);
-        self.place.clear();
+        self.remote_waker.clear();
     }
 }
 
 /// Deregisters the receiver's waker when a `recv` future is dropped.
-//RENAME Awake RecvGuard
-struct Awake<'a, T> {
-    receiver: &'a mut MailReceiver<T>,
+struct RecvGuard<'a, T> {
+    receiver: &'a mut MailboxReceiver<T>,
 }
 
-impl<T> Drop for Awake<'_, T> {
+impl<T> Drop for RecvGuard<'_, T> {
     fn drop(&mut self) {
         if self.receiver.shared.asleep.load(Ordering::Relaxed) {
-            self.receiver.awake();
+            self.receiver.mark_awake();
         } else {
-            self.receiver.place.clear();
+            self.receiver.remote_waker.clear();
         }
     }
 }

@@ -11,13 +11,10 @@ use std::task::{Context, Poll, Waker};
 /// stored if a notified waiter is dropped before it is polled and no other task waits.
 #[derive(Debug, Default)]
 pub struct Notify {
-    //RENAME kept has_permit
-    kept: Cell<bool>,
+    has_permit: Cell<bool>,
     /// Counts notifications, so that a waiter can detect one that came after it registered.
-    //RENAME calls generation
-    calls: Cell<u64>,
-    //RENAME tickets next_waiter_id
-    tickets: Cell<u64>,
+    generation: Cell<u64>,
+    next_waiter_id: Cell<u64>,
     /// Bounded by the number of tasks on the core.
     waiters: RefCell<Vec<(u64, Waker)>>,
 }
@@ -30,9 +27,9 @@ impl Notify {
 
     /// Wakes all waiters, or stores a permit if there are none.
     pub fn notify(&self) {
-        self.calls.set(self.calls.get().wrapping_add(1));
+        self.generation.set(self.generation.get().wrapping_add(1));
         let waiters = std::mem::take(&mut *self.waiters.borrow_mut());
-        self.kept.set(waiters.is_empty());
+        self.has_permit.set(waiters.is_empty());
         for (_, waiter) in waiters {
             waiter.wake();
         }
@@ -48,17 +45,14 @@ impl Notify {
 #[derive(Debug)]
 pub struct Notified<'a> {
     notify: &'a Notify,
-    waiting: Option<Waiting>,
+    waiting: Option<Registration>,
 }
 
 #[derive(Clone, Copy, Debug)]
-//RENAME Waiting Registration
-struct Waiting {
-    //RENAME ticket id
-    ticket: u64,
+struct Registration {
+    id: u64,
     /// [`Notify::generation`] at the time of registration.
-    //RENAME calls generation
-    calls: u64,
+    generation: u64,
 }
 
 impl Future for Notified<'_> {
@@ -67,22 +61,22 @@ impl Future for Notified<'_> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let notify = self.notify;
         let waiting = match self.waiting {
-            None if notify.kept.take() => return Poll::Ready(()),
+            None if notify.has_permit.take() => return Poll::Ready(()),
             None => {
-                let id = notify.tickets.get();
-                notify.tickets.set(id + 1);
-                *self.waiting.insert(Waiting { ticket: id, calls: notify.calls.get() })
+                let id = notify.next_waiter_id.get();
+                notify.next_waiter_id.set(id + 1);
+                *self.waiting.insert(Registration { id, generation: notify.generation.get() })
             }
-            Some(waiting) if waiting.calls != notify.calls.get() => {
+            Some(waiting) if waiting.generation != notify.generation.get() => {
                 self.waiting = None;
                 return Poll::Ready(());
             }
             Some(waiting) => waiting,
         };
         let mut waiters = notify.waiters.borrow_mut();
-        match waiters.iter_mut().find(|(id, _)| *id == waiting.ticket) {
+        match waiters.iter_mut().find(|(id, _)| *id == waiting.id) {
             Some((_, waker)) => waker.clone_from(cx.waker()),
-            None => waiters.push((waiting.ticket, cx.waker().clone())),
+            None => waiters.push((waiting.id, cx.waker().clone())),
         }
         Poll::Pending
     }
@@ -91,10 +85,10 @@ impl Future for Notified<'_> {
 impl Drop for Notified<'_> {
     fn drop(&mut self) {
         let Some(waiting) = self.waiting else { return };
-        if waiting.calls == self.notify.calls.get() {
-            self.notify.waiters.borrow_mut().retain(|(id, _)| *id != waiting.ticket);
+        if waiting.generation == self.notify.generation.get() {
+            self.notify.waiters.borrow_mut().retain(|(id, _)| *id != waiting.id);
         } else if self.notify.waiters.borrow().is_empty() {
-            self.notify.kept.set(true);
+            self.notify.has_permit.set(true);
         }
     }
 }

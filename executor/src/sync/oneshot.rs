@@ -7,27 +7,25 @@ use std::task::{Context, Poll, Waker};
 
 use futures_util::task::AtomicWaker;
 
-use super::remote_wake::WakePlace;
+use super::remote_wake::RemoteWaker;
 
 struct Shared<T> {
     value: Mutex<Option<T>>,
     waker: AtomicWaker,
 }
 
-pub(crate) fn oneshot<T: Send>() -> (Fill<T>, Filled<T>) {
+pub(crate) fn oneshot<T: Send>() -> (OneshotSender<T>, OneshotReceiver<T>) {
     let shared = Arc::new(Shared { value: Mutex::new(None), waker: AtomicWaker::new() });
-    (Fill { shared: Arc::clone(&shared) }, Filled { shared, place: WakePlace::default() })
+    (OneshotSender { shared: Arc::clone(&shared) }, OneshotReceiver { shared, remote_waker: RemoteWaker::default() })
 }
 
-//RENAME Fill OneshotSender
-pub(crate) struct Fill<T> {
+pub(crate) struct OneshotSender<T> {
     shared: Arc<Shared<T>>,
 }
 
-impl<T> Fill<T> {
+impl<T> OneshotSender<T> {
     /// Sends the value, or drops it if the receiver is gone.
-    //RENAME fill send
-    pub(crate) fn fill(self, value: T) {
+    pub(crate) fn send(self, value: T) {
         if let Some(waker) = self.store(value) {
             waker.wake();
         }
@@ -41,31 +39,29 @@ impl<T> Fill<T> {
 }
 
 /// Resolves to the value. Never resolves if the sender is dropped without sending.
-//RENAME Filled OneshotReceiver
-pub(crate) struct Filled<T> {
+pub(crate) struct OneshotReceiver<T> {
     shared: Arc<Shared<T>>,
-    //RENAME place remote_waker
-    place: WakePlace,
+    remote_waker: RemoteWaker,
 }
 
-impl<T> Filled<T> {
+impl<T> OneshotReceiver<T> {
     fn take(&self) -> Option<T> {
         self.shared.value.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
-impl<T> Future for Filled<T> {
+impl<T> Future for OneshotReceiver<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
         if let Some(value) = self.take() {
             return Poll::Ready(value);
         }
-        let waker = self.place.waker(cx);
+        let waker = self.remote_waker.waker(cx);
         self.shared.waker.register(&waker);
         match self.take() {
             Some(value) => {
-                self.place.clear();
+                self.remote_waker.clear();
                 Poll::Ready(value)
             }
             None => Poll::Pending,

@@ -82,19 +82,18 @@ unsafe impl Send for Slot {}
 impl Slot {
     /// Replaces the runtime waker. Must be called on the owner's thread.
     fn swap(&self, waker: Option<Waker>) -> Option<Waker> {
-        debug_assert!(self.is_here());
+        debug_assert!(self.is_on_owner_thread());
         // SAFETY: only the owner's thread calls this, and no reference into the cell outlives the statement.
         unsafe { std::mem::replace(&mut *self.waker.get(), waker) }
     }
 
-    //RENAME is_here is_on_owner_thread
-    fn is_here(&self) -> bool {
+    fn is_on_owner_thread(&self) -> bool {
         with_current(|queue| Arc::ptr_eq(queue, &self.owner)).unwrap_or(false)
     }
 
     /// Releases the runtime waker. From another thread, this queues the slot for the dispatcher.
     fn clear(self: &Arc<Slot>) {
-        if self.is_here() {
+        if self.is_on_owner_thread() {
             drop(self.swap(None));
         } else {
             self.wake_by_ref();
@@ -106,7 +105,7 @@ impl Drop for Slot {
     fn drop(&mut self) {
         // A task that outlived its core left its waker in the slot. Leak it rather than drop it on a foreign thread.
         if let Some(waker) = self.waker.get_mut().take()
-            && !self.is_here()
+            && !self.is_on_owner_thread()
         {
             std::mem::forget(waker);
         }
@@ -119,7 +118,7 @@ impl Wake for Slot {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.is_here() {
+        if self.is_on_owner_thread() {
             if let Some(waker) = self.swap(None) {
                 waker.wake();
             }
@@ -229,13 +228,12 @@ impl Drop for RemoteQueue {
 
 /// Lets other threads wake one future. Store it in the future: dropping it releases the runtime waker.
 #[derive(Debug, Default)]
-//RENAME WakePlace RemoteWaker
-pub(crate) struct WakePlace {
+pub(crate) struct RemoteWaker {
     slot: Option<Arc<Slot>>,
     armed: bool,
 }
 
-impl WakePlace {
+impl RemoteWaker {
     /// Returns a waker for the current task that may be woken, cloned and dropped on any thread.
     pub(crate) fn waker(&mut self, cx: &Context<'_>) -> Waker {
         let Some(owner) = with_current(Arc::clone) else {
@@ -271,7 +269,7 @@ impl WakePlace {
     }
 }
 
-impl Drop for WakePlace {
+impl Drop for RemoteWaker {
     fn drop(&mut self) {
         self.clear();
     }
@@ -293,7 +291,7 @@ mod tests {
                 let stop = Arc::new(AtomicBool::new(false));
                 let stopped = Arc::clone(&stop);
                 let (queue, threads) = run_one(io, move || async move {
-                    let mut remote_waker = WakePlace::default();
+                    let mut remote_waker = RemoteWaker::default();
                     let waker = poll_fn(|cx| Poll::Ready(remote_waker.waker(cx))).await;
                     let thread = || {
                         let (waker, stop) = (waker.clone(), Arc::clone(&stopped));

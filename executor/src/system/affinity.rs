@@ -58,8 +58,7 @@ pub(crate) fn pin(cpu: usize) -> io::Result<()> {
 }
 
 /// Added to the nice value of a low-priority thread, which then gets about a third of a core thread's CPU weight.
-//RENAME BEHIND NICE_INCREMENT
-const BEHIND: libc::c_int = 5;
+const NICE_INCREMENT: libc::c_int = 5;
 
 /// Runs `work` on a new thread with a lower priority than the cores. Threads that `work` spawns inherit that priority
 /// and the CPU affinity. Blocks until `work` returns, so call it from the blocking pool.
@@ -69,11 +68,10 @@ const BEHIND: libc::c_int = 5;
 ///
 /// # Panics
 /// Panics if `work` panics.
-//RENAME behind_cores with_low_priority
-pub fn behind_cores<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+pub fn with_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let lowered = || {
         // SAFETY: the call takes no pointer. On Linux it affects only this thread.
-        unsafe { libc::nice(BEHIND) };
+        unsafe { libc::nice(NICE_INCREMENT) };
         work()
     };
     let result = std::thread::scope(|scope| scope.spawn(lowered).join());
@@ -85,15 +83,13 @@ pub fn behind_cores<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 /// is never idle, the job advances by one such step per time slice of the core.
 ///
 /// Costs one system call.
-//RENAME give_way yield_cpu
-pub fn give_way() {
+pub fn yield_cpu() {
     std::thread::yield_now();
 }
 
 /// Requests a short time slice for the calling thread, so that on waking it can preempt a busy core. Its CPU share does
 /// not change. Needs Linux 6.12 (`sched_setattr(2)`); older kernels ignore the request.
-//RENAME ask_for_short_slices request_short_time_slice
-pub(crate) fn ask_for_short_slices() -> io::Result<()> {
+pub(crate) fn request_short_time_slice() -> io::Result<()> {
     /// The kernel's minimum.
     const SLICE_NANOS: u64 = 100_000;
     let check = |result| if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
@@ -108,26 +104,24 @@ pub(crate) fn ask_for_short_slices() -> io::Result<()> {
 
 /// The assignment of a process's threads to CPUs.
 #[derive(Debug)]
-//RENAME Plan CpuPlan
-pub(crate) struct Plan {
+pub(crate) struct CpuPlan {
     /// The CPU of each core; empty if the cores are not pinned.
     pub(crate) cores: Vec<usize>,
     /// The CPUs for pool and log threads, which do all flushes, compactions and disk reads. These are the CPUs without
     /// a core if there are at least two, and one for every two cores. Otherwise they are all allowed CPUs.
-    //RENAME helpers pool
-    pub(crate) helpers: CpuSet,
+    pub(crate) pool: CpuSet,
 }
 
-impl Plan {
+impl CpuPlan {
     /// Assigns each core a CPU from `allowed`, if `pin` is set and there are enough CPUs.
-    pub(crate) fn new(allowed: &CpuSet, cores: usize, pin: bool) -> Plan {
+    pub(crate) fn new(allowed: &CpuSet, cores: usize, pin: bool) -> CpuPlan {
         if !pin || cores > allowed.cpus().len() {
-            return Plan { cores: Vec::new(), helpers: allowed.clone() };
+            return CpuPlan { cores: Vec::new(), pool: allowed.clone() };
         }
         let pinned = allowed.cpus()[..cores].to_vec();
         let spare = allowed.without(&pinned);
         let pool = if spare.cpus().len() < cores.div_ceil(2).max(2) { allowed.clone() } else { spare };
-        Plan { cores: pinned, helpers: pool }
+        CpuPlan { cores: pinned, pool }
     }
 }
 
@@ -137,31 +131,31 @@ mod tests {
 
     #[test]
     fn cores_get_the_first_cpus_and_the_pool_the_rest() {
-        let plan = Plan::new(&CpuSet(vec![2, 5, 7, 8]), 2, true);
+        let plan = CpuPlan::new(&CpuSet(vec![2, 5, 7, 8]), 2, true);
         assert_eq!(plan.cores, [2, 5]);
-        assert_eq!(plan.helpers, CpuSet(vec![7, 8]));
+        assert_eq!(plan.pool, CpuSet(vec![7, 8]));
     }
 
     #[test]
     fn other_threads_are_not_confined_to_too_few_cpus() {
         for (cpus, cores) in [(2, 1), (32, 31), (32, 24)] {
             let allowed = CpuSet((0..cpus).collect());
-            assert_eq!(Plan::new(&allowed, cores, true).helpers, allowed, "{cores} of {cpus}");
+            assert_eq!(CpuPlan::new(&allowed, cores, true).pool, allowed, "{cores} of {cpus}");
         }
     }
 
     #[test]
     fn pool_uses_all_cpus_if_none_is_spare() {
-        let plan = Plan::new(&CpuSet(vec![2, 5]), 2, true);
+        let plan = CpuPlan::new(&CpuSet(vec![2, 5]), 2, true);
         assert_eq!(plan.cores, [2, 5]);
-        assert_eq!(plan.helpers, CpuSet(vec![2, 5]));
+        assert_eq!(plan.pool, CpuSet(vec![2, 5]));
     }
 
     #[test]
     fn more_cores_than_cpus_are_not_pinned() {
-        let plan = Plan::new(&CpuSet(vec![2, 5]), 3, true);
+        let plan = CpuPlan::new(&CpuSet(vec![2, 5]), 3, true);
         assert!(plan.cores.is_empty());
-        assert!(Plan::new(&CpuSet(vec![2, 5]), 1, false).cores.is_empty());
+        assert!(CpuPlan::new(&CpuSet(vec![2, 5]), 1, false).cores.is_empty());
     }
 
     #[test]
@@ -169,8 +163,8 @@ mod tests {
         // SAFETY: the call takes no pointer.
         let nice = || unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
         let own = nice();
-        let inherited = behind_cores(|| std::thread::spawn(nice).join().expect("no panic"));
-        assert_eq!((inherited, nice()), ((own + BEHIND).min(19), own));
+        let inherited = with_low_priority(|| std::thread::spawn(nice).join().expect("no panic"));
+        assert_eq!((inherited, nice()), ((own + NICE_INCREMENT).min(19), own));
     }
 
     #[test]

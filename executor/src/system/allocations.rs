@@ -15,8 +15,7 @@ pub fn allocations() -> u64 {
 
 /// An allocator wrapper that counts for [`allocations`], at the cost of one thread-local increment.
 #[derive(Debug)]
-//RENAME Counting CountingAllocator
-pub struct Counting<A>(pub A);
+pub struct CountingAllocator<A>(pub A);
 
 #[inline]
 fn count() {
@@ -24,7 +23,7 @@ fn count() {
 }
 
 // SAFETY: every call is forwarded unchanged. The counter neither allocates nor has a destructor.
-unsafe impl<A: GlobalAlloc> GlobalAlloc for Counting<A> {
+unsafe impl<A: GlobalAlloc> GlobalAlloc for CountingAllocator<A> {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count();
         // SAFETY: the caller upholds the contract that `A` requires.

@@ -15,8 +15,7 @@ pub(crate) struct Cgroups {
 
 impl Cgroups {
     /// Reads the cgroups of this process. Without `/proc`, no limits are found.
-    //RENAME own current
-    pub(crate) fn own() -> Cgroups {
+    pub(crate) fn current() -> Cgroups {
         let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
         Cgroups { memberships: read("/proc/self/cgroup"), mounts: read("/proc/self/mountinfo") }
     }
@@ -25,14 +24,14 @@ impl Cgroups {
     pub(crate) fn memory_bytes(&self) -> Option<u64> {
         let files = ["memory.max", "memory.high", "memory.limit_in_bytes"];
         let directories = self.directories("memory");
-        directories.iter().flat_map(|dir| files.iter().filter_map(|file| number(dir, file, 0))).min()
+        directories.iter().flat_map(|dir| files.iter().filter_map(|file| read_number(dir, file, 0))).min()
     }
 
     /// Returns the CPU quota in whole CPUs, at least 1. Rounds down, because exceeding the quota throttles all threads.
     pub(crate) fn cpus(&self) -> Option<usize> {
         let quota = |dir: &PathBuf| {
-            let v2 = number(dir, "cpu.max", 0).zip(number(dir, "cpu.max", 1));
-            let v1 = || number(dir, "cpu.cfs_quota_us", 0).zip(number(dir, "cpu.cfs_period_us", 0));
+            let v2 = read_number(dir, "cpu.max", 0).zip(read_number(dir, "cpu.max", 1));
+            let v1 = || read_number(dir, "cpu.cfs_quota_us", 0).zip(read_number(dir, "cpu.cfs_period_us", 0));
             let (quota, period) = v2.or_else(v1)?;
             usize::try_from(quota.checked_div(period)?.max(1)).ok()
         };
@@ -49,7 +48,7 @@ impl Cgroups {
             let [_, _, _, root, point, ..] = mount[..] else { continue };
             let group = match filesystem[..] {
                 ["cgroup2", ..] => self.group(""),
-                ["cgroup", _, options] if lists(options, controller) => self.group(controller),
+                ["cgroup", _, options] if list_contains(options, controller) => self.group(controller),
                 _ => None,
             };
             let Some(group) = group else { continue };
@@ -65,13 +64,12 @@ impl Cgroups {
     fn group(&self, controller: &str) -> Option<&str> {
         self.memberships.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-            lists(controllers, controller).then_some(path)
+            list_contains(controllers, controller).then_some(path)
         })
     }
 }
 
-//RENAME lists list_contains
-fn lists(list: &str, name: &str) -> bool {
+fn list_contains(list: &str, name: &str) -> bool {
     list.split(',').any(|item| item == name)
 }
 
@@ -81,8 +79,7 @@ fn unescape(path: &str) -> String {
 }
 
 /// Parses the word at `index` of a file. Returns `None` for `max` and `-1`, which mean "no limit".
-//RENAME number read_number
-fn number(dir: &Path, file: &str, index: usize) -> Option<u64> {
+fn read_number(dir: &Path, file: &str, index: usize) -> Option<u64> {
     std::fs::read_to_string(dir.join(file)).ok()?.split_whitespace().nth(index)?.parse().ok()
 }
 

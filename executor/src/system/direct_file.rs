@@ -10,11 +10,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::filesystem;
-use crate::types::{ALIGNMENT, AlignedBuf, Haste, LogFault, LogSync};
+use crate::types::{ALIGNMENT, AlignedBuf, FillRate, LogFault, LogSync};
 
 /// Retry interval and limit of [`DirectFile::open`] while another process holds the file's lock.
-//RENAME LOCK_PAUSE LOCK_RETRY_INTERVAL
-const LOCK_PAUSE: Duration = Duration::from_millis(5);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const LOCK_TRIES: u32 = 6000;
 
 /// Whether log files may use the page cache if the filesystem does not support `O_DIRECT`.
@@ -39,7 +38,7 @@ pub(crate) struct DirectFile {
 
 impl DirectFile {
     /// Creates a file of `len` zero bytes. The file, its length and its name are durable when this returns.
-    pub(crate) fn create(path: &Path, len: u64, sync: LogSync, rate: Haste) -> io::Result<DirectFile> {
+    pub(crate) fn create(path: &Path, len: u64, sync: LogSync, rate: FillRate) -> io::Result<DirectFile> {
         // Filled without `O_DSYNC`: one sync at the end instead of one per chunk.
         let file = open_file(path, LogSync::Fdatasync, true)?;
         fill(&file, len, rate)?;
@@ -84,7 +83,7 @@ impl Drop for DirectFile {
 fn wait_for_other_processes(file: &File, id: (u64, u64), path: &Path) -> io::Result<()> {
     for _ in 0..LOCK_TRIES {
         match file.try_lock() {
-            Err(TryLockError::WouldBlock) if !open_files().contains(&id) => std::thread::sleep(LOCK_PAUSE),
+            Err(TryLockError::WouldBlock) if !open_files().contains(&id) => std::thread::sleep(LOCK_RETRY_INTERVAL),
             Ok(()) | Err(TryLockError::WouldBlock) => return Ok(()),
             Err(TryLockError::Error(error)) => return Err(error),
         }
@@ -99,7 +98,7 @@ fn wait_for_other_processes(file: &File, id: (u64, u64), path: &Path) -> io::Res
 
 /// Opens the file with `O_DIRECT`, and with `O_DSYNC` if `sync` requires it.
 fn open_file(path: &Path, sync: LogSync, create: bool) -> io::Result<File> {
-    let may_sync = !LogFault::planted().skips_sync();
+    let may_sync = !LogFault::active().skips_sync();
     let dsync = if sync == LogSync::Dsync && may_sync { libc::O_DSYNC } else { 0 };
     let open = |flags| OpenOptions::new().read(true).write(true).create_new(create).custom_flags(flags).open(path);
     match open(libc::O_DIRECT | dsync) {
@@ -121,11 +120,11 @@ fn open_file(path: &Path, sync: LogSync, create: bool) -> io::Result<File> {
 }
 
 /// Preallocates the file and writes zeros, so that later writes change neither its length nor its extents.
-fn fill(file: &File, len: u64, rate: Haste) -> io::Result<()> {
+fn fill(file: &File, len: u64, rate: FillRate) -> io::Result<()> {
     use std::os::fd::AsRawFd;
     let (size, pause) = match rate {
-        Haste::Now => (1 << 20, None),
-        Haste::Ahead => (64 << 10, Some(std::time::Duration::from_micros(100))),
+        FillRate::Full => (1 << 20, None),
+        FillRate::Throttled => (64 << 10, Some(std::time::Duration::from_micros(100))),
     };
     let signed = i64::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
     // SAFETY: the descriptor is open during the call.

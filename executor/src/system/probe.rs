@@ -58,8 +58,7 @@ pub enum PreflightError {
     },
     /// The data directory is not writable.
     #[error("cannot create files in {}", dir.display())]
-    //RENAME Folder DataDir
-    Folder {
+    DataDir {
         /// The data directory.
         dir: PathBuf,
         /// The OS error.
@@ -77,7 +76,7 @@ pub enum PreflightError {
 /// [`Io::reason`] reports it instead.
 pub fn preflight(choice: IoChoice, data_dir: Option<&Path>) -> Result<Io, PreflightError> {
     let Selected { kind, reason, .. } = select(choice)?;
-    let direct_files = data_dir.map_or(Ok(true), check_folder)?;
+    let direct_files = data_dir.map_or(Ok(true), check_data_dir)?;
     Ok(Io { kind, reason, direct_files })
 }
 
@@ -98,10 +97,10 @@ pub(crate) fn select(choice: IoChoice) -> Result<Selected, PreflightError> {
         IoChoice::Auto | IoChoice::Uring | IoChoice::UringBasic => BASIC_OPERATIONS,
     };
     match (check_uring(operations), choice) {
-        (Err(Missing { problem, remedy }), IoChoice::Auto) => {
+        (Err(Unavailable { problem, remedy }), IoChoice::Auto) => {
             selected(IoKind::Epoll, RingMode::Basic, &format!("io_uring cannot be used: {problem}. {remedy}"))
         }
-        (Err(Missing { problem, remedy }), _) => Err(PreflightError::Uring { problem, remedy }),
+        (Err(Unavailable { problem, remedy }), _) => Err(PreflightError::Uring { problem, remedy }),
         (Ok(()), IoChoice::Glommio) => selected(IoKind::Glommio, RingMode::Basic, "glommio was requested and works"),
         (Ok(()), IoChoice::UringBasic) => {
             selected(IoKind::Uring, RingMode::Basic, "io_uring with basic operations was requested and works")
@@ -118,32 +117,30 @@ pub(crate) fn select(choice: IoChoice) -> Result<Selected, PreflightError> {
     }
 }
 
-//RENAME check_folder check_data_dir
-fn check_folder(dir: &Path) -> Result<bool, PreflightError> {
+fn check_data_dir(dir: &Path) -> Result<bool, PreflightError> {
     match filesystem::has_direct_io(dir) {
         Ok(false) if !BUFFERED_ALLOWED.load(Ordering::Relaxed) => {
             Err(PreflightError::NoDirectIo { dir: dir.to_owned(), filesystem: filesystem::name(dir) })
         }
         Ok(direct) => Ok(direct),
-        Err(source) => Err(PreflightError::Folder { dir: dir.to_owned(), source }),
+        Err(source) => Err(PreflightError::DataDir { dir: dir.to_owned(), source }),
     }
 }
 
 /// The reason why io_uring is unavailable.
 #[derive(Debug, PartialEq, Eq)]
-//RENAME Missing Unavailable
-struct Missing {
+struct Unavailable {
     problem: String,
     remedy: String,
 }
 
-impl Missing {
-    fn new(problem: impl Into<String>, remedy: impl Into<String>) -> Missing {
-        Missing { problem: problem.into(), remedy: remedy.into() }
+impl Unavailable {
+    fn new(problem: impl Into<String>, remedy: impl Into<String>) -> Unavailable {
+        Unavailable { problem: problem.into(), remedy: remedy.into() }
     }
 }
 
-fn check_uring(operations: &[u8]) -> Result<(), Missing> {
+fn check_uring(operations: &[u8]) -> Result<(), Unavailable> {
     check_memlock(memlock_limit())?;
     let ring = IoUring::new(2).map_err(|error| {
         let sysctl = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok();
@@ -161,11 +158,11 @@ pub(crate) fn memlock_limit() -> u64 {
     }
 }
 
-fn check_memlock(limit: u64) -> Result<(), Missing> {
+fn check_memlock(limit: u64) -> Result<(), Unavailable> {
     if limit >= MEMLOCK_MIN {
         return Ok(());
     }
-    Err(Missing::new(
+    Err(Unavailable::new(
         format!("the locked memory limit is {} KiB, and 512 KiB are needed", limit >> 10),
         "Raise it: `ulimit -l 8192`, LimitMEMLOCK=8M in a systemd unit, or --ulimit memlock=8388608 for docker",
     ))
@@ -173,52 +170,52 @@ fn check_memlock(limit: u64) -> Result<(), Missing> {
 
 /// Adds the remedy to the error of a core's ring, which may exceed a limit that the probe's small ring did not.
 pub(crate) fn explain_ring_error(error: io::Error) -> io::Error {
-    let Missing { problem, remedy } = explain_setup(&error, None);
+    let Unavailable { problem, remedy } = explain_setup(&error, None);
     io::Error::new(error.kind(), format!("{problem}. {remedy}. Or choose epoll (--io epoll)"))
 }
 
 /// Explains a failure of `io_uring_setup`. `sysctl` is the value of `kernel.io_uring_disabled`, if the kernel has it.
-fn explain_setup(error: &io::Error, sysctl: Option<&str>) -> Missing {
+fn explain_setup(error: &io::Error, sysctl: Option<&str>) -> Unavailable {
     match (error.raw_os_error(), sysctl) {
-        (Some(libc::ENOSYS), _) => Missing::new(
+        (Some(libc::ENOSYS), _) => Unavailable::new(
             "the kernel has no io_uring",
             "Use Linux 5.8 or newer, built with CONFIG_IO_URING; some sandboxes hide it",
         ),
-        (Some(libc::EPERM), Some("2")) => Missing::new(
+        (Some(libc::EPERM), Some("2")) => Unavailable::new(
             "the sysctl kernel.io_uring_disabled is 2, which disables it for all processes",
             "Allow it: `sysctl -w kernel.io_uring_disabled=0`",
         ),
-        (Some(libc::EPERM), Some("1")) => Missing::new(
+        (Some(libc::EPERM), Some("1")) => Unavailable::new(
             "the sysctl kernel.io_uring_disabled is 1, which disables it for processes outside the group in \
              kernel.io_uring_group",
             "Allow it: `sysctl -w kernel.io_uring_disabled=0`, or add the user to that group",
         ),
-        (Some(libc::EPERM | libc::EACCES), _) => Missing::new(
+        (Some(libc::EPERM | libc::EACCES), _) => Unavailable::new(
             "the kernel forbids it (EPERM), most likely through a seccomp filter such as Docker's default one",
             "Allow io_uring_setup, io_uring_enter and io_uring_register in the filter (docker: --security-opt \
              seccomp=FILE, or seccomp=unconfined to try)",
         ),
-        (Some(libc::ENOMEM), _) => Missing::new(
+        (Some(libc::ENOMEM), _) => Unavailable::new(
             "the kernel has no memory for a ring (ENOMEM), most likely because of the locked memory limit",
             "Raise it: `ulimit -l 8192` or more",
         ),
         (Some(libc::EMFILE | libc::ENFILE), _) => {
-            Missing::new("no file descriptor is left", "Raise the limit: `ulimit -n 65536`")
+            Unavailable::new("no file descriptor is left", "Raise the limit: `ulimit -n 65536`")
         }
-        _ => Missing::new(format!("io_uring_setup failed: {error}"), "Check whether a security module blocks it"),
+        _ => Unavailable::new(format!("io_uring_setup failed: {error}"), "Check whether a security module blocks it"),
     }
 }
 
-fn check_operations(ring: &IoUring, operations: &[u8]) -> Result<(), Missing> {
+fn check_operations(ring: &IoUring, operations: &[u8]) -> Result<(), Unavailable> {
     let remedy = "Use Linux 5.8 or newer";
     match ring_setup::missing_operation(ring, operations) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EACCES)) => {
             Err(explain_setup(&error, None))
         }
-        Err(error) => Err(Missing::new(format!("the kernel cannot list its operations: {error}"), remedy)),
-        Ok(Some(missing)) => Err(Missing::new(format!("the kernel lacks operation {missing}"), remedy)),
+        Err(error) => Err(Unavailable::new(format!("the kernel cannot list its operations: {error}"), remedy)),
+        Ok(Some(missing)) => Err(Unavailable::new(format!("the kernel lacks operation {missing}"), remedy)),
         Ok(None) if !ring.params().is_feature_nodrop() || !ring.params().is_feature_fast_poll() => {
-            Err(Missing::new("the kernel may drop completions, or needs a thread for each waiting socket", remedy))
+            Err(Unavailable::new("the kernel may drop completions, or needs a thread for each waiting socket", remedy))
         }
         Ok(None) => Ok(()),
     }
@@ -229,7 +226,7 @@ mod tests {
     use super::*;
 
     fn explained(errno: i32, sysctl: Option<&str>) -> String {
-        let Missing { problem, remedy } = explain_setup(&io::Error::from_raw_os_error(errno), sysctl);
+        let Unavailable { problem, remedy } = explain_setup(&io::Error::from_raw_os_error(errno), sysctl);
         format!("{problem}. {remedy}")
     }
 
@@ -251,7 +248,7 @@ mod tests {
     #[test]
     fn locked_memory_of_512_kib_suffices() {
         assert_eq!(check_memlock(512 << 10), Ok(()));
-        let Missing { problem, remedy } = check_memlock((512 << 10) - 1).expect_err("too little");
+        let Unavailable { problem, remedy } = check_memlock((512 << 10) - 1).expect_err("too little");
         assert!(problem.contains("511 KiB") && remedy.contains("LimitMEMLOCK"), "{problem}: {remedy}");
     }
 

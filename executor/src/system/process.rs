@@ -35,7 +35,7 @@ pub fn memory_bytes() -> u64 {
     // SAFETY: no pointer is involved.
     let (pages, page) = unsafe { (libc::sysconf(libc::_SC_PHYS_PAGES), libc::sysconf(libc::_SC_PAGESIZE)) };
     let machine = u64::try_from(pages).unwrap_or(0).saturating_mul(u64::try_from(page).unwrap_or(0));
-    machine.min(Cgroups::own().memory_bytes().unwrap_or(u64::MAX))
+    machine.min(Cgroups::current().memory_bytes().unwrap_or(u64::MAX))
 }
 
 /// Returns the resident set size of this process, or 0 without `/proc`.
@@ -46,8 +46,7 @@ pub fn resident_bytes() -> u64 {
 }
 
 /// Raises the soft limit on open files to the hard limit, and returns the limit in effect.
-//RENAME open_files_max raise_open_files_limit
-pub fn open_files_max() -> u64 {
+pub fn raise_open_files_limit() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is valid for writes.
     if unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } != 0 {
@@ -68,5 +67,5 @@ pub fn allowed_cpus() -> usize {
 
 /// Returns [`allowed_cpus`], or the cgroup's CPU quota if that is lower. At least 1.
 pub fn usable_cpus() -> usize {
-    allowed_cpus().min(Cgroups::own().cpus().unwrap_or(usize::MAX))
+    allowed_cpus().min(Cgroups::current().cpus().unwrap_or(usize::MAX))
 }

@@ -14,15 +14,13 @@ pub(crate) fn request() {
 #[derive(Default)]
 pub(crate) struct Signals {
     stopped: AtomicBool,
-    //RENAME tickets next_waiter_id
-    tickets: AtomicU64,
+    next_waiter_id: AtomicU64,
     /// Bounded by the number of waiting tasks.
     waiters: Mutex<Vec<(u64, Waker)>>,
 }
 
 /// The eventfd that the signal handler writes to; -1 until it exists.
-//RENAME PIPE EVENT_FD
-static PIPE: AtomicI32 = AtomicI32::new(-1);
+static EVENT_FD: AtomicI32 = AtomicI32::new(-1);
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn install() -> &'static Signals {
@@ -45,7 +43,7 @@ fn start(signals: &'static Signals) -> io::Result<()> {
     }
     // SAFETY: the descriptor is new and has no other owner.
     let event_fd = unsafe { OwnedFd::from_raw_fd(event_fd) };
-    PIPE.store(event_fd.as_raw_fd(), Ordering::SeqCst);
+    EVENT_FD.store(event_fd.as_raw_fd(), Ordering::SeqCst);
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
         let mut count = 0u64;
         // SAFETY: an eventfd read writes eight bytes, the size of `count`.
@@ -76,7 +74,7 @@ extern "C" fn on_signal(signal: libc::c_int) {
     // SAFETY: this thread's `errno` location is always valid.
     let errno = unsafe { *libc::__errno_location() };
     // SAFETY: the descriptor stays open until the process exits, and `one` provides the eight bytes.
-    unsafe { libc::write(PIPE.load(Ordering::SeqCst), (&raw const one).cast(), 8) };
+    unsafe { libc::write(EVENT_FD.load(Ordering::SeqCst), (&raw const one).cast(), 8) };
     // SAFETY: as above.
     unsafe { *libc::__errno_location() = errno };
 }
@@ -95,15 +93,14 @@ impl Signals {
     }
 
     pub(crate) fn waiter(&'static self) -> Waiter {
-        Waiter { signals: self, ticket: self.tickets.fetch_add(1, Ordering::Relaxed) }
+        Waiter { signals: self, id: self.next_waiter_id.fetch_add(1, Ordering::Relaxed) }
     }
 }
 
 /// One task's registration.
 pub(crate) struct Waiter {
     signals: &'static Signals,
-    //RENAME ticket id
-    ticket: u64,
+    id: u64,
 }
 
 impl Waiter {
@@ -111,8 +108,8 @@ impl Waiter {
     pub(crate) fn poll(&self, waker: Waker) -> Poll<()> {
         {
             let mut waiters = self.signals.lock();
-            waiters.retain(|(id, _)| *id != self.ticket);
-            waiters.push((self.ticket, waker));
+            waiters.retain(|(id, _)| *id != self.id);
+            waiters.push((self.id, waker));
         }
         // Load after registering: a later signal wakes the task, and this load sees an earlier one.
         if self.signals.stopped.load(Ordering::SeqCst) { Poll::Ready(()) } else { Poll::Pending }
@@ -121,6 +118,6 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.signals.lock().retain(|(id, _)| *id != self.ticket);
+        self.signals.lock().retain(|(id, _)| *id != self.id);
     }
 }

@@ -139,8 +139,7 @@ pub struct CoresConfig {
     /// Whether to pin each core to its own CPU within the process's affinity mask.
     pub pin: bool,
     /// The number of blocking pool threads; `None` means max(8, 2 × cores).
-    //RENAME helpers pool_threads
-    pub helpers: Option<usize>,
+    pub pool_threads: Option<usize>,
     /// Prefix of the thread names. At most 9 bytes of it fit into the kernel's thread names.
     pub name: String,
     /// How long an idle core spins before it sleeps. Applies only to pinned cores, and not to epoll.
@@ -155,7 +154,7 @@ impl Default for CoresConfig {
             cores: 1,
             io: IoChoice::Auto,
             pin: true,
-            helpers: None,
+            pool_threads: None,
             name: "basalt".to_owned(),
             idle_spin: Duration::from_micros(20),
             seed: 0,

@@ -7,11 +7,9 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 /// Names the trigger file. [`LogFault::Hang`], [`LogFault::Fail`] and [`LogFault::Slow`] act only while it exists.
-//RENAME SWITCH TRIGGER_FILE_ENV
-const SWITCH: &str = "BASALT_PLANT_WHILE";
+const TRIGGER_FILE_ENV: &str = "BASALT_PLANT_WHILE";
 /// How often a hung log write checks the trigger file.
-//RENAME LOOK_EVERY HANG_POLL_INTERVAL
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const HANG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A fault that can be injected into the log I/O of this process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,30 +30,27 @@ pub enum LogFault {
     Slow,
 }
 
-//RENAME PLANTED ACTIVE_FAULT
-static PLANTED: AtomicU8 = AtomicU8::new(LogFault::None as u8);
+static ACTIVE_FAULT: AtomicU8 = AtomicU8::new(LogFault::None as u8);
 
-//RENAME switch trigger_file
-fn switch() -> Option<&'static PathBuf> {
+fn trigger_file() -> Option<&'static PathBuf> {
     static FILE: OnceLock<Option<PathBuf>> = OnceLock::new();
-    FILE.get_or_init(|| std::env::var_os(SWITCH).map(PathBuf::from)).as_ref()
+    FILE.get_or_init(|| std::env::var_os(TRIGGER_FILE_ENV).map(PathBuf::from)).as_ref()
 }
 
 impl LogFault {
     /// Injects this fault into the process. Every log write checks it, but a file that is already open with `O_DSYNC`
     /// still syncs its writes. Does not apply to the simulator, whose disk has its own faults.
-    //RENAME plant inject
-    pub fn plant(self) {
+    pub fn inject(self) {
         match self {
             LogFault::None => {}
             LogFault::NoSync | LogFault::LateSync => {
                 tracing::error!(fault = ?self, "fault injected: this process may lose acknowledged writes");
             }
             LogFault::Hang | LogFault::Fail | LogFault::Slow => {
-                tracing::error!(fault = ?self, file = ?switch(), "fault injected: log writes may fail or stall");
+                tracing::error!(fault = ?self, file = ?trigger_file(), "fault injected: log writes may fail or stall");
             }
         }
-        PLANTED.store(self as u8, Ordering::Relaxed);
+        ACTIVE_FAULT.store(self as u8, Ordering::Relaxed);
     }
 
     /// Returns the name that `--inject-fault` accepts.
@@ -72,12 +67,11 @@ impl LogFault {
 
     /// Returns the name of the fault that is injected into this process, if any.
     pub fn injected() -> Option<&'static str> {
-        Some(LogFault::planted()).filter(|fault| *fault != LogFault::None).map(LogFault::name)
+        Some(LogFault::active()).filter(|fault| *fault != LogFault::None).map(LogFault::name)
     }
 
-    //RENAME planted active
-    pub(crate) fn planted() -> LogFault {
-        match PLANTED.load(Ordering::Relaxed) {
+    pub(crate) fn active() -> LogFault {
+        match ACTIVE_FAULT.load(Ordering::Relaxed) {
             fault if fault == LogFault::NoSync as u8 => LogFault::NoSync,
             fault if fault == LogFault::LateSync as u8 => LogFault::LateSync,
             fault if fault == LogFault::Hang as u8 => LogFault::Hang,
@@ -93,30 +87,30 @@ impl LogFault {
     }
 
     /// Returns the action that the injected fault requires before a write or sync starts.
-    pub(crate) fn before_write() -> Injected {
-        let is_on = || switch().is_some_and(|file| file.exists());
-        match LogFault::planted() {
-            LogFault::Hang if is_on() => Injected::Delay { duration: LOOK_EVERY, again: true },
-            LogFault::Fail if is_on() => Injected::Error(io::Error::other("injected disk failure")),
-            LogFault::Slow => switch()
-                .and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok())
-                .map_or(Injected::Nothing, |ms| Injected::Delay { duration: Duration::from_millis(ms), again: false }),
-            _ => Injected::Nothing,
+    pub(crate) fn before_write() -> FaultAction {
+        let is_on = || trigger_file().is_some_and(|file| file.exists());
+        match LogFault::active() {
+            LogFault::Hang if is_on() => FaultAction::Delay { duration: HANG_POLL_INTERVAL, recheck: true },
+            LogFault::Fail if is_on() => FaultAction::Error(io::Error::other("injected disk failure")),
+            LogFault::Slow => {
+                trigger_file().and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()).map_or(
+                    FaultAction::Proceed,
+                    |ms| FaultAction::Delay { duration: Duration::from_millis(ms), recheck: false },
+                )
+            }
+            _ => FaultAction::Proceed,
         }
     }
 }
 
 /// See [`LogFault::before_write`].
-//RENAME Injected FaultAction
-pub(crate) enum Injected {
-    //RENAME Nothing Proceed
-    Nothing,
+pub(crate) enum FaultAction {
+    Proceed,
     Error(io::Error),
     /// Wait for `duration`, then check the fault again if `recheck` is set, or else proceed.
     Delay {
         duration: Duration,
-        //RENAME again recheck
-        again: bool,
+        recheck: bool,
     },
 }
 

@@ -21,20 +21,18 @@ pub(crate) async fn reschedule() {
 }
 
 /// Passes a future's output to a callback. An equivalent `async` block would store the future twice.
-//RENAME Kept OnOutput
-pub(crate) struct Kept<F, K> {
+pub(crate) struct OnOutput<F, K> {
     future: F,
-    //RENAME keep callback
-    keep: Option<K>,
+    callback: Option<K>,
 }
 
-impl<F, K> Kept<F, K> {
-    pub(crate) fn new(future: F, callback: K) -> Kept<F, K> {
-        Kept { future, keep: Some(callback) }
+impl<F, K> OnOutput<F, K> {
+    pub(crate) fn new(future: F, callback: K) -> OnOutput<F, K> {
+        OnOutput { future, callback: Some(callback) }
     }
 }
 
-impl<F: Future, K: FnOnce(F::Output)> Future for Kept<F, K> {
+impl<F: Future, K: FnOnce(F::Output)> Future for OnOutput<F, K> {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -42,7 +40,7 @@ impl<F: Future, K: FnOnce(F::Output)> Future for Kept<F, K> {
         // pinned.
         let (future, callback) = unsafe {
             let this = self.get_unchecked_mut();
-            (Pin::new_unchecked(&mut this.future), &mut this.keep)
+            (Pin::new_unchecked(&mut this.future), &mut this.callback)
         };
         future.poll(cx).map(|output| {
             if let Some(callback) = callback.take() {

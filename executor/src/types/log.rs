@@ -14,20 +14,16 @@ pub enum LogSync {
 
 /// How fast a new log file is filled with zeros.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Haste FillRate
-pub enum Haste {
+pub enum FillRate {
     /// At full speed, because a write is waiting for the file.
-    //RENAME Now Full
-    Now,
+    Full,
     /// In small chunks with pauses, for a file that is created in advance. Log writes queue behind the fill at the
     /// disk: their p99 latency is 0.7 ms this way, against 5 ms when 16 MiB are written at once.
-    //RENAME Ahead Throttled
-    Ahead,
+    Throttled,
 }
 
 /// An operation on a log file.
-//RENAME Work LogIo
-pub(crate) enum Work {
+pub(crate) enum LogIo {
     /// Write the buffer, then `fdatasync` if `sync`.
     Write {
         offset: u64,
@@ -41,23 +37,23 @@ pub(crate) enum Work {
     Sync,
 }
 
-impl Work {
+impl LogIo {
     pub(crate) fn is_read(&self) -> bool {
-        matches!(self, Work::Read { .. })
+        matches!(self, LogIo::Read { .. })
     }
 
     /// Returns the number of bytes to read or write.
     pub(crate) fn len(&self) -> usize {
         match self {
-            Work::Write { bytes, .. } | Work::Read { bytes, .. } => bytes.len(),
-            Work::Sync => 0,
+            LogIo::Write { bytes, .. } | LogIo::Read { bytes, .. } => bytes.len(),
+            LogIo::Sync => 0,
         }
     }
 
     pub(crate) fn into_bytes(self) -> AlignedBuf {
         match self {
-            Work::Write { bytes, .. } | Work::Read { bytes, .. } => bytes,
-            Work::Sync => AlignedBuf::empty(),
+            LogIo::Write { bytes, .. } | LogIo::Read { bytes, .. } => bytes,
+            LogIo::Sync => AlignedBuf::empty(),
         }
     }
 }

@@ -48,7 +48,6 @@ pub(crate) fn add(counter: &Cell<u64>, by: u64) {
     counter.set(counter.get().wrapping_add(by));
 }
 
-//RENAME less decrement
-pub(crate) fn less(gauge: &Cell<u64>) {
+pub(crate) fn decrement(gauge: &Cell<u64>) {
     gauge.set(gauge.get().saturating_sub(1));
 }

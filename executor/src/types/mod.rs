@@ -12,5 +12,5 @@ pub use buf::{ALIGNMENT, AlignedBuf};
 pub use config::{Class, CoresConfig, Io, IoChoice, IoKind, UnknownIo};
 pub use fault::LogFault;
 pub use future::LocalFuture;
-pub use log::{Haste, LogSync};
+pub use log::{FillRate, LogSync};
 pub use metrics::CoreMetrics;

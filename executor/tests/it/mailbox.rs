@@ -7,8 +7,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use executor::{
-    Class, Closed, Full, IoChoice, LocalFuture, MailReceiver, MailSender, blocking, mailbox, spawn_local, timeout,
-    yield_now,
+    Class, Closed, Full, IoChoice, LocalFuture, MailboxReceiver, MailboxSender, blocking, mailbox, spawn_local,
+    timeout, yield_now,
 };
 
 use crate::support::{on_all, on_cores, with_all};
@@ -193,11 +193,11 @@ async fn short_tasks_receive_the_results_of_short_jobs() {
 const CORES: usize = 4;
 const EACH: u64 = 5000;
 
-type Receivers = Vec<Option<MailReceiver<u64>>>;
+type Receivers = Vec<Option<MailboxReceiver<u64>>>;
 
 /// Every core sends to every core through mailboxes that are nearly always full, and receives from all.
 fn four_cores_send_to_each_other(io: IoChoice) {
-    let (senders, receivers): (Vec<MailSender<u64>>, Receivers) = (0..CORES)
+    let (senders, receivers): (Vec<MailboxSender<u64>>, Receivers) = (0..CORES)
         .map(|_| {
             let (sender, receiver) = mailbox(4);
             (sender, Some(receiver))
@@ -213,7 +213,7 @@ fn four_cores_send_to_each_other(io: IoChoice) {
     });
 }
 
-async fn exchange(senders: Vec<MailSender<u64>>, mut receiver: MailReceiver<u64>) {
+async fn exchange(senders: Vec<MailboxSender<u64>>, mut receiver: MailboxReceiver<u64>) {
     let tasks: Vec<_> = senders
         .into_iter()
         .map(|sender| {
@@ -239,7 +239,7 @@ async fn exchange(senders: Vec<MailSender<u64>>, mut receiver: MailReceiver<u64>
 }
 
 /// A mailbox of requests, each of which is the sender for its reply.
-type Requests = MailReceiver<MailSender<()>>;
+type Requests = MailboxReceiver<MailboxSender<()>>;
 
 /// Core 1 sends requests, and core 0 drops its receiver at any moment, even between the sender's check for a closed
 /// mailbox and its push. The sender must always see its reply mailbox close.

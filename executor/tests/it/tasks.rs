@@ -226,7 +226,7 @@ async fn poll_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> Poll<F::Outp
 /// Blocks the core for longer than the stall threshold.
 fn block_core() {
     let start = now();
-    while now().since(start) < executor::STALL + Duration::from_millis(1) {
+    while now().since(start) < executor::STALL_THRESHOLD + Duration::from_millis(1) {
         std::hint::spin_loop();
     }
 }
@@ -235,8 +235,8 @@ async fn a_long_poll_is_a_stall_of_its_class() {
     spawn_local(Class::Scan, async { block_core() }).await;
     let metrics = metrics();
     assert!(metrics.stalls_total[Class::Scan.index()].get() >= 1);
-    assert!(metrics.stall_nanos_max[Class::Scan.index()].get() >= executor::STALL.as_nanos() as u64);
-    assert!(metrics.busy_nanos_total[Class::Scan.index()].get() >= executor::STALL.as_nanos() as u64);
+    assert!(metrics.stall_nanos_max[Class::Scan.index()].get() >= executor::STALL_THRESHOLD.as_nanos() as u64);
+    assert!(metrics.busy_nanos_total[Class::Scan.index()].get() >= executor::STALL_THRESHOLD.as_nanos() as u64);
     assert_eq!(metrics.stalls_total[Class::Background.index()].get(), 0, "nothing ran in this class");
 }
 

@@ -51,14 +51,14 @@ impl RawSweep {
     /// If the view fails. The plan so far stays valid.
     pub fn step(&mut self, view: &impl ReadView, entries: u64, bytes: u64) -> Result<Step, ReadError> {
         if self.lower >= self.upper {
-            self.end_key();
+            self.finish_key();
             return Ok(Step::Done);
         }
         let mut cursor = view.cursor(Cf::Default, &self.lower, &self.upper)?;
         let bytes_max = self.stats.bytes.saturating_add(bytes);
         for _ in 0..entries.max(1) {
             if cursor.next_with(|stored_key, value| self.visit(stored_key, value))?.is_none() {
-                self.end_key();
+                self.finish_key();
                 self.lower.clone_from(&self.upper);
                 return Ok(Step::Done);
             }
@@ -79,7 +79,7 @@ impl RawSweep {
         let (Ok((encoded, ts)), Ok(value)) = (key::split(stored_key), RawMode::V2.borrow_value(value)) else { return };
         let hidden_from = (self.key == encoded).then_some(self.newer_ts);
         if hidden_from.is_none() {
-            self.end_key();
+            self.finish_key();
             self.key = encoded.to_vec();
         }
         self.newer_ts = ts.0;
@@ -94,8 +94,7 @@ impl RawSweep {
         }
     }
 
-    //RENAME end_key finish_key
-    fn end_key(&mut self) {
+    fn finish_key(&mut self) {
         self.removals.extend(self.mark.take().map(|key| Modify::Delete { cf: Cf::Default, key }));
     }
 

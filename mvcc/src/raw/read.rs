@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::codec::{RawMode, RawValue, ValueError};
-use crate::pair_arena::Chunks;
+use crate::pair_arena::PairArena;
 use crate::{Cf, Cursor, ReadError, ReadView};
 
 /// The parameters of a raw read.
@@ -88,11 +88,9 @@ pub struct ScanState {
     upper: Vec<u8>,
     done: bool,
     /// The newest version so far of the current key. A reverse scan sees older versions first.
-    //RENAME held candidate
-    held: Option<(Bytes, Bytes)>,
+    candidate: Option<(Bytes, Bytes)>,
     pairs: Vec<(Bytes, RawValue)>,
-    //RENAME chunks arena
-    chunks: Chunks,
+    arena: PairArena,
     stepped: u64,
     /// The size of `pairs`.
     bytes: u64,
@@ -122,9 +120,9 @@ impl ScanState {
             lower,
             upper,
             done,
-            held: None,
+            candidate: None,
             pairs: Vec::new(),
-            chunks: Chunks::default(),
+            arena: PairArena::default(),
             stepped: 0,
             bytes: 0,
         }
@@ -160,7 +158,7 @@ impl ScanState {
             }
             let visited = cursor.next_with(|key, stored| {
                 versions = if *key < *self.lower { versions + 1 } else { 0 };
-                self.pass(key, stored)
+                self.visit(key, stored)
             })?;
             let Some(visited) = visited else { return Ok(true) };
             visited?;
@@ -175,8 +173,7 @@ impl ScanState {
     }
 
     /// Processes one entry of a forward scan.
-    //RENAME pass visit
-    fn pass(&mut self, key: &[u8], stored: &[u8]) -> Result<(), ReadError> {
+    fn visit(&mut self, key: &[u8], stored: &[u8]) -> Result<(), ReadError> {
         let mode = self.reader.mode;
         self.stepped += 1;
         // The first version of a key is its newest. Skip the others.
@@ -189,7 +186,7 @@ impl ScanState {
         };
         mode.version_prefix(key).clone_into(&mut self.lower);
         self.lower.extend(mode.past_versions());
-        self.take(&user_key, stored)
+        self.push_if_alive(&user_key, stored)
     }
 
     fn backward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
@@ -198,23 +195,23 @@ impl ScanState {
         let mut versions = 0;
         for _ in 0..entries {
             if versions == VERSIONS_BEFORE_SEEK
-                && let Some((candidate, _)) = &self.held
+                && let Some((candidate, _)) = &self.candidate
                 && mode.decode_key(candidate).is_some()
             {
                 // The newest version is the key's first entry. It may be the current candidate.
                 cursor.seek(mode.version_prefix(candidate))?;
             }
             let entry = cursor.prev_entry()?;
-            let same = match (&self.held, &entry) {
+            let same = match (&self.candidate, &entry) {
                 (Some((candidate, _)), Some((key, _))) => mode.version_prefix(candidate) == mode.version_prefix(key),
                 _ => false,
             };
             versions = if same { versions + 1 } else { 0 };
             if !same
-                && let Some((key, stored)) = self.held.take()
+                && let Some((key, stored)) = self.candidate.take()
                 && let Some(user_key) = mode.decode_key(&key)
             {
-                self.take(&user_key, &stored)?;
+                self.push_if_alive(&user_key, &stored)?;
                 if self.pairs.len() >= self.options.limit {
                     return Ok(true);
                 }
@@ -226,24 +223,23 @@ impl ScanState {
             self.stepped += 1;
             if key.is_empty() {
                 // No key sorts lower, and an empty upper bound would mean unbounded.
-                mode.decode_key(&key).map_or(Ok(()), |user_key| self.take(&user_key, &stored))?;
+                mode.decode_key(&key).map_or(Ok(()), |user_key| self.push_if_alive(&user_key, &stored))?;
                 return Ok(true);
             }
             key[..].clone_into(&mut self.upper);
-            self.held = Some((key, stored));
+            self.candidate = Some((key, stored));
         }
         Ok(false)
     }
 
     /// Copies a pair into the results, unless it is deleted or expired.
-    //RENAME take push_if_alive
-    fn take(&mut self, key: &[u8], stored: &[u8]) -> Result<(), ReadError> {
+    fn push_if_alive(&mut self, key: &[u8], stored: &[u8]) -> Result<(), ReadError> {
         let found = self.reader.mode.borrow_value(stored).map_err(malformed)?;
         if !found.is_alive(self.reader.now) {
             return Ok(());
         }
         let value = if self.options.key_only { &[] } else { found.value };
-        let [key, value] = self.chunks.copy([key, value], self.bytes);
+        let [key, value] = self.arena.copy([key, value], self.bytes);
         self.bytes += (key.len() + value.len()) as u64;
         self.pairs.push((key, RawValue { value, expires: found.expires, deleted: false }));
         Ok(())

@@ -96,10 +96,9 @@ impl Writer {
 }
 
 /// Decodes the fields of a lock or write record. Byte strings are zero-copy slices.
-//RENAME Parts Decoder
-pub(super) struct Parts(pub(super) Bytes);
+pub(super) struct Decoder(pub(super) Bytes);
 
-impl Parts {
+impl Decoder {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -145,7 +144,7 @@ impl Parts {
     /// Decodes a count and that many items. Each item takes at least one byte.
     pub(super) fn list<T>(
         &mut self,
-        decode_item: impl Fn(&mut Parts) -> Result<T, DecodeError>,
+        decode_item: impl Fn(&mut Decoder) -> Result<T, DecodeError>,
     ) -> Result<Vec<T>, DecodeError> {
         let count = self.varint()?;
         if count > self.0.len() as u64 {

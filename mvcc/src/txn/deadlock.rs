@@ -36,22 +36,20 @@ pub fn key_hash(key: &[u8]) -> u64 {
 }
 
 /// The edges of one transaction: the start time and tag, by holder and key.
-//RENAME Others Edges
-type Others = BTreeMap<(TimeStamp, Bytes), (Instant, Bytes)>;
+type Edges = BTreeMap<(TimeStamp, Bytes), (Instant, Bytes)>;
 
 /// A wait-for graph.
 #[derive(Debug)]
 pub struct WaitGraph {
-    waits: BTreeMap<TimeStamp, Others>,
+    waits: BTreeMap<TimeStamp, Edges>,
     count: usize,
-    //RENAME lasts ttl
-    lasts: Duration,
+    ttl: Duration,
 }
 
 impl WaitGraph {
     /// Creates an empty graph. `ttl` is the longest time that a transaction waits.
     pub fn new(ttl: Duration) -> WaitGraph {
-        WaitGraph { waits: BTreeMap::new(), count: 0, lasts: ttl }
+        WaitGraph { waits: BTreeMap::new(), count: 0, ttl }
     }
 
     /// Adds an edge, unless it would close a cycle. In that case returns the edges from the holder back to the waiter.
@@ -62,12 +60,12 @@ impl WaitGraph {
             return Some(cycle);
         }
         if self.count >= WAITS_MAX {
-            self.forget_expired(now);
+            self.remove_expired(now);
         }
         if self.count >= WAITS_MAX
             && let Some(oldest) = self.waits.keys().next().copied()
         {
-            self.clean(oldest);
+            self.clean_up(oldest);
         }
         let edges = self.waits.entry(wait.txn).or_default();
         if edges.insert((wait.holder, wait.key), (now, wait.tag)).is_none() {
@@ -77,8 +75,7 @@ impl WaitGraph {
     }
 
     /// Removes an edge.
-    //RENAME end_wait clean_up_wait_for
-    pub fn end_wait(&mut self, txn: TimeStamp, holder: TimeStamp, key: &Bytes) {
+    pub fn clean_up_wait_for(&mut self, txn: TimeStamp, holder: TimeStamp, key: &Bytes) {
         let Some(edges) = self.waits.get_mut(&txn) else { return };
         if edges.remove(&(holder, key.clone())).is_some() {
             self.count -= 1;
@@ -89,8 +86,7 @@ impl WaitGraph {
     }
 
     /// Removes all edges that start at `txn`.
-    //RENAME clean clean_up
-    pub fn clean(&mut self, txn: TimeStamp) {
+    pub fn clean_up(&mut self, txn: TimeStamp) {
         self.count -= self.waits.remove(&txn).map_or(0, |edges| edges.len());
     }
 
@@ -111,10 +107,10 @@ impl WaitGraph {
         let mut queue = VecDeque::from([from]);
         while let Some(txn) = queue.pop_front() {
             if txn == to {
-                return Some(Self::way_back(&mut incoming, from, to));
+                return Some(Self::trace_back(&mut incoming, from, to));
             }
             for ((holder, key), (since, tag)) in self.waits.get(&txn).into_iter().flatten() {
-                if now.since(*since) <= self.lasts && seen.insert(*holder) {
+                if now.since(*since) <= self.ttl && seen.insert(*holder) {
                     incoming.insert(*holder, Wait { txn, holder: *holder, key: key.clone(), tag: tag.clone() });
                     queue.push_back(*holder);
                 }
@@ -123,8 +119,7 @@ impl WaitGraph {
         None
     }
 
-    //RENAME way_back trace_back
-    fn way_back(incoming: &mut BTreeMap<TimeStamp, Wait>, from: TimeStamp, to: TimeStamp) -> Vec<Wait> {
+    fn trace_back(incoming: &mut BTreeMap<TimeStamp, Wait>, from: TimeStamp, to: TimeStamp) -> Vec<Wait> {
         let mut path = Vec::new();
         let mut current = to;
         while current != from
@@ -137,9 +132,8 @@ impl WaitGraph {
         path
     }
 
-    //RENAME forget_expired remove_expired
-    fn forget_expired(&mut self, now: Instant) {
-        let ttl = self.lasts;
+    fn remove_expired(&mut self, now: Instant) {
+        let ttl = self.ttl;
         for edges in self.waits.values_mut() {
             let before = edges.len();
             edges.retain(|_, (since, _)| now.since(*since) <= ttl);
@@ -192,11 +186,11 @@ mod tests {
         let mut graph = graph();
         graph.wait(Instant(0), wait(1, 2, "a"));
         graph.wait(Instant(0), wait(1, 2, "b"));
-        graph.end_wait(TimeStamp(1), TimeStamp(2), &"a".into());
+        graph.clean_up_wait_for(TimeStamp(1), TimeStamp(2), &"a".into());
         assert!(graph.wait(Instant(0), wait(2, 1, "c")).is_some(), "the edge for key b remains");
-        graph.end_wait(TimeStamp(1), TimeStamp(2), &"b".into());
+        graph.clean_up_wait_for(TimeStamp(1), TimeStamp(2), &"b".into());
         assert_eq!(graph.wait(Instant(0), wait(2, 1, "c")), None);
-        graph.clean(TimeStamp(2));
+        graph.clean_up(TimeStamp(2));
         assert!(graph.is_empty());
     }
 

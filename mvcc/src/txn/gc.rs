@@ -26,44 +26,37 @@ use crate::{Cf, Cursor, GarbageForecast, Horizon, Modify, ReadError, ReadView};
 
 /// The GC decision for a write record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Verdict GcDecision
-pub enum Verdict {
+pub enum GcDecision {
     /// A reader may still need the record.
-    //RENAME Stays Keep
-    Stays,
+    Keep,
     /// No reader needs the record.
-    //RENAME Goes Remove
-    Goes,
+    Remove,
     /// The record hides older versions of its key and must be removed after them.
-    //RENAME GoesLast RemoveLast
-    GoesLast,
+    RemoveLast,
 }
 
 /// Classifies the records of one key, newest first. It may start anywhere and skip records. It then keeps more records,
 /// but never removes a needed one.
 #[derive(Clone, Copy, Debug)]
-//RENAME Judge GcClassifier
-pub struct Judge {
+pub struct GcClassifier {
     safe_point: TimeStamp,
     /// A record at or below the safe point hides all older ones.
-    //RENAME hides hides_older
-    hides: bool,
+    hides_older: bool,
     /// The commit timestamp of that record.
     hidden_from: TimeStamp,
     horizon: Horizon,
 }
 
-impl Judge {
+impl GcClassifier {
     /// Creates a classifier for one key. Safe point 0 keeps all records.
-    pub fn new(safe_point: TimeStamp) -> Judge {
-        Judge { safe_point, hides: false, hidden_from: TimeStamp::ZERO, horizon: Horizon::default() }
+    pub fn new(safe_point: TimeStamp) -> GcClassifier {
+        GcClassifier { safe_point, hides_older: false, hidden_from: TimeStamp::ZERO, horizon: Horizon::default() }
     }
 
     /// Classifies the next older record.
-    //RENAME judge classify
-    pub fn judge(&mut self, commit_ts: TimeStamp, record: &WriteRecord) -> Verdict {
-        let decision = self.verdict(commit_ts, record);
-        if decision != Verdict::Stays {
+    pub fn classify(&mut self, commit_ts: TimeStamp, record: &WriteRecord) -> GcDecision {
+        let decision = self.decide(commit_ts, record);
+        if decision != GcDecision::Keep {
             let read_ts = if record.kind == WriteKind::Put { self.hidden_from.0 } else { 0 };
             self.horizon = self.horizon.join(Horizon { read_ts, write_ts: commit_ts.0.saturating_add(1) });
         }
@@ -75,20 +68,19 @@ impl Judge {
         self.horizon
     }
 
-    //RENAME verdict decide
-    fn verdict(&mut self, commit_ts: TimeStamp, record: &WriteRecord) -> Verdict {
+    fn decide(&mut self, commit_ts: TimeStamp, record: &WriteRecord) -> GcDecision {
         if self.safe_point.is_zero() || commit_ts > self.safe_point {
-            return Verdict::Stays;
+            return GcDecision::Keep;
         }
-        if self.hides {
-            return Verdict::Goes;
+        if self.hides_older {
+            return GcDecision::Remove;
         }
-        (self.hides, self.hidden_from) = (record.kind.is_data(), commit_ts);
+        (self.hides_older, self.hidden_from) = (record.kind.is_data(), commit_ts);
         match record.kind {
-            WriteKind::Lock | WriteKind::Rollback => Verdict::Goes,
-            WriteKind::Put if record.passes_fence(self.safe_point) => Verdict::Stays,
+            WriteKind::Lock | WriteKind::Rollback => GcDecision::Remove,
+            WriteKind::Put if record.passes_fence(self.safe_point) => GcDecision::Keep,
             // A fenced Put was rewritten after GC had removed it. Readers treat it as a Delete.
-            WriteKind::Put | WriteKind::Delete => Verdict::GoesLast,
+            WriteKind::Put | WriteKind::Delete => GcDecision::RemoveLast,
         }
     }
 }
@@ -110,7 +102,7 @@ pub struct Sweep {
     safe_point: TimeStamp,
     lower: Vec<u8>,
     upper: Vec<u8>,
-    key: Option<Swept>,
+    key: Option<CurrentKey>,
     removals: Vec<Modify>,
     stats: SweepStats,
     forecast: GarbageForecast,
@@ -120,14 +112,11 @@ pub struct Sweep {
 }
 
 #[derive(Clone, Debug)]
-//RENAME Swept CurrentKey
-struct Swept {
+struct CurrentKey {
     encoded: Bytes,
-    //RENAME judge classifier
-    judge: Judge,
+    classifier: GcClassifier,
     /// The removals for the key's `RemoveLast` record.
-    //RENAME last deferred
-    last: Vec<Modify>,
+    deferred: Vec<Modify>,
     /// The commit timestamp of the last Put or Delete that was kept.
     newer: Option<TimeStamp>,
 }
@@ -166,7 +155,7 @@ impl Sweep {
         let mut cursor = view.cursor(Cf::Write, &self.lower, &self.upper)?;
         for _ in 0..entries.max(1) {
             let Some((stored_key, stored)) = cursor.next_entry()? else {
-                self.end_key();
+                self.finish_key();
                 self.done = true;
                 return Ok(Step::Done);
             };
@@ -175,19 +164,18 @@ impl Sweep {
             self.lower.clear();
             self.lower.extend_from_slice(&stored_key);
             self.lower.push(0);
-            self.look(&stored_key, &stored);
+            self.visit(&stored_key, &stored);
         }
         Ok(Step::More)
     }
 
-    //RENAME look visit
-    fn look(&mut self, stored_key: &Bytes, stored: &Bytes) {
-        let Some((commit_ts, record)) = self.record(stored_key, stored) else { return };
+    fn visit(&mut self, stored_key: &Bytes, stored: &Bytes) {
+        let Some((commit_ts, record)) = self.decode_entry(stored_key, stored) else { return };
         let Some(key) = &mut self.key else { return };
-        let decision = key.judge.judge(commit_ts, &record);
-        self.horizon = self.horizon.join(key.judge.horizon());
+        let decision = key.classifier.classify(commit_ts, &record);
+        self.horizon = self.horizon.join(key.classifier.horizon());
         match decision {
-            Verdict::Stays => {
+            GcDecision::Keep => {
                 let is_plain = record.kind == WriteKind::Put && record.passes_fence(TimeStamp::MAX);
                 if let Some(due) = if is_plain { key.newer } else { Some(commit_ts) } {
                     let value_bytes = if record.has_long_value() { self.long_value_bytes } else { 0 };
@@ -199,29 +187,28 @@ impl Sweep {
                     key.newer = Some(commit_ts);
                 }
             }
-            Verdict::Goes => {
+            GcDecision::Remove => {
                 self.stats.garbage += 1;
                 self.removals.extend(removals(&key.encoded, stored_key, &record));
             }
-            Verdict::GoesLast => {
+            GcDecision::RemoveLast => {
                 self.stats.garbage += 1;
-                key.last = removals(&key.encoded, stored_key, &record).collect();
+                key.deferred = removals(&key.encoded, stored_key, &record).collect();
             }
         }
     }
 
     /// Decodes a record and makes its key the current one. Returns `None` for non-transactional entries.
-    //RENAME record decode_entry
-    fn record(&mut self, stored_key: &Bytes, stored: &Bytes) -> Option<(TimeStamp, WriteRecord)> {
+    fn decode_entry(&mut self, stored_key: &Bytes, stored: &Bytes) -> Option<(TimeStamp, WriteRecord)> {
         let (encoded, commit_ts) = key::split(stored_key).ok()?;
         if self.key.as_ref().is_none_or(|key| key.encoded != encoded) {
             // A raw key may sort between two records of one key.
             key::decode(encoded).ok()?;
-            self.end_key();
-            self.key = Some(Swept {
+            self.finish_key();
+            self.key = Some(CurrentKey {
                 encoded: stored_key.slice_ref(encoded),
-                judge: Judge::new(self.safe_point),
-                last: Vec::new(),
+                classifier: GcClassifier::new(self.safe_point),
+                deferred: Vec::new(),
                 newer: None,
             });
         }
@@ -229,10 +216,9 @@ impl Sweep {
     }
 
     /// Plans the deferred removals, after all older records of the current key.
-    //RENAME end_key finish_key
-    fn end_key(&mut self) {
+    fn finish_key(&mut self) {
         let Some(key) = self.key.take() else { return };
-        self.removals.extend(key.last);
+        self.removals.extend(key.deferred);
     }
 
     /// Returns the encoded key below which the plan is complete, or `None` when the whole range is done.
@@ -255,8 +241,7 @@ impl Sweep {
     }
 
     /// Returns whether a later safe point will find garbage among the records seen so far.
-    //RENAME has_later has_future_garbage
-    pub fn has_later(&self) -> bool {
+    pub fn has_future_garbage(&self) -> bool {
         self.forecast.bytes_at(u64::MAX) > 0
     }
 

@@ -6,7 +6,7 @@ use base::codec::DecodeError;
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
-use super::codec::{LastChange, Parts, Writer};
+use super::codec::{Decoder, LastChange, Writer};
 use super::{TimeStamp, WriteKind};
 use crate::ReadError;
 
@@ -33,8 +33,7 @@ impl LockKind {
         }
     }
 
-    //RENAME of_tag from_tag
-    fn of_tag(tag: u8) -> Result<LockKind, DecodeError> {
+    fn from_tag(tag: u8) -> Result<LockKind, DecodeError> {
         match tag {
             b'P' => Ok(LockKind::Put),
             b'D' => Ok(LockKind::Delete),
@@ -185,7 +184,7 @@ impl Lock {
     /// [`ReadError::Failed`] if the lock is malformed or has unknown fields.
     pub fn decode(stored: &Bytes) -> Result<Lock, ReadError> {
         let error = |error| ReadError::Failed(format!("invalid lock of {} bytes: {error}", stored.len()));
-        decode(Parts(stored.clone())).map_err(error)
+        decode(Decoder(stored.clone())).map_err(error)
     }
 
     /// Converts the lock for a response.
@@ -206,8 +205,8 @@ impl Lock {
     }
 }
 
-pub(super) fn decode(mut decoder: Parts) -> Result<Lock, DecodeError> {
-    let kind = LockKind::of_tag(decoder.byte()?)?;
+pub(super) fn decode(mut decoder: Decoder) -> Result<Lock, DecodeError> {
+    let kind = LockKind::from_tag(decoder.byte()?)?;
     let primary = decoder.compact()?;
     let start_ts = TimeStamp(decoder.varint()?);
     // Very old locks have no TTL.
@@ -221,9 +220,9 @@ pub(super) fn decode(mut decoder: Parts) -> Result<Lock, DecodeError> {
             b'c' => lock.min_commit_ts = decoder.ts()?,
             b'a' => {
                 lock.use_async_commit = true;
-                lock.secondaries = decoder.list(Parts::compact)?;
+                lock.secondaries = decoder.list(Decoder::compact)?;
             }
-            b'r' => lock.rollback_ts = decoder.list(Parts::ts)?,
+            b'r' => lock.rollback_ts = decoder.list(Decoder::ts)?,
             b'l' => lock.last_change = decoder.last_change()?,
             b's' => lock.txn_source = decoder.varint()?,
             b'F' => lock.is_locked_with_conflict = true,

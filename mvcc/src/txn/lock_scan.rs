@@ -9,23 +9,21 @@ use crate::{Cf, ReadError, ReadView};
 
 /// Selects the locks that a scan returns.
 #[derive(Clone, Debug)]
-//RENAME Whose LockFilter
-pub enum Whose {
+pub enum LockFilter {
     /// Locks with a `start_ts` at or below this timestamp.
     UpTo(TimeStamp),
     /// Locks of these transactions.
-    //RENAME Of OfTxns
-    Of(Vec<TimeStamp>),
+    OfTxns(Vec<TimeStamp>),
     /// Pessimistic locks of this transaction.
     PessimisticOf(TimeStamp),
 }
 
-impl Whose {
+impl LockFilter {
     pub(super) fn includes(&self, lock: &Lock) -> bool {
         match self {
-            Whose::UpTo(ts) => lock.start_ts <= *ts,
-            Whose::Of(transactions) => transactions.contains(&lock.start_ts),
-            Whose::PessimisticOf(ts) => lock.start_ts == *ts && lock.is_pessimistic(),
+            LockFilter::UpTo(ts) => lock.start_ts <= *ts,
+            LockFilter::OfTxns(transactions) => transactions.contains(&lock.start_ts),
+            LockFilter::PessimisticOf(ts) => lock.start_ts == *ts && lock.is_pessimistic(),
         }
     }
 }
@@ -33,23 +31,21 @@ impl Whose {
 /// A lock scan in progress. It holds no view, so it can resume on another view of the same engine snapshot.
 #[derive(Clone, Debug)]
 pub struct LockScan {
-    //RENAME whose filter
-    whose: Whose,
+    filter: LockFilter,
     lower: Vec<u8>,
     upper: Vec<u8>,
     limit: usize,
     done: bool,
     locks: Vec<(Bytes, Lock)>,
     /// Matching in-memory pessimistic locks.
-    //RENAME beside in_memory
-    beside: Vec<(Bytes, Lock)>,
+    in_memory: Vec<(Bytes, Lock)>,
     stepped: u64,
 }
 
 impl LockScan {
     /// Creates a scan of the user keys `[start, end)` within the region's encoded bounds. `limit` 0 is unlimited.
     pub fn new(
-        filter: Whose,
+        filter: LockFilter,
         start: &[u8],
         end: &[u8],
         region_start: &[u8],
@@ -59,17 +55,16 @@ impl LockScan {
         let (lower, upper) = clip(start, end, region_start, region_end);
         let done = !upper.is_empty() && lower >= upper;
         let limit = if limit == 0 { usize::MAX } else { limit };
-        LockScan { whose: filter, lower, upper, limit, done, locks: Vec::new(), beside: Vec::new(), stepped: 0 }
+        LockScan { filter, lower, upper, limit, done, locks: Vec::new(), in_memory: Vec::new(), stepped: 0 }
     }
 
     /// Includes the in-memory pessimistic locks. Call it when taking the view, before the first step.
     ///
     /// # Errors
     /// If a key is malformed.
-    //RENAME look_beside include_memory_locks
-    pub fn look_beside(&mut self, in_memory: &PessimisticLocks) -> Result<(), ReadError> {
+    pub fn include_memory_locks(&mut self, in_memory: &PessimisticLocks) -> Result<(), ReadError> {
         if !self.done && !in_memory.is_empty() {
-            self.beside = in_memory.inside(&self.lower, &self.upper, &self.whose)?;
+            self.in_memory = in_memory.in_range(&self.lower, &self.upper, &self.filter)?;
         }
         Ok(())
     }
@@ -98,7 +93,7 @@ impl LockScan {
             let locks = KeyLocks::decode(&stored)?;
             self.stepped += 1;
             self.lower = key::after(&encoded);
-            for lock in locks.into_locks().filter(|lock| self.whose.includes(lock)) {
+            for lock in locks.into_locks().filter(|lock| self.filter.includes(lock)) {
                 self.locks.push((key::decode(&encoded)?, lock));
                 if self.locks.len() >= self.limit {
                     self.done = true;
@@ -116,8 +111,7 @@ impl LockScan {
     }
 
     /// Returns the number of buffered stored locks.
-    //RENAME held buffered
-    pub fn held(&self) -> usize {
+    pub fn buffered(&self) -> usize {
         self.locks.len()
     }
 
@@ -128,10 +122,10 @@ impl LockScan {
 
     /// Returns the locks, ordered by user key. Each holder of a shared lock is one entry, also for the limit.
     pub fn into_locks(self) -> Vec<(Bytes, Lock)> {
-        if self.beside.is_empty() {
+        if self.in_memory.is_empty() {
             return self.locks;
         }
-        let mut all = self.beside;
+        let mut all = self.in_memory;
         // If a key has both, the stored lock has just replaced the in-memory lock.
         all.retain(|(key, _)| self.locks.binary_search_by(|(stored, _)| stored.cmp(key)).is_err());
         all.extend(self.locks);

@@ -25,8 +25,7 @@ impl MemoryLocks {
     }
 
     /// Raises `max_ts` for a read at `ts`. Ignores [`TimeStamp::MAX`], which means "latest".
-    //RENAME read_at update_max_ts
-    pub fn read_at(&mut self, ts: TimeStamp) {
+    pub fn update_max_ts(&mut self, ts: TimeStamp) {
         if !ts.is_max() {
             self.max_ts = self.max_ts.max(ts);
         }
@@ -70,7 +69,7 @@ impl MemoryLocks {
     /// # Errors
     /// As [`check`](Self::check), for the first blocking lock.
     pub fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<(), TxnError> {
-        for (encoded, lock) in self.inside(start, end) {
+        for (encoded, lock) in self.in_range(start, end) {
             options.check_memory(lock, &key::decode(encoded)?)?;
         }
         Ok(())
@@ -81,20 +80,18 @@ impl MemoryLocks {
     /// # Errors
     /// [`TxnError::KeyIsLocked`].
     pub fn check_scan_lock(&self, start: &[u8], end: &[u8], max_version: TimeStamp) -> Result<(), TxnError> {
-        match self.inside(start, end).find(|(_, lock)| lock.start_ts <= max_version) {
+        match self.in_range(start, end).find(|(_, lock)| lock.start_ts <= max_version) {
             None => Ok(()),
             Some((encoded, lock)) => Err(TxnError::KeyIsLocked(Box::new(lock.info(&key::decode(encoded)?)))),
         }
     }
 
     /// Returns the lowest `start_ts` of the locks in the encoded range `[start, end)`.
-    //RENAME oldest min_start_ts
-    pub fn oldest(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
-        self.inside(start, end).map(|(_, lock)| lock.start_ts).min()
+    pub fn min_start_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
+        self.in_range(start, end).map(|(_, lock)| lock.start_ts).min()
     }
 
-    //RENAME inside in_range
-    fn inside<'a>(&'a self, start: &[u8], end: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Lock)> {
+    fn in_range<'a>(&'a self, start: &[u8], end: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Lock)> {
         let from = Bytes::copy_from_slice(start);
         self.locks.range(from..).take_while(move |(key, _)| end.is_empty() || key.as_ref() < end)
     }

@@ -34,14 +34,12 @@ pub struct Waiter {
     /// Whether it takes the lock even after a newer commit (force-lock mode).
     pub allows_conflict: bool,
     /// When the wait times out.
-    //RENAME until deadline
-    pub until: Instant,
+    pub deadline: Instant,
 }
 
 /// A notification for a waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-//RENAME Woken WakeUp
-pub enum Woken {
+pub enum WakeUp {
     /// The lock was released, and the client must retry.
     Released {
         /// The transaction that held the lock.
@@ -54,13 +52,12 @@ pub enum Woken {
     /// The request keeps waiting, but for these transactions.
     HeldBy(Vec<TimeStamp>),
     /// The wait has timed out. Holds the last change of the holders, if any.
-    TimedOut(Option<Box<Taken>>),
+    TimedOut(Option<Box<HolderChange>>),
 }
 
 /// A change of a key's lock holders while requests wait for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-//RENAME Taken HolderChange
-pub struct Taken {
+pub struct HolderChange {
     /// The new locks.
     pub locks: KeyLocks,
     /// The time of the change.
@@ -70,8 +67,7 @@ pub struct Taken {
 /// The maximum number of waiters is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("too many requests wait for locks")]
-//RENAME WaitsFull QueueFull
-pub struct WaitsFull;
+pub struct QueueFull;
 
 /// A key's queue.
 #[derive(Debug)]
@@ -80,153 +76,142 @@ struct Queue {
     /// The locks are shared and not shrink-only.
     is_joinable: bool,
     /// The last change of the holders since the queue was created.
-    //RENAME taken holder_change
-    taken: Option<Box<Taken>>,
+    holder_change: Option<Box<HolderChange>>,
     /// Ordered by `start_ts`, then by arrival.
     waiters: BTreeMap<(TimeStamp, WaiterId), Waiter>,
     /// When to wake the remaining waiters, and the `start_ts` and `commit_ts` of the last release.
-    //RENAME wakes delayed_wake
-    wakes: Option<(Instant, TimeStamp, TimeStamp)>,
+    delayed_wake: Option<(Instant, TimeStamp, TimeStamp)>,
     /// When to notify the waiters of new holders.
-    //RENAME news notify_at
-    news: Option<Instant>,
+    notify_at: Option<Instant>,
 }
 
 /// All queues of one core.
 #[derive(Debug)]
-//RENAME LockWaits LockWaitQueues
-pub struct LockWaits {
+pub struct LockWaitQueues {
     queues: BTreeMap<Bytes, Queue>,
     /// The key and `start_ts` of each waiter.
-    //RENAME places index
-    places: BTreeMap<WaiterId, (Bytes, TimeStamp)>,
-    //RENAME next next_id
-    next: u64,
-    //RENAME max capacity
-    max: usize,
+    index: BTreeMap<WaiterId, (Bytes, TimeStamp)>,
+    next_id: u64,
+    capacity: usize,
 }
 
-impl LockWaits {
+impl LockWaitQueues {
     /// Creates empty queues for at most `capacity` waiters in total.
-    pub fn new(capacity: usize) -> LockWaits {
-        LockWaits { queues: BTreeMap::new(), places: BTreeMap::new(), next: 0, max: capacity }
+    pub fn new(capacity: usize) -> LockWaitQueues {
+        LockWaitQueues { queues: BTreeMap::new(), index: BTreeMap::new(), next_id: 0, capacity }
     }
 
     /// Adds a waiter to the queue of an encoded key.
     ///
     /// # Errors
     /// [`QueueFull`].
-    pub fn wait(&mut self, key: &Bytes, waiter: Waiter) -> Result<WaiterId, WaitsFull> {
-        if self.places.len() >= self.max {
-            return Err(WaitsFull);
+    pub fn wait(&mut self, key: &Bytes, waiter: Waiter) -> Result<WaiterId, QueueFull> {
+        if self.index.len() >= self.capacity {
+            return Err(QueueFull);
         }
-        let id = WaiterId(self.next);
-        self.next += 1;
-        self.places.insert(id, (key.clone(), waiter.start_ts));
+        let id = WaiterId(self.next_id);
+        self.next_id += 1;
+        self.index.insert(id, (key.clone(), waiter.start_ts));
         let new_queue = || Queue {
             holders: waiter.holders.clone(),
             is_joinable: false,
-            taken: None,
+            holder_change: None,
             waiters: BTreeMap::new(),
-            wakes: None,
-            news: None,
+            delayed_wake: None,
+            notify_at: None,
         };
         self.queues.entry(key.clone()).or_insert_with(new_queue).waiters.insert((waiter.start_ts, id), waiter);
         Ok(id)
     }
 
     /// Handles a released lock. Returns the waiter to wake now; [`poll`](Self::poll) wakes the others later.
-    //RENAME released on_release
-    pub fn released(&mut self, now: Instant, released: &Released) -> Option<(WaiterId, Woken)> {
+    pub fn on_release(&mut self, now: Instant, released: &Released) -> Option<(WaiterId, WakeUp)> {
         let queue = self.queues.get_mut(&released.key)?;
         let ((_, id), waiter) = queue.waiters.pop_first()?;
-        queue.wakes = Some((now + WAKE_UP_DELAY, released.start_ts, released.commit_ts));
-        self.leave(id, &released.key);
+        queue.delayed_wake = Some((now + WAKE_UP_DELAY, released.start_ts, released.commit_ts));
+        self.remove_from_index(id, &released.key);
         let Released { start_ts, commit_ts, .. } = released;
         let wake_up = match waiter.allows_conflict {
-            true => Woken::Retry,
-            false => Woken::Released { start_ts: *start_ts, commit_ts: *commit_ts },
+            true => WakeUp::Retry,
+            false => WakeUp::Released { start_ts: *start_ts, commit_ts: *commit_ts },
         };
         Some((id, wake_up))
     }
 
     /// Handles a written lock, given in its stored form, and cancels the delayed wake-up. Returns true if the waiters
     /// need a notification, which changes [`next_wake`](Self::next_wake).
-    //RENAME locked on_lock
-    pub fn locked(&mut self, now: Instant, key: &Bytes, stored: &Bytes) -> bool {
+    pub fn on_lock(&mut self, now: Instant, key: &Bytes, stored: &Bytes) -> bool {
         let Some(queue) = self.queues.get_mut(key) else { return false };
-        queue.wakes = None;
+        queue.delayed_wake = None;
         let Ok(locks) = KeyLocks::decode(stored) else { return false };
         let holders = locks.holders();
         queue.is_joinable = matches!(&locks, KeyLocks::Shared(shared) if !shared.is_shrink_only);
         // The holder or a reader may only have updated the lock.
         if holders != queue.holders || queue.is_joinable {
             queue.holders = holders;
-            queue.taken = Some(Box::new(Taken { locks, at: now }));
-            queue.news.get_or_insert(now + HOLDER_DELAY);
+            queue.holder_change = Some(Box::new(HolderChange { locks, at: now }));
+            queue.notify_at.get_or_insert(now + HOLDER_DELAY);
             return true;
         }
         false
     }
 
     /// Returns the notification for a waiter that times out before [`poll`](Self::poll) reports it.
-    pub fn timed_out(&self, id: WaiterId) -> Woken {
-        let queue = self.places.get(&id).and_then(|(key, _)| self.queues.get(key));
-        Woken::TimedOut(queue.and_then(|queue| queue.taken.clone()))
+    pub fn timed_out(&self, id: WaiterId) -> WakeUp {
+        let queue = self.index.get(&id).and_then(|(key, _)| self.queues.get(key));
+        WakeUp::TimedOut(queue.and_then(|queue| queue.holder_change.clone()))
     }
 
     /// Removes a waiter whose client or region is gone.
-    //RENAME give_up cancel
-    pub fn give_up(&mut self, id: WaiterId) -> Option<Waiter> {
-        let (key, start_ts) = self.places.get(&id).cloned()?;
+    pub fn cancel(&mut self, id: WaiterId) -> Option<Waiter> {
+        let (key, start_ts) = self.index.get(&id).cloned()?;
         let waiter = self.queues.get_mut(&key)?.waiters.remove(&(start_ts, id));
-        self.leave(id, &key);
+        self.remove_from_index(id, &key);
         waiter
     }
 
     /// Returns the notifications that are due: delayed wake-ups, timeouts and holder changes.
     ///
     /// Cost: visits every queue.
-    //RENAME due poll
-    pub fn due(&mut self, now: Instant) -> Vec<(WaiterId, Woken)> {
+    pub fn poll(&mut self, now: Instant) -> Vec<(WaiterId, WakeUp)> {
         let mut out = Vec::new();
         for queue in self.queues.values_mut() {
-            if let Some((_, start_ts, commit_ts)) = queue.wakes.filter(|(at, ..)| *at <= now) {
-                queue.wakes = None;
+            if let Some((_, start_ts, commit_ts)) = queue.delayed_wake.filter(|(at, ..)| *at <= now) {
+                queue.delayed_wake = None;
                 // Stop at the first waiter that takes the lock itself. The later ones wait for it.
                 while let Some(((_, id), waiter)) = queue.waiters.pop_first() {
                     if waiter.allows_conflict {
-                        out.push((id, Woken::Retry));
+                        out.push((id, WakeUp::Retry));
                         break;
                     }
-                    out.push((id, Woken::Released { start_ts, commit_ts }));
+                    out.push((id, WakeUp::Released { start_ts, commit_ts }));
                 }
                 // That waiter may finish without taking the lock, so schedule another wake-up.
-                queue.wakes = Some((now + WAKE_UP_DELAY, start_ts, commit_ts));
+                queue.delayed_wake = Some((now + WAKE_UP_DELAY, start_ts, commit_ts));
             }
             let timed_out: Vec<_> =
-                queue.waiters.iter().filter(|(_, waiter)| waiter.until <= now).map(|(at, _)| *at).collect();
+                queue.waiters.iter().filter(|(_, waiter)| waiter.deadline <= now).map(|(at, _)| *at).collect();
             for at in timed_out {
                 queue.waiters.remove(&at);
-                out.push((at.1, Woken::TimedOut(queue.taken.clone())));
+                out.push((at.1, WakeUp::TimedOut(queue.holder_change.clone())));
             }
-            if queue.news.take_if(|at| *at <= now).is_some() {
+            if queue.notify_at.take_if(|at| *at <= now).is_some() {
                 // Retry if the locks are joinable, or if a duplicate of the request has taken the lock.
                 let retrying = queue
                     .waiters
                     .extract_if(.., |(start_ts, _), _| queue.is_joinable || queue.holders.contains(start_ts));
-                out.extend(retrying.map(|((_, id), _)| (id, Woken::Retry)));
+                out.extend(retrying.map(|((_, id), _)| (id, WakeUp::Retry)));
                 for ((_, id), waiter) in &mut queue.waiters {
                     if waiter.holders != queue.holders {
                         waiter.holders.clone_from(&queue.holders);
-                        out.push((*id, Woken::HeldBy(queue.holders.clone())));
+                        out.push((*id, WakeUp::HeldBy(queue.holders.clone())));
                     }
                 }
             }
         }
         self.queues.retain(|_, queue| !queue.waiters.is_empty());
-        for (id, _) in out.iter().filter(|(_, wake_up)| !matches!(wake_up, Woken::HeldBy(_))) {
-            self.places.remove(id);
+        for (id, _) in out.iter().filter(|(_, wake_up)| !matches!(wake_up, WakeUp::HeldBy(_))) {
+            self.index.remove(id);
         }
         out
     }
@@ -235,29 +220,29 @@ impl LockWaits {
     ///
     /// Cost: visits every queue.
     pub fn next_wake(&self) -> Option<Instant> {
-        let next_wake_of = |queue: &Queue| queue.wakes.map(|(at, ..)| at).into_iter().chain(queue.news).min();
+        let next_wake_of =
+            |queue: &Queue| queue.delayed_wake.map(|(at, ..)| at).into_iter().chain(queue.notify_at).min();
         self.queues.values().filter_map(next_wake_of).min()
     }
 
     /// Returns the next time at which [`poll`](Self::poll) has a notification.
     pub fn next_due(&self) -> Option<Instant> {
-        let deadlines = self.queues.values().flat_map(|queue| queue.waiters.values().map(|waiter| waiter.until));
+        let deadlines = self.queues.values().flat_map(|queue| queue.waiters.values().map(|waiter| waiter.deadline));
         deadlines.chain(self.next_wake()).min()
     }
 
     /// Returns the number of waiters.
     pub fn len(&self) -> usize {
-        self.places.len()
+        self.index.len()
     }
 
     /// Returns whether no request waits.
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.index.is_empty()
     }
 
-    //RENAME leave remove_from_index
-    fn leave(&mut self, id: WaiterId, key: &Bytes) {
-        self.places.remove(&id);
+    fn remove_from_index(&mut self, id: WaiterId, key: &Bytes) {
+        self.index.remove(&id);
         if self.queues.get(key).is_some_and(|queue| queue.waiters.is_empty()) {
             self.queues.remove(key);
         }
@@ -276,7 +261,7 @@ mod tests {
             start_ts: TimeStamp(start_ts),
             holders: vec![TimeStamp(1)],
             allows_conflict: false,
-            until: Instant(1000 * MILLI),
+            deadline: Instant(1000 * MILLI),
         }
     }
 
@@ -288,109 +273,108 @@ mod tests {
         Lock::new(LockKind::Pessimistic, "k".into(), TimeStamp(start_ts), 3000).encode()
     }
 
-    //RENAME gone released_wake_up
-    fn gone(commit_ts: u64) -> Woken {
-        Woken::Released { start_ts: TimeStamp(1), commit_ts: TimeStamp(commit_ts) }
+    fn released_wake_up(commit_ts: u64) -> WakeUp {
+        WakeUp::Released { start_ts: TimeStamp(1), commit_ts: TimeStamp(commit_ts) }
     }
 
     #[test]
     fn oldest_waiter_wakes_first_and_others_after_delay() {
-        let mut queues = LockWaits::new(10);
+        let mut queues = LockWaitQueues::new(10);
         let key = Bytes::from("k");
         let [c, a, b] = [30, 10, 20].map(|ts| queues.wait(&key, waiter(ts)).expect("below capacity"));
-        assert_eq!(queues.released(Instant(0), &released(5)), Some((a, gone(5))));
-        assert_eq!(queues.due(Instant(19 * MILLI)), []);
+        assert_eq!(queues.on_release(Instant(0), &released(5)), Some((a, released_wake_up(5))));
+        assert_eq!(queues.poll(Instant(19 * MILLI)), []);
         assert_eq!(queues.next_due(), Some(Instant(20 * MILLI)));
-        assert_eq!(queues.due(Instant(20 * MILLI)), [(b, gone(5)), (c, gone(5))]);
+        assert_eq!(queues.poll(Instant(20 * MILLI)), [(b, released_wake_up(5)), (c, released_wake_up(5))]);
         assert!(queues.is_empty() && queues.next_due().is_none());
     }
 
     #[test]
     fn relock_cancels_delayed_wake_up() {
-        let mut queues = LockWaits::new(10);
+        let mut queues = LockWaitQueues::new(10);
         let key = Bytes::from("k");
         queues.wait(&key, waiter(10)).expect("below capacity");
         let second = queues.wait(&key, waiter(20)).expect("below capacity");
-        queues.released(Instant(0), &released(5)).expect("the first waiter");
-        queues.locked(Instant(0), &key, &lock(10));
-        assert_eq!(queues.due(Instant(100 * MILLI)), [(second, Woken::HeldBy(vec![TimeStamp(10)]))]);
-        assert_eq!(queues.released(Instant(200 * MILLI), &released(7)), Some((second, gone(7))));
+        queues.on_release(Instant(0), &released(5)).expect("the first waiter");
+        queues.on_lock(Instant(0), &key, &lock(10));
+        assert_eq!(queues.poll(Instant(100 * MILLI)), [(second, WakeUp::HeldBy(vec![TimeStamp(10)]))]);
+        assert_eq!(queues.on_release(Instant(200 * MILLI), &released(7)), Some((second, released_wake_up(7))));
     }
 
     #[test]
     fn wake_up_stops_at_force_lock_waiter() {
-        let mut queues = LockWaits::new(10);
+        let mut queues = LockWaitQueues::new(10);
         let key = Bytes::from("k");
         let force = |ts| Waiter { allows_conflict: true, ..waiter(ts) };
         let first = queues.wait(&key, force(10)).expect("below capacity");
         queues.wait(&key, waiter(15)).expect("below capacity");
         let third = queues.wait(&key, force(20)).expect("below capacity");
         queues.wait(&key, waiter(30)).expect("below capacity");
-        assert_eq!(queues.released(Instant(0), &released(0)), Some((first, Woken::Retry)));
-        let woken = queues.due(Instant(20 * MILLI));
-        assert_eq!(woken.last(), Some(&(third, Woken::Retry)));
+        assert_eq!(queues.on_release(Instant(0), &released(0)), Some((first, WakeUp::Retry)));
+        let woken = queues.poll(Instant(20 * MILLI));
+        assert_eq!(woken.last(), Some(&(third, WakeUp::Retry)));
         assert_eq!((woken.len(), queues.len()), (2, 1));
     }
 
     #[test]
     fn wake_up_continues_if_woken_waiter_takes_no_lock() {
-        let mut queues = LockWaits::new(10);
+        let mut queues = LockWaitQueues::new(10);
         let key = Bytes::from("k");
         let force = |ts| Waiter { allows_conflict: true, ..waiter(ts) };
         let [first, second, third] = [10, 20, 30].map(|ts| queues.wait(&key, force(ts)).expect("below capacity"));
-        assert_eq!(queues.released(Instant(0), &released(0)), Some((first, Woken::Retry)));
-        assert_eq!(queues.due(Instant(20 * MILLI)), [(second, Woken::Retry)]);
+        assert_eq!(queues.on_release(Instant(0), &released(0)), Some((first, WakeUp::Retry)));
+        assert_eq!(queues.poll(Instant(20 * MILLI)), [(second, WakeUp::Retry)]);
         assert_eq!(queues.next_wake(), Some(Instant(40 * MILLI)));
-        assert_eq!(queues.due(Instant(40 * MILLI)), [(third, Woken::Retry)]);
+        assert_eq!(queues.poll(Instant(40 * MILLI)), [(third, WakeUp::Retry)]);
         assert_eq!(queues.next_wake(), None);
     }
 
     #[test]
     fn waiter_retries_when_own_transaction_takes_lock() {
-        let mut queues = LockWaits::new(10);
+        let mut queues = LockWaitQueues::new(10);
         let key = Bytes::from("k");
         let [first, second] = [10, 10].map(|ts| queues.wait(&key, waiter(ts)).expect("below capacity"));
-        assert_eq!(queues.released(Instant(0), &released(0)), Some((first, gone(0))));
-        assert!(queues.locked(Instant(MILLI), &key, &lock(10)));
-        assert_eq!(queues.due(Instant(11 * MILLI)), [(second, Woken::Retry)]);
+        assert_eq!(queues.on_release(Instant(0), &released(0)), Some((first, released_wake_up(0))));
+        assert!(queues.on_lock(Instant(MILLI), &key, &lock(10)));
+        assert_eq!(queues.poll(Instant(11 * MILLI)), [(second, WakeUp::Retry)]);
         assert!(queues.is_empty());
     }
 
     #[test]
     fn waiters_are_notified_of_new_holder_once() {
-        let mut queues = LockWaits::new(10);
+        let mut queues = LockWaitQueues::new(10);
         let key = Bytes::from("k");
         let [first, second] = [10, 20].map(|ts| queues.wait(&key, waiter(ts)).expect("below capacity"));
-        assert_eq!(queues.released(Instant(0), &released(0)), Some((first, gone(0))));
-        queues.locked(Instant(MILLI), &key, &lock(10));
+        assert_eq!(queues.on_release(Instant(0), &released(0)), Some((first, released_wake_up(0))));
+        queues.on_lock(Instant(MILLI), &key, &lock(10));
         assert_eq!(queues.next_wake(), Some(Instant(11 * MILLI)));
-        assert_eq!(queues.due(Instant(11 * MILLI)), [(second, Woken::HeldBy(vec![TimeStamp(10)]))]);
+        assert_eq!(queues.poll(Instant(11 * MILLI)), [(second, WakeUp::HeldBy(vec![TimeStamp(10)]))]);
         assert_eq!((queues.next_wake(), queues.len()), (None, 1));
     }
 
     #[test]
     fn waiter_times_out() {
-        let mut queues = LockWaits::new(10);
+        let mut queues = LockWaitQueues::new(10);
         let id = queues.wait(&"k".into(), waiter(10)).expect("below capacity");
-        let later = Waiter { until: Instant(2000 * MILLI), ..waiter(11) };
+        let later = Waiter { deadline: Instant(2000 * MILLI), ..waiter(11) };
         queues.wait(&"k".into(), later).expect("below capacity");
         assert_eq!(queues.next_due(), Some(Instant(1000 * MILLI)));
-        assert_eq!(queues.due(Instant(1000 * MILLI)), [(id, Woken::TimedOut(None))]);
+        assert_eq!(queues.poll(Instant(1000 * MILLI)), [(id, WakeUp::TimedOut(None))]);
         assert_eq!((queues.len(), queues.next_due()), (1, Some(Instant(2000 * MILLI))));
     }
 
     #[test]
     fn timeout_reports_last_holder_change() {
-        let mut queues = LockWaits::new(10);
+        let mut queues = LockWaitQueues::new(10);
         let key = Bytes::from("k");
         let id = queues.wait(&key, waiter(10)).expect("below capacity");
-        queues.locked(Instant(5), &key, &lock(1));
-        assert_eq!(queues.timed_out(id), Woken::TimedOut(None), "the holder only updated its lock");
-        queues.locked(Instant(7), &key, &lock(8));
-        queues.locked(Instant(9), &key, &lock(8));
-        let Woken::TimedOut(Some(change)) = queues.timed_out(id) else { panic!("expected a holder change") };
+        queues.on_lock(Instant(5), &key, &lock(1));
+        assert_eq!(queues.timed_out(id), WakeUp::TimedOut(None), "the holder only updated its lock");
+        queues.on_lock(Instant(7), &key, &lock(8));
+        queues.on_lock(Instant(9), &key, &lock(8));
+        let WakeUp::TimedOut(Some(change)) = queues.timed_out(id) else { panic!("expected a holder change") };
         assert_eq!((change.locks.holders(), change.at), (vec![TimeStamp(8)], Instant(7)));
-        assert_eq!(queues.due(Instant(1000 * MILLI)), [(id, Woken::TimedOut(Some(change)))]);
+        assert_eq!(queues.poll(Instant(1000 * MILLI)), [(id, WakeUp::TimedOut(Some(change)))]);
     }
 
     fn shared(holders: &[u64], is_shrink_only: bool) -> Bytes {
@@ -402,37 +386,40 @@ mod tests {
 
     #[test]
     fn waiters_follow_shrinking_shared_locks_and_retry_at_joinable_ones() {
-        let mut queues = LockWaits::new(10);
+        let mut queues = LockWaitQueues::new(10);
         let key = Bytes::from("k");
         let holders = vec![TimeStamp(1), TimeStamp(2)];
         let [first, second] = [10, 20]
             .map(|ts| queues.wait(&key, Waiter { holders: holders.clone(), ..waiter(ts) }).expect("below capacity"));
-        assert!(!queues.locked(Instant(0), &key, &shared(&[1, 2], true)));
-        assert!(queues.locked(Instant(0), &key, &shared(&[1], true)));
-        assert_eq!(queues.due(Instant(10 * MILLI)), [first, second].map(|id| (id, Woken::HeldBy(vec![TimeStamp(1)]))));
-        assert_eq!(queues.released(Instant(20 * MILLI), &released(0)), Some((first, gone(0))));
-        assert!(queues.locked(Instant(21 * MILLI), &key, &shared(&[10], false)));
-        assert_eq!(queues.due(Instant(31 * MILLI)), [(second, Woken::Retry)]);
+        assert!(!queues.on_lock(Instant(0), &key, &shared(&[1, 2], true)));
+        assert!(queues.on_lock(Instant(0), &key, &shared(&[1], true)));
+        assert_eq!(
+            queues.poll(Instant(10 * MILLI)),
+            [first, second].map(|id| (id, WakeUp::HeldBy(vec![TimeStamp(1)])))
+        );
+        assert_eq!(queues.on_release(Instant(20 * MILLI), &released(0)), Some((first, released_wake_up(0))));
+        assert!(queues.on_lock(Instant(21 * MILLI), &key, &shared(&[10], false)));
+        assert_eq!(queues.poll(Instant(31 * MILLI)), [(second, WakeUp::Retry)]);
     }
 
     #[test]
     fn cancelled_waiter_is_not_woken() {
-        let mut queues = LockWaits::new(10);
+        let mut queues = LockWaitQueues::new(10);
         let first = queues.wait(&"k".into(), waiter(10)).expect("below capacity");
         let second = queues.wait(&"k".into(), waiter(20)).expect("below capacity");
-        assert_eq!(queues.give_up(first).map(|waiter| waiter.start_ts), Some(TimeStamp(10)));
-        assert_eq!(queues.give_up(first), None);
-        assert_eq!(queues.released(Instant(0), &released(0)).map(|(id, _)| id), Some(second));
-        assert_eq!(queues.released(Instant(0), &released(0)), None);
+        assert_eq!(queues.cancel(first).map(|waiter| waiter.start_ts), Some(TimeStamp(10)));
+        assert_eq!(queues.cancel(first), None);
+        assert_eq!(queues.on_release(Instant(0), &released(0)).map(|(id, _)| id), Some(second));
+        assert_eq!(queues.on_release(Instant(0), &released(0)), None);
         assert!(queues.is_empty());
     }
 
     #[test]
     fn number_of_waiters_is_bounded() {
-        let mut queues = LockWaits::new(2);
+        let mut queues = LockWaitQueues::new(2);
         let ids = [1, 2].map(|ts| queues.wait(&"k".into(), waiter(ts)).expect("below capacity"));
-        assert_eq!(queues.wait(&"l".into(), waiter(3)), Err(WaitsFull));
-        queues.give_up(ids[0]);
+        assert_eq!(queues.wait(&"l".into(), waiter(3)), Err(QueueFull));
+        queues.cancel(ids[0]);
         assert!(queues.wait(&"l".into(), waiter(3)).is_ok());
     }
 }

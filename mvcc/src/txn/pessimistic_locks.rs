@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{Lock, Whose, key};
+use super::{Lock, LockFilter, key};
 use crate::{Cf, Modify, ReadError};
 
 /// The estimated size of a lock, excluding its key and primary.
@@ -45,8 +45,7 @@ impl PessimisticLocks {
     }
 
     /// Returns the locks of these encoded keys, for a command that holds their latches.
-    //RENAME of get_all
-    pub fn of<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> LocksByKey {
+    pub fn get_all<'a>(&self, keys: impl IntoIterator<Item = &'a Bytes>) -> LocksByKey {
         if self.is_empty() {
             return LocksByKey::new();
         }
@@ -57,8 +56,7 @@ impl PessimisticLocks {
     ///
     /// # Errors
     /// If a key is malformed.
-    //RENAME inside in_range
-    pub fn inside(&self, start: &[u8], end: &[u8], filter: &Whose) -> Result<Vec<(Bytes, Lock)>, ReadError> {
+    pub fn in_range(&self, start: &[u8], end: &[u8], filter: &LockFilter) -> Result<Vec<(Bytes, Lock)>, ReadError> {
         let range = self.locks.range(Bytes::copy_from_slice(start)..);
         let range = range.take_while(|(key, _)| end.is_empty() || key.as_ref() < end);
         range
@@ -69,15 +67,14 @@ impl PessimisticLocks {
 
     /// Applies changes in memory if they only put pessimistic locks or delete locks, and add at most `quota` bytes. The
     /// command must not have met a stored lock. On false nothing has changed, and the caller proposes them.
-    //RENAME take try_apply
-    pub fn take(&mut self, changes: &[Modify], quota: usize) -> bool {
+    pub fn try_apply(&mut self, changes: &[Modify], quota: usize) -> bool {
         let mut growth = 0;
         let mut updates = Vec::with_capacity(changes.len());
         for change in changes {
             match change {
                 Modify::Put { cf: Cf::Lock, key, value } => match Lock::decode(value) {
                     Ok(lock) if lock.is_pessimistic() => {
-                        growth += if self.locks.contains_key(key) { 0 } else { size_of(key, &lock) };
+                        growth += if self.locks.contains_key(key) { 0 } else { lock_size(key, &lock) };
                         updates.push((key, Some(lock)));
                     }
                     _ => return false,
@@ -92,7 +89,7 @@ impl PessimisticLocks {
         for (key, lock) in updates {
             self.remove(key);
             if let Some(lock) = lock {
-                self.bytes += size_of(key, &lock);
+                self.bytes += lock_size(key, &lock);
                 self.locks.insert(key.clone(), lock);
             }
         }
@@ -119,32 +116,28 @@ impl PessimisticLocks {
     }
 
     /// Removes the locks of these keys, so that commands see the stored locks.
-    //RENAME forget remove_all
-    pub fn forget<'a>(&mut self, keys: impl IntoIterator<Item = &'a Bytes>) {
+    pub fn remove_all<'a>(&mut self, keys: impl IntoIterator<Item = &'a Bytes>) {
         keys.into_iter().for_each(|key| self.remove(key));
     }
 
     /// Returns the first `limit` keys.
-    //RENAME first first_keys
-    pub fn first(&self, limit: usize) -> Vec<Bytes> {
+    pub fn first_keys(&self, limit: usize) -> Vec<Bytes> {
         self.locks.keys().take(limit).cloned().collect()
     }
 
     fn remove(&mut self, key: &Bytes) {
         if let Some(lock) = self.locks.remove(key) {
-            self.bytes -= size_of(key, &lock);
+            self.bytes -= lock_size(key, &lock);
         }
     }
 }
 
 /// Returns the changes that write `locks` to the lock CF.
-//RENAME to_store to_modifies
-pub fn to_store(locks: &LocksByKey) -> Vec<Modify> {
+pub fn to_modifies(locks: &LocksByKey) -> Vec<Modify> {
     let put = |(key, lock): (&Bytes, &Lock)| Modify::Put { cf: Cf::Lock, key: key.clone(), value: lock.encode() };
     locks.iter().map(put).collect()
 }
 
-//RENAME size_of lock_size
-fn size_of(key: &Bytes, lock: &Lock) -> usize {
+fn lock_size(key: &Bytes, lock: &Lock) -> usize {
     OVERHEAD_BYTES + key.len() + lock.primary.len()
 }

@@ -33,8 +33,7 @@ pub struct Planned<A> {
     /// The changes.
     pub plan: Plan,
     /// The response, without a region error.
-    //RENAME answer response
-    pub answer: A,
+    pub response: A,
 }
 
 impl Plan {

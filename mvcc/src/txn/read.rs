@@ -7,7 +7,7 @@ use proto::kvrpcpb as kv;
 use proto::kvrpcpb::write_conflict::Reason;
 
 use super::error::Conflict;
-use super::{Fate, Fates, Lock, LockKind, Reader, TimeStamp, TxnError, WriteKind, key};
+use super::{Lock, LockKind, Reader, TimeStamp, TxnError, TxnState, TxnStatusCache, WriteKind, key};
 use crate::ReadView;
 
 /// The isolation level of a read.
@@ -34,28 +34,23 @@ pub struct ReadOptions {
     /// Transactions that have committed at or before `ts`. The read takes the values from their locks.
     pub committed_locks: Vec<u64>,
     /// Whether a follower or learner may serve the read.
-    //RENAME at_replica is_replica_read
-    pub at_replica: bool,
+    pub is_replica_read: bool,
     /// The transaction status cache.
-    //RENAME fates status_cache
-    pub fates: Option<Arc<Fates>>,
+    pub status_cache: Option<Arc<TxnStatusCache>>,
 }
 
 /// How a read treats a lock that does not block it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Meeting LockAction
-pub(super) enum Meeting {
+pub(super) enum LockAction {
     /// Ignores the lock.
-    //RENAME PassedBy Bypass
-    PassedBy,
+    Bypass,
     /// Uses the lock as the newest version.
     ReadThrough,
 }
 
 impl ReadOptions {
     /// Returns the options of a request with this context.
-    //RENAME of from_context
-    pub fn of(context: &kv::Context, ts: u64) -> ReadOptions {
+    pub fn from_context(context: &kv::Context, ts: u64) -> ReadOptions {
         ReadOptions {
             ts: TimeStamp(ts),
             isolation: match context.isolation_level() {
@@ -65,8 +60,8 @@ impl ReadOptions {
             },
             resolved_locks: context.resolved_locks.clone(),
             committed_locks: context.committed_locks.clone(),
-            at_replica: context.replica_read,
-            fates: None,
+            is_replica_read: context.replica_read,
+            status_cache: None,
         }
     }
 
@@ -74,24 +69,23 @@ impl ReadOptions {
     /// from the locks of committed transactions. It reports those locks, and the client resolves them.
     #[must_use]
     pub fn needing_commit_ts(self) -> ReadOptions {
-        ReadOptions { committed_locks: Vec::new(), fates: None, ..self }
+        ReadOptions { committed_locks: Vec::new(), status_cache: None, ..self }
     }
 
     /// Checks `lock` on `user_key` against this read.
     ///
     /// # Errors
     /// [`TxnError::KeyIsLocked`], or with [`Isolation::ReadCommittedCheckTs`] [`TxnError::WriteConflict`].
-    //RENAME meet check_lock
-    pub(super) fn meet(&self, lock: &Lock, user_key: &Bytes) -> Result<Meeting, TxnError> {
+    pub(super) fn check_lock(&self, lock: &Lock, user_key: &Bytes) -> Result<LockAction, TxnError> {
         let start_ts = lock.start_ts.0;
         match self.isolation {
-            Isolation::ReadCommitted => return Ok(Meeting::PassedBy),
+            Isolation::ReadCommitted => return Ok(LockAction::Bypass),
             Isolation::ReadCommittedCheckTs => {
                 let changes_data = matches!(lock.kind, LockKind::Put | LockKind::Delete);
                 if !changes_data || self.resolved_locks.contains(&start_ts) {
-                    return Ok(Meeting::PassedBy);
+                    return Ok(LockAction::Bypass);
                 }
-                return Err(self.newer(user_key, lock.start_ts, TimeStamp::ZERO));
+                return Err(self.rc_check_conflict(user_key, lock.start_ts, TimeStamp::ZERO));
             }
             Isolation::Snapshot => {}
         }
@@ -100,26 +94,26 @@ impl ReadOptions {
             || lock.min_commit_ts > self.ts
             || self.resolved_locks.contains(&start_ts)
         {
-            return Ok(Meeting::PassedBy);
+            return Ok(LockAction::Bypass);
         }
         if self.committed_locks.contains(&start_ts) {
-            return Ok(Meeting::ReadThrough);
+            return Ok(LockAction::ReadThrough);
         }
-        match self.fates.as_ref().and_then(|cache| cache.of(lock.start_ts)) {
-            Some(Fate::RolledBack) => return Ok(Meeting::PassedBy),
-            Some(Fate::Open(ts) | Fate::Committed(ts)) if ts > self.ts => return Ok(Meeting::PassedBy),
-            Some(Fate::Committed(_)) => return Ok(Meeting::ReadThrough),
-            Some(Fate::Open(_)) | None => {}
+        match self.status_cache.as_ref().and_then(|cache| cache.get(lock.start_ts)) {
+            Some(TxnState::RolledBack) => return Ok(LockAction::Bypass),
+            Some(TxnState::Ongoing(ts) | TxnState::Committed(ts)) if ts > self.ts => return Ok(LockAction::Bypass),
+            Some(TxnState::Committed(_)) => return Ok(LockAction::ReadThrough),
+            Some(TxnState::Ongoing(_)) | None => {}
         }
         // A read of the latest version may bypass a 2PC primary lock: no client has been told of the commit yet. Async
         // commit and 1PC may have committed already. As in TiKV, replica reads never bypass the lock.
         if self.ts.is_max()
-            && !self.at_replica
+            && !self.is_replica_read
             && lock.primary == *user_key
             && !lock.use_async_commit
             && !lock.is_one_pc
         {
-            return Ok(Meeting::PassedBy);
+            return Ok(LockAction::Bypass);
         }
         Err(TxnError::KeyIsLocked(Box::new(lock.info(user_key))))
     }
@@ -129,10 +123,10 @@ impl ReadOptions {
     /// # Errors
     /// The errors of a read that meets a stored lock.
     pub fn check_memory(&self, lock: &Lock, user_key: &Bytes) -> Result<(), TxnError> {
-        match self.meet(lock, user_key)? {
-            Meeting::PassedBy => Ok(()),
+        match self.check_lock(lock, user_key)? {
+            LockAction::Bypass => Ok(()),
             // The transaction is committed, but its value is not in the engine yet.
-            Meeting::ReadThrough => Err(TxnError::KeyIsLocked(Box::new(lock.info(user_key)))),
+            LockAction::ReadThrough => Err(TxnError::KeyIsLocked(Box::new(lock.info(user_key)))),
         }
     }
 
@@ -140,8 +134,12 @@ impl ReadOptions {
         self.isolation == Isolation::ReadCommittedCheckTs
     }
 
-    //RENAME newer rc_check_conflict
-    pub(super) fn newer(&self, user_key: &Bytes, conflict_ts: TimeStamp, conflict_commit_ts: TimeStamp) -> TxnError {
+    pub(super) fn rc_check_conflict(
+        &self,
+        user_key: &Bytes,
+        conflict_ts: TimeStamp,
+        conflict_commit_ts: TimeStamp,
+    ) -> TxnError {
         TxnError::WriteConflict(Box::new(Conflict {
             start_ts: self.ts,
             conflict_ts,
@@ -161,8 +159,7 @@ pub struct Found {
     /// The value's `commit_ts`; 0 without a value, or if the value came from a lock.
     pub commit_ts: TimeStamp,
     /// If known, reads at or after this timestamp return this value until the key's locks or records change.
-    //RENAME lasts_from valid_from
-    pub lasts_from: Option<TimeStamp>,
+    pub valid_from: Option<TimeStamp>,
 }
 
 /// Reads a key, and returns its value with metadata.
@@ -177,7 +174,7 @@ pub fn find<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes, options: &Rea
     let checks_locks = options.isolation != Isolation::ReadCommitted;
     let lock = if checks_locks { reader.lock(&encoded)? } else { None };
     if let Some(lock) = &lock
-        && options.meet(lock, user_key)? == Meeting::ReadThrough
+        && options.check_lock(lock, user_key)? == LockAction::ReadThrough
     {
         let value = match lock.kind {
             LockKind::Put => Some(reader.value(&encoded, lock.short_value.as_ref(), lock.start_ts)?),
@@ -185,9 +182,9 @@ pub fn find<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes, options: &Rea
         };
         return Ok(Found { value, ..Found::default() });
     }
-    let found = committed(reader, user_key, &encoded, options)?;
+    let found = read_committed_value(reader, user_key, &encoded, options)?;
     let is_unlocked = checks_locks && lock.is_none();
-    Ok(Found { lasts_from: found.lasts_from.filter(|_| is_unlocked), ..found })
+    Ok(Found { valid_from: found.valid_from.filter(|_| is_unlocked), ..found })
 }
 
 /// Like [`find`], but returns only the value.
@@ -203,8 +200,7 @@ pub fn get<V: ReadView>(
 }
 
 /// Reads the committed value of a key. The caller has checked its lock.
-//RENAME committed read_committed_value
-pub(super) fn committed<V: ReadView>(
+pub(super) fn read_committed_value<V: ReadView>(
     reader: &Reader<'_, V>,
     user_key: &Bytes,
     encoded: &[u8],
@@ -218,7 +214,7 @@ pub(super) fn committed<V: ReadView>(
                 break;
             }
             if record.kind != WriteKind::Rollback {
-                return Err(options.newer(user_key, record.start_ts, commit_ts));
+                return Err(options.rc_check_conflict(user_key, record.start_ts, commit_ts));
             }
         }
     }
@@ -228,5 +224,5 @@ pub(super) fn committed<V: ReadView>(
     };
     let value = reader.value(encoded, record.short_value.as_ref(), record.start_ts)?;
     let is_unfenced = record.passes_fence(TimeStamp::MAX);
-    Ok(Found { value: Some(value), commit_ts, lasts_from: Some(commit_ts).filter(|_| is_newest && is_unfenced) })
+    Ok(Found { value: Some(value), commit_ts, valid_from: Some(commit_ts).filter(|_| is_newest && is_unfenced) })
 }

@@ -32,8 +32,7 @@ pub struct Reader<'v, V> {
     /// In-memory pessimistic locks, which the view does not contain.
     in_memory: Option<&'v LocksByKey>,
     met_stored_lock: Cell<bool>,
-    //RENAME unseen unseen_commit_ts
-    unseen: Cell<TimeStamp>,
+    unseen_commit_ts: Cell<TimeStamp>,
 }
 
 /// The outcome of a transaction on one key, according to the write CF.
@@ -70,12 +69,11 @@ impl<'v, V: ReadView> Reader<'v, V> {
     /// Creates a reader that fails with [`ReadError::NotCached`] after `limit` steps, to keep long reads off a core.
     pub fn limited(view: &'v V, limit: u64) -> Reader<'v, V> {
         let (seeks, stepped, met_stored_lock) = (Cell::new(0), Cell::new(0), Cell::new(false));
-        Reader { view, seeks, stepped, limit, in_memory: None, met_stored_lock, unseen: Cell::default() }
+        Reader { view, seeks, stepped, limit, in_memory: None, met_stored_lock, unseen_commit_ts: Cell::default() }
     }
 
     /// Makes the reader treat these in-memory locks like stored locks.
-    //RENAME beside with_memory_locks
-    pub fn beside(self, in_memory: &'v LocksByKey) -> Reader<'v, V> {
+    pub fn with_memory_locks(self, in_memory: &'v LocksByKey) -> Reader<'v, V> {
         Reader { in_memory: Some(in_memory), ..self }
     }
 
@@ -87,14 +85,12 @@ impl<'v, V: ReadView> Reader<'v, V> {
     /// Returns the newest commit above `for_update_ts` that the command overwrites, or 0. An async commit or 1PC may
     /// use a timestamp that the TSO has not allocated yet. The caller must wait until it has, or this transaction could
     /// get the same `commit_ts` and overwrite the other's record.
-    //RENAME unseen unseen_commit_ts
-    pub fn unseen(&self) -> TimeStamp {
-        self.unseen.get()
+    pub fn unseen_commit_ts(&self) -> TimeStamp {
+        self.unseen_commit_ts.get()
     }
 
-    //RENAME note_unseen record_unseen_commit
-    pub(super) fn note_unseen(&self, commit_ts: TimeStamp) {
-        self.unseen.set(self.unseen.get().max(commit_ts));
+    pub(super) fn record_unseen_commit(&self, commit_ts: TimeStamp) {
+        self.unseen_commit_ts.set(self.unseen_commit_ts.get().max(commit_ts));
     }
 
     /// Returns the statistics so far. The caller counts the bytes.

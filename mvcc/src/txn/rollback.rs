@@ -23,19 +23,16 @@ pub(super) struct Rollback<'a> {
 
 /// The status of a transaction that has no lock on the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Found MissingLockStatus
-pub(super) enum Found {
+pub(super) enum MissingLockStatus {
     Committed(TimeStamp),
     RolledBack,
     /// The transaction had no record, so the plan rolls it back.
-    //RENAME Nothing NoRecord
-    Nothing,
+    NoRecord,
 }
 
 impl Rollback<'_> {
     /// Removes the transaction's own lock and records the rollback.
-    //RENAME lock with_lock
-    pub(super) fn lock<V: ReadView>(
+    pub(super) fn with_lock<V: ReadView>(
         &self,
         reader: &Reader<'_, V>,
         plan: &mut Plan,
@@ -73,28 +70,27 @@ impl Rollback<'_> {
         reader: &Reader<'_, V>,
         plan: &mut Plan,
         other: Option<&Lock>,
-    ) -> Result<Found, ReadError> {
+    ) -> Result<MissingLockStatus, ReadError> {
         match reader.txn_record(self.encoded, self.start_ts)? {
-            TxnRecord::Committed { commit_ts } => Ok(Found::Committed(commit_ts)),
-            TxnRecord::RolledBack => Ok(Found::RolledBack),
+            TxnRecord::Committed { commit_ts } => Ok(MissingLockStatus::Committed(commit_ts)),
+            TxnRecord::RolledBack => Ok(MissingLockStatus::RolledBack),
             TxnRecord::None { overlapped } => {
                 if overlapped.is_none()
                     && let Some(lock) = other
                 {
-                    self.warn(plan, lock);
+                    self.mark_other_lock(plan, lock);
                 }
                 self.put(plan, self.protect, overlapped);
                 if !self.protect {
                     self.collapse(reader, plan)?;
                 }
-                Ok(Found::Nothing)
+                Ok(MissingLockStatus::NoRecord)
             }
         }
     }
 
     /// Records the rollback in another transaction's lock, if that transaction may commit at this `start_ts`.
-    //RENAME warn mark_other_lock
-    fn warn(&self, plan: &mut Plan, lock: &Lock) {
+    fn mark_other_lock(&self, plan: &mut Plan, lock: &Lock) {
         let may_overlap = lock.use_async_commit && lock.min_commit_ts <= self.start_ts;
         if may_overlap && !lock.rollback_ts.contains(&self.start_ts) {
             let mut lock = lock.clone();

@@ -13,13 +13,13 @@ use base::codec::decode_memcomparable;
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
-use super::read::{Meeting, committed};
+use super::read::{LockAction, read_committed_value};
 use super::reader::{STEPS_BEFORE_SEEK, Stats};
 use super::write::plain_value;
 use super::{
     Isolation, KeyLocks, Lock, LockKind, ReadOptions, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key,
 };
-use crate::pair_arena::Chunks;
+use crate::pair_arena::PairArena;
 use crate::raw::Step;
 use crate::{Cf, Cursor, ReadError, ReadView};
 
@@ -54,8 +54,7 @@ pub struct Scan {
     done: bool,
     found: usize,
     pairs: Vec<kv::KvPair>,
-    //RENAME chunks arena
-    chunks: Chunks,
+    arena: PairArena,
     stats: Stats,
 }
 
@@ -72,7 +71,7 @@ impl Scan {
             done,
             found: 0,
             pairs: Vec::new(),
-            chunks: Chunks::default(),
+            arena: PairArena::default(),
             stats: Stats::default(),
         }
     }
@@ -166,7 +165,7 @@ impl Scan {
     /// Reads about `entries` entries. Returns true if the limit or the bound is reached.
     fn pass(&mut self, view: &impl ReadView, entries: u64, locks: Locks) -> Result<bool, TxnError> {
         let reader = Reader::new(view);
-        let step_limit = Stop { stepped: entries.max(1), bytes: self.stats.bytes + STEP_BYTES };
+        let step_limit = StepLimit { stepped: entries.max(1), bytes: self.stats.bytes + STEP_BYTES };
         let locks = match locks {
             Locks::Ignore => None,
             Locks::Check => Some(Peeked::new(view.cursor(Cf::Lock, &self.lower, &self.upper)?)),
@@ -186,7 +185,7 @@ impl Scan {
         &mut self,
         reader: &Reader<'_, V>,
         mut locks: Option<Peeked<V::Cursor>>,
-        step_limit: Stop,
+        step_limit: StepLimit,
     ) -> Result<bool, TxnError> {
         let mut writes = Peeked::new(reader.view().cursor(Cf::Write, &self.lower, &self.upper)?);
         if let Some(locks) = &mut locks {
@@ -194,18 +193,18 @@ impl Scan {
         }
         writes.seek(reader, &self.lower)?;
         loop {
-            let Some(next) = self.next(reader, &mut locks, writes.entry.as_ref())? else { return Ok(true) };
-            let found = match self.locked(reader, &next) {
-                Ok(None) if next.has_records => self.newest(reader, &mut writes, &next),
+            let Some(next) = self.next_key(reader, &mut locks, writes.entry.as_ref())? else { return Ok(true) };
+            let found = match self.value_from_lock(reader, &next) {
+                Ok(None) if next.has_records => self.value_from_records(reader, &mut writes, &next),
                 other => other.map(Option::flatten),
             };
-            let Next { encoded, user_key, .. } = next;
-            self.take(user_key, found)?;
+            let NextKey { encoded, user_key, .. } = next;
+            self.add_result(user_key, found)?;
             // The key is done, even if advancing to the next key fails.
             self.lower = key::after(&encoded);
             if writes.is_at(&encoded) {
                 let locked = locks.as_ref().and_then(|locks| locks.entry.as_ref()).map(|(key, _)| &key[..]);
-                self.take_plain(reader, &mut writes, locked, step_limit)?;
+                self.scan_plain(reader, &mut writes, locked, step_limit)?;
             }
             if self.is_full() {
                 return Ok(true);
@@ -218,13 +217,12 @@ impl Scan {
 
     /// The fast path after a finished key. Reads *plain* keys: they precede the `locked` key, and their newest record
     /// is a visible Put with a short value. Unless the step ends, it leaves `writes` at the first other key.
-    //RENAME take_plain scan_plain
-    fn take_plain<V: ReadView>(
+    fn scan_plain<V: ReadView>(
         &mut self,
         reader: &Reader<'_, V>,
         writes: &mut Peeked<V::Cursor>,
         locked: Option<&[u8]>,
-        step_limit: Stop,
+        step_limit: StepLimit,
     ) -> Result<(), ReadError> {
         let mut older = 0;
         while !self.is_full() && !step_limit.is_reached(reader, self.stats.bytes) {
@@ -234,7 +232,7 @@ impl Scan {
             reader.step()?;
             let other = writes.cursor.next_with(|stored_key, stored| {
                 older = if *stored_key < *self.lower { older + 1 } else { 0 };
-                let is_consumed = older > 0 || self.take_if_plain(stored_key, stored, locked).is_some();
+                let is_consumed = older > 0 || self.add_if_plain(stored_key, stored, locked).is_some();
                 (!is_consumed).then(|| (Bytes::copy_from_slice(stored_key), Bytes::copy_from_slice(stored)))
             })?;
             if other != Some(None) {
@@ -246,8 +244,7 @@ impl Scan {
     }
 
     /// Adds the key of this newest record if it is plain. Otherwise returns `None` and changes nothing.
-    //RENAME take_if_plain add_if_plain
-    fn take_if_plain(&mut self, stored_key: &[u8], stored: &[u8], locked: Option<&[u8]>) -> Option<()> {
+    fn add_if_plain(&mut self, stored_key: &[u8], stored: &[u8], locked: Option<&[u8]>) -> Option<()> {
         let (encoded, commit_ts) = key::split(stored_key).ok()?;
         if commit_ts > self.options.ts || locked.is_some_and(|locked| locked <= encoded) {
             return None;
@@ -256,7 +253,7 @@ impl Scan {
         let (user_key, _) = decode_memcomparable(encoded).ok().filter(|(_, used)| *used == encoded.len())?;
         if self.sample() {
             let value = if self.request.key_only { &[] } else { value };
-            let [key, value] = self.chunks.copy([&user_key, value], self.stats.bytes);
+            let [key, value] = self.arena.copy([&user_key, value], self.stats.bytes);
             self.push(kv::KvPair { key, value, ..Default::default() });
         }
         encoded.clone_into(&mut self.lower);
@@ -270,7 +267,7 @@ impl Scan {
         &mut self,
         reader: &Reader<'_, V>,
         mut locks: Option<Peeked<V::Cursor>>,
-        step_limit: Stop,
+        step_limit: StepLimit,
     ) -> Result<bool, TxnError> {
         if let Some(locks) = &mut locks {
             locks.back(reader)?;
@@ -280,12 +277,14 @@ impl Scan {
             reader.count_seek();
             let oldest = last.prev_entry()?;
             reader.step()?;
-            let Some(next) = self.next(reader, &mut locks, oldest.as_ref())? else { return Ok(true) };
-            let found = match self.locked(reader, &next) {
-                Ok(None) => committed(reader, &next.user_key, &next.encoded, &self.options).map(|found| found.value),
+            let Some(next) = self.next_key(reader, &mut locks, oldest.as_ref())? else { return Ok(true) };
+            let found = match self.value_from_lock(reader, &next) {
+                Ok(None) => {
+                    read_committed_value(reader, &next.user_key, &next.encoded, &self.options).map(|found| found.value)
+                }
                 other => other.map(Option::flatten),
             };
-            self.take(next.user_key, found)?;
+            self.add_result(next.user_key, found)?;
             self.upper = next.encoded.to_vec();
             if self.is_full() {
                 return Ok(true);
@@ -297,13 +296,12 @@ impl Scan {
     }
 
     /// Returns the next key in scan order with its lock, and advances `locks`. `record` is the next write CF entry.
-    //RENAME next next_key
-    fn next<V: ReadView>(
+    fn next_key<V: ReadView>(
         &self,
         reader: &Reader<'_, V>,
         locks: &mut Option<Peeked<V::Cursor>>,
         record: Option<&(Bytes, Bytes)>,
-    ) -> Result<Option<Next>, TxnError> {
+    ) -> Result<Option<NextKey>, TxnError> {
         let written = match record {
             Some((stored_key, _)) => Some(stored_key.slice_ref(key::split(stored_key)?.0)),
             None => None,
@@ -329,17 +327,20 @@ impl Scan {
             if self.request.reverse { locks.back(reader)? } else { locks.advance(reader)? }
         }
         let has_records = written.as_ref() == Some(&encoded);
-        Ok(Some(Next { encoded, user_key, lock, has_records }))
+        Ok(Some(NextKey { encoded, user_key, lock, has_records }))
     }
 
     /// Returns the value according to the key's lock, or `None` if the write records decide.
-    //RENAME locked value_from_lock
-    fn locked<V: ReadView>(&self, reader: &Reader<'_, V>, next: &Next) -> Result<Option<Option<Bytes>>, TxnError> {
+    fn value_from_lock<V: ReadView>(
+        &self,
+        reader: &Reader<'_, V>,
+        next: &NextKey,
+    ) -> Result<Option<Option<Bytes>>, TxnError> {
         let Some(lock) = &next.lock else { return Ok(None) };
-        match self.options.meet(lock, &next.user_key)? {
-            Meeting::PassedBy => Ok(None),
-            Meeting::ReadThrough if lock.kind != LockKind::Put => Ok(Some(None)),
-            Meeting::ReadThrough => {
+        match self.options.check_lock(lock, &next.user_key)? {
+            LockAction::Bypass => Ok(None),
+            LockAction::ReadThrough if lock.kind != LockKind::Put => Ok(Some(None)),
+            LockAction::ReadThrough => {
                 self.value(reader, &next.encoded, lock.short_value.as_ref(), lock.start_ts).map(Some)
             }
         }
@@ -359,19 +360,18 @@ impl Scan {
     }
 
     /// Returns the value of the key whose newest record `writes` points to.
-    //RENAME newest value_from_records
-    fn newest<V: ReadView>(
+    fn value_from_records<V: ReadView>(
         &self,
         reader: &Reader<'_, V>,
         writes: &mut Peeked<V::Cursor>,
-        next: &Next,
+        next: &NextKey,
     ) -> Result<Option<Bytes>, TxnError> {
-        let Next { encoded, user_key, .. } = next;
+        let NextKey { encoded, user_key, .. } = next;
         let mut steps = 0;
         while let Some((commit_ts, record)) = writes.record_of(encoded)? {
             if commit_ts > self.options.ts {
                 if self.options.checks_newer() && record.kind != WriteKind::Rollback {
-                    return Err(self.options.newer(user_key, record.start_ts, commit_ts));
+                    return Err(self.options.rc_check_conflict(user_key, record.start_ts, commit_ts));
                 }
             } else if record.kind == WriteKind::Put && record.passes_fence(self.options.ts) {
                 return self.value(reader, encoded, record.short_value.as_ref(), record.start_ts);
@@ -381,7 +381,7 @@ impl Scan {
             steps += 1;
             if steps >= STEPS_BEFORE_SEEK {
                 // The key has many versions. A point get seeks, and can also skip runs of rollbacks.
-                let value = committed(reader, user_key, encoded, &self.options)?.value;
+                let value = read_committed_value(reader, user_key, encoded, &self.options)?.value;
                 return Ok(if self.request.key_only { value.map(|_| Bytes::new()) } else { value });
             }
             writes.advance(reader)?;
@@ -389,8 +389,7 @@ impl Scan {
         Ok(None)
     }
 
-    //RENAME take add_result
-    fn take(&mut self, user_key: Bytes, found: Result<Option<Bytes>, TxnError>) -> Result<(), TxnError> {
+    fn add_result(&mut self, user_key: Bytes, found: Result<Option<Bytes>, TxnError>) -> Result<(), TxnError> {
         let pair = match found {
             Ok(None) => return Ok(()),
             Ok(Some(value)) => {
@@ -481,8 +480,7 @@ struct Checkpoint {
     bytes: u64,
 }
 
-//RENAME Next NextKey
-struct Next {
+struct NextKey {
     encoded: Bytes,
     user_key: Bytes,
     lock: Option<Lock>,
@@ -490,13 +488,12 @@ struct Next {
 }
 
 #[derive(Clone, Copy)]
-//RENAME Stop StepLimit
-struct Stop {
+struct StepLimit {
     stepped: u64,
     bytes: u64,
 }
 
-impl Stop {
+impl StepLimit {
     fn is_reached<V: ReadView>(self, reader: &Reader<'_, V>, bytes: u64) -> bool {
         reader.stats().stepped >= self.stepped || bytes >= self.bytes
     }

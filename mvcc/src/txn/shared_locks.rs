@@ -13,7 +13,7 @@ use base::codec::DecodeError;
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
-use super::codec::{Parts, Writer};
+use super::codec::{Decoder, Writer};
 use super::{Lock, LockKind, TimeStamp, lock};
 use crate::ReadError;
 
@@ -67,7 +67,7 @@ impl SharedLocks {
     }
 
     /// Decodes the bytes after the tag.
-    fn decode(mut decoder: Parts) -> Result<SharedLocks, DecodeError> {
+    fn decode(mut decoder: Decoder) -> Result<SharedLocks, DecodeError> {
         let mut shared = SharedLocks::default();
         while !decoder.is_empty() {
             match decoder.byte()? {
@@ -76,7 +76,7 @@ impl SharedLocks {
                     _ => return Err(DecodeError::Malformed),
                 },
                 b'h' => {
-                    for lock in decoder.list(|decoder| lock::decode(Parts(decoder.compact()?)))? {
+                    for lock in decoder.list(|decoder| lock::decode(Decoder(decoder.compact()?)))? {
                         if !matches!(lock.kind, LockKind::Pessimistic | LockKind::Lock) {
                             return Err(DecodeError::Malformed);
                         }
@@ -109,7 +109,7 @@ impl KeyLocks {
             return Lock::decode(stored).map(KeyLocks::Exclusive);
         }
         let error = |error| ReadError::Failed(format!("invalid shared locks of {} bytes: {error}", stored.len()));
-        SharedLocks::decode(Parts(stored.slice(1..))).map(KeyLocks::Shared).map_err(error)
+        SharedLocks::decode(Decoder(stored.slice(1..))).map(KeyLocks::Shared).map_err(error)
     }
 
     /// Returns the lock, unless it is shared.

@@ -14,11 +14,9 @@ const TRANSACTIONS_MAX: usize = 1000;
 
 /// The known status of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Fate TxnState
-pub enum Fate {
+pub enum TxnState {
     /// The transaction is running and will not commit below this timestamp.
-    //RENAME Open Ongoing
-    Open(TimeStamp),
+    Ongoing(TimeStamp),
     /// The transaction has committed at this timestamp.
     Committed(TimeStamp),
     /// The transaction was rolled back.
@@ -27,13 +25,11 @@ pub enum Fate {
 
 /// Transaction statuses by `start_ts`.
 #[derive(Clone, Debug, Default)]
-//RENAME Fates TxnStatusCache
-pub struct Fates(BTreeMap<TimeStamp, Fate>);
+pub struct TxnStatusCache(BTreeMap<TimeStamp, TxnState>);
 
-impl Fates {
+impl TxnStatusCache {
     /// Records a broadcast status. Evicts the oldest transaction if the cache is full.
-    //RENAME note update
-    pub fn note(&mut self, status: &kv::TxnStatus) {
+    pub fn update(&mut self, status: &kv::TxnStatus) {
         let start_ts = TimeStamp(status.start_ts);
         if status.is_completed {
             // The transaction has no locks left.
@@ -41,15 +37,15 @@ impl Fates {
             return;
         }
         let reported = match (status.rolled_back, status.commit_ts) {
-            (true, _) => Fate::RolledBack,
-            (false, 0) => Fate::Open(TimeStamp(status.min_commit_ts)),
-            (false, ts) => Fate::Committed(TimeStamp(ts)),
+            (true, _) => TxnState::RolledBack,
+            (false, 0) => TxnState::Ongoing(TimeStamp(status.min_commit_ts)),
+            (false, ts) => TxnState::Committed(TimeStamp(ts)),
         };
         let known = self.0.entry(start_ts).or_insert(reported);
         // Broadcasts may arrive out of order.
         *known = match (*known, reported) {
-            (Fate::Open(known), Fate::Open(reported)) => Fate::Open(known.max(reported)),
-            (Fate::Open(_), reported) => reported,
+            (TxnState::Ongoing(known), TxnState::Ongoing(reported)) => TxnState::Ongoing(known.max(reported)),
+            (TxnState::Ongoing(_), reported) => reported,
             (known, _) => known,
         };
         if self.0.len() > TRANSACTIONS_MAX {
@@ -58,8 +54,7 @@ impl Fates {
     }
 
     /// Returns the cached status of a transaction.
-    //RENAME of get
-    pub fn of(&self, start_ts: TimeStamp) -> Option<Fate> {
+    pub fn get(&self, start_ts: TimeStamp) -> Option<TxnState> {
         self.0.get(&start_ts).copied()
     }
 }
@@ -74,26 +69,26 @@ mod tests {
 
     #[test]
     fn stale_broadcast_is_ignored() {
-        let (mut cache, ts) = (Fates::default(), TimeStamp(10));
+        let (mut cache, ts) = (TxnStatusCache::default(), TimeStamp(10));
         for (status, expected) in [
-            (open(10, 20), Fate::Open(TimeStamp(20))),
-            (open(10, 15), Fate::Open(TimeStamp(20))),
-            (kv::TxnStatus { commit_ts: 30, ..open(10, 20) }, Fate::Committed(TimeStamp(30))),
-            (open(10, 25), Fate::Committed(TimeStamp(30))),
+            (open(10, 20), TxnState::Ongoing(TimeStamp(20))),
+            (open(10, 15), TxnState::Ongoing(TimeStamp(20))),
+            (kv::TxnStatus { commit_ts: 30, ..open(10, 20) }, TxnState::Committed(TimeStamp(30))),
+            (open(10, 25), TxnState::Committed(TimeStamp(30))),
         ] {
-            cache.note(&status);
-            assert_eq!(cache.of(ts), Some(expected));
+            cache.update(&status);
+            assert_eq!(cache.get(ts), Some(expected));
         }
-        cache.note(&kv::TxnStatus { is_completed: true, ..open(10, 0) });
-        assert_eq!(cache.of(ts), None);
+        cache.update(&kv::TxnStatus { is_completed: true, ..open(10, 0) });
+        assert_eq!(cache.get(ts), None);
     }
 
     #[test]
     fn oldest_transaction_is_evicted() {
-        let mut cache = Fates::default();
+        let mut cache = TxnStatusCache::default();
         for start_ts in 1..=TRANSACTIONS_MAX as u64 + 1 {
-            cache.note(&kv::TxnStatus { rolled_back: true, ..open(start_ts, 0) });
+            cache.update(&kv::TxnStatus { rolled_back: true, ..open(start_ts, 0) });
         }
-        assert_eq!((cache.of(TimeStamp(1)), cache.of(TimeStamp(2))), (None, Some(Fate::RolledBack)));
+        assert_eq!((cache.get(TimeStamp(1)), cache.get(TimeStamp(2))), (None, Some(TxnState::RolledBack)));
     }
 }

@@ -18,8 +18,7 @@ impl TimeStamp {
     pub const MAX: TimeStamp = TimeStamp(u64::MAX);
 
     /// Returns the timestamp with this physical time and logical part 0.
-    //RENAME of_millis from_millis
-    pub const fn of_millis(millis: u64) -> TimeStamp {
+    pub const fn from_millis(millis: u64) -> TimeStamp {
         TimeStamp(millis << LOGICAL_BITS)
     }
 
@@ -69,7 +68,7 @@ mod tests {
     fn physical_time_is_above_18_logical_bits() {
         let ts = TimeStamp(445_644_800_000_000_005);
         assert_eq!(ts.millis(), 1_700_000_000_000);
-        assert_eq!(TimeStamp::of_millis(1_700_000_000_000).0 + 5, ts.0);
+        assert_eq!(TimeStamp::from_millis(1_700_000_000_000).0 + 5, ts.0);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
 use super::TimeStamp;
-use super::codec::{LastChange, Parts, Writer};
+use super::codec::{Decoder, LastChange, Writer};
 use crate::ReadError;
 
 /// The short value that marks a protected rollback.
@@ -34,8 +34,7 @@ impl WriteKind {
         }
     }
 
-    //RENAME of_tag from_tag
-    fn of_tag(tag: u8) -> Result<WriteKind, DecodeError> {
+    fn from_tag(tag: u8) -> Result<WriteKind, DecodeError> {
         match tag {
             b'P' => Ok(WriteKind::Put),
             b'D' => Ok(WriteKind::Delete),
@@ -146,7 +145,7 @@ impl WriteRecord {
     /// [`ReadError::Failed`] if the record is malformed or has unknown fields.
     pub fn decode(stored: &Bytes) -> Result<WriteRecord, ReadError> {
         let error = |error| ReadError::Failed(format!("invalid write record of {} bytes: {error}", stored.len()));
-        decode(Parts(stored.clone())).map_err(error)
+        decode(Decoder(stored.clone())).map_err(error)
     }
 }
 
@@ -158,8 +157,8 @@ pub(super) fn plain_value(stored: &[u8]) -> Option<&[u8]> {
     (value.len() == usize::from(*len)).then_some(value)
 }
 
-fn decode(mut decoder: Parts) -> Result<WriteRecord, DecodeError> {
-    let kind = WriteKind::of_tag(decoder.byte()?)?;
+fn decode(mut decoder: Decoder) -> Result<WriteRecord, DecodeError> {
+    let kind = WriteKind::from_tag(decoder.byte()?)?;
     let mut record = WriteRecord::new(kind, TimeStamp(decoder.varint()?), None);
     while !decoder.is_empty() {
         match decoder.byte()? {

@@ -1,6 +1,6 @@
 //! Checks gets and scans of random raw keys, versions and TTLs against a model, in every format.
 
-use crate::raw_support::{Twin, View, reader};
+use crate::raw_support::{RawModel, View, reader};
 use base::Prng;
 use bytes::Bytes;
 use mvcc::raw::{RawMode, RawRange, RawValue, ScanOptions, ScanState, Step, get};
@@ -15,9 +15,8 @@ fn key(prng: &mut Prng) -> Vec<u8> {
     (0..len).map(|_| [0, b'a', b'b', 0xFF][prng.below(4) as usize]).collect()
 }
 
-//RENAME fill random_model
-fn fill(prng: &mut Prng) -> Twin {
-    let mut model = Twin::default();
+fn random_model(prng: &mut Prng) -> RawModel {
+    let mut model = RawModel::default();
     for _ in 0..prng.below(60) {
         let key = key(prng);
         if prng.one_in(5) {
@@ -33,8 +32,7 @@ fn fill(prng: &mut Prng) -> Twin {
 }
 
 /// Scans in steps of random length, with random cache misses, and drains the results at random points.
-//RENAME scan_in_pieces scan_in_steps
-fn scan_in_pieces(
+fn scan_in_steps(
     prng: &mut Prng,
     view: &View,
     mode: RawMode,
@@ -71,7 +69,7 @@ fn reads_match_model_in_every_format() {
     for seed in 0..SEEDS {
         let mut prng = Prng::new(seed);
         let mode = [RawMode::V1, RawMode::V1Ttl, RawMode::V2][seed as usize % 3];
-        let model = fill(&mut prng);
+        let model = random_model(&mut prng);
         let view = model.view(mode, Cf::Default);
         for _ in 0..30 {
             let key = key(&mut prng);
@@ -96,7 +94,7 @@ fn reads_match_model_in_every_format() {
             let (low, high) = if high.is_empty() || low <= high { (low, high) } else { (high, low) };
             let range = RawRange { start: start.clone().into(), end: end.clone().into() };
             let region = (mode.prefix(&low), if high.is_empty() { Vec::new() } else { mode.prefix(&high) });
-            let pairs = scan_in_pieces(&mut prng, &view, mode, options, &range, (&region.0, &region.1));
+            let pairs = scan_in_steps(&mut prng, &view, mode, options, &range, (&region.0, &region.1));
             let from = start.max(low);
             let to = match (end.is_empty(), high.is_empty()) {
                 (true, _) => high,

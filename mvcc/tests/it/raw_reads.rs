@@ -1,6 +1,6 @@
 //! Tests of raw gets, scans and checksums.
 
-use crate::raw_support::{BACKWARD, FORWARD, Twin, View, range, reader, scan, shown};
+use crate::raw_support::{BACKWARD, FORWARD, RawModel, View, format_pairs, range, reader, scan};
 use base::Prng;
 use bytes::Bytes;
 use mvcc::raw::{Checksum, RawMode, RawReader, ScanOptions, ScanState, Step, batch_ranges, get};
@@ -10,8 +10,8 @@ const MODES: [RawMode; 3] = [RawMode::V1, RawMode::V1Ttl, RawMode::V2];
 const NOW: u64 = 1_000;
 
 /// Keys `a` to `e` with their upper-case values.
-fn letters() -> Twin {
-    let mut model = Twin::default();
+fn letters() -> RawModel {
+    let mut model = RawModel::default();
     for letter in b'a'..=b'e' {
         model.put(&[letter], &[letter.to_ascii_uppercase()], 0);
     }
@@ -42,7 +42,7 @@ fn keys_may_be_empty_or_binary() {
     let unusual: [&[u8]; 6] =
         [b"", b"\0", b"\0\0\0\0\0\0\0\0", b"\xff\xff\xff\xff\xff\xff\xff\xff\xff", b"12345678", b"123456789"];
     for mode in MODES {
-        let mut model = Twin::default();
+        let mut model = RawModel::default();
         unusual.iter().for_each(|key| model.put(key, key, 0));
         let view = model.view(mode, Cf::Default);
         for key in unusual {
@@ -58,7 +58,7 @@ fn keys_may_be_empty_or_binary() {
 
 #[test]
 fn v1_ignores_ttl() {
-    let mut model = Twin::default();
+    let mut model = RawModel::default();
     model.put(b"k", b"v", 1);
     let view = model.view(RawMode::V1, Cf::Default);
     assert_eq!(value(&view, RawMode::V1, NOW, "k").as_deref(), Some("v"));
@@ -67,7 +67,7 @@ fn v1_ignores_ttl() {
 #[test]
 fn value_expires_at_its_expiry_second() {
     for mode in [RawMode::V1Ttl, RawMode::V2] {
-        let mut model = Twin::default();
+        let mut model = RawModel::default();
         model.put(b"k", b"v", NOW);
         let view = model.view(mode, Cf::Default);
         for (now, found) in [(0, true), (NOW - 1, true), (NOW, false), (NOW + 1, false), (u64::MAX, false)] {
@@ -91,7 +91,7 @@ fn zero_expiry_never_expires() {
 #[test]
 fn get_returns_expiry_time() {
     for mode in [RawMode::V1Ttl, RawMode::V2] {
-        let mut model = Twin::default();
+        let mut model = RawModel::default();
         model.put(b"k", b"v", NOW + 7);
         let view = model.view(mode, Cf::Default);
         let found = get(&view, reader(mode, NOW), b"k").expect("readable").expect("alive");
@@ -101,20 +101,20 @@ fn get_returns_expiry_time() {
 
 #[test]
 fn v2_reads_newest_version() {
-    let mut model = Twin::default();
+    let mut model = RawModel::default();
     for version in ["1", "2", "3"] {
         model.put(b"k", version.as_bytes(), 0);
     }
     let view = model.view(RawMode::V2, Cf::Default);
     assert_eq!(value(&view, RawMode::V2, NOW, "k").as_deref(), Some("3"));
     for options in [FORWARD, BACKWARD] {
-        assert_eq!(shown(&scan(&view, reader(RawMode::V2, NOW), options, &range("", ""))), ["k=3"]);
+        assert_eq!(format_pairs(&scan(&view, reader(RawMode::V2, NOW), options, &range("", ""))), ["k=3"]);
     }
 }
 
 #[test]
 fn v2_deleted_or_expired_version_hides_older_versions() {
-    let mut model = Twin::default();
+    let mut model = RawModel::default();
     model.put(b"expired", b"old", 0);
     model.put(b"expired", b"new", NOW);
     model.put(b"removed", b"old", 0);
@@ -127,7 +127,7 @@ fn v2_deleted_or_expired_version_hides_older_versions() {
         assert_eq!(value(&view, RawMode::V2, NOW, key).as_deref(), found, "{key}");
     }
     for options in [FORWARD, BACKWARD] {
-        assert_eq!(shown(&scan(&view, reader(RawMode::V2, NOW), options, &range("", ""))), ["revived=new"]);
+        assert_eq!(format_pairs(&scan(&view, reader(RawMode::V2, NOW), options, &range("", ""))), ["revived=new"]);
     }
 }
 
@@ -146,9 +146,9 @@ fn scan_includes_start_and_excludes_end_in_both_directions() {
             ("x", "z", &[]),
         ];
         for (start, end, expected) in table {
-            let forward = shown(&scan(&view, reader(mode, NOW), FORWARD, &range(start, end)));
+            let forward = format_pairs(&scan(&view, reader(mode, NOW), FORWARD, &range(start, end)));
             assert_eq!(forward, expected, "{mode:?} {start}..{end}");
-            let mut backward = shown(&scan(&view, reader(mode, NOW), BACKWARD, &range(start, end)));
+            let mut backward = format_pairs(&scan(&view, reader(mode, NOW), BACKWARD, &range(start, end)));
             backward.reverse();
             assert_eq!(backward, expected, "{mode:?} {start}..{end}, backwards");
         }
@@ -164,7 +164,7 @@ fn scan_stays_within_region() {
             for requested in [range("", ""), range("a", "e"), range("b", "d")] {
                 let mut state = ScanState::new(reader(mode, NOW), options, &requested, &start, &end);
                 assert_eq!(state.step(&view, usize::MAX), Ok(Step::Done));
-                assert_eq!(shown(&state.into_pairs()), expected, "{mode:?} {requested:?}");
+                assert_eq!(format_pairs(&state.into_pairs()), expected, "{mode:?} {requested:?}");
             }
             let mut state = ScanState::new(reader(mode, NOW), options, &range("d", ""), &start, &end);
             assert_eq!(state.step(&view, usize::MAX), Ok(Step::Done), "the range is outside the region");
@@ -181,7 +181,7 @@ fn limit_counts_live_pairs_and_zero_reads_nothing() {
         let view = model.view(mode, Cf::Default);
         for (reverse, expected) in [(false, ["a=A", "c=C"]), (true, ["e=E", "d=D"])] {
             let options = ScanOptions { reverse, key_only: false, limit: 2 };
-            assert_eq!(shown(&scan(&view, reader(mode, NOW), options, &range("", ""))), expected);
+            assert_eq!(format_pairs(&scan(&view, reader(mode, NOW), options, &range("", ""))), expected);
         }
         let before = view.reads();
         let none = ScanOptions { limit: 0, ..FORWARD };
@@ -197,7 +197,7 @@ fn key_only_scan_omits_values() {
         for reverse in [false, true] {
             let options = ScanOptions { reverse, key_only: true, limit: 2 };
             let pairs = scan(&view, reader(mode, NOW), options, &range("", ""));
-            assert_eq!(shown(&pairs), if reverse { ["e=", "d="] } else { ["a=", "b="] });
+            assert_eq!(format_pairs(&pairs), if reverse { ["e=", "d="] } else { ["a=", "b="] });
         }
     }
 }
@@ -225,7 +225,7 @@ fn v2_scan_skips_keys_of_other_formats() {
         for entries in [1, 2, 100] {
             let mut state = ScanState::new(reader(RawMode::V2, NOW), options, &range("", ""), b"", b"");
             while state.step(&view, entries).expect("readable") == Step::More {}
-            assert_eq!(shown(&state.into_pairs()), ["k=v"]);
+            assert_eq!(format_pairs(&state.into_pairs()), ["k=v"]);
         }
     }
 }
@@ -267,7 +267,7 @@ fn step_respects_entry_limit_with_many_versions() {
                 }
                 assert!(before < 1000, "the scan does not end");
             }
-            assert_eq!(shown(&state.into_pairs()), expected, "{entries}");
+            assert_eq!(format_pairs(&state.into_pairs()), expected, "{entries}");
         }
     }
 }

@@ -7,7 +7,7 @@ use mvcc::raw::{RawMode, Step};
 use mvcc::txn::{ReadOptions, Scan, ScanRequest, TimeStamp, WriteKind, WriteRecord, key};
 use mvcc::{Cf, ReadError, ReadView};
 
-use crate::raw_support::{BACKWARD, FORWARD, MapCursor, Twin, View, range, reader, scan, shown};
+use crate::raw_support::{BACKWARD, FORWARD, MapCursor, RawModel, View, format_pairs, range, reader, scan};
 
 /// Committed keys, each of which has left a tombstone in the lock CF. No lock is live, so a cursor skips all within its bounds.
 struct Committed {
@@ -53,14 +53,14 @@ fn scan_skips_only_lock_tombstones_of_returned_rows() {
 fn raw_scan_seeks_past_old_versions() {
     // Around the number of versions at which the scan starts to seek, and far above it.
     for versions in (1..20).chain([1000]) {
-        let mut model = Twin::default();
+        let mut model = RawModel::default();
         for name in [b"ra", b"rb", b"rc"] {
             (1..=versions).for_each(|version| model.put(name, version.to_string().as_bytes(), 0));
         }
         for options in [FORWARD, BACKWARD] {
             let view = model.view(RawMode::V2, Cf::Default);
             let pairs = scan(&view, reader(RawMode::V2, 0), options, &range("r", "s"));
-            assert_eq!(shown(&pairs), shown(&model.scan(RawMode::V2, 0, b"r", b"s", options)));
+            assert_eq!(format_pairs(&pairs), format_pairs(&model.scan(RawMode::V2, 0, b"r", b"s", options)));
             assert!(view.reads() < 40, "{} reads for {versions} versions, {options:?}", view.reads());
         }
     }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use mvcc::raw::Step;
 use mvcc::txn::command::{self, Flashback, StartTsSearch};
 use mvcc::txn::{
-    KeyLocks, Lock, LockKind, LockScan, Plan, Planned, ReadOptions, Reader, SharedLocks, TimeStamp, TxnError, Whose,
-    get, key, lock_infos,
+    KeyLocks, Lock, LockFilter, LockKind, LockScan, Plan, Planned, ReadOptions, Reader, SharedLocks, TimeStamp,
+    TxnError, get, key, lock_infos,
 };
 use proto::kvrpcpb::{self as kv, Op};
 
@@ -39,7 +39,7 @@ fn lock(region: &mut Region, op: Op, start_version: u64, for_update_ts: u64) -> 
         ..Default::default()
     };
     match run(region, |reader| command::pessimistic_lock(reader, &request)) {
-        Ok(mut planned) => planned.answer.errors.pop(),
+        Ok(mut planned) => planned.response.errors.pop(),
         Err(error) => Some(error.key_error()),
     }
 }
@@ -57,7 +57,7 @@ fn prewrite_request(op: Op, start_version: u64) -> kv::PrewriteRequest {
 
 fn prewrite(region: &mut Region, request: &kv::PrewriteRequest) -> Option<kv::KeyError> {
     let planned = run(region, |reader| Ok(command::prewrite(reader, request)?.finish(TimeStamp::ZERO)));
-    planned.expect("readable").answer.errors.pop()
+    planned.expect("readable").response.errors.pop()
 }
 
 fn commit(region: &mut Region, start_version: u64, commit_version: u64) -> Plan {
@@ -91,14 +91,14 @@ fn records(region: &Region) -> Vec<(u64, Op)> {
 
 /// Transactions 10 and 11 have prewritten their shared locks, and 12 has not.
 fn three_holders() -> Region {
-    let mut region = Region::with_room(1 << 20);
+    let mut region = Region::with_memory_quota(1 << 20);
     for ts in [10, 11, 12] {
         assert_eq!(lock(&mut region, Op::SharedPessimisticLock, ts, ts), None);
     }
     for ts in [10, 11, 11] {
         assert_eq!(prewrite(&mut region, &prewrite_request(Op::SharedLock, ts)), None);
     }
-    assert!(region.unstored.is_empty(), "shared locks are always stored");
+    assert!(region.pessimistic_locks.is_empty(), "shared locks are always stored");
     region
 }
 
@@ -136,7 +136,7 @@ fn key_is_released_with_last_holder() {
 #[test]
 fn invalid_requests_change_nothing() {
     let mut region = three_holders();
-    let before = region.families();
+    let before = region.cfs();
     let shared = |ts| prewrite_request(Op::SharedLock, ts);
     for (request, text) in [
         (shared(13), "PessimisticLockNotFound"),
@@ -155,16 +155,17 @@ fn invalid_requests_change_nothing() {
     let locked = prewrite(&mut region, &optimistic).and_then(|error| error.locked).expect("locked");
     let kinds: Vec<Op> = locked.shared_lock_infos.iter().map(kv::LockInfo::lock_type).collect();
     assert_eq!((locked.lock_type(), kinds), (Op::SharedLock, vec![Op::Lock, Op::Lock, Op::PessimisticLock]));
-    assert_eq!(region.families(), before);
+    assert_eq!(region.cfs(), before);
 }
 
 #[test]
 fn reads_ignore_shared_locks_and_lock_scans_find_each_holder() {
     let region = three_holders();
-    let options = ReadOptions::of(&kv::Context::default(), 100);
+    let options = ReadOptions::from_context(&kv::Context::default(), 100);
     assert_eq!(region.run(None, |reader| get(reader, &KEY, &options)), Ok(None));
     for (max, limit, expected) in [(100, 0, 3), (11, 0, 2), (100, 1, 1)] {
-        let infos = lock_infos(&region.find(LockScan::new(Whose::UpTo(TimeStamp(max)), b"", b"", b"", b"", limit)));
+        let infos =
+            lock_infos(&region.scan_locks(LockScan::new(LockFilter::UpTo(TimeStamp(max)), b"", b"", b"", b"", limit)));
         assert_eq!((infos.len(), infos[0].shared_lock_infos.len()), (1, expected));
     }
     assert_eq!(info(&region).lock.map(|lock| (lock.r#type(), lock.start_ts)), Some((Op::SharedLock, 10)));
@@ -178,7 +179,7 @@ fn status_checks_affect_one_holder() {
     let mut region = three_holders();
     let status = |region: &mut Region, lock_ts| {
         let request = kv::CheckTxnStatusRequest { primary_key: KEY, lock_ts, ..Default::default() };
-        run(region, |reader| command::check_txn_status(reader, &request)).map(|planned| planned.answer.commit_version)
+        run(region, |reader| command::check_txn_status(reader, &request)).map(|planned| planned.response.commit_version)
     };
     assert!(matches!(status(&mut region, 10), Err(TxnError::PrimaryMismatch(_))));
     commit(&mut region, 10, 20);
@@ -191,7 +192,7 @@ fn status_checks_affect_one_holder() {
     for (start_version, locks) in [(11, 1), (12, 0), (13, 0)] {
         let request = kv::CheckSecondaryLocksRequest { keys: vec![KEY], start_version, ..Default::default() };
         let planned = run(&mut region, |reader| command::check_secondary_locks(reader, &request)).expect("checked");
-        assert_eq!(planned.answer.locks.len(), locks);
+        assert_eq!(planned.response.locks.len(), locks);
     }
     assert_eq!(holders(&region), [11]);
     let late = lock(&mut region, Op::SharedPessimisticLock, 12, 30).expect("refused");
@@ -203,7 +204,7 @@ fn one_command_resolves_several_holders() {
     for (decided, left) in [(&[(10, 20), (11, 0)][..], &[12][..]), (&[(10, 20), (11, 0), (12, 0)], &[])] {
         let mut region = three_holders();
         let decisions = decided.iter().map(|&(start, commit)| (TimeStamp(start), TimeStamp(commit))).collect();
-        let plan = region.run(None, |reader| command::resolve_found(reader, &decisions, &[KEY])).expect("resolved");
+        let plan = region.run(None, |reader| command::resolve_scanned(reader, &decisions, &[KEY])).expect("resolved");
         region.apply(&plan);
         assert_eq!(holders(&region), left);
         assert_eq!((records(&region)[0], records(&region).len()), ((20, Op::Lock), decided.len()));
@@ -225,7 +226,7 @@ fn flashback_rolls_back_all_holders() {
 fn random_histories_follow_a_readers_writer_lock() {
     for seed in 0..200 {
         let mut prng = Prng::new(seed);
-        let mut region = Region::with_room(if seed % 2 == 0 { 1 << 20 } else { 0 });
+        let mut region = Region::with_memory_quota(if seed % 2 == 0 { 1 << 20 } else { 0 });
         let (mut held, mut is_exclusive, mut is_shrink_only) = (BTreeSet::new(), false, false);
         for now in 1..100 {
             let holder = held.iter().copied().nth(prng.below(2 * held.len() as u64 + 1) as usize);

@@ -8,8 +8,8 @@ use base::Prng;
 use bytes::Bytes;
 use mvcc::raw::Step;
 use mvcc::txn::{
-    Judge, LastChange, ReadOptions, Reader, Scan, ScanRequest, Sweep, TimeStamp, Verdict, WriteKind, WriteRecord, get,
-    key,
+    GcClassifier, GcDecision, LastChange, ReadOptions, Reader, Scan, ScanRequest, Sweep, TimeStamp, WriteKind,
+    WriteRecord, get, key,
 };
 use mvcc::{Cf, Modify};
 
@@ -23,8 +23,7 @@ struct Version {
     start_ts: u64,
     value: Option<Bytes>,
     /// An overlapped rollback rewrote the record, with a GC fence, after GC had removed it.
-    //RENAME is_risen is_resurrected
-    is_risen: bool,
+    is_resurrected: bool,
 }
 
 #[derive(Default)]
@@ -35,8 +34,7 @@ struct World {
     now: u64,
     removed: u64,
     interrupted: u64,
-    //RENAME risen resurrected
-    risen: u64,
+    resurrected: u64,
 }
 
 impl World {
@@ -74,12 +72,11 @@ impl World {
             changes.push(put(Cf::Default, &encoded, start_ts, value));
         }
         self.region.change(&changes);
-        versions.insert(commit_ts, Version { kind, start_ts, value, is_risen: false });
+        versions.insert(commit_ts, Version { kind, start_ts, value, is_resurrected: false });
     }
 
     /// Applies an overlapped rollback late: GC may have removed the commit record since the rollback was planned.
-    //RENAME mark_late late_overlapped_rollback
-    fn mark_late(&mut self, name: &'static str, safe_point: u64, prng: &mut Prng) {
+    fn late_overlapped_rollback(&mut self, name: &'static str, safe_point: u64, prng: &mut Prng) {
         let Some(versions) = self.history.get_mut(name) else { return };
         let timestamps: Vec<u64> = versions.range(..=safe_point).map(|(ts, _)| *ts).collect();
         let Some(&at) = prng.pick(&timestamps) else { return };
@@ -95,14 +92,13 @@ impl World {
         record.has_overlapped_rollback = true;
         record.gc_fence = Some(TimeStamp(newer));
         let stored_key = key::versioned(&encoded, TimeStamp(at));
-        version.is_risen |= !self.region.families()[Cf::Write.index()].contains_key(&stored_key);
-        self.risen += u64::from(version.is_risen);
+        version.is_resurrected |= !self.region.cfs()[Cf::Write.index()].contains_key(&stored_key);
+        self.resurrected += u64::from(version.is_resurrected);
         self.region.change(&[put(Cf::Write, &encoded, at, record.encode())]);
     }
 
     /// Returns the expected value for a read at `ts`.
-    //RENAME truth expected_value
-    fn truth(&self, name: &str, ts: u64) -> Option<Bytes> {
+    fn expected_value(&self, name: &str, ts: u64) -> Option<Bytes> {
         let versions = self.history.get(name)?;
         let newest = versions.range(..=ts).rev().find(|(_, version)| version.kind.is_data());
         newest.and_then(|(_, version)| version.value.clone())
@@ -118,7 +114,11 @@ impl World {
         let above = self.history.get(name).into_iter().flat_map(|versions| versions.range(safe_point..));
         let timestamps = above.flat_map(|(ts, _)| [ts - 1, *ts, ts + 1]).filter(|ts| *ts > safe_point);
         for ts in timestamps.chain([safe_point, u64::MAX]) {
-            assert_eq!(self.read(name, ts), self.truth(name, ts), "{context}: {name} at {ts}, safe point {safe_point}");
+            assert_eq!(
+                self.read(name, ts),
+                self.expected_value(name, ts),
+                "{context}: {name} at {ts}, safe point {safe_point}"
+            );
         }
     }
 
@@ -129,7 +129,9 @@ impl World {
             let mut scan = Scan::new(request, options, b"", b"");
             while scan.step(&self.region.view(), 3).expect("readable") == Step::More {}
             let found: Vec<_> = scan.into_pairs().into_iter().map(|pair| (pair.key, pair.value)).collect();
-            let all = KEYS.iter().filter_map(|name| Some((Bytes::from_static(name.as_bytes()), self.truth(name, ts)?)));
+            let all = KEYS
+                .iter()
+                .filter_map(|name| Some((Bytes::from_static(name.as_bytes()), self.expected_value(name, ts)?)));
             let mut all: Vec<_> = all.collect();
             if reverse {
                 all.reverse();
@@ -174,9 +176,8 @@ impl World {
     }
 
     /// Checks that a complete GC leaves exactly the records above the safe point and the Put that is visible at it.
-    //RENAME check_left check_remaining
-    fn check_left(&self, safe_point: u64, before: u64, context: &str) {
-        let cfs = self.region.families();
+    fn check_remaining(&self, safe_point: u64, before: u64, context: &str) {
+        let cfs = self.region.cfs();
         for (name, versions) in &self.history {
             let encoded = key::encode(name.as_bytes());
             let range = encoded.clone()..Bytes::from(key::after(&encoded));
@@ -228,20 +229,20 @@ fn readers_at_or_above_the_safe_point_see_no_difference() {
                     safe_point = prng.range(safe_point, world.now + 1);
                 }
             }
-            world.check_left(safe_point, before, &context);
+            world.check_remaining(safe_point, before, &context);
             for ts in [safe_point, safe_point + 3, world.now, u64::MAX] {
                 world.check_scans(ts, &context);
             }
             if prng.one_in(2) {
-                world.mark_late(KEYS[prng.below(4) as usize], safe_point, &mut prng);
+                world.late_overlapped_rollback(KEYS[prng.below(4) as usize], safe_point, &mut prng);
                 KEYS.iter().for_each(|name| world.check_key(name, safe_point, &context));
                 while !world.collect(safe_point, &mut prng, true, &context) {}
-                world.check_left(safe_point, safe_point, &context);
+                world.check_remaining(safe_point, safe_point, &context);
             }
         }
         removed += world.removed;
         interrupted += world.interrupted;
-        resurrected += world.risen;
+        resurrected += world.resurrected;
     }
     println!("{removed} removals, {interrupted} interruptions, {resurrected} resurrected records");
     assert!(removed > 10_000 && interrupted > 300 && resurrected > 100);
@@ -258,25 +259,25 @@ fn partial_history_never_removes_more() {
             world.write("a", &mut prng);
         }
         let safe_point = TimeStamp(prng.range(0, world.now + 1));
-        let cfs = world.region.families();
+        let cfs = world.region.cfs();
         let records: Vec<(TimeStamp, WriteRecord)> = cfs[Cf::Write.index()]
             .iter()
             .map(|(stored_key, stored)| {
                 (key::split(stored_key).expect("a versioned key").1, WriteRecord::decode(stored).expect("a record"))
             })
             .collect();
-        let (mut whole, mut part) = (Judge::new(safe_point), Judge::new(safe_point));
+        let (mut whole, mut part) = (GcClassifier::new(safe_point), GcClassifier::new(safe_point));
         for (ts, record) in &records {
-            let decision = whole.judge(*ts, record);
+            let decision = whole.classify(*ts, record);
             if prng.one_in(2) {
                 continue;
             }
-            let partial = part.judge(*ts, record);
-            removed += u64::from(partial == Verdict::Goes);
+            let partial = part.classify(*ts, record);
+            removed += u64::from(partial == GcDecision::Remove);
             let is_safe = match partial {
-                Verdict::Stays => true,
-                Verdict::Goes => decision == Verdict::Goes,
-                Verdict::GoesLast => decision != Verdict::Stays,
+                GcDecision::Keep => true,
+                GcDecision::Remove => decision == GcDecision::Remove,
+                GcDecision::RemoveLast => decision != GcDecision::Keep,
             };
             assert!(is_safe, "seed {seed}: {record:?} at {ts}: {partial:?}, full scan: {decision:?}");
         }

@@ -127,13 +127,12 @@ fn scan_stays_within_region() {
 
 /// The model of one key: its write records by `commit_ts`, and an optional lock.
 #[derive(Default)]
-//RENAME Naive KeyModel
-struct Naive {
+struct KeyModel {
     versions: BTreeMap<u64, (WriteKind, Bytes)>,
     lock: Option<(LockKind, u64)>,
 }
 
-impl Naive {
+impl KeyModel {
     /// Returns `Err` with the `start_ts` of a blocking lock.
     fn get(&self, ts: u64) -> Result<Option<Bytes>, u64> {
         if let Some((LockKind::Put | LockKind::Delete, start_ts)) = self.lock
@@ -146,7 +145,7 @@ impl Naive {
     }
 }
 
-fn random_region(prng: &mut Prng) -> (Region, BTreeMap<Vec<u8>, Naive>) {
+fn random_region(prng: &mut Prng) -> (Region, BTreeMap<Vec<u8>, KeyModel>) {
     let (mut region, mut model) = (Region::default(), BTreeMap::new());
     for _ in 0..prng.below(40) {
         let len = [0, 1, 2, 7, 8, 9][prng.below(6) as usize];
@@ -154,7 +153,7 @@ fn random_region(prng: &mut Prng) -> (Region, BTreeMap<Vec<u8>, Naive>) {
         if model.contains_key(&name) {
             continue;
         }
-        let mut key_model = Naive::default();
+        let mut key_model = KeyModel::default();
         let mut ts = 1;
         for _ in 0..prng.below(25) {
             let start_ts = ts + prng.below(3);
@@ -270,7 +269,7 @@ fn find_reports_validity_only_for_newest_unfenced_version() {
     let view = region.view();
     let validity = |key: &'static [u8], options: &ReadOptions| {
         let found = find(&Reader::new(&view), &Bytes::from_static(key), options).expect("readable");
-        (found.value, found.lasts_from.map(|ts| ts.0))
+        (found.value, found.valid_from.map(|ts| ts.0))
     };
     assert_eq!(validity(b"k", &at(21)), (value("new"), Some(21)));
     assert_eq!(validity(b"k", &at(20)), (value("old"), None));

@@ -1,11 +1,11 @@
 //! Address parsing, connection setup and reconnect backoff.
 
 use super::driver::Driver;
-use super::{Channel, Connected, Transport};
+use super::{Channel, ConnectionHandle, Transport};
 use crate::config::{ChannelConfig, ServerConfig};
 use crate::memory::{ConnectionMemory, CoreMemory};
 use crate::metrics::{NetMetrics, add, sub};
-use crate::socket::wire;
+use crate::socket::wrap_socket;
 use base::Instant;
 use bytes::Bytes;
 use executor::Class;
@@ -72,14 +72,12 @@ impl Target {
 
 /// The state of a channel's connection, and its reconnect history.
 #[derive(Default)]
-//RENAME Link ConnectionState
-pub(crate) struct Link {
+pub(crate) struct ConnectionState {
     state: State,
     /// Consecutive failed connection attempts.
     failures: u32,
     /// The id of the newest connection.
-    //RENAME number last_id
-    number: u64,
+    last_id: u64,
 }
 
 #[derive(Default)]
@@ -87,29 +85,27 @@ enum State {
     #[default]
     Idle,
     Connecting(Rc<Notify>),
-    Up(Connected),
+    Up(ConnectionHandle),
     Down {
         until: Instant,
         status: Status,
     },
 }
 
-impl Link {
+impl ConnectionState {
     pub(crate) fn is_up(&self) -> bool {
         matches!(self.state, State::Up(_))
     }
 
     /// Discards the connection with this id, if it is still the current one.
-    //RENAME broke mark_broken
-    pub(crate) fn broke(&mut self, id: u64) {
-        if matches!(&self.state, State::Up(connected) if connected.number == id) {
+    pub(crate) fn mark_broken(&mut self, id: u64) {
+        if matches!(&self.state, State::Up(connected) if connected.id == id) {
             self.state = State::Idle;
         }
     }
 
     /// Records a failed attempt, and delays the next one by the backoff.
-    //RENAME failed record_failure
-    fn failed(&mut self, status: Status, config: &ChannelConfig) {
+    fn record_failure(&mut self, status: Status, config: &ChannelConfig) {
         let wait = backoff(self.failures, config, executor::with_rng(|rng| rng.unit()));
         self.failures = self.failures.saturating_add(1);
         self.state = State::Down { until: executor::now() + wait, status };
@@ -128,10 +124,10 @@ impl Channel {
     ///
     /// # Errors
     /// Returns UNAVAILABLE if the attempt fails, or while the backoff of an earlier failure lasts.
-    pub(super) async fn connected(&self) -> Result<Connected, Status> {
+    pub(super) async fn connected(&self) -> Result<ConnectionHandle, Status> {
         loop {
             let connecting = {
-                let mut connection = self.0.link.borrow_mut();
+                let mut connection = self.0.connection.borrow_mut();
                 match &connection.state {
                     State::Up(connected) => return Ok(connected.clone()),
                     State::Down { until, status } if executor::now() < *until => {
@@ -149,7 +145,7 @@ impl Channel {
                 }
             };
             connecting.notified().await;
-            let connection = self.0.link.borrow();
+            let connection = self.0.connection.borrow();
             if let State::Down { status, .. } = &connection.state {
                 return Err(status.clone());
             }
@@ -173,13 +169,13 @@ async fn connect(channel: Weak<super::Inner>, done: Rc<Notify>) {
     let started = executor::now();
     let exit = driver.await;
     if let Some(channel) = channel.upgrade() {
-        let mut connection = channel.link.borrow_mut();
-        let is_current = matches!(&connection.state, State::Up(connected) if connected.number == id);
+        let mut connection = channel.connection.borrow_mut();
+        let is_current = matches!(&connection.state, State::Up(connected) if connected.id == id);
         let closed_early = !exit.has_read && executor::now().since(started) < channel.config.backoff_max;
         if is_current && closed_early {
             let why = exit.error.map(|error| format!(": {error}")).unwrap_or_default();
             let status = Status::unavailable(format!("the server closed the connection immediately{why}"));
-            connection.failed(status, &channel.config);
+            connection.record_failure(status, &channel.config);
         } else if is_current {
             connection.state = State::Idle;
         }
@@ -188,40 +184,38 @@ async fn connect(channel: Weak<super::Inner>, done: Rc<Notify>) {
 
 async fn handshake(channel: &Rc<super::Inner>) -> Option<(Driver<Transport>, u64)> {
     let result = attempt(channel).await;
-    let mut connection = channel.link.borrow_mut();
+    let mut connection = channel.connection.borrow_mut();
     match result {
         Ok((send, mut driver)) => {
-            connection.number += 1;
+            connection.last_id += 1;
             connection.failures = 0;
-            let id = connection.number;
+            let id = connection.last_id;
             add(&channel.metrics.connections_total, 1);
-            driver.counted = Some(Counted::begin(&channel.metrics));
+            driver.open_guard = Some(OpenConnectionGuard::new(&channel.metrics));
             let open: Rc<Cell<u64>> = Rc::default();
-            driver.open = Rc::clone(&open);
+            driver.open_calls = Rc::clone(&open);
             let memory = Rc::clone(&driver.memory);
-            connection.state = State::Up(Connected { send, memory, open, number: id });
+            connection.state = State::Up(ConnectionHandle { send, memory, open_calls: open, id });
             Some((driver, id))
         }
         Err(status) => {
-            connection.failed(status, &channel.config);
+            connection.record_failure(status, &channel.config);
             None
         }
     }
 }
 
 /// Counts a connection as open. The connection may outlive its channel.
-//RENAME Counted OpenConnectionGuard
-pub(crate) struct Counted(Rc<NetMetrics>);
+pub(crate) struct OpenConnectionGuard(Rc<NetMetrics>);
 
-impl Counted {
-    //RENAME begin new
-    fn begin(metrics: &Rc<NetMetrics>) -> Counted {
+impl OpenConnectionGuard {
+    fn new(metrics: &Rc<NetMetrics>) -> OpenConnectionGuard {
         add(&metrics.connections, 1);
-        Counted(Rc::clone(metrics))
+        OpenConnectionGuard(Rc::clone(metrics))
     }
 }
 
-impl Drop for Counted {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         sub(&self.0.connections, 1);
     }
@@ -245,7 +239,7 @@ async fn attempt(channel: &super::Inner) -> Result<Ready, Status> {
     let limits = ServerConfig { core_window_bytes: 0, ..ServerConfig::default() };
     let core = CoreMemory::new(&limits, Rc::clone(&channel.metrics));
     let memory = ConnectionMemory::new(&core, &limits);
-    let (socket, handle) = wire(stream, Bytes::new(), None, Rc::clone(&channel.metrics));
+    let (socket, handle) = wrap_socket(stream, Bytes::new(), None, Rc::clone(&channel.metrics));
     let (send, mut h2) = h2::client::Builder::new()
         .enable_push(false)
         .initial_window_size(config.stream_window_bytes)

@@ -1,9 +1,9 @@
 //! The task of a client connection. It drives h2, flushes once per pass, and sends keepalive pings.
 
-use super::connect::Counted;
+use super::connect::OpenConnectionGuard;
 use crate::config::ChannelConfig;
 use crate::memory::{ConnectionMemory, OutMessage};
-use crate::socket::{Activity, Wire, WireHandle};
+use crate::socket::{Activity, BufferedSocket, SocketHandle};
 use base::Instant;
 use executor::Sleep;
 use executor::io::{AsyncRead, AsyncWrite};
@@ -16,8 +16,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 /// How a connection ended.
-//RENAME Ended DriverExit
-pub(crate) struct Ended {
+pub(crate) struct DriverExit {
     /// Whether the server ever sent a byte.
     pub(crate) has_read: bool,
     /// The error that h2 reported, if any.
@@ -26,15 +25,12 @@ pub(crate) struct Ended {
 
 /// A future that drives a client connection until it closes.
 pub(crate) struct Driver<S: AsyncRead + AsyncWrite + Unpin> {
-    h2: h2::client::Connection<Wire<S>, OutMessage>,
-    //RENAME wire socket
-    wire: WireHandle<S>,
+    h2: h2::client::Connection<BufferedSocket<S>, OutMessage>,
+    socket: SocketHandle<S>,
     pub(crate) memory: Rc<ConnectionMemory>,
-    //RENAME open open_calls
-    pub(crate) open: Rc<Cell<u64>>,
+    pub(crate) open_calls: Rc<Cell<u64>>,
     #[allow(dead_code, reason = "kept for its drop")]
-    //RENAME counted open_guard
-    pub(crate) counted: Option<Counted>,
+    pub(crate) open_guard: Option<OpenConnectionGuard>,
     config: ChannelConfig,
     pings: Option<PingPong>,
     ping_sent: Option<Instant>,
@@ -47,15 +43,14 @@ pub(crate) struct Driver<S: AsyncRead + AsyncWrite + Unpin> {
     /// The time of the last read, or the start of the first call after an idle period.
     last_read: Instant,
     last_written: Instant,
-    //RENAME was_quiet was_idle
-    was_quiet: bool,
+    was_idle: bool,
     had_output: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     pub(crate) fn new(
-        h2: h2::client::Connection<Wire<S>, OutMessage>,
-        socket: WireHandle<S>,
+        h2: h2::client::Connection<BufferedSocket<S>, OutMessage>,
+        socket: SocketHandle<S>,
         memory: Rc<ConnectionMemory>,
         pings: Option<PingPong>,
         config: ChannelConfig,
@@ -63,10 +58,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         let now = executor::now();
         Driver {
             h2,
-            wire: socket,
+            socket,
             memory,
-            open: Rc::default(),
-            counted: None,
+            open_calls: Rc::default(),
+            open_guard: None,
             config,
             pings,
             ping_sent: None,
@@ -77,27 +72,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             error: None,
             last_read: now,
             last_written: now,
-            was_quiet: true,
+            was_idle: true,
             had_output: false,
         }
     }
 
     fn pass(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.wire.begin_pass();
+        self.socket.start_pass();
         if let Poll::Ready(closed) = Pin::new(&mut self.h2).poll(cx) {
             self.error = closed.err();
-            self.has_read |= self.wire.activity().has_read;
+            self.has_read |= self.socket.activity().has_read;
             return Poll::Ready(());
         }
-        let frames = self.memory.settle_outbound();
-        if self.wire.flush(cx).is_ready_and(|result| result.is_err()) {
+        let frames = self.memory.flush_wakeups();
+        if self.socket.flush(cx).is_ready_and(|result| result.is_err()) {
             return Poll::Ready(());
         }
-        let activity = self.wire.activity();
+        let activity = self.socket.activity();
         if activity.has_more {
             cx.waker().wake_by_ref();
         }
-        self.watch(executor::now(), activity, frames > 0, cx)
+        self.poll_timeouts(executor::now(), activity, frames > 0, cx)
     }
 
     /// Returns the timeout of the last ping. The server's first bytes do not wait behind our writes, and get no extra
@@ -110,15 +105,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 
     /// Sends keepalive pings and sets the timer. Returns `Ready` if the server has stopped reading or acknowledging
     /// pings.
-    //RENAME watch poll_timeouts
-    fn watch(&mut self, now: Instant, activity: Activity, sent_frames: bool, cx: &mut Context<'_>) -> Poll<()> {
-        let is_idle = self.open.get() == 0;
-        if activity.has_read || (self.was_quiet && !is_idle) {
+    fn poll_timeouts(&mut self, now: Instant, activity: Activity, sent_frames: bool, cx: &mut Context<'_>) -> Poll<()> {
+        let is_idle = self.open_calls.get() == 0;
+        if activity.has_read || (self.was_idle && !is_idle) {
             self.has_read |= activity.has_read;
             self.last_read = now;
             self.ping_sent = None;
         }
-        self.was_quiet = is_idle;
+        self.was_idle = is_idle;
         let has_output = activity.has_unwritten || self.memory.outbound_bytes() > 0;
         if activity.has_written || sent_frames || (has_output && !self.had_output) {
             self.last_written = now;
@@ -165,12 +159,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Future for Driver<S> {
-    type Output = Ended;
+    type Output = DriverExit;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Ended> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<DriverExit> {
         match self.pass(cx) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(()) => Poll::Ready(Ended { has_read: self.has_read, error: self.error.take() }),
+            Poll::Ready(()) => Poll::Ready(DriverExit { has_read: self.has_read, error: self.error.take() }),
         }
     }
 }

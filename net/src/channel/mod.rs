@@ -13,7 +13,7 @@ use crate::grpc::message::Deframer;
 use crate::grpc::status;
 use crate::memory::{ConnectionMemory, OutMessage};
 use crate::metrics::{NetMetrics, add, sub};
-use connect::{Link, Target};
+use connect::{ConnectionState, Target};
 use h2::SendStream;
 use h2::client::{ResponseFuture, SendRequest};
 use proto::rpc::{self, CallContext, LocalFuture, Status, Streams};
@@ -37,31 +37,25 @@ pub struct Channel(Rc<Inner>);
 struct Inner {
     target: Result<Target, Status>,
     config: ChannelConfig,
-    //RENAME link connection
-    link: RefCell<Link>,
+    connection: RefCell<ConnectionState>,
     metrics: Rc<NetMetrics>,
 }
 
 /// A call's handle to an established connection.
 #[derive(Clone)]
-//RENAME Connected ConnectionHandle
-struct Connected {
+struct ConnectionHandle {
     send: SendRequest<OutMessage>,
     memory: Rc<ConnectionMemory>,
     /// The number of calls in progress. The driver sends keepalive pings only while there are any.
-    //RENAME open open_calls
-    open: Rc<Cell<u64>>,
-    //RENAME number id
-    number: u64,
+    open_calls: Rc<Cell<u64>>,
+    id: u64,
 }
 
 /// A call whose request headers are queued for sending.
-//RENAME Begun StartedCall
-struct Begun {
+struct StartedCall {
     response: ResponseFuture,
     send: SendStream<OutMessage>,
-    //RENAME connected connection
-    connected: Connected,
+    connection: ConnectionHandle,
     open: OpenCall,
 }
 
@@ -75,7 +69,7 @@ impl Channel {
     /// Creates a channel that records into `metrics`, which other channels on the core may share.
     pub fn with_metrics(address: String, config: ChannelConfig, metrics: Rc<NetMetrics>) -> Channel {
         let target = Target::parse(&address, config.tls.is_some());
-        Channel(Rc::new(Inner { target, config, link: RefCell::default(), metrics }))
+        Channel(Rc::new(Inner { target, config, connection: RefCell::default(), metrics }))
     }
 
     /// Returns the channel's metrics.
@@ -85,16 +79,15 @@ impl Channel {
 
     /// Returns whether the channel has a connection.
     pub fn is_connected(&self) -> bool {
-        self.0.link.borrow().is_up()
+        self.0.connection.borrow().is_up()
     }
 
-    //RENAME begin start_call
-    async fn begin(&self, path: &'static str, cx: &CallContext) -> Result<Begun, Status> {
+    async fn start_call(&self, path: &'static str, cx: &CallContext) -> Result<StartedCall, Status> {
         let target = self.0.target.as_ref().map_err(Clone::clone)?;
         let mut connection = self.connected().await?;
         if let Err(error) = poll_fn(|cx| connection.send.poll_ready(cx)).await {
             // The connection broke while idle. Nothing was sent yet, so retry once on a new connection.
-            self.0.link.borrow_mut().broke(connection.number);
+            self.0.connection.borrow_mut().mark_broken(connection.id);
             drop(error);
             connection = self.connected().await?;
             poll_fn(|cx| connection.send.poll_ready(cx)).await.map_err(|error| status::from_h2(&error))?;
@@ -105,18 +98,18 @@ impl Channel {
             .send_request(request, false)
             .map_err(|error| Status::unavailable(format!("HTTP/2: {error}")))?;
         add(&self.0.metrics.requests_total, 1);
-        let open = OpenCall::begin(&connection.open, &self.0.metrics);
-        Ok(Begun { response, send, connected: connection, open })
+        let open = OpenCall::new(&connection.open_calls, &self.0.metrics);
+        Ok(StartedCall { response, send, connection, open })
     }
 
     async fn call(self, path: &'static str, cx: CallContext, request: Bytes) -> Result<Bytes, Status> {
-        let mut started = self.begin(path, &cx).await?;
-        let memory = &started.connected.memory;
+        let mut started = self.start_call(path, &cx).await?;
+        let memory = &started.connection.memory;
         poll_fn(|cx| {
-            if memory.has_outbound_room() || memory.is_closed() {
+            if memory.has_outbound_quota() || memory.is_closed() {
                 return Poll::Ready(());
             }
-            memory.wait_for_outbound_room(cx.waker());
+            memory.wait_for_outbound_quota(cx.waker());
             Poll::Pending
         })
         .await;
@@ -142,7 +135,7 @@ impl rpc::Channel for Channel {
             let metrics = Rc::clone(&channel.0.metrics);
             let result = match cx.deadline {
                 None => channel.call(path, cx, request).await,
-                Some(deadline) => before(deadline, channel.call(path, cx, request)).await,
+                Some(deadline) => with_deadline(deadline, channel.call(path, cx, request)).await,
             };
             if result.is_err() {
                 add(&metrics.errors_total, 1);
@@ -155,13 +148,13 @@ impl rpc::Channel for Channel {
         let channel = self.clone();
         Box::pin(async move {
             let deadline = cx.deadline;
-            let start = channel.begin(path, &cx);
+            let start = channel.start_call(path, &cx);
             let started = match deadline {
                 None => start.await?,
-                Some(deadline) => before(deadline, start).await?,
+                Some(deadline) => with_deadline(deadline, start).await?,
             };
             let config = &channel.0.config;
-            let writer = ClientWriter::new(started.send, &started.connected.memory, config.stream_outbound_bytes);
+            let writer = ClientWriter::new(started.send, &started.connection.memory, config.stream_outbound_bytes);
             let writer = Rc::new(writer);
             let deframer = Deframer::new(config.message_bytes_max);
             let mut reader = ClientReader::new(started.response, deframer, config.message_bytes_max, deadline);
@@ -172,21 +165,19 @@ impl rpc::Channel for Channel {
 }
 
 /// Runs `call` until `deadline`. A call that times out is dropped, which resets its stream.
-//RENAME before with_deadline
-async fn before<T>(deadline: base::Instant, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+async fn with_deadline<T>(deadline: base::Instant, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let mut call = pin!(call);
     let mut timer = pin!(executor::sleep_until(deadline));
     poll_fn(|cx| {
         if let Poll::Ready(result) = call.as_mut().poll(cx) {
             return Poll::Ready(result);
         }
-        timer.as_mut().poll(cx).map(|()| Err(deadline_passed()))
+        timer.as_mut().poll(cx).map(|()| Err(deadline_exceeded()))
     })
     .await
 }
 
-//RENAME deadline_passed deadline_exceeded
-fn deadline_passed() -> Status {
+fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("deadline exceeded while waiting for the response")
 }
 
@@ -197,8 +188,7 @@ pub(super) struct OpenCall {
 }
 
 impl OpenCall {
-    //RENAME begin new
-    fn begin(open: &Rc<Cell<u64>>, metrics: &Rc<NetMetrics>) -> OpenCall {
+    fn new(open: &Rc<Cell<u64>>, metrics: &Rc<NetMetrics>) -> OpenCall {
         add(open, 1);
         add(&metrics.streams, 1);
         OpenCall { open: Rc::clone(open), metrics: Rc::clone(metrics) }

@@ -28,11 +28,11 @@ pub(crate) fn head(
     *request.uri_mut() = Uri::from_parts(uri).map_err(|error| Status::internal(error.to_string()))?;
     let headers = request.headers_mut();
     headers.reserve(5 + cx.metadata.len() + metadata.len());
-    fixed(headers);
+    insert_fixed_headers(headers);
     if let Some(deadline) = cx.deadline {
         let left = deadline.since(executor::now());
         if left.is_zero() {
-            return Err(super::deadline_passed());
+            return Err(super::deadline_exceeded());
         }
         let value = HeaderValue::try_from(timeout::format(left)).expect("digits and a letter");
         headers.insert(GRPC_TIMEOUT, value);
@@ -42,8 +42,7 @@ pub(crate) fn head(
     Ok(request)
 }
 
-//RENAME fixed insert_fixed_headers
-fn fixed(headers: &mut HeaderMap) {
+fn insert_fixed_headers(headers: &mut HeaderMap) {
     const AGENT: HeaderValue = HeaderValue::from_static(concat!("basalt/", env!("CARGO_PKG_VERSION")));
     const CONTENT_TYPE: HeaderName = http::header::CONTENT_TYPE;
     headers.insert(CONTENT_TYPE, CONTENT_TYPE_GRPC);

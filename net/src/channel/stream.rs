@@ -23,8 +23,7 @@ enum Stage {
     Headers(ResponseFuture),
     Body(RecvStream, Encoding),
     Trailers(RecvStream),
-    //RENAME Over Finished
-    Over,
+    Finished,
 }
 
 /// Reads the response messages and the status of a call.
@@ -68,7 +67,7 @@ impl ClientReader {
                 Some(timer) => {
                     ready!(Pin::new(timer).poll(cx));
                     self.reset();
-                    Err(super::deadline_passed())
+                    Err(super::deadline_exceeded())
                 }
                 None => return Poll::Pending,
             },
@@ -90,7 +89,7 @@ impl ClientReader {
                     };
                     let (parts, body) = response.into_parts();
                     if let Some(status) = status::read(&parts.headers) {
-                        return Poll::Ready(end(status));
+                        return Poll::Ready(end_of_stream(status));
                     }
                     if parts.status != StatusCode::OK || !headers::is_grpc(&parts.headers) {
                         return Poll::Ready(Err(status::from_http(parts.status)));
@@ -119,7 +118,7 @@ impl ClientReader {
                         }
                         Some(Err(error)) => return Poll::Ready(Err(status::from_h2(&error))),
                         None => {
-                            let Stage::Body(body, _) = std::mem::replace(&mut self.stage, Stage::Over) else {
+                            let Stage::Body(body, _) = std::mem::replace(&mut self.stage, Stage::Finished) else {
                                 unreachable!("matched above")
                             };
                             self.stage = Stage::Trailers(body);
@@ -134,26 +133,26 @@ impl ClientReader {
                     if status.code == Code::Ok && !self.deframer.is_at_boundary() {
                         return Poll::Ready(Err(Status::internal("the stream ended in the middle of a message")));
                     }
-                    return Poll::Ready(end(status));
+                    return Poll::Ready(end_of_stream(status));
                 }
-                Stage::Over => return Poll::Ready(Ok(None)),
+                Stage::Finished => return Poll::Ready(Ok(None)),
             }
         }
     }
 
     /// Finishes the call. Later sends fail.
     fn finish(&mut self) {
-        self.stage = Stage::Over;
+        self.stage = Stage::Finished;
         self.timer = None;
         self.open = None;
         if let Some(writer) = self.writer.upgrade() {
-            writer.end(None);
+            writer.abort(None);
         }
     }
 
     fn reset(&mut self) {
         if let Some(writer) = self.writer.upgrade() {
-            writer.end(Some(Reason::CANCEL));
+            writer.abort(Some(Reason::CANCEL));
         }
     }
 }
@@ -166,14 +165,13 @@ impl RawInbound for ClientReader {
 
 impl Drop for ClientReader {
     fn drop(&mut self) {
-        if !matches!(self.stage, Stage::Over) {
+        if !matches!(self.stage, Stage::Finished) {
             self.reset();
         }
     }
 }
 
-//RENAME end end_of_stream
-fn end(status: Status) -> Result<Option<Bytes>, Status> {
+fn end_of_stream(status: Status) -> Result<Option<Bytes>, Status> {
     if status.code == Code::Ok { Ok(None) } else { Err(status) }
 }
 
@@ -205,14 +203,13 @@ impl ClientWriter {
     }
 
     /// Stops sending. Resets the stream if `reset` is set; otherwise the server has already finished it.
-    //RENAME end abort
-    fn end(&self, reset: Option<Reason>) {
+    fn abort(&self, reset: Option<Reason>) {
         if let Some(mut send) = self.send.borrow_mut().take()
             && let Some(reason) = reset
         {
             send.send_reset(reason);
         }
-        self.memory.stir();
+        self.memory.schedule_wakeup();
     }
 }
 
@@ -225,8 +222,8 @@ impl RawOutbound for ClientWriter {
         if self.memory.is_closed() {
             return Poll::Ready(Err(Status::unavailable("the connection is closed")));
         }
-        if self.pending.get() >= self.pending_max || !self.memory.has_outbound_room() {
-            self.memory.wait_for_outbound_room(cx.waker());
+        if self.pending.get() >= self.pending_max || !self.memory.has_outbound_quota() {
+            self.memory.wait_for_outbound_quota(cx.waker());
             return Poll::Pending;
         }
         let Some(bytes) = message.take() else {
@@ -242,7 +239,7 @@ impl RawOutbound for ClientWriter {
     fn close(&self) {
         if let Some(mut send) = self.send.borrow_mut().take() {
             // This fails only if the server has already finished the call.
-            let _ = send.send_data(OutMessage::end(&self.memory), true);
+            let _ = send.send_data(OutMessage::end_of_stream(&self.memory), true);
         }
     }
 }

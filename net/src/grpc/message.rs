@@ -4,8 +4,7 @@ use bytes::{Buf, Bytes};
 
 pub(crate) const PREFIX_BYTES: usize = 5;
 /// The buffer of a message that spans chunks grows to this multiple of the bytes received.
-//RENAME GROWTH GROWTH_FACTOR
-const GROWTH: usize = 4;
+const GROWTH_FACTOR: usize = 4;
 
 /// A received message, not yet decompressed.
 #[derive(Debug, PartialEq, Eq)]
@@ -83,7 +82,7 @@ impl Deframer {
     fn gather(&mut self, count: usize) {
         let needed = self.body.len() + count;
         if needed > self.body.capacity() {
-            self.body.reserve_exact((GROWTH * needed).min(self.message_len()) - self.body.len());
+            self.body.reserve_exact((GROWTH_FACTOR * needed).min(self.message_len()) - self.body.len());
         }
         self.body.extend_from_slice(&self.chunk[..count]);
         self.chunk.advance(count);

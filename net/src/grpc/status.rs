@@ -38,13 +38,12 @@ pub(crate) fn trailers_only(status: &Status) -> HeaderMap {
 fn write(headers: &mut HeaderMap, status: &Status) {
     headers.insert(GRPC_STATUS, HeaderValue::from(status.code.number()));
     if !status.message.is_empty() {
-        let value = HeaderValue::try_from(utf8_percent_encode(shortened(&status.message), ESCAPED).to_string());
+        let value = HeaderValue::try_from(utf8_percent_encode(truncated(&status.message), ESCAPED).to_string());
         headers.insert(GRPC_MESSAGE, value.expect("percent-encoding leaves printable ASCII"));
     }
 }
 
-//RENAME shortened truncated
-fn shortened(message: &str) -> &str {
+fn truncated(message: &str) -> &str {
     let mut end = message.len().min(MESSAGE_BYTES_MAX);
     while !message.is_char_boundary(end) {
         end -= 1;

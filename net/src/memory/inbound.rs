@@ -8,19 +8,15 @@ use std::rc::Rc;
 use std::task::{Context, Waker};
 
 /// A stream's entry in the core's wait queue.
-//RENAME Place Waiter
-pub(super) struct Place {
+pub(super) struct Waiter {
     pub(super) waker: RefCell<Option<Waker>>,
 }
 
 /// A stream's position in the core's wait queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Line QueuePosition
-pub(crate) enum Line {
-    //RENAME No NotQueued
-    No,
-    //RENAME Waits Queued
-    Waits,
+pub(crate) enum QueuePosition {
+    NotQueued,
+    Queued,
     /// First in the queue. The stream may exceed the quotas until its message is complete.
     Head,
 }
@@ -29,26 +25,22 @@ pub(crate) enum Line {
 pub(crate) struct InboundCharge {
     memory: Rc<ConnectionMemory>,
     bytes: u64,
-    //RENAME owed unreleased
-    owed: usize,
-    //RENAME place waiter
-    place: Option<Rc<Place>>,
+    unreleased: usize,
+    waiter: Option<Rc<Waiter>>,
 }
 
 impl InboundCharge {
     pub(crate) fn new(memory: &Rc<ConnectionMemory>) -> InboundCharge {
-        InboundCharge { memory: Rc::clone(memory), bytes: 0, owed: 0, place: None }
+        InboundCharge { memory: Rc::clone(memory), bytes: 0, unreleased: 0, waiter: None }
     }
 
     /// Charges received bytes, and records that their flow-control window must be released.
-    //RENAME arrived record_received
-    pub(crate) fn arrived(&mut self, bytes: usize) {
-        self.take(bytes);
-        self.owed += bytes;
+    pub(crate) fn record_received(&mut self, bytes: usize) {
+        self.charge(bytes);
+        self.unreleased += bytes;
     }
 
-    //RENAME take charge
-    fn take(&mut self, bytes: usize) {
+    fn charge(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
         add(&self.memory.inbound, bytes as u64);
         add(&self.memory.core.metrics.inbound_bytes, bytes as u64);
@@ -57,12 +49,12 @@ impl InboundCharge {
     /// Releases the window for received bytes if the quotas allow it. Otherwise a stream in the middle of a message
     /// joins the wait queue, whose head may exceed the quotas. A stream between messages is woken when memory is freed.
     pub(crate) fn release(&mut self, flow: &mut FlowControl, is_inside_message: bool, cx: &mut Context<'_>) {
-        if self.owed == 0 {
+        if self.unreleased == 0 {
             return;
         }
-        let mut is_allowed = self.memory.has_inbound_room();
+        let mut is_allowed = self.memory.has_inbound_quota();
         if !is_allowed && is_inside_message {
-            is_allowed = self.line_up(cx);
+            is_allowed = self.enqueue(cx);
         } else if !is_allowed {
             push_waker(&mut self.memory.core.inbound_waiters.borrow_mut(), cx.waker());
         }
@@ -73,29 +65,28 @@ impl InboundCharge {
 
     /// Releases the window for received bytes regardless of the quotas.
     pub(crate) fn release_now(&mut self, flow: &mut FlowControl) {
-        if self.owed > 0 {
+        if self.unreleased > 0 {
             // An error means that the stream is closed, and its window no longer matters.
-            let _ = flow.release_capacity(std::mem::take(&mut self.owed));
+            let _ = flow.release_capacity(std::mem::take(&mut self.unreleased));
         }
     }
 
     /// Charges a message's decompressed size, if it fits the quotas or the stream heads the wait queue. Otherwise the
     /// stream stays queued, and the result is `false`.
     pub(crate) fn reserve(&mut self, bytes: usize, cx: &mut Context<'_>) -> bool {
-        let is_allowed = self.memory.has_inbound_room_for(bytes as u64) || self.line_up(cx);
+        let is_allowed = self.memory.has_inbound_quota_for(bytes as u64) || self.enqueue(cx);
         if is_allowed {
-            self.take(bytes);
-            self.completed();
+            self.charge(bytes);
+            self.finish_message();
         }
         is_allowed
     }
 
     /// Joins the wait queue if necessary. Returns whether the stream is at its head.
-    //RENAME line_up enqueue
-    pub(super) fn line_up(&mut self, cx: &mut Context<'_>) -> bool {
+    pub(super) fn enqueue(&mut self, cx: &mut Context<'_>) -> bool {
         let core = &self.memory.core;
-        let waiter = self.place.get_or_insert_with(|| {
-            let waiter = Rc::new(Place { waker: RefCell::default() });
+        let waiter = self.waiter.get_or_insert_with(|| {
+            let waiter = Rc::new(Waiter { waker: RefCell::default() });
             core.queue.borrow_mut().push_back(Rc::clone(&waiter));
             waiter
         });
@@ -103,32 +94,28 @@ impl InboundCharge {
         core.is_head(waiter)
     }
 
-    //RENAME is_owing has_unreleased_window
-    pub(crate) fn is_owing(&self) -> bool {
-        self.owed > 0
+    pub(crate) fn has_unreleased_window(&self) -> bool {
+        self.unreleased > 0
     }
 
-    //RENAME line queue_position
-    pub(crate) fn line(&self) -> Line {
-        match &self.place {
-            None => Line::No,
-            Some(waiter) if self.memory.core.is_head(waiter) => Line::Head,
-            Some(_) => Line::Waits,
+    pub(crate) fn queue_position(&self) -> QueuePosition {
+        match &self.waiter {
+            None => QueuePosition::NotQueued,
+            Some(waiter) if self.memory.core.is_head(waiter) => QueuePosition::Head,
+            Some(_) => QueuePosition::Queued,
         }
     }
 
     /// Leaves the wait queue after a complete message. The head stays until its message is consumed; otherwise every
     /// queued stream would exceed the quotas in turn.
-    //RENAME completed finish_message
-    pub(crate) fn completed(&mut self) {
-        if self.line() == Line::Waits {
-            self.leave();
+    pub(crate) fn finish_message(&mut self) {
+        if self.queue_position() == QueuePosition::Queued {
+            self.dequeue();
         }
     }
 
     /// Frees the charge for the consumed messages.
-    //RENAME settle discharge
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn discharge(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
         if bytes > 0 {
             sub(&self.memory.inbound, bytes);
@@ -139,20 +126,19 @@ impl InboundCharge {
                 core.wake_queue();
             }
         }
-        self.leave();
+        self.dequeue();
     }
 
-    //RENAME leave dequeue
-    fn leave(&mut self) {
-        if let Some(waiter) = self.place.take() {
-            self.memory.core.leave(&waiter);
+    fn dequeue(&mut self) {
+        if let Some(waiter) = self.waiter.take() {
+            self.memory.core.dequeue(&waiter);
         }
     }
 }
 
 impl Drop for InboundCharge {
     fn drop(&mut self) {
-        self.settle();
+        self.discharge();
     }
 }
 

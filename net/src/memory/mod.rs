@@ -12,20 +12,19 @@
 mod inbound;
 mod outbound;
 
-pub(crate) use inbound::{BodyCharge, InboundCharge, Line};
+pub(crate) use inbound::{BodyCharge, InboundCharge, QueuePosition};
 pub(crate) use outbound::OutMessage;
 
 use crate::config::ServerConfig;
 use crate::metrics::{NetMetrics, sub};
-use inbound::Place;
+use inbound::Waiter;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::task::Waker;
 
 /// A connection may queue this many response bytes even if the core's quota is exhausted.
-//RENAME OUTBOUND_ALWAYS_BYTES OUTBOUND_GUARANTEED_BYTES
-const OUTBOUND_ALWAYS_BYTES: u64 = 256 << 10;
+const OUTBOUND_GUARANTEED_BYTES: u64 = 256 << 10;
 
 /// The metadata key with which a client marks a low-traffic connection. The server then reserves only a small window.
 pub const SMALL_WINDOW: &str = "basalt-small-window";
@@ -36,7 +35,7 @@ pub(crate) struct CoreMemory {
     inbound_max: u64,
     outbound_max: u64,
     window_left: Cell<u64>,
-    queue: RefCell<VecDeque<Rc<Place>>>,
+    queue: RefCell<VecDeque<Rc<Waiter>>>,
     inbound_waiters: RefCell<Vec<Waker>>,
     /// Connections with calls that wait for the core's outbound quota. Each appears once.
     outbound_waiters: RefCell<Vec<Weak<ConnectionMemory>>>,
@@ -76,12 +75,11 @@ impl CoreMemory {
         }
     }
 
-    fn is_head(&self, waiter: &Rc<Place>) -> bool {
+    fn is_head(&self, waiter: &Rc<Waiter>) -> bool {
         self.queue.borrow().front().is_some_and(|head| Rc::ptr_eq(head, waiter))
     }
 
-    //RENAME leave dequeue
-    fn leave(&self, waiter: &Rc<Place>) {
+    fn dequeue(&self, waiter: &Rc<Waiter>) {
         let was_head = self.is_head(waiter);
         self.queue.borrow_mut().retain(|other| !Rc::ptr_eq(other, waiter));
         if was_head {
@@ -100,8 +98,7 @@ pub(crate) struct ConnectionMemory {
     outbound_waiters: RefCell<Vec<Waker>>,
     /// Whether this connection is in the core's `outbound_waiters`.
     waits_for_core: Cell<bool>,
-    //RENAME me weak_self
-    me: Weak<ConnectionMemory>,
+    weak_self: Weak<ConnectionMemory>,
     has_drained: Cell<bool>,
     is_closed: Cell<bool>,
     frames_sent: Cell<u64>,
@@ -124,7 +121,7 @@ impl ConnectionMemory {
             outbound_max: config.connection_outbound_bytes,
             outbound_waiters: RefCell::default(),
             waits_for_core: Cell::new(false),
-            me: Weak::clone(weak_self),
+            weak_self: Weak::clone(weak_self),
             has_drained: Cell::new(false),
             is_closed: Cell::new(false),
             frames_sent: Cell::new(0),
@@ -145,22 +142,19 @@ impl ConnectionMemory {
         Some(SMALL_WINDOW_BYTES)
     }
 
-    //RENAME has_inbound_room has_inbound_quota
-    fn has_inbound_room(&self) -> bool {
+    fn has_inbound_quota(&self) -> bool {
         self.inbound.get() <= self.inbound_max && self.core.metrics.inbound_bytes.get() <= self.core.inbound_max
     }
 
-    //RENAME has_inbound_room_for has_inbound_quota_for
-    fn has_inbound_room_for(&self, bytes: u64) -> bool {
+    fn has_inbound_quota_for(&self, bytes: u64) -> bool {
         self.inbound.get() + bytes <= self.inbound_max
             && self.core.metrics.inbound_bytes.get() + bytes <= self.core.inbound_max
     }
 
     /// Returns whether the connection may queue another response or accept another call.
-    //RENAME has_outbound_room has_outbound_quota
-    pub(crate) fn has_outbound_room(&self) -> bool {
+    pub(crate) fn has_outbound_quota(&self) -> bool {
         let queued = self.outbound.get();
-        queued < self.outbound_max && (!self.core.is_outbound_full() || queued < OUTBOUND_ALWAYS_BYTES)
+        queued < self.outbound_max && (!self.core.is_outbound_full() || queued < OUTBOUND_GUARANTEED_BYTES)
     }
 
     /// Returns the number of response bytes not yet copied to the write buffer.
@@ -169,17 +163,15 @@ impl ConnectionMemory {
     }
 
     /// Registers `waker` to be woken when outbound quota may be available.
-    //RENAME wait_for_outbound_room wait_for_outbound_quota
-    pub(crate) fn wait_for_outbound_room(&self, waker: &Waker) {
+    pub(crate) fn wait_for_outbound_quota(&self, waker: &Waker) {
         push_waker(&mut self.outbound_waiters.borrow_mut(), waker);
         if self.core.is_outbound_full() && !self.waits_for_core.replace(true) {
-            self.core.outbound_waiters.borrow_mut().push(Weak::clone(&self.me));
+            self.core.outbound_waiters.borrow_mut().push(Weak::clone(&self.weak_self));
         }
     }
 
     /// Makes the next `flush_wakeups` wake the outbound waiters.
-    //RENAME stir schedule_wakeup
-    pub(crate) fn stir(&self) {
+    pub(crate) fn schedule_wakeup(&self) {
         self.has_drained.set(true);
     }
 
@@ -197,8 +189,7 @@ impl ConnectionMemory {
 
     /// Wakes the outbound waiters if quota was freed, and returns the number of data frames sent since the last call.
     /// It runs wakers, so it must not be called from inside h2.
-    //RENAME settle_outbound flush_wakeups
-    pub(crate) fn settle_outbound(&self) -> u64 {
+    pub(crate) fn flush_wakeups(&self) -> u64 {
         if self.has_drained.take() {
             self.outbound_waiters.take().into_iter().for_each(Waker::wake);
             if !self.core.is_outbound_full() {
@@ -268,7 +259,7 @@ mod tests {
         let stream = Rc::new(Cell::new(0));
         let mut message = OutMessage::new(&memory, Some(Rc::clone(&stream)), false, Bytes::from(vec![7; 100]));
         assert_eq!((memory.outbound_bytes(), stream.get()), (105, 105));
-        assert!(!memory.has_outbound_room());
+        assert!(!memory.has_outbound_quota());
         let mut copied = vec![0; 3];
         message.copy_to_slice(&mut copied);
         assert_eq!(copied, [0, 0, 0]);
@@ -289,10 +280,10 @@ mod tests {
         let (heavy, light) = (ConnectionMemory::new(&core, &config), ConnectionMemory::new(&core, &config));
         let responses: Vec<_> =
             (0..2).map(|_| OutMessage::new(&heavy, None, false, Bytes::from(vec![0; 1 << 20]))).collect();
-        assert!(!heavy.has_outbound_room());
-        assert!(light.has_outbound_room());
+        assert!(!heavy.has_outbound_quota());
+        assert!(light.has_outbound_quota());
         drop(responses);
-        assert!(heavy.has_outbound_room());
+        assert!(heavy.has_outbound_quota());
     }
 
     #[test]
@@ -301,12 +292,12 @@ mod tests {
         let core = core(&config);
         let memory = ConnectionMemory::new(&core, &config);
         let mut charge = InboundCharge::new(&memory);
-        charge.arrived(10);
+        charge.record_received(10);
         assert!(charge.reserve(5, &mut Context::from_waker(Waker::noop())));
         assert_eq!(core.metrics.inbound_bytes.get(), 15);
-        charge.settle();
+        charge.discharge();
         assert_eq!(core.metrics.inbound_bytes.get(), 0);
-        charge.arrived(7);
+        charge.record_received(7);
         drop(charge);
         assert_eq!(memory.inbound.get(), 0);
     }
@@ -335,13 +326,13 @@ mod tests {
         let (woken, waker) = waker();
         let cx = &mut Context::from_waker(&waker);
         assert!(first.reserve(500, cx), "the head of the queue may exceed the quota");
-        assert_eq!(first.line(), Line::Head);
+        assert_eq!(first.queue_position(), QueuePosition::Head);
         assert!(!second.reserve(1, cx));
-        first.completed();
+        first.finish_message();
         assert!(!second.reserve(1, cx), "the message is complete but not consumed");
-        assert_eq!(second.line(), Line::Waits);
+        assert_eq!(second.queue_position(), QueuePosition::Queued);
         let before = woken.0.load(std::sync::atomic::Ordering::SeqCst);
-        first.settle();
+        first.discharge();
         assert!(woken.0.load(std::sync::atomic::Ordering::SeqCst) > before, "the next waiter is woken");
         assert!(second.reserve(1, cx));
         assert_eq!(core.metrics.inbound_bytes.get(), 1);
@@ -354,10 +345,10 @@ mod tests {
         let core = core(&config);
         let (heavy, light) = (ConnectionMemory::new(&core, &config), ConnectionMemory::new(&core, &config));
         let mut charges: Vec<_> = (0..3).map(|_| InboundCharge::new(&heavy)).collect();
-        charges.iter_mut().for_each(|charge| charge.arrived(450));
+        charges.iter_mut().for_each(|charge| charge.record_received(450));
         let (woken, waker) = waker();
         let mut waiting = InboundCharge::new(&light);
-        let blocker = charges[0].line_up(&mut Context::from_waker(Waker::noop()));
+        let blocker = charges[0].enqueue(&mut Context::from_waker(Waker::noop()));
         assert!(blocker, "another stream heads the queue");
         assert!(!waiting.reserve(10, &mut Context::from_waker(&waker)));
         charges.pop();
@@ -371,18 +362,18 @@ mod tests {
         let core = core(&config);
         let (heavy, light) = (ConnectionMemory::new(&core, &config), ConnectionMemory::new(&core, &config));
         let response = OutMessage::new(&heavy, None, false, Bytes::from(vec![0; 1 << 20]));
-        let own = OutMessage::new(&light, None, false, Bytes::from(vec![0; OUTBOUND_ALWAYS_BYTES as usize]));
-        assert!(!light.has_outbound_room());
+        let own = OutMessage::new(&light, None, false, Bytes::from(vec![0; OUTBOUND_GUARANTEED_BYTES as usize]));
+        assert!(!light.has_outbound_quota());
         let (woken, waker) = waker();
-        light.wait_for_outbound_room(&waker);
-        light.wait_for_outbound_room(&waker);
+        light.wait_for_outbound_quota(&waker);
+        light.wait_for_outbound_quota(&waker);
         assert_eq!(core.outbound_waiters.borrow().len(), 1, "a connection is registered once");
         drop(response);
         assert_eq!(woken.0.load(std::sync::atomic::Ordering::SeqCst), 0);
         // A handler's task may keep `heavy` alive after its connection has closed.
         heavy.close();
         assert_eq!(woken.0.load(std::sync::atomic::Ordering::SeqCst), 1);
-        assert!(light.has_outbound_room());
+        assert!(light.has_outbound_quota());
         drop(own);
     }
 }

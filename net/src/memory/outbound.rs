@@ -42,8 +42,7 @@ impl OutMessage {
     }
 
     /// Returns an empty buffer for the DATA frame that ends a stream.
-    //RENAME end end_of_stream
-    pub(crate) fn end(memory: &Rc<ConnectionMemory>) -> OutMessage {
+    pub(crate) fn end_of_stream(memory: &Rc<ConnectionMemory>) -> OutMessage {
         OutMessage {
             prefix: [0; PREFIX_BYTES],
             prefix_at: PREFIX_BYTES,

@@ -8,7 +8,7 @@
 //!                                      └─ yes ─> closed and logged
 //! ```
 
-use super::connection::{Connection, Ended};
+use super::connection::{CloseReason, Connection};
 use super::lifecycle::Phase;
 use super::sniff::{Sniffed, sniff};
 use super::{OpenConnection, Server};
@@ -36,16 +36,13 @@ const ENHANCE_YOUR_CALM: u8 = 11;
 /// The refusal for a TLS connection: a fatal `internal_error` alert. TLS has no more specific alert.
 const TLS_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];
 /// How long a refused client has to read the refusal, and how many may linger at a time. Others are closed immediately.
-//RENAME REFUSAL_TIME REFUSAL_TIMEOUT
-const REFUSAL_TIME: Duration = Duration::from_millis(100);
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(100);
 const REFUSALS_MAX: u64 = 64;
 
 /// Why a connection closed before its first request.
-//RENAME Early SetupError
-enum Early {
+enum SetupError {
     Failed(io::Error),
-    //RENAME Late TimedOut
-    Late,
+    TimedOut,
     Stopped,
 }
 
@@ -56,12 +53,12 @@ impl Server {
     {
         let shared = &self.shared;
         if shared.metrics.connections.get() >= shared.config.connections_max || shared.is_draining() {
-            self.turn_away(&mut stream).await;
+            self.send_refusal(&mut stream).await;
             return;
         }
-        let _open = OpenConnection::begin(&shared.metrics, &shared.lifecycle);
+        let _open = OpenConnection::new(&shared.metrics, &shared.lifecycle);
         let deadline = executor::now() + shared.config.handshake_timeout;
-        let Ok(first) = self.in_time(deadline, sniff(&mut stream)).await else {
+        let Ok(first) = self.setup_step(deadline, sniff(&mut stream)).await else {
             return;
         };
         match (first, &shared.config.tls) {
@@ -72,8 +69,10 @@ impl Server {
                     Box::pin(self.serve_http(stream, first, peer, guard)).await;
                 }
             }
-            (Sniffed::Tls(_), None) => self.refuse(peer, &"the client uses TLS, but no certificates are configured"),
-            (_, Some(_)) => self.refuse(peer, &"client rejected: it does not speak TLS, which is required"),
+            (Sniffed::Tls(_), None) => {
+                self.record_tls_refusal(peer, &"the client uses TLS, but no certificates are configured")
+            }
+            (_, Some(_)) => self.record_tls_refusal(peer, &"client rejected: it does not speak TLS, which is required"),
             (first, None) => self.serve_http(stream, first, peer, guard).await,
         }
     }
@@ -91,24 +90,25 @@ impl Server {
         S: AsyncRead + AsyncWrite + Unpin,
     {
         tls.refresh().await;
-        let mut stream =
-            TlsStream::server(stream, first, tls.server()).map_err(|error| self.refuse(peer, &error)).ok()?;
-        match self.in_time(deadline, stream.handshake()).await {
+        let mut stream = TlsStream::server(stream, first, tls.server())
+            .map_err(|error| self.record_tls_refusal(peer, &error))
+            .ok()?;
+        match self.setup_step(deadline, stream.handshake()).await {
             Ok(()) => add(&self.shared.metrics.tls_handshakes_total, 1),
             Err(setup_error) => {
                 match setup_error {
-                    Early::Failed(error) => self.refuse(peer, &error),
-                    Early::Late => self.refuse(peer, &"the TLS handshake timed out"),
-                    Early::Stopped => {}
+                    SetupError::Failed(error) => self.record_tls_refusal(peer, &error),
+                    SetupError::TimedOut => self.record_tls_refusal(peer, &"the TLS handshake timed out"),
+                    SetupError::Stopped => {}
                 }
                 // Let the client read the TLS alert.
                 self.linger(stream.io_mut()).await;
                 return None;
             }
         }
-        match self.in_time(deadline, sniff(&mut stream)).await {
+        match self.setup_step(deadline, sniff(&mut stream)).await {
             Ok(Sniffed::Tls(_)) => {
-                self.refuse(peer, &"the client started a second TLS handshake inside TLS");
+                self.record_tls_refusal(peer, &"the client started a second TLS handshake inside TLS");
                 None
             }
             Ok(first) => Some((stream, first)),
@@ -124,19 +124,19 @@ impl Server {
         match first {
             Sniffed::Http2(bytes) => {
                 let connection = Connection::new(stream, bytes, peer, guard, &self.shared);
-                let socket = connection.wire();
+                let socket = connection.socket();
                 let reason = connection.await;
-                if reason == Ended::InOrder
+                if reason == CloseReason::Graceful
                     && let Some(mut stream) = socket.into_io()
                 {
                     let linger = http1::linger(&mut stream, config.stalled_write_timeout);
-                    lifecycle.unless(Phase::Closing, linger).await;
+                    lifecycle.run_until(Phase::Closing, linger).await;
                 }
             }
             Sniffed::Http1(bytes) => {
                 if let Some(handler) = &self.http {
                     let serving = http1::serve(stream, bytes, peer, &**handler, &self.shared);
-                    lifecycle.unless(Phase::Closing, serving).await;
+                    lifecycle.run_until(Phase::Closing, serving).await;
                 }
             }
             Sniffed::Tls(_) | Sniffed::Nothing => {}
@@ -145,30 +145,31 @@ impl Server {
 
     /// Runs a setup step until `deadline`, or until the server drains. Draining need not wait, because the connection
     /// has no request yet. A timeout counts as a stall.
-    //RENAME in_time setup_step
-    async fn in_time<T>(&self, deadline: Instant, step: impl Future<Output = io::Result<T>>) -> Result<T, Early> {
+    async fn setup_step<T>(
+        &self,
+        deadline: Instant,
+        step: impl Future<Output = io::Result<T>>,
+    ) -> Result<T, SetupError> {
         let shared = &self.shared;
-        let step = shared.lifecycle.unless(Phase::Draining, step);
+        let step = shared.lifecycle.run_until(Phase::Draining, step);
         match executor::timeout(deadline.since(executor::now()), step).await {
-            Ok(Some(done)) => done.map_err(Early::Failed),
-            Ok(None) => Err(Early::Stopped),
+            Ok(Some(done)) => done.map_err(SetupError::Failed),
+            Ok(None) => Err(SetupError::Stopped),
             Err(_) => {
                 add(&shared.metrics.stalled_total, 1);
-                Err(Early::Late)
+                Err(SetupError::TimedOut)
             }
         }
     }
 
     /// Counts and logs a connection that is refused because of TLS.
-    //RENAME refuse record_tls_refusal
-    fn refuse(&self, peer: Option<SocketAddr>, reason: &dyn Display) {
+    fn record_tls_refusal(&self, peer: Option<SocketAddr>, reason: &dyn Display) {
         add(&self.shared.metrics.tls_refused_total, 1);
-        self.shared.refusal_log.say(peer, reason);
+        self.shared.refusal_log.log(peer, reason);
     }
 
     /// Sends a best-effort refusal to a connection that is over the limit or arrives during a shutdown.
-    //RENAME turn_away send_refusal
-    async fn turn_away(&self, stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
+    async fn send_refusal(&self, stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
         let shared = &self.shared;
         add(&shared.metrics.connections_refused_total, 1);
         if shared.refusals.get() < REFUSALS_MAX {
@@ -179,9 +180,9 @@ impl Server {
                 [&GO_AWAY[..], &[reason]].concat()
             };
             add(&shared.refusals, 1);
-            let written = executor::timeout(REFUSAL_TIME, stream.write_all(&refusal)).await;
+            let written = executor::timeout(REFUSAL_TIMEOUT, stream.write_all(&refusal)).await;
             if matches!(written, Ok(Ok(()))) {
-                http1::linger(stream, REFUSAL_TIME).await;
+                http1::linger(stream, REFUSAL_TIMEOUT).await;
             }
             sub(&shared.refusals, 1);
         }
@@ -192,7 +193,7 @@ impl Server {
         let shared = &self.shared;
         if shared.refusals.get() < REFUSALS_MAX {
             add(&shared.refusals, 1);
-            http1::linger(stream, REFUSAL_TIME).await;
+            http1::linger(stream, REFUSAL_TIMEOUT).await;
             sub(&shared.refusals, 1);
         }
     }

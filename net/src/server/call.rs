@@ -6,7 +6,7 @@
 //! ```
 //! A call is polled within its connection's task. Dropping the call drops its handler.
 
-use super::reader::{Held, Progress, ReadError, Reader};
+use super::reader::{Progress, ReadError, Reader, RequestGuard};
 use super::router::Router;
 use super::shared::{ConnectionShared, OpenCall};
 use super::writer::{Writer, response};
@@ -31,13 +31,11 @@ pub(crate) struct Call {
     shared: Rc<ConnectionShared>,
     _open: OpenCall,
     /// The memory charge for large headers.
-    //RENAME _head _header_charge
-    _head: Option<BodyCharge>,
+    _header_charge: Option<BodyCharge>,
 }
 
 /// Headers up to this size are not charged. Stock clients send a few hundred bytes.
-//RENAME HEAD_BYTES_FREE UNCHARGED_HEADER_BYTES
-const HEAD_BYTES_FREE: usize = 1 << 10;
+const UNCHARGED_HEADER_BYTES: usize = 1 << 10;
 
 #[allow(clippy::large_enum_variant, reason = "most calls pass through the large stage; a box would cost each of them")]
 enum Stage {
@@ -45,7 +43,7 @@ enum Stage {
     Handle {
         future: LocalFuture<Result<Bytes, Status>>,
         writer: Writer,
-        held: Held,
+        held: RequestGuard,
         /// Whether `future` yields a compressed response.
         is_compressed: bool,
     },
@@ -68,15 +66,14 @@ struct Collect {
 
 impl Call {
     /// Validates the request headers and starts the call. Returns `None` if the request was rejected with a response.
-    //RENAME begin accept
-    pub(crate) fn begin(
+    pub(crate) fn accept(
         request: Request<RecvStream>,
         mut respond: SendResponse<OutMessage>,
         shared: &Rc<ConnectionShared>,
     ) -> Option<Call> {
         add(&shared.metrics().requests_total, 1);
         let (parts, body) = request.into_parts();
-        if let Some(rejection) = refuse_as_http(&parts.method, &parts.headers) {
+        if let Some(rejection) = reject_non_grpc(&parts.method, &parts.headers) {
             add(&shared.metrics().errors_total, 1);
             drop(respond.send_response(rejection, true));
             return None;
@@ -113,16 +110,16 @@ impl Call {
             Ok(deadline) => deadline,
             Err(status) => return Err((writer, status)),
         };
-        let Some(open) = OpenCall::begin(&shared.core) else {
+        let Some(open) = OpenCall::try_new(&shared.core) else {
             add(&shared.metrics().refused_total, 1);
             return Err((writer, Status::resource_exhausted("too many calls in progress on the server")));
         };
-        let Ok(head) = charge_head(&parts.headers, shared) else {
+        let Ok(head) = charge_headers(&parts.headers, shared) else {
             add(&shared.metrics().refused_total, 1);
             return Err((writer, Status::resource_exhausted("the request memory quota is exhausted")));
         };
         if let Some(deadline) = deadline {
-            shared.look_at(deadline);
+            shared.schedule_check(deadline);
         }
         let context = CallContext { deadline, metadata: headers::metadata(&parts.headers), peer: shared.peer };
         let mut reader = Reader::new(body, encoding, shape, shared);
@@ -143,7 +140,7 @@ impl Call {
             let future = service.stream(method, context, inbound, outbound);
             Stage::Stream { future, writer, progress }
         };
-        Ok(Call { stage, deadline, shared: Rc::clone(shared), _open: open, _head: head })
+        Ok(Call { stage, deadline, shared: Rc::clone(shared), _open: open, _header_charge: head })
     }
 
     /// Drives the call. Returns `Ready` once it has finished.
@@ -161,8 +158,8 @@ impl Call {
                         return self.poll_cancelled(cx);
                     };
                     let sent = match result {
-                        Ok(message) if *is_compressed => writer.send_as(message, true, false),
-                        Ok(message) if writer.wants_helper(&message) => {
+                        Ok(message) if *is_compressed => writer.send_encoded(message, true, false),
+                        Ok(message) if writer.needs_blocking_compression(&message) => {
                             *is_compressed = true;
                             *future = compress(message);
                             continue;
@@ -176,11 +173,11 @@ impl Call {
                 Stage::Stream { future, writer, .. } => {
                     let Poll::Ready(result) = future.as_mut().poll(cx) else {
                         // Clients may wait for the headers before they send anything.
-                        writer.open();
+                        writer.send_headers();
                         return self.poll_cancelled(cx);
                     };
                     // The handler may have seen a reset on its request stream first.
-                    if writer.poll_gone(cx).is_ready() {
+                    if writer.poll_reset(cx).is_ready() {
                         add(&self.shared.metrics().cancelled_total, 1);
                     } else {
                         writer.finish(result);
@@ -192,15 +189,14 @@ impl Call {
     }
 
     /// Checks the call's deadline and its read timeouts. Returns `Ready` if that failed the call.
-    //RENAME look check_timeouts
-    pub(crate) fn look(&mut self, now: Instant) -> Poll<()> {
+    pub(crate) fn check_timeouts(&mut self, now: Instant) -> Poll<()> {
         if let Some(deadline) = self.deadline {
             if now >= deadline {
                 add(&self.shared.metrics().deadlines_total, 1);
-                self.end(Status::deadline_exceeded("deadline exceeded while handling the call"));
+                self.fail(Status::deadline_exceeded("deadline exceeded while handling the call"));
                 return Poll::Ready(());
             }
-            self.shared.look_at(deadline);
+            self.shared.schedule_check(deadline);
         }
         let progress = match &self.stage {
             Stage::Collect(Collect { reader: Some(reader), .. }) => reader.progress(),
@@ -210,19 +206,18 @@ impl Call {
         match progress.deadline(&self.shared) {
             Some(at) if now >= at => {
                 add(&self.shared.metrics().refused_total, 1);
-                self.end(progress.complaint());
+                self.fail(progress.timeout_status());
                 Poll::Ready(())
             }
             Some(at) => {
-                self.shared.look_at(at);
+                self.shared.schedule_check(at);
                 Poll::Pending
             }
             None => Poll::Pending,
         }
     }
 
-    //RENAME end fail
-    fn end(&mut self, status: Status) {
+    fn fail(&mut self, status: Status) {
         match &self.stage {
             Stage::Collect(Collect { writer: Some(writer), .. }) | Stage::Handle { writer, .. } => {
                 writer.finish(Err(status));
@@ -234,8 +229,8 @@ impl Call {
 
     fn poll_cancelled(&self, cx: &mut Context<'_>) -> Poll<()> {
         let reset = match &self.stage {
-            Stage::Handle { writer, .. } => writer.poll_gone(cx),
-            Stage::Stream { writer, .. } => writer.poll_gone(cx),
+            Stage::Handle { writer, .. } => writer.poll_reset(cx),
+            Stage::Stream { writer, .. } => writer.poll_reset(cx),
             Stage::Collect(_) => Poll::Pending,
         };
         if reset.is_ready() {
@@ -254,11 +249,11 @@ impl Collect {
             };
             let status = match reader.poll_next(cx) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Err(ReadError::Gone(_))) => {
+                Poll::Ready(Err(ReadError::Cancelled(_))) => {
                     add(&metrics.cancelled_total, 1);
                     return Poll::Ready(None);
                 }
-                Poll::Ready(Err(ReadError::Bad(status))) => status,
+                Poll::Ready(Err(ReadError::Failed(status))) => status,
                 Poll::Ready(Ok(Some(message))) if self.message.is_none() => {
                     self.message = Some(message);
                     continue;
@@ -283,7 +278,7 @@ impl Collect {
         let future = self.service.unary(method, context, message);
         let reader = self.reader.take().expect("the reader just returned the message");
         let writer = self.writer.take().expect("the call has not finished");
-        Stage::Handle { future, writer, held: reader.into_held(), is_compressed: false }
+        Stage::Handle { future, writer, held: reader.into_guard(), is_compressed: false }
     }
 }
 
@@ -296,8 +291,7 @@ fn compress(message: Bytes) -> LocalFuture<Result<Bytes, Status>> {
 }
 
 /// Returns the HTTP error response if the request is not gRPC.
-//RENAME refuse_as_http reject_non_grpc
-fn refuse_as_http(method: &Method, headers: &HeaderMap) -> Option<http::Response<()>> {
+fn reject_non_grpc(method: &Method, headers: &HeaderMap) -> Option<http::Response<()>> {
     if method != Method::POST {
         let allow = HeaderMap::from_iter([(http::header::ALLOW, HeaderValue::from_static("POST"))]);
         return Some(response(StatusCode::METHOD_NOT_ALLOWED, allow));
@@ -309,10 +303,9 @@ fn refuse_as_http(method: &Method, headers: &HeaderMap) -> Option<http::Response
 }
 
 /// Charges large headers, because the call's context copies them. Fails if the quota is exhausted.
-//RENAME charge_head charge_headers
-fn charge_head(headers: &HeaderMap, shared: &ConnectionShared) -> Result<Option<BodyCharge>, ()> {
+fn charge_headers(headers: &HeaderMap, shared: &ConnectionShared) -> Result<Option<BodyCharge>, ()> {
     let bytes = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-    if bytes <= HEAD_BYTES_FREE {
+    if bytes <= UNCHARGED_HEADER_BYTES {
         return Ok(None);
     }
     BodyCharge::new(&shared.core.memory, bytes).map(Some).ok_or(())

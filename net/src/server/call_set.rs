@@ -1,6 +1,6 @@
 //! The calls of one connection, stored in reusable slots with their wakers.
 
-use super::waker::{Hub, SlotWaker};
+use super::waker::{ConnectionWaker, SlotWaker};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
@@ -14,15 +14,14 @@ struct Slot<C> {
 ///
 /// A call that reuses a slot allocates nothing.
 pub(crate) struct CallSet<C> {
-    //RENAME hub connection_waker
-    hub: Arc<Hub>,
+    connection_waker: Arc<ConnectionWaker>,
     slots: Vec<Slot<C>>,
     free: Vec<u32>,
 }
 
 impl<C> CallSet<C> {
-    pub(crate) fn new(connection_waker: Arc<Hub>) -> CallSet<C> {
-        CallSet { hub: connection_waker, slots: Vec::new(), free: Vec::new() }
+    pub(crate) fn new(connection_waker: Arc<ConnectionWaker>) -> CallSet<C> {
+        CallSet { connection_waker, slots: Vec::new(), free: Vec::new() }
     }
 
     /// Returns the number of open calls.
@@ -31,11 +30,10 @@ impl<C> CallSet<C> {
     }
 
     /// Adds a call and polls it for the first time.
-    //RENAME begin insert
-    pub(crate) fn begin(&mut self, call: C, poll: impl FnOnce(&mut C, &mut Context<'_>) -> Poll<()>) {
+    pub(crate) fn insert(&mut self, call: C, poll: impl FnOnce(&mut C, &mut Context<'_>) -> Poll<()>) {
         let index = self.free.pop().unwrap_or_else(|| {
             let index = u32::try_from(self.slots.len()).expect("streams are limited below 2^32");
-            let wake = SlotWaker::new(&self.hub, index);
+            let wake = SlotWaker::new(&self.connection_waker, index);
             let waker = Waker::from(Arc::clone(&wake));
             self.slots.push(Slot { call: None, wake, waker });
             index
@@ -52,7 +50,7 @@ impl<C> CallSet<C> {
     ) -> usize {
         let mut polled = 0;
         while polled < limit
-            && let Some(index) = self.hub.pop_ready()
+            && let Some(index) = self.connection_waker.pop_ready()
         {
             polled += 1;
             self.poll(index, &mut poll);
@@ -79,7 +77,7 @@ impl<C> CallSet<C> {
 
     fn poll(&mut self, index: u32, poll: impl FnOnce(&mut C, &mut Context<'_>) -> Poll<()>) {
         let slot = &mut self.slots[index as usize];
-        slot.wake.begin_poll();
+        slot.wake.rearm();
         // A waker may outlive its call. It then finds an empty slot, or wakes the next call spuriously.
         let Some(call) = &mut slot.call else { return };
         if poll(call, &mut Context::from_waker(&slot.waker)).is_ready() {
@@ -97,12 +95,12 @@ mod tests {
     fn slots_are_reused_and_stale_wakers_are_harmless() {
         let mut calls: CallSet<u32> = CallSet::new(Arc::default());
         let mut stale = None;
-        calls.begin(1, |_, cx| {
+        calls.insert(1, |_, cx| {
             stale = Some(cx.waker().clone());
             Poll::Ready(())
         });
         assert_eq!(calls.len(), 0);
-        calls.begin(2, |_, _| Poll::Pending);
+        calls.insert(2, |_, _| Poll::Pending);
         assert_eq!((calls.len(), calls.slots.len()), (1, 1));
         stale.expect("set by the first call").wake();
         let mut seen = Vec::new();
@@ -121,7 +119,7 @@ mod tests {
             cx.waker().wake_by_ref();
             Poll::Pending
         };
-        calls.begin(0, poll);
+        calls.insert(0, poll);
         assert_eq!(calls.poll_ready(5, poll), 5);
         calls.sweep(|call| {
             assert_eq!(*call, 6);

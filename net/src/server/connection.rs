@@ -7,12 +7,12 @@ use super::call::Call;
 use super::call_set::CallSet;
 use super::lifecycle::Phase as ServerPhase;
 use super::shared::{ConnectionShared, CoreShared};
-use super::waker::Hub;
+use super::waker::ConnectionWaker;
 use crate::acceptor::ConnectionGuard;
 use crate::config::ServerConfig;
 use crate::memory::{ConnectionMemory, OutMessage};
 use crate::metrics::add;
-use crate::socket::{Activity, Meter, Wire, WireHandle, wire};
+use crate::socket::{Activity, BufferedSocket, FloodDetector, SocketHandle, wrap_socket};
 use base::Instant;
 use bytes::Bytes;
 use executor::Sleep;
@@ -31,63 +31,51 @@ use std::time::Duration;
 const PASS_CALLS_MAX: usize = 256;
 const PASS_TIME_MAX: Duration = Duration::from_micros(500);
 /// How long a flooding client has to receive its GOAWAY.
-//RENAME FAREWELL_TIME GOAWAY_TIMEOUT
-const FAREWELL_TIME: Duration = Duration::from_secs(1);
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many local resets h2 remembers, and for how long, to distinguish late frames from invalid ones. h2 uses the
 /// system clock for this, so the duration is long enough not to affect a simulated run.
-//RENAME RESETS_REMEMBERED LOCAL_RESETS_MAX
-const RESETS_REMEMBERED: usize = 1024;
-//RENAME RESETS_REMEMBERED_TIME LOCAL_RESET_RETENTION
-const RESETS_REMEMBERED_TIME: Duration = Duration::from_secs(30);
+const LOCAL_RESETS_MAX: usize = 1024;
+const LOCAL_RESET_RETENTION: Duration = Duration::from_secs(30);
 /// Limit on streams that the client resets before they are accepted. The flood detector triggers earlier.
-//RENAME RESETS_UNSEEN_MAX UNACCEPTED_RESETS_MAX
-const RESETS_UNSEEN_MAX: usize = 8192;
+const UNACCEPTED_RESETS_MAX: usize = 8192;
 /// Limit on a client's stream errors over the lifetime of a connection.
 const STREAM_ERRORS_MAX: usize = 10_000;
 
 enum Phase<S> {
-    Handshake(Handshake<Wire<S>, OutMessage>),
-    Open(h2::server::Connection<Wire<S>, OutMessage>),
+    Handshake(Handshake<BufferedSocket<S>, OutMessage>),
+    Open(h2::server::Connection<BufferedSocket<S>, OutMessage>),
 }
 
 /// How a connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Ended CloseReason
-pub(crate) enum Ended {
+pub(crate) enum CloseReason {
     /// h2 sent everything and shut the socket down. The caller should linger: closing first resets the connection if
     /// the client has sent more data, and the client may then lose the last responses.
-    //RENAME InOrder Graceful
-    InOrder,
+    Graceful,
     /// An error, a flood or a timeout closed the connection.
-    //RENAME Broken Aborted
-    Broken,
+    Aborted,
 }
 
 /// The result of polling h2 for a new request.
 #[allow(clippy::large_enum_variant, reason = "nearly all events are calls; a box would cost each of them")]
-//RENAME Came H2Event
-enum Came {
+enum H2Event {
     Call(Call),
     /// A request that was rejected with a response.
     Refused,
-    //RENAME End Closed
-    End,
+    Closed,
 }
 
-//RENAME is_tired should_yield
-fn is_tired(polled: usize, started: Instant) -> bool {
+fn should_yield(polled: usize, started: Instant) -> bool {
     polled >= PASS_CALLS_MAX || executor::now().since(started) >= PASS_TIME_MAX
 }
 
 /// A future that serves an HTTP/2 connection until it closes.
 pub(crate) struct Connection<S> {
     phase: Phase<S>,
-    //RENAME wire socket
-    wire: WireHandle<S>,
+    socket: SocketHandle<S>,
     calls: CallSet<Call>,
     shared: Rc<ConnectionShared>,
-    //RENAME hub connection_waker
-    hub: Arc<Hub>,
+    connection_waker: Arc<ConnectionWaker>,
     waker: Waker,
     timer: Option<Sleep>,
     pings: Option<PingPong>,
@@ -97,11 +85,9 @@ pub(crate) struct Connection<S> {
     last_written: Instant,
     had_output: bool,
     /// Whether h2 closed the connection without an error.
-    //RENAME in_order is_graceful
-    in_order: bool,
+    is_graceful: bool,
     /// When a GOAWAY was sent because of a flood.
-    //RENAME farewell goaway_sent
-    farewell: Option<Instant>,
+    goaway_sent: Option<Instant>,
     is_draining: bool,
     has_settings: bool,
     /// The connection's entry in the acceptor's counts, if an acceptor placed it.
@@ -118,19 +104,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     ) -> Connection<S> {
         let config = &core.config;
         let memory = ConnectionMemory::new(&core.memory, config);
-        let detector = Meter::of_client(config.control_frames_burst, config.resets_burst);
-        let (h2_socket, socket) = wire(io, sniffed, Some(detector), Rc::clone(&core.metrics));
+        let detector = FloodDetector::new(config.control_frames_burst, config.resets_burst);
+        let (h2_socket, socket) = wrap_socket(io, sniffed, Some(detector), Rc::clone(&core.metrics));
         let shared = ConnectionShared::new(core, memory, peer);
-        let waker = Arc::new(Hub::default());
+        let waker = Arc::new(ConnectionWaker::default());
         core.register(&waker);
         let now = shared.now.get();
         Connection {
             phase: Phase::Handshake(builder(config, shared.memory.window_bytes()).handshake(h2_socket)),
-            wire: socket,
+            socket,
             calls: CallSet::new(Arc::clone(&waker)),
             shared,
             waker: Waker::from(Arc::clone(&waker)),
-            hub: waker,
+            connection_waker: waker,
             timer: None,
             pings: None,
             ping_sent: None,
@@ -138,8 +124,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             last_read: now,
             last_written: now,
             had_output: false,
-            in_order: false,
-            farewell: None,
+            is_graceful: false,
+            goaway_sent: None,
             is_draining: false,
             has_settings: false,
             guard,
@@ -147,81 +133,78 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Returns a handle for recovering the socket after the connection has closed.
-    //RENAME wire socket
-    pub(crate) fn wire(&self) -> WireHandle<S> {
-        self.wire.clone()
+    pub(crate) fn socket(&self) -> SocketHandle<S> {
+        self.socket.clone()
     }
 
     fn pass(&mut self) -> Poll<()> {
         let now = executor::now();
         let elapsed = now.since(self.shared.now.replace(now));
-        self.wire.begin_pass();
-        self.wire.with_meter(|detector| detector.elapsed(elapsed));
+        self.socket.start_pass();
+        self.socket.with_flood_detector(|detector| detector.credit_time(elapsed));
         let waker = self.waker.clone();
         let cx = &mut Context::from_waker(&waker);
-        if self.obey(cx).is_ready() || self.work(now, cx).is_ready() {
+        if self.poll_lifecycle(cx).is_ready() || self.drive(now, cx).is_ready() {
             return Poll::Ready(());
         }
-        if let Poll::Ready(Err(_)) = self.wire.flush(cx) {
+        if let Poll::Ready(Err(_)) = self.socket.flush(cx) {
             return Poll::Ready(());
         }
-        self.account();
-        let activity = self.wire.activity();
+        self.record_progress();
+        let activity = self.socket.activity();
         if activity.has_more {
-            self.hub.notify();
+            self.connection_waker.notify();
         }
-        self.watch(now, activity, cx)
+        self.poll_timeouts(now, activity, cx)
     }
 
     /// Drives h2 and the calls until they are idle or the pass must yield. Returns `Ready` if the connection closed.
-    //RENAME work drive
-    fn work(&mut self, started: Instant, cx: &mut Context<'_>) -> Poll<()> {
+    fn drive(&mut self, started: Instant, cx: &mut Context<'_>) -> Poll<()> {
         let mut polled = 0;
         loop {
             loop {
                 match self.poll_h2(cx) {
-                    Poll::Ready(Came::Call(call)) => {
+                    Poll::Ready(H2Event::Call(call)) => {
                         self.set_busy(true);
-                        self.calls.begin(call, Call::poll);
+                        self.calls.insert(call, Call::poll);
                     }
-                    Poll::Ready(Came::Refused) => {}
-                    Poll::Ready(Came::End) => return Poll::Ready(()),
+                    Poll::Ready(H2Event::Refused) => {}
+                    Poll::Ready(H2Event::Closed) => return Poll::Ready(()),
                     Poll::Pending => break,
                 }
                 polled += 1;
-                if is_tired(polled, started) {
+                if should_yield(polled, started) {
                     break;
                 }
             }
             polled += self.calls.poll_ready(PASS_CALLS_MAX / 4, Call::poll);
-            self.account();
-            if is_tired(polled, started) {
+            self.record_progress();
+            if should_yield(polled, started) {
                 // Send the finished responses in this pass, and schedule another pass for the remaining work.
-                self.hub.notify();
-                return self.frame(cx);
+                self.connection_waker.notify();
+                return self.poll_frames(cx);
             }
             // `poll_ready` may have left woken calls in the queue without any new wakeup.
-            if !self.hub.take_woken() && !self.hub.has_ready() {
+            if !self.connection_waker.take_woken() && !self.connection_waker.has_ready() {
                 return Poll::Pending;
             }
         }
     }
 
     /// Lets h2 read and write frames without accepting new calls.
-    //RENAME frame poll_frames
-    fn frame(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_frames(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.phase {
-            Phase::Open(h2) => h2.poll_closed(cx).map(|closed| self.in_order = closed.is_ok()),
+            Phase::Open(h2) => h2.poll_closed(cx).map(|closed| self.is_graceful = closed.is_ok()),
             Phase::Handshake(_) => Poll::Pending,
         }
     }
 
     /// Lets h2 read and write frames. Accepts a new call only if there is outbound quota for its response.
-    fn poll_h2(&mut self, cx: &mut Context<'_>) -> Poll<Came> {
+    fn poll_h2(&mut self, cx: &mut Context<'_>) -> Poll<H2Event> {
         if let Phase::Handshake(handshake) = &mut self.phase {
             match Pin::new(handshake).poll(cx) {
                 Poll::Pending => return Poll::Pending,
-                Poll::Ready(Err(_)) => return Poll::Ready(Came::End),
+                Poll::Ready(Err(_)) => return Poll::Ready(H2Event::Closed),
                 Poll::Ready(Ok(mut open)) => {
                     self.pings = open.ping_pong();
                     self.phase = Phase::Open(open);
@@ -231,11 +214,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let Phase::Open(h2) = &mut self.phase else {
             return Poll::Pending;
         };
-        if !self.shared.memory.has_outbound_room() {
-            self.shared.memory.wait_for_outbound_room(&self.waker);
+        if !self.shared.memory.has_outbound_quota() {
+            self.shared.memory.wait_for_outbound_quota(&self.waker);
             return h2.poll_closed(cx).map(|closed| {
-                self.in_order = closed.is_ok();
-                Came::End
+                self.is_graceful = closed.is_ok();
+                H2Event::Closed
             });
         }
         let accepted = h2.poll_accept(cx);
@@ -246,42 +229,40 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             h2.set_target_window_size(bytes);
         }
         accepted.map(|accepted| match accepted {
-            Some(Ok((request, respond))) => match Call::begin(request, respond, &self.shared) {
-                Some(call) => Came::Call(call),
-                None => Came::Refused,
+            Some(Ok((request, respond))) => match Call::accept(request, respond, &self.shared) {
+                Some(call) => H2Event::Call(call),
+                None => H2Event::Refused,
             },
             Some(Err(error)) => {
                 if error.reason() == Some(Reason::ENHANCE_YOUR_CALM) && error.is_library() {
                     add(&self.shared.metrics().floods_total, 1);
                 }
-                Came::End
+                H2Event::Closed
             }
             None => {
-                self.in_order = true;
-                Came::End
+                self.is_graceful = true;
+                H2Event::Closed
             }
         })
     }
 
     /// Wakes the outbound waiters, and credits the flood detector for sent frames and finished calls.
-    //RENAME account record_progress
-    fn account(&mut self) {
-        let frames = self.shared.memory.settle_outbound();
-        let finished = self.shared.answered.take();
+    fn record_progress(&mut self) {
+        let frames = self.shared.memory.flush_wakeups();
+        let finished = self.shared.finished_calls.take();
         if frames > 0 {
             self.last_written = self.shared.now.get();
         }
         if frames > 0 || finished > 0 {
-            self.wire.with_meter(|detector| {
-                detector.sent(frames);
-                detector.answered(finished);
+            self.socket.with_flood_detector(|detector| {
+                detector.credit_sent_frames(frames);
+                detector.credit_finished_calls(finished);
             });
         }
     }
 
     /// Sends GOAWAY when the server drains or closes. Returns `Ready` if the connection must be dropped.
-    //RENAME obey poll_lifecycle
-    fn obey(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_lifecycle(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let phase = self.shared.core.lifecycle.phase();
         match &mut self.phase {
             Phase::Open(h2) if phase == ServerPhase::Draining && !self.is_draining => {
@@ -295,7 +276,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 h2.abrupt_shutdown(Reason::NO_ERROR);
                 // Send the GOAWAY as far as the socket allows. The connection closes regardless.
                 let _ = h2.poll_closed(cx);
-                let _ = self.wire.flush(cx);
+                let _ = self.socket.flush(cx);
                 Poll::Ready(())
             }
             Phase::Handshake(_) if phase == ServerPhase::Closing => Poll::Ready(()),
@@ -304,8 +285,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Handles floods and expired timeouts, and sets the timer. Returns `Ready` if the connection must be dropped.
-    //RENAME watch poll_timeouts
-    fn watch(&mut self, now: Instant, activity: Activity, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_timeouts(&mut self, now: Instant, activity: Activity, cx: &mut Context<'_>) -> Poll<()> {
         if activity.has_read {
             self.last_read = now;
             self.ping_sent = None;
@@ -317,15 +297,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         self.had_output = has_output;
         self.has_settings |= activity.has_settings;
-        if activity.flood.is_some() && self.farewell.is_none() {
+        if activity.flood.is_some() && self.goaway_sent.is_none() {
             add(&self.shared.metrics().floods_total, 1);
-            self.say_goodbye(now);
+            self.abort_for_flood(now);
         }
         loop {
-            let next = self.next_look(activity);
+            let next = self.next_deadline(activity);
             match next {
                 Some(at) if at <= now => {
-                    if self.look(now, activity).is_ready() {
+                    if self.check_timeouts(now, activity).is_ready() {
                         add(&self.shared.metrics().stalled_total, 1);
                         return Poll::Ready(());
                     }
@@ -340,31 +320,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     /// Returns the earliest deadline of the connection and its calls.
-    //RENAME next_look next_deadline
-    fn next_look(&self, activity: Activity) -> Option<Instant> {
+    fn next_deadline(&self, activity: Activity) -> Option<Instant> {
         let config = self.shared.config();
         let handshake = (!self.has_settings).then(|| self.opened + config.handshake_timeout);
         let inside = activity.is_inside_frame.then(|| self.last_read + config.half_sent_timeout);
         let has_output = activity.has_unwritten || self.shared.memory.outbound_bytes() > 0;
         let output = has_output.then(|| self.last_written.max(self.opened) + config.stalled_write_timeout);
-        let goaway = self.farewell.map(|at| at + FAREWELL_TIME);
+        let goaway = self.goaway_sent.map(|at| at + GOAWAY_TIMEOUT);
         let ping = match (self.ping_sent, config.keepalive_interval) {
             (Some(sent), _) => Some(sent + config.keepalive_timeout),
             (None, Some(interval)) => Some(self.last_read + interval),
             (None, None) => None,
         };
-        [handshake, inside, output, goaway, ping, self.shared.next_look()].into_iter().flatten().min()
+        [handshake, inside, output, goaway, ping, self.shared.next_deadline()].into_iter().flatten().min()
     }
 
     /// Fails timed-out calls and sends a keepalive ping if one is due. Returns `Ready` if the connection timed out.
-    //RENAME look check_timeouts
-    fn look(&mut self, now: Instant, activity: Activity) -> Poll<()> {
+    fn check_timeouts(&mut self, now: Instant, activity: Activity) -> Poll<()> {
         let config = self.shared.config();
         let timed_out = (!self.has_settings && now >= self.opened + config.handshake_timeout)
             || (activity.is_inside_frame && now >= self.last_read + config.half_sent_timeout)
             || ((activity.has_unwritten || self.shared.memory.outbound_bytes() > 0)
                 && now >= self.last_written + config.stalled_write_timeout)
-            || self.farewell.is_some_and(|at| now >= at + FAREWELL_TIME)
+            || self.goaway_sent.is_some_and(|at| now >= at + GOAWAY_TIMEOUT)
             || self.ping_sent.is_some_and(|at| now >= at + config.keepalive_timeout);
         if timed_out {
             return Poll::Ready(());
@@ -382,10 +360,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 let _ = pings.send_ping(Ping::opaque());
             }
         }
-        self.shared.clear_looks();
-        self.calls.sweep(|call| call.look(now));
+        self.shared.clear_deadline();
+        self.calls.sweep(|call| call.check_timeouts(now));
         // The failed calls have responses to write.
-        self.hub.notify();
+        self.connection_waker.notify();
         Poll::Pending
     }
 
@@ -396,7 +374,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if !is_set {
             let mut timer = executor::sleep_until(at);
             if Pin::new(&mut timer).poll(cx).is_ready() {
-                self.hub.notify();
+                self.connection_waker.notify();
             }
             self.timer = Some(timer);
         }
@@ -408,25 +386,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    //RENAME say_goodbye abort_for_flood
-    fn say_goodbye(&mut self, now: Instant) {
-        self.farewell = Some(now);
+    fn abort_for_flood(&mut self, now: Instant) {
+        self.goaway_sent = Some(now);
         match &mut self.phase {
             Phase::Open(h2) => h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM),
             Phase::Handshake(_) => {}
         }
-        self.hub.notify();
+        self.connection_waker.notify();
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Future for Connection<S> {
-    type Output = Ended;
+    type Output = CloseReason;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Ended> {
-        self.hub.begin_pass(cx.waker());
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CloseReason> {
+        self.connection_waker.start_pass(cx.waker());
         let result = self.pass();
-        self.hub.end_pass();
-        result.map(|()| if self.in_order { Ended::InOrder } else { Ended::Broken })
+        self.connection_waker.finish_pass();
+        result.map(|()| if self.is_graceful { CloseReason::Graceful } else { CloseReason::Aborted })
     }
 }
 
@@ -443,9 +420,9 @@ fn builder(config: &ServerConfig, window_bytes: u32) -> h2::server::Builder {
         .max_concurrent_streams(config.streams_max)
         .max_frame_size(config.frame_bytes_max)
         .max_header_list_size(config.header_bytes_max)
-        .max_concurrent_reset_streams(RESETS_REMEMBERED)
-        .reset_stream_duration(RESETS_REMEMBERED_TIME)
-        .max_pending_accept_reset_streams(RESETS_UNSEEN_MAX)
+        .max_concurrent_reset_streams(LOCAL_RESETS_MAX)
+        .reset_stream_duration(LOCAL_RESET_RETENTION)
+        .max_pending_accept_reset_streams(UNACCEPTED_RESETS_MAX)
         .max_local_error_reset_streams(Some(STREAM_ERRORS_MAX));
     if window_bytes > 0 {
         builder.initial_connection_window_size(window_bytes);

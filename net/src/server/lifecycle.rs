@@ -22,13 +22,12 @@ pub(crate) struct Lifecycle {
     phase: Cell<Phase>,
     changed: Notify,
     open: Cell<u64>,
-    //RENAME ended idle
-    ended: Notify,
+    idle: Notify,
 }
 
 impl Default for Lifecycle {
     fn default() -> Lifecycle {
-        Lifecycle { phase: Cell::new(Phase::Serving), changed: Notify::new(), open: Cell::new(0), ended: Notify::new() }
+        Lifecycle { phase: Cell::new(Phase::Serving), changed: Notify::new(), open: Cell::new(0), idle: Notify::new() }
     }
 }
 
@@ -45,8 +44,7 @@ impl Lifecycle {
         }
     }
 
-    //RENAME until wait_for
-    async fn until(&self, phase: Phase) {
+    async fn wait_for(&self, phase: Phase) {
         while self.phase.get() < phase {
             self.changed.notified().await;
         }
@@ -54,10 +52,9 @@ impl Lifecycle {
 
     /// Runs `work`, or returns `None` if `phase` is reached first. Each poll scans all waiters, so this is unsuitable
     /// for a future that is polled often.
-    //RENAME unless run_until
-    pub(crate) async fn unless<T>(&self, phase: Phase, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn run_until<T>(&self, phase: Phase, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
-        let mut reached = pin!(self.until(phase));
+        let mut reached = pin!(self.wait_for(phase));
         poll_fn(|cx| {
             if let Poll::Ready(done) = work.as_mut().poll(cx) {
                 return Poll::Ready(Some(done));
@@ -73,32 +70,29 @@ impl Lifecycle {
     }
 
     /// Waits until no connection is open.
-    //RENAME until_idle wait_idle
-    pub(crate) async fn until_idle(&self) {
+    pub(crate) async fn wait_idle(&self) {
         while self.open.get() > 0 {
-            self.ended.notified().await;
+            self.idle.notified().await;
         }
     }
 }
 
 /// Counts a connection as open until it is dropped.
-//RENAME Open LifecycleGuard
-pub(crate) struct Open(Rc<Lifecycle>);
+pub(crate) struct LifecycleGuard(Rc<Lifecycle>);
 
-impl Open {
-    //RENAME begin new
-    pub(crate) fn begin(lifecycle: &Rc<Lifecycle>) -> Open {
+impl LifecycleGuard {
+    pub(crate) fn new(lifecycle: &Rc<Lifecycle>) -> LifecycleGuard {
         lifecycle.open.set(lifecycle.open.get() + 1);
-        Open(Rc::clone(lifecycle))
+        LifecycleGuard(Rc::clone(lifecycle))
     }
 }
 
-impl Drop for Open {
+impl Drop for LifecycleGuard {
     fn drop(&mut self) {
         let left = self.0.open.get() - 1;
         self.0.open.set(left);
         if left == 0 {
-            self.0.ended.notify();
+            self.0.idle.notify();
         }
     }
 }

@@ -16,14 +16,14 @@ mod writer;
 pub use router::Router;
 pub(crate) use shared::CoreShared;
 
-use crate::acceptor::{ConnectionGuard, Placed};
+use crate::acceptor::{ConnectionGuard, PlacedConnection};
 use crate::config::ServerConfig;
 use crate::http1::HttpHandler;
 use crate::memory::CoreMemory;
 use crate::metrics::{NetMetrics, add, sub};
 use executor::io::{AsyncRead, AsyncWrite};
 use executor::net::TcpStream;
-use lifecycle::{Lifecycle, Open, Phase};
+use lifecycle::{Lifecycle, LifecycleGuard, Phase};
 use refusal_log::RefusalLog;
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -56,7 +56,7 @@ impl Server {
                 refusals: Cell::new(0),
                 refusal_log: RefusalLog::default(),
                 lifecycle: Rc::default(),
-                hubs: RefCell::default(),
+                connection_wakers: RefCell::default(),
             }),
             http,
         }
@@ -68,7 +68,7 @@ impl Server {
     }
 
     /// Serves a connection that an [`Acceptor`](crate::Acceptor) has placed on this core.
-    pub async fn serve_placed(&self, placed: Placed) {
+    pub async fn serve_placed(&self, placed: PlacedConnection) {
         // An error means that the client has disconnected.
         if let Ok(stream) = TcpStream::from_handoff(placed.stream) {
             self.serve_tcp(stream, Some(placed.guard)).await;
@@ -103,11 +103,11 @@ impl Server {
         self.drain();
         let lifecycle = &self.shared.lifecycle;
         // A timeout shows in the number of open connections.
-        let _ = executor::timeout(limit, lifecycle.until_idle()).await;
+        let _ = executor::timeout(limit, lifecycle.wait_idle()).await;
         let left = lifecycle.open();
         self.shared.advance(Phase::Closing);
         // The connections close the next time their tasks are polled.
-        lifecycle.until_idle().await;
+        lifecycle.wait_idle().await;
         left
     }
 
@@ -118,14 +118,13 @@ impl Server {
 }
 
 /// Counts a connection as open until it is dropped.
-struct OpenConnection(Rc<NetMetrics>, #[allow(dead_code, reason = "kept for its drop")] Open);
+struct OpenConnection(Rc<NetMetrics>, #[allow(dead_code, reason = "kept for its drop")] LifecycleGuard);
 
 impl OpenConnection {
-    //RENAME begin new
-    fn begin(metrics: &Rc<NetMetrics>, lifecycle: &Rc<Lifecycle>) -> OpenConnection {
+    fn new(metrics: &Rc<NetMetrics>, lifecycle: &Rc<Lifecycle>) -> OpenConnection {
         add(&metrics.connections_total, 1);
         add(&metrics.connections, 1);
-        OpenConnection(Rc::clone(metrics), Open::begin(lifecycle))
+        OpenConnection(Rc::clone(metrics), LifecycleGuard::new(lifecycle))
     }
 }
 

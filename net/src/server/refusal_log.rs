@@ -7,8 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 /// Minimum time between log lines, so that repeated connection attempts cannot fill the disk.
-//RENAME LINE_INTERVAL LOG_INTERVAL
-const LINE_INTERVAL: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The rate limiter for one core's log of refused connections.
 #[derive(Default)]
@@ -16,14 +15,12 @@ pub(crate) struct RefusalLog {
     /// When the next line may be written.
     next: Cell<Instant>,
     /// Refusals since the last line.
-    //RENAME untold suppressed
-    untold: Cell<u64>,
+    suppressed: Cell<u64>,
 }
 
 impl RefusalLog {
     /// Logs the peer and the reason, unless a line was logged within the last second.
-    //RENAME say log
-    pub(crate) fn say(&self, peer: Option<SocketAddr>, reason: &dyn Display) {
+    pub(crate) fn log(&self, peer: Option<SocketAddr>, reason: &dyn Display) {
         let Some(suppressed) = self.admit(executor::now()) else {
             return;
         };
@@ -36,11 +33,11 @@ impl RefusalLog {
     /// Returns the number of suppressed refusals if a line may be logged at `now`.
     fn admit(&self, now: Instant) -> Option<u64> {
         if now < self.next.get() {
-            self.untold.set(self.untold.get() + 1);
+            self.suppressed.set(self.suppressed.get() + 1);
             return None;
         }
-        self.next.set(now + LINE_INTERVAL);
-        Some(self.untold.take())
+        self.next.set(now + LOG_INTERVAL);
+        Some(self.suppressed.take())
     }
 }
 

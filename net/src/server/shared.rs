@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 
 use super::lifecycle::{Lifecycle, Phase};
 use super::refusal_log::RefusalLog;
-use super::waker::Hub;
+use super::waker::ConnectionWaker;
 
 /// State shared by the connections of a server.
 pub(crate) struct CoreShared {
@@ -24,8 +24,7 @@ pub(crate) struct CoreShared {
     pub(crate) refusals: Cell<u64>,
     pub(crate) refusal_log: RefusalLog,
     pub(crate) lifecycle: Rc<Lifecycle>,
-    //RENAME hubs connection_wakers
-    pub(crate) hubs: RefCell<Vec<Weak<Hub>>>,
+    pub(crate) connection_wakers: RefCell<Vec<Weak<ConnectionWaker>>>,
 }
 
 impl CoreShared {
@@ -42,7 +41,7 @@ impl CoreShared {
 
     /// Wakes every HTTP/2 connection.
     fn notify_all(&self) {
-        self.hubs.borrow_mut().retain(|waker| match waker.upgrade() {
+        self.connection_wakers.borrow_mut().retain(|waker| match waker.upgrade() {
             Some(waker) => {
                 waker.notify();
                 true
@@ -52,8 +51,8 @@ impl CoreShared {
     }
 
     /// Registers a new connection's waker. Prunes closed connections when the list is full.
-    pub(crate) fn register(&self, waker: &Arc<Hub>) {
-        let mut wakers = self.hubs.borrow_mut();
+    pub(crate) fn register(&self, waker: &Arc<ConnectionWaker>) {
+        let mut wakers = self.connection_wakers.borrow_mut();
         if wakers.len() == wakers.capacity() {
             wakers.retain(|waker| waker.strong_count() > 0);
         }
@@ -69,11 +68,9 @@ pub(crate) struct ConnectionShared {
     /// The start time of the current pass.
     pub(crate) now: Cell<Instant>,
     /// The earliest deadline among the calls.
-    //RENAME next_look next_deadline
-    next_look: Cell<Option<Instant>>,
+    next_deadline: Cell<Option<Instant>>,
     /// Calls finished since the connection last took this count.
-    //RENAME answered finished_calls
-    pub(crate) answered: Cell<u64>,
+    pub(crate) finished_calls: Cell<u64>,
 }
 
 impl ConnectionShared {
@@ -83,8 +80,8 @@ impl ConnectionShared {
             memory,
             peer,
             now: Cell::new(executor::now()),
-            next_look: Cell::new(None),
-            answered: Cell::new(0),
+            next_deadline: Cell::new(None),
+            finished_calls: Cell::new(0),
         })
     }
 
@@ -97,20 +94,17 @@ impl ConnectionShared {
     }
 
     /// Requests a timeout check at or before `at`.
-    //RENAME look_at schedule_check
-    pub(crate) fn look_at(&self, at: Instant) {
-        let next = self.next_look.get();
-        self.next_look.set(Some(next.map_or(at, |next| next.min(at))));
+    pub(crate) fn schedule_check(&self, at: Instant) {
+        let next = self.next_deadline.get();
+        self.next_deadline.set(Some(next.map_or(at, |next| next.min(at))));
     }
 
-    //RENAME next_look next_deadline
-    pub(crate) fn next_look(&self) -> Option<Instant> {
-        self.next_look.get()
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.next_deadline.get()
     }
 
-    //RENAME clear_looks clear_deadline
-    pub(crate) fn clear_looks(&self) {
-        self.next_look.set(None);
+    pub(crate) fn clear_deadline(&self) {
+        self.next_deadline.set(None);
     }
 }
 
@@ -119,8 +113,7 @@ pub(crate) struct OpenCall(Rc<CoreShared>);
 
 impl OpenCall {
     /// Returns `None` if the core is at `calls_max`.
-    //RENAME begin try_new
-    pub(crate) fn begin(core: &Rc<CoreShared>) -> Option<OpenCall> {
+    pub(crate) fn try_new(core: &Rc<CoreShared>) -> Option<OpenCall> {
         if core.metrics.streams.get() >= core.config.calls_max {
             return None;
         }

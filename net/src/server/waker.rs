@@ -11,32 +11,28 @@ use std::task::{Wake, Waker};
 
 /// The wakeup state of a connection. Its wakers may be used from any thread.
 #[derive(Default)]
-//RENAME Hub ConnectionWaker
-pub(crate) struct Hub {
+pub(crate) struct ConnectionWaker {
     task: Mutex<Option<Waker>>,
     ready: Mutex<VecDeque<u32>>,
-    //RENAME is_passing in_pass
-    is_passing: AtomicBool,
+    in_pass: AtomicBool,
     is_woken: AtomicBool,
 }
 
-impl Hub {
+impl ConnectionWaker {
     /// Starts a pass of the task that `waker` wakes.
-    //RENAME begin_pass start_pass
-    pub(crate) fn begin_pass(&self, waker: &Waker) {
+    pub(crate) fn start_pass(&self, waker: &Waker) {
         let mut task = lock(&self.task);
         match &mut *task {
             Some(old) => old.clone_from(waker),
             None => *task = Some(waker.clone()),
         }
-        self.is_passing.store(true, Ordering::SeqCst);
+        self.in_pass.store(true, Ordering::SeqCst);
         self.is_woken.store(false, Ordering::SeqCst);
     }
 
     /// Finishes a pass. Reschedules the task if a wakeup arrived too late for the pass.
-    //RENAME end_pass finish_pass
-    pub(crate) fn end_pass(&self) {
-        self.is_passing.store(false, Ordering::SeqCst);
+    pub(crate) fn finish_pass(&self) {
+        self.in_pass.store(false, Ordering::SeqCst);
         if self.is_woken.load(Ordering::SeqCst) {
             self.wake_task();
         }
@@ -58,7 +54,7 @@ impl Hub {
 
     /// Schedules the task, or makes the running pass continue.
     pub(crate) fn notify(&self) {
-        if !self.is_woken.swap(true, Ordering::SeqCst) && !self.is_passing.load(Ordering::SeqCst) {
+        if !self.is_woken.swap(true, Ordering::SeqCst) && !self.in_pass.load(Ordering::SeqCst) {
             self.wake_task();
         }
     }
@@ -71,7 +67,7 @@ impl Hub {
 }
 
 /// Wakes the connection itself. h2, the socket and the timer use this waker.
-impl Wake for Hub {
+impl Wake for ConnectionWaker {
     fn wake(self: Arc<Self>) {
         self.notify();
     }
@@ -83,27 +79,25 @@ impl Wake for Hub {
 
 /// Wakes the call in one slot.
 pub(crate) struct SlotWaker {
-    //RENAME hub connection
-    hub: Arc<Hub>,
+    connection: Arc<ConnectionWaker>,
     slot: u32,
     is_ready: AtomicBool,
 }
 
 impl SlotWaker {
-    pub(crate) fn new(connection: &Arc<Hub>, slot: u32) -> Arc<SlotWaker> {
-        Arc::new(SlotWaker { hub: Arc::clone(connection), slot, is_ready: AtomicBool::new(false) })
+    pub(crate) fn new(connection: &Arc<ConnectionWaker>, slot: u32) -> Arc<SlotWaker> {
+        Arc::new(SlotWaker { connection: Arc::clone(connection), slot, is_ready: AtomicBool::new(false) })
     }
 
     /// Must be called before the call is polled, so that a later wakeup queues the slot again.
-    //RENAME begin_poll rearm
-    pub(crate) fn begin_poll(&self) {
+    pub(crate) fn rearm(&self) {
         self.is_ready.store(false, Ordering::SeqCst);
     }
 
     fn notify(&self) {
         if !self.is_ready.swap(true, Ordering::SeqCst) {
-            lock(&self.hub.ready).push_back(self.slot);
-            self.hub.notify();
+            lock(&self.connection.ready).push_back(self.slot);
+            self.connection.notify();
         }
     }
 }
@@ -138,14 +132,14 @@ mod tests {
 
     #[test]
     fn a_wakeup_schedules_the_task_only_outside_a_pass() {
-        let (connection, counter) = (Arc::new(Hub::default()), Arc::new(Counter::default()));
+        let (connection, counter) = (Arc::new(ConnectionWaker::default()), Arc::new(Counter::default()));
         let task = Waker::from(Arc::clone(&counter));
-        connection.begin_pass(&task);
+        connection.start_pass(&task);
         connection.notify();
         assert_eq!(counter.0.load(Ordering::SeqCst), 0);
         assert!(connection.take_woken());
         assert!(!connection.take_woken());
-        connection.end_pass();
+        connection.finish_pass();
         assert_eq!(counter.0.load(Ordering::SeqCst), 0);
         connection.notify();
         connection.notify();
@@ -154,23 +148,23 @@ mod tests {
 
     #[test]
     fn a_late_wakeup_schedules_another_pass() {
-        let (connection, counter) = (Arc::new(Hub::default()), Arc::new(Counter::default()));
-        connection.begin_pass(&Waker::from(Arc::clone(&counter)));
+        let (connection, counter) = (Arc::new(ConnectionWaker::default()), Arc::new(Counter::default()));
+        connection.start_pass(&Waker::from(Arc::clone(&counter)));
         assert!(!connection.take_woken());
         connection.notify();
-        connection.end_pass();
+        connection.finish_pass();
         assert_eq!(counter.0.load(Ordering::SeqCst), 1);
     }
 
     #[test]
     fn a_slot_is_queued_once_until_it_is_polled() {
-        let connection = Arc::new(Hub::default());
+        let connection = Arc::new(ConnectionWaker::default());
         let slot = SlotWaker::new(&connection, 7);
         let waker = Waker::from(Arc::clone(&slot));
         waker.wake_by_ref();
         waker.wake_by_ref();
         assert_eq!((connection.pop_ready(), connection.pop_ready()), (Some(7), None));
-        slot.begin_poll();
+        slot.rearm();
         waker.wake();
         assert_eq!(connection.pop_ready(), Some(7));
     }

@@ -21,13 +21,11 @@ const SENT_BYTES_MAX: usize = (1 << 31) - 64;
 
 /// Compressing a larger message would block the core. A larger unary response is compressed on the blocking pool, and a
 /// larger stream message is sent uncompressed.
-//RENAME DEFLATE_HERE_BYTES_MAX INLINE_DEFLATE_BYTES_MAX
-const DEFLATE_HERE_BYTES_MAX: usize = 16 << 10;
+const INLINE_DEFLATE_BYTES_MAX: usize = 16 << 10;
 
 enum Stage {
     /// Nothing was sent.
-    //RENAME Begun Initial
-    Begun(SendResponse<OutMessage>),
+    Initial(SendResponse<OutMessage>),
     /// Headers were sent.
     Open(SendStream<OutMessage>),
     /// The trailers were sent, or the stream was reset.
@@ -46,7 +44,7 @@ impl Writer {
     /// `accepts_gzip` is whether the client can read compressed responses.
     pub(crate) fn new(respond: SendResponse<OutMessage>, accepts_gzip: bool, shared: &Rc<ConnectionShared>) -> Writer {
         Writer {
-            stage: RefCell::new(Stage::Begun(respond)),
+            stage: RefCell::new(Stage::Initial(respond)),
             pending: OnceCell::new(),
             gzip: accepts_gzip && shared.config().gzip,
             shared: Rc::clone(shared),
@@ -54,10 +52,9 @@ impl Writer {
     }
 
     /// Sends the response headers, unless they were already sent.
-    //RENAME open send_headers
-    pub(crate) fn open(&self) {
+    pub(crate) fn send_headers(&self) {
         let mut stage = self.stage.borrow_mut();
-        if let Stage::Begun(respond) = &mut *stage {
+        if let Stage::Initial(respond) = &mut *stage {
             let mut headers = HeaderMap::with_capacity(2);
             headers.insert(http::header::CONTENT_TYPE, CONTENT_TYPE_GRPC);
             if self.gzip {
@@ -71,9 +68,8 @@ impl Writer {
     }
 
     /// Returns whether `message` should be compressed on the blocking pool.
-    //RENAME wants_helper needs_blocking_compression
-    pub(crate) fn wants_helper(&self, message: &Bytes) -> bool {
-        self.gzip && message.len() > DEFLATE_HERE_BYTES_MAX
+    pub(crate) fn needs_blocking_compression(&self, message: &Bytes) -> bool {
+        self.gzip && message.len() > INLINE_DEFLATE_BYTES_MAX
     }
 
     /// Sends one message, compressed inline if worthwhile. `charge_stream` charges it to the stream's outbound quota.
@@ -81,10 +77,10 @@ impl Writer {
     /// # Errors
     /// Returns CANCELLED if the stream is closed, and RESOURCE_EXHAUSTED if the message is too large for HTTP/2.
     pub(crate) fn send(&self, message: Bytes, charge_stream: bool) -> Result<(), Status> {
-        if self.gzip && (COMPRESS_BYTES_MIN..=DEFLATE_HERE_BYTES_MAX).contains(&message.len()) {
-            self.send_as(deflate(&message), true, charge_stream)
+        if self.gzip && (COMPRESS_BYTES_MIN..=INLINE_DEFLATE_BYTES_MAX).contains(&message.len()) {
+            self.send_encoded(deflate(&message), true, charge_stream)
         } else {
-            self.send_as(message, false, charge_stream)
+            self.send_encoded(message, false, charge_stream)
         }
     }
 
@@ -92,12 +88,11 @@ impl Writer {
     ///
     /// # Errors
     /// Same as [`Writer::send`].
-    //RENAME send_as send_encoded
-    pub(crate) fn send_as(&self, message: Bytes, is_compressed: bool, charge_stream: bool) -> Result<(), Status> {
+    pub(crate) fn send_encoded(&self, message: Bytes, is_compressed: bool, charge_stream: bool) -> Result<(), Status> {
         if message.len() > SENT_BYTES_MAX {
             return Err(Status::resource_exhausted(format!("a response of {} bytes is too large", message.len())));
         }
-        self.open();
+        self.send_headers();
         let mut stage = self.stage.borrow_mut();
         let Stage::Open(send) = &mut *stage else {
             return Err(Status::cancelled("the call has finished"));
@@ -118,7 +113,7 @@ impl Writer {
             (Stage::Closed, _) => return,
             (Stage::Open(mut send), Ok(())) => drop(send.send_trailers(status::ok_trailers())),
             (Stage::Open(mut send), Err(status)) => drop(send.send_trailers(status::trailers(status))),
-            (Stage::Begun(mut respond), result) => {
+            (Stage::Initial(mut respond), result) => {
                 let ok = Status::new(Code::Ok, "");
                 let mut headers = status::trailers_only(result.as_ref().err().unwrap_or(&ok));
                 if result.as_ref().is_err_and(|status| status.code == Code::Unimplemented) {
@@ -127,19 +122,18 @@ impl Writer {
                 drop(respond.send_response(response(StatusCode::OK, headers), true));
             }
         }
-        self.shared.memory.stir();
-        add(&self.shared.answered, 1);
+        self.shared.memory.schedule_wakeup();
+        add(&self.shared.finished_calls, 1);
         if result.is_err() {
             add(&metrics.errors_total, 1);
         }
     }
 
     /// Returns `Ready` once the client has reset the stream or the connection has closed.
-    //RENAME poll_gone poll_reset
-    pub(crate) fn poll_gone(&self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_reset(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut stage = self.stage.borrow_mut();
         let reset = match &mut *stage {
-            Stage::Begun(respond) => respond.poll_reset(cx),
+            Stage::Initial(respond) => respond.poll_reset(cx),
             Stage::Open(send) => send.poll_reset(cx),
             Stage::Closed => return Poll::Ready(()),
         };
@@ -154,8 +148,8 @@ impl RawOutbound for Writer {
         }
         let pending = self.pending.get().map_or(0, |pending| pending.get());
         let is_full = pending >= self.shared.config().stream_outbound_bytes;
-        if is_full || !self.shared.memory.has_outbound_room() {
-            self.shared.memory.wait_for_outbound_room(cx.waker());
+        if is_full || !self.shared.memory.has_outbound_quota() {
+            self.shared.memory.wait_for_outbound_quota(cx.waker());
             return Poll::Pending;
         }
         Poll::Ready(match message.take() {

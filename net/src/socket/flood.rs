@@ -26,25 +26,22 @@ pub(crate) enum Flood {
 
 /// A token bucket that refills at `burst / 4` per second.
 #[derive(Debug)]
-//RENAME Purse Budget
-struct Purse {
+struct Budget {
     left: i64,
     burst: i64,
     /// Fractional credit from elapsed time, in 1/4000 units.
-    //RENAME earning fraction
-    earning: i64,
+    fraction: i64,
 }
 
-impl Purse {
-    fn new(burst: u32) -> Purse {
-        Purse { left: i64::from(burst), burst: i64::from(burst), earning: 0 }
+impl Budget {
+    fn new(burst: u32) -> Budget {
+        Budget { left: i64::from(burst), burst: i64::from(burst), fraction: 0 }
     }
 
-    //RENAME elapsed refill
-    fn elapsed(&mut self, millis: i64) {
-        self.earning += millis * self.burst;
-        self.earn(self.earning / 4000);
-        self.earning %= 4000;
+    fn refill(&mut self, millis: i64) {
+        self.fraction += millis * self.burst;
+        self.earn(self.fraction / 4000);
+        self.fraction %= 4000;
     }
 
     fn earn(&mut self, amount: i64) {
@@ -59,34 +56,31 @@ impl Purse {
 
 /// Tracks the frames that a client sends on one connection.
 #[derive(Debug)]
-//RENAME Meter FloodDetector
-pub(crate) struct Meter {
+pub(crate) struct FloodDetector {
     preface_left: usize,
     head: [u8; HEAD_BYTES],
     head_len: usize,
     payload_left: usize,
     in_header_block: bool,
     settings_seen: bool,
-    control: Purse,
-    resets: Purse,
-    //RENAME unearned uncredited_time
-    unearned: Duration,
+    control: Budget,
+    resets: Budget,
+    uncredited_time: Duration,
 }
 
-impl Meter {
+impl FloodDetector {
     /// Creates a detector that expects the client preface first.
-    //RENAME of_client new
-    pub(crate) fn of_client(control_burst: u32, resets_burst: u32) -> Meter {
-        Meter {
+    pub(crate) fn new(control_burst: u32, resets_burst: u32) -> FloodDetector {
+        FloodDetector {
             preface_left: PREFACE_BYTES,
             head: [0; HEAD_BYTES],
             head_len: 0,
             payload_left: 0,
             in_header_block: false,
             settings_seen: false,
-            control: Purse::new(control_burst),
-            resets: Purse::new(resets_burst),
-            unearned: Duration::ZERO,
+            control: Budget::new(control_burst),
+            resets: Budget::new(resets_burst),
+            uncredited_time: Duration::ZERO,
         }
     }
 
@@ -94,8 +88,7 @@ impl Meter {
     ///
     /// # Errors
     /// Returns a [`Flood`] once a budget is exhausted. The detector must not be used afterwards.
-    //RENAME follow inspect
-    pub(crate) fn follow(&mut self, mut bytes: &[u8]) -> Result<(), Flood> {
+    pub(crate) fn inspect(&mut self, mut bytes: &[u8]) -> Result<(), Flood> {
         let skip = self.preface_left.min(bytes.len());
         self.preface_left -= skip;
         bytes = &bytes[skip..];
@@ -109,15 +102,14 @@ impl Meter {
             bytes = &bytes[take..];
             if self.head_len == HEAD_BYTES {
                 self.head_len = 0;
-                self.frame()?;
+                self.inspect_header()?;
             }
         }
         Ok(())
     }
 
     /// Returns whether a frame, a header block or the preface is incomplete.
-    //RENAME is_inside is_inside_frame
-    pub(crate) fn is_inside(&self) -> bool {
+    pub(crate) fn is_inside_frame(&self) -> bool {
         self.head_len > 0 || self.payload_left > 0 || self.in_header_block || self.preface_left > 0
     }
 
@@ -127,32 +119,28 @@ impl Meter {
     }
 
     /// Credits data frames sent to the client.
-    //RENAME sent credit_sent_frames
-    pub(crate) fn sent(&mut self, frames: u64) {
+    pub(crate) fn credit_sent_frames(&mut self, frames: u64) {
         self.control.earn(EARNED_PER_FRAME.saturating_mul(frames.min(1 << 32) as i64));
     }
 
     /// Credits finished calls.
-    //RENAME answered credit_finished_calls
-    pub(crate) fn answered(&mut self, calls: u64) {
+    pub(crate) fn credit_finished_calls(&mut self, calls: u64) {
         self.resets.earn(calls.min(1 << 32) as i64);
     }
 
     /// Credits elapsed time.
-    //RENAME elapsed credit_time
-    pub(crate) fn elapsed(&mut self, time: Duration) {
+    pub(crate) fn credit_time(&mut self, time: Duration) {
         // A budget refills completely in four seconds. Fractions of a millisecond carry over.
-        self.unearned += time.min(Duration::from_secs(4));
-        let millis = self.unearned.as_millis() as i64;
+        self.uncredited_time += time.min(Duration::from_secs(4));
+        let millis = self.uncredited_time.as_millis() as i64;
         if millis > 0 {
-            self.unearned -= Duration::from_millis(millis as u64);
-            self.control.elapsed(millis);
-            self.resets.elapsed(millis);
+            self.uncredited_time -= Duration::from_millis(millis as u64);
+            self.control.refill(millis);
+            self.resets.refill(millis);
         }
     }
 
-    //RENAME frame inspect_header
-    fn frame(&mut self) -> Result<(), Flood> {
+    fn inspect_header(&mut self) -> Result<(), Flood> {
         const DATA: u8 = 0;
         const HEADERS: u8 = 1;
         const RST_STREAM: u8 = 3;
@@ -205,10 +193,9 @@ mod tests {
         out
     }
 
-    //RENAME meter new_detector
-    fn meter(control: u32, resets: u32) -> Meter {
-        let mut detector = Meter::of_client(control, resets);
-        detector.follow(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("no frame yet");
+    fn new_detector(control: u32, resets: u32) -> FloodDetector {
+        let mut detector = FloodDetector::new(control, resets);
+        detector.inspect(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").expect("no frame yet");
         detector
     }
 
@@ -220,73 +207,73 @@ mod tests {
             bytes.extend(frame(0xEE, 0, 3));
         }
         for step in 1..bytes.len() {
-            let mut detector = Meter::of_client(20, 1);
+            let mut detector = FloodDetector::new(20, 1);
             let mut at_boundaries = 0;
             for chunk in bytes.chunks(step) {
-                assert_eq!(detector.follow(chunk), Ok(()), "in steps of {step}");
-                at_boundaries += usize::from(!detector.is_inside());
+                assert_eq!(detector.inspect(chunk), Ok(()), "in steps of {step}");
+                at_boundaries += usize::from(!detector.is_inside_frame());
             }
             assert!(at_boundaries > 0);
-            assert_eq!(detector.follow(&frame(6, 0, 8)), Err(Flood::Control), "in steps of {step}");
+            assert_eq!(detector.inspect(&frame(6, 0, 8)), Err(Flood::Control), "in steps of {step}");
         }
     }
 
     #[test]
     fn requests_responses_and_time_earn_credit_for_pings() {
-        let mut detector = meter(100, 10);
+        let mut detector = new_detector(100, 10);
         for _ in 0..1000 {
-            detector.follow(&frame(1, 4, 20)).expect("a request");
+            detector.inspect(&frame(1, 4, 20)).expect("a request");
             for _ in 0..8 {
-                detector.follow(&frame(6, 0, 8)).expect("paid by the request");
+                detector.inspect(&frame(6, 0, 8)).expect("paid by the request");
             }
         }
         for _ in 0..1000 {
-            detector.sent(1);
-            detector.follow(&frame(6, 0, 8)).expect("paid by the response");
+            detector.credit_sent_frames(1);
+            detector.inspect(&frame(6, 0, 8)).expect("paid by the response");
         }
         for _ in 0..1000 {
-            detector.elapsed(Duration::from_millis(40));
-            detector.follow(&frame(6, 0, 8)).expect("paid by time");
+            detector.credit_time(Duration::from_millis(40));
+            detector.inspect(&frame(6, 0, 8)).expect("paid by time");
         }
     }
 
     #[test]
     fn floods_of_each_frame_type_are_detected() {
         for (kind, flags, payload) in [(6, 0, 8), (4, 0, 6), (2, 0, 5), (8, 0, 4), (9, 0, 0), (0, 0, 0), (77, 0, 0)] {
-            let mut detector = meter(50, 50);
-            let taken = (0..1000).take_while(|_| detector.follow(&frame(kind, flags, payload)).is_ok()).count();
+            let mut detector = new_detector(50, 50);
+            let taken = (0..1000).take_while(|_| detector.inspect(&frame(kind, flags, payload)).is_ok()).count();
             assert_eq!(taken, 50, "kind {kind}");
         }
     }
 
     #[test]
     fn finished_calls_but_not_requests_earn_credit_for_resets() {
-        let mut detector = meter(50, 50);
+        let mut detector = new_detector(50, 50);
         for _ in 0..50 {
-            detector.follow(&frame(1, 4, 20)).expect("a request");
-            detector.follow(&frame(3, 0, 4)).expect("within the budget");
+            detector.inspect(&frame(1, 4, 20)).expect("a request");
+            detector.inspect(&frame(3, 0, 4)).expect("within the budget");
         }
         for _ in 0..1000 {
-            detector.answered(1);
+            detector.credit_finished_calls(1);
         }
         for _ in 0..50 {
-            detector.follow(&frame(1, 4, 20)).expect("a request");
-            detector.follow(&frame(3, 0, 4)).expect("the budget has refilled");
+            detector.inspect(&frame(1, 4, 20)).expect("a request");
+            detector.inspect(&frame(3, 0, 4)).expect("the budget has refilled");
         }
-        detector.follow(&frame(1, 4, 20)).expect("a request");
-        assert_eq!(detector.follow(&frame(3, 0, 4)), Err(Flood::Resets));
+        detector.inspect(&frame(1, 4, 20)).expect("a request");
+        assert_eq!(detector.inspect(&frame(3, 0, 4)), Err(Flood::Resets));
     }
 
     #[test]
     fn a_header_block_is_open_until_its_last_continuation() {
-        let mut detector = meter(50, 50);
-        assert!(!detector.is_inside());
-        detector.follow(&frame(1, 0, 20)).expect("within limits");
-        assert!(detector.is_inside());
-        detector.follow(&frame(9, 4, 20)).expect("within limits");
-        assert!(!detector.is_inside());
+        let mut detector = new_detector(50, 50);
+        assert!(!detector.is_inside_frame());
+        detector.inspect(&frame(1, 0, 20)).expect("within limits");
+        assert!(detector.is_inside_frame());
+        detector.inspect(&frame(9, 4, 20)).expect("within limits");
+        assert!(!detector.is_inside_frame());
         assert!(!detector.has_settings());
-        detector.follow(&frame(4, 0, 0)).expect("within limits");
+        detector.inspect(&frame(4, 0, 0)).expect("within limits");
         assert!(detector.has_settings());
     }
 }

@@ -6,8 +6,8 @@
 mod flood;
 mod read_buffer;
 
-pub(crate) use flood::{Flood, Meter};
-pub(crate) use read_buffer::Filled;
+pub(crate) use flood::{Flood, FloodDetector};
+pub(crate) use read_buffer::ReadBuffer;
 
 use crate::metrics::{NetMetrics, add};
 use bytes::Bytes;
@@ -29,11 +29,9 @@ struct State<S> {
     io: S,
     /// Bytes that protocol detection read before h2 started.
     sniffed: Bytes,
-    //RENAME filled input
-    filled: Option<Filled>,
+    input: Option<ReadBuffer>,
     /// A read returned `Pending` in this pass.
-    //RENAME is_dry is_read_blocked
-    is_dry: bool,
+    is_read_blocked: bool,
     /// Once set, nothing more is read.
     flood: Option<Flood>,
     /// Bytes that this pass may still read.
@@ -41,8 +39,7 @@ struct State<S> {
     /// Another pass is needed: the read limit was reached, or buffer space was freed for a blocked h2.
     has_more: bool,
     /// One of h2's writes returned `Pending` on a full buffer.
-    //RENAME has_refused is_write_blocked
-    has_refused: bool,
+    is_write_blocked: bool,
     /// Bytes were read since the last call of `activity`.
     has_read: bool,
     out: Vec<u8>,
@@ -52,8 +49,7 @@ struct State<S> {
     /// Bytes were written since the last call of `activity`.
     has_written: bool,
     written_bytes: u64,
-    //RENAME meter flood_detector
-    meter: Option<Meter>,
+    flood_detector: Option<FloodDetector>,
     metrics: Rc<NetMetrics>,
 }
 
@@ -62,21 +58,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
         if !self.sniffed.is_empty() {
             let take = self.sniffed.len().min(out.remaining());
             let bytes = self.sniffed.split_to(take);
-            self.hand_on(&bytes, out);
+            self.deliver(&bytes, out);
             return if self.flood.is_some() { Poll::Pending } else { Poll::Ready(Ok(())) };
         }
-        if self.filled.is_none() {
-            if self.is_dry || self.flood.is_some() {
+        if self.input.is_none() {
+            if self.is_read_blocked || self.flood.is_some() {
                 return Poll::Pending;
             }
             if self.pass_left == 0 {
                 self.has_more = true;
                 return Poll::Pending;
             }
-            let mut input = Filled::empty();
+            let mut input = ReadBuffer::empty();
             match input.poll_fill(&mut self.io, cx) {
                 Poll::Pending => {
-                    self.is_dry = true;
+                    self.is_read_blocked = true;
                     return Poll::Pending;
                 }
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
@@ -88,23 +84,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
                     add(&self.metrics.received_bytes_total, read as u64);
                 }
             }
-            self.filled = Some(input);
+            self.input = Some(input);
         }
-        let mut input = self.filled.take().expect("set above");
-        let take = input.rest().len().min(out.remaining());
-        self.hand_on(&input.rest()[..take], out);
+        let mut input = self.input.take().expect("set above");
+        let take = input.unread().len().min(out.remaining());
+        self.deliver(&input.unread()[..take], out);
         input.advance(take);
-        if !input.rest().is_empty() {
-            self.filled = Some(input);
+        if !input.unread().is_empty() {
+            self.input = Some(input);
         }
         if self.flood.is_some() { Poll::Pending } else { Poll::Ready(Ok(())) }
     }
 
     /// Passes `bytes` to h2, unless they contain a flood.
-    //RENAME hand_on deliver
-    fn hand_on(&mut self, bytes: &[u8], out: &mut ReadBuf<'_>) {
-        if let Some(flood_detector) = &mut self.meter
-            && let Err(flood) = flood_detector.follow(bytes)
+    fn deliver(&mut self, bytes: &[u8], out: &mut ReadBuf<'_>) {
+        if let Some(flood_detector) = &mut self.flood_detector
+            && let Err(flood) = flood_detector.inspect(bytes)
         {
             self.flood = Some(flood);
             return;
@@ -140,9 +135,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
     }
 
     /// Returns the free space in the write buffer, or `Pending` if there is none.
-    //RENAME poll_room poll_free_space
-    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        if self.room() == 0
+    fn poll_free_space(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if self.free_space() == 0
             && let Poll::Ready(Err(error)) = self.poll_flush(cx)
         {
             return Poll::Ready(Err(error));
@@ -152,26 +146,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
             self.out.drain(..self.out_at);
             self.out_at = 0;
         }
-        if self.room() > 0 {
-            return Poll::Ready(Ok(self.room()));
+        if self.free_space() > 0 {
+            return Poll::Ready(Ok(self.free_space()));
         }
-        self.has_refused = true;
+        self.is_write_blocked = true;
         Poll::Pending
     }
 
-    //RENAME room free_space
-    fn room(&self) -> usize {
+    fn free_space(&self) -> usize {
         WRITE_BYTES_MAX.saturating_sub(self.out.len() - self.out_at)
     }
 }
 
 /// The side of the socket that h2 owns.
-//RENAME Wire BufferedSocket
-pub(crate) struct Wire<S>(Rc<RefCell<State<S>>>);
+pub(crate) struct BufferedSocket<S>(Rc<RefCell<State<S>>>);
 
 /// The side of the socket that the connection's task keeps.
-//RENAME WireHandle SocketHandle
-pub(crate) struct WireHandle<S>(Rc<RefCell<State<S>>>);
+pub(crate) struct SocketHandle<S>(Rc<RefCell<State<S>>>);
 
 /// The state of a socket, and its activity since the previous report.
 #[derive(Clone, Copy, Debug, Default)]
@@ -193,53 +184,51 @@ pub(crate) struct Activity {
 }
 
 /// Wraps `io` for h2. `sniffed` holds the bytes that were already read from it.
-//RENAME wire wrap_socket
-pub(crate) fn wire<S: AsyncRead + AsyncWrite + Unpin>(
+pub(crate) fn wrap_socket<S: AsyncRead + AsyncWrite + Unpin>(
     io: S,
     sniffed: Bytes,
-    flood_detector: Option<Meter>,
+    flood_detector: Option<FloodDetector>,
     metrics: Rc<NetMetrics>,
-) -> (Wire<S>, WireHandle<S>) {
+) -> (BufferedSocket<S>, SocketHandle<S>) {
     let state = Rc::new(RefCell::new(State {
         io,
         sniffed,
-        filled: None,
-        is_dry: false,
+        input: None,
+        is_read_blocked: false,
         flood: None,
         pass_left: PASS_READ_BYTES,
         has_more: false,
-        has_refused: false,
+        is_write_blocked: false,
         has_read: false,
         out: Vec::new(),
         out_at: 0,
         is_unflushed: false,
         has_written: false,
         written_bytes: 0,
-        meter: flood_detector,
+        flood_detector,
         metrics,
     }));
-    (Wire(Rc::clone(&state)), WireHandle(state))
+    (BufferedSocket(Rc::clone(&state)), SocketHandle(state))
 }
 
-impl<S> Clone for WireHandle<S> {
-    fn clone(&self) -> WireHandle<S> {
-        WireHandle(Rc::clone(&self.0))
+impl<S> Clone for SocketHandle<S> {
+    fn clone(&self) -> SocketHandle<S> {
+        SocketHandle(Rc::clone(&self.0))
     }
 }
 
-impl<S> WireHandle<S> {
+impl<S> SocketHandle<S> {
     /// Returns the underlying stream, if no other handle to it is left.
     pub(crate) fn into_io(self) -> Option<S> {
         Rc::try_unwrap(self.0).ok().map(|state| state.into_inner().io)
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> WireHandle<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> SocketHandle<S> {
     /// Starts a pass: reads are tried again, with a fresh read limit.
-    //RENAME begin_pass start_pass
-    pub(crate) fn begin_pass(&self) {
+    pub(crate) fn start_pass(&self) {
         let mut state = self.0.borrow_mut();
-        state.is_dry = false;
+        state.is_read_blocked = false;
         state.has_more = false;
         state.pass_left = PASS_READ_BYTES;
     }
@@ -248,9 +237,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WireHandle<S> {
     pub(crate) fn flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.borrow_mut();
         let flushed = state.poll_flush(cx);
-        if flushed.is_ready() && state.has_refused {
+        if flushed.is_ready() && state.is_write_blocked {
             // This write may have consumed the wakeup that h2 was waiting for.
-            state.has_refused = false;
+            state.is_write_blocked = false;
             state.has_more = true;
         }
         flushed
@@ -265,32 +254,31 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WireHandle<S> {
             has_written: std::mem::take(&mut state.has_written),
             written_bytes: state.written_bytes,
             has_more: state.has_more,
-            is_inside_frame: state.meter.as_ref().is_some_and(Meter::is_inside),
-            has_settings: state.meter.as_ref().is_some_and(Meter::has_settings),
+            is_inside_frame: state.flood_detector.as_ref().is_some_and(FloodDetector::is_inside_frame),
+            has_settings: state.flood_detector.as_ref().is_some_and(FloodDetector::has_settings),
             has_unwritten: state.out_at < state.out.len() || state.is_unflushed,
             flood: state.flood,
         }
     }
 
     /// Updates the flood detector, if there is one.
-    //RENAME with_meter with_flood_detector
-    pub(crate) fn with_meter(&self, change: impl FnOnce(&mut Meter)) {
-        if let Some(flood_detector) = &mut self.0.borrow_mut().meter {
+    pub(crate) fn with_flood_detector(&self, change: impl FnOnce(&mut FloodDetector)) {
+        if let Some(flood_detector) = &mut self.0.borrow_mut().flood_detector {
             change(flood_detector);
         }
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Wire<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for BufferedSocket<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.0.borrow_mut().poll_read(cx, out)
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Wire<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut state = self.0.borrow_mut();
-        let space = ready!(state.poll_room(cx))?;
+        let space = ready!(state.poll_free_space(cx))?;
         let taken = bytes.len().min(space);
         state.out.extend_from_slice(&bytes[..taken]);
         Poll::Ready(Ok(taken))
@@ -304,7 +292,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Wire<S> {
         let mut state = self.0.borrow_mut();
         // A client may allow 16 MiB frames. The buffer is not charged to any quota, so it takes only a part of such a
         // frame.
-        let space = ready!(state.poll_room(cx))?;
+        let space = ready!(state.poll_free_space(cx))?;
         let mut taken = 0;
         for slice in slices {
             let part = slice.len().min(space - taken);
@@ -337,22 +325,20 @@ mod tests {
 
     /// A socket that accepts at most `may_take` bytes.
     #[derive(Default)]
-    //RENAME Slow SlowSocket
-    struct Slow {
+    struct SlowSocket {
         may_take: usize,
         taken: usize,
         /// Keeps flushes pending, as TLS can.
-        //RENAME holds blocks_flush
-        holds: bool,
+        blocks_flush: bool,
     }
 
-    impl AsyncRead for Slow {
+    impl AsyncRead for SlowSocket {
         fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
             Poll::Pending
         }
     }
 
-    impl AsyncWrite for Slow {
+    impl AsyncWrite for SlowSocket {
         fn poll_write(mut self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
             let take = bytes.len().min(self.may_take);
             self.may_take -= take;
@@ -361,7 +347,7 @@ mod tests {
         }
 
         fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-            if self.holds { Poll::Pending } else { Poll::Ready(Ok(())) }
+            if self.blocks_flush { Poll::Pending } else { Poll::Ready(Ok(())) }
         }
 
         fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -371,15 +357,19 @@ mod tests {
 
     #[test]
     fn a_pending_flush_is_retried_and_counts_as_unwritten() {
-        let (mut socket, handle) =
-            wire(Slow { may_take: 100, holds: true, ..Slow::default() }, Bytes::new(), None, Rc::default());
+        let (mut socket, handle) = wrap_socket(
+            SlowSocket { may_take: 100, blocks_flush: true, ..SlowSocket::default() },
+            Bytes::new(),
+            None,
+            Rc::default(),
+        );
         let cx = &mut Context::from_waker(Waker::noop());
         assert!(Pin::new(&mut socket).poll_write(cx, b"response").is_ready());
         for _ in 0..2 {
             assert!(handle.flush(cx).is_pending());
             assert!(handle.activity().has_unwritten);
         }
-        handle.0.borrow_mut().io.holds = false;
+        handle.0.borrow_mut().io.blocks_flush = false;
         assert!(handle.flush(cx).is_ready());
         let activity = handle.activity();
         assert!(activity.has_written && !activity.has_unwritten);
@@ -387,7 +377,7 @@ mod tests {
 
     #[test]
     fn buffering_for_a_slow_socket_is_bounded_for_any_frame_size() {
-        let (mut socket, handle) = wire(Slow::default(), Bytes::new(), None, Rc::default());
+        let (mut socket, handle) = wrap_socket(SlowSocket::default(), Bytes::new(), None, Rc::default());
         let cx = &mut Context::from_waker(Waker::noop());
         let frame = vec![7; 1 << 20];
         let first = Pin::new(&mut socket).poll_write_vectored(cx, &[IoSlice::new(&frame[..9]), IoSlice::new(&frame)]);

@@ -16,18 +16,17 @@ thread_local! {
 }
 
 /// A 64 KiB buffer with unconsumed input. It returns to the core's pool when dropped.
-//RENAME Filled ReadBuffer
-pub(crate) struct Filled {
+pub(crate) struct ReadBuffer {
     buffer: Box<[u8]>,
     at: usize,
     len: usize,
 }
 
-impl Filled {
+impl ReadBuffer {
     /// Takes a buffer from the pool, or allocates one.
-    pub(crate) fn empty() -> Filled {
+    pub(crate) fn empty() -> ReadBuffer {
         let buffer = BUFFERS.with_borrow_mut(Vec::pop);
-        Filled { buffer: buffer.unwrap_or_else(|| vec![0; READ_BYTES].into_boxed_slice()), at: 0, len: 0 }
+        ReadBuffer { buffer: buffer.unwrap_or_else(|| vec![0; READ_BYTES].into_boxed_slice()), at: 0, len: 0 }
     }
 
     /// Replaces the contents with one read from `io`. Returns 0 at EOF.
@@ -43,8 +42,7 @@ impl Filled {
     }
 
     /// Returns the unconsumed bytes.
-    //RENAME rest unread
-    pub(crate) fn rest(&self) -> &[u8] {
+    pub(crate) fn unread(&self) -> &[u8] {
         &self.buffer[self.at..self.len]
     }
 
@@ -55,7 +53,7 @@ impl Filled {
     }
 }
 
-impl Drop for Filled {
+impl Drop for ReadBuffer {
     fn drop(&mut self) {
         let buffer = std::mem::take(&mut self.buffer);
         BUFFERS.with_borrow_mut(|buffers| {

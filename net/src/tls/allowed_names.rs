@@ -13,8 +13,7 @@ use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
 /// Maximum number of a certificate's names in an error message.
-//RENAME NAMES_TOLD REPORTED_NAMES_MAX
-const NAMES_TOLD: usize = 8;
+const REPORTED_NAMES_MAX: usize = 8;
 
 /// Why a client with a valid certificate is rejected.
 #[derive(Debug, thiserror::Error)]
@@ -37,13 +36,12 @@ impl AllowedNames {
         AllowedNames { inner, allowed }
     }
 
-    //RENAME admit check_names
-    fn admit(&self, certificate: &[u8]) -> Result<(), NameError> {
+    fn check_names(&self, certificate: &[u8]) -> Result<(), NameError> {
         let mut names = names(certificate).ok_or(NameError::Unreadable)?;
         if names.iter().any(|name| self.allowed.contains(name)) {
             return Ok(());
         }
-        names.truncate(NAMES_TOLD);
+        names.truncate(REPORTED_NAMES_MAX);
         Err(NameError::NotAllowed(names))
     }
 }
@@ -83,7 +81,7 @@ impl ClientCertVerifier for AllowedNames {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        match self.admit(end_entity) {
+        match self.check_names(end_entity) {
             Ok(()) => Ok(verified),
             Err(error) => Err(CertificateError::Other(OtherError(Arc::new(error))).into()),
         }

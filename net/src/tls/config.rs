@@ -50,8 +50,7 @@ pub enum TlsError {
     },
     /// A file has invalid contents.
     #[error("{}: {reason}", path.display())]
-    //RENAME Unusable Invalid
-    Unusable {
+    Invalid {
         /// The file.
         path: PathBuf,
         /// The problem with its contents.
@@ -61,16 +60,14 @@ pub enum TlsError {
 
 /// The server and client configurations from one load of the files.
 #[derive(Clone)]
-//RENAME Settings RustlsConfigs
-pub(super) struct Settings {
+pub(super) struct RustlsConfigs {
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
 }
 
 impl TlsConfig {
     /// Returns whether any setting is non-empty.
-    //RENAME is_on is_enabled
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         *self != TlsConfig::default()
     }
 
@@ -90,7 +87,7 @@ impl TlsConfig {
     /// # Errors
     /// Fails if a path is missing, or if a file is unreadable or invalid.
     pub fn load(self) -> Result<Option<Tls>, TlsError> {
-        if !self.is_on() {
+        if !self.is_enabled() {
             return Ok(None);
         }
         let paths = [("ca-path", &self.ca_path), ("cert-path", &self.cert_path), ("key-path", &self.key_path)];
@@ -105,54 +102,51 @@ impl TlsConfig {
     }
 
     /// Reads and validates the files.
-    //RENAME settings build_configs
-    pub(super) fn settings(&self) -> Result<Settings, TlsError> {
+    pub(super) fn build_configs(&self) -> Result<RustlsConfigs, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let clock: Arc<dyn TimeProvider> = Arc::new(Clock);
-        let roots = Arc::new(self.authorities()?);
+        let roots = Arc::new(self.root_store()?);
         let chain = certificates(&self.cert_path)?;
         let key = PrivateKeyDer::from_pem_slice(&read(&self.key_path)?)
-            .map_err(|error| unusable(&self.key_path, format!("no private key found: {error}")))?;
+            .map_err(|error| invalid_file(&self.key_path, format!("no private key found: {error}")))?;
 
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-        let verifier = verifier.build().map_err(|error| unusable(&self.ca_path, error.to_string()))?;
+        let verifier = verifier.build().map_err(|error| invalid_file(&self.ca_path, error.to_string()))?;
         let verifier: Arc<dyn ClientCertVerifier> = match self.cert_allowed_cn.as_slice() {
             [] => verifier,
             names => Arc::new(AllowedNames::new(verifier, names.to_vec())),
         };
         let mut server = ServerConfig::builder_with_details(Arc::clone(&provider), Arc::clone(&clock))
             .with_safe_default_protocol_versions()
-            .map_err(|error| unusable(&self.cert_path, error.to_string()))?
+            .map_err(|error| invalid_file(&self.cert_path, error.to_string()))?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(|error| self.mismatched(&error))?;
+            .map_err(|error| self.key_mismatch(&error))?;
         server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
         let mut client = ClientConfig::builder_with_details(provider, clock)
             .with_safe_default_protocol_versions()
-            .map_err(|error| unusable(&self.cert_path, error.to_string()))?
+            .map_err(|error| invalid_file(&self.cert_path, error.to_string()))?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)
-            .map_err(|error| self.mismatched(&error))?;
+            .map_err(|error| self.key_mismatch(&error))?;
         client.alpn_protocols = vec![b"h2".to_vec()];
         client.resumption = Resumption::disabled();
-        Ok(Settings { server: Arc::new(server), client: Arc::new(client) })
+        Ok(RustlsConfigs { server: Arc::new(server), client: Arc::new(client) })
     }
 
-    //RENAME authorities root_store
-    fn authorities(&self) -> Result<RootCertStore, TlsError> {
+    fn root_store(&self) -> Result<RootCertStore, TlsError> {
         let mut store = RootCertStore::empty();
         for certificate in certificates(&self.ca_path)? {
-            store.add(certificate).map_err(|error| unusable(&self.ca_path, error.to_string()))?;
+            store.add(certificate).map_err(|error| invalid_file(&self.ca_path, error.to_string()))?;
         }
         Ok(store)
     }
 
-    //RENAME mismatched key_mismatch
-    fn mismatched(&self, error: &rustls::Error) -> TlsError {
-        unusable(
+    fn key_mismatch(&self, error: &rustls::Error) -> TlsError {
+        invalid_file(
             &self.cert_path,
             format!("the certificate does not match the key in {}: {error}", self.key_path.display()),
         )
@@ -163,8 +157,8 @@ impl TlsConfig {
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
     match found {
-        Ok(found) if found.is_empty() => Err(unusable(path, "no certificate found".to_owned())),
-        found => found.map_err(|error| unusable(path, error.to_string())),
+        Ok(found) if found.is_empty() => Err(invalid_file(path, "no certificate found".to_owned())),
+        found => found.map_err(|error| invalid_file(path, error.to_string())),
     }
 }
 
@@ -172,9 +166,8 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
 }
 
-//RENAME unusable invalid_file
-fn unusable(path: &Path, reason: String) -> TlsError {
-    TlsError::Unusable { path: path.to_owned(), reason }
+fn invalid_file(path: &Path, reason: String) -> TlsError {
+    TlsError::Invalid { path: path.to_owned(), reason }
 }
 
 /// Checks certificate validity periods against the executor's clock.

@@ -1,6 +1,6 @@
 //! The current certificates, and their reloading.
 
-use super::config::{Settings, TlsConfig, TlsError};
+use super::config::{RustlsConfigs, TlsConfig, TlsError};
 use executor::Class;
 use rustls::{ClientConfig, ServerConfig};
 use std::fmt;
@@ -11,8 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Minimum time between the file checks that new connections trigger.
-//RENAME LOOK_INTERVAL CHECK_INTERVAL
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The certificates of a [`TlsConfig`]. Clones are cheap, share their state, and may be used on any core.
 ///
@@ -24,16 +23,13 @@ pub struct Tls(Arc<Shared>);
 struct Shared {
     config: TlsConfig,
     /// Locked only to clone or swap the configurations.
-    current: Mutex<Settings>,
+    current: Mutex<RustlsConfigs>,
     /// Locked for the duration of a file check.
-    //RENAME watch versions
-    watch: Mutex<Watch>,
+    versions: Mutex<SeenVersions>,
     /// The earliest time for the next automatic check, on the executor's clock.
-    //RENAME next_look next_check
-    next_look: AtomicU64,
+    next_check: AtomicU64,
     swapped_total: AtomicU64,
-    //RENAME unusable_total refused_total
-    unusable_total: AtomicU64,
+    refused_total: AtomicU64,
 }
 
 /// The numbers of reloads since the certificates were first loaded.
@@ -46,12 +42,10 @@ pub struct ReloadCounts {
 }
 
 /// The file versions seen by earlier checks.
-//RENAME Watch SeenVersions
-struct Watch {
-    loaded: Stamps,
+struct SeenVersions {
+    loaded: FileVersions,
     /// The versions that failed to load. They are not retried or logged again.
-    //RENAME broken invalid
-    broken: Option<Stamps>,
+    invalid: Option<FileVersions>,
 }
 
 /// The result of checking the certificate files.
@@ -65,25 +59,23 @@ pub enum Reload {
     Refused,
 }
 
-//RENAME Stamps FileVersions
-type Stamps = [Option<Stamp>; 3];
+type FileVersions = [Option<FileVersion>; 3];
 
 /// Identifies a version of a file by mtime and ctime (seconds, nanoseconds), inode and length. The mtime alone is not
 /// enough, because `cp -p` and mounted secrets can set it back.
 #[derive(Clone, Copy, PartialEq, Eq)]
-//RENAME Stamp FileVersion
-struct Stamp {
+struct FileVersion {
     modified: (i64, i64),
     changed: (i64, i64),
     inode: u64,
     len: u64,
 }
 
-impl Stamp {
+impl FileVersion {
     /// Returns `None` if the file is missing or inaccessible.
-    fn of(path: &Path) -> Option<Stamp> {
+    fn of(path: &Path) -> Option<FileVersion> {
         let seen = std::fs::metadata(path).ok()?;
-        Some(Stamp {
+        Some(FileVersion {
             modified: (seen.mtime(), seen.mtime_nsec()),
             changed: (seen.ctime(), seen.ctime_nsec()),
             inode: seen.ino(),
@@ -95,16 +87,16 @@ impl Stamp {
 impl Tls {
     pub(super) fn load(config: TlsConfig) -> Result<Tls, TlsError> {
         // Take the versions before reading, so that the next check detects a change in between.
-        let loaded = config.paths().map(Stamp::of);
-        let current = Mutex::new(config.settings()?);
-        let versions = Mutex::new(Watch { loaded, broken: None });
+        let loaded = config.paths().map(FileVersion::of);
+        let current = Mutex::new(config.build_configs()?);
+        let versions = Mutex::new(SeenVersions { loaded, invalid: None });
         let shared = Shared {
             config,
             current,
-            watch: versions,
-            next_look: AtomicU64::new(0),
+            versions,
+            next_check: AtomicU64::new(0),
             swapped_total: AtomicU64::new(0),
-            unusable_total: AtomicU64::new(0),
+            refused_total: AtomicU64::new(0),
         };
         Ok(Tls(Arc::new(shared)))
     }
@@ -113,7 +105,7 @@ impl Tls {
     pub fn reloads(&self) -> ReloadCounts {
         ReloadCounts {
             swapped: self.0.swapped_total.load(Ordering::Relaxed),
-            refused: self.0.unusable_total.load(Ordering::Relaxed),
+            refused: self.0.refused_total.load(Ordering::Relaxed),
         }
     }
 
@@ -122,26 +114,26 @@ impl Tls {
     ///
     /// This blocks on file I/O, so do not call it on a core. Servers and channels call it automatically.
     pub fn reload_if_changed(&self) -> Reload {
-        let mut versions = lock(&self.0.watch);
-        let seen = self.0.config.paths().map(Stamp::of);
+        let mut versions = lock(&self.0.versions);
+        let seen = self.0.config.paths().map(FileVersion::of);
         if seen == versions.loaded {
-            versions.broken = None;
+            versions.invalid = None;
             return Reload::Unchanged;
         }
-        if versions.broken == Some(seen) {
+        if versions.invalid == Some(seen) {
             return Reload::Unchanged;
         }
-        match self.0.config.settings() {
+        match self.0.config.build_configs() {
             Ok(settings) => {
                 *lock(&self.0.current) = settings;
-                *versions = Watch { loaded: seen, broken: None };
+                *versions = SeenVersions { loaded: seen, invalid: None };
                 self.0.swapped_total.fetch_add(1, Ordering::Relaxed);
                 tracing::info!(certificate = %self.0.config.cert_path.display(), "reloaded the TLS certificates");
                 Reload::Swapped
             }
             Err(error) => {
-                versions.broken = Some(seen);
-                self.0.unusable_total.fetch_add(1, Ordering::Relaxed);
+                versions.invalid = Some(seen);
+                self.0.refused_total.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(%error, "failed to reload the TLS certificates; keeping the old ones");
                 Reload::Refused
             }
@@ -152,10 +144,10 @@ impl Tls {
     /// handshake.
     pub(crate) async fn refresh(&self) {
         let now = executor::now();
-        let next = self.0.next_look.load(Ordering::Relaxed);
-        let claim = (now + LOOK_INTERVAL).0;
+        let next = self.0.next_check.load(Ordering::Relaxed);
+        let claim = (now + CHECK_INTERVAL).0;
         let is_due = now.0 >= next;
-        if is_due && self.0.next_look.compare_exchange(next, claim, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+        if is_due && self.0.next_check.compare_exchange(next, claim, Ordering::Relaxed, Ordering::Relaxed).is_ok() {
             let tls = self.clone();
             executor::blocking(Class::Foreground, move || tls.reload_if_changed()).await;
         }
@@ -218,7 +210,7 @@ mod tests {
             authority.write(&node, "node");
             tls.refresh().await;
             assert!(Arc::ptr_eq(&first, &tls.server()), "too early for another check");
-            executor::sleep(LOOK_INTERVAL).await;
+            executor::sleep(CHECK_INTERVAL).await;
             tls.refresh().await;
             assert!(!Arc::ptr_eq(&first, &tls.server()), "the interval has passed");
         });

@@ -7,7 +7,7 @@
 //! Buffering is bounded by one socket read, one partial record, and the records of one write. A write accepts new bytes
 //! only after the previous records were sent. The caller must flush.
 
-use crate::socket::Filled;
+use crate::socket::ReadBuffer;
 use bytes::{Buf, Bytes};
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
 use rustls::pki_types::ServerName;
@@ -21,8 +21,7 @@ use std::task::{Context, Poll, ready};
 /// Maximum plaintext bytes that one write accepts.
 const WRITE_BYTES_MAX: usize = 64 << 10;
 /// A read yields to other tasks after this many socket reads without plaintext (partial records or control messages).
-//RENAME BARREN_READS_MAX EMPTY_READS_MAX
-const BARREN_READS_MAX: usize = 4;
+const EMPTY_READS_MAX: usize = 4;
 
 /// One side of a TLS connection over `io`.
 pub(crate) struct TlsStream<S> {
@@ -31,13 +30,10 @@ pub(crate) struct TlsStream<S> {
     /// Bytes that protocol detection read before the handshake.
     sniffed: Bytes,
     /// Received bytes that are not decrypted yet.
-    //RENAME filled input
-    filled: Option<Filled>,
+    input: Option<ReadBuffer>,
     /// The protocol error that fails all further reads.
-    //RENAME broken read_error
-    broken: Option<Error>,
-    //RENAME has_said_goodbye sent_close_notify
-    has_said_goodbye: bool,
+    read_error: Option<Error>,
+    sent_close_notify: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
@@ -62,7 +58,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
     fn new(io: S, sniffed: Bytes, mut session: Connection) -> TlsStream<S> {
         session.set_buffer_limit(Some(WRITE_BYTES_MAX));
         let session = Box::new(session);
-        TlsStream { io, session, sniffed, filled: None, broken: None, has_said_goodbye: false }
+        TlsStream { io, session, sniffed, input: None, read_error: None, sent_close_notify: false }
     }
 
     /// Performs the handshake and verifies the peer. It must complete before any read or write.
@@ -80,7 +76,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
 
     fn poll_handshake(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
-            ready!(self.poll_push(cx))?;
+            ready!(self.poll_write_records(cx))?;
             if !self.session.is_handshaking() {
                 return Pin::new(&mut self.io).poll_flush(cx);
             }
@@ -90,50 +86,49 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
             }
             if let Err(error) = self.decrypt() {
                 // Try to send the alert, so that the peer learns the reason.
-                let _ = self.poll_push(cx);
+                let _ = self.poll_write_records(cx);
                 return Poll::Ready(Err(error));
             }
         }
     }
 
     fn has_input(&self) -> bool {
-        !self.sniffed.is_empty() || self.filled.is_some()
+        !self.sniffed.is_empty() || self.input.is_some()
     }
 
     /// Reads from the socket once. Returns 0 at EOF, and passes the EOF on to rustls.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let mut buffer = Filled::empty();
+        let mut buffer = ReadBuffer::empty();
         let read = ready!(buffer.poll_fill(&mut self.io, cx))?;
         if read == 0 {
             self.session.read_tls(&mut io::empty())?;
         } else {
-            self.filled = Some(buffer);
+            self.input = Some(buffer);
         }
         Poll::Ready(Ok(read))
     }
 
     /// Feeds rustls as much buffered input as it takes in one call.
     fn decrypt(&mut self) -> io::Result<()> {
-        if let Some(input) = self.filled.as_mut().filter(|_| self.sniffed.is_empty()) {
-            let taken = self.session.read_tls(&mut input.rest())?;
+        if let Some(input) = self.input.as_mut().filter(|_| self.sniffed.is_empty()) {
+            let taken = self.session.read_tls(&mut input.unread())?;
             input.advance(taken);
-            if input.rest().is_empty() {
-                self.filled = None;
+            if input.unread().is_empty() {
+                self.input = None;
             }
         } else {
             let taken = self.session.read_tls(&mut &self.sniffed[..])?;
             self.sniffed.advance(taken);
         }
         self.session.process_new_packets().map(drop).map_err(|error| {
-            self.broken = Some(error.clone());
-            self.filled = None;
-            explain(error)
+            self.read_error = Some(error.clone());
+            self.input = None;
+            to_io_error(error)
         })
     }
 
     /// Writes the pending records.
-    //RENAME poll_push poll_write_records
-    fn poll_push(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_write_records(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.session.wants_write() {
             match self.session.write_tls(&mut Sink { io: &mut self.io, cx }) {
                 Ok(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -155,15 +150,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                 Ok(0) => return Ok(Drained::Full),
                 Ok(read) => out.advance(read),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    if let Some(error) = &self.broken {
-                        return Err(explain(error.clone()));
+                    if let Some(error) = &self.read_error {
+                        return Err(to_io_error(error.clone()));
                     }
                     if !self.has_input() {
-                        return Ok(Drained::Dry);
+                        return Ok(Drained::Empty);
                     }
                     match self.decrypt() {
                         // Deliver the plaintext before the invalid record first.
-                        Err(error) if self.broken.is_none() => return Err(error),
+                        Err(error) if self.read_error.is_none() => return Err(error),
                         _ => {}
                     }
                 }
@@ -181,24 +176,23 @@ enum Drained {
     /// The caller's buffer is full, or the peer sent close_notify.
     Full,
     /// No buffered input is left.
-    //RENAME Dry Empty
-    Dry,
+    Empty,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = out.filled().len();
-        for _ in 0..BARREN_READS_MAX {
+        for _ in 0..EMPTY_READS_MAX {
             let drained = self.drain(out);
             // Reading can queue alerts and key updates. If they cannot be sent, the next write retries and reports the
             // error.
-            let _ = self.poll_push(cx);
+            let _ = self.poll_write_records(cx);
             let has_some = out.filled().len() > before;
             match drained {
                 Ok(Drained::Full) => return Poll::Ready(Ok(())),
                 // The next read returns the error again.
                 _ if has_some => return Poll::Ready(Ok(())),
-                Ok(Drained::Dry) => {}
+                Ok(Drained::Empty) => {}
                 Err(error) => return Poll::Ready(Err(error)),
             }
             ready!(self.poll_fill(cx))?;
@@ -210,27 +204,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsStream<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_push(cx))?;
+        ready!(self.poll_write_records(cx))?;
         let taken = self.session.writer().write(bytes)?;
         // The next write or flush sends any remaining records.
-        match self.poll_push(cx) {
+        match self.poll_write_records(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             _ => Poll::Ready(Ok(taken)),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_push(cx))?;
+        ready!(self.poll_write_records(cx))?;
         Pin::new(&mut self.io).poll_flush(cx)
     }
 
     /// Sends close_notify, and then shuts down the write side of the underlying stream.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.has_said_goodbye {
-            self.has_said_goodbye = true;
+        if !self.sent_close_notify {
+            self.sent_close_notify = true;
             self.session.send_close_notify();
         }
-        ready!(self.poll_push(cx))?;
+        ready!(self.poll_write_records(cx))?;
         Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }
@@ -263,8 +257,7 @@ fn or_would_block<T>(polled: Poll<io::Result<T>>) -> io::Result<T> {
 }
 
 /// Converts a rustls error to a readable message. rustls formats custom certificate errors with `Debug`.
-//RENAME explain to_io_error
-fn explain(error: Error) -> io::Error {
+fn to_io_error(error: Error) -> io::Error {
     let text = match &error {
         Error::InvalidCertificate(CertificateError::Other(reason)) => format!("invalid peer certificate: {reason}"),
         _ => error.to_string(),

@@ -3,15 +3,14 @@
 use super::{Tls, TlsConfig};
 use std::path::Path;
 use tempfile::TempDir;
-use test_certificates::Wish;
+use test_certificates::CertificateSpec;
 
 /// A certificate authority.
 pub(crate) struct Authority(test_certificates::Authority);
 
 /// The files of one node.
 pub(crate) struct Node {
-    //RENAME folder dir
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Authority {
@@ -21,14 +20,14 @@ impl Authority {
 
     /// Creates a node with the common name `name` and the host `localhost`.
     pub(crate) fn node(&self, name: &str) -> Node {
-        let node = Node { folder: tempfile::tempdir().expect("a temporary directory") };
+        let node = Node { dir: tempfile::tempdir().expect("a temporary directory") };
         self.write(&node, name);
         node
     }
 
     /// Replaces the files of `node` with a new certificate and key.
     pub(crate) fn write(&self, node: &Node, name: &str) {
-        let identity = self.0.sign(&Wish { common: name, hosts: &["localhost"], is_expired: false });
+        let identity = self.0.sign(&CertificateSpec { common_name: name, hosts: &["localhost"], is_expired: false });
         let write = |name: &str, text: &str| std::fs::write(node.path().join(name), text).expect("a file");
         write("ca.pem", &self.0.pem);
         write("cert.pem", &identity.certificate);
@@ -38,7 +37,7 @@ impl Authority {
 
 impl Node {
     pub(crate) fn path(&self) -> &Path {
-        self.folder.path()
+        self.dir.path()
     }
 
     pub(crate) fn config(&self, allowed: &[&str]) -> TlsConfig {

@@ -1,7 +1,7 @@
 //! Tests of `Channel` against `Server`: on every I/O backend, with and without TLS, and in the simulator.
 
 use crate::common::certificates::Files;
-use crate::common::{Seen, TestServer, kinds, server};
+use crate::common::{HandlerCounts, TestServer, io_backends, server};
 use bytes::Bytes;
 use executor::Class;
 use executor::net::TcpListener;
@@ -14,7 +14,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use test_certificates::{Authority, Wish};
+use test_certificates::{Authority, CertificateSpec};
 
 const ECHO: &str = "/test.Test/Echo";
 const LIMIT: Duration = Duration::from_secs(300);
@@ -119,8 +119,8 @@ async fn exercise(address: String, config: ChannelConfig) {
 #[test]
 fn calls_of_all_shapes_over_sockets() {
     let authority = Authority::new("test authority");
-    let files = Files::new(&authority, &authority.sign(&Wish::default()));
-    let variants = kinds().into_iter().flat_map(|io| [(io, None), (io, Some(files.tls(&["node"])))]);
+    let files = Files::new(&authority, &authority.sign(&CertificateSpec::default()));
+    let variants = io_backends().into_iter().flat_map(|io| [(io, None), (io, Some(files.tls(&["node"])))]);
     for (io, tls) in variants {
         let server = TestServer::start(io, ServerConfig { tls: tls.clone(), ..ServerConfig::default() });
         let address = server.address.to_string();
@@ -133,7 +133,7 @@ fn calls_of_all_shapes_over_sockets() {
 
 #[test]
 fn a_stream_applies_backpressure_if_the_server_does_not_read() {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
         let address = format!("http://{}", server.address);
         executor::run_one(io, move || async move {
@@ -157,13 +157,13 @@ fn a_stream_applies_backpressure_if_the_server_does_not_read() {
             assert_eq!(echo(&channel, "y").await, Ok(Bytes::from("y")));
         });
         server.wait_for("cancelled_total", |count| count == 1);
-        assert_eq!(server.seen.dropped(), 1);
+        assert_eq!(server.handlers.dropped(), 1);
     }
 }
 
 #[test]
 fn calls_to_an_unreachable_address_fail_fast() {
-    for io in kinds() {
+    for io in io_backends() {
         executor::run_one(io, || async {
             let any = "127.0.0.1:0".parse().expect("an address");
             let listener = TcpListener::bind(any).await.expect("a free port");
@@ -219,7 +219,7 @@ fn health_can_be_watched() {
 
 #[test]
 fn dropping_a_channel_closes_its_connection_and_updates_the_gauge() {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
         let address = server.address.to_string();
         executor::run_one(io, move || async move {
@@ -244,8 +244,7 @@ fn dropping_a_channel_closes_its_connection_and_updates_the_gauge() {
 }
 
 /// A simulated server and client.
-//RENAME World SimCluster
-struct World {
+struct SimCluster {
     sim: Sim,
     server: SimNode,
     client: SimNode,
@@ -253,12 +252,12 @@ struct World {
 
 const ADDRESS: &str = "10.0.0.1:7000";
 
-impl World {
-    fn new(seed: u64) -> World {
+impl SimCluster {
+    fn new(seed: u64) -> SimCluster {
         let sim = Sim::new(seed, SimConfig::default());
         let server = sim.add_node("server", "10.0.0.1".parse().expect("an address"));
         let client = sim.add_node("client", "10.0.0.2".parse().expect("an address"));
-        let cluster = World { sim, server, client };
+        let cluster = SimCluster { sim, server, client };
         cluster.serve(ServerConfig::default());
         cluster
     }
@@ -268,7 +267,7 @@ impl World {
             let config = config.clone();
             Box::pin(async move {
                 let listener = TcpListener::bind(ADDRESS.parse().expect("an address")).await.expect("a free port");
-                let server = server(Arc::new(Seen::default()), config, Rc::default());
+                let server = server(Arc::new(HandlerCounts::default()), config, Rc::default());
                 loop {
                     if let Ok((stream, _)) = listener.accept().await {
                         let server = server.clone();
@@ -287,7 +286,7 @@ impl World {
 #[test]
 fn simulated_calls_of_all_shapes_are_deterministic() {
     let hash = |seed| {
-        let cluster = World::new(seed);
+        let cluster = SimCluster::new(seed);
         cluster.run(exercise(ADDRESS.to_owned(), ChannelConfig::default()));
         cluster.sim.event_hash()
     };
@@ -300,7 +299,7 @@ fn simulated_calls_of_all_shapes_are_deterministic() {
 #[test]
 fn a_channel_outlives_restarts_and_partitions_of_its_server() {
     for seed in 0..20 {
-        let cluster = World::new(seed);
+        let cluster = SimCluster::new(seed);
         let channel: Rc<RefCell<Option<Channel>>> = Rc::default();
         let made = Rc::clone(&channel);
         cluster.run(async move {
@@ -350,7 +349,7 @@ fn a_channel_outlives_restarts_and_partitions_of_its_server() {
 #[test]
 fn responses_match_their_calls_over_a_lossy_link() {
     for seed in 0..20 {
-        let cluster = World::new(seed);
+        let cluster = SimCluster::new(seed);
         let bad = Link { latency: Duration::from_micros(50), jitter: Duration::from_millis(20), reset_rate: 0.002 };
         cluster.sim.set_link(cluster.client, cluster.server, bad);
         cluster.sim.set_link(cluster.server, cluster.client, bad);
@@ -390,7 +389,7 @@ fn responses_match_their_calls_over_a_lossy_link() {
 
 #[test]
 fn the_server_drops_a_client_that_ignores_pings() {
-    let cluster = World::new(7);
+    let cluster = SimCluster::new(7);
     cluster.sim.kill(cluster.server);
     let closed = Rc::new(Cell::new(false));
     let config = ServerConfig {
@@ -403,7 +402,7 @@ fn the_server_drops_a_client_that_ignores_pings() {
         let (config, seen) = (config.clone(), Rc::clone(&seen));
         Box::pin(async move {
             let listener = TcpListener::bind(ADDRESS.parse().expect("an address")).await.expect("a free port");
-            let server = server(Arc::new(Seen::default()), config, Rc::default());
+            let server = server(Arc::new(HandlerCounts::default()), config, Rc::default());
             let (stream, _) = listener.accept().await.expect("a client");
             server.serve(stream).await;
             seen.set(true);

@@ -1,50 +1,47 @@
 //! Tests of the server against malicious or broken clients. After each test, the server must still serve a well-behaved
 //! client and must have freed its memory.
 
-use crate::common::client::{Client, block_on, with};
+use crate::common::client::{Client, block_on, request_with};
 use crate::common::raw::{
     self, ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, End, HEADERS, PING, RST_STREAM, Raw, SETTINGS,
     WINDOW_UPDATE, call, frame, go_away, header, message,
 };
-use crate::common::{TestServer, in_own_process, kinds, resident_bytes};
+use crate::common::{TestServer, in_own_process, io_backends, resident_bytes};
 use net::ServerConfig;
 use std::io::{Read, Write};
 use std::time::Duration;
 
 const ENHANCE_YOUR_CALM: u32 = 11;
 /// Long enough for a busy machine.
-//RENAME SOON TIMEOUT
-const SOON: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `test` on each I/O backend. Then checks that a well-behaved client is served and that nothing has leaked.
 fn on_each(config: ServerConfig, test: impl Fn(&TestServer)) {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, config.clone());
         test(&server);
-        block_on(a_decent_client_is_served(&server));
+        block_on(assert_still_serving(&server));
         server.wait_for("connections", |open| open == 0);
         assert_eq!(server.metric("streams"), 0);
         assert_eq!(server.metric("inbound_bytes"), 0);
         assert_eq!(server.metric("outbound_bytes"), 0);
-        assert_eq!(server.seen.begun(), server.seen.begun().max(server.seen.dropped()));
+        assert_eq!(server.handlers.started(), server.handlers.started().max(server.handlers.dropped()));
     }
 }
 
 /// Retries, because on a busy machine even a well-behaved client can exceed the short timeouts of some tests.
-//RENAME a_decent_client_is_served assert_still_serving
-async fn a_decent_client_is_served(server: &TestServer) {
+async fn assert_still_serving(server: &TestServer) {
     let started = std::time::Instant::now();
     loop {
         let client = Client::connect(server.address).await;
         match client.call("/test.Test/Echo", "hello").await {
             Ok(response) => return assert_eq!(response, "hello"),
-            Err(status) => assert!(started.elapsed() < SOON, "{status}"),
+            Err(status) => assert!(started.elapsed() < TIMEOUT, "{status}"),
         }
     }
 }
 
-//RENAME quick short_timeouts
-fn quick() -> ServerConfig {
+fn short_timeouts() -> ServerConfig {
     ServerConfig {
         handshake_timeout: Duration::from_millis(300),
         half_sent_timeout: Duration::from_millis(300),
@@ -59,7 +56,7 @@ fn quick() -> ServerConfig {
 /// ended.
 fn flood(raw: &mut Raw, limit: usize, mut make: impl FnMut(u32) -> Vec<u8>) -> (Option<u32>, End) {
     let mut reader = Raw(raw.0.try_clone().expect("a socket"));
-    let listening = std::thread::spawn(move || reader.rest(SOON));
+    let listening = std::thread::spawn(move || reader.read_to_close(TIMEOUT));
     let mut sent = 0;
     for i in 0.. {
         let mut bytes = Vec::new();
@@ -88,7 +85,7 @@ fn floods_of_frames_without_progress_end_the_connection() {
     on_each(ServerConfig::default(), |server| {
         for (name, kind, flags, stream, len) in kinds {
             let floods = server.metric("floods_total");
-            let mut raw = Raw::greeted(server.address, &[]);
+            let mut raw = Raw::handshake(server.address, &[]);
             let mut payload = vec![0; len];
             if let Some(last) = payload.last_mut() {
                 *last = 1;
@@ -104,7 +101,7 @@ fn floods_of_frames_without_progress_end_the_connection() {
 #[test]
 fn rapid_resets_end_the_connection_and_start_few_handlers() {
     on_each(ServerConfig::default(), |server| {
-        let mut raw = Raw::greeted(server.address, &[]);
+        let mut raw = Raw::handshake(server.address, &[]);
         let (code, end) = flood(&mut raw, 1_000_000, |i| {
             let stream = 2 * i + 1;
             let mut bytes = frame(HEADERS, END_HEADERS, stream, &call("/test.Test/Sleep"));
@@ -115,14 +112,14 @@ fn rapid_resets_end_the_connection_and_start_few_handlers() {
         assert_eq!(end, End::Closed);
         assert!(matches!(code, None | Some(ENHANCE_YOUR_CALM)), "{code:?}");
         server.wait_for("floods_total", |count| count == 1);
-        assert!(server.seen.begun() < 10_000, "{} handlers started", server.seen.begun());
+        assert!(server.handlers.started() < 10_000, "{} handlers started", server.handlers.started());
     });
 }
 
 #[test]
 fn a_burst_of_cancelled_calls_is_not_a_flood() {
     on_each(ServerConfig::default(), |server| {
-        let mut raw = Raw::greeted(server.address, &[]);
+        let mut raw = Raw::handshake(server.address, &[]);
         for round in 0..3u32 {
             let mut bytes = Vec::new();
             for i in 0..900 {
@@ -135,7 +132,7 @@ fn a_burst_of_cancelled_calls_is_not_a_flood() {
         raw.send(&frame(HEADERS, END_HEADERS, 99_999, &call("/test.Test/Echo")));
         raw.send(&frame(DATA, END_STREAM, 99_999, &message(b"still served")));
         let mut responded = false;
-        while let Ok(frame) = raw.frame(SOON) {
+        while let Ok(frame) = raw.frame(TIMEOUT) {
             assert_ne!(frame.kind, raw::GOAWAY, "{frame:?}");
             if frame.kind == DATA {
                 responded = frame.payload == message(b"still served");
@@ -150,7 +147,7 @@ fn a_burst_of_cancelled_calls_is_not_a_flood() {
 #[test]
 fn a_flood_of_continuations_ends_the_connection() {
     on_each(ServerConfig::default(), |server| {
-        let mut raw = Raw::greeted(server.address, &[]);
+        let mut raw = Raw::handshake(server.address, &[]);
         raw.send(&frame(HEADERS, 0, 1, &call("/test.Test/Echo")));
         let (code, end) = flood(&mut raw, 100_000, |i| frame(CONTINUATION, 0, 1, &header("x", &i.to_string())));
         assert_eq!(end, End::Closed);
@@ -161,7 +158,7 @@ fn a_flood_of_continuations_ends_the_connection() {
 #[test]
 fn headers_over_the_limit_are_refused() {
     on_each(ServerConfig::default(), |server| {
-        let mut raw = Raw::greeted(server.address, &[]);
+        let mut raw = Raw::handshake(server.address, &[]);
         let mut block = call("/test.Test/Echo");
         block.extend(header("x", &"y".repeat(40_000)));
         let (first, rest) = block.split_at(16_000);
@@ -173,12 +170,12 @@ fn headers_over_the_limit_are_refused() {
         }
         // The server responds with 431 or closes the connection.
         loop {
-            let frame = raw.frame(SOON).expect("a response");
+            let frame = raw.frame(TIMEOUT).expect("a response");
             if (frame.kind == HEADERS && frame.stream == 1) || frame.kind == raw::GOAWAY {
                 break;
             }
         }
-        assert_eq!(server.seen.begun(), 0);
+        assert_eq!(server.handlers.started(), 0);
     });
 }
 
@@ -193,23 +190,23 @@ fn garbage_ends_the_connection() {
         [raw::PREFACE, &frame(SETTINGS, 0, 0, &[1, 2, 3])].concat(),
         vec![0; 5000],
     ];
-    on_each(quick(), |server| {
+    on_each(short_timeouts(), |server| {
         for bytes in &garbage {
             let mut raw = Raw::connect(server.address);
             raw.send(bytes);
             let mut response = Vec::new();
-            raw.0.set_read_timeout(Some(SOON)).expect("a socket");
+            raw.0.set_read_timeout(Some(TIMEOUT)).expect("a socket");
             let end = raw.0.read_to_end(&mut response);
             let is_closed = end.is_ok() || end.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset);
             assert!(is_closed, "{:?}", String::from_utf8_lossy(bytes));
         }
-        assert_eq!(server.seen.begun(), 0);
+        assert_eq!(server.handlers.started(), 0);
     });
 }
 
 #[test]
 fn an_incomplete_handshake_times_out() {
-    on_each(quick(), |server| {
+    on_each(short_timeouts(), |server| {
         let mut clients: Vec<Raw> = (0..6).map(|_| Raw::connect(server.address)).collect();
         clients[1].send(b"PRI * HT");
         clients[2].send(raw::PREFACE);
@@ -217,7 +214,7 @@ fn an_incomplete_handshake_times_out() {
         clients[4].send(b"GET / HTTP/1.1\r\nHo");
         clients[5].send(b"G");
         for (i, client) in clients.iter_mut().enumerate() {
-            client.0.set_read_timeout(Some(SOON)).expect("a socket");
+            client.0.set_read_timeout(Some(TIMEOUT)).expect("a socket");
             let end = client.0.read_to_end(&mut Vec::new());
             assert!(end.is_ok(), "client {i}: {end:?}");
         }
@@ -227,16 +224,16 @@ fn an_incomplete_handshake_times_out() {
 
 #[test]
 fn a_partial_frame_or_header_block_times_out() {
-    on_each(quick(), |server| {
+    on_each(short_timeouts(), |server| {
         let half = frame(DATA, 0, 1, &message(&[0; 100]));
         for bytes in [
             frame(HEADERS, 0, 1, &call("/test.Test/Echo")),
             [frame(HEADERS, END_HEADERS, 1, &call("/test.Test/Echo")), half[..50].to_vec()].concat(),
             half[..4].to_vec(),
         ] {
-            let mut raw = Raw::greeted(server.address, &[]);
+            let mut raw = Raw::handshake(server.address, &[]);
             raw.send(&bytes);
-            let (_, end) = raw.rest(SOON);
+            let (_, end) = raw.read_to_close(TIMEOUT);
             assert_eq!(end, End::Closed);
         }
         assert_eq!(server.metric("stalled_total"), 3);
@@ -245,15 +242,15 @@ fn a_partial_frame_or_header_block_times_out() {
 
 #[test]
 fn a_partial_message_fails_only_its_call() {
-    on_each(quick(), |server| {
-        let mut raw = Raw::greeted(server.address, &[]);
+    on_each(short_timeouts(), |server| {
+        let mut raw = Raw::handshake(server.address, &[]);
         for (stream, path) in [(1, "/test.Test/Echo"), (3, "/test.Test/Bidi")] {
             raw.send(&frame(HEADERS, END_HEADERS, stream, &call(path)));
             raw.send(&frame(DATA, 0, stream, &message(&[0; 100])[..50]));
         }
         let mut ended = Vec::new();
         while ended.len() < 2 {
-            let frame = raw.frame(SOON).expect("a response");
+            let frame = raw.frame(TIMEOUT).expect("a response");
             if frame.kind == HEADERS && frame.flags & END_STREAM != 0 {
                 ended.push(frame.stream);
             }
@@ -263,7 +260,7 @@ fn a_partial_message_fails_only_its_call() {
         assert_eq!(server.metric("inbound_bytes"), 0);
         let whole = frame(DATA, END_STREAM, 5, &message(b"whole"));
         raw.send(&[frame(HEADERS, END_HEADERS, 5, &call("/test.Test/Echo")), whole].concat());
-        while let Ok(frame) = raw.frame(SOON) {
+        while let Ok(frame) = raw.frame(TIMEOUT) {
             if frame.kind == DATA && frame.stream == 5 {
                 assert_eq!(frame.payload, message(b"whole"));
                 return;
@@ -278,12 +275,12 @@ fn a_client_that_does_not_read_uses_bounded_memory_and_is_dropped() {
     let config = ServerConfig {
         connection_outbound_bytes: 8 << 20,
         stalled_write_timeout: Duration::from_secs(2),
-        half_sent_timeout: SOON,
-        ..quick()
+        half_sent_timeout: TIMEOUT,
+        ..short_timeouts()
     };
     on_each(config, |server| {
         // With a 2 GiB window, only the socket holds the responses back.
-        let mut raw = Raw::greeted(server.address, &[(4, 0x7fff_ffff)]);
+        let mut raw = Raw::handshake(server.address, &[(4, 0x7fff_ffff)]);
         raw.send(&frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000u32.to_be_bytes()));
         let mut block = call("/test.Test/Large");
         block.extend(header("bytes", "1048576"));
@@ -305,13 +302,13 @@ fn a_client_that_does_not_read_uses_bounded_memory_and_is_dropped() {
 
 #[test]
 fn a_client_that_grants_no_window_is_dropped() {
-    on_each(quick(), |server| {
-        let mut raw = Raw::greeted(server.address, &[(4, 0)]);
+    on_each(short_timeouts(), |server| {
+        let mut raw = Raw::handshake(server.address, &[(4, 0)]);
         for i in 0..10 {
             raw.send(&frame(HEADERS, END_HEADERS, 2 * i + 1, &call("/test.Test/Echo")));
             raw.send(&frame(DATA, END_STREAM, 2 * i + 1, &message(b"never to be seen")));
         }
-        let (frames, end) = raw.rest(SOON);
+        let (frames, end) = raw.read_to_close(TIMEOUT);
         assert_eq!(end, End::Closed);
         assert!(frames.iter().all(|frame| frame.kind != DATA));
         assert_eq!(server.metric("stalled_total"), 1);
@@ -323,7 +320,7 @@ fn a_handler_that_streams_waits_for_a_slow_reader() {
     on_each(ServerConfig { keepalive_interval: None, ..ServerConfig::default() }, |server| {
         block_on(async {
             let client = Client::connect(server.address).await;
-            let request = with(&[("messages", "20000"), ("bytes", "10000")], "");
+            let request = request_with(&[("messages", "20000"), ("bytes", "10000")], "");
             let mut responses = client.server_stream("/test.Test/Count", request).await.expect("headers");
             tokio::time::sleep(Duration::from_millis(200)).await;
             assert!(server.metric("outbound_bytes") < 2 << 20, "{}", server.metric("outbound_bytes"));
@@ -344,18 +341,18 @@ fn requests_over_the_quota_wait_and_then_are_refused() {
         connection_window_bytes: 4 << 20,
         stream_window_bytes: 1 << 20,
         half_sent_timeout: Duration::from_secs(60),
-        ..quick()
+        ..short_timeouts()
     };
     on_each(config, |server| {
         // Send parts of 8 MiB messages on many streams.
-        let mut raw = Raw::greeted(server.address, &[]);
+        let mut raw = Raw::handshake(server.address, &[]);
         let part = message(&vec![0; 8 << 20])[..16_000].to_vec();
         let mut sent = 0usize;
         for i in 0..20u32 {
             raw.send(&frame(HEADERS, END_HEADERS, 2 * i + 1, &call("/test.Test/Echo")));
         }
         let mut reader = Raw(raw.0.try_clone().expect("a socket"));
-        let listening = std::thread::spawn(move || reader.rest(Duration::from_secs(2)));
+        let listening = std::thread::spawn(move || reader.read_to_close(Duration::from_secs(2)));
         // 20 streams send 16,000 bytes 12 times, which stays within the initial stream and connection windows.
         for round in 0..12 {
             for i in 0..20u32 {
@@ -395,11 +392,11 @@ fn half_sent_messages_on_many_connections() {
         connection_inbound_bytes: 4 << 20,
         core_window_bytes: 32 << 20,
         connection_window_bytes: 1 << 20,
-        ..quick()
+        ..short_timeouts()
     };
     on_each(config, |server| {
         let before = resident_bytes();
-        let mut clients: Vec<Raw> = (0..200).map(|_| Raw::greeted(server.address, &[])).collect();
+        let mut clients: Vec<Raw> = (0..200).map(|_| Raw::handshake(server.address, &[])).collect();
         for raw in &mut clients {
             raw.send(&frame(HEADERS, END_HEADERS, 1, &call("/test.Test/Echo")));
             let whole = message(&vec![0; 4 << 20]);
@@ -432,7 +429,7 @@ fn decompressed_messages_are_charged_to_the_quota() {
             let calls: Vec<_> = (0..30)
                 .map(|_| {
                     let client = client.clone();
-                    let request = with(&[("millis", "20")], vec![0; MESSAGE]);
+                    let request = request_with(&[("millis", "20")], vec![0; MESSAGE]);
                     tokio::spawn(async move { client.unary("/test.Test/Sleep", request).await })
                 })
                 .collect();
@@ -458,21 +455,22 @@ fn large_headers_are_charged_while_their_call_lives() {
             let long = "y".repeat(20_000);
             let sleeping: Vec<_> = (0..2)
                 .map(|_| {
-                    let (client, request) = (client.clone(), with(&[("millis", "3600000"), ("x", &long)], ""));
+                    let (client, request) = (client.clone(), request_with(&[("millis", "3600000"), ("x", &long)], ""));
                     tokio::spawn(async move { client.unary("/test.Test/Sleep", request).await })
                 })
                 .collect();
             server.wait_for("streams", |open| open == 2);
             let charged = server.metric("inbound_bytes");
             assert!((40_000..50_000).contains(&charged), "{charged}");
-            let error = client.unary("/test.Test/Echo", with(&[("x", &long)], "")).await.expect_err("over the quota");
+            let error =
+                client.unary("/test.Test/Echo", request_with(&[("x", &long)], "")).await.expect_err("over the quota");
             assert_eq!(error.code(), tonic::Code::ResourceExhausted);
             client.call("/test.Test/Echo", "small").await.expect("small headers are not charged");
             for call in &sleeping {
                 call.abort();
             }
             server.wait_for("inbound_bytes", |bytes| bytes == 0);
-            client.unary("/test.Test/Echo", with(&[("x", &long)], "")).await.expect("the quota is free again");
+            client.unary("/test.Test/Echo", request_with(&[("x", &long)], "")).await.expect("the quota is free again");
         });
     });
 }
@@ -480,7 +478,7 @@ fn large_headers_are_charged_while_their_call_lives() {
 #[test]
 fn non_grpc_requests_are_rejected() {
     on_each(ServerConfig::default(), |server| {
-        let mut raw = Raw::greeted(server.address, &[]);
+        let mut raw = Raw::handshake(server.address, &[]);
         let plain = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "test")];
         let block: Vec<u8> = plain.iter().flat_map(|(name, value)| header(name, value)).collect();
         raw.send(&frame(HEADERS, END_HEADERS | END_STREAM, 1, &block));
@@ -491,13 +489,13 @@ fn non_grpc_requests_are_rejected() {
         raw.send(&frame(DATA, END_STREAM, 3, b"{}"));
         let mut responses = Vec::new();
         while responses.len() < 2 {
-            let frame = raw.frame(SOON).expect("a response");
+            let frame = raw.frame(TIMEOUT).expect("a response");
             if frame.kind == HEADERS {
                 assert_ne!(frame.flags & END_STREAM, 0);
                 responses.push(String::from_utf8_lossy(&frame.payload).into_owned());
             }
         }
-        assert_eq!(server.seen.begun(), 0);
+        assert_eq!(server.handlers.started(), 0);
     });
 }
 

@@ -1,6 +1,6 @@
 //! Tests of HTTP/1.1 on the gRPC port.
 
-use crate::common::{TestServer, kinds, server};
+use crate::common::{TestServer, io_backends, server};
 use executor::net::TcpListener;
 use executor::sim::{Sim, SimConfig};
 use net::ServerConfig;
@@ -9,8 +9,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 /// Sends `request` in pieces of `step` bytes, and returns all that the server sends until it closes.
-//RENAME ask exchange
-fn ask(server: &TestServer, request: &[u8], step: usize) -> String {
+fn exchange(server: &TestServer, request: &[u8], step: usize) -> String {
     let mut stream = TcpStream::connect(server.address).expect("the server accepts");
     stream.set_nodelay(true).expect("a socket");
     stream.set_read_timeout(Some(Duration::from_secs(30))).expect("a socket");
@@ -25,7 +24,7 @@ fn ask(server: &TestServer, request: &[u8], step: usize) -> String {
 }
 
 fn on_each(config: ServerConfig, test: impl Fn(&TestServer)) {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, config.clone());
         test(&server);
         server.wait_for("connections", |open| open == 0);
@@ -43,16 +42,16 @@ fn requests_are_served_under_any_fragmentation() {
         let chunked = b"POST /config HTTP/1.1\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n3\r\nabc\r\n4;x=y\r\ndefg\r\n0\r\nTrailer: z\r\n\r\n";
         let known = b"POST /config HTTP/1.1\r\nContent-Length: 5\r\nConnection: close\r\n\r\nhello";
         for step in [1, 2, 7, 1000] {
-            assert_eq!(body_of(&ask(server, get, step)), "GET /pd/api/v1/members \"a=b\" ");
-            assert_eq!(body_of(&ask(server, chunked, step)), "POST /config \"\" abcdefg");
-            assert_eq!(body_of(&ask(server, known, step)), "POST /config \"\" hello");
+            assert_eq!(body_of(&exchange(server, get, step)), "GET /pd/api/v1/members \"a=b\" ");
+            assert_eq!(body_of(&exchange(server, chunked, step)), "POST /config \"\" abcdefg");
+            assert_eq!(body_of(&exchange(server, known, step)), "POST /config \"\" hello");
         }
-        let old = ask(server, b"GET / HTTP/1.0\r\n\r\n", 100);
+        let old = exchange(server, b"GET / HTTP/1.0\r\n\r\n", 100);
         assert!(old.starts_with("HTTP/1.0 200 OK\r\n") && old.contains("Connection: close"), "{old}");
-        let head = ask(server, b"HEAD / HTTP/1.0\r\n\r\n", 100);
+        let head = exchange(server, b"HEAD / HTTP/1.0\r\n\r\n", 100);
         assert!(head.contains("Content-Length: 9") && body_of(&head).is_empty(), "{head}");
         let expects = b"POST / HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 1\r\nConnection: close\r\n\r\nx";
-        let continued = ask(server, expects, 1000);
+        let continued = exchange(server, expects, 1000);
         assert!(continued.starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n"), "{continued}");
     });
 }
@@ -65,7 +64,7 @@ fn a_connection_serves_many_requests_pipelined_or_not() {
             requests.extend(format!("GET /{i} HTTP/1.1\r\nHost: x\r\n\r\n").into_bytes());
         }
         requests.extend(b"GET /last HTTP/1.1\r\nConnection: close\r\n\r\n");
-        let responses = ask(server, &requests, 100);
+        let responses = exchange(server, &requests, 100);
         assert_eq!(responses.matches("HTTP/1.1 200 OK").count(), 101);
         let offsets: Vec<_> = (0..100).map(|i| responses.find(&format!("GET /{i} ")).expect("a response")).collect();
         assert!(offsets.is_sorted());
@@ -100,7 +99,7 @@ fn bad_requests_get_their_status() {
             ("bad coding", b"POST / HTTP/1.1\r\nTransfer-Encoding: gzip, chunked\r\n\r\n", "501"),
         ];
         for (name, request, status) in cases {
-            let response = ask(server, request, 100_000);
+            let response = exchange(server, request, 100_000);
             assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{name}: {response}");
         }
         assert_eq!(server.metric("http1_requests_total"), 0);
@@ -115,9 +114,9 @@ fn a_partial_request_gets_408_and_an_idle_connection_closes() {
         ..ServerConfig::default()
     };
     on_each(config, |server| {
-        let half = ask(server, b"POST / HTTP/1.1\r\nContent-Length: 10\r\n\r\nhal", 1000);
+        let half = exchange(server, b"POST / HTTP/1.1\r\nContent-Length: 10\r\n\r\nhal", 1000);
         assert!(half.starts_with("HTTP/1.1 408 "), "{half}");
-        let idle = ask(server, b"GET / HTTP/1.1\r\n\r\n", 1000);
+        let idle = exchange(server, b"GET / HTTP/1.1\r\n\r\n", 1000);
         assert!(idle.starts_with("HTTP/1.1 200 "), "{idle}");
         assert_eq!(idle.matches("HTTP/1.1").count(), 1);
     });
@@ -137,7 +136,7 @@ fn pipelined_requests_get_the_same_checks_and_timeouts() {
     on_each(config, |server| {
         for (last, status) in [("GET / HTTP/1.1\r\nHo", "408"), (smuggled, "400")] {
             for step in [7, 1000] {
-                let responses = ask(server, format!("{valid}{last}").as_bytes(), step);
+                let responses = exchange(server, format!("{valid}{last}").as_bytes(), step);
                 let statuses: Vec<_> = responses.split("HTTP/1.1 ").skip(1).map(|rest| &rest[..3]).collect();
                 assert_eq!(statuses, ["200", "200", "200", status], "{responses}");
                 assert!(!responses.contains("Date:"), "{responses}");
@@ -150,7 +149,7 @@ fn pipelined_requests_get_the_same_checks_and_timeouts() {
 #[test]
 fn a_body_over_the_memory_quota_gets_503() {
     on_each(ServerConfig { core_inbound_bytes: 4, ..ServerConfig::default() }, |server| {
-        let response = ask(server, b"POST / HTTP/1.1\r\nContent-Length: 5\r\n\r\nhello", 1000);
+        let response = exchange(server, b"POST / HTTP/1.1\r\nContent-Length: 5\r\n\r\nhello", 1000);
         assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     });
 }

@@ -1,17 +1,19 @@
 //! Tests of a connection's lifecycle: handshake, placement, shutdown and cleanup.
 
-use crate::common::client::{Client, block_on, with};
+use crate::common::client::{Client, block_on, request_with};
 use crate::common::raw::{
     self, ACK, DATA, END_HEADERS, END_STREAM, End, Frame, GOAWAY, HEADERS, PING, RST_STREAM, Raw, SETTINGS,
     WINDOW_UPDATE, call, frame, header, message,
 };
-use crate::common::{Seen, TestServer, in_own_process, kinds, resident_bytes, server};
+use crate::common::{HandlerCounts, TestServer, in_own_process, io_backends, resident_bytes, server};
 use bytes::Bytes;
 use executor::Class;
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
 use executor::net::{TcpListener, TcpStream};
 use executor::sim::{Sim, SimConfig};
-use net::{Acceptor, Channel, ChannelConfig, ConnectionCounter, Placed, Router, Server, ServerConfig, Target};
+use net::{
+    Acceptor, Channel, ChannelConfig, ConnectionCounter, PlacedConnection, Router, Server, ServerConfig, Target,
+};
 use proto::rpc::{CallContext, Channel as _, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 use std::cell::{Cell, RefCell};
 use std::io::{Read, Write};
@@ -23,8 +25,7 @@ use std::time::{Duration, Instant};
 use tonic::Code;
 
 /// Long enough for a busy machine.
-//RENAME PATIENCE TIMEOUT
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// A timeout that the tests never reach.
 const NEVER: Duration = Duration::from_secs(300);
 
@@ -33,7 +34,7 @@ fn until_pong(raw: &mut Raw) -> Vec<Frame> {
     raw.send(&frame(PING, 0, 0, b"in order"));
     let mut frames = Vec::new();
     loop {
-        let frame = raw.frame(PATIENCE).expect("the server responds");
+        let frame = raw.frame(TIMEOUT).expect("the server responds");
         if frame.kind == PING && frame.flags & ACK != 0 {
             return frames;
         }
@@ -42,19 +43,17 @@ fn until_pong(raw: &mut Raw) -> Vec<Frame> {
 }
 
 /// Returns the server's initial frames. h2 may send the window update after its first pong.
-//RENAME greeting initial_frames
-fn greeting(raw: &mut Raw) -> Vec<Frame> {
+fn initial_frames(raw: &mut Raw) -> Vec<Frame> {
     let mut frames = until_pong(raw);
     frames.extend(until_pong(raw));
     frames
 }
 
 /// Reads frames until the connection closes, and acknowledges pings.
-//RENAME rest_politely read_acking_pings
-fn rest_politely(raw: &mut Raw) -> Vec<Frame> {
+fn read_acking_pings(raw: &mut Raw) -> Vec<Frame> {
     let mut frames = Vec::new();
     loop {
-        match raw.frame(PATIENCE) {
+        match raw.frame(TIMEOUT) {
             Ok(ping) if ping.kind == PING && ping.flags & ACK == 0 => {
                 raw.send(&frame(PING, ACK, 0, &ping.payload));
             }
@@ -73,16 +72,16 @@ fn number(bytes: &[u8]) -> u32 {
 
 /// Returns the server's initial increment of the connection window.
 fn window_of(raw: &mut Raw) -> u32 {
-    let frames = greeting(raw);
+    let frames = initial_frames(raw);
     frames.iter().filter(|frame| frame.kind == WINDOW_UPDATE).map(|frame| number(&frame.payload)).sum()
 }
 
 #[test]
 fn the_server_announces_its_windows_and_limits() {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
-        let mut raw = Raw::greeted(server.address, &[]);
-        let frames = greeting(&mut raw);
+        let mut raw = Raw::handshake(server.address, &[]);
+        let frames = initial_frames(&mut raw);
         let settings = frames.iter().find(|frame| frame.kind == SETTINGS && frame.flags == 0).expect("settings");
         let value = |wanted: u16| {
             let pairs = settings.payload.chunks(6);
@@ -101,9 +100,9 @@ fn the_server_announces_its_windows_and_limits() {
 #[test]
 fn streams_over_the_limit_get_refused_stream() {
     const REFUSED_STREAM: u32 = 7;
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig { streams_max: 2, ..ServerConfig::default() });
-        let mut raw = Raw::greeted(server.address, &[]);
+        let mut raw = Raw::handshake(server.address, &[]);
         until_pong(&mut raw);
         for stream in [1, 3, 5] {
             raw.send(&frame(HEADERS, END_HEADERS, stream, &call("/test.Test/Echo")));
@@ -113,7 +112,7 @@ fn streams_over_the_limit_get_refused_stream() {
         assert_eq!(reset.iter().map(|f| (f.stream, number(&f.payload))).collect::<Vec<_>>(), [(5, REFUSED_STREAM)]);
         raw.send(&frame(DATA, END_STREAM, 1, &message(b"done")));
         loop {
-            let frame = raw.frame(PATIENCE).expect("a response");
+            let frame = raw.frame(TIMEOUT).expect("a response");
             if frame.kind == HEADERS && frame.flags & END_STREAM != 0 {
                 break;
             }
@@ -125,9 +124,9 @@ fn streams_over_the_limit_get_refused_stream() {
 
 #[test]
 fn content_types_of_stock_clients_are_served() {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
-        let mut raw = Raw::greeted(server.address, &[]);
+        let mut raw = Raw::handshake(server.address, &[]);
         let types = ["application/grpc", "application/grpc+proto", "application/grpc;charset=utf-8"];
         for (i, kind) in types.iter().enumerate() {
             let stream = 2 * i as u32 + 1;
@@ -138,7 +137,7 @@ fn content_types_of_stock_clients_are_served() {
             raw.send(&frame(HEADERS, END_HEADERS, stream, &block));
             raw.send(&frame(DATA, END_STREAM, stream, &message(kind.as_bytes())));
             let response = loop {
-                let frame = raw.frame(PATIENCE).expect("a response");
+                let frame = raw.frame(TIMEOUT).expect("a response");
                 if frame.kind == DATA {
                     break frame;
                 }
@@ -150,14 +149,14 @@ fn content_types_of_stock_clients_are_served() {
 
 #[test]
 fn a_deadline_reaches_the_handlers_of_streams() {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
         block_on(async {
             let client = Client::connect(server.address).await;
             for (timeout, expected) in [(Some("100S"), "deadline=true"), (None, "deadline=false")] {
                 let request = match timeout {
-                    Some(timeout) => with(&[("grpc-timeout", timeout)], ""),
-                    None => with(&[], ""),
+                    Some(timeout) => request_with(&[("grpc-timeout", timeout)], ""),
+                    None => request_with(&[], ""),
                 };
                 let mut responses = client.server_stream("/test.Test/Context", request).await.expect("headers");
                 assert_eq!(responses.message().await.expect("a message"), Some(Bytes::from(expected)));
@@ -168,20 +167,22 @@ fn a_deadline_reaches_the_handlers_of_streams() {
 
 #[test]
 fn a_stop_lets_calls_finish_and_closes_idle_connections() {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
         let mut silent = Raw::connect(server.address);
-        let mut idle = Raw::greeted(server.address, &[]);
+        let mut idle = Raw::handshake(server.address, &[]);
         until_pong(&mut idle);
         let mut http = std::net::TcpStream::connect(server.address).expect("the server accepts");
-        http.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        http.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         http.write_all(b"GET /kept HTTP/1.1\r\nHost: x\r\n\r\n").expect("the server reads");
         server.wait_for("http1_requests_total", |count| count == 1);
         block_on(async {
             let client = Client::connect(server.address).await;
             let sleeping = {
                 let client = client.clone();
-                tokio::spawn(async move { client.unary("/test.Test/Sleep", with(&[("millis", "2000")], "x")).await })
+                tokio::spawn(
+                    async move { client.unary("/test.Test/Sleep", request_with(&[("millis", "2000")], "x")).await },
+                )
             };
             let requests =
                 tokio_stream::StreamExt::chain(tokio_stream::once(Bytes::from("echoed")), tokio_stream::pending());
@@ -194,43 +195,45 @@ fn a_stop_lets_calls_finish_and_closes_idle_connections() {
             let response = sleeping.await.expect("no panic").expect("it started before the shutdown");
             assert_eq!(response.into_inner(), "x");
 
-            let frames = rest_politely(&mut idle);
+            let frames = read_acking_pings(&mut idle);
             let goaway_codes: Vec<_> =
                 frames.iter().filter(|f| f.kind == GOAWAY).map(|f| number(&f.payload[4..8])).collect();
             assert!(goaway_codes.len() >= 2, "before the ping and after it: {goaway_codes:?}");
             assert!(goaway_codes.iter().all(|reason| *reason == 0), "without an error: {goaway_codes:?}");
-            assert_eq!(stopped.recv_timeout(PATIENCE), Ok(0), "no connection was aborted");
+            assert_eq!(stopped.recv_timeout(TIMEOUT), Ok(0), "no connection was aborted");
         });
-        assert_eq!(silent.rest(PATIENCE).1, End::Closed);
+        assert_eq!(silent.read_to_close(TIMEOUT).1, End::Closed);
         let mut text = String::new();
         http.read_to_string(&mut text).expect("the end");
         assert_eq!(text.matches("HTTP/1.1 200").count(), 1, "{text}");
         assert_eq!(server.metric("connections"), 0);
 
-        let mut late = Raw::greeted(server.address, &[]);
-        let (frames, end) = late.rest(PATIENCE);
+        let mut late = Raw::handshake(server.address, &[]);
+        let (frames, end) = late.read_to_close(TIMEOUT);
         assert_eq!((raw::go_away(&frames), end), (Some(0), End::Closed));
     }
 }
 
 #[test]
 fn a_stop_aborts_calls_that_exceed_its_limit() {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
         block_on(async {
             let client = Client::connect(server.address).await;
             let sleeping = {
                 let client = client.clone();
-                tokio::spawn(async move { client.unary("/test.Test/Sleep", with(&[("millis", "3600000")], "x")).await })
+                tokio::spawn(async move {
+                    client.unary("/test.Test/Sleep", request_with(&[("millis", "3600000")], "x")).await
+                })
             };
             server.wait_for("streams", |open| open == 1);
             let started = Instant::now();
             let stopped = server.stop(Duration::from_millis(200));
-            assert_eq!(stopped.recv_timeout(PATIENCE), Ok(1), "one connection was aborted");
+            assert_eq!(stopped.recv_timeout(TIMEOUT), Ok(1), "one connection was aborted");
             assert!(started.elapsed() >= Duration::from_millis(200), "not before the limit");
             sleeping.await.expect("no panic").expect_err("the call was aborted");
         });
-        assert_eq!(server.seen.dropped(), 1, "its handler was dropped");
+        assert_eq!(server.handlers.dropped(), 1, "its handler was dropped");
         for gauge in ["connections", "streams", "inbound_bytes", "outbound_bytes"] {
             assert_eq!(server.metric(gauge), 0, "{gauge}");
         }
@@ -239,34 +242,34 @@ fn a_stop_aborts_calls_that_exceed_its_limit() {
 
 #[test]
 fn a_stop_closes_an_http1_connection_after_the_current_response() {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
         let mut http = std::net::TcpStream::connect(server.address).expect("the server accepts");
-        http.set_read_timeout(Some(PATIENCE)).expect("a socket");
+        http.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         http.write_all(b"POST / HTTP/1.1\r\nContent-Length: 4\r\n\r\nha").expect("the server reads");
         server.wait_for("received_bytes_total", |bytes| bytes > 0);
-        let mut witness = Raw::greeted(server.address, &[]);
+        let mut witness = Raw::handshake(server.address, &[]);
         until_pong(&mut witness);
         let stopped = server.stop(NEVER);
-        while witness.frame(PATIENCE).expect("the server sends GOAWAY").kind != GOAWAY {}
+        while witness.frame(TIMEOUT).expect("the server sends GOAWAY").kind != GOAWAY {}
         drop(witness);
         http.write_all(b"lf").expect("the server reads");
         let mut text = String::new();
         http.read_to_string(&mut text).expect("the end");
         assert!(text.starts_with("HTTP/1.1 200") && text.contains("Connection: close"), "{text}");
         drop(http);
-        assert_eq!(stopped.recv_timeout(PATIENCE), Ok(0));
+        assert_eq!(stopped.recv_timeout(TIMEOUT), Ok(0));
     }
 }
 
 #[test]
 fn a_closed_connection_frees_its_window() {
-    for io in kinds() {
+    for io in io_backends() {
         let config =
             ServerConfig { connection_window_bytes: 1 << 20, core_window_bytes: 2 << 20, ..ServerConfig::default() };
         let server = TestServer::start(io, config);
         for round in 0..3 {
-            let mut clients: Vec<Raw> = (0..3).map(|_| Raw::greeted(server.address, &[])).collect();
+            let mut clients: Vec<Raw> = (0..3).map(|_| Raw::handshake(server.address, &[])).collect();
             let windows: Vec<u32> = clients.iter_mut().map(window_of).collect();
             assert_eq!(windows.iter().filter(|window| **window == (1 << 20) - 65_535).count(), 2, "round {round}");
             assert_eq!(windows.iter().filter(|window| **window == 0).count(), 1, "round {round}");
@@ -282,11 +285,11 @@ fn connection_churn_leaks_nothing() {
 }
 
 fn open_and_close_many_connections() {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
         let churn = |count: u32| {
             for i in 0..count {
-                let mut raw = Raw::greeted(server.address, &[]);
+                let mut raw = Raw::handshake(server.address, &[]);
                 raw.send(&frame(HEADERS, END_HEADERS, 1, &call("/test.Test/Echo")));
                 // Alternate between a complete call, a partial message and a reset.
                 match i % 3 {
@@ -349,20 +352,19 @@ impl Service for Gated {
     }
 }
 
-//RENAME until wait_until
-async fn until(what: &str, condition: impl Fn() -> bool) {
+async fn wait_until(what: &str, condition: impl Fn() -> bool) {
     let waiting = async {
         while !condition() {
             executor::sleep(Duration::from_millis(1)).await;
         }
     };
-    executor::timeout(PATIENCE, waiting).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
+    executor::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"));
 }
 
 #[test]
 fn calls_that_become_ready_together_are_all_polled() {
     const CALLS: usize = 300;
-    for io in kinds() {
+    for io in io_backends() {
         executor::run_one(io, || async {
             let listener = TcpListener::bind("127.0.0.1:0".parse().expect("an address")).await.expect("a free port");
             let address = listener.local_addr().expect("bound").to_string();
@@ -381,10 +383,10 @@ fn calls_that_become_ready_together_are_all_polled() {
                     executor::spawn_local(Class::Foreground, call)
                 })
                 .collect();
-            until("the last call", || passed[0].get() == CALLS).await;
+            wait_until("the last call", || passed[0].get() == CALLS).await;
             // The calls wait again after passing, so only the gate wakes the connection.
             gate.notify();
-            until("the last call's first passage", || passed[1].get() == CALLS).await;
+            wait_until("the last call's first passage", || passed[1].get() == CALLS).await;
             gate.notify();
             for call in calls {
                 call.await.expect("a response");
@@ -401,7 +403,7 @@ fn connections_are_placed_evenly_and_uncounted_on_close() {
     let sim = Sim::new(11, SimConfig::default());
     let [node, clients] = ["10.0.0.1", "10.0.0.2"].map(|ip| sim.add_node(ip, ip.parse().expect("an address")));
     let counters: Vec<_> = (0..CORES).map(|_| ConnectionCounter::new()).collect();
-    let (senders, receivers): (Vec<_>, Vec<_>) = (0..CORES).map(|_| executor::mailbox::<Placed>(64)).unzip();
+    let (senders, receivers): (Vec<_>, Vec<_>) = (0..CORES).map(|_| executor::mailbox::<PlacedConnection>(64)).unzip();
     let receivers = Rc::new(RefCell::new(receivers.into_iter().map(Some).collect::<Vec<_>>()));
     let target_counters = counters.clone();
     sim.start(node, CORES, move |core| {
@@ -414,7 +416,7 @@ fn connections_are_placed_evenly_and_uncounted_on_close() {
                 let listener = TcpListener::bind(address.parse().expect("an address")).await.expect("a free port");
                 executor::spawn_local(Class::Foreground, Acceptor::new(targets).run(listener));
             }
-            let server = server(Arc::new(Seen::default()), ServerConfig::default(), Rc::default());
+            let server = server(Arc::new(HandlerCounts::default()), ServerConfig::default(), Rc::default());
             while let Some(placed) = mailbox.recv().await {
                 let server = server.clone();
                 executor::spawn_local(Class::Foreground, async move { server.serve_placed(placed).await });
@@ -432,11 +434,11 @@ fn connections_are_placed_evenly_and_uncounted_on_close() {
             }
             channels
         };
-        sim.block_on(clients, connecting, PATIENCE).expect("done within the limit")
+        sim.block_on(clients, connecting, TIMEOUT).expect("done within the limit")
     };
     let channels = connect(2 * CORES);
     assert_eq!(open(), [2; CORES]);
-    sim.block_on(clients, async move { drop(channels) }, PATIENCE).expect("done within the limit");
+    sim.block_on(clients, async move { drop(channels) }, TIMEOUT).expect("done within the limit");
     sim.run_for(Duration::from_secs(1));
     assert_eq!(open(), [0; CORES], "closed");
     assert!(counters.iter().all(|counter| counter.busy() == 0));
@@ -484,7 +486,7 @@ fn a_server_serves_over_any_stream_of_bytes() {
         let client = std::thread::spawn(move || {
             let encrypt = |bytes: &[u8]| bytes.iter().map(|byte| byte ^ KEY).collect::<Vec<u8>>();
             let mut stream = std::net::TcpStream::connect(address).expect("the server accepts");
-            stream.set_read_timeout(Some(PATIENCE)).expect("a socket");
+            stream.set_read_timeout(Some(TIMEOUT)).expect("a socket");
             let request = [
                 raw::PREFACE.to_vec(),
                 frame(SETTINGS, 0, 0, &[]),
@@ -502,7 +504,7 @@ fn a_server_serves_over_any_stream_of_bytes() {
             }
         });
         let (stream, peer) = listener.accept().await.expect("a client");
-        let server = server(Arc::new(Seen::default()), ServerConfig::default(), Rc::default());
+        let server = server(Arc::new(HandlerCounts::default()), ServerConfig::default(), Rc::default());
         server.serve_stream(Cipher(stream), Some(peer)).await;
         client.join().expect("the client succeeds");
     });

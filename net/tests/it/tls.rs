@@ -2,7 +2,7 @@
 
 use crate::common::certificates::Files;
 use crate::common::raw;
-use crate::common::{Seen, TestServer, kinds, server};
+use crate::common::{HandlerCounts, TestServer, io_backends, server};
 use bytes::Bytes;
 use executor::Class;
 use executor::net::TcpListener;
@@ -17,7 +17,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use test_certificates::{Authority, Identity, Wish};
+use test_certificates::{Authority, CertificateSpec, Identity};
 
 const GET: &[u8] = b"GET /page HTTP/1.1\r\nHost: x\r\n\r\n";
 const PAGE: &str = "GET /page \"\" ";
@@ -26,19 +26,18 @@ const LIMIT: Duration = Duration::from_secs(300);
 type Client = StreamOwned<ClientConnection, TcpStream>;
 
 /// A CA, and the identity and files of a node that it has signed.
-//RENAME World Fixture
-struct World {
+struct Fixture {
     authority: Authority,
     node: Identity,
     files: Files,
 }
 
-impl World {
-    fn new() -> World {
+impl Fixture {
+    fn new() -> Fixture {
         let authority = Authority::new("test authority");
-        let node = authority.sign(&Wish::default());
+        let node = authority.sign(&CertificateSpec::default());
         let files = Files::new(&authority, &node);
-        World { authority, node, files }
+        Fixture { authority, node, files }
     }
 
     /// Starts a server that accepts the names in `allowed`, or any client of the CA if the list is empty.
@@ -60,8 +59,7 @@ fn dial(address: SocketAddr, config: &Arc<ClientConfig>) -> Client {
 }
 
 /// Sends `GET`, and returns the response or the error.
-//RENAME page get_page
-fn page(client: &mut Client) -> Result<String, String> {
+fn get_page(client: &mut Client) -> Result<String, String> {
     client.write_all(GET).map_err(|error| error.to_string())?;
     let mut response = Vec::new();
     while !response.ends_with(PAGE.as_bytes()) {
@@ -90,8 +88,8 @@ fn failed(io: executor::IoChoice, channel: impl FnOnce() -> Channel + Send + 'st
 
 #[test]
 fn a_channel_uses_tls_for_every_address_form() {
-    let fixture = World::new();
-    for io in kinds() {
+    let fixture = Fixture::new();
+    for io in io_backends() {
         let server = fixture.serve(io, &["node"]);
         let (port, tls) = (server.address.port(), fixture.files.tls(&[]));
         executor::run_one(io, move || async move {
@@ -113,9 +111,10 @@ fn a_channel_uses_tls_for_every_address_form() {
 #[test]
 fn calls_go_over_tls_in_the_simulator() {
     const ADDRESS: &str = "10.0.0.1:7000";
-    let fixture = World::new();
+    let fixture = Fixture::new();
     let authority = &fixture.authority;
-    let files = Files::new(authority, &authority.sign(&Wish { hosts: &["10.0.0.1"], ..Wish::default() }));
+    let files =
+        Files::new(authority, &authority.sign(&CertificateSpec { hosts: &["10.0.0.1"], ..CertificateSpec::default() }));
     for seed in 0..5 {
         let sim = Sim::new(seed, SimConfig::default());
         let node = sim.add_node("server", "10.0.0.1".parse().expect("an address"));
@@ -125,7 +124,7 @@ fn calls_go_over_tls_in_the_simulator() {
             let config = config.clone();
             Box::pin(async move {
                 let listener = TcpListener::bind(ADDRESS.parse().expect("an address")).await.expect("a free port");
-                let server = server(Arc::new(Seen::default()), config, Rc::default());
+                let server = server(Arc::new(HandlerCounts::default()), config, Rc::default());
                 loop {
                     if let Ok((stream, _)) = listener.accept().await {
                         let server = server.clone();
@@ -148,13 +147,13 @@ fn calls_go_over_tls_in_the_simulator() {
 
 #[test]
 fn http1_keep_alive_works_over_tls_12_and_13() {
-    let fixture = World::new();
-    for io in kinds() {
+    let fixture = Fixture::new();
+    for io in io_backends() {
         let server = fixture.serve(io, &[]);
         for version in [&TLS12, &TLS13] {
             let mut client = dial(server.address, &fixture.authority.client(Some(&fixture.node), &[version]));
             for _ in 0..3 {
-                let response = page(&mut client).expect("a page");
+                let response = get_page(&mut client).expect("a page");
                 assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
             }
             assert_eq!(client.conn.protocol_version(), Some(version.version));
@@ -169,12 +168,14 @@ fn http1_keep_alive_works_over_tls_12_and_13() {
 
 #[test]
 fn unauthorized_clients_are_refused_and_logged() {
-    let fixture = World::new();
+    let fixture = Fixture::new();
     let (ours, other_ca) = (&fixture.authority, Authority::new("stranger"));
-    let foreign = other_ca.sign(&Wish::default());
-    let expired = ours.sign(&Wish { is_expired: true, ..Wish::default() });
-    let unnamed = ours.sign(&Wish { common: "guest", hosts: &["guest.example"], ..Wish::default() });
-    let by_host = ours.sign(&Wish { common: "guest", hosts: &["tidb.example"], ..Wish::default() });
+    let foreign = other_ca.sign(&CertificateSpec::default());
+    let expired = ours.sign(&CertificateSpec { is_expired: true, ..CertificateSpec::default() });
+    let unnamed =
+        ours.sign(&CertificateSpec { common_name: "guest", hosts: &["guest.example"], ..CertificateSpec::default() });
+    let by_host =
+        ours.sign(&CertificateSpec { common_name: "guest", hosts: &["tidb.example"], ..CertificateSpec::default() });
     let cases: [(&str, Option<&Identity>, Option<&str>); 6] = [
         ("no certificate", None, Some("no certificates")),
         ("wrong authority", Some(&foreign), Some("UnknownIssuer")),
@@ -183,13 +184,13 @@ fn unauthorized_clients_are_refused_and_logged() {
         ("name allowed by its host", Some(&by_host), None),
         ("name allowed", Some(&fixture.node), None),
     ];
-    for io in kinds() {
+    for io in io_backends() {
         for version in [&TLS12, &TLS13] {
             for (name, identity, reason) in &cases {
                 let server = fixture.serve(io, &["node", "tidb.example"]);
                 let mut client = dial(server.address, &ours.client(*identity, &[version]));
                 let peer = client.sock.local_addr().expect("connected");
-                let response = page(&mut client);
+                let response = get_page(&mut client);
                 assert_eq!(response.is_ok(), reason.is_none(), "{name}: {response:?}");
                 assert_eq!(server.metric("tls_refused_total"), u64::from(reason.is_some()), "{name}");
                 let Some(reason) = reason else { continue };
@@ -200,7 +201,7 @@ fn unauthorized_clients_are_refused_and_logged() {
                 assert_eq!(server.metric("http1_requests_total"), 0, "{name}");
                 // Other clients are unaffected.
                 let good = ours.client(Some(&fixture.node), &[version]);
-                page(&mut dial(server.address, &good)).expect("a page");
+                get_page(&mut dial(server.address, &good)).expect("a page");
             }
         }
     }
@@ -208,7 +209,7 @@ fn unauthorized_clients_are_refused_and_logged() {
 
 #[test]
 fn invalid_handshakes_are_refused_and_logged() {
-    let fixture = World::new();
+    let fixture = Fixture::new();
     let mut hello = Vec::new();
     let name = ServerName::try_from("localhost").expect("a name");
     let mut session = ClientConnection::new(fixture.authority.client(None, &[&TLS13]), name).expect("settings");
@@ -224,7 +225,7 @@ fn invalid_handshakes_are_refused_and_logged() {
         ("half a ClientHello, then silence", half, "timed out"),
         ("a ClientHello, then silence", &hello, "timed out"),
     ];
-    for io in kinds() {
+    for io in io_backends() {
         for (name, bytes, reason) in cases {
             let config =
                 ServerConfig { handshake_timeout: Duration::from_millis(500), ..secured(fixture.files.tls(&[])) };
@@ -249,12 +250,12 @@ fn invalid_handshakes_are_refused_and_logged() {
 
 #[test]
 fn tls_to_a_port_without_certificates_is_refused_and_plain_bytes_are_not() {
-    let fixture = World::new();
-    for io in kinds() {
+    let fixture = Fixture::new();
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
         let mut client = dial(server.address, &fixture.authority.client(Some(&fixture.node), &[&TLS13]));
         let peer = client.sock.local_addr().expect("connected");
-        page(&mut client).expect_err("the server has no certificates");
+        get_page(&mut client).expect_err("the server has no certificates");
         let line = server.log.line_about(peer);
         assert!(line.contains("no certificates are configured"), "{line}");
         assert_eq!(server.metric("tls_refused_total"), 1);
@@ -268,7 +269,7 @@ fn tls_to_a_port_without_certificates_is_refused_and_plain_bytes_are_not() {
 
 #[test]
 fn the_refusal_log_is_rate_limited_and_counts_suppressed_lines() {
-    let fixture = World::new();
+    let fixture = Fixture::new();
     let server = fixture.serve(executor::IoChoice::Epoll, &[]);
     let connect = || {
         let mut socket = TcpStream::connect(server.address).expect("the server accepts");
@@ -290,17 +291,18 @@ fn the_refusal_log_is_rate_limited_and_counts_suppressed_lines() {
 
 #[test]
 fn a_channel_rejects_untrusted_servers() {
-    let fixture = World::new();
+    let fixture = Fixture::new();
     let (ours, other_ca) = (&fixture.authority, Authority::new("stranger"));
-    let foreign = Files::new(&other_ca, &other_ca.sign(&Wish::default()));
-    let expired = Files::new(ours, &ours.sign(&Wish { is_expired: true, ..Wish::default() }));
-    let elsewhere = Files::new(ours, &ours.sign(&Wish { hosts: &["elsewhere.example"], ..Wish::default() }));
+    let foreign = Files::new(&other_ca, &other_ca.sign(&CertificateSpec::default()));
+    let expired = Files::new(ours, &ours.sign(&CertificateSpec { is_expired: true, ..CertificateSpec::default() }));
+    let elsewhere =
+        Files::new(ours, &ours.sign(&CertificateSpec { hosts: &["elsewhere.example"], ..CertificateSpec::default() }));
     let cases = [
         ("wrong authority", &foreign, "UnknownIssuer"),
         ("expired", &expired, "expired"),
         ("another host's certificate", &elsewhere, "not valid for name"),
     ];
-    for io in kinds() {
+    for io in io_backends() {
         for (name, files, reason) in cases {
             let server = TestServer::start(io, secured(files.tls(&[])));
             let (address, tls) = (server.address.to_string(), fixture.files.tls(&[]));
@@ -314,9 +316,12 @@ fn a_channel_rejects_untrusted_servers() {
 
 #[test]
 fn a_channel_reports_why_the_server_rejected_it() {
-    let fixture = World::new();
-    let guest = Files::new(&fixture.authority, &fixture.authority.sign(&Wish { common: "guest", ..Wish::default() }));
-    for io in kinds() {
+    let fixture = Fixture::new();
+    let guest = Files::new(
+        &fixture.authority,
+        &fixture.authority.sign(&CertificateSpec { common_name: "guest", ..CertificateSpec::default() }),
+    );
+    for io in io_backends() {
         let server = fixture.serve(io, &["tidb"]);
         let (address, tls) = (server.address.to_string(), guest.tls(&[]));
         let status = failed(io, move || secure_channel(&address, tls));
@@ -341,66 +346,66 @@ fn a_channel_reports_why_the_server_rejected_it() {
 
 #[test]
 fn a_connection_over_the_limit_gets_a_tls_alert() {
-    let fixture = World::new();
-    for io in kinds() {
+    let fixture = Fixture::new();
+    for io in io_backends() {
         let server = TestServer::start(io, ServerConfig { connections_max: 1, ..secured(fixture.files.tls(&[])) });
         let config = fixture.authority.client(Some(&fixture.node), &[&TLS13]);
         let mut first = dial(server.address, &config);
-        page(&mut first).expect("a page");
-        let error = page(&mut dial(server.address, &config)).expect_err("over the connection limit");
+        get_page(&mut first).expect("a page");
+        let error = get_page(&mut dial(server.address, &config)).expect_err("over the connection limit");
         assert!(error.contains("InternalError"), "{error}");
-        page(&mut first).expect("a page");
+        get_page(&mut first).expect("a page");
     }
 }
 
 #[test]
 fn new_connections_see_new_certificates_and_old_ones_stay() {
-    let fixture = World::new();
+    let fixture = Fixture::new();
     let config = fixture.authority.client(Some(&fixture.node), &[&TLS13]);
-    for io in kinds() {
+    for io in io_backends() {
         let files = Files::new(&fixture.authority, &fixture.node);
         let tls = files.tls(&[]);
         let server = TestServer::start(io, secured(tls.clone()));
         let seen_by =
             |client: &Client| client.conn.peer_certificates().expect("a server certificate")[0].clone().into_owned();
         let mut old = dial(server.address, &config);
-        page(&mut old).expect("a page");
+        get_page(&mut old).expect("a page");
         assert_eq!(seen_by(&old), fixture.node.der());
 
-        let second = fixture.authority.sign(&Wish::default());
+        let second = fixture.authority.sign(&CertificateSpec::default());
         files.replace(&second);
         // The server also checks the files, and may have reloaded them already.
         assert!(matches!(tls.reload_if_changed(), Reload::Swapped | Reload::Unchanged));
-        page(&mut old).expect("the connection still works");
+        get_page(&mut old).expect("the connection still works");
         let mut new = dial(server.address, &config);
-        page(&mut new).expect("a page");
+        get_page(&mut new).expect("a page");
         assert_eq!(seen_by(&new), second.der());
 
         files.write("key.pem", "-----BEGIN NONSENSE-----\n");
         std::thread::sleep(Duration::from_millis(1100));
         let mut third = dial(server.address, &config);
-        page(&mut third).expect("broken files change nothing");
+        get_page(&mut third).expect("broken files change nothing");
         assert_eq!(seen_by(&third), second.der());
         assert_eq!(tls.reload_if_changed(), Reload::Unchanged, "the third connection has checked the files");
 
         // The server reloads automatically within about a second.
-        let last = fixture.authority.sign(&Wish::default());
+        let last = fixture.authority.sign(&CertificateSpec::default());
         files.replace(&last);
         std::thread::sleep(Duration::from_millis(1100));
         let mut newest = dial(server.address, &config);
-        page(&mut newest).expect("a page");
+        get_page(&mut newest).expect("a page");
         assert_eq!(seen_by(&newest), last.der());
         for client in [&mut old, &mut new, &mut third] {
-            page(client).expect("the connection still works");
+            get_page(client).expect("the connection still works");
         }
     }
 }
 
 #[test]
 fn a_tls_client_that_does_not_read_is_dropped() {
-    let fixture = World::new();
+    let fixture = Fixture::new();
     let config = fixture.authority.client(Some(&fixture.node), &[&TLS13]);
-    for io in kinds() {
+    for io in io_backends() {
         let timeout = Duration::from_secs(1);
         let limits = ServerConfig { stalled_write_timeout: timeout, ..secured(fixture.files.tls(&[])) };
         let server = TestServer::start(io, limits);

@@ -1,12 +1,12 @@
 //! Tests of the server against tonic, on every I/O backend, with and without TLS.
 
 use crate::common::certificates::Files;
-use crate::common::client::{Client, block_on, with};
-use crate::common::{TestServer, kinds};
+use crate::common::client::{Client, block_on, request_with};
+use crate::common::{TestServer, io_backends};
 use bytes::Bytes;
 use net::ServerConfig;
 use std::time::Duration;
-use test_certificates::{Authority, Wish};
+use test_certificates::{Authority, CertificateSpec};
 use tokio_stream::StreamExt;
 use tonic::codec::CompressionEncoding;
 use tonic::metadata::MetadataValue;
@@ -17,9 +17,9 @@ use tonic::{Code, Request};
 fn on_each(config: ServerConfig, test: impl AsyncFn(&TestServer, Client)) {
     on_plain(config.clone(), &test);
     let authority = Authority::new("test authority");
-    let node = authority.sign(&Wish::default());
+    let node = authority.sign(&CertificateSpec::default());
     let files = Files::new(&authority, &node);
-    for io in kinds() {
+    for io in io_backends() {
         let config = ServerConfig { tls: Some(files.tls(&["node"])), ..config.clone() };
         let server = TestServer::start(io, config);
         let tls = ClientTlsConfig::new()
@@ -34,7 +34,7 @@ fn on_each(config: ServerConfig, test: impl AsyncFn(&TestServer, Client)) {
 
 /// Runs `test` on each I/O backend in plaintext only, for tests that open their own connections.
 fn on_plain(config: ServerConfig, test: impl AsyncFn(&TestServer, Client)) {
-    for io in kinds() {
+    for io in io_backends() {
         let server = TestServer::start(io, config.clone());
         block_on(async {
             let client = Client::connect(server.address).await;
@@ -83,7 +83,7 @@ fn a_message_over_the_limit_fails_only_its_call() {
 fn statuses_and_their_messages_arrive() {
     on_each(ServerConfig::default(), async |server, client| {
         for code in 1..=16 {
-            let mut request = with(&[("code", &code.to_string())], "");
+            let mut request = request_with(&[("code", &code.to_string())], "");
             let text = "50% größer\nzweite Zeile";
             request.metadata_mut().insert(
                 "message",
@@ -114,7 +114,7 @@ fn unknown_services_methods_and_paths_are_unimplemented() {
 #[test]
 fn metadata_peer_and_deadline_reach_the_handler() {
     on_each(ServerConfig::default(), async |_, client| {
-        let mut request = with(&[("tikv-forwarded-host", "127.0.0.1:1")], "");
+        let mut request = request_with(&[("tikv-forwarded-host", "127.0.0.1:1")], "");
         request.metadata_mut().insert_bin("trace-bin", MetadataValue::from_bytes(&[0, 255, 7]));
         request.set_timeout(Duration::from_secs(5));
         let text = client.unary("/test.Test/Describe", request).await.expect("a response").into_inner();
@@ -147,7 +147,7 @@ fn a_deadline_drops_the_handler_and_fails_the_call() {
         assert_eq!(response.headers()["grpc-status"], "4");
         assert_eq!(response.headers()["grpc-message"], "deadline exceeded while handling the call");
         server.wait_for("deadlines_total", |count| count == 1);
-        assert_eq!(server.seen.dropped(), 1, "the handler was dropped");
+        assert_eq!(server.handlers.dropped(), 1, "the handler was dropped");
 
         let (response, mut body) = http.send_request(request("/test.Test/Bidi", "2S"), false).expect("a free stream");
         body.send_data(message.clone(), false).expect("sent");
@@ -160,7 +160,7 @@ fn a_deadline_drops_the_handler_and_fails_the_call() {
         // The server may already have responded and closed the stream.
         let _ = body.send_data(message, true);
         assert_eq!(response.await.expect("headers").headers()["grpc-status"], "4");
-        assert_eq!(server.seen.begun(), 2, "an expired call starts no handler");
+        assert_eq!(server.handlers.started(), 2, "an expired call starts no handler");
         connection.abort();
         drop(client);
     });
@@ -169,10 +169,10 @@ fn a_deadline_drops_the_handler_and_fails_the_call() {
 #[test]
 fn malformed_timeouts_are_rejected() {
     on_each(ServerConfig::default(), async |server, client| {
-        let request = with(&[("grpc-timeout", "5x")], "x");
+        let request = request_with(&[("grpc-timeout", "5x")], "x");
         let error = client.unary("/test.Test/Echo", request).await.expect_err("malformed");
         assert_eq!(error.code(), Code::Internal, "{error}");
-        assert_eq!(server.seen.begun(), 0);
+        assert_eq!(server.handlers.started(), 0);
     });
 }
 
@@ -181,16 +181,18 @@ fn a_cancelled_call_drops_its_handler() {
     on_each(ServerConfig::default(), async |server, client| {
         let call = {
             let client = client.clone();
-            tokio::spawn(async move { client.unary("/test.Test/Sleep", with(&[("millis", "3600000")], "x")).await })
+            tokio::spawn(
+                async move { client.unary("/test.Test/Sleep", request_with(&[("millis", "3600000")], "x")).await },
+            )
         };
-        server.wait_for("streams", |_| server.seen.begun() == 1);
+        server.wait_for("streams", |_| server.handlers.started() == 1);
         call.abort();
         // End the request stream: while it is open, tonic sends no reset when the responses are dropped.
         let requests = tokio_stream::once(Bytes::from("x"));
         let responses = client.bidi("/test.Test/Ignore", requests).await.expect("headers");
         drop(responses);
         server.wait_for("cancelled_total", |count| count == 2);
-        assert_eq!(server.seen.dropped(), 2);
+        assert_eq!(server.handlers.dropped(), 2);
         assert_eq!(server.metric("streams"), 0);
     });
 }
@@ -200,13 +202,13 @@ fn a_lost_connection_drops_its_handlers() {
     on_plain(ServerConfig::default(), async |server, client| {
         let other = Client::connect(server.address).await;
         let call = tokio::spawn(async move {
-            let _ = other.unary("/test.Test/Sleep", with(&[("millis", "60000")], "x")).await;
+            let _ = other.unary("/test.Test/Sleep", request_with(&[("millis", "60000")], "x")).await;
         });
         server.wait_for("streams", |open| open == 1);
         call.abort();
         let _ = call.await;
         server.wait_for("connections", |open| open == 1);
-        assert_eq!(server.seen.dropped(), 1);
+        assert_eq!(server.handlers.dropped(), 1);
         client.call("/test.Test/Echo", "x").await.expect("a response");
     });
 }
@@ -214,7 +216,7 @@ fn a_lost_connection_drops_its_handlers() {
 #[test]
 fn streams_of_each_shape() {
     on_each(ServerConfig::default(), async |server, client| {
-        let request = with(&[("messages", "1000"), ("bytes", "3000")], "");
+        let request = request_with(&[("messages", "1000"), ("bytes", "3000")], "");
         let mut responses = client.server_stream("/test.Test/Count", request).await.expect("headers");
         for i in 0..1000u32 {
             let message = responses.message().await.expect("a message").expect("not the end");
@@ -287,8 +289,10 @@ fn gzip_is_always_accepted_and_sent_if_enabled() {
 fn a_gzip_bomb_is_stopped_and_an_unknown_encoding_refused() {
     let config = ServerConfig { message_bytes_max: 1 << 20, ..ServerConfig::default() };
     on_each(config, async |server, mut client| {
-        let error =
-            client.unary("/test.Test/Echo", with(&[("grpc-encoding", "snappy")], "x")).await.expect_err("unknown");
+        let error = client
+            .unary("/test.Test/Echo", request_with(&[("grpc-encoding", "snappy")], "x"))
+            .await
+            .expect_err("unknown");
         assert_eq!(error.code(), Code::Unimplemented);
         let offered = error.metadata().get("grpc-accept-encoding").map(|value| value.as_bytes().to_vec());
         assert_eq!(offered.as_deref(), Some(&b"identity,gzip"[..]));
@@ -325,7 +329,9 @@ fn sleeping_calls_do_not_hold_up_others() {
         let sleeping: Vec<_> = (0..200)
             .map(|_| {
                 let client = client.clone();
-                tokio::spawn(async move { client.unary("/test.Test/Sleep", with(&[("millis", "3600000")], "x")).await })
+                tokio::spawn(async move {
+                    client.unary("/test.Test/Sleep", request_with(&[("millis", "3600000")], "x")).await
+                })
             })
             .collect();
         server.wait_for("streams", |open| open == 200);
@@ -343,7 +349,9 @@ fn calls_over_the_limit_are_refused() {
         let sleeping: Vec<_> = (0..10)
             .map(|_| {
                 let client = client.clone();
-                tokio::spawn(async move { client.unary("/test.Test/Sleep", with(&[("millis", "3600000")], "x")).await })
+                tokio::spawn(async move {
+                    client.unary("/test.Test/Sleep", request_with(&[("millis", "3600000")], "x")).await
+                })
             })
             .collect();
         server.wait_for("streams", |open| open == 10);
@@ -375,7 +383,9 @@ fn a_draining_server_finishes_calls_in_progress() {
     on_each(ServerConfig::default(), async |server, client| {
         let sleeping = {
             let client = client.clone();
-            tokio::spawn(async move { client.unary("/test.Test/Sleep", with(&[("millis", "2000")], "x")).await })
+            tokio::spawn(
+                async move { client.unary("/test.Test/Sleep", request_with(&[("millis", "2000")], "x")).await },
+            )
         };
         server.wait_for("streams", |open| open == 1);
         server.drain();

@@ -10,7 +10,7 @@ mod store_totals;
 
 pub use query::{RangesError, ScanRange};
 pub use region::{Flow, Region};
-pub use store_totals::Tally;
+pub use store_totals::StoreTotals;
 
 use proto::{metapb, pdpb};
 use std::collections::BTreeMap;
@@ -28,14 +28,12 @@ pub struct Directory {
     /// Region ids by start key. The ranges never overlap; there may be holes.
     by_start: BTreeMap<Bytes, u64>,
     buckets: BTreeMap<u64, Rc<metapb::Buckets>>,
-    //RENAME tallies totals
-    tallies: store_totals::Tallies,
+    totals: store_totals::ClusterTotals,
 }
 
 /// Why a region update is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-//RENAME Refused UpdateError
-pub enum Refused {
+pub enum UpdateError {
     /// The request is malformed.
     #[error("{0}")]
     Invalid(String),
@@ -54,8 +52,7 @@ pub enum Refused {
 
 /// The effects of an accepted region update.
 #[derive(Debug, Default)]
-//RENAME Taken RegionUpdate
-pub struct Taken {
+pub struct RegionUpdate {
     /// The region's metadata has changed and must be persisted.
     pub changed: bool,
     /// Regions that the new one has replaced.
@@ -66,12 +63,11 @@ pub struct Taken {
 
 impl Directory {
     /// Builds the map from persisted metadata. Leaders are unknown until they report.
-    //RENAME from_kept from_persisted
-    pub fn from_kept(regions: impl Iterator<Item = metapb::Region>) -> Directory {
+    pub fn from_persisted(regions: impl Iterator<Item = metapb::Region>) -> Directory {
         let mut directory = Directory::default();
         for meta in regions {
             // Persisted regions can overlap after a crash between two writes. The newer one wins.
-            let _ = directory.take(Region::kept(meta));
+            let _ = directory.update(Region::from_persisted(meta));
         }
         directory
     }
@@ -90,8 +86,12 @@ impl Directory {
     ///
     /// # Errors
     /// [`UpdateError`] if the heartbeat is malformed, or older than the known region or one that it overlaps.
-    pub fn heartbeat(&mut self, request: &pdpb::RegionHeartbeatRequest, now_s: u64) -> Result<Taken, Refused> {
-        let invalid = |text: &str| Refused::Invalid(text.to_owned());
+    pub fn heartbeat(
+        &mut self,
+        request: &pdpb::RegionHeartbeatRequest,
+        now_s: u64,
+    ) -> Result<RegionUpdate, UpdateError> {
+        let invalid = |text: &str| UpdateError::Invalid(text.to_owned());
         let meta = request.region.as_ref().ok_or_else(|| invalid("invalid region heartbeat: no region"))?;
         if meta.id == 0 || meta.peers.is_empty() {
             return Err(invalid("invalid region, zero region peer count"));
@@ -103,23 +103,22 @@ impl Directory {
             return Err(invalid("invalid region, start key is not below end key"));
         }
         let known = self.by_id.get(&meta.id);
-        self.take(Region::reported(request, known.map(Rc::as_ref), now_s))
+        self.update(Region::from_heartbeat(request, known.map(Rc::as_ref), now_s))
     }
 
     /// Applies region metadata that comes without leader state, such as a split report.
     ///
     /// # Errors
     /// [`UpdateError`] if the metadata is stale.
-    pub fn report(&mut self, meta: &metapb::Region) -> Result<Taken, Refused> {
+    pub fn report(&mut self, meta: &metapb::Region) -> Result<RegionUpdate, UpdateError> {
         let known = self.by_id.get(&meta.id);
         if known.is_some_and(|known| known.meta == *meta) {
-            return Ok(Taken::default());
+            return Ok(RegionUpdate::default());
         }
-        self.take(Region::described(meta.clone(), known.map(Rc::as_ref)))
+        self.update(Region::from_meta(meta.clone(), known.map(Rc::as_ref)))
     }
 
-    //RENAME take update
-    fn take(&mut self, mut region: Region) -> Result<Taken, Refused> {
+    fn update(&mut self, mut region: Region) -> Result<RegionUpdate, UpdateError> {
         let overlapped = self.overlapping(&region.meta.start_key, &region.meta.end_key);
         for other in overlapped.iter().filter(|other| other.meta.id != region.meta.id) {
             if region.version() < other.version() {
@@ -133,7 +132,7 @@ impl Directory {
                 return Err(stale(&region, known));
             }
         } else if self.by_id.len() >= REGIONS_MAX {
-            return Err(Refused::Full);
+            return Err(UpdateError::Full);
         }
         let changed = known.as_ref().is_none_or(|known| known.meta != region.meta);
         let leaves_hole = overlapped.iter().any(|other| !region.covers(other));
@@ -155,7 +154,7 @@ impl Directory {
         let id = region.meta.id;
         let before = self.by_id.insert(region.meta.id, Rc::new(region));
         self.recount(before, id);
-        Ok(Taken { changed, overlapped, leaves_hole })
+        Ok(RegionUpdate { changed, overlapped, leaves_hole })
     }
 
     /// Removes a region. Returns false if it was not known.
@@ -164,7 +163,7 @@ impl Directory {
         self.buckets.remove(&id);
         let removed = self.by_id.remove(&id);
         if let Some(region) = &removed {
-            self.tallies.leave(region);
+            self.totals.subtract(region);
         }
         removed.is_some()
     }
@@ -173,10 +172,10 @@ impl Directory {
     fn recount(&mut self, before: Option<Rc<Region>>, id: u64) {
         let Some(current) = self.by_id.get(&id) else { return };
         match before {
-            Some(before) if before.weighs_like(current) => {}
+            Some(before) if before.has_same_totals(current) => {}
             before => {
-                before.iter().for_each(|before| self.tallies.leave(before));
-                self.tallies.enter(current);
+                before.iter().for_each(|before| self.totals.subtract(before));
+                self.totals.add(current);
             }
         }
     }
@@ -203,6 +202,6 @@ impl Directory {
     }
 }
 
-fn stale(given: &Region, known: &Region) -> Refused {
-    Refused::Stale { given: given.describe(), known: known.describe() }
+fn stale(given: &Region, known: &Region) -> UpdateError {
+    UpdateError::Stale { given: given.describe(), known: known.describe() }
 }

@@ -3,8 +3,7 @@
 use proto::{metapb, pdpb};
 
 /// Interval assumed for a heartbeat that has none: the nodes' region heartbeat interval.
-//RENAME REPORT_S DEFAULT_INTERVAL_S
-const REPORT_S: u64 = 60;
+const DEFAULT_INTERVAL_S: u64 = 60;
 
 /// A region's flow since its previous heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,23 +44,20 @@ pub struct Region {
 }
 
 impl Region {
-    //RENAME kept from_persisted
-    pub(super) fn kept(meta: metapb::Region) -> Region {
+    pub(super) fn from_persisted(meta: metapb::Region) -> Region {
         Region { meta, ..Region::default() }
     }
 
     /// Builds a region from metadata that did not come in a heartbeat. The rest of `known` is preserved.
-    //RENAME described from_meta
-    pub(super) fn described(meta: metapb::Region, known: Option<&Region>) -> Region {
+    pub(super) fn from_meta(meta: metapb::Region, known: Option<&Region>) -> Region {
         match known {
             Some(known) => Region { meta, ..known.clone() },
-            None => Region::kept(meta),
+            None => Region::from_persisted(meta),
         }
     }
 
     /// Builds a region from a heartbeat. A size or key count of 0 keeps the known value.
-    //RENAME reported from_heartbeat
-    pub(super) fn reported(request: &pdpb::RegionHeartbeatRequest, known: Option<&Region>, now_s: u64) -> Region {
+    pub(super) fn from_heartbeat(request: &pdpb::RegionHeartbeatRequest, known: Option<&Region>, now_s: u64) -> Region {
         let or_known = |given: u64, known: Option<u64>| {
             if given == 0 { known.unwrap_or(0) } else { given }
         };
@@ -108,7 +104,7 @@ impl Region {
     /// Returns the seconds that `flow` covers, at least 1.
     pub fn flow_seconds(&self) -> u64 {
         let reported = self.interval.map(|interval| interval.end_timestamp.saturating_sub(interval.start_timestamp));
-        reported.unwrap_or(REPORT_S).max(1)
+        reported.unwrap_or(DEFAULT_INTERVAL_S).max(1)
     }
 
     /// Returns the size in MiB as the API shows it: 0 if unknown, otherwise at least 1.
@@ -125,8 +121,7 @@ impl Region {
     }
 
     /// Returns whether both regions contribute the same to the store totals.
-    //RENAME weighs_like has_same_totals
-    pub(super) fn weighs_like(&self, other: &Region) -> bool {
+    pub(super) fn has_same_totals(&self, other: &Region) -> bool {
         self.meta.peers == other.meta.peers
             && self.leader == other.leader
             && self.size_mib() == other.size_mib()

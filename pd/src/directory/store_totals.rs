@@ -6,8 +6,7 @@ use std::ops::Bound;
 
 /// The totals of one store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-//RENAME Tally StoreTotals
-pub struct Tally {
+pub struct StoreTotals {
     peers: BTreeSet<u64>,
     leaders: BTreeSet<u64>,
     /// Peers on the store that still need a snapshot.
@@ -20,7 +19,7 @@ pub struct Tally {
     pub load_mib: u64,
 }
 
-impl Tally {
+impl StoreTotals {
     /// Returns the number of peers on the store.
     pub fn regions(&self) -> u64 {
         self.peers.len() as u64
@@ -33,12 +32,12 @@ impl Tally {
 
     /// Returns the ids of the regions with a peer on the store, starting at `from` and wrapping around.
     pub fn peers_from(&self, from: u64) -> impl Iterator<Item = u64> {
-        around(&self.peers, from)
+        wrapping_from(&self.peers, from)
     }
 
     /// Returns the ids of the regions with their leader on the store, in the same order.
     pub fn leaders_from(&self, from: u64) -> impl Iterator<Item = u64> {
-        around(&self.leaders, from)
+        wrapping_from(&self.leaders, from)
     }
 
     /// Returns the smallest and the largest id of a region with a peer on the store.
@@ -47,22 +46,18 @@ impl Tally {
     }
 }
 
-//RENAME around wrapping_from
-fn around(ids: &BTreeSet<u64>, from: u64) -> impl Iterator<Item = u64> {
+fn wrapping_from(ids: &BTreeSet<u64>, from: u64) -> impl Iterator<Item = u64> {
     ids.range(from..).chain(ids.range(..from)).copied()
 }
 
 #[derive(Debug, Default)]
-//RENAME Tallies ClusterTotals
-pub(super) struct Tallies {
-    by_store: BTreeMap<u64, Tally>,
-    //RENAME led regions_with_leader
-    led: usize,
+pub(super) struct ClusterTotals {
+    by_store: BTreeMap<u64, StoreTotals>,
+    regions_with_leader: usize,
 }
 
-impl Tallies {
-    //RENAME enter add
-    pub(super) fn enter(&mut self, region: &Region) {
+impl ClusterTotals {
+    pub(super) fn add(&mut self, region: &Region) {
         let (id, size) = (region.meta.id, region.size_mib());
         for peer in &region.meta.peers {
             let totals = self.by_store.entry(peer.store_id).or_default();
@@ -74,21 +69,20 @@ impl Tallies {
             self.by_store.entry(peer.store_id).or_default().pending += 1;
         }
         if let Some(leader) = &region.leader {
-            self.led += 1;
+            self.regions_with_leader += 1;
             let totals = self.by_store.entry(leader.store_id).or_default();
             totals.leaders.insert(id);
             totals.leader_size_mib += size;
         }
     }
 
-    //RENAME leave subtract
-    pub(super) fn leave(&mut self, region: &Region) {
+    pub(super) fn subtract(&mut self, region: &Region) {
         let (id, size) = (region.meta.id, region.size_mib());
         let mut emptied = Vec::new();
-        let mut change = |store: u64, change: &dyn Fn(&mut Tally)| {
+        let mut change = |store: u64, change: &dyn Fn(&mut StoreTotals)| {
             let totals = self.by_store.entry(store).or_default();
             change(totals);
-            if *totals == Tally::default() {
+            if *totals == StoreTotals::default() {
                 emptied.push(store);
             }
         };
@@ -107,10 +101,10 @@ impl Tallies {
                 totals.leaders.remove(&id);
                 totals.leader_size_mib -= size;
             });
-            self.led -= 1;
+            self.regions_with_leader -= 1;
         }
         for store in emptied {
-            if self.by_store.get(&store).is_some_and(|totals| *totals == Tally::default()) {
+            if self.by_store.get(&store).is_some_and(|totals| *totals == StoreTotals::default()) {
                 self.by_store.remove(&store);
             }
         }
@@ -119,20 +113,18 @@ impl Tallies {
 
 impl Directory {
     /// Returns the totals of `store`.
-    //RENAME tally store_totals
-    pub fn tally(&self, store: u64) -> Option<&Tally> {
-        self.tallies.by_store.get(&store)
+    pub fn store_totals(&self, store: u64) -> Option<&StoreTotals> {
+        self.totals.by_store.get(&store)
     }
 
     /// Returns the number of regions with a known leader.
-    //RENAME led regions_with_leader
-    pub fn led(&self) -> usize {
-        self.tallies.led
+    pub fn regions_with_leader(&self) -> usize {
+        self.totals.regions_with_leader
     }
 
     /// Returns whether any region has a peer on `store`.
     pub fn has_peer_on(&self, store: u64) -> bool {
-        self.tally(store).is_some_and(|totals| totals.regions() > 0)
+        self.store_totals(store).is_some_and(|totals| totals.regions() > 0)
     }
 
     /// Returns the regions with an id above `id`, by id.
@@ -146,8 +138,13 @@ mod tests {
     use super::*;
     use proto::{metapb, pdpb};
 
-    //RENAME beat heartbeat
-    fn beat(id: u64, range: (&str, &str), version: u64, stores: &[u64], size: u64) -> pdpb::RegionHeartbeatRequest {
+    fn heartbeat(
+        id: u64,
+        range: (&str, &str),
+        version: u64,
+        stores: &[u64],
+        size: u64,
+    ) -> pdpb::RegionHeartbeatRequest {
         let peers: Vec<_> = stores
             .iter()
             .map(|store| metapb::Peer { id: id * 10 + store, store_id: *store, ..Default::default() })
@@ -169,7 +166,7 @@ mod tests {
     }
 
     fn numbers(directory: &Directory, store: u64) -> (u64, u64, u64, u64, u64) {
-        directory.tally(store).map_or((0, 0, 0, 0, 0), |totals| {
+        directory.store_totals(store).map_or((0, 0, 0, 0, 0), |totals| {
             (totals.regions(), totals.leaders(), totals.pending, totals.region_size_mib, totals.load_mib)
         })
     }
@@ -177,21 +174,21 @@ mod tests {
     #[test]
     fn totals_follow_peers_leaders_sizes_and_removals() {
         let mut directory = Directory::default();
-        directory.heartbeat(&beat(1, ("", "m"), 1, &[1, 2], 5), 0).expect("accepted");
-        directory.heartbeat(&beat(2, ("m", ""), 1, &[2, 1], 0), 0).expect("accepted");
+        directory.heartbeat(&heartbeat(1, ("", "m"), 1, &[1, 2], 5), 0).expect("accepted");
+        directory.heartbeat(&heartbeat(2, ("m", ""), 1, &[2, 1], 0), 0).expect("accepted");
         assert_eq!(numbers(&directory, 1), (2, 1, 1, 5, 6));
         assert_eq!(numbers(&directory, 2), (2, 1, 1, 5, 6));
         // The leader, a peer and the size change.
-        directory.heartbeat(&beat(1, ("", "m"), 2, &[2, 3], 7), 0).expect("accepted");
+        directory.heartbeat(&heartbeat(1, ("", "m"), 2, &[2, 3], 7), 0).expect("accepted");
         assert_eq!(numbers(&directory, 1), (1, 0, 1, 0, 1));
         assert_eq!(numbers(&directory, 2), (2, 2, 0, 7, 8));
         assert_eq!(numbers(&directory, 3), (1, 0, 1, 7, 7));
-        assert_eq!(directory.led(), 2);
+        assert_eq!(directory.regions_with_leader(), 2);
         // Region 2 absorbs the range of region 1.
-        directory.heartbeat(&beat(2, ("", ""), 3, &[3], 9), 0).expect("accepted");
+        directory.heartbeat(&heartbeat(2, ("", ""), 3, &[3], 9), 0).expect("accepted");
         assert_eq!(numbers(&directory, 1), (0, 0, 0, 0, 0));
         assert_eq!(numbers(&directory, 3), (1, 1, 0, 9, 9));
         assert!(directory.remove(2));
-        assert!(directory.tally(3).is_none() && directory.led() == 0);
+        assert!(directory.store_totals(3).is_none() && directory.regions_with_leader() == 0);
     }
 }

@@ -1,6 +1,6 @@
 //! `/admin`: operations for restoring a cluster from a backup.
 
-use super::{Answer, Failure, ok, regions};
+use super::{Failure, Reply, ok, regions};
 use crate::schedule::config::as_number;
 use crate::service::Core;
 use net::{HttpRequest, HttpResponse};
@@ -10,7 +10,7 @@ use std::rc::Rc;
 /// Largest accepted base id. A larger one would leave too few ids to allocate.
 const ID_MAX: u64 = 1 << 53;
 
-pub(super) async fn get(core: &Core, path: &[&str]) -> Answer {
+pub(super) async fn get(core: &Core, path: &[&str]) -> Reply {
     match path {
         ["cluster", "markers", "snapshot-recovering"] => {
             ok(json!({ "marked": core.read(|state| state.is_snapshot_recovering()).await? }))
@@ -21,23 +21,24 @@ pub(super) async fn get(core: &Core, path: &[&str]) -> Answer {
     }
 }
 
-pub(super) async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str]) -> Answer {
+pub(super) async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str]) -> Reply {
     match (request.method.as_str(), path) {
-        ("DELETE", ["cache", "region", id]) => regions::forget(core, id),
+        ("DELETE", ["cache", "region", id]) => regions::drop_from_cache(core, id),
         (method @ ("POST" | "DELETE"), ["cluster", "markers", "snapshot-recovering"]) => {
             core.write(|state| state.set_snapshot_recovering(method == "POST")).await?;
             Ok(HttpResponse::text(200, ""))
         }
         ("POST", ["base-alloc-id"]) => skip_ids(core, request).await,
-        ("POST", ["reset-ts"]) => raise_timestamps(core, request).await,
+        ("POST", ["reset-ts"]) => reset_ts(core, request).await,
         _ => Err(Failure::not_found()),
     }
 }
 
 /// `{"id": "n"}`: skips the ids up to `n`, which the restored data may use.
-async fn skip_ids(core: &Core, request: &HttpRequest) -> Answer {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
-    let id = as_number(&body["id"]).filter(|id| *id <= ID_MAX).ok_or_else(|| Failure::bad("invalid id value"))?;
+async fn skip_ids(core: &Core, request: &HttpRequest) -> Reply {
+    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let id =
+        as_number(&body["id"]).filter(|id| *id <= ID_MAX).ok_or_else(|| Failure::bad_request("invalid id value"))?;
     if !core.read(|state| state.is_snapshot_recovering()).await? {
         return Err(Failure::new(403, "can only recover alloc id when recovering mark marked"));
     }
@@ -46,11 +47,10 @@ async fn skip_ids(core: &Core, request: &HttpRequest) -> Answer {
 }
 
 /// `{"tso": "n"}`: raises the TSO past `n`. `"force-use-larger": true` accepts a timestamp far in the future.
-//RENAME raise_timestamps reset_ts
-async fn raise_timestamps(core: &Rc<Core>, request: &HttpRequest) -> Answer {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
+async fn reset_ts(core: &Rc<Core>, request: &HttpRequest) -> Reply {
+    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
     let to = body["tso"].as_str().and_then(|tso| tso.parse().ok());
-    let to = to.ok_or_else(|| Failure::bad("invalid tso value"))?;
+    let to = to.ok_or_else(|| Failure::bad_request("invalid tso value"))?;
     let raised = core.raise_timestamps(to, body["force-use-larger"] == true).await?;
     raised.map_err(|reason| Failure::new(403, reason))?;
     ok(json!("Reset ts successfully."))

@@ -1,7 +1,7 @@
 //! `/hotspot`: read and write flow from the latest heartbeats. No history is kept, and scheduling does not use it.
 
 use super::encoding::{Query, rfc3339};
-use super::{Answer, Failure, ok};
+use super::{Failure, Reply, ok};
 use crate::directory::{Directory, Region};
 use crate::schedule::view::peer_on;
 use crate::service::Core;
@@ -14,8 +14,7 @@ use std::collections::BTreeMap;
 /// Minimum bytes and keys per second of a hot peer, as in PD.
 const WRITTEN_MIN: (f64, f64) = (1024.0, 32.0);
 const READ_MIN: (f64, f64) = (8192.0, 128.0);
-//RENAME TOP HOT_PEERS_MAX
-const TOP: usize = 60;
+const HOT_PEERS_MAX: usize = 60;
 
 /// A peer's flow per second.
 struct Flow<'a> {
@@ -24,10 +23,10 @@ struct Flow<'a> {
     keys: f64,
 }
 
-pub(super) fn get(core: &Core, path: &[&str], query: &Query) -> Answer {
+pub(super) fn get(core: &Core, path: &[&str], query: &Query) -> Reply {
     match path {
-        ["regions", "write"] => ok(peers(core, query, written, WRITTEN_MIN)),
-        ["regions", "read"] => ok(peers(core, query, read, READ_MIN)),
+        ["regions", "write"] => ok(peers(core, query, write_flows, WRITTEN_MIN)),
+        ["regions", "read"] => ok(peers(core, query, read_flows, READ_MIN)),
         ["regions", "history"] => ok(json!({ "history_hot_region": [] })),
         ["stores"] => ok(stores(core)),
         ["buckets"] => ok(json!({})),
@@ -37,9 +36,9 @@ pub(super) fn get(core: &Core, path: &[&str], query: &Query) -> Answer {
 
 /// Returns the latest stats of all stores except tombstones.
 fn reports(core: &Core) -> Vec<(u64, StoreStats)> {
-    let (state, reports) = (core.peek(), core.vitals.borrow());
+    let (state, reports) = (core.peek(), core.store_stats.borrow());
     let live = state.stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
-    live.map(|store| (store.id, reports.of(store.id).stats)).collect()
+    live.map(|store| (store.id, reports.get(store.id).stats)).collect()
 }
 
 fn seconds(interval: Option<TimeInterval>) -> f64 {
@@ -64,9 +63,8 @@ fn stores(core: &Core) -> Value {
 }
 
 /// Returns the write flow of a store's peers, as reported by their leaders.
-//RENAME written write_flows
-fn written<'a>(directory: &'a Directory, store: u64, _: &StoreStats) -> Vec<Flow<'a>> {
-    let ids = directory.tally(store).into_iter().flat_map(|totals| totals.peers_from(0));
+fn write_flows<'a>(directory: &'a Directory, store: u64, _: &StoreStats) -> Vec<Flow<'a>> {
+    let ids = directory.store_totals(store).into_iter().flat_map(|totals| totals.peers_from(0));
     let flow = |region: &'a Region| {
         let (flow, seconds) = (&region.flow, region.flow_seconds() as f64);
         Flow { region, bytes: flow.bytes_written as f64 / seconds, keys: flow.keys_written as f64 / seconds }
@@ -75,8 +73,7 @@ fn written<'a>(directory: &'a Directory, store: u64, _: &StoreStats) -> Vec<Flow
 }
 
 /// Returns the read flow of a store's peers, as reported by the store.
-//RENAME read read_flows
-fn read<'a>(directory: &'a Directory, _: u64, stats: &StoreStats) -> Vec<Flow<'a>> {
+fn read_flows<'a>(directory: &'a Directory, _: u64, stats: &StoreStats) -> Vec<Flow<'a>> {
     let seconds = seconds(stats.interval);
     let reported = stats.peer_stats.iter().filter_map(|peer| Some((directory.by_id(peer.region_id)?, peer)));
     let flow = reported.map(|(region, peer)| Flow {
@@ -104,7 +101,7 @@ fn peers(
         let mut hot = flows(&directory, store, &stats);
         hot.retain(|flow| flow.bytes >= bytes_min || flow.keys >= keys_min);
         hot.sort_by(|a, b| b.bytes.total_cmp(&a.bytes));
-        hot.truncate(TOP);
+        hot.truncate(HOT_PEERS_MAX);
         let leaders: Vec<&Flow<'_>> = hot.iter().filter(|flow| is_led_by(flow.region, store)).collect();
         as_leader.insert(store, summary(store, &leaders));
         as_peer.insert(store, summary(store, &hot.iter().collect::<Vec<_>>()));

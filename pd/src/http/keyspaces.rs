@@ -1,8 +1,8 @@
 //! `/pd/api/v2/keyspaces`: the only API that creates keyspaces.
 
 use super::encoding::Query;
-use super::regions::number;
-use super::{Answer, Failure, ok};
+use super::regions::parse_id;
+use super::{Failure, Reply, ok};
 use crate::service::Core;
 use crate::state::KeyspaceError;
 use net::HttpRequest;
@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 /// Default number of keyspaces per page, as in PD.
-//RENAME PAGE PAGE_SIZE
-const PAGE: u32 = 100;
+const PAGE_SIZE: u32 = 100;
 
 #[derive(Deserialize)]
 struct Create {
@@ -32,7 +31,7 @@ struct SetConfig {
     config: BTreeMap<String, Option<String>>,
 }
 
-pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], query: &Query) -> Answer {
+pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], query: &Query) -> Reply {
     let now = executor::unix_time();
     match (request.method.as_str(), path) {
         ("POST", []) => {
@@ -47,14 +46,14 @@ pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], que
         }
         ("GET", []) => list(core, query).await,
         ("GET", ["id", id]) => {
-            let id = u32::try_from(number(id)?).map_err(Failure::bad)?;
-            one(core.read(|state| state.keyspace(id)).await?)
+            let id = u32::try_from(parse_id(id)?).map_err(Failure::bad_request)?;
+            keyspace_response(core.read(|state| state.keyspace(id)).await?)
         }
-        ("GET", [name]) => one(core.read(|state| state.keyspace_by_name(name)).await?),
+        ("GET", [name]) => keyspace_response(core.read(|state| state.keyspace_by_name(name)).await?),
         ("PUT", [name, "state"]) => {
             let SetState { state: to } = body(request)?;
             let to = KeyspaceState::from_str_name(&to.to_ascii_uppercase())
-                .ok_or_else(|| Failure::bad(format!("unknown target state: {to}")))?;
+                .ok_or_else(|| Failure::bad_request(format!("unknown target state: {to}")))?;
             let id = core.peek().keyspace_by_name(name).map(|meta| meta.id);
             let id = id.ok_or_else(|| failure(KeyspaceError::NotFound))?;
             let changed = core.write(|state| state.set_keyspace_state(id, to, now)).await?;
@@ -69,12 +68,12 @@ pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], que
     }
 }
 
-async fn list(core: &Core, query: &Query) -> Answer {
+async fn list(core: &Core, query: &Query) -> Reply {
     let number = |name, default: u32| match query.text(name).filter(|text| !text.is_empty()) {
         None => Ok(default),
-        Some(text) => text.parse::<u32>().map_err(Failure::bad),
+        Some(text) => text.parse::<u32>().map_err(Failure::bad_request),
     };
-    let (start, limit) = (number("page_token", 0)?, number("limit", PAGE)?.clamp(1, 10_000));
+    let (start, limit) = (number("page_token", 0)?, number("limit", PAGE_SIZE)?.clamp(1, 10_000));
     // One extra keyspace shows whether there is a next page.
     let mut keyspaces = core.read(|state| state.keyspaces(start, limit + 1)).await?;
     let next = keyspaces.get(limit as usize).map(|meta| meta.id.to_string());
@@ -83,13 +82,12 @@ async fn list(core: &Core, query: &Query) -> Answer {
     ok(json!({ "keyspaces": keyspaces, "next_page_token": next.unwrap_or_default() }))
 }
 
-//RENAME one keyspace_response
-fn one(keyspace: Option<KeyspaceMeta>) -> Answer {
+fn keyspace_response(keyspace: Option<KeyspaceMeta>) -> Reply {
     ok(to_json(&keyspace.ok_or_else(|| failure(KeyspaceError::NotFound))?))
 }
 
 fn body<'a, T: Deserialize<'a>>(request: &'a HttpRequest) -> Result<T, Failure> {
-    serde_json::from_slice(&request.body).map_err(Failure::bad)
+    serde_json::from_slice(&request.body).map_err(Failure::bad_request)
 }
 
 fn failure(error: KeyspaceError) -> Failure {

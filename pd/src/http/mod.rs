@@ -17,7 +17,7 @@ use crate::state::{GcScope, State};
 use encoding::{Query, unescape};
 use net::{HttpRequest, HttpResponse};
 use proto::metapb::StoreState;
-use regions::number;
+use regions::parse_id;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -46,8 +46,7 @@ impl Failure {
         Failure::new(404, "404 page not found")
     }
 
-    //RENAME bad bad_request
-    fn bad(text: impl ToString) -> Failure {
+    fn bad_request(text: impl ToString) -> Failure {
         Failure::new(400, text)
     }
 
@@ -63,14 +62,13 @@ impl From<proto::rpc::Status> for Failure {
     }
 }
 
-//RENAME Answer Reply
-type Answer = Result<HttpResponse, Failure>;
+type Reply = Result<HttpResponse, Failure>;
 
-fn ok(value: Value) -> Answer {
+fn ok(value: Value) -> Reply {
     Ok(HttpResponse::json(200, value.to_string()))
 }
 
-async fn route(core: &Rc<Core>, request: &HttpRequest) -> Answer {
+async fn route(core: &Rc<Core>, request: &HttpRequest) -> Reply {
     let path = request.path.trim_end_matches('/');
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     let query = Query::parse(&request.query);
@@ -82,7 +80,7 @@ async fn route(core: &Rc<Core>, request: &HttpRequest) -> Answer {
     }
 }
 
-async fn get(core: &Rc<Core>, path: &[&str], query: &Query) -> Answer {
+async fn get(core: &Rc<Core>, path: &[&str], query: &Query) -> Reply {
     match path {
         ["cluster"] => cluster(core).await,
         ["cluster", "status"] => cluster_status(core).await,
@@ -91,9 +89,9 @@ async fn get(core: &Rc<Core>, path: &[&str], query: &Query) -> Answer {
         ["stores", "limit"] => stores::limits(core).await,
         ["stores"] => stores::list(core, query).await,
         ["stores", "check"] => stores::check(core, query).await,
-        ["store", id] => stores::one(core, id).await,
+        ["store", id] => stores::by_id(core, id).await,
         ["labels"] => stores::labels(core).await,
-        ["labels", "stores"] => stores::labelled(core, query).await,
+        ["labels", "stores"] => stores::by_label(core, query).await,
         ["regions", rest @ ..] => regions::list(core, rest, query).await,
         ["region", "id", id] => regions::by_id(core, id),
         ["region", "id", id, rest @ ..] => rules::labels(core, id, rest),
@@ -102,7 +100,7 @@ async fn get(core: &Rc<Core>, path: &[&str], query: &Query) -> Answer {
         ["hotspot", rest @ ..] => hot::get(core, rest, query),
         ["operators"] => operators::list(core, query),
         ["operators", "records"] => operators::records(core),
-        ["operators", region] => operators::one(core, region),
+        ["operators", region] => operators::by_region(core, region),
         ["schedulers"] => schedulers::list(core, query),
         ["schedulers", "diagnostic", name] => schedulers::diagnose(core, name),
         ["scheduler-config", rest @ ..] => schedulers::config(core, rest),
@@ -116,18 +114,18 @@ async fn get(core: &Rc<Core>, path: &[&str], query: &Query) -> Answer {
     }
 }
 
-async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str], query: &Query) -> Answer {
+async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str], query: &Query) -> Reply {
     match (request.method.as_str(), path) {
-        ("POST", ["store", id, "label"]) => stores::label(core, id, request, query).await,
-        ("DELETE", ["store", id, "label"]) => stores::unlabel(core, id, request).await,
+        ("POST", ["store", id, "label"]) => stores::set_labels(core, id, request, query).await,
+        ("DELETE", ["store", id, "label"]) => stores::delete_label(core, id, request).await,
         ("POST", ["store", id, "state"]) => stores::set_state(core, id, query).await,
         ("POST", ["store", id, "weight"]) => stores::set_weight(core, id, request).await,
         ("POST", ["store", _, "limit"] | ["stores", "limit"]) if query.text("ttlSecond").is_some() => {
-            Err(Failure::bad("unsupported ttl config: store limits cannot have a TTL"))
+            Err(Failure::bad_request("unsupported ttl config: store limits cannot have a TTL"))
         }
         ("POST", ["store", id, "limit"]) => stores::set_limit(core, Some(id), request).await,
         ("POST", ["stores", "limit"]) => stores::set_limit(core, None, request).await,
-        ("DELETE", ["stores", "remove-tombstone"]) => stores::forget_tombstones(core).await,
+        ("DELETE", ["stores", "remove-tombstone"]) => stores::remove_tombstones(core).await,
         ("DELETE", ["store", id]) => stores::remove(core, id, query).await,
         ("POST", ["regions", "split"]) => regions::split(core, request).await,
         ("POST", ["regions", "scatter"]) => regions::scatter(core, request).await,
@@ -135,7 +133,7 @@ async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str], query: &Q
             ok(json!("Accelerate regions scheduling in a given range, the patrol takes them in turn"))
         }
         (_, ["admin", rest @ ..]) => admin::change(core, request, rest).await,
-        ("DELETE", ["gc", "safepoint", service]) => forget_service(core, service).await,
+        ("DELETE", ["gc", "safepoint", service]) => delete_service_safe_point(core, service).await,
         ("POST", ["operators"]) => operators::add(core, request).await,
         ("DELETE", ["operators"]) => operators::remove_all(core),
         ("DELETE", ["operators", region]) => operators::remove(core, region),
@@ -170,8 +168,8 @@ pub(crate) fn metrics(core: &Core, more: &[(&str, u64)]) -> String {
         ("pd_stores", stores.len() as u64),
         ("pd_keys", state.space().len() as u64),
         ("pd_keys_bytes", state.space().bytes() as u64),
-        ("pd_journal_backlog_bytes", core.line.backlog() as u64),
-        ("pd_clock_lead_seconds", core.clock_lead().as_secs()),
+        ("pd_journal_backlog_bytes", core.proposals.backlog() as u64),
+        ("pd_clock_lead_seconds", core.clock_offset().as_secs()),
     ];
     gauges.extend_from_slice(more);
     let by_status = StoreStatus::ALL.map(|status| {
@@ -184,13 +182,13 @@ pub(crate) fn metrics(core: &Core, more: &[(&str, u64)]) -> String {
     text + "# TYPE pd_schedule_operators_count counter\n" + &counts.collect::<String>()
 }
 
-async fn cluster(core: &Core) -> Answer {
+async fn cluster(core: &Core) -> Reply {
     let cluster = core.read(|state| state.cluster()).await?;
     let max_peer_count = cluster.map_or(core.config.max_replicas, |cluster| cluster.max_peer_count);
     ok(json!({ "id": core.identity.cluster_id.0, "max_peer_count": max_peer_count }))
 }
 
-async fn cluster_status(core: &Core) -> Answer {
+async fn cluster_status(core: &Core) -> Reply {
     let time = core.read(|state| state.bootstrap_time()).await?;
     ok(json!({
         "raft_bootstrap_time": time.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), encoding::rfc3339),
@@ -201,7 +199,7 @@ async fn cluster_status(core: &Core) -> Answer {
 
 /// Returns the minimum resolved timestamp of the cluster or of one store. `scope=cluster` or `scope=1,4` adds each
 /// store's value. An unknown or excluded store is reported as `u64::MAX`, which makes clients query it directly.
-fn min_resolved_ts(core: &Core, path: &[&str], query: &Query) -> Answer {
+fn min_resolved_ts(core: &Core, path: &[&str], query: &Query) -> Reply {
     let by_store = core.resolved_ts_by_store();
     let store_ts = |store: u64| (store, by_store.get(&store).copied().unwrap_or(u64::MAX));
     let all = || core.min_resolved_ts().unwrap_or(u64::MAX);
@@ -212,11 +210,11 @@ fn min_resolved_ts(core: &Core, path: &[&str], query: &Query) -> Answer {
             (all(), Some(live.map(|store| store_ts(store.id)).collect()))
         }
         ([], ids) => {
-            let selected = ids.split(',').map(|id| Ok(store_ts(number(id)?)));
+            let selected = ids.split(',').map(|id| Ok(store_ts(parse_id(id)?)));
             let selected = selected.collect::<Result<BTreeMap<u64, u64>, Failure>>()?;
             (selected.values().copied().min().unwrap_or(u64::MAX), Some(selected))
         }
-        ([store], _) => (store_ts(number(store)?).1, None),
+        ([store], _) => (store_ts(parse_id(store)?).1, None),
         _ => return Err(Failure::not_found()),
     };
     ok(json!({
@@ -227,7 +225,7 @@ fn min_resolved_ts(core: &Core, path: &[&str], query: &Query) -> Answer {
     }))
 }
 
-async fn gc_safe_point(core: &Core) -> Answer {
+async fn gc_safe_point(core: &Core) -> Reply {
     let now = core.now();
     let read = |state: &State| (state.gc_state(GcScope::CLUSTER, now), state.global_gc_barriers(now));
     let (state, global) = core.read(read).await?;
@@ -246,11 +244,10 @@ async fn gc_safe_point(core: &Core) -> Answer {
 }
 
 /// `DELETE /gc/safepoint/{service}`: removes a service safe point. That of `gc_worker` cannot be removed.
-//RENAME forget_service delete_service_safe_point
-async fn forget_service(core: &Core, service: &str) -> Answer {
+async fn delete_service_safe_point(core: &Core, service: &str) -> Reply {
     let (service, now) = (unescape(service, false), core.now());
     let service = String::from_utf8_lossy(&service);
     let deleted = core.write(|state| state.update_service_safe_point(GcScope::CLUSTER, &service, 0, 0, now)).await?;
-    deleted.map_err(Failure::bad)?;
+    deleted.map_err(Failure::bad_request)?;
     ok(json!("Delete service GC safepoint successfully."))
 }

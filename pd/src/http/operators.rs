@@ -1,10 +1,10 @@
 //! `/operators`: lists, creates and cancels operators.
 
 use super::encoding::{Query, unhex};
-use super::regions::number;
-use super::{Answer, Failure, ok};
+use super::regions::parse_id;
+use super::{Failure, Reply, ok};
 use crate::schedule::{Kind, Operator, Request, RequestError};
-use crate::service::{Core, OrderError};
+use crate::service::{AddOperatorError, Core};
 use bytes::Bytes;
 use net::HttpRequest;
 use proto::pdpb::CheckPolicy;
@@ -40,30 +40,30 @@ struct Body {
 }
 
 /// `POST /operators`. Responds once the operator has started, without waiting for it to finish.
-pub(super) async fn add(core: &Core, request: &HttpRequest) -> Answer {
-    let body: Body = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
+pub(super) async fn add(core: &Core, request: &HttpRequest) -> Reply {
+    let body: Body = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
     match body.name.as_str() {
         "scatter-region" => {
             let outcome = core.scatter_one(body.region_id, &body.group).await;
-            outcome.map_err(|refused| failure(OrderError::Refused(refused)))?;
+            outcome.map_err(|refused| failure(AddOperatorError::Refused(refused)))?;
         }
         "scatter-regions" => {
-            let key = |text: &str| unhex(text.as_bytes()).ok_or_else(|| Failure::bad("the key is not hexadecimal"));
+            let key =
+                |text: &str| unhex(text.as_bytes()).ok_or_else(|| Failure::bad_request("the key is not hexadecimal"));
             let (start, end) = (key(&body.start_key)?, key(&body.end_key)?);
             return scatter(core, &start, &end, body.region_ids, &body.group, body.retry_limit).await;
         }
         _ => {
-            let (region, request) = wanted(&body)?;
-            core.order(region, &request).await.map_err(failure)?;
+            let (region, request) = parse_request(&body)?;
+            core.add_operator(region, &request).await.map_err(failure)?;
         }
     }
     ok(json!("The operator is created."))
 }
 
 /// Returns the region id and the request that a body describes.
-//RENAME wanted parse_request
-fn wanted(body: &Body) -> Result<(u64, Request), Failure> {
-    let require = |field: Option<u64>, text: &str| field.ok_or_else(|| Failure::bad(text));
+fn parse_request(body: &Body) -> Result<(u64, Request), Failure> {
+    let require = |field: Option<u64>, text: &str| field.ok_or_else(|| Failure::bad_request(text));
     let store = || require(body.store_id, "invalid store id");
     let request = match body.name.as_str() {
         "transfer-leader" => {
@@ -71,7 +71,9 @@ fn wanted(body: &Body) -> Result<(u64, Request), Failure> {
         }
         "transfer-region" => {
             let stores = body.to_store_ids.clone().filter(|stores| !stores.is_empty());
-            Request::TransferRegion(stores.ok_or_else(|| Failure::bad("invalid store ids to transfer region to"))?)
+            Request::TransferRegion(
+                stores.ok_or_else(|| Failure::bad_request("invalid store ids to transfer region to"))?,
+            )
         }
         "transfer-peer" => Request::TransferPeer {
             from: require(body.from_store_id, "invalid store id to transfer peer from")?,
@@ -86,18 +88,18 @@ fn wanted(body: &Body) -> Result<(u64, Request), Failure> {
             return Ok((source, Request::Merge(target)));
         }
         "split-region" => split(body)?,
-        _ => return Err(Failure::bad("unknown operator")),
+        _ => return Err(Failure::bad_request("unknown operator")),
     };
     Ok((body.region_id, request))
 }
 
 fn split(body: &Body) -> Result<Request, Failure> {
     let policy = CheckPolicy::from_str_name(&body.policy.to_ascii_uppercase())
-        .ok_or_else(|| Failure::bad(format!("check policy {:?} is not supported", body.policy)))?;
+        .ok_or_else(|| Failure::bad_request(format!("check policy {:?} is not supported", body.policy)))?;
     let keys: Option<Vec<Bytes>> = body.keys.iter().map(|key| unhex(key.as_bytes())).collect();
-    let keys = keys.ok_or_else(|| Failure::bad("the keys are not hexadecimal"))?;
+    let keys = keys.ok_or_else(|| Failure::bad_request("the keys are not hexadecimal"))?;
     if policy == CheckPolicy::Usekey && keys.is_empty() {
-        return Err(Failure::bad("split-region with the policy usekey needs keys"));
+        return Err(Failure::bad_request("split-region with the policy usekey needs keys"));
     }
     Ok(Request::Split(policy, keys))
 }
@@ -110,7 +112,7 @@ pub(super) async fn scatter(
     mut regions: Vec<u64>,
     group: &str,
     retry_limit: u64,
-) -> Answer {
+) -> Reply {
     if regions.is_empty() {
         regions = core.directory.borrow().scan(start, end).map(|region| region.meta.id).collect();
     }
@@ -118,17 +120,17 @@ pub(super) async fn scatter(
     ok(json!({ "processed-percentage": scattered.percentage }))
 }
 
-fn failure(error: OrderError) -> Failure {
+fn failure(error: AddOperatorError) -> Failure {
     let status = match &error {
-        OrderError::Request(RequestError::NoRegion(_) | RequestError::NoStore(_)) => 404,
-        OrderError::Request(RequestError::Unfit(_)) => 400,
-        OrderError::Refused(_) | OrderError::NoStream { .. } => 500,
+        AddOperatorError::Request(RequestError::NoRegion(_) | RequestError::NoStore(_)) => 404,
+        AddOperatorError::Request(RequestError::Invalid(_)) => 400,
+        AddOperatorError::Refused(_) | AddOperatorError::NoStream { .. } => 500,
     };
     Failure::new(status, error)
 }
 
 /// `GET /operators`: the running operators. `kind=` filters them.
-pub(super) fn list(core: &Core, query: &Query) -> Answer {
+pub(super) fn list(core: &Core, query: &Query) -> Reply {
     let kinds: Vec<&str> = query.all("kind").filter_map(|kind| std::str::from_utf8(kind).ok()).collect();
     let is_selected = |operator: &&Operator| {
         let has_kind = |kind: &&str| match *kind {
@@ -146,16 +148,15 @@ pub(super) fn list(core: &Core, query: &Query) -> Answer {
 }
 
 /// `GET /operators/records`: the finished operators, newest first.
-pub(super) fn records(core: &Core) -> Answer {
+pub(super) fn records(core: &Core) -> Reply {
     let scheduler = core.scheduler();
     let records: Vec<Value> = scheduler.controller().records().rev().map(|record| json!(record.text)).collect();
     ok(json!(records))
 }
 
 /// `GET /operators/{region}`: the region's running operator, or its last finished one.
-//RENAME one by_region
-pub(super) fn one(core: &Core, region: &str) -> Answer {
-    let region = number(region)?;
+pub(super) fn by_region(core: &Core, region: &str) -> Reply {
+    let region = parse_id(region)?;
     let scheduler = core.scheduler();
     let controller = scheduler.controller();
     if let Some(operator) = controller.operator(region) {
@@ -166,14 +167,14 @@ pub(super) fn one(core: &Core, region: &str) -> Answer {
     ok(json!(format!("status: {}, operator: {}", record.status.as_str_name(), record.text)))
 }
 
-pub(super) fn remove(core: &Core, region: &str) -> Answer {
-    if !core.scheduler_mut().controller_mut().cancel(number(region)?, executor::now()) {
+pub(super) fn remove(core: &Core, region: &str) -> Reply {
+    if !core.scheduler_mut().controller_mut().cancel(parse_id(region)?, executor::now()) {
         return Err(Failure::new(404, "operator not found"));
     }
     ok(json!("The pending operator is canceled."))
 }
 
-pub(super) fn remove_all(core: &Core) -> Answer {
+pub(super) fn remove_all(core: &Core) -> Reply {
     let now = executor::now();
     let mut scheduler = core.scheduler_mut();
     let regions: Vec<u64> = scheduler.controller().operators().map(|operator| operator.plan.region).collect();

@@ -1,9 +1,9 @@
 //! `/regions`, `/region` and `/stats/region`.
 
 use super::encoding::{Query, unescape, unhex};
-use super::{Answer, Failure, ok};
+use super::{Failure, Reply, ok};
 use crate::directory::{Directory, Region};
-use crate::schedule::view::{is_pending, leads, peer_on, voters};
+use crate::schedule::view::{is_leader_peer, is_pending, peer_on, voters};
 use crate::schedule::{Scheduler, merge};
 use crate::service::Core;
 use base::codec::memcomparable;
@@ -16,8 +16,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// Regions serialized between two yields to other tasks.
-//RENAME SLICE YIELD_EVERY
-const SLICE: usize = 256;
+const YIELD_EVERY: usize = 256;
 /// Default limit of lists by key or by rank, as in PD.
 const LIST_DEFAULT: i64 = 16;
 /// Minimum bucket width of the key count histogram, as in PD.
@@ -25,26 +24,26 @@ const HISTOGRAM_KEYS_MIN: u64 = 1000;
 /// Maximum length of a list by rank, as in PD.
 const TOP_MAX: usize = 10_240;
 
-pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Answer {
+pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Reply {
     let regions: Vec<Rc<Region>> = {
         let directory = core.directory.borrow();
         match path {
             [] => directory.iter().cloned().collect(),
             ["key"] => {
-                let bad = || Failure::bad("the key is not hexadecimal");
+                let bad = || Failure::bad_request("the key is not hexadecimal");
                 let (start, end) = (query.key("key").ok_or_else(bad)?, query.key("end_key").ok_or_else(bad)?);
                 let limit = limit(query)?.try_into().unwrap_or(usize::MAX);
                 directory.scan(&start, &end).take(limit).cloned().collect()
             }
             ["store", id] => {
-                let (id, kind) = (number(id)?, query.text("type").unwrap_or("all"));
+                let (id, kind) = (parse_id(id)?, query.text("type").unwrap_or("all"));
                 let is_on_store =
-                    |region: &&Rc<Region>| peer_on(region, id).is_some_and(|peer| is_a(region, peer, kind));
+                    |region: &&Rc<Region>| peer_on(region, id).is_some_and(|peer| peer_has_type(region, peer, kind));
                 directory.iter().filter(is_on_store).cloned().collect()
             }
             ["keyspace", "id", id] => {
-                let id = u32::try_from(number(id)?).ok().filter(|id| core.peek().keyspace(*id).is_some());
-                let bounds = keyspace_bounds(id.ok_or_else(|| Failure::bad("keyspace does not exist"))?);
+                let id = u32::try_from(parse_id(id)?).ok().filter(|id| core.peek().keyspace(*id).is_some());
+                let bounds = keyspace_bounds(id.ok_or_else(|| Failure::bad_request("keyspace does not exist"))?);
                 let mut last = 0;
                 // One region can overlap both ranges.
                 let is_new = |region: &&Rc<Region>| std::mem::replace(&mut last, region.meta.id) != region.meta.id;
@@ -53,7 +52,7 @@ pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Answer {
                 regions.take(limit.unwrap_or(usize::MAX)).cloned().collect()
             }
             ["sibling", id] => {
-                let region = directory.by_id(number(id)?).ok_or_else(|| Failure::new(404, "region not found"))?;
+                let region = directory.by_id(parse_id(id)?).ok_or_else(|| Failure::new(404, "region not found"))?;
                 let before = directory.before_key(&region.meta.start_key);
                 before.into_iter().chain(directory.after(region)).cloned().collect()
             }
@@ -73,7 +72,7 @@ pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Answer {
         }
     };
     let mut body = format!("{{\"count\":{},\"regions\":[", regions.len());
-    for (index, slice) in regions.chunks(SLICE).enumerate() {
+    for (index, slice) in regions.chunks(YIELD_EVERY).enumerate() {
         for (offset, region) in slice.iter().enumerate() {
             if index + offset > 0 {
                 body.push(',');
@@ -89,7 +88,7 @@ pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Answer {
 fn limit(query: &Query) -> Result<i64, Failure> {
     match query.text("limit") {
         None | Some("") => Ok(LIST_DEFAULT),
-        Some(limit) => limit.parse().map_err(Failure::bad),
+        Some(limit) => limit.parse().map_err(Failure::bad_request),
     }
 }
 
@@ -122,7 +121,7 @@ fn top(directory: &Directory, rank: fn(&Region) -> u64, limit: i64) -> Vec<Rc<Re
 }
 
 /// `/regions/range-holes`: the key ranges that no known region covers.
-fn holes(directory: &Directory) -> Answer {
+fn holes(directory: &Directory) -> Reply {
     let holes: Vec<_> = directory.holes().iter().map(|hole| [&hole.start, &hole.end].map(hex::encode_upper)).collect();
     ok(json!(holes))
 }
@@ -140,17 +139,16 @@ fn check(name: &str) -> Option<fn(&Scheduler, &Region) -> bool> {
         "undersized-region" => |scheduler, region| merge::is_small(scheduler.config(), region),
         "down-peer" => |_, region| !region.down_peers.is_empty(),
         "pending-peer" => |_, region| !region.pending_peers.is_empty(),
-        "learner-peer" => |_, region| region.meta.peers.iter().any(|peer| is_a(region, peer, "learner")),
+        "learner-peer" => |_, region| region.meta.peers.iter().any(|peer| peer_has_type(region, peer, "learner")),
         _ => return None,
     };
     Some(check)
 }
 
 /// Returns whether a peer is a `leader`, a `learner` or `pending`. Any other `kind` matches every peer.
-//RENAME is_a peer_has_type
-fn is_a(region: &Region, peer: &metapb::Peer, kind: &str) -> bool {
+fn peer_has_type(region: &Region, peer: &metapb::Peer, kind: &str) -> bool {
     match kind {
-        "leader" => leads(region, peer),
+        "leader" => is_leader_peer(region, peer),
         "learner" => peer.role() == metapb::PeerRole::Learner,
         "pending" => is_pending(region, peer.id),
         _ => true,
@@ -164,8 +162,9 @@ fn keyspace_bounds(id: u32) -> [[Vec<u8>; 2]; 2] {
 }
 
 /// Counts regions by `metric`. `bound=` sets the bucket width.
-fn histogram(directory: &Directory, query: &Query, metric: fn(&Region) -> u64, min_width: u64) -> Answer {
-    let bound = query.text("bound").map_or(Ok(min_width), str::parse::<u64>).map_err(Failure::bad)?.max(min_width);
+fn histogram(directory: &Directory, query: &Query, metric: fn(&Region) -> u64, min_width: u64) -> Reply {
+    let bound =
+        query.text("bound").map_or(Ok(min_width), str::parse::<u64>).map_err(Failure::bad_request)?.max(min_width);
     let mut buckets: BTreeMap<u64, u64> = BTreeMap::new();
     directory.iter().for_each(|region| *buckets.entry(metric(region) / bound).or_default() += 1);
     let bucket = |(index, count)| json!({ "start": index * bound, "end": index * bound + (bound - 1), "count": count });
@@ -173,9 +172,10 @@ fn histogram(directory: &Directory, query: &Query, metric: fn(&Region) -> u64, m
 }
 
 /// Reports whether the regions of a range are fully replicated: none has a pending peer or a running operator.
-fn replicated(core: &Core, query: &Query) -> Answer {
-    let key =
-        |name| unhex(query.bytes(name).unwrap_or_default()).ok_or_else(|| Failure::bad("the key is not hexadecimal"));
+fn replicated(core: &Core, query: &Query) -> Reply {
+    let key = |name| {
+        unhex(query.bytes(name).unwrap_or_default()).ok_or_else(|| Failure::bad_request("the key is not hexadecimal"))
+    };
     let (start, end) = (key("startKey")?, key("endKey")?);
     let directory = core.directory.borrow();
     let scheduler = core.scheduler();
@@ -185,23 +185,23 @@ fn replicated(core: &Core, query: &Query) -> Answer {
 }
 
 /// `/region/id/{id}`. Like PD, returns a region with id 0 if there is none.
-pub(super) fn by_id(core: &Core, id: &str) -> Answer {
+pub(super) fn by_id(core: &Core, id: &str) -> Reply {
     let directory = core.directory.borrow();
-    ok(to_json(directory.by_id(number(id)?).map_or(&Region::default(), Rc::as_ref)))
+    ok(to_json(directory.by_id(parse_id(id)?).map_or(&Region::default(), Rc::as_ref)))
 }
 
-pub(super) fn by_key(core: &Core, key: &str, query: &Query) -> Answer {
+pub(super) fn by_key(core: &Core, key: &str, query: &Query) -> Reply {
     let mut key = Bytes::from(unescape(key, true));
     if query.text("format") == Some("hex") {
-        key = unhex(&key).ok_or_else(|| Failure::bad("the key is not hexadecimal"))?;
+        key = unhex(&key).ok_or_else(|| Failure::bad_request("the key is not hexadecimal"))?;
     }
     let directory = core.directory.borrow();
     ok(to_json(directory.by_key(&key).map_or(&Region::default(), Rc::as_ref)))
 }
 
 /// `/stats/region`: totals over a key range.
-pub(super) fn stats(core: &Core, query: &Query) -> Answer {
-    let bad = || Failure::bad("the key is not hexadecimal");
+pub(super) fn stats(core: &Core, query: &Query) -> Reply {
+    let bad = || Failure::bad_request("the key is not hexadecimal");
     let (start, end) = (query.key("start_key").ok_or_else(bad)?, query.key("end_key").ok_or_else(bad)?);
     let (mut count, mut empty, mut size, mut keys) = (0_u64, 0_u64, 0_u64, 0_u64);
     let mut by_store: BTreeMap<u64, [u64; 6]> = BTreeMap::new();
@@ -243,22 +243,22 @@ pub(super) fn stats(core: &Core, query: &Query) -> Answer {
 }
 
 /// `POST /regions/split` with `{"split_keys": [hex], "retry_limit": n}`.
-pub(super) async fn split(core: &Core, request: &HttpRequest) -> Answer {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
+pub(super) async fn split(core: &Core, request: &HttpRequest) -> Reply {
+    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
     let key = |key: &Value| key.as_str().and_then(|digits| unhex(digits.as_bytes()));
     let keys: Option<Vec<Bytes>> = body["split_keys"].as_array().and_then(|keys| keys.iter().map(key).collect());
-    let keys = keys.ok_or_else(|| Failure::bad("split_keys should be provided, in hexadecimal digits"))?;
+    let keys = keys.ok_or_else(|| Failure::bad_request("split_keys should be provided, in hexadecimal digits"))?;
     let (percentage, regions) = core.split_at(&keys, body["retry_limit"].as_u64().unwrap_or(0)).await;
     ok(json!({ "processed-percentage": percentage, "regions-id": regions }))
 }
 
 /// `POST /regions/scatter` with `{"start_key": hex, "end_key": hex}` or `{"regions_id": [n]}`, `"group"` and
 /// `"retry_limit"`.
-pub(super) async fn scatter(core: &Core, request: &HttpRequest) -> Answer {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
+pub(super) async fn scatter(core: &Core, request: &HttpRequest) -> Reply {
+    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
     let key = |name: &str| {
         let digits = body[name].as_str().unwrap_or_default();
-        unhex(digits.as_bytes()).ok_or_else(|| Failure::bad("the key is not hexadecimal"))
+        unhex(digits.as_bytes()).ok_or_else(|| Failure::bad_request("the key is not hexadecimal"))
     };
     let (start, end) = (key("start_key")?, key("end_key")?);
     let regions: Vec<u64> = body["regions_id"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
@@ -267,15 +267,13 @@ pub(super) async fn scatter(core: &Core, request: &HttpRequest) -> Answer {
 }
 
 /// `DELETE /admin/cache/region/{id}`: drops a region until its next heartbeat.
-//RENAME forget drop_from_cache
-pub(super) fn forget(core: &Core, id: &str) -> Answer {
-    core.directory.borrow_mut().remove(number(id)?);
+pub(super) fn drop_from_cache(core: &Core, id: &str) -> Reply {
+    core.directory.borrow_mut().remove(parse_id(id)?);
     ok(json!("The region is removed from server cache."))
 }
 
-//RENAME number parse_id
-pub(super) fn number(text: &str) -> Result<u64, Failure> {
-    text.parse().map_err(|_| Failure::bad(format!("strconv.ParseUint: parsing {text:?}: invalid syntax")))
+pub(super) fn parse_id(text: &str) -> Result<u64, Failure> {
+    text.parse().map_err(|_| Failure::bad_request(format!("strconv.ParseUint: parsing {text:?}: invalid syntax")))
 }
 
 fn to_json(region: &Region) -> Value {

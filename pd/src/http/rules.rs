@@ -1,7 +1,7 @@
 //! Read-only placement rules and region labels: one rule, from `max-replicas` and the location labels, and no labels.
 
-use super::regions::{number, peer_to_json};
-use super::{Answer, Failure, ok};
+use super::regions::{parse_id, peer_to_json};
+use super::{Failure, Reply, ok};
 use crate::directory::Region;
 use crate::schedule::view::voters;
 use crate::service::Core;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::rc::Rc;
 
 /// Handles the rule routes under `GET /config`.
-pub(super) fn get(core: &Core, path: &[&str]) -> Answer {
+pub(super) fn get(core: &Core, path: &[&str]) -> Reply {
     match path {
         ["rules"] | ["rules", "group", "pd"] | ["rules", "key", _] => ok(json!([default_rule(core)])),
         ["rules", "group", _] => ok(json!([])),
@@ -28,7 +28,7 @@ pub(super) fn get(core: &Core, path: &[&str]) -> Answer {
 }
 
 /// `/region/id/{id}/labels` and `/region/id/{id}/label/{key}`.
-pub(super) fn labels(core: &Core, id: &str, path: &[&str]) -> Answer {
+pub(super) fn labels(core: &Core, id: &str, path: &[&str]) -> Reply {
     region(core, id)?;
     match path {
         ["labels"] => ok(json!([])),
@@ -38,7 +38,7 @@ pub(super) fn labels(core: &Core, id: &str, path: &[&str]) -> Answer {
 }
 
 fn region(core: &Core, id: &str) -> Result<Rc<Region>, Failure> {
-    let id = number(id)?;
+    let id = parse_id(id)?;
     let region = core.directory.borrow().by_id(id).cloned();
     region.ok_or_else(|| Failure::new(404, format!("region {id} not found")))
 }

@@ -1,8 +1,8 @@
 //! `/schedulers` and `/scheduler-config`.
 
 use super::encoding::Query;
-use super::regions::number;
-use super::{Answer, Failure, ok};
+use super::regions::parse_id;
+use super::{Failure, Reply, ok};
 use crate::schedule::config::{ScheduleConfig, Schedulers, as_batch, as_number};
 use crate::schedule::{BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER};
 use crate::service::Core;
@@ -15,37 +15,37 @@ use std::time::Duration;
 const PAUSE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// `GET /schedulers`: the scheduler names. `status=paused` or `status=disabled` filters them.
-pub(super) fn list(core: &Core, query: &Query) -> Answer {
+pub(super) fn list(core: &Core, query: &Query) -> Reply {
     let (scheduler, now) = (core.scheduler(), executor::now());
     let names = scheduler.schedulers();
     match query.text("status") {
-        None | Some("") => ok(told(&names)),
+        None | Some("") => ok(listed_names(&names)),
         Some("paused") => {
             let paused: Vec<_> = names.into_iter().filter(|name| scheduler.is_paused(name, now)).collect();
-            ok(told(&paused))
+            ok(listed_names(&paused))
         }
         Some("disabled") => {
             let disabled = [BALANCE_LEADER, BALANCE_REGION].into_iter().filter(|name| !names.iter().any(|n| n == name));
             ok(json!(disabled.collect::<Vec<_>>()))
         }
-        Some(other) => Err(Failure::bad(format!("unknown status {other:?}"))),
+        Some(other) => Err(Failure::bad_request(format!("unknown status {other:?}"))),
     }
 }
 
 /// Collapses the per-store evict-leader schedulers into one name, as PD lists them.
-//RENAME told listed_names
-fn told(names: &[String]) -> Value {
-    let mut names: Vec<&str> = names.iter().map(|name| evicted(name).map_or(name.as_str(), |_| EVICT_LEADER)).collect();
+fn listed_names(names: &[String]) -> Value {
+    let mut names: Vec<&str> =
+        names.iter().map(|name| evicted_store(name).map_or(name.as_str(), |_| EVICT_LEADER)).collect();
     names.dedup();
     json!(names)
 }
 
 /// `GET /schedulers/diagnostic/{name}`: the current status of a balance scheduler.
-pub(super) fn diagnose(core: &Core, name: &str) -> Answer {
+pub(super) fn diagnose(core: &Core, name: &str) -> Reply {
     let desc = match name {
         BALANCE_LEADER => "balance-leader",
         BALANCE_REGION => "balance-region",
-        _ => return Err(Failure::bad(format!("{name} hasn't supported diagnostic"))),
+        _ => return Err(Failure::bad_request(format!("{name} hasn't supported diagnostic"))),
     };
     let scheduler = core.scheduler();
     let status = if !scheduler.schedulers().iter().any(|running| running == name) {
@@ -62,11 +62,11 @@ pub(super) fn diagnose(core: &Core, name: &str) -> Answer {
 }
 
 /// `POST /schedulers` with `{"name": …, "store_id": n}`.
-pub(super) async fn add(core: &Core, request: &HttpRequest) -> Answer {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
-    let name = body["name"].as_str().ok_or_else(|| Failure::bad("missing scheduler name"))?;
+pub(super) async fn add(core: &Core, request: &HttpRequest) -> Reply {
+    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let name = body["name"].as_str().ok_or_else(|| Failure::bad_request("missing scheduler name"))?;
     if name == EVICT_LEADER {
-        let store = as_number(&body["store_id"]).ok_or_else(|| Failure::bad("missing store id"))?;
+        let store = as_number(&body["store_id"]).ok_or_else(|| Failure::bad_request("missing store id"))?;
         core.peek().store(store).ok_or_else(|| Failure::new(404, ClusterError::StoreNotFound(store)))?;
     }
     let change = |running: &mut Schedulers| match name {
@@ -75,19 +75,19 @@ pub(super) async fn add(core: &Core, request: &HttpRequest) -> Answer {
         _ => running.evict_leader.extend(as_number(&body["store_id"])),
     };
     if ![BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER].contains(&name) {
-        return Err(Failure::bad("unknown scheduler"));
+        return Err(Failure::bad_request("unknown scheduler"));
     }
     save(core, |config| change(&mut config.schedulers)).await?;
     ok(json!("The scheduler is created."))
 }
 
-pub(super) async fn remove(core: &Core, name: &str) -> Answer {
+pub(super) async fn remove(core: &Core, name: &str) -> Reply {
     let runs = core.scheduler().schedulers().iter().any(|running| running == name);
     let evicts = name == EVICT_LEADER && !core.scheduler().config().schedulers.evict_leader.is_empty();
     if !runs && !evicts {
         return Err(Failure::new(404, "scheduler not found"));
     }
-    let store = evicted(name);
+    let store = evicted_store(name);
     let change = |running: &mut Schedulers| match (name, store) {
         (BALANCE_LEADER, _) => running.balance_leader = false,
         (BALANCE_REGION, _) => running.balance_region = false,
@@ -99,13 +99,13 @@ pub(super) async fn remove(core: &Core, name: &str) -> Answer {
 }
 
 /// `POST /schedulers/{name}` with `{"delay": seconds}`; 0 resumes. The name `all` selects every scheduler.
-pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Answer {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
-    let delay = as_number(&body["delay"]).ok_or_else(|| Failure::bad("missing pause time"))?;
+pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Reply {
+    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let delay = as_number(&body["delay"]).ok_or_else(|| Failure::bad_request("missing pause time"))?;
     let until = executor::now() + Duration::from_secs(delay).min(PAUSE_MAX);
     let mut scheduler = core.scheduler_mut();
     let names: Vec<String> = scheduler.schedulers();
-    let chosen: Vec<String> = names.into_iter().filter(|other| is_named(other, name)).collect();
+    let chosen: Vec<String> = names.into_iter().filter(|other| matches_name(other, name)).collect();
     if chosen.is_empty() && name != "all" {
         return Err(Failure::new(404, "scheduler not found"));
     }
@@ -113,19 +113,17 @@ pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Answer {
     ok(json!("Pause or resume the scheduler successfully."))
 }
 
-//RENAME is_named matches_name
-fn is_named(scheduler: &str, name: &str) -> bool {
-    name == "all" || scheduler == name || (name == EVICT_LEADER && evicted(scheduler).is_some())
+fn matches_name(scheduler: &str, name: &str) -> bool {
+    name == "all" || scheduler == name || (name == EVICT_LEADER && evicted_store(scheduler).is_some())
 }
 
 /// Parses the store id from `evict-leader-scheduler-{id}`.
-//RENAME evicted evicted_store
-fn evicted(name: &str) -> Option<u64> {
+fn evicted_store(name: &str) -> Option<u64> {
     name.strip_prefix(EVICT_LEADER)?.strip_prefix('-')?.parse().ok()
 }
 
 /// `GET /scheduler-config[/{name}/list]`.
-pub(super) fn config(core: &Core, path: &[&str]) -> Answer {
+pub(super) fn config(core: &Core, path: &[&str]) -> Reply {
     let full_range = || json!([{ "start-key": "", "end-key": "" }]);
     let config = core.settings();
     let evicted = config.schedulers.evict_leader.iter();
@@ -143,25 +141,25 @@ pub(super) fn config(core: &Core, path: &[&str]) -> Answer {
 
 /// `POST /scheduler-config/{name}/config` with `{"batch": n}`. For `evict-leader-scheduler`, `pd-ctl` also uses this
 /// route to add a store, and `DELETE …/delete/{store}` to remove one.
-pub(super) async fn set_config(core: &Core, request: &HttpRequest, path: &[&str]) -> Answer {
+pub(super) async fn set_config(core: &Core, request: &HttpRequest, path: &[&str]) -> Reply {
     match (request.method.as_str(), path) {
         ("POST", [name @ (BALANCE_LEADER | EVICT_LEADER), "config"]) => {
-            let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
+            let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
             match body.get("batch") {
                 Some(batch) => set_batch(core, name, batch).await,
                 None if *name == EVICT_LEADER => add(core, request).await,
-                None => Err(Failure::bad("Config item is not found.")),
+                None => Err(Failure::bad_request("Config item is not found.")),
             }
         }
         ("DELETE", [EVICT_LEADER, "delete", store]) => {
-            remove(core, &format!("{EVICT_LEADER}-{}", number(store)?)).await
+            remove(core, &format!("{EVICT_LEADER}-{}", parse_id(store)?)).await
         }
         _ => Err(Failure::not_found()),
     }
 }
 
-async fn set_batch(core: &Core, name: &str, batch: &Value) -> Answer {
-    let bad = || Failure::bad("invalid batch size which should be an integer between 1 and 10");
+async fn set_batch(core: &Core, name: &str, batch: &Value) -> Reply {
+    let bad = || Failure::bad_request("invalid batch size which should be an integer between 1 and 10");
     let batch = as_batch(batch).ok_or_else(bad)?;
     save(core, |config| match name {
         EVICT_LEADER => config.evict_leader_batch = batch,

@@ -1,7 +1,7 @@
 //! `/config`: reads and changes PD's configuration.
 
 use super::encoding::Query;
-use super::{Answer, Failure, ok, rules, stores};
+use super::{Failure, Reply, ok, rules, stores};
 use crate::schedule::config::ConfigError;
 use crate::schedule::fixed_config;
 use crate::service::Core;
@@ -9,7 +9,7 @@ use base::UnixTime;
 use net::HttpRequest;
 use serde_json::{Value, json};
 
-pub(super) fn get(core: &Core, path: &[&str]) -> Answer {
+pub(super) fn get(core: &Core, path: &[&str]) -> Reply {
     match path {
         [] => ok(all(core)),
         ["schedule"] => ok(schedule(core)),
@@ -54,11 +54,11 @@ fn schedule(core: &Core) -> Value {
 
 /// `POST /config`, `/config/schedule` and `/config/replicate` with an object of items. The section prefix of a name is
 /// optional. With `ttlSecond=n` the items override the stored values for `n` seconds; 0 removes the overrides.
-pub(super) async fn set(core: &Core, path: &[&str], request: &HttpRequest, query: &Query) -> Answer {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
-    let items = body.as_object().ok_or_else(|| Failure::bad("the body is not an object"))?;
+pub(super) async fn set(core: &Core, path: &[&str], request: &HttpRequest, query: &Query) -> Reply {
+    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let items = body.as_object().ok_or_else(|| Failure::bad_request("the body is not an object"))?;
     let ttl = query.text("ttlSecond").filter(|ttl| !ttl.is_empty()).map(str::parse::<u32>);
-    let (ttl, now) = (ttl.transpose().map_err(Failure::bad)?, core.now());
+    let (ttl, now) = (ttl.transpose().map_err(Failure::bad_request)?, core.now());
     let until = |seconds: u32| (seconds > 0).then(|| UnixTime(now.0 + u64::from(seconds) * 1_000_000_000));
     let changed = core
         .change_settings(|config| {
@@ -66,18 +66,18 @@ pub(super) async fn set(core: &Core, path: &[&str], request: &HttpRequest, query
                 match (name.as_str(), value, ttl) {
                     (name, value, Some(seconds)) => config.set_until(name, value, until(seconds))?,
                     ("schedule" | "replication", Value::Object(inner), None) if path.len() == 1 => {
-                        inner.iter().try_for_each(|(name, value)| config.set_for_good(name, value, now))?;
+                        inner.iter().try_for_each(|(name, value)| config.set_permanent(name, value, now))?;
                     }
                     (name, value, None) => {
                         let bare = name.strip_prefix("schedule.").or_else(|| name.strip_prefix("replication."));
-                        config.set_for_good(bare.unwrap_or(name), value, now)?;
+                        config.set_permanent(bare.unwrap_or(name), value, now)?;
                     }
                 }
             }
             Ok::<(), ConfigError>(())
         })
         .await?;
-    changed.map_err(Failure::bad)?;
+    changed.map_err(Failure::bad_request)?;
     ok(json!("The config is updated."))
 }
 

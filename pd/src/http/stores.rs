@@ -1,12 +1,12 @@
 //! `/stores`, `/store` and `/labels`.
 
 use super::encoding::{Query, byte_size, go_duration, rfc3339};
-use super::regions::number;
-use super::{Answer, Failure, ok};
-use crate::directory::Tally;
+use super::regions::parse_id;
+use super::{Failure, Reply, ok};
+use crate::directory::StoreTotals;
 use crate::schedule::config::{ScheduleConfig, Weight, as_float};
 use crate::schedule::store_limit::Rates;
-use crate::service::{Core, StoreStatus, StoreVitals};
+use crate::service::{Core, StoreStatsEntry, StoreStatus};
 use crate::state::ClusterError;
 use base::UnixTime;
 use net::HttpRequest;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// `/stores`: the stores in the requested states; by default all but tombstones.
-pub(super) async fn list(core: &Core, query: &Query) -> Answer {
+pub(super) async fn list(core: &Core, query: &Query) -> Reply {
     let stores = core.read(|state| state.stores()).await?;
     let selected: Vec<u64> = query
         .all("state")
@@ -30,11 +30,11 @@ pub(super) async fn list(core: &Core, query: &Query) -> Answer {
         [] => store.state() != StoreState::Tombstone,
         selected => selected.contains(&u64::from(store.state.unsigned_abs())),
     };
-    ok(listed(core, stores.into_iter().filter(is_selected)))
+    ok(list_json(core, stores.into_iter().filter(is_selected)))
 }
 
 /// `/stores/check`: like `/stores`, but filters by `state_name`: Up, Disconnected, Down, Offline or Tombstone.
-pub(super) async fn check(core: &Core, query: &Query) -> Answer {
+pub(super) async fn check(core: &Core, query: &Query) -> Reply {
     let is_selected =
         |status: &StoreStatus| query.all("state").any(|name| name.eq_ignore_ascii_case(status.name().as_bytes()));
     let selected: Vec<StoreStatus> = StoreStatus::ALL.into_iter().filter(is_selected).collect();
@@ -42,37 +42,34 @@ pub(super) async fn check(core: &Core, query: &Query) -> Answer {
         return list(core, query).await;
     }
     let stores = core.read(|state| state.stores()).await?;
-    ok(listed(core, stores.into_iter().filter(|store| selected.contains(&core.store_status(store)))))
+    ok(list_json(core, stores.into_iter().filter(|store| selected.contains(&core.store_status(store)))))
 }
 
-//RENAME listed list_json
-fn listed(core: &Core, stores: impl Iterator<Item = metapb::Store>) -> Value {
+fn list_json(core: &Core, stores: impl Iterator<Item = metapb::Store>) -> Value {
     let stores: Vec<Value> = stores.map(|store| to_json(core, store)).collect();
     json!({ "count": stores.len(), "stores": stores })
 }
 
 /// `/labels`: the distinct labels of all stores.
-pub(super) async fn labels(core: &Core) -> Answer {
+pub(super) async fn labels(core: &Core) -> Reply {
     let labels = core.read(|state| state.stores()).await?.into_iter().flat_map(|store| store.labels);
     let labels: BTreeSet<(String, String)> = labels.map(|label| (label.key, label.value)).collect();
     ok(labels.into_iter().map(|(key, value)| json!({ "key": key, "value": value })).collect())
 }
 
 /// `/labels/stores?name=&value=`: the stores with a label whose key and value contain these strings.
-//RENAME labelled by_label
-pub(super) async fn labelled(core: &Core, query: &Query) -> Answer {
+pub(super) async fn by_label(core: &Core, query: &Query) -> Reply {
     let param = |name: &str| query.text(name).unwrap_or_default().to_lowercase();
     let (name, value) = (param("name"), param("value"));
     let is_match = |label: &metapb::StoreLabel| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
     };
     let stores = core.read(|state| state.stores()).await?;
-    ok(listed(core, stores.into_iter().filter(|store| store.labels.iter().any(is_match))))
+    ok(list_json(core, stores.into_iter().filter(|store| store.labels.iter().any(is_match))))
 }
 
-//RENAME one by_id
-pub(super) async fn one(core: &Core, id: &str) -> Answer {
-    let id = number(id)?;
+pub(super) async fn by_id(core: &Core, id: &str) -> Reply {
+    let id = parse_id(id)?;
     match core.read(|state| state.store(id)).await? {
         Some(store) => ok(to_json(core, store)),
         None => Err(Failure::new(404, ClusterError::StoreNotFound(id))),
@@ -80,10 +77,9 @@ pub(super) async fn one(core: &Core, id: &str) -> Answer {
 }
 
 /// `POST /store/{id}/label` with `{"key": "value"}`; `force=true` replaces the labels.
-//RENAME label set_labels
-pub(super) async fn label(core: &Core, id: &str, request: &HttpRequest, query: &Query) -> Answer {
-    let id = number(id)?;
-    let labels: BTreeMap<String, String> = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
+pub(super) async fn set_labels(core: &Core, id: &str, request: &HttpRequest, query: &Query) -> Reply {
+    let id = parse_id(id)?;
+    let labels: BTreeMap<String, String> = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
     let labels: Vec<_> = labels.into_iter().map(|(key, value)| metapb::StoreLabel { key, value }).collect();
     let force = query.text("force") == Some("true");
     core.write(|state| state.set_labels(id, &labels, force)).await?.map_err(failure)?;
@@ -91,10 +87,9 @@ pub(super) async fn label(core: &Core, id: &str, request: &HttpRequest, query: &
 }
 
 /// `DELETE /store/{id}/label` with the label's key, a JSON string.
-//RENAME unlabel delete_label
-pub(super) async fn unlabel(core: &Core, id: &str, request: &HttpRequest) -> Answer {
-    let id = number(id)?;
-    let key: String = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
+pub(super) async fn delete_label(core: &Core, id: &str, request: &HttpRequest) -> Reply {
+    let id = parse_id(id)?;
+    let key: String = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
     // An empty value deletes the label.
     let label = metapb::StoreLabel { key: key.clone(), value: String::new() };
     core.write(|state| state.set_labels(id, &[label], false)).await?.map_err(failure)?;
@@ -102,13 +97,13 @@ pub(super) async fn unlabel(core: &Core, id: &str, request: &HttpRequest) -> Ans
 }
 
 /// `POST /store/{id}/state?state=Up|Offline`.
-pub(super) async fn set_state(core: &Core, id: &str, query: &Query) -> Answer {
-    let id = number(id)?;
+pub(super) async fn set_state(core: &Core, id: &str, query: &Query) -> Reply {
+    let id = parse_id(id)?;
     let outcome = match query.text("state") {
-        Some("Up") => core.write(|state| state.recall_store(id)).await?,
+        Some("Up") => core.write(|state| state.up_store(id)).await?,
         Some("Offline") => core.write(|state| state.remove_store(id, false)).await?,
         other => {
-            return Err(Failure::bad(format!("invalid state {:?}", other.unwrap_or_default())));
+            return Err(Failure::bad_request(format!("invalid state {:?}", other.unwrap_or_default())));
         }
     };
     outcome.map_err(failure)?;
@@ -116,8 +111,8 @@ pub(super) async fn set_state(core: &Core, id: &str, query: &Query) -> Answer {
 }
 
 /// `DELETE /store/{id}`. Fails if too few stores would remain, unless `force` marks it as physically destroyed.
-pub(super) async fn remove(core: &Core, id: &str, query: &Query) -> Answer {
-    let id = number(id)?;
+pub(super) async fn remove(core: &Core, id: &str, query: &Query) -> Reply {
+    let id = parse_id(id)?;
     let force = query.text("force").is_some();
     let up: Vec<u64> = {
         let stores = core.peek().stores().into_iter();
@@ -126,17 +121,16 @@ pub(super) async fn remove(core: &Core, id: &str, query: &Query) -> Answer {
     let (left, need) = (up.len().saturating_sub(1) as u64, core.settings().max_replicas);
     if !force && up.contains(&id) && left < need {
         let text = format!("can not remove store {id} since the number of up stores would be {left} while need {need}");
-        return Err(Failure::bad(text));
+        return Err(Failure::bad_request(text));
     }
     core.write(|state| state.remove_store(id, force)).await?.map_err(failure)?;
     ok(json!("The store is set as Offline."))
 }
 
 /// `DELETE /stores/remove-tombstone`. Keeps the tombstones on which a region still has a peer.
-//RENAME forget_tombstones remove_tombstones
-pub(super) async fn forget_tombstones(core: &Core) -> Answer {
+pub(super) async fn remove_tombstones(core: &Core) -> Reply {
     let is_referenced = |id| core.directory.borrow().has_peer_on(id);
-    let (referenced, removed) = core.write(|state| state.forget_tombstones(is_referenced)).await?;
+    let (referenced, removed) = core.write(|state| state.remove_tombstones(is_referenced)).await?;
     core.forget_stores(&removed).await?;
     if referenced.is_empty() {
         return ok(json!("Remove tombstone successfully."));
@@ -145,7 +139,7 @@ pub(super) async fn forget_tombstones(core: &Core) -> Answer {
     Err(Failure::new(500, format!("failed stores: {}", referenced.join(", "))))
 }
 
-pub(super) async fn limits(core: &Core) -> Answer {
+pub(super) async fn limits(core: &Core) -> Reply {
     let stores = core.read(|state| state.stores()).await?;
     ok(limits_of(&core.settings(), &stores))
 }
@@ -158,16 +152,16 @@ pub(super) fn limits_of(config: &ScheduleConfig, stores: &[metapb::Store]) -> Va
 
 /// `POST /store/{id}/limit` and `/stores/limit` with `{"rate": n, "type": "add-peer" | "remove-peer"}`. Without a type,
 /// sets both limits.
-pub(super) async fn set_limit(core: &Core, id: Option<&str>, request: &HttpRequest) -> Answer {
-    let id = id.map(|id| known(core, id)).transpose()?;
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
+pub(super) async fn set_limit(core: &Core, id: Option<&str>, request: &HttpRequest) -> Reply {
+    let id = id.map(|id| existing_store(core, id)).transpose()?;
+    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
     let rate = as_float(&body["rate"]).filter(|rate| *rate > 0.0);
-    let rate = rate.ok_or_else(|| Failure::bad("rate should be a number that > 0."))?;
+    let rate = rate.ok_or_else(|| Failure::bad_request("rate should be a number that > 0."))?;
     let (add, remove) = match body["type"].as_str() {
         None => (true, true),
         Some("add-peer") => (true, false),
         Some("remove-peer") => (false, true),
-        Some(other) => return Err(Failure::bad(format!("unknown type {other:?}"))),
+        Some(other) => return Err(Failure::bad_request(format!("unknown type {other:?}"))),
     };
     let set = |rates: &mut Rates| {
         if add {
@@ -192,10 +186,11 @@ pub(super) async fn set_limit(core: &Core, id: Option<&str>, request: &HttpReque
 }
 
 /// `POST /store/{id}/weight` with `{"leader": n, "region": n}`.
-pub(super) async fn set_weight(core: &Core, id: &str, request: &HttpRequest) -> Answer {
-    let id = known(core, id)?;
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad)?;
-    let field = |name: &str| as_float(&body[name]).ok_or_else(|| Failure::bad(format!("bad format {name} weight")));
+pub(super) async fn set_weight(core: &Core, id: &str, request: &HttpRequest) -> Reply {
+    let id = existing_store(core, id)?;
+    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let field =
+        |name: &str| as_float(&body[name]).ok_or_else(|| Failure::bad_request(format!("bad format {name} weight")));
     let weight = Weight { leader: field("leader")?, region: field("region")? };
     let changed = core.change_settings(|config| {
         config.store_weight.insert(id, weight);
@@ -205,9 +200,8 @@ pub(super) async fn set_weight(core: &Core, id: &str, request: &HttpRequest) -> 
     ok(json!("The store's weight is updated."))
 }
 
-//RENAME known existing_store
-fn known(core: &Core, id: &str) -> Result<u64, Failure> {
-    let id = number(id)?;
+fn existing_store(core: &Core, id: &str) -> Result<u64, Failure> {
+    let id = parse_id(id)?;
     core.peek().store(id).map(|store| store.id).ok_or_else(|| failure(ClusterError::StoreNotFound(id)))
 }
 
@@ -221,9 +215,9 @@ fn failure(error: ClusterError) -> Failure {
 }
 
 fn to_json(core: &Core, store: metapb::Store) -> Value {
-    let report = core.vitals.borrow().of(store.id);
-    let (directory, empty) = (core.directory.borrow(), Tally::default());
-    let totals = directory.tally(store.id).unwrap_or(&empty);
+    let report = core.store_stats.borrow().get(store.id);
+    let (directory, empty) = (core.directory.borrow(), StoreTotals::default());
+    let totals = directory.store_totals(store.id).unwrap_or(&empty);
     let store = core.with_heartbeat(store);
     let labels: Vec<Value> =
         store.labels.iter().map(|label| json!({ "key": label.key, "value": label.value })).collect();
@@ -257,7 +251,7 @@ fn node_state_name(store: &metapb::Store) -> &'static str {
     }
 }
 
-fn status(report: &StoreVitals, last_heartbeat: i64, totals: &Tally, weight: Weight) -> Value {
+fn status(report: &StoreStatsEntry, last_heartbeat: i64, totals: &StoreTotals, weight: Weight) -> Value {
     let stats = &report.stats;
     let mut status = json!({
         "capacity": byte_size(stats.capacity),

@@ -18,8 +18,7 @@ struct Lease {
 
 impl Leases {
     /// Returns a copy without the deadlines.
-    //RENAME to_begin_anew without_deadlines
-    pub fn to_begin_anew(&self) -> Leases {
+    pub fn without_deadlines(&self) -> Leases {
         let reset = |(id, lease): (&i64, &Lease)| (*id, Lease { ttl: lease.ttl, deadline: None });
         Leases { by_id: self.by_id.iter().map(reset).collect() }
     }
@@ -47,8 +46,7 @@ impl Leases {
     }
 
     /// Returns the remaining and the granted TTL in seconds, or `None` if the lease does not exist.
-    //RENAME left time_to_live
-    pub fn left(&self, id: i64, now: Instant) -> Option<(i64, i64)> {
+    pub fn time_to_live(&self, id: i64, now: Instant) -> Option<(i64, i64)> {
         let lease = self.by_id.get(&id)?;
         let remaining = lease
             .deadline

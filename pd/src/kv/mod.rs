@@ -29,17 +29,15 @@ pub struct Event {
     /// The revision of the change.
     pub revision: i64,
     /// The key's new record; `None` if it was deleted.
-    //RENAME now current
-    pub now: Option<Record>,
+    pub current: Option<Record>,
     /// The key's previous record.
-    //RENAME before previous
-    pub before: Option<Record>,
+    pub previous: Option<Record>,
 }
 
 impl Event {
     fn bytes(&self) -> usize {
         let value = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
-        self.key.len() + value(&self.now) + value(&self.before)
+        self.key.len() + value(&self.current) + value(&self.previous)
     }
 }
 
@@ -199,17 +197,17 @@ impl KeySpace {
                 if record.lease != 0 {
                     self.leased.entry(record.lease).or_default().insert(key.clone());
                 }
-                self.remember(Event {
+                self.push_event(Event {
                     key: key.clone(),
                     revision: record.mod_revision,
-                    now: Some(record.clone()),
-                    before,
+                    current: Some(record.clone()),
+                    previous: before,
                 });
             }
             Change::Delete { key, revision } => {
                 let before = self.map.remove(key);
                 self.unlink(key, before.as_ref());
-                self.remember(Event { key: key.clone(), revision: *revision, now: None, before });
+                self.push_event(Event { key: key.clone(), revision: *revision, current: None, previous: before });
             }
             Change::Revision(revision) => self.revision = self.revision.max(*revision),
             Change::PutRegion { .. }
@@ -235,8 +233,7 @@ impl KeySpace {
         }
     }
 
-    //RENAME remember push_event
-    fn remember(&mut self, event: Event) {
+    fn push_event(&mut self, event: Event) {
         self.revision = self.revision.max(event.revision);
         self.history_bytes += event.bytes();
         self.history.push_back(Rc::new(event));

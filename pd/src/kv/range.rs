@@ -130,7 +130,7 @@ impl KeySpace {
         let events: Vec<_> = self.events(query.revision, i64::MAX).ok_or(RangeError::Compacted)?.collect();
         for event in events.into_iter().rev() {
             if in_range(&event.key, &query.key, &query.end) {
-                match &event.before {
+                match &event.previous {
                     Some(record) => found.insert(event.key.clone(), record.clone()),
                     None => found.remove(&event.key),
                 };

@@ -16,59 +16,54 @@ use std::future::pending;
 use std::time::Duration;
 
 /// The timeout for querying another member's stage.
-//RENAME ASK_LIMIT QUERY_TIMEOUT
-const ASK_LIMIT: Duration = Duration::from_secs(1);
-//RENAME PAUSE POLL_INTERVAL
-const PAUSE: Duration = Duration::from_millis(50);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval between warnings about missing members.
-//RENAME SAY_AGAIN WARN_INTERVAL
-const SAY_AGAIN: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 impl Member {
     /// Returns when this member is active: at once, unless the group is new. Never returns if the member has lost its
     /// data; the Raft loop then exits.
-    //RENAME found bootstrap
-    pub(crate) async fn found(&self) {
-        let mut warn_at = executor::now() + PAUSE * 20;
+    pub(crate) async fn bootstrap(&self) {
+        let mut warn_at = executor::now() + POLL_INTERVAL * 20;
         loop {
             let own = self.node.borrow().stage();
-            if matches!(own, Stage::Begun | Stage::Out) {
+            if matches!(own, Stage::Active | Stage::Removed) {
                 return;
             }
             let others: Vec<MemberInfo> = self.group().others().cloned().collect();
             let stages = join_all(others.iter().map(|other| self.stage_of(other.id))).await;
             let all = |predicate: fn(Stage) -> bool| stages.iter().all(|stage| stage.is_some_and(predicate));
-            let any_active = stages.contains(&Some(Stage::Begun));
+            let any_active = stages.contains(&Some(Stage::Active));
             match own {
-                Stage::Asking if any_active => {
+                Stage::Probing if any_active => {
                     self.lost_data.set(true);
                     self.wake.notify();
                     return pending().await;
                 }
-                Stage::Asking if all(|_| true) => self.node.borrow_mut().make_ready(),
-                Stage::Ready if any_active || all(|stage| stage == Stage::Ready) => self.node.borrow_mut().begin(),
-                _ => self.say_who_is_missing(&mut warn_at, &others, &stages),
+                Stage::Probing if all(|_| true) => self.node.borrow_mut().make_ready(),
+                Stage::Ready if any_active || all(|stage| stage == Stage::Ready) => self.node.borrow_mut().activate(),
+                _ => self.warn_about_missing_members(&mut warn_at, &others, &stages),
             }
             self.wake.notify();
-            executor::sleep(PAUSE).await;
+            executor::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns another member's stage, or `None` if it is unreachable or a different member responds at its URL.
     async fn stage_of(&self, other: u64) -> Option<Stage> {
-        let channel = self.lines.channel(other)?;
-        let cx = CallContext::with_deadline(executor::now() + ASK_LIMIT);
+        let channel = self.raft_client.channel(other)?;
+        let cx = CallContext::with_deadline(executor::now() + QUERY_TIMEOUT);
         let request = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
         let response = MembersClient::new(channel).change(cx, &request).await.ok()?;
-        (response.group == self.group().number && response.id == other).then(|| stage_from_wire(response.stage))
+        (response.group == self.group().id && response.id == other).then(|| stage_from_wire(response.stage))
     }
 
-    //RENAME say_who_is_missing warn_about_missing_members
-    fn say_who_is_missing(&self, at: &mut Instant, others: &[MemberInfo], stages: &[Option<Stage>]) {
+    fn warn_about_missing_members(&self, at: &mut Instant, others: &[MemberInfo], stages: &[Option<Stage>]) {
         if executor::now() < *at {
             return;
         }
-        *at = executor::now() + SAY_AGAIN;
+        *at = executor::now() + WARN_INTERVAL;
         let missing = others.iter().zip(stages).filter(|(_, stage)| stage.is_none());
         let missing: Vec<String> = missing.map(|(other, _)| format!("{} at {}", other.name, other.url)).collect();
         tracing::warn!(missing = missing.join(", "), "waiting for all initial members to bootstrap the PD group");

@@ -19,24 +19,22 @@ use std::sync::OnceLock;
 const FORWARDED_HOST: &str = "pd-forwarded-host";
 
 /// The paths of all served methods.
-static PATHS: OnceLock<net::Paths> = OnceLock::new();
+static PATHS: OnceLock<net::MethodPaths> = OnceLock::new();
 
 /// Dispatches the requests of one service.
-//RENAME Gate Dispatcher
-pub(super) struct Gate {
+pub(super) struct Dispatcher {
     name: &'static str,
     member: Rc<Member>,
 }
 
 /// Returns a dispatcher for each service.
-//RENAME gates dispatchers
-pub(super) fn gates(member: &Rc<Member>) -> Vec<Rc<dyn Service>> {
+pub(super) fn dispatchers(member: &Rc<Member>) -> Vec<Rc<dyn Service>> {
     let mut names: Vec<&'static str> = SERVICES.iter().map(|(name, _)| *name).collect();
     names.dedup();
-    names.into_iter().map(|name| Rc::new(Gate { name, member: Rc::clone(member) }) as Rc<dyn Service>).collect()
+    names.into_iter().map(|name| Rc::new(Dispatcher { name, member: Rc::clone(member) }) as Rc<dyn Service>).collect()
 }
 
-impl Gate {
+impl Dispatcher {
     fn methods(&self) -> impl Iterator<Item = &'static (&'static str, Shape)> {
         let name = self.name;
         SERVICES.iter().filter(move |(service, _)| *service == name).flat_map(|(_, methods)| *methods)
@@ -44,28 +42,31 @@ impl Gate {
 }
 
 /// The target of a forwarded request.
-//RENAME Elsewhere Forward
-struct Elsewhere {
+struct Forward {
     channel: net::Channel,
     path: &'static str,
     cx: CallContext,
 }
 
 /// Returns where to forward a request, or `None` to handle it locally.
-//RENAME elsewhere forward_target
-fn elsewhere(member: &Member, name: &'static str, method: &str, cx: &CallContext) -> Result<Option<Elsewhere>, Status> {
+fn forward_target(
+    member: &Member,
+    name: &'static str,
+    method: &str,
+    cx: &CallContext,
+) -> Result<Option<Forward>, Status> {
     let Some(host) = cx.metadata.get_str(FORWARDED_HOST).filter(|host| !host.is_empty()) else { return Ok(None) };
     let group = member.group();
-    let target = group.at(host);
+    let target = group.find_by_url(host);
     let target =
         target.ok_or_else(|| Status::unavailable(format!("not leader: {host} is not a member of this cluster")))?;
-    let Some(channel) = member.lines.channel(target.id) else { return Ok(None) };
-    let path = PATHS.get_or_init(|| net::Paths::new(SERVICES)).find(name, method);
+    let Some(channel) = member.raft_client.channel(target.id) else { return Ok(None) };
+    let path = PATHS.get_or_init(|| net::MethodPaths::new(SERVICES)).find(name, method);
     let path = path.ok_or_else(|| Status::no_method(name, method))?;
-    Ok(Some(Elsewhere { channel, path, cx: net::onward(cx, FORWARDED_HOST) }))
+    Ok(Some(Forward { channel, path, cx: net::forwarded_context(cx, FORWARDED_HOST) }))
 }
 
-impl Service for Gate {
+impl Service for Dispatcher {
     fn name(&self) -> &'static str {
         self.name
     }
@@ -75,19 +76,19 @@ impl Service for Gate {
     }
 
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
-        match elsewhere(&self.member, self.name, method, &cx) {
+        match forward_target(&self.member, self.name, method, &cx) {
             Err(status) => return rpc::refuse(status),
             Ok(Some(target)) => return target.channel.unary(target.path, target.cx, request),
             Ok(None) => {}
         }
-        if let Some(response) = self.member.answer(self.name, method) {
+        if let Some(response) = self.member.handle_local_method(self.name, method) {
             return response;
         }
         let Some(term) = self.member.serving() else { return rpc::refuse(not_leader()) };
         let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };
         let work = service.unary(method, cx, request);
         Box::pin(async move {
-            let mut closed = pin!(term.core.line.until_closed().fuse());
+            let mut closed = pin!(term.core.proposals.until_closed().fuse());
             futures_util::select_biased! {
                 response = work.fuse() => response,
                 _ = closed => Err(not_leader()),
@@ -102,7 +103,7 @@ impl Service for Gate {
         inbound: Box<dyn RawInbound>,
         outbound: Rc<dyn RawOutbound>,
     ) -> LocalFuture<Result<(), Status>> {
-        match elsewhere(&self.member, self.name, method, &cx) {
+        match forward_target(&self.member, self.name, method, &cx) {
             Err(status) => return rpc::refuse(status),
             Ok(Some(target)) => {
                 return Box::pin(async move {
@@ -116,7 +117,7 @@ impl Service for Gate {
         let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };
         let work = service.stream(method, cx, inbound, outbound);
         Box::pin(async move {
-            let mut closed = pin!(term.core.line.until_closed().fuse());
+            let mut closed = pin!(term.core.proposals.until_closed().fuse());
             futures_util::select_biased! {
                 result = work.fuse() => result,
                 _ = closed => Err(not_leader()),

@@ -1,7 +1,7 @@
 //! A member's view of the group: the replicated membership combined with its own configuration.
 
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION, PdConfig};
-use crate::raft::{MemberRecord, MemberRole, Roster, bare};
+use crate::raft::{MemberRecord, MemberRole, Membership, strip_scheme};
 use base::{ClusterId, hash};
 use proto::{etcdserverpb, pdpb};
 use std::collections::BTreeMap;
@@ -24,20 +24,17 @@ pub(crate) struct Group {
     own: MemberInfo,
     /// Sorted by name.
     pub(crate) members: Vec<MemberInfo>,
-    //RENAME number id
-    pub(crate) number: u64,
+    pub(crate) id: u64,
 }
 
 /// This member's identity, and the URLs of other members that it knows from outside the log.
 #[derive(Clone, Debug)]
-//RENAME Known LocalInfo
-pub(crate) struct Known {
+pub(crate) struct LocalInfo {
     pub(crate) own_id: u64,
     pub(crate) name: String,
     pub(crate) url: String,
     /// For each member, a URL hint and the membership's URL at start-up. The hint applies until the latter changes.
-    //RENAME hints url_hints
-    pub(crate) hints: BTreeMap<u64, (String, String)>,
+    pub(crate) url_hints: BTreeMap<u64, (String, String)>,
 }
 
 /// The reason a member cannot start in the configured group.
@@ -48,8 +45,7 @@ pub enum GroupError {
     NotAMember(String),
     /// Two initial members have the same name.
     #[error("the initial cluster names {0} twice")]
-    //RENAME Twice DuplicateName
-    Twice(String),
+    DuplicateName(String),
     /// The number of initial members is unsupported. An even number tolerates no more failures than one member fewer.
     #[error("the initial cluster must have 1, 3 or 5 members, not {0}")]
     Size(usize),
@@ -73,100 +69,92 @@ pub enum GroupError {
 
 /// The initial group, as configured by `initial-cluster`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-//RENAME Initial InitialCluster
-pub(crate) struct Initial {
+pub(crate) struct InitialCluster {
     pub(crate) own_id: u64,
-    //RENAME number group_id
-    pub(crate) number: u64,
+    pub(crate) group_id: u64,
     /// Ids, names and URLs, sorted by name.
     pub(crate) members: Vec<(u64, String, String)>,
 }
 
-impl Initial {
+impl InitialCluster {
     /// Builds the initial group from the configuration. All ids are derived from the member names.
     ///
     /// # Errors
     /// [`GroupError`] if the configuration is invalid.
-    //RENAME named from_config
-    pub(crate) fn named(config: &PdConfig) -> Result<Initial, GroupError> {
+    pub(crate) fn from_config(config: &PdConfig) -> Result<InitialCluster, GroupError> {
         let mut names: Vec<&str> = config.initial_cluster.iter().map(|(name, _)| name.as_str()).collect();
         names.sort_unstable();
         if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-            return Err(GroupError::Twice(pair[0].to_owned()));
+            return Err(GroupError::DuplicateName(pair[0].to_owned()));
         }
         if !matches!(names.len(), 1 | 3 | 5) {
             return Err(GroupError::Size(names.len()));
         }
-        let group_id = number_of(&names);
+        let group_id = group_id_from_names(&names);
         let id_of = |name: &str| hash::fold_bytes(group_id, name.as_bytes()) | 1;
-        let member = |(name, url): &(String, String)| (id_of(name), name.clone(), full(url, config));
+        let member = |(name, url): &(String, String)| (id_of(name), name.clone(), with_scheme(url, config));
         let mut members: Vec<_> = config.initial_cluster.iter().map(member).collect();
         members.sort_unstable_by(|a, b| a.1.cmp(&b.1));
         if !names.contains(&config.name.as_str()) {
             return Err(GroupError::NotAMember(config.name.clone()));
         }
-        Ok(Initial { own_id: id_of(&config.name), number: group_id, members })
+        Ok(InitialCluster { own_id: id_of(&config.name), group_id, members })
     }
 
     /// Returns the initial membership, all voters. Each member publishes its URL once there is a leader.
-    //RENAME roster membership
-    pub(crate) fn roster(&self) -> Roster {
+    pub(crate) fn membership(&self) -> Membership {
         let voter = |(id, name, _): &(u64, String, String)| MemberRecord {
             id: *id,
             role: MemberRole::Voter,
             name: name.clone(),
             url: String::new(),
         };
-        Roster::new(self.number, self.members.iter().map(voter).collect(), Vec::new())
+        Membership::new(self.group_id, self.members.iter().map(voter).collect(), Vec::new())
     }
 
     /// Rejects the data directory of another group or another member.
     ///
     /// # Errors
     /// [`GroupError::OtherGroup`].
-    pub(crate) fn check(&self, own_id: u64, stored: &Roster) -> Result<(), GroupError> {
-        if self.number == stored.group && self.own_id == own_id {
+    pub(crate) fn check(&self, own_id: u64, stored: &Membership) -> Result<(), GroupError> {
+        if self.group_id == stored.group && self.own_id == own_id {
             return Ok(());
         }
         let given = self.members.iter().map(|(_, name, _)| name.as_str()).collect::<Vec<_>>();
-        Err(GroupError::OtherGroup { stored: names(stored), given: given.join(", ") })
+        Err(GroupError::OtherGroup { stored: member_names(stored), given: given.join(", ") })
     }
 }
 
 /// Returns the sorted member names, separated by commas.
-//RENAME names member_names
-pub(crate) fn names(membership: &Roster) -> String {
+pub(crate) fn member_names(membership: &Membership) -> String {
     let mut names: Vec<&str> = membership.members().iter().map(|member| member.name.as_str()).collect();
     names.sort_unstable();
     names.join(", ")
 }
 
-//RENAME number_of group_id_from_names
-fn number_of(sorted_names: &[&str]) -> u64 {
+fn group_id_from_names(sorted_names: &[&str]) -> u64 {
     sorted_names.iter().fold(0x5044_4752, |hash, name| hash::fold_bytes(hash, name.as_bytes()))
 }
 
 /// Derives the id of a group bootstrapped with one member from the cluster id. It is also that member's id.
-//RENAME number_alone single_member_group_id
-pub(crate) fn number_alone(cluster_id: ClusterId) -> u64 {
+pub(crate) fn single_member_group_id(cluster_id: ClusterId) -> u64 {
     hash::mix64(cluster_id.0) | 1
 }
 
 /// Derives the group id for a data directory that predates conf changes and stores none.
-//RENAME number_of_old legacy_group_id
-pub(crate) fn number_of_old(membership: &Roster, cluster_id: ClusterId) -> u64 {
+pub(crate) fn legacy_group_id(membership: &Membership, cluster_id: ClusterId) -> u64 {
     if membership.members().len() == 1 {
-        return number_alone(cluster_id);
+        return single_member_group_id(cluster_id);
     }
     let mut names: Vec<&str> = membership.members().iter().map(|member| member.name.as_str()).collect();
     names.sort_unstable();
-    number_of(&names)
+    group_id_from_names(&names)
 }
 
-impl Known {
+impl LocalInfo {
     /// Combines the replicated membership with the local information.
-    pub(crate) fn group(&self, membership: &Roster) -> Group {
-        let url = |record: &MemberRecord| match self.hints.get(&record.id) {
+    pub(crate) fn group(&self, membership: &Membership) -> Group {
+        let url = |record: &MemberRecord| match self.url_hints.get(&record.id) {
             Some((hint, url_at_start)) if *url_at_start == record.url => hint.clone(),
             _ => record.url.clone(),
         };
@@ -183,7 +171,7 @@ impl Known {
             let (name, url) = (self.name.clone(), self.url.clone());
             MemberInfo { id: self.own_id, role: MemberRole::Learner, name, url }
         };
-        Group { own_id: self.own_id, own: own.unwrap_or_else(removed), members, number: membership.group }
+        Group { own_id: self.own_id, own: own.unwrap_or_else(removed), members, id: membership.group }
     }
 }
 
@@ -197,9 +185,8 @@ impl Group {
     }
 
     /// Returns the member with this URL. The scheme is optional.
-    //RENAME at find_by_url
-    pub(crate) fn at(&self, url: &str) -> Option<&MemberInfo> {
-        self.members.iter().find(|member| bare(&member.url) == bare(url))
+    pub(crate) fn find_by_url(&self, url: &str) -> Option<&MemberInfo> {
+        self.members.iter().find(|member| strip_scheme(&member.url) == strip_scheme(url))
     }
 
     pub(crate) fn others(&self) -> impl Iterator<Item = &MemberInfo> {
@@ -239,8 +226,7 @@ impl MemberInfo {
 }
 
 /// Adds the scheme of this member's port to a URL that lacks one.
-//RENAME full with_scheme
-pub(crate) fn full(url: &str, config: &PdConfig) -> String {
+pub(crate) fn with_scheme(url: &str, config: &PdConfig) -> String {
     if url.contains("://") { url.trim_end_matches('/').to_owned() } else { format!("{}://{url}", scheme(config)) }
 }
 
@@ -260,56 +246,55 @@ mod tests {
         PdConfig { name: name.to_owned(), initial_cluster, ..PdConfig::default() }
     }
 
-    //RENAME known local_info
-    fn known(initial: &Initial, name: &str, url: &str) -> Known {
+    fn local_info(initial: &InitialCluster, name: &str, url: &str) -> LocalInfo {
         let hints = initial.members.iter().map(|(id, _, url)| (*id, (url.clone(), String::new()))).collect();
-        Known { own_id: initial.own_id, name: name.into(), url: url.into(), hints }
+        LocalInfo { own_id: initial.own_id, name: name.into(), url: url.into(), url_hints: hints }
     }
 
     #[test]
     fn all_members_derive_the_same_group() {
-        let a = Initial::named(&config("a", &["a", "b", "c"])).expect("a group");
-        let b = Initial::named(&config("b", &["c", "a", "b"])).expect("a group");
-        assert_eq!((a.number, a.roster()), (b.number, b.roster()));
-        let group = known(&a, "a", "http://x:1").group(&a.roster());
+        let a = InitialCluster::from_config(&config("a", &["a", "b", "c"])).expect("a group");
+        let b = InitialCluster::from_config(&config("b", &["c", "a", "b"])).expect("a group");
+        assert_eq!((a.group_id, a.membership()), (b.group_id, b.membership()));
+        let group = local_info(&a, "a", "http://x:1").group(&a.membership());
         assert_eq!((group.own().name.as_str(), group.own().url.as_str()), ("a", "http://x:1"));
-        assert_ne!(a.number, Initial::named(&config("a", &["a", "b", "d"])).expect("a group").number);
-        assert_eq!(group.at("10.0.0.1:2379/").map(|member| member.name.as_str()), Some("b"));
+        assert_ne!(a.group_id, InitialCluster::from_config(&config("a", &["a", "b", "d"])).expect("a group").group_id);
+        assert_eq!(group.find_by_url("10.0.0.1:2379/").map(|member| member.name.as_str()), Some("b"));
     }
 
     #[test]
     fn url_update_after_start_overrides_the_flags() {
-        let initial = Initial::named(&config("a", &["a", "b", "c"])).expect("a group");
-        let (local, mut membership) = (known(&initial, "a", "http://x:1"), initial.roster());
+        let initial = InitialCluster::from_config(&config("a", &["a", "b", "c"])).expect("a group");
+        let (local, mut membership) = (local_info(&initial, "a", "http://x:1"), initial.membership());
         let id = initial.members[1].0;
-        let url = |membership: &Roster| local.group(membership).find(id).map(|member| member.url.clone());
+        let url = |membership: &Membership| local.group(membership).find(id).map(|member| member.url.clone());
         assert_eq!(url(&membership).as_deref(), Some("http://10.0.0.1:2379"));
-        let moved = MemberChange::Describe { id, name: "b".into(), url: "http://10.0.0.9:2379".into() };
+        let moved = MemberChange::Update { id, name: "b".into(), url: "http://10.0.0.9:2379".into() };
         membership.apply(&moved).expect("a member");
         assert_eq!(url(&membership).as_deref(), Some("http://10.0.0.9:2379"));
     }
 
     #[test]
     fn invalid_groups_are_rejected() {
-        let named = |name: &str, members: &[&str]| Initial::named(&config(name, members)).err();
+        let named = |name: &str, members: &[&str]| InitialCluster::from_config(&config(name, members)).err();
         assert_eq!(named("d", &["a", "b", "c"]), Some(GroupError::NotAMember("d".into())));
-        assert_eq!(named("a", &["a", "b", "a"]), Some(GroupError::Twice("a".into())));
+        assert_eq!(named("a", &["a", "b", "a"]), Some(GroupError::DuplicateName("a".into())));
         assert_eq!(named("a", &["a", "b"]), Some(GroupError::Size(2)));
-        let group = Initial::named(&config("a", &["a", "b", "c"])).expect("a group");
-        let other = Initial::named(&config("a", &["a", "b", "d"])).expect("a group");
-        assert_eq!(group.check(group.own_id, &group.roster()), Ok(()));
-        assert!(group.check(group.members[1].0, &group.roster()).is_err());
-        assert!(group.check(group.own_id, &other.roster()).is_err());
+        let group = InitialCluster::from_config(&config("a", &["a", "b", "c"])).expect("a group");
+        let other = InitialCluster::from_config(&config("a", &["a", "b", "d"])).expect("a group");
+        assert_eq!(group.check(group.own_id, &group.membership()), Ok(()));
+        assert!(group.check(group.members[1].0, &group.membership()).is_err());
+        assert!(group.check(group.own_id, &other.membership()).is_err());
     }
 
     #[test]
     fn legacy_data_directories_keep_their_group_id() {
-        let initial = Initial::named(&config("a", &["a", "b", "c"])).expect("a group");
-        let mut membership = initial.roster();
+        let initial = InitialCluster::from_config(&config("a", &["a", "b", "c"])).expect("a group");
+        let mut membership = initial.membership();
         membership.group = 0;
-        assert_eq!(number_of_old(&membership, ClusterId(5)), initial.number);
+        assert_eq!(legacy_group_id(&membership, ClusterId(5)), initial.group_id);
         let alone = MemberRecord { id: 3, role: MemberRole::Voter, name: "pd".into(), url: String::new() };
-        let membership = Roster::new(0, vec![alone], Vec::new());
-        assert_eq!(number_of_old(&membership, ClusterId(5)), number_alone(ClusterId(5)));
+        let membership = Membership::new(0, vec![alone], Vec::new());
+        assert_eq!(legacy_group_id(&membership, ClusterId(5)), single_member_group_id(ClusterId(5)));
     }
 }

@@ -3,7 +3,7 @@
 use super::Member;
 use super::conf_change::from_wire;
 use super::raft_client::REMOVED;
-use crate::raft::{Roster, Snapshot};
+use crate::raft::{Membership, Snapshot};
 use bytes::BytesMut;
 use net::HttpRequest;
 use prost::Message as _;
@@ -25,7 +25,7 @@ impl MembersHandler {
     /// Checks the group id, not the membership: a new member may send messages before its addition is applied here.
     fn check(&self, group: u64, from: u64, to: u64) -> Result<(), Status> {
         let own = self.0.group();
-        if group != own.number || to != own.own_id || from == to {
+        if group != own.id || to != own.own_id || from == to {
             return Err(Status::failed_precondition("the sender or recipient is not a member of this PD group"));
         }
         if self.0.node.borrow().has_removed(from) {
@@ -34,8 +34,11 @@ impl MembersHandler {
         Ok(())
     }
 
-    //RENAME take_messages receive_messages
-    async fn take_messages(&self, mut request: Inbound<RaftBatch>, from: &mut Option<u64>) -> Result<RaftDone, Status> {
+    async fn receive_messages(
+        &self,
+        mut request: Inbound<RaftBatch>,
+        from: &mut Option<u64>,
+    ) -> Result<RaftDone, Status> {
         while let Some(batch) = request.next().await? {
             self.check(batch.group, batch.from, batch.to)?;
             *from = Some(batch.from);
@@ -46,7 +49,7 @@ impl MembersHandler {
                 if message.from != batch.from {
                     return Err(Status::invalid_argument("the Raft message's sender differs from the batch's"));
                 }
-                self.0.arrived(message, bytes);
+                self.0.enqueue_message(message, bytes);
             }
         }
         Ok(RaftDone {})
@@ -56,9 +59,9 @@ impl MembersHandler {
 impl Members for MembersHandler {
     async fn raft(&self, _cx: CallContext, request: Inbound<RaftBatch>) -> Result<RaftDone, Status> {
         let mut from = None;
-        let outcome = self.take_messages(request, &mut from).await;
+        let outcome = self.receive_messages(request, &mut from).await;
         // A dead process closes its connections at once. Stop referring clients to it.
-        from.into_iter().for_each(|from| self.0.node.borrow_mut().lost(from));
+        from.into_iter().for_each(|from| self.0.node.borrow_mut().connection_closed(from));
         outcome
     }
 
@@ -73,7 +76,7 @@ impl Members for MembersHandler {
         }
         let members = head.members.iter().map(from_wire).collect::<Option<Vec<_>>>();
         let members = members.ok_or_else(|| Status::invalid_argument("the snapshot has an unknown member role"))?;
-        let membership = Roster::new(head.group, members, head.removed);
+        let membership = Membership::new(head.group, members, head.removed);
         let mut data = BytesMut::from(&first.data[..]);
         while let Some(chunk) = request.next().await? {
             if (data.len() + chunk.data.len()) as u64 > head.length {
@@ -86,7 +89,7 @@ impl Members for MembersHandler {
             return Err(Status::invalid_argument("the snapshot's length or checksum does not match its header"));
         }
         let position = LogPosition { index: head.index, term: head.log_term };
-        self.0.snapshot_arrived(Snapshot { from: head.from, term: head.term, position, roster: membership, data });
+        self.0.enqueue_snapshot(Snapshot { from: head.from, term: head.term, position, membership, data });
         Ok(SnapshotDone {})
     }
 
@@ -95,7 +98,7 @@ impl Members for MembersHandler {
     }
 
     async fn http(&self, cx: CallContext, call: HttpCall) -> Result<HttpAnswer, Status> {
-        if call.group != self.0.group().number {
+        if call.group != self.0.group().id {
             return Err(Status::failed_precondition("the sender is not a member of this PD group"));
         }
         let request = HttpRequest {
@@ -106,7 +109,7 @@ impl Members for MembersHandler {
             body: call.body,
             peer: cx.peer,
         };
-        let response = super::http::answer_here(&self.0, &request).await;
+        let response = super::http::handle_locally(&self.0, &request).await;
         Ok(HttpAnswer { status: response.status.into(), content_type: response.content_type, body: response.body })
     }
 }

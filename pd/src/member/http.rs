@@ -1,7 +1,7 @@
 //! The REST entry point of every member. It serves the member-level paths and forwards the rest to the leader.
 
 use super::Member;
-use super::group::{MemberInfo, full};
+use super::group::{MemberInfo, with_scheme};
 use crate::clock::lease_now;
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION};
 use crate::http;
@@ -13,20 +13,17 @@ use serde_json::{Value, json};
 use std::rc::Rc;
 use std::time::Duration;
 
-//RENAME LEADER_LIMIT FORWARD_TIMEOUT
-const LEADER_LIMIT: Duration = Duration::from_secs(30);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A member silent for this long is reported as unhealthy.
-//RENAME HEALTHY HEALTH_TIMEOUT
-const HEALTHY: Duration = Duration::from_secs(2);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handles REST requests.
-//RENAME Front RestHandler
-pub(crate) struct Front {
+pub(crate) struct RestHandler {
     pub(crate) member: Rc<Member>,
     pub(crate) net: Rc<NetMetrics>,
 }
 
-impl HttpHandler for Front {
+impl HttpHandler for RestHandler {
     fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
         let (member, net) = (Rc::clone(&self.member), Rc::clone(&self.net));
         Box::pin(async move {
@@ -35,16 +32,15 @@ impl HttpHandler for Front {
             }
             let leader = member.leader().map(|leader| leader.id).filter(|leader| *leader != member.own_id());
             match leader {
-                Some(leader) if !is_own(&request) => ask_leader(&member, leader, request).await,
-                _ => answer_here(&member, &request).await,
+                Some(leader) if !is_local(&request) => forward_to_leader(&member, leader, request).await,
+                _ => handle_locally(&member, &request).await,
             }
         })
     }
 }
 
 /// Returns whether every member serves this request without forwarding it.
-//RENAME is_own is_local
-fn is_own(request: &HttpRequest) -> bool {
+fn is_local(request: &HttpRequest) -> bool {
     let path = request.path.trim_end_matches('/');
     let own = ["/members", "/leader", "/version", "/status", "/ping"];
     let in_v1 = path.strip_prefix("/pd/api/v1").is_some_and(|path| own.contains(&path));
@@ -53,17 +49,16 @@ fn is_own(request: &HttpRequest) -> bool {
         || request.method == "GET" && (in_v1 || matches!(path, "/pd/api/v2/members" | "/health" | "/version"))
 }
 
-//RENAME ask_leader forward_to_leader
-async fn ask_leader(member: &Member, leader: u64, request: HttpRequest) -> HttpResponse {
-    let Some(channel) = member.lines.channel(leader) else { return no_leader() };
+async fn forward_to_leader(member: &Member, leader: u64, request: HttpRequest) -> HttpResponse {
+    let Some(channel) = member.raft_client.channel(leader) else { return no_leader() };
     let forwarded = HttpCall {
-        group: member.group().number,
+        group: member.group().id,
         method: request.method,
         path: request.path,
         query: request.query,
         body: request.body,
     };
-    let cx = CallContext::with_deadline(executor::now() + LEADER_LIMIT);
+    let cx = CallContext::with_deadline(executor::now() + FORWARD_TIMEOUT);
     match MembersClient::new(channel).http(cx, &forwarded).await {
         Ok(response) => {
             let status = u16::try_from(response.status).unwrap_or(500);
@@ -74,9 +69,8 @@ async fn ask_leader(member: &Member, leader: u64, request: HttpRequest) -> HttpR
 }
 
 /// Handles a request on this member. Paths that need the leader fail on a follower.
-//RENAME answer_here handle_locally
-pub(super) async fn answer_here(member: &Rc<Member>, request: &HttpRequest) -> HttpResponse {
-    if member.is_over() {
+pub(super) async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -> HttpResponse {
+    if member.is_stopping() {
         return HttpResponse::text(503, "server not started");
     }
     let path = request.path.trim_end_matches('/');
@@ -99,8 +93,8 @@ pub(super) async fn answer_here(member: &Rc<Member>, request: &HttpRequest) -> H
             "git_hash": "",
             "start_timestamp": member.started.seconds(),
         })),
-        ("POST", ["pd", "api", "v1", "leader", "resign"]) => hand_over(member, None).await,
-        ("POST", ["pd", "api", "v1", "leader", "transfer", name]) => hand_over(member, Some(name)).await,
+        ("POST", ["pd", "api", "v1", "leader", "resign"]) => transfer_leader(member, None).await,
+        ("POST", ["pd", "api", "v1", "leader", "transfer", name]) => transfer_leader(member, Some(name)).await,
         ("DELETE", ["pd", "api", "v1", "members", "name", name]) => {
             remove(member, |info| info.name == **name, name).await
         }
@@ -124,15 +118,14 @@ async fn add(member: &Member, request: &HttpRequest) -> HttpResponse {
     let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
     let Some(url) = body["url"].as_str() else { return error(400, "the member's url is missing") };
     let action = if body["learner"] == true { MemberAction::Learn } else { MemberAction::Add };
-    let call = MemberCall { action: action.into(), url: full(url, &member.config), ..MemberCall::default() };
+    let call = MemberCall { action: action.into(), url: with_scheme(url, &member.config), ..MemberCall::default() };
     match member.change_members(call).await {
-        Ok(response) => json_of(&json!({ "member_id": response.id, "peer_urls": [full(url, &member.config)] })),
-        Err(status) => refusal(&status),
+        Ok(response) => json_of(&json!({ "member_id": response.id, "peer_urls": [with_scheme(url, &member.config)] })),
+        Err(status) => error_response(&status),
     }
 }
 
-//RENAME refusal error_response
-fn refusal(status: &Status) -> HttpResponse {
+fn error_response(status: &Status) -> HttpResponse {
     let http_status = match status.code {
         Code::NotFound => 404,
         Code::Unavailable => 503,
@@ -151,12 +144,11 @@ async fn remove(member: &Member, matches: impl Fn(&MemberInfo) -> bool, name_or_
     match member.change_members(call).await {
         Ok(_) => json_of(&json!(format!("removed, pd: {name_or_id}"))),
         Err(status) if status.code == Code::NotFound => error(404, &format!("not found, pd: {name_or_id}")),
-        Err(status) => refusal(&status),
+        Err(status) => error_response(&status),
     }
 }
 
-//RENAME hand_over transfer_leader
-async fn hand_over(member: &Member, name: Option<&str>) -> HttpResponse {
+async fn transfer_leader(member: &Member, name: Option<&str>) -> HttpResponse {
     if member.serving().is_none() {
         return no_leader();
     }
@@ -172,7 +164,7 @@ async fn hand_over(member: &Member, name: Option<&str>) -> HttpResponse {
         },
         None => None,
     };
-    if member.hand_over(to).await {
+    if member.transfer_leader(to).await {
         let command = if name.is_some() { "transfer" } else { "resign" };
         json_of(&json!(format!("The {command} command is submitted.")))
     } else {
@@ -227,7 +219,7 @@ fn health(member: &Member) -> Value {
     let now = lease_now();
     let node = member.node.borrow();
     let is_healthy = |id: u64| {
-        let contacted = || node.heard(id).is_some_and(|contacted| now.since(contacted) < HEALTHY);
+        let contacted = || node.last_contact(id).is_some_and(|contacted| now.since(contacted) < HEALTH_TIMEOUT);
         if id == member.own_id() { node.leader().is_some() } else { contacted() }
     };
     let one = |info: &MemberInfo| {
@@ -253,7 +245,7 @@ fn metrics(member: &Member, net: &NetMetrics) -> String {
         ("pd_journal_stalled", u64::from(node.is_stalled())),
         ("pd_raft_term", node.term()),
         ("pd_raft_applied_index", node.applied().index),
-        ("pd_raft_is_leader", u64::from(node.leads().is_some())),
+        ("pd_raft_is_leader", u64::from(node.leader_term().is_some())),
     ];
     drop(node);
     match member.serving() {

@@ -25,25 +25,27 @@ mod status;
 mod term;
 
 pub use group::GroupError;
-pub(crate) use group::{Group, Initial, Known, full, names, number_alone, number_of_old, scheme};
-pub(crate) use http::Front;
-pub(crate) use join::{join, where_they_are};
+pub(crate) use group::{
+    Group, InitialCluster, LocalInfo, legacy_group_id, member_names, scheme, single_member_group_id, with_scheme,
+};
+pub(crate) use http::RestHandler;
+pub(crate) use join::{fetch_member_urls, join};
 pub(crate) use raft_loop::RunError;
 pub(crate) use term::new_cluster_id;
 
 use crate::clock::lease_now;
 use crate::config::PdConfig;
 use crate::metrics::PdMetrics;
-use crate::raft::{Node, Right, Snapshot};
+use crate::raft::{LeaseState, Node, Snapshot};
 use crate::signal::Signal;
 use crate::storage::FileJournal;
 use base::{ClusterId, UnixTime};
-use conf_change::Changes;
+use conf_change::PendingChanges;
 use executor::Notify;
 use net::Router;
 use proto::etcdserverpb::{ClusterService, MaintenanceService};
 use proto::memberpb::MembersService;
-use raft_client::Lines;
+use raft_client::RaftClient;
 use raftstore::eraftpb::Message;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -59,28 +61,24 @@ const TRANSFER_WAIT: Duration = Duration::from_secs(2);
 /// One member of the PD group.
 pub(crate) struct Member {
     pub(crate) config: PdConfig,
-    //RENAME known local
-    known: Known,
+    local: LocalInfo,
     /// The group, and the membership version that it was built from.
     group: RefCell<(u64, Rc<Group>)>,
-    changes: RefCell<Changes>,
+    changes: RefCell<PendingChanges>,
     pub(crate) metrics: Rc<PdMetrics>,
     pub(crate) started: UnixTime,
     node: RefCell<Node>,
     journal: FileJournal,
-    //RENAME lines raft_client
-    lines: Lines,
+    raft_client: RaftClient,
     inbox: RefCell<VecDeque<Message>>,
     inbox_bytes: Cell<usize>,
     snapshot: RefCell<Option<Snapshot>>,
     /// Set while this member is the leader.
     term: RefCell<Option<Rc<Term>>>,
-    //RENAME right lease_state
-    right: Rc<Cell<Right>>,
+    lease_state: Rc<Cell<LeaseState>>,
     wake: Rc<Notify>,
     stopping: Cell<bool>,
-    //RENAME over stopped
-    over: Cell<bool>,
+    stopped: Cell<bool>,
     /// The data directory is empty, but the group was bootstrapped with this member.
     lost_data: Cell<bool>,
     /// A disk stall was logged and has not ended yet.
@@ -91,18 +89,18 @@ pub(crate) struct Member {
 
 impl Member {
     /// Creates a member. It is idle until [`Member::run`].
-    pub(crate) fn new(config: PdConfig, local: Known, node: Node, journal: FileJournal) -> Member {
+    pub(crate) fn new(config: PdConfig, local: LocalInfo, node: Node, journal: FileJournal) -> Member {
         let wake = Rc::new(Notify::new());
-        let group = local.group(node.roster());
-        let raft_client = Lines::new(&group, config.server.tls.as_ref(), Rc::clone(&wake));
+        let group = local.group(node.membership());
+        let raft_client = RaftClient::new(&group, config.server.tls.as_ref(), Rc::clone(&wake));
         raft_client.update(&group);
         Member {
             metrics: Rc::new(PdMetrics::default()),
             started: executor::unix_time(),
-            lines: raft_client,
+            raft_client,
             config,
-            known: local,
-            group: RefCell::new((node.roster_version(), Rc::new(group))),
+            local,
+            group: RefCell::new((node.membership_version(), Rc::new(group))),
             changes: RefCell::default(),
             node: RefCell::new(node),
             journal,
@@ -110,10 +108,10 @@ impl Member {
             inbox_bytes: Cell::new(0),
             snapshot: RefCell::new(None),
             term: RefCell::new(None),
-            right: Rc::new(Cell::new(Right::Never)),
+            lease_state: Rc::new(Cell::new(LeaseState::Invalid)),
             wake,
             stopping: Cell::new(false),
-            over: Cell::new(false),
+            stopped: Cell::new(false),
             lost_data: Cell::new(false),
             stalled: Cell::new(false),
             changed: Signal::default(),
@@ -124,7 +122,7 @@ impl Member {
     pub(crate) fn routes(self: &Rc<Self>, router: Router) -> Router {
         let etcd = Rc::new(status::EtcdStatus(Rc::clone(self)));
         let members = Rc::new(handlers::MembersHandler(Rc::clone(self)));
-        let router = dispatch::gates(self).into_iter().fold(router, Router::add);
+        let router = dispatch::dispatchers(self).into_iter().fold(router, Router::add);
         router
             .add(Rc::new(ClusterService::new(Rc::clone(&etcd))))
             .add(Rc::new(MaintenanceService::new(etcd)))
@@ -132,7 +130,7 @@ impl Member {
     }
 
     pub(crate) fn own_id(&self) -> u64 {
-        self.known.own_id
+        self.local.own_id
     }
 
     /// Returns the current view of the group.
@@ -141,15 +139,14 @@ impl Member {
     }
 
     /// Updates the group and the connections if the membership has changed.
-    //RENAME follow_roster sync_membership
-    fn follow_roster(&self) {
+    fn sync_membership(&self) {
         let node = self.node.borrow();
-        if node.roster_version() == self.group.borrow().0 {
+        if node.membership_version() == self.group.borrow().0 {
             return;
         }
-        let group = Rc::new(self.known.group(node.roster()));
-        self.lines.update(&group);
-        *self.group.borrow_mut() = (node.roster_version(), group);
+        let group = Rc::new(self.local.group(node.membership()));
+        self.raft_client.update(&group);
+        *self.group.borrow_mut() = (node.membership_version(), group);
         drop(node);
         self.changed.raise();
     }
@@ -167,24 +164,21 @@ impl Member {
 
     /// Waits until this member serves or stops.
     pub(crate) async fn until_serving(&self) {
-        self.changed.wait(|| (self.serving().is_some() || self.is_over()).then_some(())).await;
+        self.changed.wait(|| (self.serving().is_some() || self.is_stopping()).then_some(())).await;
     }
 
     /// Returns whether the member has stopped or is stopping.
-    //RENAME is_over is_stopping
-    pub(crate) fn is_over(&self) -> bool {
-        self.over.get() || self.stopping.get()
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopped.get() || self.stopping.get()
     }
 
     /// Waits until [`Member::run`] has returned.
-    //RENAME until_over until_stopped
-    pub(crate) async fn until_over(&self) {
-        self.changed.wait(|| self.over.get().then_some(())).await;
+    pub(crate) async fn until_stopped(&self) {
+        self.changed.wait(|| self.stopped.get().then_some(())).await;
     }
 
     /// Queues a Raft message from another member, or drops it if the inbox is full.
-    //RENAME arrived enqueue_message
-    fn arrived(&self, message: Message, bytes: usize) {
+    fn enqueue_message(&self, message: Message, bytes: usize) {
         if self.inbox_bytes.get() + bytes <= INBOX_BYTES_MAX {
             self.inbox_bytes.set(self.inbox_bytes.get() + bytes);
             self.inbox.borrow_mut().push_back(message);
@@ -193,19 +187,17 @@ impl Member {
     }
 
     /// Queues a complete snapshot, replacing any queued one.
-    //RENAME snapshot_arrived enqueue_snapshot
-    fn snapshot_arrived(&self, snapshot: Snapshot) {
+    fn enqueue_snapshot(&self, snapshot: Snapshot) {
         *self.snapshot.borrow_mut() = Some(snapshot);
         self.wake.notify();
     }
 
     /// Transfers leadership to `to`, or to any other voter, and waits for the new leader. Returns false if this member
     /// is not the leader or there is no transferee.
-    //RENAME hand_over transfer_leader
-    pub(crate) async fn hand_over(&self, to: Option<u64>) -> bool {
-        let started = self.node.borrow_mut().transfer(lease_now(), to);
+    pub(crate) async fn transfer_leader(&self, to: Option<u64>) -> bool {
+        let started = self.node.borrow_mut().transfer_leader(lease_now(), to);
         if started {
-            self.right.set(Right::Never);
+            self.lease_state.set(LeaseState::Invalid);
             self.end_term();
             self.wake.notify();
             let own = self.own_id();

@@ -22,33 +22,26 @@ use std::time::Duration;
 const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// The target size of a batch. Its last message may exceed it.
 const BATCH_BYTES: usize = 1 << 20;
-//RENAME PAUSE RECONNECT_DELAY
-const PAUSE: Duration = Duration::from_millis(50);
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// The size of a snapshot chunk.
 const CHUNK_BYTES: usize = 256 << 10;
-//RENAME SNAPSHOT_LIMIT SNAPSHOT_TIMEOUT
-const SNAPSHOT_LIMIT: Duration = Duration::from_secs(120);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay before another snapshot to the same member, which leaves time for its Raft response to arrive.
-//RENAME SNAPSHOT_PAUSE SNAPSHOT_INTERVAL
-const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member's outgoing Raft connections. Dropping it closes their streams.
-//RENAME Lines RaftClient
-pub(crate) struct Lines {
-    //RENAME lines connections
-    lines: RefCell<BTreeMap<u64, Rc<Line>>>,
+pub(crate) struct RaftClient {
+    connections: RefCell<BTreeMap<u64, Rc<Connection>>>,
     snapshots: RefCell<Vec<Task<()>>>,
     tls: Option<net::Tls>,
     group: u64,
     own_id: u64,
-    //RENAME told removal
-    told: Rc<Told>,
+    removal: Rc<RemovalNotice>,
 }
 
 /// Tells the Raft loop that another member has confirmed this member's removal.
 #[derive(Default)]
-//RENAME Told RemovalNotice
-pub(crate) struct Told {
+pub(crate) struct RemovalNotice {
     pub(crate) removed: Cell<bool>,
     /// Wakes the Raft loop.
     pub(crate) wake: Rc<Notify>,
@@ -57,16 +50,14 @@ pub(crate) struct Told {
 /// The error message sent to a removed member. The receiver matches on the exact text.
 pub(super) const REMOVED: &str = "this member was removed from the group";
 
-//RENAME Line Connection
-struct Line {
+struct Connection {
     to: u64,
     url: String,
     channel: Channel,
     queue: RefCell<VecDeque<Bytes>>,
     bytes: Cell<usize>,
     wake: Notify,
-    //RENAME snapshot is_sending_snapshot
-    snapshot: Cell<bool>,
+    is_sending_snapshot: Cell<bool>,
     task: RefCell<Option<Task<()>>>,
 }
 
@@ -84,42 +75,42 @@ fn channel_to(member: &MemberInfo, tls: Option<&net::Tls>) -> Channel {
     Channel::new(member.url.clone(), config)
 }
 
-impl Lines {
+impl RaftClient {
     /// Creates a client without connections. `tls` holds the certificates of this member's port.
-    pub(crate) fn new(group: &Group, tls: Option<&net::Tls>, wake: Rc<Notify>) -> Lines {
-        Lines {
-            lines: RefCell::default(),
+    pub(crate) fn new(group: &Group, tls: Option<&net::Tls>, wake: Rc<Notify>) -> RaftClient {
+        RaftClient {
+            connections: RefCell::default(),
             snapshots: RefCell::default(),
             tls: tls.cloned(),
-            group: group.number,
+            group: group.id,
             own_id: group.own_id,
-            told: Rc::new(Told { removed: Cell::new(false), wake }),
+            removal: Rc::new(RemovalNotice { removed: Cell::new(false), wake }),
         }
     }
 
     /// Keeps exactly one connection to each other member of `group`. Streams are opened by the first message.
     pub(crate) fn update(&self, group: &Group) {
-        let mut connections = self.lines.borrow_mut();
+        let mut connections = self.connections.borrow_mut();
         connections.retain(|id, connection| {
             let stays = group.find(*id).is_some_and(|member| member.url == connection.url);
             if !stays {
-                connection.end();
+                connection.close();
             }
             stays
         });
         for member in group.others().filter(|member| !member.url.is_empty()) {
             connections.entry(member.id).or_insert_with(|| {
-                let connection = Rc::new(Line {
+                let connection = Rc::new(Connection {
                     to: member.id,
                     url: member.url.clone(),
                     channel: channel_to(member, self.tls.as_ref()),
                     queue: RefCell::default(),
                     bytes: Cell::new(0),
                     wake: Notify::new(),
-                    snapshot: Cell::new(false),
+                    is_sending_snapshot: Cell::new(false),
                     task: RefCell::new(None),
                 });
-                let run = run(Rc::clone(&connection), self.group, self.own_id, Rc::clone(&self.told));
+                let run = run(Rc::clone(&connection), self.group, self.own_id, Rc::clone(&self.removal));
                 *connection.task.borrow_mut() = Some(executor::spawn_local(Class::Foreground, run));
                 connection
             });
@@ -127,26 +118,24 @@ impl Lines {
     }
 
     /// Returns whether another member has confirmed this member's removal.
-    //RENAME told_removed is_removal_confirmed
-    pub(crate) fn told_removed(&self) -> bool {
-        self.told.removed.get()
+    pub(crate) fn is_removal_confirmed(&self) -> bool {
+        self.removal.removed.get()
     }
 
     /// Records that another member has confirmed this member's removal.
-    //RENAME tell_removed confirm_removal
-    pub(crate) fn tell_removed(&self) {
-        self.told.removed.set(true);
-        self.told.wake.notify();
+    pub(crate) fn confirm_removal(&self) {
+        self.removal.removed.set(true);
+        self.removal.wake.notify();
     }
 
     /// Returns the channel to a member, or `None` for this member and unknown ones.
     pub(crate) fn channel(&self, member: u64) -> Option<Channel> {
-        self.lines.borrow().get(&member).map(|connection| connection.channel.clone())
+        self.connections.borrow().get(&member).map(|connection| connection.channel.clone())
     }
 
     /// Queues a message, or drops it if the queue is full or the recipient is unknown.
     pub(crate) fn send(&self, message: &Message) {
-        let connections = self.lines.borrow();
+        let connections = self.connections.borrow();
         let Some(connection) = connections.get(&message.to) else { return };
         let message = Bytes::from(message.encode_to_vec());
         if connection.bytes.get() + message.len() <= QUEUE_BYTES_MAX {
@@ -158,20 +147,22 @@ impl Lines {
 
     /// Sends a snapshot made by `create` in the background, unless one to that member is in flight.
     pub(crate) fn send_snapshot(&self, to: u64, create: impl FnOnce() -> Snapshot) {
-        let connection = self.lines.borrow().get(&to).cloned();
-        let Some(connection) = connection.filter(|connection| !connection.snapshot.replace(true)) else { return };
+        let connection = self.connections.borrow().get(&to).cloned();
+        let Some(connection) = connection.filter(|connection| !connection.is_sending_snapshot.replace(true)) else {
+            return;
+        };
         let snapshot = create();
         let (group, own_id) = (self.group, self.own_id);
         let task = executor::spawn_local(Class::Background, async move {
             let index = snapshot.position.index;
-            let sent = executor::timeout(SNAPSHOT_LIMIT, send_snapshot(&connection, group, own_id, snapshot)).await;
+            let sent = executor::timeout(SNAPSHOT_TIMEOUT, send_snapshot(&connection, group, own_id, snapshot)).await;
             match sent {
                 Ok(Ok(())) => tracing::info!(to, index, "sent a snapshot"),
                 Ok(Err(status)) => tracing::info!(to, index, %status, "failed to send a snapshot"),
                 Err(_) => tracing::info!(to, index, "timed out sending a snapshot"),
             }
-            executor::sleep(SNAPSHOT_PAUSE).await;
-            connection.snapshot.set(false);
+            executor::sleep(SNAPSHOT_INTERVAL).await;
+            connection.is_sending_snapshot.set(false);
         });
         let mut tasks = self.snapshots.borrow_mut();
         tasks.retain(|task| !task.is_done());
@@ -179,21 +170,19 @@ impl Lines {
     }
 }
 
-impl Drop for Lines {
+impl Drop for RaftClient {
     fn drop(&mut self) {
         self.snapshots.borrow_mut().drain(..).for_each(Task::cancel);
-        self.lines.borrow().values().for_each(|connection| connection.end());
+        self.connections.borrow().values().for_each(|connection| connection.close());
     }
 }
 
-impl Line {
-    //RENAME end close
-    fn end(&self) {
+impl Connection {
+    fn close(&self) {
         self.task.borrow_mut().take().into_iter().for_each(Task::cancel);
     }
 
-    //RENAME take take_batch
-    fn take(&self) -> Vec<Bytes> {
+    fn take_batch(&self) -> Vec<Bytes> {
         let mut queue = self.queue.borrow_mut();
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while bytes < BATCH_BYTES
@@ -208,7 +197,7 @@ impl Line {
 }
 
 /// Sends the queued messages, reopening the stream when it breaks.
-async fn run(connection: Rc<Line>, group: u64, own_id: u64, removal: Rc<Told>) {
+async fn run(connection: Rc<Connection>, group: u64, own_id: u64, removal: Rc<RemovalNotice>) {
     loop {
         if connection.queue.borrow().is_empty() {
             connection.wake.notified().await;
@@ -223,15 +212,15 @@ async fn run(connection: Rc<Line>, group: u64, own_id: u64, removal: Rc<Told>) {
         }
         connection.queue.borrow_mut().clear();
         connection.bytes.set(0);
-        executor::sleep(PAUSE).await;
+        executor::sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// Sends until the stream breaks.
-async fn stream(connection: &Line, group: u64, own_id: u64) -> Result<(), Status> {
+async fn stream(connection: &Connection, group: u64, own_id: u64) -> Result<(), Status> {
     let (out, mut done) = MembersClient::new(connection.channel.clone()).raft(CallContext::default()).await?;
     loop {
-        let messages = connection.take();
+        let messages = connection.take_batch();
         if messages.is_empty() {
             futures_util::select_biased! {
                 () = connection.wake.notified().fuse() => continue,
@@ -246,7 +235,7 @@ async fn stream(connection: &Line, group: u64, own_id: u64) -> Result<(), Status
     }
 }
 
-async fn send_snapshot(connection: &Line, group: u64, own_id: u64, snapshot: Snapshot) -> Result<(), Status> {
+async fn send_snapshot(connection: &Connection, group: u64, own_id: u64, snapshot: Snapshot) -> Result<(), Status> {
     let head = SnapshotHead {
         group,
         from: own_id,
@@ -256,8 +245,8 @@ async fn send_snapshot(connection: &Line, group: u64, own_id: u64, snapshot: Sna
         log_term: snapshot.position.term,
         length: snapshot.data.len() as u64,
         crc32c: crc32c::crc32c(&snapshot.data),
-        members: snapshot.roster.members().iter().map(to_wire).collect(),
-        removed: snapshot.roster.removed().to_vec(),
+        members: snapshot.membership.members().iter().map(to_wire).collect(),
+        removed: snapshot.membership.removed().to_vec(),
     };
     let (out, responses) = MembersClient::new(connection.channel.clone()).snapshot(CallContext::default()).await?;
     let mut chunk = SnapshotChunk { head: Some(head), data: Bytes::new() };

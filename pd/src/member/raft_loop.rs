@@ -16,8 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// After this time without a write the journal is sealed.
-//RENAME REST_AFTER SEAL_AFTER
-const REST_AFTER: Duration = Duration::from_millis(10);
+const SEAL_AFTER: Duration = Duration::from_millis(10);
 
 /// The reason the Raft loop exits.
 #[derive(Debug, thiserror::Error)]
@@ -33,21 +32,17 @@ pub(crate) enum RunError {
 }
 
 /// The journal write in flight.
-//RENAME Writing InFlightWrite
-struct Writing {
+struct InFlightWrite {
     done: LocalFuture<Result<(), JournalError>>,
     /// True for a record or an image, false for a seal.
-    //RENAME is_piece is_raft_write
-    is_piece: bool,
+    is_raft_write: bool,
 }
 
 /// The deadlines at which the loop wakes without an event.
-//RENAME Pace Timers
-struct Pace {
+struct Timers {
     /// The next tick; `None` for an idle single member.
     tick: Option<Instant>,
-    //RENAME rest seal
-    rest: Option<Instant>,
+    seal: Option<Instant>,
 }
 
 impl Member {
@@ -55,7 +50,7 @@ impl Member {
     pub(crate) async fn run(self: Rc<Self>) -> Result<(), RunError> {
         let outcome = self.drive().await;
         self.end_term();
-        self.over.set(true);
+        self.stopped.set(true);
         self.changed.raise();
         outcome
     }
@@ -65,28 +60,28 @@ impl Member {
             // Campaign first, so that the first image includes the vote.
             self.node.borrow_mut().campaign();
         }
-        let mut timers = Pace { tick: None, rest: None };
-        let mut writing: Option<Writing> = None;
+        let mut timers = Timers { tick: None, seal: None };
+        let mut writing: Option<InFlightWrite> = None;
         loop {
-            self.take_in(&mut timers, writing.is_none());
+            self.feed_inputs(&mut timers, writing.is_none());
             let leader = self.node.borrow().leader();
             let outputs = self.node.borrow_mut().poll()?;
-            self.carry_out(outputs);
-            self.follow_roster();
-            self.follow_term();
-            self.follow_disk();
+            self.handle_outputs(outputs);
+            self.sync_membership();
+            self.sync_term();
+            self.report_stalls();
             if self.node.borrow().leader() != leader {
                 self.changed.raise();
             }
             if writing.is_none() {
-                writing = self.begin_write(&mut timers);
+                writing = self.start_write(&mut timers);
             }
             if writing.is_some() {
                 timers.tick.get_or_insert_with(|| executor::now() + self.config.raft_tick);
             }
             let is_removed = {
                 let node = self.node.borrow();
-                node.is_out() && !node.has_write()
+                node.is_removal_confirmed() && !node.has_write()
             };
             if self.lost_data.get() && writing.is_none() {
                 return Err(RunError::LostData);
@@ -94,25 +89,24 @@ impl Member {
             if is_removed && writing.is_none() {
                 return Err(RunError::Removed);
             }
-            if self.stopping.get() && writing.is_none() && self.has_settled() {
-                return Ok(self.journal.rest().await?);
+            if self.stopping.get() && writing.is_none() && self.is_drained() {
+                return Ok(self.journal.seal().await?);
             }
             let written = self.wait(&mut writing, &timers).await;
             if let Some(outcome) = written {
                 outcome?;
-                if writing.take().is_some_and(|writing| writing.is_piece) {
-                    self.node.borrow_mut().written();
-                    timers.rest = Some(executor::now() + REST_AFTER);
+                if writing.take().is_some_and(|writing| writing.is_raft_write) {
+                    self.node.borrow_mut().finish_write();
+                    timers.seal = Some(executor::now() + SEAL_AFTER);
                 } else {
-                    self.node.borrow_mut().sealed();
+                    self.node.borrow_mut().finish_seal();
                 }
             }
         }
     }
 
     /// Passes ticks, messages, snapshots and proposals to the node.
-    //RENAME take_in feed_inputs
-    fn take_in(&self, timers: &mut Pace, is_idle: bool) {
+    fn feed_inputs(&self, timers: &mut Timers, is_idle: bool) {
         let now = lease_now();
         let mut node = self.node.borrow_mut();
         if node.is_alone() && is_idle {
@@ -122,11 +116,11 @@ impl Member {
             // Missed ticks are skipped, so that timeouts do not expire during a pause.
             timers.tick = Some(executor::now() + self.config.raft_tick);
             drop(node);
-            self.promote_who_has_caught_up();
+            self.promote_caught_up_learner();
             node = self.node.borrow_mut();
         }
-        if self.lines.told_removed() && !node.is_out() {
-            node.was_removed();
+        if self.raft_client.is_removal_confirmed() && !node.is_removal_confirmed() {
+            node.confirm_removal();
         }
         self.inbox_bytes.set(0);
         self.inbox.borrow_mut().drain(..).for_each(|message| node.step(now, message));
@@ -137,64 +131,61 @@ impl Member {
             return;
         }
         if let Some(term) = &*self.term.borrow() {
-            term.core.line.collect();
-            while let Some((number, changes)) = term.core.line.next_proposal() {
+            term.core.proposals.enqueue_changes();
+            while let Some((number, changes)) = term.core.proposals.next_proposal() {
                 node.propose(number, changes);
-                if self.config.faults.answer_before_commit {
-                    term.core.line.committed(number);
+                if self.config.faults.reply_before_commit {
+                    term.core.proposals.committed(number);
                 }
                 if node.is_alone() {
                     break;
                 }
             }
-        } else if node.is_sole_voter() && !node.has_write() && node.leads().is_none() {
+        } else if node.is_sole_voter() && !node.has_write() && node.leader_term().is_none() {
             node.campaign();
         }
     }
 
-    //RENAME carry_out handle_outputs
-    fn carry_out(&self, outputs: Vec<Output>) {
+    fn handle_outputs(&self, outputs: Vec<Output>) {
         for output in outputs {
             match output {
-                Output::Send(message) => self.lines.send(&message),
+                Output::Send(message) => self.raft_client.send(&message),
                 Output::Committed(number) => {
-                    if let Some(term) = self.led_term() {
-                        term.core.line.committed(number);
+                    if let Some(term) = self.current_term() {
+                        term.core.proposals.committed(number);
                     }
                 }
                 // The leader's state includes a change that will never commit, so it must be discarded.
                 Output::Rejected(_) => {
                     self.end_term();
-                    self.node.borrow_mut().step_back();
+                    self.node.borrow_mut().step_down();
                 }
-                Output::Changed(number, outcome) => {
+                Output::ConfChanged(number, outcome) => {
                     self.changes.borrow_mut().done(number, outcome);
                     self.changed.raise();
                 }
-                Output::NotChanged(number) => {
-                    self.changes.borrow_mut().not_begun(number);
+                Output::ConfChangeDropped(number) => {
+                    self.changes.borrow_mut().dropped(number);
                     self.changed.raise();
                 }
-                Output::SnapshotWanted(to) => self.lines.send_snapshot(to, || self.node.borrow().snapshot()),
+                Output::SnapshotWanted(to) => self.raft_client.send_snapshot(to, || self.node.borrow().snapshot()),
             }
         }
     }
 
     /// Returns the served term if it is still the node's term. Proposal numbers restart in each term.
-    //RENAME led_term current_term
-    fn led_term(&self) -> Option<Rc<super::Term>> {
+    fn current_term(&self) -> Option<Rc<super::Term>> {
         let term = self.term.borrow().clone()?;
         (self.node.borrow().term() == term.number).then_some(term)
     }
 
     /// Creates or drops the [`super::Term`] to match the node's leadership.
-    //RENAME follow_term sync_term
-    fn follow_term(self: &Rc<Self>) {
+    fn sync_term(self: &Rc<Self>) {
         let (leader_term, lease_state) = {
             let node = self.node.borrow();
-            (node.leads(), node.right())
+            (node.leader_term(), node.lease_state())
         };
-        self.right.set(lease_state);
+        self.lease_state.set(lease_state);
         let served_term = self.term.borrow().as_ref().map(|term| term.number);
         if served_term.is_some() && served_term != leader_term {
             self.end_term();
@@ -203,16 +194,15 @@ impl Member {
         if let Some(number) = leader_term
             && !has_term
             && !self.stopping.get()
-            && lease_state.holds(lease_now())
+            && lease_state.is_valid(lease_now())
         {
-            self.begin_term(number);
+            self.start_term(number);
             self.wake.notify();
         }
     }
 
     /// Logs and counts disk stalls.
-    //RENAME follow_disk report_stalls
-    fn follow_disk(&self) {
+    fn report_stalls(&self) {
         let node = self.node.borrow();
         let path = self.config.data_dir.display();
         match (self.stalled.replace(node.is_stalled()), node.is_stalled()) {
@@ -228,41 +218,39 @@ impl Member {
         }
     }
 
-    //RENAME begin_write start_write
-    fn begin_write(&self, timers: &mut Pace) -> Option<Writing> {
-        let write = self.node.borrow_mut().begin_write(|len| self.journal.has_room(len));
+    fn start_write(&self, timers: &mut Timers) -> Option<InFlightWrite> {
+        let write = self.node.borrow_mut().start_write(|len| self.journal.has_space(len));
         match write {
             Some(Write::Record(record)) => {
                 add(&self.metrics.journal_records_total, 1);
                 add(&self.metrics.journal_bytes_total, record.len() as u64);
-                Some(Writing { done: self.journal.append(record), is_piece: true })
+                Some(InFlightWrite { done: self.journal.append(record), is_raft_write: true })
             }
             Some(Write::Image(image)) => {
                 add(&self.metrics.journal_images_total, 1);
-                Some(Writing { done: self.journal.replace(image), is_piece: true })
+                Some(InFlightWrite { done: self.journal.replace(image), is_raft_write: true })
             }
-            None if timers.rest.is_some_and(|due| executor::now() >= due) => {
-                timers.rest = None;
-                self.node.borrow_mut().begin_seal();
-                Some(Writing { done: self.journal.rest(), is_piece: false })
+            None if timers.seal.is_some_and(|due| executor::now() >= due) => {
+                timers.seal = None;
+                self.node.borrow_mut().start_seal();
+                Some(InFlightWrite { done: self.journal.seal(), is_raft_write: false })
             }
             None => None,
         }
     }
 
     /// Returns whether all of the leader's changes are committed. Always true on a follower.
-    //RENAME has_settled is_drained
-    fn has_settled(&self) -> bool {
+    fn is_drained(&self) -> bool {
         let is_empty = self.term.borrow().as_ref().is_none_or(|term| {
-            term.core.line.collect();
-            term.core.line.is_empty()
+            term.core.proposals.enqueue_changes();
+            term.core.proposals.is_empty()
         });
-        is_empty || self.node.borrow().leads().is_none()
+        is_empty || self.node.borrow().leader_term().is_none()
     }
 
     /// Waits for an event or a timer. Returns the result of the write in flight if it completes.
-    async fn wait(&self, writing: &mut Option<Writing>, timers: &Pace) -> Option<Result<(), JournalError>> {
-        let seal = timers.rest.filter(|_| writing.is_none());
+    async fn wait(&self, writing: &mut Option<InFlightWrite>, timers: &Timers) -> Option<Result<(), JournalError>> {
+        let seal = timers.seal.filter(|_| writing.is_none());
         let due = match (timers.tick, seal) {
             (Some(tick), Some(seal)) => Some(tick.min(seal)),
             (tick, seal) => tick.or(seal),

@@ -17,12 +17,10 @@ use std::time::Duration;
 const ETCD_VERSION: &str = "3.5.0";
 
 /// A leader silent for this many ticks may be dead.
-//RENAME HEARD_TICKS LEADER_SILENCE_TICKS
-const HEARD_TICKS: u32 = 4;
+const LEADER_SILENCE_TICKS: u32 = 4;
 /// How long GetMembers waits for a leader, and how often it checks.
 const LEADER_WAIT: Duration = Duration::from_millis(900);
-//RENAME LEADER_LOOK LEADER_POLL_INTERVAL
-const LEADER_LOOK: Duration = Duration::from_millis(5);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Member {
     /// Returns the leader, if known. Returns this member only while it is serving.
@@ -36,8 +34,7 @@ impl Member {
     }
 
     /// Handles a unary method that every member serves. Returns `None` for a method that needs the leader.
-    //RENAME answer handle_local_method
-    pub(super) fn answer(
+    pub(super) fn handle_local_method(
         self: &Rc<Self>,
         service: &str,
         method: &str,
@@ -49,7 +46,7 @@ impl Member {
             "GetMembers" => {
                 let member = Rc::clone(self);
                 Some(Box::pin(async move {
-                    member.until_somebody_leads().await;
+                    member.wait_for_leader().await;
                     member.get_members().map(|response| rpc::encode(&response))
                 }))
             }
@@ -62,23 +59,23 @@ impl Member {
 
     /// Waits briefly for a leader with recent contact. A client that is given a dead leader, or none, sleeps for a
     /// second before it retries, and an election is faster than that.
-    //RENAME until_somebody_leads wait_for_leader
-    async fn until_somebody_leads(&self) {
+    async fn wait_for_leader(&self) {
         let has_live_leader = || {
             let (now, node) = (lease_now(), self.node.borrow());
-            let timeout = self.config.raft_tick * HEARD_TICKS;
-            let is_responsive = |id| id != self.own_id() && node.heard(id).is_some_and(|at| now.since(at) < timeout);
+            let timeout = self.config.raft_tick * LEADER_SILENCE_TICKS;
+            let is_responsive =
+                |id| id != self.own_id() && node.last_contact(id).is_some_and(|at| now.since(at) < timeout);
             node.leader().is_some_and(is_responsive)
         };
         let deadline = executor::now() + LEADER_WAIT;
-        while !self.is_over() && self.serving().is_none() && !has_live_leader() && executor::now() < deadline {
-            executor::sleep(LEADER_LOOK).await;
+        while !self.is_stopping() && self.serving().is_none() && !has_live_leader() && executor::now() < deadline {
+            executor::sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
     fn header(&self) -> Result<Option<pdpb::ResponseHeader>, Status> {
         let cluster_id = self.cluster_id().0;
-        if cluster_id == 0 || self.is_over() {
+        if cluster_id == 0 || self.is_stopping() {
             return Err(Status::unavailable("server not started"));
         }
         Ok(Some(pdpb::ResponseHeader { cluster_id, error: None }))
@@ -126,7 +123,7 @@ pub(super) struct EtcdStatus(pub(super) Rc<Member>);
 
 impl EtcdStatus {
     /// Executes a membership change. Returns the affected member's id and the resulting member list.
-    async fn change(&self, action: MemberAction, id: u64, urls: Vec<String>) -> Result<(u64, Listed), Status> {
+    async fn change(&self, action: MemberAction, id: u64, urls: Vec<String>) -> Result<(u64, MemberList), Status> {
         let url = urls.into_iter().next().unwrap_or_default();
         let request = MemberCall { action: action.into(), id, name: String::new(), url, hops: 0 };
         let response = self.0.change_members(request).await?;
@@ -135,13 +132,12 @@ impl EtcdStatus {
             Some(MemberInfo { id, role, name, url }.to_etcd())
         };
         let members = response.members.iter().filter_map(info).collect();
-        Ok((response.id, Listed { header: self.0.etcd_header()?, members }))
+        Ok((response.id, MemberList { header: self.0.etcd_header()?, members }))
     }
 }
 
 /// The fields common to etcd's membership responses.
-//RENAME Listed MemberList
-struct Listed {
+struct MemberList {
     header: Option<etcd::ResponseHeader>,
     members: Vec<etcd::Member>,
 }
@@ -162,7 +158,7 @@ impl Cluster for EtcdStatus {
         request: etcd::MemberAddRequest,
     ) -> Result<etcd::MemberAddResponse, Status> {
         let action = if request.is_learner { MemberAction::Learn } else { MemberAction::Add };
-        let (id, Listed { header, members }) = self.change(action, 0, request.peer_urls).await?;
+        let (id, MemberList { header, members }) = self.change(action, 0, request.peer_urls).await?;
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(etcd::MemberAddResponse { header, member, members })
     }
@@ -172,7 +168,7 @@ impl Cluster for EtcdStatus {
         _cx: CallContext,
         request: etcd::MemberRemoveRequest,
     ) -> Result<etcd::MemberRemoveResponse, Status> {
-        let (_, Listed { header, members }) = self.change(MemberAction::Remove, request.id, Vec::new()).await?;
+        let (_, MemberList { header, members }) = self.change(MemberAction::Remove, request.id, Vec::new()).await?;
         Ok(etcd::MemberRemoveResponse { header, members })
     }
 
@@ -181,7 +177,7 @@ impl Cluster for EtcdStatus {
         _cx: CallContext,
         request: etcd::MemberUpdateRequest,
     ) -> Result<etcd::MemberUpdateResponse, Status> {
-        let (_, Listed { header, members }) =
+        let (_, MemberList { header, members }) =
             self.change(MemberAction::Describe, request.id, request.peer_urls).await?;
         Ok(etcd::MemberUpdateResponse { header, members })
     }
@@ -191,7 +187,7 @@ impl Cluster for EtcdStatus {
         _cx: CallContext,
         request: etcd::MemberPromoteRequest,
     ) -> Result<etcd::MemberPromoteResponse, Status> {
-        let (_, Listed { header, members }) = self.change(MemberAction::Promote, request.id, Vec::new()).await?;
+        let (_, MemberList { header, members }) = self.change(MemberAction::Promote, request.id, Vec::new()).await?;
         Ok(etcd::MemberPromoteResponse { header, members })
     }
 }

@@ -1,7 +1,7 @@
 //! The state, services and background tasks that a member has while it is the leader.
 
 use super::Member;
-use crate::service::{self, Core, Identity, Surroundings};
+use crate::service::{self, Core, Identity, MemberContext};
 use crate::state::State;
 use base::ClusterId;
 use executor::{Class, Task};
@@ -32,9 +32,8 @@ impl Term {
 
 impl Member {
     /// Starts serving a term. The node must be the leader and have applied the entries of all earlier terms.
-    //RENAME begin_term start_term
-    pub(super) fn begin_term(self: &Rc<Self>, number: u64) {
-        let mut state = self.node.borrow().state().to_lead();
+    pub(super) fn start_term(self: &Rc<Self>, number: u64) {
+        let mut state = self.node.borrow().state().clone_for_leader();
         if state.cluster_id() == ClusterId(0) {
             state = State::create(new_cluster_id());
         }
@@ -47,9 +46,9 @@ impl Member {
             client_url: own.url.clone(),
             raft_term: number,
         };
-        let context = Surroundings {
+        let context = MemberContext {
             wake: Rc::clone(&self.wake),
-            right: Rc::clone(&self.right),
+            lease_state: Rc::clone(&self.lease_state),
             metrics: Rc::clone(&self.metrics),
         };
         let core = Rc::new(Core::new(identity, self.config.clone(), state, context));
@@ -65,7 +64,7 @@ impl Member {
         let committing = Rc::clone(&core);
         let commit = async move {
             // A new cluster id must be committed before any client sees it.
-            if committing.settle().await.is_ok()
+            if committing.wait_committed().await.is_ok()
                 && let (Some(member), Some(term)) = (member.upgrade(), weak_term.upgrade())
             {
                 term.ready.set(true);
@@ -74,7 +73,7 @@ impl Member {
         };
         let tasks = vec![
             executor::spawn_local(Class::Foreground, commit),
-            executor::spawn_local(Class::Background, Rc::clone(&core).end_leases()),
+            executor::spawn_local(Class::Background, Rc::clone(&core).expire_leases()),
             executor::spawn_local(Class::Background, Rc::clone(&core).keep_keyspace_bounds()),
             executor::spawn_local(Class::Background, core.schedule()),
         ];
@@ -87,7 +86,7 @@ impl Member {
         let Some(term) = self.term.borrow_mut().take() else { return };
         tracing::info!(term = term.number, "no longer the PD leader");
         term.core.stop();
-        term.core.line.close("not leader");
+        term.core.proposals.close("not leader");
         term.tasks.borrow_mut().drain(..).for_each(Task::cancel);
         self.changed.raise();
     }

@@ -13,32 +13,26 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Maximum number of pending renewals. Older ones would grant an expired lease.
-//RENAME ASKED_MAX PENDING_RENEWALS_MAX
-const ASKED_MAX: usize = 64;
+const PENDING_RENEWALS_MAX: usize = 64;
 
 /// Whether a member may serve as leader without contacting the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Right LeaseState
-pub enum Right {
+pub enum LeaseState {
     /// The member is not the leader, or has no confirmed lease.
-    //RENAME Never Invalid
-    Never,
+    Invalid,
     /// The member may serve before this instant.
-    //RENAME Until ValidUntil
-    Until(Instant),
+    ValidUntil(Instant),
     /// The member is the only voter and needs no lease.
-    //RENAME Always Unlimited
-    Always,
+    Unlimited,
 }
 
-impl Right {
+impl LeaseState {
     /// Returns whether the member may serve at `now`.
-    //RENAME holds is_valid
-    pub fn holds(self, now: Instant) -> bool {
+    pub fn is_valid(self, now: Instant) -> bool {
         match self {
-            Right::Never => false,
-            Right::Until(until) => now < until,
-            Right::Always => true,
+            LeaseState::Invalid => false,
+            LeaseState::ValidUntil(until) => now < until,
+            LeaseState::Unlimited => true,
         }
     }
 }
@@ -49,8 +43,7 @@ pub struct Lease {
     duration: Duration,
     until: Option<Instant>,
     /// The ids and send times of unacknowledged renewals, oldest first.
-    //RENAME asked pending
-    asked: VecDeque<(u64, Instant)>,
+    pending: VecDeque<(u64, Instant)>,
     /// Whether a renewal sent after the last conf change was acknowledged.
     confirmed: bool,
 }
@@ -58,31 +51,28 @@ pub struct Lease {
 impl Lease {
     /// Creates an invalid lease. Each acknowledged renewal makes it valid for `duration` from the send time.
     pub fn new(duration: Duration) -> Lease {
-        Lease { duration, until: None, asked: VecDeque::new(), confirmed: false }
+        Lease { duration, until: None, pending: VecDeque::new(), confirmed: false }
     }
 
     /// Returns the longest safe lease if no member votes within `election_ticks` of a message from its leader. One tick
     /// is subtracted because the first may fire at once, and a tenth for clock drift.
-    //RENAME longest max_duration
-    pub fn longest(tick: Duration, election_ticks: u32) -> Duration {
+    pub fn max_duration(tick: Duration, election_ticks: u32) -> Duration {
         tick * election_ticks.saturating_sub(1) * 9 / 10
     }
 
     /// Records that a renewal was sent. Ids must increase.
-    //RENAME asked renewal_sent
-    pub fn asked(&mut self, renewal: u64, now: Instant) {
-        if self.asked.len() == ASKED_MAX {
-            self.asked.pop_front();
+    pub fn renewal_sent(&mut self, renewal: u64, now: Instant) {
+        if self.pending.len() == PENDING_RENEWALS_MAX {
+            self.pending.pop_front();
         }
-        self.asked.push_back((renewal, now));
+        self.pending.push_back((renewal, now));
     }
 
     /// Records that a quorum acknowledged a renewal, and discards the older ones.
-    //RENAME answered renewal_acked
-    pub fn answered(&mut self, renewal: u64) {
+    pub fn renewal_acked(&mut self, renewal: u64) {
         let mut sent = None;
-        while let Some((number, at)) = self.asked.front().copied().filter(|(number, _)| *number <= renewal) {
-            self.asked.pop_front();
+        while let Some((number, at)) = self.pending.front().copied().filter(|(number, _)| *number <= renewal) {
+            self.pending.pop_front();
             sent = (number == renewal).then_some(at);
         }
         if let Some(sent) = sent {
@@ -93,21 +83,19 @@ impl Lease {
 
     /// Discards the pending renewals after a conf change: it is unknown which quorum would acknowledge them.
     pub fn members_changed(&mut self) {
-        self.asked.clear();
+        self.pending.clear();
         self.confirmed = false;
     }
 
     /// Grants a lease to a sole voter that gains a second voter at `now`. No election can succeed without this leader's
     /// vote until a third voter is added, and adding one requires a confirmed lease.
-    //RENAME no_longer_alone second_voter_added
-    pub fn no_longer_alone(&mut self, now: Instant) {
+    pub fn second_voter_added(&mut self, now: Instant) {
         self.until = self.until.max(Some(now + self.duration));
     }
 
     /// Returns whether a renewal is in flight.
-    //RENAME is_asked is_renewing
-    pub fn is_asked(&self) -> bool {
-        !self.asked.is_empty()
+    pub fn is_renewing(&self) -> bool {
+        !self.pending.is_empty()
     }
 
     /// Returns whether the current members have confirmed the lease.
@@ -116,8 +104,7 @@ impl Lease {
     }
 
     /// Expires the lease and discards the pending renewals, on step-down or before a leader transfer.
-    //RENAME end expire
-    pub fn end(&mut self) {
+    pub fn expire(&mut self) {
         self.until = None;
         self.members_changed();
     }
@@ -140,52 +127,52 @@ mod tests {
 
     #[test]
     fn lease_counts_from_the_send_time() {
-        let mut lease = Lease::new(Lease::longest(TICK, 6));
-        lease.asked(1, at(1_000));
+        let mut lease = Lease::new(Lease::max_duration(TICK, 6));
+        lease.renewal_sent(1, at(1_000));
         assert_eq!(lease.until(), None);
-        lease.answered(1);
+        lease.renewal_acked(1);
         assert_eq!(lease.until(), Some(at(1_450)));
         // A late acknowledgement of an older renewal does not change the lease.
-        lease.asked(2, at(1_100));
-        lease.asked(3, at(1_200));
-        lease.answered(3);
+        lease.renewal_sent(2, at(1_100));
+        lease.renewal_sent(3, at(1_200));
+        lease.renewal_acked(3);
         assert_eq!(lease.until(), Some(at(1_650)));
-        lease.answered(2);
+        lease.renewal_acked(2);
         assert_eq!(lease.until(), Some(at(1_650)));
     }
 
     #[test]
     fn renewals_sent_before_expiry_are_ignored() {
-        let mut lease = Lease::new(Lease::longest(TICK, 6));
-        lease.asked(1, at(1_000));
-        lease.end();
-        lease.answered(1);
+        let mut lease = Lease::new(Lease::max_duration(TICK, 6));
+        lease.renewal_sent(1, at(1_000));
+        lease.expire();
+        lease.renewal_acked(1);
         assert_eq!(lease.until(), None);
     }
 
     #[test]
     fn lease_survives_a_conf_change_but_needs_reconfirming() {
-        let mut lease = Lease::new(Lease::longest(TICK, 6));
-        lease.asked(1, at(1_000));
-        lease.answered(1);
+        let mut lease = Lease::new(Lease::max_duration(TICK, 6));
+        lease.renewal_sent(1, at(1_000));
+        lease.renewal_acked(1);
         assert!(lease.is_confirmed());
-        lease.asked(2, at(1_100));
+        lease.renewal_sent(2, at(1_100));
         lease.members_changed();
-        lease.answered(2);
+        lease.renewal_acked(2);
         assert_eq!((lease.until(), lease.is_confirmed()), (Some(at(1_450)), false));
-        lease.asked(3, at(1_200));
-        lease.answered(3);
+        lease.renewal_sent(3, at(1_200));
+        lease.renewal_acked(3);
         assert_eq!((lease.until(), lease.is_confirmed()), (Some(at(1_650)), true));
     }
 
     #[test]
     fn pending_renewals_are_bounded() {
         let mut lease = Lease::new(TICK);
-        (0..1_000).for_each(|renewal| lease.asked(renewal, at(renewal)));
-        assert_eq!(lease.asked.len(), ASKED_MAX);
-        lease.answered(0);
+        (0..1_000).for_each(|renewal| lease.renewal_sent(renewal, at(renewal)));
+        assert_eq!(lease.pending.len(), PENDING_RENEWALS_MAX);
+        lease.renewal_acked(0);
         assert_eq!(lease.until(), None);
-        lease.answered(999);
+        lease.renewal_acked(999);
         assert_eq!(lease.until(), Some(at(1_099)));
     }
 }

@@ -68,8 +68,7 @@ impl Log {
     }
 
     /// Returns the lowest truncation point that leaves at most `keep_bytes` of applied entries.
-    //RENAME place_to_truncate truncation_point
-    pub(super) fn place_to_truncate(&self, applied: u64, keep_bytes: usize) -> LogPosition {
+    pub(super) fn truncation_point(&self, applied: u64, keep_bytes: usize) -> LogPosition {
         let mut bytes = 0;
         let mut newest_first = self.entries.iter().rev().filter(|entry| entry.index <= applied);
         let first_excess = newest_first.find(|entry| {
@@ -125,9 +124,9 @@ mod tests {
     #[test]
     fn truncation_keeps_entries_for_lagging_followers() {
         let mut log = log();
-        assert_eq!(log.place_to_truncate(8, 0).index, 8);
-        assert_eq!(log.place_to_truncate(8, 350).index, 6);
-        assert_eq!(log.place_to_truncate(9, 1 << 20).index, 5);
+        assert_eq!(log.truncation_point(8, 0).index, 8);
+        assert_eq!(log.truncation_point(8, 350).index, 6);
+        assert_eq!(log.truncation_point(9, 1 << 20).index, 5);
         log.truncate(LogPosition { index: 7, term: 6 });
         assert_eq!((log.term(6), log.term(7), log.term(8), log.last_index()), (None, Some(6), Some(6), 9));
     }

@@ -45,8 +45,7 @@ pub struct MemberRecord {
 
 /// The current and the removed members of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-//RENAME Roster Membership
-pub struct Roster {
+pub struct Membership {
     /// The group id. It is unique to the group and never changes.
     pub group: u64,
     members: Vec<MemberRecord>,
@@ -78,8 +77,7 @@ pub enum MemberChange {
         id: u64,
     },
     /// Updates a member's name and URL. This is not a Raft conf change.
-    //RENAME Describe Update
-    Describe {
+    Update {
         /// The member id.
         id: u64,
         /// The new name.
@@ -97,16 +95,13 @@ pub enum ChangeError {
     NotAMember,
     /// The id is 0, in use, or belonged to a removed member.
     #[error("member id {0} is in use or belonged to a removed member")]
-    //RENAME Known IdUsed
-    Known(u64),
+    IdUsed(u64),
     /// Another member has the name.
     #[error("there is a member of the name {0}")]
-    //RENAME Name NameExists
-    Name(String),
+    NameExists(String),
     /// Another member has the URL.
     #[error("Peer URLs already exists")]
-    //RENAME Url UrlExists
-    Url,
+    UrlExists,
     /// Only learners become voters.
     #[error("can only promote a learner member")]
     NotALearner,
@@ -119,16 +114,15 @@ pub enum ChangeError {
 }
 
 /// Strips the scheme and trailing slashes, so that URLs can be compared.
-//RENAME bare strip_scheme
-pub(crate) fn bare(url: &str) -> &str {
+pub(crate) fn strip_scheme(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, rest)| rest).trim_end_matches('/')
 }
 
-impl Roster {
+impl Membership {
     /// Creates a membership from `members`, in any order.
-    pub fn new(group: u64, mut members: Vec<MemberRecord>, removed: Vec<u64>) -> Roster {
+    pub fn new(group: u64, mut members: Vec<MemberRecord>, removed: Vec<u64>) -> Membership {
         members.sort_unstable_by_key(|member| member.id);
-        Roster { group, members, removed }
+        Membership { group, members, removed }
     }
 
     /// Returns the members, sorted by id.
@@ -175,12 +169,12 @@ impl Roster {
         match change {
             MemberChange::Add { id, name, url, joining } => {
                 if *id == 0 || self.find(*id).is_some() || self.was_removed(*id) {
-                    return Err(ChangeError::Known(*id));
+                    return Err(ChangeError::IdUsed(*id));
                 }
                 if self.members.len() >= MEMBERS_MAX {
                     return Err(ChangeError::TooMany);
                 }
-                self.check_free(*id, name, url)?;
+                self.check_unique(*id, name, url)?;
                 let role = if *joining { MemberRole::Joining } else { MemberRole::Learner };
                 self.members.push(MemberRecord { id: *id, role, name: name.clone(), url: url.clone() });
                 self.members.sort_unstable_by_key(|member| member.id);
@@ -198,11 +192,11 @@ impl Roster {
                     return Err(ChangeError::LastVoter);
                 }
                 self.members.retain(|member| member.id != *id);
-                self.note_removed(*id);
+                self.record_removed(*id);
             }
-            MemberChange::Describe { id, name, url } => {
+            MemberChange::Update { id, name, url } => {
                 self.member(*id)?;
-                self.check_free(*id, name, url)?;
+                self.check_unique(*id, name, url)?;
                 let member = self.member(*id)?;
                 (member.name, member.url) = (name.clone(), url.clone());
             }
@@ -210,8 +204,7 @@ impl Roster {
         Ok(())
     }
 
-    //RENAME note_removed record_removed
-    fn note_removed(&mut self, id: u64) {
+    fn record_removed(&mut self, id: u64) {
         if self.removed.len() >= REMOVED_MAX {
             self.removed.remove(0);
         }
@@ -222,14 +215,13 @@ impl Roster {
         self.members.iter_mut().find(|member| member.id == id).ok_or(ChangeError::NotAMember)
     }
 
-    //RENAME check_free check_unique
-    fn check_free(&self, id: u64, name: &str, url: &str) -> Result<(), ChangeError> {
+    fn check_unique(&self, id: u64, name: &str, url: &str) -> Result<(), ChangeError> {
         let mut others = self.members.iter().filter(|member| member.id != id);
         if !name.is_empty() && others.clone().any(|member| member.name == name) {
-            return Err(ChangeError::Name(name.to_owned()));
+            return Err(ChangeError::NameExists(name.to_owned()));
         }
-        if !url.is_empty() && others.any(|member| bare(&member.url) == bare(url)) {
-            return Err(ChangeError::Url);
+        if !url.is_empty() && others.any(|member| strip_scheme(&member.url) == strip_scheme(url)) {
+            return Err(ChangeError::UrlExists);
         }
         Ok(())
     }
@@ -250,7 +242,7 @@ impl MemberChange {
             MemberChange::Add { id, .. } => (ConfChangeType::AddLearnerNode, *id, MemberRole::Learner),
             MemberChange::Promote { id } => (ConfChangeType::AddNode, *id, MemberRole::Voter),
             MemberChange::Remove { id } => (ConfChangeType::RemoveNode, *id, MemberRole::Voter),
-            MemberChange::Describe { .. } => return None,
+            MemberChange::Update { .. } => return None,
         };
         let mut request = ChangePeerRequest { peer: Some(peer(id, role)), ..ChangePeerRequest::default() };
         request.set_change_type(kind);
@@ -274,7 +266,7 @@ impl MemberChange {
             }
             MemberChange::Promote { id } => head(2, *id),
             MemberChange::Remove { id } => head(3, *id),
-            MemberChange::Describe { id, name, url } => {
+            MemberChange::Update { id, name, url } => {
                 head(4, *id);
                 put_text(&mut out, name);
                 put_text(&mut out, url);
@@ -295,7 +287,7 @@ impl MemberChange {
             }
             2 => MemberChange::Promote { id },
             3 => MemberChange::Remove { id },
-            4 => MemberChange::Describe { id, name: take_text(&mut rest)?, url: take_text(&mut rest)? },
+            4 => MemberChange::Update { id, name: take_text(&mut rest)?, url: take_text(&mut rest)? },
             _ => return None,
         };
         (!rest.has_remaining()).then_some(change)
@@ -306,22 +298,21 @@ impl MemberRecord {
     /// `id:u64 role:u8 name url`, as in [`MemberChange::encode`]; roles are 0 voter, 1 learner, 2 joining.
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u64_le(self.id);
-        out.put_u8(self.role.to_number());
+        out.put_u8(self.role.to_code());
         put_text(out, &self.name);
         put_text(out, &self.url);
     }
 
     pub(super) fn decode(rest: &mut Bytes) -> Option<MemberRecord> {
         let (id, role) = (rest.try_get_u64_le().ok()?, rest.try_get_u8().ok()?);
-        let role = MemberRole::from_number(role)?;
+        let role = MemberRole::from_code(role)?;
         Some(MemberRecord { id, role, name: take_text(rest)?, url: take_text(rest)? })
     }
 }
 
 impl MemberRole {
     /// Returns the code used on disk and on the wire.
-    //RENAME to_number to_code
-    pub fn to_number(self) -> u8 {
+    pub fn to_code(self) -> u8 {
         match self {
             MemberRole::Voter => 0,
             MemberRole::Learner => 1,
@@ -330,8 +321,7 @@ impl MemberRole {
     }
 
     /// Returns the role with this code, if there is one.
-    //RENAME from_number from_code
-    pub fn from_number(code: u8) -> Option<MemberRole> {
+    pub fn from_code(code: u8) -> Option<MemberRole> {
         Some(match code {
             0 => MemberRole::Voter,
             1 => MemberRole::Learner,
@@ -356,15 +346,14 @@ fn take_text(rest: &mut Bytes) -> Option<String> {
 mod tests {
     use super::*;
 
-    //RENAME roster membership
-    fn roster() -> Roster {
+    fn membership() -> Membership {
         let member = |id: u64| MemberRecord {
             id,
             role: MemberRole::Voter,
             name: format!("m{id}"),
             url: format!("http://10.0.0.{id}:1"),
         };
-        Roster::new(7, vec![member(2), member(1)], Vec::new())
+        Membership::new(7, vec![member(2), member(1)], Vec::new())
     }
 
     fn add(id: u64, name: &str, url: &str) -> MemberChange {
@@ -373,27 +362,30 @@ mod tests {
 
     #[test]
     fn member_starts_as_learner_and_its_id_is_never_reused() {
-        let mut membership = roster();
+        let mut membership = membership();
         membership.apply(&add(3, "m3", "http://10.0.0.3:1")).expect("new");
         assert_eq!(membership.voters().collect::<Vec<_>>(), [1, 2]);
         membership.apply(&MemberChange::Promote { id: 3 }).expect("a learner");
         assert_eq!(membership.voters().count(), 3);
         membership.apply(&MemberChange::Remove { id: 3 }).expect("a member");
         assert!(membership.was_removed(3) && membership.find(3).is_none());
-        assert_eq!(membership.apply(&add(3, "", "")), Err(ChangeError::Known(3)));
+        assert_eq!(membership.apply(&add(3, "", "")), Err(ChangeError::IdUsed(3)));
     }
 
     #[test]
     fn invalid_changes_leave_the_membership_unchanged() {
-        let before = roster();
+        let before = membership();
         for (change, error) in [
-            (add(1, "", ""), ChangeError::Known(1)),
-            (add(3, "m1", ""), ChangeError::Name("m1".into())),
-            (add(3, "", "https://10.0.0.1:1/"), ChangeError::Url),
+            (add(1, "", ""), ChangeError::IdUsed(1)),
+            (add(3, "m1", ""), ChangeError::NameExists("m1".into())),
+            (add(3, "", "https://10.0.0.1:1/"), ChangeError::UrlExists),
             (MemberChange::Promote { id: 1 }, ChangeError::NotALearner),
             (MemberChange::Promote { id: 9 }, ChangeError::NotAMember),
             (MemberChange::Remove { id: 9 }, ChangeError::NotAMember),
-            (MemberChange::Describe { id: 1, name: "m2".into(), url: String::new() }, ChangeError::Name("m2".into())),
+            (
+                MemberChange::Update { id: 1, name: "m2".into(), url: String::new() },
+                ChangeError::NameExists("m2".into()),
+            ),
         ] {
             let mut membership = before.clone();
             assert_eq!(membership.apply(&change), Err(error), "{change:?}");
@@ -406,7 +398,7 @@ mod tests {
 
     #[test]
     fn changes_round_trip() {
-        let update = MemberChange::Describe { id: 4, name: "n".into(), url: "u".into() };
+        let update = MemberChange::Update { id: 4, name: "n".into(), url: "u".into() };
         for change in [add(3, "a", "b"), MemberChange::Promote { id: 1 }, MemberChange::Remove { id: 2 }, update] {
             let bytes = change.encode();
             assert_eq!(MemberChange::decode(&bytes), Some(change));

@@ -21,11 +21,11 @@ mod node;
 mod persistent_state;
 mod stall;
 
-pub use lease::{Lease, Right};
-pub(crate) use membership::bare;
-pub use membership::{ChangeError, MEMBERS_MAX, MemberChange, MemberRecord, MemberRole, Roster};
+pub use lease::{Lease, LeaseState};
+pub(crate) use membership::strip_scheme;
+pub use membership::{ChangeError, MEMBERS_MAX, MemberChange, MemberRecord, MemberRole, Membership};
 pub use node::{Node, NodeConfig, NodeError, Output, Snapshot, Write};
-pub use persistent_state::{Stage, Stored, StoredError};
+pub use persistent_state::{PersistentState, PersistentStateError, Stage};
 
 /// Injected bugs, used to check that the tests detect them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,13 +33,11 @@ pub struct Faults {
     /// Timestamps are allocated without persisting the TSO upper bound.
     pub bound_not_persisted: bool,
     /// Votes and append responses are sent before the write that they depend on is durable.
-    //RENAME promise_before_persist send_before_persist
-    pub promise_before_persist: bool,
+    pub send_before_persist: bool,
     /// The leader serves without checking its lease.
     pub lease_unchecked: bool,
     /// The leader acknowledges a write before it is committed.
-    //RENAME answer_before_commit reply_before_commit
-    pub answer_before_commit: bool,
+    pub reply_before_commit: bool,
     /// A member votes immediately after a restart, although it may have acknowledged a lease that is still valid.
     pub vote_after_restart: bool,
     /// A leader whose disk is stalled keeps its leadership.

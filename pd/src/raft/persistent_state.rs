@@ -21,12 +21,12 @@
 //! upgraded to a single-member group whose log starts after that state.
 
 use super::log::Log;
-use super::membership::{MemberChange, MemberRecord, MemberRole, Roster};
+use super::membership::{MemberChange, MemberRecord, MemberRole, Membership};
 use crate::state::{LoadError, State};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use raftstore::eraftpb::{ConfChangeV2, Entry, EntryType, HardState};
-use raftstore::{LogPosition, RAFT_INIT_LOG_INDEX, RAFT_INIT_LOG_TERM, first_hard_state};
+use raftstore::{LogPosition, RAFT_INIT_LOG_INDEX, RAFT_INIT_LOG_TERM, initial_hard_state};
 
 /// The largest index or term accepted. No group gets this far, and adding to it cannot overflow.
 const COUNTER_MAX: u64 = u64::MAX / 2;
@@ -41,26 +41,21 @@ const COUNTER_MAX: u64 = u64::MAX / 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     /// An initial member with an empty data directory, polling the others.
-    //RENAME Asking Probing
-    Asking,
+    Probing,
     /// An initial member that has persisted an image and waits for the others.
     Ready,
     /// The member takes part in Raft.
-    //RENAME Begun Active
-    Begun,
+    Active,
     /// The member was removed, and another member has confirmed that durably.
-    //RENAME Out Removed
-    Out,
+    Removed,
 }
 
 /// The state that a member starts from.
 #[derive(Debug)]
-//RENAME Stored PersistentState
-pub struct Stored {
+pub struct PersistentState {
     pub(super) hard_state: HardState,
     /// The membership. Its group id is 0 in a data directory older than conf changes.
-    //RENAME roster membership
-    pub roster: Roster,
+    pub membership: Membership,
     /// The id of the member that owns the data directory.
     pub own_id: u64,
     pub(super) log: Log,
@@ -73,8 +68,7 @@ pub struct Stored {
 
 /// The reason a journal's contents are unusable.
 #[derive(Debug, thiserror::Error)]
-//RENAME StoredError PersistentStateError
-pub enum StoredError {
+pub enum PersistentStateError {
     /// An item cannot be decoded.
     #[error("failed to decode a journal item with tag {tag}")]
     Malformed {
@@ -86,12 +80,10 @@ pub enum StoredError {
     NoImage,
     /// Entries are missing before this index.
     #[error("the journal's Raft log has a gap before entry {0}")]
-    //RENAME Hole Gap
-    Hole(u64),
+    Gap(u64),
     /// The members are not a valid Raft configuration.
     #[error("the journal's members include no voter, or an id that is 0 or repeated; replace this member")]
-    //RENAME Members InvalidMembership
-    Members,
+    InvalidMembership,
     /// The state cannot be decoded.
     #[error(transparent)]
     State(#[from] LoadError),
@@ -105,46 +97,43 @@ enum Item {
     Group(u64),
     Removed(u64),
     Stage(Stage),
-    //RENAME Place Position
-    Place { own_id: u64, truncated: LogPosition, applied: LogPosition },
+    Position { own_id: u64, truncated: LogPosition, applied: LogPosition },
     State(Bytes),
 }
 
-impl Stored {
+impl PersistentState {
     /// Returns the state of one of several initial members with an empty disk. It idles until
     /// [`super::Node::activate`].
-    //RENAME founding bootstrapping
-    pub fn founding(own_id: u64, membership: Roster) -> Stored {
-        Stored { stage: Stage::Asking, ..Stored::first(State::blank(), own_id, membership) }
+    pub fn bootstrapping(own_id: u64, membership: Membership) -> PersistentState {
+        PersistentState { stage: Stage::Probing, ..PersistentState::initial(State::blank(), own_id, membership) }
     }
 
     /// Returns the state of member `own_id` of a new group that starts from `state`.
-    //RENAME first initial
-    pub fn first(state: State, own_id: u64, membership: Roster) -> Stored {
+    pub fn initial(state: State, own_id: u64, membership: Membership) -> PersistentState {
         let start = LogPosition { index: RAFT_INIT_LOG_INDEX, term: RAFT_INIT_LOG_TERM };
-        Stored {
-            hard_state: first_hard_state(),
-            roster: membership,
+        PersistentState {
+            hard_state: initial_hard_state(),
+            membership,
             own_id,
             log: Log::new(start),
             applied: start,
             state,
-            stage: Stage::Begun,
+            stage: Stage::Active,
         }
     }
 
     /// Returns the state of a member added to a running group. Its log starts at index 0, below the initial index of a
     /// new group, so the leader sends it a snapshot.
-    pub fn joining(own_id: u64, membership: Roster) -> Stored {
+    pub fn joining(own_id: u64, membership: Membership) -> PersistentState {
         let zero = LogPosition { index: 0, term: 0 };
-        Stored {
+        PersistentState {
             hard_state: HardState::default(),
-            roster: membership,
+            membership,
             own_id,
             log: Log::new(zero),
             applied: zero,
             state: State::blank(),
-            stage: Stage::Begun,
+            stage: Stage::Active,
         }
     }
 
@@ -152,27 +141,27 @@ impl Stored {
     ///
     /// # Errors
     /// [`PersistentStateError`] if they are malformed or inconsistent.
-    pub fn read(image: Option<&Bytes>, records: &[Bytes]) -> Result<Stored, StoredError> {
-        let mut persisted = Stored::first(State::blank(), 0, Roster::new(0, Vec::new(), Vec::new()));
+    pub fn read(image: Option<&Bytes>, records: &[Bytes]) -> Result<PersistentState, PersistentStateError> {
+        let mut persisted = PersistentState::initial(State::blank(), 0, Membership::new(0, Vec::new(), Vec::new()));
         let (mut group, mut members, mut removed) = (0, Vec::new(), Vec::new());
         let mut has_position = false;
         for payload in image.into_iter().chain(records) {
             let mut rest = payload.clone();
             while rest.has_remaining() {
                 let tag = rest.get_u8();
-                match take(tag, &mut rest).ok_or(StoredError::Malformed { tag })? {
+                match take_item(tag, &mut rest).ok_or(PersistentStateError::Malformed { tag })? {
                     Item::HardState(hard_state) => persisted.hard_state = hard_state,
                     Item::Entry(entry) => {
                         let index = entry.index;
                         if !persisted.log.append(entry) {
-                            return Err(StoredError::Hole(index));
+                            return Err(PersistentStateError::Gap(index));
                         }
                     }
                     Item::Member(member) => members.push(member),
                     Item::Group(number) => group = number,
                     Item::Removed(id) => removed.push(id),
                     Item::Stage(stage) => persisted.stage = stage,
-                    Item::Place { own_id, truncated, applied } => {
+                    Item::Position { own_id, truncated, applied } => {
                         has_position = true;
                         persisted.own_id = own_id;
                         persisted.log = Log::new(truncated);
@@ -182,12 +171,12 @@ impl Stored {
                 }
             }
             if !has_position {
-                return Err(StoredError::NoImage);
+                return Err(PersistentStateError::NoImage);
             }
         }
-        persisted.roster = Roster::new(group, members, removed);
-        if !is_configuration(&persisted.roster) {
-            return Err(StoredError::Members);
+        persisted.membership = Membership::new(group, members, removed);
+        if !is_valid_membership(&persisted.membership) {
+            return Err(PersistentStateError::InvalidMembership);
         }
         Ok(persisted)
     }
@@ -195,7 +184,7 @@ impl Stored {
     /// Encodes an image.
     pub(super) fn image(
         hard_state: HardState,
-        membership: &Roster,
+        membership: &Membership,
         own_id: u64,
         log: &Log,
         applied: LogPosition,
@@ -216,9 +205,9 @@ impl Stored {
             out.put_u64_le(*id);
         }
         match stage {
-            Stage::Out => out.put_u8(9),
-            Stage::Ready | Stage::Asking => out.put_u8(10),
-            Stage::Begun => {}
+            Stage::Removed => out.put_u8(9),
+            Stage::Ready | Stage::Probing => out.put_u8(10),
+            Stage::Active => {}
         }
         out.put_u8(4);
         out.put_u64_le(own_id);
@@ -234,8 +223,7 @@ impl Stored {
 }
 
 /// Returns whether Raft can start with these members, which are sorted by id.
-//RENAME is_configuration is_valid_membership
-fn is_configuration(membership: &Roster) -> bool {
+fn is_valid_membership(membership: &Membership) -> bool {
     let ids = membership.members().iter().map(|member| member.id);
     membership.voters().next().is_some() && [0].into_iter().chain(ids).is_sorted_by(|a, b| a < b)
 }
@@ -272,8 +260,7 @@ pub(super) fn put_entry(out: &mut BytesMut, entry: &Entry) {
     entry.encode(out).expect("the buffer grows");
 }
 
-//RENAME take take_item
-fn take(tag: u8, rest: &mut Bytes) -> Option<Item> {
+fn take_item(tag: u8, rest: &mut Bytes) -> Option<Item> {
     Some(match tag {
         1 => {
             let (term, vote, commit) = (take_counter(rest)?, take_u64(rest)?, take_counter(rest)?);
@@ -284,7 +271,7 @@ fn take(tag: u8, rest: &mut Bytes) -> Option<Item> {
             let (id, name) = (take_u64(rest)?, String::from_utf8(take_bytes(rest)?.to_vec()).ok()?);
             Item::Member(MemberRecord { id, role: MemberRole::Voter, name, url: String::new() })
         }
-        4 => Item::Place {
+        4 => Item::Position {
             own_id: take_u64(rest)?,
             truncated: LogPosition { index: take_counter(rest)?, term: take_counter(rest)? },
             applied: LogPosition { index: take_counter(rest)?, term: take_counter(rest)? },
@@ -293,7 +280,7 @@ fn take(tag: u8, rest: &mut Bytes) -> Option<Item> {
         6 => Item::Group(take_u64(rest)?),
         7 => Item::Member(MemberRecord::decode(rest)?),
         8 => Item::Removed(take_u64(rest)?),
-        9 => Item::Stage(Stage::Out),
+        9 => Item::Stage(Stage::Removed),
         10 => Item::Stage(Stage::Ready),
         _ => return None,
     })
@@ -321,12 +308,11 @@ mod tests {
         Entry { index, term, data: format!("entry {index}").into(), ..Entry::default() }
     }
 
-    //RENAME roster membership
-    fn roster() -> Roster {
+    fn membership() -> Membership {
         let member =
             |id, role, name: &str| MemberRecord { id, role, name: name.into(), url: format!("http://{name}:1") };
         let members = vec![member(3, MemberRole::Voter, "a"), member(4, MemberRole::Joining, "b")];
-        Roster::new(77, members, vec![1, 2])
+        Membership::new(77, members, vec![1, 2])
     }
 
     fn image() -> Bytes {
@@ -334,7 +320,15 @@ mod tests {
         assert!(log.append(entry(6, 7)) && log.append(entry(7, 7)));
         let hard_state = HardState { term: 7, vote: 3, commit: 6 };
         let applied = LogPosition { index: 6, term: 7 };
-        Stored::image(hard_state, &roster(), 4, &log, applied, &State::create(ClusterId(9)), Stage::Out)
+        PersistentState::image(
+            hard_state,
+            &membership(),
+            4,
+            &log,
+            applied,
+            &State::create(ClusterId(9)),
+            Stage::Removed,
+        )
     }
 
     #[test]
@@ -342,10 +336,10 @@ mod tests {
         let mut record = BytesMut::new();
         put_entry(&mut record, &entry(7, 8));
         put_hard_state(&mut record, HardState { term: 8, vote: 4, commit: 6 });
-        let persisted = Stored::read(Some(&image()), &[record.freeze()]).expect("valid");
+        let persisted = PersistentState::read(Some(&image()), &[record.freeze()]).expect("valid");
         assert_eq!(persisted.hard_state, HardState { term: 8, vote: 4, commit: 6 });
         assert_eq!((persisted.own_id, persisted.applied), (4, LogPosition { index: 6, term: 7 }));
-        assert_eq!((persisted.stage, &persisted.roster), (Stage::Out, &roster()));
+        assert_eq!((persisted.stage, &persisted.membership), (Stage::Removed, &membership()));
         assert_eq!((persisted.log.last_index(), persisted.log.term(6), persisted.log.term(7)), (7, Some(7), Some(8)));
         assert_eq!(persisted.state.cluster_id(), ClusterId(9));
     }
@@ -361,27 +355,37 @@ mod tests {
         }
         image.put_u8(4);
         [4u64, 5, 5, 5, 5].iter().for_each(|number| image.put_u64_le(*number));
-        let persisted = Stored::read(Some(&image.freeze()), &[]).expect("valid");
-        assert_eq!((persisted.own_id, persisted.roster.group), (4, 0));
-        assert_eq!(persisted.roster.voters().collect::<Vec<_>>(), [3, 4]);
-        assert_eq!(persisted.roster.members()[1].name, "b");
+        let persisted = PersistentState::read(Some(&image.freeze()), &[]).expect("valid");
+        assert_eq!((persisted.own_id, persisted.membership.group), (4, 0));
+        assert_eq!(persisted.membership.voters().collect::<Vec<_>>(), [3, 4]);
+        assert_eq!(persisted.membership.members()[1].name, "b");
     }
 
-    fn read_image(membership: &Roster, truncated: LogPosition, applied: LogPosition) -> Result<Stored, StoredError> {
+    fn read_image(
+        membership: &Membership,
+        truncated: LogPosition,
+        applied: LogPosition,
+    ) -> Result<PersistentState, PersistentStateError> {
         let (log, state) = (Log::new(truncated), State::blank());
-        Stored::read(Some(&Stored::image(first_hard_state(), membership, 3, &log, applied, &state, Stage::Begun)), &[])
+        PersistentState::read(
+            Some(&PersistentState::image(initial_hard_state(), membership, 3, &log, applied, &state, Stage::Active)),
+            &[],
+        )
     }
 
     #[test]
     fn indexes_and_terms_that_would_overflow_are_refused() {
         let valid = LogPosition { index: 5, term: 5 };
-        assert!(read_image(&roster(), valid, valid).is_ok());
+        assert!(read_image(&membership(), valid, valid).is_ok());
         for huge in [LogPosition { index: u64::MAX, ..valid }, LogPosition { term: u64::MAX, ..valid }] {
-            assert!(matches!(read_image(&roster(), huge, valid), Err(StoredError::Malformed { tag: 4 })));
-            assert!(matches!(read_image(&roster(), valid, huge), Err(StoredError::Malformed { tag: 4 })));
+            assert!(matches!(read_image(&membership(), huge, valid), Err(PersistentStateError::Malformed { tag: 4 })));
+            assert!(matches!(read_image(&membership(), valid, huge), Err(PersistentStateError::Malformed { tag: 4 })));
             let mut record = BytesMut::new();
             put_hard_state(&mut record, HardState { term: huge.term, vote: 0, commit: huge.index });
-            assert!(matches!(Stored::read(Some(&image()), &[record.freeze()]), Err(StoredError::Malformed { tag: 1 })));
+            assert!(matches!(
+                PersistentState::read(Some(&image()), &[record.freeze()]),
+                Err(PersistentStateError::Malformed { tag: 1 })
+            ));
         }
     }
 
@@ -391,8 +395,11 @@ mod tests {
         let start = LogPosition { index: 5, term: 5 };
         for members in [&[][..], &[(3, Learner)], &[(0, Voter), (3, Learner)], &[(3, Voter), (3, Learner)]] {
             let record = |&(id, role)| MemberRecord { id, role, name: String::new(), url: String::new() };
-            let membership = Roster::new(77, members.iter().map(record).collect(), Vec::new());
-            assert!(matches!(read_image(&membership, start, start), Err(StoredError::Members)), "{members:?}");
+            let membership = Membership::new(77, members.iter().map(record).collect(), Vec::new());
+            assert!(
+                matches!(read_image(&membership, start, start), Err(PersistentStateError::InvalidMembership)),
+                "{members:?}"
+            );
         }
     }
 
@@ -401,7 +408,7 @@ mod tests {
         let read = |entry: Entry| {
             let mut record = BytesMut::new();
             put_entry(&mut record, &entry);
-            Stored::read(Some(&image()), &[record.freeze()])
+            PersistentState::read(Some(&image()), &[record.freeze()])
         };
         let promote = MemberChange::Promote { id: 4 };
         let with_context = |context| {
@@ -413,7 +420,7 @@ mod tests {
         assert!(read(with_context(Bytes::from_static(b"a later version"))).is_ok());
         let without_conf_change = Entry { context: promote.encode(), ..entry(8, 7) };
         for entry in [with_context(MemberChange::Remove { id: 4 }.encode()), without_conf_change] {
-            assert!(matches!(read(entry), Err(StoredError::Malformed { tag: 2 })));
+            assert!(matches!(read(entry), Err(PersistentStateError::Malformed { tag: 2 })));
         }
     }
 
@@ -422,12 +429,18 @@ mod tests {
         let mut record = BytesMut::new();
         put_entry(&mut record, &entry(9, 8));
         let record = record.freeze();
-        assert!(matches!(Stored::read(Some(&image()), std::slice::from_ref(&record)), Err(StoredError::Hole(9))));
-        assert!(Stored::read(None, std::slice::from_ref(&record)).is_err());
+        assert!(matches!(
+            PersistentState::read(Some(&image()), std::slice::from_ref(&record)),
+            Err(PersistentStateError::Gap(9))
+        ));
+        assert!(PersistentState::read(None, std::slice::from_ref(&record)).is_err());
         for len in 1..record.len() {
-            assert!(Stored::read(Some(&image()), &[record.slice(..len)]).is_err(), "cut to {len}");
+            assert!(PersistentState::read(Some(&image()), &[record.slice(..len)]).is_err(), "cut to {len}");
         }
         let unknown_tag = Bytes::from_static(&[77]);
-        assert!(matches!(Stored::read(Some(&unknown_tag), &[]), Err(StoredError::Malformed { tag: 77 })));
+        assert!(matches!(
+            PersistentState::read(Some(&unknown_tag), &[]),
+            Err(PersistentStateError::Malformed { tag: 77 })
+        ));
     }
 }

@@ -15,11 +15,9 @@
 use std::time::Duration;
 
 /// A write that is pending for this long is a stall.
-//RENAME STALL STALL_THRESHOLD
-const STALL: Duration = Duration::from_millis(500);
+const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 /// For this long after its election a leader doubles the threshold, which damps flapping on a loaded machine.
-//RENAME NEW_LEADER NEW_LEADER_PERIOD
-const NEW_LEADER: Duration = Duration::from_secs(60);
+const NEW_LEADER_PERIOD: Duration = Duration::from_secs(60);
 /// The factor by which the other members must be faster than the pending write.
 const SPEEDUP_MIN: u32 = 3;
 /// The longest extension of the election timeout after a slow vote write.
@@ -31,8 +29,7 @@ pub(super) enum Action {
     Wait,
     /// Propose an empty entry, and call [`StallDetector::probed`].
     Probe,
-    //RENAME HandOver TransferLeader
-    HandOver,
+    TransferLeader,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,23 +52,20 @@ struct PendingWrite {
 pub(super) struct StallDetector {
     tick: Duration,
     write: Option<PendingWrite>,
-    //RENAME led_ticks leader_ticks
-    led_ticks: u32,
+    leader_ticks: u32,
     election_grace_ticks: u32,
 }
 
 impl StallDetector {
     pub(super) fn new(tick: Duration) -> StallDetector {
-        StallDetector { tick, write: None, led_ticks: 0, election_grace_ticks: 0 }
+        StallDetector { tick, write: None, leader_ticks: 0, election_grace_ticks: 0 }
     }
 
-    //RENAME begin_write start_write
-    pub(super) fn begin_write(&mut self, kind: WriteKind) {
+    pub(super) fn start_write(&mut self, kind: WriteKind) {
         self.write = Some(PendingWrite { kind, ticks: 0, probed_at: None });
     }
 
-    //RENAME end_write finish_write
-    pub(super) fn end_write(&mut self) {
+    pub(super) fn finish_write(&mut self) {
         if let Some(write) = self.write.take().filter(|write| write.kind.has_vote) {
             // An equally slow voter finishes one write and then writes its vote. The first tick may fire at once.
             self.election_grace_ticks = write.ticks.saturating_sub(1).min(self.ticks_in(ELECTION_GRACE_MAX) / 2) * 2;
@@ -79,7 +73,7 @@ impl StallDetector {
     }
 
     pub(super) fn tick(&mut self, is_leader: bool) {
-        self.led_ticks = if is_leader { self.led_ticks.saturating_add(1) } else { 0 };
+        self.leader_ticks = if is_leader { self.leader_ticks.saturating_add(1) } else { 0 };
         self.election_grace_ticks = self.election_grace_ticks.saturating_sub(1);
         if let Some(write) = &mut self.write {
             write.ticks = write.ticks.saturating_add(1);
@@ -99,11 +93,11 @@ impl StallDetector {
 
     /// Returns the leader's next step. `is_replicated` is true if a quorum without this member has the whole log.
     pub(super) fn action(&self, is_replicated: bool) -> Action {
-        let is_new = self.led_ticks < self.ticks_in(NEW_LEADER);
+        let is_new = self.leader_ticks < self.ticks_in(NEW_LEADER_PERIOD);
         let is_late = |write: &&PendingWrite| write.ticks >= self.limit(write.kind.is_image || is_new);
         let Some(write) = self.write.as_ref().filter(is_late).filter(|_| is_replicated) else { return Action::Wait };
         match write.probed_at {
-            Some(at) if write.ticks / SPEEDUP_MIN >= write.ticks - at => Action::HandOver,
+            Some(at) if write.ticks / SPEEDUP_MIN >= write.ticks - at => Action::TransferLeader,
             _ => Action::Probe,
         }
     }
@@ -116,7 +110,7 @@ impl StallDetector {
     }
 
     fn limit(&self, is_doubled: bool) -> u32 {
-        self.ticks_in(if is_doubled { STALL * 2 } else { STALL })
+        self.ticks_in(if is_doubled { STALL_THRESHOLD * 2 } else { STALL_THRESHOLD })
     }
 
     fn ticks_in(&self, duration: Duration) -> u32 {
@@ -129,11 +123,10 @@ mod tests {
     use super::*;
 
     /// Returns the tick of a hung write at which the leader transfers, if a probe takes the others `latency` ticks.
-    //RENAME hands_over_at transfers_at
-    fn hands_over_at(leader_ticks: u32, kind: WriteKind, latency: u32) -> Option<u32> {
+    fn transfers_at(leader_ticks: u32, kind: WriteKind, latency: u32) -> Option<u32> {
         let mut detector = StallDetector::new(Duration::from_millis(50));
         (0..leader_ticks).for_each(|_| detector.tick(true));
-        detector.begin_write(kind);
+        detector.start_write(kind);
         let mut replicated_at = 0;
         (1..1_000).find(|tick| {
             detector.tick(true);
@@ -142,21 +135,21 @@ mod tests {
                 detector.probed();
                 replicated_at = tick + latency;
             }
-            action == Action::HandOver
+            action == Action::TransferLeader
         })
     }
 
     #[test]
     fn a_new_leader_and_an_image_get_twice_the_time() {
         let (record, image) = (WriteKind::default(), WriteKind { is_image: true, has_vote: false });
-        assert_eq!(hands_over_at(2_000, record, 1), Some(11));
-        assert_eq!(hands_over_at(0, record, 1), Some(21));
-        assert_eq!(hands_over_at(2_000, image, 1), Some(21));
+        assert_eq!(transfers_at(2_000, record, 1), Some(11));
+        assert_eq!(transfers_at(0, record, 1), Some(21));
+        assert_eq!(transfers_at(2_000, image, 1), Some(21));
     }
 
     #[test]
     fn the_others_must_be_three_times_faster() {
-        assert_eq!(hands_over_at(2_000, WriteKind::default(), 20), Some(70));
-        assert_eq!(hands_over_at(2_000, WriteKind::default(), 5_000), None);
+        assert_eq!(transfers_at(2_000, WriteKind::default(), 20), Some(70));
+        assert_eq!(transfers_at(2_000, WriteKind::default(), 5_000), None);
     }
 }

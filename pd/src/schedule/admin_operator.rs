@@ -1,7 +1,7 @@
 //! Operators that an administrator requests.
 
 use super::operator::{Kind, Plan};
-use super::placement::{Scene, new_peer};
+use super::placement::{PlanContext, new_peer};
 use super::step::{Step, are_neighbours, have_the_same_stores};
 use super::view::{is_joint, peer_on, voters};
 use crate::directory::Region;
@@ -49,38 +49,37 @@ pub enum RequestError {
     NoStore(u64),
     /// The request does not apply to the region in its current state.
     #[error("{0}")]
-    //RENAME Unfit Invalid
-    Unfit(&'static str),
+    Invalid(&'static str),
 }
 
 /// Plans the operator for a request.
 ///
 /// # Errors
 /// [`RequestError`] if a region or store is unknown, or the request does not apply.
-pub fn plan(ctx: &Scene<'_>, id: u64, request: &Request) -> Result<Plan, RequestError> {
+pub fn plan(ctx: &PlanContext<'_>, id: u64, request: &Request) -> Result<Plan, RequestError> {
     let region = ctx.cluster.region(id).ok_or(RequestError::NoRegion(id))?;
     if is_joint(region) {
-        return Err(RequestError::Unfit("the region is in a joint configuration"));
+        return Err(RequestError::Invalid("the region is in a joint configuration"));
     }
     let (desc, kind, steps) = match request {
         Request::TransferLeader(store) => ("admin-transfer-leader", Kind::Leader, transfer_leader(region, *store)?),
         Request::TransferRegion(stores) => ("admin-move-region", Kind::Region, transfer_region(ctx, region, stores)?),
         Request::TransferPeer { from, to } => {
-            let old = *peer_on(region, *from).ok_or(RequestError::Unfit("region has no peer in that store"))?;
-            check_new(ctx, region, *to)?;
+            let old = *peer_on(region, *from).ok_or(RequestError::Invalid("region has no peer in that store"))?;
+            check_target_store(ctx, region, *to)?;
             ("admin-move-peer", Kind::Region, move_peer(ctx, region, &old, *to)?)
         }
         Request::AddPeer(store) => {
-            check_new(ctx, region, *store)?;
+            check_target_store(ctx, region, *store)?;
             let new = new_peer(*store);
             ("admin-add-peer", Kind::Region, vec![Step::AddLearner(new), Step::Promote(new)])
         }
         Request::AddLearner(store) => {
-            check_new(ctx, region, *store)?;
+            check_target_store(ctx, region, *store)?;
             ("admin-add-learner", Kind::Region, vec![Step::AddLearner(new_peer(*store))])
         }
         Request::RemovePeer(store) => {
-            let peer = peer_on(region, *store).ok_or(RequestError::Unfit("region has no peer in that store"))?;
+            let peer = peer_on(region, *store).ok_or(RequestError::Invalid("region has no peer in that store"))?;
             ("admin-remove-peer", Kind::Region, remove(ctx, region, peer)?)
         }
         Request::Merge(target) => return merge(ctx, region, *target),
@@ -90,36 +89,36 @@ pub fn plan(ctx: &Scene<'_>, id: u64, request: &Request) -> Result<Plan, Request
         }
     };
     if steps.is_empty() {
-        return Err(RequestError::Unfit("the region is already in the requested state"));
+        return Err(RequestError::Invalid("the region is already in the requested state"));
     }
     Ok(Plan { is_admin: true, ..Plan::new(id, desc, kind, steps) })
 }
 
 fn transfer_leader(region: &Region, store: u64) -> Result<Vec<Step>, RequestError> {
-    let to = peer_on(region, store).ok_or(RequestError::Unfit("region has no voter in that store"))?;
+    let to = peer_on(region, store).ok_or(RequestError::Invalid("region has no voter in that store"))?;
     if to.role() != PeerRole::Voter {
-        return Err(RequestError::Unfit("region has no voter in that store"));
+        return Err(RequestError::Invalid("region has no voter in that store"));
     }
     let from = region.leader.map_or(0, |leader| leader.store_id);
     Ok(if from == store { Vec::new() } else { vec![Step::TransferLeader { from, to: *to }] })
 }
 
-fn move_peer(ctx: &Scene<'_>, region: &Region, old: &Peer, to: u64) -> Result<Vec<Step>, RequestError> {
+fn move_peer(ctx: &PlanContext<'_>, region: &Region, old: &Peer, to: u64) -> Result<Vec<Step>, RequestError> {
     if old.role() == PeerRole::Learner {
         return Ok(vec![Step::AddLearner(new_peer(to)), Step::RemovePeer(*old)]);
     }
-    ctx.replace(region, old, new_peer(to)).ok_or(RequestError::Unfit("no other voter can take over the leadership"))
+    ctx.replace(region, old, new_peer(to)).ok_or(RequestError::Invalid("no other voter can take over the leadership"))
 }
 
-fn remove(ctx: &Scene<'_>, region: &Region, peer: &Peer) -> Result<Vec<Step>, RequestError> {
+fn remove(ctx: &PlanContext<'_>, region: &Region, peer: &Peer) -> Result<Vec<Step>, RequestError> {
     let last = peer.role() == PeerRole::Voter && voters(region).len() == 1;
     let steps = if last { None } else { ctx.remove(region, peer) };
-    steps.ok_or(RequestError::Unfit("no other voter can take over the leadership"))
+    steps.ok_or(RequestError::Invalid("no other voter can take over the leadership"))
 }
 
-fn transfer_region(ctx: &Scene<'_>, region: &Region, stores: &[u64]) -> Result<Vec<Step>, RequestError> {
+fn transfer_region(ctx: &PlanContext<'_>, region: &Region, stores: &[u64]) -> Result<Vec<Step>, RequestError> {
     if stores.is_empty() || stores.len() > STORES_MAX {
-        return Err(RequestError::Unfit("invalid number of stores"));
+        return Err(RequestError::Invalid("invalid number of stores"));
     }
     let has_voter = |store: &u64| peer_on(region, *store).is_some_and(|peer| peer.role() == PeerRole::Voter);
     let mut incoming: Vec<Peer> = Vec::new();
@@ -129,14 +128,14 @@ fn transfer_region(ctx: &Scene<'_>, region: &Region, stores: &[u64]) -> Result<V
         }
         let learner = peer_on(region, store).copied();
         if learner.is_none() {
-            check_new(ctx, region, store)?;
+            check_target_store(ctx, region, store)?;
         }
         incoming.push(learner.unwrap_or(new_peer(store)));
     }
     let voters = voters(region);
     let outgoing: Vec<Peer> = voters.into_iter().filter(|peer| !stores.contains(&peer.store_id)).collect();
     let pairs: Vec<(Peer, Peer)> = outgoing.iter().copied().zip(incoming.iter().copied()).collect();
-    let no_leader = RequestError::Unfit("no other voter can take over the leadership");
+    let no_leader = RequestError::Invalid("no other voter can take over the leadership");
     let mut steps = match pairs.as_slice() {
         [] => Vec::new(),
         [(old, new)] => ctx.replace(region, old, *new).ok_or(no_leader)?,
@@ -152,26 +151,25 @@ fn transfer_region(ctx: &Scene<'_>, region: &Region, stores: &[u64]) -> Result<V
     Ok(steps)
 }
 
-fn merge(ctx: &Scene<'_>, source: &Region, target: u64) -> Result<Plan, RequestError> {
+fn merge(ctx: &PlanContext<'_>, source: &Region, target: u64) -> Result<Plan, RequestError> {
     let target = ctx.cluster.region(target).ok_or(RequestError::NoRegion(target))?;
     if !are_neighbours(source, target) {
-        return Err(RequestError::Unfit("two regions are not adjacent"));
+        return Err(RequestError::Invalid("two regions are not adjacent"));
     }
     let bound = Ord::max(&source.meta.start_key, &target.meta.start_key);
     if base::keyspace::is_bound(bound) && ctx.cluster.directory.has_keyspace_bounds() {
-        return Err(RequestError::Unfit("a keyspace bound separates the regions; merge within one keyspace"));
+        return Err(RequestError::Invalid("a keyspace bound separates the regions; merge within one keyspace"));
     }
     if !have_the_same_stores(source, target) {
-        return Err(RequestError::Unfit("the regions have peers on different stores; move them first"));
+        return Err(RequestError::Invalid("the regions have peers on different stores; move them first"));
     }
     let steps = vec![Step::Merge { target: target.meta.id }];
     Ok(Plan { is_admin: true, ..Plan::new(source.meta.id, "admin-merge-region", Kind::Merge, steps) })
 }
 
-//RENAME check_new check_target_store
-fn check_new(ctx: &Scene<'_>, region: &Region, store: u64) -> Result<(), RequestError> {
+fn check_target_store(ctx: &PlanContext<'_>, region: &Region, store: u64) -> Result<(), RequestError> {
     match ctx.cluster.stores.get(&store) {
-        _ if peer_on(region, store).is_some() => Err(RequestError::Unfit("region already has peer in that store")),
+        _ if peer_on(region, store).is_some() => Err(RequestError::Invalid("region already has peer in that store")),
         Some(view) if view.is_up() => Ok(()),
         _ => Err(RequestError::NoStore(store)),
     }
@@ -179,14 +177,14 @@ fn check_new(ctx: &Scene<'_>, region: &Region, store: u64) -> Result<(), Request
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{Small, peer, voter};
+    use super::super::testing::{TestCluster, peer, voter};
     use super::*;
 
     #[test]
     fn requests_are_planned_or_rejected() {
-        let mut env = Small::new(6);
+        let mut env = TestCluster::new(6);
         env.region(1, &[voter(1), voter(2), voter(3), peer(4, PeerRole::Learner)]);
-        let steps = |request| plan(&env.scene(), 1, &request).map(|plan| plan.steps);
+        let steps = |request| plan(&env.context(), 1, &request).map(|plan| plan.steps);
         assert_eq!(steps(Request::TransferLeader(2)), Ok(vec![Step::TransferLeader { from: 1, to: voter(2) }]));
         assert!(steps(Request::TransferLeader(1)).is_err(), "already the leader");
         assert!(steps(Request::TransferLeader(4)).is_err(), "a learner cannot lead");
@@ -209,9 +207,9 @@ mod tests {
 
     #[test]
     fn last_voter_can_be_moved_but_not_removed() {
-        let mut env = Small::new(2);
+        let mut env = TestCluster::new(2);
         env.region(1, &[voter(1)]);
-        let request = |request| plan(&env.scene(), 1, &request);
+        let request = |request| plan(&env.context(), 1, &request);
         assert!(request(Request::RemovePeer(1)).is_err());
         let moved = request(Request::TransferPeer { from: 1, to: 2 }).expect("a plan").steps;
         assert!(matches!(moved[2], Step::TransferLeader { from: 1, to } if to.store_id == 2), "{moved:?}");

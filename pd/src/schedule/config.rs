@@ -12,8 +12,7 @@ const LABELS_MAX: usize = 16;
 const REPLICAS_MAX: u64 = 63;
 
 /// Settings that accept a TTL. Backups and imports pause scheduling this way, since they may crash before undoing it.
-//RENAME TEMPORARY TTL_SETTINGS
-const TEMPORARY: [&str; 9] = [
+const TTL_SETTINGS: [&str; 9] = [
     "max-snapshot-count",
     "max-pending-peer-count",
     "max-merge-region-size",
@@ -78,8 +77,7 @@ pub struct ScheduleConfig {
     /// Maximum number of leaders that `evict-leader-scheduler` transfers per store and tick.
     pub evict_leader_batch: u64,
     /// Repairs that the replica checker skips.
-    //RENAME repairs_off disabled_repairs
-    pub repairs_off: BTreeSet<Repair>,
+    pub disabled_repairs: BTreeSet<Repair>,
     /// Overrides with a TTL, by setting name.
     pub temporary: BTreeMap<String, Temporary>,
 }
@@ -144,7 +142,7 @@ impl Default for ScheduleConfig {
             schedulers: Schedulers { balance_leader: true, balance_region: true, evict_leader: BTreeSet::new() },
             balance_leader_batch: 4,
             evict_leader_batch: 4,
-            repairs_off: BTreeSet::new(),
+            disabled_repairs: BTreeSet::new(),
             temporary: BTreeMap::new(),
         }
     }
@@ -158,12 +156,10 @@ pub enum ConfigError {
     Unknown(String),
     /// The setting does not accept a TTL.
     #[error("unsupported ttl config {0}")]
-    //RENAME Lasting TtlUnsupported
-    Lasting(String),
+    TtlUnsupported(String),
     /// An override with a TTL is active.
     #[error("need to clean up TTL first for {0}")]
-    //RENAME Covered Overridden
-    Covered(String),
+    Overridden(String),
     /// The value is invalid.
     #[error("config item {name} cannot be {value}")]
     Value {
@@ -194,8 +190,7 @@ impl ScheduleConfig {
     }
 
     /// Removes all settings of a removed store.
-    //RENAME forget_store remove_store
-    pub fn forget_store(&mut self, store: u64) {
+    pub fn remove_store(&mut self, store: u64) {
         self.store_limit.remove(&store);
         self.store_weight.remove(&store);
         self.schedulers.evict_leader.remove(&store);
@@ -207,7 +202,7 @@ impl ScheduleConfig {
             self.store_limit.iter().map(|(store, rates)| (store.to_string(), rates.to_json())).collect();
         let mut section = fixed_config::schedule();
         for repair in Repair::ALL {
-            section[repair.name()] = json!((!self.repairs_off.contains(&repair)).to_string());
+            section[repair.name()] = json!((!self.disabled_repairs.contains(&repair)).to_string());
         }
         let configurable = json!({
             "max-snapshot-count": self.max_snapshot_count,
@@ -226,7 +221,7 @@ impl ScheduleConfig {
             "store-limit": limits,
             "schedulers-v2": self.schedulers.to_json(),
         });
-        join(section, configurable)
+        merge_objects(section, configurable)
     }
 
     /// Returns PD's `replication` section.
@@ -236,12 +231,11 @@ impl ScheduleConfig {
             "location-labels": self.location_labels.join(","),
             "isolation-level": self.isolation_level,
         });
-        join(fixed_config::replication(), configurable)
+        merge_objects(fixed_config::replication(), configurable)
     }
 
     /// Returns the JSON to persist: only the differences from `defaults`, so unset items follow the reader's defaults.
-    //RENAME to_kept to_persisted
-    pub fn to_kept(&self, defaults: &ScheduleConfig) -> Value {
+    pub fn to_persisted(&self, defaults: &ScheduleConfig) -> Value {
         let (mut persisted, defaults) = (self.to_json(), defaults.to_json());
         for (section, items) in persisted.as_object_mut().into_iter().flatten() {
             if let Value::Object(items) = items {
@@ -305,8 +299,7 @@ impl ScheduleConfig {
     }
 
     /// Returns the effective configuration at `now`, and the time at which the next override expires.
-    //RENAME at effective_at
-    pub fn at(&self, now: UnixTime) -> (ScheduleConfig, Option<UnixTime>) {
+    pub fn effective_at(&self, now: UnixTime) -> (ScheduleConfig, Option<UnixTime>) {
         let mut config = self.clone();
         let live = self.temporary.iter().filter(|(_, item)| item.until > now);
         let expiries = live.map(|(name, item)| {
@@ -323,8 +316,8 @@ impl ScheduleConfig {
     /// # Errors
     /// As for [`ScheduleConfig::set`], and [`ConfigError::TtlUnsupported`].
     pub fn set_until(&mut self, name: &str, value: &Value, until: Option<UnixTime>) -> Result<(), ConfigError> {
-        let bare = name.strip_prefix("schedule.").filter(|bare| TEMPORARY.contains(bare));
-        let bare = bare.ok_or_else(|| ConfigError::Lasting(name.to_owned()))?;
+        let bare = name.strip_prefix("schedule.").filter(|bare| TTL_SETTINGS.contains(bare));
+        let bare = bare.ok_or_else(|| ConfigError::TtlUnsupported(name.to_owned()))?;
         self.clone().set(bare, value)?;
         match until {
             Some(until) => drop(self.temporary.insert(bare.to_owned(), Temporary { value: value.clone(), until })),
@@ -337,11 +330,10 @@ impl ScheduleConfig {
     ///
     /// # Errors
     /// As for [`ScheduleConfig::set`], and [`ConfigError::Overridden`].
-    //RENAME set_for_good set_permanent
-    pub fn set_for_good(&mut self, name: &str, value: &Value, now: UnixTime) -> Result<(), ConfigError> {
+    pub fn set_permanent(&mut self, name: &str, value: &Value, now: UnixTime) -> Result<(), ConfigError> {
         self.temporary.retain(|_, item| item.until > now);
         if self.temporary.contains_key(name) {
-            return Err(ConfigError::Covered(name.to_owned()));
+            return Err(ConfigError::Overridden(name.to_owned()));
         }
         self.set(name, value)
     }
@@ -380,8 +372,8 @@ impl ScheduleConfig {
             "store-limit" => self.store_limit = as_limits(value).ok_or_else(bad)?,
             "schedulers-v2" => self.schedulers = Schedulers::from_json(value).ok_or_else(bad)?,
             _ => match Repair::ALL.into_iter().find(|repair| repair.name() == name) {
-                Some(repair) if as_bool(value).ok_or_else(bad)? => drop(self.repairs_off.remove(&repair)),
-                Some(repair) => drop(self.repairs_off.insert(repair)),
+                Some(repair) if as_bool(value).ok_or_else(bad)? => drop(self.disabled_repairs.remove(&repair)),
+                Some(repair) => drop(self.disabled_repairs.insert(repair)),
                 None => match fixed_config::schedule().get(name).or(fixed_config::replication().get(name)) {
                     // Setting a fixed item to its own value is allowed.
                     Some(fixed) if fixed == value => {}
@@ -394,8 +386,7 @@ impl ScheduleConfig {
     }
 }
 
-//RENAME join merge_objects
-fn join(mut all: Value, more: Value) -> Value {
+fn merge_objects(mut all: Value, more: Value) -> Value {
     if let (Value::Object(all), Value::Object(more)) = (&mut all, more) {
         all.extend(more);
     }
@@ -493,7 +484,7 @@ mod tests {
         config.default_store_limit.add_peer = 99.0;
         assert_eq!((config.location_labels.len(), config.leader_schedule_limit), (2, 8));
         let mut reloaded = ScheduleConfig::default();
-        reloaded.restore(&config.to_kept(&ScheduleConfig::default()));
+        reloaded.restore(&config.to_persisted(&ScheduleConfig::default()));
         assert_eq!(reloaded, config);
         for (name, value) in [
             ("max-replicas", json!(0)),
@@ -517,22 +508,22 @@ mod tests {
     fn ttl_overrides_apply_until_they_expire() {
         let mut config = ScheduleConfig::default();
         let (now, name) = (UnixTime(100), "schedule.leader-schedule-limit");
-        let limit = |config: &ScheduleConfig, now| config.at(now).0.leader_schedule_limit;
+        let limit = |config: &ScheduleConfig, now| config.effective_at(now).0.leader_schedule_limit;
         config.set_until(name, &json!(0), Some(UnixTime(200))).expect("set with a TTL");
         config.set_until("schedule.max-snapshot-count", &json!(1), Some(UnixTime(150))).expect("set with a TTL");
         assert_eq!((config.leader_schedule_limit, limit(&config, now), limit(&config, UnixTime(200))), (4, 0, 4));
         assert_eq!(
-            [now, UnixTime(150), UnixTime(200)].map(|now| config.at(now).1),
+            [now, UnixTime(150), UnixTime(200)].map(|now| config.effective_at(now).1),
             [Some(UnixTime(150)), Some(UnixTime(200)), None]
         );
-        let overridden = config.set_for_good("leader-schedule-limit", &json!(7), now);
-        assert_eq!(overridden, Err(ConfigError::Covered("leader-schedule-limit".into())));
+        let overridden = config.set_permanent("leader-schedule-limit", &json!(7), now);
+        assert_eq!(overridden, Err(ConfigError::Overridden("leader-schedule-limit".into())));
         config.set_until(name, &json!(0), None).expect("override removed");
-        config.set_for_good("leader-schedule-limit", &json!(7), now).expect("set permanently");
+        config.set_permanent("leader-schedule-limit", &json!(7), now).expect("set permanently");
         assert_eq!(limit(&config, now), 7);
-        config.set_for_good("max-snapshot-count", &json!(7), UnixTime(150)).expect("the override has expired");
+        config.set_permanent("max-snapshot-count", &json!(7), UnixTime(150)).expect("the override has expired");
         for name in ["leader-schedule-limit", "schedule.patrol-region-interval", "replication.max-replicas"] {
-            assert_eq!(config.set_until(name, &json!(1), Some(now)), Err(ConfigError::Lasting(name.into())));
+            assert_eq!(config.set_until(name, &json!(1), Some(now)), Err(ConfigError::TtlUnsupported(name.into())));
         }
         assert!(config.set_until(name, &json!("many"), Some(now)).is_err());
     }
@@ -542,7 +533,7 @@ mod tests {
         let old = ScheduleConfig { merge_schedule_limit: 0, ..ScheduleConfig::default() };
         let mut config = old.clone();
         config.set("leader-schedule-limit", &json!(17)).expect("a setting");
-        let persisted = config.to_kept(&old);
+        let persisted = config.to_persisted(&old);
         assert_eq!(persisted["schedule"], json!({ "leader-schedule-limit": 17 }));
         // Older versions persisted every setting.
         for persisted in [persisted, config.to_json()] {
@@ -551,11 +542,11 @@ mod tests {
             assert_eq!((restored.leader_schedule_limit, restored.merge_schedule_limit), (17, 8), "{persisted}");
         }
         let mut restored = ScheduleConfig::default();
-        restored.restore(&old.to_kept(&ScheduleConfig::default()));
+        restored.restore(&old.to_persisted(&ScheduleConfig::default()));
         assert_eq!(restored.merge_schedule_limit, 0, "it was set explicitly");
         restored.default_store_limit.remove_peer = 3.0;
         let mut reloaded = ScheduleConfig::default();
-        reloaded.restore(&restored.to_kept(&ScheduleConfig::default()));
+        reloaded.restore(&restored.to_persisted(&ScheduleConfig::default()));
         assert_eq!(reloaded, restored);
     }
 

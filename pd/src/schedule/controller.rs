@@ -7,9 +7,9 @@
 //! ```
 
 use super::influence::Influence;
-use super::operator::{Kind, Merging, Operator, Plan, Record};
+use super::operator::{Kind, MergeState, Operator, Plan, Record};
 use super::step::{Progress, Step};
-use super::store_limit::{Limits, Way, cost};
+use super::store_limit::{LimitType, Limits, cost};
 use super::view::{Cluster, is_joint};
 use crate::directory::Region;
 use base::Instant;
@@ -21,25 +21,18 @@ use std::time::Duration;
 const OPERATORS_MAX: usize = 4096;
 const RECORDS_MAX: usize = 1024;
 /// A step is sent again after this long unless a heartbeat shows it as done, as in PD.
-//RENAME ASK_AGAIN RESEND_INTERVAL
-const ASK_AGAIN: Duration = Duration::from_secs(5);
-//RENAME LOOKS_MAX CHECKS_PER_TICK
-const LOOKS_MAX: usize = 256;
+const RESEND_INTERVAL: Duration = Duration::from_secs(5);
+const CHECKS_PER_TICK: usize = 256;
 /// How long a region is not scheduled after its operator has failed.
-//RENAME REST_AFTER_CANCEL COOLDOWN_AFTER_CANCEL
-const REST_AFTER_CANCEL: Duration = Duration::from_secs(10);
-//RENAME REST_AFTER_TIMEOUT COOLDOWN_AFTER_TIMEOUT
-const REST_AFTER_TIMEOUT: Duration = Duration::from_secs(60);
+const COOLDOWN_AFTER_CANCEL: Duration = Duration::from_secs(10);
+const COOLDOWN_AFTER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long two regions are excluded from balancing after each move that co-locates them for a merge.
-//RENAME MEETING COLOCATION_HOLD
-const MEETING: Duration = Duration::from_secs(600);
-//RENAME IDS_FETCHED ID_BATCH
-const IDS_FETCHED: usize = 64;
+const COLOCATION_HOLD: Duration = Duration::from_secs(600);
+const ID_BATCH: usize = 64;
 
 /// A heartbeat response for the store that has a region's leader.
 #[derive(Clone, Debug, PartialEq)]
-//RENAME Order ScheduleCommand
-pub struct Order {
+pub struct ScheduleCommand {
     /// The store.
     pub store: u64,
     /// The response, without its header.
@@ -48,8 +41,7 @@ pub struct Order {
 
 /// Why a plan is not admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-//RENAME Refused AdmitError
-pub enum Refused {
+pub enum AdmitError {
     /// The region is not known, or has no leader.
     #[error("region {0} not found, or it has no leader")]
     NoRegion(u64),
@@ -75,47 +67,40 @@ pub enum Refused {
 pub struct Controller {
     running: BTreeMap<u64, Operator>,
     /// Maps the target of each running merge to its source.
-    //RENAME claimed merge_targets
-    claimed: BTreeMap<u64, u64>,
+    merge_targets: BTreeMap<u64, u64>,
     by_kind: BTreeMap<Kind, u64>,
     /// The pending effect of the running operators on each store.
     pub influence: Influence,
     /// The store limits.
     pub limits: Limits,
     records: VecDeque<Record>,
-    //RENAME rests cooldowns
-    rests: BTreeMap<u64, Instant>,
-    //RENAME meetings colocating
-    meetings: BTreeMap<u64, Instant>,
+    cooldowns: BTreeMap<u64, Instant>,
+    colocating: BTreeMap<u64, Instant>,
     ids: VecDeque<u64>,
     wants_ids: bool,
-    //RENAME looked_at check_cursor
-    looked_at: u64,
+    check_cursor: u64,
     counts: BTreeMap<(&'static str, &'static str), u64>,
 }
 
 impl Controller {
     /// Returns whether `region` can be scheduled: it has no operator and is not in a cooldown.
-    //RENAME is_free is_schedulable
-    pub fn is_free(&self, region: u64, now: Instant) -> bool {
-        !self.is_running(region) && self.rests.get(&region).is_none_or(|until| *until <= now)
+    pub fn is_schedulable(&self, region: u64, now: Instant) -> bool {
+        !self.is_running(region) && self.cooldowns.get(&region).is_none_or(|until| *until <= now)
     }
 
     /// Returns whether `region` is being co-located with a neighbour for a merge. Balancing must skip it, or the two
     /// would undo each other's moves forever.
-    //RENAME is_meeting is_colocating
-    pub fn is_meeting(&self, region: u64, now: Instant) -> bool {
-        self.meetings.get(&region).is_some_and(|until| *until > now)
+    pub fn is_colocating(&self, region: u64, now: Instant) -> bool {
+        self.colocating.get(&region).is_some_and(|until| *until > now)
     }
 
     /// Returns whether `region` has a running operator or is the target of a running merge.
     pub fn is_running(&self, region: u64) -> bool {
-        self.running.contains_key(&region) || self.claimed.contains_key(&region)
+        self.running.contains_key(&region) || self.merge_targets.contains_key(&region)
     }
 
     /// Returns whether the schedule limit allows another operator of `kind`.
-    //RENAME has_room is_below_limit
-    pub fn has_room(&self, cluster: &Cluster<'_>, kind: Kind) -> bool {
+    pub fn is_below_limit(&self, cluster: &Cluster<'_>, kind: Kind) -> bool {
         let config = cluster.config;
         let limit = match kind {
             Kind::Leader => config.leader_schedule_limit,
@@ -131,36 +116,36 @@ impl Controller {
     ///
     /// # Errors
     /// [`AdmitError`] if the plan conflicts with a running operator, exceeds a limit or cannot run.
-    pub fn admit(&mut self, cluster: &Cluster<'_>, plan: Plan) -> Result<(), Refused> {
+    pub fn admit(&mut self, cluster: &Cluster<'_>, plan: Plan) -> Result<(), AdmitError> {
         let found = cluster.region(plan.region).filter(|region| region.leader.is_some());
-        let region = found.ok_or(Refused::NoRegion(plan.region))?;
-        self.make_way(cluster, &plan, region)?;
-        if self.running.len() >= OPERATORS_MAX || (!plan.is_admin && !self.has_room(cluster, plan.kind)) {
-            return Err(Refused::Full);
+        let region = found.ok_or(AdmitError::NoRegion(plan.region))?;
+        self.check_conflicts(cluster, &plan, region)?;
+        if self.running.len() >= OPERATORS_MAX || (!plan.is_admin && !self.is_below_limit(cluster, plan.kind)) {
+            return Err(AdmitError::Full);
         }
         self.check_limits(cluster, &plan, region)?;
         let mut plan = plan;
-        self.name_new_peers(&mut plan)?;
-        if let Some(Progress::Never(reason)) =
+        self.assign_peer_ids(&mut plan)?;
+        if let Some(Progress::Failed(reason)) =
             plan.steps.first().map(|step| step.progress(cluster, region, region.version()))
         {
-            return Err(Refused::Impossible(reason));
+            return Err(AdmitError::Impossible(reason));
         }
         if let Some(operator) = self.running.get(&plan.region) {
             let (id, text) = (operator.plan.region, "replaced by another operator");
-            self.end(id, OperatorStatus::Replace, text, cluster.now);
+            self.finish(id, OperatorStatus::Replace, text, cluster.now);
         }
-        for (store, limit_type) in plan.steps.iter().filter_map(taken_by) {
+        for (store, limit_type) in plan.steps.iter().filter_map(charged_limit) {
             let rates = cluster.config.rates(store);
             self.limits.take(cluster.now, store, limit_type, rates, cost(region.size_mib()));
         }
         let (load_mib, epoch) = (region.load_mib(), region.meta.region_epoch.unwrap_or_default());
-        plan.steps.iter().for_each(|step| self.influence.expect(step, load_mib));
+        plan.steps.iter().for_each(|step| self.influence.add_step(step, load_mib));
         if let Some(target) = plan.merge_target() {
-            self.claimed.insert(target, plan.region);
+            self.merge_targets.insert(target, plan.region);
         }
-        if let Some(target) = plan.towards {
-            self.meetings.extend([plan.region, target].map(|id| (id, cluster.now + MEETING)));
+        if let Some(target) = plan.colocate_with {
+            self.colocating.extend([plan.region, target].map(|id| (id, cluster.now + COLOCATION_HOLD)));
         }
         *self.by_kind.entry(plan.kind).or_default() += 1;
         self.count(plan.desc, "create");
@@ -169,40 +154,38 @@ impl Controller {
     }
 
     /// Checks that the plan's regions have no operator, or one that the plan may replace.
-    //RENAME make_way check_conflicts
-    fn make_way(&self, cluster: &Cluster<'_>, plan: &Plan, region: &Region) -> Result<(), Refused> {
-        if self.claimed.contains_key(&plan.region) {
-            return Err(Refused::Busy(plan.region));
+    fn check_conflicts(&self, cluster: &Cluster<'_>, plan: &Plan, region: &Region) -> Result<(), AdmitError> {
+        if self.merge_targets.contains_key(&plan.region) {
+            return Err(AdmitError::Busy(plan.region));
         }
         if let Some(target) = plan.merge_target() {
             if self.is_running(target) {
-                return Err(Refused::Busy(target));
+                return Err(AdmitError::Busy(target));
             }
             if cluster.region(target).is_none() {
-                return Err(Refused::NoRegion(target));
+                return Err(AdmitError::NoRegion(target));
             }
         }
         let Some(running) = self.running.get(&plan.region) else { return Ok(()) };
         let same_split = plan.kind == Kind::Split && running.plan.kind == Kind::Split;
         let outranks = plan.is_admin && !running.plan.is_admin && !is_joint(region);
-        if same_split || outranks { Ok(()) } else { Err(Refused::Busy(plan.region)) }
+        if same_split || outranks { Ok(()) } else { Err(AdmitError::Busy(plan.region)) }
     }
 
-    fn check_limits(&self, cluster: &Cluster<'_>, plan: &Plan, region: &Region) -> Result<(), Refused> {
+    fn check_limits(&self, cluster: &Cluster<'_>, plan: &Plan, region: &Region) -> Result<(), AdmitError> {
         if plan.is_admin {
             return Ok(());
         }
-        for (store, limit_type) in plan.steps.iter().filter_map(taken_by) {
+        for (store, limit_type) in plan.steps.iter().filter_map(charged_limit) {
             let rates = cluster.config.rates(store);
-            if !self.limits.has(cluster.now, store, limit_type, rates, cost(region.size_mib())) {
-                return Err(Refused::StoreLimit(store));
+            if !self.limits.is_available(cluster.now, store, limit_type, rates, cost(region.size_mib())) {
+                return Err(AdmitError::StoreLimit(store));
             }
         }
         Ok(())
     }
 
-    //RENAME name_new_peers assign_peer_ids
-    fn name_new_peers(&mut self, plan: &mut Plan) -> Result<(), Refused> {
+    fn assign_peer_ids(&mut self, plan: &mut Plan) -> Result<(), AdmitError> {
         let new_peer_store = |step: &Step| match step {
             Step::AddLearner(peer) if peer.id == 0 => Some(peer.store_id),
             _ => None,
@@ -210,75 +193,73 @@ impl Controller {
         let stores: Vec<u64> = plan.steps.iter().filter_map(new_peer_store).collect();
         if stores.len() > self.ids.len() {
             self.wants_ids = true;
-            return Err(Refused::NoIds);
+            return Err(AdmitError::NoIds);
         }
         let ids = self.ids.drain(..stores.len());
         let id_by_store: BTreeMap<u64, u64> = stores.iter().copied().zip(ids).collect();
-        plan.steps.iter_mut().for_each(|step| step.name_new_peers(|store| id_by_store.get(&store).copied()));
+        plan.steps.iter_mut().for_each(|step| step.assign_peer_ids(|store| id_by_store.get(&store).copied()));
         Ok(())
     }
 
     /// Returns how many peer ids the caller should allocate.
     pub fn ids_wanted(&self) -> usize {
-        if self.wants_ids { IDS_FETCHED } else { 0 }
+        if self.wants_ids { ID_BATCH } else { 0 }
     }
 
     /// Adds newly allocated ids to the pool.
-    //RENAME take_ids add_ids
-    pub fn take_ids(&mut self, ids: impl IntoIterator<Item = u64>) {
+    pub fn add_ids(&mut self, ids: impl IntoIterator<Item = u64>) {
         self.ids.extend(ids);
         self.wants_ids = false;
     }
 
     /// Discards pooled ids up to `last`, which was allocated elsewhere. A store that has destroyed a peer rejects peers
     /// of the same region with a lower id.
-    //RENAME ids_given_out discard_ids_up_to
-    pub fn ids_given_out(&mut self, last: u64) {
+    pub fn discard_ids_up_to(&mut self, last: u64) {
         self.ids.retain(|id| *id > last);
     }
 
     /// Advances a region's operator after a heartbeat. Returns the command for the current step if one is due.
-    pub fn observe(&mut self, cluster: &Cluster<'_>, region: &Region) -> Option<Order> {
+    pub fn observe(&mut self, cluster: &Cluster<'_>, region: &Region) -> Option<ScheduleCommand> {
         let (id, now) = (region.meta.id, cluster.now);
         loop {
             let operator = self.running.get_mut(&id)?;
             let Some(step) = operator.step() else {
-                self.end(id, OperatorStatus::Success, "", now);
+                self.finish(id, OperatorStatus::Success, "", now);
                 return None;
             };
             if operator.is_stale(region.conf_ver()) {
-                self.end(id, OperatorStatus::Cancel, "the region had a conf change outside this operator", now);
+                self.finish(id, OperatorStatus::Cancel, "the region had a conf change outside this operator", now);
                 return None;
             }
             let is_merge = matches!(step, Step::Merge { .. });
-            let merging = operator.merging(region.meta.region_epoch.unwrap_or_default());
-            if is_merge && merging == Merging::Over {
-                self.end(id, OperatorStatus::Cancel, "the region changed, or the merge was rolled back", now);
+            let merging = operator.merge_state(region.meta.region_epoch.unwrap_or_default());
+            if is_merge && merging == MergeState::Aborted {
+                self.finish(id, OperatorStatus::Cancel, "the region changed, or the merge was rolled back", now);
                 return None;
             }
             match step.progress(cluster, region, operator.epoch.version) {
                 Progress::Done => {
-                    self.influence.forget(step, operator.load_mib);
+                    self.influence.remove_step(step, operator.load_mib);
                     operator.advance(now);
                 }
-                Progress::Never(reason) => {
-                    self.end(id, OperatorStatus::Cancel, reason, now);
+                Progress::Failed(reason) => {
+                    self.finish(id, OperatorStatus::Cancel, reason, now);
                     return None;
                 }
                 Progress::Wait(_) => return None,
                 // A split is sent only once, so that it cannot take effect unexpectedly later.
-                Progress::Ask if operator.sent.is_some() && matches!(step, Step::Split { .. }) => return None,
-                Progress::Ask => {
-                    let message = step.order(cluster, region)?;
+                Progress::Ready if operator.sent.is_some() && matches!(step, Step::Split { .. }) => return None,
+                Progress::Ready => {
+                    let message = step.to_response(cluster, region)?;
                     let (store, epoch) = (region.leader?.store_id, region.meta.region_epoch.unwrap_or_default());
                     // A prepared source waits for its target until the step times out.
-                    let is_prepared = is_merge && merging == Merging::Frozen;
-                    if !is_prepared && operator.is_in_vain(epoch, store, now) {
-                        self.end(id, OperatorStatus::Cancel, "the leader did not execute the step", now);
+                    let is_prepared = is_merge && merging == MergeState::Prepared;
+                    if !is_prepared && operator.is_ignored(epoch, store, now) {
+                        self.finish(id, OperatorStatus::Cancel, "the leader did not execute the step", now);
                         return None;
                     }
-                    operator.ask(epoch, store, now);
-                    return Some(Order { store, message });
+                    operator.record_send(epoch, store, now);
+                    return Some(ScheduleCommand { store, message });
                 }
             }
         }
@@ -286,22 +267,22 @@ impl Controller {
 
     /// Times out late operators and resends unfinished steps. Checks a bounded number of operators; the next call
     /// continues after them.
-    pub fn tick(&mut self, cluster: &Cluster<'_>) -> Vec<Order> {
+    pub fn tick(&mut self, cluster: &Cluster<'_>) -> Vec<ScheduleCommand> {
         let now = cluster.now;
-        self.rests.retain(|_, until| *until > now);
-        self.meetings.retain(|_, until| *until > now);
-        let ids: Vec<u64> = self.running.range(self.looked_at..).map(|(id, _)| *id).take(LOOKS_MAX).collect();
-        self.looked_at = ids.last().filter(|_| ids.len() == LOOKS_MAX).map_or(0, |last| last + 1);
+        self.cooldowns.retain(|_, until| *until > now);
+        self.colocating.retain(|_, until| *until > now);
+        let ids: Vec<u64> = self.running.range(self.check_cursor..).map(|(id, _)| *id).take(CHECKS_PER_TICK).collect();
+        self.check_cursor = ids.last().filter(|_| ids.len() == CHECKS_PER_TICK).map_or(0, |last| last + 1);
         let mut commands = Vec::new();
         for id in ids {
             let Some(region) = cluster.region(id) else {
-                self.region_gone(id, now);
+                self.region_removed(id, now);
                 continue;
             };
             let Some(operator) = self.running.get(&id) else { continue };
-            if operator.is_late(now) {
-                self.end(id, OperatorStatus::Timeout, "the deadline passed", now);
-            } else if operator.sent.is_none_or(|sent| now.since(sent) >= ASK_AGAIN) {
+            if operator.is_timed_out(now) {
+                self.finish(id, OperatorStatus::Timeout, "the deadline passed", now);
+            } else if operator.sent.is_none_or(|sent| now.since(sent) >= RESEND_INTERVAL) {
                 commands.extend(self.observe(cluster, region));
             }
         }
@@ -309,32 +290,30 @@ impl Controller {
     }
 
     /// Finishes the operators that involve a region that no longer exists, such as a merged source.
-    //RENAME region_gone region_removed
-    pub fn region_gone(&mut self, id: u64, now: Instant) {
+    pub fn region_removed(&mut self, id: u64, now: Instant) {
         if let Some(operator) = self.running.get(&id) {
             match operator.step() {
-                Some(Step::Merge { .. }) => self.end(id, OperatorStatus::Success, "", now),
-                _ => self.end(id, OperatorStatus::Cancel, "the region no longer exists", now),
+                Some(Step::Merge { .. }) => self.finish(id, OperatorStatus::Success, "", now),
+                _ => self.finish(id, OperatorStatus::Cancel, "the region no longer exists", now),
             }
         }
-        if let Some(source) = self.claimed.get(&id).copied() {
-            self.end(source, OperatorStatus::Cancel, "the merge target no longer exists", now);
+        if let Some(source) = self.merge_targets.get(&id).copied() {
+            self.finish(source, OperatorStatus::Cancel, "the merge target no longer exists", now);
         }
     }
 
     /// Cancels a region's operator for an administrator. Returns false if there is none.
     pub fn cancel(&mut self, region: u64, now: Instant) -> bool {
         let found = self.running.contains_key(&region);
-        self.end(region, OperatorStatus::Cancel, "requested by an administrator", now);
+        self.finish(region, OperatorStatus::Cancel, "requested by an administrator", now);
         found
     }
 
-    //RENAME end finish
-    fn end(&mut self, id: u64, status: OperatorStatus, reason: &str, now: Instant) {
+    fn finish(&mut self, id: u64, status: OperatorStatus, reason: &str, now: Instant) {
         let Some(operator) = self.running.remove(&id) else { return };
-        operator.open_steps().iter().for_each(|step| self.influence.forget(step, operator.load_mib));
+        operator.remaining_steps().iter().for_each(|step| self.influence.remove_step(step, operator.load_mib));
         if let Some(target) = operator.plan.merge_target() {
-            self.claimed.remove(&target);
+            self.merge_targets.remove(&target);
         }
         if let Some(count) = self.by_kind.get_mut(&operator.plan.kind) {
             *count -= 1;
@@ -347,8 +326,8 @@ impl Controller {
         };
         self.count(operator.plan.desc, event);
         match status {
-            OperatorStatus::Timeout => drop(self.rests.insert(id, now + REST_AFTER_TIMEOUT)),
-            OperatorStatus::Cancel => drop(self.rests.insert(id, now + REST_AFTER_CANCEL)),
+            OperatorStatus::Timeout => drop(self.cooldowns.insert(id, now + COOLDOWN_AFTER_TIMEOUT)),
+            OperatorStatus::Cancel => drop(self.cooldowns.insert(id, now + COOLDOWN_AFTER_CANCEL)),
             _ => {}
         }
         let mut text = operator.describe(now);
@@ -359,7 +338,7 @@ impl Controller {
         if self.records.len() >= RECORDS_MAX {
             self.records.pop_front();
         }
-        self.records.push_back(Record { region: id, desc, kind, status, text, ended: now });
+        self.records.push_back(Record { region: id, desc, kind, status, text, finished: now });
     }
 
     fn count(&mut self, desc: &'static str, event: &'static str) {
@@ -387,11 +366,10 @@ impl Controller {
     }
 }
 
-//RENAME taken_by charged_limit
-fn taken_by(step: &Step) -> Option<(u64, Way)> {
+fn charged_limit(step: &Step) -> Option<(u64, LimitType)> {
     match step {
-        Step::AddLearner(peer) => Some((peer.store_id, Way::Add)),
-        Step::RemovePeer(peer) => Some((peer.store_id, Way::Remove)),
+        Step::AddLearner(peer) => Some((peer.store_id, LimitType::Add)),
+        Step::RemovePeer(peer) => Some((peer.store_id, LimitType::Remove)),
         _ => None,
     }
 }
@@ -399,7 +377,7 @@ fn taken_by(step: &Step) -> Option<(u64, Way)> {
 #[cfg(test)]
 mod tests {
     use super::super::placement::new_peer;
-    use super::super::testing::{NOW, Small, beat, peer, voter};
+    use super::super::testing::{NOW, TestCluster, heartbeat, peer, voter};
     use super::*;
     use proto::metapb::{Peer, PeerRole};
 
@@ -408,20 +386,19 @@ mod tests {
         Plan::new(1, "make-up-replica", Kind::Replica, vec![Step::AddLearner(new), Step::Promote(new)])
     }
 
-    fn observe(env: &mut Small) -> Option<Order> {
+    fn observe(env: &mut TestCluster) -> Option<ScheduleCommand> {
         env.with(|controller, cluster| controller.observe(cluster, cluster.region(1).expect("a region")))
     }
 
-    //RENAME last last_status
-    fn last(env: &Small) -> OperatorStatus {
+    fn last_status(env: &TestCluster) -> OperatorStatus {
         env.controller.records().next_back().expect("a record").status
     }
 
     #[test]
     fn new_peer_id_exceeds_all_ids_allocated_elsewhere() {
-        let mut env = Small::new(3);
+        let mut env = TestCluster::new(3);
         env.region(1, &[voter(1)]);
-        env.controller.ids_given_out(1_050);
+        env.controller.discard_ids_up_to(1_050);
         env.with(|controller, cluster| controller.admit(cluster, make_up(2))).expect("admitted");
         let command = observe(&mut env).expect("a command");
         let new = command.message.change_peer_v2.expect("a change").changes[0].peer.expect("a peer");
@@ -430,7 +407,7 @@ mod tests {
 
     #[test]
     fn steps_are_resent_until_a_heartbeat_shows_them_done() {
-        let mut env = Small::new(3);
+        let mut env = TestCluster::new(3);
         env.region(1, &[voter(1)]);
         env.with(|controller, cluster| controller.admit(cluster, make_up(2))).expect("admitted");
         assert_eq!(env.controller.influence.load_mib(2), 5);
@@ -438,7 +415,7 @@ mod tests {
         assert_eq!(observe(&mut env), Some(command.clone()), "resent because the region is unchanged");
         let new = command.message.change_peer_v2.expect("a change").changes[0].peer.expect("a peer");
         assert_eq!((new.id, new.store_id, new.role()), (1_000, 2, PeerRole::Learner));
-        let mut waiting = beat(1, ("", ""), 2, &[voter(1), new]);
+        let mut waiting = heartbeat(1, ("", ""), 2, &[voter(1), new]);
         waiting.pending_peers = vec![new];
         env.report(waiting);
         assert_eq!(observe(&mut env), None, "the learner is waiting for its snapshot");
@@ -447,12 +424,12 @@ mod tests {
         assert_eq!(command.message.region_epoch.map(|epoch| epoch.conf_ver), Some(2));
         env.region(3, &[voter(1), Peer { role: PeerRole::Voter.into(), ..new }]);
         assert_eq!(observe(&mut env), None);
-        assert!(last(&env) == OperatorStatus::Success && env.controller.influence.is_empty());
+        assert!(last_status(&env) == OperatorStatus::Success && env.controller.influence.is_empty());
     }
 
     #[test]
     fn split_is_sent_once_and_times_out_quickly() {
-        let mut env = Small::new(1);
+        let mut env = TestCluster::new(1);
         env.region(1, &[voter(1)]);
         let split = || Step::Split { policy: proto::pdpb::CheckPolicy::Scan, keys: Vec::new() };
         let plan = || Plan { is_admin: true, ..Plan::new(1, "split", Kind::Split, vec![split()]) };
@@ -463,44 +440,44 @@ mod tests {
         assert!(observe(&mut env).is_some());
         env.now = NOW + Duration::from_secs(10);
         assert_eq!(env.with(|controller, cluster| controller.tick(cluster)), []);
-        assert_eq!(last(&env), OperatorStatus::Timeout);
+        assert_eq!(last_status(&env), OperatorStatus::Timeout);
     }
 
     #[test]
     fn unexpected_conf_change_cancels_the_operator() {
-        let mut env = Small::new(4);
+        let mut env = TestCluster::new(4);
         env.region(1, &[voter(1)]);
         env.with(|controller, cluster| controller.admit(cluster, make_up(2))).expect("admitted");
         env.region(3, &[voter(1), voter(4)]);
         assert_eq!(observe(&mut env), None);
-        assert_eq!(last(&env), OperatorStatus::Cancel);
-        assert!(!env.controller.is_free(1, NOW), "the region is in its cooldown");
-        assert!(env.controller.is_free(1, NOW + REST_AFTER_CANCEL));
+        assert_eq!(last_status(&env), OperatorStatus::Cancel);
+        assert!(!env.controller.is_schedulable(1, NOW), "the region is in its cooldown");
+        assert!(env.controller.is_schedulable(1, NOW + COOLDOWN_AFTER_CANCEL));
     }
 
     #[test]
     fn tick_resends_steps_and_times_out_operators() {
-        let mut env = Small::new(3);
+        let mut env = TestCluster::new(3);
         env.region(1, &[voter(1)]);
         env.with(|controller, cluster| controller.admit(cluster, make_up(2))).expect("admitted");
         assert!(observe(&mut env).is_some());
         let mut tick = |after: u64| {
             env.now = NOW + Duration::from_secs(after);
-            env.stores.values_mut().for_each(|store| store.heard = env.now);
+            env.stores.values_mut().for_each(|store| store.last_heartbeat = env.now);
             env.with(|controller, cluster| controller.tick(cluster)).len()
         };
         assert_eq!([tick(4), tick(5), tick(6), tick(10), tick(600)], [0, 1, 0, 1, 0]);
-        assert!(last(&env) == OperatorStatus::Timeout && env.controller.influence.is_empty());
+        assert!(last_status(&env) == OperatorStatus::Timeout && env.controller.influence.is_empty());
     }
 
     #[test]
     fn ignored_step_is_cancelled_before_its_timeout() {
-        let mut env = Small::new(3);
+        let mut env = TestCluster::new(3);
         env.region(1, &[voter(1)]);
         env.with(|controller, cluster| controller.admit(cluster, make_up(2))).expect("admitted");
-        let is_sent = |env: &mut Small, after: u64| {
+        let is_sent = |env: &mut TestCluster, after: u64| {
             env.now = NOW + Duration::from_secs(after);
-            env.stores.values_mut().for_each(|store| store.heard = env.now);
+            env.stores.values_mut().for_each(|store| store.last_heartbeat = env.now);
             observe(env).is_some()
         };
         assert!((0..=5).all(|time| is_sent(&mut env, time)), "many sends in a short time do not cancel it");
@@ -509,10 +486,10 @@ mod tests {
         assert!((0..=5).all(|time| is_sent(&mut env, 20 + time)));
         assert!(is_sent(&mut env, 39));
         assert!(!is_sent(&mut env, 40));
-        assert_eq!(last(&env), OperatorStatus::Cancel);
+        assert_eq!(last_status(&env), OperatorStatus::Cancel);
         let text = &env.controller.records().next_back().expect("a record").text;
         assert!(text.contains("the leader did not execute the step"), "{text}");
-        assert!(!env.controller.is_free(1, env.now), "the region is in its cooldown");
+        assert!(!env.controller.is_schedulable(1, env.now), "the region is in its cooldown");
     }
 
     fn voters() -> [proto::metapb::Peer; 3] {
@@ -520,10 +497,10 @@ mod tests {
     }
 
     /// Returns adjacent regions 1 and 2 with an operator that merges 1 into 2.
-    fn about_to_merge() -> Small {
-        let mut env = Small::new(3);
-        env.report(beat(1, ("", "m"), 1, &voters()));
-        env.report(beat(2, ("m", ""), 1, &voters()));
+    fn about_to_merge() -> TestCluster {
+        let mut env = TestCluster::new(3);
+        env.report(heartbeat(1, ("", "m"), 1, &voters()));
+        env.report(heartbeat(2, ("m", ""), 1, &voters()));
         let merge = Plan::new(1, "merge", Kind::Merge, vec![Step::Merge { target: 2 }]);
         env.with(|controller, cluster| controller.admit(cluster, merge)).expect("admitted");
         env
@@ -532,12 +509,12 @@ mod tests {
     #[test]
     fn unsent_merge_is_cancelled_when_the_range_changes() {
         let mut env = about_to_merge();
-        let mut split = beat(1, ("k", "m"), 1, &voters());
+        let mut split = heartbeat(1, ("k", "m"), 1, &voters());
         let epoch = proto::metapb::RegionEpoch { conf_ver: 1, version: 2 };
         split.region.as_mut().expect("a region").region_epoch = Some(epoch);
         env.report(split);
         assert_eq!(observe(&mut env), None);
-        assert_eq!(last(&env), OperatorStatus::Cancel);
+        assert_eq!(last_status(&env), OperatorStatus::Cancel);
     }
 
     /// Reports each `(seconds, (conf_ver, version))` for a merge source. Returns whether the operator survives each.
@@ -546,8 +523,8 @@ mod tests {
         assert!(observe(&mut env).is_some());
         let step = |(after, (conf_ver, version)): &(u64, (u64, u64))| {
             env.now = NOW + Duration::from_secs(*after);
-            env.stores.values_mut().for_each(|store| store.heard = env.now);
-            let mut report = beat(1, ("", "m"), *conf_ver, &voters());
+            env.stores.values_mut().for_each(|store| store.last_heartbeat = env.now);
+            let mut report = heartbeat(1, ("", "m"), *conf_ver, &voters());
             let epoch = proto::metapb::RegionEpoch { conf_ver: *conf_ver, version: *version };
             report.region.as_mut().expect("a region").region_epoch = Some(epoch);
             env.report(report);
@@ -570,63 +547,63 @@ mod tests {
 
     #[test]
     fn admin_operators_replace_others_and_bypass_limits() {
-        let mut env = Small::new(4);
+        let mut env = TestCluster::new(4);
         env.region(1, &[voter(1), voter(2), voter(3)]);
         let transfer = |to, is_admin| Plan {
             is_admin,
             ..Plan::new(1, "move", Kind::Leader, vec![Step::TransferLeader { from: 1, to: voter(to) }])
         };
         let mut admit = |plan| env.with(|controller, cluster| controller.admit(cluster, plan));
-        assert_eq!(admit(Plan { region: 9, ..transfer(2, false) }), Err(Refused::NoRegion(9)));
-        assert_eq!(admit(transfer(4, false)), Err(Refused::Impossible("the transferee is not a voter")));
+        assert_eq!(admit(Plan { region: 9, ..transfer(2, false) }), Err(AdmitError::NoRegion(9)));
+        assert_eq!(admit(transfer(4, false)), Err(AdmitError::Impossible("the transferee is not a voter")));
         assert_eq!(admit(transfer(2, false)), Ok(()));
-        assert_eq!(admit(transfer(3, false)), Err(Refused::Busy(1)));
+        assert_eq!(admit(transfer(3, false)), Err(AdmitError::Busy(1)));
         assert_eq!(admit(transfer(3, true)), Ok(()), "an admin operator replaces an ordinary one");
-        assert_eq!(admit(transfer(2, true)), Err(Refused::Busy(1)), "it does not replace another admin operator");
-        assert_eq!(last(&env), OperatorStatus::Replace);
+        assert_eq!(admit(transfer(2, true)), Err(AdmitError::Busy(1)), "it does not replace another admin operator");
+        assert_eq!(last_status(&env), OperatorStatus::Replace);
         env.controller.cancel(1, NOW);
         env.config.leader_schedule_limit = 0;
         env.config.default_store_limit.add_peer = 0.0;
         let mut admit = |plan| env.with(|controller, cluster| controller.admit(cluster, plan));
-        assert_eq!(admit(transfer(2, false)), Err(Refused::Full));
-        assert_eq!(admit(make_up(4)), Err(Refused::StoreLimit(4)));
+        assert_eq!(admit(transfer(2, false)), Err(AdmitError::Full));
+        assert_eq!(admit(make_up(4)), Err(AdmitError::StoreLimit(4)));
         assert_eq!(admit(transfer(2, true)), Ok(()), "admin operators bypass the limits");
     }
 
     #[test]
     fn merge_reserves_both_regions_and_finishes_when_the_source_is_removed() {
-        let mut env = Small::new(3);
+        let mut env = TestCluster::new(3);
         let peers = [voter(1), voter(2), voter(3)];
-        env.report(beat(1, ("", "m"), 1, &peers));
-        env.report(beat(2, ("m", ""), 1, &peers));
+        env.report(heartbeat(1, ("", "m"), 1, &peers));
+        env.report(heartbeat(2, ("m", ""), 1, &peers));
         let merge = |region, target| Plan::new(region, "merge", Kind::Merge, vec![Step::Merge { target }]);
         let mut admit = |plan| env.with(|controller, cluster| controller.admit(cluster, plan));
         assert_eq!(admit(merge(1, 2)), Ok(()));
-        assert_eq!(admit(merge(2, 1)), Err(Refused::Busy(2)));
+        assert_eq!(admit(merge(2, 1)), Err(AdmitError::Busy(2)));
         let target = observe(&mut env).and_then(|command| command.message.merge).and_then(|merge| merge.target);
         assert_eq!(target.map(|target| target.id), Some(2));
-        env.controller.region_gone(1, NOW);
-        assert_eq!(last(&env), OperatorStatus::Success);
-        assert!(env.controller.is_free(2, NOW));
+        env.controller.region_removed(1, NOW);
+        assert_eq!(last_status(&env), OperatorStatus::Success);
+        assert!(env.controller.is_schedulable(2, NOW));
     }
 
     #[test]
     fn no_step_loses_the_healthy_quorum() {
-        let mut env = Small::new(4);
+        let mut env = TestCluster::new(4);
         env.region(1, &[voter(1), voter(2), voter(3), peer(4, PeerRole::Learner)]);
         env.stores.get_mut(&3).expect("a store").has_reported = false;
         let learner = peer(4, PeerRole::Learner);
-        let progress = |env: &Small, step: Step| {
+        let progress = |env: &TestCluster, step: Step| {
             let cluster = env.cluster();
             step.progress(&cluster, cluster.region(1).expect("a region"), 1)
         };
-        let is_sent = |env: &Small, step| progress(env, step) == Progress::Ask;
+        let is_sent = |env: &TestCluster, step| progress(env, step) == Progress::Ready;
         let swap = |old| Step::EnterJoint { promote: vec![learner], demote: vec![voter(old)] };
         assert!(is_sent(&env, swap(3)) && is_sent(&env, swap(2)), "two of three are healthy either way");
         assert!(!is_sent(&env, Step::RemovePeer(voter(2))), "one of two would be left");
         assert!(is_sent(&env, Step::RemovePeer(voter(3))));
-        assert_eq!(progress(&env, Step::RemovePeer(voter(1))), Progress::Never("the peer to remove is the leader"));
-        assert_eq!(progress(&env, swap(1)), Progress::Never("the peer to demote is the leader"));
+        assert_eq!(progress(&env, Step::RemovePeer(voter(1))), Progress::Failed("the peer to remove is the leader"));
+        assert_eq!(progress(&env, swap(1)), Progress::Failed("the peer to demote is the leader"));
         env.stores.get_mut(&4).expect("a store").has_reported = false;
         assert!(!is_sent(&env, swap(3)) && !is_sent(&env, Step::Promote(learner)));
     }

@@ -25,14 +25,12 @@ impl Influence {
     }
 
     /// Adds the effect of a step on a region of `load_mib`.
-    //RENAME expect add_step
-    pub fn expect(&mut self, step: &Step, load_mib: u64) {
+    pub fn add_step(&mut self, step: &Step, load_mib: u64) {
         self.change(step, load_mib, 1);
     }
 
     /// Removes the effect of a finished or abandoned step.
-    //RENAME forget remove_step
-    pub fn forget(&mut self, step: &Step, load_mib: u64) {
+    pub fn remove_step(&mut self, step: &Step, load_mib: u64) {
         self.change(step, load_mib, -1);
     }
 

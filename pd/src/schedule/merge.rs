@@ -2,7 +2,7 @@
 
 use super::config::ScheduleConfig;
 use super::operator::{Kind, Plan};
-use super::placement::{Scene, new_peer, others};
+use super::placement::{PlanContext, new_peer, other_stores};
 use super::step::{Step, have_the_same_stores};
 use super::view::{StoreView, is_joint, peer_on, voters};
 use crate::directory::Region;
@@ -37,30 +37,27 @@ impl Splits {
     }
 
     /// Records that a region has split, was created by a split, or is about to split.
-    //RENAME note record
-    pub fn note(&mut self, region: u64, now: Instant) {
+    pub fn record(&mut self, region: u64, now: Instant) {
         if let Some(before) = self.by_region.insert(region, now) {
             self.by_time.remove(&(before, region));
         }
         self.by_time.insert((now, region));
         if self.by_region.len() > SPLITS_MAX {
-            self.forget_oldest();
+            self.evict_oldest();
         }
     }
 
-    //RENAME forget_oldest evict_oldest
-    fn forget_oldest(&mut self) {
+    fn evict_oldest(&mut self) {
         if let Some((_, oldest)) = self.by_time.pop_first() {
             self.by_region.remove(&oldest);
         }
     }
 
     /// Evicts entries older than `interval` while the record is more than half full.
-    //RENAME forget_old evict_expired
-    pub fn forget_old(&mut self, interval: Duration, now: Instant) {
+    pub fn evict_expired(&mut self, interval: Duration, now: Instant) {
         let is_old = |(at, _): &(Instant, u64)| now.since(*at) >= interval;
         while self.by_region.len() > SPLITS_MAX / 2 && self.by_time.first().is_some_and(is_old) {
-            self.forget_oldest();
+            self.evict_oldest();
         }
     }
 
@@ -71,12 +68,16 @@ impl Splits {
 }
 
 /// Plans the merge of a small region into a neighbour, or the next peer move that the merge requires.
-pub fn check(ctx: &Scene<'_>, region: &Region, splits: &Splits) -> Option<Plan> {
+pub fn check(ctx: &PlanContext<'_>, region: &Region, splits: &Splits) -> Option<Plan> {
     let config = ctx.cluster.config;
     let small = region.approximate_size > 0 && is_small(config, region);
     let is_past_interval =
         |region: &Region| !splits.is_recent(region.meta.id, config.split_merge_interval, ctx.cluster.now);
-    if !small || !ctx.has_room(Kind::Merge) || !is_past_interval(region) || is_hot(region) || !is_in_order(ctx, region)
+    if !small
+        || !ctx.is_below_limit(Kind::Merge)
+        || !is_past_interval(region)
+        || is_hot(region)
+        || !is_fully_replicated(ctx, region)
     {
         return None;
     }
@@ -86,11 +87,11 @@ pub fn check(ctx: &Scene<'_>, region: &Region, splits: &Splits) -> Option<Plan> 
         other.approximate_size > 0
             && region.size_mib() + other.size_mib() <= GROWTH * config.max_merge_region_size
             && region.approximate_keys + other.approximate_keys <= GROWTH * config.merge_keys_max()
-            && ctx.is_free(other)
+            && ctx.is_schedulable(other)
             && is_past_interval(other)
             && !is_hot(other)
             && !base::keyspace::is_bound(Ord::max(&region.meta.start_key, &other.meta.start_key))
-            && is_in_order(ctx, other)
+            && is_fully_replicated(ctx, other)
     };
     let neighbours = neighbours.into_iter().flatten().map(std::rc::Rc::as_ref);
     let target = neighbours.filter(is_candidate).min_by_key(|other| other.approximate_size)?;
@@ -110,7 +111,7 @@ fn is_hot(region: &Region) -> bool {
 }
 
 /// Plans the next operator for merging `source` into `target`.
-pub fn plan(ctx: &Scene<'_>, source: &Region, target: &Region) -> Option<Plan> {
+pub fn plan(ctx: &PlanContext<'_>, source: &Region, target: &Region) -> Option<Plan> {
     if have_the_same_stores(source, target) {
         let merge = Step::Merge { target: target.meta.id };
         return Some(Plan::new(source.meta.id, "merge-region", Kind::Merge, vec![merge]));
@@ -119,18 +120,18 @@ pub fn plan(ctx: &Scene<'_>, source: &Region, target: &Region) -> Option<Plan> {
     let (old, candidate) = next_move(ctx, source, target)?;
     let steps = ctx.replace(source, old, new_peer(candidate.id))?;
     let towards = Some(target.meta.id);
-    Some(Plan { towards, ..Plan::new(source.meta.id, "move-for-merge", Kind::Merge, steps) })
+    Some(Plan { colocate_with: towards, ..Plan::new(source.meta.id, "move-for-merge", Kind::Merge, steps) })
 }
 
 /// Picks a peer of `source` and a store of `target` to move it to, without worsening the isolation.
-fn next_move<'a>(ctx: &Scene<'a>, source: &'a Region, target: &Region) -> Option<(&'a Peer, &'a StoreView)> {
+fn next_move<'a>(ctx: &PlanContext<'a>, source: &'a Region, target: &Region) -> Option<(&'a Peer, &'a StoreView)> {
     let stores = ctx.cluster.stores;
     let outgoing = source.meta.peers.iter().filter(|peer| peer_on(target, peer.store_id).is_none());
     let candidates = target.meta.peers.iter().filter_map(|peer| stores.get(&peer.store_id));
-    let candidates = candidates.filter(|store| ctx.may_hold(source, store) && ctx.has_time(source, store));
+    let candidates = candidates.filter(|store| ctx.may_hold(source, store) && ctx.is_ready_for_peer(source, store));
     let candidates: Vec<&StoreView> = candidates.collect();
     outgoing.into_iter().find_map(|old| {
-        let rest = others(source, Some(old));
+        let rest = other_stores(source, Some(old));
         let current = ctx.crowding(stores.get(&old.store_id)?, &rest);
         let is_as_good = |candidate: &&&StoreView| {
             let candidate_crowding = ctx.crowding(candidate, &rest);
@@ -141,8 +142,7 @@ fn next_move<'a>(ctx: &Scene<'a>, source: &'a Region, target: &Region) -> Option
 }
 
 /// Returns whether a region has a leader and `max-replicas` healthy voters, and no other peers.
-//RENAME is_in_order is_fully_replicated
-pub fn is_in_order(ctx: &Scene<'_>, region: &Region) -> bool {
+pub fn is_fully_replicated(ctx: &PlanContext<'_>, region: &Region) -> bool {
     let voters = voters(region);
     voters.len() == region.meta.peers.len()
         && voters.len() as u64 == ctx.cluster.config.max_replicas
@@ -154,38 +154,37 @@ pub fn is_in_order(ctx: &Scene<'_>, region: &Region) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::balance::balance_region;
-    use super::super::testing::{NOW, Small, beat, voter};
+    use super::super::testing::{NOW, TestCluster, heartbeat, voter};
     use super::*;
     use base::Prng;
 
     /// Returns adjacent regions 1, 2 and 3. Region 1 is large, and regions 2 and 3 differ in one store.
-    fn three_regions() -> Small {
-        let mut env = Small::new(4);
+    fn three_regions() -> TestCluster {
+        let mut env = TestCluster::new(4);
         env.config.split_merge_interval = Duration::ZERO;
         let (source_peers, target_peers) = ([voter(1), voter(2), voter(3)], [voter(1), voter(2), voter(4)]);
-        let mut large = beat(1, ("", "b"), 1, &source_peers);
+        let mut large = heartbeat(1, ("", "b"), 1, &source_peers);
         large.approximate_size = 200 << 20;
         env.report(large);
-        env.report(beat(2, ("b", "d"), 1, &source_peers));
-        env.report(beat(3, ("d", ""), 1, &target_peers));
+        env.report(heartbeat(2, ("b", "d"), 1, &source_peers));
+        env.report(heartbeat(3, ("d", ""), 1, &target_peers));
         env
     }
 
-    //RENAME found check_region
-    fn found(env: &Small, id: u64, splits: &Splits) -> Option<Plan> {
-        check(&env.scene(), env.directory.by_id(id).expect("a region"), splits)
+    fn check_region(env: &TestCluster, id: u64, splits: &Splits) -> Option<Plan> {
+        check(&env.context(), env.directory.by_id(id).expect("a region"), splits)
     }
 
     #[test]
     fn peers_are_colocated_before_the_merge() {
         let mut env = three_regions();
         let splits = Splits::new(NOW);
-        let plan = found(&env, 2, &splits).expect("a plan");
+        let plan = check_region(&env, 2, &splits).expect("a plan");
         assert!(matches!(plan.steps[0], Step::AddLearner(new) if new.store_id == 4), "{plan:?}");
         assert_eq!((plan.desc, plan.merge_target()), ("move-for-merge", None));
-        assert_eq!(found(&env, 1, &splits), None, "region 1 is too large");
-        env.report(beat(2, ("b", "d"), 4, &[voter(1), voter(2), voter(4)]));
-        assert_eq!(found(&env, 2, &splits).and_then(|plan| plan.merge_target()), Some(3));
+        assert_eq!(check_region(&env, 1, &splits), None, "region 1 is too large");
+        env.report(heartbeat(2, ("b", "d"), 4, &[voter(1), voter(2), voter(4)]));
+        assert_eq!(check_region(&env, 2, &splits).and_then(|plan| plan.merge_target()), Some(3));
     }
 
     #[test]
@@ -193,17 +192,17 @@ mod tests {
         let mut env = three_regions();
         let store = env.stores[&4].clone();
         env.stores.insert(5, StoreView { id: 5, ..store });
-        let balanced = |env: &Small| -> BTreeSet<u64> {
-            let plan = |seed| balance_region(&env.scene(), &mut Prng::new(seed));
+        let balanced = |env: &TestCluster| -> BTreeSet<u64> {
+            let plan = |seed| balance_region(&env.context(), &mut Prng::new(seed));
             (0..100).filter_map(plan).map(|plan| plan.region).collect()
         };
         assert_eq!(balanced(&env), BTreeSet::from([2, 3]));
-        let plan = found(&env, 2, &Splits::new(NOW)).expect("a plan");
+        let plan = check_region(&env, 2, &Splits::new(NOW)).expect("a plan");
         env.with(|controller, cluster| controller.admit(cluster, plan)).expect("admitted");
         env.with(|controller, _| controller.cancel(2, NOW));
-        let advance = |env: &mut Small, minutes: u64| {
+        let advance = |env: &mut TestCluster, minutes: u64| {
             env.now = NOW + Duration::from_secs(60 * minutes);
-            env.stores.values_mut().for_each(|store| store.heard = env.now);
+            env.stores.values_mut().for_each(|store| store.last_heartbeat = env.now);
             env.with(|controller, cluster| controller.tick(cluster));
         };
         advance(&mut env, 9);
@@ -214,7 +213,7 @@ mod tests {
 
     #[test]
     fn colocation_preserves_zone_isolation() {
-        let mut env = Small::new(6);
+        let mut env = TestCluster::new(6);
         env.config.split_merge_interval = Duration::ZERO;
         env.config.location_labels = vec!["zone".into()];
         env.config.isolation_level = "zone".into();
@@ -223,12 +222,12 @@ mod tests {
             labels.insert("zone".into(), format!("z{}", store.div_ceil(2)));
         }
         let target_peers = [voter(4), voter(2), voter(6)];
-        env.report(beat(2, ("m", ""), 1, &target_peers));
+        env.report(heartbeat(2, ("m", ""), 1, &target_peers));
         let mut source_stores = vec![1, 3, 5];
         for moved in 0..3 {
             let peers: Vec<_> = source_stores.iter().map(|store| voter(*store)).collect();
-            env.report(beat(1, ("", "m"), 1 + moved, &peers));
-            let ctx = env.scene();
+            env.report(heartbeat(1, ("", "m"), 1 + moved, &peers));
+            let ctx = env.context();
             let (source, target) = (ctx.cluster.region(1).expect("exists"), ctx.cluster.region(2).expect("exists"));
             let (old, candidate) = next_move(&ctx, source, target).expect("a move");
             assert_eq!(
@@ -240,9 +239,9 @@ mod tests {
             source_stores.push(candidate.id);
         }
         // A merge that would put two peers in one zone is skipped.
-        env.report(beat(1, ("", "m"), 9, &[voter(1), voter(3), voter(5)]));
-        env.report(beat(2, ("m", ""), 9, &[voter(1), voter(3), voter(4)]));
-        assert_eq!(found(&env, 1, &Splits::new(NOW)), None);
+        env.report(heartbeat(1, ("", "m"), 9, &[voter(1), voter(3), voter(5)]));
+        env.report(heartbeat(2, ("m", ""), 9, &[voter(1), voter(3), voter(4)]));
+        assert_eq!(check_region(&env, 1, &Splits::new(NOW)), None);
     }
 
     #[test]
@@ -258,24 +257,24 @@ mod tests {
         ];
         for (flow, id) in flows.into_iter().flat_map(|flow| [(flow, 2), (flow, 3)]) {
             let mut env = three_regions();
-            assert!(found(&env, 2, &splits).is_some());
+            assert!(check_region(&env, 2, &splits).is_some());
             let stores = if id == 2 { [1, 2, 3] } else { [1, 2, 4] };
             let range = if id == 2 { ("b", "d") } else { ("d", "") };
-            let mut hot = beat(id, range, 1, &stores.map(voter));
+            let mut hot = heartbeat(id, range, 1, &stores.map(voter));
             flow(&mut hot);
             env.report(hot);
-            assert_eq!(found(&env, 2, &splits), None, "region {id} is hot");
+            assert_eq!(check_region(&env, 2, &splits), None, "region {id} is hot");
         }
         let merges_across = |key: &'static [u8]| {
             let mut env = three_regions();
             for (id, range) in [(2, (&b"b"[..], key)), (3, (key, &b""[..]))] {
-                let mut report = beat(id, ("", ""), 2, &[voter(1), voter(2), voter(3)]);
+                let mut report = heartbeat(id, ("", ""), 2, &[voter(1), voter(2), voter(3)]);
                 let meta = report.region.as_mut().expect("a region");
                 (meta.start_key, meta.end_key) = (range.0.into(), range.1.into());
                 meta.region_epoch.as_mut().expect("an epoch").version = 2;
                 env.report(report);
             }
-            found(&env, 3, &splits).is_some()
+            check_region(&env, 3, &splits).is_some()
         };
         assert!(merges_across(b"x\0\0\x01k\0\0\0\xfc") && merges_across(b"x\0\0\x01"));
         assert!(!merges_across(b"x\0\0\x01\0\0\0\0\xfb") && !merges_across(b"r\0\0\x07\0\0\0\0\xfb"));
@@ -283,16 +282,16 @@ mod tests {
 
     #[test]
     fn a_region_of_unknown_size_is_neither_source_nor_target() {
-        let mut env = Small::new(3);
+        let mut env = TestCluster::new(3);
         env.config.split_merge_interval = Duration::ZERO;
         let (peers, splits) = ([voter(1), voter(2), voter(3)], Splits::new(NOW));
-        env.report(beat(1, ("", "m"), 1, &peers));
+        env.report(heartbeat(1, ("", "m"), 1, &peers));
         for (reported, known) in [(0, 0), (1, 1), (0, 1)] {
-            let mut report = beat(2, ("m", ""), 1, &peers);
+            let mut report = heartbeat(2, ("m", ""), 1, &peers);
             report.approximate_size = reported;
             env.report(report);
             assert_eq!(env.directory.by_id(2).expect("a region").approximate_size, known);
-            assert_eq!([1, 2].map(|id| found(&env, id, &splits).is_some()), [known > 0; 2]);
+            assert_eq!([1, 2].map(|id| check_region(&env, id, &splits).is_some()), [known > 0; 2]);
         }
     }
 
@@ -305,18 +304,18 @@ mod tests {
         bounds.push(Vec::new());
         bounds.sort();
         bounds.push(Vec::new());
-        let mut env = Small::new(3);
+        let mut env = TestCluster::new(3);
         env.config.split_merge_interval = Duration::ZERO;
         for (id, range) in (1..).zip(bounds.windows(2)) {
-            let mut report = beat(id, ("", ""), 1, &[voter(1), voter(2), voter(3)]);
+            let mut report = heartbeat(id, ("", ""), 1, &[voter(1), voter(2), voter(3)]);
             let meta = report.region.as_mut().expect("a region");
             (meta.start_key, meta.end_key) = (range[0].clone().into(), range[1].clone().into());
             env.report(report);
         }
         for id in 1..=8 {
-            assert_eq!(found(&env, id, &Splits::new(NOW)), None);
+            assert_eq!(check_region(&env, id, &Splits::new(NOW)), None);
             for (source, target) in [(id, id + 1), (id + 1, id)] {
-                let error = plan(&env.scene(), source, &Request::Merge(target)).expect_err("refused");
+                let error = plan(&env.context(), source, &Request::Merge(target)).expect_err("refused");
                 assert!(error.to_string().contains("keyspace"), "{error}");
             }
         }
@@ -326,13 +325,13 @@ mod tests {
     fn oldest_splits_are_evicted() {
         let mut splits = Splits::new(NOW);
         let (hour, at) = (Duration::from_secs(3600), |n: usize| NOW + Duration::from_secs(7200 + n as u64));
-        (0..SPLITS_MAX + 10).for_each(|n| splits.note(n as u64, at(n)));
+        (0..SPLITS_MAX + 10).for_each(|n| splits.record(n as u64, at(n)));
         let now = at(SPLITS_MAX + 10);
         assert!(splits.is_recent(SPLITS_MAX as u64 + 9, hour, now), "the newest is known");
         assert_eq!((splits.by_region.len(), splits.by_time.len()), (SPLITS_MAX, SPLITS_MAX));
         assert!(!splits.by_region.contains_key(&9) && splits.by_region.contains_key(&10));
-        splits.note(10, now);
-        splits.forget_old(hour, now);
+        splits.record(10, now);
+        splits.evict_expired(hour, now);
         assert_eq!((splits.by_region.len(), splits.by_time.len()), (SPLITS_MAX / 2, SPLITS_MAX / 2));
         assert!(splits.is_recent(10, hour, now), "it has split again");
     }
@@ -341,19 +340,19 @@ mod tests {
     fn recently_split_or_under_replicated_regions_are_not_merged() {
         let mut env = three_regions();
         let mut splits = Splits::new(NOW);
-        assert!(found(&env, 3, &splits).is_some());
+        assert!(check_region(&env, 3, &splits).is_some());
         env.config.split_merge_interval = Duration::from_secs(60);
         env.now = NOW + Duration::from_secs(19);
-        assert_eq!(found(&env, 3, &splits), None, "splits before the start are unknown");
+        assert_eq!(check_region(&env, 3, &splits), None, "splits before the start are unknown");
         env.config.split_merge_interval = Duration::from_secs(10);
-        assert!(found(&env, 3, &splits).is_some());
-        splits.note(2, env.now);
-        assert_eq!(found(&env, 3, &splits), None, "its neighbour has just split");
+        assert!(check_region(&env, 3, &splits).is_some());
+        splits.record(2, env.now);
+        assert_eq!(check_region(&env, 3, &splits), None, "its neighbour has just split");
         let splits = Splits::new(NOW);
-        env.report(beat(2, ("b", "d"), 1, &[voter(1), voter(2), voter(3)]));
-        env.report(beat(3, ("d", ""), 2, &[voter(1), voter(2)]));
-        assert_eq!(found(&env, 2, &splits), None, "its neighbour lacks a voter");
+        env.report(heartbeat(2, ("b", "d"), 1, &[voter(1), voter(2), voter(3)]));
+        env.report(heartbeat(3, ("d", ""), 2, &[voter(1), voter(2)]));
+        assert_eq!(check_region(&env, 2, &splits), None, "its neighbour lacks a voter");
         env.config.max_merge_region_size = 0;
-        assert_eq!(found(&env, 2, &splits), None, "merging is off");
+        assert_eq!(check_region(&env, 2, &splits), None, "merging is off");
     }
 }

@@ -33,7 +33,7 @@ pub mod view;
 
 pub use admin_operator::{Request, RequestError};
 pub use config::ScheduleConfig;
-pub use controller::{Controller, Order, Refused};
+pub use controller::{AdmitError, Controller, ScheduleCommand};
 pub use operator::{Kind, Operator, Plan, Record};
 pub(crate) use view::DISCONNECTED_AFTER;
 pub use view::StoreView;
@@ -41,29 +41,24 @@ pub use view::StoreView;
 use crate::directory::Directory;
 use base::{Instant, Prng};
 use merge::Splits;
-use placement::Scene;
+use placement::PlanContext;
 use scatter::Groups;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use view::Cluster;
 
 /// Regions that the patrol checks per tick. This takes well below a millisecond.
-//RENAME PATROL PATROL_BATCH
-const PATROL: usize = 128;
+const PATROL_BATCH: usize = 128;
 /// Maximum number of operators that `balance-region-scheduler` starts per tick.
 const REGION_BATCH: u64 = 4;
 /// Minimum interval between ticks, regardless of the configuration. This is PD's default interval.
-//RENAME PACE_MIN TICK_INTERVAL_MIN
-const PACE_MIN: Duration = Duration::from_millis(10);
+const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Interval between ticks when there is no work.
-//RENAME IDLE TICK_INTERVAL_MAX
-const IDLE: Duration = Duration::from_secs(1);
+const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// After a start, balancing and merging wait until this percentage of regions has reported a leader.
-//RENAME LED_PERCENT PREPARED_PERCENT
-const LED_PERCENT: usize = 80;
+const PREPARED_PERCENT: usize = 80;
 /// Upper bound of that wait.
-//RENAME LED_WAIT PREPARE_TIMEOUT
-const LED_WAIT: Duration = Duration::from_secs(300);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The name of the balance-leader scheduler in `pd-ctl`.
 pub const BALANCE_LEADER: &str = "balance-leader-scheduler";
@@ -83,18 +78,15 @@ pub struct Scheduler {
     paused: BTreeMap<String, Instant>,
     started: Instant,
     /// Id of the last region that the patrol checked; 0 between rounds.
-    //RENAME patrolled patrol_cursor
-    patrolled: u64,
+    patrol_cursor: u64,
     wait: Duration,
 }
 
 /// The result of a tick.
 #[derive(Debug)]
-//RENAME Ticked TickOutput
-pub struct Ticked {
+pub struct TickOutput {
     /// Commands to send to region leaders.
-    //RENAME orders commands
-    pub orders: Vec<Order>,
+    pub commands: Vec<ScheduleCommand>,
     /// Time until the next tick.
     pub wait: Duration,
 }
@@ -111,7 +103,7 @@ impl Scheduler {
             groups: Groups::default(),
             paused: BTreeMap::new(),
             started: now,
-            patrolled: 0,
+            patrol_cursor: 0,
         }
     }
 
@@ -149,7 +141,7 @@ impl Scheduler {
     }
 
     /// Handles a region heartbeat. Returns the command to respond with, if any.
-    pub fn heartbeat(&mut self, now: Instant, directory: &Directory, id: u64) -> Option<Order> {
+    pub fn heartbeat(&mut self, now: Instant, directory: &Directory, id: u64) -> Option<ScheduleCommand> {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
         let region = cluster.region(id)?;
         let command = self.controller.observe(&cluster, region);
@@ -157,55 +149,55 @@ impl Scheduler {
     }
 
     /// Records that a region no longer exists.
-    //RENAME region_gone region_removed
-    pub fn region_gone(&mut self, now: Instant, id: u64) {
-        self.controller.region_gone(id, now);
+    pub fn region_removed(&mut self, now: Instant, id: u64) {
+        self.controller.region_removed(id, now);
     }
 
     /// Records that these regions took part in a split.
     pub fn regions_split(&mut self, now: Instant, ids: impl IntoIterator<Item = u64>) {
-        ids.into_iter().for_each(|id| self.splits.note(id, now));
+        ids.into_iter().for_each(|id| self.splits.record(id, now));
     }
 
     /// Checks the running operators, patrols the next batch of regions and runs the schedulers.
-    pub fn tick(&mut self, now: Instant, directory: &Directory, prng: &mut Prng) -> Ticked {
+    pub fn tick(&mut self, now: Instant, directory: &Directory, prng: &mut Prng) -> TickOutput {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
         let mut commands = self.controller.tick(&cluster);
-        self.splits.forget_old(self.config.split_merge_interval, now);
+        self.splits.evict_expired(self.config.split_merge_interval, now);
         self.paused.retain(|_, until| *until > now);
-        let ids: Vec<u64> = directory.after_id(self.patrolled).map(|region| region.meta.id).take(PATROL).collect();
-        self.patrolled = ids.last().filter(|_| ids.len() == PATROL).copied().unwrap_or(0);
+        let ids: Vec<u64> =
+            directory.after_id(self.patrol_cursor).map(|region| region.meta.id).take(PATROL_BATCH).collect();
+        self.patrol_cursor = ids.last().filter(|_| ids.len() == PATROL_BATCH).copied().unwrap_or(0);
         commands.extend(ids.into_iter().filter_map(|id| self.check(now, directory, id)));
         commands.extend(self.schedule(now, directory, prng));
         let busy = !commands.is_empty()
-            || self.patrolled != 0
+            || self.patrol_cursor != 0
             || self.controller.ids_wanted() > 0
             || self.controller.operators().next().is_some();
-        let interval = self.config.patrol_region_interval.clamp(PACE_MIN, IDLE);
-        self.wait = if busy { interval } else { (self.wait * 2).clamp(interval, IDLE) };
-        Ticked { orders: commands, wait: self.wait }
+        let interval = self.config.patrol_region_interval.clamp(TICK_INTERVAL_MIN, TICK_INTERVAL_MAX);
+        self.wait = if busy { interval } else { (self.wait * 2).clamp(interval, TICK_INTERVAL_MAX) };
+        TickOutput { commands, wait: self.wait }
     }
 
     /// Runs the checkers on one region. Returns the first command of a new operator.
-    fn check(&mut self, now: Instant, directory: &Directory, id: u64) -> Option<Order> {
+    fn check(&mut self, now: Instant, directory: &Directory, id: u64) -> Option<ScheduleCommand> {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
-        let ctx = Scene { cluster, controller: &self.controller };
-        let region = cluster.region(id).filter(|region| region.leader.is_some() && ctx.is_free(region))?;
-        let repair = if ctx.has_room(Kind::Replica) { replica::check(&ctx, region) } else { None };
+        let ctx = PlanContext { cluster, controller: &self.controller };
+        let region = cluster.region(id).filter(|region| region.leader.is_some() && ctx.is_schedulable(region))?;
+        let repair = if ctx.is_below_limit(Kind::Replica) { replica::check(&ctx, region) } else { None };
         let prepared = self.is_prepared(now, directory);
         let merge = || if prepared { merge::check(&ctx, region, &self.splits) } else { None };
         let plan = repair.or_else(merge)?;
-        self.begin(now, directory, plan).ok().flatten()
+        self.start(now, directory, plan).ok().flatten()
     }
 
-    fn schedule(&mut self, now: Instant, directory: &Directory, prng: &mut Prng) -> Vec<Order> {
+    fn schedule(&mut self, now: Instant, directory: &Directory, prng: &mut Prng) -> Vec<ScheduleCommand> {
         let mut commands = Vec::new();
         let evicted: Vec<u64> = self.config.schedulers.evict_leader.iter().copied().collect();
         for store in evicted {
             if !self.is_paused(&format!("{EVICT_LEADER}-{store}"), now) {
-                let evict = |ctx: &Scene<'_>, prng: &mut Prng| balance::evict_leader(ctx, store, prng);
+                let evict = |ctx: &PlanContext<'_>, prng: &mut Prng| balance::evict_leader(ctx, store, prng);
                 let batch = self.config.evict_leader_batch;
-                commands.extend(self.burst(now, directory, (Kind::Leader, batch), prng, evict));
+                commands.extend(self.run_batch(now, directory, (Kind::Leader, batch), prng, evict));
             }
         }
         if !self.is_prepared(now, directory) {
@@ -213,32 +205,37 @@ impl Scheduler {
         }
         if self.config.schedulers.balance_leader && !self.is_paused(BALANCE_LEADER, now) {
             let batch = self.config.balance_leader_batch;
-            commands.extend(self.burst(now, directory, (Kind::Leader, batch), prng, balance::balance_leader));
+            commands.extend(self.run_batch(now, directory, (Kind::Leader, batch), prng, balance::balance_leader));
         }
         if self.config.schedulers.balance_region && !self.is_paused(BALANCE_REGION, now) {
-            commands.extend(self.burst(now, directory, (Kind::Region, REGION_BATCH), prng, balance::balance_region));
+            commands.extend(self.run_batch(
+                now,
+                directory,
+                (Kind::Region, REGION_BATCH),
+                prng,
+                balance::balance_region,
+            ));
         }
         commands
     }
 
-    //RENAME burst run_batch
-    fn burst(
+    fn run_batch(
         &mut self,
         now: Instant,
         directory: &Directory,
         (kind, batch): (Kind, u64),
         prng: &mut Prng,
-        plan: impl Fn(&Scene<'_>, &mut Prng) -> Option<Plan>,
-    ) -> Vec<Order> {
+        plan: impl Fn(&PlanContext<'_>, &mut Prng) -> Option<Plan>,
+    ) -> Vec<ScheduleCommand> {
         let mut commands = Vec::new();
         for _ in 0..batch {
             let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
-            let ctx = Scene { cluster, controller: &self.controller };
-            if !ctx.has_room(kind) {
+            let ctx = PlanContext { cluster, controller: &self.controller };
+            if !ctx.is_below_limit(kind) {
                 break;
             }
             let Some(plan) = plan(&ctx, prng) else { break };
-            match self.begin(now, directory, plan) {
+            match self.start(now, directory, plan) {
                 Ok(command) => commands.extend(command),
                 Err(_) => break,
             }
@@ -248,15 +245,20 @@ impl Scheduler {
 
     /// Returns whether enough regions have reported a leader for the stores' scores to be meaningful.
     fn is_prepared(&self, now: Instant, directory: &Directory) -> bool {
-        directory.led() * 100 >= directory.len() * LED_PERCENT || now.since(self.started) >= LED_WAIT
+        directory.regions_with_leader() * 100 >= directory.len() * PREPARED_PERCENT
+            || now.since(self.started) >= PREPARE_TIMEOUT
     }
 
     /// Starts an operator for `plan`. Returns its first command if that is due immediately.
     ///
     /// # Errors
     /// [`AdmitError`] if the controller rejects the plan.
-    //RENAME begin start
-    pub fn begin(&mut self, now: Instant, directory: &Directory, plan: Plan) -> Result<Option<Order>, Refused> {
+    pub fn start(
+        &mut self,
+        now: Instant,
+        directory: &Directory,
+        plan: Plan,
+    ) -> Result<Option<ScheduleCommand>, AdmitError> {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
         let id = plan.region;
         self.controller.admit(&cluster, plan)?;
@@ -275,7 +277,7 @@ impl Scheduler {
         request: &Request,
     ) -> Result<Plan, RequestError> {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
-        admin_operator::plan(&Scene { cluster, controller: &self.controller }, id, request)
+        admin_operator::plan(&PlanContext { cluster, controller: &self.controller }, id, request)
     }
 
     /// Scatters one region of a group. Returns the first command, or `None` if none is due.
@@ -288,18 +290,18 @@ impl Scheduler {
         directory: &Directory,
         id: u64,
         group: &str,
-    ) -> Result<Option<Order>, Refused> {
+    ) -> Result<Option<ScheduleCommand>, AdmitError> {
         let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
-        let region = cluster.region(id).ok_or(Refused::NoRegion(id))?;
+        let region = cluster.region(id).ok_or(AdmitError::NoRegion(id))?;
         if self.controller.is_running(id) {
-            return Err(Refused::Busy(id));
+            return Err(AdmitError::Busy(id));
         }
-        let scattered = self.groups.plan(&Scene { cluster, controller: &self.controller }, region, group);
+        let scattered = self.groups.plan(&PlanContext { cluster, controller: &self.controller }, region, group);
         let command = match &scattered.plan {
-            Some(plan) => self.begin(now, directory, plan.clone())?,
+            Some(plan) => self.start(now, directory, plan.clone())?,
             None => None,
         };
-        self.groups.note(group, &scattered, now);
+        self.groups.record(group, &scattered, now);
         Ok(command)
     }
 

@@ -7,16 +7,12 @@ use proto::pdpb::OperatorStatus;
 use std::time::Duration;
 
 /// Timeout of an operator that only transfers the leadership.
-//RENAME LEADER_TIME LEADER_TIMEOUT
-const LEADER_TIME: Duration = Duration::from_secs(60);
-//RENAME REGION_TIME REGION_TIMEOUT
-const REGION_TIME: Duration = Duration::from_secs(600);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+const REGION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A step counts as ignored once it was sent this many times, over `IGNORED_AFTER`, without an effect.
-//RENAME ASKS_MAX SENDS_MAX
-const ASKS_MAX: u32 = 6;
-//RENAME VAIN_TIME IGNORED_AFTER
-const VAIN_TIME: Duration = Duration::from_secs(20);
+const SENDS_MAX: u32 = 6;
+const IGNORED_AFTER: Duration = Duration::from_secs(20);
 
 /// The purpose of an operator. Each kind has its own schedule limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,8 +57,7 @@ pub struct Plan {
     /// Whether an administrator requested it. Admin operators bypass the schedule and store limits.
     pub is_admin: bool,
     /// The future merge target, if this plan moves a peer to one of that region's stores.
-    //RENAME towards colocate_with
-    pub towards: Option<u64>,
+    pub colocate_with: Option<u64>,
     /// The steps, in order.
     pub steps: Vec<Step>,
 }
@@ -70,7 +65,7 @@ pub struct Plan {
 impl Plan {
     /// Creates a plan of a checker or a scheduler.
     pub fn new(region: u64, desc: &'static str, kind: Kind, steps: Vec<Step>) -> Plan {
-        Plan { region, desc, kind, is_admin: false, towards: None, steps }
+        Plan { region, desc, kind, is_admin: false, colocate_with: None, steps }
     }
 
     /// Returns the target region if the plan has a merge step.
@@ -84,17 +79,13 @@ impl Plan {
 
 /// The state of a merge's source region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Merging MergeState
-pub enum Merging {
+pub enum MergeState {
     /// The source is unchanged.
-    //RENAME NotYet NotStarted
-    NotYet,
+    NotStarted,
     /// The source has applied PrepareMerge and waits for its target.
-    //RENAME Frozen Prepared
-    Frozen,
+    Prepared,
     /// The source has split, had a conf change or rolled the merge back, so the target may no longer be valid.
-    //RENAME Over Aborted
-    Over,
+    Aborted,
 }
 
 /// A running plan.
@@ -115,21 +106,17 @@ pub struct Operator {
     /// When the current step was last sent.
     pub sent: Option<Instant>,
     /// How often the current step was sent since the epoch or the leader last changed.
-    //RENAME asks send_count
-    asks: u32,
-    //RENAME asked_since first_sent
-    asked_since: Instant,
-    //RENAME asked_of sent_to
-    asked_of: Option<(RegionEpoch, u64)>,
+    send_count: u32,
+    first_sent: Instant,
+    sent_to: Option<(RegionEpoch, u64)>,
     current: usize,
-    //RENAME explained applied_conf_changes
-    explained: u64,
+    applied_conf_changes: u64,
 }
 
 impl Operator {
     /// Starts an operator at its first step.
     pub fn new(plan: Plan, epoch: RegionEpoch, load_mib: u64, now: Instant) -> Operator {
-        let timeout = if plan.steps.iter().all(is_quick) { LEADER_TIME } else { REGION_TIME };
+        let timeout = if plan.steps.iter().all(is_leader_transfer) { LEADER_TIMEOUT } else { REGION_TIMEOUT };
         let mut operator = Operator {
             plan,
             epoch,
@@ -138,13 +125,13 @@ impl Operator {
             deadline: now + timeout,
             step_deadline: now,
             sent: None,
-            asks: 0,
-            asked_since: now,
-            asked_of: None,
+            send_count: 0,
+            first_sent: now,
+            sent_to: None,
             current: 0,
-            explained: 0,
+            applied_conf_changes: 0,
         };
-        operator.begin_step(now);
+        operator.start_step(now);
         operator
     }
 
@@ -154,64 +141,58 @@ impl Operator {
     }
 
     /// Returns the unfinished steps.
-    //RENAME open_steps remaining_steps
-    pub fn open_steps(&self) -> &[Step] {
+    pub fn remaining_steps(&self) -> &[Step] {
         &self.plan.steps[self.current.min(self.plan.steps.len())..]
     }
 
     /// Advances to the next step.
     pub fn advance(&mut self, now: Instant) {
-        self.explained += self.step().map_or(0, Step::conf_changes);
+        self.applied_conf_changes += self.step().map_or(0, Step::conf_changes);
         self.current += 1;
-        self.begin_step(now);
+        self.start_step(now);
     }
 
-    //RENAME begin_step start_step
-    fn begin_step(&mut self, now: Instant) {
+    fn start_step(&mut self, now: Instant) {
         self.sent = None;
-        self.asked_of = None;
-        self.step_deadline = now + self.step().map_or(Duration::ZERO, Step::time);
+        self.sent_to = None;
+        self.step_deadline = now + self.step().map_or(Duration::ZERO, Step::timeout);
     }
 
     /// Returns whether `conf_ver` has risen by more than the finished steps and the current one explain.
     pub fn is_stale(&self, conf_ver: u64) -> bool {
-        let expected = self.explained + self.step().map_or(0, Step::conf_changes);
+        let expected = self.applied_conf_changes + self.step().map_or(0, Step::conf_changes);
         conf_ver > self.epoch.conf_ver + expected
     }
 
     /// Derives the state of the current merge step from the source's epoch. PrepareMerge raises both `version` and
     /// `conf_ver` by one, and RollbackMerge raises `version` again.
-    //RENAME merging merge_state
-    pub fn merging(&self, epoch: RegionEpoch) -> Merging {
-        let conf_changes = epoch.conf_ver.checked_sub(self.epoch.conf_ver + self.explained);
+    pub fn merge_state(&self, epoch: RegionEpoch) -> MergeState {
+        let conf_changes = epoch.conf_ver.checked_sub(self.epoch.conf_ver + self.applied_conf_changes);
         match (epoch.version.checked_sub(self.epoch.version), conf_changes) {
-            (Some(0), Some(0)) => Merging::NotYet,
-            (Some(1), Some(1)) if self.sent.is_some() => Merging::Frozen,
-            _ => Merging::Over,
+            (Some(0), Some(0)) => MergeState::NotStarted,
+            (Some(1), Some(1)) if self.sent.is_some() => MergeState::Prepared,
+            _ => MergeState::Aborted,
         }
     }
 
     /// Records that the current step was sent to the leader on `store`, at `epoch`.
-    //RENAME ask record_send
-    pub fn ask(&mut self, epoch: RegionEpoch, store: u64, now: Instant) {
-        if self.asked_of != Some((epoch, store)) {
-            (self.asked_of, self.asks, self.asked_since) = (Some((epoch, store)), 0, now);
+    pub fn record_send(&mut self, epoch: RegionEpoch, store: u64, now: Instant) {
+        if self.sent_to != Some((epoch, store)) {
+            (self.sent_to, self.send_count, self.first_sent) = (Some((epoch, store)), 0, now);
         }
-        self.asks += 1;
+        self.send_count += 1;
         self.sent = Some(now);
     }
 
     /// Returns whether the leader has ignored the current step for too long. Every executed step changes either the
     /// epoch or the leader.
-    //RENAME is_in_vain is_ignored
-    pub fn is_in_vain(&self, epoch: RegionEpoch, store: u64, now: Instant) -> bool {
-        let same = self.asked_of == Some((epoch, store));
-        same && self.asks >= ASKS_MAX && now.since(self.asked_since) >= VAIN_TIME
+    pub fn is_ignored(&self, epoch: RegionEpoch, store: u64, now: Instant) -> bool {
+        let same = self.sent_to == Some((epoch, store));
+        same && self.send_count >= SENDS_MAX && now.since(self.first_sent) >= IGNORED_AFTER
     }
 
     /// Returns whether the operator or its current step has timed out.
-    //RENAME is_late is_timed_out
-    pub fn is_late(&self, now: Instant) -> bool {
+    pub fn is_timed_out(&self, now: Instant) -> bool {
         now >= self.deadline || now >= self.step_deadline
     }
 
@@ -236,8 +217,7 @@ impl Operator {
     }
 }
 
-//RENAME is_quick is_leader_transfer
-fn is_quick(step: &Step) -> bool {
+fn is_leader_transfer(step: &Step) -> bool {
     matches!(step, Step::TransferLeader { .. })
 }
 
@@ -255,6 +235,5 @@ pub struct Record {
     /// The operator in PD's format, followed by the reason if it did not succeed.
     pub text: String,
     /// When the operator finished.
-    //RENAME ended finished
-    pub ended: Instant,
+    pub finished: Instant,
 }

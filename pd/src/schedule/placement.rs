@@ -3,15 +3,14 @@
 use super::controller::Controller;
 use super::operator::Kind;
 use super::step::Step;
-use super::store_limit::{Way, cost};
-use super::view::{Cluster, StoreView, leads, peer_on, voters};
+use super::store_limit::{LimitType, cost};
+use super::view::{Cluster, StoreView, is_leader_peer, peer_on, voters};
 use crate::directory::Region;
 use proto::metapb::{Peer, PeerRole};
 
 /// The input of planners: the cluster and the running operators.
 #[derive(Clone, Copy)]
-//RENAME Scene PlanContext
-pub struct Scene<'a> {
+pub struct PlanContext<'a> {
     /// The cluster.
     pub cluster: Cluster<'a>,
     /// The running operators.
@@ -20,33 +19,27 @@ pub struct Scene<'a> {
 
 /// The criterion for choosing a target store.
 #[derive(Clone, Copy, Debug)]
-//RENAME Wish StorePreference
-pub enum Wish<'a> {
+pub enum StorePreference<'a> {
     /// The best isolation from the other peers.
-    //RENAME Apart MostIsolated
-    Apart,
+    MostIsolated,
     /// The lowest load among the stores whose crowding is at most this.
-    //RENAME Light LeastLoaded
-    Light(&'a [usize]),
+    LeastLoaded(&'a [usize]),
 }
 
-impl<'a> Scene<'a> {
+impl<'a> PlanContext<'a> {
     /// Returns whether the schedule limit allows another operator of `kind`.
-    //RENAME has_room is_below_limit
-    pub fn has_room(&self, kind: Kind) -> bool {
-        self.controller.has_room(&self.cluster, kind)
+    pub fn is_below_limit(&self, kind: Kind) -> bool {
+        self.controller.is_below_limit(&self.cluster, kind)
     }
 
     /// Returns whether a region has no operator and is not in a cooldown.
-    //RENAME is_free is_schedulable
-    pub fn is_free(&self, region: &Region) -> bool {
-        self.controller.is_free(region.meta.id, self.cluster.now)
+    pub fn is_schedulable(&self, region: &Region) -> bool {
+        self.controller.is_schedulable(region.meta.id, self.cluster.now)
     }
 
     /// Returns whether a region is being co-located with a neighbour for a merge.
-    //RENAME is_meeting is_colocating
-    pub fn is_meeting(&self, region: &Region) -> bool {
-        self.controller.is_meeting(region.meta.id, self.cluster.now)
+    pub fn is_colocating(&self, region: &Region) -> bool {
+        self.controller.is_colocating(region.meta.id, self.cluster.now)
     }
 
     /// Returns a store's expected leader count divided by its weight.
@@ -56,13 +49,13 @@ impl<'a> Scene<'a> {
 
     /// Returns a store's leader count, including the influence of running operators.
     pub fn leaders(&self, store: u64) -> i64 {
-        let current = self.cluster.directory.tally(store).map_or(0, |totals| totals.leaders());
+        let current = self.cluster.directory.store_totals(store).map_or(0, |totals| totals.leaders());
         i64::try_from(current).unwrap_or(i64::MAX) + self.controller.influence.leaders(store)
     }
 
     /// Returns a store's expected load in MiB, normalized to the mean capacity and weight 1.
     pub fn region_score(&self, store: &StoreView, mean_capacity: f64) -> f64 {
-        let current = self.cluster.directory.tally(store.id).map_or(0, |totals| totals.load_mib);
+        let current = self.cluster.directory.store_totals(store.id).map_or(0, |totals| totals.load_mib);
         let load = i64::try_from(current).unwrap_or(i64::MAX) + self.controller.influence.load_mib(store.id);
         self.scale(store, load.max(0) as f64, mean_capacity)
     }
@@ -100,12 +93,11 @@ impl<'a> Scene<'a> {
 
     /// Returns whether a store can hold a new peer of `region`, ignoring temporary conditions.
     pub fn may_hold(&self, region: &Region, store: &StoreView) -> bool {
-        self.is_open(store) && peer_on(region, store.id).is_none()
+        self.accepts_peers(store) && peer_on(region, store.id).is_none()
     }
 
     /// Returns whether a store accepts new peers at all.
-    //RENAME is_open accepts_peers
-    pub fn is_open(&self, store: &StoreView) -> bool {
+    pub fn accepts_peers(&self, store: &StoreView) -> bool {
         store.is_up()
             && store.is_tikv()
             && store.is_connected(self.cluster.now)
@@ -113,41 +105,51 @@ impl<'a> Scene<'a> {
     }
 
     /// Returns whether a store can take a new peer now: it is not busy, slow or at one of its limits.
-    //RENAME has_time is_ready_for_peer
-    pub fn has_time(&self, region: &Region, store: &StoreView) -> bool {
+    pub fn is_ready_for_peer(&self, region: &Region, store: &StoreView) -> bool {
         let config = self.cluster.config;
-        let pending = self.cluster.directory.tally(store.id).map_or(0, |totals| totals.pending);
+        let pending = self.cluster.directory.store_totals(store.id).map_or(0, |totals| totals.pending);
         let limits = &self.controller.limits;
         !store.is_busy
             && !store.is_slow()
             && store.snapshots <= config.max_snapshot_count
             && pending <= config.max_pending_peer_count
-            && limits.has(self.cluster.now, store.id, Way::Add, config.rates(store.id), cost(region.size_mib()))
+            && limits.is_available(
+                self.cluster.now,
+                store.id,
+                LimitType::Add,
+                config.rates(store.id),
+                cost(region.size_mib()),
+            )
     }
 
     /// Returns the best store for a new peer of `region`, which replaces `leaving` if given. Returns `None` while the
     /// best stores are temporarily unavailable, because a peer on a worse store would have to move again.
-    pub fn best_store(&self, region: &Region, leaving: Option<&Peer>, preference: Wish<'_>) -> Option<&'a StoreView> {
-        let others = others(region, leaving);
+    pub fn best_store(
+        &self,
+        region: &Region,
+        leaving: Option<&Peer>,
+        preference: StorePreference<'_>,
+    ) -> Option<&'a StoreView> {
+        let others = other_stores(region, leaving);
         let mean = self.mean_capacity();
         let stores = self.cluster.stores.values().filter(|store| self.may_hold(region, store));
         let mut candidates: Vec<(Vec<usize>, &StoreView)> =
             stores.map(|store| (self.crowding(store, &others), store)).collect();
         candidates.retain(|(crowding, _)| self.is_isolated(crowding));
         match preference {
-            Wish::Light(limit) => candidates.retain(|(crowding, _)| crowding.as_slice() <= limit),
-            Wish::Apart => {
+            StorePreference::LeastLoaded(limit) => candidates.retain(|(crowding, _)| crowding.as_slice() <= limit),
+            StorePreference::MostIsolated => {
                 let best = candidates.iter().map(|(crowding, _)| crowding).min()?.clone();
                 candidates.retain(|(crowding, _)| *crowding == best);
             }
         }
-        let ready = candidates.into_iter().map(|(_, store)| store).filter(|store| self.has_time(region, store));
+        let ready =
+            candidates.into_iter().map(|(_, store)| store).filter(|store| self.is_ready_for_peer(region, store));
         ready.min_by(|a, b| self.region_score(a, mean).total_cmp(&self.region_score(b, mean)))
     }
 
     /// Picks the next leader: the healthy voter outside `without` that has the lowest leader score.
-    //RENAME heir pick_transferee
-    pub fn heir(&self, region: &Region, without: &[u64]) -> Option<Peer> {
+    pub fn pick_transferee(&self, region: &Region, without: &[u64]) -> Option<Peer> {
         let is_eligible = |peer: &Peer| !without.contains(&peer.store_id) && self.cluster.is_healthy(region, peer);
         let is_preferred = |peer: &Peer| {
             let store = self.cluster.stores.get(&peer.store_id);
@@ -163,13 +165,13 @@ impl<'a> Scene<'a> {
 
     /// Returns the steps that replace `old` with `new`. The id of `new` is 0 if the peer must be created.
     pub fn replace(&self, region: &Region, old: &Peer, new: Peer) -> Option<Vec<Step>> {
-        let transferee = self.heir(region, &[old.store_id]);
-        if self.cluster.config.enable_joint_consensus && (transferee.is_some() || !leads(region, old)) {
+        let transferee = self.pick_transferee(region, &[old.store_id]);
+        if self.cluster.config.enable_joint_consensus && (transferee.is_some() || !is_leader_peer(region, old)) {
             return self.replace_all(region, &[(*old, new)]).map(|(steps, _)| steps);
         }
         let mut steps = new_learners(&[(*old, new)]);
         steps.push(Step::Promote(new));
-        if leads(region, old) {
+        if is_leader_peer(region, old) {
             steps.push(Step::TransferLeader { from: old.store_id, to: transferee.unwrap_or(new) });
         }
         steps.push(Step::RemovePeer(*old));
@@ -184,7 +186,7 @@ impl<'a> Scene<'a> {
         if !leaving.contains(&leader) {
             return Some((swap(pairs, None), leader));
         }
-        if let Some(transferee) = self.heir(region, &leaving) {
+        if let Some(transferee) = self.pick_transferee(region, &leaving) {
             return Some((swap(pairs, Some((leader, transferee))), transferee.store_id));
         }
         // No remaining voter can lead. Replace the leader last, once a new peer can take over.
@@ -198,8 +200,11 @@ impl<'a> Scene<'a> {
     /// Returns the steps that remove a peer, or `None` if it is the leader and there is no transferee.
     pub fn remove(&self, region: &Region, peer: &Peer) -> Option<Vec<Step>> {
         let mut steps = Vec::new();
-        if leads(region, peer) {
-            steps.push(Step::TransferLeader { from: peer.store_id, to: self.heir(region, &[peer.store_id])? });
+        if is_leader_peer(region, peer) {
+            steps.push(Step::TransferLeader {
+                from: peer.store_id,
+                to: self.pick_transferee(region, &[peer.store_id])?,
+            });
         }
         steps.push(Step::RemovePeer(*peer));
         Some(steps)
@@ -207,8 +212,7 @@ impl<'a> Scene<'a> {
 }
 
 /// Returns the stores of a region's peers, except that of `leaving`.
-//RENAME others other_stores
-pub fn others(region: &Region, leaving: Option<&Peer>) -> Vec<u64> {
+pub fn other_stores(region: &Region, leaving: Option<&Peer>) -> Vec<u64> {
     let stays = |peer: &&Peer| leaving.is_none_or(|leaving| leaving.id != peer.id);
     region.meta.peers.iter().filter(stays).map(|peer| peer.store_id).collect()
 }

@@ -1,7 +1,7 @@
 //! Scattering: moves the peers and leaders of a group's regions to the stores that have the fewest of that group.
 
 use super::operator::{Kind, Plan};
-use super::placement::{Scene, new_peer};
+use super::placement::{PlanContext, new_peer};
 use super::step::Step;
 use super::view::{StoreView, voters};
 use crate::directory::Region;
@@ -35,7 +35,7 @@ pub struct Scattered {
 
 impl Groups {
     /// Plans the placement of one region of a group. Call [`Groups::record`] once the plan is admitted.
-    pub fn plan(&self, ctx: &Scene<'_>, region: &Region, group: &str) -> Scattered {
+    pub fn plan(&self, ctx: &PlanContext<'_>, region: &Region, group: &str) -> Scattered {
         let group = self.0.get(group).cloned().unwrap_or_default();
         let voters = voters(region);
         let mut pairs: Vec<(Peer, Peer)> = Vec::new();
@@ -47,7 +47,7 @@ impl Groups {
             }
         }
         let joint = ctx.cluster.config.enable_joint_consensus;
-        let is_replicated = super::merge::is_in_order(ctx, region);
+        let is_replicated = super::merge::is_fully_replicated(ctx, region);
         let moved = if is_replicated && joint && !pairs.is_empty() { ctx.replace_all(region, &pairs) } else { None };
         if moved.is_none() {
             pairs.clear();
@@ -77,8 +77,7 @@ impl Groups {
     }
 
     /// Adds a region's placement to its group's counts.
-    //RENAME note record
-    pub fn note(&mut self, group: &str, scattered: &Scattered, now: Instant) {
+    pub fn record(&mut self, group: &str, scattered: &Scattered, now: Instant) {
         if self.0.len() >= GROUPS_MAX && !self.0.contains_key(group) {
             let oldest = self.0.iter().min_by_key(|(_, group)| group.used).map(|(name, _)| name.clone());
             oldest.and_then(|name| self.0.remove(&name));
@@ -92,7 +91,7 @@ impl Groups {
 
 /// Returns a store with fewer peers of the group than the store of `old`, and with no worse isolation.
 fn lighter_store<'a>(
-    ctx: &Scene<'a>,
+    ctx: &PlanContext<'a>,
     region: &Region,
     old: &Peer,
     taken: &[u64],
@@ -104,7 +103,7 @@ fn lighter_store<'a>(
     let is_candidate = |store: &&StoreView| {
         let crowding = ctx.crowding(store, &others);
         ctx.may_hold(region, store)
-            && ctx.has_time(region, store)
+            && ctx.is_ready_for_peer(region, store)
             && !taken.contains(&store.id)
             && crowding <= current
             && ctx.is_isolated(&crowding)
@@ -115,19 +114,19 @@ fn lighter_store<'a>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{NOW, Small, beat, voter};
+    use super::super::testing::{NOW, TestCluster, heartbeat, voter};
     use super::*;
 
     #[test]
     fn peers_and_leaders_of_a_group_are_spread_evenly() {
-        let mut env = Small::new(6);
+        let mut env = TestCluster::new(6);
         let mut groups = Groups::default();
         for id in 1..=6 {
             let range = (format!("{id}"), format!("{}", id + 1));
-            env.report(beat(id, (&range.0, &range.1), 1, &[voter(1), voter(2), voter(3)]));
+            env.report(heartbeat(id, (&range.0, &range.1), 1, &[voter(1), voter(2), voter(3)]));
             let region = env.directory.by_id(id).expect("a region");
-            let scattered = groups.plan(&env.scene(), region, "g");
-            groups.note("g", &scattered, NOW);
+            let scattered = groups.plan(&env.context(), region, "g");
+            groups.record("g", &scattered, NOW);
         }
         let group = &groups.0["g"];
         assert_eq!(group.peers.values().sum::<u64>(), 18);
@@ -137,17 +136,17 @@ mod tests {
 
     #[test]
     fn single_store_needs_no_plan() {
-        let mut env = Small::new(1);
+        let mut env = TestCluster::new(1);
         env.region(1, &[voter(1)]);
         let region = env.directory.by_id(1).expect("a region");
-        assert_eq!(Groups::default().plan(&env.scene(), region, "").plan, None);
+        assert_eq!(Groups::default().plan(&env.context(), region, "").plan, None);
     }
 
     #[test]
     fn least_recently_used_group_is_evicted() {
         let (mut groups, unmoved) = (Groups::default(), Scattered { plan: None, stores: vec![1], leader: Some(1) });
         for index in 0..=GROUPS_MAX {
-            groups.note(&format!("{index}"), &unmoved, NOW + std::time::Duration::from_secs(index as u64));
+            groups.record(&format!("{index}"), &unmoved, NOW + std::time::Duration::from_secs(index as u64));
         }
         assert!(groups.0.len() == GROUPS_MAX && !groups.0.contains_key("0"));
     }

@@ -1,6 +1,6 @@
 //! Operator steps: the command that each sends to a region's leader, and how a heartbeat shows that it is done.
 
-use super::view::{Cluster, is_joint, is_pending, leads, peer_on, voters};
+use super::view::{Cluster, is_joint, is_leader_peer, is_pending, peer_on, voters};
 use crate::directory::Region;
 use bytes::Bytes;
 use proto::eraftpb::ConfChangeType;
@@ -9,17 +9,13 @@ use proto::pdpb::{self, ChangePeer, ChangePeerV2, CheckPolicy, RegionHeartbeatRe
 use std::time::Duration;
 
 /// Timeout for adding a learner, which includes the snapshot of a possibly large region.
-//RENAME LEARNER_TIME LEARNER_TIMEOUT
-const LEARNER_TIME: Duration = Duration::from_secs(600);
+const LEARNER_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout of a split. It is sent only once, and stores do not report a failure.
-//RENAME SPLIT_TIME SPLIT_TIMEOUT
-const SPLIT_TIME: Duration = Duration::from_secs(10);
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a merge, as in PD. The source stays prepared until the target commits the merge or changes its epoch.
-//RENAME MERGE_TIME MERGE_TIMEOUT
-const MERGE_TIME: Duration = Duration::from_secs(600);
+const MERGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout of any other step. It is longer than the region heartbeat interval.
-//RENAME STEP_TIME STEP_TIMEOUT
-const STEP_TIME: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One step of an operator.
 #[derive(Clone, Debug, PartialEq)]
@@ -66,13 +62,11 @@ pub enum Progress {
     /// The step is done.
     Done,
     /// The step should be sent, or sent again.
-    //RENAME Ask Ready
-    Ask,
+    Ready,
     /// The step must wait, for this reason.
     Wait(&'static str),
     /// The step can never finish, for this reason.
-    //RENAME Never Failed
-    Never(&'static str),
+    Failed(&'static str),
 }
 
 impl Step {
@@ -88,13 +82,12 @@ impl Step {
     }
 
     /// Returns the step's timeout.
-    //RENAME time timeout
-    pub fn time(&self) -> Duration {
+    pub fn timeout(&self) -> Duration {
         match self {
-            Step::AddLearner(_) => LEARNER_TIME,
-            Step::Split { .. } => SPLIT_TIME,
-            Step::Merge { .. } => MERGE_TIME,
-            _ => STEP_TIME,
+            Step::AddLearner(_) => LEARNER_TIMEOUT,
+            Step::Split { .. } => SPLIT_TIMEOUT,
+            Step::Merge { .. } => MERGE_TIMEOUT,
+            _ => STEP_TIMEOUT,
         }
     }
 
@@ -108,17 +101,16 @@ impl Step {
             Step::RemovePeer(peer) => remove_peer(cluster, region, peer),
             Step::TransferLeader { from, to } => transfer_leader(cluster, region, *from, to),
             Step::EnterJoint { promote, demote } => enter_joint(cluster, region, promote, demote),
-            Step::LeaveJoint(_) if is_joint(region) => Progress::Ask,
+            Step::LeaveJoint(_) if is_joint(region) => Progress::Ready,
             Step::LeaveJoint(_) => Progress::Done,
             Step::Merge { target } => merge(cluster, region, *target),
             Step::Split { .. } if region.version() > version => Progress::Done,
-            Step::Split { .. } => Progress::Ask,
+            Step::Split { .. } => Progress::Ready,
         }
     }
 
     /// Returns the step's heartbeat response without a header, or `None` if the leader or merge target is unknown.
-    //RENAME order to_response
-    pub fn order(&self, cluster: &Cluster<'_>, region: &Region) -> Option<RegionHeartbeatResponse> {
+    pub fn to_response(&self, cluster: &Cluster<'_>, region: &Region) -> Option<RegionHeartbeatResponse> {
         let mut response = RegionHeartbeatResponse {
             region_id: region.meta.id,
             region_epoch: region.meta.region_epoch,
@@ -135,7 +127,7 @@ impl Step {
                 let demote = demote.iter().map(|peer| (*peer, ConfChangeType::AddLearnerNode));
                 response.change_peer_v2 = changes(promote.chain(demote));
             }
-            Step::LeaveJoint(_) => match heir_of_a_demoted_leader(cluster, region) {
+            Step::LeaveJoint(_) => match transferee_of_demoted_leader(cluster, region) {
                 Some(transferee) => response.transfer_leader = transfer(&transferee),
                 None => response.change_peer_v2 = changes([]),
             },
@@ -151,8 +143,7 @@ impl Step {
     }
 
     /// Fills in the ids of new peers. `id_on` maps a store id to the id of its new peer.
-    //RENAME name_new_peers assign_peer_ids
-    pub fn name_new_peers(&mut self, id_on: impl Fn(u64) -> Option<u64>) {
+    pub fn assign_peer_ids(&mut self, id_on: impl Fn(u64) -> Option<u64>) {
         let assign = |peer: &mut Peer| {
             if peer.id == 0 {
                 peer.id = id_on(peer.store_id).unwrap_or(0);
@@ -183,17 +174,15 @@ fn transfer(to: &Peer) -> Option<pdpb::TransferLeader> {
 }
 
 /// Picks a transferee if the leader is being demoted, since such a leader cannot leave the joint configuration.
-//RENAME heir_of_a_demoted_leader transferee_of_demoted_leader
-fn heir_of_a_demoted_leader(cluster: &Cluster<'_>, region: &Region) -> Option<Peer> {
-    let leader = region.meta.peers.iter().find(|peer| leads(region, peer))?;
+fn transferee_of_demoted_leader(cluster: &Cluster<'_>, region: &Region) -> Option<Peer> {
+    let leader = region.meta.peers.iter().find(|peer| is_leader_peer(region, peer))?;
     if leader.role() != PeerRole::DemotingVoter {
         return None;
     }
     voters(region).into_iter().find(|peer| cluster.is_healthy(region, peer))
 }
 
-//RENAME known find_peer
-fn known<'a>(region: &'a Region, peer: &Peer) -> Option<&'a Peer> {
+fn find_peer<'a>(region: &'a Region, peer: &Peer) -> Option<&'a Peer> {
     region.meta.peers.iter().find(|known| known.id == peer.id)
 }
 
@@ -201,61 +190,61 @@ fn add_learner(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress 
     let store = cluster.stores.get(&peer.store_id);
     let accepts_peers = store.is_some_and(|store| store.is_connected(cluster.now) && store.is_up());
     match peer_on(region, peer.store_id) {
-        Some(known) if known.id != peer.id => Progress::Never("another peer is on the store"),
+        Some(known) if known.id != peer.id => Progress::Failed("another peer is on the store"),
         Some(_) if !is_pending(region, peer.id) => Progress::Done,
-        _ if !accepts_peers => Progress::Never("the store is offline or disconnected"),
+        _ if !accepts_peers => Progress::Failed("the store is offline or disconnected"),
         Some(_) => Progress::Wait("the learner has no snapshot yet"),
-        None => Progress::Ask,
+        None => Progress::Ready,
     }
 }
 
 fn promote(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress {
-    match known(region, peer).map(Peer::role) {
+    match find_peer(region, peer).map(Peer::role) {
         Some(PeerRole::Voter) => Progress::Done,
         Some(PeerRole::Learner) => {
             let mut after = voters(region);
             after.push(*peer);
             if cluster.is_healthy(region, peer) && cluster.has_quorum(region, &after) {
-                Progress::Ask
+                Progress::Ready
             } else {
                 Progress::Wait("too few voters would be healthy")
             }
         }
-        _ => Progress::Never("the learner no longer exists"),
+        _ => Progress::Failed("the learner no longer exists"),
     }
 }
 
 fn remove_peer(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress {
-    let Some(known) = known(region, peer) else { return Progress::Done };
-    if leads(region, known) {
-        return Progress::Never("the peer to remove is the leader");
+    let Some(known) = find_peer(region, peer) else { return Progress::Done };
+    if is_leader_peer(region, known) {
+        return Progress::Failed("the peer to remove is the leader");
     }
     if known.role() == PeerRole::Learner {
-        return Progress::Ask;
+        return Progress::Ready;
     }
     let after: Vec<Peer> = voters(region).into_iter().filter(|voter| voter.id != peer.id).collect();
-    if cluster.has_quorum(region, &after) { Progress::Ask } else { Progress::Wait("too few voters would be healthy") }
+    if cluster.has_quorum(region, &after) { Progress::Ready } else { Progress::Wait("too few voters would be healthy") }
 }
 
 fn transfer_leader(cluster: &Cluster<'_>, region: &Region, from: u64, to: &Peer) -> Progress {
     if region.leader.is_none_or(|leader| leader.store_id != from) {
         return Progress::Done;
     }
-    match known(region, to).map(Peer::role) {
-        Some(PeerRole::Voter | PeerRole::IncomingVoter) if cluster.is_healthy(region, to) => Progress::Ask,
-        Some(PeerRole::Voter | PeerRole::IncomingVoter) if cluster.is_heard(region, to) => {
+    match find_peer(region, to).map(Peer::role) {
+        Some(PeerRole::Voter | PeerRole::IncomingVoter) if cluster.is_healthy(region, to) => Progress::Ready,
+        Some(PeerRole::Voter | PeerRole::IncomingVoter) if cluster.is_reachable(region, to) => {
             Progress::Wait("the transferee is pending")
         }
         // Waiting for a dead node would block the replacement of its replicas.
-        Some(PeerRole::Voter | PeerRole::IncomingVoter) => Progress::Never("the transferee is unreachable"),
-        _ => Progress::Never("the transferee is not a voter"),
+        Some(PeerRole::Voter | PeerRole::IncomingVoter) => Progress::Failed("the transferee is unreachable"),
+        _ => Progress::Failed("the transferee is not a voter"),
     }
 }
 
 fn enter_joint(cluster: &Cluster<'_>, region: &Region, promote: &[Peer], demote: &[Peer]) -> Progress {
-    let role = |peer: &Peer| known(region, peer).map(Peer::role);
+    let role = |peer: &Peer| find_peer(region, peer).map(Peer::role);
     if promote.iter().chain(demote).any(|peer| role(peer).is_none()) {
-        return Progress::Never("a peer no longer exists");
+        return Progress::Failed("a peer no longer exists");
     }
     let promoted = |peer: &Peer| matches!(role(peer), Some(PeerRole::IncomingVoter | PeerRole::Voter));
     let demoted = |peer: &Peer| matches!(role(peer), Some(PeerRole::DemotingVoter | PeerRole::Learner));
@@ -263,31 +252,31 @@ fn enter_joint(cluster: &Cluster<'_>, region: &Region, promote: &[Peer], demote:
         return Progress::Done;
     }
     if promote.iter().any(promoted) || demote.iter().any(demoted) || is_joint(region) {
-        return Progress::Never("the roles have changed");
+        return Progress::Failed("the roles have changed");
     }
-    if demote.iter().any(|peer| leads(region, peer)) {
-        return Progress::Never("the peer to demote is the leader");
+    if demote.iter().any(|peer| is_leader_peer(region, peer)) {
+        return Progress::Failed("the peer to demote is the leader");
     }
     let before = voters(region);
     let stays = |peer: &&Peer| !demote.iter().any(|demoted| demoted.id == peer.id);
     let after: Vec<Peer> = before.iter().filter(stays).chain(promote).copied().collect();
     let ready = promote.iter().all(|peer| cluster.is_healthy(region, peer));
     if ready && cluster.has_quorum(region, &before) && cluster.has_quorum(region, &after) {
-        Progress::Ask
+        Progress::Ready
     } else {
         Progress::Wait("too few voters would be healthy")
     }
 }
 
 fn merge(cluster: &Cluster<'_>, region: &Region, target: u64) -> Progress {
-    let Some(target) = cluster.region(target) else { return Progress::Never("the merge target no longer exists") };
+    let Some(target) = cluster.region(target) else { return Progress::Failed("the merge target no longer exists") };
     if !are_neighbours(region, target) {
-        return Progress::Never("the merge target is no longer adjacent");
+        return Progress::Failed("the merge target is no longer adjacent");
     }
     if is_joint(region) || is_joint(target) || !have_the_same_stores(region, target) {
-        return Progress::Never("the peers are no longer on the same stores");
+        return Progress::Failed("the peers are no longer on the same stores");
     }
-    if target.leader.is_none() { Progress::Wait("the merge target has no leader") } else { Progress::Ask }
+    if target.leader.is_none() { Progress::Wait("the merge target has no leader") } else { Progress::Ready }
 }
 
 /// Returns whether two regions are adjacent.
@@ -330,25 +319,25 @@ impl std::fmt::Display for Step {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{NOW, Small, beat, voter};
+    use super::super::testing::{NOW, TestCluster, heartbeat, voter};
     use super::*;
 
     #[test]
     fn transfer_to_an_unreachable_peer_fails() {
-        let mut env = Small::new(2);
+        let mut env = TestCluster::new(2);
         env.region(1, &[voter(1), voter(2)]);
-        let progress = |env: &Small| {
+        let progress = |env: &TestCluster| {
             let (cluster, step) = (env.cluster(), Step::TransferLeader { from: 1, to: voter(2) });
             step.progress(&cluster, cluster.region(1).expect("it was reported"), 1)
         };
-        assert_eq!(progress(&env), Progress::Ask);
+        assert_eq!(progress(&env), Progress::Ready);
         let pending = pdpb::RegionHeartbeatRequest {
             pending_peers: vec![voter(2)],
-            ..beat(1, ("", ""), 1, &[voter(1), voter(2)])
+            ..heartbeat(1, ("", ""), 1, &[voter(1), voter(2)])
         };
         env.report(pending);
         assert!(matches!(progress(&env), Progress::Wait(_)), "the transferee is waiting for its snapshot");
         env.now = NOW + Duration::from_secs(60);
-        assert!(matches!(progress(&env), Progress::Never(_)), "the transferee is pending and disconnected");
+        assert!(matches!(progress(&env), Progress::Failed(_)), "the transferee is pending and disconnected");
     }
 }

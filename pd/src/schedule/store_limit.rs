@@ -45,19 +45,17 @@ impl Rates {
         }
     }
 
-    //RENAME of rate
-    fn of(self, limit_type: Way) -> f64 {
+    fn rate(self, limit_type: LimitType) -> f64 {
         match limit_type {
-            Way::Add => self.add_peer,
-            Way::Remove => self.remove_peer,
+            LimitType::Add => self.add_peer,
+            LimitType::Remove => self.remove_peer,
         }
     }
 }
 
 /// Selects one of a store's two buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-//RENAME Way LimitType
-pub enum Way {
+pub enum LimitType {
     /// Adding peers.
     Add,
     /// Removing peers.
@@ -71,7 +69,7 @@ pub fn cost(size_mib: u64) -> f64 {
 
 /// The buckets of all stores. A bucket holds one minute's tokens and starts full.
 #[derive(Debug, Default)]
-pub struct Limits(BTreeMap<(u64, Way), Bucket>);
+pub struct Limits(BTreeMap<(u64, LimitType), Bucket>);
 
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
@@ -81,20 +79,19 @@ struct Bucket {
 
 impl Limits {
     /// Returns whether `store` has `cost` tokens left.
-    //RENAME has is_available
-    pub fn has(&self, now: Instant, store: u64, limit_type: Way, rates: Rates, cost: f64) -> bool {
-        self.used(now, store, limit_type, rates) + cost <= rates.of(limit_type)
+    pub fn is_available(&self, now: Instant, store: u64, limit_type: LimitType, rates: Rates, cost: f64) -> bool {
+        self.used(now, store, limit_type, rates) + cost <= rates.rate(limit_type)
     }
 
     /// Takes `cost` tokens, even if that overdraws the bucket.
-    pub fn take(&mut self, now: Instant, store: u64, limit_type: Way, rates: Rates, cost: f64) {
+    pub fn take(&mut self, now: Instant, store: u64, limit_type: LimitType, rates: Rates, cost: f64) {
         let used = self.used(now, store, limit_type, rates) + cost;
         self.0.insert((store, limit_type), Bucket { used, at: now });
     }
 
-    fn used(&self, now: Instant, store: u64, limit_type: Way, rates: Rates) -> f64 {
+    fn used(&self, now: Instant, store: u64, limit_type: LimitType, rates: Rates) -> f64 {
         let Some(bucket) = self.0.get(&(store, limit_type)) else { return 0.0 };
-        let refilled = now.since(bucket.at).as_secs_f64() * rates.of(limit_type) / 60.0;
+        let refilled = now.since(bucket.at).as_secs_f64() * rates.rate(limit_type) / 60.0;
         (bucket.used - refilled).max(0.0)
     }
 
@@ -114,17 +111,20 @@ mod tests {
         let mut limits = Limits::default();
         let (rates, start) = (Rates::default(), Instant(0));
         for _ in 0..15 {
-            assert!(limits.has(start, 1, Way::Add, rates, 1.0));
-            limits.take(start, 1, Way::Add, rates, 1.0);
+            assert!(limits.is_available(start, 1, LimitType::Add, rates, 1.0));
+            limits.take(start, 1, LimitType::Add, rates, 1.0);
         }
-        assert!(!limits.has(start, 1, Way::Add, rates, 0.2));
-        assert!(limits.has(start, 1, Way::Remove, rates, 1.0) && limits.has(start, 2, Way::Add, rates, 1.0));
-        assert!(!limits.has(start + Duration::from_millis(3_900), 1, Way::Add, rates, 1.0));
-        assert!(limits.has(start + Duration::from_millis(4_100), 1, Way::Add, rates, 1.0));
+        assert!(!limits.is_available(start, 1, LimitType::Add, rates, 0.2));
+        assert!(
+            limits.is_available(start, 1, LimitType::Remove, rates, 1.0)
+                && limits.is_available(start, 2, LimitType::Add, rates, 1.0)
+        );
+        assert!(!limits.is_available(start + Duration::from_millis(3_900), 1, LimitType::Add, rates, 1.0));
+        assert!(limits.is_available(start + Duration::from_millis(4_100), 1, LimitType::Add, rates, 1.0));
         // A rate of 0 never admits a peer.
         let closed = Rates { add_peer: 0.0, remove_peer: 0.0 };
-        assert!(!limits.has(start + Duration::from_secs(3600), 3, Way::Add, closed, 0.2));
+        assert!(!limits.is_available(start + Duration::from_secs(3600), 3, LimitType::Add, closed, 0.2));
         limits.retain(|store| store != 1);
-        assert!(limits.has(start, 1, Way::Add, rates, 1.0));
+        assert!(limits.is_available(start, 1, LimitType::Add, rates, 1.0));
     }
 }

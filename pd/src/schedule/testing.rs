@@ -1,7 +1,7 @@
 //! A small cluster for the unit tests of this module.
 
 use super::view::{Cluster, StoreView};
-use super::{Controller, ScheduleConfig, placement::Scene};
+use super::{Controller, ScheduleConfig, placement::PlanContext};
 use crate::directory::Directory;
 use base::Instant;
 use proto::metapb::{self, Peer, PeerRole};
@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 
 pub(super) const NOW: Instant = Instant(1_000_000_000_000_000);
 
-//RENAME Small TestCluster
-pub(super) struct Small {
+pub(super) struct TestCluster {
     pub(super) config: ScheduleConfig,
     pub(super) stores: BTreeMap<u64, StoreView>,
     pub(super) directory: Directory,
@@ -27,13 +26,13 @@ pub(super) fn voter(store_id: u64) -> Peer {
     peer(store_id, PeerRole::Voter)
 }
 
-impl Small {
+impl TestCluster {
     /// Creates stores 1 to `stores` and no region.
-    pub(super) fn new(stores: u64) -> Small {
-        let view = |id| StoreView { id, heard: NOW, has_reported: true, ..StoreView::default() };
+    pub(super) fn new(stores: u64) -> TestCluster {
+        let view = |id| StoreView { id, last_heartbeat: NOW, has_reported: true, ..StoreView::default() };
         let mut controller = Controller::default();
-        controller.take_ids(1_000..1_100);
-        Small {
+        controller.add_ids(1_000..1_100);
+        TestCluster {
             config: ScheduleConfig::default(),
             stores: (1..=stores).map(|id| (id, view(id))).collect(),
             directory: Directory::default(),
@@ -48,16 +47,15 @@ impl Small {
 
     /// Reports region 1 with these peers. The first is the leader.
     pub(super) fn region(&mut self, conf_ver: u64, peers: &[Peer]) {
-        self.report(beat(1, ("", ""), conf_ver, peers));
+        self.report(heartbeat(1, ("", ""), conf_ver, peers));
     }
 
     pub(super) fn cluster(&self) -> Cluster<'_> {
         Cluster { now: self.now, config: &self.config, stores: &self.stores, directory: &self.directory }
     }
 
-    //RENAME scene context
-    pub(super) fn scene(&self) -> Scene<'_> {
-        Scene { cluster: self.cluster(), controller: &self.controller }
+    pub(super) fn context(&self) -> PlanContext<'_> {
+        PlanContext { cluster: self.cluster(), controller: &self.controller }
     }
 
     /// Calls `run` with the controller and a view of the cluster.
@@ -67,8 +65,7 @@ impl Small {
     }
 }
 
-//RENAME beat heartbeat
-pub(super) fn beat(id: u64, range: (&str, &str), conf_ver: u64, peers: &[Peer]) -> pdpb::RegionHeartbeatRequest {
+pub(super) fn heartbeat(id: u64, range: (&str, &str), conf_ver: u64, peers: &[Peer]) -> pdpb::RegionHeartbeatRequest {
     pdpb::RegionHeartbeatRequest {
         leader: peers.first().copied(),
         region: Some(metapb::Region {

@@ -20,8 +20,7 @@ pub struct StoreView {
     /// Up, offline or tombstone.
     pub state: StoreState,
     /// Time of the last heartbeat, or the start of this PD if that is later.
-    //RENAME heard last_heartbeat
-    pub heard: Instant,
+    pub last_heartbeat: Instant,
     /// How long the store had already been silent at `last_heartbeat`.
     pub silent_before: Duration,
     /// Whether the store has sent a heartbeat since this PD started.
@@ -48,12 +47,12 @@ impl StoreView {
 
     /// Returns whether the store has sent a heartbeat recently.
     pub fn is_connected(&self, now: Instant) -> bool {
-        self.has_reported && self.state != StoreState::Tombstone && now.since(self.heard) < DISCONNECTED_AFTER
+        self.has_reported && self.state != StoreState::Tombstone && now.since(self.last_heartbeat) < DISCONNECTED_AFTER
     }
 
     /// Returns whether the store has been silent long enough for its replicas to be replaced.
     pub fn is_down(&self, now: Instant, config: &ScheduleConfig) -> bool {
-        now.since(self.heard) + self.silent_before >= config.max_store_down_time.max(DISCONNECTED_AFTER)
+        now.since(self.last_heartbeat) + self.silent_before >= config.max_store_down_time.max(DISCONNECTED_AFTER)
     }
 
     /// Returns the value of a label, or an empty string.
@@ -103,15 +102,14 @@ impl<'a> Cluster<'a> {
     }
 
     /// Returns whether a peer's store is connected and the leader does not report the peer as down.
-    //RENAME is_heard is_reachable
-    pub fn is_heard(&self, region: &Region, peer: &Peer) -> bool {
+    pub fn is_reachable(&self, region: &Region, peer: &Peer) -> bool {
         let connected = self.stores.get(&peer.store_id).is_some_and(|store| store.is_connected(self.now));
         connected && !region.down_peers.iter().any(|down| down.peer.is_some_and(|down| down.id == peer.id))
     }
 
     /// Returns whether `peer` is reachable and not pending.
     pub fn is_healthy(&self, region: &Region, peer: &Peer) -> bool {
-        self.is_heard(region, peer) && !is_pending(region, peer.id)
+        self.is_reachable(region, peer) && !is_pending(region, peer.id)
     }
 
     /// Returns whether more than half of `voters` are healthy.
@@ -153,7 +151,6 @@ pub fn peer_on(region: &Region, store: u64) -> Option<&Peer> {
 }
 
 /// Returns whether `peer` is the leader.
-//RENAME leads is_leader_peer
-pub fn leads(region: &Region, peer: &Peer) -> bool {
+pub fn is_leader_peer(region: &Region, peer: &Peer) -> bool {
     region.leader.is_some_and(|leader| leader.id == peer.id)
 }

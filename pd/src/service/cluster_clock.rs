@@ -8,15 +8,14 @@ use base::UnixTime;
 use std::time::Duration;
 
 /// A new leader warns if it is this far ahead of its wall clock. Smaller offsets are normal after repeated elections.
-//RENAME LEAD_LOGGED OFFSET_WARN_THRESHOLD
-const LEAD_LOGGED: Duration = Duration::from_secs(30);
+const OFFSET_WARN_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// Creates the clock of a term, starting no earlier than the durable TSO upper bound.
 pub(super) fn resume(bound_ms: u64) -> SteadyClock {
     let clock = SteadyClock::new(from_millis(bound_ms), lease_now(), executor::unix_time());
-    if clock.lead() >= LEAD_LOGGED {
+    if clock.offset() >= OFFSET_WARN_THRESHOLD {
         tracing::warn!(
-            by = ?clock.lead(),
+            by = ?clock.offset(),
             "the wall clock is behind the cluster's timestamps, which run slower until it catches up; check time synchronization"
         );
     }
@@ -30,7 +29,7 @@ pub(super) fn from_millis(millis: u64) -> UnixTime {
 impl Core {
     /// Returns the cluster time. Logs and counts a step of the wall clock since the last call.
     pub(crate) fn now(&self) -> UnixTime {
-        let mut clock = self.time.borrow_mut();
+        let mut clock = self.cluster_clock.borrow_mut();
         match clock.advance(lease_now(), executor::unix_time()) {
             Some(Step::Backward(by)) => {
                 add(&self.metrics.clock_steps_backward_total, 1);
@@ -49,9 +48,8 @@ impl Core {
     }
 
     /// Returns how far the cluster time is ahead of this member's wall clock.
-    //RENAME clock_lead clock_offset
-    pub(crate) fn clock_lead(&self) -> Duration {
+    pub(crate) fn clock_offset(&self) -> Duration {
         self.now();
-        self.time.borrow().lead()
+        self.cluster_clock.borrow().offset()
     }
 }

@@ -3,17 +3,17 @@
 
 use super::etcd_lease::LeaseGranted;
 use super::heartbeat::Streams;
-use super::min_resolved_ts::Resolved;
-use super::pending_lookup::Lost;
-use super::proposal_queue::Line;
+use super::min_resolved_ts::ResolvedTsTracker;
+use super::pending_lookup::PendingLookups;
+use super::proposal_queue::ProposalQueue;
 use super::scheduling::Scheduling;
-use super::store_stats::Vitals;
-use super::tso::Clock;
+use super::store_stats::StoreStatsTable;
+use super::tso::TsoAllocator;
 use crate::clock::{SteadyClock, lease_now};
 use crate::config::PdConfig;
 use crate::directory::Directory;
 use crate::metrics::PdMetrics;
-use crate::raft::Right;
+use crate::raft::LeaseState;
 use crate::state::State;
 use base::ClusterId;
 use executor::Notify;
@@ -34,13 +34,11 @@ pub(crate) struct Identity {
 
 /// The handles that [`Core`] shares with its member.
 #[derive(Clone)]
-//RENAME Surroundings MemberContext
-pub(crate) struct Surroundings {
+pub(crate) struct MemberContext {
     /// Wakes the Raft loop when there is something to propose.
     pub(crate) wake: Rc<Notify>,
     /// Kept current by the Raft loop.
-    //RENAME right lease_state
-    pub(crate) right: Rc<Cell<Right>>,
+    pub(crate) lease_state: Rc<Cell<LeaseState>>,
     pub(crate) metrics: Rc<PdMetrics>,
 }
 
@@ -50,57 +48,50 @@ pub(crate) struct Core {
     pub(crate) config: PdConfig,
     pub(crate) state: Rc<RefCell<State>>,
     pub(crate) directory: RefCell<Directory>,
-    //RENAME vitals store_stats
-    pub(crate) vitals: RefCell<Vitals>,
-    //RENAME resolved resolved_ts
-    pub(super) resolved: RefCell<Resolved>,
-    //RENAME time cluster_clock
-    pub(super) time: RefCell<SteadyClock>,
-    //RENAME line proposals
-    pub(crate) line: Line,
-    //RENAME clock tso
-    pub(crate) clock: Clock,
+    pub(crate) store_stats: RefCell<StoreStatsTable>,
+    pub(super) resolved_ts: RefCell<ResolvedTsTracker>,
+    pub(super) cluster_clock: RefCell<SteadyClock>,
+    pub(crate) proposals: ProposalQueue,
+    pub(crate) tso: TsoAllocator,
     pub(crate) streams: Streams,
-    //RENAME lost pending_lookups
-    pub(crate) lost: Lost,
+    pub(crate) pending_lookups: PendingLookups,
     pub(crate) lease_granted: LeaseGranted,
     pub(crate) scheduling: Scheduling,
     pub(crate) metrics: Rc<PdMetrics>,
-    //RENAME right lease_state
-    right: Rc<Cell<Right>>,
+    lease_state: Rc<Cell<LeaseState>>,
     stopping: Cell<bool>,
 }
 
 impl Core {
     /// Creates the leader's state. All of `state` must be committed, except for its pending changes.
-    pub(crate) fn new(identity: Identity, config: PdConfig, mut state: State, context: Surroundings) -> Core {
-        let directory = Directory::from_kept(state.regions());
+    pub(crate) fn new(identity: Identity, config: PdConfig, mut state: State, context: MemberContext) -> Core {
+        let directory = Directory::from_persisted(state.regions());
         let outdated = state.regions().map(|region| region.id).filter(|id| directory.by_id(*id).is_none());
         for id in outdated.collect::<Vec<_>>() {
             state.drop_region(id);
         }
-        let tso = Clock::resume(state.timestamp_bound());
+        let tso = TsoAllocator::resume(state.timestamp_bound());
         let cluster_clock = super::cluster_clock::resume(state.timestamp_bound());
-        let store_stats = Vitals::resume(&state.stores(), executor::now(), cluster_clock.time());
-        let resolved_ts = Resolved::resume(state.min_resolved_ts());
+        let store_stats = StoreStatsTable::resume(&state.stores(), executor::now(), cluster_clock.time());
+        let resolved_ts = ResolvedTsTracker::resume(state.min_resolved_ts());
         let scheduling = Scheduling::new(&config, executor::now());
         let state = Rc::new(RefCell::new(state));
         Core {
             identity,
             config,
             directory: RefCell::new(directory),
-            vitals: RefCell::new(store_stats),
-            resolved: RefCell::new(resolved_ts),
-            time: RefCell::new(cluster_clock),
-            line: Line::new(Rc::clone(&state), context.wake),
+            store_stats: RefCell::new(store_stats),
+            resolved_ts: RefCell::new(resolved_ts),
+            cluster_clock: RefCell::new(cluster_clock),
+            proposals: ProposalQueue::new(Rc::clone(&state), context.wake),
             metrics: context.metrics,
             state,
-            clock: tso,
+            tso,
             streams: Streams::default(),
-            lost: Lost::new(),
+            pending_lookups: PendingLookups::new(),
             lease_granted: LeaseGranted::default(),
             scheduling,
-            right: context.right,
+            lease_state: context.lease_state,
             stopping: Cell::new(false),
         }
     }
@@ -112,7 +103,7 @@ impl Core {
 
     /// Returns whether this member is the leader and its lease is valid.
     pub(crate) fn is_serving(&self) -> bool {
-        !self.stopping.get() && self.line.closed().is_none() && self.right.get().holds(lease_now())
+        !self.stopping.get() && self.proposals.closed().is_none() && self.lease_state.get().is_valid(lease_now())
     }
 
     /// Fails unless this member is serving. Success means that all earlier reads happened under the lease.
@@ -121,15 +112,13 @@ impl Core {
     }
 
     /// Runs the checks for a request without a cluster id.
-    //RENAME enter_any check_leader
-    pub(crate) fn enter_any(&self, _cx: &CallContext) -> Result<(), Status> {
+    pub(crate) fn check_leader(&self, _cx: &CallContext) -> Result<(), Status> {
         self.check_serving()
     }
 
     /// Runs the checks for a request with a cluster id.
-    //RENAME enter check_request
-    pub(crate) fn enter(&self, cx: &CallContext, header: Option<&pdpb::RequestHeader>) -> Result<(), Status> {
-        self.enter_any(cx)?;
+    pub(crate) fn check_request(&self, cx: &CallContext, header: Option<&pdpb::RequestHeader>) -> Result<(), Status> {
+        self.check_leader(cx)?;
         self.check_cluster(header.map_or(0, |header| header.cluster_id))
     }
 
@@ -154,17 +143,16 @@ impl Core {
     }
 
     /// Returns the error header for store, region and safe point requests if the cluster is not bootstrapped.
-    //RENAME unless_bootstrapped not_bootstrapped_header
-    pub(crate) fn unless_bootstrapped(&self) -> Option<pdpb::ResponseHeader> {
+    pub(crate) fn not_bootstrapped_header(&self) -> Option<pdpb::ResponseHeader> {
         let bootstrapped = self.state.borrow().check_bootstrapped();
         bootstrapped.err().and_then(|error| self.header_of(&error))
     }
 
     /// Runs a command and returns its result once its changes are committed.
     pub(crate) async fn write<T>(&self, command: impl FnOnce(&mut State) -> T) -> Result<T, Status> {
-        self.line.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
+        self.proposals.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
         let result = command(&mut self.state.borrow_mut());
-        self.settle().await?;
+        self.wait_committed().await?;
         Ok(result)
     }
 
@@ -172,14 +160,13 @@ impl Core {
     pub(crate) async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T, Status> {
         let result = read(&self.state.borrow());
         self.check_serving()?;
-        self.settle().await?;
+        self.wait_committed().await?;
         Ok(result)
     }
 
     /// Waits until all changes so far are committed.
-    //RENAME settle wait_committed
-    pub(crate) async fn settle(&self) -> Result<(), Status> {
-        self.line.settle().await.map_err(|closed| Status::unavailable(closed.to_string()))
+    pub(crate) async fn wait_committed(&self) -> Result<(), Status> {
+        self.proposals.wait_committed().await.map_err(|closed| Status::unavailable(closed.to_string()))
     }
 
     /// Borrows the state without waiting. It may include uncommitted changes.

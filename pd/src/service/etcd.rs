@@ -33,16 +33,16 @@ pub(super) fn range_status(error: RangeError) -> Status {
 
 impl Kv for EtcdHandler {
     async fn range(&self, cx: CallContext, request: RangeRequest) -> Result<RangeResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         etcd_txn::check_range(&request)?;
         let query = query(&request);
         let (found, revision) = self.0.read(|state| (state.space().range(&query), state.space().revision())).await?;
-        let response = etcd_txn::range_answer(found.map_err(range_status)?, request.keys_only);
+        let response = etcd_txn::range_response(found.map_err(range_status)?, request.keys_only);
         Ok(RangeResponse { header: self.header(revision), ..response })
     }
 
     async fn put(&self, cx: CallContext, request: PutRequest) -> Result<PutResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         let requests = vec![RequestOp { request: Some(request_op::Request::RequestPut(request)) }];
         let response = self.transact(TxnRequest { success: requests, ..TxnRequest::default() }).await?;
         match response.responses.into_iter().next().and_then(|op| op.response) {
@@ -52,7 +52,7 @@ impl Kv for EtcdHandler {
     }
 
     async fn delete_range(&self, cx: CallContext, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         let requests = vec![RequestOp { request: Some(request_op::Request::RequestDeleteRange(request)) }];
         let response = self.transact(TxnRequest { success: requests, ..TxnRequest::default() }).await?;
         match response.responses.into_iter().next().and_then(|op| op.response) {
@@ -64,12 +64,12 @@ impl Kv for EtcdHandler {
     }
 
     async fn txn(&self, cx: CallContext, request: TxnRequest) -> Result<TxnResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         self.transact(request).await
     }
 
     async fn compact(&self, cx: CallContext, request: CompactionRequest) -> Result<CompactionResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         let command = |state: &mut crate::state::State| {
             let (compacted, revision) = (state.space().compacted(), state.space().revision());
             if request.revision <= compacted {
@@ -108,7 +108,7 @@ impl Core {
             return Err(Status::invalid_argument("etcdserver: key is not provided"));
         }
         self.check_size(key.len() + value.len())?;
-        self.check_own_key(key)?;
+        self.check_not_reserved(key)?;
         if lease != 0 && !self.state.borrow_mut().leases().contains(lease) {
             return Err(lease_not_found());
         }
@@ -116,8 +116,7 @@ impl Core {
     }
 
     /// Rejects a key that is reserved for PD's own state.
-    //RENAME check_own_key check_not_reserved
-    pub(super) fn check_own_key(&self, key: &[u8]) -> Result<(), Status> {
+    pub(super) fn check_not_reserved(&self, key: &[u8]) -> Result<(), Status> {
         if self.peek().is_reserved(key) {
             return Err(Status::permission_denied("etcdserver: permission denied"));
         }

@@ -14,14 +14,12 @@ const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
 const LEASES_MAX: usize = 65_536;
 /// How often expired leases are revoked, and the maximum number per round.
-//RENAME EXPIRE_EVERY EXPIRE_INTERVAL
-const EXPIRE_EVERY: Duration = Duration::from_millis(500);
-//RENAME EXPIRE_AT_ONCE EXPIRE_BATCH
-const EXPIRE_AT_ONCE: usize = 256;
+const EXPIRE_INTERVAL: Duration = Duration::from_millis(500);
+const EXPIRE_BATCH: usize = 256;
 
 impl Lease for EtcdHandler {
     async fn lease_grant(&self, cx: CallContext, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         if request.ttl > TTL_MAX {
             return Err(Status::out_of_range("etcdserver: too large lease TTL"));
         }
@@ -47,8 +45,8 @@ impl Lease for EtcdHandler {
     }
 
     async fn lease_revoke(&self, cx: CallContext, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Status> {
-        self.0.enter_any(&cx)?;
-        let command = |state: &mut crate::state::State| (state.end_lease(request.id), state.space().revision());
+        self.0.check_leader(&cx)?;
+        let command = |state: &mut crate::state::State| (state.revoke_lease(request.id), state.space().revision());
         let (revoked, revision) = self.0.write(command).await?;
         if !revoked {
             return Err(lease_not_found());
@@ -62,10 +60,10 @@ impl Lease for EtcdHandler {
         mut request: Inbound<LeaseKeepAliveRequest>,
         responses: Outbound<LeaseKeepAliveResponse>,
     ) -> Result<(), Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         while let Some(LeaseKeepAliveRequest { id }) = request.next().await? {
             let ttl = self.0.state.borrow_mut().leases().renew(id, executor::now()).unwrap_or(0);
-            let header = self.header(self.0.line.committed_revision());
+            let header = self.header(self.0.proposals.committed_revision());
             responses.send(&LeaseKeepAliveResponse { header, id, ttl }).await?;
         }
         Ok(())
@@ -76,10 +74,10 @@ impl Lease for EtcdHandler {
         cx: CallContext,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         let id = request.id;
-        let remaining = self.0.state.borrow_mut().leases().left(id, executor::now());
-        let header = self.header(self.0.line.committed_revision());
+        let remaining = self.0.state.borrow_mut().leases().time_to_live(id, executor::now());
+        let header = self.header(self.0.proposals.committed_revision());
         let Some((ttl, granted_ttl)) = remaining else {
             return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..LeaseTimeToLiveResponse::default() });
         };
@@ -88,9 +86,9 @@ impl Lease for EtcdHandler {
     }
 
     async fn lease_leases(&self, cx: CallContext, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         let leases = self.0.state.borrow_mut().leases().iter().map(|(id, _)| LeaseStatus { id }).collect();
-        Ok(LeaseLeasesResponse { header: self.header(self.0.line.committed_revision()), leases })
+        Ok(LeaseLeasesResponse { header: self.header(self.0.proposals.committed_revision()), leases })
     }
 }
 
@@ -99,23 +97,22 @@ pub(crate) type LeaseGranted = Signal;
 
 impl Core {
     /// Revokes expired leases until the term ends.
-    //RENAME end_leases expire_leases
-    pub(crate) async fn end_leases(self: Rc<Self>) {
+    pub(crate) async fn expire_leases(self: Rc<Self>) {
         loop {
             let is_empty = || self.state.borrow_mut().leases().is_empty();
             self.lease_granted.wait(|| (!is_empty()).then_some(())).await;
-            let expired = self.state.borrow_mut().leases().expired(executor::now(), EXPIRE_AT_ONCE);
+            let expired = self.state.borrow_mut().leases().expired(executor::now(), EXPIRE_BATCH);
             if !expired.is_empty() {
                 let revoke = |state: &mut crate::state::State| {
                     expired.iter().for_each(|id| {
-                        state.end_lease(*id);
+                        state.revoke_lease(*id);
                     });
                 };
                 if self.write(revoke).await.is_err() {
                     return;
                 }
             }
-            executor::sleep(EXPIRE_EVERY).await;
+            executor::sleep(EXPIRE_INTERVAL).await;
         }
     }
 }

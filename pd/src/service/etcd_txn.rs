@@ -122,7 +122,7 @@ pub(super) fn run(state: &mut State, request: &TxnRequest, revision: i64) -> Res
         let response = match op.request.as_ref().ok_or_else(key_missing)? {
             Request::RequestRange(range) => {
                 let found = state.space().range(&query(range)).map_err(range_status)?;
-                Response::ResponseRange(range_answer(found, range.keys_only))
+                Response::ResponseRange(range_response(found, range.keys_only))
             }
             Request::RequestPut(put) => Response::ResponsePut(run_put(state, put, revision)),
             Request::RequestDeleteRange(delete) => Response::ResponseDeleteRange(run_delete(state, delete, revision)),
@@ -222,8 +222,7 @@ pub(super) fn query(range: &RangeRequest) -> RangeQuery {
 }
 
 /// Builds a range response without a header.
-//RENAME range_answer range_response
-pub(super) fn range_answer(found: RangeResult, keys_only: bool) -> RangeResponse {
+pub(super) fn range_response(found: RangeResult, keys_only: bool) -> RangeResponse {
     let kvs = found.records.iter().map(|(key, record)| key_value(key, record, keys_only)).collect();
     RangeResponse { header: None, kvs, more: found.more, count: found.count }
 }

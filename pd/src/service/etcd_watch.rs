@@ -21,8 +21,7 @@ struct Watcher {
     end: Bytes,
     /// Events up to this revision were sent or precede the start revision.
     seen: i64,
-    //RENAME with_before prev_kv
-    with_before: bool,
+    prev_kv: bool,
     puts: bool,
     deletes: bool,
 }
@@ -34,7 +33,7 @@ impl Watch for EtcdHandler {
         mut request: Inbound<WatchRequest>,
         responses: Outbound<WatchResponse>,
     ) -> Result<(), Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         let mut watchers: BTreeMap<i64, Watcher> = BTreeMap::new();
         loop {
             let received = match watchers.values().map(|watcher| watcher.seen).min() {
@@ -45,7 +44,7 @@ impl Watch for EtcdHandler {
                     match select(next, pin!(self.0.next_revision(seen))).await {
                         Either::Left((received, _)) => Some(received?),
                         Either::Right((until, _)) => {
-                            self.tell(&mut watchers, until?, &responses).await?;
+                            self.send_events(&mut watchers, until?, &responses).await?;
                             None
                         }
                     }
@@ -67,7 +66,7 @@ impl EtcdHandler {
         watchers: &mut BTreeMap<i64, Watcher>,
         responses: &Outbound<WatchResponse>,
     ) -> Result<(), Status> {
-        let header = self.header(self.0.line.committed_revision());
+        let header = self.header(self.0.proposals.committed_revision());
         let response = match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create, watchers)?,
             Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id })) => {
@@ -92,7 +91,7 @@ impl EtcdHandler {
         if watchers.len() >= WATCHES_MAX {
             return Err(Status::resource_exhausted("etcdserver: too many watches on one stream"));
         }
-        let revision = self.0.line.committed_revision();
+        let revision = self.0.proposals.committed_revision();
         let mut response = WatchResponse { header: self.header(revision), created: true, ..WatchResponse::default() };
         if create.watch_id != 0 && watchers.contains_key(&create.watch_id) {
             response.watch_id = -1;
@@ -109,7 +108,7 @@ impl EtcdHandler {
             key,
             end: create.range_end.clone(),
             seen: if create.start_revision > 0 { create.start_revision - 1 } else { revision },
-            with_before: create.prev_kv,
+            prev_kv: create.prev_kv,
             puts: !create.filters().any(|filter| filter == FilterType::Noput),
             deletes: !create.filters().any(|filter| filter == FilterType::Nodelete),
         };
@@ -118,8 +117,7 @@ impl EtcdHandler {
     }
 
     /// Sends each watcher its unseen events up to revision `until`.
-    //RENAME tell send_events
-    async fn tell(
+    async fn send_events(
         &self,
         watchers: &mut BTreeMap<i64, Watcher>,
         until: i64,
@@ -132,7 +130,7 @@ impl EtcdHandler {
             match events {
                 Ok(events) => {
                     let wanted = events.iter().filter(|event| watcher.wants(event));
-                    response.events = wanted.map(|event| to_event(event, watcher.with_before)).collect();
+                    response.events = wanted.map(|event| to_event(event, watcher.prev_kv)).collect();
                 }
                 Err(Compacted(compact_revision)) => {
                     compacted.push(*id);
@@ -153,18 +151,18 @@ impl EtcdHandler {
 
 impl Watcher {
     fn wants(&self, event: &Event) -> bool {
-        if event.now.is_some() { self.puts } else { self.deletes }
+        if event.current.is_some() { self.puts } else { self.deletes }
     }
 }
 
 fn to_event(event: &Event, with_prev_kv: bool) -> mvccpb::Event {
-    let kind = if event.now.is_some() { mvccpb::event::EventType::Put } else { mvccpb::event::EventType::Delete };
-    let kv = match &event.now {
+    let kind = if event.current.is_some() { mvccpb::event::EventType::Put } else { mvccpb::event::EventType::Delete };
+    let kv = match &event.current {
         Some(record) => to_kv(&event.key, record),
         None => {
             mvccpb::KeyValue { key: event.key.clone(), mod_revision: event.revision, ..mvccpb::KeyValue::default() }
         }
     };
-    let before = event.before.as_ref().filter(|_| with_prev_kv);
+    let before = event.previous.as_ref().filter(|_| with_prev_kv);
     mvccpb::Event { r#type: kind.into(), kv: Some(kv), prev_kv: before.map(|record| to_kv(&event.key, record)) }
 }

@@ -33,8 +33,7 @@ struct KeyspaceScope {
 
 /// Decodes only the header, which every request starts with.
 #[derive(Clone, PartialEq, prost::Message)]
-//RENAME Headed HeaderOnly
-struct Headed {
+struct HeaderOnly {
     #[prost(message, optional, tag = "1")]
     header: Option<pdpb::RequestHeader>,
 }
@@ -143,21 +142,20 @@ struct StatesResponse {
 
 impl Core {
     /// Handles one of [`GC_METHODS`].
-    //RENAME collect_garbage handle_gc_method
-    pub(super) async fn collect_garbage(
+    pub(super) async fn handle_gc_method(
         &self,
         method: &str,
         cx: &CallContext,
         request: Bytes,
     ) -> Result<Bytes, Status> {
-        let Headed { header } = rpc::decode(request.clone())?;
-        self.enter(cx, header.as_ref())?;
-        if let Some(header) = self.unless_bootstrapped() {
+        let HeaderOnly { header } = rpc::decode(request.clone())?;
+        self.check_request(cx, header.as_ref())?;
+        if let Some(header) = self.not_bootstrapped_header() {
             return Ok(rpc::encode(&StateResponse { header: Some(header), gc_state: None }));
         }
         let now = self.now();
         match method {
-            "GetGCState" => self.gc_state_of(rpc::decode(request)?, now).await,
+            "GetGCState" => self.get_gc_state(rpc::decode(request)?, now).await,
             "GetAllKeyspacesGCStates" => {
                 let (gc_states, global) =
                     self.read(|state| (all_states(state, now), state.global_gc_barriers(now))).await?;
@@ -165,7 +163,7 @@ impl Core {
                 Ok(rpc::encode(&StatesResponse { header: self.header(), gc_states, global_gc_barriers }))
             }
             "AdvanceGCSafePoint" | "AdvanceTxnSafePoint" => {
-                self.advance_one(method == "AdvanceTxnSafePoint", rpc::decode(request)?, now).await
+                self.advance_safe_point(method == "AdvanceTxnSafePoint", rpc::decode(request)?, now).await
             }
             "SetGCBarrier" | "DeleteGCBarrier" => {
                 let BarrierRequest { keyspace_scope, barrier_id: id, barrier_ts, ttl_seconds } = rpc::decode(request)?;
@@ -191,8 +189,7 @@ impl Core {
         }
     }
 
-    //RENAME gc_state_of get_gc_state
-    async fn gc_state_of(&self, request: StateRequest, now: UnixTime) -> Result<Bytes, Status> {
+    async fn get_gc_state(&self, request: StateRequest, now: UnixTime) -> Result<Bytes, Status> {
         let read = |state: &State| scope_of(state, request.keyspace_scope).map(|scope| state_info(state, scope, now));
         let found = self.read(read).await?;
         Ok(rpc::encode(&match found {
@@ -201,8 +198,7 @@ impl Core {
         }))
     }
 
-    //RENAME advance_one advance_safe_point
-    async fn advance_one(&self, is_txn: bool, request: AdvanceRequest, now: UnixTime) -> Result<Bytes, Status> {
+    async fn advance_safe_point(&self, is_txn: bool, request: AdvanceRequest, now: UnixTime) -> Result<Bytes, Status> {
         let command = |state: &mut State| {
             let scope = scope_of(state, request.keyspace_scope)?;
             if !is_txn {

@@ -16,7 +16,7 @@ impl Core {
         &self,
         request: StoreGlobalConfigRequest,
     ) -> Result<StoreGlobalConfigResponse, Status> {
-        let prefix = folder_of(&request.config_path)?;
+        let prefix = prefix_of(&request.config_path)?;
         let mut ops = Vec::new();
         for item in request.changes {
             let key = Bytes::from(format!("{prefix}{}", item.name));
@@ -44,7 +44,7 @@ impl Core {
             let items = value.map(|payload| item(CONTROLLER.to_owned(), payload)).into_iter().collect();
             return Ok(LoadGlobalConfigResponse { items, revision });
         }
-        let prefix = folder_of(&request.config_path)?;
+        let prefix = prefix_of(&request.config_path)?;
         let read = |state: &crate::state::State| {
             let space = state.space();
             let named = |name: &String| match space.value(format!("{prefix}{name}").as_bytes()) {
@@ -69,7 +69,7 @@ impl Core {
         request: WatchGlobalConfigRequest,
         responses: Outbound<WatchGlobalConfigResponse>,
     ) -> Result<(), Status> {
-        let prefix = folder_of(&request.config_path)?;
+        let prefix = prefix_of(&request.config_path)?;
         let end = prefix_end(prefix.as_bytes());
         let mut seen = match request.revision {
             0 => self.read(|state| state.space().revision()).await?,
@@ -97,8 +97,7 @@ impl Core {
 }
 
 /// Returns the key prefix of a configuration path, with a trailing slash.
-//RENAME folder_of prefix_of
-fn folder_of(path: &str) -> Result<String, Status> {
+fn prefix_of(path: &str) -> Result<String, Status> {
     let path = path.trim_end_matches('/');
     if path.is_empty() || path == ROOT {
         return Ok(format!("{ROOT}/"));
@@ -120,7 +119,7 @@ fn missing(name: &str) -> GlobalConfigItem {
 
 fn changed(event: &Event) -> GlobalConfigItem {
     let name = String::from_utf8_lossy(&event.key).into_owned();
-    match &event.now {
+    match &event.current {
         Some(record) => item(name, record.value.clone()),
         None => GlobalConfigItem { name, kind: EventType::Delete.into(), ..GlobalConfigItem::default() },
     }

@@ -23,7 +23,7 @@ impl HeaderError for ClusterError {
 impl HeaderError for BootstrapError {
     fn kind(&self) -> ErrorType {
         match self {
-            BootstrapError::Already => ErrorType::AlreadyBootstrapped,
+            BootstrapError::AlreadyBootstrapped => ErrorType::AlreadyBootstrapped,
             BootstrapError::Invalid(_) => ErrorType::Unknown,
         }
     }
@@ -46,8 +46,7 @@ impl Core {
     }
 
     /// Splits a result into a header and a value. The value is the default on error.
-    //RENAME outcome split_result
-    pub(super) fn outcome<T: Default>(&self, result: Result<T, impl HeaderError>) -> (Option<ResponseHeader>, T) {
+    pub(super) fn split_result<T: Default>(&self, result: Result<T, impl HeaderError>) -> (Option<ResponseHeader>, T) {
         match result {
             Ok(value) => (self.header(), value),
             Err(error) => (self.header_of(&error), T::default()),

@@ -1,8 +1,8 @@
 //! The region heartbeat stream: region leaders report on it, and PD sends them operator steps.
 
 use super::Core;
-use super::pending_lookup::Lost;
-use crate::directory::Refused;
+use super::pending_lookup::PendingLookups;
+use crate::directory::UpdateError;
 use crate::metrics::add;
 use base::Instant;
 use proto::pdpb::{
@@ -27,14 +27,13 @@ pub(crate) struct Streams {
 
 struct Stream {
     token: u64,
-    //RENAME answers responses
-    answers: Outbound<RegionHeartbeatResponse>,
+    responses: Outbound<RegionHeartbeatResponse>,
 }
 
 impl Streams {
     /// Sends a message to a store. Returns false if the store has no stream or does not read it.
     pub(super) async fn send(&self, store: u64, message: &RegionHeartbeatResponse) -> bool {
-        let responses = self.by_store.borrow().get(&store).map(|stream| stream.answers.clone());
+        let responses = self.by_store.borrow().get(&store).map(|stream| stream.responses.clone());
         match responses {
             Some(responses) => matches!(executor::timeout(SEND_TIMEOUT, responses.send(message)).await, Ok(Ok(()))),
             None => false,
@@ -45,27 +44,24 @@ impl Streams {
 /// Registers a stream for the store that reports on it, until dropped.
 struct Binding<'a> {
     streams: &'a Streams,
-    //RENAME lost pending_lookups
-    lost: &'a Lost,
-    //RENAME is_over is_closed_by_store
-    is_over: bool,
+    pending_lookups: &'a PendingLookups,
+    is_closed_by_store: bool,
     token: u64,
     store: Option<u64>,
-    //RENAME answers responses
-    answers: Outbound<RegionHeartbeatResponse>,
+    responses: Outbound<RegionHeartbeatResponse>,
 }
 
 impl<'a> Binding<'a> {
     fn new(core: &'a Core, responses: Outbound<RegionHeartbeatResponse>) -> Binding<'a> {
-        let (streams, pending_lookups) = (&core.streams, &core.lost);
+        let (streams, pending_lookups) = (&core.streams, &core.pending_lookups);
         streams.tokens.set(streams.tokens.get() + 1);
         Binding {
             streams,
-            lost: pending_lookups,
-            is_over: false,
+            pending_lookups,
+            is_closed_by_store: false,
             token: streams.tokens.get(),
             store: None,
-            answers: responses,
+            responses,
         }
     }
 
@@ -75,8 +71,8 @@ impl<'a> Binding<'a> {
             self.unbind();
             self.store = Some(store);
         }
-        self.lost.found(store);
-        let stream = Stream { token: self.token, answers: self.answers.clone() };
+        self.pending_lookups.stream_restored(store);
+        let stream = Stream { token: self.token, responses: self.responses.clone() };
         self.streams.by_store.borrow_mut().insert(store, stream);
     }
 
@@ -93,8 +89,8 @@ impl<'a> Binding<'a> {
 impl Drop for Binding<'_> {
     fn drop(&mut self) {
         let store = self.unbind();
-        if let Some(store) = store.filter(|_| !self.is_over) {
-            self.lost.note(store);
+        if let Some(store) = store.filter(|_| !self.is_closed_by_store) {
+            self.pending_lookups.stream_broken(store);
         }
     }
 }
@@ -117,11 +113,11 @@ impl Core {
                 continue;
             };
             let Some(request) = request? else {
-                binding.is_over = true;
+                binding.is_closed_by_store = true;
                 return Ok(());
             };
             self.check_cluster(request.header.as_ref().map_or(0, |header| header.cluster_id))?;
-            if let Some(header) = self.unless_bootstrapped() {
+            if let Some(header) = self.not_bootstrapped_header() {
                 let refusal = RegionHeartbeatResponse { header: Some(header), ..RegionHeartbeatResponse::default() };
                 responses.send(&refusal).await?;
                 return Ok(());
@@ -135,26 +131,25 @@ impl Core {
                 binding.bind(store);
                 rebind_at = now + KEEPALIVE;
             }
-            match self.take_region(&request).await? {
+            match self.handle_region_heartbeat(&request).await? {
                 Ok(None) => {}
                 Ok(Some(step)) => responses.send(&step).await?,
-                Err(refused) => responses.send(&self.refusal(&request, &refused)).await?,
+                Err(refused) => responses.send(&self.rejection(&request, &refused)).await?,
             }
         }
     }
 
     /// Applies a heartbeat to the directory and returns the operator step to send, if any. Metadata changes are
     /// proposed without waiting for the commit, because the region's leader reports again after a PD restart.
-    //RENAME take_region handle_region_heartbeat
-    async fn take_region(
+    async fn handle_region_heartbeat(
         &self,
         request: &RegionHeartbeatRequest,
-    ) -> Result<Result<Option<RegionHeartbeatResponse>, Refused>, Status> {
-        self.line.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
+    ) -> Result<Result<Option<RegionHeartbeatResponse>, UpdateError>, Status> {
+        self.proposals.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
         let now_s = executor::unix_time().seconds();
         let reported = request.region.as_ref().zip(request.leader);
         let leader_move = reported.and_then(|(region, leader)| {
-            self.resolved.borrow().judge(&self.directory.borrow(), region, leader.store_id)
+            self.resolved_ts.borrow().detect_leader_move(&self.directory.borrow(), region, leader.store_id)
         });
         let accepted = self.directory.borrow_mut().heartbeat(request, now_s);
         let accepted = match accepted {
@@ -166,8 +161,8 @@ impl Core {
         };
         add(&self.metrics.region_heartbeats_total, 1);
         let id = request.region.as_ref().map_or(0, |region| region.id);
-        self.resolved.borrow_mut().note(id, leader_move);
-        self.lost.reported(accepted.leaves_hole);
+        self.resolved_ts.borrow_mut().record_leader_move(id, leader_move);
+        self.pending_lookups.reported(accepted.leaves_hole);
         if accepted.changed {
             let mut state = self.state.borrow_mut();
             accepted.overlapped.iter().for_each(|id| state.drop_region(*id));
@@ -175,14 +170,13 @@ impl Core {
                 state.put_region(region);
             }
             drop(state);
-            self.line.collect();
-            self.regions_gone(&accepted.overlapped);
+            self.proposals.enqueue_changes();
+            self.regions_removed(&accepted.overlapped);
         }
-        Ok(Ok(self.order_for(id)))
+        Ok(Ok(self.step_for(id)))
     }
 
-    //RENAME refusal rejection
-    fn refusal(&self, request: &RegionHeartbeatRequest, refused: &Refused) -> RegionHeartbeatResponse {
+    fn rejection(&self, request: &RegionHeartbeatRequest, refused: &UpdateError) -> RegionHeartbeatResponse {
         let region_id = request.region.as_ref().map_or(0, |region| region.id);
         tracing::debug!(region = region_id, %refused, "rejected a region heartbeat");
         RegionHeartbeatResponse {
@@ -195,8 +189,7 @@ impl Core {
     }
 
     /// Handles bucket reports until the store closes the stream.
-    //RENAME take_buckets serve_bucket_reports
-    pub(super) async fn take_buckets(
+    pub(super) async fn serve_bucket_reports(
         &self,
         mut requests: Inbound<ReportBucketsRequest>,
     ) -> Result<ReportBucketsResponse, Status> {

@@ -15,7 +15,7 @@ impl Keyspace for KeyspaceHandler {
         cx: CallContext,
         request: LoadKeyspaceRequest,
     ) -> Result<LoadKeyspaceResponse, Status> {
-        self.0.enter(&cx, request.header.as_ref())?;
+        self.0.check_request(&cx, request.header.as_ref())?;
         Ok(match self.0.read(|state| state.keyspace_by_name(&request.name)).await? {
             Some(keyspace) => LoadKeyspaceResponse { header: self.0.header(), keyspace: Some(keyspace) },
             None => LoadKeyspaceResponse { header: self.0.header_of(&KeyspaceError::NotFound), keyspace: None },
@@ -28,7 +28,7 @@ impl Keyspace for KeyspaceHandler {
         request: WatchKeyspacesRequest,
         responses: Outbound<WatchKeyspacesResponse>,
     ) -> Result<(), Status> {
-        self.0.enter(&cx, request.header.as_ref())?;
+        self.0.check_request(&cx, request.header.as_ref())?;
         let (mut keyspaces, mut seen) = self.0.read(|state| (state.keyspaces(0, 0), state.space().revision())).await?;
         loop {
             if !keyspaces.is_empty() {
@@ -46,10 +46,10 @@ impl Keyspace for KeyspaceHandler {
         cx: CallContext,
         request: UpdateKeyspaceStateRequest,
     ) -> Result<UpdateKeyspaceStateResponse, Status> {
-        self.0.enter(&cx, request.header.as_ref())?;
+        self.0.check_request(&cx, request.header.as_ref())?;
         let now = executor::unix_time();
         let command = self.0.write(|state| state.set_keyspace_state(request.id, request.state(), now));
-        let (header, keyspace) = self.0.outcome(command.await?.map(Some));
+        let (header, keyspace) = self.0.split_result(command.await?.map(Some));
         Ok(UpdateKeyspaceStateResponse { header, keyspace })
     }
 
@@ -58,7 +58,7 @@ impl Keyspace for KeyspaceHandler {
         cx: CallContext,
         request: GetAllKeyspacesRequest,
     ) -> Result<GetAllKeyspacesResponse, Status> {
-        self.0.enter(&cx, request.header.as_ref())?;
+        self.0.check_request(&cx, request.header.as_ref())?;
         let keyspaces = self.0.read(|state| state.keyspaces(request.start_id, request.limit)).await?;
         Ok(GetAllKeyspacesResponse { header: self.0.header(), keyspaces })
     }

@@ -46,7 +46,7 @@ pub(super) fn saved_silence(store: &metapb::Store, now: UnixTime) -> Duration {
 
 impl Core {
     pub(crate) fn store_status(&self, store: &metapb::Store) -> StoreStatus {
-        let silence = self.vitals.borrow().silence(store.id, executor::now());
+        let silence = self.store_stats.borrow().silence(store.id, executor::now());
         match store.state() {
             StoreState::Up if silence < DISCONNECTED_AFTER => StoreStatus::Up,
             StoreState::Up if silence < self.scheduler().config().max_store_down_time => StoreStatus::Disconnected,
@@ -60,7 +60,7 @@ impl Core {
     pub(super) async fn save_disconnected_stores(&self) -> Result<(), Status> {
         let stores = self.peek().stores();
         for store in stores.iter().filter(|store| store.state() != StoreState::Tombstone && store.last_heartbeat <= 0) {
-            let silence = self.vitals.borrow().silence(store.id, executor::now());
+            let silence = self.store_stats.borrow().silence(store.id, executor::now());
             if silence >= DISCONNECTED_AFTER {
                 tracing::warn!(store = store.id, address = store.address, ?silence, "the store is disconnected");
                 let last = self.now().0.saturating_sub(u64::try_from(silence.as_nanos()).unwrap_or(u64::MAX));

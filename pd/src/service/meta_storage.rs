@@ -12,9 +12,8 @@ use std::rc::Rc;
 pub(super) struct MetaStorageHandler(pub(super) Rc<Core>);
 
 impl MetaStorageHandler {
-    //RENAME enter check_request
-    fn enter(&self, cx: &CallContext, header: Option<&RequestHeader>) -> Result<(), Status> {
-        self.0.enter_any(cx)?;
+    fn check_request(&self, cx: &CallContext, header: Option<&RequestHeader>) -> Result<(), Status> {
+        self.0.check_leader(cx)?;
         // PD's own client omits the cluster id until it has learned it.
         match header.map_or(0, |header| header.cluster_id) {
             0 => Ok(()),
@@ -28,14 +27,14 @@ impl MetaStorageHandler {
 
     fn error(&self, kind: ErrorType, message: impl ToString) -> Option<ResponseHeader> {
         let error = Error { r#type: kind.into(), message: message.to_string() };
-        let revision = self.0.line.committed_revision();
+        let revision = self.0.proposals.committed_revision();
         Some(ResponseHeader { cluster_id: self.0.identity.cluster_id.0, error: Some(error), revision })
     }
 }
 
 impl MetaStorage for MetaStorageHandler {
     async fn get(&self, cx: CallContext, request: GetRequest) -> Result<GetResponse, Status> {
-        self.enter(&cx, request.header.as_ref())?;
+        self.check_request(&cx, request.header.as_ref())?;
         let query = RangeQuery {
             key: request.key,
             end: request.range_end,
@@ -56,7 +55,7 @@ impl MetaStorage for MetaStorageHandler {
     }
 
     async fn put(&self, cx: CallContext, request: PutRequest) -> Result<PutResponse, Status> {
-        self.enter(&cx, request.header.as_ref())?;
+        self.check_request(&cx, request.header.as_ref())?;
         let (key, value) = (Bytes::copy_from_slice(&request.key), Bytes::copy_from_slice(&request.value));
         self.0.check_put(&key, &value, request.lease)?;
         let command = |state: &mut crate::state::State| {
@@ -70,8 +69,8 @@ impl MetaStorage for MetaStorageHandler {
     }
 
     async fn delete(&self, cx: CallContext, request: DeleteRequest) -> Result<DeleteResponse, Status> {
-        self.enter(&cx, request.header.as_ref())?;
-        self.0.check_own_key(&request.key)?;
+        self.check_request(&cx, request.header.as_ref())?;
+        self.0.check_not_reserved(&request.key)?;
         let command = |state: &mut crate::state::State| {
             let before = state.space().get(&request.key).cloned();
             state.commit(vec![Op::delete(request.key.clone())]);
@@ -89,7 +88,7 @@ impl MetaStorage for MetaStorageHandler {
         request: WatchRequest,
         responses: Outbound<WatchResponse>,
     ) -> Result<(), Status> {
-        self.enter(&cx, request.header.as_ref())?;
+        self.check_request(&cx, request.header.as_ref())?;
         let mut seen = match request.start_revision {
             0 => self.0.read(|state| state.space().revision()).await?,
             start => start - 1,
@@ -118,12 +117,12 @@ impl MetaStorage for MetaStorageHandler {
 }
 
 fn to_event(event: &Event, with_prev_kv: bool) -> proto::meta_storagepb::Event {
-    let kind = if event.now.is_some() { event::EventType::Put } else { event::EventType::Delete };
-    let kv = match &event.now {
+    let kind = if event.current.is_some() { event::EventType::Put } else { event::EventType::Delete };
+    let kv = match &event.current {
         Some(record) => key_value(&event.key, record),
         None => KeyValue { key: event.key.clone(), mod_revision: event.revision, ..KeyValue::default() },
     };
-    let before = event.before.as_ref().filter(|_| with_prev_kv);
+    let before = event.previous.as_ref().filter(|_| with_prev_kv);
     proto::meta_storagepb::Event {
         r#type: kind.into(),
         kv: Some(kv),

@@ -14,8 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A region whose leader has moved to a store that has not reported since.
 #[derive(Clone, Copy, Debug)]
-//RENAME Moved LeaderMove
-pub(super) struct Moved {
+pub(super) struct LeaderMove {
     store: u64,
     /// The region's resolved timestamp, or 0 if unknown.
     resolved_ts: u64,
@@ -23,24 +22,22 @@ pub(super) struct Moved {
 
 /// Tracks the minimum resolved timestamp. Its size is bounded by the numbers of stores and regions.
 #[derive(Debug, Default)]
-//RENAME Resolved ResolvedTsTracker
-pub(crate) struct Resolved {
+pub(crate) struct ResolvedTsTracker {
     /// Each store's latest report. It decreases when the store gets a region with an old lock.
     reports: BTreeMap<u64, u64>,
-    //RENAME moved leader_moves
-    moved: BTreeMap<u64, Moved>,
+    leader_moves: BTreeMap<u64, LeaderMove>,
     min: Option<u64>,
 }
 
-impl Resolved {
+impl ResolvedTsTracker {
     /// Resumes from the minimum that the previous leader persisted.
-    pub(super) fn resume(min: Option<u64>) -> Resolved {
-        Resolved { min, ..Resolved::default() }
+    pub(super) fn resume(min: Option<u64>) -> ResolvedTsTracker {
+        ResolvedTsTracker { min, ..ResolvedTsTracker::default() }
     }
 
     pub(super) fn report(&mut self, store: u64, ts: u64) {
         self.reports.insert(store, ts);
-        self.moved.retain(|_, leader_move| leader_move.store != store);
+        self.leader_moves.retain(|_, leader_move| leader_move.store != store);
     }
 
     pub(super) fn forget_store(&mut self, store: u64) {
@@ -49,16 +46,20 @@ impl Resolved {
 
     pub(super) fn forget_regions(&mut self, ids: &[u64]) {
         for id in ids {
-            self.moved.remove(id);
+            self.leader_moves.remove(id);
         }
     }
 
     /// Detects a leader move to `store`; call it before the directory is updated. Returns `None` if the store's last
     /// report covers the region's whole range.
-    //RENAME judge detect_leader_move
-    pub(super) fn judge(&self, directory: &Directory, region: &metapb::Region, store: u64) -> Option<Moved> {
+    pub(super) fn detect_leader_move(
+        &self,
+        directory: &Directory,
+        region: &metapb::Region,
+        store: u64,
+    ) -> Option<LeaderMove> {
         let uncovered = directory.scan(&region.start_key, &region.end_key).filter_map(|before| {
-            match (self.moved.get(&before.meta.id), before.leader) {
+            match (self.leader_moves.get(&before.meta.id), before.leader) {
                 (Some(leader_move), _) => Some(leader_move.resolved_ts),
                 (None, Some(leader)) if leader.store_id == store => None,
                 (None, leader) => {
@@ -66,26 +67,24 @@ impl Resolved {
                 }
             }
         });
-        uncovered.min().map(|resolved_ts| Moved { store, resolved_ts })
+        uncovered.min().map(|resolved_ts| LeaderMove { store, resolved_ts })
     }
 
     /// Returns a region's pending leader move, which the regions split from it inherit.
-    //RENAME moved leader_move
-    pub(super) fn moved(&self, region: u64) -> Option<Moved> {
-        self.moved.get(&region).copied()
+    pub(super) fn leader_move(&self, region: u64) -> Option<LeaderMove> {
+        self.leader_moves.get(&region).copied()
     }
 
     /// Records a leader move after the directory has accepted the region.
-    //RENAME note record_leader_move
-    pub(super) fn note(&mut self, region: u64, leader_move: Option<Moved>) {
-        self.moved.extend(leader_move.map(|leader_move| (region, leader_move)));
+    pub(super) fn record_leader_move(&mut self, region: u64, leader_move: Option<LeaderMove>) {
+        self.leader_moves.extend(leader_move.map(|leader_move| (region, leader_move)));
     }
 
     /// Returns the minimum. It never decreases, and does not advance while one of `stores` has not reported.
     fn min(&mut self, directory: &Directory, stores: &BTreeSet<u64>) -> Option<u64> {
-        self.moved.retain(|id, _| directory.by_id(*id).is_some());
+        self.leader_moves.retain(|id, _| directory.by_id(*id).is_some());
         let reported = stores.iter().map(|store| self.reports.get(store).copied().unwrap_or(0));
-        let min = reported.chain(self.moved.values().map(|leader_move| leader_move.resolved_ts)).min();
+        let min = reported.chain(self.leader_moves.values().map(|leader_move| leader_move.resolved_ts)).min();
         self.min = self.min.max(min.filter(|min| !matches!(*min, 0 | u64::MAX)));
         self.min
     }
@@ -94,12 +93,12 @@ impl Resolved {
 impl Core {
     /// Returns the cluster's minimum resolved timestamp, or `None` while it is unknown.
     pub(crate) fn min_resolved_ts(&self) -> Option<u64> {
-        self.resolved.borrow_mut().min(&self.directory.borrow(), &self.resolving_stores())
+        self.resolved_ts.borrow_mut().min(&self.directory.borrow(), &self.resolving_stores())
     }
 
     /// Returns the latest reports of the stores that count towards the minimum.
     pub(crate) fn resolved_ts_by_store(&self) -> BTreeMap<u64, u64> {
-        let resolved = self.resolved.borrow();
+        let resolved = self.resolved_ts.borrow();
         self.resolving_stores().into_iter().filter_map(|store| Some((store, *resolved.reports.get(&store)?))).collect()
     }
 
@@ -109,11 +108,11 @@ impl Core {
     fn resolving_stores(&self) -> BTreeSet<u64> {
         let directory = self.directory.borrow();
         let mut candidates = BTreeSet::new();
-        if directory.led() < directory.len() {
+        if directory.regions_with_leader() < directory.len() {
             let leaderless = directory.iter().filter(|region| region.leader.is_none());
             candidates.extend(leaderless.flat_map(|region| &region.meta.peers).map(|peer| peer.store_id));
         }
-        let has_leaders = |store: &u64| directory.tally(*store).is_some_and(|tally| tally.leaders() > 0);
+        let has_leaders = |store: &u64| directory.store_totals(*store).is_some_and(|tally| tally.leaders() > 0);
         let stores = self.peek().stores().into_iter().filter(|store| store.state() != metapb::StoreState::Tombstone);
         stores.map(|store| store.id).filter(|store| has_leaders(store) || candidates.contains(store)).collect()
     }

@@ -29,10 +29,10 @@ mod store_stats;
 mod tso;
 mod watch;
 
-pub(crate) use self::core::{Core, Identity, Surroundings, not_leader};
+pub(crate) use self::core::{Core, Identity, MemberContext, not_leader};
 pub(crate) use liveness::StoreStatus;
-pub(crate) use scheduling::OrderError;
-pub(crate) use store_stats::StoreVitals;
+pub(crate) use scheduling::AddOperatorError;
+pub(crate) use store_stats::StoreStatsEntry;
 
 use proto::etcdserverpb::{KvService, LeaseService, WatchService};
 use proto::keyspacepb::KeyspaceService;
@@ -47,7 +47,7 @@ pub(crate) fn services(core: &Rc<Core>) -> Vec<Rc<dyn Service>> {
     let pd = PdService::new(Rc::new(pd::PdHandler(Rc::clone(core))));
     let etcd = Rc::new(etcd::EtcdHandler(Rc::clone(core)));
     vec![
-        Rc::new(pd_extensions::PdWithExtras::new(pd, Rc::clone(core))),
+        Rc::new(pd_extensions::ExtendedPdService::new(pd, Rc::clone(core))),
         Rc::new(KeyspaceService::new(Rc::new(keyspace::KeyspaceHandler(Rc::clone(core))))),
         Rc::new(MetaStorageService::new(Rc::new(meta_storage::MetaStorageHandler(Rc::clone(core))))),
         Rc::new(KvService::new(Rc::clone(&etcd))),
@@ -60,7 +60,7 @@ pub(crate) fn services(core: &Rc<Core>) -> Vec<Rc<dyn Service>> {
 /// `Maintenance` are not listed, because each member serves them directly.
 pub(crate) const SERVICES: &[(&str, &[(&str, Shape)])] = &[
     (pdpb::PD_NAME, pdpb::PD_METHODS),
-    (pdpb::PD_NAME, pd_extensions::NEWER_METHODS),
+    (pdpb::PD_NAME, pd_extensions::EXTENSION_METHODS),
     (pdpb::PD_NAME, gc_state::GC_METHODS),
     (keyspacepb::KEYSPACE_NAME, keyspacepb::KEYSPACE_METHODS),
     (meta_storagepb::META_STORAGE_NAME, meta_storagepb::META_STORAGE_METHODS),

@@ -18,7 +18,7 @@ macro_rules! methods {
     ($($method:ident: $request:ident => $response:ident;)*) => {
         $(
             async fn $method(&self, cx: CallContext, request: $request) -> Result<$response, Status> {
-                self.0.enter(&cx, request.header.as_ref())?;
+                self.0.check_request(&cx, request.header.as_ref())?;
                 self.0.$method(request).await
             }
         )*
@@ -31,8 +31,8 @@ macro_rules! cluster_methods {
         $(
             #[allow(clippy::needless_update, reason = "some responses have only a header")]
             async fn $method(&self, cx: CallContext, request: $request) -> Result<$response, Status> {
-                self.0.enter(&cx, request.header.as_ref())?;
-                if let Some(header) = self.0.unless_bootstrapped() {
+                self.0.check_request(&cx, request.header.as_ref())?;
+                if let Some(header) = self.0.not_bootstrapped_header() {
                     return Ok($response { header: Some(header), ..$response::default() });
                 }
                 self.0.$method(request).await
@@ -47,14 +47,14 @@ impl Pd for PdHandler {
         cx: CallContext,
         _request: IsSnapshotRecoveringRequest,
     ) -> Result<IsSnapshotRecoveringResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         let marked = self.0.read(|state| state.is_snapshot_recovering()).await?;
         Ok(IsSnapshotRecoveringResponse { header: self.0.header(), marked })
     }
 
     async fn put_store(&self, cx: CallContext, request: PutStoreRequest) -> Result<PutStoreResponse, Status> {
-        self.0.enter(&cx, request.header.as_ref())?;
-        if let Some(header) = self.0.unless_bootstrapped() {
+        self.0.check_request(&cx, request.header.as_ref())?;
+        if let Some(header) = self.0.not_bootstrapped_header() {
             return Ok(PutStoreResponse { header: Some(header), ..PutStoreResponse::default() });
         }
         self.0.put_store(request, cx.metadata.get_str(STORE_START).and_then(StoreStart::parse)).await
@@ -66,7 +66,7 @@ impl Pd for PdHandler {
         request: Inbound<TsoRequest>,
         responses: Outbound<TsoResponse>,
     ) -> Result<(), Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         self.0.serve_tso(request, responses).await
     }
 
@@ -76,7 +76,7 @@ impl Pd for PdHandler {
         request: Inbound<RegionHeartbeatRequest>,
         responses: Outbound<RegionHeartbeatResponse>,
     ) -> Result<(), Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         self.0.serve_region_heartbeats(request, responses).await
     }
 
@@ -85,8 +85,8 @@ impl Pd for PdHandler {
         cx: CallContext,
         request: Inbound<ReportBucketsRequest>,
     ) -> Result<ReportBucketsResponse, Status> {
-        self.0.enter_any(&cx)?;
-        self.0.take_buckets(request).await
+        self.0.check_leader(&cx)?;
+        self.0.serve_bucket_reports(request).await
     }
 
     async fn store_global_config(
@@ -94,7 +94,7 @@ impl Pd for PdHandler {
         cx: CallContext,
         request: StoreGlobalConfigRequest,
     ) -> Result<StoreGlobalConfigResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         self.0.store_global_config(request).await
     }
 
@@ -103,7 +103,7 @@ impl Pd for PdHandler {
         cx: CallContext,
         request: LoadGlobalConfigRequest,
     ) -> Result<LoadGlobalConfigResponse, Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         self.0.load_global_config(request).await
     }
 
@@ -113,7 +113,7 @@ impl Pd for PdHandler {
         request: WatchGlobalConfigRequest,
         responses: Outbound<WatchGlobalConfigResponse>,
     ) -> Result<(), Status> {
-        self.0.enter_any(&cx)?;
+        self.0.check_leader(&cx)?;
         self.0.watch_global_config(request, responses).await
     }
 

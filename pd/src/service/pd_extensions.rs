@@ -74,40 +74,38 @@ struct AllocIdResponse {
 }
 
 /// The methods that the generated service lacks.
-//RENAME NEWER_METHODS EXTENSION_METHODS
-pub(super) const NEWER_METHODS: &[(&str, Shape)] = &[("QueryRegion", Shape::Bidi)];
+pub(super) const EXTENSION_METHODS: &[(&str, Shape)] = &[("QueryRegion", Shape::Bidi)];
 
 /// The maximum number of ids per request.
 const ALLOC_COUNT_MAX: u32 = 1 << 20;
 
 /// `pdpb.PD` with the additional methods.
-//RENAME PdWithExtras ExtendedPdService
-pub(super) struct PdWithExtras<S> {
+pub(super) struct ExtendedPdService<S> {
     inner: S,
     core: Rc<Core>,
 }
 
-impl<S: Service> PdWithExtras<S> {
+impl<S: Service> ExtendedPdService<S> {
     /// Adds the methods to `inner`.
     pub(super) fn new(inner: S, core: Rc<Core>) -> Self {
-        PdWithExtras { inner, core }
+        ExtendedPdService { inner, core }
     }
 }
 
-impl<S: Service> Service for PdWithExtras<S> {
+impl<S: Service> Service for ExtendedPdService<S> {
     fn name(&self) -> &'static str {
         self.inner.name()
     }
 
     fn shape(&self, method: &str) -> Option<Shape> {
-        let extension = NEWER_METHODS.iter().chain(GC_METHODS).find(|(name, _)| *name == method);
+        let extension = EXTENSION_METHODS.iter().chain(GC_METHODS).find(|(name, _)| *name == method);
         extension.map(|(_, shape)| *shape).or_else(|| self.inner.shape(method))
     }
 
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
         let core = Rc::clone(&self.core);
         if let Some((method, _)) = GC_METHODS.iter().find(|(name, _)| *name == method) {
-            return Box::pin(async move { core.collect_garbage(method, &cx, request).await });
+            return Box::pin(async move { core.handle_gc_method(method, &cx, request).await });
         }
         if method != "AllocID" {
             return self.inner.unary(method, cx, request);
@@ -127,7 +125,7 @@ impl<S: Service> Service for PdWithExtras<S> {
         }
         let core = Rc::clone(&self.core);
         Box::pin(async move {
-            core.enter_any(&cx)?;
+            core.check_leader(&cx)?;
             core.serve_queries(Inbound::new(inbound), Outbound::new(outbound)).await
         })
     }
@@ -135,13 +133,13 @@ impl<S: Service> Service for PdWithExtras<S> {
 
 impl Core {
     async fn alloc_ids(&self, cx: &CallContext, request: AllocIdRequest) -> Result<AllocIdResponse, Status> {
-        self.enter(cx, request.header.as_ref())?;
+        self.check_request(cx, request.header.as_ref())?;
         if request.count > ALLOC_COUNT_MAX {
             let text = format!("cannot allocate {} ids at once; the limit is {ALLOC_COUNT_MAX}", request.count);
             return Ok(AllocIdResponse { header: self.error(pdpb::ErrorType::Unknown, text), id: 0, count: 0 });
         }
         let id = self.write(|state| state.alloc_id(request.count)).await?;
-        self.ids_given_out(id);
+        self.ids_allocated(id);
         let count = if request.count > 1 { request.count } else { 0 };
         Ok(AllocIdResponse { header: self.header(), id, count })
     }
@@ -153,7 +151,7 @@ impl Core {
     ) -> Result<(), Status> {
         while let Some(request) = requests.next().await? {
             self.check_cluster(request.header.as_ref().map_or(0, |header| header.cluster_id))?;
-            let response = match self.unless_bootstrapped() {
+            let response = match self.not_bootstrapped_header() {
                 Some(header) => QueryRegionResponse { header: Some(header), ..QueryRegionResponse::default() },
                 None => self.query(&request),
             };

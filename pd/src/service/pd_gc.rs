@@ -15,7 +15,7 @@ impl Core {
         &self,
         request: UpdateGcSafePointRequest,
     ) -> Result<UpdateGcSafePointResponse, Status> {
-        let new_safe_point = self.advance(None, request.safe_point).await?;
+        let new_safe_point = self.update_safe_point(None, request.safe_point).await?;
         Ok(UpdateGcSafePointResponse { header: self.header(), new_safe_point })
     }
 
@@ -24,7 +24,7 @@ impl Core {
         request: UpdateServiceGcSafePointRequest,
     ) -> Result<UpdateServiceGcSafePointResponse, Status> {
         let (service_id, ttl, min_safe_point) =
-            self.hold_back(None, &request.service_id, request.ttl, request.safe_point).await?;
+            self.update_service_safe_point(None, &request.service_id, request.ttl, request.safe_point).await?;
         Ok(UpdateServiceGcSafePointResponse {
             header: self.header(),
             service_id: service_id.into(),
@@ -46,7 +46,7 @@ impl Core {
         &self,
         request: UpdateGcSafePointV2Request,
     ) -> Result<UpdateGcSafePointV2Response, Status> {
-        let new_safe_point = self.advance(Some(request.keyspace_id), request.safe_point).await?;
+        let new_safe_point = self.update_safe_point(Some(request.keyspace_id), request.safe_point).await?;
         Ok(UpdateGcSafePointV2Response { header: self.header(), new_safe_point })
     }
 
@@ -56,7 +56,7 @@ impl Core {
     ) -> Result<UpdateServiceSafePointV2Response, Status> {
         let keyspace = Some(request.keyspace_id);
         let (service_id, ttl, min_safe_point) =
-            self.hold_back(keyspace, &request.service_id, request.ttl, request.safe_point).await?;
+            self.update_service_safe_point(keyspace, &request.service_id, request.ttl, request.safe_point).await?;
         Ok(UpdateServiceSafePointV2Response {
             header: self.header(),
             service_id: service_id.into(),
@@ -79,8 +79,7 @@ impl Core {
         Ok(GetAllGcSafePointV2Response { header: self.header(), gc_safe_points, revision })
     }
 
-    //RENAME advance update_safe_point
-    async fn advance(&self, keyspace: Option<u32>, target: u64) -> Result<u64, Status> {
+    async fn update_safe_point(&self, keyspace: Option<u32>, target: u64) -> Result<u64, Status> {
         let now = self.now();
         let command = |state: &mut State| {
             let scope = state.gc_scope(keyspace)?;
@@ -89,8 +88,7 @@ impl Core {
         self.write(command).await?.map_err(|error| Status::unknown(error.to_string()))
     }
 
-    //RENAME hold_back update_service_safe_point
-    async fn hold_back(
+    async fn update_service_safe_point(
         &self,
         keyspace: Option<u32>,
         service: &[u8],

@@ -29,34 +29,34 @@ enum SplitError {
 
 impl Core {
     pub(super) async fn get_region(&self, request: GetRegionRequest) -> Result<GetRegionResponse, Status> {
-        self.hole_filled(&request.region_key).await;
-        let region = self.led_region(|directory| directory.by_key(&request.region_key).cloned()).await;
+        self.wait_until_covered(&request.region_key).await;
+        let region = self.lookup_with_leader(|directory| directory.by_key(&request.region_key).cloned()).await;
         self.check_serving()?;
-        Ok(self.region_answer(region, request.need_buckets))
+        Ok(self.region_response(region, request.need_buckets))
     }
 
     pub(super) async fn get_prev_region(&self, request: GetRegionRequest) -> Result<GetRegionResponse, Status> {
-        self.hole_filled(&request.region_key).await;
-        let region = self.led_region(|directory| directory.before_key(&request.region_key).cloned()).await;
+        self.wait_until_covered(&request.region_key).await;
+        let region = self.lookup_with_leader(|directory| directory.before_key(&request.region_key).cloned()).await;
         self.check_serving()?;
-        Ok(self.region_answer(region, request.need_buckets))
+        Ok(self.region_response(region, request.need_buckets))
     }
 
     pub(super) async fn get_region_by_id(&self, request: GetRegionByIdRequest) -> Result<GetRegionResponse, Status> {
-        let region = self.led_region(|directory| directory.by_id(request.region_id).cloned()).await;
+        let region = self.lookup_with_leader(|directory| directory.by_id(request.region_id).cloned()).await;
         self.check_serving()?;
-        Ok(self.region_answer(region, request.need_buckets))
+        Ok(self.region_response(region, request.need_buckets))
     }
 
     /// Waits until a region covers `key`, unless no report that could fill the hole is expected.
-    //RENAME hole_filled wait_until_covered
-    async fn hole_filled(&self, key: &[u8]) {
+    async fn wait_until_covered(&self, key: &[u8]) {
         let started = executor::now();
-        while self.directory.borrow().by_key(key).is_none() && self.lost.news_of_hole(started).await {}
+        while self.directory.borrow().by_key(key).is_none() && self.pending_lookups.wait_for_hole_report(started).await
+        {
+        }
     }
 
-    //RENAME region_answer region_response
-    fn region_answer(&self, region: Option<Rc<Region>>, need_buckets: bool) -> GetRegionResponse {
+    fn region_response(&self, region: Option<Rc<Region>>, need_buckets: bool) -> GetRegionResponse {
         let header = self.header();
         let Some(region) = region else {
             return GetRegionResponse { header, ..GetRegionResponse::default() };
@@ -81,7 +81,7 @@ impl Core {
 
     pub(super) async fn scan_regions(&self, request: ScanRegionsRequest) -> Result<ScanRegionsResponse, Status> {
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        self.hole_filled(&request.start_key).await;
+        self.wait_until_covered(&request.start_key).await;
         self.check_serving()?;
         let mut response = ScanRegionsResponse { header: self.header(), ..ScanRegionsResponse::default() };
         let directory = self.directory.borrow();
@@ -103,7 +103,7 @@ impl Core {
         let started = executor::now();
         let found = loop {
             let found = self.directory.borrow().scan_ranges(&ranges, limit, request.contain_all_key_range);
-            if found != Err(RangesError::Hole) || !self.lost.news_of_hole(started).await {
+            if found != Err(RangesError::Hole) || !self.pending_lookups.wait_for_hole_report(started).await {
                 break found;
             }
         };
@@ -169,7 +169,7 @@ impl Core {
         });
         let split: Vec<SplitId> = split.await?;
         let last = split.iter().flat_map(|one| &one.new_peer_ids).max();
-        self.ids_given_out(last.copied().unwrap_or_default());
+        self.ids_allocated(last.copied().unwrap_or_default());
         // Record the split at once: its report may be lost and is not retried.
         self.regions_split(split.iter().map(|one| one.new_region_id).chain([region.id]));
         Ok(Ok(split))
@@ -191,16 +191,16 @@ impl Core {
 
     pub(super) async fn report_split(&self, request: ReportSplitRequest) -> Result<ReportSplitResponse, Status> {
         let regions: Vec<_> = request.left.into_iter().chain(request.right).collect();
-        Ok(ReportSplitResponse { header: self.take_split(&regions) })
+        Ok(ReportSplitResponse { header: self.check_split_report(&regions) })
     }
 
     pub(super) async fn report_batch_split(
         &self,
         request: ReportBatchSplitRequest,
     ) -> Result<ReportBatchSplitResponse, Status> {
-        let header = self.take_split(&request.regions);
+        let header = self.check_split_report(&request.regions);
         if header.as_ref().is_some_and(|header| header.error.is_none()) {
-            self.take_split_regions(&request.regions).await?;
+            self.apply_split_regions(&request.regions).await?;
         }
         Ok(ReportBatchSplitResponse { header })
     }
@@ -208,14 +208,13 @@ impl Core {
     /// Adds the regions of a split to the directory atomically. With separate heartbeats, clients would find no region
     /// for some keys in between. The children's leaders are assumed to be on the store of the parent's leader. A region
     /// older than the directory's is skipped; its next heartbeat updates it.
-    //RENAME take_split_regions apply_split_regions
-    async fn take_split_regions(&self, regions: &[metapb::Region]) -> Result<(), Status> {
-        self.line.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
+    async fn apply_split_regions(&self, regions: &[metapb::Region]) -> Result<(), Status> {
+        self.proposals.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
         let now_s = executor::unix_time().seconds();
         let mut directory = self.directory.borrow_mut();
         let parent = regions.iter().find_map(|region| directory.by_id(region.id));
         let store = parent.and_then(|parent| parent.leader.as_ref().map(|leader| leader.store_id));
-        let leader_move = parent.and_then(|parent| self.resolved.borrow().moved(parent.meta.id));
+        let leader_move = parent.and_then(|parent| self.resolved_ts.borrow().leader_move(parent.meta.id));
         let mut overlapped = Vec::new();
         let mut state = self.state.borrow_mut();
         for region in regions {
@@ -226,21 +225,20 @@ impl Core {
             {
                 accepted.overlapped.iter().for_each(|id| state.drop_region(*id));
                 state.put_region(region);
-                self.resolved.borrow_mut().note(region.id, leader_move);
+                self.resolved_ts.borrow_mut().record_leader_move(region.id, leader_move);
                 overlapped.extend(accepted.overlapped);
             }
         }
         drop((state, directory));
-        self.lost.reported(false);
-        self.regions_gone(&overlapped);
+        self.pending_lookups.reported(false);
+        self.regions_removed(&overlapped);
         self.regions_split(regions.iter().map(|region| region.id));
-        self.line.collect();
+        self.proposals.enqueue_changes();
         Ok(())
     }
 
     /// Validates a split report and returns the response header.
-    //RENAME take_split check_split_report
-    fn take_split(&self, regions: &[metapb::Region]) -> Option<ResponseHeader> {
+    fn check_split_report(&self, regions: &[metapb::Region]) -> Option<ResponseHeader> {
         let adjacent = |pair: &[metapb::Region]| pair[0].end_key == pair[1].start_key && !pair[0].end_key.is_empty();
         if regions.len() < 2 {
             return self.error(ErrorType::Unknown, "invalid split region: fewer than two regions");

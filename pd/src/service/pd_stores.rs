@@ -22,7 +22,7 @@ impl Core {
             accepted.map_err(|refused| Status::unknown(refused.to_string()))?;
             tracing::info!(region = region.id, "the cluster is bootstrapped");
         }
-        let (header, ()) = self.outcome(outcome);
+        let (header, ()) = self.split_result(outcome);
         Ok(BootstrapResponse { header, replication_status: None })
     }
 
@@ -33,14 +33,14 @@ impl Core {
 
     pub(super) async fn alloc_id(&self, _: AllocIdRequest) -> Result<AllocIdResponse, Status> {
         let id = self.write(|state| state.alloc_id(1)).await?;
-        self.ids_given_out(id);
+        self.ids_allocated(id);
         Ok(AllocIdResponse { header: self.header(), id })
     }
 
     /// Skips all ids up to `to`, because the data of a restored backup uses them.
     pub(crate) async fn skip_ids(&self, to: u64) -> Result<(), Status> {
         self.write(|state| state.skip_ids(to)).await?;
-        self.ids_given_out(to);
+        self.ids_allocated(to);
         Ok(())
     }
 
@@ -50,7 +50,7 @@ impl Core {
             let header = self.header_of(&ClusterError::StoreNotFound(request.store_id));
             return Ok(GetStoreResponse { header, ..GetStoreResponse::default() });
         };
-        let stats = self.vitals.borrow().of(store.id).stats;
+        let stats = self.store_stats.borrow().get(store.id).stats;
         Ok(GetStoreResponse { header: self.header(), store: Some(self.with_heartbeat(store)), stats: Some(stats) })
     }
 
@@ -63,17 +63,17 @@ impl Core {
             let header = self.error(ErrorType::Unknown, "invalid put store: no store");
             return Ok(PutStoreResponse { header, ..PutStoreResponse::default() });
         };
-        let outcome = self.write(|state| state.put_store_of(&store, start)).await?;
+        let outcome = self.write(|state| state.put_store_with_start(&store, start)).await?;
         match &outcome {
             Ok(()) => {
-                self.vitals.borrow_mut().heard(store.id, executor::now());
+                self.store_stats.borrow_mut().record_contact(store.id, executor::now());
                 tracing::info!(store = store.id, address = store.address, version = store.version, ?start, "put store");
             }
             Err(error) => {
                 tracing::warn!(store = store.id, address = store.address, %error, "rejected a store registration")
             }
         }
-        let (header, ()) = self.outcome(outcome);
+        let (header, ()) = self.split_result(outcome);
         Ok(PutStoreResponse { header, replication_status: None })
     }
 
@@ -88,7 +88,7 @@ impl Core {
 
     /// Fills in the time of the last heartbeat, which is persisted only for a disconnected store.
     pub(crate) fn with_heartbeat(&self, mut store: metapb::Store) -> metapb::Store {
-        let heartbeat = self.vitals.borrow().of(store.id).heartbeat_ns;
+        let heartbeat = self.store_stats.borrow().get(store.id).heartbeat_ns;
         if heartbeat > 0 {
             store.last_heartbeat = i64::try_from(heartbeat).unwrap_or(i64::MAX);
         }
@@ -101,11 +101,11 @@ impl Core {
             return Ok(());
         }
         for store in stores {
-            self.vitals.borrow_mut().forget(*store);
-            self.resolved.borrow_mut().forget_store(*store);
+            self.store_stats.borrow_mut().forget(*store);
+            self.resolved_ts.borrow_mut().forget_store(*store);
         }
         let changed = self.change_settings(|config| {
-            stores.iter().for_each(|store| config.forget_store(*store));
+            stores.iter().for_each(|store| config.remove_store(*store));
             Ok::<(), Infallible>(())
         });
         changed.await.map(drop)
@@ -121,11 +121,11 @@ impl Core {
         let store = stats.store_id;
         let is_offline = self.peek().store(store).is_some_and(|store| store.state() == StoreState::Offline);
         if is_offline && stats.region_count == 0 && !self.directory.borrow().has_peer_on(store) {
-            self.write(|state| state.bury_store(store)).await?;
+            self.write(|state| state.tombstone_store(store)).await?;
         }
         // Record the heartbeat before waiting for the journal: a slow PD disk must not count as store silence.
         if self.peek().store(store).is_some_and(|store| store.state() != StoreState::Tombstone) {
-            self.vitals.borrow_mut().heartbeat(stats, executor::unix_time().0, executor::now());
+            self.store_stats.borrow_mut().heartbeat(stats, executor::unix_time().0, executor::now());
         }
         let (version, alive) = self.write(|state| (state.cluster_version(), state.store_is_alive(store))).await?;
         let store = match alive {
@@ -157,7 +157,7 @@ impl Core {
         request: PutClusterConfigRequest,
     ) -> Result<PutClusterConfigResponse, Status> {
         let cluster = request.cluster.unwrap_or_default();
-        let (header, ()) = self.outcome(self.write(|state| state.put_cluster(&cluster)).await?);
+        let (header, ()) = self.split_result(self.write(|state| state.put_cluster(&cluster)).await?);
         Ok(PutClusterConfigResponse { header })
     }
 
@@ -170,12 +170,12 @@ impl Core {
             let header = self.header_of(&ClusterError::StoreNotFound(id));
             return Ok(ReportMinResolvedTsResponse { header });
         }
-        self.resolved.borrow_mut().report(id, request.min_resolved_ts);
+        self.resolved_ts.borrow_mut().report(id, request.min_resolved_ts);
         Ok(ReportMinResolvedTsResponse { header: self.header() })
     }
 
     pub(super) async fn get_min_ts(self: &Rc<Self>, _: GetMinTsRequest) -> Result<GetMinTsResponse, Status> {
-        let timestamp = self.timestamps(1).await?;
+        let timestamp = self.alloc_timestamps(1).await?;
         Ok(GetMinTsResponse { header: self.header(), timestamp: Some(tso::to_wire(timestamp)) })
     }
 
@@ -193,7 +193,7 @@ impl Core {
     ) -> Result<SetExternalTimestampResponse, Status> {
         let newest = self.fresh_timestamp().await?;
         let outcome = self.write(|state| state.set_external_timestamp(request.timestamp, newest)).await?;
-        let (header, ()) = self.outcome(outcome);
+        let (header, ()) = self.split_result(outcome);
         Ok(SetExternalTimestampResponse { header })
     }
 }

@@ -22,91 +22,88 @@ use crate::directory::{Directory, Region};
 
 /// How long lookups wait after a stream breaks or a hole appears: longer than an election, shorter than client
 /// timeouts. A live store that is cut off only from PD delays lookups of its regions by this much, once.
-//RENAME WAIT LOOKUP_WAIT
-const WAIT: Duration = Duration::from_millis(1500);
+const LOOKUP_WAIT: Duration = Duration::from_millis(1500);
 
 /// The events that make lookups wait. Its size is bounded by the number of stores.
-//RENAME Lost PendingLookups
-pub(crate) struct Lost {
+pub(crate) struct PendingLookups {
     /// The start of the term, when no region leader is known.
-    //RENAME begun term_start
-    begun: Instant,
-    //RENAME since broken_at
-    since: RefCell<BTreeMap<u64, Instant>>,
+    term_start: Instant,
+    broken_at: RefCell<BTreeMap<u64, Instant>>,
     /// When a heartbeat last left keys without a region.
-    //RENAME hole hole_at
-    hole: Cell<Option<Instant>>,
-    //RENAME news region_reported
-    news: Notify,
+    hole_at: Cell<Option<Instant>>,
+    region_reported: Notify,
 }
 
-impl Lost {
-    pub(super) fn new() -> Lost {
-        Lost { begun: executor::now(), since: RefCell::default(), hole: Cell::default(), news: Notify::new() }
+impl PendingLookups {
+    pub(super) fn new() -> PendingLookups {
+        PendingLookups {
+            term_start: executor::now(),
+            broken_at: RefCell::default(),
+            hole_at: Cell::default(),
+            region_reported: Notify::new(),
+        }
     }
 
     /// Records that the stream of `store` broke.
-    //RENAME note stream_broken
-    pub(super) fn note(&self, store: u64) {
-        self.since.borrow_mut().insert(store, executor::now());
+    pub(super) fn stream_broken(&self, store: u64) {
+        self.broken_at.borrow_mut().insert(store, executor::now());
     }
 
     /// Records that `store` has a stream again.
-    //RENAME found stream_restored
-    pub(super) fn found(&self, store: u64) {
-        self.since.borrow_mut().remove(&store);
+    pub(super) fn stream_restored(&self, store: u64) {
+        self.broken_at.borrow_mut().remove(&store);
     }
 
     /// Wakes the waiting lookups after a region was reported.
     pub(super) fn reported(&self, leaves_hole: bool) {
         if leaves_hole {
-            self.hole.set(Some(executor::now()));
+            self.hole_at.set(Some(executor::now()));
         }
-        self.news.notify();
+        self.region_reported.notify();
     }
 
     /// Waits for the next report if it may fill a hole. Returns false if there is no recent hole, or the lookup that
     /// began at `started` has waited long enough.
-    //RENAME news_of_hole wait_for_hole_report
-    pub(super) async fn news_of_hole(&self, started: Instant) -> bool {
-        let Some(since) = self.hole.get() else { return false };
+    pub(super) async fn wait_for_hole_report(&self, started: Instant) -> bool {
+        let Some(since) = self.hole_at.get() else { return false };
         let elapsed = executor::now().since(since.min(started));
-        if elapsed >= WAIT {
+        if elapsed >= LOOKUP_WAIT {
             return false;
         }
         // The caller checks again, even after a timeout.
-        let _ = executor::timeout(WAIT - elapsed, self.news.notified()).await;
+        let _ = executor::timeout(LOOKUP_WAIT - elapsed, self.region_reported.notified()).await;
         true
     }
 
     /// Returns how long to wait for a replacement of `leader`, or for any leader if it is `None`.
-    //RENAME wait_for remaining_wait
-    fn wait_for(&self, leader: Option<&metapb::Peer>) -> Option<Duration> {
+    fn remaining_wait(&self, leader: Option<&metapb::Peer>) -> Option<Duration> {
         let Some(leader) = leader else {
-            let remaining = WAIT.saturating_sub(executor::now().since(self.begun));
+            let remaining = LOOKUP_WAIT.saturating_sub(executor::now().since(self.term_start));
             return Some(remaining).filter(|remaining| !remaining.is_zero());
         };
-        let mut since = self.since.borrow_mut();
+        let mut since = self.broken_at.borrow_mut();
         let store = leader.store_id;
         let elapsed = executor::now().since(*since.get(&store)?);
-        if elapsed >= WAIT {
+        if elapsed >= LOOKUP_WAIT {
             since.remove(&store);
             return None;
         }
-        Some(WAIT - elapsed)
+        Some(LOOKUP_WAIT - elapsed)
     }
 }
 
 impl Core {
     /// Looks up a region. Waits for a heartbeat if the stream of its leader's store has just broken or the term is new.
-    //RENAME led_region lookup_with_leader
-    pub(super) async fn led_region(&self, find: impl Fn(&Directory) -> Option<Rc<Region>>) -> Option<Rc<Region>> {
+    pub(super) async fn lookup_with_leader(
+        &self,
+        find: impl Fn(&Directory) -> Option<Rc<Region>>,
+    ) -> Option<Rc<Region>> {
         loop {
             let region = find(&self.directory.borrow());
             let Some(found) = &region else { return region };
-            let Some(remaining) = self.lost.wait_for(found.leader.as_ref()) else { return region };
+            let Some(remaining) = self.pending_lookups.remaining_wait(found.leader.as_ref()) else { return region };
             // Check again, even after a timeout.
-            let _ = executor::timeout(remaining, self.lost.news.notified()).await;
+            let _ = executor::timeout(remaining, self.pending_lookups.region_reported.notified()).await;
         }
     }
 }

@@ -18,8 +18,7 @@ use std::time::Duration;
 /// The maximum size of a proposal, unless a single command is larger.
 const PROPOSAL_BYTES: usize = 512 << 10;
 /// New commands wait while the queue is larger than this.
-//RENAME LINE_BYTES_MAX QUEUE_BYTES_MAX
-const LINE_BYTES_MAX: usize = 8 << 20;
+const QUEUE_BYTES_MAX: usize = 8 << 20;
 /// How long a command waits for space in the queue before it is rejected.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -33,19 +32,16 @@ pub(crate) struct Closed(pub(crate) String);
 #[error("PD's journal is too slow: {0} bytes are waiting to be committed")]
 pub(crate) struct Backlog(pub(crate) usize);
 
-//RENAME Waiting QueuedChanges
-struct Waiting {
+struct QueuedChanges {
     number: u64,
     revision: i64,
     changes: Bytes,
 }
 
 /// The queue of uncommitted changes.
-//RENAME Line ProposalQueue
-pub(crate) struct Line {
+pub(crate) struct ProposalQueue {
     state: Rc<RefCell<State>>,
-    //RENAME waiting queue
-    waiting: RefCell<VecDeque<Waiting>>,
+    queue: RefCell<VecDeque<QueuedChanges>>,
     bytes: Cell<usize>,
     /// The sequence numbers of the last queued, proposed and committed changes.
     queued: Cell<u64>,
@@ -60,13 +56,13 @@ pub(crate) struct Line {
     progress: Signal,
 }
 
-impl Line {
+impl ProposalQueue {
     /// Creates an empty queue. All of `state` must be committed, except for its pending changes.
-    pub(crate) fn new(state: Rc<RefCell<State>>, wake: Rc<Notify>) -> Line {
+    pub(crate) fn new(state: Rc<RefCell<State>>, wake: Rc<Notify>) -> ProposalQueue {
         let revision = state.borrow().space().revision();
-        Line {
+        ProposalQueue {
             state,
-            waiting: RefCell::default(),
+            queue: RefCell::default(),
             bytes: Cell::new(0),
             queued: Cell::new(0),
             proposed: Cell::new(0),
@@ -80,11 +76,12 @@ impl Line {
 
     /// Waits until the queue has space for a command's changes.
     pub(crate) async fn admit(&self) -> Result<(), Backlog> {
-        if self.bytes.get() <= LINE_BYTES_MAX {
+        if self.bytes.get() <= QUEUE_BYTES_MAX {
             return Ok(());
         }
-        let space =
-            self.progress.wait(|| (self.bytes.get() <= LINE_BYTES_MAX || self.closed.borrow().is_some()).then_some(()));
+        let space = self
+            .progress
+            .wait(|| (self.bytes.get() <= QUEUE_BYTES_MAX || self.closed.borrow().is_some()).then_some(()));
         executor::timeout(ADMIT_TIMEOUT, space).await.map_err(|_| Backlog(self.bytes.get()))
     }
 
@@ -94,8 +91,7 @@ impl Line {
     }
 
     /// Moves the state's pending changes to the queue. Returns the sequence number to wait for.
-    //RENAME collect enqueue_changes
-    pub(crate) fn collect(&self) -> u64 {
+    pub(crate) fn enqueue_changes(&self) -> u64 {
         let (changes, revision) = {
             let mut state = self.state.borrow_mut();
             (state.take_changes(), state.space().revision())
@@ -105,17 +101,16 @@ impl Line {
             changes.iter().for_each(|change| change.encode(&mut bytes));
             self.queued.set(self.queued.get() + 1);
             self.bytes.set(self.bytes.get() + bytes.len());
-            let queued = Waiting { number: self.queued.get(), revision, changes: bytes.freeze() };
-            self.waiting.borrow_mut().push_back(queued);
+            let queued = QueuedChanges { number: self.queued.get(), revision, changes: bytes.freeze() };
+            self.queue.borrow_mut().push_back(queued);
             self.wake.notify();
         }
         self.queued.get()
     }
 
     /// Waits until all changes so far are committed.
-    //RENAME settle wait_committed
-    pub(crate) async fn settle(&self) -> Result<(), Closed> {
-        let number = self.collect();
+    pub(crate) async fn wait_committed(&self) -> Result<(), Closed> {
+        let number = self.enqueue_changes();
         self.progress
             .wait(|| {
                 if self.committed.get() >= number {
@@ -162,10 +157,10 @@ impl Line {
 
     /// Returns the next batch to propose and its last sequence number. The changes stay queued until committed.
     pub(crate) fn next_proposal(&self) -> Option<(u64, Bytes)> {
-        let queue = self.waiting.borrow();
+        let queue = self.queue.borrow();
         let mut rest = queue.iter().skip_while(|queued| queued.number <= self.proposed.get()).peekable();
         let first = rest.next()?;
-        let fits = |bytes: usize, more: &Waiting| bytes + more.changes.len() <= PROPOSAL_BYTES;
+        let fits = |bytes: usize, more: &QueuedChanges| bytes + more.changes.len() <= PROPOSAL_BYTES;
         let (mut last, mut record) = (first.number, first.changes.clone());
         if rest.peek().is_some_and(|second| fits(record.len(), second)) {
             let mut joined = BytesMut::from(&record[..]);
@@ -184,12 +179,12 @@ impl Line {
 
     /// Returns whether all queued changes are committed.
     pub(crate) fn is_empty(&self) -> bool {
-        self.waiting.borrow().is_empty()
+        self.queue.borrow().is_empty()
     }
 
     /// Records that all changes up to `number` are committed.
     pub(crate) fn committed(&self, number: u64) {
-        let mut queue = self.waiting.borrow_mut();
+        let mut queue = self.queue.borrow_mut();
         while queue.front().is_some_and(|queued| queued.number <= number) {
             let queued = queue.pop_front().expect("the queue is not empty");
             self.bytes.set(self.bytes.get() - queued.changes.len());

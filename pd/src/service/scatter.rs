@@ -1,7 +1,7 @@
 //! ScatterRegion and GetOperator.
 
 use super::Core;
-use crate::schedule::Refused;
+use crate::schedule::AdmitError;
 use proto::pdpb::*;
 use proto::rpc::Status;
 use std::time::Duration;
@@ -14,8 +14,7 @@ const ROUNDS_MAX: u64 = 20;
 /// The delay before retrying regions that have another operator.
 const ROUND_WAIT: Duration = Duration::from_millis(100);
 /// The number of regions after which the task yields.
-//RENAME SLICE YIELD_EVERY
-const SLICE: usize = 32;
+const YIELD_EVERY: usize = 32;
 
 /// The result of scattering.
 pub(crate) struct Scattered {
@@ -58,10 +57,10 @@ impl Core {
             for (at, id) in remaining.into_iter().enumerate() {
                 match self.scatter_one(id, group).await {
                     Ok(()) => {}
-                    Err(Refused::NoRegion(_)) if self.directory.borrow().by_id(id).is_none() => failed.push(id),
+                    Err(AdmitError::NoRegion(_)) if self.directory.borrow().by_id(id).is_none() => failed.push(id),
                     Err(_) => busy.push(id),
                 }
-                if at % SLICE == SLICE - 1 {
+                if at % YIELD_EVERY == YIELD_EVERY - 1 {
                     executor::yield_now().await;
                 }
             }

@@ -3,7 +3,7 @@
 use super::Core;
 use crate::config::PdConfig;
 use crate::schedule::{
-    DISCONNECTED_AFTER, Order, Plan, Refused, Request, RequestError, ScheduleConfig, Scheduler, StoreView,
+    AdmitError, DISCONNECTED_AFTER, Plan, Request, RequestError, ScheduleCommand, ScheduleConfig, Scheduler, StoreView,
 };
 use base::{Instant, UnixTime};
 use bytes::Bytes;
@@ -15,11 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-//RENAME UNTIL_BOOTSTRAP BOOTSTRAP_POLL_INTERVAL
-const UNTIL_BOOTSTRAP: Duration = Duration::from_secs(1);
+const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// An Offline store without peers becomes a tombstone after this much silence, without its own confirmation.
-//RENAME SILENT TOMBSTONE_AFTER_SILENCE
-const SILENT: Duration = Duration::from_secs(20);
+const TOMBSTONE_AFTER_SILENCE: Duration = Duration::from_secs(20);
 
 /// The scheduler and its current settings.
 pub(crate) struct Scheduling {
@@ -27,11 +25,9 @@ pub(crate) struct Scheduling {
     defaults: ScheduleConfig,
     /// The settings decoded from `persisted`, without temporary overrides.
     settings: RefCell<ScheduleConfig>,
-    //RENAME kept persisted
-    kept: RefCell<Option<Bytes>>,
+    persisted: RefCell<Option<Bytes>>,
     /// When the first temporary override expires.
-    //RENAME end override_expiry
-    end: Cell<Option<UnixTime>>,
+    override_expiry: Cell<Option<UnixTime>>,
     started: Instant,
 }
 
@@ -40,20 +36,26 @@ impl Scheduling {
         let defaults = ScheduleConfig { max_replicas: u64::from(config.max_replicas), ..config.schedule.clone() };
         let scheduler = RefCell::new(Scheduler::new(defaults.clone(), now));
         let settings = RefCell::new(defaults.clone());
-        Scheduling { scheduler, defaults, settings, kept: RefCell::default(), end: Cell::new(None), started: now }
+        Scheduling {
+            scheduler,
+            defaults,
+            settings,
+            persisted: RefCell::default(),
+            override_expiry: Cell::new(None),
+            started: now,
+        }
     }
 }
 
 /// The reason a requested operator was not started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-//RENAME OrderError AddOperatorError
-pub(crate) enum OrderError {
+pub(crate) enum AddOperatorError {
     /// The request is invalid.
     #[error(transparent)]
     Request(#[from] RequestError),
     /// The controller rejected the operator.
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] AdmitError),
     /// The leader's store has no heartbeat stream, or does not read it.
     #[error("store {store}, which leads region {region}, has no heartbeat stream")]
     NoStream {
@@ -67,18 +69,18 @@ pub(crate) enum OrderError {
 impl Core {
     /// Runs the scheduler until the term ends.
     pub(crate) async fn schedule(self: Rc<Self>) {
-        let mut wait = UNTIL_BOOTSTRAP.min(self.scheduling.defaults.patrol_region_interval);
+        let mut wait = BOOTSTRAP_POLL_INTERVAL.min(self.scheduling.defaults.patrol_region_interval);
         loop {
             executor::sleep(wait).await;
             if !self.is_serving() || !self.peek().is_bootstrapped() {
-                wait = UNTIL_BOOTSTRAP;
+                wait = BOOTSTRAP_POLL_INTERVAL;
                 continue;
             }
             // This call also lets an idle leader detect a step of the wall clock.
             let time = self.now();
-            if self.scheduling.end.get().is_some_and(|expiry| expiry <= time) {
+            if self.scheduling.override_expiry.get().is_some_and(|expiry| expiry <= time) {
                 // Force a reload of the settings.
-                self.scheduling.kept.take();
+                self.scheduling.persisted.take();
             }
             self.refresh_stores();
             let now = executor::now();
@@ -87,11 +89,11 @@ impl Core {
                 self.scheduler_mut().tick(now, &directory, prng)
             });
             wait = ticked.wait;
-            self.push_all(ticked.orders).await;
+            self.push_all(ticked.commands).await;
             // Ignore errors from a slow journal: the next tick retries.
             let _ = self.fetch_ids().await;
             let _ = self.save_disconnected_stores().await;
-            let _ = self.bury_silent_stores().await;
+            let _ = self.tombstone_silent_stores().await;
         }
     }
 
@@ -117,7 +119,7 @@ impl Core {
     fn refresh_settings(&self) {
         let state = self.peek();
         let persisted = state.settings();
-        if *self.scheduling.kept.borrow() == persisted.cloned() {
+        if *self.scheduling.persisted.borrow() == persisted.cloned() {
             return;
         }
         let mut config = self.scheduling.defaults.clone();
@@ -129,11 +131,11 @@ impl Core {
                 }
             }
         }
-        let (effective, expiry) = config.at(self.now());
+        let (effective, expiry) = config.effective_at(self.now());
         self.scheduling.scheduler.borrow_mut().set_config(effective);
-        self.scheduling.end.set(expiry);
+        self.scheduling.override_expiry.set(expiry);
         self.scheduling.settings.replace(config);
-        self.scheduling.kept.replace(persisted.cloned());
+        self.scheduling.persisted.replace(persisted.cloned());
     }
 
     /// Changes the settings and waits for the commit.
@@ -145,24 +147,24 @@ impl Core {
         if let Err(error) = change(&mut config) {
             return Ok(Err(error));
         }
-        let json = config.to_kept(&self.scheduling.defaults).to_string().into_bytes();
+        let json = config.to_persisted(&self.scheduling.defaults).to_string().into_bytes();
         self.write(|state| state.put_settings(json)).await?;
         Ok(Ok(()))
     }
 
     /// Updates the scheduler's view of the stores.
     fn refresh_stores(&self) {
-        let reports = self.vitals.borrow();
+        let reports = self.store_stats.borrow();
         // A store that returned while PD had no leader gets time to report before its replicas are replaced.
         let is_past_grace = executor::now().since(self.scheduling.started) >= DISCONNECTED_AFTER;
         let view = |store: metapb::Store| {
-            let reports = reports.of(store.id);
+            let reports = reports.get(store.id);
             let stats = &reports.stats;
             let labels = store.labels.iter().map(|label| (label.key.to_lowercase(), label.value.clone())).collect();
             let view = StoreView {
                 id: store.id,
                 state: store.state(),
-                heard: reports.heard.unwrap_or(self.scheduling.started),
+                last_heartbeat: reports.last_contact.unwrap_or(self.scheduling.started),
                 silent_before: if is_past_grace { reports.silent_before } else { Duration::ZERO },
                 has_reported: reports.heartbeat_ns > 0,
                 labels,
@@ -181,19 +183,17 @@ impl Core {
     }
 
     /// Returns the operator step to send in response to a region's heartbeat.
-    //RENAME order_for step_for
-    pub(super) fn order_for(&self, region: u64) -> Option<RegionHeartbeatResponse> {
+    pub(super) fn step_for(&self, region: u64) -> Option<RegionHeartbeatResponse> {
         let directory = self.directory.borrow();
         let step = self.scheduler_mut().heartbeat(executor::now(), &directory, region)?;
         Some(RegionHeartbeatResponse { header: self.header(), ..step.message })
     }
 
     /// Forgets regions that other regions have replaced.
-    //RENAME regions_gone regions_removed
-    pub(super) fn regions_gone(&self, ids: &[u64]) {
-        self.resolved.borrow_mut().forget_regions(ids);
+    pub(super) fn regions_removed(&self, ids: &[u64]) {
+        self.resolved_ts.borrow_mut().forget_regions(ids);
         let (mut scheduler, now) = (self.scheduler_mut(), executor::now());
-        ids.iter().for_each(|id| scheduler.region_gone(now, *id));
+        ids.iter().for_each(|id| scheduler.region_removed(now, *id));
     }
 
     /// Reports the regions of a split to the scheduler.
@@ -202,7 +202,7 @@ impl Core {
     }
 
     /// Sends operator steps. A lost step is sent again on the region's next heartbeat, or after a few seconds.
-    async fn push_all(&self, steps: Vec<Order>) {
+    async fn push_all(&self, steps: Vec<ScheduleCommand>) {
         let mut unreachable = BTreeSet::new();
         for step in steps {
             if !unreachable.contains(&step.store) && !self.push(&step).await {
@@ -211,7 +211,7 @@ impl Core {
         }
     }
 
-    async fn push(&self, step: &Order) -> bool {
+    async fn push(&self, step: &ScheduleCommand) -> bool {
         let message = RegionHeartbeatResponse { header: self.header(), ..step.message.clone() };
         self.streams.send(step.store, &message).await
     }
@@ -222,29 +222,27 @@ impl Core {
         if wanted > 0 {
             let count = u32::try_from(wanted).unwrap_or(1);
             let last = self.write(|state| state.alloc_id(count)).await?;
-            self.scheduler_mut().controller_mut().take_ids(last + 1 - u64::from(count)..=last);
+            self.scheduler_mut().controller_mut().add_ids(last + 1 - u64::from(count)..=last);
         }
         Ok(())
     }
 
     /// Reports that ids up to `last` were allocated to nodes. New peers need higher ids.
-    //RENAME ids_given_out ids_allocated
-    pub(super) fn ids_given_out(&self, last: u64) {
-        self.scheduler_mut().controller_mut().ids_given_out(last);
+    pub(super) fn ids_allocated(&self, last: u64) {
+        self.scheduler_mut().controller_mut().discard_ids_up_to(last);
     }
 
-    //RENAME bury_silent_stores tombstone_silent_stores
-    async fn bury_silent_stores(&self) -> Result<(), Status> {
+    async fn tombstone_silent_stores(&self) -> Result<(), Status> {
         let now = executor::now();
         let empty: Vec<u64> = {
             let (scheduler, directory) = (self.scheduler(), self.directory.borrow());
             let offline = scheduler.stores().values().filter(|store| store.state == StoreState::Offline);
-            let silent = offline.filter(|store| now.since(store.heard) >= SILENT);
+            let silent = offline.filter(|store| now.since(store.last_heartbeat) >= TOMBSTONE_AFTER_SILENCE);
             silent.map(|store| store.id).filter(|id| !directory.has_peer_on(*id)).collect()
         };
         for store in empty {
             tracing::info!(store, "marking a silent Offline store without peers as Tombstone");
-            self.write(|state| state.bury_store(store)).await?;
+            self.write(|state| state.tombstone_store(store)).await?;
         }
         Ok(())
     }
@@ -254,24 +252,22 @@ impl Core {
     /// # Errors
     /// [`AddOperatorError`] if the request is invalid or rejected. A split is cancelled if its region's leader is
     /// unreachable; other operators wait for the next heartbeat.
-    //RENAME order add_operator
-    pub(crate) async fn order(&self, region: u64, request: &Request) -> Result<(), OrderError> {
+    pub(crate) async fn add_operator(&self, region: u64, request: &Request) -> Result<(), AddOperatorError> {
         self.refresh_stores();
         let plan = self.scheduler().request(executor::now(), &self.directory.borrow(), region, request)?;
-        let Some(step) = self.begin(plan).await? else { return Ok(()) };
+        let Some(step) = self.start_operator(plan).await? else { return Ok(()) };
         if !self.push(&step).await && matches!(request, Request::Split(..)) {
             self.scheduler_mut().controller_mut().cancel(region, executor::now());
-            return Err(OrderError::NoStream { region, store: step.store });
+            return Err(AddOperatorError::NoStream { region, store: step.store });
         }
         Ok(())
     }
 
     /// Starts an operator, allocating ids for its new peers if necessary.
-    //RENAME begin start_operator
-    async fn begin(&self, plan: Plan) -> Result<Option<Order>, Refused> {
-        let start = |plan| self.scheduler_mut().begin(executor::now(), &self.directory.borrow(), plan);
+    async fn start_operator(&self, plan: Plan) -> Result<Option<ScheduleCommand>, AdmitError> {
+        let start = |plan| self.scheduler_mut().start(executor::now(), &self.directory.borrow(), plan);
         match start(plan.clone()) {
-            Err(Refused::NoIds) => {
+            Err(AdmitError::NoIds) => {
                 let _ = self.fetch_ids().await;
                 start(plan)
             }
@@ -283,10 +279,10 @@ impl Core {
     ///
     /// # Errors
     /// The reason no operator was started.
-    pub(crate) async fn scatter_one(&self, region: u64, group: &str) -> Result<(), Refused> {
+    pub(crate) async fn scatter_one(&self, region: u64, group: &str) -> Result<(), AdmitError> {
         let scatter = || self.scheduler_mut().scatter(executor::now(), &self.directory.borrow(), region, group);
         let mut outcome = scatter();
-        if outcome == Err(Refused::NoIds) {
+        if outcome == Err(AdmitError::NoIds) {
             let _ = self.fetch_ids().await;
             outcome = scatter();
         }

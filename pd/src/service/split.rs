@@ -12,10 +12,8 @@ use std::time::Duration;
 const ROUNDS: u64 = 5;
 const ROUNDS_MAX: u64 = 20;
 /// The interval and the number of progress checks per attempt.
-//RENAME LOOK POLL_INTERVAL
-const LOOK: Duration = Duration::from_millis(50);
-//RENAME LOOKS POLLS_PER_ROUND
-const LOOKS: usize = 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLLS_PER_ROUND: usize = 20;
 
 impl Core {
     pub(super) async fn split_regions(&self, request: SplitRegionsRequest) -> Result<SplitRegionsResponse, Status> {
@@ -48,13 +46,13 @@ impl Core {
         'rounds: for _ in 0..rounds {
             let missing = self.not_yet_split(keys);
             for (region, keys) in missing {
-                self.ask_to_split(region, keys).await;
+                self.request_split(region, keys).await;
             }
-            for _ in 0..LOOKS {
+            for _ in 0..POLLS_PER_ROUND {
                 if self.not_yet_split(keys).is_empty() {
                     break 'rounds;
                 }
-                executor::sleep(LOOK).await;
+                executor::sleep(POLL_INTERVAL).await;
             }
         }
         let directory = self.directory.borrow();
@@ -76,12 +74,11 @@ impl Core {
         missing
     }
 
-    //RENAME ask_to_split request_split
-    async fn ask_to_split(&self, region: u64, mut keys: Vec<Bytes>) {
+    async fn request_split(&self, region: u64, mut keys: Vec<Bytes>) {
         keys.sort();
         keys.dedup();
         let split = Request::Split(CheckPolicy::Usekey, keys);
-        if let Err(error) = self.order(region, &split).await {
+        if let Err(error) = self.add_operator(region, &split).await {
             tracing::debug!(region, %error, "failed to request a region split");
         }
     }

@@ -5,7 +5,7 @@
 use super::Core;
 use crate::metrics::add;
 use crate::signal::Signal;
-use crate::tso::{LOGICAL_BITS, NotNow, Oracle, Timestamp};
+use crate::tso::{AllocError, LOGICAL_BITS, Oracle, Timestamp};
 use base::Instant;
 use executor::Class;
 use proto::pdpb::{self, TsoRequest, TsoResponse};
@@ -38,17 +38,16 @@ pub(crate) enum RaiseError {
 }
 
 /// The oracle with its tick and save state.
-//RENAME Clock TsoAllocator
-pub(crate) struct Clock {
+pub(crate) struct TsoAllocator {
     oracle: RefCell<Oracle>,
     ticked: Cell<Option<Instant>>,
     saving: Cell<bool>,
     saved: Signal,
 }
 
-impl Clock {
-    pub(super) fn resume(bound: u64) -> Clock {
-        Clock {
+impl TsoAllocator {
+    pub(super) fn resume(bound: u64) -> TsoAllocator {
+        TsoAllocator {
             oracle: RefCell::new(Oracle::resume(bound)),
             ticked: Cell::new(None),
             saving: Cell::new(false),
@@ -62,9 +61,8 @@ impl Core {
     ///
     /// # Errors
     /// UNKNOWN if `count` is zero or too large. UNAVAILABLE if the bound cannot be persisted or leadership is lost.
-    //RENAME timestamps alloc_timestamps
-    pub(crate) async fn timestamps(self: &Rc<Self>, count: u32) -> Result<Timestamp, Status> {
-        let allocated = self.take_timestamps(count).await;
+    pub(crate) async fn alloc_timestamps(self: &Rc<Self>, count: u32) -> Result<Timestamp, Status> {
+        let allocated = self.alloc_with_retries(count).await;
         match &allocated {
             Ok(_) => {
                 add(&self.metrics.tso_requests_total, 1);
@@ -75,31 +73,30 @@ impl Core {
         allocated
     }
 
-    //RENAME take_timestamps alloc_with_retries
-    async fn take_timestamps(self: &Rc<Self>, count: u32) -> Result<Timestamp, Status> {
+    async fn alloc_with_retries(self: &Rc<Self>, count: u32) -> Result<Timestamp, Status> {
         if count == 0 {
             return Err(Status::unknown("tso count should be positive"));
         }
         self.tick_if_due();
         let mut rounds = 0;
         loop {
-            let allocated = self.clock.oracle.borrow_mut().take(count);
+            let allocated = self.tso.oracle.borrow_mut().allocate(count);
             match allocated {
                 // A lease that is still valid proves that no other leader has allocated a higher timestamp.
                 Ok(timestamp) => return self.check_serving().map(|()| timestamp),
-                Err(NotNow::NextTick) if rounds == ROUNDS_MAX => {
+                Err(AllocError::LogicalExhausted) if rounds == ROUNDS_MAX => {
                     return Err(Status::unknown(
                         "[PD:tso:ErrGenerateTimestamp]generate timestamp failed, generate tso maximum number of retries exceeded",
                     ));
                 }
-                Err(NotNow::NextTick) => {
+                Err(AllocError::LogicalExhausted) => {
                     rounds += 1;
                     executor::sleep(TICK).await;
                     self.tick_if_due();
                 }
-                Err(NotNow::Bound) => {
+                Err(AllocError::BoundReached) => {
                     self.tick();
-                    self.bound_is_saved().await?;
+                    self.wait_for_bound().await?;
                     self.tick();
                 }
             }
@@ -108,17 +105,17 @@ impl Core {
 
     fn tick_if_due(self: &Rc<Self>) {
         let now = executor::now();
-        if self.clock.ticked.get().is_none_or(|ticked| now.since(ticked) >= TICK) {
+        if self.tso.ticked.get().is_none_or(|ticked| now.since(ticked) >= TICK) {
             self.tick();
         }
     }
 
     fn tick(self: &Rc<Self>) {
-        self.clock.ticked.set(Some(executor::now()));
-        self.clock.oracle.borrow_mut().tick(self.now().millis());
-        let wanted = self.clock.oracle.borrow().wanted_bound();
+        self.tso.ticked.set(Some(executor::now()));
+        self.tso.oracle.borrow_mut().tick(self.now().millis());
+        let wanted = self.tso.oracle.borrow().wanted_bound();
         if let Some(bound) = wanted
-            && !self.clock.saving.replace(true)
+            && !self.tso.saving.replace(true)
         {
             let core = Rc::clone(self);
             drop(executor::spawn_local(Class::Foreground, async move { core.save_bound(bound).await }));
@@ -128,9 +125,9 @@ impl Core {
     /// Persists a bound, together with the minimum resolved timestamp, and reports it to the oracle.
     async fn save_bound(self: Rc<Self>, bound: u64) {
         if self.config.faults.bound_not_persisted {
-            self.clock.oracle.borrow_mut().saved(bound);
-            self.clock.saving.set(false);
-            self.clock.saved.raise();
+            self.tso.oracle.borrow_mut().saved(bound);
+            self.tso.saving.set(false);
+            self.tso.saved.raise();
             return;
         }
         let min_resolved_ts = self.min_resolved_ts();
@@ -146,19 +143,20 @@ impl Core {
         match outcome {
             Ok(()) => {
                 add(&self.metrics.tso_bounds_total, 1);
-                let mut oracle = self.clock.oracle.borrow_mut();
-                oracle.save_took(u64::try_from(executor::now().since(started).as_millis()).unwrap_or(u64::MAX));
+                let mut oracle = self.tso.oracle.borrow_mut();
+                oracle.record_save_duration(
+                    u64::try_from(executor::now().since(started).as_millis()).unwrap_or(u64::MAX),
+                );
                 oracle.saved(bound);
             }
             Err(status) => tracing::warn!(%status, bound, "failed to persist the TSO upper bound"),
         }
-        self.clock.saving.set(false);
-        self.clock.saved.raise();
+        self.tso.saving.set(false);
+        self.tso.saved.raise();
     }
 
-    //RENAME bound_is_saved wait_for_bound
-    async fn bound_is_saved(&self) -> Result<(), Status> {
-        let saved = self.clock.saved.wait(|| (!self.clock.saving.get()).then_some(()));
+    async fn wait_for_bound(&self) -> Result<(), Status> {
+        let saved = self.tso.saved.wait(|| (!self.tso.saving.get()).then_some(()));
         let timely = executor::timeout(SAVE_TIMEOUT, saved).await;
         self.check_serving()?;
         if timely.is_err() {
@@ -171,7 +169,7 @@ impl Core {
 
     /// Allocates one timestamp and returns it as an integer.
     pub(crate) async fn fresh_timestamp(self: &Rc<Self>) -> Result<u64, Status> {
-        Ok(self.timestamps(1).await?.compose())
+        Ok(self.alloc_timestamps(1).await?.compose())
     }
 
     /// Makes all future timestamps exceed `to`, as needed after restoring a backup. With `force`, `to` may be in the
@@ -188,8 +186,8 @@ impl Core {
         if physical >= PHYSICAL_END || !force && physical - (newest >> LOGICAL_BITS) > RAISE_MS_MAX {
             return Ok(Err(RaiseError::Far));
         }
-        self.clock.oracle.borrow_mut().raise(physical + 1);
-        self.time.borrow_mut().raise(super::cluster_clock::from_millis(physical + 1));
+        self.tso.oracle.borrow_mut().raise(physical + 1);
+        self.cluster_clock.borrow_mut().raise(super::cluster_clock::from_millis(physical + 1));
         self.tick();
         // This allocation completes only once the raised bound is durable.
         let next = self.fresh_timestamp().await?;
@@ -205,7 +203,7 @@ impl Core {
     ) -> Result<(), Status> {
         while let Some(request) = requests.next().await? {
             self.check_cluster(request.header.as_ref().map_or(0, |header| header.cluster_id))?;
-            let timestamp = self.timestamps(request.count).await?;
+            let timestamp = self.alloc_timestamps(request.count).await?;
             let response =
                 TsoResponse { header: self.header(), count: request.count, timestamp: Some(to_wire(timestamp)) };
             responses.send(&response).await?;

@@ -14,7 +14,7 @@ pub(super) struct Compacted(pub(super) i64);
 impl Core {
     /// Waits for a committed revision above `seen` and returns the latest one.
     pub(super) async fn next_revision(&self, seen: i64) -> Result<i64, Status> {
-        self.line.revision_above(seen).await.map_err(|closed| Status::unavailable(closed.to_string()))
+        self.proposals.revision_above(seen).await.map_err(|closed| Status::unavailable(closed.to_string()))
     }
 
     /// Returns the events in `[key, end)`, by etcd's range rules, after revision `seen` and up to `until`.
@@ -34,7 +34,7 @@ impl Core {
     ) -> Result<Vec<M>, Status> {
         let events = self.events_of(prefix, &prefix_end(prefix), seen, until);
         let events = events.map_err(|_| Status::unavailable("the watcher is too far behind"))?;
-        let set = events.iter().filter_map(|event| M::decode(event.now.as_ref()?.value.clone()).ok());
+        let set = events.iter().filter_map(|event| M::decode(event.current.as_ref()?.value.clone()).ok());
         Ok(set.collect())
     }
 }

@@ -17,8 +17,7 @@ const ENGINES: [&str; 4] = ["", "tikv", "tiflash", "tiflash_compute"];
 pub enum BootstrapError {
     /// The cluster is already bootstrapped.
     #[error("cluster is already bootstrapped")]
-    //RENAME Already AlreadyBootstrapped
-    Already,
+    AlreadyBootstrapped,
     /// The first store or the first region is invalid.
     #[error(transparent)]
     Invalid(#[from] InvalidBootstrap),
@@ -93,10 +92,10 @@ impl State {
         now: UnixTime,
     ) -> Result<(), BootstrapError> {
         if self.is_bootstrapped() {
-            return Err(BootstrapError::Already);
+            return Err(BootstrapError::AlreadyBootstrapped);
         }
         let id = self.cluster_id;
-        let (store, region) = check_first(store, region, id.0)?;
+        let (store, region) = check_bootstrap_request(store, region, id.0)?;
         let cluster = metapb::Cluster { id: id.0, max_peer_count };
         let store = metapb::Store { node_state: NodeState::Serving.into(), last_heartbeat: 0, ..store.clone() };
         self.commit(vec![
@@ -137,7 +136,7 @@ impl State {
 
     /// Allocates `count` consecutive ids (0 means 1) and returns the last.
     pub fn alloc_id(&mut self, count: u32) -> u64 {
-        let (last, end) = self.ids.take(u64::from(count.max(1)), ID_WINDOW);
+        let (last, end) = self.ids.allocate(u64::from(count.max(1)), ID_WINDOW);
         if let Some(end) = end {
             self.commit(vec![Op::put(self.keys.alloc_id(), end.to_be_bytes().to_vec())]);
         }
@@ -259,8 +258,7 @@ impl State {
     }
 
     /// Turns an offline store into a tombstone. The caller checks that it holds no peers.
-    //RENAME bury_store tombstone_store
-    pub fn bury_store(&mut self, id: u64) {
+    pub fn tombstone_store(&mut self, id: u64) {
         let Some(mut store) = self.store(id).filter(|store| store.state() == StoreState::Offline) else {
             return;
         };
@@ -270,8 +268,7 @@ impl State {
     }
 
     /// Deletes the tombstones that are not referenced. Returns the ids of the referenced and of the deleted ones.
-    //RENAME forget_tombstones remove_tombstones
-    pub fn forget_tombstones(&mut self, is_referenced: impl Fn(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
+    pub fn remove_tombstones(&mut self, is_referenced: impl Fn(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
         let tombstones = self.stores().into_iter().filter(|store| store.state() == StoreState::Tombstone);
         let (referenced, removed): (Vec<u64>, Vec<u64>) =
             tombstones.map(|store| store.id).partition(|id| is_referenced(*id));
@@ -283,8 +280,7 @@ impl State {
     ///
     /// # Errors
     /// [`ClusterError`] for an unknown store, a tombstone, or one that is physically destroyed.
-    //RENAME recall_store up_store
-    pub fn recall_store(&mut self, id: u64) -> Result<(), ClusterError> {
+    pub fn up_store(&mut self, id: u64) -> Result<(), ClusterError> {
         let mut store = self.store(id).ok_or(ClusterError::StoreNotFound(id))?;
         match store.state() {
             StoreState::Tombstone => return Err(ClusterError::Tombstone),
@@ -392,7 +388,7 @@ impl State {
         let version = Version::parse(&store.version)
             .ok_or_else(|| ClusterError::Refused(format!("invalid put store: version {:?}", store.version)))?;
         match self.cluster_version() {
-            Some(cluster) if !version.joins(&cluster) => {
+            Some(cluster) if !version.can_join(&cluster) => {
                 Err(ClusterError::Refused(format!("version should compatible with version  {cluster}, got {version}")))
             }
             _ => Ok(()),
@@ -420,8 +416,7 @@ fn merge_labels(mut labels: Vec<metapb::StoreLabel>, newer: &[metapb::StoreLabel
     labels
 }
 
-//RENAME check_first check_bootstrap_request
-fn check_first<'a>(
+fn check_bootstrap_request<'a>(
     store: Option<&'a metapb::Store>,
     region: Option<&'a metapb::Region>,
     cluster_id: u64,

@@ -15,12 +15,11 @@ impl Window {
 
     /// Skips the ids up to `to`. Returns the new end if the window grew.
     pub(super) fn skip(&mut self, to: u64, step: u64) -> Option<u64> {
-        self.take(to.saturating_sub(self.last), step).1
+        self.allocate(to.saturating_sub(self.last), step).1
     }
 
     /// Allocates `count` consecutive ids. Returns the last one, and the new end if the window grew by `step`s.
-    //RENAME take allocate
-    pub(super) fn take(&mut self, count: u64, step: u64) -> (u64, Option<u64>) {
+    pub(super) fn allocate(&mut self, count: u64, step: u64) -> (u64, Option<u64>) {
         self.last = self.last.checked_add(count).expect("2^64 ids are never used up");
         let missing = self.last.saturating_sub(self.end);
         if missing == 0 {

@@ -17,96 +17,95 @@ impl Keys {
         Keys { root: format!("/pd/{id}") }
     }
 
-    //RENAME at key
-    fn at(&self, rest: &str) -> Vec<u8> {
+    fn key(&self, rest: &str) -> Vec<u8> {
         format!("{}/{rest}", self.root).into_bytes()
     }
 
     /// Upper bound of the allocated ids.
     pub fn alloc_id(&self) -> Vec<u8> {
-        self.at("alloc_id")
+        self.key("alloc_id")
     }
 
     /// Upper bound of the allocated timestamps, in nanoseconds.
     pub fn timestamp(&self) -> Vec<u8> {
-        self.at("timestamp")
+        self.key("timestamp")
     }
 
     /// The settings that were changed, JSON.
     pub fn config(&self) -> Vec<u8> {
-        self.at("config")
+        self.key("config")
     }
 
     /// `metapb.Cluster`; present once the cluster is bootstrapped.
     pub fn cluster(&self) -> Vec<u8> {
-        self.at("raft")
+        self.key("raft")
     }
 
     /// When the cluster was bootstrapped, nanoseconds since the epoch.
     pub fn bootstrap_time(&self) -> Vec<u8> {
-        self.at("raft/status/raft_bootstrap_time")
+        self.key("raft/status/raft_bootstrap_time")
     }
 
     /// `metapb.Store` of one store.
     pub fn store(&self, id: u64) -> Vec<u8> {
-        self.at(&format!("raft/s/{id:020}"))
+        self.key(&format!("raft/s/{id:020}"))
     }
 
     /// Prefix of the store keys.
     pub fn stores(&self) -> Vec<u8> {
-        self.at("raft/s/")
+        self.key("raft/s/")
     }
 
     /// The last start of one store, as `COUNT-NONCE`.
     pub fn store_start(&self, id: u64) -> Vec<u8> {
-        self.at(&format!("basalt/start/{id:020}"))
+        self.key(&format!("basalt/start/{id:020}"))
     }
 
     /// Prefix of the store start keys.
     pub fn store_starts(&self) -> Vec<u8> {
-        self.at("basalt/start/")
+        self.key("basalt/start/")
     }
 
     /// The minimum resolved timestamp of all stores.
     pub fn min_resolved_ts(&self) -> Vec<u8> {
-        self.at("raft/min_resolved_ts")
+        self.key("raft/min_resolved_ts")
     }
 
     /// The external timestamp.
     pub fn external_timestamp(&self) -> Vec<u8> {
-        self.at("raft/external_timestamp")
+        self.key("raft/external_timestamp")
     }
 
     /// The snapshot-recovering marker.
     pub fn snapshot_recovering(&self) -> Vec<u8> {
-        self.at("cluster/markers/snapshot-recovering")
+        self.key("cluster/markers/snapshot-recovering")
     }
 
     /// Upper bound of the allocated keyspace ids.
     pub fn keyspace_alloc_id(&self) -> Vec<u8> {
-        self.at("keyspaces/alloc_id")
+        self.key("keyspaces/alloc_id")
     }
 
     /// `keyspacepb.KeyspaceMeta` of one keyspace.
     pub fn keyspace(&self, id: u32) -> Vec<u8> {
-        self.at(&format!("keyspaces/meta/{id:08}"))
+        self.key(&format!("keyspaces/meta/{id:08}"))
     }
 
     /// Prefix of the keyspace keys.
     pub fn keyspaces(&self) -> Vec<u8> {
-        self.at("keyspaces/meta/")
+        self.key("keyspaces/meta/")
     }
 
     /// The id of a keyspace by its name, decimal.
     pub fn keyspace_id(&self, name: &str) -> Vec<u8> {
-        self.at(&format!("keyspaces/id/{name}"))
+        self.key(&format!("keyspaces/id/{name}"))
     }
 
     /// The GC safe point of the cluster or a keyspace, as 16 hex digits.
     pub(super) fn gc_safe_point(&self, keyspace: Option<u32>) -> Vec<u8> {
         match keyspace {
-            None => self.at("gc/safe_point"),
-            Some(id) => self.at(&format!("keyspaces/gc_safe_point/{id:08}")),
+            None => self.key("gc/safe_point"),
+            Some(id) => self.key(&format!("keyspaces/gc_safe_point/{id:08}")),
         }
     }
 
@@ -120,18 +119,18 @@ impl Keys {
     /// Prefix of a scope's barrier keys.
     pub(super) fn gc_barriers(&self, keyspace: Option<u32>) -> Vec<u8> {
         match keyspace {
-            None => self.at("gc/safe_point/service/"),
-            Some(id) => self.at(&format!("keyspaces/service_safe_point/{id:08}/")),
+            None => self.key("gc/safe_point/service/"),
+            Some(id) => self.key(&format!("keyspaces/service_safe_point/{id:08}/")),
         }
     }
 
     /// A global GC barrier, as JSON.
     pub(super) fn global_gc_barrier(&self, id: &str) -> Vec<u8> {
-        self.at(&format!("gc/global_gc_barriers/{id}"))
+        self.key(&format!("gc/global_gc_barriers/{id}"))
     }
 
     /// Prefix of the global barrier keys.
     pub(super) fn global_gc_barriers(&self) -> Vec<u8> {
-        self.at("gc/global_gc_barriers/")
+        self.key("gc/global_gc_barriers/")
     }
 }

@@ -71,7 +71,7 @@ impl State {
         if self.keyspace_by_name(name).is_some() {
             return Err(KeyspaceError::Exists);
         }
-        let (id, end) = self.keyspace_ids.take(1, ID_WINDOW);
+        let (id, end) = self.keyspace_ids.allocate(1, ID_WINDOW);
         if id > ID_MAX {
             return Err(KeyspaceError::Full);
         }

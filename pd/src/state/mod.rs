@@ -77,7 +77,7 @@ impl State {
         }
         let revision = state.space.revision();
         state.space.compact(revision);
-        Ok(state.to_lead())
+        Ok(state.clone_for_leader())
     }
 
     /// Creates a state without a cluster id, only for use with [`State::replay`].
@@ -107,8 +107,7 @@ impl State {
     /// Returns a copy on which a leader can run commands. Id allocation resumes after the reserved windows.
     ///
     /// This copies the map but shares its keys and values.
-    //RENAME to_lead clone_for_leader
-    pub fn to_lead(&self) -> State {
+    pub fn clone_for_leader(&self) -> State {
         let window =
             |key: &[u8]| ids::Window::resume(self.space.value(key).and_then(|value| be_u64(value)).unwrap_or(0));
         State {
@@ -116,7 +115,7 @@ impl State {
             keys: self.keys.clone(),
             space: self.space.clone(),
             regions: self.regions.clone(),
-            leases: self.leases.to_begin_anew(),
+            leases: self.leases.without_deadlines(),
             ids: window(&self.keys.alloc_id()),
             keyspace_ids: window(&self.keys.keyspace_alloc_id()),
             outbox: Vec::new(),
@@ -200,8 +199,7 @@ impl State {
     }
 
     /// Revokes a lease and deletes its keys. Returns false if it does not exist.
-    //RENAME end_lease revoke_lease
-    pub fn end_lease(&mut self, id: i64) -> bool {
+    pub fn revoke_lease(&mut self, id: i64) -> bool {
         if !self.leases.contains(id) {
             return false;
         }

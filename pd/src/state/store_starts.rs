@@ -48,8 +48,11 @@ impl State {
     ///
     /// # Errors
     /// As for [`State::put_store`], and [`ClusterError::Refused`] if `start` is not newer than the last one.
-    //RENAME put_store_of put_store_with_start
-    pub fn put_store_of(&mut self, store: &metapb::Store, start: Option<StoreStart>) -> Result<(), ClusterError> {
+    pub fn put_store_with_start(
+        &mut self,
+        store: &metapb::Store,
+        start: Option<StoreStart>,
+    ) -> Result<(), ClusterError> {
         if self.store(store.id).is_none() && self.store_start(store.id).is_some() {
             return Err(ClusterError::Tombstone);
         }
@@ -87,7 +90,7 @@ mod tests {
         let peer = metapb::Peer { id: 3, store_id: 1, ..Default::default() };
         let region = metapb::Region { id: 2, peers: vec![peer], ..Default::default() };
         state.bootstrap(Some(&store), Some(&region), 3, UnixTime(1)).expect("a first store");
-        let mut put = |count, nonce| state.put_store_of(&store, Some(StoreStart { count, nonce }));
+        let mut put = |count, nonce| state.put_store_with_start(&store, Some(StoreStart { count, nonce }));
         assert_eq!(put(1, 10), Ok(()));
         assert_eq!(put(1, 10), Ok(()), "a retry is accepted");
         assert_eq!(put(4, 11), Ok(()), "counts may be skipped");
@@ -96,7 +99,7 @@ mod tests {
             assert!(refused.contains("stale copy"), "{refused}");
         }
         assert_eq!(put(5, 14), Ok(()));
-        assert_eq!(state.put_store_of(&store, None), Ok(()), "a store without a start count is not checked");
+        assert_eq!(state.put_store_with_start(&store, None), Ok(()), "a store without a start count is not checked");
         assert_eq!(state.store_start(1), Some(StoreStart { count: 5, nonce: 14 }));
     }
 
@@ -113,15 +116,15 @@ mod tests {
         let region = metapb::Region { id: 2, peers: vec![peer], ..Default::default() };
         state.bootstrap(Some(&store(1)), Some(&region), 3, UnixTime(1)).expect("a first store");
         for id in [4, 5] {
-            assert_eq!(state.put_store_of(&store(id), Some(StoreStart { count: 1, nonce: id })), Ok(()));
+            assert_eq!(state.put_store_with_start(&store(id), Some(StoreStart { count: 1, nonce: id })), Ok(()));
             assert_eq!(state.remove_store(id, false), Ok(()));
-            state.bury_store(id);
+            state.tombstone_store(id);
         }
-        assert_eq!(state.forget_tombstones(|id| id == 5), (vec![5], vec![4]));
+        assert_eq!(state.remove_tombstones(|id| id == 5), (vec![5], vec![4]));
         assert_eq!((state.store(4), state.store(5).map(|store| store.id)), (None, Some(5)));
-        let again = state.put_store_of(&store(4), Some(StoreStart { count: 2, nonce: 9 }));
+        let again = state.put_store_with_start(&store(4), Some(StoreStart { count: 2, nonce: 9 }));
         assert_eq!(again, Err(ClusterError::Tombstone));
-        assert_eq!(state.forget_tombstones(|_| false), (vec![], vec![5]));
+        assert_eq!(state.remove_tombstones(|_| false), (vec![], vec![5]));
     }
 
     #[test]

@@ -39,8 +39,7 @@ impl Version {
     }
 
     /// Returns whether a store of this version may join a cluster of version `cluster`.
-    //RENAME joins can_join
-    pub fn joins(&self, cluster: &Version) -> bool {
+    pub fn can_join(&self, cluster: &Version) -> bool {
         cluster < self || (cluster.major, cluster.minor) == (self.major, self.minor)
     }
 }
@@ -71,7 +70,7 @@ mod tests {
     #[test]
     fn an_older_minor_version_may_not_join() {
         let joins = |store: &str, cluster: &str| {
-            Version::parse(store).expect(store).joins(&Version::parse(cluster).expect(cluster))
+            Version::parse(store).expect(store).can_join(&Version::parse(cluster).expect(cluster))
         };
         assert!(joins("8.5.1", "8.5.0") && joins("8.5.0", "8.5.1") && joins("9.0.0", "8.5.0"));
         assert!(!joins("8.1.0", "8.5.0") && !joins("7.5.0", "8.5.0"));

@@ -30,8 +30,7 @@ const MAGIC: &[u8; 4] = b"BPDJ";
 pub(super) const VERSION: u16 = 2;
 /// The oldest version that can be read.
 pub(super) const FIRST_VERSION: u16 = 1;
-//RENAME CRC_AT CRC_OFFSET
-const CRC_AT: usize = 48;
+const CRC_OFFSET: usize = 48;
 
 /// The header of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,8 +44,7 @@ pub(super) struct Header {
 
 /// A decoded record.
 #[derive(Clone, Debug)]
-//RENAME Read Record
-pub(super) struct Read {
+pub(super) struct Record {
     pub(super) header: Header,
     pub(super) payload: Bytes,
     pub(super) crc: u32,
@@ -71,12 +69,12 @@ pub(super) fn encode(header: Header, payload: &[u8], out: &mut [u8]) -> u32 {
     out[44..48].copy_from_slice(&header.previous.to_le_bytes());
     out[HEADER..HEADER + payload.len()].copy_from_slice(payload);
     let crc = crc32c::crc32c(&out[..HEADER + payload.len()]);
-    out[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
+    out[CRC_OFFSET..CRC_OFFSET + 4].copy_from_slice(&crc.to_le_bytes());
     crc
 }
 
 /// Decodes the record at the start of `block`. Returns `None` if it is incomplete or invalid.
-pub(super) fn decode(block: &[u8]) -> Option<Read> {
+pub(super) fn decode(block: &[u8]) -> Option<Record> {
     let (head, mut fields) = (block.get(..HEADER)?, block.get(4..HEADER)?);
     if !head.starts_with(MAGIC) {
         return None;
@@ -94,7 +92,7 @@ pub(super) fn decode(block: &[u8]) -> Option<Read> {
         let header = Header { previous: fields.get_u32_le(), ..header };
         let crc = fields.get_u32_le();
         let payload = block.get(HEADER..HEADER.checked_add(len)?)?;
-        return (record_crc(head, payload) == crc).then(|| Read {
+        return (record_crc(head, payload) == crc).then(|| Record {
             header,
             payload: Bytes::copy_from_slice(payload),
             crc,
@@ -105,14 +103,13 @@ pub(super) fn decode(block: &[u8]) -> Option<Read> {
 }
 
 /// Returns whether `block` starts with the magic of a journal record of any version.
-//RENAME is_like_a_record has_magic
-pub(super) fn is_like_a_record(block: &[u8]) -> bool {
+pub(super) fn has_magic(block: &[u8]) -> bool {
     block.starts_with(MAGIC)
 }
 
 fn record_crc(head: &[u8], payload: &[u8]) -> u32 {
     let mut head: [u8; HEADER] = head.try_into().expect("the slice has the header's length");
-    head[CRC_AT..CRC_AT + 4].fill(0);
+    head[CRC_OFFSET..CRC_OFFSET + 4].fill(0);
     crc32c::crc32c_append(crc32c::crc32c(&head), payload)
 }
 

@@ -8,7 +8,7 @@
 //! record followed by a readable one was acknowledged, and is reported as corruption.
 
 use super::JournalError;
-use super::block::{self, BLOCK, Header, Read};
+use super::block::{self, BLOCK, Header, Record};
 use bytes::Bytes;
 use executor::{AlignedBuf, LogFile, LogSync};
 use proto::rpc::LocalFuture;
@@ -39,15 +39,13 @@ impl Default for JournalConfig {
 
 /// The contents of a journal, as read when it was opened.
 #[derive(Debug, Default)]
-//RENAME Opened Recovered
-pub struct Opened {
+pub struct Recovered {
     /// The image, if there is one.
     pub image: Option<Bytes>,
     /// The records that follow the image, oldest first.
     pub records: Vec<Bytes>,
     /// The file and offset of a torn tail that was discarded.
-    //RENAME cut torn_tail
-    pub cut: Option<(PathBuf, u64)>,
+    pub torn_tail: Option<(PathBuf, u64)>,
     /// Whether the payloads have format version 1: sequences of changes without Raft state.
     pub is_first_version: bool,
 }
@@ -62,8 +60,7 @@ pub struct FileJournal {
 
 #[derive(Debug)]
 struct Inner {
-    //RENAME folder dir
-    folder: PathBuf,
+    dir: PathBuf,
     config: JournalConfig,
     file: RefCell<Option<Rc<LogFile>>>,
     /// Number of the current file.
@@ -83,7 +80,7 @@ impl FileJournal {
     ///
     /// # Errors
     /// [`JournalError`] when files cannot be read or acknowledged records are missing.
-    pub async fn open(dir: &Path, config: JournalConfig) -> Result<(FileJournal, Opened), JournalError> {
+    pub async fn open(dir: &Path, config: JournalConfig) -> Result<(FileJournal, Recovered), JournalError> {
         let io = |action, path: &Path| {
             let path = path.to_owned();
             move |source| JournalError::Io { action, path, source }
@@ -91,14 +88,17 @@ impl FileJournal {
         executor::fs::create_dir_all(dir).await.map_err(io("create", dir))?;
         let names = executor::fs::read_dir(dir).await.map_err(io("list", dir))?;
         let image_path = dir.join(IMAGE);
-        let mut recovered = Opened::default();
+        let mut recovered = Recovered::default();
         let (mut sequence, mut first) = (0, 0);
         if names.iter().any(|name| name == IMAGE) {
             let bytes = executor::fs::read(&image_path).await.map_err(io("read", &image_path))?;
-            let corrupt = || JournalError::Damaged { path: image_path.clone(), offset: 0, reason: "checksum mismatch" };
+            let corrupt = || JournalError::Corrupt { path: image_path.clone(), offset: 0, reason: "checksum mismatch" };
             let (version, upto, journal, payload) = block::decode_image(Bytes::from(bytes)).ok_or_else(corrupt)?;
             if upto.max(journal) > COUNTER_MAX {
-                return Err(JournalError::Foreign { path: image_path, reason: "its header has a number out of range" });
+                return Err(JournalError::Unsupported {
+                    path: image_path,
+                    reason: "its header has a number out of range",
+                });
             }
             (sequence, first, recovered.image) = (upto, journal, Some(payload));
             recovered.is_first_version = version == block::FIRST_VERSION;
@@ -108,7 +108,7 @@ impl FileJournal {
         let newest = numbers.last().copied().unwrap_or(0).max(first);
         if newest > COUNTER_MAX {
             let path = dir.join(name_of(newest));
-            return Err(JournalError::Foreign { path, reason: "the number in its name is out of range" });
+            return Err(JournalError::Unsupported { path, reason: "the number in its name is out of range" });
         }
         numbers.retain(|number| *number >= first);
         for number in &numbers {
@@ -121,11 +121,11 @@ impl FileJournal {
             recovered.is_first_version |= scanned.is_first_version && !scanned.records.is_empty();
             recovered.records.extend(scanned.records);
             if let Some(offset) = scanned.torn.filter(|offset| *offset > 0) {
-                recovered.cut = Some((path, offset));
+                recovered.torn_tail = Some((path, offset));
             }
         }
         let inner = Inner {
-            folder: dir.to_owned(),
+            dir: dir.to_owned(),
             config,
             file: RefCell::new(None),
             number: Cell::new(newest),
@@ -146,7 +146,7 @@ impl FileJournal {
         let inner = Rc::clone(&self.inner);
         Box::pin(async move {
             assert!(!record.is_empty(), "an empty record would be a seal");
-            if !inner.has_room(record.len()) {
+            if !inner.has_space(record.len()) {
                 return Err(JournalError::TooLarge { len: record.len() });
             }
             inner.write(&record).await?;
@@ -165,21 +165,19 @@ impl FileJournal {
     }
 
     /// Returns whether a record of `len` bytes fits. If not, [`FileJournal::replace`] must be called first.
-    //RENAME has_room has_space
-    pub fn has_room(&self, len: usize) -> bool {
-        self.inner.has_room(len)
+    pub fn has_space(&self, len: usize) -> bool {
+        self.inner.has_space(len)
     }
 
     /// Appends a seal, which marks all earlier records as acknowledged. Call it when the journal goes idle.
     ///
     /// # Errors
     /// [`JournalError`]; no further write is allowed.
-    //RENAME rest seal
-    pub fn rest(&self) -> LocalFuture<Result<(), JournalError>> {
+    pub fn seal(&self) -> LocalFuture<Result<(), JournalError>> {
         let inner = Rc::clone(&self.inner);
         Box::pin(async move {
             // Keep the last block for a record: a seal must not force a new image.
-            if inner.sealed.get() || !inner.has_room(BLOCK) {
+            if inner.sealed.get() || !inner.has_space(BLOCK) {
                 return Ok(());
             }
             inner.write(&[]).await?;
@@ -190,14 +188,13 @@ impl FileJournal {
 }
 
 impl Inner {
-    //RENAME has_room has_space
-    fn has_room(&self, len: usize) -> bool {
+    fn has_space(&self, len: usize) -> bool {
         self.file.borrow().is_some() && self.end.get() + block::record_len(len) as u64 <= self.config.file_bytes
     }
 
     /// Writes one record and makes it durable.
     async fn write(&self, payload: &[u8]) -> Result<(), JournalError> {
-        let path = self.folder.join(name_of(self.number.get()));
+        let path = self.dir.join(name_of(self.number.get()));
         let file = self.file.borrow().clone().expect("the caller checked for space");
         let mut buf = AlignedBuf::zeroed(block::record_len(payload.len()));
         let len = buf.len() as u64;
@@ -219,7 +216,7 @@ impl Inner {
 
     async fn replace(&self, image: &[u8]) -> Result<(), JournalError> {
         let (number, sequence) = (self.number.get() + 1, self.sequence.get());
-        let path = self.folder.join(name_of(number));
+        let path = self.dir.join(name_of(number));
         let io = |action, path: &Path| {
             let path = path.to_owned();
             move |source| JournalError::Io { action, path, source }
@@ -238,12 +235,12 @@ impl Inner {
         self.crc.set(0);
         self.write(&[]).await?;
         self.sealed.set(true);
-        let image_path = self.folder.join(IMAGE);
+        let image_path = self.dir.join(IMAGE);
         let bytes = block::encode_image(sequence, number, image);
         executor::fs::write_atomic(&image_path, &bytes).await.map_err(io("write", &image_path))?;
-        let names = executor::fs::read_dir(&self.folder).await.map_err(io("list", &self.folder))?;
+        let names = executor::fs::read_dir(&self.dir).await.map_err(io("list", &self.dir))?;
         for name in names.iter().filter(|name| number_of(name).is_some_and(|old| old < number)) {
-            let path = self.folder.join(name);
+            let path = self.dir.join(name);
             executor::fs::remove_file(&path).await.map_err(io("remove", &path))?;
         }
         Ok(())
@@ -271,10 +268,10 @@ struct Scanned {
 fn scan(path: &Path, number: u64, bytes: &[u8], sequence: u64) -> Result<Scanned, JournalError> {
     let mut scanned = Scanned { records: Vec::new(), sequence, torn: None, is_first_version: false };
     let corrupt =
-        |offset: usize, reason| JournalError::Damaged { path: path.to_owned(), offset: offset as u64, reason };
+        |offset: usize, reason| JournalError::Corrupt { path: path.to_owned(), offset: offset as u64, reason };
     let (mut at, mut previous, mut incarnation) = (0, 0, None);
     while at < bytes.len() {
-        let expected = |record: &Read| {
+        let expected = |record: &Record| {
             record.header.journal == number
                 && record.header.previous == previous
                 && incarnation.is_none_or(|incarnation| incarnation == record.header.incarnation)
@@ -293,10 +290,13 @@ fn scan(path: &Path, number: u64, bytes: &[u8], sequence: u64) -> Result<Scanned
                 at += block::record_len(record.payload.len());
             }
             None => {
-                if at == 0 && block::decode(bytes).is_none() && block::is_like_a_record(bytes) {
+                if at == 0 && block::decode(bytes).is_none() && block::has_magic(bytes) {
                     let version = bytes.get(4..6).map(|version| u16::from_le_bytes([version[0], version[1]]));
                     if version.is_some_and(|version| !(block::FIRST_VERSION..=block::VERSION).contains(&version)) {
-                        return Err(JournalError::Foreign { path: path.to_owned(), reason: "its version is unknown" });
+                        return Err(JournalError::Unsupported {
+                            path: path.to_owned(),
+                            reason: "its version is unknown",
+                        });
                     }
                 }
                 if is_followed(bytes, at, number, incarnation) {
@@ -362,7 +362,7 @@ mod tests {
         for corrupt_at in [0, BLOCK, BLOCK + block::HEADER] {
             let mut corrupt = intact.clone();
             corrupt[corrupt_at] ^= 1;
-            assert!(matches!(read(&corrupt), Err(JournalError::Damaged { .. })), "at {corrupt_at}");
+            assert!(matches!(read(&corrupt), Err(JournalError::Corrupt { .. })), "at {corrupt_at}");
         }
     }
 
@@ -372,12 +372,12 @@ mod tests {
     fn seal_reveals_corruption_of_the_last_record() {
         let mut sealed = file(&[b"", b"a", b""], 10);
         sealed[BLOCK + block::HEADER] ^= 1;
-        assert!(matches!(read(&sealed), Err(JournalError::Damaged { .. })));
+        assert!(matches!(read(&sealed), Err(JournalError::Corrupt { .. })));
     }
 
     #[test]
     fn missing_records_are_corruption_and_known_ones_are_skipped() {
-        assert!(matches!(read(&file(&[b"", b"a"], 12)), Err(JournalError::Damaged { .. })));
+        assert!(matches!(read(&file(&[b"", b"a"], 12)), Err(JournalError::Corrupt { .. })));
         let scanned = read(&file(&[b"", b"a", b"b", b"c"], 7)).expect("intact");
         assert_eq!((scanned.records, scanned.sequence), (vec![Bytes::from_static(b"c")], 11));
     }
@@ -405,7 +405,7 @@ mod tests {
                 FileJournal::open(directory, JournalConfig::default()).await
             };
             let recovered = sim.block_on(node, open, Duration::from_secs(60)).expect("finishes");
-            assert!(matches!(recovered, Err(JournalError::Foreign { .. })), "{recovered:?}");
+            assert!(matches!(recovered, Err(JournalError::Unsupported { .. })), "{recovered:?}");
         }
     }
 

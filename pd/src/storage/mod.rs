@@ -4,7 +4,7 @@
 mod block;
 mod file;
 
-pub use file::{FileJournal, JournalConfig, Opened};
+pub use file::{FileJournal, JournalConfig, Recovered};
 
 use std::path::PathBuf;
 
@@ -24,8 +24,7 @@ pub enum JournalError {
     },
     /// An acknowledged record is unreadable.
     #[error("{path} is corrupt at byte {offset}: {reason}; this affects acknowledged data and is not a torn tail")]
-    //RENAME Damaged Corrupt
-    Damaged {
+    Corrupt {
         /// The file.
         path: PathBuf,
         /// The offset of the corruption.
@@ -35,8 +34,7 @@ pub enum JournalError {
     },
     /// A file has an unknown format or version.
     #[error("{path} is not a journal of this version: {reason}")]
-    //RENAME Foreign Unsupported
-    Foreign {
+    Unsupported {
         /// The file.
         path: PathBuf,
         /// The check that failed.

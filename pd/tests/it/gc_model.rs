@@ -13,8 +13,7 @@ const IDS: [&str; 4] = ["backup", "cdc", "lightning", "native_br"];
 type Barriers = BTreeMap<&'static str, (u64, i64)>;
 
 #[derive(Default)]
-//RENAME Twin Model
-struct Twin {
+struct Model {
     txn: u64,
     gc: u64,
     barriers: Barriers,
@@ -22,15 +21,14 @@ struct Twin {
     running: BTreeMap<u64, u64>,
 }
 
-impl Twin {
+impl Model {
     fn live(&self, now: i64) -> impl Iterator<Item = u64> {
         let all = self.barriers.values().chain(self.global.values());
         all.filter(move |(_, expires_at)| *expires_at > now).map(|(ts, _)| *ts)
     }
 
     /// Returns the smallest timestamp of any barrier or running transaction.
-    //RENAME held min_blocker
-    fn held(&self, now: i64) -> Option<u64> {
+    fn min_blocker(&self, now: i64) -> Option<u64> {
         self.live(now).chain(self.running.values().copied()).min()
     }
 
@@ -38,7 +36,7 @@ impl Twin {
         if target < self.txn {
             return None;
         }
-        let stopped = self.held(now).filter(|held| *held < target);
+        let stopped = self.min_blocker(now).filter(|held| *held < target);
         self.txn = self.txn.max(stopped.unwrap_or(target));
         Some((self.txn, stopped.is_some()))
     }
@@ -55,8 +53,7 @@ impl Twin {
 
 struct World {
     state: State,
-    //RENAME twin model
-    twin: Twin,
+    model: Model,
     journal: Vec<Bytes>,
     now: UnixTime,
     prng: Prng,
@@ -66,7 +63,7 @@ impl World {
     fn new(seed: u64) -> World {
         World {
             state: State::create(ClusterId(7)),
-            twin: Twin::default(),
+            model: Model::default(),
             journal: Vec::new(),
             now: UnixTime(1_000 * SECOND),
             prng: Prng::new(seed),
@@ -79,7 +76,7 @@ impl World {
 
     fn step(&mut self) {
         let (ts, now, seconds) =
-            (1 + self.prng.below(200) + self.twin.txn.saturating_sub(20), self.now, self.seconds());
+            (1 + self.prng.below(200) + self.model.txn.saturating_sub(20), self.now, self.seconds());
         let id = IDS[self.prng.below(IDS.len() as u64) as usize];
         let ttl = if self.prng.one_in(5) { i64::MAX } else { 1 + self.prng.below(30) as i64 };
         let expires_at = if ttl == i64::MAX { ttl } else { seconds + ttl };
@@ -87,69 +84,67 @@ impl World {
             0 | 1 => {
                 let actual = self.state.advance_txn_safe_point(GcScope::CLUSTER, ts, now).ok();
                 let actual = actual.map(|advance| (advance.new, advance.blocker.is_some()));
-                assert_eq!(actual, self.twin.advance_txn(ts, seconds));
+                assert_eq!(actual, self.model.advance_txn(ts, seconds));
             }
             2 => {
                 let actual = self.state.advance_gc_safe_point(GcScope::CLUSTER, ts).ok();
-                let is_valid = (self.twin.gc..=self.twin.txn).contains(&ts);
-                assert_eq!(actual, is_valid.then_some((self.twin.gc, ts)));
-                self.twin.gc = actual.map_or(self.twin.gc, |(_, new)| new);
+                let is_valid = (self.model.gc..=self.model.txn).contains(&ts);
+                assert_eq!(actual, is_valid.then_some((self.model.gc, ts)));
+                self.model.gc = actual.map_or(self.model.gc, |(_, new)| new);
             }
             3 => {
                 let actual = self.state.update_gc_safe_point(GcScope::CLUSTER, ts, now).ok();
-                let held = ts > self.twin.txn && self.twin.held(seconds).is_some_and(|held| held < ts);
-                if ts > self.twin.gc && !held {
-                    (self.twin.txn, self.twin.gc) = (self.twin.txn.max(ts), ts);
+                let held = ts > self.model.txn && self.model.min_blocker(seconds).is_some_and(|held| held < ts);
+                if ts > self.model.gc && !held {
+                    (self.model.txn, self.model.gc) = (self.model.txn.max(ts), ts);
                 }
-                assert_eq!(actual, (ts <= self.twin.gc || !held).then_some(self.twin.gc));
+                assert_eq!(actual, (ts <= self.model.gc || !held).then_some(self.model.gc));
             }
             4 | 5 => {
                 let actual = self.state.set_gc_barrier(GcScope::CLUSTER, id, ts, ttl, now);
-                assert_eq!(actual.is_ok(), self.twin.set(false, id, ts, expires_at));
+                assert_eq!(actual.is_ok(), self.model.set(false, id, ts, expires_at));
             }
             6 => {
                 let actual = self.state.set_global_gc_barrier(id, ts, ttl, now);
-                assert_eq!(actual.is_ok(), self.twin.set(true, id, ts, expires_at));
+                assert_eq!(actual.is_ok(), self.model.set(true, id, ts, expires_at));
             }
             7 => {
                 let actual = self.state.delete_gc_barrier(GcScope::CLUSTER, id, now).expect("an id");
-                let removed = self.twin.barriers.remove(id).filter(|(_, expires_at)| *expires_at > seconds);
+                let removed = self.model.barriers.remove(id).filter(|(_, expires_at)| *expires_at > seconds);
                 assert_eq!(actual.map(|barrier| barrier.ts), removed.map(|(ts, _)| ts));
                 drop(self.state.delete_global_gc_barrier(id, now).expect("an id"));
-                self.twin.global.remove(id);
+                self.model.global.remove(id);
             }
-            8 => self.ask_as_an_old_client(id, ttl, expires_at, ts),
-            9 => self.run_a_transaction(ts),
+            8 => self.update_service_safe_point(id, ttl, expires_at, ts),
+            9 => self.update_min_start_ts(ts),
             _ => self.now = UnixTime(self.now.0 + self.prng.below(10) * SECOND),
         }
     }
 
     /// `UpdateServiceGCSafePoint` never fails, and returns the txn safe point.
-    //RENAME ask_as_an_old_client update_service_safe_point
-    fn ask_as_an_old_client(&mut self, id: &'static str, ttl: i64, expires_at: i64, ts: u64) {
+    fn update_service_safe_point(&mut self, id: &'static str, ttl: i64, expires_at: i64, ts: u64) {
         let ttl = if self.prng.one_in(4) { 0 } else { ttl };
         let actual = self.state.update_service_safe_point(GcScope::CLUSTER, id, ttl, ts, self.now).expect("a response");
         let is_global = id == "native_br";
         if ttl > 0 {
-            self.twin.set(is_global, id, ts, expires_at);
+            self.model.set(is_global, id, ts, expires_at);
         } else if is_global {
-            self.twin.global.remove(id);
+            self.model.global.remove(id);
         } else {
-            self.twin.barriers.remove(id);
+            self.model.barriers.remove(id);
         }
-        assert_eq!(actual.min_safe_point, self.twin.txn);
+        assert_eq!(actual.min_safe_point, self.model.txn);
     }
 
     /// A TiDB server publishes or deletes its oldest start timestamp.
-    //RENAME run_a_transaction update_min_start_ts
-    fn run_a_transaction(&mut self, ts: u64) {
+    fn update_min_start_ts(&mut self, ts: u64) {
         let server = self.prng.below(3);
         let key = [MIN_START_TS_PREFIX, server.to_string().as_bytes()].concat();
-        if self.twin.running.contains_key(&server) && self.prng.one_in(2) {
-            self.twin.running.remove(&server);
+        if self.model.running.contains_key(&server) && self.prng.one_in(2) {
+            self.model.running.remove(&server);
             self.state.commit(vec![Op::delete(Bytes::from(key))]);
         } else {
-            self.twin.running.insert(server, ts);
+            self.model.running.insert(server, ts);
             self.state.commit(vec![Op::put(key, ts.to_string().into_bytes())]);
         }
     }
@@ -166,13 +161,13 @@ impl World {
 
     fn check(&self, before: (u64, u64)) {
         let state = self.state.gc_state(GcScope::CLUSTER, self.now);
-        assert_eq!((state.txn_safe_point, state.gc_safe_point), (self.twin.txn, self.twin.gc));
+        assert_eq!((state.txn_safe_point, state.gc_safe_point), (self.model.txn, self.model.gc));
         assert!(state.gc_safe_point <= state.txn_safe_point);
         assert!(before.0 <= state.txn_safe_point && before.1 <= state.gc_safe_point, "a safe point decreased");
         let global = self.state.global_gc_barriers(self.now);
         let held: Vec<u64> = state.barriers.iter().chain(&global).map(|barrier| barrier.ts).collect();
         assert!(held.iter().all(|ts| *ts >= state.txn_safe_point), "{held:?} are behind {}", state.txn_safe_point);
-        assert_eq!(held.len(), self.twin.live(self.seconds()).count());
+        assert_eq!(held.len(), self.model.live(self.seconds()).count());
     }
 }
 
@@ -182,11 +177,11 @@ fn safe_points_never_decrease_or_pass_a_blocker() {
     for seed in 0..200 {
         let mut world = World::new(seed);
         for _ in 0..300 {
-            let before = (world.twin.txn, world.twin.gc);
+            let before = (world.model.txn, world.model.gc);
             world.step();
             world.check(before);
             world.restart();
-            advanced += u64::from(world.twin.gc > before.1);
+            advanced += u64::from(world.model.gc > before.1);
         }
     }
     println!("the gc safe point has advanced {advanced} times");

@@ -80,7 +80,7 @@ impl World {
             ["restart"] => {
                 let image = self.state.image();
                 self.state = State::load([&image]).expect("an image loads");
-                self.directory = Directory::from_kept(self.state.regions());
+                self.directory = Directory::from_persisted(self.state.regions());
                 "ok".into()
             }
             ["bootstrap"] => {
@@ -121,7 +121,7 @@ impl World {
             ["alive", id] => done(self.state.store_is_alive(number(id)).map(drop)),
             ["remove_store", id] => done(self.state.remove_store(number(id), false)),
             ["tombstone", id] => {
-                self.state.bury_store(number(id));
+                self.state.tombstone_store(number(id));
                 "ok".into()
             }
             ["version"] => self.state.cluster_version().map_or("none".into(), |version| version.to_string()),
@@ -191,7 +191,7 @@ impl World {
                 None => "compacted".into(),
                 Some(events) => {
                     let text = |event: &std::rc::Rc<pd::kv::Event>| {
-                        let sign = if event.now.is_some() { '+' } else { '-' };
+                        let sign = if event.current.is_some() { '+' } else { '-' };
                         format!("{}{sign}{}", event.revision, String::from_utf8_lossy(&event.key))
                     };
                     let events: Vec<String> = events.map(text).collect();
@@ -202,7 +202,7 @@ impl World {
                 self.state.grant_lease(number(id) as i64, number(ttl) as i64);
                 "ok".into()
             }
-            ["revoke_lease", id] => self.state.end_lease(number(id) as i64).to_string(),
+            ["revoke_lease", id] => self.state.revoke_lease(number(id) as i64).to_string(),
             ["keyspace", name] => shown(self.state.create_keyspace(name, BTreeMap::new(), now).map(|meta| meta.id)),
             ["keyspace_state", id, to] => {
                 let to = KeyspaceState::from_str_name(to).expect("a state");
@@ -257,5 +257,5 @@ impl World {
 
 #[test]
 fn scripts() {
-    script_runner::run_folder::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 10);
+    script_runner::run_dir::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 10);
 }

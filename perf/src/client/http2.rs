@@ -227,7 +227,7 @@ impl Http2 {
         }
         let mut decoded = Vec::new();
         self.responses.feed(frame.payload, &mut |message| {
-            let batch = shallow::batch_answers(&Bytes::copy_from_slice(message));
+            let batch = shallow::batch_responses(&Bytes::copy_from_slice(message));
             decoded.extend(batch.context("invalid batch response")?);
             Ok(())
         })?;

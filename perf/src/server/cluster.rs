@@ -60,9 +60,9 @@ impl ClusterConfig<'_> {
         if self.allow_buffered {
             arguments.push("--allow-buffered".into());
         }
-        if self.security.is_on() || !self.settings.is_empty() {
+        if self.security.is_enabled() || !self.settings.is_empty() {
             let file = self.dir.with_extension("toml");
-            let security = if self.security.is_on() { security_table(self.security) } else { String::new() };
+            let security = if self.security.is_enabled() { security_table(self.security) } else { String::new() };
             let written = std::fs::write(&file, format!("{}\n{security}", self.settings));
             written.with_context(|| format!("failed to write {}", file.display()))?;
             arguments.extend(["--config".into(), file.display().to_string()]);

@@ -17,8 +17,7 @@ use std::borrow::Cow;
 /// gigabytes.
 pub const BATCH_COMMANDS_MAX: usize = 1 << 16;
 
-//RENAME PARTS COMMANDS
-const PARTS: u32 = 1;
+const COMMANDS: u32 = 1;
 const IDS: u32 = 2;
 const HEALTH_FEEDBACK: u32 = 4;
 
@@ -47,8 +46,7 @@ pub fn batch_commands(request: &Bytes) -> Result<Vec<Command>, ShallowError> {
 ///
 /// # Errors
 /// As [`batch_commands`].
-//RENAME batch_answers batch_responses
-pub fn batch_answers(response: &Bytes) -> Result<Vec<Command>, ShallowError> {
+pub fn batch_responses(response: &Bytes) -> Result<Vec<Command>, ShallowError> {
     split(response)
 }
 
@@ -79,9 +77,9 @@ fn split(batch: &Bytes) -> Result<Vec<Command>, ShallowError> {
     }
     let mut commands = Vec::with_capacity(count);
     let mut ids = Vec::with_capacity(count);
-    for field in Fields::of(batch) {
+    for field in Fields::new(batch) {
         match field? {
-            (PARTS, value) => commands.push(command(batch, value.message(PARTS)?)?),
+            (COMMANDS, value) => commands.push(command(batch, value.message(COMMANDS)?)?),
             (IDS, value) => each_id(value, |id| ids.push(id))?,
             _ => {}
         }
@@ -95,9 +93,9 @@ fn split(batch: &Bytes) -> Result<Vec<Command>, ShallowError> {
 /// Counts the commands and ids, so that an oversized batch is rejected before any allocation.
 fn count(batch: &[u8]) -> Result<(usize, usize), ShallowError> {
     let (mut commands, mut ids) = (0, 0);
-    for field in Fields::of(batch) {
+    for field in Fields::new(batch) {
         match field? {
-            (PARTS, _) => commands += 1,
+            (COMMANDS, _) => commands += 1,
             (IDS, value) => each_id(value, |_| ids += 1)?,
             _ => {}
         }
@@ -120,7 +118,7 @@ fn each_id(value: Value<'_>, mut take: impl FnMut(u64)) -> Result<(), ShallowErr
 /// Parses one `Request`. The last command wins. Its repeated occurrences are merged by concatenating their bytes.
 fn command(batch: &Bytes, encoded: &[u8]) -> Result<Command, ShallowError> {
     let (mut command, mut body) = (0, Cow::Borrowed(&[][..]));
-    for field in Fields::of(encoded) {
+    for field in Fields::new(encoded) {
         let (field, value) = field?;
         if tag::name(field).is_none() {
             continue;
@@ -143,10 +141,10 @@ fn command(batch: &Bytes, encoded: &[u8]) -> Result<Command, ShallowError> {
 fn join(commands: &[Command], extra: usize) -> Vec<u8> {
     let ids_len: usize = commands.iter().map(|command| encoded_len_varint(command.id)).sum();
     let ids_field = if commands.is_empty() { 0 } else { delimited_len(IDS, ids_len) };
-    let commands_len: usize = commands.iter().map(|command| delimited_len(PARTS, part_len(command))).sum();
+    let commands_len: usize = commands.iter().map(|command| delimited_len(COMMANDS, command_len(command))).sum();
     let mut out = Vec::with_capacity(commands_len + ids_field + extra);
     for command in commands {
-        put_prefix(PARTS, part_len(command), &mut out);
+        put_prefix(COMMANDS, command_len(command), &mut out);
         if command.tag != 0 {
             put_prefix(command.tag, command.body.len(), &mut out);
             out.extend_from_slice(&command.body);
@@ -161,7 +159,6 @@ fn join(commands: &[Command], extra: usize) -> Vec<u8> {
     out
 }
 
-//RENAME part_len command_len
-fn part_len(command: &Command) -> usize {
+fn command_len(command: &Command) -> usize {
     if command.tag == 0 { 0 } else { delimited_len(command.tag, command.body.len()) }
 }

@@ -16,7 +16,7 @@ pub mod tag {
 }
 
 pub use batch::{
-    BATCH_COMMANDS_MAX, Command, batch_answers, batch_commands, encode_batch_request, encode_batch_response,
+    BATCH_COMMANDS_MAX, Command, batch_commands, batch_responses, encode_batch_request, encode_batch_response,
 };
 
 use crate::rpc::Status;
@@ -36,9 +36,9 @@ pub fn region_id(request: &[u8]) -> Result<u64, ShallowError> {
     const CONTEXT: u32 = 1;
     const REGION_ID: u32 = 1;
     let mut region_id = 0;
-    for field in Fields::of(request) {
+    for field in Fields::new(request) {
         let (CONTEXT, value) = field? else { continue };
-        for field in Fields::of(value.message(CONTEXT)?) {
+        for field in Fields::new(value.message(CONTEXT)?) {
             if let (REGION_ID, value) = field? {
                 region_id = value.varint(REGION_ID)?;
             }
@@ -51,7 +51,7 @@ pub fn region_id(request: &[u8]) -> Result<u64, ShallowError> {
 pub fn context(request: &[u8]) -> Option<&[u8]> {
     const CONTEXT: u32 = 1;
     let mut context = None;
-    for field in Fields::of(request) {
+    for field in Fields::new(request) {
         let (CONTEXT, value) = field.ok()? else { continue };
         if context.replace(value.message(CONTEXT).ok()?).is_some() {
             return None;
@@ -68,9 +68,9 @@ pub fn cluster_id(request: &[u8]) -> Result<u64, ShallowError> {
     const CONTEXT: u32 = 1;
     const CLUSTER_ID: u32 = 35;
     let mut cluster_id = 0;
-    for field in Fields::of(request) {
+    for field in Fields::new(request) {
         let (CONTEXT, value) = field? else { continue };
-        for field in Fields::of(value.message(CONTEXT)?) {
+        for field in Fields::new(value.message(CONTEXT)?) {
             if let (CLUSTER_ID, value) = field? {
                 cluster_id = value.varint(CLUSTER_ID)?;
             }

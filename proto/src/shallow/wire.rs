@@ -54,8 +54,7 @@ pub struct Fields<'a> {
 impl<'a> Fields<'a> {
     /// Creates an iterator over an encoded message.
     #[inline]
-    //RENAME of new
-    pub fn of(message: &'a [u8]) -> Fields<'a> {
+    pub fn new(message: &'a [u8]) -> Fields<'a> {
         Fields { rest: message }
     }
 
@@ -188,7 +187,7 @@ mod tests {
     use super::*;
 
     fn fields(message: &[u8]) -> Result<Vec<(u32, Value<'_>)>, ShallowError> {
-        Fields::of(message).collect()
+        Fields::new(message).collect()
     }
 
     #[test]

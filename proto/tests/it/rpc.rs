@@ -28,7 +28,7 @@ fn unary_call_carries_its_context_and_returns_a_response() {
             Ok(GetMembersResponse { header, ..Default::default() })
         }
     }
-    let client = PdClient::new(Loopback::to(PdService::new(Rc::new(Member))));
+    let client = PdClient::new(Loopback::new(PdService::new(Rc::new(Member))));
     let mut cx = CallContext::with_deadline(base::Instant(7));
     cx.metadata.push("Caller", "test");
     let header = Some(pdpb::RequestHeader { cluster_id: 42, ..Default::default() });
@@ -56,7 +56,7 @@ fn default_handlers_return_unimplemented() {
         assert_eq!(status.code, Code::Unimplemented);
         assert!(status.message.contains(method) && status.message.contains("pdpb.PD"), "{status}");
     }
-    let client = PdClient::new(Loopback::to(service));
+    let client = PdClient::new(Loopback::new(service));
     let (_requests, mut responses) = run(client.tso(CallContext::default())).expect("the stream starts");
     assert_eq!(run(responses.next()).expect_err("no handler").code, Code::Unimplemented);
 }
@@ -110,7 +110,7 @@ fn a_bidi_stream_flows_both_ways_under_back_pressure() {
             Err(Status::unavailable("no more"))
         }
     }
-    let client = PdClient::new(Loopback::to(PdService::new(Rc::new(Oracle))));
+    let client = PdClient::new(Loopback::new(PdService::new(Rc::new(Oracle))));
     let (requests, mut responses) = run(client.tso(CallContext::default())).expect("the stream starts");
     let send = async {
         for count in 1..=100 {
@@ -154,7 +154,7 @@ fn server_stream_sends_many_responses() {
     }
     let service = health::HealthService::new(Rc::new(Healthy));
     assert_eq!(service.name(), "grpc.health.v1.Health");
-    let client = health::HealthClient::new(Rc::new(Loopback::to(service)) as Rc<dyn Channel>);
+    let client = health::HealthClient::new(Rc::new(Loopback::new(service)) as Rc<dyn Channel>);
     let request = HealthCheckRequest { service: "tikvpb.Tikv".into() };
     let mut responses = run(client.watch(CallContext::default(), &request)).expect("the stream starts");
     for status in [2, 1] {
@@ -182,7 +182,7 @@ fn client_stream_gets_one_response() {
         }
     }
     let store = Rc::new(Store(Cell::new(0)));
-    let client = tikvpb::TikvClient::new(Loopback::to(tikvpb::TikvService::new(Rc::clone(&store))));
+    let client = tikvpb::TikvClient::new(Loopback::new(tikvpb::TikvService::new(Rc::clone(&store))));
     let (messages, response) = run(client.raft(CallContext::default())).expect("the stream starts");
     let send = async {
         for region_id in 1..=10 {
@@ -224,8 +224,7 @@ struct Loopback {
 }
 
 impl Loopback {
-    //RENAME to new
-    fn to(service: impl Service) -> Loopback {
+    fn new(service: impl Service) -> Loopback {
         Loopback { service: Rc::new(service) }
     }
 
@@ -246,7 +245,7 @@ impl Channel for Loopback {
     fn stream(&self, path: &'static str, cx: CallContext) -> LocalFuture<Result<Streams, Status>> {
         let (requests, responses) = (Pipe::default(), Pipe::default());
         let call = self.service.stream(self.method(path), cx, Box::new(requests.clone()), Rc::new(responses.clone()));
-        let inbound = ServedBy { call: Some(call), answers: responses };
+        let inbound = DrivingInbound { call: Some(call), responses };
         let streams: Streams = (Box::new(inbound), Rc::new(requests));
         Box::pin(std::future::ready(Ok(streams)))
     }
@@ -296,22 +295,20 @@ impl RawOutbound for Pipe {
 }
 
 /// The client's inbound half, which drives the server's handler whenever it is polled.
-//RENAME ServedBy DrivingInbound
-struct ServedBy {
+struct DrivingInbound {
     call: Option<LocalFuture<Result<(), Status>>>,
-    //RENAME answers responses
-    answers: Pipe,
+    responses: Pipe,
 }
 
-impl RawInbound for ServedBy {
+impl RawInbound for DrivingInbound {
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         if let Some(call) = &mut self.call
             && let Poll::Ready(result) = call.as_mut().poll(cx)
         {
-            self.answers.finish(result);
+            self.responses.finish(result);
             self.call = None;
         }
-        self.answers.poll_message(cx)
+        self.responses.poll_message(cx)
     }
 }
 

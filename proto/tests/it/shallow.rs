@@ -33,7 +33,7 @@ fn region_id_of_a_corrupt_request_matches_prost_or_fails() {
     let (mut agreed, mut rejected) = (0, 0);
     for seed in 0..20_000 {
         let prng = &mut Prng::new(seed);
-        let message = damage(random_get(prng).encode_to_vec(), prng);
+        let message = corrupt(random_get(prng).encode_to_vec(), prng);
         match (shallow::region_id(&message), context_of(&message)) {
             (Ok(region_id), Some(context)) => {
                 assert_eq!(region_id, context.region_id, "seed {seed}");
@@ -106,7 +106,7 @@ fn corrupt_batch_matches_prost_or_fails() {
     let (mut agreed, mut rejected) = (0, 0);
     for seed in 0..20_000 {
         let prng = &mut Prng::new(seed);
-        let message = Bytes::from(damage(random_batch(prng).encode_to_vec(), prng));
+        let message = Bytes::from(corrupt(random_batch(prng).encode_to_vec(), prng));
         match (shallow::batch_commands(&message), BatchCommandsRequest::decode(message.clone())) {
             (Ok(commands), Ok(batch)) => {
                 assert_same(&batch, &commands, seed);
@@ -132,7 +132,7 @@ fn random_bytes_never_panic() {
         let message = random_bytes(prng, 64);
         let _ = shallow::region_id(&message);
         let _ = shallow::batch_commands(&message);
-        let _ = shallow::batch_answers(&message);
+        let _ = shallow::batch_responses(&message);
     }
 }
 
@@ -201,7 +201,7 @@ fn responses_encode_like_prost() {
         });
         let encoded = shallow::encode_batch_response(&responses, expected.health_feedback.as_ref());
         assert_eq!(encoded, expected.encode_to_vec(), "seed {seed}");
-        assert_eq!(shallow::batch_answers(&encoded), Ok(responses), "seed {seed}");
+        assert_eq!(shallow::batch_responses(&encoded), Ok(responses), "seed {seed}");
     }
 }
 
@@ -358,8 +358,7 @@ fn put(field: u32, body: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Flips a bit, truncates, inserts a byte or repeats the tail, once or twice.
-//RENAME damage corrupt
-fn damage(mut message: Vec<u8>, prng: &mut Prng) -> Vec<u8> {
+fn corrupt(mut message: Vec<u8>, prng: &mut Prng) -> Vec<u8> {
     for _ in 0..=prng.below(2) {
         if message.is_empty() {
             return message;

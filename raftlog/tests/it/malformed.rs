@@ -1,7 +1,7 @@
 //! Blocks with a valid checksum but invalid contents. The log must reject or tolerate them, and never panic.
 
 use base::{PeerId, RegionId};
-use executor::Haste;
+use executor::FillRate;
 use raftlog::{Disk, EngineState, HardState, LifecycleKind, LogEffect, OpenError, Position, ReadError, Record};
 
 use crate::support::block_on;
@@ -112,7 +112,7 @@ fn segment_duplicated_in_a_shorter_file_is_corruption() {
     let disk = log_with((1..=3).map(|number| event(number, vec![start(3, 5, b"data")])));
     let block = disk.content(&disk.names()[0])[UNIT..2 * UNIT].to_vec();
     let copy = "0000000009.raftlog";
-    block_on(disk.create(copy, 2 * UNIT as u64, Haste::Now)).expect("created");
+    block_on(disk.create(copy, 2 * UNIT as u64, FillRate::Full)).expect("created");
     disk.corrupt(copy, UNIT, &block);
     // A later block without records, which shows that blocks are missing.
     rewrite(&disk, 1, LENGTH, &0u32.to_le_bytes());

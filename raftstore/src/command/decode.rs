@@ -24,7 +24,7 @@ pub(super) fn admin_type(entry: &Entry) -> Result<Option<AdminCmdType>, DecodeEr
         return Ok(None);
     }
     let mut admin: Option<AdminRequest> = None;
-    for next in Fields::of(&entry.data) {
+    for next in Fields::new(&entry.data) {
         if let (field::ADMIN_REQUEST, value) = next? {
             merge(&mut admin, value.message(field::ADMIN_REQUEST)?)?;
         }
@@ -62,7 +62,7 @@ fn conf_change(mut change: ConfChangeV2) -> Result<Command<'static>, DecodeError
 
 fn command(bytes: &[u8]) -> Result<Command<'_>, DecodeError> {
     let (mut header, mut ops, mut admin) = (None, Vec::new(), None);
-    for next in Fields::of(bytes) {
+    for next in Fields::new(bytes) {
         match next? {
             (tag @ field::HEADER, value) => merge(&mut header, value.message(tag)?)?,
             (tag @ field::REQUESTS, value) => ops.extend(write_op(value.message(tag)?)?),
@@ -81,7 +81,7 @@ fn command(bytes: &[u8]) -> Result<Command<'_>, DecodeError> {
 /// Decodes a `raft_cmdpb.Request`. Returns `None` for a read that was proposed through the log.
 fn write_op(request: &[u8]) -> Result<Option<WriteOp<&[u8]>>, DecodeError> {
     let mut cmd_type = 0;
-    for next in Fields::of(request) {
+    for next in Fields::new(request) {
         if let (field::CMD_TYPE, value) = next? {
             cmd_type = value.varint(field::CMD_TYPE)? as i32;
         }
@@ -105,13 +105,13 @@ fn write_op(request: &[u8]) -> Result<Option<WriteOp<&[u8]>>, DecodeError> {
 /// Decodes the message in field `body_tag` of a request.
 fn body(request: &[u8], body_tag: u32) -> Result<Body<'_>, DecodeError> {
     let mut found = None;
-    for next in Fields::of(request) {
+    for next in Fields::new(request) {
         let (tag, piece) = next?;
         if tag != body_tag {
             continue;
         }
         let body: &mut Body<'_> = found.get_or_insert_default();
-        for next in Fields::of(piece.message(tag)?) {
+        for next in Fields::new(piece.message(tag)?) {
             match next? {
                 (tag @ field::CF, value) => body.cf = value.message(tag)?,
                 (tag @ field::KEY, value) => body.key = value.message(tag)?,

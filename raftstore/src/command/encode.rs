@@ -20,17 +20,16 @@ impl EncodedWrite {
     pub fn new(header: &Header, ops: &[WriteOp<impl AsRef<[u8]>>]) -> EncodedWrite {
         let header = header.to_wire();
         let header_len = delimited_len(field::HEADER, header.encoded_len());
-        let requests = ops.iter().map(|op| Request::of(op.borrowed()));
+        let requests = ops.iter().map(|op| Request::new(op.borrowed()));
         let ops_len: usize = requests.clone().map(|request| delimited_len(field::REQUESTS, request.len())).sum();
         let mut data = Vec::with_capacity(header_len + ops_len);
         encoding::message::encode(field::HEADER, &header, &mut data);
-        requests.for_each(|request| request.put(&mut data));
+        requests.for_each(|request| request.encode(&mut data));
         EncodedWrite { data, header_len }
     }
 
     /// Appends the operations of `later` if both writes have the same header. Returns whether it did.
-    //RENAME join try_append
-    pub fn join(&mut self, later: &EncodedWrite) -> bool {
+    pub fn try_append(&mut self, later: &EncodedWrite) -> bool {
         let (header, ops) = later.data.split_at(later.header_len);
         let is_same = self.data[..self.header_len] == *header;
         if is_same {
@@ -69,15 +68,13 @@ pub fn encode_admin(header: &Header, request: AdminRequest) -> Bytes {
 struct Request<'a> {
     cmd_type: i32,
     /// The field number of `body`.
-    //RENAME kind body_tag
-    kind: u32,
+    body_tag: u32,
     body: Body<'a>,
 }
 
 impl<'a> Request<'a> {
     #[inline]
-    //RENAME of new
-    fn of(op: WriteOp<&'a [u8]>) -> Request<'a> {
+    fn new(op: WriteOp<&'a [u8]>) -> Request<'a> {
         let (cmd_type, body_tag, cf, key, value_or_end, notify_only) = match op {
             WriteOp::Put { cf, key, value } => (CmdType::Put, field::PUT, cf, key, value, false),
             WriteOp::Delete { cf, key } => (CmdType::Delete, field::DELETE, cf, key, &[][..], false),
@@ -85,13 +82,13 @@ impl<'a> Request<'a> {
                 (CmdType::DeleteRange, field::DELETE_RANGE, cf, start, end, notify_only)
             }
         };
-        let body = Body { cf: cf.on_wire().as_bytes(), key, value_or_end, notify_only };
-        Request { cmd_type: cmd_type as i32, kind: body_tag, body }
+        let body = Body { cf: cf.wire_name().as_bytes(), key, value_or_end, notify_only };
+        Request { cmd_type: cmd_type as i32, body_tag, body }
     }
 
     #[inline]
     fn len(&self) -> usize {
-        encoding::int32::encoded_len(field::CMD_TYPE, &self.cmd_type) + delimited_len(self.kind, self.body_len())
+        encoding::int32::encoded_len(field::CMD_TYPE, &self.cmd_type) + delimited_len(self.body_tag, self.body_len())
     }
 
     #[inline]
@@ -102,11 +99,10 @@ impl<'a> Request<'a> {
     }
 
     /// Encodes the request as a field of `RaftCmdRequest`.
-    //RENAME put encode
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode(&self, out: &mut Vec<u8>) {
         put_prefix(field::REQUESTS, self.len(), out);
         encoding::int32::encode(field::CMD_TYPE, &self.cmd_type, out);
-        put_prefix(self.kind, self.body_len(), out);
+        put_prefix(self.body_tag, self.body_len(), out);
         put_bytes(field::CF, self.body.cf, out);
         put_bytes(field::KEY, self.body.key, out);
         put_bytes(field::VALUE_OR_END, self.body.value_or_end, out);

@@ -43,11 +43,11 @@ fn terms_survive_eviction_and_compaction() {
     view.evict(7, 0);
     assert_eq!(read(&view, 8, 9), [(8, 7)]);
     assert_eq!(view.term(6), Ok(6));
-    view.truncate(7);
+    view.compact_to(7);
     assert_eq!(view.term(7), Ok(7));
     assert_eq!(view.term(6), Err(Error::Store(StorageError::Compacted)));
     assert_eq!(view.first_index(), Ok(8));
-    view.truncate(8);
+    view.compact_to(8);
     assert_eq!((view.first_index(), view.last_index()), (Ok(9), Ok(8)));
     view.append(vec![entry(9, 7)]);
     assert_eq!(view.runs, [TermRun { first: 8, term: 7 }]);
@@ -63,9 +63,9 @@ fn evicted_range_is_fetched_once_and_then_served() {
             Err(Error::Store(StorageError::LogTemporarilyUnavailable))
         );
     }
-    assert_eq!(view.take_wanted(), [Range { low: 6, high: 8, max_bytes: 100 }]);
-    assert!(view.take_wanted().is_empty());
-    let waiters = view.fetched(6, vec![entry(6, 6), entry(7, 5)]);
+    assert_eq!(view.take_new_fetches(), [FetchRange { low: 6, high: 8, max_bytes: 100 }]);
+    assert!(view.take_new_fetches().is_empty());
+    let waiters = view.on_fetched(6, vec![entry(6, 6), entry(7, 5)]);
     assert_eq!(waiters.len(), 2);
     assert_eq!(read(&view, 6, 9), [(6, 6)], "a fetched entry with a different term is dropped");
     view.drop_fetched();

@@ -5,33 +5,31 @@
 use super::Peer;
 use crate::eraftpb::{Entry, HardState, Message, MessageType};
 use crate::io::{Committed, Effect, RejectReason, Role, RoleKind};
-use crate::send_order::split_by_promise;
+use crate::send_order::split_by_dependency;
 use base::PeerId;
 use prost::Message as _;
 use raft::{Ready, StateRole};
 
 impl Peer {
-    //RENAME collect collect_effects
-    pub(super) fn collect(&mut self) {
-        for range in self.node.mut_store().take_wanted() {
+    pub(super) fn collect_effects(&mut self) {
+        for range in self.node.mut_store().take_new_fetches() {
             self.effects.push_back(Effect::FetchEntries {
                 low: range.low,
                 high: range.high,
                 max_bytes: range.max_bytes,
             });
         }
-        for to in self.node.mut_store().take_snapshot_wanted() {
-            self.effects.push_back(Effect::SnapshotWanted { to: PeerId(to) });
+        for to in self.node.mut_store().take_snapshot_requests() {
+            self.effects.push_back(Effect::SnapshotNeeded { to: PeerId(to) });
         }
         while self.node.has_ready() {
             let ready = self.node.ready();
-            self.collect_ready(ready);
+            self.handle_ready(ready);
         }
     }
 
-    //RENAME collect_ready handle_ready
-    fn collect_ready(&mut self, mut ready: Ready) {
-        self.collect_role();
+    fn handle_ready(&mut self, mut ready: Ready) {
+        self.emit_role_change();
         let number = ready.number();
         let entries = ready.take_entries();
         let committed = ready.take_committed_entries();
@@ -41,18 +39,18 @@ impl Peer {
         let carries_commit =
             |message: &&Message| matches!(message.msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat);
         let sent_commit = messages.iter().filter(carries_commit).map(|message| message.commit).max();
-        self.told_commit = self.told_commit.max(sent_commit.unwrap_or(0));
+        self.sent_commit = self.sent_commit.max(sent_commit.unwrap_or(0));
 
         let hard_state = self.node.raft.hard_state();
         let term_and_vote = |state: &HardState| (state.term, state.vote);
         let vote_changed = term_and_vote(&hard_state) != term_and_vote(&self.hard_state);
         let persist = vote_changed || !entries.is_empty();
         if persist {
-            self.outstanding.begin(number, vote_changed);
+            self.pending_persists.push(number, vote_changed);
         }
 
-        let batches = split_by_promise(messages, &self.outstanding);
-        self.send(batches.at_once, None);
+        let batches = split_by_dependency(messages, &self.pending_persists);
+        self.send(batches.immediate, None);
         if persist {
             self.node.mut_store().append(entries.clone());
             self.effects.push_back(Effect::Persist {
@@ -62,16 +60,16 @@ impl Peer {
             });
             self.hard_state = hard_state;
         }
-        self.send(batches.after_vote, self.outstanding.last_vote());
-        self.send(batches.after_log, self.outstanding.last());
+        self.send(batches.after_vote, self.pending_persists.last_vote());
+        self.send(batches.after_log, self.pending_persists.last());
 
         self.node.advance_append_async(ready);
-        if let Some(number) = self.outstanding.nothing_to_wait_for(number) {
+        if let Some(number) = self.pending_persists.on_ready(number) {
             self.node.on_persist_ready(number);
         }
-        self.hand_out(committed);
+        self.emit_apply(committed);
         for read in reads {
-            if let Some(id) = own_read(self.peer.id, &read.request_ctx) {
+            if let Some(id) = local_read_id(self.peer.id, &read.request_ctx) {
                 self.effects.push_back(Effect::ReadReady { id, index: read.index });
             }
         }
@@ -83,8 +81,7 @@ impl Peer {
         }
     }
 
-    //RENAME collect_role emit_role_change
-    fn collect_role(&mut self) {
+    fn emit_role_change(&mut self) {
         let raft = &self.node.raft;
         let role = Role {
             kind: match raft.state {
@@ -97,14 +94,13 @@ impl Peer {
             leader: (raft.leader_id != 0).then_some(PeerId(raft.leader_id)),
         };
         if role != self.role {
-            self.others_read &= role.term == self.role.term;
+            self.has_follower_reads &= role.term == self.role.term;
             self.role = role;
             self.effects.push_back(Effect::Role(role));
         }
     }
 
-    //RENAME hand_out emit_apply
-    fn hand_out(&mut self, entries: Vec<Entry>) {
+    fn emit_apply(&mut self, entries: Vec<Entry>) {
         let Some(last) = entries.last().map(|entry| entry.index) else {
             return;
         };
@@ -112,14 +108,14 @@ impl Peer {
         let mut committed = Vec::with_capacity(entries.len());
         for entry in entries {
             let effects = &mut self.effects;
-            let proposal = self.proposals.applied(&entry, |id| {
+            let proposal = self.proposals.on_apply(&entry, |id| {
                 let reason = RejectReason::Stale;
                 effects.push_back(Effect::Rejected { id, reason });
             });
             bytes += entry.encoded_len();
             committed.push(Committed { entry, proposal });
         }
-        self.handed_out = last;
+        self.last_applying_index = last;
         self.applying.push_back((last, bytes));
         self.applying_bytes += bytes;
         self.effects.push_back(Effect::Apply(committed));
@@ -127,8 +123,7 @@ impl Peer {
 }
 
 /// Returns the read id in `context` if the read is this peer's. Ignores the sequence number that a leader appends.
-//RENAME own_read local_read_id
-fn own_read(peer: u64, context: &[u8]) -> Option<u64> {
+fn local_read_id(peer: u64, context: &[u8]) -> Option<u64> {
     let (owner, rest) = context.split_first_chunk::<8>()?;
     (u64::from_be_bytes(*owner) == peer).then_some(())?;
     let (id, _) = rest.split_first_chunk::<8>()?;
@@ -143,10 +138,10 @@ mod tests {
     fn only_local_reads_are_reported() {
         let mut context = 3u64.to_be_bytes().to_vec();
         context.extend(9u64.to_be_bytes());
-        assert_eq!(own_read(3, &context), Some(9));
-        assert_eq!(own_read(4, &context), None);
-        assert_eq!(own_read(3, &context[..12]), None);
+        assert_eq!(local_read_id(3, &context), Some(9));
+        assert_eq!(local_read_id(4, &context), None);
+        assert_eq!(local_read_id(3, &context[..12]), None);
         context.extend(1u64.to_be_bytes());
-        assert_eq!(own_read(3, &context), Some(9), "the leader's suffix is ignored");
+        assert_eq!(local_read_id(3, &context), Some(9), "the leader's suffix is ignored");
     }
 }

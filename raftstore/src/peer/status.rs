@@ -71,8 +71,7 @@ impl Peer {
     }
 
     /// Returns whether the log, including its truncated position, has this term at this index.
-    //RENAME holds match_term
-    pub fn holds(&self, position: LogPosition) -> bool {
+    pub fn match_term(&self, position: LogPosition) -> bool {
         self.node.raft.raft_log.match_term(position.index, position.term)
     }
 
@@ -121,9 +120,8 @@ impl Peer {
     }
 
     /// Returns the peer with the longest log among those that pass [`Peer::can_transfer_to`].
-    //RENAME successor best_transferee
-    pub fn successor(&self) -> Option<PeerId> {
-        self.successor_among(|_| true)
+    pub fn best_transferee(&self) -> Option<PeerId> {
+        self.best_transferee_among(|_| true)
     }
 
     /// Returns whether this leader has applied every entry that a follower read may have observed.
@@ -131,22 +129,19 @@ impl Peer {
     /// A quorum of followers can commit and apply an entry before the leader has persisted it. A leader read could then
     /// miss a write that a follower read has returned. Every follower read sends a ReadIndex first, so the check is
     /// skipped if none arrived in this term.
-    //RENAME has_applied_what_others_read has_caught_up_with_follower_reads
-    pub fn has_applied_what_others_read(&self) -> bool {
-        !self.others_read || self.applied() >= self.told_commit
+    pub fn has_caught_up_with_follower_reads(&self) -> bool {
+        !self.has_follower_reads || self.applied() >= self.sent_commit
     }
 
     /// Like [`Peer::best_transferee`], but considers only peers that pass `filter`.
-    //RENAME successor_among best_transferee_among
-    pub fn successor_among(&self, filter: impl Fn(PeerId) -> bool) -> Option<PeerId> {
-        let followers = self.followers().into_iter().filter(|(id, _)| filter(*id) && self.can_take_over(*id));
+    pub fn best_transferee_among(&self, filter: impl Fn(PeerId) -> bool) -> Option<PeerId> {
+        let followers = self.followers().into_iter().filter(|(id, _)| filter(*id) && self.can_transfer_to(*id));
         followers.max_by_key(|(id, matched)| (*matched, std::cmp::Reverse(*id))).map(|(id, _)| id)
     }
 
     /// Returns whether this peer is the leader, no transfer is in progress, and `to` is an active voter that keeps up.
     /// A transfer to any other peer would block writes until it times out.
-    //RENAME can_take_over can_transfer_to
-    pub fn can_take_over(&self, to: PeerId) -> bool {
+    pub fn can_transfer_to(&self, to: PeerId) -> bool {
         let tracker = self.node.raft.prs();
         // A once unreachable peer stays in `Probe` until the next append, which a region frozen for a merge never has.
         let last = self.last_index();
@@ -166,13 +161,12 @@ impl Peer {
             cached_bytes: self.node.store().cached_bytes(),
             applying_bytes: self.applying_bytes,
             proposals: self.proposals.len(),
-            persists: self.outstanding.len(),
+            persists: self.pending_persists.len(),
         }
     }
 
     /// Evicts applied entries until the entry cache holds at most `bytes`. Unapplied entries stay.
-    //RENAME trim evict_entry_cache
-    pub fn trim(&mut self, bytes: usize) {
+    pub fn evict_entry_cache(&mut self, bytes: usize) {
         let applied = self.applied();
         self.node.mut_store().evict(applied, bytes);
     }

@@ -37,8 +37,7 @@ fn wire_header() -> RaftRequestHeader {
 }
 
 /// Returns the generated message for an operation.
-//RENAME tree to_request
-fn tree(op: &WriteOp) -> Request {
+fn to_request(op: &WriteOp) -> Request {
     let name = |cf: &CfName| match cf {
         CfName::Default => String::new(),
         CfName::Lock => "lock".to_string(),
@@ -68,22 +67,20 @@ fn tree(op: &WriteOp) -> Request {
     }
 }
 
-//RENAME any_bytes random_bytes
-fn any_bytes(prng: &mut Prng) -> Bytes {
+fn random_bytes(prng: &mut Prng) -> Bytes {
     let len = *prng.pick(&[0, 1, 20, 127, 128, 300, 20_000]).expect("not empty");
     let mut bytes = vec![0; len];
     prng.fill(&mut bytes);
     bytes.into()
 }
 
-//RENAME any_op random_op
-fn any_op(prng: &mut Prng) -> WriteOp {
+fn random_op(prng: &mut Prng) -> WriteOp {
     let cf = *prng.pick(&[CfName::Default, CfName::Lock, CfName::Write]).expect("not empty");
-    let key = any_bytes(prng);
+    let key = random_bytes(prng);
     match prng.below(3) {
-        0 => WriteOp::Put { cf, key, value: any_bytes(prng) },
+        0 => WriteOp::Put { cf, key, value: random_bytes(prng) },
         1 => WriteOp::Delete { cf, key },
-        _ => WriteOp::DeleteRange { cf, start: key, end: any_bytes(prng), notify_only: prng.one_in(2) },
+        _ => WriteOp::DeleteRange { cf, start: key, end: random_bytes(prng), notify_only: prng.one_in(2) },
     }
 }
 
@@ -99,11 +96,11 @@ fn entry(data: impl Into<Bytes>) -> Entry {
 fn writes_encode_like_prost_and_round_trip() {
     let mut prng = Prng::new(11);
     for _ in 0..300 {
-        let ops: Vec<WriteOp> = (0..prng.below(6)).map(|_| any_op(&mut prng)).collect();
+        let ops: Vec<WriteOp> = (0..prng.below(6)).map(|_| random_op(&mut prng)).collect();
         let bytes = encode_write(&header(), &ops);
         let expected = RaftCmdRequest {
             header: Some(wire_header()),
-            requests: ops.iter().map(tree).collect(),
+            requests: ops.iter().map(to_request).collect(),
             ..Default::default()
         };
         assert_eq!(bytes, expected.encode_to_vec());
@@ -115,14 +112,14 @@ fn writes_encode_like_prost_and_round_trip() {
 fn appended_write_has_the_operations_of_both() {
     let mut prng = Prng::new(12);
     for _ in 0..100 {
-        let mut all: Vec<WriteOp> = (0..prng.below(4)).map(|_| any_op(&mut prng)).collect();
-        let later: Vec<WriteOp> = (0..prng.below(4)).map(|_| any_op(&mut prng)).collect();
+        let mut all: Vec<WriteOp> = (0..prng.below(4)).map(|_| random_op(&mut prng)).collect();
+        let later: Vec<WriteOp> = (0..prng.below(4)).map(|_| random_op(&mut prng)).collect();
         let mut joined = EncodedWrite::new(&header(), &all);
-        assert!(joined.join(&EncodedWrite::new(&header(), &later)));
+        assert!(joined.try_append(&EncodedWrite::new(&header(), &later)));
         all.extend(later);
         assert_eq!(joined, EncodedWrite::new(&header(), &all));
         let other = Header { term: header().term + 1, ..header() };
-        assert!(!joined.join(&EncodedWrite::new(&other, &all)));
+        assert!(!joined.try_append(&EncodedWrite::new(&other, &all)));
         assert_eq!(Command::decode(&entry(joined)), Ok(write(&all)));
     }
 }
@@ -133,7 +130,7 @@ fn repeated_fields_merge_like_prost() {
     let mut prng = Prng::new(13);
     for _ in 0..500 {
         let unknown = [0x78, 1];
-        let pieces = [(); 3].map(|()| tree(&any_op(&mut prng)).encode_to_vec()).join(&unknown[..]);
+        let pieces = [(); 3].map(|()| to_request(&random_op(&mut prng)).encode_to_vec()).join(&unknown[..]);
         let mut bytes = Vec::new();
         prost::encoding::bytes::encode(2, &pieces, &mut bytes);
         prost::encoding::message::encode(1, &wire_header(), &mut bytes);
@@ -217,7 +214,7 @@ fn inapplicable_commands_return_a_specific_error() {
     assert_eq!(decode_requests(vec![kind(CmdType::Invalid)]), Err(DecodeError::Unsupported(0)));
     let reads = decode_requests(vec![kind(CmdType::Get), kind(CmdType::Snap)]);
     assert_eq!(reads, Ok(true), "reads through the log change nothing");
-    let mut put = tree(&WriteOp::Put { cf: CfName::Default, key: "k".into(), value: "v".into() });
+    let mut put = to_request(&WriteOp::Put { cf: CfName::Default, key: "k".into(), value: "v".into() });
     put.put.as_mut().expect("a put").cf = "raft".into();
     assert_eq!(decode_requests(vec![put.clone()]), Err(DecodeError::UnknownCf("raft".into())));
     put.cmd_type = CmdType::Delete as i32;
@@ -233,7 +230,7 @@ fn inapplicable_commands_return_a_specific_error() {
 fn garbage_does_not_panic() {
     let mut prng = Prng::new(5);
     for _ in 0..5000 {
-        let ops: Vec<WriteOp> = (0..3).map(|_| any_op(&mut prng)).collect();
+        let ops: Vec<WriteOp> = (0..3).map(|_| random_op(&mut prng)).collect();
         let mut bytes = encode_write(&header(), &ops).to_vec();
         for _ in 0..prng.range(1, 4) {
             let at = prng.below(bytes.len() as u64) as usize;

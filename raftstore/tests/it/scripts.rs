@@ -20,7 +20,7 @@ use std::fmt::Write;
 
 #[test]
 fn scripts() {
-    script_runner::run_folder::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 16);
+    script_runner::run_dir::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 16);
 }
 
 #[derive(Default)]
@@ -32,23 +32,20 @@ struct World {
 }
 
 /// The arguments of a command: `name a b key=value`.
-//RENAME Words Args
-struct Words<'a> {
-    //RENAME plain positional
-    plain: Vec<&'a str>,
+struct Args<'a> {
+    positional: Vec<&'a str>,
     named: BTreeMap<&'a str, &'a str>,
 }
 
-impl<'a> Words<'a> {
-    //RENAME of parse
-    fn of(line: &'a str) -> Words<'a> {
+impl<'a> Args<'a> {
+    fn parse(line: &'a str) -> Args<'a> {
         let (named, plain) = line.split_whitespace().partition::<Vec<_>, _>(|word| word.contains('='));
         let named = named.into_iter().filter_map(|word| word.split_once('='));
-        Words { plain, named: named.collect() }
+        Args { positional: plain, named: named.collect() }
     }
 
     fn number(&self, at: usize) -> u64 {
-        self.plain[at].parse().expect("a number")
+        self.positional[at].parse().expect("a number")
     }
 
     fn named(&self, name: &str) -> Option<u64> {
@@ -66,8 +63,8 @@ impl<'a> Words<'a> {
 
 impl script_runner::World for World {
     fn command(&mut self, line: &str, out: &mut String) {
-        let args = Words::of(line);
-        match args.plain[0] {
+        let args = Args::parse(line);
+        match args.positional[0] {
             "config" => self.configure(&args),
             "group" => {
                 let region = region(&args.numbers("voters"), &args.numbers("learners"));
@@ -75,7 +72,7 @@ impl script_runner::World for World {
             }
             "region" | "change" | "split" | "prepare_merge" | "commit_merge" | "rollback_merge"
             | "prepare_flashback" | "finish_flashback" => self.region_command(&args, out),
-            "accepts" => self.takes(&args, out),
+            "accepts" => self.print_accepted(&args, out),
             _ => {
                 let cluster = self.cluster.as_mut().expect("a group comes first");
                 cluster_command(cluster, &args, out);
@@ -85,7 +82,7 @@ impl script_runner::World for World {
 }
 
 impl World {
-    fn configure(&mut self, args: &Words<'_>) {
+    fn configure(&mut self, args: &Args<'_>) {
         for (name, value) in &args.named {
             let value: u64 = value.parse().expect("a number");
             match *name {
@@ -98,13 +95,13 @@ impl World {
         }
     }
 
-    fn region_command(&mut self, args: &Words<'_>, out: &mut String) {
-        let name = args.plain[1].to_string();
+    fn region_command(&mut self, args: &Args<'_>, out: &mut String) {
+        let name = args.positional[1].to_string();
         let stored = |world: &World, name: &str| world.regions[name].clone();
-        let result: Result<Vec<(String, Region)>, String> = match args.plain[0] {
+        let result: Result<Vec<(String, Region)>, String> = match args.positional[0] {
             "region" => Ok(vec![(name.clone(), new_region(args))]),
             "change" => {
-                let changes: Vec<_> = args.plain[2..].iter().map(|word| change(word)).collect();
+                let changes: Vec<_> = args.positional[2..].iter().map(|word| change(word)).collect();
                 change_peers(&stored(self, &name), &changes)
                     .map(|region| vec![(name.clone(), region)])
                     .map_err(|error| error.to_string())
@@ -120,7 +117,7 @@ impl World {
             }
             "finish_flashback" => Ok(vec![(name.clone(), flashback::finish(&stored(self, &name)))]),
             _ => {
-                let target = args.plain[2].to_string();
+                let target = args.positional[2].to_string();
                 merge::commit(&stored(self, &name), &stored(self, &target))
                     .map(|region| vec![(target, region)])
                     .map_err(|error| error.to_string())
@@ -138,12 +135,11 @@ impl World {
     }
 
     /// `accepts r1 Write BatchSplit`: prints which commands the region accepts, without and with the flashback flag.
-    //RENAME takes print_accepted
-    fn takes(&self, args: &Words<'_>, out: &mut String) {
-        let region = &self.regions[args.plain[1]];
+    fn print_accepted(&self, args: &Args<'_>, out: &mut String) {
+        let region = &self.regions[args.positional[1]];
         for (name, flags) in [("ordinary", 0), ("flashback", FLASHBACK)] {
-            let mut accepted = args.plain[2..].to_vec();
-            accepted.retain(|word| flashback::takes(region, command_kind(word), flags));
+            let mut accepted = args.positional[2..].to_vec();
+            accepted.retain(|word| flashback::accepts(region, command_kind(word), flags));
             let _ = writeln!(out, "{name}: {}", if accepted.is_empty() { "none".into() } else { accepted.join(" ") });
         }
     }
@@ -157,11 +153,11 @@ fn command_kind(word: &str) -> CommandKind {
     }
 }
 
-fn new_region(args: &Words<'_>) -> Region {
-    let peers = args.plain[2..].iter().map(|word| parse_peer(word)).collect();
+fn new_region(args: &Args<'_>) -> Region {
+    let peers = args.positional[2..].iter().map(|word| parse_peer(word)).collect();
     let key = |name: &str| Bytes::copy_from_slice(args.named.get(name).unwrap_or(&"").as_bytes());
     Region {
-        id: args.plain[1].trim_start_matches('r').parse().expect("a region like r1"),
+        id: args.positional[1].trim_start_matches('r').parse().expect("a region like r1"),
         start_key: key("start"),
         end_key: key("end"),
         region_epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }),
@@ -189,7 +185,7 @@ fn change(word: &str) -> ChangePeerRequest {
 }
 
 /// `keys=g,m ids=10,20 peers=11:12,21:22 [derive=left]`.
-fn split_request(args: &Words<'_>) -> BatchSplitRequest {
+fn split_request(args: &Args<'_>) -> BatchSplitRequest {
     let keys = args.list("keys");
     let ids = args.numbers("ids");
     let peers = args.list("peers");
@@ -236,10 +232,10 @@ fn show_region(region: &Region) -> String {
     )
 }
 
-fn cluster_command(cluster: &mut Cluster, args: &Words<'_>, out: &mut String) {
+fn cluster_command(cluster: &mut Cluster, args: &Args<'_>, out: &mut String) {
     let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
     let times = args.named("times").unwrap_or(1);
-    match args.plain[0] {
+    match args.positional[0] {
         "campaign" => cluster.input(args.number(1), Input::Campaign),
         "retire" => cluster.input(args.number(1), Input::Retire),
         "tick" => (0..times).for_each(|_| cluster.input(args.number(1), Input::Tick)),
@@ -251,9 +247,9 @@ fn cluster_command(cluster: &mut Cluster, args: &Words<'_>, out: &mut String) {
                 let (data, context) = (data.clone(), context.clone());
                 Input::Propose { id, data, context }
             });
-            if args.plain.contains(&"batched") {
+            if args.positional.contains(&"batched") {
                 cluster.node(args.number(1)).inputs(inputs);
-                cluster.post(args.number(1));
+                cluster.flush_outbox(args.number(1));
             } else {
                 inputs.for_each(|input| cluster.input(args.number(1), input));
             }
@@ -271,7 +267,7 @@ fn cluster_command(cluster: &mut Cluster, args: &Words<'_>, out: &mut String) {
         "apply" => while cluster.apply(args.number(1)) {},
         "deliver" => {
             for message in std::mem::take(&mut cluster.net) {
-                cluster.hand_over(message);
+                cluster.deliver_message(message);
             }
         }
         "unreachable" => {
@@ -298,7 +294,7 @@ fn cluster_command(cluster: &mut Cluster, args: &Words<'_>, out: &mut String) {
         "crash" => cluster.node(args.number(1)).crash(0),
         "restart" => {
             let node = cluster.node(args.number(1));
-            if args.plain.contains(&"purged") {
+            if args.positional.contains(&"purged") {
                 node.purge();
             }
             node.restart(args.named("no_vote_ticks").unwrap_or(0) as u32);
@@ -333,13 +329,13 @@ fn cluster_command(cluster: &mut Cluster, args: &Words<'_>, out: &mut String) {
         }
         "reads" => {
             let peer = cluster.nodes[&args.number(1)].peer.as_ref().expect("running");
-            let word = if peer.has_applied_what_others_read() { "may read" } else { "needs read_index" };
+            let word = if peer.has_caught_up_with_follower_reads() { "may read" } else { "needs read_index" };
             let _ = writeln!(out, "{word}");
         }
         "transferees" => {
             let peer = cluster.nodes[&args.number(1)].peer.as_ref().expect("running");
             let transferees: Vec<String> =
-                ids.iter().filter(|id| peer.can_take_over(PeerId(**id))).map(u64::to_string).collect();
+                ids.iter().filter(|id| peer.can_transfer_to(PeerId(**id))).map(u64::to_string).collect();
             let _ = writeln!(out, "transferees {}", transferees.join(" "));
         }
         "leader" => {
@@ -352,9 +348,9 @@ fn cluster_command(cluster: &mut Cluster, args: &Words<'_>, out: &mut String) {
 }
 
 /// `change_peers 1 id=5 add:2@2 ...`: proposes a conf change at peer 1, with its current epoch.
-fn propose_change(cluster: &mut Cluster, args: &Words<'_>) {
+fn propose_change(cluster: &mut Cluster, args: &Args<'_>) {
     let at = args.number(1);
-    let changes: Vec<_> = args.plain[2..].iter().map(|word| change(word)).collect();
+    let changes: Vec<_> = args.positional[2..].iter().map(|word| change(word)).collect();
     for peer in changes.iter().filter_map(|change| change.peer.as_ref()) {
         // The harness sends no snapshots, so it cannot create a peer later.
         assert!(cluster.nodes.contains_key(&peer.id), "every peer must exist from the start");

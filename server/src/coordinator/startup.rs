@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{CoreId, ShardId};
-use executor::{Class, MailReceiver};
+use executor::{Class, MailboxReceiver};
 use futures_util::FutureExt as _;
 use pd_client::{PdClient, PdClientError, StoreStart};
 use proto::metapb;
@@ -27,7 +27,7 @@ use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, balance, disk_mon
 const PD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the coordinator from start-up to shutdown. An error stops the node.
-pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>, mut from_cores: MailReceiver<FromCore>) {
+pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>, mut from_cores: MailboxReceiver<FromCore>) {
     let mut drained = BTreeSet::new();
     if let Err(error) = serve(&node, coordinator, &mut from_cores, &mut drained).await {
         node.fail(error.to_string());
@@ -44,7 +44,7 @@ pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>, mut from_
 async fn serve(
     node: &Arc<Node>,
     coordinator: Rc<Coordinator>,
-    from_cores: &mut MailReceiver<FromCore>,
+    from_cores: &mut MailboxReceiver<FromCore>,
     drained: &mut BTreeSet<CoreId>,
 ) -> Result<(), NodeError> {
     let data_dir = &node.config.data_dir;
@@ -145,7 +145,7 @@ async fn serve(
 async fn start(
     node: &Arc<Node>,
     coordinator: &Rc<Coordinator>,
-    from_cores: &mut MailReceiver<FromCore>,
+    from_cores: &mut MailboxReceiver<FromCore>,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let pd = retry_while_pd_is_down(async || connect(&node.config).await).await?;
     let (ident, start) = retry_while_pd_is_down(async || identify(node, &pd).await).await?;

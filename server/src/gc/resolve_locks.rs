@@ -244,12 +244,12 @@ impl LockResolver {
     }
 
     /// Sends `command` to the leader of the key's region, with retries.
-    async fn call<C: RegionCommand>(&self, user_key: &[u8], command: &C) -> Result<C::Answer, GcWorkerError> {
+    async fn call<C: RegionCommand>(&self, user_key: &[u8], command: &C) -> Result<C::Response, GcWorkerError> {
         Ok(self.call_at(&key::encode(user_key), command).await?.0)
     }
 
     /// Like [`Self::call`], for an encoded key. Also returns the region's end key.
-    async fn call_at<C: RegionCommand>(&self, at: &Bytes, command: &C) -> Result<(C::Answer, Bytes), GcWorkerError> {
+    async fn call_at<C: RegionCommand>(&self, at: &Bytes, command: &C) -> Result<(C::Response, Bytes), GcWorkerError> {
         let (mut pause, mut last) = (PAUSE_MIN, AttemptError::NoLeader);
         for _ in 0..ATTEMPTS_MAX {
             match self.attempt(at, command).await? {
@@ -266,7 +266,7 @@ impl LockResolver {
         &self,
         at: &Bytes,
         command: &C,
-    ) -> Result<Result<(C::Answer, Bytes), AttemptError>, GcWorkerError> {
+    ) -> Result<Result<(C::Response, Bytes), AttemptError>, GcWorkerError> {
         let Some((region, Some(leader))) = self.pd.region(at.clone()).await? else {
             return Ok(Err(AttemptError::NoLeader));
         };

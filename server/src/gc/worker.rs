@@ -69,7 +69,7 @@ async fn round(pd: &PdClient, resolver: &LockResolver, api: ApiMode, life_time: 
         return Ok(());
     }
     let now = TimeStamp(pd.timestamps(1).await?);
-    let target = TimeStamp::of_millis(now.millis().saturating_sub(life_time.as_millis() as u64)).0;
+    let target = TimeStamp::from_millis(now.millis().saturating_sub(life_time.as_millis() as u64)).0;
     let cluster = pd.gc_safe_point().await?;
     let mut independent = if api == ApiMode::V2 { pd.keyspace_safe_points().await? } else { Vec::new() };
     independent.sort_unstable();

@@ -52,7 +52,7 @@ impl TikvService {
 /// Returns the key of a get, or `None` if the get is malformed or names a CF.
 fn key_of(body: &Bytes) -> Option<Bytes> {
     let mut key = &[][..];
-    for field in Fields::of(body) {
+    for field in Fields::new(body) {
         match field.ok()? {
             (KEY, value) => key = value.message(KEY).ok()?,
             (CF, _) => return None,

@@ -31,7 +31,7 @@ impl Put<'_> {
     /// Returns `None` if the put is malformed or needs a latch (`for_cas`).
     fn decode(body: &Bytes) -> Option<Put<'_>> {
         let mut put = Put::default();
-        for field in Fields::of(body) {
+        for field in Fields::new(body) {
             match field.ok()? {
                 (at @ 2, key) => put.key = body.slice_ref(key.message(at).ok()?),
                 (at @ 3, value) => put.value = body.slice_ref(value.message(at).ok()?),

@@ -227,7 +227,7 @@ impl Request {
                     if step == Step::Done {
                         return Ok::<_, ReadError>(sum);
                     }
-                    executor::give_way();
+                    executor::yield_cpu();
                 }
             };
             let part = executor::blocking(Class::Scan, work).await?;

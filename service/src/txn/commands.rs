@@ -3,7 +3,7 @@
 use base::RegionId;
 use bytes::Bytes;
 use mvcc::txn::command::{self, Prewritten};
-use mvcc::txn::{LockScan, Plan, Planned, Reader, TimeStamp, TxnError, Whose};
+use mvcc::txn::{LockFilter, LockScan, Plan, Planned, Reader, TimeStamp, TxnError};
 use proto::kvrpcpb::{self as kv, Context};
 
 use super::scheduler::Job;
@@ -28,7 +28,7 @@ impl Request {
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
         let calculates_commit_ts = message.use_async_commit || message.try_one_pc;
         let job = Job {
-            reads_at: command::prewrite_reads_at(&message),
+            reads_at: command::prewrite_read_ts(&message),
             calculates_commit_ts,
             commits: calculates_commit_ts,
             ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
@@ -70,7 +70,7 @@ impl Request {
         let job = Job { reads_at, ..Job::finishing(message.context.clone(), vec![message.key.clone()]) };
         let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedGranted);
         self.command(job, move |reader| match command::cleanup(reader, &message) {
-            Ok(planned) if ignores_commit && planned.answer.commit_version > 0 => Ok(Planned::default()),
+            Ok(planned) if ignores_commit && planned.response.commit_version > 0 => Ok(Planned::default()),
             outcome => outcome,
         })
         .await
@@ -105,11 +105,11 @@ impl Request {
     ) -> Outcome<kv::CheckTxnStatusResponse> {
         let bug = self.injected_bug_in(&message.context);
         message.force_sync_commit |= bug == Some(InjectedBug::AsyncCommitTakenForOrdinary);
-        let reads_at = command::check_txn_status_reads_at(&message);
+        let reads_at = command::check_txn_status_read_ts(&message);
         let job = Job { reads_at, ..Job::finishing(message.context.clone(), vec![message.primary_key.clone()]) };
         self.command(job, move |reader| {
             let mut planned = command::check_txn_status(reader, &message)?;
-            let is_pushed = planned.answer.action() == kv::Action::MinCommitTsPushed;
+            let is_pushed = planned.response.action() == kv::Action::MinCommitTsPushed;
             if is_pushed && bug == Some(InjectedBug::PushForgotten) {
                 planned.plan = Plan::default();
             }
@@ -145,9 +145,9 @@ impl Request {
             return self.command(job, move |reader| command::resolve_keys(reader, &message)).await;
         }
         let decisions = command::decisions(&message)?;
-        let filter = Whose::Of(decisions.keys().copied().collect());
+        let filter = LockFilter::OfTxns(decisions.keys().copied().collect());
         self.for_each_lock_batch(message.context.clone(), filter, move |reader, keys| {
-            command::resolve_found(reader, &decisions, keys)
+            command::resolve_scanned(reader, &decisions, keys)
         })
         .await?;
         Ok(kv::ResolveLockResponse::default())
@@ -161,7 +161,7 @@ impl Request {
             let job = Job::finishing(message.context.clone(), message.keys.clone());
             return self.command(job, move |reader| command::pessimistic_rollback(reader, &message)).await;
         }
-        let filter = Whose::PessimisticOf(TimeStamp(message.start_version));
+        let filter = LockFilter::PessimisticOf(TimeStamp(message.start_version));
         self.for_each_lock_batch(message.context.clone(), filter, move |reader, keys| {
             let batch = kv::PessimisticRollbackRequest { keys: keys.to_vec(), ..message.clone() };
             Ok(command::pessimistic_rollback(reader, &batch)?.plan)
@@ -174,7 +174,7 @@ impl Request {
     async fn for_each_lock_batch(
         &mut self,
         context: Option<Context>,
-        filter: Whose,
+        filter: LockFilter,
         work: impl Fn(&Reader<'_, RegionView>, &[Bytes]) -> Result<Plan, TxnError> + Send + Sync + Clone + 'static,
     ) -> Outcome<()> {
         let context = context.unwrap_or_default();
@@ -184,7 +184,9 @@ impl Request {
             let (shard, read) = self.leader_snapshot(&context).await?;
             let (start, end) = (&read.region.start_key, &read.region.end_key);
             let mut scan = LockScan::new(filter.clone(), &from, b"", start, end, LOCKS_PER_BATCH);
-            shard::locks::with_memory_locks(&shard, RegionId(read.region.id), |locks| scan.look_beside(locks))?;
+            shard::locks::with_memory_locks(&shard, RegionId(read.region.id), |locks| {
+                scan.include_memory_locks(locks)
+            })?;
             let found = self.run_scan(&read, scan, 0).await?.into_locks();
             drop(read);
             let mut keys: Vec<Bytes> = found.into_iter().map(|(key, _)| key).collect();
@@ -194,7 +196,7 @@ impl Request {
             keys.dedup();
             let (batch, work) = (keys.clone(), work.clone());
             self.command(Job::finishing(Some(context.clone()), keys), move |reader| {
-                Ok(Planned { plan: work(reader, &batch)?, answer: () })
+                Ok(Planned { plan: work(reader, &batch)?, response: () })
             })
             .await?;
             if is_last {

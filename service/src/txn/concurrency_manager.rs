@@ -54,7 +54,7 @@ impl ConcurrencyManager {
     /// Raises `max_ts` for a read at `ts`. The reader must check the memory locks and take its snapshot with no await
     /// in between.
     pub(crate) fn update_max_ts(&self, ts: TimeStamp) {
-        self.locks.borrow_mut().read_at(ts);
+        self.locks.borrow_mut().update_max_ts(ts);
     }
 
     /// Fails if a memory lock blocks a read of `key`.
@@ -74,7 +74,7 @@ impl ConcurrencyManager {
 
     /// Returns the lowest `start_ts` of the memory locks in the encoded range `[start, end)`.
     pub(crate) fn min_lock_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
-        self.locks.borrow().oldest(start, end)
+        self.locks.borrow().min_start_ts(start, end)
     }
 
     /// Returns the highest timestamp of any read.

@@ -148,7 +148,10 @@ impl Request {
     }
 
     fn options(&self, context: &Context, ts: u64) -> ReadOptions {
-        ReadOptions { fates: self.service.txn_statuses.borrow().clone(), ..ReadOptions::of(context, ts) }
+        ReadOptions {
+            status_cache: self.service.txn_statuses.borrow().clone(),
+            ..ReadOptions::from_context(context, ts)
+        }
     }
 
     /// Takes a snapshot for a read of `ranges`. Afterwards no async commit or 1PC gets a commit timestamp at or below

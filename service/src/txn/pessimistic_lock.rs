@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::{Instant, RegionId};
 use futures_util::FutureExt as _;
-use mvcc::txn::{Conflict, Taken, TimeStamp, TxnError, Wait, Woken, command};
+use mvcc::txn::{Conflict, HolderChange, TimeStamp, TxnError, Wait, WakeUp, command};
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::write_conflict::Reason;
 
@@ -45,7 +45,7 @@ impl Request {
         loop {
             let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
             let job = Job {
-                reads_at: command::pessimistic_lock_reads_at(message),
+                reads_at: command::pessimistic_lock_read_ts(message),
                 wait: until.map(|until| WaitOptions { start_ts, allows_conflict, until }),
                 // A prewrite cannot amend a lost shared lock.
                 is_pipelined: message.mutations.iter().all(|mutation| mutation.op() != kv::Op::SharedPessimisticLock),
@@ -68,12 +68,12 @@ impl Request {
             let woken = futures_util::select_biased! {
                 woken = wake_up => woken?,
                 // The retry detects what happened to the region.
-                () = region_changed => Woken::Retry,
+                () = region_changed => WakeUp::Retry,
             };
             match woken {
-                Woken::Retry | Woken::HeldBy(_) => {}
-                Woken::TimedOut(taken) => return Err(TxnError::KeyIsLocked(blocking_lock(info, taken)).into()),
-                Woken::Released { start_ts: conflict_ts, commit_ts } => {
+                WakeUp::Retry | WakeUp::HeldBy(_) => {}
+                WakeUp::TimedOut(taken) => return Err(TxnError::KeyIsLocked(blocking_lock(info, taken)).into()),
+                WakeUp::Released { start_ts: conflict_ts, commit_ts } => {
                     return Err(TxnError::WriteConflict(Box::new(Conflict {
                         start_ts,
                         conflict_ts,
@@ -91,9 +91,9 @@ impl Request {
 
 /// Returns the lock to report after a timeout: the `original`, or that of the latest new holder. The time since that
 /// change tells the client that the holder is alive.
-fn blocking_lock(original: Box<kv::LockInfo>, taken: Option<Box<Taken>>) -> Box<kv::LockInfo> {
+fn blocking_lock(original: Box<kv::LockInfo>, taken: Option<Box<HolderChange>>) -> Box<kv::LockInfo> {
     let Some(taken) = taken else { return original };
-    let Taken { locks, at } = *taken;
+    let HolderChange { locks, at } = *taken;
     // 0 means unknown.
     let since_ms = (executor::now().since(at).as_millis() as u64).max(1);
     let mut info = kv::LockInfo { duration_to_last_update_ms: since_ms, ..locks.info(&original.key) };

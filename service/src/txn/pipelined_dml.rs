@@ -19,7 +19,7 @@ impl Request {
     pub(super) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
         let job = Job::new(message.context.clone(), keys)
-            .reading_at(command::flush_reads_at(&message))
+            .reading_at(command::flush_read_ts(&message))
             .locking_for(message.start_ts);
         self.command(job, move |reader| command::flush(reader, &message)).await
     }
@@ -38,7 +38,7 @@ impl Request {
             let reader = reader(view);
             let (mut found, mut bytes) = (Vec::new(), 0);
             for key in &keys {
-                if let Some(value) = command::buffered(&reader, key, start_ts)? {
+                if let Some(value) = command::buffer_get(&reader, key, start_ts)? {
                     bytes += key.len() + value.len();
                     check_response_size(bytes)?;
                     found.push((key.clone(), value));

@@ -4,7 +4,7 @@ use base::RegionId;
 use bytes::Bytes;
 use mvcc::ReadError;
 use mvcc::txn::command::{StartTsSearch, mvcc_by_key};
-use mvcc::txn::{self, Isolation, LockScan, ReadOptions, Scan, ScanRequest, TimeStamp, TxnError, Whose, key};
+use mvcc::txn::{self, Isolation, LockFilter, LockScan, ReadOptions, Scan, ScanRequest, TimeStamp, TxnError, key};
 use proto::kvrpcpb as kv;
 
 use super::response::pair;
@@ -154,14 +154,14 @@ impl Request {
         let max = TimeStamp(message.max_version);
         // The API version is not checked, because GC scans all locks.
         let context = kv::Context { replica_read: false, stale_read: false, ..context };
-        let read = self.snapshot_at(&context, &ReadOptions::of(&context, max.0), Vec::new).await?;
+        let read = self.snapshot_at(&context, &ReadOptions::from_context(&context, max.0), Vec::new).await?;
         let (start, end) = (&read.region.start_key, &read.region.end_key);
         let limit = message.limit as usize;
-        let mut scan = LockScan::new(Whose::UpTo(max), &message.start_key, &message.end_key, start, end, limit);
+        let mut scan = LockScan::new(LockFilter::UpTo(max), &message.start_key, &message.end_key, start, end, limit);
         let (lower, upper) = scan.bounds();
         self.service.concurrency.check_scan_lock(lower, upper, max)?;
         shard::locks::with_memory_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
-            scan.look_beside(locks)
+            scan.include_memory_locks(locks)
         })?;
         let locks = self.run_scan(&read, scan, 0).await?.into_locks();
         let locks = txn::lock_infos(&locks);
@@ -193,7 +193,7 @@ impl Request {
         let (start, end) = (&read.region.start_key, &read.region.end_key);
         let mut search = StartTsSearch::new(TimeStamp(message.start_ts), start, end);
         shard::locks::with_memory_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
-            search.look_beside(locks)
+            search.include_memory_locks(locks)
         })?;
         let Some(key) = self.run_scan(&read, search, 0).await?.into_key() else {
             return Ok(kv::MvccGetByStartTsResponse::default());
@@ -222,11 +222,11 @@ impl Request {
         let shard = self.service.host.local(RegionId(read.region.id)).ok()?;
         let row = shard.find_row(read, KeyKind::Txn, encoded)?;
         let is_usable = row.time <= options.ts.0 && self.cached_row_fits(before, &row);
-        is_usable.then_some(txn::Found { value: Some(row.value), commit_ts: TimeStamp(row.time), lasts_from: None })
+        is_usable.then_some(txn::Found { value: Some(row.value), commit_ts: TimeStamp(row.time), valid_from: None })
     }
 
     fn cache_committed(&self, read: &RegionRead, encoded: &Bytes, found: &txn::Found) {
-        if let txn::Found { value: Some(value), lasts_from: Some(since), .. } = found
+        if let txn::Found { value: Some(value), valid_from: Some(since), .. } = found
             && let Ok(shard) = self.service.host.local(RegionId(read.region.id))
         {
             shard.cache_row(read, KeyKind::Txn, encoded, &Row { value: value.clone(), time: since.0 });
@@ -236,9 +236,9 @@ impl Request {
     async fn mvcc_info(&mut self, read: &RegionRead, key: Bytes) -> Outcome<kv::MvccInfo> {
         let shard = self.service.host.local(RegionId(read.region.id))?;
         let locks = shard::locks::with_memory_locks(&shard, RegionId(read.region.id), |locks| {
-            locks.of([&txn::key::encode(&key)])
+            locks.get_all([&txn::key::encode(&key)])
         });
-        let work = move |view: &RegionView| mvcc_by_key(&reader(view).beside(&locks), &key);
+        let work = move |view: &RegionView| mvcc_by_key(&reader(view).with_memory_locks(&locks), &key);
         self.point_read(read, usize::MAX, info_bytes, work).await
     }
 }

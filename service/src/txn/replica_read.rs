@@ -38,7 +38,8 @@ impl Request {
         let shard = self.shard(context)?;
         let Some(leader) = shard::read::remote_leader(&shard, context)? else { return Ok(None) };
         let is_planted = |fault| shard.ctx.config.is_injected(fault);
-        let skips_read_index = is_planted(InjectedBug::ReplicaReadUnasked) || is_planted(InjectedBug::TxnReadUnasked);
+        let skips_read_index =
+            is_planted(InjectedBug::ReplicaReadWithoutReadIndex) || is_planted(InjectedBug::TxnReadWithoutReadIndex);
         let index =
             if skips_read_index { 0 } else { request_read_index(&shard, leader, context, options.ts, ranges).await? };
         Ok(Some(shard::read::read_applied(&shard, context, index, options.ts).await?))
@@ -47,7 +48,7 @@ impl Request {
     /// Serves `ReadIndex`: returns the index that a replica must apply before it reads, or a blocking memory lock.
     pub(crate) async fn read_index(&mut self, message: kv::ReadIndexRequest) -> Outcome<kv::ReadIndexResponse> {
         let context = message.context.unwrap_or_default();
-        let options = ReadOptions::of(&context, message.start_ts);
+        let options = ReadOptions::from_context(&context, message.start_ts);
         let service = self.service.clone();
         self.admit_read(&context, options.ts).await?;
         let (_, read) = self.leader_snapshot_at(&context, options.ts).await?;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use base::{RegionId, StoreId};
 use executor::Class;
 use futures_util::future::join_all;
-use mvcc::txn::{LockScan, ReadOptions, TimeStamp, Whose};
+use mvcc::txn::{LockFilter, LockScan, ReadOptions, TimeStamp};
 use proto::kvrpcpb::{self as kv, Context};
 use proto::rpc::CallContext;
 use proto::tikvpb::TikvClient;
@@ -86,10 +86,10 @@ impl TikvService {
 impl Request {
     /// Returns a leader snapshot, and the minimum of `ts` and the `start_ts` of all prewrite locks and memory locks.
     async fn oldest_lock(&mut self, context: &Context, ts: TimeStamp) -> Outcome<(RegionRead, TimeStamp)> {
-        let read = self.snapshot_at(context, &ReadOptions::of(context, ts.0), Vec::new).await?;
+        let read = self.snapshot_at(context, &ReadOptions::from_context(context, ts.0), Vec::new).await?;
         let (start, end) = (&read.region.start_key, &read.region.end_key);
         let start_ts = self.service.concurrency.min_lock_ts(start, end).map_or(ts, |oldest| oldest.min(ts));
-        let scan = LockScan::new(Whose::UpTo(start_ts), b"", b"", start, end, 0);
+        let scan = LockScan::new(LockFilter::UpTo(start_ts), b"", b"", start, end, 0);
         let oldest = self.run_scan(&read, OldestLock { scan, start_ts }, 0).await?;
         Ok((read, oldest.start_ts))
     }

@@ -155,13 +155,13 @@ impl Request {
             let status = shard.region_status(region);
             concurrency.update_max_ts(reads_at);
             self.check_inside(&read, &encoded)?;
-            let locks = shard::locks::with_memory_locks(&shard, region, |locks| locks.of(&encoded));
+            let locks = shard::locks::with_memory_locks(&shard, region, |locks| locks.get_all(&encoded));
             let work = work.clone();
             let execute = move |view: &RegionView| {
-                let reader = reader(view).beside(&locks);
+                let reader = reader(view).with_memory_locks(&locks);
                 match work(&reader) {
                     Err(TxnError::Read(error)) => Err(error),
-                    output => Ok((output, reader.met_stored_lock(), reader.unseen(), reader.stats().stepped)),
+                    output => Ok((output, reader.met_stored_lock(), reader.unseen_commit_ts(), reader.stats().stepped)),
                 }
             };
             let (output, met_stored_lock, unseen_commit_ts, stepped) =
@@ -183,7 +183,7 @@ impl Request {
                 return Err(RegionError::MaxTimestampNotSynced(region).into());
             }
         };
-        let Planned { mut plan, answer: response } = finish(output, concurrency.max_ts());
+        let Planned { mut plan, response } = finish(output, concurrency.max_ts());
         fault::inject_into_plan(bug, &mut plan);
         let Plan { mut changes, in_memory, released } = plan;
         changes.retain(is_storable);
@@ -192,7 +192,7 @@ impl Request {
             let proposal = Proposal {
                 // Write only in the snapshot's term. Otherwise another leader may have written since the read.
                 term: (bug != Some(InjectedBug::TxnAcrossTerms)).then_some(read.term),
-                is_atomic: bug != Some(InjectedBug::TxnCutApart),
+                is_atomic: bug != Some(InjectedBug::TxnSplitAcrossEntries),
                 context,
                 changes,
                 released,
@@ -214,7 +214,7 @@ impl Request {
         status: Option<RegionStatus>,
     ) -> Outcome<RunResult<A>> {
         let WaitOptions { start_ts, allows_conflict, until } = wait;
-        let waiter = Waiter { start_ts, holders: holders(&info), allows_conflict, until };
+        let waiter = Waiter { start_ts, holders: holders(&info), allows_conflict, deadline: until };
         match self.service.waiters.enqueue(&key::encode(&info.key), waiter) {
             Ok(handle) => Ok(RunResult::Waiting(Queued { info, handle, status })),
             Err(full) => Err(RegionError::ServerIsBusy { reason: full.to_string(), backoff_ms: 100 }.into()),

@@ -19,7 +19,7 @@ use executor::Class;
 use futures_channel::mpsc;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use mvcc::txn::{LockWaits, Released, TimeStamp, TxnError, Wait, Waiter, WaiterId, WaitsFull, Woken, key_hash};
+use mvcc::txn::{LockWaitQueues, QueueFull, Released, TimeStamp, TxnError, Wait, Waiter, WaiterId, WakeUp, key_hash};
 use proto::{deadlock, kvrpcpb as kv};
 
 use crate::deadlock::entry_of;
@@ -32,9 +32,9 @@ const WAITERS_MAX: usize = 10_000;
 const CONFIRM_DELAY: Duration = Duration::from_millis(50);
 
 pub(crate) struct WaiterManager {
-    queues: RefCell<LockWaits>,
+    queues: RefCell<LockWaitQueues>,
     /// Unbounded, but a waiter gets at most one holder change per 10 ms, and waits for at most a second.
-    senders: RefCell<BTreeMap<WaiterId, mpsc::UnboundedSender<Woken>>>,
+    senders: RefCell<BTreeMap<WaiterId, mpsc::UnboundedSender<WakeUp>>>,
     /// Whether the task for delayed wake-ups is running.
     is_timer_running: Cell<bool>,
 }
@@ -44,12 +44,12 @@ pub(crate) struct WaitHandle {
     manager: Rc<WaiterManager>,
     id: WaiterId,
     until: Instant,
-    wake_ups: mpsc::UnboundedReceiver<Woken>,
+    wake_ups: mpsc::UnboundedReceiver<WakeUp>,
 }
 
 impl Default for WaiterManager {
     fn default() -> WaiterManager {
-        let queues = RefCell::new(LockWaits::new(WAITERS_MAX));
+        let queues = RefCell::new(LockWaitQueues::new(WAITERS_MAX));
         WaiterManager { queues, senders: RefCell::default(), is_timer_running: Cell::new(false) }
     }
 }
@@ -58,9 +58,9 @@ impl WaiterManager {
     /// Adds `waiter` to the queue of an encoded key.
     ///
     /// # Errors
-    /// [`WaitsFull`].
-    pub(crate) fn enqueue(self: &Rc<Self>, key: &Bytes, waiter: Waiter) -> Result<WaitHandle, WaitsFull> {
-        let until = waiter.until;
+    /// [`QueueFull`].
+    pub(crate) fn enqueue(self: &Rc<Self>, key: &Bytes, waiter: Waiter) -> Result<WaitHandle, QueueFull> {
+        let until = waiter.deadline;
         let id = self.queues.borrow_mut().wait(key, waiter)?;
         let (sender, wake_ups) = mpsc::unbounded();
         self.senders.borrow_mut().insert(id, sender);
@@ -73,7 +73,7 @@ impl WaiterManager {
             return;
         }
         for released in all {
-            let woken = self.queues.borrow_mut().released(executor::now(), released);
+            let woken = self.queues.borrow_mut().on_release(executor::now(), released);
             if let Some((id, woken)) = woken {
                 self.wake(id, woken);
                 self.start_timer();
@@ -83,7 +83,7 @@ impl WaiterManager {
 
     /// Records that a lock was written, which may change the holder that waiters wait for.
     pub(crate) fn on_locked(self: &Rc<Self>, key: &Bytes, stored: &Bytes) {
-        if self.len() > 0 && self.queues.borrow_mut().locked(executor::now(), key, stored) {
+        if self.len() > 0 && self.queues.borrow_mut().on_lock(executor::now(), key, stored) {
             self.start_timer();
         }
     }
@@ -99,7 +99,7 @@ impl WaiterManager {
                 let next = manager.queues.borrow().next_wake();
                 let Some(next) = next else { break };
                 executor::sleep_until(next).await;
-                let due = manager.queues.borrow_mut().due(executor::now());
+                let due = manager.queues.borrow_mut().poll(executor::now());
                 due.into_iter().for_each(|(id, woken)| manager.wake(id, woken));
             }
             manager.is_timer_running.set(false);
@@ -111,10 +111,10 @@ impl WaiterManager {
         self.queues.borrow().len()
     }
 
-    fn wake(&self, id: WaiterId, woken: Woken) {
+    fn wake(&self, id: WaiterId, woken: WakeUp) {
         let mut senders = self.senders.borrow_mut();
         let sender = match woken {
-            Woken::HeldBy(_) => senders.get(&id).cloned(),
+            WakeUp::HeldBy(_) => senders.get(&id).cloned(),
             _ => senders.remove(&id),
         };
         if let Some(sender) = sender {
@@ -129,7 +129,7 @@ impl WaitHandle {
     ///
     /// # Errors
     /// [`TxnError::Deadlock`] if one of `edges` closes a cycle.
-    pub(crate) async fn wait(mut self, mut edges: Edges) -> Result<Woken, TxnError> {
+    pub(crate) async fn wait(mut self, mut edges: Edges) -> Result<WakeUp, TxnError> {
         loop {
             let event = {
                 let left = self.until.since(executor::now());
@@ -140,7 +140,7 @@ impl WaitHandle {
                 }
             };
             match event {
-                Ok(Some(Woken::HeldBy(holders))) => edges.retarget(&holders),
+                Ok(Some(WakeUp::HeldBy(holders))) => edges.retarget(&holders),
                 Ok(Some(woken)) => return Ok(woken),
                 Ok(None) | Err(_) => return Ok(self.manager.queues.borrow().timed_out(self.id)),
             }
@@ -151,7 +151,7 @@ impl WaitHandle {
 impl Drop for WaitHandle {
     fn drop(&mut self) {
         self.manager.senders.borrow_mut().remove(&self.id);
-        self.manager.queues.borrow_mut().give_up(self.id);
+        self.manager.queues.borrow_mut().cancel(self.id);
     }
 }
 

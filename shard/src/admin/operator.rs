@@ -129,7 +129,7 @@ fn best_transferee(shard: &Shard, region: RegionId, candidates: &[PeerId]) -> Op
     let followers = raft.followers();
     let matched = |to: &PeerId| followers.iter().find(|(id, _)| id == to).map(|(_, matched)| *matched);
     // `max_by_key` returns the last of equal maxima.
-    candidates.iter().rev().filter(|to| raft.can_take_over(**to)).max_by_key(|to| matched(to)).copied()
+    candidates.iter().rev().filter(|to| raft.can_transfer_to(**to)).max_by_key(|to| matched(to)).copied()
 }
 
 /// Finds a region's middle key on the blocking pool. At most one size scan runs per region.

@@ -113,7 +113,7 @@ pub(crate) fn check_header(meta: &PeerMeta, header: &Header, kind: CommandKind) 
     if check_epoch(&header.epoch, &meta.region, kind).is_err() {
         return Err(epoch_not_match(meta, vec![(*meta.region).clone()]));
     }
-    if !flashback::takes(&meta.region, kind, header.flags) {
+    if !flashback::accepts(&meta.region, kind, header.flags) {
         return Err(flashback_error(&meta.region));
     }
     Ok(())

@@ -13,7 +13,7 @@ use crate::types::injected_bug::InjectedBug;
 
 /// Injects a divergence bug, if enabled for this peer's role: every 40th entry gets one more byte in a value.
 pub(crate) fn maybe_tampered(config: &ShardConfig, peer: &PeerState, entry: Entry) -> Entry {
-    let fault = if peer.is_leader() { InjectedBug::LeadOtherwise } else { InjectedBug::ApplyOtherwise };
+    let fault = if peer.is_leader() { InjectedBug::LeaderDiverges } else { InjectedBug::FollowerDiverges };
     let is_injected = config.is_injected(fault);
     if is_injected && entry.index.is_multiple_of(40) { tampered(entry) } else { entry }
 }

@@ -160,7 +160,7 @@ impl ApplyPass<'_> {
                     let before = peer.meta.region.clone();
                     apply_conf_change(&mut peer.meta, next.clone(), &mut self.batch);
                     peer.lease.revoke();
-                    if peer.is_leader() || !self.shard.ctx.config.is_injected(InjectedBug::MembersForgotten) {
+                    if peer.is_leader() || !self.shard.ctx.config.is_injected(InjectedBug::ConfChangeIgnored) {
                         peer.raft.handle(RaftInput::ConfChanged { change, region: next });
                     }
                     log_conf_change(self.shard, region, peer, &before, entry.index, self.ready);

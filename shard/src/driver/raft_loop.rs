@@ -252,7 +252,7 @@ impl RaftLoop {
                 // The caller may have left after a rejection.
                 let _ = barrier.send(());
             }
-            if shard.ctx.config.is_injected(InjectedBug::AnswerBeforeLog) {
+            if shard.ctx.config.is_injected(InjectedBug::AckBeforeLog) {
                 self.apply_unlogged().await?;
             }
             self.log.write(&mut self.ready).await?;

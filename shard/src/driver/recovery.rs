@@ -190,8 +190,8 @@ fn restore_peer(recovering: RecoveringPeer, config: &ShardConfig, seed: u64) -> 
         truncated: applied,
         applied,
         entries: entries.into(),
-        quiet_ticks: no_vote_ticks(config),
-        ..PeerInit::first((*meta.region).clone(), meta.peer)
+        no_vote_ticks: no_vote_ticks(config),
+        ..PeerInit::for_new_region((*meta.region).clone(), meta.peer)
     };
     if is_corrupt {
         // A corrupt peer keeps only its term and vote.

@@ -313,11 +313,11 @@ impl Replay<'_> {
 
     /// Erases a peer that was destroyed or has migrated away.
     fn remove_peer(&mut self, region: RegionId, peer: PeerId, kind: LifecycleKind) {
-        if self.injected_bug == Some(InjectedBug::ReplayPastEnd) {
+        if self.injected_bug == Some(InjectedBug::ReplayPastDestroy) {
             return;
         }
         let removed = self.peers.remove(&region);
-        if self.injected_bug == Some(InjectedBug::EndKeepsData) {
+        if self.injected_bug == Some(InjectedBug::DestroyKeepsData) {
             return;
         }
         if kind == LifecycleKind::Destroyed {

@@ -131,7 +131,7 @@ pub(crate) async fn install_migrated(
     let mut batch = shard.ctx.engine.batch();
     meta.put_all(&mut batch);
     put_event(&mut batch, event);
-    if shard.ctx.config.is_injected(InjectedBug::MoveWithoutHome) {
+    if shard.ctx.config.is_injected(InjectedBug::MigrateWithoutRecord) {
         shard.write_engine(batch, WRITE_PAUSE_MAX).await?;
     } else {
         log.commit_event(record, batch).await?;
@@ -156,9 +156,9 @@ pub(crate) fn inactive_peer(
     tail: Vec<LogEntry>,
     leader_seen_at: Option<Instant>,
 ) -> Result<PeerState, ShardFailure> {
-    let mut init = raftstore::PeerInit::first((*meta.region).clone(), meta.peer);
+    let mut init = raftstore::PeerInit::for_new_region((*meta.region).clone(), meta.peer);
     init.seed = shard.ctx.seed;
-    init.quiet_ticks = if leader_seen_at.is_some() { 0 } else { no_vote_ticks(&shard.ctx.config) };
+    init.no_vote_ticks = if leader_seen_at.is_some() { 0 } else { no_vote_ticks(&shard.ctx.config) };
     init.hard_state.term = state.term;
     init.hard_state.vote = state.vote;
     init.hard_state.commit = meta.applied_index;
@@ -212,7 +212,7 @@ pub(crate) async fn step_destroy(
         Some(_) => stop_peer(shard, region),
     };
     match stopped {
-        Ok(()) if shard.ctx.config.is_injected(InjectedBug::EndWithoutFlush) => {
+        Ok(()) if shard.ctx.config.is_injected(InjectedBug::DestroyWithoutFlush) => {
             return destroy_flushed(shard, region, reply, log).await;
         }
         Ok(()) => flusher.after_flush(AfterFlush::Destroy { region, reply }),
@@ -258,7 +258,7 @@ pub(crate) async fn destroy_flushed(
 /// Creates a new region's peer, with any term and vote that were logged while it was uninitialized.
 pub(crate) fn fresh_peer(shard: &Shard, meta: PeerMeta, log: &LogWriter) -> PeerState {
     let state = logged_hard_state(log, meta.region_id(), initial_hard_state());
-    let mut init = raftstore::PeerInit::first((*meta.region).clone(), meta.peer);
+    let mut init = raftstore::PeerInit::for_new_region((*meta.region).clone(), meta.peer);
     init.seed = shard.ctx.seed;
     (init.hard_state.term, init.hard_state.vote) = (state.term, state.vote);
     let raft = raftstore::Peer::new(init, &shard.ctx.config.raft).expect("the initial state of a peer is valid");

@@ -78,7 +78,7 @@ pub fn keep_in_memory(
     let quota = region_bytes_max
         .saturating_sub(peer.pessimistic_locks.locks.bytes())
         .min(node_bytes_max.saturating_sub(node_bytes));
-    Ok(peer.pessimistic_locks.change(|locks| locks.take(changes, quota)))
+    Ok(peer.pessimistic_locks.change(|locks| locks.try_apply(changes, quota)))
 }
 
 /// Returns whether a proposed write of `context` will be applied unless this leader fails: no earlier entry changes
@@ -96,6 +96,6 @@ pub fn will_apply(shard: &Shard, context: &kvrpcpb::Context) -> bool {
 /// Removes the in-memory locks of `keys`.
 pub fn remove_memory_locks(shard: &Shard, region: RegionId, keys: &[Bytes]) {
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&region).filter(|_| !keys.is_empty()) {
-        peer.pessimistic_locks.change(|locks| locks.forget(keys));
+        peer.pessimistic_locks.change(|locks| locks.remove_all(keys));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::{PeerId, RegionId};
 use bytes::Bytes;
 use executor::Class;
-use mvcc::txn::{LocksByKey, to_store};
+use mvcc::txn::{LocksByKey, to_modifies};
 use proto::kvrpcpb;
 
 use crate::locks::memory::{remove_memory_locks, with_memory_locks};
@@ -32,14 +32,14 @@ pub(crate) async fn persist_locks(shard: &Shard, region: RegionId) -> Result<(),
             let mut peers = shard.peers.borrow_mut();
             let Some(peer) = peers.get_mut(&region) else { return Ok(()) };
             peer.pessimistic_locks.suspended_until = Some(executor::now() + SUSPEND_DURATION);
-            peer.pessimistic_locks.locks.first(LOCKS_PER_ENTRY)
+            peer.pessimistic_locks.locks.first_keys(LOCKS_PER_ENTRY)
         };
         if keys.is_empty() {
             return Ok(());
         }
         let _latched = latches.lock(keys.iter().map(|key| &key[..])).await;
         // Their transactions may have released some locks during the wait.
-        let locks = with_memory_locks(shard, region, |locks| locks.of(&keys));
+        let locks = with_memory_locks(shard, region, |locks| locks.get_all(&keys));
         persist_lock_batch(shard, region, &locks).await?;
     }
 }
@@ -49,7 +49,7 @@ async fn persist_lock_batch(shard: &Shard, region: RegionId, locks: &LocksByKey)
     let Some((mut context, _)) = shard.context_of(region).filter(|_| !locks.is_empty()) else { return Ok(()) };
     // Allowed on a full disk: the locks take no more space than the transactions behind them free.
     context.set_disk_full_opt(kvrpcpb::DiskFullOpt::AllowedOnAlreadyFull);
-    let stored = shard.write_in_term(term, &context, to_store(locks), true, None, Retry::Safe).await;
+    let stored = shard.write_in_term(term, &context, to_modifies(locks), true, None, Retry::Safe).await;
     if matches!(stored, Ok(_) | Err(RegionError::Undetermined)) {
         let keys: Vec<Bytes> = locks.keys().cloned().collect();
         remove_memory_locks(shard, region, &keys);

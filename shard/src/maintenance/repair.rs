@@ -104,7 +104,7 @@ fn stop_leading_corrupt(shard: &Shard, region: RegionId, peer: &mut PeerState) {
     if !peer.is_leader() || now < peer.repair.next_transfer || shard.repairs.newest_in(peer).is_none() {
         return;
     }
-    if let Some(to) = peer.raft.successor_among(|_| true) {
+    if let Some(to) = peer.raft.best_transferee_among(|_| true) {
         peer.repair.next_transfer = now + next_backoff(&mut peer.repair.transfers);
         shard.inbox.push(PeerInput::TransferLeader { region, to });
     }

@@ -36,7 +36,7 @@ impl FrozenPeers {
             {
                 Err(RegionError::NotLeader { region, leader: None })
             }
-            Some(peer) if shard.ctx.config.is_injected(InjectedBug::MoveUnfrozen) => Ok(Departure::of(peer)),
+            Some(peer) if shard.ctx.config.is_injected(InjectedBug::MigrateUnfrozen) => Ok(Departure::of(peer)),
             Some(peer) => {
                 peer.phase = Phase::Frozen;
                 return self.0.push((region, reply));
@@ -64,7 +64,8 @@ impl FrozenPeers {
                 peer.abandon_waiters();
             }
             if (last == applied || takes_tail) && peer.proposals.waiting.is_empty() {
-                let count = if shard.ctx.config.is_injected(InjectedBug::MoveWithoutTail) { 0 } else { last - applied };
+                let count =
+                    if shard.ctx.config.is_injected(InjectedBug::MigrateWithoutTail) { 0 } else { last - applied };
                 send_frozen_state(log.raft_log().clone(), region, reply, Departure::of(peer), count);
             } else {
                 self.0.push((region, reply));

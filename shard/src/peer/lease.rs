@@ -151,7 +151,7 @@ pub(crate) fn no_vote_period(config: &ShardConfig) -> Duration {
 impl PeerState {
     /// Returns whether this leader may serve a local read now.
     pub(crate) fn may_read(&self, config: &ShardConfig) -> bool {
-        (self.raft.is_sole_voter() || self.lease.holds(config)) && self.raft.has_applied_what_others_read()
+        (self.raft.is_sole_voter() || self.lease.holds(config)) && self.raft.has_caught_up_with_follower_reads()
     }
 
     pub(crate) fn send_read_index(&mut self, ctx: &ShardContext, ready: &mut ReadyBatch) {

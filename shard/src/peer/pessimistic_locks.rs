@@ -42,15 +42,15 @@ impl PessimisticLocks {
     pub(crate) fn retain_in_region(&mut self, region: &metapb::Region) {
         self.change(|locks| {
             let is_outside = |key: &Bytes| !base::keys::contains(&region.start_key, &region.end_key, key);
-            let outside: Vec<Bytes> = locks.first(usize::MAX).into_iter().filter(is_outside).collect();
-            locks.forget(&outside);
+            let outside: Vec<Bytes> = locks.first_keys(usize::MAX).into_iter().filter(is_outside).collect();
+            locks.remove_all(&outside);
         });
     }
 
     /// Drops the locks in `[start, end)` after a range deletion.
     pub(crate) fn remove_range(&mut self, start: &Bytes, end: &Bytes) {
         let removal = Modify::DeleteRange { cf: Cf::Lock, start: start.clone(), end: end.clone() };
-        self.change(|locks| locks.forget(&locks.replaced_by(&[removal])));
+        self.change(|locks| locks.remove_all(&locks.replaced_by(&[removal])));
     }
 }
 

@@ -41,7 +41,7 @@ impl Proposal {
         let before = self.len();
         let is_joined = match (&mut *self, later) {
             (Proposal::Write { data, is_valid: true }, Proposal::Write { data: later, is_valid: true }) => {
-                data.len() + later.len() <= bytes_max && data.join(later)
+                data.len() + later.len() <= bytes_max && data.try_append(later)
             }
             _ => false,
         };
@@ -172,7 +172,7 @@ mod tests {
 
     fn write(term: u64, bytes: usize, is_valid: bool) -> Proposal {
         let op: WriteOp = WriteOp::Put { cf: CfName::Default, key: "k".into(), value: vec![7; bytes].into() };
-        Proposal::Write { data: EncodedWrite::new(&Header { term, ..Header::default() }, &[op]), is_valid: is_valid }
+        Proposal::Write { data: EncodedWrite::new(&Header { term, ..Header::default() }, &[op]), is_valid }
     }
 
     #[test]

@@ -87,7 +87,7 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
         Effect::FetchEntries { low, high, max_bytes } => {
             ready.add_fetch(Fetch { region, low, high, max_bytes });
         }
-        Effect::SnapshotWanted { to } => ready.want_snapshot(region, to),
+        Effect::SnapshotNeeded { to } => ready.want_snapshot(region, to),
         Effect::ReadReady { id, index } => peer.read_ready(&shard.ctx, id, index, ready),
     }
 }
@@ -109,7 +109,7 @@ fn rejection(peer: &PeerState, reason: RejectReason) -> RegionError {
 pub(crate) fn notify_persisted(shard: &Shard, ready: &mut ReadyBatch) {
     for (region, number) in ready.take_persisted() {
         if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
-            if shard.ctx.config.is_injected(InjectedBug::AnswerBeforeCommit) {
+            if shard.ctx.config.is_injected(InjectedBug::AckBeforeCommit) {
                 std::mem::take(&mut peer.proposals.waiting)
                     .into_values()
                     .for_each(|waiter| waiter.respond(Ok(WriteResponse::default())));

@@ -20,7 +20,7 @@ pub fn trim_entry_cache(shard: &Shard) {
     let mut peers = shard.peers.borrow_mut();
     let sizes: Vec<usize> = peers.values().map(|peer| peer.raft.load().cached_bytes).collect();
     let limit = per_cache_limit(&sizes, shard.ctx.config.entry_cache_bytes);
-    peers.values_mut().for_each(|peer| peer.raft.trim(limit));
+    peers.values_mut().for_each(|peer| peer.raft.evict_entry_cache(limit));
 }
 
 /// Returns a per-cache limit that keeps the sum of `sizes` within `total`.

@@ -22,7 +22,7 @@ pub fn transfer_leader(shard: &Rc<Shard>, region: RegionId, to: base::PeerId) {
 
 pub(crate) fn step_transfer(shard: &Rc<Shard>, region: RegionId, to: base::PeerId, ready: &mut ReadyBatch) {
     let can_transfer =
-        |peer: &PeerState| peer.is_leader() && peer.phase == Phase::Serving && peer.raft.can_take_over(to);
+        |peer: &PeerState| peer.is_leader() && peer.phase == Phase::Serving && peer.raft.can_transfer_to(to);
     let may_start = shard.peers.borrow().get(&region).is_some_and(can_transfer);
     if !may_start || persist_locks_before_transfer(shard, region, to) {
         return;
@@ -65,7 +65,7 @@ fn evict_leaders_to(shard: &Rc<Shard>, limit: usize, is_eligible: impl Fn(&metap
         }
         remaining += 1;
         if transfers.len() < limit
-            && let Some(to) = peer.raft.successor_among(|id: PeerId| {
+            && let Some(to) = peer.raft.best_transferee_among(|id: PeerId| {
                 peer.meta.region.peers.iter().any(|other| other.id == id.0 && is_eligible(other))
             })
         {

@@ -52,7 +52,7 @@ pub async fn replica_read(shard: &Shard, context: &kvrpcpb::Context) -> Result<R
         wait_for_lease(shard, region).await?;
         return shard.read(context, TimeStamp::MAX);
     }
-    let skips_read_index = shard.ctx.config.is_injected(InjectedBug::ReplicaReadUnasked);
+    let skips_read_index = shard.ctx.config.is_injected(InjectedBug::ReplicaReadWithoutReadIndex);
     let index = if skips_read_index { 0 } else { read_index(shard, region).await? };
     let peer = &*shard.peers.find(region)?;
     start_replica_read(shard, peer, context, index, TimeStamp::MAX)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base::{ClusterId, CoreId, Instant, PeerId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
-use executor::{MailReceiver, MailSender};
+use executor::{MailboxReceiver, MailboxSender};
 use proto::raft_serverpb;
 use slab::Slab;
 
@@ -34,7 +34,7 @@ pub struct NodeShared {
     /// The node's store id.
     pub store: StoreId,
     /// The sender for each core's mailbox, indexed by core.
-    pub mailboxes: Vec<MailSender<CoreMessage>>,
+    pub mailboxes: Vec<MailboxSender<CoreMessage>>,
     /// The encoding of raw keys and values.
     pub api: ApiMode,
     /// The gauges and rate limiters that the shards share.
@@ -248,7 +248,7 @@ impl CoreHost {
         Some(responses)
     }
 
-    /// Like [`control`](Self::control), but drops the message if too many are queued. For network traffic.
+    /// Like [`state`](Self::state), but drops the message if too many are queued. For network traffic.
     pub fn control_lossy(&self, core: CoreId, control: impl Into<Control>) {
         self.outbox(core).send_lossy(CoreMessage::Control(Box::new(control.into())));
     }
@@ -258,7 +258,7 @@ impl CoreHost {
     }
 
     /// Reads the mailbox until it closes. Handles replies and route updates, and passes other messages to `handler`.
-    pub async fn run_mailbox(self: Rc<Self>, mut mailbox: MailReceiver<CoreMessage>, handler: impl Fn(CoreMessage)) {
+    pub async fn run_mailbox(self: Rc<Self>, mut mailbox: MailboxReceiver<CoreMessage>, handler: impl Fn(CoreMessage)) {
         let mut messages = Vec::new();
         loop {
             if mailbox.recv_many(&mut messages, MESSAGES_PER_PASS).await == 0 {

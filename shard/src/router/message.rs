@@ -2,14 +2,14 @@
 
 use base::{CoreId, RegionId, ShardId};
 use bytes::Bytes;
-use executor::{MailReceiver, MailSender};
+use executor::{MailboxReceiver, MailboxSender};
 
 use crate::router::control::Control;
 
 /// A message in a core's mailbox.
 pub enum CoreMessage {
     /// An accepted connection for this core to serve.
-    Connection(net::Placed),
+    Connection(net::PlacedConnection),
     /// Requests for regions of this core, from the core that holds the client's connection.
     Requests {
         /// The core that receives the responses.
@@ -55,7 +55,7 @@ pub struct RemoteRequest {
 pub type Route = (RegionId, Option<ShardId>);
 
 /// The sending half of a one-shot channel between cores.
-pub struct Reply<T>(MailSender<T>);
+pub struct Reply<T>(MailboxSender<T>);
 
 impl<T: Send + 'static> Reply<T> {
     /// Sends the response, or drops it if the receiver is gone.
@@ -65,7 +65,7 @@ impl<T: Send + 'static> Reply<T> {
 }
 
 /// The receiving half of a one-shot channel between cores.
-pub struct ReplyReceiver<T>(MailReceiver<T>);
+pub struct ReplyReceiver<T>(MailboxReceiver<T>);
 
 impl<T: Send + 'static> ReplyReceiver<T> {
     /// Waits for the response. Returns `None` if the sender was dropped.

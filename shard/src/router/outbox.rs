@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use base::CoreId;
-use executor::{Class, MailSender};
+use executor::{Class, MailboxSender};
 
 use super::message::{CoreMessage, RemoteRequest, RemoteResponse};
 
@@ -24,7 +24,7 @@ const QUEUE_LEN_MAX: usize = 16_384;
 /// One core's sending end of one mailbox.
 pub(crate) struct Outbox {
     from: CoreId,
-    mailbox: MailSender<CoreMessage>,
+    mailbox: MailboxSender<CoreMessage>,
     requests: RefCell<Vec<RemoteRequest>>,
     replies: RefCell<Vec<(u64, RemoteResponse)>>,
     /// A task is scheduled to send `requests` and `replies`.
@@ -37,7 +37,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn new(from: CoreId, mailbox: MailSender<CoreMessage>) -> Rc<Outbox> {
+    pub(crate) fn new(from: CoreId, mailbox: MailboxSender<CoreMessage>) -> Rc<Outbox> {
         let (requests, replies, is_batching, queue, is_sending) = Default::default();
         Rc::new(Outbox { from, mailbox, requests, replies, is_batching, queue, is_sending })
     }

@@ -340,7 +340,7 @@ pub(crate) async fn finish_ingest(
 async fn tail_after(shard: &Shard, region: RegionId, from: LogPosition, log: &LogWriter) -> Option<Vec<LogEntry>> {
     let last = {
         let peers = shard.peers.borrow();
-        let current = peers.get(&region).filter(|current| current.raft.holds(from));
+        let current = peers.get(&region).filter(|current| current.raft.match_term(from));
         current.map_or(from.index, |current| current.raft.last_index())
     };
     if last <= from.index {

@@ -79,7 +79,7 @@ impl ReadCache {
     pub(crate) fn write_through(&self, ctx: &ShardContext, batch: EncodedBatch) -> Result<(), WriteError> {
         let count = batch.count() as u64;
         let mut rows = self.rows.borrow_mut();
-        if !ctx.config.is_injected(InjectedBug::RowsKeepOld) {
+        if !ctx.config.is_injected(InjectedBug::StaleRowCache) {
             rows.invalidate(&batch);
         }
         ctx.engine.write(batch, WriteMode::Core)?;

@@ -6,7 +6,7 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum InjectedBug {
     /// Writes are applied and acknowledged before they are logged.
-    AnswerBeforeLog,
+    AckBeforeLog,
     /// Log writes are never synced.
     NoSync,
     /// Recovery drops the last entry of each peer's log.
@@ -16,7 +16,7 @@ pub enum InjectedBug {
     /// A split's children reach the engine before its record is in the log.
     SplitBeforeRecord,
     /// A region accepts writes while it is copied to another shard.
-    MoveUnfrozen,
+    MigrateUnfrozen,
     /// The log records flushes that did not happen.
     FlushUnfinished,
     /// A new leader serves reads before it has applied what was committed.
@@ -26,19 +26,19 @@ pub enum InjectedBug {
     /// A lifecycle event reaches the engine before its record is durable.
     EngineBeforeRecord,
     /// A peer is destroyed without the flush before its record.
-    EndWithoutFlush,
+    DestroyWithoutFlush,
     /// Recovery does not erase the data of a destroyed or migrated peer.
-    EndKeepsData,
+    DestroyKeepsData,
     /// Recovery keeps a peer after the record that destroys or migrates it.
-    ReplayPastEnd,
+    ReplayPastDestroy,
     /// Recovery does not redo SST ingestions.
     NoRedo,
     /// A follower serves replica reads without a ReadIndex.
-    ReplicaReadUnasked,
+    ReplicaReadWithoutReadIndex,
     /// A follower applies some entries with an extra byte in a value.
-    ApplyOtherwise,
+    FollowerDiverges,
     /// A leader applies some entries with an extra byte in a value.
-    LeadOtherwise,
+    LeaderDiverges,
     /// Followers acknowledge entries that are not in their logs yet.
     AckBeforeSync,
     /// Votes are sent before they are logged.
@@ -48,7 +48,7 @@ pub enum InjectedBug {
     /// Terms and votes are lost when the oldest log file is recycled.
     HardStateRecycled,
     /// A leader acknowledges writes once its own log has them.
-    AnswerBeforeCommit,
+    AckBeforeCommit,
     /// A peer votes right after a restart, although it may have confirmed a lease before.
     VoteAtOnce,
     /// A lease starts at the quorum's responses instead of at the request.
@@ -76,23 +76,23 @@ pub enum InjectedBug {
     /// A snapshot includes all keys after the region's end, and the receiver does not check the range.
     SnapshotTooWide,
     /// The target of a migration logs no record of the peer.
-    MoveWithoutHome,
+    MigrateWithoutRecord,
     /// A migration drops the peer's unapplied entries.
-    MoveWithoutTail,
+    MigrateWithoutTail,
     /// Followers do not pass conf changes to Raft.
-    MembersForgotten,
+    ConfChangeIgnored,
     /// Removed peers are not destroyed.
     StalePeerStays,
     /// PD does not persist the TSO upper bound.
     TimestampsFromClock,
     /// Writes do not invalidate the row cache.
-    RowsKeepOld,
+    StaleRowCache,
     /// GC keeps only the newest version of a key.
     GcDropsLive,
     /// Transactional reads do not raise `max_ts`.
     ReadsLeaveMaxTs,
     /// Any peer serves transactional reads without a ReadIndex.
-    TxnReadUnasked,
+    TxnReadWithoutReadIndex,
     /// Transactional commands take no latches.
     TxnNoLatches,
     /// A new leader does not sync `max_ts` with PD before it picks commit timestamps.
@@ -106,7 +106,7 @@ pub enum InjectedBug {
     /// Transactional commands write although the term has changed since their read.
     TxnAcrossTerms,
     /// A large transactional command is split into several entries.
-    TxnCutApart,
+    TxnSplitAcrossEntries,
     /// Rollbacks leave no record.
     RollbackForgotten,
     /// A commit of several keys loses its last write record.
@@ -152,28 +152,28 @@ pub enum InjectedBug {
 impl InjectedBug {
     /// All variants.
     pub const ALL: [InjectedBug; 71] = [
-        InjectedBug::AnswerBeforeLog,
+        InjectedBug::AckBeforeLog,
         InjectedBug::NoSync,
         InjectedBug::ForgetTail,
         InjectedBug::ForgetSplit,
         InjectedBug::SplitBeforeRecord,
-        InjectedBug::MoveUnfrozen,
+        InjectedBug::MigrateUnfrozen,
         InjectedBug::FlushUnfinished,
         InjectedBug::ReadTooEarly,
         InjectedBug::NoLatches,
         InjectedBug::EngineBeforeRecord,
-        InjectedBug::EndWithoutFlush,
-        InjectedBug::EndKeepsData,
-        InjectedBug::ReplayPastEnd,
+        InjectedBug::DestroyWithoutFlush,
+        InjectedBug::DestroyKeepsData,
+        InjectedBug::ReplayPastDestroy,
         InjectedBug::NoRedo,
-        InjectedBug::ReplicaReadUnasked,
-        InjectedBug::ApplyOtherwise,
-        InjectedBug::LeadOtherwise,
+        InjectedBug::ReplicaReadWithoutReadIndex,
+        InjectedBug::FollowerDiverges,
+        InjectedBug::LeaderDiverges,
         InjectedBug::AckBeforeSync,
         InjectedBug::VoteBeforePersist,
         InjectedBug::HardStateLost,
         InjectedBug::HardStateRecycled,
-        InjectedBug::AnswerBeforeCommit,
+        InjectedBug::AckBeforeCommit,
         InjectedBug::VoteAtOnce,
         InjectedBug::LeaseFromReceipt,
         InjectedBug::LeaseTooLong,
@@ -187,22 +187,22 @@ impl InjectedBug {
         InjectedBug::IngestWithoutFlush,
         InjectedBug::MergeWithoutCatchUp,
         InjectedBug::SnapshotTooWide,
-        InjectedBug::MoveWithoutHome,
-        InjectedBug::MoveWithoutTail,
-        InjectedBug::MembersForgotten,
+        InjectedBug::MigrateWithoutRecord,
+        InjectedBug::MigrateWithoutTail,
+        InjectedBug::ConfChangeIgnored,
         InjectedBug::StalePeerStays,
         InjectedBug::TimestampsFromClock,
-        InjectedBug::RowsKeepOld,
+        InjectedBug::StaleRowCache,
         InjectedBug::GcDropsLive,
         InjectedBug::ReadsLeaveMaxTs,
-        InjectedBug::TxnReadUnasked,
+        InjectedBug::TxnReadWithoutReadIndex,
         InjectedBug::TxnNoLatches,
         InjectedBug::MaxTsNotSynced,
         InjectedBug::AsyncCommitBelowReads,
         InjectedBug::OnePcBelowReads,
         InjectedBug::MemoryLocksUnheld,
         InjectedBug::TxnAcrossTerms,
-        InjectedBug::TxnCutApart,
+        InjectedBug::TxnSplitAcrossEntries,
         InjectedBug::RollbackForgotten,
         InjectedBug::CommitLosesARecord,
         InjectedBug::PushForgotten,
@@ -226,12 +226,43 @@ impl InjectedBug {
     ];
 }
 
+/// The names under which release 0.1.0 accepts some bugs.
+const ALIASES: [(&str, InjectedBug); 15] = [
+    ("AnswerBeforeLog", InjectedBug::AckBeforeLog),
+    ("AnswerBeforeCommit", InjectedBug::AckBeforeCommit),
+    ("MoveUnfrozen", InjectedBug::MigrateUnfrozen),
+    ("MoveWithoutHome", InjectedBug::MigrateWithoutRecord),
+    ("MoveWithoutTail", InjectedBug::MigrateWithoutTail),
+    ("EndWithoutFlush", InjectedBug::DestroyWithoutFlush),
+    ("EndKeepsData", InjectedBug::DestroyKeepsData),
+    ("ReplayPastEnd", InjectedBug::ReplayPastDestroy),
+    ("ApplyOtherwise", InjectedBug::FollowerDiverges),
+    ("LeadOtherwise", InjectedBug::LeaderDiverges),
+    ("ReplicaReadUnasked", InjectedBug::ReplicaReadWithoutReadIndex),
+    ("TxnReadUnasked", InjectedBug::TxnReadWithoutReadIndex),
+    ("MembersForgotten", InjectedBug::ConfChangeIgnored),
+    ("RowsKeepOld", InjectedBug::StaleRowCache),
+    ("TxnCutApart", InjectedBug::TxnSplitAcrossEntries),
+];
+
 impl FromStr for InjectedBug {
     type Err = String;
 
-    /// Parses a variant's name as `Debug` prints it.
+    /// Parses a variant's name as `Debug` prints it, or an alias.
     fn from_str(name: &str) -> Result<InjectedBug, String> {
         let found = InjectedBug::ALL.into_iter().find(|bug| format!("{bug:?}") == name);
-        found.ok_or_else(|| format!("unknown injected bug: {name}"))
+        let alias = || ALIASES.iter().find(|(alias, _)| *alias == name).map(|(_, bug)| *bug);
+        found.or_else(alias).ok_or_else(|| format!("unknown injected bug: {name}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_names_still_parse() {
+        assert_eq!("AnswerBeforeLog".parse(), Ok(InjectedBug::AckBeforeLog));
+        assert_eq!("AckBeforeLog".parse(), Ok(InjectedBug::AckBeforeLog));
     }
 }

@@ -17,20 +17,18 @@ pub struct Authority {
 
 /// The parameters of a certificate.
 #[derive(Clone, Copy, Debug)]
-//RENAME Wish CertificateSpec
-pub struct Wish<'a> {
+pub struct CertificateSpec<'a> {
     /// The common name (CN).
-    //RENAME common common_name
-    pub common: &'a str,
+    pub common_name: &'a str,
     /// The DNS names and IP addresses that the certificate is valid for.
     pub hosts: &'a [&'a str],
     /// Whether the certificate has expired.
     pub is_expired: bool,
 }
 
-impl Default for Wish<'_> {
+impl Default for CertificateSpec<'_> {
     fn default() -> Self {
-        Wish { common: "node", hosts: &["localhost", "127.0.0.1"], is_expired: false }
+        CertificateSpec { common_name: "node", hosts: &["localhost", "127.0.0.1"], is_expired: false }
     }
 }
 
@@ -60,10 +58,10 @@ impl Authority {
     ///
     /// # Panics
     /// If a host is invalid, or key generation or signing fails.
-    pub fn sign(&self, spec: &Wish<'_>) -> Identity {
+    pub fn sign(&self, spec: &CertificateSpec<'_>) -> Identity {
         let hosts: Vec<_> = spec.hosts.iter().map(|&host| host.to_owned()).collect();
         let mut params = CertificateParams::new(hosts).expect("names");
-        params.distinguished_name.push(DnType::CommonName, spec.common);
+        params.distinguished_name.push(DnType::CommonName, spec.common_name);
         if spec.is_expired {
             (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2021, 1, 1));
         }

@@ -4,11 +4,9 @@
 #[derive(Clone, Debug, Default)]
 pub struct Counter {
     /// The number of acknowledged increments.
-    //RENAME sure acknowledged
-    pub sure: u64,
+    pub acknowledged: u64,
     /// The number of increments with an unknown outcome.
-    //RENAME maybe undetermined
-    pub maybe: u64,
+    pub undetermined: u64,
     /// The timestamp and value of each snapshot read.
     pub seen: Vec<(u64, u64)>,
     /// The final value.
@@ -20,7 +18,7 @@ pub struct Counter {
 /// # Errors
 /// A description of the violation.
 pub fn check(counter: &Counter) -> Result<(), String> {
-    let Counter { sure: acknowledged, maybe: undetermined, last, .. } = counter;
+    let Counter { acknowledged, undetermined, last, .. } = counter;
     if last < acknowledged || *last > acknowledged + undetermined {
         return Err(format!("counter is {last}; increments: {acknowledged} acknowledged, {undetermined} undetermined"));
     }
@@ -38,7 +36,7 @@ mod tests {
 
     #[test]
     fn lost_and_duplicated_increments_are_found() {
-        let counter = |last| Counter { sure: 3, maybe: 1, last, ..Counter::default() };
+        let counter = |last| Counter { acknowledged: 3, undetermined: 1, last, ..Counter::default() };
         assert!(check(&counter(2)).is_err());
         assert_eq!((check(&counter(3)), check(&counter(4))), (Ok(()), Ok(())));
         assert!(check(&counter(5)).is_err());
@@ -46,7 +44,8 @@ mod tests {
 
     #[test]
     fn decreasing_value_is_found() {
-        let counter = |seen: &[(u64, u64)]| Counter { sure: 3, last: 3, seen: seen.to_vec(), ..Counter::default() };
+        let counter =
+            |seen: &[(u64, u64)]| Counter { acknowledged: 3, last: 3, seen: seen.to_vec(), ..Counter::default() };
         assert_eq!(check(&counter(&[(9, 3), (5, 1), (7, 1)])), Ok(()));
         assert!(check(&counter(&[(9, 1), (5, 2)])).is_err());
     }

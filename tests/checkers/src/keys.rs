@@ -5,8 +5,7 @@ use bytes::Bytes;
 
 /// The workload that a key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-//RENAME Family KeyKind
-pub enum Family {
+pub enum KeyKind {
     /// Accounts.
     Bank,
     /// Lists to which transactions append.
@@ -23,15 +22,14 @@ pub enum Family {
     Own,
 }
 
-//RENAME FAMILIES KEY_KINDS
-const FAMILIES: [(Family, &str); 7] = [
-    (Family::Bank, "bank"),
-    (Family::List, "list"),
-    (Family::Fork, "fork"),
-    (Family::Count, "count"),
-    (Family::Skew, "skew"),
-    (Family::Insert, "insert"),
-    (Family::Own, "own"),
+const KEY_KINDS: [(KeyKind, &str); 7] = [
+    (KeyKind::Bank, "bank"),
+    (KeyKind::List, "list"),
+    (KeyKind::Fork, "fork"),
+    (KeyKind::Count, "count"),
+    (KeyKind::Skew, "skew"),
+    (KeyKind::Insert, "insert"),
+    (KeyKind::Own, "own"),
 ];
 
 /// A lower bound of all keys.
@@ -40,22 +38,22 @@ pub const FIRST: &str = "00-";
 pub const LAST: &str = "99~";
 /// Returns the key of the first account, which multi-step faults target.
 pub fn hot() -> Bytes {
-    key(Family::Bank, 0)
+    key(KeyKind::Bank, 0)
 }
 
 /// Returns the key of a workload with the given number.
-pub fn key(kind: Family, number: u64) -> Bytes {
-    let name = FAMILIES.iter().find(|(other, _)| *other == kind).map_or("", |(_, name)| name);
+pub fn key(kind: KeyKind, number: u64) -> Bytes {
+    let name = KEY_KINDS.iter().find(|(other, _)| *other == kind).map_or("", |(_, name)| name);
     let text = format!("{name}-{number:05}");
     format!("{:02}-{text}", base::hash::fold_bytes(7, text.as_bytes()) % 100).into()
 }
 
 /// Returns the workload and number of a key.
-pub fn parse(key: &Bytes) -> Option<(Family, u64)> {
+pub fn parse(key: &Bytes) -> Option<(KeyKind, u64)> {
     let text = std::str::from_utf8(key).ok()?;
     let mut parts = text.split('-').skip(1);
     let name = parts.next()?;
-    let kind = FAMILIES.iter().find(|(_, other)| *other == name)?.0;
+    let kind = KEY_KINDS.iter().find(|(_, other)| *other == name)?.0;
     Some((kind, parts.next()?.parse().ok()?))
 }
 
@@ -65,19 +63,18 @@ pub fn value(id: u64, payload: &str, padding: u64) -> Bytes {
 }
 
 /// Returns the payload of a value, or `None` if the value is absent.
-//RENAME says payload
-pub fn says(value: Option<&Bytes>) -> Option<&str> {
+pub fn payload(value: Option<&Bytes>) -> Option<&str> {
     std::str::from_utf8(value?).ok()?.split(':').nth(1)
 }
 
 /// Parses the payload as a number. Returns `absent` if there is no value.
 pub fn number(value: Option<&Bytes>, absent: i64) -> i64 {
-    says(value).map_or(absent, |text| text.parse().unwrap_or(i64::MIN))
+    payload(value).map_or(absent, |text| text.parse().unwrap_or(i64::MIN))
 }
 
 /// Parses the payload as a list.
 pub fn list(value: Option<&Bytes>) -> Vec<u64> {
-    says(value).map_or_else(Vec::new, |text| text.split(',').filter_map(|element| element.parse().ok()).collect())
+    payload(value).map_or_else(Vec::new, |text| text.split(',').filter_map(|element| element.parse().ok()).collect())
 }
 
 #[cfg(test)]
@@ -86,7 +83,7 @@ mod tests {
 
     #[test]
     fn keys_and_values_round_trip() {
-        for (kind, number) in [(Family::Bank, 0), (Family::Own, 71_003)] {
+        for (kind, number) in [(KeyKind::Bank, 0), (KeyKind::Own, 71_003)] {
             let key = key(kind, number);
             assert_eq!(parse(&key), Some((kind, number)));
             assert!(key[..] > *FIRST.as_bytes() && key[..] < *LAST.as_bytes(), "{key:?}");

@@ -4,8 +4,7 @@ use proto::metapb::{self, PeerRole};
 
 /// Returns the fewest voters that any configuration from the oldest to the newest in `known` may have had. `known`
 /// holds `(conf_ver, voters)` pairs. Each step of `conf_ver` adds or removes at most one voter.
-//RENAME fewest min_voters
-pub fn fewest(mut known: Vec<(u64, usize)>) -> Option<usize> {
+pub fn min_voters(mut known: Vec<(u64, usize)>) -> Option<usize> {
     known.sort_unstable();
     let between = known.windows(2).map(|pair| {
         let (versions, voters) = (pair[1].0 - pair[0].0, pair[0].1 + pair[1].1);
@@ -15,8 +14,7 @@ pub fn fewest(mut known: Vec<(u64, usize)>) -> Option<usize> {
 }
 
 /// Returns the number of voters. For a joint configuration, counts the smaller side.
-//RENAME voters_of voter_count
-pub fn voters_of(region: &metapb::Region) -> usize {
+pub fn voter_count(region: &metapb::Region) -> usize {
     let voters = |excluded: PeerRole| {
         let is_voter = |peer: &&metapb::Peer| !matches!(peer.role(), PeerRole::Learner) && peer.role() != excluded;
         region.peers.iter().filter(is_voter).count()
@@ -31,12 +29,12 @@ mod tests {
 
     #[test]
     fn accounts_for_unobserved_configurations() {
-        assert_eq!((fewest(vec![]), fewest(vec![(5, 3), (5, 3)])), (None, Some(3)));
+        assert_eq!((min_voters(vec![]), min_voters(vec![(5, 3), (5, 3)])), (None, Some(3)));
         // One change: there is no configuration in between.
-        assert_eq!((fewest(vec![(6, 3), (5, 2)]), fewest(vec![(5, 2), (6, 2)])), (Some(2), Some(2)));
+        assert_eq!((min_voters(vec![(6, 3), (5, 2)]), min_voters(vec![(5, 2), (6, 2)])), (Some(2), Some(2)));
         // Two changes: a voter may have been removed, then a learner promoted.
-        assert_eq!((fewest(vec![(5, 2), (7, 2)]), fewest(vec![(7, 3), (5, 3)])), (Some(1), Some(2)));
-        assert_eq!(fewest(vec![(5, 3), (9, 3)]), Some(1));
+        assert_eq!((min_voters(vec![(5, 2), (7, 2)]), min_voters(vec![(7, 3), (5, 3)])), (Some(1), Some(2)));
+        assert_eq!(min_voters(vec![(5, 3), (9, 3)]), Some(1));
     }
 
     #[test]
@@ -45,7 +43,7 @@ mod tests {
             peers: roles.iter().map(|role| metapb::Peer { role: *role as i32, ..Default::default() }).collect(),
             ..Default::default()
         };
-        let quorum_of = |region: &metapb::Region| voters_of(region) / 2 + 1;
+        let quorum_of = |region: &metapb::Region| voter_count(region) / 2 + 1;
         use PeerRole::*;
         assert_eq!(quorum_of(&region(&[Voter])), 1);
         assert_eq!(quorum_of(&region(&[Voter, Voter, Voter, Learner])), 2);

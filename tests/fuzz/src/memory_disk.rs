@@ -1,7 +1,7 @@
 //! In-memory segment files whose operations complete immediately.
 
 use base::Instant;
-use executor::{AlignedBuf, Haste};
+use executor::{AlignedBuf, FillRate};
 use raftlog::{Disk, DiskFile};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ impl Disk for MemoryDisk {
         Ok(self.0.borrow().keys().cloned().collect())
     }
 
-    async fn create(&self, name: &str, len: u64, _: Haste) -> io::Result<MemoryFile> {
+    async fn create(&self, name: &str, len: u64, _: FillRate) -> io::Result<MemoryFile> {
         Ok(self.insert(name, vec![0; len as usize]))
     }
 

@@ -11,9 +11,9 @@ use bytes::{Bytes, BytesMut};
 use executor::fs;
 use executor::sim::{Sim, SimConfig};
 use pd::kv::Op;
-use pd::raft::{Faults, MemberChange, MemberRecord, MemberRole, Node, NodeConfig, Roster, Stored, Write};
+use pd::raft::{Faults, MemberChange, MemberRecord, MemberRole, Membership, Node, NodeConfig, PersistentState, Write};
 use pd::state::State;
-use pd::storage::{FileJournal, JournalConfig, Opened};
+use pd::storage::{FileJournal, JournalConfig, Recovered};
 use proto::metapb;
 use raftstore::RaftConfig;
 use std::net::Ipv4Addr;
@@ -39,7 +39,7 @@ pub(crate) fn run(input: &[u8]) -> bool {
         let payload = |block: &Block<'_>| Bytes::copy_from_slice(block.bytes);
         let (image, records) = (Some(payload(image)), records.iter().map(payload).collect());
         let is_first_version = blocks[0].has(NEW_FILE);
-        return check(&Opened { image, records, cut: None, is_first_version });
+        return check(&Recovered { image, records, torn_tail: None, is_first_version });
     }
     let files = encode_files(image, records);
     let opened = simulate(async move {
@@ -61,43 +61,42 @@ fn simulate<T: 'static>(future: impl Future<Output = T> + 'static) -> T {
     sim.block_on(node, future, Duration::from_secs(3600)).expect("file operations complete")
 }
 
-async fn open() -> Option<(FileJournal, Opened)> {
+async fn open() -> Option<(FileJournal, Recovered)> {
     let config = JournalConfig { file_bytes: 16 * UNIT as u64, ..JournalConfig::default() };
     FileJournal::open(Path::new(DIRECTORY), config).await.ok()
 }
 
 /// Returns whether a member starts. The image that it then writes must decode to the same state.
-fn check(opened: &Opened) -> bool {
+fn check(opened: &Recovered) -> bool {
     let stored = if opened.is_first_version {
-        State::load(opened.image.iter().chain(&opened.records)).ok().map(first)
+        State::load(opened.image.iter().chain(&opened.records)).ok().map(single_member)
     } else {
-        Stored::read(opened.image.as_ref(), &opened.records).ok()
+        PersistentState::read(opened.image.as_ref(), &opened.records).ok()
     };
     let Some(mut node) = stored.and_then(start) else { return false };
-    let Some(Write::Image(image)) = node.begin_write(|_| false) else { panic!("a member first writes an image") };
-    let reread = match Stored::read(Some(&image), &[]) {
+    let Some(Write::Image(image)) = node.start_write(|_| false) else { panic!("a member first writes an image") };
+    let reread = match PersistentState::read(Some(&image), &[]) {
         Ok(reread) => reread,
         // Applying entries may have pushed the index above the largest one that the decoder accepts.
         Err(_) if node.applied().index > u64::MAX / 2 => return false,
         Err(error) => panic!("a member cannot read its own image: {error}"),
     };
-    assert_eq!(&reread.roster, node.roster());
+    assert_eq!(&reread.membership, node.membership());
     assert_eq!(reread.state.image(), node.state().image());
     assert_eq!(reread.state.regions().count(), node.state().regions().count());
-    reread.state.to_lead().commit(vec![Op::put("key", "value")]);
+    reread.state.clone_for_leader().commit(vec![Op::put("key", "value")]);
     true
 }
 
-fn start(stored: Stored) -> Option<Node> {
+fn start(stored: PersistentState) -> Option<Node> {
     let (tick, raft) = (Duration::from_millis(100), RaftConfig::default());
     Node::new(NodeConfig { tick, raft, keep_bytes: 200, seed: 0, faults: Faults::default() }, stored).ok()
 }
 
 /// Returns the stored state of the only member of a new group.
-//RENAME first single_member
-fn first(state: State) -> Stored {
+fn single_member(state: State) -> PersistentState {
     let member = MemberRecord { id: 1, role: MemberRole::Voter, name: "a".into(), url: "http://a:1".into() };
-    Stored::first(state, 1, Roster::new(7, vec![member], vec![9]))
+    PersistentState::initial(state, 1, Membership::new(7, vec![member], vec![9]))
 }
 
 fn encode_files(image: &Block<'_>, records: &[Block<'_>]) -> Vec<(String, Vec<u8>)> {
@@ -180,7 +179,7 @@ fn changes() -> Bytes {
     state.put_region(&metapb::Region { id: 2, end_key: "z".into(), ..metapb::Region::default() });
     state.put_region(&metapb::Region { id: 4, ..metapb::Region::default() });
     state.drop_region(4);
-    state.end_lease(3);
+    state.revoke_lease(3);
     let mut encoded = BytesMut::new();
     state.take_changes().iter().for_each(|change| change.encode(&mut encoded));
     encoded.freeze()
@@ -188,36 +187,36 @@ fn changes() -> Bytes {
 
 /// Runs a member through state and membership changes. Returns each image that it writes, with the records after it.
 fn histories() -> Vec<Vec<Bytes>> {
-    let mut node = start(first(State::create(ClusterId(7)))).expect("a new member starts");
+    let mut node = start(single_member(State::create(ClusterId(7)))).expect("a new member starts");
     let mut histories: Vec<Vec<Bytes>> = Vec::new();
     let mut settle = |node: &mut Node| {
         for _ in 0..8 {
             node.poll().expect("its own entries apply");
-            match node.begin_write(|_| true) {
+            match node.start_write(|_| true) {
                 Some(Write::Image(image)) => histories.push(vec![image]),
                 Some(Write::Record(record)) => histories.last_mut().expect("an image is first").push(record),
                 None => continue,
             }
-            node.written();
+            node.finish_write();
         }
     };
     for tick in 0..100 {
         node.tick(Instant(tick * 100_000_000));
         settle(&mut node);
     }
-    assert!(node.leads().is_some(), "the only member must become leader");
+    assert!(node.leader_term().is_some(), "the only member must become leader");
     node.propose(1, changes());
     settle(&mut node);
     let add =
         |id, name: &str| MemberChange::Add { id, name: name.into(), url: format!("http://{name}:1"), joining: true };
-    let describe = MemberChange::Describe { id: 2, name: "d".into(), url: "http://d:1".into() };
+    let describe = MemberChange::Update { id: 2, name: "d".into(), url: "http://d:1".into() };
     let member_changes =
         [add(2, "b"), add(3, "c"), describe, MemberChange::Remove { id: 3 }, MemberChange::Promote { id: 2 }];
     for change in member_changes {
         node.propose_change(2, &change);
         settle(&mut node);
     }
-    assert_eq!(node.roster().voters().count(), 2);
+    assert_eq!(node.membership().voters().count(), 2);
     histories
 }
 
@@ -228,7 +227,7 @@ async fn seed_with_files(payloads: Vec<Bytes>) -> Vec<u8> {
     for record in &payloads[1..] {
         journal.append(record.clone()).await.expect("the record fits");
     }
-    journal.rest().await.expect("the disk does not fail");
+    journal.seal().await.expect("the disk does not fail");
     let read = async |name: &str| fs::read(Path::new(DIRECTORY).join(name)).await.expect("the journal wrote it");
     let mut input = Vec::new();
     blocks::push(&mut input, 0, &read("image").await);

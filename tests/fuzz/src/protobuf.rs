@@ -34,7 +34,7 @@ fn check_batch(input: &Bytes) -> bool {
     let commands = shallow::batch_commands(input);
     if let Ok(commands) = &commands {
         assert_eq!(shallow::batch_commands(&shallow::encode_batch_request(commands)).as_ref(), Ok(commands));
-        assert_eq!(shallow::batch_answers(&shallow::encode_batch_response(commands, None)).as_ref(), Ok(commands));
+        assert_eq!(shallow::batch_responses(&shallow::encode_batch_response(commands, None)).as_ref(), Ok(commands));
     }
     let Ok(batch) = BatchCommandsRequest::decode(input.clone()) else { return false };
     match commands {

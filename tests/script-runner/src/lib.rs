@@ -21,8 +21,7 @@ pub trait World: Default {
 ///
 /// # Panics
 /// If any output differs, with the first differing line of each script, or if there are fewer than `min_scripts`.
-//RENAME run_folder run_dir
-pub fn run_folder<W: World>(dir: impl AsRef<Path>, min_scripts: usize) {
+pub fn run_dir<W: World>(dir: impl AsRef<Path>, min_scripts: usize) {
     let mut files: Vec<_> = std::fs::read_dir(dir)
         .expect("the script directory")
         .map(|file| file.expect("a readable directory").path())

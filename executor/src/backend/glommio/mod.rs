@@ -24,8 +24,8 @@ use glommio::{Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle}
 use crate::sync::remote_wake::with_dispatcher;
 use crate::system::probe::memlock_limit;
 use crate::types::{Class, CoreMetrics};
-pub(crate) use timer::{Looked, Timer, timer};
-use turn::Rounds;
+pub(crate) use timer::{ReactorPoll, Timer, timer};
+use turn::TurnLimiter;
 
 thread_local! {
     static QUEUES: RefCell<Option<Queues>> = const { RefCell::new(None) };
@@ -37,13 +37,11 @@ thread_local! {
 /// that shared this queue would take every turn from the others.
 struct Queues {
     classes: [TaskQueueHandle; Class::COUNT],
-    //RENAME rounds limiter
-    rounds: Rc<Rounds>,
+    limiter: Rc<TurnLimiter>,
 }
 
 /// Shares of the backend's internal tasks, which are few and short and must not wait.
-//RENAME OWN_SHARES INTERNAL_SHARES
-const OWN_SHARES: usize = 1000;
+const INTERNAL_SHARES: usize = 1000;
 
 /// Registered buffers per executor. Basalt does no I/O through them, so this is far below the default of 10 MiB.
 const IO_MEMORY: usize = 1 << 20;
@@ -102,11 +100,11 @@ pub(crate) fn run<T>(
             let shares = Shares::Static(class.shares() as usize);
             glommio::executor().create_task_queue(shares, Latency::NotImportant, class.name())
         };
-        let internal = Shares::Static(OWN_SHARES);
+        let internal = Shares::Static(INTERNAL_SHARES);
         let internal = glommio::executor().create_task_queue(internal, Latency::NotImportant, "core");
         let spawn_internal = |task| spawn_into(internal, task);
-        let limiter = Rc::new(Rounds::default());
-        QUEUES.set(Some(Queues { classes: Class::ALL.map(queue), rounds: Rc::clone(&limiter) }));
+        let limiter = Rc::new(TurnLimiter::default());
+        QUEUES.set(Some(Queues { classes: Class::ALL.map(queue), limiter: Rc::clone(&limiter) }));
         let limiter_task =
             glommio::spawn_local_into(Rc::clone(&limiter).serve(), internal).expect("the queue was just created");
         let main = async {
@@ -115,14 +113,14 @@ pub(crate) fn run<T>(
             limiter_task.await;
             output
         };
-        with_dispatcher(Rc::clone(&settings.metrics), spawn_internal, async || Looked::default().await, main).await
+        with_dispatcher(Rc::clone(&settings.metrics), spawn_internal, async || ReactorPoll::default().await, main).await
     }))
 }
 
 pub(crate) fn spawn(class: Class, future: impl Future<Output = ()> + Unpin + 'static) {
     let (queue, limiter) = QUEUES.with_borrow(|queues| {
         let queues = queues.as_ref().expect("set before the first task");
-        (queues.classes[class.index()], Rc::clone(&queues.rounds))
+        (queues.classes[class.index()], Rc::clone(&queues.limiter))
     });
     spawn_into(queue, limiter.limit(class, future));
 }

@@ -19,20 +19,18 @@ pub(crate) fn timer(duration: Duration) -> Timer {
 /// This uses the shortest timer that is not yet due, and spins until it is. glommio then finds it due and does not
 /// sleep, which takes 46 µs per turn instead of 151 µs on a virtual machine.
 #[derive(Default)]
-//RENAME Looked ReactorPoll
-pub(crate) struct Looked(Option<Timer>);
+pub(crate) struct ReactorPoll(Option<Timer>);
 
-//RENAME LOOKED_AFTER INITIAL_DELAY
-const LOOKED_AFTER: Duration = Duration::from_micros(1);
+const INITIAL_DELAY: Duration = Duration::from_micros(1);
 
-impl Future for Looked {
+impl Future for ReactorPoll {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(timer) = &mut self.0 {
             return Pin::new(timer).poll(cx).map(|_| ());
         }
-        let mut delay = LOOKED_AFTER;
+        let mut delay = INITIAL_DELAY;
         loop {
             let mut timer = timer(delay);
             let due = monotonic_nanos() + delay.as_nanos() as u64;

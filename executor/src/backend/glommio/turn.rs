@@ -20,49 +20,42 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::timer::{Looked, Timer, timer};
+use super::timer::{ReactorPoll, Timer, timer};
 use crate::system::clock::Stopwatch;
 use crate::types::Class;
 use crate::types::budget::Budget;
 
 /// The tick intervals of a busy and an idle core. A core becomes idle if it polls no task between two ticks.
-//RENAME BEAT_BUSY TICK_BUSY
-const BEAT_BUSY: Duration = Duration::from_millis(10);
-//RENAME BEAT_IDLE TICK_IDLE
-const BEAT_IDLE: Duration = Duration::from_millis(200);
+const TICK_BUSY: Duration = Duration::from_millis(10);
+const TICK_IDLE: Duration = Duration::from_millis(200);
 /// The polls in one idle interval that make a core busy: one per busy interval, as fewer would not keep it busy.
-const BUSY_POLLS: u64 = (BEAT_IDLE.as_millis() / BEAT_BUSY.as_millis()) as u64;
+const BUSY_POLLS: u64 = (TICK_IDLE.as_millis() / TICK_BUSY.as_millis()) as u64;
 
 /// Tracks the budget of the current turn and the tasks that are deferred to the next.
 #[derive(Default)]
-//RENAME Rounds TurnLimiter
-pub(crate) struct Rounds {
+pub(crate) struct TurnLimiter {
     budget: Budget,
     /// The total number of polls, which selects the tick interval.
-    //RENAME total polls_total
-    total: Cell<u64>,
+    polls_total: Cell<u64>,
     /// In FIFO order. Bounded by the number of tasks on the core.
-    //RENAME put_off deferred
-    put_off: RefCell<Vec<Waker>>,
+    deferred: RefCell<Vec<Waker>>,
     server: Cell<Option<Waker>>,
     closed: Cell<bool>,
 }
 
 enum Event {
     TurnOver,
-    //RENAME Beat Tick
-    Beat,
+    Tick,
     Closed,
 }
 
-impl Rounds {
+impl TurnLimiter {
     /// Returns whether `class` has spent its budget. If so, defers the task to the next turn.
-    //RENAME is_over defer_if_over_budget
-    fn is_over(&self, class: Class, cx: &Context<'_>) -> bool {
+    fn defer_if_over_budget(&self, class: Class, cx: &Context<'_>) -> bool {
         if self.closed.get() || !self.budget.is_spent(class) {
             return false;
         }
-        let mut deferred = self.put_off.borrow_mut();
+        let mut deferred = self.deferred.borrow_mut();
         deferred.push(cx.waker().clone());
         if deferred.len() == 1 {
             self.wake_server();
@@ -72,18 +65,18 @@ impl Rounds {
 
     /// Polls `future` only while its class has budget left in the turn.
     pub(crate) fn limit(
-        self: Rc<Rounds>,
+        self: Rc<TurnLimiter>,
         class: Class,
         mut future: impl Future<Output = ()> + Unpin,
     ) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
-            if self.is_over(class, cx) {
+            if self.defer_if_over_budget(class, cx) {
                 return Poll::Pending;
             }
             let stopwatch = Stopwatch::start();
             let polled = Pin::new(&mut future).poll(cx);
             self.budget.spend(class, stopwatch.nanos());
-            self.total.set(self.total.get() + 1);
+            self.polls_total.set(self.polls_total.get() + 1);
             polled
         })
     }
@@ -91,13 +84,12 @@ impl Rounds {
     /// Stops [`TurnLimiter::serve`] and lifts the limit. A stopping core only drops its tasks, which need not wait.
     pub(crate) fn close(&self) {
         self.closed.set(true);
-        self.wake_put_off();
+        self.wake_deferred();
         self.wake_server();
     }
 
-    //RENAME wake_put_off wake_deferred
-    fn wake_put_off(&self) {
-        for waker in self.put_off.take() {
+    fn wake_deferred(&self) {
+        for waker in self.deferred.take() {
             waker.wake();
         }
     }
@@ -109,28 +101,28 @@ impl Rounds {
     }
 
     /// Runs the task that starts turns and drives the tick.
-    pub(crate) async fn serve(self: Rc<Rounds>) {
-        let mut tick = timer(BEAT_BUSY);
+    pub(crate) async fn serve(self: Rc<TurnLimiter>) {
+        let mut tick = timer(TICK_BUSY);
         let (mut seen, mut is_busy) = (0, true);
         loop {
             match poll_fn(|cx| self.poll_event(&mut tick, cx)).await {
                 Event::Closed => return,
-                Event::Beat => {
-                    is_busy = self.total.get() - seen >= if is_busy { 1 } else { BUSY_POLLS };
-                    seen = self.total.get();
-                    tick = timer(if is_busy { BEAT_BUSY } else { BEAT_IDLE });
+                Event::Tick => {
+                    is_busy = self.polls_total.get() - seen >= if is_busy { 1 } else { BUSY_POLLS };
+                    seen = self.polls_total.get();
+                    tick = timer(if is_busy { TICK_BUSY } else { TICK_IDLE });
                 }
                 Event::TurnOver => {
-                    let mut reactor_poll = Looked::default();
+                    let mut reactor_poll = ReactorPoll::default();
                     poll_fn(|cx| self.poll_unless_closed(&mut reactor_poll, cx)).await;
                     self.budget.reset();
-                    self.wake_put_off();
+                    self.wake_deferred();
                 }
             }
         }
     }
 
-    fn poll_unless_closed(&self, reactor_poll: &mut Looked, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_unless_closed(&self, reactor_poll: &mut ReactorPoll, cx: &mut Context<'_>) -> Poll<()> {
         if self.closed.get() || Pin::new(reactor_poll).poll(cx).is_ready() {
             return Poll::Ready(());
         }
@@ -142,11 +134,11 @@ impl Rounds {
         if self.closed.get() {
             return Poll::Ready(Event::Closed);
         }
-        if !self.put_off.borrow().is_empty() {
+        if !self.deferred.borrow().is_empty() {
             return Poll::Ready(Event::TurnOver);
         }
         if Pin::new(tick).poll(cx).is_ready() {
-            return Poll::Ready(Event::Beat);
+            return Poll::Ready(Event::Tick);
         }
         self.server.set(Some(cx.waker().clone()));
         Poll::Pending

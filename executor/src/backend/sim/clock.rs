@@ -14,14 +14,13 @@ pub(super) struct Clock {
     /// Wall clock minus monotonic clock.
     wall: i64,
     /// The total time spent suspended, which the monotonic clock does not count.
-    //RENAME slept suspended
-    slept: u64,
+    suspended: u64,
 }
 
 impl Clock {
     /// Creates a clock that reads `local` and `unix` at world time `world`.
     pub(super) fn new(world: u64, local: u64, unix: u64) -> Clock {
-        Clock { world_at: world, local_at: local, drift_ppm: 0, wall: unix as i64 - local as i64, slept: 0 }
+        Clock { world_at: world, local_at: local, drift_ppm: 0, wall: unix as i64 - local as i64, suspended: 0 }
     }
 
     /// Returns the monotonic time.
@@ -33,7 +32,7 @@ impl Clock {
 
     /// Returns the time of the clock that keeps running while the machine is suspended.
     pub(super) fn boottime(&self, world: u64) -> Instant {
-        Instant(self.now(world).0 + self.slept)
+        Instant(self.now(world).0 + self.suspended)
     }
 
     pub(super) fn unix_time(&self, world: u64) -> UnixTime {
@@ -59,7 +58,7 @@ impl Clock {
     pub(super) fn suspend(&mut self, world: u64, nanos: u64) {
         self.local_at = self.now(world).0;
         self.world_at = world.max(self.world_at).saturating_add(nanos);
-        self.slept += nanos;
+        self.suspended += nanos;
         self.wall = self.wall.saturating_add_unsigned(nanos);
     }
 
@@ -74,7 +73,7 @@ impl Clock {
         self.wall = self.wall.saturating_add(before as i64 - local as i64);
         self.world_at = world;
         self.local_at = local;
-        self.slept = 0;
+        self.suspended = 0;
     }
 }
 

@@ -7,11 +7,9 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delay {
     /// The minimum.
-    //RENAME least min
-    pub least: Duration,
+    pub min: Duration,
     /// The maximum, except for outliers.
-    //RENAME most max
-    pub most: Duration,
+    pub max: Duration,
     /// One in this many samples is an outlier between `max` and `slow`. 0 disables outliers.
     pub slow_one_in: u64,
     /// The maximum of an outlier.
@@ -21,12 +19,7 @@ pub struct Delay {
 impl Delay {
     /// Returns a uniform delay between `min` and `max` microseconds, without outliers.
     pub const fn micros(min: u64, max: u64) -> Delay {
-        Delay {
-            least: Duration::from_micros(min),
-            most: Duration::from_micros(max),
-            slow_one_in: 0,
-            slow: Duration::ZERO,
-        }
+        Delay { min: Duration::from_micros(min), max: Duration::from_micros(max), slow_one_in: 0, slow: Duration::ZERO }
     }
 
     /// Makes one in `one_in` samples an outlier of up to `slow`.
@@ -37,12 +30,11 @@ impl Delay {
     }
 
     /// Samples a delay in nanoseconds.
-    //RENAME draw sample
-    pub(super) fn draw(&self, prng: &mut Prng) -> u64 {
+    pub(super) fn sample(&self, prng: &mut Prng) -> u64 {
         if prng.one_in(self.slow_one_in) {
-            between(prng, self.most, self.slow)
+            between(prng, self.max, self.slow)
         } else {
-            between(prng, self.least, self.most)
+            between(prng, self.min, self.max)
         }
     }
 }
@@ -69,8 +61,7 @@ pub struct Link {
 }
 
 impl Link {
-    //RENAME draw sample
-    pub(super) fn draw(&self, prng: &mut Prng) -> u64 {
+    pub(super) fn sample(&self, prng: &mut Prng) -> u64 {
         nanos(self.latency).saturating_add(prng.below(nanos(self.jitter).saturating_add(1)))
     }
 }
@@ -99,8 +90,7 @@ pub struct SimConfig {
     /// Size of each disk.
     pub disk_capacity_bytes: u64,
     /// The delay before a blocking job starts.
-    //RENAME helper pool
-    pub helper: Delay,
+    pub pool: Delay,
     /// The delay before the core receives the result of a blocking job.
     pub wake: Delay,
     /// The half-open range of virtual nanoseconds that one poll takes.
@@ -126,7 +116,7 @@ impl Default for SimConfig {
             disk: Delay::micros(15, 120).with_slow(200, Duration::from_millis(8)),
             disk_sync: Delay::micros(40, 900).with_slow(100, Duration::from_millis(40)),
             disk_capacity_bytes: 100 << 30,
-            helper: Delay::micros(10, 150).with_slow(100, Duration::from_millis(10)),
+            pool: Delay::micros(10, 150).with_slow(100, Duration::from_millis(10)),
             wake: Delay::micros(2, 30).with_slow(200, Duration::from_millis(2)),
             poll_ns: (60, 400),
             busy_polls_max: 80_000,
@@ -151,9 +141,9 @@ impl SimConfig {
             short_io_one_in: [0, 2, 8, 32][prng.below(4) as usize],
             connect_timeout: Duration::from_millis(prng.range(500, 10_000)),
             retransmit_timeout: Duration::from_millis(prng.range(1_000, 20_000)),
-            disk: Delay { most: base.disk.most * slower, ..base.disk },
-            disk_sync: Delay { most: base.disk_sync.most * [1, 1, 10][prng.below(3) as usize], ..base.disk_sync },
-            helper: Delay { most: base.helper.most * [1, 1, 30][prng.below(3) as usize], ..base.helper },
+            disk: Delay { max: base.disk.max * slower, ..base.disk },
+            disk_sync: Delay { max: base.disk_sync.max * [1, 1, 10][prng.below(3) as usize], ..base.disk_sync },
+            pool: Delay { max: base.pool.max * [1, 1, 30][prng.below(3) as usize], ..base.pool },
             clock_offset: Duration::from_millis(prng.below(5_000)),
             ..base
         }

@@ -12,21 +12,19 @@ pub(super) struct Core {
     pub(super) world: Rc<World>,
     pub(super) node: Rc<Node>,
     /// The generation of the node's process. It no longer matches the node's once the process has exited or was killed.
-    //RENAME run generation
-    pub(super) run: u32,
+    pub(super) generation: u32,
     pub(super) id: CoreId,
     pub(super) cores: usize,
     pub(super) rng: RefCell<Prng>,
     pub(super) metrics: Rc<CoreMetrics>,
     /// Set when the core's `main` has returned. No task can be spawned after that.
-    //RENAME ended exited
-    pub(super) ended: Cell<bool>,
+    pub(super) exited: Cell<bool>,
 }
 
 impl Core {
     /// Returns false once the process has exited or was killed, or this core's `main` has returned.
     pub(super) fn is_alive(&self) -> bool {
-        self.run == self.node.run.get() && !self.ended.get()
+        self.generation == self.node.generation.get() && !self.exited.get()
     }
 }
 
@@ -50,22 +48,20 @@ pub(super) fn current() -> Rc<Core> {
 }
 
 /// Makes `core` current until the guard is dropped.
-pub(super) fn enter(core: &Rc<Core>) -> Entered {
+pub(super) fn enter(core: &Rc<Core>) -> EnterGuard {
     let previous = CURRENT.replace(Some(core.clone()));
     ACTIVE.set(true);
-    Entered { before: previous }
+    EnterGuard { previous }
 }
 
 /// Restores the previous core when dropped.
-//RENAME Entered EnterGuard
-pub(super) struct Entered {
-    //RENAME before previous
-    before: Option<Rc<Core>>,
+pub(super) struct EnterGuard {
+    previous: Option<Rc<Core>>,
 }
 
-impl Drop for Entered {
+impl Drop for EnterGuard {
     fn drop(&mut self) {
-        ACTIVE.set(self.before.is_some());
-        drop(CURRENT.replace(self.before.take()));
+        ACTIVE.set(self.previous.is_some());
+        drop(CURRENT.replace(self.previous.take()));
     }
 }

@@ -5,7 +5,7 @@ use super::config::{Link, SimConfig, nanos};
 use super::context::Core;
 use super::disk::SimDisk;
 use super::node::Node;
-use super::process::Ending;
+use super::process::ExitKind;
 use super::task;
 use super::world::World;
 use crate::types::{Class, LocalFuture};
@@ -52,7 +52,7 @@ impl Sim {
         assert!(nodes.iter().all(|node| node.ip != ip), "two nodes with address {ip}");
         assert!(!ip.is_loopback() && !ip.is_unspecified(), "a node needs an address of its own");
         let (local, unix) = {
-            let mut prng = world.chance.node.borrow_mut();
+            let mut prng = world.rngs.node.borrow_mut();
             let offset = nanos(world.config.clock_offset);
             let unix = world.config.unix_start.0 + prng.below(2 * offset + 1) - offset;
             (prng.range(1_000_000_000, 1_000_000_000_000), unix + world.now())
@@ -64,13 +64,13 @@ impl Sim {
             ip,
             clock: Cell::new(Clock::new(world.now(), local, unix)),
             disk: RefCell::default(),
-            run: Cell::new(0),
+            generation: Cell::new(0),
             process: RefCell::new(None),
             paused: Cell::new(false),
             pauses: Cell::new(0),
             parked: RefCell::default(),
             next_port: Cell::new(0),
-            slow_helpers: Cell::new(0),
+            pool_delay: Cell::new(0),
         }));
         SimNode(index)
     }
@@ -85,13 +85,13 @@ impl Sim {
     /// Cuts the node's power. Its tasks are dropped, its connections are reset, and its unsynced writes are randomly
     /// lost, kept or torn. The disk is affected even if the node has no process.
     pub fn kill(&self, node: SimNode) {
-        self.world.end_process(&self.node(node), Ending::PowerLoss);
+        self.world.terminate_process(&self.node(node), ExitKind::PowerLoss);
     }
 
     /// Kills only the process, as SIGKILL does. Its log writes survive, including those in flight. A file that it was
     /// creating or replacing may be left incomplete.
     pub fn kill_process(&self, node: SimNode) {
-        self.world.end_process(&self.node(node), Ending::Killed);
+        self.world.terminate_process(&self.node(node), ExitKind::Killed);
     }
 
     /// Resolves the process's `shutdown_signal`, as SIGTERM does.
@@ -136,7 +136,7 @@ impl Sim {
     /// Runs the simulation until `is_done`, which is checked before every step, or for `limit`. Returns `is_done()`.
     pub fn run_until(&self, limit: Duration, mut is_done: impl FnMut() -> bool) -> bool {
         let until = self.world.now().saturating_add(nanos(limit));
-        let _running = self.world.begin();
+        let _running = self.world.enter_loop();
         loop {
             if is_done() {
                 return true;
@@ -196,9 +196,8 @@ impl Sim {
     }
 
     /// Delays the start of every blocking job on the node by `by`, as hanging disk reads would. Log I/O is unaffected.
-    //RENAME slow_helpers slow_pool
-    pub fn slow_helpers(&self, node: SimNode, by: Duration) {
-        self.node(node).slow_helpers.set(nanos(by));
+    pub fn slow_pool(&self, node: SimNode, by: Duration) {
+        self.node(node).pool_delay.set(nanos(by));
     }
 
     /// Pauses the node for `duration`, as SIGSTOP does. Its tasks are not polled, but its clock and disk keep running.
@@ -290,6 +289,6 @@ impl Sim {
 
 impl Drop for Sim {
     fn drop(&mut self) {
-        self.world.end();
+        self.world.tear_down();
     }
 }

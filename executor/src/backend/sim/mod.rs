@@ -35,7 +35,7 @@ mod tests;
 mod timer;
 mod world;
 
-use crate::types::metrics::{add, less};
+use crate::types::metrics::{add, decrement};
 use crate::types::{Class, CoreMetrics, LocalFuture};
 use base::{CoreId, Instant, Prng, UnixTime};
 use std::rc::Rc;
@@ -49,7 +49,7 @@ pub(crate) use net::{SimHandoff, SimListener, SimStream};
 pub(crate) use process::{request_shutdown, shutdown_signal};
 pub(crate) use task::{SimTask, spawn_local, yield_now};
 pub(crate) use timer::{Sleep, sleep_until};
-use world::Note;
+use world::TraceKind;
 
 /// Returns whether code of a simulated node is running on this thread.
 pub(crate) fn active() -> bool {
@@ -95,18 +95,18 @@ pub(crate) fn metrics() -> Rc<CoreMetrics> {
 pub(crate) fn blocking<T: 'static>(class: Class, work: impl FnOnce() -> T + 'static) -> LocalFuture<T> {
     let core = context::current();
     let world = core.world.clone();
-    world.note(Note::Blocking, class as u64);
+    world.record(TraceKind::Blocking, class as u64);
     let (promise, completion) = promise::promise();
-    let queue_delay = world.config.helper.draw(&mut world.chance.helper.borrow_mut());
-    let start_delay = queue_delay.saturating_add(core.node.slow_helpers.get());
-    let wake_delay = world.config.wake.draw(&mut world.chance.helper.borrow_mut());
+    let queue_delay = world.config.pool.sample(&mut world.rngs.pool.borrow_mut());
+    let start_delay = queue_delay.saturating_add(core.node.pool_delay.get());
+    let wake_delay = world.config.wake.sample(&mut world.rngs.pool.borrow_mut());
     let (job_world, index) = (world.clone(), class.index());
     add(&core.metrics.blocking_total[index], 1);
     add(&core.metrics.blocking_queued[index], 1);
     world.run_on(&core.clone(), start_delay, move || {
         let value = work();
-        less(&core.metrics.blocking_queued[index]);
-        job_world.run_on(&core, wake_delay, move || promise.keep(value));
+        decrement(&core.metrics.blocking_queued[index]);
+        job_world.run_on(&core, wake_delay, move || promise.fulfill(value));
     });
     Box::pin(completion)
 }

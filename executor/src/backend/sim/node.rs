@@ -17,8 +17,7 @@ pub(super) struct Node {
     pub(super) clock: Cell<Clock>,
     pub(super) disk: RefCell<Disk>,
     /// Incremented when a process starts or exits. State with another generation belongs to a dead process.
-    //RENAME run generation
-    pub(super) run: Cell<u32>,
+    pub(super) generation: Cell<u32>,
     pub(super) process: RefCell<Option<Process>>,
     /// Whether the process is stopped as by SIGSTOP. Its tasks are not polled, but time advances.
     pub(super) paused: Cell<bool>,
@@ -28,8 +27,7 @@ pub(super) struct Node {
     pub(super) parked: RefCell<Vec<Parked>>,
     pub(super) next_port: Cell<u16>,
     /// An injected delay before each blocking job starts, in nanoseconds.
-    //RENAME slow_helpers pool_delay
-    pub(super) slow_helpers: Cell<u64>,
+    pub(super) pool_delay: Cell<u64>,
 }
 
 impl Node {

@@ -6,7 +6,7 @@ use super::context::{self, Core};
 use super::node::Node;
 use super::task::{self, TaskId};
 use super::timer::Event;
-use super::world::{Note, World};
+use super::world::{TraceKind, World};
 use crate::types::{Class, LocalFuture};
 use base::CoreId;
 use std::cell::{Cell, RefCell};
@@ -42,8 +42,7 @@ pub(super) struct Process {
 
 /// How a process terminates.
 #[derive(Clone, Copy, PartialEq, Eq)]
-//RENAME Ending ExitKind
-pub(super) enum Ending {
+pub(super) enum ExitKind {
     /// Every `main` returned. Connections are closed, and the disk is unaffected.
     Exit,
     /// SIGKILL. Connections are reset, and written data survives.
@@ -62,23 +61,23 @@ impl World {
     ) {
         assert!(!node.is_running(), "node {:?} is already running", node.name);
         let count = u16::try_from(cores).expect("at most 65535 cores");
-        let mut prng = self.chance.node.borrow_mut().fork();
-        node.run.set(node.run.get() + 1);
+        let mut prng = self.rngs.node.borrow_mut().fork();
+        node.generation.set(node.generation.get() + 1);
         let mut clock = node.clock.get();
         clock.reboot(self.now(), prng.range(1_000_000_000, 1_000_000_000_000));
         node.clock.set(clock);
-        self.note(Note::Start, (node.index as u64) << 16 | u64::from(count));
+        self.record(TraceKind::Start, (node.index as u64) << 16 | u64::from(count));
         let cores: Vec<Rc<Core>> = (0..count)
             .map(|id| {
                 Rc::new(Core {
                     world: self.clone(),
                     node: node.clone(),
-                    run: node.run.get(),
+                    generation: node.generation.get(),
                     id: CoreId(id),
                     cores,
                     rng: RefCell::new(prng.fork()),
                     metrics: Rc::default(),
-                    ended: Cell::new(false),
+                    exited: Cell::new(false),
                 })
             })
             .collect();
@@ -104,8 +103,7 @@ impl World {
     }
 
     /// Stops the cores whose `main` has returned. The process exits with its last core.
-    //RENAME end_returned reap_exited_cores
-    pub(super) fn end_returned(self: &Rc<Self>) {
+    pub(super) fn reap_exited_cores(self: &Rc<Self>) {
         if self.returned.borrow().is_empty() {
             return;
         }
@@ -113,40 +111,39 @@ impl World {
             if !core.is_alive() {
                 continue;
             }
-            core.ended.set(true);
+            core.exited.set(true);
             self.drop_tasks(|other| Rc::ptr_eq(other, &core));
             let left = core.node.process.borrow_mut().as_mut().and_then(|process| {
                 process.mains = process.mains.map(|mains| mains - 1);
                 process.mains
             });
             if left == Some(0) {
-                self.end_process(&core.node, Ending::Exit);
+                self.terminate_process(&core.node, ExitKind::Exit);
             }
         }
     }
 
     /// Terminates a node's process and drops its tasks in their own context.
-    //RENAME end_process terminate_process
-    pub(super) fn end_process(self: &Rc<Self>, node: &Rc<Node>, exit: Ending) {
+    pub(super) fn terminate_process(self: &Rc<Self>, node: &Rc<Node>, exit: ExitKind) {
         let Some(process) = node.process.take() else {
-            if exit == Ending::PowerLoss {
+            if exit == ExitKind::PowerLoss {
                 // A power loss affects the disk even without a process.
-                self.note(Note::End, (node.index as u64) << 8 | exit as u64);
-                self.end_disk(node, exit);
+                self.record(TraceKind::End, (node.index as u64) << 8 | exit as u64);
+                self.apply_exit_to_disk(node, exit);
             }
             return;
         };
-        self.note(Note::End, (node.index as u64) << 8 | exit as u64);
-        node.run.set(node.run.get() + 1);
+        self.record(TraceKind::End, (node.index as u64) << 8 | exit as u64);
+        node.generation.set(node.generation.get() + 1);
         node.paused.set(false);
         let parked = node.parked.take();
-        if exit != Ending::Exit {
+        if exit != ExitKind::Exit {
             self.abort_sockets(node.index);
         }
         self.drop_tasks(|core| core.node.index == node.index);
         self.abort_sockets(node.index);
         parked.into_iter().for_each(Parked::discard);
-        self.end_disk(node, exit);
+        self.apply_exit_to_disk(node, exit);
         self.drop_events(node, exit);
         let _entered = process.cores.first().map(context::enter);
         drop(process.stop_wakers);
@@ -162,12 +159,12 @@ impl World {
     }
 
     /// Drops the node's pending jobs. Its disk operations complete, unless the power failed.
-    fn drop_events(self: &Rc<Self>, node: &Node, exit: Ending) {
+    fn drop_events(self: &Rc<Self>, node: &Node, exit: ExitKind) {
         let events = self.timers.borrow_mut().take_all(|event| event.owner() == Some(node.index));
         for event in events {
             match event {
                 Event::Work { core, work } => Parked::Work(core, work).discard(),
-                Event::Disk { done, .. } if exit != Ending::PowerLoss => done(self),
+                Event::Disk { done, .. } if exit != ExitKind::PowerLoss => done(self),
                 other => drop(other),
             }
         }
@@ -175,7 +172,7 @@ impl World {
 
     /// Stops polling the node's tasks for `nanos`.
     pub(super) fn pause(&self, node: &Node, nanos: u64) {
-        self.note(Note::Pause, (node.index as u64) << 48 | nanos & 0xFFFF_FFFF);
+        self.record(TraceKind::Pause, (node.index as u64) << 48 | nanos & 0xFFFF_FFFF);
         node.paused.set(true);
         node.pauses.set(node.pauses.get() + 1);
         self.after(nanos, Event::Resume { node: node.index, pause: node.pauses.get() });
@@ -201,15 +198,14 @@ impl World {
             return;
         }
         let _entered = context::enter(&core);
-        if core.run == core.node.run.get() { work() } else { drop(work) }
+        if core.generation == core.node.generation.get() { work() } else { drop(work) }
     }
 
     /// Terminates all processes and drops all events, so that no reference cycle keeps the world alive.
-    //RENAME end tear_down
-    pub(super) fn end(self: &Rc<Self>) {
+    pub(super) fn tear_down(self: &Rc<Self>) {
         let nodes = self.nodes.borrow().clone();
         for node in &nodes {
-            self.end_process(node, Ending::Killed);
+            self.terminate_process(node, ExitKind::Killed);
         }
         let events = self.timers.borrow_mut().take_all(|_| true);
         drop(events);

@@ -8,8 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 struct Shared<T> {
     value: Option<T>,
-    //RENAME kept is_fulfilled
-    kept: bool,
+    is_fulfilled: bool,
     waker: Option<Waker>,
 }
 
@@ -17,22 +16,20 @@ struct Shared<T> {
 pub(super) struct Promise<T>(Rc<RefCell<Shared<T>>>);
 
 /// The receiving half.
-//RENAME Answer Completion
-pub(super) struct Answer<T>(Rc<RefCell<Shared<T>>>);
+pub(super) struct Completion<T>(Rc<RefCell<Shared<T>>>);
 
-pub(super) fn promise<T>() -> (Promise<T>, Answer<T>) {
-    let shared = Rc::new(RefCell::new(Shared { value: None, kept: false, waker: None }));
-    (Promise(shared.clone()), Answer(shared))
+pub(super) fn promise<T>() -> (Promise<T>, Completion<T>) {
+    let shared = Rc::new(RefCell::new(Shared { value: None, is_fulfilled: false, waker: None }));
+    (Promise(shared.clone()), Completion(shared))
 }
 
 impl<T> Promise<T> {
     /// Stores `value` and wakes the waiting task.
-    //RENAME keep fulfill
-    pub(super) fn keep(self, value: T) {
+    pub(super) fn fulfill(self, value: T) {
         let waker = {
             let mut shared = self.0.borrow_mut();
             shared.value = Some(value);
-            shared.kept = true;
+            shared.is_fulfilled = true;
             shared.waker.take()
         };
         if let Some(waker) = waker {
@@ -41,15 +38,14 @@ impl<T> Promise<T> {
     }
 }
 
-impl<T> Answer<T> {
+impl<T> Completion<T> {
     /// Returns whether the promise was fulfilled, even if the value has been taken.
-    //RENAME is_kept is_fulfilled
-    pub(super) fn is_kept(&self) -> bool {
-        self.0.borrow().kept
+    pub(super) fn is_fulfilled(&self) -> bool {
+        self.0.borrow().is_fulfilled
     }
 }
 
-impl<T> Future for Answer<T> {
+impl<T> Future for Completion<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {

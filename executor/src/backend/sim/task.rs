@@ -1,11 +1,11 @@
 //! Simulated tasks: a slab of futures and the ready queue.
 
 use super::context::{self, Core};
-use super::promise::{self, Answer};
-use super::world::Note;
+use super::promise::{self, Completion};
+use super::world::TraceKind;
 use crate::types::Class;
-use crate::types::future::Kept;
-use crate::types::metrics::{add, less};
+use crate::types::future::OnOutput;
+use crate::types::metrics::{add, decrement};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -31,8 +31,7 @@ pub(super) struct Entry {
     pub(super) cancelled: bool,
     wake: Arc<TaskWake>,
     waker: Waker,
-    //RENAME kind type_name
-    kind: &'static str,
+    type_name: &'static str,
     /// The start of the busy-loop detector's current window, and the number of polls in it.
     window_at: u64,
     window_polls: u32,
@@ -40,10 +39,9 @@ pub(super) struct Entry {
 
 /// The IDs of woken tasks, each at most once. The `Mutex` makes wakers `Send`, and is never contended.
 #[derive(Default)]
-//RENAME Ready ReadyQueue
-pub(super) struct Ready(Mutex<Vec<TaskId>>);
+pub(super) struct ReadyQueue(Mutex<Vec<TaskId>>);
 
-impl Ready {
+impl ReadyQueue {
     pub(super) fn push(&self, id: TaskId) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(id);
     }
@@ -62,7 +60,7 @@ impl Ready {
 struct TaskWake {
     id: TaskId,
     queued: AtomicBool,
-    ready: Arc<Ready>,
+    ready: Arc<ReadyQueue>,
 }
 
 impl Wake for TaskWake {
@@ -91,8 +89,7 @@ pub(super) struct Tasks {
 }
 
 /// A task that was taken out of the slab for one poll.
-//RENAME Turn Runnable
-pub(super) struct Turn {
+pub(super) struct Runnable {
     pub(super) future: BoxFuture,
     pub(super) core: Rc<Core>,
     pub(super) waker: Waker,
@@ -103,7 +100,7 @@ pub(super) struct Turn {
 impl Tasks {
     fn add(
         &mut self,
-        ready: &Arc<Ready>,
+        ready: &Arc<ReadyQueue>,
         core: &Rc<Core>,
         class: Class,
         type_name: &'static str,
@@ -123,7 +120,7 @@ impl Tasks {
             cancelled: false,
             waker: Waker::from(wake.clone()),
             wake,
-            kind: type_name,
+            type_name,
             window_at: 0,
             window_polls: 0,
         });
@@ -142,7 +139,7 @@ impl Tasks {
             return None;
         }
         let entry = slot.entry.take()?;
-        less(&entry.core.metrics.tasks);
+        decrement(&entry.core.metrics.tasks);
         slot.generation = slot.generation.wrapping_add(1);
         self.free.push(id.slot);
         Some(entry)
@@ -160,13 +157,12 @@ impl Tasks {
 
     /// Takes a woken task's future for a poll at time `now`. Returns `None` if the task is gone or already being
     /// polled.
-    //RENAME begin start_poll
-    pub(super) fn begin(&mut self, id: TaskId, now: u64, busy_polls_max: u32) -> Option<Turn> {
+    pub(super) fn start_poll(&mut self, id: TaskId, now: u64, busy_polls_max: u32) -> Option<Runnable> {
         let entry = self.get(id)?;
         entry.wake.queued.store(false, Ordering::Relaxed);
         entry.count_poll(now, busy_polls_max);
         add(&entry.core.metrics.polls_total[entry.class.index()], 1);
-        Some(Turn {
+        Some(Runnable {
             future: entry.future.take()?,
             core: entry.core.clone(),
             waker: entry.waker.clone(),
@@ -192,7 +188,7 @@ impl Entry {
             self.class,
             self.window_polls,
             (now - self.window_at) / 1_000,
-            self.kind,
+            self.type_name,
         );
     }
 }
@@ -201,8 +197,7 @@ impl Entry {
 pub(crate) struct SimTask<T> {
     id: TaskId,
     core: Rc<Core>,
-    //RENAME answer completion
-    answer: Answer<T>,
+    completion: Completion<T>,
 }
 
 /// Spawns a task on the current core. If the core has exited, the future is dropped and the handle never resolves.
@@ -216,8 +211,8 @@ where
     F: Future<Output = T> + 'static,
 {
     let (promise, completion) = promise::promise();
-    let work = Box::pin(Kept::new(future, move |output| promise.keep(output)));
-    SimTask { id: launch(core, class, std::any::type_name::<F>(), work), core: core.clone(), answer: completion }
+    let work = Box::pin(OnOutput::new(future, move |output| promise.fulfill(output)));
+    SimTask { id: launch(core, class, std::any::type_name::<F>(), work), core: core.clone(), completion }
 }
 
 fn launch(core: &Rc<Core>, class: Class, type_name: &'static str, work: BoxFuture) -> TaskId {
@@ -230,7 +225,7 @@ fn launch(core: &Rc<Core>, class: Class, type_name: &'static str, work: BoxFutur
     let id = world.tasks.borrow_mut().add(&world.ready, core, class, type_name, work);
     add(&core.metrics.tasks, 1);
     add(&core.metrics.tasks_spawned_total, 1);
-    world.note(Note::Spawn, u64::from(id.slot));
+    world.record(TraceKind::Spawn, u64::from(id.slot));
     world.ready.push(id);
     id
 }
@@ -238,7 +233,7 @@ fn launch(core: &Rc<Core>, class: Class, type_name: &'static str, work: BoxFutur
 impl<T> SimTask<T> {
     /// Returns whether the task has finished, even if its output has been taken.
     pub(crate) fn is_done(&self) -> bool {
-        self.answer.is_kept()
+        self.completion.is_fulfilled()
     }
 
     /// Cancels the task. The loop drops its future later, not in this call.
@@ -258,7 +253,7 @@ impl<T> Future for SimTask<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
-        Pin::new(&mut self.answer).poll(cx)
+        Pin::new(&mut self.completion).poll(cx)
     }
 }
 

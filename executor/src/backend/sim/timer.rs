@@ -17,31 +17,28 @@ use std::task::{Context, Poll, Waker};
 pub(super) type Key = (u64, u64);
 
 /// The callback of a completed disk operation.
-//RENAME DiskDone DiskCallback
-pub(super) type DiskDone = Box<dyn FnOnce(&Rc<World>)>;
+pub(super) type DiskCallback = Box<dyn FnOnce(&Rc<World>)>;
 
 /// A scheduled event.
 pub(super) enum Event {
     /// A sleeping task wakes.
-    Wake { clock: Option<ByClock>, waker: Waker },
+    Wake { clock: Option<LocalDeadline>, waker: Waker },
     /// Segments that this end of a connection sent arrive at the other.
     Arrive(EndKey),
     /// This end of a connection is reset by the other.
     Reset(EndKey),
     /// This end's retransmission timer of the given generation expires.
-    //RENAME Stuck RetransmitTimeout
-    Stuck(EndKey, u32),
+    RetransmitTimeout(EndKey, u32),
     /// A pause ends, unless a later one has replaced it.
     Resume { node: usize, pause: u64 },
     /// A disk operation completes.
-    Disk { node: usize, done: DiskDone },
+    Disk { node: usize, done: DiskCallback },
     /// A blocking job runs or returns its result. Dropped if the process is gone.
     Work { core: Rc<Core>, work: Box<dyn FnOnce()> },
 }
 
 /// A deadline on a node's own clock.
-//RENAME ByClock LocalDeadline
-pub(super) struct ByClock {
+pub(super) struct LocalDeadline {
     node: usize,
     until: Instant,
     /// The event's current key in the queue, shared with the `Sleep`.
@@ -99,8 +96,7 @@ impl Timers {
     }
 
     /// Reschedules a node's sleeps after its clock changed, so that none wakes early. Takes linear time.
-    //RENAME follow reschedule_sleeps
-    pub(super) fn follow(&mut self, node: usize, clock: &Clock) {
+    pub(super) fn reschedule_sleeps(&mut self, node: usize, clock: &Clock) {
         let sleeps =
             self.take_all(|event| matches!(event, Event::Wake { clock: Some(local), .. } if local.node == node));
         for event in sleeps {
@@ -111,8 +107,7 @@ impl Timers {
     }
 
     /// Replaces the waker of a sleep's event and returns the old one. Fails if the event has fired.
-    //RENAME rewake update_waker
-    fn rewake(&mut self, key: Key, cx: &Context<'_>) -> Result<Option<Waker>, ()> {
+    fn update_waker(&mut self, key: Key, cx: &Context<'_>) -> Result<Option<Waker>, ()> {
         match self.queue.get_mut(&key) {
             Some(Event::Wake { waker, .. }) if waker.will_wake(cx.waker()) => Ok(None),
             Some(Event::Wake { waker, .. }) => Ok(Some(std::mem::replace(waker, cx.waker().clone()))),
@@ -121,8 +116,7 @@ impl Timers {
     }
 }
 
-//RENAME Until Deadline
-enum Until {
+enum Deadline {
     /// A time on the node's monotonic clock.
     Local(Rc<Node>, Instant),
     /// A world time.
@@ -132,7 +126,7 @@ enum Until {
 /// A future that resolves at a deadline. Dropping it removes its event.
 pub(crate) struct Sleep {
     world: Rc<World>,
-    until: Until,
+    until: Deadline,
     key: Option<Rc<Cell<Key>>>,
 }
 
@@ -140,14 +134,14 @@ pub(crate) struct Sleep {
 pub(crate) fn sleep_until(deadline: Instant) -> Sleep {
     context::with(|core| Sleep {
         world: core.world.clone(),
-        until: Until::Local(core.node.clone(), deadline),
+        until: Deadline::Local(core.node.clone(), deadline),
         key: None,
     })
 }
 
 /// Sleeps for `nanos` of world time, independently of any node's clock.
 pub(super) fn delay(world: &Rc<World>, nanos: u64) -> Sleep {
-    Sleep { world: world.clone(), until: Until::World(world.now().saturating_add(nanos)), key: None }
+    Sleep { world: world.clone(), until: Deadline::World(world.now().saturating_add(nanos)), key: None }
 }
 
 impl Future for Sleep {
@@ -156,24 +150,24 @@ impl Future for Sleep {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let now = self.world.now();
         let (at, local) = match &self.until {
-            Until::Local(node, deadline) if node.clock.get().now(now) >= *deadline => (now, None),
-            Until::Local(node, deadline) => (node.clock.get().world_time(*deadline), Some((node.index, *deadline))),
-            Until::World(at) => (*at, None),
+            Deadline::Local(node, deadline) if node.clock.get().now(now) >= *deadline => (now, None),
+            Deadline::Local(node, deadline) => (node.clock.get().world_time(*deadline), Some((node.index, *deadline))),
+            Deadline::World(at) => (*at, None),
         };
         if at <= now {
-            self.forget();
+            self.cancel_event();
             return Poll::Ready(());
         }
         let world = self.world.clone();
         let mut timers = world.timers.borrow_mut();
         let armed = match &self.key {
-            Some(key) => timers.rewake(key.get(), cx),
+            Some(key) => timers.update_waker(key.get(), cx),
             None => Err(()),
         };
         if armed.is_err() {
             let waker = cx.waker().clone();
             let key = Rc::<Cell<Key>>::default();
-            let clock = local.map(|(node, until)| ByClock { node, until, key: key.clone() });
+            let clock = local.map(|(node, until)| LocalDeadline { node, until, key: key.clone() });
             key.set(timers.add(at, Event::Wake { clock, waker }));
             self.key = Some(key);
         }
@@ -184,8 +178,7 @@ impl Future for Sleep {
 }
 
 impl Sleep {
-    //RENAME forget cancel_event
-    fn forget(&mut self) {
+    fn cancel_event(&mut self) {
         if let Some(key) = self.key.take() {
             let event = self.world.timers.borrow_mut().remove(key.get());
             drop(event); // outside the borrow, because it holds a waker
@@ -195,6 +188,6 @@ impl Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        self.forget();
+        self.cancel_event();
     }
 }

@@ -5,7 +5,7 @@ use super::context::{self, Core};
 use super::net::Net;
 use super::node::Node;
 use super::process::Parked;
-use super::task::{self, Ready, TaskId, Tasks, Turn};
+use super::task::{self, ReadyQueue, Runnable, TaskId, Tasks};
 use super::timer::{Event, Key, Timers};
 use crate::types::metrics::add;
 use base::{Prng, hash};
@@ -27,9 +27,8 @@ pub(super) struct World {
     tracer: RefCell<Option<Tracer>>,
     /// Set while the loop runs, to detect re-entry.
     running: Cell<bool>,
-    //RENAME chance rngs
-    pub(super) chance: Chance,
-    pub(super) ready: Arc<Ready>,
+    pub(super) rngs: Rngs,
+    pub(super) ready: Arc<ReadyQueue>,
     pub(super) tasks: RefCell<Tasks>,
     pub(super) timers: RefCell<Timers>,
     pub(super) net: RefCell<Net>,
@@ -39,20 +38,17 @@ pub(super) struct World {
 }
 
 /// One PRNG per subsystem, so that an extra sample in one does not shift the others.
-//RENAME Chance Rngs
-pub(super) struct Chance {
+pub(super) struct Rngs {
     pub(super) schedule: RefCell<Prng>,
     pub(super) net: RefCell<Prng>,
     pub(super) disk: RefCell<Prng>,
-    //RENAME helper pool
-    pub(super) helper: RefCell<Prng>,
+    pub(super) pool: RefCell<Prng>,
     pub(super) node: RefCell<Prng>,
 }
 
 /// The kinds of events in the event hash and the trace.
 #[derive(Clone, Copy, Debug)]
-//RENAME Note TraceKind
-pub(super) enum Note {
+pub(super) enum TraceKind {
     Poll = 1,
     Spawn,
     Timer,
@@ -88,7 +84,7 @@ impl World {
             traced: Cell::new(false),
             tracer: RefCell::new(None),
             running: Cell::new(false),
-            chance: Chance { schedule: fork(), net: fork(), disk: fork(), helper: fork(), node: fork() },
+            rngs: Rngs { schedule: fork(), net: fork(), disk: fork(), pool: fork(), node: fork() },
             ready: Arc::default(),
             tasks: RefCell::default(),
             timers: RefCell::default(),
@@ -104,15 +100,14 @@ impl World {
     }
 
     /// Folds an event into the event hash, and traces it.
-    //RENAME note record
-    pub(super) fn note(&self, kind: Note, detail: u64) {
+    pub(super) fn record(&self, kind: TraceKind, detail: u64) {
         if self.traced.get() {
             self.trace(kind, detail);
         }
         self.hash.set(hash::fold(self.hash.get(), detail ^ ((kind as u64) << 56)));
     }
 
-    fn trace(&self, kind: Note, detail: u64) {
+    fn trace(&self, kind: TraceKind, detail: u64) {
         // Take the sink out of its cell, because it is outside code.
         let Some(mut sink) = self.tracer.take() else {
             return;
@@ -128,8 +123,7 @@ impl World {
     }
 
     /// Folds sent or written bytes into the event hash.
-    //RENAME note_bytes record_bytes
-    pub(super) fn note_bytes(&self, bytes: &[u8]) {
+    pub(super) fn record_bytes(&self, bytes: &[u8]) {
         self.hash.set(hash::fold_bytes(self.hash.get(), bytes));
     }
 
@@ -160,20 +154,19 @@ impl World {
     }
 
     /// Marks the loop as running until the guard is dropped. Panics on re-entry.
-    //RENAME begin enter_loop
-    pub(super) fn begin(self: &Rc<Self>) -> Running {
+    pub(super) fn enter_loop(self: &Rc<Self>) -> LoopGuard {
         assert!(
             !self.running.replace(true) && !context::active(),
             "the simulation loop was re-entered; a simulated task must not call run_for, run_until or block_on"
         );
-        Running(self.clone())
+        LoopGuard(self.clone())
     }
 
     /// Fires the due events, then polls one runnable task or advances time to the next event, at most to `until`.
     /// Returns false if there was no work before `until`.
     pub(super) fn step(self: &Rc<Self>, until: u64) -> bool {
-        self.happen();
-        if let Some(id) = self.ready.take(|count| self.chance.schedule.borrow_mut().below(count)) {
+        self.fire_due_events();
+        if let Some(id) = self.ready.take(|count| self.rngs.schedule.borrow_mut().below(count)) {
             self.run_task(id);
             return true;
         }
@@ -190,18 +183,17 @@ impl World {
         }
     }
 
-    //RENAME happen fire_due_events
-    fn happen(self: &Rc<Self>) {
+    fn fire_due_events(self: &Rc<Self>) {
         loop {
             let due = self.timers.borrow_mut().take_due(self.now());
             let Some((key, event)) = due else { return };
-            self.note(Note::Timer, key.1);
+            self.record(TraceKind::Timer, key.1);
             self.steps.set(self.steps.get() + 1);
             match event {
                 Event::Wake { waker, .. } => waker.wake(),
-                Event::Arrive(end) => self.segments_arrive(end),
-                Event::Reset(end) => self.reset_arrives(end),
-                Event::Stuck(end, generation) => self.stuck_too_long(end, generation),
+                Event::Arrive(end) => self.deliver_segments(end),
+                Event::Reset(end) => self.deliver_reset(end),
+                Event::RetransmitTimeout(end, generation) => self.on_retransmit_timeout(end, generation),
                 Event::Resume { node, pause } => self.resume(node, pause),
                 Event::Disk { done, .. } => done(self),
                 Event::Work { core, work } => self.run_work(core, work),
@@ -217,22 +209,22 @@ impl World {
                     entry.core.node.parked.borrow_mut().push(Parked::Task(id));
                     None
                 }
-                _ => tasks.begin(id, self.now(), self.config.busy_polls_max),
+                _ => tasks.start_poll(id, self.now(), self.config.busy_polls_max),
             }
         };
         let Some(runnable) = runnable else { return };
         let (low, high) = self.config.poll_ns;
-        let cost = self.chance.schedule.borrow_mut().range(low, high);
+        let cost = self.rngs.schedule.borrow_mut().range(low, high);
         let class = runnable.class.index();
-        self.note(Note::Poll, u64::from(id.slot) << 8 | class as u64);
+        self.record(TraceKind::Poll, u64::from(id.slot) << 8 | class as u64);
         self.steps.set(self.steps.get() + 1);
         add(&runnable.core.metrics.busy_nanos_total[class], cost);
         self.poll(id, runnable);
         self.now.set(self.now() + cost);
-        self.end_returned();
+        self.reap_exited_cores();
     }
 
-    fn poll(&self, id: TaskId, runnable: Turn) {
+    fn poll(&self, id: TaskId, runnable: Runnable) {
         let _entered = context::enter(&runnable.core);
         let mut future = runnable.future; // declared after the guard, so that it is dropped in context even on a panic
         let mut cx = Context::from_waker(&runnable.waker);
@@ -255,15 +247,14 @@ impl World {
 
     /// Reschedules the node's sleeps after its clock was stepped, suspended or given another drift.
     pub(super) fn clock_changed(&self, node: &Node) {
-        self.note(Note::Clock, node.index as u64);
-        self.timers.borrow_mut().follow(node.index, &node.clock.get());
+        self.record(TraceKind::Clock, node.index as u64);
+        self.timers.borrow_mut().reschedule_sleeps(node.index, &node.clock.get());
     }
 }
 
-//RENAME Running LoopGuard
-pub(super) struct Running(Rc<World>);
+pub(super) struct LoopGuard(Rc<World>);
 
-impl Drop for Running {
+impl Drop for LoopGuard {
     fn drop(&mut self) {
         self.0.running.set(false);
     }

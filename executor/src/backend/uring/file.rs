@@ -19,8 +19,8 @@ use io_uring::{opcode, squeue};
 use super::ring::{Completion, Handler, Ring};
 use crate::system::direct_file::DirectFile;
 use crate::types::AlignedBuf;
-use crate::types::fault::{Injected, LogFault};
-use crate::types::log::Work;
+use crate::types::fault::{FaultAction, LogFault};
+use crate::types::log::LogIo;
 
 /// The maximum size of one read or write, because a completion's count is an `i32`.
 const TRANSFER_MAX: usize = 1 << 30;
@@ -39,7 +39,7 @@ struct State {
 }
 
 struct Op {
-    work: Work,
+    work: LogIo,
     step: Step,
     outcome: Rc<Outcome>,
 }
@@ -47,12 +47,10 @@ struct Op {
 #[derive(Clone, Copy)]
 enum Step {
     /// Check for an injected fault before the write.
-    //RENAME Begin Start
-    Begin,
+    Start,
     /// An injected delay. Afterwards the operation checks the fault again if `recheck` is set, or else proceeds.
     Delay {
-        //RENAME again recheck
-        again: bool,
+        recheck: bool,
     },
     /// Read or write from this position of the buffer.
     Transfer(usize),
@@ -88,9 +86,9 @@ impl File {
         File { state: Rc::new(state), ring: Ring::current() }
     }
 
-    pub(crate) fn start(&self, work: Work) -> FileOp {
+    pub(crate) fn start(&self, work: LogIo) -> FileOp {
         let outcome = Rc::new(Outcome::default());
-        self.state.ops.borrow_mut().push_back(Op { work, step: Step::Begin, outcome: Rc::clone(&outcome) });
+        self.state.ops.borrow_mut().push_back(Op { work, step: Step::Start, outcome: Rc::clone(&outcome) });
         if self.state.ops.borrow().len() == 1 {
             self.state.advance(&self.ring);
         }
@@ -116,34 +114,34 @@ impl State {
     }
 
     fn next_entry(&self, op: &mut Op) -> io::Result<squeue::Entry> {
-        if matches!(op.step, Step::Begin) {
-            let injected = if op.work.is_read() { Injected::Nothing } else { LogFault::before_write() };
+        if matches!(op.step, Step::Start) {
+            let injected = if op.work.is_read() { FaultAction::Proceed } else { LogFault::before_write() };
             op.step = match injected {
-                Injected::Nothing => first_step(&op.work),
-                Injected::Error(error) => return Err(error),
-                Injected::Delay { duration, again: recheck } => {
+                FaultAction::Proceed => first_step(&op.work),
+                FaultAction::Error(error) => return Err(error),
+                FaultAction::Delay { duration, recheck } => {
                     self.delay.set(duration.into());
-                    Step::Delay { again: recheck }
+                    Step::Delay { recheck }
                 }
             };
         }
         let fd = Fd(self.file.as_raw_fd());
         Ok(match (op.step, &mut op.work) {
             (Step::Delay { .. }, _) => opcode::Timeout::new(self.delay.as_ptr()).build(),
-            (Step::Transfer(position), Work::Write { offset, bytes, .. }) => {
+            (Step::Transfer(position), LogIo::Write { offset, bytes, .. }) => {
                 let len = (bytes.len() - position).min(TRANSFER_MAX) as u32;
                 opcode::Write::new(fd, bytes.as_mut_ptr().wrapping_add(position), len)
                     .offset(*offset + position as u64)
                     .build()
             }
-            (Step::Transfer(position), Work::Read { offset, bytes }) => {
+            (Step::Transfer(position), LogIo::Read { offset, bytes }) => {
                 let len = (bytes.len() - position).min(TRANSFER_MAX) as u32;
                 opcode::Read::new(fd, bytes.as_mut_ptr().wrapping_add(position), len)
                     .offset(*offset + position as u64)
                     .build()
             }
             (Step::Sync, _) => opcode::Fsync::new(fd).flags(FsyncFlags::DATASYNC).build(),
-            (Step::Begin, _) | (Step::Transfer(_), Work::Sync) => unreachable!("see `first_step`"),
+            (Step::Start, _) | (Step::Transfer(_), LogIo::Sync) => unreachable!("see `first_step`"),
         })
     }
 
@@ -156,16 +154,16 @@ impl State {
     }
 }
 
-fn first_step(work: &Work) -> Step {
-    if matches!(work, Work::Sync) { Step::Sync } else { Step::Transfer(0) }
+fn first_step(work: &LogIo) -> Step {
+    if matches!(work, LogIo::Sync) { Step::Sync } else { Step::Transfer(0) }
 }
 
 impl Op {
     /// Returns the step that follows the completed one, or `None` if the operation is done.
     fn next_step(&self, completion: Completion) -> io::Result<Option<Step>> {
         match self.step {
-            Step::Begin | Step::Delay { again: true } => Ok(Some(Step::Begin)),
-            Step::Delay { again: false } => Ok(Some(first_step(&self.work))),
+            Step::Start | Step::Delay { recheck: true } => Ok(Some(Step::Start)),
+            Step::Delay { recheck: false } => Ok(Some(first_step(&self.work))),
             // A failed sync is never retried: the kernel may have dropped the pages that it could not write.
             Step::Sync => completion.count().map(|_| None),
             Step::Transfer(_) if completion.is_retryable() => Ok(Some(self.step)),
@@ -173,7 +171,7 @@ impl Op {
                 0 if self.work.is_read() => Err(io::ErrorKind::UnexpectedEof.into()),
                 0 => Err(io::ErrorKind::WriteZero.into()),
                 count if position + count < self.work.len() => Ok(Some(Step::Transfer(position + count))),
-                _ => Ok(matches!(self.work, Work::Write { sync: true, .. }).then_some(Step::Sync)),
+                _ => Ok(matches!(self.work, LogIo::Write { sync: true, .. }).then_some(Step::Sync)),
             },
         }
     }

@@ -109,15 +109,13 @@ impl InboxReader {
     }
 
     /// Marks the core as sleeping. Returns false if a task was woken and the core must not sleep.
-    //RENAME begin_sleep prepare_sleep
-    pub(super) fn begin_sleep(&self) -> bool {
+    pub(super) fn prepare_sleep(&self) -> bool {
         self.inbox.sleeping.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         self.is_empty()
     }
 
-    //RENAME end_sleep finish_sleep
-    pub(super) fn end_sleep(&self) {
+    pub(super) fn finish_sleep(&self) {
         self.inbox.sleeping.store(false, Ordering::Relaxed);
     }
 

@@ -141,12 +141,12 @@ impl EventLoop {
         if !self.idle_spin.is_zero() && self.spin() {
             return self.ring.submit();
         }
-        if self.inbox.begin_sleep() {
+        if self.inbox.prepare_sleep() {
             self.ring.submit_and_wait();
         } else {
             self.ring.submit();
         }
-        self.inbox.end_sleep();
+        self.inbox.finish_sleep();
     }
 
     /// Polls for events during the idle spin. Returns whether one arrived.

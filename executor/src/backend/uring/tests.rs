@@ -15,8 +15,8 @@ use super::*;
 use crate::system::direct_file::{BUFFERED_ALLOWED, DirectFile};
 use crate::system::probe;
 use crate::types::future::reschedule;
-use crate::types::log::Work;
-use crate::types::{AlignedBuf, Haste, IoChoice, LogSync};
+use crate::types::log::LogIo;
+use crate::types::{AlignedBuf, FillRate, IoChoice, LogSync};
 
 const TINY: RingSizes = RingSizes { submissions: 2, completions: 2, buffers: 2, buffer_bytes: 512 };
 
@@ -90,7 +90,7 @@ async fn until(condition: impl Fn() -> bool) {
 /// Runs `work` on a thread. The wait uses no timer, so a lost wake-up hangs the test.
 async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, receiver) = crate::sync::oneshot::oneshot();
-    std::thread::spawn(move || sender.fill(work()));
+    std::thread::spawn(move || sender.send(work()));
     receiver.await
 }
 
@@ -296,12 +296,12 @@ fn a_connection_in_use_is_not_handed_off() {
 #[test]
 fn no_wake_up_from_another_thread_is_lost() {
     on_rings(async |_| {
-        let (requests, queue) = mpsc::channel::<crate::sync::oneshot::Fill<()>>();
+        let (requests, queue) = mpsc::channel::<crate::sync::oneshot::OneshotSender<()>>();
         let thread = std::thread::spawn(move || {
             // Spin, so that the wake-up races with the core going to sleep.
             loop {
                 match queue.try_recv() {
-                    Ok(sender) => sender.fill(()),
+                    Ok(sender) => sender.send(()),
                     Err(mpsc::TryRecvError::Empty) => std::thread::yield_now(),
                     Err(mpsc::TryRecvError::Disconnected) => return,
                 }
@@ -338,11 +338,11 @@ fn a_failed_file_operation_is_reported_and_the_next_one_runs() {
     on_rings(async |_| {
         BUFFERED_ALLOWED.store(true, std::sync::atomic::Ordering::Relaxed);
         let directory = tempfile::tempdir().expect("a directory");
-        let direct = DirectFile::create(&directory.path().join("log"), 8192, LogSync::Fdatasync, Haste::Now);
+        let direct = DirectFile::create(&directory.path().join("log"), 8192, LogSync::Fdatasync, FillRate::Full);
         let file = File::new(Arc::new(direct.expect("create")));
-        let write = |offset| Work::Write { offset, bytes: AlignedBuf::zeroed(4096), sync: true };
+        let write = |offset| LogIo::Write { offset, bytes: AlignedBuf::zeroed(4096), sync: true };
         let beyond_any_file = file.start(write(i64::MAX as u64 - 4095));
-        let beyond_the_end = file.start(Work::Read { offset: 4096, bytes: AlignedBuf::zeroed(8192) });
+        let beyond_the_end = file.start(LogIo::Read { offset: 4096, bytes: AlignedBuf::zeroed(8192) });
         let good = file.start(write(0));
         assert!(beyond_any_file.await.expect_err("refused").raw_os_error().is_some());
         assert_eq!(beyond_the_end.await.expect_err("short").kind(), io::ErrorKind::UnexpectedEof);

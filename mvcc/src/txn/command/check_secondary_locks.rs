@@ -4,7 +4,7 @@
 use proto::kvrpcpb as kv;
 
 use crate::ReadView;
-use crate::txn::rollback::{Found, Rollback};
+use crate::txn::rollback::{MissingLockStatus, Rollback};
 use crate::txn::{Plan, Planned, Reader, TimeStamp, TxnError, TxnRecord, key};
 
 /// Checks the secondaries in order, and stops at the first one that is committed or rolled back.
@@ -29,21 +29,21 @@ pub fn check_secondary_locks<V: ReadView>(
             Some(lock) if lock.start_ts == start_ts => match reader.txn_record(&encoded, start_ts)? {
                 TxnRecord::Committed { commit_ts } => {
                     plan.release(reader, &encoded, &lock, commit_ts)?;
-                    Found::Committed(commit_ts)
+                    MissingLockStatus::Committed(commit_ts)
                 }
                 TxnRecord::RolledBack | TxnRecord::None { .. } => {
-                    rollback.lock(reader, &mut plan, &lock)?;
-                    Found::RolledBack
+                    rollback.with_lock(reader, &mut plan, &lock)?;
+                    MissingLockStatus::RolledBack
                 }
             },
             other => rollback.without_lock(reader, &mut plan, other.as_ref())?,
         };
         let commit_ts = match status {
-            Found::Committed(commit_ts) => commit_ts.0,
-            Found::RolledBack | Found::Nothing => 0,
+            MissingLockStatus::Committed(commit_ts) => commit_ts.0,
+            MissingLockStatus::RolledBack | MissingLockStatus::NoRecord => 0,
         };
         let response = kv::CheckSecondaryLocksResponse { commit_ts, ..Default::default() };
-        return Ok(Planned { plan, answer: response });
+        return Ok(Planned { plan, response });
     }
-    Ok(Planned { plan, answer: kv::CheckSecondaryLocksResponse { locks, ..Default::default() } })
+    Ok(Planned { plan, response: kv::CheckSecondaryLocksResponse { locks, ..Default::default() } })
 }

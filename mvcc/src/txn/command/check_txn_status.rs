@@ -5,12 +5,11 @@ use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
 use crate::ReadView;
-use crate::txn::rollback::{Found, Rollback};
+use crate::txn::rollback::{MissingLockStatus, Rollback};
 use crate::txn::{Lock, Plan, Planned, Reader, TimeStamp, TxnError, TxnRecord, key};
 
 /// Returns the timestamp that the request raises `max_ts` to.
-//RENAME check_txn_status_reads_at check_txn_status_read_ts
-pub fn check_txn_status_reads_at(request: &kv::CheckTxnStatusRequest) -> TimeStamp {
+pub fn check_txn_status_read_ts(request: &kv::CheckTxnStatusRequest) -> TimeStamp {
     let all = [request.lock_ts, request.current_ts, request.caller_start_ts].map(TimeStamp);
     all.into_iter().filter(|ts| !ts.is_max()).max().unwrap_or_default()
 }
@@ -33,7 +32,7 @@ pub fn check_txn_status<V: ReadView>(
         Some(lock) if lock.start_ts == check.start_ts => check.with_lock(&mut plan, lock)?,
         other => check.without_lock(&mut plan, other.as_ref())?,
     };
-    Ok(Planned { plan, answer: response })
+    Ok(Planned { plan, response })
 }
 
 struct Check<'r, 'v, V> {
@@ -44,16 +43,14 @@ struct Check<'r, 'v, V> {
     encoded: Bytes,
 }
 
-//RENAME Answer Response
-type Answer = kv::CheckTxnStatusResponse;
+type Response = kv::CheckTxnStatusResponse;
 
-//RENAME acted response_with
-fn acted(action: kv::Action) -> Answer {
-    Answer { action: action as i32, ..Default::default() }
+fn response_with(action: kv::Action) -> Response {
+    Response { action: action as i32, ..Default::default() }
 }
 
 impl<V: ReadView> Check<'_, '_, V> {
-    fn with_lock(&self, plan: &mut Plan, lock: Lock) -> Result<Answer, TxnError> {
+    fn with_lock(&self, plan: &mut Plan, lock: Lock) -> Result<Response, TxnError> {
         if self.request.verify_is_primary && lock.primary != *self.user_key {
             if self.request.resolving_pessimistic_lock || !lock.is_pessimistic() {
                 return Err(TxnError::PrimaryMismatch(Box::new(lock.info(self.user_key))));
@@ -66,11 +63,11 @@ impl<V: ReadView> Check<'_, '_, V> {
         }
         if lock.use_async_commit && !self.request.force_sync_commit {
             // The secondaries decide the outcome, even if the TTL has expired.
-            return Ok(self.alive(&lock, false));
+            return Ok(self.locked_response(&lock, false));
         }
         if lock.is_pessimistic()
             && lock.is_locked_with_conflict
-            && let Some(finished) = self.decided()?
+            && let Some(finished) = self.finished_response()?
         {
             // The lock was granted to a late request.
             plan.unlock(&self.encoded, self.start_ts, TimeStamp::ZERO);
@@ -79,59 +76,56 @@ impl<V: ReadView> Check<'_, '_, V> {
         if lock.has_expired(TimeStamp(self.request.current_ts)) {
             return self.expire(plan, &lock);
         }
-        self.push(plan, lock)
+        self.push_min_commit_ts(plan, lock)
     }
 
-    fn expire(&self, plan: &mut Plan, lock: &Lock) -> Result<Answer, TxnError> {
+    fn expire(&self, plan: &mut Plan, lock: &Lock) -> Result<Response, TxnError> {
         if lock.is_pessimistic() && self.request.resolving_pessimistic_lock {
             plan.unlock(&self.encoded, self.start_ts, TimeStamp::ZERO);
-            return Ok(acted(kv::Action::TtlExpirePessimisticRollback));
+            return Ok(response_with(kv::Action::TtlExpirePessimisticRollback));
         }
-        self.rollback().lock(self.reader, plan, lock)?;
-        Ok(acted(kv::Action::TtlExpireRollback))
+        self.rollback().with_lock(self.reader, plan, lock)?;
+        Ok(response_with(kv::Action::TtlExpireRollback))
     }
 
     /// Pushes `min_commit_ts` of a live transaction above the caller if possible, so that the caller need not wait.
-    //RENAME push push_min_commit_ts
-    fn push(&self, plan: &mut Plan, mut lock: Lock) -> Result<Answer, TxnError> {
+    fn push_min_commit_ts(&self, plan: &mut Plan, mut lock: Lock) -> Result<Response, TxnError> {
         let caller = TimeStamp(self.request.caller_start_ts);
         if !lock.min_commit_ts.is_zero() && !caller.is_max() && caller >= lock.min_commit_ts {
             lock.min_commit_ts = caller.next().max(TimeStamp(self.request.current_ts));
             plan.put_lock(&self.encoded, &lock);
         }
         let is_pushed = caller.is_max() || (!caller.is_zero() && lock.min_commit_ts > caller);
-        Ok(self.alive(&lock, is_pushed))
+        Ok(self.locked_response(&lock, is_pushed))
     }
 
-    //RENAME alive locked_response
-    fn alive(&self, lock: &Lock, is_pushed: bool) -> Answer {
+    fn locked_response(&self, lock: &Lock, is_pushed: bool) -> Response {
         let action = if is_pushed { kv::Action::MinCommitTsPushed } else { kv::Action::NoAction };
-        Answer { lock_ttl: lock.ttl_ms, lock_info: Some(lock.info(self.user_key)), ..acted(action) }
+        Response { lock_ttl: lock.ttl_ms, lock_info: Some(lock.info(self.user_key)), ..response_with(action) }
     }
 
-    fn without_lock(&self, plan: &mut Plan, other: Option<&Lock>) -> Result<Answer, TxnError> {
-        if let Some(finished) = self.decided()? {
+    fn without_lock(&self, plan: &mut Plan, other: Option<&Lock>) -> Result<Response, TxnError> {
+        if let Some(finished) = self.finished_response()? {
             return Ok(finished);
         }
         if !self.request.rollback_if_not_exist {
             return Err(TxnError::TxnNotFound { start_ts: self.start_ts, key: self.user_key.clone() });
         }
         if self.request.resolving_pessimistic_lock {
-            return Ok(acted(kv::Action::LockNotExistDoNothing));
+            return Ok(response_with(kv::Action::LockNotExistDoNothing));
         }
         let found = self.rollback().without_lock(self.reader, plan, other)?;
-        debug_assert_eq!(found, Found::Nothing, "the write records were just checked");
-        Ok(acted(kv::Action::LockNotExistRollback))
+        debug_assert_eq!(found, MissingLockStatus::NoRecord, "the write records were just checked");
+        Ok(response_with(kv::Action::LockNotExistRollback))
     }
 
     /// Returns the response if the transaction is committed or rolled back.
-    //RENAME decided finished_response
-    fn decided(&self) -> Result<Option<Answer>, TxnError> {
+    fn finished_response(&self) -> Result<Option<Response>, TxnError> {
         Ok(match self.reader.txn_record(&self.encoded, self.start_ts)? {
             TxnRecord::Committed { commit_ts } => {
-                Some(Answer { commit_version: commit_ts.0, ..acted(kv::Action::NoAction) })
+                Some(Response { commit_version: commit_ts.0, ..response_with(kv::Action::NoAction) })
             }
-            TxnRecord::RolledBack => Some(acted(kv::Action::NoAction)),
+            TxnRecord::RolledBack => Some(response_with(kv::Action::NoAction)),
             TxnRecord::None { .. } => None,
         })
     }

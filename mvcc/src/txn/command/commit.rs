@@ -23,7 +23,7 @@ pub fn commit<V: ReadView>(
         commit_key(reader, &mut plan, key, start_ts, commit_ts)?;
     }
     let response = kv::CommitResponse { commit_version: commit_ts.0, ..Default::default() };
-    Ok(Planned { plan, answer: response })
+    Ok(Planned { plan, response })
 }
 
 pub(super) fn check_order(start_ts: TimeStamp, commit_ts: TimeStamp) -> Result<(), TxnError> {

@@ -27,8 +27,7 @@ const SLICE_BYTES: usize = 128 << 10;
 /// Plans a flashback in slices. It holds no view; each slice's view must include the changes of earlier slices.
 #[derive(Clone, Debug)]
 pub struct Flashback {
-    //RENAME goal phase
-    goal: Goal,
+    phase: Phase,
     lower: Vec<u8>,
     upper: Vec<u8>,
     changes: Vec<Modify>,
@@ -37,13 +36,10 @@ pub struct Flashback {
 }
 
 #[derive(Clone, Copy, Debug)]
-//RENAME Goal Phase
-enum Goal {
-    //RENAME Unlocked RollBackLocks
-    Unlocked,
+enum Phase {
+    RollBackLocks,
     /// Commits each key's value at `version` again at `commit_ts`. `start_ts` is the flashback's own.
-    //RENAME Restored Restore
-    Restored {
+    Restore {
         version: TimeStamp,
         start_ts: TimeStamp,
         commit_ts: TimeStamp,
@@ -57,7 +53,7 @@ impl Flashback {
     /// [`TxnError::Invalid`] if the version is not before the flashback.
     pub fn prepare(request: &kv::PrepareFlashbackToVersionRequest) -> Result<Flashback, TxnError> {
         check_version(request.version, request.start_ts)?;
-        Ok(Flashback::new(Goal::Unlocked, &request.start_key, &request.end_key))
+        Ok(Flashback::new(Phase::RollBackLocks, &request.start_key, &request.end_key))
     }
 
     /// Creates the second phase, which commits the values of the version again.
@@ -68,14 +64,14 @@ impl Flashback {
         check_version(request.version, request.start_ts)?;
         let [version, start_ts, commit_ts] = [request.version, request.start_ts, request.commit_ts].map(TimeStamp);
         check_order(start_ts, commit_ts)?;
-        let phase = Goal::Restored { version, start_ts, commit_ts };
+        let phase = Phase::Restore { version, start_ts, commit_ts };
         Ok(Flashback::new(phase, &request.start_key, &request.end_key))
     }
 
-    fn new(phase: Goal, start: &Bytes, end: &Bytes) -> Flashback {
+    fn new(phase: Phase, start: &Bytes, end: &Bytes) -> Flashback {
         let [lower, upper] =
             [start, end].map(|bound| if bound.is_empty() { Vec::new() } else { key::encode(bound).to_vec() });
-        Flashback { goal: phase, lower, upper, changes: Vec::new(), bytes: 0, stepped: 0 }
+        Flashback { phase, lower, upper, changes: Vec::new(), bytes: 0, stepped: 0 }
     }
 
     /// Reads about `entries` entries. Returns [`Step::Done`] when the slice is complete.
@@ -84,30 +80,32 @@ impl Flashback {
     /// If the view fails. Earlier changes are kept, and the next call resumes after them.
     pub fn step(&mut self, view: &impl ReadView, entries: u64) -> Result<Step, ReadError> {
         let reader = Reader::new(view);
-        let result = self.walk(&reader, entries);
+        let result = self.plan_slice(&reader, entries);
         self.stepped += reader.stats().stepped;
         result
     }
 
-    //RENAME walk plan_slice
-    fn walk<V: ReadView>(&mut self, reader: &Reader<'_, V>, entries: u64) -> Result<Step, ReadError> {
-        let cf = if matches!(self.goal, Goal::Unlocked) { Cf::Lock } else { Cf::Write };
+    fn plan_slice<V: ReadView>(&mut self, reader: &Reader<'_, V>, entries: u64) -> Result<Step, ReadError> {
+        let cf = if matches!(self.phase, Phase::RollBackLocks) { Cf::Lock } else { Cf::Write };
         let mut cursor = Peeked::new(reader.view().cursor(cf, &self.lower, &self.upper)?);
         cursor.seek(reader, &self.lower)?;
         while self.bytes < SLICE_BYTES {
             let Some((stored_key, stored)) = cursor.entry.clone() else { return Ok(Step::Done) };
-            let (encoded, changes) = match self.goal {
-                Goal::Unlocked => {
-                    let changes = unlocked(reader, &stored_key, KeyLocks::decode(&stored)?)?;
+            let (encoded, changes) = match self.phase {
+                Phase::RollBackLocks => {
+                    let changes = roll_back_locks(reader, &stored_key, KeyLocks::decode(&stored)?)?;
                     (stored_key, changes)
                 }
-                Goal::Restored { version, start_ts, commit_ts } => {
+                Phase::Restore { version, start_ts, commit_ts } => {
                     let (encoded, newest) = key::split(&stored_key)?;
                     let encoded = stored_key.slice_ref(encoded);
                     // Most keys are unchanged since the version.
                     let is_touched = newest > version;
-                    let changes =
-                        if is_touched { restored(reader, &encoded, version, start_ts, commit_ts)? } else { Vec::new() };
+                    let changes = if is_touched {
+                        restore_key(reader, &encoded, version, start_ts, commit_ts)?
+                    } else {
+                        Vec::new()
+                    };
                     (encoded, changes)
                 }
             };
@@ -147,13 +145,16 @@ fn check_version(version: u64, start_ts: u64) -> Result<(), TxnError> {
 }
 
 /// Rolls back the transactions that hold a key.
-//RENAME unlocked roll_back_locks
-fn unlocked<V: ReadView>(reader: &Reader<'_, V>, encoded: &Bytes, locks: KeyLocks) -> Result<Vec<Modify>, ReadError> {
+fn roll_back_locks<V: ReadView>(
+    reader: &Reader<'_, V>,
+    encoded: &Bytes,
+    locks: KeyLocks,
+) -> Result<Vec<Modify>, ReadError> {
     let user_key = key::decode(encoded)?;
     let mut plan = Plan::default();
     for lock in locks.into_locks() {
         let rollback = Rollback { start_ts: lock.start_ts, user_key: &user_key, encoded, protect: false };
-        match rollback.lock(reader, &mut plan, &lock) {
+        match rollback.with_lock(reader, &mut plan, &lock) {
             Ok(()) => {}
             Err(TxnError::Read(error)) => return Err(error),
             // The transaction has committed this key. The lock comes from a late request.
@@ -164,8 +165,7 @@ fn unlocked<V: ReadView>(reader: &Reader<'_, V>, encoded: &Bytes, locks: KeyLock
 }
 
 /// Commits a key's value at `version` again at `commit_ts`, unless the key already has that value.
-//RENAME restored restore_key
-fn restored<V: ReadView>(
+fn restore_key<V: ReadView>(
     reader: &Reader<'_, V>,
     encoded: &Bytes,
     version: TimeStamp,

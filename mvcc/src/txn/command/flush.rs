@@ -12,8 +12,7 @@ use crate::txn::{LockKind, Planned, Reader, TimeStamp, TxnError, key};
 use crate::{ReadError, ReadView};
 
 /// Returns the timestamp that the request raises `max_ts` to.
-//RENAME flush_reads_at flush_read_ts
-pub fn flush_reads_at(request: &kv::FlushRequest) -> TimeStamp {
+pub fn flush_read_ts(request: &kv::FlushRequest) -> TimeStamp {
     let checks_absence = request.mutations.iter().any(|mutation| must_not_exist(mutation.op()));
     if checks_absence { TimeStamp(request.start_ts) } else { TimeStamp::ZERO }
 }
@@ -42,9 +41,9 @@ pub fn flush<V: ReadView>(
         assertion_level: request.assertion_level,
         ..Default::default()
     };
-    let Planned { plan, answer: response } =
+    let Planned { plan, response } =
         prewrite_generation(reader, &prewrite, request.generation)?.finish(TimeStamp::ZERO);
-    Ok(Planned { plan, answer: kv::FlushResponse { errors: response.errors, ..Default::default() } })
+    Ok(Planned { plan, response: kv::FlushResponse { errors: response.errors, ..Default::default() } })
 }
 
 /// Returns the value that a transaction has flushed for a key. A delete is an empty value.
@@ -53,8 +52,7 @@ pub fn flush<V: ReadView>(
 ///
 /// # Errors
 /// If the view fails.
-//RENAME buffered buffer_get
-pub fn buffered<V: ReadView>(
+pub fn buffer_get<V: ReadView>(
     reader: &Reader<'_, V>,
     user_key: &Bytes,
     start_ts: TimeStamp,

@@ -29,5 +29,5 @@ pub fn heart_beat<V: ReadView>(
         (lock.ttl_ms, lock.min_commit_ts) = (ttl_ms, min_commit_ts);
         plan.put_lock(&encoded, &lock);
     }
-    Ok(Planned { plan, answer: kv::TxnHeartBeatResponse { lock_ttl: ttl_ms, ..Default::default() } })
+    Ok(Planned { plan, response: kv::TxnHeartBeatResponse { lock_ttl: ttl_ms, ..Default::default() } })
 }

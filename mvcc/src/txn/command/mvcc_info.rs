@@ -5,7 +5,7 @@ use proto::kvrpcpb as kv;
 
 use crate::raw::Step;
 use crate::txn::scan::Peeked;
-use crate::txn::{KeyLocks, Lock, PessimisticLocks, Reader, TimeStamp, Whose, WriteRecord, key};
+use crate::txn::{KeyLocks, Lock, LockFilter, PessimisticLocks, Reader, TimeStamp, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};
 
 /// Returns the lock, all write records and all long values of a key, newest first.
@@ -18,11 +18,11 @@ pub fn mvcc_by_key<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes) -> Res
     let encoded = key::encode(user_key);
     // The response holds one lock. For shared locks it is the oldest.
     let lock = reader.locks(&encoded)?.and_then(|locks| locks.into_locks().next());
-    let mut info = kv::MvccInfo { lock: lock.as_ref().map(show_lock), ..Default::default() };
+    let mut info = kv::MvccInfo { lock: lock.as_ref().map(to_mvcc_lock), ..Default::default() };
     let mut versions = reader.versions(&encoded)?;
     versions.seek(TimeStamp::MAX)?;
     while let Some((commit_ts, record)) = versions.next()? {
-        info.writes.push(show_record(commit_ts, record));
+        info.writes.push(to_mvcc_write(commit_ts, record));
     }
     let mut cursor = reader.view().cursor(Cf::Default, &encoded, &key::after(&encoded))?;
     reader.count_seek();
@@ -33,8 +33,7 @@ pub fn mvcc_by_key<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes) -> Res
     Ok(info)
 }
 
-//RENAME show_lock to_mvcc_lock
-fn show_lock(lock: &Lock) -> kv::MvccLock {
+fn to_mvcc_lock(lock: &Lock) -> kv::MvccLock {
     let (last_change_ts, versions_to_last_change) = lock.last_change.to_parts();
     kv::MvccLock {
         r#type: if lock.is_shared { kv::Op::SharedLock } else { lock.kind.op() } as i32,
@@ -52,8 +51,7 @@ fn show_lock(lock: &Lock) -> kv::MvccLock {
     }
 }
 
-//RENAME show_record to_mvcc_write
-fn show_record(commit_ts: TimeStamp, record: WriteRecord) -> kv::MvccWrite {
+fn to_mvcc_write(commit_ts: TimeStamp, record: WriteRecord) -> kv::MvccWrite {
     let (last_change_ts, versions_to_last_change) = record.last_change.to_parts();
     kv::MvccWrite {
         r#type: record.kind.op() as i32,
@@ -89,10 +87,9 @@ impl StartTsSearch {
     ///
     /// # Errors
     /// If a key is malformed.
-    //RENAME look_beside include_memory_locks
-    pub fn look_beside(&mut self, in_memory: &PessimisticLocks) -> Result<(), ReadError> {
-        let filter = Whose::Of(vec![self.start_ts]);
-        let locks = in_memory.inside(&self.region.0, &self.region.1, &filter)?;
+    pub fn include_memory_locks(&mut self, in_memory: &PessimisticLocks) -> Result<(), ReadError> {
+        let filter = LockFilter::OfTxns(vec![self.start_ts]);
+        let locks = in_memory.in_range(&self.region.0, &self.region.1, &filter)?;
         self.found = locks.into_iter().next().map(|(key, _)| key);
         Ok(())
     }

@@ -13,8 +13,7 @@ use crate::txn::{
 };
 
 /// Returns the timestamp that the request raises `max_ts` to.
-//RENAME pessimistic_lock_reads_at pessimistic_lock_read_ts
-pub fn pessimistic_lock_reads_at(request: &kv::PessimisticLockRequest) -> TimeStamp {
+pub fn pessimistic_lock_read_ts(request: &kv::PessimisticLockRequest) -> TimeStamp {
     let checks_absence = request.mutations.iter().any(|mutation| mutation.assertion() == kv::Assertion::NotExist);
     if request.return_values || request.check_existence || checks_absence {
         TimeStamp(request.for_update_ts)
@@ -36,7 +35,7 @@ pub fn pessimistic_lock<V: ReadView>(
     reader: &Reader<'_, V>,
     request: &kv::PessimisticLockRequest,
 ) -> Result<Planned<kv::PessimisticLockResponse>, TxnError> {
-    let acquirer = Locking {
+    let acquirer = Acquirer {
         reader,
         request,
         start_ts: TimeStamp(request.start_version),
@@ -63,23 +62,23 @@ pub fn pessimistic_lock<V: ReadView>(
         let encoded = key::encode(&mutation.key);
         let (granted, lock, shared) = match reader.locks(&encoded)? {
             None => {
-                let (granted, lock) = acquirer.first(mutation, &encoded)?;
+                let (granted, lock) = acquirer.acquire(mutation, &encoded)?;
                 (granted, lock, is_shared.then(SharedLocks::default))
             }
             // An exclusive lock also satisfies a shared request.
             Some(KeyLocks::Exclusive(lock)) if lock.start_ts == acquirer.start_ts => {
-                let (granted, lock) = acquirer.again(mutation, &encoded, lock)?;
+                let (granted, lock) = acquirer.reacquire(mutation, &encoded, lock)?;
                 (granted, lock, None)
             }
             Some(KeyLocks::Exclusive(lock)) => return Err(TxnError::KeyIsLocked(Box::new(lock.info(&mutation.key)))),
             Some(KeyLocks::Shared(shared)) => {
                 let (granted, lock) = match shared.get(acquirer.start_ts) {
-                    Some(own) if is_shared => acquirer.again(mutation, &encoded, own.clone())?,
+                    Some(own) if is_shared => acquirer.reacquire(mutation, &encoded, own.clone())?,
                     Some(_) => return Err(TxnError::lock_upgrade(acquirer.start_ts)),
                     None if shared.is_shrink_only => {
                         return Err(TxnError::KeyIsLocked(Box::new(shared.info(&mutation.key))));
                     }
-                    None if is_shared => acquirer.first(mutation, &encoded)?,
+                    None if is_shared => acquirer.acquire(mutation, &encoded)?,
                     None => return Ok(acquirer.shrink(&mutation.key, &encoded, shared)),
                 };
                 (granted, lock, Some(shared))
@@ -93,13 +92,12 @@ pub fn pessimistic_lock<V: ReadView>(
             (Some(lock), None) => plan.put_lock(&encoded, &lock),
             (None, _) => {}
         }
-        acquirer.tell(granted, &mut response);
+        acquirer.add_result(granted, &mut response);
     }
-    Ok(Planned { plan, answer: response })
+    Ok(Planned { plan, response })
 }
 
-//RENAME Locking Acquirer
-struct Locking<'r, 'v, V> {
+struct Acquirer<'r, 'v, V> {
     reader: &'r Reader<'v, V>,
     request: &'r kv::PessimisticLockRequest,
     start_ts: TimeStamp,
@@ -114,7 +112,7 @@ struct Granted {
     conflict_ts: TimeStamp,
 }
 
-impl<V: ReadView> Locking<'_, '_, V> {
+impl<V: ReadView> Acquirer<'_, '_, V> {
     /// Makes shared locks shrink-only, and fails the request without locking anything.
     fn shrink(
         &self,
@@ -131,12 +129,11 @@ impl<V: ReadView> Locking<'_, '_, V> {
             let kind = kv::PessimisticLockKeyResultType::LockResultFailed;
             response.results.push(kv::PessimisticLockKeyResult { r#type: kind as i32, ..Default::default() });
         }
-        Planned { plan, answer: response }
+        Planned { plan, response }
     }
 
     /// Handles a key that the transaction has already locked. Also returns the lock if it has changed.
-    //RENAME again reacquire
-    fn again(
+    fn reacquire(
         &self,
         mutation: &kv::Mutation,
         encoded: &Bytes,
@@ -153,7 +150,7 @@ impl<V: ReadView> Locking<'_, '_, V> {
         let has_conflict = self.allows_conflict && self.for_update_ts < held_for_update_ts;
         let conflict_ts = if has_conflict { held_for_update_ts } else { TimeStamp::ZERO };
         let ts = self.for_update_ts.max(conflict_ts);
-        if let Some((commit_ts, record)) = self.unexpected(mutation, encoded, ts)? {
+        if let Some((commit_ts, record)) = self.violating_put(mutation, encoded, ts)? {
             return Err(match commit_ts > self.for_update_ts {
                 true => self.conflict(&mutation.key, commit_ts, &record),
                 false => TxnError::AlreadyExist { key: mutation.key.clone() },
@@ -171,8 +168,7 @@ impl<V: ReadView> Locking<'_, '_, V> {
     }
 
     /// Handles a key that the transaction has not locked yet. Also returns the lock to write, if any.
-    //RENAME first acquire
-    fn first(&self, mutation: &kv::Mutation, encoded: &Bytes) -> Result<(Granted, Option<Lock>), TxnError> {
+    fn acquire(&self, mutation: &kv::Mutation, encoded: &Bytes) -> Result<(Granted, Option<Lock>), TxnError> {
         let user_key = &mutation.key;
         let newest = self.reader.newest(encoded, TimeStamp::MAX)?;
         let newer = newest.as_ref().filter(|(commit_ts, _)| *commit_ts > self.for_update_ts);
@@ -184,9 +180,9 @@ impl<V: ReadView> Locking<'_, '_, V> {
             return Err(conflict);
         }
         if let Some((commit_ts, record)) = &newest {
-            self.check_ended(user_key, encoded, *commit_ts, record)?;
+            self.check_not_finished(user_key, encoded, *commit_ts, record)?;
         }
-        if self.unexpected(mutation, encoded, TimeStamp::MAX)?.is_some() {
+        if self.violating_put(mutation, encoded, TimeStamp::MAX)?.is_some() {
             return Err(conflict.unwrap_or_else(|| TxnError::AlreadyExist { key: user_key.clone() }));
         }
         let value = self.value_at(encoded, TimeStamp::MAX, conflict.is_some())?;
@@ -200,13 +196,12 @@ impl<V: ReadView> Locking<'_, '_, V> {
         lock.min_commit_ts = TimeStamp(self.request.min_commit_ts);
         lock.last_change = last_change_after(newest.as_ref());
         lock.is_locked_with_conflict = conflict.is_some();
-        self.reader.note_unseen(conflict_ts);
+        self.reader.record_unseen_commit(conflict_ts);
         Ok((Granted { value, conflict_ts }, Some(lock)))
     }
 
     /// Returns the Put that violates a `NotExist` assertion at `ts`, if any.
-    //RENAME unexpected violating_put
-    fn unexpected(
+    fn violating_put(
         &self,
         mutation: &kv::Mutation,
         encoded: &[u8],
@@ -222,8 +217,7 @@ impl<V: ReadView> Locking<'_, '_, V> {
     /// transaction, no search is needed.
     ///
     /// Otherwise a late force lock would be granted over its own commit, and a late prewrite would commit again.
-    //RENAME check_ended check_not_finished
-    fn check_ended(
+    fn check_not_finished(
         &self,
         user_key: &Bytes,
         encoded: &[u8],
@@ -271,8 +265,7 @@ impl<V: ReadView> Locking<'_, '_, V> {
         }
     }
 
-    //RENAME tell add_result
-    fn tell(&self, granted: Granted, response: &mut kv::PessimisticLockResponse) {
+    fn add_result(&self, granted: Granted, response: &mut kv::PessimisticLockResponse) {
         let Granted { value, conflict_ts } = granted;
         let existence = value.is_some();
         let value = value.unwrap_or_default();

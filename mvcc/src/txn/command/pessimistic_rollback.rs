@@ -26,5 +26,5 @@ pub fn pessimistic_rollback<V: ReadView>(
             plan.release(reader, &encoded, &lock, TimeStamp::ZERO)?;
         }
     }
-    Ok(Planned { plan, answer: kv::PessimisticRollbackResponse::default() })
+    Ok(Planned { plan, response: kv::PessimisticRollbackResponse::default() })
 }

@@ -16,12 +16,10 @@ use crate::txn::{
 use crate::{Cf, Cursor, ReadError, ReadView};
 
 /// Above this many mutations, it pays to check first whether their range has any write record.
-//RENAME MUTATIONS_WORTH_A_LOOK EMPTY_RANGE_CHECK_THRESHOLD
-const MUTATIONS_WORTH_A_LOOK: usize = 12;
+const EMPTY_RANGE_CHECK_THRESHOLD: usize = 12;
 
 /// Returns the timestamp that the request raises `max_ts` to. A key that must not exist may not get a commit below it.
-//RENAME prewrite_reads_at prewrite_read_ts
-pub fn prewrite_reads_at(request: &kv::PrewriteRequest) -> TimeStamp {
+pub fn prewrite_read_ts(request: &kv::PrewriteRequest) -> TimeStamp {
     let checks_absence = request.mutations.iter().any(|mutation| must_not_exist(mutation.op()));
     if checks_absence { TimeStamp(request.start_version) } else { TimeStamp::ZERO }
 }
@@ -36,31 +34,26 @@ pub struct Prewritten {
     outcome: Outcome,
     start_ts: TimeStamp,
     max_commit_ts: TimeStamp,
-    //RENAME commits mode
-    commits: Commits,
+    mode: CommitMode,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Commits CommitMode
-enum Commits {
+enum CommitMode {
     /// By a later commit request.
-    //RENAME Later TwoPc
-    Later,
+    TwoPc,
     /// As soon as all locks are written.
     Async,
     /// With this prewrite.
-    //RENAME AtOnce OnePc
-    AtOnce,
+    OnePc,
 }
 
 #[derive(Clone, Debug)]
 enum Outcome {
     /// All `KeyIsLocked` errors, or one error of another kind.
-    //RENAME Refused Failed
-    Refused(Vec<TxnError>),
+    Failed(Vec<TxnError>),
     /// The request is late: the transaction has already committed.
     CommittedAt(TimeStamp),
-    Locks(Vec<KeyLock>, Dues),
+    Locks(Vec<KeyLock>, CommitConstraints),
 }
 
 #[derive(Clone, Debug)]
@@ -74,24 +67,21 @@ struct KeyLock {
     /// The replaced lock has a long value, and the new lock has none.
     drops_value: bool,
     /// The commit must be above this: `for_update_ts`, or a newer record's timestamp on a key that was never locked.
-    //RENAME over floor_ts
-    over: TimeStamp,
+    floor_ts: TimeStamp,
     /// The shared locks of the key, if the lock is one of them.
     shared: Option<SharedLocks>,
 }
 
 /// Constraints on the commit from keys that get no new lock.
 #[derive(Clone, Copy, Debug, Default)]
-//RENAME Dues CommitConstraints
-struct Dues {
+struct CommitConstraints {
     /// Their highest `min_commit_ts`.
     min_commit_ts: TimeStamp,
     /// One of them has a lock that needs a commit request, so the transaction falls back to 2PC.
     falls_back: bool,
 }
 
-//RENAME Step MutationResult
-enum Step {
+enum MutationResult {
     New(Box<KeyLock>),
     /// An earlier request has written the lock.
     Duplicate(Lock),
@@ -116,28 +106,27 @@ pub(super) fn prewrite_generation<V: ReadView>(
     generation: u64,
 ) -> Result<Prewritten, ReadError> {
     let mode = match (request.try_one_pc, request.use_async_commit) {
-        (true, _) => Commits::AtOnce,
-        (false, true) => Commits::Async,
-        (false, false) => Commits::Later,
+        (true, _) => CommitMode::OnePc,
+        (false, true) => CommitMode::Async,
+        (false, false) => CommitMode::TwoPc,
     };
     let outcome = match Checker::new(reader, request, mode, generation)?.check_all() {
         Ok(outcome) => outcome,
         Err(TxnError::Read(error)) => return Err(error),
-        Err(error) => Outcome::Refused(vec![error]),
+        Err(error) => Outcome::Failed(vec![error]),
     };
     Ok(Prewritten {
         outcome,
         start_ts: TimeStamp(request.start_version),
         max_commit_ts: TimeStamp(request.max_commit_ts),
-        commits: mode,
+        mode,
     })
 }
 
 struct Checker<'r, 'v, V> {
     reader: &'r Reader<'v, V>,
     request: &'r kv::PrewriteRequest,
-    //RENAME commits mode
-    commits: Commits,
+    mode: CommitMode,
     start_ts: TimeStamp,
     for_update_ts: TimeStamp,
     skips_constraints: bool,
@@ -152,16 +141,16 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
     fn new(
         reader: &'r Reader<'v, V>,
         request: &'r kv::PrewriteRequest,
-        mode: Commits,
+        mode: CommitMode,
         generation: u64,
     ) -> Result<Checker<'r, 'v, V>, ReadError> {
         let is_optimistic = request.for_update_ts == 0;
-        let skips = is_optimistic && (request.skip_constraint_check || is_fresh_range(reader, request)?);
+        let skips = is_optimistic && (request.skip_constraint_check || is_empty_range(reader, request)?);
         let context = request.context.as_ref();
         Ok(Checker {
             reader,
             request,
-            commits: mode,
+            mode,
             start_ts: TimeStamp(request.start_version),
             for_update_ts: TimeStamp(request.for_update_ts),
             skips_constraints: skips,
@@ -180,17 +169,17 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         let mut locked = Vec::new();
         let mut assertion = None;
         let mut locks = Vec::new();
-        let mut constraints = Dues::default();
+        let mut constraints = CommitConstraints::default();
         for (i, mutation) in self.request.mutations.iter().enumerate() {
-            match self.mutation(i, mutation, &mut assertion) {
-                Ok(Step::New(lock)) => locks.push(*lock),
-                Ok(Step::Duplicate(lock)) => {
+            match self.check_mutation(i, mutation, &mut assertion) {
+                Ok(MutationResult::New(lock)) => locks.push(*lock),
+                Ok(MutationResult::Duplicate(lock)) => {
                     let needs_commit = !lock.use_async_commit;
                     // A stored lock can no longer be committed by 1PC.
-                    constraints.falls_back |= needs_commit || self.commits == Commits::AtOnce;
+                    constraints.falls_back |= needs_commit || self.mode == CommitMode::OnePc;
                     constraints.min_commit_ts = constraints.min_commit_ts.max(lock.min_commit_ts);
                 }
-                Ok(Step::Checked) => {
+                Ok(MutationResult::Checked) => {
                     let lower_bound = TimeStamp(self.request.min_commit_ts).max(self.start_ts.next());
                     constraints.min_commit_ts = constraints.min_commit_ts.max(lower_bound);
                 }
@@ -208,8 +197,8 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             }
         }
         Ok(match (locked.is_empty(), assertion) {
-            (false, _) => Outcome::Refused(locked),
-            (true, Some(failed)) => Outcome::Refused(vec![failed]),
+            (false, _) => Outcome::Failed(locked),
+            (true, Some(failed)) => Outcome::Failed(vec![failed]),
             (true, None) => Outcome::Locks(locks, constraints),
         })
     }
@@ -237,13 +226,12 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(None)
     }
 
-    //RENAME mutation check_mutation
-    fn mutation(
+    fn check_mutation(
         &self,
         index: usize,
         mutation: &kv::Mutation,
         assertion: &mut Option<TxnError>,
-    ) -> Result<Step, TxnError> {
+    ) -> Result<MutationResult, TxnError> {
         let action = match self.is_pessimistic() {
             // Old clients send no actions, which means that the key was not locked.
             true => self.request.pessimistic_actions.get(index).copied().unwrap_or_default(),
@@ -261,7 +249,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 return Err(TxnError::Invalid("CheckNotExists is for optimistic transactions only".into()));
             }
             kv::Op::CheckNotExists => None,
-            kv::Op::SharedLock => return self.shared(index, mutation, assertion),
+            kv::Op::SharedLock => return self.check_shared(index, mutation, assertion),
             kv::Op::Rollback | kv::Op::PessimisticLock | kv::Op::SharedPessimisticLock => {
                 return Err(TxnError::Invalid(format!("{} cannot be prewritten", op.as_str_name())));
             }
@@ -285,12 +273,12 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                     None => TxnError::KeyIsLocked(Box::new(shared.info(user_key))),
                 });
             }
-            Some(KeyLocks::Exclusive(lock)) => match self.meet(index, user_key, lock, must_lock)? {
-                Held::Prewritten(lock) if lock.generation < self.generation => {
+            Some(KeyLocks::Exclusive(lock)) => match self.check_lock(index, user_key, lock, must_lock)? {
+                OwnLock::Prewritten(lock) if lock.generation < self.generation => {
                     return self.replace(mutation, encoded, kind, lock);
                 }
-                Held::Prewritten(lock) => return Ok(Step::Duplicate(lock)),
-                Held::Pessimistic(lock) => Some(lock),
+                OwnLock::Prewritten(lock) => return Ok(MutationResult::Duplicate(lock)),
+                OwnLock::Pessimistic(lock) => Some(lock),
             },
         };
         let is_unlocked =
@@ -312,9 +300,9 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             }
             assertion.get_or_insert(failed);
         }
-        let Some(kind) = kind else { return Ok(Step::Checked) };
+        let Some(kind) = kind else { return Ok(MutationResult::Checked) };
         if floor_ts > self.for_update_ts {
-            self.reader.note_unseen(floor_ts);
+            self.reader.record_unseen_commit(floor_ts);
         }
         let last_change = match (&own_lock, &newest) {
             _ if kind != LockKind::Lock => LastChange::Unknown,
@@ -322,18 +310,17 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             (Some(own_lock), None) => own_lock.last_change,
             (None, None) => LastChange::Unknown,
         };
-        Ok(Step::New(Box::new(self.lock(mutation, encoded, kind, own_lock, last_change, floor_ts))))
+        Ok(MutationResult::New(Box::new(self.build_lock(mutation, encoded, kind, own_lock, last_change, floor_ts))))
     }
 
     /// Prewrites a shared pessimistic lock. It was stored when it was granted, so a missing one is never amended.
-    //RENAME shared check_shared
-    fn shared(
+    fn check_shared(
         &self,
         index: usize,
         mutation: &kv::Mutation,
         assertion: &mut Option<TxnError>,
-    ) -> Result<Step, TxnError> {
-        if !self.is_pessimistic() || self.commits != Commits::Later {
+    ) -> Result<MutationResult, TxnError> {
+        if !self.is_pessimistic() || self.mode != CommitMode::TwoPc {
             let text = "a shared lock needs a pessimistic transaction without async commit and one-phase commit";
             return Err(TxnError::Invalid(text.into()));
         }
@@ -346,20 +333,19 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             other => (other.and_then(KeyLocks::exclusive), None),
         };
         let lost = || TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: mutation.key.clone() };
-        let own_lock = match self.meet(index, &mutation.key, lock.ok_or_else(lost)?, true)? {
-            Held::Prewritten(lock) => return Ok(Step::Duplicate(lock)),
-            Held::Pessimistic(lock) => lock,
+        let own_lock = match self.check_lock(index, &mutation.key, lock.ok_or_else(lost)?, true)? {
+            OwnLock::Prewritten(lock) => return Ok(MutationResult::Duplicate(lock)),
+            OwnLock::Pessimistic(lock) => lock,
         };
         if let Some(failed) = self.check_assertion(mutation, &encoded, None)? {
             assertion.get_or_insert(failed);
         }
         let last_change = own_lock.last_change;
-        let lock = self.lock(mutation, encoded, LockKind::Lock, Some(own_lock), last_change, TimeStamp::ZERO);
-        Ok(Step::New(Box::new(KeyLock { shared, ..lock })))
+        let lock = self.build_lock(mutation, encoded, LockKind::Lock, Some(own_lock), last_change, TimeStamp::ZERO);
+        Ok(MutationResult::New(Box::new(KeyLock { shared, ..lock })))
     }
 
-    //RENAME meet check_lock
-    fn meet(&self, index: usize, user_key: &Bytes, lock: Lock, must_lock: bool) -> Result<Held, TxnError> {
+    fn check_lock(&self, index: usize, user_key: &Bytes, lock: Lock, must_lock: bool) -> Result<OwnLock, TxnError> {
         let lost = || TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: user_key.clone() };
         if lock.start_ts != self.start_ts {
             if must_lock {
@@ -373,7 +359,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             return Err(TxnError::KeyIsLocked(Box::new(info)));
         }
         if !lock.is_pessimistic() {
-            return Ok(Held::Prewritten(lock));
+            return Ok(OwnLock::Prewritten(lock));
         }
         if !self.is_pessimistic() {
             return Err(TxnError::LockTypeNotMatch {
@@ -387,7 +373,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         if expected.is_some_and(|constraint| constraint.expected_for_update_ts != lock.for_update_ts.0) {
             return Err(lost());
         }
-        Ok(Held::Pessimistic(lock))
+        Ok(OwnLock::Pessimistic(lock))
     }
 
     /// Replaces the lock of an earlier flush, which has already checked the write records.
@@ -397,13 +383,20 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         encoded: Bytes,
         kind: Option<LockKind>,
         flushed: Lock,
-    ) -> Result<Step, TxnError> {
+    ) -> Result<MutationResult, TxnError> {
         if must_not_exist(mutation.op()) && flushed.kind == LockKind::Put {
             return Err(TxnError::AlreadyExist { key: mutation.key.clone() });
         }
-        let Some(kind) = kind else { return Ok(Step::Checked) };
+        let Some(kind) = kind else { return Ok(MutationResult::Checked) };
         let last_change = if kind == LockKind::Lock { flushed.last_change } else { LastChange::Unknown };
-        Ok(Step::New(Box::new(self.lock(mutation, encoded, kind, Some(flushed), last_change, TimeStamp::ZERO))))
+        Ok(MutationResult::New(Box::new(self.build_lock(
+            mutation,
+            encoded,
+            kind,
+            Some(flushed),
+            last_change,
+            TimeStamp::ZERO,
+        ))))
     }
 
     /// Amends a lost in-memory pessimistic lock if the key has no write since `start_ts`. Returns the newest record.
@@ -525,8 +518,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         }))
     }
 
-    //RENAME lock build_lock
-    fn lock(
+    fn build_lock(
         &self,
         mutation: &kv::Mutation,
         encoded: Bytes,
@@ -548,13 +540,13 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             lock.min_commit_ts = lock.min_commit_ts.max(own_lock.min_commit_ts);
             lock.for_update_ts = lock.for_update_ts.max(own_lock.for_update_ts);
         }
-        if self.commits == Commits::Async {
+        if self.mode == CommitMode::Async {
             lock.use_async_commit = true;
             if mutation.key == request.primary_lock {
                 lock.secondaries = request.secondaries.clone();
             }
         }
-        lock.is_one_pc = self.commits == Commits::AtOnce;
+        lock.is_one_pc = self.mode == CommitMode::OnePc;
         let mut value = None;
         if kind == LockKind::Put {
             match mutation.value.len() <= SHORT_VALUE_BYTES_MAX {
@@ -566,21 +558,19 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             own_lock.as_ref().is_some_and(|own_lock| own_lock.kind == LockKind::Put && own_lock.short_value.is_none());
         let drops_value = had_value && value.is_none();
         let floor_ts = floor_ts.max(lock.for_update_ts);
-        KeyLock { encoded, lock, value, was_locked: own_lock.is_some(), drops_value, over: floor_ts, shared: None }
+        KeyLock { encoded, lock, value, was_locked: own_lock.is_some(), drops_value, floor_ts, shared: None }
     }
 }
 
 /// The transaction's own lock on a key.
-//RENAME Held OwnLock
-enum Held {
+enum OwnLock {
     Prewritten(Lock),
     Pessimistic(Lock),
 }
 
 /// Returns whether the request is large and its key range has no write record.
-//RENAME is_fresh_range is_empty_range
-fn is_fresh_range<V: ReadView>(reader: &Reader<'_, V>, request: &kv::PrewriteRequest) -> Result<bool, ReadError> {
-    if request.mutations.len() <= MUTATIONS_WORTH_A_LOOK {
+fn is_empty_range<V: ReadView>(reader: &Reader<'_, V>, request: &kv::PrewriteRequest) -> Result<bool, ReadError> {
+    if request.mutations.len() <= EMPTY_RANGE_CHECK_THRESHOLD {
         return Ok(false);
     }
     let keys = || request.mutations.iter().map(|mutation| &mutation.key);
@@ -595,27 +585,28 @@ impl Prewritten {
     /// Returns the changes and the response. An async commit or 1PC gets a timestamp above `max_ts`, the highest read
     /// timestamp. From this call on, readers must check [`Plan::in_memory`].
     pub fn finish(self, max_ts: TimeStamp) -> Planned<kv::PrewriteResponse> {
-        let Prewritten { outcome, start_ts, max_commit_ts, commits: mode } = self;
+        let Prewritten { outcome, start_ts, max_commit_ts, mode } = self;
         let response = kv::PrewriteResponse::default();
         let (mut locks, constraints) = match outcome {
-            Outcome::Refused(errors) => {
+            Outcome::Failed(errors) => {
                 let errors = errors.iter().map(TxnError::key_error).collect();
-                return Planned { plan: Plan::default(), answer: kv::PrewriteResponse { errors, ..response } };
+                return Planned { plan: Plan::default(), response: kv::PrewriteResponse { errors, ..response } };
             }
             Outcome::CommittedAt(commit_ts) => {
                 let response = match mode {
-                    Commits::Later => response,
-                    Commits::Async => kv::PrewriteResponse { min_commit_ts: commit_ts.0, ..response },
-                    Commits::AtOnce => kv::PrewriteResponse { one_pc_commit_ts: commit_ts.0, ..response },
+                    CommitMode::TwoPc => response,
+                    CommitMode::Async => kv::PrewriteResponse { min_commit_ts: commit_ts.0, ..response },
+                    CommitMode::OnePc => kv::PrewriteResponse { one_pc_commit_ts: commit_ts.0, ..response },
                 };
-                return Planned { plan: Plan::default(), answer: response };
+                return Planned { plan: Plan::default(), response };
             }
             Outcome::Locks(locks, constraints) => (locks, constraints),
         };
-        if mode == Commits::Later {
-            return Planned { plan: store(locks), answer: response };
+        if mode == CommitMode::TwoPc {
+            return Planned { plan: write_locks(locks), response };
         }
-        let min_commit_ts_of = |key: &KeyLock| key.lock.min_commit_ts.max(max_ts.max(start_ts).max(key.over).next());
+        let min_commit_ts_of =
+            |key: &KeyLock| key.lock.min_commit_ts.max(max_ts.max(start_ts).max(key.floor_ts).next());
         let commit_ts = locks.iter().map(min_commit_ts_of).fold(constraints.min_commit_ts, TimeStamp::max);
         let exceeds_max_commit_ts = !max_commit_ts.is_zero() && commit_ts > max_commit_ts;
         if constraints.falls_back || exceeds_max_commit_ts {
@@ -624,24 +615,23 @@ impl Prewritten {
                 lock.is_one_pc = false;
                 lock.secondaries.clear();
             }
-            return Planned { plan: store(locks), answer: response };
+            return Planned { plan: write_locks(locks), response };
         }
         for key in &mut locks {
             key.lock.min_commit_ts = min_commit_ts_of(key);
         }
         let in_memory = locks.iter().map(|key| (key.encoded.clone(), key.lock.clone())).collect();
         let (plan, response) = match mode {
-            Commits::AtOnce => {
-                (commit_at_once(locks, commit_ts), kv::PrewriteResponse { one_pc_commit_ts: commit_ts.0, ..response })
+            CommitMode::OnePc => {
+                (commit_one_pc(locks, commit_ts), kv::PrewriteResponse { one_pc_commit_ts: commit_ts.0, ..response })
             }
-            _ => (store(locks), kv::PrewriteResponse { min_commit_ts: commit_ts.0, ..response }),
+            _ => (write_locks(locks), kv::PrewriteResponse { min_commit_ts: commit_ts.0, ..response }),
         };
-        Planned { plan: Plan { in_memory, ..plan }, answer: response }
+        Planned { plan: Plan { in_memory, ..plan }, response }
     }
 }
 
-//RENAME store write_locks
-fn store(locks: Vec<KeyLock>) -> Plan {
+fn write_locks(locks: Vec<KeyLock>) -> Plan {
     let mut plan = Plan::default();
     for KeyLock { encoded, lock, value, drops_value, shared, .. } in locks {
         if let Some(value) = value {
@@ -661,8 +651,7 @@ fn store(locks: Vec<KeyLock>) -> Plan {
     plan
 }
 
-//RENAME commit_at_once commit_one_pc
-fn commit_at_once(locks: Vec<KeyLock>, commit_ts: TimeStamp) -> Plan {
+fn commit_one_pc(locks: Vec<KeyLock>, commit_ts: TimeStamp) -> Plan {
     let mut plan = Plan::default();
     for KeyLock { encoded, lock, value, was_locked, .. } in locks {
         let Some(kind) = lock.kind.committed() else { continue };

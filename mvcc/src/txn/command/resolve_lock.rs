@@ -53,15 +53,14 @@ pub fn resolve_keys<V: ReadView>(
             false => commit_key(reader, &mut plan, user_key, start_ts, commit_ts)?,
         }
     }
-    Ok(Planned { plan, answer: kv::ResolveLockResponse::default() })
+    Ok(Planned { plan, response: kv::ResolveLockResponse::default() })
 }
 
 /// Resolves the keys that a lock scan has found. Skips locks that have been removed since.
 ///
 /// # Errors
 /// The errors of a commit or a rollback.
-//RENAME resolve_found resolve_scanned
-pub fn resolve_found<V: ReadView>(
+pub fn resolve_scanned<V: ReadView>(
     reader: &Reader<'_, V>,
     decisions: &Decisions,
     keys: &[Bytes],

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
 use crate::ReadView;
-use crate::txn::rollback::{Found, Rollback};
+use crate::txn::rollback::{MissingLockStatus, Rollback};
 use crate::txn::{Plan, Planned, Reader, TimeStamp, TxnError, key};
 
 /// Rolls back the keys of a transaction atomically.
@@ -19,7 +19,7 @@ pub fn batch_rollback<V: ReadView>(
     for key in &request.keys {
         rollback_key(reader, &mut plan, key, TimeStamp(request.start_version), TimeStamp::ZERO, false)?;
     }
-    Ok(Planned { plan, answer: kv::BatchRollbackResponse::default() })
+    Ok(Planned { plan, response: kv::BatchRollbackResponse::default() })
 }
 
 /// Rolls back one key if its lock has expired, or unconditionally if `current_ts` is 0.
@@ -33,10 +33,10 @@ pub fn cleanup<V: ReadView>(
     let mut plan = Plan::default();
     let (start_ts, now) = (TimeStamp(request.start_version), TimeStamp(request.current_ts));
     match rollback_key(reader, &mut plan, &request.key, start_ts, now, true) {
-        Ok(()) => Ok(Planned { plan, answer: kv::CleanupResponse::default() }),
+        Ok(()) => Ok(Planned { plan, response: kv::CleanupResponse::default() }),
         Err(TxnError::Committed { commit_ts, .. }) => {
             let response = kv::CleanupResponse { commit_version: commit_ts.0, ..Default::default() };
-            Ok(Planned { plan: Plan::default(), answer: response })
+            Ok(Planned { plan: Plan::default(), response })
         }
         Err(error) => Err(error),
     }
@@ -57,11 +57,11 @@ pub(super) fn rollback_key<V: ReadView>(
             if !now.is_zero() && start_ts.millis().saturating_add(lock.ttl_ms) >= now.millis() {
                 return Err(TxnError::KeyIsLocked(Box::new(lock.info(user_key))));
             }
-            rollback.lock(reader, plan, &lock)
+            rollback.with_lock(reader, plan, &lock)
         }
         other => match rollback.without_lock(reader, plan, other.as_ref())? {
-            Found::Committed(commit_ts) => Err(TxnError::Committed { start_ts, commit_ts }),
-            Found::RolledBack | Found::Nothing => Ok(()),
+            MissingLockStatus::Committed(commit_ts) => Err(TxnError::Committed { start_ts, commit_ts }),
+            MissingLockStatus::RolledBack | MissingLockStatus::NoRecord => Ok(()),
         },
     }
 }

@@ -13,8 +13,7 @@ use mvcc::{Cf, Cursor, ReadError, ReadView};
 /// The entries of each CF, and optional fault injection.
 #[derive(Clone, Default)]
 pub struct View {
-    //RENAME families cfs
-    families: [Rc<BTreeMap<Bytes, Bytes>>; 4],
+    cfs: [Rc<BTreeMap<Bytes, Bytes>>; 4],
     faults: Option<Rc<Faults>>,
     reads: Rc<Cell<u64>>,
 }
@@ -27,13 +26,13 @@ struct Faults {
 impl View {
     pub fn of(cf: Cf, entries: impl IntoIterator<Item = (Bytes, Bytes)>) -> View {
         let mut view = View::default();
-        view.families[cf.index()] = Rc::new(entries.into_iter().collect());
+        view.cfs[cf.index()] = Rc::new(entries.into_iter().collect());
         view
     }
 
     /// Creates a view of all CFs, given in the order of [`Cf::ALL`].
     pub fn of_all(cfs: &[Rc<BTreeMap<Bytes, Bytes>>; 4]) -> View {
-        View { families: cfs.clone(), ..View::default() }
+        View { cfs: cfs.clone(), ..View::default() }
     }
 
     /// Returns a view of the same data on which one in `one_in` reads fails with `NotCached`.
@@ -60,14 +59,14 @@ impl ReadView for View {
 
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
         self.read()?;
-        Ok(self.families[cf.index()].get(key).cloned())
+        Ok(self.cfs[cf.index()].get(key).cloned())
     }
 
     fn cursor(&self, cf: Cf, lower: &[u8], upper: &[u8]) -> Result<MapCursor, ReadError> {
         let inside = |key: &[u8]| key >= lower && (upper.is_empty() || key < upper);
-        let in_bounds = self.families[cf.index()].iter().filter(|(key, _)| inside(key));
+        let in_bounds = self.cfs[cf.index()].iter().filter(|(key, _)| inside(key));
         let entries = in_bounds.map(|(key, value)| (key.clone(), value.clone())).collect();
-        Ok(MapCursor { view: self.clone(), entries, place: Place::Fresh })
+        Ok(MapCursor { view: self.clone(), entries, position: Position::Fresh })
     }
 }
 
@@ -75,44 +74,37 @@ impl ReadView for View {
 pub struct MapCursor {
     view: View,
     entries: Vec<(Bytes, Bytes)>,
-    //RENAME place position
-    place: Place,
+    position: Position,
 }
 
 #[derive(Clone, Copy)]
-//RENAME Place Position
-enum Place {
+enum Position {
     Fresh,
     /// A seek found this entry, and no step has returned it yet.
-    //RENAME At Sought
-    At(usize),
+    Sought(usize),
     /// The last step returned this entry.
-    //RENAME On Returned
-    On(usize),
+    Returned(usize),
     End,
     /// A read failed, so the cursor needs a seek.
-    //RENAME Lost Invalid
-    Lost,
+    Invalid,
 }
 
 impl MapCursor {
-    //RENAME go seek_to
-    fn go(&mut self, found: Option<usize>) -> Result<(), ReadError> {
-        self.place = Place::Lost;
+    fn seek_to(&mut self, found: Option<usize>) -> Result<(), ReadError> {
+        self.position = Position::Invalid;
         self.view.read()?;
-        self.place = found.map_or(Place::End, Place::At);
+        self.position = found.map_or(Position::End, Position::Sought);
         Ok(())
     }
 
-    //RENAME give step_to
-    fn give(&mut self, next: Option<usize>) -> Result<Option<(Bytes, Bytes)>, ReadError> {
+    fn step_to(&mut self, next: Option<usize>) -> Result<Option<(Bytes, Bytes)>, ReadError> {
         let Some(next) = next.filter(|next| *next < self.entries.len()) else {
-            self.place = Place::End;
+            self.position = Position::End;
             return Ok(None);
         };
-        self.place = Place::Lost;
+        self.position = Position::Invalid;
         self.view.read()?;
-        self.place = Place::On(next);
+        self.position = Position::Returned(next);
         Ok(Some(self.entries[next].clone()))
     }
 }
@@ -120,43 +112,42 @@ impl MapCursor {
 impl Cursor for MapCursor {
     fn seek(&mut self, key: &[u8]) -> Result<(), ReadError> {
         let found = self.entries.iter().position(|(stored_key, _)| stored_key >= key);
-        self.go(found)
+        self.seek_to(found)
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), ReadError> {
         let found = self.entries.iter().rposition(|(stored_key, _)| stored_key <= key);
-        self.go(found)
+        self.seek_to(found)
     }
 
     fn next_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
-        match self.place {
-            Place::Fresh => self.give(Some(0)),
-            Place::At(index) => self.give(Some(index)),
-            Place::On(index) => self.give(Some(index + 1)),
-            Place::End => Ok(None),
-            Place::Lost => panic!("stepped after NotCached without a seek"),
+        match self.position {
+            Position::Fresh => self.step_to(Some(0)),
+            Position::Sought(index) => self.step_to(Some(index)),
+            Position::Returned(index) => self.step_to(Some(index + 1)),
+            Position::End => Ok(None),
+            Position::Invalid => panic!("stepped after NotCached without a seek"),
         }
     }
 
     fn prev_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
-        match self.place {
-            Place::Fresh => self.give(self.entries.len().checked_sub(1)),
-            Place::At(index) => self.give(Some(index)),
-            Place::On(index) => self.give(index.checked_sub(1)),
-            Place::End => Ok(None),
-            Place::Lost => panic!("stepped after NotCached without a seek"),
+        match self.position {
+            Position::Fresh => self.step_to(self.entries.len().checked_sub(1)),
+            Position::Sought(index) => self.step_to(Some(index)),
+            Position::Returned(index) => self.step_to(index.checked_sub(1)),
+            Position::End => Ok(None),
+            Position::Invalid => panic!("stepped after NotCached without a seek"),
         }
     }
 }
 
 /// A model of raw keys with all their versions.
 #[derive(Clone, Debug, Default)]
-//RENAME Twin RawModel
-pub struct Twin {
+pub struct RawModel {
     keys: BTreeMap<Vec<u8>, Vec<RawValue>>,
 }
 
-impl Twin {
+impl RawModel {
     pub fn put(&mut self, key: &[u8], value: &[u8], expires: u64) {
         self.push(key, RawValue { value: Bytes::copy_from_slice(value), expires, deleted: false });
     }
@@ -241,7 +232,6 @@ pub fn scan(view: &View, reader: RawReader, options: ScanOptions, range: &RawRan
 }
 
 /// Formats each pair as `key=value`.
-//RENAME shown format_pairs
-pub fn shown(pairs: &[(Bytes, RawValue)]) -> Vec<String> {
+pub fn format_pairs(pairs: &[(Bytes, RawValue)]) -> Vec<String> {
     pairs.iter().map(|(key, value)| format!("{}={}", key.escape_ascii(), value.value.escape_ascii())).collect()
 }

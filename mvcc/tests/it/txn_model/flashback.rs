@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use mvcc::raw::Step;
 use mvcc::txn::command::Flashback;
-use mvcc::txn::{LockScan, ReadOptions, TimeStamp, Whose, get};
+use mvcc::txn::{LockFilter, LockScan, ReadOptions, TimeStamp, get};
 use proto::kvrpcpb as kv;
 
 use super::{KEYS, World};
@@ -16,25 +16,29 @@ impl World {
         let prepare = kv::PrepareFlashbackToVersionRequest { start_ts, version, ..Default::default() };
         let to_version = kv::FlashbackToVersionRequest { start_ts, commit_ts, version, ..Default::default() };
         self.region.store_all();
-        self.carry_out(&Flashback::prepare(&prepare).expect("valid timestamps"));
-        let filter = Whose::UpTo(TimeStamp::MAX);
-        let locks = self.region.find(LockScan::new(filter, b"", b"", b"", b"", 0));
+        self.run_flashback(&Flashback::prepare(&prepare).expect("valid timestamps"));
+        let filter = LockFilter::UpTo(TimeStamp::MAX);
+        let locks = self.region.scan_locks(LockScan::new(filter, b"", b"", b"", b"", 0));
         assert!(locks.is_empty(), "seed {}: {locks:?} stay after a flashback", self.seed);
-        self.carry_out(&Flashback::to_version(&to_version).expect("valid timestamps"));
+        self.run_flashback(&Flashback::to_version(&to_version).expect("valid timestamps"));
         for key in KEYS.map(|key| Bytes::from_static(key.as_bytes())) {
             let before = self.prng.range(1, commit_ts);
             for (read_ts, expected_ts) in [(u64::MAX, version), (commit_ts, version), (before, before)] {
                 let options = ReadOptions { ts: TimeStamp(read_ts), ..ReadOptions::default() };
                 let found = self.region.run(None, |reader| get(reader, &key, &options));
-                assert_eq!(found, Ok(self.truth(&key, expected_ts)), "seed {}: {key:?} at {read_ts}", self.seed);
+                assert_eq!(
+                    found,
+                    Ok(self.expected_value(&key, expected_ts)),
+                    "seed {}: {key:?} at {read_ts}",
+                    self.seed
+                );
             }
         }
         self.counts.flashed_back += 1;
     }
 
     /// Runs `work` to completion. Restarts it at random, before or after a slice is applied.
-    //RENAME carry_out run_flashback
-    fn carry_out(&mut self, work: &Flashback) {
+    fn run_flashback(&mut self, work: &Flashback) {
         let mut current = work.clone();
         loop {
             let step = current.step(&self.region.view(), self.prng.range(1, 6)).expect("readable");

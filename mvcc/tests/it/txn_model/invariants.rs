@@ -13,8 +13,7 @@ fn lock_of(region: &Region, user_key: &Bytes) -> Option<Lock> {
 }
 
 /// Returns whether a read of `user_key` may return a result despite the stored lock.
-//RENAME may_answer may_read
-pub(crate) fn may_answer(region: &Region, user_key: &Bytes, options: &ReadOptions) -> bool {
+pub(crate) fn may_read(region: &Region, user_key: &Bytes, options: &ReadOptions) -> bool {
     let Some(lock) = lock_of(region, user_key) else { return true };
     let writes_data = lock.kind == LockKind::Put || lock.kind == LockKind::Delete;
     let commits_later = lock.start_ts > options.ts || lock.min_commit_ts > options.ts;
@@ -28,8 +27,7 @@ pub(crate) fn may_answer(region: &Region, user_key: &Bytes, options: &ReadOption
 ///
 /// # Panics
 /// With `context`, if it is not.
-//RENAME check_promise check_prewrite_response
-pub(crate) fn check_promise(
+pub(crate) fn check_prewrite_response(
     region: &Region,
     request: &kv::PrewriteRequest,
     plan: &Plan,
@@ -68,8 +66,7 @@ pub(crate) fn is_rolled_back(region: &Region, primary: &Bytes, start_ts: u64) ->
 }
 
 /// Returns the transactions whose long value on `user_key` has neither a lock nor a commit, so GC never removes it.
-//RENAME left_over_values orphan_values
-pub(crate) fn left_over_values(region: &Region, user_key: &Bytes) -> Vec<u64> {
+pub(crate) fn orphan_values(region: &Region, user_key: &Bytes) -> Vec<u64> {
     let view = region.view();
     let info = command::mvcc_by_key(&Reader::new(&view), user_key).expect("readable");
     let has_owner = |start_ts: u64| {

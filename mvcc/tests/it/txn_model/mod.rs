@@ -34,18 +34,14 @@ const AHEAD_MAX: u64 = 40;
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Style CommitMode
-enum Style {
-    //RENAME TwoPhases TwoPc
-    TwoPhases,
+enum CommitMode {
+    TwoPc,
     Async,
-    //RENAME OnePhase OnePc
-    OnePhase,
+    OnePc,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Fate Outcome
-enum Fate {
+enum Outcome {
     Open,
     Committed(u64),
     RolledBack,
@@ -57,8 +53,7 @@ struct Txn {
     start_ts: u64,
     /// The first key is the primary.
     writes: Vec<(Bytes, Option<Bytes>)>,
-    //RENAME style mode
-    style: Style,
+    mode: CommitMode,
     /// 0 for an optimistic transaction.
     for_update_ts: u64,
     /// Keys that were locked pessimistically.
@@ -73,20 +68,17 @@ struct Txn {
     /// Async commit or 1PC has fallen back to 2PC.
     falls_back: bool,
     commit_ts: u64,
-    //RENAME fate outcome
-    fate: Fate,
+    outcome: Outcome,
     /// Its client rolled it back without a lock. The record is unprotected, so the next rollback may collapse it.
     is_unprotected: bool,
 }
 
 /// The result of resolving a lock that blocks a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Way Resolution
-enum Way {
+enum Resolution {
     Wait,
     /// The transaction will commit above the read.
-    //RENAME Passed Pushed
-    Passed,
+    Pushed,
     /// The transaction has committed at or below the read, which can read through the lock.
     Committed,
     Resolved,
@@ -104,8 +96,7 @@ struct Counts {
     resolved: u64,
     late: u64,
     fell_back: u64,
-    //RENAME at_somebodys boundary_reads
-    at_somebodys: u64,
+    boundary_reads: u64,
     lost: u64,
     flashed_back: u64,
     unseen: u64,
@@ -130,7 +121,7 @@ impl World {
             seed,
             prng: Prng::new(seed),
             now: 10,
-            region: Region::with_room(quota),
+            region: Region::with_memory_quota(quota),
             txns: Vec::new(),
             reads: Vec::new(),
             counts: Counts::default(),
@@ -154,34 +145,28 @@ impl World {
             "seed {}: the result depends on whether locks are in memory",
             self.seed
         );
-        let Planned { plan, answer: response } = planned?;
-        self.give_out();
+        let Planned { plan, response } = planned?;
+        self.wait_for_tso();
         self.region.apply(&plan);
         all_stored.apply(&plan);
-        assert_eq!(
-            self.region.stored().families(),
-            all_stored.families(),
-            "seed {}: in memory {plan:?} differs",
-            self.seed
-        );
+        assert_eq!(self.region.stored().cfs(), all_stored.cfs(), "seed {}: in memory {plan:?} differs", self.seed);
         if self.prng.one_in(3) {
             // Every request may be duplicated.
-            let before = all_stored.families();
+            let before = all_stored.cfs();
             match self.region.run(None, &work) {
                 Ok(again) => self.region.apply(&again.plan),
                 Err(error) => panic!("seed {}: a repeated command fails: {error}", self.seed),
             }
-            let after = self.region.stored().families();
+            let after = self.region.stored().cfs();
             assert_eq!(before, after, "seed {}: a repeated command is not idempotent", self.seed);
         }
         Ok(response)
     }
 
     /// Advances the TSO past the unseen commit that the last command overwrites.
-    //RENAME give_out wait_for_tso
-    fn give_out(&mut self) {
-        self.counts.unseen += u64::from(self.region.unseen.get().0 > self.now);
-        self.now = self.now.max(self.region.unseen.get().0);
+    fn wait_for_tso(&mut self) {
+        self.counts.unseen += u64::from(self.region.unseen_commit_ts.get().0 > self.now);
+        self.now = self.now.max(self.region.unseen_commit_ts.get().0);
     }
 
     fn begin(&mut self) {
@@ -197,14 +182,15 @@ impl World {
             (Bytes::from_static(key.as_bytes()), value)
         });
         let writes = writes.collect();
-        let mode = [Style::TwoPhases, Style::TwoPhases, Style::Async, Style::OnePhase][self.prng.below(4) as usize];
+        let mode =
+            [CommitMode::TwoPc, CommitMode::TwoPc, CommitMode::Async, CommitMode::OnePc][self.prng.below(4) as usize];
         let is_pessimistic = self.prng.one_in(2);
         let max_commit_ts = if self.prng.one_in(3) { start_ts + self.prng.below(30) } else { 0 };
-        let commits_ahead = mode != Style::TwoPhases && max_commit_ts == 0 && self.prng.one_in(3);
+        let commits_ahead = mode != CommitMode::TwoPc && max_commit_ts == 0 && self.prng.one_in(3);
         self.txns.push(Txn {
             start_ts,
             writes,
-            style: mode,
+            mode,
             for_update_ts: if is_pessimistic { start_ts } else { 0 },
             locked: BTreeSet::new(),
             prewritten: BTreeSet::new(),
@@ -214,7 +200,7 @@ impl World {
             ahead: if commits_ahead { self.prng.below(AHEAD_MAX) } else { 0 },
             falls_back: false,
             commit_ts: 0,
-            fate: Fate::Open,
+            outcome: Outcome::Open,
             is_unprotected: false,
         });
     }
@@ -222,7 +208,7 @@ impl World {
     /// Locks one more key of a pessimistic transaction.
     fn lock(&mut self, at: usize) {
         let txn = self.txns[at].clone();
-        if txn.for_update_ts == 0 || !txn.prewritten.is_empty() || txn.fate != Fate::Open {
+        if txn.for_update_ts == 0 || !txn.prewritten.is_empty() || txn.outcome != Outcome::Open {
             return;
         }
         let force = self.prng.one_in(4);
@@ -244,7 +230,7 @@ impl World {
         if force {
             request.set_wake_up_mode(kv::PessimisticLockWakeUpMode::WakeUpModeForceLock);
         }
-        self.region.memory.read_at(command::pessimistic_lock_reads_at(&request));
+        self.region.lock_table.update_max_ts(command::pessimistic_lock_read_ts(&request));
         match self.run(|reader| command::pessimistic_lock(reader, &request)) {
             Ok(response) => {
                 let conflict = response.results.first().map_or(0, |result| result.locked_with_conflict_ts);
@@ -253,11 +239,11 @@ impl World {
                 txn.for_update_ts = for_update_ts.max(conflict).max(txn.for_update_ts);
                 txn.locked.insert(i);
                 if let Some(value) = value {
-                    let expected = self.truth(&request.mutations[0].key, u64::MAX).unwrap_or_default();
+                    let expected = self.expected_value(&request.mutations[0].key, u64::MAX).unwrap_or_default();
                     assert_eq!(value, expected, "seed {}: a locked key's value is the newest", self.seed);
                 }
             }
-            Err(error) => self.refused(at, &error),
+            Err(error) => self.check_lock_error(at, &error),
         }
     }
 
@@ -284,9 +270,9 @@ impl World {
                 ahead => self.now + ahead,
             },
             max_commit_ts: txn.max_commit_ts,
-            use_async_commit: txn.style == Style::Async,
+            use_async_commit: txn.mode == CommitMode::Async,
             secondaries: txn.writes[1..].iter().map(|(key, _)| key.clone()).collect(),
-            try_one_pc: txn.style == Style::OnePhase && keys.len() == txn.writes.len(),
+            try_one_pc: txn.mode == CommitMode::OnePc && keys.len() == txn.writes.len(),
             ..Default::default()
         }
     }
@@ -298,63 +284,63 @@ impl World {
         }
         // Prewrite all keys or one key, which may be a duplicate.
         let all: Vec<usize> = (0..txn.writes.len()).collect();
-        let is_whole = txn.style == Style::OnePhase || self.prng.one_in(2);
+        let is_whole = txn.mode == CommitMode::OnePc || self.prng.one_in(2);
         let keys = if is_whole { all } else { vec![self.prng.below(txn.writes.len() as u64) as usize] };
         let request = self.request(&txn, &keys);
         let prewritten = self.region.run(Some(&mut self.prng), |reader| Ok(command::prewrite(reader, &request)?));
-        let Planned { plan, answer: response } = prewritten.expect("readable").finish(self.region.memory.max_ts());
+        let Planned { plan, response } = prewritten.expect("readable").finish(self.region.lock_table.max_ts());
         if !response.errors.is_empty() {
             assert_eq!(plan, Plan::default());
             if let Some(conflict) = &response.errors[0].conflict {
                 self.counts.conflicts += 1;
                 assert_ne!(
-                    txn.fate,
-                    Fate::Committed(conflict.conflict_commit_ts),
+                    txn.outcome,
+                    Outcome::Committed(conflict.conflict_commit_ts),
                     "the transaction conflicts with itself"
                 );
             }
             assert!(
-                !matches!(txn.fate, Fate::Committed(_)),
+                !matches!(txn.outcome, Outcome::Committed(_)),
                 "seed {}: a late prewrite failed: {:?}",
                 self.seed,
                 response.errors
             );
             let is_lock = response.errors.iter().all(|error| error.locked.is_some());
-            if !is_lock && txn.fate == Fate::Open && self.prng.one_in(5) {
+            if !is_lock && txn.outcome == Outcome::Open && self.prng.one_in(5) {
                 self.roll_back(at);
             }
             return;
         }
-        self.give_out();
-        self.region.memory.insert(&plan.in_memory);
+        self.wait_for_tso();
+        self.region.lock_table.insert(&plan.in_memory);
         self.region.apply(&plan);
-        if txn.fate != Fate::Open {
+        if txn.outcome != Outcome::Open {
             self.counts.late += 1;
             self.check_late(&txn, &response, &plan);
             return;
         }
-        invariants::check_promise(&self.region, &request, &plan, &response, &format!("seed {}", self.seed));
+        invariants::check_prewrite_response(&self.region, &request, &plan, &response, &format!("seed {}", self.seed));
         let count = keys.len();
         let txn = &mut self.txns[at];
         txn.prewritten.extend(keys);
-        match txn.style {
-            Style::TwoPhases => {}
-            Style::OnePhase => match response.one_pc_commit_ts {
+        match txn.mode {
+            CommitMode::TwoPc => {}
+            CommitMode::OnePc => match response.one_pc_commit_ts {
                 0 => txn.falls_back = true,
                 ts => {
                     assert_eq!(count, txn.writes.len());
-                    txn.fate = Fate::Committed(ts);
+                    txn.outcome = Outcome::Committed(ts);
                     self.counts.one_phase += 1;
                 }
             },
-            Style::Async => match response.min_commit_ts {
+            CommitMode::Async => match response.min_commit_ts {
                 0 => txn.falls_back = true,
                 ts => txn.min_commit_ts = txn.min_commit_ts.max(ts),
             },
         }
         self.counts.fell_back += u64::from(txn.falls_back);
-        if txn.style == Style::Async && !txn.falls_back && txn.prewritten.len() == txn.writes.len() {
-            txn.fate = Fate::Committed(txn.min_commit_ts);
+        if txn.mode == CommitMode::Async && !txn.falls_back && txn.prewritten.len() == txn.writes.len() {
+            txn.outcome = Outcome::Committed(txn.min_commit_ts);
             self.counts.async_committed += 1;
         }
     }
@@ -362,30 +348,29 @@ impl World {
     /// Checks that a late prewrite of a finished transaction did no harm.
     fn check_late(&self, txn: &Txn, response: &kv::PrewriteResponse, plan: &Plan) {
         let seed = self.seed;
-        match txn.fate {
-            Fate::RolledBack => {
+        match txn.outcome {
+            Outcome::RolledBack => {
                 // An unresolved lock may still exist.
                 let primary = key::encode(&txn.writes[0].0);
                 let locks_again = |change: &Modify| matches!(change, Modify::Put { key, .. } if *key == primary);
                 assert!(!plan.changes.iter().any(locks_again), "seed {seed}: the primary is locked after its rollback");
             }
-            Fate::Committed(ts) => {
-                if plan.changes.is_empty() && txn.style == Style::OnePhase && response.one_pc_commit_ts != 0 {
+            Outcome::Committed(ts) => {
+                if plan.changes.is_empty() && txn.mode == CommitMode::OnePc && response.one_pc_commit_ts != 0 {
                     assert_eq!(response.one_pc_commit_ts, ts, "seed {seed}");
                 }
                 assert!(response.min_commit_ts <= ts, "seed {seed}: min_commit_ts is above the actual commit_ts");
             }
-            Fate::Open => {}
+            Outcome::Open => {}
         }
     }
 
-    //RENAME refused check_lock_error
-    fn refused(&mut self, at: usize, error: &TxnError) {
+    fn check_lock_error(&mut self, at: usize, error: &TxnError) {
         match error {
             TxnError::KeyIsLocked(_) => {}
             TxnError::WriteConflict(_) => self.counts.conflicts += 1,
             TxnError::PessimisticLockRolledBack { .. } => {
-                assert!(!matches!(self.txns[at].fate, Fate::Committed(_)), "seed {}", self.seed);
+                assert!(!matches!(self.txns[at].outcome, Outcome::Committed(_)), "seed {}", self.seed);
             }
             error => panic!("seed {}: {error}", self.seed),
         }
@@ -394,14 +379,14 @@ impl World {
     fn commit(&mut self, at: usize) {
         let txn = self.txns[at].clone();
         let is_ready = txn.prewritten.len() == txn.writes.len();
-        if txn.fate == Fate::RolledBack
+        if txn.outcome == Outcome::RolledBack
             || !is_ready
-            || (txn.fate == Fate::Open && txn.style == Style::OnePhase && !txn.falls_back)
+            || (txn.outcome == Outcome::Open && txn.mode == CommitMode::OnePc && !txn.falls_back)
         {
             return;
         }
-        let commit_ts = match txn.fate {
-            Fate::Committed(ts) => ts,
+        let commit_ts = match txn.outcome {
+            Outcome::Committed(ts) => ts,
             // Reuse a `commit_ts` that may have been allocated much earlier.
             _ if txn.commit_ts != 0 && !self.prng.one_in(5) => txn.commit_ts,
             _ => self.ts(),
@@ -410,7 +395,7 @@ impl World {
         if self.prng.one_in(2) {
             return;
         }
-        let is_decided = txn.fate != Fate::Open;
+        let is_decided = txn.outcome != Outcome::Open;
         let count = 1 + self.prng.below(txn.writes.len() as u64) as usize;
         let keys = if is_decided { &txn.writes[..count] } else { &txn.writes[..1] };
         let request = kv::CommitRequest {
@@ -424,7 +409,7 @@ impl World {
                 assert_eq!(response.commit_version, commit_ts);
                 if !is_decided {
                     self.counts.committed += 1;
-                    self.txns[at].fate = Fate::Committed(commit_ts);
+                    self.txns[at].outcome = Outcome::Committed(commit_ts);
                 }
             }
             Err(TxnError::CommitTsExpired { min_commit_ts, .. }) if !is_decided => {
@@ -441,12 +426,12 @@ impl World {
         let txn = self.txns[at].clone();
         let keys: Vec<Bytes> = txn.writes.iter().map(|(key, _)| key.clone()).collect();
         let request = kv::BatchRollbackRequest { start_version: txn.start_ts, keys, ..Default::default() };
-        self.region.memory.read_at(TimeStamp(txn.start_ts));
+        self.region.lock_table.update_max_ts(TimeStamp(txn.start_ts));
         let result = self.run(|reader| command::batch_rollback(reader, &request));
-        match (txn.fate, result) {
-            (Fate::Committed(_), Err(TxnError::Committed { .. })) => {}
+        match (txn.outcome, result) {
+            (Outcome::Committed(_), Err(TxnError::Committed { .. })) => {}
             // `step` never rolls back a decided async commit, because its client would not.
-            (Fate::Open, Ok(_)) => {
+            (Outcome::Open, Ok(_)) => {
                 self.rolled_back(at);
                 let view = self.region.view();
                 let info = command::mvcc_by_key(&Reader::new(&view), &txn.writes[0].0).expect("readable");
@@ -454,14 +439,14 @@ impl World {
                 self.txns[at].is_unprotected =
                     !records.into_iter().any(|write| write.has_overlapped_rollback || write.short_value == "p");
             }
-            (Fate::RolledBack, Ok(_)) => {}
+            (Outcome::RolledBack, Ok(_)) => {}
             (outcome, result) => panic!("seed {}: {outcome:?} {result:?}", self.seed),
         }
     }
 
     fn rolled_back(&mut self, at: usize) {
         self.counts.rolled_back += 1;
-        self.txns[at].fate = Fate::RolledBack;
+        self.txns[at].outcome = Outcome::RolledBack;
     }
 
     fn find(&self, start_ts: u64) -> usize {
@@ -469,9 +454,9 @@ impl World {
     }
 
     /// Resolves a lock as a blocked reader would.
-    fn resolve(&mut self, info: &kv::LockInfo, caller: u64, force: bool) -> Way {
+    fn resolve(&mut self, info: &kv::LockInfo, caller: u64, force: bool) -> Resolution {
         let at = self.find(info.lock_version);
-        let known = self.txns[at].fate;
+        let known = self.txns[at].outcome;
         let mut request = kv::CheckTxnStatusRequest {
             primary_key: info.primary_lock.clone(),
             lock_ts: info.lock_version,
@@ -481,7 +466,7 @@ impl World {
             verify_is_primary: true,
             ..Default::default()
         };
-        self.region.memory.read_at(command::check_txn_status_reads_at(&request));
+        self.region.lock_table.update_max_ts(command::check_txn_status_read_ts(&request));
         let mut status = self.run(|reader| command::check_txn_status(reader, &request)).expect("its primary");
         let mut outcome = None;
         if let Some(primary) = status.lock_info.clone().filter(|primary| primary.use_async_commit && force) {
@@ -500,24 +485,24 @@ impl World {
                 let is_pushed = status.action() == kv::Action::MinCommitTsPushed;
                 let min_commit_ts = status.lock_info.map_or(0, |lock| lock.min_commit_ts);
                 assert!(!is_pushed || caller == u64::MAX || min_commit_ts > caller, "seed {}", self.seed);
-                return if is_pushed { Way::Passed } else { Way::Wait };
+                return if is_pushed { Resolution::Pushed } else { Resolution::Wait };
             }
-            (None, false) if status.commit_version != 0 => Fate::Committed(status.commit_version),
-            (None, false) => Fate::RolledBack,
+            (None, false) if status.commit_version != 0 => Outcome::Committed(status.commit_version),
+            (None, false) => Outcome::RolledBack,
         };
         match known {
-            Fate::Open if outcome == Fate::RolledBack => self.rolled_back(at),
-            Fate::Open => {
+            Outcome::Open if outcome == Outcome::RolledBack => self.rolled_back(at),
+            Outcome::Open => {
                 // Only an async commit is decided by its locks alone, and the model records that at the last prewrite.
                 panic!("seed {}: {:?} is {outcome:?}, but its client was never told", self.seed, self.txns[at]);
             }
             known => assert_eq!(known, outcome, "seed {}: {:?}", self.seed, self.txns[at]),
         }
         self.counts.resolved += 1;
-        if matches!(outcome, Fate::Committed(ts) if ts <= caller) && self.prng.one_in(2) {
-            return Way::Committed;
+        if matches!(outcome, Outcome::Committed(ts) if ts <= caller) && self.prng.one_in(2) {
+            return Resolution::Committed;
         }
-        let commit_version = if let Fate::Committed(ts) = outcome { ts } else { 0 };
+        let commit_version = if let Outcome::Committed(ts) = outcome { ts } else { 0 };
         let is_lite = self.prng.one_in(2);
         let request = kv::ResolveLockRequest {
             start_version: info.lock_version,
@@ -530,39 +515,38 @@ impl World {
         } else {
             let decisions = command::decisions(&request).expect("commit_ts is above start_ts");
             let keys: Vec<Bytes> = self.txns[at].writes.iter().map(|(key, _)| key.clone()).collect();
-            self.run(|reader| Ok(Planned { plan: command::resolve_found(reader, &decisions, &keys)?, answer: () }))
+            self.run(|reader| Ok(Planned { plan: command::resolve_scanned(reader, &decisions, &keys)?, response: () }))
                 .expect("decided");
         }
-        Way::Resolved
+        Resolution::Resolved
     }
 
     /// Returns the outcome of an async commit according to its locks, or `None` if it has fallen back.
-    fn check_secondaries(&mut self, primary: &kv::LockInfo) -> Option<Fate> {
+    fn check_secondaries(&mut self, primary: &kv::LockInfo) -> Option<Outcome> {
         let request = kv::CheckSecondaryLocksRequest {
             keys: primary.secondaries.clone(),
             start_version: primary.lock_version,
             ..Default::default()
         };
-        self.region.memory.read_at(TimeStamp(primary.lock_version));
+        self.region.lock_table.update_max_ts(TimeStamp(primary.lock_version));
         let response = self.run(|reader| command::check_secondary_locks(reader, &request)).expect("readable");
         if response.locks.iter().any(|lock| !lock.use_async_commit) {
             return None;
         }
         if response.locks.len() == primary.secondaries.len() {
             let highest = response.locks.iter().map(|lock| lock.min_commit_ts).max().unwrap_or(0);
-            return Some(Fate::Committed(highest.max(primary.min_commit_ts)));
+            return Some(Outcome::Committed(highest.max(primary.min_commit_ts)));
         }
         Some(match response.commit_ts {
-            0 => Fate::RolledBack,
-            ts => Fate::Committed(ts),
+            0 => Outcome::RolledBack,
+            ts => Outcome::Committed(ts),
         })
     }
 
     /// Returns the value of a key at `ts`, according to the responses to clients.
-    //RENAME truth expected_value
-    fn truth(&self, key: &Bytes, ts: u64) -> Option<Bytes> {
-        let committed = self.txns.iter().filter_map(|txn| match txn.fate {
-            Fate::Committed(at) if at <= ts => {
+    fn expected_value(&self, key: &Bytes, ts: u64) -> Option<Bytes> {
+        let committed = self.txns.iter().filter_map(|txn| match txn.outcome {
+            Outcome::Committed(at) if at <= ts => {
                 txn.writes.iter().find(|(name, _)| name == key).map(|(_, value)| (at, value.clone()))
             }
             _ => None,
@@ -571,13 +555,12 @@ impl World {
     }
 
     /// Returns a transaction's `start_ts`, `min_commit_ts` or `commit_ts`, to test the boundaries of the read rules.
-    //RENAME somebodys_ts boundary_ts
-    fn somebodys_ts(&mut self) -> Option<u64> {
+    fn boundary_ts(&mut self) -> Option<u64> {
         let at = self.prng.below(self.txns.len().max(1) as u64) as usize;
         let txn = self.txns.get(at)?;
         let encoded = key::encode(&txn.writes[0].0);
         let lock = self.region.lock(&encoded);
-        let committed_at = if let Fate::Committed(ts) = txn.fate { ts } else { 0 };
+        let committed_at = if let Outcome::Committed(ts) = txn.outcome { ts } else { 0 };
         let all = [txn.start_ts, lock.map_or(0, |lock| lock.min_commit_ts.0), committed_at];
         let ts = all[self.prng.below(3) as usize];
         // Reads never use a future timestamp, because a transaction may still commit there.
@@ -588,10 +571,10 @@ impl World {
         let ts = match self.prng.below(5) {
             0 => self.prng.range(5, self.now + 1),
             1 => u64::MAX,
-            2 => match self.somebodys_ts() {
+            2 => match self.boundary_ts() {
                 None => return,
                 Some(ts) => {
-                    self.counts.at_somebodys += 1;
+                    self.counts.boundary_reads += 1;
                     ts
                 }
             },
@@ -600,13 +583,13 @@ impl World {
         let key = Bytes::from_static(KEYS[self.prng.below(6) as usize].as_bytes());
         let mut options = ReadOptions { ts: TimeStamp(ts), ..ReadOptions::default() };
         for _ in 0..8 {
-            self.region.memory.read_at(options.ts);
-            self.region.memory.check(&key, &options).expect("no write is in flight");
+            self.region.lock_table.update_max_ts(options.ts);
+            self.region.lock_table.check(&key, &options).expect("no write is in flight");
             match self.region.run(Some(&mut self.prng), |reader| get(reader, &key, &options)) {
                 Ok(value) => {
-                    let may_read = invariants::may_answer(&self.region, &key, &options);
+                    let may_read = invariants::may_read(&self.region, &key, &options);
                     assert!(may_read, "seed {}: {key:?} at {ts} is locked", self.seed);
-                    assert_eq!(value, self.truth(&key, ts), "seed {}: {key:?} at {ts}", self.seed);
+                    assert_eq!(value, self.expected_value(&key, ts), "seed {}: {key:?} at {ts}", self.seed);
                     if ts != u64::MAX {
                         self.reads.push((key, ts, value));
                     }
@@ -616,10 +599,10 @@ impl World {
                 Err(TxnError::KeyIsLocked(info)) => {
                     let force = self.prng.one_in(5);
                     match self.resolve(&info, ts, force) {
-                        Way::Wait => return,
-                        Way::Committed => options.committed_locks.push(info.lock_version),
-                        Way::Passed => options.resolved_locks.push(info.lock_version),
-                        Way::Resolved => {}
+                        Resolution::Wait => return,
+                        Resolution::Committed => options.committed_locks.push(info.lock_version),
+                        Resolution::Pushed => options.resolved_locks.push(info.lock_version),
+                        Resolution::Resolved => {}
                     }
                 }
                 Err(error) => panic!("seed {}: {error}", self.seed),
@@ -633,7 +616,7 @@ impl World {
         let reverse = self.prng.one_in(2);
         let request = ScanRequest { limit: 100, reverse, ..ScanRequest::default() };
         let options = ReadOptions { ts: TimeStamp(ts), ..ReadOptions::default() };
-        self.region.memory.read_at(options.ts);
+        self.region.lock_table.update_max_ts(options.ts);
         let mut scan = Scan::new(request, options, b"", b"");
         while scan.step(&self.region.view(), self.prng.range(1, 10)).expect("readable") == Step::More {}
         let pairs = scan.into_pairs();
@@ -642,24 +625,24 @@ impl World {
         }
         let all = KEYS.iter().map(|key| Bytes::from_static(key.as_bytes()));
         let mut expected: Vec<(Bytes, Bytes)> =
-            all.filter_map(|key| self.truth(&key, ts).map(|value| (key, value))).collect();
+            all.filter_map(|key| self.expected_value(&key, ts).map(|value| (key, value))).collect();
         if reverse {
             expected.reverse();
         }
         let got: Vec<_> = pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
         assert_eq!(got, expected, "seed {} at {ts}", self.seed);
         for key in KEYS.map(|key| Bytes::from_static(key.as_bytes())) {
-            let value = self.truth(&key, ts);
+            let value = self.expected_value(&key, ts);
             self.reads.push((key, ts, value));
         }
         self.counts.reads += 1;
     }
 
     fn step(&mut self) {
-        if !self.region.unstored.is_empty() && self.prng.one_in(30) {
+        if !self.region.pessimistic_locks.is_empty() && self.prng.one_in(30) {
             // A leader change loses the in-memory locks.
-            self.counts.lost += self.region.unstored.len() as u64;
-            self.region.unstored = PessimisticLocks::default();
+            self.counts.lost += self.region.pessimistic_locks.len() as u64;
+            self.region.pessimistic_locks = PessimisticLocks::default();
         }
         let chosen = if self.txns.is_empty() {
             None
@@ -683,7 +666,7 @@ impl World {
     /// Returns whether an async commit is decided, although its locks may remain.
     fn is_async_decided(&self, at: usize) -> bool {
         let txn = &self.txns[at];
-        txn.style == Style::Async && matches!(txn.fate, Fate::Committed(_))
+        txn.mode == CommitMode::Async && matches!(txn.outcome, Outcome::Committed(_))
     }
 
     /// Resolves all locks, and checks that every earlier read is repeatable.
@@ -696,28 +679,33 @@ impl World {
             for _ in 0..50 {
                 let options = ReadOptions { ts: TimeStamp(ts), ..ReadOptions::default() };
                 match self.region.run(None, |reader| get(reader, &key, &options)) {
-                    Err(TxnError::KeyIsLocked(info)) => assert_ne!(self.resolve(&info, ts, true), Way::Wait),
+                    Err(TxnError::KeyIsLocked(info)) => assert_ne!(self.resolve(&info, ts, true), Resolution::Wait),
                     read => {
                         found = Some(read);
                         break;
                     }
                 }
             }
-            assert_eq!(found, Some(Ok(self.truth(&key, ts))), "seed {}: {key:?}", self.seed);
+            assert_eq!(found, Some(Ok(self.expected_value(&key, ts))), "seed {}: {key:?}", self.seed);
         }
         for (key, ts, value) in &self.reads {
-            assert_eq!(*value, self.truth(key, *ts), "seed {}: {key:?} at {ts} was read incorrectly", self.seed);
+            assert_eq!(
+                *value,
+                self.expected_value(key, *ts),
+                "seed {}: {key:?} at {ts} was read incorrectly",
+                self.seed
+            );
             let options = ReadOptions { ts: TimeStamp(*ts), ..ReadOptions::default() };
             if let Ok(again) = self.region.run(None, |reader| get(reader, key, &options)) {
                 assert_eq!(again, *value, "seed {}: {key:?} at {ts} is not repeatable", self.seed);
             }
         }
-        for txn in self.txns.iter().filter(|txn| txn.fate == Fate::RolledBack && !txn.is_unprotected) {
+        for txn in self.txns.iter().filter(|txn| txn.outcome == Outcome::RolledBack && !txn.is_unprotected) {
             let is_known = invariants::is_rolled_back(&self.region, &txn.writes[0].0, txn.start_ts);
             assert!(is_known, "seed {}: the rollback record of {txn:?} is gone", self.seed);
         }
         for key in KEYS {
-            let orphans = invariants::left_over_values(&self.region, &Bytes::from_static(key.as_bytes()));
+            let orphans = invariants::orphan_values(&self.region, &Bytes::from_static(key.as_bytes()));
             assert!(orphans.is_empty(), "seed {}: orphan values of {orphans:?} on {key}", self.seed);
         }
         self.check_lost_updates();
@@ -732,8 +720,8 @@ impl World {
             let mut spans: Vec<(u64, u64)> = self
                 .txns
                 .iter()
-                .filter_map(|txn| match txn.fate {
-                    Fate::Committed(at) if txn.writes.iter().any(|(name, _)| name == key) => {
+                .filter_map(|txn| match txn.outcome {
+                    Outcome::Committed(at) if txn.writes.iter().any(|(name, _)| name == key) => {
                         let seen = if txn.for_update_ts == 0 { txn.start_ts } else { txn.for_update_ts };
                         Some((at, seen))
                     }
@@ -769,7 +757,7 @@ fn random_histories_keep_transaction_guarantees() {
             resolved,
             late,
             fell_back,
-            at_somebodys: boundary_reads,
+            boundary_reads,
             lost,
             flashed_back,
             unseen,
@@ -784,7 +772,7 @@ fn random_histories_keep_transaction_guarantees() {
         sum.resolved += resolved;
         sum.late += late;
         sum.fell_back += fell_back;
-        sum.at_somebodys += boundary_reads;
+        sum.boundary_reads += boundary_reads;
         sum.lost += lost;
         sum.flashed_back += flashed_back;
         sum.unseen += unseen;
@@ -800,7 +788,7 @@ fn random_histories_keep_transaction_guarantees() {
         ("resolved", sum.resolved),
         ("late", sum.late),
         ("fell back", sum.fell_back),
-        ("reads at boundary timestamps", sum.at_somebodys),
+        ("reads at boundary timestamps", sum.boundary_reads),
         ("lost locks", sum.lost),
         ("flashbacks", sum.flashed_back),
         ("commits ahead of the TSO", sum.unseen),

@@ -14,10 +14,10 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts");
 
 #[test]
 fn scripts() {
-    script_runner::run_folder::<script::World>(SCRIPTS, 120);
+    script_runner::run_dir::<script::World>(SCRIPTS, 120);
 }
 
 #[test]
 fn scripts_with_in_memory_pessimistic_locks() {
-    script_runner::run_folder::<script::InMemory>(SCRIPTS, 120);
+    script_runner::run_dir::<script::InMemory>(SCRIPTS, 120);
 }

@@ -8,8 +8,8 @@ pub(crate) fn ts(ts: u64) -> String {
     match (ts, TimeStamp(ts).millis()) {
         (u64::MAX, _) => "max".into(),
         (ts, 0) => ts.to_string(),
-        (ts, millis) if ts == TimeStamp::of_millis(millis).0 => format!("{millis}ms"),
-        (ts, millis) => format!("{millis}ms+{}", ts - TimeStamp::of_millis(millis).0),
+        (ts, millis) if ts == TimeStamp::from_millis(millis).0 => format!("{millis}ms"),
+        (ts, millis) => format!("{millis}ms+{}", ts - TimeStamp::from_millis(millis).0),
     }
 }
 
@@ -22,8 +22,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 }
 
 /// Renders ` name=value`, or nothing if the value is 0.
-//RENAME part field
-fn part(name: &str, value: u64) -> String {
+fn field(name: &str, value: u64) -> String {
     if value == 0 { String::new() } else { format!(" {name}={}", ts(value)) }
 }
 
@@ -46,9 +45,9 @@ pub(crate) fn lock_info(info: &kv::LockInfo) -> String {
         text(&info.primary_lock),
         ts(info.lock_version),
         info.lock_ttl,
-        part("txn_size", info.txn_size),
-        part("for_update_ts", info.lock_for_update_ts),
-        part("min_commit_ts", info.min_commit_ts),
+        field("txn_size", info.txn_size),
+        field("for_update_ts", info.lock_for_update_ts),
+        field("min_commit_ts", info.min_commit_ts),
         flag("async", info.use_async_commit),
         texts("secondaries", &info.secondaries),
     )
@@ -108,7 +107,7 @@ pub(crate) fn lock(key: &str, lock: &Lock) -> String {
         lock_info(&lock.info(&bytes::Bytes::copy_from_slice(key.as_bytes()))),
         flag("with_conflict", lock.is_locked_with_conflict),
         last_change(lock.last_change.to_parts()),
-        part("source", lock.txn_source),
+        field("source", lock.txn_source),
     )
 }
 
@@ -134,7 +133,7 @@ pub(crate) fn record(commit_ts: u64, record: &WriteRecord) -> String {
         flag("overlapped_rollback", record.has_overlapped_rollback),
         record.gc_fence.map(|fence| format!(" fence={}", ts(fence.0))).unwrap_or_default(),
         last_change(record.last_change.to_parts()),
-        part("source", record.txn_source),
+        field("source", record.txn_source),
     )
 }
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use mvcc::raw::Step;
 use mvcc::txn::command::{self, Flashback, StartTsSearch};
 use mvcc::txn::{
-    Fates, LockScan, PessimisticLocks, Plan, Planned, ReadOptions, Reader, Scan, ScanRequest, Sweep, TimeStamp,
-    TxnError, Whose, WriteKind, WriteRecord, get, key,
+    LockFilter, LockScan, PessimisticLocks, Plan, Planned, ReadOptions, Reader, Scan, ScanRequest, Sweep, TimeStamp,
+    TxnError, TxnStatusCache, WriteKind, WriteRecord, get, key,
 };
 use mvcc::{Cf, Modify};
 use proto::kvrpcpb as kv;
@@ -22,11 +22,9 @@ use crate::txn_support::Region;
 #[derive(Default)]
 pub(crate) struct World {
     region: Region,
-    //RENAME fates status_cache
-    fates: Fates,
+    status_cache: TxnStatusCache,
     /// Plans that are not applied yet.
-    //RENAME held unapplied
-    held: Vec<Plan>,
+    unapplied: Vec<Plan>,
 }
 
 /// A [`World`] whose pessimistic locks stay in memory.
@@ -35,7 +33,7 @@ pub(crate) struct InMemory(World);
 impl Default for InMemory {
     fn default() -> InMemory {
         let mut world = World::default();
-        world.region.room = 1 << 20;
+        world.region.memory_quota = 1 << 20;
         InMemory(world)
     }
 }
@@ -47,10 +45,8 @@ impl script_runner::World for InMemory {
 }
 
 /// A parsed command line: `name a b key=value flag`.
-//RENAME Words Args
-struct Words<'a> {
-    //RENAME plain positional
-    plain: Vec<&'a str>,
+struct Args<'a> {
+    positional: Vec<&'a str>,
     named: BTreeMap<&'a str, &'a str>,
 }
 
@@ -76,15 +72,14 @@ const FLAGS: [&str; 19] = [
     "completed",
 ];
 
-impl<'a> Words<'a> {
-    //RENAME of parse
-    fn of(line: &'a str) -> Words<'a> {
-        let mut args = Words { plain: Vec::new(), named: BTreeMap::new() };
+impl<'a> Args<'a> {
+    fn parse(line: &'a str) -> Args<'a> {
+        let mut args = Args { positional: Vec::new(), named: BTreeMap::new() };
         for word in line.split_whitespace() {
             match word.split_once('=') {
                 Some((name, value)) => drop(args.named.insert(name, value)),
                 None if FLAGS.contains(&word) => drop(args.named.insert(word, "")),
-                None => args.plain.push(word),
+                None => args.positional.push(word),
             }
         }
         args
@@ -103,16 +98,16 @@ impl<'a> Words<'a> {
     }
 
     fn keys(&self) -> Vec<Bytes> {
-        self.plain[1..].iter().map(|key| bytes(key)).collect()
+        self.positional[1..].iter().map(|key| bytes(key)).collect()
     }
 
     fn key(&self) -> Bytes {
-        bytes(self.plain[1])
+        bytes(self.positional[1])
     }
 
     /// A missing bound is unbounded.
     fn range(&self) -> (Bytes, Bytes) {
-        let bound = |at: usize| self.plain.get(at).map(|key| bytes(key)).unwrap_or_default();
+        let bound = |at: usize| self.positional.get(at).map(|key| bytes(key)).unwrap_or_default();
         (bound(1), bound(2))
     }
 
@@ -143,7 +138,7 @@ fn ts(word: &str) -> u64 {
     match word.split_once("ms") {
         Some((millis, rest)) => {
             let logical = rest.strip_prefix('+').map_or(0, |rest| rest.parse().expect("a number"));
-            TimeStamp::of_millis(millis.parse().expect("milliseconds")).0 + logical
+            TimeStamp::from_millis(millis.parse().expect("milliseconds")).0 + logical
         }
         None => word.parse().expect("a timestamp"),
     }
@@ -156,7 +151,7 @@ fn bytes(word: &str) -> Bytes {
     }
 }
 
-fn assertion_level(args: &Words<'_>) -> kv::AssertionLevel {
+fn assertion_level(args: &Args<'_>) -> kv::AssertionLevel {
     match args.named.get("level") {
         None => kv::AssertionLevel::Off,
         Some(&"fast") => kv::AssertionLevel::Fast,
@@ -190,18 +185,17 @@ fn mutation(word: &str) -> kv::Mutation {
     out
 }
 
-//RENAME Answer CommandResult
-type Answer<T> = Result<Planned<T>, TxnError>;
+type CommandResult<T> = Result<Planned<T>, TxnError>;
 
 impl script_runner::World for World {
     fn command(&mut self, line: &str, out: &mut String) {
-        let args = &Words::of(line);
-        match args.plain[0] {
+        let args = &Args::parse(line);
+        match args.positional[0] {
             "prewrite" => self.prewrite(args, out),
             // `memory` enables in-memory pessimistic locks, and `new_leader` loses them.
-            "memory" => self.region.room = 1 << 20,
-            "new_leader" => self.region.unstored = PessimisticLocks::default(),
-            "applied" => self.held.drain(..).for_each(|plan| self.region.apply(&plan)),
+            "memory" => self.region.memory_quota = 1 << 20,
+            "new_leader" => self.region.pessimistic_locks = PessimisticLocks::default(),
+            "applied" => self.unapplied.drain(..).for_each(|plan| self.region.apply(&plan)),
             "commit" => self.run(
                 out,
                 |reader| command::commit(reader, &commit(args)),
@@ -210,7 +204,7 @@ impl script_runner::World for World {
             "rollback" => {
                 let request =
                     kv::BatchRollbackRequest { start_version: args.ts("ts"), keys: args.keys(), ..Default::default() };
-                self.region.memory.read_at(TimeStamp(request.start_version));
+                self.region.lock_table.update_max_ts(TimeStamp(request.start_version));
                 self.run(out, |reader| command::batch_rollback(reader, &request), |_| "rolled back".into());
             }
             "cleanup" => {
@@ -220,7 +214,7 @@ impl script_runner::World for World {
                     current_ts: args.ts("now"),
                     ..Default::default()
                 };
-                self.region.memory.read_at(TimeStamp(request.start_version));
+                self.region.lock_table.update_max_ts(TimeStamp(request.start_version));
                 self.run(
                     out,
                     |reader| command::cleanup(reader, &request),
@@ -247,7 +241,7 @@ impl script_runner::World for World {
                 );
             }
             "flush" => {
-                let mutations: Vec<kv::Mutation> = args.plain[1..].iter().map(|word| mutation(word)).collect();
+                let mutations: Vec<kv::Mutation> = args.positional[1..].iter().map(|word| mutation(word)).collect();
                 let mut request = kv::FlushRequest {
                     primary_key: args.named.get("primary").map_or_else(|| mutations[0].key.clone(), |key| bytes(key)),
                     mutations,
@@ -269,7 +263,7 @@ impl script_runner::World for World {
             "buffered" => {
                 for key in args.keys() {
                     let ts = TimeStamp(args.ts("ts"));
-                    let found = self.region.run(None, |reader| Ok(command::buffered(reader, &key, ts)?));
+                    let found = self.region.run(None, |reader| Ok(command::buffer_get(reader, &key, ts)?));
                     match found.expect("readable") {
                         Some(value) => print(out, &format!("{}={}", render::text(&key), render::text(&value))),
                         None => print(out, &format!("{} is not buffered", render::text(&key))),
@@ -283,7 +277,7 @@ impl script_runner::World for World {
                     start_version: args.ts("ts"),
                     ..Default::default()
                 };
-                self.region.memory.read_at(TimeStamp(request.start_version));
+                self.region.lock_table.update_max_ts(TimeStamp(request.start_version));
                 self.run(
                     out,
                     |reader| command::check_secondary_locks(reader, &request),
@@ -300,7 +294,7 @@ impl script_runner::World for World {
             }
             "resolve" => self.resolve(args, out),
             "delete_range" => {
-                let end = args.plain.get(2).map(|end| bytes(end)).unwrap_or_default();
+                let end = args.positional.get(2).map(|end| bytes(end)).unwrap_or_default();
                 let request = kv::DeleteRangeRequest { start_key: args.key(), end_key: end, ..Default::default() };
                 self.region.apply(&Plan { changes: command::delete_range(&request), ..Plan::default() });
             }
@@ -335,9 +329,9 @@ impl script_runner::World for World {
             }
             "gc" => self.gc(args, out),
             "raw" => {
-                let cf = Cf::from_name(args.plain[1]).expect("a CF name");
+                let cf = Cf::from_name(args.positional[1]).expect("a CF name");
                 let value = bytes(args.named.get("value").expect("a value"));
-                self.region.change(&[Modify::Put { cf, key: bytes(args.plain[2]), value }]);
+                self.region.change(&[Modify::Put { cf, key: bytes(args.positional[2]), value }]);
             }
             // Writes a raw key that sorts right after the key's record at timestamp 20.
             "raw_between" => {
@@ -349,16 +343,16 @@ impl script_runner::World for World {
                     value,
                 }]);
             }
-            "show_raw" => self.raw_shown(out),
+            "show_raw" => self.show_raw(out),
             // `BroadcastTxnStatus`.
-            "broadcast" => self.fates.note(&kv::TxnStatus {
+            "broadcast" => self.status_cache.update(&kv::TxnStatus {
                 start_ts: args.ts("ts"),
                 min_commit_ts: args.ts("min_commit"),
                 commit_ts: args.ts("at"),
                 rolled_back: args.has("rolled_back"),
                 is_completed: args.has("completed"),
             }),
-            "read_at" => self.region.memory.read_at(TimeStamp(ts(args.plain[1]))),
+            "read_at" => self.region.lock_table.update_max_ts(TimeStamp(ts(args.positional[1]))),
             "get" => self.get(args, out),
             "scan" => self.scan(args, out),
             "scan_lock" => self.scan_lock(args, out),
@@ -369,15 +363,15 @@ impl script_runner::World for World {
             }
             "by_start_ts" => {
                 let view = self.region.view();
-                let mut search = StartTsSearch::new(TimeStamp(ts(args.plain[1])), b"", b"");
-                search.look_beside(&self.region.unstored).expect("valid keys");
+                let mut search = StartTsSearch::new(TimeStamp(ts(args.positional[1])), b"", b"");
+                search.include_memory_locks(&self.region.pessimistic_locks).expect("valid keys");
                 while search.step(&view, 1).expect("readable") == Step::More {}
                 match search.into_key() {
                     Some(key) => print(out, &render::text(&key)),
                     None => print(out, "no key"),
                 }
             }
-            "show" => self.show(args.plain[1], out),
+            "show" => self.show(args.positional[1], out),
             other => panic!("unknown command {other}"),
         }
     }
@@ -387,12 +381,12 @@ impl World {
     fn run<T>(
         &mut self,
         out: &mut String,
-        work: impl Fn(&Reader<'_, View>) -> Answer<T>,
+        work: impl Fn(&Reader<'_, View>) -> CommandResult<T>,
         describe: impl Fn(T) -> String,
     ) {
         match self.region.run(None, work) {
-            Ok(Planned { plan, answer: response }) => {
-                let wait = self.after();
+            Ok(Planned { plan, response }) => {
+                let wait = self.tso_wait();
                 self.region.apply(&plan);
                 print(out, &(describe(response) + &wait));
             }
@@ -401,21 +395,23 @@ impl World {
     }
 
     /// Describes the timestamp that the last command must wait for.
-    //RENAME after tso_wait
-    fn after(&self) -> String {
-        match self.region.unseen.get() {
+    fn tso_wait(&self) -> String {
+        match self.region.unseen_commit_ts.get() {
             TimeStamp::ZERO => String::new(),
             ts => format!(", once {} is allocated", render::ts(ts.0)),
         }
     }
 
-    fn options(&self, args: &Words<'_>) -> ReadOptions {
+    fn options(&self, args: &Args<'_>) -> ReadOptions {
         let context = args.context().unwrap_or_default();
-        ReadOptions { fates: Some(Arc::new(self.fates.clone())), ..ReadOptions::of(&context, args.ts("ts")) }
+        ReadOptions {
+            status_cache: Some(Arc::new(self.status_cache.clone())),
+            ..ReadOptions::from_context(&context, args.ts("ts"))
+        }
     }
 
-    fn prewrite(&mut self, args: &Words<'_>, out: &mut String) {
-        let mutations: Vec<kv::Mutation> = args.plain[1..].iter().map(|word| mutation(word)).collect();
+    fn prewrite(&mut self, args: &Args<'_>, out: &mut String) {
+        let mutations: Vec<kv::Mutation> = args.positional[1..].iter().map(|word| mutation(word)).collect();
         let actions = args.list("actions").into_iter().map(|action| match action {
             "skip" => PessimisticAction::SkipPessimisticCheck as i32,
             "lock" => PessimisticAction::DoPessimisticCheck as i32,
@@ -447,9 +443,9 @@ impl World {
             ..Default::default()
         };
         request.set_assertion_level(assertion_level(args));
-        self.region.memory.read_at(command::prewrite_reads_at(&request));
+        self.region.lock_table.update_max_ts(command::prewrite_read_ts(&request));
         let checked = self.region.run(None, |reader| Ok(command::prewrite(reader, &request)?)).expect("readable");
-        let Planned { plan, answer: response } = checked.finish(self.region.memory.max_ts());
+        let Planned { plan, response } = checked.finish(self.region.lock_table.max_ts());
         for error in &response.errors {
             print(out, &render::key_error(error));
         }
@@ -457,7 +453,7 @@ impl World {
             assert!(plan.changes.is_empty(), "an error changes nothing");
             return;
         }
-        self.region.memory.insert(&plan.in_memory);
+        self.region.lock_table.insert(&plan.in_memory);
         let mut line = if plan.changes.is_empty() { "ok, nothing written".to_string() } else { "ok".into() };
         if response.min_commit_ts > 0 {
             let _ = write!(line, " min_commit_ts={}", render::ts(response.min_commit_ts));
@@ -465,12 +461,12 @@ impl World {
         if response.one_pc_commit_ts > 0 {
             let _ = write!(line, " one_pc_commit_ts={}", render::ts(response.one_pc_commit_ts));
         }
-        print(out, &(line + &self.after()));
-        if args.has("hold") { self.held.push(plan) } else { self.region.apply(&plan) }
+        print(out, &(line + &self.tso_wait()));
+        if args.has("hold") { self.unapplied.push(plan) } else { self.region.apply(&plan) }
     }
 
-    fn pessimistic_lock(&mut self, args: &Words<'_>, out: &mut String) {
-        let mutations: Vec<kv::Mutation> = args.plain[1..]
+    fn pessimistic_lock(&mut self, args: &Args<'_>, out: &mut String) {
+        let mutations: Vec<kv::Mutation> = args.positional[1..]
             .iter()
             .map(|word| {
                 let mut out = kv::Mutation::default();
@@ -498,7 +494,7 @@ impl World {
         if args.has("force") {
             request.set_wake_up_mode(kv::PessimisticLockWakeUpMode::WakeUpModeForceLock);
         }
-        self.region.memory.read_at(command::pessimistic_lock_reads_at(&request));
+        self.region.lock_table.update_max_ts(command::pessimistic_lock_read_ts(&request));
         self.run(
             out,
             |reader| command::pessimistic_lock(reader, &request),
@@ -525,7 +521,7 @@ impl World {
         );
     }
 
-    fn unlock(&mut self, args: &Words<'_>, out: &mut String) {
+    fn unlock(&mut self, args: &Args<'_>, out: &mut String) {
         let mut request = kv::PessimisticRollbackRequest {
             start_version: args.ts("ts"),
             for_update_ts: args.ts("for_update"),
@@ -533,14 +529,14 @@ impl World {
             ..Default::default()
         };
         if request.keys.is_empty() {
-            let filter = Whose::PessimisticOf(TimeStamp(request.start_version));
-            let found = self.region.find(LockScan::new(filter, b"", b"", b"", b"", 0));
+            let filter = LockFilter::PessimisticOf(TimeStamp(request.start_version));
+            let found = self.region.scan_locks(LockScan::new(filter, b"", b"", b"", b"", 0));
             request.keys = found.into_iter().map(|(key, _)| key).collect();
         }
         self.run(out, |reader| command::pessimistic_rollback(reader, &request), |_| "unlocked".into());
     }
 
-    fn status(&mut self, args: &Words<'_>, out: &mut String) {
+    fn status(&mut self, args: &Args<'_>, out: &mut String) {
         let request = kv::CheckTxnStatusRequest {
             primary_key: args.key(),
             lock_ts: args.ts("ts"),
@@ -552,7 +548,7 @@ impl World {
             verify_is_primary: args.has("verify_primary"),
             ..Default::default()
         };
-        self.region.memory.read_at(command::check_txn_status_reads_at(&request));
+        self.region.lock_table.update_max_ts(command::check_txn_status_read_ts(&request));
         self.run(
             out,
             |reader| command::check_txn_status(reader, &request),
@@ -572,7 +568,7 @@ impl World {
         );
     }
 
-    fn resolve(&mut self, args: &Words<'_>, out: &mut String) {
+    fn resolve(&mut self, args: &Args<'_>, out: &mut String) {
         let infos = args.list("txns").into_iter().map(|word| {
             let (txn, status) = word.split_once(':').expect("txn:status");
             kv::TxnInfo { txn: ts(txn), status: ts(status), ..Default::default() }
@@ -591,12 +587,12 @@ impl World {
             Ok(decisions) => decisions,
             Err(error) => return print(out, &render::key_error(&error.key_error())),
         };
-        let filter = Whose::Of(decisions.keys().copied().collect());
-        let found = self.region.find(LockScan::new(filter, b"", b"", b"", b"", 0));
+        let filter = LockFilter::OfTxns(decisions.keys().copied().collect());
+        let found = self.region.scan_locks(LockScan::new(filter, b"", b"", b"", b"", 0));
         let keys: Vec<Bytes> = found.into_iter().map(|(key, _)| key).collect();
         let planned = |reader: &Reader<'_, View>| {
-            let plan = command::resolve_found(reader, &decisions, &keys)?;
-            Ok(Planned { plan, answer: keys.len() })
+            let plan = command::resolve_scanned(reader, &decisions, &keys)?;
+            Ok(Planned { plan, response: keys.len() })
         };
         self.run(out, planned, |count| format!("resolved {count}"));
     }
@@ -613,7 +609,7 @@ impl World {
         print(out, &format!("{} changes", planned.len()));
     }
 
-    fn record(&mut self, args: &Words<'_>) {
+    fn record(&mut self, args: &Args<'_>) {
         let value = args.named.get("value").map(|value| bytes(value));
         let kind = if value.is_some() { WriteKind::Put } else { WriteKind::Delete };
         let mut record = WriteRecord::new(kind, TimeStamp(args.ts("ts")), value);
@@ -626,20 +622,19 @@ impl World {
     }
 
     /// Applies the `first` planned removals, or all of them.
-    fn gc(&mut self, args: &Words<'_>, out: &mut String) {
+    fn gc(&mut self, args: &Args<'_>, out: &mut String) {
         let mut sweep = Sweep::new(TimeStamp(args.ts("safe_point")), b"", b"");
         while sweep.step(&self.region.view(), 1).expect("readable") == Step::More {}
         let planned = sweep.drain();
         let first = if args.has("first") { args.ts("first") as usize } else { planned.len() };
         self.region.change(&planned[..first]);
-        let later = if sweep.has_later() { ", more later" } else { "" };
+        let later = if sweep.has_future_garbage() { ", more later" } else { "" };
         print(out, &format!("{first} of {} removals{later}", planned.len()));
     }
 
     /// Prints the non-transactional entries.
-    //RENAME raw_shown show_raw
-    fn raw_shown(&self, out: &mut String) {
-        let cfs = self.region.families();
+    fn show_raw(&self, out: &mut String) {
+        let cfs = self.region.cfs();
         for cf in Cf::DATA {
             for (stored_key, value) in cfs[cf.index()].iter() {
                 if key::split(stored_key).and_then(|(encoded, _)| key::decode(encoded)).is_err() {
@@ -649,13 +644,13 @@ impl World {
         }
     }
 
-    fn get(&mut self, args: &Words<'_>, out: &mut String) {
+    fn get(&mut self, args: &Args<'_>, out: &mut String) {
         let options = self.options(args);
-        self.region.memory.read_at(options.ts);
+        self.region.lock_table.update_max_ts(options.ts);
         for key in args.keys() {
             let found = self
                 .region
-                .memory
+                .lock_table
                 .check(&key, &options)
                 .and_then(|()| self.region.run(None, |reader| get(reader, &key, &options)));
             match found {
@@ -666,7 +661,7 @@ impl World {
         }
     }
 
-    fn scan(&mut self, args: &Words<'_>, out: &mut String) {
+    fn scan(&mut self, args: &Args<'_>, out: &mut String) {
         let bound = |name| args.named.get(name).map(|key| bytes(key)).unwrap_or_default();
         let limit = if args.has("limit") { args.ts("limit") as usize } else { usize::MAX };
         let request = ScanRequest {
@@ -678,10 +673,10 @@ impl World {
             sample_step: args.ts("sample") as usize,
         };
         let options = self.options(args);
-        self.region.memory.read_at(options.ts);
+        self.region.lock_table.update_max_ts(options.ts);
         let mut scan = Scan::new(request, options.clone(), b"", b"");
         let (start, end) = scan.bounds();
-        let checked = self.region.memory.check_range(start, end, &options);
+        let checked = self.region.lock_table.check_range(start, end, &options);
         let view = self.region.view();
         let result = checked.and_then(|()| {
             let run_scan = |scan: &mut Scan, entries| -> Result<(), mvcc::txn::TxnError> {
@@ -713,17 +708,17 @@ impl World {
         }
     }
 
-    fn scan_lock(&mut self, args: &Words<'_>, out: &mut String) {
+    fn scan_lock(&mut self, args: &Args<'_>, out: &mut String) {
         let bound = |name| args.named.get(name).map(|key| bytes(key)).unwrap_or_default();
         let max = TimeStamp(args.ts("max"));
-        self.region.memory.read_at(max);
+        self.region.lock_table.update_max_ts(max);
         let limit = args.ts("limit") as usize;
-        let scan = LockScan::new(Whose::UpTo(max), &bound("from"), &bound("to"), b"", b"", limit);
+        let scan = LockScan::new(LockFilter::UpTo(max), &bound("from"), &bound("to"), b"", b"", limit);
         let (start, end) = scan.bounds();
-        if let Err(error) = self.region.memory.check_scan_lock(start, end, max) {
+        if let Err(error) = self.region.lock_table.check_scan_lock(start, end, max) {
             return print(out, &render::key_error(&error.key_error()));
         }
-        let locks = self.region.find(scan);
+        let locks = self.region.scan_locks(scan);
         if locks.is_empty() {
             print(out, "nothing");
         }
@@ -739,7 +734,7 @@ impl World {
             any = true;
             print(out, &render::lock(name, &lock));
         }
-        let cfs = self.region.families();
+        let cfs = self.region.cfs();
         for (stored_key, stored) in cfs[Cf::Write.index()].range(encoded.clone()..Bytes::from(key::after(&encoded))) {
             any = true;
             let (_, at) = key::split(stored_key).expect("a versioned key");
@@ -762,7 +757,7 @@ impl World {
     }
 }
 
-fn commit(args: &Words<'_>) -> kv::CommitRequest {
+fn commit(args: &Args<'_>) -> kv::CommitRequest {
     kv::CommitRequest {
         start_version: args.ts("ts"),
         keys: args.keys(),

@@ -9,26 +9,23 @@ use std::task::Waker;
 
 /// One direction of a pipe.
 #[derive(Default)]
-//RENAME Lane PipeBuffer
-struct Lane {
+struct PipeBuffer {
     bytes: VecDeque<u8>,
     is_closed: bool,
     writes: usize,
 }
 
 /// One end of a pipe. The tests poll both ends alternately, so it needs no waker.
-//RENAME End PipeEnd
-struct End {
-    from: Rc<RefCell<Lane>>,
-    to: Rc<RefCell<Lane>>,
+struct PipeEnd {
+    from: Rc<RefCell<PipeBuffer>>,
+    to: Rc<RefCell<PipeBuffer>>,
     /// Maximum bytes per read, per write, and buffered in the pipe.
     read_max: usize,
     write_max: usize,
-    //RENAME room capacity
-    room: usize,
+    capacity: usize,
 }
 
-impl AsyncRead for End {
+impl AsyncRead for PipeEnd {
     fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut pipe = self.from.borrow_mut();
         if pipe.bytes.is_empty() && !pipe.is_closed {
@@ -40,10 +37,10 @@ impl AsyncRead for End {
     }
 }
 
-impl AsyncWrite for End {
+impl AsyncWrite for PipeEnd {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let mut pipe = self.to.borrow_mut();
-        let count = bytes.len().min(self.write_max).min(self.room - pipe.bytes.len());
+        let count = bytes.len().min(self.write_max).min(self.capacity - pipe.bytes.len());
         if count == 0 {
             return Poll::Pending;
         }
@@ -72,21 +69,20 @@ impl AsyncWrite for End {
 }
 
 /// Returns a client and a server before their handshake.
-fn pair(read_max: usize, write_max: usize, capacity: usize) -> (TlsStream<End>, TlsStream<End>) {
+fn pair(read_max: usize, write_max: usize, capacity: usize) -> (TlsStream<PipeEnd>, TlsStream<PipeEnd>) {
     let authority = Authority::new();
     let tls = authority.node("node").tls();
-    let pipes = [Rc::<RefCell<Lane>>::default(), Rc::<RefCell<Lane>>::default()];
+    let pipes = [Rc::<RefCell<PipeBuffer>>::default(), Rc::<RefCell<PipeBuffer>>::default()];
     let end = |from: usize| {
         let (from, to) = (Rc::clone(&pipes[from]), Rc::clone(&pipes[1 - from]));
-        End { from, to, read_max, write_max, room: capacity }
+        PipeEnd { from, to, read_max, write_max, capacity }
     };
     let name = ServerName::try_from("localhost").expect("a name");
     let client = TlsStream::client(end(0), name, tls.client()).expect("settings");
     (client, TlsStream::server(end(1), Bytes::new(), tls.server()).expect("settings"))
 }
 
-//RENAME greet complete_handshake
-fn greet(client: &mut TlsStream<End>, server: &mut TlsStream<End>) {
+fn complete_handshake(client: &mut TlsStream<PipeEnd>, server: &mut TlsStream<PipeEnd>) {
     let cx = &mut Context::from_waker(Waker::noop());
     for _ in 0..100_000 {
         let (ours, theirs) = (client.poll_handshake(cx), server.poll_handshake(cx));
@@ -99,7 +95,7 @@ fn greet(client: &mut TlsStream<End>, server: &mut TlsStream<End>) {
     panic!("the handshake did not finish");
 }
 
-fn read(stream: &mut TlsStream<End>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
+fn read(stream: &mut TlsStream<PipeEnd>, bytes: &mut [u8]) -> Poll<io::Result<usize>> {
     let mut out = ReadBuf::new(bytes);
     let read = Pin::new(stream).poll_read(&mut Context::from_waker(Waker::noop()), &mut out);
     read.map_ok(|()| out.filled().len())
@@ -110,7 +106,7 @@ fn data_survives_any_fragmentation() {
     for (read_max, write_max, capacity) in [(1, 1, 100), (7, 5000, 10_000), (1 << 20, 1 << 20, 1 << 20)] {
         let len = if read_max == 1 { 3000 } else { 300_000 };
         let (mut client, mut server) = pair(read_max, write_max, capacity);
-        greet(&mut client, &mut server);
+        complete_handshake(&mut client, &mut server);
         let cx = &mut Context::from_waker(Waker::noop());
         let sent: Vec<u8> = (0..len).map(|i: u32| (i % 251) as u8).collect();
         let (mut left, mut got, mut buffer) = (&sent[..], Vec::new(), vec![0; 50_000]);
@@ -130,7 +126,7 @@ fn data_survives_any_fragmentation() {
 #[test]
 fn large_writes_and_reads_use_one_socket_call_each() {
     let (mut client, mut server) = pair(1 << 20, 1 << 20, 1 << 20);
-    greet(&mut client, &mut server);
+    complete_handshake(&mut client, &mut server);
     let before = client.io.to.borrow().writes;
     let cx = &mut Context::from_waker(Waker::noop());
     let taken = Pin::new(&mut client).poll_write(cx, &[7; 100_000]);
@@ -146,7 +142,7 @@ fn large_writes_and_reads_use_one_socket_call_each() {
 #[test]
 fn buffering_for_a_slow_socket_is_bounded() {
     let (mut client, mut server) = pair(1 << 20, 1 << 20, 20_000);
-    greet(&mut client, &mut server);
+    complete_handshake(&mut client, &mut server);
     let cx = &mut Context::from_waker(Waker::noop());
     let first = Pin::new(&mut client).poll_write(cx, &[7; 1 << 20]);
     assert!(matches!(first, Poll::Ready(Ok(WRITE_BYTES_MAX))), "{first:?}");
@@ -158,7 +154,7 @@ fn buffering_for_a_slow_socket_is_bounded() {
 fn eof_without_close_notify_is_an_error() {
     for sends_close_notify in [true, false] {
         let (mut client, mut server) = pair(1 << 20, 1 << 20, 1 << 20);
-        greet(&mut client, &mut server);
+        complete_handshake(&mut client, &mut server);
         let cx = &mut Context::from_waker(Waker::noop());
         assert!(Pin::new(&mut client).poll_write(cx, b"last").is_ready());
         if sends_close_notify {
@@ -183,7 +179,7 @@ fn eof_without_close_notify_is_an_error() {
 #[test]
 fn a_corrupt_record_fails_all_later_reads_and_sends_an_alert() {
     let (mut client, mut server) = pair(1 << 20, 1 << 20, 1 << 20);
-    greet(&mut client, &mut server);
+    complete_handshake(&mut client, &mut server);
     let cx = &mut Context::from_waker(Waker::noop());
     assert!(Pin::new(&mut client).poll_write(cx, b"good").is_ready());
     let good = client.io.to.borrow().bytes.len();

@@ -112,8 +112,7 @@ impl Client {
 }
 
 /// Builds a request with metadata.
-//RENAME with request_with
-pub(crate) fn with(pairs: &[(&'static str, &str)], body: impl Into<Bytes>) -> Request<Bytes> {
+pub(crate) fn request_with(pairs: &[(&'static str, &str)], body: impl Into<Bytes>) -> Request<Bytes> {
     let mut request = Request::new(body.into());
     for (name, value) in pairs {
         request.metadata_mut().insert(*name, value.parse().expect("ASCII"));

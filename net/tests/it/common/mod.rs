@@ -6,7 +6,7 @@ mod log;
 pub(crate) mod raw;
 
 use bytes::Bytes;
-use executor::{Class, IoChoice, MailSender};
+use executor::{Class, IoChoice, MailboxSender};
 use log::Log;
 use net::{Health, HttpHandler, HttpRequest, HttpResponse, NetMetrics, Router, Server, ServerConfig};
 use proto::rpc::{CallContext, Code, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
@@ -20,8 +20,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 /// Returns the I/O backends that this machine supports.
-//RENAME kinds io_backends
-pub(crate) fn kinds() -> Vec<IoChoice> {
+pub(crate) fn io_backends() -> Vec<IoChoice> {
     let mut backends = vec![IoChoice::Epoll];
     match executor::preflight(IoChoice::Uring, None) {
         Ok(_) => backends.extend([IoChoice::Uring, IoChoice::UringBasic, IoChoice::Glommio]),
@@ -32,19 +31,16 @@ pub(crate) fn kinds() -> Vec<IoChoice> {
 
 /// Counters of handler activity.
 #[derive(Debug, Default)]
-//RENAME Seen HandlerCounts
-pub(crate) struct Seen {
+pub(crate) struct HandlerCounts {
     /// Handlers that started.
-    //RENAME begun started
-    pub begun: AtomicU64,
+    pub started: AtomicU64,
     /// Handlers that were dropped before they finished.
     pub dropped: AtomicU64,
 }
 
-impl Seen {
-    //RENAME begun started
-    pub(crate) fn begun(&self) -> u64 {
-        self.begun.load(Ordering::SeqCst)
+impl HandlerCounts {
+    pub(crate) fn started(&self) -> u64 {
+        self.started.load(Ordering::SeqCst)
     }
 
     pub(crate) fn dropped(&self) -> u64 {
@@ -54,28 +50,26 @@ impl Seen {
 
 /// Service `test.Test`.
 pub(crate) struct TestService {
-    //RENAME seen handlers
-    pub seen: Arc<Seen>,
+    pub handlers: Arc<HandlerCounts>,
 }
 
 /// Counts a handler as dropped unless `is_done` is set.
 struct Guard {
-    //RENAME seen handlers
-    seen: Arc<Seen>,
+    handlers: Arc<HandlerCounts>,
     is_done: Cell<bool>,
 }
 
 impl Guard {
-    fn new(handlers: &Arc<Seen>) -> Guard {
-        handlers.begun.fetch_add(1, Ordering::SeqCst);
-        Guard { seen: Arc::clone(handlers), is_done: Cell::new(false) }
+    fn new(handlers: &Arc<HandlerCounts>) -> Guard {
+        handlers.started.fetch_add(1, Ordering::SeqCst);
+        Guard { handlers: Arc::clone(handlers), is_done: Cell::new(false) }
     }
 }
 
 impl Drop for Guard {
     fn drop(&mut self) {
         if !self.is_done.get() {
-            self.seen.dropped.fetch_add(1, Ordering::SeqCst);
+            self.handlers.dropped.fetch_add(1, Ordering::SeqCst);
         }
     }
 }
@@ -100,7 +94,7 @@ impl Service for TestService {
     }
 
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
-        let guard = Guard::new(&self.seen);
+        let guard = Guard::new(&self.handlers);
         let method = method.to_owned();
         Box::pin(async move {
             let result = match method.as_str() {
@@ -136,7 +130,7 @@ impl Service for TestService {
         mut inbound: Box<dyn RawInbound>,
         outbound: Rc<dyn RawOutbound>,
     ) -> LocalFuture<Result<(), Status>> {
-        let guard = Guard::new(&self.seen);
+        let guard = Guard::new(&self.handlers);
         let method = method.to_owned();
         if self.shape(&method).is_none() {
             return refuse(Status::no_method("test.Test", &method));
@@ -186,10 +180,9 @@ async fn send(outbound: &Rc<dyn RawOutbound>, message: Bytes) -> Result<(), Stat
 }
 
 /// Echoes the method, path, query and body of an HTTP request.
-//RENAME Pages EchoHttp
-struct Pages;
+struct EchoHttp;
 
-impl HttpHandler for Pages {
+impl HttpHandler for EchoHttp {
     fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
         let text = format!(
             "{} {} {:?} {}",
@@ -202,30 +195,25 @@ impl HttpHandler for Pages {
     }
 }
 
-//RENAME Ask Control
-enum Ask {
+enum Control {
     Metrics(Sender<Vec<(&'static str, u64)>>),
     Drain,
-    //RENAME Halt GracefulStop
-    Halt(Duration, Sender<u64>),
-    //RENAME Stop Exit
-    Stop,
+    GracefulStop(Duration, Sender<u64>),
+    Exit,
 }
 
 /// A server on its own thread. It stops when this handle is dropped.
 pub(crate) struct TestServer {
     pub address: SocketAddr,
-    //RENAME seen handlers
-    pub seen: Arc<Seen>,
+    pub handlers: Arc<HandlerCounts>,
     pub log: Log,
-    //RENAME ask control
-    ask: MailSender<Ask>,
+    control: MailboxSender<Control>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
 
 impl TestServer {
     pub(crate) fn start(io: IoChoice, config: ServerConfig) -> TestServer {
-        let handlers = Arc::new(Seen::default());
+        let handlers = Arc::new(HandlerCounts::default());
         let for_server = Arc::clone(&handlers);
         let log = Log::default();
         let for_thread = log.clone();
@@ -250,28 +238,28 @@ impl TestServer {
                 });
                 while let Some(command) = commands.recv().await {
                     match command {
-                        Ask::Metrics(reply) => drop(reply.send(snapshot(&metrics))),
-                        Ask::Drain => server.drain(),
-                        Ask::Halt(limit, reply) => {
+                        Control::Metrics(reply) => drop(reply.send(snapshot(&metrics))),
+                        Control::Drain => server.drain(),
+                        Control::GracefulStop(limit, reply) => {
                             let server = server.clone();
                             executor::spawn_local(Class::Foreground, async move {
                                 // The test may have dropped the receiver.
                                 let _ = reply.send(server.stop(limit).await);
                             });
                         }
-                        Ask::Stop => break,
+                        Control::Exit => break,
                     }
                 }
             });
         });
         let address = address.recv().expect("the server starts");
-        TestServer { address, seen: handlers, log, ask: control, thread: Some(thread) }
+        TestServer { address, handlers, log, control, thread: Some(thread) }
     }
 
     /// Returns the value of a counter or gauge.
     pub(crate) fn metric(&self, name: &str) -> u64 {
         let (send, receive) = channel();
-        let sent = self.ask.try_send(Ask::Metrics(send));
+        let sent = self.control.try_send(Control::Metrics(send));
         assert!(sent.is_ok(), "the server runs");
         let all = receive.recv().expect("the server replies");
         all.iter().find(|(other, _)| *other == name).expect("a metric").1
@@ -292,18 +280,18 @@ impl TestServer {
     /// Starts a graceful stop. The receiver yields the number of connections aborted at `limit`.
     pub(crate) fn stop(&self, limit: Duration) -> Receiver<u64> {
         let (send, receive) = channel();
-        assert!(self.ask.try_send(Ask::Halt(limit, send)).is_ok());
+        assert!(self.control.try_send(Control::GracefulStop(limit, send)).is_ok());
         receive
     }
 
     pub(crate) fn drain(&self) {
-        assert!(self.ask.try_send(Ask::Drain).is_ok());
+        assert!(self.control.try_send(Control::Drain).is_ok());
     }
 }
 
 impl Drop for TestServer {
     fn drop(&mut self) {
-        drop(self.ask.try_send(Ask::Stop));
+        drop(self.control.try_send(Control::Exit));
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
             && !std::thread::panicking()
@@ -314,11 +302,11 @@ impl Drop for TestServer {
 }
 
 /// Creates the server that the tests use.
-pub(crate) fn server(handlers: Arc<Seen>, config: ServerConfig, metrics: Rc<NetMetrics>) -> Server {
+pub(crate) fn server(handlers: Arc<HandlerCounts>, config: ServerConfig, metrics: Rc<NetMetrics>) -> Server {
     let health = Health::new();
     let router =
-        Router::new().add(Rc::new(TestService { seen: handlers })).add(Rc::new(net::echo::Echo)).add(health.service());
-    Server::new(Rc::new(router), Some(Rc::new(Pages)), config, metrics)
+        Router::new().add(Rc::new(TestService { handlers })).add(Rc::new(net::echo::Echo)).add(health.service());
+    Server::new(Rc::new(router), Some(Rc::new(EchoHttp)), config, metrics)
 }
 
 fn snapshot(metrics: &NetMetrics) -> Vec<(&'static str, u64)> {

@@ -32,8 +32,7 @@ pub(crate) struct Frame {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum End {
     Closed,
-    //RENAME Quiet TimedOut
-    Quiet,
+    TimedOut,
 }
 
 pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
@@ -94,8 +93,7 @@ impl Raw {
     }
 
     /// Connects, and sends the preface and `settings` as (identifier, value) pairs.
-    //RENAME greeted handshake
-    pub(crate) fn greeted(address: SocketAddr, settings: &[(u16, u32)]) -> Raw {
+    pub(crate) fn handshake(address: SocketAddr, settings: &[(u16, u32)]) -> Raw {
         let mut raw = Raw::connect(address);
         let mut payload = Vec::new();
         for (number, value) in settings {
@@ -125,8 +123,7 @@ impl Raw {
     }
 
     /// Reads frames until EOF or `timeout` without data. Returns them with the reason for stopping.
-    //RENAME rest read_to_close
-    pub(crate) fn rest(&mut self, timeout: Duration) -> (Vec<Frame>, End) {
+    pub(crate) fn read_to_close(&mut self, timeout: Duration) -> (Vec<Frame>, End) {
         let mut frames = Vec::new();
         loop {
             match self.frame(timeout) {
@@ -138,7 +135,7 @@ impl Raw {
 
     fn fill(&mut self, into: &mut [u8]) -> Result<(), End> {
         self.0.read_exact(into).map_err(|error| match error.kind() {
-            ErrorKind::WouldBlock | ErrorKind::TimedOut => End::Quiet,
+            ErrorKind::WouldBlock | ErrorKind::TimedOut => End::TimedOut,
             _ => End::Closed,
         })
     }

@@ -15,8 +15,8 @@ pub use snapshot::Snapshot;
 use super::Faults;
 use super::lease::Lease;
 use super::log::Log;
-use super::membership::{ChangeError, MemberChange, Roster};
-use super::persistent_state::{Stage, Stored};
+use super::membership::{ChangeError, MemberChange, Membership};
+use super::persistent_state::{PersistentState, Stage};
 use super::stall::StallDetector;
 use crate::state::{LoadError, State};
 use base::{Instant, PeerId};
@@ -29,14 +29,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// Marks the id of a lease renewal. Renewals, conf changes and proposals share one id space.
-//RENAME QUESTION RENEWAL_FLAG
-const QUESTION: u64 = 1 << 63;
+const RENEWAL_FLAG: u64 = 1 << 63;
 /// Marks the id of a membership change.
-//RENAME CHANGE CONF_CHANGE_FLAG
-const CHANGE: u64 = 1 << 62;
+const CONF_CHANGE_FLAG: u64 = 1 << 62;
 /// The id of the empty entry that probes the followers' disks. Renewals count from 1, so none has this id.
-//RENAME PROBE PROBE_ID
-const PROBE: u64 = QUESTION;
+const PROBE_ID: u64 = RENEWAL_FLAG;
 
 /// Configuration of a [`Node`].
 #[derive(Clone, Debug)]
@@ -66,11 +63,9 @@ pub enum Output {
     /// The member with this id needs a snapshot.
     SnapshotWanted(u64),
     /// The membership change with this number is committed. All members apply it with the same result.
-    //RENAME Changed ConfChanged
-    Changed(u64, Result<(), ChangeError>),
+    ConfChanged(u64, Result<(), ChangeError>),
     /// The membership change with this number was not proposed, or was overwritten.
-    //RENAME NotChanged ConfChangeDropped
-    NotChanged(u64),
+    ConfChangeDropped(u64),
 }
 
 /// A fatal error of a [`Node`].
@@ -84,18 +79,15 @@ pub enum NodeError {
     State(#[from] LoadError),
     /// A committed membership change cannot be decoded, because a newer version wrote it.
     #[error("failed to decode a committed membership change; it may need a newer version")]
-    //RENAME Members UnknownConfChange
-    Members,
+    UnknownConfChange,
 }
 
 /// The Raft state machine of one PD member.
 pub struct Node {
     config: NodeConfig,
     id: u64,
-    //RENAME roster membership
-    roster: Roster,
-    //RENAME roster_version membership_version
-    roster_version: u64,
+    membership: Membership,
+    membership_version: u64,
     /// This member has applied its own removal.
     leaving: bool,
     stage: Stage,
@@ -103,8 +95,7 @@ pub struct Node {
     /// The removed ids in the image on disk.
     removed: Vec<u64>,
     /// The removed ids and the stage in the image being written.
-    //RENAME imaged image_in_flight
-    imaged: Option<(Vec<u64>, Stage)>,
+    image_in_flight: Option<(Vec<u64>, Stage)>,
     peer: Peer,
     hard_state: HardState,
     log: Log,
@@ -118,22 +109,17 @@ pub struct Node {
     /// The term and vote in the most recently started write.
     written_vote: (u64, u64),
     stall: StallDetector,
-    //RENAME held held_messages
-    held: VecDeque<(u64, Vec<Message>)>,
+    held_messages: VecDeque<(u64, Vec<Message>)>,
     outputs: Vec<Output>,
     image_wanted: bool,
     incoming: Option<Snapshot>,
     /// The response for the snapshot being persisted. Incoming messages are dropped until it is sent.
     installing: Option<Message>,
-    //RENAME handing_over transfer_deadline
-    handing_over: Option<Instant>,
-    //RENAME begin_anew needs_reset
-    begin_anew: bool,
+    transfer_deadline: Option<Instant>,
+    needs_reset: bool,
     stall_transfers: u64,
-    //RENAME questions last_renewal
-    questions: u64,
-    //RENAME heard last_contact
-    heard: BTreeMap<u64, Instant>,
+    last_renewal: u64,
+    last_contact: BTreeMap<u64, Instant>,
     /// The latest time passed in by the caller.
     now: Instant,
 }
@@ -146,21 +132,21 @@ impl Node {
     ///
     /// # Errors
     /// [`NodeError::Init`] if the persistent state is inconsistent.
-    pub fn new(config: NodeConfig, stored: Stored) -> Result<Node, NodeError> {
-        let Stored { hard_state, roster: membership, own_id, log, applied, state, stage } = stored;
+    pub fn new(config: NodeConfig, stored: PersistentState) -> Result<Node, NodeError> {
+        let PersistentState { hard_state, membership, own_id, log, applied, state, stage } = stored;
         let quiet_ticks = if config.faults.vote_after_restart { 0 } else { config.raft.election_ticks };
-        let init = init(&config, own_id, &membership, hard_state, &log, applied, quiet_ticks);
-        let lease = Lease::new(Lease::longest(config.tick, config.raft.election_ticks));
+        let init = peer_init(&config, own_id, &membership, hard_state, &log, applied, quiet_ticks);
+        let lease = Lease::new(Lease::max_duration(config.tick, config.raft.election_ticks));
         let mut node = Node {
             peer: Peer::new(init, &config.raft)?,
             id: own_id,
-            roster_version: 0,
+            membership_version: 0,
             leaving: membership.find(own_id).is_none(),
             stage,
             durable_stage: stage,
             removed: Vec::new(),
-            imaged: None,
-            roster: membership,
+            image_in_flight: None,
+            membership,
             hard_state,
             log,
             applied,
@@ -171,20 +157,20 @@ impl Node {
             durable: 0,
             written_vote: (hard_state.term, hard_state.vote),
             stall: StallDetector::new(config.tick),
-            held: VecDeque::new(),
+            held_messages: VecDeque::new(),
             outputs: Vec::new(),
-            image_wanted: stage != Stage::Asking,
+            image_wanted: stage != Stage::Probing,
             incoming: None,
             installing: None,
-            handing_over: None,
-            begin_anew: false,
+            transfer_deadline: None,
+            needs_reset: false,
             stall_transfers: 0,
-            questions: 0,
-            heard: BTreeMap::new(),
+            last_renewal: 0,
+            last_contact: BTreeMap::new(),
             now: Instant(0),
             config,
         };
-        node.collect()?;
+        node.handle_effects()?;
         Ok(node)
     }
 
@@ -214,15 +200,13 @@ impl Node {
     }
 
     /// Returns when the last message from `member` arrived.
-    //RENAME heard last_contact
-    pub fn heard(&self, member: u64) -> Option<Instant> {
-        self.heard.get(&member).copied()
+    pub fn last_contact(&self, member: u64) -> Option<Instant> {
+        self.last_contact.get(&member).copied()
     }
 
     /// Clears the last contact time of `member`, whose incoming connection has closed.
-    //RENAME lost connection_closed
-    pub fn lost(&mut self, member: u64) {
-        self.heard.remove(&member);
+    pub fn connection_closed(&mut self, member: u64) {
+        self.last_contact.remove(&member);
     }
 
     /// Advances the clock by one tick. Missed ticks are not replayed, so a pause does not expire timeouts.
@@ -230,31 +214,31 @@ impl Node {
         self.now = self.now.max(now);
         self.stall.tick(self.peer.is_leader());
         // A removed member must not disrupt the group by campaigning.
-        if !self.has_begun() || self.installing.is_some() || self.leaving && !self.peer.is_leader() {
+        if !self.is_active() || self.installing.is_some() || self.leaving && !self.peer.is_leader() {
             return;
         }
-        if self.holds_raft_clock() {
+        if self.suspends_ticks() {
             return;
         }
         self.peer.handle(Input::Tick);
         if !self.peer.is_leader() {
-            self.handing_over = None;
-        } else if self.handing_over.is_some_and(|until| now >= until) {
-            self.begin_anew = true;
-        } else if !self.is_sole_voter() && self.handing_over.is_none() {
-            self.ask(now);
-            self.hand_over_if_stalled(now);
+            self.transfer_deadline = None;
+        } else if self.transfer_deadline.is_some_and(|until| now >= until) {
+            self.needs_reset = true;
+        } else if !self.is_sole_voter() && self.transfer_deadline.is_none() {
+            self.renew_lease(now);
+            self.transfer_if_stalled(now);
         }
     }
 
     /// Handles a Raft message. The sender may be missing from the local membership.
     pub fn step(&mut self, now: Instant, message: Message) {
         self.now = self.now.max(now);
-        if self.has_begun() && self.installing.is_none() && !self.roster.was_removed(message.from) {
-            if self.roster.find(message.from).is_some() {
-                self.heard.insert(message.from, now);
+        if self.is_active() && self.installing.is_none() && !self.membership.was_removed(message.from) {
+            if self.membership.find(message.from).is_some() {
+                self.last_contact.insert(message.from, now);
             }
-            match self.tells_instead_of_voting(&message) {
+            match self.reject_vote_if_removed(&message) {
                 Some(rejection) => self.outputs.push(Output::Send(rejection)),
                 None if message.msg_type() == MessageType::MsgTimeoutNow && self.is_stalled() => {}
                 None => self.peer.handle(Input::Step(message)),
@@ -278,44 +262,51 @@ impl Node {
     /// # Errors
     /// [`NodeError`]: the member must stop.
     pub fn poll(&mut self) -> Result<Vec<Output>, NodeError> {
-        self.collect()?;
-        if self.leads().is_some() && !self.is_sole_voter() && self.lease.until().is_none() && !self.lease.is_asked() {
+        self.handle_effects()?;
+        if self.leader_term().is_some()
+            && !self.is_sole_voter()
+            && self.lease.until().is_none()
+            && !self.lease.is_renewing()
+        {
             // A new leader requests its lease without waiting for a tick. `self.now` is in the past, which only
             // shortens the lease.
-            self.ask(self.now);
-            self.collect()?;
+            self.renew_lease(self.now);
+            self.handle_effects()?;
         }
         if self.writing.is_none() {
-            if let Some(snapshot) = self.incoming.take().filter(|snapshot| self.is_news(snapshot)) {
-                self.take_over(snapshot)?;
-                self.collect()?;
-            } else if self.begin_anew && self.pending.is_empty() {
-                self.begin_anew()?;
-                self.collect()?;
+            if let Some(snapshot) = self.incoming.take().filter(|snapshot| self.needs_snapshot(snapshot)) {
+                self.apply_snapshot(snapshot)?;
+                self.handle_effects()?;
+            } else if self.needs_reset && self.pending.is_empty() {
+                self.reset_peer()?;
+                self.handle_effects()?;
             }
         }
         if !self.peer.is_leader() {
-            self.lease.end();
+            self.lease.expire();
         }
         Ok(std::mem::take(&mut self.outputs))
     }
 
-    //RENAME collect handle_effects
-    fn collect(&mut self) -> Result<(), NodeError> {
+    fn handle_effects(&mut self) -> Result<(), NodeError> {
         while let Some(effect) = self.peer.poll_effect() {
             match effect {
                 Effect::Persist { number, hard_state, entries } => self.persist(number, hard_state, entries),
                 Effect::Send { messages, after_persist } => self.send(messages, after_persist),
                 Effect::Apply(committed) => self.apply(committed)?,
-                Effect::Rejected { id, .. } if id & QUESTION != 0 => {}
-                Effect::Rejected { id, .. } if id & CHANGE != 0 => self.outputs.push(Output::NotChanged(id & !CHANGE)),
+                Effect::Rejected { id, .. } if id & RENEWAL_FLAG != 0 => {}
+                Effect::Rejected { id, .. } if id & CONF_CHANGE_FLAG != 0 => {
+                    self.outputs.push(Output::ConfChangeDropped(id & !CONF_CHANGE_FLAG))
+                }
                 Effect::Rejected { id, .. } => self.outputs.push(Output::Rejected(id)),
                 Effect::FetchEntries { low, high, max_bytes } => {
                     let entries = self.log.range(low, high, max_bytes);
                     self.peer.handle(Input::Fetched { low, entries });
                 }
-                Effect::ReadReady { id, .. } if self.handing_over.is_none() => self.lease.answered(id & !QUESTION),
-                Effect::SnapshotWanted { to } => self.outputs.push(Output::SnapshotWanted(to.0)),
+                Effect::ReadReady { id, .. } if self.transfer_deadline.is_none() => {
+                    self.lease.renewal_acked(id & !RENEWAL_FLAG)
+                }
+                Effect::SnapshotNeeded { to } => self.outputs.push(Output::SnapshotWanted(to.0)),
                 Effect::ReadReady { .. } | Effect::Role(_) => {}
             }
         }
@@ -327,48 +318,47 @@ impl Node {
             self.applied = LogPosition { index: entry.index, term: entry.term };
             let conf_change = match entry.entry_type() {
                 EntryType::EntryNormal => None,
-                EntryType::EntryConfChange => return Err(NodeError::Members),
-                EntryType::EntryConfChangeV2 => {
-                    Some(<ConfChangeV2 as prost::Message>::decode(entry.data.clone()).map_err(|_| NodeError::Members)?)
-                }
+                EntryType::EntryConfChange => return Err(NodeError::UnknownConfChange),
+                EntryType::EntryConfChangeV2 => Some(
+                    <ConfChangeV2 as prost::Message>::decode(entry.data.clone())
+                        .map_err(|_| NodeError::UnknownConfChange)?,
+                ),
             };
             if conf_change.is_none() && entry.context.is_empty() {
                 self.state.replay(&entry.data)?;
-                self.outputs.extend(proposal.filter(|number| *number != PROBE).map(Output::Committed));
+                self.outputs.extend(proposal.filter(|number| *number != PROBE_ID).map(Output::Committed));
                 continue;
             }
             let bytes = conf_change.as_ref().map_or(&entry.context, |change| &change.context);
             let change = MemberChange::decode(bytes).filter(|change| change.to_conf_change() == conf_change);
-            let change = change.ok_or(NodeError::Members)?;
-            let outcome = self.change_members(&change, conf_change);
-            self.outputs.extend(proposal.map(|number| Output::Changed(number & !CHANGE, outcome)));
+            let change = change.ok_or(NodeError::UnknownConfChange)?;
+            let outcome = self.apply_member_change(&change, conf_change);
+            self.outputs.extend(proposal.map(|number| Output::ConfChanged(number & !CONF_CHANGE_FLAG, outcome)));
         }
         self.peer.handle(Input::Applied { index: self.applied.index });
         Ok(())
     }
 
     /// Recreates the peer as on a restart: a follower without a leader, with the current log and state.
-    //RENAME begin_anew reset_peer
-    fn begin_anew(&mut self) -> Result<(), NodeError> {
+    fn reset_peer(&mut self) -> Result<(), NodeError> {
         let commit = self.peer.committed().min(self.log.last_index()).max(self.applied.index);
         let hard_state = HardState { commit, ..self.hard_state };
         let quiet_ticks = self.config.raft.election_ticks;
-        let init = init(&self.config, self.id, &self.roster, hard_state, &self.log, self.applied, quiet_ticks);
+        let init = peer_init(&self.config, self.id, &self.membership, hard_state, &self.log, self.applied, quiet_ticks);
         self.peer = Peer::new(init, &self.config.raft)?;
         self.pending = Pending::default();
-        self.held.clear();
+        self.held_messages.clear();
         self.durable = 0;
-        self.lease.end();
-        (self.handing_over, self.begin_anew) = (None, false);
+        self.lease.expire();
+        (self.transfer_deadline, self.needs_reset) = (None, false);
         Ok(())
     }
 }
 
-//RENAME init peer_init
-fn init(
+fn peer_init(
     config: &NodeConfig,
     id: u64,
-    membership: &Roster,
+    membership: &Membership,
     hard_state: HardState,
     log: &Log,
     applied: LogPosition,
@@ -387,7 +377,7 @@ fn init(
         truncated: log.truncated(),
         applied,
         entries: log.entries().cloned().collect(),
-        quiet_ticks,
+        no_vote_ticks: quiet_ticks,
         seed: config.seed,
     }
 }

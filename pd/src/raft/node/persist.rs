@@ -5,7 +5,7 @@
 
 use super::{Node, Output};
 use crate::raft::stall::WriteKind;
-use crate::raft::{Stored, persistent_state};
+use crate::raft::{PersistentState, persistent_state};
 use bytes::{Bytes, BytesMut};
 use raftstore::Input;
 use raftstore::eraftpb::{Entry, HardState, Message};
@@ -51,12 +51,12 @@ impl Node {
     }
 
     pub(super) fn send(&mut self, messages: Vec<Message>, after: Option<u64>) {
-        match after.filter(|number| *number > self.durable && !self.config.faults.promise_before_persist) {
+        match after.filter(|number| *number > self.durable && !self.config.faults.send_before_persist) {
             Some(number) => {
-                if self.held.len() == HELD_MAX {
-                    self.held.pop_front();
+                if self.held_messages.len() == HELD_MAX {
+                    self.held_messages.pop_front();
                 }
-                self.held.push_back((number, messages));
+                self.held_messages.push_back((number, messages));
             }
             None => self.outputs.extend(messages.into_iter().map(Output::Send)),
         }
@@ -68,8 +68,7 @@ impl Node {
     }
 
     /// Starts the next write: a record if no image is due and `fits` accepts its size, otherwise an image.
-    //RENAME begin_write start_write
-    pub fn begin_write(&mut self, fits: impl Fn(usize) -> bool) -> Option<Write> {
+    pub fn start_write(&mut self, fits: impl Fn(usize) -> bool) -> Option<Write> {
         if !self.has_write() {
             return None;
         }
@@ -87,52 +86,49 @@ impl Node {
                 persistent_state::put_hard_state(&mut record, self.hard_state);
             }
             if fits(record.len()) {
-                self.stall.begin_write(WriteKind { is_image: false, has_vote });
+                self.stall.start_write(WriteKind { is_image: false, has_vote });
                 return Some(Write::Record(record.freeze()));
             }
         }
-        self.stall.begin_write(WriteKind { is_image: true, has_vote });
+        self.stall.start_write(WriteKind { is_image: true, has_vote });
         self.image_wanted = false;
-        self.imaged = Some((self.roster.removed().to_vec(), self.stage));
+        self.image_in_flight = Some((self.membership.removed().to_vec(), self.stage));
         Some(Write::Image(self.image()))
     }
 
     fn image(&mut self) -> Bytes {
         let keep = if self.is_alone() { 0 } else { self.config.keep_bytes };
-        let to = self.log.place_to_truncate(self.applied.index, keep);
+        let to = self.log.truncation_point(self.applied.index, keep);
         self.log.truncate(to);
         self.peer.handle(Input::Compacted { index: to.index });
         let commit = self.peer.committed().min(self.log.last_index());
         let hard_state = HardState { commit, ..self.hard_state };
-        Stored::image(hard_state, &self.roster, self.id, &self.log, self.applied, &self.state, self.stage)
+        PersistentState::image(hard_state, &self.membership, self.id, &self.log, self.applied, &self.state, self.stage)
     }
 
     /// Reports that the journal has started to write a seal, which delays the next write.
-    //RENAME begin_seal start_seal
-    pub fn begin_seal(&mut self) {
-        self.stall.begin_write(WriteKind::default());
+    pub fn start_seal(&mut self) {
+        self.stall.start_write(WriteKind::default());
     }
 
     /// Reports that the seal is durable.
-    //RENAME sealed finish_seal
-    pub fn sealed(&mut self) {
-        self.stall.end_write();
+    pub fn finish_seal(&mut self) {
+        self.stall.finish_write();
     }
 
     /// Reports that the write returned by [`Node::start_write`] is durable.
-    //RENAME written finish_write
-    pub fn written(&mut self) {
-        self.stall.end_write();
+    pub fn finish_write(&mut self) {
+        self.stall.finish_write();
         let number = self.writing.take().expect("a write is in flight");
-        if let Some((removed, stage)) = self.imaged.take() {
+        if let Some((removed, stage)) = self.image_in_flight.take() {
             (self.removed, self.durable_stage) = (removed, stage);
         }
         if number > 0 {
             self.durable = number;
             self.peer.handle(Input::Persisted { number });
         }
-        while self.held.front().is_some_and(|(after, _)| *after <= self.durable) {
-            let (_, messages) = self.held.pop_front().expect("the queue is not empty");
+        while self.held_messages.front().is_some_and(|(after, _)| *after <= self.durable) {
+            let (_, messages) = self.held_messages.pop_front().expect("the queue is not empty");
             self.outputs.extend(messages.into_iter().map(Output::Send));
         }
         self.outputs.extend(self.installing.take().map(Output::Send));

@@ -71,8 +71,7 @@ struct Barrier {
 }
 
 #[derive(Clone, PartialEq, Message)]
-//RENAME BarrierAnswer BarrierResponse
-struct BarrierAnswer {
+struct BarrierResponse {
     #[prost(message, optional, tag = "1")]
     header: Option<ResponseHeader>,
     #[prost(message, optional, tag = "2")]
@@ -105,14 +104,12 @@ struct GcStates {
 
 const NULL_KEYSPACE: u32 = 0xFFFF_FFFF;
 
-//RENAME ask call
-async fn ask<A: Message + Default>(pd: &Pd, path: &'static str, request: &impl Message) -> A {
+async fn call<A: Message + Default>(pd: &Pd, path: &'static str, request: &impl Message) -> A {
     let response = pd.channel.unary(path, cx(), request.encode_to_vec().into()).await.expect("a response");
     A::decode(response).expect("decodes")
 }
 
-//RENAME refusal error_message
-fn refusal(header: Option<ResponseHeader>) -> String {
+fn error_message(header: Option<ResponseHeader>) -> String {
     header.expect("a header").error.map_or_else(String::new, |error| error.message)
 }
 
@@ -121,37 +118,37 @@ fn safe_points_advance_as_far_as_barriers_let_them() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
         let advance = async |path, target| -> Advanced {
-            ask(&pd, path, &Advance { header: pd.header(), scope: None, target }).await
+            call(&pd, path, &Advance { header: pd.header(), scope: None, target }).await
         };
         let (txn, gc) = ("/pdpb.PD/AdvanceTxnSafePoint", "/pdpb.PD/AdvanceGCSafePoint");
         let advanced = advance(txn, 10).await;
         assert_eq!((advanced.old, advanced.new, advanced.blocker.as_str()), (0, 10, ""));
-        assert!(refusal(advance(txn, 9).await.header).contains("PD:gc:ErrDecreasingTxnSafePoint"));
-        assert!(refusal(advance(gc, 11).await.header).contains("PD:gc:ErrGCSafePointExceedsTxnSafePoint"));
+        assert!(error_message(advance(txn, 9).await.header).contains("PD:gc:ErrDecreasingTxnSafePoint"));
+        assert!(error_message(advance(gc, 11).await.header).contains("PD:gc:ErrGCSafePointExceedsTxnSafePoint"));
         let advanced = advance(gc, 8).await;
         assert_eq!((advanced.old, advanced.new), (0, 8));
 
         let barrier = NewBarrier { header: pd.header(), scope: None, id: "cdc".into(), ts: 20, ttl: i64::MAX };
-        let set: BarrierAnswer = ask(&pd, "/pdpb.PD/SetGCBarrier", &barrier).await;
+        let set: BarrierResponse = call(&pd, "/pdpb.PD/SetGCBarrier", &barrier).await;
         let cdc = Barrier { id: "cdc".into(), ts: 20, ttl: i64::MAX };
         assert_eq!(set.barrier, Some(cdc.clone()));
         let advanced = advance(txn, 30).await;
         assert!((advanced.old, advanced.new) == (10, 20) && advanced.blocker.contains("cdc"), "{advanced:?}");
-        let late: BarrierAnswer =
-            ask(&pd, "/pdpb.PD/SetGCBarrier", &NewBarrier { id: "late".into(), ts: 19, ..barrier.clone() }).await;
-        assert!(refusal(late.header).contains("PD:gc:ErrGCBarrierTSBehindTxnSafePoint"));
+        let late: BarrierResponse =
+            call(&pd, "/pdpb.PD/SetGCBarrier", &NewBarrier { id: "late".into(), ts: 19, ..barrier.clone() }).await;
+        assert!(error_message(late.header).contains("PD:gc:ErrGCBarrierTSBehindTxnSafePoint"));
 
         // On the wire, a single state decodes as a list of one.
         let request = Advance { header: pd.header(), scope: Some(Scope { keyspace: 0 }), target: 0 };
-        let found: GcStates = ask(&pd, "/pdpb.PD/GetGCState", &request).await;
+        let found: GcStates = call(&pd, "/pdpb.PD/GetGCState", &request).await;
         let scope = Some(Scope { keyspace: NULL_KEYSPACE });
         let cluster_state = GcState { scope, is_keyspace_level: false, txn: 20, gc: 8, barriers: vec![cdc.clone()] };
         assert_eq!(found.states, [cluster_state], "the default keyspace has no keyspace-level GC");
 
-        let deleted: BarrierAnswer = ask(&pd, "/pdpb.PD/DeleteGCBarrier", &barrier).await;
+        let deleted: BarrierResponse = call(&pd, "/pdpb.PD/DeleteGCBarrier", &barrier).await;
         assert_eq!(deleted.barrier, Some(cdc));
-        let deleted: BarrierAnswer = ask(&pd, "/pdpb.PD/DeleteGCBarrier", &barrier).await;
-        assert!(deleted.barrier.is_none() && refusal(deleted.header).is_empty());
+        let deleted: BarrierResponse = call(&pd, "/pdpb.PD/DeleteGCBarrier", &barrier).await;
+        assert!(deleted.barrier.is_none() && error_message(deleted.header).is_empty());
         assert_eq!(advance(txn, 30).await.new, 30);
     });
 }
@@ -163,19 +160,19 @@ fn global_barrier_blocks_every_keyspace() {
         let own = r#"{"name":"own","config":{"gc_management_type":"keyspace_level"}}"#;
         assert_eq!(pd.http("POST", "/pd/api/v2/keyspaces", own).await.0, 200);
         let barrier = NewGlobalBarrier { header: pd.header(), id: "backup".into(), ts: 20, ttl: 1000 };
-        let set: BarrierAnswer = ask(&pd, "/pdpb.PD/SetGlobalGCBarrier", &barrier).await;
+        let set: BarrierResponse = call(&pd, "/pdpb.PD/SetGlobalGCBarrier", &barrier).await;
         assert_eq!(set.barrier.map(|barrier| (barrier.id, barrier.ts)), Some(("backup".into(), 20)));
         let request = Advance { header: pd.header(), scope: Some(Scope { keyspace: 1 }), target: 30 };
-        let advanced: Advanced = ask(&pd, "/pdpb.PD/AdvanceTxnSafePoint", &request).await;
+        let advanced: Advanced = call(&pd, "/pdpb.PD/AdvanceTxnSafePoint", &request).await;
         assert!(advanced.new == 20 && advanced.blocker.contains("backup"), "{advanced:?}");
 
         let all: GcStates =
-            ask(&pd, "/pdpb.PD/GetAllKeyspacesGCStates", &Advance { header: pd.header(), ..Advance::default() }).await;
+            call(&pd, "/pdpb.PD/GetAllKeyspacesGCStates", &Advance { header: pd.header(), ..Advance::default() }).await;
         let points = |state: &GcState| (state.scope.expect("a scope").keyspace, state.is_keyspace_level, state.txn);
         let found: Vec<_> = all.states.iter().map(points).collect();
         assert_eq!(found, [(NULL_KEYSPACE, false, 0), (0, false, 0), (1, true, 20)]);
         assert_eq!(all.global.first().map(|barrier| barrier.id.as_str()), Some("backup"));
-        let deleted: BarrierAnswer = ask(&pd, "/pdpb.PD/DeleteGlobalGCBarrier", &barrier).await;
+        let deleted: BarrierResponse = call(&pd, "/pdpb.PD/DeleteGlobalGCBarrier", &barrier).await;
         assert!(deleted.barrier.is_some());
     });
 }

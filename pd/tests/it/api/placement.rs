@@ -7,11 +7,10 @@ use proto::rpc::{Inbound, Outbound};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-//RENAME store_beat heartbeat_store
-async fn store_beat(pd: &Pd, store_id: u64) {
+async fn heartbeat_store(pd: &Pd, store_id: u64) {
     let stats =
         StoreStats { store_id, capacity: 1 << 40, available: 1 << 39, region_count: 1, ..StoreStats::default() };
-    pd.beat(stats).await;
+    pd.store_heartbeat(stats).await;
 }
 
 /// Registers stores 1, 3 and 4 and sends a heartbeat for each.
@@ -21,7 +20,7 @@ async fn three_stores(pd: &Pd) {
         assert_eq!(pd.put_store(store(id)).await, None);
     }
     for id in [1, 3, 4] {
-        store_beat(pd, id).await;
+        heartbeat_store(pd, id).await;
     }
 }
 
@@ -53,8 +52,7 @@ impl<'a> Leader<'a> {
     }
 
     /// Returns the next command for the current epoch, skipping resent older ones.
-    //RENAME order next_command
-    async fn order(&mut self) -> RegionHeartbeatResponse {
+    async fn next_command(&mut self) -> RegionHeartbeatResponse {
         loop {
             let next =
                 executor::timeout(Duration::from_secs(30), self.responses.next()).await.expect("a command in time");
@@ -67,15 +65,13 @@ impl<'a> Leader<'a> {
     }
 
     /// Executes the next command, which must be a conf change, and sends a heartbeat.
-    //RENAME obey execute_next
-    async fn obey(&mut self) {
-        let command = self.order().await;
-        self.change(&command);
+    async fn execute_next(&mut self) {
+        let command = self.next_command().await;
+        self.apply_conf_change(&command);
         self.report().await;
     }
 
-    //RENAME change apply_conf_change
-    fn change(&mut self, command: &RegionHeartbeatResponse) {
+    fn apply_conf_change(&mut self, command: &RegionHeartbeatResponse) {
         for change in &command.change_peer_v2.as_ref().expect("a conf change").changes {
             let peer = change.peer.expect("a peer");
             self.meta.peers.retain(|known| known.id != peer.id);
@@ -96,9 +92,9 @@ fn region_gets_its_replicas_once_there_are_enough_stores() {
         for (stores, role) in
             [(2, PeerRole::Learner), (2, PeerRole::Voter), (3, PeerRole::Learner), (3, PeerRole::Voter)]
         {
-            let command = leader.order().await;
+            let command = leader.next_command().await;
             assert_eq!(command.target_peer, Some(leader.leader));
-            leader.change(&command);
+            leader.apply_conf_change(&command);
             let newest = leader.meta.peers.last().expect("a peer");
             assert!(newest.id > 0 && newest.store_id != 1, "{newest:?}");
             assert_eq!((leader.meta.peers.len(), newest.role()), (stores, role));
@@ -132,7 +128,7 @@ fn admin_operators_are_created_listed_and_cancelled() {
         assert_eq!(pd.http("POST", "/pd/api/v1/config", r#"{"replica-schedule-limit":0}"#).await.0, 200);
         let mut leader = Leader::new(&pd).await;
         leader.report().await;
-        pd.leader_is(2, 1).await;
+        pd.wait_for_leader(2, 1).await;
         let post = async |body: &str| pd.http("POST", "/pd/api/v1/operators", body).await;
         let add = r#"{"name":"add-peer","region_id":2,"store_id":3}"#;
         assert_eq!(post(add).await, (200, "\"The operator is created.\"".into()));
@@ -140,13 +136,13 @@ fn admin_operators_are_created_listed_and_cancelled() {
         let shown = pd.get_json("/pd/api/v1/operators").await;
         assert!(shown[0].as_str().is_some_and(|text| text.contains("admin-add-peer")), "{shown}");
         assert_eq!(pd.get_json("/pd/api/v1/operators?kind=leader").await, json!([]));
-        leader.obey().await;
-        leader.obey().await;
+        leader.execute_next().await;
+        leader.execute_next().await;
         while pd.get_json("/pd/api/v1/operators").await != json!([]) {
             executor::sleep(Duration::from_millis(5)).await;
         }
         assert_eq!(post(r#"{"name":"transfer-leader","region_id":2,"to_store_id":3}"#).await.0, 200);
-        let command = leader.order().await.transfer_leader.expect("a transfer");
+        let command = leader.next_command().await.transfer_leader.expect("a transfer");
         assert_eq!(command.peer.map(|peer| peer.store_id), Some(3));
         assert_eq!(pd.http("DELETE", "/pd/api/v1/operators/2", "").await.0, 200);
         assert_eq!(pd.http("DELETE", "/pd/api/v1/operators/2", "").await.0, 404);
@@ -255,18 +251,18 @@ fn offline_store_is_drained_and_becomes_a_tombstone() {
         assert_eq!(pd.http("DELETE", "/pd/api/v1/store/1", "").await.0, 200);
         leader.report().await;
         // Add a learner elsewhere, promote it, transfer the leadership, then remove the old peer.
-        leader.obey().await;
-        leader.obey().await;
-        let to = leader.order().await.transfer_leader.and_then(|transfer| transfer.peer).expect("a transfer");
+        leader.execute_next().await;
+        leader.execute_next().await;
+        let to = leader.next_command().await.transfer_leader.and_then(|transfer| transfer.peer).expect("a transfer");
         leader.leader = to;
         leader.report().await;
-        let command = leader.order().await;
+        let command = leader.next_command().await;
         assert_eq!(command.target_peer.map(|peer| peer.store_id), Some(to.store_id));
-        leader.change(&command);
+        leader.apply_conf_change(&command);
         assert_eq!(leader.meta.peers.iter().map(|peer| peer.store_id).collect::<Vec<_>>(), [to.store_id]);
         leader.report().await;
         let get = async || {
-            pd.beat(StoreStats { store_id: 1, ..StoreStats::default() }).await;
+            pd.store_heartbeat(StoreStats { store_id: 1, ..StoreStats::default() }).await;
             let request = GetStoreRequest { header: pd.header(), store_id: 1 };
             pd.pd.get_store(cx(), &request).await.expect("response").store.expect("a store").state()
         };
@@ -281,7 +277,7 @@ fn offline_store_is_drained_and_becomes_a_tombstone() {
 fn a_region_that_is_about_to_split_is_not_merged() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
-        store_beat(&pd, 1).await;
+        heartbeat_store(&pd, 1).await;
         let settings = json!({ "max-replicas": 1, "split-merge-interval": "1500ms" }).to_string();
         assert_eq!(pd.http("POST", "/pd/api/v1/config", &settings).await.0, 200);
         executor::sleep(Duration::from_millis(1_600)).await;

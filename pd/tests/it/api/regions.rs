@@ -11,8 +11,7 @@ fn by_key(pd: &Pd, key: &'static str) -> GetRegionRequest {
     GetRegionRequest { header: pd.header(), region_key: key.into(), need_buckets: true }
 }
 
-//RENAME beat heartbeat
-fn beat(pd: &Pd, region: metapb::Region) -> RegionHeartbeatRequest {
+fn heartbeat(pd: &Pd, region: metapb::Region) -> RegionHeartbeatRequest {
     RegionHeartbeatRequest {
         header: pd.header(),
         leader: region.peers.first().copied(),
@@ -49,8 +48,8 @@ fn lookup_in_a_new_hole_waits_for_the_next_report() {
         pd.bootstrap().await;
         let (first, second) = (region(2, "", "m", 2), region(3, "m", "", 2));
         let (reports, _commands) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
-        reports.send(&beat(&pd, first.clone())).await.expect("sent");
-        pd.epoch_is(2, 2).await;
+        reports.send(&heartbeat(&pd, first.clone())).await.expect("sent");
+        pd.wait_for_version(2, 2).await;
         let range = KeyRange { start_key: "a".into(), end_key: "".into() };
         let whole = BatchScanRegionsRequest {
             header: pd.header(),
@@ -141,7 +140,7 @@ fn lookups_return_what_the_leader_reported() {
             pending_peers: vec![peer(22, 9)],
             approximate_size: 30 << 20,
             approximate_keys: 77,
-            ..beat(&pd, whole.clone())
+            ..heartbeat(&pd, whole.clone())
         };
         requests.send(&full).await.expect("sent");
         // A heartbeat with unknown sizes keeps the known ones.
@@ -195,7 +194,7 @@ fn streams_of_other_clusters_end() {
         pd.bootstrap().await;
         let foreign = Some(RequestHeader { cluster_id: 7, sender_id: 0 });
         let (requests, mut responses) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
-        let report = RegionHeartbeatRequest { header: foreign, ..beat(&pd, region(2, "", "", 1)) };
+        let report = RegionHeartbeatRequest { header: foreign, ..heartbeat(&pd, region(2, "", "", 1)) };
         requests.send(&report).await.expect("sent");
         assert_eq!(responses.next().await.expect_err("refused").code, Code::FailedPrecondition);
         let (requests, done) = pd.pd.report_buckets(cx()).await.expect("the stream opens");
@@ -210,7 +209,7 @@ fn streams_of_other_clusters_end() {
 fn heartbeat_before_bootstrap_is_rejected_and_ends_the_stream() {
     with_pd(|pd| async move {
         let (requests, mut responses) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
-        requests.send(&beat(&pd, region(2, "", "", 1))).await.expect("sent");
+        requests.send(&heartbeat(&pd, region(2, "", "", 1))).await.expect("sent");
         let rejection = responses.next().await.expect("no error").expect("a response");
         assert_eq!(error_of(&rejection.header).map(|(kind, _)| kind), Some(ErrorType::NotBootstrapped));
         assert_eq!(responses.next().await, Ok(None));
@@ -225,10 +224,10 @@ fn commands_go_to_the_latest_stream_of_the_leaders_store() {
         let led_by = |store_id| metapb::Region { peers: vec![peer(20, store_id)], ..region(2, "", "", 1) };
         let (old, mut on_old) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
         let (new, mut on_new) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
-        old.send(&beat(&pd, led_by(3))).await.expect("sent");
-        pd.leader_is(2, 3).await;
-        new.send(&beat(&pd, led_by(1))).await.expect("sent");
-        pd.leader_is(2, 1).await;
+        old.send(&heartbeat(&pd, led_by(3))).await.expect("sent");
+        pd.wait_for_leader(2, 3).await;
+        new.send(&heartbeat(&pd, led_by(1))).await.expect("sent");
+        pd.wait_for_leader(2, 1).await;
         let split = |policy: &str| format!(r#"{{"name":"split-region","region_id":2,"policy":"{policy}"}}"#);
         for policy in ["approximate", "scan"] {
             assert_eq!(pd.http("POST", "/pd/api/v1/operators", &split(policy)).await.0, 200);
@@ -238,8 +237,8 @@ fn commands_go_to_the_latest_stream_of_the_leaders_store() {
             assert_eq!(wanted.policy().as_str_name().to_lowercase(), policy);
         }
         // The store switches to the other stream, and commands follow.
-        old.send(&beat(&pd, metapb::Region { region_epoch: version(2), ..led_by(1) })).await.expect("sent");
-        pd.epoch_is(2, 2).await;
+        old.send(&heartbeat(&pd, metapb::Region { region_epoch: version(2), ..led_by(1) })).await.expect("sent");
+        pd.wait_for_version(2, 2).await;
         let at_key = r#"{"name":"split-region","region_id":2,"policy":"usekey","keys":["6B"]}"#;
         assert_eq!(pd.http("POST", "/pd/api/v1/operators", at_key).await.0, 200);
         let command = on_old.next().await.expect("no error").expect("a command");

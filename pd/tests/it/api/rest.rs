@@ -184,7 +184,7 @@ fn removing_tombstones_removes_their_settings() {
         assert_eq!(pd.http("POST", "/pd/api/v1/config", r#"{"max-replicas":1}"#).await.0, 200);
         assert_eq!(pd.http("POST", "/pd/api/v1/store/3/weight", r#"{"leader":2,"region":2}"#).await.0, 200);
         assert_eq!(pd.http("DELETE", "/pd/api/v1/store/3", "").await.0, 200);
-        pd.beat(StoreStats { store_id: 3, ..StoreStats::default() }).await;
+        pd.store_heartbeat(StoreStats { store_id: 3, ..StoreStats::default() }).await;
         assert_eq!(pd.get_json("/pd/api/v1/stores?state=2").await["count"], 1);
         let remove_tombstones = async || pd.http("DELETE", "/pd/api/v1/stores/remove-tombstone", "").await;
         assert_eq!(remove_tombstones().await, (200, json!("Remove tombstone successfully.").to_string()));

@@ -10,8 +10,12 @@ async fn update(pd: &Pd, safe_point: u64) -> Result<u64, Status> {
     pd.pd.update_gc_safe_point(cx(), &request).await.map(|response| response.new_safe_point)
 }
 
-//RENAME hold set_service_safe_point
-async fn hold(pd: &Pd, service: &'static str, ttl: i64, safe_point: u64) -> Result<(String, i64, u64), Status> {
+async fn set_service_safe_point(
+    pd: &Pd,
+    service: &'static str,
+    ttl: i64,
+    safe_point: u64,
+) -> Result<(String, i64, u64), Status> {
     let service_id = service.into();
     let request = UpdateServiceGcSafePointRequest { header: pd.header(), service_id, ttl, safe_point };
     let response = pd.pd.update_service_gc_safe_point(cx(), &request).await?;
@@ -19,8 +23,7 @@ async fn hold(pd: &Pd, service: &'static str, ttl: i64, safe_point: u64) -> Resu
     Ok((service, response.ttl, response.min_safe_point))
 }
 
-//RENAME kept stored_value
-async fn kept(pd: &Pd, key: String) -> Option<String> {
+async fn stored_value(pd: &Pd, key: String) -> Option<String> {
     let found =
         pd.kv.range(cx(), &RangeRequest { key: key.into(), ..RangeRequest::default() }).await.expect("response");
     found.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).expect("text"))
@@ -36,10 +39,13 @@ fn safe_points_are_stored_under_the_keys_that_clients_read() {
         let get = GetGcSafePointRequest { header: pd.header() };
         assert_eq!(pd.pd.get_gc_safe_point(cx(), &get).await.expect("response").safe_point, 0xABC);
         let cluster = pd.server.cluster_id();
-        assert_eq!(kept(&pd, "/tidb/store/gcworker/saved_safe_point".into()).await.as_deref(), Some("2748"));
-        assert_eq!(kept(&pd, format!("/pd/{cluster}/gc/safe_point")).await.as_deref(), Some("0000000000000abc"));
-        hold(&pd, "cdc", 1_000, 0xBCD).await.expect("held");
-        let barrier = kept(&pd, format!("/pd/{cluster}/gc/safe_point/service/cdc")).await.expect("stored");
+        assert_eq!(stored_value(&pd, "/tidb/store/gcworker/saved_safe_point".into()).await.as_deref(), Some("2748"));
+        assert_eq!(
+            stored_value(&pd, format!("/pd/{cluster}/gc/safe_point")).await.as_deref(),
+            Some("0000000000000abc")
+        );
+        set_service_safe_point(&pd, "cdc", 1_000, 0xBCD).await.expect("held");
+        let barrier = stored_value(&pd, format!("/pd/{cluster}/gc/safe_point/service/cdc")).await.expect("stored");
         let barrier: serde_json::Value = serde_json::from_str(&barrier).expect("JSON");
         assert_eq!((&barrier["service_id"], &barrier["safe_point"]), (&"cdc".into(), &0xBCD.into()));
         let shown = pd.get_json("/pd/api/v1/gc/safepoint").await;
@@ -57,19 +63,22 @@ fn safe_points_are_stored_under_the_keys_that_clients_read() {
 fn gc_worker_response_names_the_blocker() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
-        let (service, ttl, min) = hold(&pd, "gc_worker", i64::MAX, 10).await.expect("response");
+        let (service, ttl, min) = set_service_safe_point(&pd, "gc_worker", i64::MAX, 10).await.expect("response");
         assert!((service.as_str(), min) == ("gc_worker", 10) && ttl > i64::MAX / 2, "{service} {ttl} {min}");
         // A backup blocks all keyspaces, and a running TiDB transaction blocks this scope.
-        hold(&pd, "native_br", 1_000, 20).await.expect("response");
+        set_service_safe_point(&pd, "native_br", 1_000, 20).await.expect("response");
         let running = PutRequest { key: "/tidb/server/minstartts/s1".into(), value: "30".into(), ..Default::default() };
         pd.kv.put(cx(), &running).await.expect("put");
-        let (service, _, min) = hold(&pd, "gc_worker", i64::MAX, 40).await.expect("response");
+        let (service, _, min) = set_service_safe_point(&pd, "gc_worker", i64::MAX, 40).await.expect("response");
         assert_eq!((service.as_str(), min), ("native_br", 20));
-        hold(&pd, "native_br", 0, 0).await.expect("removed");
-        let (service, _, min) = hold(&pd, "gc_worker", i64::MAX, 40).await.expect("response");
+        set_service_safe_point(&pd, "native_br", 0, 0).await.expect("removed");
+        let (service, _, min) = set_service_safe_point(&pd, "gc_worker", i64::MAX, 40).await.expect("response");
         assert_eq!((service.as_str(), min), ("tidb_min_start_ts_/tidb/server/minstartts/s1", 30));
-        assert!(hold(&pd, "gc_worker", 60, 40).await.is_err(), "the TTL of gc_worker must be infinite");
-        assert!(hold(&pd, "", 60, 40).await.is_err(), "the service id must not be empty");
+        assert!(
+            set_service_safe_point(&pd, "gc_worker", 60, 40).await.is_err(),
+            "the TTL of gc_worker must be infinite"
+        );
+        assert!(set_service_safe_point(&pd, "", 60, 40).await.is_err(), "the service id must not be empty");
     });
 }
 
@@ -111,6 +120,6 @@ fn keyspace_level_gc_has_separate_safe_points() {
         let status = get(99).await.expect_err("no such keyspace");
         assert_eq!(status.code, Code::Unknown);
         let key = format!("/keyspaces/tidb/{own}/tidb/store/gcworker/saved_safe_point");
-        assert_eq!(kept(&pd, key).await.as_deref(), Some("50"));
+        assert_eq!(stored_value(&pd, key).await.as_deref(), Some("50"));
     });
 }

@@ -156,7 +156,8 @@ fn store_registration_and_removal_follow_pd_rules() {
         assert_eq!(get(3).await.store.expect("a store").node_state(), metapb::NodeState::Preparing);
 
         let heartbeat = async |store_id| {
-            pd.beat(StoreStats { store_id, capacity: 1 << 40, available: 1 << 39, ..StoreStats::default() }).await
+            pd.store_heartbeat(StoreStats { store_id, capacity: 1 << 40, available: 1 << 39, ..StoreStats::default() })
+                .await
         };
         let alive = heartbeat(3).await;
         assert_eq!((alive.cluster_version.as_str(), alive.state()), ("8.1.0", metapb::NodeState::Serving));
@@ -231,7 +232,7 @@ fn lookup_waits_for_a_new_leader_after_a_stream_breaks() {
         };
         let (requests, responses) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");
         requests.send(&report(0, 6)).await.expect("sent");
-        pd.leader_is(2, 1).await;
+        pd.wait_for_leader(2, 1).await;
         // Break the stream instead of closing it cleanly.
         drop((requests, responses));
         let (new_leader, _responses) = pd.pd.region_heartbeat(cx()).await.expect("the stream opens");

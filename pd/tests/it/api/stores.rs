@@ -97,7 +97,7 @@ fn get_store_returns_the_latest_registration_and_stats() {
         pd.bootstrap().await;
         let stats = StoreStats { store_id: 1, capacity: 1 << 40, available: 1 << 39, ..StoreStats::default() };
         let before = i64::try_from(executor::unix_time().0).expect("nanoseconds");
-        pd.beat(stats.clone()).await;
+        pd.store_heartbeat(stats.clone()).await;
         let known = get(&pd, 1).await;
         assert_eq!(known.stats, Some(stats));
         assert!(known.store.expect("a store").last_heartbeat >= before, "nanoseconds since the epoch");
@@ -150,14 +150,14 @@ fn removed_store_is_reported_as_a_tombstone() {
         assert_eq!(pd.http("DELETE", "/pd/api/v1/store/3", "").await.0, 200);
         let offline = get(&pd, 3).await.store.expect("a store");
         assert_eq!((offline.state(), offline.node_state()), (StoreState::Offline, NodeState::Removing));
-        pd.beat(StoreStats { store_id: 3, ..StoreStats::default() }).await;
+        pd.store_heartbeat(StoreStats { store_id: 3, ..StoreStats::default() }).await;
         let tombstone = get(&pd, 3).await.store.expect("tombstones are returned");
         assert_eq!((tombstone.state(), tombstone.node_state()), (StoreState::Tombstone, NodeState::Removed));
         // Its address is free again.
         assert_eq!(pd.put_store(metapb::Store { address: store(3).address, ..store(4) }).await, None);
         // A store that still has a peer stays offline, even if it reports no regions.
         assert_eq!(pd.http("DELETE", "/pd/api/v1/store/1", "").await.0, 200);
-        let response = pd.beat(StoreStats { store_id: 1, ..StoreStats::default() }).await;
+        let response = pd.store_heartbeat(StoreStats { store_id: 1, ..StoreStats::default() }).await;
         assert_eq!((error_of(&response.header), response.state()), (None, NodeState::Removing));
     });
 }
@@ -167,7 +167,8 @@ fn the_cluster_has_the_version_of_its_oldest_store() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
         assert_eq!(pd.put_store(metapb::Store { version: "8.5.0".into(), ..store(3) }).await, None);
-        let version = async || pd.beat(StoreStats { store_id: 3, ..StoreStats::default() }).await.cluster_version;
+        let version =
+            async || pd.store_heartbeat(StoreStats { store_id: 3, ..StoreStats::default() }).await.cluster_version;
         assert_eq!(version().await, "8.1.0");
         assert_eq!(pd.put_store(metapb::Store { version: "8.5.1".into(), ..store(1) }).await, None);
         assert_eq!(version().await, "8.5.0");

@@ -96,8 +96,7 @@ impl Pd {
         self.report(&[region(2, "", "b", 3), region(3, "b", "d", 3), region(4, "d", "", 3)]).await;
     }
 
-    //RENAME beat store_heartbeat
-    pub(crate) async fn beat(&self, stats: pdpb::StoreStats) -> pdpb::StoreHeartbeatResponse {
+    pub(crate) async fn store_heartbeat(&self, stats: pdpb::StoreStats) -> pdpb::StoreHeartbeatResponse {
         let request = pdpb::StoreHeartbeatRequest { header: self.header(), stats: Some(stats), ..Default::default() };
         self.pd.store_heartbeat(cx(), &request).await.expect("response")
     }
@@ -108,19 +107,16 @@ impl Pd {
         error_of(&self.pd.put_store(cx(), &request).await.expect("response").header)
     }
 
-    //RENAME leader_is wait_for_leader
-    pub(crate) async fn leader_is(&self, id: u64, store: u64) {
-        self.until(id, |found| found.leader.is_some_and(|leader| leader.store_id == store)).await;
+    pub(crate) async fn wait_for_leader(&self, id: u64, store: u64) {
+        self.wait_for_region(id, |found| found.leader.is_some_and(|leader| leader.store_id == store)).await;
     }
 
-    //RENAME epoch_is wait_for_version
-    pub(crate) async fn epoch_is(&self, id: u64, version: u64) {
+    pub(crate) async fn wait_for_version(&self, id: u64, version: u64) {
         let epoch = |region: &metapb::Region| region.region_epoch.map(|epoch| epoch.version);
-        self.until(id, |found| found.region.as_ref().and_then(epoch) == Some(version)).await;
+        self.wait_for_region(id, |found| found.region.as_ref().and_then(epoch) == Some(version)).await;
     }
 
-    //RENAME until wait_for_region
-    async fn until(&self, region_id: u64, holds: impl Fn(&pdpb::GetRegionResponse) -> bool) {
+    async fn wait_for_region(&self, region_id: u64, holds: impl Fn(&pdpb::GetRegionResponse) -> bool) {
         let request = pdpb::GetRegionByIdRequest { header: self.header(), region_id, need_buckets: false };
         let wait = async {
             while !holds(&self.pd.get_region_by_id(cx(), &request).await.expect("response")) {

@@ -1,17 +1,16 @@
 //! Bootstrap of a PD group, and initial members that have lost their data directory.
 
-use super::group::{Group, PATIENCE, free_addresses};
+use super::group::{Group, TIMEOUT, free_addresses};
 use crate::common::{cx, on_core};
 use pd::{GroupError, PdConfig, PdError, PdServer};
 use proto::etcdserverpb as etcd;
 use std::time::Duration;
 
 /// Checks that a member with a wiped data directory fails, because the others remember it.
-//RENAME refused assert_rejected_after_wipe
-async fn refused(group: &Group, index: usize) {
+async fn assert_rejected_after_wipe(group: &Group, index: usize) {
     let _ = executor::fs::remove_dir_all(&group.config(index).data_dir).await;
     let mut server = PdServer::start(group.config(index)).await.expect("the check happens after the start");
-    let error = executor::timeout(PATIENCE, server.failed()).await.expect("the member exits");
+    let error = executor::timeout(TIMEOUT, server.failed()).await.expect("the member exits");
     assert!(matches!(error, PdError::Group(GroupError::LostData)), "{error}");
     server.stop().await.expect("stops");
 }
@@ -28,14 +27,14 @@ fn wiped_initial_member_cannot_vote() {
         let put = etcd::PutRequest { key: "/k".into(), value: "v".into(), ..Default::default() };
         kv.put(cx(), &put).await.expect("acknowledged");
         group.servers[wiped].take().expect("running").stop().await.expect("stops");
-        refused(&group, wiped).await;
+        assert_rejected_after_wipe(&group, wiped).await;
         // The other two would form a quorum that lacks the key.
         group.servers[leader].take().expect("running").stop().await.expect("stops");
-        group.begin(behind).await;
-        refused(&group, wiped).await;
+        group.start_member(behind).await;
+        assert_rejected_after_wipe(&group, wiped).await;
         assert!(!group.server(behind).is_leader());
 
-        group.begin(leader).await;
+        group.start_member(leader).await;
         let new_leader = group.leader().await;
         let name = &group.cluster[wiped].0;
         assert_eq!(group.http(new_leader, "DELETE", &format!("/pd/api/v1/members/name/{name}")).await.0, 200);
@@ -52,7 +51,7 @@ fn wiped_initial_member_cannot_vote() {
                 executor::sleep(Duration::from_millis(10)).await;
             }
         };
-        executor::timeout(PATIENCE, voters).await.expect("it votes");
+        executor::timeout(TIMEOUT, voters).await.expect("it votes");
         let range = etcd::RangeRequest { key: "/k".into(), ..Default::default() };
         let kv = etcd::KvClient::new(group.channel(group.leader().await));
         assert_eq!(kv.range(cx(), &range).await.expect("read").count, 1);
@@ -64,8 +63,8 @@ fn a_new_group_waits_for_its_slowest_member() {
     on_core(|path| async move {
         let cluster = free_addresses(3).await;
         let mut group = Group { servers: vec![None, None, None], cluster, dir: path };
-        group.begin(0).await;
-        group.begin(1).await;
+        group.start_member(0).await;
+        group.start_member(1).await;
         for _ in 0..2 {
             executor::sleep(Duration::from_millis(1_000)).await;
             assert!(
@@ -75,16 +74,16 @@ fn a_new_group_waits_for_its_slowest_member() {
             // It has not voted or acknowledged anything, so it may return without its data.
             group.servers[1].take().expect("running").stop().await.expect("stops");
             let _ = executor::fs::remove_dir_all(&group.config(1).data_dir).await;
-            group.begin(1).await;
+            group.start_member(1).await;
         }
-        group.begin(2).await;
+        group.start_member(2).await;
         let leader = group.leader().await;
         // After the bootstrap, two members are enough.
         let slow = (leader + 1) % 3;
         for index in [slow, leader] {
             group.servers[index].take().expect("running").stop().await.expect("stops");
             group.leader().await;
-            group.begin(index).await;
+            group.start_member(index).await;
         }
     });
 }

@@ -1,6 +1,6 @@
 //! Membership changes while the group serves requests.
 
-use super::group::{Group, PATIENCE, free_addresses};
+use super::group::{Group, TIMEOUT, free_addresses};
 use crate::common::{self, cx, on_core};
 use pd::{PdConfig, PdError, PdServer};
 use proto::etcdserverpb as etcd;
@@ -39,8 +39,7 @@ async fn list(group: &Group, index: usize) -> Vec<(String, bool)> {
 }
 
 /// Waits until each of these members lists exactly these members, all as voters.
-//RENAME until_members wait_for_members
-async fn until_members(group: &Group, indexes: &[usize]) {
+async fn wait_for_members(group: &Group, indexes: &[usize]) {
     let expected: Vec<(String, bool)> = indexes.iter().map(|index| (group.cluster[*index].0.clone(), false)).collect();
     for index in indexes {
         let wait = async {
@@ -48,7 +47,7 @@ async fn until_members(group: &Group, indexes: &[usize]) {
                 executor::sleep(Duration::from_millis(10)).await;
             }
         };
-        let waited = executor::timeout(PATIENCE, wait).await;
+        let waited = executor::timeout(TIMEOUT, wait).await;
         assert!(waited.is_ok(), "member {index} lists {:?}, not {expected:?}", list(group, *index).await);
     }
 }
@@ -80,20 +79,18 @@ fn take_timestamps(group: &Group) -> (Rc<Cell<u64>>, executor::Task<()>) {
     (counter, task)
 }
 
-//RENAME until_more wait_for_timestamps
-async fn until_more(counter: &Cell<u64>) {
+async fn wait_for_timestamps(counter: &Cell<u64>) {
     let before = counter.get();
     let wait = async {
         while counter.get() < before + 10 {
             executor::sleep(Duration::from_millis(5)).await;
         }
     };
-    executor::timeout(PATIENCE, wait).await.expect("the TSO makes progress");
+    executor::timeout(TIMEOUT, wait).await.expect("the TSO makes progress");
 }
 
-//RENAME ends_as_removed assert_exits_as_removed
-async fn ends_as_removed(mut server: PdServer) {
-    let error = executor::timeout(PATIENCE, server.failed()).await.expect("the member exits");
+async fn assert_exits_as_removed(mut server: PdServer) {
+    let error = executor::timeout(TIMEOUT, server.failed()).await.expect("the member exits");
     assert!(matches!(error, PdError::Removed), "{error}");
     // Stop it, as its process would, to free the port.
     server.stop().await.expect("stops");
@@ -104,15 +101,15 @@ fn one_becomes_three_becomes_one() {
     on_core(|path| async move {
         let mut group = group_of_one(&path, 4).await;
         let (counter, task) = take_timestamps(&group);
-        until_more(&counter).await;
+        wait_for_timestamps(&counter).await;
         let put = |text: &'static str| etcd::PutRequest { key: text.into(), value: text.into(), ..Default::default() };
         let kv = |group: &Group, index| etcd::KvClient::new(group.channel(index));
         kv(&group, 0).put(cx(), &put("/k/alone")).await.expect("acknowledged");
         join(&mut group, 1, 0).await;
-        until_members(&group, &[0, 1]).await;
+        wait_for_members(&group, &[0, 1]).await;
         join(&mut group, 2, 1).await;
-        until_members(&group, &[0, 1, 2]).await;
-        until_more(&counter).await;
+        wait_for_members(&group, &[0, 1, 2]).await;
+        wait_for_timestamps(&counter).await;
         let (status, members) = group.http(2, "GET", "/pd/api/v1/members").await;
         assert_eq!((status, members["members"].as_array().map(Vec::len)), (200, Some(3)));
 
@@ -121,17 +118,17 @@ fn one_becomes_three_becomes_one() {
         let left: Vec<usize> = (0..3).filter(|index| *index != dead).collect();
         group.servers[dead].take().expect("running").stop().await.expect("stops");
         let leader = group.leader().await;
-        until_more(&counter).await;
+        wait_for_timestamps(&counter).await;
         let path = format!("/pd/api/v1/members/name/pd-{dead}");
         assert_eq!(group.http(left[0], "DELETE", &path).await.0, 200);
         assert_eq!(group.http(left[1], "DELETE", &path).await, (404, format!("not found, pd: pd-{dead}").into()));
-        until_members(&group, &left).await;
+        wait_for_members(&group, &left).await;
         join(&mut group, 3, left[0]).await;
-        until_members(&group, &[left[0], left[1], 3]).await;
-        until_more(&counter).await;
+        wait_for_members(&group, &[left[0], left[1], 3]).await;
+        wait_for_timestamps(&counter).await;
         // It was down when it was removed, so it learns that from the others.
         let back = PdServer::start(config(&group, dead, &[])).await.expect("the removal is not persisted yet");
-        ends_as_removed(back).await;
+        assert_exits_as_removed(back).await;
         let refused =
             PdServer::start(config(&group, dead, &[])).await.expect_err("the removal is persisted").to_string();
         assert!(refused.contains("was removed from its group"), "{refused}");
@@ -144,11 +141,11 @@ fn one_becomes_three_becomes_one() {
             let id = members.iter().find(|member| member.name == group.cluster[index].0).expect("a member").id;
             let response = etcd_client.member_remove(cx(), &etcd::MemberRemoveRequest { id }).await.expect("removed");
             assert!(response.members.iter().all(|member| member.id != id));
-            ends_as_removed(server).await;
+            assert_exits_as_removed(server).await;
         }
-        until_members(&group, &[3]).await;
+        wait_for_members(&group, &[3]).await;
         assert_eq!(group.leader().await, 3);
-        until_more(&counter).await;
+        wait_for_timestamps(&counter).await;
         task.cancel();
         let range = etcd::RangeRequest { key: "/k/alone".into(), ..Default::default() };
         assert_eq!(kv(&group, 3).range(cx(), &range).await.expect("read").count, 1);
@@ -166,7 +163,7 @@ fn members_restart_from_their_data_directories() {
         let mut group = group_of_one(&path, 3).await;
         for index in 1..3 {
             join(&mut group, index, 0).await;
-            until_members(&group, &(0..=index).collect::<Vec<_>>()).await;
+            wait_for_members(&group, &(0..=index).collect::<Vec<_>>()).await;
         }
         // Restart all members without any flags that name the others.
         for index in 0..3 {
@@ -191,7 +188,7 @@ fn members_restart_from_their_data_directories() {
                 executor::sleep(Duration::from_millis(10)).await;
             }
         };
-        executor::timeout(PATIENCE, wait).await.expect("the new URL is published");
+        executor::timeout(TIMEOUT, wait).await.expect("the new URL is published");
     });
 }
 
@@ -226,7 +223,7 @@ fn unsafe_membership_changes_are_rejected() {
 
         for index in 1..3 {
             join(&mut group, index, 0).await;
-            until_members(&group, &(0..=index).collect::<Vec<_>>()).await;
+            wait_for_members(&group, &(0..=index).collect::<Vec<_>>()).await;
         }
         let mut duplicate = config(&group, 3, &[0]);
         duplicate.name = "pd-1".into();

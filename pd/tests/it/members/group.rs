@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Timeout of each wait. An election takes about a second, but the machine may be loaded.
-//RENAME PATIENCE TIMEOUT
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Group {
     pub(crate) servers: Vec<Option<PdServer>>,
@@ -22,7 +21,7 @@ impl Group {
         let cluster = free_addresses(3).await;
         let mut group = Group { servers: vec![None, None, None], cluster, dir: dir.to_owned() };
         for index in 0..3 {
-            group.begin(index).await;
+            group.start_member(index).await;
         }
         group
     }
@@ -38,8 +37,7 @@ impl Group {
         }
     }
 
-    //RENAME begin start_member
-    pub(crate) async fn begin(&mut self, index: usize) {
+    pub(crate) async fn start_member(&mut self, index: usize) {
         self.servers[index] = Some(PdServer::start(self.config(index)).await.expect("the member starts"));
     }
 
@@ -58,11 +56,10 @@ impl Group {
                 executor::sleep(Duration::from_millis(5)).await;
             }
         };
-        executor::timeout(PATIENCE, found).await.expect("a leader")
+        executor::timeout(TIMEOUT, found).await.expect("a leader")
     }
 
-    //RENAME knows wait_until_leader_known
-    pub(crate) async fn knows(&self, index: usize, leader: usize) -> pdpb::GetMembersResponse {
+    pub(crate) async fn wait_until_leader_known(&self, index: usize, leader: usize) -> pdpb::GetMembersResponse {
         let found = async {
             loop {
                 let response = self.pd(index).get_members(cx(), &pdpb::GetMembersRequest::default()).await;
@@ -74,7 +71,7 @@ impl Group {
                 executor::sleep(Duration::from_millis(5)).await;
             }
         };
-        executor::timeout(PATIENCE, found).await.expect("the member learns the leader")
+        executor::timeout(TIMEOUT, found).await.expect("the member learns the leader")
     }
 
     pub(crate) fn channel(&self, index: usize) -> Channel {

@@ -5,7 +5,7 @@ mod changes;
 mod group;
 
 use crate::common::{self, cx, on_core};
-use group::{Group, PATIENCE};
+use group::{Group, TIMEOUT};
 use pd::PdServer;
 use proto::rpc::{CallContext, Code, Metadata};
 use proto::{etcdserverpb, pdpb};
@@ -24,7 +24,7 @@ fn every_member_names_the_leader_and_only_the_leader_serves() {
         let group = Group::start(&path).await;
         let leader = group.leader().await;
         for index in 0..3 {
-            let response = group.knows(index, leader).await;
+            let response = group.wait_until_leader_known(index, leader).await;
             let names: Vec<_> = response.members.iter().map(|member| member.name.as_str()).collect();
             assert_eq!(names, ["pd-0", "pd-1", "pd-2"]);
             assert_eq!(response.leader, response.etcd_leader);
@@ -63,7 +63,7 @@ fn any_member_serves_rest_requests() {
         let group = Group::start(&path).await;
         let leader = group.leader().await;
         for index in 0..3 {
-            group.knows(index, leader).await;
+            group.wait_until_leader_known(index, leader).await;
             let (status, members) = group.http(index, "GET", "/pd/api/v1/members").await;
             assert_eq!((status, members["members"].as_array().map(Vec::len)), (200, Some(3)));
             assert_eq!(members["leader"]["name"], group.cluster[leader].0);
@@ -102,7 +102,7 @@ fn stopped_leader_transfers_and_catches_up_by_snapshot() {
         for number in 0..40 {
             kv(&group, second).put(cx(), &put(format!("/k/{number}"), 300_000)).await.expect("acknowledged");
         }
-        group.begin(first).await;
+        group.start_member(first).await;
         let revision = async {
             let request = etcdserverpb::StatusRequest::default();
             loop {
@@ -118,7 +118,7 @@ fn stopped_leader_transfers_and_catches_up_by_snapshot() {
                 executor::sleep(Duration::from_millis(20)).await;
             }
         };
-        assert!(executor::timeout(PATIENCE, revision).await.expect("it catches up") > 12_000_000);
+        assert!(executor::timeout(TIMEOUT, revision).await.expect("it catches up") > 12_000_000);
         // As the leader, it serves all the keys.
         let path = format!("/pd/api/v1/leader/transfer/pd-{first}");
         assert_eq!(group.http(second, "POST", &path).await.0, 200);

@@ -14,25 +14,24 @@ use world::{Counts, World};
 fn run(seed: u64, faults: Faults) -> Counts {
     let mut world = World::new(seed, faults);
     for _ in 0..20_000 {
-        world.millisecond(true);
+        world.step(true);
     }
-    world.rest();
+    world.recover();
     world.counts()
 }
 
 /// Regression seeds that ended without a leader. In 853 and 1743, one of two voters had seen its own removal and the
 /// other had lost it. In 2789, the response to a snapshot was lost.
-//RENAME FOUND REGRESSION_SEEDS
-const FOUND: [u64; 3] = [853, 1743, 2789];
+const REGRESSION_SEEDS: [u64; 3] = [853, 1743, 2789];
 
 #[test]
 fn one_leader_at_a_time_and_no_acknowledged_write_is_lost() {
     let seeds = std::env::var("SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(60);
     let mut sum = Counts::default();
-    for seed in (0..seeds).chain(FOUND) {
+    for seed in (0..seeds).chain(REGRESSION_SEEDS) {
         let counts = catch_unwind(|| run(seed, Faults::default())).unwrap_or_else(|_| panic!("seed {seed}"));
-        assert!(counts.answered > 20, "seed {seed}: {counts:?}");
-        sum.answered += counts.answered;
+        assert!(counts.acknowledged > 20, "seed {seed}: {counts:?}");
+        sum.acknowledged += counts.acknowledged;
         sum.snapshots += counts.snapshots;
         sum.changed += counts.changed;
     }
@@ -47,7 +46,7 @@ fn runs_are_deterministic() {
 
 #[test]
 fn injected_bugs_are_found() {
-    for (name, faults) in planted() {
+    for (name, faults) in injected_bugs() {
         let finds = |seed| catch_unwind(AssertUnwindSafe(|| run(seed, faults))).is_err();
         let first = (0..200).find(|seed| finds(*seed));
         println!("{name}: first found by seed {first:?}");
@@ -55,11 +54,10 @@ fn injected_bugs_are_found() {
     }
 }
 
-//RENAME planted injected_bugs
-fn planted() -> [(&'static str, Faults); 3] {
+fn injected_bugs() -> [(&'static str, Faults); 3] {
     let none = Faults::default();
     [
-        ("send before persist", Faults { promise_before_persist: true, ..none }),
+        ("send before persist", Faults { send_before_persist: true, ..none }),
         ("lease unchecked", Faults { lease_unchecked: true, ..none }),
         ("vote after restart", Faults { vote_after_restart: true, ..none }),
     ]

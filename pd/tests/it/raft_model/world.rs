@@ -4,7 +4,8 @@ use base::{Instant, Prng};
 use bytes::{Bytes, BytesMut};
 use pd::kv::{Change, Record};
 use pd::raft::{
-    Faults, MemberChange, MemberRecord, MemberRole, Node, NodeConfig, Output, Roster, Snapshot, Stage, Stored, Write,
+    Faults, MemberChange, MemberRecord, MemberRole, Membership, Node, NodeConfig, Output, PersistentState, Snapshot,
+    Stage, Write,
 };
 use pd::state::State;
 use raftstore::RaftConfig;
@@ -15,12 +16,10 @@ use std::time::Duration;
 /// Number of initial members.
 const MEMBERS: usize = 3;
 /// Maximum number of members at a time. The slot of a removed member may be reused.
-//RENAME PLACES SLOTS
-const PLACES: usize = 5;
+const SLOTS: usize = 5;
 const GROUP: u64 = 77;
 /// Time that the group gets to recover after the last fault.
-//RENAME REST_MS RECOVERY_MS
-const REST_MS: u64 = 8_000;
+const RECOVERY_MS: u64 = 8_000;
 
 /// The state that survives a crash.
 #[derive(Default)]
@@ -30,8 +29,7 @@ struct Disk {
 }
 
 /// One member's disk, and its node while it runs.
-//RENAME Place Slot
-struct Place {
+struct Slot {
     /// The member id; 0 if the slot is free.
     id: u64,
     disk: Disk,
@@ -41,13 +39,11 @@ struct Place {
     /// When the member restarts, or resumes after a pause.
     asleep_until: u64,
     tick_at: u64,
-    //RENAME led leader_term
-    led: Option<u64>,
+    leader_term: Option<u64>,
 }
 
 #[allow(clippy::large_enum_variant, reason = "messages are the common case")]
-//RENAME Letter Packet
-enum Letter {
+enum Packet {
     Raft(Message),
     Snapshot(Snapshot),
 }
@@ -57,8 +53,7 @@ enum Step {
     /// Partitions two members from each other.
     Cut(usize, usize),
     /// Partitions two members and restarts the first at the same time.
-    //RENAME Fall CutAndRestart
-    Fall(usize, usize),
+    CutAndRestart(usize, usize),
 }
 
 pub(crate) struct World {
@@ -68,8 +63,7 @@ pub(crate) struct World {
     tick_ms: u64,
     /// Whether the membership changes, which it does for odd seeds.
     has_changes: bool,
-    //RENAME places slots
-    places: Vec<Place>,
+    slots: Vec<Slot>,
     /// The last allocated member id.
     ids: u64,
     /// Pending membership changes, by proposer slot and proposal id.
@@ -79,8 +73,7 @@ pub(crate) struct World {
     joiner: Option<(usize, usize, u64)>,
     now_ms: u64,
     /// Packets in flight, by arrival time.
-    //RENAME letters in_flight
-    letters: BTreeMap<(u64, u64), (usize, usize, Letter)>,
+    in_flight: BTreeMap<(u64, u64), (usize, usize, Packet)>,
     sent: u64,
     blocked: BTreeSet<(usize, usize)>,
     heal_at: u64,
@@ -90,8 +83,7 @@ pub(crate) struct World {
     plan: Vec<(u64, Step)>,
     proposals: BTreeSet<(usize, u64)>,
     proposed: u64,
-    //RENAME answered acknowledged
-    answered: BTreeSet<u64>,
+    acknowledged: BTreeSet<u64>,
     snapshots: u64,
     slow_disks: bool,
 }
@@ -117,17 +109,17 @@ fn change(proposal: u64) -> Bytes {
 impl World {
     pub(crate) fn new(seed: u64, faults: Faults) -> World {
         let mut prng = Prng::new(seed ^ 0x9D_1E57);
-        let slot = |index| Place {
+        let slot = |index| Slot {
             id: if index < MEMBERS { index as u64 + 1 } else { 0 },
             disk: Disk::default(),
             node: None,
             writing: None,
             asleep_until: 0,
             tick_at: 0,
-            led: None,
+            leader_term: None,
         };
         World {
-            places: (0..PLACES).map(slot).collect(),
+            slots: (0..SLOTS).map(slot).collect(),
             slow_disks: prng.one_in(3),
             prng,
             seed,
@@ -139,7 +131,7 @@ impl World {
             changed: 0,
             joiner: None,
             now_ms: 1_000,
-            letters: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             sent: 0,
             blocked: BTreeSet::new(),
             heal_at: 0,
@@ -147,23 +139,21 @@ impl World {
             plan: Vec::new(),
             proposals: BTreeSet::new(),
             proposed: 0,
-            answered: BTreeSet::new(),
+            acknowledged: BTreeSet::new(),
             snapshots: 0,
         }
     }
 
     pub(crate) fn counts(&self) -> Counts {
-        Counts { answered: self.answered.len() as u64, snapshots: self.snapshots, changed: self.changed }
+        Counts { acknowledged: self.acknowledged.len() as u64, snapshots: self.snapshots, changed: self.changed }
     }
 
-    //RENAME taken occupied
-    fn taken(&self) -> Vec<usize> {
-        (0..PLACES).filter(|index| self.places[*index].id != 0).collect()
+    fn occupied(&self) -> Vec<usize> {
+        (0..SLOTS).filter(|index| self.slots[*index].id != 0).collect()
     }
 
-    //RENAME place_of slot_of
-    fn place_of(&self, id: u64) -> Option<usize> {
-        (0..PLACES).find(|index| self.places[*index].id == id)
+    fn slot_of(&self, id: u64) -> Option<usize> {
+        (0..SLOTS).find(|index| self.slots[*index].id == id)
     }
 
     fn now(&self) -> Instant {
@@ -171,33 +161,31 @@ impl World {
     }
 
     /// Advances the world by one millisecond.
-    //RENAME millisecond step
-    pub(crate) fn millisecond(&mut self, inject_faults: bool) {
+    pub(crate) fn step(&mut self, inject_faults: bool) {
         self.now_ms += 1;
         if inject_faults && !self.follow_plan() {
-            self.disturb();
+            self.inject_fault();
         }
         if self.now_ms >= self.heal_at {
             self.blocked.clear();
         }
-        self.arrivals(inject_faults);
+        self.deliver(inject_faults);
         if inject_faults && self.has_changes && self.prng.one_in(500) {
             self.change_members();
         }
-        for index in self.taken() {
-            self.live(index, inject_faults);
+        for index in self.occupied() {
+            self.run_member(index, inject_faults);
         }
-        self.check_rights();
+        self.check_leases();
     }
 
-    //RENAME disturb inject_fault
-    fn disturb(&mut self) {
+    fn inject_fault(&mut self) {
         if !self.prng.one_in(300) {
             return;
         }
-        let occupied = self.taken();
+        let occupied = self.occupied();
         let victim = occupied[self.prng.below(occupied.len() as u64) as usize];
-        let leader = occupied.iter().copied().find(|index| self.places[*index].led.is_some()).unwrap_or(victim);
+        let leader = occupied.iter().copied().find(|index| self.slots[*index].leader_term.is_some()).unwrap_or(victim);
         let others: Vec<usize> = occupied.iter().copied().filter(|index| *index != leader).collect();
         let other = others.get(victim % others.len().max(1)).copied().unwrap_or(victim);
         match self.prng.below(10) {
@@ -217,21 +205,23 @@ impl World {
                 self.heal_at = self.now_ms + self.prng.range(100, 3_000);
             }
             5 => others.iter().for_each(|index| self.block(leader, *index)),
-            6 => self.places[leader].asleep_until = self.now_ms + self.prng.range(50, 2_500),
+            6 => self.slots[leader].asleep_until = self.now_ms + self.prng.range(50, 2_500),
             7 => occupied.iter().for_each(|index| self.crash(*index)),
             8 if others.len() == 2 => {
                 // One follower is cut off from the leader for longer than the election timeout. Then the other
                 // follower, which has been rejecting its votes, restarts and forgets the leader.
                 let (first, second) = (others[0], others[1]);
                 let restart_at = self.now_ms + self.prng.range(1_200, 2_000);
-                self.plan =
-                    vec![(restart_at, Step::Fall(second, leader)), (self.now_ms + 300, Step::Cut(leader, first))];
+                self.plan = vec![
+                    (restart_at, Step::CutAndRestart(second, leader)),
+                    (self.now_ms + 300, Step::Cut(leader, first)),
+                ];
                 self.quiet_until = restart_at + 600;
             }
             _ => {
-                let (now, to) = (self.now(), self.places[victim].id);
-                if let Some(node) = self.places[leader].node.as_mut() {
-                    node.transfer(now, (victim != leader).then_some(to));
+                let (now, to) = (self.now(), self.slots[victim].id);
+                if let Some(node) = self.slots[leader].node.as_mut() {
+                    node.transfer_leader(now, (victim != leader).then_some(to));
                 }
             }
         }
@@ -239,20 +229,22 @@ impl World {
 
     /// Proposes at the leader to add, remove or promote a member.
     fn change_members(&mut self) {
-        let Some(leader) = self.taken().into_iter().find(|index| self.places[*index].led.is_some()) else { return };
-        let node = self.places[leader].node.as_ref().expect("the leader runs");
+        let Some(leader) = self.occupied().into_iter().find(|index| self.slots[*index].leader_term.is_some()) else {
+            return;
+        };
+        let node = self.slots[leader].node.as_ref().expect("the leader runs");
         if self.joiner.is_some_and(|(_, index, _)| index != leader) {
             // The proposer is no longer the leader, so the outcome will not be reported.
             self.joiner = None;
         }
-        let membership = node.roster().clone();
+        let membership = node.membership().clone();
         let voters = membership.voters().count() as u64;
         let others: Vec<u64> =
-            membership.members().iter().map(|member| member.id).filter(|id| *id != self.places[leader].id).collect();
-        let change = if let Some(id) = node.ready_to_vote() {
+            membership.members().iter().map(|member| member.id).filter(|id| *id != self.slots[leader].id).collect();
+        let change = if let Some(id) = node.promotable_learner() {
             MemberChange::Promote { id }
         } else if self.prng.below(6) >= voters && self.joiner.is_none() {
-            let Some(free) = (0..PLACES).find(|index| self.places[*index].id == 0) else { return };
+            let Some(free) = (0..SLOTS).find(|index| self.slots[*index].id == 0) else { return };
             self.ids += 1;
             self.joiner = Some((free, leader, self.proposed + 1));
             let id = self.ids;
@@ -264,22 +256,21 @@ impl World {
         };
         self.proposed += 1;
         self.changes.insert((leader, self.proposed), change.clone());
-        self.places[leader].node.as_mut().expect("the leader runs").propose_change(self.proposed, &change);
+        self.slots[leader].node.as_mut().expect("the leader runs").propose_change(self.proposed, &change);
     }
 
-    //RENAME note_change finish_change
-    fn note_change(&mut self, index: usize, proposal: u64, is_done: bool) {
+    fn finish_change(&mut self, index: usize, proposal: u64, is_done: bool) {
         // A change that was proposed before a crash has no entry.
         let Some(change) = self.changes.remove(&(index, proposal)) else { return };
-        let membership = self.places[index].node.as_ref().expect("running").roster().clone();
+        let membership = self.slots[index].node.as_ref().expect("running").membership().clone();
         self.changed += u64::from(is_done);
         if let MemberChange::Add { id, .. } = change
             && let Some((free, _, _)) = self.joiner.take_if(|joiner| (joiner.1, joiner.2) == (index, proposal))
             && is_done
         {
             // The new member starts with an empty disk.
-            let stored = Stored::joining(id, membership);
-            let slot = &mut self.places[free];
+            let stored = PersistentState::joining(id, membership);
+            let slot = &mut self.slots[free];
             slot.id = id;
             slot.disk = Disk::default();
             slot.asleep_until = self.now_ms + 10;
@@ -294,12 +285,12 @@ impl World {
         if *due <= self.now_ms
             && let Some((_, step)) = self.plan.pop()
         {
-            let (Step::Cut(a, b) | Step::Fall(a, b)) = step;
+            let (Step::Cut(a, b) | Step::CutAndRestart(a, b)) = step;
             self.block(a, b);
             self.heal_at = self.now_ms + 2_500;
-            if matches!(step, Step::Fall(..)) {
+            if matches!(step, Step::CutAndRestart(..)) {
                 self.crash(a);
-                self.places[a].asleep_until = self.now_ms + 5;
+                self.slots[a].asleep_until = self.now_ms + 5;
             }
         }
         true
@@ -315,73 +306,71 @@ impl World {
     /// Crashes a member, losing its unwritten data.
     fn crash(&mut self, index: usize) {
         let wait = if self.prng.one_in(2) { self.prng.range(1, 20) } else { self.prng.range(20, 1_500) };
-        let slot = &mut self.places[index];
+        let slot = &mut self.slots[index];
         slot.node = None;
         slot.writing = None;
-        slot.led = None;
+        slot.leader_term = None;
         slot.asleep_until = self.now_ms + wait;
         self.changes.retain(|(proposer, _), _| *proposer != index);
         self.joiner.take_if(|joiner| joiner.1 == index);
     }
 
     fn start(&mut self, index: usize) {
-        let slot = &mut self.places[index];
+        let slot = &mut self.slots[index];
         let id = slot.id;
         let stored = match &slot.disk.image {
             // A joiner that persisted nothing would rejoin under a new id. The model just frees its slot.
-            None if id > MEMBERS as u64 => return self.leave(index),
-            None => Stored::first(State::blank(), id, first_roster()),
-            Some(image) => Stored::read(Some(image), &slot.disk.records).expect("the disk loads"),
+            None if id > MEMBERS as u64 => return self.free_slot(index),
+            None => PersistentState::initial(State::blank(), id, initial_membership()),
+            Some(image) => PersistentState::read(Some(image), &slot.disk.records).expect("the disk loads"),
         };
-        if stored.stage == Stage::Out {
-            return self.leave(index);
+        if stored.stage == Stage::Removed {
+            return self.free_slot(index);
         }
         slot.node = Some(Node::new(config(self.seed, self.faults), stored).expect("a valid persisted state"));
         slot.tick_at = self.now_ms + self.prng.range(1, self.tick_ms);
     }
 
-    //RENAME leave free_slot
-    fn leave(&mut self, index: usize) {
-        let slot = &mut self.places[index];
-        (slot.id, slot.node, slot.writing, slot.led) = (0, None, None, None);
+    fn free_slot(&mut self, index: usize) {
+        let slot = &mut self.slots[index];
+        (slot.id, slot.node, slot.writing, slot.leader_term) = (0, None, None, None);
         slot.disk = Disk::default();
     }
 
-    //RENAME arrivals deliver
-    fn arrivals(&mut self, inject_faults: bool) {
-        while let Some(entry) = self.letters.first_entry().filter(|entry| entry.key().0 <= self.now_ms) {
+    fn deliver(&mut self, inject_faults: bool) {
+        while let Some(entry) = self.in_flight.first_entry().filter(|entry| entry.key().0 <= self.now_ms) {
             let (from, to, packet) = entry.remove();
             if self.blocked.contains(&(from, to)) {
                 continue;
             }
             let now = Instant(self.now_ms * 1_000_000);
-            let from_id = self.places[from].id;
-            let is_notice = self.places[to].node.as_ref().is_some_and(|node| node.has_removed(from_id));
-            if is_notice && self.now_ms >= self.places[to].asleep_until {
+            let from_id = self.slots[from].id;
+            let is_notice = self.slots[to].node.as_ref().is_some_and(|node| node.has_removed(from_id));
+            if is_notice && self.now_ms >= self.slots[to].asleep_until {
                 // The receiver's rejection tells the sender that it was removed.
-                if let Some(node) = self.places[from].node.as_mut().filter(|node| !node.is_out()) {
-                    node.was_removed();
+                if let Some(node) = self.slots[from].node.as_mut().filter(|node| !node.is_removal_confirmed()) {
+                    node.confirm_removal();
                 }
                 continue;
             }
-            let slot = &mut self.places[to];
+            let slot = &mut self.slots[to];
             if self.now_ms < slot.asleep_until {
                 if slot.node.is_some() {
                     // The packet waits in the paused receiver's socket.
                     self.sent += 1;
-                    self.letters.insert((slot.asleep_until, self.sent), (from, to, packet));
+                    self.in_flight.insert((slot.asleep_until, self.sent), (from, to, packet));
                 }
                 continue;
             }
             let Some(node) = slot.node.as_mut() else { continue };
             match packet {
-                Letter::Raft(message) => {
+                Packet::Raft(message) => {
                     if inject_faults && self.prng.one_in(50) {
                         node.step(now, message.clone());
                     }
                     node.step(now, message);
                 }
-                Letter::Snapshot(snapshot) => {
+                Packet::Snapshot(snapshot) => {
                     self.snapshots += u64::from(snapshot.position.index > node.applied().index);
                     node.install(snapshot);
                 }
@@ -389,137 +378,131 @@ impl World {
         }
     }
 
-    //RENAME live run_member
-    fn live(&mut self, index: usize, inject_faults: bool) {
-        if self.now_ms < self.places[index].asleep_until {
+    fn run_member(&mut self, index: usize, inject_faults: bool) {
+        if self.now_ms < self.slots[index].asleep_until {
             return;
         }
-        if self.places[index].node.is_none() {
+        if self.slots[index].node.is_none() {
             self.start(index);
         }
-        if self.places[index].id == 0 {
+        if self.slots[index].id == 0 {
             return;
         }
         let now = self.now();
-        if self.places[index].writing.as_ref().is_some_and(|(until, _)| *until <= self.now_ms) {
+        if self.slots[index].writing.as_ref().is_some_and(|(until, _)| *until <= self.now_ms) {
             self.finish_write(index);
         }
-        let slot = &mut self.places[index];
+        let slot = &mut self.slots[index];
         let node = slot.node.as_mut().expect("just started");
-        if node.is_sole_voter() && node.leads().is_none() && !node.has_write() {
+        if node.is_sole_voter() && node.leader_term().is_none() && !node.has_write() {
             node.campaign();
         }
         if slot.tick_at <= self.now_ms {
             node.tick(now);
-            if !inject_faults && let Some(id) = node.ready_to_vote() {
+            if !inject_faults && let Some(id) = node.promotable_learner() {
                 node.propose_change(0, &MemberChange::Promote { id });
             }
             slot.tick_at = self.now_ms + self.tick_ms;
-            self.ask_around(index);
+            self.check_removed(index);
         }
-        let node = self.places[index].node.as_mut().expect("just started");
-        if node.leads().is_some() && self.now_ms >= self.quiet_until && self.prng.one_in(25) {
+        let node = self.slots[index].node.as_mut().expect("just started");
+        if node.leader_term().is_some() && self.now_ms >= self.quiet_until && self.prng.one_in(25) {
             self.proposed += 1;
             self.proposals.insert((index, self.proposed));
             node.propose(self.proposed, change(self.proposed));
         }
-        self.carry_out(index, inject_faults);
-        self.note_leader(index);
-        self.begin_write(index);
-        let slot = &self.places[index];
+        self.handle_outputs(index, inject_faults);
+        self.check_new_leader(index);
+        self.start_write(index);
+        let slot = &self.slots[index];
         let node = slot.node.as_ref().expect("running");
-        if node.is_out() && slot.writing.is_none() && !node.has_write() {
-            self.leave(index);
+        if node.is_removal_confirmed() && slot.writing.is_none() && !node.has_write() {
+            self.free_slot(index);
         }
     }
 
     /// A member without recent leader contact asks another member whether it was removed.
-    //RENAME ask_around check_removed
-    fn ask_around(&mut self, index: usize) {
+    fn check_removed(&mut self, index: usize) {
         let now = self.now();
-        let node = self.places[index].node.as_ref().expect("running");
-        let is_recent = |id| node.heard(id).is_some_and(|contact| now.since(contact) < Duration::from_secs(2));
-        if !node.is_leaving() && (node.leads().is_some() || node.leader().is_some_and(is_recent)) {
+        let node = self.slots[index].node.as_ref().expect("running");
+        let is_recent = |id| node.last_contact(id).is_some_and(|contact| now.since(contact) < Duration::from_secs(2));
+        if !node.is_leaving() && (node.leader_term().is_some() || node.leader().is_some_and(is_recent)) {
             return;
         }
-        let (id, other) = (self.places[index].id, self.prng.below(PLACES as u64) as usize);
+        let (id, other) = (self.slots[index].id, self.prng.below(SLOTS as u64) as usize);
         let is_cut = self.blocked.contains(&(index, other)) || self.blocked.contains(&(other, index));
-        let knows = self.places[other].node.as_ref().is_some_and(|node| node.has_removed(id));
+        let knows = self.slots[other].node.as_ref().is_some_and(|node| node.has_removed(id));
         if knows && !is_cut {
-            self.places[index].node.as_mut().expect("running").was_removed();
+            self.slots[index].node.as_mut().expect("running").confirm_removal();
         }
     }
 
-    //RENAME carry_out handle_outputs
-    fn carry_out(&mut self, index: usize, inject_faults: bool) {
-        let node = self.places[index].node.as_mut().expect("running");
+    fn handle_outputs(&mut self, index: usize, inject_faults: bool) {
+        let node = self.slots[index].node.as_mut().expect("running");
         let before = node.applied();
         let outputs = node.poll().expect("committed changes apply");
         assert!(node.applied().index >= before.index, "the applied index never decreases");
         for output in outputs {
             match output {
                 Output::Send(message) => {
-                    let Some(to) = self.place_of(message.to) else { continue };
+                    let Some(to) = self.slot_of(message.to) else { continue };
                     let loss = if inject_faults { 40 } else { 0 };
                     if !self.prng.one_in(loss) {
                         let delay =
                             if self.prng.one_in(20) { self.prng.range(20, 300) } else { self.prng.range(1, 10) };
-                        self.post(index, to, delay, Letter::Raft(message));
+                        self.send(index, to, delay, Packet::Raft(message));
                     }
                 }
                 Output::Committed(proposal) => {
                     assert!(self.proposals.contains(&(index, proposal)), "only local proposals are acknowledged");
-                    self.answered.insert(proposal);
+                    self.acknowledged.insert(proposal);
                 }
-                Output::Rejected(_) => self.places[index].node.as_mut().expect("running").step_back(),
-                Output::Changed(0, _) | Output::NotChanged(0) => {}
-                Output::Changed(proposal, outcome) => self.note_change(index, proposal, outcome.is_ok()),
-                Output::NotChanged(proposal) => self.note_change(index, proposal, false),
+                Output::Rejected(_) => self.slots[index].node.as_mut().expect("running").step_down(),
+                Output::ConfChanged(0, _) | Output::ConfChangeDropped(0) => {}
+                Output::ConfChanged(proposal, outcome) => self.finish_change(index, proposal, outcome.is_ok()),
+                Output::ConfChangeDropped(proposal) => self.finish_change(index, proposal, false),
                 Output::SnapshotWanted(to) => {
-                    let Some(to) = self.place_of(to) else { continue };
+                    let Some(to) = self.slot_of(to) else { continue };
                     if self.prng.one_in(3) {
-                        let snapshot = self.places[index].node.as_ref().expect("running").snapshot();
+                        let snapshot = self.slots[index].node.as_ref().expect("running").snapshot();
                         let delay = self.prng.range(10, 200);
-                        self.post(index, to, delay, Letter::Snapshot(snapshot));
+                        self.send(index, to, delay, Packet::Snapshot(snapshot));
                     }
                 }
             }
         }
     }
 
-    //RENAME post send
-    fn post(&mut self, from: usize, to: usize, delay: u64, packet: Letter) {
+    fn send(&mut self, from: usize, to: usize, delay: u64, packet: Packet) {
         self.sent += 1;
-        self.letters.insert((self.now_ms + delay, self.sent), (from, to, packet));
+        self.in_flight.insert((self.now_ms + delay, self.sent), (from, to, packet));
     }
 
     /// Checks that a new leader has all acknowledged writes.
-    //RENAME note_leader check_new_leader
-    fn note_leader(&mut self, index: usize) {
-        let slot = &mut self.places[index];
+    fn check_new_leader(&mut self, index: usize) {
+        let slot = &mut self.slots[index];
         let node = slot.node.as_ref().expect("running");
-        let leader_term = node.leads();
-        if leader_term.is_some() && leader_term != slot.led {
-            let lost = self.answered.iter().find(|proposal| node.state().space().get(&key(**proposal)).is_none());
+        let leader_term = node.leader_term();
+        if leader_term.is_some() && leader_term != slot.leader_term {
+            let lost = self.acknowledged.iter().find(|proposal| node.state().space().get(&key(**proposal)).is_none());
             assert_eq!(lost, None, "member {index} leads term {leader_term:?} without an acknowledged write");
         }
-        slot.led = leader_term;
+        slot.leader_term = leader_term;
     }
 
-    //RENAME begin_write start_write
-    fn begin_write(&mut self, index: usize) {
+    fn start_write(&mut self, index: usize) {
         let image = self.prng.one_in(30);
         let delay = if self.slow_disks { self.prng.range(1, 60) } else { self.prng.range(1, 4) };
-        let slot = &mut self.places[index];
+        let slot = &mut self.slots[index];
         if slot.writing.is_none()
-            && let Some(write) = slot.node.as_mut().expect("running").begin_write(|_| !image)
+            && let Some(write) = slot.node.as_mut().expect("running").start_write(|_| !image)
         {
             slot.writing = Some((self.now_ms + delay, write));
         }
     }
 
     fn finish_write(&mut self, index: usize) {
-        let slot = &mut self.places[index];
+        let slot = &mut self.slots[index];
         let (_, write) = slot.writing.take().expect("a write is in flight");
         match write {
             Write::Record(record) => slot.disk.records.push(record),
@@ -529,63 +512,61 @@ impl World {
             }
         }
         let node = slot.node.as_mut().expect("running");
-        node.written();
+        node.finish_write();
     }
 
     /// Checks that at most one member holds a lease.
-    //RENAME check_rights check_leases
-    fn check_rights(&self) {
+    fn check_leases(&self) {
         let now = self.now();
         let holds_lease = |index: &usize| {
             // A paused member serves nothing, so its lease does not count.
-            let slot = &self.places[*index];
-            self.now_ms >= slot.asleep_until && slot.node.as_ref().is_some_and(|node| node.right().holds(now))
+            let slot = &self.slots[*index];
+            self.now_ms >= slot.asleep_until && slot.node.as_ref().is_some_and(|node| node.lease_state().is_valid(now))
         };
-        let leaders: Vec<usize> = (0..PLACES).filter(holds_lease).collect();
+        let leaders: Vec<usize> = (0..SLOTS).filter(holds_lease).collect();
         assert!(leaders.len() < 2, "members {leaders:?} hold a lease at the same time");
     }
 
     fn describe(&self) -> String {
-        let line = |slot: &Place| match &slot.node {
+        let line = |slot: &Slot| match &slot.node {
             None => format!("member {} does not run\n", slot.id),
             Some(node) => {
-                let voters: Vec<u64> = node.roster().voters().collect();
+                let voters: Vec<u64> = node.membership().voters().collect();
                 let (term, leader, applied) = (node.term(), node.leader(), node.applied().index);
-                let (lease, is_removed) = (node.right(), node.is_out());
+                let (lease, is_removed) = (node.lease_state(), node.is_removal_confirmed());
                 format!(
                     "member {} term {term} leader {leader:?} applied {applied} voters {voters:?} of {} \
                      lease {lease:?} removed {is_removed}\n",
                     slot.id,
-                    node.roster().members().len(),
+                    node.membership().members().len(),
                 )
             }
         };
-        self.places.iter().filter(|slot| slot.id != 0).map(line).collect()
+        self.slots.iter().filter(|slot| slot.id != 0).map(line).collect()
     }
 
     /// Stops the faults, and checks that a leader emerges and all members converge.
-    //RENAME rest recover
-    pub(crate) fn rest(&mut self) {
+    pub(crate) fn recover(&mut self) {
         (self.heal_at, self.quiet_until) = (0, 0);
-        self.places.iter_mut().for_each(|slot| slot.asleep_until = slot.asleep_until.min(self.now_ms + 10));
-        for _ in 0..REST_MS {
-            self.millisecond(false);
+        self.slots.iter_mut().for_each(|slot| slot.asleep_until = slot.asleep_until.min(self.now_ms + 10));
+        for _ in 0..RECOVERY_MS {
+            self.step(false);
         }
         let now = self.now();
-        let serves = |slot: &Place| slot.node.as_ref().is_some_and(|node| node.right().holds(now));
-        assert!(self.places.iter().any(serves), "no leader {REST_MS} ms after the last fault:\n{}", self.describe());
-        let leader = self.places.iter().find(|slot| serves(slot)).and_then(|slot| slot.node.as_ref());
-        let membership = leader.expect("just seen").roster().clone();
-        let members = self.taken();
-        let applied = |index: &usize| self.places[*index].node.as_ref().map(|node| node.applied().index).unwrap_or(0);
+        let serves = |slot: &Slot| slot.node.as_ref().is_some_and(|node| node.lease_state().is_valid(now));
+        assert!(self.slots.iter().any(serves), "no leader {RECOVERY_MS} ms after the last fault:\n{}", self.describe());
+        let leader = self.slots.iter().find(|slot| serves(slot)).and_then(|slot| slot.node.as_ref());
+        let membership = leader.expect("just seen").membership().clone();
+        let members = self.occupied();
+        let applied = |index: &usize| self.slots[*index].node.as_ref().map(|node| node.applied().index).unwrap_or(0);
         let last = members.iter().map(applied).max().unwrap_or(0);
         for index in &members {
-            let slot = &self.places[*index];
+            let slot = &self.slots[*index];
             let node = slot.node.as_ref().expect("all run");
             assert!(membership.find(slot.id).is_some(), "member {} was removed but still runs", slot.id);
-            assert_eq!(node.roster().voters().collect::<Vec<_>>(), membership.voters().collect::<Vec<_>>());
+            assert_eq!(node.membership().voters().collect::<Vec<_>>(), membership.voters().collect::<Vec<_>>());
             assert!(node.applied().index + 20 >= last, "member {} is left behind", slot.id);
-            let lost = self.answered.iter().rev().skip(20).find(|n| node.state().space().get(&key(**n)).is_none());
+            let lost = self.acknowledged.iter().rev().skip(20).find(|n| node.state().space().get(&key(**n)).is_none());
             assert_eq!(lost, None, "a member lacks an acknowledged write");
         }
     }
@@ -593,8 +574,7 @@ impl World {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
-    //RENAME answered acknowledged
-    pub(crate) answered: u64,
+    pub(crate) acknowledged: u64,
     /// Installed snapshots.
     pub(crate) snapshots: u64,
     /// Membership changes that were applied and reported.
@@ -614,8 +594,7 @@ fn tick_ms(seed: u64) -> u64 {
     if seed.is_multiple_of(2) { 100 } else { 50 }
 }
 
-//RENAME first_roster initial_membership
-fn first_roster() -> Roster {
+fn initial_membership() -> Membership {
     let member = |id| MemberRecord { id, role: MemberRole::Voter, name: format!("m{id}"), url: String::new() };
-    Roster::new(GROUP, (1..=MEMBERS as u64).map(member).collect(), Vec::new())
+    Membership::new(GROUP, (1..=MEMBERS as u64).map(member).collect(), Vec::new())
 }

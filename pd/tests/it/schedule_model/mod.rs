@@ -9,7 +9,7 @@ use checks::*;
 use pd::schedule::ScheduleConfig;
 use proto::metapb::StoreState;
 use std::time::Duration;
-use world::{Checked, Plant, World};
+use world::{Checked, Fault, World};
 
 const SEEDS: u64 = 4;
 const REGIONS: u64 = 60;
@@ -17,18 +17,16 @@ const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// A scenario, run with a seed and an optional injected fault.
-type Scenario = fn(u64, Option<Plant>) -> Checked;
+type Scenario = fn(u64, Option<Fault>) -> Checked;
 
-//RENAME holds assert_passes
-fn holds(scenario: Scenario) {
+fn assert_passes(scenario: Scenario) {
     for seed in 0..SEEDS {
         scenario(seed, None).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 
 /// Asserts that, with the fault, at least one seed fails with an error that contains `expected`.
-//RENAME fails assert_fails
-fn fails(scenario: Scenario, fault: Plant, expected: &str) {
+fn assert_fails(scenario: Scenario, fault: Fault, expected: &str) {
     let mut found = Vec::new();
     for seed in 0..SEEDS {
         match scenario(seed, Some(fault)) {
@@ -44,17 +42,17 @@ fn no_merges() -> ScheduleConfig {
 }
 
 /// Returns a balanced cluster of `stores` stores, each in its own zone.
-fn spread(seed: u64, stores: u64, fault: Option<Plant>) -> Result<World, String> {
+fn spread(seed: u64, stores: u64, fault: Option<Fault>) -> Result<World, String> {
     let mut world = World::new(seed, REGIONS, 10, no_merges(), None);
     (2..=stores).for_each(|store| world.join(store, store));
     world.run_until_quiet(2 * HOUR)?;
     replicas_are(&world, 3)?;
-    world.plant = fault;
+    world.fault = fault;
     Ok(world)
 }
 
 /// Two stores join a one-store cluster. With odd seeds, one message in ten is lost.
-fn grow(seed: u64, fault: Option<Plant>) -> Checked {
+fn grow(seed: u64, fault: Option<Fault>) -> Checked {
     let mut world = World::new(seed, REGIONS, 10, no_merges(), fault);
     world.loss = if seed.is_multiple_of(2) { 0 } else { 10 };
     world.run_for(5 * MINUTE)?;
@@ -72,18 +70,18 @@ fn grow(seed: u64, fault: Option<Plant>) -> Checked {
 
 #[test]
 fn one_node_becomes_three() {
-    holds(grow);
+    assert_passes(grow);
 }
 
 #[test]
 fn ignored_transfers_ignored_adds_and_disabled_balancing_are_detected() {
-    fails(grow, Plant::LeadersStay, "scheduling does not terminate");
-    fails(grow, Plant::NoBalance, "the leaders are not even");
-    fails(grow, Plant::AddsVanish, "scheduling does not terminate");
+    assert_fails(grow, Fault::IgnoreTransfers, "scheduling does not terminate");
+    assert_fails(grow, Fault::NoBalance, "the leaders are not even");
+    assert_fails(grow, Fault::IgnoreAdds, "scheduling does not terminate");
 }
 
 /// A store is set offline.
-fn drain(seed: u64, fault: Option<Plant>) -> Checked {
+fn drain(seed: u64, fault: Option<Fault>) -> Checked {
     let mut world = spread(seed, 4, fault)?;
     world.stores.get_mut(&2).expect("a store").state = StoreState::Offline;
     let before = world.created("");
@@ -96,19 +94,19 @@ fn drain(seed: u64, fault: Option<Plant>) -> Checked {
 
 #[test]
 fn offline_store_is_drained() {
-    holds(drain);
+    assert_passes(drain);
 }
 
 #[test]
 fn ignored_removals_are_detected() {
-    fails(drain, Plant::RemovesVanish, "scheduling does not terminate");
+    assert_fails(drain, Fault::IgnoreRemovals, "scheduling does not terminate");
 }
 
-fn die(seed: u64, fault: Option<Plant>) -> Checked {
+fn die(seed: u64, fault: Option<Fault>) -> Checked {
     let mut world = spread(seed, 4, None)?;
     world.kill(3);
     let down_time = world.scheduler.config().max_store_down_time;
-    if fault == Some(Plant::Impatient) {
+    if fault == Some(Fault::ShortTimeouts) {
         world.configure(|config| config.max_store_down_time = MINUTE);
     }
     world.run_for(down_time - MINUTE)?;
@@ -124,21 +122,21 @@ fn die(seed: u64, fault: Option<Plant>) -> Checked {
 
 #[test]
 fn dead_stores_peers_are_replaced_after_the_down_time() {
-    holds(die);
+    assert_passes(die);
 }
 
 #[test]
 fn early_replacement_is_detected() {
-    fails(die, Plant::Impatient, "too early");
+    assert_fails(die, Fault::ShortTimeouts, "too early");
 }
 
 /// `max-replicas` drops from five to three while two stores are dead.
-fn shrink(seed: u64, fault: Option<Plant>) -> Checked {
+fn shrink(seed: u64, fault: Option<Fault>) -> Checked {
     let mut world = World::new(seed, REGIONS, 10, ScheduleConfig { max_replicas: 5, ..no_merges() }, None);
     (2..=5).for_each(|store| world.join(store, store));
     world.run_until_quiet(2 * HOUR)?;
     replicas_are(&world, 5)?;
-    world.plant = fault;
+    world.fault = fault;
     world.kill(2);
     world.kill(4);
     world.run_for(2 * MINUTE)?;
@@ -151,16 +149,16 @@ fn shrink(seed: u64, fault: Option<Plant>) -> Checked {
 
 #[test]
 fn unhealthy_peers_are_removed_first() {
-    holds(shrink);
+    assert_passes(shrink);
 }
 
 #[test]
 fn lost_quorum_is_detected() {
-    fails(shrink, Plant::AllSeemAlive, "lost its quorum");
+    assert_fails(shrink, Fault::AllSeemAlive, "lost its quorum");
 }
 
 /// Six stores in three zones.
-fn zones(seed: u64, fault: Option<Plant>) -> Checked {
+fn zones(seed: u64, fault: Option<Fault>) -> Checked {
     let config = ScheduleConfig { location_labels: vec!["zone".into()], ..no_merges() };
     let mut world = World::new(seed, REGIONS, 10, config, fault);
     // The second store shares the first one's zone, so replicas cannot be isolated yet.
@@ -182,20 +180,20 @@ fn zones(seed: u64, fault: Option<Plant>) -> Checked {
 
 #[test]
 fn replicas_go_to_different_zones() {
-    holds(zones);
+    assert_passes(zones);
 }
 
 #[test]
 fn missing_labels_are_detected() {
-    fails(zones, Plant::NoLabels, "two peers in one zone");
+    assert_fails(zones, Fault::NoLabels, "two peers in one zone");
 }
 
 /// Two empty stores join three loaded ones.
-fn balance(seed: u64, fault: Option<Plant>) -> Checked {
+fn balance(seed: u64, fault: Option<Fault>) -> Checked {
     let mut world = spread(seed, 3, fault)?;
     world.join(4, 4);
     world.join(5, 5);
-    if fault == Some(Plant::NoBalance) {
+    if fault == Some(Fault::NoBalance) {
         world.configure(|config| config.schedulers.balance_region = false);
     }
     let before = world.created("");
@@ -208,16 +206,16 @@ fn balance(seed: u64, fault: Option<Plant>) -> Checked {
 
 #[test]
 fn data_spread_over_new_nodes() {
-    holds(balance);
+    assert_passes(balance);
 }
 
 #[test]
 fn endless_or_disabled_balancing_is_detected() {
-    fails(balance, Plant::SizesFlicker, "scheduling does not terminate");
-    fails(balance, Plant::NoBalance, "the data are not even");
+    assert_fails(balance, Fault::RandomSizes, "scheduling does not terminate");
+    assert_fails(balance, Fault::NoBalance, "the data are not even");
 }
 
-fn merge(seed: u64, fault: Option<Plant>) -> Checked {
+fn merge(seed: u64, fault: Option<Fault>) -> Checked {
     let config = ScheduleConfig { split_merge_interval: 20 * MINUTE, ..ScheduleConfig::default() };
     let mut world = World::new(seed, REGIONS, 10, config, fault);
     (2..=4).for_each(|store| world.join(store, store));
@@ -237,15 +235,14 @@ fn merge(seed: u64, fault: Option<Plant>) -> Checked {
 
 #[test]
 fn small_neighbours_are_merged() {
-    holds(merge);
-    fails(merge, Plant::Impatient, "merged too early");
+    assert_passes(merge);
+    assert_fails(merge, Fault::ShortTimeouts, "merged too early");
 }
 
 /// Messages are lost, leaders change, stores go down for a while and one goes offline. The cluster must converge.
-//RENAME storm chaos
-fn storm(seed: u64, fault: Option<Plant>) -> Checked {
+fn chaos(seed: u64, fault: Option<Fault>) -> Checked {
     let mut world = spread(seed, 5, fault)?;
-    (world.loss, world.unrest) = (4, 2_000);
+    (world.loss, world.leader_churn) = (4, 2_000);
     for _ in 0..6 {
         let store = 1 + world.prng.below(5);
         world.kill(store);
@@ -257,7 +254,7 @@ fn storm(seed: u64, fault: Option<Plant>) -> Checked {
     }
     world.stores.get_mut(&5).expect("a store").state = StoreState::Offline;
     world.run_for(30 * MINUTE)?;
-    (world.loss, world.unrest) = (0, 0);
+    (world.loss, world.leader_churn) = (0, 0);
     world.run_until_quiet(2 * HOUR)?;
     replicas_are(&world, 3)?;
     is_empty(&world, 5)?;
@@ -266,11 +263,11 @@ fn storm(seed: u64, fault: Option<Plant>) -> Checked {
 
 #[test]
 fn cluster_converges_after_mixed_faults() {
-    holds(storm);
+    assert_passes(chaos);
 }
 
 /// A store's leaders are evicted, and later balanced back.
-fn restart(seed: u64, fault: Option<Plant>) -> Checked {
+fn restart(seed: u64, fault: Option<Fault>) -> Checked {
     let mut world = spread(seed, 3, fault)?;
     world.configure(|config| config.schedulers.evict_leader.extend([2]));
     world.run_until_quiet(HOUR)?;
@@ -282,12 +279,12 @@ fn restart(seed: u64, fault: Option<Plant>) -> Checked {
 
 #[test]
 fn evicted_store_loses_and_regains_its_leaders() {
-    holds(restart);
-    fails(restart, Plant::LeadersStay, "scheduling does not terminate");
+    assert_passes(restart);
+    assert_fails(restart, Fault::IgnoreTransfers, "scheduling does not terminate");
 }
 
 /// All regions are scattered over six stores, three of which were empty.
-fn scatter(seed: u64, fault: Option<Plant>) -> Checked {
+fn scatter(seed: u64, fault: Option<Fault>) -> Checked {
     let mut world = spread(seed, 3, fault)?;
     world.configure(|config| {
         (config.schedulers.balance_leader, config.schedulers.balance_region) = (false, false);
@@ -304,8 +301,8 @@ fn scatter(seed: u64, fault: Option<Plant>) -> Checked {
 
 #[test]
 fn scatter_spreads_regions_over_all_stores() {
-    holds(scatter);
-    fails(scatter, Plant::AddsVanish, "the data are not even");
+    assert_passes(scatter);
+    assert_fails(scatter, Fault::IgnoreAdds, "the data are not even");
 }
 
 /// With fewer stores than `max-replicas`, there are no operators and no commands.
@@ -315,7 +312,7 @@ fn a_small_cluster_is_left_alone() {
         let mut world = World::new(1, REGIONS, 10, ScheduleConfig::default(), None);
         (2..=nodes).for_each(|store| world.join(store, store));
         world.run_for(HOUR).expect("no check fails");
-        assert_eq!((world.orders, world.created("")), (0, 0), "{nodes} nodes");
+        assert_eq!((world.commands_sent, world.created("")), (0, 0), "{nodes} nodes");
     }
 }
 
@@ -332,9 +329,9 @@ fn wrong_expectations_are_detected() {
 fn runs_are_deterministic() {
     let run = || {
         let mut world = spread(3, 4, None).expect("spreads");
-        (world.loss, world.unrest) = (5, 1_000);
+        (world.loss, world.leader_churn) = (5, 1_000);
         world.run_for(20 * MINUTE).expect("runs");
-        (world.orders, world.scheduler.controller().counts().clone(), world.prng.next_u64())
+        (world.commands_sent, world.scheduler.controller().counts().clone(), world.prng.next_u64())
     };
     assert_eq!(run(), run());
 }

@@ -3,7 +3,7 @@
 use base::{Instant, Prng};
 use pd::directory::Directory;
 use pd::schedule::view::StoreView;
-use pd::schedule::{Order, ScheduleConfig, Scheduler};
+use pd::schedule::{ScheduleCommand, ScheduleConfig, Scheduler};
 use proto::eraftpb::ConfChangeType;
 use proto::metapb::{self, Peer, PeerRole, StoreState};
 use proto::pdpb::{self, RegionHeartbeatResponse};
@@ -12,11 +12,9 @@ use std::time::Duration;
 
 /// Simulated time per step.
 const STEP: Duration = Duration::from_secs(1);
-//RENAME STORE_BEAT STORE_HEARTBEAT_INTERVAL
-const STORE_BEAT: Duration = Duration::from_secs(10);
+const STORE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The region heartbeat interval. Leaders also report after each change.
-//RENAME REGION_BEAT REGION_HEARTBEAT_INTERVAL
-const REGION_BEAT: Duration = Duration::from_secs(20);
+const REGION_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 /// Duration of an election.
 const ELECTION: Duration = Duration::from_secs(5);
 /// A leader reports a peer as down after this long.
@@ -26,22 +24,16 @@ const QUIET: Duration = Duration::from_secs(180);
 
 /// A fault injected into the model. Each must make some check fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Plant Fault
-pub(crate) enum Plant {
-    //RENAME LeadersStay IgnoreTransfers
-    LeadersStay,
-    //RENAME AddsVanish IgnoreAdds
-    AddsVanish,
-    //RENAME RemovesVanish IgnoreRemovals
-    RemovesVanish,
+pub(crate) enum Fault {
+    IgnoreTransfers,
+    IgnoreAdds,
+    IgnoreRemovals,
     /// Dead stores keep sending heartbeats.
     AllSeemAlive,
     NoLabels,
-    //RENAME SizesFlicker RandomSizes
-    SizesFlicker,
+    RandomSizes,
     /// The down time and the split-merge interval are cut to one minute.
-    //RENAME Impatient ShortTimeouts
-    Impatient,
+    ShortTimeouts,
     NoBalance,
 }
 
@@ -50,8 +42,7 @@ pub(crate) struct Store {
     pub(crate) state: StoreState,
     pub(crate) zone: u64,
     died: Instant,
-    //RENAME heard last_heartbeat
-    heard: Instant,
+    last_heartbeat: Instant,
 }
 
 pub(crate) struct Region {
@@ -75,16 +66,12 @@ pub(crate) struct World {
     /// One in this many messages is lost; 0 for none.
     pub(crate) loss: u64,
     /// Each region has a spontaneous election once in this many steps; 0 for never.
-    //RENAME unrest leader_churn
-    pub(crate) unrest: u64,
-    //RENAME plant fault
-    pub(crate) plant: Option<Plant>,
-    //RENAME orders commands_sent
-    pub(crate) orders: u64,
+    pub(crate) leader_churn: u64,
+    pub(crate) fault: Option<Fault>,
+    pub(crate) commands_sent: u64,
     next_id: u64,
     next_tick: Instant,
-    //RENAME under_way in_flight
-    under_way: Vec<(Instant, Order)>,
+    in_flight: Vec<(Instant, ScheduleCommand)>,
     created: u64,
     last_created: Instant,
 }
@@ -94,14 +81,14 @@ pub(crate) type Checked = Result<(), String>;
 
 impl World {
     /// Creates store 1 with `count` single-peer regions of `size_mib`.
-    pub(crate) fn new(seed: u64, count: u64, size_mib: u64, config: ScheduleConfig, fault: Option<Plant>) -> World {
+    pub(crate) fn new(seed: u64, count: u64, size_mib: u64, config: ScheduleConfig, fault: Option<Fault>) -> World {
         let start = Instant(1_000_000_000_000);
         let mut config = config;
-        if fault == Some(Plant::Impatient) {
+        if fault == Some(Fault::ShortTimeouts) {
             config.max_store_down_time = Duration::from_secs(60);
             config.split_merge_interval = Duration::from_secs(60);
         }
-        if fault == Some(Plant::NoBalance) {
+        if fault == Some(Fault::NoBalance) {
             config.schedulers.balance_leader = false;
         }
         let mut world = World {
@@ -112,12 +99,12 @@ impl World {
             directory: Directory::default(),
             scheduler: Scheduler::new(config, start),
             loss: 0,
-            unrest: 0,
-            plant: fault,
-            orders: 0,
+            leader_churn: 0,
+            fault,
+            commands_sent: 0,
             next_id: 10_000,
             next_tick: start,
-            under_way: Vec::new(),
+            in_flight: Vec::new(),
             created: 0,
             last_created: start,
         };
@@ -149,7 +136,7 @@ impl World {
     }
 
     pub(crate) fn join(&mut self, id: u64, zone: u64) {
-        let store = Store { alive: true, state: StoreState::Up, zone, died: self.now, heard: self.now };
+        let store = Store { alive: true, state: StoreState::Up, zone, died: self.now, last_heartbeat: self.now };
         self.stores.insert(id, store);
     }
 
@@ -198,7 +185,7 @@ impl World {
             let command = loop {
                 match self.scheduler.scatter(self.now, &self.directory, id, "all") {
                     Ok(command) => break command,
-                    Err(pd::schedule::Refused::NoIds | pd::schedule::Refused::Busy(_)) => self.step()?,
+                    Err(pd::schedule::AdmitError::NoIds | pd::schedule::AdmitError::Busy(_)) => self.step()?,
                     Err(refused) => return Err(format!("region {id} is not scattered: {refused}")),
                 }
             };
@@ -218,18 +205,18 @@ impl World {
 
     fn step(&mut self) -> Checked {
         self.now = self.now + STEP;
-        self.beat_stores();
+        self.heartbeat_stores();
         self.elect();
         self.deliver()?;
         self.report();
         if self.now >= self.next_tick {
             let output = self.scheduler.tick(self.now, &self.directory, &mut self.prng);
             self.next_tick = self.now + output.wait;
-            output.orders.into_iter().for_each(|command| self.send(command));
+            output.commands.into_iter().for_each(|command| self.send(command));
         }
         let wanted = self.scheduler.controller().ids_wanted() as u64;
         if wanted > 0 {
-            self.scheduler.controller_mut().take_ids(self.next_id..self.next_id + wanted);
+            self.scheduler.controller_mut().add_ids(self.next_id..self.next_id + wanted);
             self.next_id += wanted;
         }
         let created = self.created("");
@@ -239,24 +226,23 @@ impl World {
         Ok(())
     }
 
-    //RENAME beat_stores heartbeat_stores
-    fn beat_stores(&mut self) {
-        let (now, fault) = (self.now, self.plant);
+    fn heartbeat_stores(&mut self) {
+        let (now, fault) = (self.now, self.fault);
         let mut views = BTreeMap::new();
         for (id, store) in &mut self.stores {
-            if store.alive && now.since(store.heard) >= STORE_BEAT {
-                store.heard = now;
+            if store.alive && now.since(store.last_heartbeat) >= STORE_HEARTBEAT_INTERVAL {
+                store.last_heartbeat = now;
             }
             let mut labels = BTreeMap::new();
-            if fault != Some(Plant::NoLabels) {
+            if fault != Some(Fault::NoLabels) {
                 labels.insert("zone".to_owned(), format!("z{}", store.zone));
             }
-            let last_heartbeat = if fault == Some(Plant::AllSeemAlive) { now } else { store.heard };
+            let last_heartbeat = if fault == Some(Fault::AllSeemAlive) { now } else { store.last_heartbeat };
             let (capacity, available) = (1 << 40, 1 << 39);
             let view = StoreView {
                 id: *id,
                 state: store.state,
-                heard: last_heartbeat,
+                last_heartbeat,
                 silent_before: Duration::ZERO,
                 has_reported: true,
                 labels,
@@ -289,7 +275,7 @@ impl World {
             let region = &self.regions[&id];
             let leader = region.meta.peers.iter().find(|peer| Some(peer.id) == region.leader);
             let lost = leader.is_none_or(|leader| !self.is_alive(leader));
-            let churns = self.prng.one_in(self.unrest);
+            let churns = self.prng.one_in(self.leader_churn);
             let quorum = self.has_quorum(&region.meta.peers, &region.pending);
             let eligible = |peer: &&Peer| {
                 peer.role() != PeerRole::Learner && self.is_alive(peer) && !region.pending.contains_key(&peer.id)
@@ -314,9 +300,9 @@ impl World {
         for id in due {
             let now = self.now;
             let lost = self.prng.one_in(self.loss);
-            let random_size = (self.plant == Some(Plant::SizesFlicker)).then(|| self.prng.range(1, 2_000));
+            let random_size = (self.fault == Some(Fault::RandomSizes)).then(|| self.prng.range(1, 2_000));
             let region = self.regions.get_mut(&id).expect("a region");
-            region.next_report = now + REGION_BEAT;
+            region.next_report = now + REGION_HEARTBEAT_INTERVAL;
             region.pending.retain(|_, until| *until > now);
             if let Some(next) = region.pending.values().min() {
                 region.next_report = region.next_report.min(*next);
@@ -344,31 +330,30 @@ impl World {
                 ..Default::default()
             };
             let Ok(update) = self.directory.heartbeat(&request, 0) else { continue };
-            update.overlapped.iter().for_each(|removed| self.scheduler.region_gone(now, *removed));
+            update.overlapped.iter().for_each(|removed| self.scheduler.region_removed(now, *removed));
             if let Some(command) = self.scheduler.heartbeat(now, &self.directory, id) {
                 self.send(command);
             }
         }
     }
 
-    fn send(&mut self, command: Order) {
-        self.orders += 1;
+    fn send(&mut self, command: ScheduleCommand) {
+        self.commands_sent += 1;
         if !self.prng.one_in(self.loss) {
             let delay = Duration::from_millis(self.prng.below(3_000));
-            self.under_way.push((self.now + delay, command));
+            self.in_flight.push((self.now + delay, command));
         }
     }
 
     fn deliver(&mut self) -> Checked {
         let now = self.now;
-        let (due, later) = std::mem::take(&mut self.under_way).into_iter().partition(|(at, _)| *at <= now);
-        self.under_way = later;
-        let due: Vec<(Instant, Order)> = due;
-        due.into_iter().try_for_each(|(_, command)| self.carry_out(&command.message))
+        let (due, later) = std::mem::take(&mut self.in_flight).into_iter().partition(|(at, _)| *at <= now);
+        self.in_flight = later;
+        let due: Vec<(Instant, ScheduleCommand)> = due;
+        due.into_iter().try_for_each(|(_, command)| self.execute(&command.message))
     }
 
-    //RENAME carry_out execute
-    fn carry_out(&mut self, command: &RegionHeartbeatResponse) -> Checked {
+    fn execute(&mut self, command: &RegionHeartbeatResponse) -> Checked {
         let Some(region) = self.regions.get(&command.region_id) else { return Ok(()) };
         let is_leader = region.leader.is_some() && command.target_peer.map(|peer| peer.id) == region.leader;
         let fresh = command.region_epoch == region.meta.region_epoch;
@@ -392,7 +377,7 @@ impl World {
         let (now, alive) = (self.now, self.is_alive(to));
         let region = self.regions.get_mut(&id).expect("a region");
         let votes = region.meta.peers.iter().any(|peer| peer.id == to.id && peer.role() != PeerRole::Learner);
-        if alive && votes && !region.pending.contains_key(&to.id) && self.plant != Some(Plant::LeadersStay) {
+        if alive && votes && !region.pending.contains_key(&to.id) && self.fault != Some(Fault::IgnoreTransfers) {
             region.leader = Some(to.id);
             region.term += 1;
             region.next_report = now;
@@ -429,7 +414,7 @@ impl World {
                 let peer = change.peer.expect("a change has a peer");
                 let known = peers.iter().position(|known| known.store_id == peer.store_id);
                 match (change.change_type(), known) {
-                    (ConfChangeType::AddLearnerNode, None) if self.plant != Some(Plant::AddsVanish) => {
+                    (ConfChangeType::AddLearnerNode, None) if self.fault != Some(Fault::IgnoreAdds) => {
                         if peer.id == 0 {
                             return Err(format!("region {id}: a new peer has no id"));
                         }
@@ -442,7 +427,7 @@ impl World {
                     (ConfChangeType::RemoveNode, Some(index))
                         if peers[index].id == peer.id
                             && region.leader != Some(peer.id)
-                            && self.plant != Some(Plant::RemovesVanish) =>
+                            && self.fault != Some(Fault::IgnoreRemovals) =>
                     {
                         peers.remove(index);
                     }

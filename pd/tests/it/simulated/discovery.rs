@@ -31,14 +31,13 @@ struct Group {
 }
 
 struct Member {
-    //RENAME at index
-    at: usize,
+    index: usize,
     group: Rc<Group>,
 }
 
 impl Member {
     fn is_foreign(&self) -> bool {
-        self.group.foreign.get() == Some(self.at)
+        self.group.foreign.get() == Some(self.index)
     }
 
     /// Accepts a leader-only RPC if this member is the leader or the RPC asks to be forwarded to it.
@@ -46,7 +45,7 @@ impl Member {
         if self.is_foreign() {
             return Err(Status::failed_precondition("mismatch cluster id"));
         }
-        let target = cx.metadata.get_str("pd-forwarded-host").map_or_else(|| url(self.at), str::to_owned);
+        let target = cx.metadata.get_str("pd-forwarded-host").map_or_else(|| url(self.index), str::to_owned);
         if target == url(self.group.leader.get()) { Ok(()) } else { Err(Status::unavailable("not leader")) }
     }
 }
@@ -58,7 +57,7 @@ impl Pd for Member {
         _: pdpb::GetMembersRequest,
     ) -> Result<pdpb::GetMembersResponse, Status> {
         let (cluster_id, listed, leader) = match self.is_foreign() {
-            true => (CLUSTER + 1, vec![self.at], self.at),
+            true => (CLUSTER + 1, vec![self.index], self.index),
             false => (CLUSTER, self.group.listed.borrow().clone(), self.group.leader.get()),
         };
         let member = |index| pdpb::Member { client_urls: vec![url(index)], ..Default::default() };
@@ -80,7 +79,7 @@ impl Pd for Member {
 
     async fn alloc_id(&self, cx: CallContext, _: pdpb::AllocIdRequest) -> Result<pdpb::AllocIdResponse, Status> {
         self.admit(&cx)?;
-        self.group.served[0].set(Some(self.at));
+        self.group.served[0].set(Some(self.index));
         Ok(Default::default())
     }
 
@@ -92,7 +91,7 @@ impl Pd for Member {
     ) -> Result<(), Status> {
         while let Some(request) = requests.next().await? {
             self.admit(&cx)?;
-            self.group.served[1].set(Some(self.at));
+            self.group.served[1].set(Some(self.index));
             let timestamp = Some(pdpb::Timestamp { physical: 1, logical: 100, ..Default::default() });
             responses.send(&pdpb::TsoResponse { count: request.count, timestamp, ..Default::default() }).await?;
         }
@@ -106,7 +105,7 @@ impl Pd for Member {
         _responses: Outbound<pdpb::RegionHeartbeatResponse>,
     ) -> Result<(), Status> {
         self.admit(&cx)?;
-        self.group.served[2].set(Some(self.at));
+        self.group.served[2].set(Some(self.index));
         requests.next().await.map(drop)
     }
 }
@@ -136,7 +135,7 @@ impl World {
     fn start(&self, index: usize) {
         let group = Rc::clone(&self.group);
         self.sim.start(self.members[index], 1, move |_| {
-            let service = PdService::new(Rc::new(Member { at: index, group: Rc::clone(&group) }));
+            let service = PdService::new(Rc::new(Member { index, group: Rc::clone(&group) }));
             Box::pin(async move {
                 let router = net::Router::new().add(Rc::new(service));
                 let server = net::Server::new(Rc::new(router), None, ServerConfig::default(), Rc::default());

@@ -6,30 +6,28 @@ use proto::etcdserverpb::{KvClient, PutRequest, RangeRequest};
 use proto::rpc::{CallContext, Status};
 use std::time::Duration;
 
-//RENAME PATIENCE REQUEST_TIMEOUT
-const PATIENCE: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn cx() -> CallContext {
-    CallContext::with_deadline(executor::now() + PATIENCE)
+    CallContext::with_deadline(executor::now() + REQUEST_TIMEOUT)
 }
 
 /// An etcd KV client that moves on to the next member after each error.
 pub(crate) struct Kv {
     stubs: Vec<KvClient<Channel>>,
-    //RENAME at current
-    at: std::cell::Cell<usize>,
+    current: std::cell::Cell<usize>,
 }
 
 impl Kv {
     pub(crate) fn new(addresses: Vec<String>) -> Kv {
         let stub = |address| KvClient::new(Channel::new(address, ChannelConfig::default()));
-        Kv { stubs: addresses.into_iter().map(stub).collect(), at: std::cell::Cell::new(0) }
+        Kv { stubs: addresses.into_iter().map(stub).collect(), current: std::cell::Cell::new(0) }
     }
 
     /// Sends one put. After an error other than "not leader", the outcome is unknown.
     pub(crate) async fn put(&self, key: &str, value: u64) -> Result<(), Status> {
         let put = PutRequest { key: key.to_owned().into(), value: value.to_string().into(), ..PutRequest::default() };
-        let outcome = self.stubs[self.at.get()].put(cx(), &put).await.map(drop);
+        let outcome = self.stubs[self.current.get()].put(cx(), &put).await.map(drop);
         if outcome.is_err() {
             self.next();
         }
@@ -39,7 +37,7 @@ impl Kv {
     /// Returns a key's value (0 if it is absent), or `None` if the request failed.
     pub(crate) async fn get(&self, key: &str) -> Option<u64> {
         let range = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-        match self.stubs[self.at.get()].range(cx(), &range).await {
+        match self.stubs[self.current.get()].range(cx(), &range).await {
             Ok(found) => {
                 let value = found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
                 Some(value.map_or(0, |value| value.parse().expect("a number")))
@@ -52,13 +50,12 @@ impl Kv {
     }
 
     fn next(&self) {
-        self.at.set((self.at.get() + 1) % self.stubs.len());
+        self.current.set((self.current.get() + 1) % self.stubs.len());
     }
 }
 
 /// Sends a REST request to a member. Returns the status and the body, or `None` if there is no response.
-//RENAME ask http_request
-pub(crate) async fn ask(address: &str, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
+pub(crate) async fn http_request(address: &str, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
     let request = async {
         let address = address.parse().expect("an address");
         let mut stream = executor::net::TcpStream::connect(address).await.ok()?;
@@ -73,5 +70,5 @@ pub(crate) async fn ask(address: &str, method: &str, path: &str, body: &str) -> 
         let (head, body) = response.split_once("\r\n\r\n")?;
         Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
     };
-    executor::timeout(PATIENCE, request).await.ok().flatten()
+    executor::timeout(REQUEST_TIMEOUT, request).await.ok().flatten()
 }

@@ -18,8 +18,7 @@ const ADDRESS: &str = "10.0.0.1:2379";
 
 /// The responses that clients have observed. It lives outside the simulated machines, so it survives crashes.
 #[derive(Default)]
-//RENAME Told Observed
-struct Told {
+struct Observed {
     timestamps: Cell<u64>,
     last_timestamp: Cell<u64>,
     last_id: Cell<u64>,
@@ -56,7 +55,7 @@ fn name(key: u64) -> String {
     format!("/k/{key:02}")
 }
 
-async fn take_timestamps(observed: Rc<Told>) {
+async fn take_timestamps(observed: Rc<Observed>) {
     let Ok(client) = PdClient::connect(&[ADDRESS.to_owned()], ChannelConfig::default()).await else {
         return;
     };
@@ -76,7 +75,7 @@ async fn take_timestamps(observed: Rc<Told>) {
     }
 }
 
-async fn write_keys(observed: Rc<Told>) {
+async fn write_keys(observed: Rc<Observed>) {
     let kv = kv();
     loop {
         let (key, value) = executor::with_rng(|prng| (prng.below(40), prng.next_u64()));
@@ -102,7 +101,7 @@ async fn write_keys(observed: Rc<Told>) {
     }
 }
 
-fn check_keys(sim: &Sim, client: SimNode, observed: &Rc<Told>, seed: u64) {
+fn check_keys(sim: &Sim, client: SimNode, observed: &Rc<Observed>, seed: u64) {
     let expected = observed.acknowledged.borrow().clone();
     let check = async move {
         let kv = kv();
@@ -121,7 +120,7 @@ fn check_keys(sim: &Sim, client: SimNode, observed: &Rc<Told>, seed: u64) {
 
 fn run(seed: u64) -> (u64, u64, u64) {
     let (sim, pd, client) = world(seed);
-    let observed = Rc::new(Told::default());
+    let observed = Rc::new(Observed::default());
     start_pd(&sim, pd);
     sim.spawn_on(client, take_timestamps(Rc::clone(&observed)));
     sim.spawn_on(client, write_keys(Rc::clone(&observed)));
@@ -177,7 +176,7 @@ fn runs_are_deterministic() {
 #[test]
 fn corrupt_acknowledged_record_prevents_the_start() {
     let (sim, pd, client) = world(2);
-    let observed = Rc::new(Told::default());
+    let observed = Rc::new(Observed::default());
     start_pd(&sim, pd);
     sim.spawn_on(client, write_keys(Rc::clone(&observed)));
     sim.run_for(Duration::from_secs(2));

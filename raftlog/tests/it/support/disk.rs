@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use base::{Instant, Prng};
-use executor::{AlignedBuf, Haste};
+use executor::{AlignedBuf, FillRate};
 use raftlog::{Disk, DiskFile};
 
 /// The unit of atomic writes.
@@ -256,7 +256,7 @@ impl Disk for FaultyDisk {
         Ok(self.names())
     }
 
-    async fn create(&self, name: &str, len: u64, _: Haste) -> io::Result<FaultyFile> {
+    async fn create(&self, name: &str, len: u64, _: FillRate) -> io::Result<FaultyFile> {
         self.pause().await;
         {
             let mut state = self.0.borrow_mut();

@@ -37,7 +37,7 @@ pub(crate) fn region(voters: &[u64], learners: &[u64]) -> Region {
 impl Cluster {
     pub(crate) fn new(region: &Region, config: &RaftConfig, seed: u64) -> Cluster {
         let nodes = region.peers.iter().map(|peer| {
-            let node = Node::first(region, peer, config, seed);
+            let node = Node::new(region, peer, config, seed);
             (peer.id, node)
         });
         Cluster { nodes: nodes.collect(), net: Vec::new(), held: Vec::new(), isolated: BTreeSet::new() }
@@ -51,11 +51,10 @@ impl Cluster {
     pub(crate) fn input(&mut self, id: u64, input: Input) {
         let node = self.nodes.get_mut(&id).expect("a peer of the cluster");
         node.input(input);
-        self.post(id);
+        self.flush_outbox(id);
     }
 
-    //RENAME post flush_outbox
-    pub(crate) fn post(&mut self, id: u64) {
+    pub(crate) fn flush_outbox(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).expect("a peer of the cluster");
         self.net.append(&mut node.outbox);
     }
@@ -63,26 +62,24 @@ impl Cluster {
     /// Makes the oldest `count` writes of a peer durable.
     pub(crate) fn persist(&mut self, id: u64, count: usize) {
         self.node(id).persist(count);
-        self.post(id);
+        self.flush_outbox(id);
     }
 
     /// Applies a peer's oldest pending batch. Returns false if there is none.
     pub(crate) fn apply(&mut self, id: u64) -> bool {
         let applied = self.node(id).apply();
-        self.post(id);
+        self.flush_outbox(id);
         applied
     }
 
     /// Delivers the message at index `at` of `net`, or drops it if the receiver is unreachable.
-    //RENAME deliver deliver_at
-    pub(crate) fn deliver(&mut self, at: usize) {
+    pub(crate) fn deliver_at(&mut self, at: usize) {
         let message = self.net.remove(at);
-        self.hand_over(message);
+        self.deliver_message(message);
     }
 
     /// Delivers a message, unless its sender or receiver is isolated or the receiver is down.
-    //RENAME hand_over deliver_message
-    pub(crate) fn hand_over(&mut self, message: Message) {
+    pub(crate) fn deliver_message(&mut self, message: Message) {
         let is_connected = |id: &u64| !self.isolated.contains(id);
         if !is_connected(&message.to) || !is_connected(&message.from) {
             return;
@@ -99,7 +96,7 @@ impl Cluster {
         for _ in 0..10_000 {
             let mut idle = self.net.is_empty();
             for message in std::mem::take(&mut self.net) {
-                self.hand_over(message);
+                self.deliver_message(message);
             }
             for id in &ids {
                 idle &= self.node(*id).persists.is_empty();

@@ -7,7 +7,7 @@ use raftstore::command::Command;
 use raftstore::eraftpb::{Entry, EntryType, HardState, Message};
 use raftstore::membership::change_peers;
 use raftstore::{
-    Committed, Effect, Input, LogPosition, Peer, PeerInit, RaftConfig, RejectReason, Role, first_hard_state,
+    Committed, Effect, Input, LogPosition, Peer, PeerInit, RaftConfig, RejectReason, Role, initial_hard_state,
 };
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,8 +25,7 @@ pub(crate) struct Disk {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-//RENAME Answer Outcome
-pub(crate) enum Answer {
+pub(crate) enum Outcome {
     Applied,
     Rejected(RejectReason),
 }
@@ -41,24 +40,21 @@ struct Persist {
 pub(crate) struct Node {
     pub(crate) peer: Option<Peer>,
     pub(crate) disk: Disk,
-    pub(crate) persists: VecDeque<PersistView>,
+    pub(crate) persists: VecDeque<PendingWrite>,
     waiting: VecDeque<(u64, Vec<Message>)>,
     pub(crate) outbox: Vec<Message>,
     pub(crate) applies: VecDeque<Vec<Committed>>,
     /// Entries emitted for apply since the last invariant check.
-    //RENAME handed_out newly_committed
-    pub(crate) handed_out: Vec<Entry>,
+    pub(crate) newly_committed: Vec<Entry>,
     /// The engine's content: index and data of each applied entry.
     pub(crate) data: Vec<(u64, Bytes)>,
     pub(crate) applied: LogPosition,
-    //RENAME answers outcomes
-    pub(crate) answers: BTreeMap<u64, Answer>,
+    pub(crate) outcomes: BTreeMap<u64, Outcome>,
     pub(crate) reads: Vec<(u64, u64)>,
     pub(crate) roles: Vec<Role>,
     pub(crate) sent: Vec<Message>,
     pub(crate) fetches: usize,
-    //RENAME snapshots_wanted snapshot_requests
-    pub(crate) snapshots_wanted: usize,
+    pub(crate) snapshot_requests: usize,
     /// Effects that a script has not printed yet.
     pub(crate) log: Vec<String>,
     meta: PeerMeta,
@@ -67,16 +63,14 @@ pub(crate) struct Node {
 }
 
 /// A write that is not durable yet.
-//RENAME PersistView PendingWrite
-pub(crate) struct PersistView(Persist);
+pub(crate) struct PendingWrite(Persist);
 
 impl Node {
-    //RENAME first new
-    pub(crate) fn first(region: &Region, meta: &PeerMeta, config: &RaftConfig, seed: u64) -> Node {
-        let init = PeerInit::first(region.clone(), *meta);
+    pub(crate) fn new(region: &Region, meta: &PeerMeta, config: &RaftConfig, seed: u64) -> Node {
+        let init = PeerInit::for_new_region(region.clone(), *meta);
         let disk = Disk {
             region: region.clone(),
-            hard_state: first_hard_state(),
+            hard_state: initial_hard_state(),
             log: BTreeMap::new(),
             truncated: init.truncated,
             flushed: init.applied,
@@ -90,15 +84,15 @@ impl Node {
             waiting: VecDeque::new(),
             outbox: Vec::new(),
             applies: VecDeque::new(),
-            handed_out: Vec::new(),
+            newly_committed: Vec::new(),
             data: Vec::new(),
             applied: init.applied,
-            answers: BTreeMap::new(),
+            outcomes: BTreeMap::new(),
             reads: Vec::new(),
             roles: Vec::new(),
             sent: Vec::new(),
             fetches: 0,
-            snapshots_wanted: 0,
+            snapshot_requests: 0,
             log: Vec::new(),
             meta: *meta,
             config: config.clone(),
@@ -125,7 +119,7 @@ impl Node {
             self.log.push(text::effect(self.meta.id, &effect));
             match effect {
                 Effect::Persist { number, hard_state, entries } => {
-                    self.persists.push_back(PersistView(Persist { number, hard_state, entries }))
+                    self.persists.push_back(PendingWrite(Persist { number, hard_state, entries }))
                 }
                 Effect::Send { messages, after_persist: Some(number) } => {
                     assert!(
@@ -137,11 +131,11 @@ impl Node {
                 Effect::Send { messages, .. } => self.send(messages),
                 Effect::Apply(entries) => {
                     let all = entries.iter().map(|committed| committed.entry.clone());
-                    self.handed_out.extend(all);
+                    self.newly_committed.extend(all);
                     self.applies.push_back(entries);
                 }
                 Effect::Rejected { id, reason } => {
-                    let previous = self.answers.insert(id, Answer::Rejected(reason));
+                    let previous = self.outcomes.insert(id, Outcome::Rejected(reason));
                     assert_eq!(previous, None, "proposal {id} completed twice");
                 }
                 Effect::Role(role) => self.roles.push(role),
@@ -151,7 +145,7 @@ impl Node {
                     self.peer.as_mut().expect("running").handle(Input::Fetched { low, entries });
                 }
                 Effect::ReadReady { id, index } => self.reads.push((id, index)),
-                Effect::SnapshotWanted { .. } => self.snapshots_wanted += 1,
+                Effect::SnapshotNeeded { .. } => self.snapshot_requests += 1,
             }
         }
     }
@@ -194,7 +188,7 @@ impl Node {
                 self.data.push((entry.index, entry.data));
             }
             if let Some(id) = committed.proposal {
-                let previous = self.answers.insert(id, Answer::Applied);
+                let previous = self.outcomes.insert(id, Outcome::Applied);
                 assert_eq!(previous, None, "proposal {id} completed twice");
             }
         }
@@ -241,7 +235,7 @@ impl Node {
         if let Some(peer) = self.peer.take() {
             for effect in peer.close() {
                 if let Effect::Rejected { id, reason } = effect {
-                    self.answers.insert(id, Answer::Rejected(reason));
+                    self.outcomes.insert(id, Outcome::Rejected(reason));
                 }
             }
         }
@@ -252,7 +246,7 @@ impl Node {
         // These proposals are committed, but their proposer never learns the outcome.
         for committed in self.applies.drain(..).flatten() {
             if let Some(id) = committed.proposal {
-                self.answers.insert(id, Answer::Rejected(RejectReason::Unknown));
+                self.outcomes.insert(id, Outcome::Rejected(RejectReason::Unknown));
             }
         }
         self.persists.clear();
@@ -272,7 +266,7 @@ impl Node {
             truncated: self.disk.truncated,
             applied: self.disk.flushed,
             entries: self.disk.log.values().cloned().collect(),
-            quiet_ticks: no_vote_ticks,
+            no_vote_ticks,
             seed: self.seed,
         };
         self.peer = Some(Peer::new(init, &self.config).expect("the durable state is valid"));
@@ -303,8 +297,7 @@ impl Disk {
     }
 
     /// Returns whether the entry is durable in the log, or was flushed and then compacted.
-    //RENAME holds has_entry
-    pub(crate) fn holds(&self, index: u64, term: u64) -> bool {
+    pub(crate) fn has_entry(&self, index: u64, term: u64) -> bool {
         match self.log.get(&index) {
             Some(entry) => entry.term == term,
             None => index <= self.flushed.index,

@@ -37,7 +37,7 @@ pub(crate) fn effect(id: u64, effect: &Effect) -> String {
         }
         Effect::FetchEntries { low, high, .. } => format!("{id} fetch {low}..{high}"),
         Effect::ReadReady { id: name, index } => format!("{id} read {name} at {index}"),
-        Effect::SnapshotWanted { to } => format!("{id} snapshot needed by {to}"),
+        Effect::SnapshotNeeded { to } => format!("{id} snapshot needed by {to}"),
     }
 }
 

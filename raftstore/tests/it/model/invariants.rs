@@ -1,7 +1,7 @@
 //! The invariants that every run must keep.
 
 use super::Run;
-use crate::harness::node::Answer;
+use crate::harness::node::Outcome;
 use bytes::Bytes;
 use raftstore::eraftpb::{Message, MessageType};
 use raftstore::{RejectReason, RoleKind};
@@ -9,8 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The history of a run that the invariants are checked against.
 #[derive(Default)]
-//RENAME Rules History
-pub(crate) struct Rules {
+pub(crate) struct History {
     pub(crate) leaders: BTreeMap<u64, u64>,
     /// The vote of each (peer, term).
     pub(crate) votes: BTreeMap<(u64, u64), u64>,
@@ -38,9 +37,9 @@ impl Run {
     fn check_roles(&mut self, id: u64) {
         for role in std::mem::take(&mut self.cluster.node(id).roles) {
             if role.kind == RoleKind::Leader {
-                let leader = *self.rules.leaders.entry(role.term).or_insert(id);
+                let leader = *self.history.leaders.entry(role.term).or_insert(id);
                 assert_eq!(leader, id, "two leaders in term {}", role.term);
-                self.reached.leaders += 1;
+                self.coverage.leaders += 1;
             }
         }
     }
@@ -48,7 +47,7 @@ impl Run {
     /// The state that a message depends on is durable when the message is sent.
     fn check_sent(&mut self, id: u64) {
         for message in std::mem::take(&mut self.cluster.node(id).sent) {
-            self.reached.hash = base::hash::fold_bytes(self.reached.hash, &encoded(&message));
+            self.coverage.hash = base::hash::fold_bytes(self.coverage.hash, &encoded(&message));
             let disk = &self.cluster.nodes[&id].disk;
             match message.msg_type() {
                 MessageType::MsgRequestVoteResponse if !message.reject => {
@@ -59,12 +58,12 @@ impl Run {
                         "peer {id} voted in term {} before it was durable",
                         message.term
                     );
-                    let vote = *self.rules.votes.entry((id, message.term)).or_insert(message.to);
+                    let vote = *self.history.votes.entry((id, message.term)).or_insert(message.to);
                     assert_eq!(vote, message.to, "peer {id} voted twice in term {}", message.term);
                 }
                 MessageType::MsgRequestVote => {
                     assert!(disk.hard_state.term >= message.term, "peer {id} campaigned before its vote was durable");
-                    let vote = *self.rules.votes.entry((id, message.term)).or_insert(id);
+                    let vote = *self.history.votes.entry((id, message.term)).or_insert(id);
                     assert_eq!(vote, id, "peer {id} voted twice in term {}", message.term);
                 }
                 MessageType::MsgAppendResponse if !message.reject => {
@@ -82,21 +81,21 @@ impl Run {
     fn check_data(&mut self, id: u64) {
         let node = &self.cluster.nodes[&id];
         for (index, data) in &node.data {
-            if let Some((_, known)) = self.rules.applied.get(index) {
+            if let Some((_, known)) = self.history.applied.get(index) {
                 assert_eq!(known, data, "peer {id} applied different data at {index}");
             }
         }
-        for entry in std::mem::take(&mut self.cluster.node(id).handed_out) {
+        for entry in std::mem::take(&mut self.cluster.node(id).newly_committed) {
             let current = (entry.term, entry.data.clone());
-            if let Some(known) = self.rules.applied.get(&entry.index) {
+            if let Some(known) = self.history.applied.get(&entry.index) {
                 assert_eq!(*known, current, "peer {id} committed a different entry at {}", entry.index);
                 continue;
             }
             let voters = self.ids.iter().filter(|id| self.is_voter(**id));
             let all = voters.clone().count();
-            let holders = voters.filter(|id| self.cluster.nodes[id].disk.holds(entry.index, entry.term)).count();
+            let holders = voters.filter(|id| self.cluster.nodes[id].disk.has_entry(entry.index, entry.term)).count();
             assert!(2 * holders > all, "{} was committed with {holders} of {all} holding it", entry.index);
-            self.rules.applied.insert(entry.index, current);
+            self.history.applied.insert(entry.index, current);
         }
     }
 
@@ -109,9 +108,9 @@ impl Run {
     /// A read sees every entry that any peer had applied when the read started.
     fn check_reads(&mut self, id: u64) {
         for (read, index) in std::mem::take(&mut self.cluster.node(id).reads) {
-            let newest = self.rules.reads[&read];
+            let newest = self.history.reads[&read];
             assert!(index >= newest, "read {read} at {index} misses {newest}");
-            self.reached.reads += 1;
+            self.coverage.reads += 1;
         }
     }
 
@@ -129,7 +128,7 @@ impl Run {
                     }
                 };
                 let current = (entry.data.clone(), previous_term);
-                let known = self.rules.entries.entry((*index, entry.term)).or_insert_with(|| current.clone());
+                let known = self.history.entries.entry((*index, entry.term)).or_insert_with(|| current.clone());
                 assert_eq!(*known, current, "peer {id} holds another entry at {index}/{}", entry.term);
                 previous = Some((*index, entry.term));
             }
@@ -140,16 +139,15 @@ impl Run {
     fn check_applied(&mut self) {
         if self.prng.one_in(50) {
             self.check_logs();
-            let terms: Vec<u64> = self.rules.applied.values().map(|(term, _)| *term).collect();
+            let terms: Vec<u64> = self.history.applied.values().map(|(term, _)| *term).collect();
             assert!(terms.is_sorted(), "terms of committed entries decrease");
         }
     }
 
     /// Every successful proposal was applied, and no rejected proposal was.
-    //RENAME check_answers check_outcomes
-    pub(crate) fn check_answers(&mut self) {
+    pub(crate) fn check_outcomes(&mut self) {
         let ids: BTreeSet<u64> = self
-            .rules
+            .history
             .applied
             .values()
             .filter_map(|(_, data)| {
@@ -159,23 +157,23 @@ impl Run {
             .collect();
         let data: Vec<_> = self.cluster.nodes.values().map(|node| &node.data).collect();
         assert!(data.windows(2).all(|pair| pair[0] == pair[1]), "the peers' data differ after the cluster settled");
-        for (proposal, outcome) in self.cluster.nodes.values().flat_map(|node| &node.answers) {
-            if self.rules.reads.contains_key(proposal) {
+        for (proposal, outcome) in self.cluster.nodes.values().flat_map(|node| &node.outcomes) {
+            if self.history.reads.contains_key(proposal) {
                 continue;
             }
             match outcome {
-                Answer::Applied => {
-                    self.reached.applied += 1;
+                Outcome::Applied => {
+                    self.coverage.applied += 1;
                     assert!(ids.contains(proposal), "proposal {proposal} was lost");
                 }
-                Answer::Rejected(RejectReason::Unknown) => {}
-                Answer::Rejected(reason) => {
-                    self.reached.stale += u64::from(*reason == RejectReason::Stale);
+                Outcome::Rejected(RejectReason::Unknown) => {}
+                Outcome::Rejected(reason) => {
+                    self.coverage.stale += u64::from(*reason == RejectReason::Stale);
                     assert!(!ids.contains(proposal), "proposal {proposal} was applied despite {reason:?}");
                 }
             }
         }
-        self.reached.fetches = self.cluster.nodes.values().map(|node| node.fetches as u64).sum();
+        self.coverage.fetches = self.cluster.nodes.values().map(|node| node.fetches as u64).sum();
     }
 }
 

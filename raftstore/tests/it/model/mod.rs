@@ -6,11 +6,11 @@
 mod invariants;
 
 use crate::harness;
-use crate::harness::node::Answer;
+use crate::harness::node::Outcome;
 use crate::harness::{Cluster, region};
 use base::{PeerId, Prng};
 use bytes::Bytes;
-use invariants::Rules;
+use invariants::History;
 use raftstore::{Input, RaftConfig};
 
 const SEEDS: u64 = 200;
@@ -20,12 +20,12 @@ const STEPS: usize = 3000;
 fn random_runs_keep_raft_invariants() {
     if let Some(seed) = std::env::var_os("SEED") {
         let seed = seed.to_str().and_then(|text| text.parse().ok()).expect("SEED is a number");
-        println!("{:?}", Run::new(seed).go());
+        println!("{:?}", Run::new(seed).run());
         return;
     }
-    let mut sum = Reached::default();
+    let mut sum = Coverage::default();
     for seed in 0..SEEDS {
-        let caught = std::panic::catch_unwind(|| Run::new(seed).go());
+        let caught = std::panic::catch_unwind(|| Run::new(seed).run());
         match caught {
             Ok(coverage) => sum.add(&coverage),
             Err(panic) => {
@@ -43,15 +43,14 @@ fn random_runs_keep_raft_invariants() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in 1000..1010 {
-        let (a, b) = (Run::new(seed).go(), Run::new(seed).go());
+        let (a, b) = (Run::new(seed).run(), Run::new(seed).run());
         assert_eq!(a, b, "seed {seed}");
     }
 }
 
 /// Counts of the events in a run.
 #[derive(Debug, Default, PartialEq, Eq)]
-//RENAME Reached Coverage
-struct Reached {
+struct Coverage {
     applied: u64,
     stale: u64,
     crashes: u64,
@@ -63,8 +62,8 @@ struct Reached {
     hash: u64,
 }
 
-impl Reached {
-    fn add(&mut self, other: &Reached) {
+impl Coverage {
+    fn add(&mut self, other: &Coverage) {
         self.applied += other.applied;
         self.stale += other.stale;
         self.crashes += other.crashes;
@@ -81,10 +80,8 @@ struct Run {
     cluster: Cluster,
     ids: Vec<u64>,
     next_proposal: u64,
-    //RENAME rules history
-    rules: Rules,
-    //RENAME reached coverage
-    reached: Reached,
+    history: History,
+    coverage: Coverage,
 }
 
 impl Run {
@@ -99,29 +96,27 @@ impl Run {
             ids: voters.into_iter().chain(learners).collect(),
             prng,
             next_proposal: 1,
-            rules: Rules::default(),
-            reached: Reached::default(),
+            history: History::default(),
+            coverage: Coverage::default(),
         }
     }
 
-    //RENAME go run
-    fn go(mut self) -> Reached {
+    fn run(mut self) -> Coverage {
         let faults = self.prng.below(4);
         for _ in 0..STEPS {
             self.step(faults);
             self.check();
         }
-        self.come_to_rest();
-        self.reached
+        self.converge();
+        self.coverage
     }
 
-    //RENAME any random_peer
-    fn any(&mut self) -> u64 {
+    fn random_peer(&mut self) -> u64 {
         *self.prng.pick(&self.ids).expect("a cluster has peers")
     }
 
     fn step(&mut self, faults: u64) {
-        let id = self.any();
+        let id = self.random_peer();
         match self.prng.below(100) {
             0..=14 => self.cluster.input(id, Input::Tick),
             15..=59 => self.deliver(faults),
@@ -138,7 +133,7 @@ impl Run {
             97 => self.crash_or_restart(id),
             98 => self.isolate_or_heal(id),
             _ => {
-                let to = PeerId(self.any());
+                let to = PeerId(self.random_peer());
                 self.cluster.input(id, Input::TransferLeader { to });
             }
         }
@@ -155,9 +150,9 @@ impl Run {
             self.cluster.net.remove(at as usize);
         } else if faults > 0 && self.prng.one_in(20) {
             let message = self.cluster.net[at as usize].clone();
-            self.cluster.hand_over(message);
+            self.cluster.deliver_message(message);
         } else {
-            self.cluster.deliver(at as usize);
+            self.cluster.deliver_at(at as usize);
         }
     }
 
@@ -165,7 +160,7 @@ impl Run {
     fn propose(&mut self) {
         let id = match self.cluster.leader() {
             Some(leader) if !self.prng.one_in(10) => leader,
-            _ => self.any(),
+            _ => self.random_peer(),
         };
         if self.cluster.nodes[&id].peer.is_none() {
             return;
@@ -179,8 +174,8 @@ impl Run {
 
     fn read(&mut self, id: u64) {
         if self.cluster.nodes[&id].peer.is_some() {
-            let newest = self.rules.applied.last_key_value().map_or(0, |(index, _)| *index);
-            self.rules.reads.insert(self.next_proposal, newest);
+            let newest = self.history.applied.last_key_value().map_or(0, |(index, _)| *index);
+            self.history.reads.insert(self.next_proposal, newest);
             let read = self.next_proposal;
             self.next_proposal += 1;
             self.cluster.input(id, Input::ReadIndex { id: read });
@@ -191,11 +186,11 @@ impl Run {
     fn compact(&mut self) {
         let min_flushed = self.cluster.nodes.values().map(|node| node.disk.flushed.index).min();
         let index = min_flushed.expect("a cluster has peers");
-        let id = self.any();
+        let id = self.random_peer();
         let before = self.cluster.nodes[&id].disk.truncated;
         self.cluster.node(id).compact(index);
-        self.cluster.post(id);
-        self.reached.compactions += u64::from(self.cluster.nodes[&id].disk.truncated != before);
+        self.cluster.flush_outbox(id);
+        self.coverage.compactions += u64::from(self.cluster.nodes[&id].disk.truncated != before);
     }
 
     fn crash_or_restart(&mut self, id: u64) {
@@ -203,11 +198,11 @@ impl Run {
         let node = self.cluster.node(id);
         if node.peer.is_some() {
             node.crash(durable);
-            self.reached.crashes += 1;
+            self.coverage.crashes += 1;
         } else {
             let no_vote_ticks = self.prng.below(3) as u32;
             self.cluster.node(id).restart(no_vote_ticks);
-            self.cluster.post(id);
+            self.cluster.flush_outbox(id);
             if self.prng.one_in(2) {
                 self.cluster.input(id, Input::Campaign);
             }
@@ -221,13 +216,12 @@ impl Run {
     }
 
     /// Stops the faults, then checks that the group elects a leader, commits a proposal and converges.
-    //RENAME come_to_rest converge
-    fn come_to_rest(&mut self) {
+    fn converge(&mut self) {
         self.cluster.isolated.clear();
         for id in self.ids.clone() {
             if self.cluster.nodes[&id].peer.is_none() {
                 self.cluster.node(id).restart(0);
-                self.cluster.post(id);
+                self.cluster.flush_outbox(id);
             }
         }
         let mut proposed = None;
@@ -236,11 +230,11 @@ impl Run {
             for id in self.ids.clone() {
                 self.cluster.input(id, Input::Tick);
             }
-            if round % 20 == 19 && proposed.is_none_or(|id: u64| self.answer(id) != Some(Answer::Applied)) {
+            if round % 20 == 19 && proposed.is_none_or(|id: u64| self.outcome(id) != Some(Outcome::Applied)) {
                 proposed = self.propose_last();
             }
-            if self.at_rest() && proposed.is_some_and(|id| self.answer(id) == Some(Answer::Applied)) {
-                return self.check_answers();
+            if self.has_converged() && proposed.is_some_and(|id| self.outcome(id) == Some(Outcome::Applied)) {
+                return self.check_outcomes();
             }
         }
         let states: Vec<String> =
@@ -266,16 +260,14 @@ impl Run {
         self.check_logs();
     }
 
-    //RENAME answer outcome
-    fn answer(&self, proposal: u64) -> Option<Answer> {
-        self.cluster.nodes.values().find_map(|node| node.answers.get(&proposal).copied())
+    fn outcome(&self, proposal: u64) -> Option<Outcome> {
+        self.cluster.nodes.values().find_map(|node| node.outcomes.get(&proposal).copied())
     }
 
-    //RENAME at_rest has_converged
-    fn at_rest(&self) -> bool {
+    fn has_converged(&self) -> bool {
         let mut applied = self.cluster.nodes.values().map(|node| node.applied);
         let first = applied.next().expect("a cluster has peers");
-        self.rules.applied.last_key_value().is_some_and(|(index, _)| *index == first.index)
+        self.history.applied.last_key_value().is_some_and(|(index, _)| *index == first.index)
             && applied.all(|position| position == first)
     }
 }

@@ -25,7 +25,7 @@ const INDEX: u32 = 6;
 
 /// Reads an integer field of the encoded Raft message, whose fields are in ascending order. Returns 0 if it is absent.
 fn field(message: &RaftMessage, number: u32) -> u64 {
-    match Fields::of(&message.message).map_while(Result::ok).find(|(found, _)| *found >= number) {
+    match Fields::new(&message.message).map_while(Result::ok).find(|(found, _)| *found >= number) {
         Some((found, Value::Varint(value))) if found == number => value,
         _ => 0,
     }

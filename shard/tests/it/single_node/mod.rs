@@ -10,11 +10,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::{ClusterId, StoreId, TokenBucket};
-use executor::MailSender;
+use executor::MailboxSender;
 use shard::{ApiMode, CoreMessage, Environment, NodeResources, NodeShared, RaftClient, ShardEvent};
 
 /// Returns the shared state of a node whose cores have these mailboxes.
-fn node_shared(store: StoreId, mailboxes: Vec<MailSender<CoreMessage>>) -> Arc<NodeShared> {
+fn node_shared(store: StoreId, mailboxes: Vec<MailboxSender<CoreMessage>>) -> Arc<NodeShared> {
     Arc::new(NodeShared {
         cluster: ClusterId(1),
         store,

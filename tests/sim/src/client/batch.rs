@@ -167,7 +167,7 @@ impl Shared {
                 Some(Err(status)) => return status,
                 None => return Status::unavailable("the store closed the batch stream"),
             };
-            for Command { id, tag, body } in shallow::batch_answers(&message).expect("a valid batch of responses") {
+            for Command { id, tag, body } in shallow::batch_responses(&message).expect("a valid batch of responses") {
                 let pending = self.pending.borrow_mut().remove(&id).expect("one response to each command");
                 assert!(tag == pending.tag || tag == 0, "the response to command {id} is of another kind");
                 // client-go treats a response without a command as a failed call.

@@ -133,7 +133,7 @@ impl Cluster {
             config.shard.gc.poll_interval = Duration::from_millis(500);
             config.shard.gc.life_time = if driver == GcDriver::Nodes { GC_LIFE_TIME } else { Duration::ZERO };
         }
-        config.shard.raft.halts_on_loss = true;
+        config.shard.raft.panic_on_log_loss = true;
         config.shard.leader_missing_timeout = Duration::from_millis(prng.range(2000, 20_000));
         config.shard.injected_bug = plan.injected_bug;
         config.shard.merges = plan.merges;
@@ -450,7 +450,7 @@ impl Cluster {
         for node in &self.nodes {
             self.sim.disk(node.sim).slow(Duration::ZERO);
             node.set_full(&self.sim, false);
-            self.sim.slow_helpers(node.sim, Duration::ZERO);
+            self.sim.slow_pool(node.sim, Duration::ZERO);
         }
         self.make_links_reliable();
         self.restart_stopped_nodes();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::StoreId;
-use checkers::voters::{fewest, voters_of};
+use checkers::voters::{min_voters, voter_count};
 use executor::sim::SimDisk;
 
 use super::engines::SimEngineSource;
@@ -62,8 +62,8 @@ impl Disks {
     fn quorum(&self, key: &[u8]) -> Option<usize> {
         let views = self.nodes.iter().filter_map(NodeDisks::view);
         let regions = views.filter_map(|view| view.region_of(key));
-        let configs = regions.map(|region| (region.region_epoch.unwrap_or_default().conf_ver, voters_of(&region)));
-        fewest(configs.collect()).map(|voters| voters / 2 + 1)
+        let configs = regions.map(|region| (region.region_epoch.unwrap_or_default().conf_ver, voter_count(&region)));
+        min_voters(configs.collect()).map(|voters| voters / 2 + 1)
     }
 }
 
@@ -75,6 +75,6 @@ impl NodeDisks {
 
     /// Returns whether `needle` would survive a power failure.
     fn is_durable(&self, needle: &[u8]) -> bool {
-        self.engines.has_durable_value(needle) || self.disk.holds_durably(needle)
+        self.engines.has_durable_value(needle) || self.disk.contains_durable(needle)
     }
 }

@@ -143,7 +143,7 @@ impl Cluster {
         for node in &mut self.nodes {
             node.config.shard.halts_on_divergence = false;
         }
-        let bug = if is_leader { InjectedBug::LeadOtherwise } else { InjectedBug::ApplyOtherwise };
+        let bug = if is_leader { InjectedBug::LeaderDiverges } else { InjectedBug::FollowerDiverges };
         self.nodes[FAULTY].config.shard.injected_bug = Some(bug);
         let client = self.start_scenario();
         let leader = self.hot_key_leader().unwrap_or_else(|| panic!("seed {}: no leader", self.seed));
@@ -198,7 +198,7 @@ impl Cluster {
         let disk = self.disks().remove(0);
         for (free_bytes, key) in [(ALMOST_FULL, "second"), (ALREADY_FULL, "third"), (0, "fourth")] {
             self.must_put(&client, key, RECOVERY_LIMIT);
-            disk.leave_free(free_bytes);
+            disk.limit_free_space(free_bytes);
             self.nodes[0].engines.set_full(free_bytes == 0);
             self.sim.run_for(DETECTION_DELAY);
             self.must_not_put(&client, "refused");
@@ -208,7 +208,7 @@ impl Cluster {
             self.must_read(&client, key, None);
             if free_bytes == 0 {
                 // A node needs a little space for its writes at startup.
-                disk.leave_free(1 << 20);
+                disk.limit_free_space(1 << 20);
                 self.sim.kill(self.nodes[0].sim);
                 self.restart_node(0);
                 self.must_read(&client, "first", Some("value"));
@@ -231,19 +231,19 @@ impl Cluster {
         let client = self.start_scenario();
         let disks = self.disks();
         let index = self.leader_node(b"first").unwrap_or_else(|| panic!("seed {}: no leader", self.seed));
-        disks[index].leave_free(ALREADY_FULL);
+        disks[index].limit_free_space(ALREADY_FULL);
         self.sim.run_for(DETECTION_DELAY);
         self.must_put(&client, "second", DETECTION_DELAY);
         let next = self.leader_node(b"first");
         assert!(next.is_some_and(|next| next != index), "seed {}: the leader stays on a full disk", self.seed);
         let other = (0..3).find(|other| *other != index && Some(*other) != next).unwrap_or(index);
-        disks[other].leave_free(ALREADY_FULL);
+        disks[other].limit_free_space(ALREADY_FULL);
         self.sim.run_for(DETECTION_DELAY);
         self.must_not_put(&client, "third");
         self.must_read(&client, "second", Some("value"));
         self.must_delete(&client, "second");
         // With no space at all on one node, the other two are still a quorum for deletes.
-        disks[other].leave_free(0);
+        disks[other].limit_free_space(0);
         self.sim.run_for(DETECTION_DELAY);
         self.must_delete(&client, "first");
         self.must_not_put(&client, "third");

@@ -251,9 +251,9 @@ impl Cluster {
             Fault::SlowRestart => self.restart_slowly(index),
             Fault::SlowBlockingPool => {
                 let slow = Duration::from_millis(self.prng.range(1, 2000));
-                self.sim.slow_helpers(node, slow);
+                self.sim.slow_pool(node, slow);
                 self.wait_ms(100, 4000);
-                self.sim.slow_helpers(node, Duration::ZERO);
+                self.sim.slow_pool(node, Duration::ZERO);
             }
             Fault::RestartDuringPartition => self.restart_during_partition(),
             Fault::IsolateLeader => self.isolate_leader(),

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base::Prng;
 use bytes::Bytes;
-use checkers::linear::{self, Action, Call, Value, Verdict};
+use checkers::linearizability::{self, Action, Call, Value, Verdict};
 
 use super::pd_group::PD_ENDPOINTS;
 use super::workload::{Blocked, History, count};
@@ -145,10 +145,10 @@ impl HotKeys {
     pub(super) fn check(&self) -> Result<u64, String> {
         let mut undecided = 0;
         for (key, calls) in self.calls.borrow().iter() {
-            match linear::check(calls, STEPS_MAX) {
+            match linearizability::check(calls, STEPS_MAX) {
                 Verdict::Linearizable => {}
                 Verdict::Undecided => undecided += 1,
-                Verdict::Broken(stuck) => {
+                Verdict::NotLinearizable(stuck) => {
                     let nearby_calls = nearby_calls(calls, &stuck);
                     let calls = calls.len();
                     return Err(format!(

@@ -15,22 +15,22 @@ pub fn plan(bug: InjectedBug) -> Plan {
         Bug::HardStateRecycled
         | Bug::SplitBeforeRecord
         | Bug::EngineBeforeRecord
-        | Bug::EndWithoutFlush
-        | Bug::EndKeepsData
-        | Bug::ReplayPastEnd
+        | Bug::DestroyWithoutFlush
+        | Bug::DestroyKeepsData
+        | Bug::ReplayPastDestroy
         | Bug::NoRedo => (4, Focus::FaultFree),
         _ if BUGS_WITH_SCENARIO.contains(&bug) => (3, Focus::FaultFree),
-        Bug::AnswerBeforeLog
+        Bug::AckBeforeLog
         | Bug::NoSync
         | Bug::ForgetTail
         | Bug::ForgetSplit
-        | Bug::MoveUnfrozen
+        | Bug::MigrateUnfrozen
         | Bug::FlushUnfinished
         | Bug::NoLatches
-        | Bug::MoveWithoutHome => (1, Focus::Crashes),
-        Bug::RowsKeepOld => (1, Focus::Leaders),
+        | Bug::MigrateWithoutRecord => (1, Focus::Crashes),
+        Bug::StaleRowCache => (1, Focus::Leaders),
         Bug::ReadTooEarly => (1, Focus::Leaders),
-        Bug::AckBeforeSync | Bug::AnswerBeforeCommit | Bug::TimestampsFromClock => (3, Focus::Crashes),
+        Bug::AckBeforeSync | Bug::AckBeforeCommit | Bug::TimestampsFromClock => (3, Focus::Crashes),
         Bug::VoteBeforePersist
         | Bug::HardStateLost
         | Bug::VoteAtOnce
@@ -39,7 +39,7 @@ pub fn plan(bug: InjectedBug) -> Plan {
         | Bug::LeaseUnchecked
         | Bug::TransferKeepsLease
         | Bug::FollowerReads
-        | Bug::ReplicaReadUnasked
+        | Bug::ReplicaReadWithoutReadIndex
         | Bug::UndecidedWriteRetried
         | Bug::SwapAcrossTerms => (3, Focus::Leaders),
         Bug::EpochUnchecked
@@ -47,12 +47,12 @@ pub fn plan(bug: InjectedBug) -> Plan {
         | Bug::SnapshotTooWide
         | Bug::IngestWithoutFlush
         | Bug::MergeWithoutCatchUp
-        | Bug::MoveWithoutTail
-        | Bug::MembersForgotten
-        | Bug::ApplyOtherwise
-        | Bug::LeadOtherwise
+        | Bug::MigrateWithoutTail
+        | Bug::ConfChangeIgnored
+        | Bug::FollowerDiverges
+        | Bug::LeaderDiverges
         | Bug::StalePeerStays => (3, Focus::Membership),
-        Bug::TxnReadUnasked => (3, Focus::Leaders),
+        Bug::TxnReadWithoutReadIndex => (3, Focus::Leaders),
         _ => (1, Focus::Any),
     };
     let merges = bug == Bug::MergeWithoutCatchUp;

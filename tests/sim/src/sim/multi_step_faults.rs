@@ -160,7 +160,7 @@ impl Cluster {
         let Some(leader) = self.hot_key_leader() else { return };
         let node = self.nodes[leader.node].sim;
         let hang = Duration::from_millis(self.prng.range(1000, 4000));
-        self.sim.slow_helpers(node, hang);
+        self.sim.slow_pool(node, hang);
         self.wait_ms(10, 300);
         let step = 1 + self.prng.below(self.nodes.len() as u64 - 1) as usize;
         if self.transfer_leader(&leader, self.node_after(leader.node, step)) {
@@ -169,7 +169,7 @@ impl Cluster {
                 self.transfer_leader(&other, leader.node);
             }
         }
-        self.sim.slow_helpers(node, Duration::ZERO);
+        self.sim.slow_pool(node, Duration::ZERO);
         self.run_for(hang);
     }
 

@@ -22,14 +22,14 @@ pub const BUGS_WITH_SCENARIO: [InjectedBug; 20] = [
     InjectedBug::HardStateRecycled,
     InjectedBug::SplitBeforeRecord,
     InjectedBug::EngineBeforeRecord,
-    InjectedBug::EndWithoutFlush,
-    InjectedBug::EndKeepsData,
-    InjectedBug::ReplayPastEnd,
+    InjectedBug::DestroyWithoutFlush,
+    InjectedBug::DestroyKeepsData,
+    InjectedBug::ReplayPastDestroy,
     InjectedBug::NoRedo,
     InjectedBug::GcDropsLive,
     InjectedBug::MaxTsNotSynced,
     InjectedBug::TxnAcrossTerms,
-    InjectedBug::TxnCutApart,
+    InjectedBug::TxnSplitAcrossEntries,
     InjectedBug::MissingSecondaryMayCome,
     InjectedBug::ReadBeforeWritten,
     InjectedBug::ReplacedLockRemembered,
@@ -62,7 +62,7 @@ impl Cluster {
             node.config.shard.region_max_keys = u64::MAX;
             node.config.shard.region_max_bytes = u64::MAX;
             // Larger entries are applied on the blocking pool, which some scenarios stall.
-            node.config.shard.entry_cut_bytes = if bug == InjectedBug::TxnCutApart { 100 } else { 32 << 10 };
+            node.config.shard.entry_cut_bytes = if bug == InjectedBug::TxnSplitAcrossEntries { 100 } else { 32 << 10 };
             if bug == InjectedBug::SafeBeforeApplied {
                 node.config.shard.advance_ts_interval = SHORT_DELAY;
             }
@@ -72,9 +72,9 @@ impl Cluster {
             InjectedBug::HardStateRecycled => self.recycle_hard_state(),
             InjectedBug::SplitBeforeRecord
             | InjectedBug::EngineBeforeRecord
-            | InjectedBug::EndWithoutFlush
-            | InjectedBug::EndKeepsData
-            | InjectedBug::ReplayPastEnd
+            | InjectedBug::DestroyWithoutFlush
+            | InjectedBug::DestroyKeepsData
+            | InjectedBug::ReplayPastDestroy
             | InjectedBug::NoRedo => self.crash_during_lifecycle_events(),
             InjectedBug::PdLeadsWithStalledDisk => self.stall_pd_leader_disk(),
             InjectedBug::HeartbeatsBehindData => self.write_over_narrow_links(),

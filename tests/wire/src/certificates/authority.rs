@@ -7,7 +7,7 @@ use std::time::Duration;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, DEFAULT_VERSIONS, StreamOwned};
 use serde_json::Value;
-use test_certificates::{Identity, Wish};
+use test_certificates::{CertificateSpec, Identity};
 
 use super::Certificates;
 use crate::http;
@@ -40,7 +40,7 @@ impl Authority {
     /// # Panics
     /// If it cannot be made.
     pub fn sign(&self, name: &str, is_expired: bool) -> Identity {
-        self.0.sign(&Wish { common: name, hosts: &["127.0.0.1"], is_expired })
+        self.0.sign(&CertificateSpec { common_name: name, hosts: &["127.0.0.1"], is_expired })
     }
 
     /// Files of `identity` in `dir`, over those that are there.

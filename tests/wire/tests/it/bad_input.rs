@@ -572,7 +572,7 @@ fn few_files() -> std::io::Result<()> {
 #[test]
 fn a_flood_of_connections_leaves_files_for_the_engine() {
     const CONNECTIONS: usize = 1500;
-    executor::open_files_max();
+    executor::raise_open_files_limit();
     let dir = tempfile::tempdir().expect("a folder");
     let start = Start { data_dir: dir.path().join("data"), cores: 1, io: "auto".into(), ..Default::default() };
     let mut command = start.command();
@@ -623,7 +623,7 @@ fn a_flood_of_streams_costs_what_streams_cost() {
         let tasks = node.cluster.metric("basalt_core_tasks");
         let mut flood = Vec::new();
         for _ in 0..20 {
-            let mut raw = Raw::greeted(node.cluster.address, &[]);
+            let mut raw = Raw::handshake(node.cluster.address, &[]);
             for i in 0..1200 {
                 // Half of them are calls that have begun and say nothing.
                 let path = ["/tikvpb.Tikv/RawGet", "/tikvpb.Tikv/BatchCommands"][i % 2];
@@ -724,7 +724,7 @@ fn slow_readers_stay_within_the_budget() {
         let mut flood = Vec::new();
         let greedy = || {
             // Windows of 2 GiB, so that nothing but the socket holds the answers back.
-            let mut raw = Raw::greeted(node.cluster.address, &[(4, 0x7fff_ffff)]);
+            let mut raw = Raw::handshake(node.cluster.address, &[(4, 0x7fff_ffff)]);
             raw.send(&frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000u32.to_be_bytes()));
             raw
         };

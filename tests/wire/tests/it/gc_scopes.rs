@@ -61,9 +61,9 @@ impl Scopes {
         method: &str,
         key: &[u8],
         mut request: C,
-    ) -> C::Answer
+    ) -> C::Response
     where
-        C::Answer: prost::Message + Default,
+        C::Response: prost::Message + Default,
     {
         for _ in 0..600 {
             let place = self.clients.place(&memcomparable(key)).await;

@@ -26,8 +26,7 @@ struct Write {
     first: u64,
     pages: Vec<Page>,
     /// Whether a failed sync covered this write.
-    //RENAME is_orphan sync_failed
-    is_orphan: bool,
+    sync_failed: bool,
 }
 
 #[derive(Default)]
@@ -36,8 +35,7 @@ pub(super) struct File {
     current: Pages,
     durable: Pages,
     /// Writes in flight, by ID.
-    //RENAME under_way in_flight
-    under_way: BTreeMap<u64, Write>,
+    in_flight: BTreeMap<u64, Write>,
     writes_total: u64,
     /// Completed writes that are not durable, with their completion sequence numbers, in that order.
     unsynced: VecDeque<(u64, Write)>,
@@ -50,8 +48,7 @@ impl File {
     }
 
     /// Creates a file whose durable contents are `bytes`.
-    //RENAME holding from_bytes
-    pub(super) fn holding(bytes: &[u8]) -> File {
+    pub(super) fn from_bytes(bytes: &[u8]) -> File {
         let pages: Pages = (0..).zip(bytes.chunks(PAGE).map(page)).collect();
         File { len: bytes.len() as u64, current: pages.clone(), durable: pages, ..File::default() }
     }
@@ -61,8 +58,7 @@ impl File {
     }
 
     /// Truncates a file that has no pending writes.
-    //RENAME cut truncate
-    pub(super) fn cut(&mut self, len: u64) {
+    pub(super) fn truncate(&mut self, len: u64) {
         self.len = len;
         let (whole, rest) = (len / PAGE as u64, (len % PAGE as u64) as usize);
         for pages in [&mut self.current, &mut self.durable] {
@@ -94,8 +90,7 @@ impl File {
 
     /// Returns whether [`File::read_durable`] contains the needle of `finder`. The needle must be at most one page long
     /// and have no zero byte, because unwritten pages are not searched.
-    //RENAME holds_durably contains_durable
-    pub(super) fn holds_durably(&self, finder: &Finder<'_>) -> bool {
+    pub(super) fn contains_durable(&self, finder: &Finder<'_>) -> bool {
         let overlap = finder.needle().len().saturating_sub(1);
         let mut boundary: Vec<u8> = Vec::with_capacity(2 * overlap);
         let mut previous: Option<(u64, &Page)> = None;
@@ -110,25 +105,24 @@ impl File {
     }
 
     /// Starts a write of whole pages and returns its ID. It becomes visible when it completes.
-    //RENAME begin_write start_write
-    pub(super) fn begin_write(&mut self, offset: u64, bytes: &[u8]) -> u64 {
+    pub(super) fn start_write(&mut self, offset: u64, bytes: &[u8]) -> u64 {
         let pages = bytes.chunks(PAGE).map(page).collect();
         let first = offset / PAGE as u64;
         self.writes_total += 1;
-        self.under_way.insert(self.writes_total, Write { first, pages, is_orphan: false });
+        self.in_flight.insert(self.writes_total, Write { first, pages, sync_failed: false });
         self.writes_total
     }
 
     /// Completes a write. With `durable`, it needs no sync.
     pub(super) fn complete_write(&mut self, write: u64, durable: bool) {
-        let Some(write) = self.under_way.remove(&write) else {
+        let Some(write) = self.in_flight.remove(&write) else {
             return;
         };
         write.apply(&mut self.current);
         self.completed_total += 1;
         if durable {
             write.apply(&mut self.durable);
-            self.unsynced.iter_mut().for_each(|(_, older)| older.yield_to(&write));
+            self.unsynced.iter_mut().for_each(|(_, older)| older.supersede_with(&write));
             return;
         }
         self.unsynced.push_back((self.completed_total, write));
@@ -140,8 +134,7 @@ impl File {
     }
 
     /// Returns the sequence number up to which a sync that is issued now covers writes.
-    //RENAME begin_sync start_sync
-    pub(super) fn begin_sync(&self) -> u64 {
+    pub(super) fn start_sync(&self) -> u64 {
         self.completed_total
     }
 
@@ -149,12 +142,12 @@ impl File {
     pub(super) fn complete_sync(&mut self, covered: u64, failed: bool) {
         let mut remaining: VecDeque<(u64, Write)> = VecDeque::new();
         for (order, mut write) in std::mem::take(&mut self.unsynced) {
-            if order > covered || write.is_orphan || failed {
-                write.is_orphan |= failed && order <= covered;
+            if order > covered || write.sync_failed || failed {
+                write.sync_failed |= failed && order <= covered;
                 remaining.push_back((order, write));
             } else {
                 write.apply(&mut self.durable);
-                remaining.iter_mut().for_each(|(_, older)| older.yield_to(&write));
+                remaining.iter_mut().for_each(|(_, older)| older.supersede_with(&write));
             }
         }
         self.unsynced = remaining;
@@ -162,7 +155,7 @@ impl File {
 
     /// Returns the number of writes that are not durable.
     pub(super) fn unsynced_writes(&self) -> usize {
-        self.unsynced.len() + self.under_way.len()
+        self.unsynced.len() + self.in_flight.len()
     }
 
     /// Overwrites bytes in both the current and the durable contents.
@@ -178,7 +171,7 @@ impl File {
     /// Returns the file as it is after a power loss.
     pub(super) fn after_crash(&self, prng: &mut Prng) -> File {
         let mut pages = self.durable.clone();
-        let writes = self.unsynced.iter().map(|(_, write)| write).chain(self.under_way.values());
+        let writes = self.unsynced.iter().map(|(_, write)| write).chain(self.in_flight.values());
         for write in writes {
             match prng.below(3) {
                 0 => {}
@@ -190,8 +183,7 @@ impl File {
     }
 
     /// Returns a hash of the durable contents.
-    //RENAME mark fingerprint
-    pub(super) fn mark(&self) -> u64 {
+    pub(super) fn fingerprint(&self) -> u64 {
         self.durable
             .iter()
             .fold(self.len, |state, (number, page)| hash::fold_bytes(hash::fold(state, *number), page.as_slice()))
@@ -204,8 +196,7 @@ impl Write {
     }
 
     /// Takes over the pages that overlap a newer durable write, so that applying this write cannot undo that one.
-    //RENAME yield_to supersede_with
-    fn yield_to(&mut self, newer: &Write) {
+    fn supersede_with(&mut self, newer: &Write) {
         for (number, page) in (self.first..).zip(&mut self.pages) {
             if let Some(at) = number.checked_sub(newer.first)
                 && let Some(newer_page) = newer.pages.get(at as usize)

@@ -4,11 +4,11 @@
 //! on return. A power loss before then may or may not keep it.
 
 use super::file::File;
-use super::{Disk, Entry, begin, clean, is_root, sync_error};
+use super::{Disk, Entry, is_root, normalize, submit, sync_error};
 use crate::backend::sim::context;
 use crate::backend::sim::node::Node;
 use crate::backend::sim::promise::promise;
-use crate::backend::sim::world::{Note, World};
+use crate::backend::sim::world::{TraceKind, World};
 use std::cell::RefCell;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -19,12 +19,12 @@ use std::rc::Rc;
 /// # Errors
 /// `NotADirectory` if a path component is a file, or `StorageFull`.
 pub(crate) async fn create_dir_all(path: &Path) -> io::Result<()> {
-    let path = clean(path);
-    begin(move |disk| {
+    let path = normalize(path);
+    submit(move |disk| {
         let mut missing: Vec<&Path> = Vec::new();
         for dir in path.ancestors().take_while(|dir| !is_root(dir)) {
             match disk.names.get(dir) {
-                Some(Entry::Folder) => break,
+                Some(Entry::Dir) => break,
                 Some(Entry::File(_)) => return Err(ErrorKind::NotADirectory.into()),
                 None => missing.push(dir),
             }
@@ -33,7 +33,7 @@ pub(crate) async fn create_dir_all(path: &Path) -> io::Result<()> {
             return Err(ErrorKind::StorageFull.into());
         }
         for dir in missing.into_iter().rev() {
-            disk.change(dir, Some(Entry::Folder));
+            disk.change(dir, Some(Entry::Dir));
         }
         Ok(())
     })
@@ -45,8 +45,8 @@ pub(crate) async fn create_dir_all(path: &Path) -> io::Result<()> {
 /// # Errors
 /// `NotFound`, or `IsADirectory`.
 pub(crate) async fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let path = clean(path);
-    begin(move |disk| {
+    let path = normalize(path);
+    submit(move |disk| {
         let file = disk.file(&path)?;
         disk.counters.reads_total += 1;
         let file = file.borrow();
@@ -61,15 +61,15 @@ pub(crate) async fn read(path: &Path) -> io::Result<Vec<u8>> {
 /// `NotFound` if its directory is missing, `IsADirectory`, `StorageFull`, or a sync failure.
 pub(crate) async fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let core = context::current();
-    let path = clean(path);
-    core.world.note_bytes(bytes);
+    let path = normalize(path);
+    core.world.record_bytes(bytes);
     let creation = {
         let mut disk = core.node.disk.borrow_mut();
-        disk.check_room(&path, bytes.len() as u64, core.world.config.disk_capacity_bytes)?;
+        disk.check_create(&path, bytes.len() as u64, core.world.config.disk_capacity_bytes)?;
         disk.counters.count_write(bytes.len());
-        disk.begin_birth(&path, Rc::new(RefCell::new(File::holding(bytes))), true)
+        disk.start_creation(&path, Rc::new(RefCell::new(File::from_bytes(bytes))), true)
     };
-    core.world.birth(&core.node, creation).await
+    core.world.complete_creation(&core.node, creation).await
 }
 
 /// Creates a file of zeros.
@@ -78,16 +78,16 @@ pub(crate) async fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// `AlreadyExists`, `NotFound` if its directory is missing, `StorageFull`, or a sync failure.
 pub(crate) async fn allocate(path: &Path, len: u64) -> io::Result<()> {
     let core = context::current();
-    let path = clean(path);
+    let path = normalize(path);
     let creation = {
         let mut disk = core.node.disk.borrow_mut();
-        disk.check_room(&path, len, core.world.config.disk_capacity_bytes)?;
+        disk.check_create(&path, len, core.world.config.disk_capacity_bytes)?;
         if disk.names.contains_key(&path) {
             return Err(ErrorKind::AlreadyExists.into());
         }
-        disk.begin_birth(&path, Rc::new(RefCell::new(File::zeroed(len))), false)
+        disk.start_creation(&path, Rc::new(RefCell::new(File::zeroed(len))), false)
     };
-    core.world.birth(&core.node, creation).await
+    core.world.complete_creation(&core.node, creation).await
 }
 
 /// Removes a file.
@@ -95,8 +95,8 @@ pub(crate) async fn allocate(path: &Path, len: u64) -> io::Result<()> {
 /// # Errors
 /// `NotFound`, or `IsADirectory`.
 pub(crate) async fn remove_file(path: &Path) -> io::Result<()> {
-    let path = clean(path);
-    begin(move |disk| {
+    let path = normalize(path);
+    submit(move |disk| {
         disk.file(&path)?;
         disk.change(&path, None);
         Ok(())
@@ -109,10 +109,10 @@ pub(crate) async fn remove_file(path: &Path) -> io::Result<()> {
 /// # Errors
 /// `NotFound`, or `NotADirectory`.
 pub(crate) async fn remove_dir_all(path: &Path) -> io::Result<()> {
-    let path = clean(path);
-    begin(move |disk| {
-        disk.check_folder(&path)?;
-        let descendants: Vec<PathBuf> = disk.below(&path).map(|(name, _)| name.clone()).collect();
+    let path = normalize(path);
+    submit(move |disk| {
+        disk.check_dir(&path)?;
+        let descendants: Vec<PathBuf> = disk.descendants(&path).map(|(name, _)| name.clone()).collect();
         descendants.iter().rev().for_each(|name| disk.change(name, None));
         disk.change(&path, None);
         Ok(())
@@ -125,10 +125,10 @@ pub(crate) async fn remove_dir_all(path: &Path) -> io::Result<()> {
 /// # Errors
 /// `NotFound`, or `NotADirectory`.
 pub(crate) async fn read_dir(path: &Path) -> io::Result<Vec<String>> {
-    let path = clean(path);
-    begin(move |disk| {
-        disk.check_folder(&path)?;
-        let children = disk.below(&path).filter(|(name, _)| name.parent() == Some(&path));
+    let path = normalize(path);
+    submit(move |disk| {
+        disk.check_dir(&path)?;
+        let children = disk.descendants(&path).filter(|(name, _)| name.parent() == Some(&path));
         let names = children.filter_map(|(name, _)| Some(name.file_name()?.to_string_lossy().into_owned()));
         let mut names: Vec<String> = names.collect();
         names.sort_unstable();
@@ -139,15 +139,14 @@ pub(crate) async fn read_dir(path: &Path) -> io::Result<Vec<String>> {
 
 /// Returns whether a file or directory exists at `path`. Never fails.
 pub(crate) async fn exists(path: &Path) -> io::Result<bool> {
-    let path = clean(path);
-    begin(move |disk| Ok(disk.is_folder(&path) || disk.names.contains_key(&path))).await
+    let path = normalize(path);
+    submit(move |disk| Ok(disk.is_dir(&path) || disk.names.contains_key(&path))).await
 }
 
 /// A directory lock, released when it is dropped or its process exits.
 pub(crate) struct SimDirLock {
     node: Rc<Node>,
-    //RENAME run generation
-    run: u32,
+    generation: u32,
     path: PathBuf,
 }
 
@@ -157,9 +156,9 @@ pub(crate) struct SimDirLock {
 /// `WouldBlock` if the lock is held, or `NotFound` if the directory is missing.
 pub(crate) async fn lock_dir(path: &Path) -> io::Result<SimDirLock> {
     let core = context::current();
-    let (path, dir) = (clean(path), clean(path));
-    begin(move |disk| {
-        disk.check_folder(&dir)?;
+    let (path, dir) = (normalize(path), normalize(path));
+    submit(move |disk| {
+        disk.check_dir(&dir)?;
         let file = dir.join("LOCK");
         if !disk.names.contains_key(&file) {
             disk.change(&file, Some(Entry::File(Rc::default())));
@@ -167,12 +166,12 @@ pub(crate) async fn lock_dir(path: &Path) -> io::Result<SimDirLock> {
         if disk.locks.insert(dir) { Ok(()) } else { Err(ErrorKind::WouldBlock.into()) }
     })
     .await?;
-    Ok(SimDirLock { node: core.node.clone(), run: core.run, path })
+    Ok(SimDirLock { node: core.node.clone(), generation: core.generation, path })
 }
 
 impl Drop for SimDirLock {
     fn drop(&mut self) {
-        if self.node.run.get() == self.run {
+        if self.node.generation.get() == self.generation {
             self.node.disk.borrow_mut().locks.remove(&self.path);
         }
     }
@@ -181,13 +180,12 @@ impl Drop for SimDirLock {
 /// Returns the disk's capacity and available space in bytes. Never fails.
 pub(crate) async fn disk_space(_path: &Path) -> io::Result<(u64, u64)> {
     let capacity = context::with(|core| core.world.config.disk_capacity_bytes);
-    begin(move |disk| Ok((capacity, disk.free_bytes(capacity)))).await
+    submit(move |disk| Ok((capacity, disk.free_bytes(capacity)))).await
 }
 
 impl Disk {
-    //RENAME check_folder check_dir
-    fn check_folder(&self, path: &Path) -> io::Result<()> {
-        if self.is_folder(path) {
+    fn check_dir(&self, path: &Path) -> io::Result<()> {
+        if self.is_dir(path) {
             return Ok(());
         }
         let known = self.names.contains_key(path);
@@ -197,23 +195,22 @@ impl Disk {
 
 impl World {
     /// Completes a pending file creation after the disk's latency. Fails if the disk fails syncs.
-    //RENAME birth complete_creation
-    pub(super) async fn birth(&self, node: &Rc<Node>, creation: u64) -> io::Result<()> {
-        self.note(Note::Disk, creation);
+    pub(super) async fn complete_creation(&self, node: &Rc<Node>, creation: u64) -> io::Result<()> {
+        self.record(TraceKind::Disk, creation);
         let (promise, completion) = promise();
         let owner = node.clone();
         let after = self.disk_delay(node).saturating_add(self.sync_after_write_delay(node));
-        self.disk_later(node, after, move |_| {
+        self.schedule_disk(node, after, move |_| {
             let mut disk = owner.disk.borrow_mut();
             let failed = disk.fails_syncs;
             disk.counters.count_durable(failed);
             if failed {
-                disk.births.remove(&creation);
+                disk.creations.remove(&creation);
             } else {
-                disk.finish_birth(creation);
+                disk.finish_creation(creation);
             }
             drop(disk);
-            promise.keep(if failed { Err(sync_error()) } else { Ok(()) });
+            promise.fulfill(if failed { Err(sync_error()) } else { Ok(()) });
         });
         completion.await
     }

@@ -3,7 +3,7 @@
 use super::Entry;
 use crate::backend::sim::config::nanos;
 use crate::backend::sim::node::Node;
-use crate::backend::sim::world::{Note, World};
+use crate::backend::sim::world::{TraceKind, World};
 use memchr::memmem::Finder;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -56,14 +56,14 @@ impl SimDisk {
         let disk = self.node.disk.borrow();
         let files = disk.names.iter().filter_map(|(path, entry)| match entry {
             Entry::File(file) => Some((path.clone(), file.borrow().len())),
-            Entry::Folder => None,
+            Entry::Dir => None,
         });
         files.collect()
     }
 
     /// Returns the file's current contents, or `None` if it does not exist.
     pub fn bytes(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
-        let file = self.node.disk.borrow().file(&super::clean(path.as_ref())).ok()?;
+        let file = self.node.disk.borrow().file(&super::normalize(path.as_ref())).ok()?;
         let file = file.borrow();
         Some(file.read(0, file.len() as usize))
     }
@@ -71,36 +71,35 @@ impl SimDisk {
     /// Returns the contents that would remain if a power loss dropped every unsynced write, or `None` if the file's
     /// directory entry is not durable.
     pub fn durable_bytes(&self, path: impl AsRef<Path>) -> Option<Vec<u8>> {
-        match self.node.disk.borrow().durable_names.get(&super::clean(path.as_ref()))? {
+        match self.node.disk.borrow().durable_names.get(&super::normalize(path.as_ref()))? {
             Entry::File(file) => Some(file.borrow().read_durable()),
-            Entry::Folder => None,
+            Entry::Dir => None,
         }
     }
 
     /// Returns whether the [`durable_bytes`](SimDisk::durable_bytes) of any file contain `bytes`, which must be at most
     /// 4096 non-zero bytes. Does not copy the files.
-    //RENAME holds_durably contains_durable
-    pub fn holds_durably(&self, bytes: &[u8]) -> bool {
+    pub fn contains_durable(&self, bytes: &[u8]) -> bool {
         let (disk, finder) = (self.node.disk.borrow(), Finder::new(bytes));
         let mut files = disk.durable_names.iter().filter_map(|(path, entry)| match entry {
             Entry::File(file) => Some((path, file)),
-            Entry::Folder => None,
+            Entry::Dir => None,
         });
         // Check the path last: paths are slow to compare, and few files contain the bytes.
-        files.any(|(path, file)| file.borrow().holds_durably(&finder) && disk.file(path).is_ok())
+        files.any(|(path, file)| file.borrow().contains_durable(&finder) && disk.file(path).is_ok())
     }
 
     /// Returns the number of non-durable writes to the file, or 0 if it does not exist.
     pub fn unsynced_writes(&self, path: impl AsRef<Path>) -> usize {
-        let file = self.node.disk.borrow().file(&super::clean(path.as_ref()));
+        let file = self.node.disk.borrow().file(&super::normalize(path.as_ref()));
         file.map_or(0, |file| file.borrow().unsynced_writes())
     }
 
     /// Permanently overwrites bytes of the file, ignoring any past its end. Returns false if it does not exist.
     pub fn corrupt(&self, path: impl AsRef<Path>, offset: u64, bytes: &[u8]) -> bool {
-        let file = self.node.disk.borrow().file(&super::clean(path.as_ref()));
-        self.world.note(Note::Disk, offset);
-        self.world.note_bytes(bytes);
+        let file = self.node.disk.borrow().file(&super::normalize(path.as_ref()));
+        self.world.record(TraceKind::Disk, offset);
+        self.world.record_bytes(bytes);
         file.map(|file| file.borrow_mut().corrupt(offset, bytes)).is_ok()
     }
 
@@ -115,14 +114,13 @@ impl SimDisk {
     }
 
     /// Caps the free space at `bytes`, regardless of later writes and removals. [`SimDisk::set_full`] resets the cap.
-    //RENAME leave_free limit_free_space
-    pub fn leave_free(&self, bytes: u64) {
+    pub fn limit_free_space(&self, bytes: u64) {
         self.node.disk.borrow_mut().free_max = Some(bytes);
     }
 
     /// Adds `by` to the latency of every later operation.
     pub fn slow(&self, by: Duration) {
-        self.node.disk.borrow_mut().slow = by;
+        self.node.disk.borrow_mut().extra_latency = by;
     }
 
     /// Stalls the disk for `duration`. Operations issued during the stall wait until it ends.

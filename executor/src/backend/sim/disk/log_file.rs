@@ -1,11 +1,11 @@
 //! `LogFile` on a simulated disk.
 
 use super::file::{File, PAGE};
-use super::{FileRef, begin, clean, start_sync, sync_error};
+use super::{FileRef, normalize, start_sync, submit, sync_error};
 use crate::backend::sim::context::{self, Core};
 use crate::backend::sim::node::Node;
-use crate::backend::sim::promise::{Answer, promise};
-use crate::backend::sim::world::{Note, World};
+use crate::backend::sim::promise::{Completion, promise};
+use crate::backend::sim::world::{TraceKind, World};
 use crate::types::metrics::add;
 use crate::types::{AlignedBuf, LogSync};
 use std::cell::RefCell;
@@ -33,21 +33,21 @@ impl SimLogFile {
     /// length.
     pub(crate) async fn create(path: &Path, len_bytes: u64, sync: LogSync) -> io::Result<SimLogFile> {
         let core = context::current();
-        let path = clean(path);
+        let path = normalize(path);
         let file = Rc::new(RefCell::new(File::zeroed(len_bytes)));
         let creation = {
             let mut disk = core.node.disk.borrow_mut();
-            disk.check_room(&path, len_bytes, core.world.config.disk_capacity_bytes)?;
-            if disk.names.contains_key(&path) || disk.births.values().any(|creation| creation.path == path) {
+            disk.check_create(&path, len_bytes, core.world.config.disk_capacity_bytes)?;
+            if disk.names.contains_key(&path) || disk.creations.values().any(|creation| creation.path == path) {
                 return Err(ErrorKind::AlreadyExists.into());
             }
             if !len_bytes.is_multiple_of(PAGE as u64) {
                 return Err(ErrorKind::InvalidInput.into());
             }
-            disk.begin_birth(&path, file.clone(), false)
+            disk.start_creation(&path, file.clone(), false)
         };
-        core.world.birth(&core.node, creation).await?;
-        Ok(SimLogFile::on(&core, file, sync))
+        core.world.complete_creation(&core.node, creation).await?;
+        Ok(SimLogFile::new(&core, file, sync))
     }
 
     /// Opens a file. Its usable length is its size, rounded down to a multiple of 4096.
@@ -56,13 +56,12 @@ impl SimLogFile {
     /// `NotFound`, or `IsADirectory`.
     pub(crate) async fn open(path: &Path, sync: LogSync) -> io::Result<SimLogFile> {
         let core = context::current();
-        let path = clean(path);
-        let file = begin(move |disk| disk.file(&path)).await?;
-        Ok(SimLogFile::on(&core, file, sync))
+        let path = normalize(path);
+        let file = submit(move |disk| disk.file(&path)).await?;
+        Ok(SimLogFile::new(&core, file, sync))
     }
 
-    //RENAME on new
-    fn on(core: &Core, file: FileRef, sync: LogSync) -> SimLogFile {
+    fn new(core: &Core, file: FileRef, sync: LogSync) -> SimLogFile {
         let len = file.borrow().len() / PAGE as u64 * PAGE as u64;
         SimLogFile { world: core.world.clone(), node: core.node.clone(), file, len, sync }
     }
@@ -89,7 +88,7 @@ impl SimLogFile {
         offset: u64,
         bytes: AlignedBuf,
     ) -> impl Future<Output = io::Result<AlignedBuf>> + 'static {
-        let started = self.check(offset, bytes.len()).map(|()| self.begin_write(offset, &bytes, false));
+        let started = self.check(offset, bytes.len()).map(|()| self.start_write(offset, &bytes, false));
         async move {
             started?.await?;
             Ok(bytes)
@@ -105,7 +104,7 @@ impl SimLogFile {
         offset: u64,
         bytes: AlignedBuf,
     ) -> impl Future<Output = io::Result<AlignedBuf>> + 'static {
-        let started = self.check(offset, bytes.len()).map(|()| self.begin_write(offset, &bytes, true));
+        let started = self.check(offset, bytes.len()).map(|()| self.start_write(offset, &bytes, true));
         async move {
             started?.await?;
             Ok(bytes)
@@ -113,17 +112,16 @@ impl SimLogFile {
     }
 
     /// Starts a write. With `synced`, a sync follows it unless the file uses `LogSync::Dsync`.
-    //RENAME begin_write start_write
-    fn begin_write(&self, offset: u64, bytes: &AlignedBuf, synced: bool) -> Answer<io::Result<()>> {
+    fn start_write(&self, offset: u64, bytes: &AlignedBuf, synced: bool) -> Completion<io::Result<()>> {
         let (world, node) = (&self.world, &self.node);
         context::with(|core| {
             add(&core.metrics.log_writes_total, 1);
             add(&core.metrics.log_bytes_total, bytes.len() as u64);
             add(&core.metrics.log_durable_total, u64::from(synced || self.sync == LogSync::Dsync));
         });
-        world.note(Note::Write, offset);
-        world.note_bytes(bytes.as_slice());
-        let write = self.file.borrow_mut().begin_write(offset, bytes.as_slice());
+        world.record(TraceKind::Write, offset);
+        world.record_bytes(bytes.as_slice());
+        let write = self.file.borrow_mut().start_write(offset, bytes.as_slice());
         node.disk.borrow_mut().counters.count_write(bytes.len());
         let dsync = self.sync == LogSync::Dsync;
         let mut after = world.disk_delay(node);
@@ -132,7 +130,7 @@ impl SimLogFile {
         }
         let (promise, completion) = promise();
         let (owner, file) = (node.clone(), self.file.clone());
-        world.disk_later(node, after, move |world| {
+        world.schedule_disk(node, after, move |world| {
             let failed = dsync && owner.disk.borrow().fails_syncs;
             file.borrow_mut().complete_write(write, dsync && !failed);
             if dsync {
@@ -141,7 +139,7 @@ impl SimLogFile {
             if synced && !dsync {
                 return start_sync(world, &owner, &file, promise);
             }
-            promise.keep(if failed { Err(sync_error()) } else { Ok(()) });
+            promise.fulfill(if failed { Err(sync_error()) } else { Ok(()) });
         });
         completion
     }
@@ -153,7 +151,7 @@ impl SimLogFile {
     pub(crate) fn sync(&self) -> impl Future<Output = io::Result<()>> + 'static {
         let (promise, completion) = promise();
         match self.sync {
-            LogSync::Dsync => promise.keep(Ok(())),
+            LogSync::Dsync => promise.fulfill(Ok(())),
             LogSync::Fdatasync => {
                 context::with(|core| add(&core.metrics.log_durable_total, 1));
                 start_sync(&self.world, &self.node, &self.file, promise);
@@ -174,9 +172,9 @@ impl SimLogFile {
             self.node.disk.borrow_mut().counters.reads_total += 1;
             let file = self.file.clone();
             let after = self.world.disk_delay(&self.node);
-            self.world.disk_later(&self.node, after, move |_| {
+            self.world.schedule_disk(&self.node, after, move |_| {
                 file.borrow().read_into(offset, bytes.as_mut_slice());
-                promise.keep(bytes);
+                promise.fulfill(bytes);
             });
         }
         async move {

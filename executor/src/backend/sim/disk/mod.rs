@@ -15,10 +15,10 @@ pub(crate) use log_file::SimLogFile;
 use super::config::nanos;
 use super::context;
 use super::node::Node;
-use super::process::Ending;
+use super::process::ExitKind;
 use super::promise::{Promise, promise};
 use super::timer::Event;
-use super::world::{Note, World};
+use super::world::{TraceKind, World};
 use base::Prng;
 use file::File;
 use std::cell::RefCell;
@@ -37,8 +37,7 @@ type FileRef = Rc<RefCell<File>>;
 /// A directory entry.
 #[derive(Clone)]
 enum Entry {
-    //RENAME Folder Dir
-    Folder,
+    Dir,
     File(FileRef),
 }
 
@@ -48,8 +47,7 @@ type Names = BTreeMap<PathBuf, Entry>;
 type Change = (PathBuf, Option<Entry>);
 
 /// A file that is being created or replaced. It is not yet visible, but a power loss may leave part of it.
-//RENAME Birth Creation
-struct Birth {
+struct Creation {
     path: PathBuf,
     file: FileRef,
     /// Whether the file replaces the path by a rename, or is written in place.
@@ -63,16 +61,13 @@ pub(super) struct Disk {
     /// Directory changes that are not durable, oldest first.
     changes: VecDeque<Change>,
     changes_total: u64,
-    //RENAME births creations
-    births: BTreeMap<u64, Birth>,
-    //RENAME births_total creations_total
-    births_total: u64,
+    creations: BTreeMap<u64, Creation>,
+    creations_total: u64,
     locks: BTreeSet<PathBuf>,
     /// An injected cap on the free space.
     free_max: Option<u64>,
     fails_syncs: bool,
-    //RENAME slow extra_latency
-    slow: Duration,
+    extra_latency: Duration,
     /// No operation starts before this world time.
     stalled_until: u64,
     counters: DiskCounters,
@@ -84,41 +79,37 @@ impl Disk {
         self.changes.push_back((path.to_owned(), entry));
         self.changes_total += 1;
         if self.changes.len() > NAME_CHANGES_MAX {
-            self.settle(1);
+            self.persist(1);
         }
     }
 
     /// Makes the oldest `count` directory changes durable.
-    //RENAME settle persist
-    fn settle(&mut self, count: usize) {
+    fn persist(&mut self, count: usize) {
         for change in self.changes.drain(..count) {
             apply(&mut self.durable_names, change);
         }
     }
 
     /// Makes the directory changes up to sequence number `change` durable.
-    //RENAME settle_to persist_up_to
-    fn settle_to(&mut self, change: u64) {
+    fn persist_up_to(&mut self, change: u64) {
         let persisted = self.changes_total - self.changes.len() as u64;
-        self.settle(change.saturating_sub(persisted) as usize);
+        self.persist(change.saturating_sub(persisted) as usize);
     }
 
-    //RENAME is_folder is_dir
-    fn is_folder(&self, path: &Path) -> bool {
-        is_root(path) || matches!(self.names.get(path), Some(Entry::Folder))
+    fn is_dir(&self, path: &Path) -> bool {
+        is_root(path) || matches!(self.names.get(path), Some(Entry::Dir))
     }
 
     fn file(&self, path: &Path) -> io::Result<FileRef> {
         match self.names.get(path) {
             Some(Entry::File(file)) => Ok(file.clone()),
-            Some(Entry::Folder) => Err(ErrorKind::IsADirectory.into()),
+            Some(Entry::Dir) => Err(ErrorKind::IsADirectory.into()),
             None if is_root(path) => Err(ErrorKind::IsADirectory.into()),
             None => Err(ErrorKind::NotFound.into()),
         }
     }
 
-    //RENAME below descendants
-    fn below<'a>(&'a self, path: &'a Path) -> impl Iterator<Item = (&'a PathBuf, &'a Entry)> + 'a {
+    fn descendants<'a>(&'a self, path: &'a Path) -> impl Iterator<Item = (&'a PathBuf, &'a Entry)> + 'a {
         self.names
             .range::<Path, _>((std::ops::Bound::Excluded(path), std::ops::Bound::Unbounded))
             .take_while(move |(name, _)| name.starts_with(path))
@@ -127,9 +118,9 @@ impl Disk {
     fn used_bytes(&self) -> u64 {
         let lens = self.names.values().map(|entry| match entry {
             Entry::File(file) => file.borrow().len(),
-            Entry::Folder => 0,
+            Entry::Dir => 0,
         });
-        lens.sum::<u64>() + self.births.values().map(|creation| creation.file.borrow().len()).sum::<u64>()
+        lens.sum::<u64>() + self.creations.values().map(|creation| creation.file.borrow().len()).sum::<u64>()
     }
 
     fn free_bytes(&self, capacity: u64) -> u64 {
@@ -141,12 +132,11 @@ impl Disk {
     }
 
     /// Checks that a file of `len` bytes can be created: its directory must exist, and the disk must have space.
-    //RENAME check_room check_create
-    fn check_room(&self, path: &Path, len: u64, capacity: u64) -> io::Result<()> {
-        if !path.parent().is_some_and(|dir| self.is_folder(dir)) {
+    fn check_create(&self, path: &Path, len: u64, capacity: u64) -> io::Result<()> {
+        if !path.parent().is_some_and(|dir| self.is_dir(dir)) {
             return Err(ErrorKind::NotFound.into());
         }
-        if self.is_folder(path) {
+        if self.is_dir(path) {
             return Err(ErrorKind::IsADirectory.into());
         }
         // A full disk has no space even for the directory entry.
@@ -156,20 +146,18 @@ impl Disk {
         Ok(())
     }
 
-    //RENAME begin_birth start_creation
-    fn begin_birth(&mut self, path: &Path, file: FileRef, is_atomic: bool) -> u64 {
-        self.births_total += 1;
+    fn start_creation(&mut self, path: &Path, file: FileRef, is_atomic: bool) -> u64 {
+        self.creations_total += 1;
         let path = path.to_owned();
-        self.births.insert(self.births_total, Birth { path, file, is_atomic });
-        self.births_total
+        self.creations.insert(self.creations_total, Creation { path, file, is_atomic });
+        self.creations_total
     }
 
     /// Makes the file visible and durable, along with all earlier directory changes.
-    //RENAME finish_birth finish_creation
-    fn finish_birth(&mut self, creation: u64) {
-        if let Some(Birth { path, file, .. }) = self.births.remove(&creation) {
+    fn finish_creation(&mut self, creation: u64) {
+        if let Some(Creation { path, file, .. }) = self.creations.remove(&creation) {
             self.change(&path, Some(Entry::File(file)));
-            self.settle_to(self.changes_total);
+            self.persist_up_to(self.changes_total);
         }
     }
 
@@ -177,16 +165,16 @@ impl Disk {
     /// Returns a hash of the surviving files.
     fn crash(&mut self, prng: &mut Prng) -> u64 {
         self.locks.clear();
-        self.settle(prng.below(self.changes.len() as u64 + 1) as usize);
+        self.persist(prng.below(self.changes.len() as u64 + 1) as usize);
         self.changes.clear();
         self.names = self.durable_names.clone();
-        self.interrupt_births(prng);
-        self.settle(self.changes.len());
+        self.interrupt_creations(prng);
+        self.persist(self.changes.len());
         let mut fingerprint = 0u64;
         for entry in self.durable_names.values() {
             if let Entry::File(file) = entry {
                 let survivor = file.borrow().after_crash(prng);
-                fingerprint = fingerprint.rotate_left(1) ^ survivor.mark();
+                fingerprint = fingerprint.rotate_left(1) ^ survivor.fingerprint();
                 *file.borrow_mut() = survivor;
             }
         }
@@ -195,20 +183,19 @@ impl Disk {
 
     /// Leaves each pending creation missing, complete or partial. A partial replacement leaves its temporary file
     /// behind, and any other partial file is truncated.
-    //RENAME interrupt_births interrupt_creations
-    fn interrupt_births(&mut self, prng: &mut Prng) {
-        for creation in std::mem::take(&mut self.births).into_values() {
-            let Birth { mut path, file, is_atomic } = creation;
+    fn interrupt_creations(&mut self, prng: &mut Prng) {
+        for creation in std::mem::take(&mut self.creations).into_values() {
+            let Creation { mut path, file, is_atomic } = creation;
             let len = file.borrow().len();
             let outcome = prng.below(3);
-            if outcome == 0 || !path.parent().is_some_and(|dir| self.is_folder(dir)) {
+            if outcome == 0 || !path.parent().is_some_and(|dir| self.is_dir(dir)) {
                 continue;
             }
             if outcome == 1 && is_atomic {
                 path.as_mut_os_string().push(".tmp");
-                file.borrow_mut().cut(prng.below(len + 1));
+                file.borrow_mut().truncate(prng.below(len + 1));
             } else if outcome == 1 {
-                file.borrow_mut().cut(prng.below(len / 4096 + 1) * 4096);
+                file.borrow_mut().truncate(prng.below(len / 4096 + 1) * 4096);
             }
             self.change(&path, Some(Entry::File(file)));
         }
@@ -223,8 +210,7 @@ fn apply(names: &mut Names, (path, entry): Change) {
 }
 
 /// Resolves `.` and `..` in a path. Both the absolute and the relative root exist on every disk.
-//RENAME clean normalize
-fn clean(path: &Path) -> PathBuf {
+fn normalize(path: &Path) -> PathBuf {
     let mut out = PathBuf::new();
     for part in path.components() {
         match part {
@@ -239,32 +225,31 @@ fn clean(path: &Path) -> PathBuf {
 }
 
 /// Runs `work` on the current node's disk after its latency, and syncs any directory changes before it completes.
-//RENAME begin submit
-fn begin<T: 'static>(work: impl FnOnce(&mut Disk) -> io::Result<T> + 'static) -> impl Future<Output = io::Result<T>> {
+fn submit<T: 'static>(work: impl FnOnce(&mut Disk) -> io::Result<T> + 'static) -> impl Future<Output = io::Result<T>> {
     let core = context::current();
     let (world, node) = (&core.world, core.node.clone());
     let (promise, completion) = promise();
     let after = world.disk_delay(&node);
-    world.note(Note::Disk, after & 0xFFFF_FFFF);
-    world.disk_later(&core.node, after, move |world| {
+    world.record(TraceKind::Disk, after & 0xFFFF_FFFF);
+    world.schedule_disk(&core.node, after, move |world| {
         let mut disk = node.disk.borrow_mut();
         let before = disk.changes_total;
         let result = work(&mut disk);
         let changes = disk.changes_total;
         drop(disk);
         if changes == before {
-            return promise.keep(result);
+            return promise.fulfill(result);
         }
         let (after, owner) = (world.sync_delay(&node), node.clone());
-        world.disk_later(&node, after, move |_| {
+        world.schedule_disk(&node, after, move |_| {
             let mut disk = owner.disk.borrow_mut();
             let failed = disk.fails_syncs;
             disk.counters.count_durable(failed);
             if !failed {
-                disk.settle_to(changes);
+                disk.persist_up_to(changes);
             }
             drop(disk);
-            promise.keep(if failed { Err(sync_error()) } else { result });
+            promise.fulfill(if failed { Err(sync_error()) } else { result });
         });
     });
     completion
@@ -272,15 +257,15 @@ fn begin<T: 'static>(work: impl FnOnce(&mut Disk) -> io::Result<T> + 'static) ->
 
 /// Starts a sync of the completed writes, and fulfills `promise` with its result.
 fn start_sync(world: &World, node: &Rc<Node>, file: &FileRef, promise: Promise<io::Result<()>>) {
-    let covered = file.borrow().begin_sync();
+    let covered = file.borrow().start_sync();
     let after = world.sync_delay(node);
-    world.note(Note::Sync, covered);
+    world.record(TraceKind::Sync, covered);
     let (owner, file) = (node.clone(), file.clone());
-    world.disk_later(node, after, move |_| {
+    world.schedule_disk(node, after, move |_| {
         let failed = owner.disk.borrow().fails_syncs;
         file.borrow_mut().complete_sync(covered, failed);
         owner.disk.borrow_mut().counters.count_durable(failed);
-        promise.keep(if failed { Err(sync_error()) } else { Ok(()) });
+        promise.fulfill(if failed { Err(sync_error()) } else { Ok(()) });
     });
 }
 
@@ -295,43 +280,40 @@ fn is_root(path: &Path) -> bool {
 impl World {
     /// Samples the latency of a small disk operation, in nanoseconds.
     fn disk_delay(&self, node: &Node) -> u64 {
-        let latency = self.config.disk.draw(&mut self.chance.disk.borrow_mut());
-        latency + nanos(node.disk.borrow().slow) + self.stall_left(node)
+        let latency = self.config.disk.sample(&mut self.rngs.disk.borrow_mut());
+        latency + nanos(node.disk.borrow().extra_latency) + self.remaining_stall(node)
     }
 
     /// Samples the latency of a sync.
     fn sync_delay(&self, node: &Node) -> u64 {
-        self.sync_after_write_delay(node) + self.stall_left(node)
+        self.sync_after_write_delay(node) + self.remaining_stall(node)
     }
 
     /// Samples the latency of a sync that follows a write. The write has already waited for any stall.
     fn sync_after_write_delay(&self, node: &Node) -> u64 {
-        let latency = self.config.disk_sync.draw(&mut self.chance.disk.borrow_mut());
-        latency + nanos(node.disk.borrow().slow)
+        let latency = self.config.disk_sync.sample(&mut self.rngs.disk.borrow_mut());
+        latency + nanos(node.disk.borrow().extra_latency)
     }
 
-    //RENAME stall_left remaining_stall
-    fn stall_left(&self, node: &Node) -> u64 {
+    fn remaining_stall(&self, node: &Node) -> u64 {
         node.disk.borrow().stalled_until.saturating_sub(self.now())
     }
 
     /// Schedules a disk completion. It runs even if no task awaits it, unless the power fails first.
-    //RENAME disk_later schedule_disk
-    fn disk_later(&self, node: &Node, after: u64, done: impl FnOnce(&Rc<World>) + 'static) {
+    fn schedule_disk(&self, node: &Node, after: u64, done: impl FnOnce(&Rc<World>) + 'static) {
         self.after(after, Event::Disk { node: node.index, done: Box::new(done) });
     }
 
     /// Applies the effects of a process's exit to its disk. Does not complete the operations in flight.
-    //RENAME end_disk apply_exit_to_disk
-    pub(super) fn end_disk(&self, node: &Node, exit: Ending) {
+    pub(super) fn apply_exit_to_disk(&self, node: &Node, exit: ExitKind) {
         let mut disk = node.disk.borrow_mut();
-        let mut prng = self.chance.disk.borrow_mut();
+        let mut prng = self.rngs.disk.borrow_mut();
         disk.locks.clear();
         match exit {
-            Ending::PowerLoss => self.note(Note::Crash, disk.crash(&mut prng) >> 8),
+            ExitKind::PowerLoss => self.record(TraceKind::Crash, disk.crash(&mut prng) >> 8),
             // A pool thread may have finished the creation just before the kill.
-            Ending::Killed if prng.one_in(2) => disk.interrupt_births(&mut prng),
-            Ending::Exit | Ending::Killed => {}
+            ExitKind::Killed if prng.one_in(2) => disk.interrupt_creations(&mut prng),
+            ExitKind::Exit | ExitKind::Killed => {}
         }
     }
 }

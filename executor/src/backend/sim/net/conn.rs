@@ -34,13 +34,10 @@ pub(super) struct Pipe {
     /// Whether the first segment is held by a blocked link.
     pub(super) held: bool,
     pub(super) closed: bool,
-    //RENAME end_arrived eof_arrived
-    pub(super) end_arrived: bool,
+    pub(super) eof_arrived: bool,
     /// Whether the sender's retransmission timer is running. `timer_generation` invalidates older timers.
-    //RENAME stuck retransmitting
-    pub(super) stuck: bool,
-    //RENAME blockade timer_generation
-    pub(super) blockade: u32,
+    pub(super) retransmitting: bool,
+    pub(super) timer_generation: u32,
     pub(super) reader: Option<Waker>,
     pub(super) writer: Option<Waker>,
 }
@@ -75,8 +72,7 @@ impl Conn {
     }
 
     /// Returns the source and destination nodes of the segments that `side` sends.
-    //RENAME way route
-    pub(super) fn way(&self, side: u8) -> (usize, usize) {
+    pub(super) fn route(&self, side: u8) -> (usize, usize) {
         let side = usize::from(side);
         (self.ends[side].node, self.ends[1 - side].node)
     }
@@ -86,22 +82,20 @@ impl Conn {
     }
 
     /// Starts the retransmission timer of `side` and returns its generation; `None` if it runs or the end is gone.
-    //RENAME begin_stuck start_retransmit_timer
-    pub(super) fn begin_stuck(&mut self, side: u8) -> Option<u32> {
+    pub(super) fn start_retransmit_timer(&mut self, side: u8) -> Option<u32> {
         let gone = !self.end(side).open && !self.has_unsent(side);
         let pipe = self.pipe(side);
-        if gone || std::mem::replace(&mut pipe.stuck, true) {
+        if gone || std::mem::replace(&mut pipe.retransmitting, true) {
             return None;
         }
-        Some(pipe.blockade)
+        Some(pipe.timer_generation)
     }
 
     /// Cancels the retransmission timer of `side`, once both directions are unblocked.
-    //RENAME way_is_open cancel_retransmit_timer
-    pub(super) fn way_is_open(&mut self, side: u8) {
+    pub(super) fn cancel_retransmit_timer(&mut self, side: u8) {
         let pipe = self.pipe(side);
-        pipe.stuck = false;
-        pipe.blockade = pipe.blockade.wrapping_add(1);
+        pipe.retransmitting = false;
+        pipe.timer_generation = pipe.timer_generation.wrapping_add(1);
     }
 
     /// Returns whether `side` must retransmit, because its segments were held or its peer vanished during a partition.
@@ -156,7 +150,7 @@ impl Pipe {
         let before = self.arrived;
         while let Some(segment) = self.segments.pop_front_if(|segment| segment.at <= now) {
             self.arrived += segment.len;
-            self.end_arrived |= segment.is_last;
+            self.eof_arrived |= segment.is_last;
         }
         self.arrived - before
     }

@@ -5,7 +5,7 @@ use super::stream::SimStream;
 use super::{EndKey, Net};
 use crate::backend::sim::context;
 use crate::backend::sim::node::Node;
-use crate::backend::sim::world::{Note, World};
+use crate::backend::sim::world::{TraceKind, World};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
@@ -26,14 +26,12 @@ pub(super) struct Listener {
 pub(crate) struct SimListener {
     world: Rc<World>,
     node: usize,
-    //RENAME run generation
-    run: u32,
+    generation: u32,
     address: SocketAddr,
 }
 
 /// The outcome of a connection attempt (SYN).
-//RENAME Knock SynOutcome
-pub(super) enum Knock {
+pub(super) enum SynOutcome {
     /// No response, because the link is blocked or the backlog is full.
     Lost,
     /// No listener is bound to the address.
@@ -83,10 +81,15 @@ impl SimListener {
         if net.listeners.contains_key(&(node.index, port)) {
             return Err(ErrorKind::AddrInUse.into());
         }
-        world.note(Note::Bind, (node.index as u64) << 16 | u64::from(port));
+        world.record(TraceKind::Bind, (node.index as u64) << 16 | u64::from(port));
         let listener = Listener { ip, backlog: VecDeque::new(), wakers: Vec::new() };
         net.listeners.insert((node.index, port), listener);
-        Ok(SimListener { world: world.clone(), node: node.index, run: core.run, address: SocketAddr::new(ip, port) })
+        Ok(SimListener {
+            world: world.clone(),
+            node: node.index,
+            generation: core.generation,
+            address: SocketAddr::new(ip, port),
+        })
     }
 
     pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -111,7 +114,7 @@ impl SimListener {
             }
         })
         .await;
-        self.world.note(Note::Accept, end.mark());
+        self.world.record(TraceKind::Accept, end.trace_id());
         let stream = SimStream::new(&self.world, end);
         let peer = stream.peer_addr()?;
         Ok((stream, peer))
@@ -120,7 +123,7 @@ impl SimListener {
 
 impl Drop for SimListener {
     fn drop(&mut self) {
-        if self.world.node(self.node).run.get() != self.run {
+        if self.world.node(self.node).generation.get() != self.generation {
             return; // the listener died with its process, and the next process may own the port
         }
         let key = (self.node, self.address.port());
@@ -142,20 +145,19 @@ impl World {
     }
 
     /// Delivers a connection attempt from `from` to node `to`.
-    //RENAME knock deliver_syn
-    pub(super) fn knock(self: &Rc<Self>, from: &Node, to: usize, address: SocketAddr) -> io::Result<Knock> {
+    pub(super) fn deliver_syn(self: &Rc<Self>, from: &Node, to: usize, address: SocketAddr) -> io::Result<SynOutcome> {
         let mut net = self.net.borrow_mut();
-        if net.is_cut(from.index, to) {
-            return Ok(Knock::Lost);
+        if net.is_partitioned(from.index, to) {
+            return Ok(SynOutcome::Lost);
         }
         let reaches = |bound: IpAddr| bound.is_unspecified() || bound == address.ip();
         match net.listeners.get(&(to, address.port())) {
             Some(listener) if reaches(listener.ip) => {
                 if listener.backlog.len() >= self.config.backlog {
-                    return Ok(Knock::Lost);
+                    return Ok(SynOutcome::Lost);
                 }
             }
-            _ => return Ok(Knock::Refused),
+            _ => return Ok(SynOutcome::Refused),
         }
         let ip = if address.ip().is_loopback() { address.ip() } else { from.ip };
         let local = SocketAddr::new(ip, from.free_port(&net)?);
@@ -165,9 +167,9 @@ impl World {
             listener.backlog.push_back(end.other());
             wakers.append(&mut listener.wakers);
         }
-        self.note(Note::Connect, end.mark());
+        self.record(TraceKind::Connect, end.trace_id());
         drop(net);
         wakers.into_iter().for_each(Waker::wake);
-        Ok(Knock::Accepted(SimStream::new(self, end)))
+        Ok(SynOutcome::Accepted(SimStream::new(self, end)))
     }
 }

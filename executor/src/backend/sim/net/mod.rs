@@ -10,7 +10,7 @@ pub(crate) use listener::SimListener;
 pub(crate) use stream::{SimHandoff, SimStream};
 
 use conn::Conn;
-use link::Wire;
+use link::LinkState;
 use listener::Listener;
 use std::collections::BTreeMap;
 
@@ -28,15 +28,13 @@ impl EndKey {
     }
 
     /// Returns the value for the event hash, which omits the generation.
-    //RENAME mark trace_id
-    fn mark(self) -> u64 {
+    fn trace_id(self) -> u64 {
         u64::from(self.slot) << 1 | u64::from(self.side)
     }
 }
 
 #[derive(Default)]
-//RENAME Place ConnSlot
-struct Place {
+struct ConnSlot {
     generation: u32,
     conn: Option<Conn>,
 }
@@ -44,29 +42,27 @@ struct Place {
 /// All connections, listeners and links.
 #[derive(Default)]
 pub(super) struct Net {
-    //RENAME places slots
-    places: Vec<Place>,
+    slots: Vec<ConnSlot>,
     free: Vec<u32>,
     /// By node and port.
     listeners: BTreeMap<(usize, u16), Listener>,
     /// Link state by sender and receiver. Missing entries use the defaults.
-    //RENAME wires links
-    wires: Vec<Vec<Wire>>,
+    links: Vec<Vec<LinkState>>,
 }
 
 impl Net {
     fn add(&mut self, conn: Conn) -> EndKey {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.places.push(Place::default());
-            (self.places.len() - 1) as u32
+            self.slots.push(ConnSlot::default());
+            (self.slots.len() - 1) as u32
         });
-        let entry = &mut self.places[slot as usize];
+        let entry = &mut self.slots[slot as usize];
         entry.conn = Some(conn);
         EndKey { slot, generation: entry.generation, side: 0 }
     }
 
     fn conn(&mut self, end: EndKey) -> Option<&mut Conn> {
-        let entry = &mut self.places[end.slot as usize];
+        let entry = &mut self.slots[end.slot as usize];
         if entry.generation == end.generation { entry.conn.as_mut() } else { None }
     }
 
@@ -74,7 +70,7 @@ impl Net {
     fn release(&mut self, end: EndKey) {
         let gone = self.conn(end).is_some_and(|conn| conn.ends.iter().all(|end| !end.open));
         if gone {
-            let entry = &mut self.places[end.slot as usize];
+            let entry = &mut self.slots[end.slot as usize];
             entry.conn = None;
             entry.generation = entry.generation.wrapping_add(1);
             self.free.push(end.slot);
@@ -84,7 +80,7 @@ impl Net {
     /// Returns every open end with its node, in slot order.
     fn open_ends(&self) -> Vec<(EndKey, usize)> {
         let mut ends = Vec::new();
-        for (slot, entry) in (0..).zip(&self.places) {
+        for (slot, entry) in (0..).zip(&self.slots) {
             for (side, end) in (0..).zip(entry.conn.iter().flat_map(|conn| &conn.ends)) {
                 let generation = entry.generation;
                 if end.open {

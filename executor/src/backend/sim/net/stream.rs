@@ -1,7 +1,7 @@
 //! Streams: a task's handle to one end of a connection.
 
 use super::EndKey;
-use super::listener::Knock;
+use super::listener::SynOutcome;
 use crate::backend::sim::config::nanos;
 use crate::backend::sim::context;
 use crate::backend::sim::timer::delay;
@@ -48,17 +48,17 @@ impl SimStream {
         let deadline = world.now().saturating_add(nanos(world.config.connect_timeout));
         let mut retry = CONNECT_RETRY_NS;
         loop {
-            delay(world, world.way(node.index, to)).await;
-            match world.knock(node, to, address)? {
-                Knock::Accepted(stream) => {
-                    delay(world, world.way(to, node.index)).await;
+            delay(world, world.one_way_latency(node.index, to)).await;
+            match world.deliver_syn(node, to, address)? {
+                SynOutcome::Accepted(stream) => {
+                    delay(world, world.one_way_latency(to, node.index)).await;
                     return Ok(stream);
                 }
-                Knock::Refused => {
-                    delay(world, world.way(to, node.index)).await;
+                SynOutcome::Refused => {
+                    delay(world, world.one_way_latency(to, node.index)).await;
                     return Err(ErrorKind::ConnectionRefused.into());
                 }
-                Knock::Lost => {
+                SynOutcome::Lost => {
                     let left = deadline.saturating_sub(world.now());
                     delay(world, retry.min(left)).await;
                     if retry >= left {
@@ -105,8 +105,7 @@ impl SimStream {
 }
 
 impl World {
-    //RENAME way one_way_latency
-    fn way(&self, from: usize, to: usize) -> u64 {
+    fn one_way_latency(&self, from: usize, to: usize) -> u64 {
         let net = self.net.borrow();
         self.latency(&net, from, to)
     }
@@ -140,7 +139,7 @@ impl AsyncWrite for SimStream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(self.world.shut(self.key()?))
+        Poll::Ready(self.world.shutdown_write(self.key()?))
     }
 }
 

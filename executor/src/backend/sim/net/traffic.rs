@@ -6,7 +6,7 @@ use super::conn::Conn;
 use super::{EndKey, Net};
 use crate::backend::sim::promise::set_waker;
 use crate::backend::sim::timer::Event;
-use crate::backend::sim::world::{Note, World};
+use crate::backend::sim::world::{TraceKind, World};
 use std::io::{self, ErrorKind, IoSlice};
 use std::task::{Context, Poll, Waker};
 use tokio::io::ReadBuf;
@@ -19,7 +19,7 @@ impl World {
     /// Writes as many bytes as fit into the window, or randomly fewer.
     pub(super) fn write(&self, end: EndKey, cx: &Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let mut net = self.net.borrow_mut();
-        let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
+        let Some((from, to)) = net.conn(end).map(|conn| conn.route(end.side)) else {
             return Poll::Ready(Err(ErrorKind::NotConnected.into()));
         };
         let window = self.config.window_bytes.min(net.congestion_window(from, to));
@@ -33,25 +33,25 @@ impl World {
         }
         let wanted = parts.iter().map(|part| part.len()).sum::<usize>();
         let space = window.saturating_sub(pipe.ring.len());
-        let len = self.short(wanted.min(space));
+        let len = self.maybe_shorten(wanted.min(space));
         if wanted == 0 {
             return Poll::Ready(Ok(0));
         }
         if len == 0 {
             let old = set_waker(&mut pipe.writer, cx);
-            if net.is_cut(from, to) {
-                self.expect_way(&mut net, end);
+            if net.is_partitioned(from, to) {
+                self.arm_retransmit_timer(&mut net, end);
             }
             drop(net);
             drop(old);
             return Poll::Pending;
         }
-        self.note(Note::Send, end.mark() << 24 | len as u64 & 0xFF_FFFF);
+        self.record(TraceKind::Send, end.trace_id() << 24 | len as u64 & 0xFF_FFFF);
         let mut left = len;
         for part in parts {
             let take = part.len().min(left);
             pipe.ring.extend(&part[..take]);
-            self.note_bytes(&part[..take]);
+            self.record_bytes(&part[..take]);
             left -= take;
         }
         self.send(&mut net, end, len, false);
@@ -60,12 +60,12 @@ impl World {
 
     /// Sends a segment. With `is_last`, it carries EOF.
     fn send(&self, net: &mut Net, end: EndKey, len: usize, is_last: bool) {
-        let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
+        let Some((from, to)) = net.conn(end).map(|conn| conn.route(end.side)) else {
             return;
         };
         let at = net.transmit(from, to, self.now(), len) + self.latency(net, from, to);
         let rate = self.link(net, from, to).reset_rate;
-        let resets = rate > 0.0 && self.chance.net.borrow_mut().unit() < rate;
+        let resets = rate > 0.0 && self.rngs.net.borrow_mut().unit() < rate;
         if let Some(conn) = net.conn(end) {
             conn.pipe(end.side).push(at, len, is_last);
             self.arm(conn, end);
@@ -75,8 +75,8 @@ impl World {
             timers.add(at, Event::Reset(end));
             timers.add(at, Event::Reset(end.other()));
         }
-        if net.is_cut(from, to) {
-            self.expect_way(net, end);
+        if net.is_partitioned(from, to) {
+            self.arm_retransmit_timer(net, end);
         }
     }
 
@@ -87,9 +87,8 @@ impl World {
     }
 
     /// Returns `len`, or occasionally less to simulate a short read or write.
-    //RENAME short maybe_shorten
-    fn short(&self, len: usize) -> usize {
-        let mut prng = self.chance.net.borrow_mut();
+    fn maybe_shorten(&self, len: usize) -> usize {
+        let mut prng = self.rngs.net.borrow_mut();
         if len > 1 && prng.one_in(self.config.short_io_one_in) { prng.range(1, len as u64) as usize } else { len }
     }
 
@@ -101,12 +100,12 @@ impl World {
         };
         let error = conn.end(end.side).error;
         let pipe = conn.pipe(1 - end.side);
-        let len = self.short(pipe.arrived.min(buf.remaining()));
+        let len = self.maybe_shorten(pipe.arrived.min(buf.remaining()));
         if len == 0 {
             return match error {
                 _ if buf.remaining() == 0 => Poll::Ready(Ok(())),
                 Some(error) => Poll::Ready(Err(error.into())),
-                None if pipe.end_arrived => Poll::Ready(Ok(())),
+                None if pipe.eof_arrived => Poll::Ready(Ok(())),
                 None => {
                     let old = set_waker(&mut pipe.reader, cx);
                     drop(net);
@@ -123,21 +122,20 @@ impl World {
         pipe.arrived -= len;
         let writer = pipe.writer.take();
         drop(net);
-        self.note(Note::Receive, end.mark() << 24 | len as u64 & 0xFF_FFFF);
+        self.record(TraceKind::Receive, end.trace_id() << 24 | len as u64 & 0xFF_FFFF);
         wake([writer]);
         Poll::Ready(Ok(()))
     }
 
     /// Sends EOF. Later writes fail.
-    //RENAME shut shutdown_write
-    pub(super) fn shut(&self, end: EndKey) -> io::Result<()> {
+    pub(super) fn shutdown_write(&self, end: EndKey) -> io::Result<()> {
         let mut net = self.net.borrow_mut();
         let conn = net.conn(end).ok_or(ErrorKind::NotConnected)?;
         if let Some(error) = conn.end(end.side).error {
             return Err(error.into());
         }
         if !std::mem::replace(&mut conn.pipe(end.side).closed, true) {
-            self.note(Note::Close, end.mark());
+            self.record(TraceKind::Close, end.trace_id());
             self.send(&mut net, end, 0, true);
         }
         Ok(())
@@ -154,7 +152,7 @@ impl World {
         let failed = conn.end(end.side).error.is_some();
         let closed = std::mem::replace(&mut conn.pipe(end.side).closed, true);
         let wakers = [conn.pipe(end.side).writer.take(), conn.pipe(1 - end.side).reader.take()];
-        self.note(Note::Close, 1 << 40 | end.mark());
+        self.record(TraceKind::Close, 1 << 40 | end.trace_id());
         if unread && !failed {
             self.send_reset(&mut net, end);
         } else if !closed && !failed {
@@ -167,7 +165,7 @@ impl World {
 
     /// Sends a reset to the peer of `end`, after the segments that `end` has sent.
     fn send_reset(&self, net: &mut Net, end: EndKey) {
-        let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
+        let Some((from, to)) = net.conn(end).map(|conn| conn.route(end.side)) else {
             return;
         };
         let at = self.now() + self.latency(net, from, to);
@@ -178,10 +176,9 @@ impl World {
     }
 
     /// Delivers the due segments that `end` sent, unless the link is blocked or the peer is gone.
-    //RENAME segments_arrive deliver_segments
-    pub(in crate::backend::sim) fn segments_arrive(&self, end: EndKey) {
+    pub(in crate::backend::sim) fn deliver_segments(&self, end: EndKey) {
         let mut net = self.net.borrow_mut();
-        let Some((from, to)) = net.conn(end).map(|conn| conn.way(end.side)) else {
+        let Some((from, to)) = net.conn(end).map(|conn| conn.route(end.side)) else {
             return;
         };
         let blocked = net.is_blocked(from, to);
@@ -197,7 +194,7 @@ impl World {
             return;
         }
         let len = conn.pipe(end.side).arrive(self.now());
-        self.note(Note::Arrive, end.mark() << 24 | len as u64 & 0xFF_FFFF);
+        self.record(TraceKind::Arrive, end.trace_id() << 24 | len as u64 & 0xFF_FFFF);
         self.arm(conn, end);
         let reader = conn.pipe(end.side).reader.take();
         drop(net);
@@ -205,16 +202,15 @@ impl World {
     }
 
     /// Delivers a reset to `end`, unless the link is blocked.
-    //RENAME reset_arrives deliver_reset
-    pub(in crate::backend::sim) fn reset_arrives(&self, end: EndKey) {
+    pub(in crate::backend::sim) fn deliver_reset(&self, end: EndKey) {
         let mut net = self.net.borrow_mut();
-        let Some((from, to)) = net.conn(end).map(|conn| conn.way(1 - end.side)) else {
+        let Some((from, to)) = net.conn(end).map(|conn| conn.route(1 - end.side)) else {
             return;
         };
         if net.is_blocked(from, to) {
             return;
         }
-        self.note(Note::Reset, end.mark());
+        self.record(TraceKind::Reset, end.trace_id());
         if let Some(conn) = net.conn(end) {
             conn.pipe(1 - end.side).arrive(self.now()); // due segments precede the reset
         }
@@ -224,15 +220,14 @@ impl World {
     }
 
     /// Aborts the connection at `end` if this retransmission timer is still current. The reset may not reach the peer.
-    //RENAME stuck_too_long on_retransmit_timeout
-    pub(in crate::backend::sim) fn stuck_too_long(&self, end: EndKey, generation: u32) {
+    pub(in crate::backend::sim) fn on_retransmit_timeout(&self, end: EndKey, generation: u32) {
         let mut net = self.net.borrow_mut();
         let Some(conn) = net.conn(end) else { return };
         let pipe = conn.pipe(end.side);
-        if !pipe.stuck || pipe.blockade != generation {
+        if !pipe.retransmitting || pipe.timer_generation != generation {
             return;
         }
-        self.note(Note::Reset, 1 << 40 | end.mark());
+        self.record(TraceKind::Reset, 1 << 40 | end.trace_id());
         let wakers = conn.fail(end.side, ErrorKind::TimedOut);
         self.send_reset(&mut net, end);
         drop(net);
@@ -248,7 +243,7 @@ impl World {
             conn.end(end.side).open = false;
             let pipe = conn.pipe(end.side);
             let in_flight = pipe.segments.len() as u64;
-            pipe.drop_segments(self.chance.net.borrow_mut().below(in_flight + 1) as usize);
+            pipe.drop_segments(self.rngs.net.borrow_mut().below(in_flight + 1) as usize);
             wakers.extend([pipe.writer.take(), conn.pipe(1 - end.side).reader.take()]);
             self.send_reset(&mut net, end);
             net.release(end);

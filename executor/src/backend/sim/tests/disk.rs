@@ -269,9 +269,9 @@ fn corrupted_bytes_stay_corrupted() {
     let bytes = disk.bytes(LOG).expect("exists");
     assert_eq!(bytes[4092..4100], [1, 1, 9, 9, 9, 0, 0, 0]);
     assert_eq!(disk.durable_bytes(LOG).expect("it is durable"), bytes);
-    assert!(disk.holds_durably(&[1, 1, 9, 9, 9]), "across a page boundary");
-    assert!(disk.holds_durably(&[1; PAGE - 2]) && disk.holds_durably(&[9]));
-    assert!(!disk.holds_durably(&[9, 9, 9, 9]) && !disk.holds_durably(&[1; PAGE - 1]));
+    assert!(disk.contains_durable(&[1, 1, 9, 9, 9]), "across a page boundary");
+    assert!(disk.contains_durable(&[1; PAGE - 2]) && disk.contains_durable(&[9]));
+    assert!(!disk.contains_durable(&[9, 9, 9, 9]) && !disk.contains_durable(&[1; PAGE - 1]));
 }
 
 #[test]

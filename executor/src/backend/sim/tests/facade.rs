@@ -3,17 +3,16 @@
 use super::*;
 use crate::io::{AsyncReadExt, AsyncWriteExt};
 use crate::net::{TcpListener, TcpStream};
-use crate::{AlignedBuf, Class, IoKind, LocalFuture, LogFile, LogSync, MailReceiver, MailSender, Notify};
+use crate::{AlignedBuf, Class, IoKind, LocalFuture, LogFile, LogSync, MailboxReceiver, MailboxSender, Notify};
 use base::CoreId;
 use std::cell::RefCell;
 
-//RENAME Mail Request
-type Mail = (Vec<u8>, MailSender<Vec<u8>>);
+type Request = (Vec<u8>, MailboxSender<Vec<u8>>);
 
 /// A two-core server. Core 0 reads requests and forwards them to core 1, which logs them and replies.
 fn server(
-    inbox: Rc<RefCell<Option<MailReceiver<Mail>>>>,
-    core_1: MailSender<Mail>,
+    inbox: Rc<RefCell<Option<MailboxReceiver<Request>>>>,
+    core_1: MailboxSender<Request>,
 ) -> impl Fn(CoreId) -> LocalFuture<()> {
     move |core| {
         assert_eq!(crate::io_kind(), IoKind::Sim);
@@ -24,7 +23,7 @@ fn server(
     }
 }
 
-async fn front(core_1: MailSender<Mail>) {
+async fn front(core_1: MailboxSender<Request>) {
     let listener = TcpListener::bind(address("10.0.0.1:1")).await.expect("the port is free");
     let serve = async {
         loop {
@@ -46,7 +45,7 @@ async fn front(core_1: MailSender<Mail>) {
     let _ = crate::timeout(Duration::from_secs(3600), serve).await;
 }
 
-async fn back(mut inbox: MailReceiver<Mail>) {
+async fn back(mut inbox: MailboxReceiver<Request>) {
     crate::fs::create_dir_all("/data").await.expect("enough space");
     let file = LogFile::create("/data/log", 1 << 20, LogSync::Fdatasync).await.expect("enough space");
     let mut offset = 0;

@@ -14,16 +14,15 @@ const PEERS: u8 = 3;
 fn busy_main(core: CoreId) -> LocalFuture<()> {
     Box::pin(async move {
         if core == CoreId(0) {
-            drop(spawn_local(Class::Foreground, listen()));
+            drop(spawn_local(Class::Foreground, run_server()));
         }
-        drop(spawn_local(Class::Raft, talk()));
-        drop(spawn_local(Class::Scan, think()));
+        drop(spawn_local(Class::Raft, run_client()));
+        drop(spawn_local(Class::Scan, run_blocking_jobs()));
         shutdown_signal().await;
     })
 }
 
-//RENAME listen run_server
-async fn listen() -> io::Result<()> {
+async fn run_server() -> io::Result<()> {
     fs::create_dir_all(Path::new("/data")).await?;
     let path = Path::new("/data/log");
     let file = match SimLogFile::open(path, LogSync::Fdatasync).await {
@@ -50,8 +49,7 @@ async fn listen() -> io::Result<()> {
     }
 }
 
-//RENAME talk run_client
-async fn talk() {
+async fn run_client() {
     loop {
         let peer = with_rng(|prng| prng.range(1, u64::from(PEERS) + 1)) as u8;
         if let Ok(mut stream) = SimStream::connect(([10, 0, 0, peer], 5000).into()).await {
@@ -71,8 +69,7 @@ async fn talk() {
     }
 }
 
-//RENAME think run_blocking_jobs
-async fn think() {
+async fn run_blocking_jobs() {
     loop {
         let value = blocking(Class::Scan, || with_rng(Prng::next_u64)).await;
         let _ = fs::write_atomic(Path::new("/data/value"), &value.to_le_bytes()).await;

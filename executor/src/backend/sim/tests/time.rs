@@ -186,7 +186,7 @@ fn the_seed_determines_the_task_order() {
 #[test]
 fn a_slow_pool_delays_blocking_jobs() {
     let (sim, nodes) = world(7, SimConfig::default(), 2);
-    sim.slow_helpers(nodes[0], millis(500));
+    sim.slow_pool(nodes[0], millis(500));
     let took = |node| {
         let work = async {
             let start = crate::backend::sim::now();
@@ -197,7 +197,7 @@ fn a_slow_pool_delays_blocking_jobs() {
     };
     assert!(took(nodes[0]) >= millis(500));
     assert!(took(nodes[1]) < millis(50), "the other node is unaffected");
-    sim.slow_helpers(nodes[0], Duration::ZERO);
+    sim.slow_pool(nodes[0], Duration::ZERO);
     assert!(took(nodes[0]) < millis(50));
 }
 

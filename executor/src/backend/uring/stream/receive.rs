@@ -30,8 +30,7 @@ enum Phase {
     Unused,
     Open,
     /// The peer has sent EOF, or the stream was dropped.
-    //RENAME Ended Closed
-    Ended,
+    Closed,
     Failed(i32),
 }
 
@@ -58,7 +57,7 @@ impl Receiver {
             return Poll::Ready(Ok(()));
         }
         match self.phase {
-            Phase::Ended => Poll::Ready(Ok(())),
+            Phase::Closed => Poll::Ready(Ok(())),
             Phase::Failed(errno) => Poll::Ready(Err(io::Error::from_raw_os_error(errno))),
             Phase::Unused | Phase::Open => {
                 self.phase = Phase::Open;
@@ -80,7 +79,7 @@ impl Receiver {
     }
 
     pub(super) fn close(&mut self) {
-        (self.phase, self.buffered, self.reader) = (Phase::Ended, VecDeque::new(), None);
+        (self.phase, self.buffered, self.reader) = (Phase::Closed, VecDeque::new(), None);
     }
 
     fn wants_data(&self) -> bool {
@@ -130,7 +129,7 @@ impl Receiver {
             libc::ECANCELED | libc::EINTR | libc::EAGAIN => {}
             errno => {
                 if errno >= 0 && self.phase == Phase::Open {
-                    self.phase = if errno == 0 { Phase::Ended } else { Phase::Failed(errno) };
+                    self.phase = if errno == 0 { Phase::Closed } else { Phase::Failed(errno) };
                 }
                 if let Some(reader) = self.reader.take() {
                     reader.wake();

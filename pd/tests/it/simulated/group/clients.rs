@@ -1,8 +1,8 @@
 //! The client workloads and their checks.
 
-use super::world::{PLACES, address, addresses};
+use super::world::{SLOTS, address, addresses};
 use crate::simulated::first_region;
-use crate::simulated::rpc::{Kv, ask};
+use crate::simulated::rpc::{Kv, http_request};
 use pd_client::PdClient;
 use proto::metapb;
 use std::cell::{Cell, RefCell};
@@ -12,8 +12,7 @@ use std::time::Duration;
 
 /// The responses that clients have observed. It lives outside the simulated machines, so it survives crashes.
 #[derive(Default)]
-//RENAME Told Observed
-pub(crate) struct Told {
+pub(crate) struct Observed {
     pub(crate) timestamps: Cell<u64>,
     pub(crate) writes: Cell<u64>,
     pub(crate) removed: Cell<u64>,
@@ -38,7 +37,7 @@ async fn connect() -> PdClient {
 }
 
 /// Checks that a timestamp is higher than every one that any client received before the request.
-pub(crate) async fn take_timestamps(observed: Rc<Told>) {
+pub(crate) async fn take_timestamps(observed: Rc<Observed>) {
     let client = connect().await;
     loop {
         let count = executor::with_rng(|prng| 1 + prng.below(1_000) as u32);
@@ -57,7 +56,7 @@ pub(crate) async fn take_timestamps(observed: Rc<Told>) {
     }
 }
 
-pub(crate) async fn take_ids(observed: Rc<Told>) {
+pub(crate) async fn take_ids(observed: Rc<Observed>) {
     let client = connect().await;
     loop {
         if let Ok(id) = client.alloc_id().await {
@@ -68,7 +67,7 @@ pub(crate) async fn take_ids(observed: Rc<Told>) {
 }
 
 /// Writes increasing values to its own keys. A key is abandoned after a write with an unknown outcome.
-pub(crate) async fn write_keys(observed: Rc<Told>, writer: u64) {
+pub(crate) async fn write_keys(observed: Rc<Observed>, writer: u64) {
     let kv = Kv::new(addresses());
     let mut names = 0;
     let mut keys: Vec<String> = Vec::new();
@@ -96,14 +95,14 @@ pub(crate) async fn write_keys(observed: Rc<Told>, writer: u64) {
     }
 }
 
-fn raise(observed: &Told, key: &str, value: u64) {
+fn raise(observed: &Observed, key: &str, value: u64) {
     let mut keys = observed.keys.borrow_mut();
     let least = &mut keys.get_mut(key).expect("it was written to").0;
     *least = (*least).max(value);
 }
 
 /// Reads the writers' keys and checks that no read returns less than was observed before it started.
-pub(crate) async fn read_keys(observed: Rc<Told>) {
+pub(crate) async fn read_keys(observed: Rc<Observed>) {
     let kv = Kv::new(addresses());
     loop {
         let known = observed.keys.borrow().len() as u64;
@@ -120,7 +119,7 @@ pub(crate) async fn read_keys(observed: Rc<Told>) {
     }
 }
 
-pub(crate) async fn register_stores(observed: Rc<Told>) {
+pub(crate) async fn register_stores(observed: Rc<Observed>) {
     let client = connect().await;
     while !client.is_bootstrapped().await.unwrap_or(false) {
         drop(client.bootstrap(store(1), first_region()).await);
@@ -139,13 +138,13 @@ fn store(id: u64) -> metapb::Store {
 }
 
 /// Changes a setting through random members.
-pub(crate) async fn change_settings(observed: Rc<Told>) {
+pub(crate) async fn change_settings(observed: Rc<Observed>) {
     for value in 1.. {
         let (acknowledged, _) = observed.setting.get();
         observed.setting.set((acknowledged, value));
-        let index = executor::with_rng(|prng| prng.below(PLACES as u64) as usize);
+        let index = executor::with_rng(|prng| prng.below(SLOTS as u64) as usize);
         let body = format!("{{\"leader-schedule-limit\": {value}}}");
-        let response = ask(&address(index), "POST", "/pd/api/v1/config", &body).await;
+        let response = http_request(&address(index), "POST", "/pd/api/v1/config", &body).await;
         if response.is_some_and(|(status, _)| status == 200) {
             observed.setting.set((value, value));
         } else {
@@ -157,7 +156,7 @@ pub(crate) async fn change_settings(observed: Rc<Told>) {
 }
 
 /// Reads all acknowledged writes back from the leader.
-pub(crate) async fn check_all(observed: Rc<Told>, members: Vec<usize>) {
+pub(crate) async fn check_all(observed: Rc<Observed>, members: Vec<usize>) {
     let kv = Kv::new(addresses());
     let keys = observed.keys.borrow().clone();
     for (key, (least, tried)) in keys {
@@ -182,11 +181,11 @@ pub(crate) async fn check_all(observed: Rc<Told>, members: Vec<usize>) {
     check_setting(&observed, &members).await;
 }
 
-async fn check_setting(observed: &Told, members: &[usize]) {
+async fn check_setting(observed: &Observed, members: &[usize]) {
     let (acknowledged, tried) = observed.setting.get();
     for index in members.iter().copied() {
         let found = loop {
-            if let Some((200, body)) = ask(&address(index), "GET", "/pd/api/v1/config/schedule", "").await {
+            if let Some((200, body)) = http_request(&address(index), "GET", "/pd/api/v1/config/schedule", "").await {
                 let body: serde_json::Value = serde_json::from_str(&body).expect("JSON");
                 break body["leader-schedule-limit"].as_u64().expect("a number");
             }

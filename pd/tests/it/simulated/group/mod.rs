@@ -10,8 +10,7 @@ use std::time::Duration;
 use world::World;
 
 /// The group must serve again within this time after the last fault.
-//RENAME WHOLE_AGAIN RECOVERY_TIMEOUT
-const WHOLE_AGAIN: Duration = Duration::from_secs(5);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs one seed. Returns the event hash and the counts of timestamp batches, writes and removed members.
 fn run(seed: u64, faults: Faults) -> (u64, u64, u64, u64) {
@@ -21,18 +20,18 @@ fn run(seed: u64, faults: Faults) -> (u64, u64, u64, u64) {
     let mut prng = Prng::new(seed ^ 0xFA17);
     for _ in 0..14 {
         world.sim.run_for(Duration::from_millis(300 + prng.below(2_500)));
-        world.disturb(&mut prng);
+        world.inject_fault(&mut prng);
     }
-    world.end_of_disturbance();
-    let before = world.told.timestamps.get();
-    let has_recovered = || world.told.timestamps.get() > before + 5;
+    world.stop_faults();
+    let before = world.observed.timestamps.get();
+    let has_recovered = || world.observed.timestamps.get() > before + 5;
     assert!(
-        world.sim.run_until(WHOLE_AGAIN, has_recovered),
-        "seed {seed}: no leader {WHOLE_AGAIN:?} after the last fault"
+        world.sim.run_until(RECOVERY_TIMEOUT, has_recovered),
+        "seed {seed}: no leader {RECOVERY_TIMEOUT:?} after the last fault"
     );
     world.sim.run_for(Duration::from_secs(2));
     world.check();
-    let observed = &world.told;
+    let observed = &world.observed;
     (world.sim.event_hash(), observed.timestamps.get(), observed.writes.get(), observed.removed.get())
 }
 
@@ -64,7 +63,7 @@ fn injected_bugs_are_found() {
     let none = Faults::default();
     let injected = [
         ("TSO upper bound not persisted", Faults { bound_not_persisted: true, ..none }),
-        ("reply before commit", Faults { answer_before_commit: true, ..none }),
+        ("reply before commit", Faults { reply_before_commit: true, ..none }),
         ("lease unchecked", Faults { lease_unchecked: true, ..none }),
     ];
     for (name, faults) in injected {

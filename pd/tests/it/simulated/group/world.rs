@@ -1,8 +1,8 @@
 //! The simulated machines of the group and its clients, and the faults injected into them.
 
-use super::clients::{self, Told};
+use super::clients::{self, Observed};
 use crate::simulated::empty_world;
-use crate::simulated::rpc::ask;
+use crate::simulated::rpc::http_request;
 use base::Prng;
 use executor::sim::{Sim, SimNode};
 use futures_util::FutureExt as _;
@@ -14,11 +14,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Number of machines for members, initial or added later.
-//RENAME PLACES SLOTS
-pub(crate) const PLACES: usize = 5;
+pub(crate) const SLOTS: usize = 5;
 
-//RENAME founders initial_members
-fn founders(seed: u64) -> usize {
+fn initial_members(seed: u64) -> usize {
     if seed % 3 == 2 { 5 } else { 3 }
 }
 
@@ -27,7 +25,7 @@ pub(crate) fn address(index: usize) -> String {
 }
 
 pub(crate) fn addresses() -> Vec<String> {
-    (0..PLACES).map(address).collect()
+    (0..SLOTS).map(address).collect()
 }
 
 /// Returns the name of a slot's member in the given generation.
@@ -41,23 +39,18 @@ fn pairs<'a>(hit: &'a [usize], others: &'a [usize]) -> impl Iterator<Item = (usi
 
 /// The state of one member machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-//RENAME Place Slot
-struct Place {
+struct Slot {
     /// Number of earlier members in this slot. Each generation has its own data directory.
-    //RENAME life generation
-    life: u32,
+    generation: u32,
     /// Whether the slot has a member, as far as that member knows.
-    //RENAME taken is_occupied
-    taken: bool,
+    is_occupied: bool,
 }
 
 pub(crate) struct World {
     pub(crate) sim: Sim,
-    //RENAME told observed
-    pub(crate) told: Rc<Told>,
+    pub(crate) observed: Rc<Observed>,
     members: Vec<SimNode>,
-    //RENAME places slots
-    places: Rc<RefCell<[Place; PLACES]>>,
+    slots: Rc<RefCell<[Slot; SLOTS]>>,
     clients: Vec<SimNode>,
     faults: Faults,
     /// The member that most recently reported being the leader.
@@ -75,16 +68,16 @@ impl World {
             let ip = format!("10.0.0.{ip}").parse().expect("an address");
             sim.add_node(&format!("{kind}-{index}"), ip)
         };
-        let members = (0..PLACES).map(|index| node("pd", index, index + 1)).collect();
-        let slot = |index| Place { life: 0, taken: index < founders(seed) };
+        let members = (0..SLOTS).map(|index| node("pd", index, index + 1)).collect();
+        let slot = |index| Slot { generation: 0, is_occupied: index < initial_members(seed) };
         let clients = (0..2).map(|index| node("client", index, index + 11)).collect();
         // Small journals exercise images, log truncation and snapshots.
         let journal_bytes = if prng.one_in(2) { 256 << 10 } else { 4 << 20 };
         World {
             sim,
-            told: Rc::default(),
+            observed: Rc::default(),
             members,
-            places: Rc::new(RefCell::new(std::array::from_fn(slot))),
+            slots: Rc::new(RefCell::new(std::array::from_fn(slot))),
             clients,
             faults,
             leader: Rc::default(),
@@ -95,18 +88,17 @@ impl World {
     }
 
     pub(crate) fn start_all(&self) {
-        self.taken().into_iter().for_each(|index| self.start(index));
+        self.occupied().into_iter().for_each(|index| self.start(index));
     }
 
-    //RENAME taken occupied
-    pub(crate) fn taken(&self) -> Vec<usize> {
-        (0..PLACES).filter(|index| self.places.borrow()[*index].taken).collect()
+    pub(crate) fn occupied(&self) -> Vec<usize> {
+        (0..SLOTS).filter(|index| self.slots.borrow()[*index].is_occupied).collect()
     }
 
     pub(crate) fn start(&self, index: usize) {
         let (faults, leader, journal_bytes) = (self.faults, Rc::clone(&self.leader), self.journal_bytes);
-        let initial_count = founders(self.seed);
-        let (slots, generation) = (Rc::clone(&self.places), self.places.borrow()[index].life);
+        let initial_count = initial_members(self.seed);
+        let (slots, generation) = (Rc::clone(&self.slots), self.slots.borrow()[index].generation);
         self.sim.start(self.members[index], 1, move |_| {
             let (leader, slots) = (Rc::clone(&leader), Rc::clone(&slots));
             let first = |index: usize| (name(index, 0), format!("http://{}", address(index)));
@@ -124,7 +116,7 @@ impl World {
                     ..PdConfig::default()
                 };
                 config.journal.file_bytes = journal_bytes;
-                let free_slot = || slots.borrow_mut()[index].taken = false;
+                let free_slot = || slots.borrow_mut()[index].is_occupied = false;
                 let mut server = loop {
                     match PdServer::start(config.clone()).await {
                         Ok(server) => break server,
@@ -157,23 +149,22 @@ impl World {
 
     pub(crate) fn start_clients(&self) {
         for (index, client) in self.clients.iter().enumerate() {
-            self.sim.spawn_on(*client, clients::take_timestamps(Rc::clone(&self.told)));
-            self.sim.spawn_on(*client, clients::take_ids(Rc::clone(&self.told)));
-            self.sim.spawn_on(*client, clients::write_keys(Rc::clone(&self.told), index as u64));
+            self.sim.spawn_on(*client, clients::take_timestamps(Rc::clone(&self.observed)));
+            self.sim.spawn_on(*client, clients::take_ids(Rc::clone(&self.observed)));
+            self.sim.spawn_on(*client, clients::write_keys(Rc::clone(&self.observed), index as u64));
         }
-        self.sim.spawn_on(self.clients[0], clients::register_stores(Rc::clone(&self.told)));
-        self.sim.spawn_on(self.clients[1], clients::change_settings(Rc::clone(&self.told)));
-        self.sim.spawn_on(self.clients[1], clients::read_keys(Rc::clone(&self.told)));
+        self.sim.spawn_on(self.clients[0], clients::register_stores(Rc::clone(&self.observed)));
+        self.sim.spawn_on(self.clients[1], clients::change_settings(Rc::clone(&self.observed)));
+        self.sim.spawn_on(self.clients[1], clients::read_keys(Rc::clone(&self.observed)));
     }
 
     /// Injects one fault, and for some kinds also heals it. With five members it may hit two.
-    //RENAME disturb inject_fault
-    pub(crate) fn disturb(&self, prng: &mut Prng) {
+    pub(crate) fn inject_fault(&self, prng: &mut Prng) {
         let sim = &self.sim;
         for index in self.down.take() {
             self.start(index);
         }
-        let occupied = self.taken();
+        let occupied = self.occupied();
         let any = occupied[prng.below(occupied.len() as u64) as usize];
         let leader = Some(self.leader.get()).filter(|index| occupied.contains(index)).unwrap_or(any);
         let kind = prng.below(20);
@@ -182,7 +173,7 @@ impl World {
         let (hit, others): (Vec<usize>, Vec<usize>) =
             occupied.iter().partition(|index| [first, second].contains(index));
         match kind {
-            0 => self.leave_down(&hit),
+            0 => self.power_off(&hit),
             1 => hit.iter().for_each(|index| {
                 sim.kill_process(self.members[*index]);
                 self.start(*index);
@@ -224,20 +215,23 @@ impl World {
                 let pause = Duration::from_millis(prng.below(3_000));
                 hit.iter().for_each(|index| sim.pause(self.members[*index], pause));
             }
-            9 => self.stand_still(prng, &hit, &others),
+            9 => self.pause_through_election(prng, &hit, &others),
             10 => {
                 hit.iter().for_each(|index| sim.step_clock(self.members[*index], 20_000_000_000));
                 sim.run_for(Duration::from_millis(prng.below(3_000)));
-                self.leave_down(&hit);
+                self.power_off(&hit);
             }
             11 => {
-                let generation = self.places.borrow()[any].life;
+                let generation = self.slots.borrow()[any].generation;
                 let path = if prng.one_in(2) {
                     "/pd/api/v1/leader/resign".to_owned()
                 } else {
                     format!("/pd/api/v1/leader/transfer/{}", name(any, generation))
                 };
-                sim.spawn_on(self.clients[0], async move { drop(ask(&address(any), "POST", &path, "").await) });
+                sim.spawn_on(
+                    self.clients[0],
+                    async move { drop(http_request(&address(any), "POST", &path, "").await) },
+                );
             }
             16 | 17 => self.stall_disks(prng, &hit),
             18 => self.stall_disks(prng, &occupied),
@@ -253,22 +247,20 @@ impl World {
         self.sim.run_for(Duration::from_millis(prng.below(4_000)));
         hit.iter().for_each(|index| self.sim.disk(self.members[*index]).slow(Duration::ZERO));
         if prng.one_in(4) {
-            self.leave_down(&hit[..1]);
+            self.power_off(&hit[..1]);
         }
         self.sim.run_for(delay * 2);
     }
 
     /// Powers the members off until the next fault.
-    //RENAME leave_down power_off
-    fn leave_down(&self, hit: &[usize]) {
+    fn power_off(&self, hit: &[usize]) {
         hit.iter().for_each(|index| self.sim.kill(self.members[*index]));
         self.down.borrow_mut().extend(hit);
     }
 
     /// Pauses the leader, and perhaps another member, while the others elect a new leader and serve. It resumes unaware
     /// of that, with pending requests from clients that can reach no other member.
-    //RENAME stand_still pause_through_election
-    fn stand_still(&self, prng: &mut Prng, hit: &[usize], others: &[usize]) {
+    fn pause_through_election(&self, prng: &mut Prng, hit: &[usize], others: &[usize]) {
         pairs(hit, others).for_each(|(index, other)| self.sim.partition(self.members[index], self.members[other]));
         others.iter().for_each(|other| self.sim.partition(self.clients[1], self.members[*other]));
         let pause = Duration::from_millis(1_500 + prng.below(1_500));
@@ -279,20 +271,20 @@ impl World {
 
     /// Adds or removes a member, regardless of other faults.
     fn change_members(&self, prng: &mut Prng, any: usize, occupied: usize) {
-        let free =
-            (0..PLACES).find(|index| !self.places.borrow()[*index].taken && !self.sim.running(self.members[*index]));
+        let free = (0..SLOTS)
+            .find(|index| !self.slots.borrow()[*index].is_occupied && !self.sim.running(self.members[*index]));
         match free {
-            Some(index) if prng.below(PLACES as u64) >= occupied as u64 - 1 => {
-                let mut slots = self.places.borrow_mut();
-                slots[index] = Place { life: slots[index].life + 1, taken: true };
+            Some(index) if prng.below(SLOTS as u64) >= occupied as u64 - 1 => {
+                let mut slots = self.slots.borrow_mut();
+                slots[index] = Slot { generation: slots[index].generation + 1, is_occupied: true };
                 drop(slots);
                 self.start(index);
             }
             _ => {
-                let path = format!("/pd/api/v1/members/name/{}", name(any, self.places.borrow()[any].life));
-                let observed = Rc::clone(&self.told);
+                let path = format!("/pd/api/v1/members/name/{}", name(any, self.slots.borrow()[any].generation));
+                let observed = Rc::clone(&self.observed);
                 self.sim.spawn_on(self.clients[0], async move {
-                    let response = ask(&address(any), "DELETE", &path, "").await;
+                    let response = http_request(&address(any), "DELETE", &path, "").await;
                     observed
                         .removed
                         .set(observed.removed.get() + u64::from(response.is_some_and(|(status, _)| status == 200)));
@@ -302,10 +294,9 @@ impl World {
     }
 
     /// Heals the network and starts all stopped members.
-    //RENAME end_of_disturbance stop_faults
-    pub(crate) fn end_of_disturbance(&self) {
+    pub(crate) fn stop_faults(&self) {
         self.sim.heal_all();
-        for index in self.taken() {
+        for index in self.occupied() {
             if !self.sim.running(self.members[index]) {
                 self.start(index);
             }
@@ -316,11 +307,11 @@ impl World {
     /// Checks that all acknowledged writes survive a power failure of all members.
     pub(crate) fn check(&self) {
         self.clients.iter().for_each(|client| self.sim.kill(*client));
-        self.taken().iter().for_each(|index| self.sim.kill(self.members[*index]));
+        self.occupied().iter().for_each(|index| self.sim.kill(self.members[*index]));
         self.start_all();
         // Let removed members learn of their removal.
         self.sim.run_for(Duration::from_secs(5));
-        let (observed, members) = (Rc::clone(&self.told), self.taken());
+        let (observed, members) = (Rc::clone(&self.observed), self.occupied());
         let done = self.sim.block_on(self.clients[0], clients::check_all(observed, members), Duration::from_secs(60));
         assert!(done.is_some(), "seed {}: the group does not respond", self.seed);
     }

@@ -37,7 +37,7 @@ fn a_follower_forwards_for_a_client_that_is_cut_from_the_leader() {
             assert_eq!(responses.next().await.expect("no error").expect("a response").count, count);
             executor::sleep(secs(4)).await;
         }
-        super::ask(&address(follower), "POST", "/pd/api/v1/leader/resign", "").await.expect("a response");
+        super::http_request(&address(follower), "POST", "/pd/api/v1/leader/resign", "").await.expect("a response");
         [responses.next().await.map(drop), commands.next().await.map(drop)]
     });
     assert_eq!(ends.map(|end| end.expect_err("the stream ends").message), ["not leader", "not leader"]);

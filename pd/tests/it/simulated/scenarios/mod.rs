@@ -6,7 +6,7 @@ mod members;
 mod stores;
 
 use super::first_region;
-use super::rpc::ask;
+use super::rpc::http_request;
 use base::Instant;
 use executor::sim::{Sim, SimConfig, SimNode};
 use net::{Channel, ChannelConfig};
@@ -45,8 +45,7 @@ struct Cluster {
     sim: Sim,
     machines: Vec<SimNode>,
     client: SimNode,
-    //RENAME founders initial_count
-    founders: usize,
+    initial_count: usize,
     faults: Faults,
     /// The timestamps that the client has received, with their arrival times.
     timestamps: Rc<RefCell<Vec<(Instant, u64)>>>,
@@ -62,7 +61,7 @@ impl Cluster {
         let add = |name: &str, host: usize| sim.add_node(name, format!("10.0.0.{host}").parse().expect("an address"));
         let machines = (0..=initial_count).map(|index| add(&format!("pd-{index}"), index + 1)).collect();
         let client = add("client", 11);
-        let cluster = Cluster { sim, machines, client, founders: initial_count, faults, timestamps: Rc::default() };
+        let cluster = Cluster { sim, machines, client, initial_count, faults, timestamps: Rc::default() };
         (0..initial_count).for_each(|index| cluster.start(index));
         cluster.sim.run_for(secs(4));
         cluster
@@ -70,8 +69,8 @@ impl Cluster {
 
     /// Starts an initial member, or joins the spare machine to the group.
     fn start(&self, index: usize) {
-        let initial_members = (0..self.founders).map(|index| (format!("pd-{index}"), address(index)));
-        let is_initial = index < self.founders;
+        let initial_members = (0..self.initial_count).map(|index| (format!("pd-{index}"), address(index)));
+        let is_initial = index < self.initial_count;
         let mut config = PdConfig {
             listen: address(index).parse().expect("an address"),
             name: format!("pd-{index}"),
@@ -98,7 +97,7 @@ impl Cluster {
     fn rest(&self, index: usize, method: &'static str, path: &str, body: &'static str) -> String {
         let path = path.to_owned();
         let (status, text) =
-            self.run(async move { ask(&address(index), method, &path, body).await }).expect("a response");
+            self.run(async move { http_request(&address(index), method, &path, body).await }).expect("a response");
         assert_eq!(status, 200, "{text}");
         text
     }
@@ -128,7 +127,7 @@ impl Cluster {
 
     /// Bootstraps the cluster and registers stores 1 to 3.
     fn bootstrap(&self) {
-        let addresses: Vec<String> = (0..self.founders).map(address).collect();
+        let addresses: Vec<String> = (0..self.initial_count).map(address).collect();
         self.run(async move {
             let client = PdClient::connect(&addresses, ChannelConfig::default()).await.expect("a leader");
             client.bootstrap(store(1), first_region()).await.expect("bootstraps");
@@ -140,7 +139,7 @@ impl Cluster {
 
     /// Spawns a client task that requests a timestamp every 20 ms.
     fn take_timestamps(&self) {
-        let addresses: Vec<String> = (0..=self.founders).map(address).collect();
+        let addresses: Vec<String> = (0..=self.initial_count).map(address).collect();
         let timestamps = Rc::clone(&self.timestamps);
         self.sim.spawn_on(self.client, async move {
             let client = PdClient::connect(&addresses, ChannelConfig::default()).await.expect("a leader");

@@ -24,12 +24,11 @@ impl Cluster {
     fn restart_after(&self, seconds: u64) {
         self.machines.iter().for_each(|machine| self.sim.kill(*machine));
         self.sim.run_for(secs(seconds));
-        (0..self.founders).for_each(|index| self.start(index));
+        (0..self.initial_count).for_each(|index| self.start(index));
         self.sim.run_for(secs(3));
     }
 
-    //RENAME lead report_leader
-    fn lead(&self, store: u64, term: u64) {
+    fn report_leader(&self, store: u64, term: u64) {
         let report = region_heartbeat(self.header(), store, term);
         self.run(async move {
             let (reports, mut commands) = stub(0).region_heartbeat(cx()).await.expect("opens");
@@ -95,11 +94,11 @@ fn wall_clock_steps_do_not_affect_liveness() {
 fn the_minimum_resolved_timestamp_follows_the_leaders() {
     let cluster = Cluster::new(1);
     cluster.bootstrap();
-    cluster.lead(3, 6);
+    cluster.report_leader(3, 6);
     assert_eq!(cluster.resolve(1, 90), u64::MAX, "the leader's store has not reported");
     assert_eq!(cluster.resolve(3, 20), 20);
     // Store 3 dies. The last report of store 1 may predate its peer.
-    cluster.lead(1, 7);
+    cluster.report_leader(1, 7);
     assert_eq!(cluster.resolve(2, 95), 20);
     assert_eq!(cluster.resolve(1, 30), 30);
     assert_eq!(cluster.resolve(1, 100), 100, "stores without leaders do not count");
@@ -107,6 +106,6 @@ fn the_minimum_resolved_timestamp_follows_the_leaders() {
 
     cluster.restart_after(0);
     assert_eq!(cluster.resolve(1, 110), u64::MAX, "any of the three may lead");
-    cluster.lead(1, 7);
+    cluster.report_leader(1, 7);
     assert_eq!(cluster.resolve(1, 120), 120);
 }

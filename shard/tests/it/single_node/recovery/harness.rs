@@ -175,7 +175,7 @@ impl<S: Backend> Harness<S> {
 
     /// Delays each later call on the blocking pool by `by`.
     pub(crate) fn slow_blocking_pool(&self, by: Duration) {
-        self.sim.slow_helpers(self.node, by);
+        self.sim.slow_pool(self.node, by);
     }
 
     /// Corrupts the start of a random log block, which may or may not be acknowledged.

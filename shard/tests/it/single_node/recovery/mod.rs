@@ -238,15 +238,15 @@ fn vote_of_an_uninitialized_peer_survives_its_initialization() {
 
 /// The injected bugs that affect a single shard and are visible to this test. The others need a whole cluster.
 const BUGS: [InjectedBug; 10] = [
-    InjectedBug::AnswerBeforeLog,
+    InjectedBug::AckBeforeLog,
     InjectedBug::ForgetTail,
     InjectedBug::ForgetSplit,
     InjectedBug::SplitBeforeRecord,
     InjectedBug::FlushUnfinished,
     InjectedBug::EngineBeforeRecord,
-    InjectedBug::EndWithoutFlush,
-    InjectedBug::EndKeepsData,
-    InjectedBug::ReplayPastEnd,
+    InjectedBug::DestroyWithoutFlush,
+    InjectedBug::DestroyKeepsData,
+    InjectedBug::ReplayPastDestroy,
     InjectedBug::NoRedo,
 ];
 

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use checkers::appends::{self, Appender};
 use checkers::bank::{self, Audit};
 use checkers::counter::{self, Counter};
-use checkers::forks::{self, Seen};
-use checkers::keys::{self, Family};
-use checkers::snapshots;
-use checkers::txn::{Fate, Txn};
+use checkers::keys::{self, KeyKind};
+use checkers::list_append::{self, Appender};
+use checkers::long_fork::{self, VisibleKeys};
+use checkers::snapshot_isolation;
+use checkers::txn::{Txn, TxnOutcome};
 
 use super::workload::{ACCOUNTS, BALANCE, FORK_GROUP_KEYS};
 
@@ -24,7 +24,7 @@ pub(super) struct Findings {
     pub(super) audits: u64,
 }
 
-type Snapshot<'a> = BTreeMap<(Family, u64), Option<&'a Bytes>>;
+type Snapshot<'a> = BTreeMap<(KeyKind, u64), Option<&'a Bytes>>;
 
 /// Checks a history whose outcomes are all known. Checkers that do not rely on commit timestamps run first.
 ///
@@ -38,12 +38,12 @@ pub(super) fn check(txns: &[Txn]) -> Result<Findings, String> {
         counter::check(&counter).map_err(|violation| format!("counter {number}: {violation}"))?;
     }
     for (group, seen) in forks(&snapshots) {
-        forks::check(&seen).map_err(|violation| format!("group {group}: {violation}"))?;
+        long_fork::check(&seen).map_err(|violation| format!("group {group}: {violation}"))?;
     }
     inserts(txns)?;
     let pairs_off = pairs_off(&snapshots)?;
     // The list-append checker classifies an anomaly, and the snapshot checker finds its first evidence.
-    let (append_check, snapshot_check) = (appends::check(&appenders(txns)), snapshots::check(txns));
+    let (append_check, snapshot_check) = (list_append::check(&appenders(txns)), snapshot_isolation::check(txns));
     let has_skew = match (append_check, snapshot_check) {
         (Err(anomaly), Err(evidence)) => return Err(format!("{anomaly}: {evidence}")),
         (append_check, snapshot_check) => snapshot_check.and(append_check)?,
@@ -61,7 +61,7 @@ fn snapshots_of(txn: &Txn) -> Vec<(u64, Snapshot<'_>)> {
     }
     for scan in &txn.scans {
         let snapshot = all.entry(scan.ts).or_default();
-        snapshot.extend((0..ACCOUNTS).map(|number| ((Family::Bank, number), None)));
+        snapshot.extend((0..ACCOUNTS).map(|number| ((KeyKind::Bank, number), None)));
         let found = scan.found.iter().filter_map(|(key, value)| Some((keys::parse(key)?, Some(value))));
         snapshot.extend(found);
     }
@@ -70,7 +70,7 @@ fn snapshots_of(txn: &Txn) -> Vec<(u64, Snapshot<'_>)> {
 
 fn audits(snapshots: &[(u64, Snapshot<'_>)]) -> Vec<Audit> {
     let audit = |(ts, snapshot): &(u64, Snapshot<'_>)| {
-        let balance = |number| Some(keys::number(*snapshot.get(&(Family::Bank, number))?, BALANCE));
+        let balance = |number| Some(keys::number(*snapshot.get(&(KeyKind::Bank, number))?, BALANCE));
         Some(Audit { ts: *ts, balances: (0..ACCOUNTS).map(balance).collect::<Option<_>>()? })
     };
     snapshots.iter().filter_map(audit).collect()
@@ -80,18 +80,18 @@ fn counters(txns: &[Txn], snapshots: &[(u64, Snapshot<'_>)]) -> BTreeMap<u64, Co
     let mut counters: BTreeMap<u64, Counter> = BTreeMap::new();
     for txn in txns {
         for (family, number) in txn.writes.keys().filter_map(keys::parse) {
-            if family == Family::Count {
+            if family == KeyKind::Count {
                 let counter = counters.entry(number).or_default();
-                match txn.told {
-                    Fate::Committed(_) => counter.sure += 1,
-                    Fate::Unknown => counter.maybe += 1,
-                    Fate::Aborted => {}
+                match txn.reported {
+                    TxnOutcome::Committed(_) => counter.acknowledged += 1,
+                    TxnOutcome::Unknown => counter.undetermined += 1,
+                    TxnOutcome::Aborted => {}
                 }
             }
         }
     }
     for (ts, snapshot) in snapshots {
-        for ((_, number), value) in snapshot.iter().filter(|((family, _), _)| *family == Family::Count) {
+        for ((_, number), value) in snapshot.iter().filter(|((family, _), _)| *family == KeyKind::Count) {
             let count = keys::number(*value, 0).unsigned_abs();
             counters.entry(*number).or_default().seen.push((*ts, count));
         }
@@ -102,11 +102,11 @@ fn counters(txns: &[Txn], snapshots: &[(u64, Snapshot<'_>)]) -> BTreeMap<u64, Co
     counters
 }
 
-fn forks(snapshots: &[(u64, Snapshot<'_>)]) -> BTreeMap<u64, Vec<Seen>> {
-    let mut groups: BTreeMap<u64, Vec<Seen>> = BTreeMap::new();
+fn forks(snapshots: &[(u64, Snapshot<'_>)]) -> BTreeMap<u64, Vec<VisibleKeys>> {
+    let mut groups: BTreeMap<u64, Vec<VisibleKeys>> = BTreeMap::new();
     for (_, snapshot) in snapshots {
-        let mut seen: BTreeMap<u64, (u64, Seen)> = BTreeMap::new();
-        for ((_, number), value) in snapshot.iter().filter(|((family, _), _)| *family == Family::Fork) {
+        let mut seen: BTreeMap<u64, (u64, VisibleKeys)> = BTreeMap::new();
+        for ((_, number), value) in snapshot.iter().filter(|((family, _), _)| *family == KeyKind::Fork) {
             let (keys_read, found) = seen.entry(number / FORK_GROUP_KEYS).or_default();
             *keys_read += 1;
             if value.is_some() {
@@ -123,7 +123,7 @@ fn forks(snapshots: &[(u64, Snapshot<'_>)]) -> BTreeMap<u64, Vec<Seen>> {
 /// Checks that at most one insert of each key commits.
 fn inserts(txns: &[Txn]) -> Result<(), String> {
     let mut winners: BTreeMap<&Bytes, &Txn> = BTreeMap::new();
-    for txn in txns.iter().filter(|txn| matches!(txn.told, Fate::Committed(_))) {
+    for txn in txns.iter().filter(|txn| matches!(txn.reported, TxnOutcome::Committed(_))) {
         for key in &txn.inserts {
             if let Some(other) = winners.insert(key, txn) {
                 return Err(format!("{key:?} was inserted twice: by {} and by {}", other.show(), txn.show()));
@@ -136,9 +136,9 @@ fn inserts(txns: &[Txn]) -> Result<(), String> {
 fn pairs_off(snapshots: &[(u64, Snapshot<'_>)]) -> Result<u64, String> {
     let mut off = 0;
     for (ts, snapshot) in snapshots {
-        for ((_, number), value) in snapshot.iter().filter(|((family, _), _)| *family == Family::Skew) {
-            let is_off = |value: Option<&Bytes>| keys::says(value) == Some("off");
-            let other = snapshot.get(&(Family::Skew, number ^ 1)).copied().flatten();
+        for ((_, number), value) in snapshot.iter().filter(|((family, _), _)| *family == KeyKind::Skew) {
+            let is_off = |value: Option<&Bytes>| keys::payload(value) == Some("off");
+            let other = snapshot.get(&(KeyKind::Skew, number ^ 1)).copied().flatten();
             if number % 2 == 0 && is_off(*value) && is_off(other) {
                 let pair = number / 2;
                 if pair % 2 == 1 {
@@ -162,13 +162,13 @@ fn appenders(txns: &[Txn]) -> Vec<Appender> {
         local.is_committed = is_committed;
         at_start.is_committed = true;
         for read in &txn.reads {
-            if let Some((Family::List, number)) = keys::parse(&read.key) {
+            if let Some((KeyKind::List, number)) = keys::parse(&read.key) {
                 let reads = if is_locking && !read.is_locked { &mut at_start.reads } else { &mut local.reads };
                 reads.insert(number as usize, keys::list(read.found.as_ref()));
             }
         }
         for (key, value) in &txn.writes {
-            if let Some((Family::List, number)) = keys::parse(key) {
+            if let Some((KeyKind::List, number)) = keys::parse(key) {
                 let seen = local.reads.get(&(number as usize)).map_or(0, Vec::len);
                 let all = keys::list(value.as_ref());
                 local.appends.insert(number as usize, all[seen.min(all.len())..].to_vec());

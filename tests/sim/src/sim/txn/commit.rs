@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use checkers::txn::{Fate, Txn};
+use checkers::txn::{Txn, TxnOutcome};
 use executor::Class;
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
@@ -49,21 +49,21 @@ impl Coordinator {
     /// Commits the transaction. The secondaries are committed in the background.
     pub(super) async fn commit(mut self) -> Txn {
         if !self.prepare() {
-            self.txn.end(Fate::Aborted, executor::now().0);
+            self.txn.finish(TxnOutcome::Aborted, executor::now().0);
             return self.txn.clone();
         }
         let mut progress = Progress::default();
         let outcome = match self.prewrite_all(&mut progress).await {
-            Ok(Prewritten::Committed(ts) | Prewritten::AsyncCommitted(ts)) => Fate::Committed(ts),
+            Ok(Prewritten::Committed(ts) | Prewritten::AsyncCommitted(ts)) => TxnOutcome::Committed(ts),
             Ok(Prewritten::NeedsCommit) => self.commit_primary(progress).await,
-            Err(Abort::CoordinatorDied) => Fate::Unknown,
+            Err(Abort::CoordinatorDied) => TxnOutcome::Unknown,
             Err(Abort::GaveUp(_)) if progress.lacks_a_key => self.fail(progress).await,
             Err(Abort::GaveUp(_)) => self.abandon(progress).await,
         };
-        self.txn.end(outcome, executor::now().0);
+        self.txn.finish(outcome, executor::now().0);
         let txn = self.txn.clone();
         executor::spawn_local(Class::Foreground, async move {
-            if let Fate::Committed(ts) = outcome {
+            if let TxnOutcome::Committed(ts) = outcome {
                 // If the coordinator dies now, other clients resolve the locks.
                 drop(self.commit_secondaries(ts).await);
             }
@@ -81,7 +81,7 @@ impl Coordinator {
         self.txn.primary = Some(primary);
         for (key, change) in &self.changes {
             if !self.options.is_pessimistic {
-                self.txn.guards.insert(key.clone(), self.start_ts);
+                self.txn.conflict_ts.insert(key.clone(), self.start_ts);
             }
             let value = match change {
                 Change::Put(value) => Some(value.clone()),
@@ -244,20 +244,20 @@ impl Coordinator {
         }
     }
 
-    async fn commit_primary(&mut self, progress: Progress) -> Fate {
+    async fn commit_primary(&mut self, progress: Progress) -> TxnOutcome {
         let Ok(mut commit_ts) = self.client.timestamp().await else { return self.fail(progress).await };
         let primary = self.primary.clone().unwrap_or_default();
         if self.step().await.is_err() {
-            return Fate::Unknown;
+            return TxnOutcome::Unknown;
         }
         let mut call = self.call();
         loop {
             let request = self.commit_request(std::slice::from_ref(&primary), commit_ts);
             match self.client.send(&mut call, &primary, &request).await {
                 Err(failure) if failure.next != NextStep::GiveUp => {}
-                Err(_) if call.unknown_attempts > 0 => return Fate::Unknown,
+                Err(_) if call.unknown_attempts > 0 => return TxnOutcome::Unknown,
                 Err(_) => return self.fail(progress).await,
-                Ok(kv::CommitResponse { error: None, .. }) => return Fate::Committed(commit_ts),
+                Ok(kv::CommitResponse { error: None, .. }) => return TxnOutcome::Committed(commit_ts),
                 Ok(kv::CommitResponse { error: Some(error), .. }) if error.commit_ts_expired.is_some() => {
                     // A reader pushed `min_commit_ts` past all attempts so far.
                     call.unknown_attempts = 0;
@@ -265,15 +265,15 @@ impl Coordinator {
                     commit_ts = ts;
                 }
                 // The transaction was rolled back, and no other client can commit it.
-                Ok(_) => return Fate::Aborted,
+                Ok(_) => return TxnOutcome::Aborted,
             }
         }
     }
 
     /// Reports a failure regardless of the cleanup's result. The run fails if the transaction did commit.
-    async fn fail(&mut self, progress: Progress) -> Fate {
+    async fn fail(&mut self, progress: Progress) -> TxnOutcome {
         self.abandon(Progress { may_be_complete: false, ..progress }).await;
-        Fate::Aborted
+        TxnOutcome::Aborted
     }
 
     fn commit_request(&self, keys: &[Bytes], commit_version: u64) -> kv::CommitRequest {
@@ -282,13 +282,13 @@ impl Coordinator {
     }
 
     /// Abandons a transaction that may have prewritten keys, and determines its outcome.
-    async fn abandon(&mut self, progress: Progress) -> Fate {
+    async fn abandon(&mut self, progress: Progress) -> TxnOutcome {
         if !progress.has_sent {
-            return Fate::Aborted;
+            return TxnOutcome::Aborted;
         }
         let primary = self.primary.clone().unwrap_or_default();
         let keys: Vec<Bytes> = self.changes.keys().cloned().collect();
-        let default_outcome = if progress.may_commit { Fate::Unknown } else { Fate::Aborted };
+        let default_outcome = if progress.may_commit { TxnOutcome::Unknown } else { TxnOutcome::Aborted };
         if self.client.one_in(4) {
             return default_outcome;
         }
@@ -301,7 +301,7 @@ impl Coordinator {
             let request =
                 kv::BatchRollbackRequest { start_version: self.start_ts, keys: keys.clone(), ..Default::default() };
             match self.client.call(&keys[0], &request).await {
-                Ok(response) if response.error.is_none() && keys.contains(&primary) => outcome = Fate::Aborted,
+                Ok(response) if response.error.is_none() && keys.contains(&primary) => outcome = TxnOutcome::Aborted,
                 Ok(response) if response.error.is_some() => return self.resolve_outcome(&primary).await,
                 Ok(_) | Err(_) => {}
             }
@@ -310,11 +310,11 @@ impl Coordinator {
     }
 
     /// Resolves the transaction as another client would.
-    async fn resolve_outcome(&self, primary: &Bytes) -> Fate {
+    async fn resolve_outcome(&self, primary: &Bytes) -> TxnOutcome {
         match self.client.final_status(primary, self.start_ts).await {
-            Ok(TxnStatus::Committed(ts)) => Fate::Committed(ts),
-            Ok(TxnStatus::RolledBack) => Fate::Aborted,
-            Ok(TxnStatus::Alive { .. }) | Err(_) => Fate::Unknown,
+            Ok(TxnStatus::Committed(ts)) => TxnOutcome::Committed(ts),
+            Ok(TxnStatus::RolledBack) => TxnOutcome::Aborted,
+            Ok(TxnStatus::Alive { .. }) | Err(_) => TxnOutcome::Unknown,
         }
     }
 

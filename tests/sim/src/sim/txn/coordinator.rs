@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::Prng;
 use bytes::Bytes;
-use checkers::txn::{Fate, Read, Scan, Txn};
+use checkers::txn::{Read, Scan, Txn, TxnOutcome};
 use executor::Class;
 use proto::kvrpcpb as kv;
 
@@ -181,7 +181,7 @@ impl Coordinator {
         if let Abort::GaveUp(_) = reason {
             self.unlock_all().await;
         }
-        self.txn.end(Fate::Aborted, executor::now().0);
+        self.txn.finish(TxnOutcome::Aborted, executor::now().0);
         self.txn.clone()
     }
 
@@ -206,7 +206,7 @@ impl Coordinator {
         let (ts, began) = (self.start_ts, now());
         let found = self.client.read(keys, ts, self.options.uses_replica_reads).await?;
         for (key, found) in &found {
-            let read = Read { key: key.clone(), ts, began, found: found.clone(), is_locked: false };
+            let read = Read { key: key.clone(), ts, started_at: began, found: found.clone(), is_locked: false };
             self.txn.reads.push(read);
         }
         Ok(found)
@@ -305,15 +305,21 @@ impl Coordinator {
             let ts = if ts == 0 { self.for_update_ts } else { ts };
             self.for_update_ts = self.for_update_ts.max(ts);
             self.locked.insert(key.clone(), ts);
-            self.txn.guards.insert(key.clone(), ts);
-            self.txn.reads.push(Read { key: key.clone(), ts, began, found: value.clone(), is_locked: true });
+            self.txn.conflict_ts.insert(key.clone(), ts);
+            self.txn.reads.push(Read {
+                key: key.clone(),
+                ts,
+                started_at: began,
+                found: value.clone(),
+                is_locked: true,
+            });
             found.insert(key.clone(), value);
         }
     }
 
     /// A lock's TTL counts from the start of the transaction, so this adds the elapsed time.
     pub(super) fn lock_ttl(&self) -> u64 {
-        self.options.ttl_ms + executor::now().since(base::Instant(self.txn.began)).as_millis() as u64
+        self.options.ttl_ms + executor::now().since(base::Instant(self.txn.started_at)).as_millis() as u64
     }
 
     /// Starts the task that extends the primary lock's TTL, if the options ask for it.
@@ -324,7 +330,7 @@ impl Coordinator {
         };
         self.has_heartbeat = true;
         let (client, is_alive) = (self.client.clone(), self.is_alive.clone());
-        let (start_version, ttl_ms, began) = (self.start_ts, self.options.ttl_ms, base::Instant(self.txn.began));
+        let (start_version, ttl_ms, began) = (self.start_ts, self.options.ttl_ms, base::Instant(self.txn.started_at));
         executor::spawn_local(Class::Foreground, async move {
             while is_alive.get() {
                 executor::sleep(Duration::from_millis(ttl_ms / 3 + 1)).await;

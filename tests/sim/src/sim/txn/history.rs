@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use checkers::txn::{Fate, Txn};
+use checkers::txn::{Txn, TxnOutcome};
 
 /// All transactions of a run.
 #[derive(Default)]
@@ -29,8 +29,8 @@ pub(super) struct Groups {
 }
 
 impl TxnHistory {
-    pub(super) fn count(&self, predicate: impl Fn(Fate) -> bool) -> u64 {
-        self.txns.borrow().iter().filter(|txn| predicate(txn.told)).count() as u64
+    pub(super) fn count(&self, predicate: impl Fn(TxnOutcome) -> bool) -> u64 {
+        self.txns.borrow().iter().filter(|txn| predicate(txn.reported)).count() as u64
     }
 
     /// Returns a number that is unique within the run.

@@ -152,7 +152,7 @@ impl TxnClient {
         call: &mut Call,
         key: &Bytes,
         command: &C,
-    ) -> Result<C::Answer, Failure> {
+    ) -> Result<C::Response, Failure> {
         let cached = self.inner.locate(&encode(key), &mut call.backoff).await?;
         self.send_in(call, &cached, key, command).await
     }
@@ -163,7 +163,7 @@ impl TxnClient {
         cached: &Rc<CachedRegion>,
         key: &Bytes,
         command: &C,
-    ) -> Result<C::Answer, Failure> {
+    ) -> Result<C::Response, Failure> {
         call.unknown_attempts += self.maybe_send_copies(key, command);
         match send(&self.inner, call, cached, command).await {
             Err(failure) if failure.next == NextStep::Relocate && !call.backoff.wait(Wait::RegionMiss).await => {
@@ -183,7 +183,7 @@ impl TxnClient {
         command: &C,
         replica: Option<u64>,
         is_retry: bool,
-    ) -> Result<C::Answer, RpcError> {
+    ) -> Result<C::Response, RpcError> {
         let mut call = Call { is_retry, ..self.inner.write_call(route(replica)) };
         self.send(&mut call, key, command).await.map_err(|failure| rpc_error(&call, failure))
     }
@@ -198,7 +198,7 @@ impl TxnClient {
         cached: Rc<CachedRegion>,
         key: &Bytes,
         command: &C,
-    ) -> Result<C::Answer, RpcError> {
+    ) -> Result<C::Response, RpcError> {
         let mut call = self.inner.write_call(Route::Leader);
         self.send_in(&mut call, &cached, key, command).await.map_err(|failure| rpc_error(&call, failure))
     }
@@ -212,7 +212,7 @@ impl TxnClient {
         key: &Bytes,
         command: &C,
         replica: Option<u64>,
-    ) -> Result<C::Answer, RpcError> {
+    ) -> Result<C::Response, RpcError> {
         let mut call = self.inner.call(route(replica)).once();
         self.send(&mut call, key, command).await.map_err(|failure| rpc_error(&call, failure))
     }
@@ -247,7 +247,7 @@ impl TxnClient {
     ///
     /// # Errors
     /// Returns [`RpcError::Unknown`] if any attempt may have been applied.
-    pub(super) async fn call<C: RegionCommand>(&self, key: &Bytes, command: &C) -> Result<C::Answer, RpcError> {
+    pub(super) async fn call<C: RegionCommand>(&self, key: &Bytes, command: &C) -> Result<C::Response, RpcError> {
         let mut call = self.inner.write_call(Route::Leader);
         loop {
             match self.send(&mut call, key, command).await {
@@ -332,7 +332,7 @@ async fn send<C: RegionCommand>(
     call: &mut Call,
     cached: &Rc<CachedRegion>,
     command: &C,
-) -> Result<C::Answer, Failure> {
+) -> Result<C::Response, Failure> {
     let response = client.send(call, cached, async |stub, context, cx| {
         let mut command = command.clone();
         let kv::Context { resolved_locks, committed_locks, .. } = command.context().take().unwrap_or_default();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::Prng;
 use bytes::Bytes;
 use checkers::keys::{self, FIRST, LAST};
-use checkers::txn::{Fate, Scan, Txn};
+use checkers::txn::{Scan, Txn, TxnOutcome};
 use proto::kvrpcpb as kv;
 
 use super::checks;
@@ -162,9 +162,9 @@ impl TxnRun {
         let findings = checks::check(&self.history.txns.borrow())?;
         let count = |outcome| self.history.count(|reported| reported == outcome);
         Ok(TxnStats {
-            committed: self.history.count(|reported| matches!(reported, Fate::Committed(_))),
-            aborted: count(Fate::Aborted),
-            unknown: count(Fate::Unknown),
+            committed: self.history.count(|reported| matches!(reported, TxnOutcome::Committed(_))),
+            aborted: count(TxnOutcome::Aborted),
+            unknown: count(TxnOutcome::Unknown),
             delayed_copies: self.delayed.sent.get(),
             audits: findings.audits,
             write_skews: findings.pairs_off + u64::from(findings.has_skew),
@@ -265,7 +265,7 @@ pub(super) async fn verify_outcome(
     let (primary, start_ts, reported, outcome, description) = {
         let txn = &history.txns.borrow()[index];
         let Some(primary) = txn.primary.clone() else { return Ok(()) };
-        (primary, txn.start_ts, txn.told, txn.fate, txn.show())
+        (primary, txn.start_ts, txn.reported, txn.outcome, txn.show())
     };
     let mut status = client.final_status(&primary, start_ts).await;
     for _ in 0..ATTEMPTS {
@@ -276,17 +276,17 @@ pub(super) async fn verify_outcome(
         status = client.final_status(&primary, start_ts).await;
     }
     let found = match status {
-        Ok(TxnStatus::Committed(ts)) => Fate::Committed(ts),
-        Ok(TxnStatus::RolledBack) => Fate::Aborted,
+        Ok(TxnStatus::Committed(ts)) => TxnOutcome::Committed(ts),
+        Ok(TxnStatus::RolledBack) => TxnOutcome::Aborted,
         Ok(TxnStatus::Alive { .. }) | Err(_) => {
             return Err(format!("unresolved, {status:?}: {description}"));
         }
     };
     let known = if is_recheck { outcome } else { reported };
-    if known != Fate::Unknown && known != found {
+    if known != TxnOutcome::Unknown && known != found {
         let stored = describe_mvcc(client, &primary).await;
         return Err(format!("unexpected outcome {found:?}: {description}; MVCC records of {primary:?}: {stored}"));
     }
-    history.txns.borrow_mut()[index].fate = found;
+    history.txns.borrow_mut()[index].outcome = found;
     Ok(())
 }

@@ -36,7 +36,7 @@ impl Cluster {
             InjectedBug::GcDropsLive => self.read_at_safe_point(&client),
             InjectedBug::MaxTsNotSynced => self.commit_after_leader_change(&client),
             InjectedBug::TxnAcrossTerms => self.prewrite_across_terms(&client),
-            InjectedBug::TxnCutApart => self.crash_during_large_commit(&client),
+            InjectedBug::TxnSplitAcrossEntries => self.crash_during_large_commit(&client),
             InjectedBug::MissingSecondaryMayCome => self.prewrite_missing_secondary(&client),
             InjectedBug::ReadBeforeWritten => self.read_at_replicas(&client),
             InjectedBug::ReplacedLockRemembered => self.relock_after_commit(&client),
@@ -58,7 +58,7 @@ impl Cluster {
     }
 
     /// Sends a command without waiting for its response.
-    fn send<C: RegionCommand>(&self, client: &Rc<TxnClient>, key: &Bytes, command: C) -> Pending<C::Answer> {
+    fn send<C: RegionCommand>(&self, client: &Rc<TxnClient>, key: &Bytes, command: C) -> Pending<C::Response> {
         let pending = Pending::default();
         let (client, key, slot) = (client.clone(), key.clone(), pending.clone());
         self.sim.spawn_on(self.client, async move {
@@ -116,7 +116,7 @@ impl Cluster {
             let (key, start_ts) = (key(number), self.timestamp(client));
             let old_leader = self.hot_key_leader().map_or(0, |leader| leader.node);
             let node = self.nodes[old_leader].sim;
-            self.sim.slow_helpers(node, STALL);
+            self.sim.slow_pool(node, STALL);
             let pending = self.send(client, &key, prewrite(slice::from_ref(&key), start_ts));
             self.sim.run_for(Duration::from_millis(10));
             self.change_leader();
@@ -125,7 +125,7 @@ impl Cluster {
             if let Some(leader) = self.hot_key_leader() {
                 self.transfer_leader(&leader, old_leader);
             }
-            self.sim.slow_helpers(node, Duration::ZERO);
+            self.sim.slow_pool(node, Duration::ZERO);
             assert!(self.sim.run_until(RECOVERY_LIMIT, || pending.borrow().is_some()), "seed {}", self.seed);
             let is_granted = matches!(&*pending.borrow(), Some(Ok(response)) if response.errors.is_empty());
             assert!(!is_granted, "seed {}: a prewrite missed a newer commit", self.seed);

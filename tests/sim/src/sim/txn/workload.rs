@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use base::Prng;
 use bytes::Bytes;
-use checkers::keys::{self, FIRST, Family, LAST, key};
-use checkers::txn::{Fate, Read, Txn};
+use checkers::keys::{self, FIRST, KeyKind, LAST, key};
+use checkers::txn::{Read, Txn, TxnOutcome};
 
 use super::coordinator::{Abort, Change, Coordinator, TxnOptions};
 use super::history::TxnHistory;
@@ -105,10 +105,10 @@ impl Worker {
             Ok(()) => Box::pin(txn.commit()).await,
             Err(reason) => txn.give_up(reason).await,
         };
-        match txn.told {
-            Fate::Committed(_) => count(&self.history.acknowledged),
-            Fate::Unknown => count(&self.history.unknown),
-            Fate::Aborted => {}
+        match txn.reported {
+            TxnOutcome::Committed(_) => count(&self.history.acknowledged),
+            TxnOutcome::Unknown => count(&self.history.unknown),
+            TxnOutcome::Aborted => {}
         }
         self.txns.txns.borrow_mut().push(txn);
         self.txns.open.borrow_mut().remove(&self.number);
@@ -136,7 +136,7 @@ impl Worker {
     }
 
     async fn transfer(&mut self, txn: &mut Coordinator) -> Result<(), Abort> {
-        let mut accounts: Vec<Bytes> = (0..ACCOUNTS).map(|number| key(Family::Bank, number)).collect();
+        let mut accounts: Vec<Bytes> = (0..ACCOUNTS).map(|number| key(KeyKind::Bank, number)).collect();
         self.prng.shuffle(&mut accounts);
         accounts.truncate(self.prng.range(2, 5) as usize);
         let found = self.read_for_update(txn, &accounts).await?;
@@ -180,11 +180,11 @@ impl Worker {
         let mut groups = self.txns.groups.borrow_mut();
         let appends = groups.appends.entry(slot).or_default();
         *appends += 1;
-        key(Family::List, slot * GENERATIONS + *appends / APPENDS_MAX % GENERATIONS)
+        key(KeyKind::List, slot * GENERATIONS + *appends / APPENDS_MAX % GENERATIONS)
     }
 
     async fn increment(&mut self, txn: &mut Coordinator) -> Result<(), Abort> {
-        let counter = key(Family::Count, self.prng.below(COUNTERS));
+        let counter = key(KeyKind::Count, self.prng.below(COUNTERS));
         let found = self.read_for_update(txn, std::slice::from_ref(&counter)).await?;
         let next = keys::number(found[&counter].as_ref(), 0) + 1;
         self.put(txn, &counter, &next.to_string());
@@ -199,7 +199,7 @@ impl Worker {
             groups.inserts / 3
         };
         let value = self.value("inserted");
-        txn.change(&key(Family::Insert, number), Change::Insert(value));
+        txn.change(&key(KeyKind::Insert, number), Change::Insert(value));
         Ok(())
     }
 
@@ -211,7 +211,7 @@ impl Worker {
             groups.fork = if started + 1 == FORK_GROUP_KEYS { (group + 1, 0) } else { (group, started + 1) };
             group * FORK_GROUP_KEYS + started
         };
-        let chosen = key(Family::Fork, number);
+        let chosen = key(KeyKind::Fork, number);
         if txn.options.is_pessimistic {
             // A pessimistic transaction must lock its primary.
             txn.lock(std::slice::from_ref(&chosen)).await?;
@@ -222,9 +222,9 @@ impl Worker {
 
     /// Turns one key of a pair off if both are on, and otherwise turns both on.
     async fn skew(&mut self, txn: &mut Coordinator, pair: u64) -> Result<(), Abort> {
-        let both = [key(Family::Skew, pair * 2), key(Family::Skew, pair * 2 + 1)];
+        let both = [key(KeyKind::Skew, pair * 2), key(KeyKind::Skew, pair * 2 + 1)];
         let found = self.read_for_update(txn, &both).await?;
-        let is_on = |key: &Bytes| keys::says(found[key].as_ref()) != Some("off");
+        let is_on = |key: &Bytes| keys::payload(found[key].as_ref()) != Some("off");
         if both.iter().all(is_on) {
             let chosen = self.prng.below(2) as usize;
             self.put(txn, &both[chosen], "off");
@@ -239,13 +239,13 @@ impl Worker {
 
     /// Writes many keys private to this worker. A pessimistic transaction locks only the first, like a row in TiDB.
     async fn bulk(&mut self, txn: &mut Coordinator) -> Result<(), Abort> {
-        let first = key(Family::Own, self.number * 1000);
+        let first = key(KeyKind::Own, self.number * 1000);
         if txn.options.is_pessimistic {
             txn.lock(std::slice::from_ref(&first)).await?;
         }
         self.put(txn, &first, "first");
         for _ in 0..self.prng.below(25) {
-            let key = key(Family::Own, self.number * 1000 + 1 + self.prng.below(KEYS_PER_WORKER));
+            let key = key(KeyKind::Own, self.number * 1000 + 1 + self.prng.below(KEYS_PER_WORKER));
             match self.prng.one_in(4) {
                 true => txn.change(&key, Change::Delete),
                 false => self.put(txn, &key, "own"),
@@ -260,15 +260,15 @@ impl Worker {
             1 => {
                 let groups = self.txns.groups.borrow();
                 let group = groups.fork.0.saturating_sub(self.prng.below(2));
-                (0..FORK_GROUP_KEYS).map(|number| key(Family::Fork, group * FORK_GROUP_KEYS + number)).collect()
+                (0..FORK_GROUP_KEYS).map(|number| key(KeyKind::Fork, group * FORK_GROUP_KEYS + number)).collect()
             }
             2 => {
-                let mut keys: Vec<Bytes> = (0..COUNTERS).map(|number| key(Family::Count, number)).collect();
-                keys.extend((0..PAIRS * 2).map(|number| key(Family::Skew, number)));
+                let mut keys: Vec<Bytes> = (0..COUNTERS).map(|number| key(KeyKind::Count, number)).collect();
+                keys.extend((0..PAIRS * 2).map(|number| key(KeyKind::Skew, number)));
                 keys
             }
             3 => (0..LISTS).map(|slot| self.list(slot)).collect(),
-            _ => (0..ACCOUNTS).map(|number| key(Family::Bank, number)).collect(),
+            _ => (0..ACCOUNTS).map(|number| key(KeyKind::Bank, number)).collect(),
         };
         let parts = if self.prng.one_in(2) { 1 } else { keys.len() };
         for part in keys.chunks(keys.len().div_ceil(parts).max(1)) {
@@ -279,13 +279,13 @@ impl Worker {
 
     /// Reads the latest version of a key, at the maximum timestamp.
     async fn read_newest(&mut self) -> Result<(), RpcError> {
-        let key = key(Family::Bank, self.prng.below(ACCOUNTS));
+        let key = key(KeyKind::Bank, self.prng.below(ACCOUNTS));
         let began = executor::now().0;
         let found = self.client.read(std::slice::from_ref(&key), u64::MAX, false).await?;
         let mut txn = Txn::new(u64::MAX, began);
         txn.mode = "newest".into();
         for (key, found) in found {
-            txn.reads.push(Read { key, ts: u64::MAX, began, found, is_locked: false });
+            txn.reads.push(Read { key, ts: u64::MAX, started_at: began, found, is_locked: false });
         }
         self.txns.txns.borrow_mut().push(txn);
         Ok(())
@@ -293,12 +293,18 @@ impl Worker {
 
     /// Reads all accounts as of up to five seconds ago.
     async fn read_past(&mut self) -> Result<(), RpcError> {
-        let keys: Vec<Bytes> = (0..ACCOUNTS).map(|number| key(Family::Bank, number)).collect();
+        let keys: Vec<Bytes> = (0..ACCOUNTS).map(|number| key(KeyKind::Bank, number)).collect();
         let ts = self.client.timestamp().await?.saturating_sub(self.prng.below(5000) << 18);
         let found = self.client.read(&keys, ts, self.prng.one_in(3)).await?;
         let mut txn = Txn::new(ts, 0);
         txn.mode = "past".into();
-        txn.reads.extend(found.into_iter().map(|(key, found)| Read { key, ts, began: 0, found, is_locked: false }));
+        txn.reads.extend(found.into_iter().map(|(key, found)| Read {
+            key,
+            ts,
+            started_at: 0,
+            found,
+            is_locked: false,
+        }));
         self.txns.txns.borrow_mut().push(txn);
         Ok(())
     }

@@ -24,14 +24,11 @@ pub struct Appender {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Edge {
     /// ww: the target overwrote the source's version.
-    //RENAME Wrote WriteWrite
-    Wrote,
+    WriteWrite,
     /// wr: the target read the source's version.
-    //RENAME WasRead WriteRead
-    WasRead,
+    WriteRead,
     /// rw (anti-dependency): the target overwrote the version that the source read.
-    //RENAME Missed ReadWrite
-    Missed,
+    ReadWrite,
 }
 
 type Graph = BTreeMap<usize, BTreeSet<(usize, Edge)>>;
@@ -41,28 +38,27 @@ type Graph = BTreeMap<usize, BTreeSet<(usize, Edge)>>;
 /// # Errors
 /// The anomaly's name from Adya's thesis, and the transactions involved.
 pub fn check(txns: &[Appender]) -> Result<bool, String> {
-    let orders = orders(txns)?;
+    let orders = version_orders(txns)?;
     let graph = graph(txns, &orders)?;
     let show = |cycle: &[usize]| cycle.iter().map(|at| txns[*at].name.clone()).collect::<Vec<_>>().join("; ");
-    for (name, edges) in [("G0", &[Edge::Wrote][..]), ("G1c", &[Edge::Wrote, Edge::WasRead])] {
+    for (name, edges) in [("G0", &[Edge::WriteWrite][..]), ("G1c", &[Edge::WriteWrite, Edge::WriteRead])] {
         let subgraph = graph.iter().map(|(from, to)| {
             let to = to.iter().filter(|(_, edge)| edges.contains(edge)).map(|(to, _)| *to).collect();
             (*from, to)
         });
-        if let Some(cycle) = cycle(&subgraph.collect()) {
+        if let Some(cycle) = find_cycle(&subgraph.collect()) {
             return Err(format!("{name}: {}", show(&cycle)));
         }
     }
-    if let Some(cycle) = cycle(&composed(&graph)) {
-        return Err(format!("G-single: {}", steps(txns, &graph, &cycle)));
+    if let Some(cycle) = find_cycle(&composed(&graph)) {
+        return Err(format!("G-single: {}", format_cycle(txns, &graph, &cycle)));
     }
     let all = graph.iter().map(|(from, to)| (*from, to.iter().map(|(to, _)| *to).collect()));
-    Ok(cycle(&all.collect()).is_some())
+    Ok(find_cycle(&all.collect()).is_some())
 }
 
 /// Returns the version order of each list. Every read of a list must be a prefix of the longest one.
-//RENAME orders version_orders
-fn orders(txns: &[Appender]) -> Result<BTreeMap<usize, Vec<u64>>, String> {
+fn version_orders(txns: &[Appender]) -> Result<BTreeMap<usize, Vec<u64>>, String> {
     let mut orders: BTreeMap<usize, Vec<u64>> = BTreeMap::new();
     for txn in txns.iter().filter(|txn| txn.is_committed) {
         for (list, seen) in &txn.reads {
@@ -113,7 +109,7 @@ fn graph(txns: &[Appender], orders: &BTreeMap<usize, Vec<u64>>) -> Result<Graph,
             }
         }
         for pair in order.windows(2) {
-            add(writers[&(*list, pair[0])], writers[&(*list, pair[1])], Edge::Wrote);
+            add(writers[&(*list, pair[0])], writers[&(*list, pair[1])], Edge::WriteWrite);
         }
     }
     for (at, txn) in txns.iter().enumerate().filter(|(_, txn)| txn.is_committed) {
@@ -127,10 +123,10 @@ fn graph(txns: &[Appender], orders: &BTreeMap<usize, Vec<u64>>) -> Result<Graph,
                         txn.name, txns[writer].name
                     ));
                 }
-                add(writer, at, Edge::WasRead);
+                add(writer, at, Edge::WriteRead);
             }
             if let Some(next) = order.get(seen.len()) {
-                add(at, writers[&(*list, *next)], Edge::Missed);
+                add(at, writers[&(*list, *next)], Edge::ReadWrite);
             }
         }
     }
@@ -138,16 +134,15 @@ fn graph(txns: &[Appender], orders: &BTreeMap<usize, Vec<u64>>) -> Result<Graph,
 }
 
 /// Formats a cycle with the edges between its transactions.
-//RENAME steps format_cycle
-fn steps(txns: &[Appender], graph: &Graph, cycle: &[usize]) -> String {
+fn format_cycle(txns: &[Appender], graph: &Graph, cycle: &[usize]) -> String {
     let empty = BTreeSet::new();
     let mut out = String::new();
     for (at, from) in cycle.iter().enumerate() {
         let to = cycle[(at + 1) % cycle.len()];
         let edges = graph.get(from).unwrap_or(&empty);
-        let direct = edges.iter().find(|(next, edge)| *next == to && *edge != Edge::Missed);
-        let has_missed = |via: &&(usize, Edge)| graph.get(&via.0).unwrap_or(&empty).contains(&(to, Edge::Missed));
-        let label = match (direct, edges.iter().filter(|(_, edge)| *edge != Edge::Missed).find(has_missed)) {
+        let direct = edges.iter().find(|(next, edge)| *next == to && *edge != Edge::ReadWrite);
+        let has_missed = |via: &&(usize, Edge)| graph.get(&via.0).unwrap_or(&empty).contains(&(to, Edge::ReadWrite));
+        let label = match (direct, edges.iter().filter(|(_, edge)| *edge != Edge::ReadWrite).find(has_missed)) {
             (Some((_, edge)), _) => format!("{edge:?}"),
             (None, Some((via, edge))) => format!("{edge:?}, {}, ReadWrite", txns[*via].name),
             (None, None) => String::new(),
@@ -163,9 +158,9 @@ fn composed(graph: &Graph) -> BTreeMap<usize, Vec<usize>> {
     let mut out = BTreeMap::new();
     for (from, edges) in graph {
         let mut to = Vec::new();
-        for (via, _) in edges.iter().filter(|(_, edge)| *edge != Edge::Missed) {
+        for (via, _) in edges.iter().filter(|(_, edge)| *edge != Edge::ReadWrite) {
             to.push(*via);
-            let missed = graph.get(via).unwrap_or(&empty).iter().filter(|(_, edge)| *edge == Edge::Missed);
+            let missed = graph.get(via).unwrap_or(&empty).iter().filter(|(_, edge)| *edge == Edge::ReadWrite);
             to.extend(missed.map(|(to, _)| *to));
         }
         out.insert(*from, to);
@@ -174,8 +169,7 @@ fn composed(graph: &Graph) -> BTreeMap<usize, Vec<usize>> {
 }
 
 /// Returns the nodes of one cycle, if any, found by depth-first search.
-//RENAME cycle find_cycle
-fn cycle(graph: &BTreeMap<usize, Vec<usize>>) -> Option<Vec<usize>> {
+fn find_cycle(graph: &BTreeMap<usize, Vec<usize>>) -> Option<Vec<usize>> {
     let mut done: BTreeSet<usize> = BTreeSet::new();
     for start in graph.keys() {
         let mut path: Vec<(usize, usize)> = vec![(*start, 0)];

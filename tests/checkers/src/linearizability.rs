@@ -44,8 +44,7 @@ pub enum Verdict {
     /// A valid order exists.
     Linearizable,
     /// No valid order exists. Holds the calls that could not extend the longest valid prefix.
-    //RENAME Broken NotLinearizable
-    Broken(Vec<Call>),
+    NotLinearizable(Vec<Call>),
     /// The search exceeded its step limit.
     Undecided,
 }
@@ -53,17 +52,16 @@ pub enum Verdict {
 /// Checks the calls on one initially absent key, in at most `steps` search steps.
 pub fn check(calls: &[Call], steps: usize) -> Verdict {
     let mut calls: Vec<Call> =
-        calls.iter().filter(|call| call.end.is_some() || is_seen(call, calls)).copied().collect();
+        calls.iter().filter(|call| call.end.is_some() || is_observed(call, calls)).copied().collect();
     calls.sort_by_key(|call| (call.start, call.end));
     let remaining = calls.iter().filter(|call| call.end.is_some()).count();
     let words = calls.len().div_ceil(64);
-    let search = Search { calls, ordered: vec![0; words], value: None, left: remaining, seen: BTreeSet::new() };
+    let search = Search { calls, linearized: vec![0; words], value: None, remaining, seen: BTreeSet::new() };
     search.run(steps)
 }
 
 /// Returns whether any call may have observed the value that `call` wrote.
-//RENAME is_seen is_observed
-fn is_seen(call: &Call, calls: &[Call]) -> bool {
+fn is_observed(call: &Call, calls: &[Call]) -> bool {
     let written = match call.action {
         Action::Read(_) => return false,
         Action::Write(value) | Action::Swap { value, .. } => value,
@@ -79,18 +77,15 @@ fn is_seen(call: &Call, calls: &[Call]) -> bool {
 struct Search {
     calls: Vec<Call>,
     /// One bit per call, set once the call is linearized.
-    //RENAME ordered linearized
-    ordered: Vec<u64>,
+    linearized: Vec<u64>,
     value: Value,
     /// The number of completed calls that are not linearized yet.
-    //RENAME left remaining
-    left: usize,
+    remaining: usize,
     seen: BTreeSet<(Vec<u64>, Value)>,
 }
 
 /// A linearized call, with the state needed to backtrack.
-//RENAME Placed Frame
-struct Placed {
+struct Frame {
     call: usize,
     before: Value,
     /// The call is a read of the current value. If the search fails after it, no alternative succeeds either.
@@ -99,33 +94,33 @@ struct Placed {
 
 impl Search {
     fn run(mut self, steps: usize) -> Verdict {
-        let mut path: Vec<Placed> = Vec::new();
+        let mut path: Vec<Frame> = Vec::new();
         let (mut fewest, mut stuck) = (usize::MAX, Vec::new());
         let mut from = 0;
         for _ in 0..steps {
-            if self.left == 0 {
+            if self.remaining == 0 {
                 return Verdict::Linearizable;
             }
-            let candidate = self.ready(from);
+            let candidate = self.next_candidate(from);
             match candidate {
                 Some((call, after, is_forced)) => {
-                    self.place(call, true);
-                    if self.seen.insert((self.ordered.clone(), after)) {
-                        path.push(Placed { call, before: self.value, is_forced });
+                    self.set_linearized(call, true);
+                    if self.seen.insert((self.linearized.clone(), after)) {
+                        path.push(Frame { call, before: self.value, is_forced });
                         self.value = after;
                         from = 0;
                         continue;
                     }
-                    self.place(call, false);
+                    self.set_linearized(call, false);
                     from = if is_forced { self.calls.len() } else { call + 1 };
                 }
                 None => {
-                    if self.left < fewest {
-                        fewest = self.left;
+                    if self.remaining < fewest {
+                        fewest = self.remaining;
                         stuck = self.frontier().into_iter().map(|call| self.calls[call]).collect();
                     }
-                    let Some(frame) = path.pop() else { return Verdict::Broken(stuck) };
-                    self.place(frame.call, false);
+                    let Some(frame) = path.pop() else { return Verdict::NotLinearizable(stuck) };
+                    self.set_linearized(frame.call, false);
                     self.value = frame.before;
                     from = if frame.is_forced { self.calls.len() } else { frame.call + 1 };
                 }
@@ -134,16 +129,14 @@ impl Search {
         Verdict::Undecided
     }
 
-    //RENAME is_placed is_linearized
-    fn is_placed(&self, call: usize) -> bool {
-        self.ordered[call / 64] >> (call % 64) & 1 == 1
+    fn is_linearized(&self, call: usize) -> bool {
+        self.linearized[call / 64] >> (call % 64) & 1 == 1
     }
 
-    //RENAME place set_linearized
-    fn place(&mut self, call: usize, is_linearized: bool) {
-        self.ordered[call / 64] ^= 1 << (call % 64);
+    fn set_linearized(&mut self, call: usize, is_linearized: bool) {
+        self.linearized[call / 64] ^= 1 << (call % 64);
         if self.calls[call].end.is_some() {
-            self.left = if is_linearized { self.left - 1 } else { self.left + 1 };
+            self.remaining = if is_linearized { self.remaining - 1 } else { self.remaining + 1 };
         }
     }
 
@@ -151,8 +144,8 @@ impl Search {
     fn frontier(&self) -> Vec<usize> {
         let mut first_end = u64::MAX;
         let mut found = Vec::new();
-        let full = self.ordered.iter().take_while(|word| **word == u64::MAX).count();
-        for call in (full * 64..self.calls.len()).filter(|call| !self.is_placed(*call)) {
+        let full = self.linearized.iter().take_while(|word| **word == u64::MAX).count();
+        for call in (full * 64..self.calls.len()).filter(|call| !self.is_linearized(*call)) {
             if self.calls[call].start > first_end {
                 break;
             }
@@ -164,8 +157,7 @@ impl Search {
     }
 
     /// Returns the first valid frontier call at or after `from`, the value after it, and whether the choice is forced.
-    //RENAME ready next_candidate
-    fn ready(&self, from: usize) -> Option<(usize, Value, bool)> {
+    fn next_candidate(&self, from: usize) -> Option<(usize, Value, bool)> {
         if from >= self.calls.len() {
             return None;
         }
@@ -196,8 +188,7 @@ mod tests {
     const STEPS: usize = 100_000;
 
     /// Checks a history with one call per line: `start end action…`. `?` is an unknown outcome, and `-` an absent key.
-    //RENAME judge check_script
-    fn judge(script: &str) -> Verdict {
+    fn check_script(script: &str) -> Verdict {
         let value = |word: &str| if word == "-" { None } else { Some(word.parse().expect("a number")) };
         let call = |line: &str| {
             let words: Vec<&str> = line.split_whitespace().collect();
@@ -214,71 +205,75 @@ mod tests {
         check(&lines.map(call).collect::<Vec<_>>(), STEPS)
     }
 
-    //RENAME is_broken is_violation
-    fn is_broken(script: &str) -> bool {
-        matches!(judge(script), Verdict::Broken(_))
+    fn is_violation(script: &str) -> bool {
+        matches!(check_script(script), Verdict::NotLinearizable(_))
     }
 
     #[test]
     fn sequential_calls() {
-        assert_eq!(judge(""), Verdict::Linearizable);
-        assert_eq!(judge("1 2 read -\n 3 4 write 7\n 5 6 read 7\n 7 8 write -\n 9 10 read -"), Verdict::Linearizable);
-        assert!(is_broken("1 2 read 7"), "a value that was never written");
-        assert!(is_broken("1 2 read 7\n 3 4 write 7"), "a value that is written later");
+        assert_eq!(check_script(""), Verdict::Linearizable);
+        assert_eq!(
+            check_script("1 2 read -\n 3 4 write 7\n 5 6 read 7\n 7 8 write -\n 9 10 read -"),
+            Verdict::Linearizable
+        );
+        assert!(is_violation("1 2 read 7"), "a value that was never written");
+        assert!(is_violation("1 2 read 7\n 3 4 write 7"), "a value that is written later");
     }
 
     #[test]
     fn a_stale_read() {
-        assert!(is_broken("1 2 write 1\n 3 4 write 2\n 5 6 read 1"));
+        assert!(is_violation("1 2 write 1\n 3 4 write 2\n 5 6 read 1"));
         assert!(
-            is_broken("1 2 write 1\n 3 9 write 2\n 4 5 read 2\n 6 7 read 1"),
+            is_violation("1 2 write 1\n 3 9 write 2\n 4 5 read 2\n 6 7 read 1"),
             "the write was seen by another reader"
         );
-        assert_eq!(judge("1 2 write 1\n 3 9 write 2\n 4 5 read 1\n 6 7 read 2"), Verdict::Linearizable);
-        assert_eq!(judge("1 2 write 1\n 3 9 write 2\n 4 8 read 1\n 6 7 read 2"), Verdict::Linearizable);
+        assert_eq!(check_script("1 2 write 1\n 3 9 write 2\n 4 5 read 1\n 6 7 read 2"), Verdict::Linearizable);
+        assert_eq!(check_script("1 2 write 1\n 3 9 write 2\n 4 8 read 1\n 6 7 read 2"), Verdict::Linearizable);
     }
 
     #[test]
     fn a_lost_write() {
-        assert!(is_broken("1 2 write 1\n 3 4 read -"));
-        assert!(is_broken("1 2 write 1\n 3 4 write 2\n 5 6 write -\n 7 8 read 2"));
+        assert!(is_violation("1 2 write 1\n 3 4 read -"));
+        assert!(is_violation("1 2 write 1\n 3 4 write 2\n 5 6 write -\n 7 8 read 2"));
     }
 
     #[test]
     fn concurrent_writes_take_either_order() {
         for last in ["1", "2"] {
-            assert_eq!(judge(&format!("1 5 write 1\n 2 4 write 2\n 6 7 read {last}")), Verdict::Linearizable);
+            assert_eq!(check_script(&format!("1 5 write 1\n 2 4 write 2\n 6 7 read {last}")), Verdict::Linearizable);
         }
-        assert!(is_broken("1 5 write 1\n 2 4 write 2\n 6 7 read 1\n 8 9 read 2"), "only one order applies");
-        assert!(is_broken("1 5 write 1\n 2 4 write 2\n 6 7 read -"));
+        assert!(is_violation("1 5 write 1\n 2 4 write 2\n 6 7 read 1\n 8 9 read 2"), "only one order applies");
+        assert!(is_violation("1 5 write 1\n 2 4 write 2\n 6 7 read -"));
     }
 
     #[test]
     fn a_write_with_an_unknown_outcome() {
-        assert_eq!(judge("1 ? write 1\n 3 4 read -\n 5 6 read 1"), Verdict::Linearizable, "late");
-        assert_eq!(judge("1 ? write 1\n 3 4 read -\n 5 6 read -"), Verdict::Linearizable, "never");
-        assert!(is_broken("1 ? write 1\n 3 4 read 1\n 5 6 read -"), "an observed write cannot be undone");
-        assert!(is_broken("1 2 read 1\n 3 ? write 1"), "observed before it started");
-        assert!(is_broken("1 ? write 1\n 2 3 write 2\n 4 5 read 1\n 6 7 read 2"), "applied twice");
-        assert_eq!(judge("1 2 write 1\n 3 ? write -\n 5 6 read 1\n 7 8 read -"), Verdict::Linearizable);
+        assert_eq!(check_script("1 ? write 1\n 3 4 read -\n 5 6 read 1"), Verdict::Linearizable, "late");
+        assert_eq!(check_script("1 ? write 1\n 3 4 read -\n 5 6 read -"), Verdict::Linearizable, "never");
+        assert!(is_violation("1 ? write 1\n 3 4 read 1\n 5 6 read -"), "an observed write cannot be undone");
+        assert!(is_violation("1 2 read 1\n 3 ? write 1"), "observed before it started");
+        assert!(is_violation("1 ? write 1\n 2 3 write 2\n 4 5 read 1\n 6 7 read 2"), "applied twice");
+        assert_eq!(check_script("1 2 write 1\n 3 ? write -\n 5 6 read 1\n 7 8 read -"), Verdict::Linearizable);
     }
 
     #[test]
     fn compare_and_swap() {
-        assert_eq!(judge("1 2 swap - 1\n 3 4 swap 1 2\n 5 6 read 2"), Verdict::Linearizable);
-        assert!(is_broken("1 4 swap - 1\n 2 5 swap - 2"), "two swaps from the same value");
-        assert!(is_broken("1 2 write 1\n 3 6 swap 1 2\n 4 7 swap 1 3"));
-        assert_eq!(judge("1 2 write 1\n 3 ? swap 1 2\n 4 7 swap 1 3\n 8 9 read 3"), Verdict::Linearizable);
+        assert_eq!(check_script("1 2 swap - 1\n 3 4 swap 1 2\n 5 6 read 2"), Verdict::Linearizable);
+        assert!(is_violation("1 4 swap - 1\n 2 5 swap - 2"), "two swaps from the same value");
+        assert!(is_violation("1 2 write 1\n 3 6 swap 1 2\n 4 7 swap 1 3"));
+        assert_eq!(check_script("1 2 write 1\n 3 ? swap 1 2\n 4 7 swap 1 3\n 8 9 read 3"), Verdict::Linearizable);
         assert!(
-            is_broken("1 2 write 1\n 3 ? swap 1 2\n 4 7 swap 1 3\n 8 9 read 2"),
+            is_violation("1 2 write 1\n 3 ? swap 1 2\n 4 7 swap 1 3\n 8 9 read 2"),
             "the undetermined swap matched an overwritten value"
         );
-        assert_eq!(judge("1 2 write 1\n 3 ? swap 1 2\n 4 5 read 2\n 6 7 swap 2 3"), Verdict::Linearizable);
+        assert_eq!(check_script("1 2 write 1\n 3 ? swap 1 2\n 4 5 read 2\n 6 7 swap 2 3"), Verdict::Linearizable);
     }
 
     #[test]
     fn violation_names_the_stuck_calls() {
-        let Verdict::Broken(stuck) = judge("1 2 write 1\n 3 4 write 2\n 5 6 read 1") else { panic!("no violation") };
+        let Verdict::NotLinearizable(stuck) = check_script("1 2 write 1\n 3 4 write 2\n 5 6 read 1") else {
+            panic!("no violation")
+        };
         assert_eq!(stuck, [Call { start: 5, end: Some(6), action: Action::Read(Some(1)) }]);
     }
 

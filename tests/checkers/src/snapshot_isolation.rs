@@ -11,8 +11,7 @@ use crate::txn::{Read, Scan, Txn};
 type Versions<'a> = BTreeMap<u64, &'a Txn>;
 
 /// All versions of all keys.
-//RENAME Versioned VersionMap
-struct Versioned<'a> {
+struct VersionMap<'a> {
     data: BTreeMap<&'a Bytes, Versions<'a>>,
 }
 
@@ -25,23 +24,22 @@ fn value<'a>(txn: &'a Txn, key: &Bytes) -> Option<&'a Bytes> {
 /// # Errors
 /// The first wrong read, write-write conflict, insert over an existing key, or violation of real-time order.
 pub fn check(txns: &[Txn]) -> Result<(), String> {
-    let versions = Versioned::of(txns)?;
+    let versions = VersionMap::new(txns)?;
     for txn in txns {
         for read in &txn.reads {
-            let result = if read.ts == u64::MAX { versions.newest(read) } else { versions.read(read) };
+            let result = if read.ts == u64::MAX { versions.check_latest_read(read) } else { versions.check_read(read) };
             result.map_err(|result| format!("{result}; read by {}", txn.show()))?;
         }
         for scan in &txn.scans {
-            versions.scan(scan).map_err(|result| format!("{result}; scanned by {}", txn.show()))?;
+            versions.check_scan(scan).map_err(|result| format!("{result}; scanned by {}", txn.show()))?;
         }
-        versions.writes(txn)?;
+        versions.check_writes(txn)?;
     }
-    real_time(txns)
+    check_real_time_order(txns)
 }
 
-impl<'a> Versioned<'a> {
-    //RENAME of new
-    fn of(txns: &'a [Txn]) -> Result<Versioned<'a>, String> {
+impl<'a> VersionMap<'a> {
+    fn new(txns: &'a [Txn]) -> Result<VersionMap<'a>, String> {
         let mut data: BTreeMap<&Bytes, Versions<'a>> = BTreeMap::new();
         for txn in txns {
             let Some(commit_ts) = txn.commit_ts() else { continue };
@@ -54,17 +52,15 @@ impl<'a> Versioned<'a> {
                 }
             }
         }
-        Ok(Versioned { data })
+        Ok(VersionMap { data })
     }
 
-    //RENAME at writer_at
-    fn at(&self, key: &Bytes, ts: u64) -> Option<&'a Txn> {
+    fn writer_at(&self, key: &Bytes, ts: u64) -> Option<&'a Txn> {
         self.data.get(key)?.range(..=ts).next_back().map(|(_, txn)| *txn)
     }
 
-    //RENAME read check_read
-    fn read(&self, read: &Read) -> Result<(), String> {
-        let writer = self.at(&read.key, read.ts);
+    fn check_read(&self, read: &Read) -> Result<(), String> {
+        let writer = self.writer_at(&read.key, read.ts);
         let expected = writer.and_then(|txn| value(txn, &read.key));
         if expected == read.found.as_ref() {
             return Ok(());
@@ -74,12 +70,12 @@ impl<'a> Versioned<'a> {
     }
 
     /// A read at `u64::MAX` must see the last commit acknowledged before it started, or a newer one.
-    //RENAME newest check_latest_read
-    fn newest(&self, read: &Read) -> Result<(), String> {
+    fn check_latest_read(&self, read: &Read) -> Result<(), String> {
         let empty = BTreeMap::new();
         let versions = self.data.get(&read.key).unwrap_or(&empty);
         let is_seen = |txn: Option<&Txn>| txn.and_then(|txn| value(txn, &read.key)) == read.found.as_ref();
-        let acknowledged = versions.iter().rev().find(|(_, txn)| txn.is_acknowledged() && txn.ended < read.began);
+        let acknowledged =
+            versions.iter().rev().find(|(_, txn)| txn.is_acknowledged() && txn.finished_at < read.started_at);
         let min_ts = acknowledged.map_or(0, |(ts, _)| *ts);
         let candidates = versions.range(min_ts..).map(|(_, txn)| Some(*txn));
         let first = acknowledged.is_none().then_some(None);
@@ -89,11 +85,10 @@ impl<'a> Versioned<'a> {
         Err(format!("the newest {:?} is {:?}, though a commit at {min_ts} was acknowledged", read.key, read.found))
     }
 
-    //RENAME scan check_scan
-    fn scan(&self, scan: &Scan) -> Result<(), String> {
+    fn check_scan(&self, scan: &Scan) -> Result<(), String> {
         let mut expected = Vec::new();
         for key in self.data.keys().filter(|key| **key >= &scan.start && **key < &scan.end) {
-            if let Some(value) = self.at(key, scan.ts).and_then(|txn| value(txn, key)) {
+            if let Some(value) = self.writer_at(key, scan.ts).and_then(|txn| value(txn, key)) {
                 expected.push(((*key).clone(), value.clone()));
             }
         }
@@ -116,10 +111,9 @@ impl<'a> Versioned<'a> {
         Err(format!("a scan at {} returned {found} at position {at}, expected {wanted}", scan.ts))
     }
 
-    //RENAME writes check_writes
-    fn writes(&self, txn: &Txn) -> Result<(), String> {
+    fn check_writes(&self, txn: &Txn) -> Result<(), String> {
         let Some(commit_ts) = txn.commit_ts() else { return Ok(()) };
-        for (key, since) in &txn.guards {
+        for (key, since) in &txn.conflict_ts {
             let Some(versions) = self.data.get(key) else { continue };
             let between =
                 versions.range(since + 1..).find(|(ts, other)| **ts < commit_ts && other.start_ts != txn.start_ts);
@@ -128,7 +122,7 @@ impl<'a> Versioned<'a> {
             }
         }
         for key in &txn.inserts {
-            if let Some(found) = self.at(key, commit_ts - 1).filter(|other| value(other, key).is_some()) {
+            if let Some(found) = self.writer_at(key, commit_ts - 1).filter(|other| value(other, key).is_some()) {
                 return Err(format!("{} inserted {key:?}, which {} had already written", txn.show(), found.show()));
             }
         }
@@ -137,16 +131,15 @@ impl<'a> Versioned<'a> {
 }
 
 /// Checks that a transaction's snapshot includes every commit that was acknowledged before it started.
-//RENAME real_time check_real_time_order
-fn real_time(txns: &[Txn]) -> Result<(), String> {
+fn check_real_time_order(txns: &[Txn]) -> Result<(), String> {
     let mut by_end: Vec<&Txn> = txns.iter().filter(|txn| txn.is_acknowledged()).collect();
-    by_end.sort_by_key(|txn| txn.ended);
+    by_end.sort_by_key(|txn| txn.finished_at);
     let mut by_start: Vec<&Txn> = txns.iter().collect();
-    by_start.sort_by_key(|txn| txn.began);
+    by_start.sort_by_key(|txn| txn.started_at);
     let mut by_end = by_end.into_iter().peekable();
     let mut highest: Option<&Txn> = None;
     for txn in by_start {
-        while let Some(ended) = by_end.next_if(|ended| ended.ended < txn.began) {
+        while let Some(ended) = by_end.next_if(|ended| ended.finished_at < txn.started_at) {
             if highest.is_none_or(|other| other.commit_ts() < ended.commit_ts()) {
                 highest = Some(ended);
             }
@@ -161,21 +154,21 @@ fn real_time(txns: &[Txn]) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::txn::Fate;
+    use crate::txn::TxnOutcome;
 
     fn txn(start_ts: u64, commit_ts: u64, key: &'static str, to: &'static str) -> Txn {
         let mut txn = Txn::new(start_ts, start_ts);
         txn.writes.insert(key.into(), Some(to.into()));
-        txn.guards.insert(key.into(), start_ts);
-        (txn.told, txn.fate) = (Fate::Committed(commit_ts), Fate::Committed(commit_ts));
-        txn.ended = commit_ts;
+        txn.conflict_ts.insert(key.into(), start_ts);
+        (txn.reported, txn.outcome) = (TxnOutcome::Committed(commit_ts), TxnOutcome::Committed(commit_ts));
+        txn.finished_at = commit_ts;
         txn
     }
 
     fn read(ts: u64, key: &'static str, found: Option<&'static str>) -> Txn {
         let mut txn = Txn::new(ts, 0);
         let found = found.map(Bytes::from);
-        txn.reads.push(Read { key: key.into(), ts, began: 100, found, is_locked: false });
+        txn.reads.push(Read { key: key.into(), ts, started_at: 100, found, is_locked: false });
         txn
     }
 
@@ -193,13 +186,13 @@ mod tests {
     #[test]
     fn latest_read_sees_the_last_acknowledged_commit_or_newer() {
         let mut late = txn(6, 9, "k", "b");
-        late.ended = 200;
+        late.finished_at = 200;
         let history = |found| [txn(1, 5, "k", "a"), late.clone(), read(u64::MAX, "k", found)];
         assert_eq!(check(&history(Some("a"))), Ok(()));
         assert_eq!(check(&history(Some("b"))), Ok(()));
         assert!(check(&history(None)).is_err());
         let mut unacknowledged = late.clone();
-        (unacknowledged.told, unacknowledged.ended) = (Fate::Unknown, 50);
+        (unacknowledged.reported, unacknowledged.finished_at) = (TxnOutcome::Unknown, 50);
         let history = [txn(1, 5, "k", "a"), unacknowledged, read(u64::MAX, "k", Some("a"))];
         assert_eq!(check(&history), Ok(()), "the newer commit was never acknowledged");
     }
@@ -209,8 +202,8 @@ mod tests {
         assert!(check(&[txn(1, 5, "k", "a"), txn(4, 9, "k", "b")]).is_err());
         assert_eq!(check(&[txn(1, 5, "k", "a"), txn(5, 9, "k", "b")]), Ok(()));
         let mut locked = txn(4, 9, "k", "b");
-        locked.guards.insert("k".into(), 6);
-        locked.began = 0;
+        locked.conflict_ts.insert("k".into(), 6);
+        locked.started_at = 0;
         assert_eq!(check(&[txn(1, 5, "k", "a"), locked]), Ok(()), "the key was locked after the first commit");
     }
 
@@ -241,12 +234,12 @@ mod tests {
     fn later_transaction_starts_above_acknowledged_commits() {
         let first = txn(1, 5, "k", "a");
         let mut second = txn(3, 9, "l", "b");
-        second.began = 4;
+        second.started_at = 4;
         assert_eq!(check(&[first.clone(), second.clone()]), Ok(()), "they overlap");
-        second.began = 6;
+        second.started_at = 6;
         assert!(check(&[first.clone(), second.clone()]).is_err());
         let mut unacknowledged = first;
-        unacknowledged.told = Fate::Unknown;
+        unacknowledged.reported = TxnOutcome::Unknown;
         assert_eq!(check(&[unacknowledged, second]), Ok(()), "a lock resolver committed it after its client gave up");
     }
 }
