@@ -1,4 +1,4 @@
-//! Certificates of a fleet, as files, and the switch that has whole suites run over mutual TLS.
+//! Certificates of a cluster, as files, and the switch that has whole suites run over mutual TLS.
 //!
 //! With `BASALT_TLS=1` in the environment every process that the harness starts speaks mutual TLS on all its ports, and the
 //! harness with it: the suites are the same. Their certificate is for 127.0.0.1 only.

@@ -11,7 +11,7 @@ use tikv_client::{Config, RawClient};
 use tokio::task::JoinHandle;
 
 use crate::certificates::secured;
-use crate::fleet::Fleet;
+use crate::cluster::Cluster;
 
 /// How long a key may be unwritable before a test gives up.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -156,22 +156,22 @@ impl Probes {
         Probes { tasks: tasks.collect(), books, pd: pd.to_string() }
     }
 
-    /// Writes to three nodes until they have some regions, which takes [`kills::CONFIG`](crate::kills::CONFIG), and starts to
+    /// Writes to three nodes until they have some regions, which takes [`leader_kills::CONFIG`](crate::leader_kills::CONFIG), and starts to
     /// write keys in all parts of them.
     ///
     /// # Panics
     /// If there are hardly any regions.
-    pub async fn among_regions(fleet: &Fleet) -> Probes {
-        let loader = client(&fleet.pd).await;
+    pub async fn among_regions(cluster: &Cluster) -> Probes {
+        let loader = client(&cluster.pd).await;
         // Every tenth key is probed; the others make regions.
         for i in 0..PROBES * 10 {
             loader.put(format!("probe-{i:05}").into_bytes(), b"0".to_vec()).await.expect("a put");
         }
-        tokio::task::block_in_place(|| fleet.wait_for_replicas(3));
-        let regions = fleet.regions().len();
+        tokio::task::block_in_place(|| cluster.wait_for_replicas(3));
+        let regions = cluster.regions().len();
         println!("{regions} regions, {PROBES} keys probed");
         assert!(regions > 5, "{regions} regions");
-        Probes::start(&fleet.pd, (0..PROBES).map(|i| format!("probe-{:05}", i * 10).into_bytes())).await
+        Probes::start(&cluster.pd, (0..PROBES).map(|i| format!("probe-{:05}", i * 10).into_bytes())).await
     }
 
     /// Reads all keys, too, until the end, and checks them as [`Probes::check`] does. Errors are noted.

@@ -71,7 +71,7 @@ pub fn resident_bytes(pid: u32) -> u64 {
 }
 
 /// A running cluster.
-pub struct Cluster {
+pub struct DevCluster {
     dev: Child,
     /// The placement driver's address.
     pub pd: String,
@@ -198,24 +198,24 @@ impl Start {
     }
 }
 
-impl Cluster {
+impl DevCluster {
     /// Starts a cluster of one node and waits until clients can connect.
     ///
     /// # Panics
     /// If it does not start.
-    pub fn start(start: &Start) -> Cluster {
-        Cluster::launch(start.command())
+    pub fn start(start: &Start) -> DevCluster {
+        DevCluster::launch(start.command())
     }
 
     /// Runs [`Start::command`] and waits until clients can connect.
     ///
     /// # Panics
     /// If it does not start.
-    pub fn launch(command: Command) -> Cluster {
+    pub fn launch(command: Command) -> DevCluster {
         let (dev, ready) = start(command, Log::Inherited).expect("one line of JSON when it is ready");
         let pid = |value: &Value| value.as_u64().and_then(|pid| u32::try_from(pid).ok()).expect("a pid");
         let node = &ready["nodes"][0];
-        Cluster {
+        DevCluster {
             pd: text(&ready["pd"]),
             pd_pid: pid(&ready["pd_pid"]),
             node_pid: pid(&node["pid"]),
@@ -266,7 +266,7 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for DevCluster {
     fn drop(&mut self) {
         if matches!(self.dev.try_wait(), Ok(None)) {
             // Its children end with it.

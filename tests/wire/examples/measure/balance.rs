@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use basalt_wire::fleet::{Fleet, Plan, settings};
+use basalt_wire::cluster::{Cluster, Plan, settings};
 use basalt_wire::probe::client;
 use serde_json::{Value, json};
 
@@ -21,8 +21,8 @@ fn key(region: u32, i: u32) -> String {
 }
 
 /// Replicas and leaders of each node that runs, by its number.
-fn counts(fleet: &Fleet) -> Vec<(usize, usize)> {
-    let regions = fleet.regions();
+fn counts(cluster: &Cluster) -> Vec<(usize, usize)> {
+    let regions = cluster.regions();
     let of = |store: u64| {
         let has = |region: &&Value| {
             region["peers"].as_array().into_iter().flatten().any(|peer| peer["store_id"].as_u64() == Some(store))
@@ -30,11 +30,11 @@ fn counts(fleet: &Fleet) -> Vec<(usize, usize)> {
         let leads = |region: &&Value| region["leader"]["store_id"].as_u64() == Some(store);
         (regions.iter().filter(has).count(), regions.iter().filter(leads).count())
     };
-    fleet.members.iter().map(|member| of(member.store_id)).collect()
+    cluster.members.iter().map(|member| of(member.store_id)).collect()
 }
 
-fn received(fleet: &Fleet) -> u64 {
-    (0..fleet.members.len()).map(|number| fleet.metric(number, "basalt_net_received_bytes_total")).sum()
+fn received(cluster: &Cluster) -> u64 {
+    (0..cluster.members.len()).map(|number| cluster.metric(number, "basalt_net_received_bytes_total")).sum()
 }
 
 /// Whether all of `counts` are within a tenth of their mean.
@@ -44,12 +44,12 @@ fn are_even(counts: &[usize]) -> bool {
 }
 
 /// Waits until `holds`, and prints what it took.
-fn phase(fleet: &Fleet, name: &str, holds: impl Fn(&[(usize, usize)]) -> bool) {
-    let (begun, before) = (Instant::now(), received(fleet));
+fn phase(cluster: &Cluster, name: &str, holds: impl Fn(&[(usize, usize)]) -> bool) {
+    let (begun, before) = (Instant::now(), received(cluster));
     loop {
-        let counts = counts(fleet);
+        let counts = counts(cluster);
         if holds(&counts) {
-            let mebibytes = (received(fleet) - before) >> 20;
+            let mebibytes = (received(cluster) - before) >> 20;
             let took = begun.elapsed();
             println!("{name}: {took:.1?}, {mebibytes} MiB received by nodes; (replicas, leaders): {counts:?}");
             return;
@@ -59,11 +59,11 @@ fn phase(fleet: &Fleet, name: &str, holds: impl Fn(&[(usize, usize)]) -> bool) {
     }
 }
 
-fn add(fleet: &mut Fleet) {
-    let folder = fleet.dir().join(format!("node-{}", fleet.members.len()));
-    fleet.add(folder, "127.0.0.1:0");
+fn add(cluster: &mut Cluster) {
+    let folder = cluster.dir().join(format!("node-{}", cluster.members.len()));
+    cluster.add(folder, "127.0.0.1:0");
     for kind in ["add-peer", "remove-peer"] {
-        fleet.post("/pd/api/v1/stores/limit", &json!({ "rate": STORE_LIMIT, "type": kind }));
+        cluster.post("/pd/api/v1/stores/limit", &json!({ "rate": STORE_LIMIT, "type": kind }));
     }
 }
 
@@ -73,28 +73,28 @@ fn is_balanced(counts: &[(usize, usize)], replicas: usize) -> bool {
 }
 
 pub(crate) fn run(regions: u32) {
-    let mut fleet = Fleet::start(Plan { nodes: 1, config: CONFIG.into(), ..Plan::default() });
-    fleet.post("/pd/api/v1/config", &settings());
+    let mut cluster = Cluster::start(Plan { nodes: 1, config: CONFIG.into(), ..Plan::default() });
+    cluster.post("/pd/api/v1/config", &settings());
     super::on_a_runtime(async {
-        let raw = client(&fleet.pd).await;
+        let raw = client(&cluster.pd).await;
         for region in 0..regions {
             for i in 0..KEYS {
                 raw.put(key(region, i), vec![b'v'; VALUE_BYTES]).await.expect("a put");
             }
         }
     });
-    (1..regions).for_each(|region| drop(fleet.ctl(&["split", &key(region, 0)])));
+    (1..regions).for_each(|region| drop(cluster.ctl(&["split", &key(region, 0)])));
     let data = u64::from(regions * KEYS) * VALUE_BYTES as u64;
     println!("{regions} regions with {} MiB of values on one node", data >> 20);
     let replicas = 3 * regions as usize;
-    add(&mut fleet);
-    add(&mut fleet);
-    phase(&fleet, "two nodes join", |counts| is_balanced(counts, replicas));
-    fleet.wait_for_replicas(3);
-    add(&mut fleet);
-    phase(&fleet, "a fourth joins", |counts| is_balanced(counts, replicas));
-    fleet.ctl(&["store", "delete", &fleet.members[0].store_id.to_string()]);
-    phase(&fleet, "the first is drained", |counts| counts[0] == (0, 0) && is_balanced(&counts[1..], replicas));
-    fleet.wait_for_replicas(3);
-    fleet.compare();
+    add(&mut cluster);
+    add(&mut cluster);
+    phase(&cluster, "two nodes join", |counts| is_balanced(counts, replicas));
+    cluster.wait_for_replicas(3);
+    add(&mut cluster);
+    phase(&cluster, "a fourth joins", |counts| is_balanced(counts, replicas));
+    cluster.ctl(&["store", "delete", &cluster.members[0].store_id.to_string()]);
+    phase(&cluster, "the first is drained", |counts| counts[0] == (0, 0) && is_balanced(&counts[1..], replicas));
+    cluster.wait_for_replicas(3);
+    cluster.compare();
 }

@@ -3,16 +3,16 @@
 //! is in docs/performance.md.
 
 mod balance;
-mod moves;
+mod migration;
 mod scale;
 
 use std::time::Duration;
 
-use basalt_wire::fleet::Fleet;
-use basalt_wire::kills::{CONFIG, kill_again_and_again};
+use basalt_wire::cluster::Cluster;
+use basalt_wire::disk_faults::{Trouble, Troubled};
+use basalt_wire::leader_kills::{CONFIG, kill_again_and_again};
 use basalt_wire::probe::quantiles;
-use basalt_wire::restarts::restart_one_by_one;
-use basalt_wire::trouble::{Trouble, Troubled};
+use basalt_wire::rolling_restart::restart_one_by_one;
 
 fn on_a_runtime<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -20,14 +20,14 @@ fn on_a_runtime<T>(work: impl Future<Output = T>) -> T {
 }
 
 fn kills(count: u32) {
-    let mut fleet = Fleet::replicated(3, 1, CONFIG);
-    on_a_runtime(kill_again_and_again(&mut fleet, count));
+    let mut cluster = Cluster::replicated(3, 1, CONFIG);
+    on_a_runtime(kill_again_and_again(&mut cluster, count));
 }
 
 fn restarts(rounds: u32) {
-    let mut fleet = Fleet::replicated(3, 1, CONFIG);
-    on_a_runtime(restart_one_by_one(&mut fleet, rounds));
-    fleet.compare();
+    let mut cluster = Cluster::replicated(3, 1, CONFIG);
+    on_a_runtime(restart_one_by_one(&mut cluster, rounds));
+    cluster.compare();
 }
 
 fn disk(rounds: u32) {
@@ -47,8 +47,8 @@ fn main() {
         "restarts" => restarts(number.unwrap_or(3)),
         "disk" => disk(number.unwrap_or(10)),
         "balance" => balance::run(number.unwrap_or(60)),
-        "moves" => moves::alone(number.unwrap_or(512)),
-        "replica-moves" => moves::replicated(number.unwrap_or(256)),
+        "moves" => migration::alone(number.unwrap_or(512)),
+        "replica-moves" => migration::replicated(number.unwrap_or(256)),
         "scale" => scale::run(number.unwrap_or(5000)),
         _ => {
             eprintln!("usage: measure kills|restarts|disk|balance|scale|moves|replica-moves [NUMBER]");

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use basalt_wire::fleet::Fleet;
+use basalt_wire::cluster::Cluster;
 use basalt_wire::probe::client;
 use basalt_wire::process::resident_bytes;
 use tikv_client::KvPair;
@@ -25,27 +25,27 @@ fn cpu(pid: u32) -> Duration {
     Duration::from_millis(ticks * 10)
 }
 
-fn sum(fleet: &Fleet, name: &str) -> u64 {
-    (0..3).map(|number| fleet.metric(number, name)).sum()
+fn sum(cluster: &Cluster, name: &str) -> u64 {
+    (0..3).map(|number| cluster.metric(number, name)).sum()
 }
 
 /// Prints what three nodes of `regions` regions take at rest.
-fn rest(fleet: &Fleet, empty_bytes: u64) {
-    let regions = fleet.regions().len() as u64;
-    let resident: u64 = (0..3).map(|number| resident_bytes(fleet.pid(number))).sum();
-    let busy = || (0..3).map(|number| cpu(fleet.pid(number))).sum::<Duration>();
+fn rest(cluster: &Cluster, empty_bytes: u64) {
+    let regions = cluster.regions().len() as u64;
+    let resident: u64 = (0..3).map(|number| resident_bytes(cluster.pid(number))).sum();
+    let busy = || (0..3).map(|number| cpu(cluster.pid(number))).sum::<Duration>();
     let sent = "basalt_shard_raft_sent_total";
-    let (messages, cpu) = (sum(fleet, sent), busy());
+    let (messages, cpu) = (sum(cluster, sent), busy());
     std::thread::sleep(REST);
     println!(
         "{regions} regions: {} MiB resident in all, {} KiB for each replica; {} raft messages a second between nodes; {} % \
          of a CPU for all three",
         resident >> 20,
         (resident.saturating_sub(empty_bytes) / (3 * regions)) >> 10,
-        (sum(fleet, sent) - messages) / REST.as_secs(),
+        (sum(cluster, sent) - messages) / REST.as_secs(),
         (busy() - cpu).as_millis() / (REST.as_millis() / 100),
     );
-    let each = |name| sum(fleet, name) / (3 * regions);
+    let each = |name| sum(cluster, name) / (3 * regions);
     println!(
         "  of a replica's bytes {} are in memtables and {} cached entries; the rest are raft's and the node's tables, and buffers",
         each("basalt_shard_memtable_bytes"),
@@ -54,11 +54,11 @@ fn rest(fleet: &Fleet, empty_bytes: u64) {
 }
 
 /// Writes each of `keys` once, by a new client.
-fn write(fleet: &Fleet, keys: std::ops::Range<u32>) {
+fn write(cluster: &Cluster, keys: std::ops::Range<u32>) {
     const BATCH: usize = 200;
     let pair = |i| KvPair(format!("key-{i:08}").into_bytes().into(), b"value".to_vec());
     super::on_a_runtime(async {
-        let (raw, begun) = (client(&fleet.pd).await, Instant::now());
+        let (raw, begun) = (client(&cluster.pd).await, Instant::now());
         for first in keys.clone().step_by(BATCH) {
             while let Err(error) = raw.batch_put((first..keys.end).take(BATCH).map(pair)).await {
                 println!("the client gave a batch up after {:.1?}", begun.elapsed());
@@ -69,12 +69,12 @@ fn write(fleet: &Fleet, keys: std::ops::Range<u32>) {
 }
 
 /// Writes `keys` again and again: a region that was cut into ten is looked at again when it is written to.
-fn grow(fleet: &Fleet, keys: std::ops::Range<u32>, regions: usize) {
+fn grow(cluster: &Cluster, keys: std::ops::Range<u32>, regions: usize) {
     let begun = Instant::now();
     loop {
-        write(fleet, keys.clone());
+        write(cluster, keys.clone());
         std::thread::sleep(Duration::from_secs(1));
-        let found = fleet.regions().len();
+        let found = cluster.regions().len();
         if found >= regions {
             return;
         }
@@ -83,33 +83,33 @@ fn grow(fleet: &Fleet, keys: std::ops::Range<u32>, regions: usize) {
 }
 
 pub(crate) fn run(regions: u32) {
-    let mut fleet = Fleet::replicated(3, 1, CONFIG);
-    let empty: u64 = (0..3).map(|number| resident_bytes(fleet.pid(number))).sum();
+    let mut cluster = Cluster::replicated(3, 1, CONFIG);
+    let empty: u64 = (0..3).map(|number| resident_bytes(cluster.pid(number))).sum();
     println!("1 region: {} MiB resident in all", empty >> 20);
     let mut made = 0;
     for part in [5, 2, 1] {
         let wanted = regions / part;
         // A piece may keep a key more than it must.
-        grow(&fleet, made..wanted * (KEYS_PER_REGION + 1), wanted as usize);
+        grow(&cluster, made..wanted * (KEYS_PER_REGION + 1), wanted as usize);
         made = wanted * (KEYS_PER_REGION + 1);
         std::thread::sleep(Duration::from_secs(20));
-        rest(&fleet, empty);
+        rest(&cluster, empty);
     }
-    restart(&mut fleet, made);
+    restart(&mut cluster, made);
 }
 
 /// Kills a node, and starts it at once.
-fn restart(fleet: &mut Fleet, keys: u32) {
-    let (regions, logged) = (fleet.regions().len(), fleet.metric(1, "basalt_shard_log_unflushed_bytes"));
+fn restart(cluster: &mut Cluster, keys: u32) {
+    let (regions, logged) = (cluster.regions().len(), cluster.metric(1, "basalt_shard_log_unflushed_bytes"));
     let begun = Instant::now();
-    fleet.kill(1);
+    cluster.kill(1);
     let dead = begun.elapsed();
-    fleet.launch(1);
+    cluster.launch(1);
     let ready = begun.elapsed();
     println!("killed: gone after {dead:.0?}; {} KiB of log replayed, and ready after {ready:.0?}", logged >> 10);
-    write(fleet, 0..keys);
+    write(cluster, 0..keys);
     println!("a new client has written to all {regions} regions after {:.1?}", begun.elapsed());
     let calm = Instant::now();
-    write(fleet, 0..keys);
+    write(cluster, 0..keys);
     println!("without a kill that takes it {:.1?}", calm.elapsed());
 }

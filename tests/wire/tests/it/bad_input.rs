@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::common::rpc::{Failure, Rpc, code, framed};
 use crate::common::{Node, bytes, context, on_a_runtime, with_node};
-use basalt_wire::process::{Cluster, Start, wait_for};
+use basalt_wire::process::{DevCluster, Start, wait_for};
 use base::Prng;
 use bytes::Bytes;
 use prost::Message;
@@ -535,7 +535,7 @@ fn mutated(mut body: Vec<u8>, prng: &mut Prng) -> Vec<u8> {
 }
 
 /// The node's memory must not have grown by more than this.
-fn assert_grown(cluster: &Cluster, before: u64, limit: u64, what: &str) {
+fn assert_grown(cluster: &DevCluster, before: u64, limit: u64, what: &str) {
     let grown = cluster.resident_bytes().saturating_sub(before);
     println!("{what}: {} MiB", grown / MIB);
     assert!(grown <= limit, "{what}: {} MiB, at most {} MiB", grown / MIB, limit / MIB);
@@ -578,7 +578,7 @@ fn a_flood_of_connections_leaves_files_for_the_engine() {
     let mut command = start.command();
     // SAFETY: between fork and exec only one system call is made.
     unsafe { command.pre_exec(few_files) };
-    let cluster = Cluster::launch(command);
+    let cluster = DevCluster::launch(command);
     on_a_runtime(async {
         let node = Node::connect(cluster, dir).await;
         put_canaries(&node).await;

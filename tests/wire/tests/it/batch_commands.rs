@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::common::clients::Clients;
 use crate::common::rpc::{Call, code};
 use crate::common::{Node, bytes, context, on_a_runtime, with_node};
-use basalt_wire::fleet::Fleet;
+use basalt_wire::cluster::Cluster;
 use prost::Message as _;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::tikvpb::batch_commands_request::{Request, request::Cmd};
@@ -344,21 +344,21 @@ fn a_message_that_cannot_be_served_ends_its_stream_and_no_other() {
 /// A leader that has stood still has missed its ticks, and takes itself for the leader: only its lease says that others may have written.
 #[test]
 fn gets_that_go_together_need_a_lease() {
-    let mut fleet = Fleet::replicated(3, 1, "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\n");
+    let mut cluster = Cluster::replicated(3, 1, "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\n");
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         let place = clients.put(b"k", b"old").await;
         let leader =
-            fleet.members.iter().position(|member| member.store_id == place.leader.store_id).expect("one of ours");
+            cluster.members.iter().position(|member| member.store_id == place.leader.store_id).expect("one of ours");
         let mut call = clients.store(place.leader).open(PATH, &[]).await;
-        fleet.signal("STOP", leader);
-        (0..3).filter(|other| *other != leader).for_each(|other| fleet.kill(other));
+        cluster.signal("STOP", leader);
+        (0..3).filter(|other| *other != leader).for_each(|other| cluster.kill(other));
         call.send(&message((0..8).map(|id| (id, get(&place.context(place.leader), "k"))).collect()), false);
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-        fleet.signal("CONT", leader);
+        cluster.signal("CONT", leader);
         for answer in answers(&mut call, 8).await.0.into_values() {
             assert!(matches!(&answer.cmd, Some(Answer::RawGet(get)) if get.region_error.is_some()), "{answer:?}");
         }
-        fleet.kill(leader);
+        cluster.kill(leader);
     });
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::on_a_runtime;
 use crate::common::raw::client;
-use basalt_wire::fleet::Fleet;
+use basalt_wire::cluster::Cluster;
 use serde_json::Value;
 use tikv_client::RawClient;
 
@@ -18,14 +18,14 @@ const CONFIG: &str = "[coprocessor]\nregion-max-size = \"6KiB\"\nregion-split-si
                       pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
 
 /// What each node says of its replica of a region.
-fn replicas(nodes: &Fleet, region: u64) -> Vec<Value> {
+fn replicas(nodes: &Cluster, region: u64) -> Vec<Value> {
     let path = format!("/region?region={region}");
     (0..nodes.members.len()).filter_map(|number| nodes.status(number, &path)).collect()
 }
 
 /// Has a region's replicas hashed; what each of the three found. Its leader may move meanwhile, and a replica that moves
 /// between the shards of its node forgets what it found: then they are asked again.
-fn compare(nodes: &Fleet, region: u64) -> Vec<Value> {
+fn compare(nodes: &Cluster, region: u64) -> Vec<Value> {
     let path = format!("/consistency?region={region}");
     let limit = Instant::now() + Duration::from_secs(30);
     let mut index = Value::Null;
@@ -59,7 +59,7 @@ async fn write(client: RawClient, done: Arc<AtomicBool>) -> u64 {
 
 #[test]
 fn replicas_are_the_same_in_full_while_they_are_written_to() {
-    let nodes = Fleet::replicated(3, 2, CONFIG);
+    let nodes = Cluster::replicated(3, 2, CONFIG);
     on_a_runtime(async {
         let client = client(&nodes.pd).await;
         for i in 0..300 {
@@ -88,7 +88,7 @@ fn replicas_are_the_same_in_full_while_they_are_written_to() {
     the_chains_agree(&nodes);
 }
 
-fn ctl_compares_them(nodes: &Fleet) {
+fn ctl_compares_them(nodes: &Cluster) {
     let ctl = |args: &[&str]| {
         let output = nodes.ctl_output(&[&["consistency"][..], args].concat());
         let text = |bytes| String::from_utf8(bytes).expect("text");
@@ -105,7 +105,7 @@ fn ctl_compares_them(nodes: &Fleet) {
 }
 
 /// At rest all replicas stand at the same entry, with the same chain.
-fn the_chains_agree(nodes: &Fleet) {
+fn the_chains_agree(nodes: &Cluster) {
     let limit = Instant::now() + Duration::from_secs(30);
     for region in nodes.regions().iter().filter_map(|region| region["id"].as_u64()) {
         loop {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use basalt_wire::process::{Cluster, Start, config_file};
+use basalt_wire::process::{DevCluster, Start, config_file};
 use base::Prng;
 use tikv_client::{Config, RawClient};
 
@@ -28,7 +28,7 @@ fn kills() -> u32 {
     std::env::var("BASALT_KILLS").ok().and_then(|kills| kills.parse().ok()).unwrap_or(KILLS)
 }
 
-async fn client(cluster: &Cluster) -> RawClient {
+async fn client(cluster: &DevCluster) -> RawClient {
     let config = Config::default().with_timeout(Duration::from_secs(5));
     RawClient::new_with_config(vec![cluster.pd.clone()], config).await.expect("a client")
 }
@@ -56,7 +56,7 @@ async fn write(client: RawClient, writer: u64, seed: u64, books: Arc<Mutex<Books
 }
 
 /// Every key holds its last acknowledged value, or the one that was in doubt.
-async fn check(cluster: &Cluster, books: &Mutex<Books>, round: u32) {
+async fn check(cluster: &DevCluster, books: &Mutex<Books>, round: u32) {
     let client = client(cluster).await;
     let keys: Vec<Vec<u8>> = {
         let books = books.lock().expect("no panic while locked");
@@ -113,7 +113,7 @@ fn kill_9_loses_nothing_that_was_acknowledged() {
             config: Some(config.clone()),
             ..Default::default()
         };
-        let cluster = Cluster::start(&start);
+        let cluster = DevCluster::start(&start);
         runtime.block_on(async {
             check(&cluster, &books, round).await;
             let client = client(&cluster).await;
@@ -135,7 +135,7 @@ fn kill_9_loses_nothing_that_was_acknowledged() {
         config: Some(config),
         ..Default::default()
     };
-    let cluster = Cluster::start(&start);
+    let cluster = DevCluster::start(&start);
     runtime.block_on(check(&cluster, &books, kills()));
     let written = books.lock().expect("no panic while locked").sure.len();
     let acknowledged = ACKNOWLEDGED.load(Ordering::Relaxed);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::common::clients::Clients;
 use crate::common::raw::client;
 use crate::common::{bytes, on_a_runtime};
-use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::process::wait_for;
 use basalt_wire::small_disk::SmallDisk;
 use proto::errorpb;
@@ -79,26 +79,26 @@ async fn delete_range(clients: &Clients, start: &str, end: &str) {
 }
 
 /// Leaves `mebibytes` of a node's disk, in what is one moment to it. Else it may see the disk fill, and flush while there is room.
-fn fill_at_once(disk: &SmallDisk, fleet: &Fleet, number: usize, mebibytes: u64) {
-    fleet.signal("STOP", number);
+fn fill_at_once(disk: &SmallDisk, cluster: &Cluster, number: usize, mebibytes: u64) {
+    cluster.signal("STOP", number);
     disk.leave_free(mebibytes * MEBIBYTE);
-    fleet.signal("CONT", number);
+    cluster.signal("CONT", number);
 }
 
-fn is_busy(fleet: &Fleet, number: usize) -> bool {
-    let store = fleet.get(&format!("/pd/api/v1/store/{}", fleet.members[number].store_id));
+fn is_busy(cluster: &Cluster, number: usize) -> bool {
+    let store = cluster.get(&format!("/pd/api/v1/store/{}", cluster.members[number].store_id));
     store["status"]["is_busy"] == true
 }
 
 #[test]
 fn a_full_node_reads_and_deletes_and_comes_back_by_itself() {
     let Some(disk) = SmallDisk::mount(DISK_MEBIBYTES) else { return };
-    let mut fleet = Fleet::start(Plan { nodes: 0, config: CONFIG.into(), ..Plan::default() });
-    let number = fleet.add(disk.path().join("node"), "127.0.0.1:0");
-    let store = fleet.members[number].store_id;
+    let mut cluster = Cluster::start(Plan { nodes: 0, config: CONFIG.into(), ..Plan::default() });
+    let number = cluster.add(disk.path().join("node"), "127.0.0.1:0");
+    let store = cluster.members[number].store_id;
     let reserve = disk.path().join("node/reserve");
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         for key in ["a", "b", "c", "d", "e", "f"] {
             clients.put(key.as_bytes(), b"value").await;
         }
@@ -111,7 +111,7 @@ fn a_full_node_reads_and_deletes_and_comes_back_by_itself() {
         assert!(get(&clients, "a").await);
         delete(&clients, "a").await;
         tokio::task::block_in_place(|| {
-            wait_for("PD to know", || is_busy(&fleet, number));
+            wait_for("PD to know", || is_busy(&cluster, number));
             disk.leave_free(24 * MEBIBYTE);
         });
         assert_eq!(until_refused(&clients, DiskFullOpt::AllowedOnAlmostFull).await, [store]);
@@ -122,12 +122,12 @@ fn a_full_node_reads_and_deletes_and_comes_back_by_itself() {
         assert!(reserve.exists());
     });
     // Others take the last byte, and the node restarts: the reserve file makes room for that.
-    fleet.kill(number);
+    cluster.kill(number);
     disk.leave_free(0);
-    fleet.launch(number);
+    cluster.launch(number);
     assert!(!reserve.exists());
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         assert!(!get(&clients, "c").await && get(&clients, "d").await && get(&clients, "h").await);
         assert_eq!(until_refused(&clients, DiskFullOpt::NotAllowedOnFull).await, [store]);
         delete(&clients, "d").await;
@@ -136,37 +136,37 @@ fn a_full_node_reads_and_deletes_and_comes_back_by_itself() {
         assert!(get(&clients, "i").await && !get(&clients, "d").await);
         tokio::task::block_in_place(|| {
             wait_for("the reserve file again", || reserve.exists());
-            wait_for("PD to know", || !is_busy(&fleet, number));
+            wait_for("PD to know", || !is_busy(&cluster, number));
         });
     });
-    fleet.stop(number);
-    drop(fleet);
+    cluster.stop(number);
+    drop(cluster);
 }
 
 #[test]
 fn a_full_node_gives_its_leaders_away_and_writes_go_on() {
     let Some(disk) = SmallDisk::mount(DISK_MEBIBYTES) else { return };
-    let mut fleet = Fleet::start(Plan { nodes: 0, config: CONFIG.into(), ..Plan::default() });
-    let number = fleet.add(disk.path().join("node"), "127.0.0.1:0");
+    let mut cluster = Cluster::start(Plan { nodes: 0, config: CONFIG.into(), ..Plan::default() });
+    let number = cluster.add(disk.path().join("node"), "127.0.0.1:0");
     for other in ["other-1", "other-2"] {
-        fleet.add(fleet.dir().join(other), "127.0.0.1:0");
+        cluster.add(cluster.dir().join(other), "127.0.0.1:0");
     }
-    let store = fleet.members[number].store_id;
-    let leaders_there = |fleet: &Fleet| {
-        fleet.regions().iter().filter(|region| region["leader"]["store_id"].as_u64() == Some(store)).count()
+    let store = cluster.members[number].store_id;
+    let leaders_there = |cluster: &Cluster| {
+        cluster.regions().iter().filter(|region| region["leader"]["store_id"].as_u64() == Some(store)).count()
     };
-    fleet.replicate(3);
+    cluster.replicate(3);
     on_a_runtime(async {
-        let raw = client(&fleet.pd).await;
+        let raw = client(&cluster.pd).await;
         for i in 0..200 {
             raw.put(format!("key-{i:03}"), vec![b'v'; 1000]).await.expect("a put");
         }
         tokio::task::block_in_place(|| {
             for cut in ["key-050", "key-100", "key-150"] {
-                fleet.ctl(&["split", cut]);
+                cluster.ctl(&["split", cut]);
             }
-            wait_for("the pieces", || fleet.regions().len() >= 4);
-            fleet.wait_for_replicas(3);
+            wait_for("the pieces", || cluster.regions().len() >= 4);
+            cluster.wait_for_replicas(3);
             disk.leave_free(24 * MEBIBYTE);
         });
         let filled = std::time::Instant::now();
@@ -177,22 +177,22 @@ fn a_full_node_gives_its_leaders_away_and_writes_go_on() {
             longest = longest.max(begun.elapsed());
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        tokio::task::block_in_place(|| wait_for("the leaders to leave", || leaders_there(&fleet) == 0));
+        tokio::task::block_in_place(|| wait_for("the leaders to leave", || leaders_there(&cluster) == 0));
         println!("the leaders had left after {:?} at most; the longest put took {longest:?}", filled.elapsed());
         tokio::task::block_in_place(|| {
-            wait_for("PD to know", || is_busy(&fleet, number));
+            wait_for("PD to know", || is_busy(&cluster, number));
             // Nothing comes back while it is full.
             std::thread::sleep(Duration::from_secs(2));
-            assert_eq!(leaders_there(&fleet), 0);
+            assert_eq!(leaders_there(&cluster), 0);
             disk.empty();
-            wait_for("PD to know", || !is_busy(&fleet, number));
+            wait_for("PD to know", || !is_busy(&cluster, number));
         });
         let found = raw.scan("key-000".to_string().."key-999".to_string(), 200).await.expect("a scan");
         assert_eq!(found.iter().filter(|pair| pair.1[0] == b'w').count(), 200);
     });
-    fleet.compare();
-    (0..3).for_each(|number| fleet.kill(number));
-    drop(fleet);
+    cluster.compare();
+    (0..3).for_each(|number| cluster.kill(number));
+    drop(cluster);
 }
 
 /// A node follows others whose disks have room, and more waits in its memory to be flushed than its own disk can take.
@@ -203,34 +203,34 @@ fn a_node_without_room_for_its_flush_stays_up_through_a_restart() {
     let Some(disk) = SmallDisk::mount(2 * DISK_MEBIBYTES) else { return };
     // Memtables as a shard with much data has them.
     let config = format!("{USUAL}[basalt]\nflush-min-size = \"128MiB\"\n");
-    let mut fleet = Fleet::start(Plan { nodes: 2, config, ..Plan::default() });
-    let number = fleet.add(disk.path().join("node"), "127.0.0.1:0");
-    fleet.replicate(3);
-    let unflushed = |fleet: &Fleet| fleet.metric(number, "basalt_shard_log_unflushed_bytes");
-    let wait_for_a_refusal = |fleet: &Fleet| {
-        wait_for("a flush that has no room", || fleet.metric(number, "basalt_shard_flushes_refused_total") > 1);
+    let mut cluster = Cluster::start(Plan { nodes: 2, config, ..Plan::default() });
+    let number = cluster.add(disk.path().join("node"), "127.0.0.1:0");
+    cluster.replicate(3);
+    let unflushed = |cluster: &Cluster| cluster.metric(number, "basalt_shard_log_unflushed_bytes");
+    let wait_for_a_refusal = |cluster: &Cluster| {
+        wait_for("a flush that has no room", || cluster.metric(number, "basalt_shard_flushes_refused_total") > 1);
     };
-    let write = |fleet: &Fleet, bytes: u64| {
+    let write = |cluster: &Cluster, bytes: u64| {
         on_a_runtime(async {
-            let raw = client(&fleet.pd).await;
+            let raw = client(&cluster.pd).await;
             for i in 0..VALUES {
                 raw.put(format!("key-{i:03}-{bytes}"), vec![b'v'; bytes as usize]).await.expect("a put");
             }
         });
     };
-    write(&fleet, MEBIBYTE);
-    wait_for("its log to have them", || unflushed(&fleet) > VALUES * MEBIBYTE);
-    wait_for("them to be applied", || fleet.metric(number, "basalt_shard_memtable_bytes") > VALUES * MEBIBYTE);
-    fill_at_once(&disk, &fleet, number, 40);
-    wait_for_a_refusal(&fleet);
-    write(&fleet, 1);
-    fleet.kill(number);
-    fleet.launch(number);
-    wait_for_a_refusal(&fleet);
+    write(&cluster, MEBIBYTE);
+    wait_for("its log to have them", || unflushed(&cluster) > VALUES * MEBIBYTE);
+    wait_for("them to be applied", || cluster.metric(number, "basalt_shard_memtable_bytes") > VALUES * MEBIBYTE);
+    fill_at_once(&disk, &cluster, number, 40);
+    wait_for_a_refusal(&cluster);
+    write(&cluster, 1);
+    cluster.kill(number);
+    cluster.launch(number);
+    wait_for_a_refusal(&cluster);
     disk.empty();
-    wait_for("the flush", || unflushed(&fleet) < MEBIBYTE);
-    fleet.wait_for_replicas(3);
-    fleet.compare();
-    (0..3).for_each(|number| fleet.kill(number));
-    drop(fleet);
+    wait_for("the flush", || unflushed(&cluster) < MEBIBYTE);
+    cluster.wait_for_replicas(3);
+    cluster.compare();
+    (0..3).for_each(|number| cluster.kill(number));
+    drop(cluster);
 }

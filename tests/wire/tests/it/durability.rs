@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::syncs::Syncs;
+use crate::common::sync_trace::Syncs;
 use crate::common::{Node, bytes, on_a_runtime, start};
 use proto::kvrpcpb::{self as kv, Context};
 

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use crate::common::{Node, on_a_runtime};
-use basalt_wire::process::{Cluster, Start, binary};
+use basalt_wire::process::{DevCluster, Start, binary};
 
 /// io_uring_setup, io_uring_enter, io_uring_register: the same numbers on every architecture.
 const CALLS: [u32; 3] = [425, 426, 427];
@@ -46,7 +46,7 @@ fn without_uring(mut command: Command) -> Command {
 fn auto_serves_on_epoll_and_says_why() {
     let dir = tempfile::tempdir().expect("a folder");
     let start = Start { data_dir: dir.path().join("data"), cores: 2, io: "auto".into(), ..Default::default() };
-    let cluster = Cluster::launch(without_uring(start.command()));
+    let cluster = DevCluster::launch(without_uring(start.command()));
     assert!(cluster.io.starts_with("Epoll: io_uring cannot be used"), "{}", cluster.io);
     assert!(cluster.io.contains("seccomp") && cluster.io.contains("io_uring_setup"), "{}", cluster.io);
     assert!(cluster.page("/status").contains("io_uring cannot be used"), "the status page says so, too");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::cluster::{Cluster, Plan};
 use base::codec::memcomparable;
 use bytes::Bytes;
 use proto::{kvrpcpb as kv, pdpb};
@@ -111,7 +111,7 @@ impl Scopes {
 #[test]
 fn a_barrier_holds_back_its_own_scope_only() {
     let config = "[storage]\napi-version = 2\n[basalt]\ngc-life-time = \"3s\"\n";
-    let nodes = Fleet::start(Plan { nodes: 1, config: config.into(), ..Plan::default() });
+    let nodes = Cluster::start(Plan { nodes: 1, config: config.into(), ..Plan::default() });
     let keyspace = json!({ "name": "apart", "config": { "gc_management_type": "keyspace_level" } });
     nodes.post("/pd/api/v2/keyspaces", &keyspace);
     on_a_runtime(async {

@@ -6,8 +6,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::common::OFTEN;
-use basalt_wire::fields::differences;
-use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::json_shape::differences;
 use basalt_wire::process::wait_for;
 use basalt_wire::stock_pd::StockPd;
 use base::Prng;
@@ -122,29 +122,29 @@ fn start((name, words): Program, pd: &str) -> Child {
 }
 
 /// Runs a program, which ends by itself after four minutes at most, and moves leaders until it has ended.
-fn use_everything(program: Program, fleet: &Fleet) {
-    let mut child = start(program, &fleet.pd);
+fn use_everything(program: Program, cluster: &Cluster) {
+    let mut child = start(program, &cluster.pd);
     let mut prng = Prng::new(5);
     let mut orders = 0;
     while child.try_wait().expect("the program's state").is_none() {
         std::thread::sleep(Duration::from_millis(50));
-        let regions = fleet.regions();
+        let regions = cluster.regions();
         let Some(region) = regions.get(prng.below(regions.len().max(1) as u64) as usize) else { continue };
         let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
         let Some(peer) = peers.get(prng.below(peers.len().max(1) as u64) as usize) else { continue };
         let order = json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": peer["store_id"] });
-        orders += u32::from(peer["store_id"] != region["leader"]["store_id"] && fleet.order(&order));
+        orders += u32::from(peer["store_id"] != region["leader"]["store_id"] && cluster.order(&order));
     }
     let ended = child.wait().expect("it has ended");
-    println!("{orders} transfers, {} regions", fleet.regions().len());
+    println!("{orders} transfers, {} regions", cluster.regions().len());
     assert!(ended.success(), "the program says what is wrong: {ended}");
     assert!(orders > 5, "only {orders} transfers were taken");
-    assert!(fleet.regions().len() > 10, "{} regions", fleet.regions().len());
+    assert!(cluster.regions().len() > 10, "{} regions", cluster.regions().len());
 }
 
 /// Runs a program that looks at what nobody changes meanwhile.
-fn look_at_everything(program: Program, fleet: &Fleet) {
-    let ended = start(program, &fleet.pd).wait().expect("it ends");
+fn look_at_everything(program: Program, cluster: &Cluster) {
+    let ended = start(program, &cluster.pd).wait().expect("it ends");
     assert!(ended.success(), "the program says what is wrong: {ended}");
 }
 
@@ -166,22 +166,28 @@ fn config_for(program: Program) -> String {
 }
 
 fn under_ours(program: Program, cores: usize) {
-    use_everything(program, &Fleet::replicated(3, cores, &config_for(program)));
+    use_everything(program, &Cluster::replicated(3, cores, &config_for(program)));
 }
 
 /// Nodes under the stock placement driver.
-fn stock(nodes: usize, cores: usize, program: Program) -> (StockPd, Fleet) {
+fn stock(nodes: usize, cores: usize, program: Program) -> (StockPd, Cluster) {
     let pd = StockPd::start();
     let under = Some(pd.address.clone());
-    let fleet =
-        Fleet::start(Plan { nodes, cores, under, certificates: None, config: config_for(program), ..Plan::default() });
-    (pd, fleet)
+    let cluster = Cluster::start(Plan {
+        nodes,
+        cores,
+        under,
+        certificates: None,
+        config: config_for(program),
+        ..Plan::default()
+    });
+    (pd, cluster)
 }
 
 fn under_the_stock_one(program: Program, cores: usize) {
-    let (_pd, fleet) = stock(3, cores, program);
-    fleet.wait_for_replicas(3);
-    use_everything(program, &fleet);
+    let (_pd, cluster) = stock(3, cores, program);
+    cluster.wait_for_replicas(3);
+    use_everything(program, &cluster);
 }
 
 #[test]
@@ -211,7 +217,7 @@ fn transactions_of_the_newest_go_client_work_under_our_placement_driver() {
 #[test]
 #[ignore = "needs Go: make interop"]
 fn shared_locks_of_the_go_client_work() {
-    look_at_everything(SHARED_LOCKS, &Fleet::replicated(3, 1, &config_for(SHARED_LOCKS)));
+    look_at_everything(SHARED_LOCKS, &Cluster::replicated(3, 1, &config_for(SHARED_LOCKS)));
 }
 
 #[test]
@@ -223,48 +229,48 @@ fn transactions_of_the_go_client_work_under_the_stock_placement_driver() {
 #[test]
 #[ignore = "needs Go: make interop"]
 fn the_http_client_finds_in_our_placement_driver_what_it_should() {
-    look_at_everything(HTTP, &Fleet::replicated(3, 1, &config_for(HTTP)));
+    look_at_everything(HTTP, &Cluster::replicated(3, 1, &config_for(HTTP)));
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn the_newest_http_client_finds_in_our_placement_driver_what_it_should() {
-    look_at_everything(NEWEST_HTTP, &Fleet::replicated(3, 1, &config_for(NEWEST_HTTP)));
+    look_at_everything(NEWEST_HTTP, &Cluster::replicated(3, 1, &config_for(NEWEST_HTTP)));
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn the_http_client_finds_in_the_stock_placement_driver_what_it_should() {
-    let (_pd, fleet) = stock(3, 1, HTTP_AND_RULES);
-    fleet.wait_for_replicas(3);
-    look_at_everything(HTTP_AND_RULES, &fleet);
+    let (_pd, cluster) = stock(3, 1, HTTP_AND_RULES);
+    cluster.wait_for_replicas(3);
+    look_at_everything(HTTP_AND_RULES, &cluster);
 }
 
 /// Gives a new cluster what only some answers show, and says how its store and a region are called.
-fn prepare(fleet: &Fleet) -> (String, String) {
-    let store = fleet.members[0].store_id;
-    fleet.post(&format!("/pd/api/v1/store/{store}/label"), &json!({ "zone": "a" }));
-    fleet.post("/pd/api/v1/schedulers", &json!({ "name": "evict-leader-scheduler", "store_id": store }));
+fn prepare(cluster: &Cluster) -> (String, String) {
+    let store = cluster.members[0].store_id;
+    cluster.post(&format!("/pd/api/v1/store/{store}/label"), &json!({ "zone": "a" }));
+    cluster.post("/pd/api/v1/schedulers", &json!({ "name": "evict-leader-scheduler", "store_id": store }));
     let is_told = |region: &Value| region["leader"]["id"].is_u64() && region["approximate_size"] != 0;
     wait_for("the first reports, and schedulers", || {
-        let regions = fleet.regions();
-        let status = fleet.get(&format!("/pd/api/v1/store/{store}"))["status"].clone();
-        let runs = fleet.get("/pd/api/v1/schedulers").to_string().contains("balance-leader-scheduler");
+        let regions = cluster.regions();
+        let status = cluster.get(&format!("/pd/api/v1/store/{store}"))["status"].clone();
+        let runs = cluster.get("/pd/api/v1/schedulers").to_string().contains("balance-leader-scheduler");
         !regions.is_empty() && regions.iter().all(is_told) && status["uptime"].is_string() && runs
     });
-    (store.to_string(), fleet.regions()[0]["id"].to_string())
+    (store.to_string(), cluster.regions()[0]["id"].to_string())
 }
 
 #[test]
 #[ignore = "needs the stock placement driver: make interop"]
 fn scripts_find_the_fields_of_the_stock_placement_driver_in_ours() {
     let (_pd, theirs) = stock(1, 1, HTTP);
-    let ours = Fleet::start(Plan { nodes: 1, certificates: None, config: config_for(HTTP), ..Plan::default() });
-    let clusters = [&theirs, &ours].map(|fleet| (fleet, prepare(fleet)));
+    let ours = Cluster::start(Plan { nodes: 1, certificates: None, config: config_for(HTTP), ..Plan::default() });
+    let clusters = [&theirs, &ours].map(|cluster| (cluster, prepare(cluster)));
     let mut found = Vec::new();
     for path in SHOWN {
-        let [theirs, ours] = clusters.each_ref().map(|(fleet, (store, region))| {
-            fleet.get(&format!("/pd/api/{}", path.replace("STORE", store).replace("REGION", region)))
+        let [theirs, ours] = clusters.each_ref().map(|(cluster, (store, region))| {
+            cluster.get(&format!("/pd/api/{}", path.replace("STORE", store).replace("REGION", region)))
         });
         found.extend(differences(&theirs, &ours).into_iter().map(|difference| format!("{path}: {difference}")));
     }

@@ -1,7 +1,7 @@
 //! Settings at their limits: large entries, the memory budget, security keys, injected faults, and a reused address.
 
 use basalt_wire::certificates::shared;
-use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::http::{ask, get};
 use basalt_wire::process::command;
 use prost::Message as _;
@@ -13,47 +13,47 @@ use crate::common::clients::Clients;
 use crate::common::on_a_runtime;
 use crate::common::rpc::{Rpc, code};
 
-fn one_node(config: &str) -> Fleet {
-    Fleet::start(Plan { nodes: 1, cores: 1, config: config.into(), ..Plan::default() })
+fn one_node(config: &str) -> Cluster {
+    Cluster::start(Plan { nodes: 1, cores: 1, config: config.into(), ..Plan::default() })
 }
 
 #[test]
 fn an_entry_longer_than_a_segment_is_replicated_replayed_and_sent_to_a_lagging_follower() {
-    let mut fleet = Fleet::replicated(3, 1, "memory-usage-limit = '1GiB'\nraftstore.raft-entry-max-size = '50MiB'");
+    let mut cluster = Cluster::replicated(3, 1, "memory-usage-limit = '1GiB'\nraftstore.raft-entry-max-size = '50MiB'");
     let value: Vec<u8> = (0..20u32 << 20).map(|at| (at % 251) as u8).collect();
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         let leader = clients.put(b"small", b"value").await.leader.store_id;
-        let lagging = fleet.members.iter().position(|member| member.store_id != leader).expect("a follower");
-        fleet.kill(lagging);
+        let lagging = cluster.members.iter().position(|member| member.store_id != leader).expect("a follower");
+        cluster.kill(lagging);
         clients.put(b"large", &value).await;
         for number in (0..3).filter(|number| *number != lagging) {
-            fleet.kill(number);
-            fleet.launch(number);
+            cluster.kill(number);
+            cluster.launch(number);
         }
-        fleet.launch(lagging);
-        let clients = Clients::connect(&fleet).await;
+        cluster.launch(lagging);
+        let clients = Clients::connect(&cluster).await;
         let place = clients.put(b"small", b"again").await;
         let (found, _) = clients.get(&place.context(place.leader), b"large").await;
         assert!(found.is_some_and(|found| found == value));
     });
-    fleet.wait_for_replicas(3);
-    fleet.compare();
+    cluster.wait_for_replicas(3);
+    cluster.compare();
 }
 
 #[test]
 fn a_node_stays_within_its_memory_budget() {
-    let fleet = one_node("memory-usage-limit = '256MiB'\nstorage.block-cache.capacity = '16MiB'");
-    assert_eq!(fleet.metric(0, "basalt_memory_budget_bytes"), 256 << 20);
-    assert!(fleet.metric(0, "basalt_memory_part_bytes") <= 256 << 20);
-    let config = fleet.status(0, "/config").expect("the settings");
+    let cluster = one_node("memory-usage-limit = '256MiB'\nstorage.block-cache.capacity = '16MiB'");
+    assert_eq!(cluster.metric(0, "basalt_memory_budget_bytes"), 256 << 20);
+    assert!(cluster.metric(0, "basalt_memory_part_bytes") <= 256 << 20);
+    let config = cluster.status(0, "/config").expect("the settings");
     assert_eq!(config["memory-usage-limit"], "256MiB");
     assert_eq!(config["basalt"]["memory-budget"]["block-cache"], "16MiB");
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         for number in 0..400u32 {
             clients.put(&number.to_be_bytes(), &vec![7; 1 << 20]).await;
-            let resident = fleet.metric(0, "basalt_memory_resident_bytes");
+            let resident = cluster.metric(0, "basalt_memory_resident_bytes");
             assert!((1 << 20..=256 << 20).contains(&resident), "{resident} bytes after {number} MiB");
         }
     });
@@ -62,9 +62,9 @@ fn a_node_stays_within_its_memory_budget() {
 #[test]
 fn a_block_cache_of_no_or_any_size_starts() {
     for capacity in ["0B", "1B", "8000000TiB"] {
-        let fleet = one_node(&format!("storage.block-cache.capacity = '{capacity}'"));
+        let cluster = one_node(&format!("storage.block-cache.capacity = '{capacity}'"));
         on_a_runtime(async {
-            let clients = Clients::connect(&fleet).await;
+            let clients = Clients::connect(&cluster).await;
             let place = clients.put(b"key", b"value").await;
             assert_eq!(clients.get(&place.context(place.leader), b"key").await.0.expect("a value"), "value");
         });
@@ -91,26 +91,26 @@ fn no_role_starts_with_a_security_setting_that_it_cannot_honour() {
 
 #[test]
 fn an_injected_fault_shows_wherever_health_does() {
-    let mut fleet = one_node("");
-    let shown = |fleet: &Fleet| {
-        let page = |path| ask(&fleet.members[0].status, shared(), &get(path)).expect_ok(path);
+    let mut cluster = one_node("");
+    let shown = |cluster: &Cluster| {
+        let page = |path| ask(&cluster.members[0].status, shared(), &get(path)).expect_ok(path);
         let pages = ["/", "/status", "/config", "/metrics", "/ready"].map(page);
-        let stores = fleet.get("/pd/api/v1/stores").to_string();
+        let stores = cluster.get("/pd/api/v1/stores").to_string();
         pages.iter().chain([&stores]).filter(|page| page.contains("no-sync")).count()
     };
-    assert_eq!(shown(&fleet), 0);
-    fleet.stop(0);
-    fleet.members[0].flags = vec!["--plant".into(), "no-sync".into()];
-    fleet.launch(0);
-    assert_eq!(shown(&fleet), 6);
+    assert_eq!(shown(&cluster), 0);
+    cluster.stop(0);
+    cluster.members[0].flags = vec!["--plant".into(), "no-sync".into()];
+    cluster.launch(0);
+    assert_eq!(shown(&cluster), 6);
 }
 
 #[test]
 fn a_raft_stream_for_another_store_is_ended() {
-    let fleet = one_node("");
+    let cluster = one_node("");
     on_a_runtime(async {
-        let node = Rpc::connect(fleet.members[0].address.parse().expect("an address")).await;
-        let other = fleet.members[0].store_id + 100;
+        let node = Rpc::connect(cluster.members[0].address.parse().expect("an address")).await;
+        let other = cluster.members[0].store_id + 100;
         let to_peer = Some(Peer { id: 900, store_id: other, ..Default::default() });
         let batch = BatchRaftMessage { msgs: vec![RaftMessage { region_id: 900, to_peer, ..Default::default() }] };
         let refusal = node.bytes("/tikvpb.Tikv/BatchRaft", &batch.encode_to_vec(), &[]).await.expect_err("refused");

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use basalt_wire::fleet::{Fleet, Plan};
-use basalt_wire::members::Members;
+use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::pd_cluster::Members;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb;
 use serde_json::json;
@@ -65,9 +65,9 @@ async fn stale_reads(
 
 #[test]
 fn a_stale_read_ahead_of_pd_is_refused_and_hides_no_commit() {
-    let fleet = Fleet::replicated(3, 1, "");
+    let cluster = Cluster::replicated(3, 1, "");
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         let place = place_of(&clients, "k").await;
         for peer in place.region.peers.iter().copied() {
             for ahead in [AHEAD, 1000 * AHEAD] {
@@ -95,13 +95,13 @@ fn a_stale_read_ahead_of_pd_is_refused_and_hides_no_commit() {
 }
 
 /// Has the region of `key` led on `store`.
-async fn lead(fleet: &Fleet, clients: &Clients, key: &str, store: u64) -> Place {
+async fn lead(cluster: &Cluster, clients: &Clients, key: &str, store: u64) -> Place {
     until("a transfer of leadership", async || {
         let place = place_of(clients, key).await;
         if place.leader.store_id == store {
             return Some(place);
         }
-        fleet.order(&json!({ "name": "transfer-leader", "region_id": place.region.id, "to_store_id": store }));
+        cluster.order(&json!({ "name": "transfer-leader", "region_id": place.region.id, "to_store_id": store }));
         None
     })
     .await
@@ -112,11 +112,11 @@ fn without_pd_an_election_stops_one_phase_commits_in_its_own_region_only() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut pd = Members::new(dir.path(), 1);
     pd.begin(0, &[]);
-    let fleet = Fleet::start(Plan { under: Some(pd.addresses[0].clone()), ..Plan::default() });
-    fleet.replicate(3);
-    fleet.ctl(&["scheduler", "pause", "all", "600"]);
+    let cluster = Cluster::start(Plan { under: Some(pd.addresses[0].clone()), ..Plan::default() });
+    cluster.replicate(3);
+    cluster.ctl(&["scheduler", "pause", "all", "600"]);
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         until("a split", async || {
             let place = place_of(&clients, "m").await;
             let request = kv::SplitRegionRequest {
@@ -128,12 +128,12 @@ fn without_pd_an_election_stops_one_phase_commits_in_its_own_region_only() {
             answer.region_error.is_none().then_some(())
         })
         .await;
-        until("PD's report of three regions", async || (fleet.regions().len() == 3).then_some(())).await;
-        fleet.wait_for_replicas(3);
+        until("PD's report of three regions", async || (cluster.regions().len() == 3).then_some(())).await;
+        cluster.wait_for_replicas(3);
         // Each node leads one region. Whichever node wins the election below has another one on the same core.
         let mut led = Vec::new();
-        for (key, member) in ["a", "m", "z"].into_iter().zip(&fleet.members) {
-            let place = lead(&fleet, &clients, key, member.store_id).await;
+        for (key, member) in ["a", "m", "z"].into_iter().zip(&cluster.members) {
+            let place = lead(&cluster, &clients, key, member.store_id).await;
             let ts = clients.timestamp().await;
             let commit = async || one_pc(&clients, &place, place.leader, key, ts).await.region_error.is_none();
             until("a commit", async || commit().await.then_some(())).await;
@@ -141,7 +141,7 @@ fn without_pd_an_election_stops_one_phase_commits_in_its_own_region_only() {
         }
         let ts = clients.timestamp().await;
         pd.running[0] = None;
-        fleet.signal("STOP", 2);
+        cluster.signal("STOP", 2);
         let (key, elected) = led.pop().expect("three regions");
         until("an election", async || {
             for peer in elected.followers() {
@@ -160,6 +160,6 @@ fn without_pd_an_election_stops_one_phase_commits_in_its_own_region_only() {
                 assert!(answer.one_pc_commit_ts > ts, "{answer:?}");
             }
         }
-        fleet.signal("CONT", 2);
+        cluster.signal("CONT", 2);
     });
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use basalt_wire::certificates::secured;
-use basalt_wire::members::Members;
+use basalt_wire::pd_cluster::Members;
 use basalt_wire::process::{Process, log_of, wait_for};
 use tikv_client::{Config, RawClient, TimestampExt as _, TransactionClient};
 

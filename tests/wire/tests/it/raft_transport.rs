@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::common::clients::{Clients, Place};
 use crate::common::{bytes, on_a_runtime, split_request};
 use basalt_wire::certificates::{Certificates, shared};
-use basalt_wire::fleet::{Fleet, Plan};
-use basalt_wire::members::Members;
+use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::pd_cluster::Members;
 use proto::kvrpcpb as kv;
 use proto::metapb;
 use serde_json::json;
@@ -54,27 +54,27 @@ async fn proxy(listener: TcpListener, node: String, throttle: Arc<Throttle>) {
 }
 
 /// Three nodes that reach each other through proxies. `Member::address` leads past them.
-async fn proxied_fleet(throttle: &Arc<Throttle>) -> Fleet {
-    let mut fleet = Fleet::start(Plan::default());
-    for number in 0..fleet.members.len() {
+async fn proxied_cluster(throttle: &Arc<Throttle>) -> Cluster {
+    let mut cluster = Cluster::start(Plan::default());
+    for number in 0..cluster.members.len() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        fleet.stop(number);
-        let member = &mut fleet.members[number];
+        cluster.stop(number);
+        let member = &mut cluster.members[number];
         member.flags = vec!["--advertise-addr".into(), listener.local_addr().expect("bound").to_string()];
         let address = member.address.clone();
         tokio::spawn(proxy(listener, address.clone(), throttle.clone()));
-        fleet.launch(number);
-        fleet.members[number].address = address;
+        cluster.launch(number);
+        cluster.members[number].address = address;
     }
     // A node that started before another had its proxy still reaches that one directly.
-    for number in 0..fleet.members.len() - 1 {
-        let address = fleet.members[number].address.clone();
-        fleet.stop(number);
-        fleet.launch(number);
-        fleet.members[number].address = address;
+    for number in 0..cluster.members.len() - 1 {
+        let address = cluster.members[number].address.clone();
+        cluster.stop(number);
+        cluster.launch(number);
+        cluster.members[number].address = address;
     }
-    fleet.replicate(3);
-    fleet
+    cluster.replicate(3);
+    cluster
 }
 
 /// Whether `peer` takes a put.
@@ -86,10 +86,10 @@ async fn takes_put(clients: &Clients, place: &Place, peer: metapb::Peer, key: &s
 }
 
 /// The highest term of each region, by id.
-fn terms(fleet: &Fleet) -> std::collections::BTreeMap<u64, u64> {
+fn terms(cluster: &Cluster) -> std::collections::BTreeMap<u64, u64> {
     let mut terms = std::collections::BTreeMap::new();
-    for number in 0..fleet.members.len() {
-        let status = fleet.status(number, "/status").expect("a status");
+    for number in 0..cluster.members.len() {
+        let status = cluster.status(number, "/status").expect("a status");
         let shards = status["shards"].as_array().expect("shards");
         for region in shards.iter().flat_map(|shard| shard["regions"].as_array().expect("regions")) {
             let term = terms.entry(region["id"].as_u64().expect("an id")).or_insert(0);
@@ -103,9 +103,9 @@ fn terms(fleet: &Fleet) -> std::collections::BTreeMap<u64, u64> {
 fn a_large_put_over_slow_links_unseats_neither_its_leader_nor_that_of_an_idle_region() {
     on_a_runtime(async {
         let throttle = Arc::new(Throttle::default());
-        let fleet = proxied_fleet(&throttle).await;
-        fleet.post("/pd/api/v1/schedulers/all", &json!({ "delay": 3600 }));
-        let clients = Clients::connect(&fleet).await;
+        let cluster = proxied_cluster(&throttle).await;
+        cluster.post("/pd/api/v1/schedulers/all", &json!({ "delay": 3600 }));
+        let clients = Clients::connect(&cluster).await;
         let place = clients.put(b"a", b"v").await;
         let request = split_request(&place.context(place.leader), &[b"m"]);
         let split: kv::SplitRegionResponse = clients.store(place.leader).tikv("SplitRegion", &request).await;
@@ -114,13 +114,13 @@ fn a_large_put_over_slow_links_unseats_neither_its_leader_nor_that_of_an_idle_re
         for _ in 0..3 {
             clients.put(b"z", b"v").await;
             let place = clients.put(b"a", b"v").await;
-            let before = terms(&fleet);
+            let before = terms(&cluster);
             assert_eq!(before.len(), 2);
             throttle.bytes.store(0, Ordering::Relaxed);
             throttle.is_on.store(true, Ordering::Relaxed);
             let is_stored = takes_put(&clients, &place, place.leader, "a", &vec![7; 6 * MIB]).await;
             throttle.is_on.store(false, Ordering::Relaxed);
-            if is_stored && terms(&fleet) == before {
+            if is_stored && terms(&cluster) == before {
                 assert!(throttle.bytes.load(Ordering::Relaxed) >= 6 * MIB as u64, "the entry took a slow link");
                 return;
             }
@@ -137,11 +137,11 @@ fn followers_that_never_sent_to_each_other_elect_while_the_placement_driver_is_d
     pd.begin(0, &flags.iter().map(String::as_str).collect::<Vec<_>>());
     // No periodic refresh of the addresses comes to the rescue: the second node starts before there is a third.
     let config = "[raftstore]\npd-store-heartbeat-tick-interval = \"15s\"\n".into();
-    let mut fleet = Fleet::start(Plan { config, under: Some(pd.addresses[0].clone()), ..Plan::default() });
-    fleet.post("/pd/api/v1/schedulers/balance-leader-scheduler", &json!({ "delay": 3600 }));
-    fleet.replicate(3);
+    let mut cluster = Cluster::start(Plan { config, under: Some(pd.addresses[0].clone()), ..Plan::default() });
+    cluster.post("/pd/api/v1/schedulers/balance-leader-scheduler", &json!({ "delay": 3600 }));
+    cluster.replicate(3);
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         let place = clients.put(b"key", b"old").await;
         for peer in place.followers() {
             assert_eq!(clients.get(&place.context(peer), b"key").await.0, Some(bytes("old")));
@@ -149,7 +149,7 @@ fn followers_that_never_sent_to_each_other_elect_while_the_placement_driver_is_d
         // Ticks in which the followers' requests for addresses are answered.
         sleep(Duration::from_secs(1)).await;
         pd.running[0] = None;
-        fleet.kill(fleet.members.iter().position(|node| node.store_id == place.leader.store_id).expect("a node"));
+        cluster.kill(cluster.members.iter().position(|node| node.store_id == place.leader.store_id).expect("a node"));
         for _ in 0..200 {
             for peer in place.followers() {
                 if takes_put(&clients, &place, peer, "key", b"new").await {

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use crate::common::raw::{KEYS, SMALL_REGIONS, client, key, use_everything, value};
 use crate::common::{on_a_runtime, start};
 use basalt_wire::certificates::secured;
-use basalt_wire::process::{self, Cluster};
+use basalt_wire::process::{self, DevCluster};
 use tikv_client::{ColumnFamily, Config, RawClient};
 
 /// Regions as the placement driver lists them.
-fn regions(cluster: &Cluster) -> u64 {
+fn regions(cluster: &DevCluster) -> u64 {
     let output = process::command()
         .args(["ctl", "--pd", &cluster.pd, "regions", "--limit", "100000"])
         .output()

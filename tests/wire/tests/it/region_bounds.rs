@@ -1,7 +1,7 @@
 //! Region bounds: those of keyspaces under API V2, and those that operators ask for.
 
 use basalt_wire::certificates::secured;
-use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::process::wait_for;
 use base::codec::memcomparable;
 use proto::kvrpcpb::SplitRegionResponse;
@@ -11,73 +11,73 @@ use tikv_client::{Config, RawClient};
 use crate::common::clients::Clients;
 use crate::common::{on_a_runtime, split_request, txn};
 
-fn start(config: &str) -> Fleet {
-    Fleet::start(Plan { nodes: 1, config: config.into(), ..Plan::default() })
+fn start(config: &str) -> Cluster {
+    Cluster::start(Plan { nodes: 1, config: config.into(), ..Plan::default() })
 }
 
 fn hex(key: &[u8]) -> String {
     key.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-fn region_at(fleet: &Fleet, bound: &[u8]) -> Option<u64> {
-    fleet.regions().iter().find(|region| region["start_key"] == hex(bound)).and_then(|region| region["id"].as_u64())
+fn region_at(cluster: &Cluster, bound: &[u8]) -> Option<u64> {
+    cluster.regions().iter().find(|region| region["start_key"] == hex(bound)).and_then(|region| region["id"].as_u64())
 }
 
 #[test]
 fn api_v2_is_split_at_the_bounds_of_every_keyspace() {
-    let fleet = start("[storage]\napi-version = 2\n");
-    let is_split = |id| base::keyspace::bounds(id).iter().all(|bound| region_at(&fleet, bound).is_some());
+    let cluster = start("[storage]\napi-version = 2\n");
+    let is_split = |id| base::keyspace::bounds(id).iter().all(|bound| region_at(&cluster, bound).is_some());
     wait_for("the bounds of the default keyspace", || is_split(0));
     for id in 1..=20 {
-        fleet.post("/pd/api/v2/keyspaces", &json!({ "name": format!("k{id}") }));
+        cluster.post("/pd/api/v2/keyspaces", &json!({ "name": format!("k{id}") }));
         assert!(is_split(id), "keyspace {id} has its bounds when its creation returns");
     }
-    let [source, target, ..] = base::keyspace::bounds(0).map(|bound| region_at(&fleet, &bound));
+    let [source, target, ..] = base::keyspace::bounds(0).map(|bound| region_at(&cluster, &bound));
     let merge = json!({ "name": "merge-region", "source_region_id": source, "target_region_id": target });
-    let error = fleet.send("POST", "/pd/api/v1/operators", &merge).expect_err("the merge is refused");
+    let error = cluster.send("POST", "/pd/api/v1/operators", &merge).expect_err("the merge is refused");
     assert!(error.contains("keyspace bound"), "{error}");
 
-    let region = region_at(&fleet, &memcomparable(b"x\0\0\0"));
+    let region = region_at(&cluster, &memcomparable(b"x\0\0\0"));
     let keys = [hex(b"x\0\0\0plain"), hex(&[&memcomparable(b"x\0\0\0versioned")[..], &[0xF0; 8]].concat())];
     let split = json!({ "name": "split-region", "region_id": region, "policy": "usekey", "keys": keys });
-    fleet.post("/pd/api/v1/operators", &split);
+    cluster.post("/pd/api/v1/operators", &split);
     for key in [&b"x\0\0\0plain"[..], b"x\0\0\0versioned"] {
-        wait_for("an encoded bound", || region_at(&fleet, &memcomparable(key)).is_some());
+        wait_for("an encoded bound", || region_at(&cluster, &memcomparable(key)).is_some());
     }
 }
 
 #[test]
 fn api_v1_has_no_keyspace_bounds_and_ctl_split_encodes_its_key() {
-    let fleet = start("");
-    fleet.post("/pd/api/v2/keyspaces", &json!({ "name": "unused" }));
-    fleet.ctl(&["split", "m"]);
-    wait_for("an encoded bound", || region_at(&fleet, &memcomparable(b"m")).is_some());
-    wait_for("exactly two regions", || fleet.regions().len() == 2);
+    let cluster = start("");
+    cluster.post("/pd/api/v2/keyspaces", &json!({ "name": "unused" }));
+    cluster.ctl(&["split", "m"]);
+    wait_for("an encoded bound", || region_at(&cluster, &memcomparable(b"m")).is_some());
+    wait_for("exactly two regions", || cluster.regions().len() == 2);
 }
 
 #[test]
 fn a_raw_scan_of_a_new_api_v2_cluster_may_find_fewer_rows_than_its_limit() {
-    let fleet = start("[storage]\napi-version = 2\n");
+    let cluster = start("[storage]\napi-version = 2\n");
     on_a_runtime(async {
         let config = secured(Config::default().with_default_keyspace());
-        let client = RawClient::new_with_config(vec![fleet.pd.clone()], config).await.expect("a client");
+        let client = RawClient::new_with_config(vec![cluster.pd.clone()], config).await.expect("a client");
         client.put("key".to_owned(), "value").await.expect("a put");
         assert_eq!(client.scan(.., 10).await.expect("a scan").len(), 1);
         assert_eq!(client.scan("a".to_owned().."z".to_owned(), 10).await.expect("a scan").len(), 1);
     });
 }
 
-fn wait_for_bounds(fleet: &Fleet, bounds: &[&[u8]]) {
+fn wait_for_bounds(cluster: &Cluster, bounds: &[&[u8]]) {
     wait_for("these bounds and no others", || {
-        bounds.iter().all(|bound| region_at(fleet, bound).is_some()) && fleet.regions().len() == bounds.len() + 1
+        bounds.iter().all(|bound| region_at(cluster, bound).is_some()) && cluster.regions().len() == bounds.len() + 1
     });
 }
 
 #[test]
 fn splits_of_transactional_data_leave_only_encoded_bounds() {
-    let fleet = start("");
+    let cluster = start("");
     on_a_runtime(async {
-        let client = txn::client(&fleet.pd).await;
+        let client = txn::client(&cluster.pd).await;
         let mut transaction = client.begin_optimistic().await.expect("a transaction");
         for key in ["a", "n", "z"] {
             // Long enough for the default column family, where raw scans look.
@@ -86,28 +86,28 @@ fn splits_of_transactional_data_leave_only_encoded_bounds() {
         transaction.commit().await.expect("a commit");
     });
     let [c, m, t] = [b"c", b"m", b"t"].map(|key| memcomparable(key));
-    fleet.ctl(&["split", "m"]);
-    wait_for_bounds(&fleet, &[&m]);
-    fleet.ctl(&["split", "--raw", "c"]);
-    wait_for_bounds(&fleet, &[&c, &m]);
+    cluster.ctl(&["split", "m"]);
+    wait_for_bounds(&cluster, &[&m]);
+    cluster.ctl(&["split", "--raw", "c"]);
+    wait_for_bounds(&cluster, &[&c, &m]);
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         let place = clients.place(b"t").await;
         let request = split_request(&place.context(place.leader), &[b"t"]);
         let answer: SplitRegionResponse = clients.store(place.leader).tikv("SplitRegion", &request).await;
         assert_eq!(answer.region_error, None);
     });
-    wait_for_bounds(&fleet, &[&c, &m, &t]);
+    wait_for_bounds(&cluster, &[&c, &m, &t]);
 }
 
 #[test]
 fn ctl_splits_raw_data_at_the_plain_key() {
-    let fleet = start("");
-    fleet.ctl(&["put", "a-long-key-1", "value"]);
-    fleet.ctl(&["split", "a-long-key-2"]);
-    wait_for_bounds(&fleet, &[b"a-long-key-2"]);
-    fleet.ctl(&["split", "a-long-key-3"]);
-    wait_for_bounds(&fleet, &[b"a-long-key-2", b"a-long-key-3"]);
+    let cluster = start("");
+    cluster.ctl(&["put", "a-long-key-1", "value"]);
+    cluster.ctl(&["split", "a-long-key-2"]);
+    wait_for_bounds(&cluster, &[b"a-long-key-2"]);
+    cluster.ctl(&["split", "a-long-key-3"]);
+    wait_for_bounds(&cluster, &[b"a-long-key-2", b"a-long-key-3"]);
 
     let empty = start("");
     empty.ctl(&["split", "--raw", "a-long-key-2"]);

@@ -3,7 +3,7 @@
 
 use crate::common::clients::{Clients, Place};
 use crate::common::{bytes, on_a_runtime, split_request};
-use basalt_wire::fleet::Fleet;
+use basalt_wire::cluster::Cluster;
 use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, Context};
 
@@ -16,7 +16,7 @@ fn number(round: u64) -> Bytes {
 #[test]
 fn each_follower_returns_what_the_leader_has_just_acknowledged() {
     // With more cores, regions and with them their leaders move meanwhile, which is for other tests.
-    let nodes = Fleet::replicated(3, 1, "");
+    let nodes = Cluster::replicated(3, 1, "");
     on_a_runtime(async {
         let clients = Clients::connect(&nodes).await;
         let mut refused = 0;

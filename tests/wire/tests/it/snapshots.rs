@@ -9,9 +9,9 @@ use crate::common::clients::Clients;
 use crate::common::rpc::{Failure, Rpc, code};
 use crate::common::{bytes, on_a_runtime};
 use basalt_wire::certificates::secured;
-use basalt_wire::fleet::{Fleet, Plan, are_whole, settings};
+use basalt_wire::cluster::{Cluster, Plan, are_whole, settings};
 use basalt_wire::process::wait_for;
-use basalt_wire::stolen::Stolen;
+use basalt_wire::steal_time::Stolen;
 use prost::Message as _;
 use proto::metapb::{Peer, Region};
 use proto::raft_serverpb::{KeyValue, RaftMessage, RaftSnapshotData, SnapshotCfFile, SnapshotChunk, SnapshotMeta};
@@ -48,27 +48,27 @@ async fn write(client: RawClient, stop: Arc<AtomicBool>) -> Duration {
 
 #[test]
 fn flushes_for_small_memtables_leave_the_log_to_followers() {
-    let fleet = Fleet::replicated(3, 1, &format!("{CONFIG}[basalt]\nflush-min-size = \"1MiB\"\n"));
+    let cluster = Cluster::replicated(3, 1, &format!("{CONFIG}[basalt]\nflush-min-size = \"1MiB\"\n"));
     on_a_runtime(async {
-        let client = RawClient::new_with_config(vec![fleet.pd.clone()], secured(Config::default())).await;
+        let client = RawClient::new_with_config(vec![cluster.pd.clone()], secured(Config::default())).await;
         let client = client.expect("a client");
-        let flushes = || fleet.metric(0, "basalt_shard_flushes_total");
+        let flushes = || cluster.metric(0, "basalt_shard_flushes_total");
         let (before, mut written) = (flushes(), 0);
         while flushes() < before + 8 {
             assert!(written < 100 * MIB, "too few flushes");
             client.put("key".to_owned(), vec![7; VALUE_BYTES as usize]).await.expect("a put");
             written += VALUE_BYTES;
         }
-        wait_for("the log to have all of it", || fleet.metric(0, "basalt_shard_log_unflushed_bytes") >= written);
+        wait_for("the log to have all of it", || cluster.metric(0, "basalt_shard_log_unflushed_bytes") >= written);
     });
 }
 
 #[test]
 fn copies_for_new_nodes_share_the_bandwidth_and_writes_go_on() {
-    let mut fleet = Fleet::start(Plan { nodes: 1, config: CONFIG.into(), ..Plan::default() });
-    fleet.post("/pd/api/v1/config", &settings());
+    let mut cluster = Cluster::start(Plan { nodes: 1, config: CONFIG.into(), ..Plan::default() });
+    cluster.post("/pd/api/v1/config", &settings());
     on_a_runtime(async {
-        let client = RawClient::new_with_config(vec![fleet.pd.clone()], secured(Config::default())).await;
+        let client = RawClient::new_with_config(vec![cluster.pd.clone()], secured(Config::default())).await;
         let client = client.expect("a client");
         for number in 0..VALUES {
             client.put(format!("large-{number:03}"), vec![7; VALUE_BYTES as usize]).await.expect("a put");
@@ -77,25 +77,25 @@ fn copies_for_new_nodes_share_the_bandwidth_and_writes_go_on() {
         let stolen = Stolen::now();
         let writes = tokio::spawn(write(client, stop.clone()));
         for number in 1..3 {
-            let folder = fleet.members[0].data_dir.with_file_name(format!("node-{number}"));
-            fleet.add(folder, "127.0.0.1:0");
+            let folder = cluster.members[0].data_dir.with_file_name(format!("node-{number}"));
+            cluster.add(folder, "127.0.0.1:0");
         }
         // What was read for snapshots, at some time in between.
-        let look = |fleet: &Fleet| {
+        let look = |cluster: &Cluster| {
             let before = Instant::now();
-            let bytes = fleet.metric(0, READ_BYTES);
+            let bytes = cluster.metric(0, READ_BYTES);
             (before, bytes, Instant::now())
         };
-        let mut seen = vec![look(&fleet)];
+        let mut seen = vec![look(&cluster)];
         let limit = Instant::now() + Duration::from_secs(120);
-        while !are_whole(&fleet.get("/pd/api/v1/regions"), 3) {
+        while !are_whole(&cluster.get("/pd/api/v1/regions"), 3) {
             assert!(Instant::now() < limit, "no three replicas; {:?} bytes were read", seen.last());
-            seen.push(look(&fleet));
+            seen.push(look(&cluster));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         stop.store(true, Ordering::Relaxed);
         let longest = writes.await.expect("the writes go on");
-        seen.push(look(&fleet));
+        seen.push(look(&cluster));
 
         let total = seen[seen.len() - 1].1;
         assert!(total >= 2 * VALUES * VALUE_BYTES, "two copies: {total} bytes");
@@ -218,10 +218,10 @@ async fn offer_half(node: &Rpc, chunks: &[SnapshotChunk], is_all: bool) -> Failu
 }
 
 /// The peer of the only region on a store, once both replicas are whole and it is another one than `before`.
-fn replica_on(fleet: &Fleet, store: u64, before: u64) -> u64 {
+fn replica_on(cluster: &Cluster, store: u64, before: u64) -> u64 {
     let mut found = 0;
     wait_for("a new replica", || {
-        let regions = fleet.get("/pd/api/v1/regions");
+        let regions = cluster.get("/pd/api/v1/regions");
         let peers = regions["regions"][0]["peers"].as_array().cloned().unwrap_or_default();
         let peer = peers.iter().find(|peer| peer["store_id"] == store);
         found = peer.and_then(|peer| peer["id"].as_u64()).unwrap_or(before);
@@ -233,10 +233,10 @@ fn replica_on(fleet: &Fleet, store: u64, before: u64) -> u64 {
 #[test]
 fn a_stream_that_is_corrupt_cut_off_or_stale_is_discarded_whole() {
     // With fewer nodes than replicas nothing is placed: the second one stays empty.
-    let fleet = Fleet::start(Plan { nodes: 2, config: CONFIG.into(), ..Plan::default() });
-    let store = fleet.members[1].store_id;
+    let cluster = Cluster::start(Plan { nodes: 2, config: CONFIG.into(), ..Plan::default() });
+    let store = cluster.members[1].store_id;
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         let mut region = clients.put(b"kept", b"1").await.region;
         let to = Peer { id: 1 << 32, store_id: store, ..Default::default() };
         region.peers.push(to);
@@ -274,14 +274,14 @@ fn a_stream_that_is_corrupt_cut_off_or_stale_is_discarded_whole() {
         let end = offer_half(node, &silent[..2], false).await;
         assert_eq!(end.code, code::DEADLINE_EXCEEDED, "{end:?}");
         tokio::task::block_in_place(|| {
-            assert_eq!(fleet.metric(1, "basalt_shard_regions"), 0, "nothing has come of them");
-            let files = fleet.members[1].data_dir.join("shard-000/snap");
+            assert_eq!(cluster.metric(1, "basalt_shard_regions"), 0, "nothing has come of them");
+            let files = cluster.members[1].data_dir.join("shard-000/snap");
             wait_for("their files to go", || files.read_dir().expect("a folder").next().is_none());
             // Nor does anything of them stand in the way of a real one.
-            fleet.post("/pd/api/v1/config", &json!({ "max-replicas": 2, "low-space-ratio": 0.999 }));
+            cluster.post("/pd/api/v1/config", &json!({ "max-replicas": 2, "low-space-ratio": 0.999 }));
         });
 
-        let first = tokio::task::block_in_place(|| replica_on(&fleet, store, 0));
+        let first = tokio::task::block_in_place(|| replica_on(&cluster, store, 0));
         let stale = async |id: u64| {
             let to = Peer { id, ..to };
             let mut region = clients.place(b"kept").await.region;
@@ -296,8 +296,8 @@ fn a_stream_that_is_corrupt_cut_off_or_stale_is_discarded_whole() {
         assert!(told.contains("stale"), "{told}");
         let order = json!({ "name": "remove-peer", "region_id": region.id, "store_id": store });
         let second = tokio::task::block_in_place(|| {
-            wait_for("an order to be taken", || fleet.order(&order));
-            replica_on(&fleet, store, first)
+            wait_for("an order to be taken", || cluster.order(&order));
+            replica_on(&cluster, store, first)
         });
         let told = stale(first).await;
         assert!(told.contains("has ended here"), "{told}");
@@ -309,14 +309,14 @@ fn a_stream_that_is_corrupt_cut_off_or_stale_is_discarded_whole() {
             assert_eq!(found, value.map(bytes), "{key}");
         }
     });
-    fleet.compare();
+    cluster.compare();
 }
 
 /// Our stores send batches; others may send one message at a time.
 #[test]
 fn a_message_of_the_plain_raft_stream_reaches_its_peer() {
-    let fleet = Fleet::replicated(3, 1, CONFIG);
-    let (region, store_id) = (fleet.regions().remove(0), fleet.members[0].store_id);
+    let cluster = Cluster::replicated(3, 1, CONFIG);
+    let (region, store_id) = (cluster.regions().remove(0), cluster.members[0].store_id);
     let peer = region["peers"].as_array().into_iter().flatten().find(|peer| peer["store_id"] == store_id);
     let id = peer.and_then(|peer| peer["id"].as_u64()).expect("a peer");
     let removal = RaftMessage {
@@ -327,10 +327,10 @@ fn a_message_of_the_plain_raft_stream_reaches_its_peer() {
         is_tombstone: true,
         ..RaftMessage::default()
     };
-    let is_told = || fleet.node_log(0).contains("this peer is no member any more");
+    let is_told = || cluster.node_log(0).contains("this peer is no member any more");
     assert!(!is_told());
     on_a_runtime(async {
-        let store = Rpc::connect(fleet.members[0].address.parse().expect("an address")).await;
+        let store = Rpc::connect(cluster.members[0].address.parse().expect("an address")).await;
         store.bytes("/tikvpb.Tikv/Raft", &removal.encode_to_vec(), &[]).await.expect("it is taken");
     });
     wait_for("the peer to hear of it", is_told);

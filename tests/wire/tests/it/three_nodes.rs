@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use crate::common::raw::{KEYS, SMALL_REGIONS, client, key, use_everything, value};
 use crate::common::{OFTEN, on_a_runtime};
 use basalt_wire::certificates::shared;
-use basalt_wire::fleet::Fleet;
-use basalt_wire::kills::{CONFIG, kill_again_and_again};
-use basalt_wire::stolen::Stolen;
+use basalt_wire::cluster::Cluster;
+use basalt_wire::leader_kills::{CONFIG, kill_again_and_again};
+use basalt_wire::steal_time::Stolen;
 use base::Prng;
 use serde_json::{Value, json};
 
@@ -36,7 +36,7 @@ fn id(region: &Value) -> u64 {
 
 /// Orders leaders away, regions into their neighbours, and replicas off a node that the placement driver then places
 /// again, until it is done.
-fn disturb(nodes: &Fleet, disturber: &Disturber) {
+fn disturb(nodes: &Cluster, disturber: &Disturber) {
     let mut prng = Prng::new(7);
     let mut seen = BTreeSet::new();
     while !disturber.done.load(Ordering::Relaxed) {
@@ -86,7 +86,7 @@ async fn use_while_regions_merge(pd: &str, disturber: &Disturber) {
 /// Two cores each, so that source and target of a merge are often on different shards, and differently on each node.
 #[test]
 fn the_raw_api_works_while_leaders_and_replicas_move_and_regions_split_and_merge() {
-    let nodes = Fleet::replicated(3, 2, &format!("{SMALL_REGIONS}{OFTEN}"));
+    let nodes = Cluster::replicated(3, 2, &format!("{SMALL_REGIONS}{OFTEN}"));
     let disturber = Disturber::default();
     std::thread::scope(|scope| {
         let orders = scope.spawn(|| disturb(&nodes, &disturber));
@@ -122,7 +122,7 @@ const GAP_MAX: Duration = Duration::from_secs(3);
 
 #[test]
 fn kill_9_of_the_node_with_most_leaders_loses_nothing() {
-    let mut nodes = Fleet::replicated(3, 1, CONFIG);
+    let mut nodes = Cluster::replicated(3, 1, CONFIG);
     let stolen = Stolen::now();
     let kills = on_a_runtime(kill_again_and_again(&mut nodes, kills()));
     let longest = GAP_MAX + stolen.since();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::common::on_a_runtime;
 use basalt_wire::certificates::{Authority, Certificates};
-use basalt_wire::fleet::{Fleet, Plan, are_whole, settings};
+use basalt_wire::cluster::{Cluster, Plan, are_whole, settings};
 use basalt_wire::http::{get, metric, post};
 use basalt_wire::process::{binary, wait_for};
 use tikv_client::{Config, KvPair, RawClient};
@@ -17,10 +17,10 @@ const QUICK: &str = "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-
 /// Between two lines of one port about who was refused.
 const LINE_INTERVAL: Duration = Duration::from_millis(1100);
 
-async fn tikv(fleet: &Fleet, files: &Certificates) -> Result<RawClient, tikv_client::Error> {
+async fn tikv(cluster: &Cluster, files: &Certificates) -> Result<RawClient, tikv_client::Error> {
     let config = Config::default().with_timeout(Duration::from_secs(10));
     let config = config.with_security(&files.ca, &files.cert, &files.key);
-    RawClient::new_with_config(vec![fleet.pd.clone()], config).await
+    RawClient::new_with_config(vec![cluster.pd.clone()], config).await
 }
 
 /// Puts, gets, scans and deletes.
@@ -47,29 +47,29 @@ fn clients_nodes_the_placement_driver_and_ctl_talk_over_mutual_tls() {
     let certificates = authority.write(&files.path().join("node"), &node, &["node", "tidb"]);
     let theirs = authority.write(&files.path().join("tidb"), &tidb, &[]);
     let plan = Plan { nodes: 3, config: QUICK.into(), certificates: Some(certificates), ..Plan::default() };
-    let fleet = Fleet::start(plan);
+    let cluster = Cluster::start(plan);
 
     let set = post("/pd/api/v1/config", &settings());
-    authority.ask(&fleet.pd, &tidb, &set).expect("the settings are taken");
-    wait_for("three replicas over TLS", || are_whole(&authority.json(&fleet.pd, &tidb, "/pd/api/v1/regions"), 3));
-    let members = authority.json(&fleet.pd, &tidb, "/pd/api/v1/members");
-    assert_eq!(members["members"][0]["client_urls"][0], format!("https://{}", fleet.pd));
+    authority.ask(&cluster.pd, &tidb, &set).expect("the settings are taken");
+    wait_for("three replicas over TLS", || are_whole(&authority.json(&cluster.pd, &tidb, "/pd/api/v1/regions"), 3));
+    let members = authority.json(&cluster.pd, &tidb, "/pd/api/v1/members");
+    assert_eq!(members["members"][0]["client_urls"][0], format!("https://{}", cluster.pd));
 
     on_a_runtime(async {
-        let client = tikv(&fleet, &theirs).await.expect("a client");
+        let client = tikv(&cluster, &theirs).await.expect("a client");
         use_client(&client).await;
     });
-    fleet.ctl(&["put", "hello", "world"]);
-    assert_eq!(fleet.ctl(&["get", "hello"]), "world\n");
-    assert_eq!(fleet.ctl(&["stores"]).lines().count(), 1 + 3);
+    cluster.ctl(&["put", "hello", "world"]);
+    assert_eq!(cluster.ctl(&["get", "hello"]), "world\n");
+    assert_eq!(cluster.ctl(&["stores"]).lines().count(), 1 + 3);
 
-    for (number, member) in fleet.members.iter().enumerate() {
+    for (number, member) in cluster.members.iter().enumerate() {
         let page = authority.page(&member.status, &tidb, "/metrics");
         // The others' raft, at least.
         assert!(metric(&page, "basalt_net_tls_handshakes_total") >= 2, "node {number}");
         assert_eq!(metric(&page, "basalt_net_tls_refused_total"), 0, "node {number}");
     }
-    let page = authority.page(&fleet.pd, &tidb, "/metrics");
+    let page = authority.page(&cluster.pd, &tidb, "/metrics");
     assert!(metric(&page, "pd_net_tls_handshakes_total") > 5);
     assert_eq!(metric(&page, "pd_net_tls_refused_total"), 0);
 }
@@ -81,9 +81,9 @@ fn strangers_are_refused_on_every_port_and_the_log_has_the_reason() {
     let node = authority.sign("node", false);
     let certificates = authority.write(&files.path().join("node"), &node, &["node"]);
     let plan = Plan { nodes: 1, config: QUICK.into(), certificates: Some(certificates), ..Plan::default() };
-    let fleet = Fleet::start(plan);
-    let member = &fleet.members[0];
-    let ports = [("node", &member.address), ("status port", &member.status), ("placement driver", &fleet.pd)];
+    let cluster = Cluster::start(plan);
+    let member = &cluster.members[0];
+    let ports = [("node", &member.address), ("status port", &member.status), ("placement driver", &cluster.pd)];
 
     let foreign = stranger.sign("node", false);
     let expired = authority.sign("node", true);
@@ -98,7 +98,7 @@ fn strangers_are_refused_on_every_port_and_the_log_has_the_reason() {
         for (port, address) in ports {
             let peer = knock(address);
             wait_for(&format!("{case} at the {port}: a line with {reason:?} about {peer}"), || {
-                let log = if port == "placement driver" { fleet.pd_log() } else { fleet.node_log(0) };
+                let log = if port == "placement driver" { cluster.pd_log() } else { cluster.node_log(0) };
                 let about = format!("peer={peer} ");
                 log.lines().any(|line| line.contains(&about) && line.contains("WARN") && line.contains(reason))
             });
@@ -132,18 +132,18 @@ fn strangers_are_refused_on_every_port_and_the_log_has_the_reason() {
 
     // Tools say why they are not let in, and the others are not disturbed.
     let theirs = stranger.write(&files.path().join("stranger"), &foreign, &[]);
-    let pd = ["--pd", &fleet.pd];
+    let pd = ["--pd", &cluster.pd];
     let output = std::process::Command::new(binary()).arg("ctl").args(pd).args(theirs.flags()).arg("stores").output();
     let output = output.expect("ctl runs");
     let told = String::from_utf8_lossy(&output.stderr).to_string();
     assert!(output.status.code() == Some(1) && told.contains("TLS: "), "{told}");
     let output = std::process::Command::new(binary()).arg("ctl").args(pd).arg("stores").output().expect("ctl runs");
     assert_eq!(output.status.code(), Some(1), "without certificates");
-    on_a_runtime(async { assert!(tikv(&fleet, &theirs).await.is_err(), "a client of another authority") });
-    fleet.ctl(&["put", "hello", "world"]);
+    on_a_runtime(async { assert!(tikv(&cluster, &theirs).await.is_err(), "a client of another authority") });
+    cluster.ctl(&["put", "hello", "world"]);
     let page = authority.page(&member.status, &node, "/metrics");
     assert!(metric(&page, "basalt_net_tls_refused_total") >= 12);
-    assert!(metric(&authority.page(&fleet.pd, &node, "/metrics"), "pd_net_tls_refused_total") >= 6);
+    assert!(metric(&authority.page(&cluster.pd, &node, "/metrics"), "pd_net_tls_refused_total") >= 6);
 }
 
 #[test]
@@ -153,15 +153,15 @@ fn replaced_certificates_are_taken_without_a_restart() {
     let first = authority.sign("node", false);
     let certificates = authority.write(files.path(), &first, &[]);
     let plan = Plan { nodes: 1, config: QUICK.into(), certificates: Some(certificates.clone()), ..Plan::default() };
-    let fleet = Fleet::start(plan);
+    let cluster = Cluster::start(plan);
     let shown = |address: &str| {
         let mut client = authority.dial(address, Some(&first));
         client.write_all(get("/").as_bytes()).expect("let in");
         client.conn.peer_certificates().expect("the server shows one")[0].clone().into_owned()
     };
-    let ports = [fleet.members[0].address.clone(), fleet.members[0].status.clone(), fleet.pd.clone()];
+    let ports = [cluster.members[0].address.clone(), cluster.members[0].status.clone(), cluster.pd.clone()];
     on_a_runtime(async {
-        let client = tikv(&fleet, &certificates).await.expect("a client");
+        let client = tikv(&cluster, &certificates).await.expect("a client");
         use_client(&client).await;
         ports.iter().for_each(|address| assert_eq!(shown(address), first.der()));
         let second = authority.sign("node", false);
@@ -170,11 +170,11 @@ fn replaced_certificates_are_taken_without_a_restart() {
             wait_for("the new certificate", || shown(address) == second.der());
         }
         use_client(&client).await;
-        use_client(&tikv(&fleet, &certificates).await.expect("a client with the new certificate")).await;
+        use_client(&tikv(&cluster, &certificates).await.expect("a client with the new certificate")).await;
     });
-    let page = authority.page(&fleet.members[0].status, &first, "/metrics");
+    let page = authority.page(&cluster.members[0].status, &first, "/metrics");
     assert_eq!(metric(&page, "basalt_net_tls_reloads_total"), 1);
-    assert_eq!(metric(&authority.page(&fleet.pd, &first, "/metrics"), "pd_net_tls_reloads_total"), 1);
+    assert_eq!(metric(&authority.page(&cluster.pd, &first, "/metrics"), "pd_net_tls_reloads_total"), 1);
 }
 
 #[test]
@@ -183,9 +183,9 @@ fn a_stranger_does_not_join_the_placement_driver() {
     let (authority, stranger) = (Authority::new("authority"), Authority::new("stranger"));
     let node = authority.sign("node", false);
     let certificates = authority.write(&files.path().join("node"), &node, &["node"]);
-    let fleet = Fleet::start(Plan { nodes: 0, certificates: Some(certificates.clone()), ..Plan::default() });
+    let cluster = Cluster::start(Plan { nodes: 0, certificates: Some(certificates.clone()), ..Plan::default() });
     let start = |name: &str, scheme: &str, flags: &[String]| {
-        let join = format!("{scheme}://{}", fleet.pd);
+        let join = format!("{scheme}://{}", cluster.pd);
         let data_dir = files.path().join(format!("{name}-data"));
         let fixed = ["pd", "--die-with-parent", "--allow-buffered", "--addr", "127.0.0.1:0", "--name", name];
         let mut command = std::process::Command::new(binary());
@@ -206,7 +206,7 @@ fn a_stranger_does_not_join_the_placement_driver() {
     for (name, scheme, flags, reason) in cases {
         let mut child = start(name, scheme, &flags);
         wait_for(&format!("{name}: a line with {reason:?}"), || {
-            fleet.pd_log().lines().any(|line| line.contains("WARN") && line.contains(reason))
+            cluster.pd_log().lines().any(|line| line.contains("WARN") && line.contains(reason))
         });
         if name == "plain" {
             // It asks for half a minute before it gives up.
@@ -219,12 +219,12 @@ fn a_stranger_does_not_join_the_placement_driver() {
         }
         std::thread::sleep(LINE_INTERVAL);
     }
-    let members = authority.json(&fleet.pd, &node, "/pd/api/v1/members");
+    let members = authority.json(&cluster.pd, &node, "/pd/api/v1/members");
     assert_eq!(members["members"].as_array().map(Vec::len), Some(1), "{members}");
     // Whoever is known joins, and they talk over TLS from then on.
     let mut member = start("known", "https", &certificates.flags());
     wait_for("the member votes", || {
-        let members = authority.json(&fleet.pd, &node, "/pd/api/v1/members");
+        let members = authority.json(&cluster.pd, &node, "/pd/api/v1/members");
         let votes = |member: &&serde_json::Value| member["is_learner"] == false;
         members["members"].as_array().is_some_and(|members| members.iter().filter(votes).count() == 2)
     });

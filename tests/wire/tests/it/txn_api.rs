@@ -12,9 +12,9 @@ use crate::common::txn::{
 };
 use crate::common::{OFTEN, on_a_runtime, start};
 use basalt_wire::certificates::{secured, shared};
-use basalt_wire::fleet::Fleet;
+use basalt_wire::cluster::Cluster;
 use basalt_wire::http;
-use basalt_wire::process::Cluster;
+use basalt_wire::process::DevCluster;
 use serde_json::{Value, json};
 use tikv_client::transaction::{HeartbeatOption, Mutation, ResolveLocksOptions};
 use tikv_client::{Backoff, Config, Error, Key, Result, TimestampExt as _, TransactionClient};
@@ -29,7 +29,7 @@ const KEYSPACES: &str = "[coprocessor]\nregion-max-keys = 100\nregion-split-keys
                          [storage]\napi-version = 2\n[pessimistic-txn]\npipelined = false\n";
 
 /// Runs `test` with a client of a cluster of one node, where nothing may fail.
-fn with_client(cores: usize, config: &str, test: impl AsyncFnOnce(&TransactionClient, &Cluster) -> Result<()>) {
+fn with_client(cores: usize, config: &str, test: impl AsyncFnOnce(&TransactionClient, &DevCluster) -> Result<()>) {
     let (cluster, _dir) = start(cores, "auto", config, &[]);
     on_a_runtime(async {
         let client = client(&cluster.pd).await;
@@ -406,11 +406,11 @@ fn a_bank_loses_nothing_while_regions_split_and_move() {
 }
 
 /// Moves leaders and replicas and merges regions until it is `done`; counts what was ordered and the regions that are gone.
-fn disturb(fleet: &Fleet, done: &AtomicBool, merged: &AtomicU64) -> u64 {
+fn disturb(cluster: &Cluster, done: &AtomicBool, merged: &AtomicU64) -> u64 {
     let (mut orders, mut turn, mut seen) = (0u64, 0usize, BTreeSet::new());
     while !done.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(200));
-        let regions = fleet.regions();
+        let regions = cluster.regions();
         let here: BTreeSet<u64> = regions.iter().filter_map(|region| region["id"].as_u64()).collect();
         let Some(region) = regions.get(turn % regions.len().max(1)) else { continue };
         turn += 1;
@@ -430,17 +430,17 @@ fn disturb(fleet: &Fleet, done: &AtomicBool, merged: &AtomicU64) -> u64 {
             (1, _) if peers.len() == 3 => json!({ "name": "remove-peer", "region_id": id, "store_id": store }),
             _ => json!({ "name": "transfer-leader", "region_id": id, "to_store_id": store }),
         };
-        orders += u64::from(fleet.order(&order));
+        orders += u64::from(cluster.order(&order));
     }
     orders
 }
 
-/// Runs `test` while the regions of `fleet` change, which they must; it is told how many have merged so far.
-fn while_regions_change<T>(fleet: &Fleet, test: impl AsyncFnOnce(&AtomicU64) -> T) -> T {
-    let placed = || (0..3).map(|number| fleet.metric(number, "basalt_shard_snapshots_sent_total")).sum::<u64>();
+/// Runs `test` while the regions of `cluster` change, which they must; it is told how many have merged so far.
+fn while_regions_change<T>(cluster: &Cluster, test: impl AsyncFnOnce(&AtomicU64) -> T) -> T {
+    let placed = || (0..3).map(|number| cluster.metric(number, "basalt_shard_snapshots_sent_total")).sum::<u64>();
     let (done, merged, placed_before) = (AtomicBool::new(false), AtomicU64::new(0), placed());
     let (used, orders) = std::thread::scope(|scope| {
-        let disturber = scope.spawn(|| disturb(fleet, &done, &merged));
+        let disturber = scope.spawn(|| disturb(cluster, &done, &merged));
         let used = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| on_a_runtime(test(&merged))));
         done.store(true, Ordering::Relaxed);
         (used, disturber.join().expect("orders are given"))
@@ -454,10 +454,10 @@ fn while_regions_change<T>(fleet: &Fleet, test: impl AsyncFnOnce(&AtomicU64) -> 
 
 #[test]
 fn a_bank_on_three_nodes_loses_nothing_while_leaders_move_and_regions_merge() {
-    let fleet = Fleet::replicated(3, 1, &format!("{SMALL_REGIONS}{OFTEN}"));
-    on_a_runtime(async { open_bank(&client(&fleet.pd).await).await });
-    let (transfers, looks) = while_regions_change(&fleet, async |merged| {
-        let client = client(&fleet.pd).await;
+    let cluster = Cluster::replicated(3, 1, &format!("{SMALL_REGIONS}{OFTEN}"));
+    on_a_runtime(async { open_bank(&client(&cluster.pd).await).await });
+    let (transfers, looks) = while_regions_change(&cluster, async |merged| {
+        let client = client(&cluster.pd).await;
         let over = async {
             for second in 0..60 {
                 if second >= 15 && merged.load(Ordering::Relaxed) > 0 {
@@ -473,18 +473,18 @@ fn a_bank_on_three_nodes_loses_nothing_while_leaders_move_and_regions_merge() {
 }
 
 /// Kills the node with most leaders after a second, and starts it again two seconds later.
-fn kill_a_leader(fleet: &mut Fleet) {
+fn kill_a_leader(cluster: &mut Cluster) {
     std::thread::sleep(Duration::from_secs(1));
-    let leader = fleet.with_most_leaders();
-    fleet.kill(leader);
+    let leader = cluster.with_most_leaders();
+    cluster.kill(leader);
     std::thread::sleep(Duration::from_secs(2));
-    fleet.launch(leader);
+    cluster.launch(leader);
 }
 
 #[test]
 fn a_bank_on_three_nodes_loses_nothing_while_nodes_are_killed() {
-    let mut fleet = Fleet::replicated(3, 1, SMALL_REGIONS);
-    let (pd, is_open, done) = (fleet.pd.clone(), AtomicBool::new(false), AtomicBool::new(false));
+    let mut cluster = Cluster::replicated(3, 1, SMALL_REGIONS);
+    let (pd, is_open, done) = (cluster.pd.clone(), AtomicBool::new(false), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let bank = scope.spawn(|| {
             on_a_runtime(async {
@@ -507,7 +507,7 @@ fn a_bank_on_three_nodes_loses_nothing_while_nodes_are_killed() {
             std::thread::sleep(Duration::from_millis(50));
         }
         for _ in 0..3 {
-            kill_a_leader(&mut fleet);
+            kill_a_leader(&mut cluster);
         }
         std::thread::sleep(Duration::from_secs(2));
         done.store(true, Ordering::Relaxed);
@@ -577,10 +577,10 @@ async fn use_everything(pd: &str) {
 
 #[test]
 fn everything_works_on_three_nodes_while_regions_split_merge_and_move() {
-    let fleet = Fleet::replicated(3, 1, KEYSPACES);
-    while_regions_change(&fleet, async |merged| {
+    let cluster = Cluster::replicated(3, 1, KEYSPACES);
+    while_regions_change(&cluster, async |merged| {
         for _ in 0..3 {
-            use_everything(&fleet.pd).await;
+            use_everything(&cluster.pd).await;
             if merged.load(Ordering::Relaxed) > 0 {
                 break;
             }
@@ -590,12 +590,12 @@ fn everything_works_on_three_nodes_while_regions_split_merge_and_move() {
 
 #[test]
 fn everything_works_on_three_nodes_while_nodes_are_killed() {
-    let mut fleet = Fleet::replicated(3, 1, KEYSPACES);
-    let pd = fleet.pd.clone();
+    let mut cluster = Cluster::replicated(3, 1, KEYSPACES);
+    let pd = cluster.pd.clone();
     std::thread::scope(|scope| {
         let user = scope.spawn(|| on_a_runtime(use_everything(&pd)));
         while !user.is_finished() {
-            kill_a_leader(&mut fleet);
+            kill_a_leader(&mut cluster);
             std::thread::sleep(Duration::from_secs(6));
         }
         user.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
@@ -610,22 +610,22 @@ fn a_destroyed_range_is_gone_from_every_store_and_stays_so() {
             assert_eq!(get(client, key).await.expect("a read").as_deref(), value, "{key}");
         }
     };
-    let mut fleet = Fleet::replicated(3, 2, SMALL_REGIONS);
-    fleet.wait_for_replicas(3);
+    let mut cluster = Cluster::replicated(3, 2, SMALL_REGIONS);
+    cluster.wait_for_replicas(3);
     on_a_runtime(async {
-        let client = client(&fleet.pd).await;
+        let client = client(&cluster.pd).await;
         put(&client, &[("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")]).await.expect("a commit");
         // Every replica has applied that.
-        fleet.compare();
+        cluster.compare();
         client.unsafe_destroy_range(name("b")..name("d")).await.expect("every store does it");
         check(&client).await;
     });
     for number in 0..3 {
-        fleet.kill(number);
-        fleet.launch(number);
+        cluster.kill(number);
+        cluster.launch(number);
     }
-    on_a_runtime(async { check(&client(&fleet.pd).await).await });
-    fleet.compare();
+    on_a_runtime(async { check(&client(&cluster.pd).await).await });
+    cluster.compare();
 }
 
 #[test]

@@ -1,8 +1,8 @@
-//! Plain gRPC to a fleet of several nodes: who leads, what it answers, and what a follower does.
+//! Plain gRPC to a cluster of several nodes: who leads, what it answers, and what a follower does.
 
 use std::time::Duration;
 
-use basalt_wire::fleet::Fleet;
+use basalt_wire::cluster::Cluster;
 use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::{metapb, pdpb};
@@ -32,7 +32,7 @@ impl Place {
     }
 }
 
-/// Connections to all nodes of a fleet and to its placement driver.
+/// Connections to all nodes of a cluster and to its placement driver.
 pub(crate) struct Clients {
     pd: Rpc,
     cluster_id: u64,
@@ -40,12 +40,12 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) async fn connect(fleet: &Fleet) -> Clients {
-        let pd = Rpc::connect(fleet.pd.parse().expect("an address")).await;
+    pub(crate) async fn connect(cluster: &Cluster) -> Clients {
+        let pd = Rpc::connect(cluster.pd.parse().expect("an address")).await;
         let members: pdpb::GetMembersResponse = pd.pd("GetMembers", &pdpb::GetMembersRequest::default()).await;
         let cluster_id = members.header.expect("a header").cluster_id;
         let mut stores = Vec::new();
-        for member in &fleet.members {
+        for member in &cluster.members {
             let address = member.address.parse().expect("an address");
             stores.push((member.store_id, Rpc::connect(address).await));
         }

@@ -1,14 +1,14 @@
 //! What the tests against real processes share.
 
 pub(crate) mod clients;
-pub(crate) mod ledger;
+pub(crate) mod pessimistic_bank;
 pub(crate) mod raw;
 pub(crate) mod rpc;
 pub(crate) mod storage;
-pub(crate) mod syncs;
+pub(crate) mod sync_trace;
 pub(crate) mod txn;
 
-use basalt_wire::process::{Cluster, Start, config_file};
+use basalt_wire::process::{DevCluster, Start, config_file};
 use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::{errorpb, metapb, pdpb};
@@ -19,7 +19,7 @@ pub(crate) const OFTEN: &str = "pd-heartbeat-tick-interval = \"1s\"\npd-store-he
 
 /// A cluster of one node with a connection to both of its processes.
 pub(crate) struct Node {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: DevCluster,
     pub(crate) tikv: Rpc,
     pub(crate) pd: Rpc,
     pub(crate) cluster_id: u64,
@@ -27,7 +27,7 @@ pub(crate) struct Node {
 }
 
 /// Starts a cluster in a folder of its own.
-pub(crate) fn start(cores: usize, io: &str, config: &str, flags: &[&str]) -> (Cluster, tempfile::TempDir) {
+pub(crate) fn start(cores: usize, io: &str, config: &str, flags: &[&str]) -> (DevCluster, tempfile::TempDir) {
     let dir = tempfile::tempdir().expect("a folder");
     let config = config_file(dir.path(), config);
     let start = Start {
@@ -37,7 +37,7 @@ pub(crate) fn start(cores: usize, io: &str, config: &str, flags: &[&str]) -> (Cl
         config: Some(config),
         flags: flags.iter().map(|flag| (*flag).to_string()).collect(),
     };
-    (Cluster::start(&start), dir)
+    (DevCluster::start(&start), dir)
 }
 
 /// Runs `test` on a runtime of its own.
@@ -59,7 +59,7 @@ pub(crate) fn with_node(cores: usize, config: &str, test: impl AsyncFnOnce(&Node
 }
 
 impl Node {
-    pub(crate) async fn connect(cluster: Cluster, dir: tempfile::TempDir) -> Node {
+    pub(crate) async fn connect(cluster: DevCluster, dir: tempfile::TempDir) -> Node {
         let tikv = Rpc::connect(cluster.address).await;
         let pd = Rpc::connect(cluster.pd.parse().expect("an address")).await;
         let members: pdpb::GetMembersResponse = pd.pd("GetMembers", &pdpb::GetMembersRequest::default()).await;

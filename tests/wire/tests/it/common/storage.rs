@@ -1,10 +1,10 @@
-//! Blocking requests to a fleet whose nodes may restart between them, and a look at the nodes' SST files.
+//! Blocking requests to a cluster whose nodes may restart between them, and a look at the nodes' SST files.
 
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use basalt_wire::fleet::Fleet;
+use basalt_wire::cluster::Cluster;
 use basalt_wire::process::wait_for;
 use base::Prng;
 use base::codec::memcomparable;
@@ -65,7 +65,7 @@ struct AnyResponse {
 
 /// Sends a request to the leader of `key`, again while the route is out of date.
 pub(crate) fn try_ask<Q: Message, A: Message + Default>(
-    fleet: &Fleet,
+    cluster: &Cluster,
     api: Api,
     key: &[u8],
     method: &str,
@@ -74,7 +74,7 @@ pub(crate) fn try_ask<Q: Message, A: Message + Default>(
     let route = if api == Api::Raw { key.to_vec() } else { memcomparable(key) };
     let api_version = if api == Api::RawV2 { kv::ApiVersion::V2 } else { kv::ApiVersion::V1 }.into();
     on_a_runtime(async {
-        let clients = Clients::connect(fleet).await;
+        let clients = Clients::connect(cluster).await;
         for _ in 0..1000 {
             let place = clients.place(&route).await;
             let body = request(Some(Context { api_version, ..place.context(place.leader) })).encode_to_vec();
@@ -102,23 +102,23 @@ fn is_temporary(error: &errorpb::Error) -> bool {
 
 /// As [`try_ask`], for a request that must be served.
 pub(crate) fn ask<Q: Message, A: Message + Default>(
-    fleet: &Fleet,
+    cluster: &Cluster,
     api: Api,
     key: &[u8],
     method: &str,
     request: impl Fn(Option<Context>) -> Q,
 ) -> A {
-    try_ask(fleet, api, key, method, request).unwrap_or_else(|refused| panic!("{method}: {refused:?}"))
+    try_ask(cluster, api, key, method, request).unwrap_or_else(|refused| panic!("{method}: {refused:?}"))
 }
 
 /// Puts raw keys of one region, a MiB at a time. A `ttl` of 0 is none.
-pub(crate) fn try_fill(fleet: &Fleet, api: Api, numbers: Range<u32>, ttl: u64) -> Result<(), Refused> {
-    try_fill_with(fleet, api, numbers, ttl, value)
+pub(crate) fn try_fill(cluster: &Cluster, api: Api, numbers: Range<u32>, ttl: u64) -> Result<(), Refused> {
+    try_fill_with(cluster, api, numbers, ttl, value)
 }
 
 /// As [`try_fill`], with the values that `value` gives for the key numbers.
 pub(crate) fn try_fill_with(
-    fleet: &Fleet,
+    cluster: &Cluster,
     api: Api,
     numbers: Range<u32>,
     ttl: u64,
@@ -128,7 +128,7 @@ pub(crate) fn try_fill_with(
         let pair = |number| kv::KvPair { key: key(number), value: value(number), ..Default::default() };
         let pairs: Vec<_> = (first..numbers.end.min(first + KEYS_PER_MIB)).map(pair).collect();
         let ttls = if ttl == 0 { Vec::new() } else { vec![ttl; pairs.len()] };
-        let response: kv::RawBatchPutResponse = try_ask(fleet, api, &key(first), "RawBatchPut", |context| {
+        let response: kv::RawBatchPutResponse = try_ask(cluster, api, &key(first), "RawBatchPut", |context| {
             kv::RawBatchPutRequest { context, pairs: pairs.clone(), ttls: ttls.clone(), ..Default::default() }
         })?;
         assert_eq!(response.error, "");
@@ -137,15 +137,15 @@ pub(crate) fn try_fill_with(
 }
 
 /// Puts raw keys under API V1.
-pub(crate) fn fill(fleet: &Fleet, numbers: Range<u32>) {
-    try_fill(fleet, Api::Raw, numbers, 0).expect("the puts are taken");
+pub(crate) fn fill(cluster: &Cluster, numbers: Range<u32>) {
+    try_fill(cluster, Api::Raw, numbers, 0).expect("the puts are taken");
 }
 
 /// Checks that each of these raw keys has its value.
-pub(crate) fn check_values(fleet: &Fleet, api: Api, numbers: Range<u32>) {
+pub(crate) fn check_values(cluster: &Cluster, api: Api, numbers: Range<u32>) {
     for first in numbers.clone().step_by(KEYS_PER_MIB as usize) {
         let part = first..numbers.end.min(first + KEYS_PER_MIB);
-        let response: kv::RawBatchGetResponse = ask(fleet, api, &key(first), "RawBatchGet", |context| {
+        let response: kv::RawBatchGetResponse = ask(cluster, api, &key(first), "RawBatchGet", |context| {
             kv::RawBatchGetRequest { context, keys: part.clone().map(key).collect(), ..Default::default() }
         });
         let found = response.pairs.into_iter().map(|pair| (pair.key, pair.value));
@@ -154,21 +154,21 @@ pub(crate) fn check_values(fleet: &Fleet, api: Api, numbers: Range<u32>) {
 }
 
 /// Stops a node in order, which flushes its memtables, and starts it again.
-pub(crate) fn restart(fleet: &mut Fleet, number: usize) {
-    fleet.stop(number);
-    fleet.launch(number);
+pub(crate) fn restart(cluster: &mut Cluster, number: usize) {
+    cluster.stop(number);
+    cluster.launch(number);
 }
 
 /// The SST files of a node with one shard.
-pub(crate) fn sst_files(fleet: &Fleet, number: usize) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(fleet.members[number].data_dir.join("shard-000/engine")).expect("a directory");
+pub(crate) fn sst_files(cluster: &Cluster, number: usize) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(cluster.members[number].data_dir.join("shard-000/engine")).expect("a directory");
     let paths = entries.map(|entry| entry.expect("an entry").path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).collect()
 }
 
 /// Waits for a scrub pass that begins after this call. With [`config`], several size checks run meanwhile.
-pub(crate) fn wait_for_scrub(fleet: &Fleet, number: usize) {
-    let passes = || fleet.metric(number, "basalt_shard_scrub_passes_total");
+pub(crate) fn wait_for_scrub(cluster: &Cluster, number: usize) {
+    let passes = || cluster.metric(number, "basalt_shard_scrub_passes_total");
     let before = passes();
     wait_for("two scrub passes", || passes() >= before + 2);
 }

@@ -4,13 +4,13 @@
 use std::time::{Duration, Instant};
 
 use crate::common::on_a_runtime;
-use basalt_wire::fleet::{Fleet, Plan};
-use basalt_wire::kills::CONFIG;
-use basalt_wire::members::Members;
-use basalt_wire::networks::Networks;
+use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::leader_kills::CONFIG;
+use basalt_wire::netns::Networks;
+use basalt_wire::pd_cluster::Members;
 use basalt_wire::probe::{Probes, client};
 use basalt_wire::process::wait_for;
-use basalt_wire::stolen::Stolen;
+use basalt_wire::steal_time::Stolen;
 use serde_json::Value;
 
 const PROBES: u64 = 24;
@@ -24,24 +24,24 @@ const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
 /// client-rust's default. A put in the log of a leader that is cut off waits until shortly before this deadline.
 const PUT_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn fleet(networks: &Networks, under: Option<String>) -> Fleet {
+fn cluster(networks: &Networks, under: Option<String>) -> Cluster {
     let plan = Plan { nodes: 0, config: CONFIG.into(), host: networks.host(), under, ..Plan::default() };
-    let mut fleet = Fleet::start(plan);
+    let mut cluster = Cluster::start(plan);
     for node in 0..3 {
-        let folder = fleet.dir().join(format!("node-{node}"));
-        fleet.add_behind(networks.prefix(node), folder, &format!("{}:0", networks.address(node)));
+        let folder = cluster.dir().join(format!("node-{node}"));
+        cluster.add_behind(networks.prefix(node), folder, &format!("{}:0", networks.address(node)));
     }
-    fleet.replicate(3);
-    fleet
+    cluster.replicate(3);
+    cluster
 }
 
 /// Makes regions; every tenth key is probed.
-async fn fill(fleet: &Fleet) {
-    let loader = client(&fleet.pd).await;
+async fn fill(cluster: &Cluster) {
+    let loader = client(&cluster.pd).await;
     for i in 0..PROBES * 10 {
         loader.put(format!("probe-{i:05}").into_bytes(), b"0".to_vec()).await.expect("a put");
     }
-    tokio::task::block_in_place(|| fleet.wait_for_replicas(3));
+    tokio::task::block_in_place(|| cluster.wait_for_replicas(3));
 }
 
 fn probed() -> impl Iterator<Item = Vec<u8>> {
@@ -60,13 +60,13 @@ async fn longest(probes: &Probes, what: &str) -> Duration {
 #[test]
 fn links_that_are_cut_flap_or_are_slow_cost_no_write_and_no_read_is_stale() {
     let Some(networks) = Networks::make(3) else { return };
-    let fleet = fleet(&networks, None);
+    let cluster = cluster(&networks, None);
     on_a_runtime(async {
-        fill(&fleet).await;
-        let probes = Probes::start_apart(&fleet.pd, PUT_TIMEOUT, probed()).await;
-        let leader = || tokio::task::block_in_place(|| fleet.with_most_leaders());
+        fill(&cluster).await;
+        let probes = Probes::start_apart(&cluster.pd, PUT_TIMEOUT, probed()).await;
+        let leader = || tokio::task::block_in_place(|| cluster.with_most_leaders());
         let settle = async || {
-            tokio::task::block_in_place(|| fleet.wait_for_replicas(3));
+            tokio::task::block_in_place(|| cluster.wait_for_replicas(3));
             probes.check().await;
         };
         let check_reads = |what: &str, (all, fewest): (u64, u64)| {
@@ -119,22 +119,22 @@ fn links_that_are_cut_flap_or_are_slow_cost_no_write_and_no_read_is_stale() {
         println!("{} acknowledged writes", probes.acknowledged());
         probes.finish().await;
     });
-    fleet.compare();
+    cluster.compare();
 }
 
-/// The machine whose node has most leaders, which then also leads the placement driver. The fleet goes by another one's member
+/// The machine whose node has most leaders, which then also leads the placement driver. The cluster goes by another one's member
 /// from now on.
-fn first_of_both(fleet: &mut Fleet, members: &Members) -> usize {
-    let at = fleet.with_most_leaders();
+fn first_of_both(cluster: &mut Cluster, members: &Members) -> usize {
+    let at = cluster.with_most_leaders();
     wait_for("the placement driver's leader to move", || {
         let has_moved = members.leader() == at;
         if !has_moved {
             // It may refuse, and is asked again.
-            drop(fleet.send("POST", &format!("/pd/api/v1/leader/transfer/m{at}"), &Value::Null));
+            drop(cluster.send("POST", &format!("/pd/api/v1/leader/transfer/m{at}"), &Value::Null));
         }
         has_moved
     });
-    fleet.pd = members.addresses[(at + 1) % 3].clone();
+    cluster.pd = members.addresses[(at + 1) % 3].clone();
     at
 }
 
@@ -146,30 +146,30 @@ fn a_machine_that_vanishes_for_everybody_is_replaced_and_comes_back() {
     let mut members = Members::behind(dir.path(), (0..3).map(place));
     members.begin_all_three();
     members.leader();
-    let mut fleet = fleet(&networks, Some(members.addresses[0].clone()));
+    let mut cluster = cluster(&networks, Some(members.addresses[0].clone()));
     on_a_runtime(async {
-        fill(&fleet).await;
+        fill(&cluster).await;
         for _ in 0..2 {
-            let at = tokio::task::block_in_place(|| first_of_both(&mut fleet, &members));
-            let probes = Probes::start_apart(&fleet.pd, CLIENT_TIMEOUT, probed()).await;
+            let at = tokio::task::block_in_place(|| first_of_both(&mut cluster, &members));
+            let probes = Probes::start_apart(&cluster.pd, CLIENT_TIMEOUT, probed()).await;
             tokio::time::sleep(Duration::from_secs(2)).await;
             // Its power goes: nobody hears of that, and what was on its way to it never arrives.
             networks.unplug(at);
             let gap = longest(&probes, "a machine that has vanished").await;
-            tokio::task::block_in_place(|| fleet.kill(at));
+            tokio::task::block_in_place(|| cluster.kill(at));
             members.running[at] = None;
             assert!(gap < GAP_MAX, "{gap:?}");
             tokio::time::sleep(Duration::from_secs(2)).await;
             networks.plug_in(at);
             tokio::task::block_in_place(|| {
                 members.begin_of_three(at);
-                fleet.launch(at);
+                cluster.launch(at);
                 members.until_whole((at + 1) % 3, 3);
-                fleet.wait_for_replicas(3);
+                cluster.wait_for_replicas(3);
             });
             println!("{} acknowledged writes", probes.acknowledged());
             probes.finish().await;
         }
     });
-    fleet.compare();
+    cluster.compare();
 }

@@ -1,10 +1,10 @@
-//! What a fleet says of itself over HTTP, and what its placement driver is told.
+//! What a cluster says of itself over HTTP, and what its placement driver is told.
 
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::Fleet;
+use super::Cluster;
 use crate::http::{self, Answer, get, metric, post, request};
 
 /// How long replicas may take: far more than they need on a busy machine.
@@ -32,7 +32,7 @@ fn names(compared: &str, region: &str) -> bool {
     compared.lines().any(|line| line.split_once(':').is_some_and(|(name, _)| name == region))
 }
 
-impl Fleet {
+impl Cluster {
     fn ask(&self, address: &str, request: &str) -> Answer {
         http::ask(address, self.plan.certificates.as_ref(), request)
     }
@@ -45,7 +45,7 @@ impl Fleet {
         serde_json::from_str(&self.ask(&self.pd, &get(path)).expect_ok(path)).expect("JSON")
     }
 
-    /// As [`Fleet::get`], a POST.
+    /// As [`Cluster::get`], a POST.
     ///
     /// # Panics
     /// If it does not answer with 200.

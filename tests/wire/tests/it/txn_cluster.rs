@@ -7,8 +7,8 @@ use std::time::Duration;
 use crate::common::clients::{Clients, Place};
 use crate::common::rpc::{Rpc, code};
 use crate::common::txn::{ACCOUNTS, account, open_bank};
-use crate::common::{bytes, ledger, on_a_runtime, txn};
-use basalt_wire::fleet::Fleet;
+use crate::common::{bytes, on_a_runtime, pessimistic_bank, txn};
+use basalt_wire::cluster::Cluster;
 use basalt_wire::process::wait_for;
 use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, Context};
@@ -164,11 +164,11 @@ impl Client {
 }
 
 /// Gives each of the keys' regions a leader on the next node in turn.
-async fn spread_leaders(fleet: &Fleet, client: &Client, keys: usize) {
+async fn spread_leaders(cluster: &Cluster, client: &Client, keys: usize) {
     // What the balancing of leaders would do besides is not wanted.
-    fleet.ctl(&["scheduler", "pause", "all", "600"]);
+    cluster.ctl(&["scheduler", "pause", "all", "600"]);
     for number in 0..keys {
-        let store = fleet.members[number % fleet.members.len()].store_id;
+        let store = cluster.members[number % cluster.members.len()].store_id;
         for round in 0.. {
             let place = client.place(&key(number)).await;
             if place.leader.store_id == store {
@@ -178,7 +178,7 @@ async fn spread_leaders(fleet: &Fleet, client: &Client, keys: usize) {
             if round % 50 == 0 {
                 let (region, store) = (place.region.id.to_string(), store.to_string());
                 // There may be an operator for the region already.
-                drop(fleet.ctl_output(&["operator", "add", "transfer-leader", &region, &store]));
+                drop(cluster.ctl_output(&["operator", "add", "transfer-leader", &region, &store]));
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -240,11 +240,11 @@ fn check_circle(first: u64, count: usize, txn: u64, found: &kv::Deadlock) {
 fn circles_over_nodes_are_found_and_named() {
     const KEYS: usize = 10;
     // Locks in memory end with their leader: who waits for one could get it.
-    let mut fleet = Fleet::replicated(3, 1, "[pessimistic-txn]\npipelined = false\n");
+    let mut cluster = Cluster::replicated(3, 1, "[pessimistic-txn]\npipelined = false\n");
     on_a_runtime(async {
-        let client = Rc::new(Client { clients: Clients::connect(&fleet).await, dead: None });
+        let client = Rc::new(Client { clients: Clients::connect(&cluster).await, dead: None });
         client.split(&(1..KEYS).map(key).collect::<Vec<_>>()).await;
-        spread_leaders(&fleet, &client, KEYS).await;
+        spread_leaders(&cluster, &client, KEYS).await;
         for (first, count) in [(1000, 2), (2000, 3), (3000, KEYS)] {
             let (txn, found) = close_circle(&client, first, count).await;
             check_circle(first, count, txn, &found);
@@ -253,18 +253,18 @@ fn circles_over_nodes_are_found_and_named() {
         // The first region, and with it the graph, goes elsewhere.
         let place = client.place(b"").await;
         let follower = place.followers().next().expect("a follower").store_id;
-        fleet.ctl(&["operator", "add", "transfer-leader", &place.region.id.to_string(), &follower.to_string()]);
+        cluster.ctl(&["operator", "add", "transfer-leader", &place.region.id.to_string(), &follower.to_string()]);
         let (txn, found) = close_circle(&client, 4000, KEYS).await;
         check_circle(4000, KEYS, txn, &found);
     });
     on_a_runtime(async {
         // Its node dies, and others lead.
-        let mut client = Client { clients: Clients::connect(&fleet).await, dead: None };
+        let mut client = Client { clients: Clients::connect(&cluster).await, dead: None };
         let leader = client.place(b"").await.leader.store_id;
         client.dead = Some(leader);
         let client = Rc::new(client);
-        let number = fleet.members.iter().position(|member| member.store_id == leader).expect("a node");
-        fleet.kill(number);
+        let number = cluster.members.iter().position(|member| member.store_id == leader).expect("a node");
+        cluster.kill(number);
         for number in 0..KEYS {
             client.lock(5000, &key(number), true).await.expect("another one leads soon");
             client.unlock(5000, &key(number)).await;
@@ -277,18 +277,18 @@ fn circles_over_nodes_are_found_and_named() {
 /// It was in memory only, and nobody else could take it over.
 #[test]
 fn a_pessimistic_lock_outlives_a_restart_in_order() {
-    let mut fleet = Fleet::replicated(1, 2, "");
+    let mut cluster = Cluster::replicated(1, 2, "");
     let key = bytes("held");
-    let lock = |fleet: &Fleet, txn| {
+    let lock = |cluster: &Cluster, txn| {
         on_a_runtime(async {
-            let client = Client { clients: Clients::connect(fleet).await, dead: None };
+            let client = Client { clients: Clients::connect(cluster).await, dead: None };
             client.lock(txn, &key, true).await
         })
     };
-    lock(&fleet, 10).expect("nobody else is here");
-    fleet.stop(0);
-    fleet.launch(0);
-    let error = lock(&fleet, 11).expect_err("it is locked");
+    lock(&cluster, 10).expect("nobody else is here");
+    cluster.stop(0);
+    cluster.launch(0);
+    let error = lock(&cluster, 11).expect_err("it is locked");
     assert_eq!(error.locked.map(|lock| lock.lock_version), Some(10));
 }
 
@@ -317,9 +317,9 @@ async fn only_the_first_regions_leader_takes_waits(client: &Client) {
 
 #[test]
 fn followers_read_snapshots_that_stay_as_they_are() {
-    let fleet = Fleet::replicated(3, 1, "");
+    let cluster = Cluster::replicated(3, 1, "");
     on_a_runtime(async {
-        let client = Client { clients: Clients::connect(&fleet).await, dead: None };
+        let client = Client { clients: Clients::connect(&cluster).await, dead: None };
         let key = bytes("read");
         for round in 1..100 {
             let ts = round * 100;
@@ -347,10 +347,10 @@ fn followers_read_snapshots_that_stay_as_they_are() {
 #[test]
 fn a_store_takes_over_what_a_leader_says_to_be_past() {
     // Without rounds and stale reads, nothing else moves the safe timestamp.
-    let fleet = Fleet::replicated(3, 1, "[resolved-ts]\nadvance-ts-interval = \"0s\"\n");
+    let cluster = Cluster::replicated(3, 1, "[resolved-ts]\nadvance-ts-interval = \"0s\"\n");
     let key = bytes("told");
     on_a_runtime(async {
-        let client = Client { clients: Clients::connect(&fleet).await, dead: None };
+        let client = Client { clients: Clients::connect(&cluster).await, dead: None };
         client.prewrite(10, &key, "value", false).await;
         client.commit(10, 20, &key).await;
         let place = client.place(&key).await;
@@ -408,10 +408,10 @@ fn the_past_is_read_without_the_leader_as_far_as_that_has_resolved() {
 }
 
 fn read_the_past_alone(resolve_every: &str, reads_before: bool) {
-    let mut fleet = Fleet::replicated(3, 1, &format!("[resolved-ts]\nadvance-ts-interval = \"{resolve_every}\"\n"));
+    let mut cluster = Cluster::replicated(3, 1, &format!("[resolved-ts]\nadvance-ts-interval = \"{resolve_every}\"\n"));
     let key = bytes("past");
     let (place, peer, now) = on_a_runtime(async {
-        let client = Client { clients: Clients::connect(&fleet).await, dead: None };
+        let client = Client { clients: Clients::connect(&cluster).await, dead: None };
         client.prewrite(10, &key, "old", false).await;
         client.commit(10, 20, &key).await;
         client.prewrite(30, &key, "new", false).await;
@@ -443,11 +443,11 @@ fn read_the_past_alone(resolve_every: &str, reads_before: bool) {
         (place, peer, now)
     });
     // Nobody is left but that follower.
-    let others: Vec<usize> = (0..3).filter(|number| fleet.members[*number].store_id != peer.store_id).collect();
-    others.into_iter().for_each(|number| fleet.kill(number));
+    let others: Vec<usize> = (0..3).filter(|number| cluster.members[*number].store_id != peer.store_id).collect();
+    others.into_iter().for_each(|number| cluster.kill(number));
     on_a_runtime(async {
-        let number = fleet.members.iter().position(|member| member.store_id == peer.store_id).expect("a node");
-        let address = fleet.members[number].address.parse().expect("an address");
+        let number = cluster.members.iter().position(|member| member.store_id == peer.store_id).expect("a node");
+        let address = cluster.members[number].address.parse().expect("an address");
         let store = Rpc::connect(address).await;
         let get = async |ts: u64, stale_read: bool| {
             let context = Context { replica_read: !stale_read, stale_read, ..place.context(peer) };
@@ -466,54 +466,54 @@ fn read_the_past_alone(resolve_every: &str, reads_before: bool) {
 }
 
 /// Orders every region's leader to another store; how many orders were taken.
-fn move_leaders(fleet: &Fleet) -> usize {
-    let regions = fleet.regions();
+fn move_leaders(cluster: &Cluster) -> usize {
+    let regions = cluster.regions();
     let orders = regions.iter().filter_map(|region| {
         let peers = region["peers"].as_array()?;
         let other = peers.iter().map(|peer| &peer["store_id"]).find(|store| **store != region["leader"]["store_id"])?;
         Some(json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": other }))
     });
-    orders.filter(|order| fleet.order(order)).count()
+    orders.filter(|order| cluster.order(order)).count()
 }
 
 /// Kills the node with most leaders while it has locks that nobody else knows of, and starts it again.
-fn kill_a_holder_of_locks(fleet: &mut Fleet) {
+fn kill_a_holder_of_locks(cluster: &mut Cluster) {
     let mut holder = 0;
     wait_for("locks in memory", || {
-        holder = fleet.with_most_leaders();
-        fleet.metric(holder, "basalt_shard_lock_memory_bytes") > 0
+        holder = cluster.with_most_leaders();
+        cluster.metric(holder, "basalt_shard_lock_memory_bytes") > 0
     });
-    fleet.kill(holder);
+    cluster.kill(holder);
     std::thread::sleep(Duration::from_secs(2));
-    fleet.launch(holder);
-    fleet.wait_for_replicas(3);
+    cluster.launch(holder);
+    cluster.wait_for_replicas(3);
 }
 
 #[test]
 fn a_bank_whose_locks_die_with_their_nodes_misses_no_transfer() {
     const KILLS: usize = 3;
-    let mut fleet = Fleet::replicated(
+    let mut cluster = Cluster::replicated(
         3,
         1,
         "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n",
     );
     on_a_runtime(async {
-        let client = Client { clients: Clients::connect(&fleet).await, dead: None };
+        let client = Client { clients: Clients::connect(&cluster).await, dead: None };
         client.split(&(10..ACCOUNTS).step_by(10).map(|i| bytes(account(i))).collect::<Vec<_>>()).await;
-        let bank = txn::client(&fleet.pd).await;
+        let bank = txn::client(&cluster.pd).await;
         open_bank(&bank).await;
         let mut moved = 0;
         let trouble = async {
             for _ in 0..KILLS {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                moved += tokio::task::block_in_place(|| move_leaders(&fleet));
+                moved += tokio::task::block_in_place(|| move_leaders(&cluster));
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                tokio::task::block_in_place(|| kill_a_holder_of_locks(&mut fleet));
+                tokio::task::block_in_place(|| kill_a_holder_of_locks(&mut cluster));
             }
         };
-        let used = ledger::use_bank(bank, trouble).await;
+        let used = pessimistic_bank::use_bank(bank, trouble).await;
         println!("{KILLS} kills, {moved} leaders moved: {used:?}");
         assert!(moved > KILLS && used.transfers > 50 && used.looks > 5, "{moved} {used:?}");
     });
-    fleet.compare();
+    cluster.compare();
 }

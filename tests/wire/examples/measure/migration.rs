@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::probe::{Probes, client, quantiles};
 use serde_json::{Value, json};
 
@@ -26,13 +26,13 @@ fn key(number: usize) -> String {
 }
 
 /// Writes `mebibytes` of values, and then the probes among them. Returns how many values there are.
-async fn fill(fleet: &Fleet, mebibytes: u32) -> (usize, Probes) {
-    let (raw, count) = (client(&fleet.pd).await, ((mebibytes as usize) << 20) / VALUE_BYTES);
+async fn fill(cluster: &Cluster, mebibytes: u32) -> (usize, Probes) {
+    let (raw, count) = (client(&cluster.pd).await, ((mebibytes as usize) << 20) / VALUE_BYTES);
     for first in (0..count).step_by(BATCH) {
         let pairs = (first..count.min(first + BATCH)).map(|number| (key(number), vec![b'v'; VALUE_BYTES]));
         raw.batch_put(pairs).await.expect("a put");
     }
-    (count, Probes::start(&fleet.pd, (0..PROBES).map(|number| probe(number, count))).await)
+    (count, Probes::start(&cluster.pd, (0..PROBES).map(|number| probe(number, count))).await)
 }
 
 fn probe(number: usize, count: usize) -> Vec<u8> {
@@ -49,15 +49,15 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
 
 /// One node of two cores with `mebibytes` in one region, which is cut in two: one half moves, to even out their numbers.
 pub(crate) fn alone(mebibytes: u32) {
-    let fleet = Fleet::start(Plan { nodes: 1, cores: 2, config: CONFIG.into(), ..Plan::default() });
+    let cluster = Cluster::start(Plan { nodes: 1, cores: 2, config: CONFIG.into(), ..Plan::default() });
     super::on_a_runtime(async {
-        let (count, probes) = fill(&fleet, mebibytes).await;
+        let (count, probes) = fill(&cluster, mebibytes).await;
         probes.longest();
-        let before = fleet.metric(0, "basalt_region_moves_total");
+        let before = cluster.metric(0, "basalt_region_moves_total");
         let begun = Instant::now();
         tokio::task::block_in_place(|| {
-            fleet.ctl(&["split", &key(count / 2)]);
-            wait_until("a move", || fleet.metric(0, "basalt_region_moves_total") > before);
+            cluster.ctl(&["split", &key(count / 2)]);
+            wait_until("a move", || cluster.metric(0, "basalt_region_moves_total") > before);
         });
         tokio::time::sleep(PAUSE).await;
         println!("{} MiB have moved to another core after {:.1?}", mebibytes / 2, begun.elapsed());
@@ -70,12 +70,12 @@ pub(crate) fn alone(mebibytes: u32) {
 /// Three nodes of two cores with a replica each of some regions, which have `mebibytes` together. Some of them move at the node
 /// that leads them, then some at a node that follows.
 pub(crate) fn replicated(mebibytes: u32) {
-    let fleet = Fleet::replicated(3, 2, CONFIG);
+    let cluster = Cluster::replicated(3, 2, CONFIG);
     super::on_a_runtime(async {
-        let (count, probes) = fill(&fleet, mebibytes).await;
-        let numbers = tokio::task::block_in_place(|| cut(&fleet, count));
+        let (count, probes) = fill(&cluster, mebibytes).await;
+        let numbers = tokio::task::block_in_place(|| cut(&cluster, count));
         for (node, role) in [(0, "leads"), (1, "follows")] {
-            let moved = tokio::task::block_in_place(|| move_some(&fleet, node, &probes));
+            let moved = tokio::task::block_in_place(|| move_some(&cluster, node, &probes));
             // One that has led asks for that back.
             tokio::time::sleep(PAUSE).await;
             probes.gaps(Instant::now()).await;
@@ -84,24 +84,24 @@ pub(crate) fn replicated(mebibytes: u32) {
             println!("{} regions have moved to another core of the node that {role}", moved.len());
             println!("a key of them could not be written for {}", quantiles(&gaps));
             tokio::task::block_in_place(|| {
-                fleet.post("/pd/api/v1/config", &json!({ REPAIRS: 64 }));
-                fleet.wait_for_replicas(3);
+                cluster.post("/pd/api/v1/config", &json!({ REPAIRS: 64 }));
+                cluster.wait_for_replicas(3);
             });
         }
         println!("errors that reached the caller: {:?}", probes.errors());
         probes.finish().await;
-        tokio::task::block_in_place(|| fleet.compare());
+        tokio::task::block_in_place(|| cluster.compare());
     });
 }
 
 /// Gives each probe a region of its own, and returns its number by region. From then on nobody else moves leaders or replicas.
-fn cut(fleet: &Fleet, count: usize) -> BTreeMap<u64, usize> {
-    (1..PROBES).for_each(|number| drop(fleet.ctl(&["split", &key(number * count / PROBES)])));
-    wait_until("the pieces", || fleet.regions().len() == PROBES);
-    fleet.wait_for_replicas(3);
-    fleet.ctl(&["scheduler", "pause", "all", "3600"]);
-    fleet.ctl(&["store", "limit", "all", "2000"]);
-    let mut regions = fleet.regions();
+fn cut(cluster: &Cluster, count: usize) -> BTreeMap<u64, usize> {
+    (1..PROBES).for_each(|number| drop(cluster.ctl(&["split", &key(number * count / PROBES)])));
+    wait_until("the pieces", || cluster.regions().len() == PROBES);
+    cluster.wait_for_replicas(3);
+    cluster.ctl(&["scheduler", "pause", "all", "3600"]);
+    cluster.ctl(&["store", "limit", "all", "2000"]);
+    let mut regions = cluster.regions();
     regions.sort_by_key(|region| region["start_key"].to_string());
     regions.iter().map(|region| id(&region["id"])).zip(0..).collect()
 }
@@ -111,8 +111,8 @@ fn id(value: &Value) -> u64 {
 }
 
 /// The regions on each core of a node, with how often each has moved there.
-fn cores(fleet: &Fleet, node: usize) -> Vec<BTreeMap<u64, u64>> {
-    let status = fleet.status(node, "/status").expect("it answers");
+fn cores(cluster: &Cluster, node: usize) -> Vec<BTreeMap<u64, u64>> {
+    let status = cluster.status(node, "/status").expect("it answers");
     let regions = |shard: &Value| {
         let regions = shard["regions"].as_array().into_iter().flatten();
         regions.map(|region| (id(&region["id"]), id(&region["moves"]))).collect()
@@ -122,33 +122,33 @@ fn cores(fleet: &Fleet, node: usize) -> Vec<BTreeMap<u64, u64>> {
 
 /// Has the first node lead all regions on one core of `node`, and takes the replicas on the other core away: half of those that
 /// are left go there. Returns which.
-fn move_some(fleet: &Fleet, node: usize, probes: &Probes) -> Vec<u64> {
+fn move_some(cluster: &Cluster, node: usize, probes: &Probes) -> Vec<u64> {
     wait_until("as many regions on each core", || {
-        cores(fleet, node).iter().all(|regions| (PROBES / 2).abs_diff(regions.len()) < 2)
+        cores(cluster, node).iter().all(|regions| (PROBES / 2).abs_diff(regions.len()) < 2)
     });
-    let mut cores = cores(fleet, node);
+    let mut cores = cores(cluster, node);
     // Those that have moved lately would stay.
     cores.sort_by_key(|regions| regions.values().sum::<u64>());
     let (full, emptied) = (&cores[0], &cores[1]);
-    let first = fleet.members[0].store_id;
+    let first = cluster.members[0].store_id;
     for region in full.keys() {
         // It is refused where that node leads already.
-        fleet.order(&json!({ "name": "transfer-leader", "region_id": region, "to_store_id": first }));
+        cluster.order(&json!({ "name": "transfer-leader", "region_id": region, "to_store_id": first }));
     }
     wait_until("the leaders", || {
-        let regions = fleet.regions();
+        let regions = cluster.regions();
         let mut kept = regions.iter().filter(|region| full.contains_key(&id(&region["id"])));
         kept.all(|region| region["leader"]["store_id"] == first)
     });
     std::thread::sleep(PAUSE);
     probes.longest();
-    fleet.post("/pd/api/v1/config", &json!({ REPAIRS: 0 }));
+    cluster.post("/pd/api/v1/config", &json!({ REPAIRS: 0 }));
     for region in emptied.keys() {
-        let order = json!({ "name": "remove-peer", "region_id": region, "store_id": fleet.members[node].store_id });
-        assert!(fleet.order(&order), "region {region} keeps its replica");
+        let order = json!({ "name": "remove-peer", "region_id": region, "store_id": cluster.members[node].store_id });
+        assert!(cluster.order(&order), "region {region} keeps its replica");
     }
     let moved = || -> Vec<u64> {
-        let now = self::cores(fleet, node);
+        let now = self::cores(cluster, node);
         let has_moved = |(region, before): &(&u64, &u64)| now.iter().any(|core| core.get(region) > Some(before));
         full.iter().filter(has_moved).map(|(region, _)| *region).collect()
     };

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fleet::Fleet;
+use crate::cluster::Cluster;
 use crate::probe::{Probes, quantiles};
 
 /// How long a node is away, and all are there in between.
@@ -21,18 +21,18 @@ pub struct Restarts {
 ///
 /// # Panics
 /// If a node does not stop or come back, or something that was acknowledged is lost.
-pub async fn restart_one_by_one(fleet: &mut Fleet, rounds: u32) -> Restarts {
-    let mut probes = Probes::among_regions(fleet).await;
+pub async fn restart_one_by_one(cluster: &mut Cluster, rounds: u32) -> Restarts {
+    let mut probes = Probes::among_regions(cluster).await;
     probes.read_too().await;
     let mut gaps = Vec::new();
     for number in (0..rounds).flat_map(|_| 0..3) {
         tokio::time::sleep(PAUSE).await;
         probes.longest();
-        tokio::task::block_in_place(|| fleet.stop(number));
+        tokio::task::block_in_place(|| cluster.stop(number));
         tokio::time::sleep(PAUSE).await;
         tokio::task::block_in_place(|| {
-            fleet.launch(number);
-            fleet.wait_for_replicas(3);
+            cluster.launch(number);
+            cluster.wait_for_replicas(3);
         });
         // A key that cannot be written yet is waited for.
         probes.gaps(Instant::now()).await;

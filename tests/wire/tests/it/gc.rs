@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::common::clients::Clients;
 use crate::common::txn::{client, optimistic, pairs};
 use crate::common::{bytes, on_a_runtime};
-use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::process::wait_for;
 use proto::kvrpcpb as kv;
 use serde_json::json;
@@ -81,7 +81,7 @@ async fn check_reads(client: &TransactionClient, history: &History, ts: &Timesta
 }
 
 /// All that a replica has of a key, which is made the leader for it.
-async fn stored_at(nodes: &Fleet, clients: &Clients, store: u64, user_key: &[u8]) -> kv::MvccInfo {
+async fn stored_at(nodes: &Cluster, clients: &Clients, store: u64, user_key: &[u8]) -> kv::MvccInfo {
     let encoded = base::codec::memcomparable(user_key);
     let limit = Instant::now() + PATIENCE;
     loop {
@@ -113,7 +113,7 @@ fn kept(versions: &BTreeMap<u64, Option<Vec<u8>>>, safe_point: u64) -> Vec<u64> 
 }
 
 /// Waits until a node has removed at least so many records.
-fn wait_until_collected(nodes: &Fleet, number: usize, records: u64) {
+fn wait_until_collected(nodes: &Cluster, number: usize, records: u64) {
     let limit = Instant::now() + PATIENCE;
     loop {
         let removed = nodes.metric(number, "basalt_shard_gc_deleted_total")
@@ -127,7 +127,7 @@ fn wait_until_collected(nodes: &Fleet, number: usize, records: u64) {
 }
 
 /// On a store nothing is left of a key but what is to stay, with the values of that alone.
-async fn check_stored(nodes: &Fleet, clients: &Clients, history: &History, store: u64, safe_point: u64) {
+async fn check_stored(nodes: &Cluster, clients: &Clients, history: &History, store: u64, safe_point: u64) {
     for number in (0..KEYS).step_by(7).chain([REMOVED_FROM]) {
         let expected = kept(&history[&key(number)], safe_point);
         let limit = Instant::now() + PATIENCE;
@@ -150,7 +150,7 @@ async fn check_stored(nodes: &Fleet, clients: &Clients, history: &History, store
 
 #[test]
 fn replicas_collect_garbage_and_stay_equal() {
-    let mut nodes = Fleet::replicated(3, 2, CONFIG);
+    let mut nodes = Cluster::replicated(3, 2, CONFIG);
     on_a_runtime(async {
         let mut history = History::new();
         let client = client(&nodes.pd).await;
@@ -202,7 +202,7 @@ fn replicas_collect_garbage_and_stay_equal() {
 #[test]
 fn replicas_count_as_equal_while_they_collect() {
     let config = format!("{CONFIG}[gc]\nenable-compaction-filter = false\n");
-    let mut nodes = Fleet::replicated(3, 1, &config);
+    let mut nodes = Cluster::replicated(3, 1, &config);
     on_a_runtime(async {
         let mut history = History::new();
         let client = client(&nodes.pd).await;
@@ -262,7 +262,7 @@ async fn die(clients: &Clients, keys: &[&[u8]], commits: bool) {
 #[test]
 fn keyspaces_with_a_safe_point_of_their_own_hold_nothing_back_for_ever() {
     let config = "[storage]\napi-version = 2\n[basalt]\ngc-life-time = \"3s\"\ngc-poll-interval = \"200ms\"\n";
-    let nodes = Fleet::start(Plan { nodes: 1, config: config.into(), ..Plan::default() });
+    let nodes = Cluster::start(Plan { nodes: 1, config: config.into(), ..Plan::default() });
     let keyspace = json!({ "name": "apart", "config": { "gc_management_type": "keyspace_level" } });
     nodes.post("/pd/api/v2/keyspaces", &keyspace);
     let safe_point = || nodes.metric(0, "basalt_shard_gc_safe_point");
@@ -275,7 +275,7 @@ fn keyspaces_with_a_safe_point_of_their_own_hold_nothing_back_for_ever() {
 /// No client asks for it, and none meets what others have left locked.
 #[test]
 fn without_tidb_the_nodes_raise_the_safe_point() {
-    let nodes = Fleet::replicated(3, 1, &CONFIG.replace("[basalt]", "[basalt]\ngc-life-time = \"3s\""));
+    let nodes = Cluster::replicated(3, 1, &CONFIG.replace("[basalt]", "[basalt]\ngc-life-time = \"3s\""));
     on_a_runtime(async {
         let mut history = History::new();
         let client = client(&nodes.pd).await;

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use crate::common::clients::{Clients, Place};
 use crate::common::rpc::Rpc;
 use crate::common::{bytes, on_a_runtime};
-use basalt_wire::fleet::Fleet;
+use basalt_wire::cluster::Cluster;
+use basalt_wire::disk_faults::{Trouble, Troubled};
 use basalt_wire::probe::quantiles;
-use basalt_wire::stolen::Stolen;
-use basalt_wire::trouble::{Trouble, Troubled};
+use basalt_wire::steal_time::Stolen;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb::Peer;
 
@@ -40,11 +40,11 @@ fn a_node_whose_disk_fails_ends_and_the_others_go_on() {
 fn a_swap_in_the_log_of_a_stalled_leader_is_decided_by_its_successor() {
     let troubled = Troubled::start(Trouble::Hang);
     on_a_runtime(async {
-        let clients = Clients::connect(&troubled.fleet).await;
+        let clients = Clients::connect(&troubled.cluster).await;
         let mut place = clients.put(COUNTER, b"0").await;
         // The log writes once more after its last entry. The swap is to be the write that hangs.
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let stalled = troubled.fleet.members.iter().position(|member| member.store_id == place.leader.store_id);
+        let stalled = troubled.cluster.members.iter().position(|member| member.store_id == place.leader.store_id);
         troubled.begin(stalled.expect("a node"));
         for _ in 0..500 {
             let request = kv::RawCasRequest {
@@ -68,20 +68,20 @@ fn a_swap_in_the_log_of_a_stalled_leader_is_decided_by_its_successor() {
 
 /// A node that stands still until this is dropped.
 struct Paused<'a> {
-    fleet: &'a Fleet,
+    cluster: &'a Cluster,
     number: usize,
 }
 
 impl<'a> Paused<'a> {
-    fn new(fleet: &'a Fleet, number: usize) -> Paused<'a> {
-        fleet.signal("STOP", number);
-        Paused { fleet, number }
+    fn new(cluster: &'a Cluster, number: usize) -> Paused<'a> {
+        cluster.signal("STOP", number);
+        Paused { cluster, number }
     }
 }
 
 impl Drop for Paused<'_> {
     fn drop(&mut self) {
-        self.fleet.signal("CONT", self.number);
+        self.cluster.signal("CONT", self.number);
     }
 }
 
@@ -182,25 +182,25 @@ async fn keep_reading(store: Rpc, context: Context, written: Arc<Written>, done:
 
 #[test]
 fn a_leader_that_stood_still_reads_nothing_stale() {
-    let fleet = Fleet::replicated(3, 1, "");
+    let cluster = Cluster::replicated(3, 1, "");
     on_a_runtime(async {
-        let clients = Clients::connect(&fleet).await;
+        let clients = Clients::connect(&cluster).await;
         let written = Arc::<Written>::default();
         // Less than its lease and the election that follows, and more.
         for seconds in [1, 3, 20] {
             let place = written.put(&clients).await;
             let store = place.leader.store_id;
-            let number = fleet.members.iter().position(|member| member.store_id == store).expect("a node");
+            let number = cluster.members.iter().position(|member| member.store_id == store).expect("a node");
             let done = Arc::new(AtomicBool::new(false));
             let mut readers = Vec::new();
             for _ in 0..READERS {
-                let store = Rpc::connect(fleet.members[number].address.parse().expect("an address")).await;
+                let store = Rpc::connect(cluster.members[number].address.parse().expect("an address")).await;
                 let context = place.context(place.leader);
                 readers.push(tokio::spawn(keep_reading(store, context, written.clone(), done.clone())));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
             let before = written.sure();
-            let paused = Paused::new(&fleet, number);
+            let paused = Paused::new(&cluster, number);
             let until = Instant::now() + Duration::from_secs(seconds);
             use_the_others(&clients, &place, &written, until).await;
             let is_overwritten = written.sure() > before;
@@ -226,5 +226,5 @@ fn a_leader_that_stood_still_reads_nothing_stale() {
             );
         }
     });
-    fleet.compare();
+    cluster.compare();
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::fleet::Fleet;
+use crate::cluster::Cluster;
 use crate::probe::{Probes, quantiles};
 
 /// Regions of ten to twenty probed keys, which take 12 bytes with their values, and nodes that report often.
@@ -24,22 +24,22 @@ pub struct Kills {
 ///
 /// # Panics
 /// If it is not so.
-pub async fn kill_again_and_again(fleet: &mut Fleet, count: u32) -> Kills {
-    let probes = Probes::among_regions(fleet).await;
+pub async fn kill_again_and_again(cluster: &mut Cluster, count: u32) -> Kills {
+    let probes = Probes::among_regions(cluster).await;
     let mut kills = Kills { keys: Vec::new(), all: Vec::new() };
     for round in 0..count {
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let number = tokio::task::block_in_place(|| fleet.with_most_leaders());
+        let number = tokio::task::block_in_place(|| cluster.with_most_leaders());
         let killed = Instant::now();
-        tokio::task::block_in_place(|| fleet.kill(number));
+        tokio::task::block_in_place(|| cluster.kill(number));
         let gaps = probes.gaps(killed).await;
         let whole = gaps[gaps.len() - 1];
         println!("kill {round} of node {number}: median {:?}, all keys after {whole:?}", gaps[gaps.len() / 2]);
         kills.all.push(whole);
         kills.keys.extend(gaps.into_iter().filter(|gap| *gap > Duration::from_millis(100)));
         tokio::task::block_in_place(|| {
-            fleet.launch(number);
-            fleet.wait_for_replicas(3);
+            cluster.launch(number);
+            cluster.wait_for_replicas(3);
         });
         probes.check().await;
     }
@@ -50,6 +50,6 @@ pub async fn kill_again_and_again(fleet: &mut Fleet, count: u32) -> Kills {
     println!("{count} kills, {acknowledged} acknowledged writes, none lost");
     println!("keys of the killed leaders ({}): {}", kills.keys.len(), quantiles(&kills.keys));
     println!("until every key is writable: {}", quantiles(&kills.all));
-    tokio::task::block_in_place(|| fleet.compare());
+    tokio::task::block_in_place(|| cluster.compare());
     kills
 }

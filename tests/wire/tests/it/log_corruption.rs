@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use basalt_wire::process::{Cluster, Start, binary};
+use basalt_wire::process::{DevCluster, Start, binary};
 
 const KEYS: usize = 60;
 
@@ -55,7 +55,7 @@ fn a_damaged_region_is_closed_until_an_operator_accepts_the_loss() {
     let data = dir.path().join("data");
     let start = Start { data_dir: data.clone(), cores: 1, io: "auto".into(), ..Default::default() };
     let node = data.join("node-1");
-    let cluster = Cluster::start(&start);
+    let cluster = DevCluster::start(&start);
     for at in 0..KEYS {
         let (done, said) = ctl(&["--pd", &cluster.pd, "put", &format!("k{at:03}"), &value(at)], &[]);
         assert!(done, "{said}");
@@ -72,7 +72,7 @@ fn a_damaged_region_is_closed_until_an_operator_accepts_the_loss() {
     let (done, said) = ctl(&["damage", "--data-dir"], &[&node]);
     assert!(done && said.starts_with("shard 0: damaged") && said.contains("closed"), "{said}");
 
-    let cluster = Cluster::start(&start);
+    let cluster = DevCluster::start(&start);
     let (done, said) = ctl(&["--pd", &cluster.pd, "get", "k000"], &[]);
     assert!(!done && said.contains("no leader"), "{said}");
     cluster.stop();
@@ -84,7 +84,7 @@ fn a_damaged_region_is_closed_until_an_operator_accepts_the_loss() {
     let (done, said) = ctl(&["damage", "--data-dir"], &[&node]);
     assert!(done && said.starts_with("shard 0: whole"), "{said}");
     for round in 0..2 {
-        let cluster = Cluster::start(&start);
+        let cluster = DevCluster::start(&start);
         let get = |at: usize| ctl(&["--pd", &cluster.pd, "get", &format!("k{at:03}")], &[]);
         let held = (0..KEYS).take_while(|at| get(*at) == (true, value(*at) + "\n")).count();
         assert!((KEYS - 30..KEYS).contains(&held), "the keys written before the lost block are there: {held}");

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::fleet::Fleet;
-use crate::kills::CONFIG;
+use crate::cluster::Cluster;
+use crate::leader_kills::CONFIG;
 use crate::probe::Probes;
 use crate::process::wait_for;
 
@@ -20,7 +20,7 @@ pub enum Trouble {
 /// Three nodes whose disks can be put into trouble.
 pub struct Troubled {
     /// The nodes.
-    pub fleet: Fleet,
+    pub cluster: Cluster,
     trouble: Trouble,
 }
 
@@ -30,22 +30,22 @@ impl Troubled {
     /// # Panics
     /// If they do not start.
     pub fn start(trouble: Trouble) -> Troubled {
-        let mut troubled = Troubled { fleet: Fleet::replicated(3, 1, CONFIG), trouble };
+        let mut troubled = Troubled { cluster: Cluster::replicated(3, 1, CONFIG), trouble };
         let plant = if trouble == Trouble::Hang { "hang" } else { "fail" };
         for number in 0..3 {
             let switch = troubled.switch(number).display().to_string();
-            let fleet = &mut troubled.fleet;
-            fleet.stop(number);
-            fleet.members[number].flags = vec!["--plant".to_string(), plant.to_string()];
-            fleet.members[number].environment = vec![("BASALT_PLANT_WHILE".to_string(), switch)];
-            fleet.launch(number);
-            fleet.wait_for_replicas(3);
+            let cluster = &mut troubled.cluster;
+            cluster.stop(number);
+            cluster.members[number].flags = vec!["--plant".to_string(), plant.to_string()];
+            cluster.members[number].environment = vec![("BASALT_PLANT_WHILE".to_string(), switch)];
+            cluster.launch(number);
+            cluster.wait_for_replicas(3);
         }
         troubled
     }
 
     fn switch(&self, number: usize) -> PathBuf {
-        self.fleet.dir().join(format!("trouble-{number}"))
+        self.cluster.dir().join(format!("trouble-{number}"))
     }
 
     /// Puts the disk of a node into trouble.
@@ -57,9 +57,9 @@ impl Troubled {
     }
 
     fn leaders(&self, number: usize) -> usize {
-        let store = self.fleet.members[number].store_id;
+        let store = self.cluster.members[number].store_id;
         let leads = |region: &&serde_json::Value| region["leader"]["store_id"].as_u64() == Some(store);
-        self.fleet.regions().iter().filter(leads).count()
+        self.cluster.regions().iter().filter(leads).count()
     }
 
     /// Has the disk of the node with most leaders be in trouble for `lasts` at least, `rounds` times. Answers how long
@@ -68,11 +68,11 @@ impl Troubled {
     /// # Panics
     /// If it is not so, or the node keeps its leaders.
     pub async fn run(&mut self, rounds: u32, lasts: Duration) -> Vec<Duration> {
-        let probes = Probes::among_regions(&self.fleet).await;
+        let probes = Probes::among_regions(&self.cluster).await;
         let mut all = Vec::new();
         for round in 0..rounds {
             tokio::time::sleep(Duration::from_secs(2)).await;
-            let number = tokio::task::block_in_place(|| self.fleet.with_most_leaders());
+            let number = tokio::task::block_in_place(|| self.cluster.with_most_leaders());
             let before = tokio::task::block_in_place(|| self.leaders(number));
             let begun = Instant::now();
             self.begin(number);
@@ -85,7 +85,7 @@ impl Troubled {
             probes.check().await;
         }
         probes.finish().await;
-        tokio::task::block_in_place(|| self.fleet.compare());
+        tokio::task::block_in_place(|| self.cluster.compare());
         all.sort_unstable();
         all
     }
@@ -95,16 +95,16 @@ impl Troubled {
         match self.trouble {
             Trouble::Hang => {
                 // An idle region's leader has nothing to write, and may stay.
-                assert!(self.fleet.metric(number, "basalt_shard_log_stalls_total") > 0, "no stall was noticed");
+                assert!(self.cluster.metric(number, "basalt_shard_log_stalls_total") > 0, "no stall was noticed");
                 std::fs::remove_file(self.switch(number)).expect("it was there");
             }
             Trouble::Fail => {
-                wait_for("the node to end by itself", || self.fleet.has_ended(number));
-                assert!(self.fleet.node_log(number).contains("a planted failure of the disk"));
+                wait_for("the node to end by itself", || self.cluster.has_ended(number));
+                assert!(self.cluster.node_log(number).contains("a planted failure of the disk"));
                 std::fs::remove_file(self.switch(number)).expect("it was there");
-                self.fleet.launch(number);
+                self.cluster.launch(number);
             }
         }
-        self.fleet.wait_for_replicas(3);
+        self.cluster.wait_for_replicas(3);
     }
 }

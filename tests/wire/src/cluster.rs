@@ -1,7 +1,7 @@
 //! A placement driver and several nodes as processes of their own, each with a log in a file, that can be stopped, killed
 //! and started again one by one.
 
-mod view;
+mod status;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
@@ -11,9 +11,9 @@ use serde_json::Value;
 use crate::certificates::{self, Certificates};
 use crate::process::{Log, binary, config_file, signal, start, text};
 
-pub use view::{are_whole, settings};
+pub use status::{are_whole, settings};
 
-/// How a fleet is started.
+/// How a cluster is started.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Nodes.
@@ -27,7 +27,7 @@ pub struct Plan {
     /// The placement driver's address.
     pub host: String,
     /// Where a placement driver answers (`host:port`) that somebody else runs, and that has the same
-    /// certificates; without it the fleet runs its own.
+    /// certificates; without it the cluster runs its own.
     pub under: Option<String>,
 }
 
@@ -63,7 +63,7 @@ pub struct Member {
 }
 
 /// See the module.
-pub struct Fleet {
+pub struct Cluster {
     /// The placement driver's address.
     pub pd: String,
     /// The nodes.
@@ -76,7 +76,7 @@ pub struct Fleet {
     dir: tempfile::TempDir,
 }
 
-/// Starts the fleet's own placement driver and answers with its address.
+/// Starts the cluster's own placement driver and answers with its address.
 fn start_pd(plan: &Plan, dir: &Path) -> (String, Child) {
     let mut command = Command::new(binary());
     let address = format!("{}:0", plan.host);
@@ -87,13 +87,13 @@ fn start_pd(plan: &Plan, dir: &Path) -> (String, Child) {
     (text(&ready["address"]), child)
 }
 
-impl Fleet {
+impl Cluster {
     /// Starts the placement driver, unless somebody else runs it, and the nodes, one after the other. It does not wait for
     /// replicas.
     ///
     /// # Panics
     /// If a process does not start; its log says why.
-    pub fn start(plan: Plan) -> Fleet {
+    pub fn start(plan: Plan) -> Cluster {
         let dir = tempfile::tempdir().expect("a folder");
         let section = plan.certificates.as_ref().map_or_else(String::new, Certificates::section);
         let config = config_file(dir.path(), &format!("{}\n{section}", plan.config));
@@ -104,11 +104,11 @@ impl Fleet {
                 (address, Some(child))
             }
         };
-        let mut fleet = Fleet { pd, members: Vec::new(), pd_child, plan, config, dir };
-        for number in 0..fleet.plan.nodes {
-            fleet.add(fleet.dir.path().join(format!("node-{number}")), "127.0.0.1:0");
+        let mut cluster = Cluster { pd, members: Vec::new(), pd_child, plan, config, dir };
+        for number in 0..cluster.plan.nodes {
+            cluster.add(cluster.dir.path().join(format!("node-{number}")), "127.0.0.1:0");
         }
-        fleet
+        cluster
     }
 
     /// Starts `nodes` nodes of `cores` cores with the configuration `config` and waits until every region has a voter
@@ -116,10 +116,10 @@ impl Fleet {
     ///
     /// # Panics
     /// If they do not start.
-    pub fn replicated(nodes: usize, cores: usize, config: &str) -> Fleet {
-        let fleet = Fleet::start(Plan { nodes, cores, config: config.into(), ..Plan::default() });
-        fleet.replicate(nodes);
-        fleet
+    pub fn replicated(nodes: usize, cores: usize, config: &str) -> Cluster {
+        let cluster = Cluster::start(Plan { nodes, cores, config: config.into(), ..Plan::default() });
+        cluster.replicate(nodes);
+        cluster
     }
 
     /// Starts one more node on a folder and returns its number.
@@ -130,7 +130,7 @@ impl Fleet {
         self.add_behind(Vec::new(), data_dir, address)
     }
 
-    /// As [`Fleet::add`], by a command that `prefix` begins, and that becomes the node.
+    /// As [`Cluster::add`], by a command that `prefix` begins, and that becomes the node.
     ///
     /// # Panics
     /// If it does not start.
@@ -253,7 +253,7 @@ impl Fleet {
         std::fs::read_to_string(self.log_path(number)).unwrap_or_default()
     }
 
-    /// What the fleet's own placement driver has logged.
+    /// What the cluster's own placement driver has logged.
     pub fn pd_log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("pd.log")).unwrap_or_default()
     }
@@ -263,7 +263,7 @@ impl Fleet {
         self.dir.path()
     }
 
-    /// Runs `basalt ctl` with the fleet's certificates.
+    /// Runs `basalt ctl` with the cluster's certificates.
     ///
     /// # Panics
     /// If it cannot be run.
@@ -296,7 +296,7 @@ impl Fleet {
     }
 }
 
-impl Drop for Fleet {
+impl Drop for Cluster {
     fn drop(&mut self) {
         let children = self.members.iter_mut().filter_map(|member| member.child.as_mut());
         for child in children.chain(&mut self.pd_child) {
@@ -314,7 +314,7 @@ impl Drop for Fleet {
     }
 }
 
-/// Copies the logs of a fleet that ends into a folder of their own under `kept`, for whoever looks for what a test that passed
+/// Copies the logs of a cluster that ends into a folder of their own under `kept`, for whoever looks for what a test that passed
 /// has met. What cannot be copied is left out.
 fn keep_logs(dir: &Path, kept: &Path) {
     let goal = kept.join(dir.file_name().unwrap_or_default());

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use crate::common::storage::{
     Api, KEYS_PER_MIB, Refused, check_values, config, fill, key, restart, sst_files, try_ask, value, wait_for_scrub,
 };
-use basalt_wire::fleet::{Fleet, Plan};
+use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::process::wait_for;
 use proto::kvrpcpb as kv;
 use serde_json::json;
@@ -27,8 +27,8 @@ enum Damage {
 }
 
 /// The newest SST of node 0 that contains `needle`, with its offset there and the file's length.
-fn find(fleet: &Fleet, needle: &[u8]) -> (PathBuf, usize, usize) {
-    let mut files = sst_files(fleet, 0);
+fn find(cluster: &Cluster, needle: &[u8]) -> (PathBuf, usize, usize) {
+    let mut files = sst_files(cluster, 0);
     files.sort();
     let found = files.into_iter().rev().find_map(|path| {
         let content = fs::read(&path).ok()?;
@@ -39,11 +39,11 @@ fn find(fleet: &Fleet, needle: &[u8]) -> (PathBuf, usize, usize) {
 }
 
 /// Flips one bit in an SST of node 0, in place, and returns the file.
-fn flip(fleet: &Fleet, damage: Damage) -> PathBuf {
+fn flip(cluster: &Cluster, damage: Damage) -> PathBuf {
     let (path, at, length) = match damage {
-        Damage::DataBlock | Damage::Footer => find(fleet, &value(DAMAGED)[100..132]),
+        Damage::DataBlock | Damage::Footer => find(cluster, &value(DAMAGED)[100..132]),
         // The end of the table property `rocksdb.column.family.name`, and its value.
-        Damage::RaftCf => find(fleet, b"nameraft"),
+        Damage::RaftCf => find(cluster, b"nameraft"),
     };
     let offset = match damage {
         Damage::DataBlock => at,
@@ -58,46 +58,46 @@ fn flip(fleet: &Fleet, damage: Damage) -> PathBuf {
 }
 
 /// Makes node 0 the leader, so that it serves the reads.
-fn lead_from_node_0(fleet: &Fleet) {
-    let store = fleet.members[0].store_id;
+fn lead_from_node_0(cluster: &Cluster) {
+    let store = cluster.members[0].store_id;
     wait_for("node 0 to lead", || {
-        let region = fleet.regions().swap_remove(0);
+        let region = cluster.regions().swap_remove(0);
         // An earlier transfer may still be running.
-        let _ = fleet.order(&json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": store }));
+        let _ = cluster.order(&json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": store }));
         region["leader"]["store_id"] == store
     });
 }
 
 /// Three replicas, of which node 0 has all data in SSTs.
-fn three_replicas() -> Fleet {
-    let mut fleet = Fleet::replicated(3, 1, &config(""));
-    fill(&fleet, 0..KEYS);
+fn three_replicas() -> Cluster {
+    let mut cluster = Cluster::replicated(3, 1, &config(""));
+    fill(&cluster, 0..KEYS);
     // Every replica has applied the puts after this.
-    fleet.compare();
-    restart(&mut fleet, 0);
-    fleet
+    cluster.compare();
+    restart(&mut cluster, 0);
+    cluster
 }
 
-fn check_repaired(mut fleet: Fleet, file: &std::path::Path) {
-    wait_for("the corruption to be found", || fleet.metric(0, FOUND) > 0);
-    wait_for("the repair", || fleet.metric(0, UNREPAIRED) == 0 && !file.exists());
-    fill(&fleet, KEYS..KEYS + 10);
-    fleet.compare();
-    restart(&mut fleet, 0);
-    wait_for_scrub(&fleet, 0);
-    lead_from_node_0(&fleet);
-    check_values(&fleet, Api::Raw, 0..KEYS + 10);
-    fleet.compare();
+fn check_repaired(mut cluster: Cluster, file: &std::path::Path) {
+    wait_for("the corruption to be found", || cluster.metric(0, FOUND) > 0);
+    wait_for("the repair", || cluster.metric(0, UNREPAIRED) == 0 && !file.exists());
+    fill(&cluster, KEYS..KEYS + 10);
+    cluster.compare();
+    restart(&mut cluster, 0);
+    wait_for_scrub(&cluster, 0);
+    lead_from_node_0(&cluster);
+    check_values(&cluster, Api::Raw, 0..KEYS + 10);
+    cluster.compare();
     for number in 0..3 {
-        assert_eq!(fleet.metric(number, FOUND), 0, "node {number}");
+        assert_eq!(cluster.metric(number, FOUND), 0, "node {number}");
     }
 }
 
 fn the_scrub_repairs(damage: Damage) {
-    let fleet = three_replicas();
-    lead_from_node_0(&fleet);
-    let file = flip(&fleet, damage);
-    check_repaired(fleet, &file);
+    let cluster = three_replicas();
+    lead_from_node_0(&cluster);
+    let file = flip(&cluster, damage);
+    check_repaired(cluster, &file);
 }
 
 #[test]
@@ -117,11 +117,11 @@ fn the_scrub_repairs_the_raft_cf() {
 
 #[test]
 fn a_node_starts_with_a_corrupt_footer_and_repairs_it() {
-    let mut fleet = three_replicas();
-    fleet.stop(0);
-    let file = flip(&fleet, Damage::Footer);
-    fleet.launch(0);
-    check_repaired(fleet, &file);
+    let mut cluster = three_replicas();
+    cluster.stop(0);
+    let file = flip(&cluster, Damage::Footer);
+    cluster.launch(0);
+    check_repaired(cluster, &file);
 }
 
 /// Clients ignore errors inside the pairs of a raw response, so only a region error or a gRPC status counts for those.
@@ -131,31 +131,31 @@ fn check_refused<A>(what: &str, response: Result<A, Refused>) {
 
 #[test]
 fn without_another_replica_only_reads_of_the_corrupt_block_fail() {
-    let mut fleet = Fleet::start(Plan { nodes: 1, config: config(""), ..Plan::default() });
-    fill(&fleet, 0..KEYS);
-    fleet.stop(0);
-    flip(&fleet, Damage::DataBlock);
+    let mut cluster = Cluster::start(Plan { nodes: 1, config: config(""), ..Plan::default() });
+    fill(&cluster, 0..KEYS);
+    cluster.stop(0);
+    flip(&cluster, Damage::DataBlock);
     for round in 1..=2 {
-        fleet.launch(0);
-        wait_for("the corruption to be found", || fleet.metric(0, UNREPAIRED) == 1);
-        let get: Result<kv::RawGetResponse, _> = try_ask(&fleet, Api::Raw, &key(0), "RawGet", |context| {
+        cluster.launch(0);
+        wait_for("the corruption to be found", || cluster.metric(0, UNREPAIRED) == 1);
+        let get: Result<kv::RawGetResponse, _> = try_ask(&cluster, Api::Raw, &key(0), "RawGet", |context| {
             kv::RawGetRequest { context, key: key(DAMAGED), ..Default::default() }
         });
         assert!(!get.is_ok_and(|response| response.error.is_empty()), "a get of a corrupt block succeeds");
-        let batch_get = try_ask::<_, kv::RawBatchGetResponse>(&fleet, Api::Raw, &key(0), "RawBatchGet", |context| {
+        let batch_get = try_ask::<_, kv::RawBatchGetResponse>(&cluster, Api::Raw, &key(0), "RawBatchGet", |context| {
             kv::RawBatchGetRequest { context, keys: vec![key(0), key(DAMAGED)], ..Default::default() }
         });
         check_refused("a batch get", batch_get);
-        let scan = try_ask::<_, kv::RawScanResponse>(&fleet, Api::Raw, &key(0), "RawScan", |context| {
+        let scan = try_ask::<_, kv::RawScanResponse>(&cluster, Api::Raw, &key(0), "RawScan", |context| {
             kv::RawScanRequest { context, start_key: key(0), limit: KEYS, ..Default::default() }
         });
         check_refused("a scan", scan);
 
         // Enough for several flushes.
         let end = KEYS + round * 4 * KEYS_PER_MIB;
-        fill(&fleet, end - 4 * KEYS_PER_MIB..end);
-        check_values(&fleet, Api::Raw, 0..DAMAGED - 16);
-        check_values(&fleet, Api::Raw, DAMAGED + 16..end);
-        fleet.stop(0);
+        fill(&cluster, end - 4 * KEYS_PER_MIB..end);
+        check_values(&cluster, Api::Raw, 0..DAMAGED - 16);
+        check_values(&cluster, Api::Raw, DAMAGED + 16..end);
+        cluster.stop(0);
     }
 }
