@@ -1,4 +1,4 @@
-# The project's commands. CI, the README and people run the same ones.
+# The project's commands, shared by CI and the README.
 
 SHELL := /bin/bash
 # Cargo in the build environment. Selecting feature-set gives every target the same features, so that nothing compiles twice.
@@ -23,14 +23,14 @@ FAULTS_FLAGS ?=
 
 .PHONY: run build deps test test-one python interop ycsb soak bitflips faults check audit sim bench measure clean distclean
 
-## Build, start a cluster on this machine, and say how to reach it.
+## Build, start a cluster on this machine, and print its addresses.
 run: build
 	exec $(TARGET)/release/basalt dev --nodes $(NODES) --cores $(CORES) --pd-port $(PD_PORT) --data-dir $(DATA_DIR)
 
 build:
 	$(BUILD) --package basalt --bin basalt
 
-## Install what the build needs and is missing, or say what to install. Every target that builds does this by itself.
+## Install missing build dependencies, or list them. Every target that builds does this automatically.
 deps:
 	@. scripts/env.sh
 
@@ -42,11 +42,11 @@ test:
 test-one:
 	scripts/test-one.sh '$(CRATE)' '$(SUITE)' $(FILTER)
 
-## The client in Python (tests/python) against the binary that `make build` has built. Without Python there is nothing to do.
+## The Python client tests (tests/python). Skipped without Python.
 python: build
 	scripts/python.sh
 
-## Basalt under the stock placement driver, which is built from its Go module. Without Go there is nothing to do.
+## Tests with client-go and the stock PD, which is built from its Go module. Skipped without Go.
 interop:
 	scripts/interop.sh
 
@@ -62,7 +62,7 @@ soak:
 bitflips:
 	scripts/soak.sh bitflips $(SOAK_OPTIONS)
 
-## Stock client-go on three nodes and three PD members under partial failures: answers are right, and writes resume within 3 s.
+## Stock client-go on three nodes and three PD members under partial failures: results must be correct, and writes must resume in 3 s.
 ## MINUTES (20), SEED, FAULTS_FLAGS (-h). Needs Go, and root for hung disks.
 faults:
 	scripts/faults.sh $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(FAULTS_FLAGS)
@@ -80,23 +80,23 @@ audit:
 fuzz:
 	scripts/fuzz.sh $(or $(MINUTES),10) $(DECODER)
 
-## The simulator: `make sim SEED=42` replays one seed, `make sim N=2000` runs many, `SIM_FLAGS=--random-plan` with what each chooses.
+## The simulator: `make sim SEED=42` replays one seed, `make sim N=2000` runs many, `SIM_FLAGS=--random-plan` varies the cluster.
 sim:
 	$(BUILD) --package basalt-tests --bin sim
 	$(TARGET)/release/sim $(if $(SEED),--seed $(SEED),--count $(N)) $(SIM_FLAGS)
 
-## Measure this machine's limits, and how near Basalt comes; etcd and Redis beside it where they are installed.
-## BENCH_FLAGS are those of `basalt perf bench`: `--steady 3600` for an hour of steady load.
+## Benchmark Basalt against this machine's hardware limits, and against etcd and Redis if they are installed.
+## BENCH_FLAGS go to `basalt perf bench`: `--steady 3600` runs an hour of steady load.
 bench: build
 	$(TARGET)/release/basalt perf bench --json $(TARGET)/bench.json --html $(TARGET)/bench.html $(BENCH_FLAGS)
 
-## Measure failures and growth on real processes: WHAT=kills, restarts, disk, balance, scale, moves (of a region between cores) or
-## replica-moves (the same with three replicas); NUMBER of kills, rounds, regions or MiB.
+## Measure failover and scaling on real processes. WHAT is kills, restarts, disk, balance, scale, moves (region migration
+## between cores) or replica-moves (the same with three replicas). NUMBER counts kills, rounds, regions or MiB.
 measure:
 	$(BUILD) --package basalt --package basalt-wire --bin basalt --example measure
 	$(TARGET)/release/examples/measure $(WHAT) $(NUMBER)
 
-## Remove all that cargo has built, here and in the build directory that the checkouts share. Downloaded tools stay.
+## Remove cargo's output, including the build directory that checkouts share. Downloaded tools stay.
 clean:
 	CARGO_BUILD_BUILD_DIR="$${CARGO_BUILD_BUILD_DIR:-$(CACHE)/build}" cargo clean
 

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Basalt with what others have written: builds the stock placement driver (tikv/pd) from its Go module and programs on the
-# stock Go client, and runs the tests that need them. Without Go there is nothing to do.
+# Interoperability tests. Builds the stock PD (tikv/pd) from its Go module and the client-go test programs, then runs
+# the tests that need them. Skipped without Go.
 #
-# The server is kept in ${XDG_CACHE_HOME:-~/.cache}/basalt/pd-VERSION, so that only the first run builds it.
-# BASALT_STOCK_PD=FILE takes a server that is there already.
+# The server is cached in ${XDG_CACHE_HOME:-~/.cache}/basalt/pd-VERSION, so that only the first run builds it.
+# BASALT_STOCK_PD=FILE uses an existing server binary.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-# The release tags of PD are no versions of its module, whose path lacks their major number, and a proxy that resolves nothing
-# by itself has those versions only that others depend on. This one is of April 2024, between v8.0.0 and v8.1.0. The sum is
-# that of the go.sum database.
+# PD's release tags are not valid module versions, because the module path lacks the major version. A cache-only proxy
+# has only the pseudo-versions that other modules depend on. This one is from April 2024, between v8.0.0 and v8.1.0.
+# The hash comes from the Go checksum database.
 pd_version=v1.1.0-beta.0.20240407022249-7179657d129b
 pd_sum=h1:t2XoZp4UHrkPpYPsxbRTRVExJnriWlh+ZsDIfpYyd98=
 pd_release=v8.1.0-alpha

@@ -40,7 +40,7 @@ filtered_tests() {
   "${cargo[@]}" -- "${filters[@]}" "$@"
 }
 
-# wire_tests FILTER... [OPTION...]: those of the wire and process tests.
+# wire_tests FILTER... [OPTION...]: runs the matching tests of basalt-wire.
 wire_tests() {
   filtered_tests --package basalt-wire --test it -- "$@"
 }

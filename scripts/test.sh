@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Everything that CI checks but interop, in the order of what fails first. Each step says how long it took.
+# Runs all CI checks except interop, the most likely failures first. Each step prints its duration.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-# A test's panic stands far above the end of the output, which is all that some readers get, so it is repeated.
+# Repeat the panics at the end, because some log viewers show only the tail of the output.
 if [ "${1:-}" != all ]; then
   log=$BASALT_TARGET_DIR/test.log
   mkdir -p "$BASALT_TARGET_DIR"
@@ -15,7 +15,7 @@ if [ "${1:-}" != all ]; then
 fi
 
 check_wire() {
-  # The reference stands beside the repository where the project is developed; elsewhere proto's own test holds the facts.
+  # The reference is optional and lives next to the repository. Without it, proto's `schema` test covers the wire format.
   if [ -f ../shared/wire/check.py ]; then
     python3 -c 'import google.protobuf' 2>/dev/null || pip install -q protobuf
     "$BASALT_TARGET_DIR/release/examples/descriptor" >"$BASALT_TARGET_DIR/ours.desc"
@@ -32,12 +32,12 @@ over_tls() {
 
 step "check" scripts/check.sh
 step "build" cargo build --release --workspace --bins --examples --tests
-step "wire facts" check_wire
+step "wire schema" check_wire
 # Tests in a module named `timed` have tight time bounds, so nothing runs beside them.
 step "tests" cargo test --release --workspace --no-fail-fast -- --skip timed::
 step "timed tests" filtered_tests --workspace --tests -- timed:: --test-threads=1
 step "python client" scripts/python.sh
-# Tests that concern only directories and replicas are left out, so that these two take about a minute.
+# Skip the tests that concern only data directories and replicas, so that these two steps take about a minute.
 step "clients over mutual TLS" over_tls raw_api:: txn_api:: pd_members:: --skip everything_works
 step "several nodes over mutual TLS" over_tls three_nodes:: operations:: \
   --skip wiped --skip stale_copy --skip replaced --skip too_few

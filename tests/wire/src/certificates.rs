@@ -1,7 +1,7 @@
-//! Certificates of a cluster, as files, and the switch that has whole suites run over mutual TLS.
+//! Certificate files for a cluster, and the switch that runs whole suites over mutual TLS.
 //!
-//! With `BASALT_TLS=1` in the environment every process that the harness starts speaks mutual TLS on all its ports, and the
-//! harness with it: the suites are the same. Their certificate is for 127.0.0.1 only.
+//! With `BASALT_TLS=1`, the harness and every process that it starts use mutual TLS on all ports. The shared
+//! certificate is valid for 127.0.0.1 only.
 
 mod authority;
 
@@ -18,24 +18,24 @@ use crate::process::binary;
 pub use authority::Authority;
 pub use test_certificates::Identity;
 
-/// Names of the certificates that everything runs with under `BASALT_TLS=1`.
+/// Common name of the shared certificate.
 const SHARED_NAME: &str = "basalt";
 
-/// See the module.
+/// The TLS files and settings of a process.
 #[derive(Clone, Debug)]
 pub struct Certificates {
-    /// Of the authority.
+    /// The CA certificate.
     pub ca: PathBuf,
-    /// Of every process.
+    /// The certificate that every process presents.
     pub cert: PathBuf,
-    /// Its key.
+    /// The private key of `cert`.
     pub key: PathBuf,
-    /// Names that are let in; empty lets in all that the authority knows.
+    /// Allowed common names. An empty list allows every certificate that the CA signed.
     pub allowed: Vec<String>,
 }
 
 impl Certificates {
-    /// The flags of `basalt pd`, `ctl` and `perf`.
+    /// Returns the TLS flags for `basalt pd`, `ctl` and `perf`.
     pub fn flags(&self) -> Vec<String> {
         let files = [("--cacert", &self.ca), ("--cert", &self.cert), ("--key", &self.key)];
         let mut flags: Vec<String> =
@@ -46,7 +46,7 @@ impl Certificates {
         flags
     }
 
-    /// The section of a node's configuration.
+    /// Returns the `[security]` section of a node's configuration.
     pub(crate) fn section(&self) -> String {
         format!(
             "[security]\nca-path = {:?}\ncert-path = {:?}\nkey-path = {:?}\ncert-allowed-cn = {:?}\n",
@@ -54,8 +54,8 @@ impl Certificates {
         )
     }
 
-    /// The environment that says the same to every role: nodes read keys of their configuration, the others what their
-    /// flags are called.
+    /// Returns the same settings as environment variables: configuration keys for nodes, flag names for the other
+    /// roles.
     pub(crate) fn environment(&self) -> Vec<(&'static str, OsString)> {
         let allowed = OsString::from(self.allowed.join(","));
         vec![
@@ -70,34 +70,35 @@ impl Certificates {
         ]
     }
 
-    /// TLS over `socket`, with these certificates as they are now. Nothing is said yet.
+    /// Wraps `socket` in TLS with the current contents of the files. The handshake starts at the first I/O.
     ///
     /// # Panics
-    /// If they cannot be read.
+    /// If the files cannot be read.
+    //RENAME over wrap
     pub fn over(&self, socket: TcpStream) -> StreamOwned<ClientConnection, TcpStream> {
-        let read = |path: &Path| std::fs::read_to_string(path).expect("a file of the harness");
+        let read = |path: &Path| std::fs::read_to_string(path).expect("a certificate file");
         let identity = Identity { certificate: read(&self.cert), key: read(&self.key) };
         authority::over(&read(&self.ca), Some(&identity), socket)
     }
 }
 
-/// The certificates that everything runs with under `BASALT_TLS=1`; `None` without it.
+/// Returns the shared certificates under `BASALT_TLS=1`, otherwise `None`.
 pub fn shared() -> Option<&'static Certificates> {
     static SHARED: OnceLock<Option<Certificates>> = OnceLock::new();
     let is_on = || std::env::var("BASALT_TLS").is_ok_and(|value| value == "1");
     SHARED.get_or_init(|| is_on().then(shared_files)).as_ref()
 }
 
-/// Files beside the binary, made once for all test programs.
+/// Creates the files next to the binary, once for all test programs.
 fn shared_files() -> Certificates {
     let dir = binary().with_file_name("test-certificates");
     if !dir.exists() {
         let authority = Authority::new("authority of the tests");
         let fresh = dir.with_file_name(format!("test-certificates.{}", std::process::id()));
         authority.write(&fresh, &authority.sign(SHARED_NAME, false), &[]);
-        // Another program may have been faster: then its files are as good.
+        // If another program won the race, use its files.
         if std::fs::rename(&fresh, &dir).is_err() {
-            std::fs::remove_dir_all(&fresh).expect("our own folder");
+            std::fs::remove_dir_all(&fresh).expect("the temporary directory");
         }
     }
     Certificates {
@@ -108,12 +109,13 @@ fn shared_files() -> Certificates {
     }
 }
 
-/// `http` or `https`, as the ports speak.
+/// Returns the URL scheme of the ports: `http` or `https`.
 pub fn scheme() -> &'static str {
     if shared().is_some() { "https" } else { "http" }
 }
 
-/// Settings of the third-party client, with the shared certificates if there are any.
+/// Adds the shared certificates, if any, to a `tikv-client` configuration.
+//RENAME secured with_shared_tls
 pub fn secured(config: Config) -> Config {
     match shared() {
         Some(files) => config.with_security(&files.ca, &files.cert, &files.key),

@@ -1,5 +1,5 @@
-//! A placement driver and several nodes as processes of their own, each with a log in a file, that can be stopped, killed
-//! and started again one by one.
+//! A cluster of separate processes: PD and several nodes. Each has a log file, and nodes can be stopped, killed and
+//! restarted individually.
 
 mod status;
 
@@ -13,21 +13,22 @@ use crate::process::{Log, binary, config_file, signal, start, text};
 
 pub use status::{are_whole, settings};
 
-/// How a cluster is started.
+/// Options for [`Cluster::start`].
 #[derive(Clone, Debug)]
+//RENAME Plan ClusterOptions
 pub struct Plan {
-    /// Nodes.
+    /// Number of nodes.
     pub nodes: usize,
-    /// Cores of each node.
+    /// Cores per node.
     pub cores: usize,
     /// Configuration of the nodes (TOML).
     pub config: String,
-    /// With them all ports speak TLS. By default those of `BASALT_TLS=1`.
+    /// If set, all ports use TLS. Defaults to the shared certificates under `BASALT_TLS=1`.
     pub certificates: Option<Certificates>,
-    /// The placement driver's address.
+    /// The host that PD listens on.
     pub host: String,
-    /// Where a placement driver answers (`host:port`) that somebody else runs, and that has the same
-    /// certificates; without it the cluster runs its own.
+    /// Address (`host:port`) of an external PD with the same certificates. If unset, the cluster starts its own.
+    //RENAME under external_pd
     pub under: Option<String>,
 }
 
@@ -44,96 +45,97 @@ impl Default for Plan {
     }
 }
 
-/// One node over all its lives.
+/// One node of the cluster. It outlives restarts of its process.
+//RENAME Member ClusterNode
 pub struct Member {
-    /// Its store id.
+    /// Store id.
     pub store_id: u64,
-    /// Its address for clients, the same in every life.
+    /// Client address, stable across restarts.
     pub address: String,
-    /// Its status port (`host:port`), the same in every life.
+    /// Status address (`host:port`), stable across restarts.
     pub status: String,
-    /// Its folder.
+    /// Data directory.
     pub data_dir: PathBuf,
-    /// More flags of `basalt serve` for its lives to come.
+    /// Extra flags of `basalt serve` for later starts.
     pub flags: Vec<String>,
-    /// More environment for them.
+    /// Extra environment variables for later starts.
     pub environment: Vec<(String, String)>,
     prefix: Vec<String>,
     child: Option<Child>,
 }
 
-/// See the module.
+/// A running cluster. Dropping it kills all of its processes.
 pub struct Cluster {
-    /// The placement driver's address.
+    /// PD's address.
     pub pd: String,
     /// The nodes.
+    //RENAME members nodes
     pub members: Vec<Member>,
-    /// `None` if somebody else runs it.
+    /// `None` with an external PD.
     pd_child: Option<Child>,
+    //RENAME plan options
     plan: Plan,
     config: PathBuf,
-    // Removed after the processes have ended.
+    // Dropped last, after the processes have exited.
     dir: tempfile::TempDir,
 }
 
-/// Starts the cluster's own placement driver and answers with its address.
-fn start_pd(plan: &Plan, dir: &Path) -> (String, Child) {
+fn start_pd(options: &Plan, dir: &Path) -> (String, Child) {
     let mut command = Command::new(binary());
-    let address = format!("{}:0", plan.host);
+    let address = format!("{}:0", options.host);
     command.args(["pd", "--die-with-parent", "--addr", &address, "--allow-buffered", "--data-dir"]);
     command.arg(dir.join("pd"));
-    command.args(plan.certificates.iter().flat_map(Certificates::flags));
-    let (child, ready) = start(command, Log::File(dir.join("pd.log"))).expect("the placement driver starts");
+    command.args(options.certificates.iter().flat_map(Certificates::flags));
+    let (child, ready) = start(command, Log::File(dir.join("pd.log"))).expect("PD starts");
     (text(&ready["address"]), child)
 }
 
 impl Cluster {
-    /// Starts the placement driver, unless somebody else runs it, and the nodes, one after the other. It does not wait for
-    /// replicas.
+    /// Starts PD, unless it is external, and then each node. Does not wait for replication.
     ///
     /// # Panics
-    /// If a process does not start; its log says why.
-    pub fn start(plan: Plan) -> Cluster {
-        let dir = tempfile::tempdir().expect("a folder");
-        let section = plan.certificates.as_ref().map_or_else(String::new, Certificates::section);
-        let config = config_file(dir.path(), &format!("{}\n{section}", plan.config));
-        let (pd, pd_child) = match &plan.under {
+    /// If a process fails to start.
+    pub fn start(options: Plan) -> Cluster {
+        let dir = tempfile::tempdir().expect("a directory");
+        let section = options.certificates.as_ref().map_or_else(String::new, Certificates::section);
+        let config = config_file(dir.path(), &format!("{}\n{section}", options.config));
+        let (pd, pd_child) = match &options.under {
             Some(address) => (address.clone(), None),
             None => {
-                let (address, child) = start_pd(&plan, dir.path());
+                let (address, child) = start_pd(&options, dir.path());
                 (address, Some(child))
             }
         };
-        let mut cluster = Cluster { pd, members: Vec::new(), pd_child, plan, config, dir };
+        let mut cluster = Cluster { pd, members: Vec::new(), pd_child, plan: options, config, dir };
         for number in 0..cluster.plan.nodes {
             cluster.add(cluster.dir.path().join(format!("node-{number}")), "127.0.0.1:0");
         }
         cluster
     }
 
-    /// Starts `nodes` nodes of `cores` cores with the configuration `config` and waits until every region has a voter
-    /// on each of them.
+    /// Starts `nodes` nodes with `cores` cores each and waits until every region has a voter on each node.
     ///
     /// # Panics
-    /// If they do not start.
+    /// If a process fails to start.
     pub fn replicated(nodes: usize, cores: usize, config: &str) -> Cluster {
         let cluster = Cluster::start(Plan { nodes, cores, config: config.into(), ..Plan::default() });
         cluster.replicate(nodes);
         cluster
     }
 
-    /// Starts one more node on a folder and returns its number.
+    /// Starts another node on `data_dir` and returns its index.
     ///
     /// # Panics
-    /// If it does not start.
+    /// If the node fails to start.
     pub fn add(&mut self, data_dir: PathBuf, address: &str) -> usize {
         self.add_behind(Vec::new(), data_dir, address)
     }
 
-    /// As [`Cluster::add`], by a command that `prefix` begins, and that becomes the node.
+    /// Like [`Cluster::add`], but runs the node through the wrapper command `prefix`, which must exec it.
     ///
     /// # Panics
-    /// If it does not start.
+    /// If the node fails to start.
+    //RENAME add_behind add_with_prefix
     pub fn add_behind(&mut self, prefix: Vec<String>, data_dir: PathBuf, address: &str) -> usize {
         let host = address.rsplit_once(':').expect("host and port").0;
         let number = self.members.len();
@@ -151,90 +153,92 @@ impl Cluster {
         number
     }
 
-    /// Starts a node that does not run.
+    /// Starts a stopped node.
     ///
     /// # Panics
-    /// If it runs, or refuses to start.
+    /// If the node is running or fails to start.
     pub fn launch(&mut self, number: usize) {
-        assert!(self.try_launch(number), "node {number} does not start:\n{}", self.node_log(number));
+        assert!(self.try_launch(number), "node {number} failed to start:\n{}", self.node_log(number));
     }
 
-    /// Starts a node that does not run; false if it refuses to, for which its log has the reason.
+    /// Starts a stopped node. Returns false if it fails to start; its log has the reason.
     ///
     /// # Panics
-    /// If it runs.
+    /// If the node is running.
     #[must_use]
     pub fn try_launch(&mut self, number: usize) -> bool {
         let log = self.log_path(number);
-        let member = &mut self.members[number];
-        assert!(member.child.is_none(), "node {number} runs");
-        let mut words = member.prefix.iter().cloned().chain([binary().display().to_string()]);
-        let mut command = Command::new(words.next().expect("at least the binary"));
+        let node = &mut self.members[number];
+        assert!(node.child.is_none(), "node {number} is already running");
+        let mut args = node.prefix.iter().cloned().chain([binary().display().to_string()]);
+        let mut command = Command::new(args.next().expect("at least the binary"));
         command
-            .args(words)
+            .args(args)
             .args(["serve", "--die-with-parent", "--allow-buffered", "--no-pin", "--idle-spin-us", "0"])
-            .args(["--addr", &member.address, "--status-addr", &member.status])
+            .args(["--addr", &node.address, "--status-addr", &node.status])
             .args(["--pd", &self.pd, "--cores", &self.plan.cores.to_string()])
             .arg("--config")
             .arg(&self.config)
             .arg("--data-dir")
-            .arg(&member.data_dir)
-            .args(&member.flags)
-            .envs(member.environment.iter().map(|(name, value)| (name, value)));
+            .arg(&node.data_dir)
+            .args(&node.flags)
+            .envs(node.environment.iter().map(|(name, value)| (name, value)));
         let Some((child, ready)) = start(command, Log::File(log)) else { return false };
-        member.store_id = ready["store_id"].as_u64().expect("a store id");
-        member.address = text(&ready["address"]);
-        member.status = text(&ready["status"]).split_once("://").expect("a URL").1.to_string();
-        member.child = Some(child);
+        node.store_id = ready["store_id"].as_u64().expect("a store id");
+        node.address = text(&ready["address"]);
+        node.status = text(&ready["status"]).split_once("://").expect("a URL").1.to_string();
+        node.child = Some(child);
         true
     }
 
-    /// Kills a node (SIGKILL) and waits for its end.
+    /// Kills a node (SIGKILL) and waits for it to exit.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the node is not running.
     pub fn kill(&mut self, number: usize) {
         let mut child = self.members[number].child.take().expect("the node runs");
         child.kill().expect("the node runs");
-        child.wait().expect("it ends");
+        child.wait().expect("the process exits");
     }
 
-    /// Stops a node in order (SIGTERM) and waits for its end.
+    /// Stops a node gracefully (SIGTERM) and waits for it to exit.
     ///
     /// # Panics
-    /// If it does not run, or fails.
+    /// If the node is not running or exits with an error.
     pub fn stop(&mut self, number: usize) {
         let mut child = self.members[number].child.take().expect("the node runs");
         executor::terminate(child.id());
-        let ended = child.wait().expect("it ends");
-        assert!(ended.success(), "node {number} stops in order: {ended}\n{}", self.node_log(number));
+        let ended = child.wait().expect("the process exits");
+        assert!(ended.success(), "node {number} did not stop cleanly: {ended}\n{}", self.node_log(number));
     }
 
-    /// Sends a signal, by its name without `SIG`, to a node.
+    /// Sends a signal to a node. `name` has no `SIG` prefix.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the node is not running.
     pub fn signal(&self, name: &str, number: usize) {
         signal(name, self.pid(number));
     }
 
-    /// The process id of a node.
+    /// Returns the process id of a node.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the node is not running.
     pub fn pid(&self, number: usize) -> u32 {
         self.members[number].child.as_ref().expect("the node runs").id()
     }
 
-    /// Whether a node was started and not ended by the test.
+    /// Returns whether the test has started the node and not stopped it.
+    //RENAME runs is_running
     pub fn runs(&self, number: usize) -> bool {
         self.members[number].child.is_some()
     }
 
-    /// Whether a node that was started has ended by itself; then it can be started again.
+    /// Returns whether a started node has exited on its own. If so, it can be started again.
     ///
     /// # Panics
-    /// If the test has ended it.
+    /// If the test stopped the node.
+    //RENAME has_ended has_exited
     pub fn has_ended(&mut self, number: usize) -> bool {
         let child = self.members[number].child.as_mut().expect("the node was started");
         let ended = child.try_wait().expect("a process").is_some();
@@ -248,17 +252,17 @@ impl Cluster {
         self.dir.path().join(format!("node-{number}.log"))
     }
 
-    /// What a node has logged in all its lives.
+    /// Returns a node's log across all restarts.
     pub fn node_log(&self, number: usize) -> String {
         std::fs::read_to_string(self.log_path(number)).unwrap_or_default()
     }
 
-    /// What the cluster's own placement driver has logged.
+    /// Returns the log of the cluster's own PD.
     pub fn pd_log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("pd.log")).unwrap_or_default()
     }
 
-    /// The folder of everything.
+    /// Returns the directory that holds all data and logs.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
@@ -266,7 +270,7 @@ impl Cluster {
     /// Runs `basalt ctl` with the cluster's certificates.
     ///
     /// # Panics
-    /// If it cannot be run.
+    /// If the process cannot be spawned.
     pub fn ctl_output(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(binary());
         command.args(["ctl", "--pd", &self.pd]);
@@ -274,20 +278,20 @@ impl Cluster {
         command.args(arguments).output().expect("ctl runs")
     }
 
-    /// Runs `basalt ctl`, which must agree, and returns what it prints.
+    /// Runs `basalt ctl` and returns its standard output.
     ///
     /// # Panics
-    /// If it refuses.
+    /// If the command fails.
     pub fn ctl(&self, arguments: &[&str]) -> String {
         let output = self.ctl_output(arguments);
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).expect("text")
     }
 
-    /// The node with the most leaders among those that run.
+    /// Returns the index of the running node with the most leaders.
     ///
     /// # Panics
-    /// If none runs.
+    /// If no node is running.
     pub fn with_most_leaders(&self) -> usize {
         let leaders: Vec<u64> =
             self.regions().iter().filter_map(|region: &Value| region["leader"]["store_id"].as_u64()).collect();
@@ -298,14 +302,14 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let children = self.members.iter_mut().filter_map(|member| member.child.as_mut());
+        let children = self.members.iter_mut().filter_map(|node| node.child.as_mut());
         for child in children.chain(&mut self.pd_child) {
-            // It may have ended by itself.
+            // The process may have exited already.
             drop(child.kill());
             drop(child.wait());
         }
-        if let Some(kept) = std::env::var_os("BASALT_KEEP_LOGS") {
-            keep_logs(self.dir(), Path::new(&kept));
+        if let Some(target_root) = std::env::var_os("BASALT_KEEP_LOGS") {
+            keep_logs(self.dir(), Path::new(&target_root));
         }
         if std::thread::panicking() {
             eprintln!("== pd\n{}", self.pd_log());
@@ -314,13 +318,12 @@ impl Drop for Cluster {
     }
 }
 
-/// Copies the logs of a cluster that ends into a folder of their own under `kept`, for whoever looks for what a test that passed
-/// has met. What cannot be copied is left out.
-fn keep_logs(dir: &Path, kept: &Path) {
-    let goal = kept.join(dir.file_name().unwrap_or_default());
+/// Copies a cluster's logs to a new directory under `target_root`, ignoring errors.
+fn keep_logs(dir: &Path, target_root: &Path) {
+    let target = target_root.join(dir.file_name().unwrap_or_default());
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    drop(std::fs::create_dir_all(&goal));
+    drop(std::fs::create_dir_all(&target));
     for log in files.filter(|path| path.extension().is_some_and(|extension| extension == "log")) {
-        drop(std::fs::copy(&log, goal.join(log.file_name().unwrap_or_default())));
+        drop(std::fs::copy(&log, target.join(log.file_name().unwrap_or_default())));
     }
 }

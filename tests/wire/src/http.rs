@@ -1,4 +1,4 @@
-//! One HTTP/1.1 request to a port, plainly or over TLS, and what stands on a page of metrics.
+//! A minimal HTTP/1.1 client, with or without TLS, and a parser for Prometheus metrics.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -8,59 +8,62 @@ use serde_json::Value;
 
 use crate::certificates::Certificates;
 
-/// What a port answers.
+/// An HTTP response.
 #[derive(Clone, Debug)]
+//RENAME Answer Response
 pub struct Answer {
     pub(crate) head: String,
-    /// What stands after the headers.
+    /// The body, with any chunked encoding removed.
     pub body: String,
 }
 
 impl Answer {
-    /// Whether the status is 200.
+    /// Returns whether the status is 200.
     pub fn is_ok(&self) -> bool {
         self.head.starts_with("HTTP/1.1 200 ")
     }
 
-    /// The body of an answer that must have the status 200.
+    /// Returns the body.
     ///
     /// # Panics
-    /// If it has another.
+    /// If the status is not 200.
     pub fn expect_ok(self, what: &str) -> String {
         assert!(self.is_ok(), "{what}: {}", self.head);
         self.body
     }
 }
 
-/// A GET as bytes.
+/// Formats a GET request.
 pub fn get(path: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nHost: basalt\r\nConnection: close\r\n\r\n")
 }
 
-/// A POST as bytes.
+/// Formats a POST request.
 pub fn post(path: &str, body: &Value) -> String {
     request("POST", path, body)
 }
 
-/// A request of any method as bytes; `Null` is no body.
+/// Formats a request with any method. A `Null` body is omitted.
 pub fn request(method: &str, path: &str, body: &Value) -> String {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let length = body.len();
     format!("{method} {path} HTTP/1.1\r\nHost: basalt\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")
 }
 
-/// Sends a request to `host:port`, over TLS if there are certificates, and waits for its answer.
+/// Sends a request to `host:port`, over TLS if `certificates` is set, and returns the response.
 ///
 /// # Panics
-/// If there is none within a minute.
+/// If no response arrives within a minute.
+//RENAME ask send
 pub fn ask(address: &str, certificates: Option<&Certificates>, request: &str) -> Answer {
     try_ask(address, certificates, request).unwrap_or_else(|error| panic!("{address}: {error}"))
 }
 
-/// As [`ask`], of a process that may just be ending.
+/// Like [`send`], for a process that may be exiting.
 ///
 /// # Errors
-/// Of the connection, an answer that does not come within a minute, and one that is cut off before its body.
+/// Fails on a connection error, a truncated response, or a one-minute timeout.
+//RENAME try_ask try_send
 pub fn try_ask(address: &str, certificates: Option<&Certificates>, request: &str) -> io::Result<Answer> {
     let socket = TcpStream::connect(address)?;
     socket.set_read_timeout(Some(Duration::from_secs(60)))?;
@@ -70,15 +73,15 @@ pub fn try_ask(address: &str, certificates: Option<&Certificates>, request: &str
     }
 }
 
-/// One request and its answer, after which the other side closes.
+/// Sends one request and reads the response until the server closes the connection.
 pub(crate) fn exchange(mut stream: impl Read + Write, request: &str) -> io::Result<Answer> {
     stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    parsed(&answer)
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    parsed(&response)
 }
 
-/// Splits before and after the first `mark`.
+/// Returns the bytes before and after the first `mark`.
 fn split_at_mark<'a>(bytes: &'a [u8], mark: &[u8]) -> io::Result<(&'a [u8], &'a [u8])> {
     let at = bytes.windows(mark.len()).position(|window| window == mark).ok_or(io::ErrorKind::UnexpectedEof)?;
     Ok((&bytes[..at], &bytes[at + mark.len()..]))
@@ -88,16 +91,17 @@ fn text(bytes: &[u8]) -> io::Result<String> {
     String::from_utf8(bytes.to_vec()).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// An answer after which the connection was closed.
-fn parsed(answer: &[u8]) -> io::Result<Answer> {
-    let (head, body) = split_at_mark(answer, b"\r\n\r\n")?;
+//RENAME parsed parse_response
+fn parsed(response: &[u8]) -> io::Result<Answer> {
+    let (head, body) = split_at_mark(response, b"\r\n\r\n")?;
     let head = text(head)?;
     let is_chunked = head.to_ascii_lowercase().contains("\r\ntransfer-encoding: chunked");
     let body = if is_chunked { text(&joined(body)?)? } else { text(body)? };
     Ok(Answer { head, body })
 }
 
-/// The chunks of a body without their lengths (RFC 9112, section 7.1).
+/// Decodes a chunked body (RFC 9112, section 7.1).
+//RENAME joined decode_chunks
 fn joined(mut rest: &[u8]) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
     loop {
@@ -113,10 +117,10 @@ fn joined(mut rest: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-/// A metric on a page, summed over cores, shards and other labels.
+/// Returns a metric from a Prometheus text page, summed over all labels.
 ///
 /// # Panics
-/// If the page does not have it.
+/// If the page lacks the metric.
 pub fn metric(page: &str, name: &str) -> u64 {
     let mut values = page
         .lines()
@@ -132,14 +136,14 @@ mod tests {
     use super::parsed;
 
     #[test]
-    fn bodies_come_whole_or_in_chunks() {
-        let plain = parsed(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\na\r\n1").expect("an answer");
+    fn parses_plain_and_chunked_bodies() {
+        let plain = parsed(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\na\r\n1").expect("a response");
         assert!(plain.is_ok());
         assert_eq!(plain.body, "a\r\n1");
         let head = "HTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n";
-        // The second chunk begins inside a character.
+        // The second chunk starts inside a UTF-8 character.
         let chunks = [head.as_bytes(), b"2\r\na\xc3\r\nC;x=1\r\n\xa4 twelve byt\r\n0\r\n\r\n"].concat();
-        let chunked = parsed(&chunks).expect("an answer");
+        let chunked = parsed(&chunks).expect("a response");
         assert!(!chunked.is_ok());
         assert_eq!(chunked.body, "a\u{e4} twelve byt");
         for end in head.len()..chunks.len() - 4 {

@@ -1,15 +1,16 @@
-//! Whether one answer in JSON has the fields of another: whether a script that reads the one can read the other.
+//! Compares the shapes of two JSON responses, to check that a script written for one can read the other.
 
 use serde_json::Value;
 
-/// Where `ours` lacks a field of `theirs`, or has something of another kind there. It may have more. Of lists and of maps by
-/// numbers one entry stands for all; what is null or empty says nothing of what could be there.
+/// Returns the paths where `ours` lacks a field of `theirs` or has another type. Extra fields are allowed. In arrays
+/// and in maps with numeric keys, the first entry of `ours` stands for all. Null and empty values match any contents.
 pub fn differences(theirs: &Value, ours: &Value) -> Vec<String> {
     let mut found = Vec::new();
     compare("", theirs, ours, &mut found);
     found
 }
 
+//RENAME is_by_number has_numeric_keys
 fn is_by_number(map: &serde_json::Map<String, Value>) -> bool {
     map.keys().all(|key| key.bytes().all(|byte| byte.is_ascii_digit()))
 }
@@ -17,35 +18,35 @@ fn is_by_number(map: &serde_json::Map<String, Value>) -> bool {
 fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
-        Value::Bool(_) => "a truth value",
+        Value::Bool(_) => "a boolean",
         Value::Number(_) => "a number",
-        Value::String(_) => "text",
-        Value::Array(_) => "a list",
+        Value::String(_) => "a string",
+        Value::Array(_) => "an array",
         Value::Object(_) => "an object",
     }
 }
 
-fn compare(at: &str, theirs: &Value, ours: &Value, found: &mut Vec<String>) {
+fn compare(path: &str, theirs: &Value, ours: &Value, found: &mut Vec<String>) {
     match (theirs, ours) {
         (Value::Null, _) | (_, Value::Null) => {}
         (Value::Array(theirs), Value::Array(ours)) => {
             let pairs = theirs.iter().zip(ours.first().into_iter().cycle());
-            pairs.for_each(|(theirs, ours)| compare(&format!("{at}[]"), theirs, ours, found));
+            pairs.for_each(|(theirs, ours)| compare(&format!("{path}[]"), theirs, ours, found));
         }
         (Value::Object(theirs), Value::Object(ours)) if is_by_number(theirs) => {
             let pairs = theirs.values().zip(ours.values().next().into_iter().cycle());
-            pairs.for_each(|(theirs, ours)| compare(&format!("{at}.N"), theirs, ours, found));
+            pairs.for_each(|(theirs, ours)| compare(&format!("{path}.N"), theirs, ours, found));
         }
         (Value::Object(theirs), Value::Object(ours)) => {
             for (name, theirs) in theirs {
                 match ours.get(name) {
-                    Some(ours) => compare(&format!("{at}.{name}"), theirs, ours, found),
-                    None => found.push(format!("{at}.{name} is missing: {theirs}")),
+                    Some(ours) => compare(&format!("{path}.{name}"), theirs, ours, found),
+                    None => found.push(format!("{path}.{name} is missing: {theirs}")),
                 }
             }
         }
         _ if kind(theirs) == kind(ours) => {}
-        _ => found.push(format!("{at} is {}, not {}", kind(ours), kind(theirs))),
+        _ => found.push(format!("{path} is {}, not {}", kind(ours), kind(theirs))),
     }
 }
 
@@ -55,7 +56,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_is_missing_or_of_another_kind_is_named() {
+    fn reports_missing_fields_and_type_mismatches() {
         let theirs =
             json!({ "count": 1, "stores": [{ "id": 1, "labels": null }, { "id": 4, "up": true }], "by": { "7": "x" } });
         let same =
@@ -65,7 +66,8 @@ mod tests {
         assert!(differences(&theirs, &empty).is_empty());
         let other = json!({ "count": "1", "stores": [{ "id": 9 }], "by": { "8": 8 } });
         let found = differences(&theirs, &other).join("\n");
-        for part in [".count is text, not a number", ".stores[].up is missing", ".by.N is a number", ".stores[].labels"]
+        for part in
+            [".count is a string, not a number", ".stores[].up is missing", ".by.N is a number", ".stores[].labels"]
         {
             assert!(found.contains(part), "{part}: {found}");
         }

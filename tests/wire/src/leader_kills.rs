@@ -1,29 +1,31 @@
-//! `kill -9` of the node with most leaders, again and again, under load.
+//! Scenario: the node with the most leaders is killed repeatedly under load.
 
 use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
 use crate::probe::{Probes, quantiles};
 
-/// Regions of ten to twenty probed keys, which take 12 bytes with their values, and nodes that report often.
+/// Regions of 10 to 20 keys (12 bytes per pair), and frequent PD heartbeats.
 pub const CONFIG: &str = "[coprocessor]\nregion-max-size = \"240B\"\nregion-split-size = \"120B\"\n\
                           [raftstore]\nregion-split-check-diff = \"24B\"\n\
                           pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
 
-/// What the kills did.
+/// Write outages caused by the kills.
 #[derive(Debug)]
+//RENAME Kills KillReport
 pub struct Kills {
-    /// How long each key of a killed leader could not be written, sorted: those that took more than 100 ms.
+    /// Per-key outages above 100 ms, which are those of the killed leaders, sorted.
     pub keys: Vec<Duration>,
-    /// For each kill, until every key could be written again, sorted.
+    /// For each kill, the time until every key was writable again, sorted.
     pub all: Vec<Duration>,
 }
 
-/// Kills `count` times, prints each, and checks after each that nothing that was acknowledged is lost, and in the end
-/// that all replicas are equal.
+/// Kills `count` times and prints the outages. Checks that no acknowledged write is lost and that the replicas end up
+/// equal.
 ///
 /// # Panics
-/// If it is not so.
+/// If a check fails.
+//RENAME kill_again_and_again kill_repeatedly
 pub async fn kill_again_and_again(cluster: &mut Cluster, count: u32) -> Kills {
     let probes = Probes::among_regions(cluster).await;
     let mut kills = Kills { keys: Vec::new(), all: Vec::new() };
@@ -33,9 +35,9 @@ pub async fn kill_again_and_again(cluster: &mut Cluster, count: u32) -> Kills {
         let killed = Instant::now();
         tokio::task::block_in_place(|| cluster.kill(number));
         let gaps = probes.gaps(killed).await;
-        let whole = gaps[gaps.len() - 1];
-        println!("kill {round} of node {number}: median {:?}, all keys after {whole:?}", gaps[gaps.len() / 2]);
-        kills.all.push(whole);
+        let longest = gaps[gaps.len() - 1];
+        println!("kill {round} of node {number}: median outage {:?}, longest {longest:?}", gaps[gaps.len() / 2]);
+        kills.all.push(longest);
         kills.keys.extend(gaps.into_iter().filter(|gap| *gap > Duration::from_millis(100)));
         tokio::task::block_in_place(|| {
             cluster.launch(number);
@@ -48,8 +50,8 @@ pub async fn kill_again_and_again(cluster: &mut Cluster, count: u32) -> Kills {
     kills.keys.sort_unstable();
     kills.all.sort_unstable();
     println!("{count} kills, {acknowledged} acknowledged writes, none lost");
-    println!("keys of the killed leaders ({}): {}", kills.keys.len(), quantiles(&kills.keys));
-    println!("until every key is writable: {}", quantiles(&kills.all));
+    println!("write outage per key of a killed leader ({} samples): {}", kills.keys.len(), quantiles(&kills.keys));
+    println!("time until all keys are writable: {}", quantiles(&kills.all));
     tokio::task::block_in_place(|| cluster.compare());
     kills
 }

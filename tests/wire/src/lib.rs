@@ -1,14 +1,12 @@
-//! Tests against real `basalt` processes, over the wire: nothing in them can reach into a node, and a change of a node
-//! does not recompile them. The binary must have been built.
+//! Harness for black-box tests against real `basalt` processes, which must be built first. The tests use only the
+//! network and the operating system, so a change to the server does not recompile them.
 //!
-//! [`process`] starts a cluster. The tests: `raw_api` (the third-party crate `tikv-client`), `rpc` and `batch_commands`
-//! (a plain HTTP/2 client), `bad_input`, `crash` (SIGKILL under load), `durability` (the kernel's count of syncs),
-//! `forbidden_uring`, `tls` (mutual TLS on every port), `three_nodes`, `pd_members` (members of the placement driver are
-//! killed, come and go), `operations` (ctl, restarts, joins, wiped and copied folders), `disk_full`, `disk_trouble` (it
-//! hangs, or fails, or the whole node stands still), `namespaces` (real links that are cut, and a machine that vanishes).
-//! [`cluster`] starts several nodes that come and go one by one, [`members`] those of a placement driver; [`probe`], [`kills`],
-//! [`restarts`] and [`trouble`] are what tests share with the measurements in `examples/measure`. [`certificates`] makes certificates, and has
-//! suites speak mutual TLS with `BASALT_TLS=1`. With `BASALT_KEEP_LOGS=DIR` the logs of each cluster are copied there when it ends.
+//! [`process`] starts a single-node cluster, [`cluster`] a multi-node cluster, and [`pd_cluster`] a group of PD
+//! members. The tests in `tests/it` share [`probe`], [`leader_kills`], [`rolling_restart`] and [`disk_faults`] with the
+//! benchmarks in `examples/measure`.
+//!
+//! `BASALT_TLS=1` runs a suite over mutual TLS (see [`certificates`]). `BASALT_KEEP_LOGS=DIR` copies the logs of each
+//! multi-node cluster to `DIR` when the cluster is dropped.
 
 pub mod certificates;
 pub mod cluster;

@@ -1,23 +1,25 @@
-//! A network of a test's own: a namespace for each node, joined by a bridge, whose links can be cut in one direction and
-//! made slow. It takes root, and does not leave this machine.
+//! A private test network: one namespace per node, joined by a bridge. Links can be cut in one direction or throttled.
+//! Requires root. No traffic leaves the machine.
 
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// One of them at a time: those who use it measure time.
-static TURN: Mutex<()> = Mutex::new(());
+/// Allows one network at a time, because its users measure time.
+static EXCLUSIVE: Mutex<()> = Mutex::new(());
 
-/// See the module. It is taken down when it is dropped.
+/// A bridge and its namespaces, removed on drop.
+//RENAME Networks TestNetwork
 pub struct Networks {
+    //RENAME _turn _guard
     _turn: MutexGuard<'static, ()>,
-    /// Unique among those that run at a time, and short: names of interfaces have 15 characters.
+    /// Unique per process, and short because interface names are limited to 15 characters.
     name: String,
-    /// Third octet of its addresses.
+    /// Third octet of the addresses.
     net: u32,
     nodes: usize,
 }
 
-/// Runs `ip` or `tc`; false if it refuses.
+/// Runs `ip` or `tc` and returns whether it succeeded.
 fn run(program: &str, arguments: &[&str]) -> bool {
     let mut command = Command::new(program);
     let status = command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -25,16 +27,17 @@ fn run(program: &str, arguments: &[&str]) -> bool {
 }
 
 impl Networks {
-    /// Makes one for `nodes` nodes; `None`, with a line that says so, if this process may not.
+    /// Creates a network for `nodes` nodes. Prints a notice and returns `None` if that is not permitted.
+    //RENAME make create
     pub fn make(nodes: usize) -> Option<Networks> {
         let pid = std::process::id();
-        // Whoever panicked has taken its own down.
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        let networks = Networks { _turn: turn, name: format!("bs{pid}"), net: pid % 250, nodes };
-        if networks.build() {
-            return Some(networks);
+        // A test that panicked has already removed its network.
+        let guard = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
+        let network = Networks { _turn: guard, name: format!("bs{pid}"), net: pid % 250, nodes };
+        if network.build() {
+            return Some(network);
         }
-        println!("skipped: no network namespaces can be made here, which takes root, `ip` and veth interfaces");
+        println!("skipped: failed to create network namespaces; this needs root, `ip` and veth interfaces");
         None
     }
 
@@ -62,22 +65,22 @@ impl Networks {
         format!("{}n{node}", self.name)
     }
 
-    /// The end of a node's link that is at the bridge.
+    /// Returns the bridge-side interface of a node's link.
     fn outer(&self, node: usize) -> String {
         format!("{}o{node}", self.name)
     }
 
-    /// The address of this process.
+    /// Returns the address of the test process.
     pub fn host(&self) -> String {
         format!("10.213.{}.1", self.net)
     }
 
-    /// The address of a node.
+    /// Returns the address of a node.
     pub fn address(&self, node: usize) -> String {
         format!("10.213.{}.{}", self.net, 10 + node)
     }
 
-    /// What a node's command begins with.
+    /// Returns the command prefix that runs a program in the node's namespace.
     pub fn prefix(&self, node: usize) -> Vec<String> {
         ["ip", "netns", "exec", &self.namespace(node)].map(str::to_string).into()
     }
@@ -87,63 +90,65 @@ impl Networks {
         run("ip", &["-n", &self.namespace(from), "route", action, "blackhole", &target])
     }
 
-    /// Loses all that `from` sends to `to`; what `to` sends arrives.
+    /// Drops all packets from `from` to `to`. The other direction is unaffected.
     ///
     /// # Panics
-    /// If it cannot be done.
+    /// If `ip` fails.
     pub fn cut(&self, from: usize, to: usize) {
-        assert!(self.route("replace", from, to), "a route from {from} to {to}");
+        assert!(self.route("replace", from, to), "failed to cut the link from {from} to {to}");
     }
 
-    /// Undoes [`Networks::cut`].
+    /// Undoes [`TestNetwork::cut`].
     ///
     /// # Panics
-    /// If it was not cut.
+    /// If the link was not cut.
     pub fn heal(&self, from: usize, to: usize) {
-        assert!(self.route("del", from, to), "a route from {from} to {to}");
+        assert!(self.route("del", from, to), "failed to heal the link from {from} to {to}");
     }
 
-    /// Takes a node off the network, as if its power had gone: whatever is sent to it or by it is lost, and nobody is told.
+    /// Disconnects a node as a power loss would: all of its packets are dropped silently.
     ///
     /// # Panics
-    /// If it cannot be done.
+    /// If `ip` fails.
     pub fn unplug(&self, node: usize) {
-        assert!(run("ip", &["link", "set", &self.outer(node), "down"]), "node {node} is on the network");
+        assert!(run("ip", &["link", "set", &self.outer(node), "down"]), "failed to unplug node {node}");
     }
 
-    /// Undoes [`Networks::unplug`].
+    /// Undoes [`TestNetwork::unplug`].
     ///
     /// # Panics
-    /// If it cannot be done.
+    /// If `ip` fails.
     pub fn plug_in(&self, node: usize) {
-        assert!(run("ip", &["link", "set", &self.outer(node), "up"]), "node {node} has a link");
+        assert!(run("ip", &["link", "set", &self.outer(node), "up"]), "failed to plug in node {node}");
     }
 
-    /// Lets no more than so much reach a node, for example `"1mbit"` a second; what waits longer than a second is lost.
+    /// Limits a node's inbound bandwidth to `rate`, such as `"1mbit"`. Packets queued for over a second are dropped.
     ///
     /// # Panics
-    /// If it cannot be done.
+    /// If `tc` fails.
+    //RENAME slow throttle
     pub fn slow(&self, node: usize, rate: &str) {
         let outer = self.outer(node);
         let shaped = run(
             "tc",
             &["qdisc", "replace", "dev", &outer, "root", "tbf", "rate", rate, "burst", "16kb", "latency", "1s"],
         );
-        assert!(shaped, "a rate of {rate} to node {node}");
+        assert!(shaped, "failed to limit node {node} to {rate}");
     }
 
-    /// Undoes [`Networks::slow`].
+    /// Undoes [`TestNetwork::throttle`].
     ///
     /// # Panics
-    /// If it was not slow.
+    /// If the node was not throttled.
+    //RENAME restore unthrottle
     pub fn restore(&self, node: usize) {
-        assert!(run("tc", &["qdisc", "del", "dev", &self.outer(node), "root"]), "node {node} was slow");
+        assert!(run("tc", &["qdisc", "del", "dev", &self.outer(node), "root"]), "failed to unthrottle node {node}");
     }
 }
 
 impl Drop for Networks {
     fn drop(&mut self) {
-        // What was not made is not there; a pair of interfaces ends with one of them.
+        // Errors are ignored, since setup may have stopped early. Deleting one end of a veth pair deletes both.
         for node in 0..self.nodes {
             run("ip", &["link", "del", &self.outer(node)]);
             run("ip", &["netns", "del", &self.namespace(node)]);

@@ -1,4 +1,4 @@
-//! Members of a placement driver as processes of their own, which are killed, come and go one by one.
+//! PD members as separate processes that can be killed, added and removed individually.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -9,125 +9,132 @@ use crate::certificates::{scheme, shared};
 use crate::http;
 use crate::process::{self, Process, log_of, wait_for};
 
-/// See the module. When a test fails it says what they have logged. Member `at` is called `m{at}`.
+/// A group of PD members named `m0`, `m1` and so on. Prints their logs if the test fails.
+//RENAME Members PdCluster
 pub struct Members {
-    /// Where each of them answers, whether it runs or not.
+    /// The address of each member, running or not.
     pub addresses: Vec<String>,
-    /// Those that run.
+    /// The process of each member, if running.
     pub running: Vec<Option<Process>>,
-    /// What the command of each begins with.
+    /// The wrapper command of each member.
     prefixes: Vec<Vec<String>>,
+    //RENAME folder dir
     folder: PathBuf,
 }
 
 impl Members {
-    /// Places for so many members, none of which runs.
+    /// Picks addresses for `count` members. Starts none of them.
     ///
     /// # Panics
-    /// If there are no ports.
-    pub fn new(folder: &Path, count: usize) -> Members {
-        let held: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
+    /// If no port is free.
+    pub fn new(dir: &Path, count: usize) -> Members {
+        let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
         let address = |listener: &TcpListener| listener.local_addr().expect("bound").to_string();
-        Members::behind(folder, held.iter().map(|listener| (Vec::new(), address(listener))))
+        Members::behind(dir, listeners.iter().map(|listener| (Vec::new(), address(listener))))
     }
 
-    /// Places for members at these addresses, each behind what its command begins with. None of them runs.
-    pub fn behind(folder: &Path, places: impl Iterator<Item = (Vec<String>, String)>) -> Members {
-        let (prefixes, addresses): (Vec<_>, Vec<_>) = places.unzip();
+    /// Takes a wrapper command and an address for each member. Starts none of them.
+    //RENAME behind with_prefixes
+    pub fn behind(dir: &Path, members: impl Iterator<Item = (Vec<String>, String)>) -> Members {
+        let (prefixes, addresses): (Vec<_>, Vec<_>) = members.unzip();
         let running = addresses.iter().map(|_| None).collect();
-        Members { addresses, running, prefixes, folder: folder.to_owned() }
+        Members { addresses, running, prefixes, folder: dir.to_owned() }
     }
 
-    /// Starts the first three as a new group.
+    /// Bootstraps a new group from the first three members.
     ///
     /// # Panics
-    /// If one does not start.
+    /// If a member fails to start.
+    //RENAME begin_all_three start_initial_members
     pub fn begin_all_three(&mut self) {
-        (0..3).for_each(|at| self.begin_of_three(at));
+        (0..3).for_each(|index| self.begin_of_three(index));
     }
 
-    /// The folder of a member.
-    pub fn data_dir(&self, at: usize) -> PathBuf {
-        self.folder.join(format!("m{at}"))
+    /// Returns a member's data directory.
+    pub fn data_dir(&self, index: usize) -> PathBuf {
+        self.folder.join(format!("m{index}"))
     }
 
-    /// Starts a member with more arguments than it always has.
+    /// Starts a member with extra arguments.
     ///
     /// # Panics
-    /// If it does not start.
-    pub fn begin(&mut self, at: usize, more: &[&str]) {
-        let name = format!("m{at}");
-        let arguments = [&["pd", "--addr", &self.addresses[at], "--name", &name][..], more].concat();
-        self.running[at] = Some(Process::start(&self.prefixes[at], &arguments, &self.data_dir(at)));
+    /// If the member fails to start.
+    //RENAME begin start_member
+    pub fn begin(&mut self, index: usize, more: &[&str]) {
+        let name = format!("m{index}");
+        let arguments = [&["pd", "--addr", &self.addresses[index], "--name", &name][..], more].concat();
+        self.running[index] = Some(Process::start(&self.prefixes[index], &arguments, &self.data_dir(index)));
     }
 
-    /// Starts one of the three that were a group from the beginning.
+    /// Starts one of the three initial members.
     ///
     /// # Panics
-    /// If it does not start.
-    pub fn begin_of_three(&mut self, at: usize) {
-        let member = |(at, address): (usize, &String)| format!("m{at}={}://{address}", scheme());
+    /// If the member fails to start.
+    //RENAME begin_of_three start_initial_member
+    pub fn begin_of_three(&mut self, index: usize) {
+        let member = |(index, address): (usize, &String)| format!("m{index}={}://{address}", scheme());
         let cluster = self.addresses.iter().take(3).enumerate().map(member).collect::<Vec<_>>().join(",");
-        self.begin(at, &["--initial-cluster", &cluster]);
+        self.begin(index, &["--initial-cluster", &cluster]);
     }
 
-    /// Starts a new member, which another one lets in.
+    /// Starts a new member that joins via the member `through`.
     ///
     /// # Panics
-    /// If it does not start.
-    pub fn join(&mut self, at: usize, through: usize) {
+    /// If the member fails to start.
+    pub fn join(&mut self, index: usize, through: usize) {
         let url = format!("{}://{}", scheme(), self.addresses[through]);
-        self.begin(at, &["--join", &url]);
+        self.begin(index, &["--join", &url]);
     }
 
-    /// What a member answers to a GET; nothing if it cannot be asked.
-    fn get(&self, at: usize, path: &str) -> Option<Value> {
-        let answer = http::try_ask(&self.addresses[at], shared(), &http::get(path)).ok()?;
-        serde_json::from_str(&answer.body).ok()
+    /// Sends a GET to a member. Returns `None` if it is unreachable.
+    fn get(&self, index: usize, path: &str) -> Option<Value> {
+        let response = http::try_ask(&self.addresses[index], shared(), &http::get(path)).ok()?;
+        serde_json::from_str(&response.body).ok()
     }
 
-    /// The member that says of itself that it leads.
+    /// Returns the index of the member that reports itself as the leader.
     ///
     /// # Panics
-    /// If there is none for a minute.
+    /// If there is no leader for a minute.
     pub fn leader(&self) -> usize {
         let mut leader = None;
         wait_for("a leader", || {
-            let says = |at: &usize| {
-                let members = self.get(*at, "/pd/api/v1/members");
-                members.is_some_and(|members| members["leader"]["name"] == format!("m{at}").as_str())
+            let claims_leadership = |index: &usize| {
+                let members = self.get(*index, "/pd/api/v1/members");
+                members.is_some_and(|members| members["leader"]["name"] == format!("m{index}").as_str())
             };
-            leader = (0..self.running.len()).filter(|at| self.running[*at].is_some()).find(says);
+            leader = (0..self.running.len()).filter(|index| self.running[*index].is_some()).find(claims_leadership);
             leader.is_some()
         });
-        leader.expect("just found")
+        leader.expect("a leader")
     }
 
-    /// Waits until a member lists so many, all of which vote and are healthy.
+    /// Waits until a member lists exactly `count` members, all of them healthy voters.
     ///
     /// # Panics
-    /// If it does not within a minute.
-    pub fn until_whole(&self, at: usize, count: usize) {
+    /// If it takes more than a minute.
+    //RENAME until_whole wait_for_healthy_voters
+    pub fn until_whole(&self, index: usize, count: usize) {
         wait_for(&format!("{count} members"), || {
             let list = |path: &str, key: &str| -> Vec<Value> {
-                let answer = self.get(at, path).unwrap_or_default();
-                let list = if key.is_empty() { &answer } else { &answer[key] };
+                let response = self.get(index, path).unwrap_or_default();
+                let list = if key.is_empty() { &response } else { &response[key] };
                 list.as_array().cloned().unwrap_or_default()
             };
             let members = list("/pd/api/v1/members", "members");
             let health = list("/pd/api/v1/health", "");
-            let vote = members.iter().filter(|member| member["is_learner"] == false).count();
+            let voters = members.iter().filter(|member| member["is_learner"] == false).count();
             let healthy = health.iter().filter(|member| member["health"] == true).count();
-            (members.len(), vote, healthy) == (count, count, count)
+            (members.len(), voters, healthy) == (count, count, count)
         });
     }
 
-    /// Runs `ctl member` at a member: whether it agrees, and what it says.
+    /// Runs `ctl member` against a member. Returns whether it succeeded, and its output or error.
     ///
     /// # Panics
-    /// If it cannot be run.
-    pub fn ctl(&self, at: usize, words: &[&str]) -> (bool, String) {
-        let output = process::command().args(["ctl", "--pd", &self.addresses[at], "member"]).args(words).output();
+    /// If the process cannot be spawned.
+    pub fn ctl(&self, index: usize, args: &[&str]) -> (bool, String) {
+        let output = process::command().args(["ctl", "--pd", &self.addresses[index], "member"]).args(args).output();
         let output = output.expect("ctl runs");
         let text = if output.status.success() { output.stdout } else { output.stderr };
         (output.status.success(), String::from_utf8(text).expect("text"))
@@ -137,7 +144,7 @@ impl Members {
 impl Drop for Members {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            (0..self.addresses.len()).for_each(|at| eprintln!("== m{at}\n{}", log_of(&self.data_dir(at))));
+            (0..self.addresses.len()).for_each(|index| eprintln!("== m{index}\n{}", log_of(&self.data_dir(index))));
         }
     }
 }

@@ -1,6 +1,5 @@
-//! Writers that never stop, one for each of a few keys: how long each key could not be written, whether anything that was
-//! acknowledged is gone, and which errors the client has handed to its caller. [`Believers`] read the keys by what they knew
-//! before something went wrong.
+//! Availability probes: one continuous writer per key. They measure write outages, detect lost writes and collect the
+//! errors that the client returns. [`StaleRouteReaders`] read the keys using leaders cached before a fault.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,28 +13,31 @@ use crate::certificates::secured;
 use crate::cluster::Cluster;
 
 /// How long a key may be unwritable before a test gives up.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two writes of a key, or two reads by one client.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay between two writes of a key, or two reads by one client.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Keys of [`Probes::among_regions`].
+/// Number of keys that [`Probes::across_regions`] writes.
 const PROBES: u64 = 24;
-/// How many clients read in turn, and how long a turn is.
-const BELIEVERS: u32 = 10;
-const TURN: Duration = Duration::from_millis(500);
+/// Number of clients in [`StaleRouteReaders`], and how long each one reads.
+const STALE_READERS: u32 = 10;
+const READ_SLOT: Duration = Duration::from_millis(500);
 
-/// What is known of one key, which one task writes.
+/// Write history of one key.
 #[derive(Clone, Copy, Debug, Default)]
+//RENAME Known KeyState
 struct Known {
-    /// The highest value that was acknowledged, and that was sent.
+    /// The highest value acknowledged, and the highest sent.
+    //RENAME sure acked
     sure: u64,
     sent: u64,
-    /// When the put that was acknowledged last had begun, and when it was acknowledged.
+    /// Start and acknowledgement times of the last acknowledged put.
     last: Option<(Instant, Instant)>,
-    /// The longest that a put took from when the one before it was acknowledged.
+    /// The longest time between two acknowledgements.
     longest: Duration,
 }
 
 #[derive(Default)]
+//RENAME Books History
 struct Books {
     keys: Mutex<BTreeMap<Vec<u8>, Known>>,
     acknowledged: AtomicU64,
@@ -48,8 +50,9 @@ impl Books {
         self.keys.lock().expect("no panic while locked")
     }
 
-    fn note<T>(&self, key: &[u8], note: impl FnOnce(&mut Known) -> T) -> T {
-        note(self.keys().entry(key.to_vec()).or_default())
+    //RENAME note with_key
+    fn note<T>(&self, key: &[u8], update: impl FnOnce(&mut Known) -> T) -> T {
+        update(self.keys().entry(key.to_vec()).or_default())
     }
 
     fn is_done(&self) -> bool {
@@ -60,6 +63,7 @@ impl Books {
         self.errors.lock().expect("no panic while locked")
     }
 
+    //RENAME names key_list
     fn names(&self) -> Vec<Vec<u8>> {
         self.keys().keys().cloned().collect()
     }
@@ -72,72 +76,74 @@ impl Books {
         Ok(())
     }
 
-    /// Reads a key: what was acknowledged before must be seen, and nothing that was not sent by the end.
+    /// Reads a key and checks that its value lies between the last acknowledged and the last sent.
     async fn read(&self, client: &RawClient, key: &[u8]) -> Result<(), String> {
         let name = String::from_utf8_lossy(key);
-        let sure = self.note(key, |known| known.sure);
-        let found = client.get(key.to_vec()).await.map_err(|error| format!("a get of {name}: {error:?}"))?;
+        let acked = self.note(key, |state| state.sure);
+        let found = client.get(key.to_vec()).await.map_err(|error| format!("failed to get {name}: {error:?}"))?;
         let found = found.map_or(0, |value| String::from_utf8(value).expect("text").parse().expect("a number"));
-        let sent = self.note(key, |known| known.sent);
-        assert!((sure..=sent).contains(&found), "{name} holds {found}, acknowledged was {sure}, sent {sent}");
+        let sent = self.note(key, |state| state.sent);
+        assert!((acked..=sent).contains(&found), "{name} is {found}, but {acked} was acknowledged and {sent} was sent");
         Ok(())
     }
 }
 
-/// See the module.
+/// A set of running probes.
 pub struct Probes {
+    //RENAME books history
     books: Arc<Books>,
     tasks: Vec<JoinHandle<()>>,
     pd: String,
 }
 
-/// A client of the cluster whose placement driver is at `pd`.
+/// Connects a raw client through the PD at `pd`.
 ///
 /// # Panics
-/// If there is no cluster.
+/// If the connection fails.
 pub async fn client(pd: &str) -> RawClient {
     client_for(pd, Duration::from_secs(10)).await
 }
 
-/// The same, one that waits for so long for each answer.
+//RENAME client_for client_with_timeout
 async fn client_for(pd: &str, timeout: Duration) -> RawClient {
     let config = secured(Config::default().with_timeout(timeout));
     RawClient::new_with_config(vec![pd.to_string()], config).await.expect("a client")
 }
 
-/// Puts rising numbers until the end, whatever becomes of each.
-async fn probe(client: RawClient, key: Vec<u8>, books: Arc<Books>) {
-    while !books.is_done() {
-        let begun = Instant::now();
-        let next = books.note(&key, |known| {
-            known.sent += 1;
-            known.sent
+/// Puts increasing numbers until stopped, and records each outcome.
+async fn probe(client: RawClient, key: Vec<u8>, history: Arc<Books>) {
+    while !history.is_done() {
+        let started = Instant::now();
+        let next = history.note(&key, |state| {
+            state.sent += 1;
+            state.sent
         });
         match client.put(key.clone(), next.to_string().into_bytes()).await {
             Ok(()) => {
-                books.acknowledged.fetch_add(1, Ordering::Relaxed);
-                books.note(&key, |known| {
+                history.acknowledged.fetch_add(1, Ordering::Relaxed);
+                history.note(&key, |state| {
                     let now = Instant::now();
-                    let before = known.last.map_or(begun, |(_, acknowledged)| acknowledged);
-                    (known.sure, known.last) = (next, Some((begun, now)));
-                    known.longest = known.longest.max(now - before);
+                    let before = state.last.map_or(started, |(_, acknowledged)| acknowledged);
+                    (state.sure, state.last) = (next, Some((started, now)));
+                    state.longest = state.longest.max(now - before);
                 });
             }
-            Err(error) => books.errors().push(format!("a put of {}: {error:?}", String::from_utf8_lossy(&key))),
+            Err(error) => history.errors().push(format!("failed to put {}: {error:?}", String::from_utf8_lossy(&key))),
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
 impl Probes {
-    /// Starts to write `keys` through one client.
+    /// Starts writing `keys` through one client.
     pub async fn start(pd: &str, keys: impl IntoIterator<Item = Vec<u8>>) -> Probes {
         let client = client(pd).await;
         Probes::through(pd, keys.into_iter().map(|key| (client.clone(), key)))
     }
 
-    /// The same, each through a client of its own that waits for so long for an answer: one client asks the placement driver for
-    /// one region after the other, and would wait for each in turn while nobody answers.
+    /// Like [`Probes::start`], but with one client per key and the given request timeout. A shared client looks regions
+    /// up one at a time, so its timeouts would add up while PD is unreachable.
+    //RENAME start_apart start_with_own_clients
     pub async fn start_apart(pd: &str, timeout: Duration, keys: impl IntoIterator<Item = Vec<u8>>) -> Probes {
         let mut all = Vec::new();
         for key in keys {
@@ -146,24 +152,26 @@ impl Probes {
         Probes::through(pd, all)
     }
 
+    //RENAME through spawn
     fn through(pd: &str, keys: impl IntoIterator<Item = (RawClient, Vec<u8>)>) -> Probes {
-        let books = Arc::<Books>::default();
+        let history = Arc::<Books>::default();
         let tasks = keys.into_iter().map(|(client, key)| {
-            // Known before it is written to.
-            books.note(&key, |_| ());
-            tokio::spawn(probe(client, key, books.clone()))
+            // Register the key before its first write.
+            history.note(&key, |_| ());
+            tokio::spawn(probe(client, key, history.clone()))
         });
-        Probes { tasks: tasks.collect(), books, pd: pd.to_string() }
+        Probes { tasks: tasks.collect(), books: history, pd: pd.to_string() }
     }
 
-    /// Writes to three nodes until they have some regions, which takes [`leader_kills::CONFIG`](crate::leader_kills::CONFIG), and starts to
-    /// write keys in all parts of them.
+    /// Loads a three-node cluster until it has several regions, then probes keys across all of them. The cluster must
+    /// use [`leader_kills::CONFIG`](crate::leader_kills::CONFIG).
     ///
     /// # Panics
-    /// If there are hardly any regions.
+    /// If the cluster has five regions or fewer.
+    //RENAME among_regions across_regions
     pub async fn among_regions(cluster: &Cluster) -> Probes {
         let loader = client(&cluster.pd).await;
-        // Every tenth key is probed; the others make regions.
+        // Every tenth key is probed. The others cause splits.
         for i in 0..PROBES * 10 {
             loader.put(format!("probe-{i:05}").into_bytes(), b"0".to_vec()).await.expect("a put");
         }
@@ -174,41 +182,42 @@ impl Probes {
         Probes::start(&cluster.pd, (0..PROBES).map(|i| format!("probe-{:05}", i * 10).into_bytes())).await
     }
 
-    /// Reads all keys, too, until the end, and checks them as [`Probes::check`] does. Errors are noted.
+    /// Also reads all keys continuously, with the checks of [`Probes::check`]. Records errors.
+    //RENAME read_too start_reader
     pub async fn read_too(&mut self) {
-        let (client, books) = (client(&self.pd).await, self.books.clone());
+        let (client, history) = (client(&self.pd).await, self.books.clone());
         self.tasks.push(tokio::spawn(async move {
-            while !books.is_done() {
-                if let Err(error) = books.read_all(&client).await {
-                    books.errors().push(error);
+            while !history.is_done() {
+                if let Err(error) = history.read_all(&client).await {
+                    history.errors().push(error);
                 }
                 tokio::time::sleep(PAUSE).await;
             }
         }));
     }
 
-    /// What the client has handed to its caller instead of an answer.
+    /// Returns the errors that the client has returned so far.
     pub fn errors(&self) -> Vec<String> {
         self.books.errors().clone()
     }
 
-    /// Writes that were acknowledged.
+    /// Returns the number of acknowledged writes.
     pub fn acknowledged(&self) -> u64 {
         self.books.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// How long each key could not be written after `since`, sorted: until the first acknowledgement of a put that began
-    /// later.
+    /// Returns each key's write outage, sorted: the time from `since` until a put that started later is acknowledged.
     ///
     /// # Panics
-    /// If a key cannot be written for a minute.
+    /// If a key stays unwritable for a minute.
+    //RENAME gaps outages
     pub async fn gaps(&self, since: Instant) -> Vec<Duration> {
         let mut gaps = BTreeMap::new();
-        let (limit, keys) = (Instant::now() + PATIENCE, self.books.keys().len());
+        let (limit, keys) = (Instant::now() + TIMEOUT, self.books.keys().len());
         while gaps.len() < keys {
-            assert!(Instant::now() < limit, "only {} of {keys} keys can be written", gaps.len());
-            for (key, known) in self.books.keys().iter() {
-                if let Some((_, acknowledged)) = known.last.filter(|(begun, _)| *begun > since) {
+            assert!(Instant::now() < limit, "only {} of {keys} keys are writable", gaps.len());
+            for (key, state) in self.books.keys().iter() {
+                if let Some((_, acknowledged)) = state.last.filter(|(started, _)| *started > since) {
                     gaps.entry(key.clone()).or_insert(acknowledged - since);
                 }
             }
@@ -219,36 +228,39 @@ impl Probes {
         gaps
     }
 
-    /// The longest time from one acknowledgement to the next of each key since this was asked last, sorted.
+    /// Returns each key's longest time between two acknowledgements since the previous call, sorted.
+    //RENAME longest take_longest_gaps
     pub fn longest(&self) -> Vec<Duration> {
         self.longest_of(|_| true)
     }
 
-    /// The same of some keys. What was known of the others is forgotten, too.
-    pub fn longest_of(&self, is_meant: impl Fn(&[u8]) -> bool) -> Vec<Duration> {
+    /// Like [`Probes::take_longest_gaps`], for the selected keys. Resets the gaps of all keys.
+    //RENAME longest_of take_longest_gaps_of
+    pub fn longest_of(&self, is_selected: impl Fn(&[u8]) -> bool) -> Vec<Duration> {
         let mut keys = self.books.keys();
-        let taken = keys.iter_mut().map(|(key, known)| (key, std::mem::take(&mut known.longest)));
-        let mut longest: Vec<Duration> = taken.filter(|(key, _)| is_meant(key)).map(|(_, longest)| longest).collect();
+        let taken = keys.iter_mut().map(|(key, state)| (key, std::mem::take(&mut state.longest)));
+        let mut longest: Vec<Duration> =
+            taken.filter(|(key, _)| is_selected(key)).map(|(_, longest)| longest).collect();
         longest.sort_unstable();
         longest
     }
 
-    /// Reads all keys through a new client: what was acknowledged before the read must be seen, and nothing that was not
-    /// sent after it.
+    /// Reads all keys through a new client. Each value must lie between the last acknowledged and the last sent.
     ///
     /// # Panics
-    /// If it is not so, or a key cannot be read.
+    /// If the check or a read fails.
     pub async fn check(&self) {
         self.books.read_all(&client(&self.pd).await).await.expect("every key can be read");
     }
 
-    /// Clients that have read all keys, and know from that who leads them.
+    /// Returns clients that have read all keys and have therefore cached their leaders.
     ///
     /// # Panics
-    /// As [`Probes::check`].
+    /// See [`Probes::check`].
+    //RENAME believers stale_route_readers
     pub async fn believers(&self) -> Believers {
         let mut clients = Vec::new();
-        for _ in 0..BELIEVERS {
+        for _ in 0..STALE_READERS {
             let client = client(&self.pd).await;
             self.books.read_all(&client).await.expect("every key can be read");
             clients.push(client);
@@ -256,10 +268,10 @@ impl Probes {
         Believers { clients, books: self.books.clone() }
     }
 
-    /// Ends the writers, and checks once more.
+    /// Stops the writers and runs a final check.
     ///
     /// # Panics
-    /// As [`Probes::check`].
+    /// See [`Probes::check`].
     pub async fn finish(mut self) {
         self.books.done.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
@@ -269,30 +281,32 @@ impl Probes {
     }
 }
 
-/// Clients that go by the leaders of a moment ago until they are told otherwise.
+/// Clients that use their cached leaders until a response redirects them.
+//RENAME Believers StaleRouteReaders
 pub struct Believers {
     clients: Vec<RawClient>,
+    //RENAME books history
     books: Arc<Books>,
 }
 
 impl Believers {
-    /// Has each of them read all keys for half a second, one after the other: at any time of these five seconds somebody asks who
-    /// has not been told of another leader yet. Answers how many reads were served of all keys, and of the key with the fewest.
+    /// Lets each client in sequence read all keys for half a second, so that outdated routes are in use for the whole
+    /// five seconds. Returns the total number of successful reads, and the lowest number for any key.
     ///
     /// # Panics
-    /// If a read misses what was acknowledged before it began.
+    /// If a read misses a write that was acknowledged before the read started.
     pub async fn read(self) -> (u64, u64) {
-        let (begun, mut readers) = (Instant::now(), Vec::new());
+        let (started, mut readers) = (Instant::now(), Vec::new());
         for key in self.books.names() {
-            let turns = (0..).map(|turn| begun + TURN * turn).zip(&self.clients);
-            let turns = turns.map(|(from, client)| read_from(from, client.clone(), key.clone(), self.books.clone()));
-            readers.push(turns.map(tokio::spawn).collect::<Vec<_>>());
+            let slots = (0..).map(|slot| started + READ_SLOT * slot).zip(&self.clients);
+            let slots = slots.map(|(from, client)| read_from(from, client.clone(), key.clone(), self.books.clone()));
+            readers.push(slots.map(tokio::spawn).collect::<Vec<_>>());
         }
         let (mut all, mut fewest) = (0, u64::MAX);
-        for turns in readers {
+        for slots in readers {
             let mut served = 0;
-            for turn in turns {
-                served += turn.await.expect("nothing stale");
+            for slot in slots {
+                served += slot.await.expect("no stale read");
             }
             (all, fewest) = (all + served, fewest.min(served));
         }
@@ -300,19 +314,19 @@ impl Believers {
     }
 }
 
-/// Reads a key for a turn that begins at `from`; counts the reads that were served.
-async fn read_from(from: Instant, client: RawClient, key: Vec<u8>, books: Arc<Books>) -> u64 {
+/// Reads a key for one slot that starts at `from`. Returns the number of successful reads.
+async fn read_from(from: Instant, client: RawClient, key: Vec<u8>, history: Arc<Books>) -> u64 {
     tokio::time::sleep_until(from.into()).await;
     let mut served = 0;
-    while from.elapsed() < TURN {
-        served += u64::from(books.read(&client, &key).await.is_ok());
+    while from.elapsed() < READ_SLOT {
+        served += u64::from(history.read(&client, &key).await.is_ok());
         tokio::time::sleep(PAUSE).await;
     }
     served
 }
 
-/// p50, p90, p99 and the greatest of sorted times, in words.
+/// Formats p50, p90, p99 and the maximum of sorted durations.
 pub fn quantiles(sorted: &[Duration]) -> String {
     let at = |percent: usize| sorted[(sorted.len() - 1) * percent / 100];
-    format!("p50 {:?}, p90 {:?}, p99 {:?}, at most {:?}", at(50), at(90), at(99), at(100))
+    format!("p50 {:?}, p90 {:?}, p99 {:?}, max {:?}", at(50), at(90), at(99), at(100))
 }

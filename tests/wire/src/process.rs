@@ -1,5 +1,4 @@
-//! Real processes: how one is started and waited for, and a `basalt dev` cluster of its own folder and ports, ended with
-//! the value that holds it.
+//! Starting and waiting for processes, and a single-node `basalt dev` cluster with its own directory and ports.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -14,19 +13,19 @@ use serde_json::Value;
 use crate::certificates::{self, Certificates};
 use crate::http;
 
-/// Where a process logs to.
+/// Destination of a process's log.
 #[derive(Clone, Debug)]
 pub enum Log {
-    /// The test's own standard error.
+    /// The test's standard error.
     Inherited,
-    /// The end of a file.
+    /// A file, opened for appending.
     File(PathBuf),
 }
 
-/// Starts a process of which nothing is read but its line `{"ready":…}`; `None` if it ends without one.
+/// Starts a process and reads its `{"ready":…}` line. Returns `None` if it exits without one.
 ///
 /// # Panics
-/// If it cannot be started.
+/// If the process cannot be spawned.
 pub fn start(mut command: Command, log: Log) -> Option<(Child, Value)> {
     let log = match log {
         Log::Inherited => Stdio::inherit(),
@@ -35,134 +34,137 @@ pub fn start(mut command: Command, log: Log) -> Option<(Child, Value)> {
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn().expect("basalt starts");
     let mut line = String::new();
     let stdout = child.stdout.take().expect("standard output is piped");
-    BufReader::new(stdout).read_line(&mut line).expect("its first line");
+    BufReader::new(stdout).read_line(&mut line).expect("the ready line");
     match serde_json::from_str::<Value>(&line) {
         Ok(value) => Some((child, value["ready"].clone())),
         Err(_) => {
-            child.wait().expect("it ends");
+            child.wait().expect("the process exits");
             None
         }
     }
 }
 
-/// A value that must be text.
+/// Returns a JSON value that must be a string.
 pub(crate) fn text(value: &Value) -> String {
     value.as_str().expect("text").to_string()
 }
 
-/// Sends a signal, by its name without `SIG`, to a process.
+/// Sends a signal to a process. `name` has no `SIG` prefix.
 ///
 /// # Panics
-/// If it does not run.
+/// If the process is not running.
 pub fn signal(name: &str, pid: u32) {
     let sent = Command::new("kill").args([&format!("-{name}"), &pid.to_string()]).status();
-    assert!(sent.is_ok_and(|status| status.success()), "process {pid} was running");
+    assert!(sent.is_ok_and(|status| status.success()), "failed to signal process {pid}");
 }
 
-/// Memory of a process that is resident, in bytes.
+/// Returns the resident memory of a process in bytes.
 ///
 /// # Panics
-/// If it does not run.
+/// If the process is not running.
 pub fn resident_bytes(pid: u32) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its memory");
+    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("a VmRSS line");
     let kib = line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number");
     kib << 10
 }
 
-/// A running cluster.
+/// A running `basalt dev` cluster with one node. Dropping it kills its processes.
 pub struct DevCluster {
     dev: Child,
-    /// The placement driver's address.
+    /// PD's address.
     pub pd: String,
-    /// Process id of the placement driver.
+    /// Process id of PD.
     pub pd_pid: u32,
     /// Process id of the node.
     pub node_pid: u32,
     /// The node's store id.
     pub store_id: u64,
-    /// The node's address for clients.
+    /// The node's client address.
     pub address: SocketAddr,
-    /// The node's status page.
+    /// URL of the node's status port.
     pub status: String,
     /// The node's I/O backend, and why it was chosen.
     pub io: String,
 }
 
-/// How a cluster is started.
+/// Options for [`DevCluster::start`].
 #[derive(Clone, Debug, Default)]
+//RENAME Start DevOptions
 pub struct Start {
-    /// Where it keeps its data.
+    /// Data directory.
     pub data_dir: PathBuf,
     /// Cores of the node.
     pub cores: usize,
     /// `auto`, `uring` or `epoll`.
     pub io: String,
-    /// Configuration file, if there is one.
+    /// Configuration file, if any.
     pub config: Option<PathBuf>,
-    /// More flags of `basalt dev`.
+    /// Extra flags of `basalt dev`.
     pub flags: Vec<String>,
 }
 
-/// The binary: in the target directory that `scripts/env.sh` names, or with plain cargo beside the test's own.
+/// Returns the path of the `basalt` binary: under `BASALT_TARGET_DIR` if set, otherwise next to the test program.
 ///
 /// # Panics
-/// If it is not there.
+/// If the binary is missing.
 pub fn binary() -> PathBuf {
     let own = std::env::current_exe().expect("the path of this program");
-    let is_below = |folder: &Path| folder.ends_with("deps") || folder.ends_with("examples");
-    let folder = own.parent().and_then(|folder| if is_below(folder) { folder.parent() } else { Some(folder) });
-    let folder = folder.expect("a folder");
+    let is_below = |dir: &Path| dir.ends_with("deps") || dir.ends_with("examples");
+    let dir = own.parent().and_then(|dir| if is_below(dir) { dir.parent() } else { Some(dir) });
+    let dir = dir.expect("a directory");
     // With a separate build directory, tests stay there and only final programs reach the target directory.
     let binary = match std::env::var_os("BASALT_TARGET_DIR") {
-        Some(target) => Path::new(&target).join(folder.file_name().expect("a profile")).join("basalt"),
-        None => folder.join("basalt"),
+        Some(target) => Path::new(&target).join(dir.file_name().expect("a profile")).join("basalt"),
+        None => dir.join("basalt"),
     };
     assert!(binary.exists(), "{} is missing: run `make build` first", binary.display());
     binary
 }
 
-/// The binary as a command, under `BASALT_TLS=1` with the shared certificates in its environment.
+/// Returns a command for the binary. Under `BASALT_TLS=1`, its environment names the shared certificates.
 pub fn command() -> Command {
     behind(&[])
 }
 
-/// The same by a command that `prefix` begins, and that becomes the binary.
+/// Like [`command`], but runs the binary through the wrapper command `prefix`, which must exec it.
+//RENAME behind command_with_prefix
 fn behind(prefix: &[String]) -> Command {
-    let mut words = prefix.iter().map(OsString::from).chain([binary().into()]);
-    let mut command = Command::new(words.next().expect("at least the binary"));
-    command.args(words).envs(certificates::shared().into_iter().flat_map(Certificates::environment));
+    let mut args = prefix.iter().map(OsString::from).chain([binary().into()]);
+    let mut command = Command::new(args.next().expect("at least the binary"));
+    command.args(args).envs(certificates::shared().into_iter().flat_map(Certificates::environment));
     command
 }
 
-/// A process that ends with its value.
+/// A process that is killed on drop.
 pub struct Process(Child);
 
 impl Process {
-    /// Starts the binary by a command that `prefix` begins, has it log beside its folder, and waits for its line; `None` if it
-    /// ends without one.
+    /// Starts the binary through the wrapper command `prefix`, with a log file next to `data_dir`, and waits for its
+    /// ready line. Returns `None` if it exits without one.
     ///
     /// # Panics
-    /// If it cannot be started.
+    /// If the process cannot be spawned.
     pub fn try_start(prefix: &[String], arguments: &[&str], data_dir: &Path) -> Option<Process> {
         let mut command = behind(prefix);
         command.args(arguments).args(["--die-with-parent", "--allow-buffered", "--data-dir"]).arg(data_dir);
         start(command, Log::File(data_dir.with_extension("log"))).map(|(child, _)| Process(child))
     }
 
-    /// As [`Process::try_start`], for one that must start.
+    /// Like [`Process::try_start`], for a process that must start.
     ///
     /// # Panics
-    /// If it ends without its line; says why.
+    /// If the process exits without a ready line.
     pub fn start(prefix: &[String], arguments: &[&str], data_dir: &Path) -> Process {
         Process::try_start(prefix, arguments, data_dir)
-            .unwrap_or_else(|| panic!("{arguments:?} does not start:\n{}", log_of(data_dir)))
+            .unwrap_or_else(|| panic!("{arguments:?} failed to start:\n{}", log_of(data_dir)))
     }
 
-    /// How it has ended, if it has.
+    /// Returns the exit status if the process has exited.
     ///
     /// # Panics
-    /// If the system does not say.
+    /// If the wait call fails.
+    //RENAME ended exit_status
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.0.try_wait().expect("a child")
     }
@@ -170,19 +172,19 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // SIGKILL: nothing is told to anybody. It may have ended already.
+        // SIGKILL, so there is no graceful shutdown. The process may have exited already.
         drop(self.0.kill());
         drop(self.0.wait());
     }
 }
 
-/// What a [`Process`] on that folder has logged.
+/// Returns the log of the [`Process`] that uses `data_dir`.
 pub fn log_of(data_dir: &Path) -> String {
     std::fs::read_to_string(data_dir.with_extension("log")).unwrap_or_default()
 }
 
 impl Start {
-    /// The command that starts the cluster.
+    /// Returns the command that starts the cluster.
     pub fn command(&self) -> Command {
         let mut command = command();
         command
@@ -202,15 +204,15 @@ impl DevCluster {
     /// Starts a cluster of one node and waits until clients can connect.
     ///
     /// # Panics
-    /// If it does not start.
-    pub fn start(start: &Start) -> DevCluster {
-        DevCluster::launch(start.command())
+    /// If the cluster fails to start.
+    pub fn start(options: &Start) -> DevCluster {
+        DevCluster::launch(options.command())
     }
 
-    /// Runs [`Start::command`] and waits until clients can connect.
+    /// Runs [`DevOptions::command`] and waits until clients can connect.
     ///
     /// # Panics
-    /// If it does not start.
+    /// If the cluster fails to start.
     pub fn launch(command: Command) -> DevCluster {
         let (dev, ready) = start(command, Log::Inherited).expect("one line of JSON when it is ready");
         let pid = |value: &Value| value.as_u64().and_then(|pid| u32::try_from(pid).ok()).expect("a pid");
@@ -227,49 +229,49 @@ impl DevCluster {
         }
     }
 
-    /// What the node's status port answers to a GET of `path`.
+    /// Sends a GET to the node's status port and returns the body.
     ///
     /// # Panics
-    /// If it does not answer with 200.
+    /// If the status is not 200.
     pub fn page(&self, path: &str) -> String {
         let (_, address) = self.status.split_once("://").expect("a URL");
         http::ask(address, certificates::shared(), &http::get(path)).expect_ok(path)
     }
 
-    /// A metric of the node, summed over cores, shards and other labels.
+    /// Returns a metric of the node, summed over all labels.
     pub fn metric(&self, name: &str) -> u64 {
         http::metric(&self.page("/metrics"), name)
     }
 
-    /// Memory of the node that is resident, in bytes.
+    /// Returns the node's resident memory in bytes.
     pub fn resident_bytes(&self) -> u64 {
         resident_bytes(self.node_pid)
     }
 
-    /// Sends a signal, by its name without `SIG`, to a process of this cluster.
+    /// Sends a signal to a process of this cluster. `name` has no `SIG` prefix.
     pub fn signal(&self, name: &str, pid: u32) {
         signal(name, pid);
     }
 
-    /// Kills the node (SIGKILL); `dev` then ends the rest.
+    /// Kills the node (SIGKILL). `basalt dev` then stops PD and exits.
     pub fn kill_node(mut self) {
         self.signal("KILL", self.node_pid);
-        let ended = self.dev.wait().expect("dev ends");
-        assert!(!ended.success(), "dev reports that its node was killed");
+        let exit_status = self.dev.wait().expect("dev exits");
+        assert!(!exit_status.success(), "dev must report that its node was killed");
     }
 
-    /// Stops the cluster in order (SIGTERM).
+    /// Stops the cluster gracefully (SIGTERM).
     pub fn stop(mut self) {
         executor::terminate(self.dev.id());
-        let ended = self.dev.wait().expect("dev ends");
-        assert!(ended.success(), "dev stops in order: {ended}");
+        let exit_status = self.dev.wait().expect("dev exits");
+        assert!(exit_status.success(), "dev did not stop cleanly: {exit_status}");
     }
 }
 
 impl Drop for DevCluster {
     fn drop(&mut self) {
         if matches!(self.dev.try_wait(), Ok(None)) {
-            // Its children end with it.
+            // Its children die with it.
             drop(self.dev.kill());
             drop(self.dev.wait());
         }
@@ -279,24 +281,24 @@ impl Drop for DevCluster {
 /// Writes a configuration file in `dir` and returns its path.
 ///
 /// # Panics
-/// If it cannot be written.
+/// If the file cannot be written.
 pub fn config_file(dir: &Path, text: &str) -> PathBuf {
     let path = dir.join("node.toml");
     std::fs::write(&path, text).expect("a configuration file");
     path
 }
 
-/// How long [`wait_for`] waits: far more than anything takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Time limit of [`wait_for`], generous enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Waits until `holds`.
+/// Polls until `condition` is true.
 ///
 /// # Panics
-/// If it does not within a minute.
-pub fn wait_for(what: &str, mut holds: impl FnMut() -> bool) {
+/// If it takes more than a minute.
+pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
-    while !holds() {
-        assert!(started.elapsed() < PATIENCE, "{what}: not within {} s", PATIENCE.as_secs());
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "timed out after {} s waiting for {what}", TIMEOUT.as_secs());
         std::thread::sleep(Duration::from_millis(20));
     }
 }

@@ -1,26 +1,27 @@
-//! Every node is stopped in order and started again, one after the other, under load.
+//! Scenario: a graceful restart of each node in sequence, under load.
 
 use std::time::{Duration, Instant};
 
 use crate::cluster::Cluster;
 use crate::probe::{Probes, quantiles};
 
-/// How long a node is away, and all are there in between.
+/// Downtime of a node, and the delay between two restarts.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What the restarts did.
+/// Effects of the restarts on clients.
 #[derive(Debug)]
+//RENAME Restarts RestartReport
 pub struct Restarts {
-    /// For each restart, the longest time from one acknowledged write to the next of each key, sorted.
+    /// The longest time between two acknowledged writes, for each key and restart, sorted.
     pub gaps: Vec<Duration>,
-    /// What the client has handed to its caller instead of an answer.
+    /// Errors that the client returned.
     pub errors: Vec<String>,
 }
 
-/// Restarts each of three nodes `rounds` times while keys are written and read, and prints what each restart did.
+/// Restarts each of three nodes `rounds` times while keys are written and read, and prints the outages.
 ///
 /// # Panics
-/// If a node does not stop or come back, or something that was acknowledged is lost.
+/// If a node fails to stop or start, or an acknowledged write is lost.
 pub async fn restart_one_by_one(cluster: &mut Cluster, rounds: u32) -> Restarts {
     let mut probes = Probes::among_regions(cluster).await;
     probes.read_too().await;
@@ -34,16 +35,16 @@ pub async fn restart_one_by_one(cluster: &mut Cluster, rounds: u32) -> Restarts 
             cluster.launch(number);
             cluster.wait_for_replicas(3);
         });
-        // A key that cannot be written yet is waited for.
+        // Wait until all keys are writable again.
         probes.gaps(Instant::now()).await;
         let longest = probes.longest();
-        println!("restart of node {number}: a key could not be written for {}", quantiles(&longest));
+        println!("restart of node {number}: write outage per key: {}", quantiles(&longest));
         gaps.extend(longest);
     }
     gaps.sort_unstable();
     let (acknowledged, errors) = (probes.acknowledged(), probes.errors());
     probes.finish().await;
-    println!("{acknowledged} acknowledged writes, none lost; errors that reached the caller: {errors:?}");
-    println!("all restarts: a key could not be written for {}", quantiles(&gaps));
+    println!("{acknowledged} acknowledged writes, none lost; client errors: {errors:?}");
+    println!("all restarts: write outage per key: {}", quantiles(&gaps));
     Restarts { gaps, errors }
 }

@@ -1,5 +1,5 @@
-//! The stock placement driver (tikv/pd) as a process that can be killed and started again. `make interop` builds it and says
-//! where it is, in `BASALT_STOCK_PD`.
+//! The stock PD (tikv/pd) as a process that can be killed and restarted. `make interop` builds it and sets
+//! `BASALT_STOCK_PD` to its path.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -7,52 +7,51 @@ use std::time::{Duration, Instant};
 
 use crate::http;
 
-/// No limit on how many operators there are at a time; no merges, which are ordered one by one. Patient regions: an operator
-/// is never given up because the machine is busy.
+/// High operator limits, and no automatic merges because tests add merge operators themselves.
 const CONFIG: &str = "[schedule]\nmerge-schedule-limit = 0\nreplica-schedule-limit = 256\nregion-schedule-limit = 256\n\
                       low-space-ratio = 0.999\n[replication]\nmax-replicas = 3\n";
 
-/// How long one may take until it leads: it elects itself after a lease of three seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Time limit for PD to become leader. It elects itself after a three-second lease.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running server, ended with this value.
+/// A running PD server, killed on drop.
 pub struct StockPd {
-    /// Where it answers, `host:port`; the same in every life.
+    /// Client address (`host:port`), stable across restarts.
     pub address: String,
     peer_address: String,
     child: Option<Child>,
-    // Removed after the process has ended.
+    // Dropped last, after the process has exited.
     dir: tempfile::TempDir,
 }
 
-/// An address that was free a moment ago. The server must be told one that others can reach it at before it has it.
+/// Returns an address that was free a moment ago. PD must know its advertised addresses before it binds them.
 fn free_address() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    listener.local_addr().expect("its address").to_string()
+    listener.local_addr().expect("a local address").to_string()
 }
 
 impl StockPd {
-    /// Starts a new cluster's placement driver and waits until it leads.
+    /// Starts PD for a new cluster and waits until it is the leader.
     ///
     /// # Panics
-    /// If it is not built, or does not start.
+    /// If PD is not built or fails to start.
     pub fn start() -> StockPd {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("pd.toml"), CONFIG).expect("a configuration file");
         let mut pd = StockPd { address: free_address(), peer_address: free_address(), child: None, dir };
         pd.launch();
         pd
     }
 
-    /// Starts it again on its data and waits until it leads.
+    /// Starts PD on its existing data and waits until it is the leader.
     ///
     /// # Panics
-    /// If it runs, or does not start.
+    /// If PD is running or fails to start.
     pub fn launch(&mut self) {
-        assert!(self.child.is_none(), "it runs");
-        let binary = std::env::var("BASALT_STOCK_PD").expect("BASALT_STOCK_PD names a pd-server: run `make interop`");
+        assert!(self.child.is_none(), "PD is already running");
+        let binary = std::env::var("BASALT_STOCK_PD").expect("BASALT_STOCK_PD must be set; run `make interop`");
         let path = |name: &str| self.dir.path().join(name);
-        // It ends with the test, however that ends.
+        // The parent-death signal kills PD however the test exits.
         let child = Command::new("setpriv")
             .args(["--pdeathsig", "KILL", &binary, "--name", "stock"])
             .arg("--data-dir")
@@ -66,32 +65,33 @@ impl StockPd {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .spawn()
-            .expect("setpriv (util-linux) starts it");
+            .expect("setpriv (util-linux) is installed");
         self.child = Some(child);
-        let limit = Instant::now() + PATIENCE;
+        let limit = Instant::now() + TIMEOUT;
         while !self.leads() {
-            let ended = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
-            assert!(ended.is_none() && Instant::now() < limit, "it does not lead:\n{}", self.log());
+            let exit_status = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
+            assert!(exit_status.is_none() && Instant::now() < limit, "PD did not become leader:\n{}", self.log());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
+    //RENAME leads is_leader
     fn leads(&self) -> bool {
-        let asked = http::try_ask(&self.address, None, &http::get("/pd/api/v1/leader"));
-        asked.is_ok_and(|answer| answer.is_ok() && answer.body.contains("client_urls"))
+        let result = http::try_ask(&self.address, None, &http::get("/pd/api/v1/leader"));
+        result.is_ok_and(|response| response.is_ok() && response.body.contains("client_urls"))
     }
 
-    /// Kills it (SIGKILL) and waits for its end.
+    /// Kills PD (SIGKILL) and waits for it to exit.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If PD is not running.
     pub fn kill(&mut self) {
-        let mut child = self.child.take().expect("it runs");
-        child.kill().expect("it runs");
-        child.wait().expect("it ends");
+        let mut child = self.child.take().expect("the process runs");
+        child.kill().expect("the process runs");
+        child.wait().expect("the process exits");
     }
 
-    /// What it has logged in all its lives.
+    /// Returns PD's log across all restarts.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("pd.log")).unwrap_or_default()
     }
@@ -100,14 +100,17 @@ impl StockPd {
 impl Drop for StockPd {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            // It may have ended by itself.
+            // The process may have exited already.
             drop(child.kill());
             drop(child.wait());
         }
         if std::thread::panicking() {
             let log = self.log();
             let lines: Vec<&str> = log.lines().collect();
-            eprintln!("== the end of its log\n{}", lines[lines.len().saturating_sub(200)..].join("\n"));
+            eprintln!(
+                "== the end of its log\n{}",
+                lines[lines.len().saturating_sub(200)..].join("== end of the stock PD's log\n{}")
+            );
         }
     }
 }

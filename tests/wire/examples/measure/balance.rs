@@ -1,5 +1,5 @@
-//! From one node to three, to four, and back to three: how evenly replicas and leaders lie, how long that took, and how
-//! much was sent for it.
+//! Scales a cluster from one node to three, four and back to three. Reports the distribution of replicas and leaders,
+//! the time to balance, and the traffic.
 
 use std::time::{Duration, Instant};
 
@@ -8,60 +8,60 @@ use basalt_wire::probe::client;
 use serde_json::{Value, json};
 
 const CONFIG: &str = "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
-/// Keys of a region, and bytes of a value: 256 KiB a region.
+/// Keys per region and bytes per value, for 256 KiB per region.
 const KEYS: u32 = 64;
 const VALUE_BYTES: usize = 4096;
-/// How long one phase may take.
+/// Time limit for one phase.
 const LIMIT: Duration = Duration::from_secs(900);
-/// Peers that each store may be given in a minute: no limit in practice.
+/// PD's store limit in operators per minute: effectively unlimited.
 const STORE_LIMIT: f64 = 2000.0;
 
 fn key(region: u32, i: u32) -> String {
     format!("region-{region:05}-key-{i:03}")
 }
 
-/// Replicas and leaders of each node that runs, by its number.
+/// Returns the replica and leader counts of each node.
 fn counts(cluster: &Cluster) -> Vec<(usize, usize)> {
     let regions = cluster.regions();
-    let of = |store: u64| {
-        let has = |region: &&Value| {
+    let counts_of = |store: u64| {
+        let has_peer = |region: &&Value| {
             region["peers"].as_array().into_iter().flatten().any(|peer| peer["store_id"].as_u64() == Some(store))
         };
-        let leads = |region: &&Value| region["leader"]["store_id"].as_u64() == Some(store);
-        (regions.iter().filter(has).count(), regions.iter().filter(leads).count())
+        let is_leader = |region: &&Value| region["leader"]["store_id"].as_u64() == Some(store);
+        (regions.iter().filter(has_peer).count(), regions.iter().filter(is_leader).count())
     };
-    cluster.members.iter().map(|member| of(member.store_id)).collect()
+    cluster.members.iter().map(|node| counts_of(node.store_id)).collect()
 }
 
 fn received(cluster: &Cluster) -> u64 {
     (0..cluster.members.len()).map(|number| cluster.metric(number, "basalt_net_received_bytes_total")).sum()
 }
 
-/// Whether all of `counts` are within a tenth of their mean.
+/// Returns whether all `counts` are within 10% of their mean.
 fn are_even(counts: &[usize]) -> bool {
     let mean = counts.iter().sum::<usize>() as f64 / counts.len() as f64;
     counts.iter().all(|count| (*count as f64 - mean).abs() <= mean / 10.0)
 }
 
-/// Waits until `holds`, and prints what it took.
-fn phase(cluster: &Cluster, name: &str, holds: impl Fn(&[(usize, usize)]) -> bool) {
-    let (begun, before) = (Instant::now(), received(cluster));
+/// Waits until `condition` is true, and prints the time and traffic.
+fn phase(cluster: &Cluster, name: &str, condition: impl Fn(&[(usize, usize)]) -> bool) {
+    let (started, before) = (Instant::now(), received(cluster));
     loop {
         let counts = counts(cluster);
-        if holds(&counts) {
+        if condition(&counts) {
             let mebibytes = (received(cluster) - before) >> 20;
-            let took = begun.elapsed();
+            let took = started.elapsed();
             println!("{name}: {took:.1?}, {mebibytes} MiB received by nodes; (replicas, leaders): {counts:?}");
             return;
         }
-        assert!(begun.elapsed() < LIMIT, "{name}: {counts:?}");
+        assert!(started.elapsed() < LIMIT, "{name}: {counts:?}");
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
 fn add(cluster: &mut Cluster) {
-    let folder = cluster.dir().join(format!("node-{}", cluster.members.len()));
-    cluster.add(folder, "127.0.0.1:0");
+    let dir = cluster.dir().join(format!("node-{}", cluster.members.len()));
+    cluster.add(dir, "127.0.0.1:0");
     for kind in ["add-peer", "remove-peer"] {
         cluster.post("/pd/api/v1/stores/limit", &json!({ "rate": STORE_LIMIT, "type": kind }));
     }
@@ -75,7 +75,7 @@ fn is_balanced(counts: &[(usize, usize)], replicas: usize) -> bool {
 pub(crate) fn run(regions: u32) {
     let mut cluster = Cluster::start(Plan { nodes: 1, config: CONFIG.into(), ..Plan::default() });
     cluster.post("/pd/api/v1/config", &settings());
-    super::on_a_runtime(async {
+    super::block_on(async {
         let raw = client(&cluster.pd).await;
         for region in 0..regions {
             for i in 0..KEYS {
@@ -92,9 +92,9 @@ pub(crate) fn run(regions: u32) {
     phase(&cluster, "two nodes join", |counts| is_balanced(counts, replicas));
     cluster.wait_for_replicas(3);
     add(&mut cluster);
-    phase(&cluster, "a fourth joins", |counts| is_balanced(counts, replicas));
+    phase(&cluster, "a fourth node joins", |counts| is_balanced(counts, replicas));
     cluster.ctl(&["store", "delete", &cluster.members[0].store_id.to_string()]);
-    phase(&cluster, "the first is drained", |counts| counts[0] == (0, 0) && is_balanced(&counts[1..], replicas));
+    phase(&cluster, "the first node is drained", |counts| counts[0] == (0, 0) && is_balanced(&counts[1..], replicas));
     cluster.wait_for_replicas(3);
     cluster.compare();
 }

@@ -1,6 +1,5 @@
-//! Measurements on real processes of this machine: `measure kills [N]`, `measure restarts [ROUNDS]`, `measure disk [N]`,
-//! `measure balance [REGIONS]`, `measure scale [REGIONS]`, `measure moves [MIB]`, `measure replica-moves [MIB]`. What they found
-//! is in docs/performance.md.
+//! Benchmarks on local processes: `measure kills [N]`, `restarts [ROUNDS]`, `disk [N]`, `balance [REGIONS]`, `scale
+//! [REGIONS]`, `moves [MIB]` and `replica-moves [MIB]`. The results are in docs/performance.md.
 
 mod balance;
 mod migration;
@@ -14,27 +13,27 @@ use basalt_wire::leader_kills::{CONFIG, kill_again_and_again};
 use basalt_wire::probe::quantiles;
 use basalt_wire::rolling_restart::restart_one_by_one;
 
-fn on_a_runtime<T>(work: impl Future<Output = T>) -> T {
+fn block_on<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.expect("a runtime").block_on(work)
 }
 
 fn kills(count: u32) {
     let mut cluster = Cluster::replicated(3, 1, CONFIG);
-    on_a_runtime(kill_again_and_again(&mut cluster, count));
+    block_on(kill_again_and_again(&mut cluster, count));
 }
 
 fn restarts(rounds: u32) {
     let mut cluster = Cluster::replicated(3, 1, CONFIG);
-    on_a_runtime(restart_one_by_one(&mut cluster, rounds));
+    block_on(restart_one_by_one(&mut cluster, rounds));
     cluster.compare();
 }
 
 fn disk(rounds: u32) {
-    for trouble in [Trouble::Hang, Trouble::Fail] {
-        let mut troubled = Troubled::start(trouble);
-        let gaps = on_a_runtime(troubled.run(rounds, Duration::from_secs(10)));
-        println!("{trouble:?}, {rounds} times: a key could not be written for {}", quantiles(&gaps));
+    for fault in [Trouble::Hang, Trouble::Fail] {
+        let mut faulty = Troubled::start(fault);
+        let gaps = block_on(faulty.run(rounds, Duration::from_secs(10)));
+        println!("{fault:?}, {rounds} rounds: write outage per key: {}", quantiles(&gaps));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Who signs certificates, good and bad, and a client that shows them.
+//! A test CA that signs valid and expired certificates, and a client that presents them.
 
 use std::net::TcpStream;
 use std::path::Path;
@@ -12,10 +12,11 @@ use test_certificates::{CertificateSpec, Identity};
 use super::Certificates;
 use crate::http;
 
-/// Who signs.
+/// A certificate authority.
 pub struct Authority(test_certificates::Authority);
 
-/// TLS over `socket` as a client that trusts `ca` (PEM) and is `identity`, or nobody.
+/// Wraps `socket` in a TLS client that trusts `ca` (PEM) and presents `identity`, if any.
+//RENAME over tls_stream
 pub(super) fn over(
     ca: &str,
     identity: Option<&Identity>,
@@ -27,28 +28,28 @@ pub(super) fn over(
 }
 
 impl Authority {
-    /// One that nobody knows yet.
+    /// Creates a CA with a new key.
     ///
     /// # Panics
-    /// If it cannot be made.
+    /// If key generation fails.
     pub fn new(name: &str) -> Authority {
         Authority(test_certificates::Authority::new(name))
     }
 
-    /// A certificate for 127.0.0.1 with this common name.
+    /// Signs a certificate for 127.0.0.1 with the common name `name`.
     ///
     /// # Panics
-    /// If it cannot be made.
+    /// If signing fails.
     pub fn sign(&self, name: &str, is_expired: bool) -> Identity {
         self.0.sign(&CertificateSpec { common_name: name, hosts: &["127.0.0.1"], is_expired })
     }
 
-    /// Files of `identity` in `dir`, over those that are there.
+    /// Writes the CA certificate and `identity` to `dir`, replacing existing files.
     ///
     /// # Panics
-    /// If they cannot be written.
+    /// If the files cannot be written.
     pub fn write(&self, dir: &Path, identity: &Identity, allowed: &[&str]) -> Certificates {
-        std::fs::create_dir_all(dir).expect("a folder");
+        std::fs::create_dir_all(dir).expect("a directory");
         let write = |name: &str, text: &str| {
             std::fs::write(dir.join(name), text).expect("a file");
             dir.join(name)
@@ -61,37 +62,39 @@ impl Authority {
         }
     }
 
-    /// Connects as `identity`, or nobody. Nothing is said yet.
+    /// Connects and presents `identity`, if any. The handshake starts at the first I/O.
     ///
     /// # Panics
-    /// If the port does not accept.
+    /// If the TCP connection fails.
     pub fn dial(&self, address: &str, identity: Option<&Identity>) -> StreamOwned<ClientConnection, TcpStream> {
         let socket = TcpStream::connect(address).expect("the port accepts");
         socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a socket");
         over(&self.0.pem, identity, socket)
     }
 
-    /// One HTTP/1.1 request; the body of its answer.
+    /// Sends one HTTP/1.1 request and returns the response body.
     ///
     /// # Errors
-    /// What went wrong, or the head of a refusal.
+    /// Returns the I/O error, or the response head if the status is not 200.
+    //RENAME ask send
     pub fn ask(&self, address: &str, identity: &Identity, request: &str) -> Result<String, String> {
-        let answer = http::exchange(self.dial(address, Some(identity)), request).map_err(|error| error.to_string())?;
-        if answer.is_ok() { Ok(answer.body) } else { Err(answer.head) }
+        let response =
+            http::exchange(self.dial(address, Some(identity)), request).map_err(|error| error.to_string())?;
+        if response.is_ok() { Ok(response.body) } else { Err(response.head) }
     }
 
-    /// What a port answers to a GET.
+    /// Sends a GET and returns the response body.
     ///
     /// # Panics
-    /// If it does not answer with 200.
+    /// If the status is not 200.
     pub fn page(&self, address: &str, identity: &Identity, path: &str) -> String {
         self.ask(address, identity, &http::get(path)).unwrap_or_else(|error| panic!("{address}{path}: {error}"))
     }
 
-    /// As [`Authority::page`], JSON.
+    /// Like [`Authority::page`], but parses the body as JSON.
     ///
     /// # Panics
-    /// As there, and if it is none.
+    /// If the status is not 200 or the body is not JSON.
     pub fn json(&self, address: &str, identity: &Identity, path: &str) -> Value {
         serde_json::from_str(&self.page(address, identity, path)).expect("JSON")
     }

@@ -1,4 +1,4 @@
-//! What a cluster says of itself over HTTP, and what its placement driver is told.
+//! Access to a cluster through PD's REST API and the nodes' status ports.
 
 use std::time::{Duration, Instant};
 
@@ -7,73 +7,78 @@ use serde_json::{Value, json};
 use super::Cluster;
 use crate::http::{self, Answer, get, metric, post, request};
 
-/// How long replicas may take: far more than they need on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Time limit for replication, generous enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Settings of a placement driver for machines whose disk is nearly full, where nothing would be placed.
+/// Returns PD settings that allow placing replicas on a nearly full disk.
+//RENAME settings low_space_settings
 pub fn settings() -> Value {
     json!({ "low-space-ratio": 0.999 })
 }
 
+//RENAME is_whole is_replicated
 fn is_whole(region: &Value, count: usize) -> bool {
     let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
     let voters = peers.iter().filter(|peer| peer["role_name"] == "Voter").count();
     voters == count && peers.len() == count && region["pending_peers"].as_array().is_none_or(Vec::is_empty)
 }
 
-/// Whether every region of `/regions` has `count` voters, none of which is behind.
+/// Returns whether every region in a `/regions` response has exactly `count` voters and no pending peer.
+//RENAME are_whole all_replicated
 pub fn are_whole(regions: &Value, count: usize) -> bool {
     let regions = regions["regions"].as_array().map_or(&[][..], Vec::as_slice);
     !regions.is_empty() && regions.iter().all(|region| is_whole(region, count))
 }
 
-/// Whether a line of `compared` is about `region`.
-fn names(compared: &str, region: &str) -> bool {
-    compared.lines().any(|line| line.split_once(':').is_some_and(|(name, _)| name == region))
+/// Returns whether `report` has a line for `region`.
+//RENAME names has_line_for
+fn names(report: &str, region: &str) -> bool {
+    report.lines().any(|line| line.split_once(':').is_some_and(|(name, _)| name == region))
 }
 
 impl Cluster {
+    //RENAME ask http
     fn ask(&self, address: &str, request: &str) -> Answer {
         http::ask(address, self.plan.certificates.as_ref(), request)
     }
 
-    /// What the placement driver answers to a GET.
+    /// Sends a GET to PD and returns the JSON response.
     ///
     /// # Panics
-    /// If it does not answer with 200.
+    /// If the status is not 200.
     pub fn get(&self, path: &str) -> Value {
         serde_json::from_str(&self.ask(&self.pd, &get(path)).expect_ok(path)).expect("JSON")
     }
 
-    /// As [`Cluster::get`], a POST.
+    /// Sends a POST to PD.
     ///
     /// # Panics
-    /// If it does not answer with 200.
+    /// If the status is not 200.
     pub fn post(&self, path: &str, body: &Value) {
         self.ask(&self.pd, &post(path, body)).expect_ok(path);
     }
 
-    /// A request of any method that changes something at the placement driver; `Null` is no body.
+    /// Sends a request with any method to PD. A `Null` body is omitted.
     ///
     /// # Errors
-    /// Its words, if it does not answer with 200.
+    /// Returns the response body if the status is not 200.
     pub fn send(&self, method: &str, path: &str, body: &Value) -> Result<(), String> {
-        let answer = self.ask(&self.pd, &request(method, path, body));
-        if answer.is_ok() { Ok(()) } else { Err(answer.body) }
+        let response = self.ask(&self.pd, &request(method, path, body));
+        if response.is_ok() { Ok(()) } else { Err(response.body) }
     }
 
-    /// Orders an operator, in the words of `pd-ctl`; false if the placement driver refuses.
+    /// Adds an operator, given in PD's REST format. Returns false if PD rejects it.
+    //RENAME order add_operator
     pub fn order(&self, operator: &Value) -> bool {
         self.send("POST", "/pd/api/v1/operators", operator).is_ok()
     }
 
-    /// Regions as the placement driver knows them.
+    /// Returns the regions known to PD.
     pub fn regions(&self) -> Vec<Value> {
         self.get("/pd/api/v1/regions")["regions"].as_array().cloned().unwrap_or_default()
     }
 
-    /// Lets replicas be placed although the disk is nearly full, as those of test machines are, and waits until every
-    /// region has a voter on each of `count` stores.
+    /// Allows replicas on a nearly full disk, as test machines have, and waits until every region has `count` voters.
     ///
     /// # Panics
     /// If it takes more than a minute.
@@ -82,47 +87,48 @@ impl Cluster {
         self.wait_for_replicas(count);
     }
 
-    /// Waits until every region has so many voters and none of them is behind.
+    /// Waits until every region has `count` voters and no pending peer.
     ///
     /// # Panics
-    /// If it takes more than a minute; says which regions are not whole.
+    /// If it takes more than a minute.
     pub fn wait_for_replicas(&self, count: usize) {
-        let limit = Instant::now() + PATIENCE;
+        let limit = Instant::now() + TIMEOUT;
         loop {
             let regions = self.regions();
             let partial: Vec<&Value> = regions.iter().filter(|region| !is_whole(region, count)).collect();
             if !regions.is_empty() && partial.is_empty() {
                 return;
             }
-            assert!(Instant::now() < limit, "without {count} replicas: {partial:#?}");
+            assert!(Instant::now() < limit, "regions without {count} replicas: {partial:#?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// Compares the replicas of all regions, by `ctl consistency --all`.
+    /// Compares the replicas of all regions with `ctl consistency --all`.
     ///
     /// # Panics
-    /// If they differ, or some did not answer.
+    /// If replicas differ or do not respond.
+    //RENAME compare check_consistency
     pub fn compare(&self) {
-        let compared = self.ctl(&["consistency", "--all"]);
+        let report = self.ctl(&["consistency", "--all"]);
         let is_same = |line: &str| line.contains(": the same at entry ");
-        // One that merges meanwhile is compared with its heir.
-        let is_heirs =
-            |line: &str| line.split_once(": has merged into ").is_some_and(|(_, heir)| names(&compared, heir));
-        assert!(compared.lines().all(|line| is_same(line) || is_heirs(line)), "{compared}");
-        println!("{} regions compared: all replicas are equal", compared.lines().count());
+        // A region that merges during the check is covered by its merge target.
+        let is_merged =
+            |line: &str| line.split_once(": has merged into ").is_some_and(|(_, target)| names(&report, target));
+        assert!(report.lines().all(|line| is_same(line) || is_merged(line)), "{report}");
+        println!("{} regions compared: all replicas are equal", report.lines().count());
     }
 
-    /// What a node's status port answers with code 200; `None` if it refuses.
+    /// Sends a GET to a node's status port. Returns `None` if the status is not 200.
     pub fn status(&self, number: usize, path: &str) -> Option<Value> {
-        let answer = self.ask(&self.members[number].status, &get(path));
-        answer.is_ok().then(|| serde_json::from_str(&answer.body).expect("JSON"))
+        let response = self.ask(&self.members[number].status, &get(path));
+        response.is_ok().then(|| serde_json::from_str(&response.body).expect("JSON"))
     }
 
-    /// A metric of a node, summed over cores, shards and other labels.
+    /// Returns a node's metric, summed over all labels.
     ///
     /// # Panics
-    /// If the node does not answer or has no such metric.
+    /// If the node does not respond or lacks the metric.
     pub fn metric(&self, number: usize, name: &str) -> u64 {
         metric(&self.ask(&self.members[number].status, &get("/metrics")).expect_ok("/metrics"), name)
     }

@@ -1,6 +1,5 @@
-//! Bad input against a real node: each row gets its exact error, and afterwards the node serves, has kept what it had,
-//! and has taken no more memory than its budgets allow. What a row's answer is stands in `compat/4-store.md`; the
-//! budgets are those of `net::ServerConfig`.
+//! Bad input against a real node. Each case must get its exact error. Afterwards the node must still serve, keep its
+//! data, and stay within the memory budgets of `net::ServerConfig`.
 
 #[path = "../../../../net/tests/it/common/raw.rs"]
 mod raw;
@@ -9,7 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
 use crate::common::rpc::{Failure, Rpc, code, framed};
-use crate::common::{Node, bytes, context, on_a_runtime, with_node};
+use crate::common::{Node, block_on, bytes, context, with_node};
 use basalt_wire::process::{DevCluster, Start, wait_for};
 use base::Prng;
 use bytes::Bytes;
@@ -21,33 +20,35 @@ use proto::{errorpb, metapb};
 use raw::{DATA, END_HEADERS, END_STREAM, HEADERS, Raw, WINDOW_UPDATE, call, frame, message};
 
 const MIB: u64 = 1 << 20;
-/// Longest key.
+/// Maximum key length.
 const KEY_MAX: usize = 8 << 10;
 
-/// What must be there after every attack.
+/// Number of keys that must survive every test.
 const CANARIES: u32 = 20;
 
 async fn put_canaries(node: &Node) {
     for i in 0..CANARIES {
-        node.put(format!("canary-{i}").as_bytes(), format!("sings {i}").as_bytes()).await;
+        node.put(format!("canary-{i}").as_bytes(), format!("value {i}").as_bytes()).await;
     }
 }
 
 async fn check_canaries(node: &Node) {
     for i in 0..CANARIES {
         let found = node.get(format!("canary-{i}").as_bytes()).await;
-        assert_eq!(found.as_deref(), Some(format!("sings {i}").as_bytes()), "canary {i}");
+        assert_eq!(found.as_deref(), Some(format!("value {i}").as_bytes()), "canary {i}");
     }
 }
 
-/// What a row expects.
+/// The expected result of a case.
 enum Expected {
-    /// This answer.
+    /// Exactly this encoded response.
+    //RENAME Answer Response
     Answer(Vec<u8>),
-    /// This status, and this text in its message.
+    /// This status code, with a message that contains this text.
     Status(u32, &'static str),
 }
 
+//RENAME Row Case
 struct Row {
     name: String,
     method: &'static str,
@@ -55,8 +56,9 @@ struct Row {
     expected: Expected,
 }
 
-fn row(name: &str, method: &'static str, request: &impl Message, answer: &impl Message) -> Row {
-    let expected = Expected::Answer(answer.encode_to_vec());
+//RENAME row case
+fn row(name: &str, method: &'static str, request: &impl Message, response: &impl Message) -> Row {
+    let expected = Expected::Answer(response.encode_to_vec());
     Row { name: name.into(), method, body: request.encode_to_vec(), expected }
 }
 
@@ -69,7 +71,7 @@ fn pair(key: &Bytes) -> kv::KvPair {
     kv::KvPair { key: key.clone(), value: bytes("v"), ..Default::default() }
 }
 
-/// A key above the limit, in every field that holds one.
+/// An oversized key in every request type.
 fn keys_too_long(context: &Context) -> Vec<Row> {
     let key = bytes(vec![b'k'; KEY_MAX + 1]);
     let context = Some(context.clone());
@@ -146,6 +148,7 @@ fn keys_too_long(context: &Context) -> Vec<Row> {
 }
 
 /// Values, ranges and numbers that are out of bounds.
+//RENAME beyond_bounds out_of_bounds
 fn beyond_bounds(context: &Context) -> Vec<Row> {
     let context = Some(context.clone());
     let region_id = context.as_ref().map_or(0, |context| context.region_id);
@@ -236,7 +239,7 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
             &kv::RawGetResponse { not_found: true, ..Default::default() },
         ),
         row(
-            "unknown family",
+            "unknown CF",
             "RawGet",
             &kv::RawGetRequest { context: context.clone(), key: key.clone(), cf: "x".repeat(5000) },
             &kv::RawGetResponse { error: format!("invalid cf name: {}", "x".repeat(5000)), ..Default::default() },
@@ -250,12 +253,13 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
     ]
 }
 
-/// Requests for somebody or something else.
+/// Requests with the wrong store, epoch, region, API version or cluster.
+//RENAME for_others wrong_context
 fn for_others(node: &Node, region: &metapb::Region) -> Vec<Row> {
     let good = context(region);
     let peer = good.peer.expect("a peer");
     let get = |context: Context| kv::RawGetRequest { context: Some(context), key: bytes("k"), ..Default::default() };
-    let refused = |error: errorpb::Error| kv::RawGetResponse { region_error: Some(error), ..Default::default() };
+    let rejected = |error: errorpb::Error| kv::RawGetResponse { region_error: Some(error), ..Default::default() };
     let (store, other) = (node.cluster.store_id, node.cluster.store_id + 1);
     let store_not_match = errorpb::Error {
         message: format!("request is for store {other}, this is store {store}"),
@@ -283,21 +287,21 @@ fn for_others(node: &Node, region: &metapb::Region) -> Vec<Row> {
             "wrong store",
             "RawGet",
             &get(Context { peer: Some(metapb::Peer { store_id: other, ..peer }), ..good.clone() }),
-            &refused(store_not_match),
+            &rejected(store_not_match),
         ),
         row(
             "no epoch",
             "RawGet",
             &get(Context { region_epoch: None, ..good.clone() }),
-            &refused(epoch_not_match.clone()),
+            &rejected(epoch_not_match.clone()),
         ),
         row(
-            "epoch of the future",
+            "future epoch",
             "RawGet",
             &get(Context { region_epoch: Some(future), ..good.clone() }),
-            &refused(epoch_not_match),
+            &rejected(epoch_not_match),
         ),
-        row("no such region", "RawGet", &get(Context { region_id: u64::MAX, ..good.clone() }), &refused(unknown)),
+        row("no such region", "RawGet", &get(Context { region_id: u64::MAX, ..good.clone() }), &rejected(unknown)),
         row(
             "largest term",
             "RawGet",
@@ -305,7 +309,7 @@ fn for_others(node: &Node, region: &metapb::Region) -> Vec<Row> {
             &kv::RawGetResponse { not_found: true, ..Default::default() },
         ),
         row(
-            "api version that does not exist",
+            "unknown API version",
             "RawGet",
             &get(Context { api_version: 77, ..good.clone() }),
             &kv::RawGetResponse { error: version.into(), ..Default::default() },
@@ -340,9 +344,10 @@ const METHODS: [&str; 15] = [
     "ReadIndex",
 ];
 
-/// Bytes that are no message, for every method.
+/// Malformed protobuf messages for every method, and unknown methods.
+//RENAME garbage malformed
 fn garbage(context: &Context) -> Vec<Row> {
-    let cut = {
+    let truncated = {
         let mut body = kv::RawGetRequest { context: Some(context.clone()), ..Default::default() }.encode_to_vec();
         body.extend([0x12, 0x7f]);
         body
@@ -351,44 +356,44 @@ fn garbage(context: &Context) -> Vec<Row> {
         ("endless varint", vec![0xff; 20]),
         ("field beyond the end", vec![0x0a, 0x7f]),
         ("context of another type", vec![0x08, 0x01]),
-        ("groups without end", vec![0x0b; 5000]),
+        ("unterminated groups", vec![0x0b; 5000]),
         ("field zero", vec![0x02, 0x00]),
-        ("second field beyond the end", cut),
+        ("second field beyond the end", truncated),
     ];
-    let mut rows = Vec::new();
+    let mut cases = Vec::new();
     for method in METHODS {
         for (name, body) in &kinds {
             let expected = Expected::Status(code::INTERNAL, "");
-            rows.push(Row { name: (*name).into(), method, body: body.clone(), expected });
+            cases.push(Row { name: (*name).into(), method, body: body.clone(), expected });
         }
     }
     for method in ["KvGC", "KvImport", "Coprocessor", "Nonsense", "rawget"] {
         let expected = Expected::Status(code::UNIMPLEMENTED, "");
-        rows.push(Row { name: "unknown method".into(), method, body: Vec::new(), expected });
+        cases.push(Row { name: "unknown method".into(), method, body: Vec::new(), expected });
     }
-    rows
+    cases
 }
 
 #[test]
-fn every_row_gets_its_exact_answer_and_the_node_lives() {
+fn each_bad_request_gets_its_exact_error() {
     with_node(2, "", async |node| {
         put_canaries(node).await;
         let region = node.region(b"k").await;
         let good = context(&region);
-        let rows = [keys_too_long(&good), beyond_bounds(&good), for_others(node, &region), garbage(&good)];
-        for Row { name, method, body, expected } in rows.into_iter().flatten() {
-            let answer = node.tikv.bytes(&format!("/tikvpb.Tikv/{method}"), &body, &[]).await;
+        let cases = [keys_too_long(&good), beyond_bounds(&good), for_others(node, &region), garbage(&good)];
+        for Row { name, method, body, expected } in cases.into_iter().flatten() {
+            let response = node.tikv.bytes(&format!("/tikvpb.Tikv/{method}"), &body, &[]).await;
             match expected {
-                Expected::Answer(expected) => assert_eq!(answer, Ok(Bytes::from(expected)), "{name}, {method}"),
+                Expected::Answer(expected) => assert_eq!(response, Ok(Bytes::from(expected)), "{name}, {method}"),
                 Expected::Status(code, text) => {
-                    let failure = answer.expect_err(&name);
-                    assert_eq!(failure.code, code, "{name}, {method}: {failure:?}");
-                    assert!(failure.message.contains(text), "{name}, {method}: {failure:?}");
+                    let status = response.expect_err(&name);
+                    assert_eq!(status.code, code, "{name}, {method}: {status:?}");
+                    assert!(status.message.contains(text), "{name}, {method}: {status:?}");
                 }
             }
             assert!(node.get(b"canary-0").await.is_some(), "after {name}, {method}");
         }
-        assert_eq!(node.get(b"not-put").await, None, "nothing of a refused batch was done");
+        assert_eq!(node.get(b"not-put").await, None, "a rejected batch must write nothing");
         check_canaries(node).await;
         limits_are_inclusive(node).await;
         headers_that_make_no_sense(node, &good).await;
@@ -404,37 +409,38 @@ async fn limits_are_inclusive(node: &Node) {
     assert!(node.get(b"large").await.is_some_and(|found| found == large));
 }
 
+//RENAME headers_that_make_no_sense invalid_headers
 async fn headers_that_make_no_sense(node: &Node, good: &Context) {
     let get = kv::RawGetRequest { context: Some(good.clone()), key: bytes("canary-0"), ..Default::default() };
     let get = get.encode_to_vec();
     for timeout in ["99999999H", "99999999S"] {
-        let answer = node.tikv.bytes("/tikvpb.Tikv/RawGet", &get, &[("grpc-timeout", timeout)]).await;
-        assert!(answer.is_ok(), "{timeout}: {answer:?}");
+        let response = node.tikv.bytes("/tikvpb.Tikv/RawGet", &get, &[("grpc-timeout", timeout)]).await;
+        assert!(response.is_ok(), "{timeout}: {response:?}");
     }
-    // What cannot be read is refused or ignored, and the connection goes on.
+    // An invalid header is rejected or ignored, and the connection stays usable.
     for (name, value) in
         [("grpc-timeout", "soon"), ("grpc-timeout", "999999999999S"), ("grpc-encoding", "snappy"), ("x-bin", "%%%")]
     {
-        let answer = node.tikv.bytes("/tikvpb.Tikv/RawGet", &get, &[(name, value)]).await;
-        assert!(answer.as_ref().map_or_else(|failure| failure.code < 17, |_| true), "{name}: {answer:?}");
+        let response = node.tikv.bytes("/tikvpb.Tikv/RawGet", &get, &[(name, value)]).await;
+        assert!(response.as_ref().map_or_else(|status| status.code < 17, |_| true), "{name}: {response:?}");
     }
     let mut late = node.tikv.open("/tikvpb.Tikv/BatchCommands", &[]).await;
     let empty = |delay_time| Request { cmd: Some(Cmd::Empty(BatchCommandsEmptyRequest { test_id: 1, delay_time })) };
     let batch = BatchCommandsRequest { requests: vec![empty(u64::MAX), empty(0)], request_ids: vec![1, 2] };
     late.send(&batch.encode_to_vec(), false);
-    assert!(late.next().await.is_some(), "the one without a delay");
+    assert!(late.next().await.is_some(), "the request without a delay must complete");
     drop(late);
     check_canaries(node).await;
 }
 
-/// Valid requests with a few bytes changed: whatever comes back, it comes, and nothing that was there is lost.
+/// Valid requests with a few mutated bytes must get some response, and must not damage existing data.
 #[test]
-fn mutated_requests_are_answered_and_harm_nobody() {
+fn mutated_requests_get_responses_and_damage_no_data() {
     const SEED: u64 = 20_260_722;
     with_node(2, "", async |node| {
         let regions = node.split(&node.context(b"").await, &[b"m"]).await;
         put_canaries(node).await;
-        // The canaries' region is another one.
+        // Target the region without the canaries.
         let context = Some(context(&regions[1]));
         let key = bytes("z");
         let range = kv::KeyRange { start_key: bytes("y"), end_key: key.clone() };
@@ -500,10 +506,10 @@ fn mutated_requests_are_answered_and_harm_nobody() {
         for round in 0..300 {
             for (method, body) in &requests {
                 let body = mutated(body.clone(), &mut prng);
-                let answer = node.tikv.bytes(&path(method), &body, &[]).await;
+                let response = node.tikv.bytes(&path(method), &body, &[]).await;
                 assert!(
-                    answer.as_ref().map_or_else(|failure| failure.code < 17, |_| true),
-                    "round {round}, {method}, {body:02x?}: {answer:?}"
+                    response.as_ref().map_or_else(|status| status.code < 17, |_| true),
+                    "round {round}, {method}, {body:02x?}: {response:?}"
                 );
             }
             let get = kv::RawGetRequest { context: context.clone(), key: key.clone(), ..Default::default() };
@@ -534,35 +540,38 @@ fn mutated(mut body: Vec<u8>, prng: &mut Prng) -> Vec<u8> {
     body
 }
 
-/// The node's memory must not have grown by more than this.
+/// Asserts that the node's resident memory has grown by at most `limit`.
+//RENAME assert_grown assert_growth_within
 fn assert_grown(cluster: &DevCluster, before: u64, limit: u64, what: &str) {
     let grown = cluster.resident_bytes().saturating_sub(before);
     println!("{what}: {} MiB", grown / MIB);
-    assert!(grown <= limit, "{what}: {} MiB, at most {} MiB", grown / MIB, limit / MIB);
+    assert!(grown <= limit, "{what}: {} MiB, limit {} MiB", grown / MIB, limit / MIB);
 }
 
-/// Puts until one is done: a node whose memory is used up refuses for a while.
+/// Retries a put until it succeeds. A node that is out of memory quota rejects requests for a while.
+//RENAME put_patiently put_with_retries
 async fn put_patiently(node: &Node, rpc: &Rpc, key: &str) {
     let context = Some(node.context(key.as_bytes()).await);
     let request = kv::RawPutRequest { context, key: bytes(key), value: bytes("v"), ..Default::default() };
-    let mut refused = 0;
+    let mut rejections = 0;
     loop {
         match rpc.call::<kv::RawPutResponse>("/tikvpb.Tikv/RawPut", &request).await {
-            Ok(answer) => return assert_eq!(answer, kv::RawPutResponse::default()),
-            Err(failure) => assert_eq!(failure.code, code::RESOURCE_EXHAUSTED, "{failure:?}"),
+            Ok(response) => return assert_eq!(response, kv::RawPutResponse::default()),
+            Err(status) => assert_eq!(status.code, code::RESOURCE_EXHAUSTED, "{status:?}"),
         }
-        refused += 1;
-        assert!(refused < 60, "refused for ever");
+        rejections += 1;
+        assert!(rejections < 60, "the put is still rejected");
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-/// Files that the flooded node may have open.
+/// Open file limit of the flooded node.
 const FILES: u64 = 512;
 
+//RENAME few_files limit_open_files
 fn few_files() -> std::io::Result<()> {
     let limit = libc::rlimit { rlim_cur: FILES, rlim_max: FILES };
-    // SAFETY: `limit` is a valid limit.
+    // SAFETY: `limit` is a valid `rlimit`.
     match unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),
@@ -570,16 +579,16 @@ fn few_files() -> std::io::Result<()> {
 }
 
 #[test]
-fn a_flood_of_connections_leaves_files_for_the_engine() {
+fn connection_flood_leaves_file_descriptors_for_the_engine() {
     const CONNECTIONS: usize = 1500;
     executor::raise_open_files_limit();
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let start = Start { data_dir: dir.path().join("data"), cores: 1, io: "auto".into(), ..Default::default() };
     let mut command = start.command();
-    // SAFETY: between fork and exec only one system call is made.
+    // SAFETY: the hook makes only one system call between fork and exec.
     unsafe { command.pre_exec(few_files) };
     let cluster = DevCluster::launch(command);
-    on_a_runtime(async {
+    block_on(async {
         let node = Node::connect(cluster, dir).await;
         put_canaries(&node).await;
         let before = node.cluster.resident_bytes();
@@ -587,7 +596,7 @@ fn a_flood_of_connections_leaves_files_for_the_engine() {
         let mut flood = Vec::new();
         for i in 0..CONNECTIONS {
             let mut raw = Raw::connect(address);
-            // Some say nothing, some half a greeting, some a whole one and no more.
+            // Send nothing, half of the preface, or only the preface and settings.
             match i % 3 {
                 0 => {}
                 1 => {
@@ -606,7 +615,7 @@ fn a_flood_of_connections_leaves_files_for_the_engine() {
         assert!(node.cluster.metric("basalt_net_connections") <= FILES / 2);
         assert_grown(&node.cluster, before, 100 * MIB, "a flood of connections");
         drop(flood);
-        wait_for("the flood is over", || node.cluster.metric("basalt_net_connections") < 20);
+        wait_for("the connections to close", || node.cluster.metric("basalt_net_connections") < 20);
         let another = Rpc::connect(address).await;
         put_patiently(&node, &another, "after").await;
         check_canaries(&node).await;
@@ -616,7 +625,7 @@ fn a_flood_of_connections_leaves_files_for_the_engine() {
 }
 
 #[test]
-fn a_flood_of_streams_costs_what_streams_cost() {
+fn stream_flood_uses_bounded_memory() {
     with_node(1, "", async |node| {
         put_canaries(node).await;
         let before = node.cluster.resident_bytes();
@@ -625,7 +634,7 @@ fn a_flood_of_streams_costs_what_streams_cost() {
         for _ in 0..20 {
             let mut raw = Raw::handshake(node.cluster.address, &[]);
             for i in 0..1200 {
-                // Half of them are calls that have begun and say nothing.
+                // Open calls that never send a message.
                 let path = ["/tikvpb.Tikv/RawGet", "/tikvpb.Tikv/BatchCommands"][i % 2];
                 raw.send(&frame(HEADERS, END_HEADERS, 2 * i as u32 + 1, &call(path)));
             }
@@ -633,17 +642,18 @@ fn a_flood_of_streams_costs_what_streams_cost() {
         }
         let streams = 20 * 1024;
         wait_for("open streams", || node.cluster.metric("basalt_net_streams") >= streams);
-        assert!(node.cluster.metric("basalt_net_streams") <= streams + 10, "no more than a connection may have");
+        assert!(node.cluster.metric("basalt_net_streams") <= streams + 10, "streams exceed the per-connection limit");
         put_patiently(node, &node.tikv, "during").await;
         assert_grown(&node.cluster, before, 300 * MIB, "a flood of streams");
         drop(flood);
-        wait_for("the streams are gone", || node.cluster.metric("basalt_net_streams") == 0);
+        wait_for("the streams to close", || node.cluster.metric("basalt_net_streams") == 0);
         answers_that_are_wanted_in_a_hundred_years(node).await;
-        wait_for("their tasks are gone", || node.cluster.metric("basalt_core_tasks") <= tasks + 20);
+        wait_for("the tasks to finish", || node.cluster.metric("basalt_core_tasks") <= tasks + 20);
         check_canaries(node).await;
     });
 }
 
+//RENAME answers_that_are_wanted_in_a_hundred_years indefinitely_delayed_responses
 async fn answers_that_are_wanted_in_a_hundred_years(node: &Node) {
     let before = node.cluster.resident_bytes();
     let empty = Request { cmd: Some(Cmd::Empty(BatchCommandsEmptyRequest { test_id: 1, delay_time: u64::MAX })) };
@@ -656,14 +666,14 @@ async fn answers_that_are_wanted_in_a_hundred_years(node: &Node) {
         call.send(&batch, false);
         calls.push(call);
     }
-    wait_for("delayed answers", || node.cluster.metric("basalt_core_tasks") >= 20_000);
+    wait_for("delayed responses", || node.cluster.metric("basalt_core_tasks") >= 20_000);
     put_patiently(node, &node.tikv, "during-delays").await;
-    assert_grown(&node.cluster, before, 200 * MIB, "answers that wait");
+    assert_grown(&node.cluster, before, 200 * MIB, "delayed responses");
 }
 
-/// 64 connections that each want to send 64 MiB, of messages that never end.
+/// 64 connections each try to send 64 MiB of incomplete messages.
 #[test]
-fn a_flood_of_half_sent_messages_stays_within_the_budget() {
+fn half_sent_messages_stay_within_the_budget() {
     const CONNECTIONS: usize = 64;
     const STREAMS: usize = 8;
     with_node(1, "", async |node| {
@@ -683,28 +693,28 @@ fn a_flood_of_half_sent_messages_stays_within_the_budget() {
                 flood.push((client.clone(), call));
             }
         }
-        let mut most = 0;
-        let mut during = 0;
+        let mut peak = 0;
+        let mut resident = 0;
         for i in 0..20 {
-            most = most.max(node.cluster.metric("basalt_net_inbound_bytes"));
-            during = during.max(node.cluster.resident_bytes().saturating_sub(before));
+            peak = peak.max(node.cluster.metric("basalt_net_inbound_bytes"));
+            resident = resident.max(node.cluster.resident_bytes().saturating_sub(before));
             put_patiently(node, &node.tikv, &format!("during-{i}")).await;
         }
-        println!("half-sent messages: {} MiB counted, {} MiB resident", most / MIB, during / MIB);
-        assert!(most >= 64 * MIB, "the flood arrives: {} MiB", most / MIB);
-        // What a core may hold (core_inbound_bytes, 512 MiB), what the windows that it gave before allow
-        // (core_window_bytes, the same), and what one pass reads; in memory, chunks take up to half as much again.
-        assert!(most <= 1040 * MIB, "{} MiB of messages", most / MIB);
+        println!("half-sent messages: {} MiB counted, {} MiB resident", peak / MIB, resident / MIB);
+        assert!(peak >= 64 * MIB, "the flood reached only {} MiB", peak / MIB);
+        // The bound is `core_inbound_bytes` (512 MiB), plus the windows already granted (`core_window_bytes`, also 512
+        // MiB), plus one read pass. Buffers take up to 50% more memory than their contents.
+        assert!(peak <= 1040 * MIB, "{} MiB of messages", peak / MIB);
         assert_grown(&node.cluster, before, 1536 * MIB, "half-sent messages");
         drop(flood);
-        wait_for("the messages are gone", || node.cluster.metric("basalt_net_inbound_bytes") == 0);
+        wait_for("the messages to be freed", || node.cluster.metric("basalt_net_inbound_bytes") == 0);
         let another = Rpc::connect(node.cluster.address).await;
         put_patiently(node, &another, "after").await;
         check_canaries(node).await;
     });
 }
 
-/// 24 connections that each ask for 256 MiB, and 8 that ask for more than a GiB in batches; none reads anything.
+/// 24 connections each request 256 MiB, and 8 request over 1 GiB in batches. None of them reads a response.
 #[test]
 fn slow_readers_stay_within_the_budget() {
     const CONNECTIONS: usize = 24;
@@ -722,14 +732,14 @@ fn slow_readers_stay_within_the_budget() {
         let bodies = [("/tikvpb.Tikv/RawGet", get.encode_to_vec()), ("/tikvpb.Tikv/RawScan", scan.encode_to_vec())];
         let before = node.cluster.resident_bytes();
         let mut flood = Vec::new();
-        let greedy = || {
-            // Windows of 2 GiB, so that nothing but the socket holds the answers back.
+        let connect_with_large_windows = || {
+            // With 2 GiB windows, only the socket applies backpressure.
             let mut raw = Raw::handshake(node.cluster.address, &[(4, 0x7fff_ffff)]);
             raw.send(&frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000u32.to_be_bytes()));
             raw
         };
         for _ in 0..8 {
-            let mut raw = greedy();
+            let mut raw = connect_with_large_windows();
             raw.send(&frame(HEADERS, END_HEADERS, 1, &call("/tikvpb.Tikv/BatchCommands")));
             for _ in 0..10 {
                 raw.send(&frame(DATA, 0, 1, &message(&batch.encode_to_vec())));
@@ -737,7 +747,7 @@ fn slow_readers_stay_within_the_budget() {
             flood.push(raw);
         }
         for _ in 0..CONNECTIONS {
-            let mut raw = greedy();
+            let mut raw = connect_with_large_windows();
             for i in 0..GETS {
                 let (path, body) = &bodies[i as usize % 2];
                 raw.send(&frame(HEADERS, END_HEADERS, 2 * i + 1, &call(path)));
@@ -745,28 +755,38 @@ fn slow_readers_stay_within_the_budget() {
             }
             flood.push(raw);
         }
-        let (mut most, mut made, mut during) = (0, 0, 0);
+        let (mut peak, mut response_bytes, mut resident) = (0, 0, 0);
         for i in 0..20 {
-            made = made.max(node.cluster.metric("basalt_service_answer_bytes"));
-            most = most.max(node.cluster.metric("basalt_net_outbound_bytes"));
-            during = during.max(node.cluster.resident_bytes().saturating_sub(before));
+            response_bytes = response_bytes.max(node.cluster.metric("basalt_service_answer_bytes"));
+            peak = peak.max(node.cluster.metric("basalt_net_outbound_bytes"));
+            resident = resident.max(node.cluster.resident_bytes().saturating_sub(before));
             put_patiently(node, &node.tikv, &format!("during-{i}")).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        println!("slow readers: {} and {} MiB counted, {} MiB resident", most / MIB, made / MIB, during / MIB);
-        assert!(most.max(made) >= 64 * MIB, "the answers pile up: {} and {} MiB", most / MIB, made / MIB);
-        assert!(made <= 300 * MIB, "{} MiB of answers are made", made / MIB);
-        assert!(most <= 600 * MIB, "{} MiB of answers", most / MIB);
-        assert!(during <= 900 * MIB, "{} MiB resident", during / MIB);
+        println!(
+            "slow readers: {} and {} MiB counted, {} MiB resident",
+            peak / MIB,
+            response_bytes / MIB,
+            resident / MIB
+        );
+        assert!(
+            peak.max(response_bytes) >= 64 * MIB,
+            "too few responses queued: {} and {} MiB",
+            peak / MIB,
+            response_bytes / MIB
+        );
+        assert!(response_bytes <= 300 * MIB, "{} MiB of responses in the service", response_bytes / MIB);
+        assert!(peak <= 600 * MIB, "{} MiB of outbound responses", peak / MIB);
+        assert!(resident <= 900 * MIB, "{} MiB resident", resident / MIB);
         drop(flood);
-        wait_for("the answers are gone", || node.cluster.metric("basalt_net_outbound_bytes") == 0);
-        wait_for("nothing is made for nobody", || node.cluster.metric("basalt_service_answer_bytes") == 0);
+        wait_for("the outbound buffers to be freed", || node.cluster.metric("basalt_net_outbound_bytes") == 0);
+        wait_for("the responses to be freed", || node.cluster.metric("basalt_service_answer_bytes") == 0);
         check_canaries(node).await;
     });
 }
 
 #[test]
-fn messages_that_claim_or_become_too_much_are_refused() {
+fn oversized_messages_and_gzip_bombs_are_rejected() {
     with_node(1, "", async |node| {
         put_canaries(node).await;
         let before = node.cluster.resident_bytes();
@@ -775,10 +795,10 @@ fn messages_that_claim_or_become_too_much_are_refused() {
             head[1..5].copy_from_slice(&claimed.to_be_bytes());
             let mut call = node.tikv.open("/tikvpb.Tikv/RawPut", &[]).await;
             call.send_raw(head.into());
-            let failure = call.end().await;
-            assert_eq!(failure.code, code::RESOURCE_EXHAUSTED, "{claimed}: {failure:?}");
+            let status = call.end().await;
+            assert_eq!(status.code, code::RESOURCE_EXHAUSTED, "{claimed}: {status:?}");
         }
-        // 300 MiB of zeros, some 300 KiB on the wire.
+        // 300 MiB of zeros, about 300 KiB on the wire.
         let mut packed = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         for _ in 0..300 {
             std::io::Write::write_all(&mut packed, &[0; 1 << 20]).expect("memory");
@@ -789,12 +809,12 @@ fn messages_that_claim_or_become_too_much_are_refused() {
             let mut call = node.tikv.open("/tikvpb.Tikv/RawPut", encoding).await;
             call.send_raw(bomb.clone().into());
             call.close();
-            let failure = call.end().await;
-            // Without a name for how it is compressed it cannot even be tried.
+            let status = call.end().await;
+            // Without `grpc-encoding`, the server cannot attempt decompression.
             let expected = if encoding.is_empty() { code::INTERNAL } else { code::RESOURCE_EXHAUSTED };
-            assert_eq!(failure.code, expected, "{failure:?}");
+            assert_eq!(status.code, expected, "{status:?}");
         }
-        assert_grown(&node.cluster, before, 400 * MIB, "messages that grow");
+        assert_grown(&node.cluster, before, 400 * MIB, "compressed messages");
         check_canaries(node).await;
     });
 }

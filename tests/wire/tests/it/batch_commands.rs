@@ -1,16 +1,16 @@
-//! `BatchCommands` through a plain HTTP/2 client: every id is answered once, whatever it asks for, and answers travel
-//! together. What is expected stands in `compat/4-store.md`, 4.8.
+//! `BatchCommands` through a plain HTTP/2 client: every request id gets exactly one response, and responses are
+//! batched.
 
 use std::collections::BTreeMap;
 
 use crate::common::clients::Clients;
 use crate::common::rpc::{Call, code};
-use crate::common::{Node, bytes, context, on_a_runtime, with_node};
+use crate::common::{Node, block_on, bytes, context, with_node};
 use basalt_wire::cluster::Cluster;
 use prost::Message as _;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::tikvpb::batch_commands_request::{Request, request::Cmd};
-use proto::tikvpb::batch_commands_response::{Response, response::Cmd as Answer};
+use proto::tikvpb::batch_commands_response::{Response, response::Cmd as ResponseCmd};
 use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest, BatchCommandsResponse};
 
 const PATH: &str = "/tikvpb.Tikv/BatchCommands";
@@ -20,29 +20,31 @@ fn message(commands: Vec<(u64, Option<Cmd>)>) -> Vec<u8> {
     BatchCommandsRequest { requests, request_ids }.encode_to_vec()
 }
 
-/// Answers by id until there are `count`; checks that none comes twice. Also the number of messages.
+/// Receives `count` responses and checks for duplicates. Returns them by id, and the number of messages.
+//RENAME answers receive
 async fn answers(call: &mut Call, count: usize) -> (BTreeMap<u64, Response>, usize) {
     let (mut found, mut messages) = (BTreeMap::new(), 0);
     while found.len() < count {
         let Some(message) = call.next().await else {
-            panic!("the stream ended after {} of {count} answers: {:?}", found.len(), call.end().await);
+            panic!("the stream ended after {} of {count} responses: {:?}", found.len(), call.end().await);
         };
         let message = BatchCommandsResponse::decode(message).expect("a batch");
         assert_eq!(message.responses.len(), message.request_ids.len());
-        assert!((1..=128).contains(&message.responses.len()), "{} answers", message.responses.len());
+        assert!((1..=128).contains(&message.responses.len()), "{} responses", message.responses.len());
         messages += 1;
-        for (id, answer) in message.request_ids.into_iter().zip(message.responses) {
-            assert!(found.insert(id, answer).is_none(), "{id} was answered twice");
+        for (id, response) in message.request_ids.into_iter().zip(message.responses) {
+            assert!(found.insert(id, response).is_none(), "duplicate response for {id}");
         }
     }
-    assert_eq!(found.len(), count, "nothing was answered that nobody asked for");
+    assert_eq!(found.len(), count, "too many responses");
     (found, messages)
 }
 
-/// The stream ends well, with no further answer.
+/// Closes the stream and expects status OK with no further response.
+//RENAME end_well close_cleanly
 async fn end_well(mut call: Call) {
     call.close();
-    assert_eq!(call.next().await, None, "everything was answered");
+    assert_eq!(call.next().await, None, "unexpected response");
     assert_eq!(call.end().await.code, 0);
 }
 
@@ -56,7 +58,7 @@ fn get(context: &Context, key: &str) -> Option<Cmd> {
     Some(Cmd::RawGet(kv::RawGetRequest { context: Some(context.clone()), key, ..Default::default() }))
 }
 
-/// A context for each region after a split at `keys`, in order.
+/// Splits at `keys` and returns the contexts of the resulting regions, in order.
 async fn split(node: &Node, keys: &[&str]) -> Vec<Context> {
     let keys: Vec<&[u8]> = keys.iter().map(|key| key.as_bytes()).collect();
     let regions = node.split(&node.context(keys[0]).await, &keys).await;
@@ -64,7 +66,7 @@ async fn split(node: &Node, keys: &[&str]) -> Vec<Context> {
 }
 
 #[test]
-fn every_command_is_answered_by_its_kind() {
+fn each_command_gets_a_response_of_its_type() {
     with_node(4, "", async |node| {
         let parts = split(node, &["g", "p"]).await;
         let pair = |key: &str, value: &str| kv::KvPair { key: bytes(key), value: bytes(value), ..Default::default() };
@@ -74,8 +76,8 @@ fn every_command_is_answered_by_its_kind() {
         let batch_put = kv::RawBatchPutRequest { context: at(1), pairs: pairs.clone(), ..Default::default() };
         call.send(&message(vec![(1, put(&parts[0], "a", "1")), (2, Some(Cmd::RawBatchPut(batch_put)))]), false);
         let (found, _) = answers(&mut call, 2).await;
-        assert_eq!(found[&1].cmd, Some(Answer::RawPut(kv::RawPutResponse::default())));
-        assert_eq!(found[&2].cmd, Some(Answer::RawBatchPut(kv::RawBatchPutResponse::default())));
+        assert_eq!(found[&1].cmd, Some(ResponseCmd::RawPut(kv::RawPutResponse::default())));
+        assert_eq!(found[&2].cmd, Some(ResponseCmd::RawBatchPut(kv::RawBatchPutResponse::default())));
 
         let keys: Vec<_> = ["h1", "h3", "h9"].iter().map(bytes).collect();
         let range = kv::KeyRange { start_key: bytes("h1"), end_key: bytes("h3") };
@@ -93,34 +95,37 @@ fn every_command_is_answered_by_its_kind() {
             (7, empty(0)),
             (8, empty(50)),
             (9, Some(Cmd::RawCoprocessor(coprocessor))),
-            // What this release does not serve, and what nobody knows.
+            // An unsupported command and an unknown one.
             (10, Some(Cmd::Gc(kv::GcRequest::default()))),
             (11, None),
-            // A region error does not disturb the others.
+            // A region error does not affect the other commands.
             (12, get(&Context { region_id: 999, ..parts[0].clone() }, "a")),
         ];
         call.send(&message(commands), false);
         let (found, _) = answers(&mut call, 11).await;
         let value = kv::RawGetResponse { value: bytes("1"), ..Default::default() };
-        assert_eq!(found[&u64::MAX].cmd, Some(Answer::RawGet(value)));
-        assert_eq!(found[&0].cmd, Some(Answer::RawGet(kv::RawGetResponse { not_found: true, ..Default::default() })));
+        assert_eq!(found[&u64::MAX].cmd, Some(ResponseCmd::RawGet(value)));
+        assert_eq!(
+            found[&0].cmd,
+            Some(ResponseCmd::RawGet(kv::RawGetResponse { not_found: true, ..Default::default() }))
+        );
         let some = |picked: &[usize]| picked.iter().map(|i| pairs[*i].clone()).collect::<Vec<_>>();
         let expected = kv::RawBatchGetResponse { pairs: some(&[0, 2]), ..Default::default() };
-        assert_eq!(found[&4].cmd, Some(Answer::RawBatchGet(expected)));
+        assert_eq!(found[&4].cmd, Some(ResponseCmd::RawBatchGet(expected)));
         assert_eq!(
             found[&5].cmd,
-            Some(Answer::RawScan(kv::RawScanResponse { kvs: some(&[0, 1]), ..Default::default() }))
+            Some(ResponseCmd::RawScan(kv::RawScanResponse { kvs: some(&[0, 1]), ..Default::default() }))
         );
         let expected = kv::RawBatchScanResponse { kvs: some(&[0, 1]), ..Default::default() };
-        assert_eq!(found[&6].cmd, Some(Answer::RawBatchScan(expected)));
+        assert_eq!(found[&6].cmd, Some(ResponseCmd::RawBatchScan(expected)));
         for id in [7, 8] {
-            let Some(Answer::Empty(empty)) = &found[&id].cmd else { panic!("{:?}", found[&id]) };
+            let Some(ResponseCmd::Empty(empty)) = &found[&id].cmd else { panic!("{:?}", found[&id]) };
             assert_eq!(empty.test_id, 77);
         }
-        let Some(Answer::RawCoprocessor(refused)) = &found[&9].cmd else { panic!("{:?}", found[&9]) };
+        let Some(ResponseCmd::RawCoprocessor(refused)) = &found[&9].cmd else { panic!("{:?}", found[&9]) };
         assert!(refused.error.contains("not found"));
         assert_eq!((&found[&10].cmd, &found[&11].cmd), (&None, &None));
-        let Some(Answer::RawGet(refused)) = &found[&12].cmd else { panic!("{:?}", found[&12]) };
+        let Some(ResponseCmd::RawGet(refused)) = &found[&12].cmd else { panic!("{:?}", found[&12]) };
         let error = refused.region_error.clone().and_then(|error| error.region_not_found).expect("RegionNotFound");
         assert_eq!(error.region_id, 999);
 
@@ -135,12 +140,12 @@ fn every_command_is_answered_by_its_kind() {
         ];
         call.send(&message(commands), false);
         let (found, _) = answers(&mut call, 3).await;
-        assert_eq!(found[&1].cmd, Some(Answer::RawDelete(kv::RawDeleteResponse::default())));
-        assert_eq!(found[&2].cmd, Some(Answer::RawBatchDelete(kv::RawBatchDeleteResponse::default())));
-        assert_eq!(found[&3].cmd, Some(Answer::RawDeleteRange(kv::RawDeleteRangeResponse::default())));
+        assert_eq!(found[&1].cmd, Some(ResponseCmd::RawDelete(kv::RawDeleteResponse::default())));
+        assert_eq!(found[&2].cmd, Some(ResponseCmd::RawBatchDelete(kv::RawBatchDeleteResponse::default())));
+        assert_eq!(found[&3].cmd, Some(ResponseCmd::RawDeleteRange(kv::RawDeleteRangeResponse::default())));
         let keys = [("a", false), ("h1", false), ("h2", true), ("h3", false)];
-        for (key, is_there) in keys {
-            assert_eq!(node.get(key.as_bytes()).await.is_some(), is_there, "{key}");
+        for (key, exists) in keys {
+            assert_eq!(node.get(key.as_bytes()).await.is_some(), exists, "{key}");
         }
         end_well(call).await;
     });
@@ -150,20 +155,25 @@ fn key_of(number: u64) -> String {
     format!("key-{}", number % 10_000 * 7 % 10_000)
 }
 
-/// True if the region of `key` does not lead yet; else the answer must be right.
-fn was_refused(key: &str, answer: &Response, is_put: bool) -> bool {
-    let (error, is_right) = match &answer.cmd {
-        Some(Answer::RawPut(answer)) if is_put => (&answer.region_error, *answer == kv::RawPutResponse::default()),
-        Some(Answer::RawGet(answer)) if !is_put => (&answer.region_error, answer.value == format!("value of {key}")),
+/// Returns true for NotLeader or ServerIsBusy. Any other response must be correct.
+//RENAME was_refused needs_retry
+fn was_refused(key: &str, response: &Response, is_put: bool) -> bool {
+    let (error, is_correct) = match &response.cmd {
+        Some(ResponseCmd::RawPut(response)) if is_put => {
+            (&response.region_error, *response == kv::RawPutResponse::default())
+        }
+        Some(ResponseCmd::RawGet(response)) if !is_put => {
+            (&response.region_error, response.value == format!("value of {key}"))
+        }
         other => panic!("{key}: {other:?}"),
     };
-    let is_refused = error.as_ref().is_some_and(|error| error.not_leader.is_some() || error.server_is_busy.is_some());
-    assert!(is_refused || is_right, "{key}: {answer:?}");
-    is_refused
+    let is_retryable = error.as_ref().is_some_and(|error| error.not_leader.is_some() || error.server_is_busy.is_some());
+    assert!(is_retryable || is_correct, "{key}: {response:?}");
+    is_retryable
 }
 
 #[test]
-fn thousands_of_commands_are_answered_once_each_and_together() {
+fn many_commands_get_one_response_each_in_batches() {
     const MESSAGES: u64 = 100;
     const COMMANDS: u64 = 128;
     with_node(4, "", async |node| {
@@ -186,21 +196,25 @@ fn thousands_of_commands_are_answered_once_each_and_together() {
                 }
                 let (found, messages) = answers(&mut call, numbers.len()).await;
                 assert!(numbers.iter().all(|number| found.contains_key(&(base + number))));
-                assert!(pass > 0 || messages * 4 <= numbers.len(), "{} answers in {messages}", numbers.len());
-                // A region that moved for longer than a second says so: its clients come again.
+                assert!(
+                    pass > 0 || messages * 4 <= numbers.len(),
+                    "{} responses in {messages} messages",
+                    numbers.len()
+                );
+                // A migration that takes over a second causes region errors, so retry those commands.
                 numbers.retain(|number| was_refused(&key_of(*number), &found[&(base + number)], is_put));
                 if numbers.is_empty() {
                     break;
                 }
             }
-            assert!(numbers.is_empty(), "{} are refused for ever", numbers.len());
+            assert!(numbers.is_empty(), "{} commands are still rejected", numbers.len());
         }
         end_well(call).await;
     });
 }
 
 #[test]
-fn gets_of_one_message_have_the_answers_that_each_has_alone() {
+fn batched_gets_match_unary_gets() {
     let v2 = "[storage]\napi-version = 2\nenable-ttl = true\n";
     for (config, api) in [("[storage]\nenable-ttl = true\n", kv::ApiVersion::V1), (v2, kv::ApiVersion::V2)] {
         with_node(2, config, async |node| {
@@ -212,23 +226,23 @@ fn gets_of_one_message_have_the_answers_that_each_has_alone() {
             let put = async |part: usize, name, value: &[u8], ttl| {
                 let (context, key, value) = (Some(contexts[part].clone()), key(name), bytes(value));
                 let request = kv::RawPutRequest { context, key, value, ttl, ..Default::default() };
-                let answer: kv::RawPutResponse = node.tikv.tikv("RawPut", &request).await;
-                assert_eq!(answer, kv::RawPutResponse::default());
+                let response: kv::RawPutResponse = node.tikv.tikv("RawPut", &request).await;
+                assert_eq!(response, kv::RawPutResponse::default());
             };
             put(0, "a", b"first", 0).await;
             put(0, "empty", b"", 0).await;
             put(0, "large", &[7; 50_000], 0).await;
             put(1, "z", b"last", 0).await;
-            // It is among the rows that were read lately when it expires.
+            // This key is in the row cache when it expires.
             put(0, "expired", b"gone", 2).await;
-            let alone =
+            let unary =
                 async |request: &kv::RawGetRequest| -> kv::RawGetResponse { node.tikv.tikv("RawGet", request).await };
             let request = |context: &Context, key, cf: &str| kv::RawGetRequest {
                 context: Some(context.clone()),
                 key,
                 cf: cf.into(),
             };
-            alone(&request(&contexts[0], key("expired"), "")).await;
+            unary(&request(&contexts[0], key("expired"), "")).await;
             tokio::time::sleep(std::time::Duration::from_millis(2100)).await;
 
             let names = ["a", "empty", "large", "expired", "absent", "z", &"long".repeat(3000)];
@@ -239,7 +253,7 @@ fn gets_of_one_message_have_the_answers_that_each_has_alone() {
                 requests.push(request(context, bytes("of another mode"), ""));
             }
             let mut call = node.tikv.open(PATH, &[]).await;
-            // From the engine, then from rows, of which one was overwritten.
+            // The first pass reads from the engine. The second reads from the row cache, after one key is overwritten.
             for value in ["first", "second"] {
                 put(0, "a", value.as_bytes(), 0).await;
                 call.send(
@@ -247,15 +261,17 @@ fn gets_of_one_message_have_the_answers_that_each_has_alone() {
                     false,
                 );
                 let (found, _) = answers(&mut call, requests.len()).await;
-                assert!(matches!(&found[&0].cmd, Some(Answer::RawGet(answer)) if answer.value == value));
-                for (request, together) in requests.iter().zip(found.into_values()) {
-                    let (Some(Answer::RawGet(mut together)), mut alone) = (together.cmd, alone(request).await) else {
+                assert!(matches!(&found[&0].cmd, Some(ResponseCmd::RawGet(response)) if response.value == value));
+                for (request, batched) in requests.iter().zip(found.into_values()) {
+                    let (Some(ResponseCmd::RawGet(mut batched)), mut unary) = (batched.cmd, unary(request).await)
+                    else {
                         panic!("a get")
                     };
-                    // Which neighbours an error names depends on the shards that they are on at the moment.
-                    let errors =
-                        [&mut together, &mut alone].map(|answer| answer.region_error.take().map(|error| error.message));
-                    assert_eq!((together, &errors[0]), (alone, &errors[1]), "{request:?}");
+                    // The neighbouring regions in an error depend on their current shards, so compare only the
+                    // messages.
+                    let errors = [&mut batched, &mut unary]
+                        .map(|response| response.region_error.take().map(|error| error.message));
+                    assert_eq!((batched, &errors[0]), (unary, &errors[1]), "{request:?}");
                 }
             }
             end_well(call).await;
@@ -265,55 +281,55 @@ fn gets_of_one_message_have_the_answers_that_each_has_alone() {
 }
 
 #[test]
-fn a_stream_tells_once_a_second_how_the_store_feels() {
+fn stream_reports_health_feedback_once_a_second() {
     with_node(1, "", async |node| {
         let mut call = node.tikv.open(PATH, &[]).await;
         let mut feedback = Vec::new();
         let started = std::time::Instant::now();
         for id in 0.. {
             call.send(&message(vec![(id, Some(Cmd::Empty(BatchCommandsEmptyRequest::default())))]), false);
-            let answer = BatchCommandsResponse::decode(call.next().await.expect("an answer")).expect("a batch");
-            assert_eq!(answer.request_ids, [id]);
-            feedback.extend(answer.health_feedback);
+            let response = BatchCommandsResponse::decode(call.next().await.expect("a response")).expect("a batch");
+            assert_eq!(response.request_ids, [id]);
+            feedback.extend(response.health_feedback);
             if feedback.len() >= 3 {
                 break;
             }
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
         assert!(started.elapsed().as_millis() >= 1900, "three within {} ms", started.elapsed().as_millis());
-        assert!(feedback.iter().all(|told| told.store_id == node.cluster.store_id && told.slow_score == 1));
+        assert!(feedback.iter().all(|item| item.store_id == node.cluster.store_id && item.slow_score == 1));
         assert!(feedback.is_sorted_by(|a, b| a.feedback_seq_no < b.feedback_seq_no), "{feedback:?}");
         end_well(call).await;
     });
 }
 
 #[test]
-fn a_message_that_cannot_be_served_ends_its_stream_and_no_other() {
+fn invalid_message_ends_only_its_own_stream() {
     with_node(4, "", async |node| {
         let parts = split(node, &["m"]).await;
-        let mut decent = node.tikv.open(PATH, &[]).await;
-        let stranger = Context { cluster_id: node.cluster_id + 1, ..parts[0].clone() };
-        // The delayed one is answered before the stream ends: it came before the stranger.
+        let mut healthy = node.tikv.open(PATH, &[]).await;
+        let wrong_cluster = Context { cluster_id: node.cluster_id + 1, ..parts[0].clone() };
+        // The delayed command precedes the wrong cluster id, so its response arrives before the stream ends.
         let delayed = Some(Cmd::Empty(BatchCommandsEmptyRequest { test_id: 1, delay_time: 100 }));
         let mut call = node.tikv.open(PATH, &[]).await;
         call.send(&message(vec![(1, delayed)]), false);
-        call.send(&message(vec![(2, put(&parts[0], "k", "not done")), (3, get(&stranger, "k"))]), false);
+        call.send(&message(vec![(2, put(&parts[0], "k", "not done")), (3, get(&wrong_cluster, "k"))]), false);
         let (found, _) = answers(&mut call, 1).await;
         assert!(found.contains_key(&1));
         let end = call.end().await;
         assert_eq!(end.code, code::INVALID_ARGUMENT, "{end:?}");
         assert_eq!(end.message, "the cluster id of the request does not match the TiKV cluster");
-        assert_eq!(node.get(b"k").await, None, "no command of that message was started");
+        assert_eq!(node.get(b"k").await, None, "no command of the invalid message may run");
 
         let uneven =
             BatchCommandsRequest { requests: vec![Request { cmd: get(&parts[0], "k") }], request_ids: vec![1, 2] };
-        for garbage in [uneven.encode_to_vec(), b"\x0a\x05\x01".to_vec(), vec![0xff; 100]] {
+        for malformed in [uneven.encode_to_vec(), b"\x0a\x05\x01".to_vec(), vec![0xff; 100]] {
             let mut call = node.tikv.open(PATH, &[]).await;
-            call.send(&garbage, false);
+            call.send(&malformed, false);
             let end = call.end().await;
             assert_eq!(end.code, code::INTERNAL, "{end:?}");
         }
-        // A command that cannot be read is answered like the others: by its id.
+        // A command that fails to decode gets an error response under its id.
         let body = kv::RawGetRequest { context: Some(parts[1].clone()), ..Default::default() }.encode_to_vec();
         let mut part = vec![];
         let tag = proto::shallow::tag::RAW_GET;
@@ -324,40 +340,42 @@ fn a_message_that_cannot_be_served_ends_its_stream_and_no_other() {
         let mut whole = vec![0x0a, part.len() as u8];
         whole.extend(&part);
         whole.extend([0x12, 0x01, 0x09]);
-        decent.send(&whole, false);
-        let (found, _) = answers(&mut decent, 1).await;
-        let Some(Answer::RawGet(refused)) = &found[&9].cmd else { panic!("{found:?}") };
+        healthy.send(&whole, false);
+        let (found, _) = answers(&mut healthy, 1).await;
+        let Some(ResponseCmd::RawGet(refused)) = &found[&9].cmd else { panic!("{found:?}") };
         assert!(refused.region_error.as_ref().is_some_and(|error| !error.message.is_empty()), "{refused:?}");
 
-        // A deadline ends a stream, with what it has in flight.
+        // A deadline ends the stream and its in-flight commands.
         let mut late = node.tikv.open(PATH, &[("grpc-timeout", "300m")]).await;
         let slow = Some(Cmd::Empty(BatchCommandsEmptyRequest { test_id: 1, delay_time: 3_600_000 }));
         late.send(&message(vec![(1, slow)]), false);
         assert_eq!(late.end().await.code, code::DEADLINE_EXCEEDED);
 
-        decent.send(&message(vec![(5, get(&parts[1], "z"))]), false);
-        assert_eq!(answers(&mut decent, 1).await.0.len(), 1);
-        end_well(decent).await;
+        healthy.send(&message(vec![(5, get(&parts[1], "z"))]), false);
+        assert_eq!(answers(&mut healthy, 1).await.0.len(), 1);
+        end_well(healthy).await;
     });
 }
 
-/// A leader that has stood still has missed its ticks, and takes itself for the leader: only its lease says that others may have written.
+/// A paused leader misses its ticks and still considers itself the leader. Only the expired lease prevents stale reads.
 #[test]
-fn gets_that_go_together_need_a_lease() {
+fn batched_gets_require_a_lease() {
     let mut cluster = Cluster::replicated(3, 1, "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\n");
-    on_a_runtime(async {
+    block_on(async {
         let clients = Clients::connect(&cluster).await;
-        let place = clients.put(b"k", b"old").await;
-        let leader =
-            cluster.members.iter().position(|member| member.store_id == place.leader.store_id).expect("one of ours");
-        let mut call = clients.store(place.leader).open(PATH, &[]).await;
+        let route = clients.put(b"k", b"old").await;
+        let leader = cluster.members.iter().position(|node| node.store_id == route.leader.store_id).expect("a node");
+        let mut call = clients.store(route.leader).open(PATH, &[]).await;
         cluster.signal("STOP", leader);
         (0..3).filter(|other| *other != leader).for_each(|other| cluster.kill(other));
-        call.send(&message((0..8).map(|id| (id, get(&place.context(place.leader), "k"))).collect()), false);
+        call.send(&message((0..8).map(|id| (id, get(&route.context(route.leader), "k"))).collect()), false);
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         cluster.signal("CONT", leader);
-        for answer in answers(&mut call, 8).await.0.into_values() {
-            assert!(matches!(&answer.cmd, Some(Answer::RawGet(get)) if get.region_error.is_some()), "{answer:?}");
+        for response in answers(&mut call, 8).await.0.into_values() {
+            assert!(
+                matches!(&response.cmd, Some(ResponseCmd::RawGet(get)) if get.region_error.is_some()),
+                "{response:?}"
+            );
         }
         cluster.kill(leader);
     });

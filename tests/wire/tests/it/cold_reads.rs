@@ -1,4 +1,4 @@
-//! Gets of data that is many times the size of the block cache.
+//! Gets on a data set many times larger than the block cache.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use crate::common::{Node, bytes, with_node};
 
 const CONFIG: &str = "[storage.block-cache]\ncapacity = \"1MiB\"\n[basalt]\nrow-cache = 0\nflush-min-size = \"1MiB\"\n";
 const KEYS: u64 = 4000;
-/// Coprime to `KEYS`: its multiples visit every key, far from the one before.
+/// Coprime to `KEYS`, so its multiples visit every key, each far from the previous one.
 const STRIDE: u64 = 1237;
 
 fn key(number: u64) -> bytes::Bytes {
     bytes(format!("key-{number:06}"))
 }
 
-/// What a key holds in the end: every tenth is deleted.
+/// Returns the final value of a key. Every tenth key is deleted.
 fn value(number: u64) -> Option<bytes::Bytes> {
     (!number.is_multiple_of(10)).then(|| bytes(format!("{number:08}").repeat(1000)))
 }
@@ -38,11 +38,11 @@ async fn load(node: &Node, context: &kv::Context) {
 }
 
 #[test]
-fn gets_that_keep_missing_are_looked_up_once_and_find_their_values() {
+fn repeated_cache_misses_skip_the_lookup_on_the_core() {
     with_node(1, CONFIG, async |node| {
         let context = node.context(b"").await;
         load(node, &context).await;
-        // The memtable has at most a quarter of the data, and that is the last quarter.
+        // The memtable holds at most the last quarter of the data.
         let cold = (0..KEYS).map(|step| step * STRIDE % KEYS).filter(|number| *number < KEYS / 2);
         let (flushed, deleted): (Vec<u64>, Vec<u64>) = cold.partition(|number| value(*number).is_some());
         let on_core = node.cluster.metric("basalt_core_engine_gets_total");

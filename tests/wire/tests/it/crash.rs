@@ -1,5 +1,5 @@
-//! Real processes, killed (SIGKILL) at random moments under load with splits and moves: every acknowledged write is
-//! there afterwards.
+//! Kills the node (SIGKILL) at random times under load, with splits and migrations. Every acknowledged write must
+//! survive.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,14 +10,16 @@ use basalt_wire::process::{DevCluster, Start, config_file};
 use base::Prng;
 use tikv_client::{Config, RawClient};
 
-/// Kills in CI; `BASALT_KILLS` asks for more.
+/// Default number of kills. `BASALT_KILLS` overrides it.
 const KILLS: u32 = 8;
 const WRITERS: u64 = 8;
 const KEYS: u64 = 400;
 
-/// What writers know: the last acknowledged value of each key, and the one that was being written when the node died.
+/// The last acknowledged value of each key, and the value in flight when the node died.
 #[derive(Default)]
+//RENAME Books History
 struct Books {
+    //RENAME sure acked
     sure: BTreeMap<Vec<u8>, u64>,
     pending: BTreeMap<Vec<u8>, u64>,
 }
@@ -33,15 +35,15 @@ async fn client(cluster: &DevCluster) -> RawClient {
     RawClient::new_with_config(vec![cluster.pd.clone()], config).await.expect("a client")
 }
 
-/// Writes until the node is gone. Keys of a writer are its own, values rise.
-async fn write(client: RawClient, writer: u64, seed: u64, books: Arc<Mutex<Books>>) {
+/// Writes increasing values to this writer's own keys until the node dies.
+async fn write(client: RawClient, writer: u64, seed: u64, history: Arc<Mutex<Books>>) {
     let mut prng = Prng::new(seed);
     loop {
         let key = format!("crash-{:04}-{writer}", prng.below(KEYS)).into_bytes();
         let next = {
-            let mut books = books.lock().expect("no panic while locked");
-            let last = books.sure.get(&key).max(books.pending.get(&key)).copied().unwrap_or(0);
-            books.pending.insert(key.clone(), last + 1);
+            let mut history = history.lock().expect("no panic while locked");
+            let last = history.sure.get(&key).max(history.pending.get(&key)).copied().unwrap_or(0);
+            history.pending.insert(key.clone(), last + 1);
             last + 1
         };
         let value = format!("{next}:{}", "v".repeat(prng.below(600) as usize));
@@ -49,18 +51,18 @@ async fn write(client: RawClient, writer: u64, seed: u64, books: Arc<Mutex<Books
             return;
         }
         ACKNOWLEDGED.fetch_add(1, Ordering::Relaxed);
-        let mut books = books.lock().expect("no panic while locked");
-        books.sure.insert(key.clone(), next);
-        books.pending.remove(&key);
+        let mut history = history.lock().expect("no panic while locked");
+        history.sure.insert(key.clone(), next);
+        history.pending.remove(&key);
     }
 }
 
-/// Every key holds its last acknowledged value, or the one that was in doubt.
-async fn check(cluster: &DevCluster, books: &Mutex<Books>, round: u32) {
+/// Checks that every key has its last acknowledged value or its pending value.
+async fn check(cluster: &DevCluster, history: &Mutex<Books>, round: u32) {
     let client = client(cluster).await;
     let keys: Vec<Vec<u8>> = {
-        let books = books.lock().expect("no panic while locked");
-        books.sure.keys().chain(books.pending.keys()).cloned().collect()
+        let history = history.lock().expect("no panic while locked");
+        history.sure.keys().chain(history.pending.keys()).cloned().collect()
     };
     for chunk in keys.chunks(500) {
         let found = client.batch_get(chunk.to_vec()).await.expect("a batch get");
@@ -72,27 +74,27 @@ async fn check(cluster: &DevCluster, books: &Mutex<Books>, round: u32) {
                 (pair.0.into(), number)
             })
             .collect();
-        let mut books = books.lock().expect("no panic while locked");
+        let mut history = history.lock().expect("no panic while locked");
         for key in chunk {
-            let held = found.get(key).copied().unwrap_or(0);
-            let (sure, pending) = (books.sure.get(key).copied().unwrap_or(0), books.pending.get(key).copied());
+            let stored = found.get(key).copied().unwrap_or(0);
+            let (acked, pending) = (history.sure.get(key).copied().unwrap_or(0), history.pending.get(key).copied());
             assert!(
-                held == sure || Some(held) == pending,
-                "round {round}: {} holds {held}, acknowledged was {sure}, in doubt {pending:?}",
+                stored == acked || Some(stored) == pending,
+                "round {round}: {} is {stored}, acknowledged {acked}, pending {pending:?}",
                 String::from_utf8_lossy(key)
             );
-            if held > 0 {
-                books.sure.insert(key.clone(), held);
+            if stored > 0 {
+                history.sure.insert(key.clone(), stored);
             }
-            books.pending.remove(key);
+            history.pending.remove(key);
         }
     }
 }
 
 #[test]
-fn kill_9_loses_nothing_that_was_acknowledged() {
-    let dir = tempfile::tempdir().expect("a folder");
-    // Regions of 100 to 200 keys, which take 314 bytes on average with their values.
+fn sigkill_loses_no_acknowledged_write() {
+    let dir = tempfile::tempdir().expect("a directory");
+    // Regions of 100 to 200 keys (314 bytes per pair on average).
     let config = config_file(
         dir.path(),
         "[coprocessor]\nregion-max-size = \"60KiB\"\nregion-split-size = \"30KiB\"\n\
@@ -101,10 +103,10 @@ fn kill_9_loses_nothing_that_was_acknowledged() {
     );
     let seed = 20_260_722;
     let mut prng = Prng::new(seed);
-    let books = Arc::new(Mutex::new(Books::default()));
+    let history = Arc::new(Mutex::new(Books::default()));
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
-    let (mut splits, mut moves) = (0, 0);
+    let (mut splits, mut migrations) = (0, 0);
     for round in 0..kills() {
         let start = Start {
             data_dir: dir.path().join("data"),
@@ -115,17 +117,17 @@ fn kill_9_loses_nothing_that_was_acknowledged() {
         };
         let cluster = DevCluster::start(&start);
         runtime.block_on(async {
-            check(&cluster, &books, round).await;
+            check(&cluster, &history, round).await;
             let client = client(&cluster).await;
             for writer in 0..WRITERS {
-                tokio::spawn(write(client.clone(), writer, prng.next_u64(), books.clone()));
+                tokio::spawn(write(client.clone(), writer, prng.next_u64(), history.clone()));
             }
             tokio::time::sleep(Duration::from_millis(prng.range(200, 1500))).await;
             splits += cluster.metric("basalt_shard_splits_total");
-            moves += cluster.metric("basalt_shard_moves_in_total");
+            migrations += cluster.metric("basalt_shard_moves_in_total");
             cluster.kill_node();
         });
-        // Writers end by themselves when their client gives up; what they still have in doubt stays in the books.
+        // Writers stop when their client gives up. Their pending values stay in the history.
         runtime.block_on(async { tokio::time::sleep(Duration::from_millis(100)).await });
     }
     let start = Start {
@@ -136,11 +138,11 @@ fn kill_9_loses_nothing_that_was_acknowledged() {
         ..Default::default()
     };
     let cluster = DevCluster::start(&start);
-    runtime.block_on(check(&cluster, &books, kills()));
-    let written = books.lock().expect("no panic while locked").sure.len();
+    runtime.block_on(check(&cluster, &history, kills()));
+    let written = history.lock().expect("no panic while locked").sure.len();
     let acknowledged = ACKNOWLEDGED.load(Ordering::Relaxed);
-    println!("{} kills: {acknowledged} acknowledged writes, {splits} splits, {moves} moves", kills());
+    println!("{} kills: {acknowledged} acknowledged writes, {splits} splits, {migrations} migrations", kills());
     assert!(written > 100, "only {written} keys were ever written");
-    assert!(splits > 0 && moves > 0, "{splits} splits and {moves} moves");
+    assert!(splits > 0 && migrations > 0, "{splits} splits and {migrations} migrations");
     cluster.stop();
 }

@@ -1,6 +1,5 @@
-//! A disk that hangs, or fails, under the node with most leaders: clients notice for two seconds at most. And a leader
-//! whose whole process stands still, as under a debugger or on a machine that is suspended: nobody reads there what others
-//! have overwritten meanwhile.
+//! A hung or failed disk on the node with the most leaders must interrupt writes for less than two seconds. A paused
+//! leader process, as under a debugger or on a suspended machine, must not serve stale reads when it resumes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::clients::{Clients, Place};
 use crate::common::rpc::Rpc;
-use crate::common::{bytes, on_a_runtime};
+use crate::common::{block_on, bytes};
 use basalt_wire::cluster::Cluster;
 use basalt_wire::disk_faults::{Trouble, Troubled};
 use basalt_wire::probe::quantiles;
@@ -16,57 +15,58 @@ use basalt_wire::steal_time::Stolen;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb::Peer;
 
-const GAP_MAX: Duration = Duration::from_secs(2);
+const OUTAGE_MAX: Duration = Duration::from_secs(2);
 
-fn try_it(trouble: Trouble) {
-    let mut troubled = Troubled::start(trouble);
-    let stolen = Stolen::now();
-    let gaps = on_a_runtime(troubled.run(2, Duration::from_secs(8)));
-    println!("{trouble:?}: a key could not be written for {}", quantiles(&gaps));
-    assert!(gaps[gaps.len() - 1] < GAP_MAX + stolen.since(), "{gaps:?}");
+//RENAME try_it check_outage
+fn try_it(fault: Trouble) {
+    let mut faulty = Troubled::start(fault);
+    let steal = Stolen::now();
+    let gaps = block_on(faulty.run(2, Duration::from_secs(8)));
+    println!("{fault:?}: write outage per key: {}", quantiles(&gaps));
+    assert!(gaps[gaps.len() - 1] < OUTAGE_MAX + steal.since(), "{gaps:?}");
 }
 
 #[test]
-fn a_node_whose_disk_hangs_gives_its_leaders_up() {
+fn node_with_a_hung_disk_transfers_its_leaders() {
     try_it(Trouble::Hang);
 }
 
 #[test]
-fn a_node_whose_disk_fails_ends_and_the_others_go_on() {
+fn node_with_a_failed_disk_exits_and_the_others_continue() {
     try_it(Trouble::Fail);
 }
 
 #[test]
-fn a_swap_in_the_log_of_a_stalled_leader_is_decided_by_its_successor() {
-    let troubled = Troubled::start(Trouble::Hang);
-    on_a_runtime(async {
-        let clients = Clients::connect(&troubled.cluster).await;
-        let mut place = clients.put(COUNTER, b"0").await;
-        // The log writes once more after its last entry. The swap is to be the write that hangs.
+fn next_leader_decides_a_cas_in_a_stalled_leaders_log() {
+    let faulty = Troubled::start(Trouble::Hang);
+    block_on(async {
+        let clients = Clients::connect(&faulty.cluster).await;
+        let mut route = clients.put(COUNTER, b"0").await;
+        // The log writes once more after its last entry. Wait for that, so that the CAS is the write that hangs.
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let stalled = troubled.cluster.members.iter().position(|member| member.store_id == place.leader.store_id);
-        troubled.begin(stalled.expect("a node"));
+        let stalled = faulty.cluster.members.iter().position(|node| node.store_id == route.leader.store_id);
+        faulty.begin(stalled.expect("a node"));
         for _ in 0..500 {
             let request = kv::RawCasRequest {
-                context: Some(place.context(place.leader)),
+                context: Some(route.context(route.leader)),
                 key: bytes(COUNTER),
                 previous_value: bytes("0"),
                 value: bytes("1"),
                 ..Default::default()
             };
-            let answer: kv::RawCasResponse = clients.store(place.leader).tikv("RawCompareAndSwap", &request).await;
-            if answer.region_error.is_none() {
-                assert!(answer.succeed, "{answer:?}");
+            let response: kv::RawCasResponse = clients.store(route.leader).tikv("RawCompareAndSwap", &request).await;
+            if response.region_error.is_none() {
+                assert!(response.succeed, "{response:?}");
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
-            place = clients.place(COUNTER).await;
+            route = clients.place(COUNTER).await;
         }
-        panic!("no leader takes the swap");
+        panic!("no leader accepted the CAS");
     });
 }
 
-/// A node that stands still until this is dropped.
+/// Keeps a node paused (SIGSTOP) until dropped.
 struct Paused<'a> {
     cluster: &'a Cluster,
     number: usize,
@@ -86,15 +86,17 @@ impl Drop for Paused<'_> {
 }
 
 const COUNTER: &[u8] = b"counter";
-/// Connections that read at the leader, and how long each of them waits for an answer before it asks again.
+/// Number of connections that read at the leader, and how long each waits before it sends another read.
 const READERS: usize = 8;
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const RESEND_DELAY: Duration = Duration::from_millis(50);
 
-/// What was written to one key: numbers that rise. One task writes, any number of them read.
+/// History of a key with increasing values. One task writes it, and any number read it.
 #[derive(Default)]
+//RENAME Written Counter
 struct Written {
     sent: AtomicU64,
-    /// The last one that was acknowledged.
+    /// The last acknowledged value.
+    //RENAME sure acked
     sure: AtomicU64,
 }
 
@@ -103,127 +105,130 @@ impl Written {
         self.sent.fetch_add(1, Ordering::SeqCst) + 1
     }
 
+    //RENAME sure acked
     fn sure(&self) -> u64 {
         self.sure.load(Ordering::SeqCst)
     }
 
-    /// Puts the next number at the leader, whoever that is.
+    /// Puts the next number at the current leader.
     async fn put(&self, clients: &Clients) -> Place {
         let next = self.next();
-        let place = clients.put(COUNTER, next.to_string().as_bytes()).await;
+        let route = clients.put(COUNTER, next.to_string().as_bytes()).await;
         self.sure.store(next, Ordering::SeqCst);
-        place
+        route
     }
 
-    /// Puts the next number at `peer`, which may not lead.
-    async fn put_at(&self, clients: &Clients, place: &Place, peer: Peer) -> bool {
+    /// Puts the next number at `peer`, which may not be the leader. Returns whether it succeeded.
+    async fn put_at(&self, clients: &Clients, route: &Place, peer: Peer) -> bool {
         let next = self.next();
-        let context = Some(Context { replica_read: false, ..place.context(peer) });
+        let context = Some(Context { replica_read: false, ..route.context(peer) });
         let (key, value) = (bytes(COUNTER), bytes(next.to_string()));
         let request = kv::RawPutRequest { context, key, value, ..Default::default() };
-        let answer: kv::RawPutResponse = clients.store(peer).tikv("RawPut", &request).await;
-        assert_eq!(answer.error, "");
-        if answer.region_error.is_none() {
+        let response: kv::RawPutResponse = clients.store(peer).tikv("RawPut", &request).await;
+        assert_eq!(response.error, "");
+        if response.region_error.is_none() {
             self.sure.store(next, Ordering::SeqCst);
         }
-        answer.region_error.is_none()
+        response.region_error.is_none()
     }
 
-    /// Whether a node serves a read. It must find nothing that was overwritten before the read began; what is written
-    /// meanwhile it may find or not.
-    async fn get(&self, store: &Rpc, context: Context, who: &str) -> bool {
-        let sure = self.sure();
+    /// Returns whether the node served a read. The value must be at least the last one acknowledged before the read
+    /// started.
+    async fn get(&self, store: &Rpc, context: Context, reader: &str) -> bool {
+        let acked = self.sure();
         let request = kv::RawGetRequest { context: Some(context), key: bytes(COUNTER), ..Default::default() };
-        let answer: kv::RawGetResponse = store.tikv("RawGet", &request).await;
-        if answer.region_error.is_some() {
+        let response: kv::RawGetResponse = store.tikv("RawGet", &request).await;
+        if response.region_error.is_some() {
             return false;
         }
-        let found: u64 = std::str::from_utf8(&answer.value).expect("text").parse().expect("a number");
+        let found: u64 = std::str::from_utf8(&response.value).expect("text").parse().expect("a number");
         let sent = self.sent.load(Ordering::SeqCst);
-        assert!((sure..=sent).contains(&found), "{who} reads {found}, {sure} was acknowledged before, {sent} sent");
+        assert!(
+            (acked..=sent).contains(&found),
+            "{reader} read {found}, but {acked} was acknowledged and {sent} was sent"
+        );
         true
     }
 }
 
-/// Writes and reads at the others while the leader stands still.
-async fn use_the_others(clients: &Clients, place: &Place, written: &Written, until: Instant) {
+/// Writes and reads at the followers while the leader is paused.
+//RENAME use_the_others use_followers
+async fn use_the_others(clients: &Clients, route: &Place, counter: &Written, until: Instant) {
     while Instant::now() < until {
-        for peer in place.followers() {
-            if written.put_at(clients, place, peer).await {
-                let context = Context { replica_read: false, ..place.context(peer) };
-                written.get(clients.store(peer), context, "who has taken over").await;
+        for peer in route.followers() {
+            if counter.put_at(clients, route, peer).await {
+                let context = Context { replica_read: false, ..route.context(peer) };
+                counter.get(clients.store(peer), context, "the new leader").await;
             }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-/// Reads one after the other over a connection of its own, and goes on asking while no answer comes. Answers how many reads
-/// had to wait, the first of which was under way when the node stood still, and how many of them were served.
-async fn keep_reading(store: Rpc, context: Context, written: Arc<Written>, done: Arc<AtomicBool>) -> (usize, usize) {
+/// Reads in a loop on one connection, and sends another read whenever one is slow. Returns the number of slow reads,
+/// the first of which was in flight at the pause, and how many of those were served.
+async fn keep_reading(store: Rpc, context: Context, counter: Arc<Written>, done: Arc<AtomicBool>) -> (usize, usize) {
     let mut waiting = Vec::new();
     for replica_read in [false, true].into_iter().cycle() {
         if done.load(Ordering::Relaxed) {
             break;
         }
-        let (store, written, context) = (store.clone(), written.clone(), Context { replica_read, ..context.clone() });
-        let mut read = tokio::spawn(async move { written.get(&store, context, "who stood still").await });
-        match tokio::time::timeout(ASK_AGAIN, &mut read).await {
-            Ok(served) => drop(served.expect("nothing stale")),
+        let (store, counter, context) = (store.clone(), counter.clone(), Context { replica_read, ..context.clone() });
+        let mut read = tokio::spawn(async move { counter.get(&store, context, "the paused leader").await });
+        match tokio::time::timeout(RESEND_DELAY, &mut read).await {
+            Ok(served) => drop(served.expect("no stale read")),
             Err(_) => waiting.push(read),
         }
     }
     let (waited, mut served) = (waiting.len(), 0);
     for read in waiting {
-        served += usize::from(read.await.expect("nothing stale"));
+        served += usize::from(read.await.expect("no stale read"));
     }
     (waited, served)
 }
 
 #[test]
-fn a_leader_that_stood_still_reads_nothing_stale() {
+fn paused_leader_serves_no_stale_read() {
     let cluster = Cluster::replicated(3, 1, "");
-    on_a_runtime(async {
+    block_on(async {
         let clients = Clients::connect(&cluster).await;
-        let written = Arc::<Written>::default();
-        // Less than its lease and the election that follows, and more.
+        let counter = Arc::<Written>::default();
+        // Pauses both shorter and longer than the lease plus an election.
         for seconds in [1, 3, 20] {
-            let place = written.put(&clients).await;
-            let store = place.leader.store_id;
-            let number = cluster.members.iter().position(|member| member.store_id == store).expect("a node");
+            let route = counter.put(&clients).await;
+            let store = route.leader.store_id;
+            let number = cluster.members.iter().position(|node| node.store_id == store).expect("a node");
             let done = Arc::new(AtomicBool::new(false));
             let mut readers = Vec::new();
             for _ in 0..READERS {
                 let store = Rpc::connect(cluster.members[number].address.parse().expect("an address")).await;
-                let context = place.context(place.leader);
-                readers.push(tokio::spawn(keep_reading(store, context, written.clone(), done.clone())));
+                let context = route.context(route.leader);
+                readers.push(tokio::spawn(keep_reading(store, context, counter.clone(), done.clone())));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
-            let before = written.sure();
+            let before = counter.sure();
             let paused = Paused::new(&cluster, number);
             let until = Instant::now() + Duration::from_secs(seconds);
-            use_the_others(&clients, &place, &written, until).await;
-            let is_overwritten = written.sure() > before;
-            assert!(is_overwritten || seconds < 20, "nobody has taken over");
-            // What is asked now waits in its sockets: it may take that up before it hears of anybody else.
-            tokio::time::sleep(ASK_AGAIN * 3).await;
+            use_the_others(&clients, &route, &counter, until).await;
+            let is_overwritten = counter.sure() > before;
+            assert!(is_overwritten || seconds < 20, "no new leader was elected");
+            // Reads sent now queue in the paused node's sockets. It may handle them before it learns of the new leader.
+            tokio::time::sleep(RESEND_DELAY * 3).await;
             drop(paused);
-            // As soon as it is back among the others it serves what they write.
+            // After it resumes, the node must serve the new leader's writes.
             for _ in 0..20 {
-                let now = written.put(&clients).await;
-                let found = clients.get(&now.context(place.leader), COUNTER).await.0;
-                assert_eq!(found, Some(bytes(written.sure().to_string())));
+                let now = counter.put(&clients).await;
+                let found = clients.get(&now.context(route.leader), COUNTER).await.0;
+                assert_eq!(found, Some(bytes(counter.sure().to_string())));
             }
             done.store(true, Ordering::Relaxed);
             let (mut waited, mut served) = (0, 0);
             for reader in readers {
                 let (more_waited, more_served) = reader.await.expect("a reader");
-                assert!(more_waited > 1, "no read was under way");
+                assert!(more_waited > 1, "no read was in flight");
                 (waited, served) = (waited + more_waited, served + more_served);
             }
-            println!(
-                "after {seconds} s, overwritten: {is_overwritten}, {served} of {waited} reads that waited were served"
-            );
+            println!("after {seconds} s, overwritten: {is_overwritten}, {served} of {waited} slow reads were served");
         }
     });
     cluster.compare();

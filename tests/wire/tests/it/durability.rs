@@ -1,19 +1,19 @@
-//! Every acknowledged write has a durable write of the raft log behind it, by the kernel's count. A kill test cannot
-//! find a missing sync, since what was written survives the process; this one finds it, as planted faults prove.
+//! Every acknowledged write needs a durable Raft log write, as observed through the kernel. A kill test cannot detect a
+//! missing sync, because the page cache survives the process. Injected faults prove that these tests do detect one.
 
 use std::time::{Duration, Instant};
 
 use crate::common::sync_trace::Syncs;
-use crate::common::{Node, bytes, on_a_runtime, start};
+use crate::common::{Node, block_on, bytes, start};
 use proto::kvrpcpb::{self as kv, Context};
 
-/// Puts that are looked at while their sync is held back.
+/// Number of puts whose sync is blocked.
 const HELD: u64 = 8;
-/// How long a held sync is looked at: an acknowledgement that does not wait for it comes in far less.
-const LOOK: Duration = Duration::from_millis(100);
-/// Puts one after the other.
+/// How long a sync stays blocked. A premature acknowledgement arrives much sooner.
+const HOLD_TIME: Duration = Duration::from_millis(100);
+/// Number of sequential puts.
 const SEQUENTIAL: u64 = 100;
-/// Puts with many in flight.
+/// Number of concurrent puts.
 const CONCURRENT: u64 = 2000;
 const IN_FLIGHT: u64 = 64;
 const DURABLE: &str = "basalt_core_log_durable_total";
@@ -25,98 +25,101 @@ async fn put(node: &Node, context: &Context, key: String) {
         value: bytes([7; 100]),
         ..Default::default()
     };
-    let answer: kv::RawPutResponse = node.tikv.tikv("RawPut", &request).await;
-    assert_eq!(answer, kv::RawPutResponse::default());
+    let response: kv::RawPutResponse = node.tikv.tikv("RawPut", &request).await;
+    assert_eq!(response, kv::RawPutResponse::default());
 }
 
-/// Runs a node and looks; `Err` says what was acknowledged without being durable.
+/// Starts a traced node and runs `verify`. An error describes the durability violation.
 fn check(
     io: &str,
     log_sync: &str,
-    planted: &str,
-    look: impl AsyncFnOnce(&Node, &Context, &Syncs) -> Result<(), String>,
+    fault: &str,
+    verify: impl AsyncFnOnce(&Node, &Context, &Syncs) -> Result<(), String>,
 ) -> Result<(), String> {
-    // A basic ring posts completions outside of `io_uring_enter`, where the tracer does not see them.
+    // A basic ring posts completions outside `io_uring_enter`, where the tracer misses them.
     let is_basic = executor::preflight(executor::IoChoice::Auto, None).is_ok_and(|io| io.reason.contains("basic"));
     let io = if io == "auto" && is_basic { "glommio" } else { io };
     let config = format!("[basalt]\nlog-sync = \"{log_sync}\"\n");
-    let (cluster, dir) = start(1, io, &config, &["--plant", planted]);
-    let syncs = Syncs::follow(cluster.node_pid);
-    let result = on_a_runtime(async {
+    let (cluster, dir) = start(1, io, &config, &["--inject-fault", fault]);
+    let tracer = Syncs::follow(cluster.node_pid);
+    let result = block_on(async {
         let node = Node::connect(cluster, dir).await;
         let context = node.context(b"").await;
-        let result = look(&node, &context, &syncs).await;
-        syncs.release();
+        let result = verify(&node, &context, &tracer).await;
+        tracer.release();
         let Node { cluster, .. } = node;
         cluster.stop();
         result
     });
-    syncs.end();
+    tracer.end();
     result
 }
 
-/// Each put has a durable write of its own, or shares one with others that are in flight.
-async fn counted(node: &Node, context: &Context, syncs: &Syncs) -> Result<(), String> {
-    let (before, counted_before) = (syncs.done(), node.cluster.metric(DURABLE));
+/// Checks that each sequential put has its own durable write, and that concurrent puts share theirs.
+//RENAME counted check_sync_counts
+async fn counted(node: &Node, context: &Context, tracer: &Syncs) -> Result<(), String> {
+    let (before, counted_before) = (tracer.done(), node.cluster.metric(DURABLE));
     for i in 0..SEQUENTIAL {
-        let done = syncs.done();
+        let done = tracer.done();
         put(node, context, format!("sequential-{i}")).await;
-        if syncs.done() == done {
+        if tracer.done() == done {
             return Err(format!("put {i} was acknowledged without a durable write"));
         }
     }
     let counted = node.cluster.metric(DURABLE) - counted_before;
     if counted < SEQUENTIAL {
-        return Err(format!("the node counts {counted} durable writes for {SEQUENTIAL} puts, one after the other"));
+        return Err(format!("the node counts {counted} durable writes for {SEQUENTIAL} sequential puts"));
     }
-    // The node counts a write when it begins.
+    // The node counts a write when it starts, so the kernel's count may lag.
     let started = Instant::now();
-    while syncs.done() - before < counted {
+    while tracer.done() - before < counted {
         if started.elapsed() > Duration::from_secs(30) {
-            return Err(format!("the node counts {counted} durable writes, the kernel {}", syncs.done() - before));
+            return Err(format!("the node counts {counted} durable writes, the kernel {}", tracer.done() - before));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let before = syncs.done();
+    let before = tracer.done();
     let one = |lane: u64| async move {
         for i in (0..CONCURRENT).filter(|i| i % IN_FLIGHT == lane) {
             put(node, context, format!("concurrent-{i}")).await;
         }
     };
     all((0..IN_FLIGHT).map(one)).await;
-    let durable = syncs.done() - before;
+    let durable = tracer.done() - before;
     println!("{CONCURRENT} puts, {IN_FLIGHT} in flight: {durable} durable writes");
     match durable {
         0 => Err("many puts without a durable write".into()),
         1..CONCURRENT => Ok(()),
-        _ => Err(format!("{durable} durable writes for {CONCURRENT} puts: writes in flight do not share theirs")),
+        _ => Err(format!("{durable} durable writes for {CONCURRENT} puts: no group commit")),
     }
 }
 
-/// While the sync of a put is held back, the put is not acknowledged.
-async fn held(node: &Node, context: &Context, syncs: &Syncs) -> Result<(), String> {
+/// Checks that a put is not acknowledged while its sync is blocked.
+//RENAME held check_held_sync
+async fn held(node: &Node, context: &Context, tracer: &Syncs) -> Result<(), String> {
     for i in 0..HELD {
-        // Whatever the log writes when it goes idle is over.
+        // Let the log finish the write that it makes when it goes idle.
         tokio::time::sleep(Duration::from_millis(50)).await;
-        syncs.hold();
+        tracer.hold();
         let mut acknowledged = std::pin::pin!(put(node, context, format!("held-{i}")));
-        let mut looked = Duration::ZERO;
-        while looked < LOOK {
-            let was_holding = syncs.is_holding();
+        let mut held_for = Duration::ZERO;
+        while held_for < HOLD_TIME {
+            let was_holding = tracer.is_holding();
             if tokio::time::timeout(Duration::from_millis(5), &mut acknowledged).await.is_ok() {
-                return Err(format!("put {i} was acknowledged, and its sync had not happened"));
+                return Err(format!("put {i} was acknowledged before its sync"));
             }
             if was_holding {
-                looked += Duration::from_millis(5);
+                held_for += Duration::from_millis(5);
             }
         }
-        syncs.release();
+        tracer.release();
         acknowledged.await;
     }
     Ok(())
 }
 
-/// Polls all of them to their end.
+/// Polls all futures to completion.
+//RENAME all join_all
 async fn all(futures: impl Iterator<Item = impl Future<Output = ()>>) {
     let mut open: Vec<_> = futures.map(Box::pin).collect();
     std::future::poll_fn(|cx| {
@@ -127,31 +130,31 @@ async fn all(futures: impl Iterator<Item = impl Future<Output = ()>>) {
 }
 
 #[test]
-fn every_acknowledged_put_is_durable_by_the_kernels_count() {
+fn every_acknowledged_put_is_durable() {
     for (io, log_sync) in [("auto", "fdatasync"), ("auto", "dsync"), ("epoll", "fdatasync"), ("epoll", "dsync")] {
-        let look = async |node: &Node, context: &Context, syncs: &Syncs| {
-            held(node, context, syncs).await?;
-            counted(node, context, syncs).await
+        let verify = async |node: &Node, context: &Context, tracer: &Syncs| {
+            held(node, context, tracer).await?;
+            counted(node, context, tracer).await
         };
-        check(io, log_sync, "none", look).unwrap_or_else(|why| panic!("{io}, {log_sync}: {why}"));
+        check(io, log_sync, "none", verify).unwrap_or_else(|why| panic!("{io}, {log_sync}: {why}"));
     }
 }
 
 #[test]
-fn a_node_that_does_not_sync_is_caught() {
+fn missing_sync_is_detected() {
     for log_sync in ["fdatasync", "dsync"] {
-        // By either way to look, though the node's own counter says that all is well.
-        let why = check("auto", log_sync, "no-sync", counted).expect_err("nothing is synced");
+        // Both checks detect it, although the node's own counter is normal.
+        let why = check("auto", log_sync, "no-sync", counted).expect_err("the missing sync is detected");
         assert!(why.contains("without a durable write"), "{log_sync}: {why}");
-        let why = check("auto", log_sync, "no-sync", held).expect_err("nothing is synced");
-        assert!(why.contains("its sync had not happened"), "{log_sync}: {why}");
+        let why = check("auto", log_sync, "no-sync", held).expect_err("the missing sync is detected");
+        assert!(why.contains("before its sync"), "{log_sync}: {why}");
     }
 }
 
 #[test]
-fn a_node_that_acknowledges_before_its_sync_is_caught() {
+fn acknowledgement_before_sync_is_detected() {
     for log_sync in ["fdatasync", "dsync"] {
         let why = check("auto", log_sync, "late-sync", held).expect_err("the sync comes after the acknowledgement");
-        assert!(why.contains("its sync had not happened"), "{log_sync}: {why}");
+        assert!(why.contains("before its sync"), "{log_sync}: {why}");
     }
 }

@@ -1,4 +1,5 @@
-//! The cluster and each keyspace with its own safe point advance independently, and settle only their own locks.
+//! The safe points of the cluster and of keyspaces with their own GC advance independently. Each scope resolves only
+//! its own locks.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use serde_json::json;
 
 use crate::common::clients::Clients;
 use crate::common::rpc::Rpc;
-use crate::common::{bytes, on_a_runtime};
+use crate::common::{block_on, bytes};
 
 struct Scopes {
     clients: Clients,
@@ -31,7 +32,7 @@ impl Scopes {
         (cluster.safe_point, own.gc_safe_points)
     }
 
-    /// Holds a scope back at the current time, for `ttl` seconds.
+    /// Sets a service safe point at the current time, for `ttl` seconds.
     async fn hold(&self, keyspace: Option<u32>, ttl: i64) {
         let (header, service_id, safe_point) = (self.header, bytes("test"), self.clients.timestamp().await);
         let header = if let Some(keyspace_id) = keyspace {
@@ -55,7 +56,7 @@ impl Scopes {
         panic!("the safe point stays below {ts}: {:?}", self.safe_points().await);
     }
 
-    /// Sends a request to the leader of `key`, again while regions split.
+    /// Sends a request to the leader of `key`, and retries on region errors.
     async fn call<C: proto::command::RegionCommand + prost::Message>(
         &self,
         method: &str,
@@ -66,19 +67,19 @@ impl Scopes {
         C::Response: prost::Message + Default,
     {
         for _ in 0..600 {
-            let place = self.clients.place(&memcomparable(key)).await;
+            let route = self.clients.place(&memcomparable(key)).await;
             let api_version = kv::ApiVersion::V2 as i32;
-            *request.context() = Some(kv::Context { api_version, ..place.context(place.leader) });
-            let mut answer = self.clients.store(place.leader).tikv(method, &request).await;
-            if C::region_error(&mut answer).is_none() {
-                return answer;
+            *request.context() = Some(kv::Context { api_version, ..route.context(route.leader) });
+            let mut response = self.clients.store(route.leader).tikv(method, &request).await;
+            if C::region_error(&mut response).is_none() {
+                return response;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         panic!("no region serves {method}");
     }
 
-    /// Leaves two shared locks on a key; the later `start_ts`.
+    /// Leaves two shared locks on a key and returns the later `start_ts`.
     async fn abandon(&self, keyspace: u32) -> u64 {
         let mut start_version = 0;
         for primary in *b"pq" {
@@ -109,17 +110,17 @@ impl Scopes {
 }
 
 #[test]
-fn a_barrier_holds_back_its_own_scope_only() {
+fn barrier_blocks_only_its_own_scope() {
     let config = "[storage]\napi-version = 2\n[basalt]\ngc-life-time = \"3s\"\n";
-    let nodes = Cluster::start(Plan { nodes: 1, config: config.into(), ..Plan::default() });
+    let cluster = Cluster::start(Plan { nodes: 1, config: config.into(), ..Plan::default() });
     let keyspace = json!({ "name": "apart", "config": { "gc_management_type": "keyspace_level" } });
-    nodes.post("/pd/api/v2/keyspaces", &keyspace);
-    on_a_runtime(async {
-        let pd = Rpc::connect(nodes.pd.parse().expect("an address")).await;
+    cluster.post("/pd/api/v2/keyspaces", &keyspace);
+    block_on(async {
+        let pd = Rpc::connect(cluster.pd.parse().expect("an address")).await;
         let members: pdpb::GetMembersResponse = pd.pd("GetMembers", &pdpb::GetMembersRequest::default()).await;
         let cluster_id = members.header.expect("a header").cluster_id;
         let header = Some(pdpb::RequestHeader { cluster_id, ..Default::default() });
-        let scopes = Scopes { clients: Clients::connect(&nodes).await, pd, header };
+        let scopes = Scopes { clients: Clients::connect(&cluster).await, pd, header };
         let own = scopes.safe_points().await.1[0].keyspace_id;
         let keyspaces = [own - 1, own, own + 1];
 
@@ -127,7 +128,7 @@ fn a_barrier_holds_back_its_own_scope_only() {
         scopes.abandon(own).await;
         scopes.abandon(own - 1).await;
         let ts = scopes.abandon(own + 1).await;
-        scopes.until_above(ts, |cluster, _| cluster).await;
+        scopes.until_above(ts, |global, _| global).await;
         assert_eq!(scopes.are_locked(keyspaces).await, [false, true, false]);
 
         scopes.hold(None, 3600).await;

@@ -1,11 +1,11 @@
-//! The stock Go client, its raw keys and its transactions, under our placement driver and under the stock one, while leaders
-//! move and regions split; and the HTTP paths of both, which operators script. `make interop` builds `tests/interop/client-go`
-//! and runs these tests; without it they are left out.
+//! client-go's raw and transactional APIs against Basalt's PD and the stock PD, during leader transfers and splits.
+//! Also compares the REST APIs of the two PDs. These tests are ignored by default; `make interop` builds
+//! `tests/interop/client-go` and runs them.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use crate::common::OFTEN;
+use crate::common::FAST_HEARTBEATS;
 use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::json_shape::differences;
 use basalt_wire::process::wait_for;
@@ -13,24 +13,24 @@ use basalt_wire::stock_pd::StockPd;
 use base::Prng;
 use serde_json::{Value, json};
 
-/// A program of `tests/interop/client-go`, and what it is told beside the placement driver's address.
+/// A program in `tests/interop/client-go`, and its arguments after PD's address.
 type Program = (&'static str, &'static [&'static str]);
 
 const RAW: Program = ("rawkv", &["3"]);
 const TRANSACTIONS: Program = ("txnkv", &[]);
-/// The same on a later client, which asks more of a placement driver than the stock one that is built here knows.
+/// The same with a newer client, which uses PD RPCs that the pinned stock PD lacks.
 const NEWEST_TRANSACTIONS: Program = ("newest/txnkv", &[]);
-/// Shared locks, on a client that has them.
+/// Shared locks, with a client version that supports them.
 const SHARED_LOCKS: Program = ("sharedlocks", &[]);
-/// What the HTTP client offers, where placement rules and labels of regions cannot be set, and where they can.
+/// PD's HTTP client, without and with changes to placement rules and region labels.
 const HTTP: Program = ("pdhttp", &[]);
 const HTTP_AND_RULES: Program = ("pdhttp", &["rules"]);
 const NEWEST_HTTP: Program = ("newest/pdhttp", &[]);
 
-/// What the commands of `pd-ctl` that show something ask for, but for what ours does not have: `config show all` (etcd's settings)
-/// and `service-middleware`, `store limit-scene`, `region check oversized-region`, hot regions' scheduler, and all about
-/// resource groups, groups of keyspaces and services that PD is divided into.
-const SHOWN: &[&str] = &[
+/// The paths that `pd-ctl`'s read-only commands use. Omits those that Basalt lacks: `config show all` (etcd's
+/// settings), `service-middleware`, `store limit-scene`, `region check oversized-region`, the hot region scheduler,
+/// resource groups, keyspace groups and PD microservices.
+const PD_CTL_PATHS: &[&str] = &[
     "v1/cluster",
     "v1/cluster/status",
     "v1/config/cluster-version",
@@ -109,46 +109,48 @@ const SHOWN: &[&str] = &[
     "v2/keyspaces/DEFAULT",
 ];
 
-fn start((name, words): Program, pd: &str) -> Child {
-    let programs = std::env::var("BASALT_CLIENT_GO").expect("BASALT_CLIENT_GO names a folder: run `make interop`");
-    // It ends with the test, however that ends.
+fn start((name, args): Program, pd: &str) -> Child {
+    let programs = std::env::var("BASALT_CLIENT_GO").expect("BASALT_CLIENT_GO must be set; run `make interop`");
+    // The parent-death signal kills the program however the test exits.
     Command::new("setpriv")
         .args(["--pdeathsig", "KILL", &format!("{programs}/{name}"), pd])
-        .args(words)
+        .args(args)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .spawn()
         .expect("the program starts")
 }
 
-/// Runs a program, which ends by itself after four minutes at most, and moves leaders until it has ended.
+/// Runs a program and transfers leaders until it exits, which takes at most four minutes.
+//RENAME use_everything run_with_leader_transfers
 fn use_everything(program: Program, cluster: &Cluster) {
     let mut child = start(program, &cluster.pd);
     let mut prng = Prng::new(5);
-    let mut orders = 0;
+    let mut transfers = 0;
     while child.try_wait().expect("the program's state").is_none() {
         std::thread::sleep(Duration::from_millis(50));
         let regions = cluster.regions();
         let Some(region) = regions.get(prng.below(regions.len().max(1) as u64) as usize) else { continue };
         let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
         let Some(peer) = peers.get(prng.below(peers.len().max(1) as u64) as usize) else { continue };
-        let order = json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": peer["store_id"] });
-        orders += u32::from(peer["store_id"] != region["leader"]["store_id"] && cluster.order(&order));
+        let operator = json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": peer["store_id"] });
+        transfers += u32::from(peer["store_id"] != region["leader"]["store_id"] && cluster.order(&operator));
     }
-    let ended = child.wait().expect("it has ended");
-    println!("{orders} transfers, {} regions", cluster.regions().len());
-    assert!(ended.success(), "the program says what is wrong: {ended}");
-    assert!(orders > 5, "only {orders} transfers were taken");
+    let exit_status = child.wait().expect("the process has exited");
+    println!("{transfers} transfers, {} regions", cluster.regions().len());
+    assert!(exit_status.success(), "the program failed; see its output: {exit_status}");
+    assert!(transfers > 5, "only {transfers} transfers were accepted");
     assert!(cluster.regions().len() > 10, "{} regions", cluster.regions().len());
 }
 
-/// Runs a program that looks at what nobody changes meanwhile.
+/// Runs a program against an undisturbed cluster.
+//RENAME look_at_everything run_undisturbed
 fn look_at_everything(program: Program, cluster: &Cluster) {
-    let ended = start(program, &cluster.pd).wait().expect("it ends");
-    assert!(ended.success(), "the program says what is wrong: {ended}");
+    let exit_status = start(program, &cluster.pd).wait().expect("the process exits");
+    assert!(exit_status.success(), "the program failed; see its output: {exit_status}");
 }
 
-/// Nodes that report and ask often, and regions of ten to twenty keys of `program`. Raw keys split by size only.
+/// Frequent heartbeats and GC polls, and regions of 10 to 20 of `program`'s keys. Raw data splits by size only.
 fn config_for(program: Program) -> String {
     let by_size = |pair_bytes: u32| {
         let (max, split) = (20 * pair_bytes, 10 * pair_bytes);
@@ -160,16 +162,17 @@ fn config_for(program: Program) -> String {
         _ => ("region-max-keys = 20\nregion-split-keys = 10".into(), 256),
     };
     format!(
-        "[coprocessor]\n{limits}\n[raftstore]\nregion-split-check-diff = {check_bytes}\n{OFTEN}\
+        "[coprocessor]\n{limits}\n[raftstore]\nregion-split-check-diff = {check_bytes}\n{FAST_HEARTBEATS}\
          [basalt]\ngc-poll-interval = \"500ms\"\n"
     )
 }
 
+//RENAME under_ours run_with_basalt_pd
 fn under_ours(program: Program, cores: usize) {
     use_everything(program, &Cluster::replicated(3, cores, &config_for(program)));
 }
 
-/// Nodes under the stock placement driver.
+/// Starts nodes under the stock PD.
 fn stock(nodes: usize, cores: usize, program: Program) -> (StockPd, Cluster) {
     let pd = StockPd::start();
     let under = Some(pd.address.clone());
@@ -184,6 +187,7 @@ fn stock(nodes: usize, cores: usize, program: Program) -> (StockPd, Cluster) {
     (pd, cluster)
 }
 
+//RENAME under_the_stock_one run_with_stock_pd
 fn under_the_stock_one(program: Program, cores: usize) {
     let (_pd, cluster) = stock(3, cores, program);
     cluster.wait_for_replicas(3);
@@ -192,83 +196,83 @@ fn under_the_stock_one(program: Program, cores: usize) {
 
 #[test]
 #[ignore = "needs Go: make interop"]
-fn the_go_client_works_under_our_placement_driver() {
+fn raw_api_works_with_basalt_pd() {
     under_ours(RAW, 1);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
-fn the_go_client_works_under_the_stock_placement_driver() {
+fn raw_api_works_with_stock_pd() {
     under_the_stock_one(RAW, 1);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
-fn transactions_of_the_go_client_work_under_our_placement_driver() {
+fn transactions_work_with_basalt_pd() {
     under_ours(TRANSACTIONS, 2);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
-fn transactions_of_the_newest_go_client_work_under_our_placement_driver() {
+fn newest_client_transactions_work_with_basalt_pd() {
     under_ours(NEWEST_TRANSACTIONS, 2);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
-fn shared_locks_of_the_go_client_work() {
+fn shared_locks_work() {
     look_at_everything(SHARED_LOCKS, &Cluster::replicated(3, 1, &config_for(SHARED_LOCKS)));
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
-fn transactions_of_the_go_client_work_under_the_stock_placement_driver() {
+fn transactions_work_with_stock_pd() {
     under_the_stock_one(TRANSACTIONS, 2);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
-fn the_http_client_finds_in_our_placement_driver_what_it_should() {
+fn http_client_works_with_basalt_pd() {
     look_at_everything(HTTP, &Cluster::replicated(3, 1, &config_for(HTTP)));
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
-fn the_newest_http_client_finds_in_our_placement_driver_what_it_should() {
+fn newest_http_client_works_with_basalt_pd() {
     look_at_everything(NEWEST_HTTP, &Cluster::replicated(3, 1, &config_for(NEWEST_HTTP)));
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
-fn the_http_client_finds_in_the_stock_placement_driver_what_it_should() {
+fn http_client_works_with_stock_pd() {
     let (_pd, cluster) = stock(3, 1, HTTP_AND_RULES);
     cluster.wait_for_replicas(3);
     look_at_everything(HTTP_AND_RULES, &cluster);
 }
 
-/// Gives a new cluster what only some answers show, and says how its store and a region are called.
+/// Adds a label and a scheduler, so that optional fields appear in responses. Returns a store id and a region id.
 fn prepare(cluster: &Cluster) -> (String, String) {
     let store = cluster.members[0].store_id;
     cluster.post(&format!("/pd/api/v1/store/{store}/label"), &json!({ "zone": "a" }));
     cluster.post("/pd/api/v1/schedulers", &json!({ "name": "evict-leader-scheduler", "store_id": store }));
-    let is_told = |region: &Value| region["leader"]["id"].is_u64() && region["approximate_size"] != 0;
-    wait_for("the first reports, and schedulers", || {
+    let is_reported = |region: &Value| region["leader"]["id"].is_u64() && region["approximate_size"] != 0;
+    wait_for("the first heartbeats and the schedulers", || {
         let regions = cluster.regions();
         let status = cluster.get(&format!("/pd/api/v1/store/{store}"))["status"].clone();
         let runs = cluster.get("/pd/api/v1/schedulers").to_string().contains("balance-leader-scheduler");
-        !regions.is_empty() && regions.iter().all(is_told) && status["uptime"].is_string() && runs
+        !regions.is_empty() && regions.iter().all(is_reported) && status["uptime"].is_string() && runs
     });
     (store.to_string(), cluster.regions()[0]["id"].to_string())
 }
 
 #[test]
-#[ignore = "needs the stock placement driver: make interop"]
-fn scripts_find_the_fields_of_the_stock_placement_driver_in_ours() {
+#[ignore = "needs the stock PD: make interop"]
+fn rest_responses_have_the_stock_pds_fields() {
     let (_pd, theirs) = stock(1, 1, HTTP);
     let ours = Cluster::start(Plan { nodes: 1, certificates: None, config: config_for(HTTP), ..Plan::default() });
     let clusters = [&theirs, &ours].map(|cluster| (cluster, prepare(cluster)));
     let mut found = Vec::new();
-    for path in SHOWN {
+    for path in PD_CTL_PATHS {
         let [theirs, ours] = clusters.each_ref().map(|(cluster, (store, region))| {
             cluster.get(&format!("/pd/api/{}", path.replace("STORE", store).replace("REGION", region)))
         });

@@ -1,10 +1,10 @@
-//! Under the stock placement driver (tikv/pd): its operators are carried out, its own schedulers and checkers run, nodes and
-//! the placement driver come and go. `make interop` builds it and runs these tests; without it they are left out.
+//! Nodes under the stock PD (tikv/pd): its operators, schedulers and checkers, and restarts of nodes and of PD. These
+//! tests are ignored by default; `make interop` builds the stock PD and runs them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::on_a_runtime;
+use crate::common::block_on;
 use crate::common::raw::{KEYS, client, key, use_everything, value};
 use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::http;
@@ -14,40 +14,43 @@ use base::Prng;
 use serde_json::{Value, json};
 use tikv_client::RawClient;
 
-/// Nodes that report often, and regions that only split when they are told to.
-const QUICK: &str = "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
-/// The same, with regions of ten to twenty raw keys, which take 21 bytes with their values.
+/// Frequent PD heartbeats, and regions that split only on request.
+const FAST_HEARTBEATS: &str =
+    "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
+/// The same, with regions of 10 to 20 raw keys (21 bytes per pair).
 const SMALL: &str = "[coprocessor]\nregion-max-size = \"420B\"\nregion-split-size = \"210B\"\n\
                      [raftstore]\nregion-split-check-diff = \"42B\"\n\
                      pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
-/// How long an operator may take on a busy machine. The placement driver repeats an order that was lost after seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Longest that a key may not be reached while nodes come and go: the aim is a second, and a busy machine gets three times that.
-const GAP_MAX: Duration = Duration::from_secs(3);
-/// Regions of a new cluster: it has the bounds of the default keyspace cut at once.
-const FIRST_REGIONS: usize = 5;
+/// Time limit for an operator on a busy machine. PD resends a lost step only after some seconds.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum outage of a key during restarts. The target is one second, tripled for busy machines.
+const OUTAGE_MAX: Duration = Duration::from_secs(3);
+/// Number of regions in a new cluster, since PD immediately splits at the bounds of the default keyspace.
+const INITIAL_REGIONS: usize = 5;
 
-/// Three nodes with three replicas of everything. What is named first is ended first.
+/// Three fully replicated nodes under the stock PD. Field order stops the nodes before PD.
+//RENAME Stock StockCluster
 struct Stock {
     cluster: Cluster,
     pd: StockPd,
-    /// How long a key may be out of reach. The client hands it to its caller when a node cannot be connected to.
+    /// How long a key may be unavailable. The client returns an error when it cannot connect to a node.
+    //RENAME gap allowed_outage
     gap: Duration,
 }
 
 impl Stock {
     fn start(config: &str) -> Stock {
         let pd = StockPd::start();
-        let plan =
+        let options =
             Plan { under: Some(pd.address.clone()), certificates: None, config: config.into(), ..Plan::default() };
-        let stock = Stock { cluster: Cluster::start(plan), pd, gap: Duration::ZERO };
+        let stock = Stock { cluster: Cluster::start(options), pd, gap: Duration::ZERO };
         stock.lift_limits();
-        wait_for("the first regions", || stock.cluster.regions().len() >= FIRST_REGIONS);
+        wait_for("the first regions", || stock.cluster.regions().len() >= INITIAL_REGIONS);
         stock.cluster.wait_for_replicas(3);
         stock
     }
 
-    /// By default it adds fifteen peers a minute to a store.
+    /// Raises the store limit, which defaults to 15 new peers per minute.
     fn lift_limits(&self) {
         self.cluster.send("POST", "/pd/api/v1/stores/limit", &json!({ "rate": 5000 })).expect("limits");
     }
@@ -56,28 +59,31 @@ impl Stock {
         self.cluster.get(&format!("/pd/api/v1/region/id/{id}"))
     }
 
-    /// The region of the first key.
+    /// Returns the id of the first key's region.
+    //RENAME home first_key_region
     fn home(&self) -> u64 {
         self.cluster.get("/pd/api/v1/region/key/key-000000")["id"].as_u64().expect("an id")
     }
 
-    /// Orders an operator; again while the placement driver refuses, since it may be busy with the region.
+    /// Adds an operator. Retries while PD rejects it, since the region may have another one.
+    //RENAME order add_operator
     fn order(&self, operator: &Value) {
-        let limit = Instant::now() + PATIENCE;
+        let limit = Instant::now() + TIMEOUT;
         while let Err(why) = self.cluster.send("POST", "/pd/api/v1/operators", operator) {
             assert!(Instant::now() < limit, "{operator}: {why}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
-    /// Orders an operator for `region` and waits until its listing shows what `holds`, and the placement driver calls the
-    /// operator a success. Answers with its words on it.
-    fn ordered(&self, region: u64, operator: &Value, holds: impl Fn(&Value) -> bool) -> String {
+    /// Adds an operator and waits until the region satisfies `condition` and PD reports success. Returns PD's
+    /// description of the operator.
+    //RENAME ordered run_operator
+    fn ordered(&self, region: u64, operator: &Value, condition: impl Fn(&Value) -> bool) -> String {
         let started = Instant::now();
         self.order(operator);
-        while !holds(&self.region(region)) {
+        while !condition(&self.region(region)) {
             let listed = || self.region(region);
-            assert!(started.elapsed() < PATIENCE, "{operator}: {:#}\n{:#?}", listed(), self.records());
+            assert!(started.elapsed() < TIMEOUT, "{operator}: {:#}\n{:#?}", listed(), self.records());
             std::thread::sleep(Duration::from_millis(10));
         }
         println!("{operator}: {:?}", started.elapsed());
@@ -86,19 +92,24 @@ impl Stock {
         status()
     }
 
-    /// What has ended, in the placement driver's words.
+    /// Returns PD's records of finished operators.
     fn records(&self) -> Vec<String> {
         let records = self.cluster.get("/pd/api/v1/operators/records");
         records.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_string).collect()
     }
 
-    /// Asks until there is an answer, for as long as a key may be out of reach. Each time with a new client: it goes on asking
-    /// a node that it could not connect to.
-    async fn patiently<T>(&self, raw: &mut RawClient, ask: impl AsyncFn(&RawClient) -> tikv_client::Result<T>) -> T {
+    /// Retries `request` for up to the allowed outage. Each retry uses a new client, because a client keeps trying a
+    /// node that it failed to connect to.
+    //RENAME patiently with_retries
+    async fn patiently<T>(
+        &self,
+        raw: &mut RawClient,
+        request: impl AsyncFn(&RawClient) -> tikv_client::Result<T>,
+    ) -> T {
         let started = Instant::now();
         loop {
-            match ask(raw).await {
-                Ok(answer) => return answer,
+            match request(raw).await {
+                Ok(response) => return response,
                 Err(error) => assert!(started.elapsed() < self.gap, "after {:?}: {error:?}", started.elapsed()),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -115,7 +126,7 @@ fn peers(region: &Value) -> &[Value] {
     region["peers"].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The role of the peer on a store, if there is one.
+/// Returns the role of the peer on `store`, if any.
 fn role(region: &Value, store: u64) -> Option<&str> {
     peers(region).iter().find(|peer| peer["store_id"] == store)?["role_name"].as_str()
 }
@@ -124,7 +135,7 @@ fn is_led_by(region: &Value, store: u64) -> bool {
     region["leader"]["store_id"] == store
 }
 
-/// The stores of the leader and of the two followers.
+/// Returns the stores of the leader and the two followers.
 fn stores_of(region: &Value) -> (u64, u64, u64) {
     let leader = region["leader"]["store_id"].as_u64().expect("a leader");
     let followers: Vec<u64> =
@@ -134,7 +145,7 @@ fn stores_of(region: &Value) -> (u64, u64, u64) {
 }
 
 fn fill(stock: &Stock, keys: u32, round: u32) {
-    on_a_runtime(async {
+    block_on(async {
         let mut raw = client(&stock.cluster.pd).await;
         for i in 0..keys {
             stock.patiently(&mut raw, async |raw| raw.put(key(i), value(i, round)).await).await;
@@ -143,7 +154,7 @@ fn fill(stock: &Stock, keys: u32, round: u32) {
 }
 
 fn check(stock: &Stock, keys: u32, round: u32) {
-    on_a_runtime(async {
+    block_on(async {
         let mut raw = client(&stock.cluster.pd).await;
         for i in 0..keys {
             let found = stock.patiently(&mut raw, async |raw| raw.get(key(i)).await).await;
@@ -152,17 +163,13 @@ fn check(stock: &Stock, keys: u32, round: u32) {
     });
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02X}")).collect()
-}
-
 #[test]
-#[ignore = "needs the stock placement driver: make interop"]
-fn changes_of_members_and_leaders_are_carried_out() {
-    let stock = Stock::start(QUICK);
+#[ignore = "needs the stock PD: make interop"]
+fn conf_changes_and_leader_transfers_are_executed() {
+    let stock = Stock::start(FAST_HEARTBEATS);
     fill(&stock, 200, 1);
     let id = stock.home();
-    // Else it would mend at once what is ordered here.
+    // Otherwise the rule checker would immediately undo these operators.
     stock.pause_rules(600);
 
     let (_, follower, _) = stores_of(&stock.region(id));
@@ -190,19 +197,19 @@ fn changes_of_members_and_leaders_are_carried_out() {
     let add = json!({ "name": "add-peer", "region_id": id, "store_id": c });
     stock.ordered(id, &add, |region| settled(region, &voters));
 
-    // Two roles change at once: through a joint configuration.
+    // Two roles change at once, through a joint configuration.
     stock.ordered(id, &remove(c), |region| settled(region, &voters[..2]));
     stock.ordered(id, &learner(c), |region| settled(region, &[(a, "Voter"), (b, "Voter"), (c, "Learner")]));
     let swap = move_to(&[(a, "voter"), (b, "learner"), (c, "voter")]);
-    let told = stock.ordered(id, &swap, |region| settled(region, &[(a, "Voter"), (b, "Learner"), (c, "Voter")]));
-    assert!(told.contains("use joint consensus") && told.contains("leave joint state"), "{told}");
+    let description = stock.ordered(id, &swap, |region| settled(region, &[(a, "Voter"), (b, "Learner"), (c, "Voter")]));
+    assert!(description.contains("use joint consensus") && description.contains("leave joint state"), "{description}");
     fill(&stock, 200, 2);
-    // The leader is demoted, and the only one who can follow it is a learner: it hands over inside the joint configuration.
+    // The leader is demoted, and the only possible transferee is a learner, so the transfer happens in the joint state.
     stock.ordered(id, &remove(c), |region| settled(region, &[(a, "Voter"), (b, "Learner")]));
     let swap = move_to(&[(a, "learner"), (b, "voter")]);
-    let told =
+    let description =
         stock.ordered(id, &swap, |region| settled(region, &[(a, "Learner"), (b, "Voter")]) && is_led_by(region, b));
-    assert!(told.contains("use joint consensus") && told.contains("transfer leader"), "{told}");
+    assert!(description.contains("use joint consensus") && description.contains("transfer leader"), "{description}");
     check(&stock, 200, 2);
 
     stock.pause_rules(0);
@@ -213,9 +220,9 @@ fn changes_of_members_and_leaders_are_carried_out() {
 }
 
 #[test]
-#[ignore = "needs the stock placement driver: make interop"]
-fn regions_are_split_scattered_and_rid_of_leaders() {
-    let stock = Stock::start(QUICK);
+#[ignore = "needs the stock PD: make interop"]
+fn split_scatter_and_evict_leader_work() {
+    let stock = Stock::start(FAST_HEARTBEATS);
     fill(&stock, 200, 1);
     let count = || stock.cluster.regions().len();
     for policy in ["scan", "approximate"] {
@@ -225,27 +232,27 @@ fn regions_are_split_scattered_and_rid_of_leaders() {
         stock.ordered(id, &split, |region| region["epoch"]["version"] != version);
         wait_for("one more region", || count() == before + 1);
     }
-    // Whatever region the halving left it in.
+    // Finds the region that contains a key after those splits.
     let holder = |key: &[u8]| {
-        let at = hex(key);
+        let at = hex::encode_upper(key);
         let regions = stock.cluster.regions();
-        let holds = |region: &&Value| {
+        let contains_key = |region: &&Value| {
             let (start, end) = (region["start_key"].as_str().unwrap_or(""), region["end_key"].as_str().unwrap_or(""));
             start < at.as_str() && (end.is_empty() || at.as_str() < end)
         };
-        regions.iter().find(holds).and_then(|region| region["id"].as_u64())
+        regions.iter().find(contains_key).and_then(|region| region["id"].as_u64())
     };
     for i in [33, 77, 133] {
-        // A cut may be there already.
+        // The key may already be a region boundary.
         let Some(id) = holder(&key(i)) else { continue };
-        let split = json!({ "name": "split-region", "region_id": id, "policy": "usekey", "keys": [hex(&key(i))] });
-        let at = hex(&key(i));
+        let at = hex::encode_upper(key(i));
+        let split = json!({ "name": "split-region", "region_id": id, "policy": "usekey", "keys": [at] });
         stock.order(&split);
-        wait_for("a region that begins at the key", || {
+        wait_for("a region that starts at the key", || {
             stock.cluster.regions().iter().any(|region| region["start_key"] == at.as_str())
         });
     }
-    wait_for("all parts", || count() >= FIRST_REGIONS + 4);
+    wait_for("all parts", || count() >= INITIAL_REGIONS + 4);
     stock.cluster.wait_for_replicas(3);
     check(&stock, 200, 1);
 
@@ -254,21 +261,21 @@ fn regions_are_split_scattered_and_rid_of_leaders() {
     wait_for("a region that is scattered", || {
         group += 1;
         for region in stock.cluster.regions() {
-            let order = json!({ "name": "scatter-region", "region_id": region["id"], "group": format!("g{group}") });
+            let operator = json!({ "name": "scatter-region", "region_id": region["id"], "group": format!("g{group}") });
             // The region may be busy with another operator.
-            drop(stock.cluster.send("POST", "/pd/api/v1/operators", &order));
+            drop(stock.cluster.send("POST", "/pd/api/v1/operators", &operator));
         }
         std::thread::sleep(Duration::from_millis(300));
         scattered() > 0
     });
 
-    // The transfers of this scheduler name several stores to choose from.
+    // This scheduler's transfers list several candidate stores.
     let store = stock.cluster.members[0].store_id;
     let evict = json!({ "name": "evict-leader-scheduler", "store_id": store });
     stock.cluster.send("POST", "/pd/api/v1/schedulers", &evict).expect("a scheduler");
     wait_for("no leader on the store", || !stock.cluster.regions().iter().any(|region| is_led_by(region, store)));
     let remove = format!("/pd/api/v1/schedulers/evict-leader-scheduler-{store}");
-    stock.cluster.send("DELETE", &remove, &Value::Null).expect("it ends");
+    stock.cluster.send("DELETE", &remove, &Value::Null).expect("the scheduler is removed");
     let id = stock.home();
     let back = json!({ "name": "transfer-leader", "region_id": id, "to_store_id": store });
     stock.ordered(id, &back, |region| is_led_by(region, store));
@@ -281,11 +288,11 @@ fn regions_are_split_scattered_and_rid_of_leaders() {
     assert!(failed.is_empty(), "{failed:#?}");
 }
 
-/// Orders leaders away, replicas off a node that the placement driver then places again, splits and scatters, until `done`.
-/// Answers how many orders were taken.
+/// Adds random leader transfers, peer removals, splits and scatters until `done`. Returns how many PD accepted.
+//RENAME disturb add_random_operators
 fn disturb(cluster: &Cluster, done: &AtomicBool) -> u64 {
     let mut prng = Prng::new(11);
-    let mut orders = 0;
+    let mut accepted = 0;
     while !done.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(50));
         let regions = cluster.regions();
@@ -294,50 +301,50 @@ fn disturb(cluster: &Cluster, done: &AtomicBool) -> u64 {
         let leader = region["leader"]["store_id"].as_u64();
         let follower = peers(region).iter().filter_map(|peer| peer["store_id"].as_u64()).find(|s| Some(*s) != leader);
         let Some(store) = follower else { continue };
-        let order = match prng.below(6) {
+        let operator = match prng.below(6) {
             0 | 1 if peers(region).len() == 3 => json!({ "name": "remove-peer", "region_id": id, "store_id": store }),
-            // What cannot be split keeps the placement driver waiting for a minute.
+            // PD waits a minute for a split of a region that is too small to split.
             2 if region["approximate_keys"].as_u64() > Some(4) => {
                 json!({ "name": "split-region", "region_id": id, "policy": "scan" })
             }
             3 => json!({ "name": "scatter-region", "region_id": id }),
             _ => json!({ "name": "transfer-leader", "region_id": id, "to_store_id": store }),
         };
-        orders += u64::from(cluster.order(&order));
+        accepted += u64::from(cluster.order(&operator));
     }
-    orders
+    accepted
 }
 
 #[test]
-#[ignore = "needs the stock placement driver: make interop"]
-fn the_raw_api_works_while_its_operators_and_schedulers_run() {
+#[ignore = "needs the stock PD: make interop"]
+fn raw_api_works_while_operators_and_schedulers_run() {
     let stock = Stock::start(SMALL);
     let (cluster, done) = (&stock.cluster, AtomicBool::new(false));
-    let orders = std::thread::scope(|scope| {
-        let disturber = scope.spawn(|| disturb(cluster, &done));
-        let used = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            on_a_runtime(use_everything(&cluster.pd, KEYS, || cluster.regions().len() as u64));
+    let accepted = std::thread::scope(|scope| {
+        let operator_thread = scope.spawn(|| disturb(cluster, &done));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            block_on(use_everything(&cluster.pd, KEYS, || cluster.regions().len() as u64));
         }));
         done.store(true, Ordering::Relaxed);
-        let orders = disturber.join().expect("orders are given");
-        if let Err(panic) = used {
+        let accepted = operator_thread.join().expect("the operator thread");
+        if let Err(panic) = result {
             std::panic::resume_unwind(panic);
         }
-        orders
+        accepted
     });
-    println!("{orders} orders, {} regions", cluster.regions().len());
-    assert!(orders > 10, "only {orders} orders were taken");
+    println!("{accepted} operators, {} regions", cluster.regions().len());
+    assert!(accepted > 10, "only {accepted} operators were accepted");
     cluster.wait_for_replicas(3);
     let leaders = |store: u64| cluster.regions().iter().filter(|region| is_led_by(region, store)).count();
-    wait_for("leaders everywhere", || cluster.members.iter().all(|member| leaders(member.store_id) > 0));
+    wait_for("leaders everywhere", || cluster.members.iter().all(|node| leaders(node.store_id) > 0));
 }
 
 #[test]
-#[ignore = "needs the stock placement driver: make interop"]
-fn nodes_and_the_placement_driver_come_and_go() {
+#[ignore = "needs the stock PD: make interop"]
+fn cluster_survives_restarts_and_node_replacement() {
     let mut stock = Stock::start(SMALL);
     fill(&stock, 300, 1);
-    stock.gap = GAP_MAX;
+    stock.gap = OUTAGE_MAX;
     wait_for("regions", || stock.cluster.regions().len() > 10);
     stock.cluster.wait_for_replicas(3);
 
@@ -350,7 +357,7 @@ fn nodes_and_the_placement_driver_come_and_go() {
     stock.cluster.wait_for_replicas(3);
     check(&stock, 300, 2);
 
-    // Its regions are on its disk, and their leaders in its memory: it must hear of them again.
+    // PD persists regions but not their leaders, so the nodes must report them again.
     stock.pd.kill();
     std::thread::sleep(Duration::from_secs(1));
     stock.pd.launch();
@@ -362,30 +369,30 @@ fn nodes_and_the_placement_driver_come_and_go() {
     fill(&stock, 300, 3);
     check(&stock, 300, 3);
 
-    // A fourth node, and the first one leaves: all of its replicas move.
-    let leaves = stock.cluster.members[0].store_id;
+    // Add a fourth node and drain the first.
+    let drained = stock.cluster.members[0].store_id;
     let data_dir = stock.cluster.dir().join("node-3");
     stock.cluster.add(data_dir, "127.0.0.1:0");
     stock.lift_limits();
-    stock.cluster.send("DELETE", &format!("/pd/api/v1/store/{leaves}"), &Value::Null).expect("a drained store");
+    stock.cluster.send("DELETE", &format!("/pd/api/v1/store/{drained}"), &Value::Null).expect("a drained store");
     wait_for("an empty store", || {
         let listed = stock.cluster.regions();
-        let state = stock.cluster.get(&format!("/pd/api/v1/store/{leaves}"))["store"]["state_name"].clone();
-        state == "Tombstone" && listed.iter().all(|region| role(region, leaves).is_none())
+        let state = stock.cluster.get(&format!("/pd/api/v1/store/{drained}"))["store"]["state_name"].clone();
+        state == "Tombstone" && listed.iter().all(|region| role(region, drained).is_none())
     });
     stock.cluster.wait_for_replicas(3);
     check(&stock, 300, 3);
 }
 
 #[test]
-#[ignore = "needs the stock placement driver: make interop"]
-fn it_shows_what_nodes_report() {
+#[ignore = "needs the stock PD: make interop"]
+fn pd_shows_the_reported_statistics() {
     let stock = Stock::start(SMALL);
     fill(&stock, 300, 1);
     let cluster = &stock.cluster;
     wait_for("regions", || cluster.regions().len() > 10);
     cluster.wait_for_replicas(3);
-    wait_for("what the stores report of themselves", || {
+    wait_for("the store heartbeats", || {
         let regions = cluster.regions().len() as u64;
         let list = cluster.get("/pd/api/v1/stores");
         let stores = list["stores"].as_array().map_or(&[][..], Vec::as_slice);
@@ -425,12 +432,12 @@ fn it_shows_what_nodes_report() {
     for check in ["miss-peer", "extra-peer", "down-peer", "pending-peer", "offline-peer", "learner-peer"] {
         wait_for(check, || cluster.get(&format!("/pd/api/v1/regions/check/{check}"))["count"] == 0);
     }
-    // It asks nodes for the sizes at which they split.
+    // PD needs the status address to fetch a node's split sizes.
     let status = cluster.members[0].status.as_str();
     assert!(cluster.get("/pd/api/v1/stores").to_string().contains(status));
 
     let list = stock.cluster.ctl(&["store", "list"]);
-    assert!(cluster.members.iter().all(|member| list.contains(&member.address)), "{list}");
+    assert!(cluster.members.iter().all(|node| list.contains(&node.address)), "{list}");
     assert_eq!(stock.cluster.ctl(&["stores"]).lines().count(), 1 + 3);
     assert!(stock.cluster.ctl(&["regions"]).lines().count() > 10);
     assert!(stock.cluster.ctl(&["member"]).contains("leads"));
@@ -442,35 +449,35 @@ fn it_shows_what_nodes_report() {
 }
 
 #[test]
-#[ignore = "needs the stock placement driver: make interop"]
-fn merges_are_carried_out() {
-    let stock = Stock::start(QUICK);
+#[ignore = "needs the stock PD: make interop"]
+fn merges_are_executed() {
+    let stock = Stock::start(FAST_HEARTBEATS);
     fill(&stock, 200, 1);
     let source = stock.home();
     stock.order(&json!({ "name": "split-region", "region_id": source, "policy": "scan" }));
-    wait_for("one more region", || stock.cluster.regions().len() == FIRST_REGIONS + 1);
+    wait_for("one more region", || stock.cluster.regions().len() == INITIAL_REGIONS + 1);
     stock.cluster.wait_for_replicas(3);
-    // The halves, in either order.
+    // Merge the two halves.
     let (source, end) = (stock.home(), stock.region(stock.home())["end_key"].clone());
     let target = stock.cluster.regions().into_iter().find(|region| region["start_key"] == end).expect("a neighbour");
     let merge = json!({ "name": "merge-region", "source_region_id": source, "target_region_id": target["id"] });
     stock.order(&merge);
-    wait_for("one region less", || stock.cluster.regions().len() == FIRST_REGIONS);
+    wait_for("one region less", || stock.cluster.regions().len() == INITIAL_REGIONS);
     stock.cluster.wait_for_replicas(3);
     check(&stock, 200, 1);
 }
 
 #[test]
-#[ignore = "needs the stock placement driver: make interop"]
-fn clients_hear_of_the_safe_point_that_nodes_raise() {
-    let stock = Stock::start(&format!("{QUICK}[basalt]\ngc-life-time = \"3s\"\n"));
-    // Where client-go looks for it, `/tidb/store/gcworker/saved_safe_point`, as etcd's HTTP API takes keys.
-    let asked = http::post("/v3/kv/range", &json!({ "key": "L3RpZGIvc3RvcmUvZ2N3b3JrZXIvc2F2ZWRfc2FmZV9wb2ludA==" }));
-    let told = || {
-        let answer = http::ask(&stock.pd.address, None, &asked).expect_ok("the saved safe point");
-        serde_json::from_str::<Value>(&answer).expect("JSON")["kvs"][0]["value"].clone()
+#[ignore = "needs the stock PD: make interop"]
+fn safe_point_advanced_by_nodes_is_visible_to_clients() {
+    let stock = Stock::start(&format!("{FAST_HEARTBEATS}[basalt]\ngc-life-time = \"3s\"\n"));
+    // client-go reads `/tidb/store/gcworker/saved_safe_point`. etcd's HTTP API takes the key in base64.
+    let request = http::post("/v3/kv/range", &json!({ "key": "L3RpZGIvc3RvcmUvZ2N3b3JrZXIvc2F2ZWRfc2FmZV9wb2ludA==" }));
+    let saved = || {
+        let response = http::ask(&stock.pd.address, None, &request).expect_ok("the saved safe point");
+        serde_json::from_str::<Value>(&response).expect("JSON")["kvs"][0]["value"].clone()
     };
-    wait_for("a safe point", || told().is_string());
-    let first = told();
-    wait_for("a later one", || told() != first);
+    wait_for("a safe point", || saved().is_string());
+    let first = saved();
+    wait_for("a later one", || saved() != first);
 }

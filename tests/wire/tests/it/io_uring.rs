@@ -2,7 +2,7 @@
 
 use executor::{IoChoice, IoKind};
 
-use crate::common::{Node, on_a_runtime, start};
+use crate::common::{Node, block_on, start};
 
 const REQUESTS: u64 = 500;
 const ENTERS: &str = "basalt_core_ring_enters_total";
@@ -15,7 +15,7 @@ fn requests_take_few_ring_calls_and_no_log_thread() {
         return println!("skipped: this kernel has no io_uring with all features");
     }
     let (cluster, dir) = start(1, "uring", "[basalt]\nlog-sync = \"dsync\"\n", &[]);
-    on_a_runtime(async {
+    block_on(async {
         let node = Node::connect(cluster, dir).await;
         let context = node.context(b"").await;
         let (key, value) = (crate::common::bytes("key"), crate::common::bytes("value"));

@@ -9,8 +9,8 @@ use proto::metapb::Peer;
 use proto::raft_serverpb::RaftMessage;
 use proto::tikvpb::BatchRaftMessage;
 
+use crate::common::block_on;
 use crate::common::clients::Clients;
-use crate::common::on_a_runtime;
 use crate::common::rpc::{Rpc, code};
 
 fn one_node(config: &str) -> Cluster {
@@ -18,13 +18,13 @@ fn one_node(config: &str) -> Cluster {
 }
 
 #[test]
-fn an_entry_longer_than_a_segment_is_replicated_replayed_and_sent_to_a_lagging_follower() {
+fn entry_larger_than_a_segment_is_replicated_replayed_and_caught_up() {
     let mut cluster = Cluster::replicated(3, 1, "memory-usage-limit = '1GiB'\nraftstore.raft-entry-max-size = '50MiB'");
     let value: Vec<u8> = (0..20u32 << 20).map(|at| (at % 251) as u8).collect();
-    on_a_runtime(async {
+    block_on(async {
         let clients = Clients::connect(&cluster).await;
         let leader = clients.put(b"small", b"value").await.leader.store_id;
-        let lagging = cluster.members.iter().position(|member| member.store_id != leader).expect("a follower");
+        let lagging = cluster.members.iter().position(|node| node.store_id != leader).expect("a follower");
         cluster.kill(lagging);
         clients.put(b"large", &value).await;
         for number in (0..3).filter(|number| *number != lagging) {
@@ -33,8 +33,8 @@ fn an_entry_longer_than_a_segment_is_replicated_replayed_and_sent_to_a_lagging_f
         }
         cluster.launch(lagging);
         let clients = Clients::connect(&cluster).await;
-        let place = clients.put(b"small", b"again").await;
-        let (found, _) = clients.get(&place.context(place.leader), b"large").await;
+        let route = clients.put(b"small", b"again").await;
+        let (found, _) = clients.get(&route.context(route.leader), b"large").await;
         assert!(found.is_some_and(|found| found == value));
     });
     cluster.wait_for_replicas(3);
@@ -42,14 +42,14 @@ fn an_entry_longer_than_a_segment_is_replicated_replayed_and_sent_to_a_lagging_f
 }
 
 #[test]
-fn a_node_stays_within_its_memory_budget() {
+fn node_stays_within_its_memory_budget() {
     let cluster = one_node("memory-usage-limit = '256MiB'\nstorage.block-cache.capacity = '16MiB'");
     assert_eq!(cluster.metric(0, "basalt_memory_budget_bytes"), 256 << 20);
     assert!(cluster.metric(0, "basalt_memory_part_bytes") <= 256 << 20);
     let config = cluster.status(0, "/config").expect("the settings");
     assert_eq!(config["memory-usage-limit"], "256MiB");
     assert_eq!(config["basalt"]["memory-budget"]["block-cache"], "16MiB");
-    on_a_runtime(async {
+    block_on(async {
         let clients = Clients::connect(&cluster).await;
         for number in 0..400u32 {
             clients.put(&number.to_be_bytes(), &vec![7; 1 << 20]).await;
@@ -60,37 +60,37 @@ fn a_node_stays_within_its_memory_budget() {
 }
 
 #[test]
-fn a_block_cache_of_no_or_any_size_starts() {
+fn node_starts_with_any_block_cache_size() {
     for capacity in ["0B", "1B", "8000000TiB"] {
         let cluster = one_node(&format!("storage.block-cache.capacity = '{capacity}'"));
-        on_a_runtime(async {
+        block_on(async {
             let clients = Clients::connect(&cluster).await;
-            let place = clients.put(b"key", b"value").await;
-            assert_eq!(clients.get(&place.context(place.leader), b"key").await.0.expect("a value"), "value");
+            let route = clients.put(b"key", b"value").await;
+            assert_eq!(clients.get(&route.context(route.leader), b"key").await.0.expect("a value"), "value");
         });
     }
 }
 
 #[test]
-fn no_role_starts_with_a_security_setting_that_it_cannot_honour() {
+fn unsupported_security_settings_prevent_startup() {
     let dir = tempfile::tempdir().expect("a directory");
-    // No role can make this directory, so none runs on if it accepts the setting.
+    // This directory cannot be created, so a role that wrongly accepts the setting still exits.
     let data_dir = basalt_wire::process::config_file(dir.path(), "").join("data");
     for role in [&["serve", "--pd", "127.0.0.1:0"][..], &["pd"], &["dev"]] {
-        for (name, value, said) in [
+        for (name, value, expected) in [
             ("BASALT_SECURITY__ENCRYPTION__DATA_ENCRYPTION_METHOD", "aes256-ctr", "encryption at rest"),
             ("BASALT_SECURITY__CERT_ALOWED_CN", "pd", "`security.cert-allowed-cn`?"),
             ("BASALT_SECURITY_CA_PATH", "ca.pem", "`security.ca-path`?"),
         ] {
             let output = command().args(role).arg("--data-dir").arg(&data_dir).env(name, value).output().expect("run");
             let log = String::from_utf8_lossy(&output.stderr);
-            assert!(!output.status.success() && log.contains(said), "{role:?} with {name}: {log}");
+            assert!(!output.status.success() && log.contains(expected), "{role:?} with {name}: {log}");
         }
     }
 }
 
 #[test]
-fn an_injected_fault_shows_wherever_health_does() {
+fn injected_fault_appears_on_every_status_page() {
     let mut cluster = one_node("");
     let shown = |cluster: &Cluster| {
         let page = |path| ask(&cluster.members[0].status, shared(), &get(path)).expect_ok(path);
@@ -100,23 +100,23 @@ fn an_injected_fault_shows_wherever_health_does() {
     };
     assert_eq!(shown(&cluster), 0);
     cluster.stop(0);
-    cluster.members[0].flags = vec!["--plant".into(), "no-sync".into()];
+    cluster.members[0].flags = vec!["--inject-fault".into(), "no-sync".into()];
     cluster.launch(0);
     assert_eq!(shown(&cluster), 6);
 }
 
 #[test]
-fn a_raft_stream_for_another_store_is_ended() {
+fn raft_stream_for_another_store_is_rejected() {
     let cluster = one_node("");
-    on_a_runtime(async {
+    block_on(async {
         let node = Rpc::connect(cluster.members[0].address.parse().expect("an address")).await;
         let other = cluster.members[0].store_id + 100;
         let to_peer = Some(Peer { id: 900, store_id: other, ..Default::default() });
         let batch = BatchRaftMessage { msgs: vec![RaftMessage { region_id: 900, to_peer, ..Default::default() }] };
-        let refusal = node.bytes("/tikvpb.Tikv/BatchRaft", &batch.encode_to_vec(), &[]).await.expect_err("refused");
-        assert_eq!(refusal.code, code::FAILED_PRECONDITION);
+        let error = node.bytes("/tikvpb.Tikv/BatchRaft", &batch.encode_to_vec(), &[]).await.expect_err("refused");
+        assert_eq!(error.code, code::FAILED_PRECONDITION);
         let recipient = other.to_string();
-        let refusal = node.bytes("/tikvpb.Tikv/CheckLeader", &[], &[("basalt-to-store-id", &recipient)]).await;
-        assert_eq!(refusal.expect_err("refused").code, code::FAILED_PRECONDITION);
+        let error = node.bytes("/tikvpb.Tikv/CheckLeader", &[], &[("basalt-to-store-id", &recipient)]).await;
+        assert_eq!(error.expect_err("refused").code, code::FAILED_PRECONDITION);
     });
 }

@@ -1,4 +1,4 @@
-//! The wire and process tests, in one program so that they are linked once.
+//! The wire and process tests, in one binary so that they are linked once.
 
 mod bad_input;
 mod batch_commands;

@@ -1,11 +1,11 @@
-//! Raft between real nodes over slow links, and without the placement driver.
+//! Raft transport between real nodes: over slow links, and while PD is down.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::common::clients::{Clients, Place};
-use crate::common::{bytes, on_a_runtime, split_request};
+use crate::common::{block_on, bytes, split_request};
 use basalt_wire::certificates::{Certificates, shared};
 use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::pd_cluster::Members;
@@ -20,19 +20,19 @@ const MIB: usize = 1 << 20;
 /// 25 Mbit/s.
 const BYTES_PER_SECOND: f64 = (3 * MIB) as f64;
 
-/// What the proxies in front of all nodes share.
+/// State shared by the proxies of all nodes.
 #[derive(Default)]
 struct Throttle {
     is_on: AtomicBool,
-    /// Bytes that passed while it was on.
+    /// Bytes forwarded while throttling was on.
     bytes: AtomicU64,
 }
 
-/// Passes connections on to `node`, throttling what each sends to it.
+/// Forwards connections to `node` and throttles the traffic towards it.
 async fn proxy(listener: TcpListener, node: String, throttle: Arc<Throttle>) {
     while let Ok((near, _)) = listener.accept().await {
         let Ok(far) = TcpStream::connect(&node).await else { continue };
-        // It fails if the connection has ended already.
+        // This fails if the connection is already closed.
         let _ = (near.set_nodelay(true), far.set_nodelay(true));
         let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.into_split(), far.into_split());
         tokio::spawn(async move { tokio::io::copy(&mut from_far, &mut to_near).await });
@@ -53,15 +53,15 @@ async fn proxy(listener: TcpListener, node: String, throttle: Arc<Throttle>) {
     }
 }
 
-/// Three nodes that reach each other through proxies. `Member::address` leads past them.
+/// Starts three nodes that reach each other through proxies. `ClusterNode::address` bypasses them.
 async fn proxied_cluster(throttle: &Arc<Throttle>) -> Cluster {
     let mut cluster = Cluster::start(Plan::default());
     for number in 0..cluster.members.len() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         cluster.stop(number);
-        let member = &mut cluster.members[number];
-        member.flags = vec!["--advertise-addr".into(), listener.local_addr().expect("bound").to_string()];
-        let address = member.address.clone();
+        let node = &mut cluster.members[number];
+        node.flags = vec!["--advertise-addr".into(), listener.local_addr().expect("bound").to_string()];
+        let address = node.address.clone();
         tokio::spawn(proxy(listener, address.clone(), throttle.clone()));
         cluster.launch(number);
         cluster.members[number].address = address;
@@ -77,15 +77,16 @@ async fn proxied_cluster(throttle: &Arc<Throttle>) -> Cluster {
     cluster
 }
 
-/// Whether `peer` takes a put.
-async fn takes_put(clients: &Clients, place: &Place, peer: metapb::Peer, key: &str, value: &[u8]) -> bool {
-    let context = Some(kv::Context { replica_read: false, ..place.context(peer) });
+/// Returns whether `peer` accepts a put.
+//RENAME takes_put accepts_put
+async fn takes_put(clients: &Clients, route: &Place, peer: metapb::Peer, key: &str, value: &[u8]) -> bool {
+    let context = Some(kv::Context { replica_read: false, ..route.context(peer) });
     let request = kv::RawPutRequest { context, key: bytes(key), value: bytes(value), ..Default::default() };
-    let answer: kv::RawPutResponse = clients.store(peer).tikv("RawPut", &request).await;
-    answer.region_error.is_none() && answer.error.is_empty()
+    let response: kv::RawPutResponse = clients.store(peer).tikv("RawPut", &request).await;
+    response.region_error.is_none() && response.error.is_empty()
 }
 
-/// The highest term of each region, by id.
+/// Returns the highest term of each region, by id.
 fn terms(cluster: &Cluster) -> std::collections::BTreeMap<u64, u64> {
     let mut terms = std::collections::BTreeMap::new();
     for number in 0..cluster.members.len() {
@@ -100,59 +101,61 @@ fn terms(cluster: &Cluster) -> std::collections::BTreeMap<u64, u64> {
 }
 
 #[test]
-fn a_large_put_over_slow_links_unseats_neither_its_leader_nor_that_of_an_idle_region() {
-    on_a_runtime(async {
+fn large_put_over_slow_links_causes_no_election() {
+    block_on(async {
         let throttle = Arc::new(Throttle::default());
         let cluster = proxied_cluster(&throttle).await;
         cluster.post("/pd/api/v1/schedulers/all", &json!({ "delay": 3600 }));
         let clients = Clients::connect(&cluster).await;
-        let place = clients.put(b"a", b"v").await;
-        let request = split_request(&place.context(place.leader), &[b"m"]);
-        let split: kv::SplitRegionResponse = clients.store(place.leader).tikv("SplitRegion", &request).await;
+        let route = clients.put(b"a", b"v").await;
+        let request = split_request(&route.context(route.leader), &[b"m"]);
+        let split: kv::SplitRegionResponse = clients.store(route.leader).tikv("SplitRegion", &request).await;
         assert_eq!(split.region_error, None);
-        // A busy machine may cause an election by itself. Heartbeats that wait behind the entry cause one in every round.
+        // A busy machine may cause an occasional election. Heartbeats queued behind the entry would cause one in every
+        // round.
         for _ in 0..3 {
             clients.put(b"z", b"v").await;
-            let place = clients.put(b"a", b"v").await;
+            let route = clients.put(b"a", b"v").await;
             let before = terms(&cluster);
             assert_eq!(before.len(), 2);
             throttle.bytes.store(0, Ordering::Relaxed);
             throttle.is_on.store(true, Ordering::Relaxed);
-            let is_stored = takes_put(&clients, &place, place.leader, "a", &vec![7; 6 * MIB]).await;
+            let is_stored = takes_put(&clients, &route, route.leader, "a", &vec![7; 6 * MIB]).await;
             throttle.is_on.store(false, Ordering::Relaxed);
             if is_stored && terms(&cluster) == before {
-                assert!(throttle.bytes.load(Ordering::Relaxed) >= 6 * MIB as u64, "the entry took a slow link");
+                assert!(throttle.bytes.load(Ordering::Relaxed) >= 6 * MIB as u64, "the entry must cross a slow link");
                 return;
             }
         }
-        panic!("in three rounds the put failed, or a region had an election");
+        panic!("each of three rounds had a failed put or an election");
     });
 }
 
 #[test]
-fn followers_that_never_sent_to_each_other_elect_while_the_placement_driver_is_down() {
+fn followers_that_never_communicated_elect_a_leader_without_pd() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut pd = Members::new(dir.path(), 1);
     let flags: Vec<String> = shared().into_iter().flat_map(Certificates::flags).collect();
     pd.begin(0, &flags.iter().map(String::as_str).collect::<Vec<_>>());
-    // No periodic refresh of the addresses comes to the rescue: the second node starts before there is a third.
+    // The second node starts before the third exists. The long interval keeps a periodic address refresh from hiding
+    // that.
     let config = "[raftstore]\npd-store-heartbeat-tick-interval = \"15s\"\n".into();
     let mut cluster = Cluster::start(Plan { config, under: Some(pd.addresses[0].clone()), ..Plan::default() });
     cluster.post("/pd/api/v1/schedulers/balance-leader-scheduler", &json!({ "delay": 3600 }));
     cluster.replicate(3);
-    on_a_runtime(async {
+    block_on(async {
         let clients = Clients::connect(&cluster).await;
-        let place = clients.put(b"key", b"old").await;
-        for peer in place.followers() {
-            assert_eq!(clients.get(&place.context(peer), b"key").await.0, Some(bytes("old")));
+        let route = clients.put(b"key", b"old").await;
+        for peer in route.followers() {
+            assert_eq!(clients.get(&route.context(peer), b"key").await.0, Some(bytes("old")));
         }
-        // Ticks in which the followers' requests for addresses are answered.
+        // Let the followers resolve each other's addresses.
         sleep(Duration::from_secs(1)).await;
         pd.running[0] = None;
-        cluster.kill(cluster.members.iter().position(|node| node.store_id == place.leader.store_id).expect("a node"));
+        cluster.kill(cluster.members.iter().position(|node| node.store_id == route.leader.store_id).expect("a node"));
         for _ in 0..200 {
-            for peer in place.followers() {
-                if takes_put(&clients, &place, peer, "key", b"new").await {
+            for peer in route.followers() {
+                if takes_put(&clients, &route, peer, "key", b"new").await {
                     return;
                 }
             }

@@ -1,9 +1,9 @@
-//! The README's first program is one that compiles: `examples/first_session.rs`.
+//! Checks that the README's example is identical to `examples/first_session.rs`, which is compiled.
 
 #[test]
-fn the_readme_shows_the_first_session_as_it_is_compiled() {
+fn readme_example_matches_the_compiled_example() {
     let example = include_str!("../../examples/first_session.rs");
-    let (_, program) = example.split_once("\n\n").expect("a line about the file, and the program");
+    let (_, program) = example.split_once("\n\n").expect("a blank line after the file header");
     let shown = format!("```rust\n{program}```\n");
-    assert!(include_str!("../../../../README.md").contains(&shown), "the README shows another program:\n{shown}");
+    assert!(include_str!("../../../../README.md").contains(&shown), "the README must contain this program:\n{shown}");
 }

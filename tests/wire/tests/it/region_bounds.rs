@@ -1,4 +1,4 @@
-//! Region bounds: those of keyspaces under API V2, and those that operators ask for.
+//! Region boundaries: keyspace bounds under API V2, and manual splits.
 
 use basalt_wire::certificates::secured;
 use basalt_wire::cluster::{Cluster, Plan};
@@ -9,18 +9,18 @@ use serde_json::json;
 use tikv_client::{Config, RawClient};
 
 use crate::common::clients::Clients;
-use crate::common::{on_a_runtime, split_request, txn};
+use crate::common::{block_on, split_request, txn};
 
 fn start(config: &str) -> Cluster {
     Cluster::start(Plan { nodes: 1, config: config.into(), ..Plan::default() })
 }
 
-fn hex(key: &[u8]) -> String {
-    key.iter().map(|byte| format!("{byte:02X}")).collect()
-}
-
 fn region_at(cluster: &Cluster, bound: &[u8]) -> Option<u64> {
-    cluster.regions().iter().find(|region| region["start_key"] == hex(bound)).and_then(|region| region["id"].as_u64())
+    cluster
+        .regions()
+        .iter()
+        .find(|region| region["start_key"] == hex::encode_upper(bound))
+        .and_then(|region| region["id"].as_u64())
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn api_v2_is_split_at_the_bounds_of_every_keyspace() {
     wait_for("the bounds of the default keyspace", || is_split(0));
     for id in 1..=20 {
         cluster.post("/pd/api/v2/keyspaces", &json!({ "name": format!("k{id}") }));
-        assert!(is_split(id), "keyspace {id} has its bounds when its creation returns");
+        assert!(is_split(id), "keyspace {id} must be split before its creation returns");
     }
     let [source, target, ..] = base::keyspace::bounds(0).map(|bound| region_at(&cluster, &bound));
     let merge = json!({ "name": "merge-region", "source_region_id": source, "target_region_id": target });
@@ -38,7 +38,10 @@ fn api_v2_is_split_at_the_bounds_of_every_keyspace() {
     assert!(error.contains("keyspace bound"), "{error}");
 
     let region = region_at(&cluster, &memcomparable(b"x\0\0\0"));
-    let keys = [hex(b"x\0\0\0plain"), hex(&[&memcomparable(b"x\0\0\0versioned")[..], &[0xF0; 8]].concat())];
+    let keys = [
+        hex::encode_upper(b"x\0\0\0plain"),
+        hex::encode_upper([&memcomparable(b"x\0\0\0versioned")[..], &[0xF0; 8]].concat()),
+    ];
     let split = json!({ "name": "split-region", "region_id": region, "policy": "usekey", "keys": keys });
     cluster.post("/pd/api/v1/operators", &split);
     for key in [&b"x\0\0\0plain"[..], b"x\0\0\0versioned"] {
@@ -56,9 +59,9 @@ fn api_v1_has_no_keyspace_bounds_and_ctl_split_encodes_its_key() {
 }
 
 #[test]
-fn a_raw_scan_of_a_new_api_v2_cluster_may_find_fewer_rows_than_its_limit() {
+fn raw_scan_below_its_limit_succeeds_on_a_new_api_v2_cluster() {
     let cluster = start("[storage]\napi-version = 2\n");
-    on_a_runtime(async {
+    block_on(async {
         let config = secured(Config::default().with_default_keyspace());
         let client = RawClient::new_with_config(vec![cluster.pd.clone()], config).await.expect("a client");
         client.put("key".to_owned(), "value").await.expect("a put");
@@ -68,7 +71,7 @@ fn a_raw_scan_of_a_new_api_v2_cluster_may_find_fewer_rows_than_its_limit() {
 }
 
 fn wait_for_bounds(cluster: &Cluster, bounds: &[&[u8]]) {
-    wait_for("these bounds and no others", || {
+    wait_for("exactly these bounds", || {
         bounds.iter().all(|bound| region_at(cluster, bound).is_some()) && cluster.regions().len() == bounds.len() + 1
     });
 }
@@ -76,11 +79,11 @@ fn wait_for_bounds(cluster: &Cluster, bounds: &[&[u8]]) {
 #[test]
 fn splits_of_transactional_data_leave_only_encoded_bounds() {
     let cluster = start("");
-    on_a_runtime(async {
+    block_on(async {
         let client = txn::client(&cluster.pd).await;
         let mut transaction = client.begin_optimistic().await.expect("a transaction");
         for key in ["a", "n", "z"] {
-            // Long enough for the default column family, where raw scans look.
+            // Long enough to be stored in the default CF, which raw scans read.
             transaction.put(key.to_owned(), vec![7; 1000]).await.expect("a put");
         }
         transaction.commit().await.expect("a commit");
@@ -90,12 +93,12 @@ fn splits_of_transactional_data_leave_only_encoded_bounds() {
     wait_for_bounds(&cluster, &[&m]);
     cluster.ctl(&["split", "--raw", "c"]);
     wait_for_bounds(&cluster, &[&c, &m]);
-    on_a_runtime(async {
+    block_on(async {
         let clients = Clients::connect(&cluster).await;
-        let place = clients.place(b"t").await;
-        let request = split_request(&place.context(place.leader), &[b"t"]);
-        let answer: SplitRegionResponse = clients.store(place.leader).tikv("SplitRegion", &request).await;
-        assert_eq!(answer.region_error, None);
+        let route = clients.place(b"t").await;
+        let request = split_request(&route.context(route.leader), &[b"t"]);
+        let response: SplitRegionResponse = clients.store(route.leader).tikv("SplitRegion", &request).await;
+        assert_eq!(response.region_error, None);
     });
     wait_for_bounds(&cluster, &[&c, &m, &t]);
 }

@@ -1,5 +1,4 @@
-//! Calls that the crate `tikv-client` does not make, or not so: a plain HTTP/2 client against real processes. What is
-//! expected stands in `compat/4-store.md`.
+//! RPC behaviour that `tikv-client` does not exercise, tested with a plain HTTP/2 client.
 
 use crate::common;
 use std::time::Duration;
@@ -10,24 +9,26 @@ use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::{errorpb, health, metapb, pdpb};
 
+//RENAME failure status
 fn failure(code: u32, message: &str) -> Failure {
     Failure { code, message: message.into() }
 }
 
-/// A region error with this message and nothing else; the test adds the one field that it expects.
+/// Returns a region error with only a message.
 fn with_message(message: &str) -> errorpb::Error {
     errorpb::Error { message: message.into(), ..Default::default() }
 }
 
 async fn get_error(node: &Node, context: Context, key: &[u8]) -> errorpb::Error {
     let request = kv::RawGetRequest { context: Some(context), key: bytes(key), ..Default::default() };
-    let answer: kv::RawGetResponse = node.tikv.tikv("RawGet", &request).await;
-    let error = answer.region_error.clone().expect("a region error");
-    let only = kv::RawGetResponse { region_error: answer.region_error.clone(), ..Default::default() };
-    assert_eq!(answer, only, "a region error comes alone");
+    let response: kv::RawGetResponse = node.tikv.tikv("RawGet", &request).await;
+    let error = response.region_error.clone().expect("a region error");
+    let only = kv::RawGetResponse { region_error: response.region_error.clone(), ..Default::default() };
+    assert_eq!(response, only, "a region error must be the only field");
     error
 }
 
+//RENAME put_answer raw_put
 async fn put_answer(node: &Node, context: Context, key: &[u8], value: Vec<u8>) -> kv::RawPutResponse {
     let request =
         kv::RawPutRequest { context: Some(context), key: bytes(key), value: value.into(), ..Default::default() };
@@ -44,16 +45,17 @@ fn region_errors_have_their_fields() {
             let regions = node.split(&before, &[b"m", b"t"]).await;
             after_a_split(node, &before, &regions).await;
             too_much(node, context(&regions[0])).await;
-            assert_eq!(node.get(b"a").await, None, "none of the refused writes was done");
+            assert_eq!(node.get(b"a").await, None, "a rejected write must not be applied");
         });
     }
 }
 
+//RENAME who_is_not_meant wrong_context_errors
 async fn who_is_not_meant(node: &Node, region: &metapb::Region) {
     let good = context(region);
     let peer = good.peer.expect("a peer");
     let store = node.cluster.store_id;
-    // Another store's request, whether the region is ours or not: the address was reused.
+    // A request for another store, as after address reuse, fails whether or not the region exists.
     for region_id in [region.id, 987_654] {
         let other = Some(metapb::Peer { store_id: store + 70, ..peer });
         let error = get_error(node, Context { region_id, peer: other, ..good.clone() }, b"k").await;
@@ -76,15 +78,16 @@ async fn who_is_not_meant(node: &Node, region: &metapb::Region) {
         error,
         errorpb::Error { stale_command: Some(errorpb::StaleCommand {}), ..with_message("stale command") }
     );
-    // No epoch counts as version 0.
+    // A missing epoch counts as version 0.
     let error = get_error(node, Context { region_epoch: None, ..good.clone() }, b"k").await;
     assert_eq!(error.epoch_not_match, Some(errorpb::EpochNotMatch { current_regions: vec![region.clone()] }));
-    // conf_ver is nothing that a read or write compares.
+    // Reads and writes ignore `conf_ver`.
     let epoch = good.region_epoch.map(|epoch| metapb::RegionEpoch { conf_ver: 77, ..epoch });
-    let answer = put_answer(node, Context { region_epoch: epoch, ..good }, b"conf-ver", b"v".to_vec()).await;
-    assert_eq!(answer, kv::RawPutResponse::default());
+    let response = put_answer(node, Context { region_epoch: epoch, ..good }, b"conf-ver", b"v".to_vec()).await;
+    assert_eq!(response, kv::RawPutResponse::default());
 }
 
+//RENAME after_a_split errors_after_split
 async fn after_a_split(node: &Node, before: &Context, regions: &[metapb::Region]) {
     let bounds: Vec<(&[u8], &[u8])> =
         regions.iter().map(|region| (&region.start_key[..], &region.end_key[..])).collect();
@@ -94,18 +97,18 @@ async fn after_a_split(node: &Node, before: &Context, regions: &[metapb::Region]
         assert_eq!(region.region_epoch.expect("an epoch").version, old + 2);
         assert_eq!(region.peers.len(), 1);
     }
-    // The old id is still there, with another epoch: all regions of the split are told, ours first.
+    // A request with the old epoch gets all regions of the split, the requested one first.
     let error = get_error(node, before.clone(), b"k").await;
     let current = error.epoch_not_match.expect("EpochNotMatch").current_regions;
     assert_eq!(current[0].id, before.region_id);
-    let mut told: Vec<&metapb::Region> = current.iter().collect();
-    told.sort_by(|a, b| a.start_key.cmp(&b.start_key));
-    // A region that has gone to another core has taken nothing of this with it.
-    assert!(told.iter().all(|region| regions.contains(*region)));
+    let mut reported: Vec<&metapb::Region> = current.iter().collect();
+    reported.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+    // The list may omit regions that have migrated to another core.
+    assert!(reported.iter().all(|region| regions.contains(*region)));
     assert!(current.len() == 3 || node.cluster.metric("basalt_shard_moves_in_total") > 0, "{current:?}");
     let error = put_answer(node, before.clone(), b"k", b"v".to_vec()).await.region_error.expect("an error");
     assert!(error.epoch_not_match.is_some_and(|error| !error.current_regions.is_empty()));
-    // The epoch is right and the key is not: reads and writes alike.
+    // The epoch is current, but the key is outside the region.
     let first = context(&regions[0]);
     let expected = errorpb::KeyNotInRegion {
         key: bytes("z"),
@@ -117,23 +120,24 @@ async fn after_a_split(node: &Node, before: &Context, regions: &[metapb::Region]
     assert_eq!(error.key_not_in_region, Some(expected.clone()));
     let error = put_answer(node, first.clone(), b"z", b"v".to_vec()).await.region_error.expect("an error");
     assert_eq!(error.key_not_in_region, Some(expected));
-    // Ends are exclusive.
+    // The end key is exclusive.
     let error = put_answer(node, first.clone(), b"m", b"v".to_vec()).await.region_error.expect("an error");
     assert!(error.key_not_in_region.is_some());
-    // Nothing inside: start keys, keys of others.
-    let answer: kv::SplitRegionResponse = node.tikv.tikv("SplitRegion", &split_request(&first, &[b"", b"z"])).await;
-    let error = answer.region_error.expect("an error");
+    // No split key is inside the region: one is its start key, and the other is past its end.
+    let response: kv::SplitRegionResponse = node.tikv.tikv("SplitRegion", &split_request(&first, &[b"", b"z"])).await;
+    let error = response.region_error.expect("an error");
     assert_eq!(error, with_message(&error.message), "only a message");
-    assert!(answer.regions.is_empty());
+    assert!(response.regions.is_empty());
 }
 
+//RENAME too_much size_and_deadline_errors
 async fn too_much(node: &Node, first: Context) {
-    let answer = put_answer(node, first.clone(), b"a", vec![7; 2 << 20]).await;
-    let error = answer.region_error.expect("an error");
+    let response = put_answer(node, first.clone(), b"a", vec![7; 2 << 20]).await;
+    let error = response.region_error.expect("an error");
     let too_large = error.raft_entry_too_large.expect("RaftEntryTooLarge");
     assert_eq!(too_large.region_id, first.region_id);
     assert!((2 << 20..(2 << 20) + 200).contains(&too_large.entry_size), "{too_large:?}");
-    // One of a batch that is too large refuses the whole batch.
+    // One oversized pair rejects the whole batch.
     let pairs = [vec![1; 10], vec![2; 2 << 20]];
     let pair = |(i, value): (usize, Vec<u8>)| kv::KvPair {
         key: bytes(format!("a{i}")),
@@ -145,11 +149,11 @@ async fn too_much(node: &Node, first: Context) {
         pairs: pairs.into_iter().enumerate().map(pair).collect(),
         ..Default::default()
     };
-    let answer: kv::RawBatchPutResponse = node.tikv.tikv("RawBatchPut", &request).await;
-    assert!(answer.region_error.is_some_and(|error| error.raft_entry_too_large.is_some()));
+    let response: kv::RawBatchPutResponse = node.tikv.tikv("RawBatchPut", &request).await;
+    assert!(response.region_error.is_some_and(|error| error.raft_entry_too_large.is_some()));
     assert_eq!(node.get(b"a0").await, None);
-    // Swaps of one key wait for the first one's durable write; those with a millisecond cannot all have it. A client
-    // that is slower than the disk at the moment tries again.
+    // CAS requests on one key wait for the first one's durable write, so some must miss a 1 ms deadline. Repeat in case
+    // the client is slower than the disk.
     let mut late = 0;
     for round in 0..100 {
         late += late_swaps(node, &first, round).await;
@@ -157,10 +161,10 @@ async fn too_much(node: &Node, first: Context) {
             return;
         }
     }
-    panic!("a hundred times four hundred swaps, all within a millisecond");
+    panic!("no CAS missed its 1 ms deadline in 100 rounds of 400");
 }
 
-/// Swaps a key at once by many; how many of them had no time.
+/// Sends many concurrent CAS requests for one key. Returns how many missed their deadline.
 async fn late_swaps(node: &Node, first: &Context, round: u32) -> u32 {
     let mut swaps = Vec::new();
     for i in 0..400 {
@@ -187,16 +191,16 @@ async fn late_swaps(node: &Node, first: &Context, round: u32) -> u32 {
 }
 
 #[test]
-fn a_placement_driver_that_does_not_answer_makes_versioned_writes_wait_and_then_busy() {
+fn api_v2_writes_get_server_is_busy_while_pd_is_paused() {
     with_node(1, "[storage]\napi-version = 2\n", async |node| {
         let mut context = node.context(b"r\0\0\0k").await;
         context.api_version = kv::ApiVersion::V2 as i32;
         node.cluster.signal("STOP", node.cluster.pd_pid);
-        // What the core has in hand is used up first.
+        // The core first uses up its cached timestamps.
         let mut refused = None;
         for i in 0..600 {
-            let answer = put_answer(node, context.clone(), b"r\0\0\0k", format!("{i}").into_bytes()).await;
-            refused = answer.region_error;
+            let response = put_answer(node, context.clone(), b"r\0\0\0k", format!("{i}").into_bytes()).await;
+            refused = response.region_error;
             if refused.is_some() {
                 break;
             }
@@ -204,10 +208,10 @@ fn a_placement_driver_that_does_not_answer_makes_versioned_writes_wait_and_then_
         node.cluster.signal("CONT", node.cluster.pd_pid);
         let busy = refused.expect("timestamps run out").server_is_busy.expect("ServerIsBusy");
         assert!(busy.reason.starts_with("timestamps: "), "{busy:?}");
-        assert!(busy.backoff_ms > 0, "a hint when to come back");
+        assert!(busy.backoff_ms > 0, "ServerIsBusy must suggest a backoff");
         loop {
-            let answer = put_answer(node, context.clone(), b"r\0\0\0k", b"back".to_vec()).await;
-            match answer.region_error {
+            let response = put_answer(node, context.clone(), b"r\0\0\0k", b"back".to_vec()).await;
+            match response.region_error {
                 None => break,
                 Some(error) => assert!(error.server_is_busy.is_some(), "{error:?}"),
             }
@@ -216,7 +220,7 @@ fn a_placement_driver_that_does_not_answer_makes_versioned_writes_wait_and_then_
 }
 
 #[test]
-fn statuses_of_grpc() {
+fn grpc_status_codes() {
     with_node(2, "", async |node| {
         let context = node.context(b"k").await;
         let get = kv::RawGetRequest { context: Some(context.clone()), key: bytes("k"), ..Default::default() };
@@ -225,12 +229,15 @@ fn statuses_of_grpc() {
             let failed = node.tikv.call::<kv::RawGetResponse>(path, &get).await.expect_err("unknown");
             assert_eq!(failed.code, code::UNIMPLEMENTED, "{path}: {failed:?}");
         }
-        let garbage = node.tikv.bytes("/tikvpb.Tikv/RawGet", b"\xff\xff\xff\xff\xff\xff", &[]).await;
-        assert_eq!(garbage.expect_err("garbage").code, code::INTERNAL);
-        // The region id can be read, what follows it cannot.
+        let malformed = node.tikv.bytes("/tikvpb.Tikv/RawGet", b"\xff\xff\xff\xff\xff\xff", &[]).await;
+        assert_eq!(malformed.expect_err("a malformed message").code, code::INTERNAL);
+        // The region id is readable, but the rest of the message is not.
         let mut half = prost::Message::encode_to_vec(&get);
         half.extend([0x12, 0x7f]);
-        assert_eq!(node.tikv.bytes("/tikvpb.Tikv/RawGet", &half, &[]).await.expect_err("cut").code, code::INTERNAL);
+        assert_eq!(
+            node.tikv.bytes("/tikvpb.Tikv/RawGet", &half, &[]).await.expect_err("a truncated message").code,
+            code::INTERNAL
+        );
         let other = kv::RawGetRequest {
             context: Some(Context { cluster_id: node.cluster_id + 1, ..context.clone() }),
             ..get.clone()
@@ -240,28 +247,31 @@ fn statuses_of_grpc() {
         assert_eq!(failed, Err(failure(code::INVALID_ARGUMENT, text)));
         let same =
             kv::RawGetRequest { context: Some(Context { cluster_id: node.cluster_id, ..context }), ..get.clone() };
-        let answer: kv::RawGetResponse = node.tikv.tikv("RawGet", &same).await;
-        assert!(answer.not_found);
-        // Other stores are asked alike, and those that do not say whose they are, as TiKV's, are heard.
+        let response: kv::RawGetResponse = node.tikv.tikv("RawGet", &same).await;
+        assert!(response.not_found);
+        // Requests from other stores get the same check. Those without a cluster id, such as TiKV's, are accepted.
         let (ours, others) = (node.cluster_id.to_string(), (node.cluster_id + 1).to_string());
         let refused = failure(code::INVALID_ARGUMENT, text);
-        let heard = failure(0, "");
-        let cases: [(&[(&str, &str)], &Failure); 3] =
-            [(&[("basalt-cluster-id", &others)], &refused), (&[("basalt-cluster-id", &ours)], &heard), (&[], &heard)];
+        let accepted = failure(0, "");
+        let cases: [(&[(&str, &str)], &Failure); 3] = [
+            (&[("basalt-cluster-id", &others)], &refused),
+            (&[("basalt-cluster-id", &ours)], &accepted),
+            (&[], &accepted),
+        ];
         for (headers, expected) in cases {
             let mut call = node.tikv.open("/tikvpb.Tikv/BatchRaft", headers).await;
             call.close();
             assert_eq!(call.end().await, *expected, "{headers:?}");
         }
         assert_eq!(node.tikv.bytes("/tikvpb.Tikv/CheckLeader", &[], cases[0].0).await, Err(refused));
-        // A deadline that has passed when the request comes.
+        // A deadline that expires before the request arrives.
         let body = prost::Message::encode_to_vec(&get);
         match node.tikv.bytes("/tikvpb.Tikv/RawGet", &body, &[("grpc-timeout", "1n")]).await {
             Err(late) => assert_eq!(late.code, code::DEADLINE_EXCEEDED),
-            // The region was faster than the network's clock: it says the same in its own words.
-            Ok(answer) => {
-                let answer: kv::RawGetResponse = prost::Message::decode(answer).expect("an answer");
-                assert_eq!(answer.region_error.expect("an error").message, "Deadline is exceeded");
+            // The request reached the region before the gRPC timer fired, and the region reports the deadline.
+            Ok(response) => {
+                let response: kv::RawGetResponse = prost::Message::decode(response).expect("a response");
+                assert_eq!(response.region_error.expect("an error").message, "Deadline is exceeded");
             }
         }
         health_is_told(node).await;
@@ -269,38 +279,40 @@ fn statuses_of_grpc() {
     });
 }
 
+//RENAME health_is_told health_checks
 async fn health_is_told(node: &Node) {
     use health::health_check_response::ServingStatus;
     let check = |service: &str| health::HealthCheckRequest { service: service.into() };
     for server in [&node.tikv, &node.pd] {
         let path = "/grpc.health.v1.Health/Check";
-        let answer: health::HealthCheckResponse = server.call(path, &check("")).await.expect("an answer");
-        assert_eq!(answer.status(), ServingStatus::Serving);
+        let response: health::HealthCheckResponse = server.call(path, &check("")).await.expect("a response");
+        assert_eq!(response.status(), ServingStatus::Serving);
         let failed = server.call::<health::HealthCheckResponse>(path, &check("no.Such")).await;
         assert_eq!(failed.expect_err("unknown").code, code::NOT_FOUND);
     }
 }
 
+//RENAME the_harmless_calls informational_calls
 async fn the_harmless_calls(node: &Node) {
     let request = kv::GetHealthFeedbackRequest::default();
-    let answer: kv::GetHealthFeedbackResponse = node.tikv.tikv("GetHealthFeedback", &request).await;
-    let feedback = answer.health_feedback.expect("feedback");
+    let response: kv::GetHealthFeedbackResponse = node.tikv.tikv("GetHealthFeedback", &request).await;
+    let feedback = response.health_feedback.expect("feedback");
     assert_eq!((feedback.store_id, feedback.slow_score), (node.cluster.store_id, 1));
-    let answer: kv::StoreSafeTsResponse = node.tikv.tikv("GetStoreSafeTS", &kv::StoreSafeTsRequest::default()).await;
+    let response: kv::StoreSafeTsResponse = node.tikv.tikv("GetStoreSafeTS", &kv::StoreSafeTsRequest::default()).await;
     let now = std::time::UNIX_EPOCH.elapsed().expect("after 1970").as_millis() as u64;
-    assert!(answer.safe_ts >> 18 <= now, "0 before the first round, and never ahead: {}", answer.safe_ts);
+    assert!(response.safe_ts >> 18 <= now, "the safe ts must not be in the future: {}", response.safe_ts);
     let context = Some(node.context(b"k").await);
     let request = kv::ReadIndexRequest { context: context.clone(), ..Default::default() };
-    let answer: kv::ReadIndexResponse = node.tikv.tikv("ReadIndex", &request).await;
-    assert!(answer.region_error.is_none() && answer.read_index > 0);
+    let response: kv::ReadIndexResponse = node.tikv.tikv("ReadIndex", &request).await;
+    assert!(response.region_error.is_none() && response.read_index > 0);
     let request = kv::RawCoprocessorRequest { context, copr_name: "none".into(), ..Default::default() };
-    let answer: kv::RawCoprocessorResponse = node.tikv.tikv("RawCoprocessor", &request).await;
-    assert!(answer.error.contains("not found"), "{answer:?}");
+    let response: kv::RawCoprocessorResponse = node.tikv.tikv("RawCoprocessor", &request).await;
+    assert!(response.error.contains("not found"), "{response:?}");
 }
 
-/// Who waits hears of the next holder: no circle is seen where there is none any more, and one that has come to be is found.
+/// When a lock changes holder, its waiters' edges follow: no stale deadlock is reported, and a new one is detected.
 #[test]
-fn circles_go_by_who_holds_a_key_now() {
+fn deadlock_detection_follows_the_current_lock_holder() {
     const FIRST: u64 = 100;
     const SECOND: u64 = 200;
     const THIRD: u64 = 300;
@@ -321,16 +333,16 @@ fn circles_go_by_who_holds_a_key_now() {
                 wait_timeout,
                 ..Default::default()
             };
-            let answer: kv::PessimisticLockResponse = node.tikv.tikv("KvPessimisticLock", &request).await;
-            assert_eq!(answer.region_error, None);
-            answer.errors.into_iter().next()
+            let response: kv::PessimisticLockResponse = node.tikv.tikv("KvPessimisticLock", &request).await;
+            assert_eq!(response.region_error, None);
+            response.errors.into_iter().next()
         };
-        // Until those who wait are these, and for these.
+        // Waits until the (waiter, holder) pairs are exactly `expected`.
         let waits = async |expected: &[(u64, u64)]| {
             loop {
                 let request = kv::GetLockWaitInfoRequest::default();
-                let answer: kv::GetLockWaitInfoResponse = node.tikv.tikv("GetLockWaitInfo", &request).await;
-                let mut found: Vec<_> = answer.entries.iter().map(|entry| (entry.txn, entry.wait_for_txn)).collect();
+                let response: kv::GetLockWaitInfoResponse = node.tikv.tikv("GetLockWaitInfo", &request).await;
+                let mut found: Vec<_> = response.entries.iter().map(|entry| (entry.txn, entry.wait_for_txn)).collect();
                 found.sort_unstable();
                 if found == expected {
                     break;
@@ -340,10 +352,10 @@ fn circles_go_by_who_holds_a_key_now() {
         };
         assert_eq!((lock(FIRST, "k", -1).await, lock(THIRD, "m", -1).await), (None, None));
         let second = async { while lock(SECOND, "k", 1000).await.is_some() {} };
-        let is_over = std::cell::Cell::new(false);
+        let done = std::cell::Cell::new(false);
         let third = async {
-            while !is_over.get() {
-                let error = lock(THIRD, "k", 1000).await.expect("another one holds it");
+            while !done.get() {
+                let error = lock(THIRD, "k", 1000).await.expect("the key is locked");
                 assert_eq!(error.deadlock, None);
             }
         };
@@ -355,29 +367,29 @@ fn circles_go_by_who_holds_a_key_now() {
                 for_update_ts: FIRST,
                 keys: vec!["k".into()],
             };
-            let answer: kv::PessimisticRollbackResponse = node.tikv.tikv("KVPessimisticRollback", &rollback).await;
-            assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
-            // The third one waits for the second one now, whether or not that is known already.
-            let error = lock(FIRST, "m", 200).await.expect("the third one holds it");
+            let response: kv::PessimisticRollbackResponse = node.tikv.tikv("KVPessimisticRollback", &rollback).await;
+            assert!(response.errors.is_empty() && response.region_error.is_none(), "{response:?}");
+            // THIRD waits for SECOND from here on, whether or not the detector knows that yet.
+            let error = lock(FIRST, "m", 200).await.expect("THIRD holds the lock");
             assert!(error.deadlock.is_none() && error.locked.is_some(), "{error:?}");
             waits(&[(THIRD, SECOND)]).await;
-            let circle = loop {
-                let error = lock(SECOND, "m", 1000).await.expect("the third one holds it");
-                if let Some(circle) = error.deadlock {
-                    break circle;
+            let deadlock = loop {
+                let error = lock(SECOND, "m", 1000).await.expect("THIRD holds the lock");
+                if let Some(deadlock) = error.deadlock {
+                    break deadlock;
                 }
             };
-            let chain: Vec<_> = circle.wait_chain.iter().map(|wait| (wait.txn, wait.wait_for_txn)).collect();
+            let chain: Vec<_> = deadlock.wait_chain.iter().map(|wait| (wait.txn, wait.wait_for_txn)).collect();
             assert_eq!(chain, [(THIRD, SECOND), (SECOND, THIRD)]);
-            is_over.set(true);
+            done.set(true);
         };
         tokio::join!(second, third, watch);
     });
 }
 
-/// What TiDB shows in `DATA_LOCK_WAITS`.
+/// TiDB shows this list in `DATA_LOCK_WAITS`.
 #[test]
-fn who_waits_for_a_lock_is_listed() {
+fn lock_waiters_are_listed() {
     with_node(2, "", async |node| {
         let region = node.region(b"k").await;
         let lock = |start: u64, wait_timeout: i64| kv::PessimisticLockRequest {
@@ -395,7 +407,7 @@ fn who_waits_for_a_lock_is_listed() {
         };
         let first: kv::PessimisticLockResponse = node.tikv.tikv("KvPessimisticLock", &lock(100, -1)).await;
         assert!(first.errors.is_empty() && first.region_error.is_none(), "{first:?}");
-        assert_eq!(list().await, kv::GetLockWaitInfoResponse::default(), "nobody waits");
+        assert_eq!(list().await, kv::GetLockWaitInfoResponse::default(), "there must be no waiters");
         let watch = async {
             let entry = loop {
                 if let Some(entry) = list().await.entries.pop() {
@@ -412,22 +424,22 @@ fn who_waits_for_a_lock_is_listed() {
                 for_update_ts: 100,
                 keys: vec!["k".into()],
             };
-            let answer: kv::PessimisticRollbackResponse = node.tikv.tikv("KVPessimisticRollback", &rollback).await;
-            assert!(answer.errors.is_empty() && answer.region_error.is_none(), "{answer:?}");
+            let response: kv::PessimisticRollbackResponse = node.tikv.tikv("KVPessimisticRollback", &rollback).await;
+            assert!(response.errors.is_empty() && response.region_error.is_none(), "{response:?}");
         };
         let waiter = async {
-            let answer: kv::PessimisticLockResponse = node.tikv.tikv("KvPessimisticLock", &lock(200, 10_000)).await;
-            answer
+            let response: kv::PessimisticLockResponse = node.tikv.tikv("KvPessimisticLock", &lock(200, 10_000)).await;
+            response
         };
         let (second, ()) = tokio::join!(waiter, watch);
-        // Woken, it is told to come again with a later timestamp.
+        // The woken waiter gets a write conflict, which makes it retry with a later timestamp.
         let conflict = second.errors.first().and_then(|error| error.conflict.clone()).expect("a conflict");
         assert_eq!((conflict.start_ts, conflict.conflict_ts), (200, 100), "{second:?}");
         assert_eq!(list().await.entries, []);
     });
 }
 
-/// CRC-64 of ECMA-182, reflected, ones in and out: bit by bit, as the definition has it.
+/// A bitwise reference implementation of CRC-64/XZ.
 fn crc64(bytes: &[u8]) -> u64 {
     let mut sum = u64::MAX;
     for byte in bytes {
@@ -449,12 +461,12 @@ fn checksums_ttls_scans_and_swaps_of_api_v1() {
         checksums(node, &[("a", "1"), ("b", "22"), ("c", ""), ("d", "4444")], Context::default(), "").await;
         let context = node.context(b"a").await;
         let request = kv::RawGetKeyTtlRequest { context: Some(context.clone()), key: bytes("a"), ..Default::default() };
-        let answer: kv::RawGetKeyTtlResponse = node.tikv.tikv("RawGetKeyTTL", &request).await;
-        assert!(answer.error.starts_with("ttl is not enabled"), "{answer:?}");
+        let response: kv::RawGetKeyTtlResponse = node.tikv.tikv("RawGetKeyTTL", &request).await;
+        assert!(response.error.starts_with("ttl is not enabled"), "{response:?}");
         let request =
             kv::RawPutRequest { context: Some(context.clone()), key: bytes("t"), ttl: 5, ..Default::default() };
-        let answer: kv::RawPutResponse = node.tikv.tikv("RawPut", &request).await;
-        assert_eq!(answer.error, "ttl is not enabled, but get put request with ttl");
+        let response: kv::RawPutResponse = node.tikv.tikv("RawPut", &request).await;
+        assert_eq!(response.error, "ttl is not enabled, but get put request with ttl");
         assert_eq!(node.get(b"c").await, Some(Bytes::new()), "an empty value is a value");
         families(node, &context).await;
         batch_scans(node, &context).await;
@@ -463,11 +475,11 @@ fn checksums_ttls_scans_and_swaps_of_api_v1() {
     });
 }
 
-/// `pairs` are all that there is from `first` on to the next letter.
-async fn checksums(node: &Node, pairs: &[(&str, &str)], like: Context, prefix: &str) {
+/// Checks RawChecksum. `pairs` must be all the data from "a" to "z" under `prefix`.
+async fn checksums(node: &Node, pairs: &[(&str, &str)], template: Context, prefix: &str) {
     let key = |key: &str| format!("{prefix}{key}").into_bytes();
-    let mut context = node.context(&in_pd(&like, &key("a"))).await;
-    context.api_version = like.api_version;
+    let mut context = node.context(&in_pd(&template, &key("a"))).await;
+    context.api_version = template.api_version;
     let range = |start: &str, end: &str| kv::KeyRange { start_key: key(start).into(), end_key: key(end).into() };
     type Case<'a> = (Vec<kv::KeyRange>, &'a [(&'a str, &'a str)]);
     let cases: [Case<'_>; 4] = [
@@ -478,7 +490,7 @@ async fn checksums(node: &Node, pairs: &[(&str, &str)], like: Context, prefix: &
     ];
     for (ranges, expected) in cases {
         let request = kv::RawChecksumRequest { context: Some(context.clone()), ranges, ..Default::default() };
-        let answer: kv::RawChecksumResponse = node.tikv.tikv("RawChecksum", &request).await;
+        let response: kv::RawChecksumResponse = node.tikv.tikv("RawChecksum", &request).await;
         let one = |(name, value): &(&str, &str)| [key(name), value.as_bytes().to_vec()].concat();
         let expected = kv::RawChecksumResponse {
             checksum: expected.iter().fold(0, |sum, pair| sum ^ crc64(&one(pair))),
@@ -486,18 +498,20 @@ async fn checksums(node: &Node, pairs: &[(&str, &str)], like: Context, prefix: &
             total_bytes: expected.iter().map(|pair| one(pair).len() as u64).sum(),
             ..Default::default()
         };
-        assert_eq!(answer, expected);
+        assert_eq!(response, expected);
     }
     let request = kv::RawChecksumRequest { context: Some(context), algorithm: 9, ..Default::default() };
-    let answer: kv::RawChecksumResponse = node.tikv.tikv("RawChecksum", &request).await;
-    assert!(answer.error.contains("algorithm 9"), "{answer:?}");
+    let response: kv::RawChecksumResponse = node.tikv.tikv("RawChecksum", &request).await;
+    assert!(response.error.contains("algorithm 9"), "{response:?}");
 }
 
-/// A raw key as PD knows it in the API of `like`.
-fn in_pd(like: &Context, key: &[u8]) -> Vec<u8> {
-    if like.api_version == kv::ApiVersion::V2 as i32 { base::codec::memcomparable(key) } else { key.to_vec() }
+/// Encodes a raw key as PD stores it under the API version of `template`.
+//RENAME in_pd pd_key
+fn in_pd(template: &Context, key: &[u8]) -> Vec<u8> {
+    if template.api_version == kv::ApiVersion::V2 as i32 { base::codec::memcomparable(key) } else { key.to_vec() }
 }
 
+//RENAME families column_families
 async fn families(node: &Node, context: &Context) {
     let put = |cf: &str| kv::RawPutRequest {
         context: Some(context.clone()),
@@ -507,17 +521,17 @@ async fn families(node: &Node, context: &Context) {
         ..Default::default()
     };
     for cf in ["", "lock", "write"] {
-        let answer: kv::RawPutResponse = node.tikv.tikv("RawPut", &put(cf)).await;
-        assert_eq!(answer, kv::RawPutResponse::default());
+        let response: kv::RawPutResponse = node.tikv.tikv("RawPut", &put(cf)).await;
+        assert_eq!(response, kv::RawPutResponse::default());
     }
     for (cf, value) in [("default", ""), ("lock", "lock"), ("write", "write")] {
         let request = kv::RawGetRequest { key: bytes("family"), cf: cf.into(), context: Some(context.clone()) };
-        let answer: kv::RawGetResponse = node.tikv.tikv("RawGet", &request).await;
-        assert_eq!(answer.value, value, "{cf}");
+        let response: kv::RawGetResponse = node.tikv.tikv("RawGet", &request).await;
+        assert_eq!(response.value, value, "{cf}");
     }
     for cf in ["raft", "DEFAULT", "nonsense"] {
-        let answer: kv::RawPutResponse = node.tikv.tikv("RawPut", &put(cf)).await;
-        assert_eq!(answer.error, format!("invalid cf name: {cf}"));
+        let response: kv::RawPutResponse = node.tikv.tikv("RawPut", &put(cf)).await;
+        assert_eq!(response.error, format!("invalid cf name: {cf}"));
     }
 }
 
@@ -541,27 +555,27 @@ async fn batch_scans(node: &Node, context: &Context) {
     let cases: [Case; 6] = [
         (&[("a", "c"), ("c", "e")], false, 9, &["a", "b", "c", "d"]),
         (&[("a", "c"), ("c", "e")], false, 1, &["a", "c"]),
-        // No end: that of the next range's start.
+        // An empty end key stands for the start of the next range.
         (&[("a", ""), ("c", "d")], false, 9, &["a", "b", "c"]),
         (&[("d", "b"), ("b", "a")], true, 9, &["c", "b", "a"]),
         (&[("a", "c")], false, 0, &[]),
         (&[], false, 9, &[]),
     ];
     for (ranges, reverse, limit, expected) in cases {
-        let answer: kv::RawBatchScanResponse = node.tikv.tikv("RawBatchScan", &request(ranges, reverse, limit)).await;
-        assert_eq!(names(&answer.kvs), expected, "{ranges:?} {reverse} {limit}");
+        let response: kv::RawBatchScanResponse = node.tikv.tikv("RawBatchScan", &request(ranges, reverse, limit)).await;
+        assert_eq!(names(&response.kvs), expected, "{ranges:?} {reverse} {limit}");
     }
     let wrong: [(&[(&str, &str)], bool); 4] =
         [(&[("c", "a")], false), (&[("a", "a")], false), (&[("a", "c")], true), (&[("c", ""), ("a", "b")], false)];
     for (ranges, reverse) in wrong {
-        let answer: kv::RawBatchScanResponse = node.tikv.tikv("RawBatchScan", &request(ranges, reverse, 9)).await;
+        let response: kv::RawBatchScanResponse = node.tikv.tikv("RawBatchScan", &request(ranges, reverse, 9)).await;
         let error = kv::KeyError { abort: "Invalid KeyRanges".into(), ..Default::default() };
         let expected = vec![kv::KvPair { error: Some(Box::new(error)), ..Default::default() }];
-        assert_eq!(answer, kv::RawBatchScanResponse { kvs: expected, ..Default::default() }, "{ranges:?} {reverse}");
+        assert_eq!(response, kv::RawBatchScanResponse { kvs: expected, ..Default::default() }, "{ranges:?} {reverse}");
     }
     let keys_only = kv::RawBatchScanRequest { key_only: true, ..request(&[("a", "z")], false, 2) };
-    let answer: kv::RawBatchScanResponse = node.tikv.tikv("RawBatchScan", &keys_only).await;
-    assert!(answer.kvs.len() == 2 && answer.kvs.iter().all(|pair| pair.value.is_empty()));
+    let response: kv::RawBatchScanResponse = node.tikv.tikv("RawBatchScan", &keys_only).await;
+    assert!(response.kvs.len() == 2 && response.kvs.iter().all(|pair| pair.value.is_empty()));
 }
 
 async fn scans(node: &Node, context: &Context) {
@@ -579,21 +593,21 @@ async fn scans(node: &Node, context: &Context) {
         (request("b", "b", 9, false), vec![]),
         (request("d", "b", 9, false), vec![]),
         (request("", "", 0, false), vec![]),
-        // Downwards: the start is exclusive, the end inclusive.
+        // In reverse, the start is exclusive and the end inclusive.
         (request("d", "b", 9, true), vec!["c", "b"]),
         (request("d", "", 2, true), vec!["c", "b"]),
         (request("b", "d", 9, true), vec![]),
     ];
     for (request, expected) in cases {
-        let answer: kv::RawScanResponse = node.tikv.tikv("RawScan", &request).await;
-        assert_eq!(names(&answer.kvs), expected, "{request:?}");
+        let response: kv::RawScanResponse = node.tikv.tikv("RawScan", &request).await;
+        assert_eq!(names(&response.kvs), expected, "{request:?}");
     }
-    // Over everything there is: the last key comes first.
-    let answer: kv::RawScanResponse = node.tikv.tikv("RawScan", &request("", "", 1, true)).await;
-    assert_eq!(names(&answer.kvs), ["family"]);
+    // An unbounded reverse scan starts at the last key.
+    let response: kv::RawScanResponse = node.tikv.tikv("RawScan", &request("", "", 1, true)).await;
+    assert_eq!(names(&response.kvs), ["family"]);
 }
 
-/// Compare-and-swap from nothing to several values; the key must not be there.
+/// Checks compare-and-swap on `key`, which must not exist yet.
 async fn swaps(node: &Node, context: &Context, key: &str, ttl: u64) {
     let swap = async |expected: Option<&str>, value: &str| {
         let request = kv::RawCasRequest {
@@ -605,11 +619,12 @@ async fn swaps(node: &Node, context: &Context, key: &str, ttl: u64) {
             ttl,
             ..Default::default()
         };
-        let answer: kv::RawCasResponse = node.tikv.tikv("RawCompareAndSwap", &request).await;
-        assert_eq!((answer.region_error, answer.error), (None, String::new()));
-        assert!(!answer.previous_not_exist || answer.previous_value.is_empty());
-        let found = (!answer.previous_not_exist).then(|| String::from_utf8_lossy(&answer.previous_value).into_owned());
-        (answer.succeed, found)
+        let response: kv::RawCasResponse = node.tikv.tikv("RawCompareAndSwap", &request).await;
+        assert_eq!((response.region_error, response.error), (None, String::new()));
+        assert!(!response.previous_not_exist || response.previous_value.is_empty());
+        let found =
+            (!response.previous_not_exist).then(|| String::from_utf8_lossy(&response.previous_value).into_owned());
+        (response.succeed, found)
     };
     assert_eq!(swap(Some(""), "x").await, (false, None), "absent is not empty");
     assert_eq!(swap(Some("x"), "x").await, (false, None));
@@ -618,7 +633,7 @@ async fn swaps(node: &Node, context: &Context, key: &str, ttl: u64) {
     assert_eq!(swap(Some(""), "one").await, (true, Some(String::new())));
     assert_eq!(swap(Some("on"), "two").await, (false, Some("one".into())));
     assert_eq!(swap(Some("one"), "one").await, (true, Some("one".into())), "a swap for the same value");
-    // Many at once, each from the value that it saw: as many steps as successes.
+    // Concurrent increments: the final value must equal the number of successes.
     let counter = format!("{key}-counter");
     let mut tasks = Vec::new();
     for _ in 0..8 {
@@ -634,14 +649,14 @@ async fn swaps(node: &Node, context: &Context, key: &str, ttl: u64) {
                     previous_value: bytes(seen.map(|seen| seen.to_string()).unwrap_or_default()),
                     ..Default::default()
                 };
-                let answer: kv::RawCasResponse = tikv.tikv("RawCompareAndSwap", &request).await;
-                assert_eq!((&answer.region_error, answer.error.as_str()), (&None, ""));
-                if answer.succeed {
+                let response: kv::RawCasResponse = tikv.tikv("RawCompareAndSwap", &request).await;
+                assert_eq!((&response.region_error, response.error.as_str()), (&None, ""));
+                if response.succeed {
                     done += 1;
                     seen = Some(seen.unwrap_or(0) + 1);
                 } else {
-                    let text = std::str::from_utf8(&answer.previous_value).expect("a number");
-                    seen = (!answer.previous_not_exist).then(|| text.parse().expect("a number"));
+                    let text = std::str::from_utf8(&response.previous_value).expect("a number");
+                    seen = (!response.previous_not_exist).then(|| text.parse().expect("a number"));
                 }
             }
         }));
@@ -650,8 +665,8 @@ async fn swaps(node: &Node, context: &Context, key: &str, ttl: u64) {
         task.await.expect("no panic");
     }
     let request = kv::RawGetRequest { context: Some(context.clone()), key: bytes(&counter), ..Default::default() };
-    let answer: kv::RawGetResponse = node.tikv.tikv("RawGet", &request).await;
-    assert_eq!(answer.value, "160");
+    let response: kv::RawGetResponse = node.tikv.tikv("RawGet", &request).await;
+    assert_eq!(response.value, "160");
 }
 
 #[test]
@@ -665,20 +680,20 @@ fn values_of_api_v1ttl_expire_in_every_read() {
             ttls: ttls.to_vec(),
             ..Default::default()
         };
-        let answer: kv::RawBatchPutResponse = node.tikv.tikv("RawBatchPut", &batch(&[1, 2])).await;
-        assert_eq!(answer.error, "The length of ttls does not equal to the length of pairs");
+        let response: kv::RawBatchPutResponse = node.tikv.tikv("RawBatchPut", &batch(&[1, 2])).await;
+        assert_eq!(response.error, "The length of ttls does not equal to the length of pairs");
         for ttls in [&[][..], &[500], &[0, 1000, 1]] {
-            let answer: kv::RawBatchPutResponse = node.tikv.tikv("RawBatchPut", &batch(ttls)).await;
-            assert_eq!(answer, kv::RawBatchPutResponse::default());
+            let response: kv::RawBatchPutResponse = node.tikv.tikv("RawBatchPut", &batch(ttls)).await;
+            assert_eq!(response, kv::RawBatchPutResponse::default());
         }
         let ttl = async |key: &str| {
             let request =
                 kv::RawGetKeyTtlRequest { context: Some(context.clone()), key: bytes(key), ..Default::default() };
-            let answer: kv::RawGetKeyTtlResponse = node.tikv.tikv("RawGetKeyTTL", &request).await;
-            assert_eq!((answer.region_error, answer.error), (None, String::new()));
-            (!answer.not_found).then_some(answer.ttl)
+            let response: kv::RawGetKeyTtlResponse = node.tikv.tikv("RawGetKeyTTL", &request).await;
+            assert_eq!((response.region_error, response.error), (None, String::new()));
+            (!response.not_found).then_some(response.ttl)
         };
-        assert_eq!(ttl("a").await, Some(0), "no time to live");
+        assert_eq!(ttl("a").await, Some(0), "no TTL");
         assert!(ttl("b").await.is_some_and(|left| (900..=1000).contains(&left)));
         assert_eq!(ttl("absent").await, None);
         while node.get(b"c").await.is_some() {
@@ -686,17 +701,17 @@ fn values_of_api_v1ttl_expire_in_every_read() {
         }
         assert_eq!(ttl("c").await, None);
         let scan = kv::RawScanRequest { context: Some(context.clone()), limit: 9, ..Default::default() };
-        let answer: kv::RawScanResponse = node.tikv.tikv("RawScan", &scan).await;
-        assert_eq!(names(&answer.kvs), ["a", "b"]);
+        let response: kv::RawScanResponse = node.tikv.tikv("RawScan", &scan).await;
+        assert_eq!(names(&response.kvs), ["a", "b"]);
         let request = kv::RawBatchGetRequest {
             context: Some(context.clone()),
             keys: ["a", "b", "c"].iter().map(bytes).collect(),
             ..Default::default()
         };
-        let answer: kv::RawBatchGetResponse = node.tikv.tikv("RawBatchGet", &request).await;
-        assert_eq!(names(&answer.pairs), ["a", "b"]);
+        let response: kv::RawBatchGetResponse = node.tikv.tikv("RawBatchGet", &request).await;
+        assert_eq!(names(&response.pairs), ["a", "b"]);
         checksums(node, &[("a", "v"), ("b", "v")], Context::default(), "").await;
-        // An expired value is absent to a swap.
+        // CAS treats an expired value as absent.
         swaps(node, &context, "c", 1000).await;
         assert!(ttl("c").await.is_some_and(|left| (900..=1000).contains(&left)));
     });
@@ -704,8 +719,10 @@ fn values_of_api_v1ttl_expire_in_every_read() {
 
 #[test]
 fn api_versions_do_not_mix() {
-    let refused = |storage: &str, asked: &str| {
-        format!("api version does not match, command: raw, storage_api_version: {storage}, req_api_version: {asked}")
+    let refused = |storage: &str, requested: &str| {
+        format!(
+            "api version does not match, command: raw, storage_api_version: {storage}, req_api_version: {requested}"
+        )
     };
     for (config, storage) in
         [("", "V1"), ("[storage]\nenable-ttl = true\n", "V1ttl"), ("[storage]\napi-version = 2\n", "V2")]
@@ -720,9 +737,9 @@ fn api_versions_do_not_mix() {
                 ..Default::default()
             };
             let put_error = async |request: kv::RawPutRequest| {
-                let answer: kv::RawPutResponse = node.tikv.tikv("RawPut", &request).await;
-                assert_eq!(answer.region_error, None);
-                answer.error
+                let response: kv::RawPutResponse = node.tikv.tikv("RawPut", &request).await;
+                assert_eq!(response.region_error, None);
+                response.error
             };
             for (version, name) in [(0, "V1"), (1, "V1TTL"), (2, "V2"), (3, "unknown")] {
                 let error = put_error(put(version, "r\0\0\x01k")).await;
@@ -734,13 +751,14 @@ fn api_versions_do_not_mix() {
             } else {
                 assert_eq!(put_error(put(0, "any key")).await, "");
             }
-            let answer: kv::RawScanResponse =
+            let response: kv::RawScanResponse =
                 node.tikv.tikv("RawScan", &kv::RawScanRequest { limit: 1, ..Default::default() }).await;
-            assert!(answer.region_error.is_some() || answer.kvs[0].error.is_some());
+            assert!(response.region_error.is_some() || response.kvs[0].error.is_some());
         });
     }
 }
 
+//RENAME version_2 api_v2_checks
 async fn version_2(node: &Node, context: Context, put_error: &impl AsyncFn(kv::RawPutRequest) -> String) {
     let put = |key: &str, cf: &str| kv::RawPutRequest {
         context: Some(context.clone()),
@@ -767,29 +785,29 @@ async fn version_2(node: &Node, context: Context, put_error: &impl AsyncFn(kv::R
         ..Default::default()
     };
     for (start, end) in [("", ""), ("r", ""), ("", "s"), ("r\0\0\0", "x"), ("x", "y")] {
-        let answer: kv::RawScanResponse = node.tikv.tikv("RawScan", &scan(start, end)).await;
-        let error = answer.kvs[0].error.clone().expect("an error");
+        let response: kv::RawScanResponse = node.tikv.tikv("RawScan", &scan(start, end)).await;
+        let error = response.kvs[0].error.clone().expect("an error");
         assert!(error.abort.starts_with("invalid key range mode, command: raw, storage_api_version: V2"), "{error:?}");
     }
-    let answer: kv::RawScanResponse = node.tikv.tikv("RawScan", &scan("r\0\0\x07", "s")).await;
-    assert_eq!(names(&answer.kvs), ["r\0\0\x07a", "r\0\0\x07b", "r\0\0\x07c", "r\0\0\x07d"]);
+    let response: kv::RawScanResponse = node.tikv.tikv("RawScan", &scan("r\0\0\x07", "s")).await;
+    assert_eq!(names(&response.kvs), ["r\0\0\x07a", "r\0\0\x07b", "r\0\0\x07c", "r\0\0\x07d"]);
     swaps(node, &context, "r\0\0\x07swap", 0).await;
-    // Split keys are encoded, and the parts serve.
-    let answer: kv::SplitRegionResponse =
+    // Split keys are encoded, and both halves serve reads.
+    let response: kv::SplitRegionResponse =
         node.tikv.tikv("SplitRegion", &split_request(&context, &[b"r\0\0\x07b"])).await;
-    assert_eq!(answer.region_error, None);
-    assert_eq!(answer.regions[1].start_key, base::codec::memcomparable(b"r\0\0\x07b"));
+    assert_eq!(response.region_error, None);
+    assert_eq!(response.regions[1].start_key, base::codec::memcomparable(b"r\0\0\x07b"));
     for (region, key, value) in [(0, "a", "1"), (1, "b", "22"), (1, "d", "4444")] {
-        let own = Context { api_version: context.api_version, ..common::context(&answer.regions[region]) };
+        let own = Context { api_version: context.api_version, ..common::context(&response.regions[region]) };
         let request =
             kv::RawGetRequest { context: Some(own), key: bytes(format!("r\0\0\x07{key}")), ..Default::default() };
-        let answer: kv::RawGetResponse = node.tikv.tikv("RawGet", &request).await;
-        assert_eq!(answer.value, value, "{key}: {answer:?}");
+        let response: kv::RawGetResponse = node.tikv.tikv("RawGet", &request).await;
+        assert_eq!(response.value, value, "{key}: {response:?}");
     }
 }
 
 #[test]
-fn the_placement_driver_tells_strangers_so() {
+fn pd_rejects_invalid_requests() {
     with_node(1, "", async |node| {
         let foreign = Some(pdpb::RequestHeader { cluster_id: node.cluster_id + 1, ..Default::default() });
         let request = pdpb::GetRegionRequest { header: foreign, ..Default::default() };
@@ -798,12 +816,12 @@ fn the_placement_driver_tells_strangers_so() {
         let text = format!("mismatch cluster id, need {ours} but got {theirs}");
         assert_eq!(failed, Err(failure(code::FAILED_PRECONDITION, &text)));
         let request = pdpb::GetStoreRequest { header: node.header(), store_id: 424_242 };
-        let answer: pdpb::GetStoreResponse = node.pd.pd("GetStore", &request).await;
-        let error = answer.header.and_then(|header| header.error).expect("an error");
+        let response: pdpb::GetStoreResponse = node.pd.pd("GetStore", &request).await;
+        let error = response.header.and_then(|header| header.error).expect("an error");
         assert!(error.message.contains("invalid store ID 424242, not found"), "{error:?}");
         let unknown = node.pd.call::<pdpb::GetStoreResponse>("/pdpb.PD/NoSuch", &request).await;
         assert_eq!(unknown.expect_err("unknown").code, code::UNIMPLEMENTED);
-        // Timestamps: none of nothing, and never for another cluster.
+        // TSO rejects a count of zero and a wrong cluster id.
         for (header, count, expected) in [(node.header(), 0, 2), (foreign, 1, code::FAILED_PRECONDITION)] {
             let mut stream = node.pd.open("/pdpb.PD/Tso", &[]).await;
             let request = pdpb::TsoRequest { header, count, ..Default::default() };
@@ -814,23 +832,23 @@ fn the_placement_driver_tells_strangers_so() {
 }
 
 #[test]
-fn flushes_are_small_while_there_is_little_data_and_grow_with_it() {
+fn flush_size_grows_with_the_data() {
     with_node(1, "[basalt]\nflush-min-size = \"1MiB\"\n", async |node| {
-        // No two alike, so that files are as large as what is in them.
+        // Random values do not compress, so the SSTs are as large as the data.
         let mut noise = (0u64..).map(|number| std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), number));
         for number in 0..1024u32 {
             let value: Vec<u8> = noise.by_ref().take(8 << 10).flat_map(u64::to_le_bytes).collect();
             node.put(&number.to_be_bytes(), &value).await;
-            assert!(number != 64 || node.cluster.metric("basalt_shard_flushes_total") > 0, "none in 4 MiB");
+            assert!(number != 64 || node.cluster.metric("basalt_shard_flushes_total") > 0, "no flush after 4 MiB");
         }
-        // Of 64 MiB: four of 1 MiB, and 13 by which the files grow by a quarter each; fewer where the disk is slow.
+        // For 64 MiB: four flushes of 1 MiB, then 13 that each add a quarter to the SSTs. A slow disk causes fewer.
         let flushes = node.cluster.metric("basalt_shard_flushes_total");
         assert!(flushes <= 20, "{flushes}");
     });
 }
 
 #[test]
-fn what_transactions_write_is_not_flushed_early() {
+fn transactional_writes_are_not_flushed_early() {
     with_node(1, "[basalt]\nflush-min-size = \"1MiB\"\n", async |node| {
         let (region, before) = (node.region(b"k").await, node.cluster.metric("basalt_shard_flushes_total"));
         for txn in 1..=32 {
@@ -847,8 +865,8 @@ fn what_transactions_write_is_not_flushed_early() {
                 lock_ttl: 20_000,
                 ..Default::default()
             };
-            let answer: kv::PrewriteResponse = node.tikv.tikv("KvPrewrite", &request).await;
-            assert_eq!((answer.region_error, answer.errors), (None, Vec::new()));
+            let response: kv::PrewriteResponse = node.tikv.tikv("KvPrewrite", &request).await;
+            assert_eq!((response.region_error, response.errors), (None, Vec::new()));
         }
         assert!(node.cluster.metric("basalt_shard_memtable_bytes") > 3 << 20);
         assert_eq!(node.cluster.metric("basalt_shard_flushes_total"), before);

@@ -21,9 +21,9 @@ async fn lock(node: &Node, op: Op, key: &str, start_version: u64, wait_timeout: 
         wait_timeout,
         ..Default::default()
     };
-    let mut answer: kv::PessimisticLockResponse = node.tikv.tikv("KvPessimisticLock", &request).await;
-    assert_eq!(answer.region_error, None);
-    answer.errors.pop()
+    let mut response: kv::PessimisticLockResponse = node.tikv.tikv("KvPessimisticLock", &request).await;
+    assert_eq!(response.region_error, None);
+    response.errors.pop()
 }
 
 /// Repeats the request while it times out.
@@ -34,30 +34,30 @@ async fn wait(node: &Node, op: Op, key: &str, start_version: u64) -> Option<kv::
             return error;
         }
     }
-    panic!("transaction {start_version} is never woken");
+    panic!("transaction {start_version} was never woken");
 }
 
 /// Removes all pessimistic locks of a transaction.
 async fn unlock(node: &Node, start_version: u64) {
     let context = Some(node.context(b"").await);
     let request = kv::PessimisticRollbackRequest { context, start_version, for_update_ts: u64::MAX, keys: Vec::new() };
-    let answer: kv::PessimisticRollbackResponse = node.tikv.tikv("KVPessimisticRollback", &request).await;
-    assert_eq!((answer.region_error, answer.errors), (None, vec![]));
+    let response: kv::PessimisticRollbackResponse = node.tikv.tikv("KVPessimisticRollback", &request).await;
+    assert_eq!((response.region_error, response.errors), (None, vec![]));
 }
 
-/// Returns once the waits are these pairs of waiter and holder.
+/// Waits until the (waiter, holder) pairs are exactly `expected`.
 async fn until_waiting(node: &Node, expected: &[(u64, u64)]) {
     for _ in 0..3000 {
         let request = kv::GetLockWaitInfoRequest::default();
-        let answer: kv::GetLockWaitInfoResponse = node.tikv.tikv("GetLockWaitInfo", &request).await;
-        let mut waits: Vec<_> = answer.entries.iter().map(|entry| (entry.txn, entry.wait_for_txn)).collect();
+        let response: kv::GetLockWaitInfoResponse = node.tikv.tikv("GetLockWaitInfo", &request).await;
+        let mut waits: Vec<_> = response.entries.iter().map(|entry| (entry.txn, entry.wait_for_txn)).collect();
         waits.sort_unstable();
         if waits == expected {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("the waits never are {expected:?}");
+    panic!("the waits never became {expected:?}");
 }
 
 fn holders(info: &kv::LockInfo) -> Vec<u64> {
@@ -65,7 +65,7 @@ fn holders(info: &kv::LockInfo) -> Vec<u64> {
     info.shared_lock_infos.iter().map(|holder| holder.lock_version).collect()
 }
 
-/// Transactions 10 and 11 share the key `k`, and 20 has made their locks shrink-only.
+/// Makes transactions 10 and 11 share the key `k`, and transaction 20 make the lock shrink-only.
 async fn share(node: &Node) {
     for ts in [10, 11] {
         assert_eq!(lock(node, SHARED, "k", ts, NO_WAIT).await, None);
@@ -118,15 +118,15 @@ fn scans_ignore_shared_locks_and_a_resolution_removes_them() {
         share(node).await;
         let context = Some(node.context(b"").await);
         let scan = kv::ScanRequest { context: context.clone(), limit: 10, version: 100, ..Default::default() };
-        let answer: kv::ScanResponse = node.tikv.tikv("KvScan", &scan).await;
-        assert_eq!(answer, kv::ScanResponse::default());
+        let response: kv::ScanResponse = node.tikv.tikv("KvScan", &scan).await;
+        assert_eq!(response, kv::ScanResponse::default());
         let scan = kv::ScanLockRequest { context: context.clone(), max_version: 100, ..Default::default() };
-        let answer: kv::ScanLockResponse = node.tikv.tikv("KvScanLock", &scan).await;
-        assert_eq!(answer.locks.iter().map(holders).collect::<Vec<_>>(), [[10, 11]]);
+        let response: kv::ScanLockResponse = node.tikv.tikv("KvScanLock", &scan).await;
+        assert_eq!(response.locks.iter().map(holders).collect::<Vec<_>>(), [[10, 11]]);
         let txn_infos = [10, 11].map(|txn| kv::TxnInfo { txn, ..Default::default() }).to_vec();
         let resolve = kv::ResolveLockRequest { context, txn_infos, ..Default::default() };
-        let answer: kv::ResolveLockResponse = node.tikv.tikv("KvResolveLock", &resolve).await;
-        assert_eq!((answer.region_error, answer.error), (None, None));
+        let response: kv::ResolveLockResponse = node.tikv.tikv("KvResolveLock", &resolve).await;
+        assert_eq!((response.region_error, response.error), (None, None));
         assert_eq!(lock(node, EXCLUSIVE, "k", 20, NO_WAIT).await, None);
     });
 }

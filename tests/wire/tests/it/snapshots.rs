@@ -1,5 +1,5 @@
-//! Snapshots between real processes: all of them together keep to the node's bandwidth, and writes do not wait for them.
-//! And streams that do not add up, or come too late: nothing of them stays.
+//! Raft snapshots between real processes. They share the node's bandwidth limit and do not block writes. Invalid or
+//! stale snapshot streams leave nothing behind.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::clients::Clients;
 use crate::common::rpc::{Failure, Rpc, code};
-use crate::common::{bytes, on_a_runtime};
+use crate::common::{block_on, bytes};
 use basalt_wire::certificates::secured;
 use basalt_wire::cluster::{Cluster, Plan, are_whole, settings};
 use basalt_wire::process::wait_for;
@@ -19,27 +19,27 @@ use serde_json::json;
 use tikv_client::{Config, RawClient};
 
 const MIB: u64 = 1 << 20;
-/// Bytes per second of the node's snapshots, and what the node holds.
+/// The node's snapshot bandwidth in bytes per second, and the size of the test data.
 const RATE: u64 = 4 * MIB;
 const VALUES: u64 = 64;
 const VALUE_BYTES: u64 = 256 << 10;
-/// What is granted at once: a tenth of a second, or a piece that one snapshot reads.
+/// Allowed burst: a tenth of a second of bandwidth, plus one piece per snapshot.
 const BURST: u64 = RATE / 10 + 2 * VALUE_BYTES;
-/// Writes wait for no snapshot. A busy machine, and elections as members come, get this much.
+/// Maximum write latency. It allows for a busy machine and for elections while peers are added.
 const WRITE_MAX: Duration = Duration::from_secs(3);
 
 const CONFIG: &str = "[server]\nsnap-io-max-bytes-per-sec = \"4MiB\"\n\
                       [raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
 const READ_BYTES: &str = "basalt_shard_snapshot_read_bytes_total";
 
-/// Puts small values until it is told to stop; the longest that one took.
+/// Puts small values until `stop`. Returns the highest latency.
 async fn write(client: RawClient, stop: Arc<AtomicBool>) -> Duration {
     let mut longest = Duration::ZERO;
     let mut number = 0u64;
     while !stop.load(Ordering::Relaxed) {
-        let begun = Instant::now();
+        let started = Instant::now();
         client.put(format!("small-{}", number % 100), number.to_string()).await.expect("a put");
-        longest = longest.max(begun.elapsed());
+        longest = longest.max(started.elapsed());
         number += 1;
     }
     assert!(number > 100, "{number} writes");
@@ -47,9 +47,9 @@ async fn write(client: RawClient, stop: Arc<AtomicBool>) -> Duration {
 }
 
 #[test]
-fn flushes_for_small_memtables_leave_the_log_to_followers() {
+fn early_flushes_keep_the_log_for_followers() {
     let cluster = Cluster::replicated(3, 1, &format!("{CONFIG}[basalt]\nflush-min-size = \"1MiB\"\n"));
-    on_a_runtime(async {
+    block_on(async {
         let client = RawClient::new_with_config(vec![cluster.pd.clone()], secured(Config::default())).await;
         let client = client.expect("a client");
         let flushes = || cluster.metric(0, "basalt_shard_flushes_total");
@@ -59,59 +59,59 @@ fn flushes_for_small_memtables_leave_the_log_to_followers() {
             client.put("key".to_owned(), vec![7; VALUE_BYTES as usize]).await.expect("a put");
             written += VALUE_BYTES;
         }
-        wait_for("the log to have all of it", || cluster.metric(0, "basalt_shard_log_unflushed_bytes") >= written);
+        wait_for("the log to retain all writes", || cluster.metric(0, "basalt_shard_log_unflushed_bytes") >= written);
     });
 }
 
 #[test]
-fn copies_for_new_nodes_share_the_bandwidth_and_writes_go_on() {
+fn snapshots_share_the_bandwidth_limit_and_do_not_block_writes() {
     let mut cluster = Cluster::start(Plan { nodes: 1, config: CONFIG.into(), ..Plan::default() });
     cluster.post("/pd/api/v1/config", &settings());
-    on_a_runtime(async {
+    block_on(async {
         let client = RawClient::new_with_config(vec![cluster.pd.clone()], secured(Config::default())).await;
         let client = client.expect("a client");
         for number in 0..VALUES {
             client.put(format!("large-{number:03}"), vec![7; VALUE_BYTES as usize]).await.expect("a put");
         }
         let stop = Arc::new(AtomicBool::new(false));
-        let stolen = Stolen::now();
+        let steal = Stolen::now();
         let writes = tokio::spawn(write(client, stop.clone()));
         for number in 1..3 {
-            let folder = cluster.members[0].data_dir.with_file_name(format!("node-{number}"));
-            cluster.add(folder, "127.0.0.1:0");
+            let data_dir = cluster.members[0].data_dir.with_file_name(format!("node-{number}"));
+            cluster.add(data_dir, "127.0.0.1:0");
         }
-        // What was read for snapshots, at some time in between.
-        let look = |cluster: &Cluster| {
+        // Samples the snapshot read counter, with the times before and after.
+        let sample = |cluster: &Cluster| {
             let before = Instant::now();
             let bytes = cluster.metric(0, READ_BYTES);
             (before, bytes, Instant::now())
         };
-        let mut seen = vec![look(&cluster)];
+        let mut samples = vec![sample(&cluster)];
         let limit = Instant::now() + Duration::from_secs(120);
         while !are_whole(&cluster.get("/pd/api/v1/regions"), 3) {
-            assert!(Instant::now() < limit, "no three replicas; {:?} bytes were read", seen.last());
-            seen.push(look(&cluster));
+            assert!(Instant::now() < limit, "replication timed out; last sample: {:?}", samples.last());
+            samples.push(sample(&cluster));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         stop.store(true, Ordering::Relaxed);
-        let longest = writes.await.expect("the writes go on");
-        seen.push(look(&cluster));
+        let longest = writes.await.expect("the writer");
+        samples.push(sample(&cluster));
 
-        let total = seen[seen.len() - 1].1;
-        assert!(total >= 2 * VALUES * VALUE_BYTES, "two copies: {total} bytes");
-        for (i, (begun, before, _)) in seen.iter().enumerate() {
-            for (_, after, ended) in &seen[i..] {
-                let time = *ended - *begun;
+        let total = samples[samples.len() - 1].1;
+        assert!(total >= 2 * VALUES * VALUE_BYTES, "two snapshots read only {total} bytes");
+        for (i, (started, before, _)) in samples.iter().enumerate() {
+            for (_, after, ended) in &samples[i..] {
+                let time = *ended - *started;
                 let share = (time.as_secs_f64() * RATE as f64) as u64;
                 assert!(after - before <= share + BURST, "{} bytes in {time:?}", after - before);
             }
         }
-        println!("{total} bytes in {:?}, longest write {longest:?}", seen[seen.len() - 1].2 - seen[0].0);
-        assert!(longest < WRITE_MAX + stolen.since(), "a write took {longest:?}");
+        println!("{total} bytes in {:?}, longest write {longest:?}", samples[samples.len() - 1].2 - samples[0].0);
+        assert!(longest < WRITE_MAX + steal.since(), "a write took {longest:?}");
     });
 }
 
-/// raft's own part of a snapshot's first message, as far as it must be there.
+/// The required `eraftpb` fields of a snapshot's first message.
 mod eraftpb {
     #[derive(Clone, PartialEq, prost::Message)]
     pub(crate) struct Message {
@@ -152,8 +152,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), shift))
 }
 
-/// A snapshot of `region` at an early index for its member `to`: values of raw keys, one in each chunk, and sums that are
-/// right.
+/// Builds a valid snapshot stream of `region` at a low index for the peer `to`, with one raw pair per chunk.
 fn stream(region: &Region, to: Peer, values: &[Vec<u8>]) -> Vec<SnapshotChunk> {
     let from = region.peers.iter().find(|peer| **peer != to).copied();
     let data = RaftSnapshotData { region: Some(region.clone()), version: 2, ..Default::default() }.encode_to_vec();
@@ -180,7 +179,7 @@ fn stream(region: &Region, to: Peer, values: &[Vec<u8>]) -> Vec<SnapshotChunk> {
         size += (key.len() + value.len()) as u64;
         let lengths = [key.len() as u64, value.len() as u64].map(u64::to_le_bytes).concat();
         summed.extend([&lengths[..], key.as_bytes(), value].concat());
-        // In front of the key stands the number of its family.
+        // Each key is prefixed with its CF number.
         let pair = KeyValue { key: bytes(format!("\0{key}")), value: bytes(value) };
         chunks.push(chunk(RaftSnapshotData { data: vec![pair], ..Default::default() }));
     }
@@ -195,29 +194,32 @@ fn chunk(data: RaftSnapshotData) -> SnapshotChunk {
     SnapshotChunk { data: data.encode_to_vec().into(), ..Default::default() }
 }
 
-/// Sends a stream, and answers how the node ended it.
+/// Sends a stream and returns its final status.
+//RENAME offer send_snapshot
 async fn offer(node: &Rpc, chunks: &[SnapshotChunk]) -> Failure {
     offer_half(node, chunks, true).await
 }
 
-/// As [`offer`], but the stream need not end. Its range may still be kept for the one before.
-async fn offer_half(node: &Rpc, chunks: &[SnapshotChunk], is_all: bool) -> Failure {
+/// Like [`send_snapshot`], but closes the stream only if `close` is set. Retries while an earlier stream still reserves
+/// the range.
+//RENAME offer_half send_chunks
+async fn offer_half(node: &Rpc, chunks: &[SnapshotChunk], close: bool) -> Failure {
     for _ in 0..500 {
         let mut call = node.open("/tikvpb.Tikv/Snapshot", &[]).await;
         chunks.iter().for_each(|chunk| call.send(&chunk.encode_to_vec(), false));
-        if is_all {
+        if close {
             call.close();
         }
         let end = call.end().await;
-        if !end.message.contains("another snapshot of its range is under way") {
+        if !end.message.contains("the range overlaps an incoming snapshot") {
             return end;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("the range stays taken for ten seconds");
+    panic!("the range is still reserved after ten seconds");
 }
 
-/// The peer of the only region on a store, once both replicas are whole and it is another one than `before`.
+/// Waits until the only region has two replicas and its peer on `store` is not `before`. Returns that peer's id.
 fn replica_on(cluster: &Cluster, store: u64, before: u64) -> u64 {
     let mut found = 0;
     wait_for("a new replica", || {
@@ -231,17 +233,17 @@ fn replica_on(cluster: &Cluster, store: u64, before: u64) -> u64 {
 }
 
 #[test]
-fn a_stream_that_is_corrupt_cut_off_or_stale_is_discarded_whole() {
-    // With fewer nodes than replicas nothing is placed: the second one stays empty.
+fn corrupt_truncated_or_stale_snapshot_is_discarded() {
+    // With fewer nodes than `max-replicas`, PD places no replica, so the second node stays empty.
     let cluster = Cluster::start(Plan { nodes: 2, config: CONFIG.into(), ..Plan::default() });
     let store = cluster.members[1].store_id;
-    on_a_runtime(async {
+    block_on(async {
         let clients = Clients::connect(&cluster).await;
         let mut region = clients.put(b"kept", b"1").await.region;
         let to = Peer { id: 1 << 32, store_id: store, ..Default::default() };
         region.peers.push(to);
         let node = clients.store(to);
-        // What is small comes in one record, what is larger as files.
+        // A small snapshot is installed from one log record, a large one from files.
         for size in [100, 100 << 10] {
             let whole = stream(&region, to, &[vec![1; size], vec![2; size], vec![3; size]]);
             let mut flipped = whole.clone();
@@ -250,14 +252,14 @@ fn a_stream_that_is_corrupt_cut_off_or_stale_is_discarded_whole() {
             flipped[2].data = data.into();
             let mut lacking = whole.clone();
             lacking.remove(2);
-            let mut garbage = whole.clone();
-            garbage[3].data = bytes("no message");
+            let mut malformed = whole.clone();
+            malformed[3].data = bytes("no message");
             let cases = [
-                ("a bit is another", &flipped[..], code::DATA_LOSS),
-                ("a chunk is lacking", &lacking[..], code::DATA_LOSS),
-                ("it ends before its sums", &whole[..4], code::DATA_LOSS),
-                ("a chunk cannot be read", &garbage[..], code::INVALID_ARGUMENT),
-                ("there is nothing but its beginning", &whole[..1], code::DATA_LOSS),
+                ("flipped bit", &flipped[..], code::DATA_LOSS),
+                ("missing chunk", &lacking[..], code::DATA_LOSS),
+                ("missing checksums", &whole[..4], code::DATA_LOSS),
+                ("malformed chunk", &malformed[..], code::INVALID_ARGUMENT),
+                ("header only", &whole[..1], code::DATA_LOSS),
             ];
             for (what, chunks, code) in cases {
                 let end = offer(node, chunks).await;
@@ -269,15 +271,15 @@ fn a_stream_that_is_corrupt_cut_off_or_stale_is_discarded_whole() {
             tokio::time::sleep(Duration::from_millis(100)).await;
             drop(call);
         }
-        // The sender is gone, and nobody says so: the range is free long before the connection is found dead.
+        // The sender goes silent. The range must be released long before the connection times out.
         let silent = stream(&region, to, &[vec![1; 100]]);
         let end = offer_half(node, &silent[..2], false).await;
         assert_eq!(end.code, code::DEADLINE_EXCEEDED, "{end:?}");
         tokio::task::block_in_place(|| {
-            assert_eq!(cluster.metric(1, "basalt_shard_regions"), 0, "nothing has come of them");
+            assert_eq!(cluster.metric(1, "basalt_shard_regions"), 0, "an invalid snapshot created a peer");
             let files = cluster.members[1].data_dir.join("shard-000/snap");
-            wait_for("their files to go", || files.read_dir().expect("a folder").next().is_none());
-            // Nor does anything of them stand in the way of a real one.
+            wait_for("the snapshot files to be deleted", || files.read_dir().expect("a directory").next().is_none());
+            // The failed streams must not block a real snapshot.
             cluster.post("/pd/api/v1/config", &json!({ "max-replicas": 2, "low-space-ratio": 0.999 }));
         });
 
@@ -291,30 +293,30 @@ fn a_stream_that_is_corrupt_cut_off_or_stale_is_discarded_whole() {
             assert_eq!(end.code, code::FAILED_PRECONDITION, "{end:?}");
             end.message
         };
-        // It would empty the replica.
-        let told = stale(first).await;
-        assert!(told.contains("stale"), "{told}");
-        let order = json!({ "name": "remove-peer", "region_id": region.id, "store_id": store });
+        // Applying this empty snapshot would erase the replica.
+        let message = stale(first).await;
+        assert!(message.contains("stale"), "{message}");
+        let operator = json!({ "name": "remove-peer", "region_id": region.id, "store_id": store });
         let second = tokio::task::block_in_place(|| {
-            wait_for("an order to be taken", || cluster.order(&order));
+            wait_for("PD to accept the operator", || cluster.order(&operator));
             replica_on(&cluster, store, first)
         });
-        let told = stale(first).await;
-        assert!(told.contains("has ended here"), "{told}");
+        let message = stale(first).await;
+        assert!(message.contains("was destroyed on this store"), "{message}");
 
-        let place = clients.put(b"more", b"2").await;
-        let replica = place.region.peers.iter().find(|peer| peer.id == second).expect("it is a member");
+        let route = clients.put(b"more", b"2").await;
+        let replica = route.region.peers.iter().find(|peer| peer.id == second).expect("the new peer");
         for (key, value) in [("kept", Some("1")), ("more", Some("2")), ("stray-0", None)] {
-            let found = clients.get(&place.context(*replica), key.as_bytes()).await.0;
+            let found = clients.get(&route.context(*replica), key.as_bytes()).await.0;
             assert_eq!(found, value.map(bytes), "{key}");
         }
     });
     cluster.compare();
 }
 
-/// Our stores send batches; others may send one message at a time.
+/// Basalt sends batches, but other stores may use the unbatched `Raft` stream.
 #[test]
-fn a_message_of_the_plain_raft_stream_reaches_its_peer() {
+fn unbatched_raft_message_reaches_its_peer() {
     let cluster = Cluster::replicated(3, 1, CONFIG);
     let (region, store_id) = (cluster.regions().remove(0), cluster.members[0].store_id);
     let peer = region["peers"].as_array().into_iter().flatten().find(|peer| peer["store_id"] == store_id);
@@ -327,11 +329,11 @@ fn a_message_of_the_plain_raft_stream_reaches_its_peer() {
         is_tombstone: true,
         ..RaftMessage::default()
     };
-    let is_told = || cluster.node_log(0).contains("this peer is no member any more");
-    assert!(!is_told());
-    on_a_runtime(async {
+    let is_removed = || cluster.node_log(0).contains("peer was removed from its region");
+    assert!(!is_removed());
+    block_on(async {
         let store = Rpc::connect(cluster.members[0].address.parse().expect("an address")).await;
-        store.bytes("/tikvpb.Tikv/Raft", &removal.encode_to_vec(), &[]).await.expect("it is taken");
+        store.bytes("/tikvpb.Tikv/Raft", &removal.encode_to_vec(), &[]).await.expect("the message is accepted");
     });
-    wait_for("the peer to hear of it", is_told);
+    wait_for("the peer to log its removal", is_removed);
 }

@@ -1,4 +1,5 @@
-//! A flipped bit in an SST: it is repaired from the other replicas, and without any only reads of its block fail.
+//! A flipped bit in an SST is repaired from the other replicas. Without replicas, only reads of the affected block
+//! fail.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -15,18 +16,19 @@ use serde_json::json;
 /// Few enough that one flush writes them all.
 const KEYS: u32 = KEYS_PER_MIB / 2;
 /// The key in whose value a bit is flipped.
-const DAMAGED: u32 = KEYS / 2;
+const CORRUPT_KEY: u32 = KEYS / 2;
 const FOUND: &str = "basalt_shard_corruptions_total";
 const UNREPAIRED: &str = "basalt_shard_corrupt_ranges";
 
 #[derive(Clone, Copy)]
+//RENAME Damage Target
 enum Damage {
     DataBlock,
     Footer,
     RaftCf,
 }
 
-/// The newest SST of node 0 that contains `needle`, with its offset there and the file's length.
+/// Returns the newest SST of node 0 that contains `needle`, the needle's offset, and the file's length.
 fn find(cluster: &Cluster, needle: &[u8]) -> (PathBuf, usize, usize) {
     let mut files = sst_files(cluster, 0);
     files.sort();
@@ -39,13 +41,13 @@ fn find(cluster: &Cluster, needle: &[u8]) -> (PathBuf, usize, usize) {
 }
 
 /// Flips one bit in an SST of node 0, in place, and returns the file.
-fn flip(cluster: &Cluster, damage: Damage) -> PathBuf {
-    let (path, at, length) = match damage {
-        Damage::DataBlock | Damage::Footer => find(cluster, &value(DAMAGED)[100..132]),
+fn flip(cluster: &Cluster, target: Damage) -> PathBuf {
+    let (path, at, length) = match target {
+        Damage::DataBlock | Damage::Footer => find(cluster, &value(CORRUPT_KEY)[100..132]),
         // The end of the table property `rocksdb.column.family.name`, and its value.
         Damage::RaftCf => find(cluster, b"nameraft"),
     };
-    let offset = match damage {
+    let offset = match target {
         Damage::DataBlock => at,
         Damage::Footer => length - 3,
         Damage::RaftCf => 10,
@@ -68,7 +70,7 @@ fn lead_from_node_0(cluster: &Cluster) {
     });
 }
 
-/// Three replicas, of which node 0 has all data in SSTs.
+/// Starts three replicas, with all of node 0's data in SSTs.
 fn three_replicas() -> Cluster {
     let mut cluster = Cluster::replicated(3, 1, &config(""));
     fill(&cluster, 0..KEYS);
@@ -93,10 +95,11 @@ fn check_repaired(mut cluster: Cluster, file: &std::path::Path) {
     }
 }
 
-fn the_scrub_repairs(damage: Damage) {
+//RENAME the_scrub_repairs check_scrub_repairs
+fn the_scrub_repairs(target: Damage) {
     let cluster = three_replicas();
     lead_from_node_0(&cluster);
-    let file = flip(&cluster, damage);
+    let file = flip(&cluster, target);
     check_repaired(cluster, &file);
 }
 
@@ -116,7 +119,7 @@ fn the_scrub_repairs_the_raft_cf() {
 }
 
 #[test]
-fn a_node_starts_with_a_corrupt_footer_and_repairs_it() {
+fn node_starts_with_a_corrupt_footer_and_repairs_it() {
     let mut cluster = three_replicas();
     cluster.stop(0);
     let file = flip(&cluster, Damage::Footer);
@@ -126,7 +129,7 @@ fn a_node_starts_with_a_corrupt_footer_and_repairs_it() {
 
 /// Clients ignore errors inside the pairs of a raw response, so only a region error or a gRPC status counts for those.
 fn check_refused<A>(what: &str, response: Result<A, Refused>) {
-    assert!(response.is_err(), "{what} of a corrupt block looks like a success");
+    assert!(response.is_err(), "{what} of a corrupt block must fail");
 }
 
 #[test]
@@ -139,11 +142,11 @@ fn without_another_replica_only_reads_of_the_corrupt_block_fail() {
         cluster.launch(0);
         wait_for("the corruption to be found", || cluster.metric(0, UNREPAIRED) == 1);
         let get: Result<kv::RawGetResponse, _> = try_ask(&cluster, Api::Raw, &key(0), "RawGet", |context| {
-            kv::RawGetRequest { context, key: key(DAMAGED), ..Default::default() }
+            kv::RawGetRequest { context, key: key(CORRUPT_KEY), ..Default::default() }
         });
-        assert!(!get.is_ok_and(|response| response.error.is_empty()), "a get of a corrupt block succeeds");
+        assert!(!get.is_ok_and(|response| response.error.is_empty()), "a get of a corrupt block must fail");
         let batch_get = try_ask::<_, kv::RawBatchGetResponse>(&cluster, Api::Raw, &key(0), "RawBatchGet", |context| {
-            kv::RawBatchGetRequest { context, keys: vec![key(0), key(DAMAGED)], ..Default::default() }
+            kv::RawBatchGetRequest { context, keys: vec![key(0), key(CORRUPT_KEY)], ..Default::default() }
         });
         check_refused("a batch get", batch_get);
         let scan = try_ask::<_, kv::RawScanResponse>(&cluster, Api::Raw, &key(0), "RawScan", |context| {
@@ -154,8 +157,8 @@ fn without_another_replica_only_reads_of_the_corrupt_block_fail() {
         // Enough for several flushes.
         let end = KEYS + round * 4 * KEYS_PER_MIB;
         fill(&cluster, end - 4 * KEYS_PER_MIB..end);
-        check_values(&cluster, Api::Raw, 0..DAMAGED - 16);
-        check_values(&cluster, Api::Raw, DAMAGED + 16..end);
+        check_values(&cluster, Api::Raw, 0..CORRUPT_KEY - 16);
+        check_values(&cluster, Api::Raw, CORRUPT_KEY + 16..end);
         cluster.stop(0);
     }
 }

@@ -1,5 +1,5 @@
-//! Region sizes stay true, the space of dead data returns without further writes, and GC neither scans for nothing nor lets
-//! requests miss what it has removed.
+//! Region sizes stay accurate, and the space of dead data is reclaimed without further writes. GC avoids useless scans,
+//! and requests below the GC horizon are rejected.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::common::storage::{
     Api, KEYS_PER_MIB, MIB, Refused, VALUE_BYTES, ask, check_values, config, fill, key, restart, sst_files, try_fill,
     try_fill_with, value, wait_for_scrub,
 };
-use crate::common::{bytes, on_a_runtime, txn};
+use crate::common::{block_on, bytes, txn};
 use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::process::wait_for;
 use bytes::Bytes;
@@ -29,19 +29,19 @@ fn one_node(more: &str) -> Cluster {
     Cluster::start(Plan { nodes: 1, config: config(more), ..Plan::default() })
 }
 
-/// The size that a node gives for the only region; 0 while it has no replica.
+/// Returns a node's size estimate of the only region, or 0 while it has no replica.
 fn region_bytes(cluster: &Cluster, number: usize) -> u64 {
     let region = cluster.status(number, &format!("/region?region={}", cluster.regions()[0]["id"]));
     region.map_or(0, |region| region["approximate_bytes"].as_u64().expect("a size"))
 }
 
-/// Whether `bytes` is within a sixteenth of what so many keys take.
+/// Returns whether `bytes` is within 1/16 of the size of `keys` pairs.
 fn is_size_of(bytes: u64, keys: u32) -> bool {
     let expected = u64::from(keys) * (key(0).len() + VALUE_BYTES) as u64;
     bytes.abs_diff(expected) <= expected / 16
 }
 
-/// Waits until the node and PD give the size of so many keys.
+/// Waits until both the node and PD report the size of `keys` pairs.
 fn wait_for_size(cluster: &Cluster, what: &str, keys: u32) {
     wait_for(&format!("the size {what}"), || is_size_of(region_bytes(cluster, 0), keys));
     wait_for(&format!("PD's size {what}"), || cluster.regions()[0]["approximate_size"] == keys / KEYS_PER_MIB);
@@ -132,7 +132,7 @@ fn region_max_keys_counts_write_records_and_not_raw_keys() {
 }
 
 #[test]
-fn space_returns_after_deletes() {
+fn space_is_reclaimed_after_deletes() {
     for remove in [delete, delete_range] {
         let cluster = one_node("");
         fill(&cluster, 0..KEYS);
@@ -143,10 +143,11 @@ fn space_returns_after_deletes() {
     }
 }
 
+//RENAME space_returns_after_expiry check_space_reclaimed_after_expiry
 fn space_returns_after_expiry(api: Api, more: &str) {
     let cluster = one_node(&format!("{more}storage.ttl-check-poll-interval = '1s'"));
     try_fill(&cluster, api, 0..10, 0).expect("puts");
-    // They must outlive their flush, which drops expired values.
+    // The values must outlive their flush, which drops expired values.
     try_fill(&cluster, api, 10..KEYS, 8).expect("puts");
     wait_for("SSTs", || sst_bytes(&cluster, 0) >= 3 * MIB);
     wait_for("the SSTs to shrink", || sst_bytes(&cluster, 0) < 2 * MIB);
@@ -154,17 +155,17 @@ fn space_returns_after_expiry(api: Api, more: &str) {
 }
 
 #[test]
-fn space_returns_after_expiry_under_api_v1() {
+fn space_is_reclaimed_after_expiry_under_api_v1() {
     space_returns_after_expiry(Api::Raw, "storage.enable-ttl = true\n");
 }
 
 #[test]
-fn space_returns_after_expiry_under_api_v2() {
+fn space_is_reclaimed_after_expiry_under_api_v2() {
     space_returns_after_expiry(Api::RawV2, &format!("{V2}basalt.gc-life-time = '3s'\n"));
 }
 
 #[test]
-fn space_returns_after_overwrites_under_api_v2() {
+fn space_is_reclaimed_after_overwrites_under_api_v2() {
     let mut cluster = one_node(&format!("{V2}basalt.gc-life-time = '0s'"));
     // The versions of a key differ, so that a compaction cannot compress them.
     for round in (0..16).rev() {
@@ -178,7 +179,7 @@ fn space_returns_after_overwrites_under_api_v2() {
 }
 
 #[test]
-fn space_returns_after_a_region_leaves() {
+fn space_is_reclaimed_after_a_peer_is_removed() {
     let cluster = Cluster::replicated(3, 1, &config(""));
     fill(&cluster, 0..KEYS);
     (0..3).for_each(|number| wait_for_ssts(&cluster, number));
@@ -188,7 +189,7 @@ fn space_returns_after_a_region_leaves() {
     check_values(&cluster, Api::Raw, 0..KEYS);
 }
 
-/// Puts these keys; false if the store is full.
+/// Puts these keys. Returns false if the store is full.
 fn fits(cluster: &Cluster, numbers: Range<u32>) -> bool {
     match try_fill(cluster, Api::Raw, numbers, 0) {
         Ok(()) => true,
@@ -211,10 +212,10 @@ fn empty_and_refill(cluster: &Cluster, keys: u32) {
 }
 
 #[test]
-fn a_store_at_its_capacity_takes_writes_once_it_is_emptied() {
+fn store_at_capacity_accepts_writes_after_it_is_emptied() {
     let cluster = one_node(&format!("{SMALL_LOG}raftstore.capacity = '32MiB'"));
     let is_refused = |first: &u32| {
-        // The node looks at its files twice a second.
+        // The node checks its disk usage twice a second.
         std::thread::sleep(Duration::from_millis(100));
         !fits(&cluster, *first..first + KEYS_PER_MIB)
     };
@@ -224,7 +225,7 @@ fn a_store_at_its_capacity_takes_writes_once_it_is_emptied() {
 }
 
 #[test]
-fn a_store_above_its_capacity_takes_writes_once_it_is_emptied() {
+fn store_above_capacity_accepts_writes_after_it_is_emptied() {
     let mut cluster = one_node(SMALL_LOG);
     fill(&cluster, 0..4 * KEYS);
     cluster.members[0].environment.push(("BASALT_RAFTSTORE__CAPACITY".into(), "30MiB".into()));
@@ -234,7 +235,7 @@ fn a_store_above_its_capacity_takes_writes_once_it_is_emptied() {
 }
 
 fn timestamp(cluster: &Cluster) -> u64 {
-    on_a_runtime(async { Clients::connect(cluster).await.timestamp().await })
+    block_on(async { Clients::connect(cluster).await.timestamp().await })
 }
 
 fn put(key: &str, value: impl AsRef<[u8]>) -> kv::Mutation {
@@ -252,7 +253,7 @@ fn prewrite(cluster: &Cluster, start_version: u64, mutations: &[kv::Mutation]) -
     })
 }
 
-/// Commits changes of one region.
+/// Commits mutations within one region.
 fn commit(cluster: &Cluster, mutations: Vec<kv::Mutation>) {
     let start_version = timestamp(cluster);
     assert_eq!(prewrite(cluster, start_version, &mutations).errors, []);
@@ -268,7 +269,7 @@ fn commit(cluster: &Cluster, mutations: Vec<kv::Mutation>) {
     assert_eq!(response.error, None);
 }
 
-/// A node whose keys from "m" on are in a second region.
+/// Starts a node with two regions, split at "m".
 fn two_regions() -> Cluster {
     let cluster = one_node(MANUAL_GC);
     let response: kv::SplitRegionResponse = ask(&cluster, Api::Txn, b"m", "SplitRegion", |context| {
@@ -280,10 +281,10 @@ fn two_regions() -> Cluster {
 }
 
 fn raise_safe_point(cluster: &Cluster) {
-    on_a_runtime(async {
+    block_on(async {
         let client = txn::client(&cluster.pd).await;
         let now = client.current_timestamp().await.expect("a timestamp");
-        assert!(client.gc(now).await.expect("PD takes the safe point"));
+        assert!(client.gc(now).await.expect("PD accepts the safe point"));
     });
 }
 
@@ -297,7 +298,7 @@ fn one_update_among_many_rows_causes_no_sweep() {
     wait_for("the first sweep", || cluster.metric(0, GC_SCANNED) > u64::from(ROWS));
     let scanned = cluster.metric(0, GC_SCANNED);
     commit(&cluster, vec![put("a007", value(0))]);
-    // The small region is swept for any garbage, which shows that the collector has been through a whole round.
+    // Any garbage triggers a sweep of the small region, which shows that the GC worker has completed a round.
     for round in 1..=2 {
         commit(&cluster, vec![put("z", "next")]);
         raise_safe_point(&cluster);

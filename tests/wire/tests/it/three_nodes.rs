@@ -1,12 +1,12 @@
-//! Three nodes as real processes: the raw API through the third-party crate `tikv-client` while leaders and replicas
-//! move and regions merge, and the node with most leaders killed (SIGKILL) again and again.
+//! Three nodes: the raw API through `tikv-client` during leader transfers, replica moves and merges, and repeated kills
+//! of the node with the most leaders.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::raw::{KEYS, SMALL_REGIONS, client, key, use_everything, value};
-use crate::common::{OFTEN, on_a_runtime};
+use crate::common::{FAST_HEARTBEATS, block_on};
 use basalt_wire::certificates::shared;
 use basalt_wire::cluster::Cluster;
 use basalt_wire::leader_kills::{CONFIG, kill_again_and_again};
@@ -14,19 +14,21 @@ use basalt_wire::steal_time::Stolen;
 use base::Prng;
 use serde_json::{Value, json};
 
-/// What the disturber does, and what has come of it.
+/// State shared with the thread that adds random operators.
 #[derive(Default)]
+//RENAME Disturber Nemesis
 struct Disturber {
     done: AtomicBool,
-    /// Orders that were taken.
+    /// Number of operators that PD accepted.
+    //RENAME orders operators
     orders: AtomicU64,
-    /// Regions that were there once: merges are ordered as fast as keys are split.
+    /// Number of distinct regions seen. Merges keep pace with splits, so the current count stays low.
     seen: AtomicU64,
-    /// Those of them that are gone: they have merged into others.
+    /// Number of those regions that have been merged away.
     merged: AtomicU64,
 }
 
-/// Merges that must have happened, and how long they may take.
+/// Required number of merges, and their time limit.
 const MERGES: u64 = 5;
 const MERGES_LIMIT: Duration = Duration::from_secs(60);
 
@@ -34,28 +36,28 @@ fn id(region: &Value) -> u64 {
     region["id"].as_u64().expect("an id")
 }
 
-/// Orders leaders away, regions into their neighbours, and replicas off a node that the placement driver then places
-/// again, until it is done.
-fn disturb(nodes: &Cluster, disturber: &Disturber) {
+/// Adds random leader transfers, merges and peer removals until `done`. PD replaces the removed peers.
+//RENAME disturb add_random_operators
+fn disturb(cluster: &Cluster, nemesis: &Disturber) {
     let mut prng = Prng::new(7);
     let mut seen = BTreeSet::new();
-    while !disturber.done.load(Ordering::Relaxed) {
+    while !nemesis.done.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(50));
-        let regions = nodes.regions();
+        let regions = cluster.regions();
         if regions.is_empty() {
             continue;
         }
-        let here: BTreeSet<u64> = regions.iter().map(id).collect();
-        seen.extend(&here);
-        disturber.seen.store(seen.len() as u64, Ordering::Relaxed);
-        disturber.merged.store(seen.difference(&here).count() as u64, Ordering::Relaxed);
+        let current: BTreeSet<u64> = regions.iter().map(id).collect();
+        seen.extend(&current);
+        nemesis.seen.store(seen.len() as u64, Ordering::Relaxed);
+        nemesis.merged.store(seen.difference(&current).count() as u64, Ordering::Relaxed);
         let region = &regions[prng.below(regions.len() as u64) as usize];
         let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
         let leader = region["leader"]["store_id"].as_u64();
         let follower = peers.iter().find(|peer| peer["store_id"].as_u64() != leader);
         let Some(store) = follower.and_then(|peer| peer["store_id"].as_u64()) else { continue };
         let next = regions.iter().find(|other| other["start_key"] == region["end_key"] && id(other) != id(region));
-        let order = match (prng.below(4), next) {
+        let operator = match (prng.below(4), next) {
             (0, _) if peers.len() == 3 => {
                 json!({ "name": "remove-peer", "region_id": region["id"], "store_id": store })
             }
@@ -64,17 +66,17 @@ fn disturb(nodes: &Cluster, disturber: &Disturber) {
             }
             _ => json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": store }),
         };
-        disturber.orders.fetch_add(u64::from(nodes.order(&order)), Ordering::Relaxed);
+        nemesis.orders.fetch_add(u64::from(cluster.order(&operator)), Ordering::Relaxed);
     }
 }
 
 /// Writes and reads keys until enough regions have merged.
-async fn use_while_regions_merge(pd: &str, disturber: &Disturber) {
+async fn use_while_regions_merge(pd: &str, nemesis: &Disturber) {
     let client = client(pd).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut round = 3;
-    while disturber.merged.load(Ordering::Relaxed) < MERGES {
-        assert!(begun.elapsed() < MERGES_LIMIT, "{} merges", disturber.merged.load(Ordering::Relaxed));
+    while nemesis.merged.load(Ordering::Relaxed) < MERGES {
+        assert!(started.elapsed() < MERGES_LIMIT, "{} merges", nemesis.merged.load(Ordering::Relaxed));
         for i in (0..KEYS).step_by(7) {
             client.put(key(i), value(i, round)).await.expect("a put");
             assert_eq!(client.get(key(i)).await.expect("a get"), Some(value(i, round)));
@@ -83,48 +85,48 @@ async fn use_while_regions_merge(pd: &str, disturber: &Disturber) {
     }
 }
 
-/// Two cores each, so that source and target of a merge are often on different shards, and differently on each node.
+/// With two cores, a merge's source and target are often on different shards, and differently so on each node.
 #[test]
-fn the_raw_api_works_while_leaders_and_replicas_move_and_regions_split_and_merge() {
-    let nodes = Cluster::replicated(3, 2, &format!("{SMALL_REGIONS}{OFTEN}"));
-    let disturber = Disturber::default();
+fn raw_api_works_during_transfers_splits_and_merges() {
+    let cluster = Cluster::replicated(3, 2, &format!("{SMALL_REGIONS}{FAST_HEARTBEATS}"));
+    let nemesis = Disturber::default();
     std::thread::scope(|scope| {
-        let orders = scope.spawn(|| disturb(&nodes, &disturber));
-        let used = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            on_a_runtime(async {
-                use_everything(&nodes.pd, KEYS, || disturber.seen.load(Ordering::Relaxed)).await;
-                use_while_regions_merge(&nodes.pd, &disturber).await;
+        let operator_thread = scope.spawn(|| disturb(&cluster, &nemesis));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            block_on(async {
+                use_everything(&cluster.pd, KEYS, || nemesis.seen.load(Ordering::Relaxed)).await;
+                use_while_regions_merge(&cluster.pd, &nemesis).await;
             });
         }));
-        disturber.done.store(true, Ordering::Relaxed);
-        orders.join().expect("orders are given");
-        if let Err(panic) = used {
+        nemesis.done.store(true, Ordering::Relaxed);
+        operator_thread.join().expect("the operator thread");
+        if let Err(panic) = result {
             std::panic::resume_unwind(panic);
         }
     });
-    nodes.wait_for_replicas(3);
+    cluster.wait_for_replicas(3);
     println!(
-        "{} orders were taken, {} of {} regions have merged",
-        disturber.orders.into_inner(),
-        disturber.merged.into_inner(),
-        disturber.seen.into_inner()
+        "{} operators accepted, {} of {} regions merged",
+        nemesis.orders.into_inner(),
+        nemesis.merged.into_inner(),
+        nemesis.seen.into_inner()
     );
-    nodes.compare();
+    cluster.compare();
 }
 
-/// Kills in CI; `measure kills` does more. Over TLS one tells whether everybody connects again.
+/// Returns the number of kills; `measure kills` does more. Over TLS, one is enough to test reconnection.
 fn kills() -> u32 {
     if shared().is_some() { 1 } else { 4 }
 }
 
-/// Until every key is writable again: the aim is a second, and a busy machine gets three times that.
-const GAP_MAX: Duration = Duration::from_secs(3);
+/// Maximum time until all keys are writable. The target is one second, tripled for busy machines.
+const OUTAGE_MAX: Duration = Duration::from_secs(3);
 
 #[test]
-fn kill_9_of_the_node_with_most_leaders_loses_nothing() {
-    let mut nodes = Cluster::replicated(3, 1, CONFIG);
-    let stolen = Stolen::now();
-    let kills = on_a_runtime(kill_again_and_again(&mut nodes, kills()));
-    let longest = GAP_MAX + stolen.since();
+fn killing_the_node_with_most_leaders_loses_no_write() {
+    let mut cluster = Cluster::replicated(3, 1, CONFIG);
+    let steal = Stolen::now();
+    let kills = block_on(kill_again_and_again(&mut cluster, kills()));
+    let longest = OUTAGE_MAX + steal.since();
     assert!(kills.all.iter().all(|gap| *gap < longest), "{kills:?}");
 }

@@ -1,20 +1,20 @@
-//! Mutual TLS on every port of real processes: what works, who is refused and what the log says of it, and certificates
-//! that are replaced while everything runs.
+//! Mutual TLS on every port: normal operation, rejected clients and their log lines, and certificate reloads.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::common::on_a_runtime;
+use crate::common::block_on;
 use basalt_wire::certificates::{Authority, Certificates};
 use basalt_wire::cluster::{Cluster, Plan, are_whole, settings};
 use basalt_wire::http::{get, metric, post};
 use basalt_wire::process::{binary, wait_for};
 use tikv_client::{Config, KvPair, RawClient};
 
-const QUICK: &str = "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
-/// Between two lines of one port about who was refused.
+const FAST_HEARTBEATS: &str =
+    "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
+/// Just above the minimum interval between a port's log lines about rejected clients.
 const LINE_INTERVAL: Duration = Duration::from_millis(1100);
 
 async fn tikv(cluster: &Cluster, files: &Certificates) -> Result<RawClient, tikv_client::Error> {
@@ -40,22 +40,23 @@ async fn use_client(client: &RawClient) {
 }
 
 #[test]
-fn clients_nodes_the_placement_driver_and_ctl_talk_over_mutual_tls() {
-    let files = tempfile::tempdir().expect("a folder");
+fn all_components_use_mutual_tls() {
+    let files = tempfile::tempdir().expect("a directory");
     let authority = Authority::new("authority");
     let (node, tidb) = (authority.sign("node", false), authority.sign("tidb", false));
     let certificates = authority.write(&files.path().join("node"), &node, &["node", "tidb"]);
     let theirs = authority.write(&files.path().join("tidb"), &tidb, &[]);
-    let plan = Plan { nodes: 3, config: QUICK.into(), certificates: Some(certificates), ..Plan::default() };
-    let cluster = Cluster::start(plan);
+    let options =
+        Plan { nodes: 3, config: FAST_HEARTBEATS.into(), certificates: Some(certificates), ..Plan::default() };
+    let cluster = Cluster::start(options);
 
     let set = post("/pd/api/v1/config", &settings());
-    authority.ask(&cluster.pd, &tidb, &set).expect("the settings are taken");
+    authority.ask(&cluster.pd, &tidb, &set).expect("PD accepts the settings");
     wait_for("three replicas over TLS", || are_whole(&authority.json(&cluster.pd, &tidb, "/pd/api/v1/regions"), 3));
     let members = authority.json(&cluster.pd, &tidb, "/pd/api/v1/members");
     assert_eq!(members["members"][0]["client_urls"][0], format!("https://{}", cluster.pd));
 
-    on_a_runtime(async {
+    block_on(async {
         let client = tikv(&cluster, &theirs).await.expect("a client");
         use_client(&client).await;
     });
@@ -65,7 +66,7 @@ fn clients_nodes_the_placement_driver_and_ctl_talk_over_mutual_tls() {
 
     for (number, member) in cluster.members.iter().enumerate() {
         let page = authority.page(&member.status, &tidb, "/metrics");
-        // The others' raft, at least.
+        // At least the Raft connections of the two other nodes.
         assert!(metric(&page, "basalt_net_tls_handshakes_total") >= 2, "node {number}");
         assert_eq!(metric(&page, "basalt_net_tls_refused_total"), 0, "node {number}");
     }
@@ -75,17 +76,18 @@ fn clients_nodes_the_placement_driver_and_ctl_talk_over_mutual_tls() {
 }
 
 #[test]
-fn strangers_are_refused_on_every_port_and_the_log_has_the_reason() {
-    let files = tempfile::tempdir().expect("a folder");
-    let (authority, stranger) = (Authority::new("authority"), Authority::new("stranger"));
+fn untrusted_clients_are_rejected_and_logged_on_every_port() {
+    let files = tempfile::tempdir().expect("a directory");
+    let (authority, other_ca) = (Authority::new("authority"), Authority::new("stranger"));
     let node = authority.sign("node", false);
     let certificates = authority.write(&files.path().join("node"), &node, &["node"]);
-    let plan = Plan { nodes: 1, config: QUICK.into(), certificates: Some(certificates), ..Plan::default() };
-    let cluster = Cluster::start(plan);
+    let options =
+        Plan { nodes: 1, config: FAST_HEARTBEATS.into(), certificates: Some(certificates), ..Plan::default() };
+    let cluster = Cluster::start(options);
     let member = &cluster.members[0];
-    let ports = [("node", &member.address), ("status port", &member.status), ("placement driver", &cluster.pd)];
+    let ports = [("node", &member.address), ("status port", &member.status), ("PD", &cluster.pd)];
 
-    let foreign = stranger.sign("node", false);
+    let foreign = other_ca.sign("node", false);
     let expired = authority.sign("node", true);
     let unnamed = authority.sign("guest", false);
     let cases = [
@@ -94,11 +96,11 @@ fn strangers_are_refused_on_every_port_and_the_log_has_the_reason() {
         ("expired", Some(&expired), "expired"),
         ("name not allowed", Some(&unnamed), "not among the allowed"),
     ];
-    let knock = |case: &str, reason: &str, knock: &dyn Fn(&str) -> SocketAddr| {
+    let expect_rejection = |case: &str, reason: &str, connect: &dyn Fn(&str) -> SocketAddr| {
         for (port, address) in ports {
-            let peer = knock(address);
+            let peer = connect(address);
             wait_for(&format!("{case} at the {port}: a line with {reason:?} about {peer}"), || {
-                let log = if port == "placement driver" { cluster.pd_log() } else { cluster.node_log(0) };
+                let log = if port == "PD" { cluster.pd_log() } else { cluster.node_log(0) };
                 let about = format!("peer={peer} ");
                 log.lines().any(|line| line.contains(&about) && line.contains("WARN") && line.contains(reason))
             });
@@ -106,40 +108,40 @@ fn strangers_are_refused_on_every_port_and_the_log_has_the_reason() {
         std::thread::sleep(LINE_INTERVAL);
     };
     for (case, identity, reason) in cases {
-        knock(case, reason, &|address| {
+        expect_rejection(case, reason, &|address| {
             let mut client = authority.dial(address, identity);
             let peer = client.sock.local_addr().expect("connected");
             let sent = client.write_all(get("/metrics").as_bytes());
-            let mut answer = Vec::new();
-            let read = client.read_to_end(&mut answer);
-            assert!((sent.is_err() || read.is_err()) && answer.is_empty(), "{case} gets no answer");
+            let mut response = Vec::new();
+            let read = client.read_to_end(&mut response);
+            assert!((sent.is_err() || read.is_err()) && response.is_empty(), "{case} must get no response");
             peer
         });
     }
     for (case, bytes) in
         [("plain HTTP/1", &b"GET / HTTP/1.1\r\n\r\n"[..]), ("plain HTTP/2", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")]
     {
-        knock(case, "it does not speak TLS", &|address| {
+        expect_rejection(case, "it does not speak TLS", &|address| {
             let mut socket = TcpStream::connect(address).expect("the port accepts");
             socket.write_all(bytes).expect("sent");
-            let mut answer = Vec::new();
-            // A reset is an end, too.
-            let _ = socket.read_to_end(&mut answer);
-            assert!(answer.is_empty(), "{case} gets no answer");
+            let mut response = Vec::new();
+            // A connection reset is acceptable too.
+            let _ = socket.read_to_end(&mut response);
+            assert!(response.is_empty(), "{case} must get no response");
             socket.local_addr().expect("connected")
         });
     }
 
-    // Tools say why they are not let in, and the others are not disturbed.
-    let theirs = stranger.write(&files.path().join("stranger"), &foreign, &[]);
+    // `ctl` reports why it was rejected, and trusted clients are unaffected.
+    let theirs = other_ca.write(&files.path().join("stranger"), &foreign, &[]);
     let pd = ["--pd", &cluster.pd];
     let output = std::process::Command::new(binary()).arg("ctl").args(pd).args(theirs.flags()).arg("stores").output();
     let output = output.expect("ctl runs");
-    let told = String::from_utf8_lossy(&output.stderr).to_string();
-    assert!(output.status.code() == Some(1) && told.contains("TLS: "), "{told}");
+    let stderr = String::from_utf8_lossy(&output.stderr).to_string();
+    assert!(output.status.code() == Some(1) && stderr.contains("TLS: "), "{stderr}");
     let output = std::process::Command::new(binary()).arg("ctl").args(pd).arg("stores").output().expect("ctl runs");
     assert_eq!(output.status.code(), Some(1), "without certificates");
-    on_a_runtime(async { assert!(tikv(&cluster, &theirs).await.is_err(), "a client of another authority") });
+    block_on(async { assert!(tikv(&cluster, &theirs).await.is_err(), "a client of another CA must be rejected") });
     cluster.ctl(&["put", "hello", "world"]);
     let page = authority.page(&member.status, &node, "/metrics");
     assert!(metric(&page, "basalt_net_tls_refused_total") >= 12);
@@ -147,27 +149,28 @@ fn strangers_are_refused_on_every_port_and_the_log_has_the_reason() {
 }
 
 #[test]
-fn replaced_certificates_are_taken_without_a_restart() {
-    let files = tempfile::tempdir().expect("a folder");
+fn replaced_certificates_are_reloaded_without_a_restart() {
+    let files = tempfile::tempdir().expect("a directory");
     let authority = Authority::new("authority");
     let first = authority.sign("node", false);
     let certificates = authority.write(files.path(), &first, &[]);
-    let plan = Plan { nodes: 1, config: QUICK.into(), certificates: Some(certificates.clone()), ..Plan::default() };
-    let cluster = Cluster::start(plan);
-    let shown = |address: &str| {
+    let options =
+        Plan { nodes: 1, config: FAST_HEARTBEATS.into(), certificates: Some(certificates.clone()), ..Plan::default() };
+    let cluster = Cluster::start(options);
+    let server_certificate = |address: &str| {
         let mut client = authority.dial(address, Some(&first));
-        client.write_all(get("/").as_bytes()).expect("let in");
-        client.conn.peer_certificates().expect("the server shows one")[0].clone().into_owned()
+        client.write_all(get("/").as_bytes()).expect("the client is accepted");
+        client.conn.peer_certificates().expect("a server certificate")[0].clone().into_owned()
     };
     let ports = [cluster.members[0].address.clone(), cluster.members[0].status.clone(), cluster.pd.clone()];
-    on_a_runtime(async {
+    block_on(async {
         let client = tikv(&cluster, &certificates).await.expect("a client");
         use_client(&client).await;
-        ports.iter().for_each(|address| assert_eq!(shown(address), first.der()));
+        ports.iter().for_each(|address| assert_eq!(server_certificate(address), first.der()));
         let second = authority.sign("node", false);
         authority.write(files.path(), &second, &[]);
         for address in &ports {
-            wait_for("the new certificate", || shown(address) == second.der());
+            wait_for("the new certificate", || server_certificate(address) == second.der());
         }
         use_client(&client).await;
         use_client(&tikv(&cluster, &certificates).await.expect("a client with the new certificate")).await;
@@ -178,9 +181,9 @@ fn replaced_certificates_are_taken_without_a_restart() {
 }
 
 #[test]
-fn a_stranger_does_not_join_the_placement_driver() {
-    let files = tempfile::tempdir().expect("a folder");
-    let (authority, stranger) = (Authority::new("authority"), Authority::new("stranger"));
+fn untrusted_member_cannot_join_pd() {
+    let files = tempfile::tempdir().expect("a directory");
+    let (authority, other_ca) = (Authority::new("authority"), Authority::new("stranger"));
     let node = authority.sign("node", false);
     let certificates = authority.write(&files.path().join("node"), &node, &["node"]);
     let cluster = Cluster::start(Plan { nodes: 0, certificates: Some(certificates.clone()), ..Plan::default() });
@@ -190,10 +193,10 @@ fn a_stranger_does_not_join_the_placement_driver() {
         let fixed = ["pd", "--die-with-parent", "--allow-buffered", "--addr", "127.0.0.1:0", "--name", name];
         let mut command = std::process::Command::new(binary());
         command.args(fixed).args(["--join", &join]).args(flags).arg("--data-dir").arg(data_dir);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts")
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the process starts")
     };
-    // It trusts the port; it is the port that does not trust it.
-    let foreign = authority.write(&files.path().join("foreign"), &stranger.sign("node", false), &[]);
+    // This member trusts the server, but the server does not trust it.
+    let foreign = authority.write(&files.path().join("foreign"), &other_ca.sign("node", false), &[]);
     let expired = authority.write(&files.path().join("expired"), &authority.sign("node", true), &[]);
     let guest = authority.write(&files.path().join("guest"), &authority.sign("guest", false), &[]);
     let cases = [
@@ -202,32 +205,32 @@ fn a_stranger_does_not_join_the_placement_driver() {
         ("guest", "https", guest.flags(), "not among the allowed"),
         ("plain", "http", Vec::new(), "it does not speak TLS"),
     ];
-    // One after the other: a port says once a second who was refused, and one of them.
+    // Run the cases in sequence, because a port logs at most one rejection per second.
     for (name, scheme, flags, reason) in cases {
         let mut child = start(name, scheme, &flags);
         wait_for(&format!("{name}: a line with {reason:?}"), || {
             cluster.pd_log().lines().any(|line| line.contains("WARN") && line.contains(reason))
         });
         if name == "plain" {
-            // It asks for half a minute before it gives up.
-            let output = child.wait_with_output().expect("it ends");
-            let told = String::from_utf8_lossy(&output.stderr);
-            assert!(!output.status.success() && told.contains("cannot join the group"), "{told}");
+            // The member retries for half a minute before it gives up.
+            let output = child.wait_with_output().expect("the process exits");
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert!(!output.status.success() && stderr.contains("cannot join the group"), "{stderr}");
         } else {
-            child.kill().expect("it asks still");
-            child.wait().expect("it ends");
+            child.kill().expect("the member is still running");
+            child.wait().expect("the process exits");
         }
         std::thread::sleep(LINE_INTERVAL);
     }
     let members = authority.json(&cluster.pd, &node, "/pd/api/v1/members");
     assert_eq!(members["members"].as_array().map(Vec::len), Some(1), "{members}");
-    // Whoever is known joins, and they talk over TLS from then on.
+    // A trusted member can join, and the group then communicates over TLS.
     let mut member = start("known", "https", &certificates.flags());
-    wait_for("the member votes", || {
+    wait_for("the member to become a voter", || {
         let members = authority.json(&cluster.pd, &node, "/pd/api/v1/members");
         let votes = |member: &&serde_json::Value| member["is_learner"] == false;
         members["members"].as_array().is_some_and(|members| members.iter().filter(votes).count() == 2)
     });
-    member.kill().expect("it runs");
-    member.wait().expect("it ends");
+    member.kill().expect("the process runs");
+    member.wait().expect("the process exits");
 }

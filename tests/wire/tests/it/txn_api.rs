@@ -1,5 +1,5 @@
-//! Transactions through the third-party crate `tikv-client`, against real processes: each thing that it offers on one node, and
-//! everything again on three while regions change and nodes are killed.
+//! Transactions through `tikv-client`: each feature on one node, then all of them on three nodes during region changes
+//! and kills.
 
 #![allow(clippy::result_large_err, reason = "the errors are the client's")]
 
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::common::txn::{
     account, client, impatient, name, open_bank, optimistic, pairs, pessimistic, run_bank, use_bank,
 };
-use crate::common::{OFTEN, on_a_runtime, start};
+use crate::common::{FAST_HEARTBEATS, block_on, start};
 use basalt_wire::certificates::{secured, shared};
 use basalt_wire::cluster::Cluster;
 use basalt_wire::http;
@@ -19,27 +19,28 @@ use serde_json::{Value, json};
 use tikv_client::transaction::{HeartbeatOption, Mutation, ResolveLocksOptions};
 use tikv_client::{Backoff, Config, Error, Key, Result, TimestampExt as _, TransactionClient};
 
-/// Regions of ten to twenty write records.
+/// Regions of 10 to 20 write records.
 const SMALL_REGIONS: &str = "[coprocessor]\nregion-max-keys = 20\nregion-split-keys = 10\n\
                              [raftstore]\nregion-split-check-diff = \"256B\"\n";
-/// Regions of fifty keys or more, and nodes that report often and know keyspaces. Locks that a client has outlive their leader.
+/// API V2, regions of 50 or more keys, and frequent PD heartbeats. Pessimistic locks are persisted, so they survive
+/// their leader.
 const KEYSPACES: &str = "[coprocessor]\nregion-max-keys = 100\nregion-split-keys = 50\n\
                          [raftstore]\nregion-split-check-diff = \"1KiB\"\n\
                          pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n\
                          [storage]\napi-version = 2\n[pessimistic-txn]\npipelined = false\n";
 
-/// Runs `test` with a client of a cluster of one node, where nothing may fail.
+/// Runs `test` against a single node. Any error fails the test.
 fn with_client(cores: usize, config: &str, test: impl AsyncFnOnce(&TransactionClient, &DevCluster) -> Result<()>) {
     let (cluster, _dir) = start(cores, "auto", config, &[]);
-    on_a_runtime(async {
+    block_on(async {
         let client = client(&cluster.pd).await;
-        test(&client, &cluster).await.expect("nothing is in the way");
+        test(&client, &cluster).await.expect("the scenario succeeds");
     });
     cluster.stop();
 }
 
-/// Leaves no locks. The client commits secondaries behind its caller's back, and who waits for one of those with a pessimistic lock is
-/// told of a conflict, as by TiKV (`compat/6-transactions.md`, scenario 40); a read sees them through.
+/// Commits `pairs`, then reads them back to resolve their locks. The client commits secondaries in the background, and
+/// as in TiKV, a pessimistic lock request that waits for one gets a write conflict.
 async fn put(client: &TransactionClient, pairs: &[(&str, &str)]) -> Result<()> {
     let mut txn = client.begin_with_options(optimistic()).await?;
     for (key, value) in pairs {
@@ -58,8 +59,9 @@ async fn get(client: &TransactionClient, key: &str) -> Result<Option<String>> {
     Ok(found.map(|value| String::from_utf8(value).expect("text")))
 }
 
-/// Whether an error is about a region or a node that was lost sight of: "caused by changes of region information", as the
-/// crate puts it, which tries again after these by itself, and gives up after a second or two.
+/// Returns whether an error comes from an outdated route or an unreachable node. The client retries these for a second
+/// or two before it returns them.
+//RENAME is_passing is_transient
 fn is_passing(error: &Error) -> bool {
     match error {
         Error::RegionError(_) | Error::LeaderNotFound { .. } | Error::RegionForKeyNotFound { .. } => true,
@@ -70,18 +72,19 @@ fn is_passing(error: &Error) -> bool {
     }
 }
 
-/// The words of a refusal; that of a region or node which was lost sight of is none.
+/// Returns the text of an expected error. Propagates transient errors.
 #[track_caller]
+//RENAME refusal expect_error
 fn refusal<T>(result: Result<T>) -> Result<String> {
     match result {
-        Ok(_) => panic!("it must be refused"),
+        Ok(_) => panic!("the request must fail"),
         Err(error) if is_passing(&error) => Err(error),
         Err(error) => Ok(format!("{error:?}")),
     }
 }
 
 #[test]
-fn what_is_committed_is_read_by_later_snapshots_and_not_by_earlier_ones() {
+fn commits_are_visible_only_to_later_snapshots() {
     with_client(2, "", async |client, _| snapshots(client).await);
 }
 
@@ -94,7 +97,7 @@ async fn snapshots(client: &TransactionClient) -> Result<()> {
         txn.put(name("a"), "x".repeat(1000)).await?;
         txn.delete(name("b")).await?;
         assert_eq!(txn.get(name("b")).await?, None);
-        let commit_ts = txn.commit().await?.expect("it has written");
+        let commit_ts = txn.commit().await?.expect("a commit timestamp");
         assert!(commit_ts.version() > before.version());
         assert_eq!(get(client, "a").await?.map(|value| value.len()), Some(1000));
         assert_eq!(get(client, "b").await?, None);
@@ -107,7 +110,7 @@ async fn snapshots(client: &TransactionClient) -> Result<()> {
 }
 
 #[test]
-fn of_two_writers_of_a_key_the_later_one_fails() {
+fn later_writer_gets_a_write_conflict() {
     with_client(1, "", async |client, _| conflicts(client).await);
 }
 
@@ -116,8 +119,8 @@ async fn conflicts(client: &TransactionClient) -> Result<()> {
         let mut first = client.begin_with_options(options.clone()).await?;
         let mut second = client.begin_with_options(options).await?;
         first.put(name("k"), "first").await?;
-        // Who has read nothing may be ordered after a commit at the very timestamp that it began with: this client
-        // lets async commit and one-phase commit choose timestamps without fetching one first.
+        // A transaction that has read nothing may be ordered after a commit at its own start timestamp, because this
+        // client does not fetch a new timestamp before async commit or 1PC.
         second.get(name("k")).await?;
         second.put(name("k"), "second").await?;
         second.put(name("other"), "second").await?;
@@ -132,7 +135,7 @@ async fn conflicts(client: &TransactionClient) -> Result<()> {
 }
 
 #[test]
-fn an_insert_of_what_is_there_fails() {
+fn insert_of_an_existing_key_fails() {
     with_client(1, "", async |client, _| inserts(client).await);
 }
 
@@ -152,7 +155,7 @@ async fn inserts(client: &TransactionClient) -> Result<()> {
 }
 
 #[test]
-fn a_locked_key_keeps_who_has_read_it_from_write_skew() {
+fn locking_read_keys_prevents_write_skew() {
     with_client(1, "", async |client, _| locked_reads(client).await);
 }
 
@@ -166,7 +169,7 @@ async fn locked_reads(client: &TransactionClient) -> Result<()> {
         txn.put(name(own), "home").await?;
     }
     one.commit().await?;
-    // The other one went home.
+    // The second transaction locked a key that the first has changed.
     refusal(two.commit().await)?;
     two.rollback().await?;
     assert_eq!(get(client, "b").await?.as_deref(), Some("on call"));
@@ -174,10 +177,10 @@ async fn locked_reads(client: &TransactionClient) -> Result<()> {
 }
 
 #[test]
-fn scans_go_both_ways_over_many_regions() {
+fn forward_and_reverse_scans_span_regions() {
     with_client(4, SMALL_REGIONS, async |client, cluster| {
         scans(client).await?;
-        assert!(cluster.metric("basalt_shard_splits_total") > 5, "there are many regions");
+        assert!(cluster.metric("basalt_shard_splits_total") > 5, "too few splits");
         Ok(())
     });
 }
@@ -203,28 +206,28 @@ async fn scans(client: &TransactionClient) -> Result<()> {
         assert_eq!(pairs(snapshot.scan(account(7)..account(300), 20).await?), expected[7..27]);
         let keys: Vec<Vec<u8>> = snapshot.scan_keys(account(100)..account(200), 200).await?.map(Into::into).collect();
         assert_eq!(keys.len(), 100);
-        let asked = (0..KEYS).step_by(3).map(account).chain([b"absent".to_vec()]);
-        let mut some = pairs(snapshot.batch_get(asked).await?);
+        let requested = (0..KEYS).step_by(3).map(account).chain([b"absent".to_vec()]);
+        let mut some = pairs(snapshot.batch_get(requested).await?);
         some.sort();
         assert_eq!(some.len(), 200);
     }
     Ok(())
 }
 
-/// A client dies between its prewrites and its commit: whoever meets its locks later finds out.
+/// A client dies between prewrite and commit. Later readers resolve its locks.
 #[test]
 fn locks_of_a_dead_client_are_resolved() {
     with_client(2, "", async |client, _| dead_clients(client).await);
 }
 
-/// Both keys are in one region, and so both are locked or none: of a lock whose primary was never written, a reader does not get
-/// rid with this crate (0.4.0), which does not know its own "transaction not found" when it comes back.
+/// Both keys are in one region, so either both are locked or neither. `tikv-client` 0.4.0 cannot resolve a lock whose
+/// primary was never written, because it does not recognise its own "transaction not found" error.
 async fn dead_clients(client: &TransactionClient) -> Result<()> {
     put(client, &[("a", "old"), ("aa", "old")]).await?;
     let mut txn = client.begin_with_options(optimistic()).await?;
     txn.put(name("a"), "new").await?;
     txn.put(name("aa"), "new").await?;
-    // The commit is cut off anywhere on its way.
+    // Cancel the commit at various points.
     for micros in [0, 300, 1000, 2000, 3000, 5000] {
         let mut txn = client.begin_with_options(impatient()).await?;
         txn.put(name("a"), format!("{micros}")).await?;
@@ -247,9 +250,9 @@ async fn dead_clients(client: &TransactionClient) -> Result<()> {
         }
         let found = found.expect("locks are resolved in ten seconds");
         assert_eq!(found.len(), 2);
-        assert_eq!(found[0], found[1], "all of a transaction or nothing");
+        assert_eq!(found[0], found[1], "a transaction must be atomic");
     }
-    // A prewrite that was cut off may still be on its way, and lock behind a collection: the next one finds that.
+    // A cancelled prewrite may still be in flight and lock a key after a GC. The next GC resolves it.
     let mut left = usize::MAX;
     for _ in 0..100 {
         let now = client.current_timestamp().await?;
@@ -260,13 +263,13 @@ async fn dead_clients(client: &TransactionClient) -> Result<()> {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(left, 0, "locks are resolved in ten seconds");
+    assert_eq!(left, 0, "locks remain after ten seconds");
     let _ = txn.rollback().await;
     Ok(())
 }
 
 #[test]
-fn who_locks_a_key_makes_the_next_one_wait() {
+fn pessimistic_lock_blocks_the_next_transaction() {
     with_client(2, "", async |client, _| waits(client).await);
 }
 
@@ -276,7 +279,7 @@ async fn waits(client: &TransactionClient) -> Result<()> {
     assert_eq!(first.get_for_update(name("k")).await?, Some(b"old".to_vec()));
     let started = Instant::now();
     let second = async {
-        // A conflict says: look again.
+        // Retry after a write conflict.
         loop {
             let mut txn = client.begin_with_options(pessimistic()).await?;
             match txn.get_for_update(name("k")).await {
@@ -307,7 +310,7 @@ async fn waits(client: &TransactionClient) -> Result<()> {
 }
 
 #[test]
-fn two_that_wait_for_each_other_are_told_so() {
+fn deadlock_is_reported_to_one_transaction() {
     with_client(4, "", async |client, _| {
         put(client, &[("a", "0"), ("b", "0")]).await?;
         let mut one = client.begin_with_options(pessimistic()).await?;
@@ -331,17 +334,17 @@ fn two_that_wait_for_each_other_are_told_so() {
             locked
         };
         let (first, second) = tokio::join!(first, second);
-        // The other one has its way then, or is told to look at the key anew.
+        // The other transaction gets its lock or a write conflict.
         let refused = [first, second].into_iter().filter_map(|locked| locked.err().map(|error| format!("{error:?}")));
-        let circles = refused.filter(|error| error.contains("deadlock: Some"));
-        assert_eq!(circles.count(), 1, "one of them would wait for ever");
+        let deadlocks = refused.filter(|error| error.contains("deadlock: Some"));
+        assert_eq!(deadlocks.count(), 1, "exactly one transaction must get the deadlock error");
         assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
         Ok(())
     });
 }
 
 #[test]
-fn a_counter_under_locks_counts_all() {
+fn pessimistic_counter_loses_no_increment() {
     with_client(2, "", async |client, cluster| {
         counts(client).await?;
         assert_eq!(cluster.metric("basalt_service_lock_waits"), 0);
@@ -373,13 +376,13 @@ async fn counts(client: &TransactionClient) -> Result<()> {
     Ok(())
 }
 
-/// Counts one more, and notes in the client's `own` key which round that was: the answer to a commit may be lost.
+/// Increments the counter once per round. The `own` key records the round, because a commit's response may be lost.
 async fn increment(client: &TransactionClient, own: &Key, round: u32) -> Result<()> {
     let round = round.to_string();
     let mut txn = client.begin_with_options(pessimistic()).await?;
     let done = async {
-        let value = txn.get_for_update(name("counter")).await?.expect("it is there");
-        if txn.get_for_update(own.clone()).await?.is_some_and(|noted| noted == round.as_bytes()) {
+        let value = txn.get_for_update(name("counter")).await?.expect("the key exists");
+        if txn.get_for_update(own.clone()).await?.is_some_and(|recorded| recorded == round.as_bytes()) {
             return txn.rollback().await;
         }
         let next = String::from_utf8(value).expect("text").parse::<u32>().expect("a number") + 1;
@@ -395,70 +398,72 @@ async fn increment(client: &TransactionClient, own: &Key, round: u32) -> Result<
 }
 
 #[test]
-fn a_bank_loses_nothing_while_regions_split_and_move() {
+fn bank_is_consistent_during_splits_and_migrations() {
     with_client(4, SMALL_REGIONS, async |_, cluster| {
-        let (transfers, looks) = run_bank(&cluster.pd, Duration::from_secs(10)).await;
-        println!("{transfers} transfers, {looks} snapshots");
-        assert!(transfers > 100 && looks > 10, "{transfers} {looks}");
+        let (transfers, snapshots) = run_bank(&cluster.pd, Duration::from_secs(10)).await;
+        println!("{transfers} transfers, {snapshots} snapshots");
+        assert!(transfers > 100 && snapshots > 10, "{transfers} {snapshots}");
         assert!(cluster.metric("basalt_shard_moves_in_total") > 0);
         Ok(())
     });
 }
 
-/// Moves leaders and replicas and merges regions until it is `done`; counts what was ordered and the regions that are gone.
+/// Adds leader transfers, peer removals and merges until `done`. Counts merged regions, and returns the number of
+/// accepted operators.
+//RENAME disturb add_operators
 fn disturb(cluster: &Cluster, done: &AtomicBool, merged: &AtomicU64) -> u64 {
-    let (mut orders, mut turn, mut seen) = (0u64, 0usize, BTreeSet::new());
+    let (mut accepted, mut step, mut seen) = (0u64, 0usize, BTreeSet::new());
     while !done.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(200));
         let regions = cluster.regions();
-        let here: BTreeSet<u64> = regions.iter().filter_map(|region| region["id"].as_u64()).collect();
-        let Some(region) = regions.get(turn % regions.len().max(1)) else { continue };
-        turn += 1;
-        seen.extend(&here);
-        merged.store(seen.difference(&here).count() as u64, Ordering::Relaxed);
+        let current: BTreeSet<u64> = regions.iter().filter_map(|region| region["id"].as_u64()).collect();
+        let Some(region) = regions.get(step % regions.len().max(1)) else { continue };
+        step += 1;
+        seen.extend(&current);
+        merged.store(seen.difference(&current).count() as u64, Ordering::Relaxed);
         let leader = region["leader"]["store_id"].as_u64();
         let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
         let other = peers.iter().filter_map(|peer| peer["store_id"].as_u64()).find(|id| Some(*id) != leader);
         let Some(store) = other else { continue };
         let id = &region["id"];
         let next = regions.iter().find(|next| next["start_key"] == region["end_key"] && next["id"] != *id);
-        let order = match (turn % 6, next) {
+        let operator = match (step % 6, next) {
             (0 | 3, Some(next)) => {
                 json!({ "name": "merge-region", "source_region_id": id, "target_region_id": next["id"] })
             }
-            // The placement driver then places another one.
+            // PD replaces the removed peer.
             (1, _) if peers.len() == 3 => json!({ "name": "remove-peer", "region_id": id, "store_id": store }),
             _ => json!({ "name": "transfer-leader", "region_id": id, "to_store_id": store }),
         };
-        orders += u64::from(cluster.order(&order));
+        accepted += u64::from(cluster.order(&operator));
     }
-    orders
+    accepted
 }
 
-/// Runs `test` while the regions of `cluster` change, which they must; it is told how many have merged so far.
+/// Runs `test` while regions change, and checks that they did. `test` receives the number of merges so far.
 fn while_regions_change<T>(cluster: &Cluster, test: impl AsyncFnOnce(&AtomicU64) -> T) -> T {
     let placed = || (0..3).map(|number| cluster.metric(number, "basalt_shard_snapshots_sent_total")).sum::<u64>();
     let (done, merged, placed_before) = (AtomicBool::new(false), AtomicU64::new(0), placed());
-    let (used, orders) = std::thread::scope(|scope| {
-        let disturber = scope.spawn(|| disturb(cluster, &done, &merged));
-        let used = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| on_a_runtime(test(&merged))));
+    let (result, accepted) = std::thread::scope(|scope| {
+        let operator_thread = scope.spawn(|| disturb(cluster, &done, &merged));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| block_on(test(&merged))));
         done.store(true, Ordering::Relaxed);
-        (used, disturber.join().expect("orders are given"))
+        (result, operator_thread.join().expect("the operator thread"))
     });
-    let used = used.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    let result = result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     let (merged, placed) = (merged.into_inner(), placed() - placed_before);
-    println!("{orders} orders, {merged} merged regions, {placed} replicas placed again");
-    assert!(orders > 5 && merged > 0 && placed > 0, "{orders} {merged} {placed}");
-    used
+    println!("{accepted} operators, {merged} merged regions, {placed} replaced replicas");
+    assert!(accepted > 5 && merged > 0 && placed > 0, "{accepted} {merged} {placed}");
+    result
 }
 
 #[test]
-fn a_bank_on_three_nodes_loses_nothing_while_leaders_move_and_regions_merge() {
-    let cluster = Cluster::replicated(3, 1, &format!("{SMALL_REGIONS}{OFTEN}"));
-    on_a_runtime(async { open_bank(&client(&cluster.pd).await).await });
-    let (transfers, looks) = while_regions_change(&cluster, async |merged| {
+fn bank_is_consistent_during_transfers_and_merges() {
+    let cluster = Cluster::replicated(3, 1, &format!("{SMALL_REGIONS}{FAST_HEARTBEATS}"));
+    block_on(async { open_bank(&client(&cluster.pd).await).await });
+    let (transfers, snapshots) = while_regions_change(&cluster, async |merged| {
         let client = client(&cluster.pd).await;
-        let over = async {
+        let stop = async {
             for second in 0..60 {
                 if second >= 15 && merged.load(Ordering::Relaxed) > 0 {
                     break;
@@ -466,13 +471,13 @@ fn a_bank_on_three_nodes_loses_nothing_while_leaders_move_and_regions_merge() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
-        use_bank(client, over).await
+        use_bank(client, stop).await
     });
-    println!("{transfers} transfers, {looks} snapshots");
-    assert!(transfers > 50 && looks > 5, "{transfers} {looks}");
+    println!("{transfers} transfers, {snapshots} snapshots");
+    assert!(transfers > 50 && snapshots > 5, "{transfers} {snapshots}");
 }
 
-/// Kills the node with most leaders after a second, and starts it again two seconds later.
+/// Waits a second, kills the node with the most leaders, and restarts it two seconds later.
 fn kill_a_leader(cluster: &mut Cluster) {
     std::thread::sleep(Duration::from_secs(1));
     let leader = cluster.with_most_leaders();
@@ -482,17 +487,17 @@ fn kill_a_leader(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_bank_on_three_nodes_loses_nothing_while_nodes_are_killed() {
+fn bank_is_consistent_while_nodes_are_killed() {
     let mut cluster = Cluster::replicated(3, 1, SMALL_REGIONS);
     let (pd, is_open, done) = (cluster.pd.clone(), AtomicBool::new(false), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let bank = scope.spawn(|| {
-            on_a_runtime(async {
+            block_on(async {
                 let client = client(&pd).await;
                 open_bank(&client).await;
                 is_open.store(true, Ordering::Relaxed);
-                let over = async {
-                    // A minute at most: whoever kills may have failed.
+                let stop = async {
+                    // Stop after a minute in case the killing thread has panicked.
                     for _ in 0..1200 {
                         if done.load(Ordering::Relaxed) {
                             break;
@@ -500,7 +505,7 @@ fn a_bank_on_three_nodes_loses_nothing_while_nodes_are_killed() {
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
                 };
-                use_bank(client, over).await
+                use_bank(client, stop).await
             })
         });
         while !is_open.load(Ordering::Relaxed) && !bank.is_finished() {
@@ -511,48 +516,49 @@ fn a_bank_on_three_nodes_loses_nothing_while_nodes_are_killed() {
         }
         std::thread::sleep(Duration::from_secs(2));
         done.store(true, Ordering::Relaxed);
-        let (transfers, looks) = bank.join().expect("the bank is as it was");
-        println!("{transfers} transfers, {looks} snapshots");
-        assert!(transfers > 50 && looks > 5, "{transfers} {looks}");
+        let (transfers, snapshots) = bank.join().expect("the bank's checks pass");
+        println!("{transfers} transfers, {snapshots} snapshots");
+        assert!(transfers > 50 && snapshots > 5, "{transfers} {snapshots}");
     });
 }
 
-/// A client with a keyspace of its own, whose keys from "b" on are in other regions than those before.
+/// Returns a client for a new keyspace that is split at "b".
 async fn in_new_keyspace(pd: &str) -> TransactionClient {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let keyspace = format!("keyspace_{}", COUNT.fetch_add(1, Ordering::Relaxed));
     let post = |path: &str, body: &Value| -> Value {
-        let answer = http::ask(pd, shared(), &http::post(path, body)).expect_ok(path);
-        serde_json::from_str(&answer).expect("JSON")
+        let response = http::ask(pd, shared(), &http::post(path, body)).expect_ok(path);
+        serde_json::from_str(&response).expect("JSON")
     };
     tokio::task::block_in_place(|| {
         let id = post("/pd/api/v2/keyspaces", &json!({ "name": keyspace }))["id"].as_u64().expect("an id");
         let key = [b"x", &id.to_be_bytes()[5..], b"b"].concat();
-        let digits: String = base::codec::memcomparable(&key).iter().map(|byte| format!("{byte:02x}")).collect();
+        let digits = hex::encode(base::codec::memcomparable(&key));
         post("/pd/api/v1/regions/split", &json!({ "split_keys": [digits], "retry_limit": 1 }));
     });
     let config = Config::default().with_timeout(Duration::from_secs(10)).with_keyspace(&keyspace);
     TransactionClient::new_with_config(vec![pd.to_string()], secured(config)).await.expect("a client")
 }
 
-/// Runs `test` in a keyspace of its own, and begins anew in another one where a region or a node was lost sight of.
+/// Runs `test` in a new keyspace. After a transient error, starts over in another one.
+//RENAME anew with_retries
 async fn anew(pd: &str, test: impl AsyncFn(&TransactionClient) -> Result<()>) {
     const TRIES: u32 = 10;
     for _ in 0..TRIES {
         let Err(error) = test(&in_new_keyspace(pd).await).await else { return };
         assert!(is_passing(&error), "{error:?}");
-        println!("begun anew after {error:?}");
+        println!("starting over after {error:?}");
     }
-    panic!("all of {TRIES} tries met with changes");
+    panic!("all {TRIES} attempts had transient errors");
 }
 
-/// All that the tests of one node do, in turn, but one thing: who of two that wait for each other is told so depends on who
-/// leads.
+/// Runs the single-node scenarios in a loop, except the deadlock, whose outcome depends on leadership.
+//RENAME use_everything run_all_scenarios
 async fn use_everything(pd: &str) {
-    let is_over = AtomicBool::new(false);
-    let in_turn = async {
+    let done = AtomicBool::new(false);
+    let scenarios = async {
         let mut rounds = 0;
-        while !is_over.load(Ordering::Relaxed) {
+        while !done.load(Ordering::Relaxed) {
             anew(pd, snapshots).await;
             anew(pd, conflicts).await;
             anew(pd, inserts).await;
@@ -567,12 +573,12 @@ async fn use_everything(pd: &str) {
         }
         println!("{rounds} rounds");
     };
-    // This waits for a lock to die of age, and reads nothing that the others could collect.
-    let beside = async {
+    // This scenario waits for a lock to expire, and reads nothing that the others' GC could remove.
+    let slow_scenario = async {
         anew(pd, requests_about_locks).await;
-        is_over.store(true, Ordering::Relaxed);
+        done.store(true, Ordering::Relaxed);
     };
-    tokio::join!(in_turn, beside);
+    tokio::join!(scenarios, slow_scenario);
 }
 
 #[test]
@@ -593,7 +599,7 @@ fn everything_works_on_three_nodes_while_nodes_are_killed() {
     let mut cluster = Cluster::replicated(3, 1, KEYSPACES);
     let pd = cluster.pd.clone();
     std::thread::scope(|scope| {
-        let user = scope.spawn(|| on_a_runtime(use_everything(&pd)));
+        let user = scope.spawn(|| block_on(use_everything(&pd)));
         while !user.is_finished() {
             kill_a_leader(&mut cluster);
             std::thread::sleep(Duration::from_secs(6));
@@ -602,9 +608,9 @@ fn everything_works_on_three_nodes_while_nodes_are_killed() {
     });
 }
 
-/// What TiDB does when a table was dropped: it asks every store.
+/// After dropping a table, TiDB sends UnsafeDestroyRange to every store.
 #[test]
-fn a_destroyed_range_is_gone_from_every_store_and_stays_so() {
+fn destroyed_range_stays_deleted_on_every_store() {
     let check = async |client: &TransactionClient| {
         for (key, value) in [("a", Some("1")), ("b", None), ("c", None), ("d", Some("4"))] {
             assert_eq!(get(client, key).await.expect("a read").as_deref(), value, "{key}");
@@ -612,24 +618,24 @@ fn a_destroyed_range_is_gone_from_every_store_and_stays_so() {
     };
     let mut cluster = Cluster::replicated(3, 2, SMALL_REGIONS);
     cluster.wait_for_replicas(3);
-    on_a_runtime(async {
+    block_on(async {
         let client = client(&cluster.pd).await;
         put(&client, &[("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")]).await.expect("a commit");
-        // Every replica has applied that.
+        // Every replica has applied the puts after this.
         cluster.compare();
-        client.unsafe_destroy_range(name("b")..name("d")).await.expect("every store does it");
+        client.unsafe_destroy_range(name("b")..name("d")).await.expect("every store destroys the range");
         check(&client).await;
     });
     for number in 0..3 {
         cluster.kill(number);
         cluster.launch(number);
     }
-    on_a_runtime(async { check(&client(&cluster.pd).await).await });
+    block_on(async { check(&client(&cluster.pd).await).await });
     cluster.compare();
 }
 
 #[test]
-fn keys_are_changed_locked_and_looked_for_together() {
+fn batch_mutations_locks_and_existence_checks_work() {
     with_client(2, "", async |client, _| many_keys(client).await);
 }
 
@@ -655,17 +661,18 @@ async fn many_keys(client: &TransactionClient) -> Result<()> {
     Ok(())
 }
 
-/// A client that dies with pessimistic locks, and others who do something about them by calls of their own.
+/// A client dies while holding pessimistic locks, and others remove them with explicit requests.
 #[test]
 fn locks_are_kept_alive_cleaned_up_and_resolved_on_request() {
     with_client(2, "", async |client, _| requests_about_locks(client).await);
 }
 
+//RENAME requests_about_locks lock_maintenance
 async fn requests_about_locks(client: &TransactionClient) -> Result<()> {
     let locks = async |keys: &[&str]| {
         let options = pessimistic().heartbeat_option(HeartbeatOption::NoHeartbeat);
         let mut txn = client.begin_with_options(options).await?;
-        // A lock may be granted before it is applied, where a scan would miss it; who asks once more waits for that.
+        // A lock may be granted before it is applied, so a scan could miss it. A second request waits for the apply.
         for _ in 0..2 {
             txn.lock_keys(keys.iter().map(|key| name(key))).await?;
         }
@@ -674,7 +681,7 @@ async fn requests_about_locks(client: &TransactionClient) -> Result<()> {
     let left = async || {
         let now = client.current_timestamp().await?;
         let mut found = client.scan_locks(&now, .., 100).await?;
-        // Of two regions that merge meanwhile, the client may ask for the first one's keys twice.
+        // If two regions merge meanwhile, the client may scan the first one's keys twice.
         found.sort_by(|one, other| one.key.cmp(&other.key));
         found.dedup();
         Ok::<_, Error>(found)
@@ -688,20 +695,20 @@ async fn requests_about_locks(client: &TransactionClient) -> Result<()> {
     assert_eq!(left().await?.len(), 0);
     drop(locks(&["c"]).await?);
     let now = client.current_timestamp().await?;
-    // They live for some seconds yet.
-    let patience = Backoff::no_jitter_backoff(200, 1000, 40);
-    let alive = client.resolve_locks(left().await?, now, patience).await?;
+    // The lock's TTL has some seconds left.
+    let backoff = Backoff::no_jitter_backoff(200, 1000, 40);
+    let alive = client.resolve_locks(left().await?, now, backoff).await?;
     assert_eq!((alive.len(), left().await?.len()), (0, 0));
     Ok(())
 }
 
 #[test]
-fn a_large_transaction_over_many_regions_comes_as_a_whole() {
+fn large_transaction_across_regions_is_atomic() {
     let config = "[coprocessor]\nregion-max-keys = 2000\nregion-split-keys = 1000\n\
                   [raftstore]\nregion-split-check-diff = \"64KiB\"\n";
     with_client(2, config, async |client, cluster| {
         large_transactions(client, 20_000).await?;
-        assert!(cluster.metric("basalt_shard_splits_total") > 5, "there are many regions");
+        assert!(cluster.metric("basalt_shard_splits_total") > 5, "too few splits");
         Ok(())
     });
 }

@@ -1,5 +1,5 @@
-//! Transactions over three nodes (real processes). Through plain gRPC: circles of waits that no node sees alone, and reads at
-//! peers that do not lead. Through the third-party crate `tikv-client`: a bank whose locks die with their nodes.
+//! Transactions on three nodes: distributed deadlocks, follower reads and stale reads through plain gRPC, and a bank
+//! workload through `tikv-client` that loses in-memory locks.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::clients::{Clients, Place};
 use crate::common::rpc::{Rpc, code};
 use crate::common::txn::{ACCOUNTS, account, open_bank};
-use crate::common::{bytes, on_a_runtime, pessimistic_bank, txn};
+use crate::common::{block_on, bytes, pessimistic_bank, txn};
 use basalt_wire::cluster::Cluster;
 use basalt_wire::process::wait_for;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 
-/// How often anything is tried that may meet a region error, with pauses of 20 ms.
+/// Number of attempts, 20 ms apart, for requests that may get a region error.
 const TRIES: usize = 500;
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -25,12 +25,12 @@ fn key(number: usize) -> Bytes {
     bytes(format!("key-{number}"))
 }
 
-/// The key as regions know it.
+/// Encodes a key as in region boundaries.
 fn encoded(key: &[u8]) -> Vec<u8> {
     base::codec::memcomparable(key)
 }
 
-/// A client that asks the leader of a key until that serves it.
+/// A client that retries each request at the current leader.
 struct Client {
     clients: Clients,
     /// The store that was killed.
@@ -38,19 +38,20 @@ struct Client {
 }
 
 impl Client {
+    //RENAME place route
     async fn place(&self, key: &[u8]) -> Place {
         self.clients.place(&encoded(key)).await
     }
 
-    /// Asks at the leader of `key`; `ask` answers `None` after a region error.
-    async fn at_leader<A>(&self, key: &[u8], ask: impl AsyncFn(&Rpc, Context) -> Option<A>) -> A {
+    /// Calls `send` at the leader of `key` until it returns `Some`. `None` stands for a region error.
+    async fn at_leader<A>(&self, key: &[u8], send: impl AsyncFn(&Rpc, Context) -> Option<A>) -> A {
         for _ in 0..TRIES {
-            let place = self.place(key).await;
-            let context = Context { replica_read: false, ..place.context(place.leader) };
-            if self.dead != Some(place.leader.store_id)
-                && let Some(answer) = ask(self.clients.store(place.leader), context).await
+            let route = self.place(key).await;
+            let context = Context { replica_read: false, ..route.context(route.leader) };
+            if self.dead != Some(route.leader.store_id)
+                && let Some(response) = send(self.clients.store(route.leader), context).await
             {
-                return answer;
+                return response;
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -65,8 +66,8 @@ impl Client {
                     split_keys: vec![key.clone()],
                     ..Default::default()
                 };
-                let answer: kv::SplitRegionResponse = store.tikv("SplitRegion", &request).await;
-                answer.region_error.is_none().then_some(())
+                let response: kv::SplitRegionResponse = store.tikv("SplitRegion", &request).await;
+                response.region_error.is_none().then_some(())
             })
             .await;
         }
@@ -86,8 +87,8 @@ impl Client {
                 is_first_lock,
                 ..Default::default()
             };
-            let mut answer: kv::PessimisticLockResponse = store.tikv("KvPessimisticLock", &request).await;
-            answer.region_error.is_none().then(|| answer.errors.pop().map_or(Ok(()), |error| Err(Box::new(error))))
+            let mut response: kv::PessimisticLockResponse = store.tikv("KvPessimisticLock", &request).await;
+            response.region_error.is_none().then(|| response.errors.pop().map_or(Ok(()), |error| Err(Box::new(error))))
         })
         .await
     }
@@ -100,9 +101,9 @@ impl Client {
                 start_version: start_ts,
                 for_update_ts: start_ts,
             };
-            let answer: kv::PessimisticRollbackResponse = store.tikv("KVPessimisticRollback", &request).await;
-            assert!(answer.errors.is_empty(), "{:?}", answer.errors);
-            answer.region_error.is_none().then_some(())
+            let response: kv::PessimisticRollbackResponse = store.tikv("KVPessimisticRollback", &request).await;
+            assert!(response.errors.is_empty(), "{:?}", response.errors);
+            response.region_error.is_none().then_some(())
         })
         .await;
     }
@@ -120,9 +121,9 @@ impl Client {
                 use_async_commit,
                 ..Default::default()
             };
-            let answer: kv::PrewriteResponse = store.tikv("KvPrewrite", &request).await;
-            assert!(answer.errors.is_empty(), "{:?}", answer.errors);
-            answer.region_error.is_none().then_some(answer.min_commit_ts)
+            let response: kv::PrewriteResponse = store.tikv("KvPrewrite", &request).await;
+            assert!(response.errors.is_empty(), "{:?}", response.errors);
+            response.region_error.is_none().then_some(response.min_commit_ts)
         })
         .await
     }
@@ -136,21 +137,22 @@ impl Client {
                 commit_version: commit_ts,
                 ..Default::default()
             };
-            let answer: kv::CommitResponse = store.tikv("KvCommit", &request).await;
-            assert_eq!(answer.error, None);
-            answer.region_error.is_none().then_some(())
+            let response: kv::CommitResponse = store.tikv("KvCommit", &request).await;
+            assert_eq!(response.error, None);
+            response.region_error.is_none().then_some(())
         })
         .await;
     }
 
     /// Reads at the first follower.
+    //RENAME get_beside_leader get_at_follower
     async fn get_beside_leader(&self, key: &Bytes, ts: u64) -> kv::GetResponse {
         for _ in 0..TRIES {
-            let place = self.place(key).await;
-            let peer = place.followers().next().expect("a follower");
-            let answer = self.get(peer, place.context(peer), key, ts).await;
-            if answer.region_error.is_none() {
-                return answer;
+            let route = self.place(key).await;
+            let peer = route.followers().next().expect("a follower");
+            let response = self.get(peer, route.context(peer), key, ts).await;
+            if response.region_error.is_none() {
+                return response;
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -163,20 +165,20 @@ impl Client {
     }
 }
 
-/// Gives each of the keys' regions a leader on the next node in turn.
+/// Distributes the leaders of the keys' regions over the nodes, round-robin.
 async fn spread_leaders(cluster: &Cluster, client: &Client, keys: usize) {
-    // What the balancing of leaders would do besides is not wanted.
+    // Keep the leader balancer from interfering.
     cluster.ctl(&["scheduler", "pause", "all", "600"]);
     for number in 0..keys {
         let store = cluster.members[number % cluster.members.len()].store_id;
         for round in 0.. {
-            let place = client.place(&key(number)).await;
-            if place.leader.store_id == store {
+            let route = client.place(&key(number)).await;
+            if route.leader.store_id == store {
                 break;
             }
-            assert!(round < TRIES, "region {} stays with {:?}", place.region.id, place.leader);
+            assert!(round < TRIES, "region {} is still led by {:?}", route.region.id, route.leader);
             if round % 50 == 0 {
-                let (region, store) = (place.region.id.to_string(), store.to_string());
+                let (region, store) = (route.region.id.to_string(), store.to_string());
                 // There may be an operator for the region already.
                 drop(cluster.ctl_output(&["operator", "add", "transfer-leader", &region, &store]));
             }
@@ -185,63 +187,65 @@ async fn spread_leaders(cluster: &Cluster, client: &Client, keys: usize) {
     }
 }
 
-/// Transactions `first`, `first + 1`, … each hold one key and want the next one's, the last one the first key. Answers with
-/// who was refused, and how. The others wait until then, as clients do: each time for as long as the server lets them.
+/// Creates a deadlock: transactions `first`, `first + 1`, … each hold one key and request the next, in a ring. Waiters
+/// retry after each timeout, as clients do. Returns the transaction that got the deadlock error, and the error.
+//RENAME close_circle create_deadlock
 async fn close_circle(client: &Rc<Client>, first: u64, count: usize) -> (u64, kv::Deadlock) {
     for number in 0..count {
-        client.lock(first + number as u64, &key(number), true).await.expect("nobody else is here");
+        client.lock(first + number as u64, &key(number), true).await.expect("no conflict");
     }
-    let (over, all) = (watch::channel(false).0, LocalSet::new());
+    let (done, all) = (watch::channel(false).0, LocalSet::new());
     let waiters = (0..count).map(|number| {
-        let (client, over) = (client.clone(), over.clone());
+        let (client, done) = (client.clone(), done.clone());
         all.spawn_local(async move {
             let (txn, wanted) = (first + number as u64, key((number + 1) % count));
             for _ in 0..TRIES {
-                if *over.borrow() {
+                if *done.borrow() {
                     return None;
                 }
-                let error = client.lock(txn, &wanted, false).await.expect_err("its holder gives it to nobody");
+                let error = client.lock(txn, &wanted, false).await.expect_err("the key stays locked");
                 if let Some(deadlock) = error.deadlock {
-                    over.send_replace(true);
+                    done.send_replace(true);
                     return Some((txn, deadlock));
                 }
                 assert!(error.locked.is_some(), "{error:?}");
             }
-            panic!("transaction {txn} waits for ever");
+            panic!("transaction {txn} saw no deadlock");
         })
     });
     let waiters: Vec<_> = waiters.collect();
     all.await;
-    let mut refused = Vec::new();
+    let mut victims = Vec::new();
     for waiter in waiters {
-        refused.extend(waiter.await.expect("a waiter"));
+        victims.extend(waiter.await.expect("a waiter"));
     }
     for number in 0..count {
         client.unlock(first + number as u64, &key(number)).await;
     }
-    refused.swap_remove(0)
+    victims.swap_remove(0)
 }
 
+//RENAME check_circle check_deadlock
 fn check_circle(first: u64, count: usize, txn: u64, found: &kv::Deadlock) {
-    let number = |txn: u64| usize::try_from(txn - first).expect("one of the circle");
+    let number = |txn: u64| usize::try_from(txn - first).expect("a transaction of the cycle");
     let next = |txn: u64| first + (number(txn) as u64 + 1) % count as u64;
     let chain: Vec<_> = found.wait_chain.iter().map(|wait| (wait.txn, wait.wait_for_txn, wait.key.clone())).collect();
     let from = std::iter::successors(Some(next(txn)), |txn| Some(next(*txn))).take(count);
     let expected: Vec<_> = from.map(|txn| (txn, next(txn), key(number(next(txn))))).collect();
     assert_eq!(chain, expected);
     assert_eq!((found.lock_ts, &found.lock_key), (next(txn), &key(number(next(txn)))));
-    // Who waits for the refused one waits on its key.
+    // The victim's waiter is blocked on the victim's key.
     assert_eq!(found.deadlock_key, key(number(txn)));
     assert_eq!(found.deadlock_key_hash, found.wait_chain[count - 2].key_hash);
     assert_ne!(found.deadlock_key_hash, 0);
 }
 
 #[test]
-fn circles_over_nodes_are_found_and_named() {
+fn distributed_deadlocks_are_detected_and_described() {
     const KEYS: usize = 10;
-    // Locks in memory end with their leader: who waits for one could get it.
+    // Persist the locks. An in-memory lock is lost with its leader, and a waiter could then acquire it.
     let mut cluster = Cluster::replicated(3, 1, "[pessimistic-txn]\npipelined = false\n");
-    on_a_runtime(async {
+    block_on(async {
         let client = Rc::new(Client { clients: Clients::connect(&cluster).await, dead: None });
         client.split(&(1..KEYS).map(key).collect::<Vec<_>>()).await;
         spread_leaders(&cluster, &client, KEYS).await;
@@ -250,23 +254,23 @@ fn circles_over_nodes_are_found_and_named() {
             check_circle(first, count, txn, &found);
         }
         only_the_first_regions_leader_takes_waits(&client).await;
-        // The first region, and with it the graph, goes elsewhere.
-        let place = client.place(b"").await;
-        let follower = place.followers().next().expect("a follower").store_id;
-        cluster.ctl(&["operator", "add", "transfer-leader", &place.region.id.to_string(), &follower.to_string()]);
+        // The detector follows the first region's leader.
+        let route = client.place(b"").await;
+        let follower = route.followers().next().expect("a follower").store_id;
+        cluster.ctl(&["operator", "add", "transfer-leader", &route.region.id.to_string(), &follower.to_string()]);
         let (txn, found) = close_circle(&client, 4000, KEYS).await;
         check_circle(4000, KEYS, txn, &found);
     });
-    on_a_runtime(async {
-        // Its node dies, and others lead.
+    block_on(async {
+        // Kill the detector's node.
         let mut client = Client { clients: Clients::connect(&cluster).await, dead: None };
         let leader = client.place(b"").await.leader.store_id;
         client.dead = Some(leader);
         let client = Rc::new(client);
-        let number = cluster.members.iter().position(|member| member.store_id == leader).expect("a node");
+        let number = cluster.members.iter().position(|node| node.store_id == leader).expect("a node");
         cluster.kill(number);
         for number in 0..KEYS {
-            client.lock(5000, &key(number), true).await.expect("another one leads soon");
+            client.lock(5000, &key(number), true).await.expect("the new leader grants the lock");
             client.unlock(5000, &key(number)).await;
         }
         let (txn, found) = close_circle(&client, 6000, KEYS).await;
@@ -274,51 +278,52 @@ fn circles_over_nodes_are_found_and_named() {
     });
 }
 
-/// It was in memory only, and nobody else could take it over.
+/// The lock is only in memory, and a single node has no peer to transfer leadership to.
 #[test]
-fn a_pessimistic_lock_outlives_a_restart_in_order() {
+fn pessimistic_lock_survives_a_graceful_restart() {
     let mut cluster = Cluster::replicated(1, 2, "");
     let key = bytes("held");
     let lock = |cluster: &Cluster, txn| {
-        on_a_runtime(async {
+        block_on(async {
             let client = Client { clients: Clients::connect(cluster).await, dead: None };
             client.lock(txn, &key, true).await
         })
     };
-    lock(&cluster, 10).expect("nobody else is here");
+    lock(&cluster, 10).expect("no conflict");
     cluster.stop(0);
     cluster.launch(0);
-    let error = lock(&cluster, 11).expect_err("it is locked");
+    let error = lock(&cluster, 11).expect_err("the key is locked");
     assert_eq!(error.locked.map(|lock| lock.lock_version), Some(10));
 }
 
-/// What another store is told that takes this one for the place where circles are found.
+/// Only the first region's leader accepts `Deadlock.Detect` streams.
+//RENAME only_the_first_regions_leader_takes_waits check_detector_rpc
 async fn only_the_first_regions_leader_takes_waits(client: &Client) {
-    let place = client.place(b"").await;
+    let route = client.place(b"").await;
     let wait = |txn, wait_for_txn| deadlock::WaitForEntry { txn, wait_for_txn, key: bytes("k"), ..Default::default() };
     let detect = |entry| {
         use prost::Message as _;
         deadlock::DeadlockRequest { entry: Some(entry), ..Default::default() }.encode_to_vec()
     };
-    for follower in place.followers() {
+    for follower in route.followers() {
         let mut call = client.clients.store(follower).open("/deadlock.Deadlock/Detect", &[]).await;
         call.send(&detect(wait(1, 2)), false);
         assert_eq!(call.end().await.code, code::FAILED_PRECONDITION);
     }
-    let mut call = client.clients.store(place.leader).open("/deadlock.Deadlock/Detect", &[]).await;
+    let mut call = client.clients.store(route.leader).open("/deadlock.Deadlock/Detect", &[]).await;
     call.send(&detect(wait(1, 2)), false);
     call.send(&detect(wait(2, 1)), true);
-    let answer = call.next().await.expect("a circle");
-    let answer = <deadlock::DeadlockResponse as prost::Message>::decode(answer).expect("an answer");
-    assert_eq!(answer.entry, Some(wait(2, 1)));
-    assert_eq!(answer.wait_chain.iter().map(|wait| wait.txn).collect::<Vec<_>>(), [2, 1]);
+    let response = call.next().await.expect("a deadlock");
+    let response = <deadlock::DeadlockResponse as prost::Message>::decode(response).expect("a response");
+    assert_eq!(response.entry, Some(wait(2, 1)));
+    assert_eq!(response.wait_chain.iter().map(|wait| wait.txn).collect::<Vec<_>>(), [2, 1]);
     assert_eq!(call.end().await.code, 0);
 }
 
 #[test]
-fn followers_read_snapshots_that_stay_as_they_are() {
+fn follower_reads_are_repeatable() {
     let cluster = Cluster::replicated(3, 1, "");
-    on_a_runtime(async {
+    block_on(async {
         let client = Client { clients: Clients::connect(&cluster).await, dead: None };
         let key = bytes("read");
         for round in 1..100 {
@@ -333,150 +338,154 @@ fn followers_read_snapshots_that_stay_as_they_are() {
             let before = client.get_beside_leader(&key, ts + 9).await;
             assert_eq!(before.not_found, round == 1, "round {round}: {before:?}");
         }
-        // A follower has read at 90000: nothing that picks its own timestamp commits at or below that.
+        // After a follower read at 90000, no async commit may get a timestamp at or below it.
         let read = client.get_beside_leader(&key, 90_000).await;
         assert_eq!(read.error, None);
         let min_commit_ts = client.prewrite(80_000, &key, "later", true).await;
         assert!(min_commit_ts > 90_000, "{min_commit_ts}");
-        // A read of whatever is newest stops at a replica, even on the primary.
+        // At a follower, a read at the maximum timestamp is blocked even by a primary lock.
         let newest = client.get_beside_leader(&key, u64::MAX).await;
         assert!(newest.error.and_then(|error| error.locked).is_some());
     });
 }
 
 #[test]
-fn a_store_takes_over_what_a_leader_says_to_be_past() {
-    // Without rounds and stale reads, nothing else moves the safe timestamp.
+fn check_leader_advances_a_followers_safe_ts() {
+    // Without resolved-ts rounds and stale reads, only CheckLeader moves the safe timestamp.
     let cluster = Cluster::replicated(3, 1, "[resolved-ts]\nadvance-ts-interval = \"0s\"\n");
-    let key = bytes("told");
-    on_a_runtime(async {
+    let key = bytes("key");
+    block_on(async {
         let client = Client { clients: Clients::connect(&cluster).await, dead: None };
         client.prewrite(10, &key, "value", false).await;
         client.commit(10, 20, &key).await;
-        let place = client.place(&key).await;
-        let peer = place.followers().next().expect("a follower");
-        let context = Context { replica_read: false, stale_read: true, ..place.context(peer) };
+        let route = client.place(&key).await;
+        let peer = route.followers().next().expect("a follower");
+        let context = Context { replica_read: false, stale_read: true, ..route.context(peer) };
         let read = async |ts| client.get(peer, context.clone(), &key, ts).await;
-        // The requests below name a low applied index, so a replica read makes sure that the follower has the commit.
-        client.clients.get(&place.context(peer), &key).await;
+        // The requests below carry a low applied index, so use a replica read to ensure that the follower has the
+        // commit.
+        client.clients.get(&route.context(peer), &key).await;
         let safe_ts = client.clients.timestamp().await;
         // One of these terms is the region's.
         let check_at = async |safe_ts, peer_id, region_epoch| {
             let read_state = Some(kv::ReadState { applied_index: 1, safe_ts });
-            let region_id = place.region.id;
-            let under = |term| kv::LeaderInfo { region_id, peer_id, term, region_epoch, read_state };
-            let request = kv::CheckLeaderRequest { regions: (1..100).map(under).collect(), ts: safe_ts };
-            let answer: kv::CheckLeaderResponse = client.clients.store(peer).tikv("CheckLeader", &request).await;
-            assert_eq!(answer.ts, safe_ts);
-            answer.regions
+            let region_id = route.region.id;
+            let with_term = |term| kv::LeaderInfo { region_id, peer_id, term, region_epoch, read_state };
+            let request = kv::CheckLeaderRequest { regions: (1..100).map(with_term).collect(), ts: safe_ts };
+            let response: kv::CheckLeaderResponse = client.clients.store(peer).tikv("CheckLeader", &request).await;
+            assert_eq!(response.ts, safe_ts);
+            response.regions
         };
         let check = async |peer_id, region_epoch| check_at(safe_ts, peer_id, region_epoch).await;
-        let epoch = place.region.region_epoch;
-        assert!(check(u64::MAX, epoch).await.is_empty(), "nobody is its leader");
-        assert!(check(place.leader.id, Some(Default::default())).await.is_empty(), "it has another epoch");
-        let told = async || {
-            let answer: kv::StoreSafeTsResponse =
+        let epoch = route.region.region_epoch;
+        assert!(check(u64::MAX, epoch).await.is_empty(), "an unknown leader must be ignored");
+        assert!(check(route.leader.id, Some(Default::default())).await.is_empty(), "a wrong epoch must be ignored");
+        let store_safe_ts = async || {
+            let response: kv::StoreSafeTsResponse =
                 client.clients.store(peer).tikv("GetStoreSafeTS", &kv::StoreSafeTsRequest::default()).await;
-            answer.safe_ts
+            response.safe_ts
         };
-        assert!(told().await < safe_ts);
+        assert!(store_safe_ts().await < safe_ts);
         for round in 0.. {
-            // Another one may have been elected meanwhile.
+            // The leader may have changed meanwhile.
             let leader = client.place(&key).await.leader.id;
-            // No leader resolves ahead of PD.
+            // A safe timestamp ahead of PD must be ignored.
             check_at(safe_ts + (50_000 << 18), leader, epoch).await;
-            if check(leader, epoch).await == [place.region.id] && told().await >= safe_ts {
+            if check(leader, epoch).await == [route.region.id] && store_safe_ts().await >= safe_ts {
                 break;
             }
-            assert!(round < TRIES, "{} is below {safe_ts}", told().await);
+            assert!(round < TRIES, "{} is below {safe_ts}", store_safe_ts().await);
             tokio::time::sleep(PAUSE).await;
         }
-        assert_eq!(told().await, safe_ts);
-        let answer = read(safe_ts).await;
-        assert_eq!((answer.region_error, answer.error, answer.value), (None, None, bytes("value")));
+        assert_eq!(store_safe_ts().await, safe_ts);
+        let response = read(safe_ts).await;
+        assert_eq!((response.region_error, response.error, response.value), (None, None, bytes("value")));
     });
 }
 
 #[test]
-fn the_past_is_read_without_the_leader_where_it_was_read_before() {
+fn stale_reads_need_no_leader_after_an_earlier_stale_read() {
     read_the_past_alone("0s", true);
 }
 
 #[test]
-fn the_past_is_read_without_the_leader_as_far_as_that_has_resolved() {
+fn stale_reads_need_no_leader_up_to_the_resolved_ts() {
     read_the_past_alone("200ms", false);
 }
 
+//RENAME read_the_past_alone check_stale_reads_without_leader
 fn read_the_past_alone(resolve_every: &str, reads_before: bool) {
     let mut cluster = Cluster::replicated(3, 1, &format!("[resolved-ts]\nadvance-ts-interval = \"{resolve_every}\"\n"));
     let key = bytes("past");
-    let (place, peer, now) = on_a_runtime(async {
+    let (route, peer, now) = block_on(async {
         let client = Client { clients: Clients::connect(&cluster).await, dead: None };
         client.prewrite(10, &key, "old", false).await;
         client.commit(10, 20, &key).await;
         client.prewrite(30, &key, "new", false).await;
         client.commit(30, 40, &key).await;
-        let place = client.place(&key).await;
-        let peer = place.followers().next().expect("a follower");
-        let context = Context { replica_read: false, stale_read: true, ..place.context(peer) };
-        // The first reads ask the leader, and have the region's safe timestamp move on.
+        let route = client.place(&key).await;
+        let peer = route.followers().next().expect("a follower");
+        let context = Context { replica_read: false, stale_read: true, ..route.context(peer) };
+        // The first stale reads contact the leader, and make the region's safe timestamp advance.
         for round in (0..).take_while(|_| reads_before) {
             assert!(round < TRIES, "no stale read is served");
-            let answer = client.get(peer, context.clone(), &key, 40).await;
-            if answer.region_error.is_none() {
-                assert_eq!((answer.error, answer.value), (None, bytes("new")));
+            let response = client.get(peer, context.clone(), &key, 40).await;
+            if response.region_error.is_none() {
+                assert_eq!((response.error, response.value), (None, bytes("new")));
                 break;
             }
             tokio::time::sleep(PAUSE).await;
         }
         let now = client.clients.timestamp().await;
-        // The next one or two beats bring it above that.
+        // The safe timestamp passes `now` within a tick or two.
         for round in 0.. {
-            assert!(round < TRIES, "the safe timestamp stays");
+            assert!(round < TRIES, "the safe timestamp does not advance");
             let request = kv::StoreSafeTsRequest::default();
-            let answer: kv::StoreSafeTsResponse = client.clients.store(peer).tikv("GetStoreSafeTS", &request).await;
-            if answer.safe_ts >= now {
+            let response: kv::StoreSafeTsResponse = client.clients.store(peer).tikv("GetStoreSafeTS", &request).await;
+            if response.safe_ts >= now {
                 break;
             }
             tokio::time::sleep(PAUSE).await;
         }
-        (place, peer, now)
+        (route, peer, now)
     });
-    // Nobody is left but that follower.
+    // Kill all nodes except that follower.
     let others: Vec<usize> = (0..3).filter(|number| cluster.members[*number].store_id != peer.store_id).collect();
     others.into_iter().for_each(|number| cluster.kill(number));
-    on_a_runtime(async {
-        let number = cluster.members.iter().position(|member| member.store_id == peer.store_id).expect("a node");
+    block_on(async {
+        let number = cluster.members.iter().position(|node| node.store_id == peer.store_id).expect("a node");
         let address = cluster.members[number].address.parse().expect("an address");
         let store = Rpc::connect(address).await;
         let get = async |ts: u64, stale_read: bool| {
-            let context = Context { replica_read: !stale_read, stale_read, ..place.context(peer) };
+            let context = Context { replica_read: !stale_read, stale_read, ..route.context(peer) };
             let request =
                 kv::GetRequest { context: Some(context), key: key.clone(), version: ts, need_commit_ts: false };
             store.tikv::<kv::GetResponse>("KvGet", &request).await
         };
         for (ts, expected) in [(20, "old"), (39, "old"), (40, "new"), (now, "new")] {
-            let answer = get(ts, true).await;
-            assert_eq!((answer.region_error, answer.error, answer.value), (None, None, bytes(expected)), "{ts}");
+            let response = get(ts, true).await;
+            assert_eq!((response.region_error, response.error, response.value), (None, None, bytes(expected)), "{ts}");
         }
-        assert!(get(40, false).await.region_error.is_some(), "whoever wants what is acknowledged asks the leader");
+        assert!(get(40, false).await.region_error.is_some(), "a replica read needs the leader");
         let later = now + (3_600_000 << 18);
-        assert!(get(later, true).await.region_error.is_some(), "nobody knows what will be committed");
+        assert!(get(later, true).await.region_error.is_some(), "a read above the safe timestamp must fail");
     });
 }
 
-/// Orders every region's leader to another store; how many orders were taken.
+/// Requests a leader transfer for every region. Returns the number of accepted operators.
+//RENAME move_leaders transfer_leaders
 fn move_leaders(cluster: &Cluster) -> usize {
     let regions = cluster.regions();
-    let orders = regions.iter().filter_map(|region| {
+    let operators = regions.iter().filter_map(|region| {
         let peers = region["peers"].as_array()?;
         let other = peers.iter().map(|peer| &peer["store_id"]).find(|store| **store != region["leader"]["store_id"])?;
         Some(json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": other }))
     });
-    orders.filter(|order| cluster.order(order)).count()
+    operators.filter(|operator| cluster.order(operator)).count()
 }
 
-/// Kills the node with most leaders while it has locks that nobody else knows of, and starts it again.
+/// Kills the node with the most leaders while it has in-memory locks, and restarts it.
+//RENAME kill_a_holder_of_locks kill_node_with_locks
 fn kill_a_holder_of_locks(cluster: &mut Cluster) {
     let mut holder = 0;
     wait_for("locks in memory", || {
@@ -490,30 +499,30 @@ fn kill_a_holder_of_locks(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_bank_whose_locks_die_with_their_nodes_misses_no_transfer() {
+fn bank_loses_no_transfer_when_in_memory_locks_are_lost() {
     const KILLS: usize = 3;
     let mut cluster = Cluster::replicated(
         3,
         1,
         "[raftstore]\npd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n",
     );
-    on_a_runtime(async {
+    block_on(async {
         let client = Client { clients: Clients::connect(&cluster).await, dead: None };
         client.split(&(10..ACCOUNTS).step_by(10).map(|i| bytes(account(i))).collect::<Vec<_>>()).await;
         let bank = txn::client(&cluster.pd).await;
         open_bank(&bank).await;
-        let mut moved = 0;
-        let trouble = async {
+        let mut transferred = 0;
+        let faults = async {
             for _ in 0..KILLS {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                moved += tokio::task::block_in_place(|| move_leaders(&cluster));
+                transferred += tokio::task::block_in_place(|| move_leaders(&cluster));
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 tokio::task::block_in_place(|| kill_a_holder_of_locks(&mut cluster));
             }
         };
-        let used = pessimistic_bank::use_bank(bank, trouble).await;
-        println!("{KILLS} kills, {moved} leaders moved: {used:?}");
-        assert!(moved > KILLS && used.transfers > 50 && used.looks > 5, "{moved} {used:?}");
+        let stats = pessimistic_bank::use_bank(bank, faults).await;
+        println!("{KILLS} kills, {transferred} leader transfers: {stats:?}");
+        assert!(transferred > KILLS && stats.transfers > 50 && stats.looks > 5, "{transferred} {stats:?}");
     });
     cluster.compare();
 }

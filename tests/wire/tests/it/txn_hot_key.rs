@@ -1,5 +1,4 @@
-//! A thousand transactions that want one key, through plain gRPC to a real process: all of them get it, one after the other,
-//! and the oldest first.
+//! A thousand transactions contend for one key through plain gRPC. All of them acquire it, roughly oldest first.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -12,15 +11,16 @@ use proto::kvrpcpb as kv;
 use tokio::task::LocalSet;
 
 const CLIENTS: usize = 1000;
-/// Connections that they share.
+/// Number of connections that the clients share.
 const CONNECTIONS: usize = 10;
 const FIRST: u64 = 1000;
-/// How often one may come back: it waits for up to a second each time, and its turn comes in a fraction of a minute.
+/// Attempts per client. Each waits up to a second, and the whole queue drains in well under a minute.
 const TRIES: usize = 120;
-/// A client that has just been told to come back is passed over: by so many places at most, but for a few, since those who began
-/// to wait together give up together.
-const PLACES: usize = 50;
+/// How far most clients may be from their position in timestamp order. A client whose wait has just timed out is passed
+/// over, and clients that started waiting together time out together.
+const DISPLACEMENT_MAX: usize = 50;
 
+//RENAME Hot HotKey
 struct Hot {
     key: Bytes,
     context: kv::Context,
@@ -41,15 +41,15 @@ impl Hot {
             ..Default::default()
         };
         request.set_wake_up_mode(kv::PessimisticLockWakeUpMode::WakeUpModeForceLock);
-        let answer: kv::PessimisticLockResponse = store.tikv("KvPessimisticLock", &request).await;
-        assert_eq!(answer.region_error, None);
-        match &answer.errors[..] {
+        let response: kv::PessimisticLockResponse = store.tikv("KvPessimisticLock", &request).await;
+        assert_eq!(response.region_error, None);
+        match &response.errors[..] {
             [] => true,
             [error] => {
                 assert!(error.locked.is_some(), "{error:?}");
                 false
             }
-            _ => panic!("one key, {:?}", answer.errors),
+            _ => panic!("several errors for one key: {:?}", response.errors),
         }
     }
 
@@ -60,13 +60,13 @@ impl Hot {
             start_version: start_ts,
             for_update_ts: start_ts,
         };
-        let answer: kv::PessimisticRollbackResponse = store.tikv("KVPessimisticRollback", &request).await;
-        assert_eq!((answer.region_error, answer.errors), (None, Vec::new()));
+        let response: kv::PessimisticRollbackResponse = store.tikv("KVPessimisticRollback", &request).await;
+        assert_eq!((response.region_error, response.errors), (None, Vec::new()));
     }
 }
 
 #[test]
-fn a_thousand_get_one_key_in_turn() {
+fn waiters_acquire_a_hot_key_oldest_first() {
     with_node(2, "", async |node| {
         let key = bytes("hot");
         let context = node.context(&key).await;
@@ -75,7 +75,7 @@ fn a_thousand_get_one_key_in_turn() {
             stores.push(Rpc::connect(node.cluster.address).await);
         }
         let hot = Rc::new(Hot { key, context });
-        assert!(hot.lock(&stores[0], 1).await, "nobody else is here");
+        assert!(hot.lock(&stores[0], 1).await, "the key must be free");
         let (order, holders, all) = (Rc::new(RefCell::new(Vec::new())), Rc::new(Cell::new(0)), LocalSet::new());
         for client in 0..CLIENTS {
             let (hot, order, holders) = (hot.clone(), order.clone(), holders.clone());
@@ -84,13 +84,13 @@ fn a_thousand_get_one_key_in_turn() {
                 let start_ts = FIRST + client as u64;
                 for _ in 0..TRIES {
                     if hot.lock(&store, start_ts).await {
-                        assert_eq!(holders.replace(1), 0, "two hold the key");
+                        assert_eq!(holders.replace(1), 0, "two transactions hold the key");
                         order.borrow_mut().push(client);
                         holders.set(0);
                         return hot.unlock(&store, start_ts).await;
                     }
                 }
-                panic!("client {client} never gets the key");
+                panic!("client {client} never acquired the key");
             });
         }
         let release = async {
@@ -103,8 +103,12 @@ fn a_thousand_get_one_key_in_turn() {
         all.await;
         let order = order.take();
         assert_eq!(order.len(), CLIENTS);
-        let passed_over = order.iter().enumerate().filter(|(place, client)| place.abs_diff(**client) > PLACES).count();
-        println!("{passed_over} of {CLIENTS} more than {PLACES} places from their turn");
+        let passed_over = order
+            .iter()
+            .enumerate()
+            .filter(|(position, client)| position.abs_diff(**client) > DISPLACEMENT_MAX)
+            .count();
+        println!("{passed_over} of {CLIENTS} clients were more than {DISPLACEMENT_MAX} positions out of order");
         assert!(passed_over < CLIENTS / 10, "{order:?}");
         assert_eq!(node.cluster.metric("basalt_service_lock_waits"), 0);
     });

@@ -1,4 +1,4 @@
-//! Plain gRPC to a cluster of several nodes: who leads, what it answers, and what a follower does.
+//! Plain gRPC clients for a multi-node cluster, with requests to leaders and followers.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use proto::{metapb, pdpb};
 use super::bytes;
 use super::rpc::Rpc;
 
-/// The region of a key with its leader, as the placement driver knows it now.
+/// A region and its leader, as reported by PD.
+//RENAME Place Route
 pub(crate) struct Place {
     pub(crate) region: metapb::Region,
     pub(crate) leader: metapb::Peer,
@@ -32,7 +33,7 @@ impl Place {
     }
 }
 
-/// Connections to all nodes of a cluster and to its placement driver.
+/// Connections to PD and to every node.
 pub(crate) struct Clients {
     pd: Rpc,
     cluster_id: u64,
@@ -45,9 +46,9 @@ impl Clients {
         let members: pdpb::GetMembersResponse = pd.pd("GetMembers", &pdpb::GetMembersRequest::default()).await;
         let cluster_id = members.header.expect("a header").cluster_id;
         let mut stores = Vec::new();
-        for member in &cluster.members {
-            let address = member.address.parse().expect("an address");
-            stores.push((member.store_id, Rpc::connect(address).await));
+        for node in &cluster.members {
+            let address = node.address.parse().expect("an address");
+            stores.push((node.store_id, Rpc::connect(address).await));
         }
         Clients { pd, cluster_id, stores }
     }
@@ -56,57 +57,58 @@ impl Clients {
         &self.stores.iter().find(|(store, _)| *store == peer.store_id).expect("a store of the cluster").1
     }
 
+    //RENAME place route
     pub(crate) async fn place(&self, key: &[u8]) -> Place {
         let header = Some(pdpb::RequestHeader { cluster_id: self.cluster_id, ..Default::default() });
         let request = pdpb::GetRegionRequest { header, region_key: bytes(key), ..Default::default() };
-        let answer: pdpb::GetRegionResponse = self.pd.pd("GetRegion", &request).await;
-        Place { region: answer.region.expect("a region for every key"), leader: answer.leader.expect("a leader") }
+        let response: pdpb::GetRegionResponse = self.pd.pd("GetRegion", &request).await;
+        Place { region: response.region.expect("a region for every key"), leader: response.leader.expect("a leader") }
     }
 
-    /// A timestamp of the placement driver.
+    /// Returns a timestamp from PD.
     pub(crate) async fn timestamp(&self) -> u64 {
         use prost::Message as _;
         let header = Some(pdpb::RequestHeader { cluster_id: self.cluster_id, ..Default::default() });
         let mut call = self.pd.open("/pdpb.PD/Tso", &[]).await;
         call.send(&pdpb::TsoRequest { header, count: 1, ..Default::default() }.encode_to_vec(), true);
-        let answer = pdpb::TsoResponse::decode(call.next().await.expect("a timestamp")).expect("an answer");
-        let ts = answer.timestamp.expect("a timestamp");
+        let response = pdpb::TsoResponse::decode(call.next().await.expect("a timestamp")).expect("a response");
+        let ts = response.timestamp.expect("a timestamp");
         u64::try_from(ts.physical << 18 | ts.logical).expect("after 1970")
     }
 
-    /// Puts at the leader, whoever that is; answers where that was.
+    /// Puts at the current leader and returns the route that succeeded.
     pub(crate) async fn put(&self, key: &[u8], value: &[u8]) -> Place {
         for _ in 0..500 {
-            let place = self.place(key).await;
-            let context = Some(place.context(place.leader));
+            let route = self.place(key).await;
+            let context = Some(route.context(route.leader));
             let request = kv::RawPutRequest { context, key: bytes(key), value: bytes(value), ..Default::default() };
-            let answer: kv::RawPutResponse = self.store(place.leader).tikv("RawPut", &request).await;
-            assert_eq!(answer.error, "");
-            match answer.region_error {
-                None => return place,
+            let response: kv::RawPutResponse = self.store(route.leader).tikv("RawPut", &request).await;
+            assert_eq!(response.error, "");
+            match response.region_error {
+                None => return route,
                 Some(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             }
         }
-        panic!("no leader takes a put within ten seconds");
+        panic!("no leader accepted a put within ten seconds");
     }
 
-    /// Gets at one peer until it answers with something else than a region error; with how many of those there were.
+    /// Gets at one peer, retrying on region errors. Returns the value and the number of retries.
     pub(crate) async fn get(&self, context: &Context, key: &[u8]) -> (Option<Bytes>, u64) {
         let peer = context.peer.expect("a peer");
-        for refusals in 0..500 {
+        for retries in 0..500 {
             let request = kv::RawGetRequest { context: Some(context.clone()), key: bytes(key), ..Default::default() };
-            let answer: kv::RawGetResponse = self.store(peer).tikv("RawGet", &request).await;
-            assert_eq!(answer.error, "");
-            match answer.region_error {
-                None => return ((!answer.not_found).then_some(answer.value), refusals),
-                // Nothing was done: the peer hears of no leader, is on its way to another shard, or gives way to a snapshot.
+            let response: kv::RawGetResponse = self.store(peer).tikv("RawGet", &request).await;
+            assert_eq!(response.error, "");
+            match response.region_error {
+                None => return ((!response.not_found).then_some(response.value), retries),
+                // The peer has no leader, is migrating, or is being replaced by a snapshot.
                 Some(error) => {
-                    let is_passing = error.stale_command.is_some() || error.region_not_found.is_some();
-                    assert!(error.not_leader.is_some() || is_passing, "{error:?}");
+                    let is_transient = error.stale_command.is_some() || error.region_not_found.is_some();
+                    assert!(error.not_leader.is_some() || is_transient, "{error:?}");
                 }
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        panic!("peer {peer:?} does not answer within ten seconds");
+        panic!("peer {peer:?} served no read within ten seconds");
     }
 }

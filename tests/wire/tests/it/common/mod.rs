@@ -1,4 +1,4 @@
-//! What the tests against real processes share.
+//! Helpers shared by the wire tests.
 
 pub(crate) mod clients;
 pub(crate) mod pessimistic_bank;
@@ -14,10 +14,11 @@ use proto::kvrpcpb::{self as kv, Context};
 use proto::{errorpb, metapb, pdpb};
 use rpc::Rpc;
 
-/// More keys of `[raftstore]`: nodes that report often.
-pub(crate) const OFTEN: &str = "pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
+/// Keys of `[raftstore]` for frequent PD heartbeats.
+pub(crate) const FAST_HEARTBEATS: &str =
+    "pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
 
-/// A cluster of one node with a connection to both of its processes.
+/// A single-node cluster with connections to the node and PD.
 pub(crate) struct Node {
     pub(crate) cluster: DevCluster,
     pub(crate) tikv: Rpc,
@@ -26,9 +27,9 @@ pub(crate) struct Node {
     _dir: tempfile::TempDir,
 }
 
-/// Starts a cluster in a folder of its own.
+/// Starts a cluster in a new temporary directory.
 pub(crate) fn start(cores: usize, io: &str, config: &str, flags: &[&str]) -> (DevCluster, tempfile::TempDir) {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let config = config_file(dir.path(), config);
     let start = Start {
         data_dir: dir.path().join("data"),
@@ -40,17 +41,17 @@ pub(crate) fn start(cores: usize, io: &str, config: &str, flags: &[&str]) -> (De
     (DevCluster::start(&start), dir)
 }
 
-/// Runs `test` on a runtime of its own.
-pub(crate) fn on_a_runtime<T>(test: impl Future<Output = T>) -> T {
+/// Runs `test` on a new tokio runtime.
+pub(crate) fn block_on<T>(test: impl Future<Output = T>) -> T {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     runtime.block_on(test)
 }
 
-/// Runs `test` against a node with `cores` and `config`, and stops it in order.
+/// Runs `test` against a node with `cores` and `config`, then stops the node gracefully.
 pub(crate) fn with_node(cores: usize, config: &str, test: impl AsyncFnOnce(&Node)) {
     let (cluster, dir) = start(cores, "auto", config, &[]);
-    on_a_runtime(async {
+    block_on(async {
         let node = Node::connect(cluster, dir).await;
         test(&node).await;
         let Node { cluster, .. } = node;
@@ -71,59 +72,57 @@ impl Node {
         Some(pdpb::RequestHeader { cluster_id: self.cluster_id, ..Default::default() })
     }
 
-    /// The region of a key in the form of PD, as PD knows it now.
+    /// Returns PD's region for `key`, which must be encoded as in PD.
     pub(crate) async fn region(&self, key: &[u8]) -> metapb::Region {
         let request =
             pdpb::GetRegionRequest { header: self.header(), region_key: key.to_vec().into(), ..Default::default() };
-        let answer: pdpb::GetRegionResponse = self.pd.pd("GetRegion", &request).await;
-        answer.region.expect("a region for every key")
+        let response: pdpb::GetRegionResponse = self.pd.pd("GetRegion", &request).await;
+        response.region.expect("a region for every key")
     }
 
-    /// The context for a key in the form of PD.
+    /// Returns the request context for `key`, which must be encoded as in PD.
     pub(crate) async fn context(&self, key: &[u8]) -> Context {
         context(&self.region(key).await)
     }
 
-    /// Splits the region of `keys`, none of which is in PD's form; all regions that result.
+    /// Splits a region at the unencoded `keys` and returns the resulting regions.
     pub(crate) async fn split(&self, context: &Context, keys: &[&[u8]]) -> Vec<metapb::Region> {
-        let answer: kv::SplitRegionResponse = self.tikv.tikv("SplitRegion", &split_request(context, keys)).await;
-        assert_eq!(answer.region_error, None);
-        answer.regions
+        let response: kv::SplitRegionResponse = self.tikv.tikv("SplitRegion", &split_request(context, keys)).await;
+        assert_eq!(response.region_error, None);
+        response.regions
     }
 
-    /// Puts.
     pub(crate) async fn put(&self, key: &[u8], value: &[u8]) {
         self.routed(key, async |context| {
             let request = kv::RawPutRequest { context, key: bytes(key), value: bytes(value), ..Default::default() };
-            let answer: kv::RawPutResponse = self.tikv.tikv("RawPut", &request).await;
-            assert_eq!(answer.error, "");
-            (answer.region_error, ())
+            let response: kv::RawPutResponse = self.tikv.tikv("RawPut", &request).await;
+            assert_eq!(response.error, "");
+            (response.region_error, ())
         })
         .await;
     }
 
-    /// Gets.
     pub(crate) async fn get(&self, key: &[u8]) -> Option<Bytes> {
         self.routed(key, async |context| {
             let request = kv::RawGetRequest { context, key: bytes(key), ..Default::default() };
-            let answer: kv::RawGetResponse = self.tikv.tikv("RawGet", &request).await;
-            assert_eq!(answer.error, "");
-            (answer.region_error, (!answer.not_found).then_some(answer.value))
+            let response: kv::RawGetResponse = self.tikv.tikv("RawGet", &request).await;
+            assert_eq!(response.error, "");
+            (response.region_error, (!response.not_found).then_some(response.value))
         })
         .await
     }
 
-    /// Asks with the route that PD knows, again if the region was split since PD heard of it.
-    async fn routed<T>(&self, key: &[u8], ask: impl AsyncFn(Option<Context>) -> (Option<errorpb::Error>, T)) -> T {
+    /// Sends a request with PD's route, and retries while PD has not learned of a split.
+    async fn routed<T>(&self, key: &[u8], send: impl AsyncFn(Option<Context>) -> (Option<errorpb::Error>, T)) -> T {
         for _ in 0..1000 {
-            match ask(Some(self.context(key).await)).await {
-                (None, answer) => return answer,
+            match send(Some(self.context(key).await)).await {
+                (None, response) => return response,
                 (Some(error), _) if error.epoch_not_match.is_some() || error.region_not_found.is_some() => {}
                 (Some(error), _) => panic!("{error:?}"),
             }
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
-        panic!("the placement driver does not hear of a split");
+        panic!("PD did not learn of a split");
     }
 }
 
@@ -131,7 +130,7 @@ pub(crate) fn bytes(text: impl AsRef<[u8]>) -> Bytes {
     Bytes::copy_from_slice(text.as_ref())
 }
 
-/// The context of a request to the only peer of `region`.
+/// Returns the context of a request to the only peer of `region`.
 pub(crate) fn context(region: &metapb::Region) -> Context {
     Context {
         region_id: region.id,

@@ -1,4 +1,4 @@
-//! Everything that the raw API offers, asked through the third-party crate `tikv-client` while regions change.
+//! Exercises the whole raw API through `tikv-client` while regions change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +7,7 @@ pub(crate) use basalt_wire::probe::client;
 use basalt_wire::process::wait_for;
 use tikv_client::{Key, KvPair, RawClient, Value};
 
-/// Raw data splits by size only. A key takes 21 bytes with its value, so twelve hundred keys are some ninety regions.
+/// Raw data splits by size only. A pair takes 21 bytes, so 1,200 keys make about 90 regions.
 pub(crate) const SMALL_REGIONS: &str = "[coprocessor]\nregion-max-size = \"420B\"\nregion-split-size = \"210B\"\n\
                                         [raftstore]\nregion-split-check-diff = \"42B\"\n";
 pub(crate) const KEYS: u32 = 1200;
@@ -21,9 +21,10 @@ pub(crate) fn value(i: u32, round: u32) -> Vec<u8> {
     format!("value-{i}-{round}").into_bytes()
 }
 
-/// Keys are put in rounds, which makes regions split and move, while other tasks read what was put.
+/// Writes keys in rounds, which causes splits and migrations, while other tasks read them.
 ///
-/// `regions` asks how many regions the placement driver knows, or has known where they merge.
+/// `regions` returns the number of regions known to PD, or its peak if regions merge.
+//RENAME use_everything exercise_api
 pub(crate) async fn use_everything(pd: &str, keys: u32, regions: impl Fn() -> u64) {
     let client = Arc::new(client(pd).await.with_atomic_for_cas());
     let plain = Arc::new(self::client(pd).await);
@@ -47,14 +48,14 @@ pub(crate) async fn use_everything(pd: &str, keys: u32, regions: impl Fn() -> u6
         writers.push(tokio::spawn(async move {
             for i in (0..keys).filter(|i| i % 8 == part) {
                 plain.put(key(i), value(i, 1)).await.expect("a put");
-                assert_eq!(plain.get(key(i)).await.expect("a get"), Some(value(i, 1)), "one's own write");
+                assert_eq!(plain.get(key(i)).await.expect("a get"), Some(value(i, 1)), "read your own write");
             }
         }));
     }
     for writer in writers {
         writer.await.expect("a writer");
     }
-    // The last of them are split, and the placement driver hears of it, in a moment.
+    // Wait for the last splits to reach PD.
     wait_for("fifty regions", || regions() >= REGIONS);
     done.store(true, Ordering::Relaxed);
     assert!(reader.await.expect("the reader") > 0);
@@ -68,15 +69,15 @@ pub(crate) async fn use_everything(pd: &str, keys: u32, regions: impl Fn() -> u6
 async fn batches(client: &RawClient, keys: u32) {
     let pairs: Vec<KvPair> = (0..keys).map(|i| KvPair(key(i).into(), value(i, 2))).collect();
     client.batch_put(pairs).await.expect("a batch put over many regions");
-    let asked: Vec<Key> = (0..keys).chain(keys * 2..keys * 2 + 5).map(|i| key(i).into()).collect();
-    let mut found = client.batch_get(asked).await.expect("a batch get over many regions");
+    let requested: Vec<Key> = (0..keys).chain(keys * 2..keys * 2 + 5).map(|i| key(i).into()).collect();
+    let mut found = client.batch_get(requested).await.expect("a batch get over many regions");
     found.sort_by(|a, b| a.0.cmp(&b.0));
     let expected: Vec<KvPair> = (0..keys).map(|i| KvPair(key(i).into(), value(i, 2))).collect();
-    assert!(found == expected, "absent keys are left out, all others are there");
+    assert!(found == expected, "a batch get returns exactly the existing keys");
 }
 
 async fn scans(client: &RawClient, keys: u32) {
-    // The crate does not stop at the last region, so a scan asks for no more keys than there are.
+    // `tikv-client` does not stop at the last region, so the limit must not exceed the number of keys.
     let found = client.scan(key(0)..key(keys), keys).await.expect("a scan");
     let names: Vec<Vec<u8>> = found.iter().map(|pair| pair.0.clone().into()).collect();
     assert!(names == (0..keys).map(key).collect::<Vec<_>>(), "a scan finds every key in order");
@@ -88,7 +89,7 @@ async fn scans(client: &RawClient, keys: u32) {
     let ranges = vec![key(0)..key(3), key(100)..key(103)];
     let batch = client.batch_scan(ranges, 2).await.expect("a batch scan");
     let names: Vec<Vec<u8>> = batch.iter().map(|pair| pair.0.clone().into()).collect();
-    // The crate asks every region of a range for so many, and regions are being split.
+    // `tikv-client` applies the limit per region, and regions are still splitting.
     let mut total = 0;
     for range in [0..3, 100..103] {
         let inside = |name: &&Vec<u8>| key(range.start) <= **name && **name < key(range.end);
@@ -109,7 +110,7 @@ async fn deletes(client: &RawClient, keys: u32) {
         (0..keys).filter(|i| !(1..=3).contains(i) && !(10..keys / 2).contains(i)).map(key).collect();
     let left = client.scan_keys(key(0)..key(keys), expected.len() as u32).await.expect("a scan");
     let left: Vec<Vec<u8>> = left.into_iter().map(Into::into).collect();
-    assert!(left == expected, "{} keys are left, {} should be", left.len(), expected.len());
+    assert!(left == expected, "{} keys are left, expected {}", left.len(), expected.len());
 }
 
 async fn swaps(client: &RawClient) {

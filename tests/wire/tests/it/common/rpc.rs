@@ -1,4 +1,4 @@
-//! A plain HTTP/2 client that speaks gRPC: `h2`, and nothing of ours but the messages.
+//! A minimal gRPC client on `h2`. It shares only the protobuf messages with the server.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Request};
 
-/// gRPC's status codes, as far as tests name them.
+/// The gRPC status codes that the tests use.
 pub(crate) mod code {
     pub(crate) const INVALID_ARGUMENT: u32 = 3;
     pub(crate) const DEADLINE_EXCEEDED: u32 = 4;
@@ -20,11 +20,11 @@ pub(crate) mod code {
     pub(crate) const DATA_LOSS: u32 = 15;
 }
 
-/// How long anything may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A call that did not end with status 0.
+/// The gRPC status of a finished call.
 #[derive(Clone, Debug, PartialEq, Eq)]
+//RENAME Failure Status
 pub(crate) struct Failure {
     pub(crate) code: u32,
     pub(crate) message: String,
@@ -40,16 +40,19 @@ pub(crate) struct Rpc {
 pub(crate) struct Call {
     requests: SendStream<Bytes>,
     response: Option<ResponseFuture>,
+    //RENAME answers body
     answers: Option<RecvStream>,
     received: BytesMut,
+    //RENAME failure status
     failure: Option<Failure>,
 }
 
+//RENAME patiently with_timeout
 async fn patiently<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.expect("an answer within a minute")
+    tokio::time::timeout(TIMEOUT, future).await.expect("a response within a minute")
 }
 
-/// A message behind its five bytes of gRPC.
+/// Prefixes a message with the five-byte gRPC frame header.
 pub(crate) fn framed(message: &[u8]) -> Bytes {
     let mut out = BytesMut::with_capacity(5 + message.len());
     out.put_u8(0);
@@ -58,6 +61,7 @@ pub(crate) fn framed(message: &[u8]) -> Bytes {
     out.freeze()
 }
 
+//RENAME status parse_status
 fn status(headers: &HeaderMap) -> Option<Failure> {
     let text = |name| headers.get(name).map(|value| value.to_str().expect("ASCII").to_string());
     let code = text("grpc-status")?.parse().expect("a number");
@@ -68,14 +72,10 @@ fn percent_decoded(text: &str) -> String {
     let mut out = Vec::new();
     let mut bytes = text.bytes();
     while let Some(byte) = bytes.next() {
-        let decoded = match byte {
-            b'%' => {
-                let digits = [bytes.next().expect("two digits"), bytes.next().expect("two digits")];
-                u8::from_str_radix(std::str::from_utf8(&digits).expect("ASCII"), 16).expect("two digits")
-            }
-            other => other,
-        };
-        out.push(decoded);
+        match byte {
+            b'%' => out.extend(hex::decode([0; 2].map(|_| bytes.next().expect("two digits"))).expect("hex digits")),
+            other => out.push(other),
+        }
     }
     String::from_utf8(out).expect("UTF-8")
 }
@@ -86,12 +86,12 @@ impl Rpc {
         socket.set_nodelay(true).expect("a socket");
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(16 << 20).initial_connection_window_size(64 << 20);
-        let (requests, connection) = patiently(builder.handshake(socket)).await.expect("a greeting");
+        let (requests, connection) = patiently(builder.handshake(socket)).await.expect("the HTTP/2 handshake");
         tokio::spawn(connection);
         Rpc { requests }
     }
 
-    /// Opens a call of `path`, such as `/tikvpb.Tikv/RawGet`.
+    /// Opens a call to `path`, such as `/tikvpb.Tikv/RawGet`.
     pub(crate) async fn open(&self, path: &str, headers: &[(&str, &str)]) -> Call {
         let mut request = Request::post(format!("http://test{path}"))
             .header("content-type", "application/grpc")
@@ -105,13 +105,13 @@ impl Rpc {
         Call { requests, response: Some(response), answers: None, received: BytesMut::new(), failure: None }
     }
 
-    /// One message there, one back.
+    /// Makes a unary call with an encoded request.
     pub(crate) async fn bytes(&self, path: &str, body: &[u8], headers: &[(&str, &str)]) -> Result<Bytes, Failure> {
         let mut call = self.open(path, headers).await;
         call.send(body, true);
-        let answer = call.next().await;
+        let response = call.next().await;
         match call.end().await {
-            Failure { code: 0, .. } => Ok(answer.expect("an answer before status 0")),
+            Failure { code: 0, .. } => Ok(response.expect("a response before status OK")),
             failure => Err(failure),
         }
     }
@@ -121,38 +121,38 @@ impl Rpc {
         path: &str,
         request: &impl prost::Message,
     ) -> Result<A, Failure> {
-        let answer = self.bytes(path, &request.encode_to_vec(), &[]).await?;
-        Ok(A::decode(answer).expect("an answer of the right kind"))
+        let response = self.bytes(path, &request.encode_to_vec(), &[]).await?;
+        Ok(A::decode(response).expect("a response of the expected type"))
     }
 
     /// A call of `tikvpb.Tikv` that must not fail.
     pub(crate) async fn tikv<A: prost::Message + Default>(&self, method: &str, request: &impl prost::Message) -> A {
-        self.call(&format!("/tikvpb.Tikv/{method}"), request).await.expect("an answer")
+        self.call(&format!("/tikvpb.Tikv/{method}"), request).await.expect("a response")
     }
 
     /// A call of `pdpb.PD` that must not fail.
     pub(crate) async fn pd<A: prost::Message + Default>(&self, method: &str, request: &impl prost::Message) -> A {
-        self.call(&format!("/pdpb.PD/{method}"), request).await.expect("an answer")
+        self.call(&format!("/pdpb.PD/{method}"), request).await.expect("a response")
     }
 }
 
 impl Call {
-    /// Sends a message; h2 keeps what the window does not take yet. The server may have ended the call.
+    /// Sends a message. h2 buffers what exceeds the window. Ignores errors, since the server may have ended the call.
     pub(crate) fn send(&mut self, body: &[u8], is_last: bool) {
         drop(self.requests.send_data(framed(body), is_last));
     }
 
-    /// Sends bytes that need not be a message.
+    /// Sends bytes without framing.
     pub(crate) fn send_raw(&mut self, bytes: Bytes) {
         drop(self.requests.send_data(bytes, false));
     }
 
-    /// Closes our half.
+    /// Half-closes the stream.
     pub(crate) fn close(&mut self) {
         drop(self.requests.send_data(Bytes::new(), true));
     }
 
-    /// The next message; `None` at the end of the call.
+    /// Returns the next message, or `None` at the end of the call.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
         patiently(self.next_message()).await
     }
@@ -162,19 +162,19 @@ impl Call {
             if self.received.len() >= 5 {
                 let len = u32::from_be_bytes(self.received[1..5].try_into().expect("four bytes")) as usize;
                 if self.received.len() >= 5 + len {
-                    assert_eq!(self.received[0], 0, "nobody asked for compression");
+                    assert_eq!(self.received[0], 0, "unexpected compression");
                     self.received.advance(5);
                     return Some(self.received.split_to(len).freeze());
                 }
             }
             if !self.receive().await {
-                assert!(self.received.is_empty(), "a call does not end within a message");
+                assert!(self.received.is_empty(), "the call ended inside a message");
                 return None;
             }
         }
     }
 
-    /// Takes some more bytes; false at the end.
+    /// Receives more bytes. Returns false at the end of the call.
     async fn receive(&mut self) -> bool {
         if self.failure.is_some() {
             return false;
@@ -190,10 +190,10 @@ impl Call {
             }
             return self.failure.is_none();
         }
-        let answers = self.answers.as_mut().expect("there was a response");
-        match answers.data().await {
+        let body = self.answers.as_mut().expect("there was a response");
+        match body.data().await {
             Some(Ok(data)) => {
-                drop(answers.flow_control().release_capacity(data.len()));
+                drop(body.flow_control().release_capacity(data.len()));
                 self.received.extend_from_slice(&data);
                 true
             }
@@ -202,7 +202,7 @@ impl Call {
                 false
             }
             None => {
-                let trailers = answers.trailers().await;
+                let trailers = body.trailers().await;
                 self.failure = Some(match trailers {
                     Ok(trailers) => trailers.as_ref().and_then(status).expect("a call ends with its status"),
                     Err(error) => broken(&error),
@@ -212,14 +212,16 @@ impl Call {
         }
     }
 
-    /// How the call ended; code 0 if well.
+    /// Drains the call and returns its status.
+    //RENAME end finish
     pub(crate) async fn end(&mut self) -> Failure {
         while self.next().await.is_some() {}
         self.failure.clone().expect("set at the end")
     }
 }
 
-/// A call that HTTP/2 ended: no gRPC code, a thousand and h2's reason.
+/// Maps an HTTP/2 error to a pseudo status code: 1000 plus h2's reason.
+//RENAME broken h2_status
 fn broken(error: &h2::Error) -> Failure {
     let reason = error.reason().map_or(999, u32::from);
     Failure { code: 1000 + reason, message: error.to_string() }

@@ -1,4 +1,4 @@
-//! Blocking requests to a cluster whose nodes may restart between them, and a look at the nodes' SST files.
+//! Blocking requests to a cluster whose nodes may restart between them, and access to the nodes' SST files.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -14,34 +14,34 @@ use proto::errorpb;
 use proto::kvrpcpb::{self as kv, Context};
 
 use super::clients::Clients;
-use super::{OFTEN, bytes, on_a_runtime};
+use super::{FAST_HEARTBEATS, block_on, bytes};
 
 pub(crate) const MIB: u64 = 1 << 20;
-/// Bytes of a value, and the keys that make a MiB.
+/// Size of a value, and the number of keys per MiB.
 pub(crate) const VALUE_BYTES: usize = 4096;
 pub(crate) const KEYS_PER_MIB: u32 = 256;
 
-/// Frequent checks and early flushes, after the dotted keys of `more`.
+/// Returns a configuration with frequent checks and early flushes, preceded by the dotted keys in `more`.
 pub(crate) fn config(more: &str) -> String {
-    let often: String = OFTEN.lines().map(|line| format!("raftstore.{line}\n")).collect();
+    let heartbeats: String = FAST_HEARTBEATS.lines().map(|line| format!("raftstore.{line}\n")).collect();
     format!(
-        "{more}\n{often}raftstore.region-compact-check-interval = '200ms'\nbasalt.flush-min-size = '1MiB'\n\
+        "{more}\n{heartbeats}raftstore.region-compact-check-interval = '200ms'\nbasalt.flush-min-size = '1MiB'\n\
          basalt.scrub-interval = '1s'\nbasalt.gc-poll-interval = '200ms'\n"
     )
 }
 
-/// A raw key that is also valid in the default keyspace of API V2.
+/// Returns a raw key that is also valid in the default keyspace of API V2.
 pub(crate) fn key(number: u32) -> Bytes {
     bytes(format!("r\0\0\0{number:06}"))
 }
 
-/// A value that does not compress.
+/// Returns an incompressible value.
 pub(crate) fn value(number: u32) -> Bytes {
     let mut prng = Prng::new(number.into());
     (0..VALUE_BYTES / 8).flat_map(|_| prng.next_u64().to_le_bytes()).collect()
 }
 
-/// The kind of a request, which decides how its key is routed.
+/// The kind of a request, which determines how its key is routed.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Api {
     Raw,
@@ -49,8 +49,9 @@ pub(crate) enum Api {
     Txn,
 }
 
-/// Why a request got no response of its own type.
+/// Why a request failed.
 #[derive(Debug)]
+//RENAME Refused RequestError
 pub(crate) enum Refused {
     Region(Box<errorpb::Error>),
     Status,
@@ -63,7 +64,8 @@ struct AnyResponse {
     region_error: Option<errorpb::Error>,
 }
 
-/// Sends a request to the leader of `key`, again while the route is out of date.
+/// Sends a request to the leader of `key`, and retries on temporary region errors.
+//RENAME try_ask try_send
 pub(crate) fn try_ask<Q: Message, A: Message + Default>(
     cluster: &Cluster,
     api: Api,
@@ -71,15 +73,15 @@ pub(crate) fn try_ask<Q: Message, A: Message + Default>(
     method: &str,
     request: impl Fn(Option<Context>) -> Q,
 ) -> Result<A, Refused> {
-    let route = if api == Api::Raw { key.to_vec() } else { memcomparable(key) };
+    let region_key = if api == Api::Raw { key.to_vec() } else { memcomparable(key) };
     let api_version = if api == Api::RawV2 { kv::ApiVersion::V2 } else { kv::ApiVersion::V1 }.into();
-    on_a_runtime(async {
+    block_on(async {
         let clients = Clients::connect(cluster).await;
         for _ in 0..1000 {
-            let place = clients.place(&route).await;
-            let body = request(Some(Context { api_version, ..place.context(place.leader) })).encode_to_vec();
-            let response = clients.store(place.leader).bytes(&format!("/tikvpb.Tikv/{method}"), &body, &[]).await;
-            let response = response.inspect_err(|failure| println!("{method}: {failure:?}"));
+            let route = clients.place(&region_key).await;
+            let body = request(Some(Context { api_version, ..route.context(route.leader) })).encode_to_vec();
+            let response = clients.store(route.leader).bytes(&format!("/tikvpb.Tikv/{method}"), &body, &[]).await;
+            let response = response.inspect_err(|status| println!("{method}: {status:?}"));
             let response = response.map_err(|_| Refused::Status)?;
             match AnyResponse::decode(response.clone()).expect("a response").region_error {
                 None => return Ok(A::decode(response).expect("a response")),
@@ -100,7 +102,8 @@ fn is_temporary(error: &errorpb::Error) -> bool {
         || error.max_timestamp_not_synced.is_some()
 }
 
-/// As [`try_ask`], for a request that must be served.
+/// Like [`try_send`], for a request that must succeed.
+//RENAME ask send
 pub(crate) fn ask<Q: Message, A: Message + Default>(
     cluster: &Cluster,
     api: Api,
@@ -108,15 +111,15 @@ pub(crate) fn ask<Q: Message, A: Message + Default>(
     method: &str,
     request: impl Fn(Option<Context>) -> Q,
 ) -> A {
-    try_ask(cluster, api, key, method, request).unwrap_or_else(|refused| panic!("{method}: {refused:?}"))
+    try_ask(cluster, api, key, method, request).unwrap_or_else(|error| panic!("{method}: {error:?}"))
 }
 
-/// Puts raw keys of one region, a MiB at a time. A `ttl` of 0 is none.
+/// Puts raw keys of one region, 1 MiB at a time. A `ttl` of 0 means no expiry.
 pub(crate) fn try_fill(cluster: &Cluster, api: Api, numbers: Range<u32>, ttl: u64) -> Result<(), Refused> {
     try_fill_with(cluster, api, numbers, ttl, value)
 }
 
-/// As [`try_fill`], with the values that `value` gives for the key numbers.
+/// Like [`try_fill`], with `value` mapping key numbers to values.
 pub(crate) fn try_fill_with(
     cluster: &Cluster,
     api: Api,
@@ -138,7 +141,7 @@ pub(crate) fn try_fill_with(
 
 /// Puts raw keys under API V1.
 pub(crate) fn fill(cluster: &Cluster, numbers: Range<u32>) {
-    try_fill(cluster, Api::Raw, numbers, 0).expect("the puts are taken");
+    try_fill(cluster, Api::Raw, numbers, 0).expect("the puts succeed");
 }
 
 /// Checks that each of these raw keys has its value.
@@ -153,20 +156,20 @@ pub(crate) fn check_values(cluster: &Cluster, api: Api, numbers: Range<u32>) {
     }
 }
 
-/// Stops a node in order, which flushes its memtables, and starts it again.
+/// Stops a node gracefully, which flushes its memtables, and starts it again.
 pub(crate) fn restart(cluster: &mut Cluster, number: usize) {
     cluster.stop(number);
     cluster.launch(number);
 }
 
-/// The SST files of a node with one shard.
+/// Returns the SST files of a node with one shard.
 pub(crate) fn sst_files(cluster: &Cluster, number: usize) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(cluster.members[number].data_dir.join("shard-000/engine")).expect("a directory");
     let paths = entries.map(|entry| entry.expect("an entry").path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).collect()
 }
 
-/// Waits for a scrub pass that begins after this call. With [`config`], several size checks run meanwhile.
+/// Waits for a scrub pass that starts after this call. With [`config`], several size checks run meanwhile.
 pub(crate) fn wait_for_scrub(cluster: &Cluster, number: usize) {
     let passes = || cluster.metric(number, "basalt_shard_scrub_passes_total");
     let before = passes();

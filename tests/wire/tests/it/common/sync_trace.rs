@@ -1,9 +1,8 @@
-//! What the kernel sees of a node's log. The threads that write it are traced (ptrace): the log threads, or else the cores,
-//! whose rings are read from /proc at each `io_uring_enter`. Every durable write is counted when it has completed, and the
-//! node can be kept from learning that. No counter of ours has a say in it.
+//! Observes a node's Raft log writes through ptrace, independently of the node's own counters. It traces the log
+//! threads, or else the cores, whose io_uring queues it reads from /proc at each `io_uring_enter`. It counts completed
+//! durable writes, and can delay their completion.
 //!
-//! A durable write is an `fdatasync` of a log file that was written before, or a write to a log file that is open with
-//! O_DSYNC.
+//! A durable write is an `fdatasync` of a previously written log file, or a write to a log file opened with O_DSYNC.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,7 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-/// The kernel's view of one node's log, until the node ends.
+/// Traces one node's log writes until the node exits.
+//RENAME Syncs SyncTracer
 pub(crate) struct Syncs {
     shared: Arc<Shared>,
     tracers: Vec<std::thread::JoinHandle<()>>,
@@ -93,7 +93,7 @@ impl ThreadState {
     }
 }
 
-/// The entries in a ring's submission and completion queues, from lines like `7: user_data:12, res:4096, flags:0`.
+/// Parses a ring's submission and completion queues from lines like `7: user_data:12, res:4096, flags:0`.
 fn ring_entries(pid: u32, ring: u64) -> Vec<BTreeMap<String, String>> {
     let info = std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{ring}")).unwrap_or_default();
     let field = |field: &str| field.split_once(':').map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -102,14 +102,15 @@ fn ring_entries(pid: u32, ring: u64) -> Vec<BTreeMap<String, String>> {
 }
 
 impl Syncs {
-    /// Follows the log writers of a process that this one has started.
+    /// Attaches to the log-writing threads of a descendant process.
+    //RENAME follow attach
     pub(crate) fn follow(pid: u32) -> Syncs {
         let shared = Arc::new(Shared::default());
         let (attached, is_attached) = mpsc::channel();
         let mut tracers = Vec::new();
         for thread in log_writers(pid) {
             let (shared, attached) = (shared.clone(), attached.clone());
-            // A thread is traced by the thread that asked for it, and by no other.
+            // Only the thread that attached may trace, so each traced thread gets its own tracer.
             tracers.push(std::thread::spawn(move || trace(pid, thread, &shared, &attached)));
         }
         assert!(!tracers.is_empty(), "a node has log threads or cores");
@@ -119,29 +120,31 @@ impl Syncs {
         Syncs { shared, tracers }
     }
 
-    /// Durable writes that have returned.
+    /// Returns the number of completed durable writes.
+    //RENAME done completed
     pub(crate) fn done(&self) -> u64 {
         self.shared.done.load(Ordering::SeqCst)
     }
 
-    /// Holds the next durable write back: a log thread before the kernel sees the write, a core before it sees the completion.
-    /// Until then the core goes on, a premature acknowledgement included.
+    /// Blocks the next durable write: a log thread before the kernel sees the write, a core before it sees the
+    /// completion. The core runs until then, so it can still send a premature acknowledgement.
     pub(crate) fn hold(&self) {
         self.shared.held.store(false, Ordering::SeqCst);
         self.shared.hold.store(true, Ordering::SeqCst);
     }
 
-    /// True if a durable write is held back.
+    /// Returns whether a durable write is blocked.
     pub(crate) fn is_holding(&self) -> bool {
         self.shared.held.load(Ordering::SeqCst)
     }
 
-    /// Lets it go.
+    /// Unblocks the write.
     pub(crate) fn release(&self) {
         self.shared.hold.store(false, Ordering::SeqCst);
     }
 
-    /// To be called when the process has ended.
+    /// Joins the tracer threads. Call this after the process has exited.
+    //RENAME end join
     pub(crate) fn end(self) {
         for tracer in self.tracers {
             tracer.join().expect("no panic");
@@ -162,35 +165,35 @@ fn threads(pid: u32, is_wanted: impl Fn(&str) -> bool) -> Vec<libc::pid_t> {
         let task = task.expect("a thread").path();
         if std::fs::read_to_string(task.join("comm")).is_ok_and(|name| is_wanted(name.trim())) {
             let id = task.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse().ok());
-            threads.push(id.expect("a thread's number"));
+            threads.push(id.expect("a thread id"));
         }
     }
     threads
 }
 
 fn ptrace(request: libc::c_uint, thread: libc::pid_t, address: usize, data: usize) -> io::Result<libc::c_long> {
-    // SAFETY: none of the requests below writes to our memory, but for GET_SYSCALL_INFO, whose caller gives the place
-    // in `data` and its size in `address`.
+    // SAFETY: of the requests used, only GET_SYSCALL_INFO writes to our memory. Its caller passes a valid buffer in
+    // `data` and the buffer's size in `address`.
     match unsafe { libc::ptrace(request, thread, address, data) } {
         -1 => Err(io::Error::last_os_error()),
         value => Ok(value),
     }
 }
 
-/// Follows one thread to its end.
+/// Traces one thread until it exits.
 fn trace(pid: u32, thread: libc::pid_t, shared: &Shared, attached: &mpsc::Sender<()>) {
     const SYSCALL_STOP: i32 = libc::SIGTRAP | 0x80;
     const EVENT_STOP: i32 = 128;
     ptrace(libc::PTRACE_SEIZE, thread, 0, libc::PTRACE_O_TRACESYSGOOD as usize)
-        .expect("a process may trace those that it started (docker: --cap-add SYS_PTRACE)");
+        .expect("permission to trace child processes (docker: --cap-add SYS_PTRACE)");
     ptrace(libc::PTRACE_INTERRUPT, thread, 0, 0).expect("the thread runs");
     let mut state = ThreadState::default();
     let mut is_first = true;
     loop {
         let mut status = 0;
-        // SAFETY: `status` is a valid place for the result.
+        // SAFETY: `status` is valid for writes.
         if unsafe { libc::waitpid(thread, &raw mut status, libc::__WALL) } != thread || !libc::WIFSTOPPED(status) {
-            // It has ended.
+            // The thread has exited.
             shared.held.store(false, Ordering::SeqCst);
             return;
         }
@@ -203,12 +206,13 @@ fn trace(pid: u32, thread: libc::pid_t, shared: &Shared, attached: &mpsc::Sender
             _ if status >> 16 == EVENT_STOP => {}
             other => signal = other,
         }
-        // A thread that was killed meanwhile is told by the next wait.
+        // If the thread was killed meanwhile, the next wait reports that.
         let _ = ptrace(libc::PTRACE_SYSCALL, thread, 0, signal as usize);
     }
 }
 
-/// The thread stands at the beginning or the end of a system call.
+/// Handles a stop at the entry or exit of a system call.
+//RENAME look on_syscall_stop
 fn look(pid: u32, thread: libc::pid_t, shared: &Shared, state: &mut ThreadState) {
     let mut info = std::mem::MaybeUninit::<libc::ptrace_syscall_info>::zeroed();
     let size = size_of::<libc::ptrace_syscall_info>();
@@ -219,7 +223,7 @@ fn look(pid: u32, thread: libc::pid_t, shared: &Shared, state: &mut ThreadState)
     let info = unsafe { info.assume_init() };
     match info.op {
         libc::PTRACE_SYSCALL_INFO_ENTRY => {
-            // SAFETY: the operation says which member is valid.
+            // SAFETY: `info.op` selects this union field.
             let entry = unsafe { info.u.entry };
             if entry.nr as libc::c_long == libc::SYS_io_uring_enter {
                 state.enter_ring(pid, entry.args[0]);
@@ -230,7 +234,7 @@ fn look(pid: u32, thread: libc::pid_t, shared: &Shared, state: &mut ThreadState)
             }
         }
         libc::PTRACE_SYSCALL_INFO_EXIT => {
-            // SAFETY: the operation says which member is valid.
+            // SAFETY: `info.op` selects this union field.
             let failed = unsafe { info.u.exit }.is_error != 0;
             if let Some(operation) = state.running.take().filter(|_| !failed) {
                 state.succeeded(operation, shared);

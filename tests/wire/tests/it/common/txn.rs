@@ -1,4 +1,4 @@
-//! What the transactional API offers, asked through the third-party crate `tikv-client` while regions change.
+//! Transaction helpers and a bank workload on `tikv-client`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,29 +10,30 @@ use tikv_client::transaction::ResolveLocksOptions;
 use tikv_client::{CheckLevel, Config, Key, KvPair, RetryOptions, Transaction, TransactionClient, TransactionOptions};
 use tokio::task::JoinHandle;
 
-/// Accounts of the bank.
+/// Number of accounts.
 pub(crate) const ACCOUNTS: u32 = 100;
 pub(super) const OPENING_BALANCE: i64 = 1000;
-/// Reads of the whole bank in the end, each of which the client tries for a second or more.
+/// Attempts at the final snapshot read. The client retries each for at least a second.
 const SNAPSHOT_TRIES: u32 = 20;
 
-/// A client of the cluster whose placement driver is at `pd`.
+/// Connects a transaction client through the PD at `pd`.
 pub(crate) async fn client(pd: &str) -> TransactionClient {
     let config = secured(Config::default().with_timeout(Duration::from_secs(10)));
     TransactionClient::new_with_config(vec![pd.to_string()], config).await.expect("a client")
 }
 
-/// Optimistic, in two phases; one that is dropped says nothing.
+/// Optimistic 2PC, without the drop check.
 pub(crate) fn optimistic() -> TransactionOptions {
     TransactionOptions::new_optimistic().drop_check(CheckLevel::None)
 }
 
-/// With locks from the start; one that is dropped says nothing.
+/// Pessimistic, without the drop check.
 pub(crate) fn pessimistic() -> TransactionOptions {
     TransactionOptions::new_pessimistic().drop_check(CheckLevel::None)
 }
 
-/// One of the ways in which a transaction commits, by number.
+/// Selects a commit protocol by number.
+//RENAME style commit_protocol
 fn style(number: u64) -> TransactionOptions {
     match number % 4 {
         0 => optimistic(),
@@ -61,11 +62,11 @@ pub(crate) async fn open_bank(client: &TransactionClient) {
         for i in first..first + 10 {
             txn.put(account(i), OPENING_BALANCE.to_string()).await.expect("buffered");
         }
-        txn.commit().await.expect("nobody else is here");
+        txn.commit().await.expect("no conflict");
     }
 }
 
-/// Moves money between two accounts; an error says that perhaps nothing was done.
+/// Transfers money between two accounts. After an error, the outcome is unknown.
 async fn transfer(client: &TransactionClient, prng: &mut Prng) -> tikv_client::Result<()> {
     let (from, to) = (prng.below(u64::from(ACCOUNTS)) as u32, prng.below(u64::from(ACCOUNTS)) as u32);
     if from == to {
@@ -73,12 +74,12 @@ async fn transfer(client: &TransactionClient, prng: &mut Prng) -> tikv_client::R
     }
     let amount = prng.below(50) as i64;
     let mut txn = client.begin_with_options(style(prng.next_u64())).await?;
-    let moved = move_money(&mut txn, from, to, amount).await;
-    if moved.is_err() {
-        // What a commit left open is resolved by whoever meets it.
+    let result = move_money(&mut txn, from, to, amount).await;
+    if result.is_err() {
+        // Other transactions resolve any locks that remain.
         let _ = txn.rollback().await;
     }
-    moved
+    result
 }
 
 async fn move_money(txn: &mut Transaction, from: u32, to: u32, amount: i64) -> tikv_client::Result<()> {
@@ -89,7 +90,8 @@ async fn move_money(txn: &mut Transaction, from: u32, to: u32, amount: i64) -> t
     txn.commit().await.map(drop)
 }
 
-/// All accounts in one snapshot, in which nothing is lost and nothing is made; `None` if it could not be read.
+/// Reads all balances in one snapshot and checks their total. Returns `None` if the read fails.
+//RENAME look read_balances
 async fn look(client: &TransactionClient, reverse: bool) -> Option<Vec<i64>> {
     let now = client.current_timestamp().await.ok()?;
     let mut snapshot = client.snapshot(now, optimistic().read_only());
@@ -103,54 +105,52 @@ async fn look(client: &TransactionClient, reverse: bool) -> Option<Vec<i64>> {
     if reverse {
         balances.reverse();
     }
-    assert_eq!(
-        balances.iter().sum::<i64>(),
-        i64::from(ACCOUNTS) * OPENING_BALANCE,
-        "money was lost or made: {balances:?}"
-    );
+    assert_eq!(balances.iter().sum::<i64>(), i64::from(ACCOUNTS) * OPENING_BALANCE, "wrong total: {balances:?}");
     Some(balances)
 }
 
-/// Looks at the whole bank, in both directions at a time, until it is `done`. Counts the looks.
+/// Spawns a forward and a reverse reader of all accounts. Each runs until `done` and returns its number of snapshots.
+//RENAME keep_looking spawn_readers
 pub(super) fn keep_looking(client: &TransactionClient, done: &Arc<AtomicBool>) -> [JoinHandle<u64>; 2] {
     [false, true].map(|reverse| {
         let (client, done) = (client.clone(), done.clone());
         tokio::spawn(async move {
-            let mut looks = 0;
+            let mut snapshots = 0;
             while !done.load(Ordering::Relaxed) {
-                looks += u64::from(look(&client, reverse).await.is_some());
+                snapshots += u64::from(look(&client, reverse).await.is_some());
             }
-            looks
+            snapshots
         })
     })
 }
 
-/// All accounts when nobody moves money any more.
+/// Reads all balances after the transfers have stopped.
+//RENAME last_look final_balances
 pub(super) async fn last_look(client: &TransactionClient, reverse: bool) -> Vec<i64> {
     for _ in 0..SNAPSHOT_TRIES {
         if let Some(balances) = look(client, reverse).await {
             return balances;
         }
-        // This client does not end another one's async commit by itself, and one may have given up in the middle of it.
+        // `tikv-client` does not resolve another client's async commit on its own, and one may have been abandoned.
         if let Ok(now) = client.current_timestamp().await {
             let _ = client.cleanup_locks(.., &now, ResolveLocksOptions::default()).await;
         }
     }
-    panic!("the bank cannot be read");
+    panic!("failed to read the final balances");
 }
 
-/// Opens a bank and [uses](use_bank) it for a while.
-pub(crate) async fn run_bank(pd: &str, lasts: Duration) -> (u64, u64) {
+/// Opens a bank and [runs transfers](run_transfers) for `duration`.
+pub(crate) async fn run_bank(pd: &str, duration: Duration) -> (u64, u64) {
     let client = client(pd).await;
     open_bank(&client).await;
-    use_bank(client, tokio::time::sleep(lasts)).await
+    use_bank(client, tokio::time::sleep(duration)).await
 }
 
-/// Clients move money until it is `over`, others look at the whole bank. Answers how many transfers were done and how many
-/// snapshots were seen.
-pub(crate) async fn use_bank(client: TransactionClient, over: impl Future<Output = ()>) -> (u64, u64) {
+/// Runs transfers and snapshot reads until `stop` completes. Returns the numbers of transfers and snapshots.
+//RENAME use_bank run_transfers
+pub(crate) async fn use_bank(client: TransactionClient, stop: impl Future<Output = ()>) -> (u64, u64) {
     let done = Arc::new(AtomicBool::new(false));
-    let looks = keep_looking(&client, &done);
+    let snapshots = keep_looking(&client, &done);
     let transfers = (0..6).map(|seed| {
         let (client, done) = (client.clone(), done.clone());
         tokio::spawn(async move {
@@ -162,30 +162,32 @@ pub(crate) async fn use_bank(client: TransactionClient, over: impl Future<Output
         })
     });
     let transfers: Vec<_> = transfers.collect();
-    over.await;
+    stop.await;
     done.store(true, Ordering::Relaxed);
-    let counts = (count(transfers).await, count(looks).await);
+    let counts = (count(transfers).await, count(snapshots).await);
     for reverse in [false, true] {
         last_look(&client, reverse).await;
     }
     counts
 }
 
-/// What clients of the bank have counted in all.
+/// Sums the counts that the tasks return.
 pub(super) async fn count(clients: impl IntoIterator<Item = JoinHandle<u64>>) -> u64 {
     let mut all = 0;
     for client in clients {
-        all += client.await.expect("a client of the bank");
+        all += client.await.expect("a bank task");
     }
     all
 }
 
-/// Fails at once where another transaction is in the way.
+/// Optimistic, and fails at the first conflicting lock.
+//RENAME impatient no_retries
 pub(crate) fn impatient() -> TransactionOptions {
     optimistic().retry_options(RetryOptions::none())
 }
 
-/// A key as the client's functions take it.
+/// Converts a string to a `tikv-client` key.
+//RENAME name to_key
 pub(crate) fn name(key: &str) -> Key {
     key.to_owned().into()
 }

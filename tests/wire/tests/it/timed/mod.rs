@@ -1,3 +1,3 @@
-//! Tests with tight time bounds. `make test` runs every module of this name apart, one test at a time.
+//! Tests with tight time bounds. `make test` runs all modules with this name separately, one test at a time.
 
 mod namespaces;

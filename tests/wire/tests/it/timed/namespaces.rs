@@ -1,9 +1,9 @@
-//! Three nodes in network namespaces of their own: links that are cut in one direction, flap, or are slow, and a machine that
-//! vanishes with all that runs there. Meanwhile each key is written, and read by clients that know the leaders of before.
+//! Three nodes in separate network namespaces: one-way partitions, flapping and slow links, and the loss of a whole
+//! machine. Meanwhile all keys are written, and read by clients with outdated routes.
 
 use std::time::{Duration, Instant};
 
-use crate::common::on_a_runtime;
+use crate::common::block_on;
 use basalt_wire::cluster::{Cluster, Plan};
 use basalt_wire::leader_kills::CONFIG;
 use basalt_wire::netns::Networks;
@@ -14,28 +14,27 @@ use basalt_wire::steal_time::Stolen;
 use serde_json::Value;
 
 const PROBES: u64 = 24;
-/// A leader that is cut off is replaced as one that is dead: in about a second, and a busy machine gets three times that.
-const GAP_MAX: Duration = Duration::from_secs(3);
-/// Reads of each key that must be served in the five seconds of a cut, for three of which it may have no leader.
+/// A partitioned leader is replaced as fast as a dead one: in about a second, tripled for busy machines.
+const OUTAGE_MAX: Duration = Duration::from_secs(3);
+/// Minimum successful reads per key during a five-second partition, of which three may be without a leader.
 const READS_MIN: u64 = 10;
-/// How long clients wait for an answer that a machine which has vanished owes them: once for a node's, and once for the placement
-/// driver's.
+/// Client timeout when a machine is lost. A client can hit it twice: once for the node and once for PD.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
-/// client-rust's default. A put in the log of a leader that is cut off waits until shortly before this deadline.
+/// client-rust's default. A put in the log of a partitioned leader waits until shortly before this deadline.
 const PUT_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn cluster(networks: &Networks, under: Option<String>) -> Cluster {
-    let plan = Plan { nodes: 0, config: CONFIG.into(), host: networks.host(), under, ..Plan::default() };
-    let mut cluster = Cluster::start(plan);
+fn cluster(network: &Networks, under: Option<String>) -> Cluster {
+    let options = Plan { nodes: 0, config: CONFIG.into(), host: network.host(), under, ..Plan::default() };
+    let mut cluster = Cluster::start(options);
     for node in 0..3 {
-        let folder = cluster.dir().join(format!("node-{node}"));
-        cluster.add_behind(networks.prefix(node), folder, &format!("{}:0", networks.address(node)));
+        let data_dir = cluster.dir().join(format!("node-{node}"));
+        cluster.add_behind(network.prefix(node), data_dir, &format!("{}:0", network.address(node)));
     }
     cluster.replicate(3);
     cluster
 }
 
-/// Makes regions; every tenth key is probed.
+/// Writes enough keys to cause splits. Every tenth key is probed.
 async fn fill(cluster: &Cluster) {
     let loader = client(&cluster.pd).await;
     for i in 0..PROBES * 10 {
@@ -48,20 +47,21 @@ fn probed() -> impl Iterator<Item = Vec<u8>> {
     (0..PROBES).map(|i| format!("probe-{:05}", i * 10).into_bytes())
 }
 
-/// How long keys could not be written from now on, the longest of all.
+/// Returns the time from now until all keys are writable, excluding steal time.
+//RENAME longest longest_outage
 async fn longest(probes: &Probes, what: &str) -> Duration {
-    let stolen = Stolen::now();
+    let steal = Stolen::now();
     let gaps = probes.gaps(Instant::now()).await;
-    let longest = gaps[gaps.len() - 1].saturating_sub(stolen.since());
-    println!("{what}: all keys after {longest:?}");
+    let longest = gaps[gaps.len() - 1].saturating_sub(steal.since());
+    println!("{what}: all keys writable after {longest:?}");
     longest
 }
 
 #[test]
-fn links_that_are_cut_flap_or_are_slow_cost_no_write_and_no_read_is_stale() {
-    let Some(networks) = Networks::make(3) else { return };
-    let cluster = cluster(&networks, None);
-    on_a_runtime(async {
+fn bad_links_cause_no_lost_write_and_no_stale_read() {
+    let Some(network) = Networks::make(3) else { return };
+    let cluster = cluster(&network, None);
+    block_on(async {
         fill(&cluster).await;
         let probes = Probes::start_apart(&cluster.pd, PUT_TIMEOUT, probed()).await;
         let leader = || tokio::task::block_in_place(|| cluster.with_most_leaders());
@@ -70,50 +70,50 @@ fn links_that_are_cut_flap_or_are_slow_cost_no_write_and_no_read_is_stale() {
             probes.check().await;
         };
         let check_reads = |what: &str, (all, fewest): (u64, u64)| {
-            println!("{what}: {all} reads, {fewest} of each key at least, none stale");
+            println!("{what}: {all} reads, at least {fewest} per key, none stale");
             assert!(fewest >= READS_MIN, "{what}: {fewest} reads");
         };
-        // Cuts links of the leader, which `links` names when it hears who that is, for five seconds.
+        // Cuts the links that `links` returns for the leader's node, for five seconds.
         let cut = async |what: &str, links: fn(usize) -> Vec<(usize, usize)>| {
-            let believers = probes.believers().await;
+            let readers = probes.believers().await;
             let links = links(leader());
-            links.iter().for_each(|(from, to)| networks.cut(*from, *to));
-            let (gap, reads) = tokio::join!(longest(&probes, what), believers.read());
-            links.iter().for_each(|(from, to)| networks.heal(*from, *to));
-            assert!(gap < GAP_MAX, "{what}: {gap:?}");
+            links.iter().for_each(|(from, to)| network.cut(*from, *to));
+            let (gap, reads) = tokio::join!(longest(&probes, what), readers.read());
+            links.iter().for_each(|(from, to)| network.heal(*from, *to));
+            assert!(gap < OUTAGE_MAX, "{what}: {gap:?}");
             check_reads(what, reads);
             settle().await;
         };
-        // It hears everybody; clients and the placement driver reach it.
-        cut("a leader that reaches nobody", |at| vec![(at, (at + 1) % 3), (at, (at + 2) % 3)]).await;
-        cut("a leader that hears nobody", |at| vec![((at + 1) % 3, at), ((at + 2) % 3, at)]).await;
-        // Two of three are always a quorum.
-        cut("a leader that does not reach one", |at| vec![(at, (at + 1) % 3)]).await;
+        // The leader still receives from its peers, and clients and PD can reach it.
+        cut("leader cannot send", |node| vec![(node, (node + 1) % 3), (node, (node + 2) % 3)]).await;
+        cut("leader cannot receive", |node| vec![((node + 1) % 3, node), ((node + 2) % 3, node)]).await;
+        // The leader and one follower are still a quorum.
+        cut("leader cannot send to one follower", |node| vec![(node, (node + 1) % 3)]).await;
 
-        let believers = probes.believers().await;
-        let at = leader();
+        let readers = probes.believers().await;
+        let node = leader();
         let flap = async {
             for _ in 0..10 {
-                networks.cut(at, (at + 1) % 3);
-                networks.cut((at + 2) % 3, at);
+                network.cut(node, (node + 1) % 3);
+                network.cut((node + 2) % 3, node);
                 tokio::time::sleep(Duration::from_millis(300)).await;
-                networks.heal(at, (at + 1) % 3);
-                networks.heal((at + 2) % 3, at);
+                network.heal(node, (node + 1) % 3);
+                network.heal((node + 2) % 3, node);
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         };
-        let ((), reads) = tokio::join!(flap, believers.read());
-        check_reads("links that flap", reads);
-        longest(&probes, "after links that flapped").await;
+        let ((), reads) = tokio::join!(flap, readers.read());
+        check_reads("flapping links", reads);
+        longest(&probes, "after flapping links").await;
         settle().await;
 
-        let believers = probes.believers().await;
-        let at = leader();
-        networks.slow(at, "512kbit");
-        let (reads, _) = believers.read().await;
+        let readers = probes.believers().await;
+        let node = leader();
+        network.slow(node, "512kbit");
+        let (reads, _) = readers.read().await;
         assert!(reads >= READS_MIN, "{reads} reads behind a slow link");
         longest(&probes, "a leader behind a slow link").await;
-        networks.restore(at);
+        network.restore(node);
         settle().await;
 
         println!("{} acknowledged writes", probes.acknowledged());
@@ -122,45 +122,46 @@ fn links_that_are_cut_flap_or_are_slow_cost_no_write_and_no_read_is_stale() {
     cluster.compare();
 }
 
-/// The machine whose node has most leaders, which then also leads the placement driver. The cluster goes by another one's member
-/// from now on.
+/// Moves PD's leader to the machine with the most region leaders and returns that machine. Points the harness at
+/// another PD member.
+//RENAME first_of_both colocate_leaders
 fn first_of_both(cluster: &mut Cluster, members: &Members) -> usize {
-    let at = cluster.with_most_leaders();
-    wait_for("the placement driver's leader to move", || {
-        let has_moved = members.leader() == at;
+    let node = cluster.with_most_leaders();
+    wait_for("the PD leader transfer", || {
+        let has_moved = members.leader() == node;
         if !has_moved {
-            // It may refuse, and is asked again.
-            drop(cluster.send("POST", &format!("/pd/api/v1/leader/transfer/m{at}"), &Value::Null));
+            // Retry if PD rejects the request.
+            drop(cluster.send("POST", &format!("/pd/api/v1/leader/transfer/m{node}"), &Value::Null));
         }
         has_moved
     });
-    cluster.pd = members.addresses[(at + 1) % 3].clone();
-    at
+    cluster.pd = members.addresses[(node + 1) % 3].clone();
+    node
 }
 
 #[test]
-fn a_machine_that_vanishes_for_everybody_is_replaced_and_comes_back() {
-    let Some(networks) = Networks::make(3) else { return };
-    let dir = tempfile::tempdir().expect("a folder");
-    let place = |node| (networks.prefix(node), format!("{}:2379", networks.address(node)));
-    let mut members = Members::behind(dir.path(), (0..3).map(place));
+fn cluster_survives_the_loss_and_return_of_a_machine() {
+    let Some(network) = Networks::make(3) else { return };
+    let dir = tempfile::tempdir().expect("a directory");
+    let member = |node| (network.prefix(node), format!("{}:2379", network.address(node)));
+    let mut members = Members::behind(dir.path(), (0..3).map(member));
     members.begin_all_three();
     members.leader();
-    let mut cluster = cluster(&networks, Some(members.addresses[0].clone()));
-    on_a_runtime(async {
+    let mut cluster = cluster(&network, Some(members.addresses[0].clone()));
+    block_on(async {
         fill(&cluster).await;
         for _ in 0..2 {
             let at = tokio::task::block_in_place(|| first_of_both(&mut cluster, &members));
             let probes = Probes::start_apart(&cluster.pd, CLIENT_TIMEOUT, probed()).await;
             tokio::time::sleep(Duration::from_secs(2)).await;
-            // Its power goes: nobody hears of that, and what was on its way to it never arrives.
-            networks.unplug(at);
-            let gap = longest(&probes, "a machine that has vanished").await;
+            // Simulate a power loss: no connection is reset, and packets in flight are dropped.
+            network.unplug(at);
+            let gap = longest(&probes, "machine lost").await;
             tokio::task::block_in_place(|| cluster.kill(at));
             members.running[at] = None;
-            assert!(gap < GAP_MAX, "{gap:?}");
+            assert!(gap < OUTAGE_MAX, "{gap:?}");
             tokio::time::sleep(Duration::from_secs(2)).await;
-            networks.plug_in(at);
+            network.plug_in(at);
             tokio::task::block_in_place(|| {
                 members.begin_of_three(at);
                 cluster.launch(at);
