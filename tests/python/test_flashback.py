@@ -178,8 +178,8 @@ def test_requests_for_another_region_or_version_are_refused(client, request_):
 
 
 def test_a_flashback_leads_to_the_past(client):
-    assert "cannot lead to 90" in only(client.ask(prepare_flashback(90, 90)), "error")
-    assert "cannot lead to 90" in only(client.ask(flashback(90, 90, 100)), "error")
+    assert "flashback version 90 must be less than" in only(client.ask(prepare_flashback(90, 90)), "error")
+    assert "flashback version 90 must be less than" in only(client.ask(flashback(90, 90, 100)), "error")
     assert "InvalidTxnTso" in only(client.ask(flashback(20, 90, 90)), "error")
 
 

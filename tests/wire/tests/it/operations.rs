@@ -209,14 +209,14 @@ fn dev_keeps_running_until_its_last_node_exits() {
     };
     let logged = |text: &str| std::fs::read_to_string(&log).expect("a log").contains(text);
     kill(1);
-    wait_for("a line about the node", || logged("node 2 ended") && logged("others that are left to go on: 1"));
+    wait_for("a line about the node", || logged("node 2 exited") && logged("continuing with the remaining 1"));
     assert!(dev.try_wait().expect("a process").is_none(), "dev must keep running");
     let pd = ready["pd"].as_str().expect("an address");
     let put = command().args(["ctl", "--pd", pd, "put", "a", "1"]).status().expect("ctl runs");
     assert!(put.success(), "the other node must serve");
     kill(0);
     assert!(!dev.wait().expect("the process exits").success(), "dev must fail when no node is left");
-    assert!(logged("node 1 ended"));
+    assert!(logged("node 1 exited"));
 }
 
 #[test]
