@@ -4,34 +4,17 @@ use bytes::Bytes;
 
 use crate::Cf;
 
-/// One change to a region's data, with keys without the `z`. A command's changes are replicated and applied atomically.
+/// One change to a region's data. Keys are encoded and lack the `z` prefix. A command's changes are replicated and
+/// applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum Modify {
     /// Sets `key` to `value`.
-    Put {
-        /// The column family.
-        cf: Cf,
-        /// The encoded key.
-        key: Bytes,
-        /// The encoded value.
-        value: Bytes,
-    },
+    Put { cf: Cf, key: Bytes, value: Bytes },
     /// Removes `key` if it exists.
-    Delete {
-        /// The column family.
-        cf: Cf,
-        /// The encoded key.
-        key: Bytes,
-    },
+    Delete { cf: Cf, key: Bytes },
     /// Removes every key in `[start, end)`. An empty `end` means the end of the region.
-    DeleteRange {
-        /// The column family.
-        cf: Cf,
-        /// The start key, inclusive.
-        start: Bytes,
-        /// The end key, exclusive.
-        end: Bytes,
-    },
+    DeleteRange { cf: Cf, start: Bytes, end: Bytes },
 }
 
 impl Modify {

@@ -5,11 +5,6 @@ use crc::{CRC_64_XZ, Crc, Table};
 /// Slice-by-16: a 32 KiB table that processes 16 bytes per step.
 static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
 
-/// Returns the CRC-64/XZ of `bytes`.
-pub fn crc64(bytes: &[u8]) -> u64 {
-    CRC64.checksum(bytes)
-}
-
 /// Checksum and totals of a set of pairs, independent of their order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
@@ -39,7 +34,7 @@ mod tests {
 
     #[test]
     fn checksum_matches_known_vectors() {
-        assert_eq!(crc64(b"123456789"), 0x995D_C9BB_DF19_39FA);
+        assert_eq!(CRC64.checksum(b"123456789"), 0x995D_C9BB_DF19_39FA);
         let mut sum = Checksum::default();
         sum.add(b"k", b"v");
         assert_eq!(sum, Checksum { checksum: 0x03DE_DF56_0E0C_C1C1, pairs: 1, bytes: 2 });

@@ -102,22 +102,16 @@ impl RawMode {
 
     /// Returns the stored form of `value` with the expiry time `expires` (Unix seconds, 0 for never).
     pub fn encode_value(self, value: &Bytes, expires: u64) -> Bytes {
-        let mut out = Vec::with_capacity(if self == RawMode::V1 { 0 } else { value.len() + 9 });
-        match self {
-            RawMode::V1 => return value.clone(),
-            RawMode::V1Ttl => {
-                out.extend_from_slice(value);
-                out.extend(expires.to_be_bytes());
-            }
-            RawMode::V2 if expires == 0 => {
-                out.extend_from_slice(value);
-                out.push(0);
-            }
-            RawMode::V2 => {
-                out.extend_from_slice(value);
-                out.extend(expires.to_be_bytes());
-                out.push(FLAG_EXPIRES);
-            }
+        if self == RawMode::V1 {
+            return value.clone();
+        }
+        let mut out = Vec::with_capacity(value.len() + 9);
+        out.extend_from_slice(value);
+        if self == RawMode::V1Ttl || expires != 0 {
+            out.extend(expires.to_be_bytes());
+        }
+        if self == RawMode::V2 {
+            out.push(if expires == 0 { 0 } else { FLAG_EXPIRES });
         }
         out.into()
     }
@@ -140,32 +134,20 @@ impl RawMode {
     /// Like [`decode_value`](Self::decode_value), but borrows. The value is a prefix of `stored`.
     pub(crate) fn borrow_value(self, stored: &[u8]) -> Result<RawValue<&[u8]>, ValueError> {
         let error = ValueError(stored.len());
-        let expiry = |end: usize| -> Result<(usize, u64), ValueError> {
-            let start = end.checked_sub(8).ok_or(error)?;
-            let bytes = stored[start..end].try_into().map_err(|_| error)?;
-            Ok((start, u64::from_be_bytes(bytes)))
+        let (rest, flags) = match self {
+            RawMode::V1 => (stored, 0),
+            RawMode::V1Ttl => (stored, FLAG_EXPIRES),
+            RawMode::V2 => stored.split_last().map(|(flags, rest)| (rest, *flags)).ok_or(error)?,
         };
-        let (end, expires, deleted) = match self {
-            RawMode::V1 => (stored.len(), 0, false),
-            RawMode::V1Ttl => {
-                let (end, expires) = expiry(stored.len())?;
-                (end, expires, false)
-            }
-            RawMode::V2 => {
-                let (flags, rest) = stored.split_last().ok_or(error)?;
-                if flags & !(FLAG_EXPIRES | FLAG_DELETED) != 0 {
-                    return Err(error);
-                }
-                let deleted = flags & FLAG_DELETED != 0;
-                if flags & FLAG_EXPIRES != 0 {
-                    let (end, expires) = expiry(rest.len())?;
-                    (end, expires, deleted)
-                } else {
-                    (rest.len(), 0, deleted)
-                }
-            }
-        };
-        Ok(RawValue { value: &stored[..end], expires, deleted })
+        if flags & !(FLAG_EXPIRES | FLAG_DELETED) != 0 {
+            return Err(error);
+        }
+        let deleted = flags & FLAG_DELETED != 0;
+        if flags & FLAG_EXPIRES == 0 {
+            return Ok(RawValue { value: rest, expires: 0, deleted });
+        }
+        let (value, expires) = rest.split_last_chunk().ok_or(error)?;
+        Ok(RawValue { value, expires: u64::from_be_bytes(*expires), deleted })
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{Cf, Cursor, GarbageForecast, Modify, ReadError, ReadView};
 const RAW_RANGE: (&[u8], &[u8]) = (b"r", b"s");
 
 /// A scan that plans the removal of old raw versions. Each step may use a newer view.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct RawSweep {
     safe_point: u64,
     lower: Vec<u8>,
@@ -32,17 +32,7 @@ impl RawSweep {
     /// Creates a sweep over the raw keys in the encoded range `[lower, upper)`. An empty `upper` is unbounded.
     pub fn new(safe_point: u64, lower: &[u8], upper: &[u8]) -> RawSweep {
         let upper = if upper.is_empty() { RAW_RANGE.1 } else { upper.min(RAW_RANGE.1) };
-        RawSweep {
-            safe_point,
-            lower: lower.max(RAW_RANGE.0).to_vec(),
-            upper: upper.to_vec(),
-            key: Vec::new(),
-            newer_ts: 0,
-            mark: None,
-            removals: Vec::new(),
-            stats: SweepStats::default(),
-            forecast: GarbageForecast::default(),
-        }
+        RawSweep { safe_point, lower: lower.max(RAW_RANGE.0).to_vec(), upper: upper.to_vec(), ..RawSweep::default() }
     }
 
     /// Reads at most `entries` versions, and stops after about `bytes`.

@@ -8,7 +8,7 @@ mod codec;
 mod gc;
 mod read;
 
-pub use checksum::{Checksum, crc64};
+pub use checksum::Checksum;
 pub use codec::{RawMode, RawValue, ValueError};
 pub use gc::RawSweep;
 pub use read::{RawRange, RawReader, ScanOptions, ScanState, Step, batch_ranges, get};

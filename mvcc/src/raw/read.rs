@@ -138,13 +138,9 @@ impl ScanState {
         }
         let entries = entries.max(1);
         let mut cursor = view.cursor(self.reader.cf, &self.lower, &self.upper)?;
-        let finished = if self.options.reverse {
-            self.backward(&mut cursor, entries)?
-        } else {
-            self.forward(&mut cursor, entries)?
-        };
-        self.done = finished;
-        Ok(if finished { Step::Done } else { Step::More })
+        let reverse = self.options.reverse;
+        self.done = if reverse { self.backward(&mut cursor, entries)? } else { self.forward(&mut cursor, entries)? };
+        Ok(if self.done { Step::Done } else { Step::More })
     }
 
     fn forward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {

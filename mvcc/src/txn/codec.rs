@@ -10,19 +10,15 @@ pub const SHORT_VALUE_BYTES_MAX: usize = 255;
 
 /// The last Put or Delete before a Lock or Rollback record. Readers use it to seek instead of stepping.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum LastChange {
     /// The writer did not record it.
     #[default]
     Unknown,
     /// The key has no earlier Put or Delete.
     NotExist,
-    /// The key has an earlier Put or Delete.
-    Exists {
-        /// Its `commit_ts`.
-        ts: TimeStamp,
-        /// The number of steps from this record to it.
-        versions: u64,
-    },
+    /// The key has an earlier Put or Delete, committed at `ts`. It is `versions` steps away from this record.
+    Exists { ts: TimeStamp, versions: u64 },
 }
 
 impl LastChange {
@@ -45,7 +41,6 @@ impl LastChange {
 }
 
 /// Encodes the fields of a lock or write record.
-#[derive(Default)]
 pub(super) struct Writer(pub(super) Vec<u8>);
 
 impl Writer {

@@ -35,8 +35,9 @@ pub struct FailedAssertion {
     pub existing_commit_ts: TimeStamp,
 }
 
-/// An error of a transaction command.
+/// An error of a transaction command. `start_ts` identifies the transaction, and `key` is a user key.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum TxnError {
     /// The view failed. After [`ReadError::NotCached`] the caller runs the command again on the blocking pool.
     #[error(transparent)]
@@ -52,92 +53,34 @@ pub enum TxnError {
     WriteConflict(Box<Conflict>),
     /// The key must not exist, but it does.
     #[error("AlreadyExist")]
-    AlreadyExist {
-        /// The user key.
-        key: Bytes,
-    },
+    AlreadyExist { key: Bytes },
     /// A mutation's assertion failed.
     #[error("AssertionFailed: {failed:?} of transaction {start_ts}")]
-    AssertionFailed {
-        /// The transaction.
-        start_ts: TimeStamp,
-        /// The user key.
-        key: Bytes,
-        /// The assertion and the version that was found.
-        failed: FailedAssertion,
-    },
+    AssertionFailed { start_ts: TimeStamp, key: Bytes, failed: FailedAssertion },
     /// A commit found neither a lock nor a commit record. Clients match on the name in the message.
     #[error("TxnLockNotFound: transaction {start_ts} has no lock to commit at {commit_ts}")]
-    TxnLockNotFound {
-        /// The transaction.
-        start_ts: TimeStamp,
-        /// The attempted `commit_ts`.
-        commit_ts: TimeStamp,
-        /// The user key.
-        key: Bytes,
-    },
+    TxnLockNotFound { start_ts: TimeStamp, commit_ts: TimeStamp, key: Bytes },
     /// The key has neither a lock nor a record of the transaction.
     #[error("TxnNotFound: transaction {start_ts} has no lock or record")]
-    TxnNotFound {
-        /// The transaction.
-        start_ts: TimeStamp,
-        /// The user key.
-        key: Bytes,
-    },
+    TxnNotFound { start_ts: TimeStamp, key: Bytes },
     /// The `commit_ts` is below the lock's `min_commit_ts`, which a reader may have pushed.
     #[error("CommitTsExpired: transaction {start_ts} may not commit at {commit_ts}, below {min_commit_ts}")]
-    CommitTsExpired {
-        /// The transaction.
-        start_ts: TimeStamp,
-        /// The attempted `commit_ts`.
-        commit_ts: TimeStamp,
-        /// The user key.
-        key: Bytes,
-        /// The lowest valid `commit_ts`.
-        min_commit_ts: TimeStamp,
-    },
+    CommitTsExpired { start_ts: TimeStamp, commit_ts: TimeStamp, key: Bytes, min_commit_ts: TimeStamp },
     /// A rollback found that the transaction is committed.
     #[error("Committed: transaction {start_ts} is committed at {commit_ts}")]
-    Committed {
-        /// The transaction.
-        start_ts: TimeStamp,
-        /// Its `commit_ts`.
-        commit_ts: TimeStamp,
-    },
+    Committed { start_ts: TimeStamp, commit_ts: TimeStamp },
     /// A pessimistic transaction has lost its lock.
     #[error("PessimisticLockNotFound: transaction {start_ts} has lost its lock")]
-    PessimisticLockNotFound {
-        /// The transaction.
-        start_ts: TimeStamp,
-        /// The user key.
-        key: Bytes,
-    },
+    PessimisticLockNotFound { start_ts: TimeStamp, key: Bytes },
     /// A pessimistic transaction requested a lock after its rollback.
     #[error("PessimisticLockRolledBack: transaction {start_ts} was rolled back")]
-    PessimisticLockRolledBack {
-        /// The transaction.
-        start_ts: TimeStamp,
-        /// The user key.
-        key: Bytes,
-    },
-    /// A pessimistic request met the transaction's optimistic lock, or vice versa.
+    PessimisticLockRolledBack { start_ts: TimeStamp, key: Bytes },
+    /// A pessimistic request met the transaction's optimistic lock, or vice versa. `is_pessimistic` describes the lock.
     #[error("LockTypeNotMatch: the lock of transaction {start_ts} has the wrong type (pessimistic: {is_pessimistic})")]
-    LockTypeNotMatch {
-        /// The transaction.
-        start_ts: TimeStamp,
-        /// The user key.
-        key: Bytes,
-        /// Whether the existing lock is pessimistic.
-        is_pessimistic: bool,
-    },
+    LockTypeNotMatch { start_ts: TimeStamp, key: Bytes, is_pessimistic: bool },
     /// The `commit_ts` is not above the `start_ts`.
     #[error("InvalidTxnTso: transaction {start_ts} cannot commit at {commit_ts}")]
-    InvalidTxnTso {
-        /// The transaction.
-        start_ts: TimeStamp,
-        /// The attempted `commit_ts`.
-        commit_ts: TimeStamp,
-    },
+    InvalidTxnTso { start_ts: TimeStamp, commit_ts: TimeStamp },
     /// The key is not the transaction's primary.
     #[error("PrimaryMismatch of transaction {}", .0.lock_version)]
     PrimaryMismatch(Box<kv::LockInfo>),

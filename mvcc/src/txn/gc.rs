@@ -97,7 +97,7 @@ pub struct SweepStats {
 }
 
 /// A scan that plans the removal of garbage in a range. It holds no view, and each step may use a newer one.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Sweep {
     safe_point: TimeStamp,
     lower: Vec<u8>,
@@ -124,18 +124,8 @@ struct CurrentKey {
 impl Sweep {
     /// Creates a sweep of the encoded range `[lower, upper)`; an empty `upper` is unbounded. Safe point 0 keeps all.
     pub fn new(safe_point: TimeStamp, lower: &[u8], upper: &[u8]) -> Sweep {
-        Sweep {
-            safe_point,
-            lower: lower.to_vec(),
-            upper: upper.to_vec(),
-            key: None,
-            removals: Vec::new(),
-            stats: SweepStats::default(),
-            forecast: GarbageForecast::default(),
-            horizon: Horizon::default(),
-            long_value_bytes: 0,
-            done: !upper.is_empty() && lower >= upper,
-        }
+        let done = !upper.is_empty() && lower >= upper;
+        Sweep { safe_point, lower: lower.to_vec(), upper: upper.to_vec(), done, ..Sweep::default() }
     }
 
     /// Sets the size that the forecast assumes for a value in the default CF, which the sweep does not read.

@@ -11,9 +11,10 @@ use super::{TimeStamp, WriteKind};
 use crate::ReadError;
 
 /// The type of a lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LockKind {
     /// Writes a value.
+    #[default]
     Put,
     /// Deletes the key.
     Delete,
@@ -65,7 +66,7 @@ impl LockKind {
 }
 
 /// A lock. Its encoding omits optional fields that are zero or empty.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lock {
     /// The operation.
     pub kind: LockKind,
@@ -106,25 +107,7 @@ pub struct Lock {
 impl Lock {
     /// Creates a lock without optional fields.
     pub fn new(kind: LockKind, primary: Bytes, start_ts: TimeStamp, ttl_ms: u64) -> Lock {
-        Lock {
-            kind,
-            primary,
-            start_ts,
-            ttl_ms,
-            short_value: None,
-            for_update_ts: TimeStamp::ZERO,
-            txn_size: 0,
-            min_commit_ts: TimeStamp::ZERO,
-            use_async_commit: false,
-            secondaries: Vec::new(),
-            rollback_ts: Vec::new(),
-            last_change: LastChange::Unknown,
-            txn_source: 0,
-            is_locked_with_conflict: false,
-            generation: 0,
-            is_one_pc: false,
-            is_shared: false,
-        }
+        Lock { kind, primary, start_ts, ttl_ms, ..Lock::default() }
     }
 
     /// Returns whether the lock is pessimistic and not yet prewritten.

@@ -39,14 +39,10 @@ pub struct Waiter {
 
 /// A notification for a waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum WakeUp {
-    /// The lock was released, and the client must retry.
-    Released {
-        /// The transaction that held the lock.
-        start_ts: TimeStamp,
-        /// Its `commit_ts`; 0 if it did not commit.
-        commit_ts: TimeStamp,
-    },
+    /// Transaction `start_ts` released the lock, and the client must retry. `commit_ts` is 0 if it did not commit.
+    Released { start_ts: TimeStamp, commit_ts: TimeStamp },
     /// The request must run again and try to take the lock.
     Retry,
     /// The request keeps waiting, but for these transactions.
@@ -70,7 +66,7 @@ pub struct HolderChange {
 pub struct QueueFull;
 
 /// A key's queue.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Queue {
     holders: Vec<TimeStamp>,
     /// The locks are shared and not shrink-only.
@@ -102,9 +98,6 @@ impl LockWaitQueues {
     }
 
     /// Adds a waiter to the queue of an encoded key.
-    ///
-    /// # Errors
-    /// [`QueueFull`].
     pub fn wait(&mut self, key: &Bytes, waiter: Waiter) -> Result<WaiterId, QueueFull> {
         if self.index.len() >= self.capacity {
             return Err(QueueFull);
@@ -112,14 +105,7 @@ impl LockWaitQueues {
         let id = WaiterId(self.next_id);
         self.next_id += 1;
         self.index.insert(id, (key.clone(), waiter.start_ts));
-        let new_queue = || Queue {
-            holders: waiter.holders.clone(),
-            is_joinable: false,
-            holder_change: None,
-            waiters: BTreeMap::new(),
-            delayed_wake: None,
-            notify_at: None,
-        };
+        let new_queue = || Queue { holders: waiter.holders.clone(), ..Queue::default() };
         self.queues.entry(key.clone()).or_insert_with(new_queue).waiters.insert((waiter.start_ts, id), waiter);
         Ok(id)
     }
@@ -130,11 +116,8 @@ impl LockWaitQueues {
         let ((_, id), waiter) = queue.waiters.pop_first()?;
         queue.delayed_wake = Some((now + WAKE_UP_DELAY, released.start_ts, released.commit_ts));
         self.remove_from_index(id, &released.key);
-        let Released { start_ts, commit_ts, .. } = released;
-        let wake_up = match waiter.allows_conflict {
-            true => WakeUp::Retry,
-            false => WakeUp::Released { start_ts: *start_ts, commit_ts: *commit_ts },
-        };
+        let Released { start_ts, commit_ts, .. } = *released;
+        let wake_up = if waiter.allows_conflict { WakeUp::Retry } else { WakeUp::Released { start_ts, commit_ts } };
         Some((id, wake_up))
     }
 
@@ -225,12 +208,6 @@ impl LockWaitQueues {
         self.queues.values().filter_map(next_wake_of).min()
     }
 
-    /// Returns the next time at which [`poll`](Self::poll) has a notification.
-    pub fn next_due(&self) -> Option<Instant> {
-        let deadlines = self.queues.values().flat_map(|queue| queue.waiters.values().map(|waiter| waiter.deadline));
-        deadlines.chain(self.next_wake()).min()
-    }
-
     /// Returns the number of waiters.
     pub fn len(&self) -> usize {
         self.index.len()
@@ -255,6 +232,14 @@ mod tests {
     use crate::txn::{Lock, LockKind, SharedLocks};
 
     const MILLI: u64 = 1_000_000;
+
+    impl LockWaitQueues {
+        /// Returns the next time at which `poll` has a notification.
+        fn next_due(&self) -> Option<Instant> {
+            let deadlines = self.queues.values().flat_map(|queue| queue.waiters.values().map(|waiter| waiter.deadline));
+            deadlines.chain(self.next_wake()).min()
+        }
+    }
 
     fn waiter(start_ts: u64) -> Waiter {
         Waiter {

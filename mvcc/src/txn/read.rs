@@ -188,9 +188,6 @@ pub fn find<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes, options: &Rea
 }
 
 /// Like [`find`], but returns only the value.
-///
-/// # Errors
-/// As [`find`].
 pub fn get<V: ReadView>(
     reader: &Reader<'_, V>,
     user_key: &Bytes,

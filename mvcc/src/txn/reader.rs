@@ -37,12 +37,10 @@ pub struct Reader<'v, V> {
 
 /// The outcome of a transaction on one key, according to the write CF.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum TxnRecord {
     /// The transaction has committed.
-    Committed {
-        /// Its commit timestamp.
-        commit_ts: TimeStamp,
-    },
+    Committed { commit_ts: TimeStamp },
     /// The transaction has a rollback record or an overlapped rollback.
     RolledBack,
     /// The transaction has no record.
@@ -114,9 +112,6 @@ impl<'v, V: ReadView> Reader<'v, V> {
     }
 
     /// Returns the exclusive lock of a key. Cost: as [`locks`](Self::locks).
-    ///
-    /// # Errors
-    /// If the view fails.
     pub fn lock(&self, encoded: &[u8]) -> Result<Option<Lock>, ReadError> {
         Ok(self.locks(encoded)?.and_then(KeyLocks::exclusive))
     }
@@ -130,9 +125,6 @@ impl<'v, V: ReadView> Reader<'v, V> {
     }
 
     /// Returns the locks of a key. Cost: one point read, unless its lock is in memory.
-    ///
-    /// # Errors
-    /// If the view fails.
     pub fn locks(&self, encoded: &[u8]) -> Result<Option<KeyLocks>, ReadError> {
         if let Some(lock) = self.in_memory.and_then(|locks| locks.get(encoded)) {
             return Ok(Some(KeyLocks::Exclusive(lock.clone())));
@@ -144,18 +136,12 @@ impl<'v, V: ReadView> Reader<'v, V> {
     }
 
     /// Returns a cursor over the write records of a key.
-    ///
-    /// # Errors
-    /// If the view fails.
     pub fn versions<'r>(&'r self, encoded: &'r [u8]) -> Result<Versions<'r, 'v, V>, ReadError> {
         let cursor = self.view.versions(encoded)?;
         Ok(Versions { reader: self, cursor, encoded })
     }
 
     /// Returns the newest record at or before `ts`. Cost: one seek.
-    ///
-    /// # Errors
-    /// If the view fails.
     pub fn newest(&self, encoded: &[u8], ts: TimeStamp) -> Result<Option<(TimeStamp, WriteRecord)>, ReadError> {
         let mut versions = self.versions(encoded)?;
         versions.seek(ts)?;
@@ -163,9 +149,6 @@ impl<'v, V: ReadView> Reader<'v, V> {
     }
 
     /// Returns the newest Put or Delete at or before `ts`, unless its GC fence hides it.
-    ///
-    /// # Errors
-    /// If the view fails.
     pub fn data(&self, encoded: &[u8], ts: TimeStamp) -> Result<Option<(TimeStamp, WriteRecord)>, ReadError> {
         let mut versions = self.versions(encoded)?;
         versions.seek(ts)?;
@@ -188,9 +171,6 @@ impl<'v, V: ReadView> Reader<'v, V> {
     /// Returns the outcome of transaction `start_ts` on this key.
     ///
     /// Cost: one step per record from the newest down to `start_ts`, because the commit may be anywhere in between.
-    ///
-    /// # Errors
-    /// If the view fails.
     pub fn txn_record(&self, encoded: &[u8], start_ts: TimeStamp) -> Result<TxnRecord, ReadError> {
         let mut versions = self.versions(encoded)?;
         versions.seek(TimeStamp::MAX)?;

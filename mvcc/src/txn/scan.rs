@@ -44,7 +44,7 @@ pub struct ScanRequest {
 }
 
 /// A scan in progress. It holds no view, so it can resume on another view of the same engine snapshot.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Scan {
     request: ScanRequest,
     options: ReadOptions,
@@ -63,17 +63,7 @@ impl Scan {
     pub fn new(request: ScanRequest, options: ReadOptions, region_start: &[u8], region_end: &[u8]) -> Scan {
         let (lower, upper) = clip(&request.start, &request.end, region_start, region_end);
         let done = request.limit == 0 || (!upper.is_empty() && lower >= upper);
-        Scan {
-            request,
-            options,
-            lower,
-            upper,
-            done,
-            found: 0,
-            pairs: Vec::new(),
-            arena: PairArena::default(),
-            stats: Stats::default(),
-        }
+        Scan { request, options, lower, upper, done, ..Scan::default() }
     }
 
     /// Returns the remaining encoded range, for checking memory locks.
@@ -318,12 +308,9 @@ impl Scan {
         if locked.as_ref() == Some(&encoded)
             && let Some(locks) = locks
         {
-            lock = locks
-                .entry
-                .as_ref()
-                .map(|(_, stored)| KeyLocks::decode(stored))
-                .transpose()?
-                .and_then(KeyLocks::exclusive);
+            if let Some((_, stored)) = &locks.entry {
+                lock = KeyLocks::decode(stored)?.exclusive();
+            }
             if self.request.reverse { locks.back(reader)? } else { locks.advance(reader)? }
         }
         let has_records = written.as_ref() == Some(&encoded);

@@ -12,9 +12,10 @@ use crate::ReadError;
 const PROTECTED: &[u8] = b"p";
 
 /// The type of a write record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteKind {
     /// A value was committed.
+    #[default]
     Put,
     /// A delete was committed.
     Delete,
@@ -61,7 +62,7 @@ impl WriteKind {
 }
 
 /// A write record. Its commit timestamp is part of its key.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WriteRecord {
     /// The type of the record.
     pub kind: WriteKind,
@@ -83,15 +84,7 @@ pub struct WriteRecord {
 impl WriteRecord {
     /// Creates a record without optional fields.
     pub fn new(kind: WriteKind, start_ts: TimeStamp, short_value: Option<Bytes>) -> WriteRecord {
-        WriteRecord {
-            kind,
-            start_ts,
-            short_value,
-            has_overlapped_rollback: false,
-            gc_fence: None,
-            last_change: LastChange::Unknown,
-            txn_source: 0,
-        }
+        WriteRecord { kind, start_ts, short_value, ..WriteRecord::default() }
     }
 
     /// Creates a rollback record. A later rollback may collapse it unless it is `protected`.

@@ -8,9 +8,6 @@ use crate::txn::rollback::{MissingLockStatus, Rollback};
 use crate::txn::{Plan, Planned, Reader, TimeStamp, TxnError, TxnRecord, key};
 
 /// Checks the secondaries in order, and stops at the first one that is committed or rolled back.
-///
-/// # Errors
-/// [`TxnError::Read`].
 pub fn check_secondary_locks<V: ReadView>(
     reader: &Reader<'_, V>,
     request: &kv::CheckSecondaryLocksRequest,

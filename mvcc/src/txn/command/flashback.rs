@@ -100,8 +100,7 @@ impl Flashback {
                     let (encoded, newest) = key::split(&stored_key)?;
                     let encoded = stored_key.slice_ref(encoded);
                     // Most keys are unchanged since the version.
-                    let is_touched = newest > version;
-                    let changes = if is_touched {
+                    let changes = if newest > version {
                         restore_key(reader, &encoded, version, start_ts, commit_ts)?
                     } else {
                         Vec::new()

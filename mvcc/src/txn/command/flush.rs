@@ -49,9 +49,6 @@ pub fn flush<V: ReadView>(
 /// Returns the value that a transaction has flushed for a key. A delete is an empty value.
 ///
 /// Cost: a point read, and one more for a long value.
-///
-/// # Errors
-/// If the view fails.
 pub fn buffer_get<V: ReadView>(
     reader: &Reader<'_, V>,
     user_key: &Bytes,

@@ -11,9 +11,6 @@ use crate::{Cf, Cursor, ReadError, ReadView};
 /// Returns the lock, all write records and all long values of a key, newest first.
 ///
 /// Cost: one step per entry.
-///
-/// # Errors
-/// If the view fails.
 pub fn mvcc_by_key<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes) -> Result<kv::MvccInfo, ReadError> {
     let encoded = key::encode(user_key);
     // The response holds one lock. For shared locks it is the oldest.

@@ -15,11 +15,8 @@ use crate::txn::{
 /// Returns the timestamp that the request raises `max_ts` to.
 pub fn pessimistic_lock_read_ts(request: &kv::PessimisticLockRequest) -> TimeStamp {
     let checks_absence = request.mutations.iter().any(|mutation| mutation.assertion() == kv::Assertion::NotExist);
-    if request.return_values || request.check_existence || checks_absence {
-        TimeStamp(request.for_update_ts)
-    } else {
-        TimeStamp::ZERO
-    }
+    let is_read = request.return_values || request.check_existence || checks_absence;
+    if is_read { TimeStamp(request.for_update_ts) } else { TimeStamp::ZERO }
 }
 
 /// Acquires pessimistic locks on all keys, or on none.
@@ -140,11 +137,8 @@ impl<V: ReadView> Acquirer<'_, '_, V> {
         mut lock: Lock,
     ) -> Result<(Granted, Option<Lock>), TxnError> {
         if !lock.is_pessimistic() {
-            return Err(TxnError::LockTypeNotMatch {
-                start_ts: self.start_ts,
-                key: mutation.key.clone(),
-                is_pessimistic: false,
-            });
+            let key = mutation.key.clone();
+            return Err(TxnError::LockTypeNotMatch { start_ts: self.start_ts, key, is_pessimistic: false });
         }
         let held_for_update_ts = lock.for_update_ts;
         let has_conflict = self.allows_conflict && self.for_update_ts < held_for_update_ts;

@@ -115,12 +115,8 @@ pub(super) fn prewrite_generation<V: ReadView>(
         Err(TxnError::Read(error)) => return Err(error),
         Err(error) => Outcome::Failed(vec![error]),
     };
-    Ok(Prewritten {
-        outcome,
-        start_ts: TimeStamp(request.start_version),
-        max_commit_ts: TimeStamp(request.max_commit_ts),
-        mode,
-    })
+    let (start_ts, max_commit_ts) = (TimeStamp(request.start_version), TimeStamp(request.max_commit_ts));
+    Ok(Prewritten { outcome, start_ts, max_commit_ts, mode })
 }
 
 struct Checker<'r, 'v, V> {
@@ -163,6 +159,15 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
 
     fn is_pessimistic(&self) -> bool {
         !self.for_update_ts.is_zero()
+    }
+
+    fn lock_not_found(&self, user_key: &Bytes) -> TxnError {
+        TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: user_key.clone() }
+    }
+
+    fn conflict(&self, key: &Bytes, conflict_ts: TimeStamp, conflict_commit_ts: TimeStamp, reason: Reason) -> TxnError {
+        let (start_ts, key, primary) = (self.start_ts, key.clone(), self.request.primary_lock.clone());
+        TxnError::WriteConflict(Box::new(Conflict { start_ts, conflict_ts, conflict_commit_ts, key, primary, reason }))
     }
 
     fn check_all(&self) -> Result<Outcome, TxnError> {
@@ -267,9 +272,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             Some(KeyLocks::Shared(shared)) => {
                 return Err(match shared.get(self.start_ts) {
                     Some(_) => TxnError::lock_upgrade(self.start_ts),
-                    None if must_lock => {
-                        TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: user_key.clone() }
-                    }
+                    None if must_lock => self.lock_not_found(user_key),
                     None => TxnError::KeyIsLocked(Box::new(shared.info(user_key))),
                 });
             }
@@ -332,8 +335,8 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             Some(KeyLocks::Shared(shared)) => (shared.get(self.start_ts).cloned(), Some(shared)),
             other => (other.and_then(KeyLocks::exclusive), None),
         };
-        let lost = || TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: mutation.key.clone() };
-        let own_lock = match self.check_lock(index, &mutation.key, lock.ok_or_else(lost)?, true)? {
+        let lock = lock.ok_or_else(|| self.lock_not_found(&mutation.key))?;
+        let own_lock = match self.check_lock(index, &mutation.key, lock, true)? {
             OwnLock::Prewritten(lock) => return Ok(MutationResult::Duplicate(lock)),
             OwnLock::Pessimistic(lock) => lock,
         };
@@ -346,10 +349,9 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
     }
 
     fn check_lock(&self, index: usize, user_key: &Bytes, lock: Lock, must_lock: bool) -> Result<OwnLock, TxnError> {
-        let lost = || TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: user_key.clone() };
         if lock.start_ts != self.start_ts {
             if must_lock {
-                return Err(lost());
+                return Err(self.lock_not_found(user_key));
             }
             let mut info = lock.info(user_key);
             if self.is_pessimistic() {
@@ -362,16 +364,13 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             return Ok(OwnLock::Prewritten(lock));
         }
         if !self.is_pessimistic() {
-            return Err(TxnError::LockTypeNotMatch {
-                start_ts: self.start_ts,
-                key: user_key.clone(),
-                is_pessimistic: true,
-            });
+            let key = user_key.clone();
+            return Err(TxnError::LockTypeNotMatch { start_ts: self.start_ts, key, is_pessimistic: true });
         }
         let expected =
             self.request.for_update_ts_constraints.iter().find(|constraint| constraint.index as usize == index);
         if expected.is_some_and(|constraint| constraint.expected_for_update_ts != lock.for_update_ts.0) {
-            return Err(lost());
+            return Err(self.lock_not_found(user_key));
         }
         Ok(OwnLock::Pessimistic(lock))
     }
@@ -389,22 +388,14 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         }
         let Some(kind) = kind else { return Ok(MutationResult::Checked) };
         let last_change = if kind == LockKind::Lock { flushed.last_change } else { LastChange::Unknown };
-        Ok(MutationResult::New(Box::new(self.build_lock(
-            mutation,
-            encoded,
-            kind,
-            Some(flushed),
-            last_change,
-            TimeStamp::ZERO,
-        ))))
+        let lock = self.build_lock(mutation, encoded, kind, Some(flushed), last_change, TimeStamp::ZERO);
+        Ok(MutationResult::New(Box::new(lock)))
     }
 
     /// Amends a lost in-memory pessimistic lock if the key has no write since `start_ts`. Returns the newest record.
     fn amend(&self, user_key: &Bytes, encoded: &[u8]) -> Result<Option<(TimeStamp, WriteRecord)>, TxnError> {
         match self.reader.newest(encoded, TimeStamp::MAX)? {
-            Some((commit_ts, _)) if commit_ts >= self.start_ts => {
-                Err(TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: user_key.clone() })
-            }
+            Some((commit_ts, _)) if commit_ts >= self.start_ts => Err(self.lock_not_found(user_key)),
             newest => Ok(newest),
         }
     }
@@ -420,17 +411,10 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         }
         match self.reader.txn_record(encoded, self.start_ts)? {
             TxnRecord::None { .. } => Ok(newest),
-            TxnRecord::Committed { .. } => {
-                Err(TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: mutation.key.clone() })
+            TxnRecord::Committed { .. } => Err(self.lock_not_found(&mutation.key)),
+            TxnRecord::RolledBack => {
+                Err(self.conflict(&mutation.key, self.start_ts, self.start_ts, Reason::SelfRolledBack))
             }
-            TxnRecord::RolledBack => Err(TxnError::WriteConflict(Box::new(Conflict {
-                start_ts: self.start_ts,
-                conflict_ts: self.start_ts,
-                conflict_commit_ts: self.start_ts,
-                key: mutation.key.clone(),
-                primary: self.request.primary_lock.clone(),
-                reason: Reason::SelfRolledBack,
-            }))),
         }
     }
 
@@ -444,16 +428,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         let mut versions = self.reader.versions(encoded)?;
         versions.seek(TimeStamp::MAX)?;
         while let Some((commit_ts, record)) = versions.next()? {
-            let conflict = |reason| {
-                TxnError::WriteConflict(Box::new(Conflict {
-                    start_ts: self.start_ts,
-                    conflict_ts: record.start_ts,
-                    conflict_commit_ts: commit_ts,
-                    key: mutation.key.clone(),
-                    primary: self.request.primary_lock.clone(),
-                    reason,
-                }))
-            };
+            let conflict = |reason| self.conflict(&mutation.key, record.start_ts, commit_ts, reason);
             if record.rolls_back(commit_ts, self.start_ts) {
                 return Err(conflict(Reason::SelfRolledBack));
             }
@@ -469,7 +444,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 if record.kind == WriteKind::Rollback {
                     continue;
                 }
-                return Err(TxnError::PessimisticLockNotFound { start_ts: self.start_ts, key: mutation.key.clone() });
+                return Err(self.lock_not_found(&mutation.key));
             }
             if must_not_exist(mutation.op()) {
                 let data = match record.kind.is_data() {
