@@ -8,10 +8,10 @@ mod encode;
 
 pub use encode::{EncodedWrite, encode_admin, encode_write};
 
-use crate::eraftpb::{ConfChangeV2, Entry};
+use crate::eraftpb::ConfChangeV2;
 use bytes::Bytes;
 use proto::metapb::RegionEpoch;
-use proto::raft_cmdpb::{AdminCmdType, AdminRequest, RaftRequestHeader};
+use proto::raft_cmdpb::{AdminRequest, RaftRequestHeader};
 
 /// Field numbers of `raft_cmdpb`.
 mod field {
@@ -72,30 +72,16 @@ impl CfName {
 
 /// One write operation. Keys are engine keys without the `z` prefix. `B` is an owned or borrowed byte string.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum WriteOp<B = Bytes> {
     /// Sets a key.
-    Put {
-        /// The CF.
-        cf: CfName,
-        /// Key.
-        key: B,
-        /// Value.
-        value: B,
-    },
+    Put { cf: CfName, key: B, value: B },
     /// Deletes a key.
-    Delete {
-        /// The CF.
-        cf: CfName,
-        /// Key.
-        key: B,
-    },
+    Delete { cf: CfName, key: B },
     /// Deletes all keys in `[start, end)`.
     DeleteRange {
-        /// The CF.
         cf: CfName,
-        /// Start key, inclusive.
         start: B,
-        /// End key, exclusive.
         end: B,
         /// Only notifies observers and deletes no data.
         notify_only: bool,
@@ -118,14 +104,12 @@ impl<B: AsRef<[u8]>> WriteOp<B> {
 /// The bit of [`Header::flags`] that marks a command as part of a flashback.
 pub const FLASHBACK: u64 = 8;
 
-/// The proposer of a command, and the region state that the command was proposed for.
+/// The peer and store that proposed a command, and the region state that the command was proposed for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Header {
-    /// The region.
     pub region_id: u64,
-    /// The proposing peer.
     pub peer_id: u64,
-    /// The proposer's store.
     pub store_id: u64,
     /// The region's epoch at proposal time.
     pub epoch: RegionEpoch,
@@ -178,24 +162,6 @@ pub enum DecodeError {
     /// The command type is not supported.
     #[error("unsupported command of type {0}")]
     Unsupported(i32),
-}
-
-impl Command<'_> {
-    /// Decodes an entry. Keys and values are slices of the entry's buffer.
-    ///
-    /// # Errors
-    /// [`DecodeError`] if the entry is not a command that this release can apply.
-    pub fn decode(entry: &Entry) -> Result<Command<'_>, DecodeError> {
-        decode::entry(entry)
-    }
-
-    /// Returns the type of an admin command, or `None` for a write or conf change. Does not decode write operations.
-    ///
-    /// # Errors
-    /// [`DecodeError::Malformed`] if the entry is not valid protobuf.
-    pub fn admin_type(entry: &Entry) -> Result<Option<AdminCmdType>, DecodeError> {
-        decode::admin_type(entry)
-    }
 }
 
 impl Header {

@@ -1,7 +1,7 @@
 //! The initial state of a peer, as recovered by its shard, and its validation.
 
 use crate::eraftpb::{ConfState, Entry, HardState};
-use crate::log_view::{LogView, TermRun};
+use crate::log_view::LogView;
 use proto::metapb::{self, PeerRole};
 
 /// The initial truncated index of a new region's log, as in TiKV.
@@ -11,10 +11,9 @@ pub const RAFT_INIT_LOG_TERM: u64 = 5;
 
 /// The index and term of a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct LogPosition {
-    /// The index.
     pub index: u64,
-    /// The term.
     pub term: u64,
 }
 
@@ -67,47 +66,23 @@ pub fn initial_hard_state() -> HardState {
 
 /// An inconsistency in the recovered state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum InitError {
     /// The peer does not belong to its region, or its id is 0.
     #[error("peer {peer} is not a member of region {region}")]
-    NotAMember {
-        /// The peer's id.
-        peer: u64,
-        /// The region's id.
-        region: u64,
-    },
+    NotAMember { peer: u64, region: u64 },
     /// The applied index is below the truncated index.
     #[error("applied index {applied} is before truncated index {truncated}")]
-    AppliedBehindTruncated {
-        /// Applied index.
-        applied: u64,
-        /// Truncated index.
-        truncated: u64,
-    },
+    AppliedBehindTruncated { applied: u64, truncated: u64 },
     /// Entries are missing.
     #[error("gap in the Raft log: expected entry {expected}, found {found}")]
-    Gap {
-        /// The index that is missing.
-        expected: u64,
-        /// The index found in its place.
-        found: u64,
-    },
+    Gap { expected: u64, found: u64 },
     /// An entry's term is below its predecessor's, or above the hard state's.
     #[error("entry {index} has term {term}, which is below the previous entry's or above the hard state's")]
-    Term {
-        /// The entry's index.
-        index: u64,
-        /// Its term.
-        term: u64,
-    },
+    Term { index: u64, term: u64 },
     /// The log ends before an index that is known to be committed.
     #[error("commit index {commit} is beyond the last log index {last}")]
-    CommitBeyondLog {
-        /// Committed index.
-        commit: u64,
-        /// Last index of the log.
-        last: u64,
-    },
+    CommitBeyondLog { commit: u64, last: u64 },
 }
 
 /// Returns the Raft configuration of `region`.
@@ -136,10 +111,8 @@ impl PeerInit {
             return Err(InitError::NotAMember { peer: self.peer.id, region: self.region.id });
         }
         if self.applied.index < self.truncated.index {
-            return Err(InitError::AppliedBehindTruncated {
-                applied: self.applied.index,
-                truncated: self.truncated.index,
-            });
+            let (applied, truncated) = (self.applied.index, self.truncated.index);
+            return Err(InitError::AppliedBehindTruncated { applied, truncated });
         }
         let mut entries = std::mem::take(&mut self.entries);
         let first = entries.first().map(|entry| entry.index);
@@ -157,8 +130,7 @@ impl PeerInit {
         }
         // raft-rs panics if the applied index is above the committed one.
         self.hard_state.commit = commit;
-        let runs = vec![TermRun { first: start.index, term: start.term }];
-        Ok(LogView::new(self.hard_state, conf_state(&self.region), runs, start.index, entries))
+        Ok(LogView::new(self.hard_state, conf_state(&self.region), start, entries))
     }
 
     fn check_contiguous(&self, start: LogPosition, entries: &[Entry]) -> Result<(), InitError> {

@@ -5,31 +5,19 @@ use base::PeerId;
 use bytes::Bytes;
 use proto::metapb;
 
-/// An event for a peer to handle.
+/// An event for a peer to handle. The caller chooses the `id` of a proposal or read, unique among pending requests.
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum Input {
     /// One tick has elapsed.
     Tick,
     /// A Raft message from another peer. Invalid messages are dropped.
     Step(Message),
-    /// Proposes `data`. The result is a [`Committed`] with this `id`, or [`Effect::Rejected`].
-    Propose {
-        /// The caller's id, unique among pending requests.
-        id: u64,
-        /// The command, see [`command`](crate::command).
-        data: Bytes,
-        /// The entry's context, opaque to Raft.
-        context: Bytes,
-    },
-    /// Proposes a conf change. The result is reported as for `Propose`.
-    ProposeConfChange {
-        /// The caller's id, unique among pending requests.
-        id: u64,
-        /// The change. Its context holds the admin command.
-        change: ConfChangeV2,
-        /// The entry's context, opaque to Raft.
-        context: Bytes,
-    },
+    /// Proposes `data`, a [`command`](crate::command). The entry's `context` is opaque to Raft. The result is a
+    /// [`Committed`] with this `id`, or [`Effect::Rejected`].
+    Propose { id: u64, data: Bytes, context: Bytes },
+    /// Proposes a conf change, like `Propose`. The change's own context holds the admin command.
+    ProposeConfChange { id: u64, change: ConfChangeV2, context: Bytes },
     /// Starts an election immediately. Used for a sole voter at startup, and for a region split off by a local leader.
     Campaign,
     /// A committed conf change removes this peer. It keeps voting and acknowledging appends, but never campaigns.
@@ -37,34 +25,17 @@ pub enum Input {
     /// Makes a leader broadcast a heartbeat immediately, so that followers learn the commit index.
     Ping,
     /// All [`Effect::Persist`] up to this number are durable.
-    Persisted {
-        /// The number of the last durable `Persist`.
-        number: u64,
-    },
+    Persisted { number: u64 },
     /// The engine has applied all entries of [`Effect::Apply`] up to `index`.
-    Applied {
-        /// The applied index.
-        index: u64,
-    },
-    /// A conf change is being applied. Must precede the `Applied` that covers its entry. Omitted if the application
-    /// rejects the change.
-    ConfChanged {
-        /// The change from the entry.
-        change: ConfChangeV2,
-        /// The region with its new peers.
-        region: metapb::Region,
-    },
+    Applied { index: u64 },
+    /// A conf change is being applied, and `region` has the new peers. Must precede the `Applied` that covers its
+    /// entry. Omitted if the application rejects the change.
+    ConfChanged { change: ConfChangeV2, region: metapb::Region },
     /// Requests a read index. The result is [`Effect::ReadReady`] or [`Effect::Rejected`], or none if a message is
     /// lost.
-    ReadIndex {
-        /// The caller's id for the read.
-        id: u64,
-    },
-    /// Transfers leadership to a peer, if it catches up within an election timeout.
-    TransferLeader {
-        /// The transferee, a voter.
-        to: PeerId,
-    },
+    ReadIndex { id: u64 },
+    /// Transfers leadership to a voter, if it catches up within an election timeout.
+    TransferLeader { to: PeerId },
     /// The result of [`Effect::FetchEntries`]: the entries from `low` on, within the requested limits.
     Fetched {
         /// The `low` of the request.
@@ -73,25 +44,17 @@ pub enum Input {
         entries: Vec<Entry>,
     },
     /// The log no longer holds entries up to and including `index`. All of them are applied.
-    Compacted {
-        /// The new truncated index.
-        index: u64,
-    },
+    Compacted { index: u64 },
     /// Advances the commit index to `index`, if the log has that entry. The caller guarantees that every peer had the
     /// entries up to `index` when a later entry was proposed, and that the later entry is committed.
-    KnownCommitted {
-        /// The index that is known to be committed.
-        index: u64,
-    },
+    KnownCommitted { index: u64 },
     /// A message to that peer could not be sent.
-    Unreachable {
-        /// The receiver.
-        peer: PeerId,
-    },
+    Unreachable { peer: PeerId },
 }
 
 /// An action for the peer's owner. Effects must be started in the order in which they are returned.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum Effect {
     /// Make this durable, then report [`Input::Persisted`]. A `Persist` may become durable together with an earlier
     /// one, but never before it.
@@ -113,35 +76,20 @@ pub enum Effect {
     /// Apply these entries in order, then report [`Input::Applied`]. They are committed and locally durable.
     Apply(Vec<Committed>),
     /// A proposal or read failed.
-    Rejected {
-        /// The caller's id.
-        id: u64,
-        /// The reason.
-        reason: RejectReason,
-    },
+    Rejected { id: u64, reason: RejectReason },
     /// The peer's role, term or leader changed.
     Role(Role),
-    /// Read entries from the log for a follower, then report [`Input::Fetched`].
+    /// Read the entries `[low, high)` from the log for a follower, then report [`Input::Fetched`].
     FetchEntries {
-        /// First index, inclusive.
         low: u64,
-        /// End index, exclusive.
         high: u64,
         /// Limit on the total size of the entries. The first entry may exceed it.
         max_bytes: u64,
     },
     /// A read may be served once everything up to `index` is applied.
-    ReadReady {
-        /// The caller's id for the read.
-        id: u64,
-        /// The read index.
-        index: u64,
-    },
-    /// A follower needs entries that the log no longer holds.
-    SnapshotNeeded {
-        /// The follower.
-        to: PeerId,
-    },
+    ReadReady { id: u64, index: u64 },
+    /// Follower `to` needs entries that the log no longer holds.
+    SnapshotNeeded { to: PeerId },
 }
 
 /// A committed entry, with its proposal id if it was proposed locally.
@@ -155,12 +103,10 @@ pub struct Committed {
 
 /// Why a proposal or read failed. Every reason except `Unknown` guarantees that it never takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum RejectReason {
-    /// This peer is not the leader.
-    NotLeader {
-        /// The leader, if known.
-        leader: Option<PeerId>,
-    },
+    /// This peer is not the leader. `leader` is the leader, if known.
+    NotLeader { leader: Option<PeerId> },
     /// The peer lost leadership before the entry was committed, and another entry replaced it.
     Stale,
     /// A limit was reached. Retry later.

@@ -4,11 +4,11 @@
 //! - [`command`] encodes the payload of Raft entries exactly as TiKV does.
 //! - [`epoch`], [`split`], [`membership`], [`merge`] and [`flashback`] check commands and compute the new region
 //!   metadata. They are pure functions, because all replicas must get the same result.
-//! - [`state`] encodes the peer state in the `raft` CF.
+//! - [`state`] encodes the region state in the `raft` CF.
 //!
 //! Only this crate depends on raft-rs 0.7. Its messages come from the local `raft-proto` crate, which uses `Bytes`
 //! instead of `Vec<u8>`. [`command::encode_write`] encodes an entry once. raft-rs's log, the entry cache,
-//! [`Effect::Persist`], [`Effect::SendConnection`] and [`Effect::Apply`] then share that buffer. It is copied only into the log
+//! [`Effect::Persist`], [`Effect::Send`] and [`Effect::Apply`] then share that buffer. It is copied only into the log
 //! block, each follower's frame and the engine's write batch. A follower slices entries out of the received frame.
 
 pub mod command;

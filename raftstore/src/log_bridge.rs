@@ -17,15 +17,12 @@ impl Drain for Bridge {
     type Err = Never;
 
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
+        let line = || format_record(record, values);
         match record.level() {
-            Level::Critical | Level::Error => {
-                tracing::error!(target: "raft", "{}", format_record(record, values))
-            }
-            Level::Warning => tracing::warn!(target: "raft", "{}", format_record(record, values)),
-            Level::Info => tracing::debug!(target: "raft", "{}", format_record(record, values)),
-            Level::Debug | Level::Trace => {
-                tracing::trace!(target: "raft", "{}", format_record(record, values))
-            }
+            Level::Critical | Level::Error => tracing::error!(target: "raft", "{}", line()),
+            Level::Warning => tracing::warn!(target: "raft", "{}", line()),
+            Level::Info => tracing::debug!(target: "raft", "{}", line()),
+            Level::Debug | Level::Trace => tracing::trace!(target: "raft", "{}", line()),
         }
         Ok(())
     }

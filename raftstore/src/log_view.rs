@@ -12,6 +12,7 @@
 //! `LogTemporarilyUnavailable`. raft-rs retries once the shard has read the entries from its log.
 
 use crate::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use crate::init::LogPosition;
 use prost::Message;
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 use std::cell::RefCell;
@@ -24,19 +25,15 @@ const WAITERS_MAX: usize = 8;
 
 /// Consecutive entries with the same term, from `first` up to the next run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TermRun {
-    /// First index of the run.
-    pub(crate) first: u64,
-    /// The term of its entries.
-    pub(crate) term: u64,
+struct TermRun {
+    first: u64,
+    term: u64,
 }
 
 /// The range `[low, high)` of uncached entries that a follower needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FetchRange {
-    /// First index, inclusive.
     pub(crate) low: u64,
-    /// End index, exclusive.
     pub(crate) high: u64,
     /// Limit on the total size of the entries. The first entry may exceed it.
     pub(crate) max_bytes: u64,
@@ -50,7 +47,7 @@ struct PendingFetch {
 }
 
 /// The storage that a peer's `RawNode` reads.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LogView {
     hard_state: HardState,
     conf_state: ConfState,
@@ -67,29 +64,11 @@ pub(crate) struct LogView {
 }
 
 impl LogView {
-    /// Creates a view of a log that ends at index `last`, then appends `entries`.
-    ///
-    /// `runs` must cover the log from the truncated index to `last`.
-    pub(crate) fn new(
-        hard_state: HardState,
-        conf_state: ConfState,
-        runs: Vec<TermRun>,
-        last: u64,
-        entries: Vec<Entry>,
-    ) -> LogView {
-        let truncated = runs.first().expect("a log starts at its truncated index").first;
-        let mut view = LogView {
-            hard_state,
-            conf_state,
-            runs: runs.into(),
-            truncated,
-            last,
-            cache: VecDeque::new(),
-            cache_bytes: 0,
-            fetched: Vec::new(),
-            pending_fetches: RefCell::default(),
-            snapshot_requests: RefCell::default(),
-        };
+    /// Creates a view of a log that is truncated at `start` and holds `entries`.
+    pub(crate) fn new(hard_state: HardState, conf_state: ConfState, start: LogPosition, entries: Vec<Entry>) -> Self {
+        let LogPosition { index, term } = start;
+        let runs = VecDeque::from([TermRun { first: index, term }]);
+        let mut view = LogView { hard_state, conf_state, runs, truncated: index, last: index, ..LogView::default() };
         view.append(entries);
         view
     }
@@ -109,9 +88,7 @@ impl LogView {
 
     /// Appends contiguous `entries`, replacing all existing entries from the first one's index on.
     pub(crate) fn append(&mut self, entries: Vec<Entry>) {
-        let Some(first) = entries.first().map(|entry| entry.index) else {
-            return;
-        };
+        let Some(first) = entries.first().map(|entry| entry.index) else { return };
         assert!(
             self.truncated < first && first <= self.last + 1,
             "appending at {first} to a log of ({}, {}]",

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 
 /// Why a conf change is rejected. All replicas get the same error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum ChangeError {
     /// The region is in a joint configuration, which must be left first.
     #[error("region {0} is in a joint configuration")]
@@ -26,27 +27,15 @@ pub enum ChangeError {
     /// An empty change, but the region is not in a joint configuration.
     #[error("region {0} is not in a joint configuration")]
     NotJoint(u64),
-    /// The peer already has the requested role, or cannot reach it in one step.
+    /// The peer already has the requested role, or cannot reach it from its current `role` in one step.
     #[error("cannot apply {change:?} to peer {peer} with role {role:?}")]
-    Role {
-        /// The peer.
-        peer: u64,
-        /// The peer's current role.
-        role: PeerRole,
-        /// The requested change.
-        change: ConfChangeType,
-    },
+    Role { peer: u64, role: PeerRole, change: ConfChangeType },
     /// The peer to remove is not in the region.
     #[error("peer {0} is not a member")]
     NotAMember(u64),
     /// The store already has another peer of the region, or the peer exists on another store.
     #[error("peer {peer} on store {store} conflicts with an existing peer")]
-    Store {
-        /// The peer.
-        peer: u64,
-        /// The store.
-        store: u64,
-    },
+    Store { peer: u64, store: u64 },
     /// A peer is missing from the request, has id 0, or appears twice.
     #[error("bad peer id {0}")]
     BadPeer(u64),
@@ -60,9 +49,6 @@ pub enum ChangeError {
 /// `conf_ver` increases by the number of peers whose role changes.
 ///
 /// Follows `exec_change_peer_v2` of TiKV 8.5.
-///
-/// # Errors
-/// [`ChangeError`] if the change is invalid for the region.
 pub fn change_peers(region: &Region, changes: &[ChangePeerRequest]) -> Result<Region, ChangeError> {
     let joint = region.peers.iter().any(|peer| is_joint(peer.role()));
     let mut next = region.clone();
@@ -143,11 +129,7 @@ fn apply_one(region: &mut Region, change: ConfChangeType, peer: &Peer, joint: bo
     match (at, next) {
         (Some(at), None) => drop(region.peers.remove(at)),
         (Some(at), Some(role)) => region.peers[at].set_role(role),
-        (None, Some(role)) => {
-            let mut peer = *peer;
-            peer.set_role(role);
-            region.peers.push(peer);
-        }
+        (None, Some(role)) => region.peers.push(Peer { role: role as i32, ..*peer }),
         (None, None) => unreachable!("next_role rejects the removal of an unknown peer"),
     }
     Ok(())

@@ -5,15 +5,11 @@ use proto::metapb::{Region, RegionEpoch};
 
 /// Why a merge is rejected. All replicas get the same error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum MergeError {
     /// The regions are not adjacent.
     #[error("regions {source_id} and {target_id} are not adjacent")]
-    NotAdjacent {
-        /// The source region.
-        source_id: u64,
-        /// The target region.
-        target_id: u64,
-    },
+    NotAdjacent { source_id: u64, target_id: u64 },
 }
 
 fn with_epoch(region: &Region, conf_ver: u64, version: u64) -> Region {

@@ -66,9 +66,6 @@ pub struct Peer {
 
 impl Peer {
     /// Creates a follower without a leader from recovered state. See [`Input::Campaign`].
-    ///
-    /// # Errors
-    /// [`InitError`] if the state is inconsistent.
     pub fn new(mut init: PeerInit, config: &RaftConfig) -> Result<Peer, InitError> {
         let recovered = init.hard_state;
         let view = init.check()?;
@@ -104,10 +101,7 @@ impl Peer {
         match input {
             Input::Tick => self.tick(),
             Input::Step(message) => self.step(message),
-            Input::Propose { id, data, context } => {
-                let entry = Entry { data, context, ..Entry::default() };
-                self.propose(id, entry);
-            }
+            Input::Propose { id, data, context } => self.propose(id, Entry { data, context, ..Entry::default() }),
             Input::ProposeConfChange { id, change, context } => self.propose_conf_change(id, &change, context),
             Input::Campaign => self.campaign(),
             Input::Retire => self.is_retired = true,
@@ -307,24 +301,22 @@ impl Peer {
         if index <= self.applied() {
             return;
         }
-        while self.applying.front().is_some_and(|(last, _)| *last <= index) {
-            let (_, bytes) = self.applying.pop_front().expect("checked above");
+        while let Some(&(last, bytes)) = self.applying.front()
+            && last <= index
+        {
+            self.applying.pop_front();
             self.applying_bytes -= bytes;
         }
         self.node.advance_apply_to(index);
-        self.evict_entry_cache(self.cache_bytes());
-    }
-
-    fn cache_bytes(&self) -> usize {
-        if self.node.raft.prs().iter().len() > 1 { self.config.cache_bytes } else { 0 }
+        let cache_bytes = if self.node.raft.prs().iter().len() > 1 { self.config.cache_bytes } else { 0 };
+        self.evict_entry_cache(cache_bytes);
     }
 
     fn conf_changed(&mut self, change: &ConfChangeV2, region: metapb::Region) {
-        let members =
-            self.node.apply_conf_change(change).expect("the application checked the change against the region");
+        let conf = self.node.apply_conf_change(change).expect("the application checked the change against the region");
         assert!(
-            raft_proto::conf_state_eq(&members, &conf_state(&region)),
-            "Raft configuration {members:?} differs from the peers of region {}: {:?}",
+            raft_proto::conf_state_eq(&conf, &conf_state(&region)),
+            "Raft configuration {conf:?} differs from the peers of region {}: {:?}",
             region.id,
             region.peers
         );
@@ -333,18 +325,14 @@ impl Peer {
 
     fn read_index(&mut self, id: u64) {
         let raft = &self.node.raft;
-        let rejection = if raft.leader_id == 0 {
-            Some(RejectReason::NotLeader { leader: None })
+        if raft.leader_id == 0 {
+            self.reject(id, RejectReason::NotLeader { leader: None });
         } else if self.is_leader() && !raft.commit_to_current_term() {
-            Some(RejectReason::NotReady)
+            self.reject(id, RejectReason::NotReady);
         } else if raft.pending_read_count() >= self.config.reads_max {
-            Some(RejectReason::Busy)
+            self.reject(id, RejectReason::Busy);
         } else {
-            None
-        };
-        match rejection {
-            Some(reason) => self.reject(id, reason),
-            None => self.node.read_index(read_context(self.peer.id, id)),
+            self.node.read_index(read_context(self.peer.id, id));
         }
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 /// Why a split is rejected. All replicas get the same error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum SplitError {
     /// There is no split key.
     #[error("no split keys")]
@@ -16,12 +17,7 @@ pub enum SplitError {
     BadKey(bytes::Bytes),
     /// A new region does not have one id for each peer.
     #[error("expected {expected} new peer ids, got {found}")]
-    PeerCount {
-        /// Peers of the region.
-        expected: usize,
-        /// Ids in the request.
-        found: usize,
-    },
+    PeerCount { expected: usize, found: usize },
     /// An id is 0 or already in use.
     #[error("id {0} is zero or already in use")]
     BadId(u64),
@@ -33,9 +29,6 @@ pub enum SplitError {
 /// plus the number of keys, and the old `conf_ver`. New peers mirror the old ones in order, with new ids.
 ///
 /// Follows `exec_batch_split` of TiKV 8.5.
-///
-/// # Errors
-/// [`SplitError`] if a key or id is invalid.
 pub fn split_region(region: &Region, request: &BatchSplitRequest) -> Result<Vec<Region>, SplitError> {
     check_keys(region, &request.requests)?;
     check_ids(region, &request.requests)?;

@@ -1,4 +1,4 @@
-//! A common interface for both versions of a conf change, and their short text form (`v1 l2 r3`).
+//! A common interface for both versions of a conf change.
 
 use crate::eraftpb::{ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 use std::borrow::Cow;
@@ -70,58 +70,16 @@ pub fn new_conf_change_single(node_id: u64, kind: ConfChangeType) -> ConfChangeS
     ConfChangeSingle { change_type: kind as i32, node_id }
 }
 
-/// Parses `v1 l2 r3`: add voter 1, add learner 2, remove peer 3.
-///
-/// # Errors
-/// Returns a message that names the invalid word.
-pub fn parse_conf_change(text: &str) -> Result<Vec<ConfChangeSingle>, String> {
-    text.split_ascii_whitespace()
-        .map(|word| {
-            let kind = match word.as_bytes()[0] {
-                b'v' => ConfChangeType::AddNode,
-                b'l' => ConfChangeType::AddLearnerNode,
-                b'r' => ConfChangeType::RemoveNode,
-                _ => return Err(format!("unknown change {word}")),
-            };
-            let id = word[1..].parse().map_err(|e| format!("bad peer id in {word}: {e}"))?;
-            Ok(new_conf_change_single(id, kind))
-        })
-        .collect()
-}
-
-/// Formats `changes` in the syntax of [`parse_conf_change`].
-pub fn stringify_conf_change(changes: &[ConfChangeSingle]) -> String {
-    let words: Vec<String> = changes
-        .iter()
-        .map(|change| {
-            let prefix = match change.change_type() {
-                ConfChangeType::AddNode => 'v',
-                ConfChangeType::AddLearnerNode => 'l',
-                ConfChangeType::RemoveNode => 'r',
-            };
-            format!("{prefix}{}", change.node_id)
-        })
-        .collect();
-    words.join(" ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn text_form_round_trips() {
-        let changes = parse_conf_change(" v1  l2 r3 ").expect("well formed");
-        assert_eq!(stringify_conf_change(&changes), "v1 l2 r3");
-        assert!(parse_conf_change("x1").is_err());
-        assert!(parse_conf_change("v").is_err());
-    }
-
-    #[test]
     fn two_changes_enter_joint_and_an_empty_change_leaves_it() {
-        let mut change = ConfChangeV2 { changes: parse_conf_change("v1").expect("well formed"), ..Default::default() };
+        let add = new_conf_change_single(1, ConfChangeType::AddNode);
+        let mut change = ConfChangeV2 { changes: vec![add], ..Default::default() };
         assert_eq!(change.enter_joint(), None);
-        change.changes = parse_conf_change("v1 r2").expect("well formed");
+        change.changes.push(new_conf_change_single(2, ConfChangeType::RemoveNode));
         assert_eq!(change.enter_joint(), Some(true));
         change.set_transition(ConfChangeTransition::Explicit);
         assert_eq!(change.enter_joint(), Some(false));

@@ -13,10 +13,6 @@ use std::sync::LazyLock;
 
 static NO_UNKNOWN_FIELDS: LazyLock<UnknownFields> = LazyLock::new(UnknownFields::new);
 
-fn malformed() -> ProtobufError {
-    ProtobufError::WireError(WireError::Other)
-}
-
 macro_rules! legacy {
     ($($message:ident),*) => {$(
         impl Clear for $message {
@@ -55,7 +51,7 @@ macro_rules! legacy {
             }
 
             fn merge_from_bytes(&mut self, bytes: &[u8]) -> ProtobufResult<()> {
-                self.merge(bytes).map_err(|_| malformed())
+                self.merge(bytes).map_err(|_| ProtobufError::WireError(WireError::Other))
             }
 
             fn get_unknown_fields(&self) -> &UnknownFields {

@@ -15,7 +15,7 @@ mod confstate;
 pub mod eraftpb;
 mod legacy;
 
-pub use confchange::{ConfChangeI, new_conf_change_single, parse_conf_change, stringify_conf_change};
+pub use confchange::{ConfChangeI, new_conf_change_single};
 pub use confstate::conf_state_eq;
 
 /// Everything that raft-rs re-exports in its own prelude.

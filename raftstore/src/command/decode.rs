@@ -9,27 +9,34 @@ use proto::shallow::ShallowError;
 use proto::shallow::wire::Fields;
 use raft_proto::ConfChangeI;
 
-pub(super) fn entry(entry: &Entry) -> Result<Command<'_>, DecodeError> {
-    match EntryType::try_from(entry.entry_type) {
-        Ok(EntryType::EntryNormal) if entry.data.is_empty() => Ok(Command::Empty),
-        Ok(EntryType::EntryNormal) => command(&entry.data),
-        Ok(EntryType::EntryConfChange) => conf_change(message::<ConfChange>(entry.data.clone())?.into_v2()),
-        Ok(EntryType::EntryConfChangeV2) => conf_change(message(entry.data.clone())?),
-        Err(_) => Err(DecodeError::Malformed("unknown entry type")),
-    }
-}
-
-pub(super) fn admin_type(entry: &Entry) -> Result<Option<AdminCmdType>, DecodeError> {
-    if entry.entry_type != EntryType::EntryNormal as i32 {
-        return Ok(None);
-    }
-    let mut admin: Option<AdminRequest> = None;
-    for next in Fields::new(&entry.data) {
-        if let (field::ADMIN_REQUEST, value) = next? {
-            merge(&mut admin, value.message(field::ADMIN_REQUEST)?)?;
+impl Command<'_> {
+    /// Decodes an entry. Keys and values are slices of the entry's buffer.
+    pub fn decode(entry: &Entry) -> Result<Command<'_>, DecodeError> {
+        match EntryType::try_from(entry.entry_type) {
+            Ok(EntryType::EntryNormal) if entry.data.is_empty() => Ok(Command::Empty),
+            Ok(EntryType::EntryNormal) => command(&entry.data),
+            Ok(EntryType::EntryConfChange) => conf_change(message::<ConfChange>(entry.data.clone())?.into_v2()),
+            Ok(EntryType::EntryConfChangeV2) => conf_change(message(entry.data.clone())?),
+            Err(_) => Err(DecodeError::Malformed("unknown entry type")),
         }
     }
-    Ok(admin.map(|request| request.cmd_type()))
+
+    /// Returns the type of an admin command, or `None` for a write or conf change. Does not decode write operations.
+    ///
+    /// # Errors
+    /// [`DecodeError::Malformed`] if the entry is not valid protobuf.
+    pub fn admin_type(entry: &Entry) -> Result<Option<AdminCmdType>, DecodeError> {
+        if entry.entry_type != EntryType::EntryNormal as i32 {
+            return Ok(None);
+        }
+        let mut admin: Option<AdminRequest> = None;
+        for next in Fields::new(&entry.data) {
+            if let (field::ADMIN_REQUEST, value) = next? {
+                merge(&mut admin, value.message(field::ADMIN_REQUEST)?)?;
+            }
+        }
+        Ok(admin.map(|request| request.cmd_type()))
+    }
 }
 
 const BAD_MESSAGE: DecodeError = DecodeError::Malformed("bad message");

@@ -10,8 +10,7 @@ fn view(entries: impl IntoIterator<Item = (u64, u64)>) -> LogView {
     LogView::new(
         HardState::default(),
         ConfState::default(),
-        vec![TermRun { first: 5, term: 5 }],
-        5,
+        LogPosition { index: 5, term: 5 },
         entries.into_iter().map(|(index, term)| entry(index, term)).collect(),
     )
 }

@@ -5,6 +5,7 @@
 use super::Peer;
 use crate::eraftpb::{Entry, HardState, Message, MessageType};
 use crate::io::{Committed, Effect, RejectReason, Role, RoleKind};
+use crate::log_view::FetchRange;
 use crate::send_order::split_by_dependency;
 use base::PeerId;
 use prost::Message as _;
@@ -12,12 +13,8 @@ use raft::{Ready, StateRole};
 
 impl Peer {
     pub(super) fn collect_effects(&mut self) {
-        for range in self.node.mut_store().take_new_fetches() {
-            self.effects.push_back(Effect::FetchEntries {
-                low: range.low,
-                high: range.high,
-                max_bytes: range.max_bytes,
-            });
+        for FetchRange { low, high, max_bytes } in self.node.mut_store().take_new_fetches() {
+            self.effects.push_back(Effect::FetchEntries { low, high, max_bytes });
         }
         for to in self.node.mut_store().take_snapshot_requests() {
             self.effects.push_back(Effect::SnapshotNeeded { to: PeerId(to) });
@@ -91,7 +88,7 @@ impl Peer {
                 StateRole::Leader => RoleKind::Leader,
             },
             term: raft.term,
-            leader: (raft.leader_id != 0).then_some(PeerId(raft.leader_id)),
+            leader: self.leader(),
         };
         if role != self.role {
             self.has_follower_reads &= role.term == self.role.term;
@@ -101,17 +98,12 @@ impl Peer {
     }
 
     fn emit_apply(&mut self, entries: Vec<Entry>) {
-        let Some(last) = entries.last().map(|entry| entry.index) else {
-            return;
-        };
+        let Some(last) = entries.last().map(|entry| entry.index) else { return };
         let mut bytes = 0;
         let mut committed = Vec::with_capacity(entries.len());
         for entry in entries {
-            let effects = &mut self.effects;
-            let proposal = self.proposals.on_apply(&entry, |id| {
-                let reason = RejectReason::Stale;
-                effects.push_back(Effect::Rejected { id, reason });
-            });
+            let reject = |id| self.effects.push_back(Effect::Rejected { id, reason: RejectReason::Stale });
+            let proposal = self.proposals.on_apply(&entry, reject);
             bytes += entry.encoded_len();
             committed.push(Committed { entry, proposal });
         }
@@ -125,9 +117,8 @@ impl Peer {
 /// Returns the read id in `context` if the read is this peer's. Ignores the sequence number that a leader appends.
 fn local_read_id(peer: u64, context: &[u8]) -> Option<u64> {
     let (owner, rest) = context.split_first_chunk::<8>()?;
-    (u64::from_be_bytes(*owner) == peer).then_some(())?;
     let (id, _) = rest.split_first_chunk::<8>()?;
-    Some(u64::from_be_bytes(*id))
+    (u64::from_be_bytes(*owner) == peer).then_some(u64::from_be_bytes(*id))
 }
 
 #[cfg(test)]
