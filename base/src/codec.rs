@@ -62,12 +62,7 @@ pub fn memcomparable(bytes: &[u8]) -> Vec<u8> {
 pub fn decode_memcomparable(encoded: &[u8]) -> Result<(Vec<u8>, usize), DecodeError> {
     let mut out = Vec::with_capacity(encoded.len());
     for (i, group) in encoded.chunks(GROUP + 1).enumerate() {
-        let [data @ .., marker] = group else {
-            return Err(DecodeError::Truncated);
-        };
-        if data.len() != GROUP {
-            return Err(DecodeError::Truncated);
-        }
+        let Some((data, [marker])) = group.split_at_checked(GROUP) else { return Err(DecodeError::Truncated) };
         let pad = usize::from(0xFF - marker);
         if pad > GROUP {
             return Err(DecodeError::Malformed);

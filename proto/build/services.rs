@@ -2,7 +2,6 @@
 
 use crate::commands::constant;
 use prost_build::{Method, Service, ServiceGenerator};
-use std::fmt::Write;
 
 /// Writes the code for a service into the module of its package.
 pub(crate) struct Generator;
@@ -30,26 +29,14 @@ impl Shape {
     fn of(method: &Method) -> Shape {
         let (request, response) = (&method.input_type, &method.output_type);
         let responses = format!("responses: crate::rpc::Outbound<{response}>");
-        match (method.client_streaming, method.server_streaming) {
-            (false, false) => {
-                Shape { variant: "Unary", parameters: format!("request: {request}"), output: response.clone() }
-            }
-            (false, true) => Shape {
-                variant: "ServerStream",
-                parameters: format!("request: {request}, {responses}"),
-                output: "()".into(),
-            },
-            (true, false) => Shape {
-                variant: "ClientStream",
-                parameters: format!("request: crate::rpc::Inbound<{request}>"),
-                output: response.clone(),
-            },
-            (true, true) => Shape {
-                variant: "Bidi",
-                parameters: format!("request: crate::rpc::Inbound<{request}>, {responses}"),
-                output: "()".into(),
-            },
-        }
+        let (variant, parameters) = match (method.client_streaming, method.server_streaming) {
+            (false, false) => ("Unary", format!("request: {request}")),
+            (false, true) => ("ServerStream", format!("request: {request}, {responses}")),
+            (true, false) => ("ClientStream", format!("request: crate::rpc::Inbound<{request}>")),
+            (true, true) => ("Bidi", format!("request: crate::rpc::Inbound<{request}>, {responses}")),
+        };
+        let output = if method.server_streaming { "()".into() } else { response.clone() };
+        Shape { variant, parameters, output }
     }
 }
 
@@ -59,43 +46,34 @@ fn method_table(service: &Service, full_name: &str, out: &mut String) {
     let mut rows = String::new();
     for method in &service.methods {
         let variant = Shape::of(method).variant;
-        put(&mut rows, format_args!("(\"{}\", crate::rpc::Shape::{variant}),", method.proto_name));
+        rows += &format!("(\"{}\", crate::rpc::Shape::{variant}),", method.proto_name);
     }
-    put(
-        out,
-        format_args!(
-            "/// The full name of the service.\n\
+    *out += &format!(
+        "/// The full name of the service.\n\
          pub const {prefix}_NAME: &str = \"{full_name}\";\n\
          /// Every method of the service with its shape.\n\
          pub const {prefix}_METHODS: &[(&str, crate::rpc::Shape)] = &[{rows}];\n"
-        ),
     );
 }
 
 fn server_trait(service: &Service, full_name: &str, out: &mut String) {
-    put(
-        out,
-        format_args!(
-            "/// Handlers of `{full_name}`. Each returns UNIMPLEMENTED by default.\n\
+    *out += &format!(
+        "/// Handlers of `{full_name}`. Each returns UNIMPLEMENTED by default.\n\
          pub trait {}: 'static {{\n",
-            service.name
-        ),
+        service.name
     );
     for method in &service.methods {
         let Shape { parameters, output, .. } = Shape::of(method);
         let unused = if method.server_streaming { "(cx, request, responses)" } else { "(cx, request)" };
-        put(
-            out,
-            format_args!(
-                "/// Handles `{full_name}/{proto}`.\n\
+        *out += &format!(
+            "/// Handles `{full_name}/{proto}`.\n\
              fn {name}(&self, cx: crate::rpc::CallContext, {parameters})\n\
                  -> impl ::core::future::Future<Output = ::core::result::Result<{output}, crate::rpc::Status>> {{\n\
                  let _ = {unused};\n\
                  ::core::future::ready(Err(crate::rpc::Status::no_method(\"{full_name}\", \"{proto}\")))\n\
              }}\n",
-                name = method.name,
-                proto = method.proto_name,
-            ),
+            name = method.name,
+            proto = method.proto_name,
         );
     }
     out.push_str("}\n");
@@ -105,50 +83,30 @@ fn adapter(service: &Service, out: &mut String) {
     let (mut unary, mut stream) = (String::new(), String::new());
     for method in &service.methods {
         let (name, proto) = (&method.name, &method.proto_name);
-        match (method.client_streaming, method.server_streaming) {
-            (false, false) => put(
-                &mut unary,
-                format_args!(
-                    "\"{proto}\" => ::std::boxed::Box::pin(async move {{\n\
-                     let request = crate::rpc::decode(request)?;\n\
-                     Ok(crate::rpc::encode(&handler.{name}(cx, request).await?))\n\
-                 }}),\n"
-                ),
+        let body = match (method.client_streaming, method.server_streaming) {
+            (false, false) => format!(
+                "let request = crate::rpc::decode(request)?;\n\
+                 Ok(crate::rpc::encode(&handler.{name}(cx, request).await?))"
             ),
-            (false, true) => put(
-                &mut stream,
-                format_args!(
-                    "\"{proto}\" => ::std::boxed::Box::pin(async move {{\n\
-                     let request = crate::rpc::Inbound::new(inbound).one().await?;\n\
-                     handler.{name}(cx, request, crate::rpc::Outbound::new(outbound)).await\n\
-                 }}),\n"
-                ),
+            (false, true) => format!(
+                "let request = crate::rpc::Inbound::new(inbound).one().await?;\n\
+                 handler.{name}(cx, request, crate::rpc::Outbound::new(outbound)).await"
             ),
-            (true, false) => put(
-                &mut stream,
-                format_args!(
-                    "\"{proto}\" => ::std::boxed::Box::pin(async move {{\n\
-                     let response = handler.{name}(cx, crate::rpc::Inbound::new(inbound)).await?;\n\
-                     crate::rpc::Outbound::new(outbound).send(&response).await\n\
-                 }}),\n"
-                ),
+            (true, false) => format!(
+                "let response = handler.{name}(cx, crate::rpc::Inbound::new(inbound)).await?;\n\
+                 crate::rpc::Outbound::new(outbound).send(&response).await"
             ),
-            (true, true) => put(
-                &mut stream,
-                format_args!(
-                    "\"{proto}\" => ::std::boxed::Box::pin(async move {{\n\
-                     let (inbound, outbound) = (crate::rpc::Inbound::new(inbound), crate::rpc::Outbound::new(outbound));\n\
-                     handler.{name}(cx, inbound, outbound).await\n\
-                 }}),\n"
-                ),
+            (true, true) => format!(
+                "let (inbound, outbound) = (crate::rpc::Inbound::new(inbound), crate::rpc::Outbound::new(outbound));\n\
+                 handler.{name}(cx, inbound, outbound).await"
             ),
-        }
+        };
+        let arms = if method.client_streaming || method.server_streaming { &mut stream } else { &mut unary };
+        *arms += &format!("\"{proto}\" => ::std::boxed::Box::pin(async move {{\n{body}\n}}),\n");
     }
     let (name, prefix) = (&service.name, constant(&service.name));
-    put(
-        out,
-        format_args!(
-            "/// Adapts a [`{name}`] to [`rpc::Service`](crate::rpc::Service).\n\
+    *out += &format!(
+        "/// Adapts a [`{name}`] to [`rpc::Service`](crate::rpc::Service).\n\
          pub struct {name}Service<S> {{ handler: ::std::rc::Rc<S> }}\n\
          impl<S: {name}> {name}Service<S> {{\n\
              /// Creates a service that dispatches to `handler`.\n\
@@ -177,16 +135,13 @@ fn adapter(service: &Service, out: &mut String) {
                  }}\n\
              }}\n\
          }}\n"
-        ),
     );
 }
 
 fn client(service: &Service, full_name: &str, out: &mut String) {
     let name = &service.name;
-    put(
-        out,
-        format_args!(
-            "/// Calls `{full_name}` over a [`Channel`](crate::rpc::Channel).\n\
+    *out += &format!(
+        "/// Calls `{full_name}` over a [`Channel`](crate::rpc::Channel).\n\
          #[derive(Clone, Debug)]\n\
          pub struct {name}Client<C> {{ channel: C }}\n\
          impl<C: crate::rpc::Channel> {name}Client<C> {{\n\
@@ -194,7 +149,6 @@ fn client(service: &Service, full_name: &str, out: &mut String) {
              pub fn new(channel: C) -> Self {{ Self {{ channel }} }}\n\
              /// Returns the underlying channel.\n\
              pub fn channel(&self) -> &C {{ &self.channel }}\n"
-        ),
     );
     for method in &service.methods {
         let (request, response) = (&method.input_type, &method.output_type);
@@ -208,22 +162,15 @@ fn client(service: &Service, full_name: &str, out: &mut String) {
             }
         };
         let argument = if parameter.is_empty() { "" } else { ", request" };
-        put(
-            out,
-            format_args!(
-                "/// Calls `{full_name}/{proto}`.\n\
+        *out += &format!(
+            "/// Calls `{full_name}/{proto}`.\n\
              pub async fn {rust}(&self, cx: crate::rpc::CallContext{parameter})\n\
                  -> ::core::result::Result<{output}, crate::rpc::Status> {{\n\
                  crate::rpc::call::{call}(&self.channel, \"/{full_name}/{proto}\", cx{argument}).await\n\
              }}\n",
-                rust = method.name,
-                proto = method.proto_name,
-            ),
+            rust = method.name,
+            proto = method.proto_name,
         );
     }
     out.push_str("}\n");
-}
-
-fn put(out: &mut String, text: std::fmt::Arguments<'_>) {
-    out.write_fmt(text).expect("writing to a String cannot fail");
 }

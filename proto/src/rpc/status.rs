@@ -110,8 +110,6 @@ impl Status {
         deadline_exceeded => DeadlineExceeded;
         /// NOT_FOUND: a requested entity does not exist.
         not_found => NotFound;
-        /// ALREADY_EXISTS: the entity to create already exists.
-        already_exists => AlreadyExists;
         /// PERMISSION_DENIED: the caller lacks permission.
         permission_denied => PermissionDenied;
         /// RESOURCE_EXHAUSTED: a limit was reached.

@@ -106,9 +106,6 @@ impl<M: prost::Message> Outbound<M> {
     }
 
     /// Like [`send`](Outbound::send), for a message that is already encoded.
-    ///
-    /// # Errors
-    /// As [`send`](Outbound::send).
     pub async fn send_encoded(&self, message: Bytes) -> Result<(), Status> {
         let mut message = Some(message);
         poll_fn(|cx| self.raw.poll_send(cx, &mut message)).await

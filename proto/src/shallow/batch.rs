@@ -39,15 +39,31 @@ pub struct Command {
 /// [`ShallowError`] if the batch is malformed, the numbers of commands and ids differ, or either exceeds
 /// [`BATCH_COMMANDS_MAX`].
 pub fn batch_commands(request: &Bytes) -> Result<Vec<Command>, ShallowError> {
-    split(request)
+    let (count, ids) = count(request)?;
+    if count > BATCH_COMMANDS_MAX || ids > BATCH_COMMANDS_MAX {
+        return Err(ShallowError::TooMany);
+    }
+    if count != ids {
+        return Err(ShallowError::IdsDoNotMatch { commands: count, ids });
+    }
+    let mut commands = Vec::with_capacity(count);
+    let mut ids = Vec::with_capacity(count);
+    for field in Fields::new(request) {
+        match field? {
+            (COMMANDS, value) => commands.push(command(request, value.message(COMMANDS)?)?),
+            (IDS, value) => each_id(value, |id| ids.push(id))?,
+            _ => {}
+        }
+    }
+    for (command, id) in commands.iter_mut().zip(ids) {
+        command.id = id;
+    }
+    Ok(commands)
 }
 
 /// Splits a `BatchCommandsResponse`, for clients. Ignores the load and health fields.
-///
-/// # Errors
-/// As [`batch_commands`].
 pub fn batch_responses(response: &Bytes) -> Result<Vec<Command>, ShallowError> {
-    split(response)
+    batch_commands(response)
 }
 
 /// Encodes a `BatchCommandsRequest`, for clients. Tag 0 becomes a request without a command.
@@ -65,29 +81,6 @@ pub fn encode_batch_response(responses: &[Command], health: Option<&HealthFeedba
         prost::encoding::message::encode(HEALTH_FEEDBACK, health, &mut out);
     }
     out.into()
-}
-
-fn split(batch: &Bytes) -> Result<Vec<Command>, ShallowError> {
-    let (count, ids) = count(batch)?;
-    if count > BATCH_COMMANDS_MAX || ids > BATCH_COMMANDS_MAX {
-        return Err(ShallowError::TooMany);
-    }
-    if count != ids {
-        return Err(ShallowError::IdsDoNotMatch { commands: count, ids });
-    }
-    let mut commands = Vec::with_capacity(count);
-    let mut ids = Vec::with_capacity(count);
-    for field in Fields::new(batch) {
-        match field? {
-            (COMMANDS, value) => commands.push(command(batch, value.message(COMMANDS)?)?),
-            (IDS, value) => each_id(value, |id| ids.push(id))?,
-            _ => {}
-        }
-    }
-    for (command, id) in commands.iter_mut().zip(ids) {
-        command.id = id;
-    }
-    Ok(commands)
 }
 
 /// Counts the commands and ids, so that an oversized batch is rejected before any allocation.

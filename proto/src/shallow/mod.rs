@@ -23,6 +23,9 @@ use crate::rpc::Status;
 use std::fmt;
 use wire::Fields;
 
+/// The field number of a request's `kvrpcpb.Context`.
+const CONTEXT: u32 = 1;
+
 /// Reads `Context.region_id` (field 1) from a request whose field 1 is its `kvrpcpb.Context`; 0 if it is absent.
 ///
 /// This holds for `coprocessor.Request` and for every request of `kvrpcpb` that goes to a region. It does not hold
@@ -33,23 +36,11 @@ use wire::Fields;
 /// # Errors
 /// [`ShallowError`] if the request or its field 1 is not a valid message.
 pub fn region_id(request: &[u8]) -> Result<u64, ShallowError> {
-    const CONTEXT: u32 = 1;
-    const REGION_ID: u32 = 1;
-    let mut region_id = 0;
-    for field in Fields::new(request) {
-        let (CONTEXT, value) = field? else { continue };
-        for field in Fields::new(value.message(CONTEXT)?) {
-            if let (REGION_ID, value) = field? {
-                region_id = value.varint(REGION_ID)?;
-            }
-        }
-    }
-    Ok(region_id)
+    context_varint::<1>(request)
 }
 
 /// Returns the encoded `Context` (field 1) of a request. `None` if it is absent or repeated, or on malformed input.
 pub fn context(request: &[u8]) -> Option<&[u8]> {
-    const CONTEXT: u32 = 1;
     let mut context = None;
     for field in Fields::new(request) {
         let (CONTEXT, value) = field.ok()? else { continue };
@@ -65,22 +56,26 @@ pub fn context(request: &[u8]) -> Option<&[u8]> {
 /// # Errors
 /// [`ShallowError`] if the request or its field 1 is not a valid message.
 pub fn cluster_id(request: &[u8]) -> Result<u64, ShallowError> {
-    const CONTEXT: u32 = 1;
-    const CLUSTER_ID: u32 = 35;
-    let mut cluster_id = 0;
+    context_varint::<35>(request)
+}
+
+fn context_varint<const FIELD: u32>(request: &[u8]) -> Result<u64, ShallowError> {
+    let mut number = 0;
     for field in Fields::new(request) {
         let (CONTEXT, value) = field? else { continue };
         for field in Fields::new(value.message(CONTEXT)?) {
-            if let (CLUSTER_ID, value) = field? {
-                cluster_id = value.varint(CLUSTER_ID)?;
+            let (tag, value) = field?;
+            if tag == FIELD {
+                number = value.varint(FIELD)?;
             }
         }
     }
-    Ok(cluster_id)
+    Ok(number)
 }
 
 /// Why a message is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum ShallowError {
     /// A field extends beyond the end of its message.
     Truncated,
@@ -89,19 +84,11 @@ pub enum ShallowError {
     /// A field's number is 0 or above 2^29-1, or its wire type does not exist.
     BadKey(u64),
     /// A field has the wrong wire type.
-    WrongType {
-        /// The field's number.
-        field: u32,
-    },
+    WrongType { field: u32 },
     /// A group's start and end do not match, or groups are nested more than 100 levels deep.
     BadGroup,
     /// A batch has different numbers of commands and ids.
-    IdsDoNotMatch {
-        /// The number of commands.
-        commands: usize,
-        /// The number of ids.
-        ids: usize,
-    },
+    IdsDoNotMatch { commands: usize, ids: usize },
     /// A batch holds more than [`BATCH_COMMANDS_MAX`] commands or ids.
     TooMany,
 }
@@ -117,9 +104,7 @@ impl fmt::Display for ShallowError {
             ShallowError::IdsDoNotMatch { commands, ids } => {
                 write!(f, "the batch has {commands} commands but {ids} ids")
             }
-            ShallowError::TooMany => {
-                write!(f, "the batch has more than {BATCH_COMMANDS_MAX} commands")
-            }
+            ShallowError::TooMany => write!(f, "the batch has more than {BATCH_COMMANDS_MAX} commands"),
         }
     }
 }
