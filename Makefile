@@ -50,11 +50,11 @@ python: build
 interop:
 	scripts/interop.sh
 
-## Stock go-ycsb, workload A, raw and transactional, on three nodes. RECORDS, OPERATIONS and THREADS size it. Needs Go.
+## go-ycsb, workload A, raw and transactional, on three nodes. RECORDS, OPERATIONS and THREADS size it. Needs Go.
 ycsb:
 	scripts/ycsb.sh
 
-## Stock client-go on three nodes with restarts and kills, checked against a model. MINUTES (30), SEED, SOAK_FLAGS (-h). Needs Go.
+## client-go on three nodes with restarts and kills, checked against a model. MINUTES (30), SEED, SOAK_FLAGS (-h). Needs Go.
 soak:
 	scripts/soak.sh soak $(SOAK_OPTIONS)
 

@@ -37,7 +37,7 @@ python_environment() (
   echo "$environment"
 )
 
-# link_rocksdb PREFIX: fills PREFIX/link with links to RocksDB and the libraries that it loads, and tries them out.
+# link_rocksdb PREFIX: fills PREFIX/link with links to RocksDB and the libraries that it loads, and tests them.
 #
 # The rpath reaches every program that cargo links, build scripts too. It names this directory and not PREFIX/lib, so that
 # they keep the system's libgcc_s and all else that they use.
@@ -55,7 +55,7 @@ link_rocksdb() (
     cc -x c - -o probe -L. -lrocksdb -lstdc++ "-Wl,-rpath,$PWD" && ./probe && rm probe && touch complete
 ) >>"$1.log" 2>&1
 
-# Sets ROCKSDB_LIB_DIR and the rpath for a prebuilt RocksDB, or unsets it for a compiled one, and says which in one line.
+# Sets ROCKSDB_LIB_DIR and the rpath for a prebuilt RocksDB, or unsets it for a compiled one, and prints the choice.
 choose_rocksdb() {
   local mode=${BASALT_ROCKSDB:-auto} version prefix reason rpath
   version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/^version = ".*+\(.*\)"$/\1/p;}' "$BASALT_ROOT/Cargo.lock")
@@ -112,7 +112,7 @@ share_build_directory() {
   while read -r checkout; do
     [ -d "$checkout" ] || deleted=$((deleted + 1))
   done <"$list"
-  # Cargo cannot remove the crates of one checkout, so those of all go once a few are of no use.
+  # Cargo cannot remove the crates of one checkout, so those of all checkouts are removed once three checkouts are gone.
   if [ "$deleted" -ge 3 ]; then
     cargo clean --quiet --release --workspace --manifest-path "$BASALT_ROOT/Cargo.toml" && : >"$list"
   fi

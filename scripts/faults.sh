@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# faults.sh [OPTION...]: stock client-go against three nodes and three PD members under one fault at a time.
-# `-h` lists the options and the fault kinds. BASALT_BIN names another server than the one built here.
+# faults.sh [OPTION...]: runs client-go against three nodes and three PD members under one fault at a time.
+# `-h` lists the options and the fault kinds. BASALT_BIN overrides the server binary.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh

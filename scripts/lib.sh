@@ -1,9 +1,9 @@
 # shellcheck shell=bash
-# What the scripts share: the build environment and a few functions. It is sourced from the root of the checkout.
+# The build environment and functions that the scripts share. Source it from the root of the checkout.
 
 . scripts/env.sh
 
-# step NAME COMMAND...: runs the command and says how long it took.
+# step NAME COMMAND...: runs the command and prints its duration.
 step() {
   local name=$1 started=$SECONDS
   shift

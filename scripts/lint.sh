@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lints every Go, Python and shell file that lint-exempt.txt does not list, and type-checks the Python that is no test.
+# Lints every Go, Python and shell file that lint-exempt.txt does not list, and type-checks Python files other than tests.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh

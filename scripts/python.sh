@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The Python test client (tests/python) against target/release/basalt, or the binary that BASALT_BIN names. Its packages, pinned
-# in requirements.txt, go into an environment in the cache directory. Without Python 3.9 or newer there is nothing to do.
-# Arguments are pytest's: `scripts/python.sh -k deadline`.
+# in requirements.txt, go into an environment in the cache directory. Skipped without Python 3.9 or newer.
+# Arguments go to pytest: `scripts/python.sh -k deadline`.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh

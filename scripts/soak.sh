@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# soak.sh soak|bitflips [OPTION...]: stock client-go against a new cluster under faults, checked against a model.
-# `-h` lists the options. BASALT_BIN names another server than the one built here.
+# soak.sh soak|bitflips [OPTION...]: runs client-go against a new cluster under faults, checked against a model.
+# `-h` lists the options. BASALT_BIN overrides the server binary.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Stock go-ycsb loads and runs workload A, raw and transactional, each on a new cluster of three nodes.
+# go-ycsb loads and runs workload A, raw and transactional, each on a new cluster of three nodes.
 # Any failed operation fails the run, except a write conflict between transactions.
 #
-# RECORDS, OPERATIONS and THREADS size the run. BASALT_BIN names another server than the one built here.
+# RECORDS, OPERATIONS and THREADS size the run. BASALT_BIN overrides the server binary.
 # BASALT_YCSB names a directory that has the program `go-ycsb` and its `workloads`; by default they are built into the cache.
 set -euo pipefail
 cd "$(dirname "$0")/.."
