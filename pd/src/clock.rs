@@ -45,18 +45,15 @@ impl SteadyClock {
         let elapsed = monotonic.since(self.monotonic);
         let now = since_epoch(wall);
         let offset = (since_epoch(self.time) + elapsed).saturating_sub(now);
-        let gentle = elapsed.min(offset.saturating_sub(SMALL_OFFSET) * SLOWDOWN);
-        let offset = offset.saturating_sub(gentle / SLOWDOWN + (elapsed - gentle) / 2);
+        let slowed = elapsed.min(offset.saturating_sub(SMALL_OFFSET) * SLOWDOWN);
+        let offset = offset.saturating_sub(slowed / SLOWDOWN + (elapsed - slowed) / 2);
         let expected = since_epoch(self.wall) + elapsed;
         let time = UnixTime(u64::try_from((now + offset).as_nanos()).unwrap_or(u64::MAX));
         *self = SteadyClock { time, wall, monotonic };
         let by = expected.abs_diff(now);
+        let step = if now < expected { Step::Backward(by) } else { Step::Forward(by) };
         // NTP slews by at most one part in two thousand.
-        (by >= STEP_MIN + elapsed / 1_000).then_some(if now < expected {
-            Step::Backward(by)
-        } else {
-            Step::Forward(by)
-        })
+        (by >= STEP_MIN + elapsed / 1_000).then_some(step)
     }
 
     /// Advances the clock to `floor`, if that is later.

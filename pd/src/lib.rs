@@ -43,4 +43,4 @@ pub mod tso;
 pub use config::{ANNOUNCED_VERSION, PdConfig};
 pub use member::GroupError;
 pub use metrics::PdMetrics;
-pub use server::{PdError, PdServer, run, run_with};
+pub use server::{PdError, PdServer, run};

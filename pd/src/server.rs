@@ -2,8 +2,8 @@
 
 use crate::config::PdConfig;
 use crate::member::{
-    GroupError, InitialCluster, LocalInfo, Member, RestHandler, RunError, fetch_member_urls, join, legacy_group_id,
-    member_names, new_cluster_id, scheme, single_member_group_id, with_scheme,
+    GroupError, InitialCluster, LocalInfo, Member, RestHandler, fetch_member_urls, join, legacy_group_id, member_names,
+    new_cluster_id, scheme, single_member_group_id, with_scheme,
 };
 use crate::metrics::PdMetrics;
 use crate::raft::{
@@ -12,14 +12,14 @@ use crate::raft::{
 use crate::state::{LoadError, State};
 use crate::storage::{FileJournal, JournalError, Recovered};
 use base::ClusterId;
-use executor::net::{TcpListener, TcpStream};
+use executor::net::TcpListener;
 use executor::{Class, Task};
 use net::{Health, NetMetrics, Router, Server, Serving};
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -33,72 +33,48 @@ const KEEP_BYTES: usize = 1 << 20;
 
 /// The reason a PD member fails to start or stops running.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum PdError {
-    /// The data directory cannot be created or locked.
     #[error("failed to open the data directory {path}")]
-    DataDir {
-        /// The directory.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
-    /// The journal cannot be read or written.
+    DataDir { path: PathBuf, source: io::Error },
     #[error("failed to read or write the journal")]
     Journal(#[from] JournalError),
-    /// The journal is intact, but the state in it is invalid.
     #[error("the state in the journal is invalid")]
     State(#[from] LoadError),
-    /// The Raft state in the journal is invalid.
     #[error("the Raft log in the journal is invalid")]
     PersistentState(#[from] PersistentStateError),
-    /// The Raft state machine failed.
     #[error("the member's Raft state machine failed")]
     Node(#[from] NodeError),
-    /// The group configuration is invalid or does not match the data directory.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// The group to join rejected this member or is unreachable.
     #[error("cannot join the group: {0}")]
     Join(proto::rpc::Status),
     /// The member was removed while running.
     #[error("this member was removed from its group and has stopped serving")]
     Removed,
-    /// The listen address cannot be bound.
     #[error("failed to listen on {addr}")]
-    Listen {
-        /// The address.
-        addr: SocketAddr,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
+    Listen { addr: SocketAddr, source: io::Error },
     /// The advertised URL has an empty or unspecified host.
     #[error("clients cannot connect to {0}; set --advertise-url")]
     Advertise(String),
 }
 
 /// A running member. Dropping it cancels its tasks; [`PdServer::stop`] shuts it down gracefully.
-#[derive(Debug)]
 pub struct PdServer {
     addr: SocketAddr,
     url: String,
-    inner: Inner,
-}
-
-struct Inner {
     member: Rc<Member>,
     server: Server,
     health: Rc<Health>,
     metrics: Rc<NetMetrics>,
-    run: Option<Task<Result<(), RunError>>>,
+    run: Option<Task<Result<(), PdError>>>,
     tasks: Vec<Task<()>>,
     _lock: executor::fs::DirLock,
 }
 
-impl std::fmt::Debug for Inner {
+impl std::fmt::Debug for PdServer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("..")
+        f.debug_struct("PdServer").field("addr", &self.addr).field("url", &self.url).finish_non_exhaustive()
     }
 }
 
@@ -106,9 +82,6 @@ impl PdServer {
     /// Reads the journal, binds the port and serves on the current core. Clients can connect once this returns. A sole
     /// voter is the leader by then. Other members may still be electing one or, in a new group, waiting for all initial
     /// members. A member found to have lost its data stops later; see [`PdServer::failed`].
-    ///
-    /// # Errors
-    /// [`PdError`] if the data directory, the journal, the group or the port is unusable.
     pub async fn start(config: PdConfig) -> Result<PdServer, PdError> {
         let dir_error = |source| PdError::DataDir { path: config.data_dir.clone(), source };
         executor::fs::create_dir_all(&config.data_dir).await.map_err(dir_error)?;
@@ -132,7 +105,7 @@ impl PdServer {
             faults: config.faults,
         };
         let node = Node::new(node_config, persisted)?;
-        let is_alone = node.is_sole_voter();
+        let is_sole_voter = node.is_sole_voter();
         let server_config = config.server.clone();
         let member = Rc::new(Member::new(config, local, node, journal));
 
@@ -149,12 +122,11 @@ impl PdServer {
             publishing.publish_attributes().await;
         });
         let tasks = vec![accept, publish];
-        let inner = Inner { member, server, health, metrics, run: Some(run), tasks, _lock: lock };
-        let mut server = PdServer { addr, url, inner };
-        if is_alone {
-            server.inner.member.until_serving().await;
+        let mut server = PdServer { addr, url, member, server, health, metrics, run: Some(run), tasks, _lock: lock };
+        if is_sole_voter {
+            server.member.until_serving().await;
         }
-        if server.inner.member.is_stopping() {
+        if server.member.is_stopping() {
             return Err(server.failed().await);
         }
         tracing::info!(cluster_id = %server.cluster_id(), %addr, url = server.url, "PD is serving");
@@ -173,37 +145,28 @@ impl PdServer {
 
     /// Returns the cluster id, or 0 until a new group has committed one.
     pub fn cluster_id(&self) -> ClusterId {
-        self.inner.member.cluster_id()
+        self.member.cluster_id()
     }
 
     /// Returns whether this member is serving as the leader.
     pub fn is_leader(&self) -> bool {
-        self.inner.member.serving().is_some()
+        self.member.serving().is_some()
     }
 
     /// Returns the member's counters.
     pub fn metrics(&self) -> &Rc<PdMetrics> {
-        &self.inner.member.metrics
+        &self.member.metrics
     }
 
-    /// Returns the network counters.
-    pub fn net_metrics(&self) -> &Rc<NetMetrics> {
-        &self.inner.metrics
-    }
-
-    /// Waits until the member fails. It cannot serve afterwards and should be stopped.
-    ///
-    /// # Errors
-    /// Always returns the cause of the failure.
+    /// Waits until the member fails and returns the cause. It cannot serve afterwards and should be stopped.
     pub async fn failed(&mut self) -> PdError {
-        self.inner.member.until_stopped().await;
-        match self.inner.run.take() {
-            Some(run) => match run.await {
-                Err(error) => error.into(),
-                Ok(()) => std::future::pending().await,
-            },
-            None => std::future::pending().await,
+        self.member.until_stopped().await;
+        if let Some(run) = self.run.take()
+            && let Err(error) = run.await
+        {
+            return error;
         }
+        std::future::pending().await
     }
 
     /// Stops gracefully: transfers leadership if possible, rejects new requests, drains those in flight, and persists
@@ -212,67 +175,46 @@ impl PdServer {
     /// # Errors
     /// [`PdError`] if the pending changes cannot be persisted.
     pub async fn stop(mut self) -> Result<(), PdError> {
-        self.inner.health.set("", Serving::No);
-        self.inner.member.transfer_leader(None).await;
-        self.inner.member.stop();
-        self.inner.server.drain();
+        self.health.set("", Serving::No);
+        self.member.transfer_leader(None).await;
+        self.member.stop();
+        self.server.drain();
         let idle = async {
-            while self.inner.metrics.connections.get() > 0 {
+            while self.metrics.connections.get() > 0 {
                 executor::sleep(Duration::from_millis(5)).await;
             }
         };
         // Streams that clients keep open are cancelled with the connection tasks below.
         let _ = executor::timeout(DRAIN_TIME, idle).await;
-        for task in self.inner.tasks.drain(..) {
-            task.cancel();
-        }
-        match self.inner.run.take() {
-            Some(run) => Ok(run.await?),
+        self.tasks.drain(..).for_each(Task::cancel);
+        match self.run.take() {
+            Some(run) => run.await,
             None => Ok(()),
         }
     }
 }
 
 /// Serves until the process receives a shutdown signal or the member fails.
-///
-/// # Errors
-/// [`PdError`], as [`PdServer::start`] and [`PdServer::failed`].
 pub async fn run(config: PdConfig) -> Result<(), PdError> {
-    run_with(config, |_| {}).await
-}
-
-/// Like [`run`], but calls `ready` once clients can connect.
-///
-/// # Errors
-/// [`PdError`], as [`PdServer::start`] and [`PdServer::failed`].
-pub async fn run_with(config: PdConfig, ready: impl FnOnce(&PdServer)) -> Result<(), PdError> {
     use futures_util::future::{Either, select};
     let mut server = PdServer::start(config).await?;
-    ready(&server);
-    let outcome = {
-        let stop = std::pin::pin!(executor::shutdown_signal());
-        let failed = std::pin::pin!(server.failed());
-        match select(stop, failed).await {
-            Either::Left(_) => Ok(()),
-            Either::Right((error, _)) => Err(error),
-        }
+    let outcome = match select(pin!(executor::shutdown_signal()), pin!(server.failed())).await {
+        Either::Left(_) => Ok(()),
+        Either::Right((error, _)) => Err(error),
     };
-    match outcome {
-        Ok(()) => server.stop().await,
-        Err(error) => Err(error),
-    }
+    outcome?;
+    server.stop().await
 }
 
 async fn accept(listener: TcpListener, server: Server) {
     // Cancelling this task cancels the connections too.
-    let connections: RefCell<Vec<Task<()>>> = RefCell::default();
-    let _abort = Abort(&connections);
+    let mut connections = CancelOnDrop(Vec::new());
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let mut connections = connections.borrow_mut();
-                connections.retain(|connection| !connection.is_done());
-                connections.push(executor::spawn_local(Class::Foreground, serve(server.clone(), stream)));
+                connections.0.retain(|connection| !connection.is_done());
+                let server = server.clone();
+                connections.0.push(executor::spawn_local(Class::Foreground, async move { server.serve(stream).await }));
             }
             Err(error) => {
                 tracing::warn!(%error, "accept failed");
@@ -282,27 +224,11 @@ async fn accept(listener: TcpListener, server: Server) {
     }
 }
 
-async fn serve(server: Server, stream: TcpStream) {
-    server.serve(stream).await;
-}
+struct CancelOnDrop(Vec<Task<()>>);
 
-/// Cancels the tasks on drop.
-struct Abort<'a>(&'a RefCell<Vec<Task<()>>>);
-
-impl Drop for Abort<'_> {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        self.0.borrow_mut().drain(..).for_each(Task::cancel);
-    }
-}
-
-impl From<RunError> for PdError {
-    fn from(error: RunError) -> PdError {
-        match error {
-            RunError::Journal(error) => PdError::Journal(error),
-            RunError::Node(error) => PdError::Node(error),
-            RunError::Removed => PdError::Removed,
-            RunError::LostData => GroupError::LostData.into(),
-        }
+        self.0.drain(..).for_each(Task::cancel);
     }
 }
 
@@ -322,7 +248,7 @@ async fn load(config: &PdConfig, recovered: &Recovered, url: &str) -> Result<(Lo
     };
     let at_start = |id: u64| persisted.membership.find(id).map(|member| member.url.clone()).unwrap_or_default();
     let configured = initial.iter().flat_map(|initial| &initial.members);
-    let mut hints: BTreeMap<u64, (String, String)> =
+    let mut url_hints: BTreeMap<u64, (String, String)> =
         configured.map(|(id, _, url)| (*id, (url.clone(), at_start(*id)))).collect();
     // The initial members may not have published their URLs yet, either in the local log or in the coming snapshot.
     let lacks_url = |member: &MemberRecord| member.id != persisted.own_id && member.url.is_empty();
@@ -332,10 +258,9 @@ async fn load(config: &PdConfig, recovered: &Recovered, url: &str) -> Result<(Lo
         persisted.membership.members().iter().map(|member| (member.id, member.url.clone())).collect()
     };
     for (id, url) in discovered.into_iter().filter(|(_, url)| !url.is_empty()) {
-        hints.entry(id).or_insert((url, String::new()));
+        url_hints.entry(id).or_insert((url, String::new()));
     }
-    let local =
-        LocalInfo { own_id: persisted.own_id, name: config.name.clone(), url: url.to_owned(), url_hints: hints };
+    let local = LocalInfo { own_id: persisted.own_id, name: config.name.clone(), url: url.to_owned(), url_hints };
     Ok((local, persisted))
 }
 
@@ -348,19 +273,19 @@ fn bootstrap(
 ) -> Result<PersistentState, PdError> {
     let is_new = recovered.image.is_none() && recovered.records.is_empty();
     let load = || State::load(recovered.image.iter().chain(&recovered.records));
-    let alone = |cluster_id: ClusterId| {
+    let single_member = |cluster_id: ClusterId| {
         let id = single_member_group_id(cluster_id);
         let (name, url) = (config.name.clone(), url.to_owned());
         Membership::new(id, vec![MemberRecord { id, role: MemberRole::Voter, name, url }], Vec::new())
     };
     if let Some(initial) = initial {
         if !is_new {
-            initial.check(0, &alone(load()?.cluster_id()))?;
+            initial.check(0, &single_member(load()?.cluster_id()))?;
         }
         return Ok(PersistentState::bootstrapping(initial.own_id, initial.membership()));
     }
     let state = if is_new { State::create(new_cluster_id()) } else { load()? };
-    let membership = alone(state.cluster_id());
+    let membership = single_member(state.cluster_id());
     Ok(PersistentState::initial(state, membership.group, membership))
 }
 

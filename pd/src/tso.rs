@@ -147,8 +147,8 @@ impl Oracle {
             return Ok(Timestamp { physical: self.physical, logical });
         }
         self.exhausted = true;
-        let stuck = self.is_past_bound || self.physical + 1 >= self.durable;
-        Err(if stuck { AllocError::BoundReached } else { AllocError::LogicalExhausted })
+        let needs_bound = self.is_past_bound || self.physical + 1 >= self.durable;
+        Err(if needs_bound { AllocError::BoundReached } else { AllocError::LogicalExhausted })
     }
 }
 

@@ -3,7 +3,6 @@
 //! Keys are compared as they appear in `metapb.Region` (encoded for transactions, otherwise raw); PD never decodes
 //! them. After a restart the map holds the persisted region metadata, without leaders.
 
-mod keyspaces;
 mod query;
 mod region;
 mod store_totals;
@@ -12,11 +11,10 @@ pub use query::{RangesError, ScanRange};
 pub use region::{Flow, Region};
 pub use store_totals::StoreTotals;
 
+use bytes::Bytes;
 use proto::{metapb, pdpb};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-
-use bytes::Bytes;
 
 /// Maximum number of regions. A million take about half a gigabyte.
 const REGIONS_MAX: usize = 1_000_000;
@@ -33,19 +31,12 @@ pub struct Directory {
 
 /// Why a region update is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum UpdateError {
-    /// The request is malformed.
     #[error("{0}")]
     Invalid(String),
-    /// A newer region is known.
     #[error("region is stale: region {given} origin {known}")]
-    Stale {
-        /// The reported region.
-        given: String,
-        /// The known region.
-        known: String,
-    },
-    /// The map is full.
+    Stale { given: String, known: String },
     #[error("pd keeps at most {REGIONS_MAX} regions")]
     Full,
 }
@@ -67,7 +58,7 @@ impl Directory {
         let mut directory = Directory::default();
         for meta in regions {
             // Persisted regions can overlap after a crash between two writes. The newer one wins.
-            let _ = directory.update(Region::from_persisted(meta));
+            let _ = directory.update(Region { meta, ..Region::default() });
         }
         directory
     }
@@ -107,19 +98,17 @@ impl Directory {
     }
 
     /// Applies region metadata that comes without leader state, such as a split report.
-    ///
-    /// # Errors
-    /// [`UpdateError`] if the metadata is stale.
     pub fn report(&mut self, meta: &metapb::Region) -> Result<RegionUpdate, UpdateError> {
         let known = self.by_id.get(&meta.id);
         if known.is_some_and(|known| known.meta == *meta) {
             return Ok(RegionUpdate::default());
         }
-        self.update(Region::from_meta(meta.clone(), known.map(Rc::as_ref)))
+        let known = known.map(|known| Region::clone(known)).unwrap_or_default();
+        self.update(Region { meta: meta.clone(), ..known })
     }
 
     fn update(&mut self, mut region: Region) -> Result<RegionUpdate, UpdateError> {
-        let overlapped = self.overlapping(&region.meta.start_key, &region.meta.end_key);
+        let overlapped: Vec<_> = self.scan(&region.meta.start_key, &region.meta.end_key).cloned().collect();
         for other in overlapped.iter().filter(|other| other.meta.id != region.meta.id) {
             if region.version() < other.version() {
                 return Err(stale(&region, other));
@@ -147,13 +136,14 @@ impl Directory {
             region.meta.start_key = Bytes::copy_from_slice(&region.meta.start_key);
             region.meta.end_key = Bytes::copy_from_slice(&region.meta.end_key);
             self.by_start.insert(region.meta.start_key.clone(), region.meta.id);
-        }
-        if let Some(known) = known.filter(|_| !changed) {
+        } else if let Some(known) = &known {
             region.meta.clone_from(&known.meta);
         }
-        let id = region.meta.id;
-        let before = self.by_id.insert(region.meta.id, Rc::new(region));
-        self.recount(before, id);
+        if known.as_ref().is_none_or(|known| !known.has_same_totals(&region)) {
+            known.iter().for_each(|known| self.totals.subtract(known));
+            self.totals.add(&region);
+        }
+        self.by_id.insert(region.meta.id, Rc::new(region));
         Ok(RegionUpdate { changed, overlapped, leaves_hole })
     }
 
@@ -166,18 +156,6 @@ impl Directory {
             self.totals.subtract(region);
         }
         removed.is_some()
-    }
-
-    /// Updates the store totals for region `id`, whose previous state was `before`.
-    fn recount(&mut self, before: Option<Rc<Region>>, id: u64) {
-        let Some(current) = self.by_id.get(&id) else { return };
-        match before {
-            Some(before) if before.has_same_totals(current) => {}
-            before => {
-                before.iter().for_each(|before| self.totals.subtract(before));
-                self.totals.add(current);
-            }
-        }
     }
 
     fn remove_range(&mut self, id: u64) {

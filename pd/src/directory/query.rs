@@ -5,22 +5,20 @@ use bytes::Bytes;
 use std::ops::Bound;
 use std::rc::Rc;
 
-/// A key range. An empty `end` is unbounded.
+/// The key range `[start, end)`. An empty `end` is unbounded.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct ScanRange {
-    /// First key.
     pub start: Bytes,
-    /// End, exclusive.
     pub end: Bytes,
 }
 
 /// Why ranges cannot be scanned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum RangesError {
-    /// A range starts before the previous one ends.
     #[error("invalid key range, ranges overlapped")]
     Overlapping,
-    /// A range ends before it starts.
     #[error("invalid key range, start key > end key")]
     Inverted,
     /// The caller requires full coverage, and some keys have no region.
@@ -38,6 +36,16 @@ impl Directory {
     pub fn by_key(&self, key: &[u8]) -> Option<&Rc<Region>> {
         let (_, id) = self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
         self.by_id.get(id).filter(|region| region.contains(key))
+    }
+
+    /// Returns whether a region starts at `key`.
+    pub fn is_region_start(&self, key: &[u8]) -> bool {
+        self.by_key(key).is_some_and(|region| region.meta.start_key == key)
+    }
+
+    /// Returns whether the regions are split at all bounds of the default keyspace, which marks an API V2 cluster.
+    pub fn has_keyspace_bounds(&self) -> bool {
+        base::keyspace::bounds(0).iter().all(|key| self.is_region_start(key))
     }
 
     /// Returns the left neighbour of the region that contains `key`.
@@ -83,15 +91,8 @@ impl Directory {
             .take_while(move |region| end.is_empty() || region.meta.start_key < end)
     }
 
-    pub(super) fn overlapping(&self, start: &[u8], end: &[u8]) -> Vec<Rc<Region>> {
-        self.scan(start, end).cloned().collect()
-    }
-
     /// Scans sorted, disjoint ranges. A region that spans two of them is returned once. `limit` bounds the total number
     /// of regions; 0 means no limit.
-    ///
-    /// # Errors
-    /// [`RangesError`] if the ranges are not in order or, with `contain_all`, some keys have no region.
     pub fn scan_ranges(
         &self,
         ranges: &[ScanRange],

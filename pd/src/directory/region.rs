@@ -7,14 +7,11 @@ const DEFAULT_INTERVAL_S: u64 = 60;
 
 /// A region's flow since its previous heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Flow {
-    /// Bytes written.
     pub bytes_written: u64,
-    /// Bytes read.
     pub bytes_read: u64,
-    /// Keys written.
     pub keys_written: u64,
-    /// Keys read.
     pub keys_read: u64,
 }
 
@@ -44,23 +41,9 @@ pub struct Region {
 }
 
 impl Region {
-    pub(super) fn from_persisted(meta: metapb::Region) -> Region {
-        Region { meta, ..Region::default() }
-    }
-
-    /// Builds a region from metadata that did not come in a heartbeat. The rest of `known` is preserved.
-    pub(super) fn from_meta(meta: metapb::Region, known: Option<&Region>) -> Region {
-        match known {
-            Some(known) => Region { meta, ..known.clone() },
-            None => Region::from_persisted(meta),
-        }
-    }
-
     /// Builds a region from a heartbeat. A size or key count of 0 keeps the known value.
     pub(super) fn from_heartbeat(request: &pdpb::RegionHeartbeatRequest, known: Option<&Region>, now_s: u64) -> Region {
-        let or_known = |given: u64, known: Option<u64>| {
-            if given == 0 { known.unwrap_or(0) } else { given }
-        };
+        let or_known = |given: u64, known: Option<u64>| if given == 0 { known.unwrap_or(0) } else { given };
         Region {
             meta: request.region.clone().unwrap_or_default(),
             leader: request.leader.filter(|leader| leader.id != 0),

@@ -78,12 +78,11 @@ impl ClusterTotals {
 
     pub(super) fn subtract(&mut self, region: &Region) {
         let (id, size) = (region.meta.id, region.size_mib());
-        let mut emptied = Vec::new();
         let mut change = |store: u64, change: &dyn Fn(&mut StoreTotals)| {
             let totals = self.by_store.entry(store).or_default();
             change(totals);
             if *totals == StoreTotals::default() {
-                emptied.push(store);
+                self.by_store.remove(&store);
             }
         };
         for peer in &region.meta.peers {
@@ -102,11 +101,6 @@ impl ClusterTotals {
                 totals.leader_size_mib -= size;
             });
             self.regions_with_leader -= 1;
-        }
-        for store in emptied {
-            if self.by_store.get(&store).is_some_and(|totals| *totals == StoreTotals::default()) {
-                self.by_store.remove(&store);
-            }
         }
     }
 }

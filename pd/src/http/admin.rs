@@ -1,6 +1,6 @@
 //! `/admin`: operations for restoring a cluster from a backup.
 
-use super::{Failure, Reply, ok, regions};
+use super::{Failure, Reply, json_body, ok, regions};
 use crate::schedule::config::as_number;
 use crate::service::Core;
 use net::{HttpRequest, HttpResponse};
@@ -36,7 +36,7 @@ pub(super) async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str]
 
 /// `{"id": "n"}`: skips the ids up to `n`, which the restored data may use.
 async fn skip_ids(core: &Core, request: &HttpRequest) -> Reply {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let body: Value = json_body(request)?;
     let id =
         as_number(&body["id"]).filter(|id| *id <= ID_MAX).ok_or_else(|| Failure::bad_request("invalid id value"))?;
     if !core.read(|state| state.is_snapshot_recovering()).await? {
@@ -48,7 +48,7 @@ async fn skip_ids(core: &Core, request: &HttpRequest) -> Reply {
 
 /// `{"tso": "n"}`: raises the TSO past `n`. `"force-use-larger": true` accepts a timestamp far in the future.
 async fn reset_ts(core: &Rc<Core>, request: &HttpRequest) -> Reply {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let body: Value = json_body(request)?;
     let to = body["tso"].as_str().and_then(|tso| tso.parse().ok());
     let to = to.ok_or_else(|| Failure::bad_request("invalid tso value"))?;
     let raised = core.raise_timestamps(to, body["force-use-larger"] == true).await?;

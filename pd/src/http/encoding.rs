@@ -1,9 +1,7 @@
 //! URL queries, keys, sizes and times in the formats of PD's REST API.
 
-use crate::schedule::duration;
 use base::UnixTime;
 use bytes::Bytes;
-use std::time::Duration;
 
 /// The decoded parameters of a URL query.
 pub(super) struct Query(Vec<(String, Vec<u8>)>);
@@ -58,23 +56,15 @@ pub(super) fn byte_size(bytes: u64) -> String {
         value /= 1024.0;
         unit += 1;
     }
-    let digits = if value >= 1000.0 {
-        0
-    } else if value >= 100.0 {
-        1
-    } else if value >= 10.0 {
-        2
-    } else {
-        3
+    let digits = match value {
+        1000.0.. => 0,
+        100.0.. => 1,
+        10.0.. => 2,
+        _ => 3,
     };
     let text = format!("{value:.digits$}");
     let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
     format!("{text}{}", UNITS[unit])
-}
-
-/// Formats a duration as Go does, such as `1h2m3.5s`.
-pub(super) fn go_duration(nanos: u64) -> String {
-    duration::print(Duration::from_nanos(nanos))
 }
 
 /// Formats a time in UTC with nine fractional digits, such as `2026-08-05T12:00:00.000000001Z`.
@@ -86,6 +76,8 @@ pub(super) fn rfc3339(time: UnixTime) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::schedule::duration;
+    use std::time::Duration;
 
     #[test]
     fn sizes_and_times_match_pd_formats() {
@@ -94,8 +86,8 @@ mod tests {
         for (bytes, text) in sizes {
             assert_eq!(byte_size(bytes), text);
         }
-        assert_eq!(go_duration(3_723_500_000_000), "1h2m3.5s");
-        assert_eq!(go_duration(0), "0s");
+        assert_eq!(duration::print(Duration::from_nanos(3_723_500_000_000)), "1h2m3.5s");
+        assert_eq!(duration::print(Duration::ZERO), "0s");
         assert_eq!(rfc3339(UnixTime(951_782_400_000_000_001)), "2000-02-29T00:00:00.000000001Z");
         assert_eq!(rfc3339(UnixTime(0)), "1970-01-01T00:00:00.000000000Z");
         assert_eq!(rfc3339(UnixTime(u64::MAX)), "2554-07-21T23:34:33.709551615Z");

@@ -2,7 +2,7 @@
 
 use super::encoding::Query;
 use super::regions::parse_id;
-use super::{Failure, Reply, ok};
+use super::{Failure, Reply, json_body, ok};
 use crate::service::Core;
 use crate::state::KeyspaceError;
 use net::HttpRequest;
@@ -35,7 +35,7 @@ pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], que
     let now = executor::unix_time();
     match (request.method.as_str(), path) {
         ("POST", []) => {
-            let Create { name, config } = body(request)?;
+            let Create { name, config } = json_body(request)?;
             if !core.peek().is_bootstrapped() {
                 return Err(Failure::new(500, "cluster is not bootstrapped"));
             }
@@ -51,7 +51,7 @@ pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], que
         }
         ("GET", [name]) => keyspace_response(core.read(|state| state.keyspace_by_name(name)).await?),
         ("PUT", [name, "state"]) => {
-            let SetState { state: to } = body(request)?;
+            let SetState { state: to } = json_body(request)?;
             let to = KeyspaceState::from_str_name(&to.to_ascii_uppercase())
                 .ok_or_else(|| Failure::bad_request(format!("unknown target state: {to}")))?;
             let id = core.peek().keyspace_by_name(name).map(|meta| meta.id);
@@ -60,7 +60,7 @@ pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], que
             ok(to_json(&changed.map_err(failure)?))
         }
         ("PATCH", [name, "config"]) => {
-            let SetConfig { config } = body(request)?;
+            let SetConfig { config } = json_body(request)?;
             let changed = core.write(|state| state.set_keyspace_config(name, config)).await?;
             ok(to_json(&changed.map_err(failure)?))
         }
@@ -84,10 +84,6 @@ async fn list(core: &Core, query: &Query) -> Reply {
 
 fn keyspace_response(keyspace: Option<KeyspaceMeta>) -> Reply {
     ok(to_json(&keyspace.ok_or_else(|| failure(KeyspaceError::NotFound))?))
-}
-
-fn body<'a, T: Deserialize<'a>>(request: &'a HttpRequest) -> Result<T, Failure> {
-    serde_json::from_slice(&request.body).map_err(Failure::bad_request)
 }
 
 fn failure(error: KeyspaceError) -> Failure {

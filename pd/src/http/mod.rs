@@ -24,10 +24,7 @@ use std::rc::Rc;
 
 /// Handles a request on the leader.
 pub(crate) async fn handle(core: Rc<Core>, request: &HttpRequest) -> HttpResponse {
-    match route(&core, request).await {
-        Ok(response) => response,
-        Err(failure) => failure.into_response(),
-    }
+    route(&core, request).await.unwrap_or_else(Failure::into_response)
 }
 
 /// An error response.
@@ -50,6 +47,10 @@ impl Failure {
         Failure::new(400, text)
     }
 
+    fn not_hex() -> Failure {
+        Failure::bad_request("the key is not hexadecimal")
+    }
+
     /// PD sends errors as JSON strings.
     fn into_response(self) -> HttpResponse {
         HttpResponse::json(self.status, Value::from(self.text).to_string())
@@ -66,6 +67,10 @@ type Reply = Result<HttpResponse, Failure>;
 
 fn ok(value: Value) -> Reply {
     Ok(HttpResponse::json(200, value.to_string()))
+}
+
+fn json_body<'a, T: serde::Deserialize<'a>>(request: &'a HttpRequest) -> Result<T, Failure> {
+    serde_json::from_slice(&request.body).map_err(Failure::bad_request)
 }
 
 async fn route(core: &Rc<Core>, request: &HttpRequest) -> Reply {
@@ -229,13 +234,11 @@ async fn gc_safe_point(core: &Core) -> Reply {
     let now = core.now();
     let read = |state: &State| (state.gc_state(GcScope::CLUSTER, now), state.global_gc_barriers(now));
     let (state, global) = core.read(read).await?;
-    let barriers: Vec<Value> = state
-        .barriers
-        .iter()
-        .chain(&global)
+    let barriers = state.barriers.iter().chain(&global);
+    let smallest = barriers.clone().map(|barrier| barrier.ts).fold(state.txn_safe_point, u64::min);
+    let barriers: Vec<Value> = barriers
         .map(|barrier| json!({ "service_id": barrier.id, "expired_at": barrier.expires_at, "safe_point": barrier.ts }))
         .collect();
-    let smallest = state.barriers.iter().chain(&global).map(|barrier| barrier.ts).fold(state.txn_safe_point, u64::min);
     ok(json!({
         "service_gc_safe_points": barriers,
         "min_service_gc_safe_point": smallest,

@@ -2,7 +2,7 @@
 
 use super::encoding::{Query, unhex};
 use super::regions::parse_id;
-use super::{Failure, Reply, ok};
+use super::{Failure, Reply, json_body, ok};
 use crate::schedule::{Kind, Operator, Request, RequestError};
 use crate::service::{AddOperatorError, Core};
 use bytes::Bytes;
@@ -41,15 +41,14 @@ struct Body {
 
 /// `POST /operators`. Responds once the operator has started, without waiting for it to finish.
 pub(super) async fn add(core: &Core, request: &HttpRequest) -> Reply {
-    let body: Body = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let body: Body = json_body(request)?;
     match body.name.as_str() {
         "scatter-region" => {
             let outcome = core.scatter_one(body.region_id, &body.group).await;
             outcome.map_err(|refused| failure(AddOperatorError::Refused(refused)))?;
         }
         "scatter-regions" => {
-            let key =
-                |text: &str| unhex(text.as_bytes()).ok_or_else(|| Failure::bad_request("the key is not hexadecimal"));
+            let key = |text: &str| unhex(text.as_bytes()).ok_or_else(Failure::not_hex);
             let (start, end) = (key(&body.start_key)?, key(&body.end_key)?);
             return scatter(core, &start, &end, body.region_ids, &body.group, body.retry_limit).await;
         }

@@ -1,7 +1,7 @@
 //! `/regions`, `/region` and `/stats/region`.
 
 use super::encoding::{Query, unescape, unhex};
-use super::{Failure, Reply, ok};
+use super::{Failure, Reply, json_body, ok};
 use crate::directory::{Directory, Region};
 use crate::schedule::view::{is_leader_peer, is_pending, peer_on, voters};
 use crate::schedule::{Scheduler, merge};
@@ -10,6 +10,7 @@ use base::codec::memcomparable;
 use bytes::Bytes;
 use net::{HttpRequest, HttpResponse};
 use proto::metapb;
+use proto::pdpb::PeerStats;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -30,8 +31,7 @@ pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Reply {
         match path {
             [] => directory.iter().cloned().collect(),
             ["key"] => {
-                let bad = || Failure::bad_request("the key is not hexadecimal");
-                let (start, end) = (query.key("key").ok_or_else(bad)?, query.key("end_key").ok_or_else(bad)?);
+                let (start, end) = key_range(query, "key")?;
                 let limit = limit(query)?.try_into().unwrap_or(usize::MAX);
                 directory.scan(&start, &end).take(limit).cloned().collect()
             }
@@ -85,6 +85,11 @@ pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Reply {
     Ok(HttpResponse::json(200, body))
 }
 
+/// Returns the range from the parameter `start` to the parameter `end_key`.
+fn key_range(query: &Query, start: &str) -> Result<(Bytes, Bytes), Failure> {
+    query.key(start).zip(query.key("end_key")).ok_or_else(Failure::not_hex)
+}
+
 fn limit(query: &Query) -> Result<i64, Failure> {
     match query.text("limit") {
         None | Some("") => Ok(LIST_DEFAULT),
@@ -94,7 +99,7 @@ fn limit(query: &Query) -> Result<i64, Failure> {
 
 /// Returns the sort key of the ranked list `/regions/{by}`, or `None` if there is no such list.
 fn rank(by: &str) -> Option<fn(&Region) -> u64> {
-    let rank: fn(&Region) -> u64 = match by {
+    Some(match by {
         "writeflow" => |region| region.flow.bytes_written,
         "readflow" => |region| region.flow.bytes_read,
         "size" => |region| region.approximate_size,
@@ -104,8 +109,7 @@ fn rank(by: &str) -> Option<fn(&Region) -> u64> {
         // Nodes do not report CPU usage per region.
         "cpu" => |_| 0,
         _ => return None,
-    };
-    Some(rank)
+    })
 }
 
 /// Returns the `limit` highest-ranked regions in descending order. Only those regions are sorted.
@@ -128,7 +132,7 @@ fn holes(directory: &Directory) -> Reply {
 
 /// Returns the filter of the list `/regions/check/{name}`, or `None` if there is no such list.
 fn check(name: &str) -> Option<fn(&Scheduler, &Region) -> bool> {
-    let check: fn(&Scheduler, &Region) -> bool = match name {
+    Some(match name {
         "miss-peer" => |scheduler, region| (voters(region).len() as u64) < scheduler.config().max_replicas,
         "extra-peer" => |scheduler, region| voters(region).len() as u64 > scheduler.config().max_replicas,
         "offline-peer" => |scheduler, region| {
@@ -141,8 +145,7 @@ fn check(name: &str) -> Option<fn(&Scheduler, &Region) -> bool> {
         "pending-peer" => |_, region| !region.pending_peers.is_empty(),
         "learner-peer" => |_, region| region.meta.peers.iter().any(|peer| peer_has_type(region, peer, "learner")),
         _ => return None,
-    };
-    Some(check)
+    })
 }
 
 /// Returns whether a peer is a `leader`, a `learner` or `pending`. Any other `kind` matches every peer.
@@ -173,9 +176,7 @@ fn histogram(directory: &Directory, query: &Query, metric: fn(&Region) -> u64, m
 
 /// Reports whether the regions of a range are fully replicated: none has a pending peer or a running operator.
 fn replicated(core: &Core, query: &Query) -> Reply {
-    let key = |name| {
-        unhex(query.bytes(name).unwrap_or_default()).ok_or_else(|| Failure::bad_request("the key is not hexadecimal"))
-    };
+    let key = |name| unhex(query.bytes(name).unwrap_or_default()).ok_or_else(Failure::not_hex);
     let (start, end) = (key("startKey")?, key("endKey")?);
     let directory = core.directory.borrow();
     let scheduler = core.scheduler();
@@ -193,7 +194,7 @@ pub(super) fn by_id(core: &Core, id: &str) -> Reply {
 pub(super) fn by_key(core: &Core, key: &str, query: &Query) -> Reply {
     let mut key = Bytes::from(unescape(key, true));
     if query.text("format") == Some("hex") {
-        key = unhex(&key).ok_or_else(|| Failure::bad_request("the key is not hexadecimal"))?;
+        key = unhex(&key).ok_or_else(Failure::not_hex)?;
     }
     let directory = core.directory.borrow();
     ok(to_json(directory.by_key(&key).map_or(&Region::default(), Rc::as_ref)))
@@ -201,8 +202,7 @@ pub(super) fn by_key(core: &Core, key: &str, query: &Query) -> Reply {
 
 /// `/stats/region`: totals over a key range.
 pub(super) fn stats(core: &Core, query: &Query) -> Reply {
-    let bad = || Failure::bad_request("the key is not hexadecimal");
-    let (start, end) = (query.key("start_key").ok_or_else(bad)?, query.key("end_key").ok_or_else(bad)?);
+    let (start, end) = key_range(query, "start_key")?;
     let (mut count, mut empty, mut size, mut keys) = (0_u64, 0_u64, 0_u64, 0_u64);
     let mut by_store: BTreeMap<u64, [u64; 6]> = BTreeMap::new();
     for region in core.directory.borrow().scan(&start, &end) {
@@ -212,11 +212,10 @@ pub(super) fn stats(core: &Core, query: &Query) -> Reply {
         keys += region.approximate_keys;
         for peer in &region.meta.peers {
             let sums = by_store.entry(peer.store_id).or_default();
-            let is_leader = usize::from(region.leader.as_ref().is_some_and(|leader| leader.id == peer.id));
             sums[1] += 1;
             sums[3] += region.size_mib();
             sums[5] += region.approximate_keys;
-            if is_leader == 1 {
+            if is_leader_peer(region, peer) {
                 sums[0] += 1;
                 sums[2] += region.size_mib();
                 sums[4] += region.approximate_keys;
@@ -244,7 +243,7 @@ pub(super) fn stats(core: &Core, query: &Query) -> Reply {
 
 /// `POST /regions/split` with `{"split_keys": [hex], "retry_limit": n}`.
 pub(super) async fn split(core: &Core, request: &HttpRequest) -> Reply {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let body: Value = json_body(request)?;
     let key = |key: &Value| key.as_str().and_then(|digits| unhex(digits.as_bytes()));
     let keys: Option<Vec<Bytes>> = body["split_keys"].as_array().and_then(|keys| keys.iter().map(key).collect());
     let keys = keys.ok_or_else(|| Failure::bad_request("split_keys should be provided, in hexadecimal digits"))?;
@@ -255,11 +254,8 @@ pub(super) async fn split(core: &Core, request: &HttpRequest) -> Reply {
 /// `POST /regions/scatter` with `{"start_key": hex, "end_key": hex}` or `{"regions_id": [n]}`, `"group"` and
 /// `"retry_limit"`.
 pub(super) async fn scatter(core: &Core, request: &HttpRequest) -> Reply {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
-    let key = |name: &str| {
-        let digits = body[name].as_str().unwrap_or_default();
-        unhex(digits.as_bytes()).ok_or_else(|| Failure::bad_request("the key is not hexadecimal"))
-    };
+    let body: Value = json_body(request)?;
+    let key = |name: &str| unhex(body[name].as_str().unwrap_or_default().as_bytes()).ok_or_else(Failure::not_hex);
     let (start, end) = (key("start_key")?, key("end_key")?);
     let regions: Vec<u64> = body["regions_id"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
     let group = body["group"].as_str().unwrap_or_default();
@@ -293,11 +289,8 @@ fn to_json(region: &Region) -> Value {
         "approximate_keys": region.approximate_keys,
     });
     if !region.down_peers.is_empty() {
-        let down = region
-            .down_peers
-            .iter()
-            .map(|down| json!({ "peer": down.peer.as_ref().map(peer_to_json), "down_seconds": down.down_seconds }));
-        json["down_peers"] = down.collect();
+        let down_to_json = |down: &PeerStats| json!({ "peer": down.peer.as_ref().map(peer_to_json), "down_seconds": down.down_seconds });
+        json["down_peers"] = region.down_peers.iter().map(down_to_json).collect();
     }
     if !region.pending_peers.is_empty() {
         json["pending_peers"] = region.pending_peers.iter().map(peer_to_json).collect();
@@ -307,13 +300,7 @@ fn to_json(region: &Region) -> Value {
 
 pub(super) fn peer_to_json(peer: &metapb::Peer) -> Value {
     let role = peer.role();
-    let name = match role {
-        metapb::PeerRole::Voter => "Voter",
-        metapb::PeerRole::Learner => "Learner",
-        metapb::PeerRole::IncomingVoter => "IncomingVoter",
-        metapb::PeerRole::DemotingVoter => "DemotingVoter",
-    };
-    let mut json = json!({ "id": peer.id, "store_id": peer.store_id, "role_name": name });
+    let mut json = json!({ "id": peer.id, "store_id": peer.store_id, "role_name": role.as_str_name() });
     if role != metapb::PeerRole::Voter {
         json["role"] = json!(i32::from(role));
     }

@@ -2,8 +2,8 @@
 
 use super::encoding::Query;
 use super::regions::parse_id;
-use super::{Failure, Reply, ok};
-use crate::schedule::config::{ScheduleConfig, Schedulers, as_batch, as_number};
+use super::{Failure, Reply, json_body, ok};
+use crate::schedule::config::{Schedulers, as_batch, as_number};
 use crate::schedule::{BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER};
 use crate::service::Core;
 use crate::state::ClusterError;
@@ -63,7 +63,7 @@ pub(super) fn diagnose(core: &Core, name: &str) -> Reply {
 
 /// `POST /schedulers` with `{"name": …, "store_id": n}`.
 pub(super) async fn add(core: &Core, request: &HttpRequest) -> Reply {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let body: Value = json_body(request)?;
     let name = body["name"].as_str().ok_or_else(|| Failure::bad_request("missing scheduler name"))?;
     if name == EVICT_LEADER {
         let store = as_number(&body["store_id"]).ok_or_else(|| Failure::bad_request("missing store id"))?;
@@ -77,7 +77,7 @@ pub(super) async fn add(core: &Core, request: &HttpRequest) -> Reply {
     if ![BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER].contains(&name) {
         return Err(Failure::bad_request("unknown scheduler"));
     }
-    save(core, |config| change(&mut config.schedulers)).await?;
+    core.change_settings(|config| change(&mut config.schedulers)).await?;
     ok(json!("The scheduler is created."))
 }
 
@@ -94,13 +94,13 @@ pub(super) async fn remove(core: &Core, name: &str) -> Reply {
         (_, Some(store)) => drop(running.evict_leader.remove(&store)),
         _ => running.evict_leader.clear(),
     };
-    save(core, |config| change(&mut config.schedulers)).await?;
+    core.change_settings(|config| change(&mut config.schedulers)).await?;
     ok(json!("The scheduler is removed."))
 }
 
 /// `POST /schedulers/{name}` with `{"delay": seconds}`; 0 resumes. The name `all` selects every scheduler.
 pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Reply {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let body: Value = json_body(request)?;
     let delay = as_number(&body["delay"]).ok_or_else(|| Failure::bad_request("missing pause time"))?;
     let until = executor::now() + Duration::from_secs(delay).min(PAUSE_MAX);
     let mut scheduler = core.scheduler_mut();
@@ -144,7 +144,7 @@ pub(super) fn config(core: &Core, path: &[&str]) -> Reply {
 pub(super) async fn set_config(core: &Core, request: &HttpRequest, path: &[&str]) -> Reply {
     match (request.method.as_str(), path) {
         ("POST", [name @ (BALANCE_LEADER | EVICT_LEADER), "config"]) => {
-            let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+            let body: Value = json_body(request)?;
             match body.get("batch") {
                 Some(batch) => set_batch(core, name, batch).await,
                 None if *name == EVICT_LEADER => add(core, request).await,
@@ -161,18 +161,10 @@ pub(super) async fn set_config(core: &Core, request: &HttpRequest, path: &[&str]
 async fn set_batch(core: &Core, name: &str, batch: &Value) -> Reply {
     let bad = || Failure::bad_request("invalid batch size which should be an integer between 1 and 10");
     let batch = as_batch(batch).ok_or_else(bad)?;
-    save(core, |config| match name {
+    core.change_settings(|config| match name {
         EVICT_LEADER => config.evict_leader_batch = batch,
         _ => config.balance_leader_batch = batch,
     })
     .await?;
     ok(json!("Config is updated."))
-}
-
-async fn save(core: &Core, change: impl FnOnce(&mut ScheduleConfig)) -> Result<(), Failure> {
-    let saved = core.change_settings(|config| {
-        change(config);
-        Ok::<(), Failure>(())
-    });
-    saved.await?
 }

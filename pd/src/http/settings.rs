@@ -1,8 +1,7 @@
 //! `/config`: reads and changes PD's configuration.
 
 use super::encoding::Query;
-use super::{Failure, Reply, ok, rules, stores};
-use crate::schedule::config::ConfigError;
+use super::{Failure, Reply, json_body, ok, rules, stores};
 use crate::schedule::fixed_config;
 use crate::service::Core;
 use base::UnixTime;
@@ -55,29 +54,28 @@ fn schedule(core: &Core) -> Value {
 /// `POST /config`, `/config/schedule` and `/config/replicate` with an object of items. The section prefix of a name is
 /// optional. With `ttlSecond=n` the items override the stored values for `n` seconds; 0 removes the overrides.
 pub(super) async fn set(core: &Core, path: &[&str], request: &HttpRequest, query: &Query) -> Reply {
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let body: Value = json_body(request)?;
     let items = body.as_object().ok_or_else(|| Failure::bad_request("the body is not an object"))?;
     let ttl = query.text("ttlSecond").filter(|ttl| !ttl.is_empty()).map(str::parse::<u32>);
     let (ttl, now) = (ttl.transpose().map_err(Failure::bad_request)?, core.now());
     let until = |seconds: u32| (seconds > 0).then(|| UnixTime(now.0 + u64::from(seconds) * 1_000_000_000));
-    let changed = core
-        .change_settings(|config| {
-            for (name, value) in items {
-                match (name.as_str(), value, ttl) {
-                    (name, value, Some(seconds)) => config.set_until(name, value, until(seconds))?,
-                    ("schedule" | "replication", Value::Object(inner), None) if path.len() == 1 => {
-                        inner.iter().try_for_each(|(name, value)| config.set_permanent(name, value, now))?;
-                    }
-                    (name, value, None) => {
-                        let bare = name.strip_prefix("schedule.").or_else(|| name.strip_prefix("replication."));
-                        config.set_permanent(bare.unwrap_or(name), value, now)?;
-                    }
-                }
+    let mut config = core.settings().clone();
+    for (name, value) in items {
+        let outcome = match (value, ttl) {
+            (_, Some(seconds)) => config.set_until(name, value, until(seconds)),
+            (Value::Object(section), None)
+                if path.len() == 1 && matches!(name.as_str(), "schedule" | "replication") =>
+            {
+                section.iter().try_for_each(|(name, value)| config.set_permanent(name, value, now))
             }
-            Ok::<(), ConfigError>(())
-        })
-        .await?;
-    changed.map_err(Failure::bad_request)?;
+            (_, None) => {
+                let bare = name.strip_prefix("schedule.").or_else(|| name.strip_prefix("replication."));
+                config.set_permanent(bare.unwrap_or(name), value, now)
+            }
+        };
+        outcome.map_err(Failure::bad_request)?;
+    }
+    core.change_settings(|current| *current = config).await?;
     ok(json!("The config is updated."))
 }
 

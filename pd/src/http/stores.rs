@@ -1,18 +1,20 @@
 //! `/stores`, `/store` and `/labels`.
 
-use super::encoding::{Query, byte_size, go_duration, rfc3339};
+use super::encoding::{Query, byte_size, rfc3339};
 use super::regions::parse_id;
-use super::{Failure, Reply, ok};
+use super::{Failure, Reply, json_body, ok};
 use crate::directory::StoreTotals;
 use crate::schedule::config::{ScheduleConfig, Weight, as_float};
+use crate::schedule::duration;
 use crate::schedule::store_limit::Rates;
 use crate::service::{Core, StoreStatsEntry, StoreStatus};
 use crate::state::ClusterError;
 use base::UnixTime;
 use net::HttpRequest;
-use proto::metapb::{self, NodeState, StoreState};
+use proto::metapb::{self, StoreState};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// `/stores`: the stores in the requested states; by default all but tombstones.
 pub(super) async fn list(core: &Core, query: &Query) -> Reply {
@@ -79,7 +81,7 @@ pub(super) async fn by_id(core: &Core, id: &str) -> Reply {
 /// `POST /store/{id}/label` with `{"key": "value"}`; `force=true` replaces the labels.
 pub(super) async fn set_labels(core: &Core, id: &str, request: &HttpRequest, query: &Query) -> Reply {
     let id = parse_id(id)?;
-    let labels: BTreeMap<String, String> = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let labels: BTreeMap<String, String> = json_body(request)?;
     let labels: Vec<_> = labels.into_iter().map(|(key, value)| metapb::StoreLabel { key, value }).collect();
     let force = query.text("force") == Some("true");
     core.write(|state| state.set_labels(id, &labels, force)).await?.map_err(failure)?;
@@ -89,7 +91,7 @@ pub(super) async fn set_labels(core: &Core, id: &str, request: &HttpRequest, que
 /// `DELETE /store/{id}/label` with the label's key, a JSON string.
 pub(super) async fn delete_label(core: &Core, id: &str, request: &HttpRequest) -> Reply {
     let id = parse_id(id)?;
-    let key: String = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let key: String = json_body(request)?;
     // An empty value deletes the label.
     let label = metapb::StoreLabel { key: key.clone(), value: String::new() };
     core.write(|state| state.set_labels(id, &[label], false)).await?.map_err(failure)?;
@@ -102,9 +104,7 @@ pub(super) async fn set_state(core: &Core, id: &str, query: &Query) -> Reply {
     let outcome = match query.text("state") {
         Some("Up") => core.write(|state| state.up_store(id)).await?,
         Some("Offline") => core.write(|state| state.remove_store(id, false)).await?,
-        other => {
-            return Err(Failure::bad_request(format!("invalid state {:?}", other.unwrap_or_default())));
-        }
+        other => return Err(Failure::bad_request(format!("invalid state {:?}", other.unwrap_or_default()))),
     };
     outcome.map_err(failure)?;
     ok(json!("The store's state is updated."))
@@ -114,10 +114,8 @@ pub(super) async fn set_state(core: &Core, id: &str, query: &Query) -> Reply {
 pub(super) async fn remove(core: &Core, id: &str, query: &Query) -> Reply {
     let id = parse_id(id)?;
     let force = query.text("force").is_some();
-    let up: Vec<u64> = {
-        let stores = core.peek().stores().into_iter();
-        stores.filter(|store| store.state() == StoreState::Up).map(|store| store.id).collect()
-    };
+    let stores = core.peek().stores();
+    let up: Vec<u64> = stores.iter().filter(|store| store.state() == StoreState::Up).map(|store| store.id).collect();
     let (left, need) = (up.len().saturating_sub(1) as u64, core.settings().max_replicas);
     if !force && up.contains(&id) && left < need {
         let text = format!("can not remove store {id} since the number of up stores would be {left} while need {need}");
@@ -154,7 +152,7 @@ pub(super) fn limits_of(config: &ScheduleConfig, stores: &[metapb::Store]) -> Va
 /// sets both limits.
 pub(super) async fn set_limit(core: &Core, id: Option<&str>, request: &HttpRequest) -> Reply {
     let id = id.map(|id| existing_store(core, id)).transpose()?;
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let body: Value = json_body(request)?;
     let rate = as_float(&body["rate"]).filter(|rate| *rate > 0.0);
     let rate = rate.ok_or_else(|| Failure::bad_request("rate should be a number that > 0."))?;
     let (add, remove) = match body["type"].as_str() {
@@ -171,32 +169,25 @@ pub(super) async fn set_limit(core: &Core, id: Option<&str>, request: &HttpReque
             rates.remove_peer = rate;
         }
     };
-    let changed = core.change_settings(|config| {
-        match id {
-            Some(id) => set(config.store_limit.entry(id).or_insert(config.default_store_limit)),
-            None => {
-                set(&mut config.default_store_limit);
-                config.store_limit.values_mut().for_each(set);
-            }
+    core.change_settings(|config| match id {
+        Some(id) => set(config.store_limit.entry(id).or_insert(config.default_store_limit)),
+        None => {
+            set(&mut config.default_store_limit);
+            config.store_limit.values_mut().for_each(set);
         }
-        Ok::<(), Failure>(())
-    });
-    changed.await??;
+    })
+    .await?;
     ok(json!("The store's limit is updated."))
 }
 
 /// `POST /store/{id}/weight` with `{"leader": n, "region": n}`.
 pub(super) async fn set_weight(core: &Core, id: &str, request: &HttpRequest) -> Reply {
     let id = existing_store(core, id)?;
-    let body: Value = serde_json::from_slice(&request.body).map_err(Failure::bad_request)?;
+    let body: Value = json_body(request)?;
     let field =
         |name: &str| as_float(&body[name]).ok_or_else(|| Failure::bad_request(format!("bad format {name} weight")));
     let weight = Weight { leader: field("leader")?, region: field("region")? };
-    let changed = core.change_settings(|config| {
-        config.store_weight.insert(id, weight);
-        Ok::<(), Failure>(())
-    });
-    changed.await??;
+    core.change_settings(|config| config.store_weight.extend([(id, weight)])).await?;
     ok(json!("The store's weight is updated."))
 }
 
@@ -236,19 +227,10 @@ fn to_json(core: &Core, store: metapb::Store) -> Value {
             "node_state": store.node_state,
             "state": store.state,
             "state_name": core.store_status(&store).name(),
-            "node_state_name": node_state_name(&store),
+            "node_state_name": store.node_state().as_str_name(),
         },
         "status": status(&report, store.last_heartbeat, totals, core.settings().weight(store.id)),
     })
-}
-
-fn node_state_name(store: &metapb::Store) -> &'static str {
-    match store.node_state() {
-        NodeState::Preparing => "Preparing",
-        NodeState::Serving => "Serving",
-        NodeState::Removing => "Removing",
-        NodeState::Removed => "Removed",
-    }
 }
 
 fn status(report: &StoreStatsEntry, last_heartbeat: i64, totals: &StoreTotals, weight: Weight) -> Value {
@@ -273,7 +255,7 @@ fn status(report: &StoreStatsEntry, last_heartbeat: i64, totals: &StoreTotals, w
     if stats.start_time > 0 {
         let start = UnixTime(u64::from(stats.start_time) * 1_000_000_000);
         status["start_ts"] = json!(rfc3339(start));
-        status["uptime"] = json!(go_duration(report.heartbeat_ns.saturating_sub(start.0)));
+        status["uptime"] = json!(duration::print(Duration::from_nanos(report.heartbeat_ns.saturating_sub(start.0))));
     }
     if last_heartbeat > 0 {
         status["last_heartbeat_ts"] = json!(rfc3339(UnixTime(last_heartbeat.unsigned_abs())));

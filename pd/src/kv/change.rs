@@ -20,12 +20,10 @@ const COUNTER_MAX: i64 = i64::MAX / 2;
 
 /// A key's value and its etcd metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Record {
-    /// The value.
     pub value: Bytes,
-    /// The revision that created the key.
     pub create_revision: i64,
-    /// The revision that last changed it.
     pub mod_revision: i64,
     /// Number of puts since the key was created, including the first.
     pub version: i64,
@@ -35,45 +33,20 @@ pub struct Record {
 
 /// One change of the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum Change {
     /// Sets a key.
-    Put {
-        /// The key.
-        key: Bytes,
-        /// Its new value and counters.
-        record: Record,
-    },
-    /// Deletes a key.
-    Delete {
-        /// The key.
-        key: Bytes,
-        /// The revision that removed it.
-        revision: i64,
-    },
-    /// Stores a region's metadata.
-    PutRegion {
-        /// The region's id.
-        id: u64,
-        /// The encoded `metapb.Region`.
-        meta: Bytes,
-    },
+    Put { key: Bytes, record: Record },
+    /// Deletes a key at `revision`.
+    Delete { key: Bytes, revision: i64 },
+    /// Stores an encoded `metapb.Region`.
+    PutRegion { id: u64, meta: Bytes },
     /// Deletes a region that was merged or overlapped by newer ones.
-    DropRegion {
-        /// The region's id.
-        id: u64,
-    },
-    /// Grants a lease.
-    PutLease {
-        /// The lease's id.
-        id: i64,
-        /// Its time to live, in seconds.
-        ttl: i64,
-    },
+    DropRegion { id: u64 },
+    /// Grants a lease of `ttl` seconds.
+    PutLease { id: i64, ttl: i64 },
     /// Removes a revoked or expired lease.
-    DropLease {
-        /// The lease's id.
-        id: i64,
-    },
+    DropLease { id: i64 },
     /// The newest revision.
     Revision(i64),
 }
@@ -132,9 +105,6 @@ impl Change {
     }
 
     /// Decodes a batch of changes.
-    ///
-    /// # Errors
-    /// [`MalformedChange`] for bytes that [`Change::encode`] does not write.
     pub fn decode_all(batch: &Bytes) -> Result<Vec<Change>, MalformedChange> {
         let mut rest = batch.clone();
         let mut changes = Vec::new();
@@ -175,12 +145,13 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-fn take_bytes(rest: &mut Bytes) -> Option<Bytes> {
+/// Takes a byte string with a 32-bit length prefix.
+pub(crate) fn take_bytes(rest: &mut Bytes) -> Option<Bytes> {
     let len = rest.try_get_u32_le().ok()? as usize;
     (rest.len() >= len).then(|| rest.split_to(len))
 }
 
-fn take_u64(rest: &mut Bytes) -> Option<u64> {
+pub(crate) fn take_u64(rest: &mut Bytes) -> Option<u64> {
     rest.try_get_u64_le().ok()
 }
 

@@ -9,6 +9,7 @@ mod lease;
 mod range;
 
 pub use change::{Change, MalformedChange, Record};
+pub(crate) use change::{take_bytes, take_u64};
 pub use lease::Leases;
 pub use range::{RangeError, RangeQuery, RangeResult, SortBy, in_range};
 
@@ -23,14 +24,12 @@ const HISTORY_BYTES_MAX: usize = 16 << 20;
 
 /// One change of a key, as watches report it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Event {
-    /// The key.
     pub key: Bytes,
-    /// The revision of the change.
     pub revision: i64,
     /// The key's new record; `None` if it was deleted.
     pub current: Option<Record>,
-    /// The key's previous record.
     pub previous: Option<Record>,
 }
 
@@ -43,21 +42,16 @@ impl Event {
 
 /// One write of a commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum Op {
-    /// Sets a key.
     Put {
-        /// The key.
         key: Bytes,
-        /// Its value.
         value: Bytes,
         /// The lease to attach the key to; 0 for none.
         lease: i64,
     },
     /// Deletes a key if it exists.
-    Delete {
-        /// The key.
-        key: Bytes,
-    },
+    Delete { key: Bytes },
 }
 
 impl Op {
@@ -87,14 +81,8 @@ pub struct KeySpace {
 }
 
 impl Default for KeySpace {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-impl KeySpace {
     /// Creates an empty map at revision 1, as etcd does.
-    pub fn new() -> Self {
+    fn default() -> Self {
         KeySpace {
             map: BTreeMap::new(),
             leased: BTreeMap::new(),
@@ -105,7 +93,9 @@ impl KeySpace {
             bytes: 0,
         }
     }
+}
 
+impl KeySpace {
     /// Returns the newest revision.
     pub fn revision(&self) -> i64 {
         self.revision
@@ -170,16 +160,13 @@ impl KeySpace {
         for op in ops {
             match op {
                 Op::Put { key, value, lease } => {
-                    let (create_revision, version) = match self.map.get(&key) {
-                        Some(old) => (old.create_revision, old.version + 1),
-                        None => (revision, 1),
-                    };
+                    let old = self.map.get(&key);
+                    let (create_revision, version) =
+                        old.map_or((revision, 1), |old| (old.create_revision, old.version + 1));
                     let record = Record { value, create_revision, mod_revision: revision, version, lease };
                     changes.push(Change::Put { key, record });
                 }
-                Op::Delete { key } if self.map.contains_key(&key) => {
-                    changes.push(Change::Delete { key, revision });
-                }
+                Op::Delete { key } if self.map.contains_key(&key) => changes.push(Change::Delete { key, revision }),
                 Op::Delete { .. } => continue,
             }
             self.apply(changes.last().expect("an op was just turned into a change"));
@@ -197,12 +184,8 @@ impl KeySpace {
                 if record.lease != 0 {
                     self.leased.entry(record.lease).or_default().insert(key.clone());
                 }
-                self.push_event(Event {
-                    key: key.clone(),
-                    revision: record.mod_revision,
-                    current: Some(record.clone()),
-                    previous: before,
-                });
+                let current = Some(record.clone());
+                self.push_event(Event { key: key.clone(), revision: record.mod_revision, current, previous: before });
             }
             Change::Delete { key, revision } => {
                 let before = self.map.remove(key);
@@ -238,9 +221,7 @@ impl KeySpace {
         self.history_bytes += event.bytes();
         self.history.push_back(Rc::new(event));
         while self.history.len() > HISTORY_EVENTS_MAX || self.history_bytes > HISTORY_BYTES_MAX {
-            let Some(oldest) = self.history.front() else {
-                break;
-            };
+            let Some(oldest) = self.history.front() else { break };
             // Drop whole revisions only, or a watcher would take a partial revision for a complete one.
             self.compact(oldest.revision);
         }

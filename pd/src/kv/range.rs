@@ -7,24 +7,22 @@ use std::ops::Bound;
 
 /// The sort key of a range read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum SortBy {
-    /// The key.
     #[default]
     Key,
-    /// The key's version.
     Version,
     /// The create revision.
     Create,
     /// The mod revision.
     Mod,
-    /// The value.
     Value,
 }
 
 /// A range read. An empty `end` selects only `key`, and `[0]` selects all keys from `key` on.
 #[derive(Clone, Debug, Default)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct RangeQuery {
-    /// First key.
     pub key: Bytes,
     /// End of the range, exclusive.
     pub end: Bytes,
@@ -32,15 +30,12 @@ pub struct RangeQuery {
     pub limit: i64,
     /// The revision to read at; 0 or less for the newest.
     pub revision: i64,
-    /// The sort key.
     pub sort_by: SortBy,
-    /// Highest first.
     pub descending: bool,
     /// Inclusive bounds of the mod revision; 0 for none.
     pub mod_revisions: (i64, i64),
     /// Inclusive bounds of the create revision; 0 for none.
     pub create_revisions: (i64, i64),
-    /// Whether to return only the count.
     pub count_only: bool,
 }
 
@@ -57,11 +52,10 @@ pub struct RangeResult {
 
 /// Why a range cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum RangeError {
-    /// The revision is older than the history.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
-    /// The revision is newer than the current one.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     Future,
 }
@@ -77,9 +71,6 @@ pub fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
 
 impl KeySpace {
     /// Reads a range.
-    ///
-    /// # Errors
-    /// [`RangeError`] if the revision is compacted or in the future.
     pub fn range(&self, query: &RangeQuery) -> Result<RangeResult, RangeError> {
         if query.revision > self.revision() {
             return Err(RangeError::Future);
@@ -119,10 +110,8 @@ impl KeySpace {
         if end != [0] && end <= start {
             return BTreeMap::new();
         }
-        self.map
-            .range::<[u8], _>((Bound::Included(start), upper))
-            .map(|(key, record)| (key.clone(), record.clone()))
-            .collect()
+        let found = self.map.range::<[u8], _>((Bound::Included(start), upper));
+        found.map(|(key, record)| (key.clone(), record.clone())).collect()
     }
 
     /// Undoes in `found` the events after the requested revision.

@@ -10,13 +10,9 @@ use super::group::MemberInfo;
 use crate::raft::Stage;
 use base::Instant;
 use futures_util::future::join_all;
-use proto::memberpb::{MemberAction, MemberCall, MembersClient};
-use proto::rpc::CallContext;
 use std::future::pending;
 use std::time::Duration;
 
-/// The timeout for querying another member's stage.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The interval between warnings about missing members.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
@@ -52,10 +48,7 @@ impl Member {
 
     /// Returns another member's stage, or `None` if it is unreachable or a different member responds at its URL.
     async fn stage_of(&self, other: u64) -> Option<Stage> {
-        let channel = self.raft_client.channel(other)?;
-        let cx = CallContext::with_deadline(executor::now() + QUERY_TIMEOUT);
-        let request = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
-        let response = MembersClient::new(channel).change(cx, &request).await.ok()?;
+        let response = self.query_member(self.raft_client.channel(other)?).await.ok()?;
         (response.group == self.group().id && response.id == other).then(|| stage_from_wire(response.stage))
     }
 

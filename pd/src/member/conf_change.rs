@@ -5,9 +5,9 @@
 
 use super::Member;
 use super::group::member_names;
-use crate::clock::lease_now;
 use crate::raft::{ChangeError, MemberChange, MemberRecord, MemberRole, Membership, Stage, strip_scheme};
 use base::Instant;
+use net::Channel;
 use proto::memberpb::{self, MemberAction, MemberAnswer, MemberCall, MembersClient};
 use proto::rpc::{CallContext, Code, Status};
 use std::cell::RefCell;
@@ -19,9 +19,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a member checks that the membership has its name and URL.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(200);
-/// The timeout of a request that is tried on each other member in turn.
+/// The timeout of a query, and of a request that is tried on each other member in turn.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// A voter silent for this long does not count towards the quorum that must remain after a removal.
+/// A member silent for this long counts as inactive, for example towards the quorum that must remain after a removal.
 const ACTIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The proposed changes that have a waiter, with their outcomes.
@@ -32,7 +32,7 @@ pub(super) struct PendingChanges {
 }
 
 #[derive(Clone, Debug)]
-enum ChangeOutcome {
+pub(super) enum ChangeOutcome {
     Done(Result<(), ChangeError>),
     /// The change was not proposed, or was overwritten.
     Dropped,
@@ -48,15 +48,7 @@ impl PendingChanges {
         ChangeWaiter { changes, number }
     }
 
-    pub(super) fn done(&mut self, number: u64, outcome: Result<(), ChangeError>) {
-        self.set(number, ChangeOutcome::Done(outcome));
-    }
-
-    pub(super) fn dropped(&mut self, number: u64) {
-        self.set(number, ChangeOutcome::Dropped);
-    }
-
-    fn set(&mut self, number: u64, outcome: ChangeOutcome) {
+    pub(super) fn set(&mut self, number: u64, outcome: ChangeOutcome) {
         if let Some(waiting) = self.waiting.get_mut(&number) {
             *waiting = Some(outcome);
         }
@@ -81,7 +73,6 @@ impl Drop for ChangeWaiter<'_> {
     }
 }
 
-/// The reason an attempt failed.
 enum AttemptError {
     /// A later attempt, possibly on another member, may succeed.
     Retry,
@@ -97,7 +88,7 @@ impl Member {
     /// UNAVAILABLE on a timeout, in which case the change may have been applied.
     pub(crate) async fn change_members(&self, request: MemberCall) -> Result<MemberAnswer, Status> {
         if request.action() == MemberAction::Tell {
-            return self.member_response(self.own_id());
+            return Ok(self.member_response(self.own_id()));
         }
         let deadline = executor::now() + CHANGE_TIMEOUT;
         let mut proposed = false;
@@ -105,7 +96,7 @@ impl Member {
             let leader = self.leader().map(|leader| leader.id);
             match leader {
                 Some(id) if id == self.own_id() => match self.change_as_leader(&request, &mut proposed).await {
-                    Ok(id) => return self.member_response(id),
+                    Ok(id) => return Ok(self.member_response(id)),
                     Err(AttemptError::Refused(status)) => return Err(status),
                     Err(AttemptError::Retry) => {}
                 },
@@ -190,12 +181,7 @@ impl Member {
     async fn remove(&self, membership: &Membership, id: u64, proposed: &mut bool) -> Result<u64, AttemptError> {
         if membership.find(id).is_some_and(|member| member.role == MemberRole::Voter) && !membership.is_sole_voter(id) {
             let remaining: Vec<u64> = membership.voters().filter(|voter| *voter != id).collect();
-            let now = lease_now();
-            let node = self.node.borrow();
-            let is_active = |voter: &&u64| {
-                **voter == self.own_id() || node.last_contact(**voter).is_some_and(|at| now.since(at) < ACTIVE_TIMEOUT)
-            };
-            if remaining.iter().filter(is_active).count() <= remaining.len() / 2 {
+            if remaining.iter().filter(|voter| self.is_active(**voter)).count() <= remaining.len() / 2 {
                 let text = "etcdserver: re-configuration failed due to not enough started members";
                 return Err(AttemptError::Refused(Status::failed_precondition(text)));
             }
@@ -219,14 +205,10 @@ impl Member {
             let is_stale = || self.is_stopping() || self.node.borrow().leader_term() != Some(term);
             known.or_else(|| is_stale().then_some(ChangeOutcome::Dropped))
         });
-        let outcome = executor::timeout(CHANGE_TIMEOUT, outcome).await;
-        match outcome {
+        match executor::timeout(CHANGE_TIMEOUT, outcome).await {
             Ok(ChangeOutcome::Done(Ok(()))) => {
-                tracing::info!(
-                    ?change,
-                    members = member_names(self.node.borrow().membership()),
-                    "PD membership changed"
-                );
+                let members = member_names(self.node.borrow().membership());
+                tracing::info!(?change, members, "PD membership changed");
                 Ok(())
             }
             Ok(ChangeOutcome::Done(Err(error))) => Err(AttemptError::Refused(to_status(&error))),
@@ -289,18 +271,23 @@ impl Member {
     }
 
     fn lacks_leader_contact(&self) -> bool {
-        let (now, node) = (lease_now(), self.node.borrow());
-        let is_responsive =
-            |id| id == self.own_id() || node.last_contact(id).is_some_and(|at| now.since(at) < ACTIVE_TIMEOUT);
-        !node.leader().is_some_and(is_responsive)
+        !self.node.borrow().leader().is_some_and(|leader| self.is_active(leader))
+    }
+
+    fn is_active(&self, id: u64) -> bool {
+        id == self.own_id() || self.has_contact(id, ACTIVE_TIMEOUT)
+    }
+
+    /// Queries another member's view of the group.
+    pub(super) async fn query_member(&self, channel: Channel) -> Result<MemberAnswer, Status> {
+        let request = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
+        MembersClient::new(channel).change(CallContext::with_deadline(executor::now() + QUERY_TIMEOUT), &request).await
     }
 
     async fn check_removed(&self) {
         let others: Vec<u64> = self.group().others().map(|other| other.id).collect();
         for channel in others.into_iter().filter_map(|other| self.raft_client.channel(other)) {
-            let cx = CallContext::with_deadline(executor::now() + QUERY_TIMEOUT);
-            let request = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
-            let response = MembersClient::new(channel).change(cx, &request).await;
+            let response = self.query_member(channel).await;
             let own = self.group().id;
             if response.is_ok_and(|response| response.group == own && response.removed.contains(&self.own_id())) {
                 return self.raft_client.confirm_removal();
@@ -308,7 +295,7 @@ impl Member {
         }
     }
 
-    fn member_response(&self, id: u64) -> Result<MemberAnswer, Status> {
+    fn member_response(&self, id: u64) -> MemberAnswer {
         let cluster_id = self.cluster_id().0;
         let group = self.group();
         let node = self.node.borrow();
@@ -322,7 +309,7 @@ impl Member {
         // Report only durable removals: a member that finds its id in the list exits permanently.
         let removed = node.removed().to_vec();
         let stage = stage_to_wire(node.stage());
-        Ok(MemberAnswer { group: group.id, cluster_id, id, members, removed, stage })
+        MemberAnswer { group: group.id, cluster_id, id, members, removed, stage }
     }
 }
 
@@ -374,10 +361,10 @@ mod tests {
     fn cancelled_request_leaves_no_entry() {
         let changes = RefCell::new(PendingChanges::default());
         let (first, second) = (PendingChanges::register(&changes), PendingChanges::register(&changes));
-        changes.borrow_mut().done(first.number, Ok(()));
+        changes.borrow_mut().set(first.number, ChangeOutcome::Done(Ok(())));
         assert!(matches!(first.outcome(), Some(ChangeOutcome::Done(Ok(())))) && second.outcome().is_none());
         drop(second);
-        changes.borrow_mut().dropped(2);
+        changes.borrow_mut().set(2, ChangeOutcome::Dropped);
         assert_eq!(changes.borrow().waiting.len(), 1);
         drop(first);
         assert!(changes.borrow().waiting.is_empty());

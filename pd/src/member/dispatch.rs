@@ -7,7 +7,7 @@
 //! ```
 
 use super::Member;
-use crate::service::{SERVICES, not_leader};
+use crate::service::{Core, SERVICES, not_leader};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use proto::rpc::{self, CallContext, Channel as _, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status};
@@ -27,7 +27,6 @@ pub(super) struct Dispatcher {
     member: Rc<Member>,
 }
 
-/// Returns a dispatcher for each service.
 pub(super) fn dispatchers(member: &Rc<Member>) -> Vec<Rc<dyn Service>> {
     let mut names: Vec<&'static str> = SERVICES.iter().map(|(name, _)| *name).collect();
     names.dedup();
@@ -66,6 +65,15 @@ fn forward_target(
     Ok(Some(Forward { channel, path, cx: net::forwarded_context(cx, FORWARDED_HOST) }))
 }
 
+/// Runs `work`, and fails with "not leader" if the term ends first.
+async fn until_term_ends<T>(core: &Core, work: LocalFuture<Result<T, Status>>) -> Result<T, Status> {
+    let mut closed = pin!(core.proposals.until_closed().fuse());
+    futures_util::select_biased! {
+        result = work.fuse() => result,
+        () = closed => Err(not_leader()),
+    }
+}
+
 impl Service for Dispatcher {
     fn name(&self) -> &'static str {
         self.name
@@ -87,13 +95,7 @@ impl Service for Dispatcher {
         let Some(term) = self.member.serving() else { return rpc::refuse(not_leader()) };
         let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };
         let work = service.unary(method, cx, request);
-        Box::pin(async move {
-            let mut closed = pin!(term.core.proposals.until_closed().fuse());
-            futures_util::select_biased! {
-                response = work.fuse() => response,
-                _ = closed => Err(not_leader()),
-            }
-        })
+        Box::pin(async move { until_term_ends(&term.core, work).await })
     }
 
     fn stream(
@@ -116,12 +118,6 @@ impl Service for Dispatcher {
         let Some(term) = self.member.serving() else { return rpc::refuse(not_leader()) };
         let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };
         let work = service.stream(method, cx, inbound, outbound);
-        Box::pin(async move {
-            let mut closed = pin!(term.core.proposals.until_closed().fuse());
-            futures_util::select_biased! {
-                result = work.fuse() => result,
-                _ = closed => Err(not_leader()),
-            }
-        })
+        Box::pin(async move { until_term_ends(&term.core, work).await })
     }
 }

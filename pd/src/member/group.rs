@@ -21,7 +21,7 @@ pub(crate) struct MemberInfo {
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub(crate) own_id: u64,
-    own: MemberInfo,
+    pub(crate) own: MemberInfo,
     /// Sorted by name.
     pub(crate) members: Vec<MemberInfo>,
     pub(crate) id: u64,
@@ -39,32 +39,23 @@ pub(crate) struct LocalInfo {
 
 /// The reason a member cannot start in the configured group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum GroupError {
-    /// This member's name is missing from the initial cluster.
     #[error("the initial cluster has no member named {0}; check --name and --initial-cluster")]
     NotAMember(String),
-    /// Two initial members have the same name.
     #[error("the initial cluster names {0} twice")]
     DuplicateName(String),
     /// The number of initial members is unsupported. An even number tolerates no more failures than one member fewer.
     #[error("the initial cluster must have 1, 3 or 5 members, not {0}")]
     Size(usize),
-    /// The member was removed, and its id cannot be reused.
     #[error("this member was removed from its group; to rejoin, start it with an empty data directory and --join")]
     Removed,
-    /// The data directory is empty, but the group was bootstrapped with this member.
     #[error(
         "this member has lost its data: its data directory is empty but the group is already bootstrapped; remove it from the group, then start it with --join"
     )]
     LostData,
-    /// The data directory belongs to another group or member.
     #[error("the data directory belongs to a group of {stored}, not of {given}")]
-    OtherGroup {
-        /// The member names in the data directory.
-        stored: String,
-        /// The member names in the configuration.
-        given: String,
-    },
+    OtherGroup { stored: String, given: String },
 }
 
 /// The initial group, as configured by `initial-cluster`.
@@ -78,9 +69,6 @@ pub(crate) struct InitialCluster {
 
 impl InitialCluster {
     /// Builds the initial group from the configuration. All ids are derived from the member names.
-    ///
-    /// # Errors
-    /// [`GroupError`] if the configuration is invalid.
     pub(crate) fn from_config(config: &PdConfig) -> Result<InitialCluster, GroupError> {
         let mut names: Vec<&str> = config.initial_cluster.iter().map(|(name, _)| name.as_str()).collect();
         names.sort_unstable();
@@ -113,9 +101,6 @@ impl InitialCluster {
     }
 
     /// Rejects the data directory of another group or another member.
-    ///
-    /// # Errors
-    /// [`GroupError::OtherGroup`].
     pub(crate) fn check(&self, own_id: u64, stored: &Membership) -> Result<(), GroupError> {
         if self.group_id == stored.group && self.own_id == own_id {
             return Ok(());
@@ -127,9 +112,13 @@ impl InitialCluster {
 
 /// Returns the sorted member names, separated by commas.
 pub(crate) fn member_names(membership: &Membership) -> String {
+    sorted_names(membership).join(", ")
+}
+
+fn sorted_names(membership: &Membership) -> Vec<&str> {
     let mut names: Vec<&str> = membership.members().iter().map(|member| member.name.as_str()).collect();
     names.sort_unstable();
-    names.join(", ")
+    names
 }
 
 fn group_id_from_names(sorted_names: &[&str]) -> u64 {
@@ -146,9 +135,7 @@ pub(crate) fn legacy_group_id(membership: &Membership, cluster_id: ClusterId) ->
     if membership.members().len() == 1 {
         return single_member_group_id(cluster_id);
     }
-    let mut names: Vec<&str> = membership.members().iter().map(|member| member.name.as_str()).collect();
-    names.sort_unstable();
-    group_id_from_names(&names)
+    group_id_from_names(&sorted_names(membership))
 }
 
 impl LocalInfo {
@@ -176,10 +163,6 @@ impl LocalInfo {
 }
 
 impl Group {
-    pub(crate) fn own(&self) -> &MemberInfo {
-        &self.own
-    }
-
     pub(crate) fn find(&self, id: u64) -> Option<&MemberInfo> {
         self.members.iter().find(|member| member.id == id)
     }
@@ -257,7 +240,7 @@ mod tests {
         let b = InitialCluster::from_config(&config("b", &["c", "a", "b"])).expect("a group");
         assert_eq!((a.group_id, a.membership()), (b.group_id, b.membership()));
         let group = local_info(&a, "a", "http://x:1").group(&a.membership());
-        assert_eq!((group.own().name.as_str(), group.own().url.as_str()), ("a", "http://x:1"));
+        assert_eq!((group.own.name.as_str(), group.own.url.as_str()), ("a", "http://x:1"));
         assert_ne!(a.group_id, InitialCluster::from_config(&config("a", &["a", "b", "d"])).expect("a group").group_id);
         assert_eq!(group.find_by_url("10.0.0.1:2379/").map(|member| member.name.as_str()), Some("b"));
     }

@@ -18,7 +18,6 @@ use std::rc::Rc;
 /// The maximum snapshot size. The state is held in memory, so real snapshots are far smaller.
 const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 
-/// Handles `memberpb.Members`.
 pub(super) struct MembersHandler(pub(super) Rc<Member>);
 
 impl MembersHandler {
@@ -66,9 +65,7 @@ impl Members for MembersHandler {
     }
 
     async fn snapshot(&self, _cx: CallContext, mut request: Inbound<SnapshotChunk>) -> Result<SnapshotDone, Status> {
-        let Some(first) = request.next().await? else {
-            return Err(Status::invalid_argument("the snapshot has no header"));
-        };
+        let first = request.next().await?.unwrap_or_default();
         let head = first.head.ok_or_else(|| Status::invalid_argument("the snapshot has no header"))?;
         self.check(head.group, head.from, head.to)?;
         if head.length > SNAPSHOT_BYTES_MAX {

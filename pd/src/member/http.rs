@@ -2,7 +2,6 @@
 
 use super::Member;
 use super::group::{MemberInfo, with_scheme};
-use crate::clock::lease_now;
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION};
 use crate::http;
 use crate::raft::MemberRole;
@@ -17,7 +16,6 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A member silent for this long is reported as unhealthy.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Handles REST requests.
 pub(crate) struct RestHandler {
     pub(crate) member: Rc<Member>,
     pub(crate) net: Rc<NetMetrics>,
@@ -153,17 +151,13 @@ async fn transfer_leader(member: &Member, name: Option<&str>) -> HttpResponse {
         return no_leader();
     }
     let group = member.group();
-    let named = |name: &str| group.others().find(|other| other.name == name).map(|other| other.id);
-    let to = match name {
-        Some(name) if name == group.own().name => {
-            return json_of(&json!("The transfer command is submitted."));
-        }
-        Some(name) => match named(name) {
-            Some(id) => Some(id),
-            None => return error(404, &format!("not found, pd: {name}")),
-        },
-        None => None,
-    };
+    if name == Some(group.own.name.as_str()) {
+        return json_of(&json!("The transfer command is submitted."));
+    }
+    let to = group.others().find(|other| Some(other.name.as_str()) == name).map(|other| other.id);
+    if let (Some(name), None) = (name, to) {
+        return error(404, &format!("not found, pd: {name}"));
+    }
     if member.transfer_leader(to).await {
         let command = if name.is_some() { "transfer" } else { "resign" };
         json_of(&json!(format!("The {command} command is submitted.")))
@@ -186,14 +180,12 @@ fn no_leader() -> HttpResponse {
 }
 
 fn to_json(member: &Member, info: &MemberInfo) -> Value {
-    let own = info.id == member.own_id();
-    let deploy_path = if own { member.config.data_dir.display().to_string() } else { String::new() };
     json!({
         "name": info.name,
         "member_id": info.id,
         "peer_urls": [info.url],
         "client_urls": info.client_urls(),
-        "deploy_path": deploy_path,
+        "deploy_path": member.deploy_path(info.id),
         "binary_version": ANNOUNCED_VERSION,
         "git_hash": ANNOUNCED_HASH,
         "is_learner": info.role != MemberRole::Voter,
@@ -216,13 +208,9 @@ fn members(member: &Member) -> Value {
 
 /// Reports the health of each member. Only the leader is in contact with all of them.
 fn health(member: &Member) -> Value {
-    let now = lease_now();
-    let node = member.node.borrow();
-    let is_healthy = |id: u64| {
-        let contacted = || node.last_contact(id).is_some_and(|contacted| now.since(contacted) < HEALTH_TIMEOUT);
-        if id == member.own_id() { node.leader().is_some() } else { contacted() }
-    };
-    let one = |info: &MemberInfo| {
+    let has_leader = member.node.borrow().leader().is_some();
+    let is_healthy = |id| if id == member.own_id() { has_leader } else { member.has_contact(id, HEALTH_TIMEOUT) };
+    let to_json = |info: &MemberInfo| {
         json!({
             "name": info.name,
             "member_id": info.id,
@@ -230,7 +218,7 @@ fn health(member: &Member) -> Value {
             "health": is_healthy(info.id),
         })
     };
-    member.group().members.iter().map(one).collect()
+    member.group().members.iter().map(to_json).collect()
 }
 
 fn metrics(member: &Member, net: &NetMetrics) -> String {

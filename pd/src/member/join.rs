@@ -21,13 +21,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// # Errors
 /// The group's rejection, or the last error if it stays unreachable.
 pub(crate) async fn join(config: &PdConfig, url: &str) -> Result<PersistentState, Status> {
-    let request = MemberCall {
-        action: MemberAction::Join.into(),
-        id: 0,
-        name: config.name.clone(),
-        url: url.to_owned(),
-        hops: 0,
-    };
+    let action = MemberAction::Join.into();
+    let request = MemberCall { action, name: config.name.clone(), url: url.to_owned(), ..MemberCall::default() };
     let deadline = executor::now() + JOIN_TIMEOUT;
     loop {
         let mut last = Status::unavailable("--join names no other member");
@@ -38,10 +33,8 @@ pub(crate) async fn join(config: &PdConfig, url: &str) -> Result<PersistentState
                     let members = response.members.iter().map(from_wire).collect::<Option<Vec<_>>>();
                     let members = members
                         .ok_or_else(|| Status::internal("the group runs a newer version; upgrade this member"))?;
-                    return Ok(PersistentState::joining(
-                        response.id,
-                        Membership::new(response.group, members, response.removed),
-                    ));
+                    let membership = Membership::new(response.group, members, response.removed);
+                    return Ok(PersistentState::joining(response.id, membership));
                 }
                 Err(status) if matches!(status.code, Code::Unavailable | Code::DeadlineExceeded) => last = status,
                 Err(status) => return Err(status),

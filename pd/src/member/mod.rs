@@ -30,7 +30,6 @@ pub(crate) use group::{
 };
 pub(crate) use http::RestHandler;
 pub(crate) use join::{fetch_member_urls, join};
-pub(crate) use raft_loop::RunError;
 pub(crate) use term::new_cluster_id;
 
 use crate::clock::lease_now;
@@ -138,6 +137,11 @@ impl Member {
         Rc::clone(&self.group.borrow().1)
     }
 
+    /// Returns whether a message from member `id` has arrived within `timeout`.
+    fn has_contact(&self, id: u64, timeout: Duration) -> bool {
+        self.node.borrow().last_contact(id).is_some_and(|at| lease_now().since(at) < timeout)
+    }
+
     /// Updates the group and the connections if the membership has changed.
     fn sync_membership(&self) {
         let node = self.node.borrow();
@@ -159,7 +163,7 @@ impl Member {
     /// Returns the current term if this member is the leader and may serve.
     pub(crate) fn serving(&self) -> Option<Rc<Term>> {
         let term = self.term.borrow().clone()?;
-        (term.is_ready() && term.core.is_serving()).then_some(term)
+        (term.ready.get() && term.core.is_serving()).then_some(term)
     }
 
     /// Waits until this member serves or stops.

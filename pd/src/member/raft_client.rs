@@ -23,7 +23,6 @@ const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// The target size of a batch. Its last message may exceed it.
 const BATCH_BYTES: usize = 1 << 20;
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
-/// The size of a snapshot chunk.
 const CHUNK_BYTES: usize = 256 << 10;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay before another snapshot to the same member, which leaves time for its Raft response to arrive.
@@ -39,12 +38,10 @@ pub(crate) struct RaftClient {
     removal: Rc<RemovalNotice>,
 }
 
-/// Tells the Raft loop that another member has confirmed this member's removal.
-#[derive(Default)]
-pub(crate) struct RemovalNotice {
-    pub(crate) removed: Cell<bool>,
-    /// Wakes the Raft loop.
-    pub(crate) wake: Rc<Notify>,
+/// Notifies the Raft loop that another member has confirmed this member's removal.
+struct RemovalNotice {
+    removed: Cell<bool>,
+    wake: Rc<Notify>,
 }
 
 /// The error message sent to a removed member. The receiver matches on the exact text.

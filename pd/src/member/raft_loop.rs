@@ -3,10 +3,12 @@
 //! One journal write is in flight at a time. Meanwhile the loop handles messages and ticks, and changes accumulate.
 //! They are proposed together when the write completes, so each write batches the changes made during the previous one.
 
-use super::Member;
+use super::conf_change::ChangeOutcome;
+use super::{GroupError, Member};
 use crate::clock::lease_now;
 use crate::metrics::add;
-use crate::raft::{NodeError, Output, Write};
+use crate::raft::{Output, Write};
+use crate::server::PdError;
 use crate::storage::JournalError;
 use base::Instant;
 use futures_util::FutureExt as _;
@@ -17,19 +19,6 @@ use std::time::Duration;
 
 /// After this time without a write the journal is sealed.
 const SEAL_AFTER: Duration = Duration::from_millis(10);
-
-/// The reason the Raft loop exits.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum RunError {
-    #[error(transparent)]
-    Journal(#[from] JournalError),
-    #[error(transparent)]
-    Node(#[from] NodeError),
-    #[error("this member was removed from its group")]
-    Removed,
-    #[error("this member has lost its data")]
-    LostData,
-}
 
 /// The journal write in flight.
 struct InFlightWrite {
@@ -47,7 +36,7 @@ struct Timers {
 
 impl Member {
     /// Runs until [`Member::stop`] or a fatal error.
-    pub(crate) async fn run(self: Rc<Self>) -> Result<(), RunError> {
+    pub(crate) async fn run(self: Rc<Self>) -> Result<(), PdError> {
         let outcome = self.drive().await;
         self.end_term();
         self.stopped.set(true);
@@ -55,7 +44,7 @@ impl Member {
         outcome
     }
 
-    async fn drive(self: &Rc<Self>) -> Result<(), RunError> {
+    async fn drive(self: &Rc<Self>) -> Result<(), PdError> {
         if self.node.borrow().is_sole_voter() {
             // Campaign first, so that the first image includes the vote.
             self.node.borrow_mut().campaign();
@@ -79,21 +68,18 @@ impl Member {
             if writing.is_some() {
                 timers.tick.get_or_insert_with(|| executor::now() + self.config.raft_tick);
             }
-            let is_removed = {
-                let node = self.node.borrow();
-                node.is_removal_confirmed() && !node.has_write()
-            };
-            if self.lost_data.get() && writing.is_none() {
-                return Err(RunError::LostData);
+            if writing.is_none() {
+                if self.lost_data.get() {
+                    return Err(GroupError::LostData.into());
+                }
+                if self.node.borrow().is_removal_confirmed() && !self.node.borrow().has_write() {
+                    return Err(PdError::Removed);
+                }
+                if self.stopping.get() && self.is_drained() {
+                    return Ok(self.journal.seal().await?);
+                }
             }
-            if is_removed && writing.is_none() {
-                return Err(RunError::Removed);
-            }
-            if self.stopping.get() && writing.is_none() && self.is_drained() {
-                return Ok(self.journal.seal().await?);
-            }
-            let written = self.wait(&mut writing, &timers).await;
-            if let Some(outcome) = written {
+            if let Some(outcome) = self.wait(&mut writing, &timers).await {
                 outcome?;
                 if writing.take().is_some_and(|writing| writing.is_raft_write) {
                     self.node.borrow_mut().finish_write();
@@ -161,11 +147,11 @@ impl Member {
                     self.node.borrow_mut().step_down();
                 }
                 Output::ConfChanged(number, outcome) => {
-                    self.changes.borrow_mut().done(number, outcome);
+                    self.changes.borrow_mut().set(number, ChangeOutcome::Done(outcome));
                     self.changed.raise();
                 }
                 Output::ConfChangeDropped(number) => {
-                    self.changes.borrow_mut().dropped(number);
+                    self.changes.borrow_mut().set(number, ChangeOutcome::Dropped);
                     self.changed.raise();
                 }
                 Output::SnapshotWanted(to) => self.raft_client.send_snapshot(to, || self.node.borrow().snapshot()),
@@ -181,10 +167,7 @@ impl Member {
 
     /// Creates or drops the [`super::Term`] to match the node's leadership.
     fn sync_term(self: &Rc<Self>) {
-        let (leader_term, lease_state) = {
-            let node = self.node.borrow();
-            (node.leader_term(), node.lease_state())
-        };
+        let (leader_term, lease_state) = (self.node.borrow().leader_term(), self.node.borrow().lease_state());
         self.lease_state.set(lease_state);
         let served_term = self.term.borrow().as_ref().map(|term| term.number);
         if served_term.is_some() && served_term != leader_term {
@@ -201,7 +184,6 @@ impl Member {
         }
     }
 
-    /// Logs and counts disk stalls.
     fn report_stalls(&self) {
         let node = self.node.borrow();
         let path = self.config.data_dir.display();
@@ -251,19 +233,13 @@ impl Member {
     /// Waits for an event or a timer. Returns the result of the write in flight if it completes.
     async fn wait(&self, writing: &mut Option<InFlightWrite>, timers: &Timers) -> Option<Result<(), JournalError>> {
         let seal = timers.seal.filter(|_| writing.is_none());
-        let due = match (timers.tick, seal) {
-            (Some(tick), Some(seal)) => Some(tick.min(seal)),
-            (tick, seal) => tick.or(seal),
-        };
-        let mut timer = std::pin::pin!(
-            async {
-                match due {
-                    Some(due) => executor::sleep_until(due).await,
-                    None => pending().await,
-                }
+        let timer = async {
+            match timers.tick.into_iter().chain(seal).min() {
+                Some(due) => executor::sleep_until(due).await,
+                None => pending().await,
             }
-            .fuse()
-        );
+        };
+        let mut timer = std::pin::pin!(timer.fuse());
         let written = std::future::poll_fn(|cx| match writing {
             Some(writing) => writing.done.as_mut().poll(cx),
             None => std::task::Poll::Pending,

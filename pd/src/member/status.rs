@@ -3,7 +3,6 @@
 use super::Member;
 use super::conf_change::from_wire;
 use super::group::MemberInfo;
-use crate::clock::lease_now;
 use crate::raft::MemberRecord;
 use bytes::Bytes;
 use proto::etcdserverpb::{self as etcd, Cluster, Maintenance};
@@ -27,7 +26,7 @@ impl Member {
     pub(crate) fn leader(&self) -> Option<MemberInfo> {
         let group = self.group();
         if self.serving().is_some() {
-            return Some(group.own().clone());
+            return Some(group.own.clone());
         }
         let leader = self.node.borrow().leader().filter(|leader| *leader != group.own_id)?;
         group.find(leader).cloned()
@@ -60,13 +59,9 @@ impl Member {
     /// Waits briefly for a leader with recent contact. A client that is given a dead leader, or none, sleeps for a
     /// second before it retries, and an election is faster than that.
     async fn wait_for_leader(&self) {
-        let has_live_leader = || {
-            let (now, node) = (lease_now(), self.node.borrow());
-            let timeout = self.config.raft_tick * LEADER_SILENCE_TICKS;
-            let is_responsive =
-                |id| id != self.own_id() && node.last_contact(id).is_some_and(|at| now.since(at) < timeout);
-            node.leader().is_some_and(is_responsive)
-        };
+        let timeout = self.config.raft_tick * LEADER_SILENCE_TICKS;
+        let is_responsive = |id| id != self.own_id() && self.has_contact(id, timeout);
+        let has_live_leader = || self.node.borrow().leader().is_some_and(is_responsive);
         let deadline = executor::now() + LEADER_WAIT;
         while !self.is_stopping() && self.serving().is_none() && !has_live_leader() && executor::now() < deadline {
             executor::sleep(LEADER_POLL_INTERVAL).await;
@@ -93,9 +88,12 @@ impl Member {
     }
 
     fn to_pd(&self, member: &MemberInfo) -> pdpb::Member {
-        let own = member.id == self.own_id();
-        let deploy_path = if own { self.config.data_dir.display().to_string() } else { String::new() };
-        pdpb::Member { deploy_path, ..member.to_pd() }
+        pdpb::Member { deploy_path: self.deploy_path(member.id), ..member.to_pd() }
+    }
+
+    /// Returns the data directory of member `id`, which is known only for this member.
+    pub(super) fn deploy_path(&self, id: u64) -> String {
+        if id == self.own_id() { self.config.data_dir.display().to_string() } else { String::new() }
     }
 
     fn get_cluster_info(&self) -> Result<pdpb::GetClusterInfoResponse, Status> {

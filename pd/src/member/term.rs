@@ -14,16 +14,12 @@ pub(crate) struct Term {
     pub(crate) number: u64,
     pub(crate) core: Rc<Core>,
     services: Vec<Rc<dyn Service>>,
-    ready: Cell<bool>,
+    /// Whether the term's initial changes are committed.
+    pub(super) ready: Cell<bool>,
     tasks: RefCell<Vec<Task<()>>>,
 }
 
 impl Term {
-    /// Returns whether the term's initial changes are committed.
-    pub(super) fn is_ready(&self) -> bool {
-        self.ready.get()
-    }
-
     /// Returns the service with this full name.
     pub(super) fn service(&self, name: &str) -> Option<&Rc<dyn Service>> {
         self.services.iter().find(|service| service.name() == name)
@@ -38,7 +34,7 @@ impl Member {
             state = State::create(new_cluster_id());
         }
         let group = self.group();
-        let own = group.own();
+        let own = &group.own;
         let identity = Identity {
             cluster_id: state.cluster_id(),
             member_id: own.id,
@@ -64,7 +60,7 @@ impl Member {
         let committing = Rc::clone(&core);
         let commit = async move {
             // A new cluster id must be committed before any client sees it.
-            if committing.wait_committed().await.is_ok()
+            if committing.proposals.wait_committed().await.is_ok()
                 && let (Some(member), Some(term)) = (member.upgrade(), weak_term.upgrade())
             {
                 term.ready.set(true);
@@ -86,7 +82,7 @@ impl Member {
         let Some(term) = self.term.borrow_mut().take() else { return };
         tracing::info!(term = term.number, "no longer the PD leader");
         term.core.stop();
-        term.core.proposals.close("not leader");
+        term.core.proposals.close();
         term.tasks.borrow_mut().drain(..).for_each(Task::cancel);
         self.changed.raise();
     }

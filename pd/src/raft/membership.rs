@@ -9,6 +9,7 @@
 //! Changes are made one at a time, and a member votes only after it has caught up. Adding a member that is empty or
 //! never starts therefore does not affect the quorum.
 
+use crate::kv::{take_bytes, take_u64};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use proto::metapb::{self, PeerRole};
 use proto::raft_cmdpb::ChangePeerRequest;
@@ -32,10 +33,10 @@ pub enum MemberRole {
 
 /// One member.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct MemberRecord {
     /// The member id, which is never reused.
     pub id: u64,
-    /// The member's role.
     pub role: MemberRole,
     /// The member's name; empty until its first start.
     pub name: String,
@@ -54,61 +55,48 @@ pub struct Membership {
 
 /// A membership change, replicated as a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum MemberChange {
     /// Adds a learner.
     Add {
-        /// The member id.
         id: u64,
         /// The member's name; may be empty.
         name: String,
-        /// The member's URL.
         url: String,
         /// Whether to promote the learner once it has caught up.
         joining: bool,
     },
     /// Promotes a learner to voter.
     Promote {
-        /// The member id.
         id: u64,
     },
-    /// Removes a member.
     Remove {
-        /// The member id.
         id: u64,
     },
     /// Updates a member's name and URL. This is not a Raft conf change.
     Update {
-        /// The member id.
         id: u64,
-        /// The new name.
         name: String,
-        /// The new URL.
         url: String,
     },
 }
 
 /// The reason a change is rejected. Every member reaches the same result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum ChangeError {
-    /// There is no such member.
     #[error("member not found")]
     NotAMember,
-    /// The id is 0, in use, or belonged to a removed member.
     #[error("member id {0} is in use or belonged to a removed member")]
     IdUsed(u64),
-    /// Another member has the name.
     #[error("there is a member of the name {0}")]
     NameExists(String),
-    /// Another member has the URL.
     #[error("Peer URLs already exists")]
     UrlExists,
-    /// Only learners become voters.
     #[error("can only promote a learner member")]
     NotALearner,
-    /// The group already has [`MEMBERS_MAX`] members.
     #[error("too many learner members in cluster")]
     TooMany,
-    /// The group would have no voter.
     #[error("the last voter cannot be removed")]
     LastVoter,
 }
@@ -279,7 +267,7 @@ impl MemberChange {
     pub(super) fn decode(bytes: &Bytes) -> Option<MemberChange> {
         let mut rest = bytes.clone();
         let tag = rest.try_get_u8().ok()?;
-        let id = rest.try_get_u64_le().ok()?;
+        let id = take_u64(&mut rest)?;
         let change = match tag {
             1 => {
                 let joining = rest.try_get_u8().ok()? != 0;
@@ -304,7 +292,7 @@ impl MemberRecord {
     }
 
     pub(super) fn decode(rest: &mut Bytes) -> Option<MemberRecord> {
-        let (id, role) = (rest.try_get_u64_le().ok()?, rest.try_get_u8().ok()?);
+        let (id, role) = (take_u64(rest)?, rest.try_get_u8().ok()?);
         let role = MemberRole::from_code(role)?;
         Some(MemberRecord { id, role, name: take_text(rest)?, url: take_text(rest)? })
     }
@@ -337,9 +325,7 @@ fn put_text(out: &mut BytesMut, text: &str) {
 }
 
 fn take_text(rest: &mut Bytes) -> Option<String> {
-    let len = rest.try_get_u32_le().ok()? as usize;
-    let bytes = (rest.len() >= len).then(|| rest.split_to(len))?;
-    String::from_utf8(bytes.to_vec()).ok()
+    String::from_utf8(take_bytes(rest)?.to_vec()).ok()
 }
 
 #[cfg(test)]

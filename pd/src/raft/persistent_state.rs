@@ -22,6 +22,7 @@
 
 use super::log::Log;
 use super::membership::{MemberChange, MemberRecord, MemberRole, Membership};
+use crate::kv::{take_bytes, take_u64};
 use crate::state::{LoadError, State};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -68,28 +69,20 @@ pub struct PersistentState {
 
 /// The reason a journal's contents are unusable.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum PersistentStateError {
-    /// An item cannot be decoded.
     #[error("failed to decode a journal item with tag {tag}")]
-    Malformed {
-        /// The item's tag.
-        tag: u8,
-    },
-    /// There are records, but no image for them to follow.
+    Malformed { tag: u8 },
     #[error("the journal has records but no image")]
     NoImage,
-    /// Entries are missing before this index.
     #[error("the journal's Raft log has a gap before entry {0}")]
     Gap(u64),
-    /// The members are not a valid Raft configuration.
     #[error("the journal's members include no voter, or an id that is 0 or repeated; replace this member")]
     InvalidMembership,
-    /// The state cannot be decoded.
     #[error(transparent)]
     State(#[from] LoadError),
 }
 
-/// A decoded item.
 enum Item {
     HardState(HardState),
     Entry(Entry),
@@ -126,21 +119,11 @@ impl PersistentState {
     /// new group, so the leader sends it a snapshot.
     pub fn joining(own_id: u64, membership: Membership) -> PersistentState {
         let zero = LogPosition { index: 0, term: 0 };
-        PersistentState {
-            hard_state: HardState::default(),
-            membership,
-            own_id,
-            log: Log::new(zero),
-            applied: zero,
-            state: State::blank(),
-            stage: Stage::Active,
-        }
+        let initial = PersistentState::initial(State::blank(), own_id, membership);
+        PersistentState { hard_state: HardState::default(), log: Log::new(zero), applied: zero, ..initial }
     }
 
     /// Decodes an image and the records that follow it.
-    ///
-    /// # Errors
-    /// [`PersistentStateError`] if they are malformed or inconsistent.
     pub fn read(image: Option<&Bytes>, records: &[Bytes]) -> Result<PersistentState, PersistentStateError> {
         let mut persisted = PersistentState::initial(State::blank(), 0, Membership::new(0, Vec::new(), Vec::new()));
         let (mut group, mut members, mut removed) = (0, Vec::new(), Vec::new());
@@ -284,15 +267,6 @@ fn take_item(tag: u8, rest: &mut Bytes) -> Option<Item> {
         10 => Item::Stage(Stage::Ready),
         _ => return None,
     })
-}
-
-fn take_bytes(rest: &mut Bytes) -> Option<Bytes> {
-    let len = rest.try_get_u32_le().ok()? as usize;
-    (rest.len() >= len).then(|| rest.split_to(len))
-}
-
-fn take_u64(rest: &mut Bytes) -> Option<u64> {
-    rest.try_get_u64_le().ok()
 }
 
 fn take_counter(rest: &mut Bytes) -> Option<u64> {

@@ -14,16 +14,15 @@ pub const STORES_MAX: usize = 64;
 
 /// An administrator's request for one region.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum Request {
     /// Transfers the leadership to the peer on this store.
     TransferLeader(u64),
     /// Moves the voters to exactly these stores.
     TransferRegion(Vec<u64>),
-    /// Moves a peer from one store to another.
+    /// Moves a peer between two stores.
     TransferPeer {
-        /// The source store.
         from: u64,
-        /// The target store.
         to: u64,
     },
     /// Adds a voter on this store.
@@ -34,14 +33,13 @@ pub enum Request {
     RemovePeer(u64),
     /// Merges the region into this one.
     Merge(u64),
-    /// Splits the region.
     Split(CheckPolicy, Vec<Bytes>),
 }
 
 /// Why a request cannot be planned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum RequestError {
-    /// No such region.
     #[error("region {0} not found")]
     NoRegion(u64),
     /// The store does not exist or is not up.
@@ -53,9 +51,6 @@ pub enum RequestError {
 }
 
 /// Plans the operator for a request.
-///
-/// # Errors
-/// [`RequestError`] if a region or store is unknown, or the request does not apply.
 pub fn plan(ctx: &PlanContext<'_>, id: u64, request: &Request) -> Result<Plan, RequestError> {
     let region = ctx.cluster.region(id).ok_or(RequestError::NoRegion(id))?;
     if is_joint(region) {
@@ -95,10 +90,8 @@ pub fn plan(ctx: &PlanContext<'_>, id: u64, request: &Request) -> Result<Plan, R
 }
 
 fn transfer_leader(region: &Region, store: u64) -> Result<Vec<Step>, RequestError> {
-    let to = peer_on(region, store).ok_or(RequestError::Invalid("region has no voter in that store"))?;
-    if to.role() != PeerRole::Voter {
-        return Err(RequestError::Invalid("region has no voter in that store"));
-    }
+    let to = peer_on(region, store).filter(|peer| peer.role() == PeerRole::Voter);
+    let to = to.ok_or(RequestError::Invalid("region has no voter in that store"))?;
     let from = region.leader.map_or(0, |leader| leader.store_id);
     Ok(if from == store { Vec::new() } else { vec![Step::TransferLeader { from, to: *to }] })
 }

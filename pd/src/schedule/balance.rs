@@ -20,7 +20,7 @@ const TOLERANCE: f64 = 50.0;
 pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     let stores = by_score(ctx, |store| ctx.leader_score(store.id));
     let mean = mean(&stores);
-    for (score, source) in stores.iter().filter(|(score, _)| *score >= mean) {
+    stores.iter().filter(|(score, _)| *score >= mean).find_map(|(score, source)| {
         let weight = ctx.cluster.config.weight(source.id).leader.max(0.01);
         let target_score_max = score - (1.0 + (mean / TOLERANCE).floor()) / weight;
         let pick_transferee = |region: &Region| {
@@ -30,14 +30,11 @@ pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
             (ctx.leader_score(target.id) + share <= target_score_max).then_some(to)
         };
         let totals = ctx.cluster.directory.store_totals(source.id);
-        if let Some(plan) = pick(ctx, totals, StoreTotals::leaders_from, prng, |region| {
+        pick(ctx, totals, StoreTotals::leaders_from, prng, |region| {
             let steps = vec![Step::TransferLeader { from: source.id, to: pick_transferee(region)? }];
             Some(Plan::new(region.meta.id, "balance-leader", Kind::Leader, steps))
-        }) {
-            return Some(plan);
-        }
-    }
-    None
+        })
+    })
 }
 
 /// Plans a peer move away from a store whose region score is at or above the mean.
@@ -48,9 +45,9 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     let capacity = ctx.mean_capacity();
     let stores = by_score(ctx, |store| ctx.region_score(store, capacity));
     let mean = mean(&stores);
-    for (score, source) in stores.iter().filter(|(score, _)| *score >= mean) {
+    stores.iter().filter(|(score, _)| *score >= mean).find_map(|(score, source)| {
         let totals = ctx.cluster.directory.store_totals(source.id);
-        if let Some(plan) = pick(ctx, totals, StoreTotals::peers_from, prng, |region| {
+        pick(ctx, totals, StoreTotals::peers_from, prng, |region| {
             let old = peer_on(region, source.id)
                 .filter(|_| is_fully_replicated(ctx, region) && !ctx.is_colocating(region))?;
             let limit = ctx.crowding(source, &other_stores(region, Some(old)));
@@ -63,11 +60,8 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
             }
             let steps = ctx.replace(region, old, new_peer(target.id))?;
             Some(Plan::new(region.meta.id, "balance-region", Kind::Region, steps))
-        }) {
-            return Some(plan);
-        }
-    }
-    None
+        })
+    })
 }
 
 /// Plans a leader transfer away from `store`.

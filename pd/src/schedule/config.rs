@@ -84,19 +84,17 @@ pub struct ScheduleConfig {
 
 /// A value that overrides a setting until it expires.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Temporary {
-    /// The value.
     pub value: Value,
-    /// When the override expires.
     pub until: UnixTime,
 }
 
 /// A store's weights, relative to the other stores.
 #[derive(Clone, Copy, Debug, PartialEq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Weight {
-    /// The leader weight.
     pub leader: f64,
-    /// The region weight.
     pub region: f64,
 }
 
@@ -150,24 +148,16 @@ impl Default for ScheduleConfig {
 
 /// Why a setting is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum ConfigError {
-    /// No such name.
     #[error("config item {0} not found")]
     Unknown(String),
-    /// The setting does not accept a TTL.
     #[error("unsupported ttl config {0}")]
     TtlUnsupported(String),
-    /// An override with a TTL is active.
     #[error("need to clean up TTL first for {0}")]
     Overridden(String),
-    /// The value is invalid.
     #[error("config item {name} cannot be {value}")]
-    Value {
-        /// The name.
-        name: String,
-        /// The value, as JSON.
-        value: String,
-    },
+    Value { name: String, value: String },
 }
 
 impl ScheduleConfig {
@@ -248,11 +238,9 @@ impl ScheduleConfig {
 
     /// Returns PD's two sections and the settings that PD stores elsewhere.
     fn to_json(&self) -> Value {
-        let weights: Map<String, Value> = self
-            .store_weight
-            .iter()
-            .map(|(store, weight)| (store.to_string(), json!({ "leader": weight.leader, "region": weight.region })))
-            .collect();
+        let weight_json = |weight: &Weight| json!({ "leader": weight.leader, "region": weight.region });
+        let weights: Map<_, _> =
+            self.store_weight.iter().map(|(id, weight)| (id.to_string(), weight_json(weight))).collect();
         let temporary = self.temporary.iter();
         let temporary: Map<String, Value> = temporary
             .map(|(name, Temporary { value, until })| (name.clone(), json!({ "value": value, "until": until.0 })))
@@ -312,9 +300,6 @@ impl ScheduleConfig {
     }
 
     /// Overrides the item `schedule.{name}` until `until`, or removes the override if `until` is `None`.
-    ///
-    /// # Errors
-    /// As for [`ScheduleConfig::set`], and [`ConfigError::TtlUnsupported`].
     pub fn set_until(&mut self, name: &str, value: &Value, until: Option<UnixTime>) -> Result<(), ConfigError> {
         let bare = name.strip_prefix("schedule.").filter(|bare| TTL_SETTINGS.contains(bare));
         let bare = bare.ok_or_else(|| ConfigError::TtlUnsupported(name.to_owned()))?;
@@ -327,9 +312,6 @@ impl ScheduleConfig {
     }
 
     /// Sets one item permanently, unless an active override would hide the change.
-    ///
-    /// # Errors
-    /// As for [`ScheduleConfig::set`], and [`ConfigError::Overridden`].
     pub fn set_permanent(&mut self, name: &str, value: &Value, now: UnixTime) -> Result<(), ConfigError> {
         self.temporary.retain(|_, item| item.until > now);
         if self.temporary.contains_key(name) {

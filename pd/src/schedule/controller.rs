@@ -41,8 +41,8 @@ pub struct ScheduleCommand {
 
 /// Why a plan is not admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum AdmitError {
-    /// The region is not known, or has no leader.
     #[error("region {0} not found, or it has no leader")]
     NoRegion(u64),
     /// The region is part of a running operator.
@@ -51,13 +51,11 @@ pub enum AdmitError {
     /// The schedule limit of this kind of operator is reached.
     #[error("too many operators of this kind are running")]
     Full,
-    /// A store has reached its store limit.
     #[error("store {0} has reached its limit")]
     StoreLimit(u64),
     /// No peer ids are available. More are being allocated.
     #[error("no ids for new peers are available yet; retry")]
     NoIds,
-    /// The first step is impossible.
     #[error("the operator cannot run: {0}")]
     Impossible(&'static str),
 }
@@ -113,10 +111,7 @@ impl Controller {
     }
 
     /// Starts an operator for `plan`.
-    ///
-    /// # Errors
-    /// [`AdmitError`] if the plan conflicts with a running operator, exceeds a limit or cannot run.
-    pub fn admit(&mut self, cluster: &Cluster<'_>, plan: Plan) -> Result<(), AdmitError> {
+    pub fn admit(&mut self, cluster: &Cluster<'_>, mut plan: Plan) -> Result<(), AdmitError> {
         let found = cluster.region(plan.region).filter(|region| region.leader.is_some());
         let region = found.ok_or(AdmitError::NoRegion(plan.region))?;
         self.check_conflicts(cluster, &plan, region)?;
@@ -124,17 +119,13 @@ impl Controller {
             return Err(AdmitError::Full);
         }
         self.check_limits(cluster, &plan, region)?;
-        let mut plan = plan;
         self.assign_peer_ids(&mut plan)?;
         if let Some(Progress::Failed(reason)) =
             plan.steps.first().map(|step| step.progress(cluster, region, region.version()))
         {
             return Err(AdmitError::Impossible(reason));
         }
-        if let Some(operator) = self.running.get(&plan.region) {
-            let (id, text) = (operator.plan.region, "replaced by another operator");
-            self.finish(id, OperatorStatus::Replace, text, cluster.now);
-        }
+        self.finish(plan.region, OperatorStatus::Replace, "replaced by another operator", cluster.now);
         for (store, limit_type) in plan.steps.iter().filter_map(charged_limit) {
             let rates = cluster.config.rates(store);
             self.limits.take(cluster.now, store, limit_type, rates, cost(region.size_mib()));
@@ -338,7 +329,7 @@ impl Controller {
         if self.records.len() >= RECORDS_MAX {
             self.records.pop_front();
         }
-        self.records.push_back(Record { region: id, desc, kind, status, text, finished: now });
+        self.records.push_back(Record { region: id, desc, kind, status, text });
     }
 
     fn count(&mut self, desc: &'static str, event: &'static str) {

@@ -119,8 +119,8 @@ pub fn plan(ctx: &PlanContext<'_>, source: &Region, target: &Region) -> Option<P
     // Peers move one at a time, so the region is correctly placed even if the merge is abandoned.
     let (old, candidate) = next_move(ctx, source, target)?;
     let steps = ctx.replace(source, old, new_peer(candidate.id))?;
-    let towards = Some(target.meta.id);
-    Some(Plan { colocate_with: towards, ..Plan::new(source.meta.id, "move-for-merge", Kind::Merge, steps) })
+    let plan = Plan::new(source.meta.id, "move-for-merge", Kind::Merge, steps);
+    Some(Plan { colocate_with: Some(target.meta.id), ..plan })
 }
 
 /// Picks a peer of `source` and a store of `target` to move it to, without worsening the isolation.

@@ -208,13 +208,8 @@ impl Scheduler {
             commands.extend(self.run_batch(now, directory, (Kind::Leader, batch), prng, balance::balance_leader));
         }
         if self.config.schedulers.balance_region && !self.is_paused(BALANCE_REGION, now) {
-            commands.extend(self.run_batch(
-                now,
-                directory,
-                (Kind::Region, REGION_BATCH),
-                prng,
-                balance::balance_region,
-            ));
+            let batch = (Kind::Region, REGION_BATCH);
+            commands.extend(self.run_batch(now, directory, batch, prng, balance::balance_region));
         }
         commands
     }
@@ -250,9 +245,6 @@ impl Scheduler {
     }
 
     /// Starts an operator for `plan`. Returns its first command if that is due immediately.
-    ///
-    /// # Errors
-    /// [`AdmitError`] if the controller rejects the plan.
     pub fn start(
         &mut self,
         now: Instant,
@@ -266,9 +258,6 @@ impl Scheduler {
     }
 
     /// Plans an admin operator.
-    ///
-    /// # Errors
-    /// [`RequestError`] if the request cannot be planned.
     pub fn request(
         &self,
         now: Instant,
@@ -281,9 +270,6 @@ impl Scheduler {
     }
 
     /// Scatters one region of a group. Returns the first command, or `None` if none is due.
-    ///
-    /// # Errors
-    /// [`AdmitError`] if the region is unknown or busy, or the controller rejects the plan.
     pub fn scatter(
         &mut self,
         now: Instant,

@@ -47,18 +47,16 @@ impl Kind {
 
 /// An operator that has not been admitted yet.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Plan {
-    /// The region.
     pub region: u64,
     /// PD's name for the operator.
     pub desc: &'static str,
-    /// The operator's kind.
     pub kind: Kind,
     /// Whether an administrator requested it. Admin operators bypass the schedule and store limits.
     pub is_admin: bool,
     /// The future merge target, if this plan moves a peer to one of that region's stores.
     pub colocate_with: Option<u64>,
-    /// The steps, in order.
     pub steps: Vec<Step>,
 }
 
@@ -223,17 +221,13 @@ fn is_leader_transfer(step: &Step) -> bool {
 
 /// The record of a finished operator.
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Record {
-    /// The region.
     pub region: u64,
     /// PD's name of the operator.
     pub desc: &'static str,
-    /// The operator's kind.
     pub kind: Kind,
-    /// The final status.
     pub status: OperatorStatus,
     /// The operator in PD's format, followed by the reason if it did not succeed.
     pub text: String,
-    /// When the operator finished.
-    pub finished: Instant,
 }

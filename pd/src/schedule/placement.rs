@@ -10,10 +10,9 @@ use proto::metapb::{Peer, PeerRole};
 
 /// The input of planners: the cluster and the running operators.
 #[derive(Clone, Copy)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct PlanContext<'a> {
-    /// The cluster.
     pub cluster: Cluster<'a>,
-    /// The running operators.
     pub controller: &'a Controller,
 }
 
@@ -108,18 +107,12 @@ impl<'a> PlanContext<'a> {
     pub fn is_ready_for_peer(&self, region: &Region, store: &StoreView) -> bool {
         let config = self.cluster.config;
         let pending = self.cluster.directory.store_totals(store.id).map_or(0, |totals| totals.pending);
-        let limits = &self.controller.limits;
+        let (limits, rates) = (&self.controller.limits, config.rates(store.id));
         !store.is_busy
             && !store.is_slow()
             && store.snapshots <= config.max_snapshot_count
             && pending <= config.max_pending_peer_count
-            && limits.is_available(
-                self.cluster.now,
-                store.id,
-                LimitType::Add,
-                config.rates(store.id),
-                cost(region.size_mib()),
-            )
+            && limits.is_available(self.cluster.now, store.id, LimitType::Add, rates, cost(region.size_mib()))
     }
 
     /// Returns the best store for a new peer of `region`, which replaces `leaving` if given. Returns `None` while the
@@ -201,10 +194,8 @@ impl<'a> PlanContext<'a> {
     pub fn remove(&self, region: &Region, peer: &Peer) -> Option<Vec<Step>> {
         let mut steps = Vec::new();
         if is_leader_peer(region, peer) {
-            steps.push(Step::TransferLeader {
-                from: peer.store_id,
-                to: self.pick_transferee(region, &[peer.store_id])?,
-            });
+            let to = self.pick_transferee(region, &[peer.store_id])?;
+            steps.push(Step::TransferLeader { from: peer.store_id, to });
         }
         steps.push(Step::RemovePeer(*peer));
         Some(steps)

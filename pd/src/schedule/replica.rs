@@ -53,13 +53,8 @@ pub fn check(ctx: &PlanContext<'_>, region: &Region) -> Option<Plan> {
     if !ctx.cluster.has_quorum(region, &voters) {
         return None;
     }
-    let learners: Vec<Peer> = region
-        .meta
-        .peers
-        .iter()
-        .filter(|peer| peer.role() == PeerRole::Learner && is_tikv_peer(ctx, peer))
-        .copied()
-        .collect();
+    let is_learner = |peer: &Peer| peer.role() == PeerRole::Learner && is_tikv_peer(ctx, peer);
+    let learners: Vec<Peer> = region.meta.peers.iter().copied().filter(is_learner).collect();
     lost_voter(ctx, region, &voters, &learners)
         .or_else(|| missing_voter(ctx, region, &voters, &learners))
         .or_else(|| surplus_learner(ctx, region, &voters, &learners))

@@ -19,6 +19,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One step of an operator.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum Step {
     /// Adds a learner. Its id is 0 until the operator is admitted.
     AddLearner(Peer),
@@ -26,34 +27,16 @@ pub enum Step {
     Promote(Peer),
     /// Removes a peer.
     RemovePeer(Peer),
-    /// Transfers the leadership.
-    TransferLeader {
-        /// The store of the current leader.
-        from: u64,
-        /// The transferee.
-        to: Peer,
-    },
-    /// Enters a joint configuration that promotes and demotes peers.
-    EnterJoint {
-        /// Learners that become voters.
-        promote: Vec<Peer>,
-        /// Voters that become learners.
-        demote: Vec<Peer>,
-    },
+    /// Transfers the leadership from the store `from` to the peer `to`.
+    TransferLeader { from: u64, to: Peer },
+    /// Enters a joint configuration that promotes learners and demotes voters.
+    EnterJoint { promote: Vec<Peer>, demote: Vec<Peer> },
     /// Leaves the joint configuration, which changes the role of this many peers.
     LeaveJoint(u64),
-    /// Merges the region into a neighbour.
-    Merge {
-        /// The neighbour.
-        target: u64,
-    },
-    /// Splits the region.
-    Split {
-        /// How the split keys are chosen.
-        policy: CheckPolicy,
-        /// The split keys for the policy `USEKEY`.
-        keys: Vec<Bytes>,
-    },
+    /// Merges the region into the neighbour `target`.
+    Merge { target: u64 },
+    /// Splits the region. `keys` applies to the policy `USEKEY`.
+    Split { policy: CheckPolicy, keys: Vec<Bytes> },
 }
 
 /// The state of a step.

@@ -13,10 +13,9 @@ const SMALL_MIB: u64 = 20;
 
 /// A store's limits, in peers per minute.
 #[derive(Clone, Copy, Debug, PartialEq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Rates {
-    /// The add-peer limit.
     pub add_peer: f64,
-    /// The remove-peer limit.
     pub remove_peer: f64,
 }
 
@@ -55,10 +54,9 @@ impl Rates {
 
 /// Selects one of a store's two buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum LimitType {
-    /// Adding peers.
     Add,
-    /// Removing peers.
     Remove,
 }
 

@@ -78,14 +78,12 @@ impl StoreView {
 
 /// A borrowed view of the cluster at one instant.
 #[derive(Clone, Copy)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Cluster<'a> {
-    /// The current time.
     pub now: Instant,
-    /// The configuration.
     pub config: &'a ScheduleConfig,
     /// Every store, tombstones included.
     pub stores: &'a BTreeMap<u64, StoreView>,
-    /// Every region.
     pub directory: &'a Directory,
 }
 

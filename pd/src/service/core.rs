@@ -1,7 +1,6 @@
 //! The leader's state, shared by all services: the key-value state, proposal queue, region directory, TSO and heartbeat
 //! streams. It lasts for one term. The next leader starts from the committed state and learns the rest from heartbeats.
 
-use super::etcd_lease::LeaseGranted;
 use super::heartbeat::Streams;
 use super::min_resolved_ts::ResolvedTsTracker;
 use super::pending_lookup::PendingLookups;
@@ -14,11 +13,12 @@ use crate::config::PdConfig;
 use crate::directory::Directory;
 use crate::metrics::PdMetrics;
 use crate::raft::LeaseState;
+use crate::signal::Signal;
 use crate::state::State;
 use base::ClusterId;
 use executor::Notify;
 use proto::pdpb::{self, ErrorType};
-use proto::rpc::{CallContext, Status};
+use proto::rpc::Status;
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
 
@@ -55,7 +55,8 @@ pub(crate) struct Core {
     pub(crate) tso: TsoAllocator,
     pub(crate) streams: Streams,
     pub(crate) pending_lookups: PendingLookups,
-    pub(crate) lease_granted: LeaseGranted,
+    /// Wakes the lease expiry task, which sleeps while there are no leases.
+    pub(crate) lease_granted: Signal,
     pub(crate) scheduling: Scheduling,
     pub(crate) metrics: Rc<PdMetrics>,
     lease_state: Rc<Cell<LeaseState>>,
@@ -89,7 +90,7 @@ impl Core {
             tso,
             streams: Streams::default(),
             pending_lookups: PendingLookups::new(),
-            lease_granted: LeaseGranted::default(),
+            lease_granted: Signal::default(),
             scheduling,
             lease_state: context.lease_state,
             stopping: Cell::new(false),
@@ -103,7 +104,7 @@ impl Core {
 
     /// Returns whether this member is the leader and its lease is valid.
     pub(crate) fn is_serving(&self) -> bool {
-        !self.stopping.get() && self.proposals.closed().is_none() && self.lease_state.get().is_valid(lease_now())
+        !self.stopping.get() && !self.proposals.is_closed() && self.lease_state.get().is_valid(lease_now())
     }
 
     /// Fails unless this member is serving. Success means that all earlier reads happened under the lease.
@@ -111,14 +112,9 @@ impl Core {
         if self.is_serving() { Ok(()) } else { Err(not_leader()) }
     }
 
-    /// Runs the checks for a request without a cluster id.
-    pub(crate) fn check_leader(&self, _cx: &CallContext) -> Result<(), Status> {
-        self.check_serving()
-    }
-
     /// Runs the checks for a request with a cluster id.
-    pub(crate) fn check_request(&self, cx: &CallContext, header: Option<&pdpb::RequestHeader>) -> Result<(), Status> {
-        self.check_leader(cx)?;
+    pub(crate) fn check_request(&self, header: Option<&pdpb::RequestHeader>) -> Result<(), Status> {
+        self.check_serving()?;
         self.check_cluster(header.map_or(0, |header| header.cluster_id))
     }
 
@@ -131,7 +127,6 @@ impl Core {
         Err(Status::failed_precondition(format!("mismatch cluster id, need {ours} but got {theirs}")))
     }
 
-    /// Returns a response header.
     pub(crate) fn header(&self) -> Option<pdpb::ResponseHeader> {
         Some(pdpb::ResponseHeader { cluster_id: self.identity.cluster_id.0, error: None })
     }
@@ -150,9 +145,9 @@ impl Core {
 
     /// Runs a command and returns its result once its changes are committed.
     pub(crate) async fn write<T>(&self, command: impl FnOnce(&mut State) -> T) -> Result<T, Status> {
-        self.proposals.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
+        self.proposals.admit().await?;
         let result = command(&mut self.state.borrow_mut());
-        self.wait_committed().await?;
+        self.proposals.wait_committed().await?;
         Ok(result)
     }
 
@@ -160,13 +155,8 @@ impl Core {
     pub(crate) async fn read<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T, Status> {
         let result = read(&self.state.borrow());
         self.check_serving()?;
-        self.wait_committed().await?;
+        self.proposals.wait_committed().await?;
         Ok(result)
-    }
-
-    /// Waits until all changes so far are committed.
-    pub(crate) async fn wait_committed(&self) -> Result<(), Status> {
-        self.proposals.wait_committed().await.map_err(|closed| Status::unavailable(closed.to_string()))
     }
 
     /// Borrows the state without waiting. It may include uncommitted changes.

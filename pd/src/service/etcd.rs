@@ -2,8 +2,9 @@
 //! membership and status methods (`crate::member`).
 
 use super::Core;
-use super::etcd_txn::{self, key_value, query};
+use super::etcd_txn::{self, query};
 use crate::kv::RangeError;
+use crate::state::State;
 use bytes::Bytes;
 use proto::etcdserverpb::*;
 use proto::rpc::{CallContext, Status};
@@ -12,7 +13,6 @@ use std::rc::Rc;
 /// The maximum size of a request's keys and values; etcd's default.
 const REQUEST_BYTES_MAX: usize = 3 << 19;
 
-/// Handles `etcdserverpb`.
 pub(super) struct EtcdHandler(pub(super) Rc<Core>);
 
 impl EtcdHandler {
@@ -25,6 +25,18 @@ impl EtcdHandler {
             raft_term: identity.raft_term,
         })
     }
+
+    async fn transact(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        self.0.check_serving()?;
+        self.0.check_size(etcd_txn::check(&request, 0)?)?;
+        let command = |state: &mut State| {
+            etcd_txn::check_against(state, &request)?;
+            let revision = state.space().revision() + 1;
+            let response = etcd_txn::run(state, &request, revision)?;
+            Ok(TxnResponse { header: self.header(state.space().revision()), ..response })
+        };
+        self.0.write(command).await?
+    }
 }
 
 pub(super) fn range_status(error: RangeError) -> Status {
@@ -32,8 +44,8 @@ pub(super) fn range_status(error: RangeError) -> Status {
 }
 
 impl Kv for EtcdHandler {
-    async fn range(&self, cx: CallContext, request: RangeRequest) -> Result<RangeResponse, Status> {
-        self.0.check_leader(&cx)?;
+    async fn range(&self, _: CallContext, request: RangeRequest) -> Result<RangeResponse, Status> {
+        self.0.check_serving()?;
         etcd_txn::check_range(&request)?;
         let query = query(&request);
         let (found, revision) = self.0.read(|state| (state.space().range(&query), state.space().revision())).await?;
@@ -41,8 +53,7 @@ impl Kv for EtcdHandler {
         Ok(RangeResponse { header: self.header(revision), ..response })
     }
 
-    async fn put(&self, cx: CallContext, request: PutRequest) -> Result<PutResponse, Status> {
-        self.0.check_leader(&cx)?;
+    async fn put(&self, _: CallContext, request: PutRequest) -> Result<PutResponse, Status> {
         let requests = vec![RequestOp { request: Some(request_op::Request::RequestPut(request)) }];
         let response = self.transact(TxnRequest { success: requests, ..TxnRequest::default() }).await?;
         match response.responses.into_iter().next().and_then(|op| op.response) {
@@ -51,8 +62,7 @@ impl Kv for EtcdHandler {
         }
     }
 
-    async fn delete_range(&self, cx: CallContext, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Status> {
-        self.0.check_leader(&cx)?;
+    async fn delete_range(&self, _: CallContext, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Status> {
         let requests = vec![RequestOp { request: Some(request_op::Request::RequestDeleteRange(request)) }];
         let response = self.transact(TxnRequest { success: requests, ..TxnRequest::default() }).await?;
         match response.responses.into_iter().next().and_then(|op| op.response) {
@@ -63,14 +73,13 @@ impl Kv for EtcdHandler {
         }
     }
 
-    async fn txn(&self, cx: CallContext, request: TxnRequest) -> Result<TxnResponse, Status> {
-        self.0.check_leader(&cx)?;
+    async fn txn(&self, _: CallContext, request: TxnRequest) -> Result<TxnResponse, Status> {
         self.transact(request).await
     }
 
-    async fn compact(&self, cx: CallContext, request: CompactionRequest) -> Result<CompactionResponse, Status> {
-        self.0.check_leader(&cx)?;
-        let command = |state: &mut crate::state::State| {
+    async fn compact(&self, _: CallContext, request: CompactionRequest) -> Result<CompactionResponse, Status> {
+        self.0.check_serving()?;
+        let command = |state: &mut State| {
             let (compacted, revision) = (state.space().compacted(), state.space().revision());
             if request.revision <= compacted {
                 return Err(range_status(RangeError::Compacted));
@@ -86,26 +95,11 @@ impl Kv for EtcdHandler {
     }
 }
 
-impl EtcdHandler {
-    async fn transact(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let bytes = etcd_txn::check(&request)?;
-        self.0.check_size(bytes)?;
-        let command = |state: &mut crate::state::State| {
-            etcd_txn::check_against(state, &request)?;
-            let revision = state.space().revision() + 1;
-            let response = etcd_txn::run(state, &request, revision)?;
-            Ok((response, state.space().revision()))
-        };
-        let (response, revision) = self.0.write(command).await?.map_err(|status: Status| status)?;
-        Ok(TxnResponse { header: self.header(revision), ..response })
-    }
-}
-
 impl Core {
     /// Rejects a put that is too large, exceeds the quota, targets a reserved key, or has an unknown lease.
     pub(super) fn check_put(&self, key: &Bytes, value: &Bytes, lease: i64) -> Result<(), Status> {
         if key.is_empty() {
-            return Err(Status::invalid_argument("etcdserver: key is not provided"));
+            return Err(etcd_txn::key_missing());
         }
         self.check_size(key.len() + value.len())?;
         self.check_not_reserved(key)?;
@@ -145,9 +139,4 @@ impl Core {
 
 pub(super) fn lease_not_found() -> Status {
     Status::not_found("etcdserver: requested lease not found")
-}
-
-/// Converts a record to etcd's `KeyValue`.
-pub(super) fn to_kv(key: &Bytes, record: &crate::kv::Record) -> proto::mvccpb::KeyValue {
-    key_value(key, record, false)
 }

@@ -2,7 +2,7 @@
 
 use super::Core;
 use super::etcd::{EtcdHandler, lease_not_found};
-use crate::signal::Signal;
+use crate::state::State;
 use proto::etcdserverpb::*;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use std::rc::Rc;
@@ -18,13 +18,13 @@ const EXPIRE_INTERVAL: Duration = Duration::from_millis(500);
 const EXPIRE_BATCH: usize = 256;
 
 impl Lease for EtcdHandler {
-    async fn lease_grant(&self, cx: CallContext, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
-        self.0.check_leader(&cx)?;
+    async fn lease_grant(&self, _: CallContext, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
+        self.0.check_serving()?;
         if request.ttl > TTL_MAX {
             return Err(Status::out_of_range("etcdserver: too large lease TTL"));
         }
         let ttl = request.ttl.max(TTL_MIN);
-        let command = |state: &mut crate::state::State| {
+        let command = |state: &mut State| {
             if state.leases().len() >= LEASES_MAX {
                 return Err(Status::resource_exhausted("etcdserver: too many leases"));
             }
@@ -44,9 +44,9 @@ impl Lease for EtcdHandler {
         Ok(LeaseGrantResponse { header: self.header(revision), id, ttl, error: String::new() })
     }
 
-    async fn lease_revoke(&self, cx: CallContext, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Status> {
-        self.0.check_leader(&cx)?;
-        let command = |state: &mut crate::state::State| (state.revoke_lease(request.id), state.space().revision());
+    async fn lease_revoke(&self, _: CallContext, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Status> {
+        self.0.check_serving()?;
+        let command = |state: &mut State| (state.revoke_lease(request.id), state.space().revision());
         let (revoked, revision) = self.0.write(command).await?;
         if !revoked {
             return Err(lease_not_found());
@@ -56,11 +56,11 @@ impl Lease for EtcdHandler {
 
     async fn lease_keep_alive(
         &self,
-        cx: CallContext,
+        _: CallContext,
         mut request: Inbound<LeaseKeepAliveRequest>,
         responses: Outbound<LeaseKeepAliveResponse>,
     ) -> Result<(), Status> {
-        self.0.check_leader(&cx)?;
+        self.0.check_serving()?;
         while let Some(LeaseKeepAliveRequest { id }) = request.next().await? {
             let ttl = self.0.state.borrow_mut().leases().renew(id, executor::now()).unwrap_or(0);
             let header = self.header(self.0.proposals.committed_revision());
@@ -71,10 +71,10 @@ impl Lease for EtcdHandler {
 
     async fn lease_time_to_live(
         &self,
-        cx: CallContext,
+        _: CallContext,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        self.0.check_leader(&cx)?;
+        self.0.check_serving()?;
         let id = request.id;
         let remaining = self.0.state.borrow_mut().leases().time_to_live(id, executor::now());
         let header = self.header(self.0.proposals.committed_revision());
@@ -85,15 +85,12 @@ impl Lease for EtcdHandler {
         Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
     }
 
-    async fn lease_leases(&self, cx: CallContext, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Status> {
-        self.0.check_leader(&cx)?;
+    async fn lease_leases(&self, _: CallContext, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Status> {
+        self.0.check_serving()?;
         let leases = self.0.state.borrow_mut().leases().iter().map(|(id, _)| LeaseStatus { id }).collect();
         Ok(LeaseLeasesResponse { header: self.header(self.0.proposals.committed_revision()), leases })
     }
 }
-
-/// Wakes the expiry task, which sleeps while there are no leases.
-pub(crate) type LeaseGranted = Signal;
 
 impl Core {
     /// Revokes expired leases until the term ends.
@@ -103,11 +100,7 @@ impl Core {
             self.lease_granted.wait(|| (!is_empty()).then_some(())).await;
             let expired = self.state.borrow_mut().leases().expired(executor::now(), EXPIRE_BATCH);
             if !expired.is_empty() {
-                let revoke = |state: &mut crate::state::State| {
-                    expired.iter().for_each(|id| {
-                        state.revoke_lease(*id);
-                    });
-                };
+                let revoke = |state: &mut State| expired.iter().for_each(|id| _ = state.revoke_lease(*id));
                 if self.write(revoke).await.is_err() {
                     return;
                 }

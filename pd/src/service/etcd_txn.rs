@@ -19,12 +19,8 @@ pub(super) const OPS_MAX: usize = 128;
 /// The maximum nesting depth of transactions.
 const DEPTH_MAX: usize = 4;
 
-/// Validates a transaction without the state. Returns the number of bytes that it may write.
-pub(super) fn check(request: &TxnRequest) -> Result<usize, Status> {
-    check_at(request, 0)
-}
-
-fn check_at(request: &TxnRequest, depth: usize) -> Result<usize, Status> {
+/// Validates a transaction at nesting `depth` without the state. Returns the number of bytes that it may write.
+pub(super) fn check(request: &TxnRequest, depth: usize) -> Result<usize, Status> {
     if request.compare.len() > OPS_MAX || request.success.len() > OPS_MAX || request.failure.len() > OPS_MAX {
         return Err(Status::invalid_argument("etcdserver: too many operations in txn request"));
     }
@@ -49,12 +45,10 @@ fn check_branch(ops: &[RequestOp], depth: usize) -> Result<usize, Status> {
                     return Err(Status::invalid_argument("etcdserver: duplicate key given in txn request"));
                 }
             }
-            Some(Request::RequestDeleteRange(delete)) if delete.key.is_empty() => {
-                return Err(key_missing());
-            }
+            Some(Request::RequestDeleteRange(delete)) if delete.key.is_empty() => return Err(key_missing()),
             Some(Request::RequestDeleteRange(_)) => {}
-            Some(Request::RequestTxn(inner)) => bytes += check_at(inner, depth + 1)?,
-            None => return Err(Status::invalid_argument("etcdserver: key is not provided")),
+            Some(Request::RequestTxn(inner)) => bytes += check(inner, depth + 1)?,
+            None => return Err(key_missing()),
         }
     }
     Ok(bytes)
@@ -77,7 +71,7 @@ fn check_put(put: &PutRequest) -> Result<(), Status> {
     Ok(())
 }
 
-fn key_missing() -> Status {
+pub(super) fn key_missing() -> Status {
     Status::invalid_argument("etcdserver: key is not provided")
 }
 
@@ -153,11 +147,8 @@ fn run_delete(state: &mut State, delete: &DeleteRangeRequest, revision: i64) -> 
     let in_range = state.space().slice(&delete.key, &delete.range_end);
     let deleted = i64::try_from(in_range.len()).unwrap_or(i64::MAX);
     state.commit_at(revision, in_range.keys().cloned().map(Op::delete).collect());
-    let prev_kvs = if delete.prev_kv {
-        in_range.iter().map(|(key, record)| key_value(key, record, false)).collect()
-    } else {
-        Vec::new()
-    };
+    let prev_kvs =
+        in_range.iter().filter(|_| delete.prev_kv).map(|(key, record)| key_value(key, record, false)).collect();
     DeleteRangeResponse { header: None, deleted, prev_kvs }
 }
 

@@ -1,6 +1,7 @@
 //! etcd's Watch service. One stream carries many watches, each with its events in revision order.
 
-use super::etcd::{EtcdHandler, to_kv};
+use super::etcd::EtcdHandler;
+use super::etcd_txn::key_value;
 use super::watch::Compacted;
 use crate::kv::Event;
 use bytes::Bytes;
@@ -29,32 +30,29 @@ struct Watcher {
 impl Watch for EtcdHandler {
     async fn watch(
         &self,
-        cx: CallContext,
+        _: CallContext,
         mut request: Inbound<WatchRequest>,
         responses: Outbound<WatchResponse>,
     ) -> Result<(), Status> {
-        self.0.check_leader(&cx)?;
+        self.0.check_serving()?;
         let mut watchers: BTreeMap<i64, Watcher> = BTreeMap::new();
         loop {
             let received = match watchers.values().map(|watcher| watcher.seen).min() {
-                None => Some(request.next().await?),
+                None => request.next().await?,
                 Some(seen) => {
                     // Wait for a revision that the slowest watcher has not seen, or for a request.
                     let next = pin!(request.next());
-                    match select(next, pin!(self.0.next_revision(seen))).await {
-                        Either::Left((received, _)) => Some(received?),
+                    match select(next, pin!(self.0.proposals.next_revision(seen))).await {
+                        Either::Left((received, _)) => received?,
                         Either::Right((until, _)) => {
                             self.send_events(&mut watchers, until?, &responses).await?;
-                            None
+                            continue;
                         }
                     }
                 }
             };
-            match received {
-                Some(Some(received)) => self.handle(received, &mut watchers, &responses).await?,
-                Some(None) => return Ok(()),
-                None => {}
-            }
+            let Some(received) = received else { return Ok(()) };
+            self.handle(received, &mut watchers, &responses).await?;
         }
     }
 }
@@ -129,7 +127,9 @@ impl EtcdHandler {
             let mut response = WatchResponse { header: self.header(until), watch_id: *id, ..WatchResponse::default() };
             match events {
                 Ok(events) => {
-                    let wanted = events.iter().filter(|event| watcher.wants(event));
+                    let is_wanted =
+                        |event: &Event| if event.current.is_some() { watcher.puts } else { watcher.deletes };
+                    let wanted = events.iter().filter(|event| is_wanted(event));
                     response.events = wanted.map(|event| to_event(event, watcher.prev_kv)).collect();
                 }
                 Err(Compacted(compact_revision)) => {
@@ -149,20 +149,11 @@ impl EtcdHandler {
     }
 }
 
-impl Watcher {
-    fn wants(&self, event: &Event) -> bool {
-        if event.current.is_some() { self.puts } else { self.deletes }
-    }
-}
-
 fn to_event(event: &Event, with_prev_kv: bool) -> mvccpb::Event {
     let kind = if event.current.is_some() { mvccpb::event::EventType::Put } else { mvccpb::event::EventType::Delete };
-    let kv = match &event.current {
-        Some(record) => to_kv(&event.key, record),
-        None => {
-            mvccpb::KeyValue { key: event.key.clone(), mod_revision: event.revision, ..mvccpb::KeyValue::default() }
-        }
-    };
+    let to_kv = |record| key_value(&event.key, record, false);
+    let deleted = || mvccpb::KeyValue { key: event.key.clone(), mod_revision: event.revision, ..Default::default() };
+    let kv = event.current.as_ref().map_or_else(deleted, to_kv);
     let before = event.previous.as_ref().filter(|_| with_prev_kv);
-    mvccpb::Event { r#type: kind.into(), kv: Some(kv), prev_kv: before.map(|record| to_kv(&event.key, record)) }
+    mvccpb::Event { r#type: kind.into(), kv: Some(kv), prev_kv: before.map(to_kv) }
 }

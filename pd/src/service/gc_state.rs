@@ -3,10 +3,10 @@
 //! Errors are returned in the response header, with a code that clients match on.
 
 use super::Core;
-use crate::state::{Barrier, GcError, GcScope, State};
+use crate::state::{Barrier, GcError, GcScope, NULL_KEYSPACE, State};
 use base::UnixTime;
 use bytes::Bytes;
-use proto::rpc::{self, CallContext, Shape, Status};
+use proto::rpc::{self, Shape, Status};
 use proto::{keyspacepb, pdpb};
 
 /// The methods that this module serves.
@@ -20,9 +20,6 @@ pub(super) const GC_METHODS: &[(&str, Shape)] = &[
     ("GetGCState", Shape::Unary),
     ("GetAllKeyspacesGCStates", Shape::Unary),
 ];
-
-/// The keyspace id that denotes the whole cluster.
-const NULL_KEYSPACE: u32 = 0xFFFF_FFFF;
 
 /// A keyspace. If it is absent, the request applies to the whole cluster.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -142,14 +139,9 @@ struct StatesResponse {
 
 impl Core {
     /// Handles one of [`GC_METHODS`].
-    pub(super) async fn handle_gc_method(
-        &self,
-        method: &str,
-        cx: &CallContext,
-        request: Bytes,
-    ) -> Result<Bytes, Status> {
+    pub(super) async fn handle_gc_method(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
         let HeaderOnly { header } = rpc::decode(request.clone())?;
-        self.check_request(cx, header.as_ref())?;
+        self.check_request(header.as_ref())?;
         if let Some(header) = self.not_bootstrapped_header() {
             return Ok(rpc::encode(&StateResponse { header: Some(header), gc_state: None }));
         }
@@ -255,9 +247,9 @@ fn state_info(state: &State, scope: GcScope, now: UnixTime) -> GcStateInfo {
 /// Returns the GC states of the cluster and all enabled keyspaces. One without keyspace-level GC has only its id set.
 fn all_states(state: &State, now: UnixTime) -> Vec<GcStateInfo> {
     let in_use = state.keyspaces(0, 0).into_iter().filter(|meta| meta.state() == keyspacepb::KeyspaceState::Enabled);
-    let of = |meta: keyspacepb::KeyspaceMeta| match state.gc_scope(Some(meta.id)) {
+    let to_info = |meta: keyspacepb::KeyspaceMeta| match state.gc_scope(Some(meta.id)) {
         Ok(scope) if scope.keyspace().is_some() => state_info(state, scope, now),
         _ => GcStateInfo { keyspace_scope: Some(KeyspaceScope { keyspace_id: meta.id }), ..GcStateInfo::default() },
     };
-    std::iter::once(state_info(state, GcScope::CLUSTER, now)).chain(in_use.map(of)).collect()
+    std::iter::once(state_info(state, GcScope::CLUSTER, now)).chain(in_use.map(to_info)).collect()
 }

@@ -3,6 +3,7 @@
 use super::Core;
 use super::watch::{Compacted, prefix_end};
 use crate::kv::{Event, Op};
+use crate::state::State;
 use bytes::Bytes;
 use proto::pdpb::*;
 use proto::rpc::{Outbound, Status};
@@ -39,13 +40,13 @@ impl Core {
         request: LoadGlobalConfigRequest,
     ) -> Result<LoadGlobalConfigResponse, Status> {
         if request.config_path == CONTROLLER && request.names.is_empty() {
-            let read = |state: &crate::state::State| state.space().value(CONTROLLER.as_bytes()).cloned();
+            let read = |state: &State| state.space().value(CONTROLLER.as_bytes()).cloned();
             let (value, revision) = self.read(|state| (read(state), state.space().revision())).await?;
             let items = value.map(|payload| item(CONTROLLER.to_owned(), payload)).into_iter().collect();
             return Ok(LoadGlobalConfigResponse { items, revision });
         }
         let prefix = prefix_of(&request.config_path)?;
-        let read = |state: &crate::state::State| {
+        let read = |state: &State| {
             let space = state.space();
             let named = |name: &String| match space.value(format!("{prefix}{name}").as_bytes()) {
                 Some(payload) => item(name.clone(), payload.clone()),
@@ -76,7 +77,7 @@ impl Core {
             start => start - 1,
         };
         loop {
-            let until = self.next_revision(seen).await?;
+            let until = self.proposals.next_revision(seen).await?;
             match self.events_of(prefix.as_bytes(), &end, seen, until) {
                 Ok(events) if events.is_empty() => {}
                 Ok(events) => {

@@ -1,10 +1,8 @@
 //! The region heartbeat stream: region leaders report on it, and PD sends them operator steps.
 
 use super::Core;
-use super::pending_lookup::PendingLookups;
 use crate::directory::UpdateError;
 use crate::metrics::add;
-use base::Instant;
 use proto::pdpb::{
     ErrorType, RegionHeartbeatRequest, RegionHeartbeatResponse, ReportBucketsRequest, ReportBucketsResponse,
 };
@@ -43,8 +41,7 @@ impl Streams {
 
 /// Registers a stream for the store that reports on it, until dropped.
 struct Binding<'a> {
-    streams: &'a Streams,
-    pending_lookups: &'a PendingLookups,
+    core: &'a Core,
     is_closed_by_store: bool,
     token: u64,
     store: Option<u64>,
@@ -53,16 +50,9 @@ struct Binding<'a> {
 
 impl<'a> Binding<'a> {
     fn new(core: &'a Core, responses: Outbound<RegionHeartbeatResponse>) -> Binding<'a> {
-        let (streams, pending_lookups) = (&core.streams, &core.pending_lookups);
-        streams.tokens.set(streams.tokens.get() + 1);
-        Binding {
-            streams,
-            pending_lookups,
-            is_closed_by_store: false,
-            token: streams.tokens.get(),
-            store: None,
-            responses,
-        }
+        let token = core.streams.tokens.get() + 1;
+        core.streams.tokens.set(token);
+        Binding { core, is_closed_by_store: false, token, store: None, responses }
     }
 
     /// Makes this the store's stream. The one on which it reported last is used for sending.
@@ -71,14 +61,14 @@ impl<'a> Binding<'a> {
             self.unbind();
             self.store = Some(store);
         }
-        self.pending_lookups.stream_restored(store);
+        self.core.pending_lookups.stream_restored(store);
         let stream = Stream { token: self.token, responses: self.responses.clone() };
-        self.streams.by_store.borrow_mut().insert(store, stream);
+        self.core.streams.by_store.borrow_mut().insert(store, stream);
     }
 
     /// Unregisters the stream. Returns its store, unless a newer stream has replaced it.
     fn unbind(&mut self) -> Option<u64> {
-        let mut by_store = self.streams.by_store.borrow_mut();
+        let mut by_store = self.core.streams.by_store.borrow_mut();
         let store = self.store.take()?;
         by_store.get(&store).filter(|stream| stream.token == self.token)?;
         by_store.remove(&store);
@@ -90,7 +80,7 @@ impl Drop for Binding<'_> {
     fn drop(&mut self) {
         let store = self.unbind();
         if let Some(store) = store.filter(|_| !self.is_closed_by_store) {
-            self.pending_lookups.stream_broken(store);
+            self.core.pending_lookups.stream_broken(store);
         }
     }
 }
@@ -106,7 +96,7 @@ impl Core {
         let mut rebind_at = executor::now();
         let mut keepalive = executor::now() + KEEPALIVE;
         loop {
-            let Ok(request) = executor::timeout(until(keepalive), requests.next()).await else {
+            let Ok(request) = executor::timeout(keepalive.since(executor::now()), requests.next()).await else {
                 let alive = RegionHeartbeatResponse { header: self.header(), ..RegionHeartbeatResponse::default() };
                 responses.send(&alive).await?;
                 keepalive = executor::now() + KEEPALIVE;
@@ -145,7 +135,7 @@ impl Core {
         &self,
         request: &RegionHeartbeatRequest,
     ) -> Result<Result<Option<RegionHeartbeatResponse>, UpdateError>, Status> {
-        self.proposals.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
+        self.proposals.admit().await?;
         let now_s = executor::unix_time().seconds();
         let reported = request.region.as_ref().zip(request.leader);
         let leader_move = reported.and_then(|(region, leader)| {
@@ -201,8 +191,4 @@ impl Core {
         }
         Ok(ReportBucketsResponse { header: self.header() })
     }
-}
-
-fn until(deadline: Instant) -> Duration {
-    deadline.since(executor::now())
 }

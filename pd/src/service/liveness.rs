@@ -64,7 +64,7 @@ impl Core {
             if silence >= DISCONNECTED_AFTER {
                 tracing::warn!(store = store.id, address = store.address, ?silence, "the store is disconnected");
                 let last = self.now().0.saturating_sub(u64::try_from(silence.as_nanos()).unwrap_or(u64::MAX));
-                self.write(|state| state.store_is_disconnected(store.id, UnixTime(last))).await?;
+                self.write(|state| state.mark_store_disconnected(store.id, UnixTime(last))).await?;
             }
         }
         Ok(())

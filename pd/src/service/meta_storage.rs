@@ -3,17 +3,17 @@
 use super::Core;
 use super::watch::Compacted;
 use crate::kv::{Event, Op, RangeQuery, Record};
+use crate::state::State;
 use bytes::Bytes;
 use proto::meta_storagepb::*;
 use proto::rpc::{CallContext, Outbound, Status};
 use std::rc::Rc;
 
-/// Handles `meta_storagepb.MetaStorage`.
 pub(super) struct MetaStorageHandler(pub(super) Rc<Core>);
 
 impl MetaStorageHandler {
-    fn check_request(&self, cx: &CallContext, header: Option<&RequestHeader>) -> Result<(), Status> {
-        self.0.check_leader(cx)?;
+    fn check_request(&self, header: Option<&RequestHeader>) -> Result<(), Status> {
+        self.0.check_serving()?;
         // PD's own client omits the cluster id until it has learned it.
         match header.map_or(0, |header| header.cluster_id) {
             0 => Ok(()),
@@ -33,8 +33,8 @@ impl MetaStorageHandler {
 }
 
 impl MetaStorage for MetaStorageHandler {
-    async fn get(&self, cx: CallContext, request: GetRequest) -> Result<GetResponse, Status> {
-        self.check_request(&cx, request.header.as_ref())?;
+    async fn get(&self, _: CallContext, request: GetRequest) -> Result<GetResponse, Status> {
+        self.check_request(request.header.as_ref())?;
         let query = RangeQuery {
             key: request.key,
             end: request.range_end,
@@ -54,11 +54,11 @@ impl MetaStorage for MetaStorageHandler {
         })
     }
 
-    async fn put(&self, cx: CallContext, request: PutRequest) -> Result<PutResponse, Status> {
-        self.check_request(&cx, request.header.as_ref())?;
+    async fn put(&self, _: CallContext, request: PutRequest) -> Result<PutResponse, Status> {
+        self.check_request(request.header.as_ref())?;
         let (key, value) = (Bytes::copy_from_slice(&request.key), Bytes::copy_from_slice(&request.value));
         self.0.check_put(&key, &value, request.lease)?;
-        let command = |state: &mut crate::state::State| {
+        let command = |state: &mut State| {
             let before = state.space().get(&key).cloned();
             state.commit(vec![Op::Put { key: key.clone(), value, lease: request.lease }]);
             (before, state.space().revision())
@@ -68,10 +68,10 @@ impl MetaStorage for MetaStorageHandler {
         Ok(PutResponse { header: self.header(revision), prev_kv })
     }
 
-    async fn delete(&self, cx: CallContext, request: DeleteRequest) -> Result<DeleteResponse, Status> {
-        self.check_request(&cx, request.header.as_ref())?;
+    async fn delete(&self, _: CallContext, request: DeleteRequest) -> Result<DeleteResponse, Status> {
+        self.check_request(request.header.as_ref())?;
         self.0.check_not_reserved(&request.key)?;
-        let command = |state: &mut crate::state::State| {
+        let command = |state: &mut State| {
             let before = state.space().get(&request.key).cloned();
             state.commit(vec![Op::delete(request.key.clone())]);
             (before, state.space().revision())
@@ -84,17 +84,17 @@ impl MetaStorage for MetaStorageHandler {
 
     async fn watch(
         &self,
-        cx: CallContext,
+        _: CallContext,
         request: WatchRequest,
         responses: Outbound<WatchResponse>,
     ) -> Result<(), Status> {
-        self.check_request(&cx, request.header.as_ref())?;
+        self.check_request(request.header.as_ref())?;
         let mut seen = match request.start_revision {
             0 => self.0.read(|state| state.space().revision()).await?,
             start => start - 1,
         };
         loop {
-            let until = self.0.next_revision(seen).await?;
+            let until = self.0.proposals.next_revision(seen).await?;
             match self.0.events_of(&request.key, &request.range_end, seen, until) {
                 Ok(events) if events.is_empty() => {}
                 Ok(events) => {
@@ -118,16 +118,11 @@ impl MetaStorage for MetaStorageHandler {
 
 fn to_event(event: &Event, with_prev_kv: bool) -> proto::meta_storagepb::Event {
     let kind = if event.current.is_some() { event::EventType::Put } else { event::EventType::Delete };
-    let kv = match &event.current {
-        Some(record) => key_value(&event.key, record),
-        None => KeyValue { key: event.key.clone(), mod_revision: event.revision, ..KeyValue::default() },
-    };
-    let before = event.previous.as_ref().filter(|_| with_prev_kv);
-    proto::meta_storagepb::Event {
-        r#type: kind.into(),
-        kv: Some(kv),
-        prev_kv: before.map(|record| key_value(&event.key, record)),
-    }
+    let to_kv = |record| key_value(&event.key, record);
+    let deleted = || KeyValue { key: event.key.clone(), mod_revision: event.revision, ..KeyValue::default() };
+    let kv = event.current.as_ref().map_or_else(deleted, to_kv);
+    let prev_kv = event.previous.as_ref().filter(|_| with_prev_kv).map(to_kv);
+    proto::meta_storagepb::Event { r#type: kind.into(), kv: Some(kv), prev_kv }
 }
 
 fn key_value(key: &Bytes, record: &Record) -> KeyValue {

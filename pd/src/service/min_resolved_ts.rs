@@ -112,7 +112,7 @@ impl Core {
             let leaderless = directory.iter().filter(|region| region.leader.is_none());
             candidates.extend(leaderless.flat_map(|region| &region.meta.peers).map(|peer| peer.store_id));
         }
-        let has_leaders = |store: &u64| directory.store_totals(*store).is_some_and(|tally| tally.leaders() > 0);
+        let has_leaders = |store: &u64| directory.store_totals(*store).is_some_and(|totals| totals.leaders() > 0);
         let stores = self.peek().stores().into_iter().filter(|store| store.state() != metapb::StoreState::Tombstone);
         stores.map(|store| store.id).filter(|store| has_leaders(store) || candidates.contains(store)).collect()
     }

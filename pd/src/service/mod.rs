@@ -47,7 +47,7 @@ pub(crate) fn services(core: &Rc<Core>) -> Vec<Rc<dyn Service>> {
     let pd = PdService::new(Rc::new(pd::PdHandler(Rc::clone(core))));
     let etcd = Rc::new(etcd::EtcdHandler(Rc::clone(core)));
     vec![
-        Rc::new(pd_extensions::ExtendedPdService::new(pd, Rc::clone(core))),
+        Rc::new(pd_extensions::ExtendedPdService { inner: pd, core: Rc::clone(core) }),
         Rc::new(KeyspaceService::new(Rc::new(keyspace::KeyspaceHandler(Rc::clone(core))))),
         Rc::new(MetaStorageService::new(Rc::new(meta_storage::MetaStorageHandler(Rc::clone(core))))),
         Rc::new(KvService::new(Rc::clone(&etcd))),

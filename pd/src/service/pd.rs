@@ -10,15 +10,14 @@ use proto::pdpb::*;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use std::rc::Rc;
 
-/// Handles `pdpb.PD`.
 pub(super) struct PdHandler(pub(super) Rc<Core>);
 
 /// Defines methods that check the request header and then call the [`Core`] method of the same name.
 macro_rules! methods {
     ($($method:ident: $request:ident => $response:ident;)*) => {
         $(
-            async fn $method(&self, cx: CallContext, request: $request) -> Result<$response, Status> {
-                self.0.check_request(&cx, request.header.as_ref())?;
+            async fn $method(&self, _: CallContext, request: $request) -> Result<$response, Status> {
+                self.0.check_request(request.header.as_ref())?;
                 self.0.$method(request).await
             }
         )*
@@ -30,8 +29,8 @@ macro_rules! cluster_methods {
     ($($method:ident: $request:ident => $response:ident;)*) => {
         $(
             #[allow(clippy::needless_update, reason = "some responses have only a header")]
-            async fn $method(&self, cx: CallContext, request: $request) -> Result<$response, Status> {
-                self.0.check_request(&cx, request.header.as_ref())?;
+            async fn $method(&self, _: CallContext, request: $request) -> Result<$response, Status> {
+                self.0.check_request(request.header.as_ref())?;
                 if let Some(header) = self.0.not_bootstrapped_header() {
                     return Ok($response { header: Some(header), ..$response::default() });
                 }
@@ -44,16 +43,16 @@ macro_rules! cluster_methods {
 impl Pd for PdHandler {
     async fn is_snapshot_recovering(
         &self,
-        cx: CallContext,
+        _: CallContext,
         _request: IsSnapshotRecoveringRequest,
     ) -> Result<IsSnapshotRecoveringResponse, Status> {
-        self.0.check_leader(&cx)?;
+        self.0.check_serving()?;
         let marked = self.0.read(|state| state.is_snapshot_recovering()).await?;
         Ok(IsSnapshotRecoveringResponse { header: self.0.header(), marked })
     }
 
     async fn put_store(&self, cx: CallContext, request: PutStoreRequest) -> Result<PutStoreResponse, Status> {
-        self.0.check_request(&cx, request.header.as_ref())?;
+        self.0.check_request(request.header.as_ref())?;
         if let Some(header) = self.0.not_bootstrapped_header() {
             return Ok(PutStoreResponse { header: Some(header), ..PutStoreResponse::default() });
         }
@@ -62,58 +61,58 @@ impl Pd for PdHandler {
 
     async fn tso(
         &self,
-        cx: CallContext,
+        _: CallContext,
         request: Inbound<TsoRequest>,
         responses: Outbound<TsoResponse>,
     ) -> Result<(), Status> {
-        self.0.check_leader(&cx)?;
+        self.0.check_serving()?;
         self.0.serve_tso(request, responses).await
     }
 
     async fn region_heartbeat(
         &self,
-        cx: CallContext,
+        _: CallContext,
         request: Inbound<RegionHeartbeatRequest>,
         responses: Outbound<RegionHeartbeatResponse>,
     ) -> Result<(), Status> {
-        self.0.check_leader(&cx)?;
+        self.0.check_serving()?;
         self.0.serve_region_heartbeats(request, responses).await
     }
 
     async fn report_buckets(
         &self,
-        cx: CallContext,
+        _: CallContext,
         request: Inbound<ReportBucketsRequest>,
     ) -> Result<ReportBucketsResponse, Status> {
-        self.0.check_leader(&cx)?;
+        self.0.check_serving()?;
         self.0.serve_bucket_reports(request).await
     }
 
     async fn store_global_config(
         &self,
-        cx: CallContext,
+        _: CallContext,
         request: StoreGlobalConfigRequest,
     ) -> Result<StoreGlobalConfigResponse, Status> {
-        self.0.check_leader(&cx)?;
+        self.0.check_serving()?;
         self.0.store_global_config(request).await
     }
 
     async fn load_global_config(
         &self,
-        cx: CallContext,
+        _: CallContext,
         request: LoadGlobalConfigRequest,
     ) -> Result<LoadGlobalConfigResponse, Status> {
-        self.0.check_leader(&cx)?;
+        self.0.check_serving()?;
         self.0.load_global_config(request).await
     }
 
     async fn watch_global_config(
         &self,
-        cx: CallContext,
+        _: CallContext,
         request: WatchGlobalConfigRequest,
         responses: Outbound<WatchGlobalConfigResponse>,
     ) -> Result<(), Status> {
-        self.0.check_leader(&cx)?;
+        self.0.check_serving()?;
         self.0.watch_global_config(request, responses).await
     }
 

@@ -81,15 +81,8 @@ const ALLOC_COUNT_MAX: u32 = 1 << 20;
 
 /// `pdpb.PD` with the additional methods.
 pub(super) struct ExtendedPdService<S> {
-    inner: S,
-    core: Rc<Core>,
-}
-
-impl<S: Service> ExtendedPdService<S> {
-    /// Adds the methods to `inner`.
-    pub(super) fn new(inner: S, core: Rc<Core>) -> Self {
-        ExtendedPdService { inner, core }
-    }
+    pub(super) inner: S,
+    pub(super) core: Rc<Core>,
 }
 
 impl<S: Service> Service for ExtendedPdService<S> {
@@ -105,12 +98,12 @@ impl<S: Service> Service for ExtendedPdService<S> {
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
         let core = Rc::clone(&self.core);
         if let Some((method, _)) = GC_METHODS.iter().find(|(name, _)| *name == method) {
-            return Box::pin(async move { core.handle_gc_method(method, &cx, request).await });
+            return Box::pin(async move { core.handle_gc_method(method, request).await });
         }
         if method != "AllocID" {
             return self.inner.unary(method, cx, request);
         }
-        Box::pin(async move { Ok(rpc::encode(&core.alloc_ids(&cx, rpc::decode(request)?).await?)) })
+        Box::pin(async move { Ok(rpc::encode(&core.alloc_ids(rpc::decode(request)?).await?)) })
     }
 
     fn stream(
@@ -125,15 +118,15 @@ impl<S: Service> Service for ExtendedPdService<S> {
         }
         let core = Rc::clone(&self.core);
         Box::pin(async move {
-            core.check_leader(&cx)?;
+            core.check_serving()?;
             core.serve_queries(Inbound::new(inbound), Outbound::new(outbound)).await
         })
     }
 }
 
 impl Core {
-    async fn alloc_ids(&self, cx: &CallContext, request: AllocIdRequest) -> Result<AllocIdResponse, Status> {
-        self.check_request(cx, request.header.as_ref())?;
+    async fn alloc_ids(&self, request: AllocIdRequest) -> Result<AllocIdResponse, Status> {
+        self.check_request(request.header.as_ref())?;
         if request.count > ALLOC_COUNT_MAX {
             let text = format!("cannot allocate {} ids at once; the limit is {ALLOC_COUNT_MAX}", request.count);
             return Ok(AllocIdResponse { header: self.error(pdpb::ErrorType::Unknown, text), id: 0, count: 0 });
@@ -177,9 +170,7 @@ impl Core {
         };
         let key_id_map = request.keys.iter().map(|key| add(directory.by_key(key))).collect();
         let prev_key_id_map = request.prev_keys.iter().map(|key| add(directory.before_key(key))).collect();
-        request.ids.iter().for_each(|id| {
-            add(directory.by_id(*id));
-        });
+        request.ids.iter().for_each(|id| _ = add(directory.by_id(*id)));
         QueryRegionResponse { key_id_map, prev_key_id_map, ..response }
     }
 }

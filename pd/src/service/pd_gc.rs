@@ -1,7 +1,7 @@
 //! The GC safe point methods of release 8.5.
 
 use super::Core;
-use crate::state::{GcError, GcScope, State};
+use crate::state::{GcError, GcScope, ServiceSafePoint, State};
 use proto::pdpb::*;
 use proto::rpc::Status;
 
@@ -23,14 +23,10 @@ impl Core {
         &self,
         request: UpdateServiceGcSafePointRequest,
     ) -> Result<UpdateServiceGcSafePointResponse, Status> {
-        let (service_id, ttl, min_safe_point) =
+        let ServiceSafePoint { service_id, ttl, min_safe_point } =
             self.update_service_safe_point(None, &request.service_id, request.ttl, request.safe_point).await?;
-        Ok(UpdateServiceGcSafePointResponse {
-            header: self.header(),
-            service_id: service_id.into(),
-            ttl,
-            min_safe_point,
-        })
+        let (header, service_id) = (self.header(), service_id.into());
+        Ok(UpdateServiceGcSafePointResponse { header, service_id, ttl, min_safe_point })
     }
 
     pub(super) async fn get_gc_safe_point_v2(
@@ -55,14 +51,10 @@ impl Core {
         request: UpdateServiceSafePointV2Request,
     ) -> Result<UpdateServiceSafePointV2Response, Status> {
         let keyspace = Some(request.keyspace_id);
-        let (service_id, ttl, min_safe_point) =
+        let ServiceSafePoint { service_id, ttl, min_safe_point } =
             self.update_service_safe_point(keyspace, &request.service_id, request.ttl, request.safe_point).await?;
-        Ok(UpdateServiceSafePointV2Response {
-            header: self.header(),
-            service_id: service_id.into(),
-            ttl,
-            min_safe_point,
-        })
+        let (header, service_id) = (self.header(), service_id.into());
+        Ok(UpdateServiceSafePointV2Response { header, service_id, ttl, min_safe_point })
     }
 
     pub(super) async fn get_all_gc_safe_point_v2(
@@ -81,10 +73,7 @@ impl Core {
 
     async fn update_safe_point(&self, keyspace: Option<u32>, target: u64) -> Result<u64, Status> {
         let now = self.now();
-        let command = |state: &mut State| {
-            let scope = state.gc_scope(keyspace)?;
-            state.update_gc_safe_point(scope, target, now)
-        };
+        let command = |state: &mut State| state.update_gc_safe_point(state.gc_scope(keyspace)?, target, now);
         self.write(command).await?.map_err(|error| Status::unknown(error.to_string()))
     }
 
@@ -94,14 +83,13 @@ impl Core {
         service: &[u8],
         ttl: i64,
         safe_point: u64,
-    ) -> Result<(String, i64, u64), Status> {
+    ) -> Result<ServiceSafePoint, Status> {
         let now = self.now();
         let service = String::from_utf8_lossy(service);
         let command = |state: &mut State| {
             let scope = state.gc_scope(keyspace)?;
             state.update_service_safe_point(scope, &service, ttl, safe_point, now)
         };
-        let updated = self.write(command).await?.map_err(|error: GcError| Status::unknown(error.to_string()))?;
-        Ok((updated.service_id, updated.ttl, updated.min_safe_point))
+        self.write(command).await?.map_err(|error| Status::unknown(error.to_string()))
     }
 }

@@ -31,21 +31,18 @@ impl Core {
     pub(super) async fn get_region(&self, request: GetRegionRequest) -> Result<GetRegionResponse, Status> {
         self.wait_until_covered(&request.region_key).await;
         let region = self.lookup_with_leader(|directory| directory.by_key(&request.region_key).cloned()).await;
-        self.check_serving()?;
-        Ok(self.region_response(region, request.need_buckets))
+        self.region_response(region, request.need_buckets)
     }
 
     pub(super) async fn get_prev_region(&self, request: GetRegionRequest) -> Result<GetRegionResponse, Status> {
         self.wait_until_covered(&request.region_key).await;
         let region = self.lookup_with_leader(|directory| directory.before_key(&request.region_key).cloned()).await;
-        self.check_serving()?;
-        Ok(self.region_response(region, request.need_buckets))
+        self.region_response(region, request.need_buckets)
     }
 
     pub(super) async fn get_region_by_id(&self, request: GetRegionByIdRequest) -> Result<GetRegionResponse, Status> {
         let region = self.lookup_with_leader(|directory| directory.by_id(request.region_id).cloned()).await;
-        self.check_serving()?;
-        Ok(self.region_response(region, request.need_buckets))
+        self.region_response(region, request.need_buckets)
     }
 
     /// Waits until a region covers `key`, unless no report that could fill the hole is expected.
@@ -56,27 +53,23 @@ impl Core {
         }
     }
 
-    fn region_response(&self, region: Option<Rc<Region>>, need_buckets: bool) -> GetRegionResponse {
+    fn region_response(&self, region: Option<Rc<Region>>, need_buckets: bool) -> Result<GetRegionResponse, Status> {
+        self.check_serving()?;
         let header = self.header();
-        let Some(region) = region else {
-            return GetRegionResponse { header, ..GetRegionResponse::default() };
-        };
-        GetRegionResponse {
+        let Some(region) = region else { return Ok(GetRegionResponse { header, ..GetRegionResponse::default() }) };
+        Ok(GetRegionResponse {
             header,
             region: Some(region.meta.clone()),
             leader: region.leader,
             down_peers: region.down_peers.clone(),
             pending_peers: region.pending_peers.clone(),
             buckets: self.buckets_of(&region, need_buckets),
-        }
+        })
     }
 
     /// Returns a region's buckets if they are requested and known.
     pub(super) fn buckets_of(&self, region: &Region, wanted: bool) -> Option<metapb::Buckets> {
-        if !wanted {
-            return None;
-        }
-        self.directory.borrow().buckets(region.meta.id).map(|buckets| metapb::Buckets::clone(buckets))
+        self.directory.borrow().buckets(region.meta.id).filter(|_| wanted).map(|buckets| (**buckets).clone())
     }
 
     pub(super) async fn scan_regions(&self, request: ScanRegionsRequest) -> Result<ScanRegionsResponse, Status> {
@@ -124,16 +117,10 @@ impl Core {
     }
 
     pub(super) async fn ask_split(&self, request: AskSplitRequest) -> Result<AskSplitResponse, Status> {
-        match self.split_ids(request.region.as_ref(), 1).await? {
-            Ok(mut ids) => {
-                let SplitId { new_region_id, new_peer_ids } = ids.pop().expect("one split was requested");
-                Ok(AskSplitResponse { header: self.header(), new_region_id, new_peer_ids })
-            }
-            Err(error) => {
-                let header = self.error(ErrorType::Unknown, error);
-                Ok(AskSplitResponse { header, ..AskSplitResponse::default() })
-            }
-        }
+        let request = AskBatchSplitRequest { region: request.region, split_count: 1, ..Default::default() };
+        let AskBatchSplitResponse { header, mut ids } = self.ask_batch_split(request).await?;
+        let SplitId { new_region_id, new_peer_ids } = ids.pop().unwrap_or_default();
+        Ok(AskSplitResponse { header, new_region_id, new_peer_ids })
     }
 
     pub(super) async fn ask_batch_split(&self, request: AskBatchSplitRequest) -> Result<AskBatchSplitResponse, Status> {
@@ -149,44 +136,44 @@ impl Core {
         region: Option<&metapb::Region>,
         count: u32,
     ) -> Result<Result<Vec<SplitId>, SplitError>, Status> {
-        let Some(region) = region else {
-            return Ok(Err(SplitError::MissingRegion));
+        let region = match self.check_split(region, count) {
+            Ok(region) => region,
+            Err(error) => return Ok(Err(error)),
         };
-        if count > SPLIT_COUNT_MAX {
-            return Ok(Err(SplitError::TooMany(count)));
-        }
-        if let Err(error) = self.check_split(region) {
-            return Ok(Err(error));
-        }
         let peers = u32::try_from(region.peers.len()).unwrap_or(u32::MAX);
         let split = self.write(|state| {
-            let one = |_| {
+            let alloc = |_| {
                 let new_region_id = state.alloc_id(1);
                 let new_peer_ids = (0..peers).map(|_| state.alloc_id(1)).collect();
                 SplitId { new_region_id, new_peer_ids }
             };
-            (0..count).map(one).collect()
+            (0..count).map(alloc).collect()
         });
         let split: Vec<SplitId> = split.await?;
-        let last = split.iter().flat_map(|one| &one.new_peer_ids).max();
+        let last = split.iter().flat_map(|ids| &ids.new_peer_ids).max();
         self.ids_allocated(last.copied().unwrap_or_default());
         // Record the split at once: its report may be lost and is not retried.
-        self.regions_split(split.iter().map(|one| one.new_region_id).chain([region.id]));
+        self.regions_split(split.iter().map(|ids| ids.new_region_id).chain([region.id]));
         Ok(Ok(split))
     }
 
-    fn check_split(&self, region: &metapb::Region) -> Result<(), SplitError> {
+    fn check_split<'a>(
+        &self,
+        region: Option<&'a metapb::Region>,
+        count: u32,
+    ) -> Result<&'a metapb::Region, SplitError> {
+        let region = region.ok_or(SplitError::MissingRegion)?;
+        if count > SPLIT_COUNT_MAX {
+            return Err(SplitError::TooMany(count));
+        }
         let directory = self.directory.borrow();
         let known = directory.by_key(&region.start_key).ok_or(SplitError::RegionNotFound(region.id))?;
         let epoch = region.region_epoch.unwrap_or_default();
-        if epoch.version < known.version() || epoch.conf_ver < known.conf_ver() {
-            return Err(SplitError::StaleEpoch {
-                request: epoch,
-                version: known.version(),
-                conf_ver: known.conf_ver(),
-            });
+        let (version, conf_ver) = (known.version(), known.conf_ver());
+        if epoch.version < version || epoch.conf_ver < conf_ver {
+            return Err(SplitError::StaleEpoch { request: epoch, version, conf_ver });
         }
-        Ok(())
+        Ok(region)
     }
 
     pub(super) async fn report_split(&self, request: ReportSplitRequest) -> Result<ReportSplitResponse, Status> {
@@ -209,7 +196,7 @@ impl Core {
     /// for some keys in between. The children's leaders are assumed to be on the store of the parent's leader. A region
     /// older than the directory's is skipped; its next heartbeat updates it.
     async fn apply_split_regions(&self, regions: &[metapb::Region]) -> Result<(), Status> {
-        self.proposals.admit().await.map_err(|backlog| Status::resource_exhausted(backlog.to_string()))?;
+        self.proposals.admit().await?;
         let now_s = executor::unix_time().seconds();
         let mut directory = self.directory.borrow_mut();
         let parent = regions.iter().find_map(|region| directory.by_id(region.id));

@@ -6,7 +6,6 @@ use crate::state::{ClusterError, StoreStart};
 use proto::metapb::{self, StoreState};
 use proto::pdpb::*;
 use proto::rpc::Status;
-use std::convert::Infallible;
 use std::rc::Rc;
 
 impl Core {
@@ -104,11 +103,7 @@ impl Core {
             self.store_stats.borrow_mut().forget(*store);
             self.resolved_ts.borrow_mut().forget_store(*store);
         }
-        let changed = self.change_settings(|config| {
-            stores.iter().for_each(|store| config.remove_store(*store));
-            Ok::<(), Infallible>(())
-        });
-        changed.await.map(drop)
+        self.change_settings(|config| stores.iter().for_each(|store| config.remove_store(*store))).await
     }
 
     pub(super) async fn store_heartbeat(

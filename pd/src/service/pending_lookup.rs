@@ -9,6 +9,8 @@
 //! After a split, a child whose leader has moved may send a heartbeat before the split is reported, which leaves the
 //! other children's keys uncovered. Some clients give up if a key has no region, so these lookups wait too.
 
+use super::Core;
+use crate::directory::{Directory, Region};
 use base::Instant;
 use executor::Notify;
 use proto::metapb;
@@ -16,9 +18,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
-
-use super::Core;
-use crate::directory::{Directory, Region};
 
 /// How long lookups wait after a stream breaks or a hole appears: longer than an election, shorter than client
 /// timeouts. A live store that is cut off only from PD delays lookups of its regions by this much, once.
@@ -44,12 +43,10 @@ impl PendingLookups {
         }
     }
 
-    /// Records that the stream of `store` broke.
     pub(super) fn stream_broken(&self, store: u64) {
         self.broken_at.borrow_mut().insert(store, executor::now());
     }
 
-    /// Records that `store` has a stream again.
     pub(super) fn stream_restored(&self, store: u64) {
         self.broken_at.borrow_mut().remove(&store);
     }
@@ -81,11 +78,11 @@ impl PendingLookups {
             let remaining = LOOKUP_WAIT.saturating_sub(executor::now().since(self.term_start));
             return Some(remaining).filter(|remaining| !remaining.is_zero());
         };
-        let mut since = self.broken_at.borrow_mut();
+        let mut broken_at = self.broken_at.borrow_mut();
         let store = leader.store_id;
-        let elapsed = executor::now().since(*since.get(&store)?);
+        let elapsed = executor::now().since(*broken_at.get(&store)?);
         if elapsed >= LOOKUP_WAIT {
-            since.remove(&store);
+            broken_at.remove(&store);
             return None;
         }
         Some(LOOKUP_WAIT - elapsed)

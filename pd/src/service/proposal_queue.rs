@@ -6,10 +6,12 @@
 //!
 //! The queue belongs to one term. When the term ends, all waiters get an error.
 
+use super::not_leader;
 use crate::signal::Signal;
 use crate::state::State;
 use bytes::{Bytes, BytesMut};
 use executor::Notify;
+use proto::rpc::Status;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -22,23 +24,12 @@ const QUEUE_BYTES_MAX: usize = 8 << 20;
 /// How long a command waits for space in the queue before it is rejected.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The term has ended. The queued changes may or may not be committed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct Closed(pub(crate) String);
-
-/// The queue stayed full until the timeout.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("PD's journal is too slow: {0} bytes are waiting to be committed")]
-pub(crate) struct Backlog(pub(crate) usize);
-
 struct QueuedChanges {
     number: u64,
     revision: i64,
     changes: Bytes,
 }
 
-/// The queue of uncommitted changes.
 pub(crate) struct ProposalQueue {
     state: Rc<RefCell<State>>,
     queue: RefCell<VecDeque<QueuedChanges>>,
@@ -49,7 +40,8 @@ pub(crate) struct ProposalQueue {
     committed: Cell<u64>,
     /// The last committed revision, up to which watchers may see events.
     revision: Cell<i64>,
-    closed: RefCell<Option<Closed>>,
+    /// The term has ended. The queued changes may or may not be committed.
+    closed: Cell<bool>,
     /// Wakes the Raft loop when there is something to propose.
     wake: Rc<Notify>,
     /// Raised on a commit and when the queue is closed.
@@ -68,21 +60,22 @@ impl ProposalQueue {
             proposed: Cell::new(0),
             committed: Cell::new(0),
             revision: Cell::new(revision),
-            closed: RefCell::new(None),
+            closed: Cell::new(false),
             wake,
             progress: Signal::default(),
         }
     }
 
     /// Waits until the queue has space for a command's changes.
-    pub(crate) async fn admit(&self) -> Result<(), Backlog> {
+    pub(crate) async fn admit(&self) -> Result<(), Status> {
         if self.bytes.get() <= QUEUE_BYTES_MAX {
             return Ok(());
         }
-        let space = self
-            .progress
-            .wait(|| (self.bytes.get() <= QUEUE_BYTES_MAX || self.closed.borrow().is_some()).then_some(()));
-        executor::timeout(ADMIT_TIMEOUT, space).await.map_err(|_| Backlog(self.bytes.get()))
+        let space = self.progress.wait(|| (self.bytes.get() <= QUEUE_BYTES_MAX || self.is_closed()).then_some(()));
+        executor::timeout(ADMIT_TIMEOUT, space).await.map_err(|_| {
+            let text = format!("PD's journal is too slow: {} bytes are waiting to be committed", self.bytes.get());
+            Status::resource_exhausted(text)
+        })
     }
 
     /// Returns the size of the queue in bytes.
@@ -109,16 +102,14 @@ impl ProposalQueue {
     }
 
     /// Waits until all changes so far are committed.
-    pub(crate) async fn wait_committed(&self) -> Result<(), Closed> {
+    pub(crate) async fn wait_committed(&self) -> Result<(), Status> {
         let number = self.enqueue_changes();
-        self.progress
-            .wait(|| {
-                if self.committed.get() >= number {
-                    return Some(Ok(()));
-                }
-                self.closed.borrow().clone().map(Err)
-            })
-            .await
+        self.wait_for(|| (self.committed.get() >= number).then_some(())).await
+    }
+
+    /// Waits until `ready` returns a value. Fails if the queue is closed first.
+    async fn wait_for<T>(&self, ready: impl Fn() -> Option<T>) -> Result<T, Status> {
+        self.progress.wait(|| ready().map(Ok).or_else(|| self.is_closed().then(|| Err(not_leader())))).await
     }
 
     /// Returns the last revision that watchers may see.
@@ -126,32 +117,22 @@ impl ProposalQueue {
         self.revision.get()
     }
 
-    /// Waits until a revision above `seen` is committed or the queue is closed.
-    pub(crate) async fn revision_above(&self, seen: i64) -> Result<i64, Closed> {
-        self.progress
-            .wait(|| {
-                let committed = self.revision.get();
-                if committed > seen {
-                    return Some(Ok(committed));
-                }
-                self.closed.borrow().clone().map(Err)
-            })
-            .await
+    /// Waits for a committed revision above `seen` and returns the latest one.
+    pub(crate) async fn next_revision(&self, seen: i64) -> Result<i64, Status> {
+        self.wait_for(|| Some(self.revision.get()).filter(|revision| *revision > seen)).await
     }
 
-    /// Returns the reason if the queue is closed.
-    pub(crate) fn closed(&self) -> Option<Closed> {
-        self.closed.borrow().clone()
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.get()
     }
 
-    /// Waits until the queue is closed.
-    pub(crate) async fn until_closed(&self) -> Closed {
-        self.progress.wait(|| self.closed.borrow().clone()).await
+    pub(crate) async fn until_closed(&self) {
+        self.progress.wait(|| self.is_closed().then_some(())).await;
     }
 
-    /// Closes the queue at the end of the term. Only the first reason is kept.
-    pub(crate) fn close(&self, reason: &str) {
-        self.closed.borrow_mut().get_or_insert_with(|| Closed(reason.to_owned()));
+    /// Closes the queue at the end of the term.
+    pub(crate) fn close(&self) {
+        self.closed.set(true);
         self.progress.raise();
     }
 
@@ -185,8 +166,7 @@ impl ProposalQueue {
     /// Records that all changes up to `number` are committed.
     pub(crate) fn committed(&self, number: u64) {
         let mut queue = self.queue.borrow_mut();
-        while queue.front().is_some_and(|queued| queued.number <= number) {
-            let queued = queue.pop_front().expect("the queue is not empty");
+        while let Some(queued) = queue.pop_front_if(|queued| queued.number <= number) {
             self.bytes.set(self.bytes.get() - queued.changes.len());
             self.revision.set(queued.revision);
         }

@@ -50,20 +50,12 @@ impl Scheduling {
 /// The reason a requested operator was not started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AddOperatorError {
-    /// The request is invalid.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// The controller rejected the operator.
     #[error(transparent)]
     Refused(#[from] AdmitError),
-    /// The leader's store has no heartbeat stream, or does not read it.
     #[error("store {store}, which leads region {region}, has no heartbeat stream")]
-    NoStream {
-        /// The region.
-        region: u64,
-        /// The store of its leader.
-        store: u64,
-    },
+    NoStream { region: u64, store: u64 },
 }
 
 impl Core {
@@ -139,17 +131,11 @@ impl Core {
     }
 
     /// Changes the settings and waits for the commit.
-    pub(crate) async fn change_settings<E>(
-        &self,
-        change: impl FnOnce(&mut ScheduleConfig) -> Result<(), E>,
-    ) -> Result<Result<(), E>, Status> {
+    pub(crate) async fn change_settings(&self, change: impl FnOnce(&mut ScheduleConfig)) -> Result<(), Status> {
         let mut config = self.settings().clone();
-        if let Err(error) = change(&mut config) {
-            return Ok(Err(error));
-        }
+        change(&mut config);
         let json = config.to_persisted(&self.scheduling.defaults).to_string().into_bytes();
-        self.write(|state| state.put_settings(json)).await?;
-        Ok(Ok(()))
+        self.write(|state| state.put_settings(json)).await
     }
 
     /// Updates the scheduler's view of the stores.
@@ -158,15 +144,15 @@ impl Core {
         // A store that returned while PD had no leader gets time to report before its replicas are replaced.
         let is_past_grace = executor::now().since(self.scheduling.started) >= DISCONNECTED_AFTER;
         let view = |store: metapb::Store| {
-            let reports = reports.get(store.id);
-            let stats = &reports.stats;
+            let report = reports.get(store.id);
+            let stats = &report.stats;
             let labels = store.labels.iter().map(|label| (label.key.to_lowercase(), label.value.clone())).collect();
             let view = StoreView {
                 id: store.id,
                 state: store.state(),
-                last_heartbeat: reports.last_contact.unwrap_or(self.scheduling.started),
-                silent_before: if is_past_grace { reports.silent_before } else { Duration::ZERO },
-                has_reported: reports.heartbeat_ns > 0,
+                last_heartbeat: report.last_contact.unwrap_or(self.scheduling.started),
+                silent_before: if is_past_grace { report.silent_before } else { Duration::ZERO },
+                has_reported: report.heartbeat_ns > 0,
                 labels,
                 capacity: stats.capacity,
                 available: stats.available,
@@ -276,9 +262,6 @@ impl Core {
     }
 
     /// Scatters one region of a group, allocating ids if necessary.
-    ///
-    /// # Errors
-    /// The reason no operator was started.
     pub(crate) async fn scatter_one(&self, region: u64, group: &str) -> Result<(), AdmitError> {
         let scatter = || self.scheduler_mut().scatter(executor::now(), &self.directory.borrow(), region, group);
         let mut outcome = scatter();

@@ -10,7 +10,6 @@ use std::time::Duration;
 /// The latest report of one store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoreStatsEntry {
-    /// The stats of the last heartbeat.
     pub(crate) stats: StoreStats,
     /// The arrival time of the last heartbeat in nanoseconds since the epoch; 0 before the first.
     pub(crate) heartbeat_ns: u64,
@@ -30,8 +29,8 @@ pub(crate) struct StoreStatsTable {
 impl StoreStatsTable {
     /// Initializes the reports from the stores' metadata at the start of a term.
     pub(super) fn resume(stores: &[metapb::Store], started: Instant, now: UnixTime) -> StoreStatsTable {
-        let of = |store| StoreStatsEntry { silent_before: saved_silence(store, now), ..StoreStatsEntry::default() };
-        StoreStatsTable { by_store: stores.iter().map(|store| (store.id, of(store))).collect(), started }
+        let entry = |store| StoreStatsEntry { silent_before: saved_silence(store, now), ..StoreStatsEntry::default() };
+        StoreStatsTable { by_store: stores.iter().map(|store| (store.id, entry(store))).collect(), started }
     }
 
     /// Returns a store's report, or the default if there is none.
@@ -53,7 +52,6 @@ impl StoreStatsTable {
         report
     }
 
-    /// Records a heartbeat.
     pub(super) fn heartbeat(&mut self, stats: StoreStats, now_ns: u64, now: Instant) {
         let report = self.record_contact(stats.store_id, now);
         report.stats = stats;

@@ -29,10 +29,8 @@ const PHYSICAL_END: u64 = 1 << 43;
 /// The reason a timestamp reset is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RaiseError {
-    /// Higher timestamps were already allocated.
     #[error("[PD:tso:ErrResetUserTimestamp]reset user timestamp failed, the specified ts is smaller than now")]
     Past,
-    /// The target is too far ahead of the clock.
     #[error("[PD:tso:ErrResetUserTimestamp]reset user timestamp failed, the specified ts is too larger than now")]
     Far,
 }
@@ -144,9 +142,8 @@ impl Core {
             Ok(()) => {
                 add(&self.metrics.tso_bounds_total, 1);
                 let mut oracle = self.tso.oracle.borrow_mut();
-                oracle.record_save_duration(
-                    u64::try_from(executor::now().since(started).as_millis()).unwrap_or(u64::MAX),
-                );
+                let took = executor::now().since(started);
+                oracle.record_save_duration(u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
                 oracle.saved(bound);
             }
             Err(status) => tracing::warn!(%status, bound, "failed to persist the TSO upper bound"),

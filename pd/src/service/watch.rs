@@ -1,4 +1,4 @@
-//! Helpers for all watch methods: waiting for committed revisions and selecting the events of a range.
+//! Helpers for all watch methods: selecting the events of a range.
 
 use super::Core;
 use crate::kv::{Event, in_range};
@@ -12,11 +12,6 @@ use std::rc::Rc;
 pub(super) struct Compacted(pub(super) i64);
 
 impl Core {
-    /// Waits for a committed revision above `seen` and returns the latest one.
-    pub(super) async fn next_revision(&self, seen: i64) -> Result<i64, Status> {
-        self.proposals.revision_above(seen).await.map_err(|closed| Status::unavailable(closed.to_string()))
-    }
-
     /// Returns the events in `[key, end)`, by etcd's range rules, after revision `seen` and up to `until`.
     pub(super) fn events_of(&self, key: &[u8], end: &[u8], seen: i64, until: i64) -> Result<Vec<Rc<Event>>, Compacted> {
         let state = self.peek();

@@ -1,6 +1,6 @@
 //! Bootstrap, ids and stores.
 
-use super::{State, Version, be_u64, keys::CLUSTER_ID};
+use super::{State, Version, keys::CLUSTER_ID};
 use crate::kv::Op;
 use base::UnixTime;
 use bytes::Bytes;
@@ -14,48 +14,40 @@ const ENGINES: [&str; 4] = ["", "tikv", "tiflash", "tiflash_compute"];
 
 /// Why a cluster cannot be bootstrapped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum BootstrapError {
-    /// The cluster is already bootstrapped.
     #[error("cluster is already bootstrapped")]
     AlreadyBootstrapped,
-    /// The first store or the first region is invalid.
     #[error(transparent)]
     Invalid(#[from] InvalidBootstrap),
 }
 
 /// What is wrong with a bootstrap request. The texts are PD's, and most end with the cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum InvalidBootstrap {
-    /// The request has no store.
     #[error("missing store meta for bootstrap {0}")]
     MissingStore(u64),
-    /// The request has no region.
     #[error("missing region meta for bootstrap {0}")]
     MissingRegion(u64),
-    /// The id of the store, the region or the peer is 0.
     #[error("invalid zero {0} id")]
     ZeroId(&'static str),
-    /// The region does not cover all keys.
     #[error("invalid first region key range, must all be empty for bootstrap {0}")]
     KeyRange(u64),
-    /// The region has this many peers instead of one.
     #[error("invalid first region peer count {0}, must be 1 for bootstrap {1}")]
     PeerCount(usize, u64),
-    /// The peer's store id differs from the store's id.
     #[error("invalid peer store id {0} != {1} for bootstrap {2}")]
     PeerStore(u64, u64, u64),
 }
 
 /// Why a cluster or store request is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum ClusterError {
-    /// The cluster is not bootstrapped.
     #[error("cluster is not bootstrapped")]
     NotBootstrapped,
-    /// No such store.
     #[error("invalid store ID {0}, not found")]
     StoreNotFound(u64),
-    /// The store is a tombstone.
     #[error("store is tombstone")]
     Tombstone,
     /// An invalid value, reported as `INVALID_VALUE`.
@@ -73,17 +65,11 @@ impl State {
     }
 
     /// Checks that the cluster is bootstrapped.
-    ///
-    /// # Errors
-    /// [`ClusterError::NotBootstrapped`].
     pub fn check_bootstrapped(&self) -> Result<(), ClusterError> {
         if self.is_bootstrapped() { Ok(()) } else { Err(ClusterError::NotBootstrapped) }
     }
 
     /// Bootstraps the cluster with its first store, its first region and the default keyspace.
-    ///
-    /// # Errors
-    /// [`BootstrapError`] if the cluster is already bootstrapped or the request is invalid.
     pub fn bootstrap(
         &mut self,
         store: Option<&metapb::Store>,
@@ -120,10 +106,8 @@ impl State {
     pub fn put_cluster(&mut self, cluster: &metapb::Cluster) -> Result<(), ClusterError> {
         self.check_bootstrapped()?;
         if cluster.id != self.cluster_id.0 {
-            return Err(ClusterError::Refused(format!(
-                "invalid cluster {cluster:?}, mismatch cluster id {}",
-                self.cluster_id
-            )));
+            let text = format!("invalid cluster {cluster:?}, mismatch cluster id {}", self.cluster_id);
+            return Err(ClusterError::Refused(text));
         }
         self.commit(vec![Op::put(self.keys.cluster(), cluster.encode_to_vec())]);
         Ok(())
@@ -131,14 +115,14 @@ impl State {
 
     /// Returns when the cluster was bootstrapped.
     pub fn bootstrap_time(&self) -> Option<UnixTime> {
-        self.space.value(&self.keys.bootstrap_time()).and_then(|value| be_u64(value)).map(UnixTime)
+        self.get_u64(&self.keys.bootstrap_time()).map(UnixTime)
     }
 
     /// Allocates `count` consecutive ids (0 means 1) and returns the last.
     pub fn alloc_id(&mut self, count: u32) -> u64 {
         let (last, end) = self.ids.allocate(u64::from(count.max(1)), ID_WINDOW);
         if let Some(end) = end {
-            self.commit(vec![Op::put(self.keys.alloc_id(), end.to_be_bytes().to_vec())]);
+            self.put_u64(self.keys.alloc_id(), end);
         }
         last
     }
@@ -146,7 +130,7 @@ impl State {
     /// Ensures that no id up to `to` is allocated afterwards.
     pub fn skip_ids(&mut self, to: u64) {
         if let Some(end) = self.ids.skip(to, ID_WINDOW) {
-            self.commit(vec![Op::put(self.keys.alloc_id(), end.to_be_bytes().to_vec())]);
+            self.put_u64(self.keys.alloc_id(), end);
         }
     }
 
@@ -202,9 +186,6 @@ impl State {
     }
 
     /// Merges `labels` into a store's labels, or replaces them if `force` is set.
-    ///
-    /// # Errors
-    /// [`ClusterError::StoreNotFound`].
     pub fn set_labels(&mut self, id: u64, labels: &[metapb::StoreLabel], force: bool) -> Result<(), ClusterError> {
         let mut store = self.store(id).ok_or(ClusterError::StoreNotFound(id))?;
         store.labels = if force { labels.to_vec() } else { merge_labels(store.labels, labels) };
@@ -215,9 +196,6 @@ impl State {
 
     /// Records a store heartbeat: clears the disconnected mark and moves the store from Preparing to Serving. That
     /// needs no wait, because the store receives its regions gradually.
-    ///
-    /// # Errors
-    /// [`ClusterError`] for an unknown store or a tombstone.
     pub fn store_is_alive(&mut self, id: u64) -> Result<metapb::Store, ClusterError> {
         let mut store = self.store(id).ok_or_else(|| ClusterError::Refused(format!("store {id} not found")))?;
         if store.state() == StoreState::Tombstone {
@@ -234,7 +212,7 @@ impl State {
     }
 
     /// Persists the last heartbeat time of a store that has become disconnected. The field is 0 for other stores.
-    pub fn store_is_disconnected(&mut self, id: u64, last_heartbeat: UnixTime) {
+    pub fn mark_store_disconnected(&mut self, id: u64, last_heartbeat: UnixTime) {
         if let Some(store) = self.store(id) {
             let last_heartbeat = i64::try_from(last_heartbeat.0).unwrap_or(i64::MAX).max(1);
             self.save_store(&metapb::Store { last_heartbeat, ..store });
@@ -242,14 +220,8 @@ impl State {
     }
 
     /// Marks a store as offline. `physically_destroyed` means that it can never return.
-    ///
-    /// # Errors
-    /// [`ClusterError`] for an unknown store or a tombstone.
     pub fn remove_store(&mut self, id: u64, physically_destroyed: bool) -> Result<(), ClusterError> {
-        let mut store = self.store(id).ok_or(ClusterError::StoreNotFound(id))?;
-        if store.state() == StoreState::Tombstone {
-            return Err(ClusterError::Tombstone);
-        }
+        let mut store = self.live_store(id)?;
         store.set_state(StoreState::Offline);
         store.set_node_state(NodeState::Removing);
         store.physically_destroyed |= physically_destroyed;
@@ -259,9 +231,7 @@ impl State {
 
     /// Turns an offline store into a tombstone. The caller checks that it holds no peers.
     pub fn tombstone_store(&mut self, id: u64) {
-        let Some(mut store) = self.store(id).filter(|store| store.state() == StoreState::Offline) else {
-            return;
-        };
+        let Some(mut store) = self.store(id).filter(|store| store.state() == StoreState::Offline) else { return };
         store.set_state(StoreState::Tombstone);
         store.set_node_state(NodeState::Removed);
         self.save_store(&store);
@@ -281,13 +251,9 @@ impl State {
     /// # Errors
     /// [`ClusterError`] for an unknown store, a tombstone, or one that is physically destroyed.
     pub fn up_store(&mut self, id: u64) -> Result<(), ClusterError> {
-        let mut store = self.store(id).ok_or(ClusterError::StoreNotFound(id))?;
-        match store.state() {
-            StoreState::Tombstone => return Err(ClusterError::Tombstone),
-            _ if store.physically_destroyed => {
-                return Err(ClusterError::Refused(format!("store {id} has been physically destroyed")));
-            }
-            _ => {}
+        let mut store = self.live_store(id)?;
+        if store.physically_destroyed {
+            return Err(ClusterError::Refused(format!("store {id} has been physically destroyed")));
         }
         store.set_state(StoreState::Up);
         store.set_node_state(NodeState::Serving);
@@ -297,7 +263,7 @@ impl State {
 
     /// Returns the external timestamp, at which clients can opt to read. It is 0 initially.
     pub fn external_timestamp(&self) -> u64 {
-        self.space.value(&self.keys.external_timestamp()).and_then(|value| be_u64(value)).unwrap_or(0)
+        self.get_u64(&self.keys.external_timestamp()).unwrap_or(0)
     }
 
     /// Sets the external timestamp. `newest` is a fresh TSO timestamp.
@@ -311,19 +277,19 @@ impl State {
         if timestamp <= self.external_timestamp() {
             return Err(ClusterError::Refused("the external timestamp should be larger than now".into()));
         }
-        self.commit(vec![Op::put(self.keys.external_timestamp(), timestamp.to_be_bytes().to_vec())]);
+        self.put_u64(self.keys.external_timestamp(), timestamp);
         Ok(())
     }
 
     /// Returns the persisted minimum resolved timestamp, if there is one.
     pub fn min_resolved_ts(&self) -> Option<u64> {
-        self.space.value(&self.keys.min_resolved_ts()).and_then(|value| be_u64(value))
+        self.get_u64(&self.keys.min_resolved_ts())
     }
 
     /// Persists the minimum resolved timestamp if `ts` raises it.
     pub fn set_min_resolved_ts(&mut self, ts: u64) {
         if self.min_resolved_ts().is_none_or(|persisted| persisted < ts) {
-            self.commit(vec![Op::put(self.keys.min_resolved_ts(), ts.to_be_bytes().to_vec())]);
+            self.put_u64(self.keys.min_resolved_ts(), ts);
         }
     }
 
@@ -362,6 +328,12 @@ impl State {
             || key.starts_with(&self.keys.stores())
             || key.starts_with(&self.keys.store_starts())
             || key.starts_with(&self.keys.keyspaces())
+    }
+
+    /// Returns a store that exists and is not a tombstone.
+    fn live_store(&self, id: u64) -> Result<metapb::Store, ClusterError> {
+        let store = self.store(id).ok_or(ClusterError::StoreNotFound(id))?;
+        if store.state() == StoreState::Tombstone { Err(ClusterError::Tombstone) } else { Ok(store) }
     }
 
     fn save_store(&mut self, store: &metapb::Store) {

@@ -4,7 +4,7 @@
 //! are invisible at or after the *GC safe point* may be removed. Neither decreases, the GC safe point never passes the
 //! txn safe point, and that never passes a live barrier. A scope is the cluster or a keyspace with keyspace-level GC.
 
-use super::State;
+use super::{State, seconds};
 use crate::kv::Op;
 use base::UnixTime;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ const GC_WORKER: &str = "gc_worker";
 /// The service id with which old BR versions set a global barrier.
 const NATIVE_BR: &str = "native_br";
 /// The keyspace id that means "no keyspace".
-const NULL_KEYSPACE: u32 = 0xFFFF_FFFF;
+pub(crate) const NULL_KEYSPACE: u32 = 0xFFFF_FFFF;
 /// Maximum number of live barriers per scope.
 const BARRIERS_MAX: usize = 4096;
 /// Longest barrier id, in bytes.
@@ -40,10 +40,9 @@ impl GcScope {
 
 /// A GC barrier. The txn safe point cannot pass it until it expires.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Barrier {
-    /// The barrier id.
     pub id: String,
-    /// The barrier timestamp.
     pub ts: u64,
     /// Expiry in Unix seconds; `i64::MAX` for never.
     pub expires_at: i64,
@@ -69,10 +68,9 @@ pub struct GcState {
 
 /// The result of advancing the txn safe point.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct TxnAdvance {
-    /// The previous value.
     pub old: u64,
-    /// The new value.
     pub new: u64,
     /// The name and description of the blocker; `None` if the target was reached.
     pub blocker: Option<(String, String)>,
@@ -91,59 +89,30 @@ pub struct ServiceSafePoint {
 
 /// Why a GC request is rejected. Clients match the code in brackets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum GcError {
-    /// The txn safe point would decrease.
     #[error(
         "[PD:gc:ErrDecreasingTxnSafePoint]trying to update txn safe point to a smaller value, current value: {current}, given: {given}"
     )]
-    DecreasingTxn {
-        /// The current value.
-        current: u64,
-        /// The requested value.
-        given: u64,
-    },
-    /// The GC safe point would decrease.
+    DecreasingTxn { current: u64, given: u64 },
     #[error(
         "[PD:gc:ErrDecreasingGCSafePoint]trying to update GC safe point to a smaller value, current value: {current}, given: {given}"
     )]
-    DecreasingGc {
-        /// The current value.
-        current: u64,
-        /// The requested value.
-        given: u64,
-    },
-    /// The GC safe point would pass the txn safe point.
+    DecreasingGc { current: u64, given: u64 },
     #[error(
         "[PD:gc:ErrGCSafePointExceedsTxnSafePoint]trying to update GC safe point to a too large value that exceeds the txn safe point, current value: {current}, given: {given}, current txn safe point: {txn}"
     )]
-    GcExceedsTxn {
-        /// The current value.
-        current: u64,
-        /// The requested value.
-        given: u64,
-        /// The txn safe point.
-        txn: u64,
-    },
-    /// The barrier would be below the txn safe point.
+    GcExceedsTxn { current: u64, given: u64, txn: u64 },
     #[error(
         "[PD:gc:ErrGCBarrierTSBehindTxnSafePoint]trying to add a GC barrier with ts less than txn safe point, current txn safe point: {txn}, given barrier ts: {given}"
     )]
-    BarrierBehind {
-        /// The txn safe point.
-        txn: u64,
-        /// The requested barrier timestamp.
-        given: u64,
-    },
-    /// The barrier id is reserved.
+    BarrierBehind { txn: u64, given: u64 },
     #[error("[PD:gc:ErrReservedGCBarrierID]trying to set a GC barrier with reserved barrier ID: {0}")]
     Reserved(String),
-    /// An argument is invalid.
     #[error("[PD:gc:ErrInvalidArgument]{0}")]
     Argument(String),
-    /// No such keyspace.
     #[error("[PD:keyspace:ErrKeyspaceNotFound]keyspace {0} does not exist")]
     Keyspace(u32),
-    /// Too many barriers.
     #[error("[PD:gc:ErrTooManyBarriers]a scope holds at most {BARRIERS_MAX} barriers")]
     TooMany,
 }
@@ -164,13 +133,8 @@ fn null_keyspace() -> u32 {
 
 impl State {
     /// Returns the scope of keyspace `id`. `None` and 0xFFFFFFFF mean the cluster.
-    ///
-    /// # Errors
-    /// [`GcError::Keyspace`] for an unknown keyspace.
     pub fn gc_scope(&self, id: Option<u32>) -> Result<GcScope, GcError> {
-        let Some(id) = id.filter(|id| *id != NULL_KEYSPACE) else {
-            return Ok(GcScope::CLUSTER);
-        };
+        let Some(id) = id.filter(|id| *id != NULL_KEYSPACE) else { return Ok(GcScope::CLUSTER) };
         let meta = self.keyspace(id).ok_or(GcError::Keyspace(id))?;
         // TiDB 8.5 uses the second spelling.
         let kinds = ["keyspace_level", "keyspace_level_gc"];
@@ -205,9 +169,6 @@ impl State {
     }
 
     /// Advances the txn safe point towards `target`, as far as barriers and running transactions allow.
-    ///
-    /// # Errors
-    /// [`GcError::DecreasingTxn`] if `target` is below the current value.
     pub fn advance_txn_safe_point(
         &mut self,
         scope: GcScope,
@@ -293,13 +254,9 @@ impl State {
     }
 
     /// Removes a barrier and returns it.
-    ///
-    /// # Errors
-    /// [`GcError`] for an invalid id.
     pub fn delete_gc_barrier(&mut self, scope: GcScope, id: &str, now: UnixTime) -> Result<Option<Barrier>, GcError> {
         check_barrier_id(id)?;
-        let key = self.keys.gc_barrier(scope.0, id);
-        Ok(self.take_barrier(key, now))
+        Ok(self.take_barrier(self.keys.gc_barrier(scope.0, id), now))
     }
 
     /// Sets a global barrier.
@@ -318,19 +275,12 @@ impl State {
     }
 
     /// Removes a global barrier and returns it.
-    ///
-    /// # Errors
-    /// [`GcError`] for an invalid id.
     pub fn delete_global_gc_barrier(&mut self, id: &str, now: UnixTime) -> Result<Option<Barrier>, GcError> {
         check_barrier_id(id)?;
-        let key = self.keys.global_gc_barrier(id);
-        Ok(self.take_barrier(key, now))
+        Ok(self.take_barrier(self.keys.global_gc_barrier(id), now))
     }
 
     /// Handles the legacy `UpdateServiceGCSafePoint` by setting or deleting a barrier.
-    ///
-    /// # Errors
-    /// [`GcError`] for an invalid id, timestamp or TTL.
     pub fn update_service_safe_point(
         &mut self,
         scope: GcScope,
@@ -398,18 +348,12 @@ impl State {
             let key = String::from_utf8_lossy(key);
             let value = ts.map_or_else(|| format!("{:?}", record.value), |ts: u64| ts.to_string());
             // An unparsable value blocks at 0, because that server's oldest transaction is unknown.
-            (
-                ts.unwrap_or(0),
-                format!("tidb_min_start_ts_{key}"),
-                format!("BlockedBy TiDBMinStartTS{{Key: {key:?}, MinStartTS: {value}}}"),
-            )
+            let text = format!("BlockedBy TiDBMinStartTS{{Key: {key:?}, MinStartTS: {value}}}");
+            (ts.unwrap_or(0), format!("tidb_min_start_ts_{key}"), text)
         });
-        scoped
-            .into_iter()
-            .map(to_blocker("GCBarrier"))
-            .chain(global.into_iter().map(to_blocker("GlobalGCBarrier")))
-            .chain(running)
-            .collect()
+        let scoped = scoped.into_iter().map(to_blocker("GCBarrier"));
+        let global = global.into_iter().map(to_blocker("GlobalGCBarrier"));
+        scoped.chain(global).chain(running).collect()
     }
 
     /// Returns the min-start-ts prefixes of the TiDB servers in a scope. The cluster scope includes the keyspaces that
@@ -502,8 +446,4 @@ fn saved_safe_point(scope: GcScope) -> Vec<u8> {
         Some(id) => format!("/keyspaces/tidb/{id}{SAVED_SAFE_POINT}"),
     }
     .into_bytes()
-}
-
-fn seconds(now: UnixTime) -> i64 {
-    i64::try_from(now.seconds()).unwrap_or(i64::MAX)
 }

@@ -111,9 +111,7 @@ impl Keys {
 
     /// A GC barrier, as JSON.
     pub(super) fn gc_barrier(&self, keyspace: Option<u32>, id: &str) -> Vec<u8> {
-        let mut key = self.gc_barriers(keyspace);
-        key.extend_from_slice(id.as_bytes());
-        key
+        [&self.gc_barriers(keyspace), id.as_bytes()].concat()
     }
 
     /// Prefix of a scope's barrier keys.

@@ -1,6 +1,6 @@
 //! Keyspaces: named ranges of the key space, each with a 24-bit id.
 
-use super::State;
+use super::{State, seconds};
 use crate::kv::Op;
 use base::UnixTime;
 use prost::Message;
@@ -19,31 +19,20 @@ const CONFIG_MAX: usize = 128;
 
 /// Why a keyspace request is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum KeyspaceError {
-    /// The keyspace does not exist.
     #[error("keyspace does not exist")]
     NotFound,
-    /// The name is taken.
     #[error("keyspace already exists")]
     Exists,
-    /// The name is invalid.
     #[error("illegal keyspace name {0:?}, should contain only alphanumerical and underline")]
     Name(String),
-    /// The default keyspace cannot be changed.
     #[error("can't modify the default keyspace")]
     Default,
-    /// All ids are used.
     #[error("no keyspace id is left")]
     Full,
-    /// The state transition is not allowed.
     #[error("cannot change keyspace state from {from} to {to}")]
-    Transition {
-        /// The current state.
-        from: &'static str,
-        /// The requested state.
-        to: &'static str,
-    },
-    /// The configuration has too many entries, or one that is too long.
+    Transition { from: &'static str, to: &'static str },
     #[error("the keyspace's configuration is too large")]
     Config,
 }
@@ -55,9 +44,6 @@ impl State {
     }
 
     /// Creates a keyspace with the next id.
-    ///
-    /// # Errors
-    /// [`KeyspaceError`] if the name is invalid or taken, the configuration is too large, or no id is left.
     pub fn create_keyspace(
         &mut self,
         name: &str,
@@ -76,7 +62,7 @@ impl State {
             return Err(KeyspaceError::Full);
         }
         if let Some(end) = end {
-            self.commit(vec![Op::put(self.keys.keyspace_alloc_id(), end.to_be_bytes().to_vec())]);
+            self.put_u64(self.keys.keyspace_alloc_id(), end);
         }
         let id = u32::try_from(id).expect("checked against 24 bits");
         Ok(self.save_new(id, name, default_config(config), now))
@@ -103,9 +89,6 @@ impl State {
     }
 
     /// Moves a keyspace along ENABLED ↔ DISABLED → ARCHIVED → TOMBSTONE.
-    ///
-    /// # Errors
-    /// [`KeyspaceError`] for an unknown keyspace, the default keyspace or an invalid transition.
     pub fn set_keyspace_state(
         &mut self,
         id: u32,
@@ -131,9 +114,6 @@ impl State {
     }
 
     /// Changes entries of a keyspace's configuration; `None` removes one.
-    ///
-    /// # Errors
-    /// [`KeyspaceError`] for an unknown keyspace or too large a configuration.
     pub fn set_keyspace_config(
         &mut self,
         name: &str,
@@ -187,8 +167,4 @@ fn check_name(name: &str) -> Result<(), KeyspaceError> {
         return Err(KeyspaceError::Name(name.to_owned()));
     }
     Ok(())
-}
-
-fn seconds(now: UnixTime) -> i64 {
-    i64::try_from(now.seconds()).unwrap_or(i64::MAX)
 }

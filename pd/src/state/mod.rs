@@ -15,6 +15,7 @@ mod store_starts;
 mod version;
 
 pub use cluster::{BootstrapError, ClusterError, InvalidBootstrap};
+pub(crate) use gc::NULL_KEYSPACE;
 pub use gc::{Barrier, GcError, GcScope, GcState, MIN_START_TS_PREFIX, ServiceSafePoint, TxnAdvance};
 pub use keys::Keys;
 pub use keyspace::{DEFAULT_KEYSPACE_NAME, KeyspaceError};
@@ -22,7 +23,7 @@ pub use store_starts::{STORE_START, StoreStart};
 pub use version::Version;
 
 use crate::kv::{Change, KeySpace, Leases, MalformedChange, Op};
-use base::ClusterId;
+use base::{ClusterId, UnixTime};
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use proto::metapb;
@@ -43,14 +44,12 @@ pub struct State {
 
 /// Why a stored state cannot be used.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum LoadError {
-    /// A record does not decode as changes.
     #[error(transparent)]
     Malformed(#[from] MalformedChange),
-    /// The records contain no cluster id.
     #[error("the stored state has no cluster id")]
     NoClusterId,
-    /// A region's metadata does not decode.
     #[error("failed to decode the stored metadata of region {0}")]
     Region(u64),
 }
@@ -59,14 +58,11 @@ impl State {
     /// Creates the state of a new cluster with the permanent id `cluster_id`.
     pub fn create(cluster_id: ClusterId) -> State {
         let mut state = State::empty(cluster_id);
-        state.commit(vec![Op::put(keys::CLUSTER_ID, cluster_id.0.to_be_bytes().to_vec())]);
+        state.put_u64(keys::CLUSTER_ID.to_vec(), cluster_id.0);
         state
     }
 
     /// Rebuilds the state from batches of changes, oldest first.
-    ///
-    /// # Errors
-    /// [`LoadError`] if a batch does not decode or the cluster id is missing.
     pub fn load<'a>(batches: impl IntoIterator<Item = &'a Bytes>) -> Result<State, LoadError> {
         let mut state = State::blank();
         for batch in batches {
@@ -97,8 +93,7 @@ impl State {
             self.apply(&change);
         }
         if self.cluster_id == ClusterId(0) {
-            let stored = self.space.value(keys::CLUSTER_ID).and_then(|value| be_u64(value));
-            self.cluster_id = ClusterId(stored.unwrap_or(0));
+            self.cluster_id = ClusterId(self.get_u64(keys::CLUSTER_ID).unwrap_or(0));
             self.keys = Keys::new(self.cluster_id);
         }
         Ok(())
@@ -108,8 +103,7 @@ impl State {
     ///
     /// This copies the map but shares its keys and values.
     pub fn clone_for_leader(&self) -> State {
-        let window =
-            |key: &[u8]| ids::Window::resume(self.space.value(key).and_then(|value| be_u64(value)).unwrap_or(0));
+        let window = |key: &[u8]| ids::Window::resume(self.get_u64(key).unwrap_or(0));
         State {
             cluster_id: self.cluster_id,
             keys: self.keys.clone(),
@@ -126,7 +120,7 @@ impl State {
         State {
             cluster_id,
             keys: Keys::new(cluster_id),
-            space: KeySpace::new(),
+            space: KeySpace::default(),
             regions: BTreeMap::new(),
             leases: Leases::default(),
             ids: ids::Window::resume(0),
@@ -234,15 +228,22 @@ impl State {
 
     /// Returns the persisted TSO upper bound in Unix milliseconds; 0 in a new cluster.
     pub fn timestamp_bound(&self) -> u64 {
-        let stored = self.space.value(&self.keys.timestamp()).and_then(|value| be_u64(value)).unwrap_or(0);
-        stored.div_ceil(1_000_000)
+        self.get_u64(&self.keys.timestamp()).unwrap_or(0).div_ceil(1_000_000)
     }
 
     /// Raises the TSO upper bound.
     pub fn set_timestamp_bound(&mut self, physical_ms: u64) {
         assert!(physical_ms >= self.timestamp_bound(), "the TSO upper bound never decreases");
-        let nanos = physical_ms.saturating_mul(1_000_000);
-        self.commit(vec![Op::put(self.keys.timestamp(), nanos.to_be_bytes().to_vec())]);
+        self.put_u64(self.keys.timestamp(), physical_ms.saturating_mul(1_000_000));
+    }
+
+    /// Reads a big-endian `u64`, the format in which PD stores numbers.
+    fn get_u64(&self, key: &[u8]) -> Option<u64> {
+        Some(u64::from_be_bytes(self.space.value(key)?.as_ref().try_into().ok()?))
+    }
+
+    fn put_u64(&mut self, key: Vec<u8>, value: u64) {
+        self.commit(vec![Op::put(key, value.to_be_bytes().to_vec())]);
     }
 
     fn record(&mut self, change: Change) {
@@ -252,22 +253,15 @@ impl State {
 
     fn apply(&mut self, change: &Change) {
         match change {
-            Change::PutRegion { id, meta } => {
-                self.regions.insert(*id, meta.clone());
-            }
-            Change::DropRegion { id } => {
-                self.regions.remove(id);
-            }
+            Change::PutRegion { id, meta } => _ = self.regions.insert(*id, meta.clone()),
+            Change::DropRegion { id } => _ = self.regions.remove(id),
             Change::PutLease { id, ttl } => self.leases.insert(*id, *ttl),
-            Change::DropLease { id } => {
-                self.leases.remove(*id);
-            }
+            Change::DropLease { id } => _ = self.leases.remove(*id),
             Change::Put { .. } | Change::Delete { .. } | Change::Revision(_) => self.space.apply(change),
         }
     }
 }
 
-/// Decodes a big-endian `u64`, the format in which PD stores numbers.
-fn be_u64(value: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(value.try_into().ok()?))
+fn seconds(now: UnixTime) -> i64 {
+    i64::try_from(now.seconds()).unwrap_or(i64::MAX)
 }

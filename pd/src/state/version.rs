@@ -2,12 +2,10 @@
 
 /// A semantic version without its build part.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Version {
-    /// The major version.
     pub major: u64,
-    /// The minor version.
     pub minor: u64,
-    /// The patch version.
     pub patch: u64,
     /// Whether this is a release. A pre-release sorts before its release.
     pub released: bool,

@@ -32,7 +32,6 @@ pub(super) const VERSION: u16 = 2;
 pub(super) const FIRST_VERSION: u16 = 1;
 const CRC_OFFSET: usize = 48;
 
-/// The header of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) journal: u64,
@@ -42,7 +41,6 @@ pub(super) struct Header {
     pub(super) previous: u32,
 }
 
-/// A decoded record.
 #[derive(Clone, Debug)]
 pub(super) struct Record {
     pub(super) header: Header,
@@ -75,36 +73,29 @@ pub(super) fn encode(header: Header, payload: &[u8], out: &mut [u8]) -> u32 {
 
 /// Decodes the record at the start of `block`. Returns `None` if it is incomplete or invalid.
 pub(super) fn decode(block: &[u8]) -> Option<Record> {
-    let (head, mut fields) = (block.get(..HEADER)?, block.get(4..HEADER)?);
-    if !head.starts_with(MAGIC) {
+    let head = block.get(..HEADER)?;
+    let mut fields = head.strip_prefix(MAGIC)?;
+    let version = fields.get_u16_le();
+    if !(FIRST_VERSION..=VERSION).contains(&version) || fields.get_u16_le() != 0 {
         return None;
     }
-    let version = fields.get_u16_le();
-    if (FIRST_VERSION..=VERSION).contains(&version) && fields.get_u16_le() == 0 {
-        let header = Header {
-            journal: fields.get_u64_le(),
-            incarnation: fields.get_u64_le(),
-            sequence: fields.get_u64_le(),
-            durable: fields.get_u64_le(),
-            previous: 0,
-        };
-        let len = fields.get_u32_le() as usize;
-        let header = Header { previous: fields.get_u32_le(), ..header };
-        let crc = fields.get_u32_le();
-        let payload = block.get(HEADER..HEADER.checked_add(len)?)?;
-        return (record_crc(head, payload) == crc).then(|| Record {
-            header,
-            payload: Bytes::copy_from_slice(payload),
-            crc,
-            version,
-        });
-    }
-    None
+    let (journal, incarnation) = (fields.get_u64_le(), fields.get_u64_le());
+    let (sequence, durable) = (fields.get_u64_le(), fields.get_u64_le());
+    let (len, previous, crc) = (fields.get_u32_le() as usize, fields.get_u32_le(), fields.get_u32_le());
+    let header = Header { journal, incarnation, sequence, durable, previous };
+    let payload = block.get(HEADER..HEADER.checked_add(len)?)?;
+    (record_crc(head, payload) == crc).then(|| Record {
+        header,
+        payload: Bytes::copy_from_slice(payload),
+        crc,
+        version,
+    })
 }
 
-/// Returns whether `block` starts with the magic of a journal record of any version.
-pub(super) fn has_magic(block: &[u8]) -> bool {
-    block.starts_with(MAGIC)
+/// Returns whether `block` starts with a journal record of an unknown version.
+pub(super) fn has_unknown_version(block: &[u8]) -> bool {
+    let version = block.strip_prefix(MAGIC).and_then(|mut fields| fields.try_get_u16_le().ok());
+    version.is_some_and(|version| !(FIRST_VERSION..=VERSION).contains(&version))
 }
 
 fn record_crc(head: &[u8], payload: &[u8]) -> u32 {

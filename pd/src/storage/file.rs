@@ -81,10 +81,6 @@ impl FileJournal {
     /// # Errors
     /// [`JournalError`] when files cannot be read or acknowledged records are missing.
     pub async fn open(dir: &Path, config: JournalConfig) -> Result<(FileJournal, Recovered), JournalError> {
-        let io = |action, path: &Path| {
-            let path = path.to_owned();
-            move |source| JournalError::Io { action, path, source }
-        };
         executor::fs::create_dir_all(dir).await.map_err(io("create", dir))?;
         let names = executor::fs::read_dir(dir).await.map_err(io("list", dir))?;
         let image_path = dir.join(IMAGE);
@@ -95,10 +91,8 @@ impl FileJournal {
             let corrupt = || JournalError::Corrupt { path: image_path.clone(), offset: 0, reason: "checksum mismatch" };
             let (version, upto, journal, payload) = block::decode_image(Bytes::from(bytes)).ok_or_else(corrupt)?;
             if upto.max(journal) > COUNTER_MAX {
-                return Err(JournalError::Unsupported {
-                    path: image_path,
-                    reason: "its header has a number out of range",
-                });
+                let reason = "its header has a number out of range";
+                return Err(JournalError::Unsupported { path: image_path, reason });
             }
             (sequence, first, recovered.image) = (upto, journal, Some(payload));
             recovered.is_first_version = version == block::FIRST_VERSION;
@@ -206,8 +200,7 @@ impl Inner {
             previous: self.crc.get(),
         };
         let crc = block::encode(header, payload, buf.as_mut_slice());
-        let io = |action, source| JournalError::Io { action, path: path.clone(), source };
-        file.write_durable(self.end.get(), buf).await.map_err(|source| io("write and sync", source))?;
+        file.write_durable(self.end.get(), buf).await.map_err(io("write and sync", &path))?;
         self.end.set(self.end.get() + len);
         self.sequence.set(header.sequence);
         self.crc.set(crc);
@@ -217,10 +210,6 @@ impl Inner {
     async fn replace(&self, image: &[u8]) -> Result<(), JournalError> {
         let (number, sequence) = (self.number.get() + 1, self.sequence.get());
         let path = self.dir.join(name_of(number));
-        let io = |action, path: &Path| {
-            let path = path.to_owned();
-            move |source| JournalError::Io { action, path, source }
-        };
         // A file with this number can only be left over from a crash before an image named it.
         if executor::fs::exists(&path).await.map_err(io("stat", &path))? {
             executor::fs::remove_file(&path).await.map_err(io("remove", &path))?;
@@ -245,6 +234,11 @@ impl Inner {
         }
         Ok(())
     }
+}
+
+/// Returns a function that adds the failed action and its path to an I/O error.
+fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> JournalError {
+    move |source| JournalError::Io { action, path: path.to_owned(), source }
 }
 
 fn name_of(number: u64) -> String {
@@ -290,14 +284,8 @@ fn scan(path: &Path, number: u64, bytes: &[u8], sequence: u64) -> Result<Scanned
                 at += block::record_len(record.payload.len());
             }
             None => {
-                if at == 0 && block::decode(bytes).is_none() && block::has_magic(bytes) {
-                    let version = bytes.get(4..6).map(|version| u16::from_le_bytes([version[0], version[1]]));
-                    if version.is_some_and(|version| !(block::FIRST_VERSION..=block::VERSION).contains(&version)) {
-                        return Err(JournalError::Unsupported {
-                            path: path.to_owned(),
-                            reason: "its version is unknown",
-                        });
-                    }
+                if at == 0 && block::has_unknown_version(bytes) {
+                    return Err(JournalError::Unsupported { path: path.to_owned(), reason: "its version is unknown" });
                 }
                 if is_followed(bytes, at, number, incarnation) {
                     return Err(corrupt(at, "a record is unreadable"));

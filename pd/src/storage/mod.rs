@@ -10,40 +10,15 @@ use std::path::PathBuf;
 
 /// A failure to read or write the journal.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum JournalError {
     /// A file operation failed. A failed sync is never retried.
     #[error("failed to {action} {path}")]
-    Io {
-        /// The operation.
-        action: &'static str,
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: std::io::Error,
-    },
-    /// An acknowledged record is unreadable.
+    Io { action: &'static str, path: PathBuf, source: std::io::Error },
     #[error("{path} is corrupt at byte {offset}: {reason}; this affects acknowledged data and is not a torn tail")]
-    Corrupt {
-        /// The file.
-        path: PathBuf,
-        /// The offset of the corruption.
-        offset: u64,
-        /// The check that failed.
-        reason: &'static str,
-    },
-    /// A file has an unknown format or version.
+    Corrupt { path: PathBuf, offset: u64, reason: &'static str },
     #[error("{path} is not a journal of this version: {reason}")]
-    Unsupported {
-        /// The file.
-        path: PathBuf,
-        /// The check that failed.
-        reason: &'static str,
-    },
-    /// A record does not fit in the journal file.
+    Unsupported { path: PathBuf, reason: &'static str },
     #[error("a record of {len} bytes is larger than the journal")]
-    TooLarge {
-        /// The record's size in bytes.
-        len: usize,
-    },
+    TooLarge { len: usize },
 }

@@ -148,7 +148,7 @@ impl Node {
     ) -> Result<(), ChangeError> {
         let mut next = self.membership.clone();
         next.apply(change)?;
-        let (alone_before, voters_before) = (self.is_sole_voter(), self.membership.voters().count());
+        let (was_sole_voter, voters_before) = (self.is_sole_voter(), self.membership.voters().count());
         self.leaving |= next.find(self.id).is_none();
         if let Some(change) = conf_change
             && !self.leaving
@@ -166,7 +166,7 @@ impl Node {
         self.image_wanted |= matches!(change, MemberChange::Remove { .. } | MemberChange::Update { .. });
         if self.membership.voters().count() != voters_before {
             self.lease.members_changed();
-            if alone_before && self.peer.is_leader() {
+            if was_sole_voter && self.peer.is_leader() {
                 self.lease.second_voter_added(self.now);
                 self.renew_lease(self.now);
             }

@@ -52,9 +52,7 @@ impl Node {
                     self.stall.probed();
                 }
             }
-            Action::TransferLeader => {
-                self.stall_transfers += u64::from(self.start_transfer(now, None));
-            }
+            Action::TransferLeader => self.stall_transfers += u64::from(self.start_transfer(now, None)),
         }
     }
 

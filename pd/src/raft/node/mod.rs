@@ -19,7 +19,7 @@ use super::membership::{ChangeError, MemberChange, Membership};
 use super::persistent_state::{PersistentState, Stage};
 use super::stall::StallDetector;
 use crate::state::{LoadError, State};
-use base::{Instant, PeerId};
+use base::Instant;
 use bytes::Bytes;
 use persist::Pending;
 use proto::metapb;
@@ -70,14 +70,13 @@ pub enum Output {
 
 /// A fatal error of a [`Node`].
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum NodeError {
-    /// The persisted Raft state is inconsistent.
     #[error("the persisted Raft state is inconsistent")]
     Init(#[from] InitError),
     /// A committed entry or a snapshot cannot be decoded. Skipping it would make this member diverge.
     #[error("failed to apply a committed entry or a snapshot")]
     State(#[from] LoadError),
-    /// A committed membership change cannot be decoded, because a newer version wrote it.
     #[error("failed to decode a committed membership change; it may need a newer version")]
     UnknownConfChange,
 }
@@ -129,13 +128,10 @@ impl Node {
     /// delays it until [`Node::make_ready`].
     ///
     /// Entries known to be committed are applied at once, so the node never votes or leads with an outdated membership.
-    ///
-    /// # Errors
-    /// [`NodeError::Init`] if the persistent state is inconsistent.
     pub fn new(config: NodeConfig, stored: PersistentState) -> Result<Node, NodeError> {
         let PersistentState { hard_state, membership, own_id, log, applied, state, stage } = stored;
-        let quiet_ticks = if config.faults.vote_after_restart { 0 } else { config.raft.election_ticks };
-        let init = peer_init(&config, own_id, &membership, hard_state, &log, applied, quiet_ticks);
+        let no_vote_ticks = if config.faults.vote_after_restart { 0 } else { config.raft.election_ticks };
+        let init = peer_init(&config, own_id, &membership, hard_state, &log, applied, no_vote_ticks);
         let lease = Lease::new(Lease::max_duration(config.tick, config.raft.election_ticks));
         let mut node = Node {
             peer: Peer::new(init, &config.raft)?,
@@ -174,11 +170,6 @@ impl Node {
         Ok(node)
     }
 
-    /// Returns this member's id.
-    pub fn id(&self) -> u64 {
-        self.id
-    }
-
     /// Returns the state at the applied index. It contains only committed changes.
     pub fn state(&self) -> &State {
         &self.state
@@ -214,10 +205,8 @@ impl Node {
         self.now = self.now.max(now);
         self.stall.tick(self.peer.is_leader());
         // A removed member must not disrupt the group by campaigning.
-        if !self.is_active() || self.installing.is_some() || self.leaving && !self.peer.is_leader() {
-            return;
-        }
-        if self.suspends_ticks() {
+        let is_removed_follower = self.leaving && !self.peer.is_leader();
+        if !self.is_active() || self.installing.is_some() || is_removed_follower || self.suspends_ticks() {
             return;
         }
         self.peer.handle(Input::Tick);
@@ -250,11 +239,6 @@ impl Node {
     /// changes.
     pub fn propose(&mut self, number: u64, data: Bytes) {
         self.peer.handle(Input::Propose { id: number, data, context: Bytes::new() });
-    }
-
-    /// Reports that a message to `member` was lost.
-    pub fn unreachable(&mut self, member: u64) {
-        self.peer.handle(Input::Unreachable { peer: PeerId(member) });
     }
 
     /// Returns the pending outputs. Call it after each batch of inputs.
@@ -343,8 +327,9 @@ impl Node {
     fn reset_peer(&mut self) -> Result<(), NodeError> {
         let commit = self.peer.committed().min(self.log.last_index()).max(self.applied.index);
         let hard_state = HardState { commit, ..self.hard_state };
-        let quiet_ticks = self.config.raft.election_ticks;
-        let init = peer_init(&self.config, self.id, &self.membership, hard_state, &self.log, self.applied, quiet_ticks);
+        let no_vote_ticks = self.config.raft.election_ticks;
+        let init =
+            peer_init(&self.config, self.id, &self.membership, hard_state, &self.log, self.applied, no_vote_ticks);
         self.peer = Peer::new(init, &self.config.raft)?;
         self.pending = Pending::default();
         self.held_messages.clear();
@@ -362,7 +347,7 @@ fn peer_init(
     hard_state: HardState,
     log: &Log,
     applied: LogPosition,
-    quiet_ticks: u32,
+    no_vote_ticks: u32,
 ) -> PeerInit {
     let own = metapb::Peer { id, store_id: id, ..metapb::Peer::default() };
     let mut region = membership.region();
@@ -377,7 +362,7 @@ fn peer_init(
         truncated: log.truncated(),
         applied,
         entries: log.entries().cloned().collect(),
-        no_vote_ticks: quiet_ticks,
+        no_vote_ticks,
         seed: config.seed,
     }
 }

@@ -127,8 +127,7 @@ impl Node {
             self.durable = number;
             self.peer.handle(Input::Persisted { number });
         }
-        while self.held_messages.front().is_some_and(|(after, _)| *after <= self.durable) {
-            let (_, messages) = self.held_messages.pop_front().expect("the queue is not empty");
+        while let Some((_, messages)) = self.held_messages.pop_front_if(|(after, _)| *after <= self.durable) {
             self.outputs.extend(messages.into_iter().map(Output::Send));
         }
         self.outputs.extend(self.installing.take().map(Output::Send));

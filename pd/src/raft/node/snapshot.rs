@@ -51,15 +51,14 @@ impl Node {
         let is_durable = self.pending.is_empty() && self.writing.is_none() && self.held_messages.is_empty();
         let is_committed = snapshot.position.index <= self.peer.committed();
         if is_committed && is_durable && self.is_active() && !self.leaving && self.installing.is_none() {
-            self.outputs.push(Output::Send(Message {
-                msg_type: MessageType::MsgAppendResponse as i32,
-                from: self.id,
-                to: snapshot.from,
-                term: self.peer.term(),
-                index: self.peer.committed(),
-                ..Message::default()
-            }));
+            let response = self.append_response(snapshot.from, self.peer.term(), self.peer.committed());
+            self.outputs.push(Output::Send(response));
         }
+    }
+
+    fn append_response(&self, to: u64, term: u64, index: u64) -> Message {
+        let msg_type = MessageType::MsgAppendResponse.into();
+        Message { msg_type, from: self.id, to, term, index, ..Message::default() }
     }
 
     /// Returns whether to install `snapshot`. If the log holds its last entry, later entries may have been acknowledged
@@ -81,19 +80,12 @@ impl Node {
         self.membership_version += 1;
         self.applied = snapshot.position;
         self.log = Log::new(snapshot.position);
-        let voted = if snapshot.term > self.hard_state.term { 0 } else { self.hard_state.vote };
+        let vote = if snapshot.term > self.hard_state.term { 0 } else { self.hard_state.vote };
         let term = self.hard_state.term.max(snapshot.term);
-        self.hard_state = HardState { term, vote: voted, commit: snapshot.position.index };
+        self.hard_state = HardState { term, vote, commit: snapshot.position.index };
         self.reset_peer()?;
         self.image_wanted = true;
-        self.installing = Some(Message {
-            msg_type: MessageType::MsgAppendResponse as i32,
-            from: self.id,
-            to: snapshot.from,
-            term,
-            index: snapshot.position.index,
-            ..Message::default()
-        });
+        self.installing = Some(self.append_response(snapshot.from, term, snapshot.position.index));
         Ok(())
     }
 }
