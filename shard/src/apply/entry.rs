@@ -1,11 +1,8 @@
 //! Applies committed entries. Each entry yields changes in a write batch, or an error that is the same on all replicas.
 
-use std::hash::Hash;
-
 use base::{RegionId, StoreId, hash};
 use engine::{EncodedBatch, data_range};
 use mvcc::Cf;
-use prost::Message as _;
 use proto::metapb;
 use proto::raft_cmdpb::{AdminCmdType, AdminRequest};
 use proto::raft_serverpb::MergeState;

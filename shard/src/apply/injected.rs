@@ -1,7 +1,6 @@
 //! The injected bugs of the state machine.
 
 use engine::EncodedBatch;
-use prost::Message as _;
 use raftstore::command::{Command, WriteOp, encode_write};
 use raftstore::eraftpb::Entry;
 

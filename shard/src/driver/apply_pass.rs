@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use base::{Instant, RegionId};
 use engine::EncodedBatch;
-use futures_util::FutureExt as _;
 use mvcc::txn::TimeStamp;
 use proto::metapb;
 use raftlog::LifecycleKind;

@@ -12,7 +12,6 @@ use std::rc::Rc;
 use base::{PeerId, RegionId, ShardId, StoreId};
 use engine::{Engine, EngineError, WriteMode};
 use futures_util::future::LocalBoxFuture;
-use prost::Message as _;
 use raftlog::{LifecycleKind, LogConfig, LogCorruption, RaftLog};
 use raftstore::{InitError, LogPosition, PeerInit};
 

@@ -6,7 +6,6 @@ use std::path::Path;
 use base::{PeerId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
 use engine::{EncodedBatch, Engine, WriteMode, sort_batch};
-use prost::Message as _;
 use raftlog::{
     EngineState, Lifecycle, LifecycleKind, LogConfig, LogCorruption, LogEffect, RaftLog, Recovered, RecoveredPeer,
 };

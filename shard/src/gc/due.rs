@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use base::RegionId;
 use engine::SafePoints;
-use futures_util::FutureExt as _;
 
 use crate::peer::state::{PeerState, Phase};
 use crate::state::shard::Shard;

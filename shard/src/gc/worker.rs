@@ -133,9 +133,9 @@ impl GcWorker {
                 let complete = move || garbage.horizons().complete(highest).map_err(|error| error.to_string());
                 executor::blocking(Class::Background, complete).await
             } else if let Some(keys) = Some(garbage.take_deferred_keys()).filter(|keys| !keys.is_empty()) {
-                self.collect_keys(keys, &safe_points, &bandwidth).await
+                self.collect_keys(keys, &safe_points, bandwidth).await
             } else if let Some(region) = hot().or_else(|| due.pop_front()) {
-                self.collect_region(region, &safe_points, &bandwidth).await
+                self.collect_region(region, &safe_points, bandwidth).await
             } else {
                 // A replica that is catching up always has new garbage, so pause between rounds.
                 if std::mem::replace(&mut round, safe_points.clone()) == safe_points {

@@ -22,7 +22,6 @@
 //! A destroyed peer leaves a tombstone. No peer of that region with the same or a lower id can be created here again.
 
 use base::{Instant, PeerId, RegionId};
-use futures_util::FutureExt as _;
 use proto::metapb;
 use raftlog::{HardState, LifecycleKind, LogEntry};
 use raftstore::LogPosition;

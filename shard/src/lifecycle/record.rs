@@ -1,7 +1,6 @@
 //! Builds the log records of lifecycle events.
 
 use base::RegionId;
-use prost::Message as _;
 use raftlog::{HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Position, Record, Scope};
 
 use crate::peer::meta::{INITIAL_INDEX, PeerMeta, range_of};

@@ -2,7 +2,6 @@
 
 use base::keys;
 use engine::{EncodedBatch, Tier, data_range};
-use futures_util::FutureExt as _;
 use mvcc::Cf;
 
 use crate::state::corrupt_files::EngineRange;
@@ -29,7 +28,7 @@ pub(crate) fn gaps(shard: &Shard) -> Vec<EngineRange> {
 /// Deletes data outside all regions, which an incomplete migration leaves behind.
 pub(crate) fn erase_gaps(shard: &Shard, batch: &mut EncodedBatch) {
     let snapshot = shard.ctx.engine.snapshot();
-    for (start, end) in gaps(&shard) {
+    for (start, end) in gaps(shard) {
         for cf in Cf::DATA {
             // A corrupt SST must not keep the shard from starting.
             if !matches!(snapshot.iter(cf, &start, &end, Tier::Disk, false).first(), Ok(None)) {

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use base::CoreId;
 use engine::{EncodedBatch, data_range};
 use executor::Class;
-use futures_util::TryFutureExt as _;
 use mvcc::Cf;
 use proto::metapb;
 

@@ -101,7 +101,7 @@ pub(crate) async fn catch_up(
     ticket: &MigrationTicket,
 ) -> Result<(), MigrationError> {
     for _ in 0..ROUNDS_MAX {
-        let changes = take_delta(&source, ticket.region);
+        let changes = take_delta(source, ticket.region);
         let is_small = changes.as_ref().is_some_and(|changes| changes.data_bytes() <= SMALL_DELTA_BYTES);
         send_delta(host, ticket, changes).await?;
         if is_small {

@@ -84,7 +84,7 @@ async fn run_migration(
     let (shard, region) = (ticket.target, ticket.region);
     let is_precopied = precopy(host, source, ticket, at_once).await?;
     let was_leader = step_down(source, region, at_once, true).await?;
-    persist_locks(&source, region).await?;
+    persist_locks(source, region).await?;
     if is_precopied {
         catch_up(host, source, ticket).await?;
     }
@@ -125,7 +125,7 @@ async fn install_at_target(
         let region = record.region.clone().unwrap_or_default();
         copy(host, source, ticket, &region).await?;
     }
-    record.gc_horizon = record.region.as_ref().map(|region| gc_horizon(&source, region).into());
+    record.gc_horizon = record.region.as_ref().map(|region| gc_horizon(source, region).into());
     let shard = ticket.target;
     call_core(host, host.core_of(shard), |reply| MigrationMessage::Install {
         shard,

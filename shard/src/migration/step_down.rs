@@ -44,10 +44,10 @@ pub(crate) async fn step_down(
             Step::Proceed => return Ok(was_leader),
             Step::TransferLeader(_) if !migrates_now => return Ok(was_leader),
             Step::TransferLeader(transferee) => {
-                transfer_leader(&source, region, transferee);
+                transfer_leader(source, region, transferee);
                 was_leader = true;
             }
-            Step::RequestPermit => match request_permit(&source, region).await {
+            Step::RequestPermit => match request_permit(source, region).await {
                 Ok(true) => {
                     if !migrates_now {
                         source.inbox.push(MigrationInput::Unfreeze(region));

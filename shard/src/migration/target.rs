@@ -6,7 +6,6 @@ use base::{Instant, RegionId};
 use bytes::Bytes;
 use engine::{EncodedBatch, WriteError, WriteMode};
 use executor::Class;
-use futures_util::TryFutureExt as _;
 use raftlog::LogEntry;
 
 use crate::gc::safe_point::adopt_gc_horizon;
@@ -65,7 +64,7 @@ pub(crate) async fn install(
     tail: Vec<LogEntry>,
     leader_seen_at: Instant,
 ) -> Result<(), MigrationError> {
-    adopt_gc_horizon(&shard, &record).await.map_err(|error| MigrationError::Failed(error.to_string()))?;
+    adopt_gc_horizon(shard, &record).await.map_err(|error| MigrationError::Failed(error.to_string()))?;
     flush(shard).await?;
     let region = region_of(&record);
     let installed = shard.call(|reply| LifecycleInput::Install { record, tail, leader_seen_at, reply });

@@ -6,7 +6,6 @@
 use std::cell::Cell;
 
 use base::Instant;
-use futures_util::FutureExt as _;
 use mvcc::txn::key;
 use mvcc::{Cf, GarbageForecast, GarbageSpan};
 

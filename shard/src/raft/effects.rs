@@ -3,8 +3,6 @@
 use std::rc::Rc;
 
 use base::RegionId;
-use futures_util::FutureExt as _;
-use prost::Message as _;
 use raftlog::{HardState, Record};
 use raftstore::{Effect, Input as RaftInput, RejectReason};
 

@@ -3,7 +3,6 @@
 //! Messages for uninitialized peers do not reach a shard. Core 0 responds to them.
 
 use base::{PeerId, RegionId, StoreId};
-use futures_util::FutureExt as _;
 use prost::Message as _;
 use proto::{metapb, raft_serverpb};
 use raftstore::Input as RaftInput;

@@ -25,7 +25,6 @@ use base::TokenBucket;
 use bytes::BufMut as _;
 use bytes::{Bytes, BytesMut};
 use engine::{EngineSnapshot, HorizonRecord, Tier};
-use futures_util::TryFutureExt as _;
 use mvcc::Cf;
 use proto::raft_serverpb;
 

@@ -5,7 +5,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use base::{RegionId, StoreId};
-use bytes::BufMut as _;
 use bytes::Bytes;
 use engine::{EncodedBatch, Engine, EngineError, Tier, WriteMode, data_range};
 use executor::Class;

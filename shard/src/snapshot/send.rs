@@ -128,7 +128,7 @@ async fn send_snapshot(shard: &Shard, job: SendJob) -> Result<(), SnapshotError>
     let context = CallContext { deadline: Some(executor::now() + job.timeout), ..Default::default() };
     let io = &shard.ctx.resources.snapshot_io;
     let (chunks, done) = tikvpb::TikvClient::new(channel).snapshot(context).await?;
-    match send_chunks(shard, &job, &io, &chunks).await {
+    match send_chunks(shard, &job, io, &chunks).await {
         Ok(()) => chunks.close(),
         // The receiver closed the stream. Its status, read below, has the reason.
         Err(SnapshotError::Rpc(_)) => {}

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use base::Instant;
 use engine::{CorruptionReports, SstFile};
-use futures_util::FutureExt as _;
 
 use crate::peer::state::PeerState;
 use crate::types::metrics::add;

@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 
 use base::RegionId;
 use executor::Notify;
-use futures_util::FutureExt as _;
 use proto::raft_serverpb;
 
 use crate::peer::proposal::{Proposal, Replies, Responder};

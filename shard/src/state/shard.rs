@@ -12,7 +12,6 @@ use bytes::Bytes;
 use engine::{EncodedBatch, WriteError, WriteMode};
 use executor::Class;
 use futures_channel::oneshot;
-use futures_util::FutureExt as _;
 use mvcc::Modify;
 use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};

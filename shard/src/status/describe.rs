@@ -2,7 +2,6 @@
 
 use base::RegionId;
 use engine::EngineStats;
-use futures_util::FutureExt as _;
 use raftlog::HardState;
 
 use crate::peer::state::PeerState;

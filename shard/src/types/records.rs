@@ -3,7 +3,6 @@
 use base::RegionId;
 use bytes::Bytes;
 use engine::{EncodedBatch, HorizonRecord};
-use futures_util::FutureExt as _;
 use mvcc::Cf;
 use prost::Message as _;
 use proto::{metapb, raft_serverpb};
