@@ -25,17 +25,11 @@ macro_rules! on_disk {
 }
 
 /// Durably creates a directory and its missing parents. Succeeds if the directory exists.
-///
-/// # Errors
-/// Returns the OS error.
 pub async fn create_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
     on_disk!(path, sim::fs::create_dir_all, create_and_sync)
 }
 
 /// Reads a whole file.
-///
-/// # Errors
-/// Returns the OS error.
 pub async fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     on_disk!(path, sim::fs::read, |path: &Path| std::fs::read(path))
 }
@@ -68,17 +62,11 @@ pub async fn allocate(path: impl AsRef<Path>, len_bytes: u64) -> io::Result<()> 
 }
 
 /// Durably removes a file.
-///
-/// # Errors
-/// Returns the OS error.
 pub async fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
-    on_disk!(path, sim::fs::remove_file, |path: &Path| { std::fs::remove_file(path).and_then(|()| sync_parent(path)) })
+    on_disk!(path, sim::fs::remove_file, |path: &Path| std::fs::remove_file(path).and_then(|()| sync_parent(path)))
 }
 
 /// Durably removes a directory and its contents.
-///
-/// # Errors
-/// Returns the OS error.
 pub async fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
     on_disk!(path, sim::fs::remove_dir_all, |path: &Path| {
         std::fs::remove_dir_all(path).and_then(|()| sync_parent(path))
@@ -86,9 +74,6 @@ pub async fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
 }
 
 /// Returns the sorted names in a directory. Invalid UTF-8 is converted lossily.
-///
-/// # Errors
-/// Returns the OS error.
 pub async fn read_dir(path: impl AsRef<Path>) -> io::Result<Vec<String>> {
     on_disk!(path, sim::fs::read_dir, |path: &Path| {
         let names = std::fs::read_dir(path)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
@@ -119,17 +104,11 @@ pub async fn lock_dir(path: impl AsRef<Path>) -> io::Result<DirLock> {
 }
 
 /// Returns the capacity of the filesystem that holds `path` and the space available to this process, in bytes.
-///
-/// # Errors
-/// Returns the OS error.
 pub async fn disk_space(path: impl AsRef<Path>) -> io::Result<(u64, u64)> {
     on_disk!(path, sim::fs::disk_space, disk_space_blocking)
 }
 
 /// The blocking form of [`disk_space`], for code on a pool thread. Always queries the real filesystem.
-///
-/// # Errors
-/// Returns the OS error.
 pub fn disk_space_blocking(path: &Path) -> io::Result<(u64, u64)> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: all-zero is a valid value of this plain struct.
@@ -174,7 +153,7 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
     name.push(".tmp");
     let temporary = path.with_file_name(name);
-    let written = OpenOptions::new().write(true).create(true).truncate(true).open(&temporary).and_then(|mut file| {
+    let written = File::create(&temporary).and_then(|mut file| {
         file.write_all(bytes)?;
         file.sync_all()
     });

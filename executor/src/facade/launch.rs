@@ -1,6 +1,5 @@
 //! Starts a backend on a core's thread.
 
-use std::future::Future;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! Log files: preallocated, zero-filled, and written with `O_DIRECT` in units of [`ALIGNMENT`].
 
-use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -17,7 +16,7 @@ use crate::sync::oneshot::OneshotReceiver;
 use crate::system::direct_file::{BUFFERED_ALLOWED, DirectFile};
 use crate::types::log::LogIo;
 use crate::types::metrics::{add, decrement};
-use crate::types::{ALIGNMENT, AlignedBuf, Class, CoreMetrics, FillRate, IoKind, LogFault, LogSync};
+use crate::types::{ALIGNMENT, AlignedBuf, Class, CoreMetrics, FillRate, IoKind, LocalFuture, LogFault, LogSync};
 
 /// A fixed-length log file. Operations own their buffers and run to completion even if their future is dropped.
 ///
@@ -71,9 +70,6 @@ impl LogFile {
     }
 
     /// Like [`create`](LogFile::create), but fills the file at the given rate.
-    ///
-    /// # Errors
-    /// See [`create`](LogFile::create).
     pub async fn create_with(
         path: impl AsRef<Path>,
         len_bytes: u64,
@@ -82,10 +78,8 @@ impl LogFile {
     ) -> io::Result<LogFile> {
         let path = path.as_ref().to_owned();
         if len_bytes == 0 || !is_aligned(len_bytes) {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                format!("invalid log file length {len_bytes}; expected a non-zero multiple of {ALIGNMENT}"),
-            ));
+            let message = format!("invalid log file length {len_bytes}; expected a non-zero multiple of {ALIGNMENT}");
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
         if context::backend() == IoKind::Sim {
             return Ok(LogFile(Kind::Sim(sim::SimLogFile::create(&path, len_bytes, sync).await?)));
@@ -167,8 +161,8 @@ impl LogFile {
                 }
                 written
             }
-            Kind::Sim(file) if durable => LogOp::sim(file.write_durable(offset, bytes)),
-            Kind::Sim(file) => LogOp::sim(file.write_at(offset, bytes)),
+            Kind::Sim(file) if durable => LogOp(State::Sim(file.write_durable(offset, bytes))),
+            Kind::Sim(file) => LogOp(State::Sim(file.write_at(offset, bytes))),
         }
     }
 
@@ -245,7 +239,7 @@ pub struct LogOp<T>(State<T>);
 enum State<T> {
     Done(Option<io::Result<T>>),
     Running(Running<T>),
-    Boxed(Pin<Box<dyn Future<Output = io::Result<T>>>>),
+    Sim(LocalFuture<io::Result<T>>),
 }
 
 enum Pending {
@@ -288,7 +282,7 @@ impl<T> LogOp<T> {
     }
 
     fn sim(operation: impl Future<Output = io::Result<T>> + 'static) -> LogOp<T> {
-        LogOp(State::Boxed(Box::pin(operation)))
+        LogOp(State::Sim(Box::pin(operation)))
     }
 }
 
@@ -307,7 +301,7 @@ impl<T> Future for LogOp<T> {
         match &mut self.0 {
             State::Done(result) => Poll::Ready(result.take().expect("polled only until it is ready")),
             State::Running(running) => Pin::new(running).poll(cx),
-            State::Boxed(operation) => operation.as_mut().poll(cx),
+            State::Sim(operation) => operation.as_mut().poll(cx),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! TCP sockets. Streams implement tokio's I/O traits, which h2 requires.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
@@ -47,15 +47,12 @@ impl TcpListener {
         Ok(TcpListener(match context::backend() {
             IoKind::Uring => Listener::Uring(uring::Listener::new(bind(address).await?)),
             IoKind::Glommio => Listener::Glommio(glommio::Listener::new(bind(address).await?)?),
-            IoKind::Epoll => Listener::Epoll(epoll::Listener::new(bind(address).await?)?),
+            IoKind::Epoll => Listener::Epoll(epoll::listener(bind(address).await?)?),
             IoKind::Sim => Listener::Sim(sim::SimListener::bind(address).await?),
         }))
     }
 
     /// Returns the bound address, including the assigned port.
-    ///
-    /// # Errors
-    /// Returns the OS error.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
             Listener::Uring(listener) => listener.local_addr(),
@@ -70,24 +67,15 @@ impl TcpListener {
     /// # Errors
     /// Returns the OS error. Most errors are transient or concern one connection, so sleep briefly and accept again.
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
-        Ok(match &self.0 {
-            Listener::Uring(listener) => {
-                let (stream, peer) = listener.accept().await?;
-                (TcpStream(Stream::Uring(stream)), peer)
-            }
+        let (stream, peer) = match &self.0 {
+            Listener::Uring(listener) => listener.accept().await.map(|(stream, peer)| (Stream::Uring(stream), peer)),
             Listener::Glommio(listener) => {
-                let (stream, peer) = listener.accept().await?;
-                (TcpStream(Stream::Glommio(stream)), peer)
+                listener.accept().await.map(|(stream, peer)| (Stream::Glommio(stream), peer))
             }
-            Listener::Epoll(listener) => {
-                let (stream, peer) = listener.accept().await?;
-                (TcpStream(Stream::Epoll(stream)), peer)
-            }
-            Listener::Sim(listener) => {
-                let (stream, peer) = listener.accept().await?;
-                (TcpStream(Stream::Sim(stream)), peer)
-            }
-        })
+            Listener::Epoll(listener) => listener.accept().await.map(|(stream, peer)| (Stream::Epoll(stream), peer)),
+            Listener::Sim(listener) => listener.accept().await.map(|(stream, peer)| (Stream::Sim(stream), peer)),
+        }?;
+        Ok((TcpStream(stream), peer))
     }
 }
 
@@ -117,15 +105,12 @@ impl TcpStream {
         Ok(TcpStream(match context::backend() {
             IoKind::Uring => Stream::Uring(uring::connect(address).await?),
             IoKind::Glommio => Stream::Glommio(glommio::connect(address).await?),
-            IoKind::Epoll => Stream::Epoll(epoll::connect(address).await?),
+            IoKind::Epoll => Stream::Epoll(epoll::Stream::connect(address).await?),
             IoKind::Sim => Stream::Sim(sim::SimStream::connect(address).await?),
         }))
     }
 
     /// Sets `TCP_NODELAY`.
-    ///
-    /// # Errors
-    /// Returns the OS error.
     pub fn set_nodelay(&self, on: bool) -> io::Result<()> {
         match &self.0 {
             Stream::Uring(stream) => SockRef::from(stream).set_tcp_nodelay(on),
@@ -137,9 +122,6 @@ impl TcpStream {
 
     /// Sets `TCP_USER_TIMEOUT` (RFC 5482): how long sent data may stay unacknowledged before the connection fails. By
     /// default the kernel retransmits for about 15 minutes, with exponential backoff.
-    ///
-    /// # Errors
-    /// Returns the OS error.
     pub fn set_user_timeout(&self, limit: Duration) -> io::Result<()> {
         match &self.0 {
             Stream::Uring(stream) => SockRef::from(stream).set_tcp_user_timeout(Some(limit)),
@@ -164,9 +146,6 @@ impl TcpStream {
     }
 
     /// Returns the local address.
-    ///
-    /// # Errors
-    /// Returns the OS error.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match &self.0 {
             Stream::Uring(stream) => SockRef::from(stream).local_addr().map(inet),
@@ -190,9 +169,6 @@ impl TcpStream {
     }
 
     /// Attaches a detached connection to the current core.
-    ///
-    /// # Errors
-    /// Returns the OS error.
     pub fn from_handoff(handoff: StreamHandoff) -> io::Result<TcpStream> {
         Ok(TcpStream(match handoff.0 {
             Handoff::Socket(socket) => match context::backend() {
@@ -210,15 +186,10 @@ impl TcpStream {
 #[derive(Debug)]
 pub struct StreamHandoff(Handoff);
 
+#[derive(Debug)]
 enum Handoff {
     Socket(OwnedFd),
     Sim(sim::SimHandoff),
-}
-
-impl std::fmt::Debug for Handoff {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("..")
-    }
 }
 
 impl AsyncRead for TcpStream {
@@ -235,7 +206,7 @@ impl AsyncRead for TcpStream {
 impl AsyncWrite for TcpStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match &mut self.0 {
-            Stream::Uring(stream) => stream.poll_write(cx, &[io::IoSlice::new(bytes)]),
+            Stream::Uring(stream) => stream.poll_write(cx, &[IoSlice::new(bytes)]),
             Stream::Glommio(stream) => stream.poll_write(cx, bytes),
             Stream::Epoll(stream) => Pin::new(stream).poll_write(cx, bytes),
             Stream::Sim(stream) => Pin::new(stream).poll_write(cx, bytes),
@@ -245,7 +216,7 @@ impl AsyncWrite for TcpStream {
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match &mut self.0 {
             Stream::Uring(stream) => stream.poll_write(cx, slices),

@@ -1,6 +1,8 @@
 //! Requests to stop the process.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
+
+use futures_util::future::Either;
 
 use crate::backend::sim;
 use crate::runtime::context;
@@ -14,18 +16,14 @@ use crate::types::IoKind;
 /// once. A second SIGINT exits the process immediately.
 #[track_caller]
 pub fn shutdown_signal() -> impl Future<Output = ()> {
-    let sim = (context::backend() == IoKind::Sim).then(sim::shutdown_signal);
-    let signals = sim.is_none().then(signal::install);
-    async move {
-        match (sim, signals) {
-            (Some(sim), _) => sim.await,
-            (None, Some(signals)) => {
-                let (mut remote_waker, waiter) = (RemoteWaker::default(), signals.waiter());
-                poll_fn(|cx| waiter.poll(remote_waker.waker(cx))).await;
-            }
-            (None, None) => unreachable!("either the simulator or the kernel sends signals"),
-        }
+    if context::backend() == IoKind::Sim {
+        return Either::Left(sim::shutdown_signal());
     }
+    let signals = signal::install();
+    Either::Right(async move {
+        let (mut remote_waker, waiter) = (RemoteWaker::default(), signals.waiter());
+        poll_fn(|cx| waiter.poll(remote_waker.waker(cx))).await;
+    })
 }
 
 /// Resolves every [`shutdown_signal`], as SIGTERM does. In the simulator, this affects only the current node.

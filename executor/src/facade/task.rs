@@ -8,7 +8,6 @@
 //! not once per spawn site.
 
 use std::cell::Cell;
-use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -183,8 +182,6 @@ impl Drop for Runner {
 
 /// Lets the core's other runnable tasks run first. On io_uring, other classes also get their share.
 pub async fn yield_now() {
-    if context::backend() == IoKind::Sim {
-        return sim::yield_now().await;
-    }
+    context::backend(); // panics outside of a core
     reschedule().await;
 }

@@ -1,6 +1,5 @@
 //! Clocks and timers.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -109,7 +108,7 @@ impl Future for Sleep {
         match &mut self.timer {
             Timer::Sim(timer) => Pin::new(timer).poll(cx),
             Timer::Uring(timer) => Pin::new(timer).poll(cx),
-            Timer::Glommio(timer) => poll_timer(deadline, timer, cx, glommio::timer),
+            Timer::Glommio(timer) => poll_timer(deadline, timer, cx, glommio::Timer::new),
             Timer::Epoll(timer) => poll_timer(deadline, timer, cx, epoll::timer),
         }
     }

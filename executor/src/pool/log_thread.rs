@@ -82,9 +82,9 @@ fn apply_injected_fault() -> io::Result<()> {
         match LogFault::before_write() {
             FaultAction::Proceed => return Ok(()),
             FaultAction::Error(error) => return Err(error),
-            FaultAction::Delay { duration, recheck: again } => {
+            FaultAction::Delay { duration, recheck } => {
                 std::thread::sleep(duration);
-                if !again {
+                if !recheck {
                     return Ok(());
                 }
             }

@@ -63,10 +63,7 @@ pub(crate) fn current() -> Rc<Core> {
 
 /// Makes `core` this thread's core until the guard drops.
 pub(crate) fn enter(core: Rc<Core>) -> EnterGuard {
-    CORE.with(|slot| {
-        let previous = slot.borrow_mut().replace(core);
-        assert!(previous.is_none(), "a thread runs one core at a time");
-    });
+    assert!(CORE.replace(Some(core)).is_none(), "a thread runs one core at a time");
     EnterGuard
 }
 
@@ -74,8 +71,7 @@ pub(crate) struct EnterGuard;
 
 impl Drop for EnterGuard {
     fn drop(&mut self) {
-        let core = CORE.with(|slot| slot.borrow_mut().take());
-        drop(core);
+        drop(CORE.take());
     }
 }
 

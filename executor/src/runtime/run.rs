@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
@@ -28,6 +28,7 @@ use crate::types::{Class, CoreMetrics, CoresConfig, IoChoice, IoKind, LocalFutur
 
 /// A failure to start the cores. No core has run any task.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum StartError {
     /// The number of cores is 0 or exceeds the range of [`CoreId`].
     #[error("cannot start {0} cores")]
@@ -40,13 +41,7 @@ pub enum StartError {
     Thread(#[source] io::Error),
     /// A core's backend failed to start.
     #[error("core {core} cannot start")]
-    Core {
-        /// The core that failed.
-        core: CoreId,
-        /// The backend's error.
-        #[source]
-        source: io::Error,
-    },
+    Core { core: CoreId, source: io::Error },
 }
 
 /// Starts the cores, runs `main` on each, and returns when every core's `main` has returned.
@@ -159,9 +154,7 @@ fn wait_until_ready(reports: &Receiver<(CoreId, io::Result<()>)>, cores: usize) 
         match reports.recv() {
             Ok((_, Ok(()))) => {}
             Ok((core, Err(source))) => return Err(StartError::Core { core, source }),
-            Err(_) => {
-                return Err(StartError::Thread(io::Error::other("a core thread exited during start-up")));
-            }
+            Err(_) => return Err(StartError::Thread(io::Error::other("a core thread exited during start-up"))),
         }
     }
     Ok(())

@@ -1,7 +1,6 @@
 //! Notifications between tasks of one core.
 
 use std::cell::{Cell, RefCell};
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 

@@ -1,6 +1,5 @@
 //! A channel that sends one value from any thread to one future.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};

@@ -8,7 +8,7 @@
 //! empty list wakes the dispatcher, so a burst of wake-ups costs one.
 
 use std::cell::{RefCell, UnsafeCell};
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::ptr;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicPtr, Ordering, fence};

@@ -3,6 +3,7 @@
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::ops::Deref;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -121,15 +122,13 @@ fn open_file(path: &Path, sync: LogSync, create: bool) -> io::Result<File> {
 
 /// Preallocates the file and writes zeros, so that later writes change neither its length nor its extents.
 fn fill(file: &File, len: u64, rate: FillRate) -> io::Result<()> {
-    use std::os::fd::AsRawFd;
     let (size, pause) = match rate {
         FillRate::Full => (1 << 20, None),
-        FillRate::Throttled => (64 << 10, Some(std::time::Duration::from_micros(100))),
+        FillRate::Throttled => (64 << 10, Some(Duration::from_micros(100))),
     };
     let signed = i64::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
     // SAFETY: the descriptor is open during the call.
-    let result = unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, signed) };
-    if result != 0 {
+    if unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, signed) } != 0 {
         let error = io::Error::last_os_error();
         // If the filesystem cannot preallocate, writing the zeros allocates the blocks.
         if error.raw_os_error() != Some(libc::EOPNOTSUPP) {

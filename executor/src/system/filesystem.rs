@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
      buffered log files, which is meant for tests",
     dir.display()
 )]
-pub(crate) struct NoDirectIo {
+pub struct NoDirectIo {
     pub(crate) dir: PathBuf,
     pub(crate) filesystem: String,
 }

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use io_uring::{IoUring, opcode};
 
 use super::direct_file::BUFFERED_ALLOWED;
-use super::filesystem;
+use super::filesystem::{self, NoDirectIo};
 use super::ring_setup::{self, RingMode};
 use crate::types::{Io, IoChoice, IoKind};
 
@@ -33,38 +33,19 @@ const GLOMMIO_OPERATIONS: &[u8] =
 
 /// A failed start-up check, with its remedy.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum PreflightError {
     /// io_uring was requested but is unavailable.
     #[error(
         "io_uring cannot be used: {problem}. {remedy}. Or choose epoll (--io epoll), or let basalt choose (--io auto)"
     )]
-    Uring {
-        /// The cause.
-        problem: String,
-        /// How to fix it.
-        remedy: String,
-    },
+    Uring { problem: String, remedy: String },
     /// The data directory's filesystem does not support `O_DIRECT`.
-    #[error(
-        "the filesystem of {} ({filesystem}) has no O_DIRECT, which log files need: put the data on ext4 or xfs, \
-         or allow buffered log files, which is meant for tests",
-        dir.display()
-    )]
-    NoDirectIo {
-        /// The data directory.
-        dir: PathBuf,
-        /// The name of its filesystem.
-        filesystem: String,
-    },
+    #[error(transparent)]
+    NoDirectIo(NoDirectIo),
     /// The data directory is not writable.
     #[error("cannot create files in {}", dir.display())]
-    DataDir {
-        /// The data directory.
-        dir: PathBuf,
-        /// The OS error.
-        #[source]
-        source: io::Error,
-    },
+    DataDir { dir: PathBuf, source: io::Error },
 }
 
 /// Selects the I/O backend and checks that log files can be written in `data_dir`, which must exist.
@@ -119,9 +100,7 @@ pub(crate) fn select(choice: IoChoice) -> Result<Selected, PreflightError> {
 
 fn check_data_dir(dir: &Path) -> Result<bool, PreflightError> {
     match filesystem::has_direct_io(dir) {
-        Ok(false) if !BUFFERED_ALLOWED.load(Ordering::Relaxed) => {
-            Err(PreflightError::NoDirectIo { dir: dir.to_owned(), filesystem: filesystem::name(dir) })
-        }
+        Ok(false) if !BUFFERED_ALLOWED.load(Ordering::Relaxed) => Err(PreflightError::NoDirectIo(NoDirectIo::new(dir))),
         Ok(direct) => Ok(direct),
         Err(source) => Err(PreflightError::DataDir { dir: dir.to_owned(), source }),
     }
@@ -260,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_filesystem_without_direct_io_is_named() {
-        let error = filesystem::NoDirectIo { dir: "/data".into(), filesystem: "tmpfs".to_owned() };
+        let error = NoDirectIo { dir: "/data".into(), filesystem: "tmpfs".to_owned() };
         assert!(error.to_string().contains("/data (tmpfs) has no O_DIRECT"));
         let proc = filesystem::name(Path::new("/proc"));
         assert!(proc.contains("type 0x9fa0"), "{proc}");

@@ -38,6 +38,10 @@ fn trigger_file() -> Option<&'static PathBuf> {
 }
 
 impl LogFault {
+    /// All faults, in the order of their discriminants.
+    const ALL: [LogFault; 6] =
+        [LogFault::None, LogFault::NoSync, LogFault::LateSync, LogFault::Hang, LogFault::Fail, LogFault::Slow];
+
     /// Injects this fault into the process. Every log write checks it, but a file that is already open with `O_DSYNC`
     /// still syncs its writes. Does not apply to the simulator, whose disk has its own faults.
     pub fn inject(self) {
@@ -71,14 +75,7 @@ impl LogFault {
     }
 
     pub(crate) fn active() -> LogFault {
-        match ACTIVE_FAULT.load(Ordering::Relaxed) {
-            fault if fault == LogFault::NoSync as u8 => LogFault::NoSync,
-            fault if fault == LogFault::LateSync as u8 => LogFault::LateSync,
-            fault if fault == LogFault::Hang as u8 => LogFault::Hang,
-            fault if fault == LogFault::Fail as u8 => LogFault::Fail,
-            fault if fault == LogFault::Slow as u8 => LogFault::Slow,
-            _ => LogFault::None,
-        }
+        LogFault::ALL[usize::from(ACTIVE_FAULT.load(Ordering::Relaxed))]
     }
 
     /// Whether writes are reported as durable before any sync.
@@ -93,10 +90,10 @@ impl LogFault {
             LogFault::Hang if is_on() => FaultAction::Delay { duration: HANG_POLL_INTERVAL, recheck: true },
             LogFault::Fail if is_on() => FaultAction::Error(io::Error::other("injected disk failure")),
             LogFault::Slow => {
-                trigger_file().and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()).map_or(
-                    FaultAction::Proceed,
-                    |ms| FaultAction::Delay { duration: Duration::from_millis(ms), recheck: false },
-                )
+                match trigger_file().and_then(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok()) {
+                    Some(ms) => FaultAction::Delay { duration: Duration::from_millis(ms), recheck: false },
+                    None => FaultAction::Proceed,
+                }
             }
             _ => FaultAction::Proceed,
         }
@@ -118,14 +115,7 @@ impl std::str::FromStr for LogFault {
     type Err = String;
 
     fn from_str(text: &str) -> Result<LogFault, String> {
-        match text {
-            "none" => Ok(LogFault::None),
-            "no-sync" => Ok(LogFault::NoSync),
-            "late-sync" => Ok(LogFault::LateSync),
-            "hang" => Ok(LogFault::Hang),
-            "fail" => Ok(LogFault::Fail),
-            "slow" => Ok(LogFault::Slow),
-            other => Err(format!("unknown fault `{other}`; expected none, no-sync, late-sync, hang, fail or slow")),
-        }
+        let fault = LogFault::ALL.into_iter().find(|fault| fault.name() == text);
+        fault.ok_or_else(|| format!("unknown fault `{text}`; expected none, no-sync, late-sync, hang, fail or slow"))
     }
 }

@@ -1,6 +1,6 @@
 //! Small futures that need no runtime.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 

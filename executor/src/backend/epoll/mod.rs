@@ -3,13 +3,13 @@
 //! tokio has one run queue per core, so class shares do not apply; new scans only wait for the next socket poll. File
 //! I/O runs on the blocking pool and the log thread.
 
-use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
+
+pub(crate) use tokio::net::{TcpListener as Listener, TcpStream as Stream};
 
 use crate::sync::remote_wake::with_dispatcher;
 use crate::types::future::reschedule;
@@ -53,28 +53,9 @@ pub(crate) fn spawn(class: Class, future: impl Future<Output = ()> + 'static) {
     });
 }
 
-#[derive(Debug)]
-pub(crate) struct Listener(tokio::net::TcpListener);
-
-pub(crate) use tokio::net::TcpStream as Stream;
-
-impl Listener {
-    pub(crate) fn new(listener: std::net::TcpListener) -> io::Result<Listener> {
-        listener.set_nonblocking(true)?;
-        Ok(Listener(tokio::net::TcpListener::from_std(listener)?))
-    }
-
-    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
-    }
-
-    pub(crate) async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
-        self.0.accept().await
-    }
-}
-
-pub(crate) async fn connect(address: SocketAddr) -> io::Result<Stream> {
-    Stream::connect(address).await
+pub(crate) fn listener(listener: std::net::TcpListener) -> io::Result<Listener> {
+    listener.set_nonblocking(true)?;
+    Listener::from_std(listener)
 }
 
 pub(crate) fn into_fd(stream: Stream) -> io::Result<OwnedFd> {

@@ -14,7 +14,6 @@ mod timer;
 mod turn;
 
 use std::cell::RefCell;
-use std::future::Future;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -24,7 +23,7 @@ use glommio::{Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle}
 use crate::sync::remote_wake::with_dispatcher;
 use crate::system::probe::memlock_limit;
 use crate::types::{Class, CoreMetrics};
-pub(crate) use timer::{ReactorPoll, Timer, timer};
+pub(crate) use timer::{ReactorPoll, Timer};
 use turn::TurnLimiter;
 
 thread_local! {

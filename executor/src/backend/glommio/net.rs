@@ -1,7 +1,7 @@
 //! glommio's sockets. glommio waits for readiness on its rings, and reads and writes with ordinary system calls.
 
 use std::cell::RefCell;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::pin::Pin;
@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use futures_util::io::{AsyncRead, AsyncWrite};
+use tokio::io::ReadBuf;
 
 use crate::system::socket::try_write_vectored;
 use crate::types::LocalFuture;
@@ -24,12 +25,6 @@ pub(crate) struct Listener {
     listener: Rc<glommio::net::TcpListener>,
     address: SocketAddr,
     pending: RefCell<Option<LocalFuture<io::Result<Stream>>>>,
-}
-
-impl std::fmt::Debug for Listener {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Listener({})", self.address)
-    }
 }
 
 impl Listener {
@@ -105,11 +100,7 @@ pub(crate) fn from_fd(fd: OwnedFd) -> io::Result<Stream> {
 }
 
 impl Stream {
-    pub(crate) fn poll_read(
-        &mut self,
-        cx: &mut Context<'_>,
-        into: &mut tokio::io::ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
+    pub(crate) fn poll_read(&mut self, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let len = into.remaining().min(READ_MAX);
         let read = ready!(Pin::new(&mut self.0).poll_read(cx, into.initialize_unfilled_to(len)))?;
         into.advance(read);
@@ -123,9 +114,9 @@ impl Stream {
     pub(crate) fn poll_write_vectored(
         &mut self,
         cx: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match try_write_vectored(self.0.as_raw_fd(), slices) {
+        match try_write_vectored(self, slices) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 // Wait for the socket to become writable by writing the first non-empty slice.
                 let first = slices.iter().find(|slice| !slice.is_empty()).map_or(&[][..], |slice| slice);

@@ -1,6 +1,5 @@
 //! glommio's timers.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -8,10 +7,6 @@ use std::time::Duration;
 use crate::system::clock::monotonic_nanos;
 
 pub(crate) type Timer = glommio::timer::Timer;
-
-pub(crate) fn timer(duration: Duration) -> Timer {
-    Timer::new(duration)
-}
 
 /// Resolves once glommio has run all runnable tasks and polled its rings and timers.
 ///
@@ -32,7 +27,7 @@ impl Future for ReactorPoll {
         }
         let mut delay = INITIAL_DELAY;
         loop {
-            let mut timer = timer(delay);
+            let mut timer = Timer::new(delay);
             let due = monotonic_nanos() + delay.as_nanos() as u64;
             if Pin::new(&mut timer).poll(cx).is_pending() {
                 while monotonic_nanos() < due {

@@ -14,13 +14,13 @@
 //! core is busy, because waking an idle core costs 150 µs of CPU time on a virtual machine.
 
 use std::cell::{Cell, RefCell};
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::timer::{ReactorPoll, Timer, timer};
+use super::timer::{ReactorPoll, Timer};
 use crate::system::clock::Stopwatch;
 use crate::types::Class;
 use crate::types::budget::Budget;
@@ -39,7 +39,8 @@ pub(crate) struct TurnLimiter {
     polls_total: Cell<u64>,
     /// In FIFO order. Bounded by the number of tasks on the core.
     deferred: RefCell<Vec<Waker>>,
-    server: Cell<Option<Waker>>,
+    /// Wakes the task that runs [`TurnLimiter::serve`].
+    serve_waker: Cell<Option<Waker>>,
     closed: Cell<bool>,
 }
 
@@ -58,7 +59,7 @@ impl TurnLimiter {
         let mut deferred = self.deferred.borrow_mut();
         deferred.push(cx.waker().clone());
         if deferred.len() == 1 {
-            self.wake_server();
+            self.wake_serve_task();
         }
         true
     }
@@ -85,24 +86,22 @@ impl TurnLimiter {
     pub(crate) fn close(&self) {
         self.closed.set(true);
         self.wake_deferred();
-        self.wake_server();
+        self.wake_serve_task();
     }
 
     fn wake_deferred(&self) {
-        for waker in self.deferred.take() {
-            waker.wake();
-        }
+        self.deferred.take().into_iter().for_each(Waker::wake);
     }
 
-    fn wake_server(&self) {
-        if let Some(server) = self.server.take() {
-            server.wake();
+    fn wake_serve_task(&self) {
+        if let Some(waker) = self.serve_waker.take() {
+            waker.wake();
         }
     }
 
     /// Runs the task that starts turns and drives the tick.
     pub(crate) async fn serve(self: Rc<TurnLimiter>) {
-        let mut tick = timer(TICK_BUSY);
+        let mut tick = Timer::new(TICK_BUSY);
         let (mut seen, mut is_busy) = (0, true);
         loop {
             match poll_fn(|cx| self.poll_event(&mut tick, cx)).await {
@@ -110,7 +109,7 @@ impl TurnLimiter {
                 Event::Tick => {
                     is_busy = self.polls_total.get() - seen >= if is_busy { 1 } else { BUSY_POLLS };
                     seen = self.polls_total.get();
-                    tick = timer(if is_busy { TICK_BUSY } else { TICK_IDLE });
+                    tick = Timer::new(if is_busy { TICK_BUSY } else { TICK_IDLE });
                 }
                 Event::TurnOver => {
                     let mut reactor_poll = ReactorPoll::default();
@@ -126,7 +125,7 @@ impl TurnLimiter {
         if self.closed.get() || Pin::new(reactor_poll).poll(cx).is_ready() {
             return Poll::Ready(());
         }
-        self.server.set(Some(cx.waker().clone()));
+        self.serve_waker.set(Some(cx.waker().clone()));
         Poll::Pending
     }
 
@@ -140,7 +139,7 @@ impl TurnLimiter {
         if Pin::new(tick).poll(cx).is_ready() {
             return Poll::Ready(Event::Tick);
         }
-        self.server.set(Some(cx.waker().clone()));
+        self.serve_waker.set(Some(cx.waker().clone()));
         Poll::Pending
     }
 }

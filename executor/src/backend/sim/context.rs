@@ -34,7 +34,7 @@ thread_local! {
 }
 
 /// Returns whether code of a simulated node is running on this thread.
-pub(super) fn active() -> bool {
+pub(crate) fn active() -> bool {
     ACTIVE.get()
 }
 

@@ -11,7 +11,6 @@ use super::world::World;
 use crate::types::{Class, LocalFuture};
 use base::{CoreId, Instant, UnixTime};
 use std::cell::{Cell, RefCell};
-use std::future::Future;
 use std::net::IpAddr;
 use std::num::NonZeroU64;
 use std::rc::Rc;
@@ -210,29 +209,17 @@ impl Sim {
     /// [`crate::Clocks::boottime`] and the wall clock advance.
     pub fn suspend(&self, node: SimNode, duration: Duration) {
         self.pause(node, duration);
-        let node = self.node(node);
-        let mut clock = node.clock.get();
-        clock.suspend(self.world.now(), nanos(duration));
-        node.clock.set(clock);
-        self.world.clock_changed(&node);
+        self.world.change_clock(&self.node(node), |clock| clock.suspend(self.world.now(), nanos(duration)));
     }
 
     /// Steps the node's wall clock by `nanos`.
     pub fn step_clock(&self, node: SimNode, nanos: i64) {
-        let node = self.node(node);
-        let mut clock = node.clock.get();
-        clock.step(nanos);
-        node.clock.set(clock);
-        self.world.clock_changed(&node);
+        self.world.change_clock(&self.node(node), |clock| clock.step(nanos));
     }
 
     /// Sets the drift of the node's clocks in parts per million, clamped to between half and double speed.
     pub fn set_clock_drift(&self, node: SimNode, ppm: i64) {
-        let node = self.node(node);
-        let mut clock = node.clock.get();
-        clock.set_drift(self.world.now(), ppm);
-        node.clock.set(clock);
-        self.world.clock_changed(&node);
+        self.world.change_clock(&self.node(node), |clock| clock.set_drift(self.world.now(), ppm));
     }
 
     /// Returns the world time since the start. Nodes have their own clocks.
@@ -242,7 +229,7 @@ impl Sim {
 
     /// Returns the node's wall-clock time.
     pub fn unix_time(&self, node: SimNode) -> UnixTime {
-        self.node(node).unix_time(&self.world)
+        self.node(node).clock.get().unix_time(self.world.now())
     }
 
     /// Returns a handle to the node's disk.

@@ -41,34 +41,30 @@ use base::{CoreId, Instant, Prng, UnixTime};
 use std::rc::Rc;
 
 pub use config::{Delay, Link, SimConfig};
+pub(crate) use context::active;
 pub(crate) use disk::SimLogFile;
 pub(crate) use disk::fs;
 pub use disk::{DiskCounters, SimDisk};
 pub use driver::{Sim, SimNode};
 pub(crate) use net::{SimHandoff, SimListener, SimStream};
 pub(crate) use process::{request_shutdown, shutdown_signal};
-pub(crate) use task::{SimTask, spawn_local, yield_now};
+pub(crate) use task::{SimTask, spawn_local};
 pub(crate) use timer::{Sleep, sleep_until};
 use world::TraceKind;
 
-/// Returns whether code of a simulated node is running on this thread.
-pub(crate) fn active() -> bool {
-    context::active()
-}
-
 /// Returns the current node's monotonic time. The clock may drift, and restarts at a random value with the process.
 pub(crate) fn now() -> Instant {
-    context::with(|core| core.node.now(&core.world))
+    context::with(|core| core.node.clock.get().now(core.world.now()))
 }
 
 /// Returns the current node's boot time, which includes suspends.
 pub(crate) fn boottime() -> Instant {
-    context::with(|core| core.node.boottime(&core.world))
+    context::with(|core| core.node.clock.get().boottime(core.world.now()))
 }
 
 /// Returns the current node's wall-clock time, which [`Sim::step_clock`] steps.
 pub(crate) fn unix_time() -> UnixTime {
-    context::with(|core| core.node.unix_time(&core.world))
+    context::with(|core| core.node.clock.get().unix_time(core.world.now()))
 }
 
 pub(crate) fn core() -> CoreId {
@@ -81,9 +77,7 @@ pub(crate) fn cores() -> usize {
 
 /// Calls `f` with the current core's PRNG. Calls must not be nested.
 pub(crate) fn with_rng<T>(f: impl FnOnce(&mut Prng) -> T) -> T {
-    let core = context::current();
-    let mut rng = core.rng.borrow_mut();
-    f(&mut rng)
+    f(&mut context::current().rng.borrow_mut())
 }
 
 pub(crate) fn metrics() -> Rc<CoreMetrics> {

@@ -3,8 +3,6 @@
 use super::clock::Clock;
 use super::disk::Disk;
 use super::process::{Parked, Process};
-use super::world::World;
-use base::{Instant, UnixTime};
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
 use std::task::Waker;
@@ -31,18 +29,6 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn now(&self, world: &World) -> Instant {
-        self.clock.get().now(world.now())
-    }
-
-    pub(super) fn boottime(&self, world: &World) -> Instant {
-        self.clock.get().boottime(world.now())
-    }
-
-    pub(super) fn unix_time(&self, world: &World) -> UnixTime {
-        self.clock.get().unix_time(world.now())
-    }
-
     pub(super) fn is_running(&self) -> bool {
         self.process.borrow().is_some()
     }

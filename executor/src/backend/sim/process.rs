@@ -10,7 +10,7 @@ use super::world::{TraceKind, World};
 use crate::types::{Class, LocalFuture};
 use base::CoreId;
 use std::cell::{Cell, RefCell};
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
@@ -87,16 +87,15 @@ impl World {
             stopping: false,
             stop_wakers: Vec::new(),
         });
-        for core in main.iter().flat_map(|_| &cores) {
+        let Some(main) = main else { return };
+        for core in &cores {
             let future = {
                 let _entered = context::enter(core);
-                main.map(|main| main(core.id))
+                main(core.id)
             };
             let (world, exited) = (self.clone(), core.clone());
             task::spawn_on(core, Class::Foreground, async move {
-                if let Some(future) = future {
-                    future.await;
-                }
+                future.await;
                 world.returned.borrow_mut().push(exited);
             });
         }
@@ -125,15 +124,13 @@ impl World {
 
     /// Terminates a node's process and drops its tasks in their own context.
     pub(super) fn terminate_process(self: &Rc<Self>, node: &Rc<Node>, exit: ExitKind) {
-        let Some(process) = node.process.take() else {
-            if exit == ExitKind::PowerLoss {
-                // A power loss affects the disk even without a process.
-                self.record(TraceKind::End, (node.index as u64) << 8 | exit as u64);
-                self.apply_exit_to_disk(node, exit);
-            }
+        let process = node.process.take();
+        if process.is_none() && exit != ExitKind::PowerLoss {
             return;
-        };
+        }
         self.record(TraceKind::End, (node.index as u64) << 8 | exit as u64);
+        // A power loss affects the disk even without a process.
+        let Some(process) = process else { return self.apply_exit_to_disk(node, exit) };
         node.generation.set(node.generation.get() + 1);
         node.paused.set(false);
         let parked = node.parked.take();

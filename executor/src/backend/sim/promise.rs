@@ -1,7 +1,6 @@
 //! A single-threaded oneshot channel.
 
 use std::cell::RefCell;
-use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};

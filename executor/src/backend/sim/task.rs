@@ -3,10 +3,9 @@
 use super::context::{self, Core};
 use super::promise::{self, Completion};
 use super::world::TraceKind;
-use crate::types::Class;
 use crate::types::future::OnOutput;
 use crate::types::metrics::{add, decrement};
-use std::future::Future;
+use crate::types::{Class, LocalFuture};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,12 +19,10 @@ pub(super) struct TaskId {
     pub(super) generation: u32,
 }
 
-pub(super) type BoxFuture = Pin<Box<dyn Future<Output = ()>>>;
-
 /// A live task.
 pub(super) struct Entry {
     /// `None` while the task is being polled.
-    pub(super) future: Option<BoxFuture>,
+    pub(super) future: Option<LocalFuture<()>>,
     pub(super) core: Rc<Core>,
     pub(super) class: Class,
     pub(super) cancelled: bool,
@@ -90,7 +87,7 @@ pub(super) struct Tasks {
 
 /// A task that was taken out of the slab for one poll.
 pub(super) struct Runnable {
-    pub(super) future: BoxFuture,
+    pub(super) future: LocalFuture<()>,
     pub(super) core: Rc<Core>,
     pub(super) waker: Waker,
     pub(super) class: Class,
@@ -104,7 +101,7 @@ impl Tasks {
         core: &Rc<Core>,
         class: Class,
         type_name: &'static str,
-        future: BoxFuture,
+        future: LocalFuture<()>,
     ) -> TaskId {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
@@ -205,17 +202,13 @@ pub(crate) fn spawn_local<T: 'static>(class: Class, future: impl Future<Output =
     spawn_on(&context::current(), class, future)
 }
 
-pub(super) fn spawn_on<T, F>(core: &Rc<Core>, class: Class, future: F) -> SimTask<T>
-where
-    T: 'static,
-    F: Future<Output = T> + 'static,
-{
+pub(super) fn spawn_on<F: Future + 'static>(core: &Rc<Core>, class: Class, future: F) -> SimTask<F::Output> {
     let (promise, completion) = promise::promise();
     let work = Box::pin(OnOutput::new(future, move |output| promise.fulfill(output)));
     SimTask { id: launch(core, class, std::any::type_name::<F>(), work), core: core.clone(), completion }
 }
 
-fn launch(core: &Rc<Core>, class: Class, type_name: &'static str, work: BoxFuture) -> TaskId {
+fn launch(core: &Rc<Core>, class: Class, type_name: &'static str, work: LocalFuture<()>) -> TaskId {
     if !core.is_alive() {
         let _entered = context::enter(core);
         drop(work);
@@ -255,16 +248,4 @@ impl<T> Future for SimTask<T> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
         Pin::new(&mut self.completion).poll(cx)
     }
-}
-
-/// Reschedules the task. A random subset of the other runnable tasks runs first.
-pub(crate) fn yield_now() -> impl Future<Output = ()> {
-    let mut yielded = false;
-    std::future::poll_fn(move |cx| {
-        if std::mem::replace(&mut yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
 }

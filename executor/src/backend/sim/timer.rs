@@ -8,7 +8,6 @@ use super::world::World;
 use base::Instant;
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};

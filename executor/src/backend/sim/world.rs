@@ -1,12 +1,14 @@
 //! The world: virtual time, seeded PRNGs, the event hash and the main loop.
 
+use super::clock::Clock;
 use super::config::SimConfig;
 use super::context::{self, Core};
 use super::net::Net;
 use super::node::Node;
 use super::process::Parked;
-use super::task::{self, ReadyQueue, Runnable, TaskId, Tasks};
+use super::task::{ReadyQueue, Runnable, TaskId, Tasks};
 use super::timer::{Event, Key, Timers};
+use crate::types::LocalFuture;
 use crate::types::metrics::add;
 use base::{Prng, hash};
 use std::cell::{Cell, RefCell};
@@ -237,7 +239,7 @@ impl World {
     }
 
     /// Keeps the future for its next poll, or drops it if the task was killed while it ran.
-    fn put_back(&self, id: TaskId, future: task::BoxFuture) {
+    fn put_back(&self, id: TaskId, future: LocalFuture<()>) {
         let rest = match self.tasks.borrow_mut().get(id) {
             Some(entry) => entry.future.replace(future),
             None => Some(future),
@@ -245,10 +247,13 @@ impl World {
         drop(rest);
     }
 
-    /// Reschedules the node's sleeps after its clock was stepped, suspended or given another drift.
-    pub(super) fn clock_changed(&self, node: &Node) {
+    /// Applies `change` to the node's clock, and reschedules the node's sleeps.
+    pub(super) fn change_clock(&self, node: &Node, change: impl FnOnce(&mut Clock)) {
+        let mut clock = node.clock.get();
+        change(&mut clock);
+        node.clock.set(clock);
         self.record(TraceKind::Clock, node.index as u64);
-        self.timers.borrow_mut().reschedule_sleeps(node.index, &node.clock.get());
+        self.timers.borrow_mut().reschedule_sleeps(node.index, &clock);
     }
 }
 

@@ -5,7 +5,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::future::Future;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
@@ -70,13 +69,11 @@ impl Future for FileOp {
     type Output = io::Result<AlignedBuf>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.0.result.take().map_or_else(
-            || {
-                self.0.waker.set(Some(cx.waker().clone()));
-                Poll::Pending
-            },
-            Poll::Ready,
-        )
+        if let Some(result) = self.0.result.take() {
+            return Poll::Ready(result);
+        }
+        self.0.waker.set(Some(cx.waker().clone()));
+        Poll::Pending
     }
 }
 

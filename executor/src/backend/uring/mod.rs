@@ -21,7 +21,6 @@ mod tests;
 mod timer;
 
 use std::cell::{Cell, RefCell};
-use std::future::Future;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;

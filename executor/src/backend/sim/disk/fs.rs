@@ -4,7 +4,7 @@
 //! on return. A power loss before then may or may not keep it.
 
 use super::file::File;
-use super::{Disk, Entry, is_root, normalize, submit, sync_error};
+use super::{Disk, Entry, is_root, normalize, submit};
 use crate::backend::sim::context;
 use crate::backend::sim::node::Node;
 use crate::backend::sim::promise::promise;
@@ -202,15 +202,14 @@ impl World {
         let after = self.disk_delay(node).saturating_add(self.sync_after_write_delay(node));
         self.schedule_disk(node, after, move |_| {
             let mut disk = owner.disk.borrow_mut();
-            let failed = disk.fails_syncs;
-            disk.counters.count_durable(failed);
-            if failed {
-                disk.creations.remove(&creation);
-            } else {
+            let synced = disk.finish_sync();
+            if synced.is_ok() {
                 disk.finish_creation(creation);
+            } else {
+                disk.creations.remove(&creation);
             }
             drop(disk);
-            promise.fulfill(if failed { Err(sync_error()) } else { Ok(()) });
+            promise.fulfill(synced);
         });
         completion.await
     }

@@ -29,14 +29,6 @@ impl DiskCounters {
         self.writes_total += 1;
         self.write_bytes_total += len as u64;
     }
-
-    pub(super) fn count_durable(&mut self, failed: bool) {
-        if failed {
-            self.sync_failures_total += 1;
-        } else {
-            self.syncs_total += 1;
-        }
-    }
 }
 
 /// A handle to inspect a node's disk and inject faults. The disk outlives the node's process.

@@ -1,15 +1,14 @@
 //! `LogFile` on a simulated disk.
 
 use super::file::{File, PAGE};
-use super::{FileRef, normalize, start_sync, submit, sync_error};
+use super::{FileRef, normalize, start_sync, submit};
 use crate::backend::sim::context::{self, Core};
 use crate::backend::sim::node::Node;
 use crate::backend::sim::promise::{Completion, promise};
 use crate::backend::sim::world::{TraceKind, World};
 use crate::types::metrics::add;
-use crate::types::{AlignedBuf, LogSync};
+use crate::types::{AlignedBuf, LocalFuture, LogSync};
 use std::cell::RefCell;
-use std::future::Future;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::rc::Rc;
@@ -83,32 +82,18 @@ impl SimLogFile {
     ///
     /// # Errors
     /// `InvalidInput` if the range is unaligned or extends past the file.
-    pub(crate) fn write_at(
-        &self,
-        offset: u64,
-        bytes: AlignedBuf,
-    ) -> impl Future<Output = io::Result<AlignedBuf>> + 'static {
-        let started = self.check(offset, bytes.len()).map(|()| self.start_write(offset, &bytes, false));
-        async move {
-            started?.await?;
-            Ok(bytes)
-        }
+    pub(crate) fn write_at(&self, offset: u64, bytes: AlignedBuf) -> LocalFuture<io::Result<AlignedBuf>> {
+        self.write(offset, bytes, false)
     }
 
     /// Like [`SimLogFile::write_at`], but makes the write durable before it completes.
-    ///
-    /// # Errors
-    /// See [`SimLogFile::write_at`] and [`SimLogFile::sync`].
-    pub(crate) fn write_durable(
-        &self,
-        offset: u64,
-        bytes: AlignedBuf,
-    ) -> impl Future<Output = io::Result<AlignedBuf>> + 'static {
-        let started = self.check(offset, bytes.len()).map(|()| self.start_write(offset, &bytes, true));
-        async move {
-            started?.await?;
-            Ok(bytes)
-        }
+    pub(crate) fn write_durable(&self, offset: u64, bytes: AlignedBuf) -> LocalFuture<io::Result<AlignedBuf>> {
+        self.write(offset, bytes, true)
+    }
+
+    fn write(&self, offset: u64, bytes: AlignedBuf, synced: bool) -> LocalFuture<io::Result<AlignedBuf>> {
+        let started = self.check(offset, bytes.len()).map(|()| self.start_write(offset, &bytes, synced));
+        Box::pin(async move { started?.await.map(|()| bytes) })
     }
 
     /// Starts a write. With `synced`, a sync follows it unless the file uses `LogSync::Dsync`.
@@ -131,15 +116,12 @@ impl SimLogFile {
         let (promise, completion) = promise();
         let (owner, file) = (node.clone(), self.file.clone());
         world.schedule_disk(node, after, move |world| {
-            let failed = dsync && owner.disk.borrow().fails_syncs;
-            file.borrow_mut().complete_write(write, dsync && !failed);
-            if dsync {
-                owner.disk.borrow_mut().counters.count_durable(failed);
-            }
+            let result = if dsync { owner.disk.borrow_mut().finish_sync() } else { Ok(()) };
+            file.borrow_mut().complete_write(write, dsync && result.is_ok());
             if synced && !dsync {
                 return start_sync(world, &owner, &file, promise);
             }
-            promise.fulfill(if failed { Err(sync_error()) } else { Ok(()) });
+            promise.fulfill(result);
         });
         completion
     }

@@ -96,6 +96,16 @@ impl Disk {
         self.persist(change.saturating_sub(persisted) as usize);
     }
 
+    /// Counts a completed sync and returns its result.
+    fn finish_sync(&mut self) -> io::Result<()> {
+        if self.fails_syncs {
+            self.counters.sync_failures_total += 1;
+            return Err(io::Error::other("injected sync failure"));
+        }
+        self.counters.syncs_total += 1;
+        Ok(())
+    }
+
     fn is_dir(&self, path: &Path) -> bool {
         is_root(path) || matches!(self.names.get(path), Some(Entry::Dir))
     }
@@ -243,13 +253,9 @@ fn submit<T: 'static>(work: impl FnOnce(&mut Disk) -> io::Result<T> + 'static) -
         let (after, owner) = (world.sync_delay(&node), node.clone());
         world.schedule_disk(&node, after, move |_| {
             let mut disk = owner.disk.borrow_mut();
-            let failed = disk.fails_syncs;
-            disk.counters.count_durable(failed);
-            if !failed {
-                disk.persist_up_to(changes);
-            }
+            let synced = disk.finish_sync().map(|()| disk.persist_up_to(changes));
             drop(disk);
-            promise.fulfill(if failed { Err(sync_error()) } else { result });
+            promise.fulfill(synced.and(result));
         });
     });
     completion
@@ -262,15 +268,10 @@ fn start_sync(world: &World, node: &Rc<Node>, file: &FileRef, promise: Promise<i
     world.record(TraceKind::Sync, covered);
     let (owner, file) = (node.clone(), file.clone());
     world.schedule_disk(node, after, move |_| {
-        let failed = owner.disk.borrow().fails_syncs;
-        file.borrow_mut().complete_sync(covered, failed);
-        owner.disk.borrow_mut().counters.count_durable(failed);
-        promise.fulfill(if failed { Err(sync_error()) } else { Ok(()) });
+        let synced = owner.disk.borrow_mut().finish_sync();
+        file.borrow_mut().complete_sync(covered, synced.is_err());
+        promise.fulfill(synced);
     });
-}
-
-fn sync_error() -> io::Error {
-    io::Error::other("injected sync failure")
 }
 
 fn is_root(path: &Path) -> bool {

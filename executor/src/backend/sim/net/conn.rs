@@ -71,12 +71,6 @@ impl Conn {
         &mut self.pipes[usize::from(side)]
     }
 
-    /// Returns the source and destination nodes of the segments that `side` sends.
-    pub(super) fn route(&self, side: u8) -> (usize, usize) {
-        let side = usize::from(side);
-        (self.ends[side].node, self.ends[1 - side].node)
-    }
-
     pub(super) fn has_unsent(&mut self, side: u8) -> bool {
         !self.pipe(side).segments.is_empty()
     }
@@ -103,11 +97,7 @@ impl Conn {
         let peer_gone = self.end(1 - side).is_gone();
         let pipe = self.pipe(side);
         let held = std::mem::take(&mut pipe.held) || (peer_gone && !pipe.ring.is_empty());
-        if held && !pipe.armed {
-            pipe.armed = true;
-            return true;
-        }
-        false
+        held && !std::mem::replace(&mut pipe.armed, true)
     }
 
     /// Fails `side` with `error` and drops the segments in flight in both directions. Returns the wakers to wake.

@@ -67,8 +67,7 @@ impl Net {
 impl World {
     pub(in crate::backend::sim) fn set_link(&self, from: usize, to: usize, link: Option<Link>) {
         self.record(TraceKind::Link, (from as u64) << 16 | to as u64);
-        let mut net = self.net.borrow_mut();
-        net.link_state_mut(from, to).link = link;
+        self.net.borrow_mut().link_state_mut(from, to).link = link;
     }
 
     pub(in crate::backend::sim) fn set_bandwidth(&self, from: usize, to: usize, bandwidth: Option<NonZeroU64>) {
@@ -102,9 +101,7 @@ impl World {
     }
 
     fn resume_sender(&self, net: &mut Net, end: EndKey) {
-        let Some((from, to)) = net.conn(end).map(|conn| conn.route(end.side)) else {
-            return;
-        };
+        let Some((from, to)) = net.route(end) else { return };
         let (partitioned, blocked) = (net.is_partitioned(from, to), net.is_blocked(from, to));
         let retransmit_delay = self.rngs.net.borrow_mut().below(RETRANSMIT_NS);
         let after = retransmit_delay + self.latency(net, from, to);

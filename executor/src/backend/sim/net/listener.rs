@@ -103,15 +103,13 @@ impl SimListener {
             let Some(listener) = net.listeners.get_mut(&(self.node, self.address.port())) else {
                 return Poll::Pending; // the node is dead
             };
-            match listener.backlog.pop_front() {
-                Some(end) => Poll::Ready(end),
-                None => {
-                    if !listener.wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
-                        listener.wakers.push(cx.waker().clone());
-                    }
-                    Poll::Pending
-                }
+            if let Some(end) = listener.backlog.pop_front() {
+                return Poll::Ready(end);
             }
+            if !listener.wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
+                listener.wakers.push(cx.waker().clone());
+            }
+            Poll::Pending
         })
         .await;
         self.world.record(TraceKind::Accept, end.trace_id());
@@ -151,13 +149,10 @@ impl World {
             return Ok(SynOutcome::Lost);
         }
         let reaches = |bound: IpAddr| bound.is_unspecified() || bound == address.ip();
-        match net.listeners.get(&(to, address.port())) {
-            Some(listener) if reaches(listener.ip) => {
-                if listener.backlog.len() >= self.config.backlog {
-                    return Ok(SynOutcome::Lost);
-                }
-            }
-            _ => return Ok(SynOutcome::Refused),
+        let listener = net.listeners.get(&(to, address.port())).filter(|listener| reaches(listener.ip));
+        let Some(listener) = listener else { return Ok(SynOutcome::Refused) };
+        if listener.backlog.len() >= self.config.backlog {
+            return Ok(SynOutcome::Lost);
         }
         let ip = if address.ip().is_loopback() { address.ip() } else { from.ip };
         let local = SocketAddr::new(ip, from.free_port(&net)?);

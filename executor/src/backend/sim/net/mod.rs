@@ -66,6 +66,11 @@ impl Net {
         if entry.generation == end.generation { entry.conn.as_mut() } else { None }
     }
 
+    /// Returns the source and destination nodes of the segments that `end` sends.
+    fn route(&mut self, end: EndKey) -> Option<(usize, usize)> {
+        self.conn(end).map(|conn| (conn.end(end.side).node, conn.end(1 - end.side).node))
+    }
+
     /// Frees the connection's slot once both ends are closed.
     fn release(&mut self, end: EndKey) {
         let gone = self.conn(end).is_some_and(|conn| conn.ends.iter().all(|end| !end.open));

@@ -19,9 +19,7 @@ impl World {
     /// Writes as many bytes as fit into the window, or randomly fewer.
     pub(super) fn write(&self, end: EndKey, cx: &Context<'_>, parts: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let mut net = self.net.borrow_mut();
-        let Some((from, to)) = net.conn(end).map(|conn| conn.route(end.side)) else {
-            return Poll::Ready(Err(ErrorKind::NotConnected.into()));
-        };
+        let (from, to) = net.route(end).ok_or(ErrorKind::NotConnected)?;
         let window = self.config.window_bytes.min(net.congestion_window(from, to));
         let conn = net.conn(end).expect("it was found above");
         if let Some(error) = conn.end(end.side).error {
@@ -60,9 +58,7 @@ impl World {
 
     /// Sends a segment. With `is_last`, it carries EOF.
     fn send(&self, net: &mut Net, end: EndKey, len: usize, is_last: bool) {
-        let Some((from, to)) = net.conn(end).map(|conn| conn.route(end.side)) else {
-            return;
-        };
+        let Some((from, to)) = net.route(end) else { return };
         let at = net.transmit(from, to, self.now(), len) + self.latency(net, from, to);
         let rate = self.link(net, from, to).reset_rate;
         let resets = rate > 0.0 && self.rngs.net.borrow_mut().unit() < rate;
@@ -95,9 +91,7 @@ impl World {
     /// Reads the bytes that have arrived, or randomly fewer.
     pub(super) fn read(&self, end: EndKey, cx: &Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut net = self.net.borrow_mut();
-        let Some(conn) = net.conn(end) else {
-            return Poll::Ready(Err(ErrorKind::NotConnected.into()));
-        };
+        let conn = net.conn(end).ok_or(ErrorKind::NotConnected)?;
         let error = conn.end(end.side).error;
         let pipe = conn.pipe(1 - end.side);
         let len = self.maybe_shorten(pipe.arrived.min(buf.remaining()));
@@ -165,9 +159,7 @@ impl World {
 
     /// Sends a reset to the peer of `end`, after the segments that `end` has sent.
     fn send_reset(&self, net: &mut Net, end: EndKey) {
-        let Some((from, to)) = net.conn(end).map(|conn| conn.route(end.side)) else {
-            return;
-        };
+        let Some((from, to)) = net.route(end) else { return };
         let at = self.now() + self.latency(net, from, to);
         if let Some(conn) = net.conn(end) {
             let at = at.max(conn.pipe(end.side).last_at);
@@ -178,9 +170,7 @@ impl World {
     /// Delivers the due segments that `end` sent, unless the link is blocked or the peer is gone.
     pub(in crate::backend::sim) fn deliver_segments(&self, end: EndKey) {
         let mut net = self.net.borrow_mut();
-        let Some((from, to)) = net.conn(end).map(|conn| conn.route(end.side)) else {
-            return;
-        };
+        let Some((from, to)) = net.route(end) else { return };
         let blocked = net.is_blocked(from, to);
         let Some(conn) = net.conn(end) else { return };
         conn.pipe(end.side).armed = false;
@@ -204,19 +194,16 @@ impl World {
     /// Delivers a reset to `end`, unless the link is blocked.
     pub(in crate::backend::sim) fn deliver_reset(&self, end: EndKey) {
         let mut net = self.net.borrow_mut();
-        let Some((from, to)) = net.conn(end).map(|conn| conn.route(1 - end.side)) else {
-            return;
-        };
+        let Some((from, to)) = net.route(end.other()) else { return };
         if net.is_blocked(from, to) {
             return;
         }
         self.record(TraceKind::Reset, end.trace_id());
-        if let Some(conn) = net.conn(end) {
-            conn.pipe(1 - end.side).arrive(self.now()); // due segments precede the reset
-        }
-        let wakers = net.conn(end).map(|conn| conn.fail(end.side, ErrorKind::ConnectionReset));
+        let Some(conn) = net.conn(end) else { return };
+        conn.pipe(1 - end.side).arrive(self.now()); // due segments precede the reset
+        let wakers = conn.fail(end.side, ErrorKind::ConnectionReset);
         drop(net);
-        wake(wakers.into_iter().flatten());
+        wake(wakers);
     }
 
     /// Aborts the connection at `end` if this retransmission timer is still current. The reset may not reach the peer.

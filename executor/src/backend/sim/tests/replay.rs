@@ -170,7 +170,7 @@ fn sim_speed() {
             sim.spawn_on(*node, async {
                 loop {
                     sleep(Duration::from_micros(with_rng(|prng| prng.below(100)))).await;
-                    crate::backend::sim::yield_now().await;
+                    crate::yield_now().await;
                 }
             });
         }

@@ -1,6 +1,7 @@
 use super::*;
 use crate::Class;
-use crate::backend::sim::{spawn_local, yield_now};
+use crate::backend::sim::spawn_local;
+use crate::yield_now;
 
 #[test]
 fn a_sleep_takes_virtual_time_only() {
