@@ -1,8 +1,8 @@
 //! An echo service for tests and benchmarks. It measures the cost of the transport alone.
 
+use crate::forward::copy_messages;
 use bytes::Bytes;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
-use std::future::poll_fn;
 use std::rc::Rc;
 
 /// The path of the unary method.
@@ -45,12 +45,6 @@ impl Service for Echo {
         if method != "Stream" {
             return refuse(Status::no_method(self.name(), method));
         }
-        Box::pin(async move {
-            while let Some(message) = poll_fn(|cx| inbound.poll_message(cx)).await {
-                let mut message = Some(message?);
-                poll_fn(|cx| outbound.poll_send(cx, &mut message)).await?;
-            }
-            Ok(())
-        })
+        Box::pin(async move { copy_messages(&mut *inbound, &*outbound).await })
     }
 }

@@ -44,25 +44,25 @@ pub async fn relay(
     outbound: Rc<dyn RawOutbound>,
 ) -> Result<(), Status> {
     let mut forward_requests = pin!(async {
-        while let Some(request) = poll_fn(|cx| inbound.poll_message(cx)).await {
-            let mut request = Some(request?);
-            poll_fn(|cx| requests.poll_send(cx, &mut request)).await?;
-        }
+        copy_messages(&mut *inbound, &*requests).await?;
         requests.close();
         pending::<Result<(), Status>>().await
     });
-    let mut forward_responses = pin!(async {
-        while let Some(response) = poll_fn(|cx| responses.poll_message(cx)).await {
-            let mut response = Some(response?);
-            poll_fn(|cx| outbound.poll_send(cx, &mut response)).await?;
-        }
-        Ok(())
-    });
+    let mut forward_responses = pin!(copy_messages(&mut *responses, &*outbound));
     poll_fn(|cx| match forward_responses.as_mut().poll(cx) {
         Poll::Ready(result) => Poll::Ready(result),
         Poll::Pending => forward_requests.as_mut().poll(cx),
     })
     .await
+}
+
+/// Sends each message of `from` to `to`, until `from` ends or either fails.
+pub(crate) async fn copy_messages(from: &mut dyn RawInbound, to: &dyn RawOutbound) -> Result<(), Status> {
+    while let Some(message) = poll_fn(|cx| from.poll_message(cx)).await {
+        let mut message = Some(message?);
+        poll_fn(|cx| to.poll_send(cx, &mut message)).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -3,17 +3,16 @@
 use super::driver::Driver;
 use super::{Channel, ConnectionHandle, Transport};
 use crate::config::{ChannelConfig, ServerConfig};
-use crate::memory::{ConnectionMemory, CoreMemory};
-use crate::metrics::{NetMetrics, add, sub};
+use crate::memory::{ConnectionMemory, CoreMemory, OutMessage};
+use crate::metrics::add;
 use crate::socket::wrap_socket;
 use base::Instant;
 use bytes::Bytes;
-use executor::Class;
-use executor::Notify;
 use executor::net::TcpStream;
+use executor::{Class, Notify};
+use h2::client::SendRequest;
 use http::uri::Authority;
 use proto::rpc::Status;
-use std::cell::Cell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::rc::{Rc, Weak};
@@ -130,9 +129,7 @@ impl Channel {
                 let mut connection = self.0.connection.borrow_mut();
                 match &connection.state {
                     State::Up(connected) => return Ok(connected.clone()),
-                    State::Down { until, status } if executor::now() < *until => {
-                        return Err(status.clone());
-                    }
+                    State::Down { until, status } if executor::now() < *until => return Err(status.clone()),
                     State::Connecting(done) => Rc::clone(done),
                     State::Idle | State::Down { .. } => {
                         let done = Rc::new(Notify::new());
@@ -155,17 +152,12 @@ impl Channel {
 
 /// Connects, wakes the waiting calls, and drives the connection until it closes.
 async fn connect(channel: Weak<super::Inner>, done: Rc<Notify>) {
-    let driver = match channel.upgrade() {
-        Some(channel) => {
-            let driver = handshake(&channel).await;
-            done.notify();
-            driver
-        }
-        None => None,
-    };
-    let Some((driver, id)) = driver else {
-        return;
-    };
+    let Some(inner) = channel.upgrade() else { return };
+    let connected = handshake(&inner).await;
+    done.notify();
+    // The connection must not keep its channel alive.
+    drop(inner);
+    let Some((driver, id)) = connected else { return };
     let started = executor::now();
     let exit = driver.await;
     if let Some(channel) = channel.upgrade() {
@@ -186,16 +178,13 @@ async fn handshake(channel: &Rc<super::Inner>) -> Option<(Driver<Transport>, u64
     let result = attempt(channel).await;
     let mut connection = channel.connection.borrow_mut();
     match result {
-        Ok((send, mut driver)) => {
+        Ok((send, driver)) => {
             connection.last_id += 1;
             connection.failures = 0;
             let id = connection.last_id;
             add(&channel.metrics.connections_total, 1);
-            driver.open_guard = Some(OpenConnectionGuard::new(&channel.metrics));
-            let open: Rc<Cell<u64>> = Rc::default();
-            driver.open_calls = Rc::clone(&open);
-            let memory = Rc::clone(&driver.memory);
-            connection.state = State::Up(ConnectionHandle { send, memory, open_calls: open, id });
+            let (memory, open_calls) = (Rc::clone(&driver.memory), Rc::clone(&driver.open_calls));
+            connection.state = State::Up(ConnectionHandle { send, memory, open_calls, id });
             Some((driver, id))
         }
         Err(status) => {
@@ -205,25 +194,7 @@ async fn handshake(channel: &Rc<super::Inner>) -> Option<(Driver<Transport>, u64
     }
 }
 
-/// Counts a connection as open. The connection may outlive its channel.
-pub(crate) struct OpenConnectionGuard(Rc<NetMetrics>);
-
-impl OpenConnectionGuard {
-    fn new(metrics: &Rc<NetMetrics>) -> OpenConnectionGuard {
-        add(&metrics.connections, 1);
-        OpenConnectionGuard(Rc::clone(metrics))
-    }
-}
-
-impl Drop for OpenConnectionGuard {
-    fn drop(&mut self) {
-        sub(&self.0.connections, 1);
-    }
-}
-
-type Ready = (h2::client::SendRequest<crate::memory::OutMessage>, Driver<Transport>);
-
-async fn attempt(channel: &super::Inner) -> Result<Ready, Status> {
+async fn attempt(channel: &super::Inner) -> Result<(SendRequest<OutMessage>, Driver<Transport>), Status> {
     let config = &channel.config;
     let target = channel.target.as_ref().map_err(Clone::clone)?;
     let connect_error =
@@ -240,7 +211,7 @@ async fn attempt(channel: &super::Inner) -> Result<Ready, Status> {
     let core = CoreMemory::new(&limits, Rc::clone(&channel.metrics));
     let memory = ConnectionMemory::new(&core, &limits);
     let (socket, handle) = wrap_socket(stream, Bytes::new(), None, Rc::clone(&channel.metrics));
-    let (send, mut h2) = h2::client::Builder::new()
+    let (send, h2) = h2::client::Builder::new()
         .enable_push(false)
         .initial_window_size(config.stream_window_bytes)
         .initial_connection_window_size(config.connection_window_bytes)
@@ -252,8 +223,7 @@ async fn attempt(channel: &super::Inner) -> Result<Ready, Status> {
         .handshake(socket)
         .await
         .map_err(|error| connect_error(error.to_string()))?;
-    let pings = h2.ping_pong();
-    Ok((send, Driver::new(h2, handle, memory, pings, config.clone())))
+    Ok((send, Driver::new(h2, handle, memory, Rc::clone(&channel.metrics), config.clone())))
 }
 
 #[cfg(test)]

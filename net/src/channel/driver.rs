@@ -1,15 +1,14 @@
 //! The task of a client connection. It drives h2, flushes once per pass, and sends keepalive pings.
 
-use super::connect::OpenConnectionGuard;
 use crate::config::ChannelConfig;
 use crate::memory::{ConnectionMemory, OutMessage};
+use crate::metrics::{NetMetrics, add, sub};
 use crate::socket::{Activity, BufferedSocket, SocketHandle};
 use base::Instant;
 use executor::Sleep;
 use executor::io::{AsyncRead, AsyncWrite};
 use h2::{Ping, PingPong};
 use std::cell::Cell;
-use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -23,14 +22,14 @@ pub(crate) struct DriverExit {
     pub(crate) error: Option<h2::Error>,
 }
 
-/// A future that drives a client connection until it closes.
+/// A future that drives a client connection until it closes. It counts the connection as open, because the
+/// connection may outlive its channel.
 pub(crate) struct Driver<S: AsyncRead + AsyncWrite + Unpin> {
     h2: h2::client::Connection<BufferedSocket<S>, OutMessage>,
     socket: SocketHandle<S>,
     pub(crate) memory: Rc<ConnectionMemory>,
     pub(crate) open_calls: Rc<Cell<u64>>,
-    #[allow(dead_code, reason = "kept for its drop")]
-    pub(crate) open_guard: Option<OpenConnectionGuard>,
+    metrics: Rc<NetMetrics>,
     config: ChannelConfig,
     pings: Option<PingPong>,
     ping_sent: Option<Instant>,
@@ -49,19 +48,21 @@ pub(crate) struct Driver<S: AsyncRead + AsyncWrite + Unpin> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     pub(crate) fn new(
-        h2: h2::client::Connection<BufferedSocket<S>, OutMessage>,
+        mut h2: h2::client::Connection<BufferedSocket<S>, OutMessage>,
         socket: SocketHandle<S>,
         memory: Rc<ConnectionMemory>,
-        pings: Option<PingPong>,
+        metrics: Rc<NetMetrics>,
         config: ChannelConfig,
     ) -> Driver<S> {
+        add(&metrics.connections, 1);
+        let pings = h2.ping_pong();
         let now = executor::now();
         Driver {
             h2,
             socket,
             memory,
             open_calls: Rc::default(),
-            open_guard: None,
+            metrics,
             config,
             pings,
             ping_sent: None,
@@ -85,7 +86,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             return Poll::Ready(());
         }
         let frames = self.memory.flush_wakeups();
-        if self.socket.flush(cx).is_ready_and(|result| result.is_err()) {
+        if let Poll::Ready(Err(_)) = self.socket.flush(cx) {
             return Poll::Ready(());
         }
         let activity = self.socket.activity();
@@ -162,30 +163,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Future for Driver<S> {
     type Output = DriverExit;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<DriverExit> {
-        match self.pass(cx) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(()) => Poll::Ready(DriverExit { has_read: self.has_read, error: self.error.take() }),
-        }
+        self.pass(cx).map(|()| DriverExit { has_read: self.has_read, error: self.error.take() })
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Drop for Driver<S> {
     fn drop(&mut self) {
         self.memory.close();
-    }
-}
-
-/// The equivalent of `Option::is_some_and` for `Poll`.
-trait ReadyAnd<T> {
-    #[allow(clippy::wrong_self_convention, reason = "named like Option::is_some_and")]
-    fn is_ready_and(self, test: impl FnOnce(T) -> bool) -> bool;
-}
-
-impl<T> ReadyAnd<T> for Poll<T> {
-    fn is_ready_and(self, test: impl FnOnce(T) -> bool) -> bool {
-        match self {
-            Poll::Ready(value) => test(value),
-            Poll::Pending => false,
-        }
+        sub(&self.metrics.connections, 1);
     }
 }

@@ -9,21 +9,19 @@ mod transport;
 pub use transport::Transport;
 
 use crate::config::ChannelConfig;
-use crate::grpc::message::Deframer;
 use crate::grpc::status;
 use crate::memory::{ConnectionMemory, OutMessage};
 use crate::metrics::{NetMetrics, add, sub};
+use bytes::Bytes;
 use connect::{ConnectionState, Target};
 use h2::SendStream;
 use h2::client::{ResponseFuture, SendRequest};
 use proto::rpc::{self, CallContext, LocalFuture, Status, Streams};
 use std::cell::{Cell, RefCell};
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
-
-use bytes::Bytes;
 use stream::{ClientReader, ClientWriter};
 
 /// A gRPC channel to one server over one HTTP/2 connection. It connects at the first call, and reconnects after a
@@ -85,10 +83,9 @@ impl Channel {
     async fn start_call(&self, path: &'static str, cx: &CallContext) -> Result<StartedCall, Status> {
         let target = self.0.target.as_ref().map_err(Clone::clone)?;
         let mut connection = self.connected().await?;
-        if let Err(error) = poll_fn(|cx| connection.send.poll_ready(cx)).await {
+        if poll_fn(|cx| connection.send.poll_ready(cx)).await.is_err() {
             // The connection broke while idle. Nothing was sent yet, so retry once on a new connection.
             self.0.connection.borrow_mut().mark_broken(connection.id);
-            drop(error);
             connection = self.connected().await?;
             poll_fn(|cx| connection.send.poll_ready(cx)).await.map_err(|error| status::from_h2(&error))?;
         }
@@ -114,11 +111,9 @@ impl Channel {
         })
         .await;
         let message = OutMessage::new(memory, None, false, request);
-        let sent = started.send.send_data(message, true);
         // If the server has already finished the call, its response carries the reason.
-        drop(sent);
-        let deframer = Deframer::new(self.0.config.message_bytes_max);
-        let mut reader = ClientReader::new(started.response, deframer, self.0.config.message_bytes_max, None);
+        drop(started.send.send_data(message, true));
+        let mut reader = ClientReader::new(started.response, self.0.config.message_bytes_max, None);
         let message = poll_fn(|cx| reader.poll_next(cx)).await?;
         let message = message.ok_or_else(|| Status::internal("the server returned OK without a response message"))?;
         match poll_fn(|cx| reader.poll_next(cx)).await? {
@@ -156,8 +151,7 @@ impl rpc::Channel for Channel {
             let config = &channel.0.config;
             let writer = ClientWriter::new(started.send, &started.connection.memory, config.stream_outbound_bytes);
             let writer = Rc::new(writer);
-            let deframer = Deframer::new(config.message_bytes_max);
-            let mut reader = ClientReader::new(started.response, deframer, config.message_bytes_max, deadline);
+            let mut reader = ClientReader::new(started.response, config.message_bytes_max, deadline);
             reader.attach(&writer, started.open);
             Ok((Box::new(reader) as Box<dyn rpc::RawInbound>, writer as Rc<dyn rpc::RawOutbound>))
         })

@@ -3,10 +3,12 @@
 use super::connect::Target;
 use crate::grpc::headers::{CONTENT_TYPE_GRPC, ENCODINGS, GRPC_ACCEPT_ENCODING, GRPC_TIMEOUT, append_metadata};
 use crate::grpc::timeout;
-use http::header::{HeaderMap, HeaderName, HeaderValue, TE, USER_AGENT};
+use http::header::{CONTENT_TYPE, HeaderValue, TE, USER_AGENT};
 use http::uri::{Parts, PathAndQuery, Scheme, Uri};
 use http::{Method, Request};
 use proto::rpc::{CallContext, Metadata, Status};
+
+const AGENT: HeaderValue = HeaderValue::from_static(concat!("basalt/", env!("CARGO_PKG_VERSION")));
 
 /// Builds the method, URI and headers of a call. `metadata` is the channel's metadata, which every call carries.
 ///
@@ -28,7 +30,10 @@ pub(crate) fn head(
     *request.uri_mut() = Uri::from_parts(uri).map_err(|error| Status::internal(error.to_string()))?;
     let headers = request.headers_mut();
     headers.reserve(5 + cx.metadata.len() + metadata.len());
-    insert_fixed_headers(headers);
+    headers.insert(CONTENT_TYPE, CONTENT_TYPE_GRPC);
+    headers.insert(TE, HeaderValue::from_static("trailers"));
+    headers.insert(USER_AGENT, AGENT);
+    headers.insert(GRPC_ACCEPT_ENCODING, ENCODINGS);
     if let Some(deadline) = cx.deadline {
         let left = deadline.since(executor::now());
         if left.is_zero() {
@@ -40,13 +45,4 @@ pub(crate) fn head(
     append_metadata(headers, &cx.metadata)?;
     append_metadata(headers, metadata)?;
     Ok(request)
-}
-
-fn insert_fixed_headers(headers: &mut HeaderMap) {
-    const AGENT: HeaderValue = HeaderValue::from_static(concat!("basalt/", env!("CARGO_PKG_VERSION")));
-    const CONTENT_TYPE: HeaderName = http::header::CONTENT_TYPE;
-    headers.insert(CONTENT_TYPE, CONTENT_TYPE_GRPC);
-    headers.insert(TE, HeaderValue::from_static("trailers"));
-    headers.insert(USER_AGENT, AGENT);
-    headers.insert(GRPC_ACCEPT_ENCODING, ENCODINGS);
 }

@@ -1,9 +1,9 @@
 //! The receiving and sending halves of a client call.
 
 use super::OpenCall;
-use crate::grpc::gzip::{self, InflateError};
+use crate::grpc::gzip;
 use crate::grpc::headers::{self, Encoding};
-use crate::grpc::message::{Deframer, FrameError};
+use crate::grpc::message::Deframer;
 use crate::grpc::status;
 use crate::memory::{ConnectionMemory, OutMessage};
 use base::Instant;
@@ -14,7 +14,6 @@ use h2::{Reason, RecvStream, SendStream};
 use http::StatusCode;
 use proto::rpc::{Code, RawInbound, RawOutbound, Status};
 use std::cell::{Cell, RefCell};
-use std::future::Future;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, ready};
@@ -38,15 +37,10 @@ pub(crate) struct ClientReader {
 }
 
 impl ClientReader {
-    pub(crate) fn new(
-        response: ResponseFuture,
-        deframer: Deframer,
-        message_bytes_max: usize,
-        deadline: Option<Instant>,
-    ) -> ClientReader {
+    pub(crate) fn new(response: ResponseFuture, message_bytes_max: usize, deadline: Option<Instant>) -> ClientReader {
         ClientReader {
             stage: Stage::Headers(response),
-            deframer,
+            deframer: Deframer::new(message_bytes_max),
             message_bytes_max,
             timer: deadline.map(executor::sleep_until),
             writer: Weak::new(),
@@ -63,14 +57,12 @@ impl ClientReader {
     /// Returns the next response message, or `None` after an OK status.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Status>> {
         let result = match self.poll_stages(cx) {
-            Poll::Pending => match &mut self.timer {
-                Some(timer) => {
-                    ready!(Pin::new(timer).poll(cx));
-                    self.reset();
-                    Err(super::deadline_exceeded())
-                }
-                None => return Poll::Pending,
-            },
+            Poll::Pending => {
+                let Some(timer) = &mut self.timer else { return Poll::Pending };
+                ready!(Pin::new(timer).poll(cx));
+                self.reset();
+                Err(super::deadline_exceeded())
+            }
             Poll::Ready(result) => result,
         };
         if !matches!(result, Ok(Some(_))) {
@@ -83,10 +75,7 @@ impl ClientReader {
         loop {
             match &mut self.stage {
                 Stage::Headers(response) => {
-                    let response = match ready!(Pin::new(response).poll(cx)) {
-                        Ok(response) => response,
-                        Err(error) => return Poll::Ready(Err(status::from_h2(&error))),
-                    };
+                    let response = ready!(Pin::new(response).poll(cx)).map_err(|error| status::from_h2(&error))?;
                     let (parts, body) = response.into_parts();
                     if let Some(status) = status::read(&parts.headers) {
                         return Poll::Ready(end_of_stream(status));
@@ -99,7 +88,7 @@ impl ClientReader {
                     self.stage = Stage::Body(body, encoding);
                 }
                 Stage::Body(body, encoding) => {
-                    if let Some(message) = self.deframer.next_message().map_err(bad_frame)? {
+                    if let Some(message) = self.deframer.next_message()? {
                         if !message.is_compressed {
                             return Poll::Ready(Ok(Some(message.bytes)));
                         }
@@ -107,8 +96,7 @@ impl ClientReader {
                             let status = Status::internal("the response is compressed, but grpc-encoding is identity");
                             return Poll::Ready(Err(status));
                         }
-                        let inflated = gzip::inflate(&message.bytes, self.message_bytes_max).map_err(bad_gzip)?;
-                        return Poll::Ready(Ok(Some(inflated)));
+                        return Poll::Ready(Ok(Some(gzip::inflate(&message.bytes, self.message_bytes_max)?)));
                     }
                     match ready!(body.poll_data(cx)) {
                         Some(Ok(chunk)) => {
@@ -128,8 +116,7 @@ impl ClientReader {
                 Stage::Trailers(body) => {
                     let trailers = ready!(body.poll_trailers(cx)).map_err(|error| status::from_h2(&error))?;
                     let status = trailers.as_ref().and_then(status::read);
-                    let missing = || Status::unknown("the stream ended without a status");
-                    let status = status.unwrap_or_else(missing);
+                    let status = status.unwrap_or_else(|| Status::unknown("the stream ended without a status"));
                     if status.code == Code::Ok && !self.deframer.is_at_boundary() {
                         return Poll::Ready(Err(Status::internal("the stream ended in the middle of a message")));
                     }
@@ -173,20 +160,6 @@ impl Drop for ClientReader {
 
 fn end_of_stream(status: Status) -> Result<Option<Bytes>, Status> {
     if status.code == Code::Ok { Ok(None) } else { Err(status) }
-}
-
-fn bad_frame(error: FrameError) -> Status {
-    match error {
-        FrameError::TooLarge(..) => Status::resource_exhausted(error.to_string()),
-        FrameError::BadFlag(_) => Status::internal(error.to_string()),
-    }
-}
-
-fn bad_gzip(error: InflateError) -> Status {
-    match error {
-        InflateError::TooLarge(_) => Status::resource_exhausted(error.to_string()),
-        InflateError::Corrupt => Status::internal(error.to_string()),
-    }
 }
 
 /// Writes the requests of a streaming call.

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::{GzDecoder, GzEncoder};
+use proto::rpc::Status;
 use std::io::Read;
 
 /// Messages smaller than this are not worth compressing.
@@ -18,6 +19,15 @@ pub enum InflateError {
     TooLarge(usize),
     #[error("the message is not valid gzip")]
     Corrupt,
+}
+
+impl From<InflateError> for Status {
+    fn from(error: InflateError) -> Status {
+        match error {
+            InflateError::TooLarge(_) => Status::resource_exhausted(error.to_string()),
+            InflateError::Corrupt => Status::internal(error.to_string()),
+        }
+    }
 }
 
 /// Returns the decompressed size that `message` declares in its last four bytes (RFC 1952, section 2.3.1). [`inflate`]

@@ -25,15 +25,9 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 
 /// Returns whether the content type is `application/grpc`, optionally with `+proto` or parameters.
 pub fn is_grpc(headers: &HeaderMap) -> bool {
-    let Some(value) = headers.get(http::header::CONTENT_TYPE) else {
-        return false;
-    };
-    match value.as_bytes().strip_prefix(b"application/grpc") {
-        Some([]) => true,
-        Some([b';', ..]) => true,
-        Some(rest) => rest == b"+proto" || rest.starts_with(b"+proto;"),
-        None => false,
-    }
+    let content_type = headers.get(http::header::CONTENT_TYPE).map(HeaderValue::as_bytes);
+    let Some(suffix) = content_type.and_then(|value| value.strip_prefix(b"application/grpc")) else { return false };
+    matches!(suffix.strip_prefix(b"+proto").unwrap_or(suffix), [] | [b';', ..])
 }
 
 /// The compression of the peer's messages.

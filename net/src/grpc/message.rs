@@ -1,6 +1,7 @@
 //! gRPC message framing: a one-byte compressed flag, a four-byte length, and the message.
 
 use bytes::{Buf, Bytes};
+use proto::rpc::Status;
 
 pub(crate) const PREFIX_BYTES: usize = 5;
 /// The buffer of a message that spans chunks grows to this multiple of the bytes received.
@@ -20,6 +21,15 @@ pub enum FrameError {
     TooLarge(usize, usize),
     #[error("compressed flag is {0}, neither 0 nor 1")]
     BadFlag(u8),
+}
+
+impl From<FrameError> for Status {
+    fn from(error: FrameError) -> Status {
+        match error {
+            FrameError::TooLarge(..) => Status::resource_exhausted(error.to_string()),
+            FrameError::BadFlag(_) => Status::internal(error.to_string()),
+        }
+    }
 }
 
 /// Splits a stream of chunks into messages.

@@ -38,17 +38,10 @@ pub(crate) fn trailers_only(status: &Status) -> HeaderMap {
 fn write(headers: &mut HeaderMap, status: &Status) {
     headers.insert(GRPC_STATUS, HeaderValue::from(status.code.number()));
     if !status.message.is_empty() {
-        let value = HeaderValue::try_from(utf8_percent_encode(truncated(&status.message), ESCAPED).to_string());
+        let message = &status.message[..status.message.floor_char_boundary(MESSAGE_BYTES_MAX)];
+        let value = HeaderValue::try_from(utf8_percent_encode(message, ESCAPED).to_string());
         headers.insert(GRPC_MESSAGE, value.expect("percent-encoding leaves printable ASCII"));
     }
-}
-
-fn truncated(message: &str) -> &str {
-    let mut end = message.len().min(MESSAGE_BYTES_MAX);
-    while !message.is_char_boundary(end) {
-        end -= 1;
-    }
-    &message[..end]
 }
 
 /// Returns the status in trailers or Trailers-Only headers, if there is one.

@@ -20,7 +20,6 @@ use base::Instant;
 use bytes::Bytes;
 use executor::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use std::fmt::Display;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -56,7 +55,7 @@ impl Server {
             self.send_refusal(&mut stream).await;
             return;
         }
-        let _open = OpenConnection::new(&shared.metrics, &shared.lifecycle);
+        let _open = OpenConnection::new(shared);
         let deadline = executor::now() + shared.config.handshake_timeout;
         let Ok(first) = self.setup_step(deadline, sniff(&mut stream)).await else {
             return;

@@ -7,7 +7,6 @@
 //! A call is polled within its connection's task. Dropping the call drops its handler.
 
 use super::reader::{Progress, ReadError, Reader, RequestGuard};
-use super::router::Router;
 use super::shared::{ConnectionShared, OpenCall};
 use super::writer::{Writer, response};
 use crate::grpc::headers::{self, GRPC_TIMEOUT};
@@ -22,7 +21,7 @@ use http::header::{HeaderMap, HeaderValue};
 use http::{Method, Request, StatusCode};
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status};
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 /// A call in progress.
 pub(crate) struct Call {
@@ -43,7 +42,7 @@ enum Stage {
     Handle {
         future: LocalFuture<Result<Bytes, Status>>,
         writer: Writer,
-        held: RequestGuard,
+        guard: RequestGuard,
         /// Whether `future` yields a compressed response.
         is_compressed: bool,
     },
@@ -95,8 +94,7 @@ impl Call {
         shared: &Rc<ConnectionShared>,
         writer: Writer,
     ) -> Result<Call, (Writer, Status)> {
-        let router: &Router = &shared.core.router;
-        let (service, method, shape) = match router.find(parts.uri.path()) {
+        let (service, method, shape) = match shared.core.router.find(parts.uri.path()) {
             Ok(found) => found,
             Err(status) => return Err((writer, status)),
         };
@@ -114,7 +112,7 @@ impl Call {
             add(&shared.metrics().refused_total, 1);
             return Err((writer, Status::resource_exhausted("too many calls in progress on the server")));
         };
-        let Ok(head) = charge_headers(&parts.headers, shared) else {
+        let Ok(header_charge) = charge_headers(&parts.headers, shared) else {
             add(&shared.metrics().refused_total, 1);
             return Err((writer, Status::resource_exhausted("the request memory quota is exhausted")));
         };
@@ -140,21 +138,20 @@ impl Call {
             let future = service.stream(method, context, inbound, outbound);
             Stage::Stream { future, writer, progress }
         };
-        Ok(Call { stage, deadline, shared: Rc::clone(shared), _open: open, _header_charge: head })
+        Ok(Call { stage, deadline, shared: Rc::clone(shared), _open: open, _header_charge: header_charge })
     }
 
     /// Drives the call. Returns `Ready` once it has finished.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             match &mut self.stage {
-                Stage::Collect(collect) => match collect.poll(self.shared.metrics(), cx) {
-                    Poll::Pending => return Poll::Pending,
-                    Poll::Ready(Some(next)) => self.stage = next,
-                    Poll::Ready(None) => return Poll::Ready(()),
+                Stage::Collect(collect) => match ready!(collect.poll(self.shared.metrics(), cx)) {
+                    Some(next) => self.stage = next,
+                    None => return Poll::Ready(()),
                 },
-                Stage::Handle { future, writer, held, is_compressed } => {
+                Stage::Handle { future, writer, guard, is_compressed } => {
                     let Poll::Ready(result) = future.as_mut().poll(cx) else {
-                        held.release(cx);
+                        guard.release(cx);
                         return self.poll_cancelled(cx);
                     };
                     let sent = match result {
@@ -203,18 +200,14 @@ impl Call {
             Stage::Stream { progress, .. } => progress,
             Stage::Collect(_) | Stage::Handle { .. } => return Poll::Pending,
         };
-        match progress.deadline(&self.shared) {
-            Some(at) if now >= at => {
-                add(&self.shared.metrics().refused_total, 1);
-                self.fail(progress.timeout_status());
-                Poll::Ready(())
-            }
-            Some(at) => {
-                self.shared.schedule_check(at);
-                Poll::Pending
-            }
-            None => Poll::Pending,
+        let Some(at) = progress.deadline(&self.shared) else { return Poll::Pending };
+        if now < at {
+            self.shared.schedule_check(at);
+            return Poll::Pending;
         }
+        add(&self.shared.metrics().refused_total, 1);
+        self.fail(progress.timeout_status());
+        Poll::Ready(())
     }
 
     fn fail(&mut self, status: Status) {
@@ -247,19 +240,18 @@ impl Collect {
             let Some(reader) = &mut self.reader else {
                 return Poll::Ready(None);
             };
-            let status = match reader.poll_next(cx) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(Err(ReadError::Cancelled(_))) => {
+            let status = match ready!(reader.poll_next(cx)) {
+                Err(ReadError::Cancelled(_)) => {
                     add(&metrics.cancelled_total, 1);
                     return Poll::Ready(None);
                 }
-                Poll::Ready(Err(ReadError::Failed(status))) => status,
-                Poll::Ready(Ok(Some(message))) if self.message.is_none() => {
+                Err(ReadError::Failed(status)) => status,
+                Ok(Some(message)) if self.message.is_none() => {
                     self.message = Some(message);
                     continue;
                 }
-                Poll::Ready(Ok(Some(_))) => Status::internal("more than one message for a unary call"),
-                Poll::Ready(Ok(None)) => match self.message.take() {
+                Ok(Some(_)) => Status::internal("more than one message for a unary call"),
+                Ok(None) => match self.message.take() {
                     Some(message) => return Poll::Ready(Some(self.handle(message))),
                     None => Status::internal("no message for a unary call"),
                 },
@@ -278,16 +270,13 @@ impl Collect {
         let future = self.service.unary(method, context, message);
         let reader = self.reader.take().expect("the reader just returned the message");
         let writer = self.writer.take().expect("the call has not finished");
-        Stage::Handle { future, writer, held: reader.into_guard(), is_compressed: false }
+        Stage::Handle { future, writer, guard: reader.into_guard(), is_compressed: false }
     }
 }
 
 /// Compresses a large response on the blocking pool.
 fn compress(message: Bytes) -> LocalFuture<Result<Bytes, Status>> {
-    Box::pin(async move {
-        let deflate = move || gzip::deflate(&message);
-        Ok(executor::blocking(executor::Class::Foreground, deflate).await)
-    })
+    Box::pin(async move { Ok(executor::blocking(executor::Class::Foreground, move || gzip::deflate(&message)).await) })
 }
 
 /// Returns the HTTP error response if the request is not gRPC.

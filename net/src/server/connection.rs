@@ -19,7 +19,6 @@ use executor::Sleep;
 use executor::io::{AsyncRead, AsyncWrite};
 use h2::server::Handshake;
 use h2::{Ping, PingPong, Reason};
-use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -89,7 +88,6 @@ pub(crate) struct Connection<S> {
     /// When a GOAWAY was sent because of a flood.
     goaway_sent: Option<Instant>,
     is_draining: bool,
-    has_settings: bool,
     /// The connection's entry in the acceptor's counts, if an acceptor placed it.
     guard: Option<ConnectionGuard>,
 }
@@ -127,7 +125,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             is_graceful: false,
             goaway_sent: None,
             is_draining: false,
-            has_settings: false,
             guard,
         }
     }
@@ -296,14 +293,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.last_written = now;
         }
         self.had_output = has_output;
-        self.has_settings |= activity.has_settings;
         if activity.flood.is_some() && self.goaway_sent.is_none() {
             add(&self.shared.metrics().floods_total, 1);
             self.abort_for_flood(now);
         }
         loop {
-            let next = self.next_deadline(activity);
-            match next {
+            let deadlines = [self.close_deadline(activity), self.next_ping(), self.shared.next_deadline()];
+            match deadlines.into_iter().flatten().min() {
                 Some(at) if at <= now => {
                     if self.check_timeouts(now, activity).is_ready() {
                         add(&self.shared.metrics().stalled_total, 1);
@@ -319,37 +315,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Returns the earliest deadline of the connection and its calls.
-    fn next_deadline(&self, activity: Activity) -> Option<Instant> {
+    /// Returns the earliest time at which a timeout closes the connection.
+    fn close_deadline(&self, activity: Activity) -> Option<Instant> {
         let config = self.shared.config();
-        let handshake = (!self.has_settings).then(|| self.opened + config.handshake_timeout);
-        let inside = activity.is_inside_frame.then(|| self.last_read + config.half_sent_timeout);
+        let handshake = (!activity.has_settings).then(|| self.opened + config.handshake_timeout);
+        let frame = activity.is_inside_frame.then(|| self.last_read + config.half_sent_timeout);
         let has_output = activity.has_unwritten || self.shared.memory.outbound_bytes() > 0;
-        let output = has_output.then(|| self.last_written.max(self.opened) + config.stalled_write_timeout);
+        let output = has_output.then(|| self.last_written + config.stalled_write_timeout);
         let goaway = self.goaway_sent.map(|at| at + GOAWAY_TIMEOUT);
-        let ping = match (self.ping_sent, config.keepalive_interval) {
-            (Some(sent), _) => Some(sent + config.keepalive_timeout),
-            (None, Some(interval)) => Some(self.last_read + interval),
-            (None, None) => None,
-        };
-        [handshake, inside, output, goaway, ping, self.shared.next_deadline()].into_iter().flatten().min()
+        let pong = self.ping_sent.map(|at| at + config.keepalive_timeout);
+        [handshake, frame, output, goaway, pong].into_iter().flatten().min()
+    }
+
+    /// Returns when the next keepalive ping is due, unless one is outstanding.
+    fn next_ping(&self) -> Option<Instant> {
+        let interval = self.shared.config().keepalive_interval.filter(|_| self.ping_sent.is_none())?;
+        Some(self.last_read + interval)
     }
 
     /// Fails timed-out calls and sends a keepalive ping if one is due. Returns `Ready` if the connection timed out.
     fn check_timeouts(&mut self, now: Instant, activity: Activity) -> Poll<()> {
-        let config = self.shared.config();
-        let timed_out = (!self.has_settings && now >= self.opened + config.handshake_timeout)
-            || (activity.is_inside_frame && now >= self.last_read + config.half_sent_timeout)
-            || ((activity.has_unwritten || self.shared.memory.outbound_bytes() > 0)
-                && now >= self.last_written + config.stalled_write_timeout)
-            || self.goaway_sent.is_some_and(|at| now >= at + GOAWAY_TIMEOUT)
-            || self.ping_sent.is_some_and(|at| now >= at + config.keepalive_timeout);
-        if timed_out {
+        if self.close_deadline(activity).is_some_and(|at| now >= at) {
             return Poll::Ready(());
         }
-        if self.ping_sent.is_none()
-            && config.keepalive_interval.is_some_and(|interval| now >= self.last_read + interval)
-        {
+        if self.next_ping().is_some_and(|at| now >= at) {
             self.ping_sent = Some(now);
             self.set_busy(self.calls.len() > 0);
             if let Some(pings) = &mut self.pings {
@@ -388,9 +377,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     fn abort_for_flood(&mut self, now: Instant) {
         self.goaway_sent = Some(now);
-        match &mut self.phase {
-            Phase::Open(h2) => h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM),
-            Phase::Handshake(_) => {}
+        if let Phase::Open(h2) = &mut self.phase {
+            h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
         }
         self.connection_waker.notify();
     }

@@ -2,15 +2,15 @@
 
 use executor::Notify;
 use std::cell::Cell;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::pin;
-use std::rc::Rc;
 use std::task::Poll;
 
 /// The shutdown phase of a server. It only advances.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     /// The server accepts new connections and calls.
+    #[default]
     Serving,
     /// The server only finishes the calls in progress.
     Draining,
@@ -18,17 +18,12 @@ pub(crate) enum Phase {
     Closing,
 }
 
+#[derive(Default)]
 pub(crate) struct Lifecycle {
     phase: Cell<Phase>,
     changed: Notify,
     open: Cell<u64>,
     idle: Notify,
-}
-
-impl Default for Lifecycle {
-    fn default() -> Lifecycle {
-        Lifecycle { phase: Cell::new(Phase::Serving), changed: Notify::new(), open: Cell::new(0), idle: Notify::new() }
-    }
 }
 
 impl Lifecycle {
@@ -75,24 +70,15 @@ impl Lifecycle {
             self.idle.notified().await;
         }
     }
-}
 
-/// Counts a connection as open until it is dropped.
-pub(crate) struct LifecycleGuard(Rc<Lifecycle>);
-
-impl LifecycleGuard {
-    pub(crate) fn new(lifecycle: &Rc<Lifecycle>) -> LifecycleGuard {
-        lifecycle.open.set(lifecycle.open.get() + 1);
-        LifecycleGuard(Rc::clone(lifecycle))
+    pub(crate) fn connection_opened(&self) {
+        self.open.update(|open| open + 1);
     }
-}
 
-impl Drop for LifecycleGuard {
-    fn drop(&mut self) {
-        let left = self.0.open.get() - 1;
-        self.0.open.set(left);
-        if left == 0 {
-            self.0.idle.notify();
+    pub(crate) fn connection_closed(&self) {
+        self.open.update(|open| open - 1);
+        if self.open.get() == 0 {
+            self.idle.notify();
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::memory::CoreMemory;
 use crate::metrics::{NetMetrics, add, sub};
 use executor::io::{AsyncRead, AsyncWrite};
 use executor::net::TcpStream;
-use lifecycle::{Lifecycle, LifecycleGuard, Phase};
+use lifecycle::{Lifecycle, Phase};
 use refusal_log::RefusalLog;
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -55,7 +55,7 @@ impl Server {
                 memory,
                 refusals: Cell::new(0),
                 refusal_log: RefusalLog::default(),
-                lifecycle: Rc::default(),
+                lifecycle: Lifecycle::default(),
                 connection_wakers: RefCell::default(),
             }),
             http,
@@ -118,18 +118,20 @@ impl Server {
 }
 
 /// Counts a connection as open until it is dropped.
-struct OpenConnection(Rc<NetMetrics>, #[allow(dead_code, reason = "kept for its drop")] LifecycleGuard);
+struct OpenConnection<'a>(&'a CoreShared);
 
-impl OpenConnection {
-    fn new(metrics: &Rc<NetMetrics>, lifecycle: &Rc<Lifecycle>) -> OpenConnection {
-        add(&metrics.connections_total, 1);
-        add(&metrics.connections, 1);
-        OpenConnection(Rc::clone(metrics), LifecycleGuard::new(lifecycle))
+impl OpenConnection<'_> {
+    fn new(core: &CoreShared) -> OpenConnection<'_> {
+        add(&core.metrics.connections_total, 1);
+        add(&core.metrics.connections, 1);
+        core.lifecycle.connection_opened();
+        OpenConnection(core)
     }
 }
 
-impl Drop for OpenConnection {
+impl Drop for OpenConnection<'_> {
     fn drop(&mut self) {
-        sub(&self.0.connections, 1);
+        sub(&self.0.metrics.connections, 1);
+        self.0.lifecycle.connection_closed();
     }
 }

@@ -3,7 +3,7 @@
 use super::shared::ConnectionShared;
 use crate::grpc::gzip::{self, InflateError};
 use crate::grpc::headers::Encoding;
-use crate::grpc::message::{Deframer, FrameError};
+use crate::grpc::message::Deframer;
 use crate::memory::{InboundCharge, QueuePosition};
 use base::Instant;
 use bytes::Bytes;
@@ -151,7 +151,7 @@ impl Reader {
             if self.inflating.is_some() {
                 return self.poll_inflated(cx).map(|result| result.map(Some).map_err(ReadError::Failed));
             }
-            if let Some(message) = self.deframer.next_message().map_err(bad_frame)? {
+            if let Some(message) = self.deframer.next_message().map_err(|error| ReadError::Failed(error.into()))? {
                 self.set_waiting(Waiting::No);
                 self.charge.finish_message();
                 self.charge.release(self.body.flow_control(), false, cx);
@@ -163,10 +163,8 @@ impl Reader {
                     return Poll::Ready(Err(ReadError::Failed(status)));
                 }
                 let len = gzip::inflated_len(&message.bytes, self.shared.config().message_bytes_max);
-                self.inflating = Some(Inflating::AwaitingQuota(
-                    message.bytes,
-                    len.map_err(|error| ReadError::Failed(bad_gzip(error)))?,
-                ));
+                let len = len.map_err(|error| ReadError::Failed(error.into()))?;
+                self.inflating = Some(Inflating::AwaitingQuota(message.bytes, len));
                 continue;
             }
             if self.is_finished || self.body.is_end_stream() {
@@ -225,7 +223,7 @@ impl Reader {
             self.set_waiting(Waiting::No);
             self.inflating = None;
             if len <= INLINE_INFLATE_BYTES_MAX {
-                return Poll::Ready(gzip::inflate(&message, len).map_err(bad_gzip));
+                return Poll::Ready(gzip::inflate(&message, len).map_err(Status::from));
             }
             let inflate = move || gzip::inflate(&message, len);
             self.inflating = Some(Inflating::Running(Box::pin(executor::blocking(Class::Foreground, inflate))));
@@ -235,7 +233,7 @@ impl Reader {
         };
         let result = ready!(future.as_mut().poll(cx));
         self.inflating = None;
-        Poll::Ready(result.map_err(bad_gzip))
+        Poll::Ready(result.map_err(Status::from))
     }
 
     fn set_waiting(&self, waiting: Waiting) {
@@ -281,20 +279,6 @@ fn wait_reason(position: QueuePosition) -> Waiting {
         QueuePosition::Queued => Waiting::Memory,
         QueuePosition::Head => Waiting::QueueHead,
     }
-}
-
-fn bad_gzip(error: InflateError) -> Status {
-    match error {
-        InflateError::TooLarge(_) => Status::resource_exhausted(error.to_string()),
-        InflateError::Corrupt => Status::internal(error.to_string()),
-    }
-}
-
-fn bad_frame(error: FrameError) -> ReadError {
-    ReadError::Failed(match error {
-        FrameError::TooLarge(..) => Status::resource_exhausted(error.to_string()),
-        FrameError::BadFlag(_) => Status::internal(error.to_string()),
-    })
 }
 
 impl RawInbound for Reader {

@@ -23,7 +23,7 @@ pub(crate) struct CoreShared {
     /// The number of refused connections that are still lingering.
     pub(crate) refusals: Cell<u64>,
     pub(crate) refusal_log: RefusalLog,
-    pub(crate) lifecycle: Rc<Lifecycle>,
+    pub(crate) lifecycle: Lifecycle,
     pub(crate) connection_wakers: RefCell<Vec<Weak<ConnectionWaker>>>,
 }
 
@@ -33,14 +33,9 @@ impl CoreShared {
         self.lifecycle.phase() >= Phase::Draining
     }
 
-    /// Advances to `phase`, and wakes every connection.
+    /// Advances to `phase`, and wakes every HTTP/2 connection.
     pub(crate) fn advance(&self, phase: Phase) {
         self.lifecycle.advance(phase);
-        self.notify_all();
-    }
-
-    /// Wakes every HTTP/2 connection.
-    fn notify_all(&self) {
         self.connection_wakers.borrow_mut().retain(|waker| match waker.upgrade() {
             Some(waker) => {
                 waker.notify();

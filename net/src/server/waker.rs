@@ -93,22 +93,18 @@ impl SlotWaker {
     pub(crate) fn rearm(&self) {
         self.is_ready.store(false, Ordering::SeqCst);
     }
-
-    fn notify(&self) {
-        if !self.is_ready.swap(true, Ordering::SeqCst) {
-            lock(&self.connection.ready).push_back(self.slot);
-            self.connection.notify();
-        }
-    }
 }
 
 impl Wake for SlotWaker {
     fn wake(self: Arc<Self>) {
-        self.notify();
+        self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.notify();
+        if !self.is_ready.swap(true, Ordering::SeqCst) {
+            lock(&self.connection.ready).push_back(self.slot);
+            self.connection.notify();
+        }
     }
 }
 

@@ -84,10 +84,7 @@ impl Writer {
         }
     }
 
-    /// Sends one message without compressing it.
-    ///
-    /// # Errors
-    /// Same as [`Writer::send`].
+    /// Like [`Writer::send`], but does not compress the message.
     pub(crate) fn send_encoded(&self, message: Bytes, is_compressed: bool, charge_stream: bool) -> Result<(), Status> {
         if message.len() > SENT_BYTES_MAX {
             return Err(Status::resource_exhausted(format!("a response of {} bytes is too large", message.len())));
@@ -107,7 +104,6 @@ impl Writer {
 
     /// Finishes the call with `result`, unless it has already finished.
     pub(crate) fn finish(&self, result: Result<(), Status>) {
-        let metrics = self.shared.metrics();
         // A send fails only if the stream was reset, and then the client no longer waits for it.
         match (std::mem::replace(&mut *self.stage.borrow_mut(), Stage::Closed), &result) {
             (Stage::Closed, _) => return,
@@ -125,7 +121,7 @@ impl Writer {
         self.shared.memory.schedule_wakeup();
         add(&self.shared.finished_calls, 1);
         if result.is_err() {
-            add(&metrics.errors_total, 1);
+            add(&self.shared.metrics().errors_total, 1);
         }
     }
 

@@ -25,7 +25,7 @@ pub(crate) enum Flood {
 }
 
 /// A token bucket that refills at `burst / 4` per second.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Budget {
     left: i64,
     burst: i64,
@@ -55,7 +55,7 @@ impl Budget {
 }
 
 /// Tracks the frames that a client sends on one connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct FloodDetector {
     preface_left: usize,
     head: [u8; HEAD_BYTES],
@@ -73,14 +73,9 @@ impl FloodDetector {
     pub(crate) fn new(control_burst: u32, resets_burst: u32) -> FloodDetector {
         FloodDetector {
             preface_left: PREFACE_BYTES,
-            head: [0; HEAD_BYTES],
-            head_len: 0,
-            payload_left: 0,
-            in_header_block: false,
-            settings_seen: false,
             control: Budget::new(control_burst),
             resets: Budget::new(resets_burst),
-            uncredited_time: Duration::ZERO,
+            ..FloodDetector::default()
         }
     }
 
@@ -145,7 +140,6 @@ impl FloodDetector {
         const HEADERS: u8 = 1;
         const RST_STREAM: u8 = 3;
         const SETTINGS: u8 = 4;
-        const PING: u8 = 6;
         const CONTINUATION: u8 = 9;
         const ACK_OR_END_STREAM: u8 = 1;
         const END_HEADERS: u8 = 4;
@@ -175,7 +169,6 @@ impl FloodDetector {
                 self.settings_seen = true;
                 flags & ACK_OR_END_STREAM != 0 && self.payload_left == 0
             }
-            PING => false,
             _ => false,
         };
         if is_free || self.control.spend() { Ok(()) } else { Err(Flood::Control) }

@@ -70,20 +70,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
                 return Poll::Pending;
             }
             let mut input = ReadBuffer::empty();
-            match input.poll_fill(&mut self.io, cx) {
-                Poll::Pending => {
-                    self.is_read_blocked = true;
-                    return Poll::Pending;
-                }
-                Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-                Poll::Ready(Ok(0)) => return Poll::Ready(Ok(())),
-                Poll::Ready(Ok(read)) => {
-                    self.pass_left = self.pass_left.saturating_sub(read);
-                    self.has_read = true;
-                    add(&self.metrics.socket_reads_total, 1);
-                    add(&self.metrics.received_bytes_total, read as u64);
-                }
+            let Poll::Ready(read) = input.poll_fill(&mut self.io, cx)? else {
+                self.is_read_blocked = true;
+                return Poll::Pending;
+            };
+            if read == 0 {
+                return Poll::Ready(Ok(()));
             }
+            self.pass_left = self.pass_left.saturating_sub(read);
+            self.has_read = true;
+            add(&self.metrics.socket_reads_total, 1);
+            add(&self.metrics.received_bytes_total, read as u64);
             self.input = Some(input);
         }
         let mut input = self.input.take().expect("set above");

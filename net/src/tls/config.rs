@@ -36,26 +36,17 @@ pub struct TlsConfig {
 
 /// An error in loading certificates.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum TlsError {
     /// Only some of the paths are set.
     #[error("ca-path, cert-path and key-path must be set together, but {0} is empty")]
     Incomplete(&'static str),
     /// A file cannot be read.
     #[error("{}: {error}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        error: io::Error,
-    },
+    Read { path: PathBuf, error: io::Error },
     /// A file has invalid contents.
     #[error("{}: {reason}", path.display())]
-    Invalid {
-        /// The file.
-        path: PathBuf,
-        /// The problem with its contents.
-        reason: String,
-    },
+    Invalid { path: PathBuf, reason: String },
 }
 
 /// The server and client configurations from one load of the files.
@@ -146,10 +137,8 @@ impl TlsConfig {
     }
 
     fn key_mismatch(&self, error: &rustls::Error) -> TlsError {
-        invalid_file(
-            &self.cert_path,
-            format!("the certificate does not match the key in {}: {error}", self.key_path.display()),
-        )
+        let reason = format!("the certificate does not match the key in {}: {error}", self.key_path.display());
+        invalid_file(&self.cert_path, reason)
     }
 }
 

@@ -124,8 +124,8 @@ impl Tls {
             return Reload::Unchanged;
         }
         match self.0.config.build_configs() {
-            Ok(settings) => {
-                *lock(&self.0.current) = settings;
+            Ok(configs) => {
+                *lock(&self.0.current) = configs;
                 *versions = SeenVersions { loaded: seen, invalid: None };
                 self.0.swapped_total.fetch_add(1, Ordering::Relaxed);
                 tracing::info!(certificate = %self.0.config.cert_path.display(), "reloaded the TLS certificates");

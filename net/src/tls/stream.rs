@@ -187,11 +187,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsStream<S> {
             // Reading can queue alerts and key updates. If they cannot be sent, the next write retries and reports the
             // error.
             let _ = self.poll_write_records(cx);
-            let has_some = out.filled().len() > before;
+            let has_plaintext = out.filled().len() > before;
             match drained {
                 Ok(Drained::Full) => return Poll::Ready(Ok(())),
                 // The next read returns the error again.
-                _ if has_some => return Poll::Ready(Ok(())),
+                _ if has_plaintext => return Poll::Ready(Ok(())),
                 Ok(Drained::Empty) => {}
                 Err(error) => return Poll::Ready(Err(error)),
             }
