@@ -24,14 +24,6 @@ pub struct EncodedBatch {
     data_bytes: usize,
 }
 
-/// A position to which a batch can be rolled back.
-#[derive(Clone, Copy, Debug)]
-pub struct SavePoint {
-    bytes: usize,
-    count: u32,
-    data_bytes: usize,
-}
-
 /// One operation of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchOp<'a> {
@@ -87,19 +79,6 @@ impl EncodedBatch {
     /// Returns the batch in RocksDB's format.
     pub fn encoded(&self) -> &[u8] {
         &self.bytes
-    }
-
-    /// Returns a save point after the last operation.
-    pub fn save_point(&self) -> SavePoint {
-        SavePoint { bytes: self.bytes.len(), count: self.count, data_bytes: self.data_bytes }
-    }
-
-    /// Removes the operations after `save_point`, which must come from this batch since its last `clear`.
-    pub fn rollback_to(&mut self, save_point: SavePoint) {
-        assert!(save_point.bytes <= self.bytes.len() && save_point.count <= self.count);
-        self.bytes.truncate(save_point.bytes);
-        self.data_bytes = save_point.data_bytes;
-        self.set_count(save_point.count);
     }
 
     /// Sets `key` to `value`.
@@ -217,10 +196,10 @@ impl EncodedBatch {
 }
 
 fn take_op<'a>(rest: &mut &'a [u8]) -> Option<BatchOp<'a>> {
-    let tag = take(rest, 1)?[0];
+    let tag = *rest.split_off_first()?;
     let cf = match tag {
         TAG_DELETION | TAG_VALUE | TAG_RANGE_DELETION => Cf::Default,
-        _ => *Cf::ALL.get(usize::from(take(rest, 1)?[0]))?,
+        _ => *Cf::ALL.get(usize::from(*rest.split_off_first()?))?,
     };
     Some(match tag {
         TAG_VALUE | TAG_CF_VALUE => BatchOp::Put(cf, take_string(rest)?, take_string(rest)?),
@@ -230,19 +209,13 @@ fn take_op<'a>(rest: &mut &'a [u8]) -> Option<BatchOp<'a>> {
     })
 }
 
-fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
-    let (head, tail) = rest.split_at_checked(len)?;
-    *rest = tail;
-    Some(head)
-}
-
 fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let mut len = 0u32;
     for shift in (0..35).step_by(7) {
-        let byte = take(rest, 1)?[0];
+        let byte = *rest.split_off_first()?;
         len |= u32::from(byte & 0x7F).checked_shl(shift)?;
         if byte < 0x80 {
-            return take(rest, len as usize);
+            return rest.split_off(..len as usize);
         }
     }
     None
@@ -275,14 +248,9 @@ mod tests {
     }
 
     #[test]
-    fn batch_rolls_back_to_save_point() {
-        let mut batch = EncodedBatch::new();
-        batch.put(Cf::Default, b"a", b"1");
-        let before = batch.clone();
-        let save_point = batch.save_point();
-        batch.delete(Cf::Lock, b"b");
-        batch.rollback_to(save_point);
-        assert_eq!(batch, before);
+    fn batch_is_appended_and_cleared() {
+        let mut before = EncodedBatch::new();
+        before.put(Cf::Default, b"a", b"1");
         let mut twice = before.clone();
         twice.append(&before);
         assert_eq!(twice.count(), 2);

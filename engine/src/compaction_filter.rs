@@ -150,7 +150,7 @@ pub struct WriteCompactionFilter {
 #[derive(Debug)]
 struct CurrentKey {
     encoded: Vec<u8>,
-    judge: GcClassifier,
+    classifier: GcClassifier,
     /// The key is a valid memcomparable key, as transactions write them.
     is_txn_key: bool,
     is_deferred: bool,
@@ -163,7 +163,7 @@ impl WriteCompactionFilter {
         match self.key.as_ref().filter(|_| should_drop) {
             None => self.kept += 1,
             Some(current) => {
-                let (end, horizon) = (key::after(&current.encoded), current.judge.horizon());
+                let (end, horizon) = (key::after(&current.encoded), current.classifier.horizon());
                 match self.raised.last_mut().filter(|_| self.kept < HORIZON_GAP) {
                     Some(last) => (last.1, last.2) = (end, last.2.join(horizon)),
                     None => self.raised.push((current.encoded.clone(), end, horizon)),
@@ -184,18 +184,18 @@ impl WriteCompactionFilter {
         }
         if self.key.as_ref().is_none_or(|current| current.encoded != encoded) {
             let is_txn_key = key::decode(encoded).is_ok();
-            let judge = GcClassifier::new(safe_point);
-            self.key = Some(CurrentKey { encoded: encoded.to_vec(), judge, is_txn_key, is_deferred: false });
+            let classifier = GcClassifier::new(safe_point);
+            self.key = Some(CurrentKey { encoded: encoded.to_vec(), classifier, is_txn_key, is_deferred: false });
         }
         let current = self.key.as_mut().filter(|current| current.is_txn_key)?;
         let record = WriteRecord::decode(&Bytes::copy_from_slice(value)).ok()?;
-        let verdict = current.judge.classify(commit_ts, &record);
+        let decision = current.classifier.classify(commit_ts, &record);
         let must_defer =
-            verdict == GcDecision::RemoveLast || (verdict == GcDecision::Remove && record.has_long_value());
+            decision == GcDecision::RemoveLast || (decision == GcDecision::Remove && record.has_long_value());
         if must_defer && !std::mem::replace(&mut current.is_deferred, true) {
             self.gc.defer_key(encoded);
         }
-        Some(verdict == GcDecision::Remove && !must_defer)
+        Some(decision == GcDecision::Remove && !must_defer)
     }
 }
 

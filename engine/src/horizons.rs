@@ -76,6 +76,11 @@ impl Map {
         file
     }
 
+    /// Returns the highest horizon in `[start, end)`.
+    fn max_in_range(&self, start: &[u8], end: &[u8]) -> Horizon {
+        self.within(start, end).fold(Horizon::default(), Horizon::join)
+    }
+
     fn index_of(&self, key: &[u8]) -> usize {
         self.ranges.partition_point(|range| range.start.as_slice() <= key) - 1
     }
@@ -137,7 +142,7 @@ impl Horizons {
             // After a failure the next start treats the horizons as incomplete, which is safe.
             let _ = persist(&map.to_file());
         }
-        let highest = map.within(b"", b"").fold(Horizon::default(), Horizon::join);
+        let highest = map.max_in_range(b"", b"");
         let highest_ts = AtomicU64::new(highest.read_ts.max(highest.write_ts));
         Horizons { map: RwLock::new(map), highest_ts, persist: Mutex::new(persist) }
     }
@@ -150,11 +155,7 @@ impl Horizons {
 
     /// Returns the highest horizon in `[start, end)`. An empty `end` is unbounded.
     pub fn max_in_range(&self, start: &[u8], end: &[u8]) -> Horizon {
-        self.map
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .within(start, end)
-            .fold(Horizon::default(), Horizon::join)
+        self.map.read().unwrap_or_else(PoisonError::into_inner).max_in_range(start, end)
     }
 
     /// Returns whether [`Horizons::complete`] is still needed.
@@ -162,10 +163,7 @@ impl Horizons {
         self.map.read().unwrap_or_else(PoisonError::into_inner).is_incomplete
     }
 
-    /// Raises the horizon of each `[start, end)` durably. Blocks.
-    ///
-    /// # Errors
-    /// Fails, and changes nothing, if the file cannot be written.
+    /// Raises the horizon of each `[start, end)` durably. Blocks. Nothing changes if the file cannot be written.
     pub fn raise<K: AsRef<[u8]>>(&self, raised: &[(K, K, Horizon)]) -> Result<(), EngineError> {
         self.update(|map| {
             raised.iter().for_each(|(start, end, horizon)| map.raise(start.as_ref(), end.as_ref(), *horizon))
@@ -173,9 +171,6 @@ impl Horizons {
     }
 
     /// Raises all horizons to `safe_point`, which covers the removals that were not recorded. Blocks.
-    ///
-    /// # Errors
-    /// As [`Horizons::raise`].
     pub fn complete(&self, safe_point: u64) -> Result<(), EngineError> {
         self.update(|map| {
             map.raise(b"", b"", Horizon { read_ts: safe_point, write_ts: safe_point });
@@ -190,7 +185,7 @@ impl Horizons {
         change(&mut map);
         if map != before {
             persist(&map.to_file())?;
-            let highest = map.within(b"", b"").fold(Horizon::default(), Horizon::join);
+            let highest = map.max_in_range(b"", b"");
             *self.map.write().unwrap_or_else(PoisonError::into_inner) = map;
             self.highest_ts.store(highest.read_ts.max(highest.write_ts), Ordering::Release);
         }

@@ -15,68 +15,57 @@ pub enum EngineIter {
     Sim(Box<SimIter>),
 }
 
+/// Evaluates `$call` with `$iter` bound to the backend's iterator.
+macro_rules! dispatch {
+    ($self:ident, $iter:ident => $call:expr) => {
+        match $self {
+            EngineIter::Rocks($iter) => $call,
+            EngineIter::Sim($iter) => $call,
+        }
+    };
+}
+
 impl EngineIter {
     /// Seeks to the first entry of the range.
     #[inline]
     pub fn first(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
-        match self {
-            EngineIter::Rocks(iter) => iter.first(),
-            EngineIter::Sim(iter) => iter.first(),
-        }
+        dispatch!(self, iter => iter.first())
     }
 
     /// Seeks to the last entry of the range.
     #[inline]
     pub fn last(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
-        match self {
-            EngineIter::Rocks(iter) => iter.last(),
-            EngineIter::Sim(iter) => iter.last(),
-        }
+        dispatch!(self, iter => iter.last())
     }
 
     /// Seeks to the first entry at or after `key`.
     #[inline]
     pub fn seek(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
-        match self {
-            EngineIter::Rocks(iter) => iter.seek(key),
-            EngineIter::Sim(iter) => iter.seek(key),
-        }
+        dispatch!(self, iter => iter.seek(key))
     }
 
     /// Seeks to the last entry at or before `key`.
     #[inline]
     pub fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
-        match self {
-            EngineIter::Rocks(iter) => iter.seek_for_prev(key),
-            EngineIter::Sim(iter) => iter.seek_for_prev(key),
-        }
+        dispatch!(self, iter => iter.seek_for_prev(key))
     }
 
     /// Steps to the next entry. Returns `None` before the first seek.
     #[inline]
     #[allow(clippy::should_implement_trait, reason = "the entry borrows from the iterator")]
     pub fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
-        match self {
-            EngineIter::Rocks(iter) => iter.next(),
-            EngineIter::Sim(iter) => iter.next(),
-        }
+        dispatch!(self, iter => iter.next())
     }
 
     /// Steps to the previous entry. Returns `None` before the first seek.
     #[inline]
     pub fn prev(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
-        match self {
-            EngineIter::Rocks(iter) => iter.prev(),
-            EngineIter::Sim(iter) => iter.prev(),
-        }
+        dispatch!(self, iter => iter.prev())
     }
 
     /// Returns the current entry.
     #[inline]
     pub fn entry(&self) -> Option<Entry<'_>> {
-        match self {
-            EngineIter::Rocks(iter) => iter.entry(),
-            EngineIter::Sim(iter) => iter.entry(),
-        }
+        dispatch!(self, iter => iter.entry())
     }
 }

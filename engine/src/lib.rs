@@ -36,7 +36,7 @@ mod view;
 use base::keys;
 pub use mvcc::ReadError;
 
-pub use batch::{BatchOp, EncodedBatch, SavePoint};
+pub use batch::{BatchOp, EncodedBatch};
 pub use compaction_filter::{FilterPauseGuard, GcContext, WriteCompactionFilter};
 pub use dispatch::Engine;
 pub use hook::EngineHook;
@@ -111,8 +111,6 @@ impl From<WriteError> for EngineError {
 pub struct EngineStats {
     /// A write stall rejects core writes and blocks all others.
     pub writes_stopped: bool,
-    /// The delayed write rate, or 0 if writes are not delayed. Core writes are rejected while it is set.
-    pub delayed_bytes_per_second: u64,
     /// Failures of flushes and compactions since the engine was opened.
     pub background_errors: u64,
     /// Bytes that compactions still have to rewrite, by the engine's estimate.
@@ -127,12 +125,8 @@ pub struct EngineStats {
     pub memtable_tombstones: u64,
     /// Cache-tier iterators that gave up because they skipped too many dead entries, since the engine was opened.
     pub slow_scans: u64,
-    /// Memtables that wait for a flush, over all CFs.
-    pub immutable_memtables: u64,
     /// Block cache usage. All engines of a node share the cache and report the same value.
     pub block_cache_bytes: u64,
-    /// Block cache bytes that readers have pinned.
-    pub block_cache_pinned_bytes: u64,
     /// Running flushes and compactions.
     pub background_jobs: u64,
     /// Total size of the SSTs, including obsolete ones that are still in use.
@@ -159,6 +153,9 @@ fn versions_range(key: &[u8]) -> (Vec<u8>, Vec<u8>) {
 
 /// A key and its value, borrowed until the iterator moves.
 pub type Entry<'a> = (&'a [u8], &'a [u8]);
+
+/// The result of reading one key.
+type GetResult = Result<Option<bytes::Bytes>, ReadError>;
 
 /// Returns the engine key range of a region's `[start, end)`. An empty `end` is unbounded.
 pub fn data_range(start: &[u8], end: &[u8]) -> (Vec<u8>, Vec<u8>) {

@@ -30,15 +30,13 @@ impl RegionView {
     }
 
     /// Changes the read tier.
-    pub fn with_tier(mut self, tier: Tier) -> RegionView {
-        self.tier = tier;
-        self
+    pub fn with_tier(self, tier: Tier) -> RegionView {
+        RegionView { tier, ..self }
     }
 
     /// Sets whether cursors add the blocks that they read from disk to the block cache. Default true.
-    pub fn fill_cache(mut self, fill: bool) -> RegionView {
-        self.fill_cache = fill;
-        self
+    pub fn fill_cache(self, fill_cache: bool) -> RegionView {
+        RegionView { fill_cache, ..self }
     }
 
     /// Returns the read tier.

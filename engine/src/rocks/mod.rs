@@ -19,13 +19,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
-use mvcc::{Cf, ReadError};
+use mvcc::Cf;
 use rocksdb::properties as property;
 use rocksdb::{ErrorKind, FlushOptions, IngestExternalFileOptions, Range, SstFileWriter, WriteOptions};
 
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineStats, ExternalSstInfo, GcContext, Tier, TtlFilter, WriteError,
-    WriteMode,
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, ExternalSstInfo, GcContext, GetResult, Tier, TtlFilter,
+    WriteError, WriteMode,
 };
 
 pub use call_counts::{CallCounts, with_call_counts};
@@ -215,16 +215,11 @@ impl RocksEngine {
         RocksSnapshot::new(self.handle())
     }
 
-    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
+    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> GetResult {
         self.handle().get(cf, key, tier)
     }
 
-    pub(crate) fn multi_get<K: AsRef<[u8]>>(
-        &self,
-        cf: Cf,
-        keys: &[K],
-        tier: Tier,
-    ) -> Vec<Result<Option<Bytes>, ReadError>> {
+    pub(crate) fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<GetResult> {
         self.handle().multi_get(cf, keys, tier)
     }
 
@@ -242,8 +237,7 @@ impl RocksEngine {
             let mut options = FlushOptions::default();
             options.set_wait(true);
             let handle = self.handle();
-            let cfs = handle.cfs();
-            handle.db().flush_cfs_opt(&cfs.each_ref().map(|cf_handle| *cf_handle), &options).map_err(engine_error)
+            handle.db().flush_cfs_opt(&handle.cfs(), &options).map_err(engine_error)
         });
         flushed.inspect_err(|_| {
             memtable.fetch_add(bytes, Ordering::Relaxed);
@@ -332,9 +326,7 @@ impl RocksEngine {
 
     pub(crate) fn compact(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         self.check_open()?;
-        fn bound(key: &[u8]) -> Option<&[u8]> {
-            (!key.is_empty()).then_some(key)
-        }
+        let bound = |key| Some(key).filter(|key: &&[u8]| !key.is_empty());
         // Holding `instance_use` here could stall writes for the whole compaction. Replacing the instance cancels it.
         let handle = self.handle();
         handle.db().compact_range_cf_opt(handle.cf_handle(cf), bound(start), bound(end), &options::full_compaction());
@@ -369,7 +361,6 @@ impl RocksEngine {
         let l0_files = Cf::ALL.iter().map(|cf| self.property(*cf, property::num_files_at_level(0))).max().unwrap_or(0);
         EngineStats {
             writes_stopped: db_property(property::IS_WRITE_STOPPED) != 0,
-            delayed_bytes_per_second: db_property(property::ACTUAL_DELAYED_WRITE_RATE),
             background_errors: db_property(property::BACKGROUND_ERRORS),
             pending_compaction_bytes: self.sum(property::ESTIMATE_PENDING_COMPACTION_BYTES),
             l0_files,
@@ -377,9 +368,7 @@ impl RocksEngine {
             memtable_bytes: self.sum(property::CUR_SIZE_ALL_MEM_TABLES),
             memtable_tombstones: self.sum(property::NUM_DELETES_ACTIVE_MEM_TABLE),
             slow_scans: self.handle().slow_scans(),
-            immutable_memtables: self.sum(property::NUM_IMMUTABLE_MEM_TABLE),
-            block_cache_bytes: self.shared.opener.cache.cache.get_usage() as u64,
-            block_cache_pinned_bytes: self.shared.opener.cache.cache.get_pinned_usage() as u64,
+            block_cache_bytes: self.shared.opener.cache.used_bytes() as u64,
             background_jobs: db_property(property::NUM_RUNNING_FLUSHES)
                 + db_property(property::NUM_RUNNING_COMPACTIONS),
             disk_bytes: self.disk_bytes(),
@@ -406,9 +395,6 @@ impl RocksEngine {
         self.handle().db().cancel_all_background_work(true);
         flushed
     }
-}
-
-impl RocksEngine {
     /// Returns an integer property of `cf` or of the database, or 0 if it is unavailable.
     fn property(&self, cf: Cf, name: impl rocksdb::CStrLike) -> u64 {
         let handle = self.handle();
@@ -461,12 +447,10 @@ fn check_encoding(handle: &Handle) -> Result<(), EngineError> {
         batch.delete(cf, b"key");
         batch.delete_range(cf, b"a", b"b");
     }
-    if expected.data() == batch.encoded() {
-        Ok(())
-    } else {
-        let message = "unexpected column family ids or write batch format";
-        Err(EngineError::Corruption(message.into()))
+    if expected.data() != batch.encoded() {
+        return Err(EngineError::Corruption("unexpected column family ids or write batch format".into()));
     }
+    Ok(())
 }
 
 fn unlink(links: &[PathBuf]) {
@@ -478,10 +462,9 @@ fn unlink(links: &[PathBuf]) {
 
 fn io_error(path: &Path, error: &std::io::Error) -> EngineError {
     let message = format!("{}: {error}", path.display());
-    if error.kind() == std::io::ErrorKind::StorageFull {
-        EngineError::NoSpace(message)
-    } else {
-        EngineError::Failed(message)
+    match error.kind() {
+        std::io::ErrorKind::StorageFull => EngineError::NoSpace(message),
+        _ => EngineError::Failed(message),
     }
 }
 

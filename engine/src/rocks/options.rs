@@ -126,9 +126,7 @@ fn log(level: LogLevel, message: &str) {
     match level {
         LogLevel::Error | LogLevel::Fatal => tracing::error!(target: "rocksdb", "{message}"),
         LogLevel::Warn => tracing::warn!(target: "rocksdb", "{message}"),
-        LogLevel::Debug | LogLevel::Info | LogLevel::Header => {
-            tracing::trace!(target: "rocksdb", "{message}");
-        }
+        LogLevel::Debug | LogLevel::Info | LogLevel::Header => tracing::trace!(target: "rocksdb", "{message}"),
     }
 }
 
@@ -155,15 +153,8 @@ fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcCon
     // The default is an eighth of the memtable, which is too much with four CFs per shard.
     cf_opts.set_arena_block_size(64 << 10);
     // The top levels are rewritten soon, so they are not compressed.
-    cf_opts.set_compression_per_level(&[
-        DBCompressionType::None,
-        DBCompressionType::None,
-        DBCompressionType::Lz4,
-        DBCompressionType::Lz4,
-        DBCompressionType::Lz4,
-        DBCompressionType::Lz4,
-        DBCompressionType::Lz4,
-    ]);
+    let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
+    cf_opts.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
     cf_opts.set_bottommost_compression_type(match (cf, options.bottommost_compression) {
         (Cf::Default | Cf::Write, Compression::Zstd) => DBCompressionType::Zstd,
         // The lock and Raft CFs have few and short-lived entries.
@@ -202,16 +193,12 @@ fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcCon
 
 /// Returns the prefix extractor that strips the timestamp. SSTs record its name; RocksDB ignores other prefix filters.
 fn without_timestamp() -> SliceTransform {
-    SliceTransform::create(
-        "basalt.without-timestamp",
-        |key| &key[..key.len().saturating_sub(TS_BYTES)],
-        Some(is_versioned),
-    )
+    let name = "basalt.without-timestamp";
+    SliceTransform::create(name, |key| &key[..key.len().saturating_sub(TS_BYTES)], Some(is_versioned))
 }
 
 /// Returns whether `key` is `z`, one complete memcomparable key and a timestamp. No other key may probe a prefix
-/// filter: RocksDB reseeks to the end of a deleted range, which may have any length and lie among the versions of a
-/// key.
+/// filter: RocksDB reseeks to the end of a deleted range, which may have any length and lie among a key's versions.
 fn is_versioned(key: &[u8]) -> bool {
     // Eight bytes and a marker, which is 0xFF in all groups but the last.
     let (groups, ts) = key.get(1..).unwrap_or_default().as_chunks::<9>();

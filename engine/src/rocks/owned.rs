@@ -15,7 +15,7 @@ use super::admission::Admission;
 use super::call_counts::count;
 use super::is_corruption;
 use super::options::BlockCache;
-use crate::{CorruptionReports, Entry, Tier, versions_range};
+use crate::{CorruptionReports, Entry, GetResult, Tier, versions_range};
 
 /// Shorter values are copied out of the cache; longer ones pin their block.
 const COPY_BELOW: usize = 4096;
@@ -83,28 +83,22 @@ impl Handle {
         ReadError::Failed(error.into_string())
     }
 
-    pub(super) fn get(self: &Arc<Handle>, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
-        let options = match tier {
+    fn reads(&self, tier: Tier) -> &ReadOptions {
+        match tier {
             Tier::Cache => &self.cache_reads,
             Tier::Disk => &self.disk_reads,
-        };
-        self.get_with(cf, key, options)
+        }
     }
 
-    pub(super) fn multi_get<K: AsRef<[u8]>>(
-        self: &Arc<Handle>,
-        cf: Cf,
-        keys: &[K],
-        tier: Tier,
-    ) -> Vec<Result<Option<Bytes>, ReadError>> {
-        let options = match tier {
-            Tier::Cache => &self.cache_reads,
-            Tier::Disk => &self.disk_reads,
-        };
-        self.multi_get_with(cf, keys, tier, options)
+    pub(super) fn get(self: &Arc<Handle>, cf: Cf, key: &[u8], tier: Tier) -> GetResult {
+        self.get_with(cf, key, self.reads(tier))
     }
 
-    fn get_with(self: &Arc<Handle>, cf: Cf, key: &[u8], options: &ReadOptions) -> Result<Option<Bytes>, ReadError> {
+    pub(super) fn multi_get<K: AsRef<[u8]>>(self: &Arc<Handle>, cf: Cf, keys: &[K], tier: Tier) -> Vec<GetResult> {
+        self.multi_get_with(cf, keys, tier, self.reads(tier))
+    }
+
+    fn get_with(self: &Arc<Handle>, cf: Cf, key: &[u8], options: &ReadOptions) -> GetResult {
         count(|calls| &calls.gets_total, 1);
         extend_lifetime(&self.db)
             .get_pinned_cf_opt(self.cfs[cf.index()], key, options)
@@ -118,7 +112,7 @@ impl Handle {
         keys: &[K],
         tier: Tier,
         options: &ReadOptions,
-    ) -> Vec<Result<Option<Bytes>, ReadError>> {
+    ) -> Vec<GetResult> {
         if tier == Tier::Cache {
             // RocksDB 11.8's MultiGet reads data blocks from disk even in the cache tier, and does not cache them.
             return keys.iter().map(|key| self.get_with(cf, key.as_ref(), options)).collect();
@@ -210,10 +204,8 @@ impl RocksSnapshot {
         }
         count(|calls| &calls.iterators_total, 1);
         let handle = &self.inner.handle;
-        RocksIter {
-            iter: extend_lifetime(&handle.db).raw_iterator_cf_opt(handle.cfs[cf.index()], options),
-            snapshot: self.clone(),
-        }
+        let iter = extend_lifetime(&handle.db).raw_iterator_cf_opt(handle.cfs[cf.index()], options);
+        RocksIter { iter, snapshot: self.clone() }
     }
 
     fn reads(&self, tier: Tier) -> &ReadOptions {
@@ -232,7 +224,7 @@ impl RocksSnapshot {
         self.inner.snapshot.sequence_number()
     }
 
-    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
+    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> GetResult {
         let inner = &*self.inner;
         // A write command reads the other CFs again soon after a get, so their blocks are always kept.
         if tier == Tier::Cache || cf != Cf::Default || inner.handle.admission.admits() {
@@ -246,12 +238,7 @@ impl RocksSnapshot {
         inner.handle.get_with(cf, key, options)
     }
 
-    pub(crate) fn multi_get<K: AsRef<[u8]>>(
-        &self,
-        cf: Cf,
-        keys: &[K],
-        tier: Tier,
-    ) -> Vec<Result<Option<Bytes>, ReadError>> {
+    pub(crate) fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<GetResult> {
         self.inner.handle.multi_get_with(cf, keys, tier, self.reads(tier))
     }
 

@@ -17,10 +17,6 @@ use crate::{EncodedBatch, EngineError, ScrubCursor, SstFile, Tier, WriteMode};
 /// Batch size of [`RocksEngine::ingest_by_write`]. The core's writes wait for each batch.
 const COPY_BATCH_BYTES: usize = 256 << 10;
 
-fn cf_named(name: &str) -> Option<Cf> {
-    Cf::ALL.into_iter().find(|cf| cf.name() == name)
-}
-
 /// The backend of [`Engine`](crate::Engine), which documents these methods.
 impl RocksEngine {
     pub(crate) fn sst_files(&self) -> Result<Vec<SstFile>, EngineError> {
@@ -32,7 +28,7 @@ impl RocksEngine {
             let number = file_number(&file.name)?;
             Some(SstFile {
                 number,
-                cf: cf_named(&file.column_family_name)?,
+                cf: Cf::from_name(&file.column_family_name)?,
                 first: file.start_key?,
                 last: file.end_key?,
                 bytes: file.size as u64,
@@ -78,7 +74,7 @@ impl RocksEngine {
         old.db().cancel_all_background_work(true);
         let locate = |file: rocksdb::LiveFile| {
             let number = file_number(&file.name).filter(|number| numbers.contains(number))?;
-            Some((cf_named(&file.column_family_name)?, u64::try_from(file.level).ok()?, number))
+            Some((Cf::from_name(&file.column_family_name)?, u64::try_from(file.level).ok()?, number))
         };
         // The old instance no longer accepts writes, so no later error may look temporary.
         let fatal = |error: EngineError| EngineError::Failed(format!("failed to drop corrupt SSTs: {error}"));
@@ -92,9 +88,6 @@ impl RocksEngine {
         *shared.handle.write().unwrap_or_else(PoisonError::into_inner) = new;
         Ok(())
     }
-}
-
-impl RocksEngine {
     /// Scans the key range of an SST that has no file checksum. The read path reports any corrupt block.
     fn scrub_by_scan(&self, file: &SstFile, cursor: &mut ScrubCursor, bytes: u64) -> bool {
         let lower = cursor.key.take().unwrap_or_else(|| file.first.clone());

@@ -2,8 +2,7 @@
 //!
 //! The kernel lets a compaction that shares a CPU with a core run for a millisecond or more at a time, so the
 //! compaction yields between keys. Next to a core that is never idle it then gets about 10% of the CPU, which may be
-//! too little. All databases share the compaction threads, so any one that falls behind [`suspend`]s throttling for
-//! all.
+//! too little. All databases share the compaction threads, so one that falls behind [`suspend`]s throttling for all.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

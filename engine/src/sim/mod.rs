@@ -4,7 +4,7 @@
 //! dropping the engine loses all other state. The seed decides when these RocksDB behaviours occur:
 //!
 //! - an atomic flush before or after any write;
-//! - a rejected core write ([`WriteError::Incomplete`]) or a cache miss ([`ReadError::NotCached`]);
+//! - a rejected core write ([`WriteError::Incomplete`]) or a cache miss (`ReadError::NotCached`);
 //! - a failed flush, whose data may still be durable, and background errors that stop all writes;
 //! - after an automatic flush, a compaction that drops MVCC garbage from part of the write CF and ignores snapshots;
 //! - `delete_files_in_range` dropping any part of the range, so that older values reappear.
@@ -20,11 +20,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use base::Prng;
 use bytes::Bytes;
-use mvcc::{Cf, ReadError};
+use mvcc::Cf;
 
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineStats, ExternalSstInfo, GcContext, Horizons, Tier, TtlFilter,
-    WriteError, WriteMode,
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, ExternalSstInfo, GcContext, GetResult, Horizons, Tier,
+    TtlFilter, WriteError, WriteMode,
 };
 
 pub use read::{SimIter, SimSnapshot};
@@ -129,7 +129,6 @@ pub struct SimEngine {
 struct Shared {
     disk: SimEngineDisk,
     store: Mutex<Store>,
-    ttl: Option<TtlFilter>,
     gc: Arc<GcContext>,
 }
 
@@ -154,16 +153,6 @@ impl SimEngine {
     /// # Errors
     /// Fails if another engine, or a snapshot or iterator of one, still has the disk open.
     pub fn open(disk: &SimEngineDisk, seed: u64, faults: SimEngineFaults) -> Result<SimEngine, EngineError> {
-        SimEngine::open_with_ttl(disk, seed, faults, None)
-    }
-
-    /// Like [`SimEngine::open`], with a compaction filter for expired raw values.
-    pub fn open_with_ttl(
-        disk: &SimEngineDisk,
-        seed: u64,
-        faults: SimEngineFaults,
-        ttl: Option<TtlFilter>,
-    ) -> Result<SimEngine, EngineError> {
         let mut durable = disk.lock();
         if durable.in_use {
             return Err(EngineError::Failed("the disk is in use".into()));
@@ -178,11 +167,11 @@ impl SimEngine {
             Ok(())
         };
         let gc = Arc::new(GcContext::new(Horizons::open(file.as_deref(), file.is_none(), Box::new(persist))));
-        Ok(SimEngine { shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), ttl, gc }) })
+        Ok(SimEngine { shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), gc }) })
     }
 
     /// Simulates a process crash: unflushed data is lost, and the disk is released. All handles, snapshots and
-    /// iterators then return [`EngineError::Closed`] or [`ReadError::Failed`].
+    /// iterators then return [`EngineError::Closed`] or `ReadError::Failed`.
     pub fn kill(&self) {
         let mut store = self.shared.lock();
         if store.alive {
@@ -207,8 +196,7 @@ impl SimEngine {
             return Err(WriteError::Incomplete(batch));
         }
         if store.chance(faults.background_error_one_in) {
-            let written = store.chance(2);
-            if written {
+            if store.chance(2) {
                 store.apply(&batch);
             }
             return Err(WriteError::Failed(store.fail("a background error")));
@@ -229,16 +217,11 @@ impl SimEngine {
         SimSnapshot::new(self.shared.clone())
     }
 
-    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
+    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> GetResult {
         self.shared.lock().read(cf, key, u64::MAX, tier)
     }
 
-    pub(crate) fn multi_get<K: AsRef<[u8]>>(
-        &self,
-        cf: Cf,
-        keys: &[K],
-        tier: Tier,
-    ) -> Vec<Result<Option<Bytes>, ReadError>> {
+    pub(crate) fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<GetResult> {
         let mut store = self.shared.lock();
         keys.iter().map(|key| store.read(cf, key.as_ref(), u64::MAX, tier)).collect()
     }
@@ -294,15 +277,9 @@ impl SimEngine {
         let mut store = self.shared.lock();
         store.check_writable()?;
         let mut disk = self.shared.disk.lock();
-        let mut ssts = Vec::new();
-        for path in files {
-            ssts.push(
-                disk.ssts
-                    .get(path)
-                    .cloned()
-                    .ok_or_else(|| EngineError::Failed(format!("SST {} does not exist", path.display())))?,
-            );
-        }
+        let missing = |path: &Path| EngineError::Failed(format!("SST {} does not exist", path.display()));
+        let ssts = files.iter().map(|path| disk.ssts.get(path).cloned().ok_or_else(|| missing(path)));
+        let ssts = ssts.collect::<Result<Vec<_>, _>>()?;
         if ssts.iter().any(|sst| store.overlaps_memtable(cf, sst)) {
             disk.check_space()?;
             store.make_durable(&mut disk);
@@ -326,7 +303,7 @@ impl SimEngine {
         let mut disk = self.shared.disk.lock();
         disk.check_space()?;
         store.make_durable(&mut disk);
-        store.compact(cf, start, end, self.shared.ttl.as_ref(), &mut disk);
+        disk.compact(cf, start, end);
         if cf == Cf::Write {
             store.run_gc_filter(start, end, self.shared.gc.filter(), false, &mut disk);
         }
@@ -376,8 +353,9 @@ impl SimEngine {
         self.shared.lock().corruption.clone()
     }
 
+    /// Compactions of the simulated engine do not expire raw values.
     pub(crate) fn ttl(&self) -> Option<TtlFilter> {
-        self.shared.ttl.clone()
+        None
     }
 
     pub(crate) fn close(&self) -> Result<(), EngineError> {
@@ -385,9 +363,6 @@ impl SimEngine {
         self.shared.lock().closed = true;
         flushed
     }
-}
-
-impl SimEngine {
     fn background_flush(&self, store: &mut Store) -> Result<(), EngineError> {
         if self.shared.disk.lock().is_full {
             return Ok(());

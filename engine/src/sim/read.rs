@@ -7,7 +7,7 @@ use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
 use super::Shared;
-use crate::{Entry, Tier};
+use crate::{Entry, GetResult, Tier};
 
 /// A snapshot of a [`super::SimEngine`].
 #[derive(Clone, Debug)]
@@ -41,30 +41,18 @@ impl SimSnapshot {
         self.open.sequence
     }
 
-    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> Result<Option<Bytes>, ReadError> {
-        let mut store = self.open.shared.lock();
-        store.read(cf, key, self.open.sequence, tier)
+    pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> GetResult {
+        self.open.shared.lock().read(cf, key, self.open.sequence, tier)
     }
 
-    pub(crate) fn multi_get<K: AsRef<[u8]>>(
-        &self,
-        cf: Cf,
-        keys: &[K],
-        tier: Tier,
-    ) -> Vec<Result<Option<Bytes>, ReadError>> {
+    pub(crate) fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<GetResult> {
         let mut store = self.open.shared.lock();
         keys.iter().map(|key| store.read(cf, key.as_ref(), self.open.sequence, tier)).collect()
     }
 
     pub(crate) fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, _fill_cache: bool) -> SimIter {
-        SimIter {
-            snapshot: self.clone(),
-            cf,
-            lower: Bytes::copy_from_slice(lower),
-            upper: Bytes::copy_from_slice(upper),
-            tier,
-            position: Ok(None),
-        }
+        let (lower, upper) = (Bytes::copy_from_slice(lower), Bytes::copy_from_slice(upper));
+        SimIter { snapshot: self.clone(), cf, lower, upper, tier, position: Ok(None) }
     }
 }
 
@@ -81,9 +69,7 @@ pub struct SimIter {
 impl SimIter {
     fn find(&mut self, from: Bound<&[u8]>, to: Bound<&[u8]>, forward: bool) -> Result<Option<Entry<'_>>, ReadError> {
         let open = &self.snapshot.open;
-        let mut store = open.shared.lock();
-        self.position = store.find(self.cf, (from, to), forward, open.sequence, self.tier);
-        drop(store);
+        self.position = open.shared.lock().find(self.cf, (from, to), forward, open.sequence, self.tier);
         self.current()
     }
 
@@ -118,26 +104,18 @@ impl SimIter {
 
     pub(crate) fn seek_for_prev(&mut self, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
         let (lower, upper) = (self.lower.clone(), self.upper.clone());
-        let to = if upper.is_empty() || key < upper.as_ref() {
-            Bound::Included(key)
-        } else {
-            Bound::Excluded(upper.as_ref())
-        };
+        let to = if upper.is_empty() || key < &upper[..] { Bound::Included(key) } else { upper_bound(&upper) };
         self.find(Bound::Included(&lower), to, false)
     }
 
     pub(crate) fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
-        let Ok(Some((key, _))) = self.position.clone() else {
-            return self.current();
-        };
+        let Ok(Some((key, _))) = self.position.clone() else { return self.current() };
         let upper = self.upper.clone();
         self.find(Bound::Excluded(&key), upper_bound(&upper), true)
     }
 
     pub(crate) fn prev(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
-        let Ok(Some((key, _))) = self.position.clone() else {
-            return self.current();
-        };
+        let Ok(Some((key, _))) = self.position.clone() else { return self.current() };
         let lower = self.lower.clone();
         self.find(Bound::Included(&lower), Bound::Excluded(&key), false)
     }

@@ -11,10 +11,7 @@ use mvcc::{Cf, ReadError};
 
 use super::SimEngineFaults;
 use super::corrupt::CorruptFile;
-use crate::ttl::TOMBSTONE_V2;
-use crate::{
-    BatchOp, CorruptionReports, EncodedBatch, EngineError, Tier, TtlDecision, TtlFilter, WriteCompactionFilter,
-};
+use crate::{BatchOp, CorruptionReports, EncodedBatch, EngineError, Tier, WriteCompactionFilter};
 
 type CfMap<V> = BTreeMap<Bytes, V>;
 
@@ -40,10 +37,15 @@ impl Durable {
     }
 
     pub(super) fn bytes_in(&self, cf: Cf, start: &[u8], end: &[u8]) -> u64 {
-        self.cfs[cf.index()]
-            .range::<[u8], _>(bounds(start, end))
-            .map(|(key, value)| (key.len() + value.len()) as u64)
-            .sum()
+        let entries = self.cfs[cf.index()].range::<[u8], _>(bounds(start, end));
+        entries.map(|(key, value)| (key.len() + value.len()) as u64).sum()
+    }
+
+    /// Drops the hidden values in `[start, end)`, so that they cannot reappear.
+    pub(super) fn compact(&mut self, cf: Cf, start: &[u8], end: &[u8]) {
+        for key in keys_in(&self.hidden[cf.index()], start, end) {
+            self.hidden[cf.index()].remove(&key);
+        }
     }
 
     fn set(&mut self, cf: Cf, key: Bytes, value: Option<Bytes>) {
@@ -166,9 +168,7 @@ impl Store {
                 }
                 BatchOp::Delete(cf, key) => self.set(cf, Bytes::copy_from_slice(key), None),
                 BatchOp::DeleteRange(cf, start, end) => {
-                    let keys: Vec<Bytes> =
-                        self.cfs[cf.index()].range::<[u8], _>(bounds(start, end)).map(|(key, _)| key.clone()).collect();
-                    for key in keys {
+                    for key in keys_in(&self.cfs[cf.index()], start, end) {
                         self.set(cf, key, None);
                     }
                 }
@@ -209,9 +209,7 @@ impl Store {
     }
 
     pub(super) fn overlaps_memtable(&self, cf: Cf, sst: &[(Bytes, Bytes)]) -> bool {
-        let (Some((first, _)), Some((last, _))) = (sst.first(), sst.last()) else {
-            return false;
-        };
+        let (Some((first, _)), Some((last, _))) = (sst.first(), sst.last()) else { return false };
         self.memtable[cf.index()].range(first.clone()..=last.clone()).next().is_some()
     }
 
@@ -226,8 +224,7 @@ impl Store {
 
     /// Drops the flushed data of a random part of the range, also for snapshots. Hidden older values may reappear.
     pub(super) fn drop_files(&mut self, cf: Cf, start: &[u8], end: &[u8], disk: &mut Durable) {
-        let mut keys: Vec<Bytes> =
-            self.cfs[cf.index()].range::<[u8], _>(bounds(start, end)).map(|(key, _)| key.clone()).collect();
+        let mut keys = keys_in(&self.cfs[cf.index()], start, end);
         let from = self.prng.below(keys.len() as u64 + 1) as usize;
         let to = self.prng.range(from as u64, keys.len() as u64 + 1) as usize;
         for key in keys.drain(from..to) {
@@ -238,42 +235,11 @@ impl Store {
             }
             disk.cfs[cf.index()].remove(&key);
         }
-        let hidden: Vec<(Bytes, Bytes)> = disk.hidden[cf.index()]
-            .range::<[u8], _>(bounds(start, end))
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect();
-        for (key, value) in hidden {
+        for key in keys_in(&disk.hidden[cf.index()], start, end) {
             let is_absent = !self.cfs[cf.index()].contains_key(&key) && !self.memtable[cf.index()].contains_key(&key);
             if is_absent && self.chance(self.faults.resurface_one_in) {
+                let value = disk.hidden[cf.index()][&key].clone();
                 disk.cfs[cf.index()].insert(key.clone(), value.clone());
-                self.cfs[cf.index()].insert(key, vec![Version::from_sst(0, value)]);
-            }
-        }
-    }
-
-    pub(super) fn compact(&mut self, cf: Cf, start: &[u8], end: &[u8], ttl: Option<&TtlFilter>, disk: &mut Durable) {
-        let range = || bounds(start, end);
-        let hidden: Vec<Bytes> =
-            disk.hidden[cf.index()].range::<[u8], _>(range()).map(|(key, _)| key.clone()).collect();
-        for key in hidden {
-            disk.hidden[cf.index()].remove(&key);
-        }
-        let Some(ttl) = ttl.filter(|_| cf == Cf::Default) else {
-            return;
-        };
-        let entries = &mut disk.cfs[cf.index()];
-        let expired: Vec<(Bytes, TtlDecision)> = entries
-            .range::<[u8], _>(range())
-            .map(|(key, value)| (key.clone(), ttl.decide(key, value)))
-            .filter(|(_, verdict)| *verdict != TtlDecision::Keep)
-            .collect();
-        for (key, verdict) in expired {
-            if verdict == TtlDecision::Remove {
-                entries.remove(&key);
-                self.cfs[cf.index()].remove(&key);
-            } else {
-                let value = Bytes::from_static(TOMBSTONE_V2);
-                entries.insert(key.clone(), value.clone());
                 self.cfs[cf.index()].insert(key, vec![Version::from_sst(0, value)]);
             }
         }
@@ -376,8 +342,11 @@ impl Version {
 }
 
 fn visible(versions: &[Version], sequence: u64) -> Option<Bytes> {
-    let seen = versions.iter().rev().find(|v| v.sequence <= sequence)?;
-    seen.value.clone()
+    versions.iter().rfind(|version| version.sequence <= sequence)?.value.clone()
+}
+
+fn keys_in<V>(entries: &CfMap<V>, start: &[u8], end: &[u8]) -> Vec<Bytes> {
+    entries.range::<[u8], _>(bounds(start, end)).map(|(key, _)| key.clone()).collect()
 }
 
 /// Converts `[start, end)` to bounds. An empty `end` is unbounded.
