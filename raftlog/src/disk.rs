@@ -1,6 +1,5 @@
 //! The log's file abstraction. Production uses the executor's files; tests lose and tear unsynced writes.
 
-use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -32,7 +31,7 @@ pub trait Disk {
     /// Lists the names of all files in the directory.
     fn list(&self) -> impl Future<Output = io::Result<Vec<String>>>;
     /// Creates a file of `len` zero bytes, and syncs both the file and the directory.
-    fn create(&self, name: &str, len: u64, haste: FillRate) -> impl Future<Output = io::Result<Self::File>>;
+    fn create(&self, name: &str, len: u64, rate: FillRate) -> impl Future<Output = io::Result<Self::File>>;
     /// Opens a file.
     fn open(&self, name: &str) -> impl Future<Output = io::Result<Self::File>>;
     /// Removes a file.
@@ -85,9 +84,6 @@ impl SyncProbe {
 
 impl LogFiles {
     /// Uses the directory `dir`, and creates it if it is missing. `no_sync` injects a bug: writes are not synced.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be created.
     pub async fn new(dir: &Path, sync: LogSync, no_sync: bool) -> io::Result<LogFiles> {
         executor::fs::create_dir_all(dir).await?;
         let sync = if no_sync { LogSync::Fdatasync } else { sync };
@@ -99,9 +95,6 @@ impl LogFiles {
     }
 
     /// Times a few durable 4 KiB writes with each sync method, using a scratch file in `dir`.
-    ///
-    /// # Errors
-    /// Fails if the scratch file cannot be created or written.
     pub async fn probe(dir: &Path) -> io::Result<SyncProbe> {
         executor::fs::create_dir_all(dir).await?;
         let path = dir.join(PROBE);
@@ -132,8 +125,8 @@ impl Disk for LogFiles {
         executor::fs::read_dir(&self.dir).await
     }
 
-    async fn create(&self, name: &str, len: u64, haste: FillRate) -> io::Result<SegmentFile> {
-        LogFile::create_with(&self.dir.join(name), len, self.sync, haste).await.map(|file| self.segment(file))
+    async fn create(&self, name: &str, len: u64, rate: FillRate) -> io::Result<SegmentFile> {
+        LogFile::create_with(&self.dir.join(name), len, self.sync, rate).await.map(|file| self.segment(file))
     }
 
     async fn open(&self, name: &str) -> io::Result<SegmentFile> {

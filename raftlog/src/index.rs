@@ -196,9 +196,7 @@ impl Index {
         for effect in &lifecycle.effects {
             match effect {
                 LogEffect::Start { region, peer, hard_state, truncated, entries } => {
-                    let Some((log, usage)) = self.peer(*region, *peer) else {
-                        continue;
-                    };
+                    let Some((log, usage)) = self.peer(*region, *peer) else { continue };
                     let state = merge_hard_states(log.hard_state, *hard_state);
                     log.runs.cut_from(0, usage);
                     (log.runs, log.flushed) = (Runs::default(), 0);
@@ -304,9 +302,7 @@ impl Index {
     /// Returns the live small records of `region` in `segment`, for rewriting.
     pub(crate) fn small_records_in(&self, region: RegionId, segment: u64) -> Vec<Record> {
         let mut records = Vec::new();
-        let Some(log) = self.peers.get(&region) else {
-            return records;
-        };
+        let Some(log) = self.peers.get(&region) else { return records };
         let (peer, segment) = (log.peer, Some(segment));
         if let Some(state) = log.hard_state
             && log.hard_state_segment == segment
@@ -332,11 +328,8 @@ impl Index {
 
     /// Returns the unflushed events in `segment`, with their block addresses.
     pub(crate) fn events_in(&self, segment: u64) -> Vec<(u64, BlockAddr)> {
-        self.events
-            .iter()
-            .filter(|(_, event)| event.at.segment == segment)
-            .map(|(&number, event)| (number, event.at))
-            .collect()
+        let events = self.events.iter().filter(|(_, event)| event.at.segment == segment);
+        events.map(|(&number, event)| (number, event.at)).collect()
     }
 
     /// Returns the block address of `event`, unless a flush covers it.
@@ -346,9 +339,7 @@ impl Index {
 
     /// Cuts the entries of `region` at the first gap above the released index. Returns whether there was such a gap.
     pub(crate) fn cut_at_gap(&mut self, region: RegionId) -> bool {
-        let Some(log) = self.peers.get_mut(&region) else {
-            return false;
-        };
+        let Some(log) = self.peers.get_mut(&region) else { return false };
         // Flushed entries may have gaps. Only those after the last such gap stay readable.
         let mut next = log.truncated.index + 1;
         let mut below = None;

@@ -102,6 +102,7 @@ impl Default for LogConfig {
 
 /// An error from appending or writing records.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum LogError {
     /// A write or a sync failed. The durable state is unknown and every later call fails too, so the node must stop.
     #[error("the Raft log failed: {0}")]
@@ -117,22 +118,10 @@ pub enum LogError {
     TooLarge(usize),
     /// The record belongs to a peer that a newer peer of its region has replaced.
     #[error("{peer:?} of {region:?} was replaced by a newer peer")]
-    StalePeer {
-        /// The region.
-        region: RegionId,
-        /// The peer of the record.
-        peer: PeerId,
-    },
+    StalePeer { region: RegionId, peer: PeerId },
     /// The entries would leave a gap after the last entry.
     #[error("entry {first_index} of {region:?} does not follow entry {last_index}")]
-    Gap {
-        /// The region.
-        region: RegionId,
-        /// Index of the first entry of the record.
-        first_index: u64,
-        /// Index of the last entry in the log.
-        last_index: u64,
-    },
+    Gap { region: RegionId, first_index: u64, last_index: u64 },
 }
 
 /// The current state of a peer's log.
@@ -224,11 +213,6 @@ impl<D: Disk> RaftLog<D> {
     /// Returns the incarnation, which increases each time the log is opened.
     pub fn incarnation(&self) -> u64 {
         self.state.borrow().incarnation
-    }
-
-    /// Returns the shard that owns the log.
-    pub fn shard(&self) -> ShardId {
-        self.shard
     }
 
     /// Returns the log state of the newest peer of `region`.

@@ -85,41 +85,27 @@ pub struct RecoveryStats {
 
 /// An error from opening a log.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum OpenError {
-    /// A file cannot be read or written.
     #[error("failed to access the Raft log's files")]
     Io(#[from] io::Error),
     /// A newer release wrote the log.
     #[error("{file} has format version {version}, but this release supports only versions up to {known}")]
-    NewerFormat {
-        /// The segment file.
-        file: String,
-        /// Its format version.
-        version: u16,
-        /// The newest version that can be read.
-        known: u16,
-    },
+    NewerFormat { file: String, version: u16, known: u16 },
     /// A block has a valid checksum, but is not valid in format version 1.
     #[error(
         "the Raft log's block in segment {segment} unit {unit} has a valid checksum but an invalid header or record; \
          start the release that wrote it, or replace this store"
     )]
-    Malformed {
-        /// Number of the segment.
-        segment: u64,
-        /// Unit of the block.
-        unit: u32,
-    },
+    Malformed { segment: u64, unit: u32 },
     /// The new incarnation could not be written.
     #[error(transparent)]
     Log(#[from] LogError),
 }
 
 impl RaftLog<LogFiles> {
-    /// Opens the log of `shard` in `dir`, and creates the directory if it is missing.
-    ///
-    /// # Errors
-    /// See [`OpenError`]. Lost records are not an error: [`Recovered`] reports them.
+    /// Opens the log of `shard` in `dir`, and creates the directory if it is missing. Lost records are not an error:
+    /// [`Recovered`] reports them.
     pub async fn open(
         dir: &Path,
         shard: ShardId,
@@ -136,10 +122,7 @@ impl RaftLog<LogFiles> {
 }
 
 impl<D: Disk> RaftLog<D> {
-    /// Opens the log of `shard` on `disk`.
-    ///
-    /// # Errors
-    /// As [`open`](RaftLog::open).
+    /// Like [`open`](RaftLog::open), on any `disk`.
     pub async fn open_on(
         disk: D,
         shard: ShardId,
@@ -184,19 +167,13 @@ impl<D: Disk> RaftLog<D> {
         for block in linked.chain.iter().filter(|block| block.header.sequence > linked.last_durable) {
             self.rewrite_block(&block.header).await?;
         }
-        {
+        if let Some(ScannedBlock { header, .. }) = linked.chain.last() {
             let mut state = self.state.borrow_mut();
-            if let Some(last) = linked.chain.last() {
-                let header = &last.header;
-                let bytes = state.segments[&header.segment].file.len_bytes();
-                state.tail = Tail {
-                    segment: header.segment,
-                    unit: header.unit + header.units(),
-                    units: u32::try_from(bytes / UNIT as u64).unwrap_or(u32::MAX),
-                };
-                (state.sequence, state.previous) = (header.sequence, header.crc);
-                (state.durable, state.durable_segment) = (header.sequence, header.segment);
-            }
+            let bytes = state.segments[&header.segment].file.len_bytes();
+            let units = u32::try_from(bytes / UNIT as u64).unwrap_or(u32::MAX);
+            state.tail = Tail { segment: header.segment, unit: header.unit + header.units(), units };
+            (state.sequence, state.previous) = (header.sequence, header.crc);
+            (state.durable, state.durable_segment) = (header.sequence, header.segment);
         }
         self.write_pending(Some(Flags::OPEN), Reserve::Take).await?;
         Ok(())
@@ -234,8 +211,7 @@ impl<D: Disk> RaftLog<D> {
         }
         let result = self.rewrite_all().await;
         if result.is_err() {
-            let mut state = self.state.borrow_mut();
-            state.error.get_or_insert(LogError::Corrupt);
+            self.state.borrow_mut().error.get_or_insert(LogError::Corrupt);
         }
         result
     }
@@ -268,11 +244,8 @@ async fn scan<D: Disk>(disk: &D, shard: ShardId, keep_bytes: u64) -> Result<Scan
         let bytes = read_all(&*file).await?;
         let at = scanned.files.len();
         let found = |header: Header| scanned.blocks.push(ScannedBlock { file: at, header });
-        block::scan(shard, bytes.as_slice(), found).map_err(|version| OpenError::NewerFormat {
-            file: name.clone(),
-            version,
-            known: block::VERSION,
-        })?;
+        let too_new = |version| OpenError::NewerFormat { file: name.clone(), version, known: block::VERSION };
+        block::scan(shard, bytes.as_slice(), found).map_err(too_new)?;
         scanned.files.push(ScannedFile { segment: Segment { name, file }, bytes: Some(bytes) });
         let headers = scanned.blocks.iter().rev().take_while(|block| block.file == at).map(|block| &block.header);
         oldest = headers.clone().map(|header| header.oldest).fold(oldest, u64::max);
@@ -305,12 +278,11 @@ impl<F: DiskFile> Scanned<F> {
         if let Some(done) = self.replaying.replace(block.file).filter(|before| *before != block.file) {
             self.files[done].bytes = None;
         }
-        if self.files[block.file].bytes.is_none() {
-            let bytes = read_all(&*self.files[block.file].segment.file).await?;
-            self.files[block.file].bytes = Some(bytes);
+        let file = &mut self.files[block.file];
+        if file.bytes.is_none() {
+            file.bytes = Some(read_all(&*file.segment.file).await?);
         }
-        let scan = &self.files[block.file];
-        let bytes = scan.bytes.as_ref().expect("read above").as_slice();
+        let bytes = file.bytes.as_ref().expect("read above").as_slice();
         let start = header.unit as usize * UNIT;
         let bytes = &bytes[start..start + header.units() as usize * UNIT];
         let malformed = || OpenError::Malformed { segment: header.segment, unit: header.unit };
@@ -444,8 +416,7 @@ impl<'a> Replay<'a> {
     /// Finalizes the index and returns the recovered state.
     fn finish(&mut self, linked: &LinkedBlocks) -> Recovered {
         let engine = self.engine;
-        let applied = engine.peers.iter();
-        let applied = applied.map(|(&region, &(peer, index))| (region, peer, index));
+        let applied = engine.peers.iter().map(|(&region, &(peer, index))| (region, peer, index));
         self.index.flushed(applied, engine.last_event);
         let mut evidence: Vec<String> = linked.corruption.iter().cloned().collect();
         let regions: Vec<RegionId> = self.index.peers.keys().copied().collect();
@@ -468,10 +439,9 @@ impl<'a> Replay<'a> {
             peers.values_mut().for_each(|peer| peer.is_corrupt = true);
             LogCorruption { evidence, peers: peers.iter().map(|(&region, peer)| (region, peer.peer)).collect() }
         });
-        let lifecycle: Vec<Lifecycle> = std::mem::take(&mut self.lifecycle).into_values().collect();
         Recovered {
             peers,
-            lifecycle,
+            lifecycle: std::mem::take(&mut self.lifecycle).into_values().collect(),
             last_event: self.index.last_event.max(linked.last_event).max(engine.last_event),
             incarnation: 0,
             corruption,
@@ -481,12 +451,8 @@ impl<'a> Replay<'a> {
 
     /// Returns whether an unflushed event destroyed this peer.
     fn is_destroyed(&self, region: RegionId, peer: PeerId) -> bool {
-        self.lifecycle.values().any(|lifecycle| {
-            lifecycle
-                .effects
-                .iter()
-                .any(|effect| matches!(effect, LogEffect::End { region: r, peer: p } if *r == region && *p >= peer))
-        })
+        let mut effects = self.lifecycle.values().flat_map(|lifecycle| &lifecycle.effects);
+        effects.any(|effect| matches!(effect, LogEffect::End { region: r, peer: p } if *r == region && *p >= peer))
     }
 
     /// Detects lost records from the engine's state: anything that the engine applied was durable in the log first.

@@ -63,9 +63,6 @@ impl<D: Disk> RaftLog<D> {
 
     /// Frees obsolete segments, and creates or removes spares. If the log is about twice its replay cap or disk space
     /// is low, it first rewrites the live records of the oldest segments. Does nothing while another purge runs.
-    ///
-    /// # Errors
-    /// As [`commit`](Self::commit).
     pub async fn purge(&self) -> Result<PurgeStats, LogError> {
         let mut stats = PurgeStats::default();
         if self.is_purging.replace(true) {
@@ -99,11 +96,8 @@ impl<D: Disk> RaftLog<D> {
             stats.flush_needed = true;
             return Ok(false);
         }
-        let (oldest, newest) = {
-            let state = self.state.borrow();
-            (state.first_needed(), state.durable_segment)
-        };
-        if oldest >= newest {
+        let oldest = self.state.borrow().first_needed();
+        if oldest >= self.state.borrow().durable_segment {
             return Ok(false);
         }
         self.rewrite_segment(oldest).await?;
@@ -158,10 +152,7 @@ impl<D: Disk> RaftLog<D> {
     async fn rewrite_segment(&self, segment: u64) -> Result<(), LogError> {
         let mut after = None;
         loop {
-            let regions = {
-                let state = self.state.borrow();
-                state.index.regions_in(segment, after, REGIONS_PER_QUERY)
-            };
+            let regions = self.state.borrow().index.regions_in(segment, after, REGIONS_PER_QUERY);
             let Some(&last) = regions.last() else { break };
             for region in regions {
                 self.rewrite_region(region, segment).await?;
@@ -171,15 +162,13 @@ impl<D: Disk> RaftLog<D> {
         }
         let events = self.state.borrow().index.events_in(segment);
         for (event, at) in events {
-            let lifecycle = self.read_event(event, at).await.map_err(|error| self.fail(&error.to_string()))?;
+            let lifecycle = self.read_event(event, at).await.map_err(|error| self.fail(error))?;
             let mut state = self.state.borrow_mut();
             if state.index.event_at(event) != Some(at) {
                 continue;
             }
-            let Some(lifecycle) = lifecycle else {
-                drop(state);
-                return Err(self.fail(&format!("lifecycle event {event} is corrupt on disk")));
-            };
+            let lifecycle =
+                lifecycle.ok_or_else(|| state.fail(format!("lifecycle event {event} is corrupt on disk")))?;
             state.append(Record::Lifecycle(lifecycle), true)?;
             drop(state);
             self.commit_if_above(REWRITE_CHUNK_BYTES).await?;
@@ -198,30 +187,21 @@ impl<D: Disk> RaftLog<D> {
                     }
                     state.append(record, true)?;
                 }
-                let log = state.index.peers.get(&region);
-                log.and_then(|log| {
-                    let low = log.released() + 1;
-                    let mut runs = log.runs.iter();
-                    let run = runs.find(|run| run.live && run.segment == segment)?;
-                    Some((*run, low.max(run.first)))
+                state.index.peers.get(&region).and_then(|log| {
+                    let run = log.runs.iter().find(|run| run.live && run.segment == segment)?;
+                    Some((*run, run.first.max(log.released() + 1)))
                 })
             };
             let Some((run, low)) = run else { return Ok(()) };
-            let entries = self.read_run(region, run, low, run.next()).await;
-            let entries = entries.map_err(|error| self.fail(&error.to_string()))?;
+            let entries = self.read_run(region, run, low, run.next()).await.map_err(|error| self.fail(error))?;
             let mut state = self.state.borrow_mut();
-            let Some(log) = state.index.peers.get(&region) else {
-                return Ok(());
-            };
+            let Some(log) = state.index.peers.get(&region) else { return Ok(()) };
             if log.runs.locate(low) != Some(&run) {
                 // The run was overwritten, truncated or flushed during the read.
                 continue;
             }
-            let Some(entries) = entries else {
-                drop(state);
-                return Err(self.fail(&format!("entry {low} of {region:?} is corrupt on disk")));
-            };
             let peer = log.peer;
+            let entries = entries.ok_or_else(|| state.fail(format!("entry {low} of {region:?} is corrupt on disk")))?;
             state.append(Record::Entries { region, peer, first_index: low, entries }, true)?;
             drop(state);
             self.commit_if_above(REWRITE_CHUNK_BYTES).await?;
@@ -236,11 +216,8 @@ impl<D: Disk> RaftLog<D> {
         Ok(())
     }
 
-    /// Puts the log into a permanent error state.
-    fn fail(&self, message: &str) -> LogError {
-        let error = LogError::Failed(message.to_owned());
-        self.state.borrow_mut().error = Some(error.clone());
-        error
+    fn fail(&self, error: impl ToString) -> LogError {
+        self.state.borrow_mut().fail(error.to_string())
     }
 
     async fn keep_spares(&self, stats: &mut PurgeStats) -> Result<(), LogError> {
@@ -261,7 +238,7 @@ impl<D: Disk> RaftLog<D> {
             if let Some(segment) = excess {
                 let name = segment.name.clone();
                 drop(segment);
-                self.disk.remove(&name).await.map_err(|error| self.fail(&error.to_string()))?;
+                self.disk.remove(&name).await.map_err(|error| self.fail(error))?;
             } else if missing {
                 match self.create_file(self.config.segment_bytes, FillRate::Throttled).await {
                     Ok(segment) => self.state.borrow_mut().free.push(segment),
@@ -269,7 +246,7 @@ impl<D: Disk> RaftLog<D> {
                         stats.disk_full = true;
                         return Ok(());
                     }
-                    Err(error) => return Err(self.fail(&error.to_string())),
+                    Err(error) => return Err(self.fail(error)),
                 }
             } else {
                 return Ok(());
@@ -292,7 +269,7 @@ impl<F: DiskFile> super::write::State<F> {
     }
 }
 
-fn is_full(error: &io::Error) -> bool {
+pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 

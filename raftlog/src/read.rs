@@ -12,46 +12,27 @@ use super::{Disk, DiskFile, RaftLog};
 
 /// An error from reading entries.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum ReadError {
-    /// The region has no log on this shard.
     #[error("{0:?} has no Raft log on this shard")]
     NoSuchRegion(RegionId),
-    /// The entries were truncated, or their segment was recycled.
+    /// The entries were truncated, or their segment was recycled. `index` is the lowest requested index.
     #[error("entry {index} of {region:?} is no longer in the log")]
-    Compacted {
-        /// The region.
-        region: RegionId,
-        /// The lowest requested index.
-        index: u64,
-    },
+    Compacted { region: RegionId, index: u64 },
     /// The index is beyond the last entry.
     #[error("entry {index} of {region:?} is not in the log")]
-    Unavailable {
-        /// The region.
-        region: RegionId,
-        /// The index that is missing.
-        index: u64,
-    },
-    /// The segment cannot be read.
+    Unavailable { region: RegionId, index: u64 },
     #[error("failed to read a Raft log segment")]
     Io(#[from] std::io::Error),
     /// A durable block is corrupt, so the peer has lost records.
     #[error("entry {index} of {region:?} is corrupt on disk")]
-    Corrupt {
-        /// The region.
-        region: RegionId,
-        /// The entry.
-        index: u64,
-    },
+    Corrupt { region: RegionId, index: u64 },
 }
 
 impl<D: Disk> RaftLog<D> {
     /// Reads the entries in `[low, high)`, up to `max_bytes` but at least one.
     ///
     /// Costs one disk read of up to about 1 MiB per run, so the caller should cache recent entries.
-    ///
-    /// # Errors
-    /// [`ReadError`]
     pub async fn entries(
         &self,
         region: RegionId,
@@ -86,8 +67,7 @@ impl<D: Disk> RaftLog<D> {
 
     fn locate(&self, region: RegionId, low: u64, index: u64) -> Result<Run, ReadError> {
         let state = self.state.borrow();
-        let log = state.index.peers.get(&region);
-        let log = log.ok_or(ReadError::NoSuchRegion(region))?;
+        let log = state.index.peers.get(&region).ok_or(ReadError::NoSuchRegion(region))?;
         if index <= log.truncated.index {
             return Err(ReadError::Compacted { region, index: low });
         }
@@ -102,9 +82,7 @@ impl<D: Disk> RaftLog<D> {
         low: u64,
         high: u64,
     ) -> Result<Option<Vec<LogEntry>>, ReadError> {
-        let Some(blocks) = self.read_blocks(run.segment, run.start, run.end).await? else {
-            return Ok(None);
-        };
+        let Some(blocks) = self.read_blocks(run.segment, run.start, run.end).await? else { return Ok(None) };
         let mut found: Vec<Option<LogEntry>> = vec![None; (high - low) as usize];
         for records in blocks {
             for framed in record::decode_all(records) {
@@ -132,15 +110,10 @@ impl<D: Disk> RaftLog<D> {
     pub(crate) async fn read_event(&self, event: u64, at: BlockAddr) -> Result<Option<Lifecycle>, ReadError> {
         let blocks = self.read_blocks(at.segment, at.unit, at.unit).await?;
         let records = blocks.into_iter().flatten().flat_map(record::decode_all);
-        Ok(records
-            .filter_map(|framed| match framed {
-                Ok(framed) => Some(framed.record),
-                Err(_) => None,
-            })
-            .find_map(|record| match record {
-                Record::Lifecycle(lifecycle) if lifecycle.event == event => Some(lifecycle),
-                _ => None,
-            }))
+        Ok(records.flatten().find_map(|framed| match framed.record {
+            Record::Lifecycle(lifecycle) if lifecycle.event == event => Some(lifecycle),
+            _ => None,
+        }))
     }
 
     /// Reads the records of the intact blocks that start in units `start..=end`. Returns `None` if the segment is gone.
@@ -153,13 +126,7 @@ impl<D: Disk> RaftLog<D> {
             let last = end.min(durable_end - 1);
             self.read_from_file(&*file, segment, start, last, &mut blocks).await?;
         }
-        for records in memory {
-            match records {
-                Some(records) => blocks.push(records),
-                None => return Ok(None),
-            }
-        }
-        Ok(Some(blocks))
+        Ok(blocks.into_iter().map(Some).chain(memory).collect())
     }
 
     /// Returns the range's blocks that are not durable yet, the first unit that is not durable, and the segment's file.
@@ -172,8 +139,7 @@ impl<D: Disk> RaftLog<D> {
         for block in closed {
             first = first.min(block.at.unit);
             if (start..=end).contains(&block.at.unit) {
-                let payload = block.payload.clone();
-                records.push(block::unescape(payload, block.length, block.escapes));
+                records.push(block::unescape(block.payload.clone(), block.length, block.escapes));
             }
         }
         if let Some(open) = state.open.as_ref().filter(|open| open.at.segment == segment) {

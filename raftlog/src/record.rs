@@ -22,10 +22,9 @@ pub struct HardState {
 
 /// The index and term of a Raft entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Position {
-    /// Index of the entry.
     pub index: u64,
-    /// Its term.
     pub term: u64,
 }
 
@@ -40,45 +39,16 @@ pub struct LogEntry {
 
 /// A log record. Records of a peer whose id is below that of the region's newest peer are rejected.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum Record {
     /// The peer's new hard state.
-    HardState {
-        /// The region.
-        region: RegionId,
-        /// The region's peer on this shard.
-        peer: PeerId,
-        /// The state.
-        state: HardState,
-    },
-    /// Entries that replace all those at or above `first_index`.
-    Entries {
-        /// The region.
-        region: RegionId,
-        /// The region's peer on this shard.
-        peer: PeerId,
-        /// Index of the first entry.
-        first_index: u64,
-        /// The entries, consecutive.
-        entries: Vec<LogEntry>,
-    },
+    HardState { region: RegionId, peer: PeerId, state: HardState },
+    /// Consecutive entries that replace all those at or above `first_index`.
+    Entries { region: RegionId, peer: PeerId, first_index: u64, entries: Vec<LogEntry> },
     /// Entries up to and including `at` are no longer needed.
-    Truncated {
-        /// The region.
-        region: RegionId,
-        /// The region's peer on this shard.
-        peer: PeerId,
-        /// The last truncated entry.
-        at: Position,
-    },
+    Truncated { region: RegionId, peer: PeerId, at: Position },
     /// Marks a peer that may have lost durable records, or clears the mark at an operator's request.
-    CorruptionMark {
-        /// The region.
-        region: RegionId,
-        /// The region's peer on this shard.
-        peer: PeerId,
-        /// Whether the mark is set or cleared.
-        is_corrupt: bool,
-    },
+    CorruptionMark { region: RegionId, peer: PeerId, is_corrupt: bool },
     /// A peer lifecycle event.
     Lifecycle(Lifecycle),
 }
@@ -122,27 +92,13 @@ pub struct Scope {
 
 /// The effect of a lifecycle record on a peer's Raft log.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub enum LogEffect {
-    /// Creates or resets the peer's log. The hard state of an existing peer never regresses.
-    Start {
-        /// The region.
-        region: RegionId,
-        /// The region's peer on this shard.
-        peer: PeerId,
-        /// The initial hard state.
-        hard_state: HardState,
-        /// The entry before the first one.
-        truncated: Position,
-        /// Entries from `truncated.index + 1` on.
-        entries: Vec<LogEntry>,
-    },
+    /// Creates or resets the peer's log, with `entries` from `truncated.index + 1` on. The hard state of an existing
+    /// peer never regresses.
+    Start { region: RegionId, peer: PeerId, hard_state: HardState, truncated: Position, entries: Vec<LogEntry> },
     /// Removes the hard state and entries of the peer, and of older peers of its region.
-    End {
-        /// The region.
-        region: RegionId,
-        /// The peer whose log is removed.
-        peer: PeerId,
-    },
+    End { region: RegionId, peer: PeerId },
 }
 
 macro_rules! kinds {
@@ -339,11 +295,9 @@ pub(crate) fn decode_all(mut records: Bytes) -> impl Iterator<Item = Result<Fram
 fn decode(records: &mut Bytes) -> Result<Framed, DecodeError> {
     let whole = records.len();
     let kind = Reader(records).byte()?;
-    let body = Reader(records).bytes()?;
+    let mut body = Reader(records).bytes()?;
     let len = whole - records.len();
-    let mut body = body;
-    let mut reader = Reader(&mut body);
-    let record = decode_body(kind & !REWRITTEN, &mut reader)?;
+    let record = decode_body(kind & !REWRITTEN, &mut Reader(&mut body))?;
     if !body.is_empty() {
         return Err(DecodeError::Malformed);
     }
@@ -359,14 +313,9 @@ fn decode_body(kind: u8, reader: &mut Reader<'_>) -> Result<Record, DecodeError>
         HARD_STATE => Record::HardState { region, peer, state: reader.hard_state()? },
         ENTRIES => Record::Entries { region, peer, first_index: reader.counter()?, entries: reader.entries()? },
         TRUNCATED => Record::Truncated { region, peer, at: reader.position()? },
-        CORRUPTION_MARK => Record::CorruptionMark {
-            region,
-            peer,
-            is_corrupt: match reader.int()? {
-                0 => false,
-                1 => true,
-                _ => return Err(DecodeError::Malformed),
-            },
+        CORRUPTION_MARK => match reader.int()? {
+            flag @ (0 | 1) => Record::CorruptionMark { region, peer, is_corrupt: flag == 1 },
+            _ => return Err(DecodeError::Malformed),
         },
         _ => return Err(DecodeError::Malformed),
     })

@@ -50,9 +50,7 @@ fn follows(last: &ScannedBlock, next: &ScannedBlock) -> bool {
 /// Orders the blocks of all files of one log.
 pub(crate) fn link(blocks: &[ScannedBlock]) -> LinkedBlocks {
     let max = |field: fn(&Header) -> u64| blocks.iter().map(|block| field(&block.header)).max();
-    let Some(oldest) = max(|header| header.oldest) else {
-        return LinkedBlocks::default();
-    };
+    let Some(oldest) = max(|header| header.oldest) else { return LinkedBlocks::default() };
     let mut linked = LinkedBlocks {
         oldest,
         last_segment: max(|header| header.segment).unwrap_or(0),
@@ -73,10 +71,8 @@ pub(crate) fn link(blocks: &[ScannedBlock]) -> LinkedBlocks {
     let mut next = start.copied();
     while let Some(block) = next {
         linked.chain.push(block);
-        next = by_sequence
-            .get(&(block.header.sequence + 1))
-            .and_then(|all| all.iter().find(|candidate| follows(&block, candidate)))
-            .copied();
+        let candidates = by_sequence.get(&(block.header.sequence + 1));
+        next = candidates.into_iter().flatten().find(|candidate| follows(&block, candidate)).copied();
     }
     detect_corruption(&mut linked, &by_sequence);
     linked

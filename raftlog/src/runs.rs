@@ -30,7 +30,7 @@ pub(crate) struct Run {
     /// First unit of the first and of the last block.
     pub(crate) start: u32,
     pub(crate) end: u32,
-    /// Whether any entry is above the released index, so that the run must be kept. Maintained by [`Running`].
+    /// Whether any entry is above the released index, so that the run must be kept. Maintained by [`Runs`].
     pub(crate) live: bool,
 }
 

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use executor::{AlignedBuf, FillRate};
 
 use super::block::{self, Flags, Header, UNIT};
+use super::purge::is_full;
 use super::record::{self, LogEffect, LogEntry};
 use super::runs::BlockAddr;
 use super::{Disk, DiskFile, Index, LogConfig, LogError, RECORD_BYTES_MAX, RaftLog, Record};
@@ -125,6 +126,11 @@ impl<F> State<F> {
         }
     }
 
+    /// Puts the log into a permanent error state.
+    pub(crate) fn fail(&mut self, message: String) -> LogError {
+        self.error.insert(LogError::Failed(message)).clone()
+    }
+
     pub(crate) fn check(&self) -> Result<(), LogError> {
         self.error.clone().map_or(Ok(()), Err)
     }
@@ -171,13 +177,12 @@ impl<F> State<F> {
         {
             self.index.preserve_hard_states(lifecycle);
         }
-        let Record::Entries { region, peer, first_index, entries } = record else {
+        let Record::Entries { region, peer, mut first_index, entries } = record else {
             return self.append_whole(&record, rewritten);
         };
         if let Some(entry) = entries.iter().find(|entry| entry.data.len() + 64 > RECORD_BYTES_MAX) {
             return Err(LogError::TooLarge(entry.data.len()));
         }
-        let mut first_index = first_index;
         for chunk in split_entries(entries, self.block_bytes) {
             let count = chunk.len() as u64;
             let record = Record::Entries { region, peer, first_index, entries: chunk };
@@ -233,15 +238,8 @@ impl<F> State<F> {
     fn push_closed(&mut self, at: BlockAddr, mut records: Vec<u8>, count: u32, flags: Flags) {
         let length = records.len() as u32;
         let escapes = block::escape(&mut records);
-        let closed = ClosedBlock {
-            at,
-            payload: Bytes::from(records),
-            length,
-            escapes,
-            count,
-            event: self.index.last_event,
-            flags,
-        };
+        let (payload, event) = (Bytes::from(records), self.index.last_event);
+        let closed = ClosedBlock { at, payload, length, escapes, count, event, flags };
         self.tail.unit = at.unit + closed.units();
         self.closed.push_back(closed);
     }
@@ -250,11 +248,6 @@ impl<F> State<F> {
         let open = self.open.as_ref().map_or(0, |open| open.records.len());
         let closed: usize = self.closed.iter().map(|block| block.payload.len()).sum();
         (open + closed) as u64
-    }
-
-    fn planned_bytes(&self) -> u64 {
-        let planned: u64 = self.planned.values().map(|&units| u64::from(units)).sum();
-        planned * UNIT as u64
     }
 
     fn header(&self, block: &ClosedBlock, shard: u32) -> Header {
@@ -280,7 +273,8 @@ impl<F> State<F> {
 impl<F: DiskFile> State<F> {
     pub(crate) fn used_bytes(&self) -> u64 {
         let files: u64 = self.segments.values().map(|s| s.file.len_bytes()).sum();
-        files + self.planned_bytes()
+        let planned_units: u64 = self.planned.values().map(|&units| u64::from(units)).sum();
+        files + planned_units * UNIT as u64
     }
 
     pub(crate) fn free_bytes(&self) -> u64 {
@@ -374,9 +368,6 @@ impl<D: Disk> RaftLog<D> {
 
     /// Writes an empty block that proves all earlier blocks durable, if [`next_seal`](Self::next_seal) is `Some`.
     /// Without it, recovery could not tell the loss of the last block from a torn tail.
-    ///
-    /// # Errors
-    /// As [`commit`](Self::commit).
     pub async fn seal(&self) -> Result<CommitStats, LogError> {
         if self.next_seal().is_none() {
             return self.commit().await;
@@ -406,14 +397,7 @@ impl<D: Disk> RaftLog<D> {
         failure.armed = false;
         drop(failure);
         let mut state = self.state.borrow_mut();
-        let (bytes, writes) = match written {
-            Ok(done) => done,
-            Err(error) => {
-                let error = LogError::Failed(error.to_string());
-                state.error = Some(error.clone());
-                return Err(error);
-            }
-        };
+        let (bytes, writes) = written.map_err(|error| state.fail(error.to_string()))?;
         let last = state.closed.drain(..blocks).next_back();
         let empty = last.as_ref().is_some_and(|block| block.length == 0);
         state.durable_segment = last.map_or(state.durable_segment, |block| block.at.segment);
@@ -438,9 +422,7 @@ impl<D: Disk> RaftLog<D> {
         loop {
             let (number, units, spare) = {
                 let mut state = self.state.borrow_mut();
-                let Some((&number, &units)) = state.planned.first_key_value() else {
-                    return Ok(());
-                };
+                let Some((&number, &units)) = state.planned.first_key_value() else { return Ok(()) };
                 let is_regular_size = units == state.segment_units;
                 let spare = (is_regular_size && state.free.len() > 1).then(|| state.free.remove(0));
                 (number, units, spare)
@@ -464,23 +446,16 @@ impl<D: Disk> RaftLog<D> {
         if reserve == Reserve::Take && units == state.segment_units && !state.free.is_empty() {
             return Ok(state.free.remove(0));
         }
-        match error.kind() {
-            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Err(LogError::DiskFull(error.to_string())),
-            _ => {
-                let error = LogError::Failed(error.to_string());
-                state.error = Some(error.clone());
-                Err(error)
-            }
-        }
+        Err(if is_full(&error) { LogError::DiskFull(error.to_string()) } else { state.fail(error.to_string()) })
     }
 
-    pub(crate) async fn create_file(&self, bytes: u64, haste: FillRate) -> io::Result<Segment<D::File>> {
+    pub(crate) async fn create_file(&self, bytes: u64, rate: FillRate) -> io::Result<Segment<D::File>> {
         let name = {
             let mut state = self.state.borrow_mut();
             state.next_name += 1;
             super::disk::file_name(state.next_name - 1)
         };
-        match self.disk.create(&name, bytes, haste).await {
+        match self.disk.create(&name, bytes, rate).await {
             Ok(file) => Ok(Segment { name, file: Rc::new(file) }),
             Err(error) => {
                 // Best effort: the next open also discards a partial file without blocks.
@@ -500,8 +475,7 @@ struct FailIfDropped<'a, F> {
 impl<F> Drop for FailIfDropped<'_, F> {
     fn drop(&mut self) {
         if self.armed {
-            let error = LogError::Failed("a commit was cancelled during its write".to_owned());
-            self.state.borrow_mut().error = Some(error);
+            self.state.borrow_mut().fail("a commit was cancelled during its write".to_owned());
         }
     }
 }
