@@ -1,6 +1,5 @@
 //! The client handle, its background tasks, and the retry policy of unary calls.
 
-use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,6 +12,8 @@ use crate::members::{Members, Route};
 use crate::{PdClientError, PdOptions, heartbeat, tso};
 
 pub(crate) type Stub = pdpb::PdClient<Channel>;
+/// Extracts the header from a response of type `R`.
+type HeaderOf<R> = fn(&R) -> &Option<pdpb::ResponseHeader>;
 
 /// Timeout of one attempt, as in TiKV.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,42 +56,6 @@ pub(crate) struct Inner {
     pub(crate) tso: tso::Queue,
     pub(crate) heartbeats: heartbeat::Outbox,
 }
-
-pub(crate) trait HasHeader {
-    fn header(&self) -> Option<&pdpb::ResponseHeader>;
-}
-
-macro_rules! impl_has_header {
-    ($($response:ident),* $(,)?) => {
-        $(impl HasHeader for pdpb::$response {
-            fn header(&self) -> Option<&pdpb::ResponseHeader> {
-                self.header.as_ref()
-            }
-        })*
-    };
-}
-
-impl_has_header!(
-    AllocIdResponse,
-    AskBatchSplitResponse,
-    BootstrapResponse,
-    GetAllGcSafePointV2Response,
-    GetAllStoresResponse,
-    GetGcSafePointResponse,
-    GetRegionResponse,
-    ScanRegionsResponse,
-    GetStoreResponse,
-    IsBootstrappedResponse,
-    PutStoreResponse,
-    ReportBatchSplitResponse,
-    SplitRegionsResponse,
-    UpdateGcSafePointV2Response,
-    UpdateServiceSafePointV2Response,
-    ReportMinResolvedTsResponse,
-    StoreHeartbeatResponse,
-    UpdateGcSafePointResponse,
-    UpdateServiceGcSafePointResponse,
-);
 
 pub(crate) fn check_header(header: Option<&pdpb::ResponseHeader>) -> Result<(), PdClientError> {
     match header.and_then(|header| header.error.as_ref()) {
@@ -147,32 +112,37 @@ impl Inner {
     }
 
     /// Calls `rpc` until it succeeds, fails permanently, or has used all attempts.
-    pub(crate) async fn call<R: HasHeader, F>(&self, rpc: impl Fn(Stub, CallContext) -> F) -> Result<R, PdClientError>
+    pub(crate) async fn call<R, F>(
+        &self,
+        rpc: impl Fn(Stub, CallContext) -> F,
+        header: HeaderOf<R>,
+    ) -> Result<R, PdClientError>
     where
         F: Future<Output = Result<R, Status>>,
     {
         let mut wait = BACKOFF_MIN;
         for _ in 1..ATTEMPTS_MAX {
-            match self.call_once(&rpc).await {
+            match self.call_once(&rpc, header).await {
                 Err(PdClientError::Call(status)) if is_retryable(&status) => back_off(&mut wait).await,
                 // The attempt has already waited for a route.
                 Err(PdClientError::NoLeader(_)) => {}
                 done => return done,
             }
         }
-        self.call_once(&rpc).await
+        self.call_once(&rpc, header).await
     }
 
-    pub(crate) async fn call_once<R: HasHeader, F>(
+    pub(crate) async fn call_once<R, F>(
         &self,
-        rpc: &impl Fn(Stub, CallContext) -> F,
+        rpc: impl Fn(Stub, CallContext) -> F,
+        header: HeaderOf<R>,
     ) -> Result<R, PdClientError>
     where
         F: Future<Output = Result<R, Status>>,
     {
         let route = self.members.route().await?;
         let response = self.attempt(&route, rpc(route.stub(), self.call_context())).await?;
-        check_header(response.header())?;
+        check_header(header(&response).as_ref())?;
         Ok(response)
     }
 

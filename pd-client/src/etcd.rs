@@ -1,5 +1,6 @@
 //! Access to the keys that TiDB and its clients use in PD's etcd.
 
+use bytes::Bytes;
 use net::Channel;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::request_op::Request;
@@ -16,23 +17,15 @@ const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
 const PAGE: i64 = 100;
 
 impl PdClient {
-    /// Returns whether TiDB has ever used the cluster.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`]. The call is not retried.
+    /// Returns whether TiDB has ever used the cluster. The call is not retried.
     pub async fn has_tidb(&self) -> Result<bool, PdClientError> {
         for prefix in TIDB_KEYS {
-            let mut from = bytes::Bytes::from(prefix);
+            let mut from = Bytes::from(prefix);
             // `0` is the byte after `/`.
-            let end = bytes::Bytes::from([&prefix[..prefix.len() - 1], "0"].concat());
+            let end = Bytes::from([&prefix[..prefix.len() - 1], "0"].concat());
             loop {
-                let request = RangeRequest {
-                    key: from,
-                    range_end: end.clone(),
-                    limit: PAGE,
-                    keys_only: true,
-                    ..Default::default()
-                };
+                let (key, range_end) = (from, end.clone());
+                let request = RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..Default::default() };
                 let page = self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs;
                 // Safe point keys exist without TiDB too.
                 if page.iter().any(|found| !found.key.ends_with(SAVED_SAFE_POINT.as_bytes())) {
@@ -45,16 +38,13 @@ impl PdClient {
         Ok(false)
     }
 
-    /// Publishes the txn safe point to clients. Basalt's PD does this itself; upstream PD leaves it to TiDB.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`]. The call is not retried, and fails if another writer updates the key concurrently.
+    /// Publishes the txn safe point to clients. Basalt's PD does this itself; upstream PD leaves it to TiDB. The call
+    /// is not retried, and fails if another writer updates the key concurrently.
     pub async fn announce_txn_safe_point(&self, keyspace: Option<u32>, safe_point: u64) -> Result<(), PdClientError> {
-        let key = match keyspace {
+        let key = Bytes::from(match keyspace {
             None => SAVED_SAFE_POINT.to_owned(),
             Some(id) => format!("/keyspaces/tidb/{id}{SAVED_SAFE_POINT}"),
-        };
-        let key = bytes::Bytes::from(key);
+        });
         let request = RangeRequest { key: key.clone(), ..Default::default() };
         let current =
             self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs.pop().unwrap_or_default();

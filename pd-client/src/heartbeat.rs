@@ -44,9 +44,7 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub(super) fn put(&self, mut report: RegionHeartbeatRequest) {
-        let Some(id) = report.region.as_ref().map(|region| region.id) else {
-            return;
-        };
+        let Some(id) = report.region.as_ref().map(|region| region.id) else { return };
         let mut reports = self.reports.borrow_mut();
         if let Some(older) = reports.remove(&id) {
             merge_flow(&older, &mut report);
@@ -72,9 +70,7 @@ impl Outbox {
 
     /// Requeues an unsent heartbeat, or merges it into a newer one.
     fn requeue(&self, report: RegionHeartbeatRequest) {
-        let Some(id) = report.region.as_ref().map(|region| region.id) else {
-            return;
-        };
+        let Some(id) = report.region.as_ref().map(|region| region.id) else { return };
         let mut reports = self.reports.borrow_mut();
         match reports.get_mut(&id) {
             Some(newer) => merge_flow(&report, newer),

@@ -7,7 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::future::{Future, pending};
+use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -220,10 +220,7 @@ impl Members {
         }
     }
 
-    /// Polls until there is a route.
-    ///
-    /// # Errors
-    /// [`PdClientError::OtherCluster`] if every address belongs to another cluster.
+    /// Polls until there is a route. Fails if every address belongs to another cluster.
     pub(super) async fn search(&self) -> Result<(), PdClientError> {
         let mut polls = FuturesUnordered::new();
         let mut polled = BTreeSet::new();
@@ -299,12 +296,8 @@ impl Members {
             (theirs, ours) if theirs != ours => return PollResult::Foreign(theirs),
             _ => {}
         }
-        let own_url = response
-            .leader
-            .iter()
-            .flat_map(|leader| &leader.client_urls)
-            .find(|url| strip_scheme(url) == strip_scheme(address));
-        match own_url.cloned() {
+        let mut leader_urls = response.leader.iter().flat_map(|leader| &leader.client_urls);
+        match leader_urls.find(|url| strip_scheme(url) == strip_scheme(address)).cloned() {
             Some(leader) => PollResult::Leader(Path { leader, via: None }, response),
             None => PollResult::Member(response),
         }

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use bytes::Bytes;
 use proto::rpc::CallContext;
 use proto::{metapb, pdpb};
 
@@ -26,45 +27,31 @@ impl std::fmt::Display for StoreStart {
     }
 }
 
-/// Calls a method with retries.
+/// Calls a method of the stub with retries, or without them if the last argument is `call_once`.
 macro_rules! call {
     ($client:ident, $method:ident, $request:ident) => {
-        $client.0.call(|stub: Stub, cx| {
+        call!($client, $method, $request, call)
+    };
+    ($client:ident, $method:ident, $request:ident, $call:ident) => {{
+        let rpc = |stub: Stub, cx| {
             let request = $request.clone();
             async move { stub.$method(cx, &request).await }
-        })
-    };
-}
-
-/// Calls a method without retries.
-macro_rules! call_once {
-    ($client:ident, $method:ident, $request:ident) => {
-        $client.0.call_once(&|stub: Stub, cx| {
-            let request = $request.clone();
-            async move { stub.$method(cx, &request).await }
-        })
-    };
+        };
+        $client.0.$call(rpc, |response| &response.header)
+    }};
 }
 
 impl PdClient {
     /// Allocates a cluster-wide unique id.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
     pub async fn alloc_id(&self) -> Result<u64, PdClientError> {
         let request = pdpb::AllocIdRequest { header: self.0.header() };
-        let response = call!(self, alloc_id, request).await?;
-        Ok(response.id)
+        Ok(call!(self, alloc_id, request).await?.id)
     }
 
     /// Returns whether the cluster has its first store and region.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
     pub async fn is_bootstrapped(&self) -> Result<bool, PdClientError> {
         let request = pdpb::IsBootstrappedRequest { header: self.0.header() };
-        let response = call!(self, is_bootstrapped, request).await?;
-        Ok(response.bootstrapped)
+        Ok(call!(self, is_bootstrapped, request).await?.bootstrapped)
     }
 
     /// Bootstraps the cluster with its first store and region.
@@ -84,14 +71,14 @@ impl PdClient {
     /// also rejects a `start` that is not newer than the last one.
     pub async fn put_store(&self, store: metapb::Store, start: Option<&StoreStart>) -> Result<(), PdClientError> {
         let request = pdpb::PutStoreRequest { header: self.0.header(), store: Some(store) };
-        let response = self.0.call(|stub: Stub, mut cx: CallContext| {
+        let rpc = |stub: Stub, mut cx: CallContext| {
             let request = request.clone();
             if let Some(start) = start {
                 cx.metadata.push(STORE_START, start.to_string());
             }
             async move { stub.put_store(cx, &request).await }
-        });
-        response.await.map(drop)
+        };
+        self.0.call(rpc, |response| &response.header).await.map(drop)
     }
 
     /// Returns a store's metadata.
@@ -100,37 +87,23 @@ impl PdClient {
     /// [`PdClientError::Refused`] for an unknown store.
     pub async fn store(&self, store_id: u64) -> Result<metapb::Store, PdClientError> {
         let request = pdpb::GetStoreRequest { header: self.0.header(), store_id };
-        let response = call!(self, get_store, request).await?;
-        Ok(response.store.unwrap_or_default())
+        Ok(call!(self, get_store, request).await?.store.unwrap_or_default())
     }
 
     /// Returns all stores, including tombstones.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
     pub async fn stores(&self) -> Result<Vec<metapb::Store>, PdClientError> {
         let request = pdpb::GetAllStoresRequest { header: self.0.header(), exclude_tombstone_stores: false };
-        let response = call!(self, get_all_stores, request).await?;
-        Ok(response.stores)
+        Ok(call!(self, get_all_stores, request).await?.stores)
     }
 
     /// Returns the region that contains an encoded key, with its leader if known.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
-    pub async fn region(
-        &self,
-        key: bytes::Bytes,
-    ) -> Result<Option<(metapb::Region, Option<metapb::Peer>)>, PdClientError> {
+    pub async fn region(&self, key: Bytes) -> Result<Option<(metapb::Region, Option<metapb::Peer>)>, PdClientError> {
         let request = pdpb::GetRegionRequest { header: self.0.header(), region_key: key, need_buckets: false };
         let response = call!(self, get_region, request).await?;
         Ok(response.region.map(|region| (region, response.leader)))
     }
 
     /// Returns the first region, if PD knows it. Unlike a lookup by key, this does not wait for a leader's heartbeat.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
     pub async fn first_region(&self) -> Result<Option<metapb::Region>, PdClientError> {
         let request = pdpb::ScanRegionsRequest { header: self.0.header(), limit: 1, ..Default::default() };
         let response = call!(self, scan_regions, request).await?;
@@ -138,25 +111,18 @@ impl PdClient {
     }
 
     /// Returns the region with this id, if PD knows it.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
     pub async fn region_by_id(&self, region_id: u64) -> Result<Option<metapb::Region>, PdClientError> {
         let request = pdpb::GetRegionByIdRequest { header: self.0.header(), region_id, need_buckets: false };
-        let response = call!(self, get_region_by_id, request).await?;
-        Ok(response.region)
+        Ok(call!(self, get_region_by_id, request).await?.region)
     }
 
-    /// Reports the store's statistics. Nodes call it every ten seconds.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`]. The call is not retried, because the next heartbeat supersedes it.
+    /// Reports the store's statistics. The call is not retried, because the next heartbeat supersedes it.
     pub async fn store_heartbeat(
         &self,
         stats: pdpb::StoreStats,
     ) -> Result<pdpb::StoreHeartbeatResponse, PdClientError> {
         let request = pdpb::StoreHeartbeatRequest { header: self.0.header(), stats: Some(stats), ..Default::default() };
-        call_once!(self, store_heartbeat, request).await
+        call!(self, store_heartbeat, request, call_once).await
     }
 
     /// Allocates ids for `count` new regions, each with as many peers as `region`.
@@ -168,48 +134,30 @@ impl PdClient {
         region: metapb::Region,
         count: u32,
     ) -> Result<Vec<pdpb::SplitId>, PdClientError> {
-        let request = pdpb::AskBatchSplitRequest {
-            header: self.0.header(),
-            region: Some(region),
-            split_count: count,
-            ..Default::default()
-        };
-        let response = call!(self, ask_batch_split, request).await?;
-        Ok(response.ids)
+        let (header, region) = (self.0.header(), Some(region));
+        let request = pdpb::AskBatchSplitRequest { header, region, split_count: count, ..Default::default() };
+        Ok(call!(self, ask_batch_split, request).await?.ids)
     }
 
     /// Reports the regions that a split has produced, in key order.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
     pub async fn report_batch_split(&self, regions: Vec<metapb::Region>) -> Result<(), PdClientError> {
         let request = pdpb::ReportBatchSplitRequest { header: self.0.header(), regions };
         call!(self, report_batch_split, request).await.map(drop)
     }
 
     /// Requests splits at the region bounds `split_keys`, without retries. Returns the percentage that exist.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
-    pub async fn split_regions(&self, split_keys: Vec<bytes::Bytes>) -> Result<u64, PdClientError> {
+    pub async fn split_regions(&self, split_keys: Vec<Bytes>) -> Result<u64, PdClientError> {
         let request = pdpb::SplitRegionsRequest { header: self.0.header(), split_keys, retry_limit: 1 };
-        Ok(call_once!(self, split_regions, request).await?.finished_percentage)
+        Ok(call!(self, split_regions, request, call_once).await?.finished_percentage)
     }
 
     /// Returns the cluster's GC safe point.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
     pub async fn gc_safe_point(&self) -> Result<u64, PdClientError> {
         let request = pdpb::GetGcSafePointRequest { header: self.0.header() };
-        let response = call!(self, get_gc_safe_point, request).await?;
-        Ok(response.safe_point)
+        Ok(call!(self, get_gc_safe_point, request).await?.safe_point)
     }
 
     /// Returns the keyspace id and safe point of each keyspace that has its own.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
     pub async fn keyspace_safe_points(&self) -> Result<Vec<(u32, u64)>, PdClientError> {
         let request = pdpb::GetAllGcSafePointV2Request { header: self.0.header() };
         let response = call!(self, get_all_gc_safe_point_v2, request).await?;
@@ -219,36 +167,20 @@ impl PdClient {
     /// Advances the txn safe point towards `safe_point`, as far as service safe points allow, and returns it. Clients
     /// eventually reject transactions that started at or before it. `keyspace` selects a keyspace with its own safe
     /// point; `None` is the rest of the cluster.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
     pub async fn advance_txn_safe_point(&self, keyspace: Option<u32>, safe_point: u64) -> Result<u64, PdClientError> {
+        // PD accepts no other TTL for this service.
+        let (service_id, ttl) = ("gc_worker".into(), i64::MAX);
+        let header = self.0.header();
         if let Some(keyspace_id) = keyspace {
-            let request = pdpb::UpdateServiceSafePointV2Request {
-                header: self.0.header(),
-                keyspace_id,
-                service_id: "gc_worker".into(),
-                ttl: i64::MAX,
-                safe_point,
-            };
+            let request = pdpb::UpdateServiceSafePointV2Request { header, keyspace_id, service_id, ttl, safe_point };
             return Ok(call!(self, update_service_safe_point_v2, request).await?.min_safe_point);
         }
-        let request = pdpb::UpdateServiceGcSafePointRequest {
-            header: self.0.header(),
-            service_id: "gc_worker".into(),
-            // PD accepts no other TTL for this service.
-            ttl: i64::MAX,
-            safe_point,
-        };
-        let response = call!(self, update_service_gc_safe_point, request).await?;
-        Ok(response.min_safe_point)
+        let request = pdpb::UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
+        Ok(call!(self, update_service_gc_safe_point, request).await?.min_safe_point)
     }
 
     /// Allows GC up to `safe_point`. The caller must have resolved all transactions that started by then. `keyspace`
     /// selects a keyspace with its own safe point; `None` is the rest of the cluster.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`].
     pub async fn update_gc_safe_point(&self, keyspace: Option<u32>, safe_point: u64) -> Result<(), PdClientError> {
         if let Some(keyspace_id) = keyspace {
             let request = pdpb::UpdateGcSafePointV2Request { header: self.0.header(), keyspace_id, safe_point };
@@ -258,21 +190,15 @@ impl PdClient {
         call!(self, update_gc_safe_point, request).await.map(drop)
     }
 
-    /// Reports the store's minimum resolved timestamp.
-    ///
-    /// # Errors
-    /// Any [`PdClientError`]. The call is not retried, because the next report supersedes it.
+    /// Reports the store's minimum resolved timestamp. The call is not retried, because the next report supersedes it.
     pub async fn report_min_resolved_ts(&self, store_id: u64, ts: u64) -> Result<(), PdClientError> {
         let header = self.0.header();
         let request = pdpb::ReportMinResolvedTsRequest { header, store_id, min_resolved_ts: ts };
-        call_once!(self, report_min_resolved_ts, request).await.map(drop)
+        call!(self, report_min_resolved_ts, request, call_once).await.map(drop)
     }
 
     /// Allocates `count` consecutive timestamps (at least one) and returns the largest. Concurrent callers share one
-    /// request.
-    ///
-    /// # Errors
-    /// [`PdClientError::Busy`] if too many callers are waiting, or any other [`PdClientError`].
+    /// request. Fails with [`PdClientError::Busy`] if too many are waiting.
     pub async fn timestamps(&self, count: u32) -> Result<u64, PdClientError> {
         self.0.tso.take(count.max(1)).await
     }

@@ -51,10 +51,7 @@ impl Queue {
     fn batch(&self) -> Batch {
         let mut batch = Batch { count: 0, waiting: Vec::new() };
         let mut waiting = self.waiting.borrow_mut();
-        while let Some(next) = waiting.front() {
-            if batch.count + next.count > BATCH_MAX {
-                break;
-            }
+        while waiting.front().is_some_and(|next| batch.count + next.count <= BATCH_MAX) {
             let next = waiting.pop_front().expect("the queue has a front");
             if !next.sender.is_canceled() {
                 batch.count += next.count;
@@ -74,16 +71,16 @@ impl Batch {
     /// Distributes the timestamps up to `largest` among the callers.
     fn complete(self, largest: u64) {
         let mut last = largest - u64::from(self.count);
-        for waiting in self.waiting {
-            last += u64::from(waiting.count);
+        for waiter in self.waiting {
+            last += u64::from(waiter.count);
             // A caller that has cancelled leaves a harmless gap.
-            let _ = waiting.sender.send(Ok(last));
+            let _ = waiter.sender.send(Ok(last));
         }
     }
 
     fn fail(self, error: &PdClientError) {
-        for waiting in self.waiting {
-            let _ = waiting.sender.send(Err(error.clone()));
+        for waiter in self.waiting {
+            let _ = waiter.sender.send(Err(error.clone()));
         }
     }
 }
