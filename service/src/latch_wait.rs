@@ -12,10 +12,7 @@ use crate::response::Outcome;
 use shard::LatchGuard;
 
 impl Request {
-    /// Waits for the latches of `keys`.
-    ///
-    /// # Errors
-    /// The error of a leader read's checks, if they fail while another request holds a latch.
+    /// Waits for the latches of `keys`. Fails if a leader read's checks fail while another request holds a latch.
     pub(super) async fn latch<'k>(
         &mut self,
         context: &Context,

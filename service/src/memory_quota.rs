@@ -92,10 +92,7 @@ impl ResponseQuota {
         bytes < COUNTED_MIN || self.used() < self.bytes_max
     }
 
-    /// Waits until the quota has space for `reservation` to grow, or until it may overdraw the quota.
-    ///
-    /// # Errors
-    /// [`RegionError::ServerIsBusy`] after [`RESPONSE_WAIT`].
+    /// Waits until `reservation` may grow or overdraw the quota. Fails with `ServerIsBusy` after [`RESPONSE_WAIT`].
     pub(crate) async fn wait(&self, reservation: &mut Reservation) -> Result<(), RegionError> {
         let mut backoff = Duration::from_millis(1);
         let started = executor::now();
@@ -109,10 +106,8 @@ impl ResponseQuota {
                 return Ok(());
             }
             if executor::now().since(started) > RESPONSE_WAIT {
-                return Err(RegionError::ServerIsBusy {
-                    reason: "too many responses are waiting for clients to read them".into(),
-                    backoff_ms: 500,
-                });
+                let reason = "too many responses are waiting for clients to read them".into();
+                return Err(RegionError::ServerIsBusy { reason, backoff_ms: 500 });
             }
             executor::sleep(backoff).await;
             backoff = (backoff * 2).min(Duration::from_millis(50));
@@ -155,10 +150,8 @@ impl RequestQuota {
         RequestQuota { bytes_max, used: Rc::default() }
     }
 
-    /// Waits until the quota has space for `bytes`. A request of any size is admitted if the quota is unused.
-    ///
-    /// # Errors
-    /// [`RegionError::ServerIsBusy`] after [`REQUEST_WAIT`].
+    /// Waits until the quota has space for `bytes`. A request of any size is admitted if the quota is unused. Fails
+    /// with `ServerIsBusy` after [`REQUEST_WAIT`].
     pub(crate) async fn acquire(&self, bytes: usize) -> Result<RequestPermit, RegionError> {
         if bytes < COUNTED_MIN {
             return Ok(RequestPermit(None));

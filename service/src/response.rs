@@ -87,8 +87,8 @@ impl_error_response! {
     kv::RawCasResponse: |response, error| response.error = error;
     kv::RawChecksumResponse: |response, error| response.error = error;
     kv::RawCoprocessorResponse: |response, error| response.error = error;
-    kv::SplitRegionResponse: |response, error| response.region_error = Some(message(error));
-    kv::ReadIndexResponse: |response, error| response.region_error = Some(message(error));
+    kv::SplitRegionResponse: |response, error| response.region_error = Some(text_error(error));
+    kv::ReadIndexResponse: |response, error| response.region_error = Some(text_error(error));
 }
 
 /// Reports a failed read in a response that has only a region error and a list of pairs.
@@ -97,7 +97,7 @@ impl_error_response! {
 /// Clients retry most region errors and then lose the text, but return `RaftEntryTooLarge` and its message at once.
 fn list_failure<R: ErrorResponse>(error: String) -> R {
     let raft_entry_too_large = Some(proto::errorpb::RaftEntryTooLarge::default());
-    R::region(proto::errorpb::Error { raft_entry_too_large, ..message(error) })
+    R::region(proto::errorpb::Error { raft_entry_too_large, ..text_error(error) })
 }
 
 pub(crate) fn response_too_large() -> String {
@@ -108,8 +108,9 @@ fn abort(error: String) -> kv::KvPair {
     kv::KvPair { error: Some(Box::new(kv::KeyError { abort: error, ..Default::default() })), ..Default::default() }
 }
 
-fn message(text: String) -> proto::errorpb::Error {
-    proto::errorpb::Error { message: text, ..Default::default() }
+/// Returns a region error that has only a message.
+pub(crate) fn text_error(message: String) -> proto::errorpb::Error {
+    proto::errorpb::Error { message, ..Default::default() }
 }
 
 /// Checks the size of a growing response. A batch get may name one large value a thousand times.
@@ -122,6 +123,5 @@ pub(crate) fn check_response_size(bytes: usize) -> Result<(), ReadError> {
 
 /// Encodes a response with only a region error, which is field 1 in the response of every region command.
 pub(crate) fn encode_region_error(error: &proto::errorpb::Error) -> Bytes {
-    use prost::Message as _;
-    kv::RawPutResponse { region_error: Some(error.clone()), ..Default::default() }.encode_to_vec().into()
+    proto::rpc::encode(&kv::RawPutResponse { region_error: Some(error.clone()), ..Default::default() })
 }

@@ -60,10 +60,8 @@ impl TikvService {
                 count(&self.metrics.hops);
                 let (sender, receiver) = oneshot::channel();
                 // The send fails if the client has disconnected.
-                match self
-                    .host
-                    .forward(core, (tag, body.clone()), arrived, deadline, |result| drop(sender.send(result)))
-                {
+                let on_response = |result| drop(sender.send(result));
+                match self.host.forward(core, (tag, body.clone()), arrived, deadline, on_response) {
                     // A core that has stopped may have executed the request.
                     Ok(()) => receiver.await.unwrap_or(RemoteResponse::Undetermined),
                     Err(_full) => {
@@ -141,18 +139,13 @@ pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<Remot
 
 fn serve_each(service: &Rc<TikvService>, from: CoreId, requests: Vec<RemoteRequest>) {
     use futures_util::FutureExt as _;
-    for request in requests {
-        let RemoteRequest { token, tag, deadline, arrived, body } = request;
+    for RemoteRequest { token, tag, deadline, arrived, body } in requests {
         let mut work = service.execute(tag, body, arrived, deadline);
-        match (&mut work).now_or_never() {
-            Some(response) => service.host.reply(from, token, response),
-            None => {
-                let service = service.clone();
-                executor::spawn_local(Class::Foreground, async move {
-                    let response = work.await;
-                    service.host.reply(from, token, response);
-                });
-            }
+        if let Some(response) = (&mut work).now_or_never() {
+            service.host.reply(from, token, response);
+            continue;
         }
+        let service = service.clone();
+        executor::spawn_local(Class::Foreground, async move { service.host.reply(from, token, work.await) });
     }
 }

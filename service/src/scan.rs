@@ -2,7 +2,7 @@
 
 use executor::Class;
 use mvcc::raw::{ScanState, Step};
-use mvcc::txn::command::Flashback;
+use mvcc::txn::command::{Flashback, StartTsSearch};
 use mvcc::txn::{LockScan, Scan, TimeStamp, TxnError};
 use mvcc::{ReadError, ReadView};
 
@@ -93,10 +93,14 @@ impl Request {
 pub(crate) trait Scanner: Send + 'static {
     /// Visits about `entries` entries of `view`.
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError>;
-    /// Returns the size of the keys and values collected so far.
-    fn bytes(&self) -> u64;
-    /// Returns the number of entries visited so far.
-    fn stepped(&self) -> u64;
+    /// Returns the size of the keys and values collected so far, or 0 if the scan collects none.
+    fn bytes(&self) -> u64 {
+        0
+    }
+    /// Returns the number of entries visited so far, or 0 if the scan does not count them.
+    fn stepped(&self) -> u64 {
+        0
+    }
 }
 
 impl Scanner for ScanState {
@@ -171,26 +175,14 @@ impl Scanner for OldestLock {
         step
     }
 
-    fn bytes(&self) -> u64 {
-        0
-    }
-
     fn stepped(&self) -> u64 {
         self.scan.stepped()
     }
 }
 
-impl Scanner for mvcc::txn::command::StartTsSearch {
+impl Scanner for StartTsSearch {
     fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
-        mvcc::txn::command::StartTsSearch::step(self, view, entries as u64)
-    }
-
-    fn bytes(&self) -> u64 {
-        0
-    }
-
-    fn stepped(&self) -> u64 {
-        0
+        StartTsSearch::step(self, view, entries as u64)
     }
 }
 

@@ -7,7 +7,7 @@ use proto::kvrpcpb as kv;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
 use shard::SplitError;
-use shard::admin::{split_at, split_keys_inside};
+use shard::admin::{safe_bounds, split_at, split_keys_inside};
 
 impl Request {
     pub(crate) async fn split_region(&mut self, message: kv::SplitRegionRequest) -> Outcome<kv::SplitRegionResponse> {
@@ -17,13 +17,8 @@ impl Request {
         let requested = if message.split_keys.is_empty() { vec![message.split_key] } else { message.split_keys };
         let encoded = !message.is_raw_kv || self.mode() == RawMode::V2;
         let key = |key: &Bytes| if encoded { base::codec::memcomparable(key) } else { key.to_vec() };
-        let bounds = shard::admin::safe_bounds(
-            &shard,
-            self.service.host.node.api,
-            &read.region,
-            requested.iter().map(key).collect(),
-        )
-        .await;
+        let requested = requested.iter().map(key).collect();
+        let bounds = safe_bounds(&shard, self.service.host.node.api, &read.region, requested).await;
         let keys = split_keys_inside(&read.region, bounds.map_err(CommandError::Request)?);
         if keys.is_empty() {
             return Err(CommandError::Request("no split key is inside the region".into()));

@@ -16,11 +16,9 @@ pub(crate) struct Tracker {
     pub(crate) started: Instant,
     /// When its engine snapshot was taken.
     pub(crate) snapshot: Instant,
-    /// Engine entries visited.
     pub(crate) entries_visited: u64,
-    /// Keys found.
+    /// The keys and bytes that the request found.
     pub(crate) keys: u64,
-    /// Bytes found.
     pub(crate) bytes: u64,
     /// Reads that moved to the blocking pool after a block cache miss.
     pub(crate) cache_misses: u64,
@@ -37,31 +35,26 @@ impl Tracker {
     /// their details appear only in the slow log.
     pub(crate) fn details(&self, now: Instant) -> kvrpcpb::ExecDetailsV2 {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
-        let time = kvrpcpb::TimeDetailV2 {
+        let time_detail_v2 = Some(kvrpcpb::TimeDetailV2 {
             wait_wall_time_ns: nanos(self.started.since(self.arrived)),
             process_wall_time_ns: nanos(now.since(self.started)),
             total_rpc_wall_time_ns: nanos(now.since(self.arrived)),
             ..Default::default()
-        };
-        let scan = kvrpcpb::ScanDetailV2 {
+        });
+        let scan_detail_v2 = Some(kvrpcpb::ScanDetailV2 {
             processed_versions: self.keys,
             processed_versions_size: self.bytes,
             total_versions: self.entries_visited.max(self.keys),
             rocksdb_block_read_count: self.cache_misses,
             get_snapshot_nanos: nanos(self.snapshot.since(self.started)),
             ..Default::default()
-        };
-        let write = self.write.map(|(proposed, persisted, applied)| kvrpcpb::WriteDetail {
+        });
+        let write_detail = self.write.map(|(proposed, persisted, applied)| kvrpcpb::WriteDetail {
             store_batch_wait_nanos: nanos(proposed.since(self.started)),
             persist_log_nanos: nanos(persisted.since(proposed)),
             apply_log_nanos: nanos(applied.since(persisted)),
             ..Default::default()
         });
-        kvrpcpb::ExecDetailsV2 {
-            time_detail_v2: Some(time),
-            scan_detail_v2: Some(scan),
-            write_detail: write,
-            ..Default::default()
-        }
+        kvrpcpb::ExecDetailsV2 { time_detail_v2, scan_detail_v2, write_detail, ..Default::default() }
     }
 }

@@ -22,10 +22,7 @@ use shard::RegionError;
 const MESSAGE: &str = "result undetermined: the leader was lost before the write was decided, and it may or may not be applied; \
                        read the key before writing it again";
 
-/// Returns the response to an undetermined command with this tag.
-///
-/// # Errors
-/// The status that the RPC must fail with.
+/// Returns the response to an undetermined command with this tag, or the status that its RPC must fail with.
 pub(super) fn response(tag: u32) -> Result<Bytes, Status> {
     match tag {
         tag::RAW_PUT

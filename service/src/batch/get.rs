@@ -19,6 +19,7 @@ use crate::raw::read::cache_row;
 use crate::request::{Request, region_view};
 use crate::tracker::Tracker;
 use engine::{RegionView, Tier};
+use shard::read::lacks_lease;
 use shard::{KeyKind, RegionRead, Row, Shard};
 
 /// Field numbers of `kvrpcpb.RawGetRequest` (`KEY`, `CF`) and `RawGetResponse` (`VALUE`).
@@ -81,7 +82,7 @@ impl SharedRead {
             Request::new(service.clone(), None, Tracker { arrived, started: executor::now(), ..Tracker::default() });
         let reader = request.reader(&context, "", []).ok()?;
         let shard = request.shard(&context).ok()?;
-        if context.replica_read || context.stale_read || shard::read::lacks_lease(&shard, RegionId(context.region_id)) {
+        if context.replica_read || context.stale_read || lacks_lease(&shard, RegionId(context.region_id)) {
             return None;
         }
         let read = shard.read(&context, TimeStamp::MAX).ok()?;

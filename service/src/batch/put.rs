@@ -33,11 +33,11 @@ impl Put<'_> {
         let mut put = Put::default();
         for field in Fields::new(body) {
             match field.ok()? {
-                (at @ 2, key) => put.key = body.slice_ref(key.message(at).ok()?),
-                (at @ 3, value) => put.value = body.slice_ref(value.message(at).ok()?),
-                (at @ 4, cf) => put.cf = str::from_utf8(cf.message(at).ok()?).ok()?,
-                (at @ 5, ttl) => put.ttl = ttl.varint(at).ok()?,
-                (at @ 6, for_cas) if for_cas.varint(at) != Ok(0) => return None,
+                (number @ 2, key) => put.key = body.slice_ref(key.message(number).ok()?),
+                (number @ 3, value) => put.value = body.slice_ref(value.message(number).ok()?),
+                (number @ 4, cf) => put.cf = str::from_utf8(cf.message(number).ok()?).ok()?,
+                (number @ 5, ttl) => put.ttl = ttl.varint(number).ok()?,
+                (number @ 6, for_cas) if for_cas.varint(number) != Ok(0) => return None,
                 _ => {}
             }
         }

@@ -25,7 +25,7 @@ use proto::{kvrpcpb, tikvpb};
 
 use super::{RequestGroup, group_by_context};
 use crate::metrics::count;
-use crate::response::encode_region_error;
+use crate::response::{encode_region_error, text_error};
 use crate::router::region_of;
 use crate::{TikvService, command, errors, undetermined};
 use shard::{RegionError, RemoteResponse};
@@ -80,13 +80,7 @@ impl Stream {
         match result {
             Ok(body) => self.respond(id, tag, body),
             Err(status) if status.code == Code::Unavailable => self.respond(id, 0, Bytes::new()),
-            Err(status) => {
-                self.respond(
-                    id,
-                    tag,
-                    encode_region_error(&proto::errorpb::Error { message: status.message, ..Default::default() }),
-                );
-            }
+            Err(status) => self.respond(id, tag, encode_region_error(&text_error(status.message))),
         }
     }
 }
@@ -205,23 +199,21 @@ fn start_empty(stream: &Rc<Stream>, command: Command) {
 }
 
 fn respond_malformed(stream: &Stream, command: &Command) {
-    let error = proto::errorpb::Error { message: "failed to decode the request".into(), ..Default::default() };
+    let error = text_error("failed to decode the request".into());
     stream.respond(command.id, command.tag, encode_region_error(&error));
 }
 
 /// Runs a command on this core. No task is spawned if it completes at once, as cached reads do.
 fn start_local(stream: &Rc<Stream>, command: Command, arrived: Instant) {
     let mut work = stream.service.execute(command.tag, command.body.clone(), arrived, None);
-    match (&mut work).now_or_never() {
-        Some(result) => finish(stream, command, result, arrived),
-        None => {
-            let stream = stream.clone();
-            executor::spawn_local(Class::Foreground, async move {
-                let result = work.await;
-                finish(&stream, command, result, arrived);
-            });
-        }
+    if let Some(result) = (&mut work).now_or_never() {
+        return finish(stream, command, result, arrived);
     }
+    let stream = stream.clone();
+    executor::spawn_local(Class::Foreground, async move {
+        let result = work.await;
+        finish(&stream, command, result, arrived);
+    });
 }
 
 /// Runs raw puts on this core as one write, or individually if that write is rejected.

@@ -1,19 +1,14 @@
 //! Causal timestamps for API V2 raw writes. Each core fetches batches from PD through core 0 and uses them in order.
 
 use std::cell::Cell;
-use std::time::Duration;
 
 use base::{CoreId, RegionId};
 
-use crate::txn::concurrency_manager::busy;
+use crate::txn::concurrency_manager::{PD_TIMEOUT, busy};
 use shard::{CoordinatorMessage, CoreHost, RegionError, reply};
 
 /// Timestamps per batch. Unused ones are skipped.
 const BATCH_SIZE: u32 = 256;
-
-/// How long a write waits for a timestamp. This covers a PD restart or leader transfer, which matters because some
-/// clients pass `ServerIsBusy` on to the application.
-const PD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One core's current batch of timestamps.
 #[derive(Default)]
@@ -26,10 +21,7 @@ pub(crate) struct CausalTsProvider {
 
 impl CausalTsProvider {
     /// Returns a timestamp above all that this core returned before, and above all that `region` was written with
-    /// elsewhere. A write with a lower one would be hidden by an earlier write.
-    ///
-    /// # Errors
-    /// [`RegionError::ServerIsBusy`] if PD does not respond.
+    /// elsewhere. A write with a lower one would be hidden by an earlier write. Fails if PD does not respond.
     pub(crate) async fn next(&self, host: &CoreHost, region: RegionId) -> Result<u64, RegionError> {
         loop {
             let next = self.next.get();

@@ -14,7 +14,7 @@ use proto::shallow::tag;
 use crate::command;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
-use shard::{ApiMode, RegionError, RegionRead, RemoteResponse};
+use shard::{ApiMode, RegionError, RegionRead, RemoteResponse, hex};
 
 /// Serves an encoded raw or `SplitRegion` request on this core.
 pub(crate) fn execute(request: Request, tag: u32, body: Bytes) -> LocalFuture<RemoteResponse> {
@@ -67,7 +67,7 @@ impl Request {
         };
         for key in keys {
             if mode == RawMode::V2 && key.first() != Some(&b'r') {
-                let (storage, key) = (self.storage_version(), shard::hex(key));
+                let (storage, key) = (self.storage_version(), hex(key));
                 return Err(CommandError::Request(format!(
                     "invalid key mode, command: raw, storage_api_version: {storage}, key: {key}"
                 )));
@@ -100,10 +100,9 @@ impl Request {
         if self.mode() != RawMode::V2 || (raw(start) && (raw(end) || end == b"s")) {
             return Ok(());
         }
+        let (start, end) = (hex(start), hex(end));
         Err(CommandError::Request(format!(
-            "invalid key range mode, command: raw, storage_api_version: V2, range: ({}, {})",
-            shard::hex(start),
-            shard::hex(end)
+            "invalid key range mode, command: raw, storage_api_version: V2, range: ({start}, {end})"
         )))
     }
 

@@ -74,14 +74,11 @@ impl Request {
         }
         let missing = message.keys.iter().zip(&rows).filter(|(_, row)| row.is_none());
         let missing: Vec<Bytes> = missing.map(|(key, _)| key.clone()).collect();
-        let mut fetched = match missing.is_empty() {
-            true => Vec::new(),
-            false => {
-                self.point_read(&read, missing.len(), pairs_bytes, move |view| get_many(view, reader, &missing)).await?
-            }
-        }
-        .into_iter()
-        .peekable();
+        let fetched = match missing.len() {
+            0 => Vec::new(),
+            keys => self.point_read(&read, keys, pairs_bytes, move |view| get_many(view, reader, &missing)).await?,
+        };
+        let mut fetched = fetched.into_iter().peekable();
         let mut pairs = Vec::with_capacity(rows.len());
         for (key, row) in message.keys.into_iter().zip(rows) {
             // `fetched` is in key order and omits the keys that were not found.
@@ -197,8 +194,7 @@ impl Request {
             let scan = ScanState::new(reader, options, range, &read.region.start_key, &read.region.end_key);
             let scan = self.run_scan(&read, scan, bytes).await?;
             bytes += scan.bytes();
-            let pairs = scan.into_pairs();
-            kvs.extend(self.finish_scan(&shard, &read, pairs));
+            kvs.extend(self.finish_scan(&shard, &read, scan.into_pairs()));
         }
         Ok(kv::RawBatchScanResponse { kvs, ..Default::default() })
     }

@@ -180,13 +180,9 @@ impl Request {
             self.leader_snapshot(&context).await?;
             return Ok(kv::RawDeleteRangeResponse::default());
         }
-        let end = if message.end_key.is_empty() { Vec::new() } else { reader.mode.prefix(&message.end_key) };
-        let change = Modify::DeleteRange {
-            cf: reader.cf,
-            start: reader.mode.prefix(&message.start_key).into(),
-            end: end.into(),
-        };
-        self.write(&context, vec![change]).await?;
+        let start = reader.mode.prefix(&message.start_key).into();
+        let end = if message.end_key.is_empty() { Bytes::new() } else { reader.mode.prefix(&message.end_key).into() };
+        self.write(&context, vec![Modify::DeleteRange { cf: reader.cf, start, end }]).await?;
         Ok(kv::RawDeleteRangeResponse::default())
     }
 
@@ -241,17 +237,14 @@ impl Request {
 }
 
 fn check_lengths<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
-    match keys.into_iter().map(Bytes::len).find(|size| *size > KEY_BYTES_MAX) {
-        Some(size) => {
-            Err(CommandError::Request(format!("max key size exceeded, size: {size}, limit: {KEY_BYTES_MAX}")))
-        }
-        None => Ok(()),
-    }
+    let Some(size) = keys.into_iter().map(Bytes::len).find(|size| *size > KEY_BYTES_MAX) else { return Ok(()) };
+    Err(CommandError::Request(format!("max key size exceeded, size: {size}, limit: {KEY_BYTES_MAX}")))
 }
 
 pub(crate) fn put_change(reader: RawReader, key: &Bytes, value: &Bytes, expires: u64, ts: u64) -> Modify {
     let RawReader { mode, cf, .. } = reader;
-    Modify::Put { cf, key: stored_key(mode, key, ts), value: mode.encode_value(value, expires) }
+    let key = if mode == RawMode::V2 { mode.encode_key(key, ts) } else { key.clone() };
+    Modify::Put { cf, key, value: mode.encode_value(value, expires) }
 }
 
 /// Lets a request that eventually frees space through on a full disk.
@@ -266,12 +259,5 @@ fn delete_change(reader: RawReader, key: &Bytes, ts: u64) -> Modify {
     match mode {
         RawMode::V2 => Modify::Put { cf, key: mode.encode_key(key, ts), value: RawMode::tombstone() },
         _ => Modify::Delete { cf, key: key.clone() },
-    }
-}
-
-fn stored_key(mode: RawMode, key: &Bytes, ts: u64) -> Bytes {
-    match mode {
-        RawMode::V2 => mode.encode_key(key, ts),
-        _ => key.clone(),
     }
 }

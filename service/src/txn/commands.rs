@@ -12,6 +12,7 @@ use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
 use engine::RegionView;
+use shard::locks::{remove_memory_locks, with_memory_locks};
 use shard::{InjectedBug, RegionError};
 
 /// Locks per batch in a command that covers a whole region.
@@ -33,14 +34,10 @@ impl Request {
             commits: calculates_commit_ts,
             ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
         };
-        let result = self.schedule(
-            job,
-            move |reader| Ok(command::prewrite(reader, &message)?),
-            move |prewritten: Prewritten, max_ts| {
-                prewritten.finish(if ignores_max_ts { TimeStamp::ZERO } else { max_ts })
-            },
-        );
-        match result.await {
+        let finish = move |prewritten: Prewritten, max_ts| {
+            prewritten.finish(if ignores_max_ts { TimeStamp::ZERO } else { max_ts })
+        };
+        match self.schedule(job, move |reader| Ok(command::prewrite(reader, &message)?), finish).await {
             // An ordinary prewrite commits nothing, so a plain retry is all that its client needs.
             Err(CommandError::Region(RegionError::Undetermined)) if !calculates_commit_ts => {
                 Err(RegionError::StaleCommand.into())
@@ -128,7 +125,7 @@ impl Request {
         self.command(job, move |reader| {
             let mut planned = command::check_secondary_locks(reader, &message)?;
             if skips_rollback {
-                fault::drop_rollbacks(&mut planned);
+                fault::drop_rollbacks(&mut planned.plan);
             }
             Ok(planned)
         })
@@ -184,9 +181,7 @@ impl Request {
             let (shard, read) = self.leader_snapshot(&context).await?;
             let (start, end) = (&read.region.start_key, &read.region.end_key);
             let mut scan = LockScan::new(filter.clone(), &from, b"", start, end, LOCKS_PER_BATCH);
-            shard::locks::with_memory_locks(&shard, RegionId(read.region.id), |locks| {
-                scan.include_memory_locks(locks)
-            })?;
+            with_memory_locks(&shard, RegionId(read.region.id), |locks| scan.include_memory_locks(locks))?;
             let found = self.run_scan(&read, scan, 0).await?.into_locks();
             drop(read);
             let mut keys: Vec<Bytes> = found.into_iter().map(|(key, _)| key).collect();
@@ -220,10 +215,10 @@ impl Request {
             return Ok(kv::DeleteRangeResponse::default());
         }
         let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
-        let replaced = shard::locks::with_memory_locks(&shard, region, |locks| locks.replaced_by(&changes));
+        let replaced = with_memory_locks(&shard, region, |locks| locks.replaced_by(&changes));
         let retry = self.unsafe_retry_policy(&context, shard.ctx.config.tick);
         let done = shard.write_in_term(None, &context, changes, true, self.deadline, retry).await?;
-        shard::locks::remove_memory_locks(&shard, region, &replaced);
+        remove_memory_locks(&shard, region, &replaced);
         shard.record_range_deletion(region);
         self.tracker.record_write(&done);
         Ok(kv::DeleteRangeResponse::default())

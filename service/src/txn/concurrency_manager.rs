@@ -16,9 +16,9 @@ use mvcc::txn::{Lock, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 use crate::TikvService;
 use shard::{CoordinatorMessage, CoreHost, InjectedBug, RegionError, Shard, reply};
 
-/// How long a transaction waits for PD. This covers a PD restart or leader transfer, which matters because some clients
-/// pass `ServerIsBusy` on to the application.
-const PD_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request waits for a timestamp. This covers a PD restart or leader transfer, which matters because some
+/// clients pass `ServerIsBusy` on to the application.
+pub(crate) const PD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a stale read waits for PD. Its client has a quick alternative: an ordinary read at the leader.
 const STALE_READ_PD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -99,10 +99,7 @@ impl ConcurrencyManager {
     }
 
     /// Waits until [`is_synced`](Self::is_synced), or until the local peer is not the leader: `NotLeader` needs no PD.
-    /// The caller must check `is_synced` before it uses `max_ts`.
-    ///
-    /// # Errors
-    /// [`RegionError::MaxTimestampNotSynced`] if PD does not respond in time.
+    /// The caller must check `is_synced` before it uses `max_ts`. Fails if PD does not respond in time.
     pub(crate) async fn sync(&self, host: &CoreHost, region: RegionId) -> Result<(), RegionError> {
         let started = executor::now();
         let is_leader = |shard: Rc<Shard>| shard.is_leader(region);
@@ -122,9 +119,6 @@ impl ConcurrencyManager {
     }
 
     /// Returns the newest known PD timestamp, fetching one if it is below `wanted`. Does not raise `max_ts`.
-    ///
-    /// # Errors
-    /// If PD does not return a timestamp.
     pub(crate) async fn allocated(&self, host: &CoreHost, wanted: TimeStamp) -> Result<TimeStamp, String> {
         match self.newest.get() {
             Some((newest, _)) if newest >= wanted => Ok(newest),
@@ -140,9 +134,6 @@ impl ConcurrencyManager {
     }
 
     /// Checks that a client's timestamp is plausible. One far in the future would force all commits above it.
-    ///
-    /// # Errors
-    /// [`RegionError::InvalidMaxTs`], or [`RegionError::ServerIsBusy`] if PD does not respond.
     pub(crate) async fn validate_ts(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
         // A timestamp that does not raise `max_ts` needs no check against PD.
         if ts.is_max() || ts <= self.max_ts() || self.is_plausible(ts) {
@@ -153,10 +144,7 @@ impl ConcurrencyManager {
     }
 
     /// Waits until PD has allocated `ts` or a later timestamp, so that no other transaction can get `ts`. Timestamps up
-    /// to `max_ts` count as allocated.
-    ///
-    /// # Errors
-    /// [`RegionError::ServerIsBusy`] if that takes too long.
+    /// to `max_ts` count as allocated. Fails with `ServerIsBusy` after [`PD_TIMEOUT`].
     pub(crate) async fn wait_allocated(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
         let started = executor::now();
         while self.max_ts() < ts {
@@ -170,14 +158,6 @@ impl ConcurrencyManager {
         Ok(())
     }
 
-    /// Fetches a timestamp from PD.
-    ///
-    /// # Errors
-    /// If PD does not return one.
-    pub(crate) async fn timestamp(&self, host: &CoreHost) -> Result<TimeStamp, String> {
-        self.fetch(host, PD_TIMEOUT).await
-    }
-
     /// Returns whether `ts` is within the allowed drift of PD's clock, as estimated from its last timestamp.
     pub(crate) fn is_plausible(&self, ts: TimeStamp) -> bool {
         self.newest.get().is_some_and(|(newest, at)| {
@@ -186,7 +166,8 @@ impl ConcurrencyManager {
         })
     }
 
-    async fn fetch(&self, host: &CoreHost, wait: Duration) -> Result<TimeStamp, String> {
+    /// Fetches a timestamp from PD, waiting for at most `wait`.
+    pub(super) async fn fetch(&self, host: &CoreHost, wait: Duration) -> Result<TimeStamp, String> {
         let (reply, receiver) = reply();
         host.control(CoreId(0), CoordinatorMessage::Timestamps { count: 1, reply });
         let response = executor::timeout(wait, receiver.wait()).await;

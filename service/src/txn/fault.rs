@@ -1,7 +1,7 @@
 //! Injected transaction bugs, which alter requests and plans to show that the tests detect them.
 
 use base::RegionId;
-use mvcc::txn::{Plan, Planned, TxnError, WriteKind, WriteRecord};
+use mvcc::txn::{Plan, TxnError, WriteKind, WriteRecord};
 use mvcc::{Cf, Modify};
 use proto::kvrpcpb::{self as kv, Context};
 
@@ -48,9 +48,7 @@ impl Request {
 
 pub(super) fn inject_into_plan(bug: Option<InjectedBug>, plan: &mut Plan) {
     match bug {
-        Some(InjectedBug::RollbackForgotten) => {
-            plan.changes.retain(|change| write_kind(change) != Some(WriteKind::Rollback))
-        }
+        Some(InjectedBug::RollbackForgotten) => drop_rollbacks(plan),
         Some(InjectedBug::CommitLosesARecord) => {
             let is_commit = |change: &Modify| write_kind(change).is_some_and(|kind| kind != WriteKind::Rollback);
             if plan.changes.iter().filter(|change| is_commit(change)).count() > 1
@@ -64,8 +62,8 @@ pub(super) fn inject_into_plan(bug: Option<InjectedBug>, plan: &mut Plan) {
 }
 
 /// Drops the rollback records that would block a late prewrite.
-pub(super) fn drop_rollbacks<A>(planned: &mut Planned<A>) {
-    planned.plan.changes.retain(|change| write_kind(change) != Some(WriteKind::Rollback));
+pub(super) fn drop_rollbacks(plan: &mut Plan) {
+    plan.changes.retain(|change| write_kind(change) != Some(WriteKind::Rollback));
 }
 
 /// Returns the lock's `min_commit_ts` if a commit failed because its timestamp was below it.

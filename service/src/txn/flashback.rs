@@ -63,8 +63,8 @@ impl Request {
             if changes.is_empty() {
                 return Ok(());
             }
-            self.tracker
-                .record_write(&shard::admin::write_flashback(&shard, context, start_ts, changes, self.deadline).await?);
+            let done = shard::admin::write_flashback(&shard, context, start_ts, changes, self.deadline).await?;
+            self.tracker.record_write(&done);
         }
     }
 }

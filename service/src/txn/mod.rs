@@ -148,10 +148,8 @@ impl Request {
     }
 
     fn options(&self, context: &Context, ts: u64) -> ReadOptions {
-        ReadOptions {
-            status_cache: self.service.txn_statuses.borrow().clone(),
-            ..ReadOptions::from_context(context, ts)
-        }
+        let status_cache = self.service.txn_statuses.borrow().clone();
+        ReadOptions { status_cache, ..ReadOptions::from_context(context, ts) }
     }
 
     /// Takes a snapshot for a read of `ranges`. Afterwards no async commit or 1PC gets a commit timestamp at or below
@@ -195,8 +193,7 @@ impl Request {
     }
 }
 
-/// Returns a reader that cannot block the core. After too many steps it reports a cache miss, which moves it to the
-/// pool.
+/// Returns a reader that cannot block the core: after too many steps it reports a cache miss and moves to the pool.
 fn reader(view: &RegionView) -> Reader<'_, RegionView> {
     match view.tier() {
         Tier::Cache => Reader::limited(view, STEPS_ON_CORE),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::{Instant, RegionId};
 use futures_util::FutureExt as _;
-use mvcc::txn::{Conflict, HolderChange, TimeStamp, TxnError, Wait, WakeUp, command};
+use mvcc::txn::{Conflict, HolderChange, Reader, TimeStamp, TxnError, Wait, WakeUp, command};
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::write_conflict::Reason;
 
@@ -13,6 +13,7 @@ use super::scheduler::{Job, Queued, RunResult, WaitOptions, holders};
 use super::waiter_manager::Edges;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
+use engine::RegionView;
 
 /// The default and maximum lock wait (`pessimistic-txn.wait-for-lock-timeout`).
 const WAIT_MS_MAX: u64 = 1000;
@@ -52,10 +53,8 @@ impl Request {
                 ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
             };
             let request = message.clone();
-            let result = self
-                .schedule(job, move |reader| command::pessimistic_lock(reader, &request), |planned, _| planned)
-                .await?;
-            let Queued { info, handle, status } = match result {
+            let work = move |reader: &Reader<'_, RegionView>| command::pessimistic_lock(reader, &request);
+            let Queued { info, handle, status } = match self.schedule(job, work, |planned, _| planned).await? {
                 RunResult::Done(response) => return Ok(response),
                 RunResult::Waiting(queued) => queued,
             };
@@ -72,7 +71,7 @@ impl Request {
             };
             match woken {
                 WakeUp::Retry | WakeUp::HeldBy(_) => {}
-                WakeUp::TimedOut(taken) => return Err(TxnError::KeyIsLocked(blocking_lock(info, taken)).into()),
+                WakeUp::TimedOut(change) => return Err(TxnError::KeyIsLocked(blocking_lock(info, change)).into()),
                 WakeUp::Released { start_ts: conflict_ts, commit_ts } => {
                     return Err(TxnError::WriteConflict(Box::new(Conflict {
                         start_ts,
@@ -91,9 +90,9 @@ impl Request {
 
 /// Returns the lock to report after a timeout: the `original`, or that of the latest new holder. The time since that
 /// change tells the client that the holder is alive.
-fn blocking_lock(original: Box<kv::LockInfo>, taken: Option<Box<HolderChange>>) -> Box<kv::LockInfo> {
-    let Some(taken) = taken else { return original };
-    let HolderChange { locks, at } = *taken;
+fn blocking_lock(original: Box<kv::LockInfo>, change: Option<Box<HolderChange>>) -> Box<kv::LockInfo> {
+    let Some(change) = change else { return original };
+    let HolderChange { locks, at } = *change;
     // 0 means unknown.
     let since_ms = (executor::now().since(at).as_millis() as u64).max(1);
     let mut info = kv::LockInfo { duration_to_last_update_ms: since_ms, ..locks.info(&original.key) };

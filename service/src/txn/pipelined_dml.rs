@@ -18,9 +18,8 @@ use shard::TxnMessage;
 impl Request {
     pub(super) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
-        let job = Job::new(message.context.clone(), keys)
-            .reading_at(command::flush_read_ts(&message))
-            .locking_for(message.start_ts);
+        let reads_at = command::flush_read_ts(&message);
+        let job = Job { reads_at, ..Job::new(message.context.clone(), keys).locking_for(message.start_ts) };
         self.command(job, move |reader| command::flush(reader, &message)).await
     }
 
@@ -49,15 +48,12 @@ impl Request {
         let bytes =
             |found: &Vec<(Bytes, Bytes)>| found.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
         let found = self.point_read(&read, usize::MAX, bytes, work).await?;
-        let pairs: Vec<kv::KvPair> =
-            found.into_iter().map(|(key, value)| kv::KvPair { key, value, ..Default::default() }).collect();
-        let bytes = pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
-        self.record_keys_read(&context, pairs.len() as u64, bytes as u64);
+        self.record_keys_read(&context, found.len() as u64, bytes(&found) as u64);
+        let pairs = found.into_iter().map(|(key, value)| kv::KvPair { key, value, ..Default::default() }).collect();
         Ok(kv::BufferBatchGetResponse { pairs, ..Default::default() })
     }
 
-    /// Updates the status cache of every core. A busy core may miss the update; its readers then check the primary
-    /// lock.
+    /// Updates the status cache of every core. A busy core may miss the update; its readers then check the primary.
     pub(super) async fn broadcast_txn_status(
         &mut self,
         message: kv::BroadcastTxnStatusRequest,

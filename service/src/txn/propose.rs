@@ -12,6 +12,7 @@ use proto::kvrpcpb::Context;
 
 use crate::request::Request;
 use crate::response::Outcome;
+use shard::locks::{keep_in_memory, remove_memory_locks, will_apply, with_memory_locks};
 use shard::{InjectedBug, LatchGuard, RegionError, Retry};
 
 /// The changes of one command, and how to write them.
@@ -43,11 +44,11 @@ impl Request {
             locks.iter().for_each(|(key, value)| service.waiters.on_locked(key, value));
             service.waiters.on_released(&released);
         };
-        if !met_stored_lock && shard::locks::keep_in_memory(&shard, term, &context, &changes)? {
+        if !met_stored_lock && keep_in_memory(&shard, term, &context, &changes)? {
             notify_waiters();
             return Ok(());
         }
-        let replaced = shard::locks::with_memory_locks(&shard, region, |locks| locks.replaced_by(&changes));
+        let replaced = with_memory_locks(&shard, region, |locks| locks.replaced_by(&changes));
         // client-rust and client-java make unary calls, and report a failure if their retries find no leader. client-go
         // batches commands and remembers a failed one, so it should try the next leader at once.
         let awaits_result = commits && self.deadline.is_some();
@@ -60,7 +61,7 @@ impl Request {
             let _latches = latched;
             let done = writing.wait().await;
             if matches!(done, Ok(_) | Err(RegionError::Undetermined)) {
-                shard::locks::remove_memory_locks(&lock_shard, region, &replaced);
+                remove_memory_locks(&lock_shard, region, &replaced);
             }
             if done.is_ok() {
                 notify_waiters();
@@ -80,7 +81,7 @@ impl Request {
             }
         };
         let done = match done {
-            None if shard::locks::will_apply(&shard, &context) => {
+            None if will_apply(&shard, &context) => {
                 // Later commands on these keys wait for the latches.
                 executor::spawn_local(Class::Foreground, completion);
                 return Ok(());

@@ -13,6 +13,7 @@ use crate::request::Request;
 use crate::response::{Outcome, check_response_size};
 use crate::scan::TxnScanner;
 use engine::RegionView;
+use shard::locks::with_memory_locks;
 use shard::{KeyKind, RegionRead, Row};
 
 /// The result of reading one key.
@@ -66,8 +67,8 @@ impl Request {
         self.check_inside(&read, &encoded)?;
         let mut bytes = 0;
         let mut cached: Vec<Option<Found>> = Vec::with_capacity(keys.len());
-        for (encoded, lock_checks) in encoded.iter().zip(lock_checks) {
-            cached.push(match lock_checks {
+        for (encoded, lock_check) in encoded.iter().zip(lock_checks) {
+            cached.push(match lock_check {
                 Ok(()) => self.cached_value_at(&read, encoded, &options, bytes).map(|found| {
                     bytes += found.value.as_ref().map_or(0, Bytes::len);
                     Ok(found)
@@ -160,11 +161,8 @@ impl Request {
         let mut scan = LockScan::new(LockFilter::UpTo(max), &message.start_key, &message.end_key, start, end, limit);
         let (lower, upper) = scan.bounds();
         self.service.concurrency.check_scan_lock(lower, upper, max)?;
-        shard::locks::with_memory_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
-            scan.include_memory_locks(locks)
-        })?;
-        let locks = self.run_scan(&read, scan, 0).await?.into_locks();
-        let locks = txn::lock_infos(&locks);
+        with_memory_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| scan.include_memory_locks(locks))?;
+        let locks = txn::lock_infos(&self.run_scan(&read, scan, 0).await?.into_locks());
         Ok(kv::ScanLockResponse { locks, ..Default::default() })
     }
 
@@ -192,7 +190,7 @@ impl Request {
         let read = self.leader_snapshot(&context).await?.1;
         let (start, end) = (&read.region.start_key, &read.region.end_key);
         let mut search = StartTsSearch::new(TimeStamp(message.start_ts), start, end);
-        shard::locks::with_memory_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
+        with_memory_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
             search.include_memory_locks(locks)
         })?;
         let Some(key) = self.run_scan(&read, search, 0).await?.into_key() else {
@@ -235,11 +233,9 @@ impl Request {
 
     async fn mvcc_info(&mut self, read: &RegionRead, key: Bytes) -> Outcome<kv::MvccInfo> {
         let shard = self.service.host.local(RegionId(read.region.id))?;
-        let locks = shard::locks::with_memory_locks(&shard, RegionId(read.region.id), |locks| {
-            locks.get_all([&txn::key::encode(&key)])
-        });
+        let locks = with_memory_locks(&shard, RegionId(read.region.id), |locks| locks.get_all([&key::encode(&key)]));
         let work = move |view: &RegionView| mvcc_by_key(&reader(view).with_memory_locks(&locks), &key);
-        self.point_read(read, usize::MAX, info_bytes, work).await
+        self.point_read(read, usize::MAX, prost::Message::encoded_len, work).await
     }
 }
 
@@ -249,10 +245,6 @@ fn lift_read_error(found: Found) -> Result<Found, ReadError> {
         Err(TxnError::Read(error)) => Err(error),
         found => Ok(found),
     }
-}
-
-fn info_bytes(info: &kv::MvccInfo) -> usize {
-    prost::Message::encoded_len(info)
 }
 
 fn value_bytes(found: &Found) -> usize {

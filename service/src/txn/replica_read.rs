@@ -37,9 +37,9 @@ impl Request {
     ) -> Outcome<Option<RegionRead>> {
         let shard = self.shard(context)?;
         let Some(leader) = shard::read::remote_leader(&shard, context)? else { return Ok(None) };
-        let is_planted = |fault| shard.ctx.config.is_injected(fault);
+        let is_injected = |fault| shard.ctx.config.is_injected(fault);
         let skips_read_index =
-            is_planted(InjectedBug::ReplicaReadWithoutReadIndex) || is_planted(InjectedBug::TxnReadWithoutReadIndex);
+            is_injected(InjectedBug::ReplicaReadWithoutReadIndex) || is_injected(InjectedBug::TxnReadWithoutReadIndex);
         let index =
             if skips_read_index { 0 } else { request_read_index(&shard, leader, context, options.ts, ranges).await? };
         Ok(Some(shard::read::read_applied(&shard, context, index, options.ts).await?))

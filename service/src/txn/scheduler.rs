@@ -21,6 +21,7 @@ use shard::{InjectedBug, RegionError, RegionStatus};
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The scheduling parameters of a command.
+#[derive(Default)]
 pub(super) struct Job {
     pub(super) context: Context,
     /// The user keys to latch.
@@ -64,22 +65,7 @@ pub(super) struct Queued {
 impl Job {
     /// Creates a job that takes no locks and leaves `max_ts` unchanged.
     pub(super) fn new(context: Option<Context>, keys: Vec<Bytes>) -> Job {
-        let context = context.unwrap_or_default();
-        Job {
-            context,
-            keys,
-            reads_at: TimeStamp::ZERO,
-            locks_for: None,
-            calculates_commit_ts: false,
-            commits: false,
-            wait: None,
-            is_pipelined: false,
-        }
-    }
-
-    /// Makes the job raise `max_ts` to `reads_at`.
-    pub(super) fn reading_at(self, reads_at: TimeStamp) -> Job {
-        Job { reads_at, ..self }
+        Job { context: context.unwrap_or_default(), keys, ..Job::default() }
     }
 
     /// Marks the job as taking locks for the transaction `start_ts`.

@@ -22,10 +22,12 @@ use executor::Class;
 use mvcc::txn::{ReadOptions, TimeStamp};
 use proto::kvrpcpb::{self as kv, Context};
 
+use super::concurrency_manager::PD_TIMEOUT;
 use super::replica_read::request_read_index;
 use crate::TikvService;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
+use shard::read::{read_applied, remote_leader, safe_ts};
 use shard::{InjectedBug, RegionError, RegionRead, Shard};
 
 /// Interval at which safe timestamps advance.
@@ -52,10 +54,8 @@ struct LeaderReadState {
 }
 
 impl Request {
-    /// Checks that a read at `ts` may raise `max_ts`, on this core or at the leader.
-    ///
-    /// # Errors
-    /// [`RegionError::DataIsNotReady`] for a stale read that is ahead of PD, or that may be while PD is unreachable.
+    /// Checks that a read at `ts` may raise `max_ts`, on this core or at the leader. A stale read that is ahead of PD,
+    /// or that may be while PD is unreachable, fails with `DataIsNotReady`.
     pub(super) async fn admit_read(&mut self, context: &Context, ts: TimeStamp) -> Outcome<()> {
         let service = self.service.clone();
         let (concurrency, host) = (&service.concurrency, &service.host);
@@ -63,10 +63,10 @@ impl Request {
             return Ok(concurrency.validate_ts(host, ts).await?);
         }
         let (shard, region) = (self.shard(context)?, RegionId(context.region_id));
-        if ts.is_max() || ts <= shard::read::safe_ts(&shard, region) {
+        if ts.is_max() || ts <= safe_ts(&shard, region) {
             return Ok(());
         }
-        let is_leader = shard::read::remote_leader(&shard, context)?.is_none();
+        let is_leader = remote_leader(&shard, context)?.is_none();
         let raises_nothing = is_leader && ts <= concurrency.max_ts();
         if raises_nothing || concurrency.allocated(host, ts).await.is_ok_and(|allocated| ts <= allocated) {
             return Ok(());
@@ -84,19 +84,19 @@ impl Request {
     ) -> Outcome<Option<RegionRead>> {
         let shard = self.shard(context)?;
         let region = RegionId(context.region_id);
-        let leader = shard::read::remote_leader(&shard, context);
+        let leader = remote_leader(&shard, context);
         if matches!(leader, Ok(None)) {
             return Ok(None);
         }
         if !options.ts.is_max() {
             mark_active(&self.service, region);
         }
-        if shard::read::safe_ts(&shard, region) >= options.ts {
-            return Ok(Some(shard::read::read_applied(&shard, context, 0, options.ts).await?));
+        if safe_ts(&shard, region) >= options.ts {
+            return Ok(Some(read_applied(&shard, context, 0, options.ts).await?));
         }
         let Some(leader) = leader? else { return Ok(None) };
         let index = request_read_index(&shard, leader, context, options.ts, ranges()).await?;
-        Ok(Some(shard::read::read_applied(&shard, context, index, options.ts).await?))
+        Ok(Some(read_applied(&shard, context, index, options.ts).await?))
     }
 }
 
@@ -168,7 +168,7 @@ async fn advance_all(service: &Rc<TikvService>) -> bool {
     if regions.is_empty() {
         return false;
     }
-    let Ok(ts) = service.concurrency.timestamp(&service.host).await else { return true };
+    let Ok(ts) = service.concurrency.fetch(&service.host, PD_TIMEOUT).await else { return true };
     for region in regions {
         let Ok(shard) = service.host.local(region) else { continue };
         executor::spawn_local(Class::Background, async move {
@@ -182,7 +182,7 @@ async fn advance_all(service: &Rc<TikvService>) -> bool {
 
 async fn advance_region(shard: &Rc<Shard>, region: RegionId, ts: TimeStamp) -> Outcome<()> {
     let Some((context, version)) = shard.context_of(region) else { return Ok(()) };
-    let Some(leader) = shard::read::remote_leader(shard, &context)? else { return Ok(()) };
+    let Some(leader) = remote_leader(shard, &context)? else { return Ok(()) };
     let request_index = || request_read_index(shard, leader, &context, ts, vec![kv::KeyRange::default()]);
     let index = match request_index().await {
         // A busy region always has a commit in flight. Those that start after the first request commit above `ts`.

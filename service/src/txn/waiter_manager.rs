@@ -56,9 +56,6 @@ impl Default for WaiterManager {
 
 impl WaiterManager {
     /// Adds `waiter` to the queue of an encoded key.
-    ///
-    /// # Errors
-    /// [`QueueFull`].
     pub(crate) fn enqueue(self: &Rc<Self>, key: &Bytes, waiter: Waiter) -> Result<WaitHandle, QueueFull> {
         let until = waiter.deadline;
         let id = self.queues.borrow_mut().wait(key, waiter)?;
@@ -125,10 +122,7 @@ impl WaiterManager {
 }
 
 impl WaitHandle {
-    /// Waits for a wake-up or the timeout.
-    ///
-    /// # Errors
-    /// [`TxnError::Deadlock`] if one of `edges` closes a cycle.
+    /// Waits for a wake-up or the timeout. Fails with [`TxnError::Deadlock`] if one of `edges` closes a cycle.
     pub(crate) async fn wait(mut self, mut edges: Edges) -> Result<WakeUp, TxnError> {
         loop {
             let event = {
@@ -251,10 +245,7 @@ impl Drop for Edge {
     }
 }
 
-/// Returns all lock waits on this node.
-///
-/// # Errors
-/// If the node is shutting down.
+/// Returns all lock waits on this node. Fails if the node is shutting down.
 pub(crate) async fn all(host: &CoreHost) -> Result<Vec<deadlock::WaitForEntry>, String> {
     let (reply, receiver) = reply();
     host.control(CoreId(0), CoordinatorMessage::Waits { reply });
