@@ -18,6 +18,7 @@ pub const DEFAULT_MAILBOX_CAPACITY: usize = 4096;
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct NodeConfig {
     /// The listen address for clients and other nodes. Port 0 picks a free port.
     pub listen: SocketAddr,
@@ -27,15 +28,11 @@ pub struct NodeConfig {
     pub status_listen: SocketAddr,
     /// PD's addresses, `host:port`.
     pub pd: Vec<String>,
-    /// Options of the PD client.
     pub pd_options: PdOptions,
     /// Whether the node only joins an existing cluster and never bootstraps one.
     pub join_only: bool,
-    /// The data directory.
     pub data_dir: PathBuf,
-    /// Disk capacity and reserved space.
     pub disk: DiskConfig,
-    /// Number of cores.
     pub cores: usize,
     /// The capacity of a core's mailbox. When it is full, Raft messages are dropped, requests are rejected, and other
     /// messages wait at their sender.
@@ -44,11 +41,8 @@ pub struct NodeConfig {
     pub api: ApiMode,
     /// `metapb.Store.labels`.
     pub labels: Vec<(String, String)>,
-    /// Settings of each shard.
     pub shard: ShardConfig,
-    /// Limits for Raft snapshots.
     pub snapshots: SnapshotConfig,
-    /// Settings of each Raft log.
     pub log: LogConfig,
     /// Settings of the gRPC server and the status port. Outgoing connections use the same certificates.
     pub server: net::ServerConfig,

@@ -54,9 +54,7 @@ async fn run_shards(
     coordinator: Option<Rc<Coordinator>>,
 ) -> Result<(), NodeError> {
     let CoreStart { mut commands, mailbox } = start;
-    let Some(ToCore::Open { shared, shards, ident }) = receive(&mut commands).await else {
-        return Ok(());
-    };
+    let Some(ToCore::Open { shared, shards, ident }) = receive(&mut commands).await else { return Ok(()) };
     let host: Rc<CoreHost> = CoreHost::new(core, shared);
     let observer = node.clone();
     let observe = move |shard, event| match event {
@@ -77,12 +75,9 @@ async fn run_shards(
     let corrupt =
         opened.iter().filter(|opened| opened.corruption.is_some()).map(|opened| opened.shard.ctx.id).collect();
     let lost = opened.iter().flat_map(|opened| opened.lost.iter().copied()).collect();
-    if node.to_coordinator.send(FromCore::Opened { claims, tombstones, corrupt, lost }).await.is_err() {
-        return Err(NodeError::Stopped);
-    }
-    let Some(ToCore::Serve { erase, routes }) = receive(&mut commands).await else {
-        return Ok(());
-    };
+    let report = FromCore::Opened { claims, tombstones, corrupt, lost };
+    node.to_coordinator.send(report).await.map_err(|_| NodeError::Stopped)?;
+    let Some(ToCore::Serve { erase, routes }) = receive(&mut commands).await else { return Ok(()) };
     host.update_routes(&routes);
     for opened in opened {
         let id = opened.shard.ctx.id;
@@ -95,9 +90,7 @@ async fn run_shards(
     if let Some(coordinator) = &coordinator {
         coordinator.attach(host.clone());
     }
-    if node.to_coordinator.send(FromCore::Started).await.is_err() {
-        return Err(NodeError::Stopped);
-    }
+    node.to_coordinator.send(FromCore::Started).await.map_err(|_| NodeError::Stopped)?;
     executor::shutdown_signal().await;
     // After a failure, elections on the other nodes are faster than leader transfers.
     if node.failure().is_none() {
@@ -187,33 +180,19 @@ async fn open_shard(
     let dir = shard_dir(&node.config.data_dir, shard);
     for subdir in ["engine", "log", "snap"] {
         let subdir = dir.join(subdir);
-        executor::fs::create_dir_all(&subdir).await.map_err(|source| NodeError::Io {
-            what: format!("failed to create the directory {}", subdir.display()),
-            source,
-        })?;
+        let what = format!("failed to create the directory {}", subdir.display());
+        executor::fs::create_dir_all(&subdir).await.map_err(|source| NodeError::Io { what, source })?;
     }
-    let engine = {
-        let (node, dir) = (node.clone(), dir.join("engine"));
-        executor::blocking(Class::Background, move || node.source.open(shard, &dir))
-            .await
-            .map_err(|why| shard::OpenError::Engine { shard, why })?
-    };
+    let (source, engine_dir) = (node.source.clone(), dir.join("engine"));
+    let engine = executor::blocking(Class::Background, move || source.open(shard, &engine_dir)).await;
+    let engine = engine.map_err(|why| shard::OpenError::Engine { shard, why })?;
     let seed = match node.config.seed {
         0 => executor::with_rng(base::Prng::next_u64),
         configured => base::hash::fold(configured, u64::from(shard.0)),
     };
-    let opened = shard::open(
-        shard,
-        ident.store_id.into(),
-        engine,
-        &dir.join("log"),
-        &dir.join("snap"),
-        node.config.shard.clone(),
-        node.config.log.clone(),
-        environment,
-        seed,
-    )
-    .await?;
+    let (store, log_dir, snap_dir) = (ident.store_id.into(), dir.join("log"), dir.join("snap"));
+    let (config, log_config) = (node.config.shard.clone(), node.config.log.clone());
+    let opened = shard::open(shard, store, engine, &log_dir, &snap_dir, config, log_config, environment, seed).await?;
     if let Some(damage) = &opened.corruption {
         tracing::error!(
             shard = shard.0,

@@ -167,9 +167,7 @@ impl Coordinator {
     /// Removes a finished wait.
     pub(crate) fn remove_wait(&self, txn: TimeStamp, id: u64) {
         let detector = &self.detector;
-        let Some(Waiter { wait, reported_to, .. }) = detector.waiters.borrow_mut().remove(&(txn, id)) else {
-            return;
-        };
+        let Some(Waiter { wait, reported_to, .. }) = detector.waiters.borrow_mut().remove(&(txn, id)) else { return };
         if !detector.duplicates(&wait).is_empty() {
             return;
         }
@@ -236,8 +234,8 @@ impl Coordinator {
     /// Returns the leader of the first region according to its local peer, or else according to PD.
     async fn find_detector_leader(&self) -> Option<DetectorLeader> {
         let host = self.host().ok()?;
-        let waiter = self.region_map.borrow().overlapping(RegionId(0), b"", &[0]).first().copied();
-        if let Some((region, shard)) = waiter {
+        let first_region = self.region_map.borrow().overlapping(RegionId(0), b"", &[0]).first().copied();
+        if let Some((region, shard)) = first_region {
             let (reply, response) = reply();
             host.control(host.core_of(shard), ShardMessage::GetPeerView { shard, region, reply });
             if let Some(peer) = response.wait().await.flatten().and_then(|view| view.leader) {
@@ -310,21 +308,18 @@ impl Coordinator {
         request: DeadlockRequest,
         reply: Reply<Result<Option<DeadlockResponse>, Status>>,
     ) {
-        match self.detector.cached_leader() {
-            Some(DetectorLeader::Local) => reply.send(Ok(self.detect_locally(&request))),
-            _ => {
-                let coordinator = self.clone();
-                executor::spawn_local(Class::Foreground, async move {
-                    let leader = coordinator.find_detector_leader().await;
-                    if leader != Some(DetectorLeader::Local) {
-                        let reason = "this store does not lead the first region";
-                        return reply.send(Err(Status::new(Code::FailedPrecondition, reason)));
-                    }
-                    coordinator.detector.leader.set(Some((DetectorLeader::Local, executor::now())));
-                    reply.send(Ok(coordinator.detect_locally(&request)));
-                });
-            }
+        if self.detector.cached_leader() == Some(DetectorLeader::Local) {
+            return reply.send(Ok(self.detect_locally(&request)));
         }
+        let coordinator = self.clone();
+        executor::spawn_local(Class::Foreground, async move {
+            if !coordinator.leads_first_region().await {
+                let reason = "this store does not lead the first region";
+                return reply.send(Err(Status::new(Code::FailedPrecondition, reason)));
+            }
+            coordinator.detector.leader.set(Some((DetectorLeader::Local, executor::now())));
+            reply.send(Ok(coordinator.detect_locally(&request)));
+        });
     }
 
     fn detect_locally(&self, request: &DeadlockRequest) -> Option<DeadlockResponse> {

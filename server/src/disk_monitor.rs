@@ -64,13 +64,10 @@ fn reserve_file(config: &NodeConfig) -> PathBuf {
 
 /// Returns the space of the data directory's file system, or `None` if the query fails.
 async fn query_space(config: &NodeConfig) -> Option<Space> {
-    match executor::fs::disk_space(&config.data_dir).await {
-        Ok((capacity, available)) => Some(Space { capacity, available }),
-        Err(error) => {
-            tracing::warn!(%error, "failed to query free disk space");
-            None
-        }
-    }
+    let space = executor::fs::disk_space(&config.data_dir).await;
+    let (capacity, available) =
+        space.inspect_err(|error| tracing::warn!(%error, "failed to query free disk space")).ok()?;
+    Some(Space { capacity, available })
 }
 
 /// Deletes the reserve file if the disk is too full to open the shards.
@@ -110,15 +107,15 @@ pub(crate) async fn space(node: &Node, coordinator: &Coordinator) -> Space {
 /// Polls the disk, and publishes changes of its usage level to all cores and to PD.
 pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let Ok(host) = coordinator.host() else { return };
-    let (gauge, config) = (&host.node.resources.disk, &node.config);
+    let (disk, config) = (&host.node.resources.disk, &node.config);
     let mut has_reserve = false;
     loop {
         let space = space(&node, &coordinator).await;
-        let (reserve, before) = (reserve(config, space.capacity), gauge.usage());
+        let (reserve, before) = (reserve(config, space.capacity), disk.usage());
         if space.capacity > 0 && reserve > 0 {
-            let unflushed = gauge.unflushed_bytes();
+            let unflushed = disk.unflushed_bytes();
             let usage = DiskUsage::of(space.available.saturating_sub(unflushed), reserve, before);
-            gauge.set(usage);
+            disk.set(usage);
             if usage != before {
                 let (available, capacity) = (space.available, space.capacity);
                 tracing::warn!(

@@ -8,52 +8,34 @@ use crate::IdentError;
 
 /// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum NodeError {
     /// The node's identity is unreadable or does not match the cluster or the configuration.
     #[error(transparent)]
     Ident(#[from] IdentError),
-    /// A file or socket operation failed.
     #[error("{what}: {source}")]
-    Io {
-        /// The operation that failed.
-        what: String,
-        /// The underlying error.
-        source: std::io::Error,
-    },
-    /// PD could not be reached.
+    Io { what: String, source: std::io::Error },
     #[error("failed to reach PD: {0}")]
     Pd(String),
-    /// PD rejected the node.
     #[error("PD rejected this node: {0}")]
     Refused(String),
-    /// The node may only join a cluster, but none has been bootstrapped.
     #[error("there is no cluster yet to join; start its first node with --pd")]
     NoCluster,
-    /// The data directory has the identity of a registered store, but not its shards.
     #[error("{} lacks the shards of store {store}; remove node.json to start a wiped directory as a new store", dir.display())]
-    Wiped {
-        /// The data directory.
-        dir: PathBuf,
-        /// The store id.
-        store: u64,
-    },
+    Wiped { dir: PathBuf, store: u64 },
     /// The data directory is a copy taken before the store's last start.
     #[error(
         "{} is a stale copy: it lacks the votes and writes of store {store} since its start at {last}; start from the original directory or, if that is lost, from an empty one as a new store; to accept the data loss, set \"start_timestamp\": {last} in node.json",
         dir.display()
     )]
     Stale {
-        /// The data directory.
         dir: PathBuf,
-        /// The store id.
         store: u64,
         /// The store's last start according to PD, in Unix seconds.
         last: i64,
     },
-    /// A shard could not be opened.
     #[error(transparent)]
     Open(#[from] shard::OpenError),
-    /// Another core stopped.
     #[error("another core stopped during start-up")]
     Stopped,
 }

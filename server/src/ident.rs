@@ -36,26 +36,15 @@ pub struct NodeIdent {
 
 /// The reason why a node's identity cannot be used.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
 pub enum IdentError {
     /// The file is malformed or has a newer format.
     #[error("failed to parse node.json: {0}")]
     Unreadable(String),
-    /// The data belongs to another cluster.
     #[error("cluster ID mismatch: the data belongs to cluster {ours}, but PD belongs to cluster {theirs}")]
-    Cluster {
-        /// The cluster id in the file.
-        ours: u64,
-        /// PD's cluster id.
-        theirs: u64,
-    },
-    /// The data was written in another API mode.
+    Cluster { ours: u64, theirs: u64 },
     #[error("storage.api-version: the data was written as {stored}, but the configuration sets {configured}")]
-    Api {
-        /// The API mode in the file.
-        stored: String,
-        /// The API mode in the configuration.
-        configured: String,
-    },
+    Api { stored: String, configured: String },
 }
 
 /// Returns the name of an API mode in `node.json`.
@@ -95,9 +84,6 @@ impl NodeIdent {
     }
 
     /// Writes the file atomically and durably.
-    ///
-    /// # Errors
-    /// Returns [`NodeError::Io`] if the write fails.
     pub async fn store(&self, data_dir: &Path) -> Result<(), NodeError> {
         let path = data_dir.join("node.json");
         let text = serde_json::to_vec_pretty(self).map_err(|error| IdentError::Unreadable(error.to_string()))?;
@@ -106,10 +92,7 @@ impl NodeIdent {
             .map_err(|source| NodeError::Io { what: format!("failed to write {}", path.display()), source })
     }
 
-    /// Checks the identity against PD's cluster and the configuration.
-    ///
-    /// # Errors
-    /// Returns [`IdentError`] if the cluster id or the API mode differs.
+    /// Checks that the cluster id matches PD's, and that the API mode matches the configuration.
     pub fn check(&self, cluster_id: u64, api: ApiMode) -> Result<(), IdentError> {
         if self.cluster_id != cluster_id {
             return Err(IdentError::Cluster { ours: self.cluster_id, theirs: cluster_id });

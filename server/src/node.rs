@@ -15,17 +15,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::Engine;
 use executor::{MailboxReceiver, MailboxSender};
-use shard::{Claim, Tombstones};
-use shard::{CoreMessage, NodeShared};
+use shard::{Claim, CoreMessage, NodeShared, Tombstones};
 
 use crate::{NodeConfig, NodeIdent};
 
 /// Opens the storage engines of a node's shards.
 pub trait EngineSource: Send + Sync + 'static {
     /// Opens or creates the engine of `shard` in `dir`. Runs on the blocking pool.
-    ///
-    /// # Errors
-    /// Returns the engine's error message.
     fn open(&self, shard: ShardId, dir: &Path) -> Result<Engine, String>;
     /// Receives the wall-clock time periodically, for TTL expiry.
     fn tick(&self, _unix_seconds: u64) {}
@@ -35,16 +31,14 @@ pub trait EngineSource: Send + Sync + 'static {
 
 /// The description of a node that is ready to serve.
 #[derive(Clone, Debug, Default, serde::Serialize)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct NodeReady {
-    /// The store id.
     pub store_id: u64,
     /// The advertised gRPC address.
     pub address: String,
     /// The URL of the status port.
     pub status: String,
-    /// The number of cores.
     pub cores: usize,
-    /// The number of shards.
     pub shards: u32,
     /// The I/O backend, and why it was chosen.
     pub io: String,
@@ -109,11 +103,8 @@ impl Node {
             (0..cores).map(|_| executor::mailbox(config.mailbox_capacity)).unzip();
         let (to_cores, command_receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| executor::mailbox(4)).unzip();
         let (to_coordinator, from_cores) = executor::mailbox(cores * 4);
-        let starts = mailbox_receivers
-            .into_iter()
-            .zip(command_receivers)
-            .map(|(mailbox, commands)| Some(CoreStart { commands, mailbox }))
-            .collect();
+        let receivers = mailbox_receivers.into_iter().zip(command_receivers);
+        let starts = receivers.map(|(mailbox, commands)| Some(CoreStart { commands, mailbox })).collect();
         Arc::new(Node {
             config,
             source,

@@ -48,8 +48,7 @@ pub(crate) async fn evict_leaders(host: &CoreHost) {
     }
 }
 
-/// Finishes the RPCs on this core's connections, then waits for the other cores, whose RPCs may need this core's
-/// shards.
+/// Finishes the RPCs on this core's connections, then waits for the other cores, whose RPCs may need its shards.
 pub(crate) async fn drain(node: &Node, core: CoreId, dispatcher: &Dispatcher, commands: &mut MailboxReceiver<ToCore>) {
     dispatcher.health.stop();
     let left = dispatcher.server.stop(DRAIN_LIMIT).await;

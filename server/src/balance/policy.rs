@@ -52,10 +52,9 @@ impl Default for BalanceConfig {
 
 /// A proposed migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct MigrationPlan {
-    /// The region to migrate.
     pub region: RegionId,
-    /// The destination shard.
     pub target: ShardId,
 }
 

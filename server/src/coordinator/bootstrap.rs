@@ -3,6 +3,7 @@
 use base::{PeerId, ShardId};
 use pd_client::PdClientError;
 use proto::{metapb, pdpb};
+use shard::lifecycle::{create_peer, destroy_peer};
 
 use super::Coordinator;
 use crate::error::{NodeError, pd_error};
@@ -23,26 +24,14 @@ impl Coordinator {
         let host = self.host()?;
         let shard = host.shard(ShardId(0)).ok_or(NodeError::Stopped)?;
         let local = self.region_map.borrow().routes().next();
-        let region = match local {
-            Some((region, _)) => shard.region_by_id(region).map(|region| (*region).clone()),
-            None => None,
-        };
-        let region = match region {
-            Some(region) => region,
+        let region = match local.and_then(|(region, _)| shard.region_by_id(region)) {
+            Some(region) => (*region).clone(),
             None => {
-                let region = metapb::Region {
-                    id: pd.alloc_id().await.map_err(pd_error)?,
-                    region_epoch: Some(FIRST_EPOCH),
-                    peers: vec![metapb::Peer {
-                        id: pd.alloc_id().await.map_err(pd_error)?,
-                        store_id: store.id,
-                        ..Default::default()
-                    }],
-                    ..Default::default()
-                };
-                shard::lifecycle::create_peer(&shard, region.clone())
-                    .await
-                    .map_err(|error| NodeError::Refused(error.to_string()))?;
+                let id = pd.alloc_id().await.map_err(pd_error)?;
+                let peer_id = pd.alloc_id().await.map_err(pd_error)?;
+                let peers = vec![metapb::Peer { id: peer_id, store_id: store.id, ..Default::default() }];
+                let region = metapb::Region { id, region_epoch: Some(FIRST_EPOCH), peers, ..Default::default() };
+                create_peer(&shard, region.clone()).await.map_err(|error| NodeError::Refused(error.to_string()))?;
                 self.register_region(ShardId(0), &region, 0);
                 region
             }
@@ -71,9 +60,7 @@ impl Coordinator {
         let first = self.pd()?.first_region().await.map_err(pd_error)?;
         if first.is_some_and(|first| first.id != region.0) {
             tracing::info!(%region, "another node bootstrapped the cluster; destroying the local first region");
-            shard::lifecycle::destroy_peer(&shard, region, PeerId(peer.id))
-                .await
-                .map_err(|error| NodeError::Pd(error.to_string()))?;
+            destroy_peer(&shard, region, PeerId(peer.id)).await.map_err(|error| NodeError::Pd(error.to_string()))?;
         }
         Ok(())
     }

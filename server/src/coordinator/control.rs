@@ -5,8 +5,7 @@ use std::rc::Rc;
 use base::StoreId;
 use executor::Class;
 use proto::{metapb, pdpb};
-use shard::{CoordinatorMessage, Reply};
-use shard::{Tombstones, merge_tombstones};
+use shard::{CoordinatorMessage, Reply, Tombstones, merge_tombstones};
 
 use super::Coordinator;
 use crate::error::{NodeError, pd_error};
@@ -34,11 +33,10 @@ impl Coordinator {
                 reply.send(Ok(()));
             }
             CoordinatorMessage::Timestamps { count, reply } => self.fetch_timestamps(count, reply),
-            CoordinatorMessage::Wait { id: wait_id, wait, on_deadlock } => self.add_wait(wait_id, wait, on_deadlock),
-            CoordinatorMessage::WaitEnded { txn, id: wait_id } => self.remove_wait(txn, wait_id),
+            CoordinatorMessage::Wait { id, wait, on_deadlock } => self.add_wait(id, wait, on_deadlock),
+            CoordinatorMessage::WaitEnded { txn, id } => self.remove_wait(txn, id),
             CoordinatorMessage::Waits { reply } => reply.send(self.detector.list()),
             CoordinatorMessage::Detect { request, reply } => self.detect(*request, reply),
-
             CoordinatorMessage::StoreAddress { store, lookup, reply } => self.store_address(store, lookup, reply),
             CoordinatorMessage::StoreAt { address, reply } => {
                 let coordinator = self.clone();

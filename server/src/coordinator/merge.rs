@@ -6,10 +6,9 @@ use std::time::Duration;
 use base::{PeerId, RegionId, ShardId};
 use executor::Class;
 use proto::metapb;
-use shard::MigrationTicket;
-use shard::{MigrationError, MigrationMessage, PeerView, ShardMessage, reply};
+use shard::{MigrationError, MigrationMessage, MigrationTicket, PeerView, ShardMessage, reply};
 
-use super::Coordinator;
+use super::{Coordinator, version_of};
 
 /// How long the balancer leaves the regions of a merge in place after a co-location request.
 const PIN_DURATION: Duration = Duration::from_secs(5);
@@ -27,17 +26,11 @@ impl Coordinator {
     /// Migrates `source` to the shard of `target`, unless it is there or already migrating. If either region is gone,
     /// the other is notified. `version` is the target's version when the merge was prepared.
     pub(super) fn colocate(self: &Rc<Self>, source: RegionId, target: RegionId, version: u64) {
-        let (has_source, has_target) = {
-            let region_map = self.region_map.borrow();
-            (region_map.placement(source).is_some(), region_map.placement(target).is_some())
+        let Some(target_shard) = self.shard_of(target) else {
+            return self.notify_target_merged(source, target, version);
         };
-        if !has_target {
-            self.notify_target_merged(source, target, version);
-            return;
-        }
-        if !has_source {
-            self.notify_source_destroyed(source, target);
-            return;
+        if self.shard_of(source).is_none() {
+            return self.notify_source_destroyed(source, target, target_shard);
         }
         let now = executor::now();
         {
@@ -48,15 +41,10 @@ impl Coordinator {
                 pinned.insert(target, now + PIN_DURATION);
             }
         }
-        let ticket = {
-            let mut region_map = self.region_map.borrow_mut();
-            let target_shard = region_map.placement(target).map(|placement| placement.shard);
-            match target_shard.filter(|_| !region_map.is_migrating(target)) {
-                Some(target_shard) => region_map.reserve(source, target_shard),
-                None => None,
-            }
-        };
-        let Some(ticket) = ticket else { return };
+        if self.region_map.borrow().is_migrating(target) {
+            return;
+        }
+        let Some(ticket) = self.region_map.borrow_mut().reserve(source, target_shard) else { return };
         let coordinator = self.clone();
         executor::spawn_local(Class::Background, async move {
             match coordinator.migrate(&ticket, true).await {
@@ -71,26 +59,17 @@ impl Coordinator {
     /// target peer had followed its log since `version`.
     fn notify_target_merged(&self, source: RegionId, target: RegionId, version: u64) {
         let merged = self.tombstones.borrow().get(&target).and_then(|tombstone| tombstone.merged.clone());
-        let since = merged.map(|merged| merged.initial_version);
-        let source_shard = self.region_map.borrow().placement(source).map(|placement| placement.shard);
-        if let (Some(since), Some(shard), Ok(host)) = (since, source_shard, self.host())
-            && since <= version
+        if merged.is_some_and(|merged| merged.initial_version <= version)
+            && let Some(shard) = self.shard_of(source)
         {
-            host.control(host.core_of(shard), ShardMessage::RollbackMerge { shard, region: source, target });
+            self.send_to_shard(shard, ShardMessage::RollbackMerge { shard, region: source, target });
         }
     }
 
     /// Notifies a target that its local source peer was destroyed before the merge was applied.
-    fn notify_source_destroyed(&self, source: RegionId, target: RegionId) {
-        let target_shard = self.region_map.borrow().placement(target).map(|placement| placement.shard);
-        let Some(tombstone) = self.tombstones.borrow().get(&source).cloned() else { return };
-        if let (Some(shard), Ok(host)) = (target_shard, self.host()) {
-            let peer = tombstone.peer;
-            host.control(
-                host.core_of(shard),
-                ShardMessage::MergeSourceDestroyed { shard, region: target, source, peer },
-            );
-        }
+    fn notify_source_destroyed(&self, source: RegionId, target: RegionId, shard: ShardId) {
+        let Some(peer) = self.tombstones.borrow().get(&source).map(|tombstone| tombstone.peer) else { return };
+        self.send_to_shard(shard, ShardMessage::MergeSourceDestroyed { shard, region: target, source, peer });
     }
 
     /// Runs a reserved migration, with `force` even if the region has no leader. Returns `None` during shutdown.
@@ -116,14 +95,14 @@ impl Coordinator {
         let mut rejected = self.rejected_snapshots.borrow_mut();
         rejected.retain(|_, (until, _)| now < *until);
         if rejected.len() < PINS_MAX {
-            rejected.insert(RegionId(region.id), (now + REJECTION_TTL, version(region)));
+            rejected.insert(RegionId(region.id), (now + REJECTION_TTL, version_of(region)));
         }
     }
 
     /// Returns the state of the region's local peer.
     async fn peer_view(&self, region: RegionId) -> Option<PeerView> {
         let host = self.host().ok()?;
-        let shard = self.region_map.borrow().placement(region)?.shard;
+        let shard = self.shard_of(region)?;
         let (reply, response) = reply();
         host.control(host.core_of(shard), ShardMessage::GetPeerView { shard, region, reply });
         response.wait().await?
@@ -148,20 +127,17 @@ impl Coordinator {
         target: &metapb::Region,
     ) {
         let id = RegionId(target.id);
-        let has_target = self.region_map.borrow().placement(id).is_some();
-        {
-            let region_map = self.region_map.borrow();
-            let mut merged = self.merged_elsewhere.borrow_mut();
-            merged.retain(|region| region_map.placement(*region).is_some());
-            merged.insert(region);
-        }
+        let has_target = self.shard_of(id).is_some();
+        self.merged_elsewhere.borrow_mut().retain(|region| self.shard_of(*region).is_some());
+        self.merged_elsewhere.borrow_mut().insert(region);
         let rejected = self.rejected_snapshots.borrow().get(&id).map(|(_, version)| *version);
         // A corrupt source cannot be merged, so the target needs a snapshot.
         let is_broken = self.peer_view(region).await.is_some_and(|source| source.is_broken);
         let will_merge = !is_broken
             && match self.peer_view(id).await {
                 Some(local) => {
-                    local.initial_version <= version(target) && rejected.is_none_or(|later| later <= version(target))
+                    local.initial_version <= version_of(target)
+                        && rejected.is_none_or(|later| later <= version_of(target))
                 }
                 None => {
                     has_target
@@ -173,8 +149,4 @@ impl Coordinator {
         let (reply, _) = reply();
         host.control(host.core_of(shard), ShardMessage::DestroyPeer { shard, region, peer, reply });
     }
-}
-
-fn version(region: &metapb::Region) -> u64 {
-    region.region_epoch.map_or(0, |epoch| epoch.version)
 }

@@ -15,8 +15,7 @@ use std::rc::Rc;
 use base::{RegionId, ShardId};
 use pd_client::PdClient;
 use proto::metapb;
-use shard::{CoreHost, UninitializedPeers};
-use shard::{RegionMap, Tombstones};
+use shard::{CoreHost, RegionMap, ShardMessage, Tombstones, UninitializedPeers};
 
 use crate::NodeError;
 use crate::balance::Balancer;
@@ -97,7 +96,23 @@ impl Coordinator {
         self.host.get().cloned().ok_or(NodeError::Stopped)
     }
 
+    /// Returns the shard that holds `region`, if the region is on this node.
+    pub(crate) fn shard_of(&self, region: RegionId) -> Option<ShardId> {
+        self.region_map.borrow().placement(region).map(|placement| placement.shard)
+    }
+
+    /// Sends `message` to the core of `shard`.
+    fn send_to_shard(&self, shard: ShardId, message: ShardMessage) {
+        if let Some(host) = self.host.get() {
+            host.control(host.core_of(shard), message);
+        }
+    }
+
     pub(crate) fn pd(&self) -> Result<PdClient, NodeError> {
         self.pd.get().cloned().ok_or(NodeError::Stopped)
     }
+}
+
+pub(crate) fn version_of(region: &metapb::Region) -> u64 {
+    region.region_epoch.map_or(0, |epoch| epoch.version)
 }

@@ -4,10 +4,9 @@ use std::rc::Rc;
 
 use base::{CoreId, PeerId, RegionId, ShardId};
 use proto::metapb;
-use shard::{Control, Route};
-use shard::{MigrationTicket, Placement, SnapshotRefusal};
+use shard::{Control, MigrationTicket, Placement, Route, SnapshotRefusal};
 
-use super::Coordinator;
+use super::{Coordinator, version_of};
 
 /// The reason why the node does not accept a Raft snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -23,11 +22,11 @@ impl Coordinator {
     pub(super) fn register_region(&self, shard: ShardId, region: &metapb::Region, bytes: u64) {
         let id = RegionId(region.id);
         let mut region_map = self.region_map.borrow_mut();
-        let move_number = region_map.placement(id).map_or(0, |current| current.migration_number);
+        let migration_number = region_map.placement(id).map_or(0, |current| current.migration_number);
         let placement = Placement {
             shard,
-            migration_number: move_number,
-            version: region.region_epoch.as_ref().map_or(0, |epoch| epoch.version),
+            migration_number,
+            version: version_of(region),
             start: region.start_key.to_vec(),
             end: region.end_key.to_vec(),
             bytes,

@@ -14,13 +14,13 @@ impl Coordinator {
     pub(super) fn check_stale_peer(self: &Rc<Self>, shard: ShardId, peer: PeerView) {
         let coordinator = self.clone();
         executor::spawn_local(Class::Background, async move {
-            let (Ok(pd), Ok(host)) = (coordinator.pd(), coordinator.host()) else { return };
+            let Ok(pd) = coordinator.pd() else { return };
             let Ok(Some(latest)) = pd.region_by_id(peer.region.id).await else { return };
             if peer.is_removed_in(&latest) {
                 let region = RegionId(peer.region.id);
                 tracing::info!(%region, peer = peer.peer.0, "destroying a stale peer that was removed from its region");
                 let (reply, _) = reply();
-                host.control(host.core_of(shard), ShardMessage::DestroyPeer { shard, region, peer: peer.peer, reply });
+                coordinator.send_to_shard(shard, ShardMessage::DestroyPeer { shard, region, peer: peer.peer, reply });
             }
         });
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{CoreId, ShardId};
-use executor::{Class, MailboxReceiver};
+use executor::{Class, MailboxReceiver, Task};
 use futures_util::FutureExt as _;
 use pd_client::{PdClient, PdClientError, StoreStart};
 use proto::metapb;
@@ -65,6 +65,7 @@ async fn serve(
     let status_listener = listen(node.config.status_listen, "status port").await?;
     let address = advertised_address(&node.config.advertise, &listener)?;
     let status_address = advertised_address("", &status_listener)?;
+    let label = |(key, value): &(String, String)| metapb::StoreLabel { key: key.clone(), value: value.clone() };
     let store = metapb::Store {
         id: ident.store_id,
         address: address.clone(),
@@ -72,12 +73,7 @@ async fn serve(
         version: ANNOUNCED_VERSION.into(),
         start_timestamp: i64::try_from(ident.start_timestamp).unwrap_or(0),
         deploy_path: node.config.data_dir.display().to_string(),
-        labels: node
-            .config
-            .labels
-            .iter()
-            .map(|(key, value)| metapb::StoreLabel { key: key.clone(), value: value.clone() })
-            .collect(),
+        labels: node.config.labels.iter().map(label).collect(),
         ..Default::default()
     };
     let registered = retry_while_pd_is_down(async || {
@@ -94,32 +90,17 @@ async fn serve(
     coordinator.listen_to_pd()?;
     let tasks = [
         executor::spawn_local(Class::Foreground, acceptor(node, &host).run(listener)),
-        executor::spawn_local(
-            Class::Background,
-            status::serve(node.clone(), host.clone(), ident.clone(), status_listener),
-        ),
-        executor::spawn_local(Class::Background, balance::run_migrations(coordinator.clone())),
-        executor::spawn_local(
-            Class::Background,
-            balance::watch_load(coordinator.clone(), node.config.balance.interval),
-        ),
-        executor::spawn_local(Class::Background, addresses::refresh(coordinator.clone(), node.config.store_heartbeat)),
-        executor::spawn_local(Class::Background, report_splits(coordinator.clone())),
-        executor::spawn_local(Class::Background, disk_monitor::watch(node.clone(), coordinator.clone())),
-        executor::spawn_local(Class::Background, gc::safe_point::watch(node.clone(), coordinator.clone())),
-        executor::spawn_local(
-            Class::Background,
-            resolved_ts::advance(coordinator.clone(), node.config.shard.advance_ts_interval),
-        ),
-        executor::spawn_local(
-            Class::Background,
-            gc::worker::run(coordinator.clone(), node.config.api, node.config.shard.gc.life_time),
-        ),
-        executor::spawn_local(
-            Class::Background,
-            store_heartbeats(node.clone(), coordinator.clone(), ident.start_timestamp),
-        ),
-        executor::spawn_local(Class::Background, region_heartbeats(node.clone(), host.clone())),
+        spawn_background(status::serve(node.clone(), host.clone(), ident.clone(), status_listener)),
+        spawn_background(balance::run_migrations(coordinator.clone())),
+        spawn_background(balance::watch_load(coordinator.clone(), node.config.balance.interval)),
+        spawn_background(addresses::refresh(coordinator.clone(), node.config.store_heartbeat)),
+        spawn_background(report_splits(coordinator.clone())),
+        spawn_background(disk_monitor::watch(node.clone(), coordinator.clone())),
+        spawn_background(gc::safe_point::watch(node.clone(), coordinator.clone())),
+        spawn_background(resolved_ts::advance(coordinator.clone(), node.config.shard.advance_ts_interval)),
+        spawn_background(gc::worker::run(coordinator.clone(), node.config.api, node.config.shard.gc.life_time)),
+        spawn_background(store_heartbeats(node.clone(), coordinator.clone(), ident.start_timestamp)),
+        spawn_background(region_heartbeats(node.clone(), host.clone())),
     ];
     keyspace_bounds::ensure(&coordinator, node.config.api).await;
     (node.on_ready)(NodeReady {
@@ -135,10 +116,13 @@ async fn serve(
     coordinator.report_stopping();
     let evicted = wait_all_evicted(from_cores, drained, node.to_cores.len());
     let _ = executor::timeout(shutdown::EVICT_LIMIT + DRAIN_GRACE, evicted).await;
-    for task in tasks {
-        task.cancel();
-    }
+    tasks.into_iter().for_each(Task::cancel);
     Ok(())
+}
+
+#[track_caller]
+fn spawn_background(task: impl Future<Output = ()> + 'static) -> Task<()> {
+    executor::spawn_local(Class::Background, task)
 }
 
 /// Connects to PD, loads the node's identity, and starts the shards on all cores.
@@ -165,19 +149,16 @@ async fn start(
     let mut all_lost = Vec::new();
     let mut shards: BTreeSet<ShardId> = (0..ident.shards).map(ShardId).collect();
     for _ in &node.to_cores {
-        match from_cores.recv().await {
-            Some(FromCore::Opened { claims: core_claims, tombstones, corrupt, lost }) => {
-                claims.extend(core_claims);
-                all_lost.extend(lost);
-                merge_tombstones(&mut all_tombstones, &tombstones);
-                shards.retain(|shard| !corrupt.contains(shard));
-            }
-            _ => return Err(NodeError::Stopped),
-        }
+        let Some(FromCore::Opened { claims: core_claims, tombstones, corrupt, lost }) = from_cores.recv().await else {
+            return Err(NodeError::Stopped);
+        };
+        claims.extend(core_claims);
+        all_lost.extend(lost);
+        merge_tombstones(&mut all_tombstones, &tombstones);
+        shards.retain(|shard| !corrupt.contains(shard));
     }
-    coordinator
-        .balancer
-        .init(node.config.balance, shards.iter().map(|shard| (*shard, core_of(*shard, node.mailboxes.len()))));
+    let shard_cores = shards.iter().map(|shard| (*shard, core_of(*shard, node.mailboxes.len())));
+    coordinator.balancer.init(node.config.balance, shard_cores);
     let (region_map, erase) = RegionMap::from_claims(shards, claims, &all_tombstones);
     let routes: Vec<Route> = region_map.routes().map(|(region, shard)| (region, Some(shard))).collect();
     // Lost peers count as destroyed until the data loss is accepted, unless they had migrated to another shard.
@@ -187,10 +168,7 @@ async fn start(
     *coordinator.tombstones.borrow_mut() = all_tombstones;
     send_to_cores(node, || ToCore::Serve { erase: erase.clone(), routes: routes.clone() }).await?;
     for _ in &node.to_cores {
-        match from_cores.recv().await {
-            Some(FromCore::Started) => {}
-            _ => return Err(NodeError::Stopped),
-        }
+        let Some(FromCore::Started) = from_cores.recv().await else { return Err(NodeError::Stopped) };
     }
     Ok((ident, start))
 }

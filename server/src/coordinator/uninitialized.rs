@@ -24,7 +24,7 @@ impl Coordinator {
         }
         let is_tombstone = tombstone.is_some_and(|last| last.peer.0 >= to);
         // The region may have been created or destroyed while the message passed between cores.
-        if is_tombstone || self.region_map.borrow().placement(region).is_some() {
+        if is_tombstone || self.shard_of(region).is_some() {
             return;
         }
         let Some(shard) = host.shards().into_iter().next() else { return };
@@ -47,7 +47,7 @@ impl Coordinator {
         executor::spawn_local(Class::Raft, async move {
             let is_persisted = coordinator.persist_vote(vote).await;
             // If the peer was initialized in the meantime, it casts its own vote. A destroyed peer must not vote.
-            let is_initialized = coordinator.region_map.borrow().placement(region).is_some();
+            let is_initialized = coordinator.shard_of(region).is_some();
             let is_destroyed = coordinator.tombstones.borrow().get(&region).is_some_and(|last| last.peer >= vote.peer);
             if is_persisted && !is_initialized && !is_destroyed {
                 tracing::info!(%region, peer = %vote.peer, term = vote.term, "granted a vote as an uninitialized peer");

@@ -36,16 +36,6 @@ enum TxnStatus {
     RolledBack,
 }
 
-impl TxnStatus {
-    /// Returns the value for `ResolveLockRequest.commit_version`.
-    fn commit_version(self) -> u64 {
-        match self {
-            TxnStatus::Committed(ts) => ts,
-            TxnStatus::RolledBack => 0,
-        }
-    }
-}
-
 /// The result of CheckTxnStatus.
 enum PrimaryStatus {
     Decided(TxnStatus),
@@ -82,28 +72,14 @@ fn check(start_ts: u64, error: Option<kv::KeyError>) -> Result<(), GcWorkerError
 }
 
 pub(super) struct LockResolver {
-    pd: PdClient,
-    transport: Rc<dyn Transport>,
-    api: ApiMode,
+    pub(super) pd: PdClient,
+    pub(super) transport: Rc<dyn Transport>,
+    pub(super) api: ApiMode,
 }
 
 impl LockResolver {
-    pub(super) fn new(pd: PdClient, transport: Rc<dyn Transport>, api: ApiMode) -> LockResolver {
-        LockResolver { pd, transport, api }
-    }
-
-    /// Resolves all locks with a start timestamp up to `safe_point`. Returns their number.
-    ///
-    /// # Errors
-    /// Returns [`GcWorkerError`] if some locks may remain.
-    pub(super) async fn resolve_all(&self, safe_point: u64) -> Result<u64, GcWorkerError> {
-        self.resolve_range(b"", b"", safe_point).await
-    }
-
-    /// Like [`Self::resolve_all`], for the encoded keys `[start, end)`. An empty `end` is unbounded.
-    ///
-    /// # Errors
-    /// Returns [`GcWorkerError`] if some locks may remain.
+    /// Resolves the locks with a start timestamp up to `safe_point` in the encoded range `[start, end)`, and returns
+    /// their number. An empty `end` is unbounded. After an error, some locks may remain.
     pub(super) async fn resolve_range(&self, start: &[u8], end: &[u8], safe_point: u64) -> Result<u64, GcWorkerError> {
         let user_key = |bound: &[u8]| if bound.is_empty() { Ok(Bytes::new()) } else { key::decode(bound) };
         let request = kv::ScanLockRequest {
@@ -183,7 +159,10 @@ impl LockResolver {
             let response = self.call(&lock.key, &request).await?;
             return response.errors.into_iter().try_for_each(|error| check(start_version, Some(error)));
         }
-        let commit_version = status.commit_version();
+        let commit_version = match status {
+            TxnStatus::Committed(ts) => ts,
+            TxnStatus::RolledBack => 0,
+        };
         let request = kv::ResolveLockRequest { start_version, commit_version, keys, ..Default::default() };
         check(start_version, self.call(&lock.key, &request).await?.error)
     }
@@ -273,15 +252,13 @@ impl LockResolver {
         let Some(channel) = self.transport.channel(StoreId(leader.store_id)).await else {
             return Ok(Err(AttemptError::UnknownStore(leader.store_id)));
         };
+        let api_version = if self.api == ApiMode::V2 { kv::ApiVersion::V2 } else { kv::ApiVersion::V1 };
         let mut command = command.clone();
         *command.context() = Some(kv::Context {
             region_id: region.id,
             region_epoch: region.region_epoch,
             peer: Some(leader),
-            api_version: match self.api {
-                ApiMode::V2 => kv::ApiVersion::V2,
-                _ => kv::ApiVersion::V1,
-            } as i32,
+            api_version: api_version as i32,
             ..Default::default()
         });
         let cx = CallContext::with_deadline(executor::now() + CALL_TIMEOUT);

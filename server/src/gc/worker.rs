@@ -49,7 +49,7 @@ pub(crate) async fn run(coordinator: Rc<Coordinator>, api: ApiMode, life_time: D
     if life_time.is_zero() || api == ApiMode::V1Ttl {
         return;
     }
-    let resolver = LockResolver::new(pd.clone(), transport, api);
+    let resolver = LockResolver { pd: pd.clone(), transport, api };
     loop {
         let percent = executor::with_rng(|rng| rng.range(80, 121));
         executor::sleep((life_time / 6).min(PERIOD_MAX) * percent as u32 / 100).await;
@@ -124,9 +124,6 @@ async fn resolve_scope(
     if let Some(id) = keyspace {
         let [_, _, start, end] = base::keyspace::bounds(id);
         return resolver.resolve_range(&start, &end, safe_point).await;
-    }
-    if independent.is_empty() {
-        return resolver.resolve_all(safe_point).await;
     }
     let (mut from, mut resolved) = (Vec::new(), 0);
     for (id, _) in independent {

@@ -74,15 +74,11 @@ impl FlowStats {
         let mut flows = self.0.borrow_mut();
         (stats.bytes_written, stats.keys_written) = flows.writes.take(seconds);
         (stats.bytes_read, stats.keys_read) = flows.reads.take(seconds);
-        let reported = flows.region_reads.iter_mut().map(|(region, flow)| (*region, flow.take(seconds)));
-        let mut peers: Vec<pdpb::PeerStat> = reported
-            .map(|(region_id, (read_bytes, read_keys))| pdpb::PeerStat {
-                region_id,
-                read_bytes,
-                read_keys,
-                ..Default::default()
-            })
-            .collect();
+        let peer_stat = |(&region_id, flow): (&u64, &mut PendingFlow)| {
+            let (read_bytes, read_keys) = flow.take(seconds);
+            pdpb::PeerStat { region_id, read_bytes, read_keys, ..Default::default() }
+        };
+        let mut peers: Vec<_> = flows.region_reads.iter_mut().map(peer_stat).collect();
         peers.sort_by_key(|peer| std::cmp::Reverse(peer.read_bytes));
         peers.truncate(READ_PEERS_MAX);
         stats.peer_stats = peers;

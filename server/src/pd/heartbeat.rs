@@ -11,7 +11,7 @@ use proto::{metapb, pdpb};
 use shard::{CoreHost, DiskUsage, RegionReport, ShardMessage};
 
 use crate::Node;
-use crate::coordinator::Coordinator;
+use crate::coordinator::{Coordinator, version_of};
 use crate::disk_monitor::{self, Space};
 
 /// A term below that of any leader.
@@ -38,16 +38,13 @@ impl Coordinator {
         }
         self.announce_children(&pd, &report.region);
         let interval = pdpb::TimeInterval { start_timestamp: report.counted_since, end_timestamp: now };
+        let down_peer = |(peer, down_seconds)| pdpb::PeerStats { peer: Some(peer), down_seconds };
         pd.region_heartbeat(pdpb::RegionHeartbeatRequest {
             region: Some(report.region),
             leader: Some(report.leader),
             term: report.term,
             pending_peers: report.pending,
-            down_peers: report
-                .down
-                .into_iter()
-                .map(|(peer, seconds)| pdpb::PeerStats { peer: Some(peer), down_seconds: seconds })
-                .collect(),
+            down_peers: report.down.into_iter().map(down_peer).collect(),
             approximate_size: report.approximate_bytes,
             approximate_keys: report.approximate_keys,
             bytes_written: report.bytes_written,
@@ -63,17 +60,12 @@ impl Coordinator {
     /// become leaders. Upstream PD ignores the regions in a split report, so it would have no route for their keys
     /// until their leaders report.
     fn announce_children(&self, pd: &PdClient, region: &metapb::Region) {
-        let mut due = Vec::new();
-        self.unannounced.borrow_mut().retain(|(parent, child)| {
-            let is_due = *parent == region.id;
-            if is_due {
-                due.push(child.clone());
-            }
-            // A child that has sent its own heartbeat needs no announcement.
-            !is_due && child.id != region.id
-        });
+        let mut unannounced = self.unannounced.borrow_mut();
+        let due: Vec<_> = unannounced.extract_if(.., |(parent, _)| *parent == region.id).collect();
+        // A child that has sent its own heartbeat needs no announcement.
+        unannounced.retain(|(_, child)| child.id != region.id);
         let store = self.host().map_or(0, |host| host.node.store.0);
-        for child in due {
+        for (_, child) in due {
             // PD closes the stream on a heartbeat without a leader.
             let Some(leader) = child.peers.iter().find(|peer| peer.store_id == store).copied() else { continue };
             pd.region_heartbeat(pdpb::RegionHeartbeatRequest {
@@ -89,15 +81,10 @@ impl Coordinator {
     /// Returns whether the split of `region` must be reported first. A heartbeat for one part alone would leave a hole
     /// in PD's key space.
     fn split_is_unreported(&self, region: &metapb::Region) -> bool {
-        let version = region.region_epoch.as_ref().map_or(0, |epoch| epoch.version);
-        let id = RegionId(region.id);
+        let (id, version) = (RegionId(region.id), version_of(region));
         let known = self.region_map.borrow().placement(id).is_some_and(|placement| placement.version >= version);
-        !known
-            || self
-                .unreported_splits
-                .borrow()
-                .iter()
-                .any(|(_, regions)| regions.iter().any(|other| other.id == region.id))
+        let splits = self.unreported_splits.borrow();
+        !known || splits.iter().flat_map(|(_, regions)| regions).any(|other| other.id == region.id)
     }
 
     fn store_stats(&self, store: u64, started: u64, interval: (u64, u64), space: Space) -> pdpb::StoreStats {
