@@ -146,6 +146,16 @@ fn sizes_have_binary_units_and_may_have_fractions() {
 }
 
 #[test]
+fn a_size_that_rounds_past_the_largest_integer_is_rejected() {
+    for text in ["184467440737095516155", "0_184467440737095516159 KiB", "1.84467440737095516155GB"] {
+        assert_rejected(values::parse_size(text), "too many digits");
+    }
+    for text in ["184467440737095516154", "18446744073709551616"] {
+        assert_rejected(values::parse_size(text), "too large");
+    }
+}
+
+#[test]
 fn durations_may_be_compound_or_fractional() {
     let century = 100 * 365 * 86_400_000;
     for (text, millis) in [

@@ -5,7 +5,7 @@ use std::convert::identity;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use jiff::SpanRelativeTo;
 use jiff::fmt::friendly::SpanParser;
 use serde::de::value::StringDeserializer;
@@ -49,6 +49,10 @@ pub enum LogSyncMode {
 
 /// Parses a size such as `256MiB` or `1.5GB`. All units are binary, as in TiKV.
 pub(crate) fn parse_size(text: &str) -> Result<u64> {
+    // parse-size rounds up at the first digit that does not fit a `u64`, and panics if it already holds `u64::MAX`.
+    let digits: String = text.chars().filter(char::is_ascii_digit).collect();
+    let excess = digits.trim_start_matches('0').strip_prefix(&u64::MAX.to_string());
+    ensure!(excess.is_none_or(|excess| excess < "5"), "`{text}` has too many digits");
     match parse_size::Config::new().with_binary().parse_size(normalize_spaces(text)) {
         Ok(bytes) => Ok(bytes),
         Err(parse_size::Error::PosOverflow) => bail!("`{text}` is too large"),
