@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use basalt::cli::DevArgs;
 use basalt::config::{Config, MEMORY_LIMIT_VARIABLE, Machine};
+use serde_json::Value;
 
 /// Time for a child to become ready. Replaying a large Raft log takes seconds.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -53,11 +54,11 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
     })
 }
 
-async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> Result<serde_json::Value> {
+async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> Result<Value> {
     let binary = std::env::current_exe()?;
     let data_dir = std::path::absolute(&args.data_dir)?;
     let pds = start_pds(args, config, &binary, &data_dir, children).await?;
-    let address = |pd: &serde_json::Value| pd["address"].as_str().map(str::to_owned);
+    let address = |pd: &Value| pd["address"].as_str().map(str::to_owned);
     let addresses: Option<Vec<String>> = pds.iter().map(address).collect();
     let pd_address = addresses.context("the ready line of PD has no address")?.join(",");
     let mut nodes = Vec::new();
@@ -68,10 +69,7 @@ async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> 
             let mib = (Machine::detect().default_budget_bytes() / args.nodes as u64) >> 20;
             command.env(MEMORY_LIMIT_VARIABLE, format!("{}MiB", mib.max(1)));
         }
-        nodes.push(launch(format!("node {number}"), command, children).await?);
-        if let Some(node) = children.last_mut() {
-            node.is_redundant = args.nodes > 1;
-        }
+        nodes.push(launch(format!("node {number}"), command, args.nodes > 1, children).await?);
     }
     let first = &pds[0];
     Ok(serde_json::json!({
@@ -86,7 +84,7 @@ async fn start_pds(
     binary: &Path,
     data_dir: &Path,
     children: &mut Vec<Process>,
-) -> Result<Vec<serde_json::Value>> {
+) -> Result<Vec<Value>> {
     let mut ports = vec![args.pd_port];
     while ports.len() < usize::from(args.pds) {
         ports.push(if args.pd_port == 0 { 0 } else { args.pd_port + ports.len() as u16 });
@@ -117,10 +115,7 @@ async fn start_pds(
             command.arg("--allow-buffered");
         }
         command.args(config.tls().flags());
-        pds.push(launch(member_name(index), command, children).await?);
-        if let Some(member) = children.last_mut() {
-            member.is_redundant = ports.len() > 1;
-        }
+        pds.push(launch(member_name(index), command, ports.len() > 1, children).await?);
     }
     Ok(pds)
 }
@@ -147,24 +142,19 @@ fn node_command(args: &DevArgs, binary: &Path, data_dir: &Path, number: usize, p
 }
 
 /// Starts a child, waits for its `{"ready":…}` line and returns the inner object.
-async fn launch(name: String, mut command: Command, children: &mut Vec<Process>) -> Result<serde_json::Value> {
-    let mut child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .with_context(|| format!("failed to start {name}"))?;
+async fn launch(name: String, mut command: Command, is_redundant: bool, children: &mut Vec<Process>) -> Result<Value> {
+    command.stdin(Stdio::null()).stdout(Stdio::piped());
+    let mut child = command.spawn().with_context(|| format!("failed to start {name}"))?;
     let stdout = child.stdout.take().context("the child process has no standard output")?;
-    children.push(Process { name: name.clone(), child, is_redundant: false });
+    children.push(Process { name: name.clone(), child, is_redundant });
     let read = executor::blocking(executor::Class::Background, move || {
         let mut line = String::new();
-        let read = BufReader::new(stdout).read_line(&mut line);
-        read.map(|_| line)
+        BufReader::new(stdout).read_line(&mut line).map(|_| line)
     });
     let line = executor::timeout(START_TIMEOUT, read)
         .await
         .map_err(|_| anyhow!("{name} was not ready within {} s", START_TIMEOUT.as_secs()))??;
-    let value: serde_json::Value =
-        serde_json::from_str(&line).map_err(|_| anyhow!("{name} failed to start; see its log above"))?;
+    let value: Value = serde_json::from_str(&line).map_err(|_| anyhow!("{name} failed to start; see its log above"))?;
     value.get("ready").cloned().with_context(|| format!("{name} printed an unexpected first line: {line}"))
 }
 
@@ -212,7 +202,7 @@ async fn stop(children: &mut [Process]) {
     }
 }
 
-fn print_hints(ready: &serde_json::Value, config: &Config) {
+fn print_hints(ready: &Value, config: &Config) {
     let ready = &ready["ready"];
     let pd = ready["pd"].as_str().unwrap_or_default();
     eprintln!("placement driver  {pd}");

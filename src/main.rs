@@ -7,7 +7,7 @@ mod serve;
 
 use std::process::ExitCode;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use basalt::cli::{Cli, Command};
 use basalt::ctl;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
@@ -35,7 +35,7 @@ fn run() -> Result<()> {
         Command::Serve(args) => serve::run(args),
         Command::Pd(args) => pd::run(args),
         Command::Ctl(args) => ctl::run(args),
-        Command::Perf(args) => perf::run(args.perf, args.security.config()).map_err(|error| anyhow!(error)),
+        Command::Perf(args) => perf::run(args.perf, args.security.config()),
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use basalt::cli::ServeArgs;
-use basalt::config::{Config, FAULT_LABEL, Machine, ReadyLine, Sizing};
+use basalt::config::{Config, FAULT_LABEL, Machine, Sizing};
 use basalt::engine::RocksSource;
 use server::{DEFAULT_MAILBOX_CAPACITY, Node, NodeConfig, NodeIdent, NodeReady, run_core};
 
@@ -70,21 +70,20 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
             run_core(main_node.clone(), core)
         },
     )?;
-    match node.failure() {
-        Some(reason) => Err(anyhow!(reason)),
-        None => Ok(()),
-    }
+    node.failure().map_or(Ok(()), |reason| Err(anyhow!(reason)))
 }
 
 fn print_ready(ready: NodeReady) {
-    let line = ReadyLine {
-        store_id: ready.store_id,
-        address: ready.address,
-        status: ready.status,
-        pid: std::process::id(),
-        cores: ready.cores,
-        io: ready.io,
-        injected_fault: executor::LogFault::injected().map(str::to_owned),
-    };
+    let mut line = serde_json::json!({
+        "store_id": ready.store_id,
+        "address": ready.address,
+        "status": ready.status,
+        "pid": std::process::id(),
+        "cores": ready.cores,
+        "io": ready.io,
+    });
+    if let Some(fault) = executor::LogFault::injected() {
+        line["injected_fault"] = fault.into();
+    }
     println!("{}", serde_json::json!({ "ready": line }));
 }

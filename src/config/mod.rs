@@ -15,7 +15,6 @@ mod validate;
 pub(crate) mod values;
 
 use pd_client::PdOptions;
-use serde::{Deserialize, Serialize};
 use shard::{ApiMode, SnapshotConfig};
 
 pub use keys::Config;
@@ -62,24 +61,4 @@ impl Config {
             cert_allowed_cn: self.cert_allowed_cn.clone(),
         }
     }
-}
-
-/// The JSON object that a node prints when it is ready.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ReadyLine {
-    /// Store ID.
-    pub store_id: u64,
-    /// Address for clients.
-    pub address: String,
-    /// URL of the status server.
-    pub status: String,
-    /// Process ID.
-    pub pid: u32,
-    /// Number of cores.
-    pub cores: usize,
-    /// The I/O backend and the reason for choosing it.
-    pub io: String,
-    /// The injected Raft log fault, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub injected_fault: Option<String>,
 }

@@ -32,18 +32,14 @@ const SST_BYTES: u64 = 32 * MIB;
 
 /// The settings that depend on the machine.
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "the field names say it all")]
 pub struct Sizing {
-    /// Number of cores.
     pub cores: usize,
-    /// The memory budget and its parts.
     pub budget: MemoryBudget,
-    /// Capacity of the block cache.
     pub block_cache_bytes: u64,
     /// RocksDB's threads for flushes and compactions.
     pub background_jobs: u64,
-    /// Settings of each shard.
     pub shard: ShardConfig,
-    /// Settings of each Raft log.
     pub log: LogConfig,
     /// Settings of the gRPC server, without certificates.
     pub server: net::ServerConfig,

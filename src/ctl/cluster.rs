@@ -23,10 +23,13 @@ pub(super) struct Cluster {
 
 /// The region of a key, and a client for the store of its leader.
 pub(super) struct Location {
-    pub(super) context: kvrpcpb::Context,
+    pub(super) context: Option<kvrpcpb::Context>,
     pub(super) region: metapb::Region,
     pub(super) client: tikvpb::TikvClient<net::Channel>,
 }
+
+/// The outcome of one RPC: a failed call, a region error or a response.
+type Attempt<T> = Result<Result<T, proto::errorpb::Error>, rpc::Status>;
 
 pub(super) fn rpc_context() -> rpc::CallContext {
     rpc::CallContext::with_deadline(executor::now() + RPC_TIMEOUT)
@@ -74,9 +77,8 @@ impl Cluster {
         let body = request.body.as_ref().map(Value::to_string).unwrap_or_default();
         let path = format!("/pd/api/v1{}", request.path);
         let request_line = (request.method, path.as_str());
-        let response =
+        let HttpResponse { status, body, .. } =
             net::fetch(&self.pd_url, self.channels.tls.as_ref(), request_line, body.as_bytes(), RPC_TIMEOUT).await?;
-        let HttpResponse { status, body, .. } = response;
         let value = serde_json::from_slice(&body).unwrap_or_else(|_| String::from_utf8_lossy(&body).trim().into());
         if status == 200 {
             return Ok(value);
@@ -102,14 +104,11 @@ impl Cluster {
             ..Default::default()
         };
         let channel = net::Channel::new(store.address, self.channels.clone());
-        Ok(Location { context, region, client: tikvpb::TikvClient::new(channel) })
+        Ok(Location { context: Some(context), region, client: tikvpb::TikvClient::new(channel) })
     }
 
     /// Locates `key` and calls `attempt`. Retries with backoff after a region error or a failed RPC.
-    pub(super) async fn retry<T, F>(&self, key: &[u8], attempt: impl Fn(Location) -> F) -> Result<T>
-    where
-        F: Future<Output = Result<Result<T, proto::errorpb::Error>, rpc::Status>>,
-    {
+    pub(super) async fn retry<T>(&self, key: &[u8], attempt: impl AsyncFn(Location) -> Attempt<T>) -> Result<T> {
         let mut last_error = anyhow!("the request was not attempted");
         for retries in 0..ATTEMPTS {
             if retries > 0 {

@@ -44,7 +44,8 @@ impl Cluster {
         let found = self.all_regions().await?.into_iter().filter_map(|found| found.region);
         let mut pending: VecDeque<metapb::Region> = found.filter(is_selected).collect();
         while let Some(meta) = pending.pop_front() {
-            let outcome = self.compare(&stores, &meta).await;
+            let outcome =
+                self.compare(&stores, &meta).await.unwrap_or_else(|error| Outcome::Unknown(error_chain(&error)));
             if let Outcome::Unknown(_) = outcome
                 && let Some(merge_target) = self.merge_target(&meta).await?
             {
@@ -71,29 +72,20 @@ impl Cluster {
 
     /// Compares one region. Each replica runs GC independently, so each hashes only the data that survives GC at PD's
     /// safe point. If the safe point advances meanwhile, a replica may have removed more, so a difference is retried.
-    async fn compare(&self, stores: &[metapb::Store], region: &metapb::Region) -> Outcome {
+    async fn compare(&self, stores: &[metapb::Store], region: &metapb::Region) -> Result<Outcome> {
         let tls = self.channels.tls.as_ref();
         for _ in 0..ATTEMPTS {
-            let found = match self.safe_point().await {
-                Ok(safe_point) => hashes(stores, region, safe_point, tls).await,
-                Err(error) => Err(error),
-            };
-            let (index, hashes) = match found {
-                Ok(found) => found,
-                Err(error) => return Outcome::Unknown(error_chain(&error)),
-            };
+            let (index, hashes) = hashes(stores, region, self.safe_point().await?, tls).await?;
             let first = &hashes[0].1;
             let number = |name: &str| first[name].as_u64().unwrap_or(0);
             if hashes.iter().all(|(_, hash)| hash == first) {
-                return Outcome::Same { index, keys: number("keys"), bytes: number("bytes") };
+                return Ok(Outcome::Same { index, keys: number("keys"), bytes: number("bytes") });
             }
-            match self.safe_point().await {
-                Ok(safe_point) if safe_point <= number("safe_point") => return Outcome::Different(hashes),
-                Ok(_) => {}
-                Err(error) => return Outcome::Unknown(error_chain(&error)),
+            if self.safe_point().await? <= number("safe_point") {
+                return Ok(Outcome::Different(hashes));
             }
         }
-        Outcome::Unknown("the GC safe point advanced during every attempt".into())
+        bail!("the GC safe point advanced during every attempt")
     }
 
     async fn safe_point(&self) -> Result<u64> {
@@ -206,8 +198,7 @@ async fn hashes(
 
 /// Fetches a JSON document from a node's status server.
 async fn get(address: &str, path: &str, tls: Option<&net::Tls>) -> Result<Value> {
-    let response = net::fetch(address, tls, ("GET", path), b"", HTTP_TIMEOUT).await?;
-    let net::HttpResponse { status, body, .. } = response;
+    let net::HttpResponse { status, body, .. } = net::fetch(address, tls, ("GET", path), b"", HTTP_TIMEOUT).await?;
     if status != 200 {
         bail!("{address}: {}", String::from_utf8_lossy(&body).trim());
     }

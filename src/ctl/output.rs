@@ -35,27 +35,23 @@ pub(super) fn render(format: Format, response: &Value) -> String {
         Format::Stores => table(STORES, items(&response["stores"]).map(store_row)),
         Format::Limits => {
             let limits = response.as_object().into_iter().flatten();
-            table(
-                &["store", "add-peer", "remove-peer"],
-                limits.map(|(store, limit)| {
-                    vec![store.clone(), display(&limit["add-peer"]), display(&limit["remove-peer"])]
-                }),
-            )
+            let row = |(store, limit): (&String, &Value)| {
+                vec![store.clone(), display(&limit["add-peer"]), display(&limit["remove-peer"])]
+            };
+            table(&["store", "add-peer", "remove-peer"], limits.map(row))
         }
         Format::Members => {
             let leader = &response["leader"]["member_id"];
-            table(
-                &["member", "id", "addresses", "role"],
-                items(&response["members"]).map(|member| {
-                    let urls: Vec<String> = items(&member["client_urls"]).map(display).collect();
-                    let role = match &member["is_learner"] {
-                        Value::Bool(true) => "learns",
-                        _ if &member["member_id"] == leader => "leads",
-                        _ => "follows",
-                    };
-                    vec![display(&member["name"]), display(&member["member_id"]), urls.join(","), role.to_string()]
-                }),
-            )
+            let row = |member: &Value| {
+                let urls: Vec<String> = items(&member["client_urls"]).map(display).collect();
+                let role = match &member["is_learner"] {
+                    Value::Bool(true) => "learns",
+                    _ if &member["member_id"] == leader => "leads",
+                    _ => "follows",
+                };
+                vec![display(&member["name"]), display(&member["member_id"]), urls.join(","), role.to_string()]
+            };
+            table(&["member", "id", "addresses", "role"], items(&response["members"]).map(row))
         }
     }
 }
