@@ -10,9 +10,7 @@ use executor::{IoChoice, run_one};
 use crate::calibrate::{self, Calibration, rocks};
 use crate::case::Settings;
 use crate::report::{Machine, Report, html};
-use crate::scenarios::{
-    self, Results, Run, Scenario, cores, disruptions, mixed, pairs, replicas, restart, round, steady,
-};
+use crate::scenarios::{self, Run, Scenario, cores, disruptions, mixed, pairs, replicas, restart, round, steady};
 use crate::server::child::TempDir;
 use crate::server::cpus::Cpus;
 use crate::server::empty;
@@ -82,14 +80,11 @@ pub(crate) struct BenchArgs {
     allow_buffered: bool,
 }
 
-/// Runs the selected scenarios and prints the report.
-///
-/// # Errors
-/// Fails if a scenario fails. The results measured until then are still printed.
+/// Runs the selected scenarios and prints the report, which is partial if a scenario fails.
 pub(crate) fn run(args: &BenchArgs, security: net::TlsConfig) -> Result<()> {
-    let (run, idle) = plan(args, security)?;
+    let run = plan(args, security)?;
     let mut report = Report::new(Machine::read(), run.cpus, run.settings);
-    let result = measure(args, &run, idle, &mut report);
+    let result = measure(args, &run, &mut report);
     report.finish();
     print!("{}", report.render());
     if let Some(path) = &args.json {
@@ -101,16 +96,11 @@ pub(crate) fn run(args: &BenchArgs, security: net::TlsConfig) -> Result<()> {
     result
 }
 
-/// Writes a results file.
-///
-/// # Errors
-/// Fails if the file cannot be written.
 pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
     std::fs::write(path, text).with_context(|| format!("failed to write {}", path.display()))
 }
 
-/// Returns the settings of the run, and how long to observe the idle node.
-fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration)> {
+fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<Run> {
     let seconds = args.seconds.unwrap_or(if args.quick { 0.25 } else { 2.0 });
     if !(0.05..=3600.0).contains(&seconds) || args.connections == 0 || args.keys == Some(0) {
         bail!("--seconds must be 0.05 to 3600, and --connections and --keys must be at least 1");
@@ -123,7 +113,7 @@ fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration)> {
         keys: args.keys.unwrap_or(if args.quick { 10_000 } else { 100_000 }),
         seed: args.seed,
     };
-    let run = Run {
+    Ok(Run {
         settings,
         cpus: Cpus::choose()?,
         dir: Arc::new(TempDir::create(&args.data_dir)?),
@@ -135,9 +125,8 @@ fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<(Run, Duration)> {
         steady_seconds: args.steady.unwrap_or(if args.quick { 20 } else { 120 }),
         rounds: args.rounds.unwrap_or(if args.quick { 1 } else { 5 }),
         kills: args.kills.unwrap_or(if args.quick { 2 } else { 30 }),
-    };
-    let idle = Duration::from_secs(if args.quick { 3 } else { 10 });
-    Ok((run, idle))
+        idle: Duration::from_secs(if args.quick { 3 } else { 10 }),
+    })
 }
 
 fn workloads(args: &BenchArgs) -> Result<Vec<(char, Parameters)>> {
@@ -154,26 +143,34 @@ fn workloads(args: &BenchArgs) -> Result<Vec<(char, Parameters)>> {
     args.ycsb.to_ascii_uppercase().chars().map(workload).collect()
 }
 
-fn measure(args: &BenchArgs, run: &Run, idle: Duration, report: &mut Report) -> Result<()> {
+fn measure(args: &BenchArgs, run: &Run, report: &mut Report) -> Result<()> {
     eprintln!("calibrating the machine");
     report.calibration = calibration(run)?;
     let backends = if args.pd.is_empty() { usable_backends(&args.io, report) } else { Vec::new() };
     for io in &backends {
         if run.has(Scenario::Echo) {
-            let (name, run) = (io.clone(), run.clone());
-            report.cases.extend(run_one(IoChoice::Epoll, move || scenarios::echo(run, name))?);
+            run_scenario(run, io, report, scenarios::echo)?;
         }
         if [Scenario::Raw, Scenario::Open, Scenario::Txn, Scenario::Ycsb].into_iter().any(|scenario| run.has(scenario))
         {
             let is_first = *io == backends[0];
-            run_scenario(run, io, report, move |run, io| scenarios::node(run, io, is_first))?;
+            run_scenario(run, io, report, async move |run, io, report| {
+                scenarios::node(run, io, is_first, report).await
+            })?;
         }
     }
     if !args.pd.is_empty() {
-        let (run, pd) = (run.clone(), args.pd.clone());
-        merge_results(report, run_one(IoChoice::Epoll, move || scenarios::external(run, pd))?)?;
+        let pd = args.pd.clone();
+        run_scenario(run, "cluster", report, async move |run, name, report| {
+            scenarios::external(run, name, &pd, report).await
+        })?;
     }
-    run_standalone(run, idle, report)?;
+    if run.has(Scenario::Rocks) {
+        report.rocks = bare_rocksdb(run)?;
+    }
+    if run.has(Scenario::Empty) {
+        run_scenario(run, "auto", report, empty::measure)?;
+    }
     let result = backends.first().map_or(Ok(()), |io| with_own_nodes(run, io, report));
     report.calibration_after = calibration(run)?;
     result
@@ -181,18 +178,13 @@ fn measure(args: &BenchArgs, run: &Run, idle: Duration, report: &mut Report) -> 
 
 fn calibration(run: &Run) -> Result<Calibration> {
     let run = run.clone();
-    run_one(IoChoice::Epoll, move || async move {
-        calibrate::run(&run.dir.join("durable-writes"), run.cpus, run.settings.window / 8).await
-    })
+    run_one(IoChoice::Epoll, move || calibrate::run(run.dir.join("durable-writes"), run.cpus, run.settings.window / 8))
 }
 
-fn engine(run: &Run) -> Result<Vec<rocks::RocksCase>> {
+fn bare_rocksdb(run: &Run) -> Result<Vec<rocks::RocksCase>> {
     eprintln!("bare RocksDB");
     let run = run.clone();
-    run_one(IoChoice::Epoll, move || async move {
-        let Settings { keys, window, seed, .. } = run.settings;
-        rocks::measure(&run.dir.join("rocks"), run.cpus, keys, window, seed).await
-    })
+    run_one(IoChoice::Epoll, move || rocks::measure(run.dir.join("rocks"), run.cpus, run.settings))
 }
 
 /// Runs one round: a short run with half the usual window. Each calibration runs next to the cases it dominates.
@@ -203,7 +195,7 @@ fn one_round(run: &Run, io: &str) -> Result<Report> {
     run_scenario(run, io, &mut report, round::echo)?;
     report.calibration = calibration(run)?;
     run_scenario(run, io, &mut report, round::raw)?;
-    report.rocks = engine(run)?;
+    report.rocks = bare_rocksdb(run)?;
     run_scenario(run, io, &mut report, round::replicated)?;
     run_scenario(run, io, &mut report, round::txn)?;
     run_scenario(run, io, &mut report, mixed::raw)?;
@@ -220,17 +212,6 @@ fn usable_backends(requested: &[IoChoice], report: &mut Report) -> Vec<String> {
         }
     }
     backends
-}
-
-fn merge_results(report: &mut Report, results: Results) -> Result<()> {
-    report.cases.extend(results.cases);
-    report.capacities.extend(results.capacities);
-    report.overloads.extend(results.overloads);
-    report.failovers.extend(results.failovers);
-    report.restarts.extend(results.restarts);
-    report.steady_loads.extend(results.steady_loads);
-    report.pairs.extend(results.pairs);
-    results.failure.map_or(Ok(()), Err)
 }
 
 /// Runs the scenarios that start specially configured nodes. A failed scenario does not stop the others.
@@ -269,30 +250,14 @@ fn with_own_nodes(run: &Run, io: &str, report: &mut Report) -> Result<()> {
 }
 
 /// Runs a scenario on a new, unpinned thread. The scenario's child processes exit when that thread does.
-fn run_scenario<F>(
+fn run_scenario(
     run: &Run,
     io: &str,
     report: &mut Report,
-    scenario: impl FnOnce(Run, String) -> F + Send + 'static,
-) -> Result<()>
-where
-    F: Future<Output = Result<Results>> + 'static,
-{
-    let (run, io) = (run.clone(), io.to_owned());
-    merge_results(report, run_one(IoChoice::Epoll, move || scenario(run, io))?)
-}
-
-/// Runs the bare RocksDB and idle node scenarios.
-fn run_standalone(run: &Run, idle: Duration, report: &mut Report) -> Result<()> {
-    if run.has(Scenario::Rocks) {
-        report.rocks = engine(run)?;
-    }
-    if run.has(Scenario::Empty) {
-        eprintln!("empty node");
-        let run = run.clone();
-        report.empty = Some(run_one(IoChoice::Epoll, move || async move {
-            empty::measure(&run.dir.join("empty"), run.allow_buffered, &run.security, idle).await
-        })?);
-    }
-    Ok(())
+    scenario: impl AsyncFnOnce(&Run, &str, &mut Report) -> Result<()> + Send + 'static,
+) -> Result<()> {
+    let (run, io, mut moved) = (run.clone(), io.to_owned(), std::mem::take(report));
+    let (result, updated) = run_one(IoChoice::Epoll, async move || (scenario(&run, &io, &mut moved).await, moved));
+    *report = updated;
+    result
 }

@@ -62,7 +62,6 @@ pub(crate) enum Section {
     Competitors,
 }
 
-/// Identifies a case.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CaseName<'a> {
     pub(crate) section: Section,
@@ -104,7 +103,6 @@ pub(crate) struct Case {
     pub(crate) note: String,
 }
 
-/// The results of one slice of a window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Slice {
     pub(crate) operations_per_second: f64,
@@ -178,9 +176,6 @@ impl Snapshot {
 }
 
 /// Measures one case: runs `workers` at the rate that `pace` sets.
-///
-/// # Errors
-/// Fails if the server returns an error or does not respond.
 pub(crate) async fn measure<W: Worker>(
     name: CaseName<'_>,
     monitor: &Monitor,
@@ -188,23 +183,19 @@ pub(crate) async fn measure<W: Worker>(
     pace: Pace,
     settings: &Settings,
 ) -> Result<Case> {
-    let load = Load::start(workers, pace);
-    let pace = std::rc::Rc::clone(&load.pace);
-    let observed = pace.drive(async {
+    let observed = Load::start(workers, pace).run_during(async |load| {
         executor::sleep(settings.warm_up).await;
-        let mut case = observe(&load, monitor, settings.window).await?;
-        if let Some([calls, ring_calls]) = calls_per_operation(&monitor.pids, &load).await {
+        let mut case = observe(load, monitor, settings.window).await?;
+        if let Some([calls, ring_calls]) = calls_per_operation(&monitor.pids, load).await {
             case.per_operation.system_calls = calls;
             case.per_operation.ring_calls = ring_calls;
             case.per_operation.are_calls_exact = true;
         }
         Ok(case)
     });
-    let observed: Result<Case> = observed.await;
-    // A worker's error is more specific than the observer's, so report it first.
-    load.stop().await?;
-    let case = observed?.named(name);
-    eprintln!("{}", case.describe());
+    let case = observed.await?.named(name);
+    let (rate, p99) = (case.operations_per_second, case.latency.p99);
+    eprintln!("{}: {}, load {}: {rate:.0}/s, p99 {p99:.0} µs", case.server, case.path, case.load());
     Ok(case)
 }
 
@@ -286,8 +277,8 @@ fn summarize(before: &Snapshot, after: &Snapshot) -> Case {
         per_operation: PerOperation {
             cpu_micros: each(cpu) / 1000.0,
             system_micros: each(cpu) / 1000.0 * server.system_share(),
-            context_switches: each((server.switches_voluntary + server.switches_involuntary) as f64),
-            system_calls: each((server.read_calls + server.write_calls) as f64),
+            context_switches: each(server.context_switches as f64),
+            system_calls: each(server.io_calls as f64),
             are_calls_exact: false,
             ring_calls: 0.0,
             allocations: counter("basalt_core_allocations_total"),
@@ -313,7 +304,6 @@ fn summarize(before: &Snapshot, after: &Snapshot) -> Case {
 }
 
 impl Case {
-    /// Returns this case with the given name.
     pub(crate) fn named(self, name: CaseName<'_>) -> Case {
         let CaseName { section, server, path, in_flight } = name;
         Case { section, server: server.to_owned(), path: path.to_owned(), in_flight, ..self }
@@ -321,8 +311,8 @@ impl Case {
 
     /// Returns whether `other`, from another run, is the same case.
     pub(crate) fn is_same_case(&self, other: &Case) -> bool {
-        let name = |case: &Case| (case.section, case.in_flight);
-        name(self) == name(other) && self.server == other.server && self.path == other.path
+        (self.section, &self.server, &self.path, self.in_flight)
+            == (other.section, &other.server, &other.path, other.in_flight)
     }
 
     /// Formats the load: `64` in flight, or `20,000/s`.
@@ -331,11 +321,6 @@ impl Case {
             Some(rate) => format!("{}/s", crate::report::table::grouped(rate)),
             None => self.in_flight.to_string(),
         }
-    }
-
-    fn describe(&self) -> String {
-        let (rate, p99) = (self.operations_per_second, self.latency.p99);
-        format!("{}: {}, load {}: {rate:.0}/s, p99 {p99:.0} µs", self.server, self.path, self.load())
     }
 }
 

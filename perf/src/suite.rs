@@ -14,9 +14,9 @@ use crate::load::pace::{Pace, WaitMode};
 use crate::load::{Load, Worker};
 use crate::server::cluster::Cluster;
 use crate::server::monitor::Monitor;
-use crate::workload::calls::{self, CallWorker, RawCall, TimestampWorker};
+use crate::workload::calls::{CallWorker, DELETED, RawCall, TimestampWorker};
 use crate::workload::data::{RAW, VALUE_BYTES, key};
-use crate::workload::raw::{self, EchoWorker, RawOperation, RawWorker};
+use crate::workload::raw::{self, EchoWorker, RawOperation, RawPath, RawWorker};
 use crate::workload::txn::{self, Kind, TxnWorker};
 use crate::workload::ycsb::{self, Parameters, Records, YcsbWorker};
 
@@ -24,8 +24,6 @@ use crate::workload::ycsb::{self, Parameters, Records, YcsbWorker};
 pub(crate) const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
 /// Echo batch sizes to measure in addition to the default of 32.
 const OTHER_BATCHES: [usize; 3] = [1, 8, 128];
-/// Concurrency levels for a replicated cluster.
-const REPLICATED_IN_FLIGHT: [usize; 3] = [16, 64, 256];
 /// Number of nodes, and of replicas per region, in a replicated cluster.
 pub(crate) const REPLICAS: usize = 3;
 /// Concurrency levels for transactions and multi-key requests: one measures latency, the other CPU cost.
@@ -46,7 +44,7 @@ pub(crate) const RPC_MODES: [RpcMode; 2] = [RpcMode::Unary, RpcMode::Batched];
 /// Concurrency that saturates a server.
 pub(crate) const PEAK_IN_FLIGHT: usize = 256;
 
-pub(crate) const RAW_PATHS: [(RawOperation, RpcMode); 4] = [
+pub(crate) const RAW_PATHS: [RawPath; 4] = [
     (RawOperation::Get, RpcMode::Unary),
     (RawOperation::Get, RpcMode::Batched),
     (RawOperation::Put, RpcMode::Unary),
@@ -97,9 +95,6 @@ pub(crate) struct Echo<'a> {
 
 impl Echo<'_> {
     /// Measures one closed-loop case.
-    ///
-    /// # Errors
-    /// Fails if a request fails.
     pub(crate) async fn case(&self, mode: RpcMode, in_flight: usize) -> Result<Case> {
         let workers = EchoWorker::workers(&self.connections, mode, raw::spread(mode, in_flight));
         self.measure(&format!("echo, {}", mode.name()), in_flight, workers).await
@@ -129,16 +124,12 @@ impl Echo<'_> {
 }
 
 /// Returns the name of a raw path in tables.
-pub(crate) fn raw_path((operation, mode): (RawOperation, RpcMode)) -> String {
+pub(crate) fn raw_path((operation, mode): RawPath) -> String {
     format!("raw {}, {}", operation.name(), mode.name())
 }
 
 fn wait_mode(operation: RawOperation) -> WaitMode {
     if operation == RawOperation::Get { WaitMode::Spin } else { WaitMode::Sleep }
-}
-
-fn replicated_path((operation, mode): (RawOperation, RpcMode)) -> String {
-    format!("raw {}, {REPLICAS} replicas, {}", operation.name(), mode.name())
 }
 
 impl Subject {
@@ -148,7 +139,7 @@ impl Subject {
         Subject { name: name.to_owned(), monitor, pd_monitor, client: Rc::clone(&cluster.client), settings }
     }
 
-    fn prng(&self) -> Prng {
+    pub(crate) fn prng(&self) -> Prng {
         Prng::new(self.settings.seed)
     }
 
@@ -156,10 +147,23 @@ impl Subject {
         CaseName { section, server: &self.name, path, in_flight }
     }
 
+    /// Measures `workers` in a closed loop.
+    pub(crate) async fn closed_loop(
+        &self,
+        section: Section,
+        path: &str,
+        in_flight: usize,
+        workers: Vec<impl Worker>,
+    ) -> Result<Case> {
+        case::measure(self.name(section, path, in_flight), &self.monitor, workers, Pace::Closed, &self.settings).await
+    }
+
+    /// Returns raw workers on this subject's keys. `size` is as [`raw::spread`] returns it.
+    pub(crate) fn raw_workers(&self, op_mode: RawPath, size: (usize, usize), prng: &mut Prng) -> Vec<RawWorker> {
+        RawWorker::workers(&self.client, op_mode, size, self.settings.keys, prng)
+    }
+
     /// Writes the keys of the raw paths, and reads each once.
-    ///
-    /// # Errors
-    /// Fails if the server returns an error.
     pub(crate) async fn load_raw(&self) -> Result<()> {
         eprintln!("{}: loading {} keys", self.name, self.settings.keys);
         raw::write_all(&self.client, self.settings.keys, VALUE_BYTES, |number| key(RAW, number), &mut self.prng())
@@ -167,17 +171,8 @@ impl Subject {
         raw::read_all(&self.client, self.settings.keys).await
     }
 
-    /// Measures raw get and put in closed loops.
-    pub(crate) async fn raw(&self) -> Result<Vec<Case>> {
-        self.raw_loops(Section::Raw, &IN_FLIGHT).await
-    }
-
-    /// Measures raw get and put in closed loops on a cluster with [`REPLICAS`] replicas.
-    pub(crate) async fn replicated(&self) -> Result<Vec<Case>> {
-        self.raw_loops(Section::Replicas, &REPLICATED_IN_FLIGHT).await
-    }
-
-    async fn raw_loops(&self, section: Section, loads: &[usize]) -> Result<Vec<Case>> {
+    /// Measures raw get and put in closed loops, with each of `loads` operations in flight.
+    pub(crate) async fn raw_loops(&self, section: Section, loads: &[usize]) -> Result<Vec<Case>> {
         let (mut cases, mut prng) = (Vec::new(), self.prng());
         for op_mode in RAW_PATHS {
             for in_flight in loads {
@@ -191,28 +186,29 @@ impl Subject {
     pub(crate) async fn raw_case(
         &self,
         section: Section,
-        op_mode: (RawOperation, RpcMode),
+        op_mode: RawPath,
         in_flight: usize,
         prng: &mut Prng,
     ) -> Result<Case> {
-        let path = if section == Section::Replicas { replicated_path(op_mode) } else { raw_path(op_mode) };
-        let workers =
-            RawWorker::workers(&self.client, op_mode, raw::spread(op_mode.1, in_flight), self.settings.keys, prng);
-        case::measure(self.name(section, &path, in_flight), &self.monitor, workers, Pace::Closed, &self.settings).await
+        let path = match section {
+            Section::Replicas => format!("raw {}, {REPLICAS} replicas, {}", op_mode.0.name(), op_mode.1.name()),
+            _ => raw_path(op_mode),
+        };
+        let workers = self.raw_workers(op_mode, raw::spread(op_mode.1, in_flight), prng);
+        self.closed_loop(section, &path, in_flight, workers).await
     }
 
     /// Measures multi-key raw requests and deletes.
     pub(crate) async fn calls(&self) -> Result<Vec<Case>> {
         let (mut cases, mut prng, keys) = (Vec::new(), self.prng(), self.settings.keys);
-        calls::prepare(&self.client, keys, &mut prng).await?;
+        raw::write_all(&self.client, keys, VALUE_BYTES, |number| key(DELETED, number), &mut prng).await?;
         for call in RawCall::ALL {
             for (mode, in_flight) in
                 [(RpcMode::Unary, 1), (RpcMode::Unary, TXN_CONCURRENCY), (RpcMode::Batched, TXN_CONCURRENCY)]
             {
                 let path = format!("{}, {}", call.name(), mode.name());
                 let workers = CallWorker::workers(&self.client, (call, mode), in_flight, keys, &mut prng);
-                let name = self.name(Section::Calls, &path, in_flight);
-                cases.push(case::measure(name, &self.monitor, workers, Pace::Closed, &self.settings).await?);
+                cases.push(self.closed_loop(Section::Calls, &path, in_flight, workers).await?);
             }
         }
         Ok(cases)
@@ -237,17 +233,16 @@ impl Subject {
                 let path = format!("{path}, {:.0}% of capacity", share * 100.0);
                 let name = self.name(Section::Open, &path, OPEN_IN_FLIGHT);
                 let pace = Pace::open(capacity * share, None, wait_mode(op_mode.0));
-                cases.push(
-                    case::measure(name, &self.monitor, self.open_loop_workers(op_mode), pace, &self.settings).await?,
-                );
+                let workers = self.open_loop_workers(op_mode);
+                cases.push(case::measure(name, &self.monitor, workers, pace, &self.settings).await?);
             }
         }
         Ok((capacities, cases))
     }
 
     /// Returns open-loop workers with one operation each. Batched requests that are due together share a message.
-    fn open_loop_workers(&self, op_mode: (RawOperation, RpcMode)) -> Vec<RawWorker> {
-        RawWorker::workers(&self.client, op_mode, (OPEN_IN_FLIGHT, 1), self.settings.keys, &mut self.prng())
+    fn open_loop_workers(&self, op_mode: RawPath) -> Vec<RawWorker> {
+        self.raw_workers(op_mode, (OPEN_IN_FLIGHT, 1), &mut self.prng())
     }
 
     /// Briefly runs [`PEAK_IN_FLIGHT`] workers in a closed loop and returns half of their throughput.
@@ -258,29 +253,21 @@ impl Subject {
         Ok(case.operations_per_second / 2.0)
     }
 
-    /// Measures [`OPEN_IN_FLIGHT`] workers in an open loop at `per_second`.
-    pub(crate) async fn paced<W: Worker>(
-        &self,
-        path: &str,
-        workers: Vec<W>,
-        per_second: f64,
-        wait_mode: WaitMode,
-    ) -> Result<Case> {
+    /// Measures [`OPEN_IN_FLIGHT`] workers in an open loop of `rate` operations per second.
+    pub(crate) async fn paced(&self, path: &str, workers: Vec<impl Worker>, rate: f64, wait: WaitMode) -> Result<Case> {
         let name = self.name(Section::Mixed, path, OPEN_IN_FLIGHT);
-        case::measure(name, &self.monitor, workers, Pace::open(per_second, None, wait_mode), &self.settings).await
+        case::measure(name, &self.monitor, workers, Pace::open(rate, None, wait), &self.settings).await
     }
 
     /// Returns whether the server completes requests at `rate` with a p99 of at most `p99_max`.
-    async fn sustains(&self, op_mode: (RawOperation, RpcMode), rate: f64, p99_max: f64) -> Result<bool> {
+    async fn sustains(&self, op_mode: RawPath, rate: f64, p99_max: f64) -> Result<bool> {
         let load = Load::start(self.open_loop_workers(op_mode), Pace::open(rate, None, wait_mode(op_mode.0)));
-        let pace = Rc::clone(&load.pace);
         let window = self.settings.window / 3;
-        let observed = pace.drive(async {
+        let observed = load.run_during(async |load| {
             executor::sleep(window / 2).await;
-            case::observe(&load, &self.monitor, window).await
+            Ok(case::observe(load, &self.monitor, window).await)
         });
-        let observed = observed.await;
-        load.stop().await?;
+        let observed = observed.await?;
         // A 1% shortfall builds a one-second backlog in two minutes. A window without responses also counts as failed.
         Ok(observed.is_ok_and(|case| case.latency.p99 <= p99_max && case.operations_per_second >= rate * 0.99))
     }
@@ -289,22 +276,17 @@ impl Subject {
     pub(crate) async fn overload(&self) -> Result<Overload> {
         let op_mode = RAW_PATHS[0];
         raw::read_all(&self.client, self.settings.keys).await?;
-        let name = self.name(Section::Open, "raw get at full load", OPEN_IN_FLIGHT);
-        let full =
-            case::measure(name, &self.monitor, self.open_loop_workers(op_mode), Pace::Closed, &self.settings).await?;
-        let peak = full.operations_per_second;
-        let load = Load::start(
-            self.open_loop_workers(op_mode),
-            Pace::open(peak / 2.0, Some(QUEUE_TIMEOUT), wait_mode(op_mode.0)),
-        );
-        let (pace, window) = (Rc::clone(&load.pace), self.settings.window);
-        let observed = pace.drive(async {
+        let workers = || self.open_loop_workers(op_mode);
+        let full = self.closed_loop(Section::Open, "raw get at full load", OPEN_IN_FLIGHT, workers()).await?;
+        let (peak, window) = (full.operations_per_second, self.settings.window);
+        let load = Load::start(workers(), Pace::open(peak / 2.0, Some(QUEUE_TIMEOUT), wait_mode(op_mode.0)));
+        let observed = load.run_during(async |load| {
             executor::sleep(self.settings.warm_up).await;
-            let before = case::observe(&load, &self.monitor, window).await?;
-            pace.set_rate(peak * 2.0);
+            let before = case::observe(load, &self.monitor, window).await?;
+            load.pace.set_rate(peak * 2.0);
             executor::sleep(self.settings.warm_up).await;
-            let during = case::observe(&load, &self.monitor, window).await?;
-            pace.set_rate(peak / 2.0);
+            let during = case::observe(load, &self.monitor, window).await?;
+            load.pace.set_rate(peak / 2.0);
             let started = executor::now();
             while executor::now().since(started) < RECOVERY_MAX {
                 load.recorder.resume();
@@ -316,9 +298,7 @@ impl Subject {
             }
             Ok((before, during, executor::now().since(started)))
         });
-        let observed: Result<_> = observed.await;
-        load.stop().await?;
-        let (before, during, recovery) = observed?;
+        let (before, during, recovery) = observed.await?;
         Ok(Overload {
             server: self.name.clone(),
             path: raw_path(op_mode),
@@ -345,11 +325,10 @@ impl Subject {
 
     /// Measures one kind in a closed loop on keys loaded before `snapshot`, then checks the workload's invariant.
     pub(crate) async fn txn_case(&self, kind: Kind, in_flight: usize, snapshot: u64, prng: &mut Prng) -> Result<Case> {
-        let name = self.name(Section::Transactions, kind.name(), in_flight);
         let workers = TxnWorker::workers(&self.client, kind, in_flight, (self.settings.keys, snapshot), prng);
         let increments = workers[0].increments();
         let before = if kind == Kind::Counter { txn::counter_sum(&self.client).await? } else { 0 };
-        let case = case::measure(name, &self.monitor, workers, Pace::Closed, &self.settings).await?;
+        let case = self.closed_loop(Section::Transactions, kind.name(), in_flight, workers).await?;
         match kind {
             Kind::Counter => txn::check_counters(&self.client, before + increments.get()).await?,
             Kind::Transfer => txn::check_accounts(&self.client).await?,
@@ -379,10 +358,8 @@ impl Subject {
         raw::write_all(&self.client, first.recordcount, first.record_bytes(), ycsb::key, &mut prng).await?;
         let records = Records::new(first.recordcount);
         for (letter, parameters) in workloads {
-            let path = format!("YCSB {letter}");
-            let name = self.name(Section::Ycsb, &path, YCSB_IN_FLIGHT);
             let workers = YcsbWorker::workers(&self.client, *parameters, &records, YCSB_IN_FLIGHT, &mut prng);
-            cases.push(case::measure(name, &self.monitor, workers, Pace::Closed, &self.settings).await?);
+            cases.push(self.closed_loop(Section::Ycsb, &format!("YCSB {letter}"), YCSB_IN_FLIGHT, workers).await?);
         }
         Ok(cases)
     }

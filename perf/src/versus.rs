@@ -81,24 +81,19 @@ impl Path {
     }
 }
 
-/// Runs the comparison and prints a table.
-///
-/// # Errors
-/// Fails if a build does not start or returns an error.
 pub(crate) fn run(args: VersusArgs, security: net::TlsConfig) -> Result<()> {
     let (cpus, dir) = (Cpus::choose()?, TempDir::create(&args.data_dir)?);
     if cpus.is_shared() {
         eprintln!("the servers and the generator share one CPU; throughput results are unreliable");
     }
     let table = run_one(IoChoice::Epoll, move || async move {
-        let dirs: Vec<_> = (0..args.builds.len()).map(|number| dir.join(&format!("build-{number}"))).collect();
         let (io, mut clusters) = (args.io.to_string(), Vec::new());
-        for (build, dir) in args.builds.iter().zip(&dirs) {
+        for (number, build) in args.builds.iter().enumerate() {
             let config = ClusterConfig {
                 build: Some(build),
                 io: &io,
                 cores: 1,
-                dir,
+                dir: dir.join(&format!("build-{number}")),
                 allow_buffered: false,
                 connections: 4,
                 security: &security,

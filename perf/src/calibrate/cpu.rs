@@ -7,7 +7,9 @@ use bytes::Bytes;
 use proto::kvrpcpb::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
 use proto::rpc;
 
+use crate::client::tikv::RegionRequest;
 use crate::workload::data::{KEY_BYTES, VALUE_BYTES};
+use crate::workload::raw::typical_context;
 
 /// Returns the mean seconds per call of `work` over `window`. Reads the clock only once every `round` calls.
 fn seconds_each(window: Duration, round: u32, mut work: impl FnMut()) -> f64 {
@@ -51,23 +53,24 @@ pub(super) fn crc(window: Duration) -> f64 {
 }
 
 pub(super) fn protobuf_get(window: Duration) -> f64 {
-    let (context, key) = (Some(crate::workload::raw::typical_context()), Bytes::from_static(&[1; KEY_BYTES]));
-    let request = rpc::encode(&RawGetRequest { context, key, ..Default::default() });
+    let (context, key) = (Some(typical_context()), Bytes::from_static(&[1; KEY_BYTES]));
     let value = Bytes::from_static(&[2; VALUE_BYTES]);
-    let each = seconds_each(window, 1000, || {
-        let _ = black_box(rpc::decode::<RawGetRequest>(black_box(&request).clone()));
-        black_box(rpc::encode(&RawGetResponse { value: value.clone(), ..Default::default() }));
-    });
-    each * 1e9
+    let response = || RawGetResponse { value: value.clone(), ..Default::default() };
+    protobuf(window, &RawGetRequest { context, key, ..Default::default() }, response)
 }
 
 pub(super) fn protobuf_put(window: Duration) -> f64 {
-    let (context, key) = (Some(crate::workload::raw::typical_context()), Bytes::from_static(&[1; KEY_BYTES]));
+    let (context, key) = (Some(typical_context()), Bytes::from_static(&[1; KEY_BYTES]));
     let value = Bytes::from_static(&[2; VALUE_BYTES]);
-    let request = rpc::encode(&RawPutRequest { context, key, value, ..Default::default() });
+    protobuf(window, &RawPutRequest { context, key, value, ..Default::default() }, RawPutResponse::default)
+}
+
+/// Returns the nanoseconds to decode `request` and encode a response.
+fn protobuf<R: RegionRequest + Default>(window: Duration, request: &R, response: impl Fn() -> R::Response) -> f64 {
+    let request = rpc::encode(request);
     let each = seconds_each(window, 1000, || {
-        let _ = black_box(rpc::decode::<RawPutRequest>(black_box(&request).clone()));
-        black_box(rpc::encode(&RawPutResponse::default()));
+        let _ = black_box(rpc::decode::<R>(black_box(&request).clone()));
+        black_box(rpc::encode(&response()));
     });
     each * 1e9
 }

@@ -5,7 +5,7 @@ mod disk;
 mod loopback;
 pub(crate) mod rocks;
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -55,11 +55,7 @@ impl Calibration {
 }
 
 /// Runs each microbenchmark for `window`. Creates `file` for the durable writes and removes it afterwards.
-///
-/// # Errors
-/// Fails on an I/O error.
-pub(crate) async fn run(file: &Path, cpus: Cpus, window: Duration) -> Result<Calibration> {
-    let file = file.to_owned();
+pub(crate) async fn run(file: PathBuf, cpus: Cpus, window: Duration) -> Result<Calibration> {
     // The microbenchmarks block their thread, so they run on the blocking pool.
     executor::blocking(Class::Background, move || {
         cpus.pin_to_server();

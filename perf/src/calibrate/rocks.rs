@@ -1,9 +1,9 @@
 //! Measures RocksDB alone by calling the engine directly on the server's CPU.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use base::{Prng, keys};
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
 use engine::{Engine, Tier, WriteMode};
@@ -11,11 +11,12 @@ use executor::Class;
 use mvcc::Cf;
 use shard::ShardConfig;
 
+use crate::case::Settings;
 use crate::client::http2::BATCH;
 use crate::load::latency::{Latency, LatencySummary};
 use crate::server::cpus::Cpus;
 use crate::server::proc_stats;
-use crate::workload::data::{RAW, VALUE_BYTES, key};
+use crate::workload::data::{RAW, VALUE_BYTES, key, scan_start};
 
 const CACHE_BYTES: usize = 256 << 20;
 /// Number of calls between checks of the deadline.
@@ -43,12 +44,9 @@ pub(crate) const SEEK: &str = "seek";
 pub(crate) const SCAN: &str = "scan";
 pub(crate) const SCAN_ROWS: usize = 100;
 
-/// Measures get, seek, scan and put, each for `window`, over `keys` keys.
-///
-/// # Errors
-/// Fails on an engine error.
-pub(crate) async fn measure(dir: &Path, cpus: Cpus, keys: u64, window: Duration, seed: u64) -> Result<Vec<RocksCase>> {
-    let dir = dir.to_owned();
+/// Measures get, seek, scan and put, each for one window.
+pub(crate) async fn measure(dir: PathBuf, cpus: Cpus, settings: Settings) -> Result<Vec<RocksCase>> {
+    let Settings { keys, window, seed, .. } = settings;
     // The calls block their thread, so they run on the blocking pool.
     executor::blocking(Class::Background, move || {
         cpus.pin_to_server();
@@ -84,7 +82,7 @@ impl Bench {
         ];
         self.flush()?;
         for number in 0..self.keys {
-            self.look_up(number, Tier::Disk)?;
+            check(self.engine.get(Cf::Default, &engine_key(number), Tier::Disk))?;
         }
         cases.push(self.time("get, block cache", 1, Bench::get)?);
         cases.push(self.time("multi_get, block cache", BATCH, Bench::multi_get)?);
@@ -131,35 +129,27 @@ impl Bench {
 
     fn get(&mut self, _keys: usize) -> Result<()> {
         let number = self.prng.below(self.keys);
-        self.look_up(number, Tier::Cache)
-    }
-
-    fn look_up(&mut self, number: u64, tier: Tier) -> Result<()> {
-        let found = self.engine.get(Cf::Default, &engine_key(number), tier);
-        check(found)
+        check(self.engine.get(Cf::Default, &engine_key(number), Tier::Cache))
     }
 
     fn multi_get(&mut self, keys: usize) -> Result<()> {
         let count = self.keys;
         let keys: Vec<_> = (0..keys).map(|_| engine_key(self.prng.below(count))).collect();
         // All data is in memory, but only `Tier::Disk` issues a single RocksDB MultiGet.
-        let found = self.engine.multi_get(Cf::Default, &keys, Tier::Disk);
-        found.into_iter().try_for_each(check)
+        self.engine.multi_get(Cf::Default, &keys, Tier::Disk).into_iter().try_for_each(check)
     }
 
     /// Scans `rows` rows from a random key, with a new iterator on a new snapshot.
     fn scan(&mut self, rows: usize) -> Result<()> {
-        let first = self.prng.below(self.keys.saturating_sub(rows as u64).max(1));
+        let first = scan_start(&mut self.prng, self.keys, rows as u64);
         let mut iter = self.engine.snapshot().iter(Cf::Default, b"", b"", Tier::Cache, true);
         let mut found = iter.seek(&engine_key(first)).map(|entry| entry.is_some());
         for _ in 1..rows {
             found = iter.next().map(|entry| entry.is_some());
         }
-        match found {
-            Ok(found) if found || (rows as u64) > self.keys => Ok(()),
-            Ok(_) => Err(anyhow!("a loaded key is missing from RocksDB")),
-            Err(error) => Err(anyhow!("RocksDB scan failed: {error}")),
-        }
+        let found = found.map_err(|error| anyhow!("RocksDB scan failed: {error}"))?;
+        ensure!(found || rows as u64 > self.keys, "a loaded key is missing from RocksDB");
+        Ok(())
     }
 
     fn put_random(&mut self, keys: usize) -> Result<()> {
@@ -176,8 +166,7 @@ impl Bench {
             self.prng.fill(&mut value);
             batch.put(Cf::Default, &engine_key(number), &value);
         }
-        let written = self.engine.write(batch, WriteMode::Blocking);
-        written.map_err(|_| anyhow!("RocksDB rejected a write"))
+        self.engine.write(batch, WriteMode::Blocking).map_err(|_| anyhow!("RocksDB rejected a write"))
     }
 }
 

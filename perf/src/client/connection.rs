@@ -38,9 +38,6 @@ pub(crate) struct Connection<P> {
 
 impl<P: Protocol> Connection<P> {
     /// Connects to `address` and sends the initial output of `protocol`.
-    ///
-    /// # Errors
-    /// Fails if the server is unreachable.
     pub(crate) async fn open(address: SocketAddr, tls: Option<&net::Tls>, protocol: P) -> Result<Self> {
         let stream = net::Transport::dial(&address.to_string(), tls).await;
         let stream = stream.with_context(|| format!("failed to connect to {address}"))?;
@@ -70,6 +67,11 @@ impl<P: Protocol> Connection<P> {
     /// Calls `f` on the protocol without waking the I/O task. `f` must not queue output.
     pub(crate) fn inspect<T>(&self, f: impl FnOnce(&mut P) -> T) -> T {
         f(&mut self.protocol.borrow_mut())
+    }
+
+    /// Waits until `poll` is ready. `poll` must not queue output.
+    pub(crate) async fn wait<T>(&self, mut poll: impl FnMut(&mut P, &mut Context<'_>) -> Poll<T>) -> T {
+        poll_fn(|cx| poll(&mut self.protocol.borrow_mut(), cx)).await
     }
 }
 

@@ -30,7 +30,6 @@ const HEADER_BYTES: usize = 9;
 /// Default `SETTINGS_MAX_FRAME_SIZE`.
 const PAYLOAD_MAX: usize = 16_384;
 
-/// A received frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Frame<'a> {
     pub(crate) kind: u8,
@@ -83,12 +82,10 @@ pub(crate) fn put_window_update(out: &mut Vec<u8>, stream: u32, bytes: u32) {
     out.extend_from_slice(&bytes.to_be_bytes());
 }
 
-/// Acknowledges the server's SETTINGS.
 pub(crate) fn put_settings_ack(out: &mut Vec<u8>) {
     put_header(out, 0, kind::SETTINGS, FLAG_ACK, 0);
 }
 
-/// Acknowledges a PING.
 pub(crate) fn put_ping_ack(out: &mut Vec<u8>, payload: &[u8]) {
     put_header(out, payload.len(), kind::PING, FLAG_ACK, 0);
     out.extend_from_slice(payload);

@@ -3,9 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
@@ -20,7 +19,6 @@ pub(crate) const BATCH: usize = 32;
 /// Number of received bytes that triggers a WINDOW_UPDATE. It is far below the window size.
 const WINDOW_STEP: u32 = 8 << 20;
 
-/// A gRPC connection.
 pub(crate) type GrpcConnection = Connection<Http2>;
 
 /// The response to a unary call, possibly incomplete.
@@ -31,6 +29,7 @@ struct Unary {
 }
 
 /// The client state of one HTTP/2 connection.
+#[derive(Default)]
 pub(crate) struct Http2 {
     out: Vec<u8>,
     headers: RequestHeaders,
@@ -67,30 +66,16 @@ impl Http2 {
         frames::put_preface(&mut out);
         Http2 {
             out,
-            headers: RequestHeaders::default(),
             next_stream: 1,
-            calls: BTreeMap::new(),
             batch_path,
-            batch_stream: None,
-            queued: Vec::new(),
             batch: BATCH,
-            next_command: 0,
-            groups: BTreeMap::new(),
-            responses: Deframer::default(),
-            blocked: VecDeque::new(),
             window: WINDOW_DEFAULT,
             batch_window: WINDOW_DEFAULT,
             batch_window_initial: WINDOW_DEFAULT,
-            received: 0,
-            batch_received: 0,
-            closed: None,
+            ..Http2::default()
         }
     }
 
-    /// Opens `count` connections.
-    ///
-    /// # Errors
-    /// Fails if the server is unreachable.
     pub(crate) async fn connect(
         address: SocketAddr,
         tls: Option<&net::Tls>,
@@ -152,13 +137,15 @@ impl Http2 {
     fn frame(&mut self, frame: &Frame<'_>) -> Result<()> {
         let is_end = frame.flags & frames::FLAG_END_STREAM != 0;
         match frame.kind {
-            kind::DATA if frame.flags & frames::FLAG_PADDED != 0 => Err(anyhow!("the server sent a padded DATA frame")),
+            kind::DATA if frame.flags & frames::FLAG_PADDED != 0 => bail!("the server sent a padded DATA frame"),
             kind::DATA => {
                 self.replenish_window(frame.stream, frame.payload.len() as u32);
                 self.data(frame)?;
-                if is_end { self.stream_ended(frame.stream) } else { Ok(()) }
+                if is_end {
+                    self.stream_ended(frame.stream)?;
+                }
             }
-            kind::HEADERS if is_end => self.stream_ended(frame.stream),
+            kind::HEADERS if is_end => self.stream_ended(frame.stream)?,
             kind::SETTINGS if frame.flags & frames::FLAG_ACK == 0 => {
                 if let Some(window) = frames::initial_window(frame.payload) {
                     self.batch_window += window - self.batch_window_initial;
@@ -166,12 +153,8 @@ impl Http2 {
                 }
                 frames::put_settings_ack(&mut self.out);
                 self.send_blocked();
-                Ok(())
             }
-            kind::PING if frame.flags & frames::FLAG_ACK == 0 => {
-                frames::put_ping_ack(&mut self.out, frame.payload);
-                Ok(())
-            }
+            kind::PING if frame.flags & frames::FLAG_ACK == 0 => frames::put_ping_ack(&mut self.out, frame.payload),
             kind::WINDOW_UPDATE => {
                 let more = i64::from(frames::read_u32(frame.payload));
                 match frame.stream {
@@ -180,24 +163,21 @@ impl Http2 {
                     _ => {}
                 }
                 self.send_blocked();
-                Ok(())
             }
             // A server may reset a stream after it has sent the response.
-            kind::RST_STREAM if !self.is_open(frame.stream) => Ok(()),
-            kind::RST_STREAM => {
-                let code = frames::read_u32(frame.payload);
-                Err(anyhow!("the server reset a call (HTTP/2 error {code})"))
-            }
+            kind::RST_STREAM if !self.is_open(frame.stream) => {}
+            kind::RST_STREAM => bail!("the server reset a call (HTTP/2 error {})", frames::read_u32(frame.payload)),
             // The payload is the last stream ID, the error code and debug text (RFC 9113, 6.8).
             kind::GOAWAY => {
                 let (code, reason) =
                     frame.payload.get(4..).and_then(|rest| rest.split_at_checked(4)).unwrap_or_default();
                 let (code, reason) = (frames::read_u32(code), String::from_utf8_lossy(reason));
-                Err(anyhow!("the server sent GOAWAY (HTTP/2 error {code}) {reason}"))
+                bail!("the server sent GOAWAY (HTTP/2 error {code}) {reason}");
             }
-            kind::CONTINUATION => Err(anyhow!("the response headers exceed 16 KiB")),
-            _ => Ok(()),
+            kind::CONTINUATION => bail!("the response headers exceed 16 KiB"),
+            _ => {}
         }
+        Ok(())
     }
 
     fn is_open(&self, stream: u32) -> bool {
@@ -289,62 +269,38 @@ impl Protocol for Http2 {
     }
 }
 
-/// Future for the response to a unary call.
-pub(crate) struct Call {
-    connection: Rc<GrpcConnection>,
-    stream: u32,
-    path: &'static str,
-}
-
-/// Calls the method `path` with an encoded message.
-pub(crate) fn call(connection: &Rc<GrpcConnection>, path: &'static str, message: Bytes) -> Call {
+/// Calls the method `path` with an encoded message and returns the encoded response.
+pub(crate) async fn call(connection: &GrpcConnection, path: &'static str, message: Bytes) -> Result<Bytes> {
     let stream = connection.with(|http| http.start_call(path, message));
-    Call { connection: Rc::clone(connection), stream, path }
+    let response = connection.wait(|http, cx| {
+        let call = http.calls.get_mut(&stream).expect("polled after completion");
+        if call.poll(cx).is_pending() && http.closed.is_none() {
+            return Poll::Pending;
+        }
+        let response = http.calls.remove(&stream).and_then(|call| call.response.message);
+        let failed = || format!("{path}: the call returned an error status");
+        Poll::Ready(response.ok_or_else(|| anyhow!(http.closed.clone().unwrap_or_else(failed))))
+    });
+    response.await
 }
 
-impl Future for Call {
-    type Output = Result<Bytes>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.connection.inspect(|http| {
-            let call = http.calls.get_mut(&self.stream).expect("polled after completion");
-            if call.poll(cx).is_pending() && http.closed.is_none() {
-                return Poll::Pending;
-            }
-            let response = http.calls.remove(&self.stream).and_then(|call| call.response.message);
-            let failed = || format!("{}: the call returned an error status", self.path);
-            Poll::Ready(response.ok_or_else(|| anyhow!(http.closed.clone().unwrap_or_else(failed))))
-        })
-    }
-}
-
-/// Future for the responses to a group of commands, in request order.
-pub(crate) struct Commands {
-    connection: Rc<GrpcConnection>,
-    first: u64,
-}
-
-/// Queues commands, given as tag and encoded request, for the next write to the batch stream.
-pub(crate) fn commands(connection: &Rc<GrpcConnection>, commands: impl IntoIterator<Item = (u32, Bytes)>) -> Commands {
+/// Queues commands, given as tag and encoded request, for the next write to the batch stream. They are sent even before
+/// the future is polled. The future returns the responses in request order.
+pub(crate) fn commands<I>(connection: &GrpcConnection, commands: I) -> impl Future<Output = Result<Vec<Command>>>
+where
+    I: IntoIterator<Item = (u32, Bytes)>,
+{
     let first = connection.with(|http| http.start_commands(commands));
-    Commands { connection: Rc::clone(connection), first }
-}
-
-impl Future for Commands {
-    type Output = Result<Vec<Command>>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.connection.inspect(|http| {
-            let (count, pending) = http.groups.get_mut(&self.first).expect("polled after completion");
-            if pending.poll(cx).is_pending() && http.closed.is_none() {
-                return Poll::Pending;
-            }
-            let is_complete = pending.response.len() == *count;
-            let group = http.groups.remove(&self.first).filter(|_| is_complete);
-            let failed = || anyhow!(http.closed.clone().unwrap_or_default());
-            Poll::Ready(group.map(|(_, pending)| pending.response).ok_or_else(failed))
-        })
-    }
+    connection.wait(move |http, cx| {
+        let (count, pending) = http.groups.get_mut(&first).expect("polled after completion");
+        if pending.poll(cx).is_pending() && http.closed.is_none() {
+            return Poll::Pending;
+        }
+        let is_complete = pending.response.len() == *count;
+        let group = http.groups.remove(&first).filter(|_| is_complete);
+        let failed = || anyhow!(http.closed.clone().unwrap_or_default());
+        Poll::Ready(group.map(|(_, pending)| pending.response).ok_or_else(failed))
+    })
 }
 
 #[cfg(test)]

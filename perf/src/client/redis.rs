@@ -1,15 +1,12 @@
 //! A pipelining client for the Redis protocol (RESP 2).
 
 use std::collections::BTreeMap;
-use std::pin::Pin;
-use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::Poll;
 
 use anyhow::{Context as _, Result, anyhow};
 
 use crate::client::connection::{Connection, PendingResponse, Protocol};
 
-/// A connection to Redis.
 pub(crate) type RedisConnection = Connection<Resp>;
 
 /// A reply, reduced to the length of its value, if any.
@@ -75,38 +72,25 @@ fn next_reply(bytes: &[u8]) -> Result<Option<(Reply, usize)>> {
         b'$' if line == "-1" => Ok(Some((Ok(None), length))),
         b'$' => {
             let value: usize = line.parse().context("invalid bulk string length")?;
-            let is_complete = length + value + 2;
-            Ok((bytes.len() >= is_complete).then_some((Ok(Some(value)), is_complete)))
+            let total = length + value + 2;
+            Ok((bytes.len() >= total).then_some((Ok(Some(value)), total)))
         }
         other => Err(anyhow!("unknown RESP type {other}")),
     }
 }
 
-/// Future for the reply to a command.
-pub(crate) struct Command {
-    connection: Rc<RedisConnection>,
-    number: u64,
-}
-
-/// Sends a command.
-pub(crate) fn command(connection: &Rc<RedisConnection>, command: &[&[u8]]) -> Command {
+/// Sends a command and waits for its reply.
+pub(crate) async fn command(connection: &RedisConnection, command: &[&[u8]]) -> Reply {
     let number = connection.with(|resp| resp.start(command));
-    Command { connection: Rc::clone(connection), number }
-}
-
-impl Future for Command {
-    type Output = Reply;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Reply> {
-        self.connection.inspect(|resp| {
-            let pending = resp.pending.get_mut(&self.number).expect("polled after completion");
-            if pending.poll(cx).is_pending() && resp.closed.is_none() {
-                return Poll::Pending;
-            }
-            let reply = resp.pending.remove(&self.number).and_then(|pending| pending.response);
-            Poll::Ready(reply.unwrap_or_else(|| Err(anyhow!(resp.closed.clone().unwrap_or_default()))))
-        })
-    }
+    let reply = connection.wait(|resp, cx| {
+        let pending = resp.pending.get_mut(&number).expect("polled after completion");
+        if pending.poll(cx).is_pending() && resp.closed.is_none() {
+            return Poll::Pending;
+        }
+        let reply = resp.pending.remove(&number).and_then(|pending| pending.response);
+        Poll::Ready(reply.unwrap_or_else(|| Err(anyhow!(resp.closed.clone().unwrap_or_default()))))
+    });
+    reply.await
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::net::SocketAddr;
 use std::ops::Bound;
 use std::rc::Rc;
@@ -35,7 +36,6 @@ pub(crate) enum RpcMode {
 }
 
 impl RpcMode {
-    /// Returns the name used in tables.
     pub(crate) fn name(self) -> &'static str {
         match self {
             RpcMode::Unary => "unary",
@@ -56,9 +56,9 @@ pub(crate) trait RegionRequest: prost::Message {
 }
 
 macro_rules! requests {
-    ($($request:ident, $answer:ident, $method:literal, $tag:expr;)+) => {$(
+    ($($request:ident, $response:ident, $method:literal, $tag:expr;)+) => {$(
         impl RegionRequest for kv::$request {
-            type Response = kv::$answer;
+            type Response = kv::$response;
             const PATH: &'static str = concat!("/tikvpb.Tikv/", $method);
             const TAG: u32 = $tag;
 
@@ -66,7 +66,7 @@ macro_rules! requests {
                 self.context = Some(context);
             }
 
-            fn region_error(response: &kv::$answer) -> Option<&errorpb::Error> {
+            fn region_error(response: &kv::$response) -> Option<&errorpb::Error> {
                 response.region_error.as_ref()
             }
         }
@@ -115,9 +115,6 @@ pub(crate) struct Tikv {
 
 impl Tikv {
     /// Connects to the cluster at the PD endpoints `pd`. The client opens `connections` connections to each store.
-    ///
-    /// # Errors
-    /// Fails if no PD endpoint responds.
     pub(crate) async fn connect(pd: &[String], tls: Option<net::Tls>, connections: usize) -> Result<Tikv> {
         let channels = net::ChannelConfig { tls: tls.clone(), ..Default::default() };
         let pd = PdClient::connect(pd, channels).await?;
@@ -135,33 +132,21 @@ impl Tikv {
     }
 
     /// Returns a new timestamp. Concurrent callers share one TSO request.
-    ///
-    /// # Errors
-    /// Fails if the TSO request fails.
     pub(crate) async fn timestamp(&self) -> Result<u64> {
         self.pd.timestamps(1).await.context("TSO request failed")
     }
 
     /// Returns the ID of the region that contains the encoded `key`.
-    ///
-    /// # Errors
-    /// Fails if the region cannot be located.
     pub(crate) async fn region_id(&self, key: &[u8]) -> Result<u64> {
         Ok(self.locate(key).await?.context.region_id)
     }
 
     /// Returns the store ID of the leader of the region that contains the encoded `key`.
-    ///
-    /// # Errors
-    /// Fails if the region cannot be located.
     pub(crate) async fn leader(&self, key: &[u8]) -> Result<u64> {
         Ok(self.locate(key).await?.context.peer.as_ref().map_or(0, |peer| peer.store_id))
     }
 
     /// Returns the status address of the store that leads the region of `key`.
-    ///
-    /// # Errors
-    /// Fails if the region or its store cannot be located.
     pub(crate) async fn status_address(&self, key: &[u8]) -> Result<SocketAddr> {
         let store = self.pd.store(self.leader(key).await?).await?;
         address(&store.status_address)
@@ -209,9 +194,6 @@ impl Tikv {
     }
 
     /// Sends requests concurrently, in one batch per store. Returns the responses in any order.
-    ///
-    /// # Errors
-    /// As [`Tikv::send`].
     pub(crate) async fn send_all<R: RegionRequest + Clone>(
         &self,
         worker: usize,
@@ -231,8 +213,8 @@ impl Tikv {
             batches[at].2.push(number);
         }
         let sent: Vec<_> = batches
-            .into_iter()
-            .map(|(connection, commands, numbers)| (http2::commands(&connection, commands), numbers))
+            .iter_mut()
+            .map(|(connection, commands, numbers)| (http2::commands(connection, take(commands)), take(numbers)))
             .collect();
         let mut responses = Vec::with_capacity(requests.len());
         for (pending, numbers) in sent {
@@ -324,9 +306,6 @@ fn response_body<R: RegionRequest>(response: Option<shallow::Command>) -> Result
 }
 
 /// Resolves `host:port`, with or without a URL scheme.
-///
-/// # Errors
-/// Fails if the address is malformed or does not resolve.
 pub(crate) fn address(text: &str) -> Result<SocketAddr> {
     use std::net::ToSocketAddrs as _;
     let bare = text.split_once("://").map_or(text, |(_, address)| address);

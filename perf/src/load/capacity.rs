@@ -6,10 +6,8 @@ const TOLERANCE: f64 = 1.04;
 const STEP_FACTOR: f64 = 1.3;
 /// Consecutive failures after which a rate counts as too high. A single failure may be noise.
 const FAILURES_MAX: u32 = 2;
-/// Maximum number of trials.
 const TRIALS_MAX: u32 = 20;
 
-/// The state of a capacity search.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Search {
     good: f64,

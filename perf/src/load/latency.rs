@@ -34,7 +34,6 @@ impl Latency {
         self.0.saturating_record_n(nanos.max(1), count);
     }
 
-    /// Adds all samples of `other`.
     pub(crate) fn merge(&mut self, other: &Latency) {
         self.0.add(&other.0).expect("equal bounds");
     }

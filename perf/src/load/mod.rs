@@ -31,7 +31,6 @@ pub(crate) trait Worker: 'static {
 /// The result of one iteration of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Completion {
-    /// Number of operations completed.
     pub(crate) operations: u64,
     /// Number of retries caused by conflicts or timeouts.
     pub(crate) retries: u64,
@@ -62,19 +61,6 @@ pub(crate) struct Recorder {
 const NEVER: Instant = Instant(u64::MAX);
 
 impl Recorder {
-    fn new(workers: usize) -> Recorder {
-        Recorder {
-            operations: Cell::new(0),
-            retries: Cell::new(0),
-            since: Cell::new(NEVER),
-            until: Cell::new(NEVER),
-            in_flight: vec![Cell::new(NEVER); workers],
-            latency: RefCell::new(Latency::new()),
-            is_stopping: Cell::new(false),
-        }
-    }
-
-    /// Starts recording latencies.
     pub(crate) fn resume(&self) {
         self.since.set(executor::now());
         self.until.set(NEVER);
@@ -85,10 +71,6 @@ impl Recorder {
         self.latency.replace(next)
     }
 
-    fn counts(&self, due: Instant) -> bool {
-        (self.since.get()..self.until.get()).contains(&due)
-    }
-
     /// Stops recording latencies, so that other work by the generator cannot distort them. Returns the latencies since
     /// [`Recorder::resume`].
     pub(crate) fn pause(&self) -> Latency {
@@ -96,16 +78,15 @@ impl Recorder {
         self.latency.replace(Latency::new())
     }
 
-    fn done(&self, done: &Completion, due: Instant) {
+    fn record(&self, done: &Completion, due: Instant) {
         self.operations.set(self.operations.get() + done.operations);
         self.retries.set(self.retries.get() + done.retries);
-        if self.counts(due) {
+        if (self.since.get()..self.until.get()).contains(&due) {
             self.latency.borrow_mut().record(done.at.since(due), done.operations);
         }
     }
 }
 
-/// A set of running workers.
 pub(crate) struct Load {
     pub(crate) recorder: Rc<Recorder>,
     pub(crate) pace: Rc<Pace>,
@@ -115,7 +96,16 @@ pub(crate) struct Load {
 impl Load {
     /// Spawns a task for each worker.
     pub(crate) fn start<W: Worker>(workers: Vec<W>, pace: Pace) -> Load {
-        let (recorder, pace) = (Rc::new(Recorder::new(workers.len())), Rc::new(pace));
+        let recorder = Rc::new(Recorder {
+            operations: Cell::new(0),
+            retries: Cell::new(0),
+            since: Cell::new(NEVER),
+            until: Cell::new(NEVER),
+            in_flight: vec![Cell::new(NEVER); workers.len()],
+            latency: RefCell::new(Latency::new()),
+            is_stopping: Cell::new(false),
+        });
+        let pace = Rc::new(pace);
         let running = workers.into_iter().enumerate().map(|(number, mut worker)| {
             let (recorder, pace) = (Rc::clone(&recorder), Rc::clone(&pace));
             executor::spawn_local(Class::Foreground, async move {
@@ -126,7 +116,7 @@ impl Load {
                         recorder.in_flight[number].set(due);
                         let done = worker.run_once().await;
                         recorder.in_flight[number].set(NEVER);
-                        recorder.done(&done?, due);
+                        recorder.record(&done?, due);
                     }
                 }
                 Ok(())
@@ -157,6 +147,14 @@ impl Load {
         self.running.iter().any(Task::is_done)
     }
 
+    /// Runs `observer` while pacing the workers, then stops them.
+    pub(crate) async fn run_during<T>(self, observer: impl AsyncFnOnce(&Load) -> Result<T>) -> Result<T> {
+        let observed = self.pace.drive(observer(&self)).await;
+        // A worker's error is more specific than the observer's, so report it first.
+        self.stop().await?;
+        observed
+    }
+
     /// Stops issuing requests and waits for those in flight.
     ///
     /// # Errors
@@ -164,14 +162,7 @@ impl Load {
     pub(crate) async fn stop(self) -> Result<()> {
         self.recorder.is_stopping.set(true);
         self.pace.wake_all();
-        let all = async {
-            for task in self.running {
-                task.await?;
-            }
-            Ok(())
-        };
-        let ended = executor::timeout(DRAIN_TIMEOUT, all).await;
-        ended.map_err(|_| drain_timeout())?
+        executor::timeout(DRAIN_TIMEOUT, join(self.running)).await.map_err(|_| drain_timeout())?
     }
 }
 
@@ -179,15 +170,12 @@ fn drain_timeout() -> anyhow::Error {
     anyhow!("requests did not complete within {} s", DRAIN_TIMEOUT.as_secs())
 }
 
-/// Runs all futures concurrently, each in its own task.
-///
-/// # Errors
-/// Returns the first error.
-pub(crate) async fn all<F>(work: impl IntoIterator<Item = F>) -> Result<()>
-where
-    F: Future<Output = Result<()>> + 'static,
-{
-    let tasks: Vec<_> = work.into_iter().map(|work| executor::spawn_local(Class::Foreground, work)).collect();
+/// Runs all futures concurrently, each in its own task. Returns the first error.
+pub(crate) async fn all(work: impl IntoIterator<Item = impl Future<Output = Result<()>> + 'static>) -> Result<()> {
+    join(work.into_iter().map(|work| executor::spawn_local(Class::Foreground, work)).collect()).await
+}
+
+async fn join(tasks: Vec<Task<Result<()>>>) -> Result<()> {
     for task in tasks {
         task.await?;
     }

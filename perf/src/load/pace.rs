@@ -58,7 +58,7 @@ impl Schedule {
     }
 
     /// Skips the send times that are more than `queue_timeout` in the past.
-    pub(crate) fn skip(&mut self, now: Instant, queue_timeout: Duration) {
+    fn skip(&mut self, now: Instant, queue_timeout: Duration) {
         while self.send_time(self.issued) + queue_timeout < now {
             self.issued += 1;
         }

@@ -12,8 +12,6 @@ use tokio::io::unix::AsyncFd;
 pub(super) struct Timer(AsyncFd<OwnedFd>);
 
 impl Timer {
-    /// # Errors
-    /// Fails if the kernel cannot create or register the timer.
     pub(super) fn new() -> io::Result<Timer> {
         // SAFETY: the call takes no pointers.
         let timer = unsafe { libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_CLOEXEC | libc::TFD_NONBLOCK) };

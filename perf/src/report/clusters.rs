@@ -5,24 +5,14 @@ use crate::report::Report;
 use crate::report::table::{Table, grouped, short};
 use crate::report::tables::percent;
 use crate::scenarios::failover::Failover;
-use crate::scenarios::steady::{INTERVAL_SECONDS, Interval};
+use crate::scenarios::steady::{INTERVAL_SECONDS, Interval, SteadyLoad};
 
 impl Report {
     /// Two rows for each cluster whose leaders were killed.
     pub(super) fn failover(&self) -> Table {
-        let head = [
-            "server",
-            "unavailable",
-            "samples",
-            "p50 ms",
-            "p90",
-            "p99",
-            "max",
-            "kills",
-            "writes verified",
-            "regions verified",
-        ];
-        let mut table = Table::new(&head, 2);
+        let head = ["server", "unavailable", "samples", "p50 ms", "p90", "p99", "max"];
+        let verified = ["kills", "writes verified", "regions verified"];
+        let mut table = Table::new(&[&head[..], &verified].concat(), 2);
         for failover in &self.failovers {
             let counts = [f64::from(failover.kills), failover.writes as f64, failover.regions as f64].map(grouped);
             let lines =
@@ -39,8 +29,7 @@ impl Report {
 
     /// A histogram of the recovery time per kill.
     pub(super) fn outages(&self) -> Table {
-        let mut table = Table::new(&["server", "ms", "kills", ""], 2);
-        table.text_last();
+        let mut table = Table::new(&["server", "ms", "kills", ""], 2).text_last();
         for failover in &self.failovers {
             for (bucket, count) in buckets(failover) {
                 table.row(vec![failover.server.clone(), bucket, count.to_string(), "▪".repeat(count)]);
@@ -49,10 +38,9 @@ impl Report {
         table
     }
 
-    /// One row for each disruption.
     pub(super) fn disruptions(&self) -> Table {
-        let mut table = Table::new(&["server", "event", "seconds", "puts", "p50", "p90", "p99", "max", ""], 2);
-        table.text_last();
+        let mut table =
+            Table::new(&["server", "event", "seconds", "puts", "p50", "p90", "p99", "max", ""], 2).text_last();
         for case in self.section(Section::Disruptions) {
             let (latency, puts) = (&case.latency, grouped(case.operations as f64));
             let mut row = vec![case.server.clone(), case.path.clone(), short(case.seconds), puts];
@@ -63,7 +51,6 @@ impl Report {
         table
     }
 
-    /// One row for each restart.
     pub(super) fn restart(&self) -> Table {
         let mut table = Table::new(&["server", "MiB unflushed", "seconds to ready", "seconds to first response"], 1);
         for restart in &self.restarts {
@@ -76,36 +63,23 @@ impl Report {
 
     /// One row for each node under a steady load.
     pub(super) fn steady(&self) -> Table {
-        let head = [
-            "server",
-            "offered/s",
-            "seconds",
-            "ops/s: spread %",
-            "CPU µs: spread %",
-            "MiB resident",
-            "growth %",
-            "p99 µs, first half",
-            "second half",
-            "max other CPU",
-            "max stall",
-        ];
-        let mut table = Table::new(&head, 1);
-        for load in &self.steady_loads {
-            let seconds = load.intervals.len() as u64 * INTERVAL_SECONDS;
-            let mut row = vec![load.server.clone(), grouped(load.offered_per_second), seconds.to_string()];
-            let spreads = [
-                load.spread_percent(|interval| interval.operations_per_second),
-                load.spread_percent(|interval| interval.cpu_micros),
-            ];
-            row.extend(spreads.map(short));
-            row.push(short(load.median(3..4, Interval::resident_mebibytes)));
-            row.push(load.growth_percent().map_or_else(String::new, short));
-            row.extend([0..2, 2..4].map(|half| short(load.median(half, |interval| interval.p99))));
-            row.push(percent(load.intervals.iter().map(|interval| interval.other_cpus).fold(0.0, f64::max)));
-            row.push(percent(load.intervals.iter().map(|interval| interval.stalled_share).fold(0.0, f64::max)));
-            table.row(row);
-        }
-        table
+        let row = |load: &SteadyLoad| {
+            let max = |of: fn(&Interval) -> f64| percent(load.intervals.iter().map(of).fold(0.0, f64::max));
+            [
+                ("server", load.server.clone()),
+                ("offered/s", grouped(load.offered_per_second)),
+                ("seconds", (load.intervals.len() as u64 * INTERVAL_SECONDS).to_string()),
+                ("ops/s: spread %", short(load.spread_percent(|interval| interval.operations_per_second))),
+                ("CPU µs: spread %", short(load.spread_percent(|interval| interval.cpu_micros))),
+                ("MiB resident", short(load.median(3..4, Interval::resident_mebibytes))),
+                ("growth %", load.growth_percent().map_or_else(String::new, short)),
+                ("p99 µs, first half", short(load.median(0..2, |interval| interval.p99))),
+                ("second half", short(load.median(2..4, |interval| interval.p99))),
+                ("max other CPU", max(|interval| interval.other_cpus)),
+                ("max stall", max(|interval| interval.stalled_share)),
+            ]
+        };
+        Table::from_rows(1, self.steady_loads.iter().map(row))
     }
 }
 
@@ -122,7 +96,6 @@ mod tests {
     use super::*;
     use crate::scenarios::failover::Outages;
     use crate::scenarios::restart::Restart;
-    use crate::scenarios::steady::SteadyLoad;
 
     #[test]
     fn the_restart_table_shows_the_replayed_size() {

@@ -28,10 +28,6 @@ const CHANGE_MIN: f64 = 0.03;
 const SAMPLES: usize = 1000;
 const OUTLIERS: usize = 5;
 
-/// Prints the comparison.
-///
-/// # Errors
-/// Fails if a file is not a valid report.
 pub(crate) fn run(args: &CompareArgs) -> Result<()> {
     print!("{}", compare(&Report::load(&args.before)?, &Report::load(&args.after)?));
     Ok(())

@@ -28,7 +28,6 @@ margin-right:.4em}\n\
 th,td{padding:.2em .8em .2em 0;text-align:right;white-space:nowrap;border-bottom:1px solid var(--grid)}\n\
 th{color:var(--soft);font-weight:500}.text{text-align:left}.missed{color:var(--missed);font-weight:600}\n</style>\n";
 
-/// Returns the HTML page.
 pub(crate) fn render(report: &Report) -> String {
     let mut out =
         format!("{HEAD}<h1>Basalt benchmark report</h1>\n<p>{}</p>\n<div class=\"plots\">", escape(&report.headline()));

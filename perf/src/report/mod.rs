@@ -30,7 +30,6 @@ use crate::server::cpus::Cpus;
 use crate::server::empty::EmptyNode;
 use crate::suite::{Capacity, Overload};
 
-/// The machine that was measured.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct Machine {
@@ -114,15 +113,11 @@ impl Report {
     }
 
     /// Reads the JSON of an earlier run.
-    ///
-    /// # Errors
-    /// Fails if the file is unreadable or is not a report.
     pub(crate) fn load(path: &Path) -> Result<Report> {
         let text = fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
         serde_json::from_str(&text).with_context(|| format!("{} is not a benchmark report", path.display()))
     }
 
-    /// Adds a note to the report's header.
     pub(crate) fn note(&mut self, note: String) {
         self.notes.push(note);
     }
@@ -180,7 +175,6 @@ impl Report {
         out
     }
 
-    /// Renders the report as text.
     pub(crate) fn render(&self) -> String {
         let mut out = format!("\n{}", self.headline());
         for (title, table, legend) in self.tables() {

@@ -40,7 +40,6 @@ pub(crate) struct Series {
     pub(crate) points: Vec<(f64, f64)>,
 }
 
-/// The scales of a plot's axes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Scale {
     Linear,

@@ -17,12 +17,23 @@ impl Table {
         Table { rows: vec![head.iter().map(|name| (*name).to_owned()).collect()], text_columns, is_last_text: false }
     }
 
-    /// Marks the last column as text too.
-    pub(crate) fn text_last(&mut self) {
-        self.is_last_text = true;
+    /// Builds a table from rows of `(column name, cell)` pairs.
+    pub(crate) fn from_rows<const N: usize>(
+        text_columns: usize,
+        rows: impl Iterator<Item = [(&'static str, String); N]>,
+    ) -> Table {
+        let mut rows = rows.peekable();
+        let head = rows.peek().map_or([""; N], |row| row.each_ref().map(|(name, _)| *name));
+        let mut table = Table::new(&head, text_columns);
+        table.rows.extend(rows.map(|row| row.map(|(_, cell)| cell).into()));
+        table
     }
 
-    /// Returns whether the table has no data rows.
+    /// Marks the last column as text too.
+    pub(crate) fn text_last(self) -> Table {
+        Table { is_last_text: true, ..self }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.rows.len() <= 1
     }

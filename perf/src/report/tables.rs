@@ -49,41 +49,29 @@ impl Report {
     fn targets(&self) -> Table {
         let mut table = Table::new(&["", "server", "", "measured", "target", "range over rounds"], 3);
         for target in targets(self) {
-            let mark = if target.is_reached() { "reached" } else { "MISSED" };
+            let (mark, bound) = (if target.is_reached() { "reached" } else { "MISSED" }, target.bound());
             let spread = target.spread.map(|both| both.map(short).join(" to ")).unwrap_or_default();
-            table.row(vec![
-                mark.into(),
-                target.server.clone(),
-                target.name.clone(),
-                short(target.measured),
-                target.bound(),
-                spread,
-            ]);
+            table.row(vec![mark.into(), target.server, target.name, short(target.measured), bound, spread]);
         }
         table
     }
 
     fn efficiency(&self) -> Table {
-        let mut table =
-            Table::new(&["server", "path", "in flight", "ops/s", "limit", "η", "CPU µs", "minimum", "bottleneck"], 2);
-        table.text_last();
-        let cost_model = self.cost_model();
-        for case in &self.cases {
-            if let Some(limit) = cost_model.limit(case) {
-                table.row(vec![
-                    case.server.clone(),
-                    case.path.clone(),
-                    case.in_flight.to_string(),
-                    grouped(case.operations_per_second),
-                    grouped(limit.operations_per_second),
-                    format!("{:.2}", limit.eta),
-                    short(case.per_operation.cpu_micros),
-                    short(limit.cpu_micros()),
-                    limit.bottleneck,
-                ]);
-            }
-        }
-        table
+        let row = |case: &Case| {
+            let limit = self.cost_model().limit(case)?;
+            Some([
+                ("server", case.server.clone()),
+                ("path", case.path.clone()),
+                ("in flight", case.in_flight.to_string()),
+                ("ops/s", grouped(case.operations_per_second)),
+                ("limit", grouped(limit.operations_per_second)),
+                ("η", format!("{:.2}", limit.eta)),
+                ("CPU µs", short(case.per_operation.cpu_micros)),
+                ("minimum", short(limit.cpu_micros())),
+                ("bottleneck", limit.bottleneck),
+            ])
+        };
+        Table::from_rows(2, self.cases.iter().filter_map(row)).text_last()
     }
 
     fn capacity(&self) -> Table {
@@ -125,43 +113,29 @@ impl Report {
     }
 
     fn transactions(&self) -> Table {
-        let head = [
-            "server",
-            "path",
-            "in flight",
-            "CPU µs",
-            "vs raw get",
-            "vs raw put",
-            "durable writes",
-            "gets",
-            "iterators",
-            "seeks",
-            "steps",
-            "mutations",
-            "retries",
-        ];
-        let mut table = Table::new(&head, 2);
-        for case in self.section(Section::Transactions) {
+        let row = |case: &Case| {
             let each = &case.per_operation;
-            let over = |path| {
+            let cpu_ratio = |path| {
                 let raw = self.case(&case.server, path, case.in_flight);
                 raw.map_or_else(String::new, |raw| format!("{:.2} ×", each.cpu_micros / raw.per_operation.cpu_micros))
             };
-            let mut row = vec![case.server.clone(), case.path.clone(), case.in_flight.to_string()];
-            row.extend([short(each.cpu_micros), over("raw get, unary"), over("raw put, unary")]);
-            let counts = [
-                each.durable_writes,
-                each.engine_gets,
-                each.engine_iterators,
-                each.engine_seeks,
-                each.engine_steps,
-                each.engine_writes,
-                case.retries_per_operation,
-            ];
-            row.extend(counts.map(short));
-            table.row(row);
-        }
-        table
+            [
+                ("server", case.server.clone()),
+                ("path", case.path.clone()),
+                ("in flight", case.in_flight.to_string()),
+                ("CPU µs", short(each.cpu_micros)),
+                ("vs raw get", cpu_ratio("raw get, unary")),
+                ("vs raw put", cpu_ratio("raw put, unary")),
+                ("durable writes", short(each.durable_writes)),
+                ("gets", short(each.engine_gets)),
+                ("iterators", short(each.engine_iterators)),
+                ("seeks", short(each.engine_seeks)),
+                ("steps", short(each.engine_steps)),
+                ("mutations", short(each.engine_writes)),
+                ("retries", short(case.retries_per_operation)),
+            ]
+        };
+        Table::from_rows(2, self.section(Section::Transactions).into_iter().map(row))
     }
 
     fn competitors(&self) -> Table {
@@ -188,71 +162,44 @@ impl Report {
     }
 
     fn cost(&self) -> Table {
-        let head = [
-            "server",
-            "path",
-            "load",
-            "CPU µs",
-            "kernel µs",
-            "switches",
-            "syscalls",
-            "io_uring calls",
-            "allocations",
-            "socket reads",
-            "socket writes",
-            "received",
-            "sent",
-            "durable writes",
-            "log bytes",
-            "disk bytes",
-            "MiB resident",
-        ];
-        let mut table = Table::new(&head, 2);
-        for case in self.cases.iter().filter(|case| case.section != Section::Disruptions) {
+        let row = |case: &Case| {
             let each = &case.per_operation;
-            let numbers = [
-                each.cpu_micros,
-                each.system_micros,
-                each.context_switches,
-                each.system_calls,
-                each.ring_calls,
-                each.allocations,
-                each.socket_reads,
-                each.socket_writes,
-                each.received_bytes,
-                each.sent_bytes,
-                each.durable_writes,
-                each.log_bytes,
-                each.device_bytes,
-                case.server_resident_bytes as f64 / f64::from(1 << 20),
-            ];
-            let mut row = vec![case.server.clone(), case.path.clone(), case.load()];
-            row.extend(numbers.map(short));
-            table.row(row);
-        }
-        table
+            [
+                ("server", case.server.clone()),
+                ("path", case.path.clone()),
+                ("load", case.load()),
+                ("CPU µs", short(each.cpu_micros)),
+                ("kernel µs", short(each.system_micros)),
+                ("switches", short(each.context_switches)),
+                ("syscalls", short(each.system_calls)),
+                ("io_uring calls", short(each.ring_calls)),
+                ("allocations", short(each.allocations)),
+                ("socket reads", short(each.socket_reads)),
+                ("socket writes", short(each.socket_writes)),
+                ("received", short(each.received_bytes)),
+                ("sent", short(each.sent_bytes)),
+                ("durable writes", short(each.durable_writes)),
+                ("log bytes", short(each.log_bytes)),
+                ("disk bytes", short(each.device_bytes)),
+                ("MiB resident", short(case.server_resident_bytes as f64 / f64::from(1 << 20))),
+            ]
+        };
+        Table::from_rows(2, self.cases.iter().filter(|case| case.section != Section::Disruptions).map(row))
     }
 
     fn engine(&self) -> Table {
         let head = ["call", "keys/call", "keys/s", "CPU µs/key", "call p50", "p99", "p99.9"];
         let mut table = Table::new(&head, 1);
         for case in &self.rocks {
-            table.row(vec![
-                case.call.clone(),
-                case.keys_per_call.to_string(),
-                grouped(case.keys_per_second),
-                short(case.cpu_micros),
-                short(case.latency.p50),
-                short(case.latency.p99),
-                short(case.latency.p999),
-            ]);
+            let mut row = vec![case.call.clone(), case.keys_per_call.to_string(), grouped(case.keys_per_second)];
+            row.extend([case.cpu_micros, case.latency.p50, case.latency.p99, case.latency.p999].map(short));
+            table.row(row);
         }
         table
     }
 
     fn calibrations(&self) -> Table {
-        let mut table = Table::new(&["", "before", "after", ""], 1);
-        table.text_last();
+        let mut table = Table::new(&["", "before", "after", ""], 1).text_last();
         let both = [&self.calibration, &self.calibration_after];
         if both[0].syscall_nanos == 0.0 {
             return table;
@@ -276,27 +223,8 @@ impl Report {
     }
 }
 
-/// One row for each case.
 fn rates(cases: &[&Case]) -> Table {
-    let head = [
-        "server",
-        "path",
-        "load",
-        "ops/s",
-        "p50",
-        "p90",
-        "p99",
-        "p99.9",
-        "p99.99",
-        "max",
-        "server CPU",
-        "generator CPU",
-        "other CPU",
-        "",
-    ];
-    let mut table = Table::new(&head, 2);
-    table.text_last();
-    for case in cases {
+    let row = |case: &Case| {
         let mut marks = String::new();
         // In an open loop the generator may busy-wait, so high CPU usage does not mean that it is saturated.
         if case.generator_cpus >= GENERATOR_LIMIT && case.offered_per_second.is_none() {
@@ -308,14 +236,24 @@ fn rates(cases: &[&Case]) -> Table {
         if case.stalled_share > 0.0 {
             marks += &format!(" S {:.1}%", case.stalled_share * 100.0);
         }
-        let latency = &case.latency;
-        let mut row = vec![case.server.clone(), case.path.clone(), case.load(), grouped(case.operations_per_second)];
-        row.extend([latency.p50, latency.p90, latency.p99, latency.p999, latency.p9999, latency.max].map(short));
-        row.extend([case.server_cpus, case.generator_cpus, case.other_cpus].map(percent));
-        row.push(format!("{marks} {}", case.note).trim().to_owned());
-        table.row(row);
-    }
-    table
+        [
+            ("server", case.server.clone()),
+            ("path", case.path.clone()),
+            ("load", case.load()),
+            ("ops/s", grouped(case.operations_per_second)),
+            ("p50", short(case.latency.p50)),
+            ("p90", short(case.latency.p90)),
+            ("p99", short(case.latency.p99)),
+            ("p99.9", short(case.latency.p999)),
+            ("p99.99", short(case.latency.p9999)),
+            ("max", short(case.latency.max)),
+            ("server CPU", percent(case.server_cpus)),
+            ("generator CPU", percent(case.generator_cpus)),
+            ("other CPU", percent(case.other_cpus)),
+            ("", format!("{marks} {}", case.note).trim().to_owned()),
+        ]
+    };
+    Table::from_rows(2, cases.iter().copied().map(row)).text_last()
 }
 
 const RATE_LEGEND: &str = "\

@@ -4,12 +4,11 @@ use crate::calibrate::rocks;
 use crate::case::{Case, Section};
 use crate::report::Report;
 use crate::report::compare::median;
-use crate::report::limits::CostModel;
 use crate::report::table::short;
 use crate::scenarios::steady::SteadyLoad;
 use crate::scenarios::{cores, mixed, restart};
 use crate::server::empty::EmptyNode;
-use crate::suite::{PEAK_IN_FLIGHT, RAW_PATHS, TXN_CONCURRENCY};
+use crate::suite::{Overload, PEAK_IN_FLIGHT, RAW_PATHS, TXN_CONCURRENCY};
 use crate::workload::raw::RawOperation;
 use crate::workload::txn::Kind;
 
@@ -106,6 +105,11 @@ struct Evaluator<'a> {
 impl Evaluator<'_> {
     fn all(&self) -> Vec<Target> {
         let (get, put) = (Kind::Get.name(), Kind::OnePhase.name());
+        let steady = self.report.steady_loads.iter().find(|load| load.server == self.server);
+        let spread = steady.map(|load| load.spread_percent(|interval| interval.operations_per_second));
+        let growth = steady.and_then(SteadyLoad::growth_percent);
+        let overload = self.report.overloads.iter().find(|overload| overload.server == self.server);
+        let share_of_peak = |result: &Overload| result.operations_per_second / (result.offered_per_second / 2.0);
         let targets = [
             ("batched raw get: η", self.eta("raw get, batched"), at_least(0.85)),
             ("batched raw get: operations/s", self.rate("raw get, batched"), at_least(250_000.0)),
@@ -116,22 +120,14 @@ impl Evaluator<'_> {
             ("batched raw put, 3 replicas: η", self.eta("raw put, 3 replicas, batched"), at_least(0.65)),
             ("killed leader: seconds until every range is writable, p99", self.failover(), at_most(1.0)),
             ("restart with unflushed data: seconds to first response", self.restart(), at_most(3.0)),
-            ("steady load: spread of operations/s, %", self.steady_spread(), at_most(STEADY_SPREAD_MAX)),
-            ("steady load: memory growth, %", self.steady_growth(), at_most(STEADY_GROWTH_MAX)),
+            ("steady load: spread of operations/s, %", spread, at_most(STEADY_SPREAD_MAX)),
+            ("steady load: memory growth, %", growth, at_most(STEADY_GROWTH_MAX)),
             ("single raw get: p50 / echo p50", self.over_echo(|latency| latency.p50), at_most(1.5)),
             ("single raw get: p99 / echo p99", self.over_echo(|latency| latency.p99), at_most(2.0)),
             ("single raw put: p50 / minimum latency", self.put_over_floor(), at_most(1.3)),
-            (
-                "2× overload: throughput / peak",
-                self.overload(|result| result.operations_per_second / (result.offered_per_second / 2.0)),
-                at_least(0.95),
-            ),
-            (
-                "2× overload: p99 / p99 at half load",
-                self.overload(|result| result.p99 / result.p99_before),
-                at_most(3.0),
-            ),
-            ("2× overload: seconds to recover", self.overload(|result| result.recovery_seconds), at_most(2.0)),
+            ("2× overload: throughput / peak", overload.map(share_of_peak), at_least(0.95)),
+            ("2× overload: p99 / p99 at half load", overload.map(|load| load.p99 / load.p99_before), at_most(3.0)),
+            ("2× overload: seconds to recover", overload.map(|load| load.recovery_seconds), at_most(2.0)),
             ("raw get during scans and compactions: p99.9 / baseline", self.background_slowdown(), at_most(2.0)),
             ("snapshot get: CPU / raw get CPU", self.cpu_ratio(get, "raw get, unary"), at_most(1.5)),
             ("1PC: CPU / raw put CPU", self.cpu_ratio(put, "raw put, unary"), at_most(2.0)),
@@ -157,10 +153,8 @@ impl Evaluator<'_> {
     }
 
     fn get_over_floor(&self) -> Option<f64> {
-        let (case, cost_model): (_, CostModel<'_>) =
-            (self.case("raw get, unary", PEAK_IN_FLIGHT)?, self.report.cost_model());
-        let floor =
-            cost_model.echo(case, PEAK_IN_FLIGHT, false)?.per_operation.cpu_micros + cost_model.engine(rocks::GET)?;
+        let (case, model) = (self.case("raw get, unary", PEAK_IN_FLIGHT)?, self.report.cost_model());
+        let floor = model.echo(case, PEAK_IN_FLIGHT, false)?.per_operation.cpu_micros + model.engine(rocks::GET)?;
         Some(case.per_operation.cpu_micros / floor)
     }
 
@@ -174,10 +168,6 @@ impl Evaluator<'_> {
         Some(case.latency.p50 / floor)
     }
 
-    fn overload(&self, of: impl Fn(&crate::suite::Overload) -> f64) -> Option<f64> {
-        self.report.overloads.iter().find(|overload| overload.server == self.server).map(of)
-    }
-
     fn failover(&self) -> Option<f64> {
         let found = self.report.failovers.iter().find(|found| found.server == self.server)?;
         (found.all_ranges_millis.count() > 0).then(|| found.all_ranges_millis.quantile(0.99) / 1000.0)
@@ -189,11 +179,8 @@ impl Evaluator<'_> {
         for op_mode in RAW_PATHS {
             let cpu =
                 |many| self.case(&cores::path(many, op_mode), PEAK_IN_FLIGHT).map(|case| case.per_operation.cpu_micros);
-            targets.push((
-                format!("{}: CPU / CPU with 1 core", cores::path(2, op_mode)),
-                ratio(cpu(2), cpu(1)),
-                at_most(1.1),
-            ));
+            let name = format!("{}: CPU / CPU with 1 core", cores::path(2, op_mode));
+            targets.push((name, ratio(cpu(2), cpu(1)), at_most(1.1)));
         }
         let [few @ .., max_connections] = cores::CONNECTIONS;
         for operation in [RawOperation::Get, RawOperation::Put] {
@@ -210,18 +197,6 @@ impl Evaluator<'_> {
         let found = self.report.restarts.iter().find(|found| found.server == self.server)?;
         // A shorter replay does not test the target.
         (found.unflushed_bytes >= restart::UNFLUSHED_BYTES).then_some(found.response_seconds)
-    }
-
-    fn steady(&self) -> Option<&SteadyLoad> {
-        self.report.steady_loads.iter().find(|load| load.server == self.server)
-    }
-
-    fn steady_spread(&self) -> Option<f64> {
-        self.steady().map(|load| load.spread_percent(|interval| interval.operations_per_second))
-    }
-
-    fn steady_growth(&self) -> Option<f64> {
-        self.steady()?.growth_percent()
     }
 
     fn background_slowdown(&self) -> Option<f64> {

@@ -4,18 +4,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Result;
-use base::Prng;
 
-use crate::case::{self, Case, CaseName, Section};
+use crate::case::{Case, Section};
 use crate::client::http2::BATCH;
 use crate::client::tikv::RpcMode;
-use crate::load::pace::Pace;
+use crate::report::Report;
 use crate::scenarios::pairs::Pairs;
-use crate::scenarios::{Results, Run, with_node};
+use crate::scenarios::{Run, with_node};
 use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::monitor::Monitor;
 use crate::suite::{PEAK_IN_FLIGHT, RAW_PATHS, Subject, raw_path};
-use crate::workload::raw::{self, RawOperation, RawWorker};
+use crate::workload::raw::{self, RawOperation, RawPath};
 
 /// Number of shards (one per core) in the connection cases, and the connection counts to measure.
 const SHARDS: usize = 4;
@@ -28,12 +27,10 @@ const REGIONS: u64 = 8;
 const SETTLE_TIME: Duration = Duration::from_millis(1500);
 const SETTLE_POLLS_MAX: u32 = 10;
 
-/// Returns the name of a core-scaling case.
-pub(crate) fn path(cores: usize, op_mode: (RawOperation, RpcMode)) -> String {
+pub(crate) fn path(cores: usize, op_mode: RawPath) -> String {
     format!("{}: {}", counted(cores, "core"), raw_path(op_mode))
 }
 
-/// Returns the name of a connection-scaling case.
 pub(crate) fn connections_path(connections: usize, operation: RawOperation) -> String {
     format!("{}, {}", path(SHARDS, (operation, RpcMode::Batched)), counted(connections, "connection"))
 }
@@ -45,16 +42,12 @@ fn counted(number: usize, noun: &str) -> String {
 
 /// Measures a one-core and a two-core node alternately and keeps the median pair of each path. The nodes inherit the
 /// calling thread's CPU affinity.
-///
-/// # Errors
-/// Fails if a node does not start.
-pub(crate) async fn second_core(run: Run, io: String) -> Result<Results> {
-    let [first, second] = ["cores-1", "cores-2"].map(|name| run.dir.join(name));
+pub(crate) async fn second_core(run: &Run, io: &str, report: &mut Report) -> Result<()> {
     let cpus = executor::allowed_cpus();
-    let single = Cluster::start(run.cluster_config(&io, &first)).await?;
-    let compare = async |double: &Subject, results: &mut Results| {
+    let single = Cluster::start(&run.cluster_config(io, "cores-1")).await?;
+    let compare = async |double: &Subject| {
         let settings = run.settings.brief();
-        let both = [Subject::of(&single, &io, settings), Subject { settings, ..double.clone() }];
+        let both = [Subject::of(&single, io, settings), Subject { settings, ..double.clone() }];
         for subject in &both {
             prepare(subject).await?;
         }
@@ -64,23 +57,20 @@ pub(crate) async fn second_core(run: Run, io: String) -> Result<Results> {
                 Ok(Case { note: note(side + 1, cpus), ..case })
             };
             let pairs = Pairs::measure(case).await?;
-            results.cases.extend_from_slice(pairs.quantile(0.5, |case| case.per_operation.cpu_micros));
+            report.cases.extend_from_slice(pairs.quantile(0.5, |case| case.per_operation.cpu_micros));
         }
         Ok(())
     };
-    let results = with_node(&run, ClusterConfig { cores: 2, ..run.cluster_config(&io, &second) }, compare).await;
+    let result = with_node(run, ClusterConfig { cores: 2, ..run.cluster_config(io, "cores-2") }, compare).await;
     single.stop().await;
-    results
+    result
 }
 
 /// Measures a four-core node with each connection count. The node inherits the calling thread's CPU affinity.
-///
-/// # Errors
-/// Fails if the node does not start.
-pub(crate) async fn connections(run: Run, io: String) -> Result<Results> {
-    let (dir, note) = (run.dir.join("connections"), note(SHARDS, executor::allowed_cpus()));
-    let config = ClusterConfig { cores: SHARDS, ..run.cluster_config(&io, &dir) };
-    with_node(&run, config, async |subject, results| measure_connections(subject, &note, results).await).await
+pub(crate) async fn connections(run: &Run, io: &str, report: &mut Report) -> Result<()> {
+    let note = note(SHARDS, executor::allowed_cpus());
+    let config = ClusterConfig { cores: SHARDS, ..run.cluster_config(io, "connections") };
+    with_node(run, config, async |subject| measure_connections(subject, &note, report).await).await
 }
 
 /// Loads the keys, and spreads them over the node's shards.
@@ -91,9 +81,9 @@ async fn prepare(subject: &Subject) -> Result<()> {
     raw::read_all(&subject.client, subject.settings.keys).await
 }
 
-async fn measure_connections(subject: &Subject, note: &str, results: &mut Results) -> Result<()> {
+async fn measure_connections(subject: &Subject, note: &str, report: &mut Report) -> Result<()> {
     prepare(subject).await?;
-    let mut keep = |case| results.cases.push(Case { note: note.to_owned(), ..case });
+    let mut keep = |case| report.cases.push(Case { note: note.to_owned(), ..case });
     // Run all gets first, because puts leave the caches cold.
     for operation in [RawOperation::Get, RawOperation::Put] {
         for connections in CONNECTIONS {
@@ -119,11 +109,9 @@ async fn settle(node: &Monitor) -> Result<()> {
     Ok(())
 }
 
-async fn measure(subject: &Subject, path: &str, op_mode: (RawOperation, RpcMode), in_flight: usize) -> Result<Case> {
-    let (size, mut prng) = (raw::spread(op_mode.1, in_flight), Prng::new(subject.settings.seed));
-    let workers = RawWorker::workers(&subject.client, op_mode, size, subject.settings.keys, &mut prng);
-    let name = CaseName { section: Section::Cores, server: &subject.name, path, in_flight };
-    case::measure(name, &subject.monitor, workers, Pace::Closed, &subject.settings).await
+async fn measure(subject: &Subject, path: &str, op_mode: RawPath, in_flight: usize) -> Result<Case> {
+    let workers = subject.raw_workers(op_mode, raw::spread(op_mode.1, in_flight), &mut subject.prng());
+    subject.closed_loop(Section::Cores, path, in_flight, workers).await
 }
 
 /// Returns a note on CPU sharing. The generator runs on the last CPU.

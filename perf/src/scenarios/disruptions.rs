@@ -10,12 +10,13 @@ use crate::case::{Case, CaseName, Section};
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::pace::{Pace, WaitMode};
 use crate::load::{Completion, Load, Worker};
-use crate::scenarios::{Results, Run, replicas};
+use crate::report::Report;
+use crate::scenarios::{Run, replicas};
 use crate::server::cluster::ClusterConfig;
 use crate::server::multi_node::{MultiNode, SLOW_DISK_FLAGS};
 use crate::suite::{OPEN_IN_FLIGHT, REPLICAS};
-use crate::workload::data::{RAW, VALUE_BYTES, Values, key};
-use crate::workload::raw;
+use crate::workload::data::{RAW, VALUE_BYTES, key};
+use crate::workload::{Session, raw};
 
 /// Number of regions, and the initial value size.
 const REGIONS: u64 = 24;
@@ -31,18 +32,12 @@ const DISK_DELAY_MILLIS: [u64; 3] = [10, 100, 1000];
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLLS_MAX: u32 = 1200;
 
-/// Runs the scenario on a new cluster.
-///
-/// # Errors
-/// Fails if PD does not start.
-pub(crate) async fn run(run: Run, io: String) -> Result<Results> {
-    let dir = run.dir.join("trouble");
-    let config = ClusterConfig { settings: replicas::SETTINGS, ..run.cluster_config(&io, &dir) };
+pub(crate) async fn run(run: &Run, io: &str, report: &mut Report) -> Result<()> {
+    let config = ClusterConfig { settings: replicas::SETTINGS, ..run.cluster_config(io, "trouble") };
     let mut cluster = MultiNode::start(config, run.cpus, 0).await?;
-    let mut results = Results::default();
-    results.failure = run_cases(&run, &io, &mut cluster, &mut results.cases).await.err();
+    let result = run_cases(run, io, &mut cluster, &mut report.cases).await;
     cluster.stop().await;
-    Ok(results)
+    result
 }
 
 async fn run_cases(run: &Run, io: &str, cluster: &mut MultiNode<'_>, cases: &mut Vec<Case>) -> Result<()> {
@@ -112,21 +107,15 @@ struct Writers<'a> {
 impl Writers<'_> {
     /// Measures the puts scheduled while `event` runs.
     async fn during(&mut self, path: &str, event: impl Future<Output = Result<()>>) -> Result<Case> {
-        let (values, keys) = (Values::new(&mut self.prng), self.keys);
-        let worker = |number| {
-            let client = Rc::clone(&self.client);
-            RetryingPut { client, number, keys, values: values.clone(), prng: self.prng.fork() }
-        };
-        let load = Load::start((0..OPEN_IN_FLIGHT).map(worker).collect(), Pace::open(RATE, None, WaitMode::Sleep));
+        let sessions = Session::many(&self.client, RpcMode::Unary, OPEN_IN_FLIGHT, self.keys, &mut self.prng);
+        let load = Load::start(sessions.map(RetryingPut).collect(), Pace::open(RATE, None, WaitMode::Sleep));
         let (recorder, started) = (Rc::clone(&load.recorder), executor::now());
         recorder.resume();
-        let watch = async {
+        let observed = load.run_during(async |load| {
             event.await?;
             Ok((executor::now().since(started).as_secs_f64(), load.drain().await?))
-        };
-        let observed: Result<_> = load.pace.drive(watch).await;
-        load.stop().await?;
-        let (seconds, latency) = observed?;
+        });
+        let (seconds, latency) = observed.await?;
         eprintln!("{}: {path}: {seconds:.1} s, p99 {:.0} µs", self.server, latency.quantile(0.99));
         let case = Case {
             offered_per_second: Some(RATE),
@@ -143,23 +132,17 @@ impl Writers<'_> {
 }
 
 /// A worker that retries each put until it is acknowledged.
-struct RetryingPut {
-    client: Rc<Tikv>,
-    number: usize,
-    keys: u64,
-    values: Values,
-    prng: Prng,
-}
+struct RetryingPut(Session);
 
 impl Worker for RetryingPut {
     async fn run_once(&mut self) -> Result<Completion> {
-        let key = key(RAW, self.prng.below(self.keys));
-        let value = self.values.value(&mut self.prng, VALUE_BYTES);
+        let session = &mut self.0;
+        let (key, value) = (session.random_key(RAW), session.random_value(VALUE_BYTES));
         for retries in 0..ATTEMPTS {
-            let put = raw::put(&self.client, (self.number, RpcMode::Unary), key.clone(), value.clone());
+            let put = raw::put(&session.client, session.route(), key.clone(), value.clone());
             match executor::timeout(PUT_TIMEOUT, put).await {
                 Ok(done) => return done.map(|()| Completion { retries, ..Completion::now(1) }),
-                Err(_) => self.client.invalidate(&key).await,
+                Err(_) => session.client.invalidate(&key).await,
             }
         }
         Err(anyhow!("a put timed out after {ATTEMPTS} attempts"))

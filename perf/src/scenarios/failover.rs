@@ -21,7 +21,6 @@ use crate::workload::raw;
 const RANGES: u64 = 24;
 /// Pause between the writes to a range. It sets the resolution of the measured outages.
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
-/// Timeout of one write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A longer outage fails the measurement.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
@@ -34,7 +33,6 @@ const PAGE_KEYS: u32 = 1000;
 const BUCKETS_MAX: f64 = 12.0;
 const BUCKET_MILLIS: [f64; 9] = [10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1000.0, 2000.0, 5000.0];
 
-/// The results of the failover scenario.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct Failover {

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, ensure};
 use base::Prng;
 use base::codec::memcomparable;
 use bytes::Bytes;
@@ -14,11 +14,12 @@ use crate::case::Case;
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::pace::{Pace, WaitMode};
 use crate::load::{Completion, Load, Worker};
-use crate::scenarios::{Results, Run, with_node};
+use crate::report::Report;
+use crate::scenarios::{Run, with_node};
 use crate::server::cluster::ClusterConfig;
 use crate::suite::{OPEN_IN_FLIGHT, PEAK_IN_FLIGHT, Subject};
 use crate::workload::data::{RAW, Values, key};
-use crate::workload::raw::{self, RawOperation, RawWorker};
+use crate::workload::raw::{self, RawOperation};
 use crate::workload::txn::{self, Kind, TxnWorker};
 
 /// Name suffix of a baseline case, which has no background load.
@@ -43,37 +44,24 @@ const LARGE_BYTES: usize = 16 << 10;
 const LARGE_PAUSE: Duration = Duration::from_millis(1);
 
 /// Measures raw gets on a new node.
-///
-/// # Errors
-/// Fails if the node does not start.
-pub(crate) async fn raw(run: Run, io: String) -> Result<Results> {
-    let dir = run.dir.join("mixed");
-    let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(&io, &dir) };
-    run.cpus.pin_to_server();
-    with_node(&run, config, raw_gets).await
+pub(crate) async fn raw(run: &Run, io: &str, report: &mut Report) -> Result<()> {
+    let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(io, "mixed") };
+    with_node(run, config, async |subject| raw_gets(subject, report).await).await
 }
 
 /// Measures small transactions on a new node.
-///
-/// # Errors
-/// Fails if the node does not start.
-pub(crate) async fn txn(run: Run, io: String) -> Result<Results> {
-    let dir = run.dir.join("mixed-txn");
-    run.cpus.pin_to_server();
-    with_node(&run, run.cluster_config(&io, &dir), transactions).await
+pub(crate) async fn txn(run: &Run, io: &str, report: &mut Report) -> Result<()> {
+    with_node(run, run.cluster_config(io, "mixed-txn"), async |subject| transactions(subject, report).await).await
 }
 
-async fn raw_gets(subject: &Subject, results: &mut Results) -> Result<()> {
+async fn raw_gets(subject: &Subject, report: &mut Report) -> Result<()> {
     subject.load_raw().await?;
-    let mut prng = Prng::new(subject.settings.seed);
+    let mut prng = subject.prng();
     let client = || Rc::clone(&subject.client);
-    let op_mode = (RawOperation::Get, RpcMode::Unary);
-    let mut gets =
-        |workers| RawWorker::workers(&subject.client, op_mode, (workers, 1), subject.settings.keys, &mut prng);
+    let mut gets = |workers| subject.raw_workers((RawOperation::Get, RpcMode::Unary), (workers, 1), &mut prng);
     let rate = subject.half_load("raw get at full load", gets(PEAK_IN_FLIGHT)).await?;
-    results.cases.push(
-        subject.paced(&format!("raw get at half load, {ALONE}"), gets(OPEN_IN_FLIGHT), rate, WaitMode::Spin).await?,
-    );
+    let path = format!("raw get at half load, {ALONE}");
+    report.cases.push(subject.paced(&path, gets(OPEN_IN_FLIGHT), rate, WaitMode::Spin).await?);
     let background_gets = gets(OPEN_IN_FLIGHT);
     let scans = Load::start(vec![FullScan { client: client(), next: key(RAW, 0) }], Pace::Closed);
     let writes = Load::start(vec![Overwrite { client: client(), values: Values::new(&mut prng), prng }], Pace::Closed);
@@ -87,29 +75,26 @@ async fn raw_gets(subject: &Subject, results: &mut Results) -> Result<()> {
     let note = format!("{:.0} rows/s, {:.1} MiB/s", per_second(&scans), per_second(&writes) / f64::from(1 << 20));
     scans.stop().await?;
     writes.stop().await?;
-    results.cases.push(Case { note, ..gets? });
+    report.cases.push(Case { note, ..gets? });
     Ok(())
 }
 
-async fn transactions(subject: &Subject, results: &mut Results) -> Result<()> {
-    let (client, keys, mut prng) = (&subject.client, subject.settings.keys, Prng::new(subject.settings.seed));
+async fn transactions(subject: &Subject, report: &mut Report) -> Result<()> {
+    let (client, keys, mut prng) = (&subject.client, subject.settings.keys, subject.prng());
     eprintln!("{}: loading {keys} keys for transactions into each of two regions", subject.name);
     let snapshot = txn::prepare(client, keys, &mut prng).await?;
     for (kind, name, wait_mode) in SMALL_TXNS {
         let mut workers = |count| TxnWorker::workers(client, kind, count, (keys, snapshot), &mut prng);
         let rate = subject.half_load(&format!("{name} at full load"), workers(PEAK_IN_FLIGHT)).await?;
-        results.cases.push(
-            subject.paced(&format!("{name} at half load, {ALONE}"), workers(OPEN_IN_FLIGHT), rate, wait_mode).await?,
-        );
+        let path = |background| format!("{name} at half load, {background}");
+        report.cases.push(subject.paced(&path(ALONE), workers(OPEN_IN_FLIGHT), rate, wait_mode).await?);
         let scans = Load::start(vec![SnapshotScan { client: Rc::clone(client), keys, snapshot }], Pace::Closed);
         let started = executor::now();
-        let with_scans = subject
-            .paced(&format!("{name} at half load, beside full scans"), workers(OPEN_IN_FLIGHT), rate, wait_mode)
-            .await;
+        let with_scans = subject.paced(&path("beside full scans"), workers(OPEN_IN_FLIGHT), rate, wait_mode).await;
         let seconds = executor::now().since(started).as_secs_f64();
         let note = format!("{:.0} rows/s", scans.recorder.operations.get() as f64 / seconds);
         scans.stop().await?;
-        results.cases.push(Case { note, ..with_scans? });
+        report.cases.push(Case { note, ..with_scans? });
     }
     Ok(())
 }
@@ -134,12 +119,12 @@ impl Worker for SnapshotScan {
         };
         let response = self.client.send((0, RpcMode::Unary), &routing_key, request).await?;
         let (rows, wanted) = (response.pairs.len() as u64, self.keys.div_ceil(SAMPLE_ROWS));
-        let is_valid = response.error.is_none() && rows == wanted;
-        if is_valid {
-            Ok(Completion::now(self.keys))
-        } else {
-            Err(anyhow!("a scan returned {rows} of {wanted} rows: {:?}", response.error))
-        }
+        ensure!(
+            response.error.is_none() && rows == wanted,
+            "a scan returned {rows} of {wanted} rows: {:?}",
+            response.error
+        );
+        Ok(Completion::now(self.keys))
     }
 }
 

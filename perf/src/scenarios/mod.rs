@@ -10,24 +10,21 @@ pub(crate) mod restart;
 pub(crate) mod round;
 pub(crate) mod steady;
 
-use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::case::{Case, Settings};
+use crate::case::{Section, Settings};
 use crate::client::http2::Http2;
-use crate::client::tikv::{Tikv, address};
-use crate::scenarios::failover::Failover;
-use crate::scenarios::pairs::Pairs;
-use crate::scenarios::restart::Restart;
-use crate::scenarios::steady::SteadyLoad;
+use crate::client::tikv::Tikv;
+use crate::report::Report;
 use crate::server::child::{Child, TempDir};
 use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::cpus::Cpus;
 use crate::server::monitor::Monitor;
-use crate::suite::{Capacity, Echo, Overload, PEAK_IN_FLIGHT, Subject};
+use crate::suite::{Echo, IN_FLIGHT, PEAK_IN_FLIGHT, Subject};
 use crate::workload::data::{RAW, key};
 use crate::workload::ycsb::Parameters;
 
@@ -88,21 +85,22 @@ pub(crate) struct Run {
     pub(crate) rounds: u32,
     /// PD endpoints of a TiKV cluster to compare with; may be empty.
     pub(crate) tikv: Vec<String>,
+    /// How long the empty node is observed.
+    pub(crate) idle: Duration,
 }
 
 impl Run {
-    /// Returns whether `scenario` was selected.
     pub(crate) fn has(&self, scenario: Scenario) -> bool {
         self.scenarios.is_empty() || self.scenarios.contains(&scenario)
     }
 
-    /// Returns the configuration for single-core nodes in `dir` with default settings.
-    fn cluster_config<'a>(&'a self, io: &'a str, dir: &'a Path) -> ClusterConfig<'a> {
+    /// Returns the configuration for single-core nodes with default settings, in the subdirectory `name`.
+    pub(crate) fn cluster_config<'a>(&'a self, io: &'a str, name: &str) -> ClusterConfig<'a> {
         ClusterConfig {
             build: None,
             io,
             cores: 1,
-            dir,
+            dir: self.dir.join(name),
             allow_buffered: self.allow_buffered,
             connections: self.settings.connections,
             security: &self.security,
@@ -111,78 +109,52 @@ impl Run {
     }
 }
 
-/// The results of a scenario, up to its first failure.
-#[derive(Default)]
-pub(crate) struct Results {
-    pub(crate) cases: Vec<Case>,
-    pub(crate) capacities: Vec<Capacity>,
-    pub(crate) overloads: Vec<Overload>,
-    pub(crate) failovers: Vec<Failover>,
-    pub(crate) restarts: Vec<Restart>,
-    pub(crate) steady_loads: Vec<SteadyLoad>,
-    pub(crate) pairs: Vec<Pairs>,
-    pub(crate) failure: Option<anyhow::Error>,
-}
-
-/// Measures the echo baseline.
-///
-/// # Errors
-/// Fails if the echo server does not start or a request fails.
-pub(crate) async fn echo(run: Run, io: String) -> Result<Vec<Case>> {
-    with_echo(&run, &io, async |echo| echo.cases().await).await
+pub(crate) async fn echo(run: &Run, io: &str, report: &mut Report) -> Result<()> {
+    report.cases.extend(with_echo(run, io, async |echo| echo.cases().await).await?);
+    Ok(())
 }
 
 /// Starts an echo server, runs `measure` against it and stops it.
-async fn with_echo(
-    run: &Run,
-    io: &str,
-    measure: impl AsyncFnOnce(&Echo<'_>) -> Result<Vec<Case>>,
-) -> Result<Vec<Case>> {
+async fn with_echo<T>(run: &Run, io: &str, measure: impl AsyncFnOnce(&Echo<'_>) -> Result<T>) -> Result<T> {
     run.cpus.pin_to_server();
     let log = run.dir.join(&format!("echo-{io}.log"));
-    let child = Child::start(&["perf", "echo-server", "--io", io], &log).await?;
+    let child = Child::launch(None, &["perf", "echo-server", "--io", io], &log)?.ready().await?;
     run.cpus.pin_to_generator();
-    let server = address(child.ready["address"].as_str().unwrap_or_default())?;
+    let server = child.address("address")?;
     let monitor = Monitor { status: vec![server], pids: vec![child.id()], tls: None };
     let connections = Http2::connect(server, None, net::echo::STREAM, run.settings.connections).await?;
-    let cases = measure(&Echo { server: io, monitor, connections, settings: run.settings }).await;
+    let result = measure(&Echo { server: io, monitor, connections, settings: run.settings }).await;
     child.stop().await;
-    cases
+    result
 }
 
 /// Measures a single-core node. Only the first I/O backend runs more than raw gets and puts.
-pub(crate) async fn node(run: Run, io: String, is_first: bool) -> Result<Results> {
-    let dir = run.dir.join(&format!("node-{io}"));
-    run.cpus.pin_to_server();
-    let measure = async |subject: &Subject, results: &mut Results| run_cases(&run, subject, is_first, results).await;
-    with_node(&run, run.cluster_config(&io, &dir), measure).await
+pub(crate) async fn node(run: &Run, io: &str, is_first: bool, report: &mut Report) -> Result<()> {
+    let config = run.cluster_config(io, &format!("node-{io}"));
+    with_node(run, config, async |subject| run_cases(run, subject, is_first, report).await).await
 }
 
-/// Starts a node with the calling thread's CPU affinity, runs `measure` on the generator's CPU and stops the node.
-///
-/// # Errors
-/// Fails if the node does not start. Later errors are returned in [`Results::failure`].
+/// Starts a node, runs `measure` on the generator's CPU and stops the node. A single-core node runs on the server's
+/// CPU. A larger one inherits the calling thread's CPU affinity.
 async fn with_node(
     run: &Run,
     config: ClusterConfig<'_>,
-    measure: impl AsyncFnOnce(&Subject, &mut Results) -> Result<()>,
-) -> Result<Results> {
-    let cluster = Cluster::start(config).await?;
+    measure: impl AsyncFnOnce(&Subject) -> Result<()>,
+) -> Result<()> {
+    if config.cores == 1 {
+        run.cpus.pin_to_server();
+    }
+    let cluster = Cluster::start(&config).await?;
     run.cpus.pin_to_generator();
-    let subject = Subject::of(&cluster, config.io, run.settings);
-    let mut results = Results::default();
-    results.failure = measure(&subject, &mut results).await.err();
+    let result = measure(&Subject::of(&cluster, config.io, run.settings)).await;
     cluster.stop().await;
-    Ok(results)
+    result
 }
 
 /// Measures a cluster that is already running.
-pub(crate) async fn external(run: Run, pd: Vec<String>) -> Result<Results> {
+pub(crate) async fn external(run: &Run, name: &str, pd: &[String], report: &mut Report) -> Result<()> {
     run.cpus.pin_to_generator();
-    let subject = connect_external(&run, "cluster", &pd).await?;
-    let mut results = Results::default();
-    results.failure = run_cases(&run, &subject, true, &mut results).await.err();
-    Ok(results)
+    run_cases(run, &connect_external(run, name, pd).await?, true, report).await
 }
 
 /// Connects to the running cluster at the PD endpoints `pd`.
@@ -194,32 +166,35 @@ async fn connect_external(run: &Run, name: &str, pd: &[String]) -> Result<Subjec
     Ok(Subject { name: name.into(), monitor, pd_monitor: Monitor::default(), client, settings: run.settings })
 }
 
-async fn run_cases(run: &Run, subject: &Subject, is_first: bool, results: &mut Results) -> Result<()> {
+async fn run_cases(run: &Run, subject: &Subject, is_first: bool, report: &mut Report) -> Result<()> {
     if run.has(Scenario::Raw) || run.has(Scenario::Open) {
         subject.load_raw().await?;
     }
     if run.has(Scenario::Raw) {
-        results.cases.extend(subject.raw().await?);
+        report.cases.extend(subject.raw_loops(Section::Raw, &IN_FLIGHT).await?);
     }
-    if run.has(Scenario::Raw) && is_first {
-        results.cases.extend(subject.calls().await?);
+    if !is_first {
+        return Ok(());
     }
-    if run.has(Scenario::Open) && is_first {
+    if run.has(Scenario::Raw) {
+        report.cases.extend(subject.calls().await?);
+    }
+    if run.has(Scenario::Open) {
         let peak = |path: &str| {
-            let case = results.cases.iter().find(|case| case.path == path && case.in_flight == PEAK_IN_FLIGHT);
+            let case = report.cases.iter().find(|case| case.path == path && case.in_flight == PEAK_IN_FLIGHT);
             case.map_or(DEFAULT_ESTIMATE, |case| case.operations_per_second)
         };
         let (capacities, cases) = subject.open(&peak).await?;
-        results.overloads.push(subject.overload().await?);
-        results.capacities = capacities;
-        results.cases.extend(cases);
+        report.overloads.push(subject.overload().await?);
+        report.capacities.extend(capacities);
+        report.cases.extend(cases);
     }
-    if run.has(Scenario::Txn) && is_first {
-        results.cases.extend(subject.transactions().await?);
-        results.cases.extend(subject.timestamps().await?);
+    if run.has(Scenario::Txn) {
+        report.cases.extend(subject.transactions().await?);
+        report.cases.extend(subject.timestamps().await?);
     }
-    if run.has(Scenario::Ycsb) && is_first {
-        results.cases.extend(subject.ycsb(&run.ycsb).await?);
+    if run.has(Scenario::Ycsb) {
+        report.cases.extend(subject.ycsb(&run.ycsb).await?);
     }
     Ok(())
 }

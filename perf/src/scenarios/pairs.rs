@@ -5,8 +5,9 @@ use anyhow::Result;
 
 use crate::case::{Case, Settings};
 use crate::client::tikv::RpcMode;
+use crate::report::Report;
 use crate::report::compare::median;
-use crate::scenarios::{Results, Run, connect_external, with_node};
+use crate::scenarios::{Run, connect_external, with_node};
 use crate::suite::Subject;
 use crate::workload::competitors::{COMPETITORS, Contender};
 use crate::workload::raw::RawOperation;
@@ -20,9 +21,6 @@ pub(crate) struct Pairs(pub(crate) Vec<[Case; 2]>);
 
 impl Pairs {
     /// Calls `case` for side 0 and side 1 alternately.
-    ///
-    /// # Errors
-    /// Returns the first error from `case`.
     pub(crate) async fn measure(case: impl AsyncFnMut(usize) -> Result<Case>) -> Result<Pairs> {
         let sides = alternate(2, PAIRS, case).await?;
         Ok(Pairs::of(&sides[0], &sides[1]))
@@ -54,9 +52,6 @@ impl Pairs {
 }
 
 /// Measures every side once per round and returns the cases by side. Odd rounds run in reverse order to cancel drift.
-///
-/// # Errors
-/// Returns the first error from `case`.
 pub(crate) async fn alternate(
     sides: usize,
     rounds: usize,
@@ -73,38 +68,32 @@ pub(crate) async fn alternate(
 }
 
 /// Compares a new node with each installed competitor, and with TiKV if its endpoints were given.
-///
-/// # Errors
-/// Fails if the node does not start.
-pub(crate) async fn run(run: Run, io: String) -> Result<Results> {
-    let dir = run.dir.join("pairs");
-    run.cpus.pin_to_server();
-    let measure = async |subject: &Subject, results: &mut Results| run_cases(&run, subject, results).await;
-    with_node(&run, run.cluster_config(&io, &dir), measure).await
+pub(crate) async fn run(run: &Run, io: &str, report: &mut Report) -> Result<()> {
+    with_node(run, run.cluster_config(io, "pairs"), async |subject| run_cases(run, subject, report).await).await
 }
 
-async fn run_cases(run: &Run, ours: &Subject, results: &mut Results) -> Result<()> {
+async fn run_cases(run: &Run, ours: &Subject, report: &mut Report) -> Result<()> {
     let settings = run.settings.brief();
     for competitor in COMPETITORS.into_iter().filter(|competitor| competitor.is_installed()) {
         let (child, theirs) = competitor.launch(&run.dir.join(competitor.name), run.cpus, settings.connections).await?;
-        compare([Contender::of(ours, competitor.mode), theirs], &settings, results).await?;
+        compare([Contender::of(ours, competitor.mode), theirs], &settings, report).await?;
         child.stop().await;
     }
     if !run.tikv.is_empty() {
         let theirs = connect_external(run, "tikv", &run.tikv).await?;
         for mode in [RpcMode::Unary, RpcMode::Batched] {
-            compare([ours, &theirs].map(|subject| Contender::of(subject, mode)), &settings, results).await?;
+            compare([ours, &theirs].map(|subject| Contender::of(subject, mode)), &settings, report).await?;
         }
     }
     Ok(())
 }
 
-async fn compare(both: [Contender; 2], settings: &Settings, results: &mut Results) -> Result<()> {
+async fn compare(both: [Contender; 2], settings: &Settings, report: &mut Report) -> Result<()> {
     for contender in &both {
         contender.load(settings).await?;
     }
     for operation in [RawOperation::Get, RawOperation::Put] {
-        results.pairs.push(Pairs::measure(async |side| both[side].measure(operation, settings).await).await?);
+        report.pairs.push(Pairs::measure(async |side| both[side].measure(operation, settings).await).await?);
     }
     Ok(())
 }

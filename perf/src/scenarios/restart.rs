@@ -1,13 +1,13 @@
 //! Restart time of a node that is killed with unflushed writes in its Raft log.
 
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 use base::Prng;
-use proto::kvrpcpb::RawGetRequest;
 
 use crate::client::tikv::RpcMode;
 use crate::load::Load;
 use crate::load::pace::Pace;
-use crate::scenarios::{Results, Run};
+use crate::report::Report;
+use crate::scenarios::Run;
 use crate::server::cluster::ClusterConfig;
 use crate::server::multi_node::MultiNode;
 use crate::suite::PEAK_IN_FLIGHT;
@@ -22,7 +22,6 @@ const WINDOWS: u32 = 30;
 /// Polls of the unflushed log size per window.
 const POLLS_PER_WINDOW: u32 = 20;
 
-/// The results of the restart scenario.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct Restart {
@@ -36,20 +35,12 @@ pub(crate) struct Restart {
 }
 
 /// Writes to a new node, kills it and restarts it.
-///
-/// # Errors
-/// Fails if the node does not start the first time.
-pub(crate) async fn run(run: Run, io: String) -> Result<Results> {
-    let dir = run.dir.join("restart");
-    let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(&io, &dir) };
+pub(crate) async fn run(run: &Run, io: &str, report: &mut Report) -> Result<()> {
+    let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(io, "restart") };
     let mut cluster = MultiNode::start(config, run.cpus, 1).await?;
-    let mut results = Results::default();
-    match measure(&run, &io, &mut cluster).await {
-        Ok(restart) => results.restarts.push(restart),
-        Err(error) => results.failure = Some(error),
-    }
+    let result = measure(run, io, &mut cluster).await;
     cluster.stop().await;
-    Ok(results)
+    result.map(|restart| report.restarts.push(restart))
 }
 
 async fn measure(run: &Run, io: &str, cluster: &mut MultiNode<'_>) -> Result<Restart> {
@@ -61,12 +52,8 @@ async fn measure(run: &Run, io: &str, cluster: &mut MultiNode<'_>) -> Result<Res
     let ready_seconds = executor::now().since(started).as_secs_f64();
     let client = cluster.client().await?;
     let response_seconds = executor::now().since(started).as_secs_f64();
-    let key = key(RAW, 0);
-    let request = RawGetRequest { key: key.clone(), ..Default::default() };
-    let response = client.send((0, RpcMode::Unary), &key, request).await?;
-    if response.value.len() != VALUE_BYTES {
-        bail!("a key is missing after a restart: {response:?}");
-    }
+    let response = raw::get(&client, (0, RpcMode::Unary), key(RAW, 0)).await?;
+    ensure!(response.value.len() == VALUE_BYTES, "a key is missing after a restart: {response:?}");
     Ok(Restart { server: io.to_owned(), unflushed_bytes, ready_seconds, response_seconds })
 }
 

@@ -1,7 +1,6 @@
 //! Stability of a node's throughput, latency and memory under a sustained load.
 
 use std::ops::Range;
-use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -11,8 +10,9 @@ use crate::case::{self, CaseName, Section, Settings};
 use crate::client::tikv::RpcMode;
 use crate::load::pace::{Pace, WaitMode};
 use crate::load::{Completion, Load, Worker};
+use crate::report::Report;
 use crate::report::compare::median;
-use crate::scenarios::{Results, Run, with_node};
+use crate::scenarios::{Run, with_node};
 use crate::suite::{OPEN_IN_FLIGHT, PEAK_IN_FLIGHT, Subject};
 use crate::workload::raw::{RawOperation, RawWorker};
 
@@ -35,7 +35,6 @@ pub(crate) struct SteadyLoad {
     pub(crate) intervals: Vec<Interval>,
 }
 
-/// The results of one interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Interval {
     /// Completed, not offered.
@@ -82,19 +81,12 @@ impl SteadyLoad {
     }
 }
 
-/// Runs the scenario on a new node.
-///
-/// # Errors
-/// Fails if the node does not start.
-pub(crate) async fn run(run: Run, io: String) -> Result<Results> {
-    let dir = run.dir.join("steady");
-    run.cpus.pin_to_server();
-    let measure =
-        async |subject: &Subject, results: &mut Results| run_cases(subject, run.steady_seconds, results).await;
-    with_node(&run, run.cluster_config(&io, &dir), measure).await
+pub(crate) async fn run(run: &Run, io: &str, report: &mut Report) -> Result<()> {
+    let config = run.cluster_config(io, "steady");
+    with_node(run, config, async |subject| run_cases(subject, run.steady_seconds, report).await).await
 }
 
-async fn run_cases(subject: &Subject, seconds: u64, results: &mut Results) -> Result<()> {
+async fn run_cases(subject: &Subject, seconds: u64, report: &mut Report) -> Result<()> {
     subject.load_raw().await?;
     let path = "raw get or put at full load";
     let name = CaseName { section: Section::Mixed, server: &subject.name, path, in_flight: PEAK_IN_FLIGHT };
@@ -103,17 +95,14 @@ async fn run_cases(subject: &Subject, seconds: u64, results: &mut Results) -> Re
     let peak = case::measure(name, &subject.monitor, workers(subject, PEAK_IN_FLIGHT), Pace::Closed, &settings).await?;
     let offered_per_second = peak.operations_per_second / 2.0;
     eprintln!("{}: raw get or put, {offered_per_second:.0}/s for {seconds} s", subject.name);
-    let load = Load::start(
-        workers(subject, OPEN_IN_FLIGHT),
-        Pace::open(offered_per_second, Some(QUEUE_TIMEOUT), WaitMode::Sleep),
-    );
-    let (pace, count, mut intervals) = (Rc::clone(&load.pace), seconds.div_ceil(INTERVAL_SECONDS), Vec::new());
-    let observed = pace.drive(observe(subject, &load, count, &mut intervals)).await;
+    let pace = Pace::open(offered_per_second, Some(QUEUE_TIMEOUT), WaitMode::Sleep);
+    let load = Load::start(workers(subject, OPEN_IN_FLIGHT), pace);
+    let (count, mut intervals) = (seconds.div_ceil(INTERVAL_SECONDS), Vec::new());
+    let observed = load.run_during(async |load| observe(subject, load, count, &mut intervals).await).await;
     // Keep the intervals measured before a failure, which may show its cause.
     if !intervals.is_empty() {
-        results.steady_loads.push(SteadyLoad { server: subject.name.clone(), offered_per_second, intervals });
+        report.steady_loads.push(SteadyLoad { server: subject.name.clone(), offered_per_second, intervals });
     }
-    load.stop().await?;
     observed
 }
 
@@ -138,11 +127,8 @@ async fn observe(subject: &Subject, load: &Load, count: u64, intervals: &mut Vec
 
 /// Returns workers with one operation in flight each. They use only existing keys, so the data does not grow.
 fn workers(subject: &Subject, workers: usize) -> Vec<GetOrPut> {
-    let mut prng = Prng::new(subject.settings.seed);
-    let mut raw = |operation| {
-        let op_mode = (operation, RpcMode::Unary);
-        RawWorker::workers(&subject.client, op_mode, (workers, 1), subject.settings.keys, &mut prng)
-    };
+    let mut prng = subject.prng();
+    let mut raw = |operation| subject.raw_workers((operation, RpcMode::Unary), (workers, 1), &mut prng);
     let (gets, puts) = (raw(RawOperation::Get), raw(RawOperation::Put));
     gets.into_iter().zip(puts).map(|(get, put)| GetOrPut { get, put, prng: prng.fork() }).collect()
 }

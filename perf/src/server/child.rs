@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Stdio};
@@ -11,12 +12,13 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use executor::Class;
 
+use crate::client::tikv::address;
+
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a child has to exit before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A running child process.
 pub(crate) struct Child {
     process: std::process::Child,
     /// The `ready` object of its ready line.
@@ -46,35 +48,20 @@ impl Starting {
         let line = executor::timeout(START_TIMEOUT, line).await;
         let line = line.unwrap_or_else(|_| Ok(String::new())).unwrap_or_default();
         let value = serde_json::from_str::<serde_json::Value>(&line).unwrap_or_default();
-        match value.get("ready") {
-            Some(ready) => {
-                child.ready = ready.clone();
-                Ok(child)
-            }
-            None => {
-                child.stop().await;
-                let log = fs::read_to_string(log).unwrap_or_default();
-                let last = log.lines().next_back().unwrap_or("its log is empty");
-                Err(anyhow!("`{arguments}` failed to start: {last}"))
-            }
+        if let Some(ready) = value.get("ready") {
+            child.ready = ready.clone();
+            return Ok(child);
         }
+        child.stop().await;
+        let log = fs::read_to_string(log).unwrap_or_default();
+        let last = log.lines().next_back().unwrap_or("its log is empty");
+        Err(anyhow!("`{arguments}` failed to start: {last}"))
     }
 }
 
 impl Child {
-    /// Starts this program with `arguments` and waits until it is ready.
-    ///
-    /// # Errors
-    /// As [`Child::launch`] and [`Starting::ready`].
-    pub(crate) async fn start(arguments: &[&str], log: &Path) -> Result<Child> {
-        Child::launch(None, arguments, log)?.ready().await
-    }
-
     /// Starts this program, or the given `build`, with stderr redirected to `log`. The child inherits the calling
     /// thread's CPU affinity and exits with that thread.
-    ///
-    /// # Errors
-    /// Fails if the process cannot be spawned.
     pub(crate) fn launch(build: Option<&Path>, arguments: &[&str], log: &Path) -> Result<Starting> {
         let context = || format!("failed to start {}", arguments.join(" "));
         let program = build.map_or_else(std::env::current_exe, |build| Ok(build.into())).with_context(context)?;
@@ -109,9 +96,6 @@ impl Child {
 
     /// Starts another program with its output redirected to `log`, and does not wait for it to be ready. The child
     /// inherits the calling thread's CPU affinity and is killed when that thread exits.
-    ///
-    /// # Errors
-    /// Fails if the process cannot be spawned.
     pub(crate) fn launch_program(program: &str, arguments: &[&str], log: &Path) -> Result<Child> {
         let context = || format!("failed to start {program}");
         let log = File::create(log).with_context(context)?;
@@ -128,7 +112,11 @@ impl Child {
         Ok(Child { process, ready: serde_json::Value::Null })
     }
 
-    /// Returns the process ID.
+    /// Returns the address in the field `name` of the ready line.
+    pub(crate) fn address(&self, name: &str) -> Result<SocketAddr> {
+        address(self.ready[name].as_str().unwrap_or_default())
+    }
+
     pub(crate) fn id(&self) -> u32 {
         self.process.id()
     }

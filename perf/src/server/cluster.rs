@@ -1,15 +1,15 @@
 //! A single-node cluster in child processes, with a client.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use anyhow::{Context as _, Result, anyhow};
-use proto::kvrpcpb::RawGetRequest;
+use anyhow::{Context as _, Result, ensure};
 
 use crate::client::tikv::{RpcMode, Tikv, address};
 use crate::server::child::Child;
 use crate::server::monitor::Monitor;
 use crate::workload::data::{RAW, key};
+use crate::workload::raw;
 
 /// PD and one node.
 pub(crate) struct Cluster {
@@ -20,15 +20,12 @@ pub(crate) struct Cluster {
     pub(crate) client: Rc<Tikv>,
 }
 
-/// Options for starting a cluster.
-#[derive(Clone, Copy, Debug)]
 pub(crate) struct ClusterConfig<'a> {
     /// The binary to run; `None` for this one.
     pub(crate) build: Option<&'a Path>,
     pub(crate) io: &'a str,
-    /// Cores per node.
     pub(crate) cores: usize,
-    pub(crate) dir: &'a Path,
+    pub(crate) dir: PathBuf,
     pub(crate) allow_buffered: bool,
     /// Client connections per node.
     pub(crate) connections: usize,
@@ -40,9 +37,6 @@ pub(crate) struct ClusterConfig<'a> {
 
 impl ClusterConfig<'_> {
     /// Runs `basalt dev` with PD and `nodes` nodes, which exit with it.
-    ///
-    /// # Errors
-    /// Fails if the cluster does not become ready.
     pub(super) async fn dev(&self, nodes: usize) -> Result<Child> {
         let (nodes, dir) = (nodes.to_string(), self.dir.display().to_string());
         let mut arguments = vec!["dev", "--die-with-parent", "--nodes", &nodes, "--pd-port", "0", "--data-dir", &dir];
@@ -52,9 +46,6 @@ impl ClusterConfig<'_> {
     }
 
     /// Returns the node flags common to `dev` and `serve`. Writes the configuration file if one is needed.
-    ///
-    /// # Errors
-    /// Fails if the configuration file cannot be written.
     pub(super) fn node_flags(&self) -> Result<Vec<String>> {
         let mut arguments = vec!["--cores".into(), self.cores.to_string(), "--io".into(), self.io.to_owned()];
         if self.allow_buffered {
@@ -71,24 +62,13 @@ impl ClusterConfig<'_> {
     }
 
     /// Connects a client through the PD endpoint `pd` and waits for one request to succeed.
-    ///
-    /// # Errors
-    /// Fails if connecting or the request fails.
     pub(super) async fn client(&self, pd: &str) -> Result<Rc<Tikv>> {
         let client = Rc::new(Tikv::connect(&[pd.to_owned()], self.tls()?, self.connections).await?);
-        let (key, request) = (key(RAW, 0), RawGetRequest { key: key(RAW, 0), ..Default::default() });
-        let response = client.send((0, RpcMode::Unary), &key, request).await?;
-        if response.error.is_empty() {
-            Ok(client)
-        } else {
-            Err(anyhow!("the first request failed: {}", response.error))
-        }
+        let response = raw::get(&client, (0, RpcMode::Unary), key(RAW, 0)).await?;
+        ensure!(response.error.is_empty(), "the first request failed: {}", response.error);
+        Ok(client)
     }
 
-    /// Loads the client's TLS certificates.
-    ///
-    /// # Errors
-    /// Fails if the certificates are invalid.
     pub(super) fn tls(&self) -> Result<Option<net::Tls>> {
         Ok(self.security.clone().load()?)
     }
@@ -96,10 +76,7 @@ impl ClusterConfig<'_> {
 
 impl Cluster {
     /// Starts the cluster and waits for the first request to succeed.
-    ///
-    /// # Errors
-    /// Fails if the cluster does not start or the request fails.
-    pub(crate) async fn start(config: ClusterConfig<'_>) -> Result<Cluster> {
+    pub(crate) async fn start(config: &ClusterConfig<'_>) -> Result<Cluster> {
         let child = config.dev(1).await?;
         let node = &child.ready["nodes"][0];
         let pid = |value: &serde_json::Value| {
@@ -116,7 +93,6 @@ impl Cluster {
         Ok(Cluster { child, monitor, pd_monitor, client })
     }
 
-    /// Stops the cluster and waits for it to exit.
     pub(crate) async fn stop(self) {
         self.child.stop().await;
     }

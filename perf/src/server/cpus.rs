@@ -3,7 +3,6 @@
 use anyhow::{Result, anyhow};
 use core_affinity::CoreId;
 
-/// The CPUs of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cpus {
     server: CoreId,
@@ -12,9 +11,6 @@ pub(crate) struct Cpus {
 
 impl Cpus {
     /// Selects the first and the last allowed CPU.
-    ///
-    /// # Errors
-    /// Fails if the CPU affinity cannot be read.
     pub(crate) fn choose() -> Result<Cpus> {
         let mut allowed = core_affinity::get_core_ids().unwrap_or_default();
         allowed.sort_by_key(|cpu| cpu.id);
@@ -29,7 +25,6 @@ impl Cpus {
         self.server.id == self.generator.id
     }
 
-    /// Describes the placement for the report.
     pub(crate) fn describe(self) -> String {
         format!("server on CPU {}, generator on CPU {}", self.server.id, self.generator.id)
     }
@@ -39,7 +34,6 @@ impl Cpus {
         pin(self.server);
     }
 
-    /// Pins the calling thread to the generator's CPU.
     pub(crate) fn pin_to_generator(self) {
         pin(self.generator);
     }

@@ -1,17 +1,17 @@
 //! Resource usage and start time of an empty, idle node.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Result;
 
+use crate::report::Report;
+use crate::scenarios::Run;
 use crate::server::cluster::{Cluster, ClusterConfig};
 
 const CORES: usize = 4;
 /// Time for start-up work to finish.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
-/// The results of the empty-node scenario.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct EmptyNode {
     pub(crate) cores: usize,
@@ -30,51 +30,35 @@ pub(crate) struct EmptyNode {
     pub(crate) seconds: f64,
 }
 
-/// Starts a four-core node twice, and observes it idle for `watch` after the second start.
-///
-/// # Errors
-/// Fails if the node does not start.
-pub(crate) async fn measure(
-    dir: &Path,
-    allow_buffered: bool,
-    security: &net::TlsConfig,
-    watch: Duration,
-) -> Result<EmptyNode> {
-    let config = ClusterConfig {
-        build: None,
-        io: "auto",
-        cores: CORES,
-        dir,
-        allow_buffered,
-        connections: 1,
-        security,
-        settings: "",
-    };
-    let (cluster, first_start_millis) = start(config).await?;
+/// Starts a four-core node twice, and observes it idle after the second start.
+pub(crate) async fn measure(run: &Run, io: &str, report: &mut Report) -> Result<()> {
+    eprintln!("empty node");
+    let config = ClusterConfig { cores: CORES, connections: 1, ..run.cluster_config(io, "empty") };
+    let (cluster, first_start_millis) = start(&config).await?;
     cluster.stop().await;
-    let (cluster, second_start_millis) = start(config).await?;
+    let (cluster, second_start_millis) = start(&config).await?;
     executor::sleep(SETTLE_TIME).await;
     let (before, started) = (cluster.monitor.sample()?, executor::now());
-    executor::sleep(watch).await;
+    executor::sleep(run.idle).await;
     let (after, end) = (cluster.monitor.sample()?, executor::now());
     cluster.stop().await;
     let spent = after.since(&before);
     let seconds = end.since(started).as_secs_f64();
-    Ok(EmptyNode {
+    report.empty = Some(EmptyNode {
         cores: CORES,
         first_start_millis,
         second_start_millis,
         resident_bytes: after.resident_bytes,
         threads: after.threads,
         cpus: spent.cpu_nanos() as f64 / 1e9 / seconds,
-        switches_per_second: (spent.switches_voluntary + spent.switches_involuntary) as f64 / seconds,
+        switches_per_second: spent.context_switches as f64 / seconds,
         seconds,
-    })
+    });
+    Ok(())
 }
 
-async fn start(config: ClusterConfig<'_>) -> Result<(Cluster, f64)> {
+async fn start(config: &ClusterConfig<'_>) -> Result<(Cluster, f64)> {
     let started = executor::now();
     let cluster = Cluster::start(config).await?;
-    let millis = executor::now().since(started).as_secs_f64() * 1000.0;
-    Ok((cluster, millis))
+    Ok((cluster, executor::now().since(started).as_secs_f64() * 1000.0))
 }

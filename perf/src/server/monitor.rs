@@ -19,10 +19,6 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
-    /// Scrapes the server's metrics.
-    ///
-    /// # Errors
-    /// Fails if a scrape fails.
     pub(crate) async fn counters(&self) -> Result<Counters> {
         let mut sum = Counters::default();
         for status in &self.status {
@@ -37,9 +33,6 @@ impl Monitor {
     }
 
     /// Reads `/proc` for the local processes. Returns zeros if there are none.
-    ///
-    /// # Errors
-    /// Fails if a process has exited.
     pub(crate) fn sample(&self) -> Result<ProcSample> {
         let mut sum = ProcSample::default();
         for pid in &self.pids {

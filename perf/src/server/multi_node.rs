@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use serde_json::Value;
 
-use crate::client::tikv::{Tikv, address};
+use crate::client::tikv::Tikv;
 use crate::server::child::{self, Child};
 use crate::server::cluster::ClusterConfig;
 use crate::server::cpus::Cpus;
@@ -47,9 +47,6 @@ struct Node {
 
 impl<'a> MultiNode<'a> {
     /// Starts PD and `nodes` nodes. Leaves the calling thread pinned to the generator's CPU.
-    ///
-    /// # Errors
-    /// Fails if a process does not start.
     pub(crate) async fn start(config: ClusterConfig<'a>, cpus: Cpus, nodes: usize) -> Result<MultiNode<'a>> {
         cpus.pin_to_server();
         let dev = config.dev(0).await;
@@ -64,9 +61,6 @@ impl<'a> MultiNode<'a> {
     }
 
     /// Adds and starts a node with the extra `flags`.
-    ///
-    /// # Errors
-    /// Fails if the node does not start.
     pub(crate) async fn add(&mut self, flags: &'static [&'static str]) -> Result<()> {
         let dir = self.config.dir.join(format!("node-{}", self.nodes.len() + 1));
         self.nodes.push(Node { dir, flags, address: ANY_PORT, status: ANY_PORT, store_id: 0, child: None });
@@ -74,9 +68,6 @@ impl<'a> MultiNode<'a> {
     }
 
     /// Starts a stopped node and waits until it is ready.
-    ///
-    /// # Errors
-    /// Fails if the node does not start.
     pub(crate) async fn launch(&mut self, number: usize) -> Result<()> {
         let node = &mut self.nodes[number];
         let (address_text, status) = (node.address.to_string(), node.status.to_string());
@@ -91,8 +82,8 @@ impl<'a> MultiNode<'a> {
         let starting = Child::launch(self.config.build, &arguments, &node.dir.with_extension("log"));
         self.cpus.pin_to_generator();
         let child = starting?.ready().await?;
-        node.address = address(child.ready["address"].as_str().unwrap_or_default())?;
-        node.status = address(child.ready["status"].as_str().unwrap_or_default())?;
+        node.address = child.address("address")?;
+        node.status = child.address("status")?;
         node.store_id = child.ready["store_id"].as_u64().context("the node's ready line lacks a store ID")?;
         node.child = Some(child);
         Ok(())
@@ -105,7 +96,6 @@ impl<'a> MultiNode<'a> {
         }
     }
 
-    /// Suspends a node for `time`.
     pub(crate) async fn pause(&self, number: usize, time: Duration) {
         if let Some(child) = &self.nodes[number].child {
             child.pause(time).await;
@@ -113,9 +103,6 @@ impl<'a> MultiNode<'a> {
     }
 
     /// Delays each log write of a node by `millis` for `time`. The node must have [`SLOW_DISK_FLAGS`].
-    ///
-    /// # Errors
-    /// Fails if the trigger file cannot be written or removed.
     pub(crate) async fn slow_down(&self, number: usize, millis: u64, time: Duration) -> Result<()> {
         let trigger_file = child::trigger_file(&self.nodes[number].dir);
         let context = || format!("failed to update {}", trigger_file.display());
@@ -125,20 +112,14 @@ impl<'a> MultiNode<'a> {
     }
 
     /// Returns the number of leaders on each node.
-    ///
-    /// # Errors
-    /// Fails if the PD request fails.
     pub(crate) async fn leaders(&self) -> Result<Vec<usize>> {
         let list = self.pd_request("GET", "/pd/api/v1/regions", "").await?;
-        let regions = list["regions"].as_array().map_or(&[][..], Vec::as_slice);
-        let led = |store: u64| regions.iter().filter(|region| region["leader"]["store_id"] == store).count();
+        let led =
+            |store: u64| items(&list["regions"]).iter().filter(|region| region["leader"]["store_id"] == store).count();
         Ok(self.stores().into_iter().map(led).collect())
     }
 
     /// Raises PD's add-peer store limit, which defaults to a few peers per minute.
-    ///
-    /// # Errors
-    /// Fails if the PD request fails.
     pub(crate) async fn lift_store_limits(&self) -> Result<()> {
         self.pd_request("POST", "/pd/api/v1/stores/limit", "{\"rate\": 2000, \"type\": \"add-peer\"}").await.map(drop)
     }
@@ -149,9 +130,6 @@ impl<'a> MultiNode<'a> {
     }
 
     /// Returns a monitor of the running nodes.
-    ///
-    /// # Errors
-    /// Fails if the certificates are invalid.
     pub(crate) fn monitor(&self) -> Result<Monitor> {
         let running = self.nodes.iter().filter_map(|node| Some((node.status, node.child.as_ref()?.id())));
         let (status, pids) = running.unzip();
@@ -159,9 +137,6 @@ impl<'a> MultiNode<'a> {
     }
 
     /// Connects a new client and waits for one request to succeed.
-    ///
-    /// # Errors
-    /// Fails if connecting or the request fails.
     pub(crate) async fn client(&self) -> Result<Rc<Tikv>> {
         self.config.client(&self.pd).await
     }
@@ -187,17 +162,11 @@ impl<'a> MultiNode<'a> {
             }
             executor::sleep(POLL_INTERVAL).await;
         }
-        Err(anyhow!(
-            "some regions still lack {} up-to-date replicas after {} s",
-            self.nodes.len(),
-            PLACEMENT_TIMEOUT.as_secs()
-        ))
+        let (count, seconds) = (self.nodes.len(), PLACEMENT_TIMEOUT.as_secs());
+        Err(anyhow!("some regions still lack {count} up-to-date replicas after {seconds} s"))
     }
 
     /// Runs `basalt ctl consistency --all` and returns the number of regions checked.
-    ///
-    /// # Errors
-    /// Fails if replicas differ or cannot be compared.
     pub(crate) async fn compare(&self) -> Result<usize> {
         let mut arguments: Vec<OsString> = ["ctl", "--pd", &self.pd].map(OsString::from).to_vec();
         arguments.extend(self.config.security.flags());
@@ -229,12 +198,15 @@ impl<'a> MultiNode<'a> {
 /// Returns whether every region in PD's `list` has exactly `voters` peers, all of them voters and none pending.
 fn all_replicated(list: &Value, voters: usize) -> bool {
     let is_replicated = |region: &Value| {
-        let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
-        let is_behind = region["pending_peers"].as_array().is_some_and(|pending| !pending.is_empty());
-        peers.len() == voters && peers.iter().all(|peer| peer["role_name"] == "Voter") && !is_behind
+        let (peers, pending) = (items(&region["peers"]), items(&region["pending_peers"]));
+        peers.len() == voters && peers.iter().all(|peer| peer["role_name"] == "Voter") && pending.is_empty()
     };
-    let regions = list["regions"].as_array().map_or(&[][..], Vec::as_slice);
+    let regions = items(&list["regions"]);
     !regions.is_empty() && regions.iter().all(is_replicated)
+}
+
+fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
 }
 
 #[cfg(test)]

@@ -13,13 +13,10 @@ pub(crate) struct ProcSample {
     pub(crate) system_nanos: u64,
     /// Exact CPU time of all live threads; 0 if the kernel has no scheduler statistics.
     pub(crate) run_nanos: u64,
-    pub(crate) switches_voluntary: u64,
-    /// Involuntary context switches.
-    pub(crate) switches_involuntary: u64,
-    /// `read`-family calls. This is a lower bound: it excludes `recv` and io_uring.
-    pub(crate) read_calls: u64,
-    /// `write`-family calls, also a lower bound.
-    pub(crate) write_calls: u64,
+    /// Voluntary and involuntary.
+    pub(crate) context_switches: u64,
+    /// Calls of the `read` and `write` families. This is a lower bound: it excludes `recv` and io_uring.
+    pub(crate) io_calls: u64,
     /// Bytes submitted to the storage layer.
     pub(crate) device_bytes: u64,
     pub(crate) resident_bytes: u64,
@@ -28,9 +25,6 @@ pub(crate) struct ProcSample {
 
 impl ProcSample {
     /// Reads the counters of process `pid`. Unreadable counters are 0.
-    ///
-    /// # Errors
-    /// Fails if the process does not exist.
     pub(crate) fn read(pid: u32) -> Result<ProcSample> {
         let opened = Process::new(pid.cast_signed()).and_then(|process| Ok((process.stat()?, process)));
         let (stat, process) = opened.with_context(|| format!("failed to read the statistics of process {pid}"))?;
@@ -41,13 +35,13 @@ impl ProcSample {
             ..ProcSample::default()
         };
         if let Ok(io) = process.io() {
-            (sample.read_calls, sample.write_calls, sample.device_bytes) = (io.syscr, io.syscw, io.write_bytes);
+            (sample.io_calls, sample.device_bytes) = (io.syscr + io.syscw, io.write_bytes);
         }
         for task in process.tasks().into_iter().flatten().flatten() {
             sample.run_nanos += task.schedstat().map_or(0, |stat| stat.sum_exec_runtime);
             if let Ok(status) = task.status() {
-                sample.switches_voluntary += status.voluntary_ctxt_switches.unwrap_or(0);
-                sample.switches_involuntary += status.nonvoluntary_ctxt_switches.unwrap_or(0);
+                sample.context_switches += status.voluntary_ctxt_switches.unwrap_or(0);
+                sample.context_switches += status.nonvoluntary_ctxt_switches.unwrap_or(0);
             }
             sample.threads += 1;
         }
@@ -59,10 +53,8 @@ impl ProcSample {
         self.user_nanos += other.user_nanos;
         self.system_nanos += other.system_nanos;
         self.run_nanos += other.run_nanos;
-        self.switches_voluntary += other.switches_voluntary;
-        self.switches_involuntary += other.switches_involuntary;
-        self.read_calls += other.read_calls;
-        self.write_calls += other.write_calls;
+        self.context_switches += other.context_switches;
+        self.io_calls += other.io_calls;
         self.device_bytes += other.device_bytes;
         self.resident_bytes += other.resident_bytes;
         self.threads += other.threads;
@@ -74,10 +66,8 @@ impl ProcSample {
             user_nanos: self.user_nanos.saturating_sub(earlier.user_nanos),
             system_nanos: self.system_nanos.saturating_sub(earlier.system_nanos),
             run_nanos: self.run_nanos.saturating_sub(earlier.run_nanos),
-            switches_voluntary: self.switches_voluntary.saturating_sub(earlier.switches_voluntary),
-            switches_involuntary: self.switches_involuntary.saturating_sub(earlier.switches_involuntary),
-            read_calls: self.read_calls.saturating_sub(earlier.read_calls),
-            write_calls: self.write_calls.saturating_sub(earlier.write_calls),
+            context_switches: self.context_switches.saturating_sub(earlier.context_switches),
+            io_calls: self.io_calls.saturating_sub(earlier.io_calls),
             device_bytes: self.device_bytes.saturating_sub(earlier.device_bytes),
             ..*self
         }

@@ -10,7 +10,6 @@ use anyhow::{Context as _, Result, anyhow};
 use base::Prng;
 use bytes::Bytes;
 use proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
-use proto::kvrpcpb::RawGetRequest;
 use proto::rpc;
 
 use crate::case::{self, Case, CaseName, Section, Settings};
@@ -46,7 +45,6 @@ pub(crate) struct Competitor {
     log: &'static [&'static str],
 }
 
-/// The supported competitors.
 pub(crate) const COMPETITORS: [Competitor; 4] = [
     Competitor { name: "etcd", program: "etcd", mode: RpcMode::Unary, log: &[] },
     Competitor {
@@ -72,9 +70,6 @@ impl Competitor {
     }
 
     /// Starts the server in `dir` on the server's CPU and connects to it.
-    ///
-    /// # Errors
-    /// Fails if the server does not start or respond.
     pub(crate) async fn launch(&self, dir: &Path, cpus: Cpus, connections: usize) -> Result<(Child, Contender)> {
         std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
         let (address, peer_address) = (free_address()?, free_address()?);
@@ -125,9 +120,6 @@ impl Contender {
     }
 
     /// Writes each key once.
-    ///
-    /// # Errors
-    /// Fails if the server returns an error.
     pub(crate) async fn load(&self, settings: &Settings) -> Result<()> {
         let fill = async |(first, mut work): (u64, KvWorker)| {
             for number in (first..work.keys).step_by(IN_FLIGHT) {
@@ -139,9 +131,6 @@ impl Contender {
     }
 
     /// Measures gets or puts in a closed loop.
-    ///
-    /// # Errors
-    /// Fails if the server returns an error.
     pub(crate) async fn measure(&self, operation: RawOperation, settings: &Settings) -> Result<Case> {
         let name = CaseName {
             section: Section::Competitors,
@@ -210,10 +199,7 @@ impl KvClient {
                 Ok(response.kvs.first().map_or(0, |pair| pair.value.len()))
             }
             KvClient::Redis(connection) => Ok(redis::command(connection, &[b"GET", &key]).await?.unwrap_or(0)),
-            KvClient::Tikv(client, route) => {
-                let request = RawGetRequest { key: key.clone(), ..Default::default() };
-                Ok(client.send(*route, &key, request).await?.value.len())
-            }
+            KvClient::Tikv(client, route) => Ok(raw::get(client, *route, key).await?.value.len()),
         }
     }
 

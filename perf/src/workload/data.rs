@@ -3,7 +3,6 @@
 use base::Prng;
 use bytes::Bytes;
 
-/// Key size.
 pub(crate) const KEY_BYTES: usize = 16;
 /// Default value size.
 pub(crate) const VALUE_BYTES: usize = 128;
@@ -14,6 +13,11 @@ pub(crate) fn key(prefix: &[u8; 8], number: u64) -> Bytes {
     key[..8].copy_from_slice(prefix);
     key[8..].copy_from_slice(&number.to_be_bytes());
     Bytes::copy_from_slice(&key)
+}
+
+/// Returns a random key number from which a scan finds `rows` of `keys` keys, or all of them if there are fewer.
+pub(crate) fn scan_start(prng: &mut Prng, keys: u64, rows: u64) -> u64 {
+    prng.below(keys.saturating_sub(rows).max(1))
 }
 
 /// The prefix of the raw workloads' keys.
@@ -37,5 +41,17 @@ impl Values {
     pub(crate) fn value(&self, prng: &mut Prng, bytes: usize) -> Bytes {
         let at = prng.below((POOL_BYTES - bytes) as u64) as usize;
         self.0.slice(at..at + bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_of_more_rows_than_keys_starts_at_the_first_key() {
+        let mut prng = Prng::new(1);
+        assert_eq!([1, 99, 100].map(|keys| scan_start(&mut prng, keys, 100)), [0; 3]);
+        assert!((0..1000).all(|_| scan_start(&mut prng, 150, 100) + 100 <= 150));
     }
 }

@@ -7,3 +7,61 @@ pub(crate) mod raw;
 pub(crate) mod txn;
 pub(crate) mod ycsb;
 mod zipf;
+
+use std::rc::Rc;
+
+use anyhow::Result;
+use base::Prng;
+use bytes::Bytes;
+
+use crate::client::tikv::{RegionRequest, RpcMode, Tikv};
+use crate::workload::data::Values;
+
+/// One worker's access to a cluster, and its source of random keys and values.
+pub(crate) struct Session {
+    pub(crate) client: Rc<Tikv>,
+    mode: RpcMode,
+    /// The worker's number, which selects its connection.
+    number: usize,
+    /// Number of loaded keys.
+    keys: u64,
+    values: Values,
+    prng: Prng,
+}
+
+impl Session {
+    /// Returns the sessions of `count` workers.
+    pub(crate) fn many(
+        client: &Rc<Tikv>,
+        mode: RpcMode,
+        count: usize,
+        keys: u64,
+        prng: &mut Prng,
+    ) -> impl Iterator<Item = Session> {
+        let values = Values::new(prng);
+        (0..count).map(move |number| Session {
+            client: Rc::clone(client),
+            mode,
+            number,
+            keys,
+            values: values.clone(),
+            prng: prng.fork(),
+        })
+    }
+
+    pub(crate) fn route(&self) -> (usize, RpcMode) {
+        (self.number, self.mode)
+    }
+
+    pub(crate) fn random_key(&mut self, prefix: &[u8; 8]) -> Bytes {
+        data::key(prefix, self.prng.below(self.keys))
+    }
+
+    pub(crate) fn random_value(&mut self, bytes: usize) -> Bytes {
+        self.values.value(&mut self.prng, bytes)
+    }
+
+    fn send<R: RegionRequest>(&self, key: &[u8], request: R) -> impl Future<Output = Result<R::Response>> {
+        self.client.send(self.route(), key, request)
+    }
+}

@@ -2,19 +2,22 @@
 
 use std::rc::Rc;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use base::Prng;
 use bytes::Bytes;
-use proto::kvrpcpb::{Context, RawGetRequest, RawPutRequest, SplitRegionRequest};
+use proto::kvrpcpb::{Context, RawGetRequest, RawGetResponse, RawPutRequest, SplitRegionRequest};
 use proto::rpc;
 use proto::shallow::tag;
 
 use crate::client::http2::{self, BATCH, GrpcConnection};
-use crate::client::tikv::{RpcMode, Tikv};
+use crate::client::tikv::{RegionRequest, RpcMode, Tikv};
 use crate::load::{self, Completion, Worker};
-use crate::workload::data::{RAW, VALUE_BYTES, Values, key};
+use crate::workload::Session;
+use crate::workload::data::{RAW, VALUE_BYTES, key};
 
-/// The kind of request.
+/// A raw operation and how it is sent.
+pub(crate) type RawPath = (RawOperation, RpcMode);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RawOperation {
     Get,
@@ -22,7 +25,6 @@ pub(crate) enum RawOperation {
 }
 
 impl RawOperation {
-    /// Returns the name used in tables.
     pub(crate) fn name(self) -> &'static str {
         match self {
             RawOperation::Get => "get",
@@ -37,104 +39,82 @@ pub(crate) fn spread(mode: RpcMode, in_flight: usize) -> (usize, usize) {
     (in_flight.div_ceil(each), each)
 }
 
-/// A worker that sends raw gets or puts.
 pub(crate) struct RawWorker {
-    client: Rc<Tikv>,
+    session: Session,
     operation: RawOperation,
-    mode: RpcMode,
-    number: usize,
     /// Operations in flight per iteration. They share one message.
     operations: usize,
-    keys: u64,
-    values: Values,
-    prng: Prng,
 }
 
 impl RawWorker {
     /// Returns `workers` workers with `operations` operations each, on `keys` keys.
     pub(crate) fn workers(
         client: &Rc<Tikv>,
-        (operation, mode): (RawOperation, RpcMode),
+        (operation, mode): RawPath,
         (workers, operations): (usize, usize),
         keys: u64,
         prng: &mut Prng,
     ) -> Vec<RawWorker> {
-        let values = Values::new(prng);
-        let worker = |number| RawWorker {
-            client: Rc::clone(client),
-            operation,
-            mode,
-            number,
-            operations,
-            keys,
-            values: values.clone(),
-            prng: prng.fork(),
-        };
-        (0..workers).map(worker).collect()
+        let sessions = Session::many(client, mode, workers, keys, prng);
+        sessions.map(|session| RawWorker { session, operation, operations }).collect()
     }
 
-    fn get(&mut self) -> (Bytes, RawGetRequest) {
-        let key = key(RAW, self.prng.below(self.keys));
-        (key.clone(), RawGetRequest { key, ..Default::default() })
+    /// Sends one iteration's requests. `next` returns each request with its key.
+    async fn send<R: RegionRequest + Clone>(
+        &mut self,
+        next: impl Fn(&mut Session) -> (Bytes, R),
+    ) -> Result<Vec<R::Response>> {
+        if self.operations == 1 {
+            let (key, request) = next(&mut self.session);
+            return Ok(vec![self.session.send(&key, request).await?]);
+        }
+        let requests = (0..self.operations).map(|_| next(&mut self.session)).collect();
+        self.session.client.send_all(self.session.number, requests).await
     }
+}
 
-    fn put(&mut self) -> (Bytes, RawPutRequest) {
-        let key = key(RAW, self.prng.below(self.keys));
-        let value = self.values.value(&mut self.prng, VALUE_BYTES);
-        (key.clone(), RawPutRequest { key, value, ..Default::default() })
-    }
+fn get_request(key: Bytes) -> (Bytes, RawGetRequest) {
+    (key.clone(), RawGetRequest { key, ..Default::default() })
+}
 
-    async fn gets(&mut self) -> Result<()> {
-        let responses = if self.operations == 1 {
-            let (key, request) = self.get();
-            vec![self.client.send((self.number, self.mode), &key, request).await?]
-        } else {
-            let requests = (0..self.operations).map(|_| self.get()).collect();
-            self.client.send_all(self.number, requests).await?
-        };
-        let wrong = responses.iter().find(|response| response.value.len() != VALUE_BYTES);
-        wrong.map_or(Ok(()), |response| Err(anyhow!("get returned a missing or wrong-sized value: {response:?}")))
-    }
-
-    async fn puts(&mut self) -> Result<()> {
-        let responses = if self.operations == 1 {
-            let (key, request) = self.put();
-            vec![self.client.send((self.number, self.mode), &key, request).await?]
-        } else {
-            let requests = (0..self.operations).map(|_| self.put()).collect();
-            self.client.send_all(self.number, requests).await?
-        };
-        let wrong = responses.iter().find(|response| !response.error.is_empty());
-        wrong.map_or(Ok(()), |response| Err(anyhow!("raw put failed: {}", response.error)))
-    }
+fn put_request(key: Bytes, value: Bytes) -> (Bytes, RawPutRequest) {
+    (key.clone(), RawPutRequest { key, value, ..Default::default() })
 }
 
 impl Worker for RawWorker {
     async fn run_once(&mut self) -> Result<Completion> {
         match self.operation {
-            RawOperation::Get => self.gets().await?,
-            RawOperation::Put => self.puts().await?,
+            RawOperation::Get => {
+                for response in self.send(|session| get_request(session.random_key(RAW))).await? {
+                    let is_valid = response.value.len() == VALUE_BYTES;
+                    ensure!(is_valid, "get returned a missing or wrong-sized value: {response:?}");
+                }
+            }
+            RawOperation::Put => {
+                let put =
+                    |session: &mut Session| put_request(session.random_key(RAW), session.random_value(VALUE_BYTES));
+                for response in self.send(put).await? {
+                    ensure!(response.error.is_empty(), "raw put failed: {}", response.error);
+                }
+            }
         }
         Ok(Completion::now(self.operations as u64))
     }
 }
 
-/// Writes one key.
-///
-/// # Errors
-/// Fails if the server returns an error.
+pub(crate) async fn get(client: &Tikv, route: (usize, RpcMode), key: Bytes) -> Result<RawGetResponse> {
+    client.send(route, &key, RawGetRequest { key: key.clone(), ..Default::default() }).await
+}
+
 pub(crate) async fn put(client: &Tikv, route: (usize, RpcMode), key: Bytes, value: Bytes) -> Result<()> {
     let response = client.send(route, &key, RawPutRequest { key: key.clone(), value, ..Default::default() }).await?;
     if response.error.is_empty() { Ok(()) } else { Err(anyhow!(response.error)) }
 }
 
 /// Number of batches in flight while loading keys.
-const LOADERS: u64 = 8;
+const LOADERS: usize = 8;
 
 /// Writes the keys `key(0)` to `key(count - 1)`.
-///
-/// # Errors
-/// Fails if the server returns an error.
 pub(crate) async fn write_all(
     client: &Rc<Tikv>,
     count: u64,
@@ -142,33 +122,23 @@ pub(crate) async fn write_all(
     key: impl Fn(u64) -> Bytes + Copy + 'static,
     prng: &mut Prng,
 ) -> Result<()> {
-    let values = Values::new(prng);
-    let loaders = (0..LOADERS).map(|loader| {
-        let (client, values, mut prng) = (Rc::clone(client), values.clone(), prng.fork());
-        async move {
-            for first in (loader * BATCH as u64..count).step_by(LOADERS as usize * BATCH) {
-                let mut put = |number| {
-                    let (key, value) = (key(number), values.value(&mut prng, value_bytes));
-                    (key.clone(), RawPutRequest { key, value, ..Default::default() })
-                };
-                let requests = (first..count.min(first + BATCH as u64)).map(&mut put).collect();
-                let responses = client.send_all(loader as usize, requests).await?;
-                if let Some(failed) = responses.into_iter().find(|response| !response.error.is_empty()) {
-                    bail!(failed.error);
-                }
+    let loaders = Session::many(client, RpcMode::Batched, LOADERS, count, prng).map(|mut session| async move {
+        for first in ((session.number * BATCH) as u64..count).step_by(LOADERS * BATCH) {
+            let put = |number| put_request(key(number), session.random_value(value_bytes));
+            let requests = (first..count.min(first + BATCH as u64)).map(put).collect();
+            let responses = session.client.send_all(session.number, requests).await?;
+            if let Some(failed) = responses.into_iter().find(|response| !response.error.is_empty()) {
+                bail!(failed.error);
             }
-            Ok(())
         }
+        Ok(())
     });
     load::all(loaders).await
 }
 
 /// Reads the keys `0..count` to warm the cache.
-///
-/// # Errors
-/// Fails if the server returns an error.
 pub(crate) async fn read_all(client: &Tikv, count: u64) -> Result<()> {
-    let get = |number| (key(RAW, number), RawGetRequest { key: key(RAW, number), ..Default::default() });
+    let get = |number| get_request(key(RAW, number));
     for first in (0..count).step_by(8 * BATCH) {
         client.send_all(0, (first..count.min(first + 8 * BATCH as u64)).map(get).collect()).await?;
     }
@@ -176,9 +146,6 @@ pub(crate) async fn read_all(client: &Tikv, count: u64) -> Result<()> {
 }
 
 /// Splits the region that holds the keys `0..count` into `pieces` regions, at most one per key.
-///
-/// # Errors
-/// Fails if the server returns an error.
 pub(crate) async fn split(client: &Rc<Tikv>, count: u64, pieces: u64) -> Result<()> {
     let pieces = pieces.min(count);
     for piece in 1..pieces {
@@ -231,12 +198,8 @@ pub(crate) fn typical_context() -> Context {
 impl Worker for EchoWorker {
     async fn run_once(&mut self) -> Result<Completion> {
         match self.mode {
-            RpcMode::Unary => {
-                http2::call(&self.connection, net::echo::CALL, self.commands[0].1.clone()).await?;
-            }
-            RpcMode::Batched => {
-                http2::commands(&self.connection, self.commands.iter().cloned()).await?;
-            }
+            RpcMode::Unary => drop(http2::call(&self.connection, net::echo::CALL, self.commands[0].1.clone()).await?),
+            RpcMode::Batched => drop(http2::commands(&self.connection, self.commands.iter().cloned()).await?),
         }
         Ok(Completion::now(self.commands.len() as u64))
     }

@@ -16,7 +16,7 @@ mod contended;
 use std::cell::Cell;
 use std::rc::Rc;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use base::Prng;
 use base::codec::memcomparable;
 use bytes::Bytes;
@@ -26,9 +26,10 @@ use proto::kvrpcpb::{
     SplitRegionRequest,
 };
 
-use crate::client::tikv::{RpcMode, Tikv};
+use crate::client::tikv::{RegionRequest, RpcMode, Tikv};
 use crate::load::{self, Completion, Worker};
-use crate::workload::data::{VALUE_BYTES, Values, key};
+use crate::workload::Session;
+use crate::workload::data::{VALUE_BYTES, key, scan_start};
 
 pub(crate) use contended::{check_accounts, check_counters, counter_sum};
 
@@ -46,7 +47,6 @@ const LOADERS: usize = 8;
 const LOAD_KEYS: u64 = 100;
 const LOCK_TTL_MILLIS: u64 = 3000;
 
-/// The kinds of transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Get,
@@ -71,7 +71,6 @@ impl Kind {
         Kind::Transfer,
     ];
 
-    /// Returns the name used in tables and reports.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Get => "snapshot get",
@@ -94,19 +93,14 @@ enum CommitMode {
     TwoPhase,
 }
 
-/// A worker that runs one kind of transaction.
 pub(crate) struct TxnWorker {
-    client: Rc<Tikv>,
+    session: Session,
     kind: Kind,
-    number: usize,
     workers: usize,
-    keys: u64,
     /// The read timestamp of the read-only workloads.
     snapshot: u64,
     /// Committed counter increments, shared by all workers.
     increments: Rc<Cell<u64>>,
-    values: Values,
-    prng: Prng,
 }
 
 impl TxnWorker {
@@ -118,19 +112,9 @@ impl TxnWorker {
         (keys, snapshot): (u64, u64),
         prng: &mut Prng,
     ) -> Vec<TxnWorker> {
-        let (values, increments) = (Values::new(prng), Rc::default());
-        let worker = |number| TxnWorker {
-            client: Rc::clone(client),
-            kind,
-            number,
-            workers,
-            keys,
-            snapshot,
-            increments: Rc::clone(&increments),
-            values: values.clone(),
-            prng: prng.fork(),
-        };
-        (0..workers).map(worker).collect()
+        let increments = Rc::default();
+        let worker = |session| TxnWorker { session, kind, workers, snapshot, increments: Rc::clone(&increments) };
+        Session::many(client, RpcMode::Unary, workers, keys, prng).map(worker).collect()
     }
 
     /// Returns the shared count of committed counter increments.
@@ -140,44 +124,42 @@ impl TxnWorker {
 
     /// Returns a random key number from this worker's partition.
     fn own_key_number(&mut self) -> u64 {
-        let workers = self.workers as u64;
-        self.prng.below((self.keys / workers).max(1)) * workers + self.number as u64
+        let (workers, session) = (self.workers as u64, &mut self.session);
+        session.prng.below((session.keys / workers).max(1)) * workers + session.number as u64
     }
 
-    fn route(&self) -> (usize, RpcMode) {
-        (self.number, RpcMode::Unary)
+    /// Sends a request to the region of the unencoded `key`.
+    async fn send<R: RegionRequest>(&self, key: &[u8], request: R) -> Result<R::Response> {
+        self.session.send(&memcomparable(key), request).await
     }
 
-    async fn get(&mut self) -> Result<()> {
-        let key = key(REGION_A, self.prng.below(self.keys));
+    async fn get(&mut self) -> Result<Completion> {
+        let key = self.session.random_key(REGION_A);
         let request = GetRequest { key: key.clone(), version: self.snapshot, ..Default::default() };
-        let response = self.client.send(self.route(), &memcomparable(&key), request).await?;
-        if response.value.len() == VALUE_BYTES {
-            Ok(())
-        } else {
-            Err(anyhow!("get returned a missing or wrong-sized value: {response:?}"))
-        }
+        let response = self.send(&key, request).await?;
+        ensure!(response.value.len() == VALUE_BYTES, "get returned a missing or wrong-sized value: {response:?}");
+        Ok(Completion::now(1))
     }
 
-    async fn batch_get(&mut self) -> Result<()> {
-        let keys: Vec<_> = (0..BATCH_KEYS).map(|_| key(REGION_A, self.prng.below(self.keys))).collect();
-        let routing_key = memcomparable(&keys[0]);
-        let request = BatchGetRequest { keys, version: self.snapshot, ..Default::default() };
-        let response = self.client.send(self.route(), &routing_key, request).await?;
+    async fn batch_get(&mut self) -> Result<Completion> {
+        let keys: Vec<_> = (0..BATCH_KEYS).map(|_| self.session.random_key(REGION_A)).collect();
+        let key = keys[0].clone();
+        let response = self.send(&key, BatchGetRequest { keys, version: self.snapshot, ..Default::default() }).await?;
         // A duplicate key may be returned once or twice.
         let is_valid = !response.pairs.is_empty() && response.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
-        if is_valid { Ok(()) } else { Err(anyhow!("unexpected batch get response: {response:?}")) }
+        ensure!(is_valid, "unexpected batch get response: {response:?}");
+        Ok(Completion::now(1))
     }
 
-    async fn scan(&mut self) -> Result<()> {
-        let first = self.prng.below((self.keys - u64::from(SCAN_ROWS)).max(1));
-        let start_key = key(REGION_A, first);
-        let routing_key = memcomparable(&start_key);
-        let request = ScanRequest { start_key, limit: SCAN_ROWS, version: self.snapshot, ..Default::default() };
-        let response = self.client.send(self.route(), &routing_key, request).await?;
+    async fn scan(&mut self) -> Result<Completion> {
+        let (keys, version) = (self.session.keys, self.snapshot);
+        let key = key(REGION_A, scan_start(&mut self.session.prng, keys, SCAN_ROWS.into()));
+        let request = ScanRequest { start_key: key.clone(), limit: SCAN_ROWS, version, ..Default::default() };
+        let response = self.send(&key, request).await?;
         let rows = response.pairs.iter().filter(|pair| pair.error.is_none()).count();
-        let is_valid = response.error.is_none() && rows as u64 == u64::from(SCAN_ROWS).min(self.keys);
-        if is_valid { Ok(()) } else { Err(anyhow!("scan returned {rows} rows: {:?}", response.error)) }
+        let is_valid = response.error.is_none() && rows as u64 == keys.min(SCAN_ROWS.into());
+        ensure!(is_valid, "scan returned {rows} rows: {:?}", response.error);
+        Ok(Completion::now(1))
     }
 
     /// Prewrites `pairs`, a transaction's mutations in one region. Returns `None` on a key error such as a conflict.
@@ -208,7 +190,7 @@ impl TxnWorker {
             try_one_pc: commit_mode == CommitMode::OnePhase,
             ..Default::default()
         };
-        let response = self.client.send(self.route(), &memcomparable(key), request).await?;
+        let response = self.send(key, request).await?;
         if !response.errors.is_empty() {
             return Ok(None);
         }
@@ -217,23 +199,20 @@ impl TxnWorker {
             CommitMode::Async => response.min_commit_ts > start_version,
             CommitMode::TwoPhase => true,
         };
-        if is_as_requested {
-            Ok(Some(response))
-        } else {
-            Err(anyhow!("{commit_mode:?} commit fell back to 2PC: {response:?}"))
-        }
+        ensure!(is_as_requested, "{commit_mode:?} commit fell back to 2PC: {response:?}");
+        Ok(Some(response))
     }
 
     async fn commit(&self, key: &Bytes, start_version: u64, commit_version: u64) -> Result<()> {
         let request = CommitRequest { start_version, keys: vec![key.clone()], commit_version, ..Default::default() };
-        let response = self.client.send(self.route(), &memcomparable(key), request).await?;
+        let response = self.send(key, request).await?;
         response.error.map_or(Ok(()), |error| Err(anyhow!("commit failed: {error:?}")))
     }
 
     async fn one_phase(&mut self) -> Result<Completion> {
         let key = key(REGION_A, self.own_key_number());
-        let value = self.values.value(&mut self.prng, VALUE_BYTES);
-        let start = self.client.timestamp().await?;
+        let value = self.session.random_value(VALUE_BYTES);
+        let start = self.session.client.timestamp().await?;
         let written = self.prewrite(CommitMode::OnePhase, start, &[(key.clone(), value)], (&key, &[])).await?;
         written.map(|_| Completion::now(1)).ok_or_else(unexpected_conflict)
     }
@@ -242,8 +221,8 @@ impl TxnWorker {
     async fn two_regions(&mut self, commit_mode: CommitMode) -> Result<Completion> {
         let number = self.own_key_number();
         let (one, other) = (key(REGION_A, number), key(REGION_B, number));
-        let value = self.values.value(&mut self.prng, VALUE_BYTES);
-        let start = self.client.timestamp().await?;
+        let value = self.session.random_value(VALUE_BYTES);
+        let start = self.session.client.timestamp().await?;
         let (pairs, others) = ([(one.clone(), value.clone()), (other.clone(), value)], [other.clone()]);
         let txn_keys = (&one, &others[..]);
         let written = try_join(
@@ -264,7 +243,7 @@ impl TxnWorker {
 
     /// Commits the primary key, which completes the transaction for the application, and then the secondary key.
     async fn second_phase(&self, primary: &Bytes, other: &Bytes, start: u64) -> Result<Completion> {
-        let commit = self.client.timestamp().await?;
+        let commit = self.session.client.timestamp().await?;
         self.commit(primary, start, commit).await?;
         let done = Completion::now(1);
         self.commit(other, start, commit).await?;
@@ -273,12 +252,12 @@ impl TxnWorker {
 
     /// Writes this worker's share of the keys of both regions, many keys per transaction.
     async fn load(mut self) -> Result<()> {
+        let (offset, keys) = (self.session.number as u64 * LOAD_KEYS, self.session.keys);
         for prefix in [REGION_A, REGION_B] {
-            for first in (self.number as u64 * LOAD_KEYS..self.keys).step_by(self.workers * LOAD_KEYS as usize) {
-                let numbers = first..self.keys.min(first + LOAD_KEYS);
-                let mut pair = |number| (key(prefix, number), self.values.value(&mut self.prng, VALUE_BYTES));
-                let pairs: Vec<_> = numbers.map(&mut pair).collect();
-                let start = self.client.timestamp().await?;
+            for first in (offset..keys).step_by(self.workers * LOAD_KEYS as usize) {
+                let pair = |number| (key(prefix, number), self.session.random_value(VALUE_BYTES));
+                let pairs: Vec<_> = (first..keys.min(first + LOAD_KEYS)).map(pair).collect();
+                let start = self.session.client.timestamp().await?;
                 let written = self.prewrite(CommitMode::OnePhase, start, &pairs, (&pairs[0].0, &[])).await?;
                 written.ok_or_else(unexpected_conflict)?;
             }
@@ -290,16 +269,15 @@ impl TxnWorker {
 impl Worker for TxnWorker {
     async fn run_once(&mut self) -> Result<Completion> {
         match self.kind {
-            Kind::Get => self.get().await?,
-            Kind::BatchGet => self.batch_get().await?,
-            Kind::Scan => self.scan().await?,
-            Kind::OnePhase => return self.one_phase().await,
-            Kind::AsyncCommit => return self.two_regions(CommitMode::Async).await,
-            Kind::TwoPhase => return self.two_regions(CommitMode::TwoPhase).await,
-            Kind::Counter => return self.increment().await,
-            Kind::Transfer => return self.transfer().await,
+            Kind::Get => self.get().await,
+            Kind::BatchGet => self.batch_get().await,
+            Kind::Scan => self.scan().await,
+            Kind::OnePhase => self.one_phase().await,
+            Kind::AsyncCommit => self.two_regions(CommitMode::Async).await,
+            Kind::TwoPhase => self.two_regions(CommitMode::TwoPhase).await,
+            Kind::Counter => self.increment().await,
+            Kind::Transfer => self.transfer().await,
         }
-        Ok(Completion::now(1))
     }
 }
 
@@ -309,9 +287,6 @@ fn unexpected_conflict() -> anyhow::Error {
 
 /// Splits off two regions, loads `keys` keys into each, and reads the first region to warm the cache. Returns the
 /// timestamp of that read.
-///
-/// # Errors
-/// Fails if the server returns an error.
 pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Result<u64> {
     for split_key in [&REGION_A[..], REGION_B, AFTER] {
         let split_key = Bytes::copy_from_slice(split_key);

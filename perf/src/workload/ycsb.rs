@@ -7,19 +7,19 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use base::Prng;
 use base::hash::mix64;
 use bytes::Bytes;
-use proto::kvrpcpb::{RawGetRequest, RawPutRequest, RawScanRequest};
+use proto::kvrpcpb::RawScanRequest;
 
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::{Completion, Worker};
-use crate::workload::data::Values;
 use crate::workload::zipf::{self, Zipf};
+use crate::workload::{Session, raw};
 
 /// The distribution of requests over records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Distribution {
     Uniform,
     /// Zipfian, with the popular records scattered over the key space.
@@ -42,7 +42,6 @@ pub(crate) struct Parameters {
     pub(crate) requestdistribution: Distribution,
 }
 
-/// The letters of the core workloads.
 pub(crate) const WORKLOADS: [char; 6] = ['A', 'B', 'C', 'D', 'E', 'F'];
 
 impl Parameters {
@@ -70,9 +69,6 @@ impl Parameters {
     }
 
     /// Sets a parameter from `name=value`.
-    ///
-    /// # Errors
-    /// Fails if the parameter is unknown or the value is invalid.
     pub(crate) fn set(&mut self, text: &str) -> Result<()> {
         fn number<T: std::str::FromStr>(field: &mut T, value: &str) -> bool {
             value.parse().map(|value| *field = value).is_ok()
@@ -88,12 +84,9 @@ impl Parameters {
             "insertproportion" => number(&mut self.insertproportion, value),
             "scanproportion" => number(&mut self.scanproportion, value),
             "readmodifywriteproportion" => number(&mut self.readmodifywriteproportion, value),
-            "requestdistribution" => match value {
-                "uniform" => self.distribute(Distribution::Uniform),
-                "zipfian" => self.distribute(Distribution::Zipfian),
-                "latest" => self.distribute(Distribution::Latest),
-                _ => false,
-            },
+            "requestdistribution" => {
+                clap::ValueEnum::from_str(value, false).map(|parsed| self.requestdistribution = parsed).is_ok()
+            }
             _ => bail!("unsupported YCSB parameter {name:?}"),
         };
         // Values are sliced from a 1 MiB pool.
@@ -101,12 +94,6 @@ impl Parameters {
         if is_valid && fits { Ok(()) } else { Err(anyhow!("invalid value {value:?} for YCSB parameter {name}")) }
     }
 
-    fn distribute(&mut self, distribution: Distribution) -> bool {
-        self.requestdistribution = distribution;
-        true
-    }
-
-    /// Returns the size of a record's value.
     pub(crate) fn record_bytes(&self) -> usize {
         self.fieldcount.saturating_mul(self.fieldlength)
     }
@@ -171,15 +158,11 @@ impl Records {
     }
 }
 
-/// A worker that runs one YCSB workload.
 pub(crate) struct YcsbWorker {
-    client: Rc<Tikv>,
-    number: usize,
+    session: Session,
     parameters: Parameters,
     popular: Zipf,
     records: Rc<Records>,
-    values: Values,
-    prng: Prng,
 }
 
 impl YcsbWorker {
@@ -191,67 +174,54 @@ impl YcsbWorker {
         count: usize,
         prng: &mut Prng,
     ) -> Vec<YcsbWorker> {
-        let values = Values::new(prng);
-        let worker = |number| YcsbWorker {
-            client: Rc::clone(client),
-            number,
-            parameters,
-            popular: Zipf::new(parameters.recordcount, zipf::YCSB),
-            records: Rc::clone(records),
-            values: values.clone(),
-            prng: prng.fork(),
-        };
-        (0..count).map(worker).collect()
+        let popular = Zipf::new(parameters.recordcount, zipf::YCSB);
+        let worker = |session| YcsbWorker { session, parameters, popular, records: Rc::clone(records) };
+        Session::many(client, RpcMode::Batched, count, parameters.recordcount, prng).map(worker).collect()
     }
 
-    fn record(&mut self) -> Bytes {
+    fn random_key(&mut self) -> Bytes {
         let records = self.records.count.get();
         let number = match self.parameters.requestdistribution {
-            Distribution::Uniform => self.prng.below(records),
+            Distribution::Uniform => self.session.prng.below(records),
             // Hash the rank, so that popular records are not adjacent.
-            Distribution::Zipfian => mix64(self.popular.draw(&mut self.prng)) % records,
-            Distribution::Latest => records - self.popular.draw(&mut self.prng),
+            Distribution::Zipfian => mix64(self.popular.draw(&mut self.session.prng)) % records,
+            Distribution::Latest => records - self.popular.draw(&mut self.session.prng),
         };
         key(number)
     }
 
     async fn read(&mut self, key: Bytes) -> Result<()> {
-        let request = RawGetRequest { key: key.clone(), ..Default::default() };
-        let response = self.client.send((self.number, RpcMode::Batched), &key, request).await?;
-        let is_complete = response.value.len() == self.parameters.record_bytes();
-        if is_complete {
-            Ok(())
-        } else {
-            Err(anyhow!("read returned a record of the wrong size, {} bytes: {response:?}", response.value.len()))
-        }
+        let response = raw::get(&self.session.client, self.session.route(), key).await?;
+        let bytes = response.value.len();
+        let is_complete = bytes == self.parameters.record_bytes();
+        ensure!(is_complete, "read returned a record of the wrong size, {bytes} bytes: {response:?}");
+        Ok(())
     }
 
     async fn write(&mut self, key: Bytes) -> Result<()> {
-        let value = self.values.value(&mut self.prng, self.parameters.record_bytes());
-        let request = RawPutRequest { key: key.clone(), value, ..Default::default() };
-        let response = self.client.send((self.number, RpcMode::Batched), &key, request).await?;
-        if response.error.is_empty() { Ok(()) } else { Err(anyhow!(response.error)) }
+        let value = self.session.random_value(self.parameters.record_bytes());
+        raw::put(&self.session.client, self.session.route(), key, value).await
     }
 
     /// Scans within one region, so a scan that reaches the region's end returns fewer rows.
     async fn scan(&mut self, start_key: Bytes) -> Result<()> {
-        let limit = 1 + self.prng.below(self.parameters.maxscanlength) as u32;
+        let limit = 1 + self.session.prng.below(self.parameters.maxscanlength) as u32;
         let request = RawScanRequest { start_key: start_key.clone(), limit, ..Default::default() };
-        let response = self.client.send((self.number, RpcMode::Batched), &start_key, request).await?;
+        let response = self.session.send(&start_key, request).await?;
         if response.kvs.is_empty() { Err(anyhow!("a scan from an existing record returned no rows")) } else { Ok(()) }
     }
 }
 
 impl Worker for YcsbWorker {
     async fn run_once(&mut self) -> Result<Completion> {
-        match self.parameters.choose(&mut self.prng) {
+        match self.parameters.choose(&mut self.session.prng) {
             Operation::Insert => {
                 let number = self.records.allocate();
                 self.write(key(number)).await?;
                 self.records.written(number);
             }
             operation => {
-                let key = self.record();
+                let key = self.random_key();
                 match operation {
                     Operation::Read => self.read(key).await?,
                     Operation::Update => self.write(key).await?,

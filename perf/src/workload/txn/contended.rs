@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use base::codec::memcomparable;
 use bytes::Bytes;
 use futures_util::future::try_join;
@@ -28,13 +28,11 @@ const BACKOFF_MICROS_MAX: u64 = 2000;
 impl TxnWorker {
     /// Increments a random counter, retrying on conflicts.
     pub(super) async fn increment(&mut self) -> Result<Completion> {
-        let key = counter(self.prng.below(COUNTERS));
+        let key = counter(self.session.prng.below(COUNTERS));
         for retries in 0.. {
-            let start = self.client.timestamp().await?;
-            let request = GetRequest { key: key.clone(), version: start, ..Default::default() };
-            let found = self.client.send(self.route(), &memcomparable(&key), request).await?;
-            if found.error.is_none() {
-                let value = Bytes::copy_from_slice(&(number(&found.value) + 1).to_be_bytes());
+            let start = self.session.client.timestamp().await?;
+            if let Some(count) = self.read_number(&key, start).await? {
+                let value = Bytes::copy_from_slice(&(count + 1).to_be_bytes());
                 let pair = [(key.clone(), value)];
                 if self.prewrite(CommitMode::OnePhase, start, &pair, (&key, &[])).await?.is_some() {
                     self.increments.set(self.increments.get() + 1);
@@ -49,11 +47,11 @@ impl TxnWorker {
     /// Transfers money between random accounts in different regions, retrying on conflicts.
     pub(super) async fn transfer(&mut self) -> Result<Completion> {
         let mut prefixes = [REGION_A, REGION_B];
-        if self.prng.one_in(2) {
+        if self.session.prng.one_in(2) {
             prefixes.reverse();
         }
-        let [from, to] = prefixes.map(|prefix| key(prefix, ACCOUNT_FIRST + self.prng.below(ACCOUNTS)));
-        let amount = 1 + self.prng.below(AMOUNT_MAX);
+        let [from, to] = prefixes.map(|prefix| key(prefix, ACCOUNT_FIRST + self.session.prng.below(ACCOUNTS)));
+        let amount = 1 + self.session.prng.below(AMOUNT_MAX);
         for retries in 0.. {
             if let Some(done) = self.try_transfer(&from, &to, amount).await? {
                 return Ok(Completion { retries, ..done });
@@ -65,12 +63,9 @@ impl TxnWorker {
 
     /// Returns `None` on a conflict, after rolling back any prewrite.
     async fn try_transfer(&self, from: &Bytes, to: &Bytes, amount: u64) -> Result<Option<Completion>> {
-        let start = self.client.timestamp().await?;
-        let (Some(from_balance), Some(to_balance)) =
-            try_join(self.balance(from, start), self.balance(to, start)).await?
-        else {
-            return Ok(None);
-        };
+        let start = self.session.client.timestamp().await?;
+        let balances = try_join(self.read_number(from, start), self.read_number(to, start)).await?;
+        let (Some(from_balance), Some(to_balance)) = balances else { return Ok(None) };
         let value = |balance: u64| Bytes::copy_from_slice(&balance.to_be_bytes());
         let pairs = [
             (from.clone(), value(from_balance.wrapping_sub(amount))),
@@ -89,21 +84,20 @@ impl TxnWorker {
         Ok(None)
     }
 
-    /// Returns `None` if the account is locked.
-    async fn balance(&self, account: &Bytes, version: u64) -> Result<Option<u64>> {
-        let request = GetRequest { key: account.clone(), version, ..Default::default() };
-        let found = self.client.send(self.route(), &memcomparable(account), request).await?;
+    /// Reads a counter or a balance. Returns `None` if the key is locked.
+    async fn read_number(&self, key: &Bytes, version: u64) -> Result<Option<u64>> {
+        let found = self.send(key, GetRequest { key: key.clone(), version, ..Default::default() }).await?;
         Ok(found.error.is_none().then(|| number(&found.value)))
     }
 
     async fn roll_back(&self, key: &Bytes, start_version: u64) -> Result<()> {
         let request = BatchRollbackRequest { start_version, keys: vec![key.clone()], ..Default::default() };
-        let response = self.client.send(self.route(), &memcomparable(key), request).await?;
+        let response = self.send(key, request).await?;
         response.error.map_or(Ok(()), |error| Err(anyhow!("rollback failed: {error:?}")))
     }
 
     async fn back_off(&mut self) {
-        executor::sleep(Duration::from_micros(self.prng.below(BACKOFF_MICROS_MAX))).await;
+        executor::sleep(Duration::from_micros(self.session.prng.below(BACKOFF_MICROS_MAX))).await;
     }
 }
 
@@ -115,10 +109,6 @@ fn number(value: &Bytes) -> u64 {
     value.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-/// Returns the sum of all counters.
-///
-/// # Errors
-/// Fails if the server returns an error.
 pub(crate) async fn counter_sum(client: &Rc<Tikv>) -> Result<u64> {
     let version = client.timestamp().await?;
     let mut sum = 0;
@@ -135,20 +125,13 @@ pub(crate) async fn counter_sum(client: &Rc<Tikv>) -> Result<u64> {
 }
 
 /// Checks the sum of the counters. A mismatch means a lost or duplicated commit and invalidates the measurement.
-///
-/// # Errors
-/// Fails if the sum differs from `expected`.
 pub(crate) async fn check_counters(client: &Rc<Tikv>, expected: u64) -> Result<()> {
-    match counter_sum(client).await? {
-        sum if sum == expected => Ok(()),
-        sum => Err(anyhow!("the counters sum to {sum}, but {expected} increments were committed")),
-    }
+    let sum = counter_sum(client).await?;
+    ensure!(sum == expected, "the counters sum to {sum}, but {expected} increments were committed");
+    Ok(())
 }
 
 /// Checks that transfers have preserved the total balance.
-///
-/// # Errors
-/// Fails if the sum is not 0, or the server returns an error.
 pub(crate) async fn check_accounts(client: &Rc<Tikv>) -> Result<()> {
     let version = client.timestamp().await?;
     let mut sum = 0_u64;
