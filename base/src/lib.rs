@@ -1,4 +1,4 @@
-//! Types that all crates share: identifiers, time, seeded random numbers, a token bucket and key encodings.
+//! Types that all crates share: identifiers, time, seeded random numbers, a token bucket, key encodings and metrics.
 //!
 //! This crate does no I/O, reads no clock and has no dependencies.
 
@@ -7,6 +7,7 @@ pub mod hash;
 mod ids;
 pub mod keys;
 pub mod keyspace;
+pub mod metrics;
 mod prng;
 mod time;
 mod token_bucket;

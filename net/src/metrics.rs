@@ -2,49 +2,38 @@
 
 use std::cell::Cell;
 
-/// The network metrics of one core. They are plain cells, because no other core writes them.
-#[derive(Debug, Default)]
-pub struct NetMetrics {
-    /// Connections accepted.
-    pub connections_total: Cell<u64>,
-    /// Open connections.
-    pub connections: Cell<u64>,
-    /// Connections refused because the core was at its limit or shutting down.
-    pub connections_refused_total: Cell<u64>,
-    /// Successful TLS handshakes, as server or client.
-    pub tls_handshakes_total: Cell<u64>,
-    /// Connections refused because the TLS handshake failed or timed out, or because only one side used TLS.
-    pub tls_refused_total: Cell<u64>,
-    /// Open calls.
-    pub streams: Cell<u64>,
-    /// gRPC calls started.
-    pub requests_total: Cell<u64>,
-    /// gRPC calls that ended with a status other than OK.
-    pub errors_total: Cell<u64>,
-    /// Calls that the client cancelled before the response.
-    pub cancelled_total: Cell<u64>,
-    /// Calls that exceeded their deadline while being handled.
-    pub deadlines_total: Cell<u64>,
-    /// Calls refused because of a memory quota or a count limit.
-    pub refused_total: Cell<u64>,
-    /// HTTP/1.1 requests.
-    pub http1_requests_total: Cell<u64>,
-    /// Bytes read from sockets. With TLS, this counts plaintext.
-    pub received_bytes_total: Cell<u64>,
-    /// Bytes written to sockets. With TLS, this counts plaintext.
-    pub sent_bytes_total: Cell<u64>,
-    /// Socket reads that returned data.
-    pub socket_reads_total: Cell<u64>,
-    /// Writes to sockets.
-    pub socket_writes_total: Cell<u64>,
-    /// Connections closed for a flood of resets or control frames, or for another abuse of HTTP/2.
-    pub floods_total: Cell<u64>,
-    /// Connections closed because the client stopped reading, or did not finish sending.
-    pub stalled_total: Cell<u64>,
-    /// Bytes of buffered and in-flight requests.
-    pub inbound_bytes: Cell<u64>,
-    /// Bytes of unwritten responses.
-    pub outbound_bytes: Cell<u64>,
+base::metrics! {
+    /// The network metrics of one core. They are plain cells, because no other core writes them.
+    pub struct NetMetrics("basalt_net_", ["core"]) {
+        Counter connections_total "Connections accepted.";
+        Gauge connections "Open connections.";
+        Counter connections_refused_total "Connections refused because the core was at its limit or shutting down.";
+        Counter tls_handshakes_total "Successful TLS handshakes, as server or client.";
+        Counter tls_refused_total "Connections whose TLS handshake failed or timed out, or where one side lacked TLS.";
+        Gauge streams "Open calls.";
+        Counter requests_total "gRPC calls started.";
+        Counter errors_total "gRPC calls that ended with a status other than OK.";
+        Counter cancelled_total "Calls that the client cancelled before the response.";
+        Counter deadlines_total "Calls that exceeded their deadline while being handled.";
+        Counter refused_total "Calls refused because of a memory quota or a count limit.";
+        Counter http1_requests_total "HTTP/1.1 requests.";
+        Counter received_bytes_total "Bytes read from sockets. With TLS, this counts plaintext.";
+        Counter sent_bytes_total "Bytes written to sockets. With TLS, this counts plaintext.";
+        Counter socket_reads_total "Socket reads that returned data.";
+        Counter socket_writes_total "Writes to sockets.";
+        Counter floods_total "Connections closed for abuse of HTTP/2, such as a flood of resets or control frames.";
+        Counter stalled_total "Connections closed because the client stopped reading, or did not finish sending.";
+        Gauge inbound_bytes "Bytes of buffered and in-flight requests.";
+        Gauge outbound_bytes "Bytes of unwritten responses.";
+    }
+}
+
+base::metrics! {
+    /// The certificate reloads of a process.
+    pub const TLS_RELOAD_METRICS("basalt_net_", []) = |counts: crate::ReloadCounts| {
+        Counter tls_reloads_total "Reloads that installed new certificates." = counts.swapped;
+        Counter tls_reloads_refused_total "Reloads that kept the old certificates: invalid files." = counts.refused;
+    }
 }
 
 pub(crate) fn add(counter: &Cell<u64>, by: u64) {

@@ -41,6 +41,6 @@ pub mod storage;
 pub mod tso;
 
 pub use config::{ANNOUNCED_VERSION, PdConfig};
-pub use member::GroupError;
+pub use member::{GroupError, metric_families};
 pub use metrics::PdMetrics;
 pub use server::{PdError, PdServer, run};

@@ -72,12 +72,7 @@ pub(crate) fn start(
                 _ => handler_host.deliver(message),
             },
             Control::Metrics { reply } => {
-                let mut text = status::metrics_text(&handler_host, &metrics, &service);
-                if let Some(coordinator) = &coordinator {
-                    coordinator.pd_metrics.metrics_text(&mut text);
-                    coordinator.balancer.metrics_text(&mut text);
-                }
-                reply.send(text);
+                reply.send(status::core_metrics(&handler_host, &metrics, &service, coordinator.as_deref()));
             }
             Control::Routes(updates) => handler_host.update_routes(&updates),
         },

@@ -42,4 +42,4 @@ pub use error::NodeError;
 pub use ident::{IdentError, NodeIdent};
 pub use log_repair::check_node_logs;
 pub use node::{EngineSource, Node, NodeReady, shard_dir};
-pub use status::StatusReport;
+pub use status::{StatusReport, metric_families};

@@ -1,13 +1,13 @@
 //! Per-core request metrics and the slow log.
 
 use std::cell::Cell;
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use base::Instant;
+use base::metrics::{Family, Samples, Value};
 
-use crate::command;
 use crate::tracker::Tracker;
+use crate::{TikvService, command};
 
 /// Slower requests are logged.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
@@ -15,13 +15,14 @@ const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 /// Upper bounds of the latency histogram, in microseconds.
 const BUCKETS: [u64; 12] = [50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 50_000, 200_000, 1_000_000, 10_000_000];
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct CommandMetrics {
     count: Cell<u64>,
     nanos: Cell<u64>,
     buckets: [Cell<u64>; BUCKETS.len()],
 }
 
+#[derive(Debug)]
 struct PerCommand([CommandMetrics; command::COUNT]);
 
 impl Default for PerCommand {
@@ -30,37 +31,47 @@ impl Default for PerCommand {
     }
 }
 
-/// Counters of one core's service.
-#[derive(Default)]
-pub(crate) struct ServiceMetrics {
-    commands: PerCommand,
-    /// Requests that failed with a region error.
-    pub(crate) region_errors: Cell<u64>,
-    /// Writes with an undetermined result.
-    pub(crate) undetermined: Cell<u64>,
-    /// Requests that were sent to another core.
-    pub(crate) hops: Cell<u64>,
-    /// Retries of requests whose region was migrating or merging, or whose target mailbox was full.
-    pub(crate) retries: Cell<u64>,
-    /// Reads that moved to the blocking pool after a block cache miss.
-    pub(crate) cache_misses: Cell<u64>,
-    /// Gets that reused the snapshot of another get.
-    pub(crate) shared_reads: Cell<u64>,
-    /// `BatchCommands` messages received.
-    pub(crate) batches: Cell<u64>,
-    /// `BatchCommands` messages sent.
-    pub(crate) batch_responses: Cell<u64>,
+base::metrics! {
+    /// Counters of one core's service.
+    pub(crate) struct ServiceMetrics("basalt_service_", ["core"]) {
+        Counter region_errors as region_errors_total "Requests that failed with a region error.";
+        Counter undetermined as undetermined_total "Writes with an undetermined result.";
+        Counter hops as hops_total "Requests that were sent to another core.";
+        Counter retries as retries_total "Retries because a region was migrating or merging, or a mailbox was full.";
+        Counter cache_misses as cache_misses_total "Reads that moved to the blocking pool after a block cache miss.";
+        Counter shared_reads as shared_reads_total "Gets that reused the snapshot of another get.";
+        Counter batches as batches_total "`BatchCommands` messages received.";
+        Counter batch_responses as batch_answers_total "`BatchCommands` messages sent.";
+        ..commands: PerCommand
+    }
 }
 
-/// The current resource usage of one core's service.
-#[derive(Debug, Default)]
-pub(crate) struct Usage {
-    /// Bytes of responses that are being built or wait to be sent.
-    pub(crate) response_bytes: u64,
-    /// Locks in the concurrency manager.
-    pub(crate) memory_locks: u64,
-    /// Requests that wait for a lock.
-    pub(crate) lock_waits: u64,
+base::metrics! {
+    const USAGE("basalt_service_", ["core"]) = |service: TikvService| {
+        Gauge answer_bytes "Bytes of responses being built or waiting to be sent." = service.response_quota.used();
+        Gauge memory_locks "Locks in the concurrency manager." = service.concurrency.len() as u64;
+        Gauge lock_waits "Requests that wait for a lock." = service.waiters.len() as u64;
+    }
+}
+
+base::metrics! {
+    /// TiKV's dashboards read this name.
+    const LATENCY("tikv_grpc_", ["core"]) = |metrics: ServiceMetrics| {
+        Histogram msg_duration_seconds["type"] "Request latency by command." = metrics.latencies();
+    }
+}
+
+impl TikvService {
+    /// Returns the declarations of the service's metrics.
+    pub fn metric_families() -> Vec<Family> {
+        [ServiceMetrics::TABLE.describe(), USAGE.describe(), LATENCY.describe()].concat()
+    }
+
+    /// Reads the service's metrics and labels them with `core`.
+    pub fn read_metrics(&self, core: &str) -> Vec<Family> {
+        let (cells, core) = (&self.metrics, &[core]);
+        [ServiceMetrics::TABLE.read(cells, core), USAGE.read(self, core), LATENCY.read(cells, core)].concat()
+    }
 }
 
 pub(crate) fn count(cell: &Cell<u64>) {
@@ -86,44 +97,20 @@ impl ServiceMetrics {
         }
     }
 
-    /// Writes all metrics in the Prometheus text format. Those that TiKV's dashboards read have TiKV's names.
-    pub(crate) fn write_text(&self, core: u16, usage: &Usage, out: &mut String) {
-        for (name, metrics) in command::names().zip(&self.commands.0) {
-            let total = metrics.count.get();
-            if total == 0 {
-                continue;
-            }
-            let label = format!("core=\"{core}\",type=\"{}\"", snake_case(name));
-            let mut sum = 0;
-            for (bound, bucket) in BUCKETS.iter().zip(&metrics.buckets) {
-                sum += bucket.get();
-                let seconds = *bound as f64 / 1e6;
-                write_sample(out, "tikv_grpc_msg_duration_seconds_bucket", &format!("{label},le=\"{seconds}\""), sum);
-            }
-            write_sample(out, "tikv_grpc_msg_duration_seconds_bucket", &format!("{label},le=\"+Inf\""), total);
-            write_sample(out, "tikv_grpc_msg_duration_seconds_count", &label, total);
+    /// Returns the latency histogram of each command that has been called.
+    fn latencies(&self) -> Samples {
+        let histogram = |(name, metrics): (&str, &CommandMetrics)| {
+            let mut below = 0;
+            let buckets = BUCKETS.iter().zip(&metrics.buckets).map(|(bound, bucket)| {
+                below += bucket.get();
+                (*bound as f64 / 1e6, below)
+            });
             let seconds = metrics.nanos.get() as f64 / 1e9;
-            // Writing to a string cannot fail.
-            let _ = writeln!(out, "tikv_grpc_msg_duration_seconds_sum{{{label}}} {seconds}");
-        }
-        let label = format!("core=\"{core}\"");
-        write_sample(out, "basalt_service_region_errors_total", &label, self.region_errors.get());
-        write_sample(out, "basalt_service_undetermined_total", &label, self.undetermined.get());
-        write_sample(out, "basalt_service_hops_total", &label, self.hops.get());
-        write_sample(out, "basalt_service_retries_total", &label, self.retries.get());
-        write_sample(out, "basalt_service_cache_misses_total", &label, self.cache_misses.get());
-        write_sample(out, "basalt_service_shared_reads_total", &label, self.shared_reads.get());
-        write_sample(out, "basalt_service_batches_total", &label, self.batches.get());
-        write_sample(out, "basalt_service_batch_answers_total", &label, self.batch_responses.get());
-        write_sample(out, "basalt_service_answer_bytes", &label, usage.response_bytes);
-        write_sample(out, "basalt_service_memory_locks", &label, usage.memory_locks);
-        write_sample(out, "basalt_service_lock_waits", &label, usage.lock_waits);
+            (vec![snake_case(name)], Value::Histogram(buckets.collect(), metrics.count.get(), seconds))
+        };
+        let called = command::names().zip(&self.commands.0).filter(|(_, metrics)| metrics.count.get() > 0);
+        Samples(called.map(histogram).collect())
     }
-}
-
-fn write_sample(out: &mut String, name: &str, labels: &str, value: u64) {
-    // Writing to a string cannot fail.
-    let _ = writeln!(out, "{name}{{{labels}}} {value}");
 }
 
 /// Converts `RawBatchGet` to `raw_batch_get`, the form that dashboards use.
@@ -155,8 +142,7 @@ mod tests {
         let metrics = ServiceMetrics::default();
         let tracker = Tracker { arrived: Instant(0), ..Default::default() };
         metrics.observe(command::by_name("RawGet").expect("known"), 1, &tracker, Instant(150_000));
-        let mut out = String::new();
-        metrics.write_text(3, &Usage::default(), &mut out);
+        let out = net::encode_metrics(&LATENCY.read(&metrics, &["3"]));
         assert!(
             out.contains("tikv_grpc_msg_duration_seconds_bucket{core=\"3\",type=\"raw_get\",le=\"0.0001\"} 0\n"),
             "{out}"

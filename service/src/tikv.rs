@@ -10,7 +10,7 @@ use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Sha
 use proto::{kvrpcpb, shallow};
 
 use crate::memory_quota::{RequestQuota, ResponseQuota};
-use crate::metrics::{ServiceMetrics, Usage};
+use crate::metrics::ServiceMetrics;
 use crate::point_read::MissRate;
 use crate::raw::causal_ts::CausalTsProvider;
 use crate::txn::StaleReads;
@@ -52,16 +52,6 @@ impl TikvService {
             miss_rate: MissRate::default(),
             request_quota: RequestQuota::new(config.request_bytes),
         })
-    }
-
-    /// Appends the service's metrics to `out` in the Prometheus text format.
-    pub fn metrics_text(&self, core: u16, out: &mut String) {
-        let usage = Usage {
-            response_bytes: self.response_quota.used(),
-            memory_locks: self.concurrency.len() as u64,
-            lock_waits: self.waiters.len() as u64,
-        };
-        self.metrics.write_text(core, &usage, out);
     }
 
     /// Adds broadcast transaction statuses to this core's cache.

@@ -2,6 +2,7 @@
 
 mod cli;
 mod configuration;
+mod metrics;
 
 use std::path::Path;
 

@@ -2,19 +2,15 @@
 
 use std::cell::Cell;
 
-/// The RocksDB calls of one thread since it started. A core's counts exclude its work on the blocking pool.
-#[derive(Debug, Default)]
-pub struct CallCounts {
-    /// Keys that were looked up.
-    pub gets_total: Cell<u64>,
-    /// Iterators that were created.
-    pub iterators_total: Cell<u64>,
-    /// Seeks to a key or to either end.
-    pub seeks_total: Cell<u64>,
-    /// Calls of `next` and `prev`.
-    pub steps_total: Cell<u64>,
-    /// Operations in written batches.
-    pub writes_total: Cell<u64>,
+base::metrics! {
+    /// The RocksDB calls of one thread since it started. A core's counts exclude its work on the blocking pool.
+    pub struct CallCounts("basalt_core_engine_", ["core"]) {
+        Counter gets_total "Keys looked up in RocksDB.";
+        Counter iterators_total "RocksDB iterators created.";
+        Counter seeks_total "Iterator seeks to a key or to either end.";
+        Counter steps_total "Iterator calls of `next` and `prev`.";
+        Counter writes_total "Operations in RocksDB write batches.";
+    }
 }
 
 thread_local! {

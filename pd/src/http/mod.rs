@@ -12,7 +12,7 @@ mod schedulers;
 mod settings;
 mod stores;
 
-use crate::service::{Core, StoreStatus};
+use crate::service::Core;
 use crate::state::{GcScope, State};
 use encoding::{Query, unescape};
 use net::{HttpRequest, HttpResponse};
@@ -156,35 +156,6 @@ async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str], query: &Q
         }
         _ => Err(Failure::not_found()),
     }
-}
-
-/// Renders the leader's metrics, plus the gauges in `more`, in Prometheus's text format.
-pub(crate) fn metrics(core: &Core, more: &[(&str, u64)]) -> String {
-    let stores = core.peek().stores();
-    let statuses: Vec<StoreStatus> = stores.iter().map(|store| core.store_status(store)).collect();
-    let count = |status: StoreStatus| statuses.iter().filter(|other| **other == status).count() as u64;
-    let scheduler = core.scheduler();
-    let operators = scheduler.controller();
-    let state = core.peek();
-    let mut gauges = vec![
-        ("pd_schedule_operators_running", operators.operators().count() as u64),
-        ("pd_schedule_up_stores", count(StoreStatus::Up)),
-        ("pd_regions", core.directory.borrow().len() as u64),
-        ("pd_stores", stores.len() as u64),
-        ("pd_keys", state.space().len() as u64),
-        ("pd_keys_bytes", state.space().bytes() as u64),
-        ("pd_journal_backlog_bytes", core.proposals.backlog() as u64),
-        ("pd_clock_lead_seconds", core.clock_offset().as_secs()),
-    ];
-    gauges.extend_from_slice(more);
-    let by_status = StoreStatus::ALL.map(|status| {
-        format!("pd_cluster_status{{type=\"store_{}_count\"}} {}\n", status.name().to_lowercase(), count(status))
-    });
-    let text = core.metrics.to_prometheus(&gauges) + "# TYPE pd_cluster_status gauge\n" + &by_status.concat();
-    let counts = operators.counts().iter().map(|((name, event), count)| {
-        format!("pd_schedule_operators_count{{type=\"{name}\",event=\"{event}\"}} {count}\n")
-    });
-    text + "# TYPE pd_schedule_operators_count counter\n" + &counts.collect::<String>()
 }
 
 async fn cluster(core: &Core) -> Reply {

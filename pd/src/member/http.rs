@@ -26,7 +26,7 @@ impl HttpHandler for RestHandler {
         let (member, net) = (Rc::clone(&self.member), Rc::clone(&self.net));
         Box::pin(async move {
             if request.method == "GET" && request.path == "/metrics" {
-                return HttpResponse::new(200, "text/plain; version=0.0.4", metrics(&member, &net));
+                return HttpResponse::new(200, "text/plain; version=0.0.4", super::metrics::render(&member, &net));
             }
             let leader = member.leader().map(|leader| leader.id).filter(|leader| *leader != member.own_id());
             match leader {
@@ -219,25 +219,4 @@ fn health(member: &Member) -> Value {
         })
     };
     member.group().members.iter().map(to_json).collect()
-}
-
-fn metrics(member: &Member, net: &NetMetrics) -> String {
-    let node = member.node.borrow();
-    let reloads = member.config.server.tls.as_ref().map(net::Tls::reloads).unwrap_or_default();
-    let raft = [
-        ("pd_net_connections", net.connections.get()),
-        ("pd_net_tls_handshakes_total", net.tls_handshakes_total.get()),
-        ("pd_net_tls_refused_total", net.tls_refused_total.get()),
-        ("pd_net_tls_reloads_total", reloads.swapped),
-        ("pd_net_tls_reloads_refused_total", reloads.refused),
-        ("pd_journal_stalled", u64::from(node.is_stalled())),
-        ("pd_raft_term", node.term()),
-        ("pd_raft_applied_index", node.applied().index),
-        ("pd_raft_is_leader", u64::from(node.leader_term().is_some())),
-    ];
-    drop(node);
-    match member.serving() {
-        Some(term) => http::metrics(&term.core, &raft),
-        None => member.metrics.to_prometheus(&raft),
-    }
 }

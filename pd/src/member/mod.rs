@@ -19,6 +19,7 @@ mod group;
 mod handlers;
 mod http;
 mod join;
+mod metrics;
 mod raft_client;
 mod raft_loop;
 mod status;
@@ -30,6 +31,7 @@ pub(crate) use group::{
 };
 pub(crate) use http::RestHandler;
 pub(crate) use join::{fetch_member_urls, join};
+pub use metrics::metric_families;
 pub(crate) use term::new_cluster_id;
 
 use crate::clock::lease_now;

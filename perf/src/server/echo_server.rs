@@ -59,17 +59,21 @@ fn server() -> Server {
     Server::new(router, Some(page), ServerConfig::default(), metrics)
 }
 
+base::metrics! {
+    #[allow(unused_variables, reason = "the allocation count is per thread")]
+    const METRICS("basalt_", []) = |net: NetMetrics| {
+        Counter net_socket_reads_total "Socket reads that returned data." = net.socket_reads_total.get();
+        Counter net_socket_writes_total "Writes to sockets." = net.socket_writes_total.get();
+        Counter core_allocations_total "Allocations and reallocations by Rust code." = executor::allocations();
+    }
+}
+
 /// Serves `/metrics` with a subset of a node's counters.
 struct MetricsHandler(Rc<NetMetrics>);
 
 impl HttpHandler for MetricsHandler {
     fn handle(&self, _request: HttpRequest) -> LocalFuture<HttpResponse> {
-        let text = format!(
-            "basalt_net_socket_reads_total {}\nbasalt_net_socket_writes_total {}\nbasalt_core_allocations_total {}\n",
-            self.0.socket_reads_total.get(),
-            self.0.socket_writes_total.get(),
-            executor::allocations()
-        );
+        let text = net::encode_metrics(&METRICS.read(&self.0, &[]));
         Box::pin(std::future::ready(HttpResponse::text(200, text)))
     }
 }

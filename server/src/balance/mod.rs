@@ -6,10 +6,10 @@
 mod policy;
 
 use std::cell::{Cell, RefCell};
-use std::fmt::Write as _;
 use std::rc::Rc;
 use std::time::Duration;
 
+use base::metrics::Samples;
 use base::{CoreId, ShardId};
 use futures_util::FutureExt as _;
 pub use policy::{BalanceConfig, BalancePolicy, MigrationPlan};
@@ -38,12 +38,12 @@ impl Balancer {
     pub(crate) fn init(&self, config: BalanceConfig, shard_cores: impl IntoIterator<Item = (ShardId, CoreId)>) {
         *self.policy.borrow_mut() = BalancePolicy::new(config, shard_cores);
     }
+}
 
-    pub(crate) fn metrics_text(&self, out: &mut String) {
-        for (why, counter) in [("load", &self.by_load_total), ("number", &self.by_count_total)] {
-            // Writing to a string cannot fail.
-            let _ = writeln!(out, "basalt_region_moves_total{{core=\"0\",why=\"{why}\"}} {}", counter.get());
-        }
+base::metrics! {
+    pub(crate) const BALANCER_METRICS("basalt_region_", ["core"]) = |counts: Balancer| {
+        Counter moves_total["why"] "Migrations between shards, to balance the `load` or the `number` of regions."
+            = Samples::labelled([(["load"], counts.by_load_total.get()), (["number"], counts.by_count_total.get())]);
     }
 }
 

@@ -4,7 +4,6 @@
 //! because the new PD leader may not know their leaders.
 
 use std::cell::Cell;
-use std::fmt::Write as _;
 use std::rc::Rc;
 
 use base::{PeerId, RegionId};
@@ -60,30 +59,18 @@ impl Kind {
     }
 }
 
-/// Counters of the stream.
-#[derive(Debug, Default)]
-pub(crate) struct PdStreamMetrics {
-    /// The number of times that the stream was opened.
-    streams_total: Cell<u64>,
-    /// Responses by kind, in the order of [`Kind::ALL`].
-    responses_total: [Cell<u64>; 8],
-    /// Operators of unsupported kinds.
-    ignored_total: Cell<u64>,
+base::metrics! {
+    /// Counters of the stream.
+    pub(crate) struct PdStreamMetrics("basalt_pd_", ["core"]) {
+        Counter streams_total "Region heartbeat streams opened to PD.";
+        Counter responses_total as orders_total["kind": Kind::ALL, |(_, name)| name] "Heartbeat responses by kind.";
+        Counter ignored_total as orders_ignored_total "Operators of unsupported kinds.";
+    }
 }
 
 impl PdStreamMetrics {
     fn count(cell: &Cell<u64>) {
         cell.set(cell.get() + 1);
-    }
-
-    /// Appends the counters in the Prometheus text format.
-    pub(crate) fn metrics_text(&self, out: &mut String) {
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "basalt_pd_streams_total{{core=\"0\"}} {}", self.streams_total.get());
-        let _ = writeln!(out, "basalt_pd_orders_ignored_total{{core=\"0\"}} {}", self.ignored_total.get());
-        for ((_, name), counter) in Kind::ALL.iter().zip(&self.responses_total) {
-            let _ = writeln!(out, "basalt_pd_orders_total{{core=\"0\",kind=\"{name}\"}} {}", counter.get());
-        }
     }
 }
 

@@ -16,7 +16,8 @@ use crate::config::ANNOUNCED_VERSION;
 use crate::{Node, NodeIdent};
 use page::page;
 
-pub(crate) use metrics::metrics_text;
+pub(crate) use metrics::core_metrics;
+pub use metrics::metric_families;
 
 /// The node's state, as shown by `/status` and the HTML page.
 #[derive(Clone, Debug, Default, serde::Serialize)]

@@ -30,8 +30,8 @@ pub enum Control {
     Routes(Vec<Route>),
     /// To the core of a region, or to core 0 if the region is unknown: a Raft message.
     Raft(Box<raft_serverpb::RaftMessage>),
-    /// To every core: render its metrics in the Prometheus text format.
-    Metrics { reply: Reply<String> },
+    /// To every core: read its metrics.
+    Metrics { reply: Reply<Vec<base::metrics::Family>> },
     /// To core 0.
     Coordinator(CoordinatorMessage),
     /// To one shard, or to all shards of a core.
