@@ -3,8 +3,8 @@
 //! [`open`] recovers a shard and starts its Raft loop. [`Shard`] is the handle for reads and proposals. Other
 //! operations are functions over that handle, in the public modules.
 //!
-//! A module imports only those before it: `types`, `peer`, `apply`, `state`, `locks`, `raft`, `router`, `read`, `lifecycle`,
-//! `gc`, `snapshot`, `admin`, `migration`, `consistency`, `maintenance`, `status`, `driver`.
+//! A module imports only those before it: `types`, `peer`, `apply`, `state`, `locks`, `raft`, `router`, `read`,
+//! `lifecycle`, `gc`, `snapshot`, `admin`, `migration`, `consistency`, `maintenance`, `status`, `driver`.
 
 /// Implements `From` for each variant of `$outer` that wraps a nested enum.
 macro_rules! from_nested {
@@ -73,8 +73,8 @@ pub use types::load::RegionLoad;
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
 pub use types::records::{
-    ApplyHashRecord, ApplyingRecord, DestroyRangeRecord, EndRecord, MergeRecord, PeerExtra, PeerRecord,
-    SHARD_STATE_KEY, ShardState, SplitRecord,
+    ApplyHashRecord, ApplyingRecord, EndRecord, MergeRecord, PeerExtra, PeerRecord, SHARD_STATE_KEY, ShardState,
+    SplitRecord,
 };
 pub use types::report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
 pub use types::resources::{NodeResources, StorageGauge};

@@ -41,5 +41,5 @@ pub struct Faults {
     /// A member votes immediately after a restart, although it may have acknowledged a lease that is still valid.
     pub vote_after_restart: bool,
     /// A leader whose disk is stalled keeps its leadership.
-    pub leads_with_stalled_disk: bool,
+    pub keeps_leadership_when_stalled: bool,
 }

@@ -122,7 +122,7 @@ impl Core {
         if self.peek().store(store).is_some_and(|store| store.state() != StoreState::Tombstone) {
             self.store_stats.borrow_mut().heartbeat(stats, executor::unix_time().0, executor::now());
         }
-        let (version, alive) = self.write(|state| (state.cluster_version(), state.store_is_alive(store))).await?;
+        let (version, alive) = self.write(|state| (state.cluster_version(), state.mark_store_alive(store))).await?;
         let store = match alive {
             Ok(store) => store,
             Err(error) => {

@@ -196,7 +196,7 @@ impl State {
 
     /// Records a store heartbeat: clears the disconnected mark and moves the store from Preparing to Serving. That
     /// needs no wait, because the store receives its regions gradually.
-    pub fn store_is_alive(&mut self, id: u64) -> Result<metapb::Store, ClusterError> {
+    pub fn mark_store_alive(&mut self, id: u64) -> Result<metapb::Store, ClusterError> {
         let mut store = self.store(id).ok_or_else(|| ClusterError::Refused(format!("store {id} not found")))?;
         if store.state() == StoreState::Tombstone {
             return Err(ClusterError::Tombstone);

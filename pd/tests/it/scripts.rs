@@ -118,7 +118,7 @@ impl World {
                     )
                 }
             },
-            ["alive", id] => done(self.state.store_is_alive(number(id)).map(drop)),
+            ["alive", id] => done(self.state.mark_store_alive(number(id)).map(drop)),
             ["remove_store", id] => done(self.state.remove_store(number(id), false)),
             ["tombstone", id] => {
                 self.state.tombstone_store(number(id));

@@ -5,11 +5,9 @@ use proto::{metapb, raft_cmdpb};
 use raftstore::command;
 use raftstore::membership::to_conf_change;
 
-use crate::peer::checks::epoch_not_match;
-use crate::peer::proposal::{Proposal, header};
-use crate::peer::quorum::keeps_quorum;
-use crate::state::shard::Shard;
-use crate::types::error::RegionError;
+use crate::peer::{Proposal, epoch_not_match, header, keeps_quorum};
+use crate::state::Shard;
+use crate::types::RegionError;
 
 /// Returns whether `peer` is a voter in `next`, even if only until the joint configuration is left.
 fn stays_voter(next: &metapb::Region, peer: u64) -> bool {

@@ -12,17 +12,14 @@ use executor::Class;
 use mvcc::Cf;
 
 use crate::admin::region_size::start_measuring;
-use crate::peer::state::Phase;
+use crate::peer::Phase;
 use crate::router::core::CoreHost;
 use crate::router::message::Reply;
-use crate::state::shard::Shard;
+use crate::state::Shard;
 
 /// Durably deletes `[start, end)` from this shard. The keys have no `z` prefix.
 ///
 /// Costs an engine flush and a scan of the keys that remain in the range.
-///
-/// # Errors
-/// The engine's error.
 async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<(), String> {
     let engine = shard.ctx.engine.clone();
     let (lower, upper) = data_range(start, end);

@@ -22,11 +22,9 @@ use proto::raft_cmdpb::{AdminCmdType, AdminRequest, FinishFlashbackRequest, Prep
 use raftstore::command;
 
 use crate::locks::persist::persist_locks;
-use crate::peer::proposal::{Proposal, WriteResponse, header};
-use crate::peer::state::PeerState;
-use crate::state::shard::Shard;
-use crate::state::write::split_into_entries;
-use crate::types::error::{RegionError, flashback_error};
+use crate::peer::{PeerState, Proposal, WriteResponse, header};
+use crate::state::{Shard, split_into_entries};
+use crate::types::{RegionError, flashback_error};
 
 /// Starts flashback `start_ts` on a region led by this shard, unless it is running. Replaces an abandoned one.
 ///
@@ -58,9 +56,6 @@ pub async fn prepare_flashback(shard: &Shard, context: &Context, start_ts: TimeS
 }
 
 /// Finishes flashback `start_ts` on a region led by this shard, if it is running.
-///
-/// # Errors
-/// The same as for a write.
 pub async fn finish_flashback(shard: &Shard, context: &Context, start_ts: TimeStamp) -> Result<(), RegionError> {
     let data = {
         let peers = shard.peers.borrow();

@@ -38,18 +38,10 @@ use raftstore::command;
 use raftstore::epoch::epoch_of;
 
 use crate::locks::persist::persist_locks;
-use crate::peer::checks::epoch_not_match;
-use crate::peer::meta::PeerMeta;
-use crate::peer::proposal::{Proposal, header};
-use crate::peer::state::{PeerState, Phase};
-use crate::raft::transfer_leader::step_transfer;
-use crate::state::input::MergeInput;
-use crate::state::peer_table::PeersMut;
-use crate::state::shard::Shard;
-use crate::types::context::ShardEvent;
-use crate::types::error::RegionError;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::ready::ReadyBatch;
+use crate::peer::{PeerMeta, PeerState, Phase, Proposal, epoch_not_match, header};
+use crate::raft::step_transfer;
+use crate::state::{MergeInput, PeersMut, Shard};
+use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardEvent};
 
 /// How long the source's leader keeps serving and waits for its followers before it abandons the merge.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,21 +8,14 @@ use proto::raft_cmdpb;
 use raftlog::{LifecycleKind, LogEffect};
 use raftstore::Input as RaftInput;
 
-use crate::apply::admin::{apply_merge, committed_merge, merged_region};
+use crate::apply::{apply_merge, committed_merge, merged_region};
 use crate::lifecycle::record::lifecycle_record;
-use crate::peer::meta::PeerMeta;
-use crate::peer::state::{PeerState, Phase};
-use crate::raft::flush::{AfterFlush, Flusher};
-use crate::raft::log_writer::LogWriter;
-use crate::state::input::{MergeInput, PeerInput};
-use crate::state::run_state::Background;
-use crate::state::shard::{Shard, WRITE_PAUSE_MAX};
-use crate::types::context::ShardEvent;
-use crate::types::error::{RegionError, ShardFailure};
-use crate::types::metrics::add;
-use crate::types::ready::ReadyBatch;
-use crate::types::records::{MergeRecord, put_event};
-use crate::types::tombstone::{Tombstone, merged_away};
+use crate::peer::{PeerMeta, PeerState, Phase};
+use crate::raft::{AfterFlush, Flusher, LogWriter};
+use crate::state::{Background, MergeInput, PeerInput, Shard, WRITE_PAUSE_MAX};
+use crate::types::{
+    MergeRecord, ReadyBatch, RegionError, ShardEvent, ShardFailure, Tombstone, add, merged_away, put_event,
+};
 
 /// Minimum interval between two snapshot requests.
 const SNAPSHOT_REQUEST_INTERVAL: Duration = Duration::from_secs(1);

@@ -15,12 +15,11 @@ use crate::admin::merge::prepare_merge;
 use crate::admin::split::{SplitError, split_at};
 use crate::admin::split_check::{middle_key, split_keys_inside};
 use crate::admin::split_keys::safe_bounds;
-use crate::peer::checks::epoch_not_match;
-use crate::raft::transfer_leader::transfer_leader;
+use crate::peer::epoch_not_match;
+use crate::raft::transfer_leader;
 use crate::router::core::CoreHost;
-use crate::state::shard::Shard;
-use crate::types::error::RegionError;
-use crate::types::operator::{Operator, SplitOperator};
+use crate::state::Shard;
+use crate::types::{Operator, RegionError, SplitOperator};
 
 /// Why an operator failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]

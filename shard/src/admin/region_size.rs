@@ -8,14 +8,9 @@ use executor::Class;
 use futures_channel::oneshot;
 
 use crate::admin::split_check::scan_region;
-use crate::peer::meta::PeerMeta;
-use crate::peer::state::{PeerState, Phase};
-use crate::peer::stats::Measured;
-use crate::state::input::StatsInput;
-use crate::state::run_state::Background;
-use crate::state::shard::Shard;
-use crate::types::context::ShardEvent;
-use crate::types::metrics::add;
+use crate::peer::{Measured, PeerMeta, PeerState, Phase};
+use crate::state::{Background, Shard, StatsInput};
+use crate::types::{ShardEvent, add};
 
 /// Delay before the periodic check retries a failed scan.
 const RETRY_DELAY: Duration = Duration::from_secs(60);

@@ -7,12 +7,12 @@ use proto::{metapb, pdpb, raft_cmdpb};
 use raftstore::command;
 
 use crate::locks::persist::persist_locks;
-use crate::peer::proposal::{Proposal, header};
+use crate::peer::{Proposal, header};
 use crate::router::control::CoordinatorMessage;
 use crate::router::core::CoreHost;
 use crate::router::message::reply;
-use crate::state::shard::Shard;
-use crate::types::error::RegionError;
+use crate::state::Shard;
+use crate::types::RegionError;
 
 /// Why a split failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -27,9 +27,6 @@ pub enum SplitError {
 
 /// Splits `region`, which is on `shard` of this core, at `keys`. Gets ids from PD through core 0, then proposes one
 /// entry. Returns all resulting regions in key order.
-///
-/// # Errors
-/// See [`SplitError`].
 pub async fn split_at(
     host: &Rc<CoreHost>,
     shard: ShardId,
@@ -59,9 +56,6 @@ pub async fn split_at(
 }
 
 /// Splits `region` at the keys of `requests`. Returns all resulting regions in key order.
-///
-/// # Errors
-/// Any [`RegionError`] of the write checks.
 pub async fn propose_split(
     shard: &Shard,
     region: &metapb::Region,

@@ -6,8 +6,8 @@ use engine::{EngineSnapshot, Tier, TtlFilter, data_range};
 use mvcc::Cf;
 use proto::metapb;
 
-use crate::peer::stats::Measured;
-use crate::types::config::ShardConfig;
+use crate::peer::Measured;
+use crate::types::ShardConfig;
 
 #[derive(Default)]
 struct CfSize {
@@ -24,9 +24,6 @@ struct CfSize {
 /// Split keys come from the largest CF, one per `region_split_bytes`. With too many write records they come from the
 /// write CF, also one per `region_split_keys`. There are at most `batch_split_limit`. A last part of less than half the
 /// size stays with its neighbour.
-///
-/// # Errors
-/// The engine's read error.
 pub(crate) fn scan_region(
     snapshot: &EngineSnapshot,
     region: &metapb::Region,
@@ -86,9 +83,6 @@ pub fn split_keys_inside(region: &metapb::Region, mut keys: Vec<Vec<u8>>) -> Vec
 
 /// Returns the key that halves the region's bytes, or `None` if it has fewer than two keys. Reads every block once, so
 /// it must run on the blocking pool.
-///
-/// # Errors
-/// The engine's read error.
 pub(crate) fn middle_key(
     snapshot: &EngineSnapshot,
     region: &metapb::Region,

@@ -9,14 +9,11 @@ use executor::Class;
 use mvcc::Cf;
 use proto::metapb;
 
-use crate::state::shard::Shard;
-use crate::types::config::ApiMode;
+use crate::state::Shard;
+use crate::types::ApiMode;
 
 /// Returns the bounds for a split of `region` at `keys`. Where bounds must be encoded, an encoded key is stripped
 /// of its suffix, and any other key is encoded.
-///
-/// # Errors
-/// The engine's read error.
 pub async fn safe_bounds(
     shard: &Shard,
     api: ApiMode,

@@ -12,8 +12,8 @@ use raftstore::eraftpb::{Entry, EntryType};
 use raftstore::membership::change_peers;
 
 use crate::apply::entry::{check_header, is_split_or_merge};
-use crate::peer::meta::PeerMeta;
-use crate::types::records::MergeRecord;
+use crate::peer::PeerMeta;
+use crate::types::MergeRecord;
 
 /// Returns the peer changes in an admin command; `None` if it is not a conf change.
 pub(crate) fn peer_changes(request: &raft_cmdpb::AdminRequest) -> Option<Vec<raft_cmdpb::ChangePeerRequest>> {
@@ -29,7 +29,7 @@ pub(crate) fn peer_changes(request: &raft_cmdpb::AdminRequest) -> Option<Vec<raf
 /// Returns whether `entry` removes `meta`'s own peer. Such an entry is not applied; the peer is destroyed instead.
 ///
 /// # Panics
-/// As [`super::apply::apply_entry`].
+/// As `apply_entry`.
 pub(crate) fn removes_self(meta: &PeerMeta, entry: &Entry) -> bool {
     if entry.entry_type == EntryType::EntryNormal as i32 {
         return false;
@@ -54,7 +54,7 @@ pub(crate) fn apply_conf_change(meta: &mut PeerMeta, region: metapb::Region, bat
 /// Returns the request if `entry` is a CommitMerge that is still valid for `meta`'s region.
 ///
 /// # Panics
-/// As [`super::apply::apply_entry`].
+/// As `apply_entry`.
 pub(crate) fn committed_merge(meta: &PeerMeta, entry: &Entry) -> Option<raft_cmdpb::CommitMergeRequest> {
     // This runs for every entry, so avoid decoding writes.
     if !is_split_or_merge(entry) {

@@ -12,11 +12,8 @@ use raftstore::eraftpb::{ConfChangeV2, Entry};
 use raftstore::flashback;
 
 use crate::apply::admin::peer_changes;
-use crate::peer::apply_hash::fold_region;
-use crate::peer::checks::epoch_not_match;
-use crate::peer::meta::PeerMeta;
-use crate::peer::stats::WriteStats;
-use crate::types::error::{RegionError, flashback_error};
+use crate::peer::{PeerMeta, WriteStats, epoch_not_match, fold_region};
+use crate::types::{RegionError, flashback_error};
 
 /// The outcome of applying an entry.
 #[derive(Clone, Debug, PartialEq)]

@@ -5,10 +5,8 @@ use raftstore::command::{Command, WriteOp, encode_write};
 use raftstore::eraftpb::Entry;
 
 use crate::apply::entry::{Applied, apply_entry, write_ops};
-use crate::peer::meta::PeerMeta;
-use crate::peer::state::PeerState;
-use crate::types::config::ShardConfig;
-use crate::types::injected_bug::InjectedBug;
+use crate::peer::{PeerMeta, PeerState};
+use crate::types::{InjectedBug, ShardConfig};
 
 /// Injects a divergence bug, if enabled for this peer's role: every 40th entry gets one more byte in a value.
 pub(crate) fn maybe_tampered(config: &ShardConfig, peer: &PeerState, entry: Entry) -> Entry {

@@ -6,10 +6,8 @@ use mvcc::Cf;
 use prost::Message as _;
 use proto::raft_serverpb;
 
-use crate::peer::apply_hash::{ApplyExtra, ApplyHash};
-use crate::peer::meta::PeerMeta;
-use crate::types::records::{PeerExtra, SHARD_STATE_KEY, ShardState, peer_extra_key};
-use crate::types::tombstone::{Tombstone, Tombstones, merged_away};
+use crate::peer::{ApplyExtra, ApplyHash, PeerMeta};
+use crate::types::{PeerExtra, SHARD_STATE_KEY, ShardState, Tombstone, Tombstones, merged_away, peer_extra_key};
 
 /// The contents of the Raft CF.
 pub(crate) struct Stored {

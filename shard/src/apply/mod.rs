@@ -4,3 +4,10 @@ pub(crate) mod admin;
 pub(crate) mod entry;
 pub(crate) mod injected;
 pub(crate) mod load;
+
+pub(crate) use admin::{
+    apply_conf_change, apply_flashback, apply_merge, apply_merge_state, committed_merge, merged_region, removes_self,
+};
+pub(crate) use entry::{Outcome, apply_entry, apply_split, check_changes, is_split_or_merge};
+pub(crate) use injected::{apply_unchecked, maybe_tampered};
+pub(crate) use load::{Stored, load};

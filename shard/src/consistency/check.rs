@@ -22,13 +22,11 @@ use mvcc::{Cf, Modify};
 use proto::{metapb, raft_cmdpb};
 use raftstore::command;
 
-use crate::peer::proposal::{Proposal, header};
-use crate::peer::state::PeerState;
+use crate::peer::{PeerState, Proposal, header};
 use crate::router::core::CoreHost;
 use crate::router::message::Reply;
-use crate::state::shard::Shard;
-use crate::types::error::RegionError;
-use crate::types::report::RegionHash;
+use crate::state::Shard;
+use crate::types::{RegionError, RegionHash};
 
 /// Bytes of keys and values hashed per blocking-pool job.
 const SLICE_BYTES: u64 = 1 << 20;
@@ -41,9 +39,6 @@ const EXPIRY_MARGIN: u64 = 600;
 
 /// Proposes `ComputeHash` for a region led by this shard, and returns the entry's index. The hash excludes garbage
 /// at `safe_point`, or at this shard's safe point if that is higher.
-///
-/// # Errors
-/// The same as for a write.
 pub async fn compute_hash(shard: &Shard, region: RegionId, safe_point: u64) -> Result<u64, RegionError> {
     let safe_point = safe_point.max(shard.ctx.engine.gc_context().safe_points().map_or(0, |points| points.highest()));
     let expiry = executor::unix_time().seconds() + EXPIRY_MARGIN;

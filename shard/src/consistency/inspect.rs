@@ -10,7 +10,7 @@ use mvcc::txn::{Sweep, TimeStamp};
 use mvcc::{Cf, Modify};
 use proto::metapb;
 
-use crate::apply::load::load;
+use crate::apply::load;
 
 /// A peer as stored in the engine.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,9 +27,6 @@ pub struct StoredPeer {
 pub type StoredPair = (usize, Bytes, Bytes);
 
 /// Returns the peers of `store` in this engine, ordered by region.
-///
-/// # Errors
-/// The engine's error.
 pub fn stored_peers(engine: &Engine, store: StoreId) -> Result<Vec<StoredPeer>, String> {
     let metas = load(engine, store)?.metas.into_iter();
     let stored = metas.map(|meta| StoredPeer {
@@ -41,9 +38,6 @@ pub fn stored_peers(engine: &Engine, store: StoreId) -> Result<Vec<StoredPeer>, 
 }
 
 /// Returns all pairs of the data CFs in `[start, end)`, ordered by CF and key.
-///
-/// # Errors
-/// The engine's error.
 pub fn stored_data(engine: &Engine, start: &[u8], end: &[u8]) -> Result<Vec<StoredPair>, String> {
     let snapshot = engine.snapshot();
     let mut pairs = Vec::new();
@@ -59,9 +53,6 @@ pub fn stored_data(engine: &Engine, start: &[u8], end: &[u8]) -> Result<Vec<Stor
 }
 
 /// Like [`stored_data`], without the versions that are garbage at `safe_point`.
-///
-/// # Errors
-/// The engine's error.
 pub fn live_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, String> {
     let bound = |key: &[u8]| Bytes::copy_from_slice(keys::origin_key(key).unwrap_or_default());
     let (lower, upper) = (bound(start), bound(end));

@@ -13,27 +13,18 @@ use raftstore::{Committed, Input as RaftInput};
 
 use crate::admin::merge_commit::MergeTargets;
 use crate::admin::region_size::measure_if_due;
-use crate::apply::admin::{apply_conf_change, apply_flashback, apply_merge_state, committed_merge, removes_self};
-use crate::apply::entry::{Outcome, apply_entry, apply_split};
-use crate::apply::injected::{apply_unchecked, maybe_tampered};
+use crate::apply::{
+    Outcome, apply_conf_change, apply_entry, apply_flashback, apply_merge_state, apply_split, apply_unchecked,
+    committed_merge, maybe_tampered, removes_self,
+};
 use crate::consistency::check::start_hash;
 use crate::lifecycle::event::fresh_peer;
 use crate::lifecycle::record::{initial_hard_state, lifecycle_record, start_effect};
 use crate::lifecycle::removal::{log_conf_change, start_removal};
-use crate::peer::meta::PeerMeta;
-use crate::peer::proposal::{Waiter, WriteResponse};
-use crate::peer::state::{PeerState, Phase};
-use crate::raft::campaign::retry_campaign;
-use crate::raft::log_writer::LogWriter;
-use crate::state::input::{MergeInput, PeerInput};
-use crate::state::run_state::Background;
-use crate::state::shard::{Shard, WRITE_PAUSE_MAX};
-use crate::types::context::ShardEvent;
-use crate::types::error::{RegionError, ShardFailure};
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::ready::ReadyBatch;
-use crate::types::records::{SplitRecord, put_event};
+use crate::peer::{PeerMeta, PeerState, Phase, Waiter, WriteResponse};
+use crate::raft::{LogWriter, retry_campaign};
+use crate::state::{Background, MergeInput, PeerInput, Shard, WRITE_PAUSE_MAX};
+use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, SplitRecord, add, put_event};
 
 /// One apply pass: a write batch, and the actions that follow its write.
 pub(crate) struct ApplyPass<'a> {
@@ -84,9 +75,7 @@ impl<'a> ApplyPass<'a> {
             splits: Vec::new(),
         }
     }
-}
 
-impl ApplyPass<'_> {
     /// Applies entries of `region`, in batches of about `entry_cut_bytes`, each with its peers' apply states.
     pub(crate) async fn apply(&mut self, region: RegionId, entries: Vec<Committed>) -> Result<(), ShardFailure> {
         let mut entries = entries.into_iter().peekable();
@@ -107,7 +96,7 @@ impl ApplyPass<'_> {
 
     /// Applies entries of one region until the batch is full or no entry is left.
     fn apply_some(&mut self, region: RegionId, entries: &mut std::iter::Peekable<std::vec::IntoIter<Committed>>) {
-        let mut peers = self.shard.peers.borrow_mut();
+        let (ctx, mut peers) = (&self.shard.ctx, self.shard.peers.borrow_mut());
         // A stopped peer applies nothing more, because the flush that it waits for would not cover it.
         let Some(peer) =
             peers.get_mut(&region).filter(|peer| peer.phase != Phase::Stopped && !peer.removal.pending_remove)
@@ -121,7 +110,7 @@ impl ApplyPass<'_> {
         }
         self.touched.insert(region);
         // A consistency check hashes the engine's contents, so its entry must be the last of a batch.
-        while self.batch.data_bytes() < self.shard.ctx.config.entry_cut_bytes && self.hashes.is_empty() {
+        while self.batch.data_bytes() < ctx.config.entry_cut_bytes && self.hashes.is_empty() {
             let Some(Committed { entry, proposal }) = entries.next() else { return };
             if removes_self(&peer.meta, &entry) {
                 start_removal(self.shard, region, peer);
@@ -135,20 +124,15 @@ impl ApplyPass<'_> {
                 self.merges.add(region);
                 return;
             }
-            add(&self.shard.ctx.metrics.applied_total, 1);
-            let entry = maybe_tampered(&self.shard.ctx.config, peer, entry);
-            let effect = match self.shard.ctx.config.is_injected(InjectedBug::EpochUnchecked) {
+            add(&ctx.metrics.applied_total, 1);
+            let entry = maybe_tampered(&ctx.config, peer, entry);
+            let effect = match ctx.config.is_injected(InjectedBug::EpochUnchecked) {
                 true => apply_unchecked(&mut peer.meta, &entry, &mut self.batch),
                 false => apply_entry(&mut peer.meta, &entry, &mut self.batch),
             };
             peer.consistency.hash_checkpoints.record(&peer.meta);
             self.txn_bytes += effect.txn_bytes;
-            peer.activity.unmeasured.0 += effect.bytes;
-            peer.activity.unmeasured.1 += effect.keys;
-            peer.activity.traffic.bytes_written += effect.bytes;
-            peer.activity.traffic.keys_written += effect.keys;
-            peer.activity.load.count_operation();
-            peer.activity.load.count_data(effect.keys, effect.bytes);
+            peer.activity.record_write(effect.keys, effect.bytes);
             let mut done = WriteResponse { index: entry.index, ..Default::default() };
             let mut result = Ok(());
             match effect.outcome {
@@ -159,21 +143,21 @@ impl ApplyPass<'_> {
                     let before = peer.meta.region.clone();
                     apply_conf_change(&mut peer.meta, next.clone(), &mut self.batch);
                     peer.lease.revoke();
-                    if peer.is_leader() || !self.shard.ctx.config.is_injected(InjectedBug::ConfChangeIgnored) {
+                    if peer.is_leader() || !ctx.config.is_injected(InjectedBug::ConfChangeIgnored) {
                         peer.raft.handle(RaftInput::ConfChanged { change, region: next });
                     }
                     log_conf_change(self.shard, region, peer, &before, entry.index, self.ready);
                     self.regions_to_report.push(region);
                 }
                 Outcome::Merging { region: next, merge } => {
-                    add(&self.shard.ctx.metrics.merge_rollbacks_total, u64::from(merge.is_none()));
+                    add(&ctx.metrics.merge_rollbacks_total, u64::from(merge.is_none()));
                     let frozen = merge.is_some();
                     apply_merge_state(&mut peer.meta, next, merge, &mut self.batch);
                     peer.raft.set_region((*peer.meta.region).clone());
                     peer.lease.revoke();
                     self.regions_to_report.push(region);
                     // The node withholds the region's heartbeats until it knows the new version.
-                    self.shard.ctx.emit(ShardEvent::RangeChanged {
+                    ctx.emit(ShardEvent::RangeChanged {
                         region: (*peer.meta.region).clone(),
                         bytes: peer.meta.approximate_bytes,
                     });
@@ -206,7 +190,7 @@ impl ApplyPass<'_> {
         }
     }
 
-    fn apply_split(&mut self, peer: &mut PeerState, index: u64, regions: Vec<proto::metapb::Region>) {
+    fn apply_split(&mut self, peer: &mut PeerState, index: u64, regions: Vec<metapb::Region>) {
         let event = self.shard.peers.next_event();
         let record = SplitRecord { index, regions: regions.clone() };
         let resolved_ts = peer.resolved_ts();

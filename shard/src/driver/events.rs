@@ -10,8 +10,8 @@ use crate::router::control::CoordinatorMessage;
 use crate::router::core::CoreHost;
 use crate::router::message::Route;
 use crate::router::raft_client::RaftClient;
-use crate::state::shard::Environment;
-use crate::types::context::ShardEvent;
+use crate::state::Environment;
+use crate::types::ShardEvent;
 
 /// Connects the shards of `host` to their core, to core 0 and to other stores. `observe` receives the events that
 /// the node handles itself: [`ShardEvent::Failed`] and [`ShardEvent::BecameLeader`].

@@ -22,11 +22,10 @@ use futures_util::future::LocalBoxFuture;
 use prost::Message as _;
 use raftlog::{HardState, Lifecycle, LifecycleKind, LogConfig, LogEffect, Position, RaftLog, Record, Scope};
 
-use crate::apply::entry::apply_split;
+use crate::apply::apply_split;
 use crate::driver::replay::{Loaded, OpenError, RecoveringPeer, Replay, load_shard, open_failed};
-use crate::peer::apply_hash::ApplyHash;
-use crate::peer::meta::PeerMeta;
-use crate::types::records::{EndRecord, SplitRecord, put_event};
+use crate::peer::{ApplyHash, PeerMeta};
+use crate::types::{EndRecord, SplitRecord, put_event};
 
 /// The corruption found in a shard, and what was accepted.
 #[derive(Clone, Debug, Default)]
@@ -75,7 +74,7 @@ pub struct CorruptRegion {
 }
 
 /// Checks a shard of a stopped node for log corruption. With `accept`, also accepts it, so that single-replica regions
-/// serve again from the next start. The other parameters are those of [`open`](super::open).
+/// serve again from the next start. The other parameters are those of `open`.
 ///
 /// # Errors
 /// See [`OpenError`]. Partial progress is kept, and the call can be repeated.

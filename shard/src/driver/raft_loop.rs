@@ -9,12 +9,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::{RegionId, hash};
+use base::hash;
 use engine::EngineError;
 use futures_channel::oneshot;
 use futures_util::FutureExt as _;
 use raftlog::{RaftLog, Record};
-use raftstore::{Committed, Input as RaftInput};
+use raftstore::Input as RaftInput;
 
 use crate::admin::merge::{check_merge, step_merge_proposal_done, tick_merge};
 use crate::admin::merge_commit::{MergeTargets, merge_flushed};
@@ -29,24 +29,18 @@ use crate::locks::persist::persist_sole_voter_locks;
 use crate::maintenance::repair::{drop_dead_files, files_dropped, tick_repairs};
 use crate::migration::freeze::{FrozenPeers, unfreeze};
 use crate::migration::precopy::step_precopy;
-use crate::raft::campaign::activate_peer;
-use crate::raft::effects::{collect_effects, notify_persisted, send_persisted_messages, start_fetches, step_fetched};
-use crate::raft::flush::{AfterFlush, Flusher, final_flush};
-use crate::raft::log_stall::resign_leaders;
-use crate::raft::log_writer::LogWriter;
-use crate::raft::step::{step_propose, step_raft, tick_peer};
-use crate::raft::transfer_leader::{step_reclaim, step_transfer};
+use crate::raft::{
+    AfterFlush, Flusher, LogWriter, activate_peer, collect_effects, final_flush, notify_persisted, resign_leaders,
+    send_persisted_messages, start_fetches, step_fetched, step_propose, step_raft, step_reclaim, step_transfer,
+    tick_peer,
+};
 use crate::read::read_index::step_read;
 use crate::snapshot::install::{finish_ingest, ingest_done, ingest_flushed, step_ingest};
 use crate::snapshot::send::{SnapshotSender, step_snapshot_sent};
-use crate::state::input::{EngineInput, Input, LifecycleInput, MergeInput, MigrationInput, PeerInput, StatsInput};
-use crate::state::shard::Shard;
-use crate::types::context::ShardEvent;
-use crate::types::disk_usage::DiskUsage;
-use crate::types::error::{RegionError, ShardFailure, engine_failed};
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::ready::ReadyBatch;
+use crate::state::{EngineInput, Input, LifecycleInput, MergeInput, MigrationInput, PeerInput, Shard, StatsInput};
+use crate::types::{
+    CommittedEntries, DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, add, engine_failed,
+};
 
 /// A shard's Raft loop. It owns the state that no other task accesses, and alone orders the work of those owners.
 pub(crate) struct RaftLoop {
@@ -280,7 +274,7 @@ impl RaftLoop {
 
     /// Applies the `deferred` entries and then the newly committed ones. While a peer's entries are deferred,
     /// [`raftstore::RaftConfig::applying_bytes_max`] bounds its backlog.
-    async fn apply(&mut self, deferred: Vec<(RegionId, Vec<Committed>)>) -> Result<(), ShardFailure> {
+    async fn apply(&mut self, deferred: CommittedEntries) -> Result<(), ShardFailure> {
         let (committed, is_ingesting) = (self.ready.take_committed(), self.gate.ingesting().is_some());
         let mut pass = ApplyPass::new(&self.shard, &self.log, &mut self.ready, &mut self.merges, is_ingesting);
         for (region, entries) in deferred.into_iter().chain(committed) {

@@ -23,20 +23,11 @@ use crate::maintenance::compaction::Maintenance;
 use crate::maintenance::engine_monitor::watch_engine;
 use crate::maintenance::gaps::erase_gaps;
 use crate::maintenance::scrub::run_scrub;
-use crate::peer::lease::no_vote_ticks;
-use crate::peer::meta::PeerMeta;
-use crate::peer::state::{PeerState, Phase};
-use crate::raft::flush::retry_on_no_space;
+use crate::peer::{PeerMeta, PeerState, Phase, no_vote_ticks};
+use crate::raft::retry_on_no_space;
 use crate::router::region_map::{Claim, Placement};
-use crate::state::input::PeerInput;
-use crate::state::peer_table::PeerTable;
-use crate::state::run_state::RunState;
-use crate::state::shard::{Environment, Shard};
-use crate::types::config::ShardConfig;
-use crate::types::context::ShardContext;
-use crate::types::metrics::ShardMetrics;
-use crate::types::records::put_event;
-use crate::types::tombstone::Tombstones;
+use crate::state::{Environment, PeerInput, PeerTable, RunState, Shard};
+use crate::types::{ShardConfig, ShardContext, ShardMetrics, Tombstones, put_event};
 
 /// A recovered shard that does not serve yet.
 pub struct Opened {
@@ -110,9 +101,6 @@ impl Opened {
 /// Opens shard `id` of `store` on `engine`, with its log in `log_dir` and its snapshot SSTs in `snap_dir`.
 ///
 /// A corrupt log leaves the shard unmodified, with the engine's peers closed. See [`inspect_corruption`].
-///
-/// # Errors
-/// See [`OpenError`].
 #[allow(clippy::too_many_arguments, reason = "the parts of a shard, passed once")]
 pub fn open<'a>(
     id: ShardId,

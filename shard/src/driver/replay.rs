@@ -11,46 +11,31 @@ use raftlog::{
 };
 use raftstore::eraftpb::{Entry, HardState};
 
-use crate::apply::admin::{apply_conf_change, apply_flashback, apply_merge, apply_merge_state, removes_self};
-use crate::apply::entry::{Outcome, apply_entry, apply_split, is_split_or_merge};
-use crate::apply::load::{Stored, load};
-use crate::peer::meta::{PeerMeta, erase_range, meta_from_record, range_of};
-use crate::raft::flush::retry_on_no_space;
-use crate::snapshot::install::{ingest_files, write_snapshot_pairs};
-use crate::types::config::ShardConfig;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::records::{
-    ApplyingRecord, EndRecord, MergeRecord, PeerRecord, SplitRecord, decode_entries, put_event,
+use crate::apply::{
+    Outcome, Stored, apply_conf_change, apply_entry, apply_flashback, apply_merge, apply_merge_state, apply_split,
+    is_split_or_merge, load, removes_self,
 };
-use crate::types::tombstone::{Tombstone, Tombstones, merge_tombstones, merged_away};
+use crate::peer::{PeerMeta, erase_range, meta_from_record, range_of};
+use crate::raft::retry_on_no_space;
+use crate::snapshot::install::{ingest_files, write_snapshot_pairs};
+use crate::types::{
+    ApplyingRecord, EndRecord, InjectedBug, MergeRecord, PeerRecord, ShardConfig, SplitRecord, Tombstone, Tombstones,
+    decode_entries, merge_tombstones, merged_away, put_event,
+};
 
 /// Why a shard could not be opened.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "some field names say it all")]
 pub enum OpenError {
     /// The engine could not be read or written.
     #[error("engine of shard {shard}: {why}")]
-    Engine {
-        /// The shard.
-        shard: ShardId,
-        /// The engine's error.
-        why: String,
-    },
+    Engine { shard: ShardId, why: String },
     /// The log could not be opened.
     #[error("raft log of shard {shard}: {why}")]
-    Log {
-        /// The shard.
-        shard: ShardId,
-        /// The log's error.
-        why: String,
-    },
+    Log { shard: ShardId, why: String },
     /// The engine and the log contradict each other.
     #[error("shard {shard} is inconsistent: {why}")]
-    Inconsistent {
-        /// The shard.
-        shard: ShardId,
-        /// The contradiction.
-        why: String,
-    },
+    Inconsistent { shard: ShardId, why: String },
 }
 
 pub(crate) fn open_failed(shard: ShardId, error: &dyn std::fmt::Display) -> OpenError {
@@ -199,7 +184,7 @@ pub(crate) struct Replay<'a> {
     pub(super) yielded_at: usize,
     /// The log has lost durable records.
     pub(super) is_corrupt: bool,
-    /// Replay everything readable and discard the rest. See [`accept`].
+    /// Replay everything readable and discard the rest. See `log_repair`.
     pub(super) accepting: bool,
     /// See [`Acceptance::shared`].
     pub(super) shared: Vec<(Bytes, Bytes)>,

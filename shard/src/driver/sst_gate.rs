@@ -3,9 +3,10 @@
 use base::RegionId;
 use raftstore::Committed;
 
-use crate::apply::entry::is_split_or_merge;
+use crate::apply::is_split_or_merge;
 use crate::snapshot::install::Ingesting;
-use crate::state::input::LifecycleInput;
+use crate::state::LifecycleInput;
+use crate::types::CommittedEntries;
 
 /// An operation on SSTs that runs in the background.
 pub(crate) enum SstOp {
@@ -19,7 +20,7 @@ pub(crate) enum SstOp {
 #[derive(Default)]
 pub(crate) struct SstGate {
     running: Option<SstOp>,
-    entries: Vec<(RegionId, Vec<Committed>)>,
+    entries: CommittedEntries,
     events: Vec<LifecycleInput>,
 }
 
@@ -37,7 +38,7 @@ impl SstGate {
     }
 
     /// Returns the finished operation, and the entries and events that it deferred.
-    pub(crate) fn open(&mut self) -> (SstOp, Vec<(RegionId, Vec<Committed>)>, Vec<LifecycleInput>) {
+    pub(crate) fn open(&mut self) -> (SstOp, CommittedEntries, Vec<LifecycleInput>) {
         let SstGate { running, entries, events } = std::mem::take(self);
         (running.expect("only a running SST operation finishes"), entries, events)
     }

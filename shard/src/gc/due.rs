@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use base::RegionId;
 use engine::SafePoints;
 
-use crate::peer::state::{PeerState, Phase};
-use crate::state::shard::Shard;
-use crate::types::metrics::add;
+use crate::peer::{PeerState, Phase};
+use crate::state::Shard;
+use crate::types::add;
 
 /// A region is swept when 1/N of it is estimated to be garbage. Equivalent to TiKV's `gc.ratio-threshold`.
 const GARBAGE_FRACTION: u64 = 10;

@@ -5,9 +5,8 @@ use executor::Class;
 use mvcc::Horizon;
 use proto::metapb;
 
-use crate::state::run_state::Background;
-use crate::state::shard::Shard;
-use crate::types::records::PeerRecord;
+use crate::state::{Background, Shard};
+use crate::types::PeerRecord;
 
 /// Raises the safe points, and wakes the GC worker if one has advanced.
 pub fn raise_safe_point(shard: &Shard, safe_points: impl Into<SafePoints>) {

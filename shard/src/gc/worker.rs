@@ -38,12 +38,9 @@ use mvcc::{Cf, GarbageForecast, Horizon, Modify, ReadError};
 use proto::metapb;
 
 use crate::gc::due::{due_bytes, due_regions, is_collectable};
-use crate::peer::state::PeerState;
-use crate::state::input::StatsInput;
-use crate::state::run_state::Background;
-use crate::state::shard::Shard;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
+use crate::peer::PeerState;
+use crate::state::{Background, Shard, StatsInput};
+use crate::types::{InjectedBug, add};
 
 /// Records scanned per blocking-pool job. Takes a few milliseconds from memory.
 const SLICE_RECORDS: u64 = 4096;

@@ -29,19 +29,15 @@ use raftstore::LogPosition;
 use crate::lifecycle::record::{
     initial_hard_state, lifecycle_record, logged_hard_state, removal_record, start_effect, start_effect_with,
 };
-use crate::peer::lease::{no_vote_period, no_vote_ticks};
-use crate::peer::meta::{INITIAL_INDEX, PeerMeta, erase_range, meta_from_record};
-use crate::peer::state::{PeerState, Phase};
-use crate::raft::flush::{AfterFlush, Flusher};
-use crate::raft::log_writer::LogWriter;
-use crate::state::input::{EventReply, LifecycleInput, PeerInput};
-use crate::state::shard::{Shard, WRITE_PAUSE_MAX};
-use crate::types::context::ShardEvent;
-use crate::types::error::{RegionError, ShardFailure, busy};
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::records::{PeerRecord, decode_entries, hard_state_from_record, put_event};
-use crate::types::tombstone::Tombstone;
+use crate::peer::{
+    INITIAL_INDEX, PeerMeta, PeerState, Phase, erase_range, meta_from_record, no_vote_period, no_vote_ticks,
+};
+use crate::raft::{AfterFlush, Flusher, LogWriter};
+use crate::state::{EventReply, LifecycleInput, PeerInput, Shard, WRITE_PAUSE_MAX};
+use crate::types::{
+    InjectedBug, PeerRecord, RegionError, ShardEvent, ShardFailure, Tombstone, add, busy, decode_entries,
+    hard_state_from_record, put_event,
+};
 
 /// Creates the local peer of the cluster's first region.
 ///

@@ -3,9 +3,9 @@
 use base::RegionId;
 use raftlog::{HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Position, Record, Scope};
 
-use crate::peer::meta::{INITIAL_INDEX, PeerMeta, range_of};
-use crate::raft::log_writer::LogWriter;
-use crate::types::records::EndRecord;
+use crate::peer::{INITIAL_INDEX, PeerMeta, range_of};
+use crate::raft::LogWriter;
+use crate::types::EndRecord;
 
 /// Builds a lifecycle record for `meta`'s peer.
 pub(crate) fn lifecycle_record(

@@ -15,11 +15,9 @@ use proto::metapb;
 use raftlog::{HardState, Record};
 use raftstore::Input as RaftInput;
 
-use crate::peer::state::PeerState;
-use crate::state::input::{LifecycleInput, PeerInput};
-use crate::state::shard::Shard;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::ready::ReadyBatch;
+use crate::peer::PeerState;
+use crate::state::{LifecycleInput, PeerInput, Shard};
+use crate::types::{InjectedBug, ReadyBatch};
 
 /// Handles a committed entry that removes `peer`.
 pub(crate) fn start_removal(shard: &Shard, region: RegionId, peer: &mut PeerState) {

@@ -6,10 +6,9 @@
 
 use proto::metapb;
 
-use crate::peer::state::{PeerState, Phase};
-use crate::state::shard::Shard;
-use crate::types::context::ShardEvent;
-use crate::types::injected_bug::InjectedBug;
+use crate::peer::{PeerState, Phase};
+use crate::state::Shard;
+use crate::types::{InjectedBug, ShardEvent};
 
 /// Runs on each tick. Reports `peer` to the node if it has had no leader for too long.
 pub(crate) fn check_leader_missing(shard: &Shard, peer: &mut PeerState) {

@@ -5,7 +5,7 @@
 //!
 //! The peer does vote, or a region could not survive the loss of a voter while another is uninitialized. A split or a
 //! snapshot may later create the peer on any shard, so every shard logs the vote before the response is sent. The log
-//! keeps the vote when the peer is created: see [`logged_hard_state`](super::lifecycle::logged_hard_state).
+//! keeps the vote when the peer is created: see `logged_hard_state`.
 //!
 //! Such votes are expensive, and they stay in the logs of the other shards. Most uninitialized peers are created by a
 //! split within milliseconds, so they vote only after their region has had no leader for an election timeout.
@@ -22,13 +22,11 @@ use proto::raft_serverpb::RaftMessage;
 use raftlog::{HardState, Record};
 use raftstore::eraftpb::{Message, MessageType};
 
-use crate::raft::log_writer::LogWriter;
+use crate::raft::LogWriter;
 use crate::router::core::CoreHost;
 use crate::router::message::Reply;
-use crate::state::input::{Input, UninitializedVote};
-use crate::state::shard::Shard;
-use crate::types::error::ShardFailure;
-use crate::types::ready::ReadyBatch;
+use crate::state::{Input, Shard, UninitializedVote};
+use crate::types::{ReadyBatch, ShardFailure};
 
 /// Maximum number of tracked regions. Uninitialized peers of further regions do not vote.
 const REGIONS_MAX: usize = 10_000;

@@ -18,7 +18,7 @@
 //! - A split, merge, flashback, migration or leader transfer first persists all locks, each under its latch. Memory
 //!   accepts no new locks for a while, so that this terminates. If that time is too short, only locks are lost.
 //! - A lock entry behind a split or merge fails at apply because its epoch is stale. Its request therefore waits for
-//!   the apply even if `pipelined` is set ([`Shard::will_apply`]).
+//!   the apply even if `pipelined` is set ([`will_apply`]).
 //!
 //! Reads are unaffected, because pessimistic locks never block them.
 
@@ -30,10 +30,9 @@ use mvcc::txn::PessimisticLocks as LockTable;
 use mvcc::{Cf, Modify};
 use proto::kvrpcpb;
 
-use crate::peer::state::{PeerState, Phase};
-use crate::state::shard::Shard;
-use crate::types::config::PessimisticConfig;
-use crate::types::error::RegionError;
+use crate::peer::{PeerState, Phase};
+use crate::state::Shard;
+use crate::types::{PessimisticConfig, RegionError};
 
 /// Calls `inspect` with the in-memory locks of `region`. A command does this together with taking its snapshot.
 pub fn with_memory_locks<T>(shard: &Shard, region: RegionId, inspect: impl FnOnce(&LockTable) -> T) -> T {

@@ -10,11 +10,9 @@ use mvcc::txn::{LocksByKey, to_modifies};
 use proto::kvrpcpb;
 
 use crate::locks::memory::{remove_memory_locks, with_memory_locks};
-use crate::peer::proposal::Retry;
-use crate::peer::state::PeerState;
-use crate::state::input::PeerInput;
-use crate::state::shard::Shard;
-use crate::types::error::RegionError;
+use crate::peer::{PeerState, Retry};
+use crate::state::{PeerInput, Shard};
+use crate::types::RegionError;
 
 /// How long new locks bypass memory after a region's locks are persisted. The operation that follows takes less time.
 const SUSPEND_DURATION: Duration = Duration::from_secs(3);

@@ -15,13 +15,9 @@ use mvcc::Cf;
 
 use crate::admin::region_size::start_measuring;
 use crate::maintenance::gaps::gaps;
-use crate::peer::state::{PeerState, Phase};
-use crate::peer::stats::{DEAD_BYTES_MIN, PeerChecks};
-use crate::state::corrupt_files::EngineRange;
-use crate::state::run_state::Background;
-use crate::state::shard::Shard;
-use crate::types::disk_usage::DiskUsage;
-use crate::types::metrics::add;
+use crate::peer::{DEAD_BYTES_MIN, PeerChecks, PeerState, Phase};
+use crate::state::{Background, EngineRange, Shard};
+use crate::types::{DiskUsage, add};
 
 /// A region is rescanned when its size may be off by 1/N: while it is written to, and once it is idle.
 const BUSY_DRIFT: u64 = 2;

@@ -7,8 +7,7 @@ use base::Instant;
 use executor::Class;
 use futures_util::FutureExt as _;
 
-use crate::state::run_state::Background;
-use crate::state::shard::Shard;
+use crate::state::{Background, Shard};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

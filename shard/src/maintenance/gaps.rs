@@ -4,8 +4,7 @@ use base::keys;
 use engine::{EncodedBatch, Tier, data_range};
 use mvcc::Cf;
 
-use crate::state::corrupt_files::EngineRange;
-use crate::state::shard::Shard;
+use crate::state::{EngineRange, Shard};
 
 /// Returns the ranges that belong to no local or incoming peer, in ascending order.
 pub(crate) fn gaps(shard: &Shard) -> Vec<EngineRange> {

@@ -18,15 +18,9 @@ use executor::Class;
 use mvcc::Cf;
 
 use crate::maintenance::gaps::gaps;
-use crate::peer::meta::PeerMeta;
-use crate::peer::repair::next_backoff;
-use crate::peer::state::{PeerState, Phase};
-use crate::state::corrupt_files::CorruptFile;
-use crate::state::input::{EngineInput, PeerInput};
-use crate::state::shard::Shard;
-use crate::types::error::{ShardFailure, engine_failed};
-use crate::types::metrics::add;
-use crate::types::records::put_event;
+use crate::peer::{PeerMeta, PeerState, Phase, next_backoff};
+use crate::state::{CorruptFile, EngineInput, PeerInput, Shard};
+use crate::types::{ShardFailure, add, engine_failed, put_event};
 
 /// Maximum peers per shard that wait for a snapshot. Each lags behind its leader meanwhile.
 const REQUESTS_MAX: usize = 2;

@@ -8,10 +8,8 @@ use engine::{ScrubCursor, SstFile};
 use executor::Class;
 use mvcc::Cf;
 
-use crate::state::run_state::Background;
-use crate::state::shard::Shard;
-use crate::types::config::MaintenanceConfig;
-use crate::types::metrics::add;
+use crate::state::{Background, Shard};
+use crate::types::{MaintenanceConfig, add};
 
 const SLICE_BYTES: u64 = 256 << 10;
 

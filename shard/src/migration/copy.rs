@@ -14,8 +14,8 @@ use crate::router::core::CoreHost;
 use crate::router::message::{ReplyReceiver, reply};
 use crate::router::region_map::MigrationTicket;
 use crate::snapshot::format::{CHUNK_BYTES, read_chunk};
-use crate::state::shard::Shard;
-use crate::types::error::MigrationError;
+use crate::state::Shard;
+use crate::types::MigrationError;
 
 /// Maximum chunks in flight. The source reads the next chunk while the target writes earlier ones.
 const CHUNKS_IN_FLIGHT: usize = 4;

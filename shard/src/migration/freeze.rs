@@ -7,13 +7,10 @@ use executor::Class;
 use futures_channel::oneshot;
 use raftlog::RaftLog;
 
-use crate::peer::state::Phase;
-use crate::raft::log_writer::LogWriter;
-use crate::state::input::Departure;
-use crate::state::shard::Shard;
-use crate::types::error::RegionError;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::records::TAIL_BYTES_MAX;
+use crate::peer::Phase;
+use crate::raft::LogWriter;
+use crate::state::{Departure, Shard};
+use crate::types::{InjectedBug, RegionError, TAIL_BYTES_MAX};
 
 /// The frozen peers that have yet to be released to their migrations, each with the migration's reply.
 #[derive(Default)]

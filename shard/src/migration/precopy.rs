@@ -20,13 +20,12 @@ use proto::metapb;
 
 use crate::migration::copy::{call_core, copy, send_changes};
 use crate::migration::step_down::step_down;
-use crate::peer::state::{Delta, PeerState, Phase};
+use crate::peer::{Delta, PeerState, Phase};
 use crate::router::control::MigrationMessage;
 use crate::router::core::CoreHost;
 use crate::router::region_map::MigrationTicket;
-use crate::state::input::MigrationInput;
-use crate::state::shard::Shard;
-use crate::types::error::{MigrationError, RegionError};
+use crate::state::{MigrationInput, Shard};
+use crate::types::{MigrationError, RegionError};
 
 /// A delta up to this size is sent and written within a few milliseconds.
 const SMALL_DELTA_BYTES: usize = 256 << 10;
@@ -68,9 +67,6 @@ pub(crate) fn discard_delta(shard: &Shard, region: RegionId) {
 }
 
 /// Pre-copies a large region until its delta is small. Returns `false` if the region is to be copied while frozen.
-///
-/// # Errors
-/// See [`MigrationError`].
 pub(crate) async fn precopy(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
@@ -112,9 +108,6 @@ pub(crate) async fn catch_up(
 }
 
 /// Sends a delta to the target shard. Fails if the delta was discarded.
-///
-/// # Errors
-/// As [`catch_up`].
 pub(crate) async fn send_delta(
     host: &Rc<CoreHost>,
     ticket: &MigrationTicket,

@@ -39,10 +39,8 @@ use crate::migration::step_down::step_down;
 use crate::router::control::{CoordinatorMessage, MigrationMessage};
 use crate::router::core::CoreHost;
 use crate::router::region_map::MigrationTicket;
-use crate::state::input::{Departure, LifecycleInput, MigrationInput};
-use crate::state::shard::Shard;
-use crate::types::error::{MigrationError, RegionError};
-use crate::types::records::region_of;
+use crate::state::{Departure, LifecycleInput, MigrationInput, Shard};
+use crate::types::{MigrationError, RegionError, region_of};
 
 /// Migrates `ticket.region` from a shard of this core, and returns when both sides have finished. `at_once` is for a
 /// merge source, whose other peers may be gone: it waits for neither a leader nor a permit.

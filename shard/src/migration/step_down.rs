@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use base::{PeerId, RegionId};
 
-use crate::peer::state::PeerState;
-use crate::raft::transfer_leader::transfer_leader;
-use crate::state::input::MigrationInput;
-use crate::state::shard::Shard;
-use crate::types::error::{MigrationError, RegionError};
+use crate::peer::PeerState;
+use crate::raft::transfer_leader;
+use crate::state::{MigrationInput, Shard};
+use crate::types::{MigrationError, RegionError};
 
 /// Timeout and poll interval for the leader transfer and the permit.
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(3);

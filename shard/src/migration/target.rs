@@ -9,11 +9,9 @@ use executor::Class;
 use raftlog::LogEntry;
 
 use crate::gc::safe_point::adopt_gc_horizon;
-use crate::peer::meta::erase_range;
-use crate::state::input::{LifecycleInput, MigrationInput, PeerInput};
-use crate::state::shard::Shard;
-use crate::types::error::MigrationError;
-use crate::types::records::{PeerRecord, region_of};
+use crate::peer::erase_range;
+use crate::state::{LifecycleInput, MigrationInput, PeerInput, Shard};
+use crate::types::{MigrationError, PeerRecord, region_of};
 
 /// Reserves and clears the range for `region`.
 pub(crate) async fn prepare(

@@ -28,10 +28,7 @@ use proto::metapb;
 use crate::peer::meta::{INITIAL_INDEX, PeerMeta};
 use crate::peer::state::{PeerState, Phase};
 use crate::peer::stats::StatsRecord;
-use crate::types::context::ShardContext;
-use crate::types::error::RegionError;
-use crate::types::metrics::add;
-use crate::types::records::ApplyHashRecord;
+use crate::types::{ApplyHashRecord, RegionError, ShardContext, add};
 
 /// Entries between two checkpoints. Checkpoints let peers with different applied indexes compare their hashes.
 const CHECKPOINT_INTERVAL: u64 = 64;
@@ -335,7 +332,7 @@ impl PeerState {
     /// The peer then stops reading, voting and applying. Its data stays for diagnosis until it is replaced or removed.
     ///
     /// # Panics
-    /// On a mismatch, if [`ShardConfig::halts_on_divergence`](super::ShardConfig) is set.
+    /// On a mismatch, if `ShardConfig::halts_on_divergence` is set.
     pub(crate) fn check_leader_hash(&mut self, ctx: &ShardContext, leader: u64, report: &Bytes) -> bool {
         // Other implementations may use this field for other data.
         let Ok(report) = HashReport::decode(report.clone()) else { return true };

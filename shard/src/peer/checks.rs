@@ -6,7 +6,7 @@ use proto::{kvrpcpb, metapb};
 
 use crate::peer::meta::PeerMeta;
 use crate::peer::state::{ELECTION_WAIT_MAX, PeerState, Phase};
-use crate::types::error::{RegionError, flashback_error};
+use crate::types::{RegionError, flashback_error};
 
 impl PeerState {
     /// Builds the error for a request with epoch `version`, listing the known regions that may contain its keys.

@@ -23,12 +23,7 @@ use futures_channel::oneshot;
 use raftstore::Input as RaftInput;
 
 use crate::peer::state::PeerState;
-use crate::types::config::ShardConfig;
-use crate::types::context::ShardContext;
-use crate::types::error::RegionError;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::ready::ReadyBatch;
+use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardConfig, ShardContext, add};
 
 /// How long a read waits for its read index. Clients give up after a few such timeouts.
 pub(crate) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);

@@ -12,11 +12,7 @@ use proto::{metapb, raft_serverpb};
 use raftstore::eraftpb::{Message, MessageType};
 
 use crate::peer::state::PeerState;
-use crate::types::config::ShardConfig;
-use crate::types::context::ShardContext;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::ready::ReadyBatch;
+use crate::types::{InjectedBug, ReadyBatch, ShardConfig, ShardContext, add};
 
 /// Maximum senders outside the region's configuration that a peer remembers in order to respond to them.
 const PEER_CACHE_MAX: usize = 16;

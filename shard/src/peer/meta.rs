@@ -13,8 +13,7 @@ use proto::{metapb, raft_serverpb};
 use crate::peer::apply_hash::{ApplyExtra, ApplyHash};
 use crate::peer::state::PeerState;
 use crate::peer::stats::RegionStats;
-use crate::types::records::{PeerExtra, PeerRecord, apply_state, peer_extra_key};
-use crate::types::tombstone::Tombstone;
+use crate::types::{PeerExtra, PeerRecord, Tombstone, apply_state, peer_extra_key};
 
 /// The initial log index and term of a new region, as TiKV's `RAFT_INIT_LOG_INDEX`.
 pub(crate) const INITIAL_INDEX: u64 = 5;

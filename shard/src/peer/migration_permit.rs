@@ -23,9 +23,7 @@ use proto::{metapb, raft_serverpb};
 
 use crate::peer::quorum::keeps_quorum;
 use crate::peer::state::{PeerState, Phase};
-use crate::types::context::ShardContext;
-use crate::types::error::RegionError;
-use crate::types::metrics::add;
+use crate::types::{RegionError, ShardContext, add};
 
 /// Lifetime of an unreleased permit. The last phase of a migration takes seconds on a slow disk.
 const PERMIT_TTL: Duration = Duration::from_secs(30);

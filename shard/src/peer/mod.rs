@@ -14,3 +14,13 @@ pub(crate) mod report;
 pub(crate) mod state;
 pub(crate) mod stats;
 pub(crate) mod undecided;
+
+pub(crate) use apply_hash::{ApplyExtra, ApplyHash, fold_region, reported_hash_at, snapshot_hash_report};
+pub(crate) use checks::{RegionStatus, check_store, epoch_not_match};
+pub(crate) use lease::{READ_INDEX_TIMEOUT, ReadReply, no_vote_period, no_vote_ticks};
+pub(crate) use meta::{INITIAL_INDEX, PeerMeta, build_peer_record, erase_range, meta_from_record, range_of};
+pub(crate) use proposal::{Proposal, Replies, Responder, Retry, Waiter, WriteResponse, header};
+pub(crate) use quorum::keeps_quorum;
+pub(crate) use repair::next_backoff;
+pub(crate) use state::{Delta, PeerState, Phase};
+pub(crate) use stats::{DEAD_BYTES_MIN, Measured, PeerChecks, WriteStats};

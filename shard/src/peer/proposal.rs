@@ -11,7 +11,7 @@ use raftstore::command::EncodedWrite;
 use raftstore::eraftpb::ConfChangeV2;
 
 use crate::peer::state::PeerState;
-use crate::types::error::RegionError;
+use crate::types::RegionError;
 
 /// The payload of a proposal.
 pub(crate) enum Proposal {

@@ -3,8 +3,7 @@
 use proto::metapb;
 
 use crate::peer::state::{PeerState, Phase};
-use crate::types::context::{ShardContext, ShardEvent};
-use crate::types::report::{PeerView, RegionDescription, RegionReport};
+use crate::types::{PeerView, RegionDescription, RegionReport, ShardContext, ShardEvent};
 
 /// A follower that is silent for this long is reported as down (`raftstore.max-peer-down-duration`).
 const PEER_DOWN_AFTER: std::time::Duration = std::time::Duration::from_secs(600);

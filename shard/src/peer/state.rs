@@ -19,9 +19,7 @@ use crate::peer::repair::PeerRepair;
 use crate::peer::report::Traffic;
 use crate::peer::stats::{PeerChecks, PeerGcState};
 use crate::peer::undecided::StalledProposals;
-use crate::types::error::RegionError;
-use crate::types::load::LoadCounter;
-use crate::types::report::RegionHash;
+use crate::types::{LoadCounter, RegionError, RegionHash};
 
 /// How long requests are held for an election. After that the region has no quorum or this peer is partitioned, and
 /// clients should try another peer. A lost leader is detected within 1.2 s, and the first election may fail.
@@ -186,6 +184,17 @@ pub(crate) type Delta = Option<EncodedBatch>;
 
 /// Maximum size of a delta. A region that is written faster than it is copied does not migrate.
 const DELTA_BYTES_MAX: usize = 64 << 20;
+
+impl Activity {
+    /// Counts an applied entry.
+    pub(crate) fn record_write(&mut self, keys: u64, bytes: u64) {
+        self.unmeasured = (self.unmeasured.0 + bytes, self.unmeasured.1 + keys);
+        self.traffic.bytes_written += bytes;
+        self.traffic.keys_written += keys;
+        self.load.count_operation();
+        self.load.count_data(keys, bytes);
+    }
+}
 
 impl PeerState {
     pub(crate) fn new(meta: PeerMeta, raft: raftstore::Peer, phase: Phase) -> PeerState {

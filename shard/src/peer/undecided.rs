@@ -15,9 +15,7 @@ use raftstore::eraftpb::{Entry, Message, MessageType};
 
 use crate::peer::proposal::{Retry, Waiter, WriteResponse};
 use crate::peer::state::{PeerState, Phase};
-use crate::types::context::ShardContext;
-use crate::types::error::RegionError;
-use crate::types::injected_bug::InjectedBug;
+use crate::types::{InjectedBug, RegionError, ShardContext};
 
 /// The log of a later leader, as inferred from its messages.
 #[derive(Debug, Default)]

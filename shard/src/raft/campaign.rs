@@ -10,11 +10,9 @@ use base::RegionId;
 use executor::Class;
 use raftstore::Input as RaftInput;
 
-use crate::peer::state::{PeerState, Phase};
-use crate::state::input::{MergeInput, PeerInput};
-use crate::state::run_state::Background;
-use crate::state::shard::Shard;
-use crate::types::ready::ReadyBatch;
+use crate::peer::{PeerState, Phase};
+use crate::state::{Background, MergeInput, PeerInput, Shard};
+use crate::types::ReadyBatch;
 
 /// Delay before each retry. After the last one, Raft's election timeout takes over.
 const RETRY_DELAYS_MS: [u64; 5] = [10, 20, 40, 80, 160];

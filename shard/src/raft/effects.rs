@@ -6,17 +6,10 @@ use base::RegionId;
 use raftlog::{HardState, Record};
 use raftstore::{Effect, Input as RaftInput, RejectReason};
 
-use crate::peer::proposal::WriteResponse;
-use crate::peer::state::{PeerState, Phase};
+use crate::peer::{PeerState, Phase, WriteResponse};
 use crate::raft::log_writer::LogWriter;
-use crate::state::input::PeerInput;
-use crate::state::shard::Shard;
-use crate::types::context::ShardEvent;
-use crate::types::error::RegionError;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::ready::{Fetch, ReadyBatch};
-use crate::types::records::{decode_entries, log_entry};
+use crate::state::{PeerInput, Shard};
+use crate::types::{Fetch, InjectedBug, ReadyBatch, RegionError, ShardEvent, add, decode_entries, log_entry};
 
 pub(crate) fn collect_effects(shard: &Shard, ready: &mut ReadyBatch) {
     let mut peers = shard.peers.borrow_mut();

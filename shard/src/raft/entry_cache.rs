@@ -5,7 +5,7 @@
 //! gigabytes, so each tick trims the largest caches, off the write path. Older entries are read from the log. Unapplied
 //! entries are never evicted; they have their own limit.
 
-use crate::state::shard::Shard;
+use crate::state::Shard;
 
 /// Returns the bytes of Raft entries cached by all peers.
 pub fn entry_cache_bytes(shard: &Shard) -> usize {

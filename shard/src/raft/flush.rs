@@ -11,14 +11,8 @@ use futures_channel::oneshot;
 use proto::metapb;
 
 use crate::raft::log_writer::LogWriter;
-use crate::state::input::{EngineInput, EventReply};
-use crate::state::shard::Shard;
-use crate::types::context::ShardContext;
-use crate::types::disk_usage::DiskUsage;
-use crate::types::error::{ShardFailure, engine_failed};
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::records::ApplyingRecord;
+use crate::state::{EngineInput, EventReply, Shard};
+use crate::types::{ApplyingRecord, DiskUsage, InjectedBug, ShardContext, ShardFailure, add, engine_failed};
 
 /// Delay before retrying an engine operation that ran out of disk space. Equals the disk's poll interval.
 const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(500);

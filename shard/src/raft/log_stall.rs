@@ -2,7 +2,7 @@
 //!
 //! While a log write hangs, the Raft loop is blocked: its leaders acknowledge nothing and send no heartbeats. The
 //! followers would elect a leader after a timeout, but waiting clients would not learn of it. After
-//! [`ShardConfig::log_stall`](super::config::ShardConfig::log_stall) the leaders therefore resign from outside the
+//! `ShardConfig::log_stall` the leaders therefore resign from outside the
 //! loop: they revoke their leases, tell a follower to campaign, and reject new requests. The next leader's messages
 //! decide the proposals in flight. When the write returns, the peers learn the new leader from Raft. After a log
 //! failure the leaders resign in the same way before the node stops.
@@ -16,8 +16,8 @@ use prost::Message as _;
 use proto::raft_serverpb::RaftMessage;
 use raftstore::eraftpb::Message;
 
-use crate::peer::state::PeerState;
-use crate::state::shard::Shard;
+use crate::peer::PeerState;
+use crate::state::Shard;
 
 /// Checks for a stall. Called every `tick` from outside the Raft loop.
 pub fn watch_log(shard: &Shard, tick: Duration) {

@@ -9,13 +9,8 @@ use engine::EncodedBatch;
 use executor::{Class, Task};
 use raftlog::{LogError, RaftLog, Record};
 
-use crate::state::input::Input;
-use crate::state::shard::{Shard, WRITE_PAUSE_MAX};
-use crate::types::disk_usage::DiskUsage;
-use crate::types::error::{ShardFailure, log_failed};
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::ready::ReadyBatch;
+use crate::state::{Input, Shard, WRITE_PAUSE_MAX};
+use crate::types::{DiskUsage, InjectedBug, ReadyBatch, ShardFailure, add, log_failed};
 
 /// Minimum interval of log maintenance, which a log on a full disk would otherwise request continuously.
 pub(super) const LOG_MAINTENANCE_INTERVAL: Duration = Duration::from_millis(50);

@@ -12,3 +12,11 @@ pub(crate) mod transfer_leader;
 pub use entry_cache::{entry_cache_bytes, trim_entry_cache};
 pub use log_stall::watch_log;
 pub use transfer_leader::{evict_leaders, evict_leaders_for_space, transfer_leader};
+
+pub(crate) use campaign::{activate_peer, retry_campaign};
+pub(crate) use effects::{collect_effects, notify_persisted, send_persisted_messages, start_fetches, step_fetched};
+pub(crate) use flush::{AfterFlush, Flusher, final_flush, retry_on_no_space};
+pub(crate) use log_stall::{observe_stalled, resign_leaders};
+pub(crate) use log_writer::LogWriter;
+pub(crate) use step::{step_propose, step_raft, tick_peer};
+pub(crate) use transfer_leader::{step_reclaim, step_transfer};

@@ -8,16 +8,9 @@ use proto::{metapb, raft_serverpb};
 use raftstore::Input as RaftInput;
 use raftstore::eraftpb::{Message, MessageType};
 
-use crate::peer::proposal::{Proposal, Replies, Waiter};
-use crate::peer::state::{PeerState, Phase};
-use crate::state::input::{LifecycleInput, PeerInput};
-use crate::state::shard::Shard;
-use crate::types::context::{ShardContext, ShardEvent};
-use crate::types::disk_usage::DiskUsage;
-use crate::types::error::RegionError;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::ready::ReadyBatch;
+use crate::peer::{PeerState, Phase, Proposal, Replies, Waiter};
+use crate::state::{LifecycleInput, PeerInput, Shard};
+use crate::types::{DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, add};
 
 pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, replies: Replies, ready: &mut ReadyBatch) {
     shard.inbox.release(&body);

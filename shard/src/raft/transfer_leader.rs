@@ -7,12 +7,9 @@ use proto::metapb;
 use raftstore::Input as RaftInput;
 
 use crate::locks::persist::persist_locks_before_transfer;
-use crate::peer::lease::no_vote_ticks;
-use crate::peer::state::{PeerState, Phase};
-use crate::state::input::PeerInput;
-use crate::state::shard::Shard;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::ready::ReadyBatch;
+use crate::peer::{PeerState, Phase, no_vote_ticks};
+use crate::state::{PeerInput, Shard};
+use crate::types::{InjectedBug, ReadyBatch};
 
 /// Transfers the leadership of `region` to peer `to`, if this shard leads it and `to` is active and up to date. The
 /// outcome shows only in later region reports.

@@ -3,13 +3,9 @@
 use base::RegionId;
 use futures_channel::oneshot;
 
-use crate::peer::lease::{READ_INDEX_TIMEOUT, ReadReply};
-use crate::peer::state::{PeerState, Phase};
-use crate::state::input::Input;
-use crate::state::shard::Shard;
-use crate::types::error::RegionError;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::ready::ReadyBatch;
+use crate::peer::{PeerState, Phase, READ_INDEX_TIMEOUT, ReadReply};
+use crate::state::{Input, Shard};
+use crate::types::{InjectedBug, ReadyBatch, RegionError};
 
 /// Waits until the local leader of `region` may read. Returns at once on other peers, which [`Shard::read`]
 /// rejects. The caller must call [`Shard::read`] before its next await.

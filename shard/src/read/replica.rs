@@ -15,13 +15,10 @@ use base::RegionId;
 use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 
-use crate::peer::checks::check_store;
-use crate::peer::state::PeerState;
+use crate::peer::{PeerState, check_store};
 use crate::read::read_index::{read_index, wait_applied, wait_for_lease};
-use crate::state::read_cache::RegionRead;
-use crate::state::shard::Shard;
-use crate::types::error::RegionError;
-use crate::types::injected_bug::InjectedBug;
+use crate::state::{RegionRead, Shard};
+use crate::types::{InjectedBug, RegionError};
 
 /// Like [`read`](Shard::read), on any voter or learner. A follower gets a read index from its leader and waits
 /// until it has applied that index. A leader waits for its lease.

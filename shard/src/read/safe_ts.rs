@@ -4,11 +4,10 @@ use base::{PeerId, RegionId};
 use mvcc::txn::TimeStamp;
 use proto::kvrpcpb;
 
-use crate::peer::state::PeerState;
+use crate::peer::PeerState;
 use crate::read::read_index::wait_applied;
-use crate::state::shard::Shard;
-use crate::types::error::RegionError;
-use crate::types::report::ResolvedTimestamps;
+use crate::state::Shard;
+use crate::types::{RegionError, ResolvedTimestamps};
 
 /// Returns the region's version if the local peer agrees with `leader` on the leader, term and epoch.
 pub fn version_if_following(shard: &Shard, leader: &kvrpcpb::LeaderInfo) -> Option<u64> {
@@ -39,9 +38,6 @@ pub fn resolved_timestamps(shard: &Shard) -> ResolvedTimestamps {
 }
 
 /// Like [`set_safe_ts`], and also advances the resolved timestamp. No lock may be below `ts`.
-///
-/// # Errors
-/// As [`set_safe_ts`].
 pub async fn set_resolved_ts(
     shard: &Shard,
     region: RegionId,
@@ -58,9 +54,6 @@ pub async fn set_resolved_ts(
 
 /// Advances the safe timestamp to the leader's `ts` once `index` is applied. Does nothing unless the region still
 /// has this `version`, because another version may cover more keys.
-///
-/// # Errors
-/// As [`wait_applied`].
 pub async fn set_safe_ts(
     shard: &Shard,
     region: RegionId,

@@ -15,13 +15,11 @@ use raftlog::LogEntry;
 use crate::router::message::{Reply, Route};
 use crate::router::raft_client::Lookup;
 use crate::router::region_map::MigrationTicket;
-use crate::state::input::UninitializedVote;
-use crate::types::error::MigrationError;
-use crate::types::load::RegionLoad;
-use crate::types::operator::Operator;
-use crate::types::records::{ApplyingRecord, PeerRecord};
-use crate::types::report::{PeerView, RegionReport, ResolvedTimestamps, ShardDescription};
-use crate::types::tombstone::Tombstone;
+use crate::state::UninitializedVote;
+use crate::types::{
+    ApplyingRecord, MigrationError, Operator, PeerRecord, PeerView, RegionLoad, RegionReport, ResolvedTimestamps,
+    ShardDescription, Tombstone,
+};
 
 /// Internal messages between cores. Each `reply` is sent once, or dropped if the receiving core is closing.
 #[allow(missing_docs, reason = "each variant documents its fields")]

@@ -11,18 +11,12 @@ use executor::{MailboxReceiver, MailboxSender};
 use proto::raft_serverpb;
 use slab::Slab;
 
-use crate::raft::log_stall::observe_stalled;
+use crate::raft::observe_stalled;
 use crate::router::control::Control;
 use crate::router::message::{CoreMessage, RemoteRequest, RemoteResponse, Reply, Route, reply};
 use crate::router::outbox::Outbox;
-use crate::state::input::PeerInput;
-use crate::state::latches::Latches;
-use crate::state::shard::Shard;
-use crate::types::config::ApiMode;
-use crate::types::error::RegionError;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::resources::NodeResources;
+use crate::state::{Latches, PeerInput, Shard};
+use crate::types::{ApiMode, InjectedBug, NodeResources, RegionError, add};
 
 /// Maximum messages that a core handles before it yields to other tasks.
 const MESSAGES_PER_PASS: usize = 256;

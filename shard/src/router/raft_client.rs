@@ -31,9 +31,7 @@ use proto::raft_serverpb::RaftMessage;
 use proto::rpc::{CallContext, Code, LocalFuture, Metadata, Status};
 use proto::tikvpb;
 
-use crate::types::config::{MessageFaults, ShardConfig};
-use crate::types::context::Transport;
-use crate::types::injected_bug::InjectedBug;
+use crate::types::{InjectedBug, MessageFaults, ShardConfig, Transport};
 pub(crate) use queue::is_append;
 use queue::{Queue, recipient};
 

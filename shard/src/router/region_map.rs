@@ -14,7 +14,7 @@ use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
 use proto::metapb;
 
-use crate::types::tombstone::Tombstones;
+use crate::types::Tombstones;
 
 /// The location and range of a region on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -224,9 +224,6 @@ impl RegionMap {
     /// Reserves the range of `region` for a snapshot from its leader of `term`, and returns the receiving shard. Until
     /// the release, the region does not migrate and overlapping snapshots are refused, so that no key ends up on two
     /// shards. A later leader may share the reservation, since the earlier one may have failed.
-    ///
-    /// # Errors
-    /// See [`SnapshotRefusal`].
     pub fn reserve_snapshot(&mut self, region: &metapb::Region, term: u64) -> Result<ShardId, SnapshotRefusal> {
         let id = RegionId(region.id);
         if self.is_migrating(id) {

@@ -16,7 +16,7 @@
 //! sends empty chunks as keepalives, and the receiver aborts if they stop.
 //!
 //! Three limits protect foreground requests. Snapshots run in the background class, which gets at most half of the
-//! blocking pool. Their tasks wait for the node's [rate limiter](super::NodeShared::snapshot_io) before sending or
+//! blocking pool. Their tasks wait for the node's rate limiter before sending or
 //! writing data. A shard sends at most `SENDING_MAX` at a time, and the region map bounds how many a node receives.
 
 use std::time::Duration;

@@ -18,19 +18,15 @@ use raftstore::eraftpb::{Message, MessageType};
 use crate::gc::safe_point::adopt_gc_horizon;
 use crate::lifecycle::event::{inactive_peer, may_create, stop_peer};
 use crate::lifecycle::record::{initial_hard_state, lifecycle_record, logged_hard_state, start_effect_with};
-use crate::peer::meta::{PeerMeta, erase_range, meta_from_record, range_of};
-use crate::peer::state::{PeerState, Phase};
-use crate::raft::flush::{AfterFlush, Flusher, retry_on_no_space};
-use crate::raft::log_writer::LogWriter;
+use crate::peer::{PeerMeta, PeerState, Phase, erase_range, meta_from_record, range_of};
+use crate::raft::{AfterFlush, Flusher, LogWriter, retry_on_no_space};
 use crate::router::control::SnapshotMessage;
 use crate::router::core::CoreHost;
-use crate::state::input::{EngineInput, EventReply, LifecycleInput, PeerInput};
-use crate::state::shard::{Shard, WRITE_PAUSE_MAX};
-use crate::types::disk_usage::DiskUsage;
-use crate::types::error::{RegionError, ShardFailure, busy};
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::records::{ApplyingRecord, PeerRecord, TAIL_BYTES_MAX, hard_state_from_record, put_event, region_of};
+use crate::state::{EngineInput, EventReply, LifecycleInput, PeerInput, Shard, WRITE_PAUSE_MAX};
+use crate::types::{
+    ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardFailure, TAIL_BYTES_MAX, add, busy,
+    hard_state_from_record, put_event, region_of,
+};
 
 /// The pause after each ingested SST, during which the core can write to the engine.
 const INGEST_PAUSE: Duration = Duration::from_millis(3);
@@ -140,7 +136,7 @@ async fn remove_files(shard: &Shard, files: Vec<String>) {
     }
 }
 
-/// Installs a Raft snapshot, creating or advancing the peer. The data is in SSTs in [`Shard::snap_dir`] or, if
+/// Installs a Raft snapshot, creating or advancing the peer. The data is in SSTs in `snap_dir` or, if
 /// small, inline in the record. When this returns, the peer serves and the SSTs are removed.
 ///
 /// The caller has synced the SSTs and reserved the range. The SSTs hold all of the region's data, as engine keys

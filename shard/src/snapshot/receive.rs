@@ -13,14 +13,12 @@ use proto::rpc::{Inbound, Status};
 use proto::{metapb, raft_serverpb};
 use raftstore::eraftpb::Message;
 
-use crate::peer::apply_hash::reported_hash_at;
+use crate::peer::reported_hash_at;
 use crate::router::control::{CoordinatorMessage, SnapshotMessage};
 use crate::router::core::CoreHost;
 use crate::router::message::{Reply, reply};
 use crate::snapshot::format::{CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, with_cf_prefix};
-use crate::types::disk_usage::DiskUsage;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::records::{ApplyingRecord, PeerRecord};
+use crate::types::{ApplyingRecord, DiskUsage, InjectedBug, PeerRecord};
 
 /// The receiver aborts and frees the range after waiting this long without any data, even part of a chunk.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -14,17 +14,12 @@ use proto::{metapb, raft_serverpb, tikvpb};
 use raftstore::eraftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
 
 use crate::gc::safe_point::gc_horizon;
-use crate::peer::apply_hash::snapshot_hash_report;
-use crate::peer::meta::PeerMeta;
-use crate::peer::state::Phase;
+use crate::peer::{PeerMeta, Phase, snapshot_hash_report};
 use crate::snapshot::format::{
     CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, read_chunk, with_cf_prefix,
 };
-use crate::state::input::PeerInput;
-use crate::state::shard::Shard;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::ready::ReadyBatch;
+use crate::state::{PeerInput, Shard};
+use crate::types::{InjectedBug, ReadyBatch, add};
 
 /// Send timeout without rate limiting. Even a slow network transfers a typical region within minutes.
 const SEND_TIMEOUT: Duration = Duration::from_secs(600);

@@ -8,8 +8,8 @@ use std::time::Duration;
 use base::Instant;
 use engine::{CorruptionReports, SstFile};
 
-use crate::peer::state::PeerState;
-use crate::types::metrics::add;
+use crate::peer::PeerState;
+use crate::types::add;
 
 /// Interval between checks whether a compaction has already replaced a corrupt SST.
 const RELIST_INTERVAL: Duration = Duration::from_secs(5);

@@ -7,10 +7,7 @@ use base::Instant;
 use engine::EngineStats;
 
 use crate::state::inbox::Inbox;
-use crate::types::config::MaintenanceConfig;
-use crate::types::context::ShardContext;
-use crate::types::error::RegionError;
-use crate::types::metrics::add;
+use crate::types::{MaintenanceConfig, RegionError, ShardContext, add};
 
 /// Pressure is in thousandths. At the maximum, writes are refused.
 const PRESSURE_MAX: u64 = 1000;

@@ -6,9 +6,7 @@ use std::collections::BTreeMap;
 use base::StoreId;
 use proto::{disk_usage, kvrpcpb, metapb};
 
-use crate::types::context::ShardContext;
-use crate::types::disk_usage::DiskUsage;
-use crate::types::error::RegionError;
+use crate::types::{DiskUsage, RegionError, ShardContext};
 
 /// The other stores that have reported a full disk. Bounded by the number of stores that send Raft messages here.
 #[derive(Default)]

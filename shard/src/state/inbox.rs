@@ -7,9 +7,9 @@ use base::RegionId;
 use executor::Notify;
 use proto::raft_serverpb;
 
-use crate::peer::proposal::{Proposal, Replies, Responder};
+use crate::peer::{Proposal, Replies, Responder};
 use crate::state::input::{EngineInput, Input, LifecycleInput};
-use crate::types::error::RegionError;
+use crate::types::RegionError;
 
 /// Inbox length at which appends are dropped; other Raft messages are dropped at twice this length.
 /// [`raftstore::RaftConfig::message_bytes_max`] and the in-flight limit per follower bound their bytes.

@@ -8,13 +8,8 @@ use futures_channel::oneshot;
 use proto::{metapb, raft_serverpb};
 use raftlog::LogEntry;
 
-use crate::peer::lease::ReadReply;
-use crate::peer::meta::{PeerMeta, build_peer_record};
-use crate::peer::proposal::{Proposal, Replies};
-use crate::peer::state::{Delta, PeerState};
-use crate::peer::stats::Measured;
-use crate::types::error::RegionError;
-use crate::types::records::{ApplyingRecord, PeerRecord, region_of};
+use crate::peer::{Delta, Measured, PeerMeta, PeerState, Proposal, ReadReply, Replies, build_peer_record};
+use crate::types::{ApplyingRecord, PeerRecord, RegionError, region_of};
 
 /// An input to the Raft loop.
 pub(crate) enum Input {

@@ -16,3 +16,15 @@ pub(crate) mod run_state;
 pub(crate) mod shard;
 pub(crate) mod stall_detector;
 pub(crate) mod write;
+
+pub(crate) use corrupt_files::{CorruptFile, EngineRange};
+pub(crate) use input::{
+    Departure, EngineInput, EventReply, Input, LifecycleInput, MergeInput, MigrationInput, PeerInput, StatsInput,
+    UninitializedVote,
+};
+pub(crate) use latches::Latches;
+pub(crate) use peer_table::{PeerTable, PeersMut};
+pub(crate) use read_cache::RegionRead;
+pub(crate) use run_state::{Background, RunState};
+pub(crate) use shard::{Environment, Shard, WRITE_PAUSE_MAX};
+pub(crate) use write::split_into_entries;

@@ -6,9 +6,8 @@ use std::ops::{Deref, RangeFrom};
 
 use base::RegionId;
 
-use crate::peer::state::{PeerState, Phase};
-use crate::types::error::RegionError;
-use crate::types::tombstone::{Tombstone, Tombstones};
+use crate::peer::{PeerState, Phase};
+use crate::types::{RegionError, Tombstone, Tombstones};
 
 /// A shard's peers, the tombstones of its destroyed peers, and the count of the events that changed them.
 ///

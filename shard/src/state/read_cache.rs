@@ -8,9 +8,7 @@ use engine::{EncodedBatch, Engine, EngineSnapshot, GcContext, WriteError, WriteM
 use proto::metapb;
 
 use crate::state::row_cache::{KeyKind, Row, RowCache};
-use crate::types::context::ShardContext;
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
+use crate::types::{InjectedBug, ShardContext, add};
 
 /// When the cache is nearly full, one in this many misses is admitted.
 const ADMIT_ONE_IN: u64 = 4;

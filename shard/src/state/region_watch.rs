@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use base::RegionId;
 use futures_channel::oneshot;
 
-use crate::peer::checks::RegionStatus;
+use crate::peer::RegionStatus;
 
 /// The waiters that watch the status of a shard's regions.
 #[derive(Default)]

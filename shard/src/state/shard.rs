@@ -17,10 +17,8 @@ use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 use raftstore::command;
 
-use crate::apply::entry::check_changes;
-use crate::peer::checks::{RegionStatus, check_store};
-use crate::peer::proposal::{Proposal, Responder, Retry, WriteResponse, header};
-use crate::peer::state::{PeerState, Phase};
+use crate::apply::check_changes;
+use crate::peer::{PeerState, Phase, Proposal, RegionStatus, Responder, Retry, WriteResponse, check_store, header};
 use crate::state::corrupt_files::Repairs;
 use crate::state::flow_control::FlowControl;
 use crate::state::full_stores::FullStores;
@@ -36,11 +34,7 @@ use crate::state::row_cache::{KeyKind, Row};
 use crate::state::run_state::RunState;
 use crate::state::stall_detector::StallDetector;
 use crate::state::write::{HEADER_BYTES_MAX, OP_OVERHEAD_BYTES, PendingWrite, WriteReceiver, split_into_entries};
-use crate::types::context::{EventHandler, ShardContext, Transport};
-use crate::types::error::{RegionError, ShardFailure};
-use crate::types::injected_bug::InjectedBug;
-use crate::types::metrics::add;
-use crate::types::resources::NodeResources;
+use crate::types::{EventHandler, InjectedBug, NodeResources, RegionError, ShardContext, ShardFailure, Transport, add};
 
 /// The longest pause before a write that the engine has refused is retried.
 pub(crate) const WRITE_PAUSE_MAX: Duration = Duration::from_millis(20);
@@ -113,9 +107,6 @@ impl Shard {
 
     /// Checks `context` and returns a view of its region for a read at `ts`, or [`TimeStamp::MAX`] for the latest data.
     /// On [`RegionError::InTransition`] or [`RegionError::RegionNotFound`] the caller routes the request again.
-    ///
-    /// # Errors
-    /// Any [`RegionError`] of the read checks.
     pub fn read(&self, context: &kvrpcpb::Context, ts: TimeStamp) -> Result<RegionRead, RegionError> {
         check_store(self.ctx.store, context)?;
         if self.run_state.is_finished() {
@@ -134,9 +125,6 @@ impl Shard {
     }
 
     /// Returns the current metadata of the region of `context`.
-    ///
-    /// # Errors
-    /// Those of [`read`](Self::read).
     pub fn region(&self, context: &kvrpcpb::Context) -> Result<Arc<metapb::Region>, RegionError> {
         self.read(context, TimeStamp::MAX).map(|read| read.region)
     }
@@ -275,7 +263,7 @@ impl Shard {
             if now.since(started) > self.ctx.config.busy_timeout {
                 return Err(RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 });
             }
-            executor::sleep(std::time::Duration::from_millis(1)).await;
+            executor::sleep(Duration::from_millis(1)).await;
         }
         Ok(())
     }
@@ -376,7 +364,7 @@ impl Shard {
     /// Writes `batch` without blocking inside the engine. Backs off and retries while the engine refuses it.
     pub(crate) async fn write_engine(&self, mut batch: EncodedBatch, pause_max: Duration) -> Result<(), ShardFailure> {
         let is_large = batch.data_bytes() > self.ctx.config.entry_cut_bytes * 2;
-        let mut pause = std::time::Duration::from_micros(200);
+        let mut pause = Duration::from_micros(200);
         loop {
             let written = if is_large {
                 // A large entry would block the core, so it is written on the blocking pool.

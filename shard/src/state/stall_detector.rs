@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use base::Instant;
 
-use crate::types::context::ShardContext;
-use crate::types::metrics::add;
+use crate::types::{ShardContext, add};
 
 /// Times the Raft loop's log operations, of which at most one runs at a time.
 #[derive(Default)]

@@ -5,9 +5,8 @@ use futures_channel::oneshot;
 use mvcc::Modify;
 use raftstore::command;
 
-use crate::peer::proposal::WriteResponse;
-use crate::types::config::ShardConfig;
-use crate::types::error::RegionError;
+use crate::peer::WriteResponse;
+use crate::types::{RegionError, ShardConfig};
 
 /// Upper bounds on an entry's encoding overhead: per operation, and for the header.
 pub(crate) const OP_OVERHEAD_BYTES: usize = 32;

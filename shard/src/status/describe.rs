@@ -4,10 +4,9 @@ use base::RegionId;
 use engine::EngineStats;
 use raftlog::HardState;
 
-use crate::peer::state::PeerState;
-use crate::state::shard::Shard;
-use crate::types::load::RegionLoad;
-use crate::types::report::{PeerView, RegionReport, ShardDescription};
+use crate::peer::PeerState;
+use crate::state::Shard;
+use crate::types::{PeerView, RegionLoad, RegionReport, ShardDescription};
 
 /// Returns the term, vote and commit index of the peer of `region`. The log may be one write behind.
 pub fn hard_state(shard: &Shard, region: RegionId) -> Option<HardState> {

@@ -8,71 +8,45 @@ use proto::metapb;
 ///
 /// Every variant except [`RegionError::Undetermined`] guarantees that the request was not and will not be applied.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[allow(missing_docs, reason = "some field names say it all")]
 pub enum RegionError {
     /// The request is meant for another store.
     #[error("request is for store {request}, this is store {actual}")]
-    StoreNotMatch {
-        /// The store id in the request.
-        request: StoreId,
-        /// This store's id.
-        actual: StoreId,
-    },
+    StoreNotMatch { request: StoreId, actual: StoreId },
     /// This node has no peer of the region.
     #[error("region {0} is not found")]
     RegionNotFound(RegionId),
     /// The local peer of the region has another id.
     #[error("request is for peer {request} of region {region}, this is peer {actual}")]
-    MismatchPeerId {
-        /// The region.
-        region: RegionId,
-        /// The peer id in the request.
-        request: PeerId,
-        /// The local peer's id.
-        actual: PeerId,
-    },
+    MismatchPeerId { region: RegionId, request: PeerId, actual: PeerId },
     /// The local peer is not the leader, or is not ready to serve yet.
     #[error("peer is not leader of region {region}")]
     NotLeader {
-        /// The region.
         region: RegionId,
         /// The leader, if known.
         leader: Option<metapb::Peer>,
     },
     /// A stale read is above the peer's safe timestamp.
     #[error("data of region {region} is not ready at peer {peer}")]
-    DataIsNotReady {
-        /// The region.
-        region: RegionId,
-        /// The local peer.
-        peer: PeerId,
-    },
+    DataIsNotReady { region: RegionId, peer: PeerId },
     /// The client's term is too old, or leadership changed before the command was proposed.
     #[error("stale command")]
     StaleCommand,
     /// The region was split or merged after the client cached it.
     #[error("epoch of region {region} is {version}:{conf_ver}, the request has another")]
     EpochNotMatch {
-        /// The region.
         region: RegionId,
-        /// The current `version`.
         version: u64,
-        /// The current `conf_ver`.
         conf_ver: u64,
         /// The current region, followed by the regions that were split from it.
         current: Vec<metapb::Region>,
     },
     /// A key is outside the region although the epoch matches.
     #[error("key is not in region {}", region.id)]
-    KeyNotInRegion {
-        /// The key.
-        key: Vec<u8>,
-        /// The region.
-        region: Box<metapb::Region>,
-    },
+    KeyNotInRegion { key: Vec<u8>, region: Box<metapb::Region> },
     /// The request timed out waiting for an overloaded resource.
     #[error("server is busy: {reason}")]
     ServerIsBusy {
-        /// The overloaded resource.
         reason: String,
         /// The suggested backoff, in milliseconds.
         backoff_ms: u64,
@@ -82,12 +56,7 @@ pub enum RegionError {
     DeadlineExceeded,
     /// The command exceeds the Raft entry size limit.
     #[error("raft entry of {entry_bytes} bytes is too large")]
-    EntryTooLarge {
-        /// The region.
-        region: RegionId,
-        /// The size of the entry.
-        entry_bytes: u64,
-    },
+    EntryTooLarge { region: RegionId, entry_bytes: u64 },
     /// There is not enough disk space for client writes.
     #[error("the disks of stores {stores:?} are full")]
     DiskFull {
@@ -100,7 +69,6 @@ pub enum RegionError {
     /// The region is in a flashback and accepts only that flashback's requests.
     #[error("region {region} is in a flashback that began at {start_ts}")]
     FlashbackInProgress {
-        /// The region.
         region: RegionId,
         /// The flashback's `start_ts`. Reads below it are served.
         start_ts: u64,

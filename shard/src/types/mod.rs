@@ -13,3 +13,21 @@ pub(crate) mod records;
 pub(crate) mod report;
 pub(crate) mod resources;
 pub(crate) mod tombstone;
+
+pub(crate) use config::{ApiMode, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig};
+pub(crate) use context::{EventHandler, ShardContext, ShardEvent, Transport};
+pub(crate) use disk_usage::DiskUsage;
+pub(crate) use error::{MigrationError, RegionError, ShardFailure, busy, engine_failed, flashback_error, log_failed};
+pub(crate) use injected_bug::InjectedBug;
+pub(crate) use load::{LoadCounter, RegionLoad};
+pub(crate) use metrics::{ShardMetrics, add};
+pub(crate) use operator::{Operator, SplitOperator};
+pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch};
+pub(crate) use records::{
+    ApplyHashRecord, ApplyingRecord, EndRecord, MergeRecord, PeerExtra, PeerRecord, SHARD_STATE_KEY, ShardState,
+    SplitRecord, TAIL_BYTES_MAX, apply_state, decode_entries, hard_state_from_record, log_entry, peer_extra_key,
+    put_event, region_of,
+};
+pub(crate) use report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
+pub(crate) use resources::NodeResources;
+pub(crate) use tombstone::{Tombstone, Tombstones, merge_tombstones, merged_away};

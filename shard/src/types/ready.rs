@@ -8,6 +8,9 @@ use proto::{metapb, raft_serverpb};
 use raftlog::Record;
 use raftstore::Committed;
 
+/// Committed entries, by region, in the order in which they are to be applied.
+pub(crate) type CommittedEntries = Vec<(RegionId, Vec<Committed>)>;
+
 /// The work that stepping the peers has produced, and that the Raft loop has yet to carry out.
 #[derive(Default)]
 pub(crate) struct ReadyBatch {
@@ -18,7 +21,7 @@ pub(crate) struct ReadyBatch {
     /// The ready numbers to acknowledge to Raft after that write.
     persisted: Vec<(RegionId, u64)>,
     after_log: AfterLog,
-    committed: Vec<(RegionId, Vec<Committed>)>,
+    committed: CommittedEntries,
     fetches: Vec<Fetch>,
     /// Followers that need a snapshot.
     snapshots: Vec<(RegionId, PeerId)>,
@@ -85,7 +88,7 @@ impl ReadyBatch {
         self.committed.push((region, entries));
     }
 
-    pub(crate) fn take_committed(&mut self) -> Vec<(RegionId, Vec<Committed>)> {
+    pub(crate) fn take_committed(&mut self) -> CommittedEntries {
         std::mem::take(&mut self.committed)
     }
 

@@ -66,17 +66,15 @@ pub struct SplitRecord {
 
 /// Payload of `CommitMerge`: the target has absorbed the source's range, and the source's peer is destroyed.
 #[derive(Clone, PartialEq, prost::Message)]
+#[allow(missing_docs, reason = "some field names say it all")]
 pub struct MergeRecord {
     /// Index of the target's entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// Its term.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// The source region's id.
     #[prost(uint64, tag = "3")]
     pub source: u64,
-    /// The id of the source's local peer.
     #[prost(uint64, tag = "4")]
     pub source_peer: u64,
     /// The target with its new range.
@@ -102,17 +100,6 @@ pub struct EndRecord {
     /// The migration number of the erased copy.
     #[prost(uint64, tag = "4")]
     pub migration_number: u64,
-}
-
-/// Payload of `DestroyRange`: a store-wide range deletion that bypasses Raft.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct DestroyRangeRecord {
-    /// First key, inclusive.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub start: Bytes,
-    /// End key, exclusive; empty means unbounded.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub end: Bytes,
 }
 
 /// Payload of `Applying`: a snapshot to install, as SSTs or inline. Recovery redoes the installation from it.

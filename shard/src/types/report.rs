@@ -71,18 +71,16 @@ pub struct RegionReport {
 
 /// A shard as shown on the status page.
 #[derive(Clone, Debug, Default, serde::Serialize)]
+#[allow(missing_docs, reason = "some field names say it all")]
 pub struct ShardDescription {
-    /// Shard id.
     pub shard: u32,
     /// The core that hosts it.
     pub core: u16,
-    /// The shard's regions.
     pub regions: Vec<RegionDescription>,
     /// Bytes of Raft log on disk.
     pub log_bytes: u64,
     /// Bytes of Raft log that a restart would replay.
     pub log_bytes_unflushed: u64,
-    /// Bytes in memtables.
     pub memtable_bytes: u64,
     /// Corrupt SSTs that are not repaired yet.
     pub corrupt_files: usize,
@@ -90,8 +88,8 @@ pub struct ShardDescription {
 
 /// A region as shown on the status page.
 #[derive(Clone, Debug, Default, serde::Serialize)]
+#[allow(missing_docs, reason = "some field names say it all")]
 pub struct RegionDescription {
-    /// Region id.
     pub id: u64,
     /// First key in hexadecimal.
     pub start_key: String,
@@ -99,13 +97,11 @@ pub struct RegionDescription {
     pub end_key: String,
     /// Epoch as `conf_ver:version`.
     pub epoch: String,
-    /// The local peer's id.
     pub peer: u64,
     /// Whether the local peer is the leader.
     pub leader: bool,
     /// The Raft term.
     pub term: u64,
-    /// The applied index.
     pub applied_index: u64,
     /// The apply hash at that index, which is equal on all replicas.
     pub chain: String,

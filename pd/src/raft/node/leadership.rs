@@ -27,7 +27,7 @@ impl Node {
 
     /// Returns whether Raft ticks are withheld because of this member's disk.
     pub(super) fn suspends_ticks(&self) -> bool {
-        if self.config.faults.leads_with_stalled_disk {
+        if self.config.faults.keeps_leadership_when_stalled {
             return false;
         }
         if self.peer.is_leader() {
@@ -39,7 +39,7 @@ impl Node {
     }
 
     pub(super) fn transfer_if_stalled(&mut self, now: Instant) {
-        if !self.stall.is_stalled() || self.config.faults.leads_with_stalled_disk {
+        if !self.stall.is_stalled() || self.config.faults.keeps_leadership_when_stalled {
             return;
         }
         let last = self.peer.last_index();

@@ -98,7 +98,7 @@ impl Cluster {
             max_replicas: self.replicas as u32,
             faults: pd::raft::Faults {
                 bound_not_persisted: self.plan.injected_bug == Some(InjectedBug::TimestampsFromClock),
-                leads_with_stalled_disk: self.plan.injected_bug == Some(InjectedBug::PdLeadsWithStalledDisk),
+                keeps_leadership_when_stalled: self.plan.injected_bug == Some(InjectedBug::PdLeadsWithStalledDisk),
                 ..Default::default()
             },
             schedule: pd::schedule::ScheduleConfig {

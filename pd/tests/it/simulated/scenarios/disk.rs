@@ -24,7 +24,7 @@ fn a_leader_with_a_hung_or_slow_disk_is_replaced_within_three_seconds() {
     for (seed, members, delay) in [(0, 3, HANG), (1, 5, HANG), (2, 3, secs(1))] {
         assert!(is_replaced(&Cluster::with(seed, members, Faults::default()), delay), "seed {seed}");
     }
-    let injected = Faults { leads_with_stalled_disk: true, ..Faults::default() };
+    let injected = Faults { keeps_leadership_when_stalled: true, ..Faults::default() };
     assert!(!is_replaced(&Cluster::with(0, 3, injected), HANG));
 }
 
