@@ -74,11 +74,10 @@ impl Certificates {
     ///
     /// # Panics
     /// If the files cannot be read.
-    //RENAME over wrap
-    pub fn over(&self, socket: TcpStream) -> StreamOwned<ClientConnection, TcpStream> {
+    pub fn wrap(&self, socket: TcpStream) -> StreamOwned<ClientConnection, TcpStream> {
         let read = |path: &Path| std::fs::read_to_string(path).expect("a certificate file");
         let identity = Identity { certificate: read(&self.cert), key: read(&self.key) };
-        authority::over(&read(&self.ca), Some(&identity), socket)
+        authority::tls_stream(&read(&self.ca), Some(&identity), socket)
     }
 }
 
@@ -115,8 +114,7 @@ pub fn scheme() -> &'static str {
 }
 
 /// Adds the shared certificates, if any, to a `tikv-client` configuration.
-//RENAME secured with_shared_tls
-pub fn secured(config: Config) -> Config {
+pub fn with_shared_tls(config: Config) -> Config {
     match shared() {
         Some(files) => config.with_security(&files.ca, &files.cert, &files.key),
         None => config,

@@ -11,12 +11,11 @@ use serde_json::Value;
 use crate::certificates::{self, Certificates};
 use crate::process::{Log, binary, config_file, signal, start, text};
 
-pub use status::{are_whole, settings};
+pub use status::{all_replicated, low_space_settings};
 
 /// Options for [`Cluster::start`].
 #[derive(Clone, Debug)]
-//RENAME Plan ClusterOptions
-pub struct Plan {
+pub struct ClusterOptions {
     /// Number of nodes.
     pub nodes: usize,
     /// Cores per node.
@@ -28,26 +27,24 @@ pub struct Plan {
     /// The host that PD listens on.
     pub host: String,
     /// Address (`host:port`) of an external PD with the same certificates. If unset, the cluster starts its own.
-    //RENAME under external_pd
-    pub under: Option<String>,
+    pub external_pd: Option<String>,
 }
 
-impl Default for Plan {
+impl Default for ClusterOptions {
     fn default() -> Self {
-        Plan {
+        ClusterOptions {
             nodes: 3,
             cores: 1,
             config: String::new(),
             certificates: certificates::shared().cloned(),
             host: "127.0.0.1".to_string(),
-            under: None,
+            external_pd: None,
         }
     }
 }
 
 /// One node of the cluster. It outlives restarts of its process.
-//RENAME Member ClusterNode
-pub struct Member {
+pub struct ClusterNode {
     /// Store id.
     pub store_id: u64,
     /// Client address, stable across restarts.
@@ -69,18 +66,16 @@ pub struct Cluster {
     /// PD's address.
     pub pd: String,
     /// The nodes.
-    //RENAME members nodes
-    pub members: Vec<Member>,
+    pub nodes: Vec<ClusterNode>,
     /// `None` with an external PD.
     pd_child: Option<Child>,
-    //RENAME plan options
-    plan: Plan,
+    options: ClusterOptions,
     config: PathBuf,
     // Dropped last, after the processes have exited.
     dir: tempfile::TempDir,
 }
 
-fn start_pd(options: &Plan, dir: &Path) -> (String, Child) {
+fn start_pd(options: &ClusterOptions, dir: &Path) -> (String, Child) {
     let mut command = Command::new(binary());
     let address = format!("{}:0", options.host);
     command.args(["pd", "--die-with-parent", "--addr", &address, "--allow-buffered", "--data-dir"]);
@@ -95,19 +90,19 @@ impl Cluster {
     ///
     /// # Panics
     /// If a process fails to start.
-    pub fn start(options: Plan) -> Cluster {
+    pub fn start(options: ClusterOptions) -> Cluster {
         let dir = tempfile::tempdir().expect("a directory");
         let section = options.certificates.as_ref().map_or_else(String::new, Certificates::section);
         let config = config_file(dir.path(), &format!("{}\n{section}", options.config));
-        let (pd, pd_child) = match &options.under {
+        let (pd, pd_child) = match &options.external_pd {
             Some(address) => (address.clone(), None),
             None => {
                 let (address, child) = start_pd(&options, dir.path());
                 (address, Some(child))
             }
         };
-        let mut cluster = Cluster { pd, members: Vec::new(), pd_child, plan: options, config, dir };
-        for number in 0..cluster.plan.nodes {
+        let mut cluster = Cluster { pd, nodes: Vec::new(), pd_child, options, config, dir };
+        for number in 0..cluster.options.nodes {
             cluster.add(cluster.dir.path().join(format!("node-{number}")), "127.0.0.1:0");
         }
         cluster
@@ -118,7 +113,8 @@ impl Cluster {
     /// # Panics
     /// If a process fails to start.
     pub fn replicated(nodes: usize, cores: usize, config: &str) -> Cluster {
-        let cluster = Cluster::start(Plan { nodes, cores, config: config.into(), ..Plan::default() });
+        let cluster =
+            Cluster::start(ClusterOptions { nodes, cores, config: config.into(), ..ClusterOptions::default() });
         cluster.replicate(nodes);
         cluster
     }
@@ -128,18 +124,17 @@ impl Cluster {
     /// # Panics
     /// If the node fails to start.
     pub fn add(&mut self, data_dir: PathBuf, address: &str) -> usize {
-        self.add_behind(Vec::new(), data_dir, address)
+        self.add_with_prefix(Vec::new(), data_dir, address)
     }
 
     /// Like [`Cluster::add`], but runs the node through the wrapper command `prefix`, which must exec it.
     ///
     /// # Panics
     /// If the node fails to start.
-    //RENAME add_behind add_with_prefix
-    pub fn add_behind(&mut self, prefix: Vec<String>, data_dir: PathBuf, address: &str) -> usize {
+    pub fn add_with_prefix(&mut self, prefix: Vec<String>, data_dir: PathBuf, address: &str) -> usize {
         let host = address.rsplit_once(':').expect("host and port").0;
-        let number = self.members.len();
-        self.members.push(Member {
+        let number = self.nodes.len();
+        self.nodes.push(ClusterNode {
             store_id: 0,
             address: address.to_string(),
             status: format!("{host}:0"),
@@ -168,7 +163,7 @@ impl Cluster {
     #[must_use]
     pub fn try_launch(&mut self, number: usize) -> bool {
         let log = self.log_path(number);
-        let node = &mut self.members[number];
+        let node = &mut self.nodes[number];
         assert!(node.child.is_none(), "node {number} is already running");
         let mut args = node.prefix.iter().cloned().chain([binary().display().to_string()]);
         let mut command = Command::new(args.next().expect("at least the binary"));
@@ -176,7 +171,7 @@ impl Cluster {
             .args(args)
             .args(["serve", "--die-with-parent", "--allow-buffered", "--no-pin", "--idle-spin-us", "0"])
             .args(["--addr", &node.address, "--status-addr", &node.status])
-            .args(["--pd", &self.pd, "--cores", &self.plan.cores.to_string()])
+            .args(["--pd", &self.pd, "--cores", &self.options.cores.to_string()])
             .arg("--config")
             .arg(&self.config)
             .arg("--data-dir")
@@ -196,7 +191,7 @@ impl Cluster {
     /// # Panics
     /// If the node is not running.
     pub fn kill(&mut self, number: usize) {
-        let mut child = self.members[number].child.take().expect("the node runs");
+        let mut child = self.nodes[number].child.take().expect("the node runs");
         child.kill().expect("the node runs");
         child.wait().expect("the process exits");
     }
@@ -206,7 +201,7 @@ impl Cluster {
     /// # Panics
     /// If the node is not running or exits with an error.
     pub fn stop(&mut self, number: usize) {
-        let mut child = self.members[number].child.take().expect("the node runs");
+        let mut child = self.nodes[number].child.take().expect("the node runs");
         executor::terminate(child.id());
         let ended = child.wait().expect("the process exits");
         assert!(ended.success(), "node {number} did not stop cleanly: {ended}\n{}", self.node_log(number));
@@ -225,25 +220,23 @@ impl Cluster {
     /// # Panics
     /// If the node is not running.
     pub fn pid(&self, number: usize) -> u32 {
-        self.members[number].child.as_ref().expect("the node runs").id()
+        self.nodes[number].child.as_ref().expect("the node runs").id()
     }
 
     /// Returns whether the test has started the node and not stopped it.
-    //RENAME runs is_running
-    pub fn runs(&self, number: usize) -> bool {
-        self.members[number].child.is_some()
+    pub fn is_running(&self, number: usize) -> bool {
+        self.nodes[number].child.is_some()
     }
 
     /// Returns whether a started node has exited on its own. If so, it can be started again.
     ///
     /// # Panics
     /// If the test stopped the node.
-    //RENAME has_ended has_exited
-    pub fn has_ended(&mut self, number: usize) -> bool {
-        let child = self.members[number].child.as_mut().expect("the node was started");
+    pub fn has_exited(&mut self, number: usize) -> bool {
+        let child = self.nodes[number].child.as_mut().expect("the node was started");
         let ended = child.try_wait().expect("a process").is_some();
         if ended {
-            self.members[number].child = None;
+            self.nodes[number].child = None;
         }
         ended
     }
@@ -274,7 +267,7 @@ impl Cluster {
     pub fn ctl_output(&self, arguments: &[&str]) -> Output {
         let mut command = Command::new(binary());
         command.args(["ctl", "--pd", &self.pd]);
-        command.args(self.plan.certificates.iter().flat_map(Certificates::flags));
+        command.args(self.options.certificates.iter().flat_map(Certificates::flags));
         command.args(arguments).output().expect("ctl runs")
     }
 
@@ -295,14 +288,14 @@ impl Cluster {
     pub fn with_most_leaders(&self) -> usize {
         let leaders: Vec<u64> =
             self.regions().iter().filter_map(|region: &Value| region["leader"]["store_id"].as_u64()).collect();
-        let count = |number: &usize| leaders.iter().filter(|store| **store == self.members[*number].store_id).count();
-        (0..self.members.len()).filter(|number| self.runs(*number)).max_by_key(count).expect("a node runs")
+        let count = |number: &usize| leaders.iter().filter(|store| **store == self.nodes[*number].store_id).count();
+        (0..self.nodes.len()).filter(|number| self.is_running(*number)).max_by_key(count).expect("a node runs")
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let children = self.members.iter_mut().filter_map(|node| node.child.as_mut());
+        let children = self.nodes.iter_mut().filter_map(|node| node.child.as_mut());
         for child in children.chain(&mut self.pd_child) {
             // The process may have exited already.
             drop(child.kill());
@@ -313,7 +306,7 @@ impl Drop for Cluster {
         }
         if std::thread::panicking() {
             eprintln!("== pd\n{}", self.pd_log());
-            (0..self.members.len()).for_each(|number| eprintln!("== node {number}\n{}", self.node_log(number)));
+            (0..self.nodes.len()).for_each(|number| eprintln!("== node {number}\n{}", self.node_log(number)));
         }
     }
 }

@@ -10,14 +10,13 @@ use crate::certificates::Certificates;
 
 /// An HTTP response.
 #[derive(Clone, Debug)]
-//RENAME Answer Response
-pub struct Answer {
+pub struct Response {
     pub(crate) head: String,
     /// The body, with any chunked encoding removed.
     pub body: String,
 }
 
-impl Answer {
+impl Response {
     /// Returns whether the status is 200.
     pub fn is_ok(&self) -> bool {
         self.head.starts_with("HTTP/1.1 200 ")
@@ -54,31 +53,29 @@ pub fn request(method: &str, path: &str, body: &Value) -> String {
 ///
 /// # Panics
 /// If no response arrives within a minute.
-//RENAME ask send
-pub fn ask(address: &str, certificates: Option<&Certificates>, request: &str) -> Answer {
-    try_ask(address, certificates, request).unwrap_or_else(|error| panic!("{address}: {error}"))
+pub fn send(address: &str, certificates: Option<&Certificates>, request: &str) -> Response {
+    try_send(address, certificates, request).unwrap_or_else(|error| panic!("{address}: {error}"))
 }
 
 /// Like [`send`], for a process that may be exiting.
 ///
 /// # Errors
 /// Fails on a connection error, a truncated response, or a one-minute timeout.
-//RENAME try_ask try_send
-pub fn try_ask(address: &str, certificates: Option<&Certificates>, request: &str) -> io::Result<Answer> {
+pub fn try_send(address: &str, certificates: Option<&Certificates>, request: &str) -> io::Result<Response> {
     let socket = TcpStream::connect(address)?;
     socket.set_read_timeout(Some(Duration::from_secs(60)))?;
     match certificates {
         None => exchange(socket, request),
-        Some(certificates) => exchange(certificates.over(socket), request),
+        Some(certificates) => exchange(certificates.wrap(socket), request),
     }
 }
 
 /// Sends one request and reads the response until the server closes the connection.
-pub(crate) fn exchange(mut stream: impl Read + Write, request: &str) -> io::Result<Answer> {
+pub(crate) fn exchange(mut stream: impl Read + Write, request: &str) -> io::Result<Response> {
     stream.write_all(request.as_bytes())?;
     let mut response = Vec::new();
     stream.read_to_end(&mut response)?;
-    parsed(&response)
+    parse_response(&response)
 }
 
 /// Returns the bytes before and after the first `mark`.
@@ -91,18 +88,16 @@ fn text(bytes: &[u8]) -> io::Result<String> {
     String::from_utf8(bytes.to_vec()).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-//RENAME parsed parse_response
-fn parsed(response: &[u8]) -> io::Result<Answer> {
+fn parse_response(response: &[u8]) -> io::Result<Response> {
     let (head, body) = split_at_mark(response, b"\r\n\r\n")?;
     let head = text(head)?;
     let is_chunked = head.to_ascii_lowercase().contains("\r\ntransfer-encoding: chunked");
-    let body = if is_chunked { text(&joined(body)?)? } else { text(body)? };
-    Ok(Answer { head, body })
+    let body = if is_chunked { text(&decode_chunks(body)?)? } else { text(body)? };
+    Ok(Response { head, body })
 }
 
 /// Decodes a chunked body (RFC 9112, section 7.1).
-//RENAME joined decode_chunks
-fn joined(mut rest: &[u8]) -> io::Result<Vec<u8>> {
+fn decode_chunks(mut rest: &[u8]) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let (line, after) = split_at_mark(rest, b"\r\n")?;
@@ -133,21 +128,21 @@ pub fn metric(page: &str, name: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::parsed;
+    use super::parse_response;
 
     #[test]
     fn parses_plain_and_chunked_bodies() {
-        let plain = parsed(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\na\r\n1").expect("a response");
+        let plain = parse_response(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\na\r\n1").expect("a response");
         assert!(plain.is_ok());
         assert_eq!(plain.body, "a\r\n1");
         let head = "HTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n";
         // The second chunk starts inside a UTF-8 character.
         let chunks = [head.as_bytes(), b"2\r\na\xc3\r\nC;x=1\r\n\xa4 twelve byt\r\n0\r\n\r\n"].concat();
-        let chunked = parsed(&chunks).expect("a response");
+        let chunked = parse_response(&chunks).expect("a response");
         assert!(!chunked.is_ok());
         assert_eq!(chunked.body, "a\u{e4} twelve byt");
         for end in head.len()..chunks.len() - 4 {
-            assert!(parsed(&chunks[..end]).is_err(), "cut off after {end} bytes");
+            assert!(parse_response(&chunks[..end]).is_err(), "cut off after {end} bytes");
         }
     }
 }

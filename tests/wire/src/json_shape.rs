@@ -10,8 +10,7 @@ pub fn differences(theirs: &Value, ours: &Value) -> Vec<String> {
     found
 }
 
-//RENAME is_by_number has_numeric_keys
-fn is_by_number(map: &serde_json::Map<String, Value>) -> bool {
+fn has_numeric_keys(map: &serde_json::Map<String, Value>) -> bool {
     map.keys().all(|key| key.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
@@ -33,7 +32,7 @@ fn compare(path: &str, theirs: &Value, ours: &Value, found: &mut Vec<String>) {
             let pairs = theirs.iter().zip(ours.first().into_iter().cycle());
             pairs.for_each(|(theirs, ours)| compare(&format!("{path}[]"), theirs, ours, found));
         }
-        (Value::Object(theirs), Value::Object(ours)) if is_by_number(theirs) => {
+        (Value::Object(theirs), Value::Object(ours)) if has_numeric_keys(theirs) => {
             let pairs = theirs.values().zip(ours.values().next().into_iter().cycle());
             pairs.for_each(|(theirs, ours)| compare(&format!("{path}.N"), theirs, ours, found));
         }

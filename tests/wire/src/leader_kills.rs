@@ -12,8 +12,7 @@ pub const CONFIG: &str = "[coprocessor]\nregion-max-size = \"240B\"\nregion-spli
 
 /// Write outages caused by the kills.
 #[derive(Debug)]
-//RENAME Kills KillReport
-pub struct Kills {
+pub struct KillReport {
     /// Per-key outages above 100 ms, which are those of the killed leaders, sorted.
     pub keys: Vec<Duration>,
     /// For each kill, the time until every key was writable again, sorted.
@@ -25,16 +24,15 @@ pub struct Kills {
 ///
 /// # Panics
 /// If a check fails.
-//RENAME kill_again_and_again kill_repeatedly
-pub async fn kill_again_and_again(cluster: &mut Cluster, count: u32) -> Kills {
-    let probes = Probes::among_regions(cluster).await;
-    let mut kills = Kills { keys: Vec::new(), all: Vec::new() };
+pub async fn kill_repeatedly(cluster: &mut Cluster, count: u32) -> KillReport {
+    let probes = Probes::across_regions(cluster).await;
+    let mut kills = KillReport { keys: Vec::new(), all: Vec::new() };
     for round in 0..count {
         tokio::time::sleep(Duration::from_secs(2)).await;
         let number = tokio::task::block_in_place(|| cluster.with_most_leaders());
         let killed = Instant::now();
         tokio::task::block_in_place(|| cluster.kill(number));
-        let gaps = probes.gaps(killed).await;
+        let gaps = probes.outages(killed).await;
         let longest = gaps[gaps.len() - 1];
         println!("kill {round} of node {number}: median outage {:?}, longest {longest:?}", gaps[gaps.len() / 2]);
         kills.all.push(longest);
@@ -52,6 +50,6 @@ pub async fn kill_again_and_again(cluster: &mut Cluster, count: u32) -> Kills {
     println!("{count} kills, {acknowledged} acknowledged writes, none lost");
     println!("write outage per key of a killed leader ({} samples): {}", kills.keys.len(), quantiles(&kills.keys));
     println!("time until all keys are writable: {}", quantiles(&kills.all));
-    tokio::task::block_in_place(|| cluster.compare());
+    tokio::task::block_in_place(|| cluster.check_consistency());
     kills
 }

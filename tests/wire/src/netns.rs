@@ -8,10 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 static EXCLUSIVE: Mutex<()> = Mutex::new(());
 
 /// A bridge and its namespaces, removed on drop.
-//RENAME Networks TestNetwork
-pub struct Networks {
-    //RENAME _turn _guard
-    _turn: MutexGuard<'static, ()>,
+pub struct TestNetwork {
+    _guard: MutexGuard<'static, ()>,
     /// Unique per process, and short because interface names are limited to 15 characters.
     name: String,
     /// Third octet of the addresses.
@@ -26,14 +24,13 @@ fn run(program: &str, arguments: &[&str]) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-impl Networks {
+impl TestNetwork {
     /// Creates a network for `nodes` nodes. Prints a notice and returns `None` if that is not permitted.
-    //RENAME make create
-    pub fn make(nodes: usize) -> Option<Networks> {
+    pub fn create(nodes: usize) -> Option<TestNetwork> {
         let pid = std::process::id();
         // A test that panicked has already removed its network.
         let guard = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
-        let network = Networks { _turn: guard, name: format!("bs{pid}"), net: pid % 250, nodes };
+        let network = TestNetwork { _guard: guard, name: format!("bs{pid}"), net: pid % 250, nodes };
         if network.build() {
             return Some(network);
         }
@@ -126,8 +123,7 @@ impl Networks {
     ///
     /// # Panics
     /// If `tc` fails.
-    //RENAME slow throttle
-    pub fn slow(&self, node: usize, rate: &str) {
+    pub fn throttle(&self, node: usize, rate: &str) {
         let outer = self.outer(node);
         let shaped = run(
             "tc",
@@ -140,13 +136,12 @@ impl Networks {
     ///
     /// # Panics
     /// If the node was not throttled.
-    //RENAME restore unthrottle
-    pub fn restore(&self, node: usize) {
+    pub fn unthrottle(&self, node: usize) {
         assert!(run("tc", &["qdisc", "del", "dev", &self.outer(node), "root"]), "failed to unthrottle node {node}");
     }
 }
 
-impl Drop for Networks {
+impl Drop for TestNetwork {
     fn drop(&mut self) {
         // Errors are ignored, since setup may have stopped early. Deleting one end of a veth pair deletes both.
         for node in 0..self.nodes {

@@ -10,57 +10,52 @@ use crate::http;
 use crate::process::{self, Process, log_of, wait_for};
 
 /// A group of PD members named `m0`, `m1` and so on. Prints their logs if the test fails.
-//RENAME Members PdCluster
-pub struct Members {
+pub struct PdCluster {
     /// The address of each member, running or not.
     pub addresses: Vec<String>,
     /// The process of each member, if running.
     pub running: Vec<Option<Process>>,
     /// The wrapper command of each member.
     prefixes: Vec<Vec<String>>,
-    //RENAME folder dir
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
-impl Members {
+impl PdCluster {
     /// Picks addresses for `count` members. Starts none of them.
     ///
     /// # Panics
     /// If no port is free.
-    pub fn new(dir: &Path, count: usize) -> Members {
+    pub fn new(dir: &Path, count: usize) -> PdCluster {
         let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
         let address = |listener: &TcpListener| listener.local_addr().expect("bound").to_string();
-        Members::behind(dir, listeners.iter().map(|listener| (Vec::new(), address(listener))))
+        PdCluster::with_prefixes(dir, listeners.iter().map(|listener| (Vec::new(), address(listener))))
     }
 
     /// Takes a wrapper command and an address for each member. Starts none of them.
-    //RENAME behind with_prefixes
-    pub fn behind(dir: &Path, members: impl Iterator<Item = (Vec<String>, String)>) -> Members {
+    pub fn with_prefixes(dir: &Path, members: impl Iterator<Item = (Vec<String>, String)>) -> PdCluster {
         let (prefixes, addresses): (Vec<_>, Vec<_>) = members.unzip();
         let running = addresses.iter().map(|_| None).collect();
-        Members { addresses, running, prefixes, folder: dir.to_owned() }
+        PdCluster { addresses, running, prefixes, dir: dir.to_owned() }
     }
 
     /// Bootstraps a new group from the first three members.
     ///
     /// # Panics
     /// If a member fails to start.
-    //RENAME begin_all_three start_initial_members
-    pub fn begin_all_three(&mut self) {
-        (0..3).for_each(|index| self.begin_of_three(index));
+    pub fn start_initial_members(&mut self) {
+        (0..3).for_each(|index| self.start_initial_member(index));
     }
 
     /// Returns a member's data directory.
     pub fn data_dir(&self, index: usize) -> PathBuf {
-        self.folder.join(format!("m{index}"))
+        self.dir.join(format!("m{index}"))
     }
 
     /// Starts a member with extra arguments.
     ///
     /// # Panics
     /// If the member fails to start.
-    //RENAME begin start_member
-    pub fn begin(&mut self, index: usize, more: &[&str]) {
+    pub fn start_member(&mut self, index: usize, more: &[&str]) {
         let name = format!("m{index}");
         let arguments = [&["pd", "--addr", &self.addresses[index], "--name", &name][..], more].concat();
         self.running[index] = Some(Process::start(&self.prefixes[index], &arguments, &self.data_dir(index)));
@@ -70,11 +65,10 @@ impl Members {
     ///
     /// # Panics
     /// If the member fails to start.
-    //RENAME begin_of_three start_initial_member
-    pub fn begin_of_three(&mut self, index: usize) {
+    pub fn start_initial_member(&mut self, index: usize) {
         let member = |(index, address): (usize, &String)| format!("m{index}={}://{address}", scheme());
         let cluster = self.addresses.iter().take(3).enumerate().map(member).collect::<Vec<_>>().join(",");
-        self.begin(index, &["--initial-cluster", &cluster]);
+        self.start_member(index, &["--initial-cluster", &cluster]);
     }
 
     /// Starts a new member that joins via the member `through`.
@@ -83,12 +77,12 @@ impl Members {
     /// If the member fails to start.
     pub fn join(&mut self, index: usize, through: usize) {
         let url = format!("{}://{}", scheme(), self.addresses[through]);
-        self.begin(index, &["--join", &url]);
+        self.start_member(index, &["--join", &url]);
     }
 
     /// Sends a GET to a member. Returns `None` if it is unreachable.
     fn get(&self, index: usize, path: &str) -> Option<Value> {
-        let response = http::try_ask(&self.addresses[index], shared(), &http::get(path)).ok()?;
+        let response = http::try_send(&self.addresses[index], shared(), &http::get(path)).ok()?;
         serde_json::from_str(&response.body).ok()
     }
 
@@ -113,8 +107,7 @@ impl Members {
     ///
     /// # Panics
     /// If it takes more than a minute.
-    //RENAME until_whole wait_for_healthy_voters
-    pub fn until_whole(&self, index: usize, count: usize) {
+    pub fn wait_for_healthy_voters(&self, index: usize, count: usize) {
         wait_for(&format!("{count} members"), || {
             let list = |path: &str, key: &str| -> Vec<Value> {
                 let response = self.get(index, path).unwrap_or_default();
@@ -141,7 +134,7 @@ impl Members {
     }
 }
 
-impl Drop for Members {
+impl Drop for PdCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             (0..self.addresses.len()).for_each(|index| eprintln!("== m{index}\n{}", log_of(&self.data_dir(index))));

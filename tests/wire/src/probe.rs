@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tikv_client::{Config, RawClient};
 use tokio::task::JoinHandle;
 
-use crate::certificates::secured;
+use crate::certificates::with_shared_tls;
 use crate::cluster::Cluster;
 
 /// How long a key may be unwritable before a test gives up.
@@ -24,11 +24,9 @@ const READ_SLOT: Duration = Duration::from_millis(500);
 
 /// Write history of one key.
 #[derive(Clone, Copy, Debug, Default)]
-//RENAME Known KeyState
-struct Known {
+struct KeyState {
     /// The highest value acknowledged, and the highest sent.
-    //RENAME sure acked
-    sure: u64,
+    acked: u64,
     sent: u64,
     /// Start and acknowledgement times of the last acknowledged put.
     last: Option<(Instant, Instant)>,
@@ -37,21 +35,19 @@ struct Known {
 }
 
 #[derive(Default)]
-//RENAME Books History
-struct Books {
-    keys: Mutex<BTreeMap<Vec<u8>, Known>>,
+struct History {
+    keys: Mutex<BTreeMap<Vec<u8>, KeyState>>,
     acknowledged: AtomicU64,
     errors: Mutex<Vec<String>>,
     done: AtomicBool,
 }
 
-impl Books {
-    fn keys(&self) -> MutexGuard<'_, BTreeMap<Vec<u8>, Known>> {
+impl History {
+    fn keys(&self) -> MutexGuard<'_, BTreeMap<Vec<u8>, KeyState>> {
         self.keys.lock().expect("no panic while locked")
     }
 
-    //RENAME note with_key
-    fn note<T>(&self, key: &[u8], update: impl FnOnce(&mut Known) -> T) -> T {
+    fn with_key<T>(&self, key: &[u8], update: impl FnOnce(&mut KeyState) -> T) -> T {
         update(self.keys().entry(key.to_vec()).or_default())
     }
 
@@ -63,14 +59,13 @@ impl Books {
         self.errors.lock().expect("no panic while locked")
     }
 
-    //RENAME names key_list
-    fn names(&self) -> Vec<Vec<u8>> {
+    fn key_list(&self) -> Vec<Vec<u8>> {
         self.keys().keys().cloned().collect()
     }
 
     /// Reads all keys, up to the first error.
     async fn read_all(&self, client: &RawClient) -> Result<(), String> {
-        for key in self.names() {
+        for key in self.key_list() {
             self.read(client, &key).await?;
         }
         Ok(())
@@ -79,10 +74,10 @@ impl Books {
     /// Reads a key and checks that its value lies between the last acknowledged and the last sent.
     async fn read(&self, client: &RawClient, key: &[u8]) -> Result<(), String> {
         let name = String::from_utf8_lossy(key);
-        let acked = self.note(key, |state| state.sure);
+        let acked = self.with_key(key, |state| state.acked);
         let found = client.get(key.to_vec()).await.map_err(|error| format!("failed to get {name}: {error:?}"))?;
         let found = found.map_or(0, |value| String::from_utf8(value).expect("text").parse().expect("a number"));
-        let sent = self.note(key, |state| state.sent);
+        let sent = self.with_key(key, |state| state.sent);
         assert!((acked..=sent).contains(&found), "{name} is {found}, but {acked} was acknowledged and {sent} was sent");
         Ok(())
     }
@@ -90,8 +85,7 @@ impl Books {
 
 /// A set of running probes.
 pub struct Probes {
-    //RENAME books history
-    books: Arc<Books>,
+    history: Arc<History>,
     tasks: Vec<JoinHandle<()>>,
     pd: String,
 }
@@ -101,30 +95,29 @@ pub struct Probes {
 /// # Panics
 /// If the connection fails.
 pub async fn client(pd: &str) -> RawClient {
-    client_for(pd, Duration::from_secs(10)).await
+    client_with_timeout(pd, Duration::from_secs(10)).await
 }
 
-//RENAME client_for client_with_timeout
-async fn client_for(pd: &str, timeout: Duration) -> RawClient {
-    let config = secured(Config::default().with_timeout(timeout));
+async fn client_with_timeout(pd: &str, timeout: Duration) -> RawClient {
+    let config = with_shared_tls(Config::default().with_timeout(timeout));
     RawClient::new_with_config(vec![pd.to_string()], config).await.expect("a client")
 }
 
 /// Puts increasing numbers until stopped, and records each outcome.
-async fn probe(client: RawClient, key: Vec<u8>, history: Arc<Books>) {
+async fn probe(client: RawClient, key: Vec<u8>, history: Arc<History>) {
     while !history.is_done() {
         let started = Instant::now();
-        let next = history.note(&key, |state| {
+        let next = history.with_key(&key, |state| {
             state.sent += 1;
             state.sent
         });
         match client.put(key.clone(), next.to_string().into_bytes()).await {
             Ok(()) => {
                 history.acknowledged.fetch_add(1, Ordering::Relaxed);
-                history.note(&key, |state| {
+                history.with_key(&key, |state| {
                     let now = Instant::now();
                     let before = state.last.map_or(started, |(_, acknowledged)| acknowledged);
-                    (state.sure, state.last) = (next, Some((started, now)));
+                    (state.acked, state.last) = (next, Some((started, now)));
                     state.longest = state.longest.max(now - before);
                 });
             }
@@ -138,29 +131,31 @@ impl Probes {
     /// Starts writing `keys` through one client.
     pub async fn start(pd: &str, keys: impl IntoIterator<Item = Vec<u8>>) -> Probes {
         let client = client(pd).await;
-        Probes::through(pd, keys.into_iter().map(|key| (client.clone(), key)))
+        Probes::spawn(pd, keys.into_iter().map(|key| (client.clone(), key)))
     }
 
     /// Like [`Probes::start`], but with one client per key and the given request timeout. A shared client looks regions
     /// up one at a time, so its timeouts would add up while PD is unreachable.
-    //RENAME start_apart start_with_own_clients
-    pub async fn start_apart(pd: &str, timeout: Duration, keys: impl IntoIterator<Item = Vec<u8>>) -> Probes {
+    pub async fn start_with_own_clients(
+        pd: &str,
+        timeout: Duration,
+        keys: impl IntoIterator<Item = Vec<u8>>,
+    ) -> Probes {
         let mut all = Vec::new();
         for key in keys {
-            all.push((client_for(pd, timeout).await, key));
+            all.push((client_with_timeout(pd, timeout).await, key));
         }
-        Probes::through(pd, all)
+        Probes::spawn(pd, all)
     }
 
-    //RENAME through spawn
-    fn through(pd: &str, keys: impl IntoIterator<Item = (RawClient, Vec<u8>)>) -> Probes {
-        let history = Arc::<Books>::default();
+    fn spawn(pd: &str, keys: impl IntoIterator<Item = (RawClient, Vec<u8>)>) -> Probes {
+        let history = Arc::<History>::default();
         let tasks = keys.into_iter().map(|(client, key)| {
             // Register the key before its first write.
-            history.note(&key, |_| ());
+            history.with_key(&key, |_| ());
             tokio::spawn(probe(client, key, history.clone()))
         });
-        Probes { tasks: tasks.collect(), books: history, pd: pd.to_string() }
+        Probes { tasks: tasks.collect(), history, pd: pd.to_string() }
     }
 
     /// Loads a three-node cluster until it has several regions, then probes keys across all of them. The cluster must
@@ -168,8 +163,7 @@ impl Probes {
     ///
     /// # Panics
     /// If the cluster has five regions or fewer.
-    //RENAME among_regions across_regions
-    pub async fn among_regions(cluster: &Cluster) -> Probes {
+    pub async fn across_regions(cluster: &Cluster) -> Probes {
         let loader = client(&cluster.pd).await;
         // Every tenth key is probed. The others cause splits.
         for i in 0..PROBES * 10 {
@@ -183,9 +177,8 @@ impl Probes {
     }
 
     /// Also reads all keys continuously, with the checks of [`Probes::check`]. Records errors.
-    //RENAME read_too start_reader
-    pub async fn read_too(&mut self) {
-        let (client, history) = (client(&self.pd).await, self.books.clone());
+    pub async fn start_reader(&mut self) {
+        let (client, history) = (client(&self.pd).await, self.history.clone());
         self.tasks.push(tokio::spawn(async move {
             while !history.is_done() {
                 if let Err(error) = history.read_all(&client).await {
@@ -198,25 +191,24 @@ impl Probes {
 
     /// Returns the errors that the client has returned so far.
     pub fn errors(&self) -> Vec<String> {
-        self.books.errors().clone()
+        self.history.errors().clone()
     }
 
     /// Returns the number of acknowledged writes.
     pub fn acknowledged(&self) -> u64 {
-        self.books.acknowledged.load(Ordering::Relaxed)
+        self.history.acknowledged.load(Ordering::Relaxed)
     }
 
     /// Returns each key's write outage, sorted: the time from `since` until a put that started later is acknowledged.
     ///
     /// # Panics
     /// If a key stays unwritable for a minute.
-    //RENAME gaps outages
-    pub async fn gaps(&self, since: Instant) -> Vec<Duration> {
+    pub async fn outages(&self, since: Instant) -> Vec<Duration> {
         let mut gaps = BTreeMap::new();
-        let (limit, keys) = (Instant::now() + TIMEOUT, self.books.keys().len());
+        let (limit, keys) = (Instant::now() + TIMEOUT, self.history.keys().len());
         while gaps.len() < keys {
             assert!(Instant::now() < limit, "only {} of {keys} keys are writable", gaps.len());
-            for (key, state) in self.books.keys().iter() {
+            for (key, state) in self.history.keys().iter() {
                 if let Some((_, acknowledged)) = state.last.filter(|(started, _)| *started > since) {
                     gaps.entry(key.clone()).or_insert(acknowledged - since);
                 }
@@ -229,15 +221,13 @@ impl Probes {
     }
 
     /// Returns each key's longest time between two acknowledgements since the previous call, sorted.
-    //RENAME longest take_longest_gaps
-    pub fn longest(&self) -> Vec<Duration> {
-        self.longest_of(|_| true)
+    pub fn take_longest_gaps(&self) -> Vec<Duration> {
+        self.take_longest_gaps_of(|_| true)
     }
 
     /// Like [`Probes::take_longest_gaps`], for the selected keys. Resets the gaps of all keys.
-    //RENAME longest_of take_longest_gaps_of
-    pub fn longest_of(&self, is_selected: impl Fn(&[u8]) -> bool) -> Vec<Duration> {
-        let mut keys = self.books.keys();
+    pub fn take_longest_gaps_of(&self, is_selected: impl Fn(&[u8]) -> bool) -> Vec<Duration> {
+        let mut keys = self.history.keys();
         let taken = keys.iter_mut().map(|(key, state)| (key, std::mem::take(&mut state.longest)));
         let mut longest: Vec<Duration> =
             taken.filter(|(key, _)| is_selected(key)).map(|(_, longest)| longest).collect();
@@ -250,22 +240,21 @@ impl Probes {
     /// # Panics
     /// If the check or a read fails.
     pub async fn check(&self) {
-        self.books.read_all(&client(&self.pd).await).await.expect("every key can be read");
+        self.history.read_all(&client(&self.pd).await).await.expect("every key can be read");
     }
 
     /// Returns clients that have read all keys and have therefore cached their leaders.
     ///
     /// # Panics
     /// See [`Probes::check`].
-    //RENAME believers stale_route_readers
-    pub async fn believers(&self) -> Believers {
+    pub async fn stale_route_readers(&self) -> StaleRouteReaders {
         let mut clients = Vec::new();
         for _ in 0..STALE_READERS {
             let client = client(&self.pd).await;
-            self.books.read_all(&client).await.expect("every key can be read");
+            self.history.read_all(&client).await.expect("every key can be read");
             clients.push(client);
         }
-        Believers { clients, books: self.books.clone() }
+        StaleRouteReaders { clients, history: self.history.clone() }
     }
 
     /// Stops the writers and runs a final check.
@@ -273,7 +262,7 @@ impl Probes {
     /// # Panics
     /// See [`Probes::check`].
     pub async fn finish(mut self) {
-        self.books.done.store(true, Ordering::Relaxed);
+        self.history.done.store(true, Ordering::Relaxed);
         for task in self.tasks.drain(..) {
             task.await.expect("a probe");
         }
@@ -282,14 +271,12 @@ impl Probes {
 }
 
 /// Clients that use their cached leaders until a response redirects them.
-//RENAME Believers StaleRouteReaders
-pub struct Believers {
+pub struct StaleRouteReaders {
     clients: Vec<RawClient>,
-    //RENAME books history
-    books: Arc<Books>,
+    history: Arc<History>,
 }
 
-impl Believers {
+impl StaleRouteReaders {
     /// Lets each client in sequence read all keys for half a second, so that outdated routes are in use for the whole
     /// five seconds. Returns the total number of successful reads, and the lowest number for any key.
     ///
@@ -297,9 +284,9 @@ impl Believers {
     /// If a read misses a write that was acknowledged before the read started.
     pub async fn read(self) -> (u64, u64) {
         let (started, mut readers) = (Instant::now(), Vec::new());
-        for key in self.books.names() {
+        for key in self.history.key_list() {
             let slots = (0..).map(|slot| started + READ_SLOT * slot).zip(&self.clients);
-            let slots = slots.map(|(from, client)| read_from(from, client.clone(), key.clone(), self.books.clone()));
+            let slots = slots.map(|(from, client)| read_from(from, client.clone(), key.clone(), self.history.clone()));
             readers.push(slots.map(tokio::spawn).collect::<Vec<_>>());
         }
         let (mut all, mut fewest) = (0, u64::MAX);
@@ -315,7 +302,7 @@ impl Believers {
 }
 
 /// Reads a key for one slot that starts at `from`. Returns the number of successful reads.
-async fn read_from(from: Instant, client: RawClient, key: Vec<u8>, history: Arc<Books>) -> u64 {
+async fn read_from(from: Instant, client: RawClient, key: Vec<u8>, history: Arc<History>) -> u64 {
     tokio::time::sleep_until(from.into()).await;
     let mut served = 0;
     while from.elapsed() < READ_SLOT {

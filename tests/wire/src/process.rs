@@ -90,8 +90,7 @@ pub struct DevCluster {
 
 /// Options for [`DevCluster::start`].
 #[derive(Clone, Debug, Default)]
-//RENAME Start DevOptions
-pub struct Start {
+pub struct DevOptions {
     /// Data directory.
     pub data_dir: PathBuf,
     /// Cores of the node.
@@ -124,12 +123,11 @@ pub fn binary() -> PathBuf {
 
 /// Returns a command for the binary. Under `BASALT_TLS=1`, its environment names the shared certificates.
 pub fn command() -> Command {
-    behind(&[])
+    command_with_prefix(&[])
 }
 
 /// Like [`command`], but runs the binary through the wrapper command `prefix`, which must exec it.
-//RENAME behind command_with_prefix
-fn behind(prefix: &[String]) -> Command {
+fn command_with_prefix(prefix: &[String]) -> Command {
     let mut args = prefix.iter().map(OsString::from).chain([binary().into()]);
     let mut command = Command::new(args.next().expect("at least the binary"));
     command.args(args).envs(certificates::shared().into_iter().flat_map(Certificates::environment));
@@ -146,7 +144,7 @@ impl Process {
     /// # Panics
     /// If the process cannot be spawned.
     pub fn try_start(prefix: &[String], arguments: &[&str], data_dir: &Path) -> Option<Process> {
-        let mut command = behind(prefix);
+        let mut command = command_with_prefix(prefix);
         command.args(arguments).args(["--die-with-parent", "--allow-buffered", "--data-dir"]).arg(data_dir);
         start(command, Log::File(data_dir.with_extension("log"))).map(|(child, _)| Process(child))
     }
@@ -164,8 +162,7 @@ impl Process {
     ///
     /// # Panics
     /// If the wait call fails.
-    //RENAME ended exit_status
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.0.try_wait().expect("a child")
     }
 }
@@ -183,7 +180,7 @@ pub fn log_of(data_dir: &Path) -> String {
     std::fs::read_to_string(data_dir.with_extension("log")).unwrap_or_default()
 }
 
-impl Start {
+impl DevOptions {
     /// Returns the command that starts the cluster.
     pub fn command(&self) -> Command {
         let mut command = command();
@@ -205,7 +202,7 @@ impl DevCluster {
     ///
     /// # Panics
     /// If the cluster fails to start.
-    pub fn start(options: &Start) -> DevCluster {
+    pub fn start(options: &DevOptions) -> DevCluster {
         DevCluster::launch(options.command())
     }
 
@@ -235,7 +232,7 @@ impl DevCluster {
     /// If the status is not 200.
     pub fn page(&self, path: &str) -> String {
         let (_, address) = self.status.split_once("://").expect("a URL");
-        http::ask(address, certificates::shared(), &http::get(path)).expect_ok(path)
+        http::send(address, certificates::shared(), &http::get(path)).expect_ok(path)
     }
 
     /// Returns a metric of the node, summed over all labels.

@@ -10,8 +10,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Effects of the restarts on clients.
 #[derive(Debug)]
-//RENAME Restarts RestartReport
-pub struct Restarts {
+pub struct RestartReport {
     /// The longest time between two acknowledged writes, for each key and restart, sorted.
     pub gaps: Vec<Duration>,
     /// Errors that the client returned.
@@ -22,13 +21,13 @@ pub struct Restarts {
 ///
 /// # Panics
 /// If a node fails to stop or start, or an acknowledged write is lost.
-pub async fn restart_one_by_one(cluster: &mut Cluster, rounds: u32) -> Restarts {
-    let mut probes = Probes::among_regions(cluster).await;
-    probes.read_too().await;
+pub async fn restart_one_by_one(cluster: &mut Cluster, rounds: u32) -> RestartReport {
+    let mut probes = Probes::across_regions(cluster).await;
+    probes.start_reader().await;
     let mut gaps = Vec::new();
     for number in (0..rounds).flat_map(|_| 0..3) {
         tokio::time::sleep(PAUSE).await;
-        probes.longest();
+        probes.take_longest_gaps();
         tokio::task::block_in_place(|| cluster.stop(number));
         tokio::time::sleep(PAUSE).await;
         tokio::task::block_in_place(|| {
@@ -36,8 +35,8 @@ pub async fn restart_one_by_one(cluster: &mut Cluster, rounds: u32) -> Restarts 
             cluster.wait_for_replicas(3);
         });
         // Wait until all keys are writable again.
-        probes.gaps(Instant::now()).await;
-        let longest = probes.longest();
+        probes.outages(Instant::now()).await;
+        let longest = probes.take_longest_gaps();
         println!("restart of node {number}: write outage per key: {}", quantiles(&longest));
         gaps.extend(longest);
     }
@@ -46,5 +45,5 @@ pub async fn restart_one_by_one(cluster: &mut Cluster, rounds: u32) -> Restarts 
     probes.finish().await;
     println!("{acknowledged} acknowledged writes, none lost; client errors: {errors:?}");
     println!("all restarts: write outage per key: {}", quantiles(&gaps));
-    Restarts { gaps, errors }
+    RestartReport { gaps, errors }
 }

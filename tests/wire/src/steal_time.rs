@@ -6,13 +6,12 @@ use std::time::Duration;
 const TICK: Duration = Duration::from_millis(10);
 
 /// A sample of each CPU's steal time counter.
-//RENAME Stolen StealTime
-pub struct Stolen(Vec<u32>);
+pub struct StealTime(Vec<u32>);
 
-impl Stolen {
+impl StealTime {
     /// Samples the counters.
-    pub fn now() -> Stolen {
-        Stolen(ticks())
+    pub fn now() -> StealTime {
+        StealTime(ticks())
     }
 
     /// Returns the largest steal time of any CPU since the sample.

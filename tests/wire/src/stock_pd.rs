@@ -68,16 +68,15 @@ impl StockPd {
             .expect("setpriv (util-linux) is installed");
         self.child = Some(child);
         let limit = Instant::now() + TIMEOUT;
-        while !self.leads() {
+        while !self.is_leader() {
             let exit_status = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
             assert!(exit_status.is_none() && Instant::now() < limit, "PD did not become leader:\n{}", self.log());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
 
-    //RENAME leads is_leader
-    fn leads(&self) -> bool {
-        let result = http::try_ask(&self.address, None, &http::get("/pd/api/v1/leader"));
+    fn is_leader(&self) -> bool {
+        let result = http::try_send(&self.address, None, &http::get("/pd/api/v1/leader"));
         result.is_ok_and(|response| response.is_ok() && response.body.contains("client_urls"))
     }
 

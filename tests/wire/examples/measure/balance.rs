@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use basalt_wire::cluster::{Cluster, Plan, settings};
+use basalt_wire::cluster::{Cluster, ClusterOptions, low_space_settings};
 use basalt_wire::probe::client;
 use serde_json::{Value, json};
 
@@ -30,11 +30,11 @@ fn counts(cluster: &Cluster) -> Vec<(usize, usize)> {
         let is_leader = |region: &&Value| region["leader"]["store_id"].as_u64() == Some(store);
         (regions.iter().filter(has_peer).count(), regions.iter().filter(is_leader).count())
     };
-    cluster.members.iter().map(|node| counts_of(node.store_id)).collect()
+    cluster.nodes.iter().map(|node| counts_of(node.store_id)).collect()
 }
 
 fn received(cluster: &Cluster) -> u64 {
-    (0..cluster.members.len()).map(|number| cluster.metric(number, "basalt_net_received_bytes_total")).sum()
+    (0..cluster.nodes.len()).map(|number| cluster.metric(number, "basalt_net_received_bytes_total")).sum()
 }
 
 /// Returns whether all `counts` are within 10% of their mean.
@@ -60,7 +60,7 @@ fn phase(cluster: &Cluster, name: &str, condition: impl Fn(&[(usize, usize)]) ->
 }
 
 fn add(cluster: &mut Cluster) {
-    let dir = cluster.dir().join(format!("node-{}", cluster.members.len()));
+    let dir = cluster.dir().join(format!("node-{}", cluster.nodes.len()));
     cluster.add(dir, "127.0.0.1:0");
     for kind in ["add-peer", "remove-peer"] {
         cluster.post("/pd/api/v1/stores/limit", &json!({ "rate": STORE_LIMIT, "type": kind }));
@@ -73,8 +73,8 @@ fn is_balanced(counts: &[(usize, usize)], replicas: usize) -> bool {
 }
 
 pub(crate) fn run(regions: u32) {
-    let mut cluster = Cluster::start(Plan { nodes: 1, config: CONFIG.into(), ..Plan::default() });
-    cluster.post("/pd/api/v1/config", &settings());
+    let mut cluster = Cluster::start(ClusterOptions { nodes: 1, config: CONFIG.into(), ..ClusterOptions::default() });
+    cluster.post("/pd/api/v1/config", &low_space_settings());
     super::block_on(async {
         let raw = client(&cluster.pd).await;
         for region in 0..regions {
@@ -93,8 +93,8 @@ pub(crate) fn run(regions: u32) {
     cluster.wait_for_replicas(3);
     add(&mut cluster);
     phase(&cluster, "a fourth node joins", |counts| is_balanced(counts, replicas));
-    cluster.ctl(&["store", "delete", &cluster.members[0].store_id.to_string()]);
+    cluster.ctl(&["store", "delete", &cluster.nodes[0].store_id.to_string()]);
     phase(&cluster, "the first node is drained", |counts| counts[0] == (0, 0) && is_balanced(&counts[1..], replicas));
     cluster.wait_for_replicas(3);
-    cluster.compare();
+    cluster.check_consistency();
 }

@@ -8,8 +8,8 @@ mod scale;
 use std::time::Duration;
 
 use basalt_wire::cluster::Cluster;
-use basalt_wire::disk_faults::{Trouble, Troubled};
-use basalt_wire::leader_kills::{CONFIG, kill_again_and_again};
+use basalt_wire::disk_faults::{DiskFault, FaultyCluster};
+use basalt_wire::leader_kills::{CONFIG, kill_repeatedly};
 use basalt_wire::probe::quantiles;
 use basalt_wire::rolling_restart::restart_one_by_one;
 
@@ -20,18 +20,18 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
 
 fn kills(count: u32) {
     let mut cluster = Cluster::replicated(3, 1, CONFIG);
-    block_on(kill_again_and_again(&mut cluster, count));
+    block_on(kill_repeatedly(&mut cluster, count));
 }
 
 fn restarts(rounds: u32) {
     let mut cluster = Cluster::replicated(3, 1, CONFIG);
     block_on(restart_one_by_one(&mut cluster, rounds));
-    cluster.compare();
+    cluster.check_consistency();
 }
 
 fn disk(rounds: u32) {
-    for fault in [Trouble::Hang, Trouble::Fail] {
-        let mut faulty = Troubled::start(fault);
+    for fault in [DiskFault::Hang, DiskFault::Fail] {
+        let mut faulty = FaultyCluster::start(fault);
         let gaps = block_on(faulty.run(rounds, Duration::from_secs(10)));
         println!("{fault:?}, {rounds} rounds: write outage per key: {}", quantiles(&gaps));
     }
@@ -46,7 +46,7 @@ fn main() {
         "restarts" => restarts(number.unwrap_or(3)),
         "disk" => disk(number.unwrap_or(10)),
         "balance" => balance::run(number.unwrap_or(60)),
-        "moves" => migration::alone(number.unwrap_or(512)),
+        "moves" => migration::unreplicated(number.unwrap_or(512)),
         "replica-moves" => migration::replicated(number.unwrap_or(256)),
         "scale" => scale::run(number.unwrap_or(5000)),
         _ => {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::probe::{Probes, client, quantiles};
 use serde_json::{Value, json};
 
@@ -48,12 +48,12 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// Splits a region of `mebibytes` on a single two-core node. One half migrates to balance the region counts.
-//RENAME alone unreplicated
-pub(crate) fn alone(mebibytes: u32) {
-    let cluster = Cluster::start(Plan { nodes: 1, cores: 2, config: CONFIG.into(), ..Plan::default() });
+pub(crate) fn unreplicated(mebibytes: u32) {
+    let cluster =
+        Cluster::start(ClusterOptions { nodes: 1, cores: 2, config: CONFIG.into(), ..ClusterOptions::default() });
     super::block_on(async {
         let (count, probes) = fill(&cluster, mebibytes).await;
-        probes.longest();
+        probes.take_longest_gaps();
         let before = cluster.metric(0, "basalt_region_moves_total");
         let started = Instant::now();
         tokio::task::block_in_place(|| {
@@ -62,7 +62,7 @@ pub(crate) fn alone(mebibytes: u32) {
         });
         tokio::time::sleep(PAUSE).await;
         println!("migrated {} MiB to another core in {:.1?}", mebibytes / 2, started.elapsed());
-        println!("write outage per key: {}", quantiles(&probes.longest()));
+        println!("write outage per key: {}", quantiles(&probes.take_longest_gaps()));
         println!("client errors: {:?}", probes.errors());
         probes.finish().await;
     });
@@ -73,14 +73,14 @@ pub(crate) fn replicated(mebibytes: u32) {
     let cluster = Cluster::replicated(3, 2, CONFIG);
     super::block_on(async {
         let (count, probes) = fill(&cluster, mebibytes).await;
-        let numbers = tokio::task::block_in_place(|| cut(&cluster, count));
+        let numbers = tokio::task::block_in_place(|| split_per_probe(&cluster, count));
         for (node, role) in [(0, "leaders"), (1, "followers")] {
-            let migrated = tokio::task::block_in_place(|| move_some(&cluster, node, &probes));
+            let migrated = tokio::task::block_in_place(|| trigger_migrations(&cluster, node, &probes));
             // A former leader requests its leadership back.
             tokio::time::sleep(PAUSE).await;
-            probes.gaps(Instant::now()).await;
+            probes.outages(Instant::now()).await;
             let keys: Vec<Vec<u8>> = migrated.iter().map(|region| probe(numbers[region], count)).collect();
-            let gaps = probes.longest_of(|key| keys.iter().any(|migrated| migrated == key));
+            let gaps = probes.take_longest_gaps_of(|key| keys.iter().any(|migrated| migrated == key));
             println!("migrated {} {role} to another core", migrated.len());
             println!("write outage per migrated key: {}", quantiles(&gaps));
             tokio::task::block_in_place(|| {
@@ -90,13 +90,12 @@ pub(crate) fn replicated(mebibytes: u32) {
         }
         println!("client errors: {:?}", probes.errors());
         probes.finish().await;
-        tokio::task::block_in_place(|| cluster.compare());
+        tokio::task::block_in_place(|| cluster.check_consistency());
     });
 }
 
 /// Splits off one region per probe and pauses PD's schedulers. Returns the probe index of each region.
-//RENAME cut split_per_probe
-fn cut(cluster: &Cluster, count: usize) -> BTreeMap<u64, usize> {
+fn split_per_probe(cluster: &Cluster, count: usize) -> BTreeMap<u64, usize> {
     (1..PROBES).for_each(|number| drop(cluster.ctl(&["split", &key(number * count / PROBES)])));
     wait_until("the splits", || cluster.regions().len() == PROBES);
     cluster.wait_for_replicas(3);
@@ -123,8 +122,7 @@ fn cores(cluster: &Cluster, node: usize) -> Vec<BTreeMap<u64, u64>> {
 
 /// Transfers the leaders of the regions on one core of `node` to the first node, and removes the replicas on the other
 /// core. Half of the remaining regions then migrate. Returns their ids.
-//RENAME move_some trigger_migrations
-fn move_some(cluster: &Cluster, node: usize, probes: &Probes) -> Vec<u64> {
+fn trigger_migrations(cluster: &Cluster, node: usize, probes: &Probes) -> Vec<u64> {
     wait_until("balanced region counts", || {
         cores(cluster, node).iter().all(|regions| (PROBES / 2).abs_diff(regions.len()) < 2)
     });
@@ -132,10 +130,10 @@ fn move_some(cluster: &Cluster, node: usize, probes: &Probes) -> Vec<u64> {
     // Keep the regions with the fewest migrations, because a recently migrated region stays in place.
     cores.sort_by_key(|regions| regions.values().sum::<u64>());
     let (full, emptied) = (&cores[0], &cores[1]);
-    let first = cluster.members[0].store_id;
+    let first = cluster.nodes[0].store_id;
     for region in full.keys() {
         // PD rejects the operator if that node is already the leader.
-        cluster.order(&json!({ "name": "transfer-leader", "region_id": region, "to_store_id": first }));
+        cluster.add_operator(&json!({ "name": "transfer-leader", "region_id": region, "to_store_id": first }));
     }
     wait_until("the leader transfers", || {
         let regions = cluster.regions();
@@ -143,12 +141,11 @@ fn move_some(cluster: &Cluster, node: usize, probes: &Probes) -> Vec<u64> {
         kept.all(|region| region["leader"]["store_id"] == first)
     });
     std::thread::sleep(PAUSE);
-    probes.longest();
+    probes.take_longest_gaps();
     cluster.post("/pd/api/v1/config", &json!({ REPLICA_LIMIT: 0 }));
     for region in emptied.keys() {
-        let operator =
-            json!({ "name": "remove-peer", "region_id": region, "store_id": cluster.members[node].store_id });
-        assert!(cluster.order(&operator), "failed to remove the replica of region {region}");
+        let operator = json!({ "name": "remove-peer", "region_id": region, "store_id": cluster.nodes[node].store_id });
+        assert!(cluster.add_operator(&operator), "failed to remove the replica of region {region}");
     }
     let migrated = || -> Vec<u64> {
         let now = self::cores(cluster, node);

@@ -30,8 +30,7 @@ fn sum(cluster: &Cluster, name: &str) -> u64 {
 }
 
 /// Prints the resource use of the idle cluster.
-//RENAME rest measure_idle
-fn rest(cluster: &Cluster, empty_bytes: u64) {
+fn measure_idle(cluster: &Cluster, empty_bytes: u64) {
     let regions = cluster.regions().len() as u64;
     let resident: u64 = (0..3).map(|number| resident_bytes(cluster.pid(number))).sum();
     let busy = || (0..3).map(|number| cpu(cluster.pid(number))).sum::<Duration>();
@@ -94,7 +93,7 @@ pub(crate) fn run(regions: u32) {
         grow(&cluster, written..wanted * (KEYS_PER_REGION + 1), wanted as usize);
         written = wanted * (KEYS_PER_REGION + 1);
         std::thread::sleep(Duration::from_secs(20));
-        rest(&cluster, empty);
+        measure_idle(&cluster, empty);
     }
     restart(&mut cluster, written);
 }

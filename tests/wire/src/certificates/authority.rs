@@ -16,8 +16,7 @@ use crate::http;
 pub struct Authority(test_certificates::Authority);
 
 /// Wraps `socket` in a TLS client that trusts `ca` (PEM) and presents `identity`, if any.
-//RENAME over tls_stream
-pub(super) fn over(
+pub(super) fn tls_stream(
     ca: &str,
     identity: Option<&Identity>,
     socket: TcpStream,
@@ -69,15 +68,14 @@ impl Authority {
     pub fn dial(&self, address: &str, identity: Option<&Identity>) -> StreamOwned<ClientConnection, TcpStream> {
         let socket = TcpStream::connect(address).expect("the port accepts");
         socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a socket");
-        over(&self.0.pem, identity, socket)
+        tls_stream(&self.0.pem, identity, socket)
     }
 
     /// Sends one HTTP/1.1 request and returns the response body.
     ///
     /// # Errors
     /// Returns the I/O error, or the response head if the status is not 200.
-    //RENAME ask send
-    pub fn ask(&self, address: &str, identity: &Identity, request: &str) -> Result<String, String> {
+    pub fn send(&self, address: &str, identity: &Identity, request: &str) -> Result<String, String> {
         let response =
             http::exchange(self.dial(address, Some(identity)), request).map_err(|error| error.to_string())?;
         if response.is_ok() { Ok(response.body) } else { Err(response.head) }
@@ -88,7 +86,7 @@ impl Authority {
     /// # Panics
     /// If the status is not 200.
     pub fn page(&self, address: &str, identity: &Identity, path: &str) -> String {
-        self.ask(address, identity, &http::get(path)).unwrap_or_else(|error| panic!("{address}{path}: {error}"))
+        self.send(address, identity, &http::get(path)).unwrap_or_else(|error| panic!("{address}{path}: {error}"))
     }
 
     /// Like [`Authority::page`], but parses the body as JSON.

@@ -5,41 +5,36 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::Cluster;
-use crate::http::{self, Answer, get, metric, post, request};
+use crate::http::{self, Response, get, metric, post, request};
 
 /// Time limit for replication, generous enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns PD settings that allow placing replicas on a nearly full disk.
-//RENAME settings low_space_settings
-pub fn settings() -> Value {
+pub fn low_space_settings() -> Value {
     json!({ "low-space-ratio": 0.999 })
 }
 
-//RENAME is_whole is_replicated
-fn is_whole(region: &Value, count: usize) -> bool {
+fn is_replicated(region: &Value, count: usize) -> bool {
     let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
     let voters = peers.iter().filter(|peer| peer["role_name"] == "Voter").count();
     voters == count && peers.len() == count && region["pending_peers"].as_array().is_none_or(Vec::is_empty)
 }
 
 /// Returns whether every region in a `/regions` response has exactly `count` voters and no pending peer.
-//RENAME are_whole all_replicated
-pub fn are_whole(regions: &Value, count: usize) -> bool {
+pub fn all_replicated(regions: &Value, count: usize) -> bool {
     let regions = regions["regions"].as_array().map_or(&[][..], Vec::as_slice);
-    !regions.is_empty() && regions.iter().all(|region| is_whole(region, count))
+    !regions.is_empty() && regions.iter().all(|region| is_replicated(region, count))
 }
 
 /// Returns whether `report` has a line for `region`.
-//RENAME names has_line_for
-fn names(report: &str, region: &str) -> bool {
+fn has_line_for(report: &str, region: &str) -> bool {
     report.lines().any(|line| line.split_once(':').is_some_and(|(name, _)| name == region))
 }
 
 impl Cluster {
-    //RENAME ask http
-    fn ask(&self, address: &str, request: &str) -> Answer {
-        http::ask(address, self.plan.certificates.as_ref(), request)
+    fn http(&self, address: &str, request: &str) -> Response {
+        http::send(address, self.options.certificates.as_ref(), request)
     }
 
     /// Sends a GET to PD and returns the JSON response.
@@ -47,7 +42,7 @@ impl Cluster {
     /// # Panics
     /// If the status is not 200.
     pub fn get(&self, path: &str) -> Value {
-        serde_json::from_str(&self.ask(&self.pd, &get(path)).expect_ok(path)).expect("JSON")
+        serde_json::from_str(&self.http(&self.pd, &get(path)).expect_ok(path)).expect("JSON")
     }
 
     /// Sends a POST to PD.
@@ -55,7 +50,7 @@ impl Cluster {
     /// # Panics
     /// If the status is not 200.
     pub fn post(&self, path: &str, body: &Value) {
-        self.ask(&self.pd, &post(path, body)).expect_ok(path);
+        self.http(&self.pd, &post(path, body)).expect_ok(path);
     }
 
     /// Sends a request with any method to PD. A `Null` body is omitted.
@@ -63,13 +58,12 @@ impl Cluster {
     /// # Errors
     /// Returns the response body if the status is not 200.
     pub fn send(&self, method: &str, path: &str, body: &Value) -> Result<(), String> {
-        let response = self.ask(&self.pd, &request(method, path, body));
+        let response = self.http(&self.pd, &request(method, path, body));
         if response.is_ok() { Ok(()) } else { Err(response.body) }
     }
 
     /// Adds an operator, given in PD's REST format. Returns false if PD rejects it.
-    //RENAME order add_operator
-    pub fn order(&self, operator: &Value) -> bool {
+    pub fn add_operator(&self, operator: &Value) -> bool {
         self.send("POST", "/pd/api/v1/operators", operator).is_ok()
     }
 
@@ -83,7 +77,7 @@ impl Cluster {
     /// # Panics
     /// If it takes more than a minute.
     pub fn replicate(&self, count: usize) {
-        self.post("/pd/api/v1/config", &settings());
+        self.post("/pd/api/v1/config", &low_space_settings());
         self.wait_for_replicas(count);
     }
 
@@ -95,7 +89,7 @@ impl Cluster {
         let limit = Instant::now() + TIMEOUT;
         loop {
             let regions = self.regions();
-            let partial: Vec<&Value> = regions.iter().filter(|region| !is_whole(region, count)).collect();
+            let partial: Vec<&Value> = regions.iter().filter(|region| !is_replicated(region, count)).collect();
             if !regions.is_empty() && partial.is_empty() {
                 return;
             }
@@ -108,20 +102,19 @@ impl Cluster {
     ///
     /// # Panics
     /// If replicas differ or do not respond.
-    //RENAME compare check_consistency
-    pub fn compare(&self) {
+    pub fn check_consistency(&self) {
         let report = self.ctl(&["consistency", "--all"]);
         let is_same = |line: &str| line.contains(": the same at entry ");
         // A region that merges during the check is covered by its merge target.
         let is_merged =
-            |line: &str| line.split_once(": has merged into ").is_some_and(|(_, target)| names(&report, target));
+            |line: &str| line.split_once(": has merged into ").is_some_and(|(_, target)| has_line_for(&report, target));
         assert!(report.lines().all(|line| is_same(line) || is_merged(line)), "{report}");
         println!("{} regions compared: all replicas are equal", report.lines().count());
     }
 
     /// Sends a GET to a node's status port. Returns `None` if the status is not 200.
     pub fn status(&self, number: usize, path: &str) -> Option<Value> {
-        let response = self.ask(&self.members[number].status, &get(path));
+        let response = self.http(&self.nodes[number].status, &get(path));
         response.is_ok().then(|| serde_json::from_str(&response.body).expect("JSON"))
     }
 
@@ -130,6 +123,6 @@ impl Cluster {
     /// # Panics
     /// If the node does not respond or lacks the metric.
     pub fn metric(&self, number: usize, name: &str) -> u64 {
-        metric(&self.ask(&self.members[number].status, &get("/metrics")).expect_ok("/metrics"), name)
+        metric(&self.http(&self.nodes[number].status, &get("/metrics")).expect_ok("/metrics"), name)
     }
 }

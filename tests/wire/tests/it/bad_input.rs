@@ -7,9 +7,9 @@ mod raw;
 use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
-use crate::common::rpc::{Failure, Rpc, code, framed};
+use crate::common::rpc::{Rpc, Status, code, framed};
 use crate::common::{Node, block_on, bytes, context, with_node};
-use basalt_wire::process::{DevCluster, Start, wait_for};
+use basalt_wire::process::{DevCluster, DevOptions, wait_for};
 use base::Prng;
 use bytes::Bytes;
 use prost::Message;
@@ -42,24 +42,21 @@ async fn check_canaries(node: &Node) {
 /// The expected result of a case.
 enum Expected {
     /// Exactly this encoded response.
-    //RENAME Answer Response
-    Answer(Vec<u8>),
+    Response(Vec<u8>),
     /// This status code, with a message that contains this text.
     Status(u32, &'static str),
 }
 
-//RENAME Row Case
-struct Row {
+struct Case {
     name: String,
     method: &'static str,
     body: Vec<u8>,
     expected: Expected,
 }
 
-//RENAME row case
-fn row(name: &str, method: &'static str, request: &impl Message, response: &impl Message) -> Row {
-    let expected = Expected::Answer(response.encode_to_vec());
-    Row { name: name.into(), method, body: request.encode_to_vec(), expected }
+fn case(name: &str, method: &'static str, request: &impl Message, response: &impl Message) -> Case {
+    let expected = Expected::Response(response.encode_to_vec());
+    Case { name: name.into(), method, body: request.encode_to_vec(), expected }
 }
 
 fn abort(text: &str) -> Vec<kv::KvPair> {
@@ -72,19 +69,19 @@ fn pair(key: &Bytes) -> kv::KvPair {
 }
 
 /// An oversized key in every request type.
-fn keys_too_long(context: &Context) -> Vec<Row> {
+fn keys_too_long(context: &Context) -> Vec<Case> {
     let key = bytes(vec![b'k'; KEY_MAX + 1]);
     let context = Some(context.clone());
     let error = format!("max key size exceeded, size: {}, limit: {KEY_MAX}", KEY_MAX + 1);
     let name = "key too long";
     vec![
-        row(
+        case(
             name,
             "RawGet",
             &kv::RawGetRequest { context: context.clone(), key: key.clone(), ..Default::default() },
             &kv::RawGetResponse { not_found: true, ..Default::default() },
         ),
-        row(
+        case(
             name,
             "RawBatchGet",
             &kv::RawBatchGetRequest {
@@ -94,13 +91,13 @@ fn keys_too_long(context: &Context) -> Vec<Row> {
             },
             &kv::RawBatchGetResponse::default(),
         ),
-        row(
+        case(
             name,
             "RawPut",
             &kv::RawPutRequest { context: context.clone(), key: key.clone(), ..Default::default() },
             &kv::RawPutResponse { error: error.clone(), ..Default::default() },
         ),
-        row(
+        case(
             name,
             "RawBatchPut",
             &kv::RawBatchPutRequest {
@@ -110,13 +107,13 @@ fn keys_too_long(context: &Context) -> Vec<Row> {
             },
             &kv::RawBatchPutResponse { error: error.clone(), ..Default::default() },
         ),
-        row(
+        case(
             name,
             "RawDelete",
             &kv::RawDeleteRequest { context: context.clone(), key: key.clone(), ..Default::default() },
             &kv::RawDeleteResponse { error: error.clone(), ..Default::default() },
         ),
-        row(
+        case(
             name,
             "RawBatchDelete",
             &kv::RawBatchDeleteRequest {
@@ -126,19 +123,19 @@ fn keys_too_long(context: &Context) -> Vec<Row> {
             },
             &kv::RawBatchDeleteResponse { error: error.clone(), ..Default::default() },
         ),
-        row(
+        case(
             name,
             "RawDeleteRange",
             &kv::RawDeleteRangeRequest { context: context.clone(), end_key: key.clone(), ..Default::default() },
             &kv::RawDeleteRangeResponse { error: error.clone(), ..Default::default() },
         ),
-        row(
+        case(
             name,
             "RawGetKeyTTL",
             &kv::RawGetKeyTtlRequest { context: context.clone(), key: key.clone(), ..Default::default() },
             &kv::RawGetKeyTtlResponse { error: "ttl is not enabled, but get ttl request".into(), ..Default::default() },
         ),
-        row(
+        case(
             name,
             "RawCompareAndSwap",
             &kv::RawCasRequest { context, key, previous_not_exist: true, ..Default::default() },
@@ -148,8 +145,7 @@ fn keys_too_long(context: &Context) -> Vec<Row> {
 }
 
 /// Values, ranges and numbers that are out of bounds.
-//RENAME beyond_bounds out_of_bounds
-fn beyond_bounds(context: &Context) -> Vec<Row> {
+fn out_of_bounds(context: &Context) -> Vec<Case> {
     let context = Some(context.clone());
     let region_id = context.as_ref().map_or(0, |context| context.region_id);
     let key = bytes("k");
@@ -162,13 +158,13 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
         ..Default::default()
     });
     vec![
-        row(
+        case(
             "value too large",
             "RawPut",
             &kv::RawPutRequest { context: context.clone(), key: key.clone(), value, ..Default::default() },
             &kv::RawPutResponse { region_error: too_large, ..Default::default() },
         ),
-        row(
+        case(
             "inverted range",
             "RawScan",
             &kv::RawScanRequest {
@@ -180,7 +176,7 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
             },
             &kv::RawScanResponse::default(),
         ),
-        row(
+        case(
             "inverted range",
             "RawBatchScan",
             &kv::RawBatchScanRequest {
@@ -191,7 +187,7 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
             },
             &kv::RawBatchScanResponse { kvs: abort("Invalid KeyRanges"), ..Default::default() },
         ),
-        row(
+        case(
             "inverted range",
             "RawDeleteRange",
             &kv::RawDeleteRangeRequest {
@@ -202,13 +198,13 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
             },
             &kv::RawDeleteRangeResponse::default(),
         ),
-        row(
+        case(
             "inverted range",
             "RawChecksum",
             &kv::RawChecksumRequest { context: context.clone(), ranges: vec![range("z", "a")], ..Default::default() },
             &kv::RawChecksumResponse::default(),
         ),
-        row(
+        case(
             "largest ttl",
             "RawPut",
             &kv::RawPutRequest { context: context.clone(), key: key.clone(), ttl: u64::MAX, ..Default::default() },
@@ -217,7 +213,7 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
                 ..Default::default()
             },
         ),
-        row(
+        case(
             "largest limit",
             "RawScan",
             &kv::RawScanRequest {
@@ -228,7 +224,7 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
             },
             &kv::RawScanResponse::default(),
         ),
-        row(
+        case(
             "largest duration",
             "RawGet",
             &kv::RawGetRequest {
@@ -238,13 +234,13 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
             },
             &kv::RawGetResponse { not_found: true, ..Default::default() },
         ),
-        row(
+        case(
             "unknown CF",
             "RawGet",
             &kv::RawGetRequest { context: context.clone(), key: key.clone(), cf: "x".repeat(5000) },
             &kv::RawGetResponse { error: format!("invalid cf name: {}", "x".repeat(5000)), ..Default::default() },
         ),
-        row(
+        case(
             "no pairs",
             "RawBatchPut",
             &kv::RawBatchPutRequest { context, ..Default::default() },
@@ -254,8 +250,7 @@ fn beyond_bounds(context: &Context) -> Vec<Row> {
 }
 
 /// Requests with the wrong store, epoch, region, API version or cluster.
-//RENAME for_others wrong_context
-fn for_others(node: &Node, region: &metapb::Region) -> Vec<Row> {
+fn wrong_context(node: &Node, region: &metapb::Region) -> Vec<Case> {
     let good = context(region);
     let peer = good.peer.expect("a peer");
     let get = |context: Context| kv::RawGetRequest { context: Some(context), key: bytes("k"), ..Default::default() };
@@ -283,38 +278,38 @@ fn for_others(node: &Node, region: &metapb::Region) -> Vec<Row> {
     let future = metapb::RegionEpoch { version: u64::MAX, conf_ver: u64::MAX };
     let version = "api version does not match, command: raw, storage_api_version: V1, req_api_version: unknown";
     vec![
-        row(
+        case(
             "wrong store",
             "RawGet",
             &get(Context { peer: Some(metapb::Peer { store_id: other, ..peer }), ..good.clone() }),
             &rejected(store_not_match),
         ),
-        row(
+        case(
             "no epoch",
             "RawGet",
             &get(Context { region_epoch: None, ..good.clone() }),
             &rejected(epoch_not_match.clone()),
         ),
-        row(
+        case(
             "future epoch",
             "RawGet",
             &get(Context { region_epoch: Some(future), ..good.clone() }),
             &rejected(epoch_not_match),
         ),
-        row("no such region", "RawGet", &get(Context { region_id: u64::MAX, ..good.clone() }), &rejected(unknown)),
-        row(
+        case("no such region", "RawGet", &get(Context { region_id: u64::MAX, ..good.clone() }), &rejected(unknown)),
+        case(
             "largest term",
             "RawGet",
             &get(Context { term: u64::MAX, ..good.clone() }),
             &kv::RawGetResponse { not_found: true, ..Default::default() },
         ),
-        row(
+        case(
             "unknown API version",
             "RawGet",
             &get(Context { api_version: 77, ..good.clone() }),
             &kv::RawGetResponse { error: version.into(), ..Default::default() },
         ),
-        Row {
+        Case {
             name: "wrong cluster".into(),
             method: "RawGet",
             body: get(Context { cluster_id: 1, ..good }).encode_to_vec(),
@@ -345,8 +340,7 @@ const METHODS: [&str; 15] = [
 ];
 
 /// Malformed protobuf messages for every method, and unknown methods.
-//RENAME garbage malformed
-fn garbage(context: &Context) -> Vec<Row> {
+fn malformed(context: &Context) -> Vec<Case> {
     let truncated = {
         let mut body = kv::RawGetRequest { context: Some(context.clone()), ..Default::default() }.encode_to_vec();
         body.extend([0x12, 0x7f]);
@@ -364,12 +358,12 @@ fn garbage(context: &Context) -> Vec<Row> {
     for method in METHODS {
         for (name, body) in &kinds {
             let expected = Expected::Status(code::INTERNAL, "");
-            cases.push(Row { name: (*name).into(), method, body: body.clone(), expected });
+            cases.push(Case { name: (*name).into(), method, body: body.clone(), expected });
         }
     }
     for method in ["KvGC", "KvImport", "Coprocessor", "Nonsense", "rawget"] {
         let expected = Expected::Status(code::UNIMPLEMENTED, "");
-        cases.push(Row { name: "unknown method".into(), method, body: Vec::new(), expected });
+        cases.push(Case { name: "unknown method".into(), method, body: Vec::new(), expected });
     }
     cases
 }
@@ -380,11 +374,11 @@ fn each_bad_request_gets_its_exact_error() {
         put_canaries(node).await;
         let region = node.region(b"k").await;
         let good = context(&region);
-        let cases = [keys_too_long(&good), beyond_bounds(&good), for_others(node, &region), garbage(&good)];
-        for Row { name, method, body, expected } in cases.into_iter().flatten() {
+        let cases = [keys_too_long(&good), out_of_bounds(&good), wrong_context(node, &region), malformed(&good)];
+        for Case { name, method, body, expected } in cases.into_iter().flatten() {
             let response = node.tikv.bytes(&format!("/tikvpb.Tikv/{method}"), &body, &[]).await;
             match expected {
-                Expected::Answer(expected) => assert_eq!(response, Ok(Bytes::from(expected)), "{name}, {method}"),
+                Expected::Response(expected) => assert_eq!(response, Ok(Bytes::from(expected)), "{name}, {method}"),
                 Expected::Status(code, text) => {
                     let status = response.expect_err(&name);
                     assert_eq!(status.code, code, "{name}, {method}: {status:?}");
@@ -396,7 +390,7 @@ fn each_bad_request_gets_its_exact_error() {
         assert_eq!(node.get(b"not-put").await, None, "a rejected batch must write nothing");
         check_canaries(node).await;
         limits_are_inclusive(node).await;
-        headers_that_make_no_sense(node, &good).await;
+        invalid_headers(node, &good).await;
     });
 }
 
@@ -409,8 +403,7 @@ async fn limits_are_inclusive(node: &Node) {
     assert!(node.get(b"large").await.is_some_and(|found| found == large));
 }
 
-//RENAME headers_that_make_no_sense invalid_headers
-async fn headers_that_make_no_sense(node: &Node, good: &Context) {
+async fn invalid_headers(node: &Node, good: &Context) {
     let get = kv::RawGetRequest { context: Some(good.clone()), key: bytes("canary-0"), ..Default::default() };
     let get = get.encode_to_vec();
     for timeout in ["99999999H", "99999999S"] {
@@ -519,7 +512,7 @@ fn mutated_requests_get_responses_and_damage_no_data() {
             };
             let mut stream = node.tikv.open(&path("BatchCommands"), &[]).await;
             stream.send(&mutated(batch.encode_to_vec(), &mut prng), true);
-            let Failure { code, message } = stream.end().await;
+            let Status { code, message } = stream.finish().await;
             assert!(code < 17, "round {round}: {code} {message}");
         }
         check_canaries(node).await;
@@ -541,16 +534,14 @@ fn mutated(mut body: Vec<u8>, prng: &mut Prng) -> Vec<u8> {
 }
 
 /// Asserts that the node's resident memory has grown by at most `limit`.
-//RENAME assert_grown assert_growth_within
-fn assert_grown(cluster: &DevCluster, before: u64, limit: u64, what: &str) {
+fn assert_growth_within(cluster: &DevCluster, before: u64, limit: u64, what: &str) {
     let grown = cluster.resident_bytes().saturating_sub(before);
     println!("{what}: {} MiB", grown / MIB);
     assert!(grown <= limit, "{what}: {} MiB, limit {} MiB", grown / MIB, limit / MIB);
 }
 
 /// Retries a put until it succeeds. A node that is out of memory quota rejects requests for a while.
-//RENAME put_patiently put_with_retries
-async fn put_patiently(node: &Node, rpc: &Rpc, key: &str) {
+async fn put_with_retries(node: &Node, rpc: &Rpc, key: &str) {
     let context = Some(node.context(key.as_bytes()).await);
     let request = kv::RawPutRequest { context, key: bytes(key), value: bytes("v"), ..Default::default() };
     let mut rejections = 0;
@@ -568,8 +559,7 @@ async fn put_patiently(node: &Node, rpc: &Rpc, key: &str) {
 /// Open file limit of the flooded node.
 const FILES: u64 = 512;
 
-//RENAME few_files limit_open_files
-fn few_files() -> std::io::Result<()> {
+fn limit_open_files() -> std::io::Result<()> {
     let limit = libc::rlimit { rlim_cur: FILES, rlim_max: FILES };
     // SAFETY: `limit` is a valid `rlimit`.
     match unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) } {
@@ -583,10 +573,10 @@ fn connection_flood_leaves_file_descriptors_for_the_engine() {
     const CONNECTIONS: usize = 1500;
     executor::raise_open_files_limit();
     let dir = tempfile::tempdir().expect("a directory");
-    let start = Start { data_dir: dir.path().join("data"), cores: 1, io: "auto".into(), ..Default::default() };
+    let start = DevOptions { data_dir: dir.path().join("data"), cores: 1, io: "auto".into(), ..Default::default() };
     let mut command = start.command();
     // SAFETY: the hook makes only one system call between fork and exec.
-    unsafe { command.pre_exec(few_files) };
+    unsafe { command.pre_exec(limit_open_files) };
     let cluster = DevCluster::launch(command);
     block_on(async {
         let node = Node::connect(cluster, dir).await;
@@ -613,11 +603,11 @@ fn connection_flood_leaves_file_descriptors_for_the_engine() {
         }
         wait_for("refused connections", || node.cluster.metric("basalt_net_connections_refused_total") > 0);
         assert!(node.cluster.metric("basalt_net_connections") <= FILES / 2);
-        assert_grown(&node.cluster, before, 100 * MIB, "a flood of connections");
+        assert_growth_within(&node.cluster, before, 100 * MIB, "a flood of connections");
         drop(flood);
         wait_for("the connections to close", || node.cluster.metric("basalt_net_connections") < 20);
         let another = Rpc::connect(address).await;
-        put_patiently(&node, &another, "after").await;
+        put_with_retries(&node, &another, "after").await;
         check_canaries(&node).await;
         let Node { cluster, .. } = node;
         cluster.stop();
@@ -643,18 +633,17 @@ fn stream_flood_uses_bounded_memory() {
         let streams = 20 * 1024;
         wait_for("open streams", || node.cluster.metric("basalt_net_streams") >= streams);
         assert!(node.cluster.metric("basalt_net_streams") <= streams + 10, "streams exceed the per-connection limit");
-        put_patiently(node, &node.tikv, "during").await;
-        assert_grown(&node.cluster, before, 300 * MIB, "a flood of streams");
+        put_with_retries(node, &node.tikv, "during").await;
+        assert_growth_within(&node.cluster, before, 300 * MIB, "a flood of streams");
         drop(flood);
         wait_for("the streams to close", || node.cluster.metric("basalt_net_streams") == 0);
-        answers_that_are_wanted_in_a_hundred_years(node).await;
+        indefinitely_delayed_responses(node).await;
         wait_for("the tasks to finish", || node.cluster.metric("basalt_core_tasks") <= tasks + 20);
         check_canaries(node).await;
     });
 }
 
-//RENAME answers_that_are_wanted_in_a_hundred_years indefinitely_delayed_responses
-async fn answers_that_are_wanted_in_a_hundred_years(node: &Node) {
+async fn indefinitely_delayed_responses(node: &Node) {
     let before = node.cluster.resident_bytes();
     let empty = Request { cmd: Some(Cmd::Empty(BatchCommandsEmptyRequest { test_id: 1, delay_time: u64::MAX })) };
     let batch = BatchCommandsRequest { requests: vec![empty; 100], request_ids: (0..100).collect() };
@@ -667,8 +656,8 @@ async fn answers_that_are_wanted_in_a_hundred_years(node: &Node) {
         calls.push(call);
     }
     wait_for("delayed responses", || node.cluster.metric("basalt_core_tasks") >= 20_000);
-    put_patiently(node, &node.tikv, "during-delays").await;
-    assert_grown(&node.cluster, before, 200 * MIB, "delayed responses");
+    put_with_retries(node, &node.tikv, "during-delays").await;
+    assert_growth_within(&node.cluster, before, 200 * MIB, "delayed responses");
 }
 
 /// 64 connections each try to send 64 MiB of incomplete messages.
@@ -698,18 +687,18 @@ fn half_sent_messages_stay_within_the_budget() {
         for i in 0..20 {
             peak = peak.max(node.cluster.metric("basalt_net_inbound_bytes"));
             resident = resident.max(node.cluster.resident_bytes().saturating_sub(before));
-            put_patiently(node, &node.tikv, &format!("during-{i}")).await;
+            put_with_retries(node, &node.tikv, &format!("during-{i}")).await;
         }
         println!("half-sent messages: {} MiB counted, {} MiB resident", peak / MIB, resident / MIB);
         assert!(peak >= 64 * MIB, "the flood reached only {} MiB", peak / MIB);
         // The bound is `core_inbound_bytes` (512 MiB), plus the windows already granted (`core_window_bytes`, also 512
         // MiB), plus one read pass. Buffers take up to 50% more memory than their contents.
         assert!(peak <= 1040 * MIB, "{} MiB of messages", peak / MIB);
-        assert_grown(&node.cluster, before, 1536 * MIB, "half-sent messages");
+        assert_growth_within(&node.cluster, before, 1536 * MIB, "half-sent messages");
         drop(flood);
         wait_for("the messages to be freed", || node.cluster.metric("basalt_net_inbound_bytes") == 0);
         let another = Rpc::connect(node.cluster.address).await;
-        put_patiently(node, &another, "after").await;
+        put_with_retries(node, &another, "after").await;
         check_canaries(node).await;
     });
 }
@@ -760,7 +749,7 @@ fn slow_readers_stay_within_the_budget() {
             response_bytes = response_bytes.max(node.cluster.metric("basalt_service_answer_bytes"));
             peak = peak.max(node.cluster.metric("basalt_net_outbound_bytes"));
             resident = resident.max(node.cluster.resident_bytes().saturating_sub(before));
-            put_patiently(node, &node.tikv, &format!("during-{i}")).await;
+            put_with_retries(node, &node.tikv, &format!("during-{i}")).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         println!(
@@ -795,7 +784,7 @@ fn oversized_messages_and_gzip_bombs_are_rejected() {
             head[1..5].copy_from_slice(&claimed.to_be_bytes());
             let mut call = node.tikv.open("/tikvpb.Tikv/RawPut", &[]).await;
             call.send_raw(head.into());
-            let status = call.end().await;
+            let status = call.finish().await;
             assert_eq!(status.code, code::RESOURCE_EXHAUSTED, "{claimed}: {status:?}");
         }
         // 300 MiB of zeros, about 300 KiB on the wire.
@@ -809,12 +798,12 @@ fn oversized_messages_and_gzip_bombs_are_rejected() {
             let mut call = node.tikv.open("/tikvpb.Tikv/RawPut", encoding).await;
             call.send_raw(bomb.clone().into());
             call.close();
-            let status = call.end().await;
+            let status = call.finish().await;
             // Without `grpc-encoding`, the server cannot attempt decompression.
             let expected = if encoding.is_empty() { code::INTERNAL } else { code::RESOURCE_EXHAUSTED };
             assert_eq!(status.code, expected, "{status:?}");
         }
-        assert_grown(&node.cluster, before, 400 * MIB, "compressed messages");
+        assert_growth_within(&node.cluster, before, 400 * MIB, "compressed messages");
         check_canaries(node).await;
     });
 }

@@ -21,12 +21,11 @@ fn message(commands: Vec<(u64, Option<Cmd>)>) -> Vec<u8> {
 }
 
 /// Receives `count` responses and checks for duplicates. Returns them by id, and the number of messages.
-//RENAME answers receive
-async fn answers(call: &mut Call, count: usize) -> (BTreeMap<u64, Response>, usize) {
+async fn receive(call: &mut Call, count: usize) -> (BTreeMap<u64, Response>, usize) {
     let (mut found, mut messages) = (BTreeMap::new(), 0);
     while found.len() < count {
         let Some(message) = call.next().await else {
-            panic!("the stream ended after {} of {count} responses: {:?}", found.len(), call.end().await);
+            panic!("the stream ended after {} of {count} responses: {:?}", found.len(), call.finish().await);
         };
         let message = BatchCommandsResponse::decode(message).expect("a batch");
         assert_eq!(message.responses.len(), message.request_ids.len());
@@ -41,11 +40,10 @@ async fn answers(call: &mut Call, count: usize) -> (BTreeMap<u64, Response>, usi
 }
 
 /// Closes the stream and expects status OK with no further response.
-//RENAME end_well close_cleanly
-async fn end_well(mut call: Call) {
+async fn close_cleanly(mut call: Call) {
     call.close();
     assert_eq!(call.next().await, None, "unexpected response");
-    assert_eq!(call.end().await.code, 0);
+    assert_eq!(call.finish().await.code, 0);
 }
 
 fn put(context: &Context, key: &str, value: &str) -> Option<Cmd> {
@@ -75,7 +73,7 @@ fn each_command_gets_a_response_of_its_type() {
         let pairs = vec![pair("h1", "1"), pair("h2", "2"), pair("h3", "3")];
         let batch_put = kv::RawBatchPutRequest { context: at(1), pairs: pairs.clone(), ..Default::default() };
         call.send(&message(vec![(1, put(&parts[0], "a", "1")), (2, Some(Cmd::RawBatchPut(batch_put)))]), false);
-        let (found, _) = answers(&mut call, 2).await;
+        let (found, _) = receive(&mut call, 2).await;
         assert_eq!(found[&1].cmd, Some(ResponseCmd::RawPut(kv::RawPutResponse::default())));
         assert_eq!(found[&2].cmd, Some(ResponseCmd::RawBatchPut(kv::RawBatchPutResponse::default())));
 
@@ -102,7 +100,7 @@ fn each_command_gets_a_response_of_its_type() {
             (12, get(&Context { region_id: 999, ..parts[0].clone() }, "a")),
         ];
         call.send(&message(commands), false);
-        let (found, _) = answers(&mut call, 11).await;
+        let (found, _) = receive(&mut call, 11).await;
         let value = kv::RawGetResponse { value: bytes("1"), ..Default::default() };
         assert_eq!(found[&u64::MAX].cmd, Some(ResponseCmd::RawGet(value)));
         assert_eq!(
@@ -139,7 +137,7 @@ fn each_command_gets_a_response_of_its_type() {
             (3, Some(Cmd::RawDeleteRange(delete_range))),
         ];
         call.send(&message(commands), false);
-        let (found, _) = answers(&mut call, 3).await;
+        let (found, _) = receive(&mut call, 3).await;
         assert_eq!(found[&1].cmd, Some(ResponseCmd::RawDelete(kv::RawDeleteResponse::default())));
         assert_eq!(found[&2].cmd, Some(ResponseCmd::RawBatchDelete(kv::RawBatchDeleteResponse::default())));
         assert_eq!(found[&3].cmd, Some(ResponseCmd::RawDeleteRange(kv::RawDeleteRangeResponse::default())));
@@ -147,7 +145,7 @@ fn each_command_gets_a_response_of_its_type() {
         for (key, exists) in keys {
             assert_eq!(node.get(key.as_bytes()).await.is_some(), exists, "{key}");
         }
-        end_well(call).await;
+        close_cleanly(call).await;
     });
 }
 
@@ -156,8 +154,7 @@ fn key_of(number: u64) -> String {
 }
 
 /// Returns true for NotLeader or ServerIsBusy. Any other response must be correct.
-//RENAME was_refused needs_retry
-fn was_refused(key: &str, response: &Response, is_put: bool) -> bool {
+fn needs_retry(key: &str, response: &Response, is_put: bool) -> bool {
     let (error, is_correct) = match &response.cmd {
         Some(ResponseCmd::RawPut(response)) if is_put => {
             (&response.region_error, *response == kv::RawPutResponse::default())
@@ -194,7 +191,7 @@ fn many_commands_get_one_response_each_in_batches() {
                     };
                     call.send(&message(numbers.iter().map(command).collect()), false);
                 }
-                let (found, messages) = answers(&mut call, numbers.len()).await;
+                let (found, messages) = receive(&mut call, numbers.len()).await;
                 assert!(numbers.iter().all(|number| found.contains_key(&(base + number))));
                 assert!(
                     pass > 0 || messages * 4 <= numbers.len(),
@@ -202,14 +199,14 @@ fn many_commands_get_one_response_each_in_batches() {
                     numbers.len()
                 );
                 // A migration that takes over a second causes region errors, so retry those commands.
-                numbers.retain(|number| was_refused(&key_of(*number), &found[&(base + number)], is_put));
+                numbers.retain(|number| needs_retry(&key_of(*number), &found[&(base + number)], is_put));
                 if numbers.is_empty() {
                     break;
                 }
             }
             assert!(numbers.is_empty(), "{} commands are still rejected", numbers.len());
         }
-        end_well(call).await;
+        close_cleanly(call).await;
     });
 }
 
@@ -260,7 +257,7 @@ fn batched_gets_match_unary_gets() {
                     &message((0..).zip(requests.iter().map(|get| Some(Cmd::RawGet(get.clone())))).collect()),
                     false,
                 );
-                let (found, _) = answers(&mut call, requests.len()).await;
+                let (found, _) = receive(&mut call, requests.len()).await;
                 assert!(matches!(&found[&0].cmd, Some(ResponseCmd::RawGet(response)) if response.value == value));
                 for (request, batched) in requests.iter().zip(found.into_values()) {
                     let (Some(ResponseCmd::RawGet(mut batched)), mut unary) = (batched.cmd, unary(request).await)
@@ -274,7 +271,7 @@ fn batched_gets_match_unary_gets() {
                     assert_eq!((batched, &errors[0]), (unary, &errors[1]), "{request:?}");
                 }
             }
-            end_well(call).await;
+            close_cleanly(call).await;
             assert!(node.cluster.metric("basalt_service_shared_reads_total") > 0);
         });
     }
@@ -299,7 +296,7 @@ fn stream_reports_health_feedback_once_a_second() {
         assert!(started.elapsed().as_millis() >= 1900, "three within {} ms", started.elapsed().as_millis());
         assert!(feedback.iter().all(|item| item.store_id == node.cluster.store_id && item.slow_score == 1));
         assert!(feedback.is_sorted_by(|a, b| a.feedback_seq_no < b.feedback_seq_no), "{feedback:?}");
-        end_well(call).await;
+        close_cleanly(call).await;
     });
 }
 
@@ -314,9 +311,9 @@ fn invalid_message_ends_only_its_own_stream() {
         let mut call = node.tikv.open(PATH, &[]).await;
         call.send(&message(vec![(1, delayed)]), false);
         call.send(&message(vec![(2, put(&parts[0], "k", "not done")), (3, get(&wrong_cluster, "k"))]), false);
-        let (found, _) = answers(&mut call, 1).await;
+        let (found, _) = receive(&mut call, 1).await;
         assert!(found.contains_key(&1));
-        let end = call.end().await;
+        let end = call.finish().await;
         assert_eq!(end.code, code::INVALID_ARGUMENT, "{end:?}");
         assert_eq!(end.message, "the cluster id of the request does not match the TiKV cluster");
         assert_eq!(node.get(b"k").await, None, "no command of the invalid message may run");
@@ -326,7 +323,7 @@ fn invalid_message_ends_only_its_own_stream() {
         for malformed in [uneven.encode_to_vec(), b"\x0a\x05\x01".to_vec(), vec![0xff; 100]] {
             let mut call = node.tikv.open(PATH, &[]).await;
             call.send(&malformed, false);
-            let end = call.end().await;
+            let end = call.finish().await;
             assert_eq!(end.code, code::INTERNAL, "{end:?}");
         }
         // A command that fails to decode gets an error response under its id.
@@ -341,7 +338,7 @@ fn invalid_message_ends_only_its_own_stream() {
         whole.extend(&part);
         whole.extend([0x12, 0x01, 0x09]);
         healthy.send(&whole, false);
-        let (found, _) = answers(&mut healthy, 1).await;
+        let (found, _) = receive(&mut healthy, 1).await;
         let Some(ResponseCmd::RawGet(refused)) = &found[&9].cmd else { panic!("{found:?}") };
         assert!(refused.region_error.as_ref().is_some_and(|error| !error.message.is_empty()), "{refused:?}");
 
@@ -349,11 +346,11 @@ fn invalid_message_ends_only_its_own_stream() {
         let mut late = node.tikv.open(PATH, &[("grpc-timeout", "300m")]).await;
         let slow = Some(Cmd::Empty(BatchCommandsEmptyRequest { test_id: 1, delay_time: 3_600_000 }));
         late.send(&message(vec![(1, slow)]), false);
-        assert_eq!(late.end().await.code, code::DEADLINE_EXCEEDED);
+        assert_eq!(late.finish().await.code, code::DEADLINE_EXCEEDED);
 
         healthy.send(&message(vec![(5, get(&parts[1], "z"))]), false);
-        assert_eq!(answers(&mut healthy, 1).await.0.len(), 1);
-        end_well(healthy).await;
+        assert_eq!(receive(&mut healthy, 1).await.0.len(), 1);
+        close_cleanly(healthy).await;
     });
 }
 
@@ -364,14 +361,14 @@ fn batched_gets_require_a_lease() {
     block_on(async {
         let clients = Clients::connect(&cluster).await;
         let route = clients.put(b"k", b"old").await;
-        let leader = cluster.members.iter().position(|node| node.store_id == route.leader.store_id).expect("a node");
+        let leader = cluster.nodes.iter().position(|node| node.store_id == route.leader.store_id).expect("a node");
         let mut call = clients.store(route.leader).open(PATH, &[]).await;
         cluster.signal("STOP", leader);
         (0..3).filter(|other| *other != leader).for_each(|other| cluster.kill(other));
         call.send(&message((0..8).map(|id| (id, get(&route.context(route.leader), "k"))).collect()), false);
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         cluster.signal("CONT", leader);
-        for response in answers(&mut call, 8).await.0.into_values() {
+        for response in receive(&mut call, 8).await.0.into_values() {
             assert!(
                 matches!(&response.cmd, Some(ResponseCmd::RawGet(get)) if get.region_error.is_some()),
                 "{response:?}"

@@ -20,20 +20,19 @@ const CONFIG: &str = "[coprocessor]\nregion-max-size = \"6KiB\"\nregion-split-si
 /// Returns each node's status of its replica of `region`.
 fn replicas(cluster: &Cluster, region: u64) -> Vec<Value> {
     let path = format!("/region?region={region}");
-    (0..cluster.members.len()).filter_map(|number| cluster.status(number, &path)).collect()
+    (0..cluster.nodes.len()).filter_map(|number| cluster.status(number, &path)).collect()
 }
 
 /// Triggers a consistency check and returns the three hashes. Retries, because the leader may change and a replica that
 /// migrates between shards loses its result.
-//RENAME compare hash_replicas
-fn compare(cluster: &Cluster, region: u64) -> Vec<Value> {
+fn hash_replicas(cluster: &Cluster, region: u64) -> Vec<Value> {
     let path = format!("/consistency?region={region}");
     let limit = Instant::now() + Duration::from_secs(30);
     let mut index = Value::Null;
     let mut triggered: Option<Instant> = None;
     loop {
         if triggered.is_none_or(|triggered| triggered.elapsed() > Duration::from_secs(2)) {
-            let response = (0..cluster.members.len()).find_map(|number| cluster.status(number, &path));
+            let response = (0..cluster.nodes.len()).find_map(|number| cluster.status(number, &path));
             if let Some(response) = response {
                 (index, triggered) = (response["index"].clone(), Some(Instant::now()));
             }
@@ -74,7 +73,7 @@ fn replicas_are_consistent_under_writes() {
         let writer = tokio::spawn(write(client, done.clone()));
         let hash_sets: Vec<Vec<Value>> = tokio::task::block_in_place(|| {
             // Regions split meanwhile, but none is destroyed.
-            regions.iter().map(|region| compare(&cluster, *region)).collect()
+            regions.iter().map(|region| hash_replicas(&cluster, *region)).collect()
         });
         done.store(true, Ordering::Relaxed);
         let written = writer.await.expect("the writer");
@@ -86,12 +85,11 @@ fn replicas_are_consistent_under_writes() {
         }
         assert!(keys >= 100, "{keys} keys were hashed");
     });
-    ctl_compares_them(&cluster);
-    the_chains_agree(&cluster);
+    check_with_ctl(&cluster);
+    check_apply_hashes(&cluster);
 }
 
-//RENAME ctl_compares_them check_with_ctl
-fn ctl_compares_them(cluster: &Cluster) {
+fn check_with_ctl(cluster: &Cluster) {
     let ctl = |args: &[&str]| {
         let output = cluster.ctl_output(&[&["consistency"][..], args].concat());
         let text = |bytes| String::from_utf8(bytes).expect("text");
@@ -108,8 +106,7 @@ fn ctl_compares_them(cluster: &Cluster) {
 }
 
 /// Idle replicas reach the same applied index with the same apply hash.
-//RENAME the_chains_agree check_apply_hashes
-fn the_chains_agree(cluster: &Cluster) {
+fn check_apply_hashes(cluster: &Cluster) {
     let limit = Instant::now() + Duration::from_secs(30);
     for region in cluster.regions().iter().filter_map(|region| region["id"].as_u64()) {
         loop {

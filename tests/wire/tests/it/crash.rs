@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use basalt_wire::process::{DevCluster, Start, config_file};
+use basalt_wire::process::{DevCluster, DevOptions, config_file};
 use base::Prng;
 use tikv_client::{Config, RawClient};
 
@@ -17,10 +17,8 @@ const KEYS: u64 = 400;
 
 /// The last acknowledged value of each key, and the value in flight when the node died.
 #[derive(Default)]
-//RENAME Books History
-struct Books {
-    //RENAME sure acked
-    sure: BTreeMap<Vec<u8>, u64>,
+struct History {
+    acked: BTreeMap<Vec<u8>, u64>,
     pending: BTreeMap<Vec<u8>, u64>,
 }
 
@@ -36,13 +34,13 @@ async fn client(cluster: &DevCluster) -> RawClient {
 }
 
 /// Writes increasing values to this writer's own keys until the node dies.
-async fn write(client: RawClient, writer: u64, seed: u64, history: Arc<Mutex<Books>>) {
+async fn write(client: RawClient, writer: u64, seed: u64, history: Arc<Mutex<History>>) {
     let mut prng = Prng::new(seed);
     loop {
         let key = format!("crash-{:04}-{writer}", prng.below(KEYS)).into_bytes();
         let next = {
             let mut history = history.lock().expect("no panic while locked");
-            let last = history.sure.get(&key).max(history.pending.get(&key)).copied().unwrap_or(0);
+            let last = history.acked.get(&key).max(history.pending.get(&key)).copied().unwrap_or(0);
             history.pending.insert(key.clone(), last + 1);
             last + 1
         };
@@ -52,17 +50,17 @@ async fn write(client: RawClient, writer: u64, seed: u64, history: Arc<Mutex<Boo
         }
         ACKNOWLEDGED.fetch_add(1, Ordering::Relaxed);
         let mut history = history.lock().expect("no panic while locked");
-        history.sure.insert(key.clone(), next);
+        history.acked.insert(key.clone(), next);
         history.pending.remove(&key);
     }
 }
 
 /// Checks that every key has its last acknowledged value or its pending value.
-async fn check(cluster: &DevCluster, history: &Mutex<Books>, round: u32) {
+async fn check(cluster: &DevCluster, history: &Mutex<History>, round: u32) {
     let client = client(cluster).await;
     let keys: Vec<Vec<u8>> = {
         let history = history.lock().expect("no panic while locked");
-        history.sure.keys().chain(history.pending.keys()).cloned().collect()
+        history.acked.keys().chain(history.pending.keys()).cloned().collect()
     };
     for chunk in keys.chunks(500) {
         let found = client.batch_get(chunk.to_vec()).await.expect("a batch get");
@@ -77,14 +75,14 @@ async fn check(cluster: &DevCluster, history: &Mutex<Books>, round: u32) {
         let mut history = history.lock().expect("no panic while locked");
         for key in chunk {
             let stored = found.get(key).copied().unwrap_or(0);
-            let (acked, pending) = (history.sure.get(key).copied().unwrap_or(0), history.pending.get(key).copied());
+            let (acked, pending) = (history.acked.get(key).copied().unwrap_or(0), history.pending.get(key).copied());
             assert!(
                 stored == acked || Some(stored) == pending,
                 "round {round}: {} is {stored}, acknowledged {acked}, pending {pending:?}",
                 String::from_utf8_lossy(key)
             );
             if stored > 0 {
-                history.sure.insert(key.clone(), stored);
+                history.acked.insert(key.clone(), stored);
             }
             history.pending.remove(key);
         }
@@ -103,12 +101,12 @@ fn sigkill_loses_no_acknowledged_write() {
     );
     let seed = 20_260_722;
     let mut prng = Prng::new(seed);
-    let history = Arc::new(Mutex::new(Books::default()));
+    let history = Arc::new(Mutex::new(History::default()));
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
     let (mut splits, mut migrations) = (0, 0);
     for round in 0..kills() {
-        let start = Start {
+        let start = DevOptions {
             data_dir: dir.path().join("data"),
             cores: 1 + prng.below(4) as usize,
             io: if prng.one_in(2) { "auto" } else { "epoll" }.into(),
@@ -130,7 +128,7 @@ fn sigkill_loses_no_acknowledged_write() {
         // Writers stop when their client gives up. Their pending values stay in the history.
         runtime.block_on(async { tokio::time::sleep(Duration::from_millis(100)).await });
     }
-    let start = Start {
+    let start = DevOptions {
         data_dir: dir.path().join("data"),
         cores: 2,
         io: "auto".into(),
@@ -139,7 +137,7 @@ fn sigkill_loses_no_acknowledged_write() {
     };
     let cluster = DevCluster::start(&start);
     runtime.block_on(check(&cluster, &history, kills()));
-    let written = history.lock().expect("no panic while locked").sure.len();
+    let written = history.lock().expect("no panic while locked").acked.len();
     let acknowledged = ACKNOWLEDGED.load(Ordering::Relaxed);
     println!("{} kills: {acknowledged} acknowledged writes, {splits} splits, {migrations} migrations", kills());
     assert!(written > 100, "only {written} keys were ever written");

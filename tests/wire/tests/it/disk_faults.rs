@@ -5,22 +5,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::clients::{Clients, Place};
+use crate::common::clients::{Clients, Route};
 use crate::common::rpc::Rpc;
 use crate::common::{block_on, bytes};
 use basalt_wire::cluster::Cluster;
-use basalt_wire::disk_faults::{Trouble, Troubled};
+use basalt_wire::disk_faults::{DiskFault, FaultyCluster};
 use basalt_wire::probe::quantiles;
-use basalt_wire::steal_time::Stolen;
+use basalt_wire::steal_time::StealTime;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb::Peer;
 
 const OUTAGE_MAX: Duration = Duration::from_secs(2);
 
-//RENAME try_it check_outage
-fn try_it(fault: Trouble) {
-    let mut faulty = Troubled::start(fault);
-    let steal = Stolen::now();
+fn check_outage(fault: DiskFault) {
+    let mut faulty = FaultyCluster::start(fault);
+    let steal = StealTime::now();
     let gaps = block_on(faulty.run(2, Duration::from_secs(8)));
     println!("{fault:?}: write outage per key: {}", quantiles(&gaps));
     assert!(gaps[gaps.len() - 1] < OUTAGE_MAX + steal.since(), "{gaps:?}");
@@ -28,24 +27,24 @@ fn try_it(fault: Trouble) {
 
 #[test]
 fn node_with_a_hung_disk_transfers_its_leaders() {
-    try_it(Trouble::Hang);
+    check_outage(DiskFault::Hang);
 }
 
 #[test]
 fn node_with_a_failed_disk_exits_and_the_others_continue() {
-    try_it(Trouble::Fail);
+    check_outage(DiskFault::Fail);
 }
 
 #[test]
 fn next_leader_decides_a_cas_in_a_stalled_leaders_log() {
-    let faulty = Troubled::start(Trouble::Hang);
+    let faulty = FaultyCluster::start(DiskFault::Hang);
     block_on(async {
         let clients = Clients::connect(&faulty.cluster).await;
         let mut route = clients.put(COUNTER, b"0").await;
         // The log writes once more after its last entry. Wait for that, so that the CAS is the write that hangs.
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let stalled = faulty.cluster.members.iter().position(|node| node.store_id == route.leader.store_id);
-        faulty.begin(stalled.expect("a node"));
+        let stalled = faulty.cluster.nodes.iter().position(|node| node.store_id == route.leader.store_id);
+        faulty.inject(stalled.expect("a node"));
         for _ in 0..500 {
             let request = kv::RawCasRequest {
                 context: Some(route.context(route.leader)),
@@ -60,7 +59,7 @@ fn next_leader_decides_a_cas_in_a_stalled_leaders_log() {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
-            route = clients.place(COUNTER).await;
+            route = clients.route(COUNTER).await;
         }
         panic!("no leader accepted the CAS");
     });
@@ -92,34 +91,31 @@ const RESEND_DELAY: Duration = Duration::from_millis(50);
 
 /// History of a key with increasing values. One task writes it, and any number read it.
 #[derive(Default)]
-//RENAME Written Counter
-struct Written {
+struct Counter {
     sent: AtomicU64,
     /// The last acknowledged value.
-    //RENAME sure acked
-    sure: AtomicU64,
+    acked: AtomicU64,
 }
 
-impl Written {
+impl Counter {
     fn next(&self) -> u64 {
         self.sent.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    //RENAME sure acked
-    fn sure(&self) -> u64 {
-        self.sure.load(Ordering::SeqCst)
+    fn acked(&self) -> u64 {
+        self.acked.load(Ordering::SeqCst)
     }
 
     /// Puts the next number at the current leader.
-    async fn put(&self, clients: &Clients) -> Place {
+    async fn put(&self, clients: &Clients) -> Route {
         let next = self.next();
         let route = clients.put(COUNTER, next.to_string().as_bytes()).await;
-        self.sure.store(next, Ordering::SeqCst);
+        self.acked.store(next, Ordering::SeqCst);
         route
     }
 
     /// Puts the next number at `peer`, which may not be the leader. Returns whether it succeeded.
-    async fn put_at(&self, clients: &Clients, route: &Place, peer: Peer) -> bool {
+    async fn put_at(&self, clients: &Clients, route: &Route, peer: Peer) -> bool {
         let next = self.next();
         let context = Some(Context { replica_read: false, ..route.context(peer) });
         let (key, value) = (bytes(COUNTER), bytes(next.to_string()));
@@ -127,7 +123,7 @@ impl Written {
         let response: kv::RawPutResponse = clients.store(peer).tikv("RawPut", &request).await;
         assert_eq!(response.error, "");
         if response.region_error.is_none() {
-            self.sure.store(next, Ordering::SeqCst);
+            self.acked.store(next, Ordering::SeqCst);
         }
         response.region_error.is_none()
     }
@@ -135,7 +131,7 @@ impl Written {
     /// Returns whether the node served a read. The value must be at least the last one acknowledged before the read
     /// started.
     async fn get(&self, store: &Rpc, context: Context, reader: &str) -> bool {
-        let acked = self.sure();
+        let acked = self.acked();
         let request = kv::RawGetRequest { context: Some(context), key: bytes(COUNTER), ..Default::default() };
         let response: kv::RawGetResponse = store.tikv("RawGet", &request).await;
         if response.region_error.is_some() {
@@ -152,8 +148,7 @@ impl Written {
 }
 
 /// Writes and reads at the followers while the leader is paused.
-//RENAME use_the_others use_followers
-async fn use_the_others(clients: &Clients, route: &Place, counter: &Written, until: Instant) {
+async fn use_followers(clients: &Clients, route: &Route, counter: &Counter, until: Instant) {
     while Instant::now() < until {
         for peer in route.followers() {
             if counter.put_at(clients, route, peer).await {
@@ -167,7 +162,7 @@ async fn use_the_others(clients: &Clients, route: &Place, counter: &Written, unt
 
 /// Reads in a loop on one connection, and sends another read whenever one is slow. Returns the number of slow reads,
 /// the first of which was in flight at the pause, and how many of those were served.
-async fn keep_reading(store: Rpc, context: Context, counter: Arc<Written>, done: Arc<AtomicBool>) -> (usize, usize) {
+async fn keep_reading(store: Rpc, context: Context, counter: Arc<Counter>, done: Arc<AtomicBool>) -> (usize, usize) {
     let mut waiting = Vec::new();
     for replica_read in [false, true].into_iter().cycle() {
         if done.load(Ordering::Relaxed) {
@@ -192,25 +187,25 @@ fn paused_leader_serves_no_stale_read() {
     let cluster = Cluster::replicated(3, 1, "");
     block_on(async {
         let clients = Clients::connect(&cluster).await;
-        let counter = Arc::<Written>::default();
+        let counter = Arc::<Counter>::default();
         // Pauses both shorter and longer than the lease plus an election.
         for seconds in [1, 3, 20] {
             let route = counter.put(&clients).await;
             let store = route.leader.store_id;
-            let number = cluster.members.iter().position(|node| node.store_id == store).expect("a node");
+            let number = cluster.nodes.iter().position(|node| node.store_id == store).expect("a node");
             let done = Arc::new(AtomicBool::new(false));
             let mut readers = Vec::new();
             for _ in 0..READERS {
-                let store = Rpc::connect(cluster.members[number].address.parse().expect("an address")).await;
+                let store = Rpc::connect(cluster.nodes[number].address.parse().expect("an address")).await;
                 let context = route.context(route.leader);
                 readers.push(tokio::spawn(keep_reading(store, context, counter.clone(), done.clone())));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
-            let before = counter.sure();
+            let before = counter.acked();
             let paused = Paused::new(&cluster, number);
             let until = Instant::now() + Duration::from_secs(seconds);
-            use_the_others(&clients, &route, &counter, until).await;
-            let is_overwritten = counter.sure() > before;
+            use_followers(&clients, &route, &counter, until).await;
+            let is_overwritten = counter.acked() > before;
             assert!(is_overwritten || seconds < 20, "no new leader was elected");
             // Reads sent now queue in the paused node's sockets. It may handle them before it learns of the new leader.
             tokio::time::sleep(RESEND_DELAY * 3).await;
@@ -219,7 +214,7 @@ fn paused_leader_serves_no_stale_read() {
             for _ in 0..20 {
                 let now = counter.put(&clients).await;
                 let found = clients.get(&now.context(route.leader), COUNTER).await.0;
-                assert_eq!(found, Some(bytes(counter.sure().to_string())));
+                assert_eq!(found, Some(bytes(counter.acked().to_string())));
             }
             done.store(true, Ordering::Relaxed);
             let (mut waited, mut served) = (0, 0);
@@ -231,5 +226,5 @@ fn paused_leader_serves_no_stale_read() {
             println!("after {seconds} s, overwritten: {is_overwritten}, {served} of {waited} slow reads were served");
         }
     });
-    cluster.compare();
+    cluster.check_consistency();
 }

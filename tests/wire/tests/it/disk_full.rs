@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::common::clients::Clients;
 use crate::common::raw::client;
 use crate::common::{block_on, bytes};
-use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::process::wait_for;
 use basalt_wire::small_disk::SmallDisk;
 use proto::errorpb;
@@ -23,7 +23,7 @@ const MEBIBYTE: u64 = 1 << 20;
 
 /// Sends one put to the leader, without retries.
 async fn put(clients: &Clients, key: &str, opt: DiskFullOpt) -> Result<(), errorpb::Error> {
-    let route = clients.place(key.as_bytes()).await;
+    let route = clients.route(key.as_bytes()).await;
     let mut context = route.context(route.leader);
     context.set_disk_full_opt(opt);
     let request =
@@ -34,8 +34,7 @@ async fn put(clients: &Clients, key: &str, opt: DiskFullOpt) -> Result<(), error
 }
 
 /// Puts until a DiskFull error is returned. Returns the ids of the full stores.
-//RENAME until_refused until_rejected
-async fn until_refused(clients: &Clients, opt: DiskFullOpt) -> Vec<u64> {
+async fn until_rejected(clients: &Clients, opt: DiskFullOpt) -> Vec<u64> {
     for _ in 0..500 {
         match put(clients, "refused", opt).await {
             Err(errorpb::Error { disk_full: Some(full), .. }) => {
@@ -48,8 +47,7 @@ async fn until_refused(clients: &Clients, opt: DiskFullOpt) -> Vec<u64> {
     panic!("writes are still accepted ten seconds after the disk filled");
 }
 
-//RENAME until_taken until_accepted
-async fn until_taken(clients: &Clients, key: &str) {
+async fn until_accepted(clients: &Clients, key: &str) {
     for _ in 0..500 {
         match put(clients, key, DiskFullOpt::NotAllowedOnFull).await {
             Ok(()) => return,
@@ -60,12 +58,12 @@ async fn until_taken(clients: &Clients, key: &str) {
 }
 
 async fn get(clients: &Clients, key: &str) -> bool {
-    let route = clients.place(key.as_bytes()).await;
+    let route = clients.route(key.as_bytes()).await;
     clients.get(&route.context(route.leader), key.as_bytes()).await.0.is_some()
 }
 
 async fn delete(clients: &Clients, key: &str) {
-    let route = clients.place(key.as_bytes()).await;
+    let route = clients.route(key.as_bytes()).await;
     let context = Some(route.context(route.leader));
     let request = kv::RawDeleteRequest { context, key: bytes(key), ..Default::default() };
     let response: kv::RawDeleteResponse = clients.store(route.leader).tikv("RawDelete", &request).await;
@@ -73,7 +71,7 @@ async fn delete(clients: &Clients, key: &str) {
 }
 
 async fn delete_range(clients: &Clients, start: &str, end: &str) {
-    let route = clients.place(start.as_bytes()).await;
+    let route = clients.route(start.as_bytes()).await;
     let context = Some(route.context(route.leader));
     let request =
         kv::RawDeleteRangeRequest { context, start_key: bytes(start), end_key: bytes(end), ..Default::default() };
@@ -89,16 +87,16 @@ fn fill_at_once(disk: &SmallDisk, cluster: &Cluster, number: usize, mebibytes: u
 }
 
 fn is_busy(cluster: &Cluster, number: usize) -> bool {
-    let store = cluster.get(&format!("/pd/api/v1/store/{}", cluster.members[number].store_id));
+    let store = cluster.get(&format!("/pd/api/v1/store/{}", cluster.nodes[number].store_id));
     store["status"]["is_busy"] == true
 }
 
 #[test]
 fn full_node_serves_reads_and_deletes_and_recovers() {
     let Some(disk) = SmallDisk::mount(DISK_MEBIBYTES) else { return };
-    let mut cluster = Cluster::start(Plan { nodes: 0, config: CONFIG.into(), ..Plan::default() });
+    let mut cluster = Cluster::start(ClusterOptions { nodes: 0, config: CONFIG.into(), ..ClusterOptions::default() });
     let number = cluster.add(disk.path().join("node"), "127.0.0.1:0");
-    let store = cluster.members[number].store_id;
+    let store = cluster.nodes[number].store_id;
     let reserve = disk.path().join("node/reserve");
     block_on(async {
         let clients = Clients::connect(&cluster).await;
@@ -109,7 +107,7 @@ fn full_node_serves_reads_and_deletes_and_recovers() {
             wait_for("the reserve file", || reserve.exists());
             disk.leave_free(72 * MEBIBYTE);
         });
-        assert_eq!(until_refused(&clients, DiskFullOpt::NotAllowedOnFull).await, [store]);
+        assert_eq!(until_rejected(&clients, DiskFullOpt::NotAllowedOnFull).await, [store]);
         assert_eq!(put(&clients, "g", DiskFullOpt::AllowedOnAlmostFull).await, Ok(()));
         assert!(get(&clients, "a").await);
         delete(&clients, "a").await;
@@ -117,7 +115,7 @@ fn full_node_serves_reads_and_deletes_and_recovers() {
             wait_for("PD to see the store as busy", || is_busy(&cluster, number));
             disk.leave_free(24 * MEBIBYTE);
         });
-        assert_eq!(until_refused(&clients, DiskFullOpt::AllowedOnAlmostFull).await, [store]);
+        assert_eq!(until_rejected(&clients, DiskFullOpt::AllowedOnAlmostFull).await, [store]);
         assert_eq!(put(&clients, "h", DiskFullOpt::AllowedOnAlreadyFull).await, Ok(()));
         delete_range(&clients, "b", "c").await;
         delete(&clients, "c").await;
@@ -132,10 +130,10 @@ fn full_node_serves_reads_and_deletes_and_recovers() {
     block_on(async {
         let clients = Clients::connect(&cluster).await;
         assert!(!get(&clients, "c").await && get(&clients, "d").await && get(&clients, "h").await);
-        assert_eq!(until_refused(&clients, DiskFullOpt::NotAllowedOnFull).await, [store]);
+        assert_eq!(until_rejected(&clients, DiskFullOpt::NotAllowedOnFull).await, [store]);
         delete(&clients, "d").await;
         disk.empty();
-        until_taken(&clients, "i").await;
+        until_accepted(&clients, "i").await;
         assert!(get(&clients, "i").await && !get(&clients, "d").await);
         tokio::task::block_in_place(|| {
             wait_for("the reserve file again", || reserve.exists());
@@ -149,12 +147,12 @@ fn full_node_serves_reads_and_deletes_and_recovers() {
 #[test]
 fn full_node_transfers_its_leaders_and_writes_continue() {
     let Some(disk) = SmallDisk::mount(DISK_MEBIBYTES) else { return };
-    let mut cluster = Cluster::start(Plan { nodes: 0, config: CONFIG.into(), ..Plan::default() });
+    let mut cluster = Cluster::start(ClusterOptions { nodes: 0, config: CONFIG.into(), ..ClusterOptions::default() });
     let number = cluster.add(disk.path().join("node"), "127.0.0.1:0");
     for other in ["other-1", "other-2"] {
         cluster.add(cluster.dir().join(other), "127.0.0.1:0");
     }
-    let store = cluster.members[number].store_id;
+    let store = cluster.nodes[number].store_id;
     let leader_count = |cluster: &Cluster| {
         cluster.regions().iter().filter(|region| region["leader"]["store_id"].as_u64() == Some(store)).count()
     };
@@ -193,7 +191,7 @@ fn full_node_transfers_its_leaders_and_writes_continue() {
         let found = raw.scan("key-000".to_string().."key-999".to_string(), 200).await.expect("a scan");
         assert_eq!(found.iter().filter(|pair| pair.1[0] == b'w').count(), 200);
     });
-    cluster.compare();
+    cluster.check_consistency();
     (0..3).for_each(|number| cluster.kill(number));
     drop(cluster);
 }
@@ -206,7 +204,7 @@ fn node_without_space_to_flush_stays_up_and_restarts() {
     let Some(disk) = SmallDisk::mount(2 * DISK_MEBIBYTES) else { return };
     // The memtable size of a shard with much data.
     let config = format!("{DEFAULT_CONFIG}[basalt]\nflush-min-size = \"128MiB\"\n");
-    let mut cluster = Cluster::start(Plan { nodes: 2, config, ..Plan::default() });
+    let mut cluster = Cluster::start(ClusterOptions { nodes: 2, config, ..ClusterOptions::default() });
     let number = cluster.add(disk.path().join("node"), "127.0.0.1:0");
     cluster.replicate(3);
     let unflushed = |cluster: &Cluster| cluster.metric(number, "basalt_shard_log_unflushed_bytes");
@@ -233,7 +231,7 @@ fn node_without_space_to_flush_stays_up_and_restarts() {
     disk.empty();
     wait_for("the flush", || unflushed(&cluster) < MEBIBYTE);
     cluster.wait_for_replicas(3);
-    cluster.compare();
+    cluster.check_consistency();
     (0..3).for_each(|number| cluster.kill(number));
     drop(cluster);
 }

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::common::sync_trace::Syncs;
+use crate::common::sync_trace::SyncTracer;
 use crate::common::{Node, block_on, bytes, start};
 use proto::kvrpcpb::{self as kv, Context};
 
@@ -34,14 +34,14 @@ fn check(
     io: &str,
     log_sync: &str,
     fault: &str,
-    verify: impl AsyncFnOnce(&Node, &Context, &Syncs) -> Result<(), String>,
+    verify: impl AsyncFnOnce(&Node, &Context, &SyncTracer) -> Result<(), String>,
 ) -> Result<(), String> {
     // A basic ring posts completions outside `io_uring_enter`, where the tracer misses them.
     let is_basic = executor::preflight(executor::IoChoice::Auto, None).is_ok_and(|io| io.reason.contains("basic"));
     let io = if io == "auto" && is_basic { "glommio" } else { io };
     let config = format!("[basalt]\nlog-sync = \"{log_sync}\"\n");
     let (cluster, dir) = start(1, io, &config, &["--inject-fault", fault]);
-    let tracer = Syncs::follow(cluster.node_pid);
+    let tracer = SyncTracer::attach(cluster.node_pid);
     let result = block_on(async {
         let node = Node::connect(cluster, dir).await;
         let context = node.context(b"").await;
@@ -51,18 +51,17 @@ fn check(
         cluster.stop();
         result
     });
-    tracer.end();
+    tracer.join();
     result
 }
 
 /// Checks that each sequential put has its own durable write, and that concurrent puts share theirs.
-//RENAME counted check_sync_counts
-async fn counted(node: &Node, context: &Context, tracer: &Syncs) -> Result<(), String> {
-    let (before, counted_before) = (tracer.done(), node.cluster.metric(DURABLE));
+async fn check_sync_counts(node: &Node, context: &Context, tracer: &SyncTracer) -> Result<(), String> {
+    let (before, counted_before) = (tracer.completed(), node.cluster.metric(DURABLE));
     for i in 0..SEQUENTIAL {
-        let done = tracer.done();
+        let done = tracer.completed();
         put(node, context, format!("sequential-{i}")).await;
-        if tracer.done() == done {
+        if tracer.completed() == done {
             return Err(format!("put {i} was acknowledged without a durable write"));
         }
     }
@@ -72,20 +71,23 @@ async fn counted(node: &Node, context: &Context, tracer: &Syncs) -> Result<(), S
     }
     // The node counts a write when it starts, so the kernel's count may lag.
     let started = Instant::now();
-    while tracer.done() - before < counted {
+    while tracer.completed() - before < counted {
         if started.elapsed() > Duration::from_secs(30) {
-            return Err(format!("the node counts {counted} durable writes, the kernel {}", tracer.done() - before));
+            return Err(format!(
+                "the node counts {counted} durable writes, the kernel {}",
+                tracer.completed() - before
+            ));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let before = tracer.done();
+    let before = tracer.completed();
     let one = |lane: u64| async move {
         for i in (0..CONCURRENT).filter(|i| i % IN_FLIGHT == lane) {
             put(node, context, format!("concurrent-{i}")).await;
         }
     };
-    all((0..IN_FLIGHT).map(one)).await;
-    let durable = tracer.done() - before;
+    join_all((0..IN_FLIGHT).map(one)).await;
+    let durable = tracer.completed() - before;
     println!("{CONCURRENT} puts, {IN_FLIGHT} in flight: {durable} durable writes");
     match durable {
         0 => Err("many puts without a durable write".into()),
@@ -95,8 +97,7 @@ async fn counted(node: &Node, context: &Context, tracer: &Syncs) -> Result<(), S
 }
 
 /// Checks that a put is not acknowledged while its sync is blocked.
-//RENAME held check_held_sync
-async fn held(node: &Node, context: &Context, tracer: &Syncs) -> Result<(), String> {
+async fn check_held_sync(node: &Node, context: &Context, tracer: &SyncTracer) -> Result<(), String> {
     for i in 0..HELD {
         // Let the log finish the write that it makes when it goes idle.
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -119,8 +120,7 @@ async fn held(node: &Node, context: &Context, tracer: &Syncs) -> Result<(), Stri
 }
 
 /// Polls all futures to completion.
-//RENAME all join_all
-async fn all(futures: impl Iterator<Item = impl Future<Output = ()>>) {
+async fn join_all(futures: impl Iterator<Item = impl Future<Output = ()>>) {
     let mut open: Vec<_> = futures.map(Box::pin).collect();
     std::future::poll_fn(|cx| {
         open.retain_mut(|future| future.as_mut().poll(cx).is_pending());
@@ -132,9 +132,9 @@ async fn all(futures: impl Iterator<Item = impl Future<Output = ()>>) {
 #[test]
 fn every_acknowledged_put_is_durable() {
     for (io, log_sync) in [("auto", "fdatasync"), ("auto", "dsync"), ("epoll", "fdatasync"), ("epoll", "dsync")] {
-        let verify = async |node: &Node, context: &Context, tracer: &Syncs| {
-            held(node, context, tracer).await?;
-            counted(node, context, tracer).await
+        let verify = async |node: &Node, context: &Context, tracer: &SyncTracer| {
+            check_held_sync(node, context, tracer).await?;
+            check_sync_counts(node, context, tracer).await
         };
         check(io, log_sync, "none", verify).unwrap_or_else(|why| panic!("{io}, {log_sync}: {why}"));
     }
@@ -144,9 +144,9 @@ fn every_acknowledged_put_is_durable() {
 fn missing_sync_is_detected() {
     for log_sync in ["fdatasync", "dsync"] {
         // Both checks detect it, although the node's own counter is normal.
-        let why = check("auto", log_sync, "no-sync", counted).expect_err("the missing sync is detected");
+        let why = check("auto", log_sync, "no-sync", check_sync_counts).expect_err("the missing sync is detected");
         assert!(why.contains("without a durable write"), "{log_sync}: {why}");
-        let why = check("auto", log_sync, "no-sync", held).expect_err("the missing sync is detected");
+        let why = check("auto", log_sync, "no-sync", check_held_sync).expect_err("the missing sync is detected");
         assert!(why.contains("before its sync"), "{log_sync}: {why}");
     }
 }
@@ -154,7 +154,8 @@ fn missing_sync_is_detected() {
 #[test]
 fn acknowledgement_before_sync_is_detected() {
     for log_sync in ["fdatasync", "dsync"] {
-        let why = check("auto", log_sync, "late-sync", held).expect_err("the sync comes after the acknowledgement");
+        let why = check("auto", log_sync, "late-sync", check_held_sync)
+            .expect_err("the sync comes after the acknowledgement");
         assert!(why.contains("before its sync"), "{log_sync}: {why}");
     }
 }

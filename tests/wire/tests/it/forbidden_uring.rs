@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use crate::common::{Node, block_on};
-use basalt_wire::process::{DevCluster, Start, binary};
+use basalt_wire::process::{DevCluster, DevOptions, binary};
 
 /// io_uring_setup, io_uring_enter, io_uring_register: the same numbers on every architecture.
 const CALLS: [u32; 3] = [425, 426, 427];
@@ -45,7 +45,7 @@ fn without_uring(mut command: Command) -> Command {
 #[test]
 fn auto_falls_back_to_epoll_and_reports_why() {
     let dir = tempfile::tempdir().expect("a directory");
-    let start = Start { data_dir: dir.path().join("data"), cores: 2, io: "auto".into(), ..Default::default() };
+    let start = DevOptions { data_dir: dir.path().join("data"), cores: 2, io: "auto".into(), ..Default::default() };
     let cluster = DevCluster::launch(without_uring(start.command()));
     assert!(cluster.io.starts_with("Epoll: io_uring cannot be used"), "{}", cluster.io);
     assert!(cluster.io.contains("seccomp") && cluster.io.contains("io_uring_setup"), "{}", cluster.io);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::common::clients::Clients;
 use crate::common::txn::{client, optimistic, pairs};
 use crate::common::{block_on, bytes};
-use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::process::wait_for;
 use proto::kvrpcpb as kv;
 use serde_json::json;
@@ -81,16 +81,15 @@ async fn check_reads(client: &TransactionClient, history: &History, ts: &Timesta
 }
 
 /// Transfers the leadership of a key's region to `store` and returns that replica's MVCC info for the key.
-//RENAME stored_at mvcc_info_at
-async fn stored_at(cluster: &Cluster, clients: &Clients, store: u64, user_key: &[u8]) -> kv::MvccInfo {
+async fn mvcc_info_at(cluster: &Cluster, clients: &Clients, store: u64, user_key: &[u8]) -> kv::MvccInfo {
     let encoded = base::codec::memcomparable(user_key);
     let limit = Instant::now() + TIMEOUT;
     loop {
-        let route = clients.place(&encoded).await;
+        let route = clients.route(&encoded).await;
         if route.leader.store_id != store {
             let order = json!({ "name": "transfer-leader", "region_id": route.region.id, "to_store_id": store });
             // A transfer may already be in progress.
-            let _ = cluster.order(&order);
+            let _ = cluster.add_operator(&order);
         }
         if let Some(peer) = route.region.peers.iter().find(|peer| peer.store_id == store) {
             let context = kv::Context { replica_read: false, ..route.context(*peer) };
@@ -133,7 +132,7 @@ async fn check_stored(cluster: &Cluster, clients: &Clients, history: &History, s
         let expected = kept(&history[&key(number)], safe_point);
         let limit = Instant::now() + TIMEOUT;
         loop {
-            let info = stored_at(cluster, clients, store, &key(number)).await;
+            let info = mvcc_info_at(cluster, clients, store, &key(number)).await;
             let found: Vec<u64> = info.writes.iter().map(|write| write.commit_ts).collect();
             let values = if number.is_multiple_of(3) { expected.len() } else { 0 };
             if found == expected && info.values.len() == values {
@@ -193,13 +192,13 @@ fn replicas_collect_garbage_and_stay_equal() {
         cluster.launch(down);
         cluster.wait_for_replicas(3);
         let clients = Clients::connect(&cluster).await;
-        for store in cluster.members.iter().map(|node| node.store_id) {
+        for store in cluster.nodes.iter().map(|node| node.store_id) {
             check_stored(&cluster, &clients, &history, store, safe_point.version()).await;
             for ts in &read_timestamps {
                 check_reads(&client, &history, ts).await;
             }
         }
-        tokio::task::block_in_place(|| cluster.compare());
+        tokio::task::block_in_place(|| cluster.check_consistency());
     });
 }
 
@@ -220,7 +219,7 @@ fn replicas_are_consistent_during_gc() {
         cluster.wait_for_replicas(3);
         // Node 2 restarts with all versions and polls the safe point only once.
         cluster.kill(2);
-        cluster.members[2].environment.push(("BASALT_BASALT__GC_POLL_INTERVAL".into(), "1h".into()));
+        cluster.nodes[2].environment.push(("BASALT_BASALT__GC_POLL_INTERVAL".into(), "1h".into()));
         cluster.launch(2);
         cluster.wait_for_replicas(3);
         wait_for("the safe point of node 2", || cluster.metric(2, "basalt_shard_gc_safe_point") > 0);
@@ -231,17 +230,16 @@ fn replicas_are_consistent_during_gc() {
             wait_until_collected(&cluster, number, garbage);
         }
         assert_eq!(cluster.metric(2, "basalt_shard_gc_safe_point"), initial.version(), "node 2 must not poll again");
-        tokio::task::block_in_place(|| cluster.compare());
+        tokio::task::block_in_place(|| cluster.check_consistency());
         check_reads(&client, &history, &now).await;
         assert_eq!(cluster.metric(2, "basalt_shard_gc_deleted_total"), 0);
     });
 }
 
 /// Prewrites `keys` and abandons the transaction, after committing only the primary if `commits` is set.
-//RENAME die abandon_txn
-async fn die(clients: &Clients, keys: &[&[u8]], commits: bool) {
+async fn abandon_txn(clients: &Clients, keys: &[&[u8]], commits: bool) {
     let start_version = clients.timestamp().await;
-    let route = clients.place(&base::codec::memcomparable(keys[0])).await;
+    let route = clients.route(&base::codec::memcomparable(keys[0])).await;
     let (context, store) = (Some(route.context(route.leader)), clients.store(route.leader));
     let put = |key: &&[u8]| kv::Mutation { key: bytes(key), value: bytes(b"last"), ..Default::default() };
     let request = kv::PrewriteRequest {
@@ -268,7 +266,7 @@ async fn die(clients: &Clients, keys: &[&[u8]], commits: bool) {
 #[test]
 fn keyspace_level_gc_does_not_block_the_cluster_safe_point() {
     let config = "[storage]\napi-version = 2\n[basalt]\ngc-life-time = \"3s\"\ngc-poll-interval = \"200ms\"\n";
-    let cluster = Cluster::start(Plan { nodes: 1, config: config.into(), ..Plan::default() });
+    let cluster = Cluster::start(ClusterOptions { nodes: 1, config: config.into(), ..ClusterOptions::default() });
     let keyspace = json!({ "name": "apart", "config": { "gc_management_type": "keyspace_level" } });
     cluster.post("/pd/api/v2/keyspaces", &keyspace);
     let safe_point = || cluster.metric(0, "basalt_shard_gc_safe_point");
@@ -289,8 +287,8 @@ fn nodes_advance_the_safe_point_without_tidb() {
             write_round(&client, round, &mut history).await;
         }
         let clients = Clients::connect(&cluster).await;
-        die(&clients, &[b"dead-1", b"dead-2"], true).await;
-        die(&clients, &[b"dead-3", b"dead-4"], false).await;
+        abandon_txn(&clients, &[b"dead-1", b"dead-2"], true).await;
+        abandon_txn(&clients, &[b"dead-3", b"dead-4"], false).await;
         let garbage = (history.values().map(BTreeMap::len).sum::<usize>() as u64) - KEYS;
         for number in 0..3 {
             wait_until_collected(&cluster, number, garbage);
@@ -298,7 +296,7 @@ fn nodes_advance_the_safe_point_without_tidb() {
         for (key, exists) in [(b"dead-1", true), (b"dead-2", true), (b"dead-3", false), (b"dead-4", false)] {
             let limit = Instant::now() + TIMEOUT;
             let info = loop {
-                let info = stored_at(&cluster, &clients, cluster.members[0].store_id, key).await;
+                let info = mvcc_info_at(&cluster, &clients, cluster.nodes[0].store_id, key).await;
                 if info.lock.is_none() {
                     break info;
                 }
@@ -309,6 +307,6 @@ fn nodes_advance_the_safe_point_without_tidb() {
         }
         let now = client.current_timestamp().await.expect("a timestamp");
         check_reads(&client, &history, &now).await;
-        tokio::task::block_in_place(|| cluster.compare());
+        tokio::task::block_in_place(|| cluster.check_consistency());
     });
 }

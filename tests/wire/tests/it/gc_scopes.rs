@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::cluster::{Cluster, ClusterOptions};
 use base::codec::memcomparable;
 use bytes::Bytes;
 use proto::{kvrpcpb as kv, pdpb};
@@ -67,7 +67,7 @@ impl Scopes {
         C::Response: prost::Message + Default,
     {
         for _ in 0..600 {
-            let route = self.clients.place(&memcomparable(key)).await;
+            let route = self.clients.route(&memcomparable(key)).await;
             let api_version = kv::ApiVersion::V2 as i32;
             *request.context() = Some(kv::Context { api_version, ..route.context(route.leader) });
             let mut response = self.clients.store(route.leader).tikv(method, &request).await;
@@ -112,7 +112,7 @@ impl Scopes {
 #[test]
 fn barrier_blocks_only_its_own_scope() {
     let config = "[storage]\napi-version = 2\n[basalt]\ngc-life-time = \"3s\"\n";
-    let cluster = Cluster::start(Plan { nodes: 1, config: config.into(), ..Plan::default() });
+    let cluster = Cluster::start(ClusterOptions { nodes: 1, config: config.into(), ..ClusterOptions::default() });
     let keyspace = json!({ "name": "apart", "config": { "gc_management_type": "keyspace_level" } });
     cluster.post("/pd/api/v2/keyspaces", &keyspace);
     block_on(async {

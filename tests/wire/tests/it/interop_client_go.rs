@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::common::FAST_HEARTBEATS;
-use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::json_shape::differences;
 use basalt_wire::process::wait_for;
 use basalt_wire::stock_pd::StockPd;
@@ -122,8 +122,7 @@ fn start((name, args): Program, pd: &str) -> Child {
 }
 
 /// Runs a program and transfers leaders until it exits, which takes at most four minutes.
-//RENAME use_everything run_with_leader_transfers
-fn use_everything(program: Program, cluster: &Cluster) {
+fn run_with_leader_transfers(program: Program, cluster: &Cluster) {
     let mut child = start(program, &cluster.pd);
     let mut prng = Prng::new(5);
     let mut transfers = 0;
@@ -134,7 +133,7 @@ fn use_everything(program: Program, cluster: &Cluster) {
         let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
         let Some(peer) = peers.get(prng.below(peers.len().max(1) as u64) as usize) else { continue };
         let operator = json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": peer["store_id"] });
-        transfers += u32::from(peer["store_id"] != region["leader"]["store_id"] && cluster.order(&operator));
+        transfers += u32::from(peer["store_id"] != region["leader"]["store_id"] && cluster.add_operator(&operator));
     }
     let exit_status = child.wait().expect("the process has exited");
     println!("{transfers} transfers, {} regions", cluster.regions().len());
@@ -144,8 +143,7 @@ fn use_everything(program: Program, cluster: &Cluster) {
 }
 
 /// Runs a program against an undisturbed cluster.
-//RENAME look_at_everything run_undisturbed
-fn look_at_everything(program: Program, cluster: &Cluster) {
+fn run_undisturbed(program: Program, cluster: &Cluster) {
     let exit_status = start(program, &cluster.pd).wait().expect("the process exits");
     assert!(exit_status.success(), "the program failed; see its output: {exit_status}");
 }
@@ -167,79 +165,77 @@ fn config_for(program: Program) -> String {
     )
 }
 
-//RENAME under_ours run_with_basalt_pd
-fn under_ours(program: Program, cores: usize) {
-    use_everything(program, &Cluster::replicated(3, cores, &config_for(program)));
+fn run_with_basalt_pd(program: Program, cores: usize) {
+    run_with_leader_transfers(program, &Cluster::replicated(3, cores, &config_for(program)));
 }
 
 /// Starts nodes under the stock PD.
 fn stock(nodes: usize, cores: usize, program: Program) -> (StockPd, Cluster) {
     let pd = StockPd::start();
     let under = Some(pd.address.clone());
-    let cluster = Cluster::start(Plan {
+    let cluster = Cluster::start(ClusterOptions {
         nodes,
         cores,
-        under,
+        external_pd: under,
         certificates: None,
         config: config_for(program),
-        ..Plan::default()
+        ..ClusterOptions::default()
     });
     (pd, cluster)
 }
 
-//RENAME under_the_stock_one run_with_stock_pd
-fn under_the_stock_one(program: Program, cores: usize) {
+fn run_with_stock_pd(program: Program, cores: usize) {
     let (_pd, cluster) = stock(3, cores, program);
     cluster.wait_for_replicas(3);
-    use_everything(program, &cluster);
+    run_with_leader_transfers(program, &cluster);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn raw_api_works_with_basalt_pd() {
-    under_ours(RAW, 1);
+    run_with_basalt_pd(RAW, 1);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn raw_api_works_with_stock_pd() {
-    under_the_stock_one(RAW, 1);
+    run_with_stock_pd(RAW, 1);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn transactions_work_with_basalt_pd() {
-    under_ours(TRANSACTIONS, 2);
+    run_with_basalt_pd(TRANSACTIONS, 2);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn newest_client_transactions_work_with_basalt_pd() {
-    under_ours(NEWEST_TRANSACTIONS, 2);
+    run_with_basalt_pd(NEWEST_TRANSACTIONS, 2);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn shared_locks_work() {
-    look_at_everything(SHARED_LOCKS, &Cluster::replicated(3, 1, &config_for(SHARED_LOCKS)));
+    run_undisturbed(SHARED_LOCKS, &Cluster::replicated(3, 1, &config_for(SHARED_LOCKS)));
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn transactions_work_with_stock_pd() {
-    under_the_stock_one(TRANSACTIONS, 2);
+    run_with_stock_pd(TRANSACTIONS, 2);
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn http_client_works_with_basalt_pd() {
-    look_at_everything(HTTP, &Cluster::replicated(3, 1, &config_for(HTTP)));
+    run_undisturbed(HTTP, &Cluster::replicated(3, 1, &config_for(HTTP)));
 }
 
 #[test]
 #[ignore = "needs Go: make interop"]
 fn newest_http_client_works_with_basalt_pd() {
-    look_at_everything(NEWEST_HTTP, &Cluster::replicated(3, 1, &config_for(NEWEST_HTTP)));
+    run_undisturbed(NEWEST_HTTP, &Cluster::replicated(3, 1, &config_for(NEWEST_HTTP)));
 }
 
 #[test]
@@ -247,12 +243,12 @@ fn newest_http_client_works_with_basalt_pd() {
 fn http_client_works_with_stock_pd() {
     let (_pd, cluster) = stock(3, 1, HTTP_AND_RULES);
     cluster.wait_for_replicas(3);
-    look_at_everything(HTTP_AND_RULES, &cluster);
+    run_undisturbed(HTTP_AND_RULES, &cluster);
 }
 
 /// Adds a label and a scheduler, so that optional fields appear in responses. Returns a store id and a region id.
 fn prepare(cluster: &Cluster) -> (String, String) {
-    let store = cluster.members[0].store_id;
+    let store = cluster.nodes[0].store_id;
     cluster.post(&format!("/pd/api/v1/store/{store}/label"), &json!({ "zone": "a" }));
     cluster.post("/pd/api/v1/schedulers", &json!({ "name": "evict-leader-scheduler", "store_id": store }));
     let is_reported = |region: &Value| region["leader"]["id"].is_u64() && region["approximate_size"] != 0;
@@ -269,7 +265,12 @@ fn prepare(cluster: &Cluster) -> (String, String) {
 #[ignore = "needs the stock PD: make interop"]
 fn rest_responses_have_the_stock_pds_fields() {
     let (_pd, theirs) = stock(1, 1, HTTP);
-    let ours = Cluster::start(Plan { nodes: 1, certificates: None, config: config_for(HTTP), ..Plan::default() });
+    let ours = Cluster::start(ClusterOptions {
+        nodes: 1,
+        certificates: None,
+        config: config_for(HTTP),
+        ..ClusterOptions::default()
+    });
     let clusters = [&theirs, &ours].map(|cluster| (cluster, prepare(cluster)));
     let mut found = Vec::new();
     for path in PD_CTL_PATHS {

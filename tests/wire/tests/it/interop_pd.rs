@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::block_on;
-use crate::common::raw::{KEYS, client, key, use_everything, value};
-use basalt_wire::cluster::{Cluster, Plan};
+use crate::common::raw::{KEYS, client, exercise_api, key, value};
+use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::http;
 use basalt_wire::process::wait_for;
 use basalt_wire::stock_pd::StockPd;
@@ -29,21 +29,23 @@ const OUTAGE_MAX: Duration = Duration::from_secs(3);
 const INITIAL_REGIONS: usize = 5;
 
 /// Three fully replicated nodes under the stock PD. Field order stops the nodes before PD.
-//RENAME Stock StockCluster
-struct Stock {
+struct StockCluster {
     cluster: Cluster,
     pd: StockPd,
     /// How long a key may be unavailable. The client returns an error when it cannot connect to a node.
-    //RENAME gap allowed_outage
-    gap: Duration,
+    allowed_outage: Duration,
 }
 
-impl Stock {
-    fn start(config: &str) -> Stock {
+impl StockCluster {
+    fn start(config: &str) -> StockCluster {
         let pd = StockPd::start();
-        let options =
-            Plan { under: Some(pd.address.clone()), certificates: None, config: config.into(), ..Plan::default() };
-        let stock = Stock { cluster: Cluster::start(options), pd, gap: Duration::ZERO };
+        let options = ClusterOptions {
+            external_pd: Some(pd.address.clone()),
+            certificates: None,
+            config: config.into(),
+            ..ClusterOptions::default()
+        };
+        let stock = StockCluster { cluster: Cluster::start(options), pd, allowed_outage: Duration::ZERO };
         stock.lift_limits();
         wait_for("the first regions", || stock.cluster.regions().len() >= INITIAL_REGIONS);
         stock.cluster.wait_for_replicas(3);
@@ -60,14 +62,12 @@ impl Stock {
     }
 
     /// Returns the id of the first key's region.
-    //RENAME home first_key_region
-    fn home(&self) -> u64 {
+    fn first_key_region(&self) -> u64 {
         self.cluster.get("/pd/api/v1/region/key/key-000000")["id"].as_u64().expect("an id")
     }
 
     /// Adds an operator. Retries while PD rejects it, since the region may have another one.
-    //RENAME order add_operator
-    fn order(&self, operator: &Value) {
+    fn add_operator(&self, operator: &Value) {
         let limit = Instant::now() + TIMEOUT;
         while let Err(why) = self.cluster.send("POST", "/pd/api/v1/operators", operator) {
             assert!(Instant::now() < limit, "{operator}: {why}");
@@ -77,10 +77,9 @@ impl Stock {
 
     /// Adds an operator and waits until the region satisfies `condition` and PD reports success. Returns PD's
     /// description of the operator.
-    //RENAME ordered run_operator
-    fn ordered(&self, region: u64, operator: &Value, condition: impl Fn(&Value) -> bool) -> String {
+    fn run_operator(&self, region: u64, operator: &Value, condition: impl Fn(&Value) -> bool) -> String {
         let started = Instant::now();
-        self.order(operator);
+        self.add_operator(operator);
         while !condition(&self.region(region)) {
             let listed = || self.region(region);
             assert!(started.elapsed() < TIMEOUT, "{operator}: {:#}\n{:#?}", listed(), self.records());
@@ -100,8 +99,7 @@ impl Stock {
 
     /// Retries `request` for up to the allowed outage. Each retry uses a new client, because a client keeps trying a
     /// node that it failed to connect to.
-    //RENAME patiently with_retries
-    async fn patiently<T>(
+    async fn with_retries<T>(
         &self,
         raw: &mut RawClient,
         request: impl AsyncFn(&RawClient) -> tikv_client::Result<T>,
@@ -110,7 +108,9 @@ impl Stock {
         loop {
             match request(raw).await {
                 Ok(response) => return response,
-                Err(error) => assert!(started.elapsed() < self.gap, "after {:?}: {error:?}", started.elapsed()),
+                Err(error) => {
+                    assert!(started.elapsed() < self.allowed_outage, "after {:?}: {error:?}", started.elapsed())
+                }
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
             *raw = client(&self.cluster.pd).await;
@@ -144,20 +144,20 @@ fn stores_of(region: &Value) -> (u64, u64, u64) {
     (leader, one, other)
 }
 
-fn fill(stock: &Stock, keys: u32, round: u32) {
+fn fill(stock: &StockCluster, keys: u32, round: u32) {
     block_on(async {
         let mut raw = client(&stock.cluster.pd).await;
         for i in 0..keys {
-            stock.patiently(&mut raw, async |raw| raw.put(key(i), value(i, round)).await).await;
+            stock.with_retries(&mut raw, async |raw| raw.put(key(i), value(i, round)).await).await;
         }
     });
 }
 
-fn check(stock: &Stock, keys: u32, round: u32) {
+fn check(stock: &StockCluster, keys: u32, round: u32) {
     block_on(async {
         let mut raw = client(&stock.cluster.pd).await;
         for i in 0..keys {
-            let found = stock.patiently(&mut raw, async |raw| raw.get(key(i)).await).await;
+            let found = stock.with_retries(&mut raw, async |raw| raw.get(key(i)).await).await;
             assert_eq!(found, Some(value(i, round)), "key {i}");
         }
     });
@@ -166,15 +166,15 @@ fn check(stock: &Stock, keys: u32, round: u32) {
 #[test]
 #[ignore = "needs the stock PD: make interop"]
 fn conf_changes_and_leader_transfers_are_executed() {
-    let stock = Stock::start(FAST_HEARTBEATS);
+    let stock = StockCluster::start(FAST_HEARTBEATS);
     fill(&stock, 200, 1);
-    let id = stock.home();
+    let id = stock.first_key_region();
     // Otherwise the rule checker would immediately undo these operators.
     stock.pause_rules(600);
 
     let (_, follower, _) = stores_of(&stock.region(id));
     let transfer = json!({ "name": "transfer-leader", "region_id": id, "to_store_id": follower });
-    stock.ordered(id, &transfer, |region| is_led_by(region, follower));
+    stock.run_operator(id, &transfer, |region| is_led_by(region, follower));
     let (a, b, c) = stores_of(&stock.region(id));
 
     let remove = |store: u64| json!({ "name": "remove-peer", "region_id": id, "store_id": store });
@@ -187,28 +187,29 @@ fn conf_changes_and_leader_transfers_are_executed() {
         peers(region).len() == roles.len() && roles.iter().all(|(store, name)| role(region, *store) == Some(*name))
     };
 
-    stock.ordered(id, &remove(c), |region| settled(region, &[(a, "Voter"), (b, "Voter")]));
-    stock.ordered(id, &learner(c), |region| settled(region, &[(a, "Voter"), (b, "Voter"), (c, "Learner")]));
+    stock.run_operator(id, &remove(c), |region| settled(region, &[(a, "Voter"), (b, "Voter")]));
+    stock.run_operator(id, &learner(c), |region| settled(region, &[(a, "Voter"), (b, "Voter"), (c, "Learner")]));
     let all = [(a, "voter"), (b, "voter"), (c, "voter")];
     let voters = [(a, "Voter"), (b, "Voter"), (c, "Voter")];
-    stock.ordered(id, &move_to(&all), |region| settled(region, &voters));
+    stock.run_operator(id, &move_to(&all), |region| settled(region, &voters));
     check(&stock, 200, 1);
-    stock.ordered(id, &remove(c), |region| settled(region, &voters[..2]));
+    stock.run_operator(id, &remove(c), |region| settled(region, &voters[..2]));
     let add = json!({ "name": "add-peer", "region_id": id, "store_id": c });
-    stock.ordered(id, &add, |region| settled(region, &voters));
+    stock.run_operator(id, &add, |region| settled(region, &voters));
 
     // Two roles change at once, through a joint configuration.
-    stock.ordered(id, &remove(c), |region| settled(region, &voters[..2]));
-    stock.ordered(id, &learner(c), |region| settled(region, &[(a, "Voter"), (b, "Voter"), (c, "Learner")]));
+    stock.run_operator(id, &remove(c), |region| settled(region, &voters[..2]));
+    stock.run_operator(id, &learner(c), |region| settled(region, &[(a, "Voter"), (b, "Voter"), (c, "Learner")]));
     let swap = move_to(&[(a, "voter"), (b, "learner"), (c, "voter")]);
-    let description = stock.ordered(id, &swap, |region| settled(region, &[(a, "Voter"), (b, "Learner"), (c, "Voter")]));
+    let description =
+        stock.run_operator(id, &swap, |region| settled(region, &[(a, "Voter"), (b, "Learner"), (c, "Voter")]));
     assert!(description.contains("use joint consensus") && description.contains("leave joint state"), "{description}");
     fill(&stock, 200, 2);
     // The leader is demoted, and the only possible transferee is a learner, so the transfer happens in the joint state.
-    stock.ordered(id, &remove(c), |region| settled(region, &[(a, "Voter"), (b, "Learner")]));
+    stock.run_operator(id, &remove(c), |region| settled(region, &[(a, "Voter"), (b, "Learner")]));
     let swap = move_to(&[(a, "learner"), (b, "voter")]);
-    let description =
-        stock.ordered(id, &swap, |region| settled(region, &[(a, "Learner"), (b, "Voter")]) && is_led_by(region, b));
+    let description = stock
+        .run_operator(id, &swap, |region| settled(region, &[(a, "Learner"), (b, "Voter")]) && is_led_by(region, b));
     assert!(description.contains("use joint consensus") && description.contains("transfer leader"), "{description}");
     check(&stock, 200, 2);
 
@@ -222,14 +223,14 @@ fn conf_changes_and_leader_transfers_are_executed() {
 #[test]
 #[ignore = "needs the stock PD: make interop"]
 fn split_scatter_and_evict_leader_work() {
-    let stock = Stock::start(FAST_HEARTBEATS);
+    let stock = StockCluster::start(FAST_HEARTBEATS);
     fill(&stock, 200, 1);
     let count = || stock.cluster.regions().len();
     for policy in ["scan", "approximate"] {
-        let (before, id) = (count(), stock.home());
+        let (before, id) = (count(), stock.first_key_region());
         let split = json!({ "name": "split-region", "region_id": id, "policy": policy });
         let version = stock.region(id)["epoch"]["version"].clone();
-        stock.ordered(id, &split, |region| region["epoch"]["version"] != version);
+        stock.run_operator(id, &split, |region| region["epoch"]["version"] != version);
         wait_for("one more region", || count() == before + 1);
     }
     // Finds the region that contains a key after those splits.
@@ -247,7 +248,7 @@ fn split_scatter_and_evict_leader_work() {
         let Some(id) = holder(&key(i)) else { continue };
         let at = hex::encode_upper(key(i));
         let split = json!({ "name": "split-region", "region_id": id, "policy": "usekey", "keys": [at] });
-        stock.order(&split);
+        stock.add_operator(&split);
         wait_for("a region that starts at the key", || {
             stock.cluster.regions().iter().any(|region| region["start_key"] == at.as_str())
         });
@@ -270,15 +271,15 @@ fn split_scatter_and_evict_leader_work() {
     });
 
     // This scheduler's transfers list several candidate stores.
-    let store = stock.cluster.members[0].store_id;
+    let store = stock.cluster.nodes[0].store_id;
     let evict = json!({ "name": "evict-leader-scheduler", "store_id": store });
     stock.cluster.send("POST", "/pd/api/v1/schedulers", &evict).expect("a scheduler");
     wait_for("no leader on the store", || !stock.cluster.regions().iter().any(|region| is_led_by(region, store)));
     let remove = format!("/pd/api/v1/schedulers/evict-leader-scheduler-{store}");
     stock.cluster.send("DELETE", &remove, &Value::Null).expect("the scheduler is removed");
-    let id = stock.home();
+    let id = stock.first_key_region();
     let back = json!({ "name": "transfer-leader", "region_id": id, "to_store_id": store });
-    stock.ordered(id, &back, |region| is_led_by(region, store));
+    stock.run_operator(id, &back, |region| is_led_by(region, store));
     check(&stock, 200, 1);
     let failed: Vec<String> = stock
         .records()
@@ -289,8 +290,7 @@ fn split_scatter_and_evict_leader_work() {
 }
 
 /// Adds random leader transfers, peer removals, splits and scatters until `done`. Returns how many PD accepted.
-//RENAME disturb add_random_operators
-fn disturb(cluster: &Cluster, done: &AtomicBool) -> u64 {
+fn add_random_operators(cluster: &Cluster, done: &AtomicBool) -> u64 {
     let mut prng = Prng::new(11);
     let mut accepted = 0;
     while !done.load(Ordering::Relaxed) {
@@ -310,7 +310,7 @@ fn disturb(cluster: &Cluster, done: &AtomicBool) -> u64 {
             3 => json!({ "name": "scatter-region", "region_id": id }),
             _ => json!({ "name": "transfer-leader", "region_id": id, "to_store_id": store }),
         };
-        accepted += u64::from(cluster.order(&operator));
+        accepted += u64::from(cluster.add_operator(&operator));
     }
     accepted
 }
@@ -318,12 +318,12 @@ fn disturb(cluster: &Cluster, done: &AtomicBool) -> u64 {
 #[test]
 #[ignore = "needs the stock PD: make interop"]
 fn raw_api_works_while_operators_and_schedulers_run() {
-    let stock = Stock::start(SMALL);
+    let stock = StockCluster::start(SMALL);
     let (cluster, done) = (&stock.cluster, AtomicBool::new(false));
     let accepted = std::thread::scope(|scope| {
-        let operator_thread = scope.spawn(|| disturb(cluster, &done));
+        let operator_thread = scope.spawn(|| add_random_operators(cluster, &done));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            block_on(use_everything(&cluster.pd, KEYS, || cluster.regions().len() as u64));
+            block_on(exercise_api(&cluster.pd, KEYS, || cluster.regions().len() as u64));
         }));
         done.store(true, Ordering::Relaxed);
         let accepted = operator_thread.join().expect("the operator thread");
@@ -336,15 +336,15 @@ fn raw_api_works_while_operators_and_schedulers_run() {
     assert!(accepted > 10, "only {accepted} operators were accepted");
     cluster.wait_for_replicas(3);
     let leaders = |store: u64| cluster.regions().iter().filter(|region| is_led_by(region, store)).count();
-    wait_for("leaders everywhere", || cluster.members.iter().all(|node| leaders(node.store_id) > 0));
+    wait_for("leaders everywhere", || cluster.nodes.iter().all(|node| leaders(node.store_id) > 0));
 }
 
 #[test]
 #[ignore = "needs the stock PD: make interop"]
 fn cluster_survives_restarts_and_node_replacement() {
-    let mut stock = Stock::start(SMALL);
+    let mut stock = StockCluster::start(SMALL);
     fill(&stock, 300, 1);
-    stock.gap = OUTAGE_MAX;
+    stock.allowed_outage = OUTAGE_MAX;
     wait_for("regions", || stock.cluster.regions().len() > 10);
     stock.cluster.wait_for_replicas(3);
 
@@ -370,7 +370,7 @@ fn cluster_survives_restarts_and_node_replacement() {
     check(&stock, 300, 3);
 
     // Add a fourth node and drain the first.
-    let drained = stock.cluster.members[0].store_id;
+    let drained = stock.cluster.nodes[0].store_id;
     let data_dir = stock.cluster.dir().join("node-3");
     stock.cluster.add(data_dir, "127.0.0.1:0");
     stock.lift_limits();
@@ -387,7 +387,7 @@ fn cluster_survives_restarts_and_node_replacement() {
 #[test]
 #[ignore = "needs the stock PD: make interop"]
 fn pd_shows_the_reported_statistics() {
-    let stock = Stock::start(SMALL);
+    let stock = StockCluster::start(SMALL);
     fill(&stock, 300, 1);
     let cluster = &stock.cluster;
     wait_for("regions", || cluster.regions().len() > 10);
@@ -433,11 +433,11 @@ fn pd_shows_the_reported_statistics() {
         wait_for(check, || cluster.get(&format!("/pd/api/v1/regions/check/{check}"))["count"] == 0);
     }
     // PD needs the status address to fetch a node's split sizes.
-    let status = cluster.members[0].status.as_str();
+    let status = cluster.nodes[0].status.as_str();
     assert!(cluster.get("/pd/api/v1/stores").to_string().contains(status));
 
     let list = stock.cluster.ctl(&["store", "list"]);
-    assert!(cluster.members.iter().all(|node| list.contains(&node.address)), "{list}");
+    assert!(cluster.nodes.iter().all(|node| list.contains(&node.address)), "{list}");
     assert_eq!(stock.cluster.ctl(&["stores"]).lines().count(), 1 + 3);
     assert!(stock.cluster.ctl(&["regions"]).lines().count() > 10);
     assert!(stock.cluster.ctl(&["member"]).contains("leads"));
@@ -451,17 +451,17 @@ fn pd_shows_the_reported_statistics() {
 #[test]
 #[ignore = "needs the stock PD: make interop"]
 fn merges_are_executed() {
-    let stock = Stock::start(FAST_HEARTBEATS);
+    let stock = StockCluster::start(FAST_HEARTBEATS);
     fill(&stock, 200, 1);
-    let source = stock.home();
-    stock.order(&json!({ "name": "split-region", "region_id": source, "policy": "scan" }));
+    let source = stock.first_key_region();
+    stock.add_operator(&json!({ "name": "split-region", "region_id": source, "policy": "scan" }));
     wait_for("one more region", || stock.cluster.regions().len() == INITIAL_REGIONS + 1);
     stock.cluster.wait_for_replicas(3);
     // Merge the two halves.
-    let (source, end) = (stock.home(), stock.region(stock.home())["end_key"].clone());
+    let (source, end) = (stock.first_key_region(), stock.region(stock.first_key_region())["end_key"].clone());
     let target = stock.cluster.regions().into_iter().find(|region| region["start_key"] == end).expect("a neighbour");
     let merge = json!({ "name": "merge-region", "source_region_id": source, "target_region_id": target["id"] });
-    stock.order(&merge);
+    stock.add_operator(&merge);
     wait_for("one region less", || stock.cluster.regions().len() == INITIAL_REGIONS);
     stock.cluster.wait_for_replicas(3);
     check(&stock, 200, 1);
@@ -470,11 +470,11 @@ fn merges_are_executed() {
 #[test]
 #[ignore = "needs the stock PD: make interop"]
 fn safe_point_advanced_by_nodes_is_visible_to_clients() {
-    let stock = Stock::start(&format!("{FAST_HEARTBEATS}[basalt]\ngc-life-time = \"3s\"\n"));
+    let stock = StockCluster::start(&format!("{FAST_HEARTBEATS}[basalt]\ngc-life-time = \"3s\"\n"));
     // client-go reads `/tidb/store/gcworker/saved_safe_point`. etcd's HTTP API takes the key in base64.
     let request = http::post("/v3/kv/range", &json!({ "key": "L3RpZGIvc3RvcmUvZ2N3b3JrZXIvc2F2ZWRfc2FmZV9wb2ludA==" }));
     let saved = || {
-        let response = http::ask(&stock.pd.address, None, &request).expect_ok("the saved safe point");
+        let response = http::send(&stock.pd.address, None, &request).expect_ok("the saved safe point");
         serde_json::from_str::<Value>(&response).expect("JSON")["kvs"][0]["value"].clone()
     };
     wait_for("a safe point", || saved().is_string());

@@ -1,8 +1,8 @@
 //! Settings at their limits: large entries, the memory budget, security keys, injected faults, and a reused address.
 
 use basalt_wire::certificates::shared;
-use basalt_wire::cluster::{Cluster, Plan};
-use basalt_wire::http::{ask, get};
+use basalt_wire::cluster::{Cluster, ClusterOptions};
+use basalt_wire::http::{get, send};
 use basalt_wire::process::command;
 use prost::Message as _;
 use proto::metapb::Peer;
@@ -14,7 +14,7 @@ use crate::common::clients::Clients;
 use crate::common::rpc::{Rpc, code};
 
 fn one_node(config: &str) -> Cluster {
-    Cluster::start(Plan { nodes: 1, cores: 1, config: config.into(), ..Plan::default() })
+    Cluster::start(ClusterOptions { nodes: 1, cores: 1, config: config.into(), ..ClusterOptions::default() })
 }
 
 #[test]
@@ -24,7 +24,7 @@ fn entry_larger_than_a_segment_is_replicated_replayed_and_caught_up() {
     block_on(async {
         let clients = Clients::connect(&cluster).await;
         let leader = clients.put(b"small", b"value").await.leader.store_id;
-        let lagging = cluster.members.iter().position(|node| node.store_id != leader).expect("a follower");
+        let lagging = cluster.nodes.iter().position(|node| node.store_id != leader).expect("a follower");
         cluster.kill(lagging);
         clients.put(b"large", &value).await;
         for number in (0..3).filter(|number| *number != lagging) {
@@ -38,7 +38,7 @@ fn entry_larger_than_a_segment_is_replicated_replayed_and_caught_up() {
         assert!(found.is_some_and(|found| found == value));
     });
     cluster.wait_for_replicas(3);
-    cluster.compare();
+    cluster.check_consistency();
 }
 
 #[test]
@@ -93,14 +93,14 @@ fn unsupported_security_settings_prevent_startup() {
 fn injected_fault_appears_on_every_status_page() {
     let mut cluster = one_node("");
     let shown = |cluster: &Cluster| {
-        let page = |path| ask(&cluster.members[0].status, shared(), &get(path)).expect_ok(path);
+        let page = |path| send(&cluster.nodes[0].status, shared(), &get(path)).expect_ok(path);
         let pages = ["/", "/status", "/config", "/metrics", "/ready"].map(page);
         let stores = cluster.get("/pd/api/v1/stores").to_string();
         pages.iter().chain([&stores]).filter(|page| page.contains("no-sync")).count()
     };
     assert_eq!(shown(&cluster), 0);
     cluster.stop(0);
-    cluster.members[0].flags = vec!["--inject-fault".into(), "no-sync".into()];
+    cluster.nodes[0].flags = vec!["--inject-fault".into(), "no-sync".into()];
     cluster.launch(0);
     assert_eq!(shown(&cluster), 6);
 }
@@ -109,8 +109,8 @@ fn injected_fault_appears_on_every_status_page() {
 fn raft_stream_for_another_store_is_rejected() {
     let cluster = one_node("");
     block_on(async {
-        let node = Rpc::connect(cluster.members[0].address.parse().expect("an address")).await;
-        let other = cluster.members[0].store_id + 100;
+        let node = Rpc::connect(cluster.nodes[0].address.parse().expect("an address")).await;
+        let other = cluster.nodes[0].store_id + 100;
         let to_peer = Some(Peer { id: 900, store_id: other, ..Default::default() });
         let batch = BatchRaftMessage { msgs: vec![RaftMessage { region_id: 900, to_peer, ..Default::default() }] };
         let error = node.bytes("/tikvpb.Tikv/BatchRaft", &batch.encode_to_vec(), &[]).await.expect_err("refused");

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use basalt_wire::process::{DevCluster, Start, binary};
+use basalt_wire::process::{DevCluster, DevOptions, binary};
 
 const KEYS: usize = 60;
 
@@ -42,8 +42,7 @@ fn blocks(dir: &Path) -> Vec<(PathBuf, usize)> {
     found.into_iter().map(|(_, path, at)| (path, at)).collect()
 }
 
-//RENAME spoil corrupt
-fn spoil(path: &Path, at: usize) {
+fn corrupt(path: &Path, at: usize) {
     let mut bytes = std::fs::read(path).expect("a segment");
     bytes[at + 64..at + 80].iter_mut().for_each(|byte| *byte ^= 0x5A);
     std::fs::write(path, bytes).expect("written");
@@ -53,7 +52,7 @@ fn spoil(path: &Path, at: usize) {
 fn corrupt_region_is_unavailable_until_data_loss_is_accepted() {
     let dir = tempfile::tempdir().expect("a directory");
     let data = dir.path().join("data");
-    let start = Start { data_dir: data.clone(), cores: 1, io: "auto".into(), ..Default::default() };
+    let start = DevOptions { data_dir: data.clone(), cores: 1, io: "auto".into(), ..Default::default() };
     let node = data.join("node-1");
     let cluster = DevCluster::start(&start);
     for at in 0..KEYS {
@@ -68,7 +67,7 @@ fn corrupt_region_is_unavailable_until_data_loss_is_accepted() {
     assert!(succeeded && output.starts_with("shard 0: whole"), "{output}");
     let all = blocks(&node.join("shard-000/log"));
     let (path, at) = &all[all.len() - 20];
-    spoil(path, *at);
+    corrupt(path, *at);
     let (succeeded, output) = ctl(&["check-log", "--data-dir"], &[&node]);
     assert!(succeeded && output.starts_with("shard 0: damaged") && output.contains("closed"), "{output}");
 

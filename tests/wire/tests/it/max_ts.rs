@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use basalt_wire::cluster::{Cluster, Plan};
-use basalt_wire::pd_cluster::Members;
+use basalt_wire::cluster::{Cluster, ClusterOptions};
+use basalt_wire::pd_cluster::PdCluster;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb;
 use serde_json::json;
 
-use crate::common::clients::{Clients, Place};
+use crate::common::clients::{Clients, Route};
 use crate::common::{block_on, bytes};
 
 /// 30 seconds in timestamp units, which is within the drift allowed for ordinary reads.
@@ -26,13 +26,12 @@ async fn until<T>(what: &str, attempt: impl AsyncFn() -> Option<T>) -> T {
     panic!("timed out waiting for {what}");
 }
 
-//RENAME place_of route_of
-async fn place_of(clients: &Clients, key: &str) -> Place {
-    clients.place(&base::codec::memcomparable(key.as_bytes())).await
+async fn route_of(clients: &Clients, key: &str) -> Route {
+    clients.route(&base::codec::memcomparable(key.as_bytes())).await
 }
 
 /// Prewrites `key` at `peer` with 1PC.
-async fn one_pc(clients: &Clients, route: &Place, peer: metapb::Peer, key: &str, ts: u64) -> kv::PrewriteResponse {
+async fn one_pc(clients: &Clients, route: &Route, peer: metapb::Peer, key: &str, ts: u64) -> kv::PrewriteResponse {
     let request = kv::PrewriteRequest {
         context: Some(Context { replica_read: false, ..route.context(peer) }),
         mutations: vec![kv::Mutation { key: bytes(key), value: bytes("value"), ..Default::default() }],
@@ -48,7 +47,7 @@ async fn one_pc(clients: &Clients, route: &Place, peer: metapb::Peer, key: &str,
 /// Returns the region errors of a stale get, batch get and scan.
 async fn stale_reads(
     clients: &Clients,
-    route: &Place,
+    route: &Route,
     peer: metapb::Peer,
     version: u64,
 ) -> [Option<proto::errorpb::Error>; 3] {
@@ -69,7 +68,7 @@ fn stale_read_ahead_of_pd_is_rejected_and_hides_no_commit() {
     let cluster = Cluster::replicated(3, 1, "");
     block_on(async {
         let clients = Clients::connect(&cluster).await;
-        let route = place_of(&clients, "k").await;
+        let route = route_of(&clients, "k").await;
         for peer in route.region.peers.iter().copied() {
             for ahead in [AHEAD, 1000 * AHEAD] {
                 until("DataIsNotReady", async || {
@@ -86,7 +85,7 @@ fn stale_read_ahead_of_pd_is_rejected_and_hides_no_commit() {
             .await;
         }
         let commit_ts = until("a commit", async || {
-            let route = place_of(&clients, "k").await;
+            let route = route_of(&clients, "k").await;
             let response = one_pc(&clients, &route, route.leader, "k", clients.timestamp().await).await;
             response.region_error.is_none().then_some(response.one_pc_commit_ts)
         })
@@ -96,14 +95,13 @@ fn stale_read_ahead_of_pd_is_rejected_and_hides_no_commit() {
 }
 
 /// Transfers the leadership of `key`'s region to `store`.
-//RENAME lead transfer_leader
-async fn lead(cluster: &Cluster, clients: &Clients, key: &str, store: u64) -> Place {
+async fn transfer_leader(cluster: &Cluster, clients: &Clients, key: &str, store: u64) -> Route {
     until("a transfer of leadership", async || {
-        let route = place_of(clients, key).await;
+        let route = route_of(clients, key).await;
         if route.leader.store_id == store {
             return Some(route);
         }
-        cluster.order(&json!({ "name": "transfer-leader", "region_id": route.region.id, "to_store_id": store }));
+        cluster.add_operator(&json!({ "name": "transfer-leader", "region_id": route.region.id, "to_store_id": store }));
         None
     })
     .await
@@ -112,15 +110,16 @@ async fn lead(cluster: &Cluster, clients: &Clients, key: &str, store: u64) -> Pl
 #[test]
 fn election_without_pd_blocks_1pc_only_in_its_own_region() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut pd = Members::new(dir.path(), 1);
-    pd.begin(0, &[]);
-    let cluster = Cluster::start(Plan { under: Some(pd.addresses[0].clone()), ..Plan::default() });
+    let mut pd = PdCluster::new(dir.path(), 1);
+    pd.start_member(0, &[]);
+    let cluster =
+        Cluster::start(ClusterOptions { external_pd: Some(pd.addresses[0].clone()), ..ClusterOptions::default() });
     cluster.replicate(3);
     cluster.ctl(&["scheduler", "pause", "all", "600"]);
     block_on(async {
         let clients = Clients::connect(&cluster).await;
         until("a split", async || {
-            let route = place_of(&clients, "m").await;
+            let route = route_of(&clients, "m").await;
             let request = kv::SplitRegionRequest {
                 context: Some(route.context(route.leader)),
                 split_keys: vec![bytes("h"), bytes("p")],
@@ -134,8 +133,8 @@ fn election_without_pd_blocks_1pc_only_in_its_own_region() {
         cluster.wait_for_replicas(3);
         // Each node leads one region, so the winner of the election below has another region on the same core.
         let mut routes = Vec::new();
-        for (key, node) in ["a", "m", "z"].into_iter().zip(&cluster.members) {
-            let route = lead(&cluster, &clients, key, node.store_id).await;
+        for (key, node) in ["a", "m", "z"].into_iter().zip(&cluster.nodes) {
+            let route = transfer_leader(&cluster, &clients, key, node.store_id).await;
             let ts = clients.timestamp().await;
             let commit = async || one_pc(&clients, &route, route.leader, key, ts).await.region_error.is_none();
             until("a commit", async || commit().await.then_some(())).await;

@@ -6,11 +6,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use crate::common::block_on;
-use basalt_wire::cluster::{Cluster, Plan, are_whole};
+use basalt_wire::cluster::{Cluster, ClusterOptions, all_replicated};
 use basalt_wire::leader_kills::CONFIG;
 use basalt_wire::process::{Log, command, signal, start, wait_for};
-use basalt_wire::rolling_restart::{Restarts, restart_one_by_one};
-use basalt_wire::steal_time::Stolen;
+use basalt_wire::rolling_restart::{RestartReport, restart_one_by_one};
+use basalt_wire::steal_time::StealTime;
 use serde_json::{Value, json};
 
 /// Frequent PD heartbeats.
@@ -23,7 +23,7 @@ const SPLIT_KEYS: [u32; 5] = [10, 20, 30, 40, 50];
 const OUTAGE_MAX: Duration = Duration::from_secs(3);
 
 fn cluster(nodes: usize) -> Cluster {
-    Cluster::start(Plan { nodes, config: FAST_HEARTBEATS.into(), ..Plan::default() })
+    Cluster::start(ClusterOptions { nodes, config: FAST_HEARTBEATS.into(), ..ClusterOptions::default() })
 }
 
 fn key(i: u32) -> String {
@@ -39,8 +39,7 @@ fn leader_of(cluster: &Cluster, region: u64) -> Option<u64> {
 }
 
 /// Runs a `ctl` command that must fail with exit code 1, and returns its error message.
-//RENAME refused ctl_error
-fn refused(cluster: &Cluster, arguments: &[&str]) -> String {
+fn ctl_error(cluster: &Cluster, arguments: &[&str]) -> String {
     let output = cluster.ctl_output(arguments);
     let stderr = String::from_utf8_lossy(&output.stderr).to_string();
     assert_eq!(output.status.code(), Some(1), "{arguments:?}: {stderr}");
@@ -58,19 +57,19 @@ fn ctl_supports_pd_ctl_commands() {
             .lines()
             .any(|line| { line.split_whitespace().collect::<Vec<_>>() == ["low-space-ratio", "0.999"] })
     );
-    wait_for("three replicas", || are_whole(&cluster.get("/pd/api/v1/regions"), 3));
-    let ids: Vec<u64> = cluster.members.iter().map(|node| node.store_id).collect();
+    wait_for("three replicas", || all_replicated(&cluster.get("/pd/api/v1/regions"), 3));
+    let ids: Vec<u64> = cluster.nodes.iter().map(|node| node.store_id).collect();
     let texts: Vec<String> = ids.iter().map(u64::to_string).collect();
 
     let list = cluster.ctl(&["store", "list"]);
     assert_eq!(list.lines().count(), 1 + 4, "{list}");
-    assert!(cluster.members.iter().all(|node| list.contains(&node.address)), "{list}");
+    assert!(cluster.nodes.iter().all(|node| list.contains(&node.address)), "{list}");
     cluster.ctl(&["store", &texts[0], "label", "zone=a", "host=h1"]);
     cluster.ctl(&["store", "weight", &texts[0], "1", "0.5"]);
     cluster.ctl(&["store", "limit", &texts[0], "30", "add-peer"]);
     let list = cluster.ctl(&["store"]);
     assert!(list.contains("host=h1") && list.contains("zone=a") && list.contains("0.5"), "{list}");
-    assert!(cluster.ctl(&["store", &texts[0]]).contains(&cluster.members[0].address));
+    assert!(cluster.ctl(&["store", &texts[0]]).contains(&cluster.nodes[0].address));
     let limits = cluster.ctl(&["store", "limit"]);
     let limit = limits.lines().find(|line| line.split_whitespace().next() == Some(&texts[0])).expect("the store's row");
     assert_eq!(limit.split_whitespace().nth(1).and_then(|rate| rate.parse().ok()), Some(30.0));
@@ -114,21 +113,21 @@ fn ctl_supports_pd_ctl_commands() {
     cluster.ctl(&["scheduler", "resume", "all"]);
     cluster.ctl(&["store", "delete", &drained]);
     wait_for("the store to become a tombstone", || state(peers[0]).as_deref() == Some("Tombstone"));
-    assert!(are_whole(&cluster.get("/pd/api/v1/regions"), 3), "all regions must have three replicas");
+    assert!(all_replicated(&cluster.get("/pd/api/v1/regions"), 3), "all regions must have three replicas");
 
-    assert!(refused(&cluster, &["store", "999999"]).contains("not found"));
-    assert!(refused(&cluster, &["store", "cancel-delete", &drained]).contains("tombstone"));
-    assert!(refused(&cluster, &["operator", "add", "transfer-leader", "999999", "1"]).contains("999999"));
-    assert!(refused(&cluster, &["scheduler", "add", "no-such-scheduler"]).contains("unknown scheduler"));
-    assert!(refused(&cluster, &["config", "set", "no-such-setting", "1"]).contains("no-such-setting"));
-    assert!(refused(&cluster, &["operator", "add", "fly", "1"]).contains("transfer-leader REGION STORE"));
+    assert!(ctl_error(&cluster, &["store", "999999"]).contains("not found"));
+    assert!(ctl_error(&cluster, &["store", "cancel-delete", &drained]).contains("tombstone"));
+    assert!(ctl_error(&cluster, &["operator", "add", "transfer-leader", "999999", "1"]).contains("999999"));
+    assert!(ctl_error(&cluster, &["scheduler", "add", "no-such-scheduler"]).contains("unknown scheduler"));
+    assert!(ctl_error(&cluster, &["config", "set", "no-such-setting", "1"]).contains("no-such-setting"));
+    assert!(ctl_error(&cluster, &["operator", "add", "fly", "1"]).contains("transfer-leader REGION STORE"));
 }
 
 #[test]
 fn rolling_restart_causes_no_client_errors() {
     let mut cluster = Cluster::replicated(3, 1, CONFIG);
-    let steal = Stolen::now();
-    let Restarts { gaps, errors } = block_on(restart_one_by_one(&mut cluster, 1));
+    let steal = StealTime::now();
+    let RestartReport { gaps, errors } = block_on(restart_one_by_one(&mut cluster, 1));
     let longest = OUTAGE_MAX + steal.since();
     assert!(gaps.iter().all(|gap| *gap < longest), "{gaps:?}");
     assert!(errors.is_empty(), "{errors:?}");
@@ -154,9 +153,9 @@ fn remove_peer_is_refused_with_too_few_healthy_voters() {
     let region = cluster.regions().swap_remove(0);
     cluster.kill(down);
     std::thread::sleep(Duration::from_millis(500));
-    let (id, store) = (region["id"].clone(), cluster.members[kept].store_id);
+    let (id, store) = (region["id"].clone(), cluster.nodes[kept].store_id);
     assert!(
-        cluster.order(&json!({ "name": "remove-peer", "region_id": id, "store_id": store })),
+        cluster.add_operator(&json!({ "name": "remove-peer", "region_id": id, "store_id": store })),
         "PD must accept the operator"
     );
     wait_for("a refusal", || refusals(&cluster) > 0);
@@ -223,8 +222,8 @@ fn dev_keeps_running_until_its_last_node_exits() {
 fn wiped_data_dir_can_join_only_as_a_new_store() {
     let mut cluster = cluster(3);
     cluster.replicate(3);
-    let old = cluster.members[2].store_id;
-    let dir = cluster.members[2].data_dir.clone();
+    let old = cluster.nodes[2].store_id;
+    let dir = cluster.nodes[2].data_dir.clone();
     cluster.kill(2);
 
     // A store that kept its identity but lost its shards could vote twice in a term.
@@ -239,12 +238,12 @@ fn wiped_data_dir_can_join_only_as_a_new_store() {
 
     cluster.ctl(&["store", "delete", &old.to_string(), "force"]);
     cluster.launch(2);
-    assert_ne!(cluster.members[2].store_id, old);
+    assert_ne!(cluster.nodes[2].store_id, old);
     wait_for("three replicas without the old store", || {
         let regions = cluster.get("/pd/api/v1/regions");
         let has_old =
             |region: &Value| region["peers"].as_array().into_iter().flatten().any(|peer| peer["store_id"] == old);
-        are_whole(&regions, 3) && !regions["regions"].as_array().into_iter().flatten().any(has_old)
+        all_replicated(&regions, 3) && !regions["regions"].as_array().into_iter().flatten().any(has_old)
     });
 }
 
@@ -263,7 +262,7 @@ fn replaced_node_drops_its_stale_replicas_on_return() {
     SPLIT_KEYS.iter().for_each(|split_key| drop(cluster.ctl(&["split", &key(*split_key)])));
     wait_for("the splits", || {
         let regions = cluster.get("/pd/api/v1/regions");
-        regions["count"].as_u64() > Some(SPLIT_KEYS.len() as u64) && are_whole(&regions, 3)
+        regions["count"].as_u64() > Some(SPLIT_KEYS.len() as u64) && all_replicated(&regions, 3)
     });
     // Only replica repair may move replicas. PD never considers a store down before 20 seconds of silence.
     cluster.ctl(&["scheduler", "remove", "balance-region-scheduler"]);
@@ -273,31 +272,31 @@ fn replaced_node_drops_its_stale_replicas_on_return() {
     cluster.add(data_dir, "127.0.0.1:0");
 
     let lost = cluster.with_most_leaders();
-    let store = cluster.members[lost].store_id;
+    let store = cluster.nodes[lost].store_id;
     assert!(replicas_on(&cluster, store) > SPLIT_KEYS.len(), "the store must have replicas");
     cluster.kill(lost);
     wait_for("the replicas to be replaced", || {
-        replicas_on(&cluster, store) == 0 && are_whole(&cluster.get("/pd/api/v1/regions"), 3)
+        replicas_on(&cluster, store) == 0 && all_replicated(&cluster.get("/pd/api/v1/regions"), 3)
     });
     (0..KEYS).step_by(10).for_each(|i| drop(cluster.ctl(&["put", &key(i), &value(i, 2)])));
 
     cluster.launch(lost);
-    assert_eq!(cluster.members[lost].store_id, store, "the store id must not change");
+    assert_eq!(cluster.nodes[lost].store_id, store, "the store id must not change");
     wait_for("the old replicas to be destroyed", || cluster.metric(lost, "basalt_shard_regions") == 0);
     // The store accepts a new peer of a region that it hosted before.
-    let source_store = cluster.members[(lost + 1) % 3].store_id;
+    let source_store = cluster.nodes[(lost + 1) % 3].store_id;
     let region = cluster.regions().swap_remove(0)["id"].clone();
     let operator =
         json!({ "name": "transfer-peer", "region_id": region, "from_store_id": source_store, "to_store_id": store });
-    wait_for("a new replica", || cluster.order(&operator) || replicas_on(&cluster, store) > 0);
+    wait_for("a new replica", || cluster.add_operator(&operator) || replicas_on(&cluster, store) > 0);
     wait_for("the replica to catch up", || {
-        replicas_on(&cluster, store) > 0 && are_whole(&cluster.get("/pd/api/v1/regions"), 3)
+        replicas_on(&cluster, store) > 0 && all_replicated(&cluster.get("/pd/api/v1/regions"), 3)
     });
     for i in (0..KEYS).step_by(5) {
         let round = if i % 10 == 0 { 2 } else { 1 };
         assert_eq!(cluster.ctl(&["get", &key(i)]), format!("{}\n", value(i, round)));
     }
-    cluster.compare();
+    cluster.check_consistency();
 }
 
 #[test]
@@ -305,14 +304,14 @@ fn stale_copy_of_a_data_dir_is_rejected() {
     let mut cluster = cluster(1);
     cluster.ctl(&["put", "a", "1"]);
     cluster.stop(0);
-    let dir = cluster.members[0].data_dir.clone();
+    let dir = cluster.nodes[0].data_dir.clone();
     let copy = cluster.dir().join("copy");
-    copy_folder(&dir, &copy);
+    copy_dir(&dir, &copy);
     cluster.launch(0);
     cluster.ctl(&["put", "a", "2"]);
     cluster.kill(0);
 
-    let original = std::mem::replace(&mut cluster.members[0].data_dir, copy.clone());
+    let original = std::mem::replace(&mut cluster.nodes[0].data_dir, copy.clone());
     assert!(!cluster.try_launch(0), "a stale copy must not start");
     assert!(cluster.node_log(0).contains("is a stale copy"), "{}", cluster.node_log(0));
     assert!(!cluster.pd_log().contains("stale copy"), "the node must detect it itself, as under the stock PD");
@@ -325,19 +324,18 @@ fn stale_copy_of_a_data_dir_is_rejected() {
     std::fs::write(copy.join("node.json"), ident.to_string()).expect("written");
     assert!(!cluster.try_launch(0), "a stale copy must not start");
     assert!(cluster.pd_log().contains("stale copy"), "{}", cluster.pd_log());
-    cluster.members[0].data_dir = original;
+    cluster.nodes[0].data_dir = original;
     cluster.launch(0);
     assert_eq!(cluster.ctl(&["get", "a"]), "2\n");
 }
 
-//RENAME copy_folder copy_dir
-fn copy_folder(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory");
     for entry in std::fs::read_dir(from).expect("a directory") {
         let entry = entry.expect("an entry");
         let target = to.join(entry.file_name());
         if entry.file_type().expect("a type").is_dir() {
-            copy_folder(&entry.path(), &target);
+            copy_dir(&entry.path(), &target);
         } else {
             std::fs::copy(entry.path(), target).expect("a file");
         }

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use basalt_wire::certificates::secured;
-use basalt_wire::pd_cluster::Members;
+use basalt_wire::certificates::with_shared_tls;
+use basalt_wire::pd_cluster::PdCluster;
 use basalt_wire::process::{Process, log_of, wait_for};
 use tikv_client::{Config, RawClient, TimestampExt as _, TransactionClient};
 
 fn config() -> Config {
-    secured(Config::default())
+    with_shared_tls(Config::default())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_and_nodes_survive_pd_leader_kills() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut members = Members::new(dir.path(), 3);
-    members.begin_all_three();
+    let mut members = PdCluster::new(dir.path(), 3);
+    members.start_initial_members();
     members.leader();
     let pd = members.addresses.join(",");
     let ports = ["--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0", "--cores", "1", "--io", "epoll"];
@@ -54,8 +54,8 @@ async fn clients_and_nodes_survive_pd_leader_kills() {
             }
         }
         println!("round {round}: a new client read {} ms after the kill", killed.elapsed().as_millis());
-        members.begin_of_three(leader);
-        members.until_whole(leader, 3);
+        members.start_initial_member(leader);
+        members.wait_for_healthy_voters(leader, 3);
     }
     waits.sort_unstable();
     println!("{rounds} kills: the next timestamp came after {waits:?}");
@@ -83,8 +83,8 @@ async fn take_timestamps(addresses: Vec<String>, done: Arc<AtomicBool>, taken: A
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn timestamps_increase_across_membership_changes() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut members = Members::new(dir.path(), 4);
-    members.begin(0, &[]);
+    let mut members = PdCluster::new(dir.path(), 4);
+    members.start_member(0, &[]);
     members.leader();
     let (done, taken) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let tso = tokio::spawn(take_timestamps(members.addresses.clone(), done.clone(), taken.clone()));
@@ -95,9 +95,9 @@ async fn timestamps_increase_across_membership_changes() {
     let (done_moving, members) = tokio::task::block_in_place(|| {
         wait_for_timestamps();
         members.join(1, 0);
-        members.until_whole(0, 2);
+        members.wait_for_healthy_voters(0, 2);
         members.join(2, 1);
-        members.until_whole(0, 3);
+        members.wait_for_healthy_voters(0, 3);
         wait_for_timestamps();
 
         let dead = members.leader();
@@ -109,7 +109,7 @@ async fn timestamps_increase_across_membership_changes() {
         assert!(succeeded, "{text}");
         assert!(text.contains(&format!("removed, pd: m{dead}")), "{text}");
         members.join(3, left[1]);
-        members.until_whole(left[0], 3);
+        members.wait_for_healthy_voters(left[0], 3);
         wait_for_timestamps();
         let (_, listed) = members.ctl(3, &["list"]);
         assert_eq!(listed.lines().count(), 1 + 3, "{listed}");
@@ -120,7 +120,7 @@ async fn timestamps_increase_across_membership_changes() {
         if let Some(mut restarted) = Process::try_start(&[], &restarted, &members.data_dir(dead)) {
             let mut exit_status = None;
             wait_for("the removed member to exit", || {
-                exit_status = restarted.ended();
+                exit_status = restarted.exit_status();
                 exit_status.is_some()
             });
             assert!(exit_status.is_some_and(|exit_status| !exit_status.success()));
@@ -132,11 +132,11 @@ async fn timestamps_increase_across_membership_changes() {
             let (succeeded, text) = members.ctl(3, &["delete", "name", &format!("m{at}")]);
             assert!(succeeded, "{text}");
             wait_for("a removed member to exit", || {
-                members.running[at].as_mut().expect("a running member").ended().is_some()
+                members.running[at].as_mut().expect("a running member").exit_status().is_some()
             });
             members.running[at] = None;
         }
-        members.until_whole(3, 1);
+        members.wait_for_healthy_voters(3, 1);
         let (succeeded, text) = members.ctl(3, &["delete", "name", "m3"]);
         assert!(!succeeded && text.contains("the last voter"), "{text}");
         wait_for_timestamps();

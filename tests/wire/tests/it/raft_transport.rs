@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::common::clients::{Clients, Place};
+use crate::common::clients::{Clients, Route};
 use crate::common::{block_on, bytes, split_request};
 use basalt_wire::certificates::{Certificates, shared};
-use basalt_wire::cluster::{Cluster, Plan};
-use basalt_wire::pd_cluster::Members;
+use basalt_wire::cluster::{Cluster, ClusterOptions};
+use basalt_wire::pd_cluster::PdCluster;
 use proto::kvrpcpb as kv;
 use proto::metapb;
 use serde_json::json;
@@ -55,31 +55,30 @@ async fn proxy(listener: TcpListener, node: String, throttle: Arc<Throttle>) {
 
 /// Starts three nodes that reach each other through proxies. `ClusterNode::address` bypasses them.
 async fn proxied_cluster(throttle: &Arc<Throttle>) -> Cluster {
-    let mut cluster = Cluster::start(Plan::default());
-    for number in 0..cluster.members.len() {
+    let mut cluster = Cluster::start(ClusterOptions::default());
+    for number in 0..cluster.nodes.len() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         cluster.stop(number);
-        let node = &mut cluster.members[number];
+        let node = &mut cluster.nodes[number];
         node.flags = vec!["--advertise-addr".into(), listener.local_addr().expect("bound").to_string()];
         let address = node.address.clone();
         tokio::spawn(proxy(listener, address.clone(), throttle.clone()));
         cluster.launch(number);
-        cluster.members[number].address = address;
+        cluster.nodes[number].address = address;
     }
     // A node that started before another had its proxy still reaches that one directly.
-    for number in 0..cluster.members.len() - 1 {
-        let address = cluster.members[number].address.clone();
+    for number in 0..cluster.nodes.len() - 1 {
+        let address = cluster.nodes[number].address.clone();
         cluster.stop(number);
         cluster.launch(number);
-        cluster.members[number].address = address;
+        cluster.nodes[number].address = address;
     }
     cluster.replicate(3);
     cluster
 }
 
 /// Returns whether `peer` accepts a put.
-//RENAME takes_put accepts_put
-async fn takes_put(clients: &Clients, route: &Place, peer: metapb::Peer, key: &str, value: &[u8]) -> bool {
+async fn accepts_put(clients: &Clients, route: &Route, peer: metapb::Peer, key: &str, value: &[u8]) -> bool {
     let context = Some(kv::Context { replica_read: false, ..route.context(peer) });
     let request = kv::RawPutRequest { context, key: bytes(key), value: bytes(value), ..Default::default() };
     let response: kv::RawPutResponse = clients.store(peer).tikv("RawPut", &request).await;
@@ -89,7 +88,7 @@ async fn takes_put(clients: &Clients, route: &Place, peer: metapb::Peer, key: &s
 /// Returns the highest term of each region, by id.
 fn terms(cluster: &Cluster) -> std::collections::BTreeMap<u64, u64> {
     let mut terms = std::collections::BTreeMap::new();
-    for number in 0..cluster.members.len() {
+    for number in 0..cluster.nodes.len() {
         let status = cluster.status(number, "/status").expect("a status");
         let shards = status["shards"].as_array().expect("shards");
         for region in shards.iter().flat_map(|shard| shard["regions"].as_array().expect("regions")) {
@@ -120,7 +119,7 @@ fn large_put_over_slow_links_causes_no_election() {
             assert_eq!(before.len(), 2);
             throttle.bytes.store(0, Ordering::Relaxed);
             throttle.is_on.store(true, Ordering::Relaxed);
-            let is_stored = takes_put(&clients, &route, route.leader, "a", &vec![7; 6 * MIB]).await;
+            let is_stored = accepts_put(&clients, &route, route.leader, "a", &vec![7; 6 * MIB]).await;
             throttle.is_on.store(false, Ordering::Relaxed);
             if is_stored && terms(&cluster) == before {
                 assert!(throttle.bytes.load(Ordering::Relaxed) >= 6 * MIB as u64, "the entry must cross a slow link");
@@ -134,13 +133,17 @@ fn large_put_over_slow_links_causes_no_election() {
 #[test]
 fn followers_that_never_communicated_elect_a_leader_without_pd() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut pd = Members::new(dir.path(), 1);
+    let mut pd = PdCluster::new(dir.path(), 1);
     let flags: Vec<String> = shared().into_iter().flat_map(Certificates::flags).collect();
-    pd.begin(0, &flags.iter().map(String::as_str).collect::<Vec<_>>());
+    pd.start_member(0, &flags.iter().map(String::as_str).collect::<Vec<_>>());
     // The second node starts before the third exists. The long interval keeps a periodic address refresh from hiding
     // that.
     let config = "[raftstore]\npd-store-heartbeat-tick-interval = \"15s\"\n".into();
-    let mut cluster = Cluster::start(Plan { config, under: Some(pd.addresses[0].clone()), ..Plan::default() });
+    let mut cluster = Cluster::start(ClusterOptions {
+        config,
+        external_pd: Some(pd.addresses[0].clone()),
+        ..ClusterOptions::default()
+    });
     cluster.post("/pd/api/v1/schedulers/balance-leader-scheduler", &json!({ "delay": 3600 }));
     cluster.replicate(3);
     block_on(async {
@@ -152,10 +155,10 @@ fn followers_that_never_communicated_elect_a_leader_without_pd() {
         // Let the followers resolve each other's addresses.
         sleep(Duration::from_secs(1)).await;
         pd.running[0] = None;
-        cluster.kill(cluster.members.iter().position(|node| node.store_id == route.leader.store_id).expect("a node"));
+        cluster.kill(cluster.nodes.iter().position(|node| node.store_id == route.leader.store_id).expect("a node"));
         for _ in 0..200 {
             for peer in route.followers() {
-                if takes_put(&clients, &route, peer, "key", b"new").await {
+                if accepts_put(&clients, &route, peer, "key", b"new").await {
                     return;
                 }
             }

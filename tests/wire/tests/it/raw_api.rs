@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::raw::{KEYS, SMALL_REGIONS, client, key, use_everything, value};
+use crate::common::raw::{KEYS, SMALL_REGIONS, client, exercise_api, key, value};
 use crate::common::{block_on, start};
-use basalt_wire::certificates::secured;
+use basalt_wire::certificates::with_shared_tls;
 use basalt_wire::process::{self, DevCluster};
 use tikv_client::{ColumnFamily, Config, RawClient};
 
@@ -21,14 +21,13 @@ fn regions(cluster: &DevCluster) -> u64 {
 }
 
 /// Exercises the API on one backend while regions split and, with several cores, migrate.
-//RENAME everything_on exercise_on
-fn everything_on(io: executor::IoChoice, cores: usize) {
+fn exercise_on(io: executor::IoChoice, cores: usize) {
     if let Err(error) = executor::preflight(io, None) {
         println!("skipped {io}: {error}");
         return;
     }
     let (cluster, _dir) = start(cores, &io.to_string(), SMALL_REGIONS, &[]);
-    block_on(use_everything(&cluster.pd, KEYS, || regions(&cluster)));
+    block_on(exercise_api(&cluster.pd, KEYS, || regions(&cluster)));
     assert_eq!(
         cluster.metric("basalt_shard_moves_in_total") > 0,
         cores > 1,
@@ -39,32 +38,32 @@ fn everything_on(io: executor::IoChoice, cores: usize) {
 
 #[test]
 fn works_on_uring_with_1_core() {
-    everything_on(executor::IoChoice::Uring, 1);
+    exercise_on(executor::IoChoice::Uring, 1);
 }
 
 #[test]
 fn works_on_uring_with_4_cores() {
-    everything_on(executor::IoChoice::Uring, 4);
+    exercise_on(executor::IoChoice::Uring, 4);
 }
 
 #[test]
 fn works_on_basic_uring_with_4_cores() {
-    everything_on(executor::IoChoice::UringBasic, 4);
+    exercise_on(executor::IoChoice::UringBasic, 4);
 }
 
 #[test]
 fn works_on_glommio_with_4_cores() {
-    everything_on(executor::IoChoice::Glommio, 4);
+    exercise_on(executor::IoChoice::Glommio, 4);
 }
 
 #[test]
 fn works_on_epoll_with_1_core() {
-    everything_on(executor::IoChoice::Epoll, 1);
+    exercise_on(executor::IoChoice::Epoll, 1);
 }
 
 #[test]
 fn works_on_epoll_with_4_cores() {
-    everything_on(executor::IoChoice::Epoll, 4);
+    exercise_on(executor::IoChoice::Epoll, 4);
 }
 
 #[test]
@@ -134,7 +133,7 @@ fn api_v2_overwrites_stay_ordered_across_migrations() {
                   [raftstore]\nregion-split-check-diff = \"76B\"\n[storage]\napi-version = 2\n";
     let (cluster, _dir) = start(4, "auto", config, &[]);
     block_on(async {
-        let config = secured(Config::default().with_default_keyspace().with_timeout(Duration::from_secs(10)));
+        let config = with_shared_tls(Config::default().with_default_keyspace().with_timeout(Duration::from_secs(10)));
         let client = RawClient::new_with_config(vec![cluster.pd.clone()], config).await.expect("a client");
         let done = Arc::new(AtomicBool::new(false));
         // About one key in every second region.

@@ -1,7 +1,7 @@
 //! Region boundaries: keyspace bounds under API V2, and manual splits.
 
-use basalt_wire::certificates::secured;
-use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::certificates::with_shared_tls;
+use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::process::wait_for;
 use base::codec::memcomparable;
 use proto::kvrpcpb::SplitRegionResponse;
@@ -12,7 +12,7 @@ use crate::common::clients::Clients;
 use crate::common::{block_on, split_request, txn};
 
 fn start(config: &str) -> Cluster {
-    Cluster::start(Plan { nodes: 1, config: config.into(), ..Plan::default() })
+    Cluster::start(ClusterOptions { nodes: 1, config: config.into(), ..ClusterOptions::default() })
 }
 
 fn region_at(cluster: &Cluster, bound: &[u8]) -> Option<u64> {
@@ -62,7 +62,7 @@ fn api_v1_has_no_keyspace_bounds_and_ctl_split_encodes_its_key() {
 fn raw_scan_below_its_limit_succeeds_on_a_new_api_v2_cluster() {
     let cluster = start("[storage]\napi-version = 2\n");
     block_on(async {
-        let config = secured(Config::default().with_default_keyspace());
+        let config = with_shared_tls(Config::default().with_default_keyspace());
         let client = RawClient::new_with_config(vec![cluster.pd.clone()], config).await.expect("a client");
         client.put("key".to_owned(), "value").await.expect("a put");
         assert_eq!(client.scan(.., 10).await.expect("a scan").len(), 1);
@@ -95,7 +95,7 @@ fn splits_of_transactional_data_leave_only_encoded_bounds() {
     wait_for_bounds(&cluster, &[&c, &m]);
     block_on(async {
         let clients = Clients::connect(&cluster).await;
-        let route = clients.place(b"t").await;
+        let route = clients.route(b"t").await;
         let request = split_request(&route.context(route.leader), &[b"t"]);
         let response: SplitRegionResponse = clients.store(route.leader).tikv("SplitRegion", &request).await;
         assert_eq!(response.region_error, None);

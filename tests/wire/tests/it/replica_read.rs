@@ -1,6 +1,6 @@
 //! Follower reads through plain gRPC: every peer must immediately return a write that the leader has acknowledged.
 
-use crate::common::clients::{Clients, Place};
+use crate::common::clients::{Clients, Route};
 use crate::common::{block_on, bytes, split_request};
 use basalt_wire::cluster::Cluster;
 use bytes::Bytes;
@@ -39,8 +39,8 @@ fn followers_return_the_latest_acknowledged_write() {
             2 * ROUNDS
         );
         every_read_is_served(&clients).await;
-        what_a_follower_refuses(&clients).await;
-        through_a_split(&clients).await;
+        follower_rejections(&clients).await;
+        reads_after_splits(&clients).await;
     });
 }
 
@@ -75,8 +75,7 @@ async fn every_read_is_served(clients: &Clients) {
     }
 }
 
-//RENAME what_a_follower_refuses follower_rejections
-async fn what_a_follower_refuses(clients: &Clients) {
+async fn follower_rejections(clients: &Clients) {
     let route = clients.put(b"refused", b"1").await;
     let follower = route.followers().next().expect("a follower");
     let (replica, store) = (route.context(follower), clients.store(follower));
@@ -118,8 +117,7 @@ async fn what_a_follower_refuses(clients: &Clients) {
 }
 
 /// A follower that has not applied a split yet waits for it instead of returning EpochNotMatch.
-//RENAME through_a_split reads_after_splits
-async fn through_a_split(clients: &Clients) {
+async fn reads_after_splits(clients: &Clients) {
     for round in 0..20 {
         let key = format!("split-{round:02}");
         let mut tries = 0;
@@ -139,7 +137,7 @@ async fn through_a_split(clients: &Clients) {
         let region =
             response.regions.into_iter().find(|region| region.id == route.region.id).expect("the original region id");
         assert!(base::keys::contains(&region.start_key, &region.end_key, key.as_bytes()));
-        let route = Place { region, ..route };
+        let route = Route { region, ..route };
         for peer in route.followers() {
             let found = clients.get(&route.context(peer), key.as_bytes()).await.0;
             assert_eq!(found, Some(bytes("1")));

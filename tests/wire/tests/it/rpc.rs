@@ -3,15 +3,14 @@
 use crate::common;
 use std::time::Duration;
 
-use crate::common::rpc::{Failure, code};
+use crate::common::rpc::{Status, code};
 use crate::common::{Node, bytes, context, split_request, with_node};
 use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::{errorpb, health, metapb, pdpb};
 
-//RENAME failure status
-fn failure(code: u32, message: &str) -> Failure {
-    Failure { code, message: message.into() }
+fn status(code: u32, message: &str) -> Status {
+    Status { code, message: message.into() }
 }
 
 /// Returns a region error with only a message.
@@ -28,8 +27,7 @@ async fn get_error(node: &Node, context: Context, key: &[u8]) -> errorpb::Error 
     error
 }
 
-//RENAME put_answer raw_put
-async fn put_answer(node: &Node, context: Context, key: &[u8], value: Vec<u8>) -> kv::RawPutResponse {
+async fn raw_put(node: &Node, context: Context, key: &[u8], value: Vec<u8>) -> kv::RawPutResponse {
     let request =
         kv::RawPutRequest { context: Some(context), key: bytes(key), value: value.into(), ..Default::default() };
     node.tikv.tikv("RawPut", &request).await
@@ -41,17 +39,16 @@ fn region_errors_have_their_fields() {
         with_node(cores, "[raftstore]\nraft-entry-max-size = \"1MiB\"\n", async |node| {
             let whole = node.region(b"").await;
             let before = context(&whole);
-            who_is_not_meant(node, &whole).await;
+            wrong_context_errors(node, &whole).await;
             let regions = node.split(&before, &[b"m", b"t"]).await;
-            after_a_split(node, &before, &regions).await;
-            too_much(node, context(&regions[0])).await;
+            errors_after_split(node, &before, &regions).await;
+            size_and_deadline_errors(node, context(&regions[0])).await;
             assert_eq!(node.get(b"a").await, None, "a rejected write must not be applied");
         });
     }
 }
 
-//RENAME who_is_not_meant wrong_context_errors
-async fn who_is_not_meant(node: &Node, region: &metapb::Region) {
+async fn wrong_context_errors(node: &Node, region: &metapb::Region) {
     let good = context(region);
     let peer = good.peer.expect("a peer");
     let store = node.cluster.store_id;
@@ -83,12 +80,11 @@ async fn who_is_not_meant(node: &Node, region: &metapb::Region) {
     assert_eq!(error.epoch_not_match, Some(errorpb::EpochNotMatch { current_regions: vec![region.clone()] }));
     // Reads and writes ignore `conf_ver`.
     let epoch = good.region_epoch.map(|epoch| metapb::RegionEpoch { conf_ver: 77, ..epoch });
-    let response = put_answer(node, Context { region_epoch: epoch, ..good }, b"conf-ver", b"v".to_vec()).await;
+    let response = raw_put(node, Context { region_epoch: epoch, ..good }, b"conf-ver", b"v".to_vec()).await;
     assert_eq!(response, kv::RawPutResponse::default());
 }
 
-//RENAME after_a_split errors_after_split
-async fn after_a_split(node: &Node, before: &Context, regions: &[metapb::Region]) {
+async fn errors_after_split(node: &Node, before: &Context, regions: &[metapb::Region]) {
     let bounds: Vec<(&[u8], &[u8])> =
         regions.iter().map(|region| (&region.start_key[..], &region.end_key[..])).collect();
     assert_eq!(bounds, [(&b""[..], &b"m"[..]), (b"m", b"t"), (b"t", b"")]);
@@ -106,7 +102,7 @@ async fn after_a_split(node: &Node, before: &Context, regions: &[metapb::Region]
     // The list may omit regions that have migrated to another core.
     assert!(reported.iter().all(|region| regions.contains(*region)));
     assert!(current.len() == 3 || node.cluster.metric("basalt_shard_moves_in_total") > 0, "{current:?}");
-    let error = put_answer(node, before.clone(), b"k", b"v".to_vec()).await.region_error.expect("an error");
+    let error = raw_put(node, before.clone(), b"k", b"v".to_vec()).await.region_error.expect("an error");
     assert!(error.epoch_not_match.is_some_and(|error| !error.current_regions.is_empty()));
     // The epoch is current, but the key is outside the region.
     let first = context(&regions[0]);
@@ -118,10 +114,10 @@ async fn after_a_split(node: &Node, before: &Context, regions: &[metapb::Region]
     };
     let error = get_error(node, first.clone(), b"z").await;
     assert_eq!(error.key_not_in_region, Some(expected.clone()));
-    let error = put_answer(node, first.clone(), b"z", b"v".to_vec()).await.region_error.expect("an error");
+    let error = raw_put(node, first.clone(), b"z", b"v".to_vec()).await.region_error.expect("an error");
     assert_eq!(error.key_not_in_region, Some(expected));
     // The end key is exclusive.
-    let error = put_answer(node, first.clone(), b"m", b"v".to_vec()).await.region_error.expect("an error");
+    let error = raw_put(node, first.clone(), b"m", b"v".to_vec()).await.region_error.expect("an error");
     assert!(error.key_not_in_region.is_some());
     // No split key is inside the region: one is its start key, and the other is past its end.
     let response: kv::SplitRegionResponse = node.tikv.tikv("SplitRegion", &split_request(&first, &[b"", b"z"])).await;
@@ -130,9 +126,8 @@ async fn after_a_split(node: &Node, before: &Context, regions: &[metapb::Region]
     assert!(response.regions.is_empty());
 }
 
-//RENAME too_much size_and_deadline_errors
-async fn too_much(node: &Node, first: Context) {
-    let response = put_answer(node, first.clone(), b"a", vec![7; 2 << 20]).await;
+async fn size_and_deadline_errors(node: &Node, first: Context) {
+    let response = raw_put(node, first.clone(), b"a", vec![7; 2 << 20]).await;
     let error = response.region_error.expect("an error");
     let too_large = error.raft_entry_too_large.expect("RaftEntryTooLarge");
     assert_eq!(too_large.region_id, first.region_id);
@@ -199,7 +194,7 @@ fn api_v2_writes_get_server_is_busy_while_pd_is_paused() {
         // The core first uses up its cached timestamps.
         let mut refused = None;
         for i in 0..600 {
-            let response = put_answer(node, context.clone(), b"r\0\0\0k", format!("{i}").into_bytes()).await;
+            let response = raw_put(node, context.clone(), b"r\0\0\0k", format!("{i}").into_bytes()).await;
             refused = response.region_error;
             if refused.is_some() {
                 break;
@@ -210,7 +205,7 @@ fn api_v2_writes_get_server_is_busy_while_pd_is_paused() {
         assert!(busy.reason.starts_with("timestamps: "), "{busy:?}");
         assert!(busy.backoff_ms > 0, "ServerIsBusy must suggest a backoff");
         loop {
-            let response = put_answer(node, context.clone(), b"r\0\0\0k", b"back".to_vec()).await;
+            let response = raw_put(node, context.clone(), b"r\0\0\0k", b"back".to_vec()).await;
             match response.region_error {
                 None => break,
                 Some(error) => assert!(error.server_is_busy.is_some(), "{error:?}"),
@@ -244,16 +239,16 @@ fn grpc_status_codes() {
         };
         let text = "the cluster id of the request does not match the TiKV cluster";
         let failed = node.tikv.call::<kv::RawGetResponse>("/tikvpb.Tikv/RawGet", &other).await;
-        assert_eq!(failed, Err(failure(code::INVALID_ARGUMENT, text)));
+        assert_eq!(failed, Err(status(code::INVALID_ARGUMENT, text)));
         let same =
             kv::RawGetRequest { context: Some(Context { cluster_id: node.cluster_id, ..context }), ..get.clone() };
         let response: kv::RawGetResponse = node.tikv.tikv("RawGet", &same).await;
         assert!(response.not_found);
         // Requests from other stores get the same check. Those without a cluster id, such as TiKV's, are accepted.
         let (ours, others) = (node.cluster_id.to_string(), (node.cluster_id + 1).to_string());
-        let refused = failure(code::INVALID_ARGUMENT, text);
-        let accepted = failure(0, "");
-        let cases: [(&[(&str, &str)], &Failure); 3] = [
+        let refused = status(code::INVALID_ARGUMENT, text);
+        let accepted = status(0, "");
+        let cases: [(&[(&str, &str)], &Status); 3] = [
             (&[("basalt-cluster-id", &others)], &refused),
             (&[("basalt-cluster-id", &ours)], &accepted),
             (&[], &accepted),
@@ -261,7 +256,7 @@ fn grpc_status_codes() {
         for (headers, expected) in cases {
             let mut call = node.tikv.open("/tikvpb.Tikv/BatchRaft", headers).await;
             call.close();
-            assert_eq!(call.end().await, *expected, "{headers:?}");
+            assert_eq!(call.finish().await, *expected, "{headers:?}");
         }
         assert_eq!(node.tikv.bytes("/tikvpb.Tikv/CheckLeader", &[], cases[0].0).await, Err(refused));
         // A deadline that expires before the request arrives.
@@ -274,13 +269,12 @@ fn grpc_status_codes() {
                 assert_eq!(response.region_error.expect("an error").message, "Deadline is exceeded");
             }
         }
-        health_is_told(node).await;
-        the_harmless_calls(node).await;
+        health_checks(node).await;
+        informational_calls(node).await;
     });
 }
 
-//RENAME health_is_told health_checks
-async fn health_is_told(node: &Node) {
+async fn health_checks(node: &Node) {
     use health::health_check_response::ServingStatus;
     let check = |service: &str| health::HealthCheckRequest { service: service.into() };
     for server in [&node.tikv, &node.pd] {
@@ -292,8 +286,7 @@ async fn health_is_told(node: &Node) {
     }
 }
 
-//RENAME the_harmless_calls informational_calls
-async fn the_harmless_calls(node: &Node) {
+async fn informational_calls(node: &Node) {
     let request = kv::GetHealthFeedbackRequest::default();
     let response: kv::GetHealthFeedbackResponse = node.tikv.tikv("GetHealthFeedback", &request).await;
     let feedback = response.health_feedback.expect("feedback");
@@ -468,7 +461,7 @@ fn checksums_ttls_scans_and_swaps_of_api_v1() {
         let response: kv::RawPutResponse = node.tikv.tikv("RawPut", &request).await;
         assert_eq!(response.error, "ttl is not enabled, but get put request with ttl");
         assert_eq!(node.get(b"c").await, Some(Bytes::new()), "an empty value is a value");
-        families(node, &context).await;
+        column_families(node, &context).await;
         batch_scans(node, &context).await;
         scans(node, &context).await;
         swaps(node, &context, "swap", 0).await;
@@ -478,7 +471,7 @@ fn checksums_ttls_scans_and_swaps_of_api_v1() {
 /// Checks RawChecksum. `pairs` must be all the data from "a" to "z" under `prefix`.
 async fn checksums(node: &Node, pairs: &[(&str, &str)], template: Context, prefix: &str) {
     let key = |key: &str| format!("{prefix}{key}").into_bytes();
-    let mut context = node.context(&in_pd(&template, &key("a"))).await;
+    let mut context = node.context(&pd_key(&template, &key("a"))).await;
     context.api_version = template.api_version;
     let range = |start: &str, end: &str| kv::KeyRange { start_key: key(start).into(), end_key: key(end).into() };
     type Case<'a> = (Vec<kv::KeyRange>, &'a [(&'a str, &'a str)]);
@@ -506,13 +499,11 @@ async fn checksums(node: &Node, pairs: &[(&str, &str)], template: Context, prefi
 }
 
 /// Encodes a raw key as PD stores it under the API version of `template`.
-//RENAME in_pd pd_key
-fn in_pd(template: &Context, key: &[u8]) -> Vec<u8> {
+fn pd_key(template: &Context, key: &[u8]) -> Vec<u8> {
     if template.api_version == kv::ApiVersion::V2 as i32 { base::codec::memcomparable(key) } else { key.to_vec() }
 }
 
-//RENAME families column_families
-async fn families(node: &Node, context: &Context) {
+async fn column_families(node: &Node, context: &Context) {
     let put = |cf: &str| kv::RawPutRequest {
         context: Some(context.clone()),
         key: bytes("family"),
@@ -747,7 +738,7 @@ fn api_versions_do_not_mix() {
                 assert_eq!(error, expected, "{storage} {version}");
             }
             if storage == "V2" {
-                version_2(node, context.clone(), &put_error).await;
+                api_v2_checks(node, context.clone(), &put_error).await;
             } else {
                 assert_eq!(put_error(put(0, "any key")).await, "");
             }
@@ -758,8 +749,7 @@ fn api_versions_do_not_mix() {
     }
 }
 
-//RENAME version_2 api_v2_checks
-async fn version_2(node: &Node, context: Context, put_error: &impl AsyncFn(kv::RawPutRequest) -> String) {
+async fn api_v2_checks(node: &Node, context: Context, put_error: &impl AsyncFn(kv::RawPutRequest) -> String) {
     let put = |key: &str, cf: &str| kv::RawPutRequest {
         context: Some(context.clone()),
         key: bytes(key),
@@ -814,7 +804,7 @@ fn pd_rejects_invalid_requests() {
         let failed = node.pd.call::<pdpb::GetRegionResponse>("/pdpb.PD/GetRegion", &request).await;
         let (ours, theirs) = (node.cluster_id, node.cluster_id + 1);
         let text = format!("mismatch cluster id, need {ours} but got {theirs}");
-        assert_eq!(failed, Err(failure(code::FAILED_PRECONDITION, &text)));
+        assert_eq!(failed, Err(status(code::FAILED_PRECONDITION, &text)));
         let request = pdpb::GetStoreRequest { header: node.header(), store_id: 424_242 };
         let response: pdpb::GetStoreResponse = node.pd.pd("GetStore", &request).await;
         let error = response.header.and_then(|header| header.error).expect("an error");
@@ -826,7 +816,7 @@ fn pd_rejects_invalid_requests() {
             let mut stream = node.pd.open("/pdpb.PD/Tso", &[]).await;
             let request = pdpb::TsoRequest { header, count, ..Default::default() };
             stream.send(&prost::Message::encode_to_vec(&request), false);
-            assert_eq!(stream.end().await.code, expected);
+            assert_eq!(stream.finish().await.code, expected);
         }
     });
 }

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::clients::Clients;
-use crate::common::rpc::{Failure, Rpc, code};
+use crate::common::rpc::{Rpc, Status, code};
 use crate::common::{block_on, bytes};
-use basalt_wire::certificates::secured;
-use basalt_wire::cluster::{Cluster, Plan, are_whole, settings};
+use basalt_wire::certificates::with_shared_tls;
+use basalt_wire::cluster::{Cluster, ClusterOptions, all_replicated, low_space_settings};
 use basalt_wire::process::wait_for;
-use basalt_wire::steal_time::Stolen;
+use basalt_wire::steal_time::StealTime;
 use prost::Message as _;
 use proto::metapb::{Peer, Region};
 use proto::raft_serverpb::{KeyValue, RaftMessage, RaftSnapshotData, SnapshotCfFile, SnapshotChunk, SnapshotMeta};
@@ -50,7 +50,7 @@ async fn write(client: RawClient, stop: Arc<AtomicBool>) -> Duration {
 fn early_flushes_keep_the_log_for_followers() {
     let cluster = Cluster::replicated(3, 1, &format!("{CONFIG}[basalt]\nflush-min-size = \"1MiB\"\n"));
     block_on(async {
-        let client = RawClient::new_with_config(vec![cluster.pd.clone()], secured(Config::default())).await;
+        let client = RawClient::new_with_config(vec![cluster.pd.clone()], with_shared_tls(Config::default())).await;
         let client = client.expect("a client");
         let flushes = || cluster.metric(0, "basalt_shard_flushes_total");
         let (before, mut written) = (flushes(), 0);
@@ -65,19 +65,19 @@ fn early_flushes_keep_the_log_for_followers() {
 
 #[test]
 fn snapshots_share_the_bandwidth_limit_and_do_not_block_writes() {
-    let mut cluster = Cluster::start(Plan { nodes: 1, config: CONFIG.into(), ..Plan::default() });
-    cluster.post("/pd/api/v1/config", &settings());
+    let mut cluster = Cluster::start(ClusterOptions { nodes: 1, config: CONFIG.into(), ..ClusterOptions::default() });
+    cluster.post("/pd/api/v1/config", &low_space_settings());
     block_on(async {
-        let client = RawClient::new_with_config(vec![cluster.pd.clone()], secured(Config::default())).await;
+        let client = RawClient::new_with_config(vec![cluster.pd.clone()], with_shared_tls(Config::default())).await;
         let client = client.expect("a client");
         for number in 0..VALUES {
             client.put(format!("large-{number:03}"), vec![7; VALUE_BYTES as usize]).await.expect("a put");
         }
         let stop = Arc::new(AtomicBool::new(false));
-        let steal = Stolen::now();
+        let steal = StealTime::now();
         let writes = tokio::spawn(write(client, stop.clone()));
         for number in 1..3 {
-            let data_dir = cluster.members[0].data_dir.with_file_name(format!("node-{number}"));
+            let data_dir = cluster.nodes[0].data_dir.with_file_name(format!("node-{number}"));
             cluster.add(data_dir, "127.0.0.1:0");
         }
         // Samples the snapshot read counter, with the times before and after.
@@ -88,7 +88,7 @@ fn snapshots_share_the_bandwidth_limit_and_do_not_block_writes() {
         };
         let mut samples = vec![sample(&cluster)];
         let limit = Instant::now() + Duration::from_secs(120);
-        while !are_whole(&cluster.get("/pd/api/v1/regions"), 3) {
+        while !all_replicated(&cluster.get("/pd/api/v1/regions"), 3) {
             assert!(Instant::now() < limit, "replication timed out; last sample: {:?}", samples.last());
             samples.push(sample(&cluster));
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -195,22 +195,20 @@ fn chunk(data: RaftSnapshotData) -> SnapshotChunk {
 }
 
 /// Sends a stream and returns its final status.
-//RENAME offer send_snapshot
-async fn offer(node: &Rpc, chunks: &[SnapshotChunk]) -> Failure {
-    offer_half(node, chunks, true).await
+async fn send_snapshot(node: &Rpc, chunks: &[SnapshotChunk]) -> Status {
+    send_chunks(node, chunks, true).await
 }
 
 /// Like [`send_snapshot`], but closes the stream only if `close` is set. Retries while an earlier stream still reserves
 /// the range.
-//RENAME offer_half send_chunks
-async fn offer_half(node: &Rpc, chunks: &[SnapshotChunk], close: bool) -> Failure {
+async fn send_chunks(node: &Rpc, chunks: &[SnapshotChunk], close: bool) -> Status {
     for _ in 0..500 {
         let mut call = node.open("/tikvpb.Tikv/Snapshot", &[]).await;
         chunks.iter().for_each(|chunk| call.send(&chunk.encode_to_vec(), false));
         if close {
             call.close();
         }
-        let end = call.end().await;
+        let end = call.finish().await;
         if !end.message.contains("the range overlaps an incoming snapshot") {
             return end;
         }
@@ -227,7 +225,7 @@ fn replica_on(cluster: &Cluster, store: u64, before: u64) -> u64 {
         let peers = regions["regions"][0]["peers"].as_array().cloned().unwrap_or_default();
         let peer = peers.iter().find(|peer| peer["store_id"] == store);
         found = peer.and_then(|peer| peer["id"].as_u64()).unwrap_or(before);
-        are_whole(&regions, 2) && found != before
+        all_replicated(&regions, 2) && found != before
     });
     found
 }
@@ -235,8 +233,8 @@ fn replica_on(cluster: &Cluster, store: u64, before: u64) -> u64 {
 #[test]
 fn corrupt_truncated_or_stale_snapshot_is_discarded() {
     // With fewer nodes than `max-replicas`, PD places no replica, so the second node stays empty.
-    let cluster = Cluster::start(Plan { nodes: 2, config: CONFIG.into(), ..Plan::default() });
-    let store = cluster.members[1].store_id;
+    let cluster = Cluster::start(ClusterOptions { nodes: 2, config: CONFIG.into(), ..ClusterOptions::default() });
+    let store = cluster.nodes[1].store_id;
     block_on(async {
         let clients = Clients::connect(&cluster).await;
         let mut region = clients.put(b"kept", b"1").await.region;
@@ -262,7 +260,7 @@ fn corrupt_truncated_or_stale_snapshot_is_discarded() {
                 ("header only", &whole[..1], code::DATA_LOSS),
             ];
             for (what, chunks, code) in cases {
-                let end = offer(node, chunks).await;
+                let end = send_snapshot(node, chunks).await;
                 assert_eq!(end.code, code, "{what}, {size} bytes: {end:?}");
             }
             // The sender dies.
@@ -273,11 +271,11 @@ fn corrupt_truncated_or_stale_snapshot_is_discarded() {
         }
         // The sender goes silent. The range must be released long before the connection times out.
         let silent = stream(&region, to, &[vec![1; 100]]);
-        let end = offer_half(node, &silent[..2], false).await;
+        let end = send_chunks(node, &silent[..2], false).await;
         assert_eq!(end.code, code::DEADLINE_EXCEEDED, "{end:?}");
         tokio::task::block_in_place(|| {
             assert_eq!(cluster.metric(1, "basalt_shard_regions"), 0, "an invalid snapshot created a peer");
-            let files = cluster.members[1].data_dir.join("shard-000/snap");
+            let files = cluster.nodes[1].data_dir.join("shard-000/snap");
             wait_for("the snapshot files to be deleted", || files.read_dir().expect("a directory").next().is_none());
             // The failed streams must not block a real snapshot.
             cluster.post("/pd/api/v1/config", &json!({ "max-replicas": 2, "low-space-ratio": 0.999 }));
@@ -286,10 +284,10 @@ fn corrupt_truncated_or_stale_snapshot_is_discarded() {
         let first = tokio::task::block_in_place(|| replica_on(&cluster, store, 0));
         let stale = async |id: u64| {
             let to = Peer { id, ..to };
-            let mut region = clients.place(b"kept").await.region;
+            let mut region = clients.route(b"kept").await.region;
             region.peers.retain(|peer| peer.store_id != store);
             region.peers.push(to);
-            let end = offer(node, &stream(&region, to, &[])).await;
+            let end = send_snapshot(node, &stream(&region, to, &[])).await;
             assert_eq!(end.code, code::FAILED_PRECONDITION, "{end:?}");
             end.message
         };
@@ -298,7 +296,7 @@ fn corrupt_truncated_or_stale_snapshot_is_discarded() {
         assert!(message.contains("stale"), "{message}");
         let operator = json!({ "name": "remove-peer", "region_id": region.id, "store_id": store });
         let second = tokio::task::block_in_place(|| {
-            wait_for("PD to accept the operator", || cluster.order(&operator));
+            wait_for("PD to accept the operator", || cluster.add_operator(&operator));
             replica_on(&cluster, store, first)
         });
         let message = stale(first).await;
@@ -311,14 +309,14 @@ fn corrupt_truncated_or_stale_snapshot_is_discarded() {
             assert_eq!(found, value.map(bytes), "{key}");
         }
     });
-    cluster.compare();
+    cluster.check_consistency();
 }
 
 /// Basalt sends batches, but other stores may use the unbatched `Raft` stream.
 #[test]
 fn unbatched_raft_message_reaches_its_peer() {
     let cluster = Cluster::replicated(3, 1, CONFIG);
-    let (region, store_id) = (cluster.regions().remove(0), cluster.members[0].store_id);
+    let (region, store_id) = (cluster.regions().remove(0), cluster.nodes[0].store_id);
     let peer = region["peers"].as_array().into_iter().flatten().find(|peer| peer["store_id"] == store_id);
     let id = peer.and_then(|peer| peer["id"].as_u64()).expect("a peer");
     let removal = RaftMessage {
@@ -332,7 +330,7 @@ fn unbatched_raft_message_reaches_its_peer() {
     let is_removed = || cluster.node_log(0).contains("peer was removed from its region");
     assert!(!is_removed());
     block_on(async {
-        let store = Rpc::connect(cluster.members[0].address.parse().expect("an address")).await;
+        let store = Rpc::connect(cluster.nodes[0].address.parse().expect("an address")).await;
         store.bytes("/tikvpb.Tikv/Raft", &removal.encode_to_vec(), &[]).await.expect("the message is accepted");
     });
     wait_for("the peer to log its removal", is_removed);

@@ -6,9 +6,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use crate::common::storage::{
-    Api, KEYS_PER_MIB, Refused, check_values, config, fill, key, restart, sst_files, try_ask, value, wait_for_scrub,
+    Api, KEYS_PER_MIB, RequestError, check_values, config, fill, key, restart, sst_files, try_send, value,
+    wait_for_scrub,
 };
-use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::process::wait_for;
 use proto::kvrpcpb as kv;
 use serde_json::json;
@@ -21,8 +22,7 @@ const FOUND: &str = "basalt_shard_corruptions_total";
 const UNREPAIRED: &str = "basalt_shard_corrupt_ranges";
 
 #[derive(Clone, Copy)]
-//RENAME Damage Target
-enum Damage {
+enum Target {
     DataBlock,
     Footer,
     RaftCf,
@@ -41,16 +41,16 @@ fn find(cluster: &Cluster, needle: &[u8]) -> (PathBuf, usize, usize) {
 }
 
 /// Flips one bit in an SST of node 0, in place, and returns the file.
-fn flip(cluster: &Cluster, target: Damage) -> PathBuf {
+fn flip(cluster: &Cluster, target: Target) -> PathBuf {
     let (path, at, length) = match target {
-        Damage::DataBlock | Damage::Footer => find(cluster, &value(CORRUPT_KEY)[100..132]),
+        Target::DataBlock | Target::Footer => find(cluster, &value(CORRUPT_KEY)[100..132]),
         // The end of the table property `rocksdb.column.family.name`, and its value.
-        Damage::RaftCf => find(cluster, b"nameraft"),
+        Target::RaftCf => find(cluster, b"nameraft"),
     };
     let offset = match target {
-        Damage::DataBlock => at,
-        Damage::Footer => length - 3,
-        Damage::RaftCf => 10,
+        Target::DataBlock => at,
+        Target::Footer => length - 3,
+        Target::RaftCf => 10,
     } as u64;
     let file = File::options().read(true).write(true).open(&path).expect("the SST");
     let mut byte = [0];
@@ -61,11 +61,12 @@ fn flip(cluster: &Cluster, target: Damage) -> PathBuf {
 
 /// Makes node 0 the leader, so that it serves the reads.
 fn lead_from_node_0(cluster: &Cluster) {
-    let store = cluster.members[0].store_id;
+    let store = cluster.nodes[0].store_id;
     wait_for("node 0 to lead", || {
         let region = cluster.regions().swap_remove(0);
         // An earlier transfer may still be running.
-        let _ = cluster.order(&json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": store }));
+        let _ = cluster
+            .add_operator(&json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": store }));
         region["leader"]["store_id"] == store
     });
 }
@@ -75,7 +76,7 @@ fn three_replicas() -> Cluster {
     let mut cluster = Cluster::replicated(3, 1, &config(""));
     fill(&cluster, 0..KEYS);
     // Every replica has applied the puts after this.
-    cluster.compare();
+    cluster.check_consistency();
     restart(&mut cluster, 0);
     cluster
 }
@@ -84,19 +85,18 @@ fn check_repaired(mut cluster: Cluster, file: &std::path::Path) {
     wait_for("the corruption to be found", || cluster.metric(0, FOUND) > 0);
     wait_for("the repair", || cluster.metric(0, UNREPAIRED) == 0 && !file.exists());
     fill(&cluster, KEYS..KEYS + 10);
-    cluster.compare();
+    cluster.check_consistency();
     restart(&mut cluster, 0);
     wait_for_scrub(&cluster, 0);
     lead_from_node_0(&cluster);
     check_values(&cluster, Api::Raw, 0..KEYS + 10);
-    cluster.compare();
+    cluster.check_consistency();
     for number in 0..3 {
         assert_eq!(cluster.metric(number, FOUND), 0, "node {number}");
     }
 }
 
-//RENAME the_scrub_repairs check_scrub_repairs
-fn the_scrub_repairs(target: Damage) {
+fn check_scrub_repairs(target: Target) {
     let cluster = three_replicas();
     lead_from_node_0(&cluster);
     let file = flip(&cluster, target);
@@ -105,51 +105,51 @@ fn the_scrub_repairs(target: Damage) {
 
 #[test]
 fn the_scrub_repairs_a_data_block() {
-    the_scrub_repairs(Damage::DataBlock);
+    check_scrub_repairs(Target::DataBlock);
 }
 
 #[test]
 fn the_scrub_repairs_a_footer() {
-    the_scrub_repairs(Damage::Footer);
+    check_scrub_repairs(Target::Footer);
 }
 
 #[test]
 fn the_scrub_repairs_the_raft_cf() {
-    the_scrub_repairs(Damage::RaftCf);
+    check_scrub_repairs(Target::RaftCf);
 }
 
 #[test]
 fn node_starts_with_a_corrupt_footer_and_repairs_it() {
     let mut cluster = three_replicas();
     cluster.stop(0);
-    let file = flip(&cluster, Damage::Footer);
+    let file = flip(&cluster, Target::Footer);
     cluster.launch(0);
     check_repaired(cluster, &file);
 }
 
 /// Clients ignore errors inside the pairs of a raw response, so only a region error or a gRPC status counts for those.
-fn check_refused<A>(what: &str, response: Result<A, Refused>) {
+fn check_refused<A>(what: &str, response: Result<A, RequestError>) {
     assert!(response.is_err(), "{what} of a corrupt block must fail");
 }
 
 #[test]
 fn without_another_replica_only_reads_of_the_corrupt_block_fail() {
-    let mut cluster = Cluster::start(Plan { nodes: 1, config: config(""), ..Plan::default() });
+    let mut cluster = Cluster::start(ClusterOptions { nodes: 1, config: config(""), ..ClusterOptions::default() });
     fill(&cluster, 0..KEYS);
     cluster.stop(0);
-    flip(&cluster, Damage::DataBlock);
+    flip(&cluster, Target::DataBlock);
     for round in 1..=2 {
         cluster.launch(0);
         wait_for("the corruption to be found", || cluster.metric(0, UNREPAIRED) == 1);
-        let get: Result<kv::RawGetResponse, _> = try_ask(&cluster, Api::Raw, &key(0), "RawGet", |context| {
+        let get: Result<kv::RawGetResponse, _> = try_send(&cluster, Api::Raw, &key(0), "RawGet", |context| {
             kv::RawGetRequest { context, key: key(CORRUPT_KEY), ..Default::default() }
         });
         assert!(!get.is_ok_and(|response| response.error.is_empty()), "a get of a corrupt block must fail");
-        let batch_get = try_ask::<_, kv::RawBatchGetResponse>(&cluster, Api::Raw, &key(0), "RawBatchGet", |context| {
+        let batch_get = try_send::<_, kv::RawBatchGetResponse>(&cluster, Api::Raw, &key(0), "RawBatchGet", |context| {
             kv::RawBatchGetRequest { context, keys: vec![key(0), key(CORRUPT_KEY)], ..Default::default() }
         });
         check_refused("a batch get", batch_get);
-        let scan = try_ask::<_, kv::RawScanResponse>(&cluster, Api::Raw, &key(0), "RawScan", |context| {
+        let scan = try_send::<_, kv::RawScanResponse>(&cluster, Api::Raw, &key(0), "RawScan", |context| {
             kv::RawScanRequest { context, start_key: key(0), limit: KEYS, ..Default::default() }
         });
         check_refused("a scan", scan);

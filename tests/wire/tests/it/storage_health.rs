@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use crate::common::clients::Clients;
 use crate::common::storage::{
-    Api, KEYS_PER_MIB, MIB, Refused, VALUE_BYTES, ask, check_values, config, fill, key, restart, sst_files, try_fill,
-    try_fill_with, value, wait_for_scrub,
+    Api, KEYS_PER_MIB, MIB, RequestError, VALUE_BYTES, check_values, config, fill, key, restart, send, sst_files,
+    try_fill, try_fill_with, value, wait_for_scrub,
 };
 use crate::common::{block_on, bytes, txn};
-use basalt_wire::cluster::{Cluster, Plan};
+use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::process::wait_for;
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -26,7 +26,7 @@ const V2: &str = "storage.api-version = 2\nstorage.enable-ttl = true\n";
 const MANUAL_GC: &str = "basalt.gc-life-time = '0s'\ngc.enable-compaction-filter = false";
 
 fn one_node(more: &str) -> Cluster {
-    Cluster::start(Plan { nodes: 1, config: config(more), ..Plan::default() })
+    Cluster::start(ClusterOptions { nodes: 1, config: config(more), ..ClusterOptions::default() })
 }
 
 /// Returns a node's size estimate of the only region, or 0 while it has no replica.
@@ -59,7 +59,7 @@ fn wait_for_ssts(cluster: &Cluster, number: usize) {
 
 fn delete(cluster: &Cluster, numbers: Range<u32>) {
     let response: kv::RawBatchDeleteResponse =
-        ask(cluster, Api::Raw, &key(numbers.start), "RawBatchDelete", |context| kv::RawBatchDeleteRequest {
+        send(cluster, Api::Raw, &key(numbers.start), "RawBatchDelete", |context| kv::RawBatchDeleteRequest {
             context,
             keys: numbers.clone().map(key).collect(),
             ..Default::default()
@@ -69,7 +69,7 @@ fn delete(cluster: &Cluster, numbers: Range<u32>) {
 
 fn delete_range(cluster: &Cluster, numbers: Range<u32>) {
     let (start, end) = (key(numbers.start), key(numbers.end));
-    let response: kv::RawDeleteRangeResponse = ask(cluster, Api::Raw, &start, "RawDeleteRange", |context| {
+    let response: kv::RawDeleteRangeResponse = send(cluster, Api::Raw, &start, "RawDeleteRange", |context| {
         kv::RawDeleteRangeRequest { context, start_key: start.clone(), end_key: end.clone(), ..Default::default() }
     });
     assert_eq!(response.error, "");
@@ -143,8 +143,7 @@ fn space_is_reclaimed_after_deletes() {
     }
 }
 
-//RENAME space_returns_after_expiry check_space_reclaimed_after_expiry
-fn space_returns_after_expiry(api: Api, more: &str) {
+fn check_space_reclaimed_after_expiry(api: Api, more: &str) {
     let cluster = one_node(&format!("{more}storage.ttl-check-poll-interval = '1s'"));
     try_fill(&cluster, api, 0..10, 0).expect("puts");
     // The values must outlive their flush, which drops expired values.
@@ -156,12 +155,12 @@ fn space_returns_after_expiry(api: Api, more: &str) {
 
 #[test]
 fn space_is_reclaimed_after_expiry_under_api_v1() {
-    space_returns_after_expiry(Api::Raw, "storage.enable-ttl = true\n");
+    check_space_reclaimed_after_expiry(Api::Raw, "storage.enable-ttl = true\n");
 }
 
 #[test]
 fn space_is_reclaimed_after_expiry_under_api_v2() {
-    space_returns_after_expiry(Api::RawV2, &format!("{V2}basalt.gc-life-time = '3s'\n"));
+    check_space_reclaimed_after_expiry(Api::RawV2, &format!("{V2}basalt.gc-life-time = '3s'\n"));
 }
 
 #[test]
@@ -172,7 +171,7 @@ fn space_is_reclaimed_after_overwrites_under_api_v2() {
         try_fill_with(&cluster, Api::RawV2, 0..KEYS / 16, 0, |number| value(number + round * KEYS)).expect("puts");
     }
     wait_for_ssts(&cluster, 0);
-    cluster.members[0].environment.push(("BASALT_BASALT__GC_LIFE_TIME".into(), "3s".into()));
+    cluster.nodes[0].environment.push(("BASALT_BASALT__GC_LIFE_TIME".into(), "3s".into()));
     restart(&mut cluster, 0);
     wait_for("the SSTs to shrink", || sst_bytes(&cluster, 0) < 2 * MIB);
     check_values(&cluster, Api::RawV2, 0..KEYS / 16);
@@ -193,7 +192,7 @@ fn space_is_reclaimed_after_a_peer_is_removed() {
 fn fits(cluster: &Cluster, numbers: Range<u32>) -> bool {
     match try_fill(cluster, Api::Raw, numbers, 0) {
         Ok(()) => true,
-        Err(Refused::Region(error)) if error.disk_full.is_some() => false,
+        Err(RequestError::Region(error)) if error.disk_full.is_some() => false,
         Err(other) => panic!("{other:?}"),
     }
 }
@@ -228,7 +227,7 @@ fn store_at_capacity_accepts_writes_after_it_is_emptied() {
 fn store_above_capacity_accepts_writes_after_it_is_emptied() {
     let mut cluster = one_node(SMALL_LOG);
     fill(&cluster, 0..4 * KEYS);
-    cluster.members[0].environment.push(("BASALT_RAFTSTORE__CAPACITY".into(), "30MiB".into()));
+    cluster.nodes[0].environment.push(("BASALT_RAFTSTORE__CAPACITY".into(), "30MiB".into()));
     restart(&mut cluster, 0);
     wait_for("a full store", || !fits(&cluster, 0..1));
     empty_and_refill(&cluster, 4 * KEYS);
@@ -243,7 +242,7 @@ fn put(key: &str, value: impl AsRef<[u8]>) -> kv::Mutation {
 }
 
 fn prewrite(cluster: &Cluster, start_version: u64, mutations: &[kv::Mutation]) -> kv::PrewriteResponse {
-    ask(cluster, Api::Txn, &mutations[0].key, "KvPrewrite", |context| kv::PrewriteRequest {
+    send(cluster, Api::Txn, &mutations[0].key, "KvPrewrite", |context| kv::PrewriteRequest {
         context,
         mutations: mutations.to_vec(),
         primary_lock: mutations[0].key.clone(),
@@ -259,7 +258,7 @@ fn commit(cluster: &Cluster, mutations: Vec<kv::Mutation>) {
     assert_eq!(prewrite(cluster, start_version, &mutations).errors, []);
     let keys: Vec<Bytes> = mutations.into_iter().map(|mutation| mutation.key).collect();
     let commit_version = timestamp(cluster);
-    let response: kv::CommitResponse = ask(cluster, Api::Txn, &keys[0], "KvCommit", |context| kv::CommitRequest {
+    let response: kv::CommitResponse = send(cluster, Api::Txn, &keys[0], "KvCommit", |context| kv::CommitRequest {
         context,
         start_version,
         keys: keys.clone(),
@@ -272,7 +271,7 @@ fn commit(cluster: &Cluster, mutations: Vec<kv::Mutation>) {
 /// Starts a node with two regions, split at "m".
 fn two_regions() -> Cluster {
     let cluster = one_node(MANUAL_GC);
-    let response: kv::SplitRegionResponse = ask(&cluster, Api::Txn, b"m", "SplitRegion", |context| {
+    let response: kv::SplitRegionResponse = send(&cluster, Api::Txn, b"m", "SplitRegion", |context| {
         kv::SplitRegionRequest { context, split_keys: vec![bytes("m")], ..Default::default() }
     });
     assert_eq!(response.regions.len(), 2);
@@ -320,10 +319,10 @@ fn old_timestamps_are_refused_only_where_versions_were_removed() {
 
     let get = |cluster: &Cluster, key: &str, version| -> kv::GetResponse {
         let request = |context| kv::GetRequest { context, key: bytes(key), version, ..Default::default() };
-        ask(cluster, Api::Txn, key.as_bytes(), "KvGet", request)
+        send(cluster, Api::Txn, key.as_bytes(), "KvGet", request)
     };
     let scan = |cluster: &Cluster, start: &str, end: &str| -> kv::ScanResponse {
-        ask(cluster, Api::Txn, start.as_bytes(), "KvScan", |context| kv::ScanRequest {
+        send(cluster, Api::Txn, start.as_bytes(), "KvScan", |context| kv::ScanRequest {
             context,
             start_key: bytes(start),
             end_key: bytes(end),

@@ -5,23 +5,21 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::raw::{KEYS, SMALL_REGIONS, client, key, use_everything, value};
+use crate::common::raw::{KEYS, SMALL_REGIONS, client, exercise_api, key, value};
 use crate::common::{FAST_HEARTBEATS, block_on};
 use basalt_wire::certificates::shared;
 use basalt_wire::cluster::Cluster;
-use basalt_wire::leader_kills::{CONFIG, kill_again_and_again};
-use basalt_wire::steal_time::Stolen;
+use basalt_wire::leader_kills::{CONFIG, kill_repeatedly};
+use basalt_wire::steal_time::StealTime;
 use base::Prng;
 use serde_json::{Value, json};
 
 /// State shared with the thread that adds random operators.
 #[derive(Default)]
-//RENAME Disturber Nemesis
-struct Disturber {
+struct Nemesis {
     done: AtomicBool,
     /// Number of operators that PD accepted.
-    //RENAME orders operators
-    orders: AtomicU64,
+    operators: AtomicU64,
     /// Number of distinct regions seen. Merges keep pace with splits, so the current count stays low.
     seen: AtomicU64,
     /// Number of those regions that have been merged away.
@@ -37,8 +35,7 @@ fn id(region: &Value) -> u64 {
 }
 
 /// Adds random leader transfers, merges and peer removals until `done`. PD replaces the removed peers.
-//RENAME disturb add_random_operators
-fn disturb(cluster: &Cluster, nemesis: &Disturber) {
+fn add_random_operators(cluster: &Cluster, nemesis: &Nemesis) {
     let mut prng = Prng::new(7);
     let mut seen = BTreeSet::new();
     while !nemesis.done.load(Ordering::Relaxed) {
@@ -66,12 +63,12 @@ fn disturb(cluster: &Cluster, nemesis: &Disturber) {
             }
             _ => json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": store }),
         };
-        nemesis.orders.fetch_add(u64::from(cluster.order(&operator)), Ordering::Relaxed);
+        nemesis.operators.fetch_add(u64::from(cluster.add_operator(&operator)), Ordering::Relaxed);
     }
 }
 
 /// Writes and reads keys until enough regions have merged.
-async fn use_while_regions_merge(pd: &str, nemesis: &Disturber) {
+async fn use_while_regions_merge(pd: &str, nemesis: &Nemesis) {
     let client = client(pd).await;
     let started = Instant::now();
     let mut round = 3;
@@ -89,12 +86,12 @@ async fn use_while_regions_merge(pd: &str, nemesis: &Disturber) {
 #[test]
 fn raw_api_works_during_transfers_splits_and_merges() {
     let cluster = Cluster::replicated(3, 2, &format!("{SMALL_REGIONS}{FAST_HEARTBEATS}"));
-    let nemesis = Disturber::default();
+    let nemesis = Nemesis::default();
     std::thread::scope(|scope| {
-        let operator_thread = scope.spawn(|| disturb(&cluster, &nemesis));
+        let operator_thread = scope.spawn(|| add_random_operators(&cluster, &nemesis));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             block_on(async {
-                use_everything(&cluster.pd, KEYS, || nemesis.seen.load(Ordering::Relaxed)).await;
+                exercise_api(&cluster.pd, KEYS, || nemesis.seen.load(Ordering::Relaxed)).await;
                 use_while_regions_merge(&cluster.pd, &nemesis).await;
             });
         }));
@@ -107,11 +104,11 @@ fn raw_api_works_during_transfers_splits_and_merges() {
     cluster.wait_for_replicas(3);
     println!(
         "{} operators accepted, {} of {} regions merged",
-        nemesis.orders.into_inner(),
+        nemesis.operators.into_inner(),
         nemesis.merged.into_inner(),
         nemesis.seen.into_inner()
     );
-    cluster.compare();
+    cluster.check_consistency();
 }
 
 /// Returns the number of kills; `measure kills` does more. Over TLS, one is enough to test reconnection.
@@ -125,8 +122,8 @@ const OUTAGE_MAX: Duration = Duration::from_secs(3);
 #[test]
 fn killing_the_node_with_most_leaders_loses_no_write() {
     let mut cluster = Cluster::replicated(3, 1, CONFIG);
-    let steal = Stolen::now();
-    let kills = block_on(kill_again_and_again(&mut cluster, kills()));
+    let steal = StealTime::now();
+    let kills = block_on(kill_repeatedly(&mut cluster, kills()));
     let longest = OUTAGE_MAX + steal.since();
     assert!(kills.all.iter().all(|gap| *gap < longest), "{kills:?}");
 }

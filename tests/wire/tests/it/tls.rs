@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::common::block_on;
 use basalt_wire::certificates::{Authority, Certificates};
-use basalt_wire::cluster::{Cluster, Plan, are_whole, settings};
+use basalt_wire::cluster::{Cluster, ClusterOptions, all_replicated, low_space_settings};
 use basalt_wire::http::{get, metric, post};
 use basalt_wire::process::{binary, wait_for};
 use tikv_client::{Config, KvPair, RawClient};
@@ -46,13 +46,19 @@ fn all_components_use_mutual_tls() {
     let (node, tidb) = (authority.sign("node", false), authority.sign("tidb", false));
     let certificates = authority.write(&files.path().join("node"), &node, &["node", "tidb"]);
     let theirs = authority.write(&files.path().join("tidb"), &tidb, &[]);
-    let options =
-        Plan { nodes: 3, config: FAST_HEARTBEATS.into(), certificates: Some(certificates), ..Plan::default() };
+    let options = ClusterOptions {
+        nodes: 3,
+        config: FAST_HEARTBEATS.into(),
+        certificates: Some(certificates),
+        ..ClusterOptions::default()
+    };
     let cluster = Cluster::start(options);
 
-    let set = post("/pd/api/v1/config", &settings());
-    authority.ask(&cluster.pd, &tidb, &set).expect("PD accepts the settings");
-    wait_for("three replicas over TLS", || are_whole(&authority.json(&cluster.pd, &tidb, "/pd/api/v1/regions"), 3));
+    let set = post("/pd/api/v1/config", &low_space_settings());
+    authority.send(&cluster.pd, &tidb, &set).expect("PD accepts the settings");
+    wait_for("three replicas over TLS", || {
+        all_replicated(&authority.json(&cluster.pd, &tidb, "/pd/api/v1/regions"), 3)
+    });
     let members = authority.json(&cluster.pd, &tidb, "/pd/api/v1/members");
     assert_eq!(members["members"][0]["client_urls"][0], format!("https://{}", cluster.pd));
 
@@ -64,7 +70,7 @@ fn all_components_use_mutual_tls() {
     assert_eq!(cluster.ctl(&["get", "hello"]), "world\n");
     assert_eq!(cluster.ctl(&["stores"]).lines().count(), 1 + 3);
 
-    for (number, member) in cluster.members.iter().enumerate() {
+    for (number, member) in cluster.nodes.iter().enumerate() {
         let page = authority.page(&member.status, &tidb, "/metrics");
         // At least the Raft connections of the two other nodes.
         assert!(metric(&page, "basalt_net_tls_handshakes_total") >= 2, "node {number}");
@@ -81,10 +87,14 @@ fn untrusted_clients_are_rejected_and_logged_on_every_port() {
     let (authority, other_ca) = (Authority::new("authority"), Authority::new("stranger"));
     let node = authority.sign("node", false);
     let certificates = authority.write(&files.path().join("node"), &node, &["node"]);
-    let options =
-        Plan { nodes: 1, config: FAST_HEARTBEATS.into(), certificates: Some(certificates), ..Plan::default() };
+    let options = ClusterOptions {
+        nodes: 1,
+        config: FAST_HEARTBEATS.into(),
+        certificates: Some(certificates),
+        ..ClusterOptions::default()
+    };
     let cluster = Cluster::start(options);
-    let member = &cluster.members[0];
+    let member = &cluster.nodes[0];
     let ports = [("node", &member.address), ("status port", &member.status), ("PD", &cluster.pd)];
 
     let foreign = other_ca.sign("node", false);
@@ -154,15 +164,19 @@ fn replaced_certificates_are_reloaded_without_a_restart() {
     let authority = Authority::new("authority");
     let first = authority.sign("node", false);
     let certificates = authority.write(files.path(), &first, &[]);
-    let options =
-        Plan { nodes: 1, config: FAST_HEARTBEATS.into(), certificates: Some(certificates.clone()), ..Plan::default() };
+    let options = ClusterOptions {
+        nodes: 1,
+        config: FAST_HEARTBEATS.into(),
+        certificates: Some(certificates.clone()),
+        ..ClusterOptions::default()
+    };
     let cluster = Cluster::start(options);
     let server_certificate = |address: &str| {
         let mut client = authority.dial(address, Some(&first));
         client.write_all(get("/").as_bytes()).expect("the client is accepted");
         client.conn.peer_certificates().expect("a server certificate")[0].clone().into_owned()
     };
-    let ports = [cluster.members[0].address.clone(), cluster.members[0].status.clone(), cluster.pd.clone()];
+    let ports = [cluster.nodes[0].address.clone(), cluster.nodes[0].status.clone(), cluster.pd.clone()];
     block_on(async {
         let client = tikv(&cluster, &certificates).await.expect("a client");
         use_client(&client).await;
@@ -175,7 +189,7 @@ fn replaced_certificates_are_reloaded_without_a_restart() {
         use_client(&client).await;
         use_client(&tikv(&cluster, &certificates).await.expect("a client with the new certificate")).await;
     });
-    let page = authority.page(&cluster.members[0].status, &first, "/metrics");
+    let page = authority.page(&cluster.nodes[0].status, &first, "/metrics");
     assert_eq!(metric(&page, "basalt_net_tls_reloads_total"), 1);
     assert_eq!(metric(&authority.page(&cluster.pd, &first, "/metrics"), "pd_net_tls_reloads_total"), 1);
 }
@@ -186,7 +200,11 @@ fn untrusted_member_cannot_join_pd() {
     let (authority, other_ca) = (Authority::new("authority"), Authority::new("stranger"));
     let node = authority.sign("node", false);
     let certificates = authority.write(&files.path().join("node"), &node, &["node"]);
-    let cluster = Cluster::start(Plan { nodes: 0, certificates: Some(certificates.clone()), ..Plan::default() });
+    let cluster = Cluster::start(ClusterOptions {
+        nodes: 0,
+        certificates: Some(certificates.clone()),
+        ..ClusterOptions::default()
+    });
     let start = |name: &str, scheme: &str, flags: &[String]| {
         let join = format!("{scheme}://{}", cluster.pd);
         let data_dir = files.path().join(format!("{name}-data"));

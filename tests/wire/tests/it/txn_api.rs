@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::txn::{
-    account, client, impatient, name, open_bank, optimistic, pairs, pessimistic, run_bank, use_bank,
+    account, client, no_retries, open_bank, optimistic, pairs, pessimistic, run_bank, run_transfers, to_key,
 };
 use crate::common::{FAST_HEARTBEATS, block_on, start};
-use basalt_wire::certificates::{secured, shared};
+use basalt_wire::certificates::{shared, with_shared_tls};
 use basalt_wire::cluster::Cluster;
 use basalt_wire::http;
 use basalt_wire::process::DevCluster;
@@ -44,7 +44,7 @@ fn with_client(cores: usize, config: &str, test: impl AsyncFnOnce(&TransactionCl
 async fn put(client: &TransactionClient, pairs: &[(&str, &str)]) -> Result<()> {
     let mut txn = client.begin_with_options(optimistic()).await?;
     for (key, value) in pairs {
-        txn.put(name(key), value.as_bytes().to_vec()).await?;
+        txn.put(to_key(key), value.as_bytes().to_vec()).await?;
     }
     txn.commit().await?;
     for (key, value) in pairs {
@@ -55,14 +55,13 @@ async fn put(client: &TransactionClient, pairs: &[(&str, &str)]) -> Result<()> {
 
 async fn get(client: &TransactionClient, key: &str) -> Result<Option<String>> {
     let now = client.current_timestamp().await?;
-    let found = client.snapshot(now, optimistic().read_only()).get(name(key)).await?;
+    let found = client.snapshot(now, optimistic().read_only()).get(to_key(key)).await?;
     Ok(found.map(|value| String::from_utf8(value).expect("text")))
 }
 
 /// Returns whether an error comes from an outdated route or an unreachable node. The client retries these for a second
 /// or two before it returns them.
-//RENAME is_passing is_transient
-fn is_passing(error: &Error) -> bool {
+fn is_transient(error: &Error) -> bool {
     match error {
         Error::RegionError(_) | Error::LeaderNotFound { .. } | Error::RegionForKeyNotFound { .. } => true,
         Error::Grpc(_) | Error::GrpcAPI(_) => true,
@@ -74,11 +73,10 @@ fn is_passing(error: &Error) -> bool {
 
 /// Returns the text of an expected error. Propagates transient errors.
 #[track_caller]
-//RENAME refusal expect_error
-fn refusal<T>(result: Result<T>) -> Result<String> {
+fn expect_error<T>(result: Result<T>) -> Result<String> {
     match result {
         Ok(_) => panic!("the request must fail"),
-        Err(error) if is_passing(&error) => Err(error),
+        Err(error) if is_transient(&error) => Err(error),
         Err(error) => Ok(format!("{error:?}")),
     }
 }
@@ -93,10 +91,10 @@ async fn snapshots(client: &TransactionClient) -> Result<()> {
     let before = client.current_timestamp().await?;
     for options in [optimistic(), optimistic().use_async_commit(), optimistic().try_one_pc()] {
         let mut txn = client.begin_with_options(options).await?;
-        assert!(txn.get(name("a")).await?.is_some());
-        txn.put(name("a"), "x".repeat(1000)).await?;
-        txn.delete(name("b")).await?;
-        assert_eq!(txn.get(name("b")).await?, None);
+        assert!(txn.get(to_key("a")).await?.is_some());
+        txn.put(to_key("a"), "x".repeat(1000)).await?;
+        txn.delete(to_key("b")).await?;
+        assert_eq!(txn.get(to_key("b")).await?, None);
         let commit_ts = txn.commit().await?.expect("a commit timestamp");
         assert!(commit_ts.version() > before.version());
         assert_eq!(get(client, "a").await?.map(|value| value.len()), Some(1000));
@@ -104,8 +102,8 @@ async fn snapshots(client: &TransactionClient) -> Result<()> {
         put(client, &[("b", "2")]).await?;
     }
     let mut old = client.snapshot(before, optimistic().read_only());
-    assert_eq!(old.get(name("a")).await?, Some(b"1".to_vec()));
-    assert_eq!(old.get(name("b")).await?, Some(b"1".to_vec()));
+    assert_eq!(old.get(to_key("a")).await?, Some(b"1".to_vec()));
+    assert_eq!(old.get(to_key("b")).await?, Some(b"1".to_vec()));
     Ok(())
 }
 
@@ -118,14 +116,14 @@ async fn conflicts(client: &TransactionClient) -> Result<()> {
     for options in [optimistic(), optimistic().use_async_commit(), optimistic().try_one_pc()] {
         let mut first = client.begin_with_options(options.clone()).await?;
         let mut second = client.begin_with_options(options).await?;
-        first.put(name("k"), "first").await?;
+        first.put(to_key("k"), "first").await?;
         // A transaction that has read nothing may be ordered after a commit at its own start timestamp, because this
         // client does not fetch a new timestamp before async commit or 1PC.
-        second.get(name("k")).await?;
-        second.put(name("k"), "second").await?;
-        second.put(name("other"), "second").await?;
+        second.get(to_key("k")).await?;
+        second.put(to_key("k"), "second").await?;
+        second.put(to_key("other"), "second").await?;
         first.commit().await?;
-        let error = refusal(second.commit().await)?;
+        let error = expect_error(second.commit().await)?;
         assert!(error.contains("WriteConflict"), "{error}");
         second.rollback().await?;
         assert_eq!(get(client, "k").await?.as_deref(), Some("first"));
@@ -142,12 +140,12 @@ fn insert_of_an_existing_key_fails() {
 async fn inserts(client: &TransactionClient) -> Result<()> {
     put(client, &[("k", "v")]).await?;
     let mut txn = client.begin_with_options(optimistic()).await?;
-    txn.insert(name("k"), "w").await?;
-    let error = refusal(txn.commit().await)?;
+    txn.insert(to_key("k"), "w").await?;
+    let error = expect_error(txn.commit().await)?;
     assert!(error.contains("AlreadyExist"), "{error}");
     txn.rollback().await?;
     let mut txn = client.begin_with_options(optimistic()).await?;
-    txn.insert(name("l"), "w").await?;
+    txn.insert(to_key("l"), "w").await?;
     txn.commit().await?;
     assert_eq!(get(client, "k").await?.as_deref(), Some("v"));
     assert_eq!(get(client, "l").await?.as_deref(), Some("w"));
@@ -164,13 +162,13 @@ async fn locked_reads(client: &TransactionClient) -> Result<()> {
     let mut one = client.begin_with_options(optimistic()).await?;
     let mut two = client.begin_with_options(optimistic()).await?;
     for (txn, own, other) in [(&mut one, "a", "b"), (&mut two, "b", "a")] {
-        assert_eq!(txn.get(name(other)).await?, Some(b"on call".to_vec()));
-        txn.lock_keys([name(other)]).await?;
-        txn.put(name(own), "home").await?;
+        assert_eq!(txn.get(to_key(other)).await?, Some(b"on call".to_vec()));
+        txn.lock_keys([to_key(other)]).await?;
+        txn.put(to_key(own), "home").await?;
     }
     one.commit().await?;
     // The second transaction locked a key that the first has changed.
-    refusal(two.commit().await)?;
+    expect_error(two.commit().await)?;
     two.rollback().await?;
     assert_eq!(get(client, "b").await?.as_deref(), Some("on call"));
     Ok(())
@@ -225,19 +223,19 @@ fn locks_of_a_dead_client_are_resolved() {
 async fn dead_clients(client: &TransactionClient) -> Result<()> {
     put(client, &[("a", "old"), ("aa", "old")]).await?;
     let mut txn = client.begin_with_options(optimistic()).await?;
-    txn.put(name("a"), "new").await?;
-    txn.put(name("aa"), "new").await?;
+    txn.put(to_key("a"), "new").await?;
+    txn.put(to_key("aa"), "new").await?;
     // Cancel the commit at various points.
     for micros in [0, 300, 1000, 2000, 3000, 5000] {
-        let mut txn = client.begin_with_options(impatient()).await?;
-        txn.put(name("a"), format!("{micros}")).await?;
-        txn.put(name("aa"), format!("{micros}")).await?;
+        let mut txn = client.begin_with_options(no_retries()).await?;
+        txn.put(to_key("a"), format!("{micros}")).await?;
+        txn.put(to_key("aa"), format!("{micros}")).await?;
         let _ = tokio::time::timeout(Duration::from_micros(micros), txn.commit()).await;
         drop(txn);
         let now = client.current_timestamp().await?;
         let read = async || {
             let mut snapshot = client.snapshot(now.clone(), optimistic().read_only());
-            let pairs = snapshot.batch_get([name("a"), name("aa")]).await?;
+            let pairs = snapshot.batch_get([to_key("a"), to_key("aa")]).await?;
             Ok::<_, Error>(pairs.map(|pair| pair.1).collect::<Vec<_>>())
         };
         let mut found = read().await;
@@ -276,15 +274,15 @@ fn pessimistic_lock_blocks_the_next_transaction() {
 async fn waits(client: &TransactionClient) -> Result<()> {
     put(client, &[("k", "old")]).await?;
     let mut first = client.begin_with_options(pessimistic()).await?;
-    assert_eq!(first.get_for_update(name("k")).await?, Some(b"old".to_vec()));
+    assert_eq!(first.get_for_update(to_key("k")).await?, Some(b"old".to_vec()));
     let started = Instant::now();
     let second = async {
         // Retry after a write conflict.
         loop {
             let mut txn = client.begin_with_options(pessimistic()).await?;
-            match txn.get_for_update(name("k")).await {
+            match txn.get_for_update(to_key("k")).await {
                 Ok(found) => {
-                    txn.put(name("k"), "newer").await?;
+                    txn.put(to_key("k"), "newer").await?;
                     txn.commit().await?;
                     return Ok((found, started.elapsed()));
                 }
@@ -299,7 +297,7 @@ async fn waits(client: &TransactionClient) -> Result<()> {
     };
     let commit = async {
         tokio::time::sleep(Duration::from_millis(300)).await;
-        first.put(name("k"), "new").await?;
+        first.put(to_key("k"), "new").await?;
         first.commit().await
     };
     let ((found, waited), _) = tokio::try_join!(second, commit)?;
@@ -315,11 +313,11 @@ fn deadlock_is_reported_to_one_transaction() {
         put(client, &[("a", "0"), ("b", "0")]).await?;
         let mut one = client.begin_with_options(pessimistic()).await?;
         let mut two = client.begin_with_options(pessimistic()).await?;
-        one.lock_keys([name("a")]).await?;
-        two.lock_keys([name("b")]).await?;
+        one.lock_keys([to_key("a")]).await?;
+        two.lock_keys([to_key("b")]).await?;
         let started = Instant::now();
         let first = async {
-            let locked = one.lock_keys([name("b")]).await;
+            let locked = one.lock_keys([to_key("b")]).await;
             if locked.is_err() {
                 one.rollback().await.expect("a rollback");
             }
@@ -327,7 +325,7 @@ fn deadlock_is_reported_to_one_transaction() {
         };
         let second = async {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            let locked = two.lock_keys([name("a")]).await;
+            let locked = two.lock_keys([to_key("a")]).await;
             if locked.is_err() {
                 two.rollback().await.expect("a rollback");
             }
@@ -360,7 +358,7 @@ async fn counts(client: &TransactionClient) -> Result<()> {
     for number in 0..CLIENTS {
         let client = client.clone();
         tasks.push(tokio::spawn(async move {
-            let own = name(&format!("rounds-{number}"));
+            let own = to_key(&format!("rounds-{number}"));
             for round in 1..=ROUNDS {
                 let started = Instant::now();
                 while let Err(error) = increment(&client, &own, round).await {
@@ -381,12 +379,12 @@ async fn increment(client: &TransactionClient, own: &Key, round: u32) -> Result<
     let round = round.to_string();
     let mut txn = client.begin_with_options(pessimistic()).await?;
     let done = async {
-        let value = txn.get_for_update(name("counter")).await?.expect("the key exists");
+        let value = txn.get_for_update(to_key("counter")).await?.expect("the key exists");
         if txn.get_for_update(own.clone()).await?.is_some_and(|recorded| recorded == round.as_bytes()) {
             return txn.rollback().await;
         }
         let next = String::from_utf8(value).expect("text").parse::<u32>().expect("a number") + 1;
-        txn.put(name("counter"), next.to_string()).await?;
+        txn.put(to_key("counter"), next.to_string()).await?;
         txn.put(own.clone(), round).await?;
         txn.commit().await.map(drop)
     }
@@ -410,8 +408,7 @@ fn bank_is_consistent_during_splits_and_migrations() {
 
 /// Adds leader transfers, peer removals and merges until `done`. Counts merged regions, and returns the number of
 /// accepted operators.
-//RENAME disturb add_operators
-fn disturb(cluster: &Cluster, done: &AtomicBool, merged: &AtomicU64) -> u64 {
+fn add_operators(cluster: &Cluster, done: &AtomicBool, merged: &AtomicU64) -> u64 {
     let (mut accepted, mut step, mut seen) = (0u64, 0usize, BTreeSet::new());
     while !done.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(200));
@@ -435,7 +432,7 @@ fn disturb(cluster: &Cluster, done: &AtomicBool, merged: &AtomicU64) -> u64 {
             (1, _) if peers.len() == 3 => json!({ "name": "remove-peer", "region_id": id, "store_id": store }),
             _ => json!({ "name": "transfer-leader", "region_id": id, "to_store_id": store }),
         };
-        accepted += u64::from(cluster.order(&operator));
+        accepted += u64::from(cluster.add_operator(&operator));
     }
     accepted
 }
@@ -445,7 +442,7 @@ fn while_regions_change<T>(cluster: &Cluster, test: impl AsyncFnOnce(&AtomicU64)
     let placed = || (0..3).map(|number| cluster.metric(number, "basalt_shard_snapshots_sent_total")).sum::<u64>();
     let (done, merged, placed_before) = (AtomicBool::new(false), AtomicU64::new(0), placed());
     let (result, accepted) = std::thread::scope(|scope| {
-        let operator_thread = scope.spawn(|| disturb(cluster, &done, &merged));
+        let operator_thread = scope.spawn(|| add_operators(cluster, &done, &merged));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| block_on(test(&merged))));
         done.store(true, Ordering::Relaxed);
         (result, operator_thread.join().expect("the operator thread"))
@@ -471,7 +468,7 @@ fn bank_is_consistent_during_transfers_and_merges() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
-        use_bank(client, stop).await
+        run_transfers(client, stop).await
     });
     println!("{transfers} transfers, {snapshots} snapshots");
     assert!(transfers > 50 && snapshots > 5, "{transfers} {snapshots}");
@@ -505,7 +502,7 @@ fn bank_is_consistent_while_nodes_are_killed() {
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
                 };
-                use_bank(client, stop).await
+                run_transfers(client, stop).await
             })
         });
         while !is_open.load(Ordering::Relaxed) && !bank.is_finished() {
@@ -527,7 +524,7 @@ async fn in_new_keyspace(pd: &str) -> TransactionClient {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let keyspace = format!("keyspace_{}", COUNT.fetch_add(1, Ordering::Relaxed));
     let post = |path: &str, body: &Value| -> Value {
-        let response = http::ask(pd, shared(), &http::post(path, body)).expect_ok(path);
+        let response = http::send(pd, shared(), &http::post(path, body)).expect_ok(path);
         serde_json::from_str(&response).expect("JSON")
     };
     tokio::task::block_in_place(|| {
@@ -537,45 +534,43 @@ async fn in_new_keyspace(pd: &str) -> TransactionClient {
         post("/pd/api/v1/regions/split", &json!({ "split_keys": [digits], "retry_limit": 1 }));
     });
     let config = Config::default().with_timeout(Duration::from_secs(10)).with_keyspace(&keyspace);
-    TransactionClient::new_with_config(vec![pd.to_string()], secured(config)).await.expect("a client")
+    TransactionClient::new_with_config(vec![pd.to_string()], with_shared_tls(config)).await.expect("a client")
 }
 
 /// Runs `test` in a new keyspace. After a transient error, starts over in another one.
-//RENAME anew with_retries
-async fn anew(pd: &str, test: impl AsyncFn(&TransactionClient) -> Result<()>) {
+async fn with_retries(pd: &str, test: impl AsyncFn(&TransactionClient) -> Result<()>) {
     const TRIES: u32 = 10;
     for _ in 0..TRIES {
         let Err(error) = test(&in_new_keyspace(pd).await).await else { return };
-        assert!(is_passing(&error), "{error:?}");
+        assert!(is_transient(&error), "{error:?}");
         println!("starting over after {error:?}");
     }
     panic!("all {TRIES} attempts had transient errors");
 }
 
 /// Runs the single-node scenarios in a loop, except the deadlock, whose outcome depends on leadership.
-//RENAME use_everything run_all_scenarios
-async fn use_everything(pd: &str) {
+async fn run_all_scenarios(pd: &str) {
     let done = AtomicBool::new(false);
     let scenarios = async {
         let mut rounds = 0;
         while !done.load(Ordering::Relaxed) {
-            anew(pd, snapshots).await;
-            anew(pd, conflicts).await;
-            anew(pd, inserts).await;
-            anew(pd, locked_reads).await;
-            anew(pd, scans).await;
-            anew(pd, waits).await;
-            anew(pd, counts).await;
-            anew(pd, many_keys).await;
-            anew(pd, async |client| large_transactions(client, 4_000).await).await;
-            anew(pd, dead_clients).await;
+            with_retries(pd, snapshots).await;
+            with_retries(pd, conflicts).await;
+            with_retries(pd, inserts).await;
+            with_retries(pd, locked_reads).await;
+            with_retries(pd, scans).await;
+            with_retries(pd, waits).await;
+            with_retries(pd, counts).await;
+            with_retries(pd, many_keys).await;
+            with_retries(pd, async |client| large_transactions(client, 4_000).await).await;
+            with_retries(pd, dead_clients).await;
             rounds += 1;
         }
         println!("{rounds} rounds");
     };
     // This scenario waits for a lock to expire, and reads nothing that the others' GC could remove.
     let slow_scenario = async {
-        anew(pd, requests_about_locks).await;
+        with_retries(pd, lock_maintenance).await;
         done.store(true, Ordering::Relaxed);
     };
     tokio::join!(scenarios, slow_scenario);
@@ -586,7 +581,7 @@ fn everything_works_on_three_nodes_while_regions_split_merge_and_move() {
     let cluster = Cluster::replicated(3, 1, KEYSPACES);
     while_regions_change(&cluster, async |merged| {
         for _ in 0..3 {
-            use_everything(&cluster.pd).await;
+            run_all_scenarios(&cluster.pd).await;
             if merged.load(Ordering::Relaxed) > 0 {
                 break;
             }
@@ -599,7 +594,7 @@ fn everything_works_on_three_nodes_while_nodes_are_killed() {
     let mut cluster = Cluster::replicated(3, 1, KEYSPACES);
     let pd = cluster.pd.clone();
     std::thread::scope(|scope| {
-        let user = scope.spawn(|| block_on(use_everything(&pd)));
+        let user = scope.spawn(|| block_on(run_all_scenarios(&pd)));
         while !user.is_finished() {
             kill_a_leader(&mut cluster);
             std::thread::sleep(Duration::from_secs(6));
@@ -622,8 +617,8 @@ fn destroyed_range_stays_deleted_on_every_store() {
         let client = client(&cluster.pd).await;
         put(&client, &[("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")]).await.expect("a commit");
         // Every replica has applied the puts after this.
-        cluster.compare();
-        client.unsafe_destroy_range(name("b")..name("d")).await.expect("every store destroys the range");
+        cluster.check_consistency();
+        client.unsafe_destroy_range(to_key("b")..to_key("d")).await.expect("every store destroys the range");
         check(&client).await;
     });
     for number in 0..3 {
@@ -631,7 +626,7 @@ fn destroyed_range_stays_deleted_on_every_store() {
         cluster.launch(number);
     }
     block_on(async { check(&client(&cluster.pd).await).await });
-    cluster.compare();
+    cluster.check_consistency();
 }
 
 #[test]
@@ -643,19 +638,19 @@ async fn many_keys(client: &TransactionClient) -> Result<()> {
     for (options, absent) in [(optimistic(), "x"), (pessimistic(), "y"), (pessimistic().use_async_commit(), "z")] {
         put(client, &[("a", "1"), ("b", "2"), ("c", "3")]).await?;
         let mut txn = client.begin_with_options(options).await?;
-        let found = txn.batch_get_for_update([name("a"), name("b"), name(absent)]).await?;
+        let found = txn.batch_get_for_update([to_key("a"), to_key("b"), to_key(absent)]).await?;
         let mut found = pairs(found.into_iter());
         found.sort();
         assert_eq!(found, [(b"a".to_vec(), b"1".to_vec()), (b"b".to_vec(), b"2".to_vec())]);
-        let changes = [Mutation::Put(name("a"), b"changed".to_vec()), Mutation::Delete(name("c"))];
+        let changes = [Mutation::Put(to_key("a"), b"changed".to_vec()), Mutation::Delete(to_key("c"))];
         txn.batch_mutate(changes).await?;
-        assert!(txn.key_exists(name("a")).await? && !txn.key_exists(name("c")).await?);
+        assert!(txn.key_exists(to_key("a")).await? && !txn.key_exists(to_key("c")).await?);
         txn.commit().await?;
         let now = client.current_timestamp().await?;
         let mut snapshot = client.snapshot(now, optimistic().read_only());
-        let keys = snapshot.scan_keys_reverse(name("a")..name("z"), 10).await?;
-        assert_eq!(keys.collect::<Vec<_>>(), [name("b"), name("a")]);
-        assert!(!snapshot.key_exists(name("c")).await?);
+        let keys = snapshot.scan_keys_reverse(to_key("a")..to_key("z"), 10).await?;
+        assert_eq!(keys.collect::<Vec<_>>(), [to_key("b"), to_key("a")]);
+        assert!(!snapshot.key_exists(to_key("c")).await?);
         assert_eq!(get(client, "a").await?.as_deref(), Some("changed"));
     }
     Ok(())
@@ -664,17 +659,16 @@ async fn many_keys(client: &TransactionClient) -> Result<()> {
 /// A client dies while holding pessimistic locks, and others remove them with explicit requests.
 #[test]
 fn locks_are_kept_alive_cleaned_up_and_resolved_on_request() {
-    with_client(2, "", async |client, _| requests_about_locks(client).await);
+    with_client(2, "", async |client, _| lock_maintenance(client).await);
 }
 
-//RENAME requests_about_locks lock_maintenance
-async fn requests_about_locks(client: &TransactionClient) -> Result<()> {
+async fn lock_maintenance(client: &TransactionClient) -> Result<()> {
     let locks = async |keys: &[&str]| {
         let options = pessimistic().heartbeat_option(HeartbeatOption::NoHeartbeat);
         let mut txn = client.begin_with_options(options).await?;
         // A lock may be granted before it is applied, so a scan could miss it. A second request waits for the apply.
         for _ in 0..2 {
-            txn.lock_keys(keys.iter().map(|key| name(key))).await?;
+            txn.lock_keys(keys.iter().map(|key| to_key(key))).await?;
         }
         Ok::<_, Error>(txn)
     };

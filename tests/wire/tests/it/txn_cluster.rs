@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::common::clients::{Clients, Place};
+use crate::common::clients::{Clients, Route};
 use crate::common::rpc::{Rpc, code};
 use crate::common::txn::{ACCOUNTS, account, open_bank};
 use crate::common::{block_on, bytes, pessimistic_bank, txn};
@@ -38,15 +38,14 @@ struct Client {
 }
 
 impl Client {
-    //RENAME place route
-    async fn place(&self, key: &[u8]) -> Place {
-        self.clients.place(&encoded(key)).await
+    async fn route(&self, key: &[u8]) -> Route {
+        self.clients.route(&encoded(key)).await
     }
 
     /// Calls `send` at the leader of `key` until it returns `Some`. `None` stands for a region error.
     async fn at_leader<A>(&self, key: &[u8], send: impl AsyncFn(&Rpc, Context) -> Option<A>) -> A {
         for _ in 0..TRIES {
-            let route = self.place(key).await;
+            let route = self.route(key).await;
             let context = Context { replica_read: false, ..route.context(route.leader) };
             if self.dead != Some(route.leader.store_id)
                 && let Some(response) = send(self.clients.store(route.leader), context).await
@@ -145,10 +144,9 @@ impl Client {
     }
 
     /// Reads at the first follower.
-    //RENAME get_beside_leader get_at_follower
-    async fn get_beside_leader(&self, key: &Bytes, ts: u64) -> kv::GetResponse {
+    async fn get_at_follower(&self, key: &Bytes, ts: u64) -> kv::GetResponse {
         for _ in 0..TRIES {
-            let route = self.place(key).await;
+            let route = self.route(key).await;
             let peer = route.followers().next().expect("a follower");
             let response = self.get(peer, route.context(peer), key, ts).await;
             if response.region_error.is_none() {
@@ -170,9 +168,9 @@ async fn spread_leaders(cluster: &Cluster, client: &Client, keys: usize) {
     // Keep the leader balancer from interfering.
     cluster.ctl(&["scheduler", "pause", "all", "600"]);
     for number in 0..keys {
-        let store = cluster.members[number % cluster.members.len()].store_id;
+        let store = cluster.nodes[number % cluster.nodes.len()].store_id;
         for round in 0.. {
-            let route = client.place(&key(number)).await;
+            let route = client.route(&key(number)).await;
             if route.leader.store_id == store {
                 break;
             }
@@ -189,8 +187,7 @@ async fn spread_leaders(cluster: &Cluster, client: &Client, keys: usize) {
 
 /// Creates a deadlock: transactions `first`, `first + 1`, … each hold one key and request the next, in a ring. Waiters
 /// retry after each timeout, as clients do. Returns the transaction that got the deadlock error, and the error.
-//RENAME close_circle create_deadlock
-async fn close_circle(client: &Rc<Client>, first: u64, count: usize) -> (u64, kv::Deadlock) {
+async fn create_deadlock(client: &Rc<Client>, first: u64, count: usize) -> (u64, kv::Deadlock) {
     for number in 0..count {
         client.lock(first + number as u64, &key(number), true).await.expect("no conflict");
     }
@@ -225,8 +222,7 @@ async fn close_circle(client: &Rc<Client>, first: u64, count: usize) -> (u64, kv
     victims.swap_remove(0)
 }
 
-//RENAME check_circle check_deadlock
-fn check_circle(first: u64, count: usize, txn: u64, found: &kv::Deadlock) {
+fn check_deadlock(first: u64, count: usize, txn: u64, found: &kv::Deadlock) {
     let number = |txn: u64| usize::try_from(txn - first).expect("a transaction of the cycle");
     let next = |txn: u64| first + (number(txn) as u64 + 1) % count as u64;
     let chain: Vec<_> = found.wait_chain.iter().map(|wait| (wait.txn, wait.wait_for_txn, wait.key.clone())).collect();
@@ -250,31 +246,31 @@ fn distributed_deadlocks_are_detected_and_described() {
         client.split(&(1..KEYS).map(key).collect::<Vec<_>>()).await;
         spread_leaders(&cluster, &client, KEYS).await;
         for (first, count) in [(1000, 2), (2000, 3), (3000, KEYS)] {
-            let (txn, found) = close_circle(&client, first, count).await;
-            check_circle(first, count, txn, &found);
+            let (txn, found) = create_deadlock(&client, first, count).await;
+            check_deadlock(first, count, txn, &found);
         }
-        only_the_first_regions_leader_takes_waits(&client).await;
+        check_detector_rpc(&client).await;
         // The detector follows the first region's leader.
-        let route = client.place(b"").await;
+        let route = client.route(b"").await;
         let follower = route.followers().next().expect("a follower").store_id;
         cluster.ctl(&["operator", "add", "transfer-leader", &route.region.id.to_string(), &follower.to_string()]);
-        let (txn, found) = close_circle(&client, 4000, KEYS).await;
-        check_circle(4000, KEYS, txn, &found);
+        let (txn, found) = create_deadlock(&client, 4000, KEYS).await;
+        check_deadlock(4000, KEYS, txn, &found);
     });
     block_on(async {
         // Kill the detector's node.
         let mut client = Client { clients: Clients::connect(&cluster).await, dead: None };
-        let leader = client.place(b"").await.leader.store_id;
+        let leader = client.route(b"").await.leader.store_id;
         client.dead = Some(leader);
         let client = Rc::new(client);
-        let number = cluster.members.iter().position(|node| node.store_id == leader).expect("a node");
+        let number = cluster.nodes.iter().position(|node| node.store_id == leader).expect("a node");
         cluster.kill(number);
         for number in 0..KEYS {
             client.lock(5000, &key(number), true).await.expect("the new leader grants the lock");
             client.unlock(5000, &key(number)).await;
         }
-        let (txn, found) = close_circle(&client, 6000, KEYS).await;
-        check_circle(6000, KEYS, txn, &found);
+        let (txn, found) = create_deadlock(&client, 6000, KEYS).await;
+        check_deadlock(6000, KEYS, txn, &found);
     });
 }
 
@@ -297,9 +293,8 @@ fn pessimistic_lock_survives_a_graceful_restart() {
 }
 
 /// Only the first region's leader accepts `Deadlock.Detect` streams.
-//RENAME only_the_first_regions_leader_takes_waits check_detector_rpc
-async fn only_the_first_regions_leader_takes_waits(client: &Client) {
-    let route = client.place(b"").await;
+async fn check_detector_rpc(client: &Client) {
+    let route = client.route(b"").await;
     let wait = |txn, wait_for_txn| deadlock::WaitForEntry { txn, wait_for_txn, key: bytes("k"), ..Default::default() };
     let detect = |entry| {
         use prost::Message as _;
@@ -308,7 +303,7 @@ async fn only_the_first_regions_leader_takes_waits(client: &Client) {
     for follower in route.followers() {
         let mut call = client.clients.store(follower).open("/deadlock.Deadlock/Detect", &[]).await;
         call.send(&detect(wait(1, 2)), false);
-        assert_eq!(call.end().await.code, code::FAILED_PRECONDITION);
+        assert_eq!(call.finish().await.code, code::FAILED_PRECONDITION);
     }
     let mut call = client.clients.store(route.leader).open("/deadlock.Deadlock/Detect", &[]).await;
     call.send(&detect(wait(1, 2)), false);
@@ -317,7 +312,7 @@ async fn only_the_first_regions_leader_takes_waits(client: &Client) {
     let response = <deadlock::DeadlockResponse as prost::Message>::decode(response).expect("a response");
     assert_eq!(response.entry, Some(wait(2, 1)));
     assert_eq!(response.wait_chain.iter().map(|wait| wait.txn).collect::<Vec<_>>(), [2, 1]);
-    assert_eq!(call.end().await.code, 0);
+    assert_eq!(call.finish().await.code, 0);
 }
 
 #[test]
@@ -330,21 +325,21 @@ fn follower_reads_are_repeatable() {
             let ts = round * 100;
             let value = round.to_string();
             client.prewrite(ts, &key, &value, false).await;
-            let locked = client.get_beside_leader(&key, ts + 1).await.error.and_then(|error| error.locked);
+            let locked = client.get_at_follower(&key, ts + 1).await.error.and_then(|error| error.locked);
             assert_eq!(locked.map(|lock| lock.lock_version), Some(ts), "round {round}");
             client.commit(ts, ts + 10, &key).await;
-            let read = client.get_beside_leader(&key, ts + 10).await;
+            let read = client.get_at_follower(&key, ts + 10).await;
             assert_eq!((read.error, read.value), (None, bytes(&value)), "round {round}");
-            let before = client.get_beside_leader(&key, ts + 9).await;
+            let before = client.get_at_follower(&key, ts + 9).await;
             assert_eq!(before.not_found, round == 1, "round {round}: {before:?}");
         }
         // After a follower read at 90000, no async commit may get a timestamp at or below it.
-        let read = client.get_beside_leader(&key, 90_000).await;
+        let read = client.get_at_follower(&key, 90_000).await;
         assert_eq!(read.error, None);
         let min_commit_ts = client.prewrite(80_000, &key, "later", true).await;
         assert!(min_commit_ts > 90_000, "{min_commit_ts}");
         // At a follower, a read at the maximum timestamp is blocked even by a primary lock.
-        let newest = client.get_beside_leader(&key, u64::MAX).await;
+        let newest = client.get_at_follower(&key, u64::MAX).await;
         assert!(newest.error.and_then(|error| error.locked).is_some());
     });
 }
@@ -358,7 +353,7 @@ fn check_leader_advances_a_followers_safe_ts() {
         let client = Client { clients: Clients::connect(&cluster).await, dead: None };
         client.prewrite(10, &key, "value", false).await;
         client.commit(10, 20, &key).await;
-        let route = client.place(&key).await;
+        let route = client.route(&key).await;
         let peer = route.followers().next().expect("a follower");
         let context = Context { replica_read: false, stale_read: true, ..route.context(peer) };
         let read = async |ts| client.get(peer, context.clone(), &key, ts).await;
@@ -388,7 +383,7 @@ fn check_leader_advances_a_followers_safe_ts() {
         assert!(store_safe_ts().await < safe_ts);
         for round in 0.. {
             // The leader may have changed meanwhile.
-            let leader = client.place(&key).await.leader.id;
+            let leader = client.route(&key).await.leader.id;
             // A safe timestamp ahead of PD must be ignored.
             check_at(safe_ts + (50_000 << 18), leader, epoch).await;
             if check(leader, epoch).await == [route.region.id] && store_safe_ts().await >= safe_ts {
@@ -405,16 +400,15 @@ fn check_leader_advances_a_followers_safe_ts() {
 
 #[test]
 fn stale_reads_need_no_leader_after_an_earlier_stale_read() {
-    read_the_past_alone("0s", true);
+    check_stale_reads_without_leader("0s", true);
 }
 
 #[test]
 fn stale_reads_need_no_leader_up_to_the_resolved_ts() {
-    read_the_past_alone("200ms", false);
+    check_stale_reads_without_leader("200ms", false);
 }
 
-//RENAME read_the_past_alone check_stale_reads_without_leader
-fn read_the_past_alone(resolve_every: &str, reads_before: bool) {
+fn check_stale_reads_without_leader(resolve_every: &str, reads_before: bool) {
     let mut cluster = Cluster::replicated(3, 1, &format!("[resolved-ts]\nadvance-ts-interval = \"{resolve_every}\"\n"));
     let key = bytes("past");
     let (route, peer, now) = block_on(async {
@@ -423,7 +417,7 @@ fn read_the_past_alone(resolve_every: &str, reads_before: bool) {
         client.commit(10, 20, &key).await;
         client.prewrite(30, &key, "new", false).await;
         client.commit(30, 40, &key).await;
-        let route = client.place(&key).await;
+        let route = client.route(&key).await;
         let peer = route.followers().next().expect("a follower");
         let context = Context { replica_read: false, stale_read: true, ..route.context(peer) };
         // The first stale reads contact the leader, and make the region's safe timestamp advance.
@@ -450,11 +444,11 @@ fn read_the_past_alone(resolve_every: &str, reads_before: bool) {
         (route, peer, now)
     });
     // Kill all nodes except that follower.
-    let others: Vec<usize> = (0..3).filter(|number| cluster.members[*number].store_id != peer.store_id).collect();
+    let others: Vec<usize> = (0..3).filter(|number| cluster.nodes[*number].store_id != peer.store_id).collect();
     others.into_iter().for_each(|number| cluster.kill(number));
     block_on(async {
-        let number = cluster.members.iter().position(|node| node.store_id == peer.store_id).expect("a node");
-        let address = cluster.members[number].address.parse().expect("an address");
+        let number = cluster.nodes.iter().position(|node| node.store_id == peer.store_id).expect("a node");
+        let address = cluster.nodes[number].address.parse().expect("an address");
         let store = Rpc::connect(address).await;
         let get = async |ts: u64, stale_read: bool| {
             let context = Context { replica_read: !stale_read, stale_read, ..route.context(peer) };
@@ -473,20 +467,18 @@ fn read_the_past_alone(resolve_every: &str, reads_before: bool) {
 }
 
 /// Requests a leader transfer for every region. Returns the number of accepted operators.
-//RENAME move_leaders transfer_leaders
-fn move_leaders(cluster: &Cluster) -> usize {
+fn transfer_leaders(cluster: &Cluster) -> usize {
     let regions = cluster.regions();
     let operators = regions.iter().filter_map(|region| {
         let peers = region["peers"].as_array()?;
         let other = peers.iter().map(|peer| &peer["store_id"]).find(|store| **store != region["leader"]["store_id"])?;
         Some(json!({ "name": "transfer-leader", "region_id": region["id"], "to_store_id": other }))
     });
-    operators.filter(|operator| cluster.order(operator)).count()
+    operators.filter(|operator| cluster.add_operator(operator)).count()
 }
 
 /// Kills the node with the most leaders while it has in-memory locks, and restarts it.
-//RENAME kill_a_holder_of_locks kill_node_with_locks
-fn kill_a_holder_of_locks(cluster: &mut Cluster) {
+fn kill_node_with_locks(cluster: &mut Cluster) {
     let mut holder = 0;
     wait_for("locks in memory", || {
         holder = cluster.with_most_leaders();
@@ -515,14 +507,14 @@ fn bank_loses_no_transfer_when_in_memory_locks_are_lost() {
         let faults = async {
             for _ in 0..KILLS {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                transferred += tokio::task::block_in_place(|| move_leaders(&cluster));
+                transferred += tokio::task::block_in_place(|| transfer_leaders(&cluster));
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                tokio::task::block_in_place(|| kill_a_holder_of_locks(&mut cluster));
+                tokio::task::block_in_place(|| kill_node_with_locks(&mut cluster));
             }
         };
-        let stats = pessimistic_bank::use_bank(bank, faults).await;
+        let stats = pessimistic_bank::run_transfers(bank, faults).await;
         println!("{KILLS} kills, {transferred} leader transfers: {stats:?}");
-        assert!(transferred > KILLS && stats.transfers > 50 && stats.looks > 5, "{transferred} {stats:?}");
+        assert!(transferred > KILLS && stats.transfers > 50 && stats.snapshots > 5, "{transferred} {stats:?}");
     });
-    cluster.compare();
+    cluster.check_consistency();
 }

@@ -20,13 +20,12 @@ const TRIES: usize = 120;
 /// over, and clients that started waiting together time out together.
 const DISPLACEMENT_MAX: usize = 50;
 
-//RENAME Hot HotKey
-struct Hot {
+struct HotKey {
     key: Bytes,
     context: kv::Context,
 }
 
-impl Hot {
+impl HotKey {
     async fn lock(&self, store: &Rpc, start_ts: u64) -> bool {
         let mut mutation = kv::Mutation { key: self.key.clone(), ..Default::default() };
         mutation.set_op(kv::Op::PessimisticLock);
@@ -74,7 +73,7 @@ fn waiters_acquire_a_hot_key_oldest_first() {
         for _ in 0..CONNECTIONS {
             stores.push(Rpc::connect(node.cluster.address).await);
         }
-        let hot = Rc::new(Hot { key, context });
+        let hot = Rc::new(HotKey { key, context });
         assert!(hot.lock(&stores[0], 1).await, "the key must be free");
         let (order, holders, all) = (Rc::new(RefCell::new(Vec::new())), Rc::new(Cell::new(0)), LocalSet::new());
         for client in 0..CLIENTS {

@@ -11,13 +11,12 @@ use super::bytes;
 use super::rpc::Rpc;
 
 /// A region and its leader, as reported by PD.
-//RENAME Place Route
-pub(crate) struct Place {
+pub(crate) struct Route {
     pub(crate) region: metapb::Region,
     pub(crate) leader: metapb::Peer,
 }
 
-impl Place {
+impl Route {
     pub(crate) fn context(&self, peer: metapb::Peer) -> Context {
         Context {
             region_id: self.region.id,
@@ -46,7 +45,7 @@ impl Clients {
         let members: pdpb::GetMembersResponse = pd.pd("GetMembers", &pdpb::GetMembersRequest::default()).await;
         let cluster_id = members.header.expect("a header").cluster_id;
         let mut stores = Vec::new();
-        for node in &cluster.members {
+        for node in &cluster.nodes {
             let address = node.address.parse().expect("an address");
             stores.push((node.store_id, Rpc::connect(address).await));
         }
@@ -57,12 +56,11 @@ impl Clients {
         &self.stores.iter().find(|(store, _)| *store == peer.store_id).expect("a store of the cluster").1
     }
 
-    //RENAME place route
-    pub(crate) async fn place(&self, key: &[u8]) -> Place {
+    pub(crate) async fn route(&self, key: &[u8]) -> Route {
         let header = Some(pdpb::RequestHeader { cluster_id: self.cluster_id, ..Default::default() });
         let request = pdpb::GetRegionRequest { header, region_key: bytes(key), ..Default::default() };
         let response: pdpb::GetRegionResponse = self.pd.pd("GetRegion", &request).await;
-        Place { region: response.region.expect("a region for every key"), leader: response.leader.expect("a leader") }
+        Route { region: response.region.expect("a region for every key"), leader: response.leader.expect("a leader") }
     }
 
     /// Returns a timestamp from PD.
@@ -77,9 +75,9 @@ impl Clients {
     }
 
     /// Puts at the current leader and returns the route that succeeded.
-    pub(crate) async fn put(&self, key: &[u8], value: &[u8]) -> Place {
+    pub(crate) async fn put(&self, key: &[u8], value: &[u8]) -> Route {
         for _ in 0..500 {
-            let route = self.place(key).await;
+            let route = self.route(key).await;
             let context = Some(route.context(route.leader));
             let request = kv::RawPutRequest { context, key: bytes(key), value: bytes(value), ..Default::default() };
             let response: kv::RawPutResponse = self.store(route.leader).tikv("RawPut", &request).await;

@@ -8,7 +8,7 @@ pub(crate) mod storage;
 pub(crate) mod sync_trace;
 pub(crate) mod txn;
 
-use basalt_wire::process::{DevCluster, Start, config_file};
+use basalt_wire::process::{DevCluster, DevOptions, config_file};
 use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::{errorpb, metapb, pdpb};
@@ -31,7 +31,7 @@ pub(crate) struct Node {
 pub(crate) fn start(cores: usize, io: &str, config: &str, flags: &[&str]) -> (DevCluster, tempfile::TempDir) {
     let dir = tempfile::tempdir().expect("a directory");
     let config = config_file(dir.path(), config);
-    let start = Start {
+    let start = DevOptions {
         data_dir: dir.path().join("data"),
         cores,
         io: io.into(),

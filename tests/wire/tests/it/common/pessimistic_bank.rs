@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use base::Prng;
 use tikv_client::{Error, Result, Transaction, TransactionClient};
 
-use super::txn::{ACCOUNTS, OPENING_BALANCE, account, balance, count, keep_looking, last_look, pessimistic};
+use super::txn::{ACCOUNTS, OPENING_BALANCE, account, balance, count, final_balances, pessimistic, spawn_readers};
 
 const CLIENTS: u64 = 6;
 /// The longest that a client may go without a transfer. It is below `tikv-client`'s 20 s lock TTL, which a waiter on a
@@ -25,18 +25,15 @@ struct Transfer {
 }
 
 /// One client's record of its transfers.
-//RENAME Ledger TransferLog
-struct Ledger {
+struct TransferLog {
     /// Key of a counter that each transfer increments in its own transaction.
     key: Vec<u8>,
     /// Number of committed transfers.
     transfers: i64,
     /// Net change of each account.
-    //RENAME moved deltas
-    moved: Vec<i64>,
+    deltas: Vec<i64>,
     /// The transfer whose commit has an unknown outcome.
-    //RENAME doubt undetermined
-    doubt: Option<Transfer>,
+    undetermined: Option<Transfer>,
     retries: u64,
     /// The longest time between two transfers.
     longest: Duration,
@@ -44,34 +41,31 @@ struct Ledger {
 
 /// Results of [`run_transfers`].
 #[derive(Debug)]
-//RENAME Used BankStats
-pub(crate) struct Used {
+pub(crate) struct BankStats {
     pub(crate) transfers: i64,
     /// Attempts that failed or whose response was lost.
     pub(crate) retries: u64,
     /// Number of snapshot reads of all accounts.
-    //RENAME looks snapshots
-    pub(crate) looks: u64,
+    pub(crate) snapshots: u64,
     /// The longest that a client went without a transfer.
     pub(crate) longest: Duration,
 }
 
-impl Ledger {
-    fn new(client: u64) -> Ledger {
-        Ledger {
+impl TransferLog {
+    fn new(client: u64) -> TransferLog {
+        TransferLog {
             key: format!("transfers-{client}").into_bytes(),
             transfers: 0,
-            moved: vec![0; ACCOUNTS as usize],
-            doubt: None,
+            deltas: vec![0; ACCOUNTS as usize],
+            undetermined: None,
             retries: 0,
             longest: Duration::ZERO,
         }
     }
 
     /// Resolves the undetermined transfer, given the stored transfer counter.
-    //RENAME settle resolve
-    fn settle(&mut self, counted: i64) {
-        let undetermined = self.doubt.take();
+    fn resolve(&mut self, counted: i64) {
+        let undetermined = self.undetermined.take();
         if counted == self.transfers {
             return;
         }
@@ -79,8 +73,8 @@ impl Ledger {
             panic!("{} transfers were committed, but the counter is {counted}", self.transfers);
         };
         self.transfers = counted;
-        self.moved[from] -= amount;
-        self.moved[to] += amount;
+        self.deltas[from] -= amount;
+        self.deltas[to] += amount;
     }
 
     async fn transfer(&mut self, client: &TransactionClient, transfer: Transfer) -> Result<()> {
@@ -100,7 +94,7 @@ impl Ledger {
         let Transfer { from, to, amount } = transfer;
         // Only this client writes the counter, so its value shows whether the last transfer committed.
         let counted = txn.get_for_update(self.key.clone()).await?;
-        self.settle(counted.map_or(0, |value| balance(&value)));
+        self.resolve(counted.map_or(0, |value| balance(&value)));
         let (source, target) = lock(txn, transfer).await?;
         txn.put(self.key.clone(), (self.transfers + 1).to_string()).await?;
         txn.put(account(from as u32), (source - amount).to_string()).await?;
@@ -110,9 +104,9 @@ impl Ledger {
         if lock(txn, transfer).await? != (source, target) {
             return Err(Error::StringError("a lock was lost, and another transaction changed the key".into()));
         }
-        self.doubt = Some(transfer);
+        self.undetermined = Some(transfer);
         txn.commit().await?;
-        self.settle(self.transfers + 1);
+        self.resolve(self.transfers + 1);
         Ok(())
     }
 }
@@ -125,10 +119,9 @@ async fn lock(txn: &mut Transaction, Transfer { from, to, .. }: Transfer) -> Res
 }
 
 /// Transfers money until `done` is set and the outcome of every transfer is known.
-//RENAME keep_moving transfer_loop
-async fn keep_moving(client: TransactionClient, number: u64, done: Arc<AtomicBool>) -> Ledger {
-    let (mut log, mut prng, mut last) = (Ledger::new(number), Prng::new(number), Instant::now());
-    while !done.load(Ordering::Relaxed) || log.doubt.is_some() {
+async fn transfer_loop(client: TransactionClient, number: u64, done: Arc<AtomicBool>) -> TransferLog {
+    let (mut log, mut prng, mut last) = (TransferLog::new(number), Prng::new(number), Instant::now());
+    while !done.load(Ordering::Relaxed) || log.undetermined.is_some() {
         let from = prng.below(u64::from(ACCOUNTS) - 1);
         let to = prng.range(from + 1, ACCOUNTS.into()) as usize;
         let transfer = Transfer { from: from as usize, to, amount: prng.below(100) as i64 - 50 };
@@ -150,23 +143,22 @@ async fn keep_moving(client: TransactionClient, number: u64, done: Arc<AtomicBoo
 ///
 /// # Panics
 /// If a snapshot has the wrong total, a transfer is lost, or a client makes no progress.
-//RENAME use_bank run_transfers
-pub(crate) async fn use_bank(client: TransactionClient, stop: impl Future<Output = ()>) -> Used {
+pub(crate) async fn run_transfers(client: TransactionClient, stop: impl Future<Output = ()>) -> BankStats {
     let done = Arc::new(AtomicBool::new(false));
-    let readers = keep_looking(&client, &done);
-    let clients = (0..CLIENTS).map(|number| tokio::spawn(keep_moving(client.clone(), number, done.clone())));
+    let readers = spawn_readers(&client, &done);
+    let clients = (0..CLIENTS).map(|number| tokio::spawn(transfer_loop(client.clone(), number, done.clone())));
     let clients: Vec<_> = clients.collect();
     stop.await;
     done.store(true, Ordering::Relaxed);
     let mut expected = vec![OPENING_BALANCE; ACCOUNTS as usize];
-    let mut stats = Used { transfers: 0, retries: 0, looks: count(readers).await, longest: Duration::ZERO };
+    let mut stats = BankStats { transfers: 0, retries: 0, snapshots: count(readers).await, longest: Duration::ZERO };
     for client in clients {
         let log = client.await.expect("a bank task");
-        expected.iter_mut().zip(&log.moved).for_each(|(balance, delta)| *balance += delta);
+        expected.iter_mut().zip(&log.deltas).for_each(|(balance, delta)| *balance += delta);
         stats.transfers += log.transfers;
         stats.retries += log.retries;
         stats.longest = stats.longest.max(log.longest);
     }
-    assert_eq!(last_look(&client, false).await, expected, "balances must match the transfer logs");
+    assert_eq!(final_balances(&client, false).await, expected, "balances must match the transfer logs");
     stats
 }

@@ -24,8 +24,7 @@ pub(crate) fn value(i: u32, round: u32) -> Vec<u8> {
 /// Writes keys in rounds, which causes splits and migrations, while other tasks read them.
 ///
 /// `regions` returns the number of regions known to PD, or its peak if regions merge.
-//RENAME use_everything exercise_api
-pub(crate) async fn use_everything(pd: &str, keys: u32, regions: impl Fn() -> u64) {
+pub(crate) async fn exercise_api(pd: &str, keys: u32, regions: impl Fn() -> u64) {
     let client = Arc::new(client(pd).await.with_atomic_for_cas());
     let plain = Arc::new(self::client(pd).await);
     let done = Arc::new(AtomicBool::new(false));

@@ -24,8 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The gRPC status of a finished call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-//RENAME Failure Status
-pub(crate) struct Failure {
+pub(crate) struct Status {
     pub(crate) code: u32,
     pub(crate) message: String,
 }
@@ -40,15 +39,12 @@ pub(crate) struct Rpc {
 pub(crate) struct Call {
     requests: SendStream<Bytes>,
     response: Option<ResponseFuture>,
-    //RENAME answers body
-    answers: Option<RecvStream>,
+    body: Option<RecvStream>,
     received: BytesMut,
-    //RENAME failure status
-    failure: Option<Failure>,
+    status: Option<Status>,
 }
 
-//RENAME patiently with_timeout
-async fn patiently<T>(future: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, future).await.expect("a response within a minute")
 }
 
@@ -61,11 +57,10 @@ pub(crate) fn framed(message: &[u8]) -> Bytes {
     out.freeze()
 }
 
-//RENAME status parse_status
-fn status(headers: &HeaderMap) -> Option<Failure> {
+fn parse_status(headers: &HeaderMap) -> Option<Status> {
     let text = |name| headers.get(name).map(|value| value.to_str().expect("ASCII").to_string());
     let code = text("grpc-status")?.parse().expect("a number");
-    Some(Failure { code, message: percent_decoded(&text("grpc-message").unwrap_or_default()) })
+    Some(Status { code, message: percent_decoded(&text("grpc-message").unwrap_or_default()) })
 }
 
 fn percent_decoded(text: &str) -> String {
@@ -86,7 +81,7 @@ impl Rpc {
         socket.set_nodelay(true).expect("a socket");
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(16 << 20).initial_connection_window_size(64 << 20);
-        let (requests, connection) = patiently(builder.handshake(socket)).await.expect("the HTTP/2 handshake");
+        let (requests, connection) = with_timeout(builder.handshake(socket)).await.expect("the HTTP/2 handshake");
         tokio::spawn(connection);
         Rpc { requests }
     }
@@ -100,18 +95,18 @@ impl Rpc {
             request = request.header(*name, *value);
         }
         let request = request.body(()).expect("a request");
-        let mut ready = patiently(self.requests.clone().ready()).await.expect("the connection is open");
+        let mut ready = with_timeout(self.requests.clone().ready()).await.expect("the connection is open");
         let (response, requests) = ready.send_request(request, false).expect("a stream");
-        Call { requests, response: Some(response), answers: None, received: BytesMut::new(), failure: None }
+        Call { requests, response: Some(response), body: None, received: BytesMut::new(), status: None }
     }
 
     /// Makes a unary call with an encoded request.
-    pub(crate) async fn bytes(&self, path: &str, body: &[u8], headers: &[(&str, &str)]) -> Result<Bytes, Failure> {
+    pub(crate) async fn bytes(&self, path: &str, body: &[u8], headers: &[(&str, &str)]) -> Result<Bytes, Status> {
         let mut call = self.open(path, headers).await;
         call.send(body, true);
         let response = call.next().await;
-        match call.end().await {
-            Failure { code: 0, .. } => Ok(response.expect("a response before status OK")),
+        match call.finish().await {
+            Status { code: 0, .. } => Ok(response.expect("a response before status OK")),
             failure => Err(failure),
         }
     }
@@ -120,7 +115,7 @@ impl Rpc {
         &self,
         path: &str,
         request: &impl prost::Message,
-    ) -> Result<A, Failure> {
+    ) -> Result<A, Status> {
         let response = self.bytes(path, &request.encode_to_vec(), &[]).await?;
         Ok(A::decode(response).expect("a response of the expected type"))
     }
@@ -154,7 +149,7 @@ impl Call {
 
     /// Returns the next message, or `None` at the end of the call.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
-        patiently(self.next_message()).await
+        with_timeout(self.next_message()).await
     }
 
     async fn next_message(&mut self) -> Option<Bytes> {
@@ -176,21 +171,21 @@ impl Call {
 
     /// Receives more bytes. Returns false at the end of the call.
     async fn receive(&mut self) -> bool {
-        if self.failure.is_some() {
+        if self.status.is_some() {
             return false;
         }
         if let Some(response) = self.response.take() {
             match response.await {
                 Ok(response) => {
                     assert_eq!(response.status(), 200);
-                    self.failure = status(response.headers());
-                    self.answers = Some(response.into_body());
+                    self.status = parse_status(response.headers());
+                    self.body = Some(response.into_body());
                 }
-                Err(error) => self.failure = Some(broken(&error)),
+                Err(error) => self.status = Some(h2_status(&error)),
             }
-            return self.failure.is_none();
+            return self.status.is_none();
         }
-        let body = self.answers.as_mut().expect("there was a response");
+        let body = self.body.as_mut().expect("there was a response");
         match body.data().await {
             Some(Ok(data)) => {
                 drop(body.flow_control().release_capacity(data.len()));
@@ -198,14 +193,14 @@ impl Call {
                 true
             }
             Some(Err(error)) => {
-                self.failure = Some(broken(&error));
+                self.status = Some(h2_status(&error));
                 false
             }
             None => {
                 let trailers = body.trailers().await;
-                self.failure = Some(match trailers {
-                    Ok(trailers) => trailers.as_ref().and_then(status).expect("a call ends with its status"),
-                    Err(error) => broken(&error),
+                self.status = Some(match trailers {
+                    Ok(trailers) => trailers.as_ref().and_then(parse_status).expect("a call ends with its status"),
+                    Err(error) => h2_status(&error),
                 });
                 false
             }
@@ -213,16 +208,14 @@ impl Call {
     }
 
     /// Drains the call and returns its status.
-    //RENAME end finish
-    pub(crate) async fn end(&mut self) -> Failure {
+    pub(crate) async fn finish(&mut self) -> Status {
         while self.next().await.is_some() {}
-        self.failure.clone().expect("set at the end")
+        self.status.clone().expect("set at the end")
     }
 }
 
 /// Maps an HTTP/2 error to a pseudo status code: 1000 plus h2's reason.
-//RENAME broken h2_status
-fn broken(error: &h2::Error) -> Failure {
+fn h2_status(error: &h2::Error) -> Status {
     let reason = error.reason().map_or(999, u32::from);
-    Failure { code: 1000 + reason, message: error.to_string() }
+    Status { code: 1000 + reason, message: error.to_string() }
 }

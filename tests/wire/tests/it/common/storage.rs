@@ -51,8 +51,7 @@ pub(crate) enum Api {
 
 /// Why a request failed.
 #[derive(Debug)]
-//RENAME Refused RequestError
-pub(crate) enum Refused {
+pub(crate) enum RequestError {
     Region(Box<errorpb::Error>),
     Status,
 }
@@ -65,28 +64,27 @@ struct AnyResponse {
 }
 
 /// Sends a request to the leader of `key`, and retries on temporary region errors.
-//RENAME try_ask try_send
-pub(crate) fn try_ask<Q: Message, A: Message + Default>(
+pub(crate) fn try_send<Q: Message, A: Message + Default>(
     cluster: &Cluster,
     api: Api,
     key: &[u8],
     method: &str,
     request: impl Fn(Option<Context>) -> Q,
-) -> Result<A, Refused> {
+) -> Result<A, RequestError> {
     let region_key = if api == Api::Raw { key.to_vec() } else { memcomparable(key) };
     let api_version = if api == Api::RawV2 { kv::ApiVersion::V2 } else { kv::ApiVersion::V1 }.into();
     block_on(async {
         let clients = Clients::connect(cluster).await;
         for _ in 0..1000 {
-            let route = clients.place(&region_key).await;
+            let route = clients.route(&region_key).await;
             let body = request(Some(Context { api_version, ..route.context(route.leader) })).encode_to_vec();
             let response = clients.store(route.leader).bytes(&format!("/tikvpb.Tikv/{method}"), &body, &[]).await;
             let response = response.inspect_err(|status| println!("{method}: {status:?}"));
-            let response = response.map_err(|_| Refused::Status)?;
+            let response = response.map_err(|_| RequestError::Status)?;
             match AnyResponse::decode(response.clone()).expect("a response").region_error {
                 None => return Ok(A::decode(response).expect("a response")),
                 Some(error) if is_temporary(&error) => tokio::time::sleep(Duration::from_millis(20)).await,
-                Some(error) => return Err(Refused::Region(Box::new(error))),
+                Some(error) => return Err(RequestError::Region(Box::new(error))),
             }
         }
         panic!("no leader serves {method}");
@@ -103,19 +101,18 @@ fn is_temporary(error: &errorpb::Error) -> bool {
 }
 
 /// Like [`try_send`], for a request that must succeed.
-//RENAME ask send
-pub(crate) fn ask<Q: Message, A: Message + Default>(
+pub(crate) fn send<Q: Message, A: Message + Default>(
     cluster: &Cluster,
     api: Api,
     key: &[u8],
     method: &str,
     request: impl Fn(Option<Context>) -> Q,
 ) -> A {
-    try_ask(cluster, api, key, method, request).unwrap_or_else(|error| panic!("{method}: {error:?}"))
+    try_send(cluster, api, key, method, request).unwrap_or_else(|error| panic!("{method}: {error:?}"))
 }
 
 /// Puts raw keys of one region, 1 MiB at a time. A `ttl` of 0 means no expiry.
-pub(crate) fn try_fill(cluster: &Cluster, api: Api, numbers: Range<u32>, ttl: u64) -> Result<(), Refused> {
+pub(crate) fn try_fill(cluster: &Cluster, api: Api, numbers: Range<u32>, ttl: u64) -> Result<(), RequestError> {
     try_fill_with(cluster, api, numbers, ttl, value)
 }
 
@@ -126,12 +123,12 @@ pub(crate) fn try_fill_with(
     numbers: Range<u32>,
     ttl: u64,
     value: impl Fn(u32) -> Bytes,
-) -> Result<(), Refused> {
+) -> Result<(), RequestError> {
     for first in numbers.clone().step_by(KEYS_PER_MIB as usize) {
         let pair = |number| kv::KvPair { key: key(number), value: value(number), ..Default::default() };
         let pairs: Vec<_> = (first..numbers.end.min(first + KEYS_PER_MIB)).map(pair).collect();
         let ttls = if ttl == 0 { Vec::new() } else { vec![ttl; pairs.len()] };
-        let response: kv::RawBatchPutResponse = try_ask(cluster, api, &key(first), "RawBatchPut", |context| {
+        let response: kv::RawBatchPutResponse = try_send(cluster, api, &key(first), "RawBatchPut", |context| {
             kv::RawBatchPutRequest { context, pairs: pairs.clone(), ttls: ttls.clone(), ..Default::default() }
         })?;
         assert_eq!(response.error, "");
@@ -148,7 +145,7 @@ pub(crate) fn fill(cluster: &Cluster, numbers: Range<u32>) {
 pub(crate) fn check_values(cluster: &Cluster, api: Api, numbers: Range<u32>) {
     for first in numbers.clone().step_by(KEYS_PER_MIB as usize) {
         let part = first..numbers.end.min(first + KEYS_PER_MIB);
-        let response: kv::RawBatchGetResponse = ask(cluster, api, &key(first), "RawBatchGet", |context| {
+        let response: kv::RawBatchGetResponse = send(cluster, api, &key(first), "RawBatchGet", |context| {
             kv::RawBatchGetRequest { context, keys: part.clone().map(key).collect(), ..Default::default() }
         });
         let found = response.pairs.into_iter().map(|pair| (pair.key, pair.value));
@@ -164,7 +161,7 @@ pub(crate) fn restart(cluster: &mut Cluster, number: usize) {
 
 /// Returns the SST files of a node with one shard.
 pub(crate) fn sst_files(cluster: &Cluster, number: usize) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(cluster.members[number].data_dir.join("shard-000/engine")).expect("a directory");
+    let entries = std::fs::read_dir(cluster.nodes[number].data_dir.join("shard-000/engine")).expect("a directory");
     let paths = entries.map(|entry| entry.expect("an entry").path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == "sst")).collect()
 }

@@ -11,8 +11,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 /// Traces one node's log writes until the node exits.
-//RENAME Syncs SyncTracer
-pub(crate) struct Syncs {
+pub(crate) struct SyncTracer {
     shared: Arc<Shared>,
     tracers: Vec<std::thread::JoinHandle<()>>,
 }
@@ -101,10 +100,9 @@ fn ring_entries(pid: u32, ring: u64) -> Vec<BTreeMap<String, String>> {
     info.lines().filter(|line| line.contains("user_data:")).map(entry).collect()
 }
 
-impl Syncs {
+impl SyncTracer {
     /// Attaches to the log-writing threads of a descendant process.
-    //RENAME follow attach
-    pub(crate) fn follow(pid: u32) -> Syncs {
+    pub(crate) fn attach(pid: u32) -> SyncTracer {
         let shared = Arc::new(Shared::default());
         let (attached, is_attached) = mpsc::channel();
         let mut tracers = Vec::new();
@@ -117,12 +115,11 @@ impl Syncs {
         for _ in &tracers {
             is_attached.recv_timeout(Duration::from_secs(60)).expect("the thread is traced");
         }
-        Syncs { shared, tracers }
+        SyncTracer { shared, tracers }
     }
 
     /// Returns the number of completed durable writes.
-    //RENAME done completed
-    pub(crate) fn done(&self) -> u64 {
+    pub(crate) fn completed(&self) -> u64 {
         self.shared.done.load(Ordering::SeqCst)
     }
 
@@ -144,8 +141,7 @@ impl Syncs {
     }
 
     /// Joins the tracer threads. Call this after the process has exited.
-    //RENAME end join
-    pub(crate) fn end(self) {
+    pub(crate) fn join(self) {
         for tracer in self.tracers {
             tracer.join().expect("no panic");
         }
@@ -202,7 +198,7 @@ fn trace(pid: u32, thread: libc::pid_t, shared: &Shared, attached: &mpsc::Sender
         }
         let mut signal = 0;
         match libc::WSTOPSIG(status) {
-            SYSCALL_STOP => look(pid, thread, shared, &mut state),
+            SYSCALL_STOP => on_syscall_stop(pid, thread, shared, &mut state),
             _ if status >> 16 == EVENT_STOP => {}
             other => signal = other,
         }
@@ -212,8 +208,7 @@ fn trace(pid: u32, thread: libc::pid_t, shared: &Shared, attached: &mpsc::Sender
 }
 
 /// Handles a stop at the entry or exit of a system call.
-//RENAME look on_syscall_stop
-fn look(pid: u32, thread: libc::pid_t, shared: &Shared, state: &mut ThreadState) {
+fn on_syscall_stop(pid: u32, thread: libc::pid_t, shared: &Shared, state: &mut ThreadState) {
     let mut info = std::mem::MaybeUninit::<libc::ptrace_syscall_info>::zeroed();
     let size = size_of::<libc::ptrace_syscall_info>();
     if ptrace(libc::PTRACE_GET_SYSCALL_INFO, thread, size, info.as_mut_ptr() as usize).is_err() {

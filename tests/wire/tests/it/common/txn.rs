@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use basalt_wire::certificates::secured;
+use basalt_wire::certificates::with_shared_tls;
 use base::Prng;
 use tikv_client::transaction::ResolveLocksOptions;
 use tikv_client::{CheckLevel, Config, Key, KvPair, RetryOptions, Transaction, TransactionClient, TransactionOptions};
@@ -18,7 +18,7 @@ const SNAPSHOT_TRIES: u32 = 20;
 
 /// Connects a transaction client through the PD at `pd`.
 pub(crate) async fn client(pd: &str) -> TransactionClient {
-    let config = secured(Config::default().with_timeout(Duration::from_secs(10)));
+    let config = with_shared_tls(Config::default().with_timeout(Duration::from_secs(10)));
     TransactionClient::new_with_config(vec![pd.to_string()], config).await.expect("a client")
 }
 
@@ -33,8 +33,7 @@ pub(crate) fn pessimistic() -> TransactionOptions {
 }
 
 /// Selects a commit protocol by number.
-//RENAME style commit_protocol
-fn style(number: u64) -> TransactionOptions {
+fn commit_protocol(number: u64) -> TransactionOptions {
     match number % 4 {
         0 => optimistic(),
         1 => optimistic().use_async_commit(),
@@ -58,7 +57,7 @@ pub(crate) fn pairs(found: impl Iterator<Item = KvPair>) -> Vec<(Vec<u8>, Vec<u8
 /// Opens all accounts in transactions of ten.
 pub(crate) async fn open_bank(client: &TransactionClient) {
     for first in (0..ACCOUNTS).step_by(10) {
-        let mut txn = client.begin_with_options(style(u64::from(first))).await.expect("a transaction");
+        let mut txn = client.begin_with_options(commit_protocol(u64::from(first))).await.expect("a transaction");
         for i in first..first + 10 {
             txn.put(account(i), OPENING_BALANCE.to_string()).await.expect("buffered");
         }
@@ -73,7 +72,7 @@ async fn transfer(client: &TransactionClient, prng: &mut Prng) -> tikv_client::R
         return Ok(());
     }
     let amount = prng.below(50) as i64;
-    let mut txn = client.begin_with_options(style(prng.next_u64())).await?;
+    let mut txn = client.begin_with_options(commit_protocol(prng.next_u64())).await?;
     let result = move_money(&mut txn, from, to, amount).await;
     if result.is_err() {
         // Other transactions resolve any locks that remain.
@@ -91,8 +90,7 @@ async fn move_money(txn: &mut Transaction, from: u32, to: u32, amount: i64) -> t
 }
 
 /// Reads all balances in one snapshot and checks their total. Returns `None` if the read fails.
-//RENAME look read_balances
-async fn look(client: &TransactionClient, reverse: bool) -> Option<Vec<i64>> {
+async fn read_balances(client: &TransactionClient, reverse: bool) -> Option<Vec<i64>> {
     let now = client.current_timestamp().await.ok()?;
     let mut snapshot = client.snapshot(now, optimistic().read_only());
     let range = account(0)..account(ACCOUNTS);
@@ -110,14 +108,13 @@ async fn look(client: &TransactionClient, reverse: bool) -> Option<Vec<i64>> {
 }
 
 /// Spawns a forward and a reverse reader of all accounts. Each runs until `done` and returns its number of snapshots.
-//RENAME keep_looking spawn_readers
-pub(super) fn keep_looking(client: &TransactionClient, done: &Arc<AtomicBool>) -> [JoinHandle<u64>; 2] {
+pub(super) fn spawn_readers(client: &TransactionClient, done: &Arc<AtomicBool>) -> [JoinHandle<u64>; 2] {
     [false, true].map(|reverse| {
         let (client, done) = (client.clone(), done.clone());
         tokio::spawn(async move {
             let mut snapshots = 0;
             while !done.load(Ordering::Relaxed) {
-                snapshots += u64::from(look(&client, reverse).await.is_some());
+                snapshots += u64::from(read_balances(&client, reverse).await.is_some());
             }
             snapshots
         })
@@ -125,10 +122,9 @@ pub(super) fn keep_looking(client: &TransactionClient, done: &Arc<AtomicBool>) -
 }
 
 /// Reads all balances after the transfers have stopped.
-//RENAME last_look final_balances
-pub(super) async fn last_look(client: &TransactionClient, reverse: bool) -> Vec<i64> {
+pub(super) async fn final_balances(client: &TransactionClient, reverse: bool) -> Vec<i64> {
     for _ in 0..SNAPSHOT_TRIES {
-        if let Some(balances) = look(client, reverse).await {
+        if let Some(balances) = read_balances(client, reverse).await {
             return balances;
         }
         // `tikv-client` does not resolve another client's async commit on its own, and one may have been abandoned.
@@ -143,14 +139,13 @@ pub(super) async fn last_look(client: &TransactionClient, reverse: bool) -> Vec<
 pub(crate) async fn run_bank(pd: &str, duration: Duration) -> (u64, u64) {
     let client = client(pd).await;
     open_bank(&client).await;
-    use_bank(client, tokio::time::sleep(duration)).await
+    run_transfers(client, tokio::time::sleep(duration)).await
 }
 
 /// Runs transfers and snapshot reads until `stop` completes. Returns the numbers of transfers and snapshots.
-//RENAME use_bank run_transfers
-pub(crate) async fn use_bank(client: TransactionClient, stop: impl Future<Output = ()>) -> (u64, u64) {
+pub(crate) async fn run_transfers(client: TransactionClient, stop: impl Future<Output = ()>) -> (u64, u64) {
     let done = Arc::new(AtomicBool::new(false));
-    let snapshots = keep_looking(&client, &done);
+    let snapshots = spawn_readers(&client, &done);
     let transfers = (0..6).map(|seed| {
         let (client, done) = (client.clone(), done.clone());
         tokio::spawn(async move {
@@ -166,7 +161,7 @@ pub(crate) async fn use_bank(client: TransactionClient, stop: impl Future<Output
     done.store(true, Ordering::Relaxed);
     let counts = (count(transfers).await, count(snapshots).await);
     for reverse in [false, true] {
-        last_look(&client, reverse).await;
+        final_balances(&client, reverse).await;
     }
     counts
 }
@@ -181,13 +176,11 @@ pub(super) async fn count(clients: impl IntoIterator<Item = JoinHandle<u64>>) ->
 }
 
 /// Optimistic, and fails at the first conflicting lock.
-//RENAME impatient no_retries
-pub(crate) fn impatient() -> TransactionOptions {
+pub(crate) fn no_retries() -> TransactionOptions {
     optimistic().retry_options(RetryOptions::none())
 }
 
 /// Converts a string to a `tikv-client` key.
-//RENAME name to_key
-pub(crate) fn name(key: &str) -> Key {
+pub(crate) fn to_key(key: &str) -> Key {
     key.to_owned().into()
 }
