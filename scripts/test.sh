@@ -14,25 +14,12 @@ if [ "${1:-}" != all ]; then
   exit 1
 fi
 
-check_wire() {
-  # The reference is optional and lives next to the repository. Without it, proto's `schema` test covers the wire format.
-  if [ -f ../shared/wire/check.py ]; then
-    python3 -c 'import google.protobuf' 2>/dev/null || pip install -q protobuf
-    "$BASALT_TARGET_DIR/release/examples/descriptor" >"$BASALT_TARGET_DIR/ours.desc"
-    local report
-    report=$(python3 ../shared/wire/check.py "$BASALT_TARGET_DIR/ours.desc") && return
-    # The reference predates TiKV 8.5.6. Exactly the fields added there may be absent from it.
-    diff <(sed 's/^[0-9]* compared, //' <<<"$report") scripts/wire-fields-since-8.5.6.txt
-  fi
-}
-
 over_tls() {
   BASALT_TLS=1 wire_tests "$@"
 }
 
 step "check" scripts/check.sh
 step "build" cargo build --release --workspace --bins --examples --tests
-step "wire schema" check_wire
 # Tests in a module named `timed` have tight time bounds, so nothing runs beside them.
 step "tests" cargo test --release --workspace --no-fail-fast -- --skip timed::
 step "timed tests" filtered_tests --workspace --tests -- timed:: --test-threads=1

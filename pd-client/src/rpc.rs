@@ -57,7 +57,7 @@ impl PdClient {
     /// Bootstraps the cluster with its first store and region.
     ///
     /// # Errors
-    /// [`PdClientError::RequestError`] with `AlreadyBootstrapped` if another store was first, or if an earlier attempt
+    /// [`PdClientError::Refused`] with `AlreadyBootstrapped` if another store was first, or if an earlier attempt
     /// succeeded and its response was lost.
     pub async fn bootstrap(&self, store: metapb::Store, region: metapb::Region) -> Result<(), PdClientError> {
         let request = pdpb::BootstrapRequest { header: self.0.header(), store: Some(store), region: Some(region) };
@@ -67,7 +67,7 @@ impl PdClient {
     /// Registers this store at startup. `start` is sent as metadata, which upstream PD ignores.
     ///
     /// # Errors
-    /// [`PdClientError::RequestError`] for a tombstone store, an address in use or a version that is too old. Basalt's PD
+    /// [`PdClientError::Refused`] for a tombstone store, an address in use or a version that is too old. Basalt's PD
     /// also rejects a `start` that is not newer than the last one.
     pub async fn put_store(&self, store: metapb::Store, start: Option<&StoreStart>) -> Result<(), PdClientError> {
         let request = pdpb::PutStoreRequest { header: self.0.header(), store: Some(store) };
@@ -84,7 +84,7 @@ impl PdClient {
     /// Returns a store's metadata.
     ///
     /// # Errors
-    /// [`PdClientError::RequestError`] for an unknown store.
+    /// [`PdClientError::Refused`] for an unknown store.
     pub async fn store(&self, store_id: u64) -> Result<metapb::Store, PdClientError> {
         let request = pdpb::GetStoreRequest { header: self.0.header(), store_id };
         Ok(call!(self, get_store, request).await?.store.unwrap_or_default())
@@ -128,7 +128,7 @@ impl PdClient {
     /// Allocates ids for `count` new regions, each with as many peers as `region`.
     ///
     /// # Errors
-    /// [`PdClientError::RequestError`] if `region` is older than PD's copy.
+    /// [`PdClientError::Refused`] if `region` is older than PD's copy.
     pub async fn ask_batch_split(
         &self,
         region: metapb::Region,

@@ -193,10 +193,10 @@ async fn open_shard(
     let (store, log_dir, snap_dir) = (ident.store_id.into(), dir.join("log"), dir.join("snap"));
     let (config, log_config) = (node.config.shard.clone(), node.config.log.clone());
     let opened = shard::open(shard, store, engine, &log_dir, &snap_dir, config, log_config, environment, seed).await?;
-    if let Some(damage) = &opened.corruption {
+    if let Some(corruption) = &opened.corruption {
         tracing::error!(
             shard = shard.0,
-            ?damage,
+            ?corruption,
             "the Raft log is corrupt, so this shard's peers neither vote nor serve; see `basalt ctl check-log`"
         );
     }

@@ -39,8 +39,8 @@ pub(crate) async fn evict_leaders(host: &CoreHost) {
         let is_done = initial == 0 || quiet_since.is_some_and(|since| now.since(since) >= REDIRECT_PERIOD);
         if is_done || now >= deadline {
             if initial > 0 {
-                let handed_over = initial.saturating_sub(left);
-                tracing::info!(core = host.core.0, handed_over, left, "leaders were handed to other nodes");
+                let transferred = initial.saturating_sub(left);
+                tracing::info!(core = host.core.0, transferred, left, "transferred leaders to other nodes");
             }
             return;
         }

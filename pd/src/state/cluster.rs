@@ -269,7 +269,7 @@ impl State {
     /// Sets the external timestamp. `newest` is a fresh TSO timestamp.
     ///
     /// # Errors
-    /// [`ClusterError::RequestError`] if `timestamp` is in the future or does not advance.
+    /// [`ClusterError::Refused`] if `timestamp` is in the future or does not advance.
     pub fn set_external_timestamp(&mut self, timestamp: u64, newest: u64) -> Result<(), ClusterError> {
         if timestamp > newest {
             return Err(ClusterError::Refused("the external timestamp should not be larger than global ts".into()));

@@ -47,7 +47,7 @@ impl State {
     /// Like [`State::put_store`], but also checks and records the store's start.
     ///
     /// # Errors
-    /// As for [`State::put_store`], and [`ClusterError::RequestError`] if `start` is not newer than the last one.
+    /// As for [`State::put_store`], and [`ClusterError::Refused`] if `start` is not newer than the last one.
     pub fn put_store_with_start(
         &mut self,
         store: &metapb::Store,

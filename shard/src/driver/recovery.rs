@@ -100,7 +100,7 @@ impl Opened {
 
 /// Opens shard `id` of `store` on `engine`, with its log in `log_dir` and its snapshot SSTs in `snap_dir`.
 ///
-/// A corrupt log leaves the shard unmodified, with the engine's peers closed. See [`inspect_corruption`].
+/// A corrupt log leaves the shard unmodified, with the engine's peers closed. See [`crate::inspect_corruption`].
 #[allow(clippy::too_many_arguments, reason = "the parts of a shard, passed once")]
 pub fn open<'a>(
     id: ShardId,

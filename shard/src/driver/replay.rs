@@ -186,7 +186,7 @@ pub(crate) struct Replay<'a> {
     pub(super) is_corrupt: bool,
     /// Replay everything readable and discard the rest. See `log_repair`.
     pub(super) accepting: bool,
-    /// See [`Acceptance::shared`].
+    /// See [`crate::Acceptance::shared`].
     pub(super) shared: Vec<(Bytes, Bytes)>,
     pub(super) injected_bug: Option<InjectedBug>,
 }

@@ -7,7 +7,7 @@
 //!                               └── in heartbeats ──▶ the follower compares its own h(128)
 //! ```
 //!
-//! The effects are the changes written to the batch ([`HashingBatch`]), the resulting regions and peers, or a
+//! The effects are the changes written to the batch, the resulting regions and peers, or a
 //! rejection. The hash is stored in the apply state, atomically with the effects. Snapshots and migrations carry it.
 //!
 //! Two hashes are comparable only if they have the same origin. The origin is the region's creation, or the index at

@@ -118,7 +118,7 @@ pub struct RegionStatus {
     term: u64,
     version: u64,
     can_serve: bool,
-    /// See [`PeerState::range_deletions`].
+    /// See [`ReadState::range_deletions`](super::state::ReadState).
     range_deletions: u64,
 }
 

@@ -242,7 +242,7 @@ impl CoreHost {
         Some(responses)
     }
 
-    /// Like [`state`](Self::state), but drops the message if too many are queued. For network traffic.
+    /// Like [`control`](Self::control), but drops the message if too many are queued. For network traffic.
     pub fn control_lossy(&self, core: CoreId, control: impl Into<Control>) {
         self.outbox(core).send_lossy(CoreMessage::Control(Box::new(control.into())));
     }

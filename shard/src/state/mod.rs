@@ -1,4 +1,4 @@
-//! The [`Shard`](crate::Shard) handle, and the state that requests and background tasks share with the Raft loop.
+//! The [`Shard`] handle, and the state that requests and background tasks share with the Raft loop.
 
 pub(crate) mod corrupt_files;
 pub(crate) mod flow_control;

@@ -104,7 +104,7 @@ pub(crate) fn busy(reason: &str) -> RegionError {
     RegionError::ServerIsBusy { reason: reason.into(), backoff_ms: 100 }
 }
 
-/// Returns the error for a command that [`raftstore::flashback::takes`] rejects.
+/// Returns the error for a command that [`raftstore::flashback::accepts`] rejects.
 pub(crate) fn flashback_error(region: &metapb::Region) -> RegionError {
     let (id, start_ts) = (RegionId(region.id), region.flashback_start_ts);
     match region.is_in_flashback {

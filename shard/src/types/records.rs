@@ -116,7 +116,7 @@ pub struct ApplyingRecord {
     pub pairs: Vec<raft_serverpb::KeyValue>,
 }
 
-/// A peer's state beyond TiKV's region state and apply state. Stored under [`peer_extra_key`].
+/// A peer's state beyond TiKV's region state and apply state. Stored under `peer_extra_key`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct PeerExtra {
     /// Number of the last migration.

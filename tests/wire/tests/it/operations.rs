@@ -133,7 +133,7 @@ fn rolling_restart_causes_no_client_errors() {
     assert!(errors.is_empty(), "{errors:?}");
     let logs: Vec<String> = (0..3).map(|number| cluster.node_log(number)).collect();
     let evictions =
-        logs.iter().filter_map(|log| log.lines().find(|line| line.contains("leaders were handed to other nodes")));
+        logs.iter().filter_map(|log| log.lines().find(|line| line.contains("transferred leaders to other nodes")));
     let left: Vec<bool> = evictions.map(|line| !line.contains("left=0")).collect();
     assert!(
         left.len() >= 2 && !left.contains(&true),

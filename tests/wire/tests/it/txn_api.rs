@@ -65,8 +65,8 @@ fn is_transient(error: &Error) -> bool {
     match error {
         Error::RegionError(_) | Error::LeaderNotFound { .. } | Error::RegionForKeyNotFound { .. } => true,
         Error::Grpc(_) | Error::GrpcAPI(_) => true,
-        Error::UndeterminedError(inner) | Error::PessimisticLockError { inner, .. } => is_passing(inner),
-        Error::ExtractedErrors(all) | Error::MultipleKeyErrors(all) => !all.is_empty() && all.iter().all(is_passing),
+        Error::UndeterminedError(inner) | Error::PessimisticLockError { inner, .. } => is_transient(inner),
+        Error::ExtractedErrors(all) | Error::MultipleKeyErrors(all) => !all.is_empty() && all.iter().all(is_transient),
         _ => false,
     }
 }

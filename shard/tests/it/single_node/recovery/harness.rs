@@ -349,8 +349,8 @@ impl<S: Backend> RunningNode<S> {
             let result =
                 open(shard, STORE, engine.clone(), &log_dir, &snap_dir, config, log, environment.clone(), seed).await;
             let shard = result.map_err(|error| error.to_string())?;
-            if let Some(damage) = &shard.corruption {
-                return Err(format!("corrupt log: {damage:?}"));
+            if let Some(corruption) = &shard.corruption {
+                return Err(format!("corrupt log: {corruption:?}"));
             }
             let left = engine.external_ssts(&snap_dir).map_err(|error| error.to_string())?;
             if !left.is_empty() {
