@@ -34,6 +34,13 @@ pub async fn fetch(
     body: &[u8],
     timeout: Duration,
 ) -> io::Result<HttpResponse> {
+    if path.contains('#') {
+        // A URI would drop the rest as a fragment, and the request would address another resource.
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!("invalid request {method} {path}: `#` in the path"),
+        ));
+    }
     let response = async {
         let host = address.split_once("://").map_or(address, |(_, host)| host).trim_end_matches('/');
         let mut request = Request::builder().method(method).uri(path).header(HOST, host).header(CONNECTION, "close");
@@ -140,6 +147,18 @@ mod tests {
             assert_eq!(fetch_from(&format!("HTTP/1.1 200 OK\r\n{rest}")), Some((200, "abcdef".into())));
         }
         assert_eq!(fetch_from("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n"), Some((404, Bytes::new())));
+    }
+
+    #[test]
+    fn a_path_with_a_fragment_is_not_sent() {
+        let kind = executor::run_one(executor::IoChoice::Epoll, || async {
+            let any = "127.0.0.1:0".parse().expect("an address");
+            let listener = executor::net::TcpListener::bind(any).await.expect("a free port");
+            let address = listener.local_addr().expect("bound").to_string();
+            let response = fetch(&address, None, ("DELETE", "/name/a#b"), b"", Duration::from_secs(1)).await;
+            response.err().map(|error| error.kind())
+        });
+        assert_eq!(kind, Some(io::ErrorKind::InvalidInput));
     }
 
     #[test]

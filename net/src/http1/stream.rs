@@ -103,7 +103,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> ServerStream<'a, S> {
                 let known = self.head.len();
                 self.head.extend_from_slice(input);
                 let Some(len) = head_len(&self.head) else { return Ok(input.len()) };
-                check_framing(&std::mem::take(&mut self.head)[..len])?;
+                check_head(&std::mem::take(&mut self.head)[..len])?;
                 len - known
             }
             Stage::Body(left) => {
@@ -180,10 +180,13 @@ fn head_len(bytes: &[u8]) -> Option<usize> {
     (start..=bytes.len()).find(|end| matches!(bytes[start..*end], [.., b'\n', b'\n'] | [.., b'\n', b'\r', b'\n']))
 }
 
-/// Rejects the body framings that hyper tolerates: transfer codings other than `chunked`, and `Transfer-Encoding`
-/// together with `Content-Length`, which is used for request smuggling (RFC 9112, section 6.3).
-fn check_framing(head: &[u8]) -> Result<(), Rejection> {
+/// Rejects the heads that hyper tolerates: a target with a fragment, which hyper would cut off; transfer codings other
+/// than `chunked`; and `Transfer-Encoding` with `Content-Length`, used for request smuggling (RFC 9112, section 6.3).
+fn check_head(head: &[u8]) -> Result<(), Rejection> {
     let head = String::from_utf8_lossy(head).to_ascii_lowercase();
+    if head.trim_start().lines().next().is_some_and(|request_line| request_line.contains('#')) {
+        return Err(Rejection(StatusCode::BAD_REQUEST, "the request target contains `#`; encode it as %23"));
+    }
     let values = |name| head.lines().filter_map(move |line| line.strip_prefix(name));
     if values("transfer-encoding:").any(|coding| coding.trim() != "chunked") {
         return Err(Rejection(StatusCode::NOT_IMPLEMENTED, "only the chunked transfer encoding is supported"));

@@ -79,7 +79,8 @@ fn bad_requests_get_their_status() {
         let long = format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(20_000));
         let many = format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(200));
         let chunks = format!("POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3e9\r\n{}", "x".repeat(1001));
-        let cases: [(&str, &[u8], &str); 13] = [
+        let cases: [(&str, &[u8], &str); 14] = [
+            ("fragment", b"DELETE /name/a#b HTTP/1.1\r\nConnection: close\r\n\r\n", "400"),
             ("only gzip", b"POST / HTTP/1.1\r\nTransfer-Encoding: gzip\r\n\r\n", "501"),
             ("only empty lines", &[b'\n'; 20_000], "431"),
             ("no HTTP", b"hello there\r\n\r\n", "400"),
