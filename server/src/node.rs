@@ -8,6 +8,9 @@
 //!  register in PD ◀── Started ─────────────────┘
 //!  listen, heartbeats, balance
 //! ```
+//!
+//! The coordinator is the node-wide task on core 0. Each shard claims the peers that it has recovered. A crash during a
+//! migration can leave a region on two shards, so the coordinator picks one copy and has the other erased.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! Runs scans in slices, on the core or in the blocking pool.
+//! Runs scans in slices of a bounded number of entries, on the core or on the blocking pool.
 
 use executor::Class;
 use mvcc::raw::{ScanState, Step};
@@ -14,7 +14,7 @@ use shard::RegionRead;
 /// Entries that a scan visits before it yields.
 pub(crate) const SCAN_SLICE: usize = 256;
 
-/// The slice of a long scan on the core, where a full slice would take several times its class's share of time.
+/// Entries per slice of a long scan on the core. A full slice would take several times the scan class's CPU share.
 const LONG_SCAN_SLICE: usize = 64;
 
 /// Bytes that a scan collects in the blocking pool before it returns to its core to reserve more quota.

@@ -1,7 +1,7 @@
 //! Shards and the cores that host them. A shard is one RocksDB instance, one Raft log and the peers in them.
 //!
-//! [`open`] recovers a shard and starts its Raft loop. [`Shard`] is the handle for reads and proposals. Other
-//! operations are functions over that handle, in the public modules.
+//! [`open`] recovers a shard, and [`Opened::start`] starts its Raft loop. [`Shard`] is the handle for reads and
+//! proposals. Other operations are functions over that handle, in the public modules.
 //!
 //! A module imports only those before it: `types`, `peer`, `apply`, `state`, `locks`, `raft`, `router`, `read`,
 //! `lifecycle`, `gc`, `snapshot`, `admin`, `migration`, `consistency`, `maintenance`, `status`, `driver`.

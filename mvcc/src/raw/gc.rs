@@ -1,7 +1,7 @@
 //! Garbage collection of raw keys under API V2, where every put and delete adds a version.
 //!
-//! A version at or below the safe point hides all older ones, which are removed. If it is a deletion mark, it is removed after
-//! them, so every prefix of the plan leaves the same visible data.
+//! A version at or below the safe point hides all older ones, which are removed. If it is a deletion mark, it is
+//! removed after them, so every prefix of the deletions leaves the same visible data.
 
 use bytes::Bytes;
 

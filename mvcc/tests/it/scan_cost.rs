@@ -9,7 +9,7 @@ use mvcc::{Cf, ReadError, ReadView};
 
 use crate::raw_support::{BACKWARD, FORWARD, MapCursor, RawModel, View, format_pairs, range, reader, scan};
 
-/// Committed keys, each of which has left a tombstone in the lock CF. No lock is live, so a cursor skips all within its bounds.
+/// Committed keys, each with a tombstone in the lock CF. No lock is live, so a cursor skips all within its bounds.
 struct Committed {
     view: View,
     tombstones: Vec<Bytes>,

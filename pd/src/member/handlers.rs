@@ -21,7 +21,7 @@ const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 pub(super) struct MembersHandler(pub(super) Rc<Member>);
 
 impl MembersHandler {
-    /// Checks the group id, not the membership: a new member may send messages before its addition is applied here.
+    /// Checks the group id, not the membership: a new member may send messages before this one applies its addition.
     fn check(&self, group: u64, from: u64, to: u64) -> Result<(), Status> {
         let own = self.0.group();
         if group != own.id || to != own.own_id || from == to {

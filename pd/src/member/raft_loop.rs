@@ -17,7 +17,7 @@ use std::future::pending;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// After this time without a write the journal is sealed.
+/// After this time without a write the journal gets a seal: an empty record that marks earlier ones as acknowledged.
 const SEAL_AFTER: Duration = Duration::from_millis(10);
 
 /// The journal write in flight.

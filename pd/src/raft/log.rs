@@ -1,6 +1,7 @@
 //! The in-memory Raft log: every entry after the truncated index.
 //!
-//! The journal bounds its size: when the journal file is full, the log is truncated and an image is written.
+//! The journal bounds its size: when the journal file is full, the log is truncated, and the member writes an image (a
+//! checkpoint of its log and state).
 
 use raftstore::LogPosition;
 use raftstore::eraftpb::Entry;

@@ -12,7 +12,7 @@
 //! 7 member       id:u64 role:u8 length:u32 name length:u32 URL      (images only) one for each member of the group
 //! 8 removed      id:u64                                             (images only) one for each removed member
 //! 9 exit                                                            (images only) this member's removal is confirmed
-//! 10 ready                                                          (images only) an initial member that is not yet active
+//! 10 ready                                                          (images only) an initial member, not yet active
 //! ```
 //!
 //! Items 6 to 8 are the membership at the applied index. Item 9 makes the directory unusable. For 10 see [`Stage`].

@@ -21,7 +21,7 @@ pub struct PlanContext<'a> {
 pub enum StorePreference<'a> {
     /// The best isolation from the other peers.
     MostIsolated,
-    /// The lowest load among the stores whose crowding is at most this.
+    /// The lowest load among the stores that are at least this well isolated. See [`PlanContext::crowding`].
     LeastLoaded(&'a [usize]),
 }
 

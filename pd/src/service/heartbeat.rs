@@ -55,7 +55,7 @@ impl<'a> Binding<'a> {
         Binding { core, is_closed_by_store: false, token, store: None, responses }
     }
 
-    /// Makes this the store's stream. The one on which it reported last is used for sending.
+    /// Makes this the store's stream. PD sends on the stream on which the store reported last.
     fn bind(&mut self, store: u64) {
         if self.store != Some(store) {
             self.unbind();

@@ -60,7 +60,7 @@ impl PendingLookups {
     }
 
     /// Waits for the next report if it may fill a hole. Returns false if there is no recent hole, or the lookup that
-    /// began at `started` has waited long enough.
+    /// started at `started` has waited long enough.
     pub(super) async fn wait_for_hole_report(&self, started: Instant) -> bool {
         let Some(since) = self.hole_at.get() else { return false };
         let elapsed = executor::now().since(since.min(started));

@@ -22,7 +22,7 @@ pub enum BootstrapError {
     Invalid(#[from] InvalidBootstrap),
 }
 
-/// What is wrong with a bootstrap request. The texts are PD's, and most end with the cluster id.
+/// Why a bootstrap request is invalid. The texts are PD's, and most end with the cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages say it all")]
 pub enum InvalidBootstrap {

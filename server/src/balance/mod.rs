@@ -1,7 +1,7 @@
 //! Balances regions across the cores by migrating them between shards, one at a time.
 //!
-//! Region counts are evened out immediately. Load is sampled periodically and passed to the policy, [`BalancePolicy`]. A
-//! migration that the policy proposes waits for the one in progress.
+//! Region counts are evened out immediately. Load is sampled periodically and passed to [`BalancePolicy`]. A migration
+//! that the policy proposes waits for the one in progress.
 
 mod policy;
 

@@ -1,8 +1,8 @@
 //! `UnsafeDestroyRange`: deletes a key range from this store at once, bypassing Raft.
 //!
 //! TiDB sends it to every store for a dropped table that has no readers left. It frees the space without Raft entries
-//! or tombstones. It is unsafe because concurrent writes to the range may survive on one store and not on another, and
-//! because a snapshot or migration that has already read the data restores it.
+//! or per-key tombstones. It is unsafe because concurrent writes to the range may survive on one store and not on
+//! another, and because a snapshot or migration that has already read the data restores it.
 
 use std::rc::Rc;
 

@@ -1,4 +1,5 @@
-//! Region merge: the target region takes over the range of its neighbour, the source, which is destroyed.
+//! Region merge: the target region takes over the range of its neighbour, the source, which is destroyed. This module
+//! proposes the steps, and `merge_commit` applies the last one.
 //!
 //! ```text
 //!  source's leader                 every node                          target's leader
@@ -76,6 +77,7 @@ fn must_roll_back(target: &PeerMeta, state: &MergeState) -> bool {
     has_changed && (version == expected.version || target.began_version <= expected.version)
 }
 
+/// Returns whether both regions have only voters, on the same stores.
 fn same_voters(one: &metapb::Region, other: &metapb::Region) -> bool {
     let is_voter = |peer: &metapb::Peer| peer.role() == metapb::PeerRole::Voter;
     let has = |store: u64| other.peers.iter().any(|peer| peer.store_id == store && is_voter(peer));
@@ -161,6 +163,7 @@ fn check_merge_source<'a>(
     Ok(peer)
 }
 
+/// Checks the source again, and makes it refuse requests until PrepareMerge is proposed or abandoned.
 fn start_preparing_merge(
     shard: &Shard,
     region: RegionId,
@@ -228,7 +231,7 @@ pub(crate) fn tick_merge(shard: &Shard, region: RegionId, peer: &mut PeerState) 
     }
 }
 
-/// Checks a prepared merge, and takes the next step if that falls to this node.
+/// Checks a prepared merge, and takes the next step if this node is responsible for it.
 pub(crate) fn check_merge(shard: &Rc<Shard>, region: RegionId, ready: &mut ReadyBatch) {
     let mut peers = shard.peers.borrow_mut();
     let Some(source) = peers.get(&region).filter(|peer| peer.phase == Phase::Serving) else { return };
@@ -320,6 +323,7 @@ fn propose_merge_step(shard: &Rc<Shard>, region: RegionId, to: RegionId, data: b
     });
 }
 
+/// Allows the next check of source `region`, whose CommitMerge or RollbackMerge proposal has finished.
 pub(crate) fn step_merge_proposal_done(shard: &Shard, region: RegionId) {
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
         peer.merging.proposed = false;

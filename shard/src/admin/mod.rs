@@ -1,4 +1,4 @@
-//! Admin commands: splits, merges, conf changes and flashbacks, and the PD operators that request them.
+//! Splits, merges, conf changes, flashbacks and `UnsafeDestroyRange`, and the PD operators and size scans behind them.
 
 pub(crate) mod conf_change;
 pub(crate) mod destroy_range;

@@ -1,4 +1,4 @@
-//! Scans a region for its size and split keys, and applies the result.
+//! Starts a region's size scan in the background, and applies its result. `split_check` does the scanning.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -43,6 +43,7 @@ pub(crate) fn start_measuring(shard: &Rc<Shard>, peer: &mut PeerState) -> onesho
     receiver
 }
 
+/// Applies the result of a size scan, unless the region's version has changed. A leader then requests any due split.
 pub(crate) fn step_measured(
     shard: &Shard,
     before: &PeerMeta,

@@ -156,6 +156,7 @@ impl Sample {
     }
 }
 
+/// Scans one CF of a region for its size, its expiring values and its candidate split keys.
 fn measure_cf(
     snapshot: &EngineSnapshot,
     cf: Cf,

@@ -142,6 +142,7 @@ pub(crate) fn check_changes(
     Ok(())
 }
 
+/// Adds checked operations to `batch`, updates the region's statistics, and hashes the writes.
 pub(crate) fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: &mut PeerMeta) -> Applied {
     let (mut applied, mut written) = (Applied::without_writes(Outcome::Done), WriteStats::default());
     let mut batch = HashingBatch::new(batch);
@@ -183,6 +184,7 @@ fn to_cf(name: CfName) -> Cf {
     }
 }
 
+/// Returns the outcome of an admin command. The caller changes the region accordingly.
 fn apply_admin(meta: &PeerMeta, admin: Admin) -> Applied {
     let kind = CommandKind::Admin(admin.request.cmd_type());
     if let Err(error) = check_header(meta, &admin.header, kind) {

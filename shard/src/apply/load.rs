@@ -13,6 +13,7 @@ use crate::types::{PeerExtra, SHARD_STATE_KEY, ShardState, Tombstone, Tombstones
 pub(crate) struct Stored {
     pub(crate) metas: Vec<PeerMeta>,
     pub(crate) tombstones: Tombstones,
+    /// The number of the last lifecycle event whose effects are in the engine.
     pub(crate) last_event: u64,
 }
 

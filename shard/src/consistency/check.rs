@@ -87,6 +87,7 @@ pub(crate) fn start_hash(shard: &Rc<Shard>, peer: &mut PeerState, index: u64, sa
     });
 }
 
+/// Hashes a region on the blocking pool, one slice per job.
 async fn hash_all(
     snapshot: EngineSnapshot,
     region: &metapb::Region,

@@ -190,6 +190,7 @@ impl<'a> ApplyPass<'a> {
         }
     }
 
+    /// Applies a split and queues its lifecycle record. `write_pass` starts the children.
     fn apply_split(&mut self, peer: &mut PeerState, index: u64, regions: Vec<metapb::Region>) {
         let event = self.shard.peers.next_event();
         let record = SplitRecord { index, regions: regions.clone() };

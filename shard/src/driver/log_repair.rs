@@ -1,8 +1,10 @@
-//! Offline acceptance of log corruption: keeps the readable records, discards the rest, and reopens the peers.
+//! Offline repair of a corrupt Raft log, called accepting the corruption: keeps the readable records, discards the
+//! rest, and reopens the peers.
 //!
-//! A peer whose log has lost durable records stays closed, because voting or serving could violate Raft's guarantees.
-//! If it has other replicas, it is removed and added again. The conf change that added them may be among the lost
-//! records, so PD is consulted ([`Acceptance::shared`]). A region with a single replica is rebuilt from what remains:
+//! A peer whose log has lost durable records stays closed (`Phase::Corrupt`): voting or serving could violate Raft's
+//! guarantees. If it has other replicas, it is removed and added again. The conf change that added them may be among
+//! the lost records, so PD is consulted ([`Acceptance::shared`]). A region with a single replica is rebuilt from the
+//! readable records:
 //!
 //! - Its entries up to the first lost one are applied, committed or not.
 //! - A split whose entry is lost is redone from its lifecycle record. The missing writes before it stay lost.
@@ -27,7 +29,7 @@ use crate::driver::replay::{Loaded, OpenError, RecoveringPeer, Replay, load_shar
 use crate::peer::{ApplyHash, PeerMeta};
 use crate::types::{EndRecord, SplitRecord, put_event};
 
-/// The corruption found in a shard, and what was accepted.
+/// The corruption found in a shard, and the peers that were reopened.
 #[derive(Clone, Debug, Default)]
 pub struct CorruptionReport {
     /// Human-readable evidence of missing records. Empty if the log is intact, or if its corruption was accepted
@@ -180,6 +182,7 @@ fn log_acceptance(
 }
 
 impl RecoveringPeer {
+    /// Returns whether the region has one peer, and overlaps no range in `shared`.
     fn is_only_replica(&self, shared: &[(Bytes, Bytes)]) -> bool {
         let region = &self.meta.region;
         let overlaps =

@@ -1,4 +1,4 @@
-//! Recovery and the Raft loop, which orders the work of all other modules.
+//! Recovery, offline log repair, and the Raft loop, which orders the work of all other modules.
 
 pub(crate) mod apply_pass;
 pub(crate) mod events;

@@ -42,7 +42,7 @@ use crate::types::{
     CommittedEntries, DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, add, engine_failed,
 };
 
-/// A shard's Raft loop. It owns the state that no other task accesses, and alone orders the work of those owners.
+/// A shard's Raft loop. It owns the state that no other task accesses, and decides the order of all work on it.
 pub(crate) struct RaftLoop {
     shard: Rc<Shard>,
     log: LogWriter,
@@ -123,7 +123,7 @@ impl RaftLoop {
         }
     }
 
-    /// Waits for inputs, and seals the log if none arrive in time.
+    /// Waits for inputs. If none arrive in time, seals the log, so that recovery can tell corruption from a torn tail.
     async fn wait(&self) -> Result<(), ShardFailure> {
         let inbox = &self.shard.inbox;
         while inbox.is_empty() {

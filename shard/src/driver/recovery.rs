@@ -1,9 +1,4 @@
 //! Opens a shard: loads the engine's state, replays the log on top of it, and restores the peers.
-//!
-//! The engine's durable state is a prefix of the shard's apply order. Recovery replays the missing lifecycle events in
-//! order, each after its region's entries up to that event. A split therefore precedes its children's entries, a peer
-//! is destroyed before its range is reused, and none of its later entries is replayed. The remaining entries are
-//! replayed if committed, and otherwise left to Raft. Recovery can be interrupted at any point and run again.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -152,6 +147,7 @@ async fn remove_snapshot_ssts(shard: ShardId, engine: &Engine, dir: &Path) -> Re
         .map_err(|error: EngineError| OpenError::Engine { shard, why: error.to_string() })
 }
 
+/// Describes a recovered peer for the region map, which picks one copy if several shards hold the region.
 fn claim(shard: ShardId, meta: &PeerMeta) -> Claim {
     Claim {
         region: meta.region_id(),

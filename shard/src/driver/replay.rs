@@ -1,4 +1,9 @@
 //! Replays the Raft log on top of the engine's durable state.
+//!
+//! That state is a prefix of the shard's apply order. Recovery replays the missing lifecycle events in order, each
+//! after its region's entries up to that event. A split therefore precedes its children's entries, a peer is destroyed
+//! before its range is reused, and none of its later entries is replayed. The remaining entries are replayed if
+//! committed, and otherwise left to Raft. Recovery can be interrupted at any point and run again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -162,6 +167,7 @@ fn last_log_starts(lifecycle: &[Lifecycle]) -> BTreeMap<RegionId, u64> {
         .collect()
 }
 
+/// The state of a shard while its log is replayed.
 pub(crate) struct Replay<'a> {
     pub(super) shard: ShardId,
     pub(super) store: StoreId,
@@ -192,6 +198,7 @@ pub(crate) struct Replay<'a> {
 }
 
 impl Replay<'_> {
+    /// Replays the lifecycle events that the engine lacks, and then each peer's remaining committed entries.
     pub(super) async fn run(&mut self, lifecycle: Vec<Lifecycle>) -> Result<(), OpenError> {
         for event in lifecycle {
             if event.event <= self.last_event {
@@ -222,6 +229,7 @@ impl Replay<'_> {
         RecoveringPeer::new(meta, logged)
     }
 
+    /// Redoes one lifecycle event, and writes its effects together with its number.
     async fn replay_event(&mut self, event: Lifecycle) -> Result<(), OpenError> {
         let Lifecycle { event: number, region, peer, kind, payload, .. } = event;
         match kind {

@@ -1,4 +1,4 @@
-//! Garbage collection of old versions and dropped ranges.
+//! Garbage collection of old versions. A sweep is one scan of a region that deletes its garbage.
 
 pub(crate) mod due;
 pub(crate) mod safe_point;

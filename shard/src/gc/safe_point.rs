@@ -1,4 +1,4 @@
-//! The safe point, below which GC may delete old versions, and the GC horizon, below which it has.
+//! The safe point, below which GC may delete old versions, and the GC horizon, below which it has deleted some.
 
 use engine::{EngineError, SafePoints};
 use executor::Class;

@@ -17,9 +17,9 @@
 //! A batch is written only while its peer is serving, never while the range is being erased, ingested or migrated. A
 //! migration or snapshot that has read the data earlier merely carries some garbage along.
 //!
-//! A sweep reads the whole region. It starts only if the forecast puts the garbage at a tenth of the region, reads skip
-//! many versions, or the region is small. Reads and deletions share one rate limit per node. The GC horizon is raised
-//! before each deletion, so requests that would need the deleted versions are refused.
+//! A sweep reads the whole region. It starts only if the region's estimated garbage reaches a tenth of its size, reads
+//! skip many versions, or the region is small. Reads and deletions share one rate limit per node. The GC horizon is
+//! raised before each deletion, so requests that would need the deleted versions are refused.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -156,6 +156,7 @@ impl GcWorker {
         }
     }
 
+    /// Sweeps `region` if it is still due, and replaces its garbage estimate with the sweep's.
     async fn collect_region(
         &self,
         region: RegionId,

@@ -19,7 +19,7 @@
 //! has all of it, or recovery redoes it from the record. A new peer needs no flush, because recovery first replays the
 //! earlier events that freed its range. A replaced peer loses its entries and does need one.
 //!
-//! A destroyed peer leaves a tombstone. No peer of that region with the same or a lower id can be created here again.
+//! A destroyed peer leaves a tombstone, so that no peer of that region with the same or a lower id is created again.
 
 use base::{Instant, PeerId, RegionId};
 use proto::metapb;

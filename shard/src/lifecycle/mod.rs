@@ -1,4 +1,4 @@
-//! The creation and destruction of peers.
+//! The creation and destruction of peers. Each such change, and each split and merge, is a numbered lifecycle event.
 
 pub(crate) mod event;
 pub(crate) mod record;

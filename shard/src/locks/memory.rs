@@ -1,4 +1,4 @@
-//! In-memory pessimistic locks, and how they are persisted.
+//! Grants and releases in-memory pessimistic locks. `persist` writes them to the Raft log.
 //!
 //! ```text
 //!  lock ───▶ memory ───▶ prewrite: its entry replaces the lock

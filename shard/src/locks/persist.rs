@@ -42,10 +42,11 @@ pub(crate) async fn persist_locks(shard: &Shard, region: RegionId) -> Result<(),
     }
 }
 
+/// Writes `locks` in one entry, and drops them from memory unless the write definitely failed.
 async fn persist_lock_batch(shard: &Shard, region: RegionId, locks: &LocksByKey) -> Result<(), RegionError> {
     let term = shard.peers.borrow().get(&region).map(|peer| peer.role.term);
     let Some((mut context, _)) = shard.context_of(region).filter(|_| !locks.is_empty()) else { return Ok(()) };
-    // Allowed on a full disk: the locks take no more space than the transactions behind them free.
+    // Allowed on a full disk: the locks take no more space than their transactions free.
     context.set_disk_full_opt(kvrpcpb::DiskFullOpt::AllowedOnAlreadyFull);
     let stored = shard.write_in_term(term, &context, to_modifies(locks), true, None, Retry::Safe).await;
     if matches!(stored, Ok(_) | Err(RegionError::Undetermined)) {

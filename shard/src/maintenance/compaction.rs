@@ -19,9 +19,10 @@ use crate::peer::{DEAD_BYTES_MIN, PeerChecks, PeerState, Phase};
 use crate::state::{Background, EngineRange, Shard};
 use crate::types::{DiskUsage, add};
 
-/// A region is rescanned when its size may be off by 1/N: while it is written to, and once it is idle.
+/// A region that is being written to is rescanned when its size may be off by 1/N.
 const BUSY_DRIFT: u64 = 2;
 
+/// An idle region is rescanned when its size may be off by 1/N.
 const IDLE_DRIFT: u64 = 16;
 
 /// A region up to this size is rescanned after any range delete, without estimating the deleted bytes.
@@ -115,6 +116,7 @@ impl Maintenance {
         }
     }
 
+    /// Rescans the regions whose size estimate may be too far off, or whose raw values have expired.
     async fn measure_drifted_regions(&self) {
         let (now, unix_seconds) = (executor::now(), self.shard.ctx.engine.ttl().map_or(0, |ttl| ttl.now()));
         let regions = self.serving_regions(|peer| {
@@ -220,6 +222,7 @@ impl Maintenance {
             || executor::fs::disk_space(&self.shard.ctx.snap_dir).await.is_ok_and(|(_, free)| free >= needed)
     }
 
+    /// Returns the gaps and the measured regions that overlap no corrupt SST, each with its compaction threshold.
     fn compaction_candidates(&self) -> Vec<Candidate> {
         let peers = self.shard.peers.borrow();
         let serving =

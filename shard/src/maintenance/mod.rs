@@ -1,4 +1,4 @@
-//! Background work on the engine: size scans, compactions, the scrub and repairs.
+//! Background work on the engine: polling its statistics, size checks, compactions, the scrub and SST repairs.
 
 pub(crate) mod compaction;
 pub(crate) mod engine_monitor;

@@ -150,6 +150,7 @@ pub(crate) fn drop_dead_files(shard: &Rc<Shard>) -> Option<Vec<u64>> {
     Some(numbers)
 }
 
+/// Returns whether no local or incoming peer has live data in the corrupt SST.
 fn is_dead(shard: &Shard, CorruptFile { file, generation }: &CorruptFile) -> bool {
     let is_live = |peer: &PeerState| {
         peer.repair.rewritten < *generation && file.overlaps(&peer.meta.region.start_key, &peer.meta.region.end_key)

@@ -93,6 +93,7 @@ async fn send_data(
     Ok(())
 }
 
+/// Sends a migration step to `core`, and waits for its result.
 pub(crate) async fn call_core<C: Into<Control>>(
     host: &Rc<CoreHost>,
     core: CoreId,

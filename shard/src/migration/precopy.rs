@@ -76,7 +76,7 @@ pub(crate) async fn precopy(
     let (reply, receiver) = oneshot::channel();
     source.inbox.push(MigrationInput::Precopy { region: ticket.region, reply });
     let Some(region) = receiver.await.map_err(|_| MigrationError::Closing)? else { return Ok(false) };
-    // Check first that the group can spare the peer. Otherwise every attempt would copy the region in vain.
+    // Check first that the region has a quorum without the peer. Otherwise every attempt would waste a copy.
     step_down(source, ticket.region, force, false).await?;
     copy(host, source, ticket, &region).await?;
     // Flushing now shortens the flushes while the peer is frozen.

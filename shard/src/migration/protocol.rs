@@ -73,6 +73,7 @@ pub fn migrate<'a>(
     })
 }
 
+/// Runs the steps in the module's diagram. After an error the caller unfreezes the peer and cleans up the target.
 async fn run_migration(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
@@ -109,6 +110,7 @@ async fn run_migration(
     Ok(flushed?)
 }
 
+/// Sends the remaining data of a frozen peer to the target, and creates the peer on it, inactive.
 async fn install_at_target(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,

@@ -1,4 +1,4 @@
-//! Prepares a peer to leave its group for the time of a migration: transfers its leadership and obtains a permit.
+//! Prepares a peer for its migration: transfers its leadership and obtains a migration permit.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,9 +10,10 @@ use crate::raft::transfer_leader;
 use crate::state::{MigrationInput, Shard};
 use crate::types::{MigrationError, RegionError};
 
-/// Timeout and poll interval for the leader transfer and the permit.
+/// Timeout for the leader transfer and the permit together.
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(3);
 
+/// Pause between two attempts.
 const STEP_DOWN_PAUSE: Duration = Duration::from_millis(20);
 
 /// Permit refusals to tolerate. Another migrating peer may be back soon.

@@ -7,8 +7,8 @@
 //!                               └── in heartbeats ──▶ the follower compares its own h(128)
 //! ```
 //!
-//! The effects are the changes written to the batch, the resulting regions and peers, or a
-//! rejection. The hash is stored in the apply state, atomically with the effects. Snapshots and migrations carry it.
+//! The effects are the changes written to the batch, the resulting regions and peers, or a rejection. The hash is
+//! stored in the apply state, atomically with the effects. Snapshots and migrations carry it.
 //!
 //! Two hashes are comparable only if they have the same origin. The origin is the region's creation, or the index at
 //! which a leader started a new hash because it had none (its apply state has no hash, or log corruption was accepted).
@@ -127,6 +127,7 @@ impl std::fmt::Display for ApplyHash {
     }
 }
 
+/// Adds a region's id, epoch, range and peers to the hash `sum`.
 pub(crate) fn fold_region(sum: u64, region: &metapb::Region) -> u64 {
     let epoch = region.region_epoch.unwrap_or_default();
     let sum = [region.id, epoch.version, epoch.conf_ver].into_iter().fold(sum, hash::fold);
@@ -328,7 +329,7 @@ pub(crate) fn snapshot_hash_report(meta: &PeerMeta) -> Bytes {
 }
 
 impl PeerState {
-    /// Checks this peer against its leader's report. Returns `false` if they differ and a majority agrees with the leader.
+    /// Checks this peer against its leader's report. Returns `false` if they differ and a majority backs the leader.
     /// The peer then stops reading, voting and applying. Its data stays for diagnosis until it is replaced or removed.
     ///
     /// # Panics

@@ -46,6 +46,7 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
+    /// Returns whether the lease is valid now.
     pub(crate) fn holds(&self, config: &ShardConfig) -> bool {
         let Some(start) = self.start else { return false };
         let (now, limit) = (executor::clocks(), lease_duration(config));
@@ -149,6 +150,7 @@ impl PeerState {
         (self.raft.is_sole_voter() || self.lease.holds(config)) && self.raft.has_caught_up_with_follower_reads()
     }
 
+    /// Sends one ReadIndex request for all queued reads, unless an earlier request is pending and has not timed out.
     pub(crate) fn send_read_index(&mut self, ctx: &ShardContext, ready: &mut ReadyBatch) {
         let now = executor::now();
         // A lost request gets no response, so replace it after the timeout.

@@ -1,4 +1,4 @@
-//! The Raft messages that a peer sends, and its knowledge of their recipients.
+//! The Raft messages that a peer sends, and its records of the peers that it receives messages from.
 //!
 //! Votes and acknowledgements are sent after the log write that makes them durable. All other messages are sent before
 //! it, so that followers write in parallel with the leader.
@@ -29,6 +29,7 @@ pub(crate) struct Contacts {
 }
 
 impl Contacts {
+    /// Records that a message from `from` has arrived. Caches the sender if `region` does not list it.
     pub(crate) fn record(&mut self, region: &metapb::Region, from: metapb::Peer) {
         self.last_seen.insert(from.id, executor::now());
         self.last_seen.retain(|id, _| *id == from.id || region.peers.iter().any(|peer| peer.id == *id));

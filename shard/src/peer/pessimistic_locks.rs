@@ -23,6 +23,7 @@ pub(crate) struct PessimisticLocks {
 }
 
 impl PessimisticLocks {
+    /// Calls `change` on the locks, and updates the node's total of lock bytes.
     pub(crate) fn change<T>(&mut self, change: impl FnOnce(&mut LockTable) -> T) -> T {
         let before = self.locks.bytes();
         let out = change(&mut self.locks);
@@ -61,6 +62,7 @@ impl Drop for PessimisticLocks {
 }
 
 impl PeerState {
+    /// Returns whether new locks may stay in memory. Lifts an expired suspension unless an admin command is pending.
     pub(crate) fn accepts_memory_locks(&mut self) -> bool {
         let Some(until) = self.pessimistic_locks.suspended_until else { return true };
         // On a slow disk a split can outlast the suspension, and would lose its children's locks.

@@ -49,7 +49,7 @@ impl Proposal {
     }
 }
 
-/// What a client may do when it does not learn the outcome of a proposal.
+/// Whether a client may retry a proposal whose outcome it does not know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
     /// Retry it: the command recognises its own earlier attempt, as transactional commands do.
@@ -146,6 +146,7 @@ impl Waiter {
     }
 }
 
+/// Returns the header for a command that `peer` proposes in its current epoch and term.
 pub(crate) fn header(peer: &PeerState) -> command::Header {
     command::Header {
         region_id: peer.meta.region.id,

@@ -1,4 +1,4 @@
-//! A leader's judgement of its followers: which are live, which can take over, and whether they form a quorum.
+//! A leader's checks of its followers: which are live, which can take over, and whether they form a quorum.
 
 use base::PeerId;
 use proto::metapb;

@@ -16,7 +16,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::fro
 /// A peer's repair state.
 #[derive(Debug, Default)]
 pub(crate) struct PeerRepair {
-    /// The generation at which a snapshot last rewrote its range.
+    /// The repair generation (see `Repairs::generation`) at which a snapshot last rewrote its range.
     pub(crate) rewritten: u64,
     /// The deadline of its snapshot request.
     pub(crate) waits_until: Option<Instant>,
@@ -29,12 +29,14 @@ pub(crate) struct PeerRepair {
 }
 
 impl PeerRepair {
+    /// Abandons the wait for a snapshot, and backs off before the next request.
     pub(crate) fn stop_waiting(&mut self) {
         (self.waits_until, self.needed_since) = (None, None);
         self.next_request = executor::now() + QUORUM_WAIT + next_backoff(&mut self.failures);
     }
 }
 
+/// Counts an attempt, and returns the exponential backoff that follows it.
 pub(crate) fn next_backoff(attempts: &mut u32) -> Duration {
     *attempts += 1;
     BACKOFF.0.saturating_mul(1 << (*attempts - 1).min(16)).min(BACKOFF.1)

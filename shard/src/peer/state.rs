@@ -68,7 +68,7 @@ pub(crate) struct RoleState {
     pub(crate) leader: Option<u64>,
     /// This leader has applied an entry of its own term, and with it everything committed by earlier leaders.
     pub(crate) readable: bool,
-    /// When the peer last heard from a leader, or last reported that it has none.
+    /// When the peer last received a leader's message, or last reported that it has no leader.
     pub(crate) leader_seen_at: Instant,
     /// Until then the peer votes only in leader transfers, because it may have confirmed a lease before it migrated.
     pub(crate) no_vote_until: Instant,
@@ -265,6 +265,7 @@ impl PeerState {
         self.reads.resolved_ts = resolved_ts.map(|ts| (self.meta.version(), ts));
     }
 
+    /// Returns the timestamp if it was stored at the region's current version.
     fn if_current(&self, stored: Option<(u64, TimeStamp)>) -> Option<TimeStamp> {
         stored.filter(|(version, _)| *version == self.meta.version()).map(|(_, ts)| ts)
     }

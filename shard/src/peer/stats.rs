@@ -121,6 +121,7 @@ impl RegionStats {
         (self.garbage, self.is_sweeping) = (None, false);
     }
 
+    /// Adds a range, or widens one that it touches. If the list is full and none touches it, widens the first.
     fn record_deleted_range(&mut self, (start, end): (Vec<u8>, Vec<u8>)) {
         let is_full = self.deleted_ranges.len() >= DELETED_RANGES_MAX;
         let touches = |range: &(Vec<u8>, Vec<u8>)| range.0 <= end && start <= range.1;
@@ -138,6 +139,7 @@ impl PeerMeta {
         (self.approximate_bytes / self.approximate_keys.max(1)).max(1)
     }
 
+    /// Adds one entry's writes to the size, drift and garbage estimates.
     pub(crate) fn record_writes(&mut self, written: WriteStats) {
         if written.versions > 0 {
             // A small delete marker can free a large value.
@@ -183,6 +185,7 @@ impl PeerMeta {
             if self.stats.write_records > 0 { self.stats.write_records } else { self.stats.entries };
     }
 
+    /// Returns the statistics to store. Deleted ranges are not stored, so with any the whole size counts as drift.
     pub(crate) fn stats_record(&self) -> StatsRecord {
         let stats = &self.stats;
         let garbage = stats.garbage.as_ref().filter(|_| !stats.is_sweeping).map(GarbageForecast::summary);

@@ -154,7 +154,7 @@ impl PeerState {
     pub(crate) fn tick_undecided(&mut self, ctx: &ShardContext) {
         let Some(since) = self.proposals.deposed_at else { return };
         let now = executor::now();
-        // The error for an expired write does not make its client look for another leader, so the next response has to.
+        // The error for an expired write does not make its client try another leader. The next response must do that.
         self.proposals.is_isolated |=
             self.role.leader.is_none() && self.proposals.waiting.values().any(|waiter| waiter.replies.has_expired(now));
         self.abandon_writes(now, now.since(since) > ctx.config.election_timeout());

@@ -1,4 +1,4 @@
-//! Executes the effects of the peers' Raft nodes, before and after the turn's log write.
+//! Executes the effects of the peers' Raft nodes, the parts of a raft-rs `Ready`, before and after the log write.
 
 use std::rc::Rc;
 
@@ -11,6 +11,7 @@ use crate::raft::log_writer::LogWriter;
 use crate::state::{PeerInput, Shard};
 use crate::types::{Fetch, InjectedBug, ReadyBatch, RegionError, ShardEvent, add, decode_entries, log_entry};
 
+/// Polls the effects of all dirty peers. Executes them at once, or adds them to `ready` for later in the turn.
 pub(crate) fn collect_effects(shard: &Shard, ready: &mut ReadyBatch) {
     let mut peers = shard.peers.borrow_mut();
     for region in ready.take_dirty() {

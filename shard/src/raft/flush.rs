@@ -111,6 +111,7 @@ impl Flusher {
         !self.is_running() && self.retry_at.is_none_or(|next| next <= executor::now())
     }
 
+    /// Returns the reason to flush now, if there is one.
     fn due(&self, ctx: &ShardContext, log: &LogWriter) -> Option<FlushReason> {
         let divisor = if ctx.disk() > DiskUsage::Normal { LOW_SPACE_FLUSH_DIVISOR } else { 1 };
         let age = ctx.config.flush_age / divisor;
@@ -126,6 +127,7 @@ impl Flusher {
         (is_large && !is_transactional).then_some(FlushReason::Memtables)
     }
 
+    /// Starts a flush on the blocking pool, for all waiting actions. Its result arrives through the inbox.
     fn start(&mut self, shard: &Rc<Shard>, reason: FlushReason, log: &LogWriter) {
         let running = self.running.replace(std::mem::take(&mut self.waiting));
         assert!(running.is_none(), "flushes must not overlap");

@@ -1,11 +1,11 @@
-//! Detects a stalled Raft log and moves leadership away from its shard.
+//! Moves leadership away from a shard whose Raft log is stalled. `StallDetector` detects the stall.
 //!
 //! While a log write hangs, the Raft loop is blocked: its leaders acknowledge nothing and send no heartbeats. The
 //! followers would elect a leader after a timeout, but waiting clients would not learn of it. After
-//! `ShardConfig::log_stall` the leaders therefore resign from outside the
-//! loop: they revoke their leases, tell a follower to campaign, and reject new requests. The next leader's messages
-//! decide the proposals in flight. When the write returns, the peers learn the new leader from Raft. After a log
-//! failure the leaders resign in the same way before the node stops.
+//! `ShardConfig::log_stall` the leaders therefore resign from outside the loop: they revoke their leases, tell a
+//! follower to campaign, and reject new requests. The next leader's messages decide the proposals in flight. When the
+//! write returns, the peers learn the new leader from Raft. After a log failure the leaders resign in the same way
+//! before the node stops.
 //!
 //! A sole voter waits, because no other peer can serve its region.
 

@@ -116,7 +116,7 @@ impl LogWriter {
         self.shard.write_engine(batch, WRITE_PAUSE_MAX).await
     }
 
-    /// Seals the log while the shard is idle.
+    /// Seals the log while the shard is idle: a further block proves that the earlier ones were durable.
     pub(crate) async fn seal(&self) -> Result<(), ShardFailure> {
         match self.shard.stall.monitor(&self.shard.ctx, self.log.seal()).await {
             Err(LogError::DiskFull(_)) => executor::sleep(LOG_MAINTENANCE_INTERVAL).await,
@@ -129,7 +129,7 @@ impl LogWriter {
     /// Waits for the task only if the log is oversized.
     pub(crate) async fn maintain(&mut self) {
         let now = executor::now();
-        // Unflushed bytes count twice, so the flush that frees the segments also ends the shortage. Keep it in effect.
+        // Unflushed bytes count twice, so the flush that frees the segments also ends the shortage. Prolong it.
         if self.shard.ctx.disk() > DiskUsage::Normal {
             self.short_of_space_until = now + LOW_SPACE_PERIOD;
         }

@@ -12,6 +12,7 @@ use crate::peer::{PeerState, Phase, Proposal, Replies, Waiter};
 use crate::state::{LifecycleInput, PeerInput, Shard};
 use crate::types::{DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, add};
 
+/// Proposes `body` to Raft, and registers `replies` to wait for its entry. Fails them if the peer is not serving.
 pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, replies: Replies, ready: &mut ReadyBatch) {
     shard.inbox.release(&body);
     let mut peers = shard.peers.borrow_mut();
@@ -87,8 +88,8 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         }
         return;
     }
-    // The sender knows a newer peer on this store, or that this one was removed. Both need a conf change, which a
-    // sole voter would have committed itself. It ignores the claim unless it is broken and may have lost it.
+    // The sender knows a newer peer on this store, or that this one was removed. Both need a conf change, which a sole
+    // voter would have committed itself. It ignores the message, unless it is broken and may have lost that entry.
     let is_superseded = to.id > own.id || (envelope.is_tombstone && to.id == own.id);
     if is_superseded && shard.ctx.config.is_injected(InjectedBug::StalePeerStays) {
         return;

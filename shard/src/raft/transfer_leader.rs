@@ -17,6 +17,7 @@ pub fn transfer_leader(shard: &Rc<Shard>, region: RegionId, to: base::PeerId) {
     shard.inbox.push(PeerInput::TransferLeader { region, to });
 }
 
+/// Revokes the lease and starts a transfer to `to`. In-memory locks are persisted first, which requeues the transfer.
 pub(crate) fn step_transfer(shard: &Rc<Shard>, region: RegionId, to: base::PeerId, ready: &mut ReadyBatch) {
     let can_transfer =
         |peer: &PeerState| peer.is_leader() && peer.phase == Phase::Serving && peer.raft.can_transfer_to(to);

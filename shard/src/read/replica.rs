@@ -1,4 +1,4 @@
-//! Replica reads (`replica_read`), and each peer's safe and resolved timestamps.
+//! Replica reads (`replica_read`): linearizable reads on followers and learners.
 //!
 //! ```text
 //!  follower or learner                       leader
@@ -23,7 +23,7 @@ use crate::types::{InjectedBug, RegionError};
 /// Like [`read`](Shard::read), on any voter or learner. A follower gets a read index from its leader and waits
 /// until it has applied that index. A leader waits for its lease.
 ///
-/// A `stale_read` ignores safe timestamps here: a leader reads the latest data, and other peers refuse.
+/// This function ignores safe timestamps for a `stale_read`: a leader reads the latest data, and other peers refuse.
 ///
 /// On a follower this costs a round trip to the leader and a heartbeat round, shared by concurrent reads.
 ///

@@ -1,4 +1,4 @@
-//! Internal messages between the cores of a node, grouped by their handler.
+//! Control messages between the cores of a node, grouped by their handler.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -171,6 +171,6 @@ pub enum TxnMessage {
     Resolve { fresh: TimeStamp, reply: Reply<ResolvedTimestamps> },
     /// Handles CheckLeader, and replies with the regions whose local peer follows the given leader.
     CheckLeaders { leaders: Arc<[kvrpcpb::LeaderInfo]>, reply: Reply<Vec<u64>> },
-    /// Transaction statuses broadcast by their coordinators.
+    /// Transaction statuses that clients have broadcast.
     TxnStatus(Arc<Vec<kvrpcpb::TxnStatus>>),
 }

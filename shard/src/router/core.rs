@@ -84,8 +84,8 @@ impl CoreHost {
         })
     }
 
-    /// Invalidates this core's timestamps for `region`, which starts serving here or gains keys. Its previous leader or
-    /// core may have read and written at higher timestamps.
+    /// Invalidates this core's timestamps for `region`, which starts serving on this core or gains keys. Its previous
+    /// leader or core may have read and written at higher timestamps.
     pub fn invalidate_timestamps(&self, region: RegionId) {
         self.ts_generation.set(self.ts_generation.get() + 1);
         self.invalidated_in.borrow_mut().insert(region, self.ts_generation.get());

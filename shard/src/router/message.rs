@@ -1,4 +1,4 @@
-//! Messages between the cores of a node.
+//! The contents of a core's mailbox, and one-shot reply channels between cores.
 
 use base::{CoreId, RegionId, ShardId};
 use bytes::Bytes;

@@ -57,6 +57,7 @@ impl Outbox {
         self.add_to_batch(&self.replies, (token, response));
     }
 
+    /// Adds `item` to `batch`, which is sent once it is full or the runnable tasks have run.
     fn add_to_batch<T>(self: &Rc<Self>, batch: &RefCell<Vec<T>>, item: T) {
         batch.borrow_mut().push(item);
         if batch.borrow().len() >= BATCH_LEN_MAX {
@@ -100,6 +101,7 @@ impl Outbox {
         self.mailbox.try_send(message).map_err(|full| full.0)
     }
 
+    /// Puts `message` into the mailbox, or queues it behind earlier ones for a task that waits for space.
     fn deliver(self: &Rc<Self>, message: CoreMessage) {
         let Err(message) = self.try_deliver(message) else { return };
         self.queue.borrow_mut().push_back(message);

@@ -209,6 +209,7 @@ impl Inner {
         }
     }
 
+    /// Returns whether a further message must be dropped. A data queue always accepts one batch.
     fn is_full(&self, connection: &Connection, traffic: Traffic) -> bool {
         let bytes = connection.queue.borrow().bytes();
         let total =
@@ -221,6 +222,7 @@ impl Inner {
         }
     }
 
+    /// Like `queue`, but may drop, duplicate or delay the message. Only for tests.
     fn queue_faulty(self: &Rc<Self>, to: StoreId, message: RaftMessage, faults: MessageFaults) {
         let happens = |one_in| one_in > 0 && executor::with_rng(|rng| rng.one_in(one_in));
         if happens(faults.lose_one_in) {

@@ -1,4 +1,4 @@
-//! Sends and receives Raft snapshots.
+//! The wire format of Raft snapshots, and the chunked reads and rate limiting of their transfer.
 //!
 //! ```text
 //!  leader's core                            connection's core                 new peer's core
@@ -14,10 +14,6 @@
 //! holds each CF's size and checksum (`SnapshotMeta.cf_files`). On a mismatch the whole snapshot is discarded; SSTs
 //! have no effect before their record is logged. A small snapshot is stored inline in the record. A waiting sender
 //! sends empty chunks as keepalives, and the receiver aborts if they stop.
-//!
-//! Three limits protect foreground requests. Snapshots run in the background class, which gets at most half of the
-//! blocking pool. Their tasks wait for the node's rate limiter before sending or
-//! writing data. A shard sends at most `SENDING_MAX` at a time, and the region map bounds how many a node receives.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Installs a received Raft snapshot as a peer. The module on lifecycle events shows the order of the steps.
+//! Installs a received Raft snapshot as a peer. `lifecycle::event` shows the order of the steps.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -423,6 +423,7 @@ pub(crate) async fn ingest_files(
     Ok(())
 }
 
+/// Erases `ranges` and flushes. Skips a CF's empty range unless `always_erases` is set.
 fn erase_for_ingest(engine: &Engine, ranges: &[(Bytes, Bytes)], always_erases: bool) -> Result<(), EngineError> {
     let (snapshot, mut batch) = (engine.snapshot(), engine.batch());
     for (lower, upper) in ranges.iter().map(|(start, end)| data_range(start, end)) {
@@ -436,6 +437,6 @@ fn erase_for_ingest(engine: &Engine, ranges: &[(Bytes, Bytes)], always_erases: b
     if !batch.is_empty() {
         engine.write(batch, WriteMode::Blocking)?;
     }
-    // Ingested SSTs are durable before the memtables. The ingest would also block writes to flush overlapping ones.
+    // Ingested SSTs are durable at once, so flush the erasure first. An ingest that has to flush would block writes.
     engine.flush()
 }

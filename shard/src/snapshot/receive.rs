@@ -80,6 +80,7 @@ pub async fn receive(
     Ok(raft_serverpb::Done::default())
 }
 
+/// Has the target shard install a verified snapshot, then reports the new peer to core 0.
 async fn install(host: Rc<CoreHost>, mut incoming: IncomingSnapshot) -> Result<(), Status> {
     let (shard, leader, term) = (incoming.reservation.shard, incoming.leader, incoming.term);
     // The shard owns the SSTs from this point. If it closes, its log may hold a record that needs them in recovery.
@@ -96,6 +97,7 @@ async fn install(host: Rc<CoreHost>, mut incoming: IncomingSnapshot) -> Result<(
     Ok(())
 }
 
+/// Validates the first chunk, and reserves the region's range on a shard.
 async fn start_receiving(
     host: &Rc<CoreHost>,
     envelope: &raft_serverpb::RaftMessage,
@@ -166,6 +168,7 @@ pub(crate) async fn next_chunk(
     Err(Status::deadline_exceeded("timed out waiting for snapshot data"))
 }
 
+/// Receives all pairs, and verifies each CF's size and checksum.
 async fn receive_chunks(
     host: &Rc<CoreHost>,
     incoming: &mut IncomingSnapshot,
@@ -196,6 +199,7 @@ async fn receive_chunks(
 }
 
 impl IncomingSnapshot {
+    /// Checks a pair's range and order, and buffers it. Builds an SST once the buffer is full.
     async fn add_pair(&mut self, host: &Rc<CoreHost>, pair: raft_serverpb::KeyValue) -> Result<(), Status> {
         let invalid = || Status::invalid_argument("snapshot key is out of order, out of range, or in no known CF");
         let (&cf, _) = pair.key.split_first().ok_or_else(invalid)?;

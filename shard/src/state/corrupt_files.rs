@@ -1,4 +1,4 @@
-//! The corrupt SSTs of a shard that are not repaired yet.
+//! The corrupt SSTs of a shard that are not repaired yet. Each one found increments the shard's repair generation.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -99,6 +99,7 @@ fn pressure(stats: &EngineStats, config: &MaintenanceConfig) -> u64 {
     if config.flow_control { l0.max(pending) } else { 0 }
 }
 
+/// Returns the write rate, which falls quadratically as `pressure` rises.
 fn bytes_per_second(pressure: u64) -> u64 {
     (RATES.0 * (PRESSURE_MAX - pressure).pow(2) / PRESSURE_MAX.pow(2)).max(RATES.1)
 }

@@ -8,7 +8,7 @@ use proto::{disk_usage, kvrpcpb, metapb};
 
 use crate::types::{DiskUsage, RegionError, ShardContext};
 
-/// The other stores that have reported a full disk. Bounded by the number of stores that send Raft messages here.
+/// The other stores that have reported a full disk. Bounded by the number of stores that send Raft messages.
 #[derive(Default)]
 pub(crate) struct FullStores(RefCell<BTreeMap<StoreId, DiskUsage>>);
 

@@ -1,11 +1,11 @@
-//! The regions that reads have nominated for GC.
+//! The regions that GC sweeps first, because their old versions slow down reads.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use base::RegionId;
 
-/// The regions whose reads have skipped many old versions. The GC worker sweeps them first.
+/// The regions whose reads have skipped many old versions.
 #[derive(Default)]
 pub(crate) struct GcQueue(RefCell<BTreeSet<RegionId>>);
 

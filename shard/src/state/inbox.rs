@@ -106,7 +106,7 @@ impl Inbox {
         self.wake.notified().await;
     }
 
-    /// Takes the inputs of one turn. The turn ends with a finished SST operation, which requeues deferred events.
+    /// Takes the inputs of one turn. A finished SST operation is the last of them, because it requeues deferred events.
     pub(crate) fn take_turn(&self) -> Vec<Input> {
         let mut queue = self.queue.borrow_mut();
         let is_last = |input: &Input| matches!(input, Input::Engine(EngineInput::SstOpFinished(_)));

@@ -1,4 +1,4 @@
-//! A shard's way from running to finished.
+//! The run state of a shard: running, closing or finished.
 
 use std::cell::Cell;
 

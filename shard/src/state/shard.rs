@@ -252,6 +252,7 @@ impl Shard {
         (bytes + HEADER_BYTES_MAX) as u64 <= self.ctx.config.entry_max_bytes
     }
 
+    /// Waits while the inbox is too large or a flush is behind. Fails at `deadline` or after `busy_timeout`.
     pub(crate) async fn wait_for_capacity(&self, deadline: Option<Instant>) -> Result<(), RegionError> {
         let started = executor::now();
         while self.inbox.bytes() > self.ctx.config.inbox_max_bytes || self.flow.is_flush_behind(&self.ctx, &self.inbox)
@@ -268,6 +269,7 @@ impl Shard {
         Ok(())
     }
 
+    /// Checks `ops` and queues them as one proposal.
     fn propose_write(
         &self,
         term: Option<u64>,
@@ -311,6 +313,7 @@ impl Shard {
         Ok(())
     }
 
+    /// Checks that no shutdown, log stall, merge, migration or flashback blocks proposals to `peer`.
     pub(crate) fn check_writable(&self, peer: &PeerState) -> Result<(), RegionError> {
         if self.run_state.is_closing() {
             return Err(RegionError::Closing);

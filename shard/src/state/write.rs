@@ -1,4 +1,4 @@
-//! A client's write on its way into Raft entries.
+//! Splits a client's write into Raft entries, and combines their results.
 
 use base::RegionId;
 use futures_channel::oneshot;
@@ -8,9 +8,10 @@ use raftstore::command;
 use crate::peer::WriteResponse;
 use crate::types::{RegionError, ShardConfig};
 
-/// Upper bounds on an entry's encoding overhead: per operation, and for the header.
+/// Upper bound on the encoding overhead of one operation.
 pub(crate) const OP_OVERHEAD_BYTES: usize = 32;
 
+/// Upper bound on the size of an entry's header.
 pub(crate) const HEADER_BYTES_MAX: usize = 128;
 
 /// Receives the result of one entry.
@@ -51,6 +52,7 @@ fn combine_results(results: Vec<Result<WriteResponse, RegionError>>) -> Result<W
     Ok(done)
 }
 
+/// Splits `changes` into entries of about `entry_cut_bytes`, or into one if `atomic`. Fails if an entry is too large.
 pub(crate) fn split_into_entries(
     config: &ShardConfig,
     region: RegionId,

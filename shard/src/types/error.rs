@@ -1,4 +1,4 @@
-//! Errors that a peer returns for a request. The service converts them to `errorpb.Error`.
+//! Region errors, which the service converts to `errorpb.Error`, and the errors of migrations and failed shards.
 
 use base::{PeerId, RegionId, StoreId};
 use engine::EngineError;
@@ -86,7 +86,7 @@ pub enum RegionError {
     /// The peer's data differs from the majority's. The peer neither votes nor serves.
     #[error("replica of region {0} differs from the others")]
     Diverged(RegionId),
-    /// An async commit or 1PC needs `max_ts`, which has not been synced with PD since the region started serving here.
+    /// An async commit or 1PC needs `max_ts`, which has not been synced with PD since the local peer started serving.
     #[error("max timestamp of region {0} is not synced")]
     MaxTimestampNotSynced(RegionId),
     /// A client's timestamp is far ahead of PD's. Clients match on the message.

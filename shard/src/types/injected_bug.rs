@@ -19,7 +19,7 @@ pub enum InjectedBug {
     MigrateUnfrozen,
     /// The log records flushes that did not happen.
     FlushUnfinished,
-    /// A new leader serves reads before it has applied what was committed.
+    /// A new leader serves reads before it has applied all committed entries.
     ReadTooEarly,
     /// Compare-and-swap reads and writes without a latch.
     NoLatches,

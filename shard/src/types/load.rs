@@ -4,9 +4,10 @@ use std::cell::Cell;
 
 use base::{RegionId, ShardId};
 
-/// The number of keys, and of bytes, that cost about as much as one request.
+/// The number of keys that cost about as much as one request.
 const KEYS_PER_UNIT: u64 = 16;
 
+/// The number of bytes that cost about as much as one request.
 const BYTES_PER_UNIT: u64 = 4096;
 
 /// A peer's load since it was last taken: one unit per read or applied entry, plus units for their keys and bytes.

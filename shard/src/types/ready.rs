@@ -29,7 +29,7 @@ pub(crate) struct ReadyBatch {
     last_request_id: u64,
 }
 
-/// The promises that may leave the node only after the next log write.
+/// The messages and reports that may leave the node only after the next log write.
 #[derive(Default)]
 pub(crate) struct AfterLog {
     pub(crate) messages: Vec<(StoreId, raft_serverpb::RaftMessage)>,
@@ -78,7 +78,7 @@ impl ReadyBatch {
         &mut self.after_log
     }
 
-    /// Returns the promises that the log write has made durable, for the caller to drain.
+    /// Returns the messages and reports whose records the log write has made durable, for the caller to drain.
     pub(crate) fn durable(&mut self) -> &mut AfterLog {
         assert!(self.records.is_empty(), "promises must not leave before their records are logged");
         &mut self.after_log

@@ -9,7 +9,7 @@ use proto::metapb;
 /// The record of a peer that was destroyed on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tombstone {
-    /// The destroyed peer. No peer of its region with this or a lower id can be created here again.
+    /// The destroyed peer. The node never again creates a peer of its region with this or a lower id.
     pub peer: PeerId,
     /// Set if the region was merged into another.
     pub merged: Option<Arc<Merged>>,

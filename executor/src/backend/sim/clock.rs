@@ -4,7 +4,7 @@ use base::{Instant, UnixTime};
 
 const MILLION: i128 = 1_000_000;
 
-/// Maps world time to a node's time. All times are in nanoseconds.
+/// Maps world time, the simulation's global clock, to a node's time. All times are in nanoseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
     world_at: u64,

@@ -1,4 +1,4 @@
-//! Batching of Raft's writes into journal records and images.
+//! Batches Raft's writes into journal records and images (checkpoints that replace the journal).
 //!
 //! At most one write, a record or an image, is in flight. Later Raft state accumulates for the next write. Votes and
 //! append responses are held until the write that they depend on is durable.

@@ -75,7 +75,7 @@ impl Cluster {
         if is_crash {
             self.kill(index);
         } else {
-            // A graceful stop seals the log, so corruption never looks like a torn tail.
+            // A graceful stop appends a seal, an empty block, so corruption never looks like a torn tail.
             self.sim.stop(node);
             let stopped = self.sim.run_until(Duration::from_secs(60), || !self.sim.running(node));
             assert!(stopped, "seed {}: the node did not stop on request", self.seed);

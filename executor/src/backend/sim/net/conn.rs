@@ -10,7 +10,7 @@ use std::task::Waker;
 
 pub(super) struct Conn {
     pub(super) ends: [End; 2],
-    /// `pipes[side]` carries what `ends[side]` writes.
+    /// `pipes[side]` carries the bytes that `ends[side]` writes.
     pub(super) pipes: [Pipe; 2],
 }
 

@@ -22,7 +22,7 @@ pub(super) const BALANCE: i64 = 100;
 const LISTS: u64 = 5;
 const APPENDS_MAX: u64 = 25;
 const GENERATIONS: u64 = 1000;
-/// Keys per long fork group. Each key is written once.
+/// Keys per group for the long fork anomaly: two readers disagree on the order of writes. Each key is written once.
 pub(super) const FORK_GROUP_KEYS: u64 = 3;
 const COUNTERS: u64 = 2;
 /// Key pairs for write skew. Writers of odd pairs lock both keys, which prevents it.
