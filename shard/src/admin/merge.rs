@@ -74,7 +74,7 @@ fn must_roll_back(target: &PeerMeta, state: &MergeState) -> bool {
     let (version, conf_ver) = (target.version(), target.conf_ver());
     let has_changed = version > expected.version || conf_ver > expected.conf_ver;
     // An unchanged version rules out a merge. Otherwise the peer must have applied every entry since that version.
-    has_changed && (version == expected.version || target.began_version <= expected.version)
+    has_changed && (version == expected.version || target.initial_version <= expected.version)
 }
 
 /// Returns whether both regions have only voters, on the same stores.

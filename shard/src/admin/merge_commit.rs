@@ -152,7 +152,7 @@ pub(crate) async fn merge_flushed(
     log.append(lifecycle_record(event, LifecycleKind::CommitMerge, &meta, ends, &record))?;
     log.commit().await?;
     shard.write_engine(batch, WRITE_PAUSE_MAX).await?;
-    let merged = Some(merged_away(source_meta.began_version, &before));
+    let merged = Some(merged_away(source_meta.initial_version, &before));
     let tombstone = Tombstone { peer: source_meta.peer_id(), merged };
     shard.peers.add_tombstone(source, tombstone.clone());
     finish_merge(shard, target, source, meta, ready);

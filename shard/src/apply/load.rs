@@ -38,7 +38,7 @@ pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<Stored, String> {
                 let extra = get(&peer_extra_key(region))?.map(PeerExtra::decode);
                 let extra = extra.transpose().map_err(|error| error.to_string())?;
                 let target = state.merge_state.and_then(|merge| merge.target);
-                let merged = extra.zip(target).map(|(extra, target)| merged_away(extra.began_version, &target));
+                let merged = extra.zip(target).map(|(extra, target)| merged_away(extra.initial_version, &target));
                 tombstones.insert(region, Tombstone { peer, merged });
                 at = iter.next().map_err(|error| error.to_string())?;
                 continue;
@@ -74,8 +74,8 @@ fn load_meta(
         meta.load_stats(stats);
     }
     meta.merge = merge;
-    if extra.began_version > 0 {
-        meta.began_version = extra.began_version;
+    if extra.initial_version > 0 {
+        meta.initial_version = extra.initial_version;
     }
     Ok(meta)
 }

@@ -293,7 +293,7 @@ impl Replay<'_> {
             merge_tombstones(&mut self.tombstones, &Tombstones::from([(source, tombstone)]));
             return Ok(());
         };
-        tombstone.merged = removed.as_ref().map(|removed| merged_away(removed.meta.began_version, &peer.meta.region));
+        tombstone.merged = removed.as_ref().map(|removed| merged_away(removed.meta.initial_version, &peer.meta.region));
         merge_tombstones(&mut self.tombstones, &Tombstones::from([(source, tombstone)]));
         peer.entries.retain(|entry| entry.index > record.index);
         apply_merge(&mut peer.meta, removed.as_ref().map(|removed| &removed.meta), record, &mut self.batch)

@@ -42,7 +42,7 @@ use crate::router::region_map::MigrationTicket;
 use crate::state::{Departure, LifecycleInput, MigrationInput, Shard};
 use crate::types::{MigrationError, RegionError, region_of};
 
-/// Migrates `ticket.region` from a shard of this core, and returns when both sides have finished. `at_once` is for a
+/// Migrates `ticket.region` from a shard of this core, and returns when both sides have finished. `force` is for a
 /// merge source, whose other peers may be gone: it waits for neither a leader nor a permit.
 ///
 /// # Errors
@@ -50,11 +50,11 @@ use crate::types::{MigrationError, RegionError, region_of};
 pub fn migrate<'a>(
     host: &'a Rc<CoreHost>,
     ticket: &'a MigrationTicket,
-    at_once: bool,
+    force: bool,
 ) -> LocalBoxFuture<'a, Result<(), MigrationError>> {
     Box::pin(async move {
         let source = host.shard(ticket.source).ok_or(RegionError::RegionNotFound(ticket.region))?;
-        let result = run_migration(host, &source, ticket, at_once).await;
+        let result = run_migration(host, &source, ticket, force).await;
         // Without a reply the target may own the region durably, so the source must stay frozen.
         if let Err(error) = &result
             && !matches!(error, MigrationError::Closing)
@@ -78,11 +78,11 @@ async fn run_migration(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
     ticket: &MigrationTicket,
-    at_once: bool,
+    force: bool,
 ) -> Result<(), MigrationError> {
     let (shard, region) = (ticket.target, ticket.region);
-    let is_precopied = precopy(host, source, ticket, at_once).await?;
-    let was_leader = step_down(source, region, at_once, true).await?;
+    let is_precopied = precopy(host, source, ticket, force).await?;
+    let was_leader = step_down(source, region, force, true).await?;
     persist_locks(source, region).await?;
     if is_precopied {
         catch_up(host, source, ticket).await?;

@@ -29,7 +29,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) async fn step_down(
     source: &Rc<Shard>,
     region: RegionId,
-    at_once: bool,
+    force: bool,
     migrates_now: bool,
 ) -> Result<bool, MigrationError> {
     let started = executor::now();
@@ -37,7 +37,7 @@ pub(crate) async fn step_down(
     loop {
         let step = {
             let peer = &*source.peers.find(region)?;
-            let is_merge_source = at_once || peer.meta.merge.is_some();
+            let is_merge_source = force || peer.meta.merge.is_some();
             next_step(role_of(peer, is_merge_source), was_leader, is_merge_source)
         };
         match step {

@@ -395,19 +395,19 @@ mod tests {
 
     struct Replica {
         meta: PeerMeta,
-        marks: HashCheckpoints,
+        checkpoints: HashCheckpoints,
     }
 
     impl Replica {
         fn new() -> Replica {
-            Replica { meta: meta(), marks: HashCheckpoints::default() }
+            Replica { meta: meta(), checkpoints: HashCheckpoints::default() }
         }
 
         fn apply(&mut self, effects: u64) {
             self.meta.applied_index += 1;
             let index = self.meta.applied_index;
             self.meta.apply_hash.add(index, effects);
-            self.marks.record(&self.meta);
+            self.checkpoints.record(&self.meta);
         }
 
         fn apply_to(&mut self, index: u64) {
@@ -416,7 +416,7 @@ mod tests {
             }
         }
 
-        fn claim(&self) -> HashReport {
+        fn report(&self) -> HashReport {
             let index = self.meta.applied_index;
             let checkpoint = index - index % CHECKPOINT_INTERVAL;
             let ApplyHash { origin, hash } = self.meta.apply_hash;
@@ -425,13 +425,13 @@ mod tests {
                 index,
                 hash,
                 checkpoint,
-                checkpoint_hash: self.marks.at(checkpoint).unwrap_or(0),
+                checkpoint_hash: self.checkpoints.at(checkpoint).unwrap_or(0),
                 confirmed_index: 0,
             }
         }
 
         fn check(&mut self, report: &HashReport) -> Result<(), Divergence> {
-            check_report(&mut self.meta, &mut self.marks, report)
+            check_report(&mut self.meta, &mut self.checkpoints, report)
         }
     }
 
@@ -441,7 +441,7 @@ mod tests {
         leader.apply_to(500);
         for at in [6, 64, 65, 130, 447, 448, 500, 501, 600, 2000] {
             follower.apply_to(at);
-            assert_eq!(follower.check(&leader.claim()), Ok(()), "at {at}");
+            assert_eq!(follower.check(&leader.report()), Ok(()), "at {at}");
         }
     }
 
@@ -453,18 +453,18 @@ mod tests {
             follower.apply_to(99);
             follower.apply(12345);
             follower.apply_to(follower_index);
-            let found = follower.check(&leader.claim()).expect_err("entry 100 differs");
+            let found = follower.check(&leader.report()).expect_err("entry 100 differs");
             assert_eq!(found.index, if leader_index == follower_index { 300 } else { 256 });
         }
         // If the leader is always ahead, the follower checks its checkpoint on reaching that index.
         let (mut leader, mut follower) = (Replica::new(), Replica::new());
         leader.apply_to(200);
         follower.apply_to(99);
-        assert_eq!(follower.check(&leader.claim()), Ok(()));
+        assert_eq!(follower.check(&leader.report()), Ok(()));
         follower.apply(12345);
         follower.apply_to(195);
         leader.apply_to(400);
-        assert_eq!(follower.check(&leader.claim()).expect_err("entry 100 differs").index, 192);
+        assert_eq!(follower.check(&leader.report()).expect_err("entry 100 differs").index, 192);
     }
 
     #[test]
@@ -473,11 +473,11 @@ mod tests {
         wrong.apply(12345);
         wrong.apply_to(128);
         follower.apply_to(127);
-        assert_eq!(follower.check(&wrong.claim()), Ok(()), "the follower has not reached the checkpoint");
-        follower.marks.clear_reports();
+        assert_eq!(follower.check(&wrong.report()), Ok(()), "the follower has not reached the checkpoint");
+        follower.checkpoints.clear_reports();
         right.apply_to(200);
         follower.apply_to(200);
-        assert_eq!(follower.check(&right.claim()), Ok(()));
+        assert_eq!(follower.check(&right.report()), Ok(()));
     }
 
     #[test]
@@ -506,7 +506,7 @@ mod tests {
             let leader = replica(diverged.contains(&1));
             let mut hashes = PeerHashes::default();
             for id in 2..=voters {
-                hashes.record(&leader.meta, &leader.marks, id, &replica(diverged.contains(&id)).claim());
+                hashes.record(&leader.meta, &leader.checkpoints, id, &replica(diverged.contains(&id)).report());
             }
             let region = region(voters);
             let found = (hashes.confirmed_index(&region, 1) >= 300, hashes.outvoted_at(&region, 1).is_some());
@@ -522,15 +522,15 @@ mod tests {
             leader.meta.apply_hash = ApplyHash::started_at(100, 8);
             follower.meta.apply_hash = apply_hash;
             follower.apply_to(99);
-            assert_eq!(follower.check(&leader.claim()), Ok(()));
+            assert_eq!(follower.check(&leader.report()), Ok(()));
             assert_ne!(follower.meta.apply_hash, leader.meta.apply_hash, "the applied indexes differ");
             follower.apply_to(leader.meta.applied_index);
-            assert_eq!(follower.check(&leader.claim()), Ok(()));
+            assert_eq!(follower.check(&leader.report()), Ok(()));
             assert_eq!(follower.meta.apply_hash, leader.meta.apply_hash);
             leader.apply(5);
             follower.apply(6);
-            assert!(follower.check(&leader.claim()).is_err(), "adopted hashes are compared");
-            let unknown = HashReport { origin: 0, ..leader.claim() };
+            assert!(follower.check(&leader.report()).is_err(), "adopted hashes are compared");
+            let unknown = HashReport { origin: 0, ..leader.report() };
             assert_eq!(follower.check(&unknown), Ok(()), "an unknown hash is ignored");
         }
     }

@@ -32,7 +32,7 @@ pub(crate) struct PeerMeta {
     /// Set once PrepareMerge is applied. The region then accepts no requests.
     pub(crate) merge: Option<MergeState>,
     /// The region's version when this replica was created. It has applied every entry since.
-    pub(crate) began_version: u64,
+    pub(crate) initial_version: u64,
     /// The hash of the effects of all applied entries.
     pub(crate) apply_hash: ApplyHash,
     /// Number of the last migration.
@@ -48,7 +48,7 @@ impl PeerMeta {
     /// Returns the initial state of a new region's peer on `store`, or `None` if it has no peer there.
     pub(crate) fn initial(region: metapb::Region, store: StoreId) -> Option<PeerMeta> {
         let peer = *region.peers.iter().find(|peer| peer.store_id == store.0)?;
-        let began_version = raftstore::epoch::epoch_of(&region).version;
+        let initial_version = raftstore::epoch::epoch_of(&region).version;
         Some(PeerMeta {
             apply_hash: ApplyHash::initial(RegionId(region.id)),
             region: Arc::new(region),
@@ -56,7 +56,7 @@ impl PeerMeta {
             applied_index: INITIAL_INDEX,
             applied_term: INITIAL_INDEX,
             merge: None,
-            began_version,
+            initial_version,
             migration_number: 0,
             approximate_bytes: 0,
             approximate_keys: 0,
@@ -102,7 +102,7 @@ impl PeerMeta {
             migration_number: self.migration_number,
             approximate_bytes: self.approximate_bytes,
             approximate_keys: self.approximate_keys,
-            began_version: self.began_version,
+            initial_version: self.initial_version,
         };
         batch.put(Cf::Raft, &peer_extra_key(self.region_id()), &extra.encode_to_vec());
     }
@@ -113,7 +113,7 @@ impl PeerMeta {
         self.replace_with_tombstone(None, batch);
     }
 
-    /// Replaces a merge source's records with a tombstone that keeps `began_version` and the pre-merge `target`.
+    /// Replaces a merge source's records with a tombstone that keeps `initial_version` and the pre-merge `target`.
     pub(crate) fn mark_merged(&self, target: &metapb::Region, commit: u64, batch: &mut EncodedBatch) {
         let merge = MergeState { min_index: commit, target: Some(target.clone()), commit };
         self.replace_with_tombstone(Some(merge), batch);
@@ -132,7 +132,7 @@ impl PeerMeta {
         let Some(meta) = PeerMeta::initial(region, store) else { return };
         match &tombstone.merged {
             Some(merged) => {
-                PeerMeta { began_version: merged.initial_version, ..meta }.mark_merged(&merged.target, 0, batch)
+                PeerMeta { initial_version: merged.initial_version, ..meta }.mark_merged(&merged.target, 0, batch)
             }
             None => meta.replace_with_tombstone(None, batch),
         }
@@ -190,8 +190,8 @@ pub(crate) fn meta_from_record(peer_record: &PeerRecord, store: base::StoreId) -
     meta.approximate_bytes = peer_record.approximate_bytes;
     meta.approximate_keys = peer_record.approximate_keys;
     meta.merge.clone_from(&peer_record.merge);
-    if peer_record.began_version > 0 {
-        meta.began_version = peer_record.began_version;
+    if peer_record.initial_version > 0 {
+        meta.initial_version = peer_record.initial_version;
     }
     meta.apply_hash = ApplyHash::from_record(peer_record.apply_hash, meta.region_id(), peer_record.applied_index);
     Some(meta)
@@ -210,7 +210,7 @@ pub(crate) fn build_peer_record(peer: &PeerState) -> PeerRecord {
         applied_term: peer.meta.applied_term,
         approximate_bytes: peer.meta.approximate_bytes,
         approximate_keys: peer.meta.approximate_keys,
-        began_version: peer.meta.began_version,
+        initial_version: peer.meta.initial_version,
         merge: peer.meta.merge.clone(),
         apply_hash: peer.meta.apply_hash.record(),
         gc_horizon: None,

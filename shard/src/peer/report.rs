@@ -108,7 +108,7 @@ impl PeerState {
         PeerView {
             region: (*self.meta.region).clone(),
             peer: self.meta.peer_id(),
-            initial_version: self.meta.began_version,
+            initial_version: self.meta.initial_version,
             leader: self.leader_peer(),
             merge_target: self.meta.merge.as_ref().and_then(|merge| merge.target.clone()),
             is_broken: self.is_broken(),

@@ -54,10 +54,23 @@ impl FullStores {
 }
 
 /// Returns whether each of the region's voter sets has a majority on stores that are not full.
-pub(crate) fn has_quorum(region: &metapb::Region, is_full: impl Fn(u64) -> bool) -> bool {
+fn has_quorum(region: &metapb::Region, is_full: impl Fn(u64) -> bool) -> bool {
     let conf = raftstore::conf_state(region);
     let has_space =
         |id: &&u64| region.peers.iter().find(|peer| peer.id == **id).is_some_and(|peer| !is_full(peer.store_id));
     let is_quorum = |voters: &[u64]| voters.is_empty() || 2 * voters.iter().filter(has_space).count() > voters.len();
     is_quorum(&conf.voters) && is_quorum(&conf.voters_outgoing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quorum_needs_stores_with_free_space() {
+        let peer = |id| metapb::Peer { id, store_id: id * 10, ..Default::default() };
+        let region = metapb::Region { peers: [1, 2, 3].map(peer).into(), ..Default::default() };
+        assert!(has_quorum(&region, |store| store == 20));
+        assert!(!has_quorum(&region, |store| store != 20));
+    }
 }

@@ -103,13 +103,19 @@ mod tests {
 
     #[test]
     fn partially_applied_write_is_undetermined() {
-        let moving = || Err(RegionError::InTransition(RegionId(7)));
+        let in_transition = || Err(RegionError::InTransition(RegionId(7)));
         let outcome = |results| combine_results(results).map(drop);
         assert_eq!(outcome(vec![Ok(WriteResponse::default()), Ok(WriteResponse::default())]), Ok(()));
-        assert_eq!(outcome(vec![moving(), Err(RegionError::StaleCommand)]), moving().map(drop), "none applied");
-        for results in [vec![Ok(WriteResponse::default()), moving()], vec![moving(), Ok(WriteResponse::default())]] {
+        assert_eq!(
+            outcome(vec![in_transition(), Err(RegionError::StaleCommand)]),
+            in_transition().map(drop),
+            "none applied"
+        );
+        for results in
+            [vec![Ok(WriteResponse::default()), in_transition()], vec![in_transition(), Ok(WriteResponse::default())]]
+        {
             assert_eq!(outcome(results), Err(RegionError::Undetermined));
         }
-        assert_eq!(outcome(vec![Err(RegionError::Undetermined), moving()]), Err(RegionError::Undetermined));
+        assert_eq!(outcome(vec![Err(RegionError::Undetermined), in_transition()]), Err(RegionError::Undetermined));
     }
 }

@@ -111,8 +111,6 @@ impl DiskGauge {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::full_stores::has_quorum;
-    use proto::metapb;
 
     #[test]
     fn usage_rises_in_steps_and_falls_with_hysteresis() {
@@ -141,13 +139,5 @@ mod tests {
         ];
         assert_eq!(seen, expected);
         assert_eq!(DiskUsage::of(0, 0, Normal), Normal, "nothing is reserved");
-    }
-
-    #[test]
-    fn a_quorum_needs_stores_with_free_space() {
-        let peer = |id| metapb::Peer { id, store_id: id * 10, ..Default::default() };
-        let region = metapb::Region { peers: [1, 2, 3].map(peer).into(), ..Default::default() };
-        assert!(has_quorum(&region, |store| store == 20));
-        assert!(!has_quorum(&region, |store| store != 20));
     }
 }

@@ -67,7 +67,7 @@ pub enum RegionError {
     #[error("region {0} is merging")]
     Merging(RegionId),
     /// The region is in a flashback and accepts only that flashback's requests.
-    #[error("region {region} is in a flashback that began at {start_ts}")]
+    #[error("region {region} is in a flashback that started at {start_ts}")]
     FlashbackInProgress {
         region: RegionId,
         /// The flashback's `start_ts`. Reads below it are served.

@@ -80,7 +80,7 @@ impl ReadyBatch {
 
     /// Returns the messages and reports whose records the log write has made durable, for the caller to drain.
     pub(crate) fn durable(&mut self) -> &mut AfterLog {
-        assert!(self.records.is_empty(), "promises must not leave before their records are logged");
+        assert!(self.records.is_empty(), "votes and acknowledgements must not be sent before their records are logged");
         &mut self.after_log
     }
 
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "before their records are logged")]
-    fn promises_wait_for_the_log_write() {
+    fn acknowledgements_wait_for_the_log_write() {
         let mut ready = ReadyBatch::default();
         ready.add_record(Record::HardState { region: RegionId(1), peer: PeerId(2), state: Default::default() });
         ready.durable();

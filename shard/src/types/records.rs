@@ -41,7 +41,7 @@ pub struct PeerRecord {
     pub approximate_keys: u64,
     /// The region's version when this replica was created; 0 if this record creates it.
     #[prost(uint64, tag = "10")]
-    pub began_version: u64,
+    pub initial_version: u64,
     /// Set if the region has applied PrepareMerge.
     #[prost(message, optional, tag = "11")]
     pub merge: Option<raft_serverpb::MergeState>,
@@ -130,7 +130,7 @@ pub struct PeerExtra {
     pub approximate_keys: u64,
     /// The region's version when this replica was created.
     #[prost(uint64, tag = "4")]
-    pub began_version: u64,
+    pub initial_version: u64,
 }
 
 /// The last lifecycle event whose effects are in the engine. Stored under [`SHARD_STATE_KEY`].

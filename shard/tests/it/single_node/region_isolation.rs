@@ -80,7 +80,7 @@ fn other_regions_are_written_while_a_snapshot_is_ingested() {
         let entries = [(Bytes::from("zc"), Bytes::from("ingested"))];
         engine.build_sst(Cf::Default, Path::new("/snap/1.default"), entries).expect("built");
         let arriving = metapb::Region { id: 11, start_key: "b".into(), ..region() };
-        let home = PeerRecord {
+        let peer_record = PeerRecord {
             region: Some(arriving),
             peer_id: 3,
             term: 6,
@@ -88,7 +88,7 @@ fn other_regions_are_written_while_a_snapshot_is_ingested() {
             applied_term: 6,
             ..Default::default()
         };
-        let record = ApplyingRecord { peer: Some(home), files: vec!["1.default".into()], pairs: Vec::new() };
+        let record = ApplyingRecord { peer: Some(peer_record), files: vec!["1.default".into()], pairs: Vec::new() };
         // The flush before the record succeeds, and the ingest then waits.
         limited.left.store(1, Ordering::Relaxed);
         let ingesting = shard.clone();

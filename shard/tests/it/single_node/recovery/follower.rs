@@ -57,7 +57,7 @@ fn raft_message(from: u64, term: u64, message: Message) -> Box<raft_serverpb::Ra
 }
 
 fn snapshot(index: u64, term: u64) -> ApplyingRecord {
-    let home = PeerRecord {
+    let peer_record = PeerRecord {
         region: Some(region()),
         peer_id: OWN.0,
         term,
@@ -65,7 +65,7 @@ fn snapshot(index: u64, term: u64) -> ApplyingRecord {
         applied_term: term,
         ..Default::default()
     };
-    ApplyingRecord { peer: Some(home), ..Default::default() }
+    ApplyingRecord { peer: Some(peer_record), ..Default::default() }
 }
 
 /// Waits until the peer has applied up to `index`.
@@ -136,7 +136,7 @@ pub(crate) async fn respond_during_ingest<S: Backend>(node: RunningNode<S>) -> R
     built.map_err(|error| error.to_string())?;
     let mut record = snapshot(FIRST, TERM);
     record.files.push(name);
-    if let Some(neighbour) = record.peer.as_mut().and_then(|home| home.region.as_mut()) {
+    if let Some(neighbour) = record.peer.as_mut().and_then(|peer_record| peer_record.region.as_mut()) {
         (neighbour.id, neighbour.start_key, neighbour.end_key) = (REGION.0 + 1, "m".into(), Bytes::new());
     }
     let ingesting = shard.clone();

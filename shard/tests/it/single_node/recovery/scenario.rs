@@ -371,7 +371,7 @@ impl<S: Backend> Workload<S> {
             built.map_err(|error| format!("build SST: {error}"))?;
             files.push(name);
         }
-        let home = PeerRecord {
+        let peer_record = PeerRecord {
             region: Some(after.meta.clone()),
             peer_id: after.peer(),
             term,
@@ -380,7 +380,7 @@ impl<S: Backend> Workload<S> {
             applied_term: term,
             ..Default::default()
         };
-        let record = ApplyingRecord { peer: Some(home), files, pairs };
+        let record = ApplyingRecord { peer: Some(peer_record), files, pairs };
         let op_id = self.start_op(before.into_iter().collect(), vec![after]);
         shard::snapshot::install_snapshot(&shard, record).await.map_err(|error| format!("{event}: {error}"))?;
         let left = shard.ctx.engine.external_ssts(&shard.ctx.snap_dir).map_err(|error| error.to_string())?;
