@@ -79,10 +79,10 @@ impl RecoveringPeer {
         RecoveringPeer { meta, entries, hard_state, is_corrupt }
     }
 
-    /// Caps `index` below the first split, merge or removal of this peer. Such an entry has no lifecycle record yet, so
-    /// recovery must not replay it: Raft commits it again, and the Raft loop logs the record first.
+    /// Caps `index` below the first split or merge. Such an entry has no lifecycle record yet, so recovery must not
+    /// replay it: Raft commits it again, and the Raft loop logs the record first.
     fn before_event(&self, index: u64) -> u64 {
-        let is_event = |entry: &&Entry| is_split_or_merge(entry) || removes_self(&self.meta, entry);
+        let is_event = |entry: &&Entry| is_split_or_merge(entry);
         let event = self.entries.iter().take_while(|entry| entry.index <= index).find(is_event);
         event.map_or(index, |entry| entry.index - 1)
     }
@@ -366,7 +366,9 @@ impl Replay<'_> {
     pub(super) async fn replay_through(&mut self, region: RegionId, index: u64, event: u64) -> Result<(), OpenError> {
         let replayed = self.replayed;
         while let Some(peer) = self.peers.get_mut(&region) {
-            if peer.meta.applied_index >= index {
+            // The removal of this peer is left to Raft. Recognizing it needs all earlier conf changes applied.
+            let is_removal = |entry: &Entry| removes_self(&peer.meta, entry);
+            if peer.meta.applied_index >= index || peer.entries.front().is_some_and(is_removal) {
                 break;
             }
             let Some(entry) = peer.entries.pop_front() else {

@@ -46,14 +46,15 @@ fn three_nodes_lose_nothing() {
 #[test]
 fn random_plan_regression_seeds_pass() {
     let regressions = [
-        200_032, // a learner was never destroyed after it was removed and its region merged
-        401_031, // two stale peers that merges left behind waited for each other
-        400_336, // balancing kept separating a merge source from its target, so the source stayed frozen
-        403_431, // a replica that only a corrupt log knew of was recreated under its old id
-        404_779, // two peers that both needed to migrate transferred the leadership back and forth forever
-        711_964, // a region alternated for minutes between co-location for a merge and balancing
-        724_688, // a learner told a removed voter to destroy itself, and the only other voter lost the removal
-        950_073, // a peer was removed during PrepareMerge, and the target on its store waited for it forever
+        200_032,   // a learner was never destroyed after it was removed and its region merged
+        401_031,   // two stale peers that merges left behind waited for each other
+        400_336,   // balancing kept separating a merge source from its target, so the source stayed frozen
+        403_431,   // a replica that only a corrupt log knew of was recreated under its old id
+        404_779,   // two peers that both needed to migrate transferred the leadership back and forth forever
+        711_964,   // a region alternated for minutes between co-location for a merge and balancing
+        724_688,   // a learner told a removed voter to destroy itself, and the only other voter lost the removal
+        950_073,   // a peer was removed during PrepareMerge, and the target on its store waited for it forever
+        1_000_687, // recovery replayed a peer's own removal that followed another unflushed conf change
     ];
     for seed in regressions {
         run(seed, Plan::random(seed));
