@@ -191,7 +191,7 @@ fn removing_tombstones_removes_their_settings() {
         assert_eq!(pd.http("GET", "/pd/api/v1/store/3", "").await.0, 404);
         assert_eq!(pd.get_json("/pd/api/v1/stores").await["count"], 1, "the live store remains");
         assert_eq!(remove_tombstones().await.0, 200, "succeeds without tombstones");
-        assert_eq!(pd.put_store(store(3)).await, None, "a store without a start count registers anew");
+        assert_eq!(pd.put_store(store(3)).await, None, "a store without a start count is accepted");
         assert_eq!(pd.get_json("/pd/api/v1/store/3").await["status"]["leader_weight"], 1.0);
     });
 }
