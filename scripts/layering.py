@@ -20,11 +20,12 @@ ALLOWED: dict[str, set[str]] = {
     "net": {"base", "proto", "executor"},
     "raftstore": {"base", "proto", "raft-proto"},
     "mvcc": {"base", "proto"},
+    "coprocessor": {"base", "proto"},
     "engine": {"base", "executor", "mvcc"},
     "raftlog": {"base", "executor"},
     "pd-client": {"base", "proto", "executor", "net"},
     "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "engine", "raftlog"},
-    "service": {"base", "proto", "executor", "net", "mvcc", "engine", "shard"},
+    "service": {"base", "proto", "executor", "net", "mvcc", "coprocessor", "engine", "shard"},
     "server": {"base", "proto", "executor", "net", "mvcc", "engine", "raftlog", "pd-client", "shard", "service"},
     "pd": {"base", "proto", "executor", "net", "raftstore"},
 }
@@ -68,7 +69,7 @@ FORBIDDEN = re.compile(
     r"thread_rng\(\)|rand::rng\(\)|\b(glommio|tokio)::"
 )
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
-PURE_CRATES = ("base", "mvcc", "raftstore")
+PURE_CRATES = ("base", "mvcc", "raftstore", "coprocessor")
 
 
 def code_lines(path: Path) -> Iterator[tuple[int, str]]:

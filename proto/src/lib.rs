@@ -34,6 +34,8 @@ packages! {
     coprocessor = "coprocessor";
     /// The deadlock detector's service.
     deadlock = "deadlock";
+    /// Log search and machine information.
+    diagnosticspb = "diagnosticspb";
     /// Disk usage levels.
     disk_usage = "disk_usage";
     /// TiFlash's disaggregated reads. [`tikvpb`] refers to them, but Basalt does not serve them.
@@ -48,7 +50,7 @@ packages! {
     etcdserverpb = "etcdserverpb";
     /// gRPC's standard health check (`grpc.health.v1`).
     health = "grpc.health.v1";
-    /// The SST import messages that Raft commands refer to.
+    /// The SST import service.
     import_sstpb = "import_sstpb";
     /// PD's keyspace service.
     keyspacepb = "keyspacepb";
@@ -76,6 +78,8 @@ packages! {
     resource_manager = "resource_manager";
     /// The TiKV service.
     tikvpb = "tikvpb";
+    /// The plans and results inside [`coprocessor`] requests and responses.
+    tipb = "tipb";
     /// Tracing of requests.
     tracepb = "tracepb";
 }
