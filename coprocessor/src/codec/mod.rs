@@ -1,0 +1,3 @@
+//! TiDB's encodings of values, rows, index entries and results.
+
+pub(crate) mod datum;

@@ -1,0 +1,5 @@
+//! Arithmetic operators.
+
+use super::Table;
+
+pub(super) const FUNCTIONS: Table = &[];

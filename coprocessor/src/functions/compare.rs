@@ -1,0 +1,5 @@
+//! Comparisons and IN.
+
+use super::Table;
+
+pub(super) const FUNCTIONS: Table = &[];

@@ -1,0 +1,5 @@
+//! JSON functions.
+
+use super::Table;
+
+pub(super) const FUNCTIONS: Table = &[];

@@ -1,0 +1,5 @@
+//! LIKE.
+
+use super::Table;
+
+pub(super) const FUNCTIONS: Table = &[];

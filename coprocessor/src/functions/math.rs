@@ -1,0 +1,5 @@
+//! Mathematical functions.
+
+use super::Table;
+
+pub(super) const FUNCTIONS: Table = &[];

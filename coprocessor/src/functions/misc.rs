@@ -1,0 +1,5 @@
+//! Hashes and UUIDs.
+
+use super::Table;
+
+pub(super) const FUNCTIONS: Table = &[];

@@ -1,0 +1,5 @@
+//! Regular expressions.
+
+use super::Table;
+
+pub(super) const FUNCTIONS: Table = &[];

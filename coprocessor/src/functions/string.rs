@@ -1,0 +1,5 @@
+//! String functions.
+
+use super::Table;
+
+pub(super) const FUNCTIONS: Table = &[];

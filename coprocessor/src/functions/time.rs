@@ -1,0 +1,5 @@
+//! Date and time functions.
+
+use super::Table;
+
+pub(super) const FUNCTIONS: Table = &[];

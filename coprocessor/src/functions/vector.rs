@@ -1,0 +1,5 @@
+//! Vector functions.
+
+use super::Table;
+
+pub(super) const FUNCTIONS: Table = &[];
