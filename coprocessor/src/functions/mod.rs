@@ -9,6 +9,7 @@ mod json;
 mod like;
 mod logic;
 mod math;
+mod memo;
 mod misc;
 mod regexp;
 mod string;

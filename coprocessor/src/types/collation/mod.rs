@@ -1,36 +1,120 @@
 //! Collations and character sets.
-#![allow(unused, missing_docs, clippy::all)]
-use crate::Result;
+//!
+//! Strings of every character set are held in UTF-8, and may be malformed. A collation orders them by their bytes, or
+//! by the weights of their characters, without contractions or normalisation.
+
+mod charset;
+mod pattern;
+#[cfg(test)]
+mod tests;
+pub mod utf8;
+mod weights;
+
+use std::cmp::Ordering;
+
+pub use charset::Charset;
+pub use pattern::Pattern;
+use weights::Weighting;
+
+use crate::{Error, Result};
+
+/// A character set and the order of its strings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Collation {
+    charset: Charset,
+    order: Order,
+    pads: bool,
+    named_ci: bool,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Collation(i32);
+enum Order {
+    /// By bytes. To LIKE, each byte is a character.
+    Bytes,
+    /// By bytes, which for UTF-8 is the order of code points.
+    CodePoints,
+    Weights(Weighting),
+}
+
 impl Collation {
-    pub const BINARY: Collation = Collation(63);
-    /// Returns the collation with a protocol id, which is negated under the new collation framework. 0 is binary.
+    /// The collation `binary`.
+    pub const BINARY: Collation =
+        Collation { charset: Charset::Binary, order: Order::Bytes, pads: false, named_ci: false };
+
+    /// Returns the collation with a protocol id, which is negated under the new collation framework. Under the old one
+    /// every collation compares bytes without padding. 0 is binary.
     pub fn from_id(id: i32) -> Result<Collation> {
-        Ok(Collation(id))
+        let (order, pads) = match id {
+            0 | -63 => return Ok(Collation::BINARY),
+            1.. | -309 => (Order::CodePoints, false),
+            -46 | -83 | -65 | -47 => (Order::CodePoints, true),
+            -45 | -33 => (Order::Weights(Weighting::General), true),
+            -224 | -192 => (Order::Weights(Weighting::Unicode400), true),
+            -255 => (Order::Weights(Weighting::Unicode900), false),
+            -87 => (Order::Weights(Weighting::GbkCode), true),
+            -28 => (Order::Weights(Weighting::GbkChinese), true),
+            _ => return Err(Error::plan(format!("the collation with id {id} is not supported"))),
+        };
+        let id = id.unsigned_abs();
+        let named_ci = matches!(id, 28 | 33 | 45 | 192 | 224 | 255);
+        Ok(Collation { charset: Charset::of_collation(id), order, pads, named_ci })
     }
-    pub fn compare(self, left: &[u8], right: &[u8]) -> std::cmp::Ordering {
-        todo!()
+
+    /// Orders two strings.
+    #[inline]
+    pub fn compare(self, left: &[u8], right: &[u8]) -> Ordering {
+        let (left, right) = (self.trim(left), self.trim(right));
+        match self.order {
+            Order::Bytes | Order::CodePoints => left.cmp(right),
+            Order::Weights(weighting) => weighting.compare(left, right),
+        }
     }
+
     /// Appends the sort key, after removing trailing spaces if the collation pads.
+    #[inline]
     pub fn write_sort_key(self, text: &[u8], out: &mut Vec<u8>) {
-        todo!()
+        match self.order {
+            Order::Bytes | Order::CodePoints => out.extend_from_slice(self.trim(text)),
+            Order::Weights(weighting) => weighting.write_sort_key(self.trim(text), out),
+        }
     }
+
+    /// Removes trailing spaces if the collation pads. For a byte-order collation the result is the sort key.
+    #[inline]
+    pub fn trim(self, text: &[u8]) -> &[u8] {
+        if self.pads { utf8::trim_end_spaces(text) } else { text }
+    }
+
+    /// Returns the character set.
+    pub fn charset(self) -> Charset {
+        self.charset
+    }
+
     /// Returns whether the character set is `binary`.
+    #[inline]
     pub fn is_binary(self) -> bool {
-        todo!()
+        self.charset == Charset::Binary
     }
+
     /// Returns whether the sort key is the string itself, apart from trailing spaces.
+    #[inline]
     pub fn is_byte_order(self) -> bool {
-        todo!()
+        !matches!(self.order, Order::Weights(_))
     }
+
     /// Returns whether trailing spaces are ignored.
+    #[inline]
     pub fn pads(self) -> bool {
-        todo!()
+        self.pads
     }
+
+    /// Returns whether regular expressions ignore case by default. They do so under the old framework too.
+    pub fn regexp_ignores_case(self) -> bool {
+        self.named_ci
+    }
+
     /// Returns the length in bytes of the first `count` characters of `text`.
     pub fn prefix_len(self, text: &[u8], count: usize) -> usize {
-        todo!()
+        if self.is_binary() { count.min(text.len()) } else { utf8::prefix_len(text, count) }
     }
 }
