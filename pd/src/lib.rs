@@ -16,6 +16,7 @@
 //! - [`state`] is the durable state: an ordered map with etcd's revisions ([`kv`]), using PD's key layout.
 //! - [`directory`] is built from region heartbeats. Only region metadata is persisted, lazily.
 //! - [`schedule`] places replicas and leaders by sending operators to region leaders.
+//! - [`resource`] divides the request units of resource groups between clients.
 //! - [`tso`] allocates timestamps in memory, below a durable upper bound.
 //! - [`storage`] is the file journal of a member's log and state.
 //!
@@ -32,6 +33,7 @@ pub mod kv;
 mod member;
 mod metrics;
 pub mod raft;
+pub mod resource;
 pub mod schedule;
 mod server;
 mod service;

@@ -71,6 +71,7 @@ impl Member {
             executor::spawn_local(Class::Foreground, commit),
             executor::spawn_local(Class::Background, Rc::clone(&core).expire_leases()),
             executor::spawn_local(Class::Background, Rc::clone(&core).keep_keyspace_bounds()),
+            executor::spawn_local(Class::Background, Rc::clone(&core).save_consumption()),
             executor::spawn_local(Class::Background, core.schedule()),
         ];
         *term.tasks.borrow_mut() = tasks;

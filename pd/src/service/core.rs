@@ -5,6 +5,7 @@ use super::heartbeat::Streams;
 use super::min_resolved_ts::ResolvedTsTracker;
 use super::pending_lookup::PendingLookups;
 use super::proposal_queue::ProposalQueue;
+use super::resource_manager::UsageTable;
 use super::scheduling::Scheduling;
 use super::store_stats::StoreStatsTable;
 use super::tso::TsoAllocator;
@@ -50,6 +51,7 @@ pub(crate) struct Core {
     pub(crate) directory: RefCell<Directory>,
     pub(crate) store_stats: RefCell<StoreStatsTable>,
     pub(super) resolved_ts: RefCell<ResolvedTsTracker>,
+    pub(super) resource_usage: RefCell<UsageTable>,
     pub(super) cluster_clock: RefCell<SteadyClock>,
     pub(crate) proposals: ProposalQueue,
     pub(crate) tso: TsoAllocator,
@@ -71,6 +73,7 @@ impl Core {
         for id in outdated.collect::<Vec<_>>() {
             state.drop_region(id);
         }
+        state.init_resource_groups();
         let tso = TsoAllocator::resume(state.timestamp_bound());
         let cluster_clock = super::cluster_clock::resume(state.timestamp_bound());
         let store_stats = StoreStatsTable::resume(&state.stores(), executor::now(), cluster_clock.time());
@@ -83,6 +86,7 @@ impl Core {
             directory: RefCell::new(directory),
             store_stats: RefCell::new(store_stats),
             resolved_ts: RefCell::new(resolved_ts),
+            resource_usage: RefCell::default(),
             cluster_clock: RefCell::new(cluster_clock),
             proposals: ProposalQueue::new(Rc::clone(&state), context.wake),
             metrics: context.metrics,

@@ -3,14 +3,12 @@
 use super::Core;
 use super::watch::{Compacted, prefix_end};
 use crate::kv::{Event, Op};
-use crate::state::State;
+use crate::state::{CONTROLLER_KEY, State};
 use bytes::Bytes;
 use proto::pdpb::*;
 use proto::rpc::{Outbound, Status};
 
 const ROOT: &str = "/global/config";
-/// The only readable path outside the root.
-const CONTROLLER: &str = "resource_group/controller";
 
 impl Core {
     pub(super) async fn store_global_config(
@@ -39,10 +37,11 @@ impl Core {
         &self,
         request: LoadGlobalConfigRequest,
     ) -> Result<LoadGlobalConfigResponse, Status> {
-        if request.config_path == CONTROLLER && request.names.is_empty() {
-            let read = |state: &State| state.space().value(CONTROLLER.as_bytes()).cloned();
+        // This is the only readable path outside the root.
+        if request.config_path == CONTROLLER_KEY && request.names.is_empty() {
+            let read = |state: &State| state.space().value(CONTROLLER_KEY.as_bytes()).cloned();
             let (value, revision) = self.read(|state| (read(state), state.space().revision())).await?;
-            let items = value.map(|payload| item(CONTROLLER.to_owned(), payload)).into_iter().collect();
+            let items = value.map(|payload| item(CONTROLLER_KEY.to_owned(), payload)).into_iter().collect();
             return Ok(LoadGlobalConfigResponse { items, revision });
         }
         let prefix = prefix_of(&request.config_path)?;

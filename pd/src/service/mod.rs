@@ -22,6 +22,7 @@ mod pd_regions;
 mod pd_stores;
 mod pending_lookup;
 mod proposal_queue;
+mod resource_manager;
 mod scatter;
 mod scheduling;
 mod split;
@@ -38,6 +39,7 @@ use proto::etcdserverpb::{KvService, LeaseService, WatchService};
 use proto::keyspacepb::KeyspaceService;
 use proto::meta_storagepb::MetaStorageService;
 use proto::pdpb::PdService;
+use proto::resource_manager::{RESOURCE_MANAGER_METHODS, RESOURCE_MANAGER_NAME, ResourceManagerService};
 use proto::rpc::{Service, Shape};
 use proto::{etcdserverpb, keyspacepb, meta_storagepb, pdpb};
 use std::rc::Rc;
@@ -48,6 +50,7 @@ pub(crate) fn services(core: &Rc<Core>) -> Vec<Rc<dyn Service>> {
     let etcd = Rc::new(etcd::EtcdHandler(Rc::clone(core)));
     vec![
         Rc::new(pd_extensions::ExtendedPdService { inner: pd, core: Rc::clone(core) }),
+        Rc::new(ResourceManagerService::new(Rc::new(resource_manager::ResourceManagerHandler(Rc::clone(core))))),
         Rc::new(KeyspaceService::new(Rc::new(keyspace::KeyspaceHandler(Rc::clone(core))))),
         Rc::new(MetaStorageService::new(Rc::new(meta_storage::MetaStorageHandler(Rc::clone(core))))),
         Rc::new(KvService::new(Rc::clone(&etcd))),
@@ -62,6 +65,7 @@ pub(crate) const SERVICES: &[(&str, &[(&str, Shape)])] = &[
     (pdpb::PD_NAME, pdpb::PD_METHODS),
     (pdpb::PD_NAME, pd_extensions::EXTENSION_METHODS),
     (pdpb::PD_NAME, gc_state::GC_METHODS),
+    (RESOURCE_MANAGER_NAME, RESOURCE_MANAGER_METHODS),
     (keyspacepb::KEYSPACE_NAME, keyspacepb::KEYSPACE_METHODS),
     (meta_storagepb::META_STORAGE_NAME, meta_storagepb::META_STORAGE_METHODS),
     (etcdserverpb::KV_NAME, etcdserverpb::KV_METHODS),

@@ -66,6 +66,11 @@ impl Keys {
         self.key("basalt/start/")
     }
 
+    /// `resource_manager.Consumption` of one resource group.
+    pub fn consumption(&self, group: &str) -> Vec<u8> {
+        self.key(&format!("basalt/consumption/{group}"))
+    }
+
     /// The minimum resolved timestamp of all stores.
     pub fn min_resolved_ts(&self) -> Vec<u8> {
         self.key("raft/min_resolved_ts")

@@ -11,6 +11,7 @@ mod gc;
 mod ids;
 mod keys;
 mod keyspace;
+mod resource_group;
 mod store_starts;
 mod version;
 
@@ -19,6 +20,8 @@ pub(crate) use gc::NULL_KEYSPACE;
 pub use gc::{Barrier, GcError, GcScope, GcState, MIN_START_TS_PREFIX, ServiceSafePoint, TxnAdvance};
 pub use keys::Keys;
 pub use keyspace::{DEFAULT_KEYSPACE_NAME, KeyspaceError};
+pub use resource_group::ResourceGroupError;
+pub(crate) use resource_group::{CONTROLLER_KEY, token_bucket};
 pub use store_starts::{STORE_START, StoreStart};
 pub use version::Version;
 

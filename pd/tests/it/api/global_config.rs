@@ -57,7 +57,7 @@ fn paths_outside_the_root_are_rejected() {
             assert_eq!(pd.pd.store_global_config(cx(), &request).await.expect_err(path).code, Code::InvalidArgument);
         }
         // The only exception is this path, which stores read.
-        assert!(load(&pd, "resource_group/controller", &[]).await.items.is_empty());
+        assert_eq!(load(&pd, "resource_group/controller", &[]).await.items.len(), 1);
         let put = proto::etcdserverpb::PutRequest {
             key: "resource_group/controller".into(),
             value: "{}".into(),

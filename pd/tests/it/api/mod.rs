@@ -8,6 +8,7 @@ mod global_config;
 mod pd_extensions;
 mod placement;
 mod regions;
+mod resource_groups;
 mod rest;
 mod safe_points;
 mod service;
