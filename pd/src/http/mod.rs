@@ -2,10 +2,12 @@
 //! serves are in `crate::member::http`.
 
 mod admin;
+mod checkers;
 mod encoding;
 mod hot;
 mod keyspaces;
 mod operators;
+mod region_labels;
 mod regions;
 mod rules;
 mod schedulers;
@@ -78,6 +80,9 @@ async fn route(core: &Rc<Core>, request: &HttpRequest) -> Reply {
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     let query = Query::parse(&request.query);
     match (request.method.as_str(), parts.as_slice()) {
+        (_, ["pd", "api", "v1", "config", "region-label", rest @ ..]) => {
+            region_labels::route(core, request, rest).await
+        }
         ("GET", ["pd", "api", "v1", rest @ ..]) => get(core, rest, &query).await,
         (_, ["pd", "api", "v1", rest @ ..]) => change(core, request, rest, &query).await,
         (_, ["pd", "api", "v2", "keyspaces", rest @ ..]) => keyspaces::route(core, request, rest, &query).await,
@@ -99,13 +104,14 @@ async fn get(core: &Rc<Core>, path: &[&str], query: &Query) -> Reply {
         ["labels", "stores"] => stores::by_label(core, query).await,
         ["regions", rest @ ..] => regions::list(core, rest, query).await,
         ["region", "id", id] => regions::by_id(core, id),
-        ["region", "id", id, rest @ ..] => rules::labels(core, id, rest),
+        ["region", "id", id, rest @ ..] => region_labels::of_region(core, id, rest).await,
         ["region", "key", key] => regions::by_key(core, key, query),
         ["stats", "region"] => regions::stats(core, query),
         ["hotspot", rest @ ..] => hot::get(core, rest, query),
         ["operators"] => operators::list(core, query),
         ["operators", "records"] => operators::records(core),
         ["operators", region] => operators::by_region(core, region),
+        ["checker", name] => checkers::status(core, name),
         ["schedulers"] => schedulers::list(core, query),
         ["schedulers", "diagnostic", name] => schedulers::diagnose(core, name),
         ["scheduler-config", rest @ ..] => schedulers::config(core, rest),
@@ -142,6 +148,7 @@ async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str], query: &Q
         ("POST", ["operators"]) => operators::add(core, request).await,
         ("DELETE", ["operators"]) => operators::remove_all(core),
         ("DELETE", ["operators", region]) => operators::remove(core, region),
+        ("POST", ["checker", name]) => checkers::pause(core, name, request),
         ("POST", ["schedulers"]) => schedulers::add(core, request).await,
         ("POST", ["schedulers", name]) => schedulers::pause(core, name, request),
         ("DELETE", ["schedulers", name]) => schedulers::remove(core, name).await,
@@ -149,11 +156,9 @@ async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str], query: &Q
         ("POST", ["config"] | ["config", "schedule"] | ["config", "replicate"]) => {
             settings::set(core, path, request, query).await
         }
-        // TiDB interprets 412 as "not supported".
-        ("POST" | "PATCH" | "PUT" | "DELETE", ["config", ..]) => {
-            let text = "placement rules, region labels and replication modes cannot be changed on this PD";
-            Err(Failure::new(412, text))
-        }
+        (_, ["config", rest @ ..]) if rules::is_route(rest) => rules::change(request, rest, query),
+        // Not 404 or 412, which TiDB takes for success.
+        (_, ["config", ..]) => Err(Failure::bad_request("this part of the configuration cannot be changed on this PD")),
         _ => Err(Failure::not_found()),
     }
 }

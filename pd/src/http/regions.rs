@@ -174,15 +174,35 @@ fn histogram(directory: &Directory, query: &Query, metric: fn(&Region) -> u64, m
     ok(buckets.into_iter().map(bucket).collect())
 }
 
-/// Reports whether the regions of a range are fully replicated: none has a pending peer or a running operator.
+/// Reports whether each region of a range has `max-replicas` voters, no other or pending peer, and no running operator.
+/// The state is `PENDING` if a region lacks voters and there are too few stores for them.
 fn replicated(core: &Core, query: &Query) -> Reply {
     let key = |name| unhex(query.bytes(name).unwrap_or_default()).ok_or_else(Failure::not_hex);
     let (start, end) = (key("startKey")?, key("endKey")?);
     let directory = core.directory.borrow();
     let scheduler = core.scheduler();
     let has_operator = |region: &Region| scheduler.controller().is_running(region.meta.id);
-    let pending = directory.scan(&start, &end).any(|region| !region.pending_peers.is_empty() || has_operator(region));
-    ok(json!(if pending { "INPROGRESS" } else { "REPLICATED" }))
+    let wanted = usize::try_from(scheduler.config().max_replicas).unwrap_or(usize::MAX);
+    let lacks_stores = !scheduler.has_stores_for_replicas(executor::now(), &directory);
+    let mut state = "REPLICATED";
+    for region in directory.scan(&start, &end) {
+        let voters = crate::schedule::view::voters(region).len();
+        if voters < wanted && lacks_stores {
+            return ok(json!("PENDING"));
+        }
+        let has_its_peers = voters == wanted && region.meta.peers.len() == wanted;
+        if !has_its_peers || !region.pending_peers.is_empty() || has_operator(region) {
+            state = "INPROGRESS";
+        }
+    }
+    ok(json!(state))
+}
+
+/// Returns the region whose id is this segment of a path.
+pub(super) fn find(core: &Core, id: &str) -> Result<Rc<Region>, Failure> {
+    let id = parse_id(id)?;
+    let region = core.directory.borrow().by_id(id).cloned();
+    region.ok_or_else(|| Failure::new(404, format!("region {id} not found")))
 }
 
 /// `/region/id/{id}`. Like PD, returns a region with id 0 if there is none.

@@ -100,9 +100,7 @@ pub(super) async fn remove(core: &Core, name: &str) -> Reply {
 
 /// `POST /schedulers/{name}` with `{"delay": seconds}`; 0 resumes. The name `all` selects every scheduler.
 pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Reply {
-    let body: Value = json_body(request)?;
-    let delay = as_number(&body["delay"]).ok_or_else(|| Failure::bad_request("missing pause time"))?;
-    let until = executor::now() + Duration::from_secs(delay).min(PAUSE_MAX);
+    let until = pause_end(request)?;
     let mut scheduler = core.scheduler_mut();
     let names: Vec<String> = scheduler.schedulers();
     let chosen: Vec<String> = names.into_iter().filter(|other| matches_name(other, name)).collect();
@@ -111,6 +109,13 @@ pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Reply {
     }
     chosen.iter().for_each(|name| scheduler.pause(name, until));
     ok(json!("Pause or resume the scheduler successfully."))
+}
+
+/// Returns the end of the pause that a request asks for.
+pub(super) fn pause_end(request: &HttpRequest) -> Result<base::Instant, Failure> {
+    let body: Value = json_body(request)?;
+    let delay = as_number(&body["delay"]).ok_or_else(|| Failure::bad_request("missing pause time"))?;
+    Ok(executor::now() + Duration::from_secs(delay).min(PAUSE_MAX))
 }
 
 fn matches_name(scheduler: &str, name: &str) -> bool {

@@ -24,7 +24,7 @@ pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
         let weight = ctx.cluster.config.weight(source.id).leader.max(0.01);
         let target_score_max = score - (1.0 + (mean / TOLERANCE).floor()) / weight;
         let pick_transferee = |region: &Region| {
-            let to = ctx.pick_transferee(region, &[source.id])?;
+            let to = ctx.pick_transferee(region, &[source.id]).filter(|_| ctx.cluster.labels.may_balance(region))?;
             let target = ctx.cluster.stores.get(&to.store_id).filter(|store| is_target(ctx, store))?;
             let share = 1.0 / ctx.cluster.config.weight(target.id).leader.max(0.01);
             (ctx.leader_score(target.id) + share <= target_score_max).then_some(to)
@@ -49,6 +49,7 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
         let totals = ctx.cluster.directory.store_totals(source.id);
         pick(ctx, totals, StoreTotals::peers_from, prng, |region| {
             let old = peer_on(region, source.id)
+                .filter(|_| ctx.cluster.labels.may_balance(region))
                 .filter(|_| is_fully_replicated(ctx, region) && !ctx.is_colocating(region))?;
             let limit = ctx.crowding(source, &other_stores(region, Some(old)));
             let target = ctx.best_store(region, Some(old), StorePreference::LeastLoaded(&limit))?;

@@ -91,6 +91,7 @@ pub fn check(ctx: &PlanContext<'_>, region: &Region, splits: &Splits) -> Option<
             && is_past_interval(other)
             && !is_hot(other)
             && !base::keyspace::is_bound(Ord::max(&region.meta.start_key, &other.meta.start_key))
+            && ctx.cluster.labels.may_merge(region, other)
             && is_fully_replicated(ctx, other)
     };
     let neighbours = neighbours.into_iter().flatten().map(std::rc::Rc::as_ref);

@@ -2,7 +2,7 @@
 //! [`Directory`], and the output is commands for region leaders.
 //!
 //! ```text
-//!   region heartbeat, tick ─▶ checkers: replica, merge ──────────────┐
+//!   region heartbeat, tick ─▶ checkers: replica, split, merge ───────┐
 //!   tick ───────────────────▶ schedulers: evict-leader, balance-* ───┼─ plan ─▶ controller ─▶ heartbeat response
 //!   admin API ──────────────▶ admin operators, scatter ──────────────┘
 //! ```
@@ -20,6 +20,8 @@ pub mod controller;
 pub mod duration;
 pub mod fixed_config;
 pub mod influence;
+mod label_rule;
+mod labels;
 pub mod merge;
 pub mod operator;
 pub mod placement;
@@ -34,6 +36,8 @@ pub mod view;
 pub use admin_operator::{Request, RequestError};
 pub use config::ScheduleConfig;
 pub use controller::{AdmitError, Controller, ScheduleCommand};
+pub use label_rule::{Label, LabelRule, LabelRuleError};
+pub use labels::RegionLabels;
 pub use operator::{Kind, Operator, Plan, Record};
 pub(crate) use view::DISCONNECTED_AFTER;
 pub use view::StoreView;
@@ -67,11 +71,34 @@ pub const BALANCE_REGION: &str = "balance-region-scheduler";
 /// The name of the evict-leader scheduler. Each instance appends `-{store_id}`.
 pub const EVICT_LEADER: &str = "evict-leader-scheduler";
 
+/// The checkers, which examine each region in this order.
+#[derive(Clone, Copy, Debug)]
+pub enum Checker {
+    /// Repairs the number, roles and placement of peers.
+    Replica,
+    /// Splits at the bounds of region label rules.
+    Split,
+    /// Merges small regions.
+    Merge,
+}
+
+impl Checker {
+    /// Returns the name under which the checker is paused.
+    pub fn name(self) -> &'static str {
+        match self {
+            Checker::Replica => "replica-checker",
+            Checker::Split => "split-checker",
+            Checker::Merge => "merge-checker",
+        }
+    }
+}
+
 /// Runs the checkers and schedulers, and owns the operator controller.
 #[derive(Debug)]
 pub struct Scheduler {
     config: ScheduleConfig,
     stores: BTreeMap<u64, StoreView>,
+    labels: RegionLabels,
     controller: Controller,
     splits: Splits,
     groups: Groups,
@@ -98,6 +125,7 @@ impl Scheduler {
             wait: config.patrol_region_interval,
             config,
             stores: BTreeMap::new(),
+            labels: RegionLabels::default(),
             controller: Controller::default(),
             splits: Splits::new(now),
             groups: Groups::default(),
@@ -130,6 +158,16 @@ impl Scheduler {
         self.stores = stores;
     }
 
+    /// Returns the region label rules.
+    pub fn labels(&self) -> &RegionLabels {
+        &self.labels
+    }
+
+    /// Returns the region label rules, to change them.
+    pub fn labels_mut(&mut self) -> &mut RegionLabels {
+        &mut self.labels
+    }
+
     /// Returns the operator controller.
     pub fn controller(&self) -> &Controller {
         &self.controller
@@ -142,7 +180,7 @@ impl Scheduler {
 
     /// Handles a region heartbeat. Returns the command to respond with, if any.
     pub fn heartbeat(&mut self, now: Instant, directory: &Directory, id: u64) -> Option<ScheduleCommand> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
         let region = cluster.region(id)?;
         let command = self.controller.observe(&cluster, region);
         if command.is_some() { command } else { self.check(now, directory, id) }
@@ -160,7 +198,7 @@ impl Scheduler {
 
     /// Checks the running operators, patrols the next batch of regions and runs the schedulers.
     pub fn tick(&mut self, now: Instant, directory: &Directory, prng: &mut Prng) -> TickOutput {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
         let mut commands = self.controller.tick(&cluster);
         self.splits.evict_expired(self.config.split_merge_interval, now);
         self.paused.retain(|_, until| *until > now);
@@ -180,13 +218,17 @@ impl Scheduler {
 
     /// Runs the checkers on one region. Returns the first command of a new operator.
     fn check(&mut self, now: Instant, directory: &Directory, id: u64) -> Option<ScheduleCommand> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
         let ctx = PlanContext { cluster, controller: &self.controller };
         let region = cluster.region(id).filter(|region| region.leader.is_some() && ctx.is_schedulable(region))?;
-        let repair = if ctx.is_below_limit(Kind::Replica) { replica::check(&ctx, region) } else { None };
-        let prepared = self.is_prepared(now, directory);
-        let merge = || if prepared { merge::check(&ctx, region, &self.splits) } else { None };
-        let plan = repair.or_else(merge)?;
+        let run = |checker| match checker {
+            Checker::Replica if ctx.is_below_limit(Kind::Replica) => replica::check(&ctx, region),
+            Checker::Split => self.labels.plan_split(region),
+            Checker::Merge if self.is_prepared(now, directory) => merge::check(&ctx, region, &self.splits),
+            Checker::Replica | Checker::Merge => None,
+        };
+        let checkers = [Checker::Replica, Checker::Split, Checker::Merge].into_iter();
+        let plan = checkers.filter(|checker| !self.is_paused(checker.name(), now)).find_map(run)?;
         self.start(now, directory, plan).ok().flatten()
     }
 
@@ -224,7 +266,7 @@ impl Scheduler {
     ) -> Vec<ScheduleCommand> {
         let mut commands = Vec::new();
         for _ in 0..batch {
-            let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
+            let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
             let ctx = PlanContext { cluster, controller: &self.controller };
             if !ctx.is_below_limit(kind) {
                 break;
@@ -244,6 +286,12 @@ impl Scheduler {
             || now.since(self.started) >= PREPARE_TIMEOUT
     }
 
+    /// Returns whether there are at least `max-replicas` live stores.
+    pub fn has_stores_for_replicas(&self, now: Instant, directory: &Directory) -> bool {
+        Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory }
+            .has_stores_for_replicas()
+    }
+
     /// Starts an operator for `plan`. Returns its first command if that is due immediately.
     pub fn start(
         &mut self,
@@ -251,7 +299,7 @@ impl Scheduler {
         directory: &Directory,
         plan: Plan,
     ) -> Result<Option<ScheduleCommand>, AdmitError> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
         let id = plan.region;
         self.controller.admit(&cluster, plan)?;
         Ok(cluster.region(id).and_then(|region| self.controller.observe(&cluster, region)))
@@ -265,7 +313,7 @@ impl Scheduler {
         id: u64,
         request: &Request,
     ) -> Result<Plan, RequestError> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
         admin_operator::plan(&PlanContext { cluster, controller: &self.controller }, id, request)
     }
 
@@ -277,7 +325,7 @@ impl Scheduler {
         id: u64,
         group: &str,
     ) -> Result<Option<ScheduleCommand>, AdmitError> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, directory };
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
         let region = cluster.region(id).ok_or(AdmitError::NoRegion(id))?;
         if self.controller.is_running(id) {
             return Err(AdmitError::Busy(id));
@@ -299,12 +347,12 @@ impl Scheduler {
         balance.chain(running.evict_leader.iter().map(|store| format!("{EVICT_LEADER}-{store}"))).collect()
     }
 
-    /// Pauses a scheduler until `until`.
+    /// Pauses a scheduler or a checker until `until`.
     pub fn pause(&mut self, name: &str, until: Instant) {
         self.paused.insert(name.to_owned(), until);
     }
 
-    /// Returns whether a scheduler is paused.
+    /// Returns whether a scheduler or a checker is paused.
     pub fn is_paused(&self, name: &str, now: Instant) -> bool {
         self.paused.get(name).is_some_and(|until| *until > now)
     }

@@ -1,7 +1,7 @@
 //! A small cluster for the unit tests of this module.
 
 use super::view::{Cluster, StoreView};
-use super::{Controller, ScheduleConfig, placement::PlanContext};
+use super::{Controller, RegionLabels, ScheduleConfig, placement::PlanContext};
 use crate::directory::Directory;
 use base::Instant;
 use proto::metapb::{self, Peer, PeerRole};
@@ -13,6 +13,7 @@ pub(super) const NOW: Instant = Instant(1_000_000_000_000_000);
 pub(super) struct TestCluster {
     pub(super) config: ScheduleConfig,
     pub(super) stores: BTreeMap<u64, StoreView>,
+    pub(super) labels: RegionLabels,
     pub(super) directory: Directory,
     pub(super) controller: Controller,
     pub(super) now: Instant,
@@ -35,6 +36,7 @@ impl TestCluster {
         TestCluster {
             config: ScheduleConfig::default(),
             stores: (1..=stores).map(|id| (id, view(id))).collect(),
+            labels: RegionLabels::default(),
             directory: Directory::default(),
             controller,
             now: NOW,
@@ -51,7 +53,13 @@ impl TestCluster {
     }
 
     pub(super) fn cluster(&self) -> Cluster<'_> {
-        Cluster { now: self.now, config: &self.config, stores: &self.stores, directory: &self.directory }
+        Cluster {
+            now: self.now,
+            config: &self.config,
+            stores: &self.stores,
+            labels: &self.labels,
+            directory: &self.directory,
+        }
     }
 
     pub(super) fn context(&self) -> PlanContext<'_> {
@@ -60,7 +68,13 @@ impl TestCluster {
 
     /// Calls `run` with the controller and a view of the cluster.
     pub(super) fn with<T>(&mut self, run: impl FnOnce(&mut Controller, &Cluster<'_>) -> T) -> T {
-        let cluster = Cluster { now: self.now, config: &self.config, stores: &self.stores, directory: &self.directory };
+        let cluster = Cluster {
+            now: self.now,
+            config: &self.config,
+            stores: &self.stores,
+            labels: &self.labels,
+            directory: &self.directory,
+        };
         run(&mut self.controller, &cluster)
     }
 }

@@ -1,6 +1,7 @@
 //! The read-only view of stores and regions on which scheduling decisions are based.
 
 use super::config::ScheduleConfig;
+use super::labels::RegionLabels;
 use crate::directory::{Directory, Region};
 use base::Instant;
 use proto::metapb::{Peer, PeerRole, StoreState};
@@ -84,6 +85,7 @@ pub struct Cluster<'a> {
     pub config: &'a ScheduleConfig,
     /// Every store, tombstones included.
     pub stores: &'a BTreeMap<u64, StoreView>,
+    pub labels: &'a RegionLabels,
     pub directory: &'a Directory,
 }
 

@@ -22,6 +22,7 @@ mod pd_regions;
 mod pd_stores;
 mod pending_lookup;
 mod proposal_queue;
+mod region_labels;
 mod resource_manager;
 mod scatter;
 mod scheduling;

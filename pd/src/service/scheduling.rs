@@ -3,7 +3,8 @@
 use super::Core;
 use crate::config::PdConfig;
 use crate::schedule::{
-    AdmitError, DISCONNECTED_AFTER, Plan, Request, RequestError, ScheduleCommand, ScheduleConfig, Scheduler, StoreView,
+    AdmitError, DISCONNECTED_AFTER, LabelRule, Plan, Request, RequestError, ScheduleCommand, ScheduleConfig, Scheduler,
+    StoreView,
 };
 use base::{Instant, UnixTime};
 use bytes::Bytes;
@@ -21,7 +22,7 @@ const TOMBSTONE_AFTER_SILENCE: Duration = Duration::from_secs(20);
 
 /// The scheduler and its current settings.
 pub(crate) struct Scheduling {
-    scheduler: RefCell<Scheduler>,
+    pub(super) scheduler: RefCell<Scheduler>,
     defaults: ScheduleConfig,
     /// The settings decoded from `persisted`, without temporary overrides.
     settings: RefCell<ScheduleConfig>,
@@ -32,9 +33,10 @@ pub(crate) struct Scheduling {
 }
 
 impl Scheduling {
-    pub(super) fn new(config: &PdConfig, now: Instant) -> Scheduling {
+    pub(super) fn new(config: &PdConfig, label_rules: Vec<LabelRule>, now: Instant) -> Scheduling {
         let defaults = ScheduleConfig { max_replicas: u64::from(config.max_replicas), ..config.schedule.clone() };
         let scheduler = RefCell::new(Scheduler::new(defaults.clone(), now));
+        scheduler.borrow_mut().labels_mut().update(&[], label_rules);
         let settings = RefCell::new(defaults.clone());
         Scheduling {
             scheduler,
@@ -84,6 +86,7 @@ impl Core {
             self.push_all(ticked.commands).await;
             // Ignore errors from a slow journal: the next tick retries.
             let _ = self.fetch_ids().await;
+            let _ = self.expire_labels().await;
             let _ = self.save_disconnected_stores().await;
             let _ = self.tombstone_silent_stores().await;
         }

@@ -327,6 +327,7 @@ impl State {
         reserved.iter().any(|reserved| reserved == key)
             || key.starts_with(&self.keys.stores())
             || key.starts_with(&self.keys.store_starts())
+            || key.starts_with(&self.keys.label_rule(""))
             || key.starts_with(&self.keys.keyspaces())
     }
 

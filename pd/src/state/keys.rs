@@ -71,6 +71,11 @@ impl Keys {
         self.key(&format!("basalt/consumption/{group}"))
     }
 
+    /// One region label rule, as JSON. An empty id gives the prefix of all.
+    pub fn label_rule(&self, id: &str) -> Vec<u8> {
+        self.key(&format!("region_label/{id}"))
+    }
+
     /// The minimum resolved timestamp of all stores.
     pub fn min_resolved_ts(&self) -> Vec<u8> {
         self.key("raft/min_resolved_ts")

@@ -10,6 +10,7 @@ mod placement;
 mod regions;
 mod resource_groups;
 mod rest;
+mod rules;
 mod safe_points;
 mod service;
 mod stores;

@@ -183,7 +183,7 @@ fn settings_are_changed_persisted_and_reported() {
             ("config", json!({ "no-such-thing": 1 }), 400),
             ("config/schedule", json!({ "leader-schedule-limit": 9, "max-replicas": 0 }), 400),
             ("config", json!([]), 400),
-            ("config/rules", json!([]), 412),
+            ("config/rules", json!([{ "group_id": "a" }]), 400),
             ("store/1/weight", json!({ "leader": 2, "region": 0.5 }), 200),
             ("store/1/weight", json!({ "leader": 2 }), 400),
             ("store/9/weight", json!({ "leader": 2, "region": 1 }), 404),

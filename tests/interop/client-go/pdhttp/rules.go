@@ -12,7 +12,7 @@ import (
 func (c *cluster) changed(err error, what string) {
 	if c.hasRules {
 		check.Must(err, what)
-	} else if err == nil || !strings.Contains(err.Error(), "412") {
+	} else if err == nil || !strings.Contains(err.Error(), "400") {
 		check.Fail("%s should not be supported: %v", what, err)
 	}
 }
@@ -57,7 +57,7 @@ func (c *cluster) newRules() {
 		LabelConstraints: []pdhttp.LabelConstraint{{Key: "disk", Op: pdhttp.NotIn, Values: []string{"slow"}}},
 	}
 	group := &pdhttp.RuleGroup{ID: "pdhttp", Index: 7}
-	c.changed(c.SetPlacementRuleGroup(c.ctx, group), "a group of rules")
+	check.Must(c.SetPlacementRuleGroup(c.ctx, group), "a group of rules")
 	c.changed(c.SetPlacementRule(c.ctx, rule), "a rule")
 	if c.hasRules {
 		found, err := c.GetPlacementRule(c.ctx, "pdhttp", "learner")
@@ -72,11 +72,11 @@ func (c *cluster) newRules() {
 		is(same("its place", asked.Index, 7))
 	}
 	remove := []*pdhttp.RuleOp{{Rule: rule, Action: pdhttp.RuleOpDel}}
-	c.changed(c.SetPlacementRuleInBatch(c.ctx, remove), "a batch of rules")
+	check.Must(c.SetPlacementRuleInBatch(c.ctx, remove), "a batch of rules")
 	bundle := []*pdhttp.GroupBundle{{ID: "pdhttp", Index: 7, Rules: []*pdhttp.Rule{rule}}}
 	c.changed(c.SetPlacementRuleBundles(c.ctx, bundle, true), "a bundle of rules")
-	c.changed(c.DeletePlacementRule(c.ctx, "pdhttp", "learner"), "a rule less")
-	c.changed(c.DeletePlacementRuleGroupByID(c.ctx, "pdhttp"), "a group less")
+	check.Must(c.DeletePlacementRule(c.ctx, "pdhttp", "learner"), "a rule less")
+	check.Must(c.DeletePlacementRuleGroupByID(c.ctx, "pdhttp"), "a group less")
 	left, err := c.GetPlacementRulesByGroup(c.ctx, "pdhttp")
 	check.Must(err, "the rules of a group that is gone")
 	is(same("their number", len(left), 0))
@@ -89,13 +89,11 @@ func (c *cluster) regionLabels() {
 		ID: "pdhttp", Labels: []pdhttp.RegionLabel{{Key: "kind", Value: "test"}}, RuleType: "key-range",
 		Data: []any{map[string]any{"start_key": "61", "end_key": "62"}},
 	}
-	c.changed(c.SetRegionLabelRule(c.ctx, rule), "a label of regions")
+	check.Must(c.SetRegionLabelRule(c.ctx, rule), "a label of regions")
 	found, err := c.GetRegionLabelRulesByIDs(c.ctx, []string{"pdhttp"})
 	check.Must(err, "the new label")
-	if c.hasRules {
-		is(same("the number of new labels", len(found), 1), same("the label", found[0].Labels, rule.Labels))
-	}
-	c.changed(c.PatchRegionLabelRules(c.ctx, &pdhttp.LabelRulePatch{DeleteRules: []string{"pdhttp"}}), "a label less")
+	is(same("the number of new labels", len(found), 1), same("the label", found[0].Labels, rule.Labels))
+	check.Must(c.PatchRegionLabelRules(c.ctx, &pdhttp.LabelRulePatch{DeleteRules: []string{"pdhttp"}}), "a label less")
 	after, err := c.GetAllRegionLabelRules(c.ctx)
 	check.Must(err, "labels of regions")
 	is(same("the number of labels", len(after), len(before)))

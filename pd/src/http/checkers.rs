@@ -1,0 +1,34 @@
+//! `/checker/{name}`: pauses a checker. As in PD, a pause ends with the leader's term.
+
+use super::schedulers::pause_end;
+use super::{Failure, Reply, ok};
+use crate::schedule::Checker;
+use crate::service::Core;
+use net::HttpRequest;
+use serde_json::json;
+
+/// `GET /checker/{name}`.
+pub(super) fn status(core: &Core, name: &str) -> Reply {
+    ok(json!({ "paused": core.scheduler().is_paused(find(name)?.name(), executor::now()) }))
+}
+
+/// `POST /checker/{name}` with `{"delay": seconds}`; 0 resumes.
+pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Reply {
+    let (checker, until) = (find(name)?, pause_end(request)?);
+    core.scheduler_mut().pause(checker.name(), until);
+    ok(json!(if until > executor::now() {
+        "Pause the checker successfully."
+    } else {
+        "Resume the checker successfully."
+    }))
+}
+
+fn find(name: &str) -> Result<Checker, Failure> {
+    match name {
+        // One checker does the work of these four.
+        "replica" | "rule" | "learner" | "joint-state" => Ok(Checker::Replica),
+        "split" => Ok(Checker::Split),
+        "merge" => Ok(Checker::Merge),
+        _ => Err(Failure::new(404, "checker not found")),
+    }
+}
