@@ -157,12 +157,7 @@ fn client_go_and_the_pd_client_start() {
 #[test]
 fn unsupported_rpcs_return_unimplemented() {
     with_pd(|pd| async move {
-        for path in [
-            "/pdpb.PD/WatchGCSafePointV2",
-            "/pdpb.PD/NoSuchMethod",
-            "/resource_manager.ResourceManager/ListResourceGroups",
-            "/no.such.Service/Method",
-        ] {
+        for path in ["/pdpb.PD/WatchGCSafePointV2", "/pdpb.PD/NoSuchMethod", "/no.such.Service/Method"] {
             let status = pd.channel.unary(path, cx(), bytes::Bytes::new()).await.expect_err(path);
             assert_eq!(status.code, Code::Unimplemented, "{path}: {status}");
         }

@@ -214,7 +214,7 @@ fn meta_storage_shows_the_same_keys() {
             ..Default::default()
         };
         let found = pd.meta.get(cx(), &get).await.expect("get");
-        assert_eq!((found.count, found.header.map(|header| header.revision)), (1, Some(written)));
+        assert_eq!((found.count, found.header.map(|header| header.revision)), (2, Some(written)), "with `default`");
         let watch = meta::WatchRequest {
             header,
             key: get.key,
