@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// The version that PD reports: the TiKV release whose RPCs it serves. Clients would expect more of a later one.
-pub const ANNOUNCED_VERSION: &str = "v8.1.0";
+pub const ANNOUNCED_VERSION: &str = "v8.5.0";
 
 /// The value reported as the Git hash. Nodes recognize Basalt's PD by it and then monitor it more closely.
 pub(crate) const ANNOUNCED_HASH: &str = "basalt";

@@ -10,8 +10,8 @@ use shard::{ApiMode, ShardConfig, SnapshotConfig};
 
 use crate::DiskConfig;
 
-/// The TiKV version reported to PD and clients. Announcing 8.1 keeps them from relying on newer protocol features.
-pub(crate) const ANNOUNCED_VERSION: &str = "8.1.0";
+/// The TiKV version reported to PD and clients. BR 8.5 refuses stores older than 8.2.
+pub(crate) const ANNOUNCED_VERSION: &str = "8.5.0";
 
 /// The default capacity of a core's mailbox, in messages.
 pub const DEFAULT_MAILBOX_CAPACITY: usize = 4096;

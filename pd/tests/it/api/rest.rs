@@ -20,8 +20,8 @@ fn routes_return_the_json_that_tools_expect() {
         let url = pd.server.url().to_owned();
         // Path, JSON pointer into the response, and expected value.
         let table: Vec<(&str, &str, Value)> = vec![
-            ("/pd/api/v1/status", "/version", json!("v8.1.0")),
-            ("/pd/api/v1/version", "/version", json!("v8.1.0")),
+            ("/pd/api/v1/status", "/version", json!("v8.5.0")),
+            ("/pd/api/v1/version", "/version", json!("v8.5.0")),
             ("/pd/api/v1/leader", "/client_urls/0", json!(url)),
             ("/pd/api/v1/members", "/etcd_leader/client_urls/0", json!(url)),
             ("/pd/api/v2/members", "/members/0/name", json!("pd")),

@@ -402,7 +402,7 @@ fn pd_shows_the_reported_statistics() {
             && stores.iter().all(|store| {
                 let status = &store["status"];
                 store["store"]["state_name"] == "Up"
-                    && store["store"]["version"] == "8.1.0"
+                    && store["store"]["version"] == "8.5.0"
                     && status["region_count"].as_u64() == Some(regions)
                     && status["capacity"].as_str().is_some_and(|size| size.ends_with("iB") && !size.starts_with('0'))
                     && status["available"].as_str().is_some_and(|size| size.ends_with("iB") && !size.starts_with('0'))
