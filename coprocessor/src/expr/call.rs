@@ -130,11 +130,18 @@ fn collect<R: Scalar>(len: usize, mut f: impl FnMut(usize) -> Result<Option<R>>)
     let mut values = R::values(len);
     for row in 0..len {
         R::push(&mut values, f(row)?.as_ref().map(R::borrow));
-        if R::data_len(&values) > RESULT_BYTES_MAX {
-            return Err(Error::sql(code::UNKNOWN, "a function's results for one batch of rows exceed 256 MiB"));
-        }
+        check_result_size(R::data_len(&values))?;
     }
     Ok(R::into_column(values))
+}
+
+/// Fails if `bytes` of variable-length data are too much for one function and one batch.
+#[inline]
+pub(crate) fn check_result_size(bytes: usize) -> Result<()> {
+    if bytes > RESULT_BYTES_MAX {
+        return Err(Error::sql(code::UNKNOWN, "a function's results for one batch of rows exceed 256 MiB"));
+    }
+    Ok(())
 }
 
 /// The arguments of a [`Call::rowwise`] function for one row.

@@ -1,5 +1,0 @@
-//! Comparisons and IN.
-
-use super::Table;
-
-pub(super) const FUNCTIONS: Table = &[];
