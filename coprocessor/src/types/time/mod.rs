@@ -1,98 +1,62 @@
 //! Dates, times and durations.
-#![allow(unused, missing_docs, clippy::all)]
-use super::Decimal;
-use crate::{EvalContext, Result};
+//!
+//! A [`Time`] is a set of fields and not an instant, because dates such as `2020-00-15` and `2020-02-31` can be stored.
+//! Its *fsp* (fractional seconds precision) is the number of digits that are displayed after the point.
+//!
+//! Conversions return an invalid value as error 1292. [`null_if_invalid`] then applies the statement's flags.
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TimeKind {
-    Date,
-    DateTime,
-    Timestamp,
-}
+pub(crate) mod calendar;
+mod convert;
+mod datetime;
+mod duration;
+mod parse_duration;
+mod parse_number;
+mod parse_time;
+#[cfg(test)]
+mod tests;
+pub(crate) mod text;
+mod zone;
 
-#[derive(Clone, Debug)]
-pub struct TimeZone(());
-impl TimeZone {
-    pub fn utc() -> TimeZone {
-        TimeZone(())
-    }
-    /// A non-empty `name` wins over the offset. An unknown zone is a plan error.
-    pub fn from_request(name: &str, offset_seconds: i64) -> Result<TimeZone> {
-        Ok(TimeZone(()))
-    }
-}
+use std::fmt::{self, Display};
 
-/// A DATE, DATETIME or TIMESTAMP in the bit fields of a chunk. Comparisons ignore the kind and the fsp.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Time(u64);
-impl Time {
-    /// Unpacks a stored time. A TIMESTAMP is converted from UTC to `zone`. HOT.
-    pub fn from_packed(packed: u64, kind: TimeKind, fsp: u8, zone: &TimeZone) -> Result<Time> {
-        todo!()
-    }
-    /// Packs the time. A TIMESTAMP is converted from `zone` to UTC.
-    pub fn to_packed(self, zone: &TimeZone) -> Result<u64> {
-        todo!()
-    }
-    pub fn from_bits(bits: u64) -> Result<Time> {
-        todo!()
-    }
-    pub fn to_bits(self) -> u64 {
-        todo!()
-    }
-    /// Returns bits that are equal exactly for equal times.
-    pub fn group_key(self) -> u64 {
-        todo!()
-    }
-    pub fn kind(self) -> TimeKind {
-        todo!()
-    }
-    pub fn fsp(self) -> u8 {
-        todo!()
-    }
-    /// Changes the fsp without rounding.
-    pub fn with_fsp(self, fsp: u8) -> Time {
-        todo!()
-    }
-    pub fn is_zero(self) -> bool {
-        todo!()
-    }
-    /// Returns the number YYYYMMDD or YYYYMMDDhhmmss.ffffff.
-    pub fn to_decimal(self) -> Decimal {
-        todo!()
-    }
-}
-impl std::fmt::Display for Time {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        todo!()
-    }
+pub use datetime::{Time, TimeFields, TimeKind};
+pub use duration::Duration;
+pub use zone::TimeZone;
+
+use crate::{Error, EvalContext, Result, code};
+
+/// The most digits of fractional seconds.
+pub const FSP_MAX: u8 = 6;
+
+pub(crate) const MICROS_PER_SECOND: i64 = 1_000_000;
+pub(crate) const MICROS_PER_MINUTE: i64 = 60 * MICROS_PER_SECOND;
+pub(crate) const MICROS_PER_HOUR: i64 = 60 * MICROS_PER_MINUTE;
+pub(crate) const MICROS_PER_DAY: i64 = 24 * MICROS_PER_HOUR;
+
+/// Turns a failed conversion into NULL and a warning, or keeps the error, according to the flags.
+pub fn null_if_invalid<T>(cx: &mut EvalContext, converted: Result<T>) -> Result<Option<T>> {
+    converted.map(Some).or_else(|error| cx.handle_truncate(error).map(|()| None))
 }
 
-/// A TIME. Comparisons ignore the fsp.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Duration(i64);
-impl Duration {
-    /// Fails with `Error::corrupt` outside TIME's range.
-    pub fn new(nanos: i64, fsp: u8) -> Result<Duration> {
-        todo!()
-    }
-    pub fn nanos(self) -> i64 {
-        todo!()
-    }
-    pub fn fsp(self) -> u8 {
-        todo!()
-    }
-    /// Changes the fsp without rounding.
-    pub fn with_fsp(self, fsp: u8) -> Duration {
-        todo!()
-    }
-    /// Returns the number hhmmss.ffffff.
-    pub fn to_decimal(self) -> Decimal {
-        todo!()
-    }
+/// Returns error 1292, for example "Incorrect datetime value: '2020-13-01'".
+#[cold]
+pub(crate) fn incorrect(sql_type: &str, value: impl Display) -> Error {
+    Error::sql(code::TRUNCATED_WRONG_VALUE, format!("Incorrect {sql_type} value: '{:.128}'", value.to_string()))
 }
-impl std::fmt::Display for Duration {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        todo!()
+
+/// Returns the microseconds in the last digit of a fraction with `fsp` digits.
+fn resolution_micros(fsp: u8) -> u32 {
+    10u32.pow(u32::from(FSP_MAX.saturating_sub(fsp)))
+}
+
+/// Returns `whole.micros` times `10^fsp`, without the digits beyond `fsp`.
+fn coefficient(whole: i64, micros: u32, fsp: u8) -> i128 {
+    i128::from(whole) * 10i128.pow(fsp.into()) + i128::from(micros / resolution_micros(fsp))
+}
+
+fn write_fraction(f: &mut fmt::Formatter<'_>, micros: u32, fsp: u8) -> fmt::Result {
+    match fsp {
+        0 => Ok(()),
+        _ => write!(f, ".{:0width$}", micros / resolution_micros(fsp), width = fsp.into()),
     }
 }

@@ -1,0 +1,80 @@
+//! Time zones. Instants and local times are microseconds since 0000-01-01 00:00:00.
+
+use base::UnixTime;
+use jiff::Timestamp;
+
+use super::{MICROS_PER_DAY, MICROS_PER_SECOND};
+use crate::{Error, Result};
+
+/// The instant 1970-01-01 00:00:00 UTC.
+pub(super) const UNIX_EPOCH: i64 = 719_528 * MICROS_PER_DAY;
+
+/// A session's time zone.
+#[derive(Clone, Debug)]
+pub struct TimeZone(Rules);
+
+#[derive(Clone, Debug)]
+enum Rules {
+    /// Microseconds east of UTC.
+    Fixed(i64),
+    Named(jiff::tz::TimeZone),
+}
+
+impl TimeZone {
+    /// Returns UTC.
+    pub fn utc() -> TimeZone {
+        TimeZone(Rules::Fixed(0))
+    }
+
+    /// Returns the zone with an IANA name, the machine's zone for `System`, or else a fixed offset east of UTC.
+    ///
+    /// # Errors
+    /// A plan error for an unknown name, or for an offset of a day or more.
+    pub fn from_request(name: &str, offset_seconds: i64) -> Result<TimeZone> {
+        let zone = match name {
+            "" if offset_seconds.unsigned_abs() < 86_400 => {
+                return Ok(TimeZone(Rules::Fixed(offset_seconds * MICROS_PER_SECOND)));
+            }
+            "" => return Err(Error::plan(format!("the time zone offset of {offset_seconds} s is out of range"))),
+            _ if name.eq_ignore_ascii_case("System") => jiff::tz::TimeZone::system(),
+            _ => jiff::tz::TimeZone::get(name).map_err(|_| Error::plan(format!("unknown time zone {name:?}")))?,
+        };
+        Ok(TimeZone(match zone.to_fixed_offset() {
+            Ok(offset) => Rules::Fixed(i64::from(offset.seconds()) * MICROS_PER_SECOND),
+            Err(_) => Rules::Named(zone),
+        }))
+    }
+
+    #[inline]
+    pub(super) fn is_utc(&self) -> bool {
+        matches!(self.0, Rules::Fixed(0))
+    }
+
+    /// Returns the local time of an instant.
+    pub(super) fn to_local(&self, instant: i64) -> i64 {
+        instant + self.offset_at(instant)
+    }
+
+    /// Returns the local time of a Unix time, rounded down to microseconds.
+    pub(super) fn unix_to_local(&self, time: UnixTime) -> i64 {
+        self.to_local(UNIX_EPOCH + (time.0 / 1000) as i64)
+    }
+
+    /// Returns the instant of a local time, or `None` if the zone skips it. For a repeated time it agrees with TiDB:
+    /// the first instant west of Greenwich, and the second east of it.
+    pub(super) fn to_instant(&self, local: i64) -> Option<i64> {
+        let instant = local - self.offset_at(local - self.offset_at(local));
+        (self.to_local(instant) == local).then_some(instant)
+    }
+
+    fn offset_at(&self, instant: i64) -> i64 {
+        match &self.0 {
+            Rules::Fixed(offset) => *offset,
+            Rules::Named(zone) => {
+                let seconds = (instant - UNIX_EPOCH).div_euclid(MICROS_PER_SECOND);
+                let timestamp = Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX);
+                i64::from(zone.to_offset(timestamp).seconds()) * MICROS_PER_SECOND
+            }
+        }
+    }
+}
