@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-import pymysql
+import pymysql  # type: ignore[import-untyped, unused-ignore]
 
 Weights = tuple[int, ...]
 Rule = Callable[[int], Weights]

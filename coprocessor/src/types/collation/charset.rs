@@ -127,7 +127,13 @@ fn encode_gbk(text: &[u8]) -> Result<Vec<u8>, &[u8]> {
 
 fn decode_gbk(bytes: &[u8]) -> Option<Vec<u8>> {
     let text = encoding_rs::GBK.decode_without_bom_handling_and_without_replacement(bytes)?;
-    // The web's GBK also has a one-byte euro sign, private-use characters and four-byte codes.
-    let is_gbk = encode_gbk(text.as_bytes()).is_ok_and(|encoded| encoded.len() == bytes.len());
-    is_gbk.then(|| text.into_owned().into_bytes())
+    // The web's GBK also has a one-byte euro sign, private-use characters and four-byte codes. TiDB decodes the
+    // two-byte euro sign, although it encodes none.
+    let encoded_len = |character: char| match character {
+        ..='\x7f' => Some(1),
+        '€' => Some(2),
+        _ => gbk_code(character).map(|_| 2),
+    };
+    let len: usize = text.chars().map(encoded_len).sum::<Option<_>>()?;
+    (len == bytes.len()).then(|| text.into_owned().into_bytes())
 }

@@ -1,5 +1,0 @@
-//! Regular expressions.
-
-use super::Table;
-
-pub(super) const FUNCTIONS: Table = &[];

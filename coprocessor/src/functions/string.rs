@@ -1,5 +1,0 @@
-//! String functions.
-
-use super::Table;
-
-pub(super) const FUNCTIONS: Table = &[];
