@@ -1,5 +1,182 @@
-//! Arithmetic operators.
+//! The arithmetic operators. An overflow is an error whatever the statement's flags.
 
-use super::Table;
+use std::fmt::Display;
 
-pub(super) const FUNCTIONS: Table = &[];
+use super::{Sig, Table};
+use crate::expr::{Call, Expr};
+use crate::types::Decimal;
+use crate::types::decimal::Inexact;
+use crate::types::number::{format_f64_compact, widen};
+use crate::{Error, EvalContext, Result};
+
+pub(super) const FUNCTIONS: Table = &[
+    (Sig::PlusInt, plus_int),
+    (Sig::MinusInt, minus_int),
+    (Sig::MultiplyInt, |call| signed(call, "*", i64::checked_mul)),
+    // TiDB reads a signed factor as unsigned too.
+    (Sig::MultiplyIntUnsigned, |call| mixed(call, "*", i128::checked_mul, [true, true], true)),
+    (Sig::IntDivideInt, int_divide_int),
+    (Sig::ModIntSignedSigned, |call| call.binary::<i64, i64, i64>(mod_signed)),
+    (Sig::ModIntSignedUnsigned, |call| mixed(call, "%", i128::checked_rem, [false, true], false)),
+    (Sig::ModIntUnsignedSigned, |call| mixed(call, "%", i128::checked_rem, [true, false], true)),
+    (Sig::ModIntUnsignedUnsigned, |call| mixed(call, "%", i128::checked_rem, [true, true], true)),
+    (Sig::UnaryMinusInt, unary_minus_int),
+    (Sig::PlusReal, |call| real(call, "+", |a, b| a + b)),
+    (Sig::MinusReal, |call| real(call, "-", |a, b| a - b)),
+    (Sig::MultiplyReal, |call| real(call, "*", |a, b| a * b)),
+    (Sig::DivideReal, |call| real_division(call, "/", |a, b| a / b)),
+    (Sig::ModReal, |call| real_division(call, "%", |a, b| a % b)),
+    (Sig::UnaryMinusReal, |call| call.unary::<f64, f64>(|_, a| Ok(Some(-a)))),
+    (Sig::PlusDecimal, |call| decimal(call, "+", Decimal::try_add)),
+    (Sig::MinusDecimal, |call| decimal(call, "-", |a, b| a.try_add(-b))),
+    (Sig::MultiplyDecimal, |call| decimal(call, "*", |a, b| a.checked_mul(b).ok_or(Inexact::Overflow))),
+    (Sig::DivideDecimal, divide_decimal),
+    (Sig::IntDivideDecimal, int_divide_decimal),
+    (Sig::ModDecimal, |call| call.binary::<Decimal, Decimal, Decimal>(mod_decimal)),
+    (Sig::UnaryMinusDecimal, |call| call.unary::<Decimal, Decimal>(|_, a| Ok(Some(-a)))),
+];
+
+#[cold]
+fn overflow(sql_type: &str, a: impl Display, symbol: &str, b: impl Display) -> Error {
+    Error::out_of_range(sql_type, format_args!("({a} {symbol} {b})"))
+}
+
+#[cold]
+fn division_by_zero<T>(cx: &mut EvalContext) -> Result<Option<T>> {
+    cx.handle_division_by_zero().map(|()| None)
+}
+
+/// Returns for each of two arguments whether it is unsigned.
+fn signedness(call: &Call) -> Result<[bool; 2]> {
+    Ok([call.arg_field(0)?.is_unsigned(), call.arg_field(1)?.is_unsigned()])
+}
+
+/// Returns the bits of `value` as a BIGINT or a BIGINT UNSIGNED, if it fits.
+fn narrow(value: i128, is_unsigned: bool) -> Option<i64> {
+    Some(value as i64).filter(|bits| widen(*bits, is_unsigned) == value)
+}
+
+fn bigint(is_unsigned: bool) -> &'static str {
+    if is_unsigned { "BIGINT UNSIGNED" } else { "BIGINT" }
+}
+
+fn signed(call: Call, symbol: &'static str, apply: impl Fn(i64, i64) -> Option<i64> + Send + 'static) -> Result<Expr> {
+    call.binary::<i64, i64, i64>(move |_, a, b| apply(a, b).map(Some).ok_or_else(|| overflow("BIGINT", a, symbol, b)))
+}
+
+/// An operator on integers of any signedness. `apply` fails for a zero divisor, or beyond 128 bits.
+fn mixed(
+    call: Call,
+    symbol: &'static str,
+    apply: fn(i128, i128) -> Option<i128>,
+    args_unsigned: [bool; 2],
+    result_unsigned: bool,
+) -> Result<Expr> {
+    call.binary::<i64, i64, i64>(move |cx, a, b| {
+        let (a, b) = (widen(a, args_unsigned[0]), widen(b, args_unsigned[1]));
+        match apply(a, b).map(|result| narrow(result, result_unsigned)) {
+            Some(Some(bits)) => Ok(Some(bits)),
+            None if b == 0 => division_by_zero(cx),
+            _ => Err(overflow(bigint(result_unsigned), a, symbol, b)),
+        }
+    })
+}
+
+fn plus_int(call: Call) -> Result<Expr> {
+    match signedness(&call)? {
+        [false, false] => signed(call, "+", i64::checked_add),
+        args_unsigned => mixed(call, "+", i128::checked_add, args_unsigned, true),
+    }
+}
+
+/// Under the mode `NO_UNSIGNED_SUBTRACTION` the result type is signed whatever the arguments are.
+fn minus_int(call: Call) -> Result<Expr> {
+    let result_unsigned = call.field.is_unsigned();
+    match signedness(&call)? {
+        // TiDB lets `0 - i64::MIN` wrap around.
+        [false, false] => signed(call, "-", |a, b| if a == 0 { Some(b.wrapping_neg()) } else { a.checked_sub(b) }),
+        args_unsigned => mixed(call, "-", i128::checked_sub, args_unsigned, result_unsigned),
+    }
+}
+
+fn int_divide_int(call: Call) -> Result<Expr> {
+    let args_unsigned = signedness(&call)?;
+    mixed(call, "DIV", i128::checked_div, args_unsigned, args_unsigned.contains(&true))
+}
+
+fn mod_signed(cx: &mut EvalContext, a: i64, b: i64) -> Result<Option<i64>> {
+    if b == 0 { division_by_zero(cx) } else { Ok(Some(a.wrapping_rem(b))) }
+}
+
+fn unary_minus_int(call: Call) -> Result<Expr> {
+    let is_unsigned = call.arg_field(0)?.is_unsigned();
+    call.unary::<i64, i64>(move |_, bits| {
+        let value = widen(bits, is_unsigned);
+        narrow(-value, false).map(Some).ok_or_else(|| Error::out_of_range("BIGINT", format_args!("-{value}")))
+    })
+}
+
+#[inline]
+fn finite(result: f64, a: f64, symbol: &str, b: f64) -> Result<Option<f64>> {
+    if result.is_finite() {
+        return Ok(Some(result));
+    }
+    Err(overflow("DOUBLE", format_f64_compact(a), symbol, format_f64_compact(b)))
+}
+
+fn real(call: Call, symbol: &'static str, apply: impl Fn(f64, f64) -> f64 + Send + 'static) -> Result<Expr> {
+    call.binary::<f64, f64, f64>(move |_, a, b| finite(apply(a, b), a, symbol, b))
+}
+
+fn real_division(call: Call, symbol: &'static str, apply: fn(f64, f64) -> f64) -> Result<Expr> {
+    call.binary::<f64, f64, f64>(
+        move |cx, a, b| if b == 0.0 { division_by_zero(cx) } else { finite(apply(a, b), a, symbol, b) },
+    )
+}
+
+fn decimal(
+    call: Call,
+    symbol: &'static str,
+    apply: impl Fn(Decimal, Decimal) -> std::result::Result<Decimal, Inexact> + Send + 'static,
+) -> Result<Expr> {
+    call.binary::<Decimal, Decimal, Decimal>(move |_, a, b| match apply(a, b) {
+        Ok(result) => Ok(Some(result)),
+        Err(Inexact::Truncated(_)) => Err(Inexact::truncation_error()),
+        Err(Inexact::Overflow) => Err(overflow("DECIMAL", a, symbol, b)),
+    })
+}
+
+/// Returns the quotient, or `None` for a zero divisor.
+fn quotient(cx: &mut EvalContext, a: Decimal, symbol: &str, b: Decimal) -> Result<Option<Decimal>> {
+    match a.try_div(b, cx.div_precision_increment) {
+        None => division_by_zero(cx),
+        Some(Ok(quotient)) => Ok(Some(quotient)),
+        Some(Err(Inexact::Truncated(quotient))) => {
+            cx.handle_truncate(Error::truncated("DECIMAL", quotient)).map(|()| Some(quotient))
+        }
+        Some(Err(Inexact::Overflow)) => Err(overflow("DECIMAL", a, symbol, b)),
+    }
+}
+
+fn divide_decimal(call: Call) -> Result<Expr> {
+    let scale_min = call.field.decimal;
+    call.binary::<Decimal, Decimal, Decimal>(move |cx, a, b| {
+        Ok(quotient(cx, a, "/", b)?.map(|quotient| match i32::from(quotient.scale()) < scale_min {
+            true => quotient.truncate(scale_min),
+            false => quotient,
+        }))
+    })
+}
+
+fn int_divide_decimal(call: Call) -> Result<Expr> {
+    let is_unsigned = signedness(&call)?.contains(&true);
+    call.binary::<Decimal, Decimal, i64>(move |cx, a, b| {
+        let Some(quotient) = quotient(cx, a, "DIV", b)? else { return Ok(None) };
+        let bits = narrow(quotient.truncate(0).to_i128(), is_unsigned);
+        bits.map(Some).ok_or_else(|| overflow(bigint(is_unsigned), a, "DIV", b))
+    })
+}
+
+fn mod_decimal(cx: &mut EvalContext, a: Decimal, b: Decimal) -> Result<Option<Decimal>> {
+    a.checked_rem(b).map_or_else(|| division_by_zero(cx), |remainder| Ok(Some(remainder)))
+}

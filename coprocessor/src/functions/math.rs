@@ -1,5 +1,194 @@
 //! Mathematical functions.
+//!
+//! Transcendental functions come from `libm`, so that all nodes agree. The last bit of a result may differ from TiDB's.
 
-use super::Table;
+use std::f64::consts::{LOG2_E, LOG10_E, PI};
 
-pub(super) const FUNCTIONS: Table = &[];
+use bstr::BStr;
+
+use super::{Sig, Table};
+use crate::expr::{Call, Expr, Row};
+use crate::types::number::{format_f64, trim, widen};
+use crate::types::{Decimal, EvalType, Str};
+use crate::{Error, EvalContext, Result};
+
+/// MySQL's error code.
+const INVALID_ARGUMENT_FOR_LOGARITHM: i32 = 3020;
+
+pub(super) const FUNCTIONS: Table = &[
+    (Sig::AbsInt, |call| int(call, abs_int)),
+    (Sig::AbsUInt, |call| int(call, Ok)),
+    (Sig::AbsReal, |call| real(call, f64::abs)),
+    (Sig::AbsDecimal, |call| decimal(call, |value| Some(value.abs()))),
+    (Sig::CeilIntToInt, |call| int(call, Ok)),
+    (Sig::CeilIntToDec, int_to_decimal),
+    (Sig::CeilDecToInt, |call| decimal_to_int(call, ceil)),
+    (Sig::CeilDecToDec, |call| decimal(call, ceil)),
+    (Sig::CeilReal, |call| real(call, f64::ceil)),
+    (Sig::FloorIntToInt, |call| int(call, Ok)),
+    (Sig::FloorIntToDec, int_to_decimal),
+    (Sig::FloorDecToInt, |call| decimal_to_int(call, floor)),
+    (Sig::FloorDecToDec, |call| decimal(call, floor)),
+    (Sig::FloorReal, |call| real(call, f64::floor)),
+    (Sig::RoundInt, |call| int(call, Ok)),
+    (Sig::RoundDec, |call| decimal(call, |value| value.round(0))),
+    (Sig::RoundReal, |call| real(call, f64::round_ties_even)),
+    (Sig::Log1Arg, |call| logarithm(call, libm::log)),
+    (Sig::Log2, |call| logarithm(call, log2)),
+    (Sig::Log10, |call| logarithm(call, |x| libm::log(x) * LOG10_E)),
+    (Sig::Log2Args, |call| real_pair(call, log_to_base)),
+    (Sig::Exp, |call| fallible(call, |_, x| finite(libm::exp(x), "exp", &[x]))),
+    (Sig::Pow, |call| real_pair(call, |_, x, y| finite(pow(x, y), "pow", &[x, y]))),
+    (Sig::Sqrt, |call| real(call, f64::sqrt)),
+    (Sig::Sin, |call| real(call, libm::sin)),
+    (Sig::Cos, |call| real(call, libm::cos)),
+    (Sig::Cot, |call| fallible(call, |_, x| finite(1.0 / libm::tan(x), "cot", &[x]))),
+    (Sig::Asin, |call| real(call, libm::asin)),
+    (Sig::Acos, |call| real(call, libm::acos)),
+    (Sig::Atan1Arg, |call| real(call, libm::atan)),
+    (Sig::Atan2Args, |call| real_pair(call, |_, y, x| Ok(Some(libm::atan2(y, x))))),
+    (Sig::Radians, |call| real(call, |x| x * (PI / 180.0))),
+    (Sig::Degrees, |call| real(call, |x| x * 180.0 / PI)),
+    (Sig::Pi, |call| call.rowwise::<f64>(&[], |_, _| Ok(Some(PI)))),
+    (Sig::Sign, |call| call.unary::<f64, i64>(|_, x| Ok(Some(i64::from(x > 0.0) - i64::from(x < 0.0))))),
+    (Sig::Conv, |call| call.rowwise::<Str>(&[EvalType::String, EvalType::Int, EvalType::Int], |_, row| conv(row))),
+    (Sig::RandWithSeedFirstGen, |call| {
+        call.rowwise::<f64>(&[EvalType::Int], |_, row| Ok(Some(first_random(row.get::<i64>(0).unwrap_or(0)))))
+    }),
+];
+
+fn int(call: Call, apply: fn(i64) -> Result<i64>) -> Result<Expr> {
+    call.unary::<i64, i64>(move |_, value| apply(value).map(Some))
+}
+
+fn abs_int(value: i64) -> Result<i64> {
+    value.checked_abs().ok_or_else(|| Error::out_of_range("BIGINT", format_args!("abs({value})")))
+}
+
+fn int_to_decimal(call: Call) -> Result<Expr> {
+    let is_unsigned = call.arg_field(0)?.is_unsigned();
+    call.unary::<i64, Decimal>(move |_, bits| Ok(Some(Decimal::new(widen(bits, is_unsigned), 0))))
+}
+
+/// `apply` returns `None` on overflow.
+fn decimal(call: Call, apply: fn(Decimal) -> Option<Decimal>) -> Result<Expr> {
+    call.unary::<Decimal, Decimal>(move |_, value| {
+        apply(value).map(Some).ok_or_else(|| Error::out_of_range("DECIMAL", value))
+    })
+}
+
+fn decimal_to_int(call: Call, round: fn(Decimal) -> Option<Decimal>) -> Result<Expr> {
+    call.unary::<Decimal, i64>(move |_, value| {
+        let integer = round(value).and_then(|integer| integer.to_i64().ok());
+        integer.map(Some).ok_or_else(|| Error::out_of_range("BIGINT", value))
+    })
+}
+
+fn ceil(value: Decimal) -> Option<Decimal> {
+    let integer = value.truncate(0);
+    if integer < value { integer.checked_add(Decimal::new(1, 0)) } else { Some(integer) }
+}
+
+fn floor(value: Decimal) -> Option<Decimal> {
+    ceil(-value).map(|integer| -integer)
+}
+
+/// An argument outside the function's domain gives NULL.
+fn real(call: Call, apply: fn(f64) -> f64) -> Result<Expr> {
+    call.unary::<f64, f64>(move |_, x| Ok(Some(apply(x)).filter(|result| !result.is_nan())))
+}
+
+fn fallible(call: Call, apply: fn(&mut EvalContext, f64) -> Result<Option<f64>>) -> Result<Expr> {
+    call.unary::<f64, f64>(apply)
+}
+
+fn real_pair(call: Call, apply: fn(&mut EvalContext, f64, f64) -> Result<Option<f64>>) -> Result<Expr> {
+    call.binary::<f64, f64, f64>(apply)
+}
+
+fn finite(result: f64, function: &str, args: &[f64]) -> Result<Option<f64>> {
+    if result.is_finite() {
+        return Ok(Some(result));
+    }
+    let args: Vec<_> = args.iter().copied().map(format_f64).collect();
+    Err(Error::out_of_range("DOUBLE", format_args!("{function}({})", args.join(", "))))
+}
+
+fn logarithm(call: Call, apply: fn(f64) -> f64) -> Result<Expr> {
+    call.unary::<f64, f64>(move |cx, x| if x > 0.0 { Ok(Some(apply(x))) } else { invalid_logarithm(cx) })
+}
+
+fn log_to_base(cx: &mut EvalContext, base: f64, x: f64) -> Result<Option<f64>> {
+    if base > 0.0 && base != 1.0 && x > 0.0 { Ok(Some(libm::log(x) / libm::log(base))) } else { invalid_logarithm(cx) }
+}
+
+fn invalid_logarithm(cx: &mut EvalContext) -> Result<Option<f64>> {
+    cx.warn(Error::sql(INVALID_ARGUMENT_FOR_LOGARITHM, "Invalid argument for logarithm"));
+    Ok(None)
+}
+
+/// Derived from the natural logarithm, as `LOG10` is, so that both round as in TiDB.
+fn log2(x: f64) -> f64 {
+    let (mantissa, exponent) = libm::frexp(x);
+    f64::from(exponent) + libm::log(mantissa) * LOG2_E
+}
+
+/// A whole exponent is applied by squaring, which rounds as in TiDB.
+fn pow(x: f64, y: f64) -> f64 {
+    let (mut exponent, mut square, mut product) = (y.abs() as u64, x, 1.0);
+    if exponent as f64 != y.abs() {
+        return libm::pow(x, y);
+    }
+    while exponent > 0 {
+        product *= if exponent % 2 == 1 { square } else { 1.0 };
+        (exponent, square) = (exponent / 2, square * square);
+    }
+    match product.is_normal() {
+        true if y < 0.0 => 1.0 / product,
+        true => product,
+        false => libm::pow(x, y),
+    }
+}
+
+/// Returns the first number of MySQL's generator for a seed.
+fn first_random(seed: i64) -> f64 {
+    const MODULUS: u32 = (1 << 30) - 1;
+    let first = (seed as u32).wrapping_mul(0x1_0001).wrapping_add(55_555_555) % MODULUS;
+    let second = (seed as u32).wrapping_mul(0x1000_0001) % MODULUS;
+    f64::from((first * 3 + second) % MODULUS) / f64::from(MODULUS)
+}
+
+/// `CONV(text, source, target)`. A negative base means that the number in that base is signed.
+fn conv(row: Row<'_>) -> Result<Option<Str>> {
+    let (Some(text), Some(source), Some(target)) = (row.get::<Str>(0), row.get::<i64>(1), row.get::<i64>(2)) else {
+        return Ok(None);
+    };
+    let radix = |base: i64| (2..=36).contains(&base.unsigned_abs()).then_some(base.unsigned_abs() as u32);
+    let (Some(source_radix), Some(target_radix)) = (radix(source), radix(target)) else { return Ok(None) };
+    let mut value = parse_in_radix(trim(text), source_radix)?;
+    if source < 0 {
+        value = value.clamp(i64::MIN.into(), i64::MAX.into());
+    }
+    Ok(Some(format_in_radix(widen(value as i64, target > 0), target_radix)))
+}
+
+/// Parses a sign and as many digits as there are. Their value must fit 64 bits.
+fn parse_in_radix(text: &[u8], radix: u32) -> Result<i128> {
+    let unsigned = text.strip_prefix(b"-").or(text.strip_prefix(b"+")).unwrap_or(text);
+    let digits = unsigned.iter().map_while(|byte| char::from(*byte).to_digit(radix));
+    let magnitude =
+        digits.clone().try_fold(0u64, |sum, digit| sum.checked_mul(radix.into())?.checked_add(digit.into()));
+    let magnitude =
+        magnitude.ok_or_else(|| Error::out_of_range("BIGINT UNSIGNED", BStr::new(&unsigned[..digits.count()])))?;
+    Ok(if text.starts_with(b"-") { -i128::from(magnitude) } else { magnitude.into() })
+}
+
+fn format_in_radix(value: i128, radix: u32) -> Str {
+    const DIGITS: &[u8; 36] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ";
+    let (magnitude, radix) = (value.unsigned_abs() as u64, u64::from(radix));
+    let quotients = std::iter::successors(Some(magnitude), |rest| Some(rest / radix).filter(|rest| *rest > 0));
+    let mut text: Str = quotients.map(|rest| DIGITS[(rest % radix) as usize]).collect();
+    text.extend((value < 0).then_some(b'-'));
+    text.reverse();
+    text
+}
