@@ -10,7 +10,7 @@
 //! 4 drop region id:u64
 //! 5 put lease   id:i64 ttl_seconds:i64
 //! 6 drop lease  id:i64
-//! 7 revision    revision:i64                  (snapshots only: the newest revision may have deleted its key)
+//! 7 revision    revision:i64                  (the history starts after this revision)
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -47,7 +47,7 @@ pub enum Change {
     PutLease { id: i64, ttl: i64 },
     /// Removes a revoked or expired lease.
     DropLease { id: i64 },
-    /// The newest revision.
+    /// Drops the history up to a revision, and raises the newest revision to it.
     Revision(i64),
 }
 
@@ -120,7 +120,7 @@ impl Change {
 fn decode_one(tag: u8, rest: &mut Bytes) -> Option<Change> {
     Some(match tag {
         1 => {
-            let (key, value) = (take_bytes(rest)?, take_bytes(rest)?);
+            let (key, value) = (take_copy(rest)?, take_copy(rest)?);
             let record = Record {
                 value,
                 create_revision: take_counter(rest)?,
@@ -130,7 +130,7 @@ fn decode_one(tag: u8, rest: &mut Bytes) -> Option<Change> {
             };
             Change::Put { key, record }
         }
-        2 => Change::Delete { key: take_bytes(rest)?, revision: take_counter(rest)? },
+        2 => Change::Delete { key: take_copy(rest)?, revision: take_counter(rest)? },
         3 => Change::PutRegion { id: take_u64(rest)?, meta: take_bytes(rest)? },
         4 => Change::DropRegion { id: take_u64(rest)? },
         5 => Change::PutLease { id: take_i64(rest)?, ttl: take_i64(rest)? },
@@ -149,6 +149,11 @@ fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 pub(crate) fn take_bytes(rest: &mut Bytes) -> Option<Bytes> {
     let len = rest.try_get_u32_le().ok()? as usize;
     (rest.len() >= len).then(|| rest.split_to(len))
+}
+
+/// Takes a copy of a byte string, so that a key or value in the history does not keep its whole batch alive.
+fn take_copy(rest: &mut Bytes) -> Option<Bytes> {
+    take_bytes(rest).map(|bytes| Bytes::copy_from_slice(&bytes))
 }
 
 pub(crate) fn take_u64(rest: &mut Bytes) -> Option<u64> {

@@ -5,40 +5,19 @@
 //! revisions. Older revisions count as compacted.
 
 mod change;
+mod history;
 mod lease;
 mod range;
 
 pub use change::{Change, MalformedChange, Record};
 pub(crate) use change::{take_bytes, take_u64};
+pub use history::{Event, EventBatch};
 pub use lease::Leases;
 pub use range::{RangeError, RangeQuery, RangeResult, SortBy, in_range};
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
-
-/// Maximum number of events in the history.
-const HISTORY_EVENTS_MAX: usize = 8192;
-/// Maximum size of the keys and values in the history.
-const HISTORY_BYTES_MAX: usize = 16 << 20;
-
-/// One change of a key, as watches report it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the field names say it all")]
-pub struct Event {
-    pub key: Bytes,
-    pub revision: i64,
-    /// The key's new record; `None` if it was deleted.
-    pub current: Option<Record>,
-    pub previous: Option<Record>,
-}
-
-impl Event {
-    fn bytes(&self) -> usize {
-        let value = |record: &Option<Record>| record.as_ref().map_or(0, |record| record.value.len());
-        self.key.len() + value(&self.current) + value(&self.previous)
-    }
-}
 
 /// One write of a commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,7 +53,7 @@ pub struct KeySpace {
     leased: BTreeMap<i64, BTreeSet<Bytes>>,
     revision: i64,
     /// Events at or below this revision are compacted.
-    compacted: i64,
+    forgotten: i64,
     history: VecDeque<Rc<Event>>,
     history_bytes: usize,
     bytes: usize,
@@ -87,7 +66,7 @@ impl Default for KeySpace {
             map: BTreeMap::new(),
             leased: BTreeMap::new(),
             revision: 1,
-            compacted: 0,
+            forgotten: 0,
             history: VecDeque::new(),
             history_bytes: 0,
             bytes: 0,
@@ -99,11 +78,6 @@ impl KeySpace {
     /// Returns the newest revision.
     pub fn revision(&self) -> i64 {
         self.revision
-    }
-
-    /// Returns the compacted revision. Events at or below it are gone.
-    pub fn compacted(&self) -> i64 {
-        self.compacted
     }
 
     /// Returns the total size of all keys and values.
@@ -192,7 +166,10 @@ impl KeySpace {
                 self.unlink(key, before.as_ref());
                 self.push_event(Event { key: key.clone(), revision: *revision, current: None, previous: before });
             }
-            Change::Revision(revision) => self.revision = self.revision.max(*revision),
+            Change::Revision(revision) => {
+                self.revision = self.revision.max(*revision);
+                self.forget(*revision);
+            }
             Change::PutRegion { .. }
             | Change::DropRegion { .. }
             | Change::PutLease { .. }
@@ -214,35 +191,5 @@ impl KeySpace {
                 self.leased.remove(&before.lease);
             }
         }
-    }
-
-    fn push_event(&mut self, event: Event) {
-        self.revision = self.revision.max(event.revision);
-        self.history_bytes += event.bytes();
-        self.history.push_back(Rc::new(event));
-        while self.history.len() > HISTORY_EVENTS_MAX || self.history_bytes > HISTORY_BYTES_MAX {
-            let Some(oldest) = self.history.front() else { break };
-            // Drop whole revisions only, or a watcher would take a partial revision for a complete one.
-            self.compact(oldest.revision);
-        }
-    }
-
-    /// Drops the events at or below `revision`.
-    pub fn compact(&mut self, revision: i64) {
-        self.compacted = self.compacted.max(revision);
-        while let Some(event) = self.history.front()
-            && event.revision <= self.compacted
-        {
-            self.history_bytes -= event.bytes();
-            self.history.pop_front();
-        }
-    }
-
-    /// Returns the events in the revisions `(after, until]`, oldest first, or `None` if some are compacted.
-    pub fn events(&self, after: i64, until: i64) -> Option<impl Iterator<Item = &Rc<Event>>> {
-        (after >= self.compacted).then(|| {
-            let from = self.history.partition_point(|event| event.revision <= after);
-            self.history.range(from..).take_while(move |event| event.revision <= until)
-        })
     }
 }

@@ -116,7 +116,8 @@ impl KeySpace {
 
     /// Undoes in `found` the events after the requested revision.
     fn rewind(&self, query: &RangeQuery, found: &mut BTreeMap<Bytes, Record>) -> Result<(), RangeError> {
-        let events: Vec<_> = self.events(query.revision, i64::MAX).ok_or(RangeError::Compacted)?.collect();
+        let events = self.events(query.revision, i64::MAX).filter(|_| query.revision >= self.compact_revision());
+        let events: Vec<_> = events.ok_or(RangeError::Compacted)?.collect();
         for event in events.into_iter().rev() {
             if in_range(&event.key, &query.key, &query.end) {
                 match &event.previous {

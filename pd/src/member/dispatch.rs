@@ -3,10 +3,11 @@
 //! ```text
 //!   `pd-forwarded-host` names another member  ─▶ forwarded to that member
 //!   GetMembers and GetClusterInfo             ─▶ any member
+//!   etcd's KV, Lease and Watch                ─▶ any member; see `etcd`
 //!   everything else                           ─▶ the leader's services; "not leader" on other members
 //! ```
 
-use super::Member;
+use super::{Member, etcd};
 use crate::service::{Core, SERVICES, not_leader};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -60,13 +61,18 @@ fn forward_target(
     let target =
         target.ok_or_else(|| Status::unavailable(format!("not leader: {host} is not a member of this cluster")))?;
     let Some(channel) = member.raft_client.channel(target.id) else { return Ok(None) };
-    let path = PATHS.get_or_init(|| net::MethodPaths::new(SERVICES)).find(name, method);
-    let path = path.ok_or_else(|| Status::no_method(name, method))?;
+    let path = method_path(name, method)?;
     Ok(Some(Forward { channel, path, cx: net::forwarded_context(cx, FORWARDED_HOST) }))
 }
 
+/// Returns the path by which another member serves a method.
+pub(super) fn method_path(name: &str, method: &str) -> Result<&'static str, Status> {
+    let path = PATHS.get_or_init(|| net::MethodPaths::new(SERVICES)).find(name, method);
+    path.ok_or_else(|| Status::no_method(name, method))
+}
+
 /// Runs `work`, and fails with "not leader" if the term ends first.
-async fn until_term_ends<T>(core: &Core, work: LocalFuture<Result<T, Status>>) -> Result<T, Status> {
+pub(super) async fn until_term_ends<T>(core: &Core, work: LocalFuture<Result<T, Status>>) -> Result<T, Status> {
     let mut closed = pin!(core.proposals.until_closed().fuse());
     futures_util::select_biased! {
         result = work.fuse() => result,
@@ -88,6 +94,9 @@ impl Service for Dispatcher {
             Err(status) => return rpc::refuse(status),
             Ok(Some(target)) => return target.channel.unary(target.path, target.cx, request),
             Ok(None) => {}
+        }
+        if etcd::is_forwarded_service(self.name) {
+            return etcd::execute(&self.member, self.name, method, cx, request);
         }
         if let Some(response) = self.member.handle_local_method(self.name, method) {
             return response;
@@ -114,6 +123,9 @@ impl Service for Dispatcher {
                 });
             }
             Ok(None) => {}
+        }
+        if let Some(service) = etcd::stream_service(&self.member, self.name, method) {
+            return service.stream(method, cx, inbound, outbound);
         }
         let Some(term) = self.member.serving() else { return rpc::refuse(not_leader()) };
         let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };

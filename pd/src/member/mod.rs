@@ -9,12 +9,14 @@
 //!      ├── journal     one write in flight at a time
 //!      └── raft_client, handlers    messages to and from the other members
 //!   conf_change, join  membership changes
+//!   etcd               etcd's API on every member
 //!   bootstrap          the start of a new group
 //! ```
 
 mod bootstrap;
 mod conf_change;
 mod dispatch;
+mod etcd;
 mod group;
 mod handlers;
 mod http;
@@ -86,6 +88,7 @@ pub(crate) struct Member {
     stalled: Cell<bool>,
     /// Raised when the leader, the membership or the serving state changes, or a conf change completes.
     changed: Signal,
+    progress: etcd::Progress,
 }
 
 impl Member {
@@ -116,6 +119,7 @@ impl Member {
             lost_data: Cell::new(false),
             stalled: Cell::new(false),
             changed: Signal::default(),
+            progress: etcd::Progress::new(),
         }
     }
 

@@ -59,6 +59,7 @@ impl Member {
             self.sync_membership();
             self.sync_term();
             self.report_stalls();
+            self.publish_progress();
             if self.node.borrow().leader() != leader {
                 self.changed.raise();
             }

@@ -32,6 +32,12 @@ impl Member {
         group.find(leader).cloned()
     }
 
+    /// Returns the leader's id if it is another member, and one that was heard from recently.
+    pub(super) fn live_leader(&self) -> Option<u64> {
+        let silence = self.config.raft_tick * LEADER_SILENCE_TICKS;
+        self.node.borrow().leader().filter(|id| *id != self.own_id() && self.has_contact(*id, silence))
+    }
+
     /// Handles a unary method that every member serves. Returns `None` for a method that needs the leader.
     pub(super) fn handle_local_method(
         self: &Rc<Self>,
@@ -59,11 +65,12 @@ impl Member {
     /// Waits briefly for a leader with recent contact. A client that is given a dead leader, or none, sleeps for a
     /// second before it retries, and an election is faster than that.
     async fn wait_for_leader(&self) {
-        let timeout = self.config.raft_tick * LEADER_SILENCE_TICKS;
-        let is_responsive = |id| id != self.own_id() && self.has_contact(id, timeout);
-        let has_live_leader = || self.node.borrow().leader().is_some_and(is_responsive);
         let deadline = executor::now() + LEADER_WAIT;
-        while !self.is_stopping() && self.serving().is_none() && !has_live_leader() && executor::now() < deadline {
+        while !self.is_stopping()
+            && self.serving().is_none()
+            && self.live_leader().is_none()
+            && executor::now() < deadline
+        {
             executor::sleep(LEADER_POLL_INTERVAL).await;
         }
     }
@@ -104,7 +111,7 @@ impl Member {
         })
     }
 
-    fn etcd_header(&self) -> Result<Option<etcd::ResponseHeader>, Status> {
+    pub(super) fn etcd_header(&self) -> Result<Option<etcd::ResponseHeader>, Status> {
         let cluster_id = self.header()?.map_or(0, |header| header.cluster_id);
         let node = self.node.borrow();
         Ok(Some(etcd::ResponseHeader {

@@ -222,11 +222,10 @@ fn is_consistent(entry: &Entry) -> bool {
     MemberChange::decode(context).is_none_or(|change| change.to_conf_change() == conf_change)
 }
 
-/// Decodes the state of an image. Its revision history starts at that point.
+/// Decodes the state of an image.
 pub(super) fn from_image(changes: &Bytes) -> Result<State, LoadError> {
     let mut state = State::blank();
     state.replay(changes)?;
-    state.compact(state.space().revision());
     Ok(state)
 }
 

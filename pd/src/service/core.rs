@@ -124,11 +124,7 @@ impl Core {
 
     /// Rejects another cluster's id.
     pub(crate) fn check_cluster(&self, theirs: u64) -> Result<(), Status> {
-        let ours = self.identity.cluster_id.0;
-        if theirs == ours {
-            return Ok(());
-        }
-        Err(Status::failed_precondition(format!("mismatch cluster id, need {ours} but got {theirs}")))
+        check_cluster_id(self.identity.cluster_id.0, theirs)
     }
 
     pub(crate) fn header(&self) -> Option<pdpb::ResponseHeader> {
@@ -167,6 +163,14 @@ impl Core {
     pub(crate) fn peek(&self) -> Ref<'_, State> {
         self.state.borrow()
     }
+}
+
+/// Fails unless a request's cluster id is ours.
+pub(crate) fn check_cluster_id(ours: u64, theirs: u64) -> Result<(), Status> {
+    if theirs == ours {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!("mismatch cluster id, need {ours} but got {theirs}")))
 }
 
 /// Returns the error of a member that is not the leader. Clients match on its text.

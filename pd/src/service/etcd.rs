@@ -1,5 +1,4 @@
-//! etcd's KV service, which stock clients call on PD's port and the leader serves. Every member serves etcd's
-//! membership and status methods (`crate::member`).
+//! etcd's KV service on the leader. The other members forward their requests to it (`crate::member`).
 
 use super::Core;
 use super::etcd_txn::{self, query};
@@ -17,13 +16,7 @@ pub(super) struct EtcdHandler(pub(super) Rc<Core>);
 
 impl EtcdHandler {
     pub(super) fn header(&self, revision: i64) -> Option<ResponseHeader> {
-        let identity = &self.0.identity;
-        Some(ResponseHeader {
-            cluster_id: identity.cluster_id.0,
-            member_id: identity.member_id,
-            revision,
-            raft_term: identity.raft_term,
-        })
+        self.0.etcd_header(revision)
     }
 
     async fn transact(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
@@ -80,7 +73,7 @@ impl Kv for EtcdHandler {
     async fn compact(&self, _: CallContext, request: CompactionRequest) -> Result<CompactionResponse, Status> {
         self.0.check_serving()?;
         let command = |state: &mut State| {
-            let (compacted, revision) = (state.space().compacted(), state.space().revision());
+            let (compacted, revision) = (state.space().compact_revision(), state.space().revision());
             if request.revision <= compacted {
                 return Err(range_status(RangeError::Compacted));
             }
@@ -96,6 +89,16 @@ impl Kv for EtcdHandler {
 }
 
 impl Core {
+    pub(super) fn etcd_header(&self, revision: i64) -> Option<ResponseHeader> {
+        let identity = &self.identity;
+        Some(ResponseHeader {
+            cluster_id: identity.cluster_id.0,
+            member_id: identity.member_id,
+            revision,
+            raft_term: identity.raft_term,
+        })
+    }
+
     /// Rejects a put that is too large, exceeds the quota, targets a reserved key, or has an unknown lease.
     pub(super) fn check_put(&self, key: &Bytes, value: &Bytes, lease: i64) -> Result<(), Status> {
         if key.is_empty() {

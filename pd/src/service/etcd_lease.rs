@@ -4,7 +4,7 @@ use super::Core;
 use super::etcd::{EtcdHandler, lease_not_found};
 use crate::state::State;
 use proto::etcdserverpb::*;
-use proto::rpc::{CallContext, Inbound, Outbound, Status};
+use proto::rpc::{CallContext, Status};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -36,11 +36,11 @@ impl Lease for EtcdHandler {
                 return Err(Status::failed_precondition("etcdserver: lease already exists"));
             }
             state.grant_lease(id, ttl);
+            self.0.lease_granted.raise();
             Ok((id, state.space().revision()))
         };
         let (id, revision) = self.0.write(command).await??;
         self.0.state.borrow_mut().leases().renew(id, executor::now());
-        self.0.lease_granted.raise();
         Ok(LeaseGrantResponse { header: self.header(revision), id, ttl, error: String::new() })
     }
 
@@ -54,21 +54,6 @@ impl Lease for EtcdHandler {
         Ok(LeaseRevokeResponse { header: self.header(revision) })
     }
 
-    async fn lease_keep_alive(
-        &self,
-        _: CallContext,
-        mut request: Inbound<LeaseKeepAliveRequest>,
-        responses: Outbound<LeaseKeepAliveResponse>,
-    ) -> Result<(), Status> {
-        self.0.check_serving()?;
-        while let Some(LeaseKeepAliveRequest { id }) = request.next().await? {
-            let ttl = self.0.state.borrow_mut().leases().renew(id, executor::now()).unwrap_or(0);
-            let header = self.header(self.0.proposals.committed_revision());
-            responses.send(&LeaseKeepAliveResponse { header, id, ttl }).await?;
-        }
-        Ok(())
-    }
-
     async fn lease_time_to_live(
         &self,
         _: CallContext,
@@ -77,22 +62,36 @@ impl Lease for EtcdHandler {
         self.0.check_serving()?;
         let id = request.id;
         let remaining = self.0.state.borrow_mut().leases().time_to_live(id, executor::now());
+        let attached = |state: &State| state.space().keys_of_lease(id).filter(|_| request.keys).cloned().collect();
+        let keys = self.0.read(attached).await?;
         let header = self.header(self.0.proposals.committed_revision());
         let Some((ttl, granted_ttl)) = remaining else {
             return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..LeaseTimeToLiveResponse::default() });
         };
-        let keys = if request.keys { self.0.peek().space().keys_of_lease(id).cloned().collect() } else { Vec::new() };
         Ok(LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
     }
 
     async fn lease_leases(&self, _: CallContext, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse, Status> {
         self.0.check_serving()?;
         let leases = self.0.state.borrow_mut().leases().iter().map(|(id, _)| LeaseStatus { id }).collect();
+        self.0.proposals.wait_committed().await?;
         Ok(LeaseLeasesResponse { header: self.header(self.0.proposals.committed_revision()), leases })
     }
 }
 
 impl Core {
+    /// Restarts a lease's TTL. The response has a TTL of 0 if the lease does not exist.
+    pub(crate) async fn renew_lease(&self, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse, Status> {
+        let ttl = self.state.borrow_mut().leases().renew(request.id, executor::now());
+        self.check_serving()?;
+        if ttl.is_none() {
+            // The client gives the lease up, so its revocation must be committed.
+            self.proposals.wait_committed().await?;
+        }
+        let header = self.etcd_header(self.proposals.committed_revision());
+        Ok(LeaseKeepAliveResponse { header, id: request.id, ttl: ttl.unwrap_or(0) })
+    }
+
     /// Revokes expired leases until the term ends.
     pub(crate) async fn expire_leases(self: Rc<Self>) {
         loop {

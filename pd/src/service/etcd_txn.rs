@@ -218,7 +218,7 @@ pub(super) fn range_response(found: RangeResult, keys_only: bool) -> RangeRespon
     RangeResponse { header: None, kvs, more: found.more, count: found.count }
 }
 
-pub(super) fn key_value(key: &Bytes, record: &Record, keys_only: bool) -> KeyValue {
+pub(crate) fn key_value(key: &Bytes, record: &Record, keys_only: bool) -> KeyValue {
     KeyValue {
         key: key.clone(),
         create_revision: record.create_revision,

@@ -1,12 +1,12 @@
-//! The `meta_storagepb.MetaStorage` service: PD's wrapper around the etcd key space.
+//! The `meta_storagepb.MetaStorage` service: PD's wrapper around the etcd key space. Every member serves its Watch
+//! method (`crate::member`).
 
 use super::Core;
-use super::watch::Compacted;
-use crate::kv::{Event, Op, RangeQuery, Record};
+use crate::kv::{Op, RangeQuery, Record};
 use crate::state::State;
 use bytes::Bytes;
 use proto::meta_storagepb::*;
-use proto::rpc::{CallContext, Outbound, Status};
+use proto::rpc::{CallContext, Status};
 use std::rc::Rc;
 
 pub(super) struct MetaStorageHandler(pub(super) Rc<Core>);
@@ -81,51 +81,9 @@ impl MetaStorage for MetaStorageHandler {
         let prev_kvs = before.filter(|_| request.prev_kv).map(|record| key_value(&request.key, &record));
         Ok(DeleteResponse { header: self.header(revision), deleted, prev_kvs: prev_kvs.into_iter().collect() })
     }
-
-    async fn watch(
-        &self,
-        _: CallContext,
-        request: WatchRequest,
-        responses: Outbound<WatchResponse>,
-    ) -> Result<(), Status> {
-        self.check_request(request.header.as_ref())?;
-        let mut seen = match request.start_revision {
-            0 => self.0.read(|state| state.space().revision()).await?,
-            start => start - 1,
-        };
-        loop {
-            let until = self.0.proposals.next_revision(seen).await?;
-            match self.0.events_of(&request.key, &request.range_end, seen, until) {
-                Ok(events) if events.is_empty() => {}
-                Ok(events) => {
-                    let events = events.iter().map(|event| to_event(event, request.prev_kv)).collect();
-                    let header = self.header(until);
-                    responses.send(&WatchResponse { header, compact_revision: 0, events }).await?;
-                }
-                Err(Compacted(compact_revision)) => {
-                    let text = format!(
-                        "required watch revision is smaller than current compact/min revision {compact_revision}"
-                    );
-                    let header = self.error(ErrorType::DataCompacted, text);
-                    responses.send(&WatchResponse { header, compact_revision, events: Vec::new() }).await?;
-                    return Err(Status::out_of_range("etcdserver: mvcc: required revision has been compacted"));
-                }
-            }
-            seen = until;
-        }
-    }
 }
 
-fn to_event(event: &Event, with_prev_kv: bool) -> proto::meta_storagepb::Event {
-    let kind = if event.current.is_some() { event::EventType::Put } else { event::EventType::Delete };
-    let to_kv = |record| key_value(&event.key, record);
-    let deleted = || KeyValue { key: event.key.clone(), mod_revision: event.revision, ..KeyValue::default() };
-    let kv = event.current.as_ref().map_or_else(deleted, to_kv);
-    let prev_kv = event.previous.as_ref().filter(|_| with_prev_kv).map(to_kv);
-    proto::meta_storagepb::Event { r#type: kind.into(), kv: Some(kv), prev_kv }
-}
-
-fn key_value(key: &Bytes, record: &Record) -> KeyValue {
+pub(crate) fn key_value(key: &Bytes, record: &Record) -> KeyValue {
     KeyValue {
         key: key.clone(),
         create_revision: record.create_revision,

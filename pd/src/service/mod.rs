@@ -5,7 +5,6 @@ mod core;
 mod etcd;
 mod etcd_lease;
 mod etcd_txn;
-mod etcd_watch;
 mod gc_state;
 mod global_config;
 mod header;
@@ -31,12 +30,14 @@ mod store_stats;
 mod tso;
 mod watch;
 
-pub(crate) use self::core::{Core, Identity, MemberContext, not_leader};
+pub(crate) use self::core::{Core, Identity, MemberContext, check_cluster_id, not_leader};
+pub(crate) use etcd_txn::key_value as etcd_key_value;
 pub(crate) use liveness::StoreStatus;
+pub(crate) use meta_storage::key_value as meta_key_value;
 pub(crate) use scheduling::AddOperatorError;
 pub(crate) use store_stats::StoreStatsEntry;
 
-use proto::etcdserverpb::{KvService, LeaseService, WatchService};
+use proto::etcdserverpb::{KvService, LeaseService};
 use proto::keyspacepb::KeyspaceService;
 use proto::meta_storagepb::MetaStorageService;
 use proto::pdpb::PdService;
@@ -55,8 +56,7 @@ pub(crate) fn services(core: &Rc<Core>) -> Vec<Rc<dyn Service>> {
         Rc::new(KeyspaceService::new(Rc::new(keyspace::KeyspaceHandler(Rc::clone(core))))),
         Rc::new(MetaStorageService::new(Rc::new(meta_storage::MetaStorageHandler(Rc::clone(core))))),
         Rc::new(KvService::new(Rc::clone(&etcd))),
-        Rc::new(LeaseService::new(Rc::clone(&etcd))),
-        Rc::new(WatchService::new(etcd)),
+        Rc::new(LeaseService::new(etcd)),
     ]
 }
 

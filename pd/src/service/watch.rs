@@ -16,7 +16,7 @@ impl Core {
     pub(super) fn events_of(&self, key: &[u8], end: &[u8], seen: i64, until: i64) -> Result<Vec<Rc<Event>>, Compacted> {
         let state = self.peek();
         let space = state.space();
-        let events = space.events(seen, until).ok_or(Compacted(space.compacted() + 1))?;
+        let events = space.events(seen, until).ok_or(Compacted(space.compact_revision()))?;
         Ok(events.filter(|event| in_range(&event.key, key, end)).cloned().collect())
     }
 

@@ -74,8 +74,6 @@ impl State {
         if state.cluster_id == ClusterId(0) {
             return Err(LoadError::NoClusterId);
         }
-        let revision = state.space.revision();
-        state.space.compact(revision);
         Ok(state.clone_for_leader())
     }
 
@@ -132,15 +130,12 @@ impl State {
         }
     }
 
-    /// Encodes a full copy of the state as one batch of changes.
+    /// Encodes a full copy of the state, with the key history, as one batch of changes.
     pub fn image(&self) -> Bytes {
         let mut image = BytesMut::with_capacity(self.space.bytes() + 64 * self.space.len());
-        Change::Revision(self.space.revision()).encode(&mut image);
+        self.space.to_changes().for_each(|change| change.encode(&mut image));
         for (id, ttl) in self.leases.iter() {
             Change::PutLease { id, ttl }.encode(&mut image);
-        }
-        for (key, record) in self.space.iter() {
-            Change::Put { key: key.clone(), record: record.clone() }.encode(&mut image);
         }
         for (id, meta) in &self.regions {
             Change::PutRegion { id: *id, meta: meta.clone() }.encode(&mut image);
@@ -173,9 +168,9 @@ impl State {
         &mut self.leases
     }
 
-    /// Drops the key history at or below `revision`.
+    /// Drops the key history below `revision`, which must not exceed the newest revision.
     pub fn compact(&mut self, revision: i64) {
-        self.space.compact(revision);
+        self.record(Change::Revision(revision.saturating_sub(1)));
     }
 
     /// Writes keys at one new revision.

@@ -6,9 +6,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use crate::common::FAST_HEARTBEATS;
+use basalt_wire::certificates::Authority;
 use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::json_shape::differences;
-use basalt_wire::process::wait_for;
+use basalt_wire::process::{binary, wait_for};
 use basalt_wire::stock_pd::StockPd;
 use base::Prng;
 use serde_json::{Value, json};
@@ -188,6 +189,20 @@ fn run_with_stock_pd(program: Program, cores: usize) {
     let (_pd, cluster) = stock(3, cores, program);
     cluster.wait_for_replicas(3);
     run_with_leader_transfers(program, &cluster);
+}
+
+#[test]
+#[ignore = "needs Go: make interop"]
+fn etcd_client_works_with_every_pd_member() {
+    let programs = std::env::var("BASALT_CLIENT_GO").expect("BASALT_CLIENT_GO must be set; run `make interop`");
+    let (dir, authority) = (tempfile::tempdir().expect("a directory"), Authority::new("authority"));
+    let files = authority.write(dir.path(), &authority.sign("node", false), &[]);
+    for tls in [Vec::new(), vec![files.ca, files.cert, files.key]] {
+        let data = tempfile::tempdir().expect("a directory");
+        let mut command = Command::new(format!("{programs}/etcd"));
+        let exit_status = command.arg(binary()).arg(data.path()).args(tls).status().expect("the program starts");
+        assert!(exit_status.success(), "the program failed; see its output: {exit_status}");
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod clock;
 mod disk;
+mod etcd;
 mod members;
 mod stores;
 
