@@ -1,5 +1,64 @@
-//! Vector functions.
+//! Vector functions and casts. Distances are summed in single precision and in order, as in TiDB.
 
-use super::Table;
+use super::cast::string::fit_string;
+use super::{Sig, Table};
+use crate::expr::{Call, Expr};
+use crate::types::{Str, Vector, VectorRef};
+use crate::{Error, Result, code};
 
-pub(super) const FUNCTIONS: Table = &[];
+pub(super) const FUNCTIONS: Table = &[
+    (Sig::VecDimsSig, |call| call.unary::<Vector, i64>(|_, vector| Ok(Some(vector.dimensions() as i64)))),
+    (Sig::VecAsTextSig, |call| call.unary::<Vector, Str>(|_, vector| Ok(Some(vector.to_string().into_bytes())))),
+    (Sig::VecL2NormSig, |call| call.unary::<Vector, f64>(|_, vector| Ok(nan_as_null(l2_norm(vector))))),
+    (Sig::VecL1DistanceSig, |call| distance(call, |a, b| sum(a, b, |x, y| (x - y).abs()))),
+    (Sig::VecL2DistanceSig, |call| distance(call, |a, b| sum(a, b, |x, y| (x - y) * (x - y)).sqrt())),
+    (Sig::VecNegativeInnerProductSig, |call| distance(call, |a, b| -inner_product(a, b))),
+    (Sig::VecCosineDistanceSig, |call| distance(call, cosine_distance)),
+    (Sig::CastVectorFloat32AsString, cast_as_string),
+    (Sig::CastVectorFloat32AsVectorFloat32, cast_as_vector),
+];
+
+fn distance(call: Call, metric: fn(VectorRef<'_>, VectorRef<'_>) -> f64) -> Result<Expr> {
+    call.binary::<Vector, Vector, f64>(move |_, a, b| {
+        if a.dimensions() != b.dimensions() {
+            let message = format!("vectors have different dimensions: {} and {}", a.dimensions(), b.dimensions());
+            return Err(Error::sql(code::UNKNOWN, message));
+        }
+        Ok(nan_as_null(metric(a, b)))
+    })
+}
+
+fn nan_as_null(value: f64) -> Option<f64> {
+    (!value.is_nan()).then_some(value)
+}
+
+fn sum(a: VectorRef<'_>, b: VectorRef<'_>, term: impl Fn(f32, f32) -> f32) -> f64 {
+    a.elements().zip(b.elements()).fold(0.0, |sum, (x, y)| sum + term(x, y)).into()
+}
+
+fn inner_product(a: VectorRef<'_>, b: VectorRef<'_>) -> f64 {
+    sum(a, b, |x, y| x * y)
+}
+
+fn cosine_distance(a: VectorRef<'_>, b: VectorRef<'_>) -> f64 {
+    1.0 - (inner_product(a, b) / (inner_product(a, a) * inner_product(b, b)).sqrt()).clamp(-1.0, 1.0)
+}
+
+fn l2_norm(vector: VectorRef<'_>) -> f64 {
+    vector.elements().map(f64::from).fold(0.0, |sum, x| sum + x * x).sqrt()
+}
+
+fn cast_as_string(call: Call) -> Result<Expr> {
+    let field = call.field.clone();
+    call.unary::<Vector, Str>(move |cx, vector| fit_string(cx, vector.to_string().into_bytes(), &field))
+}
+
+fn cast_as_vector(call: Call) -> Result<Expr> {
+    let expected = usize::try_from(call.field.flen).ok();
+    call.unary::<Vector, Vector>(move |_, vector| match (vector.dimensions(), expected) {
+        (actual, Some(expected)) if actual != expected => {
+            Err(Error::sql(code::UNKNOWN, format!("vector has {actual} dimensions, does not fit VECTOR({expected})")))
+        }
+        _ => Ok(Some(vector.into())),
+    })
+}

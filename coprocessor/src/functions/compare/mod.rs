@@ -156,7 +156,7 @@ impl Comparable for Json {
     const SORTABLE: bool = false;
 
     fn compare(left: JsonRef<'_>, right: JsonRef<'_>, _: Rules) -> Ordering {
-        left.compare(right)
+        left.compare_with_tolerance(right)
     }
 }
 

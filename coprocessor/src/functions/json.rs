@@ -1,5 +1,0 @@
-//! JSON functions.
-
-use super::Table;
-
-pub(super) const FUNCTIONS: Table = &[];
