@@ -20,6 +20,8 @@ SUITE ?= all
 SOAK_FLAGS ?=
 SOAK_OPTIONS = $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(SOAK_FLAGS)
 FAULTS_FLAGS ?=
+TIDB_PORT ?= 4000
+TIDB_FLAGS ?=
 
 .PHONY: run build deps test test-one python interop ycsb soak bitflips faults check audit sim bench measure clean distclean
 
@@ -34,7 +36,7 @@ build:
 deps:
 	@. scripts/env.sh
 
-## Everything that CI checks, apart from `interop`.
+## Everything that CI checks, apart from `interop` and `tidb-test`.
 test:
 	scripts/test.sh
 
@@ -66,6 +68,29 @@ bitflips:
 ## MINUTES (20), SEED, FAULTS_FLAGS (-h). Needs Go, and root for hung disks.
 faults:
 	scripts/faults.sh $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(FAULTS_FLAGS)
+
+.PHONY: tidb tidb-test tidb-suite tidb-workloads tidb-bench
+
+## Start a cluster with stock TiDB on this machine, and print the `mysql` command. The first run builds TiDB. Needs Go.
+## TIDB_FLAGS go to this and the next four targets: `TIDB_FLAGS=--help` lists them.
+tidb:
+	exec scripts/tidb.sh start --nodes $(NODES) --port $(TIDB_PORT) --data-dir $(DATA_DIR)/tidb $(TIDB_FLAGS)
+
+## The TiDB tests that CI runs: the differential test, the feature checks and a few integration files. Skipped without Go.
+tidb-test:
+	scripts/tidb.sh test $(TIDB_FLAGS)
+
+## TiDB's own integration tests. They take over an hour: `TIDB_FLAGS="--part 1/4 --clusters 2"` runs a quarter. Needs Go.
+tidb-suite:
+	scripts/tidb.sh suite $(TIDB_FLAGS)
+
+## sysbench and TPC-C under splits, merges and kills; index creation, imports and the feature checks. Needs Go and sysbench.
+tidb-workloads:
+	scripts/tidb.sh workloads $(TIDB_FLAGS)
+
+## Pushdown speed against the same TiDB on its built-in store. Needs Go.
+tidb-bench:
+	scripts/tidb.sh bench $(TIDB_FLAGS)
 
 ## Formatting, layering, features, lints, licences, documentation.
 check:

@@ -1,0 +1,92 @@
+#!/usr/bin/env bash
+# Runs stock TiDB on Basalt: `scripts/tidb.sh COMMAND [OPTION...]`. `COMMAND --help` lists the options. Skipped without Go.
+#
+#   start         a cluster with TiDB, until Ctrl-C
+#   test          the subset that CI runs
+#   suite         TiDB's tests/integrationtest
+#   differential  pushed expressions and executors against TiDB's own evaluation
+#   workloads     sysbench, TPC-C, index creation, imports and features
+#   bench         pushdown speed against unistore
+#
+# TiDB's programs, at the version of tests/tidb/go.mod, are cached in ${XDG_CACHE_HOME:-~/.cache}/basalt/tidb-VERSION. The first
+# run builds them, in about 13 CPU minutes. BASALT_BIN overrides the server binary.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. scripts/lib.sh
+
+module=github.com/pingcap/tidb
+version=$(awk -v module="$module" '$1 == module { print $2; exit }' tests/tidb/go.mod)
+release=v8.5.0
+tpc_version=v1.0.7
+tpc_sum=h1:su+ZPXu4X3jf8GZOkP/iH0HBfyWmBqhhmL+TGyn1fl4=
+
+export BASALT_TIDB=$BASALT_CACHE/tidb-$version
+export BASALT_GO_TPC=$BASALT_CACHE/go-tpc-$tpc_version/go-tpc
+
+# build_once FILE NAME COMMAND...: unless FILE exists, runs the command, which fills the directory in its last
+# argument, and renames that to FILE's directory. Concurrent runs wait for each other.
+build_once() (
+  directory=$(dirname "$1")
+  exec 9>"$directory.lock"
+  flock 9
+  [ ! -x "$1" ] || exit 0
+  rm -rf "$directory.partial" "$directory"
+  step "build $2" "${@:3}" "$directory.partial"
+  mv "$directory.partial" "$directory"
+)
+
+build_tidb() {
+  GOGC=600 go -C tests/tidb build -tags codes -gcflags=all=-dwarf=false \
+    -ldflags "-s -w -X $module/pkg/parser/mysql.TiDBReleaseVersion=$release" -o "$1/" tool
+}
+
+build_tpc() {
+  CGO_ENABLED=0 go build -buildvcs=false -ldflags "-s -w" -o "$1/" ./cmd/go-tpc
+}
+
+# run PACKAGE [OPTION...]: runs a Python package of tests/tidb.
+run() {
+  PYTHONPATH=tests/tidb PYTHONDONTWRITEBYTECODE=1 exec "$python" -u -m "$@"
+}
+
+command=${1:-}
+case $command in
+  start | test | suite | differential | workloads | bench) shift ;;
+  *)
+    echo "usage: scripts/tidb.sh start|test|suite|differential|workloads|bench [OPTION...]" >&2
+    exit 2
+    ;;
+esac
+
+if ! use_go; then
+  echo "SKIPPED: tidb $command, since Go is not installed (https://go.dev/dl)"
+  exit 0
+fi
+
+build_once "$BASALT_TIDB/tidb-server" "TiDB $release" build_tidb
+python=$(python_environment tests/tidb/requirements.txt)/bin/python
+[ -n "${BASALT_BIN:-}" ] || build_basalt
+export BASALT_BIN=${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt} BASALT_TARGET_DIR
+
+case $command in
+  suite | test)
+    go -C tests/tidb mod download "$module"
+    BASALT_TIDB_SOURCE=$(go -C tests/tidb list -m -f '{{.Dir}}' "$module")
+    export BASALT_TIDB_SOURCE
+    ;;
+  workloads)
+    if [[ $# -eq 0 || $1 == -* || " $* " == *" tpcc "* ]]; then
+      build_once "$BASALT_GO_TPC" "go-tpc $tpc_version" with_go_module "github.com/pingcap/go-tpc@$tpc_version" "$tpc_sum" build_tpc
+    fi
+    ;;
+esac
+
+case $command in
+  start) run harness "$@" ;;
+  test)
+    (run differential "$@")
+    (run workloads features "$@")
+    run suite --quick "$@"
+    ;;
+  *) run "$command" "$@" ;;
+esac

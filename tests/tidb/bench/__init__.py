@@ -1,0 +1,1 @@
+"""Measures pushdown on Basalt against the same TiDB on unistore."""

@@ -1,0 +1,1 @@
+"""Compares what the stores compute for TiDB with what TiDB computes itself."""

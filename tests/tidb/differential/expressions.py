@@ -1,0 +1,185 @@
+"""Evaluates expressions in the store and in TiDB, and narrows each difference down to one row.
+
+TiDB pushes few projections, but any argument of an aggregate. So an expression is read as `max(expression)`, grouped by
+a column that is different in every row.
+"""
+
+from __future__ import annotations
+
+import itertools
+import zlib
+from collections.abc import Iterable, Sequence
+
+from harness.process import Failure
+from harness.sql import Session, SqlError
+
+from .case import SLOTS, Case
+from .outcome import WARNINGS_MAX, Outcome, first_difference, is_pushed, observe
+from .report import Report
+from .tables import configured, fill, use_chunks
+from .values import CROSSED, TYPES
+
+BATCH = 12
+LONGEST = max(len(column.values) for column in TYPES.values())
+
+
+def _combinations() -> list[tuple[int, int, int]]:
+    """For each row, the positions of its operands among their types' values. The first `LONGEST` rows have each."""
+    pairs = list(itertools.permutations(range(CROSSED), 2))
+    for late in range(CROSSED, LONGEST):
+        pairs += [(late, late - 1), (late, late * 7 % CROSSED), (late * 5 % CROSSED, late)]
+    diagonal = [(index, index, index) for index in range(LONGEST)]
+    return diagonal + [(first, second, (3 * first + 5 * second) % LONGEST) for first, second in pairs]
+
+
+ROWS = _combinations()
+
+
+def create_tables(session: Session) -> None:
+    columns = ", ".join(f"{slot}_{name} {column.sql}" for slot in SLOTS for name, column in TYPES.items())
+    rows = [
+        [number, number, *(column.value(index) for index in row for column in TYPES.values())]
+        for number, row in enumerate(ROWS)
+    ]
+    for kind, table in (("", "stored"), ("temporary", "twin")):
+        session.execute(f"create {kind} table `{table}` (id int primary key, g int, {columns})")
+        fill(session, f"`{table}`", rows)
+    session.execute("create temporary table sink (g int primary key, result longblob)")
+
+
+def _operands(case: Case, row: int) -> tuple[str, ...]:
+    return tuple(TYPES[name].value(ROWS[row][slot]) for slot, name in case.columns())
+
+
+def _distinct_rows(case: Case) -> list[int]:
+    first_rows: dict[tuple[str, ...], int] = {}
+    for row in range(len(ROWS)):
+        first_rows.setdefault(_operands(case, row), row)
+    return list(first_rows.values())
+
+
+def _statement(cases: Sequence[Case], rows: Sequence[int], is_stored: bool) -> str:
+    condition = f"id >= {rows[0]} and id < {rows[-1] + 1}" if len(rows) > 1 else f"id in ({rows[0]}, -1) or id < -1"
+    if len(rows) <= rows[-1] - rows[0]:
+        condition += f" and g in ({', '.join(map(str, rows))})"
+    results = ", ".join(f"max({case.sql()})" for case in cases)
+    hint, table = ("/*+ agg_to_cop() hash_agg() */", "`stored`") if is_stored else ("", "twin")
+    query = f"select {hint} g, {results} from {table} where {condition} group by g order by g"
+    return f"replace into sink {query}" if cases[0].is_write else query
+
+
+class Checker:
+    """`errors_max` limits the rows of an expression whose errors are compared: each takes a statement."""
+
+    def __init__(self, session: Session, report: Report, errors_max: int) -> None:
+        self._session = session
+        self._report = report
+        self._errors_max = errors_max
+        self._is_chunked = True
+
+    def check(self, cases: Iterable[Case]) -> None:
+        def kind(case: Case) -> tuple[str, bool, bool, bool]:
+            return case.settings, case.is_write, case.is_approximate, len(case.columns()) > 1
+
+        for (settings, is_write, _, _), group in itertools.groupby(sorted(cases, key=kind), kind):
+            # Expressions over the same operands tend to raise warnings together, which spares the other batches.
+            similar = sorted(group, key=lambda case: case.operands)
+            size = 1 if is_write else BATCH
+            with configured(self._session, settings):
+                for start in range(0, len(similar), size):
+                    self._check_batch(similar[start : start + size])
+
+    def _observe(self, cases: Sequence[Case], rows: Sequence[int], is_stored: bool) -> Outcome:
+        outcome = observe(self._session, _statement(cases, rows, is_stored))
+        if cases[0].is_write and not outcome.error:
+            outcome.rows = self._session.execute(f"select * from sink where g in ({', '.join(map(str, rows))})").rows
+        return outcome
+
+    def _is_pushed(self, cases: Sequence[Case]) -> bool:
+        try:
+            if is_pushed(self._session, _statement(cases, range(LONGEST), False), "Agg"):
+                raise Failure(f"TiDB pushed its own side of {cases[0].sql()}")
+            return is_pushed(self._session, _statement(cases, range(LONGEST), True), "Agg")
+        except SqlError:
+            # TiDB rejects these operands before it reads a row.
+            return False
+
+    def _check_batch(self, cases: Sequence[Case]) -> None:
+        if not self._is_pushed(cases):
+            pushed = [case for case in cases if len(cases) > 1 and self._is_pushed([case])]
+            for case in cases:
+                if case not in pushed:
+                    self._report.not_pushed(case.sql())
+            cases = pushed
+        if not cases:
+            return
+        self._report.compared += len(cases)
+        self._is_chunked = zlib.crc32(cases[0].sql().encode()) % 3 != 0
+        use_chunks(self._session, self._is_chunked)
+
+        if len(cases) > 1:
+            rows = range(len(ROWS) if len(cases[0].columns()) > 1 else LONGEST)
+            expected = self._observe(cases, rows, False)
+            is_clean = not expected.error and not expected.warnings
+            if is_clean and expected.agrees(self._observe(cases, rows, True), cases[0].is_approximate):
+                return
+        for case in cases:
+            self._check_case(case)
+
+    def _check_case(self, case: Case) -> None:
+        """Reports the first mismatch among the rows that succeed in TiDB, and the first among those that fail."""
+        rows = _distinct_rows(case)
+        expected = self._observe([case], rows, False)
+        failing = self._failing_rows(case, rows) if expected.error else {}
+        if passing := [row for row in rows if row not in failing]:
+            self._agrees(case, passing, None if failing else expected)
+        step = -(-len(failing) // self._errors_max) or 1
+        for row in list(failing)[::step]:
+            if not self._agrees(case, [row], failing[row]):
+                break
+
+    def _failing_rows(self, case: Case, rows: Sequence[int]) -> dict[int, Outcome]:
+        """The rows with which TiDB fails, given that it fails with all of `rows` together."""
+        failing = {}
+        size = 1 if len(rows) <= 8 else len(rows) // 4
+        for start in range(0, len(rows), size):
+            part = rows[start : start + size]
+            if (outcome := self._observe([case], part, False)).error:
+                failing.update({part[0]: outcome} if len(part) == 1 else self._failing_rows(case, part))
+        return failing
+
+    def _agrees(self, case: Case, rows: Sequence[int], expected: Outcome | None = None) -> bool:
+        expected = expected or self._observe([case], rows, False)
+        actual = self._observe([case], rows, True)
+        is_equal = expected.agrees(actual, case.is_approximate)
+        if len(rows) == 1:
+            if not is_equal:
+                self._report_row(case, rows[0], expected, actual)
+            return is_equal
+        # Equal numbers of warnings make it likely that the same rows raised them.
+        if is_equal and expected.warnings == actual.warnings and len(actual.warnings) < WARNINGS_MAX:
+            return True
+        position = first_difference(expected.rows, actual.rows, case.is_approximate)
+        if position is not None and not self._agrees(case, rows[position : position + 1]):
+            return False
+        half = len(rows) // 2
+        if not (self._agrees(case, rows[:half]) and self._agrees(case, rows[half:])):
+            return False
+        if not is_equal and len(expected.warnings) < WARNINGS_MAX:
+            shown = slice(position or 0, (position or 0) + 1)
+            what = f"{self._title(case)}, only over the rows {rows[0]} to {rows[-1]} together"
+            self._report.mismatch(what, expected.describe(expected.rows[shown]), actual.describe(actual.rows[shown]))
+            return False
+        return True
+
+    def _title(self, case: Case) -> str:
+        notes = [case.settings, "in a write" * case.is_write, "datum encoding" * (not self._is_chunked)]
+        return case.sql() + "".join(f" [{note}]" for note in notes if note)
+
+    def _report_row(self, case: Case, row: int, expected: Outcome, actual: Outcome) -> None:
+        operands = [
+            f"{SLOTS[slot]}_{name} {TYPES[name].sql} = {value}"
+            for (slot, name), value in zip(case.columns(), _operands(case, row))
+        ]
+        expected_text, actual_text = (side.describe([row[1:] for row in side.rows]) for side in (expected, actual))
+        self._report.mismatch(f"{self._title(case)} where {'; '.join(operands)}", expected_text, actual_text)

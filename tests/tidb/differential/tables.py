@@ -1,0 +1,42 @@
+"""Creates the tables of edge values.
+
+Each stored table has a temporary twin with the same rows. TiDB keeps that in its own memory and evaluates everything
+over it itself, so no result of the twin depends on a store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from harness.sql import Session
+
+DEFAULTS = "time_zone = '+00:00', sql_mode = default, div_precision_increment = default"
+
+
+def open_database(session: Session) -> None:
+    session.use_new_database("differential")
+    # One worker in TiDB evaluates rows in order, and costs less for small tables.
+    session.execute("set tidb_executor_concurrency = 1, character_set_results = binary")
+
+
+@contextmanager
+def configured(session: Session, settings: str) -> Iterator[None]:
+    session.execute(f"set {DEFAULTS}, {settings}" if settings else f"set {DEFAULTS}")
+    yield
+    session.execute(f"set {DEFAULTS}")
+
+
+def fill(session: Session, table: str, rows: Sequence[Sequence[object]]) -> None:
+    """Inserts rows of literals, invalid ones too, alternately in row formats 1 and 2."""
+    with configured(session, "sql_mode = 'ALLOW_INVALID_DATES', tidb_skip_utf8_check = 1"):
+        for version in (1, 2):
+            values = ", ".join(f"({', '.join(map(str, row))})" for row in rows[version - 1 :: 2])
+            session.execute(f"set tidb_row_format_version = {version}")
+            session.execute(f"insert into {table} values {values}")
+    session.execute("set tidb_skip_utf8_check = default")
+
+
+def use_chunks(session: Session, is_chunked: bool) -> None:
+    """Selects the encoding of the stores' responses: chunks or datums."""
+    session.execute(f"set tidb_enable_chunk_rpc = {int(is_chunked)}")

@@ -1,0 +1,1 @@
+"""Starts Basalt clusters with stock TiDB, and sends SQL to them."""

@@ -1,0 +1,45 @@
+"""The tests in the TiDB module, and what is known about them."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+# Files with little DDL, for CI.
+QUICK = ("expression/vitess_hash", "executor/index_lookup_merge_join", "topn_push_down")
+
+# Tests whose output may differ from the recorded one, each with the reason.
+EXCEPTIONS = {
+    "planner/core/cbo": "its plans depend on the execution times that the stores report",
+}
+
+
+def root() -> Path:
+    return Path(os.environ["BASALT_TIDB_SOURCE"]) / "tests" / "integrationtest"
+
+
+@dataclass(frozen=True)
+class Test:
+    """One result file. A few test files have two: with and without the collation framework."""
+
+    name: str
+    file: str
+
+    def source(self) -> str:
+        return (root() / "t" / f"{self.file}.test").read_bytes().decode(errors="surrogateescape")
+
+    def expected(self) -> bytes:
+        return (root() / "r" / f"{self.name}.result").read_bytes()
+
+    def config(self) -> Path:
+        return root() / ("disable_new_collation.toml" if self.name == f"{self.file}_disabled" else "config.toml")
+
+
+def all_tests() -> list[Test]:
+    tests = []
+    for path in sorted((root() / "t").rglob("*.test")):
+        file = str(path.relative_to(root() / "t").with_suffix(""))
+        names = (file, f"{file}_enabled", f"{file}_disabled")
+        tests += [Test(name, file) for name in names if (root() / "r" / f"{name}.result").exists()]
+    return tests

@@ -1,0 +1,1 @@
+"""Workloads and feature checks through stock TiDB and its tools."""

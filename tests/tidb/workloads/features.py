@@ -1,0 +1,132 @@
+"""Short checks of the SQL features that need something particular from PD or the stores."""
+
+from __future__ import annotations
+
+import time
+from argparse import Namespace
+
+from harness.cluster import Cluster
+from harness.process import Failure, wait_until
+from harness.sql import Session
+
+from .checks import execute_cleanly, expect, refusal
+
+ROWS = 1000
+SUM = str(ROWS * (ROWS - 1) // 2)
+
+
+def resource_groups(_: Cluster, session: Session) -> None:
+    listing = "select ru_per_sec from information_schema.resource_groups where name = 'limited'"
+    session.execute("create resource group limited ru_per_sec = 5000")
+    session.execute("alter resource group limited ru_per_sec = 7000")
+    expect("the group's rate", session.rows(listing), [("7000",)])
+    expect("a read in the group", session.value("select /*+ resource_group(limited) */ sum(id) from t"), SUM)
+    session.execute("drop resource group limited")
+    expect("the dropped group", session.rows(listing), [])
+
+
+def table_attributes(_: Cluster, session: Session) -> None:
+    listing = "select attributes from information_schema.attributes where id = 'schema/features/t'"
+    session.execute("alter table t attributes 'merge_option=deny'")
+    expect("the attributes", session.rows(listing), [('"merge_option=deny"',)])
+    session.execute("alter table t attributes default")
+    expect("the removed attributes", session.rows(listing), [])
+
+
+def placement_policy(_: Cluster, session: Session) -> None:
+    session.execute("create placement policy five followers = 4")
+    # TiDB retries a failing DDL job this often before it returns the error.
+    session.execute("set global tidb_ddl_error_count_limit = 1")
+    error = refusal(session, "alter table t placement policy = five")
+    session.execute("set global tidb_ddl_error_count_limit = default")
+    expect(f"whether {error.message!r} explains the refusal", "placement" in error.message.lower(), True)
+    session.execute("drop placement policy five")
+
+
+def diagnostics(cluster: Cluster, session: Session) -> None:
+    logs = "and time > '2000-01-01 00:00:00' and time < '2100-01-01 00:00:00' and message like '%'"
+    for table in ("info", "config", "hardware", "load", "systeminfo", "log"):
+        for kind, servers in (("tikv", cluster.nodes), ("pd", cluster.pds)):
+            condition = f"type = '{kind}' {logs if table == 'log' else ''}"
+            query = f"select distinct instance from information_schema.cluster_{table} where {condition}"
+            expect(f"{kind} instances in cluster_{table}", len(execute_cleanly(session, query)), len(servers))
+
+
+def set_config(cluster: Cluster, session: Session) -> None:
+    for kind, servers, name, value in (
+        ("tikv", cluster.nodes, "coprocessor.region-split-keys", "2000000"),
+        ("pd", cluster.pds, "schedule.leader-schedule-limit", "5"),
+    ):
+        execute_cleanly(session, f"set config {kind} `{name}` = {value}")
+        shown = session.rows(f"show config where type = '{kind}' and name = '{name}'")
+        expect(name, [row[3] for row in shown], [value] * len(servers))
+    unknown = session.execute("set config tikv `no-such.key` = 1")
+    expect("warnings for an unknown key", unknown.warning_count, len(cluster.nodes))
+
+
+def analyze(_: Cluster, session: Session) -> None:
+    for version in (1, 2):
+        session.execute("drop stats t")
+        session.execute(f"set tidb_analyze_version = {version}")
+        session.execute("analyze table t all columns" if version == 2 else "analyze table t")
+        where = "where db_name = 'features' and table_name = 't'"
+        expect("the row count", session.rows(f"show stats_meta {where}")[0][5], str(ROWS))
+        counts = {row[3]: (int(row[6]), int(row[7])) for row in session.rows(f"show stats_histograms {where}")}
+        wanted = {"id": (ROWS, 0), "digit": (9, ROWS // 10), "by_digit": (9, ROWS // 10)}
+        expect(f"distinct and NULL counts of version {version}", counts, wanted)
+
+
+def checksum(_: Cluster, session: Session) -> None:
+    def totals() -> tuple[str, ...]:
+        return session.rows("admin checksum table t")[0][2:]
+
+    before = totals()
+    expect("the number of rows and index entries", before[1], str(2 * ROWS))
+    session.execute("update t set digit = 2 where id = 1")
+    expect("whether a change alters the checksum", totals()[0] != before[0], True)
+    session.execute("update t set digit = 1 where id = 1")
+    expect("the checksum after the change is undone", totals(), before)
+
+
+def replica_reads(cluster: Cluster, _: Session) -> None:
+    with cluster.session("features") as session:
+        for replica in ("follower", "leader-and-follower", "closest-replicas"):
+            session.execute(f"set tidb_replica_read = '{replica}'")
+            session.execute("insert into t values (-5, 1)")
+            expect(f"a {replica} read of a new row", session.value("select min(id + 0) from t"), "-5")
+            session.execute("delete from t where id = -5")
+            expect(f"a {replica} read after a delete", session.value("select sum(id) from t"), SUM)
+
+
+def stale_reads(_: Cluster, session: Session) -> None:
+    time.sleep(0.1)
+    moment = session.value("select now(3)")
+    time.sleep(0.1)
+    session.execute("insert into t values (-5, 1)")
+    query = f"select sum(id) from t as of timestamp '{moment}'"
+    expect("a read of the recent past", session.value(query), SUM)
+    # Followers serve the read once their safe timestamp has passed it.
+    is_safe = f"select tidb_bounded_staleness('2000-01-01', now(3)) > '{moment}'"
+    wait_until("the safe timestamp to advance", lambda: session.value(is_safe) == "1")
+    expect("a read below the safe timestamp", session.value(query), SUM)
+    session.execute("delete from t where id = -5")
+
+
+CHECKS = (
+    *(resource_groups, table_attributes, placement_policy, diagnostics, set_config),
+    *(analyze, checksum, replica_reads, stale_reads),
+)
+
+
+def features(cluster: Cluster, session: Session, _: Namespace) -> None:
+    session.execute("create table t (id int primary key, digit int, key by_digit (digit))")
+    session.execute("insert into t values " + ",".join(f"({row}, {row % 10 or 'null'})" for row in range(ROWS)))
+    failed = []
+    for check in CHECKS:
+        try:
+            check(cluster, session)
+        except Failure as failure:
+            print(f"features: {check.__name__}: {failure}")
+            failed.append(check.__name__)
+    if failed:
+        raise Failure(", ".join(failed))

@@ -1,0 +1,83 @@
+"""sysbench and TPC-C under faults."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from argparse import Namespace
+
+from harness.cluster import Cluster
+from harness.process import HOST, Failure, Process
+from harness.sql import Session
+
+from .checks import check_tables, expect
+from .faults import Faults
+
+LOAD_SECONDS = 3600
+# Deadlock, lock timeout, write conflict, expired lock, changed schema, and the connection that TiDB closes when the
+# outcome of a commit is unknown.
+RETRIED_ERRORS = "1213,1205,9007,8229,8028,2013"
+
+
+def _run_under_faults(cluster: Cluster, session: Session, load: Process, options: Namespace) -> str:
+    if cluster.nodes:
+        cluster.wait_for_replicas()
+    faults = Faults(cluster, session, options.seed)
+    load.start()
+    try:
+        faults.inject_during(load, options.seconds)
+        return load.finish(options.seconds + 300)
+    finally:
+        load.kill()
+
+
+def sysbench(cluster: Cluster, session: Session, options: Namespace) -> None:
+    if not shutil.which("sysbench"):
+        raise Failure("sysbench is missing (Debian: apt install sysbench)")
+    command = [
+        "sysbench",
+        "oltp_read_write",
+        "--db-driver=mysql",
+        f"--mysql-host={HOST}",
+        f"--mysql-port={cluster.port}",
+    ]
+    command += ["--mysql-user=root", "--mysql-db=sysbench", "--tables=2", f"--table-size={options.rows}"]
+    command += ["--auto-inc=off", f"--threads={options.threads}", f"--rand-seed={options.seed}"]
+    Process("sysbench-prepare", cluster.directory, [*command, "prepare"]).run(LOAD_SECONDS)
+
+    command += [f"--time={options.seconds}", f"--mysql-ignore-errors={RETRIED_ERRORS}", "run"]
+    output = _run_under_faults(cluster, session, Process("sysbench", cluster.directory, command), options)
+    counts = re.search(r"transactions: +([1-9]\d*).*ignored errors: +(\d+)", output, re.DOTALL)
+    if not counts:
+        raise Failure(f"sysbench committed nothing:\n{output}")
+    print(f"sysbench: {counts[1]} transactions, {counts[2]} retried")
+    # Each transaction deletes a row and inserts it again.
+    for table in ("sbtest1", "sbtest2"):
+        expect(f"rows of {table}", int(session.value(f"select count(*) from {table}")), options.rows)
+    check_tables(session)
+
+
+def tpcc(cluster: Cluster, session: Session, options: Namespace) -> None:
+    def go_tpc(verb: str, *flags: str) -> Process:
+        command = [os.environ["BASALT_GO_TPC"], "tpcc", verb, "--host", HOST, "--port", cluster.port, "--db", "tpcc"]
+        command += ["--warehouses", options.warehouses, "--threads", options.threads, *flags]
+        return Process(f"tpcc-{verb}", cluster.directory, command)
+
+    go_tpc("prepare", "--no-check").run(LOAD_SECONDS)
+    run = go_tpc("run", "--time", f"{options.seconds}s", "--ignore-error")
+    output = _run_under_faults(cluster, session, run, options)
+    orders = re.search(r"\[Summary\] NEW_ORDER - .*?Count: ([1-9]\d*)", output)
+    if not orders:
+        raise Failure(f"TPC-C committed no order:\n{run.tail()}")
+    errors = re.findall(r"execute run failed, err (.*)", output)
+    print(f"tpcc: {orders[1]} new orders, {len(errors)} failed transactions")
+    for error in sorted(set(errors))[:5]:
+        print(f"    {error[:300]}")
+
+    # go-tpc exits with 0 whatever its check finds.
+    check = go_tpc("check")
+    output = check.run(LOAD_SECONDS)
+    if "failed" in output or "begin to check" not in output:
+        raise Failure(f"TPC-C's consistency check failed:\n{check.tail()}")
+    check_tables(session)
