@@ -1,5 +1,0 @@
-//! Date and time functions.
-
-use super::Table;
-
-pub(super) const FUNCTIONS: Table = &[];
