@@ -6,7 +6,7 @@
 //!  write    memcomparable(key) ++ descending commit_ts      so that the newest record of a key comes first
 //! ```
 
-use base::codec::{DecodeError, decode_memcomparable, decode_u64_desc, encode_u64_desc, memcomparable};
+use base::codec::{DecodeError, decode_memcomparable, encode_u64_desc, memcomparable};
 use bytes::Bytes;
 
 use super::TimeStamp;
@@ -47,11 +47,11 @@ pub fn versioned(encoded: &[u8], ts: TimeStamp) -> Bytes {
 ///
 /// # Errors
 /// [`ReadError::Failed`] if it is too short.
+#[inline]
 pub fn split(stored_key: &[u8]) -> Result<(&[u8], TimeStamp), ReadError> {
     let short = || ReadError::Failed(format!("a versioned key of {} bytes has no timestamp", stored_key.len()));
-    let key_len = stored_key.len().checked_sub(TS_BYTES).ok_or_else(short)?;
-    let (encoded, ts) = stored_key.split_at(key_len);
-    Ok((encoded, TimeStamp(decode_u64_desc(ts).map_err(|_| short())?)))
+    let (encoded, ts) = stored_key.split_last_chunk::<TS_BYTES>().ok_or_else(short)?;
+    Ok((encoded, TimeStamp(!u64::from_be_bytes(*ts))))
 }
 
 /// Returns a bound above all versions of an encoded key and below the versions of the next key.

@@ -143,6 +143,7 @@ impl WriteRecord {
 }
 
 /// Returns the value of a stored Put that has a short value and no other optional field, which is the common case.
+#[inline]
 pub(super) fn plain_value(stored: &[u8]) -> Option<&[u8]> {
     let mut rest = stored.strip_prefix(&[WriteKind::Put.tag()])?;
     decode_varint(&mut rest).ok()?;

@@ -1,0 +1,167 @@
+//! Scans a list of key ranges at a timestamp into a reusable buffer, for the coprocessor.
+//!
+//! Unlike [`Scan`](super::Scan), it allocates nothing per row and fails at the first blocking lock. It reads a span of
+//! write records first, and then the locks of that span only, so it passes each tombstone of the lock CF once.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::pairs::Pairs;
+use super::read::LockAction;
+use super::span::{Span, SpanLimit};
+use super::{Isolation, KeyLocks, LockKind, ReadOptions, Reader, Stats, TxnError, find, key};
+use crate::{Cf, Cursor, ReadView};
+
+/// The entries that a seek counts as.
+const SEEK_COST: u64 = 8;
+
+/// A range of user keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScanRange {
+    /// The start key, inclusive.
+    pub start: Bytes,
+    /// The end key, exclusive. Empty means the end of the region.
+    pub end: Bytes,
+    /// Whether `start` is the only key that the range can hold, so that a point get can replace the scan.
+    pub is_point: bool,
+}
+
+/// A scan in progress. It holds no view, so it can resume on another view of the same engine snapshot.
+#[derive(Debug)]
+pub struct RangeScan {
+    /// The remaining ranges in scan order.
+    ranges: VecDeque<ScanRange>,
+    options: ReadOptions,
+    reverse: bool,
+    key_only: bool,
+    is_latest: bool,
+    stats: Stats,
+}
+
+impl RangeScan {
+    /// Creates a scan of ranges that lie within the view's region. `reverse` reverses the list and each range.
+    pub fn new(mut ranges: Vec<ScanRange>, options: ReadOptions, reverse: bool, key_only: bool) -> RangeScan {
+        ranges.retain(|range| range.end.is_empty() || range.start < range.end);
+        if reverse {
+            ranges.reverse();
+        }
+        let is_latest = options.isolation == Isolation::Snapshot;
+        RangeScan { ranges: ranges.into(), options, reverse, key_only, is_latest, stats: Stats::default() }
+    }
+
+    /// Appends the next visible pairs to `out`: about `rows` of them, from about `entries` engine entries. Every call
+    /// that succeeds advances the scan.
+    ///
+    /// # Errors
+    /// After [`ReadError::NotCached`](crate::ReadError::NotCached), the pairs in `out` are valid and the next call
+    /// continues after them. Any other error ends the scan.
+    pub fn step(&mut self, view: &impl ReadView, rows: usize, entries: u64, out: &mut Pairs) -> Result<(), TxnError> {
+        let reader = Reader::new(view);
+        let limit = SpanLimit::new(out, rows, entries);
+        let mut result = Ok(());
+        while let Some(range) = self.ranges.front().cloned() {
+            let (before, bytes_before) = (out.len(), out.bytes());
+            result = if range.is_point { self.get(&reader, &range, out) } else { self.scan(&reader, range, limit, out) };
+            if result.is_err() {
+                out.truncate(before);
+            }
+            self.stats.bytes += (out.bytes() - bytes_before) as u64;
+            let Stats { seeks, stepped, .. } = reader.stats();
+            if result.is_err() || limit.is_reached(out, stepped + seeks * SEEK_COST) {
+                break;
+            }
+        }
+        self.stats.seeks += reader.stats().seeks;
+        self.stats.stepped += reader.stats().stepped;
+        result
+    }
+
+    fn get<V: ReadView>(&mut self, reader: &Reader<'_, V>, range: &ScanRange, out: &mut Pairs) -> Result<(), TxnError> {
+        let found = find(reader, &range.start, &self.options)?;
+        self.is_latest &= found.valid_from.is_some();
+        if let Some(value) = found.value {
+            out.push(&key::encode(&range.start), if self.key_only { &[] } else { &value });
+        }
+        self.ranges.pop_front();
+        Ok(())
+    }
+
+    /// Reads one span at the front of `range`.
+    fn scan<V: ReadView>(
+        &mut self,
+        reader: &Reader<'_, V>,
+        mut range: ScanRange,
+        limit: SpanLimit,
+        out: &mut Pairs,
+    ) -> Result<(), TxnError> {
+        let bounds = |range: &ScanRange| {
+            (key::encode(&range.start), if range.end.is_empty() { Bytes::new() } else { key::encode(&range.end) })
+        };
+        let ((lower, upper), first) = (bounds(&range), out.len());
+        let mut span = Span::new(reader, &self.options, self.key_only, limit, out);
+        let last = if self.reverse { span.backward(&lower, &upper)? } else { span.forward(&lower, &upper)? };
+        self.is_latest &= !span.met_newer_version();
+        let mut rest = None;
+        if let Some(last) = last {
+            let last = key::decode(&last)?;
+            rest = Some(if self.reverse {
+                ScanRange { end: last.clone(), start: std::mem::replace(&mut range.start, last), is_point: false }
+            } else {
+                let next = Bytes::from([&last[..], &[0]].concat());
+                ScanRange { start: next.clone(), end: std::mem::replace(&mut range.end, next), is_point: false }
+            });
+        }
+        if self.options.isolation != Isolation::ReadCommitted {
+            let (lower, upper) = bounds(&range);
+            let changes = self.check_locks(reader, &lower, &upper)?;
+            out.overlay(first, changes, self.reverse);
+        }
+        // In reverse, an empty end would mean "unbounded" rather than "nothing is left".
+        match rest.filter(|rest| rest.start < rest.end || (rest.end.is_empty() && !self.reverse)) {
+            Some(rest) => self.ranges[0] = rest,
+            None => drop(self.ranges.pop_front()),
+        }
+        Ok(())
+    }
+
+    /// Checks the locks in an encoded range. Returns the changes of those whose transactions have committed.
+    fn check_locks<V: ReadView>(
+        &mut self,
+        reader: &Reader<'_, V>,
+        lower: &[u8],
+        upper: &[u8],
+    ) -> Result<Vec<(Bytes, Option<Bytes>)>, TxnError> {
+        let (mut locks, mut changes) = (reader.view().cursor(Cf::Lock, lower, upper)?, Vec::new());
+        reader.count_seek();
+        while let Some((encoded, stored)) = locks.next_entry()? {
+            reader.step()?;
+            self.is_latest = false;
+            let Some(lock) = KeyLocks::decode(&stored)?.exclusive() else { continue };
+            if self.options.check_lock(&lock, &key::decode(&encoded)?)? == LockAction::ReadThrough {
+                let value = match lock.kind {
+                    LockKind::Put if self.key_only => Some(Bytes::new()),
+                    LockKind::Put => Some(reader.value(&encoded, lock.short_value.as_ref(), lock.start_ts)?),
+                    _ => None,
+                };
+                changes.push((encoded, value));
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Returns the user key that divides the scanned keys from the remaining ones, or `None` if the scan is complete.
+    pub fn position(&self) -> Option<&Bytes> {
+        self.ranges.front().map(|range| if self.reverse { &range.end } else { &range.start })
+    }
+
+    /// Returns whether a later timestamp would have given the same pairs: the scan met no lock and no newer version.
+    pub fn is_latest(&self) -> bool {
+        self.is_latest
+    }
+
+    /// Returns the statistics so far.
+    pub fn stats(&self) -> Stats {
+        self.stats
+    }
+}
