@@ -20,7 +20,7 @@ ALLOWED: dict[str, set[str]] = {
     "net": {"base", "proto", "executor"},
     "raftstore": {"base", "proto", "raft-proto"},
     "mvcc": {"base", "proto"},
-    "coprocessor": {"base", "proto"},
+    "coprocessor": {"base", "proto", "mvcc"},
     "engine": {"base", "executor", "mvcc"},
     "raftlog": {"base", "executor"},
     "pd-client": {"base", "proto", "executor", "net"},

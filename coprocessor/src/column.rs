@@ -3,7 +3,19 @@
 use std::cmp::Ordering;
 
 use crate::types::{Decimal, Duration, EvalType, FieldType, Json, JsonRef, Str, Time, Vector, VectorRef, number};
-use crate::{EvalContext, Result};
+use crate::{Error, EvalContext, Result, code};
+
+/// The most data that one batch may have in a function's result, in a projection or in its encoded form.
+pub(crate) const BYTES_MAX: usize = 256 << 20;
+
+/// Checks the size of a batch's data while it grows.
+#[inline]
+pub(crate) fn check_size(bytes: usize) -> Result<()> {
+    if bytes > BYTES_MAX {
+        return Err(Error::sql(code::UNKNOWN, "the values computed for one batch of rows exceed 256 MiB"));
+    }
+    Ok(())
+}
 
 /// Values of variable length in one buffer.
 #[derive(Clone, Debug, Default)]
@@ -147,7 +159,7 @@ variable_scalars! {
 }
 
 macro_rules! columns {
-    ($($variant:ident: $type:ty),*) => {
+    ($($variant:ident: $type:ty, $borrowed:ty;)*) => {
         /// The values of one column.
         #[derive(Clone, Debug)]
         #[allow(missing_docs, reason = "one variant per `EvalType`")]
@@ -160,7 +172,7 @@ macro_rules! columns {
         #[allow(missing_docs, reason = "one variant per `EvalType`")]
         pub enum Value<'a> {
             Null,
-            $($variant(<$type as Scalar>::Ref<'a>),)*
+            $($variant($borrowed),)*
         }
 
         impl Column {
@@ -234,7 +246,16 @@ macro_rules! columns {
     };
 }
 
-columns!(Int: i64, Real: f64, Decimal: Decimal, String: Str, Time: Time, Duration: Duration, Json: Json, Vector: Vector);
+columns! {
+    Int: i64, i64;
+    Real: f64, f64;
+    Decimal: Decimal, Decimal;
+    String: Str, &'a [u8];
+    Time: Time, Time;
+    Duration: Duration, Duration;
+    Json: Json, JsonRef<'a>;
+    Vector: Vector, VectorRef<'a>;
+}
 
 impl Column {
     /// Returns a column of one value.
@@ -288,5 +309,69 @@ impl Value<'_> {
             (Value::Vector(a), Value::Vector(b)) => a.compare(b),
             _ => unreachable!("values of different types were compared"),
         }
+    }
+
+    /// Appends self-delimiting bytes that are equal exactly for the values of one GROUP BY group.
+    #[inline]
+    pub fn write_group_key(self, field: &FieldType, out: &mut Vec<u8>) {
+        out.push(u8::from(!self.is_null()));
+        match self {
+            Value::Null => {}
+            Value::Int(value) => out.extend(value.to_le_bytes()),
+            Value::Real(value) => out.extend((value + 0.0).to_le_bytes()),
+            Value::Decimal(value) => value.write_group_key(out),
+            Value::String(text) => {
+                let start = out.len();
+                out.extend([0; 4]);
+                field.collation.write_sort_key(text, out);
+                let len = (out.len() - start) as u32;
+                out[start..start + 4].copy_from_slice(&len.to_le_bytes());
+            }
+            Value::Time(value) => out.extend(value.group_key().to_le_bytes()),
+            Value::Duration(value) => out.extend(value.nanos().to_le_bytes()),
+            Value::Json(value) => value.write_group_key(out),
+            Value::Vector(value) => value.write_group_key(out),
+        }
+    }
+}
+
+/// A value that outlives its batch.
+#[derive(Clone, Debug)]
+pub(crate) enum OwnedValue {
+    Fixed(Value<'static>),
+    /// A column of one value.
+    Variable(Column),
+}
+
+impl OwnedValue {
+    pub(crate) fn new(value: Value<'_>) -> OwnedValue {
+        match value {
+            Value::Null => OwnedValue::Fixed(Value::Null),
+            Value::Int(value) => OwnedValue::Fixed(Value::Int(value)),
+            Value::Real(value) => OwnedValue::Fixed(Value::Real(value)),
+            Value::Decimal(value) => OwnedValue::Fixed(Value::Decimal(value)),
+            Value::Time(value) => OwnedValue::Fixed(Value::Time(value)),
+            Value::Duration(value) => OwnedValue::Fixed(Value::Duration(value)),
+            Value::String(_) => OwnedValue::Variable(Column::single(EvalType::String, value)),
+            Value::Json(_) => OwnedValue::Variable(Column::single(EvalType::Json, value)),
+            Value::Vector(_) => OwnedValue::Variable(Column::single(EvalType::Vector, value)),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn get(&self) -> Value<'_> {
+        match self {
+            OwnedValue::Fixed(value) => *value,
+            OwnedValue::Variable(column) => column.get(0),
+        }
+    }
+
+    /// Returns the approximate memory of the value.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<OwnedValue>()
+            + match self {
+                OwnedValue::Fixed(_) => 0,
+                OwnedValue::Variable(column) => column.data_len(),
+            }
     }
 }

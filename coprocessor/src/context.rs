@@ -54,6 +54,8 @@ pub struct EvalContext {
     pub prng: Prng,
     /// The number of warnings that are kept. All are counted.
     pub warnings_max: usize,
+    /// The signature numbers of the scalar functions in the plan.
+    pub(crate) signatures: Vec<i32>,
     warnings: Vec<Error>,
     warning_count: u64,
 }
@@ -69,6 +71,7 @@ impl EvalContext {
             now,
             prng: Prng::new(seed),
             warnings_max: 64,
+            signatures: Vec::new(),
             warnings: Vec::new(),
             warning_count: 0,
         }

@@ -1,20 +1,37 @@
 //! TiDB's pushed-down computation: scans, filters, aggregates, statistics and checksums.
 //!
-//! The crate is pure. The caller reads the visible key-value pairs of a request's ranges and pushes them, in batches,
-//! into a task, which builds the response.
+//! The crate is pure. Its caller creates a [`Task`] for a request and runs it in steps over a read view.
 //!
-//! - [`types`]: MySQL's types, with their conversions and collations.
-//! - [`mod@column`]: the values of one column for a batch of rows.
-//! - `expr` and `functions`: expression trees, and the tables of scalar functions.
+//! ```text
+//!  ranges ─▶ visible pairs ─▶ batch ─▶ selection ─▶ aggregation ─▶ ... ─▶ chunks
+//!            (mvcc)             ▲ columns are decoded on first use, for the rows that remain
+//! ```
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`types`] | MySQL's types, with their conversions and collations |
+//! | [`mod@column`] | The values of one column for a batch of rows |
+//! | `codec` | Datums, keys, rows, index values and chunks |
+//! | `expr`, `functions` | Expression trees, and the tables of scalar functions |
+//! | `executors`, `dag` | The executors, and the plan that chains them |
+//! | `analyze`, `checksum` | The other two types of request |
 
+mod analyze;
+mod checksum;
 mod codec;
 pub mod column;
 mod context;
+mod dag;
 mod error;
+mod executors;
 mod expr;
 mod functions;
+mod handler;
+mod output;
+mod task;
 pub mod types;
 
 pub use context::{EvalContext, Flags};
 pub use error::{Error, Result, code};
 pub use functions::signatures;
+pub use task::{ANALYZE, CHECKSUM, DAG, Task};

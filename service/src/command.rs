@@ -14,7 +14,7 @@ pub(crate) const MVCC_GET_BY_KEY: u32 = PRIVATE_TAG_BASE + 5;
 pub(crate) const MVCC_GET_BY_START_TS: u32 = PRIVATE_TAG_BASE + 6;
 
 /// Method names and tags of the unary commands that address a region.
-const COMMANDS: [(&str, u32); 37] = [
+const COMMANDS: [(&str, u32); 38] = [
     ("RawGet", tag::RAW_GET),
     ("RawBatchGet", tag::RAW_BATCH_GET),
     ("RawPut", tag::RAW_PUT),
@@ -33,6 +33,7 @@ const COMMANDS: [(&str, u32); 37] = [
     ("KvGet", tag::GET),
     ("KvBatchGet", tag::BATCH_GET),
     ("KvScan", tag::SCAN),
+    ("Coprocessor", tag::COPROCESSOR),
     ("KvScanLock", tag::SCAN_LOCK),
     ("KvPrewrite", tag::PREWRITE),
     ("KvCommit", tag::COMMIT),

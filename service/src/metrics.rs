@@ -1,10 +1,12 @@
 //! Per-core request metrics and the slow log.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::Instant;
 use base::metrics::{Family, Samples, Value};
+use proto::tipb::ScalarFuncSig;
 
 use crate::tracker::Tracker;
 use crate::{TikvService, command};
@@ -23,11 +25,15 @@ struct CommandMetrics {
 }
 
 #[derive(Debug)]
-struct PerCommand([CommandMetrics; command::COUNT]);
+struct PerCommand {
+    latencies: [CommandMetrics; command::COUNT],
+    /// How often each scalar function has appeared in a coprocessor plan.
+    signatures: RefCell<BTreeMap<i32, u64>>,
+}
 
 impl Default for PerCommand {
     fn default() -> PerCommand {
-        PerCommand(std::array::from_fn(|_| CommandMetrics::default()))
+        PerCommand { latencies: std::array::from_fn(|_| CommandMetrics::default()), signatures: RefCell::default() }
     }
 }
 
@@ -61,16 +67,28 @@ base::metrics! {
     }
 }
 
+base::metrics! {
+    const COPROCESSOR("basalt_coprocessor_", ["core"]) = |metrics: ServiceMetrics| {
+        Counter signatures_total["signature"] "Scalar functions in the plans of coprocessor requests." = metrics.signatures();
+    }
+}
+
 impl TikvService {
     /// Returns the declarations of the service's metrics.
     pub fn metric_families() -> Vec<Family> {
-        [ServiceMetrics::TABLE.describe(), USAGE.describe(), LATENCY.describe()].concat()
+        [ServiceMetrics::TABLE.describe(), USAGE.describe(), LATENCY.describe(), COPROCESSOR.describe()].concat()
     }
 
     /// Reads the service's metrics and labels them with `core`.
     pub fn read_metrics(&self, core: &str) -> Vec<Family> {
         let (cells, core) = (&self.metrics, &[core]);
-        [ServiceMetrics::TABLE.read(cells, core), USAGE.read(self, core), LATENCY.read(cells, core)].concat()
+        [
+            ServiceMetrics::TABLE.read(cells, core),
+            USAGE.read(self, core),
+            LATENCY.read(cells, core),
+            COPROCESSOR.read(cells, core),
+        ]
+        .concat()
     }
 }
 
@@ -81,7 +99,7 @@ pub(crate) fn count(cell: &Cell<u64>) {
 impl ServiceMetrics {
     /// Records the completion of `requests` requests that shared `tracker`.
     pub(crate) fn observe(&self, tag: u32, requests: usize, tracker: &Tracker, now: Instant) {
-        let Some(metrics) = command::index(tag).map(|index| &self.commands.0[index]) else { return };
+        let Some(metrics) = command::index(tag).map(|index| &self.commands.latencies[index]) else { return };
         let elapsed = now.since(tracker.arrived);
         let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
         let add =
@@ -97,6 +115,19 @@ impl ServiceMetrics {
         }
     }
 
+    /// Counts the scalar functions of a coprocessor plan.
+    pub(crate) fn count_signatures(&self, signatures: &[i32]) {
+        let mut counts = self.commands.signatures.borrow_mut();
+        signatures.iter().for_each(|signature| *counts.entry(*signature).or_default() += 1);
+    }
+
+    fn signatures(&self) -> Samples {
+        let sample = |(signature, count): (&i32, &u64)| {
+            Some(([ScalarFuncSig::try_from(*signature).ok()?.as_str_name()], *count))
+        };
+        Samples::labelled(self.commands.signatures.borrow().iter().filter_map(sample))
+    }
+
     /// Returns the latency histogram of each command that has been called.
     fn latencies(&self) -> Samples {
         let histogram = |(name, metrics): (&str, &CommandMetrics)| {
@@ -108,7 +139,7 @@ impl ServiceMetrics {
             let seconds = metrics.nanos.get() as f64 / 1e9;
             (vec![snake_case(name)], Value::Histogram(buckets.collect(), metrics.count.get(), seconds))
         };
-        let called = command::names().zip(&self.commands.0).filter(|(_, metrics)| metrics.count.get() > 0);
+        let called = command::names().zip(&self.commands.latencies).filter(|(_, metrics)| metrics.count.get() > 0);
         Samples(called.map(histogram).collect())
     }
 }

@@ -121,7 +121,10 @@ pub(crate) fn check_response_size(bytes: usize) -> Result<(), ReadError> {
     Err(ReadError::Failed(response_too_large()))
 }
 
-/// Encodes a response with only a region error, which is field 1 in the response of every region command.
-pub(crate) fn encode_region_error(error: &proto::errorpb::Error) -> Bytes {
-    proto::rpc::encode(&kv::RawPutResponse { region_error: Some(error.clone()), ..Default::default() })
+/// Encodes a response with only a region error. That is field 1 in the response of every command but the coprocessor.
+pub(crate) fn encode_region_error(tag: u32, error: &proto::errorpb::Error) -> Bytes {
+    match tag {
+        proto::shallow::tag::COPROCESSOR => proto::rpc::encode(&proto::coprocessor::Response::region(error.clone())),
+        _ => proto::rpc::encode(&kv::RawPutResponse::region(error.clone())),
+    }
 }

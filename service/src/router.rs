@@ -89,7 +89,7 @@ impl TikvService {
                     // Clients retry `NotLeader`, whereas some pass `ServerIsBusy` on to the application.
                     RegionError::NotLeader { region, leader: None }
                 };
-                return Ok(encode_region_error(&errors::region_error(error)));
+                return Ok(encode_region_error(tag, &errors::region_error(error)));
             }
             count(&self.metrics.retries);
             executor::sleep(backoff).await;

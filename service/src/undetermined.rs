@@ -35,7 +35,7 @@ pub(super) fn response(tag: u32) -> Result<Bytes, Status> {
         tag::PREWRITE | tag::COMMIT => {
             Err(Status::unavailable("result undetermined: the leader was lost; send the request again"))
         }
-        _ => Ok(encode_region_error(&region_error(RegionError::StaleCommand))),
+        _ => Ok(encode_region_error(tag, &region_error(RegionError::StaleCommand))),
     }
 }
 

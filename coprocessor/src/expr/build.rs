@@ -10,29 +10,30 @@ use crate::types::{Decimal, Duration, FieldType, JsonRef, SqlType, Time, VectorR
 use crate::{Error, EvalContext, Result, functions};
 
 /// The deepest nesting of an expression. Building and evaluating it recurse.
-pub(crate) const DEPTH_MAX: usize = 1000;
+const DEPTH_MAX: usize = 1000;
 
 impl Expr {
     /// Builds an expression over input columns of the types in `schema`.
-    pub(crate) fn build(expr: &tipb::Expr, schema: &[FieldType], cx: &EvalContext) -> Result<Expr> {
+    pub(crate) fn build(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext) -> Result<Expr> {
         build(expr, schema, cx, 1)
     }
 
     /// Builds the arguments of a scalar or an aggregate function.
-    pub(crate) fn build_args(expr: &tipb::Expr, schema: &[FieldType], cx: &EvalContext) -> Result<Vec<Expr>> {
+    pub(crate) fn build_args(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext) -> Result<Vec<Expr>> {
         build_args(expr, schema, cx, 1)
     }
 }
 
-fn build(expr: &tipb::Expr, schema: &[FieldType], cx: &EvalContext, depth: usize) -> Result<Expr> {
+fn build(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext, depth: usize) -> Result<Expr> {
     if expr.tp == ExprType::ScalarFunc as i32 {
+        cx.signatures.push(expr.sig);
         function(expr, build_args(expr, schema, cx, depth)?)
     } else {
         leaf(expr, schema, cx)
     }
 }
 
-fn build_args(expr: &tipb::Expr, schema: &[FieldType], cx: &EvalContext, depth: usize) -> Result<Vec<Expr>> {
+fn build_args(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext, depth: usize) -> Result<Vec<Expr>> {
     if depth >= DEPTH_MAX {
         return Err(Error::plan(format!("an expression is nested more than {DEPTH_MAX} levels deep")));
     }

@@ -5,12 +5,9 @@ use prost::Message;
 use proto::tipb;
 
 use super::{Expr, Input, Operand};
-use crate::column::{Column, Scalar, Value};
+use crate::column::{Column, Scalar, Value, check_size};
 use crate::types::{EvalType, FieldType};
-use crate::{Error, EvalContext, Result, code};
-
-/// The most variable-length data that one function may return for one batch.
-const RESULT_BYTES_MAX: usize = 256 << 20;
+use crate::{Error, EvalContext, Result};
 
 /// A call of a scalar function while its plan is built. Each method that takes `self` checks the number and the types
 /// of the arguments, and returns the finished expression.
@@ -130,18 +127,9 @@ fn collect<R: Scalar>(len: usize, mut f: impl FnMut(usize) -> Result<Option<R>>)
     let mut values = R::values(len);
     for row in 0..len {
         R::push(&mut values, f(row)?.as_ref().map(R::borrow));
-        check_result_size(R::data_len(&values))?;
+        check_size(R::data_len(&values))?;
     }
     Ok(R::into_column(values))
-}
-
-/// Fails if `bytes` of variable-length data are too much for one function and one batch.
-#[inline]
-pub(crate) fn check_result_size(bytes: usize) -> Result<()> {
-    if bytes > RESULT_BYTES_MAX {
-        return Err(Error::sql(code::UNKNOWN, "a function's results for one batch of rows exceed 256 MiB"));
-    }
-    Ok(())
 }
 
 /// The arguments of a [`Call::rowwise`] function for one row.

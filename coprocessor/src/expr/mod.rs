@@ -6,7 +6,7 @@ mod operand;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub(crate) use call::{Call, Row, check_result_size};
+pub(crate) use call::{Call, Row};
 pub(crate) use operand::{Input, Operand};
 
 use crate::column::{Column, Scalar, Value};

@@ -1,8 +1,8 @@
 //! IF, CASE, IFNULL and COALESCE. An operand is evaluated only for the rows that need it.
 
 use super::{Sig, Table};
-use crate::column::{Column, Scalar, Value};
-use crate::expr::{Call, Expr, Input, Operand, check_result_size};
+use crate::column::{Column, Scalar, Value, check_size};
+use crate::expr::{Call, Expr, Input, Operand};
 use crate::types::{Decimal, Duration, EvalType, Json, Str, Time};
 use crate::{EvalContext, Result};
 
@@ -145,7 +145,7 @@ impl Choice {
                 self.values.push(value);
                 self.filled += 1;
                 self.positions[*row as usize] = self.filled;
-                check_result_size(self.values.data_len())?;
+                check_size(self.values.data_len())?;
             }
         }
         Ok(())

@@ -62,7 +62,8 @@ impl RangeScan {
         let mut result = Ok(());
         while let Some(range) = self.ranges.front().cloned() {
             let (before, bytes_before) = (out.len(), out.bytes());
-            result = if range.is_point { self.get(&reader, &range, out) } else { self.scan(&reader, range, limit, out) };
+            result =
+                if range.is_point { self.get(&reader, &range, out) } else { self.scan(&reader, range, limit, out) };
             if result.is_err() {
                 out.truncate(before);
             }

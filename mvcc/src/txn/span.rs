@@ -205,7 +205,8 @@ impl<'a, V: ReadView> Span<'a, V> {
                 self.reader.count_seek();
                 values.seek(&wanted)?;
             }
-            let found = values.next_with(|stored_key, value| (*stored_key == *wanted).then(|| self.push(encoded, value)));
+            let found =
+                values.next_with(|stored_key, value| (*stored_key == *wanted).then(|| self.push(encoded, value)));
             if found?.flatten().is_some() {
                 return Ok(());
             }

@@ -80,7 +80,7 @@ impl Stream {
         match result {
             Ok(body) => self.respond(id, tag, body),
             Err(status) if status.code == Code::Unavailable => self.respond(id, 0, Bytes::new()),
-            Err(status) => self.respond(id, tag, encode_region_error(&text_error(status.message))),
+            Err(status) => self.respond(id, tag, encode_region_error(tag, &text_error(status.message))),
         }
     }
 }
@@ -141,7 +141,7 @@ fn start(stream: &Rc<Stream>, commands: Vec<Command>) -> Result<(), Status> {
             if stream.locks.get() > LOCKS_MAX {
                 let reason = "too many requests wait for locks".into();
                 let error = errors::region_error(RegionError::ServerIsBusy { reason, backoff_ms: 100 });
-                stream.respond(command.id, command.tag, encode_region_error(&error));
+                stream.respond(command.id, command.tag, encode_region_error(command.tag, &error));
                 continue;
             }
         }
@@ -200,7 +200,7 @@ fn start_empty(stream: &Rc<Stream>, command: Command) {
 
 fn respond_malformed(stream: &Stream, command: &Command) {
     let error = text_error("failed to decode the request".into());
-    stream.respond(command.id, command.tag, encode_region_error(&error));
+    stream.respond(command.id, command.tag, encode_region_error(command.tag, &error));
 }
 
 /// Runs a command on this core. No task is spawned if it completes at once, as cached reads do.

@@ -11,6 +11,7 @@
 
 mod commands;
 pub(crate) mod concurrency_manager;
+mod coprocessor;
 mod fault;
 mod flashback;
 mod gc_horizon;
@@ -53,6 +54,7 @@ pub(super) fn execute(r: Request, tag: u32, body: Bytes) -> LocalFuture<RemoteRe
         tag::GET => r.serve(tag, body, async |r, m: kv::GetRequest| r.kv_get(m).await),
         tag::BATCH_GET => r.serve(tag, body, async |r, m| r.kv_batch_get(m).await),
         tag::SCAN => r.serve(tag, body, async |r, m| r.kv_scan(m).await),
+        tag::COPROCESSOR => r.serve(tag, body, async |r, m| r.coprocess(m).await),
         tag::SCAN_LOCK => r.serve(tag, body, async |r, m| r.kv_scan_lock(m).await),
         tag::PREWRITE => r.serve(tag, body, async |r, m| r.kv_prewrite(m).await),
         tag::COMMIT => r.serve(tag, body, async |r, m| r.kv_commit(m).await),

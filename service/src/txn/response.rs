@@ -79,6 +79,6 @@ pub(super) fn pair(error: kv::KeyError) -> kv::KvPair {
 }
 
 /// Formats a key error for a response whose error field is a string.
-fn text(error: kv::KeyError) -> String {
+pub(super) fn text(error: kv::KeyError) -> String {
     if error.abort.is_empty() { format!("{error:?}") } else { error.abort }
 }

@@ -1,0 +1,141 @@
+//! Version 2 of the statistics: a sample of whole rows, and totals for each column and each group of columns.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mvcc::txn::Pairs;
+use prost::Message;
+use proto::tipb;
+
+use super::sketch::FmSketch;
+use super::{encode_comparable, encode_value, size};
+use crate::executors::{Batch, Scan, TableScan};
+use crate::handler::Handler;
+use crate::{Error, EvalContext, Result};
+
+/// The totals of a column or of a group of columns.
+#[derive(Clone)]
+struct Totals {
+    nulls: i64,
+    /// The bytes of the values, without flag bytes.
+    size: i64,
+    distinct: FmSketch,
+}
+
+pub(super) struct RowSampling {
+    scan: TableScan,
+    columns: Vec<Totals>,
+    /// The positions of each group's columns.
+    groups: Vec<(Vec<usize>, Totals)>,
+    rows: i64,
+    sampler: Sampler,
+}
+
+/// Keeps the `size` rows with the largest random weights or, if `size` is 0, each row with the probability `rate`.
+struct Sampler {
+    size: usize,
+    rate: f64,
+    /// The datums of the sampled rows, by weight and row number.
+    samples: BTreeMap<(i64, i64), Vec<Bytes>>,
+    bytes: usize,
+}
+
+impl Sampler {
+    /// Returns the weight of the next row if it is sampled.
+    fn draw(&self, cx: &mut EvalContext) -> Option<i64> {
+        if self.size == 0 {
+            return (cx.prng.unit() < self.rate).then_some(0);
+        }
+        let weight = (cx.prng.next_u64() >> 1) as i64;
+        let lightest = self.samples.first_key_value().filter(|_| self.samples.len() >= self.size);
+        lightest.is_none_or(|((lightest, _), _)| weight > *lightest).then_some(weight)
+    }
+
+    fn insert(&mut self, weight: i64, number: i64, row: Vec<Bytes>) {
+        let bytes_of = |row: &[Bytes]| size_of_val(row) + row.iter().map(Bytes::len).sum::<usize>();
+        self.bytes += bytes_of(&row);
+        self.samples.insert((weight, number), row);
+        if self.size > 0 && self.samples.len() > self.size {
+            self.bytes -= self.samples.pop_first().map_or(0, |(_, row)| bytes_of(&row));
+        }
+    }
+}
+
+impl RowSampling {
+    pub(super) fn new(request: &tipb::AnalyzeColumnsReq, keyspace_len: usize) -> Result<RowSampling> {
+        let totals = Totals { nulls: 0, size: 0, distinct: FmSketch::new(request.sketch_size)? };
+        let position = |offset: &i64| {
+            let position = usize::try_from(*offset).ok().filter(|position| *position < request.columns_info.len());
+            position.ok_or_else(|| Error::plan(format!("a column group names the unknown column {offset}")))
+        };
+        let group = |group: &tipb::AnalyzeColumnGroup| {
+            Ok((group.column_offsets.iter().map(position).collect::<Result<_>>()?, totals.clone()))
+        };
+        let size = size(request.sample_size, "sample_size")?;
+        Ok(RowSampling {
+            scan: TableScan::new(&request.columns_info, &request.primary_column_ids, keyspace_len)?,
+            columns: vec![totals.clone(); request.columns_info.len()],
+            groups: request.column_groups.iter().map(group).collect::<Result<_>>()?,
+            rows: 0,
+            sampler: Sampler { size, rate: request.sample_rate, samples: BTreeMap::new(), bytes: 0 },
+        })
+    }
+
+    /// Returns the totals of the columns, and then those of the groups. A group of one column copies that column's.
+    fn totals(&self) -> impl Iterator<Item = &Totals> {
+        self.columns.iter().chain(self.groups.iter().map(|(positions, totals)| match positions[..] {
+            [position] => &self.columns[position],
+            _ => totals,
+        }))
+    }
+}
+
+impl Handler for RowSampling {
+    fn bytes(&self) -> usize {
+        self.sampler.bytes + self.totals().map(|totals| totals.distinct.bytes()).sum::<usize>()
+    }
+
+    fn push(&mut self, cx: &mut EvalContext, pairs: &Pairs) -> Result<()> {
+        let (mut batch, schema) = (Batch::scanned(&self.scan, pairs), self.scan.schema());
+        batch.load(cx, 0..schema.len())?;
+        let (mut datums, mut scratch) = (vec![Vec::new(); schema.len()], Vec::new());
+        for row in 0..batch.len() {
+            for (position, (totals, datum)) in self.columns.iter_mut().zip(&mut datums).enumerate() {
+                let value = batch.column(position).get(row);
+                datum.clear();
+                encode_comparable(value, &schema[position], &mut scratch, datum)?;
+                totals.size += datum.len() as i64 - 1;
+                if value.is_null() { totals.nulls += 1 } else { totals.distinct.insert(datum) }
+            }
+            for (positions, totals) in self.groups.iter_mut().filter(|(positions, _)| positions.len() != 1) {
+                scratch.clear();
+                positions.iter().for_each(|position| scratch.extend_from_slice(&datums[*position]));
+                totals.size += (scratch.len() - positions.len()) as i64;
+                totals.distinct.insert(&scratch);
+            }
+            self.rows += 1;
+            if let Some(weight) = self.sampler.draw(cx) {
+                let datum = |(position, field)| {
+                    scratch.clear();
+                    encode_value(batch.column(position).get(row), field, &mut scratch)?;
+                    Ok(Bytes::copy_from_slice(&scratch))
+                };
+                self.sampler.insert(weight, self.rows, schema.iter().enumerate().map(datum).collect::<Result<_>>()?);
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, _: &mut EvalContext, _: Duration) -> Result<Vec<u8>> {
+        let samples = std::mem::take(&mut self.sampler.samples).into_iter();
+        let collector = tipb::RowSampleCollector {
+            samples: samples.map(|((weight, _), row)| tipb::RowSample { row, weight }).collect(),
+            null_counts: self.totals().map(|totals| totals.nulls).collect(),
+            count: self.rows,
+            fm_sketch: self.totals().map(|totals| totals.distinct.to_proto()).collect(),
+            total_size: self.totals().map(|totals| totals.size).collect(),
+        };
+        Ok(tipb::AnalyzeColumnsResp { row_collector: Some(collector), ..Default::default() }.encode_to_vec())
+    }
+}

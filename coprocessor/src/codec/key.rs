@@ -1,0 +1,70 @@
+//! The keys of rows and index entries.
+//!
+//! ```text
+//!  row     't' table "_r" handle
+//!  index   't' table "_i" index  datum... [handle]      the ids are 8 bytes that sort like their value
+//! ```
+
+use super::datum::{decode_i64, take, take_array};
+use crate::{Error, Result};
+
+/// The length of a row key with an integer handle.
+pub(crate) const INT_ROW_KEY_LEN: usize = 19;
+
+/// Decodes stored keys into a reusable buffer.
+#[derive(Debug, Default)]
+pub(crate) struct KeyBuffer {
+    /// The length of the keyspace prefix under API V2, or 0.
+    prefix_len: usize,
+    buffer: Vec<u8>,
+}
+
+impl KeyBuffer {
+    pub(crate) fn new(prefix_len: usize) -> KeyBuffer {
+        KeyBuffer { prefix_len, buffer: Vec::new() }
+    }
+
+    /// Returns the user key of a memcomparable key, without its keyspace.
+    #[inline]
+    pub(crate) fn decode(&mut self, encoded: &[u8]) -> Result<&[u8]> {
+        let (groups, rest) = encoded.as_chunks::<9>();
+        self.buffer.clear();
+        groups.iter().for_each(|group| self.buffer.extend_from_slice(&group[..8]));
+        let padding = groups.last().filter(|_| rest.is_empty()).map(|group| usize::from(0xFF - group[8]));
+        let end = padding.filter(|padding| (1..=8).contains(padding)).map(|padding| self.buffer.len() - padding);
+        end.and_then(|end| self.buffer.get(self.prefix_len..end)).ok_or_else(|| Error::corrupt("a key is malformed"))
+    }
+}
+
+/// A key of a table.
+pub(crate) struct TableKey<'a> {
+    /// The id of the table or the partition.
+    pub(crate) table_id: i64,
+    /// The handle of a row, or the datums of an index entry.
+    pub(crate) rest: &'a [u8],
+}
+
+impl<'a> TableKey<'a> {
+    /// Parses a row key.
+    #[inline]
+    pub(crate) fn row(key: &'a [u8]) -> Result<TableKey<'a>> {
+        TableKey::parse(key, *b"_r")
+    }
+
+    /// Parses an index key.
+    #[inline]
+    pub(crate) fn index(key: &'a [u8]) -> Result<TableKey<'a>> {
+        let mut key = TableKey::parse(key, *b"_i")?;
+        take(&mut key.rest, 8)?;
+        Ok(key)
+    }
+
+    #[inline]
+    fn parse(key: &'a [u8], separator: [u8; 2]) -> Result<TableKey<'a>> {
+        let mut rest = key;
+        match (take_array(&mut rest), decode_i64(&mut rest), take_array(&mut rest)) {
+            (Ok([b't']), Ok(table_id), Ok(found)) if found == separator => Ok(TableKey { table_id, rest }),
+            _ => Err(Error::corrupt(format_args!("the scanned key {} is of the wrong kind", hex::encode_upper(key)))),
+        }
+    }
+}

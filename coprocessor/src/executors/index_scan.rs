@@ -1,0 +1,129 @@
+//! Decodes the columns of index entries.
+
+use mvcc::txn::Pairs;
+use proto::tipb;
+
+use super::{PHYSICAL_TABLE_ID_COLUMN, Scan};
+use crate::codec::datum;
+use crate::codec::index::IndexValue;
+use crate::codec::key::{KeyBuffer, TableKey};
+use crate::codec::row::{self, Cell};
+use crate::column::{Column, Value};
+use crate::types::{EvalType, FieldType, TimeZone};
+use crate::{Error, Result};
+
+/// The id under which older versions of TiDB ask for the partition id.
+const PARTITION_ID_COLUMN: i64 = -2;
+
+/// More trailing spaces than an index key can have had.
+const SPACES_MAX: i64 = 1 << 16;
+
+/// The columns are the index's own, then the handle if it is wanted, then the table id if it is wanted.
+pub(crate) struct IndexScan {
+    schema: Vec<FieldType>,
+    ids: Vec<i64>,
+    index_columns: usize,
+    /// The position after the handle's columns.
+    handle_end: usize,
+    has_int_handle: bool,
+    keyspace_len: usize,
+}
+
+impl IndexScan {
+    /// Keys start with `keyspace_len` bytes of keyspace.
+    pub(crate) fn new(scan: &tipb::IndexScan, keyspace_len: usize) -> Result<IndexScan> {
+        let schema = scan.columns.iter().map(FieldType::from_column).collect::<Result<Vec<_>>>()?;
+        let ids: Vec<i64> = scan.columns.iter().map(|column| column.column_id).collect();
+        let is_table_id = |id: &&i64| matches!(**id, PHYSICAL_TABLE_ID_COLUMN | PARTITION_ID_COLUMN);
+        let handle_end = ids.len() - ids.iter().rev().take_while(is_table_id).count();
+        let has_int_handle = scan.columns[..handle_end].last().is_some_and(|column| column.pk_handle);
+        let handle_columns = if has_int_handle { 1 } else { scan.primary_column_ids.len() };
+        let Some(index_columns) = handle_end.checked_sub(handle_columns) else {
+            return Err(Error::plan("an index scan has fewer columns than its handle"));
+        };
+        if schema[handle_end - usize::from(has_int_handle)..].iter().any(|field| field.tp.eval_type() != EvalType::Int)
+        {
+            return Err(Error::plan("a handle or a table id must be an integer"));
+        }
+        Ok(IndexScan { schema, ids, index_columns, handle_end, has_int_handle, keyspace_len })
+    }
+
+    /// Appends one entry's values at the ascending `positions` to `columns`.
+    fn decode_entry(
+        &self,
+        key: TableKey<'_>,
+        value: &IndexValue<'_>,
+        positions: &[usize],
+        columns: &mut [Column],
+        zone: &TimeZone,
+    ) -> Result<()> {
+        // The datums from the column at `next` on.
+        let (mut datums, mut next) = (key.rest, 0);
+        for (position, column) in positions.iter().copied().zip(columns) {
+            if position >= self.handle_end {
+                column.push(Value::Int(value.partition_id.unwrap_or(key.table_id)));
+                continue;
+            }
+            let is_int_handle = self.has_int_handle && position == self.index_columns;
+            if let Some(handle) = value.int_handle.filter(|_| is_int_handle) {
+                column.push(Value::Int(handle));
+                continue;
+            }
+            let mut datum = &[][..];
+            while next <= position {
+                if next == self.index_columns {
+                    datums = value.common_handle.unwrap_or(datums);
+                }
+                (datum, next) = (datum::split(&mut datums)?, next + 1);
+            }
+            self.decode_value(datum, value, position, column, zone)?;
+        }
+        Ok(())
+    }
+
+    /// Decodes a datum of the key or the handle. A string is restored from the value if that has its original.
+    fn decode_value(
+        &self,
+        datum: &[u8],
+        value: &IndexValue<'_>,
+        position: usize,
+        column: &mut Column,
+        zone: &TimeZone,
+    ) -> Result<()> {
+        let field = &self.schema[position];
+        let restored = match field.tp.eval_type() {
+            EvalType::String => row::find(value.restored, self.ids[position], &mut 0)?,
+            _ => Cell::Absent,
+        };
+        match restored {
+            Cell::Compact(count) if value.restores_spaces && field.collation.is_byte_order() => {
+                let (mut text, count) = (datum::decode_key_string(datum)?, row::decode_int(count, false)?);
+                if !(0..SPACES_MAX).contains(&count) {
+                    return Err(Error::corrupt("an index value restores too many spaces"));
+                }
+                text.resize(text.len() + count as usize, b' ');
+                column.push(Value::String(&text));
+            }
+            Cell::Compact(text) => column.push(Value::String(text)),
+            _ => datum::decode_into(datum, field, zone, column)?,
+        }
+        Ok(())
+    }
+}
+
+impl Scan for IndexScan {
+    fn schema(&self) -> &[FieldType] {
+        &self.schema
+    }
+
+    fn decode(&self, pairs: &Pairs, rows: &[u32], positions: &[usize], zone: &TimeZone) -> Result<Vec<Column>> {
+        let new_column = |position: &usize| Column::new(self.schema[*position].tp.eval_type(), rows.len());
+        let mut columns: Vec<Column> = positions.iter().map(new_column).collect();
+        let mut keys = KeyBuffer::new(self.keyspace_len);
+        for row in rows.iter().map(|row| *row as usize) {
+            let key = TableKey::index(keys.decode(pairs.key(row))?)?;
+            self.decode_entry(key, &IndexValue::parse(pairs.value(row))?, positions, &mut columns, zone)?;
+        }
+        Ok(columns)
+    }
+}

@@ -1,0 +1,66 @@
+//! The interface between a [`Task`](crate::Task), which scans, and the three types of request.
+
+use std::time::Duration;
+
+use mvcc::txn::Pairs;
+
+use crate::{EvalContext, Result};
+
+/// Which ranges from a key to its successor hold only that key. The others hold all keys with that prefix.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum PointRanges {
+    #[default]
+    None,
+    OfLength(usize),
+    LongerThan(usize),
+}
+
+impl PointRanges {
+    /// Returns whether `[start, end)` can hold no key but `start`.
+    pub(crate) fn contains(self, start: &[u8], end: &[u8]) -> bool {
+        let is_whole_key = match self {
+            PointRanges::None => false,
+            PointRanges::OfLength(len) => start.len() == len,
+            PointRanges::LongerThan(len) => start.len() > len,
+        };
+        // The successor increments the last byte below 0xFF, and zeroes the bytes after it.
+        is_whole_key
+            && start.len() == end.len()
+            && start.iter().rposition(|byte| *byte != 0xFF).is_some_and(|at| {
+                start[..at] == end[..at] && start[at] + 1 == end[at] && end[at + 1..].iter().all(|byte| *byte == 0)
+            })
+    }
+}
+
+/// How the ranges of a request are read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ScanMode {
+    pub(crate) reverse: bool,
+    pub(crate) key_only: bool,
+    pub(crate) points: PointRanges,
+}
+
+/// Consumes the visible pairs of a request's ranges, and builds the response.
+pub(crate) trait Handler: Send {
+    fn scan_mode(&self) -> ScanMode {
+        ScanMode::default()
+    }
+
+    /// Returns how many more pairs can affect the response.
+    fn rows_wanted(&self) -> usize {
+        usize::MAX
+    }
+
+    /// Returns whether the response should end here, given the page size that the client asks for.
+    fn is_page_full(&self, _rows: usize) -> bool {
+        false
+    }
+
+    /// Returns the approximate memory in use.
+    fn bytes(&self) -> usize;
+
+    fn push(&mut self, cx: &mut EvalContext, pairs: &Pairs) -> Result<()>;
+
+    /// Returns the encoded response. It is called once. `elapsed` is the time since the task started.
+    fn finish(&mut self, cx: &mut EvalContext, elapsed: Duration) -> Result<Vec<u8>>;
+}

@@ -1,0 +1,147 @@
+//! One coprocessor request on one region, run in steps.
+
+use std::time::Duration;
+
+use base::UnixTime;
+use bytes::Bytes;
+use mvcc::ReadView;
+use mvcc::raw::Step;
+use mvcc::txn::{Pairs, RangeScan, ReadOptions, ScanRange, Stats, TxnError};
+use prost::Message;
+use proto::coprocessor::{KeyRange, Request, Response};
+use proto::kvrpcpb::ApiVersion;
+use proto::tipb::{self, ScalarFuncSig};
+
+use crate::checksum::Checksum;
+use crate::dag::{self, Dag};
+use crate::handler::Handler;
+use crate::{Error, EvalContext, Result, analyze};
+
+/// The request type of a plan of executors.
+pub const DAG: i64 = 103;
+/// The request type of ANALYZE.
+pub const ANALYZE: i64 = 104;
+/// The request type of ADMIN CHECKSUM.
+pub const CHECKSUM: i64 = 105;
+
+/// Batches start small, because a limit above a filter may need few rows, and double up to the maximum.
+const BATCH_ROWS_MIN: usize = 32;
+const BATCH_ROWS_MAX: usize = 1024;
+
+/// The length of a key's mode byte and keyspace id under API V2.
+const KEYSPACE_LEN: usize = 4;
+
+/// Functions whose results must not be cached.
+const VOLATILE: [ScalarFuncSig; 3] =
+    [ScalarFuncSig::Uuid, ScalarFuncSig::SysDateWithFsp, ScalarFuncSig::SysDateWithoutFsp];
+
+/// A request in progress. It holds no view, so it can continue on another thread.
+pub struct Task {
+    cx: EvalContext,
+    handler: Box<dyn Handler>,
+    is_dag: bool,
+    scan: RangeScan,
+    /// Where the scan started.
+    origin: Bytes,
+    paging_size: usize,
+    pairs: Pairs,
+    batch_rows: usize,
+    rows: u64,
+    error: Option<Error>,
+}
+
+impl Task {
+    /// Builds the request's plan. `now` and `seed` serve SYSDATE, UUID and sampling.
+    ///
+    /// # Errors
+    /// If the plan is malformed or uses something unsupported.
+    pub fn new(request: &Request, options: ReadOptions, now: UnixTime, seed: u64) -> Result<Task> {
+        let mut cx = EvalContext::new(now, seed);
+        let is_v2 = request.context.as_ref().is_some_and(|context| context.api_version() == ApiVersion::V2);
+        let (data, keyspace_len) = (request.data.clone(), if is_v2 { KEYSPACE_LEN } else { 0 });
+        let handler: Box<dyn Handler> = match request.tp {
+            DAG => Box::new(Dag::new(&tipb::DagRequest::decode(data)?, keyspace_len, &mut cx)?),
+            ANALYZE => analyze::build(&tipb::AnalyzeReq::decode(data)?, keyspace_len)?,
+            CHECKSUM => Box::new(Checksum::new(tipb::ChecksumRequest::decode(data)?, keyspace_len)?),
+            other => return Err(Error::plan(format!("unknown coprocessor request type {other}"))),
+        };
+        let mode = handler.scan_mode();
+        let range = |KeyRange { start, end }: &KeyRange| ScanRange {
+            is_point: mode.points.contains(start, end),
+            start: start.clone(),
+            end: end.clone(),
+        };
+        let scan = RangeScan::new(request.ranges.iter().map(range).collect(), options, mode.reverse, mode.key_only);
+        Ok(Task {
+            cx,
+            handler,
+            is_dag: request.tp == DAG,
+            origin: scan.position().cloned().unwrap_or_default(),
+            scan,
+            paging_size: request.paging_size as usize,
+            pairs: Pairs::default(),
+            batch_rows: BATCH_ROWS_MIN,
+            rows: 0,
+            error: None,
+        })
+    }
+
+    /// Reads about `entries` engine entries, and processes their rows.
+    ///
+    /// # Errors
+    /// After [`mvcc::ReadError::NotCached`], the task can continue on another view of the same engine snapshot. A lock
+    /// or any other error ends it. An error in the evaluation is part of the response.
+    pub fn step(&mut self, view: &impl ReadView, entries: u64) -> std::result::Result<Step, TxnError> {
+        if self.is_complete() {
+            return Ok(Step::Done);
+        }
+        self.pairs.truncate(0);
+        let scanned = self.scan.step(view, self.batch_rows.min(self.handler.rows_wanted()), entries, &mut self.pairs);
+        self.batch_rows = BATCH_ROWS_MAX.min(2 * self.batch_rows);
+        self.rows += self.pairs.len() as u64;
+        self.error = self.handler.push(&mut self.cx, &self.pairs).err();
+        if self.is_complete() {
+            return Ok(Step::Done);
+        }
+        scanned?;
+        let is_page_full = self.paging_size > 0 && self.handler.is_page_full(self.paging_size);
+        Ok(if is_page_full { Step::Done } else { Step::More })
+    }
+
+    fn is_complete(&self) -> bool {
+        self.error.is_some() || self.scan.position().is_none() || self.handler.rows_wanted() == 0
+    }
+
+    /// Returns the approximate memory that the task holds.
+    pub fn bytes(&self) -> u64 {
+        (self.handler.bytes() + self.pairs.bytes()) as u64
+    }
+
+    /// Returns the number of scanned rows, and the work of reading them.
+    pub fn stats(&self) -> (u64, Stats) {
+        (self.rows, self.scan.stats())
+    }
+
+    /// Returns the signature numbers of the plan's scalar functions.
+    pub fn signatures(&self) -> &[i32] {
+        &self.cx.signatures
+    }
+
+    /// Returns the response after the last step. `elapsed` is the time since the first one.
+    pub fn finish(mut self, elapsed: Duration) -> Response {
+        let range = self.scan.position().filter(|_| !self.is_complete()).map(|position| {
+            let (origin, position) = (self.origin.clone(), position.clone());
+            let (start, end) = if self.handler.scan_mode().reverse { (position, origin) } else { (origin, position) };
+            KeyRange { start, end }
+        });
+        let is_volatile = VOLATILE.iter().any(|sig| self.cx.signatures.contains(&(*sig as i32)));
+        let can_be_cached = self.is_dag && self.scan.is_latest() && !is_volatile;
+        match self.error.map_or_else(|| self.handler.finish(&mut self.cx, elapsed), Err) {
+            Ok(data) => Response { data: data.into(), range, can_be_cached, ..Default::default() },
+            Err(error) if self.is_dag && error.code().is_some() => {
+                Response { data: dag::encode_error(&self.cx, &error).into(), ..Default::default() }
+            }
+            Err(error) => Response { other_error: error.to_string(), ..Default::default() },
+        }
+    }
+}

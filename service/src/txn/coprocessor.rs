@@ -1,0 +1,226 @@
+//! Coprocessor requests: the read protocol around a [`Task`], TiDB's result cache, and store batches.
+
+use bytes::Bytes;
+use coprocessor::Task;
+use executor::Class;
+use futures_util::future::{join, join_all};
+use mvcc::ReadError;
+use mvcc::raw::Step;
+use mvcc::txn::{ReadOptions, TxnError, key};
+use prost::Message as _;
+use proto::coprocessor as cop;
+use proto::kvrpcpb::{self as kv, Context};
+use proto::shallow::tag;
+
+use super::gc_horizon;
+use crate::memory_quota::RESPONSE_BYTES_MAX;
+use crate::request::{Request, region_view};
+use crate::response::{CommandError, ErrorResponse, Outcome};
+use crate::scan::SCAN_SLICE;
+use engine::{RegionView, Tier};
+use shard::{RegionError, RegionRead};
+
+/// Slices after which a task moves from the core to the blocking pool.
+const SLICES_ON_CORE: usize = 8;
+/// A larger plan may take long for each row, so it does not start on the core.
+const PLAN_BYTES_ON_CORE: usize = 16 << 10;
+/// Entries per slice in the blocking pool.
+const POOL_SLICE: u64 = 1024;
+/// Slices of one pool job. Between jobs the core checks the deadline, and drops the task of a client that has left.
+const SLICES_PER_POOL_JOB: usize = 64;
+/// Bytes that a task may add in one pool job before it returns to its core to reserve more quota.
+const BYTES_PER_POOL_JOB: u64 = 1 << 20;
+/// The most tasks of a store batch that are served. TiDB sends the others again, one by one.
+const BATCHED_TASKS_MAX: usize = 64;
+
+impl Request {
+    pub(super) async fn coprocess(&mut self, mut message: cop::Request) -> Outcome<cop::Response> {
+        let (service, arrived, deadline) = (self.service.clone(), self.tracker.arrived, self.deadline);
+        let tasks = std::mem::take(&mut message.tasks).into_iter().take(BATCHED_TASKS_MAX);
+        // The regions of a batch's tasks may be on other cores, so each is routed like a request of its own.
+        let batched = join_all(tasks.map(async |task| {
+            let task_id = task.task_id;
+            let body = request_of(task, &message).encode_to_vec().into();
+            task_response(task_id, service.call(tag::COPROCESSOR, body, arrived, deadline).await.ok()?)
+        }));
+        let (response, batched) = join(self.coprocess_region(&message), batched).await;
+        let mut response = response?;
+        let mut bytes = response.data.len();
+        let fits = |task: &cop::StoreBatchTaskResponse| {
+            bytes += task.data.len();
+            bytes as u64 <= RESPONSE_BYTES_MAX
+        };
+        response.batch_responses = batched.into_iter().flatten().take_while(fits).collect();
+        Ok(response)
+    }
+
+    async fn coprocess_region(&mut self, message: &cop::Request) -> Outcome<cop::Response> {
+        let default = Context::default();
+        let context = message.context.as_ref().unwrap_or(&default);
+        let Some((start, end)) = hull(&message.ranges) else {
+            return Err(CommandError::Request("a coprocessor request needs at least one key range".into()));
+        };
+        self.check_txn_range(context, start, end)?;
+        let options = self.options(context, message.start_ts);
+        let ranges = || {
+            let range =
+                |range: &cop::KeyRange| kv::KeyRange { start_key: range.start.clone(), end_key: range.end.clone() };
+            message.ranges.iter().map(range).collect()
+        };
+        let read = self.snapshot_at(context, &options, ranges).await?;
+        let (lower, upper) = encode_range(start, end);
+        check_covers(&read, &lower, &upper)?;
+        if self.service.concurrency.check_range(&lower, &upper, &options).is_err() {
+            self.check_memory_locks(&message.ranges, &options)?;
+        }
+        let ts = options.ts;
+        // The applied index is the same on all replicas for the same data, and every write changes it.
+        let cache_last_version = read.applied_index;
+        let response = if message.is_cache_enabled && message.cache_if_match_version == cache_last_version {
+            cop::Response { is_cache_hit: true, ..Default::default() }
+        } else {
+            self.run_task(context, &read, message, options).await?
+        };
+        gc_horizon::check_read(&read, ts, [(lower, upper)])?;
+        Ok(cop::Response { cache_last_version, ..response })
+    }
+
+    fn check_memory_locks(&self, ranges: &[cop::KeyRange], options: &ReadOptions) -> Result<(), TxnError> {
+        ranges.iter().try_for_each(|range| {
+            let (lower, upper) = encode_range(&range.start, &range.end);
+            self.service.concurrency.check_range(&lower, &upper, options)
+        })
+    }
+
+    async fn run_task(
+        &mut self,
+        context: &Context,
+        read: &RegionRead,
+        message: &cop::Request,
+        options: ReadOptions,
+    ) -> Outcome<cop::Response> {
+        self.wait_for_quota().await?;
+        let (started, seed) = (executor::now(), executor::with_rng(|prng| prng.next_u64()));
+        let task = Task::new(message, options, executor::unix_time(), seed);
+        let mut task = Box::new(task.map_err(|error| CommandError::Request(error.to_string()))?);
+        self.service.metrics.count_signatures(task.signatures());
+        let view = region_view(read, Tier::Cache);
+        let starts_on_core = message.tp == coprocessor::DAG && message.data.len() <= PLAN_BYTES_ON_CORE;
+        let is_done = starts_on_core && self.step_on_core(&mut task, &view).await?;
+        if !is_done {
+            let view = view.with_tier(Tier::Disk).fill_cache(read.fills_cache);
+            task = self.step_in_pool(context, task, view).await?;
+        }
+        let (rows, stats) = task.stats();
+        self.tracker.entries_visited += stats.stepped;
+        self.record_visited(context, stats.stepped, rows);
+        self.record_keys_read(context, rows, stats.bytes);
+        self.reserve_quota(task.bytes())?;
+        let (is_large, elapsed) = (task.bytes() > BYTES_PER_POOL_JOB, executor::now().since(started));
+        let finish = move || task.finish(elapsed);
+        Ok(if is_large { executor::blocking(Class::Scan, finish).await } else { finish() })
+    }
+
+    /// Runs the first slices while their blocks are cached. Returns whether the task is done.
+    async fn step_on_core(&mut self, task: &mut Task, view: &RegionView) -> Outcome<bool> {
+        for _ in 0..SLICES_ON_CORE {
+            match task.step(view, SCAN_SLICE as u64) {
+                Ok(Step::Done) => return Ok(true),
+                Ok(Step::More) => self.reserve_quota(task.bytes())?,
+                Err(TxnError::Read(ReadError::NotCached)) => {
+                    self.record_cache_miss();
+                    break;
+                }
+                Err(error) => return Err(error.into()),
+            }
+            executor::yield_now().await;
+        }
+        Ok(false)
+    }
+
+    async fn step_in_pool(&mut self, context: &Context, mut task: Box<Task>, view: RegionView) -> Outcome<Box<Task>> {
+        loop {
+            if self.deadline_of(context).is_some_and(|deadline| executor::now() >= deadline) {
+                return Err(RegionError::DeadlineExceeded.into());
+            }
+            self.wait_for_quota().await?;
+            // Reserve before reading: many tasks may be queued for the pool.
+            let (enough, view) = (task.bytes() + BYTES_PER_POOL_JOB, view.clone());
+            self.reserve_quota(enough)?;
+            let job = move || {
+                for _ in 0..SLICES_PER_POOL_JOB {
+                    let step = task.step(&view, POOL_SLICE)?;
+                    if step == Step::Done || task.bytes() >= enough {
+                        return Ok::<_, TxnError>((task, step));
+                    }
+                    executor::yield_cpu();
+                }
+                Ok((task, Step::More))
+            };
+            let step;
+            (task, step) = executor::blocking(Class::Scan, job).await?;
+            if step == Step::Done {
+                return Ok(task);
+            }
+        }
+    }
+}
+
+/// Returns the lowest start and the highest end of the ranges. An empty end is unbounded.
+fn hull(ranges: &[cop::KeyRange]) -> Option<(&Bytes, &Bytes)> {
+    let start = ranges.iter().map(|range| &range.start).min()?;
+    let end = ranges.iter().map(|range| &range.end).max_by_key(|end| (end.is_empty(), *end))?;
+    Some((start, end))
+}
+
+fn encode_range(start: &[u8], end: &[u8]) -> (Bytes, Bytes) {
+    (key::encode(start), if end.is_empty() { Bytes::new() } else { key::encode(end) })
+}
+
+/// Checks that the region holds all of an encoded range. Otherwise rows would be missing from the result.
+fn check_covers(read: &RegionRead, lower: &[u8], upper: &[u8]) -> Result<(), RegionError> {
+    let (start, end) = (&read.region.start_key[..], &read.region.end_key[..]);
+    let key = match () {
+        () if lower < start => lower,
+        () if !end.is_empty() && (upper.is_empty() || upper > end) => upper,
+        () => return Ok(()),
+    };
+    Err(RegionError::KeyNotInRegion { key: key.to_vec(), region: Box::new((*read.region).clone()) })
+}
+
+/// Returns the request that a task of a store batch stands for. It has no pages and no cached result.
+fn request_of(task: cop::StoreBatchTask, message: &cop::Request) -> cop::Request {
+    let cop::StoreBatchTask { region_id, region_epoch, peer, ranges, .. } = task;
+    let context = Some(Context { region_id, region_epoch, peer, ..message.context.clone().unwrap_or_default() });
+    let (tp, data, start_ts) = (message.tp, message.data.clone(), message.start_ts);
+    cop::Request { context, tp, data, start_ts, ranges, ..Default::default() }
+}
+
+fn task_response(task_id: u64, encoded: Bytes) -> Option<cop::StoreBatchTaskResponse> {
+    let cop::Response { data, region_error, locked, other_error, exec_details_v2, .. } =
+        cop::Response::decode(encoded).ok()?;
+    Some(cop::StoreBatchTaskResponse { data, region_error, locked, other_error, task_id, exec_details_v2 })
+}
+
+impl ErrorResponse for cop::Response {
+    fn region(error: proto::errorpb::Error) -> Self {
+        Self { region_error: Some(error), ..Default::default() }
+    }
+
+    fn request(other_error: String) -> Self {
+        Self { other_error, ..Default::default() }
+    }
+
+    fn key(error: kv::KeyError) -> Self {
+        match error {
+            kv::KeyError { locked: locked @ Some(_), .. } => Self { locked, ..Default::default() },
+            // TiDB recognises the conflict of an RCCheckTS read by these two words.
+            kv::KeyError { conflict: Some(conflict), .. } => Self::request(format!("write conflict: {conflict:?}")),
+            error => Self::request(super::response::text(error)),
+        }
+    }
+
+    fn exec_details(&mut self) -> Option<&mut Option<kv::ExecDetailsV2>> {
+        Some(&mut self.exec_details_v2)
+    }
+}
