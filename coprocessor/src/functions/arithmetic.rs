@@ -180,3 +180,100 @@ fn int_divide_decimal(call: Call) -> Result<Expr> {
 fn mod_decimal(cx: &mut EvalContext, a: Decimal, b: Decimal) -> Result<Option<Decimal>> {
     a.checked_rem(b).map_or_else(|| division_by_zero(cx), |remainder| Ok(Some(remainder)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Sig::*;
+    use crate::Flags;
+    use crate::expr::testing::{call, call_in, context, decimal, field, int, null, real, uint, unsigned};
+    use crate::types::{FieldType, SqlType};
+
+    fn signed() -> FieldType {
+        field(SqlType::LongLong)
+    }
+
+    #[test]
+    fn integers_of_either_signedness() {
+        for (sig, result, args, expected) in [
+            (PlusInt, signed(), &[int(2), int(-5)][..], "-3"),
+            (PlusInt, signed(), &[int(i64::MAX), int(1)], "error 1690"),
+            (PlusInt, signed(), &[int(1), null()], "NULL"),
+            (PlusInt, unsigned(), &[uint(u64::MAX), int(-1)], "18446744073709551614"),
+            (PlusInt, unsigned(), &[int(-2), uint(1)], "error 1690"),
+            (MinusInt, signed(), &[int(i64::MIN), int(1)], "error 1690"),
+            (MinusInt, signed(), &[int(0), int(i64::MIN)], "-9223372036854775808"),
+            (MinusInt, unsigned(), &[uint(1), uint(2)], "error 1690"),
+            (MinusInt, unsigned(), &[uint(1 << 63), int(-1)], "9223372036854775809"),
+            (MultiplyInt, signed(), &[int(-3), int(4)], "-12"),
+            (MultiplyInt, signed(), &[int(-1), int(i64::MIN)], "error 1690"),
+            (MultiplyIntUnsigned, unsigned(), &[uint(1), int(-1)], "18446744073709551615"),
+            (MultiplyIntUnsigned, unsigned(), &[uint(u64::MAX), uint(u64::MAX)], "error 1690"),
+            (IntDivideInt, signed(), &[int(-7), int(2)], "-3"),
+            (IntDivideInt, signed(), &[int(i64::MIN), int(-1)], "error 1690"),
+            (IntDivideInt, signed(), &[int(1), int(0)], "NULL (warning 1365)"),
+            (IntDivideInt, unsigned(), &[uint(1), int(-2)], "0"),
+            (IntDivideInt, unsigned(), &[uint(2), int(-2)], "error 1690"),
+            (ModIntSignedSigned, signed(), &[int(i64::MIN), int(-1)], "0"),
+            (ModIntSignedSigned, signed(), &[int(1), int(0)], "NULL (warning 1365)"),
+            (ModIntSignedUnsigned, signed(), &[int(-7), uint(u64::MAX)], "-7"),
+            (ModIntUnsignedSigned, unsigned(), &[uint(u64::MAX), int(-10)], "5"),
+            (ModIntUnsignedUnsigned, unsigned(), &[uint(u64::MAX), uint(1 << 63)], "9223372036854775807"),
+            (ModIntUnsignedUnsigned, unsigned(), &[uint(1), uint(0)], "NULL (warning 1365)"),
+            (UnaryMinusInt, signed(), &[uint(1 << 63)], "-9223372036854775808"),
+        ] {
+            assert_eq!(call(sig, result, args), expected, "{sig:?} {args:?}");
+        }
+    }
+
+    #[test]
+    fn reals_and_decimals() {
+        for (sig, args, expected) in [
+            (PlusReal, &[real(0.5), real(2.0)][..], "2.5"),
+            (PlusReal, &[real(1e308), real(1e308)], "error 1690"),
+            (MinusReal, &[real(0.5), real(2.0)], "-1.5"),
+            (MultiplyReal, &[real(-1e200), real(1e200)], "error 1690"),
+            (DivideReal, &[real(1.0), real(8.0)], "0.125"),
+            (DivideReal, &[real(1.0), real(0.0)], "NULL (warning 1365)"),
+            (ModReal, &[real(-7.5), real(2.0)], "-1.5"),
+            (UnaryMinusReal, &[real(1.5)], "-1.5"),
+            (PlusDecimal, &[decimal("1.50"), decimal("-2.125")], "-0.625"),
+            (MinusDecimal, &[decimal("1.50"), decimal("1.5")], "0.00"),
+            (MultiplyDecimal, &[decimal("-1.50"), decimal("0.2")], "-0.300"),
+            (DivideDecimal, &[decimal("2.0"), decimal("-3")], "-0.66667"),
+            (DivideDecimal, &[decimal("0"), decimal("7")], "0.0000"),
+            (DivideDecimal, &[decimal("1"), decimal("0.0")], "NULL (warning 1365)"),
+            (IntDivideDecimal, &[decimal("-7.9"), decimal("2")], "-3"),
+            (IntDivideDecimal, &[decimal("9223372036854775807"), decimal("0.5")], "error 1690"),
+            (ModDecimal, &[decimal("-7.5"), decimal("2.00")], "-1.50"),
+            (ModDecimal, &[decimal("1"), decimal("0")], "NULL (warning 1365)"),
+            (UnaryMinusDecimal, &[decimal("0.0")], "0.0"),
+        ] {
+            assert_eq!(call(sig, field(SqlType::Double), args), expected, "{sig:?} {args:?}");
+        }
+    }
+
+    #[test]
+    fn results_beyond_their_type_fail() {
+        let long = |digits: usize, fraction: &str| decimal(&("9".repeat(digits) + fraction));
+        for (sig, args, expected) in [
+            (UnaryMinusInt, &[int(i64::MIN)][..], "error 1690"),
+            (PlusDecimal, &[long(81, ""), decimal("1")], "error 1690"),
+            (PlusDecimal, &[long(72, ""), decimal("0.0000000001")], "error 1265"),
+            (MultiplyDecimal, &[long(41, ""), long(41, ".5")], "error 1690"),
+            (DivideDecimal, &[long(81, ""), decimal("0.1")], "error 1690"),
+        ] {
+            assert_eq!(call(sig, signed(), args), expected, "{sig:?} {args:?}");
+        }
+    }
+
+    #[test]
+    fn settings_of_the_session_apply() {
+        assert_eq!(call(MinusInt, signed(), &[uint(1), uint(2)]), "-1");
+        let (mut cx, args) = (context(), [decimal("2"), decimal("3")]);
+        let wide_scale = FieldType { decimal: 11, ..field(SqlType::Decimal) };
+        assert_eq!(call_in(&mut cx, DivideDecimal, wide_scale, &args), "0.66666666600");
+        (cx.flags, cx.div_precision_increment) = (Flags::IN_UPDATE_OR_DELETE, 10);
+        assert_eq!(call_in(&mut cx, DivideDecimal, field(SqlType::Decimal), &args), "0.6666666667");
+        assert_eq!(call_in(&mut cx, IntDivideInt, signed(), &[int(1), int(0)]), "error 1365");
+    }
+}

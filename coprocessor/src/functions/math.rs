@@ -1,6 +1,6 @@
 //! Mathematical functions.
 //!
-//! Transcendental functions come from `libm`, so that all nodes agree. The last bit of a result may differ from TiDB's.
+//! The last digits of a trigonometric function, of `EXP` and of a fractional power may differ from TiDB's.
 
 use std::f64::consts::{LOG2_E, LOG10_E, PI};
 
@@ -37,7 +37,8 @@ pub(super) const FUNCTIONS: Table = &[
     (Sig::Log2, |call| logarithm(call, log2)),
     (Sig::Log10, |call| logarithm(call, |x| libm::log(x) * LOG10_E)),
     (Sig::Log2Args, |call| real_pair(call, log_to_base)),
-    (Sig::Exp, |call| fallible(call, |_, x| finite(libm::exp(x), "exp", &[x]))),
+    // `libm::exp(1.0)` is not the float nearest to e, and TiDB's result is.
+    (Sig::Exp, |call| fallible(call, |_, x| finite(x.exp(), "exp", &[x]))),
     (Sig::Pow, |call| real_pair(call, |_, x, y| finite(pow(x, y), "pow", &[x, y]))),
     (Sig::Sqrt, |call| real(call, f64::sqrt)),
     (Sig::Sin, |call| real(call, libm::sin)),
@@ -191,4 +192,88 @@ fn format_in_radix(value: i128, radix: u32) -> Str {
     text.extend((value < 0).then_some(b'-'));
     text.reverse();
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Sig::*;
+    use crate::expr::testing::{call, decimal, field, int, null, real, string, uint};
+    use crate::types::SqlType;
+
+    #[test]
+    fn signs_and_rounding() {
+        for (sig, args, expected) in [
+            (AbsInt, &[int(-3)][..], "3"),
+            (AbsInt, &[int(i64::MIN)], "error 1690"),
+            (AbsUInt, &[uint(3)], "3"),
+            (AbsReal, &[real(-0.5)], "0.5"),
+            (AbsDecimal, &[decimal("-0.50")], "0.50"),
+            (Sign, &[real(-0.5)], "-1"),
+            (Sign, &[real(0.0)], "0"),
+            (CeilIntToDec, &[uint(u64::MAX)], "18446744073709551615"),
+            (CeilDecToInt, &[decimal("1.01")], "2"),
+            (CeilDecToInt, &[decimal("-0.9")], "0"),
+            (CeilDecToDec, &[decimal("99999999999999999999.1")], "100000000000000000000"),
+            (CeilReal, &[real(1.5)], "2"),
+            (FloorIntToDec, &[int(-1)], "-1"),
+            (FloorDecToInt, &[decimal("-1.01")], "-2"),
+            (FloorDecToDec, &[decimal("-99999999999999999999.00")], "-99999999999999999999"),
+            (FloorReal, &[real(-1.5)], "-2"),
+            (RoundDec, &[decimal("-2.5")], "-3"),
+            (RoundReal, &[real(2.5)], "2"),
+        ] {
+            assert_eq!(call(sig, field(SqlType::Double), args), expected, "{sig:?} {args:?}");
+        }
+    }
+
+    #[test]
+    fn functions_of_reals() {
+        for (sig, args, expected) in [
+            (Log1Arg, &[real(10.0)][..], "2.302585092994046"),
+            (Log1Arg, &[real(0.0)], "NULL (warning 3020)"),
+            (Log2, &[real(1024.0)], "10"),
+            (Log2, &[real(10.0)], "3.321928094887362"),
+            (Log10, &[real(100.0)], "2"),
+            (Log10, &[real(1000.0)], "3"),
+            (Log2Args, &[real(2.0), real(8.0)], "3"),
+            (Log2Args, &[real(1.0), real(8.0)], "NULL (warning 3020)"),
+            (Exp, &[real(1.0)], "2.718281828459045"),
+            (Exp, &[real(710.0)], "error 1690"),
+            (Pow, &[real(1.1), real(-10.0)], "0.3855432894295315"),
+            (Pow, &[real(0.0), real(0.0)], "1"),
+            (Pow, &[real(-8.0), real(0.5)], "error 1690"),
+            (Pow, &[real(10.0), real(309.0)], "error 1690"),
+            (Sqrt, &[real(2.25)], "1.5"),
+            (Sqrt, &[real(-1.0)], "NULL"),
+            (Sin, &[real(1.0)], "0.8414709848078965"),
+            (Cos, &[real(0.0)], "1"),
+            (Cot, &[real(0.0)], "error 1690"),
+            (Asin, &[real(1.0)], "1.5707963267948966"),
+            (Acos, &[real(1.5)], "NULL"),
+            (Atan1Arg, &[real(1.0)], "0.7853981633974483"),
+            (Atan2Args, &[real(0.0), real(-1.0)], "3.141592653589793"),
+            (Radians, &[real(90.0)], "1.5707963267948966"),
+            (Degrees, &[real(1.0)], "57.29577951308232"),
+            (Pi, &[], "3.141592653589793"),
+            (RandWithSeedFirstGen, &[int(-7)], "0.4039386654309357"),
+            (RandWithSeedFirstGen, &[null()], "0.15522042769493574"),
+        ] {
+            assert_eq!(call(sig, field(SqlType::Double), args), expected, "{sig:?} {args:?}");
+        }
+    }
+
+    #[test]
+    fn conversions_between_bases() {
+        for (sig, args, expected) in [
+            (Conv, &[string(" zZ!"), int(36), int(2)][..], "10100001111"),
+            (Conv, &[string("-1"), int(10), int(16)], "FFFFFFFFFFFFFFFF"),
+            (Conv, &[string("ffffffffffffffff"), int(16), int(-10)], "-1"),
+            (Conv, &[string("ffffffffffffffff"), int(-16), int(10)], "9223372036854775807"),
+            (Conv, &[string("10000000000000000"), int(16), int(10)], "error 1690"),
+            (Conv, &[string("9"), int(8), int(10)], "0"),
+            (Conv, &[string("1"), int(i64::MIN), int(10)], "NULL"),
+        ] {
+            assert_eq!(call(sig, field(SqlType::Double), args), expected, "{sig:?} {args:?}");
+        }
+    }
 }

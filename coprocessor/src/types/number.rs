@@ -191,3 +191,53 @@ pub fn format_f64_compact(value: f64) -> String {
         _ => format_f64(value),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::expr::testing::context;
+
+    fn outcome<T>(convert: fn(&mut EvalContext, &[u8]) -> Result<T>, text: &str) -> (T, Vec<i32>) {
+        let mut cx = context();
+        let value = convert(&mut cx, text.as_bytes()).expect("a SELECT only warns");
+        (value, cx.warnings().iter().filter_map(Error::code).collect())
+    }
+
+    #[test]
+    fn a_float_is_the_longest_valid_prefix() {
+        for (text, value, warnings) in [
+            ("\u{a0}+1.5e1\n", 15.0, &[][..]),
+            ("5.", 5.0, &[]),
+            ("2e+\0x", 2.0, &[]),
+            ("2e+", 2.0, &[1292]),
+            ("inf", 0.0, &[1292]),
+            ("", 0.0, &[1292]),
+            ("-1e999", f64::MIN, &[1292]),
+        ] {
+            assert_eq!(outcome(str_to_f64, text), (value, warnings.to_vec()), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_integer_is_rounded_and_clamped() {
+        for (text, value, warnings) in [
+            ("-.5", -1, &[][..]),
+            ("1249e-2", 12, &[]),
+            ("5e-2", 0, &[]),
+            ("1.5e3x", 1500, &[1292]),
+            ("9223372036854775807.5", i64::MAX, &[1690]),
+            ("-1e99999999999999999999", i64::MIN, &[1690]),
+        ] {
+            assert_eq!(outcome(str_to_i64, text), (value, warnings.to_vec()), "{text}");
+        }
+        assert_eq!(outcome(str_to_u64, "-1"), (0, vec![1690]));
+        assert_eq!(outcome(str_to_decimal, "1.50x"), (Decimal::new(15, 1), vec![1265]));
+    }
+
+    #[test]
+    fn floats_have_an_exponent_only_in_messages() {
+        assert_eq!([1e21, -0.0, f64::INFINITY].map(format_f64), ["1000000000000000000000", "-0", "+Inf"]);
+        assert_eq!([1e21, 1.5e-7, 1e-4].map(format_f64_compact), ["1e+21", "1.5e-07", "0.0001"]);
+        assert_eq!(format_f32(0.1), "0.1");
+    }
+}

@@ -227,3 +227,94 @@ fn fit_digits(cx: &mut EvalContext, value: Decimal, precision: i32, scale: i32) 
     // A quotient that already has this scale keeps its display scale.
     Ok(if rounded.scale() == value.scale() { value } else { rounded })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::Sig::*;
+    use super::*;
+    use crate::expr::testing::{call, call_in, context, decimal, field, int, real, string, uint, unsigned};
+
+    fn signed() -> FieldType {
+        field(SqlType::LongLong)
+    }
+
+    fn double() -> FieldType {
+        field(SqlType::Double)
+    }
+
+    fn digits(flen: i32, decimal: i32) -> FieldType {
+        FieldType { flen, decimal, ..field(SqlType::Decimal) }
+    }
+
+    #[test]
+    fn casts_in_a_select() {
+        for (sig, result, args, expected) in [
+            (CastIntAsInt, unsigned(), &[int(-1)][..], "18446744073709551615"),
+            (CastIntAsReal, double(), &[int(-3)], "-3"),
+            (CastIntAsDecimal, digits(4, 2), &[int(-12)], "-12.00"),
+            (CastIntAsDecimal, digits(4, 2), &[uint(u64::MAX)], "99.99 (warning 1690)"),
+            (CastRealAsInt, signed(), &[real(2.5)], "2"),
+            (CastRealAsInt, signed(), &[real(-1e19)], "-9223372036854775808 (warning 1690)"),
+            (CastRealAsInt, unsigned(), &[real(-1.0)], "18446744073709551615 (warning 1690)"),
+            (CastRealAsInt, unsigned(), &[real(1e20)], "18446744073709551615 (warning 1690)"),
+            (CastRealAsReal, double(), &[real(-1.5)], "-1.5"),
+            (CastRealAsDecimal, digits(4, 2), &[real(1.005)], "1.01 (warning 1292)"),
+            (CastRealAsDecimal, digits(4, 2), &[real(-1e100)], "-99.99 (warning 1292) (warning 1690)"),
+            (CastDecimalAsInt, signed(), &[decimal("-2.5")], "-3"),
+            (CastDecimalAsInt, signed(), &[decimal("9223372036854775807.5")], "9223372036854775807 (warning 1292)"),
+            (CastDecimalAsInt, unsigned(), &[decimal("-0.4")], "0"),
+            (CastDecimalAsInt, unsigned(), &[decimal("-0.5")], "0 (warning 1292)"),
+            (CastDecimalAsReal, double(), &[decimal("-0.10")], "-0.1"),
+            (CastDecimalAsDecimal, digits(4, 2), &[decimal("1.500")], "1.50"),
+            (CastDecimalAsDecimal, digits(4, 2), &[decimal("99.995")], "99.99 (warning 1690)"),
+            (CastStringAsInt, signed(), &[string(" 1.9")], "1 (warning 1292)"),
+            (CastStringAsInt, signed(), &[string("")], "0 (warning 1292)"),
+            (CastStringAsInt, signed(), &[string("18446744073709551615")], "-1 (warning 8030)"),
+            (
+                CastStringAsInt,
+                signed(),
+                &[string("-9223372036854775809x")],
+                "-9223372036854775808 (warning 1292) (warning 1292)",
+            ),
+            (CastStringAsInt, unsigned(), &[string("-1")], "18446744073709551615 (warning 8031)"),
+            (CastStringAsReal, double(), &[string("-.5e1x")], "-5 (warning 1292)"),
+            (CastStringAsReal, double(), &[string(" ")], "0"),
+            (CastStringAsDecimal, digits(4, 2), &[string("1.5e1")], "15.00"),
+            (CastStringAsDecimal, digits(4, 2), &[string("8x")], "8.00 (warning 1292)"),
+            (CastStringAsDecimal, digits(4, 2), &[string("1e99")], "99.99 (warning 1690) (warning 1690)"),
+        ] {
+            assert_eq!(call(sig, result, args), expected, "{sig:?} {args:?}");
+        }
+    }
+
+    #[test]
+    fn a_strict_statement_fails_and_an_insert_clips() {
+        let mut cx = context();
+        cx.flags = Flags::IN_INSERT;
+        assert_eq!(call_in(&mut cx, CastStringAsInt, signed(), &[string("1x")]), "error 1292");
+        assert_eq!(call_in(&mut cx, CastStringAsInt, signed(), &[string("99999999999999999999")]), "error 1690");
+        assert_eq!(call_in(&mut cx, CastIntAsDecimal, digits(2, 0), &[int(100)]), "error 1690");
+        cx.flags.0 |= Flags::IGNORE_TRUNCATE.0;
+        assert_eq!(call_in(&mut cx, CastRealAsInt, unsigned(), &[real(-1.0)]), "0");
+    }
+
+    #[test]
+    fn a_string_must_fit_the_real_type() {
+        let bounded = || FieldType { flen: 4, decimal: 1, ..double() };
+        assert_eq!(call(CastStringAsReal, bounded(), &[string("12.34")]), "12.3");
+        assert_eq!(call(CastStringAsReal, bounded(), &[string("1000")]), "error 1690");
+        assert_eq!(call(CastStringAsReal, field(SqlType::Float), &[string("1e39")]), "error 1690");
+    }
+
+    #[test]
+    fn any_precision_and_scale_give_a_bounded_result() {
+        assert_eq!(call(CastIntAsDecimal, digits(1, 2), &[int(1)]), "error 1427");
+        let lengths = [i32::MIN, -1, 0, 1, 31, 80, 81, 82, 255, 256, i32::MAX];
+        for (flen, scale) in lengths.into_iter().flat_map(|flen| lengths.map(|scale| (flen, scale))) {
+            for text in ["-12.5", "1e80", "1e-80"] {
+                assert!(call(CastStringAsDecimal, digits(flen, scale), &[string(text)]).len() < 120);
+                assert!(!call(CastStringAsReal, digits(flen, scale), &[string(text)]).contains("NaN"));
+            }
+        }
+    }
+}

@@ -75,11 +75,17 @@ impl Decimal {
         let room = room_after(self.reserved_int_digits() + other.reserved_int_digits())?;
         let (short, long) = if padded(self.scale) <= padded(other.scale) { (self, other) } else { (other, self) };
         let excess_words = (padded(short.scale) + padded(long.scale)).saturating_sub(room) / WORD_DIGITS;
-        let short_kept = padded(short.scale).saturating_sub(excess_words / 2 * WORD_DIGITS);
-        let (short_scale, long_scale) = (short.scale.min(short_kept), long.scale.min(room.saturating_sub(short_kept)));
-        let product = rescale(short.wide(), short.scale, short_scale) * rescale(long.wide(), long.scale, long_scale);
+        let product = short.without_last_words(excess_words / 2) * long.without_last_words(excess_words.div_ceil(2));
         let scale = (self.scale + other.scale).min(PRODUCT_SCALE_MAX).min(room);
-        Some(Decimal::from_wide(rescale(product, short_scale + long_scale, scale), scale, display_scale))
+        Some(Decimal::from_wide(rescale(product, self.scale + other.scale, scale), scale, display_scale))
+    }
+
+    /// Returns the coefficient with zeros in its last `count` words, even if these stand before the point.
+    fn without_last_words(&self, count: u8) -> Wide {
+        match (count * WORD_DIGITS).saturating_sub(padded(self.scale) - self.scale) {
+            0 => self.wide(),
+            digits => self.wide() / power(digits) * power(digits),
+        }
     }
 
     /// Divides, or returns `None` if `divisor` is zero. The quotient displays `increment` more digits than the dividend.
