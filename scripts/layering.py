@@ -18,6 +18,7 @@ ALLOWED: dict[str, set[str]] = {
     "proto": {"base"},
     "executor": {"base"},
     "net": {"base", "proto", "executor"},
+    "diagnostics": {"proto", "executor"},
     "raftstore": {"base", "proto", "raft-proto"},
     "mvcc": {"base", "proto"},
     "coprocessor": {"base", "proto", "mvcc"},
@@ -26,8 +27,20 @@ ALLOWED: dict[str, set[str]] = {
     "pd-client": {"base", "proto", "executor", "net"},
     "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "engine", "raftlog"},
     "service": {"base", "proto", "executor", "net", "mvcc", "coprocessor", "engine", "shard"},
-    "server": {"base", "proto", "executor", "net", "mvcc", "engine", "raftlog", "pd-client", "shard", "service"},
-    "pd": {"base", "proto", "executor", "net", "raftstore"},
+    "server": {
+        "base",
+        "proto",
+        "executor",
+        "net",
+        "diagnostics",
+        "mvcc",
+        "engine",
+        "raftlog",
+        "pd-client",
+        "shard",
+        "service",
+    },
+    "pd": {"base", "proto", "executor", "net", "diagnostics", "raftstore"},
 }
 # Third-party crates that only these crates may import, except as dev-dependencies.
 OWNERS = {

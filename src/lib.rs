@@ -5,6 +5,7 @@ pub mod cli;
 pub mod config;
 pub mod ctl;
 pub mod engine;
+pub mod logging;
 #[cfg(test)]
 mod reference;
 pub mod security;

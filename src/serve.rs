@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow};
 use basalt::cli::ServeArgs;
-use basalt::config::{Config, FAULT_LABEL, Machine, Sizing};
+use basalt::config::{Config, FAULT_LABEL, LiveConfig, Machine, Sizing};
 use basalt::engine::RocksSource;
+use basalt::logging::LogFilter;
 use server::{DEFAULT_MAILBOX_CAPACITY, Node, NodeConfig, NodeIdent, NodeReady, run_core};
 
-pub(crate) fn run(args: ServeArgs) -> Result<()> {
+pub(crate) fn run(args: ServeArgs, log_filter: LogFilter) -> Result<()> {
     if args.die_with_parent {
         executor::die_with_parent()?;
     }
@@ -46,7 +47,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
         server: net::ServerConfig { tls: config.tls().load()?, ..sizing.server.clone() },
         region_heartbeat: config.pd_heartbeat,
         store_heartbeat: config.pd_store_heartbeat,
-        config_json: config.to_json(&sizing),
+        source: Some(Arc::new(LiveConfig::new(config.clone(), sizing.clone(), log_filter))),
         memory_budget: sizing.budget.clone(),
         balance: Default::default(),
         seed: 0,

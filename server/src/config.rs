@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use crate::balance::BalanceConfig;
 use pd_client::PdOptions;
@@ -32,6 +33,7 @@ pub struct NodeConfig {
     /// Whether the node only joins an existing cluster and never bootstraps one.
     pub join_only: bool,
     pub data_dir: PathBuf,
+    /// The initial limits, which [`ConfigSource::update`] can replace.
     pub disk: DiskConfig,
     pub cores: usize,
     /// The capacity of a core's mailbox. When it is full, Raft messages are dropped, requests are rejected, and other
@@ -50,8 +52,8 @@ pub struct NodeConfig {
     pub region_heartbeat: std::time::Duration,
     /// The interval of store heartbeats (`raftstore.pd-store-heartbeat-tick-interval`).
     pub store_heartbeat: std::time::Duration,
-    /// The document that the status port serves at `/config`.
-    pub config_json: String,
+    /// Serves `/config` on the status port. Without it, that path does not exist.
+    pub source: Option<Arc<dyn ConfigSource>>,
     /// The memory budget, for `/metrics`.
     pub memory_budget: MemoryBudget,
     /// Settings of load balancing between cores.
@@ -65,6 +67,14 @@ impl NodeConfig {
     pub(crate) fn channel_config(&self) -> net::ChannelConfig {
         net::ChannelConfig { tls: self.server.tls.clone(), ..Default::default() }
     }
+}
+
+/// The configuration as an operator sees it, by key.
+pub trait ConfigSource: std::fmt::Debug + Send + Sync {
+    /// Returns the effective configuration as JSON.
+    fn document(&self) -> String;
+    /// Sets all of these dotted keys or none. Returns the disk limits from now on, or the reason for the refusal.
+    fn update(&self, changes: &serde_json::Map<String, serde_json::Value>) -> Result<DiskConfig, String>;
 }
 
 /// The memory that a node may use, and how it is divided.

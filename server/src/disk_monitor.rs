@@ -52,10 +52,10 @@ impl DiskConfig {
 
 /// Returns the space to keep free. Up to a tenth of `capacity`, the default covers twice the replay caps of all shards:
 /// one flush of each shard, and the compaction of its output.
-fn reserve(config: &NodeConfig, capacity: u64) -> u64 {
+fn reserve(config: &NodeConfig, limits: DiskConfig, capacity: u64) -> u64 {
     let flushes = 2 * config.cores.max(1) as u64 * config.shard.replay_cap_bytes;
     let default_bytes = RESERVE_BYTES.min(capacity / 20).max(flushes.min(capacity / 10));
-    config.disk.reserve_bytes.unwrap_or(default_bytes)
+    limits.reserve_bytes.unwrap_or(default_bytes)
 }
 
 fn reserve_file(config: &NodeConfig) -> PathBuf {
@@ -73,7 +73,7 @@ async fn query_space(config: &NodeConfig) -> Option<Space> {
 /// Deletes the reserve file if the disk is too full to open the shards.
 pub(crate) async fn free_space_for_startup(config: &NodeConfig) {
     let Some(disk) = query_space(config).await else { return };
-    if disk.available < reserve(config, disk.capacity) / 8 {
+    if disk.available < reserve(config, config.disk, disk.capacity) / 8 {
         remove_reserve_file(config).await;
     }
 }
@@ -101,7 +101,7 @@ async fn create_reserve_file(config: &NodeConfig, bytes: u64) -> bool {
 /// Returns the store's capacity and free space, as reported to PD.
 pub(crate) async fn space(node: &Node, coordinator: &Coordinator) -> Space {
     let used = coordinator.host().map_or(0, |host| host.node.resources.storage.file_bytes());
-    query_space(&node.config).await.map_or(Space::default(), |disk| node.config.disk.limit(disk, used))
+    query_space(&node.config).await.map_or(Space::default(), |disk| node.disk_limits().limit(disk, used))
 }
 
 /// Polls the disk, and publishes changes of its usage level to all cores and to PD.
@@ -111,8 +111,10 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let mut has_reserve = false;
     loop {
         let space = space(&node, &coordinator).await;
-        let (reserve, before) = (reserve(config, space.capacity), disk.usage());
-        if space.capacity > 0 && reserve > 0 {
+        let (reserve, before) = (reserve(config, *node.disk_limits(), space.capacity), disk.usage());
+        if reserve == 0 && space.capacity > 0 {
+            disk.set(DiskUsage::Normal);
+        } else if space.capacity > 0 {
             let unflushed = disk.unflushed_bytes();
             let usage = DiskUsage::of(space.available.saturating_sub(unflushed), reserve, before);
             disk.set(usage);

@@ -39,6 +39,7 @@ pub(crate) fn start(
     let deadlock = DeadlockService::new(Rc::new(DeadlockHandle(host.clone())));
     let tikv = Forwarding::new(service.clone(), node.config.channel_config());
     let router = net::Router::new().add(Rc::new(tikv)).add(Rc::new(deadlock)).add(health.service());
+    let router = router.add(diagnostics::service(&node.config.data_dir));
     let metrics = Rc::new(net::NetMetrics::default());
     let server = Rc::new(net::Server::new(Rc::new(router), None, node.config.server.clone(), metrics.clone()));
     let (handler_host, coordinator) = (host.clone(), coordinator.cloned());

@@ -35,7 +35,7 @@ mod shutdown;
 mod status;
 
 pub use balance::{BalanceConfig, BalancePolicy, MigrationPlan};
-pub use config::{DEFAULT_MAILBOX_CAPACITY, MemoryBudget, NodeConfig};
+pub use config::{ConfigSource, DEFAULT_MAILBOX_CAPACITY, MemoryBudget, NodeConfig};
 pub use core_main::run_core;
 pub use disk_monitor::DiskConfig;
 pub use error::NodeError;

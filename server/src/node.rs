@@ -20,7 +20,7 @@ use engine::Engine;
 use executor::{MailboxReceiver, MailboxSender};
 use shard::{Claim, CoreMessage, NodeShared, Tombstones};
 
-use crate::{NodeConfig, NodeIdent};
+use crate::{DiskConfig, NodeConfig, NodeIdent};
 
 /// Opens the storage engines of a node's shards.
 pub trait EngineSource: Send + Sync + 'static {
@@ -90,6 +90,7 @@ pub struct Node {
     pub(crate) from_cores: Mutex<Option<MailboxReceiver<FromCore>>>,
     pub(crate) on_ready: Box<dyn Fn(NodeReady) + Send + Sync>,
     failure: Mutex<Option<String>>,
+    disk_limits: Mutex<DiskConfig>,
     pub(crate) connections: Vec<net::ConnectionCounter>,
 }
 
@@ -109,6 +110,7 @@ impl Node {
         let receivers = mailbox_receivers.into_iter().zip(command_receivers);
         let starts = receivers.map(|(mailbox, commands)| Some(CoreStart { commands, mailbox })).collect();
         Arc::new(Node {
+            disk_limits: Mutex::new(config.disk),
             config,
             source,
             io,
@@ -126,6 +128,11 @@ impl Node {
     /// Returns the error that stopped the node, if any.
     pub fn failure(&self) -> Option<String> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Locks the current limits on disk usage.
+    pub(crate) fn disk_limits(&self) -> std::sync::MutexGuard<'_, DiskConfig> {
+        self.disk_limits.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn fail(&self, reason: String) {

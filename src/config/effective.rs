@@ -8,7 +8,7 @@ use super::{Config, FAULT_LABEL, Sizing};
 
 impl Config {
     /// Returns the JSON document that PD, TiDB and client tests read from the status port.
-    pub fn to_json(&self, sizing: &Sizing) -> String {
+    pub(super) fn to_json(&self, sizing: &Sizing) -> Value {
         let values = json!(Config {
             memory_limit: Some(sizing.budget.total_bytes),
             background_jobs: Some(sizing.background_jobs),
@@ -24,8 +24,9 @@ impl Config {
         let mut document = json!({
             "storage": { "engine": "raft-kv" },
             "coprocessor": { "enable-region-bucket": false, "region-bucket-size": "50MiB" },
+            "import": { "num-threads": sizing.cores },
         });
-        for key in KEYS.iter().filter(|key| key.is_reported) {
+        for key in KEYS.iter().filter(|key| key.is_reported && !values[key.name].is_null()) {
             let slot = key.name.split('.').fold(&mut document, |section, name| &mut section[name]);
             *slot = values[key.name].clone();
         }
@@ -34,6 +35,6 @@ impl Config {
         if let Some(fault) = executor::LogFault::injected() {
             document["basalt"][FAULT_LABEL] = fault.into();
         }
-        document.to_string()
+        document
     }
 }

@@ -96,7 +96,7 @@ keys! {
     /// Free disk space below which client writes get `DiskFull`; at most 1024 TiB, or 0 for no reserve.
     /// Default: 5 GiB or 5% of the capacity, whichever is less; at least twice `basalt.replay-cap` per core, up to 10%
     /// of the capacity.
-    #[key("storage.reserve-space", "size", unreported)]
+    #[key("storage.reserve-space", "size")]
     reserve_space: Option<u64> = None,
     /// Cache of uncompressed SST blocks, shared by all cores. 0 selects the default. Default: 40% of the memory budget.
     #[key("storage.block-cache.capacity", "size_or_auto")]
@@ -116,7 +116,7 @@ keys! {
     hard_pending_bytes: u64 = MaintenanceConfig::default().hard_pending_bytes,
 
     /// Disk space that SSTs and Raft logs may use. 0 means the whole disk.
-    #[key("raftstore.capacity", "size", unreported)]
+    #[key("raftstore.capacity", "size")]
     capacity: u64 = 0,
     /// Largest write; not 0. Values above 128 MiB are clamped with a warning. Upgrade all nodes before writing 16 MiB
     /// or more at once.

@@ -125,7 +125,7 @@ impl Loader {
     }
 
     /// Merges one value. Returns false if `key` is not a declared key.
-    fn merge_key(&mut self, key: &str, value: &Value) -> Result<bool> {
+    pub(super) fn merge_key(&mut self, key: &str, value: &Value) -> Result<bool> {
         if KEYS.iter().all(|known| known.name != key) {
             security::check_undeclared(key, value)?;
             return Ok(false);

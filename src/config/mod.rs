@@ -7,6 +7,7 @@ mod effective;
 pub(crate) mod keys;
 pub(crate) mod load;
 mod machine;
+mod online;
 mod security;
 mod sizing;
 #[cfg(test)]
@@ -19,6 +20,7 @@ use shard::{ApiMode, SnapshotConfig};
 
 pub use keys::Config;
 pub use machine::Machine;
+pub use online::LiveConfig;
 pub use sizing::Sizing;
 pub use values::{GrpcCompression, LogSyncMode, SstCompression};
 

@@ -363,8 +363,9 @@ fn quoted_keys_may_contain_dots() {
 #[test]
 fn the_effective_configuration_has_tikv_sections_and_derived_values() {
     let (config, _) = load("storage.api-version = 2\nraftstore.raft-entry-max-size = '1GiB'").expect("valid");
-    let document: serde_json::Value = config.to_json(&sized(&config)).parse().expect("JSON");
+    let document = config.to_json(&sized(&config));
     let raftstore = json!({
+        "capacity": "0MiB",
         "raft-entry-max-size": "128MiB",
         "region-compact-check-interval": "10000ms",
         "region-split-check-diff": "16MiB",
@@ -377,10 +378,40 @@ fn the_effective_configuration_has_tikv_sections_and_derived_values() {
         ("/storage/flow-control/l0-files-threshold", json!(20)),
         ("/pessimistic-txn/in-memory-instance-size-limit", json!("102400KiB")),
         ("/security/encryption", json!({ "data-encryption-method": "plaintext" })),
+        ("/coprocessor/region-split-size", json!("256MiB")),
+        ("/coprocessor/region-split-keys", json!(2_560_000)),
+        ("/import/num-threads", json!(sized(&config).cores)),
         ("/basalt/block-size", json!("16384B")),
         ("/basalt/log-sync", json!("auto")),
     ] {
         assert_eq!(document.pointer(pointer), Some(&expected), "{pointer}");
     }
     assert!(!document.to_string().contains("null"), "{document}");
+}
+
+#[test]
+fn a_change_at_run_time_applies_all_keys_or_none() {
+    use server::ConfigSource as _;
+    let (_layer, log) = crate::logging::LogFilter::new(tracing_subscriber::EnvFilter::new("info"));
+    let live = LiveConfig::new(Config::default(), sized(&Config::default()), log);
+    let update = |changes: serde_json::Value| live.update(changes.as_object().expect("an object"));
+    let before = live.document();
+    for (key, value, reason) in [
+        ("storage.api-version", json!(2), "cannot be changed at run time"),
+        ("raftstore.capacity", json!("lots"), "invalid raftstore.capacity"),
+        ("raftstore.capacity", json!(null), "invalid raftstore.capacity"),
+        ("storage.reserve-space", json!("2048TiB"), "at most 1024TiB"),
+        ("log.level", json!("loud"), "invalid log.level"),
+    ] {
+        let mut changes = json!({ "log.level": "debug", "raftstore.capacity": "1GiB" });
+        changes[key] = value;
+        let error = update(changes).expect_err(reason);
+        assert!(error.contains(reason), "{error}");
+        assert_eq!(live.document(), before);
+    }
+    update(json!({ "log.level": "WARN", "raftstore.capacity": "1GiB" })).expect("applied");
+    let limits = server::DiskConfig { capacity_bytes: 1 << 30, reserve_bytes: Some(1 << 20) };
+    assert_eq!(update(json!({ "storage.reserve-space": 1 << 20 })), Ok(limits));
+    let document: serde_json::Value = live.document().parse().expect("JSON");
+    assert_eq!([&document["log"]["level"], &document["storage"]["reserve-space"]], ["warn", "1MiB"]);
 }

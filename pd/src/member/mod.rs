@@ -132,6 +132,7 @@ impl Member {
             .add(Rc::new(ClusterService::new(Rc::clone(&etcd))))
             .add(Rc::new(MaintenanceService::new(etcd)))
             .add(Rc::new(MembersService::new(members)))
+            .add(diagnostics::service(&self.config.data_dir))
     }
 
     pub(crate) fn own_id(&self) -> u64 {

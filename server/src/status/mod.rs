@@ -13,7 +13,7 @@ use proto::rpc::LocalFuture;
 use shard::{CoreHost, ShardDescription, ShardMessage, reply};
 
 use crate::config::ANNOUNCED_VERSION;
-use crate::{Node, NodeIdent};
+use crate::{ConfigSource, Node, NodeIdent};
 use page::page;
 
 pub(crate) use metrics::core_metrics;
@@ -74,6 +74,9 @@ impl HttpHandler for Status {
     fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
         let status = self.clone();
         Box::pin(async move {
+            if let Some(source) = status.node.config.source.as_deref().filter(|_| request.path == "/config") {
+                return status.config(source, &request);
+            }
             if request.method != "GET" {
                 return HttpResponse::text(405, "only GET is supported\n");
             }
@@ -83,7 +86,6 @@ impl HttpHandler for Status {
                 "/region" => status.region(&request.query).await,
                 "/status" => HttpResponse::json(200, to_json(&status.report().await)),
                 "/ready" => HttpResponse::text(200, fault_notice().unwrap_or_default()),
-                "/config" => HttpResponse::json(200, status.node.config.config_json.clone()),
                 "/engine_type" => HttpResponse::text(200, "raft-kv"),
                 "/" => HttpResponse::html(page(&status.report().await)),
                 _ => HttpResponse::text(
@@ -134,6 +136,24 @@ impl Status {
             engine_type: "raft-kv".into(),
             injected_fault: LogFault::injected(),
             shards,
+        }
+    }
+
+    /// Handles `/config`: `GET` shows the configuration, and `POST` sets the dotted keys of a JSON object.
+    fn config(&self, source: &dyn ConfigSource, request: &HttpRequest) -> HttpResponse {
+        let update = || {
+            if request.query.split('&').any(|part| part == "persist=true") {
+                return Err("a change cannot be persisted; edit the configuration file instead".to_owned());
+            }
+            let changes = serde_json::from_slice(&request.body);
+            let limits = source.update(&changes.map_err(|error| format!("the body is not a JSON object: {error}"))?)?;
+            *self.node.disk_limits() = limits;
+            Ok(HttpResponse::text(200, ""))
+        };
+        match request.method.as_str() {
+            "GET" => HttpResponse::json(200, source.document()),
+            "POST" => update().unwrap_or_else(|reason| HttpResponse::text(400, format!("{reason}\n"))),
+            _ => HttpResponse::text(405, "only GET and POST are supported\n"),
         }
     }
 

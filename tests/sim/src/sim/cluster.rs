@@ -637,7 +637,7 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
         server: net::ServerConfig::default(),
         region_heartbeat: Duration::from_secs(5),
         store_heartbeat: Duration::from_secs(10),
-        config_json: "{}".into(),
+        source: None,
         memory_budget: Default::default(),
         balance: Default::default(),
         seed: 0,

@@ -169,7 +169,7 @@ fn config(cores: usize) -> NodeConfig {
         server: net::ServerConfig::default(),
         region_heartbeat: HOUR,
         store_heartbeat: HOUR,
-        config_json: "{}".into(),
+        source: None,
         memory_budget: Default::default(),
         balance: Default::default(),
         seed: 1,

@@ -235,3 +235,20 @@ fn node_without_space_to_flush_stays_up_and_restarts() {
     (0..3).for_each(|number| cluster.kill(number));
     drop(cluster);
 }
+
+#[test]
+fn disk_limits_change_at_run_time() {
+    use basalt_wire::{certificates::shared, http};
+    let cluster = Cluster::replicated(1, 1, CONFIG);
+    let set = |changes| http::send(&cluster.nodes[0].status, shared(), &http::post("/config", &changes));
+    block_on(async {
+        let clients = Clients::connect(&cluster).await;
+        until_accepted(&clients, "before").await;
+        set(serde_json::json!({ "raftstore.capacity": "64MiB" })).expect_ok("a capacity below the reserve");
+        until_rejected(&clients, DiskFullOpt::NotAllowedOnFull).await;
+        assert!(!set(serde_json::json!({ "raftstore.capacity": 0, "storage.api-version": 2 })).is_ok());
+        assert_eq!(cluster.status(0, "/config").expect("the settings")["raftstore"]["capacity"], "64MiB");
+        set(serde_json::json!({ "storage.reserve-space": 0 })).expect_ok("no reserve");
+        until_accepted(&clients, "after").await;
+    });
+}
