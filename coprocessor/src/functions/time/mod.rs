@@ -4,6 +4,8 @@
 
 mod format;
 #[cfg(test)]
+pub(super) mod testing;
+#[cfg(test)]
 mod tests;
 
 use proto::tipb::ScalarFuncSig as Sig;
