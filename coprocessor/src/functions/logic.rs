@@ -134,3 +134,40 @@ impl Truth for Json {
         value.is_true()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::expr::testing::{call, decimal, int, null, real, string, unsigned};
+
+    #[test]
+    fn operators_match_tidb() {
+        let cases = [
+            (Sig::LogicalAnd, vec![null(), int(0)], "0"),
+            (Sig::LogicalOr, vec![null(), int(-3)], "1"),
+            (Sig::LogicalXor, vec![int(2), int(4)], "0"),
+            (Sig::LogicalXor, vec![int(2), null()], "NULL"),
+            (Sig::UnaryNotReal, vec![real(0.1)], "0"),
+            (Sig::UnaryNotDecimal, vec![decimal("0.00")], "1"),
+            (Sig::UnaryNotInt, vec![null()], "NULL"),
+            (Sig::IntIsTrue, vec![null()], "0"),
+            (Sig::IntIsTrueWithNull, vec![null()], "NULL"),
+            (Sig::DecimalIsTrueWithNull, vec![decimal("0.01")], "1"),
+            (Sig::RealIsFalse, vec![real(-0.0)], "1"),
+            (Sig::RealIsFalse, vec![null()], "0"),
+            (Sig::StringIsNull, vec![string("")], "0"),
+            (Sig::TimeIsNull, vec![null()], "1"),
+            (Sig::BitAndSig, vec![int(-1), int(6)], "6"),
+            (Sig::BitOrSig, vec![int(3), int(6)], "7"),
+            (Sig::BitXorSig, vec![int(3), int(6)], "5"),
+            (Sig::BitNegSig, vec![int(0)], "18446744073709551615"),
+            (Sig::LeftShift, vec![int(3), int(63)], "9223372036854775808"),
+            (Sig::LeftShift, vec![int(1), int(64)], "0"),
+            (Sig::RightShift, vec![int(-1), int(63)], "1"),
+            (Sig::RightShift, vec![int(-1), int(-1)], "0"),
+        ];
+        for (sig, args, expected) in cases {
+            assert_eq!(call(sig, unsigned(), &args), expected, "{sig:?} {args:?}");
+        }
+    }
+}

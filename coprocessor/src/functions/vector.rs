@@ -1,6 +1,6 @@
 //! Vector functions and casts. Distances are summed in single precision and in order, as in TiDB.
 
-use super::cast::string::fit_string;
+use super::cast::fit_unpadded;
 use super::{Sig, Table};
 use crate::expr::{Call, Expr};
 use crate::types::{Str, Vector, VectorRef};
@@ -50,7 +50,7 @@ fn l2_norm(vector: VectorRef<'_>) -> f64 {
 
 fn cast_as_string(call: Call) -> Result<Expr> {
     let field = call.field.clone();
-    call.unary::<Vector, Str>(move |cx, vector| fit_string(cx, vector.to_string().into_bytes(), &field))
+    call.unary::<Vector, Str>(move |cx, vector| fit_unpadded(cx, vector.to_string(), &field))
 }
 
 fn cast_as_vector(call: Call) -> Result<Expr> {
@@ -61,4 +61,51 @@ fn cast_as_vector(call: Call) -> Result<Expr> {
         }
         _ => Ok(Some(vector.into())),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::column::Value;
+    use crate::expr::testing::{call, field};
+    use crate::types::{FieldType, SqlType};
+
+    fn encode(elements: &[f32]) -> Vec<u8> {
+        (elements.len() as u32).to_le_bytes().into_iter().chain(elements.iter().flat_map(|x| x.to_le_bytes())).collect()
+    }
+
+    #[test]
+    fn functions_match_tidb() {
+        let (a, b): (&[f32], &[f32]) = (&[1.0, 2.0, 3.0], &[4.0, -5.0, 0.1]);
+        let cases: [(Sig, i32, &[&[f32]], &str); 15] = [
+            (Sig::VecDimsSig, -1, &[a], "3"),
+            (Sig::VecAsTextSig, -1, &[b], "[4,-5,0.1]"),
+            (Sig::VecL2NormSig, -1, &[b], "6.403905058657414"),
+            (Sig::VecL1DistanceSig, -1, &[a, b], "12.899999618530273"),
+            (Sig::VecL2DistanceSig, -1, &[a, b], "8.149233317442162"),
+            (Sig::VecL2DistanceSig, -1, &[a, &[]], "error 1105"),
+            (Sig::VecNegativeInnerProductSig, -1, &[a, b], "5.699999809265137"),
+            (Sig::VecCosineDistanceSig, -1, &[a, b], "1.2378843916565665"),
+            (Sig::VecCosineDistanceSig, -1, &[a, &[0.0; 3]], "NULL"),
+            (Sig::CastVectorFloat32AsString, 20, &[a], "[1,2,3]"),
+            (Sig::CastVectorFloat32AsVectorFloat32, 3, &[a], "[1,2,3]"),
+            (Sig::CastVectorFloat32AsVectorFloat32, 2, &[a], "error 1105"),
+            (Sig::LtVectorFloat32, -1, &[&[1.0, 2.0], a], "1"),
+            (Sig::GtVectorFloat32, -1, &[&[1.5], a], "1"),
+            (Sig::EqVectorFloat32, -1, &[&[0.0], &[-0.0]], "1"),
+        ];
+        for (sig, flen, vectors, expected) in cases {
+            let encoded: Vec<_> = vectors.iter().map(|elements| encode(elements)).collect();
+            let decode = |mut bytes| Value::Vector(VectorRef::decode(&mut bytes).expect("a vector"));
+            let args: Vec<_> = encoded.iter().map(|bytes| (field(SqlType::Vector), decode(&bytes[..]))).collect();
+            assert_eq!(call(sig, FieldType { flen, ..field(SqlType::String) }, &args), expected, "{sig:?}");
+        }
+    }
+
+    #[test]
+    fn truncated_vectors_are_refused() {
+        let bytes = encode(&[1.0, 2.0]);
+        assert!((0..bytes.len()).all(|len| VectorRef::decode(&mut &bytes[..len]).is_err()));
+        assert!(VectorRef::decode(&mut &[0xff; 12][..]).is_err());
+    }
 }

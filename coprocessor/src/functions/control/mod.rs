@@ -74,73 +74,82 @@ fn coalesce_with_fsp<T: Scalar>(call: Call) -> Result<Expr> {
 
 fn first_true(cx: &mut EvalContext, args: &[Expr], input: Input<'_>) -> Result<Column> {
     let mut choice = Choice::new(args, input.len());
-    let (mut pending, mut buffer) = (all_rows(input), Vec::new());
     for branch in args.chunks(2) {
-        let rows = match branch {
-            _ if pending.is_empty() => break,
-            [condition, _] => split_true(&condition.eval(cx, input.select(&pending, &mut buffer))?, &pending),
-            _ => (pending, Vec::new()),
-        };
-        pending = rows.1;
-        if let Some(result) = branch.last().filter(|_| !rows.0.is_empty()) {
-            choice.fill(&result.eval(cx, input.select(&rows.0, &mut buffer))?, &rows.0)?;
+        match branch {
+            [condition, _] => choice.choose(cx, condition, input)?,
+            _ => choice.chosen = std::mem::take(&mut choice.pending),
         }
+        choice.fill(cx, &branch[branch.len() - 1], input)?;
     }
-    Ok(choice.finish())
+    Ok(choice.values.gather(&choice.positions))
 }
 
 fn first_not_null(cx: &mut EvalContext, args: &[Expr], input: Input<'_>) -> Result<Column> {
     let mut choice = Choice::new(args, input.len());
-    let (mut pending, mut buffer) = (all_rows(input), Vec::new());
+    choice.chosen = std::mem::take(&mut choice.pending);
     for arg in args {
-        if pending.is_empty() {
-            break;
-        }
-        choice.fill(&arg.eval(cx, input.select(&pending, &mut buffer))?, &pending)?;
-        pending.retain(|row| choice.positions[*row as usize] == 0);
+        choice.fill(cx, arg, input)?;
+        choice.chosen.retain(|row| choice.positions[*row as usize] == 0);
     }
-    Ok(choice.finish())
+    Ok(choice.values.gather(&choice.positions))
 }
 
-fn all_rows(input: Input<'_>) -> Vec<u32> {
-    (0..input.len() as u32).collect()
-}
-
-/// Returns the rows whose condition is true, and the others.
-#[inline(never)]
-fn split_true(conditions: &Operand<'_>, rows: &[u32]) -> (Vec<u32>, Vec<u32>) {
-    let conditions = conditions.reader::<i64>();
-    let (mut chosen, mut others) = (Vec::with_capacity(rows.len()), Vec::with_capacity(rows.len()));
-    for (position, row) in rows.iter().enumerate() {
-        let target = if conditions(position).unwrap_or(0) != 0 { &mut chosen } else { &mut others };
-        target.push(*row);
-    }
-    (chosen, others)
-}
-
-/// A result that is filled in out of order. Its methods are not inlined, so that the frames of nested expressions stay
-/// small.
+/// A result that is filled in out of order. It is boxed, and its loops are not inlined, so that the frames of nested
+/// expressions stay small.
 struct Choice {
-    /// NULL, and then the values in the order of their arrival.
+    /// The rows for which no condition has been true.
+    pending: Vec<u32>,
+    /// The rows that get their results from the next operand.
+    chosen: Vec<u32>,
+    /// NULL, and then the results in the order of their arrival.
     values: Column,
+    filled: u32,
     /// The position in `values` of each row's result.
     positions: Vec<u32>,
-    filled: u32,
 }
 
 impl Choice {
     #[inline(never)]
-    fn new(args: &[Expr], len: usize) -> Choice {
+    fn new(args: &[Expr], len: usize) -> Box<Choice> {
         let mut values = Column::new(args.last().expect("the call has arguments").eval_type(), len + 1);
         values.push(Value::Null);
-        Choice { values, positions: vec![0; len], filled: 0 }
+        let pending = (0..len as u32).collect();
+        Box::new(Choice { pending, chosen: Vec::new(), values, filled: 0, positions: vec![0; len] })
     }
 
-    /// Sets the results of `rows`, except where `operand` is NULL.
+    /// Chooses the pending rows for which `condition` is true.
+    fn choose(&mut self, cx: &mut EvalContext, condition: &Expr, input: Input<'_>) -> Result<()> {
+        self.chosen.clear();
+        if !self.pending.is_empty() {
+            let (rows, mut buffer) = (std::mem::take(&mut self.pending), Vec::new());
+            self.split(&condition.eval(cx, input.select(&rows, &mut buffer))?, &rows);
+        }
+        Ok(())
+    }
+
     #[inline(never)]
-    fn fill(&mut self, operand: &Operand<'_>, rows: &[u32]) -> Result<()> {
+    fn split(&mut self, conditions: &Operand<'_>, rows: &[u32]) {
+        let conditions = conditions.reader::<i64>();
         for (position, row) in rows.iter().enumerate() {
-            let value = operand.value(position);
+            let target = if conditions(position).unwrap_or(0) != 0 { &mut self.chosen } else { &mut self.pending };
+            target.push(*row);
+        }
+    }
+
+    /// Sets the results of the chosen rows, except where `result` is NULL.
+    fn fill(&mut self, cx: &mut EvalContext, result: &Expr, input: Input<'_>) -> Result<()> {
+        if !self.chosen.is_empty() {
+            let (rows, mut buffer) = (std::mem::take(&mut self.chosen), Vec::new());
+            self.append(&result.eval(cx, input.select(&rows, &mut buffer))?, &rows)?;
+            self.chosen = rows;
+        }
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn append(&mut self, results: &Operand<'_>, rows: &[u32]) -> Result<()> {
+        for (position, row) in rows.iter().enumerate() {
+            let value = results.value(position);
             if !value.is_null() {
                 self.values.push(value);
                 self.filled += 1;
@@ -150,9 +159,7 @@ impl Choice {
         }
         Ok(())
     }
-
-    #[inline(never)]
-    fn finish(&self) -> Column {
-        self.values.gather(&self.positions)
-    }
 }
+
+#[cfg(test)]
+mod tests;
