@@ -75,9 +75,7 @@ case $command in
     export BASALT_TIDB_SOURCE
     ;;
   workloads)
-    if [[ $# -eq 0 || $1 == -* || " $* " == *" tpcc "* ]]; then
-      build_once "$BASALT_GO_TPC" "go-tpc $tpc_version" with_go_module "github.com/pingcap/go-tpc@$tpc_version" "$tpc_sum" build_tpc
-    fi
+    build_once "$BASALT_GO_TPC" "go-tpc $tpc_version" with_go_module "github.com/pingcap/go-tpc@$tpc_version" "$tpc_sum" build_tpc
     ;;
 esac
 

@@ -1,12 +1,13 @@
 """Evaluates expressions in the store and in TiDB, and narrows each difference down to one row.
 
 TiDB pushes few projections, but any argument of an aggregate. So an expression is read as `max(expression)`, grouped by
-a column that is different in every row.
+a column that is different in every row. A store is right if it agrees with either of TiDB's evaluators.
 """
 
 from __future__ import annotations
 
 import itertools
+import re
 import zlib
 from collections.abc import Iterable, Sequence
 
@@ -16,7 +17,7 @@ from harness.sql import Session, SqlError
 from .case import SLOTS, Case
 from .outcome import WARNINGS_MAX, Outcome, first_difference, is_pushed, observe
 from .report import Report
-from .tables import configured, fill, use_chunks
+from .tables import configured, fill, use_chunks, use_vectors
 from .values import CROSSED, TYPES
 
 BATCH = 12
@@ -68,6 +69,13 @@ def _statement(cases: Sequence[Case], rows: Sequence[int], is_stored: bool) -> s
     return f"replace into sink {query}" if cases[0].is_write else query
 
 
+def _as_datum(cell: bytes | None) -> bytes | None:
+    """Removes what a datum cannot carry: the sign of a zero, and the type and precision of a zero time."""
+    if cell and cell.startswith((b"-0", b"0000-00-00")):
+        return re.sub(rb"^-(?=0(\.0*)?$)|(?<=^0000-00-00) 00:00:00(\.0+)?$", b"", cell)
+    return cell
+
+
 class Checker:
     """`errors_max` limits the rows of an expression whose errors are compared: each takes a statement."""
 
@@ -93,6 +101,14 @@ class Checker:
         outcome = observe(self._session, _statement(cases, rows, is_stored))
         if cases[0].is_write and not outcome.error:
             outcome.rows = self._session.execute(f"select * from sink where g in ({', '.join(map(str, rows))})").rows
+        if not self._is_chunked:
+            outcome.rows = [tuple(map(_as_datum, row)) for row in outcome.rows]
+        return outcome
+
+    def _observe_vectorized(self, case: Case, rows: Sequence[int]) -> Outcome:
+        use_vectors(self._session, True)
+        outcome = self._observe([case], rows, False)
+        use_vectors(self._session, False)
         return outcome
 
     def _is_pushed(self, cases: Sequence[Case]) -> bool:
@@ -153,9 +169,10 @@ class Checker:
         actual = self._observe([case], rows, True)
         is_equal = expected.agrees(actual, case.is_approximate)
         if len(rows) == 1:
-            if not is_equal:
-                self._report_row(case, rows[0], expected, actual)
-            return is_equal
+            if is_equal or self._observe_vectorized(case, rows).agrees(actual, case.is_approximate):
+                return True
+            self._report_row(case, rows[0], expected, actual)
+            return False
         # Equal numbers of warnings make it likely that the same rows raised them.
         if is_equal and expected.warnings == actual.warnings and len(actual.warnings) < WARNINGS_MAX:
             return True
@@ -165,12 +182,20 @@ class Checker:
         half = len(rows) // 2
         if not (self._agrees(case, rows[:half]) and self._agrees(case, rows[half:])):
             return False
-        if not is_equal and len(expected.warnings) < WARNINGS_MAX:
+        # Each half is right. A difference that remains is either between TiDB's evaluators, or due to the batch.
+        if not is_equal and self._differs_from_halves(case, rows, actual):
             shown = slice(position or 0, (position or 0) + 1)
             what = f"{self._title(case)}, only over the rows {rows[0]} to {rows[-1]} together"
             self._report.mismatch(what, expected.describe(expected.rows[shown]), actual.describe(actual.rows[shown]))
             return False
         return True
+
+    def _differs_from_halves(self, case: Case, rows: Sequence[int], whole: Outcome) -> bool:
+        half = len(rows) // 2
+        first, second = (self._observe([case], part, True) for part in (rows[:half], rows[half:]))
+        if first.error or second.error:
+            return whole.error not in (first.error, second.error)
+        return whole.rows != first.rows + second.rows
 
     def _title(self, case: Case) -> str:
         notes = [case.settings, "in a write" * case.is_write, "datum encoding" * (not self._is_chunked)]

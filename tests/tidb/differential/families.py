@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from .case import Case, alike, approximate, calls, crossed, infix, under
+from .tables import LAX_MODE
 from .values import EVALUATED, INTEGERS, NUMBERS, OTHER_NUMBERS, SCALARS, STRINGS, TIMES, TIMES_OF_DAY
 
 ZONES = [f"time_zone = '{zone}'" for zone in ("America/New_York", "Australia/Lord_Howe", "-09:30")]
-LAX_MODE = ["sql_mode = 'ALLOW_INVALID_DATES'"]
 COMPARISONS = infix("< <= > >= = != <=>")
 CONSTANTS = {
     "i64": ("-1", "18446744073709551615", "1.5", "'1'", "null"),
@@ -46,7 +46,6 @@ def casts() -> Iterator[Case]:
     yield from crossed(casts_to("char(2)|binary(3)|char charset gbk|char charset ascii|char charset utf8"), STRINGS)
     yield from crossed(casts_to("json"), ["document", "padded"])
     yield from crossed(casts_to("char|vector|vector(3)"), ["vector"])
-    yield from under(LAX_MODE, crossed(casts_to("date|datetime(6)"), ["i64", "wide", "f64", "moment", "micros"]))
     yield from under(ZONES, crossed(casts_to("char|signed|datetime|time(6)|json"), ["stamp", "stamp6", "moment"]))
 
 
@@ -151,14 +150,13 @@ def date_arithmetic() -> Iterator[Case]:
     yield from crossed(shifts(UNITS, "date_sub"), ["date", "moment"], ["1.5", "-13"])
     yield from crossed(shifts("month second"), ["date"], ["small", "i64", "u64", "f64", "dec"])
     yield from under(ZONES, crossed(shifts("hour day"), ["stamp6", "datetime"], ["1"]))
-    yield from under(LAX_MODE, crossed(shifts("month"), ["micros", "moment"], ["1"]))
 
 
 def times() -> Iterator[Case]:
     parts = calls("date year month monthname dayofmonth dayofweek dayofyear week weekofyear")
     parts += calls("hour minute second microsecond time_to_sec")
     yield from crossed(parts, (*TIMES, *TIMES_OF_DAY, "moment", "i64"))
-    yield from under([*ZONES, *LAX_MODE], crossed(parts, ["stamp6", "micros"]))
+    yield from under(ZONES, crossed(parts, ["stamp6", "micros"]))
     yield from crossed(["week({a}, {b})"], ["date"], ["small", *map(str, range(8))])
     yield from alike(["datediff({a}, {b})"], TIMES)
     yield from crossed(["date_format({a}, {b})"], ["micros", "date", "stamp6"], ["format", "'%x%v %X%V %j %D %W'"])
@@ -200,7 +198,7 @@ def writes() -> Iterator[Case]:
     conversions = crossed(casts_to("signed|unsigned|double|decimal(10,2)|char(2)|datetime|time"), ["number", "i64"])
     divisions = crossed(["1 / {a}", "1 div {a}", "1 % {a}"], ["small", "dec", "f32"])
     dates = crossed(["date_add({a}, interval 1 day)", "dayofyear({a})"], ["datetime", "moment"])
-    for case in under(["sql_mode = default", "sql_mode = ''"], [*conversions, *divisions, *dates]):
+    for case in under(["", f"sql_mode = '{LAX_MODE}'"], [*conversions, *divisions, *dates]):
         yield replace(case, is_write=True)
 
 

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 
 from harness.sql import Session
 
+# The default mode without its strictness. TiDB does not send the mode, so no other can be expected of a store.
+LAX_MODE = "NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_ZERO"
 DEFAULTS = "time_zone = '+00:00', sql_mode = default, div_precision_increment = default"
 
 
@@ -18,6 +20,7 @@ def open_database(session: Session) -> None:
     session.use_new_database("differential")
     # One worker in TiDB evaluates rows in order, and costs less for small tables.
     session.execute("set tidb_executor_concurrency = 1, character_set_results = binary")
+    use_vectors(session, False)
 
 
 @contextmanager
@@ -40,3 +43,8 @@ def fill(session: Session, table: str, rows: Sequence[Sequence[object]]) -> None
 def use_chunks(session: Session, is_chunked: bool) -> None:
     """Selects the encoding of the stores' responses: chunks or datums."""
     session.execute(f"set tidb_enable_chunk_rpc = {int(is_chunked)}")
+
+
+def use_vectors(session: Session, is_vectorized: bool) -> None:
+    """Selects one of TiDB's two evaluators, which disagree on some edge values."""
+    session.execute(f"set tidb_enable_vectorized_expression = {int(is_vectorized)}")

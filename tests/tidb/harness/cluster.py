@@ -10,6 +10,7 @@ import urllib.request
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from .process import HOST, Failure, Process, free_port, is_listening, wait_until
 from .sql import Session
 
 BOOTSTRAP_SECONDS = 600
+READY_LINE = '{"ready"'
 
 
 @dataclass(frozen=True)
@@ -45,6 +47,10 @@ def http(port: int, path: str, body: object = None) -> bytes:
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://{HOST}:{port}{path}", data, timeout=30) as response:
         return bytes(response.read())
+
+
+def _has_more_ready_lines(server: Process, count: int) -> bool:
+    return server.output().count(READY_LINE) > count
 
 
 class Cluster:
@@ -76,7 +82,10 @@ class Cluster:
         # The processes share the CPUs, so a pinned or spinning core would take time from the others.
         command += ["--cores", str(layout.cores), "--no-pin", "--idle-spin-us", "0"]
         command += ["--config", layout.node_config] if layout.node_config else []
-        return Process(name, self.directory, command, {"BASALT_MEMORY_USAGE_LIMIT": layout.node_memory})
+        # PD places no replica on a store with under a fifth of its capacity free, as is common on a shared disk.
+        capacity = shutil.disk_usage(self.directory).free
+        limits = {"BASALT_MEMORY_USAGE_LIMIT": layout.node_memory, "BASALT_RAFTSTORE__CAPACITY": f"{capacity}B"}
+        return Process(name, self.directory, command, limits)
 
     def _tidb(self) -> Process:
         layout = self.layout
@@ -94,6 +103,8 @@ class Cluster:
             raise Failure(f"port {self.port} is in use: choose another for TiDB")
         self.restart(*self.pds)
         self.restart(*self.nodes)
+        if self.nodes:
+            self._wait_for_replicas()
         self.tidb.start()
         self.tidb.wait_until("to open its port", self._is_tidb_listening, BOOTSTRAP_SECONDS)
 
@@ -104,20 +115,22 @@ class Cluster:
 
     def restart(self, *servers: Process) -> None:
         """Starts PD members or nodes that are not running, and waits for their ready lines."""
-        counts = [server.output().count('{"ready"') for server in servers]
+        counts = [server.output().count(READY_LINE) for server in servers]
         for server in servers:
             server.start()
         for server, count in zip(servers, counts):
-            server.wait_until("to be ready", lambda s=server, n=count: s.output().count('{"ready"') > n)
+            server.wait_until("to be ready", partial(_has_more_ready_lines, server, count))
 
-    def wait_for_replicas(self) -> None:
+    def _wait_for_replicas(self) -> None:
         """Waits until every region has all its voters, so that it survives the loss of a node."""
         wanted = min(3, len(self.nodes))
 
-        def voters(region: dict[str, Any]) -> int:
-            return sum(not peer.get("role") for peer in region["peers"])
+        def is_replicated() -> bool:
+            regions = self.pd("regions")["regions"]
+            voters = [sum(peer["role_name"] == "Voter" for peer in region["peers"]) for region in regions]
+            return min(voters, default=0) >= wanted
 
-        wait_until("replicas", lambda: all(voters(region) >= wanted for region in self.pd("regions")["regions"]), 300)
+        wait_until(f"{wanted} replicas of each region", is_replicated)
 
     def stop(self, is_graceful: bool) -> None:
         for server in [self.tidb, *self.nodes, *self.pds]:

@@ -47,7 +47,8 @@ def select(options: argparse.Namespace) -> list[Test]:
     for pattern in patterns:
         if not any(fnmatch(test.name, pattern) for test in tests):
             raise Failure(f"no test matches {pattern!r}")
-    return [test for test in tests if any(fnmatch(test.name, pattern) for pattern in patterns)][options.part]
+    share: slice = options.part
+    return [test for test in tests if any(fnmatch(test.name, pattern) for pattern in patterns)][share]
 
 
 def is_due(test: Test, records: Records, options: argparse.Namespace) -> bool:

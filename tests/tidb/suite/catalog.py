@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 # Files with little DDL, for CI.
-QUICK = ("expression/vitess_hash", "executor/index_lookup_merge_join", "topn_push_down")
+QUICK = ("collation_agg_func_enabled", "expression/enum_set", "globalindex/aggregate", "globalindex/mem_index_lookup")
 
 # Tests whose output may differ from the recorded one, each with the reason.
 EXCEPTIONS = {

@@ -21,8 +21,6 @@ RETRIED_ERRORS = "1213,1205,9007,8229,8028,2013"
 
 
 def _run_under_faults(cluster: Cluster, session: Session, load: Process, options: Namespace) -> str:
-    if cluster.nodes:
-        cluster.wait_for_replicas()
     faults = Faults(cluster, session, options.seed)
     load.start()
     try:
