@@ -73,7 +73,7 @@ impl Core {
         let end = prefix_end(prefix.as_bytes());
         let mut seen = match request.revision {
             0 => self.read(|state| state.space().revision()).await?,
-            start => start - 1,
+            start => start.saturating_sub(1),
         };
         loop {
             let until = self.proposals.next_revision(seen).await?;

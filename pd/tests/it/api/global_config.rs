@@ -85,9 +85,12 @@ fn items_are_watched_from_a_revision() {
 
         let compact = CompactionRequest { revision: update.revision, physical: false };
         pd.kv.compact(cx(), &compact).await.expect("compacts");
-        let mut late = pd.pd.watch_global_config(cx(), &watch).await.expect("the stream opens");
-        let update = late.next().await.expect("no error").expect("a response");
-        assert_eq!(error_of(&update.header).map(|(kind, _)| kind), Some(ErrorType::DataCompacted));
-        assert_eq!(late.next().await, Ok(None), "the stream ends");
+        for revision in [watch.revision, i64::MIN] {
+            let watch = WatchGlobalConfigRequest { revision, ..watch.clone() };
+            let mut late = pd.pd.watch_global_config(cx(), &watch).await.expect("the stream opens");
+            let update = late.next().await.expect("no error").expect("a response");
+            assert_eq!(error_of(&update.header).map(|(kind, _)| kind), Some(ErrorType::DataCompacted));
+            assert_eq!(late.next().await, Ok(None), "the stream ends");
+        }
     });
 }

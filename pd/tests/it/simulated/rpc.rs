@@ -2,8 +2,11 @@
 
 use executor::io::{AsyncReadExt, AsyncWriteExt};
 use net::{Channel, ChannelConfig};
-use proto::etcdserverpb::{KvClient, PutRequest, RangeRequest};
-use proto::rpc::{CallContext, Status};
+use proto::etcdserverpb::watch_request::RequestUnion;
+use proto::etcdserverpb::{
+    KvClient, PutRequest, RangeRequest, WatchClient, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use proto::rpc::{CallContext, Inbound, Status};
 use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,7 +27,7 @@ impl Kv {
         Kv { stubs: addresses.into_iter().map(stub).collect(), current: std::cell::Cell::new(0) }
     }
 
-    /// Sends one put. After an error other than "not leader", the outcome is unknown.
+    /// Sends one put. After an error, the outcome is unknown.
     pub(crate) async fn put(&self, key: &str, value: u64) -> Result<(), Status> {
         let put = PutRequest { key: key.to_owned().into(), value: value.to_string().into(), ..PutRequest::default() };
         let outcome = self.stubs[self.current.get()].put(cx(), &put).await.map(drop);
@@ -34,10 +37,13 @@ impl Kv {
         outcome
     }
 
-    /// Returns a key's value (0 if it is absent), or `None` if the request failed.
+    /// Returns a key's value (0 if it is absent), or `None` if the request failed. Followers refuse it, so
+    /// that a reader stays with the leader and still reaches it when it is deposed.
     pub(crate) async fn get(&self, key: &str) -> Option<u64> {
         let range = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-        match self.stubs[self.current.get()].range(cx(), &range).await {
+        let mut cx = cx();
+        cx.metadata.push("basalt-forwarded", "true");
+        match self.stubs[self.current.get()].range(cx, &range).await {
             Ok(found) => {
                 let value = found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
                 Some(value.map_or(0, |value| value.parse().expect("a number")))
@@ -52,6 +58,16 @@ impl Kv {
     fn next(&self) {
         self.current.set((self.current.get() + 1) % self.stubs.len());
     }
+}
+
+/// Watches the keys under `/k/` on one member for a few seconds.
+pub(crate) async fn watch_from(address: String, start_revision: i64) -> Option<Inbound<WatchResponse>> {
+    let client = WatchClient::new(Channel::new(address, ChannelConfig::default()));
+    let (requests, responses) = client.watch(cx()).await.ok()?;
+    let create =
+        WatchCreateRequest { key: "/k/".into(), range_end: "/k0".into(), start_revision, ..Default::default() };
+    requests.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await.ok()?;
+    Some(responses)
 }
 
 /// Sends a REST request to a member. Returns the status and the body, or `None` if there is no response.

@@ -2,7 +2,7 @@
 
 use super::world::{SLOTS, address, addresses};
 use crate::simulated::first_region;
-use crate::simulated::rpc::{Kv, http_request};
+use crate::simulated::rpc::{Kv, http_request, watch_from};
 use pd_client::PdClient;
 use proto::metapb;
 use std::cell::{Cell, RefCell};
@@ -15,6 +15,7 @@ use std::time::Duration;
 pub(crate) struct Observed {
     pub(crate) timestamps: Cell<u64>,
     pub(crate) writes: Cell<u64>,
+    pub(crate) events: Cell<u64>,
     pub(crate) removed: Cell<u64>,
     /// The highest timestamp that any client received.
     highest: Cell<u64>,
@@ -116,6 +117,24 @@ pub(crate) async fn read_keys(observed: Rc<Observed>) {
             raise(&observed, &key, found);
         }
         executor::sleep(Duration::from_millis(12)).await;
+    }
+}
+
+/// Watches the writers' keys on one member after another, resuming as etcd's client does. Each key's versions must
+/// arrive once and in order.
+pub(crate) async fn watch_keys(observed: Rc<Observed>) {
+    let (mut start_revision, mut versions) = (1, BTreeMap::new());
+    for address in addresses().into_iter().cycle() {
+        executor::sleep(Duration::from_millis(100)).await;
+        let Some(mut responses) = watch_from(address, start_revision).await else { continue };
+        while let Ok(Some(response)) = responses.next().await {
+            assert!(!response.canceled, "{response:?}");
+            for kv in response.events.into_iter().filter_map(|event| event.kv) {
+                assert_eq!(versions.insert(kv.key.clone(), kv.version).unwrap_or(0) + 1, kv.version, "{kv:?}");
+                start_revision = kv.mod_revision + 1;
+                observed.events.set(observed.events.get() + 1);
+            }
+        }
     }
 }
 

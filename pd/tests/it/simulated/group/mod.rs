@@ -32,6 +32,7 @@ fn run(seed: u64, faults: Faults) -> (u64, u64, u64, u64) {
     world.sim.run_for(Duration::from_secs(2));
     world.check();
     let observed = &world.observed;
+    assert!(observed.events.get() > 0, "seed {seed}: the watcher saw no event");
     (world.sim.event_hash(), observed.timestamps.get(), observed.writes.get(), observed.removed.get())
 }
 

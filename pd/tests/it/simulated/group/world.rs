@@ -155,6 +155,7 @@ impl World {
         }
         self.sim.spawn_on(self.clients[0], clients::register_stores(Rc::clone(&self.observed)));
         self.sim.spawn_on(self.clients[1], clients::change_settings(Rc::clone(&self.observed)));
+        self.sim.spawn_on(self.clients[0], clients::watch_keys(Rc::clone(&self.observed)));
         self.sim.spawn_on(self.clients[1], clients::read_keys(Rc::clone(&self.observed)));
     }
 
