@@ -53,26 +53,30 @@ def diagnostics(cluster: Cluster, session: Session) -> None:
 
 
 def set_config(cluster: Cluster, session: Session) -> None:
-    for kind, servers, name, value in (
-        ("tikv", cluster.nodes, "coprocessor.region-split-keys", "2000000"),
+    for kind, servers, name, literal in (
+        ("tikv", cluster.nodes, "log.level", "'warn'"),
+        ("tikv", cluster.nodes, "log.level", "'info'"),
         ("pd", cluster.pds, "schedule.leader-schedule-limit", "5"),
     ):
-        execute_cleanly(session, f"set config {kind} `{name}` = {value}")
+        execute_cleanly(session, f"set config {kind} `{name}` = {literal}")
         shown = session.rows(f"show config where type = '{kind}' and name = '{name}'")
-        expect(name, [row[3] for row in shown], [value] * len(servers))
+        expect(name, [row[3] for row in shown], [literal.strip("'")] * len(servers))
     unknown = session.execute("set config tikv `no-such.key` = 1")
     expect("warnings for an unknown key", unknown.warning_count, len(cluster.nodes))
 
 
 def analyze(_: Cluster, session: Session) -> None:
+    table = "select tidb_table_id from information_schema.tables where table_schema = 'features' and table_name = 't'"
+    where = f"where table_id = {session.value(table)}"
     for version in (1, 2):
         session.execute("drop stats t")
         session.execute(f"set tidb_analyze_version = {version}")
         session.execute("analyze table t all columns" if version == 2 else "analyze table t")
-        where = "where db_name = 'features' and table_name = 't'"
-        expect("the row count", session.rows(f"show stats_meta {where}")[0][5], str(ROWS))
-        counts = {row[3]: (int(row[6]), int(row[7])) for row in session.rows(f"show stats_histograms {where}")}
-        wanted = {"id": (ROWS, 0), "digit": (9, ROWS // 10), "by_digit": (9, ROWS // 10)}
+        expect("the row count", session.value(f"select count from mysql.stats_meta {where}"), str(ROWS))
+        query = f"select distinct_count, null_count from mysql.stats_histograms {where} order by is_index, hist_id"
+        counts = [(int(distinct), int(nulls)) for distinct, nulls in session.rows(query)]
+        # The two columns, and then the index.
+        wanted = [(ROWS, 0), (9, ROWS // 10), (9, ROWS // 10)]
         expect(f"distinct and NULL counts of version {version}", counts, wanted)
 
 
