@@ -9,8 +9,8 @@ use mvcc::{Cf, ReadError};
 use super::rocks::RocksEngine;
 use super::sim::SimEngine;
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, ExternalSstInfo, GcContext,
-    ScrubCursor, SstFile, Tier, TtlFilter, WriteError, WriteMode,
+    CorruptionReports, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, EntryVisitor,
+    ExternalSstInfo, GcContext, ScrubCursor, SstFile, Tier, TtlFilter, WriteError, WriteMode,
 };
 
 /// A handle to one shard's database, which closes when the last clone, snapshot and iterator are dropped.
@@ -109,15 +109,44 @@ impl Engine {
         dispatch!(self, engine => engine.build_sst(cf, path, entries))
     }
 
-    /// Lists the SSTs in `dir`, including links that a crash left behind. A missing directory is empty. Blocks.
+    /// Lists the external files in `dir`, including what a crash left behind. A missing directory is empty. Blocks.
     pub fn external_ssts(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
         dispatch!(self, engine => engine.external_ssts(dir))
     }
 
-    /// Removes an external SST if it exists. Ingested data is not affected. Blocks.
+    /// Removes an external file if it exists. Ingested data is not affected. Blocks.
     pub fn remove_external_sst(&self, path: &Path) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.remove_external_sst(path))
+    }
+
+    /// Durably creates a directory for external files, unless it exists. Blocks.
+    pub fn create_external_dir(&self, dir: &Path) -> Result<(), EngineError> {
+        dispatch!(self, engine => engine.create_external_dir(dir))
+    }
+
+    /// Durably appends to a plain external file, which is created if necessary. Blocks.
+    pub fn append_external_file(&self, path: &Path, bytes: &[u8]) -> Result<(), EngineError> {
+        self.before_durable_change()?;
+        dispatch!(self, engine => engine.append_external_file(path, bytes))
+    }
+
+    /// Reads a whole plain external file. Blocks.
+    pub fn read_external_file(&self, path: &Path) -> Result<Bytes, EngineError> {
+        dispatch!(self, engine => engine.read_external_file(path))
+    }
+
+    /// Returns the CRC-32C of an external file. Blocks.
+    pub fn external_checksum(&self, path: &Path) -> Result<u32, EngineError> {
+        dispatch!(self, engine => engine.external_checksum(path))
+    }
+
+    /// Visits the entries of an external SST in key order. The file may come from another program. Blocks.
+    ///
+    /// # Errors
+    /// The first error of `visit`. [`EngineError::Corruption`] if the file is not an SST of puts.
+    pub fn scan_external_sst<E: From<EngineError>>(&self, path: &Path, visit: EntryVisitor<'_, E>) -> Result<(), E> {
+        dispatch!(self, engine => engine.scan_external_sst(path, visit))
     }
 
     /// Ingests SSTs into `cf`, overwriting existing keys. The data is durable on return, even if earlier writes are

@@ -154,6 +154,9 @@ fn versions_range(key: &[u8]) -> (Vec<u8>, Vec<u8>) {
 /// A key and its value, borrowed until the iterator moves.
 pub type Entry<'a> = (&'a [u8], &'a [u8]);
 
+/// Receives the keys and values of a scan. An error ends the scan.
+pub type EntryVisitor<'a, E> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), E>;
+
 /// The result of reading one key.
 type GetResult = Result<Option<bytes::Bytes>, ReadError>;
 

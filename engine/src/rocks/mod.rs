@@ -5,6 +5,7 @@
 
 mod admission;
 mod call_counts;
+mod external;
 mod ffi;
 mod manifest;
 mod open;
@@ -18,14 +19,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-use bytes::Bytes;
 use mvcc::Cf;
 use rocksdb::properties as property;
-use rocksdb::{ErrorKind, FlushOptions, IngestExternalFileOptions, Range, SstFileWriter, WriteOptions};
+use rocksdb::{ErrorKind, FlushOptions, IngestExternalFileOptions, Range, WriteOptions};
 
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineStats, ExternalSstInfo, GcContext, GetResult, Tier, TtlFilter,
-    WriteError, WriteMode,
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, Tier, TtlFilter, WriteError,
+    WriteMode,
 };
 
 pub use call_counts::{CallCounts, with_call_counts};
@@ -247,50 +247,6 @@ impl RocksEngine {
         self.shared.flushed_sequence.fetch_max(sequence, Ordering::AcqRel);
         throttle::suspend_if_behind(&self.stats());
         Ok(())
-    }
-
-    pub(crate) fn build_sst<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
-    where
-        I: IntoIterator<Item = (Bytes, Bytes)>,
-    {
-        // An existing file must not be overwritten in place: if it was ingested, the database holds a hard link to it.
-        self.remove_external_sst(path)?;
-        let options = options::external_sst_options();
-        let mut writer = SstFileWriter::create(&options);
-        writer.open(path).map_err(engine_error)?;
-        let mut count = 0;
-        for (key, value) in entries {
-            writer.put(&key, &value).map_err(engine_error)?;
-            count += 1;
-        }
-        writer.finish().map_err(engine_error)?;
-        // The caller is about to persist a record that refers to the file.
-        let dir = path.parent().unwrap_or(path);
-        fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| io_error(dir, &error))?;
-        Ok(ExternalSstInfo { entries: count, file_bytes: writer.file_size() })
-    }
-
-    pub(crate) fn external_ssts(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
-        let entries = match fs::read_dir(dir) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(|error| io_error(dir, &error))?,
-        };
-        let mut ssts = Vec::new();
-        for entry in entries {
-            let entry = entry.map_err(|error| io_error(dir, &error))?;
-            if entry.file_type().is_ok_and(|kind| kind.is_file()) {
-                ssts.push(entry.path());
-            }
-        }
-        ssts.sort();
-        Ok(ssts)
-    }
-
-    pub(crate) fn remove_external_sst(&self, path: &Path) -> Result<(), EngineError> {
-        match fs::remove_file(path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(io_error(path, &error)),
-            _ => Ok(()),
-        }
     }
 
     pub(crate) fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {

@@ -3,14 +3,14 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use mvcc::Cf;
-use rocksdb::{DB, IngestExternalFileOptions};
 
-use super::{RocksEngine, engine_error, ffi, io_error, manifest, open, options};
+use super::external::scan_sst;
+use super::{RocksEngine, engine_error, ffi, io_error, manifest, open};
 use crate::sst::file_number;
 use crate::{EncodedBatch, EngineError, ScrubCursor, SstFile, Tier, WriteMode};
 
@@ -106,33 +106,17 @@ impl RocksEngine {
     }
 
     /// Writes the entries of `file` through the memtable. An ingest reads the SSTs that the file overlaps, so it fails
-    /// if one of them is corrupt. The binding has no SST reader, so a scratch database reads the file.
+    /// if one of them is corrupt.
     pub(super) fn ingest_by_write(&self, cf: Cf, file: &Path) -> Result<(), EngineError> {
-        let dir = self.shared.path.join("scratch");
-        remove_scratch(&dir)?;
-        let mut options = options::external_sst_options();
-        options.create_if_missing(true);
-        let scratch = DB::open(&options, &dir).map_err(engine_error)?;
-        let files: Vec<PathBuf> = vec![file.to_owned()];
-        scratch.ingest_external_file_opts(&IngestExternalFileOptions::default(), files).map_err(engine_error)?;
         let mut batch = EncodedBatch::new();
-        for entry in scratch.iterator(rocksdb::IteratorMode::Start) {
-            let (key, value) = entry.map_err(engine_error)?;
-            batch.put(cf, &key, &value);
+        scan_sst::<EngineError>(file, &self.shared.path.join("scratch"), &mut |key, value| {
+            batch.put(cf, key, value);
             if batch.data_bytes() >= COPY_BATCH_BYTES {
                 self.write(std::mem::take(&mut batch), WriteMode::Blocking)?;
             }
-        }
+            Ok(())
+        })?;
         self.write(batch, WriteMode::Blocking)?;
-        drop(scratch);
-        remove_scratch(&dir)?;
         self.flush()
-    }
-}
-
-fn remove_scratch(dir: &Path) -> Result<(), EngineError> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(io_error(dir, &error)),
-        _ => Ok(()),
     }
 }

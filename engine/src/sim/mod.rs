@@ -12,10 +12,11 @@
 //! [`SimEngine::corrupt`] injects a corrupt SST block. The differential tests compare this engine with RocksDB.
 
 mod corrupt;
+mod external;
 mod read;
 mod store;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use base::Prng;
@@ -23,10 +24,11 @@ use bytes::Bytes;
 use mvcc::Cf;
 
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineStats, ExternalSstInfo, GcContext, GetResult, Horizons, Tier,
-    TtlFilter, WriteError, WriteMode,
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, Horizons, Tier, TtlFilter,
+    WriteError, WriteMode,
 };
 
+use external::{ExternalFile, ExternalFiles};
 pub use read::{SimIter, SimSnapshot};
 use store::{Durable, Store};
 
@@ -80,6 +82,7 @@ pub struct SimEngineDisk {
     durable: Arc<Mutex<Durable>>,
     /// The file of the GC horizons. It has its own lock, since a compaction writes it.
     horizons: Arc<Mutex<Option<Vec<u8>>>>,
+    external: Arc<Mutex<ExternalFiles>>,
 }
 
 impl SimEngineDisk {
@@ -93,7 +96,8 @@ impl SimEngineDisk {
         let mut copy = self.lock().clone();
         copy.in_use = false;
         let horizons = self.horizons.lock().expect("no call panics while it holds the file").clone();
-        SimEngineDisk { durable: Arc::new(Mutex::new(copy)), horizons: Arc::new(Mutex::new(horizons)) }
+        let external = Arc::new(Mutex::new(self.external().clone()));
+        SimEngineDisk { durable: Arc::new(Mutex::new(copy)), horizons: Arc::new(Mutex::new(horizons)), external }
     }
 
     /// Returns all durable entries of `cf`.
@@ -103,9 +107,9 @@ impl SimEngineDisk {
 
     /// Returns whether any durable value starts with `prefix`, in a CF or in an external SST.
     pub fn has_value_with_prefix(&self, prefix: &[u8]) -> bool {
-        let disk = self.lock();
+        let (disk, files) = (self.lock(), self.external());
         let mut stored = disk.cfs.iter().flat_map(|entries| entries.values());
-        let mut external = disk.ssts.values().flatten().map(|(_, value)| value);
+        let mut external = files.values().filter_map(ExternalFile::entries).flatten().map(|(_, value)| value);
         stored.any(|value| value.starts_with(prefix)) || external.any(|value| value.starts_with(prefix))
     }
 
@@ -242,44 +246,11 @@ impl SimEngine {
         Ok(())
     }
 
-    pub(crate) fn build_sst<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
-    where
-        I: IntoIterator<Item = (Bytes, Bytes)>,
-    {
-        let entries: Vec<(Bytes, Bytes)> = entries.into_iter().collect();
-        if entries.is_empty() || !entries.is_sorted_by(|a, b| a.0 < b.0) {
-            return Err(EngineError::Failed("the SST's entries are empty or out of order".into()));
-        }
-        let info = ExternalSstInfo {
-            entries: entries.len() as u64,
-            file_bytes: entries.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum(),
-        };
-        self.shared.lock().check_alive()?;
-        let mut disk = self.shared.disk.lock();
-        disk.check_space()?;
-        disk.ssts.insert(path.to_path_buf(), entries);
-        Ok(info)
-    }
-
-    pub(crate) fn external_ssts(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
-        self.shared.lock().check_alive()?;
-        let disk = self.shared.disk.lock();
-        Ok(disk.ssts.keys().filter(|path| path.parent() == Some(dir)).cloned().collect())
-    }
-
-    pub(crate) fn remove_external_sst(&self, path: &Path) -> Result<(), EngineError> {
-        self.shared.lock().check_alive()?;
-        self.shared.disk.lock().ssts.remove(path);
-        Ok(())
-    }
-
     pub(crate) fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {
         let mut store = self.shared.lock();
         store.check_writable()?;
         let mut disk = self.shared.disk.lock();
-        let missing = |path: &Path| EngineError::Failed(format!("SST {} does not exist", path.display()));
-        let ssts = files.iter().map(|path| disk.ssts.get(path).cloned().ok_or_else(|| missing(path)));
-        let ssts = ssts.collect::<Result<Vec<_>, _>>()?;
+        let ssts = files.iter().map(|path| self.shared.disk.external_sst(path)).collect::<Result<Vec<_>, _>>()?;
         if ssts.iter().any(|sst| store.overlaps_memtable(cf, sst)) {
             disk.check_space()?;
             store.make_durable(&mut disk);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use base::Prng;
@@ -21,8 +20,6 @@ pub(super) struct Durable {
     pub(super) cfs: [CfMap<Bytes>; 4],
     /// Each key's previous durable value, which may reappear when the SST that hides it is dropped.
     hidden: [CfMap<Bytes>; 4],
-    /// External SSTs by path.
-    pub(super) ssts: BTreeMap<PathBuf, Vec<(Bytes, Bytes)>>,
     /// SSTs with a corrupt block, and the number injected so far.
     pub(super) corrupt: Vec<CorruptFile>,
     pub(super) corruptions: u64,
