@@ -58,6 +58,7 @@ OWNERS = {
 TESTERS = {"basalt-tests", "basalt-wire", "perf", "test-certificates"}
 # The modules of `shard`. Each may import only those before it.
 SHARD_MODULES = [
+    "staging",
     "types",
     "peer",
     "apply",
@@ -69,6 +70,7 @@ SHARD_MODULES = [
     "lifecycle",
     "gc",
     "snapshot",
+    "import",
     "admin",
     "migration",
     "consistency",

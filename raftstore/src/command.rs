@@ -6,10 +6,11 @@
 mod decode;
 mod encode;
 
-pub use encode::{EncodedWrite, encode_admin, encode_write};
+pub use encode::{EncodedWrite, encode_admin, encode_ingest, encode_write};
 
 use crate::eraftpb::ConfChangeV2;
 use bytes::Bytes;
+use proto::import_sstpb::SstMeta;
 use proto::metapb::RegionEpoch;
 use proto::raft_cmdpb::{AdminRequest, RaftRequestHeader};
 
@@ -24,6 +25,7 @@ mod field {
     pub(super) const PUT: u32 = 4;
     pub(super) const DELETE: u32 = 5;
     pub(super) const DELETE_RANGE: u32 = 8;
+    pub(super) const INGEST_SST: u32 = 9;
     // PutRequest, DeleteRequest and DeleteRangeRequest; each has a prefix of these fields
     pub(super) const CF: u32 = 1;
     pub(super) const KEY: u32 = 2;
@@ -128,6 +130,17 @@ pub enum Command<'a> {
     Write(Write<'a>),
     /// An admin command.
     Admin(Box<Admin>),
+    /// The ingestion of files that every replica has staged.
+    Ingest(Ingest),
+}
+
+/// The ingestion of files that every replica has staged.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Ingest {
+    /// The proposer and epoch.
+    pub header: Header,
+    /// The files, in the order in which they are ingested. There is at least one.
+    pub ssts: Vec<SstMeta>,
 }
 
 /// A batch of writes, applied atomically.

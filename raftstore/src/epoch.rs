@@ -8,6 +8,8 @@ use proto::raft_cmdpb::AdminCmdType;
 pub enum CommandKind {
     /// A read or a write of data.
     Data,
+    /// An ingestion. It is valid only for the peers that its files were staged on.
+    Ingest,
     /// An admin command.
     Admin(AdminCmdType),
 }
@@ -47,7 +49,7 @@ pub fn rule(kind: CommandKind) -> EpochRule {
         changes_conf_ver,
     };
     let CommandKind::Admin(kind) = kind else {
-        return of(true, false, false, false);
+        return of(true, kind == CommandKind::Ingest, false, false);
     };
     #[allow(deprecated, reason = "old logs contain Split")]
     match kind {
@@ -95,6 +97,8 @@ mod tests {
         assert!(passes(1, 7, CommandKind::Data));
         assert!(!passes(3, 6, CommandKind::Data));
         assert!(!passes(3, 8, CommandKind::Data), "a newer epoch is a mismatch too");
+        assert!(passes(3, 7, CommandKind::Ingest));
+        assert!(!passes(2, 7, CommandKind::Ingest) && !passes(3, 6, CommandKind::Ingest));
         assert!(passes(3, 1, admin(AdminCmdType::ChangePeerV2)));
         assert!(!passes(2, 7, admin(AdminCmdType::ChangePeerV2)));
         assert!(!passes(2, 7, admin(AdminCmdType::BatchSplit)));

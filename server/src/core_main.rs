@@ -168,6 +168,7 @@ async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
             }
         }
         host.node.resources.disk.update_unflushed(before, unflushed);
+        shard::import::collect_if_due(&host);
     }
 }
 
@@ -184,7 +185,16 @@ async fn open_shard(
         executor::fs::create_dir_all(&subdir).await.map_err(|source| NodeError::Io { what, source })?;
     }
     let (source, engine_dir) = (node.source.clone(), dir.join("engine"));
-    let engine = executor::blocking(Class::Background, move || source.open(shard, &engine_dir)).await;
+    let (staging, import_dir) = (environment.resources.staging.clone(), node.config.data_dir.join("import"));
+    let open = move || {
+        let engine = source.open(shard, &engine_dir)?;
+        if shard == ShardId(0) {
+            // No shard applies entries before all are open.
+            staging.load(&engine, import_dir).map_err(|error| error.to_string())?;
+        }
+        Ok(engine)
+    };
+    let engine = executor::blocking(Class::Background, open).await;
     let engine = engine.map_err(|why| shard::OpenError::Engine { shard, why })?;
     let seed = match node.config.seed {
         0 => executor::with_rng(base::Prng::next_u64),

@@ -40,6 +40,7 @@ pub(crate) fn start(
     let tikv = Forwarding::new(service.clone(), node.config.channel_config());
     let router = net::Router::new().add(Rc::new(tikv)).add(Rc::new(deadlock)).add(health.service());
     let router = router.add(diagnostics::service(&node.config.data_dir));
+    let router = service::import::add_services(router, host, &node.config.shard);
     let metrics = Rc::new(net::NetMetrics::default());
     let server = Rc::new(net::Server::new(Rc::new(router), None, node.config.server.clone(), metrics.clone()));
     let (handler_host, coordinator) = (host.clone(), coordinator.cloned());
@@ -75,6 +76,7 @@ pub(crate) fn start(
             Control::Metrics { reply } => {
                 reply.send(status::core_metrics(&handler_host, &metrics, &service, coordinator.as_deref()));
             }
+            Control::Call(call) => call(&handler_host),
             Control::Routes(updates) => handler_host.update_routes(&updates),
         },
         CoreMessage::Replies(_) => {}

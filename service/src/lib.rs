@@ -8,13 +8,15 @@
 //! - `raw`, `txn` or `split` executes it, reading through `point_read` and `scan` and latching through `latch_wait`.
 //! - `response`, `errors` and `undetermined` encode its failures. `tracker` and `metrics` record its cost.
 //!
-//! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector.
+//! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector, and
+//! [`import`] bulk imports.
 
 mod batch;
 mod command;
 pub mod deadlock;
 mod errors;
 mod forward;
+pub mod import;
 mod latch_wait;
 mod memory_quota;
 mod metrics;

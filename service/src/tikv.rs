@@ -20,7 +20,7 @@ use crate::{batch, command, raft};
 use shard::{Control, CoreHost, Reply, ShardMessage, TxnMessage};
 
 /// TiKV's error text for a request that addresses another cluster.
-const WRONG_CLUSTER: &str = "the cluster id of the request does not match the TiKV cluster";
+pub(crate) const WRONG_CLUSTER: &str = "the cluster id of the request does not match the TiKV cluster";
 
 /// One core's instance of the `tikvpb.Tikv` service.
 pub struct TikvService {

@@ -3,8 +3,9 @@
 //! [`open`] recovers a shard, and [`Opened::start`] starts its Raft loop. [`Shard`] is the handle for reads and
 //! proposals. Other operations are functions over that handle, in the public modules.
 //!
-//! A module imports only those before it: `types`, `peer`, `apply`, `state`, `locks`, `raft`, `router`, `read`,
-//! `lifecycle`, `gc`, `snapshot`, `admin`, `migration`, `consistency`, `maintenance`, `status`, `driver`.
+//! A module imports only those before it: `staging`, `types`, `peer`, `apply`, `state`, `locks`, `raft`, `router`,
+//! `read`, `lifecycle`, `gc`, `snapshot`, `import`, `admin`, `migration`, `consistency`, `maintenance`, `status`,
+//! `driver`.
 
 /// Implements `From` for each variant of `$outer` that wraps a nested enum.
 macro_rules! from_nested {
@@ -22,6 +23,7 @@ mod apply;
 pub mod consistency;
 mod driver;
 pub mod gc;
+pub mod import;
 pub mod lifecycle;
 pub mod locks;
 pub mod maintenance;
@@ -31,6 +33,7 @@ pub mod raft;
 pub mod read;
 mod router;
 pub mod snapshot;
+pub mod staging;
 mod state;
 pub mod status;
 mod types;
@@ -49,8 +52,8 @@ pub use peer::proposal::{Retry, WriteResponse};
 pub use peer::report::hex;
 pub use peer::stats::Measured;
 pub use router::control::{
-    Control, CoordinatorMessage, MigrationMessage, MigrationReply, ShardMessage, SnapshotMessage, SnapshotReply,
-    TxnMessage,
+    Control, CoordinatorMessage, CoreCall, MigrationMessage, MigrationReply, ShardMessage, SnapshotMessage,
+    SnapshotReply, TxnMessage,
 };
 pub use router::core::{CoreHost, NodeShared, Overloaded, core_of, push_raft, unreachable};
 pub use router::message::{CoreMessage, RemoteRequest, RemoteResponse, Reply, ReplyReceiver, Route, reply};

@@ -1,10 +1,11 @@
 //! Decodes commands.
 
-use super::{Admin, Body, CfName, Command, DecodeError, Header, Write, WriteOp, field};
+use super::{Admin, Body, CfName, Command, DecodeError, Header, Ingest, Write, WriteOp, field};
 use crate::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType};
 use bytes::Bytes;
 use prost::Message;
-use proto::raft_cmdpb::{AdminCmdType, AdminRequest, CmdType};
+use proto::import_sstpb::SstMeta;
+use proto::raft_cmdpb::{AdminCmdType, AdminRequest, CmdType, IngestSstRequest};
 use proto::shallow::ShallowError;
 use proto::shallow::wire::Fields;
 use raft_proto::ConfChangeI;
@@ -37,7 +38,16 @@ impl Command<'_> {
         }
         Ok(admin.map(|request| request.cmd_type()))
     }
+
+    /// Returns whether a valid entry is an ingestion. Reads no further than its first request.
+    pub fn is_ingest(entry: &Entry) -> bool {
+        let first = || Fields::new(&entry.data).map_while(Result::ok).find(|(tag, _)| *tag == field::REQUESTS);
+        entry.entry_type == EntryType::EntryNormal as i32
+            && first().and_then(|(tag, value)| value.message(tag).ok()).map(cmd_type) == Some(Ok(INGEST_SST))
+    }
 }
+
+const INGEST_SST: i32 = CmdType::IngestSst as i32;
 
 const BAD_MESSAGE: DecodeError = DecodeError::Malformed("bad message");
 
@@ -69,30 +79,56 @@ fn conf_change(mut change: ConfChangeV2) -> Result<Command<'static>, DecodeError
 
 fn command(bytes: &[u8]) -> Result<Command<'_>, DecodeError> {
     let (mut header, mut ops, mut admin) = (None, Vec::new(), None);
+    let (mut requests, mut ssts) = (0, Vec::new());
     for next in Fields::new(bytes) {
         match next? {
             (tag @ field::HEADER, value) => merge(&mut header, value.message(tag)?)?,
-            (tag @ field::REQUESTS, value) => ops.extend(write_op(value.message(tag)?)?),
+            (tag @ field::REQUESTS, value) => {
+                let request = value.message(tag)?;
+                requests += 1;
+                match cmd_type(request)? {
+                    INGEST_SST => ssts.push(sst(request)?),
+                    cmd_type => ops.extend(write_op(request, cmd_type)?),
+                }
+            }
             (tag @ field::ADMIN_REQUEST, value) => merge(&mut admin, value.message(tag)?)?,
             _ => {}
         }
     }
     let header = Header::from_wire(header.ok_or(DecodeError::Malformed("no header"))?);
     match admin {
+        None if !ssts.is_empty() && ssts.len() == requests => Ok(Command::Ingest(Ingest { header, ssts })),
+        _ if !ssts.is_empty() => Err(DecodeError::Malformed("both an ingestion and another command")),
         Some(_) if !ops.is_empty() => Err(DecodeError::Malformed("both writes and an admin command")),
         Some(request) => Ok(Command::Admin(Box::new(Admin { header, request, conf_change: None }))),
         None => Ok(Command::Write(Write { header, ops })),
     }
 }
 
-/// Decodes a `raft_cmdpb.Request`. Returns `None` for a read that was proposed through the log.
-fn write_op(request: &[u8]) -> Result<Option<WriteOp<&[u8]>>, DecodeError> {
+/// Returns the type of a `raft_cmdpb.Request`.
+fn cmd_type(request: &[u8]) -> Result<i32, DecodeError> {
     let mut cmd_type = 0;
     for next in Fields::new(request) {
         if let (field::CMD_TYPE, value) = next? {
             cmd_type = value.varint(field::CMD_TYPE)? as i32;
         }
     }
+    Ok(cmd_type)
+}
+
+/// Decodes a `raft_cmdpb.Request` that ingests a file.
+fn sst(request: &[u8]) -> Result<SstMeta, DecodeError> {
+    let mut body: Option<IngestSstRequest> = None;
+    for next in Fields::new(request) {
+        if let (tag @ field::INGEST_SST, value) = next? {
+            merge(&mut body, value.message(tag)?)?;
+        }
+    }
+    body.and_then(|body| body.sst).ok_or(DecodeError::Malformed("request has no body"))
+}
+
+/// Decodes any other `raft_cmdpb.Request`. Returns `None` for a read that was proposed through the log.
+fn write_op(request: &[u8], cmd_type: i32) -> Result<Option<WriteOp<&[u8]>>, DecodeError> {
     let body_tag = match CmdType::try_from(cmd_type) {
         Ok(CmdType::Put) => field::PUT,
         Ok(CmdType::Delete) => field::DELETE,

@@ -4,7 +4,8 @@ use super::{Body, Header, WriteOp, field};
 use bytes::Bytes;
 use prost::Message;
 use prost::encoding;
-use proto::raft_cmdpb::{AdminRequest, CmdType, RaftCmdRequest};
+use proto::import_sstpb::SstMeta;
+use proto::raft_cmdpb::{self, AdminRequest, CmdType, IngestSstRequest, RaftCmdRequest};
 use proto::shallow::wire::{bytes_len, delimited_len, put_bytes, put_prefix};
 
 /// An encoded write command. More writes can be appended to it until it is proposed.
@@ -62,6 +63,17 @@ pub fn encode_write(header: &Header, ops: &[WriteOp<impl AsRef<[u8]>>]) -> Bytes
 pub fn encode_admin(header: &Header, request: AdminRequest) -> Bytes {
     let command = RaftCmdRequest { header: Some(header.to_wire()), admin_request: Some(request), ..Default::default() };
     command.encode_to_vec().into()
+}
+
+/// Encodes the ingestion of `ssts`, which must not be empty.
+pub fn encode_ingest(header: &Header, ssts: &[SstMeta]) -> Bytes {
+    let request = |sst: &SstMeta| raft_cmdpb::Request {
+        cmd_type: CmdType::IngestSst as i32,
+        ingest_sst: Some(IngestSstRequest { sst: Some(sst.clone()) }),
+        ..Default::default()
+    };
+    let requests = ssts.iter().map(request).collect();
+    RaftCmdRequest { header: Some(header.to_wire()), requests, ..Default::default() }.encode_to_vec().into()
 }
 
 /// A `raft_cmdpb.Request` that changes data.

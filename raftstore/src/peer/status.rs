@@ -53,6 +53,11 @@ impl Peer {
         self.node.raft.term
     }
 
+    /// Returns whether a leader's log may have a conf change that it has not applied.
+    pub fn has_pending_conf_change(&self) -> bool {
+        self.node.raft.has_pending_conf()
+    }
+
     /// Returns whether this peer is the only voter.
     pub fn is_sole_voter(&self) -> bool {
         let conf = self.node.raft.prs().conf();

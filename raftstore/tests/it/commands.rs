@@ -209,7 +209,7 @@ fn inapplicable_commands_return_a_specific_error() {
     };
     let kind = |kind: CmdType| Request { cmd_type: kind as i32, ..Default::default() };
     assert_eq!(Command::decode(&entry("")), Ok(Command::Empty));
-    assert_eq!(decode_requests(vec![kind(CmdType::IngestSst)]), Err(DecodeError::Unsupported(8)));
+    assert_eq!(decode_requests(vec![kind(CmdType::IngestSst)]), Err(DecodeError::Malformed("request has no body")));
     assert_eq!(decode_requests(vec![kind(CmdType::Prewrite)]), Err(DecodeError::Unsupported(6)));
     assert_eq!(decode_requests(vec![kind(CmdType::Invalid)]), Err(DecodeError::Unsupported(0)));
     let reads = decode_requests(vec![kind(CmdType::Get), kind(CmdType::Snap)]);

@@ -37,13 +37,18 @@ pub(crate) fn execute(request: Request, tag: u32, body: Bytes) -> LocalFuture<Re
     }
 }
 
+/// Returns the encoding of raw keys and values under `api`.
+pub(crate) fn mode_of(api: ApiMode) -> RawMode {
+    match api {
+        ApiMode::V1 => RawMode::V1,
+        ApiMode::V1Ttl => RawMode::V1Ttl,
+        ApiMode::V2 => RawMode::V2,
+    }
+}
+
 impl Request {
     pub(crate) fn mode(&self) -> RawMode {
-        match self.service.host.node.api {
-            ApiMode::V1 => RawMode::V1,
-            ApiMode::V1Ttl => RawMode::V1Ttl,
-            ApiMode::V2 => RawMode::V2,
-        }
+        mode_of(self.service.host.node.api)
     }
 
     /// Checks the API version, the CF name and the mode byte of every key, and returns a reader for the CF.

@@ -12,6 +12,7 @@ use raftstore::eraftpb::{ConfChangeV2, Entry};
 use raftstore::flashback;
 
 use crate::apply::admin::peer_changes;
+use crate::apply::import::check_import;
 use crate::peer::{PeerMeta, WriteStats, epoch_not_match, fold_region};
 use crate::types::{RegionError, flashback_error};
 
@@ -69,7 +70,8 @@ impl Applied {
 
 /// Applies `entry` to `meta` and adds its changes to `batch`.
 ///
-/// The caller writes the batch and creates the peers that result from a split.
+/// The caller writes the batch and creates the peers that result from a split. A valid ingestion is skipped, which is
+/// safe only for a region without other replicas; see `apply_import`.
 ///
 /// # Panics
 /// If the entry does not follow `meta.applied_index` or cannot be decoded. Continuing would make replicas diverge.
@@ -85,6 +87,10 @@ pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut Encode
             Ok(()) => write_ops(&write.ops, batch, meta),
         },
         Command::Admin(admin) => apply_admin(meta, *admin),
+        Command::Ingest(ingest) => {
+            let error = check_import(meta, &ingest).err().unwrap_or(RegionError::Undetermined);
+            Applied::without_writes(Outcome::Refused(error))
+        }
     };
     meta.apply_hash.add(entry.index, digest(&applied.outcome, applied.write_hash));
     applied

@@ -15,13 +15,14 @@ use crate::admin::merge_commit::MergeTargets;
 use crate::admin::region_size::measure_if_due;
 use crate::apply::{
     Outcome, apply_conf_change, apply_entry, apply_flashback, apply_merge_state, apply_split, apply_unchecked,
-    committed_merge, maybe_tampered, removes_self,
+    committed_import, committed_merge, maybe_tampered, removes_self,
 };
 use crate::consistency::check::start_hash;
+use crate::import::ingest::pause_at_import;
 use crate::lifecycle::event::fresh_peer;
 use crate::lifecycle::record::{initial_hard_state, lifecycle_record, start_effect};
 use crate::lifecycle::removal::{log_conf_change, start_removal};
-use crate::peer::{PeerMeta, PeerState, Phase, Waiter, WriteResponse};
+use crate::peer::{PausedImport, PeerMeta, PeerState, Phase, Waiter, WriteResponse};
 use crate::raft::{LogWriter, retry_campaign};
 use crate::state::{Background, MergeInput, PeerInput, Shard, WRITE_PAUSE_MAX};
 use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, SplitRecord, add, put_event};
@@ -79,6 +80,10 @@ impl<'a> ApplyPass<'a> {
     /// Applies entries of `region`, in batches of about `entry_cut_bytes`, each with its peers' apply states.
     pub(crate) async fn apply(&mut self, region: RegionId, entries: Vec<Committed>) -> Result<(), ShardFailure> {
         let mut entries = entries.into_iter().peekable();
+        if entries.peek().is_none() {
+            // The peer has resumed after an import, and its applied index has advanced.
+            self.apply_some(region, &mut entries);
+        }
         while entries.peek().is_some() {
             self.apply_some(region, &mut entries);
             if self.batch.data_bytes() >= self.shard.ctx.config.entry_cut_bytes || !self.hashes.is_empty() {
@@ -108,6 +113,10 @@ impl<'a> ApplyPass<'a> {
             peer.merging.parked.extend(entries);
             return;
         }
+        if let Some(paused) = &mut peer.imports.paused {
+            paused.later.extend(entries);
+            return;
+        }
         self.touched.insert(region);
         // A consistency check hashes the engine's contents, so its entry must be the last of a batch.
         while self.batch.data_bytes() < ctx.config.entry_cut_bytes && self.hashes.is_empty() {
@@ -123,6 +132,14 @@ impl<'a> ApplyPass<'a> {
                 peer.merging.parked.extend(entries);
                 self.merges.add(region);
                 return;
+            }
+            if let Some(ingest) = committed_import(&peer.meta, &entry) {
+                let (committed, pause) = (Committed { entry, proposal }, self.ready.next_request_id());
+                return pause_at_import(
+                    self.shard,
+                    peer,
+                    PausedImport::new(pause, ingest, committed, entries.collect()),
+                );
             }
             add(&ctx.metrics.applied_total, 1);
             let entry = maybe_tampered(&ctx.config, peer, entry);

@@ -21,6 +21,7 @@ use crate::admin::merge_commit::{MergeTargets, merge_flushed};
 use crate::admin::region_size::{save_stats, step_measured};
 use crate::driver::apply_pass::ApplyPass;
 use crate::driver::sst_gate::{SstGate, SstOp};
+use crate::import::ingest::{finish_import, import_flushed, resume_imported, step_verified};
 use crate::lifecycle::event::{destroy_flushed, install_migrated, remove_migrated, step_create, step_destroy};
 use crate::lifecycle::removal::conf_changes_logged;
 use crate::lifecycle::stale_peer::check_leader_missing;
@@ -166,6 +167,7 @@ impl RaftLoop {
             Input::Migration(MigrationInput::ReclaimLeadership(region)) => step_reclaim(shard, region),
             Input::Merge(MergeInput::Check(region)) => check_merge(shard, region, ready),
             Input::Merge(MergeInput::StepFinished(region)) => step_merge_proposal_done(shard, region),
+            Input::ImportVerified { import, files } => step_verified(shard, import, files, &mut self.flusher).await?,
             Input::Stats(StatsInput::Measured { before, result, reply }) => {
                 step_measured(shard, &before, result, reply)
             }
@@ -275,7 +277,7 @@ impl RaftLoop {
     /// Applies the `deferred` entries and then the newly committed ones. While a peer's entries are deferred,
     /// [`raftstore::RaftConfig::applying_bytes_max`] bounds its backlog.
     async fn apply(&mut self, deferred: CommittedEntries) -> Result<(), ShardFailure> {
-        let (committed, is_ingesting) = (self.ready.take_committed(), self.gate.ingesting().is_some());
+        let (committed, is_ingesting) = (self.ready.take_committed(), self.gate.is_ingesting());
         let mut pass = ApplyPass::new(&self.shard, &self.log, &mut self.ready, &mut self.merges, is_ingesting);
         for (region, entries) in deferred.into_iter().chain(committed) {
             if let Some(entries) = self.gate.admit_entries(region, entries) {
@@ -336,6 +338,12 @@ impl RaftLoop {
                     }
                 }
                 AfterFlush::Ingested { record, reply } => ingest_done(shard, record, reply, log).await?,
+                AfterFlush::Import { import, files } => {
+                    if import_flushed(shard, import, files) {
+                        self.gate.close(SstOp::Import(import));
+                    }
+                }
+                AfterFlush::Imported { import, result } => resume_imported(shard, import, result, &mut self.ready),
                 AfterFlush::Merge { target } => merge_flushed(shard, target, &mut self.ready, log).await?,
             }
         }
@@ -347,6 +355,7 @@ impl RaftLoop {
         let (operation, entries, events) = self.gate.open();
         match operation {
             SstOp::Drop(numbers) => files_dropped(&self.shard, &numbers, result)?,
+            SstOp::Import(import) => finish_import(&self.shard, import, result, &mut self.flusher).await?,
             SstOp::Ingest(ingesting) => {
                 result.map_err(engine_failed)?;
                 finish_ingest(&self.shard, *ingesting, &mut self.flusher, &self.log).await?;

@@ -14,6 +14,7 @@ use engine::{EncodedBatch, Engine, WriteMode, sort_batch};
 use raftlog::{
     EngineState, Lifecycle, LifecycleKind, LogConfig, LogCorruption, LogEffect, RaftLog, Recovered, RecoveredPeer,
 };
+use raftstore::command::Command;
 use raftstore::eraftpb::{Entry, HardState};
 
 use crate::apply::{
@@ -80,9 +81,9 @@ impl RecoveringPeer {
     }
 
     /// Caps `index` below the first split or merge. Such an entry has no lifecycle record yet, so recovery must not
-    /// replay it: Raft commits it again, and the Raft loop logs the record first.
+    /// replay it: Raft commits it again, and the Raft loop logs the record first. Imports are left to Raft too.
     fn before_event(&self, index: u64) -> u64 {
-        let is_event = |entry: &&Entry| is_split_or_merge(entry);
+        let is_event = |entry: &&Entry| is_split_or_merge(entry) || Command::is_ingest(entry);
         let event = self.entries.iter().take_while(|entry| entry.index <= index).find(is_event);
         event.map_or(index, |entry| entry.index - 1)
     }

@@ -5,13 +5,15 @@ use raftstore::Committed;
 
 use crate::apply::is_split_or_merge;
 use crate::snapshot::install::Ingesting;
-use crate::state::LifecycleInput;
+use crate::state::{ImportId, LifecycleInput};
 use crate::types::CommittedEntries;
 
 /// An operation on SSTs that runs in the background.
 pub(crate) enum SstOp {
     /// A snapshot is being ingested. This defers lifecycle events, splits and merges.
     Ingest(Box<Ingesting>),
+    /// The files of an import are being ingested. This defers lifecycle events.
+    Import(ImportId),
     /// The corrupt SSTs with these numbers are being dropped. This defers lifecycle events and all entries.
     Drop(Vec<u64>),
 }
@@ -31,6 +33,11 @@ impl SstGate {
 
     pub(crate) fn ingesting(&self) -> Option<&Ingesting> {
         if let Some(SstOp::Ingest(ingesting)) = &self.running { Some(ingesting) } else { None }
+    }
+
+    /// Returns whether the SSTs of a snapshot or an import are being ingested.
+    pub(crate) fn is_ingesting(&self) -> bool {
+        matches!(self.running, Some(SstOp::Ingest(_) | SstOp::Import(_)))
     }
 
     pub(crate) fn close(&mut self, operation: SstOp) {
@@ -55,7 +62,7 @@ impl SstGate {
     /// Returns `entries` if they may be applied now, and keeps them otherwise.
     pub(crate) fn admit_entries(&mut self, region: RegionId, entries: Vec<Committed>) -> Option<Vec<Committed>> {
         let must_wait = match self.running {
-            None => false,
+            None | Some(SstOp::Import(_)) => false,
             Some(SstOp::Drop(_)) => true,
             Some(SstOp::Ingest(_)) => {
                 self.entries.iter().any(|(other, _)| *other == region)

@@ -10,7 +10,7 @@ use raftlog::RaftLog;
 use crate::peer::Phase;
 use crate::raft::LogWriter;
 use crate::state::{Departure, Shard};
-use crate::types::{InjectedBug, RegionError, TAIL_BYTES_MAX};
+use crate::types::{InjectedBug, RegionError, TAIL_BYTES_MAX, busy};
 
 /// The frozen peers that have yet to be released to their migrations, each with the migration's reply.
 #[derive(Default)]
@@ -50,6 +50,11 @@ impl FrozenPeers {
                 let _ = reply.send(Err(RegionError::StaleCommand));
                 continue;
             };
+            if peer.imports.paused.is_some() {
+                // The peer would apply more entries after its state was captured.
+                let _ = reply.send(Err(busy("the region is ingesting an import")));
+                continue;
+            }
             let (applied, last, is_parked) =
                 (peer.meta.applied_index, peer.raft.last_index(), !peer.merging.parked.is_empty());
             if is_parked {

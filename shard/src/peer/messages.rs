@@ -88,12 +88,12 @@ impl PeerState {
 
     /// Builds a snapshot request to the leader, for a peer that has the log but cannot use it.
     pub(crate) fn snapshot_request(&self) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
-        let leader = self.leader_peer()?;
-        let last = self.raft.last_index();
+        // The leader may have been added by an entry that this peer cannot apply.
+        let (leader, last) = (self.role.leader?, self.raft.last_index());
         self.envelope(&Message {
             msg_type: MessageType::MsgAppendResponse as i32,
             from: self.meta.peer.id,
-            to: leader.id,
+            to: leader,
             term: self.role.term,
             index: last,
             reject: true,

@@ -2,6 +2,7 @@
 
 pub(crate) mod apply_hash;
 pub(crate) mod checks;
+pub(crate) mod import;
 pub(crate) mod lease;
 pub(crate) mod messages;
 pub(crate) mod meta;
@@ -17,6 +18,7 @@ pub(crate) mod undecided;
 
 pub(crate) use apply_hash::{ApplyExtra, ApplyHash, fold_region, reported_hash_at, snapshot_hash_report};
 pub(crate) use checks::{RegionStatus, check_store, epoch_not_match};
+pub(crate) use import::{ImportProposal, PausedImport};
 pub(crate) use lease::{READ_INDEX_TIMEOUT, ReadReply, no_vote_period, no_vote_ticks};
 pub(crate) use meta::{INITIAL_INDEX, PeerMeta, build_peer_record, erase_range, meta_from_record, range_of};
 pub(crate) use proposal::{Proposal, Replies, Responder, Retry, Waiter, WriteResponse, header};

@@ -10,6 +10,7 @@ use raftstore::command;
 use raftstore::command::EncodedWrite;
 use raftstore::eraftpb::ConfChangeV2;
 
+use crate::peer::import::ImportProposal;
 use crate::peer::state::PeerState;
 use crate::types::RegionError;
 
@@ -23,6 +24,7 @@ pub(crate) enum Proposal {
     /// An encoded admin command.
     Admin(bytes::Bytes),
     ConfChange(ConfChangeV2),
+    Import(Box<ImportProposal>),
 }
 
 impl Proposal {
@@ -32,6 +34,7 @@ impl Proposal {
             Proposal::Write { data, .. } => data.len(),
             Proposal::Admin(data) => data.len(),
             Proposal::ConfChange(change) => change.context.len(),
+            Proposal::Import(import) => import.data.len(),
         }
     }
 
@@ -135,7 +138,8 @@ pub(crate) struct Waiter {
     pub(crate) index: u64,
     /// The entry's term; `None` if Raft has refused the proposal.
     pub(crate) term: Option<u64>,
-    /// The entry may change the region, in which case later entries for the old epoch fail at apply.
+    /// The entry may change the region, in which case later entries for the old epoch fail at apply. An import
+    /// counts too, because it may have been applied while it is still pending.
     pub(crate) is_admin: bool,
     pub(crate) replies: Replies,
 }

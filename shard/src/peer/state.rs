@@ -9,6 +9,7 @@ use proto::metapb;
 use raftstore::Committed;
 
 use crate::peer::apply_hash::{HashCheckpoints, PeerHashes};
+use crate::peer::import::PeerImports;
 use crate::peer::lease::Lease;
 use crate::peer::messages::Contacts;
 use crate::peer::meta::PeerMeta;
@@ -55,6 +56,7 @@ pub(crate) struct PeerState {
     pub(crate) removal: Removal,
     pub(crate) migration: MigrationState,
     pub(crate) merging: MergeProgress,
+    pub(crate) imports: PeerImports,
     pub(crate) consistency: Consistency,
     pub(crate) activity: Activity,
     pub(crate) repair: PeerRepair,
@@ -210,6 +212,7 @@ impl PeerState {
             removal: Removal { conf_change_durable: true, ..Removal::default() },
             migration: MigrationState::default(),
             merging: MergeProgress::default(),
+            imports: PeerImports::default(),
             consistency: Consistency::default(),
             activity: Activity { traffic: Traffic::start(), ..Activity::default() },
             repair: PeerRepair::default(),
@@ -245,11 +248,11 @@ impl PeerState {
         self.merging.preparing || self.meta.merge.is_some()
     }
 
-    /// Returns whether the peer can only be replaced: its log is corrupt, it has diverged, or it is a merge target with
-    /// neither a source nor a leader.
+    /// Returns whether the peer can only be replaced: its log is corrupt, it has diverged, it has lost the files of an
+    /// import, or it is a merge target with neither a source nor a leader.
     pub(crate) fn is_broken(&self) -> bool {
         let is_stranded = self.merging.is_stranded && !self.merging.parked.is_empty() && self.role.leader.is_none();
-        matches!(self.phase, Phase::Corrupt | Phase::Diverged) || is_stranded
+        matches!(self.phase, Phase::Corrupt | Phase::Diverged) || is_stranded || self.imports.is_stranded()
     }
 
     pub(crate) fn safe_ts(&self) -> Option<TimeStamp> {

@@ -158,6 +158,13 @@ impl PeerMeta {
         self.count_keys();
     }
 
+    /// Adds ingested entries to the size and drift estimates. Only a sweep can tell what they have turned into garbage.
+    pub(crate) fn record_import(&mut self, cf: Cf, entries: u64, bytes: u64) {
+        let write_records = if cf == Cf::Write { entries } else { 0 };
+        self.record_writes(WriteStats { bytes, entries, write_records, ..WriteStats::default() });
+        (self.stats.garbage, self.stats.is_sweeping) = (None, false);
+    }
+
     /// Counts deleted rows, whose sizes are not known.
     pub(crate) fn record_deletes(&mut self, rows: u64) {
         if rows > 0 {

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Instant, RegionId};
@@ -11,8 +12,11 @@ use futures_channel::oneshot;
 use proto::metapb;
 
 use crate::raft::log_writer::LogWriter;
-use crate::state::{EngineInput, EventReply, Shard};
-use crate::types::{ApplyingRecord, DiskUsage, InjectedBug, ShardContext, ShardFailure, add, engine_failed};
+use crate::staging::StagedFile;
+use crate::state::{EngineInput, EventReply, ImportId, Shard};
+use crate::types::{
+    ApplyingRecord, DiskUsage, InjectedBug, RegionError, ShardContext, ShardFailure, add, engine_failed,
+};
 
 /// Delay before retrying an engine operation that ran out of disk space. Equals the disk's poll interval.
 const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -42,6 +46,10 @@ pub(crate) enum AfterFlush {
     Ingest { record: Box<ApplyingRecord>, reply: EventReply, keeps_log: bool },
     /// Activates the peer of an ingested snapshot and deletes the snapshot's files.
     Ingested { record: Box<ApplyingRecord>, reply: EventReply },
+    /// Ingests the verified files of an import.
+    Import { import: ImportId, files: Vec<Arc<StagedFile>> },
+    /// Resumes a peer that has applied an import, and deletes the import's files.
+    Imported { import: ImportId, result: Result<(), RegionError> },
     /// Commits a merge into `target`.
     Merge { target: RegionId },
 }

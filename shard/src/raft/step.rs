@@ -19,21 +19,29 @@ pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, repl
     let rejection = match peers.get_mut(&region) {
         None => Some(RegionError::RegionNotFound(region)),
         Some(peer) if peer.phase != Phase::Serving => Some(RegionError::InTransition(region)),
+        Some(peer) if matches!(&body, Proposal::Import(import) if !peer.may_propose_import(import)) => {
+            Some(RegionError::InTransition(region))
+        }
         Some(peer) => {
             let now = executor::now();
 
-            let is_admin = matches!(body, Proposal::Admin(_));
+            let is_import = matches!(body, Proposal::Import(_));
+            let is_admin = is_import || matches!(body, Proposal::Admin(_));
             let (id, index) = (ready.next_request_id(), peer.raft.last_index() + 1);
             peer.raft.handle(match body {
                 Proposal::Write { data, .. } => {
                     RaftInput::Propose { id, data: data.into(), context: Default::default() }
                 }
                 Proposal::Admin(data) => RaftInput::Propose { id, data, context: Default::default() },
+                Proposal::Import(import) => RaftInput::Propose { id, data: import.data, context: Default::default() },
                 Proposal::ConfChange(change) => {
                     RaftInput::ProposeConfChange { id, change, context: Default::default() }
                 }
             });
             let term = (peer.raft.last_index() == index).then(|| peer.raft.hard_state().term);
+            if let Some(term) = term.filter(|_| is_import) {
+                peer.imports.last_proposed = (term, index);
+            }
             peer.proposals.waiting.insert(id, Waiter { proposed: now, index, term, is_admin, replies });
             ready.mark_dirty(region);
             add(&shard.ctx.metrics.proposals_total, 1);

@@ -1,5 +1,6 @@
 //! Control messages between the cores of a node, grouped by their handler.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use proto::rpc::Status;
 use proto::{deadlock, kvrpcpb, metapb, pdpb, raft_serverpb};
 use raftlog::LogEntry;
 
+use crate::router::core::CoreHost;
 use crate::router::message::{Reply, Route};
 use crate::router::raft_client::Lookup;
 use crate::router::region_map::MigrationTicket;
@@ -40,7 +42,12 @@ pub enum Control {
     Snapshot(SnapshotMessage),
     /// To the transaction layer of every core.
     Txn(TxnMessage),
+    /// To any core: a function to run there.
+    Call(CoreCall),
 }
+
+/// A function that one core runs for another.
+pub type CoreCall = Box<dyn FnOnce(&Rc<CoreHost>) + Send>;
 
 from_nested!(Control: Coordinator(CoordinatorMessage), Shard(ShardMessage), Migration(MigrationMessage));
 from_nested!(Control: Snapshot(SnapshotMessage), Txn(TxnMessage));

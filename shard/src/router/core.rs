@@ -224,6 +224,22 @@ impl CoreHost {
         self.outbox(core).send(CoreMessage::Control(Box::new(control.into())));
     }
 
+    /// Runs `work` in a task of `core` and returns its result, or `None` if that core is closing. The task runs to
+    /// completion even if the caller leaves.
+    pub async fn run_on<T: Send + 'static>(
+        &self,
+        core: CoreId,
+        work: impl AsyncFnOnce(Rc<CoreHost>) -> T + Send + 'static,
+    ) -> Option<T> {
+        let (reply, receiver) = reply();
+        let call = move |host: &Rc<CoreHost>| {
+            let host = host.clone();
+            executor::spawn_local(executor::Class::Foreground, async move { reply.send(work(host).await) });
+        };
+        self.control(core, Control::Call(Box::new(call)));
+        receiver.wait().await
+    }
+
     /// Sends a request to every core and returns their responses, or `None` if a core is closing.
     pub async fn request_all<T: Send + 'static, C: Into<Control>>(
         &self,

@@ -1,6 +1,6 @@
 //! Installs a received Raft snapshot as a peer. `lifecycle::event` shows the order of the steps.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -413,10 +413,17 @@ pub(crate) async fn ingest_files(
 ) -> Result<(), EngineError> {
     let erase_engine = engine.clone();
     retry_on_no_space(move || erase_for_ingest(&erase_engine, &ranges, always_erases)).await?;
-    for name in files {
+    let locate = |name: &String| {
         let matches_cf = |cf: &Cf| Path::new(name).extension().is_some_and(|extension| extension == cf.name());
-        let Some(cf) = Cf::DATA.into_iter().find(matches_cf) else { continue };
-        let (engine, file) = (engine.clone(), [dir.join(name)]);
+        Some((Cf::DATA.into_iter().find(matches_cf)?, dir.join(name)))
+    };
+    ingest_ssts(engine, files.iter().filter_map(locate).collect()).await
+}
+
+/// Ingests `ssts` one by one, so that the core's writes wait for no more than one of them.
+pub(crate) async fn ingest_ssts(engine: &Engine, ssts: Vec<(Cf, PathBuf)>) -> Result<(), EngineError> {
+    for (cf, path) in ssts {
+        let (engine, file) = (engine.clone(), [path]);
         retry_on_no_space(move || engine.ingest(cf, &file)).await?;
         executor::sleep(INGEST_PAUSE).await;
     }

@@ -9,6 +9,7 @@ use proto::{metapb, raft_serverpb};
 use raftlog::LogEntry;
 
 use crate::peer::{Delta, Measured, PeerMeta, PeerState, Proposal, ReadReply, Replies, build_peer_record};
+use crate::staging::StagedFile;
 use crate::types::{ApplyingRecord, PeerRecord, RegionError, region_of};
 
 /// An input to the Raft loop.
@@ -39,6 +40,8 @@ pub(crate) enum Input {
     Migration(MigrationInput),
     /// A step of a merge.
     Merge(MergeInput),
+    /// The files of a committed import have been verified.
+    ImportVerified { import: ImportId, files: Result<Vec<Arc<StagedFile>>, String> },
     /// Updates a region's statistics.
     Stats(StatsInput),
     /// A background operation of the engine has finished.
@@ -124,8 +127,15 @@ pub(crate) enum StatsInput {
 pub(crate) enum EngineInput {
     /// A flush has finished. Carries the total size of the engine's SSTs.
     Flushed(Result<u64, EngineError>),
-    /// The engine has ingested a peer's SSTs, or has dropped corrupt ones.
+    /// The engine has ingested the SSTs of a snapshot or an import, or has dropped corrupt ones.
     SstOpFinished(Result<(), EngineError>),
+}
+
+/// Identifies one pause of a peer at an import. A peer that replaces it may pause at the same entry again.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ImportId {
+    pub(crate) region: RegionId,
+    pub(crate) pause: u64,
 }
 
 /// Receives the result of a lifecycle event.

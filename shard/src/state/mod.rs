@@ -19,8 +19,8 @@ pub(crate) mod write;
 
 pub(crate) use corrupt_files::{CorruptFile, EngineRange};
 pub(crate) use input::{
-    Departure, EngineInput, EventReply, Input, LifecycleInput, MergeInput, MigrationInput, PeerInput, StatsInput,
-    UninitializedVote,
+    Departure, EngineInput, EventReply, ImportId, Input, LifecycleInput, MergeInput, MigrationInput, PeerInput,
+    StatsInput, UninitializedVote,
 };
 pub(crate) use latches::Latches;
 pub(crate) use peer_table::{PeerTable, PeersMut};

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base::TokenBucket;
 
+use crate::staging::ImportConfig;
 use crate::types::injected_bug::InjectedBug;
 
 /// The configuration of a shard.
@@ -65,6 +66,8 @@ pub struct ShardConfig {
     pub raft: raftstore::RaftConfig,
     /// GC settings.
     pub gc: GcConfig,
+    /// Limits for imported files.
+    pub import: ImportConfig,
     /// Compaction checks, the scrub and flow control.
     pub maintenance: MaintenanceConfig,
     /// Interval at which leaders advance the resolved timestamp (`resolved-ts.advance-ts-interval`); zero disables it.
@@ -192,6 +195,7 @@ impl Default for ShardConfig {
             tick: Duration::from_millis(100),
             raft: raftstore::RaftConfig::default(),
             gc: GcConfig::default(),
+            import: ImportConfig::default(),
             maintenance: MaintenanceConfig::default(),
             advance_ts_interval: Duration::from_secs(20),
             pessimistic: PessimisticConfig::default(),

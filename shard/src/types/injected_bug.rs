@@ -147,11 +147,15 @@ pub enum InjectedBug {
     MaxTsInvalidatedPerCore,
     /// Raft heartbeats and votes share a queue and a connection with entries.
     HeartbeatsBehindData,
+    /// A replica that lacks the files of a committed import skips the entry.
+    ImportSkipsLostFile,
+    /// A leader proposes an import without asking whether the other replicas have its files.
+    ImportUnconfirmed,
 }
 
 impl InjectedBug {
     /// All variants.
-    pub const ALL: [InjectedBug; 71] = [
+    pub const ALL: [InjectedBug; 73] = [
         InjectedBug::AckBeforeLog,
         InjectedBug::NoSync,
         InjectedBug::ForgetTail,
@@ -223,6 +227,8 @@ impl InjectedBug {
         InjectedBug::PdLeadsWithStalledDisk,
         InjectedBug::MaxTsInvalidatedPerCore,
         InjectedBug::HeartbeatsBehindData,
+        InjectedBug::ImportSkipsLostFile,
+        InjectedBug::ImportUnconfirmed,
     ];
 }
 

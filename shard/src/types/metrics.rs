@@ -19,6 +19,9 @@ base::metrics! {
         Counter row_hits_total "Point reads served from the row cache.";
         Counter row_misses_total "Point reads that missed the row cache and found their key in the engine.";
         Counter ingests_total "Snapshots installed, from SSTs or from inline data.";
+        Counter imports_total "Imports that were applied by ingesting their SSTs.";
+        Counter imports_inline_total "Small imports that a leader replicated as ordinary writes.";
+        Counter import_files_lost_total "Committed imports whose files were missing or corrupt on this node.";
         Counter raft_sent_total "Raft messages that were sent.";
         Counter raft_received_total "Raft messages received for a local peer.";
         Counter raft_dropped_total "Raft messages dropped because the inbox was full.";

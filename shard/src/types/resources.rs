@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use base::TokenBucket;
 
+use crate::staging::{ImportSwitches, Staging};
 use crate::types::disk_usage::DiskGauge;
 
 /// The gauges and rate limiters that all shards of a node share.
@@ -21,13 +22,17 @@ pub struct NodeResources {
     pub gc_io: TokenBucket,
     /// Bytes used by in-memory pessimistic locks.
     pub lock_bytes: Arc<AtomicUsize>,
+    /// The files that wait to be ingested.
+    pub staging: Arc<Staging>,
+    /// The import mode, and whether imports are suspended.
+    pub import_switches: ImportSwitches,
 }
 
 impl NodeResources {
     /// Creates the resources of a node with the given rate limiters.
     pub fn new(snapshot_io: TokenBucket, gc_io: TokenBucket) -> Arc<NodeResources> {
-        let (disk, storage, stalls, lock_bytes) = Default::default();
-        Arc::new(NodeResources { disk, storage, stalls, snapshot_io, gc_io, lock_bytes })
+        let (disk, storage, stalls, lock_bytes, staging, import_switches) = Default::default();
+        Arc::new(NodeResources { disk, storage, stalls, snapshot_io, gc_io, lock_bytes, staging, import_switches })
     }
 }
 

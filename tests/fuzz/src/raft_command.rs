@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 use proto::metapb::{Peer, RegionEpoch};
 use proto::raft_cmdpb::{AdminCmdType, AdminRequest, ChangePeerRequest, CompactLogRequest, RaftCmdRequest};
-use raftstore::command::{CfName, Command, DecodeError, Header, WriteOp, encode_admin, encode_write};
+use raftstore::command::{CfName, Command, DecodeError, Header, WriteOp, encode_admin, encode_ingest, encode_write};
 use raftstore::eraftpb::{Entry, EntryType};
 
 /// Checks an encoded `eraftpb.Entry`, and returns whether it holds a command.
@@ -17,9 +17,11 @@ pub(crate) fn check(encoded: Bytes) -> bool {
         assert_eq!(admin_type, Ok(request.admin_request.as_ref().map(AdminRequest::cmd_type)));
     }
     let Ok(mut command) = command else { return false };
+    assert_eq!(Command::is_ingest(&entry), matches!(command, Command::Ingest(_)));
     let data = match &mut command {
         Command::Empty => Bytes::new(),
         Command::Write(write) => encode_write(&write.header, &write.ops),
+        Command::Ingest(ingest) => encode_ingest(&ingest.header, &ingest.ssts),
         Command::Admin(admin) => {
             assert_eq!(admin.conf_change.take().is_none(), is_normal);
             encode_admin(&admin.header, admin.request.clone())

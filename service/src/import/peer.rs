@@ -1,0 +1,51 @@
+//! Serves a leader's calls about the files that this node has staged.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use proto::rpc::{self, CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
+use shard::CoreHost;
+use shard::import::{CONFIRM_METHOD, DISCARD_METHOD, PEER_SERVICE, StagedFiles, confirm};
+
+use crate::raft;
+use crate::tikv::WRONG_CLUSTER;
+
+pub(super) struct PeerService(pub(super) Rc<CoreHost>);
+
+impl Service for PeerService {
+    fn name(&self) -> &'static str {
+        PEER_SERVICE
+    }
+
+    fn shape(&self, method: &str) -> Option<Shape> {
+        matches!(method, CONFIRM_METHOD | DISCARD_METHOD).then_some(Shape::Unary)
+    }
+
+    fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
+        let (host, is_discard) = (self.0.clone(), method == DISCARD_METHOD);
+        if raft::is_from_other_cluster(host.node.cluster, &cx) {
+            return refuse(Status::invalid_argument(WRONG_CLUSTER));
+        }
+        if raft::is_misaddressed(host.node.store, &cx) {
+            return refuse(raft::wrong_store(host.node.store));
+        }
+        Box::pin(async move {
+            let files: StagedFiles = rpc::decode(request)?;
+            match is_discard {
+                true => host.node.resources.staging.discard(&files.ssts),
+                false => confirm(&host, &files).await?,
+            }
+            Ok(Bytes::new())
+        })
+    }
+
+    fn stream(
+        &self,
+        method: &str,
+        _: CallContext,
+        _: Box<dyn RawInbound>,
+        _: Rc<dyn RawOutbound>,
+    ) -> LocalFuture<Result<(), Status>> {
+        refuse(Status::no_method(PEER_SERVICE, method))
+    }
+}

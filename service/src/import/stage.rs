@@ -1,0 +1,145 @@
+//! The steps that all ways to stage a file share: the checks of its epoch, API version and disk space, and its errors.
+//!
+//! Lightning retries after status UNKNOWN unless the text has `DiskSpaceNotEnough`, and looks the region up again
+//! unless the text has `RequestTooNew`. It gives up after INVALID_ARGUMENT.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::RegionId;
+use engine::{Engine, EngineError};
+use executor::Class;
+use mvcc::Cf;
+use proto::import_sstpb::SstMeta;
+use proto::kvrpcpb::ApiVersion;
+use proto::metapb;
+use proto::rpc::{Inbound, Status};
+use shard::staging::{StagingError, StagingWriter, check_identity};
+use shard::{ApiMode, DiskUsage, NodeResources};
+
+use crate::import::Importer;
+
+/// How long a stream waits for the local peer to reach its epoch. Clients write right after they have split a region.
+const EPOCH_WAIT: Duration = Duration::from_secs(1);
+
+const EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A silent stream is closed after this long, which is Lightning's limit for a whole stream.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// The files of one stream while they are written.
+pub(super) struct Stager {
+    writer: StagingWriter,
+    resources: Arc<NodeResources>,
+    /// The first bytes that keys may have; `None` for any.
+    key_modes: Option<&'static [u8]>,
+}
+
+impl Stager {
+    /// Checks `meta`, which must name a CF, and starts its files.
+    pub(super) async fn start(importer: &Importer, meta: &SstMeta) -> Result<Stager, Status> {
+        check_identity(meta).map_err(to_status)?;
+        let key_modes = key_modes(importer.host.node.api, meta.api_version).map_err(to_status)?;
+        let (resources, config, uuid) = (importer.host.node.resources.clone(), importer.config, meta.uuid.clone());
+        check_space(&resources)?;
+        let (region, engine) = region_at_epoch(importer, meta).await?;
+        let staging = resources.staging.clone();
+        let start = move || StagingWriter::new(staging, engine, config, region, &uuid);
+        let writer = executor::blocking(Class::Background, start).await.map_err(to_status)?;
+        Ok(Stager { writer, resources, key_modes })
+    }
+
+    pub(super) fn writer(&self) -> &StagingWriter {
+        &self.writer
+    }
+
+    /// Runs `work` on the blocking pool, unless the disk is full.
+    pub(super) async fn run(
+        mut self,
+        work: impl FnOnce(&mut Stager) -> Result<(), StagingError> + Send + 'static,
+    ) -> Result<Stager, Status> {
+        check_space(&self.resources)?;
+        executor::blocking(Class::Background, move || work(&mut self).map(|()| self)).await.map_err(to_status)
+    }
+
+    /// Adds a pair in its stored form, without the `z` prefix. Blocks.
+    pub(super) fn put(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), StagingError> {
+        // The memcomparable encoding keeps a key's first byte.
+        if self.key_modes.is_some_and(|modes| key.first().is_none_or(|mode| !modes.contains(mode))) {
+            return Err(invalid("a key's mode does not match the API versions of the file and the store"));
+        }
+        self.writer.put(cf, key, value)
+    }
+
+    /// Makes the files durable. Returns a copy of `meta` for each CF that has pairs.
+    pub(super) async fn finish(self, meta: &SstMeta) -> Result<Vec<SstMeta>, Status> {
+        let cfs = executor::blocking(Class::Background, move || self.writer.finish()).await.map_err(to_status)?;
+        Ok(cfs.into_iter().map(|cf| SstMeta { cf_name: cf.name().into(), ..meta.clone() }).collect())
+    }
+}
+
+/// Returns the next message of a stream.
+pub(super) async fn next<M: prost::Message + Default>(requests: &mut Inbound<M>) -> Result<Option<M>, Status> {
+    let next = executor::timeout(IDLE_TIMEOUT, requests.next()).await;
+    next.map_err(|_| Status::deadline_exceeded("timed out waiting for import data"))?
+}
+
+/// The error for a stream that is not one meta followed by data.
+pub(super) fn misplaced_chunk() -> Status {
+    Status::invalid_argument("an import stream must have the SST meta in its first message, and data in all others")
+}
+
+pub(super) fn invalid(why: &str) -> StagingError {
+    StagingError::Invalid(why.into())
+}
+
+/// Returns the first bytes that the keys of a file of API `version` may have in `store`; `None` for any. TiDB's keys,
+/// which start with `m` or `t`, are the same in all versions.
+fn key_modes(store: ApiMode, version: i32) -> Result<Option<&'static [u8]>, StagingError> {
+    match (store, ApiVersion::try_from(version).map_err(|_| invalid("the file has an unknown API version"))?) {
+        (ApiMode::V1 | ApiMode::V1Ttl, ApiVersion::V1) | (ApiMode::V1Ttl, ApiVersion::V1ttl) => Ok(None),
+        (ApiMode::V1, ApiVersion::V1ttl) => Err(invalid("the file has API version V1ttl, but TTL is not enabled")),
+        (ApiMode::V2, ApiVersion::V2) => Ok(Some(b"mtrx")),
+        (ApiMode::V2, _) | (_, ApiVersion::V2) => Ok(Some(b"mt")),
+    }
+}
+
+/// Returns the region of `meta` if the local peer is at its epoch.
+async fn region_at_epoch(importer: &Importer, meta: &SstMeta) -> Result<(Arc<metapb::Region>, Engine), Status> {
+    let (id, wanted, started) = (RegionId(meta.region_id), meta.region_epoch.unwrap_or_default(), executor::now());
+    loop {
+        let refusal = match shard::import::locate(&importer.host, id).await {
+            Ok((region, engine)) if region.region_epoch == Some(wanted) => return Ok((region, engine)),
+            Ok((region, _)) => {
+                let local = region.region_epoch.unwrap_or_default();
+                let epochs = format!("region {id} has {local:?} on this store, and the request has {wanted:?}");
+                if local.version > wanted.version || local.conf_ver > wanted.conf_ver {
+                    return Err(Status::unknown(format!("RequestTooOld: {epochs}")));
+                }
+                format!("RequestTooNew: {epochs}")
+            }
+            Err(error) => format!("RequestTooOld: {error}"),
+        };
+        if executor::now().since(started) > EPOCH_WAIT {
+            return Err(Status::unknown(refusal));
+        }
+        executor::sleep(EPOCH_POLL_INTERVAL).await;
+    }
+}
+
+fn check_space(resources: &NodeResources) -> Result<(), Status> {
+    match resources.disk.usage() {
+        DiskUsage::Normal => Ok(()),
+        _ => Err(to_status(EngineError::NoSpace("the disk is full or almost full".into()).into())),
+    }
+}
+
+fn to_status(error: StagingError) -> Status {
+    let message = error.to_string();
+    match error {
+        StagingError::Invalid(_) => Status::invalid_argument(message),
+        StagingError::TooManyStreams => Status::resource_exhausted(message),
+        StagingError::Engine(EngineError::NoSpace(_)) => Status::unknown(format!("DiskSpaceNotEnough: {message}")),
+        StagingError::Engine(_) => Status::unknown(message),
+    }
+}

@@ -1,0 +1,93 @@
+//! The calls from a leader to the stores of its other peers, about their staged files.
+//!
+//! They form a gRPC service of Basalt's own. A release without imports responds with UNIMPLEMENTED.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{RegionId, StoreId};
+use engine::Engine;
+use executor::Class;
+use proto::import_sstpb::SstMeta;
+use proto::rpc::{self, CallContext, Channel as _, Status};
+
+use crate::import::locate;
+use crate::router::core::CoreHost;
+use crate::staging::{StagedFile, Staging};
+use crate::state::Shard;
+use crate::types::InjectedBug;
+
+/// The name of the service. Both methods take [`StagedFiles`] and have an empty response.
+pub const PEER_SERVICE: &str = "basalt.ImportPeer";
+/// Verifies the files and keeps them for a Raft entry. Fails with NOT_FOUND if one is missing or corrupt.
+pub const CONFIRM_METHOD: &str = "Confirm";
+/// Deletes the files, unless a Raft entry may name them.
+pub const DISCARD_METHOD: &str = "Discard";
+
+/// The time for a store to read a region's worth of files from a slow disk.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The request of both methods of [`PEER_SERVICE`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StagedFiles {
+    /// The files, as the leader has staged them.
+    #[prost(message, repeated, tag = "1")]
+    pub ssts: Vec<SstMeta>,
+    /// The leader's applied index. The entry will follow it.
+    #[prost(uint64, tag = "2")]
+    pub after: u64,
+}
+
+/// Serves [`CONFIRM_METHOD`].
+///
+/// # Errors
+/// NOT_FOUND with the reason.
+pub async fn confirm(host: &CoreHost, files: &StagedFiles) -> Result<(), Status> {
+    let region = RegionId(files.ssts.first().map_or(0, |sst| sst.region_id));
+    let (_, engine) = locate(host, region).await.map_err(|error| Status::not_found(error.to_string()))?;
+    let staging = &host.node.resources.staging;
+    verify(staging, &engine, &files.ssts, Some(files.after)).await.map(drop).map_err(Status::not_found)
+}
+
+/// Returns the node's files for `ssts` if all are intact. See `Staging::find` for `promised_after`.
+pub(super) async fn verify(
+    staging: &Staging,
+    engine: &Engine,
+    ssts: &[SstMeta],
+    promised_after: Option<u64>,
+) -> Result<Vec<Arc<StagedFile>>, String> {
+    let missing = |sst: &SstMeta| format!("the {} file {} is not staged", sst.cf_name, hex::encode(&sst.uuid));
+    let files = ssts.iter().map(|sst| staging.find(sst, promised_after).ok_or_else(|| missing(sst)));
+    let (files, engine) = (files.collect::<Result<Vec<_>, _>>()?, engine.clone());
+    let work = move || files.iter().try_for_each(|file| file.verify(&engine)).map(|()| files);
+    executor::blocking(Class::Background, work).await.map_err(|error| error.to_string())
+}
+
+/// Has `store` confirm `files`.
+pub(super) async fn confirm_at(shard: &Shard, store: StoreId, files: &StagedFiles) -> Result<(), Status> {
+    if store != shard.ctx.store && !shard.ctx.config.is_injected(InjectedBug::ImportUnconfirmed) {
+        return call(shard, store, "/basalt.ImportPeer/Confirm", files).await;
+    }
+    let verified = verify(&shard.ctx.resources.staging, &shard.ctx.engine, &files.ssts, Some(files.after)).await;
+    verified.map(drop).map_err(Status::not_found)
+}
+
+/// Has `store` delete `ssts`, without waiting. If the call fails, the store collects them as abandoned.
+pub(super) fn discard_at(shard: &Rc<Shard>, store: StoreId, ssts: &[SstMeta]) {
+    if store == shard.ctx.store {
+        return shard.ctx.resources.staging.discard(ssts);
+    }
+    let (shard, files) = (shard.clone(), StagedFiles { ssts: ssts.to_vec(), after: 0 });
+    executor::spawn_local(Class::Background, async move {
+        if let Err(status) = call(&shard, store, "/basalt.ImportPeer/Discard", &files).await {
+            tracing::debug!(%store, %status, "failed to discard the files of an import");
+        }
+    });
+}
+
+async fn call(shard: &Shard, store: StoreId, path: &'static str, files: &StagedFiles) -> Result<(), Status> {
+    let channel = shard.ctx.transport.channel(store).await;
+    let channel = channel.ok_or_else(|| Status::unavailable("its address is unknown"))?;
+    channel.unary(path, CallContext::with_deadline(executor::now() + CALL_TIMEOUT), rpc::encode(files)).await.map(drop)
+}

@@ -1,0 +1,195 @@
+//! Applies a committed import. Only its own region pauses:
+//!
+//! ```text
+//!  pause ─▶ verify the files ─▶ flush ─▶ ingest ─▶ apply state ─▶ flush ─▶ respond, delete the files, resume
+//!             ▲      │ missing or corrupt
+//!             └──────┴─▶ request a snapshot
+//! ```
+//!
+//! An ingested SST is durable at once. The first flush makes the entries before it durable too, so that after a crash
+//! the engine differs from a prefix of the apply order only by a part of this import, which is then ingested again.
+//! The second flush precedes all later entries of the region. Recovery therefore never has to ingest, and no durable
+//! state depends on files that may have been lost.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::EngineError;
+use executor::Class;
+
+use crate::apply::{apply_entry, apply_import};
+use crate::import::confirm::verify;
+use crate::peer::{PausedImport, PeerState, Phase, WriteResponse};
+use crate::raft::{AfterFlush, Flusher};
+use crate::snapshot::install::ingest_ssts;
+use crate::staging::StagedFile;
+use crate::state::{Background, EngineInput, ImportId, Input, PeerInput, Shard, WRITE_PAUSE_MAX};
+use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardFailure, add, engine_failed};
+
+/// Time between two attempts of a peer that lacks a file.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Pauses the apply of `peer` at an import, and starts to verify its files.
+pub(crate) fn pause_at_import(shard: &Rc<Shard>, peer: &mut PeerState, paused: Box<PausedImport>) {
+    start_verifying(shard, ImportId { region: peer.meta.region_id(), pause: paused.pause }, &paused);
+    peer.imports.paused = Some(paused);
+}
+
+fn start_verifying(shard: &Rc<Shard>, import: ImportId, paused: &PausedImport) {
+    let (shard, ssts, is_retry) = (shard.clone(), paused.ingest.ssts.clone(), paused.is_stranded);
+    executor::spawn_local(Class::Background, async move {
+        if is_retry {
+            executor::sleep(RETRY_INTERVAL).await;
+        }
+        let files = verify(&shard.ctx.resources.staging, &shard.ctx.engine, &ssts, None).await;
+        shard.inbox.push(Input::ImportVerified { import, files });
+    });
+}
+
+/// Runs `step` on the peer that has paused at `import`, with its pause taken out. Returns `None` if the peer has been
+/// stopped or replaced since.
+fn with_paused<T>(
+    shard: &Shard,
+    import: ImportId,
+    step: impl FnOnce(&mut PeerState, &mut PausedImport) -> T,
+) -> Option<T> {
+    let mut peers = shard.peers.borrow_mut();
+    let peer = peers.get_mut(&import.region).filter(|peer| matches!(peer.phase, Phase::Serving | Phase::Frozen))?;
+    let mut paused = peer.imports.paused.take_if(|paused| paused.pause == import.pause)?;
+    let result = step(peer, &mut paused);
+    peer.imports.paused = Some(paused);
+    Some(result)
+}
+
+/// Queues verified files for after the next flush. Without them the peer needs a snapshot, unless it is the only
+/// replica: it then skips the entry, which no client has seen succeed.
+pub(crate) async fn step_verified(
+    shard: &Rc<Shard>,
+    import: ImportId,
+    files: Result<Vec<Arc<StagedFile>>, String>,
+    flusher: &mut Flusher,
+) -> Result<(), ShardFailure> {
+    let skips = with_paused(shard, import, |peer, paused| {
+        let was_stranded = std::mem::replace(&mut paused.is_stranded, false);
+        let why = match files {
+            Ok(files) => {
+                flusher.after_flush(AfterFlush::Import { import, files });
+                return false;
+            }
+            Err(why) => why,
+        };
+        if !was_stranded {
+            add(&shard.ctx.metrics.import_files_lost_total, 1);
+            tracing::error!(region = %import.region, %why, "an import has lost its files on this node");
+        }
+        if peer.meta.region.peers.len() == 1 || shard.ctx.config.is_injected(InjectedBug::ImportSkipsLostFile) {
+            return true;
+        }
+        paused.is_stranded = true;
+        request_snapshot(shard, peer);
+        start_verifying(shard, import, paused);
+        false
+    });
+    match skips {
+        Some(true) => write_apply_state(shard, import, Err(RegionError::Undetermined), flusher).await,
+        _ => Ok(()),
+    }
+}
+
+/// A follower requests a snapshot. A leader first has to become one.
+fn request_snapshot(shard: &Shard, peer: &PeerState) {
+    if !peer.is_leader() {
+        if let Some((leader, message)) = peer.snapshot_request() {
+            shard.ctx.transport.send_raft(leader, message);
+        }
+    } else if let Some(to) = peer.transferee() {
+        shard.inbox.push(PeerInput::TransferLeader { region: peer.meta.region_id(), to });
+    }
+}
+
+/// Starts ingesting `files` in the background after the first flush. Returns `false` if the peer is gone.
+pub(crate) fn import_flushed(shard: &Rc<Shard>, import: ImportId, files: Vec<Arc<StagedFile>>) -> bool {
+    let start = |_: &mut PeerState, _: &mut PausedImport| {
+        let shard = shard.clone();
+        executor::spawn_local(Class::Background, async move {
+            // RocksDB gives an ingested SST a new sequence number only if it overlaps other data or a snapshot is
+            // open. The row cache and the shared snapshot rely on that number to notice a change.
+            let snapshot = shard.ctx.engine.snapshot();
+            let result = ingest_ssts(&shard.ctx.engine, files.iter().flat_map(|file| file.ssts()).collect()).await;
+            drop(snapshot);
+            shard.inbox.push(EngineInput::SstOpFinished(result));
+        });
+    };
+    with_paused(shard, import, start).is_some()
+}
+
+/// Writes the peer's apply state after the files are ingested. The peer resumes after the next flush.
+///
+/// A failed ingestion starts over once, because a file may have been damaged since it was verified.
+pub(crate) async fn finish_import(
+    shard: &Rc<Shard>,
+    import: ImportId,
+    result: Result<(), EngineError>,
+    flusher: &mut Flusher,
+) -> Result<(), ShardFailure> {
+    if let Err(error) = result {
+        let has_failed_before = with_paused(shard, import, |_, paused| {
+            start_verifying(shard, import, paused);
+            std::mem::replace(&mut paused.has_failed, true)
+        });
+        return if has_failed_before == Some(true) { Err(engine_failed(error)) } else { Ok(()) };
+    }
+    add(&shard.ctx.metrics.imports_total, 1);
+    write_apply_state(shard, import, Ok(()), flusher).await
+}
+
+/// Advances the peer past the import, which was skipped if `result` is an error.
+async fn write_apply_state(
+    shard: &Shard,
+    import: ImportId,
+    result: Result<(), RegionError>,
+    flusher: &mut Flusher,
+) -> Result<(), ShardFailure> {
+    let mut batch = shard.ctx.engine.batch();
+    let applied = with_paused(shard, import, |peer, paused| {
+        if result.is_ok() {
+            apply_import(&mut peer.meta, &paused.committed.entry, &paused.ingest);
+            paused.ingest.ssts.iter().for_each(|sst| peer.activity.record_write(sst.total_kvs, sst.total_bytes));
+        } else {
+            apply_entry(&mut peer.meta, &paused.committed.entry, &mut batch);
+        }
+        peer.consistency.hash_checkpoints.record(&peer.meta);
+        // A running pre-copy lacks the ingested data.
+        peer.migration.delta = None;
+        peer.meta.put_applied(&mut batch);
+    });
+    if applied.is_some() {
+        add(&shard.ctx.metrics.applied_total, 1);
+        shard.write_engine(batch, WRITE_PAUSE_MAX).await?;
+        flusher.after_flush(AfterFlush::Imported { import, result });
+    }
+    Ok(())
+}
+
+/// Responds, deletes the files and resumes the peer, once the import is durable in the engine.
+pub(crate) fn resume_imported(
+    shard: &Shard,
+    import: ImportId,
+    result: Result<(), RegionError>,
+    ready: &mut ReadyBatch,
+) {
+    let resumed = with_paused(shard, import, |peer, paused| {
+        let index = paused.committed.entry.index;
+        shard.ctx.resources.staging.release(&paused.ingest.ssts, Some(index));
+        if let Some(waiter) = paused.committed.proposal.and_then(|id| peer.proposals.waiting.remove(&id)) {
+            waiter.respond(result.map(|()| WriteResponse { index, ..Default::default() }));
+        }
+        // The apply pass that follows reports the applied index to Raft, serves waiting reads and checks the size.
+        ready.add_committed(import.region, std::mem::take(&mut paused.later));
+    });
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&import.region).filter(|_| resumed.is_some()) {
+        peer.imports.paused = None;
+        shard.run_state.wake(Background::Gc);
+    }
+}

@@ -1,0 +1,160 @@
+//! The leader's side of an import. A small one becomes an ordinary write. For any other, every replica confirms that
+//! it has the files, and the Raft entry only names them.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::{RegionId, StoreId};
+use executor::Class;
+use futures_util::future::join_all;
+use mvcc::{Cf, Modify};
+use proto::import_sstpb::SstMeta;
+use proto::kvrpcpb::Context;
+use proto::rpc::{Code, Status};
+use raftstore::command::{Ingest, encode_ingest};
+use raftstore::epoch::epoch_of;
+
+use crate::apply::check_import;
+use crate::import::confirm::{StagedFiles, confirm_at, discard_at};
+use crate::import::{POLL_INTERVAL, on_shard};
+use crate::peer::{ImportProposal, Proposal, epoch_not_match, header};
+use crate::router::core::CoreHost;
+use crate::staging::{FileId, StagedFile, StagingError};
+use crate::state::Shard;
+use crate::types::{RegionError, add, busy};
+
+/// How long an import waits for the earlier imports of its region.
+const QUEUE_WAIT: Duration = Duration::from_secs(10);
+
+/// Why an import was not applied.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum ImportError {
+    /// As for a write.
+    #[error(transparent)]
+    Region(#[from] RegionError),
+    /// The request is malformed.
+    #[error(transparent)]
+    Invalid(#[from] StagingError),
+    /// A replica lacks a file. The client must send the files again.
+    #[error("store {0} lacks a file of the import: {1}")]
+    NotStaged(StoreId, String),
+    /// A replica is on a release without imports.
+    #[error("store {0} does not support imports; finish the upgrade first")]
+    Unsupported(StoreId),
+}
+
+/// Ingests the staged files `ssts` into the region of `context`, and returns once the leader has applied them. Later
+/// files overwrite equal keys of earlier ones.
+///
+/// # Errors
+/// See [`ImportError`]. Only after [`RegionError::Undetermined`] may the files have been ingested.
+pub async fn ingest(host: &CoreHost, context: Context, ssts: &[SstMeta]) -> Result<(), ImportError> {
+    let region = RegionId(context.region_id);
+    let mut ids = ssts.iter().map(FileId::of).collect::<Result<Vec<_>, _>>()?;
+    if ids.is_empty() || ids.iter().any(|id| id.region != region) {
+        return Err(StagingError::Invalid(format!("the request must name files of region {region} only")).into());
+    }
+    // A write record must never be visible without its value.
+    ids.sort_by_key(|id| id.cf != Cf::Default);
+    let work = async move |shard: Rc<Shard>| match ingest_on(&shard, &context, &ids).await {
+        Err(ImportError::Region(error)) => Err(error),
+        result => Ok(result),
+    };
+    on_shard(host, region, RegionError::Undetermined, work).await?
+}
+
+async fn ingest_on(shard: &Rc<Shard>, context: &Context, ids: &[FileId]) -> Result<(), ImportError> {
+    let stores = check_leader(shard, context, ids)?;
+    let not_staged = || ImportError::NotStaged(shard.ctx.store, "it was not written, or was ingested already".into());
+    let files = ids.iter().map(|id| shard.ctx.resources.staging.latest(*id).ok_or_else(not_staged));
+    let files = files.collect::<Result<Vec<_>, _>>()?;
+    let ssts: Vec<SstMeta> = files.iter().map(|file| file.meta.clone()).collect();
+    match read_inline(shard, files).await?.filter(|changes| shard.fits_one_entry(changes)) {
+        Some(changes) => {
+            shard.write(context, changes, true, None).await?;
+            add(&shard.ctx.metrics.imports_inline_total, 1);
+            stores.into_iter().for_each(|store| discard_at(shard, store, &ssts));
+            Ok(())
+        }
+        None => propose_files(shard, context, ids, ssts).await,
+    }
+}
+
+/// Checks that the leader accepts writes, and that the files are for its epoch. Returns the stores of its peers.
+fn check_leader(shard: &Shard, context: &Context, ids: &[FileId]) -> Result<Vec<StoreId>, RegionError> {
+    let peer = &*shard.peers.find(RegionId(context.region_id))?;
+    shard.check_write(None, peer, context)?;
+    if ids.iter().any(|id| id.epoch() != epoch_of(&peer.meta.region)) {
+        return Err(epoch_not_match(&peer.meta, vec![(*peer.meta.region).clone()]));
+    }
+    Ok(peer.meta.region.peers.iter().map(|peer| StoreId(peer.store_id)).collect())
+}
+
+/// Returns the pairs of `files` if they are few enough for an ordinary write.
+async fn read_inline(shard: &Shard, files: Vec<Arc<StagedFile>>) -> Result<Option<Vec<Modify>>, ImportError> {
+    let bytes: Option<usize> = files.iter().map(|file| file.inline_bytes).sum();
+    if bytes.is_none_or(|bytes| bytes > shard.ctx.config.import.inline_bytes) {
+        return Ok(None);
+    }
+    let engine = shard.ctx.engine.clone();
+    let read = move || {
+        let mut changes = Vec::new();
+        for file in files {
+            let pairs = file.read_inline(&engine)?.into_iter();
+            changes.extend(pairs.map(|(key, value)| Modify::Put { cf: file.id.cf, key: key.slice(1..), value }));
+        }
+        Ok(Some(changes))
+    };
+    let unreadable = |error: engine::EngineError| ImportError::NotStaged(shard.ctx.store, error.to_string());
+    executor::blocking(Class::Background, read).await.map_err(unreadable)
+}
+
+/// Has all replicas confirm the files, and proposes their ingestion. Starts over if the region has changed meanwhile.
+async fn propose_files(
+    shard: &Shard,
+    context: &Context,
+    ids: &[FileId],
+    ssts: Vec<SstMeta>,
+) -> Result<(), ImportError> {
+    let (region, started) = (RegionId(context.region_id), executor::now());
+    shard.flow.throttle(&shard.ctx, || 0, None).await?;
+    while executor::now().since(started) < QUEUE_WAIT {
+        let stores = check_leader(shard, context, ids)?;
+        if let Some(proposal) = prepare(shard, region, &ssts)? {
+            let files = StagedFiles { ssts: ssts.clone(), after: proposal.after };
+            let confirm = async |store| confirm_at(shard, store, &files).await.map_err(|why| unconfirmed(store, why));
+            join_all(stores.into_iter().map(confirm)).await.into_iter().collect::<Result<(), _>>()?;
+            check_leader(shard, context, ids)?;
+            match shard.propose(region, Proposal::Import(Box::new(proposal))).await {
+                Err(RegionError::InTransition(_)) => {}
+                result => return Ok(result.map(drop)?),
+            }
+        }
+        executor::sleep(POLL_INTERVAL).await;
+    }
+    Err(busy("the region is ingesting other imports or changing its peers").into())
+}
+
+/// Builds the proposal; `None` if the leader has to wait.
+fn prepare(shard: &Shard, region: RegionId, ssts: &[SstMeta]) -> Result<Option<ImportProposal>, RegionError> {
+    let peer = &*shard.peers.find(region)?;
+    if !peer.is_ready_for_import() {
+        return Ok(None);
+    }
+    let ingest = Ingest { header: header(peer), ssts: ssts.to_vec() };
+    check_import(&peer.meta, &ingest)?;
+    let data = encode_ingest(&ingest.header, ssts);
+    if data.len() as u64 > shard.ctx.config.entry_max_bytes {
+        return Err(RegionError::EntryTooLarge { region, entry_bytes: data.len() as u64 });
+    }
+    Ok(Some(ImportProposal { data, term: peer.role.term, epoch: ingest.header.epoch, after: peer.meta.applied_index }))
+}
+
+fn unconfirmed(store: StoreId, status: Status) -> ImportError {
+    match status.code {
+        Code::NotFound => ImportError::NotStaged(store, status.message),
+        Code::Unimplemented => ImportError::Unsupported(store),
+        _ => busy(&format!("store {store} did not confirm the files of the import: {}", status.message)).into(),
+    }
+}
