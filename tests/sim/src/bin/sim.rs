@@ -46,6 +46,9 @@ struct Args {
     /// Run transactions instead of raw operations.
     #[arg(long)]
     txn: bool,
+    /// Add imports to the raw operations.
+    #[arg(long, conflicts_with = "txn")]
+    imports: bool,
     /// Inject only this fault, in runs that focus on leaders.
     #[arg(long, alias = "scenario")]
     fault: Option<Fault>,
@@ -121,6 +124,9 @@ fn main() {
         sum(|report| report.undecided),
         started.elapsed().as_secs()
     );
+    if args.imports {
+        eprintln!("{} imports acknowledged", sum(|report| report.imported));
+    }
     if args.txn {
         let skew_seeds = results.reports.iter().filter(|report| report.write_skews > 0).count();
         eprintln!(
@@ -155,7 +161,7 @@ fn run_seeds(args: &Args, next: &AtomicU64, end: u64, results: &Mutex<Results>) 
             }
         };
         let focus = if args.fault.is_some() { Focus::Leaders } else { base_plan.focus };
-        let base_plan = Plan { focus, txn: args.txn, only_fault: args.fault, ..base_plan };
+        let base_plan = Plan { focus, txn: args.txn, imports: args.imports, only_fault: args.fault, ..base_plan };
         let base_plan = if args.txn { base_plan.with_transactions() } else { base_plan };
         let plan = args.inject.map_or(base_plan, injected_bugs::plan);
         let plan = args.bug_scenario.map_or(plan, |bug| Plan { injected_bug: None, ..injected_bugs::plan(bug) });

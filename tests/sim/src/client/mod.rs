@@ -12,6 +12,7 @@
 
 mod backoff;
 mod batch;
+mod import;
 mod pd;
 mod raw;
 mod region_cache;

@@ -24,7 +24,7 @@ use super::invariants::{self, Leaders, NodeView, PeerHistory};
 use super::pd_group::{PD_ENDPOINTS, PdMachine};
 use super::txn::{CLIENTS, GC_LIFE_TIME, GcDriver, TxnRun, TxnStats};
 use super::workload::{self, Blocked, History, Worker};
-use super::{Fault, Focus, Plan, Report, operators};
+use super::{Fault, Focus, Plan, Report, imports, operators};
 use crate::client::{CallResult, Client};
 
 /// The first node's address. The other nodes start at 10.0.1.1.
@@ -137,6 +137,7 @@ impl Cluster {
         config.shard.leader_missing_timeout = Duration::from_millis(prng.range(2000, 20_000));
         config.shard.injected_bug = plan.injected_bug;
         config.shard.merges = plan.merges;
+        config.shard.import = imports::draw_config(seed);
         if !is_fault_free && prng.one_in(2) {
             config.balance = draw_balance_config(&mut prng);
         }
@@ -257,7 +258,8 @@ impl Cluster {
             serving_store: node.serving_store.clone(),
         };
         let disks = Disks::new(self.nodes.iter().map(disks).collect(), self.is_log_corrupted.clone());
-        Rc::new(History::new(disks, self.blocked.clone()))
+        let imports = self.plan.imports.then_some(self.nodes[0].config.shard.import);
+        Rc::new(History::new(disks, self.blocked.clone(), imports))
     }
 
     pub(super) fn terms(&self) -> BTreeMap<RegionId, Vec<u64>> {
@@ -483,6 +485,9 @@ impl Cluster {
             Err(violation) => panic!("seed {}: {violation}", self.seed),
         };
         let (regions, replicas) = self.wait_until_equal();
+        if self.plan.imports {
+            self.wait_until_imports_are_collected();
+        }
         self.check_invariants();
         let report = Report {
             seed: self.seed,
@@ -490,6 +495,7 @@ impl Cluster {
             operations: history.operations.get(),
             acknowledged: history.acknowledged.get(),
             unknown: history.unknown.get(),
+            imported: history.imported.get(),
             operators: history.operators.get(),
             faults: self.faults,
             restarts: self.restarts,

@@ -1,6 +1,7 @@
 //! Checks that a write is durable on a quorum of disks at the moment the client sees the acknowledgement.
 
 use std::cell::Cell;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,6 +11,7 @@ use checkers::voters::{min_voters, voter_count};
 use executor::sim::SimDisk;
 
 use super::engines::SimEngineSource;
+use super::imports::IMPORT_DIR;
 use super::invariants::NodeView;
 use super::workload::count;
 
@@ -25,6 +27,8 @@ pub(super) struct Disks {
     pub(super) durability_checks: Cell<u64>,
     /// Set once a log is corrupted. From then on a disk may lack data that was once durable.
     pub(super) is_log_corrupted: Rc<Cell<bool>>,
+    /// Set once staged files are corrupted. From then on the first node may lack its copy of an import.
+    has_corrupt_imports: Cell<bool>,
 }
 
 pub(super) struct NodeDisks {
@@ -39,6 +43,14 @@ impl Disks {
         Disks { nodes, is_log_corrupted, ..Disks::default() }
     }
 
+    /// Corrupts the files that the first node has staged for imports. The other nodes keep theirs.
+    pub(super) fn corrupt_import_files(&self) {
+        if let Some(node) = self.nodes.first() {
+            self.has_corrupt_imports.set(true);
+            node.engines.truncate_external_files(Path::new(IMPORT_DIR));
+        }
+    }
+
     /// Handles the acknowledgement of a write.
     ///
     /// # Panics
@@ -51,7 +63,8 @@ impl Disks {
         let Some(quorum) = self.quorum(key) else { return };
         count(&self.durability_checks);
         let needle = &value[..value.len().min(NEEDLE_BYTES)];
-        let copies = self.nodes.iter().filter(|node| node.is_durable(needle)).count();
+        let excused = usize::from(self.has_corrupt_imports.get());
+        let copies = excused + self.nodes.iter().skip(excused).filter(|node| node.is_durable(needle)).count();
         let prefix = String::from_utf8_lossy(needle);
         assert!(copies >= quorum, "{prefix:?} was acknowledged but is durable on {copies} nodes, fewer than {quorum}");
     }

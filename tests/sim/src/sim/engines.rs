@@ -1,7 +1,7 @@
 //! The simulated engines of a node, across its restarts.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use base::{PeerId, Prng, RegionId, ShardId};
@@ -80,6 +80,18 @@ impl SimEngineSource {
         disks.iter().any(|disk| disk.has_value_with_prefix(prefix))
     }
 
+    /// Lists the external files in `dir`, which all disks of the node share.
+    pub(super) fn external_files(&self, dir: &Path) -> Vec<PathBuf> {
+        self.with(|state| state.disks.values().next().map(|disk| disk.external_files(dir)).unwrap_or_default())
+    }
+
+    /// Corrupts the external files in `dir`.
+    pub(super) fn truncate_external_files(&self, dir: &Path) {
+        if let Some(disk) = self.with(|state| state.disks.values().next().cloned()) {
+            disk.external_files(dir).iter().for_each(|file| disk.truncate_external_file(file));
+        }
+    }
+
     /// Returns the engines of the node's current process.
     pub(super) fn current(&self) -> Vec<Engine> {
         self.with(|state| state.open.iter().cloned().map(Engine::Sim).collect())
@@ -104,7 +116,8 @@ impl EngineSource for SimEngineSource {
         self.with(|state| {
             state.opens += 1;
             let seed = base::hash::fold(state.seed, state.opens);
-            let disk = state.disks.entry(shard).or_default();
+            let new = state.disks.values().next().map(SimEngineDisk::sibling).unwrap_or_default();
+            let disk = state.disks.entry(shard).or_insert(new);
             let engine = SimEngine::open(disk, seed, state.faults).map_err(|error| error.to_string())?;
             state.open.push(engine.clone());
             Ok(engine.into())

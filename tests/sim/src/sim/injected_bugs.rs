@@ -52,6 +52,7 @@ pub fn plan(bug: InjectedBug) -> Plan {
         | Bug::FollowerDiverges
         | Bug::LeaderDiverges
         | Bug::StalePeerStays => (3, Focus::Membership),
+        Bug::ImportSkipsLostFile | Bug::ImportUnconfirmed => (3, Focus::Any),
         Bug::TxnReadWithoutReadIndex => (3, Focus::Leaders),
         _ => (1, Focus::Any),
     };
@@ -61,6 +62,7 @@ pub fn plan(bug: InjectedBug) -> Plan {
         nodes,
         pd_members,
         merges,
+        imports: matches!(bug, Bug::ImportSkipsLostFile | Bug::ImportUnconfirmed),
         focus,
         operations: 1000,
         duration: Duration::from_secs(40),

@@ -10,6 +10,7 @@ mod engines;
 mod failure_scenarios;
 mod faults;
 mod hot_keys;
+mod imports;
 pub mod injected_bugs;
 mod invariants;
 mod leader;
@@ -66,6 +67,8 @@ pub struct Plan {
     pub merges: bool,
     /// Whether clients run transactions instead of raw operations.
     pub txn: bool,
+    /// Whether the raw workload includes imports.
+    pub imports: bool,
     /// Selects the fault weights and the client mix.
     pub focus: Focus,
     /// If set, the only fault that is injected.
@@ -84,6 +87,7 @@ impl Default for Plan {
             pd_members: 1,
             merges: false,
             txn: false,
+            imports: false,
             focus: Focus::Any,
             only_fault: None,
             injected_bug: None,
@@ -123,6 +127,8 @@ pub struct Report {
     pub acknowledged: u64,
     /// Writes with an attempt whose outcome the client does not know.
     pub unknown: u64,
+    /// Acknowledged imports.
+    pub imported: u64,
     /// Operators that PD accepted.
     pub operators: u64,
     /// Injected faults.

@@ -12,9 +12,11 @@ use std::time::Duration;
 use base::Prng;
 use bytes::Bytes;
 use futures_util::future::join_all;
+use shard::staging::ImportConfig;
 
 use super::durability::Disks;
 use super::hot_keys::HotKeys;
+use super::imports;
 use super::pd_group::PD_ENDPOINTS;
 use crate::client::{CallResult, Client, Outcome};
 
@@ -63,6 +65,10 @@ pub(super) struct History {
     pub(super) unknown: Cell<u64>,
     /// Operators that PD accepted.
     pub(super) operators: Cell<u64>,
+    /// The nodes' import settings, if the workers import.
+    pub(super) imports: Option<ImportConfig>,
+    /// Acknowledged imports.
+    pub(super) imported: Cell<u64>,
     pub(super) hot_keys: HotKeys,
     /// The disks on which acknowledged writes must be durable.
     pub(super) disks: Disks,
@@ -82,8 +88,8 @@ pub(super) fn count(cell: &Cell<u64>) {
 }
 
 impl History {
-    pub(super) fn new(disks: Disks, blocked: Rc<Cell<Blocked>>) -> History {
-        History { disks, blocked, ..History::default() }
+    pub(super) fn new(disks: Disks, blocked: Rc<Cell<Blocked>>, imports: Option<ImportConfig>) -> History {
+        History { disks, blocked, imports, ..History::default() }
     }
 
     /// Compares a scan of the whole cluster with the model.
@@ -173,6 +179,7 @@ impl Worker {
     async fn operation(&mut self, client: &Client) {
         match self.prng.below(30) {
             0..=20 | 22 if self.history.blocked.get() != Blocked::Nothing => self.read(client, 1).await,
+            0..=3 if self.history.imports.is_some() => self.import(client).await,
             0..=13 => self.put(client, 1).await,
             14 => self.put(client, BATCHED_CALLS).await,
             15..=17 => {
@@ -200,6 +207,16 @@ impl Worker {
             worker.record_write(key, Some(value), &outcome);
         }))
         .await;
+    }
+
+    async fn import(&mut self, client: &Client) {
+        // The shared keys are mostly in different regions, and the private ones in few.
+        let keys: BTreeSet<Bytes> =
+            if self.prng.one_in(2) { self.keys(20) } else { (0..8).map(|_| self.private_key()).collect() };
+        let skipped = self.prng.below(keys.len() as u64) as usize / 2;
+        let mut pairs: Vec<(Bytes, Bytes)> = keys.into_iter().skip(skipped).map(|key| (key, self.value())).collect();
+        let Some(outcome) = imports::import(client, &self.history, &mut self.prng, &mut pairs).await else { return };
+        pairs.into_iter().for_each(|(key, value)| self.record_write(key, Some(value), &outcome));
     }
 
     fn record_write(&self, key: Bytes, value: Option<Bytes>, outcome: &Outcome<()>) {

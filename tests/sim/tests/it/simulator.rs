@@ -78,6 +78,15 @@ fn merges_lose_nothing() {
     assert!(merged > 20, "{merged} regions have merged");
 }
 
+/// Imports are mixed with writes to the same keys, while nodes fail, regions change and staged files are corrupted.
+#[test]
+fn imports_lose_nothing() {
+    let single = (20..23).map(|seed| (seed, Plan::default()));
+    let plans = single.chain((20..28).map(|seed| (seed, Plan::random(seed))));
+    let imported: u64 = plans.map(|(seed, plan)| run(seed, Plan { imports: true, ..plan }).imported).sum();
+    assert!(imported > 200, "{imported} imports were acknowledged");
+}
+
 fn first_seed() -> u64 {
     let commit =
         Command::new("git").args(["rev-parse", "HEAD"]).output().map(|output| output.stdout).unwrap_or_default();

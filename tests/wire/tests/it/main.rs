@@ -12,6 +12,7 @@ mod durability;
 mod forbidden_uring;
 mod gc;
 mod gc_scopes;
+mod import;
 mod interop_client_go;
 mod interop_pd;
 mod io_uring;
