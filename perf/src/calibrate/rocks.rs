@@ -16,7 +16,7 @@ use crate::client::http2::BATCH;
 use crate::load::latency::{Latency, LatencySummary};
 use crate::server::cpus::Cpus;
 use crate::server::proc_stats;
-use crate::workload::data::{RAW, VALUE_BYTES, key, scan_start};
+use crate::workload::data::{RAW, VALUE_BYTES, key, scan_range};
 
 const CACHE_BYTES: usize = 256 << 20;
 /// Number of calls between checks of the deadline.
@@ -141,7 +141,7 @@ impl Bench {
 
     /// Scans `rows` rows from a random key, with a new iterator on a new snapshot.
     fn scan(&mut self, rows: usize) -> Result<()> {
-        let first = scan_start(&mut self.prng, self.keys, rows as u64);
+        let first = scan_range(&mut self.prng, self.keys, rows as u64).start;
         let mut iter = self.engine.snapshot().iter(Cf::Default, b"", b"", Tier::Cache, true);
         let mut found = iter.seek(&engine_key(first)).map(|entry| entry.is_some());
         for _ in 1..rows {

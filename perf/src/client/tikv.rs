@@ -3,6 +3,7 @@
 //!
 //! The client is kept minimal to use little CPU. It retries only region errors; any other error stops the load.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -11,7 +12,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::lock::Mutex;
 use pd_client::PdClient;
@@ -92,9 +93,30 @@ requests! {
 
 /// A region, and the connections to its leader's store.
 struct CachedRegion {
+    start: Bytes,
     end: Bytes,
     context: Context,
     connections: Rc<Vec<Rc<GrpcConnection>>>,
+}
+
+impl CachedRegion {
+    fn contains(&self, key: &[u8]) -> bool {
+        key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
+    }
+
+    /// Sends one request to the leader, without retries.
+    async fn call<R: RegionRequest>(&self, (worker, mode): (usize, RpcMode), request: &mut R) -> Result<R::Response> {
+        request.set_context(self.context.clone());
+        let connection = &self.connections[worker % self.connections.len()];
+        let body = match mode {
+            RpcMode::Unary => http2::call(connection, R::PATH, rpc::encode(request)).await?,
+            RpcMode::Batched => {
+                let responses = http2::commands(connection, [(R::TAG, rpc::encode(request))]).await?;
+                response_body::<R>(responses.into_iter().next())?
+            }
+        };
+        Ok(rpc::decode::<R::Response>(body)?)
+    }
 }
 
 /// The commands for one store: its connection, their tags and bodies, and their indexes in the request list.
@@ -167,23 +189,13 @@ impl Tikv {
     /// Fails on a transport error, or if region errors persist.
     pub(crate) async fn send<R: RegionRequest>(
         &self,
-        (worker, mode): (usize, RpcMode),
+        route: (usize, RpcMode),
         key: &[u8],
         mut request: R,
     ) -> Result<R::Response> {
         let mut last = String::new();
         for _ in 0..ATTEMPTS {
-            let cached = self.locate(key).await?;
-            request.set_context(cached.context.clone());
-            let connection = &cached.connections[worker % cached.connections.len()];
-            let body = match mode {
-                RpcMode::Unary => http2::call(connection, R::PATH, rpc::encode(&request)).await?,
-                RpcMode::Batched => {
-                    let responses = http2::commands(connection, [(R::TAG, rpc::encode(&request))]).await?;
-                    response_body::<R>(responses.into_iter().next())?
-                }
-            };
-            let response = rpc::decode::<R::Response>(body)?;
+            let response = self.locate(key).await?.call(route, &mut request).await?;
             match R::region_error(&response) {
                 None => return Ok(response),
                 Some(error) => last = format!("{error:?}"),
@@ -191,6 +203,36 @@ impl Tikv {
             self.invalidate(key).await;
         }
         Err(anyhow!("{} failed after {ATTEMPTS} attempts: {last}", R::PATH))
+    }
+
+    /// Sends one request to each region that holds some of `items`, one region after the other, and returns the
+    /// responses. `key` returns an item's encoded key, and `request` builds the request for one region's items.
+    ///
+    /// # Errors
+    /// Fails on a transport error, or if region errors persist.
+    pub(crate) async fn send_by_region<T: Clone, R: RegionRequest>(
+        &self,
+        route: (usize, RpcMode),
+        mut items: Vec<T>,
+        key: impl Fn(&T) -> Cow<'_, [u8]>,
+        request: impl Fn(Vec<T>) -> R,
+    ) -> Result<Vec<R::Response>> {
+        let (mut responses, mut failures) = (Vec::with_capacity(1), 0);
+        while let Some(first) = items.first().map(&key) {
+            let region = self.locate(&first).await?;
+            let is_inside = |item: &T| region.contains(&key(item));
+            let (inside, outside) = items.iter().cloned().partition(is_inside);
+            let response = region.call(route, &mut request(inside)).await?;
+            if let Some(error) = R::region_error(&response) {
+                failures += 1;
+                ensure!(failures < ATTEMPTS, "{} failed after {ATTEMPTS} attempts: {error:?}", R::PATH);
+                self.invalidate(&first).await;
+            } else {
+                responses.push(response);
+                items = outside;
+            }
+        }
+        Ok(responses)
     }
 
     /// Sends requests concurrently, in one batch per store. Returns the responses in any order.
@@ -257,8 +299,9 @@ impl Tikv {
                     peer: Some(leader),
                     ..Context::default()
                 };
-                let cached = Rc::new(CachedRegion { end: region.end_key, context, connections });
-                self.regions.borrow_mut().insert(region.start_key.to_vec(), Rc::clone(&cached));
+                let cached =
+                    Rc::new(CachedRegion { start: region.start_key, end: region.end_key, context, connections });
+                self.regions.borrow_mut().insert(cached.start.to_vec(), Rc::clone(&cached));
                 return Ok(cached);
             }
             executor::sleep(PAUSE).await;
@@ -269,7 +312,7 @@ impl Tikv {
     fn cached_region(&self, key: &[u8]) -> Option<Rc<CachedRegion>> {
         let regions = self.regions.borrow();
         let (_, cached) = region_at_or_before(&regions, key)?;
-        (cached.end.is_empty() || key < &cached.end[..]).then(|| Rc::clone(cached))
+        cached.contains(key).then(|| Rc::clone(cached))
     }
 
     async fn store(&self, id: u64) -> Result<Rc<Vec<Rc<GrpcConnection>>>> {

@@ -8,8 +8,8 @@ use proto::kvrpcpb::{KvPair, RawBatchGetRequest, RawBatchPutRequest, RawDeleteRe
 
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::{Completion, Worker};
-use crate::workload::Session;
-use crate::workload::data::{RAW, VALUE_BYTES, key, scan_start};
+use crate::workload::data::{RAW, VALUE_BYTES, key, scan_range};
+use crate::workload::{Session, scan_across_regions};
 
 /// Keys per batch request, and rows per scan.
 pub(crate) const CALL_KEYS: usize = 100;
@@ -59,39 +59,52 @@ impl Worker for CallWorker {
     async fn run_once(&mut self) -> Result<Completion> {
         let session = &mut self.session;
         match self.call {
-            RawCall::BatchGet => {
-                let keys: Vec<_> = (0..CALL_KEYS).map(|_| session.random_key(RAW)).collect();
-                let response =
-                    session.send(&keys[0].clone(), RawBatchGetRequest { keys, ..Default::default() }).await?;
-                // A duplicate key may be returned once or twice.
-                let is_valid = response.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
-                ensure!(is_valid && !response.pairs.is_empty(), "unexpected raw batch get response: {response:?}");
-            }
-            RawCall::BatchPut => {
-                let pair = |_| KvPair {
-                    key: session.random_key(RAW),
-                    value: session.random_value(VALUE_BYTES),
-                    ..Default::default()
-                };
-                let pairs: Vec<_> = (0..CALL_KEYS).map(pair).collect();
-                let key = pairs[0].key.clone();
-                let response = session.send(&key, RawBatchPutRequest { pairs, ..Default::default() }).await?;
-                ensure!(response.error.is_empty(), "raw batch put failed: {}", response.error);
-            }
-            RawCall::Scan => {
-                let key = key(RAW, scan_start(&mut session.prng, session.keys, CALL_KEYS as u64));
-                let request = RawScanRequest { start_key: key.clone(), limit: CALL_KEYS as u32, ..Default::default() };
-                let rows = session.send(&key, request).await?.kvs.len() as u64;
-                ensure!(rows >= session.keys.min(CALL_KEYS as u64), "raw scan returned only {rows} rows");
-            }
-            RawCall::Delete => {
-                let key = session.random_key(DELETED);
-                let response = session.send(&key, RawDeleteRequest { key: key.clone(), ..Default::default() }).await?;
-                ensure!(response.error.is_empty(), "raw delete failed: {}", response.error);
-            }
+            RawCall::BatchGet => batch_get(session).await?,
+            RawCall::BatchPut => batch_put(session).await?,
+            RawCall::Scan => scan(session).await?,
+            RawCall::Delete => delete(session).await?,
         }
         Ok(Completion::now(1))
     }
+}
+
+async fn batch_get(session: &mut Session) -> Result<()> {
+    let keys: Vec<_> = (0..CALL_KEYS).map(|_| session.random_key(RAW)).collect();
+    let request = |keys| RawBatchGetRequest { keys, ..Default::default() };
+    for response in session.client.send_by_region(session.route(), keys, |key| key[..].into(), request).await? {
+        // A duplicate key may be returned once or twice.
+        let is_valid = response.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
+        ensure!(is_valid && !response.pairs.is_empty(), "unexpected raw batch get response: {response:?}");
+    }
+    Ok(())
+}
+
+async fn batch_put(session: &mut Session) -> Result<()> {
+    let pair =
+        |_| KvPair { key: session.random_key(RAW), value: session.random_value(VALUE_BYTES), ..Default::default() };
+    let pairs: Vec<_> = (0..CALL_KEYS).map(pair).collect();
+    let request = |pairs| RawBatchPutRequest { pairs, ..Default::default() };
+    for response in session.client.send_by_region(session.route(), pairs, |pair| pair.key[..].into(), request).await? {
+        ensure!(response.error.is_empty(), "raw batch put failed: {}", response.error);
+    }
+    Ok(())
+}
+
+async fn scan(session: &mut Session) -> Result<()> {
+    let rows = scan_range(&mut session.prng, session.keys, CALL_KEYS as u64);
+    scan_across_regions(rows, async |first, limit| {
+        let key = key(RAW, first);
+        let request = RawScanRequest { start_key: key.clone(), limit, ..Default::default() };
+        Ok(session.send(&key, request).await?.kvs.len())
+    })
+    .await
+}
+
+async fn delete(session: &mut Session) -> Result<()> {
+    let key = session.random_key(DELETED);
+    let response = session.send(&key, RawDeleteRequest { key: key.clone(), ..Default::default() }).await?;
+    ensure!(response.error.is_empty(), "raw delete failed: {}", response.error);
+    Ok(())
 }
 
 /// A worker that fetches one timestamp at a time from PD. Concurrent workers share a TSO request.

@@ -1,5 +1,7 @@
 //! Keys and values of all workloads.
 
+use std::ops::Range;
+
 use base::Prng;
 use bytes::Bytes;
 
@@ -15,9 +17,10 @@ pub(crate) fn key(prefix: &[u8; 8], number: u64) -> Bytes {
     Bytes::copy_from_slice(&key)
 }
 
-/// Returns a random key number from which a scan finds `rows` of `keys` keys, or all of them if there are fewer.
-pub(crate) fn scan_start(prng: &mut Prng, keys: u64, rows: u64) -> u64 {
-    prng.below(keys.saturating_sub(rows).max(1))
+/// Returns the numbers of a random run of `rows` of `keys` keys, or of all keys if there are fewer.
+pub(crate) fn scan_range(prng: &mut Prng, keys: u64, rows: u64) -> Range<u64> {
+    let first = prng.below(keys.saturating_sub(rows).max(1));
+    first..keys.min(first + rows)
 }
 
 /// The prefix of the raw workloads' keys.
@@ -51,7 +54,7 @@ mod tests {
     #[test]
     fn a_scan_of_more_rows_than_keys_starts_at_the_first_key() {
         let mut prng = Prng::new(1);
-        assert_eq!([1, 99, 100].map(|keys| scan_start(&mut prng, keys, 100)), [0; 3]);
-        assert!((0..1000).all(|_| scan_start(&mut prng, 150, 100) + 100 <= 150));
+        assert_eq!([1, 99, 100].map(|keys| scan_range(&mut prng, keys, 100)), [0..1, 0..99, 0..100]);
+        assert!((0..1000).all(|_| scan_range(&mut prng, 150, 100).count() == 100));
     }
 }

@@ -8,9 +8,10 @@ pub(crate) mod txn;
 pub(crate) mod ycsb;
 mod zipf;
 
+use std::ops::Range;
 use std::rc::Rc;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use base::Prng;
 use bytes::Bytes;
 
@@ -64,4 +65,15 @@ impl Session {
     fn send<R: RegionRequest>(&self, key: &[u8], request: R) -> impl Future<Output = Result<R::Response>> {
         self.client.send(self.route(), key, request)
     }
+}
+
+/// Scans the keys with the numbers `rows`, continuing where a region ends. `scan` sends one request, given the first
+/// number and the limit, and returns the number of rows.
+async fn scan_across_regions(mut rows: Range<u64>, scan: impl AsyncFn(u64, u32) -> Result<usize>) -> Result<()> {
+    while !rows.is_empty() {
+        let found = scan(rows.start, u32::try_from(rows.end - rows.start)?).await?;
+        ensure!(found > 0, "a scan from an existing key returned no rows");
+        rows.start += found as u64;
+    }
+    Ok(())
 }

@@ -28,8 +28,8 @@ use proto::kvrpcpb::{
 
 use crate::client::tikv::{RegionRequest, RpcMode, Tikv};
 use crate::load::{self, Completion, Worker};
-use crate::workload::Session;
-use crate::workload::data::{VALUE_BYTES, key, scan_start};
+use crate::workload::data::{VALUE_BYTES, key, scan_range};
+use crate::workload::{Session, scan_across_regions};
 
 pub(crate) use contended::{check_accounts, check_counters, counter_sum};
 
@@ -143,22 +143,21 @@ impl TxnWorker {
 
     async fn batch_get(&mut self) -> Result<Completion> {
         let keys: Vec<_> = (0..BATCH_KEYS).map(|_| self.session.random_key(REGION_A)).collect();
-        let key = keys[0].clone();
-        let response = self.send(&key, BatchGetRequest { keys, version: self.snapshot, ..Default::default() }).await?;
-        // A duplicate key may be returned once or twice.
-        let is_valid = !response.pairs.is_empty() && response.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
-        ensure!(is_valid, "unexpected batch get response: {response:?}");
+        read_keys(&self.session.client, self.session.route(), keys, self.snapshot).await?;
         Ok(Completion::now(1))
     }
 
     async fn scan(&mut self) -> Result<Completion> {
-        let (keys, version) = (self.session.keys, self.snapshot);
-        let key = key(REGION_A, scan_start(&mut self.session.prng, keys, SCAN_ROWS.into()));
-        let request = ScanRequest { start_key: key.clone(), limit: SCAN_ROWS, version, ..Default::default() };
-        let response = self.send(&key, request).await?;
-        let rows = response.pairs.iter().filter(|pair| pair.error.is_none()).count();
-        let is_valid = response.error.is_none() && rows as u64 == keys.min(SCAN_ROWS.into());
-        ensure!(is_valid, "scan returned {rows} rows: {:?}", response.error);
+        let rows = scan_range(&mut self.session.prng, self.session.keys, SCAN_ROWS.into());
+        scan_across_regions(rows, async |first, limit| {
+            let key = key(REGION_A, first);
+            let request = ScanRequest { start_key: key.clone(), limit, version: self.snapshot, ..Default::default() };
+            let response = self.send(&key, request).await?;
+            let is_valid = response.error.is_none() && response.pairs.iter().all(|pair| pair.error.is_none());
+            ensure!(is_valid, "unexpected scan response: {response:?}");
+            Ok(response.pairs.len())
+        })
+        .await?;
         Ok(Completion::now(1))
     }
 
@@ -281,6 +280,17 @@ impl Worker for TxnWorker {
     }
 }
 
+/// Reads loaded keys at the timestamp `version`, with one batch get per region.
+async fn read_keys(client: &Tikv, route: (usize, RpcMode), keys: Vec<Bytes>, version: u64) -> Result<()> {
+    let request = |keys| BatchGetRequest { keys, version, ..Default::default() };
+    for response in client.send_by_region(route, keys, |key| memcomparable(key).into(), request).await? {
+        // A duplicate key may be returned once or twice.
+        let is_valid = !response.pairs.is_empty() && response.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
+        ensure!(is_valid, "unexpected batch get response: {response:?}");
+    }
+    Ok(())
+}
+
 fn unexpected_conflict() -> anyhow::Error {
     anyhow!("unexpected write conflict on a key that only one worker writes")
 }
@@ -303,8 +313,7 @@ pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Re
     let version = client.timestamp().await?;
     for first in (0..keys).step_by(LOAD_KEYS as usize) {
         let keys = (first..keys.min(first + LOAD_KEYS)).map(|number| key(REGION_A, number)).collect();
-        let request = BatchGetRequest { keys, version, ..Default::default() };
-        client.send((0, RpcMode::Unary), &memcomparable(&key(REGION_A, first)), request).await?;
+        read_keys(client, (0, RpcMode::Unary), keys, version).await?;
     }
     Ok(version)
 }
