@@ -168,6 +168,9 @@ func (c *cluster) start(ctx context.Context) error {
 			return err
 		}
 	}
+	if err := until(ctx, "PD is configured", pdapi.Member(c.members[0].Address).IgnoreLowSpace); err != nil {
+		return err
+	}
 	if err := until(ctx, "the cluster starts", c.healthy); err != nil {
 		return err
 	}

@@ -87,6 +87,9 @@ func (c *cluster) start(binary, dir, config string) (err error) {
 			return err
 		}
 	}
+	if err := pdapi.Member(c.pd.Address).IgnoreLowSpace(); err != nil {
+		return err
+	}
 	return c.waitHealthy()
 }
 

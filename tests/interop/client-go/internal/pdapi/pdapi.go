@@ -51,6 +51,11 @@ func (m Member) Send(method, path string, body map[string]any) error {
 	return err
 }
 
+// IgnoreLowSpace lets PD place replicas on stores whose disk is more than 80% full.
+func (m Member) IgnoreLowSpace() error {
+	return m.Send(http.MethodPost, "config", map[string]any{"low-space-ratio": 0.999})
+}
+
 // Peer is a replica of a region.
 type Peer struct {
 	ID    uint64
