@@ -37,10 +37,10 @@ fn received(cluster: &Cluster) -> u64 {
     (0..cluster.nodes.len()).map(|number| cluster.metric(number, "basalt_net_received_bytes_total")).sum()
 }
 
-/// Returns whether all `counts` are within 10% of their mean.
+/// Returns whether all `counts` are within 10% of their mean. A small count may differ from it by one.
 fn are_even(counts: &[usize]) -> bool {
     let mean = counts.iter().sum::<usize>() as f64 / counts.len() as f64;
-    counts.iter().all(|count| (*count as f64 - mean).abs() <= mean / 10.0)
+    counts.iter().all(|count| (*count as f64 - mean).abs() <= (mean / 10.0).max(1.0))
 }
 
 /// Waits until `condition` is true, and prints the time and traffic.
