@@ -1,4 +1,4 @@
-//! The placement driver (PD): timestamps, the region directory, ids, safe points and keyspaces. One port serves gRPC
+//! The placement driver (PD): timestamps, the region tree, ids, safe points and keyspaces. One port serves gRPC
 //! (PD's services and the subset of etcd's API that stock clients use) and HTTP/1.1.
 //!
 //! ```text
@@ -6,7 +6,7 @@
 //!        │                │
 //!        │          service, http         the leader's request handlers and their errors
 //!        │      ┌─────────┼───────────┬────────┐
-//!        │    state   directory   schedule   tso   pure: commands in, changes out
+//!        │    state  region_tree  schedule  tso    pure: commands in, changes out
 //!        │      │ changes
 //!        │     raft                                pure: one member's Raft state machine
 //!        └── storage                               one journal; responses wait until a quorum has written
@@ -14,7 +14,7 @@
 //!
 //! - [`raft`] replicates the leader's changes and decides which member may serve.
 //! - [`state`] is the durable state: an ordered map with etcd's revisions ([`kv`]), using PD's key layout.
-//! - [`directory`] is built from region heartbeats. Only region metadata is persisted, lazily.
+//! - [`region_tree`] is built from region heartbeats. Only region metadata is persisted, lazily.
 //! - [`schedule`] places replicas and leaders by sending operators to region leaders.
 //! - [`resource`] divides the request units of resource groups between clients.
 //! - [`tso`] allocates timestamps in memory, below a durable upper bound.
@@ -27,12 +27,12 @@
 
 mod clock;
 mod config;
-pub mod directory;
 mod http;
 pub mod kv;
 mod member;
 mod metrics;
 pub mod raft;
+pub mod region_tree;
 pub mod resource;
 pub mod schedule;
 mod server;

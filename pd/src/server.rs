@@ -150,7 +150,7 @@ impl PdServer {
 
     /// Returns whether this member is serving as the leader.
     pub fn is_leader(&self) -> bool {
-        self.member.serving().is_some()
+        self.member.serving_term().is_some()
     }
 
     /// Returns the member's counters.

@@ -57,8 +57,8 @@ pub struct Oracle {
     physical: u64,
     logical: u64,
     /// The durable upper bound, exclusive, of the physical part.
-    durable: u64,
-    /// The bound to persist next; equal to `durable` if none is needed.
+    durable_bound: u64,
+    /// The bound to persist next; equal to `durable_bound` if none is needed.
     wanted: u64,
     /// An allocation did not fit, so the next tick advances physical even if the clock has not moved.
     exhausted: bool,
@@ -71,15 +71,15 @@ pub struct Oracle {
 }
 
 impl Oracle {
-    /// Resumes above `durable`, the bound saved by the previous leader, or 0.
+    /// Resumes above `durable_bound`, the bound saved by the previous leader, or 0.
     ///
     /// No timestamp is allocated until a higher bound is durable.
-    pub fn resume(durable: u64) -> Oracle {
+    pub fn resume(durable_bound: u64) -> Oracle {
         Oracle {
-            physical: durable,
+            physical: durable_bound,
             logical: LOGICAL_END,
-            durable,
-            wanted: durable,
+            durable_bound,
+            wanted: durable_bound,
             exhausted: true,
             is_past_bound: true,
             floor: 0,
@@ -98,10 +98,10 @@ impl Oracle {
         } else {
             self.physical
         };
-        if next + RENEW_MS + self.margin >= self.durable {
+        if next + RENEW_MS + self.margin >= self.durable_bound {
             self.wanted = self.wanted.max(next + WINDOW_MS + self.margin);
         }
-        self.is_past_bound = next >= self.durable;
+        self.is_past_bound = next >= self.durable_bound;
         if next > self.physical && !self.is_past_bound {
             self.physical = next;
             self.logical = 0;
@@ -114,9 +114,9 @@ impl Oracle {
         self.floor = self.floor.max(physical);
     }
 
-    /// Returns the bound to persist, if a new one is needed. Call [`Oracle::saved`] when it is durable.
+    /// Returns the bound to persist, if a new one is needed. Call [`Oracle::on_bound_saved`] when it is durable.
     pub fn wanted_bound(&self) -> Option<u64> {
-        (self.wanted > self.durable).then_some(self.wanted)
+        (self.wanted > self.durable_bound).then_some(self.wanted)
     }
 
     /// Records the duration of the last save. A slow disk widens the window, so that a bound is not used up by the time
@@ -127,11 +127,11 @@ impl Oracle {
     }
 
     /// Records that `bound` is durable.
-    pub fn saved(&mut self, bound: u64) {
-        self.durable = self.durable.max(bound);
+    pub fn on_bound_saved(&mut self, bound: u64) {
+        self.durable_bound = self.durable_bound.max(bound);
         // Ticks during the save raised `wanted` slightly; that can wait for the next save.
-        if self.wanted < self.durable || self.physical + RENEW_MS + self.margin < self.durable {
-            self.wanted = self.durable;
+        if self.wanted < self.durable_bound || self.physical + RENEW_MS + self.margin < self.durable_bound {
+            self.wanted = self.durable_bound;
         }
     }
 
@@ -147,7 +147,7 @@ impl Oracle {
             return Ok(Timestamp { physical: self.physical, logical });
         }
         self.exhausted = true;
-        let needs_bound = self.is_past_bound || self.physical + 1 >= self.durable;
+        let needs_bound = self.is_past_bound || self.physical + 1 >= self.durable_bound;
         Err(if needs_bound { AllocError::BoundReached } else { AllocError::LogicalExhausted })
     }
 }
@@ -174,7 +174,7 @@ mod tests {
             if let Some(bound) = self.oracle.wanted_bound() {
                 assert!(bound > self.disk, "a bound never falls");
                 self.disk = bound;
-                self.oracle.saved(bound);
+                self.oracle.on_bound_saved(bound);
             }
         }
 
@@ -196,7 +196,7 @@ mod tests {
         oracle.tick(1_000);
         assert_eq!(oracle.allocate(1), Err(AllocError::BoundReached));
         assert_eq!(oracle.wanted_bound(), Some(1_000 + WINDOW_MS));
-        oracle.saved(1_000 + WINDOW_MS);
+        oracle.on_bound_saved(1_000 + WINDOW_MS);
         assert_eq!(oracle.allocate(1), Err(AllocError::BoundReached));
         oracle.tick(1_000);
         assert_eq!(oracle.allocate(3), Ok(Timestamp { physical: 1_000, logical: 3 }));

@@ -2,7 +2,7 @@
 
 use super::{Failure, Reply, json_body, ok, regions};
 use crate::schedule::config::as_number;
-use crate::service::Core;
+use crate::service::LeaderState;
 use net::{HttpRequest, HttpResponse};
 use serde_json::{Value, json};
 use std::rc::Rc;
@@ -10,10 +10,10 @@ use std::rc::Rc;
 /// Largest accepted base id. A larger one would leave too few ids to allocate.
 const ID_MAX: u64 = 1 << 53;
 
-pub(super) async fn get(core: &Core, path: &[&str]) -> Reply {
+pub(super) async fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
     match path {
         ["cluster", "markers", "snapshot-recovering"] => {
-            ok(json!({ "marked": core.read(|state| state.is_snapshot_recovering()).await? }))
+            ok(json!({ "marked": leader_state.read(|state| state.is_snapshot_recovering()).await? }))
         }
         // Unsafe recovery of regions that have lost their quorum is not supported.
         ["unsafe", "remove-failed-stores", "show"] => ok(json!([{ "info": "No on-going recovery." }])),
@@ -21,37 +21,37 @@ pub(super) async fn get(core: &Core, path: &[&str]) -> Reply {
     }
 }
 
-pub(super) async fn change(core: &Rc<Core>, request: &HttpRequest, path: &[&str]) -> Reply {
+pub(super) async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest, path: &[&str]) -> Reply {
     match (request.method.as_str(), path) {
-        ("DELETE", ["cache", "region", id]) => regions::drop_from_cache(core, id),
+        ("DELETE", ["cache", "region", id]) => regions::drop_from_cache(leader_state, id),
         (method @ ("POST" | "DELETE"), ["cluster", "markers", "snapshot-recovering"]) => {
-            core.write(|state| state.set_snapshot_recovering(method == "POST")).await?;
+            leader_state.write(|state| state.set_snapshot_recovering(method == "POST")).await?;
             Ok(HttpResponse::text(200, ""))
         }
-        ("POST", ["base-alloc-id"]) => skip_ids(core, request).await,
-        ("POST", ["reset-ts"]) => reset_ts(core, request).await,
+        ("POST", ["base-alloc-id"]) => skip_ids(leader_state, request).await,
+        ("POST", ["reset-ts"]) => reset_ts(leader_state, request).await,
         _ => Err(Failure::not_found()),
     }
 }
 
 /// `{"id": "n"}`: skips the ids up to `n`, which the restored data may use.
-async fn skip_ids(core: &Core, request: &HttpRequest) -> Reply {
+async fn skip_ids(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     let body: Value = json_body(request)?;
     let id =
         as_number(&body["id"]).filter(|id| *id <= ID_MAX).ok_or_else(|| Failure::bad_request("invalid id value"))?;
-    if !core.read(|state| state.is_snapshot_recovering()).await? {
+    if !leader_state.read(|state| state.is_snapshot_recovering()).await? {
         return Err(Failure::new(403, "can only recover alloc id when recovering mark marked"));
     }
-    core.skip_ids(id).await?;
+    leader_state.skip_ids(id).await?;
     Ok(HttpResponse::text(200, ""))
 }
 
 /// `{"tso": "n"}`: raises the TSO past `n`. `"force-use-larger": true` accepts a timestamp far in the future.
-async fn reset_ts(core: &Rc<Core>, request: &HttpRequest) -> Reply {
+async fn reset_ts(leader_state: &Rc<LeaderState>, request: &HttpRequest) -> Reply {
     let body: Value = json_body(request)?;
     let to = body["tso"].as_str().and_then(|tso| tso.parse().ok());
     let to = to.ok_or_else(|| Failure::bad_request("invalid tso value"))?;
-    let raised = core.raise_timestamps(to, body["force-use-larger"] == true).await?;
+    let raised = leader_state.raise_timestamps(to, body["force-use-larger"] == true).await?;
     raised.map_err(|reason| Failure::new(403, reason))?;
     ok(json!("Reset ts successfully."))
 }

@@ -3,19 +3,19 @@
 use super::schedulers::pause_end;
 use super::{Failure, Reply, ok};
 use crate::schedule::Checker;
-use crate::service::Core;
+use crate::service::LeaderState;
 use net::HttpRequest;
 use serde_json::json;
 
 /// `GET /checker/{name}`.
-pub(super) fn status(core: &Core, name: &str) -> Reply {
-    ok(json!({ "paused": core.scheduler().is_paused(find(name)?.name(), executor::now()) }))
+pub(super) fn status(leader_state: &LeaderState, name: &str) -> Reply {
+    ok(json!({ "paused": leader_state.scheduler().is_paused(find(name)?.name(), executor::now()) }))
 }
 
 /// `POST /checker/{name}` with `{"delay": seconds}`; 0 resumes.
-pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Reply {
+pub(super) fn pause(leader_state: &LeaderState, name: &str, request: &HttpRequest) -> Reply {
     let (checker, until) = (find(name)?, pause_end(request)?);
-    core.scheduler_mut().pause(checker.name(), until);
+    leader_state.scheduler_mut().pause(checker.name(), until);
     ok(json!(if until > executor::now() {
         "Pause the checker successfully."
     } else {

@@ -2,9 +2,9 @@
 
 use super::encoding::{Query, rfc3339};
 use super::{Failure, Reply, ok};
-use crate::directory::{Directory, Region};
+use crate::region_tree::{Region, RegionTree};
 use crate::schedule::view::peer_on;
-use crate::service::Core;
+use crate::service::LeaderState;
 use base::UnixTime;
 use proto::metapb::{PeerRole, StoreState};
 use proto::pdpb::{StoreStats, TimeInterval};
@@ -23,20 +23,20 @@ struct Flow<'a> {
     keys: f64,
 }
 
-pub(super) fn get(core: &Core, path: &[&str], query: &Query) -> Reply {
+pub(super) fn get(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
     match path {
-        ["regions", "write"] => ok(peers(core, query, write_flows, WRITTEN_MIN)),
-        ["regions", "read"] => ok(peers(core, query, read_flows, READ_MIN)),
+        ["regions", "write"] => ok(peers(leader_state, query, write_flows, WRITTEN_MIN)),
+        ["regions", "read"] => ok(peers(leader_state, query, read_flows, READ_MIN)),
         ["regions", "history"] => ok(json!({ "history_hot_region": [] })),
-        ["stores"] => ok(stores(core)),
+        ["stores"] => ok(stores(leader_state)),
         ["buckets"] => ok(json!({})),
         _ => Err(Failure::not_found()),
     }
 }
 
 /// Returns the latest stats of all stores except tombstones.
-fn reports(core: &Core) -> Vec<(u64, StoreStats)> {
-    let (state, reports) = (core.peek(), core.store_stats.borrow());
+fn reports(leader_state: &LeaderState) -> Vec<(u64, StoreStats)> {
+    let (state, reports) = (leader_state.peek(), leader_state.store_stats.borrow());
     let live = state.stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
     live.map(|store| (store.id, reports.get(store.id).stats)).collect()
 }
@@ -45,8 +45,8 @@ fn seconds(interval: Option<TimeInterval>) -> f64 {
     interval.map_or(1, |interval| interval.end_timestamp.saturating_sub(interval.start_timestamp).max(1)) as f64
 }
 
-fn stores(core: &Core) -> Value {
-    let reports = reports(core);
+fn stores(leader_state: &LeaderState) -> Value {
+    let reports = reports(leader_state);
     let rate = |metric: fn(&StoreStats) -> u64| -> BTreeMap<u64, f64> {
         reports.iter().map(|(id, stats)| (*id, metric(stats) as f64 / seconds(stats.interval))).collect()
     };
@@ -63,19 +63,19 @@ fn stores(core: &Core) -> Value {
 }
 
 /// Returns the write flow of a store's peers, as reported by their leaders.
-fn write_flows<'a>(directory: &'a Directory, store: u64, _: &StoreStats) -> Vec<Flow<'a>> {
-    let ids = directory.store_totals(store).into_iter().flat_map(|totals| totals.peers_from(0));
+fn write_flows<'a>(region_tree: &'a RegionTree, store: u64, _: &StoreStats) -> Vec<Flow<'a>> {
+    let ids = region_tree.store_totals(store).into_iter().flat_map(|totals| totals.peers_from(0));
     let flow = |region: &'a Region| {
         let (flow, seconds) = (&region.flow, region.flow_seconds() as f64);
         Flow { region, bytes: flow.bytes_written as f64 / seconds, keys: flow.keys_written as f64 / seconds }
     };
-    ids.filter_map(|id| directory.by_id(id)).map(|region| flow(region)).collect()
+    ids.filter_map(|id| region_tree.by_id(id)).map(|region| flow(region)).collect()
 }
 
 /// Returns the read flow of a store's peers, as reported by the store.
-fn read_flows<'a>(directory: &'a Directory, _: u64, stats: &StoreStats) -> Vec<Flow<'a>> {
+fn read_flows<'a>(region_tree: &'a RegionTree, _: u64, stats: &StoreStats) -> Vec<Flow<'a>> {
     let seconds = seconds(stats.interval);
-    let reported = stats.peer_stats.iter().filter_map(|peer| Some((directory.by_id(peer.region_id)?, peer)));
+    let reported = stats.peer_stats.iter().filter_map(|peer| Some((region_tree.by_id(peer.region_id)?, peer)));
     let flow = reported.map(|(region, peer)| Flow {
         region,
         bytes: peer.read_bytes as f64 / seconds,
@@ -86,19 +86,19 @@ fn read_flows<'a>(directory: &'a Directory, _: u64, stats: &StoreStats) -> Vec<F
 
 /// Lists the hot peers and hot leaders of each store. `store_id=` selects stores.
 fn peers(
-    core: &Core,
+    leader_state: &LeaderState,
     query: &Query,
-    flows: for<'a> fn(&'a Directory, u64, &StoreStats) -> Vec<Flow<'a>>,
+    flows: for<'a> fn(&'a RegionTree, u64, &StoreStats) -> Vec<Flow<'a>>,
     (bytes_min, keys_min): (f64, f64),
 ) -> Value {
     let selected: Vec<&[u8]> = query.all("store_id").collect();
-    let directory = core.directory.borrow();
+    let region_tree = leader_state.region_tree.borrow();
     let (mut as_peer, mut as_leader) = (BTreeMap::new(), BTreeMap::new());
-    for (store, stats) in reports(core) {
+    for (store, stats) in reports(leader_state) {
         if !selected.is_empty() && !selected.contains(&store.to_string().as_bytes()) {
             continue;
         }
-        let mut hot = flows(&directory, store, &stats);
+        let mut hot = flows(&region_tree, store, &stats);
         hot.retain(|flow| flow.bytes >= bytes_min || flow.keys >= keys_min);
         hot.sort_by(|a, b| b.bytes.total_cmp(&a.bytes));
         hot.truncate(HOT_PEERS_MAX);

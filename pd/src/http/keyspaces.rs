@@ -3,7 +3,7 @@
 use super::encoding::Query;
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
-use crate::service::Core;
+use crate::service::LeaderState;
 use crate::state::KeyspaceError;
 use net::HttpRequest;
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
@@ -31,51 +31,51 @@ struct SetConfig {
     config: BTreeMap<String, Option<String>>,
 }
 
-pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str], query: &Query) -> Reply {
+pub(super) async fn route(leader_state: &LeaderState, request: &HttpRequest, path: &[&str], query: &Query) -> Reply {
     let now = executor::unix_time();
     match (request.method.as_str(), path) {
         ("POST", []) => {
             let Create { name, config } = json_body(request)?;
-            if !core.peek().is_bootstrapped() {
+            if !leader_state.peek().is_bootstrapped() {
                 return Err(Failure::new(500, "cluster is not bootstrapped"));
             }
-            let created = core.write(|state| state.create_keyspace(&name, config, now)).await?;
+            let created = leader_state.write(|state| state.create_keyspace(&name, config, now)).await?;
             let created = created.map_err(failure)?;
-            core.split_keyspaces(&[created.id]).await;
+            leader_state.split_keyspaces(&[created.id]).await;
             ok(to_json(&created))
         }
-        ("GET", []) => list(core, query).await,
+        ("GET", []) => list(leader_state, query).await,
         ("GET", ["id", id]) => {
             let id = u32::try_from(parse_id(id)?).map_err(Failure::bad_request)?;
-            keyspace_response(core.read(|state| state.keyspace(id)).await?)
+            keyspace_response(leader_state.read(|state| state.keyspace(id)).await?)
         }
-        ("GET", [name]) => keyspace_response(core.read(|state| state.keyspace_by_name(name)).await?),
+        ("GET", [name]) => keyspace_response(leader_state.read(|state| state.keyspace_by_name(name)).await?),
         ("PUT", [name, "state"]) => {
             let SetState { state: to } = json_body(request)?;
             let to = KeyspaceState::from_str_name(&to.to_ascii_uppercase())
                 .ok_or_else(|| Failure::bad_request(format!("unknown target state: {to}")))?;
-            let id = core.peek().keyspace_by_name(name).map(|meta| meta.id);
+            let id = leader_state.peek().keyspace_by_name(name).map(|meta| meta.id);
             let id = id.ok_or_else(|| failure(KeyspaceError::NotFound))?;
-            let changed = core.write(|state| state.set_keyspace_state(id, to, now)).await?;
+            let changed = leader_state.write(|state| state.set_keyspace_state(id, to, now)).await?;
             ok(to_json(&changed.map_err(failure)?))
         }
         ("PATCH", [name, "config"]) => {
             let SetConfig { config } = json_body(request)?;
-            let changed = core.write(|state| state.set_keyspace_config(name, config)).await?;
+            let changed = leader_state.write(|state| state.set_keyspace_config(name, config)).await?;
             ok(to_json(&changed.map_err(failure)?))
         }
         _ => Err(Failure::not_found()),
     }
 }
 
-async fn list(core: &Core, query: &Query) -> Reply {
+async fn list(leader_state: &LeaderState, query: &Query) -> Reply {
     let number = |name, default: u32| match query.text(name).filter(|text| !text.is_empty()) {
         None => Ok(default),
         Some(text) => text.parse::<u32>().map_err(Failure::bad_request),
     };
     let (start, limit) = (number("page_token", 0)?, number("limit", PAGE_SIZE)?.clamp(1, 10_000));
     // One extra keyspace shows whether there is a next page.
-    let mut keyspaces = core.read(|state| state.keyspaces(start, limit + 1)).await?;
+    let mut keyspaces = leader_state.read(|state| state.keyspaces(start, limit + 1)).await?;
     let next = keyspaces.get(limit as usize).map(|meta| meta.id.to_string());
     keyspaces.truncate(limit as usize);
     let keyspaces: Vec<Value> = keyspaces.iter().map(to_json).collect();

@@ -4,7 +4,7 @@ use super::encoding::{Query, unhex};
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
 use crate::schedule::{Kind, Operator, Request, RequestError};
-use crate::service::{AddOperatorError, Core};
+use crate::service::{AddOperatorError, LeaderState};
 use bytes::Bytes;
 use net::HttpRequest;
 use proto::pdpb::CheckPolicy;
@@ -40,21 +40,21 @@ struct Body {
 }
 
 /// `POST /operators`. Responds once the operator has started, without waiting for it to finish.
-pub(super) async fn add(core: &Core, request: &HttpRequest) -> Reply {
+pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     let body: Body = json_body(request)?;
     match body.name.as_str() {
         "scatter-region" => {
-            let outcome = core.scatter_one(body.region_id, &body.group).await;
+            let outcome = leader_state.scatter_one(body.region_id, &body.group).await;
             outcome.map_err(|refused| failure(AddOperatorError::Refused(refused)))?;
         }
         "scatter-regions" => {
             let key = |text: &str| unhex(text.as_bytes()).ok_or_else(Failure::not_hex);
             let (start, end) = (key(&body.start_key)?, key(&body.end_key)?);
-            return scatter(core, &start, &end, body.region_ids, &body.group, body.retry_limit).await;
+            return scatter(leader_state, &start, &end, body.region_ids, &body.group, body.retry_limit).await;
         }
         _ => {
             let (region, request) = parse_request(&body)?;
-            core.add_operator(region, &request).await.map_err(failure)?;
+            leader_state.add_operator(region, &request).await.map_err(failure)?;
         }
     }
     ok(json!("The operator is created."))
@@ -105,7 +105,7 @@ fn split(body: &Body) -> Result<Request, Failure> {
 
 /// Scatters the given regions or, if there are none, the regions of `[start, end)`.
 pub(super) async fn scatter(
-    core: &Core,
+    leader_state: &LeaderState,
     start: &[u8],
     end: &[u8],
     mut regions: Vec<u64>,
@@ -113,9 +113,9 @@ pub(super) async fn scatter(
     retry_limit: u64,
 ) -> Reply {
     if regions.is_empty() {
-        regions = core.directory.borrow().scan(start, end).map(|region| region.meta.id).collect();
+        regions = leader_state.region_tree.borrow().scan(start, end).map(|region| region.meta.id).collect();
     }
-    let scattered = core.scatter_regions(&regions, group, retry_limit).await?;
+    let scattered = leader_state.scatter_regions(&regions, group, retry_limit).await?;
     ok(json!({ "processed-percentage": scattered.percentage }))
 }
 
@@ -129,7 +129,7 @@ fn failure(error: AddOperatorError) -> Failure {
 }
 
 /// `GET /operators`: the running operators. `kind=` filters them.
-pub(super) fn list(core: &Core, query: &Query) -> Reply {
+pub(super) fn list(leader_state: &LeaderState, query: &Query) -> Reply {
     let kinds: Vec<&str> = query.all("kind").filter_map(|kind| std::str::from_utf8(kind).ok()).collect();
     let is_selected = |operator: &&Operator| {
         let has_kind = |kind: &&str| match *kind {
@@ -140,23 +140,23 @@ pub(super) fn list(core: &Core, query: &Query) -> Reply {
         kinds.is_empty() || kinds.iter().any(has_kind)
     };
     let now = executor::now();
-    let scheduler = core.scheduler();
+    let scheduler = leader_state.scheduler();
     let operators: Vec<String> =
         scheduler.controller().operators().filter(is_selected).map(|operator| operator.describe(now)).collect();
     ok(json!(operators))
 }
 
 /// `GET /operators/records`: the finished operators, newest first.
-pub(super) fn records(core: &Core) -> Reply {
-    let scheduler = core.scheduler();
+pub(super) fn records(leader_state: &LeaderState) -> Reply {
+    let scheduler = leader_state.scheduler();
     let records: Vec<Value> = scheduler.controller().records().rev().map(|record| json!(record.text)).collect();
     ok(json!(records))
 }
 
 /// `GET /operators/{region}`: the region's running operator, or its last finished one.
-pub(super) fn by_region(core: &Core, region: &str) -> Reply {
+pub(super) fn by_region(leader_state: &LeaderState, region: &str) -> Reply {
     let region = parse_id(region)?;
-    let scheduler = core.scheduler();
+    let scheduler = leader_state.scheduler();
     let controller = scheduler.controller();
     if let Some(operator) = controller.operator(region) {
         return ok(json!(format!("status: RUNNING, operator: {}", operator.describe(executor::now()))));
@@ -166,16 +166,16 @@ pub(super) fn by_region(core: &Core, region: &str) -> Reply {
     ok(json!(format!("status: {}, operator: {}", record.status.as_str_name(), record.text)))
 }
 
-pub(super) fn remove(core: &Core, region: &str) -> Reply {
-    if !core.scheduler_mut().controller_mut().cancel(parse_id(region)?, executor::now()) {
+pub(super) fn remove(leader_state: &LeaderState, region: &str) -> Reply {
+    if !leader_state.scheduler_mut().controller_mut().cancel(parse_id(region)?, executor::now()) {
         return Err(Failure::new(404, "operator not found"));
     }
     ok(json!("The pending operator is canceled."))
 }
 
-pub(super) fn remove_all(core: &Core) -> Reply {
+pub(super) fn remove_all(leader_state: &LeaderState) -> Reply {
     let now = executor::now();
-    let mut scheduler = core.scheduler_mut();
+    let mut scheduler = leader_state.scheduler_mut();
     let regions: Vec<u64> = scheduler.controller().operators().map(|operator| operator.plan.region).collect();
     for region in regions {
         scheduler.controller_mut().cancel(region, now);

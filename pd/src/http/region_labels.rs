@@ -4,7 +4,7 @@ use super::encoding::unescape;
 use super::regions::find;
 use super::{Failure, Reply, json_body, ok};
 use crate::schedule::{LabelRule, RegionLabels};
-use crate::service::Core;
+use crate::service::LeaderState;
 use net::HttpRequest;
 use proto::rpc::Code;
 use serde_json::json;
@@ -17,30 +17,30 @@ struct Patch {
 }
 
 /// Handles the routes under `/config/region-label`.
-pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str]) -> Reply {
+pub(super) async fn route(leader_state: &LeaderState, request: &HttpRequest, path: &[&str]) -> Reply {
     match (request.method.as_str(), path) {
         ("GET", ["rules"]) => {
-            ok(core.read_labels(|labels| labels.rules().values().map(|rule| json!(rule)).collect()).await?)
+            ok(leader_state.read_labels(|labels| labels.rules().values().map(|rule| json!(rule)).collect()).await?)
         }
         ("GET", ["rules", "ids"]) => {
             let ids = json_body::<Option<std::collections::BTreeSet<String>>>(request)?.unwrap_or_default();
             let select = |labels: &RegionLabels| {
                 ids.iter().filter_map(|id| labels.rules().get(id)).map(|rule| json!(rule)).collect()
             };
-            ok(core.read_labels(select).await?)
+            ok(leader_state.read_labels(select).await?)
         }
-        ("GET", ["rule", id]) => ok(json!(rule(core, id).await?)),
+        ("GET", ["rule", id]) => ok(json!(rule(leader_state, id).await?)),
         ("POST", ["rule"]) => {
-            patch(core, &[], vec![json_body(request)?]).await?;
+            patch(leader_state, &[], vec![json_body(request)?]).await?;
             ok(json!("Update region label rule successfully."))
         }
         ("PATCH", ["rules"]) => {
             let Patch { sets, deletes } = json_body(request)?;
-            patch(core, &deletes.unwrap_or_default(), sets.unwrap_or_default()).await?;
+            patch(leader_state, &deletes.unwrap_or_default(), sets.unwrap_or_default()).await?;
             ok(json!("Update region label rules successfully."))
         }
         ("DELETE", ["rule", id]) => {
-            patch(core, &[rule(core, id).await?.id], Vec::new()).await?;
+            patch(leader_state, &[rule(leader_state, id).await?.id], Vec::new()).await?;
             ok(json!("Delete rule successfully."))
         }
         _ => Err(Failure::not_found()),
@@ -48,8 +48,8 @@ pub(super) async fn route(core: &Core, request: &HttpRequest, path: &[&str]) -> 
 }
 
 /// `/region/id/{id}/labels` and `/region/id/{id}/label/{key}`.
-pub(super) async fn of_region(core: &Core, id: &str, path: &[&str]) -> Reply {
-    let region = find(core, id)?;
+pub(super) async fn of_region(leader_state: &LeaderState, id: &str, path: &[&str]) -> Reply {
+    let region = find(leader_state, id)?;
     let reply = |labels: &RegionLabels| {
         let labels = labels.of(&region);
         match path {
@@ -58,19 +58,19 @@ pub(super) async fn of_region(core: &Core, id: &str, path: &[&str]) -> Reply {
             _ => Err(Failure::not_found()),
         }
     };
-    core.read_labels(reply).await?
+    leader_state.read_labels(reply).await?
 }
 
-async fn rule(core: &Core, segment: &str) -> Result<LabelRule, Failure> {
+async fn rule(leader_state: &LeaderState, segment: &str) -> Result<LabelRule, Failure> {
     let id = text(segment);
-    let rule = core.read_labels(|labels| labels.rules().get(&id).cloned()).await?;
+    let rule = leader_state.read_labels(|labels| labels.rules().get(&id).cloned()).await?;
     rule.ok_or_else(|| Failure::new(404, format!("region label rule not found for id {id}")))
 }
 
-async fn patch(core: &Core, deletes: &[String], sets: Vec<LabelRule>) -> Result<(), Failure> {
-    let now = core.now();
+async fn patch(leader_state: &LeaderState, deletes: &[String], sets: Vec<LabelRule>) -> Result<(), Failure> {
+    let now = leader_state.now();
     let sets = sets.into_iter().map(|rule| rule.accept(now)).collect::<Result<_, _>>().map_err(Failure::bad_request)?;
-    core.patch_labels(deletes, sets).await.map_err(|status| match status.code {
+    leader_state.patch_labels(deletes, sets).await.map_err(|status| match status.code {
         Code::InvalidArgument => Failure::bad_request(status.message),
         _ => status.into(),
     })

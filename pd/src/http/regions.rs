@@ -2,10 +2,10 @@
 
 use super::encoding::{Query, unescape, unhex};
 use super::{Failure, Reply, json_body, ok};
-use crate::directory::{Directory, Region};
+use crate::region_tree::{Region, RegionTree};
 use crate::schedule::view::{is_leader_peer, is_pending, peer_on, voters};
 use crate::schedule::{Scheduler, merge};
-use crate::service::Core;
+use crate::service::LeaderState;
 use base::codec::memcomparable;
 use bytes::Bytes;
 use net::{HttpRequest, HttpResponse};
@@ -25,49 +25,49 @@ const HISTOGRAM_KEYS_MIN: u64 = 1000;
 /// Maximum length of a list by rank, as in PD.
 const TOP_MAX: usize = 10_240;
 
-pub(super) async fn list(core: &Core, path: &[&str], query: &Query) -> Reply {
+pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
     let regions: Vec<Rc<Region>> = {
-        let directory = core.directory.borrow();
+        let region_tree = leader_state.region_tree.borrow();
         match path {
-            [] => directory.iter().cloned().collect(),
+            [] => region_tree.iter().cloned().collect(),
             ["key"] => {
                 let (start, end) = key_range(query, "key")?;
                 let limit = limit(query)?.try_into().unwrap_or(usize::MAX);
-                directory.scan(&start, &end).take(limit).cloned().collect()
+                region_tree.scan(&start, &end).take(limit).cloned().collect()
             }
             ["store", id] => {
                 let (id, kind) = (parse_id(id)?, query.text("type").unwrap_or("all"));
                 let is_on_store =
                     |region: &&Rc<Region>| peer_on(region, id).is_some_and(|peer| peer_has_type(region, peer, kind));
-                directory.iter().filter(is_on_store).cloned().collect()
+                region_tree.iter().filter(is_on_store).cloned().collect()
             }
             ["keyspace", "id", id] => {
-                let id = u32::try_from(parse_id(id)?).ok().filter(|id| core.peek().keyspace(*id).is_some());
+                let id = u32::try_from(parse_id(id)?).ok().filter(|id| leader_state.peek().keyspace(*id).is_some());
                 let bounds = keyspace_bounds(id.ok_or_else(|| Failure::bad_request("keyspace does not exist"))?);
                 let mut last = 0;
                 // One region can overlap both ranges.
                 let is_new = |region: &&Rc<Region>| std::mem::replace(&mut last, region.meta.id) != region.meta.id;
-                let regions = bounds.iter().flat_map(|[start, end]| directory.scan(start, end)).filter(is_new);
+                let regions = bounds.iter().flat_map(|[start, end]| region_tree.scan(start, end)).filter(is_new);
                 let limit = usize::try_from(limit(query)?).ok().filter(|limit| *limit > 0);
                 regions.take(limit.unwrap_or(usize::MAX)).cloned().collect()
             }
             ["sibling", id] => {
-                let region = directory.by_id(parse_id(id)?).ok_or_else(|| Failure::new(404, "region not found"))?;
-                let before = directory.before_key(&region.meta.start_key);
-                before.into_iter().chain(directory.after(region)).cloned().collect()
+                let region = region_tree.by_id(parse_id(id)?).ok_or_else(|| Failure::new(404, "region not found"))?;
+                let before = region_tree.before_key(&region.meta.start_key);
+                before.into_iter().chain(region_tree.after(region)).cloned().collect()
             }
-            ["check", "hist-size"] => return histogram(&directory, query, Region::size_mib, 1),
+            ["check", "hist-size"] => return histogram(&region_tree, query, Region::size_mib, 1),
             ["check", "hist-keys"] => {
-                return histogram(&directory, query, |region| region.approximate_keys, HISTOGRAM_KEYS_MIN);
+                return histogram(&region_tree, query, |region| region.approximate_keys, HISTOGRAM_KEYS_MIN);
             }
             ["check", name] => {
-                let (check, scheduler) = (check(name).ok_or_else(Failure::not_found)?, core.scheduler());
-                directory.iter().filter(|region| check(&scheduler, region)).cloned().collect()
+                let (check, scheduler) = (check(name).ok_or_else(Failure::not_found)?, leader_state.scheduler());
+                region_tree.iter().filter(|region| check(&scheduler, region)).cloned().collect()
             }
-            ["count"] => return ok(json!({ "count": directory.len(), "regions": null })),
-            ["replicated"] => return replicated(core, query),
-            ["range-holes"] => return holes(&directory),
-            [by] => top(&directory, rank(by).ok_or_else(Failure::not_found)?, limit(query)?),
+            ["count"] => return ok(json!({ "count": region_tree.len(), "regions": null })),
+            ["replicated"] => return replicated(leader_state, query),
+            ["range-holes"] => return holes(&region_tree),
+            [by] => top(&region_tree, rank(by).ok_or_else(Failure::not_found)?, limit(query)?),
             _ => return Err(Failure::not_found()),
         }
     };
@@ -113,20 +113,21 @@ fn rank(by: &str) -> Option<fn(&Region) -> u64> {
 }
 
 /// Returns the `limit` highest-ranked regions in descending order. Only those regions are sorted.
-fn top(directory: &Directory, rank: fn(&Region) -> u64, limit: i64) -> Vec<Rc<Region>> {
+fn top(region_tree: &RegionTree, rank: fn(&Region) -> u64, limit: i64) -> Vec<Rc<Region>> {
     let limit = usize::try_from(limit).unwrap_or(0).min(TOP_MAX);
-    let mut ranked: Vec<_> = directory.iter().map(|region| (Reverse(rank(region)), region.meta.id)).collect();
+    let mut ranked: Vec<_> = region_tree.iter().map(|region| (Reverse(rank(region)), region.meta.id)).collect();
     if limit < ranked.len() {
         ranked.select_nth_unstable(limit);
         ranked.truncate(limit);
     }
     ranked.sort_unstable();
-    ranked.into_iter().filter_map(|(_, id)| directory.by_id(id).cloned()).collect()
+    ranked.into_iter().filter_map(|(_, id)| region_tree.by_id(id).cloned()).collect()
 }
 
 /// `/regions/range-holes`: the key ranges that no known region covers.
-fn holes(directory: &Directory) -> Reply {
-    let holes: Vec<_> = directory.holes().iter().map(|hole| [&hole.start, &hole.end].map(hex::encode_upper)).collect();
+fn holes(region_tree: &RegionTree) -> Reply {
+    let holes: Vec<_> =
+        region_tree.holes().iter().map(|hole| [&hole.start, &hole.end].map(hex::encode_upper)).collect();
     ok(json!(holes))
 }
 
@@ -165,27 +166,27 @@ fn keyspace_bounds(id: u32) -> [[Vec<u8>; 2]; 2] {
 }
 
 /// Counts regions by `metric`. `bound=` sets the bucket width.
-fn histogram(directory: &Directory, query: &Query, metric: fn(&Region) -> u64, min_width: u64) -> Reply {
+fn histogram(region_tree: &RegionTree, query: &Query, metric: fn(&Region) -> u64, min_width: u64) -> Reply {
     let bound =
         query.text("bound").map_or(Ok(min_width), str::parse::<u64>).map_err(Failure::bad_request)?.max(min_width);
     let mut buckets: BTreeMap<u64, u64> = BTreeMap::new();
-    directory.iter().for_each(|region| *buckets.entry(metric(region) / bound).or_default() += 1);
+    region_tree.iter().for_each(|region| *buckets.entry(metric(region) / bound).or_default() += 1);
     let bucket = |(index, count)| json!({ "start": index * bound, "end": index * bound + (bound - 1), "count": count });
     ok(buckets.into_iter().map(bucket).collect())
 }
 
 /// Reports whether each region of a range has `max-replicas` voters, no other or pending peer, and no running operator.
 /// The state is `PENDING` if a region lacks voters and there are too few stores for them.
-fn replicated(core: &Core, query: &Query) -> Reply {
+fn replicated(leader_state: &LeaderState, query: &Query) -> Reply {
     let key = |name| unhex(query.bytes(name).unwrap_or_default()).ok_or_else(Failure::not_hex);
     let (start, end) = (key("startKey")?, key("endKey")?);
-    let directory = core.directory.borrow();
-    let scheduler = core.scheduler();
+    let region_tree = leader_state.region_tree.borrow();
+    let scheduler = leader_state.scheduler();
     let has_operator = |region: &Region| scheduler.controller().is_running(region.meta.id);
     let wanted = usize::try_from(scheduler.config().max_replicas).unwrap_or(usize::MAX);
-    let lacks_stores = !scheduler.has_stores_for_replicas(executor::now(), &directory);
+    let lacks_stores = !scheduler.has_stores_for_replicas(executor::now(), &region_tree);
     let mut state = "REPLICATED";
-    for region in directory.scan(&start, &end) {
+    for region in region_tree.scan(&start, &end) {
         let voters = crate::schedule::view::voters(region).len();
         if voters < wanted && lacks_stores {
             return ok(json!("PENDING"));
@@ -199,33 +200,33 @@ fn replicated(core: &Core, query: &Query) -> Reply {
 }
 
 /// Returns the region whose id is this segment of a path.
-pub(super) fn find(core: &Core, id: &str) -> Result<Rc<Region>, Failure> {
+pub(super) fn find(leader_state: &LeaderState, id: &str) -> Result<Rc<Region>, Failure> {
     let id = parse_id(id)?;
-    let region = core.directory.borrow().by_id(id).cloned();
+    let region = leader_state.region_tree.borrow().by_id(id).cloned();
     region.ok_or_else(|| Failure::new(404, format!("region {id} not found")))
 }
 
 /// `/region/id/{id}`. Like PD, returns a region with id 0 if there is none.
-pub(super) fn by_id(core: &Core, id: &str) -> Reply {
-    let directory = core.directory.borrow();
-    ok(to_json(directory.by_id(parse_id(id)?).map_or(&Region::default(), Rc::as_ref)))
+pub(super) fn by_id(leader_state: &LeaderState, id: &str) -> Reply {
+    let region_tree = leader_state.region_tree.borrow();
+    ok(to_json(region_tree.by_id(parse_id(id)?).map_or(&Region::default(), Rc::as_ref)))
 }
 
-pub(super) fn by_key(core: &Core, key: &str, query: &Query) -> Reply {
+pub(super) fn by_key(leader_state: &LeaderState, key: &str, query: &Query) -> Reply {
     let mut key = Bytes::from(unescape(key, true));
     if query.text("format") == Some("hex") {
         key = unhex(&key).ok_or_else(Failure::not_hex)?;
     }
-    let directory = core.directory.borrow();
-    ok(to_json(directory.by_key(&key).map_or(&Region::default(), Rc::as_ref)))
+    let region_tree = leader_state.region_tree.borrow();
+    ok(to_json(region_tree.by_key(&key).map_or(&Region::default(), Rc::as_ref)))
 }
 
 /// `/stats/region`: totals over a key range.
-pub(super) fn stats(core: &Core, query: &Query) -> Reply {
+pub(super) fn stats(leader_state: &LeaderState, query: &Query) -> Reply {
     let (start, end) = key_range(query, "start_key")?;
     let (mut count, mut empty, mut size, mut keys) = (0_u64, 0_u64, 0_u64, 0_u64);
     let mut by_store: BTreeMap<u64, [u64; 6]> = BTreeMap::new();
-    for region in core.directory.borrow().scan(&start, &end) {
+    for region in leader_state.region_tree.borrow().scan(&start, &end) {
         count += 1;
         empty += u64::from(region.size_mib() <= 1);
         size += region.size_mib();
@@ -262,29 +263,30 @@ pub(super) fn stats(core: &Core, query: &Query) -> Reply {
 }
 
 /// `POST /regions/split` with `{"split_keys": [hex], "retry_limit": n}`.
-pub(super) async fn split(core: &Core, request: &HttpRequest) -> Reply {
+pub(super) async fn split(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     let body: Value = json_body(request)?;
     let key = |key: &Value| key.as_str().and_then(|digits| unhex(digits.as_bytes()));
     let keys: Option<Vec<Bytes>> = body["split_keys"].as_array().and_then(|keys| keys.iter().map(key).collect());
     let keys = keys.ok_or_else(|| Failure::bad_request("split_keys should be provided, in hexadecimal digits"))?;
-    let (percentage, regions) = core.split_at(&keys, body["retry_limit"].as_u64().unwrap_or(0)).await;
+    let (percentage, regions) = leader_state.split_at(&keys, body["retry_limit"].as_u64().unwrap_or(0)).await;
     ok(json!({ "processed-percentage": percentage, "regions-id": regions }))
 }
 
 /// `POST /regions/scatter` with `{"start_key": hex, "end_key": hex}` or `{"regions_id": [n]}`, `"group"` and
 /// `"retry_limit"`.
-pub(super) async fn scatter(core: &Core, request: &HttpRequest) -> Reply {
+pub(super) async fn scatter(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     let body: Value = json_body(request)?;
     let key = |name: &str| unhex(body[name].as_str().unwrap_or_default().as_bytes()).ok_or_else(Failure::not_hex);
     let (start, end) = (key("start_key")?, key("end_key")?);
     let regions: Vec<u64> = body["regions_id"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
     let group = body["group"].as_str().unwrap_or_default();
-    super::operators::scatter(core, &start, &end, regions, group, body["retry_limit"].as_u64().unwrap_or(0)).await
+    super::operators::scatter(leader_state, &start, &end, regions, group, body["retry_limit"].as_u64().unwrap_or(0))
+        .await
 }
 
 /// `DELETE /admin/cache/region/{id}`: drops a region until its next heartbeat.
-pub(super) fn drop_from_cache(core: &Core, id: &str) -> Reply {
-    core.directory.borrow_mut().remove(parse_id(id)?);
+pub(super) fn drop_from_cache(leader_state: &LeaderState, id: &str) -> Reply {
+    leader_state.region_tree.borrow_mut().remove(parse_id(id)?);
     ok(json!("The region is removed from server cache."))
 }
 

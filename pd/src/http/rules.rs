@@ -3,9 +3,9 @@
 use super::encoding::Query;
 use super::regions::{find, peer_to_json};
 use super::{Failure, Reply, json_body, ok};
-use crate::directory::Region;
+use crate::region_tree::Region;
 use crate::schedule::view::voters;
-use crate::service::Core;
+use crate::service::LeaderState;
 use net::HttpRequest;
 use proto::metapb::Peer;
 use serde_json::{Value, json};
@@ -15,17 +15,17 @@ const UNSUPPORTED: &str = "placement rules are not supported, so placement polic
                            applied; set max-replicas, location-labels and isolation-level for the whole cluster instead";
 
 /// Handles the rule routes under `GET /config`.
-pub(super) fn get(core: &Core, path: &[&str]) -> Reply {
+pub(super) fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
     match path {
-        ["rules"] | ["rules", "group", "pd"] | ["rules", "key", _] => ok(json!([default_rule(core)])),
+        ["rules"] | ["rules", "group", "pd"] | ["rules", "key", _] => ok(json!([default_rule(leader_state)])),
         ["rules", "group", _] => ok(json!([])),
-        ["rules", "region", id] => find(core, id).and_then(|_| ok(json!([default_rule(core)]))),
-        ["rules", "region", id, "detail"] => find(core, id).and_then(|region| ok(fit(core, &region))),
-        ["rule", "pd", "default"] => ok(default_rule(core)),
+        ["rules", "region", id] => find(leader_state, id).and_then(|_| ok(json!([default_rule(leader_state)]))),
+        ["rules", "region", id, "detail"] => find(leader_state, id).and_then(|region| ok(fit(leader_state, &region))),
+        ["rule", "pd", "default"] => ok(default_rule(leader_state)),
         ["rule_group", "pd"] => ok(json!({ "id": "pd", "index": 0, "override": false })),
         ["rule_groups"] => ok(json!([{ "id": "pd", "index": 0, "override": false }])),
-        ["placement-rule"] => ok(json!([bundle("pd", json!([default_rule(core)]))])),
-        ["placement-rule", "pd"] => ok(bundle("pd", json!([default_rule(core)]))),
+        ["placement-rule"] => ok(json!([bundle("pd", json!([default_rule(leader_state)]))])),
+        ["placement-rule", "pd"] => ok(bundle("pd", json!([default_rule(leader_state)]))),
         ["placement-rule", group] => ok(bundle(group, json!([]))),
         _ => Err(Failure::not_found()),
     }
@@ -67,13 +67,13 @@ fn is_harmless_deletion(operation: &Value) -> bool {
 }
 
 /// Splits a region's peers into those that fit the rule and orphans.
-fn fit(core: &Core, region: &Region) -> Value {
-    let count = usize::try_from(core.settings().max_replicas).unwrap_or(usize::MAX);
+fn fit(leader_state: &LeaderState, region: &Region) -> Value {
+    let count = usize::try_from(leader_state.settings().max_replicas).unwrap_or(usize::MAX);
     let fit: Vec<Peer> = voters(region).into_iter().take(count).collect();
     let orphans = region.meta.peers.iter().filter(|peer| !fit.contains(peer));
     let orphans: Vec<Value> = orphans.map(peer_to_json).collect();
     let fit = json!({
-        "rule": default_rule(core),
+        "rule": default_rule(leader_state),
         "peers": fit.iter().map(peer_to_json).collect::<Vec<_>>(),
         "peers-different-role": [],
         "isolation-score": 0,
@@ -82,8 +82,8 @@ fn fit(core: &Core, region: &Region) -> Value {
     json!({ "rule-fits": [fit], "orphan-peers": orphans })
 }
 
-fn default_rule(core: &Core) -> Value {
-    let config = core.settings();
+fn default_rule(leader_state: &LeaderState) -> Value {
+    let config = leader_state.settings();
     json!({
         "group_id": "pd",
         "id": "default",

@@ -5,7 +5,7 @@ use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
 use crate::schedule::config::{Schedulers, as_batch, as_number};
 use crate::schedule::{BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER};
-use crate::service::Core;
+use crate::service::LeaderState;
 use crate::state::ClusterError;
 use net::HttpRequest;
 use serde_json::{Map, Value, json};
@@ -15,8 +15,8 @@ use std::time::Duration;
 const PAUSE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// `GET /schedulers`: the scheduler names. `status=paused` or `status=disabled` filters them.
-pub(super) fn list(core: &Core, query: &Query) -> Reply {
-    let (scheduler, now) = (core.scheduler(), executor::now());
+pub(super) fn list(leader_state: &LeaderState, query: &Query) -> Reply {
+    let (scheduler, now) = (leader_state.scheduler(), executor::now());
     let names = scheduler.schedulers();
     match query.text("status") {
         None | Some("") => ok(listed_names(&names)),
@@ -41,13 +41,13 @@ fn listed_names(names: &[String]) -> Value {
 }
 
 /// `GET /schedulers/diagnostic/{name}`: the current status of a balance scheduler.
-pub(super) fn diagnose(core: &Core, name: &str) -> Reply {
+pub(super) fn diagnose(leader_state: &LeaderState, name: &str) -> Reply {
     let desc = match name {
         BALANCE_LEADER => "balance-leader",
         BALANCE_REGION => "balance-region",
         _ => return Err(Failure::bad_request(format!("{name} hasn't supported diagnostic"))),
     };
-    let scheduler = core.scheduler();
+    let scheduler = leader_state.scheduler();
     let status = if !scheduler.schedulers().iter().any(|running| running == name) {
         "disabled"
     } else if scheduler.is_paused(name, executor::now()) {
@@ -62,12 +62,12 @@ pub(super) fn diagnose(core: &Core, name: &str) -> Reply {
 }
 
 /// `POST /schedulers` with `{"name": …, "store_id": n}`.
-pub(super) async fn add(core: &Core, request: &HttpRequest) -> Reply {
+pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     let body: Value = json_body(request)?;
     let name = body["name"].as_str().ok_or_else(|| Failure::bad_request("missing scheduler name"))?;
     if name == EVICT_LEADER {
         let store = as_number(&body["store_id"]).ok_or_else(|| Failure::bad_request("missing store id"))?;
-        core.peek().store(store).ok_or_else(|| Failure::new(404, ClusterError::StoreNotFound(store)))?;
+        leader_state.peek().store(store).ok_or_else(|| Failure::new(404, ClusterError::StoreNotFound(store)))?;
     }
     let change = |running: &mut Schedulers| match name {
         BALANCE_LEADER => running.balance_leader = true,
@@ -77,13 +77,13 @@ pub(super) async fn add(core: &Core, request: &HttpRequest) -> Reply {
     if ![BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER].contains(&name) {
         return Err(Failure::bad_request("unknown scheduler"));
     }
-    core.change_settings(|config| change(&mut config.schedulers)).await?;
+    leader_state.change_settings(|config| change(&mut config.schedulers)).await?;
     ok(json!("The scheduler is created."))
 }
 
-pub(super) async fn remove(core: &Core, name: &str) -> Reply {
-    let runs = core.scheduler().schedulers().iter().any(|running| running == name);
-    let evicts = name == EVICT_LEADER && !core.scheduler().config().schedulers.evict_leader.is_empty();
+pub(super) async fn remove(leader_state: &LeaderState, name: &str) -> Reply {
+    let runs = leader_state.scheduler().schedulers().iter().any(|running| running == name);
+    let evicts = name == EVICT_LEADER && !leader_state.scheduler().config().schedulers.evict_leader.is_empty();
     if !runs && !evicts {
         return Err(Failure::new(404, "scheduler not found"));
     }
@@ -94,14 +94,14 @@ pub(super) async fn remove(core: &Core, name: &str) -> Reply {
         (_, Some(store)) => drop(running.evict_leader.remove(&store)),
         _ => running.evict_leader.clear(),
     };
-    core.change_settings(|config| change(&mut config.schedulers)).await?;
+    leader_state.change_settings(|config| change(&mut config.schedulers)).await?;
     ok(json!("The scheduler is removed."))
 }
 
 /// `POST /schedulers/{name}` with `{"delay": seconds}`; 0 resumes. The name `all` selects every scheduler.
-pub(super) fn pause(core: &Core, name: &str, request: &HttpRequest) -> Reply {
+pub(super) fn pause(leader_state: &LeaderState, name: &str, request: &HttpRequest) -> Reply {
     let until = pause_end(request)?;
-    let mut scheduler = core.scheduler_mut();
+    let mut scheduler = leader_state.scheduler_mut();
     let names: Vec<String> = scheduler.schedulers();
     let chosen: Vec<String> = names.into_iter().filter(|other| matches_name(other, name)).collect();
     if chosen.is_empty() && name != "all" {
@@ -128,9 +128,9 @@ fn evicted_store(name: &str) -> Option<u64> {
 }
 
 /// `GET /scheduler-config[/{name}/list]`.
-pub(super) fn config(core: &Core, path: &[&str]) -> Reply {
+pub(super) fn config(leader_state: &LeaderState, path: &[&str]) -> Reply {
     let full_range = || json!([{ "start-key": "", "end-key": "" }]);
-    let config = core.settings();
+    let config = leader_state.settings();
     let evicted = config.schedulers.evict_leader.iter();
     let stores: Map<String, Value> = evicted.map(|store| (store.to_string(), full_range())).collect();
     let mut all = Map::new();
@@ -146,30 +146,31 @@ pub(super) fn config(core: &Core, path: &[&str]) -> Reply {
 
 /// `POST /scheduler-config/{name}/config` with `{"batch": n}`. For `evict-leader-scheduler`, `pd-ctl` also uses this
 /// route to add a store, and `DELETE …/delete/{store}` to remove one.
-pub(super) async fn set_config(core: &Core, request: &HttpRequest, path: &[&str]) -> Reply {
+pub(super) async fn set_config(leader_state: &LeaderState, request: &HttpRequest, path: &[&str]) -> Reply {
     match (request.method.as_str(), path) {
         ("POST", [name @ (BALANCE_LEADER | EVICT_LEADER), "config"]) => {
             let body: Value = json_body(request)?;
             match body.get("batch") {
-                Some(batch) => set_batch(core, name, batch).await,
-                None if *name == EVICT_LEADER => add(core, request).await,
+                Some(batch) => set_batch(leader_state, name, batch).await,
+                None if *name == EVICT_LEADER => add(leader_state, request).await,
                 None => Err(Failure::bad_request("Config item is not found.")),
             }
         }
         ("DELETE", [EVICT_LEADER, "delete", store]) => {
-            remove(core, &format!("{EVICT_LEADER}-{}", parse_id(store)?)).await
+            remove(leader_state, &format!("{EVICT_LEADER}-{}", parse_id(store)?)).await
         }
         _ => Err(Failure::not_found()),
     }
 }
 
-async fn set_batch(core: &Core, name: &str, batch: &Value) -> Reply {
+async fn set_batch(leader_state: &LeaderState, name: &str, batch: &Value) -> Reply {
     let bad = || Failure::bad_request("invalid batch size which should be an integer between 1 and 10");
     let batch = as_batch(batch).ok_or_else(bad)?;
-    core.change_settings(|config| match name {
-        EVICT_LEADER => config.evict_leader_batch = batch,
-        _ => config.balance_leader_batch = batch,
-    })
-    .await?;
+    leader_state
+        .change_settings(|config| match name {
+            EVICT_LEADER => config.evict_leader_batch = batch,
+            _ => config.balance_leader_batch = batch,
+        })
+        .await?;
     ok(json!("Config is updated."))
 }

@@ -3,38 +3,38 @@
 use super::encoding::Query;
 use super::{Failure, Reply, json_body, ok, rules, stores};
 use crate::schedule::fixed_config;
-use crate::service::Core;
+use crate::service::LeaderState;
 use base::UnixTime;
 use net::HttpRequest;
 use serde_json::{Value, json};
 
-pub(super) fn get(core: &Core, path: &[&str]) -> Reply {
+pub(super) fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
     match path {
-        [] => ok(all(core)),
-        ["schedule"] => ok(schedule(core)),
-        ["replicate"] => ok(core.settings().replication_json()),
+        [] => ok(all(leader_state)),
+        ["schedule"] => ok(schedule(leader_state)),
+        ["replicate"] => ok(leader_state.settings().replication_json()),
         ["pd-server"] => ok(fixed_config::server()),
         ["replication-mode"] => ok(fixed_config::replication_mode()),
         ["store"] | ["label-property"] => ok(json!({})),
-        ["cluster-version"] => ok(json!(cluster_version(core))),
-        _ => rules::get(core, path),
+        ["cluster-version"] => ok(json!(cluster_version(leader_state))),
+        _ => rules::get(leader_state, path),
     }
 }
 
-fn all(core: &Core) -> Value {
+fn all(leader_state: &LeaderState) -> Value {
     json!({
-        "client-urls": core.identity.client_url,
-        "advertise-client-urls": core.identity.client_url,
-        "peer-urls": core.identity.client_url,
-        "name": core.identity.name,
-        "data-dir": core.config.data_dir.display().to_string(),
+        "client-urls": leader_state.identity.client_url,
+        "advertise-client-urls": leader_state.identity.client_url,
+        "peer-urls": leader_state.identity.client_url,
+        "name": leader_state.identity.name,
+        "data-dir": leader_state.config.data_dir.display().to_string(),
         "lease": 5,
         "tso-save-interval": "5s",
         "tso-update-physical-interval": "50ms",
-        "cluster-version": cluster_version(core),
-        "quota-backend-bytes": core.config.quota_backend_bytes.to_string(),
-        "schedule": schedule(core),
-        "replication": core.settings().replication_json(),
+        "cluster-version": cluster_version(leader_state),
+        "quota-backend-bytes": leader_state.config.quota_backend_bytes.to_string(),
+        "schedule": schedule(leader_state),
+        "replication": leader_state.settings().replication_json(),
         "pd-server": fixed_config::server(),
         "replication-mode": fixed_config::replication_mode(),
         "label-property": {},
@@ -43,23 +43,23 @@ fn all(core: &Core) -> Value {
 }
 
 /// Returns the `schedule` section, with effective values for the derived settings.
-fn schedule(core: &Core) -> Value {
-    let config = core.settings();
+fn schedule(leader_state: &LeaderState) -> Value {
+    let config = leader_state.settings();
     let mut section = config.schedule_json();
     section["max-merge-region-keys"] = json!(config.merge_keys_max());
-    section["store-limit"] = stores::limits_of(&config, &core.peek().stores());
+    section["store-limit"] = stores::limits_of(&config, &leader_state.peek().stores());
     section
 }
 
 /// `POST /config`, `/config/schedule` and `/config/replicate` with an object of items. The section prefix of a name is
 /// optional. With `ttlSecond=n` the items override the stored values for `n` seconds; 0 removes the overrides.
-pub(super) async fn set(core: &Core, path: &[&str], request: &HttpRequest, query: &Query) -> Reply {
+pub(super) async fn set(leader_state: &LeaderState, path: &[&str], request: &HttpRequest, query: &Query) -> Reply {
     let body: Value = json_body(request)?;
     let items = body.as_object().ok_or_else(|| Failure::bad_request("the body is not an object"))?;
     let ttl = query.text("ttlSecond").filter(|ttl| !ttl.is_empty()).map(str::parse::<u32>);
-    let (ttl, now) = (ttl.transpose().map_err(Failure::bad_request)?, core.now());
+    let (ttl, now) = (ttl.transpose().map_err(Failure::bad_request)?, leader_state.now());
     let until = |seconds: u32| (seconds > 0).then(|| UnixTime(now.0 + u64::from(seconds) * 1_000_000_000));
-    let mut config = core.settings().clone();
+    let mut config = leader_state.settings().clone();
     for (name, value) in items {
         let outcome = match (value, ttl) {
             (_, Some(seconds)) => config.set_until(name, value, until(seconds)),
@@ -75,10 +75,10 @@ pub(super) async fn set(core: &Core, path: &[&str], request: &HttpRequest, query
         };
         outcome.map_err(Failure::bad_request)?;
     }
-    core.change_settings(|current| *current = config).await?;
+    leader_state.change_settings(|current| *current = config).await?;
     ok(json!("The config is updated."))
 }
 
-fn cluster_version(core: &Core) -> String {
-    core.peek().cluster_version().map_or_else(|| "0.0.0".to_owned(), |version| version.to_string())
+fn cluster_version(leader_state: &LeaderState) -> String {
+    leader_state.peek().cluster_version().map_or_else(|| "0.0.0".to_owned(), |version| version.to_string())
 }

@@ -3,11 +3,11 @@
 use super::encoding::{Query, byte_size, rfc3339};
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
-use crate::directory::StoreTotals;
+use crate::region_tree::StoreTotals;
 use crate::schedule::config::{ScheduleConfig, Weight, as_float};
 use crate::schedule::duration;
 use crate::schedule::store_limit::Rates;
-use crate::service::{Core, StoreStatsEntry, StoreStatus};
+use crate::service::{LeaderState, StoreStatsEntry, StoreStatus};
 use crate::state::ClusterError;
 use base::UnixTime;
 use net::HttpRequest;
@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// `/stores`: the stores in the requested states; by default all but tombstones.
-pub(super) async fn list(core: &Core, query: &Query) -> Reply {
-    let stores = core.read(|state| state.stores()).await?;
+pub(super) async fn list(leader_state: &LeaderState, query: &Query) -> Reply {
+    let stores = leader_state.read(|state| state.stores()).await?;
     let selected: Vec<u64> = query
         .all("state")
         .filter_map(|state| match state.to_ascii_lowercase().as_slice() {
@@ -32,78 +32,78 @@ pub(super) async fn list(core: &Core, query: &Query) -> Reply {
         [] => store.state() != StoreState::Tombstone,
         selected => selected.contains(&u64::from(store.state.unsigned_abs())),
     };
-    ok(list_json(core, stores.into_iter().filter(is_selected)))
+    ok(list_json(leader_state, stores.into_iter().filter(is_selected)))
 }
 
 /// `/stores/check`: like `/stores`, but filters by `state_name`: Up, Disconnected, Down, Offline or Tombstone.
-pub(super) async fn check(core: &Core, query: &Query) -> Reply {
+pub(super) async fn check(leader_state: &LeaderState, query: &Query) -> Reply {
     let is_selected =
         |status: &StoreStatus| query.all("state").any(|name| name.eq_ignore_ascii_case(status.name().as_bytes()));
     let selected: Vec<StoreStatus> = StoreStatus::ALL.into_iter().filter(is_selected).collect();
     if selected.is_empty() {
-        return list(core, query).await;
+        return list(leader_state, query).await;
     }
-    let stores = core.read(|state| state.stores()).await?;
-    ok(list_json(core, stores.into_iter().filter(|store| selected.contains(&core.store_status(store)))))
+    let stores = leader_state.read(|state| state.stores()).await?;
+    ok(list_json(leader_state, stores.into_iter().filter(|store| selected.contains(&leader_state.store_status(store)))))
 }
 
-fn list_json(core: &Core, stores: impl Iterator<Item = metapb::Store>) -> Value {
-    let stores: Vec<Value> = stores.map(|store| to_json(core, store)).collect();
+fn list_json(leader_state: &LeaderState, stores: impl Iterator<Item = metapb::Store>) -> Value {
+    let stores: Vec<Value> = stores.map(|store| to_json(leader_state, store)).collect();
     json!({ "count": stores.len(), "stores": stores })
 }
 
 /// `/labels`: the distinct labels of all stores.
-pub(super) async fn labels(core: &Core) -> Reply {
-    let labels = core.read(|state| state.stores()).await?.into_iter().flat_map(|store| store.labels);
+pub(super) async fn labels(leader_state: &LeaderState) -> Reply {
+    let labels = leader_state.read(|state| state.stores()).await?.into_iter().flat_map(|store| store.labels);
     let labels: BTreeSet<(String, String)> = labels.map(|label| (label.key, label.value)).collect();
     ok(labels.into_iter().map(|(key, value)| json!({ "key": key, "value": value })).collect())
 }
 
 /// `/labels/stores?name=&value=`: the stores with a label whose key and value contain these strings.
-pub(super) async fn by_label(core: &Core, query: &Query) -> Reply {
+pub(super) async fn by_label(leader_state: &LeaderState, query: &Query) -> Reply {
     let param = |name: &str| query.text(name).unwrap_or_default().to_lowercase();
     let (name, value) = (param("name"), param("value"));
     let is_match = |label: &metapb::StoreLabel| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
     };
-    let stores = core.read(|state| state.stores()).await?;
-    ok(list_json(core, stores.into_iter().filter(|store| store.labels.iter().any(is_match))))
+    let stores = leader_state.read(|state| state.stores()).await?;
+    ok(list_json(leader_state, stores.into_iter().filter(|store| store.labels.iter().any(is_match))))
 }
 
-pub(super) async fn by_id(core: &Core, id: &str) -> Reply {
+pub(super) async fn by_id(leader_state: &LeaderState, id: &str) -> Reply {
     let id = parse_id(id)?;
-    match core.read(|state| state.store(id)).await? {
-        Some(store) => ok(to_json(core, store)),
+    match leader_state.read(|state| state.store(id)).await? {
+        Some(store) => ok(to_json(leader_state, store)),
         None => Err(Failure::new(404, ClusterError::StoreNotFound(id))),
     }
 }
 
 /// `POST /store/{id}/label` with `{"key": "value"}`; `force=true` replaces the labels.
-pub(super) async fn set_labels(core: &Core, id: &str, request: &HttpRequest, query: &Query) -> Reply {
+pub(super) async fn set_labels(leader_state: &LeaderState, id: &str, request: &HttpRequest, query: &Query) -> Reply {
     let id = parse_id(id)?;
     let labels: BTreeMap<String, String> = json_body(request)?;
     let labels: Vec<_> = labels.into_iter().map(|(key, value)| metapb::StoreLabel { key, value }).collect();
     let force = query.text("force") == Some("true");
-    core.write(|state| state.set_labels(id, &labels, force)).await?.map_err(failure)?;
+    leader_state.write(|state| state.set_labels(id, &labels, force)).await?.map_err(failure)?;
     ok(json!("The store's label is updated."))
 }
 
 /// `DELETE /store/{id}/label` with the label's key, a JSON string.
-pub(super) async fn delete_label(core: &Core, id: &str, request: &HttpRequest) -> Reply {
+pub(super) async fn delete_label(leader_state: &LeaderState, id: &str, request: &HttpRequest) -> Reply {
     let id = parse_id(id)?;
     let key: String = json_body(request)?;
     // An empty value deletes the label.
     let label = metapb::StoreLabel { key: key.clone(), value: String::new() };
-    core.write(|state| state.set_labels(id, &[label], false)).await?.map_err(failure)?;
+    leader_state.write(|state| state.set_labels(id, &[label], false)).await?.map_err(failure)?;
     ok(json!(format!("The label {key} is deleted for store {id}.")))
 }
 
 /// `POST /store/{id}/state?state=Up|Offline`.
-pub(super) async fn set_state(core: &Core, id: &str, query: &Query) -> Reply {
+pub(super) async fn set_state(leader_state: &LeaderState, id: &str, query: &Query) -> Reply {
     let id = parse_id(id)?;
     let outcome = match query.text("state") {
-        Some("Up") => core.write(|state| state.up_store(id)).await?,
-        Some("Offline") => core.write(|state| state.remove_store(id, false)).await?,
+        Some("Up") => leader_state.write(|state| state.up_store(id)).await?,
+        Some("Offline") => leader_state.write(|state| state.remove_store(id, false)).await?,
         other => return Err(Failure::bad_request(format!("invalid state {:?}", other.unwrap_or_default()))),
     };
     outcome.map_err(failure)?;
@@ -111,25 +111,25 @@ pub(super) async fn set_state(core: &Core, id: &str, query: &Query) -> Reply {
 }
 
 /// `DELETE /store/{id}`. Fails if too few stores would remain, unless `force` marks it as physically destroyed.
-pub(super) async fn remove(core: &Core, id: &str, query: &Query) -> Reply {
+pub(super) async fn remove(leader_state: &LeaderState, id: &str, query: &Query) -> Reply {
     let id = parse_id(id)?;
     let force = query.text("force").is_some();
-    let stores = core.peek().stores();
+    let stores = leader_state.peek().stores();
     let up: Vec<u64> = stores.iter().filter(|store| store.state() == StoreState::Up).map(|store| store.id).collect();
-    let (left, need) = (up.len().saturating_sub(1) as u64, core.settings().max_replicas);
+    let (left, need) = (up.len().saturating_sub(1) as u64, leader_state.settings().max_replicas);
     if !force && up.contains(&id) && left < need {
         let text = format!("can not remove store {id} since the number of up stores would be {left} while need {need}");
         return Err(Failure::bad_request(text));
     }
-    core.write(|state| state.remove_store(id, force)).await?.map_err(failure)?;
+    leader_state.write(|state| state.remove_store(id, force)).await?.map_err(failure)?;
     ok(json!("The store is set as Offline."))
 }
 
 /// `DELETE /stores/remove-tombstone`. Keeps the tombstones on which a region still has a peer.
-pub(super) async fn remove_tombstones(core: &Core) -> Reply {
-    let is_referenced = |id| core.directory.borrow().has_peer_on(id);
-    let (referenced, removed) = core.write(|state| state.remove_tombstones(is_referenced)).await?;
-    core.forget_stores(&removed).await?;
+pub(super) async fn remove_tombstones(leader_state: &LeaderState) -> Reply {
+    let is_referenced = |id| leader_state.region_tree.borrow().has_peer_on(id);
+    let (referenced, removed) = leader_state.write(|state| state.remove_tombstones(is_referenced)).await?;
+    leader_state.forget_stores(&removed).await?;
     if referenced.is_empty() {
         return ok(json!("Remove tombstone successfully."));
     }
@@ -137,9 +137,9 @@ pub(super) async fn remove_tombstones(core: &Core) -> Reply {
     Err(Failure::new(500, format!("failed stores: {}", referenced.join(", "))))
 }
 
-pub(super) async fn limits(core: &Core) -> Reply {
-    let stores = core.read(|state| state.stores()).await?;
-    ok(limits_of(&core.settings(), &stores))
+pub(super) async fn limits(leader_state: &LeaderState) -> Reply {
+    let stores = leader_state.read(|state| state.stores()).await?;
+    ok(limits_of(&leader_state.settings(), &stores))
 }
 
 /// Returns the store limits of all stores except tombstones.
@@ -150,8 +150,8 @@ pub(super) fn limits_of(config: &ScheduleConfig, stores: &[metapb::Store]) -> Va
 
 /// `POST /store/{id}/limit` and `/stores/limit` with `{"rate": n, "type": "add-peer" | "remove-peer"}`. Without a type,
 /// sets both limits.
-pub(super) async fn set_limit(core: &Core, id: Option<&str>, request: &HttpRequest) -> Reply {
-    let id = id.map(|id| existing_store(core, id)).transpose()?;
+pub(super) async fn set_limit(leader_state: &LeaderState, id: Option<&str>, request: &HttpRequest) -> Reply {
+    let id = id.map(|id| existing_store(leader_state, id)).transpose()?;
     let body: Value = json_body(request)?;
     let rate = as_float(&body["rate"]).filter(|rate| *rate > 0.0);
     let rate = rate.ok_or_else(|| Failure::bad_request("rate should be a number that > 0."))?;
@@ -169,31 +169,32 @@ pub(super) async fn set_limit(core: &Core, id: Option<&str>, request: &HttpReque
             rates.remove_peer = rate;
         }
     };
-    core.change_settings(|config| match id {
-        Some(id) => set(config.store_limit.entry(id).or_insert(config.default_store_limit)),
-        None => {
-            set(&mut config.default_store_limit);
-            config.store_limit.values_mut().for_each(set);
-        }
-    })
-    .await?;
+    leader_state
+        .change_settings(|config| match id {
+            Some(id) => set(config.store_limit.entry(id).or_insert(config.default_store_limit)),
+            None => {
+                set(&mut config.default_store_limit);
+                config.store_limit.values_mut().for_each(set);
+            }
+        })
+        .await?;
     ok(json!("The store's limit is updated."))
 }
 
 /// `POST /store/{id}/weight` with `{"leader": n, "region": n}`.
-pub(super) async fn set_weight(core: &Core, id: &str, request: &HttpRequest) -> Reply {
-    let id = existing_store(core, id)?;
+pub(super) async fn set_weight(leader_state: &LeaderState, id: &str, request: &HttpRequest) -> Reply {
+    let id = existing_store(leader_state, id)?;
     let body: Value = json_body(request)?;
     let field =
         |name: &str| as_float(&body[name]).ok_or_else(|| Failure::bad_request(format!("bad format {name} weight")));
     let weight = Weight { leader: field("leader")?, region: field("region")? };
-    core.change_settings(|config| config.store_weight.extend([(id, weight)])).await?;
+    leader_state.change_settings(|config| config.store_weight.extend([(id, weight)])).await?;
     ok(json!("The store's weight is updated."))
 }
 
-fn existing_store(core: &Core, id: &str) -> Result<u64, Failure> {
+fn existing_store(leader_state: &LeaderState, id: &str) -> Result<u64, Failure> {
     let id = parse_id(id)?;
-    core.peek().store(id).map(|store| store.id).ok_or_else(|| failure(ClusterError::StoreNotFound(id)))
+    leader_state.peek().store(id).map(|store| store.id).ok_or_else(|| failure(ClusterError::StoreNotFound(id)))
 }
 
 fn failure(error: ClusterError) -> Failure {
@@ -205,11 +206,11 @@ fn failure(error: ClusterError) -> Failure {
     Failure::new(status, error)
 }
 
-fn to_json(core: &Core, store: metapb::Store) -> Value {
-    let report = core.store_stats.borrow().get(store.id);
-    let (directory, empty) = (core.directory.borrow(), StoreTotals::default());
-    let totals = directory.store_totals(store.id).unwrap_or(&empty);
-    let store = core.with_heartbeat(store);
+fn to_json(leader_state: &LeaderState, store: metapb::Store) -> Value {
+    let report = leader_state.store_stats.borrow().get(store.id);
+    let (region_tree, empty) = (leader_state.region_tree.borrow(), StoreTotals::default());
+    let totals = region_tree.store_totals(store.id).unwrap_or(&empty);
+    let store = leader_state.with_heartbeat(store);
     let labels: Vec<Value> =
         store.labels.iter().map(|label| json!({ "key": label.key, "value": label.value })).collect();
     json!({
@@ -226,10 +227,10 @@ fn to_json(core: &Core, store: metapb::Store) -> Value {
             "last_heartbeat": store.last_heartbeat,
             "node_state": store.node_state,
             "state": store.state,
-            "state_name": core.store_status(&store).name(),
+            "state_name": leader_state.store_status(&store).name(),
             "node_state_name": store.node_state().as_str_name(),
         },
-        "status": status(&report, store.last_heartbeat, totals, core.settings().weight(store.id)),
+        "status": status(&report, store.last_heartbeat, totals, leader_state.settings().weight(store.id)),
     })
 }
 

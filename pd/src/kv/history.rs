@@ -50,7 +50,7 @@ impl Event {
 impl KeySpace {
     /// Returns the oldest revision that can be read or watched.
     pub fn compact_revision(&self) -> i64 {
-        self.forgotten + 1
+        self.compacted_revision + 1
     }
 
     pub(super) fn push_event(&mut self, event: Event) {
@@ -59,7 +59,7 @@ impl KeySpace {
             self.forget(self.revision);
         }
         self.revision = self.revision.max(event.revision);
-        if event.revision <= self.forgotten {
+        if event.revision <= self.compacted_revision {
             return;
         }
         self.history_bytes += event.bytes();
@@ -73,7 +73,7 @@ impl KeySpace {
 
     /// Drops the events at or below `revision`.
     pub(super) fn forget(&mut self, revision: i64) {
-        self.forgotten = self.forgotten.max(revision);
+        self.compacted_revision = self.compacted_revision.max(revision);
         while let Some(event) = self.history.pop_front_if(|event| event.revision <= revision) {
             self.history_bytes -= event.bytes();
         }
@@ -81,7 +81,7 @@ impl KeySpace {
 
     /// Returns the events in the revisions `(after, until]`, oldest first, or `None` if some are compacted.
     pub fn events(&self, after: i64, until: i64) -> Option<impl Iterator<Item = &Rc<Event>>> {
-        (after >= self.forgotten).then(|| {
+        (after >= self.compacted_revision).then(|| {
             let from = self.history.partition_point(|event| event.revision <= after);
             self.history.range(from..).take_while(move |event| event.revision <= until)
         })
@@ -107,11 +107,11 @@ impl KeySpace {
         for event in &self.history {
             oldest.entry(&event.key).or_insert(event.previous.as_ref());
         }
-        let unchanged = self.map.iter().filter(|(_, record)| record.mod_revision <= self.forgotten);
+        let unchanged = self.map.iter().filter(|(_, record)| record.mod_revision <= self.compacted_revision);
         let replaced = oldest.into_iter().filter_map(|(key, record)| Some((key, record?)));
         let put = |(key, record): (&Bytes, &Record)| Change::Put { key: key.clone(), record: record.clone() };
         let events = self.history.iter().map(|event| event.to_change());
-        [Change::Revision(self.forgotten)].into_iter().chain(unchanged.chain(replaced).map(put)).chain(events)
+        [Change::Revision(self.compacted_revision)].into_iter().chain(unchanged.chain(replaced).map(put)).chain(events)
     }
 }
 
@@ -161,9 +161,9 @@ mod tests {
             space.commit(vec![Op::put("a", value.clone()), Op::put("b", value.clone())]);
         }
         assert!(space.history_bytes <= HISTORY_BYTES_MAX);
-        assert!(space.next_events(b"a", b"c", space.forgotten - 1).is_none());
-        let batch = space.next_events(b"a", b"c", space.forgotten).expect("not compacted");
-        assert_eq!((batch.events.len(), batch.until), (4, space.forgotten + 2));
+        assert!(space.next_events(b"a", b"c", space.compacted_revision - 1).is_none());
+        let batch = space.next_events(b"a", b"c", space.compacted_revision).expect("not compacted");
+        assert_eq!((batch.events.len(), batch.until), (4, space.compacted_revision + 2));
         (0..=HISTORY_EVENTS_MAX).for_each(|_| drop(space.commit(vec![Op::put("c", "")])));
         assert_eq!(space.history.len(), HISTORY_EVENTS_MAX);
     }

@@ -53,7 +53,7 @@ pub struct KeySpace {
     leased: BTreeMap<i64, BTreeSet<Bytes>>,
     revision: i64,
     /// Events at or below this revision are compacted.
-    forgotten: i64,
+    compacted_revision: i64,
     history: VecDeque<Rc<Event>>,
     history_bytes: usize,
     bytes: usize,
@@ -66,7 +66,7 @@ impl Default for KeySpace {
             map: BTreeMap::new(),
             leased: BTreeMap::new(),
             revision: 1,
-            forgotten: 0,
+            compacted_revision: 0,
             history: VecDeque::new(),
             history_bytes: 0,
             bytes: 0,

@@ -8,7 +8,7 @@ use super::group::member_names;
 use crate::raft::{ChangeError, MemberChange, MemberRecord, MemberRole, Membership, Stage, strip_scheme};
 use base::Instant;
 use net::Channel;
-use proto::memberpb::{self, MemberAction, MemberAnswer, MemberCall, MembersClient};
+use proto::memberpb::{self, MemberAction, MemberRequest, MemberResponse, MembersClient};
 use proto::rpc::{CallContext, Code, Status};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -86,8 +86,8 @@ impl Member {
     /// # Errors
     /// Uses etcd's codes and messages: NOT_FOUND for an unknown member, FAILED_PRECONDITION for an invalid change, and
     /// UNAVAILABLE on a timeout, in which case the change may have been applied.
-    pub(crate) async fn change_members(&self, request: MemberCall) -> Result<MemberAnswer, Status> {
-        if request.action() == MemberAction::Tell {
+    pub(crate) async fn change_members(&self, request: MemberRequest) -> Result<MemberResponse, Status> {
+        if request.action() == MemberAction::List {
             return Ok(self.member_response(self.own_id()));
         }
         let deadline = executor::now() + CHANGE_TIMEOUT;
@@ -121,11 +121,11 @@ impl Member {
     async fn forward_change(
         &self,
         to: u64,
-        request: &MemberCall,
+        request: &MemberRequest,
         deadline: Instant,
-    ) -> Option<Result<MemberAnswer, Status>> {
+    ) -> Option<Result<MemberResponse, Status>> {
         let channel = self.raft_client.channel(to)?;
-        let request = MemberCall { hops: request.hops + 1, ..request.clone() };
+        let request = MemberRequest { hops: request.hops + 1, ..request.clone() };
         match MembersClient::new(channel).change(CallContext::with_deadline(deadline), &request).await {
             Err(status) if status.code == Code::Unavailable => None,
             response => Some(response),
@@ -133,10 +133,10 @@ impl Member {
     }
 
     /// Executes a change as the leader. Returns the id of the affected member.
-    async fn change_as_leader(&self, request: &MemberCall, proposed: &mut bool) -> Result<u64, AttemptError> {
+    async fn change_as_leader(&self, request: &MemberRequest, proposed: &mut bool) -> Result<u64, AttemptError> {
         let membership = self.node.borrow().membership().clone();
         match request.action() {
-            MemberAction::Tell => Ok(request.id),
+            MemberAction::List => Ok(request.id),
             MemberAction::Join => {
                 let at = |member: &&MemberRecord| strip_scheme(&member.url) == strip_scheme(&request.url);
                 if let Some(old) = membership.members().iter().find(at).filter(|old| old.role != MemberRole::Voter) {
@@ -145,7 +145,7 @@ impl Member {
                 }
                 self.add(request, true).await
             }
-            MemberAction::Learn => self.add(request, false).await,
+            MemberAction::AddLearner => self.add(request, false).await,
             MemberAction::Add => self.add(request, true).await,
             MemberAction::Promote => {
                 let is_learner = membership.find(request.id).is_some_and(|member| member.role != MemberRole::Voter);
@@ -157,7 +157,7 @@ impl Member {
             }
             MemberAction::Remove if *proposed && membership.was_removed(request.id) => Ok(request.id),
             MemberAction::Remove => self.remove(&membership, request.id, proposed).await,
-            MemberAction::Describe => {
+            MemberAction::Update => {
                 let name = if request.name.is_empty() {
                     membership.find(request.id).map(|member| member.name.clone()).unwrap_or_default()
                 } else {
@@ -169,7 +169,7 @@ impl Member {
         }
     }
 
-    async fn add(&self, request: &MemberCall, joining: bool) -> Result<u64, AttemptError> {
+    async fn add(&self, request: &MemberRequest, joining: bool) -> Result<u64, AttemptError> {
         if strip_scheme(&request.url).is_empty() {
             return Err(AttemptError::Refused(Status::invalid_argument("a member needs a URL")));
         }
@@ -196,7 +196,7 @@ impl Member {
 
     /// Proposes a change and waits for its outcome.
     async fn propose(&self, change: &MemberChange) -> Result<(), AttemptError> {
-        let Some(term) = self.serving().map(|term| term.number) else { return Err(AttemptError::Retry) };
+        let Some(term) = self.serving_term().map(|term| term.number) else { return Err(AttemptError::Retry) };
         let waiter = PendingChanges::register(&self.changes);
         self.node.borrow_mut().propose_change(waiter.number, change);
         self.wake.notify();
@@ -238,8 +238,8 @@ impl Member {
             if let Some(record) = known
                 && (record.name != own.name || record.url != own.url)
             {
-                let request = MemberCall {
-                    action: MemberAction::Describe.into(),
+                let request = MemberRequest {
+                    action: MemberAction::Update.into(),
                     id: own.own_id,
                     name: own.name.clone(),
                     url: own.url.clone(),
@@ -260,7 +260,7 @@ impl Member {
     }
 
     /// Forwards a change to the first available member. Returns `Ok` if none is available.
-    async fn forward_to_any(&self, request: &MemberCall) -> Result<(), Status> {
+    async fn forward_to_any(&self, request: &MemberRequest) -> Result<(), Status> {
         let others: Vec<u64> = self.group().others().map(|other| other.id).collect();
         for other in others {
             if let Some(response) = self.forward_change(other, request, executor::now() + QUERY_TIMEOUT).await {
@@ -279,8 +279,8 @@ impl Member {
     }
 
     /// Queries another member's view of the group.
-    pub(super) async fn query_member(&self, channel: Channel) -> Result<MemberAnswer, Status> {
-        let request = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
+    pub(super) async fn query_member(&self, channel: Channel) -> Result<MemberResponse, Status> {
+        let request = MemberRequest { action: MemberAction::List.into(), ..MemberRequest::default() };
         MembersClient::new(channel).change(CallContext::with_deadline(executor::now() + QUERY_TIMEOUT), &request).await
     }
 
@@ -295,7 +295,7 @@ impl Member {
         }
     }
 
-    fn member_response(&self, id: u64) -> MemberAnswer {
+    fn member_response(&self, id: u64) -> MemberResponse {
         let cluster_id = self.cluster_id().0;
         let group = self.group();
         let node = self.node.borrow();
@@ -309,7 +309,7 @@ impl Member {
         // Report only durable removals: a member that finds its id in the list exits permanently.
         let removed = node.removed().to_vec();
         let stage = stage_to_wire(node.stage());
-        MemberAnswer { group: group.id, cluster_id, id, members, removed, stage }
+        MemberResponse { group: group.id, cluster_id, id, members, removed, stage }
     }
 }
 

@@ -8,7 +8,7 @@
 //! ```
 
 use super::{Member, etcd};
-use crate::service::{Core, SERVICES, not_leader};
+use crate::service::{LeaderState, SERVICES, not_leader};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use proto::rpc::{self, CallContext, Channel as _, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status};
@@ -72,8 +72,11 @@ pub(super) fn method_path(name: &str, method: &str) -> Result<&'static str, Stat
 }
 
 /// Runs `work`, and fails with "not leader" if the term ends first.
-pub(super) async fn until_term_ends<T>(core: &Core, work: LocalFuture<Result<T, Status>>) -> Result<T, Status> {
-    let mut closed = pin!(core.proposals.until_closed().fuse());
+pub(super) async fn until_term_ends<T>(
+    leader_state: &LeaderState,
+    work: LocalFuture<Result<T, Status>>,
+) -> Result<T, Status> {
+    let mut closed = pin!(leader_state.proposals.until_closed().fuse());
     futures_util::select_biased! {
         result = work.fuse() => result,
         () = closed => Err(not_leader()),
@@ -101,10 +104,10 @@ impl Service for Dispatcher {
         if let Some(response) = self.member.handle_local_method(self.name, method) {
             return response;
         }
-        let Some(term) = self.member.serving() else { return rpc::refuse(not_leader()) };
+        let Some(term) = self.member.serving_term() else { return rpc::refuse(not_leader()) };
         let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };
         let work = service.unary(method, cx, request);
-        Box::pin(async move { until_term_ends(&term.core, work).await })
+        Box::pin(async move { until_term_ends(&term.leader_state, work).await })
     }
 
     fn stream(
@@ -127,9 +130,9 @@ impl Service for Dispatcher {
         if let Some(service) = etcd::stream_service(&self.member, self.name, method) {
             return service.stream(method, cx, inbound, outbound);
         }
-        let Some(term) = self.member.serving() else { return rpc::refuse(not_leader()) };
+        let Some(term) = self.member.serving_term() else { return rpc::refuse(not_leader()) };
         let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };
         let work = service.stream(method, cx, inbound, outbound);
-        Box::pin(async move { until_term_ends(&term.core, work).await })
+        Box::pin(async move { until_term_ends(&term.leader_state, work).await })
     }
 }

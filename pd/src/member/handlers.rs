@@ -8,7 +8,8 @@ use bytes::BytesMut;
 use net::HttpRequest;
 use prost::Message as _;
 use proto::memberpb::{
-    HttpAnswer, HttpCall, MemberAnswer, MemberCall, Members, RaftBatch, RaftDone, SnapshotChunk, SnapshotDone,
+    ForwardedHttpRequest, ForwardedHttpResponse, MemberRequest, MemberResponse, Members, RaftBatch, RaftResponse,
+    SnapshotChunk, SnapshotResponse,
 };
 use proto::rpc::{CallContext, Inbound, Status};
 use raftstore::LogPosition;
@@ -37,7 +38,7 @@ impl MembersHandler {
         &self,
         mut request: Inbound<RaftBatch>,
         from: &mut Option<u64>,
-    ) -> Result<RaftDone, Status> {
+    ) -> Result<RaftResponse, Status> {
         while let Some(batch) = request.next().await? {
             self.check(batch.group, batch.from, batch.to)?;
             *from = Some(batch.from);
@@ -51,12 +52,12 @@ impl MembersHandler {
                 self.0.enqueue_message(message, bytes);
             }
         }
-        Ok(RaftDone {})
+        Ok(RaftResponse {})
     }
 }
 
 impl Members for MembersHandler {
-    async fn raft(&self, _cx: CallContext, request: Inbound<RaftBatch>) -> Result<RaftDone, Status> {
+    async fn raft(&self, _cx: CallContext, request: Inbound<RaftBatch>) -> Result<RaftResponse, Status> {
         let mut from = None;
         let outcome = self.receive_messages(request, &mut from).await;
         // A dead process closes its connections at once. Stop referring clients to it.
@@ -64,7 +65,11 @@ impl Members for MembersHandler {
         outcome
     }
 
-    async fn snapshot(&self, _cx: CallContext, mut request: Inbound<SnapshotChunk>) -> Result<SnapshotDone, Status> {
+    async fn snapshot(
+        &self,
+        _cx: CallContext,
+        mut request: Inbound<SnapshotChunk>,
+    ) -> Result<SnapshotResponse, Status> {
         let first = request.next().await?.unwrap_or_default();
         let head = first.head.ok_or_else(|| Status::invalid_argument("the snapshot has no header"))?;
         self.check(head.group, head.from, head.to)?;
@@ -87,14 +92,14 @@ impl Members for MembersHandler {
         }
         let position = LogPosition { index: head.index, term: head.log_term };
         self.0.enqueue_snapshot(Snapshot { from: head.from, term: head.term, position, membership, data });
-        Ok(SnapshotDone {})
+        Ok(SnapshotResponse {})
     }
 
-    async fn change(&self, _cx: CallContext, call: MemberCall) -> Result<MemberAnswer, Status> {
+    async fn change(&self, _cx: CallContext, call: MemberRequest) -> Result<MemberResponse, Status> {
         self.0.change_members(call).await
     }
 
-    async fn http(&self, cx: CallContext, call: HttpCall) -> Result<HttpAnswer, Status> {
+    async fn http(&self, cx: CallContext, call: ForwardedHttpRequest) -> Result<ForwardedHttpResponse, Status> {
         if call.group != self.0.group().id {
             return Err(Status::failed_precondition("the sender is not a member of this PD group"));
         }
@@ -107,6 +112,10 @@ impl Members for MembersHandler {
             peer: cx.peer,
         };
         let response = super::http::handle_locally(&self.0, &request).await;
-        Ok(HttpAnswer { status: response.status.into(), content_type: response.content_type, body: response.body })
+        Ok(ForwardedHttpResponse {
+            status: response.status.into(),
+            content_type: response.content_type,
+            body: response.body,
+        })
     }
 }

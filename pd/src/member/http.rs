@@ -6,7 +6,7 @@ use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION};
 use crate::http;
 use crate::raft::MemberRole;
 use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics};
-use proto::memberpb::{HttpCall, MemberAction, MemberCall, MembersClient};
+use proto::memberpb::{ForwardedHttpRequest, MemberAction, MemberRequest, MembersClient};
 use proto::rpc::{CallContext, Code, LocalFuture, Status};
 use serde_json::{Value, json};
 use std::rc::Rc;
@@ -49,7 +49,7 @@ fn is_local(request: &HttpRequest) -> bool {
 
 async fn forward_to_leader(member: &Member, leader: u64, request: HttpRequest) -> HttpResponse {
     let Some(channel) = member.raft_client.channel(leader) else { return no_leader() };
-    let forwarded = HttpCall {
+    let forwarded = ForwardedHttpRequest {
         group: member.group().id,
         method: request.method,
         path: request.path,
@@ -104,8 +104,8 @@ pub(super) async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -
         // etcd's own paths, which some tools probe.
         ("GET", ["health"]) => json_of(&json!({ "health": member.leader().is_some().to_string() })),
         ("GET", ["version"]) => json_of(&json!({ "etcdserver": "3.5.0", "etcdcluster": "3.5.0" })),
-        _ => match member.serving() {
-            Some(term) => http::handle(Rc::clone(&term.core), request).await,
+        _ => match member.serving_term() {
+            Some(term) => http::handle(Rc::clone(&term.leader_state), request).await,
             None => no_leader(),
         },
     }
@@ -115,8 +115,9 @@ pub(super) async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -
 async fn add(member: &Member, request: &HttpRequest) -> HttpResponse {
     let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
     let Some(url) = body["url"].as_str() else { return error(400, "the member's url is missing") };
-    let action = if body["learner"] == true { MemberAction::Learn } else { MemberAction::Add };
-    let call = MemberCall { action: action.into(), url: with_scheme(url, &member.config), ..MemberCall::default() };
+    let action = if body["learner"] == true { MemberAction::AddLearner } else { MemberAction::Add };
+    let call =
+        MemberRequest { action: action.into(), url: with_scheme(url, &member.config), ..MemberRequest::default() };
     match member.change_members(call).await {
         Ok(response) => json_of(&json!({ "member_id": response.id, "peer_urls": [with_scheme(url, &member.config)] })),
         Err(status) => error_response(&status),
@@ -138,7 +139,7 @@ async fn remove(member: &Member, matches: impl Fn(&MemberInfo) -> bool, name_or_
     let Some(id) = member.group().members.iter().find(|info| matches(info)).map(|info| info.id) else {
         return error(404, &format!("not found, pd: {name_or_id}"));
     };
-    let call = MemberCall { action: MemberAction::Remove.into(), id, ..MemberCall::default() };
+    let call = MemberRequest { action: MemberAction::Remove.into(), id, ..MemberRequest::default() };
     match member.change_members(call).await {
         Ok(_) => json_of(&json!(format!("removed, pd: {name_or_id}"))),
         Err(status) if status.code == Code::NotFound => error(404, &format!("not found, pd: {name_or_id}")),
@@ -147,7 +148,7 @@ async fn remove(member: &Member, matches: impl Fn(&MemberInfo) -> bool, name_or_
 }
 
 async fn transfer_leader(member: &Member, name: Option<&str>) -> HttpResponse {
-    if member.serving().is_none() {
+    if member.serving_term().is_none() {
         return no_leader();
     }
     let group = member.group();

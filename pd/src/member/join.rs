@@ -5,7 +5,7 @@ use super::group::with_scheme;
 use crate::config::PdConfig;
 use crate::raft::{Membership, PersistentState, strip_scheme};
 use net::{Channel, ChannelConfig};
-use proto::memberpb::{MemberAction, MemberAnswer, MemberCall, MembersClient};
+use proto::memberpb::{MemberAction, MemberRequest, MemberResponse, MembersClient};
 use proto::rpc::{CallContext, Code, Status};
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// The group's rejection, or the last error if it stays unreachable.
 pub(crate) async fn join(config: &PdConfig, url: &str) -> Result<PersistentState, Status> {
     let action = MemberAction::Join.into();
-    let request = MemberCall { action, name: config.name.clone(), url: url.to_owned(), ..MemberCall::default() };
+    let request = MemberRequest { action, name: config.name.clone(), url: url.to_owned(), ..MemberRequest::default() };
     let deadline = executor::now() + JOIN_TIMEOUT;
     loop {
         let mut last = Status::unavailable("--join names no other member");
@@ -50,9 +50,9 @@ pub(crate) async fn join(config: &PdConfig, url: &str) -> Result<PersistentState
 async fn send_request(
     config: &PdConfig,
     member: &str,
-    request: &MemberCall,
+    request: &MemberRequest,
     timeout: Duration,
-) -> Result<MemberAnswer, Status> {
+) -> Result<MemberResponse, Status> {
     let channels = ChannelConfig { tls: config.server.tls.clone(), ..ChannelConfig::default() };
     let client = MembersClient::new(Channel::new(with_scheme(member, config), channels));
     client.change(CallContext::with_deadline(executor::now() + timeout), request).await
@@ -60,7 +60,7 @@ async fn send_request(
 
 /// Fetches the members' URLs from the first member in `config.join` that responds.
 pub(crate) async fn fetch_member_urls(config: &PdConfig, url: &str, membership: &Membership) -> Vec<(u64, String)> {
-    let request = MemberCall { action: MemberAction::Tell.into(), ..MemberCall::default() };
+    let request = MemberRequest { action: MemberAction::List.into(), ..MemberRequest::default() };
     for member in config.join.iter().filter(|member| strip_scheme(member) != strip_scheme(url)) {
         match send_request(config, member, &request, QUERY_TIMEOUT).await {
             Ok(response) if response.group == membership.group => {

@@ -7,7 +7,7 @@ use net::{NetMetrics, ReloadCounts};
 use super::Member;
 use crate::metrics::PdMetrics;
 use crate::raft::Node;
-use crate::service::{Core, StoreStatus};
+use crate::service::{LeaderState, StoreStatus};
 
 const EXECUTOR: Table<CoreMetrics> = CoreMetrics::TABLE.with("pd_core_", &[]);
 const NET: Table<NetMetrics> = NetMetrics::TABLE.with("pd_net_", &[]);
@@ -23,28 +23,28 @@ base::metrics! {
 }
 
 base::metrics! {
-    const LEADER("pd_", []) = |core: Core| {
-        Gauge regions "Regions in the cluster." = core.directory.borrow().len() as u64;
-        Gauge stores "Stores in the cluster." = core.peek().stores().len() as u64;
-        Gauge keys "Keys in the etcd key space." = core.peek().space().len() as u64;
-        Gauge keys_bytes "Bytes in the etcd key space." = core.peek().space().bytes() as u64;
-        Gauge journal_backlog_bytes "Bytes in the proposal queue." = core.proposals.backlog() as u64;
-        Gauge clock_lead_seconds "How far cluster time is ahead of the wall clock." = core.clock_offset().as_secs();
+    const LEADER("pd_", []) = |leader_state: LeaderState| {
+        Gauge regions "Regions in the cluster." = leader_state.region_tree.borrow().len() as u64;
+        Gauge stores "Stores in the cluster." = leader_state.peek().stores().len() as u64;
+        Gauge keys "Keys in the etcd key space." = leader_state.peek().space().len() as u64;
+        Gauge keys_bytes "Bytes in the etcd key space." = leader_state.peek().space().bytes() as u64;
+        Gauge journal_backlog_bytes "Bytes in the proposal queue." = leader_state.proposals.backlog() as u64;
+        Gauge clock_lead_seconds "How far cluster time is ahead of the wall clock." = leader_state.clock_offset().as_secs();
         Gauge cluster_status["type"] "Stores by status." = Samples::labelled(StoreStatus::ALL.map(|status| {
-            ([format!("store_{}_count", status.name().to_lowercase())], count_stores(core, status))
+            ([format!("store_{}_count", status.name().to_lowercase())], count_stores(leader_state, status))
         }));
-        Gauge schedule_up_stores "Stores with the status Up." = count_stores(core, StoreStatus::Up);
+        Gauge schedule_up_stores "Stores with the status Up." = count_stores(leader_state, StoreStatus::Up);
         Gauge schedule_operators_running "Running operators."
-            = core.scheduler().controller().operators().count() as u64;
+            = leader_state.scheduler().controller().operators().count() as u64;
         Counter schedule_operators_count["type", "event"] "Operator events in this term." = Samples::labelled(
-            core.scheduler().controller().counts().iter().map(|((name, event), count)| ([name, event], *count))
+            leader_state.scheduler().controller().counts().iter().map(|((name, event), count)| ([name, event], *count))
         );
     }
 }
 
-fn count_stores(core: &Core, status: StoreStatus) -> u64 {
-    let stores = core.peek().stores();
-    stores.iter().filter(|store| core.store_status(store) == status).count() as u64
+fn count_stores(leader_state: &LeaderState, status: StoreStatus) -> u64 {
+    let stores = leader_state.peek().stores();
+    stores.iter().filter(|store| leader_state.store_status(store) == status).count() as u64
 }
 
 /// Returns the declarations of the metrics that every member exports, and of those that only the leader exports.
@@ -61,6 +61,6 @@ pub(super) fn render(member: &Member, net: &NetMetrics) -> String {
     families.extend(EXECUTOR.read(&executor::metrics(), &[]));
     families.extend(NET.read(net, &[]));
     families.extend(RELOADS.read(&reloads, &[]));
-    families.extend(member.serving().iter().flat_map(|term| LEADER.read(&term.core, &[])));
+    families.extend(member.serving_term().iter().flat_map(|term| LEADER.read(&term.leader_state, &[])));
     net::encode_metrics(&families)
 }

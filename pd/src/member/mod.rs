@@ -168,14 +168,14 @@ impl Member {
     }
 
     /// Returns the current term if this member is the leader and may serve.
-    pub(crate) fn serving(&self) -> Option<Rc<Term>> {
+    pub(crate) fn serving_term(&self) -> Option<Rc<Term>> {
         let term = self.term.borrow().clone()?;
-        (term.ready.get() && term.core.is_serving()).then_some(term)
+        (term.ready.get() && term.leader_state.is_serving()).then_some(term)
     }
 
     /// Waits until this member serves or stops.
     pub(crate) async fn until_serving(&self) {
-        self.changed.wait(|| (self.serving().is_some() || self.is_stopping()).then_some(())).await;
+        self.changed.wait(|| (self.serving_term().is_some() || self.is_stopping()).then_some(())).await;
     }
 
     /// Returns whether the member has stopped or is stopping.
@@ -223,7 +223,7 @@ impl Member {
     pub(crate) fn stop(&self) {
         self.stopping.set(true);
         if let Some(term) = &*self.term.borrow() {
-            term.core.stop();
+            term.leader_state.stop();
         }
         self.wake.notify();
     }

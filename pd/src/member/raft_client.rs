@@ -10,7 +10,7 @@ use executor::{Class, Notify, Task};
 use futures_util::FutureExt as _;
 use net::{Channel, ChannelConfig};
 use prost::Message as _;
-use proto::memberpb::{MembersClient, RaftBatch, SnapshotChunk, SnapshotHead};
+use proto::memberpb::{MembersClient, RaftBatch, SnapshotChunk, SnapshotHeader};
 use proto::rpc::{CallContext, Code, Status};
 use raftstore::eraftpb::Message;
 use std::cell::{Cell, RefCell};
@@ -233,7 +233,7 @@ async fn stream(connection: &Connection, group: u64, own_id: u64) -> Result<(), 
 }
 
 async fn send_snapshot(connection: &Connection, group: u64, own_id: u64, snapshot: Snapshot) -> Result<(), Status> {
-    let head = SnapshotHead {
+    let head = SnapshotHeader {
         group,
         from: own_id,
         to: connection.to,

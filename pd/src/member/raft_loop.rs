@@ -118,11 +118,11 @@ impl Member {
             return;
         }
         if let Some(term) = &*self.term.borrow() {
-            term.core.proposals.enqueue_changes();
-            while let Some((number, changes)) = term.core.proposals.next_proposal() {
+            term.leader_state.proposals.enqueue_changes();
+            while let Some((number, changes)) = term.leader_state.proposals.next_proposal() {
                 node.propose(number, changes);
                 if self.config.faults.reply_before_commit {
-                    term.core.proposals.committed(number);
+                    term.leader_state.proposals.committed(number);
                 }
                 if node.is_alone() {
                     break;
@@ -139,7 +139,7 @@ impl Member {
                 Output::Send(message) => self.raft_client.send(&message),
                 Output::Committed(number) => {
                     if let Some(term) = self.current_term() {
-                        term.core.proposals.committed(number);
+                        term.leader_state.proposals.committed(number);
                     }
                 }
                 // The leader's state includes a change that will never commit, so it must be discarded.
@@ -225,8 +225,8 @@ impl Member {
     /// Returns whether all of the leader's changes are committed. Always true on a follower.
     fn is_drained(&self) -> bool {
         let is_empty = self.term.borrow().as_ref().is_none_or(|term| {
-            term.core.proposals.enqueue_changes();
-            term.core.proposals.is_empty()
+            term.leader_state.proposals.enqueue_changes();
+            term.leader_state.proposals.is_empty()
         });
         is_empty || self.node.borrow().leader_term().is_none()
     }

@@ -6,7 +6,7 @@ use super::group::MemberInfo;
 use crate::raft::MemberRecord;
 use bytes::Bytes;
 use proto::etcdserverpb::{self as etcd, Cluster, Maintenance};
-use proto::memberpb::{self, MemberAction, MemberCall};
+use proto::memberpb::{self, MemberAction, MemberRequest};
 use proto::pdpb::{self, ServiceMode};
 use proto::rpc::{self, CallContext, Status};
 use std::rc::Rc;
@@ -25,7 +25,7 @@ impl Member {
     /// Returns the leader, if known. Returns this member only while it is serving.
     pub(crate) fn leader(&self) -> Option<MemberInfo> {
         let group = self.group();
-        if self.serving().is_some() {
+        if self.serving_term().is_some() {
             return Some(group.own.clone());
         }
         let leader = self.node.borrow().leader().filter(|leader| *leader != group.own_id)?;
@@ -67,7 +67,7 @@ impl Member {
     async fn wait_for_leader(&self) {
         let deadline = executor::now() + LEADER_WAIT;
         while !self.is_stopping()
-            && self.serving().is_none()
+            && self.serving_term().is_none()
             && self.live_leader().is_none()
             && executor::now() < deadline
         {
@@ -130,7 +130,7 @@ impl EtcdStatus {
     /// Executes a membership change. Returns the affected member's id and the resulting member list.
     async fn change(&self, action: MemberAction, id: u64, urls: Vec<String>) -> Result<(u64, MemberList), Status> {
         let url = urls.into_iter().next().unwrap_or_default();
-        let request = MemberCall { action: action.into(), id, name: String::new(), url, hops: 0 };
+        let request = MemberRequest { action: action.into(), id, name: String::new(), url, hops: 0 };
         let response = self.0.change_members(request).await?;
         let info = |record: &memberpb::MemberRecord| {
             let MemberRecord { id, role, name, url } = from_wire(record)?;
@@ -162,7 +162,7 @@ impl Cluster for EtcdStatus {
         _cx: CallContext,
         request: etcd::MemberAddRequest,
     ) -> Result<etcd::MemberAddResponse, Status> {
-        let action = if request.is_learner { MemberAction::Learn } else { MemberAction::Add };
+        let action = if request.is_learner { MemberAction::AddLearner } else { MemberAction::Add };
         let (id, MemberList { header, members }) = self.change(action, 0, request.peer_urls).await?;
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(etcd::MemberAddResponse { header, member, members })
@@ -183,7 +183,7 @@ impl Cluster for EtcdStatus {
         request: etcd::MemberUpdateRequest,
     ) -> Result<etcd::MemberUpdateResponse, Status> {
         let (_, MemberList { header, members }) =
-            self.change(MemberAction::Describe, request.id, request.peer_urls).await?;
+            self.change(MemberAction::Update, request.id, request.peer_urls).await?;
         Ok(etcd::MemberUpdateResponse { header, members })
     }
 

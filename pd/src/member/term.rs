@@ -1,7 +1,7 @@
 //! The state, services and background tasks that a member has while it is the leader.
 
 use super::Member;
-use crate::service::{self, Core, Identity, MemberContext};
+use crate::service::{self, Identity, LeaderState, MemberContext};
 use crate::state::State;
 use base::ClusterId;
 use executor::{Class, Task};
@@ -12,7 +12,7 @@ use std::rc::Rc;
 /// One term of one leader.
 pub(crate) struct Term {
     pub(crate) number: u64,
-    pub(crate) core: Rc<Core>,
+    pub(crate) leader_state: Rc<LeaderState>,
     services: Vec<Rc<dyn Service>>,
     /// Whether the term's initial changes are committed.
     pub(super) ready: Cell<bool>,
@@ -47,17 +47,17 @@ impl Member {
             lease_state: Rc::clone(&self.lease_state),
             metrics: Rc::clone(&self.metrics),
         };
-        let core = Rc::new(Core::new(identity, self.config.clone(), state, context));
+        let leader_state = Rc::new(LeaderState::new(identity, self.config.clone(), state, context));
         tracing::info!(term = number, name = own.name, "became the PD leader");
         let term = Rc::new(Term {
             number,
-            services: service::services(&core),
-            core: Rc::clone(&core),
+            services: service::services(&leader_state),
+            leader_state: Rc::clone(&leader_state),
             ready: Cell::new(false),
             tasks: RefCell::default(),
         });
         let (member, weak_term) = (Rc::downgrade(self), Rc::downgrade(&term));
-        let committing = Rc::clone(&core);
+        let committing = Rc::clone(&leader_state);
         let commit = async move {
             // A new cluster id must be committed before any client sees it.
             if committing.proposals.wait_committed().await.is_ok()
@@ -69,10 +69,10 @@ impl Member {
         };
         let tasks = vec![
             executor::spawn_local(Class::Foreground, commit),
-            executor::spawn_local(Class::Background, Rc::clone(&core).expire_leases()),
-            executor::spawn_local(Class::Background, Rc::clone(&core).keep_keyspace_bounds()),
-            executor::spawn_local(Class::Background, Rc::clone(&core).save_consumption()),
-            executor::spawn_local(Class::Background, core.schedule()),
+            executor::spawn_local(Class::Background, Rc::clone(&leader_state).expire_leases()),
+            executor::spawn_local(Class::Background, Rc::clone(&leader_state).keep_keyspace_bounds()),
+            executor::spawn_local(Class::Background, Rc::clone(&leader_state).save_consumption()),
+            executor::spawn_local(Class::Background, leader_state.schedule()),
         ];
         *term.tasks.borrow_mut() = tasks;
         *self.term.borrow_mut() = Some(term);
@@ -82,8 +82,8 @@ impl Member {
     pub(super) fn end_term(&self) {
         let Some(term) = self.term.borrow_mut().take() else { return };
         tracing::info!(term = term.number, "no longer the PD leader");
-        term.core.stop();
-        term.core.proposals.close();
+        term.leader_state.stop();
+        term.leader_state.proposals.close();
         term.tasks.borrow_mut().drain(..).for_each(Task::cancel);
         self.changed.raise();
     }

@@ -9,8 +9,8 @@
 //!                                         └──────────── no ─────────────┘
 //! ```
 //!
-//! The leader therefore stays if all disks are slow or the others lack a quorum without it. Time is counted in ticks,
-//! so a pause of the process does not count as a stall.
+//! The leader therefore stays if all disks are slow or the other voters do not form a quorum. Time is counted in
+//! ticks, so a pause of the process does not count as a stall.
 
 use std::time::Duration;
 

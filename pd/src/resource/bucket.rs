@@ -67,6 +67,7 @@ struct Client {
     /// Its part of the fill rate, in tokens per second.
     share: f64,
     debt: f64,
+    /// When the account expires, unless the client sends another request or has a debt.
     idle_at: Instant,
 }
 
@@ -74,16 +75,16 @@ struct Client {
 #[derive(Debug)]
 pub struct Bucket {
     limit: Limit,
-    saved: f64,
-    refilled: Instant,
+    saved_tokens: f64,
+    refilled_at: Instant,
     clients: BTreeMap<u64, Client>,
 }
 
 impl Bucket {
     /// Creates a bucket that holds one second's tokens, or its capacity if that is less.
     pub fn new(limit: Limit, now: Instant) -> Bucket {
-        let saved = limit.fill_rate.min(limit.capacity.unwrap_or(0.0));
-        Bucket { limit, saved, refilled: now, clients: BTreeMap::new() }
+        let saved_tokens = limit.fill_rate.min(limit.capacity.unwrap_or(0.0));
+        Bucket { limit, saved_tokens, refilled_at: now, clients: BTreeMap::new() }
     }
 
     /// Applies a limit. A change cancels the debts, which could take very long to repay at a lower rate.
@@ -96,13 +97,13 @@ impl Bucket {
     /// Adds tokens, or removes them if `tokens` is negative.
     pub fn deposit(&mut self, tokens: f64) {
         let change = bounded(tokens) - bounded(-tokens);
-        self.saved = (self.saved + change).clamp(0.0, self.limit.capacity.unwrap_or(0.0));
+        self.saved_tokens = (self.saved_tokens + change).clamp(0.0, self.limit.capacity.unwrap_or(0.0));
     }
 
     /// Returns the saved tokens less the debts.
     pub fn balance(&mut self, now: Instant) -> f64 {
         self.refill(now);
-        self.saved - self.clients.values().map(|client| client.debt).sum::<f64>()
+        self.saved_tokens - self.clients.values().map(|client| client.debt).sum::<f64>()
     }
 
     /// Serves a client that wants `wanted` tokens for the next `period`.
@@ -120,14 +121,14 @@ impl Bucket {
         client.demand = DEMAND_HEADROOM * wanted / period.as_secs_f64();
         client.idle_at = now + period * IDLE_PERIODS;
         self.divide_fill_rate();
-        let taken = wanted.min(self.saved);
-        self.saved -= taken;
+        let taken = wanted.min(self.saved_tokens);
+        self.saved_tokens -= taken;
         self.clients.entry(id).or_default().lend(wanted - taken, taken, period.as_secs_f64())
     }
 
     fn refill(&mut self, now: Instant) {
-        let seconds = now.since(self.refilled).as_secs_f64();
-        self.refilled = self.refilled.max(now);
+        let seconds = now.since(self.refilled_at).as_secs_f64();
+        self.refilled_at = self.refilled_at.max(now);
         let mut unused = self.limit.fill_rate * seconds;
         for client in self.clients.values_mut() {
             let repaid = client.debt.min(client.share * seconds);

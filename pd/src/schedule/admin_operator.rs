@@ -4,7 +4,7 @@ use super::operator::{Kind, Plan};
 use super::placement::{PlanContext, new_peer};
 use super::step::{Step, are_neighbours, have_the_same_stores};
 use super::view::{is_joint, peer_on, voters};
-use crate::directory::Region;
+use crate::region_tree::Region;
 use bytes::Bytes;
 use proto::metapb::{Peer, PeerRole};
 use proto::pdpb::CheckPolicy;
@@ -150,7 +150,7 @@ fn merge(ctx: &PlanContext<'_>, source: &Region, target: u64) -> Result<Plan, Re
         return Err(RequestError::Invalid("two regions are not adjacent"));
     }
     let bound = Ord::max(&source.meta.start_key, &target.meta.start_key);
-    if base::keyspace::is_bound(bound) && ctx.cluster.directory.has_keyspace_bounds() {
+    if base::keyspace::is_bound(bound) && ctx.cluster.region_tree.has_keyspace_bounds() {
         return Err(RequestError::Invalid("a keyspace bound separates the regions; merge within one keyspace"));
     }
     if !have_the_same_stores(source, target) {

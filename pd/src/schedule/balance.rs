@@ -8,7 +8,7 @@ use super::operator::{Kind, Plan};
 use super::placement::{PlanContext, StorePreference, new_peer, other_stores};
 use super::step::Step;
 use super::view::{StoreView, peer_on, voters};
-use crate::directory::{Region, StoreTotals};
+use crate::region_tree::{Region, StoreTotals};
 use base::Prng;
 
 /// Regions sampled per store in one call.
@@ -29,7 +29,7 @@ pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
             let share = 1.0 / ctx.cluster.config.weight(target.id).leader.max(0.01);
             (ctx.leader_score(target.id) + share <= target_score_max).then_some(to)
         };
-        let totals = ctx.cluster.directory.store_totals(source.id);
+        let totals = ctx.cluster.region_tree.store_totals(source.id);
         pick(ctx, totals, StoreTotals::leaders_from, prng, |region| {
             let steps = vec![Step::TransferLeader { from: source.id, to: pick_transferee(region)? }];
             Some(Plan::new(region.meta.id, "balance-leader", Kind::Leader, steps))
@@ -46,7 +46,7 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     let stores = by_score(ctx, |store| ctx.region_score(store, capacity));
     let mean = mean(&stores);
     stores.iter().filter(|(score, _)| *score >= mean).find_map(|(score, source)| {
-        let totals = ctx.cluster.directory.store_totals(source.id);
+        let totals = ctx.cluster.region_tree.store_totals(source.id);
         pick(ctx, totals, StoreTotals::peers_from, prng, |region| {
             let old = peer_on(region, source.id)
                 .filter(|_| ctx.cluster.labels.may_balance(region))
@@ -67,7 +67,7 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
 
 /// Plans a leader transfer away from `store`.
 pub fn evict_leader(ctx: &PlanContext<'_>, store: u64, prng: &mut Prng) -> Option<Plan> {
-    pick(ctx, ctx.cluster.directory.store_totals(store), StoreTotals::leaders_from, prng, |region| {
+    pick(ctx, ctx.cluster.region_tree.store_totals(store), StoreTotals::leaders_from, prng, |region| {
         let to = ctx.pick_transferee(region, &[store]).filter(|to| !ctx.cluster.is_evicted(to.store_id))?;
         let steps = vec![Step::TransferLeader { from: store, to }];
         Some(Plan::new(region.meta.id, "evict-leader", Kind::Leader, steps))

@@ -11,7 +11,7 @@ use super::operator::{Kind, MergeState, Operator, Plan, Record};
 use super::step::{Progress, Step};
 use super::store_limit::{LimitType, Limits, cost};
 use super::view::{Cluster, is_joint};
-use crate::directory::Region;
+use crate::region_tree::Region;
 use base::Instant;
 use proto::pdpb::{OperatorStatus, RegionHeartbeatResponse};
 use std::collections::{BTreeMap, VecDeque};

@@ -7,7 +7,7 @@
 use super::label_rule::LabelRule;
 use super::operator::{Kind, Plan};
 use super::step::Step;
-use crate::directory::Region;
+use crate::region_tree::Region;
 use base::UnixTime;
 use bytes::Bytes;
 use proto::pdpb::CheckPolicy;
@@ -22,7 +22,7 @@ const SPLIT_KEYS_MAX: usize = 64;
 
 /// What the labels forbid between one bound and the next.
 #[derive(Clone, Copy, Debug, Default)]
-struct Denied {
+struct DeniedOperations {
     schedule: bool,
     merge: bool,
 }
@@ -32,7 +32,7 @@ struct Denied {
 pub struct RegionLabels {
     rules: BTreeMap<String, LabelRule>,
     /// Every bound of a rule, with the restrictions that start there.
-    bounds: BTreeMap<Bytes, Denied>,
+    bounds: BTreeMap<Bytes, DeniedOperations>,
     expiry: Option<UnixTime>,
 }
 
@@ -58,13 +58,13 @@ impl RegionLabels {
         self.rules.extend(sets.into_iter().map(|rule| (rule.id.clone(), rule)));
         self.expiry = self.rules.values().filter_map(LabelRule::expiry).min();
         let bounds = self.rules.values().flat_map(LabelRule::ranges).flat_map(|range| [&range.start, &range.end]);
-        self.bounds = bounds.map(|key| (Bytes::copy_from_slice(key), Denied::default())).collect();
+        self.bounds = bounds.map(|key| (Bytes::copy_from_slice(key), DeniedOperations::default())).collect();
         self.mark(SCHEDULE, |denied| &mut denied.schedule);
         self.mark(MERGE_OPTION, |denied| &mut denied.merge);
     }
 
     /// Sweeps over the bounds, and sets a flag wherever the winning value of the label `key` is `deny`.
-    fn mark(&mut self, key: &str, flag: impl Fn(&mut Denied) -> &mut bool) {
+    fn mark(&mut self, key: &str, flag: impl Fn(&mut DeniedOperations) -> &mut bool) {
         let mut ranges = Vec::new();
         for (position, rule) in self.rules.values().enumerate() {
             if let Some(label) = rule.labels.iter().rfind(|label| label.key == key) {
@@ -116,12 +116,12 @@ impl RegionLabels {
         Some(Plan::new(region.meta.id, "labeler-split-region", Kind::Split, vec![split]))
     }
 
-    fn restrictions(&self, region: &Region) -> impl Iterator<Item = Denied> {
+    fn restrictions(&self, region: &Region) -> impl Iterator<Item = DeniedOperations> {
         let first = self.bounds.range::<[u8], _>((Unbounded, Included(&*region.meta.start_key))).next_back();
         first.into_iter().chain(self.inside(region)).map(|(_, denied)| *denied)
     }
 
-    fn inside(&self, region: &Region) -> impl Iterator<Item = (&Bytes, &Denied)> {
+    fn inside(&self, region: &Region) -> impl Iterator<Item = (&Bytes, &DeniedOperations)> {
         let later = self.bounds.range::<[u8], _>((Excluded(&*region.meta.start_key), Unbounded));
         later.take_while(|(key, _)| region.contains(key))
     }
@@ -167,7 +167,7 @@ mod tests {
             let mut env = cluster();
             env.labels.update(&[], vec![rule("r", 0, label, ("b", "d")), rule("s", 0, "k=v", ("d", "e"))]);
             let plans =
-                env.directory.iter().filter_map(|region| merge::check(&env.context(), region, &Splits::new(NOW)));
+                env.region_tree.iter().filter_map(|region| merge::check(&env.context(), region, &Splits::new(NOW)));
             assert_eq!(plans.map(|plan| plan.region).collect::<Vec<_>>(), merged, "{label}");
         }
     }
@@ -190,7 +190,7 @@ mod tests {
     fn a_region_is_split_at_the_bounds_inside_it() {
         let mut env = cluster();
         env.labels.update(&[], vec![rule("r", 0, "k=v", ("a", "a2")), rule("s", 0, "k=v", ("a1", "c"))]);
-        let plans: Vec<Plan> = env.directory.iter().filter_map(|region| env.labels.plan_split(region)).collect();
+        let plans: Vec<Plan> = env.region_tree.iter().filter_map(|region| env.labels.plan_split(region)).collect();
         let split = Step::Split { policy: CheckPolicy::Usekey, keys: vec!["a1".into(), "a2".into()] };
         assert_eq!(plans, [Plan::new(2, "labeler-split-region", Kind::Split, vec![split])]);
     }
@@ -204,7 +204,7 @@ mod tests {
             let label = ["schedule=deny", "schedule=allow", "k=deny"][prng.below(3) as usize];
             let set = rule(&prng.below(6).to_string(), prng.below(3), label, range);
             env.labels.update(&[prng.below(12).to_string()], vec![set]);
-            for region in env.directory.iter() {
+            for region in env.region_tree.iter() {
                 let is_denied = env.labels.of(region).get(SCHEDULE) == Some(&"deny");
                 assert_eq!(env.labels.may_balance(region), !is_denied, "step {step}");
             }

@@ -5,7 +5,7 @@ use super::operator::{Kind, Plan};
 use super::placement::{PlanContext, new_peer, other_stores};
 use super::step::{Step, have_the_same_stores};
 use super::view::{StoreView, is_joint, peer_on, voters};
-use crate::directory::Region;
+use crate::region_tree::Region;
 use base::Instant;
 use proto::metapb::Peer;
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,8 +81,8 @@ pub fn check(ctx: &PlanContext<'_>, region: &Region, splits: &Splits) -> Option<
     {
         return None;
     }
-    let directory = ctx.cluster.directory;
-    let neighbours = [directory.after(region), directory.before_key(&region.meta.start_key)];
+    let region_tree = ctx.cluster.region_tree;
+    let neighbours = [region_tree.after(region), region_tree.before_key(&region.meta.start_key)];
     let is_candidate = |other: &&Region| {
         other.approximate_size > 0
             && region.size_mib() + other.size_mib() <= GROWTH * config.max_merge_region_size
@@ -173,7 +173,7 @@ mod tests {
     }
 
     fn check_region(env: &TestCluster, id: u64, splits: &Splits) -> Option<Plan> {
-        check(&env.context(), env.directory.by_id(id).expect("a region"), splits)
+        check(&env.context(), env.region_tree.by_id(id).expect("a region"), splits)
     }
 
     #[test]
@@ -291,7 +291,7 @@ mod tests {
             let mut report = heartbeat(2, ("m", ""), 1, &peers);
             report.approximate_size = reported;
             env.report(report);
-            assert_eq!(env.directory.by_id(2).expect("a region").approximate_size, known);
+            assert_eq!(env.region_tree.by_id(2).expect("a region").approximate_size, known);
             assert_eq!([1, 2].map(|id| check_region(&env, id, &splits).is_some()), [known > 0; 2]);
         }
     }

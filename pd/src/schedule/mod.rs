@@ -1,5 +1,5 @@
 //! Schedules replicas and leaders. The module does no I/O: time and randomness are arguments, regions come from the
-//! [`Directory`], and the output is commands for region leaders.
+//! [`RegionTree`], and the output is commands for region leaders.
 //!
 //! ```text
 //!   region heartbeat, tick ─▶ checkers: replica, split, merge ───────┐
@@ -42,7 +42,7 @@ pub use operator::{Kind, Operator, Plan, Record};
 pub(crate) use view::DISCONNECTED_AFTER;
 pub use view::StoreView;
 
-use crate::directory::Directory;
+use crate::region_tree::RegionTree;
 use base::{Instant, Prng};
 use merge::Splits;
 use placement::PlanContext;
@@ -179,11 +179,11 @@ impl Scheduler {
     }
 
     /// Handles a region heartbeat. Returns the command to respond with, if any.
-    pub fn heartbeat(&mut self, now: Instant, directory: &Directory, id: u64) -> Option<ScheduleCommand> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
+    pub fn heartbeat(&mut self, now: Instant, region_tree: &RegionTree, id: u64) -> Option<ScheduleCommand> {
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
         let region = cluster.region(id)?;
         let command = self.controller.observe(&cluster, region);
-        if command.is_some() { command } else { self.check(now, directory, id) }
+        if command.is_some() { command } else { self.check(now, region_tree, id) }
     }
 
     /// Records that a region no longer exists.
@@ -197,16 +197,16 @@ impl Scheduler {
     }
 
     /// Checks the running operators, patrols the next batch of regions and runs the schedulers.
-    pub fn tick(&mut self, now: Instant, directory: &Directory, prng: &mut Prng) -> TickOutput {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
+    pub fn tick(&mut self, now: Instant, region_tree: &RegionTree, prng: &mut Prng) -> TickOutput {
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
         let mut commands = self.controller.tick(&cluster);
         self.splits.evict_expired(self.config.split_merge_interval, now);
         self.paused.retain(|_, until| *until > now);
         let ids: Vec<u64> =
-            directory.after_id(self.patrol_cursor).map(|region| region.meta.id).take(PATROL_BATCH).collect();
+            region_tree.after_id(self.patrol_cursor).map(|region| region.meta.id).take(PATROL_BATCH).collect();
         self.patrol_cursor = ids.last().filter(|_| ids.len() == PATROL_BATCH).copied().unwrap_or(0);
-        commands.extend(ids.into_iter().filter_map(|id| self.check(now, directory, id)));
-        commands.extend(self.schedule(now, directory, prng));
+        commands.extend(ids.into_iter().filter_map(|id| self.check(now, region_tree, id)));
+        commands.extend(self.schedule(now, region_tree, prng));
         let busy = !commands.is_empty()
             || self.patrol_cursor != 0
             || self.controller.ids_wanted() > 0
@@ -217,41 +217,41 @@ impl Scheduler {
     }
 
     /// Runs the checkers on one region. Returns the first command of a new operator.
-    fn check(&mut self, now: Instant, directory: &Directory, id: u64) -> Option<ScheduleCommand> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
+    fn check(&mut self, now: Instant, region_tree: &RegionTree, id: u64) -> Option<ScheduleCommand> {
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
         let ctx = PlanContext { cluster, controller: &self.controller };
         let region = cluster.region(id).filter(|region| region.leader.is_some() && ctx.is_schedulable(region))?;
         let run = |checker| match checker {
             Checker::Replica if ctx.is_below_limit(Kind::Replica) => replica::check(&ctx, region),
             Checker::Split => self.labels.plan_split(region),
-            Checker::Merge if self.is_prepared(now, directory) => merge::check(&ctx, region, &self.splits),
+            Checker::Merge if self.is_prepared(now, region_tree) => merge::check(&ctx, region, &self.splits),
             Checker::Replica | Checker::Merge => None,
         };
         let checkers = [Checker::Replica, Checker::Split, Checker::Merge].into_iter();
         let plan = checkers.filter(|checker| !self.is_paused(checker.name(), now)).find_map(run)?;
-        self.start(now, directory, plan).ok().flatten()
+        self.start(now, region_tree, plan).ok().flatten()
     }
 
-    fn schedule(&mut self, now: Instant, directory: &Directory, prng: &mut Prng) -> Vec<ScheduleCommand> {
+    fn schedule(&mut self, now: Instant, region_tree: &RegionTree, prng: &mut Prng) -> Vec<ScheduleCommand> {
         let mut commands = Vec::new();
         let evicted: Vec<u64> = self.config.schedulers.evict_leader.iter().copied().collect();
         for store in evicted {
             if !self.is_paused(&format!("{EVICT_LEADER}-{store}"), now) {
                 let evict = |ctx: &PlanContext<'_>, prng: &mut Prng| balance::evict_leader(ctx, store, prng);
                 let batch = self.config.evict_leader_batch;
-                commands.extend(self.run_batch(now, directory, (Kind::Leader, batch), prng, evict));
+                commands.extend(self.run_batch(now, region_tree, (Kind::Leader, batch), prng, evict));
             }
         }
-        if !self.is_prepared(now, directory) {
+        if !self.is_prepared(now, region_tree) {
             return commands;
         }
         if self.config.schedulers.balance_leader && !self.is_paused(BALANCE_LEADER, now) {
             let batch = self.config.balance_leader_batch;
-            commands.extend(self.run_batch(now, directory, (Kind::Leader, batch), prng, balance::balance_leader));
+            commands.extend(self.run_batch(now, region_tree, (Kind::Leader, batch), prng, balance::balance_leader));
         }
         if self.config.schedulers.balance_region && !self.is_paused(BALANCE_REGION, now) {
             let batch = (Kind::Region, REGION_BATCH);
-            commands.extend(self.run_batch(now, directory, batch, prng, balance::balance_region));
+            commands.extend(self.run_batch(now, region_tree, batch, prng, balance::balance_region));
         }
         commands
     }
@@ -259,20 +259,21 @@ impl Scheduler {
     fn run_batch(
         &mut self,
         now: Instant,
-        directory: &Directory,
+        region_tree: &RegionTree,
         (kind, batch): (Kind, u64),
         prng: &mut Prng,
         plan: impl Fn(&PlanContext<'_>, &mut Prng) -> Option<Plan>,
     ) -> Vec<ScheduleCommand> {
         let mut commands = Vec::new();
         for _ in 0..batch {
-            let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
+            let cluster =
+                Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
             let ctx = PlanContext { cluster, controller: &self.controller };
             if !ctx.is_below_limit(kind) {
                 break;
             }
             let Some(plan) = plan(&ctx, prng) else { break };
-            match self.start(now, directory, plan) {
+            match self.start(now, region_tree, plan) {
                 Ok(command) => commands.extend(command),
                 Err(_) => break,
             }
@@ -281,14 +282,14 @@ impl Scheduler {
     }
 
     /// Returns whether enough regions have reported a leader for the stores' scores to be meaningful.
-    fn is_prepared(&self, now: Instant, directory: &Directory) -> bool {
-        directory.regions_with_leader() * 100 >= directory.len() * PREPARED_PERCENT
+    fn is_prepared(&self, now: Instant, region_tree: &RegionTree) -> bool {
+        region_tree.regions_with_leader() * 100 >= region_tree.len() * PREPARED_PERCENT
             || now.since(self.started) >= PREPARE_TIMEOUT
     }
 
     /// Returns whether there are at least `max-replicas` live stores.
-    pub fn has_stores_for_replicas(&self, now: Instant, directory: &Directory) -> bool {
-        Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory }
+    pub fn has_stores_for_replicas(&self, now: Instant, region_tree: &RegionTree) -> bool {
+        Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree }
             .has_stores_for_replicas()
     }
 
@@ -296,10 +297,10 @@ impl Scheduler {
     pub fn start(
         &mut self,
         now: Instant,
-        directory: &Directory,
+        region_tree: &RegionTree,
         plan: Plan,
     ) -> Result<Option<ScheduleCommand>, AdmitError> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
         let id = plan.region;
         self.controller.admit(&cluster, plan)?;
         Ok(cluster.region(id).and_then(|region| self.controller.observe(&cluster, region)))
@@ -309,11 +310,11 @@ impl Scheduler {
     pub fn request(
         &self,
         now: Instant,
-        directory: &Directory,
+        region_tree: &RegionTree,
         id: u64,
         request: &Request,
     ) -> Result<Plan, RequestError> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
         admin_operator::plan(&PlanContext { cluster, controller: &self.controller }, id, request)
     }
 
@@ -321,18 +322,18 @@ impl Scheduler {
     pub fn scatter(
         &mut self,
         now: Instant,
-        directory: &Directory,
+        region_tree: &RegionTree,
         id: u64,
         group: &str,
     ) -> Result<Option<ScheduleCommand>, AdmitError> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, directory };
+        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
         let region = cluster.region(id).ok_or(AdmitError::NoRegion(id))?;
         if self.controller.is_running(id) {
             return Err(AdmitError::Busy(id));
         }
         let scattered = self.groups.plan(&PlanContext { cluster, controller: &self.controller }, region, group);
         let command = match &scattered.plan {
-            Some(plan) => self.start(now, directory, plan.clone())?,
+            Some(plan) => self.start(now, region_tree, plan.clone())?,
             None => None,
         };
         self.groups.record(group, &scattered, now);

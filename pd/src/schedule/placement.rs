@@ -5,7 +5,7 @@ use super::operator::Kind;
 use super::step::Step;
 use super::store_limit::{LimitType, cost};
 use super::view::{Cluster, StoreView, is_leader_peer, peer_on, voters};
-use crate::directory::Region;
+use crate::region_tree::Region;
 use proto::metapb::{Peer, PeerRole};
 
 /// The input of planners: the cluster and the running operators.
@@ -48,13 +48,13 @@ impl<'a> PlanContext<'a> {
 
     /// Returns a store's leader count, including the influence of running operators.
     pub fn leaders(&self, store: u64) -> i64 {
-        let current = self.cluster.directory.store_totals(store).map_or(0, |totals| totals.leaders());
+        let current = self.cluster.region_tree.store_totals(store).map_or(0, |totals| totals.leaders());
         i64::try_from(current).unwrap_or(i64::MAX) + self.controller.influence.leaders(store)
     }
 
     /// Returns a store's expected load in MiB, normalized to the mean capacity and weight 1.
     pub fn region_score(&self, store: &StoreView, mean_capacity: f64) -> f64 {
-        let current = self.cluster.directory.store_totals(store.id).map_or(0, |totals| totals.load_mib);
+        let current = self.cluster.region_tree.store_totals(store.id).map_or(0, |totals| totals.load_mib);
         let load = i64::try_from(current).unwrap_or(i64::MAX) + self.controller.influence.load_mib(store.id);
         self.scale(store, load.max(0) as f64, mean_capacity)
     }
@@ -106,7 +106,7 @@ impl<'a> PlanContext<'a> {
     /// Returns whether a store can take a new peer now: it is not busy, slow or at one of its limits.
     pub fn is_ready_for_peer(&self, region: &Region, store: &StoreView) -> bool {
         let config = self.cluster.config;
-        let pending = self.cluster.directory.store_totals(store.id).map_or(0, |totals| totals.pending);
+        let pending = self.cluster.region_tree.store_totals(store.id).map_or(0, |totals| totals.pending);
         let (limits, rates) = (&self.controller.limits, config.rates(store.id));
         !store.is_busy
             && !store.is_slow()

@@ -4,7 +4,7 @@ use super::operator::{Kind, Plan};
 use super::placement::{PlanContext, StorePreference, new_peer, other_stores};
 use super::step::Step;
 use super::view::{is_joint, is_pending, voters};
-use crate::directory::Region;
+use crate::region_tree::Region;
 use proto::metapb::{Peer, PeerRole};
 
 /// A kind of repair. Each can be disabled by its own setting.
@@ -126,7 +126,7 @@ fn responds_in_another_region(ctx: &PlanContext<'_>, region: &Region, peer: &Pee
         let sibling = other.meta.peers.iter().find(|other| other.store_id == peer.store_id);
         sibling.is_some_and(|sibling| ctx.cluster.is_healthy(other, sibling))
     };
-    let mut others = ctx.cluster.directory.iter().filter(|other| other.meta.id != region.meta.id);
+    let mut others = ctx.cluster.region_tree.iter().filter(|other| other.meta.id != region.meta.id);
     others.any(|other| leader(other) == leader(region) && responds(other))
 }
 
@@ -215,7 +215,7 @@ mod tests {
     use std::time::Duration;
 
     fn planned(env: &TestCluster) -> Option<&'static str> {
-        let region = env.directory.by_id(1).expect("a region");
+        let region = env.region_tree.by_id(1).expect("a region");
         check(&env.context(), region).map(|plan| plan.desc)
     }
 
@@ -299,7 +299,7 @@ mod tests {
         }
         assert_eq!(planned(&env), Some("replace-down-replica"));
         env.region(2, &[voter(1), voter(2), voter(3), peer(4, PeerRole::Learner)]);
-        let region = env.directory.by_id(1).expect("a region");
+        let region = env.region_tree.by_id(1).expect("a region");
         let plan = check(&env.context(), region).expect("a plan");
         assert!(matches!(plan.steps[0], Step::EnterJoint { .. }), "no peer is added: {plan:?}");
         // The checker waits while the learner's snapshot is in flight.
@@ -337,7 +337,7 @@ mod tests {
         let mut env = TestCluster::new(4);
         env.region(1, &[voter(1), voter(2), voter(3)]);
         env.stores.get_mut(&1).expect("a store").state = StoreState::Offline;
-        let region = env.directory.by_id(1).expect("a region");
+        let region = env.region_tree.by_id(1).expect("a region");
         let steps = check(&env.context(), region).expect("a plan").steps;
         assert!(matches!(steps[0], Step::AddLearner(new) if new.store_id == 4));
         assert!(matches!(steps[1], Step::TransferLeader { from: 1, .. }));

@@ -4,7 +4,7 @@ use super::operator::{Kind, Plan};
 use super::placement::{PlanContext, new_peer};
 use super::step::Step;
 use super::view::{StoreView, voters};
-use crate::directory::Region;
+use crate::region_tree::Region;
 use base::Instant;
 use proto::metapb::Peer;
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ struct Group {
 
 /// The placement chosen for one region.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Scattered {
+pub struct ScatterPlacement {
     /// The plan, or `None` if the region stays in place.
     pub plan: Option<Plan>,
     stores: Vec<u64>,
@@ -35,7 +35,7 @@ pub struct Scattered {
 
 impl Groups {
     /// Plans the placement of one region of a group. Call [`Groups::record`] once the plan is admitted.
-    pub fn plan(&self, ctx: &PlanContext<'_>, region: &Region, group: &str) -> Scattered {
+    pub fn plan(&self, ctx: &PlanContext<'_>, region: &Region, group: &str) -> ScatterPlacement {
         let group = self.0.get(group).cloned().unwrap_or_default();
         let voters = voters(region);
         let mut pairs: Vec<(Peer, Peer)> = Vec::new();
@@ -73,11 +73,11 @@ impl Groups {
         let leader = transferee.map(|peer| peer.store_id);
         let plan = (!steps.is_empty())
             .then(|| Plan { is_admin: true, ..Plan::new(region.meta.id, "scatter-region", Kind::Scatter, steps) });
-        Scattered { plan, stores, leader }
+        ScatterPlacement { plan, stores, leader }
     }
 
     /// Adds a region's placement to its group's counts.
-    pub fn record(&mut self, group: &str, scattered: &Scattered, now: Instant) {
+    pub fn record(&mut self, group: &str, scattered: &ScatterPlacement, now: Instant) {
         if self.0.len() >= GROUPS_MAX && !self.0.contains_key(group) {
             let oldest = self.0.iter().min_by_key(|(_, group)| group.used).map(|(name, _)| name.clone());
             oldest.and_then(|name| self.0.remove(&name));
@@ -124,7 +124,7 @@ mod tests {
         for id in 1..=6 {
             let range = (format!("{id}"), format!("{}", id + 1));
             env.report(heartbeat(id, (&range.0, &range.1), 1, &[voter(1), voter(2), voter(3)]));
-            let region = env.directory.by_id(id).expect("a region");
+            let region = env.region_tree.by_id(id).expect("a region");
             let scattered = groups.plan(&env.context(), region, "g");
             groups.record("g", &scattered, NOW);
         }
@@ -138,13 +138,14 @@ mod tests {
     fn single_store_needs_no_plan() {
         let mut env = TestCluster::new(1);
         env.region(1, &[voter(1)]);
-        let region = env.directory.by_id(1).expect("a region");
+        let region = env.region_tree.by_id(1).expect("a region");
         assert_eq!(Groups::default().plan(&env.context(), region, "").plan, None);
     }
 
     #[test]
     fn least_recently_used_group_is_evicted() {
-        let (mut groups, unmoved) = (Groups::default(), Scattered { plan: None, stores: vec![1], leader: Some(1) });
+        let (mut groups, unmoved) =
+            (Groups::default(), ScatterPlacement { plan: None, stores: vec![1], leader: Some(1) });
         for index in 0..=GROUPS_MAX {
             groups.record(&format!("{index}"), &unmoved, NOW + std::time::Duration::from_secs(index as u64));
         }

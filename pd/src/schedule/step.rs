@@ -1,7 +1,7 @@
 //! Operator steps: the command that each sends to a region's leader, and how a heartbeat shows that it is done.
 
 use super::view::{Cluster, is_joint, is_leader_peer, is_pending, peer_on, voters};
-use crate::directory::Region;
+use crate::region_tree::Region;
 use bytes::Bytes;
 use proto::eraftpb::ConfChangeType;
 use proto::metapb::{Peer, PeerRole};

@@ -2,7 +2,7 @@
 
 use super::view::{Cluster, StoreView};
 use super::{Controller, RegionLabels, ScheduleConfig, placement::PlanContext};
-use crate::directory::Directory;
+use crate::region_tree::RegionTree;
 use base::Instant;
 use proto::metapb::{self, Peer, PeerRole};
 use proto::pdpb;
@@ -14,7 +14,7 @@ pub(super) struct TestCluster {
     pub(super) config: ScheduleConfig,
     pub(super) stores: BTreeMap<u64, StoreView>,
     pub(super) labels: RegionLabels,
-    pub(super) directory: Directory,
+    pub(super) region_tree: RegionTree,
     pub(super) controller: Controller,
     pub(super) now: Instant,
 }
@@ -37,14 +37,14 @@ impl TestCluster {
             config: ScheduleConfig::default(),
             stores: (1..=stores).map(|id| (id, view(id))).collect(),
             labels: RegionLabels::default(),
-            directory: Directory::default(),
+            region_tree: RegionTree::default(),
             controller,
             now: NOW,
         }
     }
 
     pub(super) fn report(&mut self, request: pdpb::RegionHeartbeatRequest) {
-        self.directory.heartbeat(&request, 0).expect("the heartbeat is accepted");
+        self.region_tree.heartbeat(&request, 0).expect("the heartbeat is accepted");
     }
 
     /// Reports region 1 with these peers. The first is the leader.
@@ -58,7 +58,7 @@ impl TestCluster {
             config: &self.config,
             stores: &self.stores,
             labels: &self.labels,
-            directory: &self.directory,
+            region_tree: &self.region_tree,
         }
     }
 
@@ -73,7 +73,7 @@ impl TestCluster {
             config: &self.config,
             stores: &self.stores,
             labels: &self.labels,
-            directory: &self.directory,
+            region_tree: &self.region_tree,
         };
         run(&mut self.controller, &cluster)
     }

@@ -2,7 +2,7 @@
 
 use super::config::ScheduleConfig;
 use super::labels::RegionLabels;
-use crate::directory::{Directory, Region};
+use crate::region_tree::{Region, RegionTree};
 use base::Instant;
 use proto::metapb::{Peer, PeerRole, StoreState};
 use std::collections::BTreeMap;
@@ -86,7 +86,7 @@ pub struct Cluster<'a> {
     /// Every store, tombstones included.
     pub stores: &'a BTreeMap<u64, StoreView>,
     pub labels: &'a RegionLabels,
-    pub directory: &'a Directory,
+    pub region_tree: &'a RegionTree,
 }
 
 impl<'a> Cluster<'a> {
@@ -125,7 +125,7 @@ impl<'a> Cluster<'a> {
 
     /// Returns the region with `id`.
     pub fn region(&self, id: u64) -> Option<&'a Region> {
-        self.directory.by_id(id).map(std::rc::Rc::as_ref)
+        self.region_tree.by_id(id).map(std::rc::Rc::as_ref)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The cluster time, kept by the leader. Timestamps and TTLs use it, so a backward step of the wall clock neither
 //! stalls timestamps nor extends TTLs.
 
-use super::Core;
+use super::LeaderState;
 use crate::clock::{SteadyClock, Step, lease_now};
 use crate::metrics::add;
 use base::UnixTime;
@@ -26,7 +26,7 @@ pub(super) fn from_millis(millis: u64) -> UnixTime {
     UnixTime(millis.saturating_mul(1_000_000))
 }
 
-impl Core {
+impl LeaderState {
     /// Returns the cluster time. Logs and counts a step of the wall clock since the last call.
     pub(crate) fn now(&self) -> UnixTime {
         let mut clock = self.cluster_clock.borrow_mut();

@@ -1,6 +1,6 @@
 //! etcd's KV service on the leader. The other members forward their requests to it (`crate::member`).
 
-use super::Core;
+use super::LeaderState;
 use super::etcd_txn::{self, query};
 use crate::kv::RangeError;
 use crate::state::State;
@@ -12,7 +12,7 @@ use std::rc::Rc;
 /// The maximum size of a request's keys and values; etcd's default.
 const REQUEST_BYTES_MAX: usize = 3 << 19;
 
-pub(super) struct EtcdHandler(pub(super) Rc<Core>);
+pub(super) struct EtcdHandler(pub(super) Rc<LeaderState>);
 
 impl EtcdHandler {
     pub(super) fn header(&self, revision: i64) -> Option<ResponseHeader> {
@@ -88,7 +88,7 @@ impl Kv for EtcdHandler {
     }
 }
 
-impl Core {
+impl LeaderState {
     pub(super) fn etcd_header(&self, revision: i64) -> Option<ResponseHeader> {
         let identity = &self.identity;
         Some(ResponseHeader {

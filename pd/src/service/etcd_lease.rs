@@ -1,6 +1,6 @@
 //! etcd's Lease service. A key attached to a lease is deleted when the lease expires.
 
-use super::Core;
+use super::LeaderState;
 use super::etcd::{EtcdHandler, lease_not_found};
 use crate::state::State;
 use proto::etcdserverpb::*;
@@ -79,7 +79,7 @@ impl Lease for EtcdHandler {
     }
 }
 
-impl Core {
+impl LeaderState {
     /// Restarts a lease's TTL. The response has a TTL of 0 if the lease does not exist.
     pub(crate) async fn renew_lease(&self, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse, Status> {
         let ttl = self.state.borrow_mut().leases().renew(request.id, executor::now());

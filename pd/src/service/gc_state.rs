@@ -2,7 +2,7 @@
 //!
 //! Errors are returned in the response header, with a code that clients match on.
 
-use super::Core;
+use super::LeaderState;
 use crate::state::{Barrier, GcError, GcScope, NULL_KEYSPACE, State};
 use base::UnixTime;
 use bytes::Bytes;
@@ -137,7 +137,7 @@ struct StatesResponse {
     global_gc_barriers: Vec<BarrierInfo>,
 }
 
-impl Core {
+impl LeaderState {
     /// Handles one of [`GC_METHODS`].
     pub(super) async fn handle_gc_method(&self, method: &str, request: Bytes) -> Result<Bytes, Status> {
         let HeaderOnly { header } = rpc::decode(request.clone())?;

@@ -1,6 +1,6 @@
 //! Global configuration: keys under `/global/config`.
 
-use super::Core;
+use super::LeaderState;
 use super::watch::{Compacted, prefix_end};
 use crate::kv::{Event, Op};
 use crate::state::{CONTROLLER_KEY, State};
@@ -10,7 +10,7 @@ use proto::rpc::{Outbound, Status};
 
 const ROOT: &str = "/global/config";
 
-impl Core {
+impl LeaderState {
     pub(super) async fn store_global_config(
         &self,
         request: StoreGlobalConfigRequest,

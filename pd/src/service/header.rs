@@ -1,6 +1,6 @@
 //! Maps errors to the response header types that PD's clients expect.
 
-use super::Core;
+use super::LeaderState;
 use crate::state::{BootstrapError, ClusterError, KeyspaceError};
 use proto::pdpb::{ErrorType, ResponseHeader};
 
@@ -39,7 +39,7 @@ impl HeaderError for KeyspaceError {
     }
 }
 
-impl Core {
+impl LeaderState {
     /// Returns a header that carries `error`.
     pub(super) fn header_of(&self, error: &impl HeaderError) -> Option<ResponseHeader> {
         self.error(error.kind(), error)

@@ -1,8 +1,8 @@
 //! The region heartbeat stream: region leaders report on it, and PD sends them operator steps.
 
-use super::Core;
-use crate::directory::UpdateError;
+use super::LeaderState;
 use crate::metrics::add;
+use crate::region_tree::UpdateError;
 use proto::pdpb::{
     ErrorType, RegionHeartbeatRequest, RegionHeartbeatResponse, ReportBucketsRequest, ReportBucketsResponse,
 };
@@ -41,7 +41,7 @@ impl Streams {
 
 /// Registers a stream for the store that reports on it, until dropped.
 struct Binding<'a> {
-    core: &'a Core,
+    leader_state: &'a LeaderState,
     is_closed_by_store: bool,
     token: u64,
     store: Option<u64>,
@@ -49,10 +49,10 @@ struct Binding<'a> {
 }
 
 impl<'a> Binding<'a> {
-    fn new(core: &'a Core, responses: Outbound<RegionHeartbeatResponse>) -> Binding<'a> {
-        let token = core.streams.tokens.get() + 1;
-        core.streams.tokens.set(token);
-        Binding { core, is_closed_by_store: false, token, store: None, responses }
+    fn new(leader_state: &'a LeaderState, responses: Outbound<RegionHeartbeatResponse>) -> Binding<'a> {
+        let token = leader_state.streams.tokens.get() + 1;
+        leader_state.streams.tokens.set(token);
+        Binding { leader_state, is_closed_by_store: false, token, store: None, responses }
     }
 
     /// Makes this the store's stream. PD sends on the stream on which the store reported last.
@@ -61,14 +61,14 @@ impl<'a> Binding<'a> {
             self.unbind();
             self.store = Some(store);
         }
-        self.core.pending_lookups.stream_restored(store);
+        self.leader_state.pending_lookups.stream_restored(store);
         let stream = Stream { token: self.token, responses: self.responses.clone() };
-        self.core.streams.by_store.borrow_mut().insert(store, stream);
+        self.leader_state.streams.by_store.borrow_mut().insert(store, stream);
     }
 
     /// Unregisters the stream. Returns its store, unless a newer stream has replaced it.
     fn unbind(&mut self) -> Option<u64> {
-        let mut by_store = self.core.streams.by_store.borrow_mut();
+        let mut by_store = self.leader_state.streams.by_store.borrow_mut();
         let store = self.store.take()?;
         by_store.get(&store).filter(|stream| stream.token == self.token)?;
         by_store.remove(&store);
@@ -80,12 +80,12 @@ impl Drop for Binding<'_> {
     fn drop(&mut self) {
         let store = self.unbind();
         if let Some(store) = store.filter(|_| !self.is_closed_by_store) {
-            self.core.pending_lookups.stream_broken(store);
+            self.leader_state.pending_lookups.stream_broken(store);
         }
     }
 }
 
-impl Core {
+impl LeaderState {
     /// Handles heartbeats until the store closes the stream.
     pub(super) async fn serve_region_heartbeats(
         &self,
@@ -129,7 +129,7 @@ impl Core {
         }
     }
 
-    /// Applies a heartbeat to the directory and returns the operator step to send, if any. Metadata changes are
+    /// Applies a heartbeat to the region tree and returns the operator step to send, if any. Metadata changes are
     /// proposed without waiting for the commit, because the region's leader reports again after a PD restart.
     async fn handle_region_heartbeat(
         &self,
@@ -139,9 +139,9 @@ impl Core {
         let now_s = executor::unix_time().seconds();
         let reported = request.region.as_ref().zip(request.leader);
         let leader_move = reported.and_then(|(region, leader)| {
-            self.resolved_ts.borrow().detect_leader_move(&self.directory.borrow(), region, leader.store_id)
+            self.resolved_ts.borrow().detect_leader_move(&self.region_tree.borrow(), region, leader.store_id)
         });
-        let accepted = self.directory.borrow_mut().heartbeat(request, now_s);
+        let accepted = self.region_tree.borrow_mut().heartbeat(request, now_s);
         let accepted = match accepted {
             Ok(accepted) => accepted,
             Err(refused) => {
@@ -186,7 +186,7 @@ impl Core {
         while let Some(request) = requests.next().await? {
             self.check_cluster(request.header.as_ref().map_or(0, |header| header.cluster_id))?;
             if let Some(buckets) = request.buckets {
-                self.directory.borrow_mut().report_buckets(buckets);
+                self.region_tree.borrow_mut().report_buckets(buckets);
             }
         }
         Ok(ReportBucketsResponse { header: self.header() })

@@ -1,12 +1,12 @@
 //! The `keyspacepb.Keyspace` service.
 
-use super::Core;
+use super::LeaderState;
 use crate::state::KeyspaceError;
 use proto::keyspacepb::*;
 use proto::rpc::{CallContext, Outbound, Status};
 use std::rc::Rc;
 
-pub(super) struct KeyspaceHandler(pub(super) Rc<Core>);
+pub(super) struct KeyspaceHandler(pub(super) Rc<LeaderState>);
 
 impl Keyspace for KeyspaceHandler {
     async fn load_keyspace(

@@ -4,7 +4,7 @@
 //! and a cluster that has those bounds gets the bounds of all other keyspaces. The regions are the only state, so a
 //! new PD leader continues where the last one stopped.
 
-use super::Core;
+use super::LeaderState;
 use bytes::Bytes;
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const BATCH_KEYS: usize = 64;
 /// Attempts per batch, of one second each.
 const ROUNDS: u64 = 3;
 
-impl Core {
+impl LeaderState {
     /// Retries failed or interrupted splits until the term ends.
     pub(crate) async fn keep_keyspace_bounds(self: Rc<Self>) {
         loop {
@@ -29,7 +29,7 @@ impl Core {
 
     /// Splits at the missing bounds of all keyspaces, if the cluster uses API V2.
     pub(super) async fn split_all_keyspaces(&self) {
-        if self.directory.borrow().has_keyspace_bounds() {
+        if self.region_tree.borrow().has_keyspace_bounds() {
             let ids: Vec<u32> = self.peek().keyspaces(0, 0).iter().map(|meta| meta.id).collect();
             self.split_keyspaces(&ids).await;
         }
@@ -38,12 +38,12 @@ impl Core {
     /// Splits at the missing bounds of these keyspaces and waits for the result, if the cluster uses API V2.
     pub(crate) async fn split_keyspaces(&self, ids: &[u32]) {
         let mut missing: Vec<Bytes> = {
-            let directory = self.directory.borrow();
-            if !directory.has_keyspace_bounds() {
+            let region_tree = self.region_tree.borrow();
+            if !region_tree.has_keyspace_bounds() {
                 return;
             }
             let bounds = ids.iter().flat_map(|id| base::keyspace::bounds(*id));
-            bounds.filter(|key| !directory.is_region_start(key)).map(Bytes::from).collect()
+            bounds.filter(|key| !region_tree.is_region_start(key)).map(Bytes::from).collect()
         };
         missing.sort();
         missing.dedup();

@@ -4,7 +4,7 @@
 //! store becomes Disconnected; its next heartbeat clears the field. A new leader continues to count the silence of such
 //! a store. For all others it counts from the start of its term, however long there was no leader.
 
-use super::Core;
+use super::LeaderState;
 use crate::schedule::DISCONNECTED_AFTER;
 use base::UnixTime;
 use proto::metapb::{self, StoreState};
@@ -44,7 +44,7 @@ pub(super) fn saved_silence(store: &metapb::Store, now: UnixTime) -> Duration {
     }
 }
 
-impl Core {
+impl LeaderState {
     pub(crate) fn store_status(&self, store: &metapb::Store) -> StoreStatus {
         let silence = self.store_stats.borrow().silence(store.id, executor::now());
         match store.state() {

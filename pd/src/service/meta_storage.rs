@@ -1,7 +1,7 @@
 //! The `meta_storagepb.MetaStorage` service: PD's wrapper around the etcd key space. Every member serves its Watch
 //! method (`crate::member`).
 
-use super::Core;
+use super::LeaderState;
 use crate::kv::{Op, RangeQuery, Record};
 use crate::state::State;
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use proto::meta_storagepb::*;
 use proto::rpc::{CallContext, Status};
 use std::rc::Rc;
 
-pub(super) struct MetaStorageHandler(pub(super) Rc<Core>);
+pub(super) struct MetaStorageHandler(pub(super) Rc<LeaderState>);
 
 impl MetaStorageHandler {
     fn check_request(&self, header: Option<&RequestHeader>) -> Result<(), Status> {

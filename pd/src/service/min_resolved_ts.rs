@@ -7,8 +7,8 @@
 //! - A store's last report may predate its peer of a region that it has come to lead. Until its next report, the region
 //!   counts with the value reported by the previous leader's store.
 
-use super::Core;
-use crate::directory::Directory;
+use super::LeaderState;
+use crate::region_tree::RegionTree;
 use proto::metapb;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,15 +50,15 @@ impl ResolvedTsTracker {
         }
     }
 
-    /// Detects a leader move to `store`; call it before the directory is updated. Returns `None` if the store's last
+    /// Detects a leader move to `store`; call it before the region tree is updated. Returns `None` if the store's last
     /// report covers the region's whole range.
     pub(super) fn detect_leader_move(
         &self,
-        directory: &Directory,
+        region_tree: &RegionTree,
         region: &metapb::Region,
         store: u64,
     ) -> Option<LeaderMove> {
-        let uncovered = directory.scan(&region.start_key, &region.end_key).filter_map(|before| {
+        let uncovered = region_tree.scan(&region.start_key, &region.end_key).filter_map(|before| {
             match (self.leader_moves.get(&before.meta.id), before.leader) {
                 (Some(leader_move), _) => Some(leader_move.resolved_ts),
                 (None, Some(leader)) if leader.store_id == store => None,
@@ -75,14 +75,14 @@ impl ResolvedTsTracker {
         self.leader_moves.get(&region).copied()
     }
 
-    /// Records a leader move after the directory has accepted the region.
+    /// Records a leader move after the region tree has accepted the region.
     pub(super) fn record_leader_move(&mut self, region: u64, leader_move: Option<LeaderMove>) {
         self.leader_moves.extend(leader_move.map(|leader_move| (region, leader_move)));
     }
 
     /// Returns the minimum. It never decreases, and does not advance while one of `stores` has not reported.
-    fn min(&mut self, directory: &Directory, stores: &BTreeSet<u64>) -> Option<u64> {
-        self.leader_moves.retain(|id, _| directory.by_id(*id).is_some());
+    fn min(&mut self, region_tree: &RegionTree, stores: &BTreeSet<u64>) -> Option<u64> {
+        self.leader_moves.retain(|id, _| region_tree.by_id(*id).is_some());
         let reported = stores.iter().map(|store| self.reports.get(store).copied().unwrap_or(0));
         let min = reported.chain(self.leader_moves.values().map(|leader_move| leader_move.resolved_ts)).min();
         self.min = self.min.max(min.filter(|min| !matches!(*min, 0 | u64::MAX)));
@@ -90,10 +90,10 @@ impl ResolvedTsTracker {
     }
 }
 
-impl Core {
+impl LeaderState {
     /// Returns the cluster's minimum resolved timestamp, or `None` while it is unknown.
     pub(crate) fn min_resolved_ts(&self) -> Option<u64> {
-        self.resolved_ts.borrow_mut().min(&self.directory.borrow(), &self.resolving_stores())
+        self.resolved_ts.borrow_mut().min(&self.region_tree.borrow(), &self.resolving_stores())
     }
 
     /// Returns the latest reports of the stores that count towards the minimum.
@@ -106,13 +106,13 @@ impl Core {
     ///
     /// Scans all regions while any leader is unknown.
     fn resolving_stores(&self) -> BTreeSet<u64> {
-        let directory = self.directory.borrow();
+        let region_tree = self.region_tree.borrow();
         let mut candidates = BTreeSet::new();
-        if directory.regions_with_leader() < directory.len() {
-            let leaderless = directory.iter().filter(|region| region.leader.is_none());
+        if region_tree.regions_with_leader() < region_tree.len() {
+            let leaderless = region_tree.iter().filter(|region| region.leader.is_none());
             candidates.extend(leaderless.flat_map(|region| &region.meta.peers).map(|peer| peer.store_id));
         }
-        let has_leaders = |store: &u64| directory.store_totals(*store).is_some_and(|totals| totals.leaders() > 0);
+        let has_leaders = |store: &u64| region_tree.store_totals(*store).is_some_and(|totals| totals.leaders() > 0);
         let stores = self.peek().stores().into_iter().filter(|store| store.state() != metapb::StoreState::Tombstone);
         stores.map(|store| store.id).filter(|store| has_leaders(store) || candidates.contains(store)).collect()
     }

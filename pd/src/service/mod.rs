@@ -1,7 +1,6 @@
-//! The leader's gRPC services, which share one [`Core`].
+//! The leader's gRPC services, which share one [`LeaderState`].
 
 mod cluster_clock;
-mod core;
 mod etcd;
 mod etcd_lease;
 mod etcd_txn;
@@ -11,6 +10,7 @@ mod header;
 mod heartbeat;
 mod keyspace;
 mod keyspace_bounds;
+mod leader_state;
 mod liveness;
 mod meta_storage;
 mod min_resolved_ts;
@@ -30,8 +30,8 @@ mod store_stats;
 mod tso;
 mod watch;
 
-pub(crate) use self::core::{Core, Identity, MemberContext, check_cluster_id, not_leader};
 pub(crate) use etcd_txn::key_value as etcd_key_value;
+pub(crate) use leader_state::{Identity, LeaderState, MemberContext, check_cluster_id, not_leader};
 pub(crate) use liveness::StoreStatus;
 pub(crate) use meta_storage::key_value as meta_key_value;
 pub(crate) use scheduling::AddOperatorError;
@@ -47,14 +47,16 @@ use proto::{etcdserverpb, keyspacepb, meta_storagepb, pdpb};
 use std::rc::Rc;
 
 /// Creates the leader's services.
-pub(crate) fn services(core: &Rc<Core>) -> Vec<Rc<dyn Service>> {
-    let pd = PdService::new(Rc::new(pd::PdHandler(Rc::clone(core))));
-    let etcd = Rc::new(etcd::EtcdHandler(Rc::clone(core)));
+pub(crate) fn services(leader_state: &Rc<LeaderState>) -> Vec<Rc<dyn Service>> {
+    let pd = PdService::new(Rc::new(pd::PdHandler(Rc::clone(leader_state))));
+    let etcd = Rc::new(etcd::EtcdHandler(Rc::clone(leader_state)));
     vec![
-        Rc::new(pd_extensions::ExtendedPdService { inner: pd, core: Rc::clone(core) }),
-        Rc::new(ResourceManagerService::new(Rc::new(resource_manager::ResourceManagerHandler(Rc::clone(core))))),
-        Rc::new(KeyspaceService::new(Rc::new(keyspace::KeyspaceHandler(Rc::clone(core))))),
-        Rc::new(MetaStorageService::new(Rc::new(meta_storage::MetaStorageHandler(Rc::clone(core))))),
+        Rc::new(pd_extensions::ExtendedPdService { inner: pd, leader_state: Rc::clone(leader_state) }),
+        Rc::new(ResourceManagerService::new(Rc::new(resource_manager::ResourceManagerHandler(Rc::clone(
+            leader_state,
+        ))))),
+        Rc::new(KeyspaceService::new(Rc::new(keyspace::KeyspaceHandler(Rc::clone(leader_state))))),
+        Rc::new(MetaStorageService::new(Rc::new(meta_storage::MetaStorageHandler(Rc::clone(leader_state))))),
         Rc::new(KvService::new(Rc::clone(&etcd))),
         Rc::new(LeaseService::new(etcd)),
     ]

@@ -4,15 +4,15 @@
 //! SyncRegions, SyncMaxTS and GetDCLocationInfo are not served because only stock PD members call them on each other.
 //! WatchGCSafePointV2 is not served by stock PD either.
 
-use super::Core;
+use super::LeaderState;
 use crate::state::{STORE_START, StoreStart};
 use proto::pdpb::*;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use std::rc::Rc;
 
-pub(super) struct PdHandler(pub(super) Rc<Core>);
+pub(super) struct PdHandler(pub(super) Rc<LeaderState>);
 
-/// Defines methods that check the request header and then call the [`Core`] method of the same name.
+/// Defines methods that check the request header and then call the [`LeaderState`] method of the same name.
 macro_rules! methods {
     ($($method:ident: $request:ident => $response:ident;)*) => {
         $(

@@ -3,9 +3,9 @@
 //!
 //! The messages are defined by hand because the generated protocol is that of release 8.5.
 
-use super::Core;
+use super::LeaderState;
 use super::gc_state::GC_METHODS;
-use crate::directory::Region;
+use crate::region_tree::Region;
 use bytes::Bytes;
 use proto::pdpb::PeerStats;
 use proto::rpc::{CallContext, Inbound, LocalFuture, Outbound, RawInbound, RawOutbound, Service, Shape, Status};
@@ -82,7 +82,7 @@ const ALLOC_COUNT_MAX: u32 = 1 << 20;
 /// `pdpb.PD` with the additional methods.
 pub(super) struct ExtendedPdService<S> {
     pub(super) inner: S,
-    pub(super) core: Rc<Core>,
+    pub(super) leader_state: Rc<LeaderState>,
 }
 
 impl<S: Service> Service for ExtendedPdService<S> {
@@ -96,14 +96,14 @@ impl<S: Service> Service for ExtendedPdService<S> {
     }
 
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
-        let core = Rc::clone(&self.core);
+        let leader_state = Rc::clone(&self.leader_state);
         if let Some((method, _)) = GC_METHODS.iter().find(|(name, _)| *name == method) {
-            return Box::pin(async move { core.handle_gc_method(method, request).await });
+            return Box::pin(async move { leader_state.handle_gc_method(method, request).await });
         }
         if method != "AllocID" {
             return self.inner.unary(method, cx, request);
         }
-        Box::pin(async move { Ok(rpc::encode(&core.alloc_ids(rpc::decode(request)?).await?)) })
+        Box::pin(async move { Ok(rpc::encode(&leader_state.alloc_ids(rpc::decode(request)?).await?)) })
     }
 
     fn stream(
@@ -116,15 +116,15 @@ impl<S: Service> Service for ExtendedPdService<S> {
         if method != "QueryRegion" {
             return self.inner.stream(method, cx, inbound, outbound);
         }
-        let core = Rc::clone(&self.core);
+        let leader_state = Rc::clone(&self.leader_state);
         Box::pin(async move {
-            core.check_serving()?;
-            core.serve_queries(Inbound::new(inbound), Outbound::new(outbound)).await
+            leader_state.check_serving()?;
+            leader_state.serve_queries(Inbound::new(inbound), Outbound::new(outbound)).await
         })
     }
 }
 
-impl Core {
+impl LeaderState {
     async fn alloc_ids(&self, request: AllocIdRequest) -> Result<AllocIdResponse, Status> {
         self.check_request(request.header.as_ref())?;
         if request.count > ALLOC_COUNT_MAX {
@@ -154,7 +154,7 @@ impl Core {
     }
 
     fn query(&self, request: &QueryRegionRequest) -> QueryRegionResponse {
-        let directory = self.directory.borrow();
+        let region_tree = self.region_tree.borrow();
         let mut response = QueryRegionResponse { header: self.header(), ..QueryRegionResponse::default() };
         let mut add = |region: Option<&Rc<Region>>| {
             let Some(region) = region else { return 0 };
@@ -168,9 +168,9 @@ impl Core {
             });
             id
         };
-        let key_id_map = request.keys.iter().map(|key| add(directory.by_key(key))).collect();
-        let prev_key_id_map = request.prev_keys.iter().map(|key| add(directory.before_key(key))).collect();
-        request.ids.iter().for_each(|id| _ = add(directory.by_id(*id)));
+        let key_id_map = request.keys.iter().map(|key| add(region_tree.by_key(key))).collect();
+        let prev_key_id_map = request.prev_keys.iter().map(|key| add(region_tree.before_key(key))).collect();
+        request.ids.iter().for_each(|id| _ = add(region_tree.by_id(*id)));
         QueryRegionResponse { key_id_map, prev_key_id_map, ..response }
     }
 }

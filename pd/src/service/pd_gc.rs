@@ -1,11 +1,11 @@
 //! The GC safe point methods of release 8.5.
 
-use super::Core;
+use super::LeaderState;
 use crate::state::{GcError, GcScope, ServiceSafePoint, State};
 use proto::pdpb::*;
 use proto::rpc::Status;
 
-impl Core {
+impl LeaderState {
     pub(super) async fn get_gc_safe_point(&self, _: GetGcSafePointRequest) -> Result<GetGcSafePointResponse, Status> {
         let safe_point = self.read(|state| state.gc_safe_point(GcScope::CLUSTER)).await?;
         Ok(GetGcSafePointResponse { header: self.header(), safe_point })

@@ -1,7 +1,7 @@
 //! Region lookups, split id allocation and split reports.
 
-use super::Core;
-use crate::directory::{RangesError, Region, ScanRange};
+use super::LeaderState;
+use crate::region_tree::{RangesError, Region, ScanRange};
 use proto::metapb;
 use proto::pdpb::*;
 use proto::rpc::Status;
@@ -27,30 +27,30 @@ enum SplitError {
     StaleEpoch { request: metapb::RegionEpoch, version: u64, conf_ver: u64 },
 }
 
-impl Core {
+impl LeaderState {
     pub(super) async fn get_region(&self, request: GetRegionRequest) -> Result<GetRegionResponse, Status> {
         self.wait_until_covered(&request.region_key).await;
-        let region = self.lookup_with_leader(|directory| directory.by_key(&request.region_key).cloned()).await;
+        let region = self.lookup_with_leader(|region_tree| region_tree.by_key(&request.region_key).cloned()).await;
         self.region_response(region, request.need_buckets)
     }
 
     pub(super) async fn get_prev_region(&self, request: GetRegionRequest) -> Result<GetRegionResponse, Status> {
         self.wait_until_covered(&request.region_key).await;
-        let region = self.lookup_with_leader(|directory| directory.before_key(&request.region_key).cloned()).await;
+        let region = self.lookup_with_leader(|region_tree| region_tree.before_key(&request.region_key).cloned()).await;
         self.region_response(region, request.need_buckets)
     }
 
     pub(super) async fn get_region_by_id(&self, request: GetRegionByIdRequest) -> Result<GetRegionResponse, Status> {
-        let region = self.lookup_with_leader(|directory| directory.by_id(request.region_id).cloned()).await;
+        let region = self.lookup_with_leader(|region_tree| region_tree.by_id(request.region_id).cloned()).await;
         self.region_response(region, request.need_buckets)
     }
 
     /// Waits until a region covers `key`, unless no report that could fill the hole is expected.
     async fn wait_until_covered(&self, key: &[u8]) {
         let started = executor::now();
-        while self.directory.borrow().by_key(key).is_none() && self.pending_lookups.wait_for_hole_report(started).await
-        {
-        }
+        while self.region_tree.borrow().by_key(key).is_none()
+            && self.pending_lookups.wait_for_hole_report(started).await
+        {}
     }
 
     fn region_response(&self, region: Option<Rc<Region>>, need_buckets: bool) -> Result<GetRegionResponse, Status> {
@@ -69,7 +69,7 @@ impl Core {
 
     /// Returns a region's buckets if they are requested and known.
     pub(super) fn buckets_of(&self, region: &Region, wanted: bool) -> Option<metapb::Buckets> {
-        self.directory.borrow().buckets(region.meta.id).filter(|_| wanted).map(|buckets| (**buckets).clone())
+        self.region_tree.borrow().buckets(region.meta.id).filter(|_| wanted).map(|buckets| (**buckets).clone())
     }
 
     pub(super) async fn scan_regions(&self, request: ScanRegionsRequest) -> Result<ScanRegionsResponse, Status> {
@@ -77,8 +77,8 @@ impl Core {
         self.wait_until_covered(&request.start_key).await;
         self.check_serving()?;
         let mut response = ScanRegionsResponse { header: self.header(), ..ScanRegionsResponse::default() };
-        let directory = self.directory.borrow();
-        for region in directory.scan(&request.start_key, &request.end_key).take(limit) {
+        let region_tree = self.region_tree.borrow();
+        for region in region_tree.scan(&request.start_key, &request.end_key).take(limit) {
             response.region_metas.push(region.meta.clone());
             response.leaders.push(region.leader.unwrap_or_default());
             response.regions.push(region.to_list_entry(None));
@@ -95,7 +95,7 @@ impl Core {
         let limit = usize::try_from(request.limit).unwrap_or(0);
         let started = executor::now();
         let found = loop {
-            let found = self.directory.borrow().scan_ranges(&ranges, limit, request.contain_all_key_range);
+            let found = self.region_tree.borrow().scan_ranges(&ranges, limit, request.contain_all_key_range);
             if found != Err(RangesError::Hole) || !self.pending_lookups.wait_for_hole_report(started).await {
                 break found;
             }
@@ -166,8 +166,8 @@ impl Core {
         if count > SPLIT_COUNT_MAX {
             return Err(SplitError::TooMany(count));
         }
-        let directory = self.directory.borrow();
-        let known = directory.by_key(&region.start_key).ok_or(SplitError::RegionNotFound(region.id))?;
+        let region_tree = self.region_tree.borrow();
+        let known = region_tree.by_key(&region.start_key).ok_or(SplitError::RegionNotFound(region.id))?;
         let epoch = region.region_epoch.unwrap_or_default();
         let (version, conf_ver) = (known.version(), known.conf_ver());
         if epoch.version < version || epoch.conf_ver < conf_ver {
@@ -192,14 +192,14 @@ impl Core {
         Ok(ReportBatchSplitResponse { header })
     }
 
-    /// Adds the regions of a split to the directory atomically. With separate heartbeats, clients would find no region
-    /// for some keys in between. The children's leaders are assumed to be on the store of the parent's leader. A region
-    /// older than the directory's is skipped; its next heartbeat updates it.
+    /// Adds the regions of a split to the region tree atomically. With separate heartbeats, clients would find no
+    /// region for some keys in between. The children's leaders are assumed to be on the store of the parent's leader. A
+    /// region older than the region tree's is skipped; its next heartbeat updates it.
     async fn apply_split_regions(&self, regions: &[metapb::Region]) -> Result<(), Status> {
         self.proposals.admit().await?;
         let now_s = executor::unix_time().seconds();
-        let mut directory = self.directory.borrow_mut();
-        let parent = regions.iter().find_map(|region| directory.by_id(region.id));
+        let mut region_tree = self.region_tree.borrow_mut();
+        let parent = regions.iter().find_map(|region| region_tree.by_id(region.id));
         let store = parent.and_then(|parent| parent.leader.as_ref().map(|leader| leader.store_id));
         let leader_move = parent.and_then(|parent| self.resolved_ts.borrow().leader_move(parent.meta.id));
         let mut overlapped = Vec::new();
@@ -207,7 +207,7 @@ impl Core {
         for region in regions {
             let leader = region.peers.iter().find(|peer| Some(peer.store_id) == store).cloned();
             let report = RegionHeartbeatRequest { region: Some(region.clone()), leader, ..Default::default() };
-            if let Ok(accepted) = directory.heartbeat(&report, now_s)
+            if let Ok(accepted) = region_tree.heartbeat(&report, now_s)
                 && accepted.changed
             {
                 accepted.overlapped.iter().for_each(|id| state.drop_region(*id));
@@ -216,7 +216,7 @@ impl Core {
                 overlapped.extend(accepted.overlapped);
             }
         }
-        drop((state, directory));
+        drop((state, region_tree));
         self.pending_lookups.reported(false);
         self.regions_removed(&overlapped);
         self.regions_split(regions.iter().map(|region| region.id));

@@ -1,6 +1,6 @@
 //! Cluster bootstrap, id allocation, store registration and store heartbeats.
 
-use super::{Core, tso};
+use super::{LeaderState, tso};
 use crate::metrics::add;
 use crate::state::{ClusterError, StoreStart};
 use proto::metapb::{self, StoreState};
@@ -8,7 +8,7 @@ use proto::pdpb::*;
 use proto::rpc::Status;
 use std::rc::Rc;
 
-impl Core {
+impl LeaderState {
     pub(super) async fn bootstrap(&self, request: BootstrapRequest) -> Result<BootstrapResponse, Status> {
         let (max_replicas, now) = (self.config.max_replicas, executor::unix_time());
         let outcome = self
@@ -17,7 +17,7 @@ impl Core {
         if outcome.is_ok()
             && let Some(region) = &request.region
         {
-            let accepted = self.directory.borrow_mut().report(region);
+            let accepted = self.region_tree.borrow_mut().report(region);
             accepted.map_err(|refused| Status::unknown(refused.to_string()))?;
             tracing::info!(region = region.id, "the cluster is bootstrapped");
         }
@@ -115,7 +115,7 @@ impl Core {
         };
         let store = stats.store_id;
         let is_offline = self.peek().store(store).is_some_and(|store| store.state() == StoreState::Offline);
-        if is_offline && stats.region_count == 0 && !self.directory.borrow().has_peer_on(store) {
+        if is_offline && stats.region_count == 0 && !self.region_tree.borrow().has_peer_on(store) {
             self.write(|state| state.tombstone_store(store)).await?;
         }
         // Record the heartbeat before waiting for the journal: a slow PD disk must not count as store silence.

@@ -4,13 +4,13 @@
 //!
 //! The remaining peers elect a leader within a second. A client that is given the dead leader retries with growing
 //! backoff and learns of the new one up to half a second late. The lookup waits for the new leader's heartbeat instead,
-//! for about one election at most. After that it returns the directory's current entry.
+//! for about one election at most. After that it returns the region tree's current entry.
 //!
 //! After a split, a child whose leader has moved may send a heartbeat before the split is reported, which leaves the
 //! other children's keys uncovered. Some clients give up if a key has no region, so these lookups wait too.
 
-use super::Core;
-use crate::directory::{Directory, Region};
+use super::LeaderState;
+use crate::region_tree::{Region, RegionTree};
 use base::Instant;
 use executor::Notify;
 use proto::metapb;
@@ -27,7 +27,8 @@ const LOOKUP_WAIT: Duration = Duration::from_millis(1500);
 pub(crate) struct PendingLookups {
     /// The start of the term, when no region leader is known.
     term_start: Instant,
-    broken_at: RefCell<BTreeMap<u64, Instant>>,
+    /// When each store's heartbeat stream broke. A new stream removes the entry.
+    stream_broken_at: RefCell<BTreeMap<u64, Instant>>,
     /// When a heartbeat last left keys without a region.
     hole_at: Cell<Option<Instant>>,
     region_reported: Notify,
@@ -37,18 +38,18 @@ impl PendingLookups {
     pub(super) fn new() -> PendingLookups {
         PendingLookups {
             term_start: executor::now(),
-            broken_at: RefCell::default(),
+            stream_broken_at: RefCell::default(),
             hole_at: Cell::default(),
             region_reported: Notify::new(),
         }
     }
 
     pub(super) fn stream_broken(&self, store: u64) {
-        self.broken_at.borrow_mut().insert(store, executor::now());
+        self.stream_broken_at.borrow_mut().insert(store, executor::now());
     }
 
     pub(super) fn stream_restored(&self, store: u64) {
-        self.broken_at.borrow_mut().remove(&store);
+        self.stream_broken_at.borrow_mut().remove(&store);
     }
 
     /// Wakes the waiting lookups after a region was reported.
@@ -78,25 +79,25 @@ impl PendingLookups {
             let remaining = LOOKUP_WAIT.saturating_sub(executor::now().since(self.term_start));
             return Some(remaining).filter(|remaining| !remaining.is_zero());
         };
-        let mut broken_at = self.broken_at.borrow_mut();
+        let mut stream_broken_at = self.stream_broken_at.borrow_mut();
         let store = leader.store_id;
-        let elapsed = executor::now().since(*broken_at.get(&store)?);
+        let elapsed = executor::now().since(*stream_broken_at.get(&store)?);
         if elapsed >= LOOKUP_WAIT {
-            broken_at.remove(&store);
+            stream_broken_at.remove(&store);
             return None;
         }
         Some(LOOKUP_WAIT - elapsed)
     }
 }
 
-impl Core {
+impl LeaderState {
     /// Looks up a region. Waits for a heartbeat if the stream of its leader's store has just broken or the term is new.
     pub(super) async fn lookup_with_leader(
         &self,
-        find: impl Fn(&Directory) -> Option<Rc<Region>>,
+        find: impl Fn(&RegionTree) -> Option<Rc<Region>>,
     ) -> Option<Rc<Region>> {
         loop {
-            let region = find(&self.directory.borrow());
+            let region = find(&self.region_tree.borrow());
             let Some(found) = &region else { return region };
             let Some(remaining) = self.pending_lookups.remaining_wait(found.leader.as_ref()) else { return region };
             // Check again, even after a timeout.

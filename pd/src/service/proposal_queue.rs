@@ -34,9 +34,11 @@ pub(crate) struct ProposalQueue {
     state: Rc<RefCell<State>>,
     queue: RefCell<VecDeque<QueuedChanges>>,
     bytes: Cell<usize>,
-    /// The sequence numbers of the last queued, proposed and committed changes.
+    /// The sequence number of the last queued changes.
     queued: Cell<u64>,
+    /// The sequence number of the last proposed changes.
     proposed: Cell<u64>,
+    /// The sequence number of the last committed changes.
     committed: Cell<u64>,
     /// The last committed revision, up to which watchers may see events.
     revision: Cell<i64>,

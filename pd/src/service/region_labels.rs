@@ -1,6 +1,6 @@
 //! Stores region label rules, passes them to the scheduler, and removes expired labels.
 
-use super::Core;
+use super::LeaderState;
 use crate::kv::Op;
 use crate::schedule::{LabelRule, RegionLabels};
 use crate::state::State;
@@ -20,7 +20,7 @@ pub(super) fn load(state: &State) -> Vec<LabelRule> {
     state.space().prefix(&prefix).filter_map(decode).collect()
 }
 
-impl Core {
+impl LeaderState {
     /// Reads the rules that have not expired.
     pub(crate) async fn read_labels<T>(&self, read: impl FnOnce(&RegionLabels) -> T) -> Result<T, Status> {
         self.expire_labels().await?;

@@ -1,6 +1,6 @@
 //! The `resource_manager.ResourceManager` service: resource groups and their tokens.
 
-use super::Core;
+use super::LeaderState;
 use crate::resource::{Bucket, add_consumption};
 use crate::state::{ResourceGroupError, State, token_bucket};
 use prost::Message as _;
@@ -46,7 +46,7 @@ impl From<ResourceGroupError> for Status {
     }
 }
 
-impl Core {
+impl LeaderState {
     /// Saves the consumption of all groups periodically, until the term ends.
     pub(crate) async fn save_consumption(self: Rc<Self>) {
         loop {
@@ -65,7 +65,7 @@ impl Core {
     }
 }
 
-pub(super) struct ResourceManagerHandler(pub(super) Rc<Core>);
+pub(super) struct ResourceManagerHandler(pub(super) Rc<LeaderState>);
 
 impl ResourceManagerHandler {
     /// Adds the current tokens to a group's settings, and its consumption if `with_stats` is set.

@@ -1,6 +1,6 @@
 //! ScatterRegion and GetOperator.
 
-use super::Core;
+use super::LeaderState;
 use crate::schedule::AdmitError;
 use proto::pdpb::*;
 use proto::rpc::Status;
@@ -17,32 +17,33 @@ const ROUND_WAIT: Duration = Duration::from_millis(100);
 const YIELD_EVERY: usize = 32;
 
 /// The result of scattering.
-pub(crate) struct Scattered {
+pub(crate) struct ScatterResult {
     /// The percentage of regions that have an operator or need none.
     pub(crate) percentage: u64,
     /// The ids of the other regions.
     pub(crate) failed: Vec<u64>,
 }
 
-impl Core {
+impl LeaderState {
     pub(super) async fn scatter_region(&self, request: ScatterRegionRequest) -> Result<ScatterRegionResponse, Status> {
         let mut ids = request.regions_id;
         if ids.is_empty() {
             #[allow(deprecated, reason = "old clients scatter one region by this field")]
             let single = request.region.map_or(request.region_id, |region| region.id);
-            if self.directory.borrow().by_id(single).is_none() {
+            if self.region_tree.borrow().by_id(single).is_none() {
                 let header = self.error(ErrorType::RegionNotFound, format!("region {single} not found"));
                 return Ok(ScatterRegionResponse { header, ..ScatterRegionResponse::default() });
             }
             ids.push(single);
         }
-        let Scattered { percentage, failed } = self.scatter_regions(&ids, &request.group, request.retry_limit).await?;
+        let ScatterResult { percentage, failed } =
+            self.scatter_regions(&ids, &request.group, request.retry_limit).await?;
         let (header, finished_percentage) = (self.header(), percentage);
         Ok(ScatterRegionResponse { header, finished_percentage, failed_regions_id: failed })
     }
 
     /// Scatters the regions of a group, retrying those that have another operator.
-    pub(crate) async fn scatter_regions(&self, ids: &[u64], group: &str, rounds: u64) -> Result<Scattered, Status> {
+    pub(crate) async fn scatter_regions(&self, ids: &[u64], group: &str, rounds: u64) -> Result<ScatterResult, Status> {
         if ids.len() > REGIONS_MAX {
             return Err(Status::resource_exhausted(format!("cannot scatter more than {REGIONS_MAX} regions at once")));
         }
@@ -57,7 +58,7 @@ impl Core {
             for (at, id) in remaining.into_iter().enumerate() {
                 match self.scatter_one(id, group).await {
                     Ok(()) => {}
-                    Err(AdmitError::NoRegion(_)) if self.directory.borrow().by_id(id).is_none() => failed.push(id),
+                    Err(AdmitError::NoRegion(_)) if self.region_tree.borrow().by_id(id).is_none() => failed.push(id),
                     Err(_) => busy.push(id),
                 }
                 if at % YIELD_EVERY == YIELD_EVERY - 1 {
@@ -71,7 +72,7 @@ impl Core {
         }
         failed.extend(remaining);
         let done = ids.len() - failed.len();
-        Ok(Scattered { percentage: (done * 100).checked_div(ids.len()).unwrap_or(100) as u64, failed })
+        Ok(ScatterResult { percentage: (done * 100).checked_div(ids.len()).unwrap_or(100) as u64, failed })
     }
 
     pub(super) async fn get_operator(&self, request: GetOperatorRequest) -> Result<GetOperatorResponse, Status> {

@@ -1,6 +1,6 @@
 //! Drives the scheduler: runs its ticks, supplies peer ids, sends operator steps and persists its settings.
 
-use super::Core;
+use super::LeaderState;
 use crate::config::PdConfig;
 use crate::schedule::{
     AdmitError, DISCONNECTED_AFTER, LabelRule, Plan, Request, RequestError, ScheduleCommand, ScheduleConfig, Scheduler,
@@ -60,7 +60,7 @@ pub(crate) enum AddOperatorError {
     NoStream { region: u64, store: u64 },
 }
 
-impl Core {
+impl LeaderState {
     /// Runs the scheduler until the term ends.
     pub(crate) async fn schedule(self: Rc<Self>) {
         let mut wait = BOOTSTRAP_POLL_INTERVAL.min(self.scheduling.defaults.patrol_region_interval);
@@ -79,8 +79,8 @@ impl Core {
             self.refresh_stores();
             let now = executor::now();
             let ticked = executor::with_rng(|prng| {
-                let directory = self.directory.borrow();
-                self.scheduler_mut().tick(now, &directory, prng)
+                let region_tree = self.region_tree.borrow();
+                self.scheduler_mut().tick(now, &region_tree, prng)
             });
             wait = ticked.wait;
             self.push_all(ticked.commands).await;
@@ -173,8 +173,8 @@ impl Core {
 
     /// Returns the operator step to send in response to a region's heartbeat.
     pub(super) fn step_for(&self, region: u64) -> Option<RegionHeartbeatResponse> {
-        let directory = self.directory.borrow();
-        let step = self.scheduler_mut().heartbeat(executor::now(), &directory, region)?;
+        let region_tree = self.region_tree.borrow();
+        let step = self.scheduler_mut().heartbeat(executor::now(), &region_tree, region)?;
         Some(RegionHeartbeatResponse { header: self.header(), ..step.message })
     }
 
@@ -224,10 +224,10 @@ impl Core {
     async fn tombstone_silent_stores(&self) -> Result<(), Status> {
         let now = executor::now();
         let empty: Vec<u64> = {
-            let (scheduler, directory) = (self.scheduler(), self.directory.borrow());
+            let (scheduler, region_tree) = (self.scheduler(), self.region_tree.borrow());
             let offline = scheduler.stores().values().filter(|store| store.state == StoreState::Offline);
             let silent = offline.filter(|store| now.since(store.last_heartbeat) >= TOMBSTONE_AFTER_SILENCE);
-            silent.map(|store| store.id).filter(|id| !directory.has_peer_on(*id)).collect()
+            silent.map(|store| store.id).filter(|id| !region_tree.has_peer_on(*id)).collect()
         };
         for store in empty {
             tracing::info!(store, "marking a silent Offline store without peers as Tombstone");
@@ -243,7 +243,7 @@ impl Core {
     /// unreachable; other operators wait for the next heartbeat.
     pub(crate) async fn add_operator(&self, region: u64, request: &Request) -> Result<(), AddOperatorError> {
         self.refresh_stores();
-        let plan = self.scheduler().request(executor::now(), &self.directory.borrow(), region, request)?;
+        let plan = self.scheduler().request(executor::now(), &self.region_tree.borrow(), region, request)?;
         let Some(step) = self.start_operator(plan).await? else { return Ok(()) };
         if !self.push(&step).await && matches!(request, Request::Split(..)) {
             self.scheduler_mut().controller_mut().cancel(region, executor::now());
@@ -254,7 +254,7 @@ impl Core {
 
     /// Starts an operator, allocating ids for its new peers if necessary.
     async fn start_operator(&self, plan: Plan) -> Result<Option<ScheduleCommand>, AdmitError> {
-        let start = |plan| self.scheduler_mut().start(executor::now(), &self.directory.borrow(), plan);
+        let start = |plan| self.scheduler_mut().start(executor::now(), &self.region_tree.borrow(), plan);
         match start(plan.clone()) {
             Err(AdmitError::NoIds) => {
                 let _ = self.fetch_ids().await;
@@ -266,7 +266,7 @@ impl Core {
 
     /// Scatters one region of a group, allocating ids if necessary.
     pub(crate) async fn scatter_one(&self, region: u64, group: &str) -> Result<(), AdmitError> {
-        let scatter = || self.scheduler_mut().scatter(executor::now(), &self.directory.borrow(), region, group);
+        let scatter = || self.scheduler_mut().scatter(executor::now(), &self.region_tree.borrow(), region, group);
         let mut outcome = scatter();
         if outcome == Err(AdmitError::NoIds) {
             let _ = self.fetch_ids().await;

@@ -1,6 +1,6 @@
 //! Splits regions at keys given by a client. PD sends the split to each region's leader on its heartbeat stream.
 
-use super::Core;
+use super::LeaderState;
 use crate::schedule::Request;
 use bytes::Bytes;
 use proto::pdpb::*;
@@ -15,7 +15,7 @@ const ROUNDS_MAX: u64 = 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLLS_PER_ROUND: usize = 20;
 
-impl Core {
+impl LeaderState {
     pub(super) async fn split_regions(&self, request: SplitRegionsRequest) -> Result<SplitRegionsResponse, Status> {
         let (finished_percentage, regions_id) = self.split_at(&request.split_keys, request.retry_limit).await;
         // An API V2 node is starting, and waits for the bounds of all keyspaces.
@@ -55,8 +55,8 @@ impl Core {
                 executor::sleep(POLL_INTERVAL).await;
             }
         }
-        let directory = self.directory.borrow();
-        let starting_at = |key: &Bytes| directory.by_key(key).filter(|region| region.meta.start_key == *key);
+        let region_tree = self.region_tree.borrow();
+        let starting_at = |key: &Bytes| region_tree.by_key(key).filter(|region| region.meta.start_key == *key);
         let done: Vec<u64> = keys.iter().filter_map(starting_at).map(|region| region.meta.id).collect();
         let percentage = if keys.is_empty() { 100 } else { done.len() * 100 / keys.len() };
         (percentage as u64, done)
@@ -64,10 +64,10 @@ impl Core {
 
     /// Returns the keys that do not start a region, grouped by the region that contains them.
     fn not_yet_split(&self, keys: &[Bytes]) -> BTreeMap<u64, Vec<Bytes>> {
-        let directory = self.directory.borrow();
+        let region_tree = self.region_tree.borrow();
         let mut missing: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
         for key in keys {
-            if let Some(region) = directory.by_key(key).filter(|region| region.meta.start_key != *key) {
+            if let Some(region) = region_tree.by_key(key).filter(|region| region.meta.start_key != *key) {
                 missing.entry(region.meta.id).or_default().push(key.clone());
             }
         }

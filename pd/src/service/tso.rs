@@ -2,7 +2,7 @@
 //!
 //! There is no background timer. A request ticks the oracle if its last tick is at least 50 ms old.
 
-use super::Core;
+use super::LeaderState;
 use crate::metrics::add;
 use crate::signal::Signal;
 use crate::tso::{AllocError, LOGICAL_BITS, Oracle, Timestamp};
@@ -38,23 +38,23 @@ pub(crate) enum RaiseError {
 /// The oracle with its tick and save state.
 pub(crate) struct TsoAllocator {
     oracle: RefCell<Oracle>,
-    ticked: Cell<Option<Instant>>,
-    saving: Cell<bool>,
-    saved: Signal,
+    last_tick: Cell<Option<Instant>>,
+    is_saving: Cell<bool>,
+    save_finished: Signal,
 }
 
 impl TsoAllocator {
     pub(super) fn resume(bound: u64) -> TsoAllocator {
         TsoAllocator {
             oracle: RefCell::new(Oracle::resume(bound)),
-            ticked: Cell::new(None),
-            saving: Cell::new(false),
-            saved: Signal::default(),
+            last_tick: Cell::new(None),
+            is_saving: Cell::new(false),
+            save_finished: Signal::default(),
         }
     }
 }
 
-impl Core {
+impl LeaderState {
     /// Allocates `count` consecutive timestamps and returns the largest.
     ///
     /// # Errors
@@ -103,29 +103,29 @@ impl Core {
 
     fn tick_if_due(self: &Rc<Self>) {
         let now = executor::now();
-        if self.tso.ticked.get().is_none_or(|ticked| now.since(ticked) >= TICK) {
+        if self.tso.last_tick.get().is_none_or(|last_tick| now.since(last_tick) >= TICK) {
             self.tick();
         }
     }
 
     fn tick(self: &Rc<Self>) {
-        self.tso.ticked.set(Some(executor::now()));
+        self.tso.last_tick.set(Some(executor::now()));
         self.tso.oracle.borrow_mut().tick(self.now().millis());
         let wanted = self.tso.oracle.borrow().wanted_bound();
         if let Some(bound) = wanted
-            && !self.tso.saving.replace(true)
+            && !self.tso.is_saving.replace(true)
         {
-            let core = Rc::clone(self);
-            drop(executor::spawn_local(Class::Foreground, async move { core.save_bound(bound).await }));
+            let leader_state = Rc::clone(self);
+            drop(executor::spawn_local(Class::Foreground, async move { leader_state.save_bound(bound).await }));
         }
     }
 
     /// Persists a bound, together with the minimum resolved timestamp, and reports it to the oracle.
     async fn save_bound(self: Rc<Self>, bound: u64) {
         if self.config.faults.bound_not_persisted {
-            self.tso.oracle.borrow_mut().saved(bound);
-            self.tso.saving.set(false);
-            self.tso.saved.raise();
+            self.tso.oracle.borrow_mut().on_bound_saved(bound);
+            self.tso.is_saving.set(false);
+            self.tso.save_finished.raise();
             return;
         }
         let min_resolved_ts = self.min_resolved_ts();
@@ -144,16 +144,16 @@ impl Core {
                 let mut oracle = self.tso.oracle.borrow_mut();
                 let took = executor::now().since(started);
                 oracle.record_save_duration(u64::try_from(took.as_millis()).unwrap_or(u64::MAX));
-                oracle.saved(bound);
+                oracle.on_bound_saved(bound);
             }
             Err(status) => tracing::warn!(%status, bound, "failed to persist the TSO upper bound"),
         }
-        self.tso.saving.set(false);
-        self.tso.saved.raise();
+        self.tso.is_saving.set(false);
+        self.tso.save_finished.raise();
     }
 
     async fn wait_for_bound(&self) -> Result<(), Status> {
-        let saved = self.tso.saved.wait(|| (!self.tso.saving.get()).then_some(()));
+        let saved = self.tso.save_finished.wait(|| (!self.tso.is_saving.get()).then_some(()));
         let timely = executor::timeout(SAVE_TIMEOUT, saved).await;
         self.check_serving()?;
         if timely.is_err() {

@@ -1,6 +1,6 @@
 //! Helpers for all watch methods: selecting the events of a range.
 
-use super::Core;
+use super::LeaderState;
 use crate::kv::{Event, in_range};
 use bytes::Bytes;
 use prost::Message;
@@ -11,7 +11,7 @@ use std::rc::Rc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Compacted(pub(super) i64);
 
-impl Core {
+impl LeaderState {
     /// Returns the events in `[key, end)`, by etcd's range rules, after revision `seen` and up to `until`.
     pub(super) fn events_of(&self, key: &[u8], end: &[u8], seen: i64, until: i64) -> Result<Vec<Rc<Event>>, Compacted> {
         let state = self.peek();

@@ -121,6 +121,7 @@ pub enum GcError {
 #[derive(Serialize, Deserialize)]
 struct StoredBarrier {
     service_id: String,
+    /// The expiry in Unix seconds.
     expired_at: i64,
     safe_point: u64,
     #[serde(default = "null_keyspace")]

@@ -68,8 +68,9 @@ struct Inner {
     incarnation: Cell<u64>,
     /// The offset of the next record.
     end: Cell<u64>,
-    /// Sequence and CRC of the newest record.
+    /// The sequence number of the newest record.
     sequence: Cell<u64>,
+    /// The CRC of the newest record.
     crc: Cell<u32>,
     /// The newest record is a seal, or the file's first.
     sealed: Cell<bool>,
@@ -249,7 +250,7 @@ fn number_of(name: &str) -> Option<u64> {
     name.strip_prefix(PREFIX)?.parse().ok()
 }
 
-struct Scanned {
+struct FileScan {
     records: Vec<Bytes>,
     /// Sequence of the newest record.
     sequence: u64,
@@ -259,8 +260,8 @@ struct Scanned {
 }
 
 /// Reads a file's records that come after `sequence`.
-fn scan(path: &Path, number: u64, bytes: &[u8], sequence: u64) -> Result<Scanned, JournalError> {
-    let mut scanned = Scanned { records: Vec::new(), sequence, torn: None, is_first_version: false };
+fn scan(path: &Path, number: u64, bytes: &[u8], sequence: u64) -> Result<FileScan, JournalError> {
+    let mut scanned = FileScan { records: Vec::new(), sequence, torn: None, is_first_version: false };
     let corrupt =
         |offset: usize, reason| JournalError::Corrupt { path: path.to_owned(), offset: offset as u64, reason };
     let (mut at, mut previous, mut incarnation) = (0, 0, None);
@@ -326,7 +327,7 @@ mod tests {
         bytes
     }
 
-    fn read(bytes: &[u8]) -> Result<Scanned, JournalError> {
+    fn read(bytes: &[u8]) -> Result<FileScan, JournalError> {
         scan(Path::new("journal"), 7, bytes, 10)
     }
 

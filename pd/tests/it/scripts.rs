@@ -1,10 +1,10 @@
-//! Runs `scripts/*.txt` against the state machine and the directory. Each command prints one line. `-` is the empty
+//! Runs `scripts/*.txt` against the state machine and the region tree. Each command prints one line. `-` is the empty
 //! key.
 
 use base::{ClusterId, UnixTime};
 use bytes::Bytes;
-use pd::directory::{Directory, ScanRange};
 use pd::kv::{Op, RangeQuery};
+use pd::region_tree::{RegionTree, ScanRange};
 use pd::state::{Barrier, GcScope, State};
 use proto::keyspacepb::KeyspaceState;
 use proto::{metapb, pdpb};
@@ -13,7 +13,7 @@ use std::fmt::Display;
 
 struct World {
     state: State,
-    directory: Directory,
+    region_tree: RegionTree,
     now: UnixTime,
 }
 
@@ -48,14 +48,18 @@ fn barriers(barriers: &[Barrier]) -> String {
     barriers.iter().map(|barrier| format!(" {}={}", barrier.id, barrier.ts)).collect()
 }
 
-fn ids<'a>(regions: impl IntoIterator<Item = &'a std::rc::Rc<pd::directory::Region>>) -> String {
+fn ids<'a>(regions: impl IntoIterator<Item = &'a std::rc::Rc<pd::region_tree::Region>>) -> String {
     let ids: Vec<String> = regions.into_iter().map(|region| region.meta.id.to_string()).collect();
     if ids.is_empty() { "none".into() } else { ids.join(" ") }
 }
 
 impl Default for World {
     fn default() -> World {
-        World { state: State::create(ClusterId(77)), directory: Directory::default(), now: UnixTime(1_000_000_000_000) }
+        World {
+            state: State::create(ClusterId(77)),
+            region_tree: RegionTree::default(),
+            now: UnixTime(1_000_000_000_000),
+        }
     }
 }
 
@@ -80,7 +84,7 @@ impl World {
             ["restart"] => {
                 let image = self.state.image();
                 self.state = State::load([&image]).expect("an image loads");
-                self.directory = Directory::from_persisted(self.state.regions());
+                self.region_tree = RegionTree::from_persisted(self.state.regions());
                 "ok".into()
             }
             ["bootstrap"] => {
@@ -88,7 +92,7 @@ impl World {
                     metapb::Store { id: 1, address: "a1".into(), version: "8.1.0".into(), ..Default::default() };
                 let region = metapb::Region { id: 2, peers: vec![peer(3, 1)], ..Default::default() };
                 let outcome = self.state.bootstrap(Some(&store), Some(&region), 3, now);
-                self.directory.report(&region).expect("the first region");
+                self.region_tree.report(&region).expect("the first region");
                 done(outcome)
             }
             ["alloc", count] => self.state.alloc_id(number(count) as u32).to_string(),
@@ -224,7 +228,7 @@ impl World {
                     term: number(term),
                     ..pdpb::RegionHeartbeatRequest::default()
                 };
-                let update = self.directory.heartbeat(&request, 0);
+                let update = self.region_tree.heartbeat(&request, 0);
                 if let (Ok(update), Some(region)) = (&update, &request.region) {
                     update.overlapped.iter().for_each(|id| self.state.drop_region(*id));
                     self.state.put_region(region);
@@ -235,9 +239,9 @@ impl World {
                     (true, replaced) => format!("new, replaces {replaced:?}"),
                 }))
             }
-            ["find", name] => ids(self.directory.by_key(&key(name))),
-            ["before", name] => ids(self.directory.before_key(&key(name))),
-            ["scan", start, end] => ids(self.directory.scan(&key(start), &key(end))),
+            ["find", name] => ids(self.region_tree.by_key(&key(name))),
+            ["before", name] => ids(self.region_tree.before_key(&key(name))),
+            ["scan", start, end] => ids(self.region_tree.scan(&key(start), &key(end))),
             ["ranges", limit, whole, ranges @ ..] => {
                 let range = |text: &&str| {
                     let (start, end) = text.split_once("..").expect("start..end");
@@ -247,7 +251,7 @@ impl World {
                     }
                 };
                 let ranges: Vec<ScanRange> = ranges.iter().map(range).collect();
-                let found = self.directory.scan_ranges(&ranges, number(limit) as usize, *whole == "whole");
+                let found = self.region_tree.scan_ranges(&ranges, number(limit) as usize, *whole == "whole");
                 shown(found.map(|found| ids(&found)))
             }
             _ => panic!("no such command: {line}"),

@@ -43,7 +43,7 @@ pub(in crate::member) fn execute(
     let call = Call { member: Rc::clone(member), service, method: method.to_owned(), cx, request };
     Box::pin(async move {
         if call.cx.metadata.get(FORWARDED).is_some() {
-            let term = call.member.serving().ok_or_else(|| Status::unavailable(NOT_STARTED))?;
+            let term = call.member.serving_term().ok_or_else(|| Status::unavailable(NOT_STARTED))?;
             return call.run_locally(&term).await;
         }
         let timeout = REQUEST_TIMEOUT + call.member.election_timeout() * REQUEST_ELECTIONS;
@@ -81,7 +81,7 @@ impl Call {
 
     /// Sends the request to the leader. Returns `None` if there is no leader within reach.
     async fn attempt(&self) -> Option<Result<Bytes, Status>> {
-        if let Some(term) = self.member.serving() {
+        if let Some(term) = self.member.serving_term() {
             return Some(self.run_locally(&term).await);
         }
         let leader = self.member.live_leader().filter(|_| !self.member.is_stopping())?;
@@ -92,10 +92,10 @@ impl Call {
 
     async fn run_locally(&self, term: &Term) -> Result<Bytes, Status> {
         if self.method == KEEP_ALIVE {
-            return Ok(rpc::encode(&term.core.renew_lease(rpc::decode(self.request.clone())?).await?));
+            return Ok(rpc::encode(&term.leader_state.renew_lease(rpc::decode(self.request.clone())?).await?));
         }
         let service = term.service(self.service).ok_or_else(|| Status::no_method(self.service, &self.method))?;
-        until_term_ends(&term.core, service.unary(&self.method, self.cx.clone(), self.request.clone())).await
+        until_term_ends(&term.leader_state, service.unary(&self.method, self.cx.clone(), self.request.clone())).await
     }
 
     /// Sends the request to another member, and gives up soon after that member has ceased to be the leader.

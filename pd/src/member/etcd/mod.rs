@@ -84,7 +84,7 @@ impl Member {
 
     /// Returns whether this member applies what the group commits.
     fn is_current(&self) -> bool {
-        self.serving().is_some() || self.live_leader().is_some() && !self.node.borrow().is_stalled()
+        self.serving_term().is_some() || self.live_leader().is_some() && !self.node.borrow().is_stalled()
     }
 
     fn election_timeout(&self) -> Duration {

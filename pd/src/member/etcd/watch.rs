@@ -79,7 +79,7 @@ impl WatchHandler {
 
     /// Sends each watch its next batch of events, and then the progress notification if one was requested.
     async fn send_events(&self, watchers: &mut Watchers, responses: &Outbound<WatchResponse>) -> Result<(), Status> {
-        for id in watchers.behind(self.0.applied_revision()) {
+        for id in watchers.lagging_ids(self.0.applied_revision()) {
             let batch = watchers.advance(id, self.0.node.borrow().state().space());
             self.send(batch, responses).await?;
         }

@@ -44,7 +44,7 @@ impl Watchers {
     }
 
     /// Returns the watches that may lack events up to `revision`.
-    pub(super) fn behind(&self, revision: i64) -> Vec<i64> {
+    pub(super) fn lagging_ids(&self, revision: i64) -> Vec<i64> {
         self.by_id.iter().filter(|(_, watcher)| watcher.seen < revision).map(|(id, _)| *id).collect()
     }
 
@@ -241,7 +241,7 @@ mod tests {
         for expected in [None, Some(response(NO_WATCH, 3)), None] {
             space.commit(vec![Op::put("a", "1")]);
             assert_eq!(watchers.requested_progress(space.revision()), None);
-            watchers.behind(space.revision()).into_iter().for_each(|id| drop(watchers.advance(id, &space)));
+            watchers.lagging_ids(space.revision()).into_iter().for_each(|id| drop(watchers.advance(id, &space)));
             assert_eq!(watchers.requested_progress(space.revision()), expected);
         }
     }

@@ -33,10 +33,10 @@ fn one_leader_at_a_time_and_no_acknowledged_write_is_lost() {
         assert!(counts.acknowledged > 20, "seed {seed}: {counts:?}");
         sum.acknowledged += counts.acknowledged;
         sum.snapshots += counts.snapshots;
-        sum.changed += counts.changed;
+        sum.conf_changes_done += counts.conf_changes_done;
     }
     println!("{seeds} seeds: {sum:?}");
-    assert!(sum.snapshots > seeds && sum.changed > seeds, "{seeds} seeds: {sum:?}");
+    assert!(sum.snapshots > seeds && sum.conf_changes_done > seeds, "{seeds} seeds: {sum:?}");
 }
 
 #[test]

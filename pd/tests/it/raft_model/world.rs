@@ -38,6 +38,7 @@ struct Slot {
     writing: Option<(u64, Write)>,
     /// When the member restarts, or resumes after a pause.
     asleep_until: u64,
+    /// The time of the member's next Raft tick.
     tick_at: u64,
     leader_term: Option<u64>,
 }
@@ -68,7 +69,7 @@ pub(crate) struct World {
     ids: u64,
     /// Pending membership changes, by proposer slot and proposal id.
     changes: BTreeMap<(usize, u64), MemberChange>,
-    changed: u64,
+    conf_changes_done: u64,
     /// The slot reserved for a joining member, and the proposer slot and id of its proposal.
     joiner: Option<(usize, usize, u64)>,
     now_ms: u64,
@@ -76,13 +77,14 @@ pub(crate) struct World {
     in_flight: BTreeMap<(u64, u64), (usize, usize, Packet)>,
     sent: u64,
     blocked: BTreeSet<(usize, usize)>,
+    /// When the network faults end.
     heal_at: u64,
     /// No member proposes before this time.
     quiet_until: u64,
     /// The remaining steps of a scripted fault with their times, last first. No other fault is injected meanwhile.
     plan: Vec<(u64, Step)>,
     proposals: BTreeSet<(usize, u64)>,
-    proposed: u64,
+    last_proposal_id: u64,
     acknowledged: BTreeSet<u64>,
     snapshots: u64,
     slow_disks: bool,
@@ -128,7 +130,7 @@ impl World {
             has_changes: !seed.is_multiple_of(2),
             ids: MEMBERS as u64,
             changes: BTreeMap::new(),
-            changed: 0,
+            conf_changes_done: 0,
             joiner: None,
             now_ms: 1_000,
             in_flight: BTreeMap::new(),
@@ -138,14 +140,18 @@ impl World {
             quiet_until: 0,
             plan: Vec::new(),
             proposals: BTreeSet::new(),
-            proposed: 0,
+            last_proposal_id: 0,
             acknowledged: BTreeSet::new(),
             snapshots: 0,
         }
     }
 
     pub(crate) fn counts(&self) -> Counts {
-        Counts { acknowledged: self.acknowledged.len() as u64, snapshots: self.snapshots, changed: self.changed }
+        Counts {
+            acknowledged: self.acknowledged.len() as u64,
+            snapshots: self.snapshots,
+            conf_changes_done: self.conf_changes_done,
+        }
     }
 
     fn occupied(&self) -> Vec<usize> {
@@ -246,7 +252,7 @@ impl World {
         } else if self.prng.below(6) >= voters && self.joiner.is_none() {
             let Some(free) = (0..SLOTS).find(|index| self.slots[*index].id == 0) else { return };
             self.ids += 1;
-            self.joiner = Some((free, leader, self.proposed + 1));
+            self.joiner = Some((free, leader, self.last_proposal_id + 1));
             let id = self.ids;
             MemberChange::Add { id, name: format!("m{id}"), url: format!("http://m{id}"), joining: true }
         } else if others.is_empty() {
@@ -254,16 +260,16 @@ impl World {
         } else {
             MemberChange::Remove { id: others[self.prng.below(others.len() as u64) as usize] }
         };
-        self.proposed += 1;
-        self.changes.insert((leader, self.proposed), change.clone());
-        self.slots[leader].node.as_mut().expect("the leader runs").propose_change(self.proposed, &change);
+        self.last_proposal_id += 1;
+        self.changes.insert((leader, self.last_proposal_id), change.clone());
+        self.slots[leader].node.as_mut().expect("the leader runs").propose_change(self.last_proposal_id, &change);
     }
 
     fn finish_change(&mut self, index: usize, proposal: u64, is_done: bool) {
         // A change that was proposed before a crash has no entry.
         let Some(change) = self.changes.remove(&(index, proposal)) else { return };
         let membership = self.slots[index].node.as_ref().expect("running").membership().clone();
-        self.changed += u64::from(is_done);
+        self.conf_changes_done += u64::from(is_done);
         if let MemberChange::Add { id, .. } = change
             && let Some((free, _, _)) = self.joiner.take_if(|joiner| (joiner.1, joiner.2) == (index, proposal))
             && is_done
@@ -407,9 +413,9 @@ impl World {
         }
         let node = self.slots[index].node.as_mut().expect("just started");
         if node.leader_term().is_some() && self.now_ms >= self.quiet_until && self.prng.one_in(25) {
-            self.proposed += 1;
-            self.proposals.insert((index, self.proposed));
-            node.propose(self.proposed, change(self.proposed));
+            self.last_proposal_id += 1;
+            self.proposals.insert((index, self.last_proposal_id));
+            node.propose(self.last_proposal_id, change(self.last_proposal_id));
         }
         self.handle_outputs(index, inject_faults);
         self.check_new_leader(index);
@@ -578,7 +584,7 @@ pub(crate) struct Counts {
     /// Installed snapshots.
     pub(crate) snapshots: u64,
     /// Membership changes that were applied and reported.
-    pub(crate) changed: u64,
+    pub(crate) conf_changes_done: u64,
 }
 
 fn config(seed: u64, faults: Faults) -> NodeConfig {

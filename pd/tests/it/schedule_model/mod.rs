@@ -154,7 +154,7 @@ fn unhealthy_peers_are_removed_first() {
 
 #[test]
 fn lost_quorum_is_detected() {
-    assert_fails(shrink, Fault::AllSeemAlive, "lost its quorum");
+    assert_fails(shrink, Fault::DeadStoresSendHeartbeats, "lost its quorum");
 }
 
 /// Six stores in three zones.

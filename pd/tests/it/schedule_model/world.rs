@@ -1,7 +1,7 @@
 //! A model cluster that executes PD's commands as stores would: late, unreliably and across leader changes.
 
 use base::{Instant, Prng};
-use pd::directory::Directory;
+use pd::region_tree::RegionTree;
 use pd::schedule::view::StoreView;
 use pd::schedule::{ScheduleCommand, ScheduleConfig, Scheduler};
 use proto::eraftpb::ConfChangeType;
@@ -29,7 +29,7 @@ pub(crate) enum Fault {
     IgnoreAdds,
     IgnoreRemovals,
     /// Dead stores keep sending heartbeats.
-    AllSeemAlive,
+    DeadStoresSendHeartbeats,
     NoLabels,
     RandomSizes,
     /// The down time and the split-merge interval are cut to one minute.
@@ -50,9 +50,11 @@ pub(crate) struct Region {
     pub(crate) leader: Option<u64>,
     pub(crate) size_mib: u64,
     term: u64,
+    /// When the region last lost its leader.
     leaderless_since: Instant,
     /// Peers that are waiting for a snapshot, and when it arrives.
     pending: BTreeMap<u64, Instant>,
+    /// The time of the region's next heartbeat.
     next_report: Instant,
 }
 
@@ -61,7 +63,7 @@ pub(crate) struct World {
     pub(crate) prng: Prng,
     pub(crate) stores: BTreeMap<u64, Store>,
     pub(crate) regions: BTreeMap<u64, Region>,
-    pub(crate) directory: Directory,
+    pub(crate) region_tree: RegionTree,
     pub(crate) scheduler: Scheduler,
     /// One in this many messages is lost; 0 for none.
     pub(crate) loss: u64,
@@ -70,9 +72,10 @@ pub(crate) struct World {
     pub(crate) fault: Option<Fault>,
     pub(crate) commands_sent: u64,
     next_id: u64,
+    /// The time of the scheduler's next tick.
     next_tick: Instant,
     in_flight: Vec<(Instant, ScheduleCommand)>,
-    created: u64,
+    operators_created: u64,
     last_created: Instant,
 }
 
@@ -96,7 +99,7 @@ impl World {
             prng: Prng::new(seed),
             stores: BTreeMap::new(),
             regions: BTreeMap::new(),
-            directory: Directory::default(),
+            region_tree: RegionTree::default(),
             scheduler: Scheduler::new(config, start),
             loss: 0,
             leader_churn: 0,
@@ -105,7 +108,7 @@ impl World {
             next_id: 10_000,
             next_tick: start,
             in_flight: Vec::new(),
-            created: 0,
+            operators_created: 0,
             last_created: start,
         };
         world.join(1, 1);
@@ -183,7 +186,7 @@ impl World {
         let ids: Vec<u64> = self.regions.keys().copied().collect();
         for id in ids {
             let command = loop {
-                match self.scheduler.scatter(self.now, &self.directory, id, "all") {
+                match self.scheduler.scatter(self.now, &self.region_tree, id, "all") {
                     Ok(command) => break command,
                     Err(pd::schedule::AdmitError::NoIds | pd::schedule::AdmitError::Busy(_)) => self.step()?,
                     Err(refused) => return Err(format!("region {id} is not scattered: {refused}")),
@@ -210,7 +213,7 @@ impl World {
         self.deliver()?;
         self.report();
         if self.now >= self.next_tick {
-            let output = self.scheduler.tick(self.now, &self.directory, &mut self.prng);
+            let output = self.scheduler.tick(self.now, &self.region_tree, &mut self.prng);
             self.next_tick = self.now + output.wait;
             output.commands.into_iter().for_each(|command| self.send(command));
         }
@@ -220,8 +223,8 @@ impl World {
             self.next_id += wanted;
         }
         let created = self.created("");
-        if created > self.created {
-            (self.created, self.last_created) = (created, self.now);
+        if created > self.operators_created {
+            (self.operators_created, self.last_created) = (created, self.now);
         }
         Ok(())
     }
@@ -237,7 +240,8 @@ impl World {
             if fault != Some(Fault::NoLabels) {
                 labels.insert("zone".to_owned(), format!("z{}", store.zone));
             }
-            let last_heartbeat = if fault == Some(Fault::AllSeemAlive) { now } else { store.last_heartbeat };
+            let last_heartbeat =
+                if fault == Some(Fault::DeadStoresSendHeartbeats) { now } else { store.last_heartbeat };
             let (capacity, available) = (1 << 40, 1 << 39);
             let view = StoreView {
                 id: *id,
@@ -329,9 +333,9 @@ impl World {
                 term: region.term,
                 ..Default::default()
             };
-            let Ok(update) = self.directory.heartbeat(&request, 0) else { continue };
+            let Ok(update) = self.region_tree.heartbeat(&request, 0) else { continue };
             update.overlapped.iter().for_each(|removed| self.scheduler.region_removed(now, *removed));
-            if let Some(command) = self.scheduler.heartbeat(now, &self.directory, id) {
+            if let Some(command) = self.scheduler.heartbeat(now, &self.region_tree, id) {
                 self.send(command);
             }
         }

@@ -1,6 +1,6 @@
 //! Per-store totals, updated with each heartbeat so that reading them needs no scan of all regions.
 
-use super::{Directory, Region};
+use super::{Region, RegionTree};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -105,7 +105,7 @@ impl ClusterTotals {
     }
 }
 
-impl Directory {
+impl RegionTree {
     /// Returns the totals of `store`.
     pub fn store_totals(&self, store: u64) -> Option<&StoreTotals> {
         self.totals.by_store.get(&store)
@@ -159,30 +159,30 @@ mod tests {
         }
     }
 
-    fn numbers(directory: &Directory, store: u64) -> (u64, u64, u64, u64, u64) {
-        directory.store_totals(store).map_or((0, 0, 0, 0, 0), |totals| {
+    fn numbers(region_tree: &RegionTree, store: u64) -> (u64, u64, u64, u64, u64) {
+        region_tree.store_totals(store).map_or((0, 0, 0, 0, 0), |totals| {
             (totals.regions(), totals.leaders(), totals.pending, totals.region_size_mib, totals.load_mib)
         })
     }
 
     #[test]
     fn totals_follow_peers_leaders_sizes_and_removals() {
-        let mut directory = Directory::default();
-        directory.heartbeat(&heartbeat(1, ("", "m"), 1, &[1, 2], 5), 0).expect("accepted");
-        directory.heartbeat(&heartbeat(2, ("m", ""), 1, &[2, 1], 0), 0).expect("accepted");
-        assert_eq!(numbers(&directory, 1), (2, 1, 1, 5, 6));
-        assert_eq!(numbers(&directory, 2), (2, 1, 1, 5, 6));
+        let mut region_tree = RegionTree::default();
+        region_tree.heartbeat(&heartbeat(1, ("", "m"), 1, &[1, 2], 5), 0).expect("accepted");
+        region_tree.heartbeat(&heartbeat(2, ("m", ""), 1, &[2, 1], 0), 0).expect("accepted");
+        assert_eq!(numbers(&region_tree, 1), (2, 1, 1, 5, 6));
+        assert_eq!(numbers(&region_tree, 2), (2, 1, 1, 5, 6));
         // The leader, a peer and the size change.
-        directory.heartbeat(&heartbeat(1, ("", "m"), 2, &[2, 3], 7), 0).expect("accepted");
-        assert_eq!(numbers(&directory, 1), (1, 0, 1, 0, 1));
-        assert_eq!(numbers(&directory, 2), (2, 2, 0, 7, 8));
-        assert_eq!(numbers(&directory, 3), (1, 0, 1, 7, 7));
-        assert_eq!(directory.regions_with_leader(), 2);
+        region_tree.heartbeat(&heartbeat(1, ("", "m"), 2, &[2, 3], 7), 0).expect("accepted");
+        assert_eq!(numbers(&region_tree, 1), (1, 0, 1, 0, 1));
+        assert_eq!(numbers(&region_tree, 2), (2, 2, 0, 7, 8));
+        assert_eq!(numbers(&region_tree, 3), (1, 0, 1, 7, 7));
+        assert_eq!(region_tree.regions_with_leader(), 2);
         // Region 2 absorbs the range of region 1.
-        directory.heartbeat(&heartbeat(2, ("", ""), 3, &[3], 9), 0).expect("accepted");
-        assert_eq!(numbers(&directory, 1), (0, 0, 0, 0, 0));
-        assert_eq!(numbers(&directory, 3), (1, 1, 0, 9, 9));
-        assert!(directory.remove(2));
-        assert!(directory.store_totals(3).is_none() && directory.regions_with_leader() == 0);
+        region_tree.heartbeat(&heartbeat(2, ("", ""), 3, &[3], 9), 0).expect("accepted");
+        assert_eq!(numbers(&region_tree, 1), (0, 0, 0, 0, 0));
+        assert_eq!(numbers(&region_tree, 3), (1, 1, 0, 9, 9));
+        assert!(region_tree.remove(2));
+        assert!(region_tree.store_totals(3).is_none() && region_tree.regions_with_leader() == 0);
     }
 }

@@ -1,4 +1,4 @@
-//! The leader's state, shared by all services: the key-value state, proposal queue, region directory, TSO and heartbeat
+//! The leader's state, shared by all services: the key-value state, proposal queue, region tree, TSO and heartbeat
 //! streams. It lasts for one term. The next leader starts from the committed state and learns the rest from heartbeats.
 
 use super::heartbeat::Streams;
@@ -11,9 +11,9 @@ use super::store_stats::StoreStatsTable;
 use super::tso::TsoAllocator;
 use crate::clock::{SteadyClock, lease_now};
 use crate::config::PdConfig;
-use crate::directory::Directory;
 use crate::metrics::PdMetrics;
 use crate::raft::LeaseState;
+use crate::region_tree::RegionTree;
 use crate::signal::Signal;
 use crate::state::State;
 use base::ClusterId;
@@ -33,7 +33,7 @@ pub(crate) struct Identity {
     pub(crate) raft_term: u64,
 }
 
-/// The handles that [`Core`] shares with its member.
+/// The handles that [`LeaderState`] shares with its member.
 #[derive(Clone)]
 pub(crate) struct MemberContext {
     /// Wakes the Raft loop when there is something to propose.
@@ -44,11 +44,11 @@ pub(crate) struct MemberContext {
 }
 
 /// The state of the PD leader during one term.
-pub(crate) struct Core {
+pub(crate) struct LeaderState {
     pub(crate) identity: Identity,
     pub(crate) config: PdConfig,
     pub(crate) state: Rc<RefCell<State>>,
-    pub(crate) directory: RefCell<Directory>,
+    pub(crate) region_tree: RefCell<RegionTree>,
     pub(crate) store_stats: RefCell<StoreStatsTable>,
     pub(super) resolved_ts: RefCell<ResolvedTsTracker>,
     pub(super) resource_usage: RefCell<UsageTable>,
@@ -65,11 +65,11 @@ pub(crate) struct Core {
     stopping: Cell<bool>,
 }
 
-impl Core {
+impl LeaderState {
     /// Creates the leader's state. All of `state` must be committed, except for its pending changes.
-    pub(crate) fn new(identity: Identity, config: PdConfig, mut state: State, context: MemberContext) -> Core {
-        let directory = Directory::from_persisted(state.regions());
-        let outdated = state.regions().map(|region| region.id).filter(|id| directory.by_id(*id).is_none());
+    pub(crate) fn new(identity: Identity, config: PdConfig, mut state: State, context: MemberContext) -> LeaderState {
+        let region_tree = RegionTree::from_persisted(state.regions());
+        let outdated = state.regions().map(|region| region.id).filter(|id| region_tree.by_id(*id).is_none());
         for id in outdated.collect::<Vec<_>>() {
             state.drop_region(id);
         }
@@ -80,10 +80,10 @@ impl Core {
         let resolved_ts = ResolvedTsTracker::resume(state.min_resolved_ts());
         let scheduling = Scheduling::new(&config, super::region_labels::load(&state), executor::now());
         let state = Rc::new(RefCell::new(state));
-        Core {
+        LeaderState {
             identity,
             config,
-            directory: RefCell::new(directory),
+            region_tree: RefCell::new(region_tree),
             store_stats: RefCell::new(store_stats),
             resolved_ts: RefCell::new(resolved_ts),
             resource_usage: RefCell::default(),

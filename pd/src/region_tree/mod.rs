@@ -1,7 +1,7 @@
-//! The in-memory map of regions, updated by region heartbeats. It does no I/O.
+//! The region tree: all regions by id and by key, updated by region heartbeats. It does no I/O.
 //!
 //! Keys are compared as they appear in `metapb.Region` (encoded for transactions, otherwise raw); PD never decodes
-//! them. After a restart the map holds the persisted region metadata, without leaders.
+//! them. After a restart the tree holds the persisted region metadata, without leaders.
 
 mod query;
 mod region;
@@ -19,9 +19,9 @@ use std::rc::Rc;
 /// Maximum number of regions. A million take about half a gigabyte.
 const REGIONS_MAX: usize = 1_000_000;
 
-/// The map of regions.
+/// All regions, in memory, indexed by id and by start key.
 #[derive(Debug, Default)]
-pub struct Directory {
+pub struct RegionTree {
     by_id: BTreeMap<u64, Rc<Region>>,
     /// Region ids by start key. The ranges never overlap; there may be holes.
     by_start: BTreeMap<Bytes, u64>,
@@ -52,15 +52,15 @@ pub struct RegionUpdate {
     pub leaves_hole: bool,
 }
 
-impl Directory {
+impl RegionTree {
     /// Builds the map from persisted metadata. Leaders are unknown until they report.
-    pub fn from_persisted(regions: impl Iterator<Item = metapb::Region>) -> Directory {
-        let mut directory = Directory::default();
+    pub fn from_persisted(regions: impl Iterator<Item = metapb::Region>) -> RegionTree {
+        let mut region_tree = RegionTree::default();
         for meta in regions {
             // Persisted regions can overlap after a crash between two writes. The newer one wins.
-            let _ = directory.update(Region { meta, ..Region::default() });
+            let _ = region_tree.update(Region { meta, ..Region::default() });
         }
-        directory
+        region_tree
     }
 
     /// Returns the number of regions.

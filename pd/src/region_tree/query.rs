@@ -1,6 +1,6 @@
 //! Region lookups by key, id, neighbour and range.
 
-use super::{Directory, Region};
+use super::{Region, RegionTree};
 use bytes::Bytes;
 use std::ops::Bound;
 use std::rc::Rc;
@@ -26,7 +26,7 @@ pub enum RangesError {
     Hole,
 }
 
-impl Directory {
+impl RegionTree {
     /// Returns the region with `id`.
     pub fn by_id(&self, id: u64) -> Option<&Rc<Region>> {
         self.by_id.get(&id)
