@@ -207,7 +207,7 @@ fn to_real(cx: &mut EvalContext, value: Value<'_>, field: &FieldType) -> Result<
         Value::Real(value) => value,
         Value::Int(value) => widen(value, field) as f64,
         Value::Decimal(value) => value.to_f64(),
-        Value::String(text) => number::str_to_f64(cx, text)?,
+        Value::String(text) => number::cast_str_to_f64(cx, text)?,
         Value::Time(value) => value.to_decimal().to_f64(),
         Value::Duration(value) => value.to_decimal().to_f64(),
         Value::Json(value) => value.to_f64(cx)?,

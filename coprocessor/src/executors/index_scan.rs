@@ -92,7 +92,8 @@ impl IndexScan {
     ) -> Result<()> {
         let field = &self.schema[position];
         let restored = match field.tp.eval_type() {
-            EvalType::String => row::find(value.restored, self.ids[position], &mut 0)?,
+            // The value has a count of trailing spaces even for a NULL.
+            EvalType::String if datum != [datum::NULL] => row::find(value.restored, self.ids[position], &mut 0)?,
             _ => Cell::Absent,
         };
         match restored {
@@ -125,5 +126,20 @@ impl Scan for IndexScan {
             self.decode_entry(key, &IndexValue::parse(pairs.value(row))?, positions, &mut columns, zone)?;
         }
         Ok(columns)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_null_ignores_its_count_of_spaces() {
+        let text = tipb::ColumnInfo { column_id: 1, tp: 15, collation: -46, ..Default::default() };
+        let scan = IndexScan::new(&tipb::IndexScan { columns: vec![text], ..Default::default() }, 0).unwrap();
+        let value = IndexValue::parse(b"\x00\x7d\x01\x80\x00\x01\x00\x00\x00\x01\x01\x00\x00").unwrap();
+        let mut column = Column::new(EvalType::String, 1);
+        scan.decode_value(&[datum::NULL], &value, 0, &mut column, &TimeZone::utc()).unwrap();
+        assert!(matches!(column.get(0), Value::Null));
     }
 }

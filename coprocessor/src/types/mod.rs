@@ -5,6 +5,7 @@ pub mod decimal;
 mod field_type;
 pub mod json;
 pub mod number;
+mod shortest;
 pub mod time;
 pub mod vector;
 
@@ -12,6 +13,7 @@ pub use collation::Collation;
 pub use decimal::Decimal;
 pub use field_type::{EvalType, FieldFlags, FieldType, SqlType};
 pub use json::{Json, JsonRef};
+pub use shortest::Shortest;
 pub use time::{Duration, Time, TimeKind, TimeZone};
 pub use vector::{Vector, VectorRef};
 

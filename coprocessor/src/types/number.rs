@@ -7,7 +7,7 @@ use std::fmt::Display;
 
 use bstr::{BStr, ByteSlice};
 
-use super::Decimal;
+use super::{Decimal, Shortest};
 use crate::{Error, EvalContext, Flags, Result, code};
 
 /// Integers in texts saturate at this magnitude, which is far beyond 64 bits.
@@ -174,18 +174,18 @@ pub fn format_f64(value: f64) -> String {
     match value {
         f64::INFINITY => "+Inf".into(),
         f64::NEG_INFINITY => "-Inf".into(),
-        _ => value.to_string(),
+        _ => Shortest(value).to_string(),
     }
 }
 
 /// Like [`format_f64`], for a FLOAT.
 pub fn format_f32(value: f32) -> String {
-    if value.is_finite() { value.to_string() } else { format_f64(value.into()) }
+    if value.is_finite() { Shortest(value).to_string() } else { format_f64(value.into()) }
 }
 
 /// Formats a float as error messages do, with an exponent if it is very large or small: `1e+21`, `1.5e-07`.
 pub fn format_f64_compact(value: f64) -> String {
-    let text = format!("{value:e}");
+    let text = format!("{:e}", Shortest(value));
     match text.split_once('e').and_then(|(digits, exponent)| Some((digits, exponent.parse::<i32>().ok()?))) {
         Some((digits, exponent)) if !(-4..21).contains(&exponent) => format!("{digits}e{exponent:+03}"),
         _ => format_f64(value),

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 use std::fmt;
 
+use super::Shortest;
 use crate::{Error, Result};
 
 /// An owned vector.
@@ -82,7 +83,7 @@ impl fmt::Display for VectorRef<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("[")?;
         for (position, element) in self.elements().enumerate() {
-            write!(f, "{}{element}", if position > 0 { "," } else { "" })?;
+            write!(f, "{}{}", if position > 0 { "," } else { "" }, Shortest(element))?;
         }
         f.write_str("]")
     }

@@ -10,7 +10,7 @@ use crate::column::Scalar;
 use crate::expr::{Call, Expr};
 use crate::functions::Table;
 use crate::types::time::{TimeFields, incorrect, null_if_invalid};
-use crate::types::{Decimal, Duration, FieldType, SqlType, Str, Time, TimeKind};
+use crate::types::{Decimal, Duration, FieldType, Shortest, SqlType, Str, Time, TimeKind};
 use crate::{EvalContext, Result};
 
 pub(in crate::functions) const FUNCTIONS: Table = &[
@@ -26,7 +26,9 @@ pub(in crate::functions) const FUNCTIONS: Table = &[
     (Sig::CastIntAsDuration, |call| {
         cast::<i64, _>(call, |cx, number, field| null_if_invalid(cx, Duration::from_integer(number, field.fsp())))
     }),
-    (Sig::CastRealAsDuration, |call| cast::<f64, _>(call, number_to_duration)),
+    (Sig::CastRealAsDuration, |call| {
+        cast::<f64, _>(call, |cx, number, field| number_to_duration(cx, Shortest(number), field))
+    }),
     (Sig::CastDecimalAsDuration, |call| cast::<Decimal, _>(call, number_to_duration)),
     (Sig::CastStringAsDuration, |call| cast::<Str, _>(call, |cx, text, field| Duration::parse(cx, text, field.fsp()))),
     (Sig::CastTimeAsDuration, |call| {
@@ -79,7 +81,11 @@ fn int_to_time(cx: &mut EvalContext, number: i64, field: &FieldType) -> Result<O
 }
 
 fn real_to_time(cx: &mut EvalContext, number: f64, field: &FieldType) -> Result<Option<Time>> {
-    if number.to_bits() == 0 { Ok(Some(Time::zero(TimeKind::DateTime, 0))) } else { number_to_time(cx, number, field) }
+    if number.to_bits() == 0 {
+        Ok(Some(Time::zero(TimeKind::DateTime, 0)))
+    } else {
+        number_to_time(cx, Shortest(number), field)
+    }
 }
 
 fn number_to_time(cx: &mut EvalContext, number: impl Display, field: &FieldType) -> Result<Option<Time>> {

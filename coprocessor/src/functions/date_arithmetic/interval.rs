@@ -4,7 +4,7 @@ use bstr::BStr;
 
 use crate::column::Value;
 use crate::types::time::{MICROS_PER_DAY, MICROS_PER_HOUR, MICROS_PER_MINUTE, MICROS_PER_SECOND, incorrect, text};
-use crate::types::{Decimal, FieldType};
+use crate::types::{Decimal, FieldType, Shortest};
 use crate::{Error, EvalContext, Result, code};
 
 /// The unit of an interval.
@@ -92,7 +92,7 @@ impl Interval {
             Value::Int(count) if count < 0 && field.is_unsigned() => parse((count as u64).to_string()),
             Value::Int(count) if unit.is_composite() => parse(count.to_string()),
             Value::Int(count) => Interval::whole(count, unit),
-            Value::Real(real) if field.decimal < 0 => parse(real.to_string()),
+            Value::Real(real) if field.decimal < 0 => parse(Shortest(real).to_string()),
             Value::Real(real) => parse(format!("{real:.*}", field.decimal.min(31) as usize)),
             Value::Decimal(decimal) if is_whole => Interval::whole(round(cx, decimal)?, unit),
             Value::Decimal(decimal) => parse(decimal.to_string()),

@@ -60,6 +60,12 @@ impl Collation {
         Ok(Collation { charset: Charset::of_collation(id), order, pads, named_ci })
     }
 
+    /// Returns the default collation of the character set with this name, under the new collation framework.
+    pub fn default_of(charset: &str) -> Option<Collation> {
+        let mut defaults = [-63, -46, -83, -65, -47, -28].into_iter().filter_map(|id| Collation::from_id(id).ok());
+        defaults.find(|collation| collation.charset.name() == charset)
+    }
+
     /// Orders two strings.
     #[inline]
     pub fn compare(self, left: &[u8], right: &[u8]) -> Ordering {

@@ -1,6 +1,7 @@
 //! Conversions from and to integers and floats.
 
 use super::{Decimal, POWERS, ParseError};
+use crate::types::Shortest;
 
 /// Integers up to this one, and powers of ten up to `EXACT_POWER_MAX`, are exact as an `f64`.
 const EXACT_INTEGER_MAX: u128 = 1 << f64::MANTISSA_DIGITS;
@@ -9,7 +10,7 @@ const EXACT_POWER_MAX: u8 = 22;
 impl Decimal {
     /// Returns the shortest decimal that converts back to `value`, or `None` on overflow.
     pub fn from_f64(value: f64) -> Option<Decimal> {
-        match Decimal::parse(format!("{value:e}").as_bytes()) {
+        match Decimal::parse(format!("{:e}", Shortest(value)).as_bytes()) {
             (value, None | Some(ParseError::Truncated)) => Some(value),
             _ => None,
         }

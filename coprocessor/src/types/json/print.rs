@@ -6,6 +6,7 @@ use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 
 use super::{JsonRef, Node};
+use crate::types::Shortest;
 
 impl Display for JsonRef<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -33,8 +34,8 @@ impl Display for JsonRef<'_> {
             Node::Int(value) => write!(f, "{value}"),
             Node::Uint(value) => write!(f, "{value}"),
             Node::Double(value) if value.abs() >= 1e21 => f.write_str(&format!("{value:e}").replace('e', "e+")),
-            Node::Double(value) if value.abs() < 1e-6 && value != 0.0 => write!(f, "{value:e}"),
-            Node::Double(value) => write!(f, "{value}"),
+            Node::Double(value) if value.abs() < 1e-6 && value != 0.0 => write!(f, "{:e}", Shortest(value)),
+            Node::Double(value) => Shortest(value).fmt(f),
             Node::String(text) => write_string(text, f),
             Node::Opaque(tp, bytes) => write!(f, "\"base64:type{tp}:{}\"", Base64Display::new(bytes, &STANDARD)),
             Node::Time(time) => write!(f, "\"{time}\""),
