@@ -5,6 +5,8 @@ from __future__ import annotations
 import argparse
 import re
 import time
+from dataclasses import replace
+from pathlib import Path
 
 from harness import cli
 from harness.cluster import running
@@ -73,7 +75,8 @@ def main() -> None:
         with Session(options.port) as session:
             problems = compare(session, options)
     else:
-        with running(cli.layout(options)) as cluster, cluster.session() as session:
+        layout = replace(cli.layout(options), tidb_config=Path(__file__).resolve().with_name("tidb.toml"))
+        with running(layout) as cluster, cluster.session() as session:
             problems = compare(session, options)
             if cluster.nodes:
                 problems += check_coverage(cluster.metrics(), not options.families and not options.match.pattern)

@@ -19,8 +19,8 @@ class Case:
     operands: tuple[str, ...]
     settings: str = ""
     """Assignments of session variables."""
-    is_approximate: bool = False
-    """The last digits of a floating-point result may differ."""
+    ulps: int = 0
+    """The units in the last place by which a floating-point result may differ."""
     is_write: bool = False
     """Evaluated in a statement that writes, where many warnings are errors."""
 
@@ -57,5 +57,5 @@ def under(settings: Sequence[str], cases: Iterable[Case]) -> Iterator[Case]:
     return (replace(case, settings=setting) for case in cases for setting in settings)
 
 
-def approximate(cases: Iterable[Case]) -> Iterator[Case]:
-    return (replace(case, is_approximate=True) for case in cases)
+def approximate(cases: Iterable[Case], ulps: int = 4) -> Iterator[Case]:
+    return (replace(case, ulps=ulps) for case in cases)

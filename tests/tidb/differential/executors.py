@@ -42,7 +42,7 @@ class Query:
     operator: str
     sql: str
     hint: str = ""
-    is_approximate: bool = False
+    ulps: int = 0
 
 
 def create_tables(session: Session) -> None:
@@ -94,6 +94,9 @@ def operators(table: str) -> Iterator[Query]:
     scan = f"use_index({table})"
     for name in SCALARS:
         yield Query("Selection", f"select {{hint}} id from {{table}} where c_{name} order by id", scan)
+    # Only here does TiDB wrap an integer in IS TRUE WITH NULL.
+    for name in NUMBERS:
+        yield Query("Selection", f"select {{hint}} id from {{table}} where not c_{name} order by id", scan)
     for name in ORDERED:
         for direction in ("asc", "desc"):
             sql = f"select {{hint}} id from {{table}} order by c_{name} {direction}, id limit 25"
@@ -111,16 +114,14 @@ def aggregates(table: str) -> Iterator[Query]:
     def grouped(functions: str, name: str, condition: str = "true") -> Iterator[Query]:
         results = ", ".join(f"{function}(c_{name})" for function in functions.split())
         source = f"{results} from {{table}} where {condition}"
-        hint, is_approximate = f"use_index({table}) agg_to_cop()", "sum" in functions and name not in exact
-        yield Query(
-            "HashAgg", f"select {{hint}} g, {source} group by g order by g", f"{hint} hash_agg()", is_approximate
-        )
-        yield Query("StreamAgg", f"select {{hint}} count(*), {source}", f"{hint} stream_agg()", is_approximate)
+        hint, ulps = f"use_index({table}) agg_to_cop()", 4 if "sum" in functions and name not in exact else 0
+        yield Query("HashAgg", f"select {{hint}} g, {source} group by g order by g", f"{hint} hash_agg()", ulps)
+        yield Query("StreamAgg", f"select {{hint}} count(*), {source}", f"{hint} stream_agg()", ulps)
 
     exact = (*INTEGERS, "i8", "u32", "dec", "wide", "whole", "udec", "year")
     for name in (*ORDERED, "json", "vector"):
         yield from grouped("count min max", name)
-    for name in (*exact, "f32", "fixed", "uf64", "bit", "enum", "time6", "datetime"):
+    for name in (*exact, "f32", "fixed", "uf64", "bit", "enum", "time6", "datetime", "ascii"):
         yield from grouped("sum avg", name)
     yield from grouped("sum avg", "f64", "abs(c_f64) < 1e7")
     for name in (*INTEGERS, "i8", "bit", "bit64", "dec"):
@@ -132,7 +133,8 @@ def aggregates(table: str) -> Iterator[Query]:
     yield Query(
         "HashAgg", f"select {{hint}} {firsts}, count(*) from {{table}} group by {firsts}, big order by big", hint
     )
-    yield Query("HashAgg", "select {hint} min(id), count(*) from {table} group by g + 1, c_i8 > 0 order by 1", hint)
+    for groups in ("g + 1, c_i8 > 0", "cast(c_general as binary)"):
+        yield Query("HashAgg", f"select {{hint}} min(id), count(*) from {{table}} group by {groups} order by 1", hint)
 
 
 def check(session: Session, report: Report) -> None:
@@ -156,8 +158,8 @@ def _compare(session: Session, report: Report, query: Query, stored: str, own: s
     for is_chunked in (True, False):
         use_chunks(session, is_chunked)
         actual = observe(session, stored)
-        if not expected.agrees(actual, query.is_approximate):
-            position = first_difference(expected.rows, actual.rows, query.is_approximate)
+        if not expected.agrees(actual, query.ulps):
+            position = first_difference(expected.rows, actual.rows, query.ulps)
             sides = [expected.rows[-1:], actual.rows[-1:]]
             if position is not None:
                 cells = [pair for pair in zip(expected.rows[position], actual.rows[position]) if pair[0] != pair[1]]

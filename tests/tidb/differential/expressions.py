@@ -9,7 +9,8 @@ from __future__ import annotations
 import itertools
 import re
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 
 from harness.process import Failure
 from harness.sql import Session, SqlError
@@ -17,9 +18,10 @@ from harness.sql import Session, SqlError
 from .case import SLOTS, Case
 from .outcome import WARNINGS_MAX, Outcome, first_difference, is_pushed, observe
 from .report import Report
-from .tables import configured, fill, use_chunks, use_vectors
+from .tables import configure, configured, fill, use_chunks, use_vectors
 from .values import CROSSED, TYPES
 
+STORED, TWIN = "`stored`", "twin"
 BATCH = 12
 LONGEST = max(len(column.values) for column in TYPES.values())
 
@@ -36,15 +38,17 @@ def _combinations() -> list[tuple[int, int, int]]:
 ROWS = _combinations()
 
 
+def _create_table(session: Session, kind: str, table: str, columns: Sequence[tuple[int, str]]) -> None:
+    definitions = [f"{SLOTS[slot]}_{name} {TYPES[name].sql}" for slot, name in columns]
+    session.execute(f"create {kind} table {table} ({', '.join(['id int primary key, g int', *definitions])})")
+    values = ([TYPES[name].value(row[slot]) for slot, name in columns] for row in ROWS)
+    fill(session, table, [[number, number, *row] for number, row in enumerate(values)])
+
+
 def create_tables(session: Session) -> None:
-    columns = ", ".join(f"{slot}_{name} {column.sql}" for slot in SLOTS for name, column in TYPES.items())
-    rows = [
-        [number, number, *(column.value(index) for index in row for column in TYPES.values())]
-        for number, row in enumerate(ROWS)
-    ]
-    for kind, table in (("", "stored"), ("temporary", "twin")):
-        session.execute(f"create {kind} table `{table}` (id int primary key, g int, {columns})")
-        fill(session, f"`{table}`", rows)
+    columns = list(itertools.product(range(len(SLOTS)), TYPES))
+    _create_table(session, "", STORED, columns)
+    _create_table(session, "temporary", TWIN, columns)
     session.execute("create temporary table sink (g int primary key, result longblob)")
 
 
@@ -59,20 +63,23 @@ def _distinct_rows(case: Case) -> list[int]:
     return list(first_rows.values())
 
 
-def _statement(cases: Sequence[Case], rows: Sequence[int], is_stored: bool) -> str:
+def _statement(cases: Sequence[Case], rows: Sequence[int], table: str) -> str:
     condition = f"id >= {rows[0]} and id < {rows[-1] + 1}" if len(rows) > 1 else f"id in ({rows[0]}, -1) or id < -1"
     if len(rows) <= rows[-1] - rows[0]:
         condition += f" and g in ({', '.join(map(str, rows))})"
     results = ", ".join(f"max({case.sql()})" for case in cases)
-    hint, table = ("/*+ agg_to_cop() hash_agg() */", "`stored`") if is_stored else ("", "twin")
+    hint = "/*+ agg_to_cop() hash_agg() */" if table == STORED else ""
     query = f"select {hint} g, {results} from {table} where {condition} group by g order by g"
     return f"replace into sink {query}" if cases[0].is_write else query
 
 
 def _as_datum(cell: bytes | None) -> bytes | None:
-    """Removes what a datum cannot carry: the sign of a zero, and the type and precision of a zero time."""
-    if cell and cell.startswith((b"-0", b"0000-00-00")):
-        return re.sub(rb"^-(?=0(\.0*)?$)|(?<=^0000-00-00) 00:00:00(\.0+)?$", b"", cell)
+    """Removes what a datum cannot carry: the sign of a zero, and the type and precision of a time.
+
+    TiDB takes those from the plan. Its own result has others only for a time that was cast from a zero or a YEAR.
+    """
+    if cell and (cell.startswith(b"-0") or cell.startswith(b"-00-00", 4)):
+        return re.sub(rb"^-(?=0(\.0*)?$)|(?<=^\d{4}-00-00) 00:00:00(\.0+)?$", b"", cell)
     return cell
 
 
@@ -84,10 +91,11 @@ class Checker:
         self._report = report
         self._errors_max = errors_max
         self._is_chunked = True
+        self._twin = TWIN
 
     def check(self, cases: Iterable[Case]) -> None:
-        def kind(case: Case) -> tuple[str, bool, bool, bool]:
-            return case.settings, case.is_write, case.is_approximate, len(case.columns()) > 1
+        def kind(case: Case) -> tuple[str, bool, int, bool]:
+            return case.settings, case.is_write, case.ulps, len(case.columns()) > 1
 
         for (settings, is_write, _, _), group in itertools.groupby(sorted(cases, key=kind), kind):
             # Expressions over the same operands tend to raise warnings together, which spares the other batches.
@@ -98,7 +106,7 @@ class Checker:
                     self._check_batch(similar[start : start + size])
 
     def _observe(self, cases: Sequence[Case], rows: Sequence[int], is_stored: bool) -> Outcome:
-        outcome = observe(self._session, _statement(cases, rows, is_stored))
+        outcome = observe(self._session, _statement(cases, rows, STORED if is_stored else self._twin))
         if cases[0].is_write and not outcome.error:
             outcome.rows = self._session.execute(f"select * from sink where g in ({', '.join(map(str, rows))})").rows
         if not self._is_chunked:
@@ -113,9 +121,9 @@ class Checker:
 
     def _is_pushed(self, cases: Sequence[Case]) -> bool:
         try:
-            if is_pushed(self._session, _statement(cases, range(LONGEST), False), "Agg"):
+            if is_pushed(self._session, _statement(cases, range(LONGEST), TWIN), "Agg"):
                 raise Failure(f"TiDB pushed its own side of {cases[0].sql()}")
-            return is_pushed(self._session, _statement(cases, range(LONGEST), True), "Agg")
+            return is_pushed(self._session, _statement(cases, range(LONGEST), STORED), "Agg")
         except SqlError:
             # TiDB rejects these operands before it reads a row.
             return False
@@ -137,20 +145,39 @@ class Checker:
             rows = range(len(ROWS) if len(cases[0].columns()) > 1 else LONGEST)
             expected = self._observe(cases, rows, False)
             is_clean = not expected.error and not expected.warnings
-            if is_clean and expected.agrees(self._observe(cases, rows, True), cases[0].is_approximate):
+            if is_clean and expected.agrees(self._observe(cases, rows, True), cases[0].ulps):
                 return
         for case in cases:
             self._check_case(case)
 
     def _check_case(self, case: Case) -> None:
-        """Reports the first mismatch among the rows that succeed in TiDB, and the first among those that fail."""
         rows = _distinct_rows(case)
         expected = self._observe([case], rows, False)
+        if len(rows) > LONGEST and (expected.error or len(expected.warnings) >= WARNINGS_MAX):
+            with self._narrowed(case):
+                self._check_rows(case, rows, expected)
+        else:
+            self._check_rows(case, rows, expected)
+
+    @contextmanager
+    def _narrowed(self, case: Case) -> Iterator[None]:
+        """Makes many small statements cheap: their twin has only the case's columns, and they share a timestamp."""
+        self._twin = "narrow_twin"
+        _create_table(self._session, "temporary", self._twin, case.columns())
+        configure(self._session, case.settings)
+        self._session.execute("begin")
+        yield
+        self._session.execute(f"commit; drop temporary table {self._twin}")
+        self._twin = TWIN
+
+    def _check_rows(self, case: Case, rows: Sequence[int], expected: Outcome) -> None:
+        """Reports the first mismatch among the rows that succeed in TiDB, and the first among those that fail."""
         failing = self._failing_rows(case, rows) if expected.error else {}
         if passing := [row for row in rows if row not in failing]:
             self._agrees(case, passing, None if failing else expected)
-        step = -(-len(failing) // self._errors_max) or 1
-        for row in list(failing)[::step]:
+        refused = [row for row, outcome in failing.items() if not outcome.is_go_failure()]
+        step = -(-len(refused) // self._errors_max) or 1
+        for row in refused[::step]:
             if not self._agrees(case, [row], failing[row]):
                 break
 
@@ -167,16 +194,16 @@ class Checker:
     def _agrees(self, case: Case, rows: Sequence[int], expected: Outcome | None = None) -> bool:
         expected = expected or self._observe([case], rows, False)
         actual = self._observe([case], rows, True)
-        is_equal = expected.agrees(actual, case.is_approximate)
+        is_equal = expected.agrees(actual, case.ulps)
         if len(rows) == 1:
-            if is_equal or self._observe_vectorized(case, rows).agrees(actual, case.is_approximate):
+            if is_equal or self._observe_vectorized(case, rows).agrees(actual, case.ulps):
                 return True
             self._report_row(case, rows[0], expected, actual)
             return False
         # Equal numbers of warnings make it likely that the same rows raised them.
         if is_equal and expected.warnings == actual.warnings and len(actual.warnings) < WARNINGS_MAX:
             return True
-        position = first_difference(expected.rows, actual.rows, case.is_approximate)
+        position = first_difference(expected.rows, actual.rows, case.ulps)
         if position is not None and not self._agrees(case, rows[position : position + 1]):
             return False
         half = len(rows) // 2

@@ -73,6 +73,8 @@ def choice() -> Iterator[Case]:
     yield from crossed(["{a} in ({b}, {c})"], INTEGERS, INTEGERS, INTEGERS)
     for name, constants in CONSTANTS.items():
         yield from crossed(["{a} in ({b}, {c})", "{a} not in ({b}, {c}, null)"], [name], constants[:1], constants[-1:])
+    # A constant has the scale of the whole expression.
+    yield from crossed(["concat(ifnull({a}, 1.5))", "concat(if({a} > 0, {a}, 2))", "concat(coalesce({a}, 0))"], ["dec"])
     yield from crossed(["if({a}, 1, 2)", "case when {a} then 1 else 2 end"], SCALARS)
     # An operand that is not needed raises no error.
     guarded = ["if({a} between -9 and 9, {a} * 4294967296, 0)", "{a} not between -9 and 9 or {a} * 4294967296 > 0"]
@@ -103,9 +105,15 @@ def arithmetic() -> Iterator[Case]:
 
 def mathematics() -> Iterator[Case]:
     yield from crossed(calls("abs ceil floor round sign sqrt"), (*NUMBERS, *OTHER_NUMBERS, "number"))
-    inexact = calls("ln log log2 log10 exp sin asin cos acos atan cot radians degrees")
+    inexact = calls("exp asin acos atan radians degrees")
     yield from approximate(crossed([*inexact, "{a} * pi()"], ["f64", "dec", "small"]))
-    yield from approximate(alike(calls("log atan2 pow", "{a}, {b}"), ["f64", "small"]))
+    yield from approximate(crossed(calls("ln log log2 log10"), ["normal", "dec", "small"]))
+    yield from approximate(alike(["log({a}, {b})"], ["normal", "small"]))
+    yield from approximate(alike(["atan2({a}, {b})"], ["f64", "small"]))
+    # Go loses bits when it reduces a huge angle, and when it builds a power from EXP, LN and repeated squares.
+    yield from approximate(crossed(calls("sin cos cot"), ["dec", "small"]))
+    yield from approximate(crossed(calls("sin cos cot"), ["f64"]), ulps=64)
+    yield from approximate(alike(["pow({a}, {b})"], ["normal", "small"]), ulps=256)
     yield from crossed(["conv({a}, {b}, {c})"], ["number", "i64", "u64"], ["radix", "16"], ["radix", "-10"])
     yield from crossed(calls("rand"), ["i64", "u64", "small"])
 

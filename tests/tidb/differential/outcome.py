@@ -9,24 +9,34 @@ from harness.sql import Row, Session, SqlError, text
 
 # A store reports only this many warnings in a response.
 WARNINGS_MAX = 64
+# TiDB shows every other code of a store's errors and warnings as 1105.
+KEPT_CODES = {1292, 1365, 1690}
 
 
 @dataclass
 class Outcome:
     rows: list[Row] = field(default_factory=list)
-    error: int = 0
-    warnings: list[int] = field(default_factory=list)
-    """Sorted codes."""
+    error: str = ""
+    """The error's kind."""
+    warnings: list[str] = field(default_factory=list)
+    """The sorted kinds."""
     message: str = ""
-    """The error or the first warning. It is not compared, since a store knows no column names."""
+    """The error or the first warning. It is not compared in full, since a store knows no column names."""
 
-    def agrees(self, other: Outcome, is_approximate: bool) -> bool:
-        """Whether rows, error codes and the sets of warning codes are equal."""
+    def agrees(self, other: Outcome, ulps: int) -> bool:
+        """Whether rows, errors and the sets of warnings are equal."""
         return (self.error, set(self.warnings), len(self.rows)) == (
             other.error,
             set(other.warnings),
             len(other.rows),
-        ) and first_difference(self.rows, other.rows, is_approximate) is None
+        ) and first_difference(self.rows, other.rows, ulps) is None
+
+    def is_go_failure(self) -> bool:
+        """Whether TiDB failed by a defect of its own, with a panic or a raw error of Go's library.
+
+        It does for a date that ends in a letter, and for JSON_UNQUOTE of a surrogate pair.
+        """
+        return bool(self.error) and self.message.startswith(("strconv.Atoi: ", "runtime error: slice bounds"))
 
     def describe(self, rows: list[Row]) -> str:
         if self.error:
@@ -36,28 +46,34 @@ class Outcome:
         return (values[:400] or "no rows") + warnings
 
 
+def _kind(code: int, message: str) -> str:
+    """Identifies an error or a warning by its code, or by its first words if a store's code would not arrive."""
+    return str(code) if code in KEPT_CODES else " ".join(message.split()[:2])
+
+
 def observe(session: Session, sql: str) -> Outcome:
     try:
         result = session.execute(sql)
     except SqlError as error:
-        return Outcome(error=error.code, message=error.message)
+        return Outcome(error=_kind(error.code, error.message), message=error.message)
     warnings = session.rows("show warnings") if result.warning_count else []
-    return Outcome(result.rows, 0, sorted(int(code) for _, code, _ in warnings), warnings[0][2] if warnings else "")
+    kinds = sorted(_kind(int(code), message) for _, code, message in warnings)
+    return Outcome(result.rows, "", kinds, warnings[0][2] if warnings else "")
 
 
-def first_difference(left: list[Row], right: list[Row], is_approximate: bool) -> int | None:
+def first_difference(left: list[Row], right: list[Row], ulps: int) -> int | None:
     """The position of the first unequal pair of rows."""
     for position, (one, other) in enumerate(zip(left, right)):
-        if one != other and not (is_approximate and all(map(_is_close, one, other))):
+        if one != other and not (ulps and all(_is_close(*cells, ulps) for cells in zip(one, other))):
             return position
     return None
 
 
-def _is_close(left: bytes | None, right: bytes | None) -> bool:
+def _is_close(left: bytes | None, right: bytes | None, ulps: int) -> bool:
     if left is None or right is None or left == right:
         return left == right
     try:
-        return math.isclose(float(left), float(right), rel_tol=1e-13)
+        return abs(float(left) - float(right)) <= ulps * math.ulp(float(left))
     except ValueError:
         return False
 

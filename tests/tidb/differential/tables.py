@@ -20,14 +20,20 @@ def open_database(session: Session) -> None:
     session.use_new_database("differential")
     # One worker in TiDB evaluates rows in order, and costs less for small tables.
     session.execute("set tidb_executor_concurrency = 1, character_set_results = binary")
+    # Waiting for statistics raises a warning on a busy machine.
+    session.execute("set tidb_stats_load_sync_wait = 0")
     use_vectors(session, False)
+
+
+def configure(session: Session, settings: str) -> None:
+    session.execute(f"set {DEFAULTS}, {settings}" if settings else f"set {DEFAULTS}")
 
 
 @contextmanager
 def configured(session: Session, settings: str) -> Iterator[None]:
-    session.execute(f"set {DEFAULTS}, {settings}" if settings else f"set {DEFAULTS}")
+    configure(session, settings)
     yield
-    session.execute(f"set {DEFAULTS}")
+    configure(session, "")
 
 
 def fill(session: Session, table: str, rows: Sequence[Sequence[object]]) -> None:
