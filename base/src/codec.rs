@@ -94,6 +94,7 @@ pub fn decode_u64_desc(bytes: &[u8]) -> Result<u64, DecodeError> {
 }
 
 /// Appends `value` as unsigned LEB128, 1 to 10 bytes.
+#[inline]
 pub fn encode_varint(mut value: u64, out: &mut Vec<u8>) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
@@ -106,6 +107,7 @@ pub fn encode_varint(mut value: u64, out: &mut Vec<u8>) {
 ///
 /// # Errors
 /// [`DecodeError`] if the input ends early or the number takes more than 64 bits.
+#[inline]
 pub fn decode_varint(bytes: &mut &[u8]) -> Result<u64, DecodeError> {
     let mut value = 0u64;
     for (i, &byte) in bytes.iter().enumerate().take(10) {

@@ -97,6 +97,7 @@ impl IndexScan {
             _ => Cell::Absent,
         };
         match restored {
+            Cell::Compact(_) if datum == [datum::NULL] => column.push(Value::Null),
             Cell::Compact(count) if value.restores_spaces && field.collation.is_byte_order() => {
                 let (mut text, count) = (datum::decode_key_string(datum)?, row::decode_int(count, false)?);
                 if !(0..SPACES_MAX).contains(&count) {
