@@ -115,6 +115,12 @@ sim:
 bench: build
 	$(TARGET)/release/basalt perf bench --json $(TARGET)/bench.json --html $(TARGET)/bench.html $(BENCH_FLAGS)
 
+## The coprocessor's CPU cost per row, against a bare RocksDB iteration. NUMBER (3000000) counts rows.
+.PHONY: scan-bench
+scan-bench:
+	$(BUILD) --package coprocessor --example scan
+	$(TARGET)/release/examples/scan $(NUMBER)
+
 ## Measure failover and scaling on real processes. WHAT is kills, restarts, disk, balance, scale, moves (region migration
 ## between cores) or replica-moves (the same with three replicas). NUMBER counts kills, rounds, regions or MiB.
 measure:

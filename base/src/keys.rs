@@ -27,6 +27,7 @@ pub fn data_end_key(end: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the key without its `z`, or `None` if it is not a data key.
+#[inline]
 pub fn origin_key(key: &[u8]) -> Option<&[u8]> {
     key.split_first().filter(|(first, _)| **first == DATA_PREFIX).map(|(_, rest)| rest)
 }

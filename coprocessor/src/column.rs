@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use crate::types::decimal::DecimalValues;
 use crate::types::{Decimal, Duration, EvalType, FieldType, Json, JsonRef, Str, Time, Vector, VectorRef, number};
 use crate::{Error, EvalContext, Result, code};
 
@@ -151,7 +152,33 @@ macro_rules! variable_scalars {
     )*};
 }
 
-fixed_scalars!(Int: i64, Real: f64, Decimal: Decimal, Time: Time, Duration: Duration);
+fixed_scalars!(Int: i64, Real: f64, Time: Time, Duration: Duration);
+
+impl Scalar for Decimal {
+    type Ref<'a> = Decimal;
+    type Values = DecimalValues;
+    column_access!(Decimal);
+
+    fn values(rows: usize) -> DecimalValues {
+        DecimalValues::with_capacity(rows)
+    }
+
+    #[inline(always)]
+    fn get(values: &DecimalValues, row: usize) -> Option<Decimal> {
+        values.get(row)
+    }
+
+    #[inline(always)]
+    fn push(values: &mut DecimalValues, value: Option<Decimal>) {
+        values.push(value);
+    }
+
+    #[inline]
+    fn borrow(&self) -> Decimal {
+        *self
+    }
+}
+
 variable_scalars! {
     String: Str, &'a [u8], |bytes| bytes, |bytes, out| out.extend_from_slice(bytes);
     Json: Json, JsonRef<'a>, JsonRef::from_encoded, JsonRef::encode;
@@ -191,10 +218,18 @@ macro_rules! columns {
             }
 
             /// Returns the value at `row`.
-            #[inline]
+            #[inline(always)]
             pub fn get(&self, row: usize) -> Value<'_> {
                 match self {
                     $(Column::$variant(values) => <$type as Scalar>::get(values, row).map_or(Value::Null, Value::$variant),)*
+                }
+            }
+
+            /// Returns whether the value at `row` is NULL.
+            #[inline(always)]
+            pub fn is_null(&self, row: usize) -> bool {
+                match self {
+                    $(Column::$variant(values) => <$type as Scalar>::get(values, row).is_none(),)*
                 }
             }
 
@@ -312,7 +347,7 @@ impl Value<'_> {
     }
 
     /// Appends self-delimiting bytes that are equal exactly for the values of one GROUP BY group.
-    #[inline]
+    #[inline(always)]
     pub fn write_group_key(self, field: &FieldType, out: &mut Vec<u8>) {
         out.push(u8::from(!self.is_null()));
         match self {

@@ -12,7 +12,7 @@ use crate::types::{EvalType, FieldType, SqlType};
 pub(crate) fn encode_column(column: &Column, rows: usize, field: &FieldType, out: &mut Vec<u8>) -> Result<()> {
     let (mut bitmap, mut nulls) = (vec![0u8; rows.div_ceil(8)], 0u32);
     for row in 0..rows {
-        let is_null = column.get(row).is_null();
+        let is_null = column.is_null(row);
         bitmap[row / 8] |= u8::from(!is_null) << (row % 8);
         nulls += u32::from(is_null);
     }

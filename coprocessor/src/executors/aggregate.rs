@@ -109,7 +109,7 @@ impl Aggregate {
         match &mut self.state {
             State::Count(counts) => {
                 counts.resize(count, 0);
-                let is_counted = |row| args.iter().all(|arg| !arg.value(row).is_null());
+                let is_counted = |row| args.iter().all(|arg| !arg.is_null(row));
                 if count == 1 && self.args.iter().all(|arg| arg.as_constant().is_some()) {
                     counts[0] += i64::from(is_counted(0)) * groups.len() as i64;
                 } else {
@@ -171,7 +171,7 @@ impl Aggregate {
         match self.state {
             State::Count(results) | State::Bits(_, _, results) => Column::Int(results.into_iter().map(Some).collect()),
             State::SumInt(sums) => Column::Decimal(sums.into_iter().map(|sum| Some(Decimal::new(sum?, 0))).collect()),
-            State::SumDecimal(sums) => Column::Decimal(sums),
+            State::SumDecimal(sums) => Column::Decimal(sums.into_iter().collect()),
             State::SumReal(sums) => Column::Real(sums),
             State::Extreme(_, results) | State::First(results) => {
                 let mut column = Column::new(self.field.tp.eval_type(), results.len());
@@ -183,15 +183,23 @@ impl Aggregate {
 }
 
 fn sum_decimals(values: &Operand<'_>, groups: &[u32], sums: &mut [Option<Decimal>]) -> Result<()> {
-    let value = values.reader::<Decimal>();
-    for (row, group) in groups.iter().enumerate() {
-        let (Some(value), sum) = (value(row), &mut sums[*group as usize]) else { continue };
-        *sum = Some(match sum {
-            Some(sum) => sum.checked_add(value).ok_or_else(|| Error::out_of_range("DECIMAL", "sum"))?,
-            None => value,
-        });
+    let add = |sum: &mut Option<Decimal>, value: Option<Decimal>| {
+        *sum = match (*sum, value) {
+            (Some(sum), Some(value)) => {
+                Some(sum.checked_add(value).ok_or_else(|| Error::out_of_range("DECIMAL", "sum"))?)
+            }
+            (sum, value) => sum.or(value),
+        };
+        Ok(())
+    };
+    // With few groups, the batch is first summed as integers.
+    if sums.len() < groups.len()
+        && let Some(batch_sums) = values.values::<Decimal>().sum_by_group(groups, sums.len())
+    {
+        return sums.iter_mut().zip(batch_sums).try_for_each(|(sum, value)| add(sum, value));
     }
-    Ok(())
+    let value = values.reader::<Decimal>();
+    groups.iter().enumerate().try_for_each(|(row, group)| add(&mut sums[*group as usize], value(row)))
 }
 
 #[inline]

@@ -57,6 +57,7 @@ impl TableScan {
         !self.sources.iter().any(|source| matches!(source, Source::Row { .. }))
     }
 
+    #[inline(never)]
     fn decode_column(&self, pairs: &Pairs, rows: &[u32], position: usize, zone: &TimeZone) -> Result<Column> {
         let (field, mut keys) = (&self.schema[position], KeyBuffer::new(self.keyspace_len));
         let mut column = Column::new(field.tp.eval_type(), rows.len());
@@ -114,7 +115,13 @@ impl Cells<'_> {
     ) -> Result<()> {
         let mut hint = 0;
         for row in self.rows.iter().map(|row| *row as usize) {
-            match row::find(self.pairs.value(row), self.id, &mut hint)? {
+            let cell = row::find(self.pairs.value(row), self.id, &mut hint)?;
+            if let (EvalType::Decimal, Cell::Compact(bytes), Column::Decimal(values)) = (eval_type, &cell, &mut *column)
+                && values.push_same_format(bytes)
+            {
+                continue;
+            }
+            match cell {
                 Cell::Compact(bytes) => column.push(row::decode(bytes, eval_type, self.field, self.zone)?),
                 Cell::Datum(datum) => datum::decode_into(datum, self.field, self.zone, column)?,
                 Cell::Null => column.push(Value::Null),

@@ -133,8 +133,9 @@ fn coerce_all(args: Vec<Expr>, types: &[EvalType]) -> Result<Vec<Expr>> {
     args.into_iter().zip(types).map(|(arg, target)| arg.coerce(*target)).collect()
 }
 
+/// Returns the column of the results of `f` for `len` rows.
 #[inline]
-fn collect<R: Scalar>(len: usize, mut f: impl FnMut(usize) -> Result<Option<R>>) -> Result<Column> {
+pub(crate) fn collect<R: Scalar>(len: usize, mut f: impl FnMut(usize) -> Result<Option<R>>) -> Result<Column> {
     let mut values = R::values(len);
     for row in 0..len {
         R::push(&mut values, f(row)?.as_ref().map(R::borrow));

@@ -6,7 +6,7 @@ mod operand;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub(crate) use call::{Call, Row};
+pub(crate) use call::{Call, Row, collect};
 pub(crate) use operand::{Input, Operand};
 
 use crate::column::{Column, Scalar, Value};
@@ -60,14 +60,6 @@ impl Expr {
     pub(crate) fn as_constant(&self) -> Option<Value<'_>> {
         match &self.node {
             Node::Constant(column) => Some(column.get(0)),
-            _ => None,
-        }
-    }
-
-    /// Returns the position of a column reference.
-    pub(crate) fn as_column(&self) -> Option<usize> {
-        match self.node {
-            Node::Column(position) => Some(position),
             _ => None,
         }
     }

@@ -73,6 +73,17 @@ impl<'a> Operand<'a> {
         self.column.get(position & self.mask)
     }
 
+    /// Returns whether the value at `position` is NULL.
+    #[inline]
+    pub(crate) fn is_null(&self, position: usize) -> bool {
+        self.column.is_null(position & self.mask)
+    }
+
+    /// Returns the values. A constant has only one.
+    pub(crate) fn values<T: Scalar>(&self) -> &T::Values {
+        T::values_of(&self.column)
+    }
+
     /// Returns a function from a position to its value, which checks the type only once.
     #[inline]
     pub(crate) fn reader<'b, T: Scalar>(&'b self) -> impl Fn(usize) -> Option<T::Ref<'b>> + Copy {

@@ -3,10 +3,11 @@
 use std::fmt::Display;
 
 use super::{Sig, Table};
-use crate::expr::{Call, Expr};
-use crate::types::Decimal;
-use crate::types::decimal::Inexact;
+use crate::column::Column;
+use crate::expr::{Call, Expr, collect};
+use crate::types::decimal::{Inexact, Operator};
 use crate::types::number::{format_f64_compact, widen};
+use crate::types::{Decimal, EvalType};
 use crate::{Error, EvalContext, Result};
 
 pub(super) const FUNCTIONS: Table = &[
@@ -27,9 +28,9 @@ pub(super) const FUNCTIONS: Table = &[
     (Sig::DivideReal, |call| real_division(call, "/", |a, b| a / b)),
     (Sig::ModReal, |call| real_division(call, "%", |a, b| a % b)),
     (Sig::UnaryMinusReal, |call| call.unary::<f64, f64>(|_, a| Ok(Some(-a)))),
-    (Sig::PlusDecimal, |call| decimal(call, "+", Decimal::try_add)),
-    (Sig::MinusDecimal, |call| decimal(call, "-", |a, b| a.try_add(-b))),
-    (Sig::MultiplyDecimal, |call| decimal(call, "*", |a, b| a.checked_mul(b).ok_or(Inexact::Overflow))),
+    (Sig::PlusDecimal, |call| decimal(call, "+", Operator::Add)),
+    (Sig::MinusDecimal, |call| decimal(call, "-", Operator::Subtract)),
+    (Sig::MultiplyDecimal, |call| decimal(call, "*", Operator::Multiply)),
     (Sig::DivideDecimal, divide_decimal),
     (Sig::IntDivideDecimal, int_divide_decimal),
     (Sig::ModDecimal, |call| call.binary::<Decimal, Decimal, Decimal>(mod_decimal)),
@@ -134,15 +135,21 @@ fn real_division(call: Call, symbol: &'static str, apply: fn(f64, f64) -> f64) -
     )
 }
 
-fn decimal(
-    call: Call,
-    symbol: &'static str,
-    apply: impl Fn(Decimal, Decimal) -> std::result::Result<Decimal, Inexact> + Send + 'static,
-) -> Result<Expr> {
-    call.binary::<Decimal, Decimal, Decimal>(move |_, a, b| match apply(a, b) {
-        Ok(result) => Ok(Some(result)),
-        Err(Inexact::Truncated(_)) => Err(Inexact::truncation_error()),
-        Err(Inexact::Overflow) => Err(overflow("DECIMAL", a, symbol, b)),
+fn decimal(call: Call, symbol: &'static str, operator: Operator) -> Result<Expr> {
+    call.vectorized::<Decimal>(&[EvalType::Decimal; 2], move |cx, args, input| {
+        let (a, b) = (args[0].eval(cx, input)?, args[1].eval(cx, input)?);
+        if let Some(results) = a.values::<Decimal>().compute(operator, b.values::<Decimal>(), input.len()) {
+            return Ok(Column::Decimal(results));
+        }
+        let (a, b) = (a.reader::<Decimal>(), b.reader::<Decimal>());
+        collect(input.len(), |row| {
+            let (Some(a), Some(b)) = (a(row), b(row)) else { return Ok(None) };
+            match a.apply(operator, b) {
+                Ok(result) => Ok(Some(result)),
+                Err(Inexact::Truncated(_)) => Err(Inexact::truncation_error()),
+                Err(Inexact::Overflow) => Err(overflow("DECIMAL", a, symbol, b)),
+            }
+        })
     })
 }
 

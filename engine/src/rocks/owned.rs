@@ -272,6 +272,7 @@ pub struct RocksIter {
 
 impl RocksIter {
     /// Returns the current entry. An invalid iterator is at the end only if its status is OK.
+    #[inline]
     fn current(&self) -> Result<Option<Entry<'_>>, ReadError> {
         match self.iter.item() {
             Some(entry) => Ok(Some(entry)),
@@ -306,6 +307,7 @@ impl RocksIter {
         self.current()
     }
 
+    #[inline]
     pub(crate) fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.steps_total, 1);
         self.iter.next();

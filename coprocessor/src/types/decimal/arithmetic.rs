@@ -3,7 +3,7 @@
 use std::ops::Neg;
 
 use super::wide::{Wide, digit_count, power, rescale, room_after};
-use super::{DIGITS_MAX, Decimal, POWERS, WORD_DIGITS, append_zeros, multiply, padded};
+use super::{DIGITS_MAX, Decimal, Operator, POWERS, WORD_DIGITS, append_zeros, multiply, padded};
 
 /// A product carries one more digit than can be displayed.
 const PRODUCT_SCALE_MAX: u8 = Decimal::SCALE_MAX + 1;
@@ -28,6 +28,16 @@ impl Inexact {
 }
 
 impl Decimal {
+    /// Adds, subtracts or multiplies.
+    #[inline]
+    pub fn apply(self, operator: Operator, other: Decimal) -> Result<Decimal, Inexact> {
+        match operator {
+            Operator::Add => self.try_add(other),
+            Operator::Subtract => self.try_add(-other),
+            Operator::Multiply => self.checked_mul(other).ok_or(Inexact::Overflow),
+        }
+    }
+
     /// Adds, dropping digits after the point that do not fit. Returns `None` on overflow.
     #[inline]
     pub fn checked_add(self, other: Decimal) -> Option<Decimal> {

@@ -10,6 +10,9 @@ use super::wide::Wide;
 use super::{DIGITS_MAX, Decimal, Inexact, POWERS, WORD_DIGITS, padded};
 use crate::{Error, Result};
 
+/// The length of the longest payload whose digits fit one register.
+const SHORT_LEN: usize = 10;
+
 /// Returns the bytes that the digits on one side of the point take.
 #[inline]
 fn byte_len(digits: u8) -> usize {
@@ -41,7 +44,7 @@ impl Decimal {
     pub fn decode(bytes: &mut &[u8]) -> Result<Decimal> {
         let (payload, rest) = bytes.split_at(Decimal::encoded_len(bytes)?);
         *bytes = rest;
-        let value = if payload.len() <= 10 { decode_short(payload) } else { decode_long(payload) };
+        let value = if payload.len() <= SHORT_LEN { decode_short(payload) } else { decode_long(payload) };
         Ok(Decimal { declared_int_digits: payload[0] - payload[1], ..value.ok_or_else(malformed)? })
     }
 
@@ -93,8 +96,19 @@ impl Decimal {
     }
 }
 
+/// Decodes a whole payload if it is valid and its digits fit one register.
+#[inline(always)]
+pub(super) fn decode_if_short(payload: &[u8]) -> Option<Decimal> {
+    let [precision, scale, ..] = *payload else { return None };
+    if payload.len() <= SHORT_LEN && payload_len(precision, scale)? == payload.len() {
+        decode_short(payload)
+    } else {
+        None
+    }
+}
+
 /// Decodes up to eight bytes of digits in one register. They form at most two groups, and a partial one at the end.
-#[inline]
+#[inline(always)]
 fn decode_short(payload: &[u8]) -> Option<Decimal> {
     let (precision, scale, body) = (payload[0], payload[1], &payload[2..]);
     let bits = match payload.last_chunk() {

@@ -12,6 +12,7 @@ mod digits;
 #[cfg(test)]
 mod tests;
 mod text;
+mod values;
 mod wide;
 
 use std::cmp::Ordering;
@@ -19,6 +20,7 @@ use std::fmt;
 
 pub use arithmetic::Inexact;
 pub use text::ParseError;
+pub use values::{DecimalValues, Operator};
 
 /// The digits in one of TiDB's words.
 const WORD_DIGITS: u8 = 9;
