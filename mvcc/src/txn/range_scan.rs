@@ -96,59 +96,74 @@ impl RangeScan {
         limit: SpanLimit,
         out: &mut Pairs,
     ) -> Result<(), TxnError> {
-        let bounds = |range: &ScanRange| {
-            (key::encode(&range.start), if range.end.is_empty() { Bytes::new() } else { key::encode(&range.end) })
-        };
-        let ((lower, upper), first) = (bounds(&range), out.len());
+        let ((lower, upper), first) = (encode(&range), out.len());
         let mut span = Span::new(reader, &self.options, self.key_only, limit, out);
-        let last = if self.reverse { span.backward(&lower, &upper)? } else { span.forward(&lower, &upper)? };
+        let mut last = if self.reverse { span.backward(&lower, &upper)? } else { span.forward(&lower, &upper)? };
         self.is_latest &= !span.met_newer_version();
-        let mut rest = None;
-        if let Some(last) = last {
-            let last = key::decode(&last)?;
-            rest = Some(if self.reverse {
-                ScanRange { end: last.clone(), start: std::mem::replace(&mut range.start, last), is_point: false }
-            } else {
-                let next = Bytes::from([&last[..], &[0]].concat());
-                ScanRange { start: next.clone(), end: std::mem::replace(&mut range.end, next), is_point: false }
-            });
-        }
         if self.options.isolation != Isolation::ReadCommitted {
-            let (lower, upper) = bounds(&range);
-            let changes = self.check_locks(reader, &lower, &upper)?;
+            let (lower, upper) = match &last {
+                None => (&lower[..], upper),
+                Some(last) if self.reverse => (&last[..], upper),
+                Some(last) => (&lower[..], key::after(last).into()),
+            };
+            let mut changes = Vec::new();
+            if let Some(cut) = self.check_locks(reader, (lower, &upper), limit, &mut changes)? {
+                let is_beyond = |key: &[u8]| if self.reverse { *key < *cut } else { *key > *cut };
+                out.truncate((first..out.len()).find(|row| is_beyond(out.key(*row))).unwrap_or(out.len()));
+                last = Some(cut.into());
+            }
             out.overlay(first, changes, self.reverse);
         }
-        // In reverse, an empty end would mean "unbounded" rather than "nothing is left".
-        match rest.filter(|rest| rest.start < rest.end || (rest.end.is_empty() && !self.reverse)) {
-            Some(rest) => self.ranges[0] = rest,
-            None => drop(self.ranges.pop_front()),
+        let has_rest = match last.map(|last| key::decode(&last)).transpose()? {
+            None => false,
+            Some(last) if self.reverse => {
+                range.end = last;
+                range.start < range.end
+            }
+            Some(last) => {
+                range.start = [&last[..], &[0]].concat().into();
+                range.start < range.end || range.end.is_empty()
+            }
+        };
+        if has_rest {
+            self.ranges[0] = range;
+        } else {
+            self.ranges.pop_front();
         }
         Ok(())
     }
 
-    /// Checks the locks in an encoded range. Returns the changes of those whose transactions have committed.
+    /// Checks the locks in an encoded range in scan order, and collects the changes of committed transactions. Returns
+    /// the key of the last checked lock if it stops at the limit.
     fn check_locks<V: ReadView>(
         &mut self,
         reader: &Reader<'_, V>,
-        lower: &[u8],
-        upper: &[u8],
-    ) -> Result<Vec<(Bytes, Option<Bytes>)>, TxnError> {
-        let (mut locks, mut changes) = (reader.view().cursor(Cf::Lock, lower, upper)?, Vec::new());
+        (lower, upper): (&[u8], &[u8]),
+        limit: SpanLimit,
+        changes: &mut Vec<(Bytes, Option<Bytes>)>,
+    ) -> Result<Option<Bytes>, TxnError> {
+        let (mut locks, mut count, mut bytes) = (reader.view().cursor(Cf::Lock, lower, upper)?, 0, 0);
         reader.count_seek();
-        while let Some((encoded, stored)) = locks.next_entry()? {
+        while let Some((encoded, stored)) = if self.reverse { locks.prev_entry()? } else { locks.next_entry()? } {
             reader.step()?;
             self.is_latest = false;
-            let Some(lock) = KeyLocks::decode(&stored)?.exclusive() else { continue };
-            if self.options.check_lock(&lock, &key::decode(&encoded)?)? == LockAction::ReadThrough {
+            if let Some(lock) = KeyLocks::decode(&stored)?.exclusive()
+                && self.options.check_lock(&lock, &key::decode(&encoded)?)? == LockAction::ReadThrough
+            {
                 let value = match lock.kind {
                     LockKind::Put if self.key_only => Some(Bytes::new()),
                     LockKind::Put => Some(reader.value(&encoded, lock.short_value.as_ref(), lock.start_ts)?),
                     _ => None,
                 };
-                changes.push((encoded, value));
+                bytes += value.as_ref().map_or(0, Bytes::len);
+                changes.push((encoded.clone(), value));
+            }
+            count += 1;
+            if limit.is_reached_by_locks(count, bytes) {
+                return Ok(Some(encoded));
             }
         }
-        Ok(changes)
+        Ok(None)
     }
 
     /// Returns the user key that divides the scanned keys from the remaining ones, or `None` if the scan is complete.
@@ -165,4 +180,8 @@ impl RangeScan {
     pub fn stats(&self) -> Stats {
         self.stats
     }
+}
+
+fn encode(range: &ScanRange) -> (Bytes, Bytes) {
+    (key::encode(&range.start), if range.end.is_empty() { Bytes::new() } else { key::encode(&range.end) })
 }

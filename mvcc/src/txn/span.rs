@@ -29,6 +29,11 @@ impl SpanLimit {
     pub(super) fn is_reached(self, out: &Pairs, entries: u64) -> bool {
         out.len() >= self.pairs || out.bytes() >= self.bytes || entries >= self.entries
     }
+
+    /// The locks of a span have an allowance of their own, for their number and the bytes of their values.
+    pub(super) fn is_reached_by_locks(self, count: u64, bytes: usize) -> bool {
+        count >= self.entries || bytes >= STEP_BYTES
+    }
 }
 
 /// What a forward scan does after an entry.

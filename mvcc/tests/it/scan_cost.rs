@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use mvcc::raw::{RawMode, Step};
-use mvcc::txn::{ReadOptions, Scan, ScanRequest, TimeStamp, WriteKind, WriteRecord, key};
+use mvcc::txn::{Pairs, RangeScan, ReadOptions, Scan, ScanRange, ScanRequest, TimeStamp, WriteKind, WriteRecord, key};
 use mvcc::{Cf, ReadError, ReadView};
 
 use crate::raw_support::{BACKWARD, FORWARD, MapCursor, RawModel, View, format_pairs, range, reader, scan};
@@ -32,12 +32,32 @@ impl ReadView for Committed {
     }
 }
 
-#[test]
-fn scan_skips_only_lock_tombstones_of_returned_rows() {
+fn thousand_committed_keys() -> Committed {
     let tombstones: Vec<Bytes> = (0..1000u32).map(|number| key::encode(&number.to_be_bytes())).collect();
     let record = WriteRecord::new(WriteKind::Put, TimeStamp(2), Some("v".into())).encode();
     let view = View::of(Cf::Write, tombstones.iter().map(|name| (key::versioned(name, TimeStamp(3)), record.clone())));
-    let committed = Committed { view, tombstones, skipped: Cell::new(0) };
+    Committed { view, tombstones, skipped: Cell::new(0) }
+}
+
+#[test]
+fn range_scan_passes_each_lock_tombstone_once() {
+    let committed = thousand_committed_keys();
+    for (reverse, rows) in [(false, 2), (false, 300), (true, 2), (true, 300)] {
+        let all = vec![ScanRange { start: Bytes::new(), end: Bytes::new(), is_point: false }];
+        let mut scan = RangeScan::new(all, ReadOptions { ts: TimeStamp(10), ..ReadOptions::default() }, reverse, false);
+        let mut pairs = Pairs::default();
+        while scan.position().is_some() {
+            scan.step(&committed, rows, 64, &mut pairs).expect("readable");
+            assert_eq!(committed.skipped.get(), pairs.len(), "reverse: {reverse}");
+        }
+        assert_eq!(committed.skipped.take(), 1000);
+        assert!(scan.stats().stepped <= 1001, "{:?}", scan.stats());
+    }
+}
+
+#[test]
+fn scan_skips_only_lock_tombstones_of_returned_rows() {
+    let committed = thousand_committed_keys();
     for reverse in [false, true] {
         for limit in [2, 300] {
             let request = ScanRequest { limit, reverse, ..ScanRequest::default() };
