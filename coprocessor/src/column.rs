@@ -9,6 +9,9 @@ use crate::{Error, EvalContext, Result, code};
 /// The most data that one batch may have in a function's result, in a projection or in its encoded form.
 pub(crate) const BYTES_MAX: usize = 256 << 20;
 
+/// The approximate memory of one value in a column, without its variable-length data.
+pub(crate) const CELL_BYTES: usize = 32;
+
 /// Checks the size of a batch's data while it grows.
 #[inline]
 pub(crate) fn check_size(bytes: usize) -> Result<()> {

@@ -56,6 +56,8 @@ pub struct EvalContext {
     pub warnings_max: usize,
     /// The signature numbers of the scalar functions in the plan.
     pub(crate) signatures: Vec<i32>,
+    /// The memory of the operands that the current executor holds for the current batch.
+    pub(crate) held_bytes: usize,
     warnings: Vec<Error>,
     warning_count: u64,
 }
@@ -72,9 +74,16 @@ impl EvalContext {
             prng: Prng::new(seed),
             warnings_max: 64,
             signatures: Vec::new(),
+            held_bytes: 0,
             warnings: Vec::new(),
             warning_count: 0,
         }
+    }
+
+    /// Adds to the memory held for the current batch, and checks its limit.
+    pub(crate) fn hold(&mut self, bytes: usize) -> Result<()> {
+        self.held_bytes = self.held_bytes.saturating_add(bytes);
+        crate::column::check_size(self.held_bytes)
     }
 
     /// Records a warning.

@@ -113,6 +113,7 @@ impl Chain {
             if batch.len() == 0 {
                 return Ok(());
             }
+            cx.held_bytes = 0;
             batch = executor.push(cx, batch)?;
             summary.record(&batch);
         }

@@ -10,7 +10,8 @@ use proto::tipb;
 
 use super::sketch::FmSketch;
 use super::{encode_comparable, encode_value, size};
-use crate::executors::{Batch, Scan, TableScan};
+use crate::column::check_size;
+use crate::executors::{Batch, COLUMNS_MAX, Scan, TableScan};
 use crate::handler::Handler;
 use crate::{Error, EvalContext, Result};
 
@@ -64,6 +65,9 @@ impl Sampler {
 
 impl RowSampling {
     pub(super) fn new(request: &tipb::AnalyzeColumnsReq, keyspace_len: usize) -> Result<RowSampling> {
+        if request.column_groups.iter().map(|group| group.column_offsets.len().max(1)).sum::<usize>() > COLUMNS_MAX {
+            return Err(Error::plan(format!("the column groups have more than {COLUMNS_MAX} columns")));
+        }
         let totals = Totals { nulls: 0, size: 0, distinct: FmSketch::new(request.sketch_size)? };
         let position = |offset: &i64| {
             let position = usize::try_from(*offset).ok().filter(|position| *position < request.columns_info.len());
@@ -110,7 +114,10 @@ impl Handler for RowSampling {
             }
             for (positions, totals) in self.groups.iter_mut().filter(|(positions, _)| positions.len() != 1) {
                 scratch.clear();
-                positions.iter().for_each(|position| scratch.extend_from_slice(&datums[*position]));
+                for position in positions.iter() {
+                    scratch.extend_from_slice(&datums[*position]);
+                    check_size(scratch.len())?;
+                }
                 totals.size += (scratch.len() - positions.len()) as i64;
                 totals.distinct.insert(&scratch);
             }

@@ -9,6 +9,9 @@ use crate::{Error, Result};
 /// The most counters that the CM sketches of one request may have.
 const COUNTERS_MAX: usize = 32 << 20;
 
+/// The most rows of a CM sketch, each of which costs time for every value. TiDB's default is 5.
+const DEPTH_MAX: i32 = 1024;
+
 fn hash(value: &[u8]) -> (u64, u64) {
     mur3::murmurhash3_x64_128(value, 0)
 }
@@ -61,6 +64,9 @@ pub(super) struct CmSketch {
 impl CmSketch {
     /// Returns `None` if the depth or the width is 0. The request needs `copies` such sketches.
     pub(super) fn new(depth: i32, width: i32, copies: usize) -> Result<Option<CmSketch>> {
+        if depth > DEPTH_MAX {
+            return Err(Error::plan(format!("the CM sketch is deeper than {DEPTH_MAX}; use a smaller depth")));
+        }
         let width = size(width, "cmsketch_width")?;
         let counters = size(depth, "cmsketch_depth")? * width;
         if counters.saturating_mul(copies.max(1)) > COUNTERS_MAX {

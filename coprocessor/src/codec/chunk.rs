@@ -5,7 +5,7 @@
 //! ```
 
 use crate::Result;
-use crate::column::{Column, Value};
+use crate::column::{Column, Value, check_size};
 use crate::types::{EvalType, FieldType, SqlType};
 
 /// Appends the first `rows` values of a column of the type `field`.
@@ -34,6 +34,8 @@ pub(crate) fn encode_column(column: &Column, rows: usize, field: &FieldType, out
             value => encode_value(value, field, out)?,
         }
         if width.is_none() {
+            // The name of an ENUM or a SET may be much longer than its number.
+            check_size(out.len())?;
             let end = (out.len() - data) as u64;
             out[offsets + 8 * (row + 1)..][..8].copy_from_slice(&end.to_le_bytes());
         }

@@ -3,7 +3,7 @@
 use mvcc::txn::Pairs;
 
 use super::Scan;
-use crate::column::Column;
+use crate::column::{CELL_BYTES, Column};
 use crate::expr::{Expr, Input, Operand};
 use crate::{EvalContext, Result};
 
@@ -70,9 +70,15 @@ impl<'a> Batch<'a> {
         Input::new(&self.columns, self.len)
     }
 
-    /// Evaluates expressions whose columns are loaded.
+    /// Evaluates expressions whose columns are loaded. It counts the memory of a copy, which the caller may make.
     pub(crate) fn eval_all<'e>(&'e self, cx: &mut EvalContext, exprs: &'e [Expr]) -> Result<Vec<Operand<'e>>> {
-        exprs.iter().map(|expr| expr.eval(cx, self.input())).collect()
+        cx.hold(exprs.len().max(1) * self.len * CELL_BYTES)?;
+        let eval = |expr: &'e Expr| {
+            let operand = expr.eval(cx, self.input())?;
+            cx.hold(operand.borrowed_bytes(self.len))?;
+            Ok(operand)
+        };
+        exprs.iter().map(eval).collect()
     }
 
     /// Keeps the rows at the ascending `positions`.

@@ -3,12 +3,12 @@
 use mvcc::txn::Pairs;
 use proto::tipb;
 
-use super::{PHYSICAL_TABLE_ID_COLUMN, Scan};
+use super::{PHYSICAL_TABLE_ID_COLUMN, Scan, scan_schema};
 use crate::codec::datum;
 use crate::codec::index::IndexValue;
 use crate::codec::key::{KeyBuffer, TableKey};
 use crate::codec::row::{self, Cell};
-use crate::column::{Column, Value};
+use crate::column::{Column, Value, check_size};
 use crate::types::{EvalType, FieldType, TimeZone};
 use crate::{Error, Result};
 
@@ -32,7 +32,7 @@ pub(crate) struct IndexScan {
 impl IndexScan {
     /// Keys start with `keyspace_len` bytes of keyspace.
     pub(crate) fn new(scan: &tipb::IndexScan, keyspace_len: usize) -> Result<IndexScan> {
-        let schema = scan.columns.iter().map(FieldType::from_column).collect::<Result<Vec<_>>>()?;
+        let schema = scan_schema(&scan.columns, &scan.primary_column_ids)?;
         let ids: Vec<i64> = scan.columns.iter().map(|column| column.column_id).collect();
         let is_table_id = |id: &&i64| matches!(**id, PHYSICAL_TABLE_ID_COLUMN | PARTITION_ID_COLUMN);
         let handle_end = ids.len() - ids.iter().rev().take_while(is_table_id).count();
@@ -124,7 +124,11 @@ impl Scan for IndexScan {
         let mut keys = KeyBuffer::new(self.keyspace_len);
         for row in rows.iter().map(|row| *row as usize) {
             let key = TableKey::index(keys.decode(pairs.key(row))?)?;
-            self.decode_entry(key, &IndexValue::parse(pairs.value(row))?, positions, &mut columns, zone)?;
+            let value = IndexValue::parse(pairs.value(row))?;
+            self.decode_entry(key, &value, positions, &mut columns, zone)?;
+            if !value.restored.is_empty() {
+                check_size(columns.iter().map(Column::data_len).sum())?;
+            }
         }
         Ok(columns)
     }

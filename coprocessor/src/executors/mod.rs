@@ -25,6 +25,9 @@ use crate::{Error, EvalContext, Result};
 /// The id of the column that holds the id of the row's table or partition.
 const PHYSICAL_TABLE_ID_COLUMN: i64 = -3;
 
+/// The most columns of a scan or of a common handle. A table has at most 4,096.
+pub(crate) const COLUMNS_MAX: usize = 8192;
+
 /// The first executor, which decodes columns from scanned pairs.
 pub(crate) trait Scan: Send {
     /// Returns the types of the columns.
@@ -85,6 +88,14 @@ pub(crate) fn build(
 /// Returns the message that a plan's type field selects.
 pub(crate) fn required<T>(message: &Option<T>) -> Result<&T> {
     message.as_ref().ok_or_else(|| Error::plan("the plan lacks the message that its type requires"))
+}
+
+/// Returns the types of a scan's columns.
+fn scan_schema(columns: &[tipb::ColumnInfo], primary_column_ids: &[i64]) -> Result<Vec<FieldType>> {
+    if columns.len().max(primary_column_ids.len()) > COLUMNS_MAX {
+        return Err(Error::plan(format!("a scan has more than {COLUMNS_MAX} columns")));
+    }
+    columns.iter().map(FieldType::from_column).collect()
 }
 
 /// Builds an expression whose values have the representation of its declared type, as an output column must.

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use mvcc::txn::Pairs;
 use proto::tipb;
 
-use super::{PHYSICAL_TABLE_ID_COLUMN, Scan};
+use super::{PHYSICAL_TABLE_ID_COLUMN, Scan, scan_schema};
 use crate::codec::datum;
 use crate::codec::key::{KeyBuffer, TableKey};
 use crate::codec::row::{self, Cell};
-use crate::column::{Column, Value};
+use crate::column::{Column, Value, check_size};
 use crate::types::{EvalType, FieldFlags, FieldType, TimeZone};
 use crate::{Error, Result};
 
@@ -33,7 +33,7 @@ pub(crate) struct TableScan {
 impl TableScan {
     /// `primary_column_ids` are the columns of a common handle. Keys start with `keyspace_len` bytes of keyspace.
     pub(crate) fn new(columns: &[tipb::ColumnInfo], primary_column_ids: &[i64], keyspace_len: usize) -> Result<Self> {
-        let schema = columns.iter().map(FieldType::from_column).collect::<Result<Vec<_>>>()?;
+        let schema = scan_schema(columns, primary_column_ids)?;
         let source = |(column, field): (&tipb::ColumnInfo, &FieldType)| {
             let source = match column.column_id {
                 PHYSICAL_TABLE_ID_COLUMN => Source::TableId,
@@ -81,6 +81,7 @@ impl TableScan {
                 None if !field.has(FieldFlags::NOT_NULL) => &[datum::NULL],
                 None => return Err(Error::corrupt(format_args!("a row lacks the NOT NULL column {id}"))),
             };
+            check_size(column.data_len())?;
             datum::decode_into(datum, field, zone, column)
         };
         let cells = Cells { pairs, rows, id: *id, field, zone };
@@ -138,6 +139,12 @@ impl Scan for TableScan {
     }
 
     fn decode(&self, pairs: &Pairs, rows: &[u32], positions: &[usize], zone: &TimeZone) -> Result<Vec<Column>> {
-        positions.iter().map(|position| self.decode_column(pairs, rows, *position, zone)).collect()
+        let mut bytes = 0;
+        let decode = |position: &usize| {
+            let column = self.decode_column(pairs, rows, *position, zone)?;
+            bytes += column.data_len();
+            check_size(bytes).map(|()| column)
+        };
+        positions.iter().map(decode).collect()
     }
 }

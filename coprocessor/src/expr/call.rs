@@ -5,7 +5,7 @@ use prost::Message;
 use proto::tipb;
 
 use super::{Expr, Input, Operand};
-use crate::column::{Column, Scalar, Value, check_size};
+use crate::column::{CELL_BYTES, Column, Scalar, Value, check_size};
 use crate::types::{EvalType, FieldType};
 use crate::{Error, EvalContext, Result};
 
@@ -109,7 +109,12 @@ impl Call {
 
     fn rowwise_boxed<R: Scalar>(self, types: &[EvalType], f: RowFunction<R>) -> Result<Expr> {
         self.vectorized::<R>(types, move |cx, args, input| {
-            let operands = args.iter().map(|arg| arg.eval(cx, input)).collect::<Result<Vec<_>>>()?;
+            cx.hold(args.iter().filter(|arg| arg.as_constant().is_none()).count() * input.len() * CELL_BYTES)?;
+            // A loop adds no frames to the recursion.
+            let mut operands = Vec::with_capacity(args.len());
+            for arg in args {
+                operands.push(arg.eval(cx, input)?);
+            }
             collect(input.len(), |position| f(cx, Row { operands: &operands, position }))
         })
     }

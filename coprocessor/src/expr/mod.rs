@@ -75,11 +75,16 @@ impl Expr {
 
     /// Returns one value for each row of `input`.
     pub(crate) fn eval<'a>(&'a self, cx: &mut EvalContext, input: Input<'a>) -> Result<Operand<'a>> {
-        Ok(match &self.node {
+        let held_bytes = cx.held_bytes;
+        let operand = match &self.node {
             Node::Column(position) => input.column(*position),
             Node::Constant(column) => Operand::constant(column),
             Node::Function { args, kernel } => Operand::owned(kernel(cx, args, input)?),
-        })
+        };
+        // The result replaces the function's arguments.
+        cx.held_bytes = held_bytes;
+        cx.hold(operand.owned_bytes())?;
+        Ok(operand)
     }
 
     /// Makes the expression return `target` values. Only NULL and the hybrid types change their type without a cast.

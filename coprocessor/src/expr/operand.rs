@@ -91,6 +91,16 @@ impl<'a> Operand<'a> {
         move |position| T::get(values, position & mask)
     }
 
+    /// Returns the variable-length data that the operand owns.
+    pub(super) fn owned_bytes(&self) -> usize {
+        if matches!(self.column, Cow::Owned(_)) { self.column.data_len() } else { 0 }
+    }
+
+    /// Returns the variable-length data that [`into_column`](Self::into_column) would copy.
+    pub(crate) fn borrowed_bytes(&self, len: usize) -> usize {
+        (self.column.data_len() - self.owned_bytes()) * if self.mask == 0 { len } else { 1 }
+    }
+
     /// Returns the values as a column of `len` rows.
     pub(crate) fn into_column(self, len: usize) -> Column {
         if self.mask == 0 { self.column.gather(&vec![0; len]) } else { self.column.into_owned() }
