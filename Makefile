@@ -100,7 +100,7 @@ check:
 audit:
 	scripts/deny.sh advisories
 
-## Fuzz the decoders with cargo-fuzz, for MINUTES (10) each. DECODER=protobuf, grpc, raft_log or pd_journal selects one.
+## Fuzz the decoders with cargo-fuzz, for MINUTES (10) each. DECODER names one of fuzz/fuzz_targets to run alone.
 .PHONY: fuzz
 fuzz:
 	scripts/fuzz.sh $(or $(MINUTES),10) $(DECODER)

@@ -8,6 +8,7 @@ mod blocks;
 mod grpc;
 mod memory_disk;
 mod pd_journal;
+mod plans;
 mod protobuf;
 mod raft_command;
 mod raft_log;
@@ -33,8 +34,10 @@ pub const GRPC: Target = Target { name: "grpc", run: grpc::run, seeds: grpc::see
 pub const RAFT_LOG: Target = Target { name: "raft_log", run: raft_log::run, seeds: raft_log::seeds };
 /// The PD journal and image, and the start of a member from them.
 pub const PD_JOURNAL: Target = Target { name: "pd_journal", run: pd_journal::run, seeds: pd_journal::seeds };
+/// The coprocessor's plans, and the rows and index entries that they read.
+pub const COPROCESSOR: Target = Target { name: "coprocessor", run: plans::run, seeds: plans::seeds };
 /// All targets.
-pub const TARGETS: [Target; 4] = [PROTOBUF, GRPC, RAFT_LOG, PD_JOURNAL];
+pub const TARGETS: [Target; 5] = [PROTOBUF, GRPC, RAFT_LOG, PD_JOURNAL, COPROCESSOR];
 
 impl Target {
     /// Runs one input of the fuzzer, for which only a panic matters.

@@ -1,7 +1,7 @@
 //! Runs the fuzz targets without a fuzzer, so that they keep working between runs of `make fuzz`.
 
 use base::Prng;
-use fuzz_targets::{GRPC, PD_JOURNAL, PROTOBUF, RAFT_LOG, TARGETS, Target};
+use fuzz_targets::{COPROCESSOR, GRPC, PD_JOURNAL, PROTOBUF, RAFT_LOG, TARGETS, Target};
 use std::path::Path;
 
 const MUTATIONS: u64 = 3000;
@@ -58,6 +58,11 @@ fn raft_log_survives_mutations() {
 #[test]
 fn pd_journal_survives_mutations() {
     check(PD_JOURNAL);
+}
+
+#[test]
+fn coprocessor_survives_mutations() {
+    check(COPROCESSOR);
 }
 
 /// Only `make fuzz` compiles the entry points, so they must hold nothing but the call of their target.

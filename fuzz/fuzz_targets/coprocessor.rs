@@ -1,0 +1,5 @@
+#![no_main]
+
+use fuzz_targets::COPROCESSOR as TARGET;
+
+libfuzzer_sys::fuzz_target!(init: TARGET.write_seeds(), |input| TARGET.fuzz(input));
