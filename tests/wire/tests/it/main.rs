@@ -5,6 +5,7 @@ mod batch_commands;
 mod cold_reads;
 mod common;
 mod consistency;
+mod coprocessor;
 mod crash;
 mod disk_faults;
 mod disk_full;
