@@ -141,10 +141,11 @@ mod tests {
     #[test]
     fn a_null_ignores_its_count_of_spaces() {
         let text = tipb::ColumnInfo { column_id: 1, tp: 15, collation: -46, ..Default::default() };
-        let scan = IndexScan::new(&tipb::IndexScan { columns: vec![text], ..Default::default() }, 0).unwrap();
-        let value = IndexValue::parse(b"\x00\x7d\x01\x80\x00\x01\x00\x00\x00\x01\x01\x00\x00").unwrap();
+        let scan =
+            IndexScan::new(&tipb::IndexScan { columns: vec![text], ..Default::default() }, 0).expect("a valid scan");
+        let value = IndexValue::parse(b"\x00\x7d\x01\x80\x00\x01\x00\x00\x00\x01\x01\x00\x00").expect("a valid value");
         let mut column = Column::new(EvalType::String, 1);
-        scan.decode_value(&[datum::NULL], &value, 0, &mut column, &TimeZone::utc()).unwrap();
+        scan.decode_value(&[datum::NULL], &value, 0, &mut column, &TimeZone::utc()).expect("a NULL");
         assert!(matches!(column.get(0), Value::Null));
     }
 }
