@@ -6,7 +6,7 @@ use executor::Class;
 use futures_util::future::{join, join_all};
 use mvcc::ReadError;
 use mvcc::raw::Step;
-use mvcc::txn::{ReadOptions, TxnError, key};
+use mvcc::txn::{ReadOptions, TimeStamp, TxnError, key};
 use prost::Message as _;
 use proto::coprocessor as cop;
 use proto::kvrpcpb::{self as kv, Context};
@@ -22,7 +22,7 @@ use shard::{RegionError, RegionRead};
 
 /// Slices after which a task moves from the core to the blocking pool.
 const SLICES_ON_CORE: usize = 8;
-/// A larger plan may take long for each row, so it does not start on the core.
+/// A larger plan may take long to build and for each row, so it does not start on the core.
 const PLAN_BYTES_ON_CORE: usize = 16 << 10;
 /// Entries per slice in the blocking pool.
 const POOL_SLICE: u64 = 1024;
@@ -60,6 +60,9 @@ impl Request {
         let Some((start, end)) = hull(&message.ranges) else {
             return Err(CommandError::Request("a coprocessor request needs at least one key range".into()));
         };
+        if message.ranges.iter().any(|range| !range.end.is_empty() && range.start > range.end) {
+            return Err(CommandError::Request("a key range of the coprocessor request ends before its start".into()));
+        }
         self.check_txn_range(context, start, end)?;
         let options = self.options(context, message.start_ts);
         let ranges = || {
@@ -67,7 +70,11 @@ impl Request {
                 |range: &cop::KeyRange| kv::KeyRange { start_key: range.start.clone(), end_key: range.end.clone() };
             message.ranges.iter().map(range).collect()
         };
-        let read = self.snapshot_at(context, &options, ranges).await?;
+        let read = if message.tp == coprocessor::CHECKSUM && !context.stale_read && !context.replica_read {
+            self.checksum_snapshot(context, options.ts).await?
+        } else {
+            self.snapshot_at(context, &options, ranges).await?
+        };
         let (lower, upper) = encode_range(start, end);
         check_covers(&read, &lower, &upper)?;
         if self.service.concurrency.check_range(&lower, &upper, &options).is_err() {
@@ -83,6 +90,14 @@ impl Request {
         };
         gc_horizon::check_read(&read, ts, [(lower, upper)])?;
         Ok(cop::Response { cache_last_version, ..response })
+    }
+
+    /// Takes a snapshot at the leader for a checksum, which a flashback does not block.
+    async fn checksum_snapshot(&mut self, context: &Context, ts: TimeStamp) -> Outcome<RegionRead> {
+        self.admit_read(context, ts).await?;
+        let (_, read) = self.leader_snapshot_at(context, TimeStamp::ZERO).await?;
+        self.service.concurrency.update_max_ts(ts);
+        Ok(read)
     }
 
     fn check_memory_locks(&self, ranges: &[cop::KeyRange], options: &ReadOptions) -> Result<(), TxnError> {
@@ -101,11 +116,17 @@ impl Request {
     ) -> Outcome<cop::Response> {
         self.wait_for_quota().await?;
         let (started, seed) = (executor::now(), executor::with_rng(|prng| prng.next_u64()));
-        let task = Task::new(message, options, executor::unix_time(), seed);
+        let (now, is_small) = (executor::unix_time(), message.data.len() <= PLAN_BYTES_ON_CORE);
+        let task = if is_small {
+            Task::new(message, options, now, seed)
+        } else {
+            let message = message.clone();
+            executor::blocking(Class::Scan, move || Task::new(&message, options, now, seed)).await
+        };
         let mut task = Box::new(task.map_err(|error| CommandError::Request(error.to_string()))?);
         self.service.metrics.count_signatures(task.signatures());
         let view = region_view(read, Tier::Cache);
-        let starts_on_core = message.tp == coprocessor::DAG && message.data.len() <= PLAN_BYTES_ON_CORE;
+        let starts_on_core = message.tp == coprocessor::DAG && is_small;
         let is_done = starts_on_core && self.step_on_core(&mut task, &view).await?;
         if !is_done {
             let view = view.with_tier(Tier::Disk).fill_cache(read.fills_cache);

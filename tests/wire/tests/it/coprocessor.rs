@@ -15,6 +15,7 @@ use crate::common::rpc::Rpc;
 use crate::common::{block_on, context};
 
 const DAG: i64 = 103;
+const CHECKSUM: i64 = 105;
 
 /// One peer of a region.
 #[derive(Clone)]
@@ -127,7 +128,7 @@ fn one_store_serves_requests() {
         the_cache_follows_writes(&peer).await;
         a_read_raises_max_ts(&peer).await;
         let first = tasks_of_a_batch_fail_alone(&peer).await;
-        a_flashback_blocks_scans(&first).await;
+        only_a_checksum_is_served_during_a_flashback(&first).await;
     });
 }
 
@@ -149,6 +150,7 @@ async fn rows_and_errors(peer: &Peer<'_>) {
     for (bad, expected) in [
         (Request { tp: 1, ..scan.clone() }, "request type"),
         (Request { ranges: Vec::new(), ..scan.clone() }, "at least one key range"),
+        (Request { ranges: vec![handles(5, 1)], ..scan.clone() }, "ends before its start"),
     ] {
         assert!(peer.send(&bad).await.other_error.contains(expected), "{expected}");
     }
@@ -239,7 +241,7 @@ async fn tasks_of_a_batch_fail_alone<'a>(peer: &Peer<'a>) -> Peer<'a> {
     peers[0].clone()
 }
 
-async fn a_flashback_blocks_scans(peer: &Peer<'_>) {
+async fn only_a_checksum_is_served_during_a_flashback(peer: &Peer<'_>) {
     let prepare = kv::PrepareFlashbackToVersionRequest {
         context: Some(peer.context.clone()),
         start_key: row_key(0).into(),
@@ -252,6 +254,8 @@ async fn a_flashback_blocks_scans(peer: &Peer<'_>) {
     assert_eq!(prepared, Default::default());
     let scan = peer.scan(handles(5, 10)).await;
     assert!(peer.send(&scan).await.region_error.expect("an error").flashback_in_progress.is_some());
+    let response = peer.served(&Request { tp: CHECKSUM, data: Default::default(), ..scan }).await;
+    assert_eq!(tipb::ChecksumResponse::decode(response.data).expect("a checksum").total_kvs, 5);
 }
 
 #[test]
