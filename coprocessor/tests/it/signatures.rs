@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use base::Prng;
+use coprocessor::signatures;
 use coprocessor::types::{Decimal, Json};
-use coprocessor::{DAG, signatures};
 use proto::tipb::{DagRequest, EncodeType, Expr, ExprType, FieldType, ScalarFuncSig as Sig};
 use test_plans::*;
 

@@ -16,6 +16,8 @@ use test_plans::*;
 /// Valid requests may allocate more than the fuzzer allows, so strings and sketches are kept below this size.
 const SIZE_MAX: u16 = 256;
 
+type Pair = (Vec<u8>, Vec<u8>);
+
 #[derive(Message)]
 struct Input {
     #[prost(message, required, tag = "1")]
@@ -48,7 +50,7 @@ fn limit_sizes(request: &mut Request) {
 }
 
 /// Returns the columns of a table with a value of each representation, and its rows in all formats.
-fn table() -> (Vec<ColumnInfo>, Vec<(Vec<u8>, Vec<u8>)>) {
+fn table() -> (Vec<ColumnInfo>, Vec<Pair>) {
     let raw = |bytes: &[u8]| Cell::Text(bytes.to_vec());
     let typed = [
         (INT, Int(-2)),
@@ -132,7 +134,7 @@ fn index_requests() -> [Request; 2] {
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    let seed = |request: Request, pairs: &[(Vec<u8>, Vec<u8>)]| {
+    let seed = |request: Request, pairs: &[Pair]| {
         let pair =
             |(key, value): (Vec<u8>, Vec<u8>)| KvPair { key: key.into(), value: value.into(), ..Default::default() };
         Input { request, pairs: pairs.iter().cloned().map(pair).collect() }.encode_to_vec()
