@@ -242,3 +242,16 @@ fn garbage_does_not_panic() {
         let _ = Command::decode(&entry);
     }
 }
+
+#[test]
+fn an_ingestion_round_trips_and_mixes_with_nothing() {
+    let sst = |cf: &str| proto::import_sstpb::SstMeta { cf_name: cf.into(), total_kvs: 3, ..Default::default() };
+    let ingest = raftstore::command::Ingest { header: header(), ssts: vec![sst("default"), sst("write")] };
+    let encoded = raftstore::command::encode_ingest(&ingest.header, &ingest.ssts);
+    let put = encode_write(&header(), &[WriteOp::Put { cf: CfName::Default, key: "k", value: "v" }]);
+    assert!(Command::is_ingest(&entry(encoded.clone())));
+    assert!(!Command::is_ingest(&entry(put.clone())) && !Command::is_ingest(&entry("")));
+    assert_eq!(Command::decode(&entry(encoded.clone())), Ok(Command::Ingest(ingest)));
+    let mixed = DecodeError::Malformed("both an ingestion and another command");
+    assert_eq!(Command::decode(&entry([encoded, put].concat())), Err(mixed));
+}

@@ -37,6 +37,7 @@ async fn collect(host: Rc<CoreHost>, shard: Rc<Shard>) {
             tracing::warn!(%error, "failed to remove an import file; the next start removes it");
         }
     }
+    shard.ctx.metrics.import_staged_files.set(staging.file_count() as u64);
     staging.finish_collection(executor::now() + INTERVAL);
 }
 

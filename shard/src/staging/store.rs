@@ -236,6 +236,10 @@ impl Staging {
         }
     }
 
+    pub(crate) fn file_count(&self) -> usize {
+        lock(&self.slots).len()
+    }
+
     /// Takes the paths that nothing refers to any more.
     pub(crate) fn take_trash(&self) -> Vec<PathBuf> {
         std::mem::take(&mut lock(&self.trash))

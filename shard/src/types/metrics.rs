@@ -45,6 +45,7 @@ base::metrics! {
         Counter log_stalls_total "Log writes that exceeded the stall timeout.";
         Gauge log_bytes "Bytes of log on disk.";
         Gauge log_unflushed_bytes "Bytes of log that a restart would replay.";
+        Gauge import_staged_files "Files of the whole node that wait to be ingested. Only shard 0 counts them.";
         Gauge inbox_bytes "Bytes of proposals in the inbox.";
     }
 }

@@ -8,7 +8,7 @@ use basalt_wire::cluster::Cluster;
 use basalt_wire::process::wait_for;
 use bytes::Bytes;
 use prost::Message as _;
-use proto::import_sstpb::{self as pb, SstMeta, upload_request, write_request};
+use proto::import_sstpb::{self as pb, SstMeta, raw_write_request, upload_request, write_request};
 use proto::kvrpcpb::{self as kv, Context};
 use proto::{errorpb, metapb};
 
@@ -247,6 +247,30 @@ fn an_uploaded_sst_is_checked_and_ingested() {
         assert_eq!(rpc.call(&path("Ingest"), &request).await, Ok(pb::IngestResponse::default()));
         assert_eq!(get(rpc, &context(&region), 398).await, Some(value(398, 10)));
     });
+}
+
+#[test]
+fn raw_pairs_get_a_ttl_only_if_it_is_enabled() {
+    for (config, has_ttl) in [("storage.enable-ttl = true", true), ("", false)] {
+        with_node(1, config, async |node| {
+            let (rpc, region) = (&node.tikv, node.region(b"").await);
+            let batch = pb::RawWriteBatch { ttl: 100_000, pairs: batch(0..LARGE, 1).pairs, ts: 0 };
+            let chunks = [raw_write_request::Chunk::Meta(meta(&region, 1)), raw_write_request::Chunk::Batch(batch)];
+            let messages =
+                chunks.map(|chunk| pb::RawWriteRequest { chunk: Some(chunk), context: None }.encode_to_vec());
+            let response = match stream(rpc, "RawWrite", messages).await {
+                Ok(response) if has_ttl => pb::RawWriteResponse::decode(response).expect("a response"),
+                other => return assert!(!has_ttl && other.is_err_and(|status| status.message.contains("TTL"))),
+            };
+            assert_eq!(node.get(&key(7)).await, None);
+            assert_eq!(ingest(rpc, &context(&region), &response.metas).await, None);
+            assert_eq!(node.get(&key(7)).await, Some(value(7, 1)));
+            let request =
+                kv::RawGetKeyTtlRequest { context: Some(context(&region)), key: key(7), ..Default::default() };
+            let response: kv::RawGetKeyTtlResponse = rpc.tikv("RawGetKeyTTL", &request).await;
+            assert!((90_000..=100_000).contains(&response.ttl), "{response:?}");
+        });
+    }
 }
 
 #[test]
