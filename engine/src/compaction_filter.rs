@@ -139,6 +139,7 @@ pub struct WriteCompactionFilter {
     gc: Arc<GcContext>,
     safe_points: Option<Arc<SafePoints>>,
     key: Option<CurrentKey>,
+    /// The number of records that this compaction has dropped.
     dropped: u64,
     /// Entries kept since the last one that was dropped.
     kept: u64,

@@ -10,7 +10,7 @@ use base::keys;
 /// How raw values encode their expiry (`kvrpcpb.APIVersion` and `storage.enable-ttl`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RawFormat {
-    /// The value alone: nothing expires.
+    /// The stored value is the user value, with no expiry time.
     V1,
     /// The value, then the expiry in Unix seconds as 8 big-endian bytes; 0 means never.
     V1Ttl,

@@ -1,4 +1,4 @@
-//! An echo service for tests and benchmarks. It measures the cost of the transport alone.
+//! An echo service for tests and benchmarks. It measures only the cost of the transport.
 
 use crate::forward::copy_messages;
 use bytes::Bytes;

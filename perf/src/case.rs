@@ -66,7 +66,7 @@ pub(crate) enum Section {
 pub(crate) struct CaseName<'a> {
     pub(crate) section: Section,
     pub(crate) server: &'a str,
-    pub(crate) path: &'a str,
+    pub(crate) workload: &'a str,
     pub(crate) in_flight: usize,
 }
 
@@ -77,7 +77,9 @@ pub(crate) struct Case {
     pub(crate) section: Section,
     /// Basalt's I/O backend, or the name of another program.
     pub(crate) server: String,
-    pub(crate) path: String,
+    /// The name of the measured requests, such as `raw get, unary`.
+    #[serde(rename = "path")]
+    pub(crate) workload: String,
     /// Concurrent operations; the upper bound in an open loop.
     pub(crate) in_flight: usize,
     /// Offered rate of an open loop. `None` in a closed loop.
@@ -92,9 +94,11 @@ pub(crate) struct Case {
     pub(crate) tail: Vec<(f64, f64)>,
     pub(crate) slices: Vec<Slice>,
     pub(crate) per_operation: PerOperation,
-    /// CPU usage of the server, the generator and all other processes; 1.0 is one CPU.
+    /// CPU usage of the server; 1.0 is one CPU.
     pub(crate) server_cpus: f64,
+    /// CPU usage of the load generator.
     pub(crate) generator_cpus: f64,
+    /// CPU usage of all other processes.
     pub(crate) other_cpus: f64,
     /// Fraction of the window in which an open loop's generator (possibly the whole machine) was stalled.
     pub(crate) stalled_share: f64,
@@ -116,12 +120,14 @@ pub(crate) struct Slice {
 #[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub(crate) struct PerOperation {
-    /// CPU microseconds of all threads, and the part spent in the kernel.
+    /// CPU microseconds of all threads.
     pub(crate) cpu_micros: f64,
+    /// The part of `cpu_micros` spent in the kernel.
     pub(crate) system_micros: f64,
     pub(crate) context_switches: f64,
-    /// System calls, traced in a separate window. If tracing is not permitted, only `read` and `write` calls.
+    /// System calls, traced in a separate window.
     pub(crate) system_calls: f64,
+    /// Whether tracing was permitted. If not, `system_calls` counts only `read` and `write` calls.
     pub(crate) are_calls_exact: bool,
     /// `io_uring_enter` calls, a subset of `system_calls`.
     pub(crate) ring_calls: f64,
@@ -134,11 +140,15 @@ pub(crate) struct PerOperation {
     pub(crate) durable_writes: f64,
     pub(crate) log_bytes: f64,
     pub(crate) device_bytes: f64,
-    /// RocksDB calls on the core: keys read, iterators created, seeks, iterator steps and mutations written.
+    /// Keys read from RocksDB on the core.
     pub(crate) engine_gets: f64,
+    /// RocksDB iterators created on the core.
     pub(crate) engine_iterators: f64,
+    /// RocksDB seeks on the core.
     pub(crate) engine_seeks: f64,
+    /// RocksDB iterator steps on the core.
     pub(crate) engine_steps: f64,
+    /// Mutations written to RocksDB on the core.
     pub(crate) engine_writes: f64,
 }
 
@@ -195,7 +205,7 @@ pub(crate) async fn measure<W: Worker>(
     });
     let case = observed.await?.named(name);
     let (rate, p99) = (case.operations_per_second, case.latency.p99);
-    eprintln!("{}: {}, load {}: {rate:.0}/s, p99 {p99:.0} µs", case.server, case.path, case.load());
+    eprintln!("{}: {}, load {}: {rate:.0}/s, p99 {p99:.0} µs", case.server, case.workload, case.load());
     Ok(case)
 }
 
@@ -305,14 +315,14 @@ fn summarize(before: &Snapshot, after: &Snapshot) -> Case {
 
 impl Case {
     pub(crate) fn named(self, name: CaseName<'_>) -> Case {
-        let CaseName { section, server, path, in_flight } = name;
-        Case { section, server: server.to_owned(), path: path.to_owned(), in_flight, ..self }
+        let CaseName { section, server, workload, in_flight } = name;
+        Case { section, server: server.to_owned(), workload: workload.to_owned(), in_flight, ..self }
     }
 
     /// Returns whether `other`, from another run, is the same case.
     pub(crate) fn is_same_case(&self, other: &Case) -> bool {
-        (self.section, &self.server, &self.path, self.in_flight)
-            == (other.section, &other.server, &other.path, other.in_flight)
+        (self.section, &self.server, &self.workload, self.in_flight)
+            == (other.section, &other.server, &other.workload, other.in_flight)
     }
 
     /// Formats the load: `64` in flight, or `20,000/s`.

@@ -16,11 +16,11 @@ use crate::server::cluster::Cluster;
 use crate::server::monitor::Monitor;
 use crate::workload::calls::{CallWorker, DELETED, RawCall, TimestampWorker};
 use crate::workload::data::{RAW, VALUE_BYTES, key};
-use crate::workload::raw::{self, EchoWorker, RawOperation, RawPath, RawWorker};
+use crate::workload::raw::{self, EchoWorker, RawOperation, RawWorker, RawWorkload};
 use crate::workload::txn::{self, Kind, TxnWorker};
 use crate::workload::ycsb::{self, Parameters, Records, YcsbWorker};
 
-/// Concurrency levels for each raw path.
+/// Concurrency levels for each raw workload.
 pub(crate) const IN_FLIGHT: [usize; 4] = [1, 16, 64, 256];
 /// Echo batch sizes to measure in addition to the default of 32.
 const OTHER_BATCHES: [usize; 3] = [1, 8, 128];
@@ -44,7 +44,7 @@ pub(crate) const RPC_MODES: [RpcMode; 2] = [RpcMode::Unary, RpcMode::Batched];
 /// Concurrency that saturates a server.
 pub(crate) const PEAK_IN_FLIGHT: usize = 256;
 
-pub(crate) const RAW_PATHS: [RawPath; 4] = [
+pub(crate) const RAW_WORKLOADS: [RawWorkload; 4] = [
     (RawOperation::Get, RpcMode::Unary),
     (RawOperation::Get, RpcMode::Batched),
     (RawOperation::Put, RpcMode::Unary),
@@ -53,7 +53,7 @@ pub(crate) const RAW_PATHS: [RawPath; 4] = [
 
 /// The cluster under test, with its client and monitors.
 #[derive(Clone)]
-pub(crate) struct Subject {
+pub(crate) struct SystemUnderTest {
     pub(crate) name: String,
     pub(crate) monitor: Monitor,
     pub(crate) pd_monitor: Monitor,
@@ -61,11 +61,13 @@ pub(crate) struct Subject {
     pub(crate) settings: Settings,
 }
 
-/// The highest rate that a path sustains.
+/// The highest rate that a workload sustains.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Capacity {
     pub(crate) server: String,
-    pub(crate) path: String,
+    /// The name of the measured requests, such as `raw get, unary`.
+    #[serde(rename = "path")]
+    pub(crate) workload: String,
     pub(crate) operations_per_second: f64,
     /// The p99 limit in microseconds.
     pub(crate) p99_max: f64,
@@ -75,7 +77,9 @@ pub(crate) struct Capacity {
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Overload {
     pub(crate) server: String,
-    pub(crate) path: String,
+    /// The name of the measured requests, such as `raw get, unary`.
+    #[serde(rename = "path")]
+    pub(crate) workload: String,
     pub(crate) offered_per_second: f64,
     pub(crate) operations_per_second: f64,
     /// p99 of the completed requests in microseconds, at half of the capacity and at twice the capacity.
@@ -117,14 +121,14 @@ impl Echo<'_> {
         Ok(cases)
     }
 
-    async fn measure(&self, path: &str, in_flight: usize, workers: Vec<EchoWorker>) -> Result<Case> {
-        let name = CaseName { section: Section::Raw, server: self.server, path, in_flight };
+    async fn measure(&self, workload: &str, in_flight: usize, workers: Vec<EchoWorker>) -> Result<Case> {
+        let name = CaseName { section: Section::Raw, server: self.server, workload, in_flight };
         case::measure(name, &self.monitor, workers, Pace::Closed, &self.settings).await
     }
 }
 
-/// Returns the name of a raw path in tables.
-pub(crate) fn raw_path((operation, mode): RawPath) -> String {
+/// Returns the name of a raw workload in tables.
+pub(crate) fn raw_workload_name((operation, mode): RawWorkload) -> String {
     format!("raw {}, {}", operation.name(), mode.name())
 }
 
@@ -132,38 +136,39 @@ fn wait_mode(operation: RawOperation) -> WaitMode {
     if operation == RawOperation::Get { WaitMode::Spin } else { WaitMode::Sleep }
 }
 
-impl Subject {
-    /// Returns the subject for the node of a local cluster.
-    pub(crate) fn of(cluster: &Cluster, name: &str, settings: Settings) -> Subject {
+impl SystemUnderTest {
+    /// Returns the system under test for the node of a local cluster.
+    pub(crate) fn of(cluster: &Cluster, name: &str, settings: Settings) -> SystemUnderTest {
         let (monitor, pd_monitor) = (cluster.monitor.clone(), cluster.pd_monitor.clone());
-        Subject { name: name.to_owned(), monitor, pd_monitor, client: Rc::clone(&cluster.client), settings }
+        SystemUnderTest { name: name.to_owned(), monitor, pd_monitor, client: Rc::clone(&cluster.client), settings }
     }
 
     pub(crate) fn prng(&self) -> Prng {
         Prng::new(self.settings.seed)
     }
 
-    fn name<'a>(&'a self, section: Section, path: &'a str, in_flight: usize) -> CaseName<'a> {
-        CaseName { section, server: &self.name, path, in_flight }
+    fn name<'a>(&'a self, section: Section, workload: &'a str, in_flight: usize) -> CaseName<'a> {
+        CaseName { section, server: &self.name, workload, in_flight }
     }
 
     /// Measures `workers` in a closed loop.
     pub(crate) async fn closed_loop(
         &self,
         section: Section,
-        path: &str,
+        workload: &str,
         in_flight: usize,
         workers: Vec<impl Worker>,
     ) -> Result<Case> {
-        case::measure(self.name(section, path, in_flight), &self.monitor, workers, Pace::Closed, &self.settings).await
+        case::measure(self.name(section, workload, in_flight), &self.monitor, workers, Pace::Closed, &self.settings)
+            .await
     }
 
-    /// Returns raw workers on this subject's keys. `size` is as [`raw::spread`] returns it.
-    pub(crate) fn raw_workers(&self, op_mode: RawPath, size: (usize, usize), prng: &mut Prng) -> Vec<RawWorker> {
+    /// Returns raw workers on this system's keys. `size` is as [`raw::spread`] returns it.
+    pub(crate) fn raw_workers(&self, op_mode: RawWorkload, size: (usize, usize), prng: &mut Prng) -> Vec<RawWorker> {
         RawWorker::workers(&self.client, op_mode, size, self.settings.keys, prng)
     }
 
-    /// Writes the keys of the raw paths, and reads each once.
+    /// Writes the keys of the raw workloads, and reads each once.
     pub(crate) async fn load_raw(&self) -> Result<()> {
         eprintln!("{}: loading {} keys", self.name, self.settings.keys);
         raw::write_all(&self.client, self.settings.keys, VALUE_BYTES, |number| key(RAW, number), &mut self.prng())
@@ -174,7 +179,7 @@ impl Subject {
     /// Measures raw get and put in closed loops, with each of `loads` operations in flight.
     pub(crate) async fn raw_loops(&self, section: Section, loads: &[usize]) -> Result<Vec<Case>> {
         let (mut cases, mut prng) = (Vec::new(), self.prng());
-        for op_mode in RAW_PATHS {
+        for op_mode in RAW_WORKLOADS {
             for in_flight in loads {
                 cases.push(self.raw_case(section, op_mode, *in_flight, &mut prng).await?);
             }
@@ -182,20 +187,20 @@ impl Subject {
         Ok(cases)
     }
 
-    /// Measures one raw path in a closed loop.
+    /// Measures one raw workload in a closed loop.
     pub(crate) async fn raw_case(
         &self,
         section: Section,
-        op_mode: RawPath,
+        op_mode: RawWorkload,
         in_flight: usize,
         prng: &mut Prng,
     ) -> Result<Case> {
-        let path = match section {
+        let workload = match section {
             Section::Replicas => format!("raw {}, {REPLICAS} replicas, {}", op_mode.0.name(), op_mode.1.name()),
-            _ => raw_path(op_mode),
+            _ => raw_workload_name(op_mode),
         };
         let workers = self.raw_workers(op_mode, raw::spread(op_mode.1, in_flight), prng);
-        self.closed_loop(section, &path, in_flight, workers).await
+        self.closed_loop(section, &workload, in_flight, workers).await
     }
 
     /// Measures multi-key raw requests and deletes.
@@ -206,32 +211,32 @@ impl Subject {
             for (mode, in_flight) in
                 [(RpcMode::Unary, 1), (RpcMode::Unary, TXN_CONCURRENCY), (RpcMode::Batched, TXN_CONCURRENCY)]
             {
-                let path = format!("{}, {}", call.name(), mode.name());
+                let workload = format!("{}, {}", call.name(), mode.name());
                 let workers = CallWorker::workers(&self.client, (call, mode), in_flight, keys, &mut prng);
-                cases.push(self.closed_loop(Section::Calls, &path, in_flight, workers).await?);
+                cases.push(self.closed_loop(Section::Calls, &workload, in_flight, workers).await?);
             }
         }
         Ok(cases)
     }
 
-    /// Searches for each raw path's capacity, starting from `estimate`, and measures latency at fractions of it.
+    /// Searches for each raw workload's capacity, starting from `estimate`, and measures latency at fractions of it.
     pub(crate) async fn open(&self, estimate: impl Fn(&str) -> f64) -> Result<(Vec<Capacity>, Vec<Case>)> {
         raw::read_all(&self.client, self.settings.keys).await?;
         let (mut capacities, mut cases) = (Vec::new(), Vec::new());
-        for op_mode in RAW_PATHS {
-            let path = raw_path(op_mode);
+        for op_mode in RAW_WORKLOADS {
+            let workload = raw_workload_name(op_mode);
             let p99_max = if op_mode.0 == RawOperation::Get { 1000.0 } else { 5000.0 };
-            let mut search = Search::new(estimate(&path) * CAPACITY_SHARES[2]);
+            let mut search = Search::new(estimate(&workload) * CAPACITY_SHARES[2]);
             while let Some(rate) = search.next() {
                 search.record(self.sustains(op_mode, rate, p99_max).await?);
             }
             let capacity = search.found();
-            eprintln!("{}: {path}: capacity {capacity:.0}/s with p99 under {p99_max:.0} µs", self.name);
+            eprintln!("{}: {workload}: capacity {capacity:.0}/s with p99 under {p99_max:.0} µs", self.name);
             let server = self.name.clone();
-            capacities.push(Capacity { server, path: path.clone(), operations_per_second: capacity, p99_max });
+            capacities.push(Capacity { server, workload: workload.clone(), operations_per_second: capacity, p99_max });
             for share in CAPACITY_SHARES.into_iter().filter(|_| capacity > 0.0) {
-                let path = format!("{path}, {:.0}% of capacity", share * 100.0);
-                let name = self.name(Section::Open, &path, OPEN_IN_FLIGHT);
+                let workload = format!("{workload}, {:.0}% of capacity", share * 100.0);
+                let name = self.name(Section::Open, &workload, OPEN_IN_FLIGHT);
                 let pace = Pace::open(capacity * share, None, wait_mode(op_mode.0));
                 let workers = self.open_loop_workers(op_mode);
                 cases.push(case::measure(name, &self.monitor, workers, pace, &self.settings).await?);
@@ -241,26 +246,32 @@ impl Subject {
     }
 
     /// Returns open-loop workers with one operation each. Batched requests that are due together share a message.
-    fn open_loop_workers(&self, op_mode: RawPath) -> Vec<RawWorker> {
+    fn open_loop_workers(&self, op_mode: RawWorkload) -> Vec<RawWorker> {
         self.raw_workers(op_mode, (OPEN_IN_FLIGHT, 1), &mut self.prng())
     }
 
     /// Briefly runs [`PEAK_IN_FLIGHT`] workers in a closed loop and returns half of their throughput.
-    pub(crate) async fn half_load<W: Worker>(&self, path: &str, workers: Vec<W>) -> Result<f64> {
+    pub(crate) async fn half_load<W: Worker>(&self, workload: &str, workers: Vec<W>) -> Result<f64> {
         let settings = Settings { window: self.settings.window / 4, ..self.settings };
-        let name = self.name(Section::Mixed, path, PEAK_IN_FLIGHT);
+        let name = self.name(Section::Mixed, workload, PEAK_IN_FLIGHT);
         let case = case::measure(name, &self.monitor, workers, Pace::Closed, &settings).await?;
         Ok(case.operations_per_second / 2.0)
     }
 
     /// Measures [`OPEN_IN_FLIGHT`] workers in an open loop of `rate` operations per second.
-    pub(crate) async fn paced(&self, path: &str, workers: Vec<impl Worker>, rate: f64, wait: WaitMode) -> Result<Case> {
-        let name = self.name(Section::Mixed, path, OPEN_IN_FLIGHT);
+    pub(crate) async fn paced(
+        &self,
+        workload: &str,
+        workers: Vec<impl Worker>,
+        rate: f64,
+        wait: WaitMode,
+    ) -> Result<Case> {
+        let name = self.name(Section::Mixed, workload, OPEN_IN_FLIGHT);
         case::measure(name, &self.monitor, workers, Pace::open(rate, None, wait), &self.settings).await
     }
 
     /// Returns whether the server completes requests at `rate` with a p99 of at most `p99_max`.
-    async fn sustains(&self, op_mode: RawPath, rate: f64, p99_max: f64) -> Result<bool> {
+    async fn sustains(&self, op_mode: RawWorkload, rate: f64, p99_max: f64) -> Result<bool> {
         let load = Load::start(self.open_loop_workers(op_mode), Pace::open(rate, None, wait_mode(op_mode.0)));
         let window = self.settings.window / 3;
         let observed = load.run_during(async |load| {
@@ -274,7 +285,7 @@ impl Subject {
 
     /// Measures the closed-loop peak of unary gets, then offers half of it, twice it, and half of it again.
     pub(crate) async fn overload(&self) -> Result<Overload> {
-        let op_mode = RAW_PATHS[0];
+        let op_mode = RAW_WORKLOADS[0];
         raw::read_all(&self.client, self.settings.keys).await?;
         let workers = || self.open_loop_workers(op_mode);
         let full = self.closed_loop(Section::Open, "raw get at full load", OPEN_IN_FLIGHT, workers()).await?;
@@ -301,7 +312,7 @@ impl Subject {
         let (before, during, recovery) = observed.await?;
         Ok(Overload {
             server: self.name.clone(),
-            path: raw_path(op_mode),
+            workload: raw_workload_name(op_mode),
             offered_per_second: peak * 2.0,
             operations_per_second: during.operations_per_second,
             p99_before: before.latency.p99,

@@ -37,8 +37,13 @@ pub(crate) struct VersusArgs {
     #[arg(required = true, num_args = 2..)]
     builds: Vec<PathBuf>,
     /// Request types to measure, in this order.
-    #[arg(long, value_delimiter = ',', default_value = "get,batched-get,put,batched-put")]
-    paths: Vec<Path>,
+    #[arg(
+        long = "paths",
+        value_name = "PATHS",
+        value_delimiter = ',',
+        default_value = "get,batched-get,put,batched-put"
+    )]
+    workloads: Vec<Workload>,
     /// Operations in flight.
     #[arg(long, default_value_t = PEAK_IN_FLIGHT as u16, value_parser = clap::value_parser!(u16).range(1..))]
     in_flight: u16,
@@ -63,7 +68,7 @@ pub(crate) struct VersusArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Path {
+enum Workload {
     Get,
     BatchedGet,
     Put,
@@ -75,9 +80,9 @@ enum Path {
     TwoPhase,
 }
 
-impl Path {
+impl Workload {
     fn is_raw(self) -> bool {
-        matches!(self, Path::Get | Path::BatchedGet | Path::Put | Path::BatchedPut | Path::Scan)
+        matches!(self, Workload::Get | Workload::BatchedGet | Workload::Put | Workload::BatchedPut | Workload::Scan)
     }
 }
 
@@ -122,13 +127,14 @@ async fn compare(args: &VersusArgs, clusters: &[MultiNode<'_>]) -> Result<Table>
     }
     let mut table =
         Table::new(&["path", "build", "ops/s", "×", "CPU µs", "×", "p50 µs", "allocations", "switches", "syscalls"], 2);
-    for path in &args.paths {
-        eprintln!("{path:?}");
+    for workload in &args.workloads {
+        eprintln!("{workload:?}");
         let cases =
-            alternate(sides.len(), args.rounds.into(), async |side| sides[side].measure_interval(*path).await).await?;
+            alternate(sides.len(), args.rounds.into(), async |side| sides[side].measure_interval(*workload).await)
+                .await?;
         for ((build, own), side) in args.builds.iter().zip(&cases).zip(&mut sides) {
-            let names = [format!("{path:?}"), build.display().to_string()];
-            let calls = side.system_calls(*path).await?.map_or_else(|| "-".to_owned(), short);
+            let names = [format!("{workload:?}"), build.display().to_string()];
+            let calls = side.system_calls(*workload).await?.map_or_else(|| "-".to_owned(), short);
             table.row(names.into_iter().chain(figures(&Pairs::of(own, &cases[0]))).chain([calls]).collect());
         }
     }
@@ -165,46 +171,46 @@ impl<'a> Side<'a> {
             cluster.replicate().await?;
         }
         let (client, mut prng, mut snapshot) = (cluster.client().await?, Prng::new(1), 0);
-        if args.paths.iter().any(|path| !path.is_raw()) {
+        if args.workloads.iter().any(|workload| !workload.is_raw()) {
             snapshot = txn::prepare(&client, args.keys, &mut prng).await?;
         }
-        if args.paths.iter().any(|path| path.is_raw()) {
+        if args.workloads.iter().any(|workload| workload.is_raw()) {
             raw::write_all(&client, args.keys, VALUE_BYTES, |number| key(RAW, number), &mut prng).await?;
             raw::read_all(&client, args.keys).await?;
         }
         Ok(Side { args, client, monitor: cluster.monitor()?, snapshot, prng })
     }
 
-    fn start(&mut self, path: Path) -> Load {
+    fn start(&mut self, workload: Workload) -> Load {
         let (client, keys, many) = (&self.client, self.args.keys, usize::from(self.args.in_flight));
         let prng = &mut self.prng;
         let raw = |operation, mode, prng| {
             closed(RawWorker::workers(client, (operation, mode), raw::spread(mode, many), keys, prng))
         };
         let txn = |kind, prng| closed(TxnWorker::workers(client, kind, many, (keys, self.snapshot), prng));
-        match path {
-            Path::Get => raw(RawOperation::Get, RpcMode::Unary, prng),
-            Path::BatchedGet => raw(RawOperation::Get, RpcMode::Batched, prng),
-            Path::Put => raw(RawOperation::Put, RpcMode::Unary, prng),
-            Path::BatchedPut => raw(RawOperation::Put, RpcMode::Batched, prng),
-            Path::Scan => closed(CallWorker::workers(client, (RawCall::Scan, RpcMode::Unary), many, keys, prng)),
-            Path::SnapshotGet => txn(Kind::Get, prng),
-            Path::SnapshotScan => txn(Kind::Scan, prng),
-            Path::OnePhase => txn(Kind::OnePhase, prng),
-            Path::TwoPhase => txn(Kind::TwoPhase, prng),
+        match workload {
+            Workload::Get => raw(RawOperation::Get, RpcMode::Unary, prng),
+            Workload::BatchedGet => raw(RawOperation::Get, RpcMode::Batched, prng),
+            Workload::Put => raw(RawOperation::Put, RpcMode::Unary, prng),
+            Workload::BatchedPut => raw(RawOperation::Put, RpcMode::Batched, prng),
+            Workload::Scan => closed(CallWorker::workers(client, (RawCall::Scan, RpcMode::Unary), many, keys, prng)),
+            Workload::SnapshotGet => txn(Kind::Get, prng),
+            Workload::SnapshotScan => txn(Kind::Scan, prng),
+            Workload::OnePhase => txn(Kind::OnePhase, prng),
+            Workload::TwoPhase => txn(Kind::TwoPhase, prng),
         }
     }
 
     /// Returns system calls per operation, traced in a separate interval. Returns `None` if tracing is not permitted.
-    async fn system_calls(&mut self, path: Path) -> Result<Option<f64>> {
-        let load = self.start(path);
+    async fn system_calls(&mut self, workload: Workload) -> Result<Option<f64>> {
+        let load = self.start(workload);
         let calls = case::calls_per_operation(&self.monitor.pids, &load).await;
         load.stop().await?;
         Ok(calls.map(|[calls, _]| calls))
     }
 
-    async fn measure_interval(&mut self, path: Path) -> Result<Case> {
-        let load = self.start(path);
+    async fn measure_interval(&mut self, workload: Workload) -> Result<Case> {
+        let load = self.start(workload);
         let window = Duration::from_millis(self.args.millis);
         executor::sleep(window / 4).await;
         let mut case = case::observe(&load, &self.monitor, window).await;

@@ -27,8 +27,9 @@ pub(crate) struct Run {
     pub(crate) count: u32,
     /// Size in the log. An estimate once the run has been cut.
     pub(crate) bytes: u32,
-    /// First unit of the first and of the last block.
+    /// First unit of the first block.
     pub(crate) start: u32,
+    /// First unit of the last block.
     pub(crate) end: u32,
     /// Whether any entry is above the released index, so that the run must be kept. Maintained by [`Runs`].
     pub(crate) live: bool,

@@ -53,6 +53,7 @@ pub(crate) struct LogView {
     conf_state: ConfState,
     /// The first run starts at the truncated index.
     runs: VecDeque<TermRun>,
+    /// The index of the last entry that was removed from the start of the log.
     truncated: u64,
     last: u64,
     /// Entries `[cache_first, last]` with their encoded lengths.

@@ -104,7 +104,7 @@ impl NodeIdent {
     }
 
     /// Returns the identity for a start on `cores` cores at `now`, in Unix seconds.
-    fn started(&self, cores: u32, now: u64) -> NodeIdent {
+    fn for_next_start(&self, cores: u32, now: u64) -> NodeIdent {
         NodeIdent {
             shards: self.shards.max(cores),
             starts: self.starts + 1,
@@ -141,7 +141,7 @@ pub(crate) async fn identify(node: &Node, pd: &PdClient) -> Result<(NodeIdent, O
             start_timestamp: 0,
         },
     };
-    let started = ident.started(cores, executor::unix_time().seconds());
+    let started = ident.for_next_start(cores, executor::unix_time().seconds());
     match started.store(&config.data_dir).await {
         Ok(()) => {
             let nonce = executor::with_rng(base::Prng::next_u64);
@@ -194,7 +194,7 @@ mod tests {
         let copy = ident(100);
         // Includes a restart within the same second, and one after the clock was set back.
         for now in [100, 50, 500] {
-            let started = copy.started(1, now);
+            let started = copy.for_next_start(1, now);
             assert_eq!((started.shards, started.starts), (2, 4));
             assert!(started.start_timestamp > copy.start_timestamp && started.start_timestamp >= now);
             assert!(copy.is_stale(&registered(started.start_timestamp)), "the copy lacks the start at {now}");

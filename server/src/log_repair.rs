@@ -9,12 +9,12 @@ use executor::Class;
 use futures_util::future::LocalBoxFuture;
 use proto::metapb;
 use raftlog::LogConfig;
-use shard::{Acceptance, CorruptionReport, OpenError, inspect_corruption};
+use shard::{CorruptionReport, OpenError, RepairContext, inspect_corruption};
 
 use crate::{EngineSource, NodeError, NodeIdent, shard_dir};
 
 /// Checks every shard in `data_dir` for log corruption. With `accept`, which lists all regions known to PD (see
-/// [`Acceptance::shared`]), single-replica regions serve again from the next start, without the lost data.
+/// [`RepairContext::shared`]), single-replica regions serve again from the next start, without the lost data.
 ///
 /// # Errors
 /// Returns [`NodeError`] if a shard cannot be opened, the directory is in use, or no node has ever used it.
@@ -38,7 +38,7 @@ pub fn check_node_logs<'a>(
             let opened = executor::blocking(Class::Background, move || source.open(shard, &dir)).await;
             engines.push((shard, opened.map_err(|why| OpenError::Engine { shard, why })?));
         }
-        let check = async |shard: ShardId, engine: &Engine, accept: Option<&Acceptance>| {
+        let check = async |shard: ShardId, engine: &Engine, accept: Option<&RepairContext>| {
             let dir = shard_dir(data_dir, shard);
             let (log_dir, snap_dir) = (dir.join("log"), dir.join("snap"));
             inspect_corruption(shard, ident.store_id.into(), engine, &log_dir, &snap_dir, log.clone(), accept).await
@@ -53,7 +53,8 @@ pub fn check_node_logs<'a>(
         for (index, (shard, engine)) in engines.iter().enumerate().filter(|_| accept.is_some()) {
             let others = reports.iter().enumerate().filter(|(other, _)| *other != index);
             let elsewhere = others.flat_map(|(_, (_, report))| report.peers.iter().copied()).collect();
-            reports[index].1 = check(*shard, engine, Some(&Acceptance { elsewhere, shared: shared.clone() })).await?;
+            reports[index].1 =
+                check(*shard, engine, Some(&RepairContext { elsewhere, shared: shared.clone() })).await?;
         }
         for (shard, engine) in engines {
             let closed = executor::blocking(Class::Background, move || engine.close()).await;

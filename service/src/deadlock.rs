@@ -22,7 +22,7 @@ impl Deadlock for DeadlockHandle {
         _cx: CallContext,
         _request: WaitForEntriesRequest,
     ) -> Result<WaitForEntriesResponse, Status> {
-        let entries = waiter_manager::all(&self.0).await.map_err(Status::unavailable)?;
+        let entries = waiter_manager::list_lock_waits(&self.0).await.map_err(Status::unavailable)?;
         Ok(WaitForEntriesResponse { entries })
     }
 

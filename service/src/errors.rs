@@ -12,7 +12,7 @@ pub(crate) fn region_error(error: RegionError) -> errorpb::Error {
             out.store_not_match =
                 Some(errorpb::StoreNotMatch { request_store_id: request.0, actual_store_id: actual.0 });
         }
-        RegionError::RegionNotFound(region) | RegionError::InTransition(region) => {
+        RegionError::RegionNotFound(region) | RegionError::NeedsReroute(region) => {
             out.message = format!("region {region} is not found");
             out.region_not_found = Some(errorpb::RegionNotFound { region_id: region.0 });
         }
@@ -102,7 +102,7 @@ mod tests {
         let not_found =
             errorpb::Error { region_not_found: Some(errorpb::RegionNotFound { region_id: 7 }), ..Default::default() };
         check(RegionError::RegionNotFound(REGION), "region 7 is not found", not_found.clone());
-        check(RegionError::InTransition(REGION), "region 7 is not found", not_found);
+        check(RegionError::NeedsReroute(REGION), "region 7 is not found", not_found);
 
         let error = RegionError::StoreNotMatch { request: StoreId(4), actual: StoreId(1) };
         let store_not_match = Some(errorpb::StoreNotMatch { request_store_id: 4, actual_store_id: 1 });

@@ -22,6 +22,7 @@ const BATCHED_KEYS_MAX: usize = 4;
 pub(super) struct MissRate {
     /// A moving average, in parts of [`MissRate::ALL`].
     average: Cell<u32>,
+    /// The number of gets that went directly to the pool, for choosing the sample.
     skipped: Cell<u32>,
 }
 

@@ -88,17 +88,17 @@ impl Request {
                 }
                 response
             }
-            Err(CommandError::Region(RegionError::InTransition(region))) => {
-                return RemoteResponse::InTransition(region);
+            Err(CommandError::Region(RegionError::NeedsReroute(region))) => {
+                return RemoteResponse::NeedsReroute(region);
             }
             Err(CommandError::Region(RegionError::Merging(region))) if now.since(self.tracker.arrived) < MERGE_WAIT => {
-                return RemoteResponse::InTransition(region);
+                return RemoteResponse::NeedsReroute(region);
             }
             // The region migrated to another core after it was routed. Nothing was proposed.
             Err(CommandError::Region(RegionError::RegionNotFound(region)))
                 if self.service.host.route(region) != self.service.host.core =>
             {
-                return RemoteResponse::InTransition(region);
+                return RemoteResponse::NeedsReroute(region);
             }
             Err(CommandError::Region(RegionError::Undetermined)) => {
                 count(&self.service.metrics.undetermined);

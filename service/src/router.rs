@@ -66,7 +66,7 @@ impl TikvService {
                     Ok(()) => receiver.await.unwrap_or(RemoteResponse::Undetermined),
                     Err(_full) => {
                         is_full = true;
-                        RemoteResponse::InTransition(region)
+                        RemoteResponse::NeedsReroute(region)
                     }
                 }
             };
@@ -74,7 +74,7 @@ impl TikvService {
                 RemoteResponse::Bytes(response) => return Ok(response),
                 RemoteResponse::Undetermined => return undetermined::response(tag),
                 RemoteResponse::Malformed(reason) => return Err(Status::internal(format!("request: {reason}"))),
-                RemoteResponse::InTransition(_) => {}
+                RemoteResponse::NeedsReroute(_) => {}
             }
             let now = executor::now();
             let is_expired = deadline.is_some_and(|deadline| now + backoff >= deadline);

@@ -36,7 +36,7 @@ impl Request {
             match step {
                 Ok(Step::Done) => {
                     self.reserve_quota(before + scan.bytes())?;
-                    self.tracker.entries_visited += scan.stepped();
+                    self.tracker.entries_visited += scan.entries_visited();
                     return Ok(scan);
                 }
                 Ok(Step::More) if left == 0 => break,
@@ -82,7 +82,7 @@ impl Request {
             let step;
             (scan, step) = executor::blocking(Class::Scan, work).await?;
             if step == Step::Done {
-                self.tracker.entries_visited += scan.stepped();
+                self.tracker.entries_visited += scan.entries_visited();
                 return Ok(scan);
             }
         }
@@ -98,7 +98,7 @@ pub(crate) trait Scanner: Send + 'static {
         0
     }
     /// Returns the number of entries visited so far, or 0 if the scan does not count them.
-    fn stepped(&self) -> u64 {
+    fn entries_visited(&self) -> u64 {
         0
     }
 }
@@ -112,8 +112,8 @@ impl Scanner for ScanState {
         ScanState::bytes(self)
     }
 
-    fn stepped(&self) -> u64 {
-        ScanState::stepped(self)
+    fn entries_visited(&self) -> u64 {
+        ScanState::entries_visited(self)
     }
 }
 
@@ -139,8 +139,8 @@ impl Scanner for TxnScanner {
         self.scan.stats().bytes
     }
 
-    fn stepped(&self) -> u64 {
-        self.scan.stats().stepped
+    fn entries_visited(&self) -> u64 {
+        self.scan.stats().entries_visited
     }
 }
 
@@ -153,8 +153,8 @@ impl Scanner for LockScan {
         self.buffered() as u64 * LOCK_BYTES
     }
 
-    fn stepped(&self) -> u64 {
-        LockScan::stepped(self)
+    fn entries_visited(&self) -> u64 {
+        LockScan::entries_visited(self)
     }
 }
 
@@ -175,8 +175,8 @@ impl Scanner for OldestLock {
         step
     }
 
-    fn stepped(&self) -> u64 {
-        self.scan.stepped()
+    fn entries_visited(&self) -> u64 {
+        self.scan.entries_visited()
     }
 }
 
@@ -195,7 +195,7 @@ impl Scanner for Flashback {
         Flashback::bytes(self)
     }
 
-    fn stepped(&self) -> u64 {
-        Flashback::stepped(self)
+    fn entries_visited(&self) -> u64 {
+        Flashback::entries_visited(self)
     }
 }

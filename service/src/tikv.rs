@@ -162,7 +162,7 @@ impl Service for ServiceHandle {
             }),
             "GetLockWaitInfo" => Box::pin(async move {
                 service.check_cluster(&request)?;
-                let (entries, error) = match waiter_manager::all(&service.host).await {
+                let (entries, error) = match waiter_manager::list_lock_waits(&service.host).await {
                     Ok(entries) => (entries, String::new()),
                     Err(error) => (Vec::new(), error),
                 };

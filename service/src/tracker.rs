@@ -17,8 +17,9 @@ pub(crate) struct Tracker {
     /// When its engine snapshot was taken.
     pub(crate) snapshot: Instant,
     pub(crate) entries_visited: u64,
-    /// The keys and bytes that the request found.
+    /// The number of keys that the request found.
     pub(crate) keys: u64,
+    /// The bytes that the request found.
     pub(crate) bytes: u64,
     /// Reads that moved to the blocking pool after a block cache miss.
     pub(crate) cache_misses: u64,

@@ -31,7 +31,7 @@ pub(super) fn response(tag: u32) -> Result<Bytes, Status> {
         | tag::RAW_BATCH_DELETE
         | tag::RAW_DELETE_RANGE
         | tag::DELETE_RANGE
-        | command::RAW_COMPARE_AND_SWAP => Ok(error_text()),
+        | command::RAW_COMPARE_AND_SWAP => Ok(non_retryable_response()),
         tag::PREWRITE | tag::COMMIT => {
             Err(Status::unavailable("result undetermined: the leader was lost; send the request again"))
         }
@@ -40,7 +40,7 @@ pub(super) fn response(tag: u32) -> Result<Bytes, Status> {
 }
 
 /// Returns the response to a write that must not be retried. All such responses have `error` as field 2.
-pub(super) fn error_text() -> Bytes {
+pub(super) fn non_retryable_response() -> Bytes {
     RawPutResponse { error: MESSAGE.into(), ..Default::default() }.encode_to_vec().into()
 }
 

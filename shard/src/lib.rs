@@ -41,7 +41,7 @@ mod types;
 pub use admin::split::SplitError;
 pub use consistency::inspect::{StoredPair, StoredPeer, live_data, stored_data, stored_peers};
 pub use driver::events::core_environment;
-pub use driver::log_repair::{Acceptance, CorruptRegion, CorruptionReport, PeerSet, inspect_corruption};
+pub use driver::log_repair::{CorruptRegion, CorruptionReport, PeerSet, RepairContext, inspect_corruption};
 pub use driver::raft_loop::close;
 pub use driver::recovery::{Opened, open};
 pub use driver::replay::OpenError;
@@ -76,7 +76,7 @@ pub use types::load::RegionLoad;
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
 pub use types::records::{
-    ApplyHashRecord, ApplyingRecord, EndRecord, MergeRecord, PeerExtra, PeerRecord, SHARD_STATE_KEY, ShardState,
+    ApplyHashRecord, ApplyingRecord, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY, ShardState,
     SplitRecord,
 };
 pub use types::report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};

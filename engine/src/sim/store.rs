@@ -20,8 +20,9 @@ pub(super) struct Durable {
     pub(super) cfs: [CfMap<Bytes>; 4],
     /// Each key's previous durable value, which may reappear when the SST that hides it is dropped.
     hidden: [CfMap<Bytes>; 4],
-    /// SSTs with a corrupt block, and the number injected so far.
+    /// SSTs with a corrupt block.
     pub(super) corrupt: Vec<CorruptFile>,
+    /// The number of corruptions injected so far.
     pub(super) corruptions: u64,
     /// An engine has the disk open.
     pub(super) in_use: bool,
@@ -78,8 +79,9 @@ pub(super) struct Store {
     pub(super) flushed_sequence: u64,
     pub(super) memtable_bytes: u64,
     pub(super) background_errors: u64,
-    /// The corrupt blocks of the disk, and where reads report them.
+    /// The corrupt blocks of the disk.
     pub(super) corrupt: Vec<CorruptFile>,
+    /// Receives the corruptions that reads find.
     pub(super) corruption: Arc<CorruptionReports>,
     /// Sequence number up to which manual or automatic flushes have made writes durable.
     durable_sequence: u64,

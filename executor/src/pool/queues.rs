@@ -31,9 +31,11 @@ struct LaneQueues {
 
 pub(super) struct Queues {
     lanes: [LaneQueues; Lane::COUNT],
-    /// The number of workers in long lanes, and the limits for one such lane and for all together.
+    /// The number of workers in long lanes.
     long_running: AtomicUsize,
+    /// The maximum number of workers in one long lane.
     long_lane_max: usize,
+    /// The maximum number of workers in all long lanes together.
     long_max: usize,
 }
 

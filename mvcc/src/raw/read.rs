@@ -91,7 +91,7 @@ pub struct ScanState {
     candidate: Option<(Bytes, Bytes)>,
     pairs: Vec<(Bytes, RawValue)>,
     arena: PairArena,
-    stepped: u64,
+    entries_visited: u64,
     /// The size of `pairs`.
     bytes: u64,
 }
@@ -123,7 +123,7 @@ impl ScanState {
             candidate: None,
             pairs: Vec::new(),
             arena: PairArena::default(),
-            stepped: 0,
+            entries_visited: 0,
             bytes: 0,
         }
     }
@@ -171,7 +171,7 @@ impl ScanState {
     /// Processes one entry of a forward scan.
     fn visit(&mut self, key: &[u8], stored: &[u8]) -> Result<(), ReadError> {
         let mode = self.reader.mode;
-        self.stepped += 1;
+        self.entries_visited += 1;
         // The first version of a key is its newest. Skip the others.
         if *key < *self.lower {
             return Ok(());
@@ -216,7 +216,7 @@ impl ScanState {
                 }
             }
             let Some((key, stored)) = entry else { return Ok(true) };
-            self.stepped += 1;
+            self.entries_visited += 1;
             if key.is_empty() {
                 // No key sorts lower, and an empty upper bound would mean unbounded.
                 mode.decode_key(&key).map_or(Ok(()), |user_key| self.push_if_alive(&user_key, &stored))?;
@@ -242,8 +242,8 @@ impl ScanState {
     }
 
     /// Returns the number of engine entries read, including old versions and deleted or expired values.
-    pub fn stepped(&self) -> u64 {
-        self.stepped
+    pub fn entries_visited(&self) -> u64 {
+        self.entries_visited
     }
 
     /// Returns the size of the buffered keys and values.

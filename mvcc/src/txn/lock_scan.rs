@@ -39,7 +39,7 @@ pub struct LockScan {
     locks: Vec<(Bytes, Lock)>,
     /// Matching in-memory pessimistic locks.
     in_memory: Vec<(Bytes, Lock)>,
-    stepped: u64,
+    entries_visited: u64,
 }
 
 impl LockScan {
@@ -55,7 +55,7 @@ impl LockScan {
         let (lower, upper) = clip(start, end, region_start, region_end);
         let done = !upper.is_empty() && lower >= upper;
         let limit = if limit == 0 { usize::MAX } else { limit };
-        LockScan { filter, lower, upper, limit, done, locks: Vec::new(), in_memory: Vec::new(), stepped: 0 }
+        LockScan { filter, lower, upper, limit, done, locks: Vec::new(), in_memory: Vec::new(), entries_visited: 0 }
     }
 
     /// Includes the in-memory pessimistic locks. Call it when taking the view, before the first step.
@@ -91,7 +91,7 @@ impl LockScan {
                 return Ok(Step::Done);
             };
             let locks = KeyLocks::decode(&stored)?;
-            self.stepped += 1;
+            self.entries_visited += 1;
             self.lower = key::after(&encoded);
             for lock in locks.into_locks().filter(|lock| self.filter.includes(lock)) {
                 self.locks.push((key::decode(&encoded)?, lock));
@@ -106,8 +106,8 @@ impl LockScan {
     }
 
     /// Returns the number of entries read.
-    pub fn stepped(&self) -> u64 {
-        self.stepped
+    pub fn entries_visited(&self) -> u64 {
+        self.entries_visited
     }
 
     /// Returns the number of buffered stored locks.

@@ -68,13 +68,13 @@ impl RangeScan {
                 out.truncate(before);
             }
             self.stats.bytes += (out.bytes() - bytes_before) as u64;
-            let Stats { seeks, stepped, .. } = reader.stats();
-            if result.is_err() || limit.is_reached(out, stepped + seeks * SEEK_COST) {
+            let Stats { seeks, entries_visited, .. } = reader.stats();
+            if result.is_err() || limit.is_reached(out, entries_visited + seeks * SEEK_COST) {
                 break;
             }
         }
         self.stats.seeks += reader.stats().seeks;
-        self.stats.stepped += reader.stats().stepped;
+        self.stats.entries_visited += reader.stats().entries_visited;
         result
     }
 

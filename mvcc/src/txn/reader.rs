@@ -18,7 +18,7 @@ pub struct Stats {
     /// Seeks and point reads of the engine.
     pub seeks: u64,
     /// Entries read, including old versions and rollbacks.
-    pub stepped: u64,
+    pub entries_visited: u64,
     /// Bytes of the returned keys and values.
     pub bytes: u64,
 }
@@ -27,7 +27,7 @@ pub struct Stats {
 pub struct Reader<'v, V> {
     view: &'v V,
     seeks: Cell<u64>,
-    stepped: Cell<u64>,
+    entries_visited: Cell<u64>,
     limit: u64,
     /// In-memory pessimistic locks, which the view does not contain.
     in_memory: Option<&'v LocksByKey>,
@@ -66,8 +66,16 @@ impl<'v, V: ReadView> Reader<'v, V> {
 
     /// Creates a reader that fails with [`ReadError::NotCached`] after `limit` steps, to keep long reads off a core.
     pub fn limited(view: &'v V, limit: u64) -> Reader<'v, V> {
-        let (seeks, stepped, met_stored_lock) = (Cell::new(0), Cell::new(0), Cell::new(false));
-        Reader { view, seeks, stepped, limit, in_memory: None, met_stored_lock, unseen_commit_ts: Cell::default() }
+        let (seeks, entries_visited, met_stored_lock) = (Cell::new(0), Cell::new(0), Cell::new(false));
+        Reader {
+            view,
+            seeks,
+            entries_visited,
+            limit,
+            in_memory: None,
+            met_stored_lock,
+            unseen_commit_ts: Cell::default(),
+        }
     }
 
     /// Makes the reader treat these in-memory locks like stored locks.
@@ -93,7 +101,7 @@ impl<'v, V: ReadView> Reader<'v, V> {
 
     /// Returns the statistics so far. The caller counts the bytes.
     pub fn stats(&self) -> Stats {
-        Stats { seeks: self.seeks.get(), stepped: self.stepped.get(), bytes: 0 }
+        Stats { seeks: self.seeks.get(), entries_visited: self.entries_visited.get(), bytes: 0 }
     }
 
     pub(super) fn view(&self) -> &'v V {
@@ -106,9 +114,9 @@ impl<'v, V: ReadView> Reader<'v, V> {
 
     /// Counts an entry before it is read.
     pub(super) fn step(&self) -> Result<(), ReadError> {
-        let stepped = self.stepped.get() + 1;
-        self.stepped.set(stepped);
-        if stepped > self.limit { Err(ReadError::NotCached) } else { Ok(()) }
+        let entries_visited = self.entries_visited.get() + 1;
+        self.entries_visited.set(entries_visited);
+        if entries_visited > self.limit { Err(ReadError::NotCached) } else { Ok(()) }
     }
 
     /// Returns the exclusive lock of a key. Cost: as [`locks`](Self::locks).

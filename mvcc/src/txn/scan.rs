@@ -155,7 +155,7 @@ impl Scan {
     /// Reads about `entries` entries. Returns true if the limit or the bound is reached.
     fn pass(&mut self, view: &impl ReadView, entries: u64, locks: Locks) -> Result<bool, TxnError> {
         let reader = Reader::new(view);
-        let step_limit = StepLimit { stepped: entries.max(1), bytes: self.stats.bytes + STEP_BYTES };
+        let step_limit = StepLimit { entries_visited: entries.max(1), bytes: self.stats.bytes + STEP_BYTES };
         let locks = match locks {
             Locks::Ignore => None,
             Locks::Check => Some(Peeked::new(view.cursor(Cf::Lock, &self.lower, &self.upper)?)),
@@ -167,7 +167,7 @@ impl Scan {
         };
         let stats = reader.stats();
         self.stats.seeks += stats.seeks;
-        self.stats.stepped += stats.stepped;
+        self.stats.entries_visited += stats.entries_visited;
         result
     }
 
@@ -476,13 +476,13 @@ struct NextKey {
 
 #[derive(Clone, Copy)]
 struct StepLimit {
-    stepped: u64,
+    entries_visited: u64,
     bytes: u64,
 }
 
 impl StepLimit {
     fn is_reached<V: ReadView>(self, reader: &Reader<'_, V>, bytes: u64) -> bool {
-        reader.stats().stepped >= self.stepped || bytes >= self.bytes
+        reader.stats().entries_visited >= self.entries_visited || bytes >= self.bytes
     }
 }
 

@@ -153,7 +153,7 @@ impl<'a, V: ReadView> Span<'a, V> {
 
     #[inline]
     fn is_full(&self) -> bool {
-        self.limit.is_reached(self.out, self.reader.stats().stepped)
+        self.limit.is_reached(self.out, self.reader.stats().entries_visited)
     }
 
     /// Returns the record if it is a Put or a Delete at or before the read timestamp.

@@ -45,9 +45,9 @@ fn scan_in_steps(
     let mut pairs = Vec::new();
     for _ in 0..10_000 {
         let entries = prng.range(1, 6);
-        let before = state.stepped();
+        let before = state.entries_visited();
         let step = state.step(if prng.one_in(2) { &cold } else { view }, entries as usize);
-        assert!(state.stepped() - before <= entries, "{options:?}");
+        assert!(state.entries_visited() - before <= entries, "{options:?}");
         match step {
             Ok(Step::Done) => {
                 pairs.extend(state.into_pairs());

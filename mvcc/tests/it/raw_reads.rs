@@ -168,7 +168,7 @@ fn scan_stays_within_region() {
             }
             let mut state = ScanState::new(reader(mode, NOW), options, &range("d", ""), &start, &end);
             assert_eq!(state.step(&view, usize::MAX), Ok(Step::Done), "the range is outside the region");
-            assert_eq!((state.stepped(), state.into_pairs().len()), (0, 0));
+            assert_eq!((state.entries_visited(), state.into_pairs().len()), (0, 0));
         }
     }
 }
@@ -260,8 +260,8 @@ fn step_respects_entry_limit_with_many_versions() {
             let mut before = 0;
             loop {
                 let step = state.step(&view, entries).expect("readable");
-                assert!(state.stepped() - before <= entries as u64, "{entries} {options:?}");
-                before = state.stepped();
+                assert!(state.entries_visited() - before <= entries as u64, "{entries} {options:?}");
+                before = state.entries_visited();
                 if step == Step::Done {
                     break;
                 }

@@ -51,7 +51,7 @@ fn range_scan_passes_each_lock_tombstone_once() {
             assert_eq!(committed.skipped.get(), pairs.len(), "reverse: {reverse}");
         }
         assert_eq!(committed.skipped.take(), 1000);
-        assert!(scan.stats().stepped <= 1001, "{:?}", scan.stats());
+        assert!(scan.stats().entries_visited <= 1001, "{:?}", scan.stats());
     }
 }
 

@@ -44,7 +44,7 @@ fn get_seeks_instead_of_stepping() {
         let stats = reader.stats();
         // One read for the lock and one for the newest record. A read of an older version needs another seek.
         let records = if ts < 2001 { 2 } else { 1 };
-        assert!(stats.stepped <= records && stats.seeks <= records + 1, "at {ts}: {stats:?}");
+        assert!(stats.entries_visited <= records && stats.seeks <= records + 1, "at {ts}: {stats:?}");
     }
 }
 
@@ -69,7 +69,7 @@ fn scan_seeks_after_few_versions() {
         let mut scan = Scan::new(request, at(1000), b"", b"");
         while scan.step(&region.view(), u64::MAX).expect("readable") == Step::More {}
         let stats = scan.stats();
-        assert!(stats.stepped < 40 && stats.seeks < 12, "{stats:?}");
+        assert!(stats.entries_visited < 40 && stats.seeks < 12, "{stats:?}");
         assert_eq!(scan.into_pairs().len(), 2);
     }
 }
@@ -86,7 +86,7 @@ fn get_seeks_to_last_change() {
     let view = region.view();
     let reader = Reader::new(&view);
     assert_eq!(get(&reader, &Bytes::from_static(b"k"), &at(2000)), Ok(value("v")));
-    assert!(reader.stats().stepped <= 2, "{:?}", reader.stats());
+    assert!(reader.stats().entries_visited <= 2, "{:?}", reader.stats());
 }
 
 #[test]
@@ -101,8 +101,8 @@ fn scan_step_respects_entry_limit() {
     let mut before = 0;
     while scan.step(&region.view(), 10).expect("readable") == Step::More {
         steps += 1;
-        assert!(scan.stats().stepped - before < 20, "a step is bounded");
-        before = scan.stats().stepped;
+        assert!(scan.stats().entries_visited - before < 20, "a step is bounded");
+        before = scan.stats().entries_visited;
     }
     assert!(steps >= 9, "{steps}");
     assert_eq!(scan.into_pairs().len(), 100);

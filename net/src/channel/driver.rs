@@ -33,8 +33,9 @@ pub(crate) struct Driver<S: AsyncRead + AsyncWrite + Unpin> {
     config: ChannelConfig,
     pings: Option<PingPong>,
     ping_sent: Option<Instant>,
-    /// Total bytes written before the last ping, and before the last acknowledged ping.
+    /// Total bytes written before the last ping.
     pinged_bytes: u64,
+    /// Total bytes written before the last acknowledged ping.
     confirmed_bytes: u64,
     timer: Option<Sleep>,
     has_read: bool,

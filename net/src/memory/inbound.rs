@@ -25,19 +25,19 @@ pub(crate) enum QueuePosition {
 pub(crate) struct InboundCharge {
     memory: Rc<ConnectionMemory>,
     bytes: u64,
-    unreleased: usize,
+    unreleased_window_bytes: usize,
     waiter: Option<Rc<Waiter>>,
 }
 
 impl InboundCharge {
     pub(crate) fn new(memory: &Rc<ConnectionMemory>) -> InboundCharge {
-        InboundCharge { memory: Rc::clone(memory), bytes: 0, unreleased: 0, waiter: None }
+        InboundCharge { memory: Rc::clone(memory), bytes: 0, unreleased_window_bytes: 0, waiter: None }
     }
 
     /// Charges received bytes, and records that their flow-control window must be released.
     pub(crate) fn record_received(&mut self, bytes: usize) {
         self.charge(bytes);
-        self.unreleased += bytes;
+        self.unreleased_window_bytes += bytes;
     }
 
     fn charge(&mut self, bytes: usize) {
@@ -49,7 +49,7 @@ impl InboundCharge {
     /// Releases the window for received bytes if the quotas allow it. Otherwise a stream in the middle of a message
     /// joins the wait queue, whose head may exceed the quotas. A stream between messages is woken when memory is freed.
     pub(crate) fn release(&mut self, flow: &mut FlowControl, is_inside_message: bool, cx: &mut Context<'_>) {
-        if self.unreleased == 0 {
+        if self.unreleased_window_bytes == 0 {
             return;
         }
         let mut is_allowed = self.memory.has_inbound_quota();
@@ -65,9 +65,9 @@ impl InboundCharge {
 
     /// Releases the window for received bytes regardless of the quotas.
     pub(crate) fn release_now(&mut self, flow: &mut FlowControl) {
-        if self.unreleased > 0 {
+        if self.unreleased_window_bytes > 0 {
             // An error means that the stream is closed, and its window no longer matters.
-            let _ = flow.release_capacity(std::mem::take(&mut self.unreleased));
+            let _ = flow.release_capacity(std::mem::take(&mut self.unreleased_window_bytes));
         }
     }
 
@@ -95,7 +95,7 @@ impl InboundCharge {
     }
 
     pub(crate) fn has_unreleased_window(&self) -> bool {
-        self.unreleased > 0
+        self.unreleased_window_bytes > 0
     }
 
     pub(crate) fn queue_position(&self) -> QueuePosition {

@@ -12,7 +12,7 @@ use std::rc::Rc;
 /// copied its bytes out.
 pub(crate) struct OutMessage {
     prefix: [u8; PREFIX_BYTES],
-    prefix_at: usize,
+    prefix_offset: usize,
     body: Bytes,
     memory: Rc<ConnectionMemory>,
     stream: Option<Rc<Cell<u64>>>,
@@ -27,7 +27,7 @@ impl OutMessage {
     ) -> OutMessage {
         let message = OutMessage {
             prefix: prefix(is_compressed, body.len()),
-            prefix_at: 0,
+            prefix_offset: 0,
             body,
             memory: Rc::clone(memory),
             stream,
@@ -45,7 +45,7 @@ impl OutMessage {
     pub(crate) fn end_of_stream(memory: &Rc<ConnectionMemory>) -> OutMessage {
         OutMessage {
             prefix: [0; PREFIX_BYTES],
-            prefix_at: PREFIX_BYTES,
+            prefix_offset: PREFIX_BYTES,
             body: Bytes::new(),
             memory: Rc::clone(memory),
             stream: None,
@@ -65,22 +65,22 @@ impl OutMessage {
 
 impl Buf for OutMessage {
     fn remaining(&self) -> usize {
-        PREFIX_BYTES - self.prefix_at + self.body.len()
+        PREFIX_BYTES - self.prefix_offset + self.body.len()
     }
 
     fn chunk(&self) -> &[u8] {
-        if self.prefix_at < PREFIX_BYTES { &self.prefix[self.prefix_at..] } else { &self.body }
+        if self.prefix_offset < PREFIX_BYTES { &self.prefix[self.prefix_offset..] } else { &self.body }
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
-        let parts = [&self.prefix[self.prefix_at..], &self.body[..]];
+        let parts = [&self.prefix[self.prefix_offset..], &self.body[..]];
         let filled = parts.into_iter().filter(|part| !part.is_empty());
         slices.iter_mut().zip(filled).map(|(slice, part)| *slice = IoSlice::new(part)).count()
     }
 
     fn advance(&mut self, count: usize) {
-        let of_prefix = count.min(PREFIX_BYTES - self.prefix_at);
-        self.prefix_at += of_prefix;
+        let of_prefix = count.min(PREFIX_BYTES - self.prefix_offset);
+        self.prefix_offset += of_prefix;
         self.body.advance(count - of_prefix);
         self.discharge(count);
         self.memory.frames_sent.set(self.memory.frames_sent.get() + 1);

@@ -43,7 +43,7 @@ struct State<S> {
     /// Bytes were read since the last call of `activity`.
     has_read: bool,
     out: Vec<u8>,
-    out_at: usize,
+    out_offset: usize,
     /// `io` may still buffer written bytes, as TLS does.
     is_unflushed: bool,
     /// Bytes were written since the last call of `activity`.
@@ -108,19 +108,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
         if self.out.is_empty() && !self.is_unflushed {
             return Poll::Ready(Ok(()));
         }
-        while self.out_at < self.out.len() {
-            let written = ready!(Pin::new(&mut self.io).poll_write(cx, &self.out[self.out_at..]))?;
+        while self.out_offset < self.out.len() {
+            let written = ready!(Pin::new(&mut self.io).poll_write(cx, &self.out[self.out_offset..]))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            self.out_at += written;
+            self.out_offset += written;
             self.written_bytes += written as u64;
             self.has_written = true;
             self.is_unflushed = true;
             add(&self.metrics.socket_writes_total, 1);
             add(&self.metrics.sent_bytes_total, written as u64);
         }
-        self.out_at = 0;
+        self.out_offset = 0;
         self.out.clear();
         if self.out.capacity() > WRITE_BYTES_KEPT {
             self.out = Vec::new();
@@ -139,9 +139,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
             return Poll::Ready(Err(error));
         }
         // Drop the written prefix, so that a buffer that never empties still stays within twice its limit.
-        if self.out_at >= WRITE_BYTES_MAX {
-            self.out.drain(..self.out_at);
-            self.out_at = 0;
+        if self.out_offset >= WRITE_BYTES_MAX {
+            self.out.drain(..self.out_offset);
+            self.out_offset = 0;
         }
         if self.free_space() > 0 {
             return Poll::Ready(Ok(self.free_space()));
@@ -151,7 +151,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
     }
 
     fn free_space(&self) -> usize {
-        WRITE_BYTES_MAX.saturating_sub(self.out.len() - self.out_at)
+        WRITE_BYTES_MAX.saturating_sub(self.out.len() - self.out_offset)
     }
 }
 
@@ -198,7 +198,7 @@ pub(crate) fn wrap_socket<S: AsyncRead + AsyncWrite + Unpin>(
         is_write_blocked: false,
         has_read: false,
         out: Vec::new(),
-        out_at: 0,
+        out_offset: 0,
         is_unflushed: false,
         has_written: false,
         written_bytes: 0,
@@ -253,7 +253,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SocketHandle<S> {
             has_more: state.has_more,
             is_inside_frame: state.flood_detector.as_ref().is_some_and(FloodDetector::is_inside_frame),
             has_settings: state.flood_detector.as_ref().is_some_and(FloodDetector::has_settings),
-            has_unwritten: state.out_at < state.out.len() || state.is_unflushed,
+            has_unwritten: state.out_offset < state.out.len() || state.is_unflushed,
             flood: state.flood,
         }
     }

@@ -20,13 +20,15 @@ use crate::server::cpus::Cpus;
 pub(crate) struct Calibration {
     /// Duration of a trivial system call.
     pub(crate) syscall_nanos: f64,
-    /// Copy bandwidth for 4 KiB in the CPU cache (hot), and for uncached memory (cold).
+    /// Copy bandwidth for 4 KiB in the CPU cache.
     pub(crate) copy_hot_bytes_per_second: f64,
+    /// Copy bandwidth for uncached memory.
     pub(crate) copy_cold_bytes_per_second: f64,
     /// CRC-32C throughput on a single stream.
     pub(crate) crc_bytes_per_second: f64,
-    /// Time to decode the request and encode the response of a raw get, and of a raw put.
+    /// Time to decode the request and encode the response of a raw get.
     pub(crate) protobuf_get_nanos: f64,
+    /// Time to decode the request and encode the response of a raw put.
     pub(crate) protobuf_put_nanos: f64,
     /// Round-trip time of 100 bytes over loopback TCP between blocking threads, in microseconds.
     pub(crate) loopback: LatencySummary,

@@ -1,4 +1,4 @@
-//! Measures RocksDB alone by calling the engine directly on the server's CPU.
+//! Measures RocksDB without a server, by calling the engine directly on the server's CPU.
 
 use std::path::PathBuf;
 use std::time::Duration;

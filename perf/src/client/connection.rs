@@ -44,7 +44,8 @@ impl<P: Protocol> Connection<P> {
         let (protocol, waker_slot) = (Rc::new(RefCell::new(protocol)), Rc::new(RefCell::new(None)));
         let (shared, task_waker) = (Rc::clone(&protocol), Rc::clone(&waker_slot));
         let io_task = executor::spawn_local(Class::Foreground, async move {
-            let mut io_task = SocketIo { stream, input: vec![0; INPUT_BYTES], filled: 0, output: Vec::new(), sent: 0 };
+            let mut io_task =
+                SocketIo { stream, input: vec![0; INPUT_BYTES], input_len: 0, output: Vec::new(), sent: 0 };
             let reason = poll_fn(|cx| {
                 task_waker.replace(Some(cx.waker().clone()));
                 io_task.poll(cx, &shared)
@@ -113,7 +114,7 @@ impl<T> PendingResponse<T> {
 struct SocketIo {
     stream: net::Transport,
     input: Vec<u8>,
-    filled: usize,
+    input_len: usize,
     output: Vec<u8>,
     sent: usize,
 }
@@ -125,20 +126,20 @@ impl SocketIo {
             if let Err(error) = self.send(cx, protocol) {
                 return Poll::Ready(error.to_string());
             }
-            let mut buffer = ReadBuf::new(&mut self.input[self.filled..]);
+            let mut buffer = ReadBuf::new(&mut self.input[self.input_len..]);
             match Pin::new(&mut self.stream).poll_read(cx, &mut buffer) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Err(error)) => return Poll::Ready(error.to_string()),
                 Poll::Ready(Ok(())) if buffer.filled().is_empty() => {
                     return Poll::Ready("the server closed the connection".into());
                 }
-                Poll::Ready(Ok(())) => self.filled += buffer.filled().len(),
+                Poll::Ready(Ok(())) => self.input_len += buffer.filled().len(),
             }
-            match protocol.borrow_mut().receive(&self.input[..self.filled]) {
+            match protocol.borrow_mut().receive(&self.input[..self.input_len]) {
                 Err(error) => return Poll::Ready(format!("{error:#}")),
                 Ok(taken) => {
-                    self.input.copy_within(taken..self.filled, 0);
-                    self.filled -= taken;
+                    self.input.copy_within(taken..self.input_len, 0);
+                    self.input_len -= taken;
                 }
             }
         }

@@ -18,7 +18,7 @@ pub(crate) struct Resp {
     out: Vec<u8>,
     /// Sequence numbers. Redis replies in command order.
     sent: u64,
-    received: u64,
+    replies_received: u64,
     pending: BTreeMap<u64, PendingResponse<Option<Reply>>>,
     closed: Option<String>,
 }
@@ -46,8 +46,8 @@ impl Protocol for Resp {
         let mut taken = 0;
         while let Some((reply, length)) = next_reply(&bytes[taken..])? {
             taken += length;
-            self.received += 1;
-            let pending = self.pending.get_mut(&self.received).context("received a reply without a command")?;
+            self.replies_received += 1;
+            let pending = self.pending.get_mut(&self.replies_received).context("received a reply without a command")?;
             pending.response = Some(reply);
             pending.finish();
         }

@@ -38,12 +38,12 @@ pub(crate) enum WaitMode {
 pub(crate) struct Schedule {
     origin: Instant,
     per_second: f64,
-    issued: u64,
+    operations_issued: u64,
 }
 
 impl Schedule {
     pub(crate) fn new(origin: Instant, per_second: f64) -> Schedule {
-        Schedule { origin, per_second, issued: 0 }
+        Schedule { origin, per_second, operations_issued: 0 }
     }
 
     /// Returns the send time of request `number`, counted from 0. Rounding errors do not accumulate.
@@ -53,14 +53,14 @@ impl Schedule {
 
     /// Takes the next send time.
     pub(crate) fn next(&mut self) -> Instant {
-        self.issued += 1;
-        self.send_time(self.issued - 1)
+        self.operations_issued += 1;
+        self.send_time(self.operations_issued - 1)
     }
 
     /// Skips the send times that are more than `queue_timeout` in the past.
     fn skip(&mut self, now: Instant, queue_timeout: Duration) {
-        while self.send_time(self.issued) + queue_timeout < now {
-            self.issued += 1;
+        while self.send_time(self.operations_issued) + queue_timeout < now {
+            self.operations_issued += 1;
         }
     }
 }

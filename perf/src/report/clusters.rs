@@ -43,7 +43,7 @@ impl Report {
             Table::new(&["server", "event", "seconds", "puts", "p50", "p90", "p99", "max", ""], 2).text_last();
         for case in self.section(Section::Disruptions) {
             let (latency, puts) = (&case.latency, grouped(case.operations as f64));
-            let mut row = vec![case.server.clone(), case.path.clone(), short(case.seconds), puts];
+            let mut row = vec![case.server.clone(), case.workload.clone(), short(case.seconds), puts];
             row.extend([latency.p50, latency.p90, latency.p99, latency.max].map(|micros| short(micros / 1000.0)));
             row.push(case.note.clone());
             table.row(row);

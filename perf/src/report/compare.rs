@@ -119,7 +119,7 @@ fn compare(before: &Report, after: &Report) -> String {
                 table.row(vec![
                     if (change.ratio > 1.0) == more_is_better { "better".into() } else { "WORSE".into() },
                     new.server.clone(),
-                    new.path.clone(),
+                    new.workload.clone(),
                     new.load(),
                     name.into(),
                     short(median(one)),
@@ -179,8 +179,8 @@ mod tests {
 
     #[test]
     fn only_cases_in_both_runs_are_compared() {
-        let case = |path: &str, rate: f64| Case {
-            path: path.into(),
+        let case = |workload: &str, rate: f64| Case {
+            workload: workload.into(),
             slices: vec![Slice { operations_per_second: rate, p99: 0.0, cpu_micros: 10.0 }; 8],
             ..Case::default()
         };

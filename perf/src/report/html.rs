@@ -68,8 +68,8 @@ fn plots(report: &Report) -> Vec<(&'static str, String)> {
             move |case: &&Case| case.section == section && in_flight.is_none_or(|many| case.in_flight == many);
         report.cases.iter().filter(is_match)
     };
-    let raw = || in_section(Section::Raw, Some(PEAK_IN_FLIGHT)).filter(|case| !case.path.starts_with("echo"));
-    let at_half = || in_section(Section::Open, None).filter(|case| case.path.contains("50%"));
+    let raw = || in_section(Section::Raw, Some(PEAK_IN_FLIGHT)).filter(|case| !case.workload.starts_with("echo"));
+    let at_half = || in_section(Section::Open, None).filter(|case| case.workload.contains("50%"));
     let txn = |in_flight| in_section(Section::Transactions, Some(in_flight));
     let others =
         || in_section(Section::Calls, Some(TXN_CONCURRENCY)).chain(in_section(Section::Replicas, Some(PEAK_IN_FLIGHT)));
@@ -106,7 +106,7 @@ fn outages(report: &Report) -> Vec<(String, f64)> {
 }
 
 fn named(case: &Case) -> String {
-    format!("{}: {}", case.server, case.path)
+    format!("{}: {}", case.server, case.workload)
 }
 
 /// Plots latency by percentile.

@@ -1,4 +1,4 @@
-//! The cost model: each path's hardware limit, computed from the base costs measured in the same run.
+//! The cost model: each workload's hardware limit, computed from the base costs measured in the same run.
 //!
 //! The throughput of a single-core server has three upper bounds:
 //!
@@ -30,29 +30,31 @@ const WRITERS: [usize; 3] = [1, 4, 16];
 /// The minimum work for one operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct MinimumWork {
-    /// Requests to the server, and sequential round trips including those to PD.
+    /// Requests to the server.
     requests: f64,
+    /// Sequential round trips, including those to PD.
     round_trips: f64,
     gets: f64,
     seeks: f64,
     steps: f64,
-    /// Engine mutations, and operations in the Raft log.
+    /// Engine mutations.
     writes: f64,
+    /// Operations in the Raft log.
     entries: f64,
     /// Sequential durable writes that the client waits for.
     durable: f64,
 }
 
 impl MinimumWork {
-    fn of(path: &str) -> Option<MinimumWork> {
+    fn of(workload: &str) -> Option<MinimumWork> {
         let read = MinimumWork { requests: 1.0, round_trips: 1.0, ..MinimumWork::default() };
-        if path.starts_with("raw get") {
+        if workload.starts_with("raw get") {
             return Some(MinimumWork { gets: 1.0, ..read });
         }
-        if path.starts_with("raw put") {
+        if workload.starts_with("raw put") {
             return Some(MinimumWork { writes: 1.0, entries: 1.0, durable: 1.0, ..read });
         }
-        if let Some(call) = RawCall::ALL.into_iter().find(|call| path.starts_with(call.name())) {
+        if let Some(call) = RawCall::ALL.into_iter().find(|call| workload.starts_with(call.name())) {
             let many = CALL_KEYS as f64;
             return Some(match call {
                 RawCall::BatchGet => MinimumWork { gets: many, ..read },
@@ -61,7 +63,7 @@ impl MinimumWork {
                 RawCall::Delete => MinimumWork { writes: 1.0, entries: 1.0, durable: 1.0, ..read },
             });
         }
-        let kind = Kind::ALL.into_iter().find(|kind| kind.name() == path)?;
+        let kind = Kind::ALL.into_iter().find(|kind| kind.name() == workload)?;
         // A read checks the lock CF, then seeks to the newest version. A short value is inlined in the write record.
         let version = MinimumWork { gets: 1.0, seeks: 1.0, ..read };
         // Two regions: two prewrites, then two commits that each read a lock, delete it and add a write record.
@@ -80,7 +82,7 @@ impl MinimumWork {
     }
 }
 
-/// The hardware limit of a path, and its bottleneck.
+/// The hardware limit of a workload, and its bottleneck.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Limit {
     pub(crate) operations_per_second: f64,
@@ -108,10 +110,10 @@ pub(crate) struct CostModel<'a> {
 }
 
 impl CostModel<'_> {
-    /// Returns the limit of a closed-loop case, or `None` if a base cost is missing or the path has no formula.
+    /// Returns the limit of a closed-loop case, or `None` if a base cost is missing or the workload has no formula.
     pub(crate) fn limit(&self, case: &Case) -> Option<Limit> {
-        let work = MinimumWork::of(&case.path).filter(|_| case.offered_per_second.is_none())?;
-        let is_batched = case.path.ends_with("batched");
+        let work = MinimumWork::of(&case.workload).filter(|_| case.offered_per_second.is_none())?;
+        let is_batched = case.workload.ends_with("batched");
         let (echo, single) = (self.echo(case, case.in_flight, is_batched)?, self.echo(case, 1, is_batched)?);
         let durable_bytes = work.entries * (KEY_BYTES + VALUE_BYTES) as f64;
         let is_replicated = case.section == Section::Replicas && work.durable > 0.0;
@@ -157,10 +159,10 @@ impl CostModel<'_> {
 
     /// Returns the echo case with `in_flight` operations on the same I/O backend as `case`.
     pub(crate) fn echo(&self, case: &Case, in_flight: usize, is_batched: bool) -> Option<&Case> {
-        let path = if is_batched { "echo, batched" } else { "echo, unary" };
+        let workload = if is_batched { "echo, batched" } else { "echo, unary" };
         let is_match = |other: &&Case| {
             other.section == Section::Raw
-                && (other.path.as_str(), &other.server, other.in_flight) == (path, &case.server, in_flight)
+                && (other.workload.as_str(), &other.server, other.in_flight) == (workload, &case.server, in_flight)
         };
         self.cases.iter().find(is_match)
     }
@@ -250,10 +252,10 @@ pub(crate) mod tests {
         ]
     }
 
-    pub(crate) fn case(path: &str, in_flight: usize, cpu_micros: f64) -> Case {
+    pub(crate) fn case(workload: &str, in_flight: usize, cpu_micros: f64) -> Case {
         Case {
             server: "uring".into(),
-            path: path.into(),
+            workload: workload.into(),
             in_flight,
             operations_per_second: 1e6 / cpu_micros,
             latency: LatencySummary { p50: in_flight as f64 * cpu_micros, ..Default::default() },
@@ -311,7 +313,8 @@ pub(crate) mod tests {
 
     #[test]
     fn each_follower_adds_its_work_on_the_same_cpu() {
-        let replicated = |path, in_flight, micros| Case { section: Section::Replicas, ..case(path, in_flight, micros) };
+        let replicated =
+            |workload, in_flight, micros| Case { section: Section::Replicas, ..case(workload, in_flight, micros) };
         let found = limit(&replicated("raw put, 3 replicas, batched", 256, 20.0));
         let (leader, follower) = (0.5 + 0.5 + 3.0, 0.5 + 3.0);
         assert!(near(found.operations_per_second, 1e6 / (leader + 2.0 * follower)), "{found:?}");

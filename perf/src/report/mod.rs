@@ -76,8 +76,9 @@ pub(crate) struct Report {
     keys: u64,
     seed: u64,
     notes: Vec<String>,
-    /// Calibrations at the start and the end of the run. Their difference shows how much the machine drifted.
+    /// The calibration at the start of the run.
     pub(crate) calibration: Calibration,
+    /// The calibration at the end of the run. The difference shows how much the machine drifted.
     pub(crate) calibration_after: Calibration,
     #[serde(rename = "cells")]
     pub(crate) cases: Vec<Case>,
@@ -133,20 +134,21 @@ impl Report {
     }
 
     /// Finds a closed-loop case.
-    pub(crate) fn case(&self, server: &str, path: &str, in_flight: usize) -> Option<&Case> {
+    pub(crate) fn case(&self, server: &str, workload: &str, in_flight: usize) -> Option<&Case> {
         let is_match = |case: &&Case| {
-            (case.server.as_str(), case.path.as_str(), case.in_flight) == (server, path, in_flight)
+            (case.server.as_str(), case.workload.as_str(), case.in_flight) == (server, workload, in_flight)
                 && case.offered_per_second.is_none()
         };
         self.cases.iter().find(is_match)
     }
 
-    /// Returns the p50, p99 and p99.9 of a case with background load, relative to the same case without it. Returns
-    /// `None` for other cases.
+    /// Returns the p50, p99 and p99.9 of a case with background load, relative to the same case with no such load.
+    /// Returns `None` for other cases.
     pub(crate) fn relative_to_baseline(&self, case: &Case) -> Option<[f64; 3]> {
-        let (requests, _) = case.path.rsplit_once(", ").filter(|(_, suffix)| *suffix != mixed::ALONE)?;
-        let path = format!("{requests}, {}", mixed::ALONE);
-        let baseline = &self.cases.iter().find(|other| other.server == case.server && other.path == path)?.latency;
+        let (requests, _) = case.workload.rsplit_once(", ").filter(|(_, suffix)| *suffix != mixed::ALONE)?;
+        let workload = format!("{requests}, {}", mixed::ALONE);
+        let baseline =
+            &self.cases.iter().find(|other| other.server == case.server && other.workload == workload)?.latency;
         let loaded = &case.latency;
         Some([loaded.p50 / baseline.p50, loaded.p99 / baseline.p99, loaded.p999 / baseline.p999])
     }
@@ -236,11 +238,11 @@ mod tests {
 
     #[test]
     fn latency_under_background_load_is_relative_to_the_baseline() {
-        let at_half = |path: &str, times: f64| Case {
+        let at_half = |workload: &str, times: f64| Case {
             section: Section::Mixed,
             latency: LatencySummary { p50: 100.0 * times, p99: 200.0 * times, p999: 400.0, ..Default::default() },
             note: if times > 1.0 { "70 rows/s".into() } else { String::new() },
-            ..case(path, 512, 10.0)
+            ..case(workload, 512, 10.0)
         };
         let cases = vec![
             at_half("1PC at half load, alone", 1.0),

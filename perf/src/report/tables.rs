@@ -61,7 +61,7 @@ impl Report {
             let limit = self.cost_model().limit(case)?;
             Some([
                 ("server", case.server.clone()),
-                ("path", case.path.clone()),
+                ("path", case.workload.clone()),
                 ("in flight", case.in_flight.to_string()),
                 ("ops/s", grouped(case.operations_per_second)),
                 ("limit", grouped(limit.operations_per_second)),
@@ -78,7 +78,7 @@ impl Report {
         let mut table = Table::new(&["server", "path", "ops/s", "with p99 under µs"], 2);
         for found in &self.capacities {
             let (rate, p99_max) = (grouped(found.operations_per_second), short(found.p99_max));
-            table.row(vec![found.server.clone(), found.path.clone(), rate, p99_max]);
+            table.row(vec![found.server.clone(), found.workload.clone(), rate, p99_max]);
         }
         table
     }
@@ -89,7 +89,7 @@ impl Report {
         for overload in &self.overloads {
             table.row(vec![
                 overload.server.clone(),
-                overload.path.clone(),
+                overload.workload.clone(),
                 grouped(overload.offered_per_second),
                 grouped(overload.operations_per_second),
                 short(overload.p99),
@@ -115,13 +115,13 @@ impl Report {
     fn transactions(&self) -> Table {
         let row = |case: &Case| {
             let each = &case.per_operation;
-            let cpu_ratio = |path| {
-                let raw = self.case(&case.server, path, case.in_flight);
+            let cpu_ratio = |workload| {
+                let raw = self.case(&case.server, workload, case.in_flight);
                 raw.map_or_else(String::new, |raw| format!("{:.2} ×", each.cpu_micros / raw.per_operation.cpu_micros))
             };
             [
                 ("server", case.server.clone()),
-                ("path", case.path.clone()),
+                ("path", case.workload.clone()),
                 ("in flight", case.in_flight.to_string()),
                 ("CPU µs", short(each.cpu_micros)),
                 ("vs raw get", cpu_ratio("raw get, unary")),
@@ -146,13 +146,13 @@ impl Report {
                 let Some([min, median, max]) = pairs.ratio(of).map(|ratios| ratios.map(short)) else { return };
                 let number = |value: f64| if value < 1000.0 { short(value) } else { grouped(value) };
                 let [of_ours, of_theirs] = pairs.medians(of).map(number);
-                let mut row = vec![theirs.server.clone(), ours.server.clone(), format!("{}: {figure}", ours.path)];
+                let mut row = vec![theirs.server.clone(), ours.server.clone(), format!("{}: {figure}", ours.workload)];
                 row.extend([of_theirs, of_ours, median, format!("{min} to {max}")]);
                 row.extend(limit.map(number));
                 table.row(row);
             };
             let limit = ours.server.split_once(", ").and_then(|(server, mode)| {
-                self.cost_model().limit(self.case(server, &format!("raw {}, {mode}", ours.path), ours.in_flight)?)
+                self.cost_model().limit(self.case(server, &format!("raw {}, {mode}", ours.workload), ours.in_flight)?)
             });
             row("ops/s", |case| case.operations_per_second, limit.as_ref().map(|limit| limit.operations_per_second));
             row("CPU µs", |case| case.per_operation.cpu_micros, limit.as_ref().map(|limit| limit.cpu_micros()));
@@ -166,7 +166,7 @@ impl Report {
             let each = &case.per_operation;
             [
                 ("server", case.server.clone()),
-                ("path", case.path.clone()),
+                ("path", case.workload.clone()),
                 ("load", case.load()),
                 ("CPU µs", short(each.cpu_micros)),
                 ("kernel µs", short(each.system_micros)),
@@ -238,7 +238,7 @@ fn rates(cases: &[&Case]) -> Table {
         }
         [
             ("server", case.server.clone()),
-            ("path", case.path.clone()),
+            ("path", case.workload.clone()),
             ("load", case.load()),
             ("ops/s", grouped(case.operations_per_second)),
             ("p50", short(case.latency.p50)),

@@ -8,7 +8,7 @@ use crate::report::table::short;
 use crate::scenarios::steady::SteadyLoad;
 use crate::scenarios::{cores, mixed, restart};
 use crate::server::empty::EmptyNode;
-use crate::suite::{Overload, PEAK_IN_FLIGHT, RAW_PATHS, TXN_CONCURRENCY};
+use crate::suite::{Overload, PEAK_IN_FLIGHT, RAW_WORKLOADS, TXN_CONCURRENCY};
 use crate::workload::raw::RawOperation;
 use crate::workload::txn::Kind;
 
@@ -140,16 +140,16 @@ impl Evaluator<'_> {
         targets.collect()
     }
 
-    fn case(&self, path: &str, in_flight: usize) -> Option<&Case> {
-        self.report.case(self.server, path, in_flight)
+    fn case(&self, workload: &str, in_flight: usize) -> Option<&Case> {
+        self.report.case(self.server, workload, in_flight)
     }
 
-    fn eta(&self, path: &str) -> Option<f64> {
-        self.report.cost_model().limit(self.case(path, PEAK_IN_FLIGHT)?).map(|limit| limit.eta)
+    fn eta(&self, workload: &str) -> Option<f64> {
+        self.report.cost_model().limit(self.case(workload, PEAK_IN_FLIGHT)?).map(|limit| limit.eta)
     }
 
-    fn rate(&self, path: &str) -> Option<f64> {
-        self.case(path, PEAK_IN_FLIGHT).map(|case| case.operations_per_second)
+    fn rate(&self, workload: &str) -> Option<f64> {
+        self.case(workload, PEAK_IN_FLIGHT).map(|case| case.operations_per_second)
     }
 
     fn get_over_floor(&self) -> Option<f64> {
@@ -176,18 +176,19 @@ impl Evaluator<'_> {
     /// Returns the targets for the CPU overhead of a second core, and for few connections to four cores.
     fn scaling_targets(&self) -> Vec<(String, Option<f64>, (f64, bool))> {
         let mut targets = Vec::new();
-        for op_mode in RAW_PATHS {
-            let cpu =
-                |many| self.case(&cores::path(many, op_mode), PEAK_IN_FLIGHT).map(|case| case.per_operation.cpu_micros);
-            let name = format!("{}: CPU / CPU with 1 core", cores::path(2, op_mode));
+        for op_mode in RAW_WORKLOADS {
+            let cpu = |many| {
+                self.case(&cores::workload(many, op_mode), PEAK_IN_FLIGHT).map(|case| case.per_operation.cpu_micros)
+            };
+            let name = format!("{}: CPU / CPU with 1 core", cores::workload(2, op_mode));
             targets.push((name, ratio(cpu(2), cpu(1)), at_most(1.1)));
         }
         let [few @ .., max_connections] = cores::CONNECTIONS;
         for operation in [RawOperation::Get, RawOperation::Put] {
-            let path = |connections| cores::connections_path(connections, operation);
+            let workload = |connections| cores::connections_workload(connections, operation);
             let rate =
-                |many| self.case(&path(many), cores::CONNECTIONS_IN_FLIGHT).map(|case| case.operations_per_second);
-            let name = |few| format!("{}: throughput / throughput with {max_connections}", path(few));
+                |many| self.case(&workload(many), cores::CONNECTIONS_IN_FLIGHT).map(|case| case.operations_per_second);
+            let name = |few| format!("{}: throughput / throughput with {max_connections}", workload(few));
             targets.extend(few.map(|few| (name(few), ratio(rate(few), rate(max_connections)), at_least(0.8))));
         }
         targets
@@ -200,13 +201,13 @@ impl Evaluator<'_> {
     }
 
     fn background_slowdown(&self) -> Option<f64> {
-        let is_match = |case: &&Case| case.server == self.server && case.path == mixed::GETS_WITH_BACKGROUND;
+        let is_match = |case: &&Case| case.server == self.server && case.workload == mixed::GETS_WITH_BACKGROUND;
         self.report.relative_to_baseline(self.report.cases.iter().find(is_match)?).map(|[.., p999]| p999)
     }
 
-    fn cpu_ratio(&self, path: &str, raw: &str) -> Option<f64> {
-        let cpu = |path| self.case(path, TXN_CONCURRENCY).map(|case| case.per_operation.cpu_micros);
-        Some(cpu(path)? / cpu(raw)?)
+    fn cpu_ratio(&self, workload: &str, raw: &str) -> Option<f64> {
+        let cpu = |workload| self.case(workload, TXN_CONCURRENCY).map(|case| case.per_operation.cpu_micros);
+        Some(cpu(workload)? / cpu(raw)?)
     }
 
     fn commit_ratio(&self) -> Option<f64> {
@@ -223,9 +224,9 @@ mod tests {
 
     #[test]
     fn reads_with_background_load_are_compared_with_the_baseline() {
-        let at_half = |path: &str, p999| {
+        let at_half = |workload: &str, p999| {
             let latency = crate::load::latency::LatencySummary { p999, ..Default::default() };
-            Case { latency, offered_per_second: Some(1000.0), ..case(path, 512, 10.0) }
+            Case { latency, offered_per_second: Some(1000.0), ..case(workload, 512, 10.0) }
         };
         let cases = vec![at_half("raw get at half load, alone", 400.0), at_half(mixed::GETS_WITH_BACKGROUND, 1200.0)];
         let found = targets(&Report { cases, ..Report::default() });

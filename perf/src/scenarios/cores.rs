@@ -13,8 +13,8 @@ use crate::scenarios::pairs::Pairs;
 use crate::scenarios::{Run, with_node};
 use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::monitor::Monitor;
-use crate::suite::{PEAK_IN_FLIGHT, RAW_PATHS, Subject, raw_path};
-use crate::workload::raw::{self, RawOperation, RawPath};
+use crate::suite::{PEAK_IN_FLIGHT, RAW_WORKLOADS, SystemUnderTest, raw_workload_name};
+use crate::workload::raw::{self, RawOperation, RawWorkload};
 
 /// Number of shards (one per core) in the connection cases, and the connection counts to measure.
 const SHARDS: usize = 4;
@@ -27,12 +27,12 @@ const REGIONS: u64 = 8;
 const SETTLE_TIME: Duration = Duration::from_millis(1500);
 const SETTLE_POLLS_MAX: u32 = 10;
 
-pub(crate) fn path(cores: usize, op_mode: RawPath) -> String {
-    format!("{}: {}", counted(cores, "core"), raw_path(op_mode))
+pub(crate) fn workload(cores: usize, op_mode: RawWorkload) -> String {
+    format!("{}: {}", counted(cores, "core"), raw_workload_name(op_mode))
 }
 
-pub(crate) fn connections_path(connections: usize, operation: RawOperation) -> String {
-    format!("{}, {}", path(SHARDS, (operation, RpcMode::Batched)), counted(connections, "connection"))
+pub(crate) fn connections_workload(connections: usize, operation: RawOperation) -> String {
+    format!("{}, {}", workload(SHARDS, (operation, RpcMode::Batched)), counted(connections, "connection"))
 }
 
 /// Formats `1 core` or `2 cores`.
@@ -40,20 +40,20 @@ fn counted(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Measures a one-core and a two-core node alternately and keeps the median pair of each path. The nodes inherit the
-/// calling thread's CPU affinity.
+/// Measures a one-core and a two-core node alternately and keeps the median pair of each workload. The nodes inherit
+/// the calling thread's CPU affinity.
 pub(crate) async fn second_core(run: &Run, io: &str, report: &mut Report) -> Result<()> {
     let cpus = executor::allowed_cpus();
     let single = Cluster::start(&run.cluster_config(io, "cores-1")).await?;
-    let compare = async |double: &Subject| {
+    let compare = async |double: &SystemUnderTest| {
         let settings = run.settings.brief();
-        let both = [Subject::of(&single, io, settings), Subject { settings, ..double.clone() }];
-        for subject in &both {
-            prepare(subject).await?;
+        let both = [SystemUnderTest::of(&single, io, settings), SystemUnderTest { settings, ..double.clone() }];
+        for system in &both {
+            prepare(system).await?;
         }
-        for op_mode in RAW_PATHS {
+        for op_mode in RAW_WORKLOADS {
             let case = async |side: usize| {
-                let case = measure(&both[side], &path(side + 1, op_mode), op_mode, PEAK_IN_FLIGHT).await?;
+                let case = measure(&both[side], &workload(side + 1, op_mode), op_mode, PEAK_IN_FLIGHT).await?;
                 Ok(Case { note: note(side + 1, cpus), ..case })
             };
             let pairs = Pairs::measure(case).await?;
@@ -70,26 +70,27 @@ pub(crate) async fn second_core(run: &Run, io: &str, report: &mut Report) -> Res
 pub(crate) async fn connections(run: &Run, io: &str, report: &mut Report) -> Result<()> {
     let note = note(SHARDS, executor::allowed_cpus());
     let config = ClusterConfig { cores: SHARDS, ..run.cluster_config(io, "connections") };
-    with_node(run, config, async |subject| measure_connections(subject, &note, report).await).await
+    with_node(run, config, async |system| measure_connections(system, &note, report).await).await
 }
 
 /// Loads the keys, and spreads them over the node's shards.
-async fn prepare(subject: &Subject) -> Result<()> {
-    subject.load_raw().await?;
-    raw::split(&subject.client, subject.settings.keys, REGIONS).await?;
-    settle(&subject.monitor).await?;
-    raw::read_all(&subject.client, subject.settings.keys).await
+async fn prepare(system: &SystemUnderTest) -> Result<()> {
+    system.load_raw().await?;
+    raw::split(&system.client, system.settings.keys, REGIONS).await?;
+    settle(&system.monitor).await?;
+    raw::read_all(&system.client, system.settings.keys).await
 }
 
-async fn measure_connections(subject: &Subject, note: &str, report: &mut Report) -> Result<()> {
-    prepare(subject).await?;
+async fn measure_connections(system: &SystemUnderTest, note: &str, report: &mut Report) -> Result<()> {
+    prepare(system).await?;
     let mut keep = |case| report.cases.push(Case { note: note.to_owned(), ..case });
     // Run all gets first, because puts leave the caches cold.
     for operation in [RawOperation::Get, RawOperation::Put] {
         for connections in CONNECTIONS {
-            let client = Rc::new(subject.client.with_connections(connections));
-            let (subject, path) = (Subject { client, ..subject.clone() }, connections_path(connections, operation));
-            keep(measure(&subject, &path, (operation, RpcMode::Batched), CONNECTIONS_IN_FLIGHT).await?);
+            let client = Rc::new(system.client.with_connections(connections));
+            let (system, workload) =
+                (SystemUnderTest { client, ..system.clone() }, connections_workload(connections, operation));
+            keep(measure(&system, &workload, (operation, RpcMode::Batched), CONNECTIONS_IN_FLIGHT).await?);
         }
     }
     Ok(())
@@ -109,9 +110,9 @@ async fn settle(node: &Monitor) -> Result<()> {
     Ok(())
 }
 
-async fn measure(subject: &Subject, path: &str, op_mode: RawPath, in_flight: usize) -> Result<Case> {
-    let workers = subject.raw_workers(op_mode, raw::spread(op_mode.1, in_flight), &mut subject.prng());
-    subject.closed_loop(Section::Cores, path, in_flight, workers).await
+async fn measure(system: &SystemUnderTest, workload: &str, op_mode: RawWorkload, in_flight: usize) -> Result<Case> {
+    let workers = system.raw_workers(op_mode, raw::spread(op_mode.1, in_flight), &mut system.prng());
+    system.closed_loop(Section::Cores, workload, in_flight, workers).await
 }
 
 /// Returns a note on CPU sharing. The generator runs on the last CPU.

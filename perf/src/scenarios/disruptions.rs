@@ -106,7 +106,7 @@ struct Writers<'a> {
 
 impl Writers<'_> {
     /// Measures the puts scheduled while `event` runs.
-    async fn during(&mut self, path: &str, event: impl Future<Output = Result<()>>) -> Result<Case> {
+    async fn during(&mut self, workload: &str, event: impl Future<Output = Result<()>>) -> Result<Case> {
         let sessions = Session::many(&self.client, RpcMode::Unary, OPEN_IN_FLIGHT, self.keys, &mut self.prng);
         let load = Load::start(sessions.map(RetryingPut).collect(), Pace::open(RATE, None, WaitMode::Sleep));
         let (recorder, started) = (Rc::clone(&load.recorder), executor::now());
@@ -116,7 +116,7 @@ impl Writers<'_> {
             Ok((executor::now().since(started).as_secs_f64(), load.drain().await?))
         });
         let (seconds, latency) = observed.await?;
-        eprintln!("{}: {path}: {seconds:.1} s, p99 {:.0} µs", self.server, latency.quantile(0.99));
+        eprintln!("{}: {workload}: {seconds:.1} s, p99 {:.0} µs", self.server, latency.quantile(0.99));
         let case = Case {
             offered_per_second: Some(RATE),
             operations: latency.count(),
@@ -127,7 +127,12 @@ impl Writers<'_> {
             tail: latency.tail(),
             ..Case::default()
         };
-        Ok(case.named(CaseName { section: Section::Disruptions, server: self.server, path, in_flight: OPEN_IN_FLIGHT }))
+        Ok(case.named(CaseName {
+            section: Section::Disruptions,
+            server: self.server,
+            workload,
+            in_flight: OPEN_IN_FLIGHT,
+        }))
     }
 }
 

@@ -130,8 +130,9 @@ pub(crate) async fn measure(cluster: &mut MultiNode<'_>, server: &str, keys: u64
 struct Range {
     /// Key prefix. Each write appends its sequence number, starting at 1.
     key: Bytes,
-    /// The last sequence number, and the unacknowledged writes, whose outcome is undetermined.
+    /// The last sequence number.
     last: Cell<u64>,
+    /// The unacknowledged writes, whose outcome is undetermined.
     undetermined: RefCell<Vec<u64>>,
     /// Start of the outage being measured.
     since: Cell<Option<Instant>>,

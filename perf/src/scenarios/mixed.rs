@@ -17,7 +17,7 @@ use crate::load::{Completion, Load, Worker};
 use crate::report::Report;
 use crate::scenarios::{Run, with_node};
 use crate::server::cluster::ClusterConfig;
-use crate::suite::{OPEN_IN_FLIGHT, PEAK_IN_FLIGHT, Subject};
+use crate::suite::{OPEN_IN_FLIGHT, PEAK_IN_FLIGHT, SystemUnderTest};
 use crate::workload::data::{RAW, Values, key};
 use crate::workload::raw::{self, RawOperation};
 use crate::workload::txn::{self, Kind, TxnWorker};
@@ -46,30 +46,30 @@ const LARGE_PAUSE: Duration = Duration::from_millis(1);
 /// Measures raw gets on a new node.
 pub(crate) async fn raw(run: &Run, io: &str, report: &mut Report) -> Result<()> {
     let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(io, "mixed") };
-    with_node(run, config, async |subject| raw_gets(subject, report).await).await
+    with_node(run, config, async |system| raw_gets(system, report).await).await
 }
 
 /// Measures small transactions on a new node.
 pub(crate) async fn txn(run: &Run, io: &str, report: &mut Report) -> Result<()> {
-    with_node(run, run.cluster_config(io, "mixed-txn"), async |subject| transactions(subject, report).await).await
+    with_node(run, run.cluster_config(io, "mixed-txn"), async |system| transactions(system, report).await).await
 }
 
-async fn raw_gets(subject: &Subject, report: &mut Report) -> Result<()> {
-    subject.load_raw().await?;
-    let mut prng = subject.prng();
-    let client = || Rc::clone(&subject.client);
-    let mut gets = |workers| subject.raw_workers((RawOperation::Get, RpcMode::Unary), (workers, 1), &mut prng);
-    let rate = subject.half_load("raw get at full load", gets(PEAK_IN_FLIGHT)).await?;
-    let path = format!("raw get at half load, {ALONE}");
-    report.cases.push(subject.paced(&path, gets(OPEN_IN_FLIGHT), rate, WaitMode::Spin).await?);
+async fn raw_gets(system: &SystemUnderTest, report: &mut Report) -> Result<()> {
+    system.load_raw().await?;
+    let mut prng = system.prng();
+    let client = || Rc::clone(&system.client);
+    let mut gets = |workers| system.raw_workers((RawOperation::Get, RpcMode::Unary), (workers, 1), &mut prng);
+    let rate = system.half_load("raw get at full load", gets(PEAK_IN_FLIGHT)).await?;
+    let workload = format!("raw get at half load, {ALONE}");
+    report.cases.push(system.paced(&workload, gets(OPEN_IN_FLIGHT), rate, WaitMode::Spin).await?);
     let background_gets = gets(OPEN_IN_FLIGHT);
     let scans = Load::start(vec![FullScan { client: client(), next: key(RAW, 0) }], Pace::Closed);
     let writes = Load::start(vec![Overwrite { client: client(), values: Values::new(&mut prng), prng }], Pace::Closed);
     let started = executor::now();
     // Wait until there is data to compact.
-    executor::sleep(subject.settings.window).await;
+    executor::sleep(system.settings.window).await;
     // Only this case sleeps. Adding the sleep delay to the baseline too would understate the ratio.
-    let gets = subject.paced(GETS_WITH_BACKGROUND, background_gets, rate, WaitMode::Sleep).await;
+    let gets = system.paced(GETS_WITH_BACKGROUND, background_gets, rate, WaitMode::Sleep).await;
     let seconds = executor::now().since(started).as_secs_f64();
     let per_second = |load: &Load| load.recorder.operations.get() as f64 / seconds;
     let note = format!("{:.0} rows/s, {:.1} MiB/s", per_second(&scans), per_second(&writes) / f64::from(1 << 20));
@@ -79,18 +79,18 @@ async fn raw_gets(subject: &Subject, report: &mut Report) -> Result<()> {
     Ok(())
 }
 
-async fn transactions(subject: &Subject, report: &mut Report) -> Result<()> {
-    let (client, keys, mut prng) = (&subject.client, subject.settings.keys, subject.prng());
-    eprintln!("{}: loading {keys} keys for transactions into each of two regions", subject.name);
+async fn transactions(system: &SystemUnderTest, report: &mut Report) -> Result<()> {
+    let (client, keys, mut prng) = (&system.client, system.settings.keys, system.prng());
+    eprintln!("{}: loading {keys} keys for transactions into each of two regions", system.name);
     let snapshot = txn::prepare(client, keys, &mut prng).await?;
     for (kind, name, wait_mode) in SMALL_TXNS {
         let mut workers = |count| TxnWorker::workers(client, kind, count, (keys, snapshot), &mut prng);
-        let rate = subject.half_load(&format!("{name} at full load"), workers(PEAK_IN_FLIGHT)).await?;
-        let path = |background| format!("{name} at half load, {background}");
-        report.cases.push(subject.paced(&path(ALONE), workers(OPEN_IN_FLIGHT), rate, wait_mode).await?);
+        let rate = system.half_load(&format!("{name} at full load"), workers(PEAK_IN_FLIGHT)).await?;
+        let workload = |background| format!("{name} at half load, {background}");
+        report.cases.push(system.paced(&workload(ALONE), workers(OPEN_IN_FLIGHT), rate, wait_mode).await?);
         let scans = Load::start(vec![SnapshotScan { client: Rc::clone(client), keys, snapshot }], Pace::Closed);
         let started = executor::now();
-        let with_scans = subject.paced(&path("beside full scans"), workers(OPEN_IN_FLIGHT), rate, wait_mode).await;
+        let with_scans = system.paced(&workload("beside full scans"), workers(OPEN_IN_FLIGHT), rate, wait_mode).await;
         let seconds = executor::now().since(started).as_secs_f64();
         let note = format!("{:.0} rows/s", scans.recorder.operations.get() as f64 / seconds);
         scans.stop().await?;

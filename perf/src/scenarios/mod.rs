@@ -24,7 +24,7 @@ use crate::server::child::{Child, TempDir};
 use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::cpus::Cpus;
 use crate::server::monitor::Monitor;
-use crate::suite::{Echo, IN_FLIGHT, PEAK_IN_FLIGHT, Subject};
+use crate::suite::{Echo, IN_FLIGHT, PEAK_IN_FLIGHT, SystemUnderTest};
 use crate::workload::data::{RAW, key};
 use crate::workload::ycsb::Parameters;
 
@@ -131,7 +131,7 @@ async fn with_echo<T>(run: &Run, io: &str, measure: impl AsyncFnOnce(&Echo<'_>) 
 /// Measures a single-core node. Only the first I/O backend runs more than raw gets and puts.
 pub(crate) async fn node(run: &Run, io: &str, is_first: bool, report: &mut Report) -> Result<()> {
     let config = run.cluster_config(io, &format!("node-{io}"));
-    with_node(run, config, async |subject| run_cases(run, subject, is_first, report).await).await
+    with_node(run, config, async |system| run_cases(run, system, is_first, report).await).await
 }
 
 /// Starts a node, runs `measure` on the generator's CPU and stops the node. A single-core node runs on the server's
@@ -139,14 +139,14 @@ pub(crate) async fn node(run: &Run, io: &str, is_first: bool, report: &mut Repor
 async fn with_node(
     run: &Run,
     config: ClusterConfig<'_>,
-    measure: impl AsyncFnOnce(&Subject) -> Result<()>,
+    measure: impl AsyncFnOnce(&SystemUnderTest) -> Result<()>,
 ) -> Result<()> {
     if config.cores == 1 {
         run.cpus.pin_to_server();
     }
     let cluster = Cluster::start(&config).await?;
     run.cpus.pin_to_generator();
-    let result = measure(&Subject::of(&cluster, config.io, run.settings)).await;
+    let result = measure(&SystemUnderTest::of(&cluster, config.io, run.settings)).await;
     cluster.stop().await;
     result
 }
@@ -158,43 +158,43 @@ pub(crate) async fn external(run: &Run, name: &str, pd: &[String], report: &mut 
 }
 
 /// Connects to the running cluster at the PD endpoints `pd`.
-async fn connect_external(run: &Run, name: &str, pd: &[String]) -> Result<Subject> {
+async fn connect_external(run: &Run, name: &str, pd: &[String]) -> Result<SystemUnderTest> {
     let tls = run.security.clone().load()?;
     let client = Rc::new(Tikv::connect(pd, tls.clone(), run.settings.connections).await?);
     let status = client.status_address(&key(RAW, 0)).await.ok();
     let monitor = Monitor { status: status.into_iter().collect(), pids: Vec::new(), tls };
-    Ok(Subject { name: name.into(), monitor, pd_monitor: Monitor::default(), client, settings: run.settings })
+    Ok(SystemUnderTest { name: name.into(), monitor, pd_monitor: Monitor::default(), client, settings: run.settings })
 }
 
-async fn run_cases(run: &Run, subject: &Subject, is_first: bool, report: &mut Report) -> Result<()> {
+async fn run_cases(run: &Run, system: &SystemUnderTest, is_first: bool, report: &mut Report) -> Result<()> {
     if run.has(Scenario::Raw) || run.has(Scenario::Open) {
-        subject.load_raw().await?;
+        system.load_raw().await?;
     }
     if run.has(Scenario::Raw) {
-        report.cases.extend(subject.raw_loops(Section::Raw, &IN_FLIGHT).await?);
+        report.cases.extend(system.raw_loops(Section::Raw, &IN_FLIGHT).await?);
     }
     if !is_first {
         return Ok(());
     }
     if run.has(Scenario::Raw) {
-        report.cases.extend(subject.calls().await?);
+        report.cases.extend(system.calls().await?);
     }
     if run.has(Scenario::Open) {
-        let peak = |path: &str| {
-            let case = report.cases.iter().find(|case| case.path == path && case.in_flight == PEAK_IN_FLIGHT);
+        let peak = |workload: &str| {
+            let case = report.cases.iter().find(|case| case.workload == workload && case.in_flight == PEAK_IN_FLIGHT);
             case.map_or(DEFAULT_ESTIMATE, |case| case.operations_per_second)
         };
-        let (capacities, cases) = subject.open(&peak).await?;
-        report.overloads.push(subject.overload().await?);
+        let (capacities, cases) = system.open(&peak).await?;
+        report.overloads.push(system.overload().await?);
         report.capacities.extend(capacities);
         report.cases.extend(cases);
     }
     if run.has(Scenario::Txn) {
-        report.cases.extend(subject.transactions().await?);
-        report.cases.extend(subject.timestamps().await?);
+        report.cases.extend(system.transactions().await?);
+        report.cases.extend(system.timestamps().await?);
     }
     if run.has(Scenario::Ycsb) {
-        report.cases.extend(subject.ycsb(&run.ycsb).await?);
+        report.cases.extend(system.ycsb(&run.ycsb).await?);
     }
     Ok(())
 }

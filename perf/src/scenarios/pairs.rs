@@ -8,8 +8,8 @@ use crate::client::tikv::RpcMode;
 use crate::report::Report;
 use crate::report::compare::median;
 use crate::scenarios::{Run, connect_external, with_node};
-use crate::suite::Subject;
-use crate::workload::competitors::{COMPETITORS, Contender};
+use crate::suite::SystemUnderTest;
+use crate::workload::competitors::{COMPETITORS, ComparisonSide};
 use crate::workload::raw::RawOperation;
 
 /// Number of pairs per comparison. Each case takes a quarter of the usual time.
@@ -69,28 +69,28 @@ pub(crate) async fn alternate(
 
 /// Compares a new node with each installed competitor, and with TiKV if its endpoints were given.
 pub(crate) async fn run(run: &Run, io: &str, report: &mut Report) -> Result<()> {
-    with_node(run, run.cluster_config(io, "pairs"), async |subject| run_cases(run, subject, report).await).await
+    with_node(run, run.cluster_config(io, "pairs"), async |system| run_cases(run, system, report).await).await
 }
 
-async fn run_cases(run: &Run, ours: &Subject, report: &mut Report) -> Result<()> {
+async fn run_cases(run: &Run, ours: &SystemUnderTest, report: &mut Report) -> Result<()> {
     let settings = run.settings.brief();
     for competitor in COMPETITORS.into_iter().filter(|competitor| competitor.is_installed()) {
         let (child, theirs) = competitor.launch(&run.dir.join(competitor.name), run.cpus, settings.connections).await?;
-        compare([Contender::of(ours, competitor.mode), theirs], &settings, report).await?;
+        compare([ComparisonSide::of(ours, competitor.mode), theirs], &settings, report).await?;
         child.stop().await;
     }
     if !run.tikv.is_empty() {
         let theirs = connect_external(run, "tikv", &run.tikv).await?;
         for mode in [RpcMode::Unary, RpcMode::Batched] {
-            compare([ours, &theirs].map(|subject| Contender::of(subject, mode)), &settings, report).await?;
+            compare([ours, &theirs].map(|system| ComparisonSide::of(system, mode)), &settings, report).await?;
         }
     }
     Ok(())
 }
 
-async fn compare(both: [Contender; 2], settings: &Settings, report: &mut Report) -> Result<()> {
-    for contender in &both {
-        contender.load(settings).await?;
+async fn compare(both: [ComparisonSide; 2], settings: &Settings, report: &mut Report) -> Result<()> {
+    for side in &both {
+        side.load(settings).await?;
     }
     for operation in [RawOperation::Get, RawOperation::Put] {
         report.pairs.push(Pairs::measure(async |side| both[side].measure(operation, settings).await).await?);

@@ -13,7 +13,7 @@ use crate::load::{Completion, Load, Worker};
 use crate::report::Report;
 use crate::report::compare::median;
 use crate::scenarios::{Run, with_node};
-use crate::suite::{OPEN_IN_FLIGHT, PEAK_IN_FLIGHT, Subject};
+use crate::suite::{OPEN_IN_FLIGHT, PEAK_IN_FLIGHT, SystemUnderTest};
 use crate::workload::raw::{RawOperation, RawWorker};
 
 /// Length of one interval. A steady load has at least two.
@@ -83,33 +83,33 @@ impl SteadyLoad {
 
 pub(crate) async fn run(run: &Run, io: &str, report: &mut Report) -> Result<()> {
     let config = run.cluster_config(io, "steady");
-    with_node(run, config, async |subject| run_cases(subject, run.steady_seconds, report).await).await
+    with_node(run, config, async |system| run_cases(system, run.steady_seconds, report).await).await
 }
 
-async fn run_cases(subject: &Subject, seconds: u64, report: &mut Report) -> Result<()> {
-    subject.load_raw().await?;
-    let path = "raw get or put at full load";
-    let name = CaseName { section: Section::Mixed, server: &subject.name, path, in_flight: PEAK_IN_FLIGHT };
+async fn run_cases(system: &SystemUnderTest, seconds: u64, report: &mut Report) -> Result<()> {
+    system.load_raw().await?;
+    let workload = "raw get or put at full load";
+    let name = CaseName { section: Section::Mixed, server: &system.name, workload, in_flight: PEAK_IN_FLIGHT };
     // Run long enough to include flushes and compactions.
-    let settings = Settings { window: subject.settings.window * 10, ..subject.settings };
-    let peak = case::measure(name, &subject.monitor, workers(subject, PEAK_IN_FLIGHT), Pace::Closed, &settings).await?;
+    let settings = Settings { window: system.settings.window * 10, ..system.settings };
+    let peak = case::measure(name, &system.monitor, workers(system, PEAK_IN_FLIGHT), Pace::Closed, &settings).await?;
     let offered_per_second = peak.operations_per_second / 2.0;
-    eprintln!("{}: raw get or put, {offered_per_second:.0}/s for {seconds} s", subject.name);
+    eprintln!("{}: raw get or put, {offered_per_second:.0}/s for {seconds} s", system.name);
     let pace = Pace::open(offered_per_second, Some(QUEUE_TIMEOUT), WaitMode::Sleep);
-    let load = Load::start(workers(subject, OPEN_IN_FLIGHT), pace);
+    let load = Load::start(workers(system, OPEN_IN_FLIGHT), pace);
     let (count, mut intervals) = (seconds.div_ceil(INTERVAL_SECONDS), Vec::new());
-    let observed = load.run_during(async |load| observe(subject, load, count, &mut intervals).await).await;
+    let observed = load.run_during(async |load| observe(system, load, count, &mut intervals).await).await;
     // Keep the intervals measured before a failure, which may show its cause.
     if !intervals.is_empty() {
-        report.steady_loads.push(SteadyLoad { server: subject.name.clone(), offered_per_second, intervals });
+        report.steady_loads.push(SteadyLoad { server: system.name.clone(), offered_per_second, intervals });
     }
     observed
 }
 
 /// Observes `count` intervals, or fewer if a worker fails.
-async fn observe(subject: &Subject, load: &Load, count: u64, intervals: &mut Vec<Interval>) -> Result<()> {
+async fn observe(system: &SystemUnderTest, load: &Load, count: u64, intervals: &mut Vec<Interval>) -> Result<()> {
     for _ in 0..count {
-        let case = case::observe(load, &subject.monitor, Duration::from_secs(INTERVAL_SECONDS)).await?;
+        let case = case::observe(load, &system.monitor, Duration::from_secs(INTERVAL_SECONDS)).await?;
         if load.has_failed() {
             break;
         }
@@ -126,9 +126,9 @@ async fn observe(subject: &Subject, load: &Load, count: u64, intervals: &mut Vec
 }
 
 /// Returns workers with one operation in flight each. They use only existing keys, so the data does not grow.
-fn workers(subject: &Subject, workers: usize) -> Vec<GetOrPut> {
-    let mut prng = subject.prng();
-    let mut raw = |operation| subject.raw_workers((operation, RpcMode::Unary), (workers, 1), &mut prng);
+fn workers(system: &SystemUnderTest, workers: usize) -> Vec<GetOrPut> {
+    let mut prng = system.prng();
+    let mut raw = |operation| system.raw_workers((operation, RpcMode::Unary), (workers, 1), &mut prng);
     let (gets, puts) = (raw(RawOperation::Get), raw(RawOperation::Put));
     gets.into_iter().zip(puts).map(|(get, put)| GetOrPut { get, put, prng: prng.fork() }).collect()
 }

@@ -29,8 +29,9 @@ pub(crate) struct Child {
 pub(crate) struct Starting {
     child: Child,
     output: ChildStdout,
-    /// The arguments and the log file, for error messages.
+    /// The arguments, for error messages.
     arguments: String,
+    /// The log file, for error messages.
     log: PathBuf,
 }
 

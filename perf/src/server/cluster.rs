@@ -14,8 +14,9 @@ use crate::workload::raw;
 /// PD and one node.
 pub(crate) struct Cluster {
     child: Child,
-    /// Monitors of the node and of PD.
+    /// The monitor of the node's process.
     pub(crate) monitor: Monitor,
+    /// The monitor of PD's process.
     pub(crate) pd_monitor: Monitor,
     pub(crate) client: Rc<Tikv>,
 }

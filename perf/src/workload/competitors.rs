@@ -22,7 +22,7 @@ use crate::load::{self, Completion, Worker};
 use crate::server::child::Child;
 use crate::server::cpus::Cpus;
 use crate::server::monitor::Monitor;
-use crate::suite::Subject;
+use crate::suite::SystemUnderTest;
 use crate::workload::data::{RAW, VALUE_BYTES, Values, key};
 use crate::workload::raw::{self, RawOperation};
 
@@ -36,8 +36,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// A server to compare with.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Competitor {
-    /// The name in tables, and the executable.
+    /// The name in tables.
     pub(crate) name: &'static str,
+    /// The executable.
     pub(crate) program: &'static str,
     /// The matching RPC mode for Basalt: etcd uses one call per request, and Redis pipelines.
     pub(crate) mode: RpcMode,
@@ -70,7 +71,7 @@ impl Competitor {
     }
 
     /// Starts the server in `dir` on the server's CPU and connects to it.
-    pub(crate) async fn launch(&self, dir: &Path, cpus: Cpus, connections: usize) -> Result<(Child, Contender)> {
+    pub(crate) async fn launch(&self, dir: &Path, cpus: Cpus, connections: usize) -> Result<(Child, ComparisonSide)> {
         std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
         let (address, peer_address) = (free_address()?, free_address()?);
         cpus.pin_to_server();
@@ -82,7 +83,7 @@ impl Competitor {
             "etcd" => retry(|| connect_etcd(address, connections)).await?,
             _ => retry(|| connect_redis(address, connections)).await?,
         };
-        Ok((child, Contender { name: self.name.to_owned(), monitor, clients }))
+        Ok((child, ComparisonSide { name: self.name.to_owned(), monitor, clients }))
     }
 
     fn start(&self, dir: &Path, address: SocketAddr, peer_address: SocketAddr) -> Result<Child> {
@@ -105,18 +106,18 @@ impl Competitor {
 }
 
 /// One side of a comparison: a running server and its clients.
-pub(crate) struct Contender {
+pub(crate) struct ComparisonSide {
     pub(crate) name: String,
     monitor: Monitor,
     clients: Vec<KvClient>,
 }
 
-impl Contender {
-    /// Returns a contender for a TiKV-compatible cluster.
-    pub(crate) fn of(subject: &Subject, mode: RpcMode) -> Contender {
-        let client = |number| KvClient::Tikv(Rc::clone(&subject.client), (number, mode));
-        let clients = (0..subject.settings.connections).map(client).collect();
-        Contender { name: format!("{}, {}", subject.name, mode.name()), monitor: subject.monitor.clone(), clients }
+impl ComparisonSide {
+    /// Returns the side for a TiKV-compatible cluster.
+    pub(crate) fn of(system: &SystemUnderTest, mode: RpcMode) -> ComparisonSide {
+        let client = |number| KvClient::Tikv(Rc::clone(&system.client), (number, mode));
+        let clients = (0..system.settings.connections).map(client).collect();
+        ComparisonSide { name: format!("{}, {}", system.name, mode.name()), monitor: system.monitor.clone(), clients }
     }
 
     /// Writes each key once.
@@ -135,7 +136,7 @@ impl Contender {
         let name = CaseName {
             section: Section::Competitors,
             server: &self.name,
-            path: operation.name(),
+            workload: operation.name(),
             in_flight: IN_FLIGHT,
         };
         case::measure(name, &self.monitor, self.workers(operation, settings), Pace::Closed, settings).await

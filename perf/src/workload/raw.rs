@@ -16,7 +16,7 @@ use crate::workload::Session;
 use crate::workload::data::{RAW, VALUE_BYTES, key};
 
 /// A raw operation and how it is sent.
-pub(crate) type RawPath = (RawOperation, RpcMode);
+pub(crate) type RawWorkload = (RawOperation, RpcMode);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RawOperation {
@@ -50,7 +50,7 @@ impl RawWorker {
     /// Returns `workers` workers with `operations` operations each, on `keys` keys.
     pub(crate) fn workers(
         client: &Rc<Tikv>,
-        (operation, mode): RawPath,
+        (operation, mode): RawWorkload,
         (workers, operations): (usize, usize),
         keys: u64,
         prng: &mut Prng,

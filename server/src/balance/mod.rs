@@ -51,7 +51,7 @@ impl Coordinator {
     /// Reserves the migration proposed for load, or else one that evens out region counts. The flag is true for load.
     fn next_migration(&self) -> Option<(MigrationTicket, bool)> {
         if self.host().is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::AlmostFull) {
-            // A migration needs free space for a second copy, and stalls halfway without it.
+            // A migration writes a second copy of the region, so it would stall halfway on a full disk.
             return None;
         }
         let mut region_map = self.region_map.borrow_mut();

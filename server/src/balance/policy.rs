@@ -65,8 +65,9 @@ pub struct BalancePolicy {
     /// The shards that take part in migrations, with their cores.
     shard_cores: BTreeMap<ShardId, CoreId>,
     regions: BTreeMap<RegionId, (ShardId, u64)>,
-    /// The load per core, and in total.
+    /// The load per core.
     loads: BTreeMap<CoreId, u64>,
+    /// The sum of `loads`.
     total: u64,
     /// The overloaded core, and for how many rounds it has been overloaded.
     overloaded: Option<(CoreId, u32)>,

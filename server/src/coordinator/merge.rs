@@ -55,8 +55,8 @@ impl Coordinator {
         });
     }
 
-    /// Notifies a source that its target was merged into another region without it. That is certain only if the local
-    /// target peer had followed its log since `version`.
+    /// Notifies a source that its target was merged into another region before it absorbed the source. That is certain
+    /// only if the local target peer had followed its log since `version`.
     fn notify_target_merged(&self, source: RegionId, target: RegionId, version: u64) {
         let merged = self.tombstones.borrow().get(&target).and_then(|tombstone| tombstone.merged.clone());
         if merged.is_some_and(|merged| merged.initial_version <= version)

@@ -38,7 +38,7 @@ pub(crate) struct Coordinator {
     /// Splits not yet reported to PD, oldest first. Bounded by the number of splits during one round trip to PD.
     pub(crate) unreported_splits: RefCell<VecDeque<(ShardId, Vec<metapb::Region>)>>,
     /// Regions created by local splits for which PD has had no heartbeat yet, each with its parent's id.
-    pub(crate) unannounced: RefCell<Vec<(u64, metapb::Region)>>,
+    pub(crate) unannounced_regions: RefCell<Vec<(u64, metapb::Region)>>,
     pub(crate) wake_split_reporter: executor::Notify,
     pub(crate) wake_store_heartbeat: executor::Notify,
     /// Whether the node is evicting its leaders in order to shut down.
@@ -71,7 +71,7 @@ impl Coordinator {
             balancer: Balancer::default(),
             wake_balancer: executor::Notify::new(),
             unreported_splits: RefCell::default(),
-            unannounced: RefCell::default(),
+            unannounced_regions: RefCell::default(),
             tombstones: RefCell::default(),
             detector: Detector::default(),
             pinned: RefCell::default(),

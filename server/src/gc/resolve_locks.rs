@@ -62,13 +62,13 @@ fn is_pessimistic(lock: &kv::LockInfo) -> bool {
     lock.lock_type() == kv::Op::PessimisticLock
 }
 
-fn unresolved(start_ts: u64, reason: &dyn std::fmt::Debug) -> GcWorkerError {
+fn unresolved_error(start_ts: u64, reason: &dyn std::fmt::Debug) -> GcWorkerError {
     GcWorkerError::Unresolved { start_ts, reason: format!("{reason:?}") }
 }
 
 /// Converts a key error in a response into a failure.
 fn check(start_ts: u64, error: Option<kv::KeyError>) -> Result<(), GcWorkerError> {
-    error.map_or(Ok(()), |error| Err(unresolved(start_ts, &error)))
+    error.map_or(Ok(()), |error| Err(unresolved_error(start_ts, &error)))
 }
 
 pub(super) struct LockResolver {
@@ -109,7 +109,7 @@ impl LockResolver {
                 // One of the locks is being written.
                 stalled_scans += 1;
                 if stalled_scans >= STALLED_SCANS_MAX {
-                    return Err(unresolved(0, &error));
+                    return Err(unresolved_error(0, &error));
                 }
                 executor::sleep(PAUSE_MAX).await;
                 continue;
@@ -120,7 +120,7 @@ impl LockResolver {
             let lock_id = Some((lock.key.clone(), lock.lock_version));
             stalled_scans = if lock_id == first { stalled_scans + 1 } else { 0 };
             if stalled_scans >= STALLED_SCANS_MAX {
-                return Err(unresolved(lock.lock_version, lock));
+                return Err(unresolved_error(lock.lock_version, lock));
             }
             first = lock_id;
             resolved += found.len() as u64;
@@ -140,13 +140,13 @@ impl LockResolver {
         let status = match self.check_txn_status(lock, false).await? {
             PrimaryStatus::Decided(status) => status,
             PrimaryStatus::Mismatch if is_pessimistic(lock) => TxnStatus::RolledBack,
-            PrimaryStatus::Mismatch => return Err(unresolved(lock.lock_version, lock)),
+            PrimaryStatus::Mismatch => return Err(unresolved_error(lock.lock_version, lock)),
             PrimaryStatus::Async(primary) => match self.check_secondaries(&primary).await? {
                 Some(status) => status,
                 // Fall back to two-phase commit.
                 None => match self.check_txn_status(lock, true).await? {
                     PrimaryStatus::Decided(status) => status,
-                    _ => return Err(unresolved(lock.lock_version, lock)),
+                    _ => return Err(unresolved_error(lock.lock_version, lock)),
                 },
             },
         };
@@ -192,7 +192,7 @@ impl LockResolver {
             Some(primary) if primary.use_async_commit && !force_sync_commit => {
                 Ok(PrimaryStatus::Async(Box::new(primary)))
             }
-            _ if response.lock_ttl > 0 => Err(unresolved(lock.lock_version, &"the primary is still locked")),
+            _ if response.lock_ttl > 0 => Err(unresolved_error(lock.lock_version, &"the primary is still locked")),
             _ if response.commit_version > 0 => {
                 Ok(PrimaryStatus::Decided(TxnStatus::Committed(response.commit_version)))
             }

@@ -60,10 +60,10 @@ impl Coordinator {
     /// become leaders. Upstream PD ignores the regions in a split report, so it would have no route for their keys
     /// until their leaders report.
     fn announce_children(&self, pd: &PdClient, region: &metapb::Region) {
-        let mut unannounced = self.unannounced.borrow_mut();
-        let due: Vec<_> = unannounced.extract_if(.., |(parent, _)| *parent == region.id).collect();
+        let mut unannounced_regions = self.unannounced_regions.borrow_mut();
+        let due: Vec<_> = unannounced_regions.extract_if(.., |(parent, _)| *parent == region.id).collect();
         // A child that has sent its own heartbeat needs no announcement.
-        unannounced.retain(|(_, child)| child.id != region.id);
+        unannounced_regions.retain(|(_, child)| child.id != region.id);
         let store = self.host().map_or(0, |host| host.node.store.0);
         for (_, child) in due {
             // PD closes the stream on a heartbeat without a leader.
@@ -78,8 +78,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether the split of `region` must be reported first. A heartbeat for one part alone would leave a hole
-    /// in PD's key space.
+    /// Returns whether the split of `region` must be reported first. A heartbeat for only one of the resulting
+    /// regions would leave a hole in PD's key space.
     fn split_is_unreported(&self, region: &metapb::Region) -> bool {
         let (id, version) = (RegionId(region.id), version_of(region));
         let known = self.region_map.borrow().placement(id).is_some_and(|placement| placement.version >= version);
@@ -136,7 +136,7 @@ pub(crate) async fn report_splits(coordinator: Rc<Coordinator>) {
         // Ids increase, so the parent has the lowest.
         if let Some(parent) = regions.iter().map(|region| region.id).min() {
             let children = regions.into_iter().filter(|region| region.id != parent);
-            coordinator.unannounced.borrow_mut().extend(children.map(|child| (parent, child)));
+            coordinator.unannounced_regions.borrow_mut().extend(children.map(|child| (parent, child)));
         }
         host.control(host.core_of(shard), ShardMessage::Report);
     }

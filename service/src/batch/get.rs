@@ -80,7 +80,7 @@ impl SharedRead {
         let context = Context::decode(context.clone()).ok()?;
         let request =
             Request::new(service.clone(), None, Tracker { arrived, started: executor::now(), ..Tracker::default() });
-        let reader = request.reader(&context, "", []).ok()?;
+        let reader = request.check_raw_request(&context, "", []).ok()?;
         let shard = request.shard(&context).ok()?;
         if context.replica_read || context.stale_read || lacks_lease(&shard, RegionId(context.region_id)) {
             return None;
@@ -91,7 +91,7 @@ impl SharedRead {
 
     fn get(&mut self, body: &Bytes) -> Option<Bytes> {
         let key = key_of(body)?;
-        self.request.reader(&self.context, "", [&key]).ok()?;
+        self.request.check_raw_request(&self.context, "", [&key]).ok()?;
         self.request.check_keys(&self.read, [&key]).ok()?;
         self.get_from_row_cache(&key).or_else(|| self.get_from_block_cache(&key))
     }

@@ -67,7 +67,7 @@ impl TikvService {
             Ok(()) => Bytes::new(),
             Err(CommandError::Region(RegionError::Undetermined)) => {
                 puts.requests.iter().for_each(|_| count(&self.metrics.undetermined));
-                undetermined::error_text()
+                undetermined::non_retryable_response()
             }
             Err(_) => return None,
         };
@@ -78,11 +78,11 @@ impl TikvService {
 
 impl Request {
     async fn put_all(&mut self, context: &Context, puts: &[Put<'_>]) -> Outcome<()> {
-        let ts = self.timestamp(context, self.reader(context, "", [])?).await?;
+        let ts = self.write_timestamp(context, self.check_raw_request(context, "", [])?).await?;
         let mut changes = Vec::with_capacity(puts.len());
         for put in puts {
-            let reader = self.writer(context, put.cf, [&put.key])?;
-            changes.push(put_change(reader, &put.key, &put.value, self.expires(reader, put.ttl)?, ts));
+            let reader = self.check_raw_write(context, put.cf, [&put.key])?;
+            changes.push(put_change(reader, &put.key, &put.value, self.expiry_from_ttl(reader, put.ttl)?, ts));
         }
         self.write(context, changes).await
     }

@@ -260,7 +260,7 @@ fn finish(stream: &Rc<Stream>, command: Command, result: RemoteResponse, arrived
             stream.respond_with_result(command.id, command.tag, undetermined::response(command.tag))
         }
         RemoteResponse::Malformed(_) => respond_malformed(stream, &command),
-        RemoteResponse::InTransition(_) => retry(stream, command, arrived),
+        RemoteResponse::NeedsReroute(_) => retry(stream, command, arrived),
     }
 }
 

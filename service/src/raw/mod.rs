@@ -52,7 +52,7 @@ impl Request {
     }
 
     /// Checks the API version, the CF name and the mode byte of every key, and returns a reader for the CF.
-    pub(crate) fn reader<'a>(
+    pub(crate) fn check_raw_request<'a>(
         &self,
         context: &Context,
         cf: &str,

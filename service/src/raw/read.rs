@@ -38,7 +38,7 @@ impl Request {
 
     pub(super) async fn get(&mut self, message: kv::RawGetRequest) -> Outcome<kv::RawGetResponse> {
         let context = message.context.unwrap_or_default();
-        let reader = self.reader(&context, &message.cf, [&message.key])?;
+        let reader = self.check_raw_request(&context, &message.cf, [&message.key])?;
         let (shard, read) = self.raw_snapshot(&context).await?;
         self.check_keys(&read, [&message.key])?;
         let key = message.key;
@@ -62,7 +62,7 @@ impl Request {
 
     pub(super) async fn batch_get(&mut self, message: kv::RawBatchGetRequest) -> Outcome<kv::RawBatchGetResponse> {
         let context = message.context.unwrap_or_default();
-        let reader = self.reader(&context, &message.cf, &message.keys)?;
+        let reader = self.check_raw_request(&context, &message.cf, &message.keys)?;
         let (shard, read) = self.raw_snapshot(&context).await?;
         self.check_keys(&read, &message.keys)?;
         let mut bytes = 0;
@@ -117,7 +117,7 @@ impl Request {
 
     pub(super) async fn ttl(&mut self, message: kv::RawGetKeyTtlRequest) -> Outcome<kv::RawGetKeyTtlResponse> {
         let context = message.context.unwrap_or_default();
-        let reader = self.reader(&context, &message.cf, [&message.key])?;
+        let reader = self.check_raw_request(&context, &message.cf, [&message.key])?;
         if !reader.mode.has_ttl() {
             return Err(CommandError::Request("ttl is not enabled, but get ttl request".into()));
         }
@@ -136,7 +136,7 @@ impl Request {
 
     pub(super) async fn scan(&mut self, message: kv::RawScanRequest) -> Outcome<kv::RawScanResponse> {
         let context = message.context.unwrap_or_default();
-        let reader = self.reader(&context, &message.cf, [])?;
+        let reader = self.check_raw_request(&context, &message.cf, [])?;
         let range = if message.reverse {
             RawRange { start: message.end_key, end: message.start_key }
         } else {
@@ -177,7 +177,7 @@ impl Request {
 
     pub(super) async fn batch_scan(&mut self, message: kv::RawBatchScanRequest) -> Outcome<kv::RawBatchScanResponse> {
         let context = message.context.unwrap_or_default();
-        let reader = self.reader(&context, &message.cf, [])?;
+        let reader = self.check_raw_request(&context, &message.cf, [])?;
         let requested: Vec<(Bytes, Bytes)> =
             message.ranges.into_iter().map(|range| (range.start_key, range.end_key)).collect();
         let ranges = batch_ranges(&requested, message.reverse).map_err(CommandError::Request)?;
@@ -201,7 +201,7 @@ impl Request {
 
     pub(super) async fn checksum(&mut self, message: kv::RawChecksumRequest) -> Outcome<kv::RawChecksumResponse> {
         let context = message.context.unwrap_or_default();
-        let reader = self.reader(&context, "", [])?;
+        let reader = self.check_raw_request(&context, "", [])?;
         if message.algorithm != kv::ChecksumAlgorithm::Crc64Xor as i32 {
             return Err(CommandError::Request(format!("unknown checksum algorithm {}", message.algorithm)));
         }

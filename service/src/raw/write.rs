@@ -21,20 +21,20 @@ const KEY_BYTES_MAX: usize = 8 << 10;
 const UNDETERMINED_WAIT_MAX: Duration = Duration::from_secs(60);
 
 impl Request {
-    /// Like [`reader`](Self::reader), and also checks the key lengths.
-    pub(crate) fn writer<'a>(
+    /// Like [`check_raw_request`](Self::check_raw_request), and also checks the key lengths.
+    pub(crate) fn check_raw_write<'a>(
         &self,
         context: &Context,
         cf: &str,
         keys: impl IntoIterator<Item = &'a Bytes> + Clone,
     ) -> Outcome<RawReader> {
-        let reader = self.reader(context, cf, keys.clone())?;
+        let reader = self.check_raw_request(context, cf, keys.clone())?;
         check_lengths(keys)?;
         Ok(reader)
     }
 
     /// Converts a TTL in seconds to an expiry time. 0 means no expiry.
-    pub(crate) fn expires(&self, reader: RawReader, ttl: u64) -> Outcome<u64> {
+    pub(crate) fn expiry_from_ttl(&self, reader: RawReader, ttl: u64) -> Outcome<u64> {
         match ttl {
             0 => Ok(0),
             _ if !reader.mode.has_ttl() => {
@@ -44,7 +44,8 @@ impl Request {
         }
     }
 
-    pub(crate) async fn timestamp(&self, context: &Context, reader: RawReader) -> Outcome<u64> {
+    /// Returns the timestamp for a raw write under API V2, and 0 under the other API versions.
+    pub(crate) async fn write_timestamp(&self, context: &Context, reader: RawReader) -> Outcome<u64> {
         match reader.mode {
             RawMode::V2 => Ok(self.service.causal_ts.next(&self.service.host, RegionId(context.region_id)).await?),
             _ => Ok(0),
@@ -80,8 +81,8 @@ impl Request {
 
     pub(super) async fn put(&mut self, message: kv::RawPutRequest) -> Outcome<kv::RawPutResponse> {
         let context = message.context.unwrap_or_default();
-        let reader = self.writer(&context, &message.cf, [&message.key])?;
-        let expires = self.expires(reader, message.ttl)?;
+        let reader = self.check_raw_write(&context, &message.cf, [&message.key])?;
+        let expires = self.expiry_from_ttl(reader, message.ttl)?;
         let keys = vec![message.key.clone()];
         let change = move |ts| vec![put_change(reader, &message.key, &message.value, expires, ts)];
         self.write_changes(context, reader, keys, message.for_cas, change).await?;
@@ -90,7 +91,7 @@ impl Request {
 
     pub(super) async fn batch_put(&mut self, message: kv::RawBatchPutRequest) -> Outcome<kv::RawBatchPutResponse> {
         let context = message.context.unwrap_or_default();
-        let reader = self.writer(&context, &message.cf, message.pairs.iter().map(|pair| &pair.key))?;
+        let reader = self.check_raw_write(&context, &message.cf, message.pairs.iter().map(|pair| &pair.key))?;
         let ttl = |i: usize| match message.ttls.as_slice() {
             [] => Ok(0),
             [one] => Ok(*one),
@@ -99,7 +100,7 @@ impl Request {
         };
         let mut expires = Vec::with_capacity(message.pairs.len());
         for i in 0..message.pairs.len() {
-            expires.push(self.expires(reader, ttl(i)?)?);
+            expires.push(self.expiry_from_ttl(reader, ttl(i)?)?);
         }
         let keys = message.pairs.iter().map(|pair| pair.key.clone()).collect();
         let pairs = message.pairs;
@@ -113,7 +114,7 @@ impl Request {
 
     pub(super) async fn delete(&mut self, message: kv::RawDeleteRequest) -> Outcome<kv::RawDeleteResponse> {
         let context = allow_on_full_disk(message.context);
-        let reader = self.writer(&context, &message.cf, [&message.key])?;
+        let reader = self.check_raw_write(&context, &message.cf, [&message.key])?;
         let key = message.key.clone();
         let change = move |ts| vec![delete_change(reader, &key, ts)];
         self.write_changes(context, reader, vec![message.key], message.for_cas, change).await?;
@@ -125,7 +126,7 @@ impl Request {
         message: kv::RawBatchDeleteRequest,
     ) -> Outcome<kv::RawBatchDeleteResponse> {
         let context = allow_on_full_disk(message.context);
-        let reader = self.writer(&context, &message.cf, &message.keys)?;
+        let reader = self.check_raw_write(&context, &message.cf, &message.keys)?;
         let keys = message.keys.clone();
         let changes = move |ts| keys.iter().map(|key| delete_change(reader, key, ts)).collect();
         self.write_changes(context, reader, message.keys, message.for_cas, changes).await?;
@@ -149,7 +150,7 @@ impl Request {
             return Ok(());
         }
         if !latched {
-            let ts = self.timestamp(&context, reader).await?;
+            let ts = self.write_timestamp(&context, reader).await?;
             return self.write(&context, changes(ts)).await;
         }
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
@@ -157,7 +158,7 @@ impl Request {
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
             let result = async {
                 let _latches = inner.latch(&context, keys.iter().map(|key| &key[..])).await?;
-                let ts = inner.timestamp(&context, reader).await?;
+                let ts = inner.write_timestamp(&context, reader).await?;
                 inner.write(&context, changes(ts)).await
             }
             .await;
@@ -173,7 +174,7 @@ impl Request {
         message: kv::RawDeleteRangeRequest,
     ) -> Outcome<kv::RawDeleteRangeResponse> {
         let context = allow_on_full_disk(message.context);
-        let reader = self.reader(&context, &message.cf, [])?;
+        let reader = self.check_raw_request(&context, &message.cf, [])?;
         self.check_range(&message.start_key, &message.end_key)?;
         check_lengths([&message.start_key, &message.end_key])?;
         if !message.end_key.is_empty() && message.start_key >= message.end_key {
@@ -188,8 +189,8 @@ impl Request {
 
     pub(super) async fn compare_and_swap(&mut self, message: kv::RawCasRequest) -> Outcome<kv::RawCasResponse> {
         let context = message.context.clone().unwrap_or_default();
-        let reader = self.writer(&context, &message.cf, [&message.key])?;
-        let expires = self.expires(reader, message.ttl)?;
+        let reader = self.check_raw_write(&context, &message.cf, [&message.key])?;
+        let expires = self.expiry_from_ttl(reader, message.ttl)?;
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
         // Run in a separate task, so that a client disconnect cannot release the latch between the read and the write.
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
@@ -220,10 +221,10 @@ impl Request {
             Some(value) => !message.previous_not_exist && value.value == message.previous_value,
         };
         if expected {
-            let ts = self.timestamp(&context, reader).await?;
+            let ts = self.write_timestamp(&context, reader).await?;
             let change = put_change(reader, &message.key, &message.value, expires, ts);
             // Another leader may have written between two terms of this peer.
-            let ignores_term = self.shard(&context)?.ctx.config.is_injected(InjectedBug::SwapAcrossTerms);
+            let ignores_term = self.shard(&context)?.ctx.config.is_injected(InjectedBug::CasSkipsTermCheck);
             let term = (!ignores_term).then_some(read.term);
             self.write_in_term(term, &context, vec![change]).await?;
         }

@@ -22,17 +22,17 @@ impl Request {
     pub(super) async fn kv_prewrite(&mut self, mut message: kv::PrewriteRequest) -> Outcome<kv::PrewriteResponse> {
         self.inject_into_prewrite(&mut message);
         let ignores_max_ts = match self.injected_bug_in(&message.context) {
-            Some(InjectedBug::OnePcBelowReads) => message.try_one_pc,
-            Some(InjectedBug::AsyncCommitBelowReads) => !message.try_one_pc,
+            Some(InjectedBug::OnePcIgnoresMaxTs) => message.try_one_pc,
+            Some(InjectedBug::AsyncCommitIgnoresMaxTs) => !message.try_one_pc,
             _ => false,
         };
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
         let calculates_commit_ts = message.use_async_commit || message.try_one_pc;
         let job = Job {
-            reads_at: command::prewrite_read_ts(&message),
+            raises_max_ts_to: command::prewrite_read_ts(&message),
             calculates_commit_ts,
-            commits: calculates_commit_ts,
-            ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
+            may_commit_txn: calculates_commit_ts,
+            ..Job::new(message.context.clone(), keys).with_locking_txn(message.start_version)
         };
         let finish = move |prewritten: Prewritten, max_ts| {
             prewritten.finish(if ignores_max_ts { TimeStamp::ZERO } else { max_ts })
@@ -42,13 +42,16 @@ impl Request {
             Err(CommandError::Region(RegionError::Undetermined)) if !calculates_commit_ts => {
                 Err(RegionError::StaleCommand.into())
             }
-            result => result?.done(),
+            result => result?.into_response(),
         }
     }
 
     pub(super) async fn kv_commit(&mut self, message: kv::CommitRequest) -> Outcome<kv::CommitResponse> {
-        let job = Job { commits: true, ..Job::finishing(message.context.clone(), message.keys.clone()) };
-        let changes_ts = self.has_bug(&job.context, InjectedBug::CommitAtAnotherTs);
+        let job = Job {
+            may_commit_txn: true,
+            ..Job::allowed_on_almost_full_disk(message.context.clone(), message.keys.clone())
+        };
+        let changes_ts = self.has_bug(&job.context, InjectedBug::CommitTsSilentlyRaised);
         self.command(job, move |reader| {
             let outcome = command::commit(reader, &message);
             match fault::expired_min_commit_ts(&outcome).filter(|_| changes_ts) {
@@ -63,9 +66,12 @@ impl Request {
 
     pub(super) async fn kv_cleanup(&mut self, message: kv::CleanupRequest) -> Outcome<kv::CleanupResponse> {
         // Raise `max_ts`, so that no later async commit or 1PC gets the timestamp of the rollback record.
-        let reads_at = TimeStamp(message.start_version);
-        let job = Job { reads_at, ..Job::finishing(message.context.clone(), vec![message.key.clone()]) };
-        let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedGranted);
+        let raises_max_ts_to = TimeStamp(message.start_version);
+        let job = Job {
+            raises_max_ts_to,
+            ..Job::allowed_on_almost_full_disk(message.context.clone(), vec![message.key.clone()])
+        };
+        let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedSucceeds);
         self.command(job, move |reader| match command::cleanup(reader, &message) {
             Ok(planned) if ignores_commit && planned.response.commit_version > 0 => Ok(Planned::default()),
             outcome => outcome,
@@ -78,9 +84,10 @@ impl Request {
         message: kv::BatchRollbackRequest,
     ) -> Outcome<kv::BatchRollbackResponse> {
         // As in `kv_cleanup`.
-        let reads_at = TimeStamp(message.start_version);
-        let job = Job { reads_at, ..Job::finishing(message.context.clone(), message.keys.clone()) };
-        let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedGranted);
+        let raises_max_ts_to = TimeStamp(message.start_version);
+        let job =
+            Job { raises_max_ts_to, ..Job::allowed_on_almost_full_disk(message.context.clone(), message.keys.clone()) };
+        let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedSucceeds);
         self.command(job, move |reader| match command::batch_rollback(reader, &message) {
             Err(TxnError::Committed { .. }) if ignores_commit => Ok(Planned::default()),
             outcome => outcome,
@@ -92,7 +99,7 @@ impl Request {
         &mut self,
         message: kv::TxnHeartBeatRequest,
     ) -> Outcome<kv::TxnHeartBeatResponse> {
-        let job = Job::finishing(message.context.clone(), vec![message.primary_lock.clone()]);
+        let job = Job::allowed_on_almost_full_disk(message.context.clone(), vec![message.primary_lock.clone()]);
         self.command(job, move |reader| command::heart_beat(reader, &message)).await
     }
 
@@ -101,13 +108,16 @@ impl Request {
         mut message: kv::CheckTxnStatusRequest,
     ) -> Outcome<kv::CheckTxnStatusResponse> {
         let bug = self.injected_bug_in(&message.context);
-        message.force_sync_commit |= bug == Some(InjectedBug::AsyncCommitTakenForOrdinary);
-        let reads_at = command::check_txn_status_read_ts(&message);
-        let job = Job { reads_at, ..Job::finishing(message.context.clone(), vec![message.primary_key.clone()]) };
+        message.force_sync_commit |= bug == Some(InjectedBug::AsyncCommitRollbackSkipsSecondaryCheck);
+        let raises_max_ts_to = command::check_txn_status_read_ts(&message);
+        let job = Job {
+            raises_max_ts_to,
+            ..Job::allowed_on_almost_full_disk(message.context.clone(), vec![message.primary_key.clone()])
+        };
         self.command(job, move |reader| {
             let mut planned = command::check_txn_status(reader, &message)?;
             let is_pushed = planned.response.action() == kv::Action::MinCommitTsPushed;
-            if is_pushed && bug == Some(InjectedBug::PushForgotten) {
+            if is_pushed && bug == Some(InjectedBug::MinCommitTsPushNotWritten) {
                 planned.plan = Plan::default();
             }
             Ok(planned)
@@ -119,9 +129,10 @@ impl Request {
         &mut self,
         message: kv::CheckSecondaryLocksRequest,
     ) -> Outcome<kv::CheckSecondaryLocksResponse> {
-        let reads_at = TimeStamp(message.start_version);
-        let job = Job { reads_at, ..Job::finishing(message.context.clone(), message.keys.clone()) };
-        let skips_rollback = self.has_bug(&job.context, InjectedBug::MissingSecondaryMayCome);
+        let raises_max_ts_to = TimeStamp(message.start_version);
+        let job =
+            Job { raises_max_ts_to, ..Job::allowed_on_almost_full_disk(message.context.clone(), message.keys.clone()) };
+        let skips_rollback = self.has_bug(&job.context, InjectedBug::MissingSecondaryNotRolledBack);
         self.command(job, move |reader| {
             let mut planned = command::check_secondary_locks(reader, &message)?;
             if skips_rollback {
@@ -138,7 +149,7 @@ impl Request {
     ) -> Outcome<kv::ResolveLockResponse> {
         self.inject_into_resolve_lock(&mut message);
         if !message.keys.is_empty() {
-            let job = Job::finishing(message.context.clone(), message.keys.clone());
+            let job = Job::allowed_on_almost_full_disk(message.context.clone(), message.keys.clone());
             return self.command(job, move |reader| command::resolve_keys(reader, &message)).await;
         }
         let decisions = command::decisions(&message)?;
@@ -155,7 +166,7 @@ impl Request {
         message: kv::PessimisticRollbackRequest,
     ) -> Outcome<kv::PessimisticRollbackResponse> {
         if !message.keys.is_empty() {
-            let job = Job::finishing(message.context.clone(), message.keys.clone());
+            let job = Job::allowed_on_almost_full_disk(message.context.clone(), message.keys.clone());
             return self.command(job, move |reader| command::pessimistic_rollback(reader, &message)).await;
         }
         let filter = LockFilter::PessimisticOf(TimeStamp(message.start_version));
@@ -190,7 +201,7 @@ impl Request {
             // A key with shared locks is found once for each holder.
             keys.dedup();
             let (batch, work) = (keys.clone(), work.clone());
-            self.command(Job::finishing(Some(context.clone()), keys), move |reader| {
+            self.command(Job::allowed_on_almost_full_disk(Some(context.clone()), keys), move |reader| {
                 Ok(Planned { plan: work(reader, &batch)?, response: () })
             })
             .await?;

@@ -119,7 +119,7 @@ impl ConcurrencyManager {
     }
 
     /// Returns the newest known PD timestamp, fetching one if it is below `wanted`. Does not raise `max_ts`.
-    pub(crate) async fn allocated(&self, host: &CoreHost, wanted: TimeStamp) -> Result<TimeStamp, String> {
+    pub(crate) async fn newest_pd_ts(&self, host: &CoreHost, wanted: TimeStamp) -> Result<TimeStamp, String> {
         match self.newest.get() {
             Some((newest, _)) if newest >= wanted => Ok(newest),
             _ => self.fetch(host, STALE_READ_PD_TIMEOUT).await,
@@ -127,7 +127,7 @@ impl ConcurrencyManager {
     }
 
     /// Records a timestamp that has just come from PD.
-    pub(crate) fn record_allocated(&self, ts: TimeStamp) {
+    pub(crate) fn record_pd_ts(&self, ts: TimeStamp) {
         if self.newest.get().is_none_or(|(newest, _)| newest < ts) {
             self.newest.set(Some((ts, executor::now())));
         }
@@ -145,7 +145,7 @@ impl ConcurrencyManager {
 
     /// Waits until PD has allocated `ts` or a later timestamp, so that no other transaction can get `ts`. Timestamps up
     /// to `max_ts` count as allocated. Fails with `ServerIsBusy` after [`PD_TIMEOUT`].
-    pub(crate) async fn wait_allocated(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
+    pub(crate) async fn wait_until_allocated(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
         let started = executor::now();
         while self.max_ts() < ts {
             let left = PD_TIMEOUT.saturating_sub(executor::now().since(started));
@@ -173,7 +173,7 @@ impl ConcurrencyManager {
         let response = executor::timeout(wait, receiver.wait()).await;
         let response = response.map_err(|_| "PD did not respond in time".to_owned())?;
         let ts = TimeStamp(response.ok_or_else(|| "the node is shutting down".to_owned())??);
-        self.record_allocated(ts);
+        self.record_pd_ts(ts);
         Ok(ts)
     }
 }

@@ -57,14 +57,14 @@ impl Request {
     async fn coprocess_region(&mut self, message: &cop::Request) -> Outcome<cop::Response> {
         let default = Context::default();
         let context = message.context.as_ref().unwrap_or(&default);
-        let Some((start, end)) = hull(&message.ranges) else {
+        let Some((start, end)) = covering_range(&message.ranges) else {
             return Err(CommandError::Request("a coprocessor request needs at least one key range".into()));
         };
         if message.ranges.iter().any(|range| !range.end.is_empty() && range.start > range.end) {
             return Err(CommandError::Request("a key range of the coprocessor request ends before its start".into()));
         }
         self.check_txn_range(context, start, end)?;
-        let options = self.options(context, message.start_ts);
+        let options = self.read_options(context, message.start_ts);
         let ranges = || {
             let range =
                 |range: &cop::KeyRange| kv::KeyRange { start_key: range.start.clone(), end_key: range.end.clone() };
@@ -133,8 +133,8 @@ impl Request {
             task = self.step_in_pool(context, task, view).await?;
         }
         let (rows, stats) = task.stats();
-        self.tracker.entries_visited += stats.stepped;
-        self.record_visited(context, stats.stepped, rows);
+        self.tracker.entries_visited += stats.entries_visited;
+        self.record_visited(context, stats.entries_visited, rows);
         self.record_keys_read(context, rows, stats.bytes);
         self.reserve_quota(task.bytes())?;
         let (is_large, elapsed) = (task.bytes() > BYTES_PER_POOL_JOB, executor::now().since(started));
@@ -188,7 +188,7 @@ impl Request {
 }
 
 /// Returns the lowest start and the highest end of the ranges. An empty end is unbounded.
-fn hull(ranges: &[cop::KeyRange]) -> Option<(&Bytes, &Bytes)> {
+fn covering_range(ranges: &[cop::KeyRange]) -> Option<(&Bytes, &Bytes)> {
     let start = ranges.iter().map(|range| &range.start).min()?;
     let end = ranges.iter().map(|range| &range.end).max_by_key(|end| (end.is_empty(), *end))?;
     Some((start, end))

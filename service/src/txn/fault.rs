@@ -26,10 +26,10 @@ impl Request {
 
     pub(super) fn inject_into_prewrite(&self, message: &mut kv::PrewriteRequest) {
         match self.injected_bug_in(&message.context) {
-            Some(InjectedBug::ConflictsUnseen) => message.skip_constraint_check = true,
-            Some(InjectedBug::LostLockUnseen) => message.pessimistic_actions.clear(),
-            Some(InjectedBug::SecondariesForgotten) => message.secondaries.clear(),
-            Some(InjectedBug::InsertUnchecked) => {
+            Some(InjectedBug::PrewriteSkipsConflictCheck) => message.skip_constraint_check = true,
+            Some(InjectedBug::PrewriteSkipsPessimisticLockCheck) => message.pessimistic_actions.clear(),
+            Some(InjectedBug::PrimaryOmitsSecondaries) => message.secondaries.clear(),
+            Some(InjectedBug::InsertSkipsExistenceCheck) => {
                 let inserts = message.mutations.iter_mut().filter(|mutation| mutation.op() == kv::Op::Insert);
                 inserts.for_each(|mutation| mutation.set_op(kv::Op::Put));
             }
@@ -39,7 +39,7 @@ impl Request {
 
     /// Turns the commits of a `ResolveLock` request into rollbacks.
     pub(super) fn inject_into_resolve_lock(&self, message: &mut kv::ResolveLockRequest) {
-        if self.injected_bug_in(&message.context) == Some(InjectedBug::ResolvedByWrongStatus) {
+        if self.injected_bug_in(&message.context) == Some(InjectedBug::ResolveLockRollsBackCommitted) {
             message.commit_version = 0;
             message.txn_infos.iter_mut().for_each(|info| info.status = 0);
         }
@@ -48,8 +48,8 @@ impl Request {
 
 pub(super) fn inject_into_plan(bug: Option<InjectedBug>, plan: &mut Plan) {
     match bug {
-        Some(InjectedBug::RollbackForgotten) => drop_rollbacks(plan),
-        Some(InjectedBug::CommitLosesARecord) => {
+        Some(InjectedBug::RollbackWritesNoRecord) => drop_rollbacks(plan),
+        Some(InjectedBug::CommitDropsLastWriteRecord) => {
             let is_commit = |change: &Modify| write_kind(change).is_some_and(|kind| kind != WriteKind::Rollback);
             if plan.changes.iter().filter(|change| is_commit(change)).count() > 1
                 && let Some(last) = plan.changes.iter().rposition(is_commit)

@@ -149,7 +149,7 @@ impl Request {
         Ok(())
     }
 
-    fn options(&self, context: &Context, ts: u64) -> ReadOptions {
+    fn read_options(&self, context: &Context, ts: u64) -> ReadOptions {
         let status_cache = self.service.txn_statuses.borrow().clone();
         ReadOptions { status_cache, ..ReadOptions::from_context(context, ts) }
     }
@@ -173,16 +173,16 @@ impl Request {
             return Ok(read);
         }
         let read = self.leader_snapshot_at(context, options.ts).await?.1;
-        if !self.has_bug(context, InjectedBug::ReadsLeaveMaxTs) {
+        if !self.has_bug(context, InjectedBug::ReadSkipsMaxTsUpdate) {
             service.concurrency.update_max_ts(options.ts);
         }
         Ok(read)
     }
 
     /// Records how many entries a read visited for its results. GC starts with the regions that have most garbage.
-    fn record_visited(&self, context: &Context, stepped: u64, found: u64) {
+    fn record_visited(&self, context: &Context, entries_visited: u64, found: u64) {
         if let Ok(shard) = self.service.host.local(RegionId(context.region_id)) {
-            shard::gc::record_scan(&shard, RegionId(context.region_id), stepped, found);
+            shard::gc::record_scan(&shard, RegionId(context.region_id), entries_visited, found);
         }
     }
 

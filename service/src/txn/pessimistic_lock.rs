@@ -46,11 +46,11 @@ impl Request {
         loop {
             let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
             let job = Job {
-                reads_at: command::pessimistic_lock_read_ts(message),
+                raises_max_ts_to: command::pessimistic_lock_read_ts(message),
                 wait: until.map(|until| WaitOptions { start_ts, allows_conflict, until }),
                 // A prewrite cannot amend a lost shared lock.
                 is_pipelined: message.mutations.iter().all(|mutation| mutation.op() != kv::Op::SharedPessimisticLock),
-                ..Job::new(message.context.clone(), keys).locking_for(message.start_version)
+                ..Job::new(message.context.clone(), keys).with_locking_txn(message.start_version)
             };
             let request = message.clone();
             let work = move |reader: &Reader<'_, RegionView>| command::pessimistic_lock(reader, &request);

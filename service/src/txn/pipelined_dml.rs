@@ -18,8 +18,9 @@ use shard::TxnMessage;
 impl Request {
     pub(super) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
-        let reads_at = command::flush_read_ts(&message);
-        let job = Job { reads_at, ..Job::new(message.context.clone(), keys).locking_for(message.start_ts) };
+        let raises_max_ts_to = command::flush_read_ts(&message);
+        let job =
+            Job { raises_max_ts_to, ..Job::new(message.context.clone(), keys).with_locking_txn(message.start_ts) };
         self.command(job, move |reader| command::flush(reader, &message)).await
     }
 

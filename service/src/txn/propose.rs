@@ -28,16 +28,25 @@ pub(super) struct Proposal {
     /// Whether to respond before the changes are applied. They are pessimistic locks, which may be lost.
     pub(super) is_pipelined: bool,
     /// Whether the write may commit its transaction.
-    pub(super) commits: bool,
+    pub(super) may_commit_txn: bool,
     /// The latches of the keys, held until the write completes.
-    pub(super) latched: LatchGuard,
+    pub(super) latch_guard: LatchGuard,
 }
 
 impl Request {
     /// Writes the changes and notifies the lock waiters of their keys.
     pub(super) async fn propose(&mut self, proposal: Proposal) -> Outcome<()> {
-        let Proposal { term, is_atomic, context, changes, released, met_stored_lock, is_pipelined, commits, latched } =
-            proposal;
+        let Proposal {
+            term,
+            is_atomic,
+            context,
+            changes,
+            released,
+            met_stored_lock,
+            is_pipelined,
+            may_commit_txn,
+            latch_guard,
+        } = proposal;
         let (shard, region, service) = (self.shard(&context)?, RegionId(context.region_id), self.service.clone());
         let locks: Vec<(Bytes, Bytes)> = changes.iter().filter_map(lock_of).collect();
         let notify_waiters = move || {
@@ -51,14 +60,14 @@ impl Request {
         let replaced = with_memory_locks(&shard, region, |locks| locks.replaced_by(&changes));
         // client-rust and client-java make unary calls, and report a failure if their retries find no leader. client-go
         // batches commands and remembers a failed one, so it should try the next leader at once.
-        let awaits_result = commits && self.deadline.is_some();
+        let awaits_result = may_commit_txn && self.deadline.is_some();
         let retry = if awaits_result { self.unsafe_retry_policy(&context, shard.ctx.config.tick) } else { Retry::Safe };
         let writing = shard.start_write(term, &context, changes, is_atomic, self.deadline, retry).await?;
         let replaced =
-            if shard.ctx.config.is_injected(InjectedBug::ReplacedLockRemembered) { Vec::new() } else { replaced };
+            if shard.ctx.config.is_injected(InjectedBug::ReplacedMemoryLockNotRemoved) { Vec::new() } else { replaced };
         let lock_shard = shard.clone();
         let completion = async move {
-            let _latches = latched;
+            let _latches = latch_guard;
             let done = writing.wait().await;
             if matches!(done, Ok(_) | Err(RegionError::Undetermined)) {
                 remove_memory_locks(&lock_shard, region, &replaced);

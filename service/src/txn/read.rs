@@ -34,11 +34,11 @@ impl Request {
             None => {
                 let work = move |view: &RegionView| {
                     let reader = reader(view);
-                    Ok((lift_read_error(txn::find(&reader, &key, &options))?, reader.stats().stepped))
+                    Ok((lift_read_error(txn::find(&reader, &key, &options))?, reader.stats().entries_visited))
                 };
-                let (found, stepped) = self.point_get(&read, |(found, _)| value_bytes(found), work).await?;
-                self.tracker.entries_visited += stepped;
-                self.record_visited(&context, stepped, 1);
+                let (found, entries_visited) = self.point_get(&read, |(found, _)| value_bytes(found), work).await?;
+                self.tracker.entries_visited += entries_visited;
+                self.record_visited(&context, entries_visited, 1);
                 let found = found?;
                 self.cache_committed(&read, &encoded, &found);
                 found
@@ -90,12 +90,12 @@ impl Request {
                 check_response_size(bytes)?;
                 out.push(found);
             }
-            Ok((out, reader.stats().stepped))
+            Ok((out, reader.stats().entries_visited))
         };
         let bytes = |(found, _): &(Vec<Found>, u64)| found.iter().map(value_bytes).sum::<usize>();
-        let (found, stepped) = self.point_read(&read, user_keys.len(), bytes, work).await?;
-        self.tracker.entries_visited += stepped;
-        self.record_visited(&context, stepped, found.len() as u64);
+        let (found, entries_visited) = self.point_read(&read, user_keys.len(), bytes, work).await?;
+        self.tracker.entries_visited += entries_visited;
+        self.record_visited(&context, entries_visited, found.len() as u64);
         gc_horizon::check_read(&read, TimeStamp(message.version), gc_horizon::ranges_of(&encoded))?;
         let mut pairs = Vec::with_capacity(found.len());
         for ((key, encoded), found) in user_keys.into_iter().zip(encoded).zip(found) {
@@ -123,7 +123,7 @@ impl Request {
             false => (message.start_key, message.end_key),
         };
         self.check_txn_range(&context, &start, &end)?;
-        let options = self.options(&context, message.version);
+        let options = self.read_options(&context, message.version);
         let range = || vec![kv::KeyRange { start_key: start.clone(), end_key: end.clone() }];
         let read = self.snapshot_at(&context, &options, range).await?;
         let request = ScanRequest {
@@ -143,9 +143,9 @@ impl Request {
         if let Some(error) = scanner.error {
             return Err(error.into());
         }
-        let txn::Stats { bytes, stepped, .. } = scanner.scan.stats();
+        let txn::Stats { bytes, entries_visited, .. } = scanner.scan.stats();
         let pairs = scanner.scan.into_pairs();
-        self.record_visited(&context, stepped, pairs.len() as u64);
+        self.record_visited(&context, entries_visited, pairs.len() as u64);
         self.record_keys_read(&context, pairs.len() as u64, bytes);
         Ok(kv::ScanResponse { pairs, ..Default::default() })
     }
@@ -201,7 +201,7 @@ impl Request {
     }
 
     fn get_options(&self, context: &kv::Context, ts: u64, need_commit_ts: bool) -> ReadOptions {
-        let options = self.options(context, ts);
+        let options = self.read_options(context, ts);
         if need_commit_ts { options.needing_commit_ts() } else { options }
     }
 

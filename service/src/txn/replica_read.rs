@@ -52,7 +52,7 @@ impl Request {
         let service = self.service.clone();
         self.admit_read(&context, options.ts).await?;
         let (_, read) = self.leader_snapshot_at(&context, options.ts).await?;
-        if !self.has_bug(&context, InjectedBug::ReadsLeaveMaxTs) {
+        if !self.has_bug(&context, InjectedBug::ReadSkipsMaxTsUpdate) {
             service.concurrency.update_max_ts(options.ts);
         }
         for range in &message.ranges {

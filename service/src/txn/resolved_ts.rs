@@ -40,7 +40,7 @@ impl TikvService {
     ///
     /// Each led region costs a lease check and a scan of its locks.
     pub async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> ResolvedTimestamps {
-        self.concurrency.record_allocated(fresh);
+        self.concurrency.record_pd_ts(fresh);
         for shard in self.host.shards() {
             let regions: Vec<RegionId> = shard.region_ids();
             for chunk in regions.chunks(REGIONS_PER_BATCH) {
@@ -70,7 +70,7 @@ impl TikvService {
             Request::new(self.clone(), None, Tracker::default()).oldest_lock(&context, fresh).await.ok()?;
         shard::read::set_resolved_ts(shard, region, version, read.applied_index, ts).await.ok()?;
         let applied_index =
-            if shard.ctx.config.is_injected(InjectedBug::SafeBeforeApplied) { 0 } else { read.applied_index };
+            if shard.ctx.config.is_injected(InjectedBug::SafeTsIgnoresAppliedIndex) { 0 } else { read.applied_index };
         let info = kv::LeaderInfo {
             region_id: region.0,
             peer_id: context.peer?.id,

@@ -27,13 +27,13 @@ pub(super) struct Job {
     /// The user keys to latch.
     pub(super) keys: Vec<Bytes>,
     /// The timestamp that the command raises `max_ts` to.
-    pub(super) reads_at: TimeStamp,
+    pub(super) raises_max_ts_to: TimeStamp,
     /// The transaction for which the command checks conflicts and takes locks. Lock resolution has none.
-    pub(super) locks_for: Option<TimeStamp>,
+    pub(super) locking_txn: Option<TimeStamp>,
     /// Whether the store calculates the commit timestamp (async commit or 1PC).
     pub(super) calculates_commit_ts: bool,
     /// Whether the command's entry may commit the transaction.
-    pub(super) commits: bool,
+    pub(super) may_commit_txn: bool,
     /// How to wait if another transaction has locked a key. `None` fails at once.
     pub(super) wait: Option<WaitOptions>,
     /// Whether the command takes only pessimistic locks and may respond before they are applied.
@@ -69,12 +69,12 @@ impl Job {
     }
 
     /// Marks the job as taking locks for the transaction `start_ts`.
-    pub(super) fn locking_for(self, start_ts: u64) -> Job {
-        Job { locks_for: Some(TimeStamp(start_ts)), ..self }
+    pub(super) fn with_locking_txn(self, start_ts: u64) -> Job {
+        Job { locking_txn: Some(TimeStamp(start_ts)), ..self }
     }
 
     /// Creates a job that finishes or inspects a transaction. It is allowed on an almost full disk.
-    pub(super) fn finishing(context: Option<Context>, keys: Vec<Bytes>) -> Job {
+    pub(super) fn allowed_on_almost_full_disk(context: Option<Context>, keys: Vec<Bytes>) -> Job {
         Job::new(Some(allow_on_almost_full_disk(context)), keys)
     }
 }
@@ -86,7 +86,7 @@ impl Request {
         job: Job,
         work: impl Fn(&Reader<'_, RegionView>) -> Result<Planned<A>, TxnError> + Send + Sync + 'static,
     ) -> Outcome<A> {
-        self.schedule(job, work, |planned, _| planned).await?.done()
+        self.schedule(job, work, |planned, _| planned).await?.into_response()
     }
 
     /// Latches the keys of `job`, runs `work` on a snapshot, and writes the plan of `finish(result, max_ts)`.
@@ -98,7 +98,7 @@ impl Request {
         work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
         finish: impl FnOnce(T, TimeStamp) -> Planned<A> + 'static,
     ) -> Outcome<RunResult<A>> {
-        if job.locks_for.is_some() {
+        if job.locking_txn.is_some() {
             self.check_txn(&job.context, &job.keys)?;
             job.keys.iter().try_for_each(check_length)?;
         } else {
@@ -121,14 +121,23 @@ impl Request {
         work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
         finish: impl FnOnce(T, TimeStamp) -> Planned<A>,
     ) -> Outcome<RunResult<A>> {
-        let Job { context, keys, reads_at, locks_for, calculates_commit_ts, commits, wait, is_pipelined } = job;
+        let Job {
+            context,
+            keys,
+            raises_max_ts_to,
+            locking_txn,
+            calculates_commit_ts,
+            may_commit_txn,
+            wait,
+            is_pipelined,
+        } = job;
         let service = self.service.clone();
         let (concurrency, host) = (&service.concurrency, &service.host);
-        concurrency.validate_ts(host, reads_at).await?;
+        concurrency.validate_ts(host, raises_max_ts_to).await?;
         let encoded = encode_all(&keys);
         let bug = self.injected_bug(&context);
-        let latched = if bug == Some(InjectedBug::TxnNoLatches) { &[] } else { &encoded[..] };
-        let latched = self.latch(&context, latched.iter().map(|key| &key[..])).await?;
+        let latch_keys = if bug == Some(InjectedBug::TxnNoLatches) { &[] } else { &encoded[..] };
+        let latch_guard = self.latch(&context, latch_keys.iter().map(|key| &key[..])).await?;
         let must_sync = calculates_commit_ts && bug != Some(InjectedBug::MaxTsNotSynced);
         let region = RegionId(context.region_id);
         let work = Arc::new(work);
@@ -139,7 +148,7 @@ impl Request {
             }
             let (shard, read) = self.leader_snapshot(&context).await?;
             let status = shard.region_status(region);
-            concurrency.update_max_ts(reads_at);
+            concurrency.update_max_ts(raises_max_ts_to);
             self.check_inside(&read, &encoded)?;
             let locks = shard::locks::with_memory_locks(&shard, region, |locks| locks.get_all(&encoded));
             let work = work.clone();
@@ -147,20 +156,25 @@ impl Request {
                 let reader = reader(view).with_memory_locks(&locks);
                 match work(&reader) {
                     Err(TxnError::Read(error)) => Err(error),
-                    output => Ok((output, reader.met_stored_lock(), reader.unseen_commit_ts(), reader.stats().stepped)),
+                    output => Ok((
+                        output,
+                        reader.met_stored_lock(),
+                        reader.unseen_commit_ts(),
+                        reader.stats().entries_visited,
+                    )),
                 }
             };
-            let (output, met_stored_lock, unseen_commit_ts, stepped) =
+            let (output, met_stored_lock, unseen_commit_ts, entries_visited) =
                 self.point_read(&read, encoded.len(), |_| 0, execute).await?;
-            self.tracker.entries_visited += stepped;
-            if let Some(start_ts) = locks_for {
+            self.tracker.entries_visited += entries_visited;
+            if let Some(start_ts) = locking_txn {
                 super::gc_horizon::check_write(&read, start_ts, &encoded)?;
             }
             let output = match (output, wait) {
                 (Err(TxnError::KeyIsLocked(info)), Some(wait)) => return self.enqueue(info, wait, status),
                 (output, _) => output?,
             };
-            concurrency.wait_allocated(host, unseen_commit_ts).await?;
+            concurrency.wait_until_allocated(host, unseen_commit_ts).await?;
             if !must_sync || concurrency.is_synced(host, region) {
                 break (read, output, met_stored_lock);
             }
@@ -173,19 +187,19 @@ impl Request {
         fault::inject_into_plan(bug, &mut plan);
         let Plan { mut changes, in_memory, released } = plan;
         changes.retain(is_storable);
-        let _guard = (bug != Some(InjectedBug::MemoryLocksUnheld)).then(|| concurrency.insert_locks(&in_memory));
+        let _guard = (bug != Some(InjectedBug::PrewriteSkipsMemoryLocks)).then(|| concurrency.insert_locks(&in_memory));
         if !changes.is_empty() {
             let proposal = Proposal {
                 // Write only in the snapshot's term. Otherwise another leader may have written since the read.
-                term: (bug != Some(InjectedBug::TxnAcrossTerms)).then_some(read.term),
+                term: (bug != Some(InjectedBug::TxnSkipsTermCheck)).then_some(read.term),
                 is_atomic: bug != Some(InjectedBug::TxnSplitAcrossEntries),
                 context,
                 changes,
                 released,
                 met_stored_lock,
                 is_pipelined,
-                commits,
-                latched,
+                may_commit_txn,
+                latch_guard,
             };
             self.propose(proposal).await?;
         }
@@ -210,7 +224,7 @@ impl Request {
 
 impl<A> RunResult<A> {
     /// Returns the response of a command that does not wait for locks.
-    pub(super) fn done(self) -> Outcome<A> {
+    pub(super) fn into_response(self) -> Outcome<A> {
         match self {
             RunResult::Done(response) => Ok(response),
             RunResult::Waiting(queued) => Err(TxnError::KeyIsLocked(queued.info).into()),

@@ -68,7 +68,7 @@ impl Request {
         }
         let is_leader = remote_leader(&shard, context)?.is_none();
         let raises_nothing = is_leader && ts <= concurrency.max_ts();
-        if raises_nothing || concurrency.allocated(host, ts).await.is_ok_and(|allocated| ts <= allocated) {
+        if raises_nothing || concurrency.newest_pd_ts(host, ts).await.is_ok_and(|allocated| ts <= allocated) {
             return Ok(());
         }
         let peer = context.peer.map_or(0, |peer| peer.id).into();
@@ -130,7 +130,7 @@ impl TikvService {
     /// Adopts resolved timestamps, except those ahead of PD, which no leader sends. Without PD, trusts plausible ones.
     async fn adopt_resolved_ts(self: Rc<Self>, states: Vec<LeaderReadState>) {
         let highest = states.iter().map(|state| state.ts).max().unwrap_or_default();
-        let allocated = self.concurrency.allocated(&self.host, highest).await;
+        let allocated = self.concurrency.newest_pd_ts(&self.host, highest).await;
         for LeaderReadState { shard, region, version, applied_index, ts } in states {
             if allocated.as_ref().map_or_else(|_| self.concurrency.is_plausible(ts), |allocated| ts <= *allocated) {
                 executor::spawn_local(Class::Background, async move {

@@ -246,7 +246,7 @@ impl Drop for Edge {
 }
 
 /// Returns all lock waits on this node. Fails if the node is shutting down.
-pub(crate) async fn all(host: &CoreHost) -> Result<Vec<deadlock::WaitForEntry>, String> {
+pub(crate) async fn list_lock_waits(host: &CoreHost) -> Result<Vec<deadlock::WaitForEntry>, String> {
     let (reply, receiver) = reply();
     host.control(CoreId(0), CoordinatorMessage::Waits { reply });
     let waits = receiver.wait().await.ok_or("TiKV is Closing")?;

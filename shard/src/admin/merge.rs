@@ -290,7 +290,7 @@ fn count_undecided_check(shard: &Rc<Shard>, region: RegionId, mut peers: PeersMu
     }
 }
 
-/// Rolls back the prepared merge of `region`, because `target` was merged away without it.
+/// Rolls back the prepared merge of `region`, because `target` was merged into another region first.
 pub fn rollback_merge(shard: &Rc<Shard>, region: RegionId, target: RegionId) {
     let mut peers = shard.peers.borrow_mut();
     let Some(source) = peers.get_mut(&region).filter(|peer| peer.phase == Phase::Serving) else { return };

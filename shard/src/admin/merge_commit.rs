@@ -163,15 +163,15 @@ pub(crate) async fn merge_flushed(
 
 /// Removes the source's peer, and resumes the target with the entries committed after the merge.
 fn finish_merge(shard: &Shard, target: RegionId, source: RegionId, meta: PeerMeta, ready: &mut ReadyBatch) {
-    let mut repair_generation = 0;
+    let mut corruptions_repaired = 0;
     if let Some(mut removed) = shard.peers.remove(source) {
-        repair_generation = removed.repair.rewritten;
+        corruptions_repaired = removed.repair.corruptions_repaired;
         removed.fail_waiters(&RegionError::RegionNotFound(source));
     }
     let mut peers = shard.peers.borrow_mut();
     let Some(peer) = peers.get_mut(&target) else { return };
     peer.meta = meta;
-    peer.repair.rewritten = peer.repair.rewritten.min(repair_generation);
+    peer.repair.corruptions_repaired = peer.repair.corruptions_repaired.min(corruptions_repaired);
     shard.run_state.wake(Background::Maintenance);
     // A running pre-copy lacks the source's range.
     peer.migration.delta = None;

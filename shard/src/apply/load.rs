@@ -10,7 +10,7 @@ use crate::peer::{ApplyExtra, ApplyHash, PeerMeta};
 use crate::types::{PeerExtra, SHARD_STATE_KEY, ShardState, Tombstone, Tombstones, merged_away, peer_extra_key};
 
 /// The contents of the Raft CF.
-pub(crate) struct Stored {
+pub(crate) struct RaftCfContents {
     pub(crate) metas: Vec<PeerMeta>,
     pub(crate) tombstones: Tombstones,
     /// The number of the last lifecycle event whose effects are in the engine.
@@ -18,7 +18,7 @@ pub(crate) struct Stored {
 }
 
 /// Reads all peers, the tombstones and the last event number from the Raft CF.
-pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<Stored, String> {
+pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<RaftCfContents, String> {
     let snapshot = engine.snapshot();
     let get = |key: &[u8]| snapshot.get(Cf::Raft, key, Tier::Disk).map_err(|error| error.to_string());
     let last_event = match get(SHARD_STATE_KEY)? {
@@ -49,7 +49,7 @@ pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<Stored, String> {
         }
         at = iter.next().map_err(|error| error.to_string())?;
     }
-    Ok(Stored { metas, tombstones, last_event })
+    Ok(RaftCfContents { metas, tombstones, last_event })
 }
 
 fn load_meta(

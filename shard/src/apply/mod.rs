@@ -12,4 +12,4 @@ pub(crate) use admin::{
 pub(crate) use entry::{Outcome, apply_entry, apply_split, check_changes, is_split_or_merge};
 pub(crate) use import::{apply_import, check_import, committed_import};
 pub(crate) use injected::{apply_unchecked, maybe_tampered};
-pub(crate) use load::{Stored, load};
+pub(crate) use load::{RaftCfContents, load};

@@ -142,12 +142,14 @@ struct RegionHasher {
     sweep: Sweep,
     raw: RawFilter,
     garbage: BTreeSet<(Cf, Bytes)>,
-    /// Engine keys. Everything before `hashed_to` is hashed, and the garbage before `swept_to` is known.
+    /// The engine key before which everything is hashed.
     hashed_to: Vec<u8>,
+    /// The engine key before which the garbage is known.
     swept_to: Vec<u8>,
     end: Vec<u8>,
-    /// The index of the CF being hashed, and the key at which to resume.
+    /// The index of the CF being hashed.
     cf_index: usize,
+    /// The key at which hashing resumes.
     resume_key: Vec<u8>,
     /// One hash per CF, so that the result does not depend on the slice boundaries.
     sums: [u64; Cf::DATA.len()],

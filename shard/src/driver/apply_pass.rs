@@ -41,7 +41,7 @@ pub(crate) struct ApplyPass<'a> {
     txn_bytes: u64,
     touched: BTreeSet<RegionId>,
     responses: Vec<(Waiter, Result<WriteResponse, RegionError>)>,
-    /// Each child, with whether its parent is the leader, the parent's resolved ts, and its repair generation.
+    /// Each child, with whether its parent is the leader, the parent's resolved ts, and `corruptions_repaired`.
     children: Vec<(PeerMeta, bool, Option<TimeStamp>, u64)>,
     regions_to_report: Vec<RegionId>,
     /// Consistency checks to start: region, entry index, safe point and expiry.
@@ -224,8 +224,8 @@ impl<'a> ApplyPass<'a> {
         put_event(&mut self.batch, event);
         add(&self.shard.ctx.metrics.splits_total, 1);
         self.splits.push((peer.is_leader(), regions, peer.meta.approximate_bytes));
-        let (is_leader, rewritten) = (peer.is_leader(), peer.repair.rewritten);
-        self.children.extend(children.into_iter().map(|child| (child, is_leader, resolved_ts, rewritten)));
+        let (is_leader, corruptions_repaired) = (peer.is_leader(), peer.repair.corruptions_repaired);
+        self.children.extend(children.into_iter().map(|child| (child, is_leader, resolved_ts, corruptions_repaired)));
         self.shard.run_state.wake(Background::Maintenance);
     }
 
@@ -274,11 +274,11 @@ impl<'a> ApplyPass<'a> {
             }
         }
         drop(peers);
-        for (child, is_leader, resolved_ts, rewritten) in self.children.drain(..) {
+        for (child, is_leader, resolved_ts, corruptions_repaired) in self.children.drain(..) {
             let region = child.region_id();
             let mut child = fresh_peer(self.shard, child, self.log);
             child.inherit_resolved_ts(resolved_ts);
-            child.repair.rewritten = rewritten;
+            child.repair.corruptions_repaired = corruptions_repaired;
             tracing::debug!(%region, is_leader, "peer created by a split");
             if is_leader && !child.raft.is_sole_voter() {
                 retry_campaign(self.shard, &child);

@@ -3,7 +3,7 @@
 //!
 //! A peer whose log has lost durable records stays closed (`Phase::Corrupt`): voting or serving could violate Raft's
 //! guarantees. If it has other replicas, it is removed and added again. The conf change that added them may be among
-//! the lost records, so PD is consulted ([`Acceptance::shared`]). A region with a single replica is rebuilt from the
+//! the lost records, so PD is consulted ([`RepairContext::shared`]). A region with a single replica is rebuilt from the
 //! readable records:
 //!
 //! - Its entries up to the first lost one are applied, committed or not.
@@ -27,7 +27,7 @@ use raftlog::{HardState, Lifecycle, LifecycleKind, LogConfig, LogEffect, Positio
 use crate::apply::apply_split;
 use crate::driver::replay::{Loaded, OpenError, RecoveringPeer, Replay, load_shard, open_failed};
 use crate::peer::{ApplyHash, PeerMeta};
-use crate::types::{EndRecord, SplitRecord, put_event};
+use crate::types::{RemovalRecord, SplitRecord, put_event};
 
 /// The corruption found in a shard, and the peers that were reopened.
 #[derive(Clone, Debug, Default)]
@@ -43,7 +43,7 @@ pub struct CorruptionReport {
 
 /// The facts about other shards and stores that accepting corruption requires.
 #[derive(Clone, Debug, Default)]
-pub struct Acceptance {
+pub struct RepairContext {
     /// The peers that [`inspect_corruption`] found on the node's other shards.
     pub elsewhere: PeerSet,
     /// Key ranges with replicas on other stores. Local peers in them stay closed, as they may predate those replicas.
@@ -87,7 +87,7 @@ pub fn inspect_corruption<'a>(
     log_dir: &'a Path,
     snap_dir: &'a Path,
     log_config: LogConfig,
-    accept: Option<&'a Acceptance>,
+    accept: Option<&'a RepairContext>,
 ) -> LocalBoxFuture<'a, Result<CorruptionReport, OpenError>> {
     Box::pin(async move {
         let found = load_shard(id, store, engine, log_dir, snap_dir, log_config, None).await?;
@@ -107,11 +107,11 @@ pub fn inspect_corruption<'a>(
         if let Some(corruption) = &corruption {
             report.evidence.clone_from(&corruption.evidence);
         }
-        let Some(Acceptance { elsewhere, shared }) = accept.filter(|_| corruption.is_some() || !corrupt.is_empty())
+        let Some(RepairContext { elsewhere, shared }) = accept.filter(|_| corruption.is_some() || !corrupt.is_empty())
         else {
             return Ok(report);
         };
-        replay.accepting = true;
+        replay.discards_unreadable = true;
         replay.shared.clone_from(shared);
         replay.is_corrupt = true;
         replay.run(lifecycle).await?;
@@ -175,7 +175,7 @@ fn log_acceptance(
             scope: Scope::default(),
             kind: LifecycleKind::MigratedOut,
             effects: vec![LogEffect::End { region, peer }],
-            payload: EndRecord::default().encode_to_vec().into(),
+            payload: RemovalRecord::default().encode_to_vec().into(),
         }))?;
     }
     Ok(())

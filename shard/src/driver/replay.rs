@@ -18,15 +18,15 @@ use raftstore::command::Command;
 use raftstore::eraftpb::{Entry, HardState};
 
 use crate::apply::{
-    Outcome, Stored, apply_conf_change, apply_entry, apply_flashback, apply_merge, apply_merge_state, apply_split,
-    is_split_or_merge, load, removes_self,
+    Outcome, RaftCfContents, apply_conf_change, apply_entry, apply_flashback, apply_merge, apply_merge_state,
+    apply_split, is_split_or_merge, load, removes_self,
 };
 use crate::peer::{PeerMeta, erase_range, meta_from_record, range_of};
 use crate::raft::retry_on_no_space;
 use crate::snapshot::install::{ingest_files, write_snapshot_pairs};
 use crate::types::{
-    ApplyingRecord, EndRecord, InjectedBug, MergeRecord, PeerRecord, ShardConfig, SplitRecord, Tombstone, Tombstones,
-    decode_entries, merge_tombstones, merged_away, put_event,
+    ApplyingRecord, InjectedBug, MergeRecord, PeerRecord, RemovalRecord, ShardConfig, SplitRecord, Tombstone,
+    Tombstones, decode_entries, merge_tombstones, merged_away, put_event,
 };
 
 /// Why a shard could not be opened.
@@ -110,7 +110,7 @@ pub(crate) async fn load_shard<'a>(
     log_config: LogConfig,
     injected_bug: Option<InjectedBug>,
 ) -> Result<Loaded<'a>, OpenError> {
-    let Stored { metas, tombstones, last_event } = {
+    let RaftCfContents { metas, tombstones, last_event } = {
         let engine = engine.clone();
         executor::blocking(executor::Class::Background, move || load(&engine, store))
             .await
@@ -123,7 +123,7 @@ pub(crate) async fn load_shard<'a>(
     let (log, recovered) =
         RaftLog::open(log_dir, id, log_config, &state).await.map_err(|error| open_failed(id, &error))?;
     let Recovered { peers: mut logged, lifecycle, last_event: last_logged, corruption, .. } = recovered;
-    if injected_bug == Some(InjectedBug::ForgetTail) {
+    if injected_bug == Some(InjectedBug::RecoveryDropsLastEntry) {
         for peer in logged.values_mut() {
             peer.entries.pop();
             let last = peer.first_index + peer.entries.len() as u64 - 1;
@@ -146,7 +146,7 @@ pub(crate) async fn load_shard<'a>(
         writing: None,
         yielded_at: 0,
         is_corrupt: corruption.is_some(),
-        accepting: false,
+        discards_unreadable: false,
         shared: Vec::new(),
         injected_bug,
     };
@@ -181,6 +181,7 @@ pub(crate) struct Replay<'a> {
     pub(super) last_starts: BTreeMap<RegionId, u64>,
     /// The last event whose effects are in the engine.
     pub(super) last_event: u64,
+    /// The number of replayed entries.
     pub(super) replayed: u64,
     pub(super) batch: EncodedBatch,
     /// See [`ShardConfig::replay_batch_bytes`].
@@ -192,8 +193,8 @@ pub(crate) struct Replay<'a> {
     /// The log has lost durable records.
     pub(super) is_corrupt: bool,
     /// Replay everything readable and discard the rest. See `log_repair`.
-    pub(super) accepting: bool,
-    /// See [`crate::Acceptance::shared`].
+    pub(super) discards_unreadable: bool,
+    /// See [`crate::RepairContext::shared`].
     pub(super) shared: Vec<(Bytes, Bytes)>,
     pub(super) injected_bug: Option<InjectedBug>,
 }
@@ -205,12 +206,12 @@ impl Replay<'_> {
             if event.event <= self.last_event {
                 continue;
             }
-            if self.injected_bug == Some(InjectedBug::ForgetSplit) && event.kind == LifecycleKind::Split {
+            if self.injected_bug == Some(InjectedBug::RecoverySkipsSplit) && event.kind == LifecycleKind::Split {
                 continue;
             }
             self.replay_event(event).await?;
         }
-        if self.accepting {
+        if self.discards_unreadable {
             self.apply_remaining().await?;
         }
         let regions: Vec<RegionId> = self.peers.keys().copied().collect();
@@ -237,12 +238,12 @@ impl Replay<'_> {
             LifecycleKind::Split => {
                 let record: SplitRecord = self.decode(payload)?;
                 self.replay_through(region, record.index, number).await?;
-                if self.accepting {
+                if self.discards_unreadable {
                     self.force_split(region, record, number);
                 }
             }
             LifecycleKind::MigratedOut | LifecycleKind::Destroyed => {
-                let record: EndRecord = self.decode(payload)?;
+                let record: RemovalRecord = self.decode(payload)?;
                 self.replay_through(region, record.applied_index, 0).await?;
                 self.remove_peer(region, peer, kind);
             }
@@ -335,7 +336,7 @@ impl Replay<'_> {
         if meta.peer_id() != peer || meta.region_id() != region {
             return Err(self.inconsistent("a peer record and its event name different peers"));
         }
-        if self.accepting {
+        if self.discards_unreadable {
             self.erase_overlapping(region, &meta.region.start_key, &meta.region.end_key);
         }
         meta.put_all(&mut self.batch);
@@ -348,7 +349,7 @@ impl Replay<'_> {
     async fn redo_ingest(&mut self, record: &ApplyingRecord, peer_record: &PeerRecord) -> Result<(), OpenError> {
         self.write().await?;
         self.wait_for_write().await?;
-        if self.injected_bug == Some(InjectedBug::NoRedo) {
+        if self.injected_bug == Some(InjectedBug::RecoverySkipsIngest) {
             return Ok(());
         }
         let region = peer_record.region.clone().unwrap_or_default();

@@ -4,14 +4,14 @@ use base::RegionId;
 use raftstore::Committed;
 
 use crate::apply::is_split_or_merge;
-use crate::snapshot::install::Ingesting;
+use crate::snapshot::install::IngestingSnapshot;
 use crate::state::{ImportId, LifecycleInput};
 use crate::types::CommittedEntries;
 
 /// An operation on SSTs that runs in the background.
 pub(crate) enum SstOp {
     /// A snapshot is being ingested. This defers lifecycle events, splits and merges.
-    Ingest(Box<Ingesting>),
+    Ingest(Box<IngestingSnapshot>),
     /// The files of an import are being ingested. This defers lifecycle events.
     Import(ImportId),
     /// The corrupt SSTs with these numbers are being dropped. This defers lifecycle events and all entries.
@@ -31,7 +31,7 @@ impl SstGate {
         self.running.is_some()
     }
 
-    pub(crate) fn ingesting(&self) -> Option<&Ingesting> {
+    pub(crate) fn ingesting(&self) -> Option<&IngestingSnapshot> {
         if let Some(SstOp::Ingest(ingesting)) = &self.running { Some(ingesting) } else { None }
     }
 

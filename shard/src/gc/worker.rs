@@ -121,7 +121,7 @@ impl GcWorker {
         let (garbage, mut round) = (self.shard.ctx.engine.gc_context(), Arc::default());
         while !self.shard.run_state.is_closing() {
             let Some(safe_points) = garbage.safe_points() else {
-                self.shard.run_state.woken(Background::Gc).await;
+                self.shard.run_state.wait_for_wake(Background::Gc).await;
                 continue;
             };
             let hot = || self.shard.gc_queue.pop();
@@ -151,7 +151,7 @@ impl GcWorker {
 
     async fn wait_for_gc_work(&self) {
         futures_util::select_biased! {
-            () = self.shard.run_state.woken(Background::Gc).fuse() => {}
+            () = self.shard.run_state.wait_for_wake(Background::Gc).fuse() => {}
             () = executor::sleep(POLL_INTERVAL).fuse() => {}
         }
     }
@@ -234,7 +234,7 @@ impl GcWorker {
 
     /// Returns the safe point, or with the injected bug a timestamp that spares only each key's newest version.
     fn sweep_point(&self, safe_point: u64) -> TimeStamp {
-        match self.shard.ctx.config.is_injected(InjectedBug::GcDropsLive) {
+        match self.shard.ctx.config.is_injected(InjectedBug::GcIgnoresSafePoint) {
             true => TimeStamp::MAX,
             false => TimeStamp(safe_point),
         }
@@ -252,7 +252,7 @@ impl GcWorker {
             let Some((view, range)) = self.view_to_sweep(region, peer) else { return Ok(None) };
             let (before, garbage) = (sweep.stats(), self.shard.ctx.engine.gc_context());
             // The injected bug deletes live versions without raising the horizon.
-            let raises_horizon = !self.shard.ctx.config.is_injected(InjectedBug::GcDropsLive);
+            let raises_horizon = !self.shard.ctx.config.is_injected(InjectedBug::GcIgnoresSafePoint);
             let work = move || {
                 let step = sweep.step(&view).map_err(|error| error.to_string()).and_then(|step| {
                     if raises_horizon && sweep.horizon() != Horizon::default() {

@@ -50,7 +50,7 @@ async fn on_shard<T: Send + 'static>(
         let (core, work) = (host.route(region), work.clone());
         let result = host.run_on(core, async move |host: Rc<CoreHost>| work(host.local(region)?).await).await;
         match result.ok_or_else(|| closed.clone())? {
-            Err(RegionError::InTransition(_) | RegionError::Merging(_)) => {}
+            Err(RegionError::NeedsReroute(_) | RegionError::Merging(_)) => {}
             Err(RegionError::RegionNotFound(_)) if host.route(region) != core => {}
             result => return result,
         }

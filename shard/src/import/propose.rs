@@ -127,7 +127,7 @@ async fn propose_files(
             join_all(stores.into_iter().map(confirm)).await.into_iter().collect::<Result<(), _>>()?;
             check_leader(shard, context, ids)?;
             match shard.propose(region, Proposal::Import(Box::new(proposal))).await {
-                Err(RegionError::InTransition(_)) => {}
+                Err(RegionError::NeedsReroute(_)) => {}
                 result => return Ok(result.map(drop)?),
             }
         }

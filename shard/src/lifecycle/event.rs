@@ -185,7 +185,7 @@ pub(crate) async fn remove_migrated(
     meta.erase(&mut batch);
     put_event(&mut batch, event);
     if let Some(mut peer) = shard.peers.remove(region) {
-        peer.fail_waiters(&RegionError::InTransition(region));
+        peer.fail_waiters(&RegionError::NeedsReroute(region));
     }
     log.commit_event(removal_record(event, LifecycleKind::MigratedOut, &meta), batch).await?;
     Ok(Ok(()))

@@ -5,7 +5,7 @@ use raftlog::{HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Position
 
 use crate::peer::{INITIAL_INDEX, PeerMeta, range_of};
 use crate::raft::LogWriter;
-use crate::types::EndRecord;
+use crate::types::RemovalRecord;
 
 /// Builds a lifecycle record for `meta`'s peer.
 pub(crate) fn lifecycle_record(
@@ -37,7 +37,8 @@ pub(crate) fn lifecycle_record(
 /// Builds the record that removes a peer from this shard.
 pub(crate) fn removal_record(event: u64, kind: LifecycleKind, meta: &PeerMeta) -> Record {
     let (start, end) = range_of(meta);
-    let record = EndRecord { applied_index: meta.applied_index, start, end, migration_number: meta.migration_number };
+    let record =
+        RemovalRecord { applied_index: meta.applied_index, start, end, migration_number: meta.migration_number };
     let ends = vec![LogEffect::End { region: meta.region_id(), peer: meta.peer_id() }];
     lifecycle_record(event, kind, meta, ends, &record)
 }

@@ -37,7 +37,7 @@ pub(crate) fn log_conf_change(
     index: u64,
     ready: &mut ReadyBatch,
 ) {
-    if !shard.ctx.config.is_injected(InjectedBug::HardStateLost) {
+    if !shard.ctx.config.is_injected(InjectedBug::HardStateNotLogged) {
         let state = peer.raft.hard_state();
         let state = HardState { term: state.term, vote: state.vote, commit: state.commit.max(index) };
         ready.add_record(Record::HardState { region, peer: peer.meta.peer_id(), state });

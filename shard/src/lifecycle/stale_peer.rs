@@ -20,7 +20,7 @@ pub(crate) fn check_leader_missing(shard: &Shard, peer: &mut PeerState) {
         peer.role.leader_seen_at = now;
     }
     let is_missing = now.since(peer.role.leader_seen_at) > shard.ctx.config.leader_missing_timeout;
-    if is_missing && !shard.ctx.config.is_injected(InjectedBug::StalePeerStays) {
+    if is_missing && !shard.ctx.config.is_injected(InjectedBug::RemovedPeerNotDestroyed) {
         peer.role.leader_seen_at = now;
         shard.ctx.emit(ShardEvent::LeaderMissing(peer.view()));
         if peer.is_broken() || peer.meta.peer.role() == metapb::PeerRole::Learner {

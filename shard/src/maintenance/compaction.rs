@@ -81,7 +81,7 @@ impl Maintenance {
                 next_check = executor::now() + config.period();
             }
             futures_util::select_biased! {
-                () = self.shard.run_state.woken(Background::Maintenance).fuse() => {}
+                () = self.shard.run_state.wait_for_wake(Background::Maintenance).fuse() => {}
                 () = executor::sleep_until(next_check).fuse() => {}
             }
         }

@@ -40,7 +40,7 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
             );
         }
         futures_util::select_biased! {
-            () = shard.run_state.woken(Background::EngineMonitor).fuse() => {}
+            () = shard.run_state.wait_for_wake(Background::EngineMonitor).fuse() => {}
             () = executor::sleep(POLL_INTERVAL).fuse() => {}
         }
     }

@@ -95,11 +95,11 @@ fn record_corrupt(shard: &Shard, file: SstFile) {
 /// Transfers the leadership of a region with a corrupt SST in its range: reads may hit it even after a snapshot.
 fn stop_leading_corrupt(shard: &Shard, region: RegionId, peer: &mut PeerState) {
     let now = executor::now();
-    if !peer.is_leader() || now < peer.repair.next_transfer || shard.repairs.newest_in(peer).is_none() {
+    if !peer.is_leader() || now < peer.repair.next_leader_transfer || shard.repairs.newest_in(peer).is_none() {
         return;
     }
     if let Some(to) = peer.raft.best_transferee_among(|_| true) {
-        peer.repair.next_transfer = now + next_backoff(&mut peer.repair.transfers);
+        peer.repair.next_leader_transfer = now + next_backoff(&mut peer.repair.leader_transfers);
         shard.inbox.push(PeerInput::TransferLeader { region, to });
     }
 }
@@ -110,12 +110,12 @@ fn request_snapshot(shard: &Shard, peer: &mut PeerState) -> bool {
     if peer.repair.waits_until.is_some_and(|until| now >= until) {
         peer.repair.stop_waiting();
     }
-    let is_due = now >= peer.repair.next_request && !peer.is_merging() && !peer.removal.pending_remove;
+    let is_due = now >= peer.repair.next_snapshot_request && !peer.is_merging() && !peer.removal.pending_remove;
     let Some((leader, request)) = peer.snapshot_request().filter(|_| is_due) else { return false };
     let rate = Some(shard.ctx.resources.snapshot_io.rate() / 4).filter(|rate| *rate > 0).unwrap_or(u64::MAX);
     let limit = WAIT_MIN + Duration::from_secs(peer.meta.approximate_bytes / rate.min(SLOWEST_SNAPSHOT));
     peer.repair.waits_until.get_or_insert(now + limit);
-    peer.repair.next_request = now + REQUEST_PAUSE;
+    peer.repair.next_snapshot_request = now + REQUEST_PAUSE;
     shard.ctx.transport.send_raft(leader, request);
     true
 }
@@ -127,7 +127,7 @@ pub(crate) fn drop_dead_files(shard: &Rc<Shard>) -> Option<Vec<u64>> {
         return None;
     }
     let (mut numbers, mut batch) = (Vec::new(), shard.ctx.engine.batch());
-    for CorruptFile { file, .. } in shard.repairs.files().values().filter(|corrupt| is_dead(shard, corrupt)) {
+    for CorruptFile { file, .. } in shard.repairs.files().values().filter(|corrupt| has_no_live_data(shard, corrupt)) {
         numbers.push(file.number);
         if file.cf == Cf::Raft {
             rewrite_raft_cf(shard, &mut batch);
@@ -151,9 +151,10 @@ pub(crate) fn drop_dead_files(shard: &Rc<Shard>) -> Option<Vec<u64>> {
 }
 
 /// Returns whether no local or incoming peer has live data in the corrupt SST.
-fn is_dead(shard: &Shard, CorruptFile { file, generation }: &CorruptFile) -> bool {
+fn has_no_live_data(shard: &Shard, CorruptFile { file, ordinal }: &CorruptFile) -> bool {
     let is_live = |peer: &PeerState| {
-        peer.repair.rewritten < *generation && file.overlaps(&peer.meta.region.start_key, &peer.meta.region.end_key)
+        peer.repair.corruptions_repaired < *ordinal
+            && file.overlaps(&peer.meta.region.start_key, &peer.meta.region.end_key)
     };
     !shard.peers.borrow().values().any(is_live)
         && !shard.incoming_ranges.borrow().values().any(|(start, end)| file.overlaps(start, end))

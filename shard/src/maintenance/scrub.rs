@@ -36,7 +36,7 @@ pub(crate) async fn run_scrub(shard: Rc<Shard>) {
             scrub_all(&shard, &bandwidth).await;
             next_requested = executor::now() + REQUESTED_PAUSE;
         }
-        let _ = executor::timeout(POLL, shard.run_state.woken(Background::Scrub)).await;
+        let _ = executor::timeout(POLL, shard.run_state.wait_for_wake(Background::Scrub)).await;
     }
 }
 
@@ -63,7 +63,7 @@ async fn scrub_file(shard: &Shard, mut file: SstFile, bandwidth: &TokenBucket) {
         add(&shard.ctx.metrics.scrubbed_bytes_total, cursor.bytes - before);
         let wait = bandwidth.take(executor::now(), cursor.bytes - before);
         if !wait.is_zero() {
-            let _ = executor::timeout(wait, shard.run_state.woken(Background::Scrub)).await;
+            let _ = executor::timeout(wait, shard.run_state.wait_for_wake(Background::Scrub)).await;
         }
     }
 }

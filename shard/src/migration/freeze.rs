@@ -33,7 +33,7 @@ impl FrozenPeers {
             {
                 Err(RegionError::NotLeader { region, leader: None })
             }
-            Some(peer) if shard.ctx.config.is_injected(InjectedBug::MigrateUnfrozen) => Ok(Departure::of(peer)),
+            Some(peer) if shard.ctx.config.is_injected(InjectedBug::MigrateWithoutFreeze) => Ok(Departure::of(peer)),
             Some(peer) => {
                 peer.phase = Phase::Frozen;
                 return self.0.push((region, reply));
@@ -58,7 +58,7 @@ impl FrozenPeers {
             let (applied, last, is_parked) =
                 (peer.meta.applied_index, peer.raft.last_index(), !peer.merging.parked.is_empty());
             if is_parked {
-                peer.refuse_writes(&RegionError::InTransition(region));
+                peer.refuse_writes(&RegionError::NeedsReroute(region));
             }
             let takes_tail = !peer.raft.is_sole_voter() || is_parked;
             if takes_tail {
@@ -66,8 +66,11 @@ impl FrozenPeers {
                 peer.abandon_waiters();
             }
             if (last == applied || takes_tail) && peer.proposals.waiting.is_empty() {
-                let count =
-                    if shard.ctx.config.is_injected(InjectedBug::MigrateWithoutTail) { 0 } else { last - applied };
+                let count = if shard.ctx.config.is_injected(InjectedBug::MigrateDropsUnappliedEntries) {
+                    0
+                } else {
+                    last - applied
+                };
                 send_frozen_state(log.raft_log().clone(), region, reply, Departure::of(peer), count);
             } else {
                 self.0.push((region, reply));

@@ -17,7 +17,8 @@
 //! A small region or a merge source skips the pre-copy: it is frozen before it is copied.
 //!
 //! A sole voter applies its whole log first, and accepts no writes while frozen. Any other peer drops Raft messages
-//! while frozen, and its region continues without it. A leader transfers its leadership first and reclaims it later.
+//! while frozen, and the other peers keep the region available. A leader transfers its leadership first and reclaims
+//! it later.
 //!
 //! A crash before the target's record leaves orphan data at the target, which recovery erases. A crash after it leaves
 //! two copies, and the higher migration number wins. The final flush makes it safe to migrate back: recovery cannot

@@ -32,7 +32,7 @@ impl PeerState {
         };
         // A leader that was just elected, or is applying abandoned proposals, serves shortly.
         if self.is_leader() || is_electing() {
-            return RegionError::InTransition(region);
+            return RegionError::NeedsReroute(region);
         }
         RegionError::NotLeader { region, leader: self.leader_peer() }
     }
@@ -58,13 +58,13 @@ impl PeerState {
         match self.phase {
             Phase::Corrupt => return Err(RegionError::LogCorrupt(region)),
             Phase::Diverged => return Err(RegionError::Diverged(region)),
-            Phase::Inactive => return Err(RegionError::InTransition(region)),
+            Phase::Inactive => return Err(RegionError::NeedsReroute(region)),
             Phase::Stopped => return Err(RegionError::StaleCommand),
             Phase::Serving | Phase::Frozen => {}
         }
         if self.raft.is_sole_voter() && !(self.is_leader() && self.role.readable) {
             // A sole voter that was just created or migrated is about to become the leader.
-            return Err(RegionError::InTransition(region));
+            return Err(RegionError::NeedsReroute(region));
         }
         Ok(())
     }

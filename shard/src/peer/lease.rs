@@ -47,10 +47,10 @@ pub(crate) struct Lease {
 
 impl Lease {
     /// Returns whether the lease is valid now.
-    pub(crate) fn holds(&self, config: &ShardConfig) -> bool {
+    pub(crate) fn is_valid(&self, config: &ShardConfig) -> bool {
         let Some(start) = self.start else { return false };
         let (now, limit) = (executor::clocks(), lease_duration(config));
-        if config.is_injected(InjectedBug::LeaseByOneClock) {
+        if config.is_injected(InjectedBug::LeaseIgnoresSuspend) {
             return now.monotonic_raw.since(start.monotonic_raw) < limit;
         }
         now.within(limit, start)
@@ -133,7 +133,7 @@ fn lease_duration(config: &ShardConfig) -> Duration {
 
 /// Returns the ticks for which a restarted peer neither votes nor campaigns. It may have confirmed a lease before.
 pub(crate) fn no_vote_ticks(config: &ShardConfig) -> u32 {
-    if config.is_injected(InjectedBug::VoteAtOnce) { 0 } else { config.raft.election_ticks }
+    if config.is_injected(InjectedBug::NoVoteDelayAfterRestart) { 0 } else { config.raft.election_ticks }
 }
 
 /// Returns how long a migrated peer does not vote, counted from its last leader contact. Longer than any lease.
@@ -147,7 +147,7 @@ pub(crate) fn no_vote_period(config: &ShardConfig) -> Duration {
 impl PeerState {
     /// Returns whether this leader may serve a local read now.
     pub(crate) fn may_read(&self, config: &ShardConfig) -> bool {
-        (self.raft.is_sole_voter() || self.lease.holds(config)) && self.raft.has_caught_up_with_follower_reads()
+        (self.raft.is_sole_voter() || self.lease.is_valid(config)) && self.raft.has_caught_up_with_follower_reads()
     }
 
     /// Sends one ReadIndex request for all queued reads, unless an earlier request is pending and has not timed out.
@@ -220,7 +220,7 @@ impl PeerState {
         let is_ready = |request: &ReadIndexRequest| request.index.is_some_and(|index| index <= applied);
         if let Some(request) = self.lease.pending.take_if(|request| is_ready(request)) {
             if self.is_leader() && !self.lease.transfer_started {
-                let counts_from_response = ctx.config.is_injected(InjectedBug::LeaseFromReceipt);
+                let counts_from_response = ctx.config.is_injected(InjectedBug::LeaseStartsAtResponse);
                 self.lease.start = Some(if counts_from_response { executor::clocks() } else { request.sent_by_clocks });
             }
             for reader in request.readers {

@@ -17,6 +17,7 @@ pub(crate) struct PessimisticLocks {
     pub(crate) locks: LockTable,
     /// The node's total, including these locks.
     pub(crate) node_bytes: Option<Arc<AtomicUsize>>,
+    /// Until then new locks are persisted instead of kept in memory.
     pub(crate) suspended_until: Option<Instant>,
     /// The locks are being persisted for a leader transfer.
     pub(crate) is_transferring: bool,

@@ -75,12 +75,12 @@ pub(crate) struct Replies {
     first: Responder,
     joined: Vec<Responder>,
     /// The region version at which the entry passes the apply checks. `None` if it fails them or is not a write.
-    pub(crate) valid_at: Option<u64>,
+    pub(crate) valid_at_version: Option<u64>,
 }
 
 impl Replies {
-    pub(crate) fn new(first: Responder, valid_at: Option<u64>) -> Replies {
-        Replies { first, joined: Vec::new(), valid_at }
+    pub(crate) fn new(first: Responder, valid_at_version: Option<u64>) -> Replies {
+        Replies { first, joined: Vec::new(), valid_at_version }
     }
 
     pub(crate) fn add(&mut self, reply: Responder) {
@@ -113,7 +113,7 @@ impl Replies {
         for reply in abandoned {
             let _ = reply.sender.send(Err(RegionError::Undetermined));
         }
-        joined.pop().map(|first| Replies { first, joined, valid_at: self.valid_at })
+        joined.pop().map(|first| Replies { first, joined, valid_at_version: self.valid_at_version })
     }
 }
 

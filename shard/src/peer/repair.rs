@@ -7,7 +7,7 @@ use raftstore::eraftpb::Message;
 
 use crate::peer::state::PeerState;
 
-/// A peer stops waiting if the leader commits nothing without it for this long.
+/// A peer stops waiting for its snapshot once the leader has needed it for this long to commit new entries.
 const QUORUM_WAIT: Duration = Duration::from_secs(1);
 
 /// Initial and maximum backoff after a failed attempt. Every replica may be corrupt.
@@ -16,23 +16,28 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::fro
 /// A peer's repair state.
 #[derive(Debug, Default)]
 pub(crate) struct PeerRepair {
-    /// The repair generation (see `Repairs::generation`) at which a snapshot last rewrote its range.
-    pub(crate) rewritten: u64,
+    /// The number of corrupt SSTs that the shard had found when a snapshot last rewrote the peer's range. The peer has
+    /// no live data in those SSTs.
+    pub(crate) corruptions_repaired: u64,
     /// The deadline of its snapshot request.
     pub(crate) waits_until: Option<Instant>,
     /// Since when the leader has had entries that it cannot commit without this peer.
     needed_since: Option<Instant>,
-    pub(crate) next_request: Instant,
-    pub(crate) next_transfer: Instant,
-    failures: u32,
-    pub(crate) transfers: u32,
+    /// The earliest time for the next snapshot request.
+    pub(crate) next_snapshot_request: Instant,
+    /// The earliest time for the next leader transfer. Only a follower can receive a snapshot.
+    pub(crate) next_leader_transfer: Instant,
+    /// The number of abandoned snapshot requests, which sets the backoff.
+    failed_requests: u32,
+    /// The number of leader transfers started for repairs, which sets their backoff.
+    pub(crate) leader_transfers: u32,
 }
 
 impl PeerRepair {
     /// Abandons the wait for a snapshot, and backs off before the next request.
     pub(crate) fn stop_waiting(&mut self) {
         (self.waits_until, self.needed_since) = (None, None);
-        self.next_request = executor::now() + QUORUM_WAIT + next_backoff(&mut self.failures);
+        self.next_snapshot_request = executor::now() + QUORUM_WAIT + next_backoff(&mut self.failed_requests);
     }
 }
 

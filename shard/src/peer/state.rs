@@ -168,8 +168,9 @@ pub(crate) struct MergeProgress {
     pub(crate) preparing: bool,
     /// This node has a CommitMerge or RollbackMerge for this source in flight.
     pub(crate) proposed: bool,
-    /// Ticks since the last check, and checks that made no progress.
+    /// Ticks since the last check of the merge.
     pub(crate) ticks: u32,
+    /// The number of checks that made no progress.
     pub(crate) checks: u32,
     /// While this target waits for its source: the CommitMerge entry and the committed entries after it.
     pub(crate) parked: Vec<Committed>,

@@ -17,14 +17,16 @@ const DELETED_RANGES_MAX: usize = 16;
 /// The statistics of one entry's writes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WriteStats {
-    /// Bytes and number of puts outside the lock CF. Locks are short-lived, so only a scan counts them.
+    /// Bytes of puts outside the lock CF. Locks are short-lived, so only a scan counts them.
     bytes: u64,
+    /// The number of puts outside the lock CF.
     entries: u64,
     write_records: u64,
     deletes: u64,
     deleted_ranges: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Puts that may turn an older version into garbage, and their timestamps.
+    /// The number of puts that may turn an older version into garbage.
     versions: u64,
+    /// The timestamps of those puts.
     version_span: GarbageSpan,
 }
 
@@ -257,6 +259,7 @@ pub struct Measured {
 pub(crate) struct PeerGcState {
     /// Entries that reads have skipped since the last sweep started.
     pub(crate) skipped: Cell<u64>,
+    /// The earliest retry after a failed sweep.
     pub(crate) retry_at: Instant,
 }
 
@@ -266,14 +269,16 @@ pub(crate) const DEAD_BYTES_MIN: u64 = 1 << 20;
 /// A peer's maintenance state.
 #[derive(Debug, Default)]
 pub(crate) struct PeerChecks {
-    /// The applied index at the last check, and whether it was unchanged since the check before.
+    /// The applied index at the last check.
     pub(crate) applied_index: u64,
+    /// Whether the applied index was the same at the last two checks.
     pub(crate) is_idle: bool,
     /// The last scan found half of the data deleted. The SST size may hide this, because SSTs are compressed.
     pub(crate) has_shrunk: bool,
     pub(crate) has_expired: bool,
     /// The earliest retry after a failed scan.
     pub(crate) retry_at: Instant,
+    /// The earliest time for the next scan that counts expired raw values.
     pub(crate) next_expiry_scan: Instant,
 }
 

@@ -112,7 +112,7 @@ impl PeerState {
         let is_stable = self.can_serve() && !self.has_pending_admin() && !self.meta.region.is_in_flashback;
         let version = Some(self.meta.version());
         let own = self.proposals.waiting.iter().filter(|(_, waiter)| waiter.term == Some(self.role.term));
-        let ids = own.map(|(id, waiter)| (*id, is_stable && waiter.replies.valid_at == version)).collect();
+        let ids = own.map(|(id, waiter)| (*id, is_stable && waiter.replies.valid_at_version == version)).collect();
         self.proposals.stalled_proposals =
             Some(Box::new(StalledProposals { log: SuccessorLog::new(self.role.term), ids }));
     }

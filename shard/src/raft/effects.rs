@@ -26,7 +26,7 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
     match effect {
         Effect::Persist { number, hard_state, entries } => {
             let region_peer = peer.meta.peer_id();
-            if let Some(state) = hard_state.filter(|_| !shard.ctx.config.is_injected(InjectedBug::HardStateLost)) {
+            if let Some(state) = hard_state.filter(|_| !shard.ctx.config.is_injected(InjectedBug::HardStateNotLogged)) {
                 let state = HardState { term: state.term, vote: state.vote, commit: state.commit };
                 ready.add_record(Record::HardState { region, peer: region_peer, state });
             }
@@ -71,7 +71,7 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
                 peer.replication.snapshots.clear();
                 peer.send_permit_release(&shard.ctx);
             }
-            peer.role.readable |= shard.ctx.config.is_injected(InjectedBug::ReadTooEarly);
+            peer.role.readable |= shard.ctx.config.is_injected(InjectedBug::NewLeaderReadsBeforeApply);
         }
         Effect::Send { messages, after_persist } => {
             peer.send_messages(&shard.ctx, &messages, after_persist.is_some(), ready)
@@ -92,7 +92,7 @@ fn rejection(peer: &PeerState, reason: RejectReason) -> RegionError {
         RejectReason::Busy => RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 },
         RejectReason::Unknown => RegionError::Undetermined,
         // These states are usually brief. Holding the request is faster than the client's backoff.
-        RejectReason::Transferring | RejectReason::NotReady => RegionError::InTransition(region),
+        RejectReason::Transferring | RejectReason::NotReady => RegionError::NeedsReroute(region),
         RejectReason::ConfChangeRefused => RegionError::NotLeader { region, leader: None },
     }
 }

@@ -148,7 +148,7 @@ impl Flusher {
         let (applied, last_event) = (flush_marks(shard), shard.peers.last_event());
         let (shard, engine, log) = (shard.clone(), shard.ctx.engine.clone(), log.raft_log().clone());
         executor::spawn_local(Class::Background, async move {
-            let skip = reason == FlushReason::Log && shard.ctx.config.is_injected(InjectedBug::FlushUnfinished);
+            let skip = reason == FlushReason::Log && shard.ctx.config.is_injected(InjectedBug::FlushLoggedButNotDone);
             let work = move || if skip { Ok(0) } else { engine.flush().map(|()| engine.disk_bytes()) };
             let result = executor::blocking(Class::Background, work).await;
             if result.is_ok() && (reason == FlushReason::Log || !shard.needs_ticks()) {

@@ -26,9 +26,11 @@ pub(crate) struct LogWriter {
     written_at: Cell<Instant>,
     /// When the oldest write that no flush covers became durable.
     unflushed_since: Cell<Option<Instant>>,
-    /// When log maintenance last started, and its task.
+    /// When log maintenance last started.
     maintained_at: Instant,
+    /// The task of the last log maintenance.
     maintenance: Option<Task<()>>,
+    /// Until then the log treats the disk as low on space.
     short_of_space_until: Instant,
 }
 

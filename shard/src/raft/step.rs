@@ -18,9 +18,9 @@ pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, repl
     let mut peers = shard.peers.borrow_mut();
     let rejection = match peers.get_mut(&region) {
         None => Some(RegionError::RegionNotFound(region)),
-        Some(peer) if peer.phase != Phase::Serving => Some(RegionError::InTransition(region)),
+        Some(peer) if peer.phase != Phase::Serving => Some(RegionError::NeedsReroute(region)),
         Some(peer) if matches!(&body, Proposal::Import(import) if !peer.may_propose_import(import)) => {
-            Some(RegionError::InTransition(region))
+            Some(RegionError::NeedsReroute(region))
         }
         Some(peer) => {
             let now = executor::now();
@@ -99,7 +99,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     // The sender knows a newer peer on this store, or that this one was removed. Both need a conf change, which a sole
     // voter would have committed itself. It ignores the message, unless it is broken and may have lost that entry.
     let is_superseded = to.id > own.id || (envelope.is_tombstone && to.id == own.id);
-    if is_superseded && shard.ctx.config.is_injected(InjectedBug::StalePeerStays) {
+    if is_superseded && shard.ctx.config.is_injected(InjectedBug::RemovedPeerNotDestroyed) {
         return;
     }
     if is_superseded && conf_ver > peer.meta.conf_ver() && (peer.is_broken() || !peer.raft.is_sole_voter()) {

@@ -109,7 +109,7 @@ pub enum ShardMessage {
     ComputeHash { region: RegionId, safe_point: u64, reply: Reply<Result<u64, String>> },
     /// The source that the merge target `region` waits for was destroyed on this node; `peer` was its last peer.
     MergeSourceDestroyed { shard: ShardId, region: RegionId, source: RegionId, peer: PeerId },
-    /// Rolls back the prepared merge of `region`, because `target` was merged away without it.
+    /// Rolls back the prepared merge of `region`, because `target` was merged into another region first.
     RollbackMerge { shard: ShardId, region: RegionId, target: RegionId },
     /// Persists the vote of an uninitialized peer, and replies whether all shards have.
     RecordVote { vote: UninitializedVote, reply: Reply<bool> },

@@ -163,10 +163,10 @@ impl CoreHost {
     /// Returns the shard of `region` if it is on this core.
     ///
     /// # Errors
-    /// [`RegionError::RegionNotFound`] if there is no route, [`RegionError::InTransition`] if another core hosts it.
+    /// [`RegionError::RegionNotFound`] if there is no route, [`RegionError::NeedsReroute`] if another core hosts it.
     pub fn local(&self, region: RegionId) -> Result<Rc<Shard>, RegionError> {
         let shard = *self.routes.borrow().get(&region).ok_or(RegionError::RegionNotFound(region))?;
-        self.shards.borrow().get(&shard).cloned().ok_or(RegionError::InTransition(region))
+        self.shards.borrow().get(&shard).cloned().ok_or(RegionError::NeedsReroute(region))
     }
 
     /// Returns all routes, for the status page.

@@ -29,7 +29,7 @@ pub enum RemoteResponse {
     /// The encoded response.
     Bytes(Bytes),
     /// The region is not on that core, or cannot serve yet. Nothing was done, and the request must be routed again.
-    InTransition(RegionId),
+    NeedsReroute(RegionId),
     /// The command may or may not be applied. Clients understand this only as a failed RPC.
     Undetermined,
     /// The request cannot be decoded.

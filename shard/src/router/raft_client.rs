@@ -155,7 +155,7 @@ impl RaftClient {
             on_unreachable,
             channels,
             faults: config.message_faults,
-            is_all_data: config.is_injected(InjectedBug::HeartbeatsBehindData),
+            is_all_data: config.is_injected(InjectedBug::HeartbeatsQueuedBehindEntries),
             store_bytes_max,
             total_bytes_max: config.raft_queue_bytes.max(store_bytes_max),
         })))

@@ -32,20 +32,20 @@ use crate::types::{
 const INGEST_PAUSE: Duration = Duration::from_millis(3);
 
 /// A snapshot whose SSTs the engine is ingesting.
-pub(crate) struct Ingesting {
+pub(crate) struct IngestingSnapshot {
     record: Box<ApplyingRecord>,
     reply: EventReply,
     peer_record: PeerRecord,
     meta: PeerMeta,
     /// The log entries that the peer keeps after the snapshot's index.
     tail: Vec<LogEntry>,
-    /// The repair generation at the start of the range's erasure.
-    repair_generation: u64,
+    /// The number of corrupt SSTs that the shard had found when the erasure of the range started.
+    corruptions_repaired: u64,
     /// The number of its lifecycle event. The engine contains neither this event nor a later one.
     event: u64,
 }
 
-impl Ingesting {
+impl IngestingSnapshot {
     pub(crate) fn region(&self) -> RegionId {
         self.meta.region_id()
     }
@@ -227,13 +227,13 @@ fn insert_ingested_peer(
     peer_record: &PeerRecord,
     meta: PeerMeta,
     tail: Vec<LogEntry>,
-    repair_generation: u64,
+    corruptions_repaired: u64,
     log: &LogWriter,
 ) -> Result<(), ShardFailure> {
     let region = meta.region_id();
     let mut peer =
         inactive_peer(shard, meta, logged_hard_state(log, region, hard_state_from_record(peer_record)), tail, None)?;
-    peer.repair.rewritten = repair_generation;
+    peer.repair.corruptions_repaired = corruptions_repaired;
     shard.peers.insert(peer);
     add(&shard.ctx.metrics.ingests_total, 1);
     Ok(())
@@ -251,17 +251,17 @@ async fn ingest_pairs(
     let event = shard.peers.next_event();
     let starts = vec![start_effect_with(&meta, hard_state_from_record(&peer_record), &tail)];
     let applying = lifecycle_record(event, LifecycleKind::Applying, &meta, starts, &*record);
-    if shard.ctx.config.is_injected(InjectedBug::SnapshotHalfApplied) {
+    if shard.ctx.config.is_injected(InjectedBug::SnapshotSkipsLastSst) {
         record.pairs.pop();
     }
     let mut batch = shard.ctx.engine.batch();
     write_snapshot_pairs(&mut batch, &ranges_to_erase(shard, &meta), &record.pairs).map_err(ShardFailure::Engine)?;
     meta.put_all(&mut batch);
     put_event(&mut batch, event);
-    let repair_generation = shard.repairs.generation();
+    let corruptions_repaired = shard.repairs.corruptions_found();
     log.commit_event(applying, batch).await?;
     let region = meta.region_id();
-    insert_ingested_peer(shard, &peer_record, meta, tail, repair_generation, log)?;
+    insert_ingested_peer(shard, &peer_record, meta, tail, corruptions_repaired, log)?;
     shard.inbox.push(PeerInput::Activate(region));
     let _ = reply.send(Ok(()));
     Ok(())
@@ -274,7 +274,7 @@ pub(crate) async fn ingest_flushed(
     reply: EventReply,
     keeps_log: bool,
     log: &LogWriter,
-) -> Result<Option<Box<Ingesting>>, ShardFailure> {
+) -> Result<Option<Box<IngestingSnapshot>>, ShardFailure> {
     let (peer_record, meta) = incoming_peer(shard, &mut record);
     let region = meta.region_id();
     let from = LogPosition { index: peer_record.applied_index, term: peer_record.applied_term };
@@ -295,33 +295,33 @@ pub(crate) async fn ingest_flushed(
     let ranges = ranges_to_erase(shard, &meta);
     shard.peers.remove(region);
     let (engine, dir, mut files) = (shard.ctx.engine.clone(), shard.ctx.snap_dir.clone(), record.files.clone());
-    if shard.ctx.config.is_injected(InjectedBug::SnapshotHalfApplied) {
+    if shard.ctx.config.is_injected(InjectedBug::SnapshotSkipsLastSst) {
         files.pop();
     }
 
-    let (repair_generation, always_erases) = (shard.repairs.generation(), shard.repairs.has_corrupt_files());
+    let (corruptions_repaired, always_erases) = (shard.repairs.corruptions_found(), shard.repairs.has_corrupt_files());
 
     let shard = shard.clone();
     executor::spawn_local(Class::Background, async move {
         shard.inbox.push(EngineInput::SstOpFinished(ingest_files(&engine, &dir, &files, ranges, always_erases).await));
     });
-    Ok(Some(Box::new(Ingesting { record, reply, peer_record, meta, tail, repair_generation, event })))
+    Ok(Some(Box::new(IngestingSnapshot { record, reply, peer_record, meta, tail, corruptions_repaired, event })))
 }
 
 /// Writes the peer's state after its SSTs are ingested. The peer serves after the next flush.
 pub(crate) async fn finish_ingest(
     shard: &Rc<Shard>,
-    ingesting: Ingesting,
+    ingesting: IngestingSnapshot,
     flusher: &mut Flusher,
     log: &LogWriter,
 ) -> Result<(), ShardFailure> {
-    let Ingesting { record, reply, peer_record, meta, tail, repair_generation, event } = ingesting;
+    let IngestingSnapshot { record, reply, peer_record, meta, tail, corruptions_repaired, event } = ingesting;
 
     let mut batch = shard.ctx.engine.batch();
     meta.put_all(&mut batch);
     put_event(&mut batch, event);
     shard.write_engine(batch, WRITE_PAUSE_MAX).await?;
-    insert_ingested_peer(shard, &peer_record, meta, tail, repair_generation, log)?;
+    insert_ingested_peer(shard, &peer_record, meta, tail, corruptions_repaired, log)?;
     if shard.ctx.config.is_injected(InjectedBug::IngestWithoutFlush) {
         ingest_done(shard, record, reply, log).await?;
     } else {

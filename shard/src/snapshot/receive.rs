@@ -48,8 +48,9 @@ impl Drop for Reservation {
 /// A snapshot being received.
 struct IncomingSnapshot {
     reservation: Reservation,
-    /// The sender and its term.
+    /// The sender.
     leader: metapb::Peer,
+    /// The sender's term.
     term: u64,
     record: PeerRecord,
     prefix: String,
@@ -208,7 +209,7 @@ impl IncomingSnapshot {
         let region = self.record.region.as_ref().ok_or_else(invalid)?;
         let (lower, mut upper) = data_range(&region.start_key, &region.end_key);
         let shards = host.shards();
-        if shards.iter().any(|shard| shard.ctx.config.is_injected(InjectedBug::SnapshotTooWide)) {
+        if shards.iter().any(|shard| shard.ctx.config.is_injected(InjectedBug::SnapshotExceedsRegion)) {
             upper = base::keys::DATA_MAX.to_vec();
         }
         if key[..] < lower[..]

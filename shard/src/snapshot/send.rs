@@ -142,7 +142,7 @@ async fn send_chunks(
     chunks.send(&raft_serverpb::SnapshotChunk { message: Some(header_message(job)), ..Default::default() }).await?;
     let region = job.meta.region.clone();
     let (lower, mut upper) = data_range(&region.start_key, &region.end_key);
-    if shard.ctx.config.is_injected(InjectedBug::SnapshotTooWide) {
+    if shard.ctx.config.is_injected(InjectedBug::SnapshotExceedsRegion) {
         upper = base::keys::DATA_MAX.to_vec();
     }
     let mut sums = Vec::new();

@@ -1,4 +1,4 @@
-//! The corrupt SSTs of a shard that are not repaired yet. Each one found increments the shard's repair generation.
+//! The corrupt SSTs of a shard that are not repaired yet. They are numbered in the order of their discovery.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,17 +16,18 @@ const RELIST_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct CorruptFile {
     pub(crate) file: SstFile,
-    /// The number of corrupt files found up to this one.
-    pub(crate) generation: u64,
+    /// Its position in the order of discovery, from 1.
+    pub(crate) ordinal: u64,
 }
 
 /// A shard's corrupt SSTs.
 pub(crate) struct Repairs {
     reports: Arc<CorruptionReports>,
     files: RefCell<BTreeMap<u64, CorruptFile>>,
-    generation: Cell<u64>,
+    corruptions_found: Cell<u64>,
     /// `None` while the SSTs are being listed.
     next_listing: Cell<Option<Instant>>,
+    /// The earliest time for the next attempt to drop corrupt SSTs.
     next_drop: Cell<Instant>,
 }
 
@@ -36,7 +37,7 @@ impl Repairs {
         Repairs {
             reports,
             files: RefCell::default(),
-            generation: Cell::new(0),
+            corruptions_found: Cell::new(0),
             next_listing,
             next_drop: Cell::default(),
         }
@@ -46,25 +47,25 @@ impl Repairs {
         !self.files.borrow().is_empty()
     }
 
-    /// Returns the current generation. A range erased after this call has no live data in corrupt SSTs up to it.
-    pub(crate) fn generation(&self) -> u64 {
-        self.generation.get()
+    /// Returns the number of corrupt SSTs found so far. A range erased after this call has no live data in them.
+    pub(crate) fn corruptions_found(&self) -> u64 {
+        self.corruptions_found.get()
     }
 
     pub(crate) fn overlaps(&self, (start, end): &EngineRange) -> bool {
         self.files.borrow().values().any(|corrupt| corrupt.file.first < *end && *start <= corrupt.file.last)
     }
 
-    /// Returns the generation of the newest corrupt SST in the peer's range.
+    /// Returns the ordinal of the newest corrupt SST in the peer's range.
     pub(crate) fn newest_in(&self, peer: &PeerState) -> Option<u64> {
         let (files, region) = (self.files.borrow(), &peer.meta.region);
         let overlapping = files.values().filter(|corrupt| corrupt.file.overlaps(&region.start_key, &region.end_key));
-        overlapping.map(|corrupt| corrupt.generation).max()
+        overlapping.map(|corrupt| corrupt.ordinal).max()
     }
 
     /// Returns whether the peer may have live data in a corrupt SST.
     pub(crate) fn needs_snapshot(&self, peer: &PeerState) -> bool {
-        self.newest_in(peer).is_some_and(|generation| generation > peer.repair.rewritten)
+        self.newest_in(peer).is_some_and(|ordinal| ordinal > peer.repair.corruptions_repaired)
     }
 
     pub(crate) fn files(&self) -> Ref<'_, BTreeMap<u64, CorruptFile>> {
@@ -93,10 +94,10 @@ impl Repairs {
         }
     }
 
-    /// Adds a corrupt SST, which starts a new generation.
+    /// Adds a corrupt SST, with the next ordinal.
     pub(crate) fn add(&self, file: SstFile) {
-        add(&self.generation, 1);
-        self.files.borrow_mut().insert(file.number, CorruptFile { file, generation: self.generation() });
+        add(&self.corruptions_found, 1);
+        self.files.borrow_mut().insert(file.number, CorruptFile { file, ordinal: self.corruptions_found() });
     }
 
     pub(crate) fn remove(&self, numbers: &[u64]) {

@@ -38,7 +38,7 @@ impl FullStores {
         region: &metapb::Region,
         context: &kvrpcpb::Context,
     ) -> Result<(), RegionError> {
-        let (own, allowed) = (ctx.disk(), DiskUsage::allowed(context));
+        let (own, allowed) = (ctx.disk(), DiskUsage::allowed_by(context));
         let is_at_cap = ctx.metrics.log_unflushed_bytes.get() >= ctx.config.replay_cap_bytes;
         if own > allowed || (own == DiskUsage::Exhausted && is_at_cap) {
             return Err(RegionError::DiskFull { stores: vec![ctx.store] });

@@ -54,7 +54,7 @@ impl Inbox {
         region: RegionId,
         body: Proposal,
         reply: Responder,
-        valid_at: Option<u64>,
+        valid_at_version: Option<u64>,
         join_bytes_max: usize,
     ) {
         if let Some((waiting, replies)) = last_write(&mut self.queue.borrow_mut(), region)
@@ -64,7 +64,7 @@ impl Inbox {
             return replies.add(reply);
         }
         self.bytes.set(self.bytes.get() + body.len());
-        self.push(Input::Propose { region, body, replies: Replies::new(reply, valid_at) });
+        self.push(Input::Propose { region, body, replies: Replies::new(reply, valid_at_version) });
     }
 
     /// Stops counting a proposal that has left the inbox.

@@ -17,11 +17,11 @@ use crate::peer::RegionStatus;
 /// The waiters that watch the status of a shard's regions.
 #[derive(Default)]
 pub(crate) struct RegionWatchers {
-    regions: RefCell<BTreeMap<RegionId, Watched>>,
+    regions: RefCell<BTreeMap<RegionId, WatchedRegion>>,
     next_id: Cell<u64>,
 }
 
-struct Watched {
+struct WatchedRegion {
     /// The status that the watchers saw; `None` if the shard had no peer.
     seen: Option<RegionStatus>,
     watchers: BTreeMap<u64, oneshot::Sender<()>>,
@@ -44,10 +44,10 @@ impl RegionWatchers {
         let (sender, changed) = oneshot::channel();
         let id = self.next_id.replace(self.next_id.get() + 1);
         let mut regions = self.regions.borrow_mut();
-        let watched = regions.entry(region).or_insert_with(|| Watched { seen, watchers: BTreeMap::new() });
+        let watched = regions.entry(region).or_insert_with(|| WatchedRegion { seen, watchers: BTreeMap::new() });
         if watched.seen != seen {
             // The status has changed during the running turn. Dropping the old senders wakes their watchers.
-            *watched = Watched { seen, watchers: BTreeMap::new() };
+            *watched = WatchedRegion { seen, watchers: BTreeMap::new() };
         }
         watched.watchers.insert(id, sender);
         (WatchGuard { watchers: self, region, id }, changed)

@@ -62,7 +62,7 @@ impl RunState {
     }
 
     /// Waits until `task` is woken.
-    pub(crate) async fn woken(&self, task: Background) {
+    pub(crate) async fn wait_for_wake(&self, task: Background) {
         self.signals[task as usize].notified().await;
     }
 }

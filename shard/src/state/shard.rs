@@ -106,7 +106,7 @@ impl Shard {
     }
 
     /// Checks `context` and returns a view of its region for a read at `ts`, or [`TimeStamp::MAX`] for the latest data.
-    /// On [`RegionError::InTransition`] or [`RegionError::RegionNotFound`] the caller routes the request again.
+    /// On [`RegionError::NeedsReroute`] or [`RegionError::RegionNotFound`] the caller routes the request again.
     pub fn read(&self, context: &kvrpcpb::Context, ts: TimeStamp) -> Result<RegionRead, RegionError> {
         check_store(self.ctx.store, context)?;
         if self.run_state.is_finished() {
@@ -117,7 +117,8 @@ impl Shard {
         let peer = &*self.peers.find(region)?;
         let is_follower = |error: &RegionError| matches!(error, RegionError::NotLeader { .. });
         match peer.check(self.ctx.store, context) {
-            Err(error) if is_follower(&error) && self.ctx.config.is_injected(InjectedBug::FollowerReads) => {}
+            Err(error)
+                if is_follower(&error) && self.ctx.config.is_injected(InjectedBug::FollowerServesLeaderReads) => {}
             checked => checked?,
         }
         peer.check_flashback(ts)?;
@@ -148,7 +149,7 @@ impl Shard {
     /// Returns the applied index that an engine snapshot reflects, for callers outside the Raft loop. `peer.meta` is
     /// ahead of it while a batch waits for the engine or is written on the blocking pool.
     pub(crate) fn readable_index(&self, peer: &PeerState) -> u64 {
-        let is_early = self.ctx.config.is_injected(InjectedBug::ReadBeforeWritten);
+        let is_early = self.ctx.config.is_injected(InjectedBug::ReplicaReadBeforeEngineWrite);
         if is_early { peer.meta.applied_index } else { peer.raft.applied() }
     }
 
@@ -279,7 +280,7 @@ impl Shard {
     ) -> Result<WriteReceiver, RegionError> {
         check_store(self.ctx.store, context)?;
         let region = RegionId(context.region_id);
-        let (data, valid_at) = {
+        let (data, valid_at_version) = {
             let peer = &*self.peers.find(region)?;
             self.check_write(term, peer, context)?;
             let header = header(peer);
@@ -290,7 +291,7 @@ impl Shard {
         if data.len() as u64 > self.ctx.config.entry_max_bytes {
             return Err(RegionError::EntryTooLarge { region, entry_bytes: data.len() as u64 });
         }
-        Ok(self.enqueue(region, data, retry, valid_at))
+        Ok(self.enqueue(region, data, retry, valid_at_version))
     }
 
     /// Checks that `peer` can accept a client's write, and that its term is `term` if one is given.
@@ -321,7 +322,7 @@ impl Shard {
         self.check_stall(peer)?;
         match peer.phase {
             _ if peer.is_merging() => Err(RegionError::Merging(peer.meta.region_id())),
-            Phase::Frozen => Err(RegionError::InTransition(peer.meta.region_id())),
+            Phase::Frozen => Err(RegionError::NeedsReroute(peer.meta.region_id())),
             _ => peer.check_flashback(TimeStamp::MAX),
         }
     }
@@ -347,10 +348,16 @@ impl Shard {
         async move { receiver.await.map_err(|_| RegionError::Undetermined)? }
     }
 
-    fn enqueue(&self, region: RegionId, body: Proposal, retry: Retry, valid_at: Option<u64>) -> WriteReceiver {
+    fn enqueue(&self, region: RegionId, body: Proposal, retry: Retry, valid_at_version: Option<u64>) -> WriteReceiver {
         let (sender, receiver) = oneshot::channel();
         // A quarter of an apply batch keeps the latency of the entry's first write low.
-        self.inbox.propose(region, body, Responder { sender, retry }, valid_at, self.ctx.config.entry_cut_bytes / 4);
+        self.inbox.propose(
+            region,
+            body,
+            Responder { sender, retry },
+            valid_at_version,
+            self.ctx.config.entry_cut_bytes / 4,
+        );
         receiver
     }
 

@@ -103,19 +103,19 @@ mod tests {
 
     #[test]
     fn partially_applied_write_is_undetermined() {
-        let in_transition = || Err(RegionError::InTransition(RegionId(7)));
+        let needs_reroute = || Err(RegionError::NeedsReroute(RegionId(7)));
         let outcome = |results| combine_results(results).map(drop);
         assert_eq!(outcome(vec![Ok(WriteResponse::default()), Ok(WriteResponse::default())]), Ok(()));
         assert_eq!(
-            outcome(vec![in_transition(), Err(RegionError::StaleCommand)]),
-            in_transition().map(drop),
+            outcome(vec![needs_reroute(), Err(RegionError::StaleCommand)]),
+            needs_reroute().map(drop),
             "none applied"
         );
         for results in
-            [vec![Ok(WriteResponse::default()), in_transition()], vec![in_transition(), Ok(WriteResponse::default())]]
+            [vec![Ok(WriteResponse::default()), needs_reroute()], vec![needs_reroute(), Ok(WriteResponse::default())]]
         {
             assert_eq!(outcome(results), Err(RegionError::Undetermined));
         }
-        assert_eq!(outcome(vec![Err(RegionError::Undetermined), in_transition()]), Err(RegionError::Undetermined));
+        assert_eq!(outcome(vec![Err(RegionError::Undetermined), needs_reroute()]), Err(RegionError::Undetermined));
     }
 }

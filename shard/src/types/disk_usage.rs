@@ -64,7 +64,7 @@ impl DiskUsage {
     }
 
     /// Returns the highest level at which a request may still write.
-    pub(crate) fn allowed(context: &kvrpcpb::Context) -> DiskUsage {
+    pub(crate) fn allowed_by(context: &kvrpcpb::Context) -> DiskUsage {
         match context.disk_full_opt() {
             DiskFullOpt::NotAllowedOnFull => DiskUsage::Normal,
             DiskFullOpt::AllowedOnAlmostFull => DiskUsage::AlmostFull,

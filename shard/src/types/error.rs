@@ -79,7 +79,7 @@ pub enum RegionError {
     /// The region is migrating to another shard or changing its leader. The node routes the request again after a short
     /// wait; clients never see this error.
     #[error("region {0} is migrating or changing its leader")]
-    InTransition(RegionId),
+    NeedsReroute(RegionId),
     /// The peer's Raft log is corrupt. The peer neither votes nor serves.
     #[error("Raft log of region {0} is corrupt")]
     LogCorrupt(RegionId),

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-/// A bug that can be injected into a node or PD. Command-line options accept the variants' names, so those are stable.
+/// A bug that can be injected into a node or PD. Command-line options accept the variants' names and aliases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum InjectedBug {
     /// Writes are applied and acknowledged before they are logged.
@@ -10,17 +10,17 @@ pub enum InjectedBug {
     /// Log writes are never synced.
     NoSync,
     /// Recovery drops the last entry of each peer's log.
-    ForgetTail,
+    RecoveryDropsLastEntry,
     /// Recovery skips split records.
-    ForgetSplit,
+    RecoverySkipsSplit,
     /// A split's children reach the engine before its record is in the log.
     SplitBeforeRecord,
     /// A region accepts writes while it is copied to another shard.
-    MigrateUnfrozen,
+    MigrateWithoutFreeze,
     /// The log records flushes that did not happen.
-    FlushUnfinished,
+    FlushLoggedButNotDone,
     /// A new leader serves reads before it has applied all committed entries.
-    ReadTooEarly,
+    NewLeaderReadsBeforeApply,
     /// Compare-and-swap reads and writes without a latch.
     NoLatches,
     /// A lifecycle event reaches the engine before its record is durable.
@@ -32,7 +32,7 @@ pub enum InjectedBug {
     /// Recovery keeps a peer after the record that destroys or migrates it.
     ReplayPastDestroy,
     /// Recovery does not redo SST ingestions.
-    NoRedo,
+    RecoverySkipsIngest,
     /// A follower serves replica reads without a ReadIndex.
     ReplicaReadWithoutReadIndex,
     /// A follower applies some entries with an extra byte in a value.
@@ -44,53 +44,53 @@ pub enum InjectedBug {
     /// Votes are sent before they are logged.
     VoteBeforePersist,
     /// Terms and votes are not logged.
-    HardStateLost,
+    HardStateNotLogged,
     /// Terms and votes are lost when the oldest log file is recycled.
-    HardStateRecycled,
+    LogRecyclingDropsHardState,
     /// A leader acknowledges writes once its own log has them.
     AckBeforeCommit,
     /// A peer votes right after a restart, although it may have confirmed a lease before.
-    VoteAtOnce,
+    NoVoteDelayAfterRestart,
     /// A lease starts at the quorum's responses instead of at the request.
-    LeaseFromReceipt,
+    LeaseStartsAtResponse,
     /// A lease lasts as long as the maximum election timeout.
     LeaseTooLong,
     /// A lease uses only a clock that stops while the machine is suspended.
-    LeaseByOneClock,
+    LeaseIgnoresSuspend,
     /// A leader serves reads without a lease until it learns of a new leader.
     LeaseUnchecked,
     /// A leader keeps its lease during a leader transfer.
     TransferKeepsLease,
     /// Followers serve leader reads.
-    FollowerReads,
+    FollowerServesLeaderReads,
     /// Compare-and-swap writes although the term has changed since its read.
-    SwapAcrossTerms,
+    CasSkipsTermCheck,
     /// Writes skip the epoch and key range checks.
     EpochUnchecked,
     /// The last SST of a snapshot is not ingested.
-    SnapshotHalfApplied,
+    SnapshotSkipsLastSst,
     /// A snapshot's SSTs are removed, and its peer serves, before the peer's state is flushed.
     IngestWithoutFlush,
     /// A merge proceeds although some peers of the source lack entries.
     MergeWithoutCatchUp,
     /// A snapshot includes all keys after the region's end, and the receiver does not check the range.
-    SnapshotTooWide,
+    SnapshotExceedsRegion,
     /// The target of a migration logs no record of the peer.
     MigrateWithoutRecord,
     /// A migration drops the peer's unapplied entries.
-    MigrateWithoutTail,
+    MigrateDropsUnappliedEntries,
     /// Followers do not pass conf changes to Raft.
     ConfChangeIgnored,
     /// Removed peers are not destroyed.
-    StalePeerStays,
+    RemovedPeerNotDestroyed,
     /// PD does not persist the TSO upper bound.
-    TimestampsFromClock,
+    TsoBoundNotPersisted,
     /// Writes do not invalidate the row cache.
     StaleRowCache,
     /// GC keeps only the newest version of a key.
-    GcDropsLive,
+    GcIgnoresSafePoint,
     /// Transactional reads do not raise `max_ts`.
-    ReadsLeaveMaxTs,
+    ReadSkipsMaxTsUpdate,
     /// Any peer serves transactional reads without a ReadIndex.
     TxnReadWithoutReadIndex,
     /// Transactional commands take no latches.
@@ -98,45 +98,45 @@ pub enum InjectedBug {
     /// A new leader does not sync `max_ts` with PD before it picks commit timestamps.
     MaxTsNotSynced,
     /// Async commit ignores `max_ts` when it picks a timestamp.
-    AsyncCommitBelowReads,
+    AsyncCommitIgnoresMaxTs,
     /// One-phase commit ignores `max_ts` when it picks a timestamp.
-    OnePcBelowReads,
+    OnePcIgnoresMaxTs,
     /// In-flight prewrites hold no memory locks.
-    MemoryLocksUnheld,
+    PrewriteSkipsMemoryLocks,
     /// Transactional commands write although the term has changed since their read.
-    TxnAcrossTerms,
+    TxnSkipsTermCheck,
     /// A large transactional command is split into several entries.
     TxnSplitAcrossEntries,
     /// Rollbacks leave no record.
-    RollbackForgotten,
+    RollbackWritesNoRecord,
     /// A commit of several keys loses its last write record.
-    CommitLosesARecord,
+    CommitDropsLastWriteRecord,
     /// A transaction's `min_commit_ts` is reported as pushed, but is not.
-    PushForgotten,
+    MinCommitTsPushNotWritten,
     /// A secondary that was found missing can still be prewritten.
-    MissingSecondaryMayCome,
+    MissingSecondaryNotRolledBack,
     /// Optimistic prewrites skip the write conflict check.
-    ConflictsUnseen,
+    PrewriteSkipsConflictCheck,
     /// Pessimistic prewrites do not check that their locks still exist.
-    LostLockUnseen,
+    PrewriteSkipsPessimisticLockCheck,
     /// Inserts do not check whether the key exists.
-    InsertUnchecked,
+    InsertSkipsExistenceCheck,
     /// Locks of committed transactions are rolled back when they are resolved.
-    ResolvedByWrongStatus,
+    ResolveLockRollsBackCommitted,
     /// An expired async commit is rolled back without checking its secondaries.
-    AsyncCommitTakenForOrdinary,
+    AsyncCommitRollbackSkipsSecondaryCheck,
     /// A rollback of a committed transaction reports success.
-    RollbackOfCommittedGranted,
+    RollbackOfCommittedSucceeds,
     /// A commit below `min_commit_ts` silently commits at `min_commit_ts`.
-    CommitAtAnotherTs,
+    CommitTsSilentlyRaised,
     /// Async commit primaries do not list their secondaries.
-    SecondariesForgotten,
+    PrimaryOmitsSecondaries,
     /// A replica reads at an applied index that has not reached the engine yet.
-    ReadBeforeWritten,
+    ReplicaReadBeforeEngineWrite,
     /// An in-memory pessimistic lock stays after a persisted lock replaces it.
-    ReplacedLockRemembered,
+    ReplacedMemoryLockNotRemoved,
     /// A follower adopts its leader's resolved ts before it has applied the matching index.
-    SafeBeforeApplied,
+    SafeTsIgnoresAppliedIndex,
     /// A deposed leader fails its undecided proposals with StaleCommand, which clients retry.
     UndecidedWriteRetried,
     /// A stale read ahead of PD raises `max_ts`.
@@ -146,7 +146,7 @@ pub enum InjectedBug {
     /// An election in one region invalidates `max_ts` for all regions of the core.
     MaxTsInvalidatedPerCore,
     /// Raft heartbeats and votes share a queue and a connection with entries.
-    HeartbeatsBehindData,
+    HeartbeatsQueuedBehindEntries,
     /// A replica that lacks the files of a committed import skips the entry.
     ImportSkipsLostFile,
     /// A leader proposes an import without asking whether the other replicas have its files.
@@ -158,87 +158,87 @@ impl InjectedBug {
     pub const ALL: [InjectedBug; 73] = [
         InjectedBug::AckBeforeLog,
         InjectedBug::NoSync,
-        InjectedBug::ForgetTail,
-        InjectedBug::ForgetSplit,
+        InjectedBug::RecoveryDropsLastEntry,
+        InjectedBug::RecoverySkipsSplit,
         InjectedBug::SplitBeforeRecord,
-        InjectedBug::MigrateUnfrozen,
-        InjectedBug::FlushUnfinished,
-        InjectedBug::ReadTooEarly,
+        InjectedBug::MigrateWithoutFreeze,
+        InjectedBug::FlushLoggedButNotDone,
+        InjectedBug::NewLeaderReadsBeforeApply,
         InjectedBug::NoLatches,
         InjectedBug::EngineBeforeRecord,
         InjectedBug::DestroyWithoutFlush,
         InjectedBug::DestroyKeepsData,
         InjectedBug::ReplayPastDestroy,
-        InjectedBug::NoRedo,
+        InjectedBug::RecoverySkipsIngest,
         InjectedBug::ReplicaReadWithoutReadIndex,
         InjectedBug::FollowerDiverges,
         InjectedBug::LeaderDiverges,
         InjectedBug::AckBeforeSync,
         InjectedBug::VoteBeforePersist,
-        InjectedBug::HardStateLost,
-        InjectedBug::HardStateRecycled,
+        InjectedBug::HardStateNotLogged,
+        InjectedBug::LogRecyclingDropsHardState,
         InjectedBug::AckBeforeCommit,
-        InjectedBug::VoteAtOnce,
-        InjectedBug::LeaseFromReceipt,
+        InjectedBug::NoVoteDelayAfterRestart,
+        InjectedBug::LeaseStartsAtResponse,
         InjectedBug::LeaseTooLong,
-        InjectedBug::LeaseByOneClock,
+        InjectedBug::LeaseIgnoresSuspend,
         InjectedBug::LeaseUnchecked,
         InjectedBug::TransferKeepsLease,
-        InjectedBug::FollowerReads,
-        InjectedBug::SwapAcrossTerms,
+        InjectedBug::FollowerServesLeaderReads,
+        InjectedBug::CasSkipsTermCheck,
         InjectedBug::EpochUnchecked,
-        InjectedBug::SnapshotHalfApplied,
+        InjectedBug::SnapshotSkipsLastSst,
         InjectedBug::IngestWithoutFlush,
         InjectedBug::MergeWithoutCatchUp,
-        InjectedBug::SnapshotTooWide,
+        InjectedBug::SnapshotExceedsRegion,
         InjectedBug::MigrateWithoutRecord,
-        InjectedBug::MigrateWithoutTail,
+        InjectedBug::MigrateDropsUnappliedEntries,
         InjectedBug::ConfChangeIgnored,
-        InjectedBug::StalePeerStays,
-        InjectedBug::TimestampsFromClock,
+        InjectedBug::RemovedPeerNotDestroyed,
+        InjectedBug::TsoBoundNotPersisted,
         InjectedBug::StaleRowCache,
-        InjectedBug::GcDropsLive,
-        InjectedBug::ReadsLeaveMaxTs,
+        InjectedBug::GcIgnoresSafePoint,
+        InjectedBug::ReadSkipsMaxTsUpdate,
         InjectedBug::TxnReadWithoutReadIndex,
         InjectedBug::TxnNoLatches,
         InjectedBug::MaxTsNotSynced,
-        InjectedBug::AsyncCommitBelowReads,
-        InjectedBug::OnePcBelowReads,
-        InjectedBug::MemoryLocksUnheld,
-        InjectedBug::TxnAcrossTerms,
+        InjectedBug::AsyncCommitIgnoresMaxTs,
+        InjectedBug::OnePcIgnoresMaxTs,
+        InjectedBug::PrewriteSkipsMemoryLocks,
+        InjectedBug::TxnSkipsTermCheck,
         InjectedBug::TxnSplitAcrossEntries,
-        InjectedBug::RollbackForgotten,
-        InjectedBug::CommitLosesARecord,
-        InjectedBug::PushForgotten,
-        InjectedBug::MissingSecondaryMayCome,
-        InjectedBug::ConflictsUnseen,
-        InjectedBug::LostLockUnseen,
-        InjectedBug::InsertUnchecked,
-        InjectedBug::ResolvedByWrongStatus,
-        InjectedBug::AsyncCommitTakenForOrdinary,
-        InjectedBug::RollbackOfCommittedGranted,
-        InjectedBug::CommitAtAnotherTs,
-        InjectedBug::SecondariesForgotten,
-        InjectedBug::ReadBeforeWritten,
-        InjectedBug::ReplacedLockRemembered,
-        InjectedBug::SafeBeforeApplied,
+        InjectedBug::RollbackWritesNoRecord,
+        InjectedBug::CommitDropsLastWriteRecord,
+        InjectedBug::MinCommitTsPushNotWritten,
+        InjectedBug::MissingSecondaryNotRolledBack,
+        InjectedBug::PrewriteSkipsConflictCheck,
+        InjectedBug::PrewriteSkipsPessimisticLockCheck,
+        InjectedBug::InsertSkipsExistenceCheck,
+        InjectedBug::ResolveLockRollsBackCommitted,
+        InjectedBug::AsyncCommitRollbackSkipsSecondaryCheck,
+        InjectedBug::RollbackOfCommittedSucceeds,
+        InjectedBug::CommitTsSilentlyRaised,
+        InjectedBug::PrimaryOmitsSecondaries,
+        InjectedBug::ReplicaReadBeforeEngineWrite,
+        InjectedBug::ReplacedMemoryLockNotRemoved,
+        InjectedBug::SafeTsIgnoresAppliedIndex,
         InjectedBug::UndecidedWriteRetried,
         InjectedBug::StaleReadRaisesMaxTs,
         InjectedBug::PdLeadsWithStalledDisk,
         InjectedBug::MaxTsInvalidatedPerCore,
-        InjectedBug::HeartbeatsBehindData,
+        InjectedBug::HeartbeatsQueuedBehindEntries,
         InjectedBug::ImportSkipsLostFile,
         InjectedBug::ImportUnconfirmed,
     ];
 }
 
-/// The names under which release 0.1.0 accepts some bugs.
-const ALIASES: [(&str, InjectedBug); 15] = [
+/// Other names that command-line options accept, including those of release 0.1.0.
+const ALIASES: [(&str, InjectedBug); 55] = [
     ("AnswerBeforeLog", InjectedBug::AckBeforeLog),
     ("AnswerBeforeCommit", InjectedBug::AckBeforeCommit),
-    ("MoveUnfrozen", InjectedBug::MigrateUnfrozen),
+    ("MoveUnfrozen", InjectedBug::MigrateWithoutFreeze),
     ("MoveWithoutHome", InjectedBug::MigrateWithoutRecord),
-    ("MoveWithoutTail", InjectedBug::MigrateWithoutTail),
+    ("MoveWithoutTail", InjectedBug::MigrateDropsUnappliedEntries),
     ("EndWithoutFlush", InjectedBug::DestroyWithoutFlush),
     ("EndKeepsData", InjectedBug::DestroyKeepsData),
     ("ReplayPastEnd", InjectedBug::ReplayPastDestroy),
@@ -249,6 +249,46 @@ const ALIASES: [(&str, InjectedBug); 15] = [
     ("MembersForgotten", InjectedBug::ConfChangeIgnored),
     ("RowsKeepOld", InjectedBug::StaleRowCache),
     ("TxnCutApart", InjectedBug::TxnSplitAcrossEntries),
+    ("ForgetTail", InjectedBug::RecoveryDropsLastEntry),
+    ("ForgetSplit", InjectedBug::RecoverySkipsSplit),
+    ("MigrateUnfrozen", InjectedBug::MigrateWithoutFreeze),
+    ("FlushUnfinished", InjectedBug::FlushLoggedButNotDone),
+    ("ReadTooEarly", InjectedBug::NewLeaderReadsBeforeApply),
+    ("NoRedo", InjectedBug::RecoverySkipsIngest),
+    ("HardStateLost", InjectedBug::HardStateNotLogged),
+    ("HardStateRecycled", InjectedBug::LogRecyclingDropsHardState),
+    ("VoteAtOnce", InjectedBug::NoVoteDelayAfterRestart),
+    ("LeaseFromReceipt", InjectedBug::LeaseStartsAtResponse),
+    ("LeaseByOneClock", InjectedBug::LeaseIgnoresSuspend),
+    ("FollowerReads", InjectedBug::FollowerServesLeaderReads),
+    ("SwapAcrossTerms", InjectedBug::CasSkipsTermCheck),
+    ("SnapshotHalfApplied", InjectedBug::SnapshotSkipsLastSst),
+    ("SnapshotTooWide", InjectedBug::SnapshotExceedsRegion),
+    ("MigrateWithoutTail", InjectedBug::MigrateDropsUnappliedEntries),
+    ("StalePeerStays", InjectedBug::RemovedPeerNotDestroyed),
+    ("TimestampsFromClock", InjectedBug::TsoBoundNotPersisted),
+    ("GcDropsLive", InjectedBug::GcIgnoresSafePoint),
+    ("ReadsLeaveMaxTs", InjectedBug::ReadSkipsMaxTsUpdate),
+    ("AsyncCommitBelowReads", InjectedBug::AsyncCommitIgnoresMaxTs),
+    ("OnePcBelowReads", InjectedBug::OnePcIgnoresMaxTs),
+    ("MemoryLocksUnheld", InjectedBug::PrewriteSkipsMemoryLocks),
+    ("TxnAcrossTerms", InjectedBug::TxnSkipsTermCheck),
+    ("RollbackForgotten", InjectedBug::RollbackWritesNoRecord),
+    ("CommitLosesARecord", InjectedBug::CommitDropsLastWriteRecord),
+    ("PushForgotten", InjectedBug::MinCommitTsPushNotWritten),
+    ("MissingSecondaryMayCome", InjectedBug::MissingSecondaryNotRolledBack),
+    ("ConflictsUnseen", InjectedBug::PrewriteSkipsConflictCheck),
+    ("LostLockUnseen", InjectedBug::PrewriteSkipsPessimisticLockCheck),
+    ("InsertUnchecked", InjectedBug::InsertSkipsExistenceCheck),
+    ("ResolvedByWrongStatus", InjectedBug::ResolveLockRollsBackCommitted),
+    ("AsyncCommitTakenForOrdinary", InjectedBug::AsyncCommitRollbackSkipsSecondaryCheck),
+    ("RollbackOfCommittedGranted", InjectedBug::RollbackOfCommittedSucceeds),
+    ("CommitAtAnotherTs", InjectedBug::CommitTsSilentlyRaised),
+    ("SecondariesForgotten", InjectedBug::PrimaryOmitsSecondaries),
+    ("ReadBeforeWritten", InjectedBug::ReplicaReadBeforeEngineWrite),
+    ("ReplacedLockRemembered", InjectedBug::ReplacedMemoryLockNotRemoved),
+    ("SafeBeforeApplied", InjectedBug::SafeTsIgnoresAppliedIndex),
+    ("HeartbeatsBehindData", InjectedBug::HeartbeatsQueuedBehindEntries),
 ];
 
 impl FromStr for InjectedBug {

@@ -24,7 +24,7 @@ pub(crate) use metrics::{ShardMetrics, add};
 pub(crate) use operator::{Operator, SplitOperator};
 pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch};
 pub(crate) use records::{
-    ApplyHashRecord, ApplyingRecord, EndRecord, MergeRecord, PeerExtra, PeerRecord, SHARD_STATE_KEY, ShardState,
+    ApplyHashRecord, ApplyingRecord, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY, ShardState,
     SplitRecord, TAIL_BYTES_MAX, apply_state, decode_entries, hard_state_from_record, log_entry, peer_extra_key,
     put_event, region_of,
 };

@@ -87,7 +87,7 @@ pub struct MergeRecord {
 
 /// Payload of `MigratedOut` and `Destroyed`: the peer's last applied entry and the range to erase.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct EndRecord {
+pub struct RemovalRecord {
     /// Index of the last applied entry.
     #[prost(uint64, tag = "1")]
     pub applied_index: u64,

@@ -4,7 +4,7 @@
 //! The search is that of Wing and Gong (1993) with the memoization of Lowe (2017): each pair of linearized set and
 //! register value is explored once. Two shortcuts make it nearly linear in practice. A read of the current value is
 //! linearized immediately, because it changes nothing. A write with an unknown outcome is dropped if no call observed
-//! its value, because any valid order stays valid without it.
+//! its value, because any valid order stays valid when that write is removed.
 
 use std::collections::BTreeSet;
 

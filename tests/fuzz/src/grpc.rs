@@ -25,6 +25,7 @@ const HEADER_NAMES: [&str; 8] = [
     "tikv-forwarded-host",
 ];
 
+/// Runs the check that the first byte selects. Returns whether the decoder accepted the input.
 pub(crate) fn run(input: &[u8]) -> bool {
     let Some((kind, input)) = input.split_first() else { return false };
     match kind % 3 {
@@ -54,7 +55,8 @@ fn deframe(stream: &[u8], chunk_lens: impl IntoIterator<Item = usize>) -> (Vec<F
     (messages, Ok(deframer.is_at_boundary()))
 }
 
-/// The result does not depend on where the stream is split. Chunks may be empty, as DATA frames may.
+/// Checks that the result does not depend on where the stream is split. Chunks may be empty, as DATA frames may.
+/// Returns whether the stream consists of complete, valid messages.
 fn check_stream(chunk_lens: &[u8; 4], stream: &[u8]) -> bool {
     let whole = deframe(stream, [stream.len()]);
     assert_eq!(deframe(stream, chunk_lens.map(usize::from).into_iter().chain([1]).cycle()), whole);
@@ -70,7 +72,7 @@ fn frame(is_compressed: bool, message: &[u8]) -> Vec<u8> {
     [&prefix(is_compressed, message.len()), message].concat()
 }
 
-/// Inflates the input, and also its compressed form, which has a valid checksum.
+/// Inflates the input, and also its compressed form, which has a valid checksum. Returns whether the input inflates.
 fn check_gzip(input: &[u8]) -> bool {
     let deflated = gzip::deflate(input);
     assert_eq!(gzip::inflate(&deflated, input.len()).as_deref(), Ok(input));
@@ -80,7 +82,8 @@ fn check_gzip(input: &[u8]) -> bool {
     gzip::inflate(input, INFLATED_BYTES_MAX).inspect(|inflated| assert!(inflated.len() <= INFLATED_BYTES_MAX)).is_ok()
 }
 
-/// Each line is a header: a byte that selects the name, and the value.
+/// Each line is a header: a byte that selects the name, and the value. Returns whether the headers are those of a
+/// gRPC call that has a known encoding and accepts gzip.
 fn check_headers(input: &[u8]) -> bool {
     let mut map = HeaderMap::new();
     for (&name, value) in input.split(|byte| *byte == b'\n').filter_map(<[u8]>::split_first).take(64) {

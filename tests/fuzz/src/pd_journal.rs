@@ -32,6 +32,7 @@ const LENGTH_AT: usize = 40;
 const PREVIOUS_AT: usize = 44;
 const CRC_AT: usize = 48;
 
+/// Builds PD's journal files from the input and opens them. Returns whether a member can start from them.
 pub(crate) fn run(input: &[u8]) -> bool {
     let blocks = blocks::split(input);
     let Some((image, records)) = blocks.split_first() else { return false };

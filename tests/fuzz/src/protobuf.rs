@@ -13,11 +13,13 @@ struct RegionRequest {
     context: Option<Context>,
 }
 
+/// Returns whether the input decodes as a request or as a batch.
 pub(crate) fn run(input: &[u8]) -> bool {
     let input = Bytes::copy_from_slice(input);
     check_request(&input) | check_batch(&input)
 }
 
+/// Compares the shallow parser with prost on a request. Returns whether prost decodes the input.
 fn check_request(input: &Bytes) -> bool {
     let (region_id, cluster_id) = (shallow::region_id(input), shallow::cluster_id(input));
     let encoded_context = shallow::context(input);
@@ -30,6 +32,7 @@ fn check_request(input: &Bytes) -> bool {
     true
 }
 
+/// Compares the shallow parser with prost on a batch. Returns whether prost decodes the input.
 fn check_batch(input: &Bytes) -> bool {
     let commands = shallow::batch_commands(input);
     if let Ok(commands) = &commands {

@@ -32,6 +32,7 @@ const DURABLE_AT: usize = 56;
 const OLDEST_AT: usize = 64;
 const ESCAPES_AT: usize = 80;
 
+/// Decodes a single block as an entry, or recovers several as a Raft log. Returns whether the input was accepted.
 pub(crate) fn run(input: &[u8]) -> bool {
     match blocks::split(input).as_slice() {
         [] => false,

@@ -25,8 +25,9 @@ const READ_SLOT: Duration = Duration::from_millis(500);
 /// Write history of one key.
 #[derive(Clone, Copy, Debug, Default)]
 struct KeyState {
-    /// The highest value acknowledged, and the highest sent.
+    /// The highest value acknowledged.
     acked: u64,
+    /// The highest value sent.
     sent: u64,
     /// Start and acknowledgement times of the last acknowledged put.
     last: Option<(Instant, Instant)>,

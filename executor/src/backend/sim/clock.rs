@@ -7,7 +7,9 @@ const MILLION: i128 = 1_000_000;
 /// Maps world time, the simulation's global clock, to a node's time. All times are in nanoseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
+    /// The world time of the reference point from which drift accumulates.
     world_at: u64,
+    /// The node's monotonic time at that reference point.
     local_at: u64,
     /// Drift in parts per million; negative is slow.
     drift_ppm: i64,

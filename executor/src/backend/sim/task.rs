@@ -29,8 +29,9 @@ pub(super) struct Entry {
     wake: Arc<TaskWake>,
     waker: Waker,
     type_name: &'static str,
-    /// The start of the busy-loop detector's current window, and the number of polls in it.
+    /// The start of the busy-loop detector's current window.
     window_at: u64,
+    /// The number of polls in that window.
     window_polls: u32,
 }
 

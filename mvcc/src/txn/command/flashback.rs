@@ -5,8 +5,8 @@
 //!  flash back:  Put@50 "b"  Put@10 "a"    ─▶  Put@100 "a"  Put@50 "b"  Put@10 "a"  to version 20, committed at 100
 //! ```
 //!
-//! No committed version is removed, so reads below the flashback are unaffected. The data alone records the progress: a
-//! restarted flashback plans only the remaining work.
+//! No committed version is removed, so reads below the flashback are unaffected. No progress record is kept: a
+//! restarted flashback finds the remaining work in the data.
 //!
 //! The caller must block other writes for the whole flashback. Like TiKV, it trusts the client that GC has removed
 //! nothing that was visible at the version, and that transactions committed by then have no locks left.
@@ -32,7 +32,7 @@ pub struct Flashback {
     upper: Vec<u8>,
     changes: Vec<Modify>,
     bytes: usize,
-    stepped: u64,
+    entries_visited: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -71,7 +71,7 @@ impl Flashback {
     fn new(phase: Phase, start: &Bytes, end: &Bytes) -> Flashback {
         let [lower, upper] =
             [start, end].map(|bound| if bound.is_empty() { Vec::new() } else { key::encode(bound).to_vec() });
-        Flashback { phase, lower, upper, changes: Vec::new(), bytes: 0, stepped: 0 }
+        Flashback { phase, lower, upper, changes: Vec::new(), bytes: 0, entries_visited: 0 }
     }
 
     /// Reads about `entries` entries. Returns [`Step::Done`] when the slice is complete.
@@ -81,7 +81,7 @@ impl Flashback {
     pub fn step(&mut self, view: &impl ReadView, entries: u64) -> Result<Step, ReadError> {
         let reader = Reader::new(view);
         let result = self.plan_slice(&reader, entries);
-        self.stepped += reader.stats().stepped;
+        self.entries_visited += reader.stats().entries_visited;
         result
     }
 
@@ -111,7 +111,7 @@ impl Flashback {
             self.bytes += changes.iter().map(Modify::data_bytes).sum::<usize>();
             self.changes.extend(changes);
             self.lower = key::after(&encoded);
-            if reader.stats().stepped >= entries {
+            if reader.stats().entries_visited >= entries {
                 return Ok(Step::More);
             }
             skip(reader, &mut cursor, &encoded)?;
@@ -121,7 +121,7 @@ impl Flashback {
 
     /// Takes the changes, which must be applied in order before the next step. An empty, complete slice is the last.
     pub fn drain(&mut self) -> Vec<Modify> {
-        (self.bytes, self.stepped) = (0, 0);
+        (self.bytes, self.entries_visited) = (0, 0);
         std::mem::take(&mut self.changes)
     }
 
@@ -131,8 +131,8 @@ impl Flashback {
     }
 
     /// Returns the number of entries read for this slice.
-    pub fn stepped(&self) -> u64 {
-        self.stepped
+    pub fn entries_visited(&self) -> u64 {
+        self.entries_visited
     }
 }
 

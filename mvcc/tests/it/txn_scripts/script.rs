@@ -694,7 +694,7 @@ impl World {
             return print(out, &render::key_error(&error.key_error()));
         }
         if args.has("stats") {
-            print(out, &format!("{} seeks, {} stepped", scan.stats().seeks, scan.stats().stepped));
+            print(out, &format!("{} seeks, {} stepped", scan.stats().seeks, scan.stats().entries_visited));
         }
         let pairs = scan.into_pairs();
         if pairs.is_empty() {

@@ -19,9 +19,11 @@ struct PipeBuffer {
 struct PipeEnd {
     from: Rc<RefCell<PipeBuffer>>,
     to: Rc<RefCell<PipeBuffer>>,
-    /// Maximum bytes per read, per write, and buffered in the pipe.
+    /// Maximum bytes per read.
     read_max: usize,
+    /// Maximum bytes per write.
     write_max: usize,
+    /// Maximum bytes buffered in the pipe.
     capacity: usize,
 }
 

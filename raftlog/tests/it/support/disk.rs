@@ -85,8 +85,10 @@ struct State {
     prng: Prng,
     now: Instant,
     operations: u64,
+    /// The value of `operations` at which the disk crashes.
     crash_at: Option<u64>,
     crashed: bool,
+    /// The number of the write whose sync fails.
     fail_sync_at: Option<u64>,
     capacity: Option<u64>,
     writes: u64,

@@ -50,8 +50,9 @@ pub(crate) struct Driver {
     pub disk: FaultyDisk,
     pub log: RaftLog<FaultyDisk>,
     pub engine: EngineState,
-    /// The state that is known to be durable, and the records appended since.
+    /// The state that is known to be durable.
     pub acknowledged: Model,
+    /// The records appended since the last acknowledgement.
     pub appended: Vec<Record>,
     pub prng: Prng,
     pub last_event: u64,

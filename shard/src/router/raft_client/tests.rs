@@ -217,7 +217,7 @@ fn only_appends_wait_behind_a_large_entry() {
         })
     };
     assert_eq!(overtaking(None), KINDS);
-    assert_eq!(overtaking(Some(InjectedBug::HeartbeatsBehindData)), []);
+    assert_eq!(overtaking(Some(InjectedBug::HeartbeatsQueuedBehindEntries)), []);
 }
 
 #[test]

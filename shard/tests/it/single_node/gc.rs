@@ -279,7 +279,7 @@ fn gc_keeps_visible_versions_and_eventually_removes_garbage() {
 #[test]
 fn injected_bug_that_drops_live_versions_is_caught() {
     let found = (0..10).filter(|seed| {
-        let scenario = std::panic::AssertUnwindSafe(|| run_scenario(*seed, Some(InjectedBug::GcDropsLive)));
+        let scenario = std::panic::AssertUnwindSafe(|| run_scenario(*seed, Some(InjectedBug::GcIgnoresSafePoint)));
         std::panic::catch_unwind(scenario).is_err()
     });
     let found = found.count();

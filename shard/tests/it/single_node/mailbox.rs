@@ -49,7 +49,7 @@ async fn exchange(mut prng: Prng) -> Vec<u64> {
                 host.update_routes(&[(RegionId(number), Some(ShardId(1)))]);
                 host.deliver(Box::new(RaftMessage { region_id: number, ..Default::default() }));
             }
-            1 => host.reply(OTHER, number, RemoteResponse::InTransition(RegionId(1))),
+            1 => host.reply(OTHER, number, RemoteResponse::NeedsReroute(RegionId(1))),
             _ => host.control(OTHER, ShardMessage::SafePoint(number.into())),
         }
         if prng.one_in(2) {

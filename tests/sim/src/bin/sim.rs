@@ -2,7 +2,7 @@
 //!
 //! `sim --seed 42` replays one seed and `sim --count 2000` runs many. `sim --fault LoseVote --nodes 3` injects only one
 //! kind of fault. `sim --inject NoSync --count 50` counts the seeds that detect a bug, and `--inject-all` does so for
-//! every bug. `sim --bug-scenario NoRedo` runs a bug's scenario without the bug.
+//! every bug. `sim --bug-scenario RecoverySkipsIngest` runs a bug's scenario without the bug.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;

@@ -7,7 +7,7 @@ use proto::rpc::Status;
 use proto::{kvrpcpb, metapb};
 
 use super::store::Transport;
-use super::{CallResult, Client, within};
+use super::{CallResult, Client, call_context};
 
 /// Pairs per message of a stream.
 const BATCH_PAIRS: usize = 3;
@@ -27,7 +27,7 @@ impl Client {
         meta: &SstMeta,
         pairs: &[(Bytes, Bytes)],
     ) -> Result<Vec<SstMeta>, Status> {
-        let (requests, response) = self.importer(store).await?.raw_write(within(self.timeout.get())).await?;
+        let (requests, response) = self.importer(store).await?.raw_write(call_context(self.timeout.get())).await?;
         let pair = |(key, value): &(Bytes, Bytes)| pb::Pair { key: key.clone(), value: value.clone(), op: 0 };
         let batch = |pairs: &[_]| pb::RawWriteBatch { pairs: pairs.iter().map(pair).collect(), ..Default::default() };
         for chunk in
@@ -50,7 +50,7 @@ impl Client {
         let context = Some(kvrpcpb::Context { region_id, region_epoch, peer: Some(leader), ..Default::default() });
         let request = pb::MultiIngestRequest { context, ssts: ssts.to_vec() };
         let response = match self.importer(leader.store_id).await {
-            Ok(importer) => importer.multi_ingest(within(self.timeout.get()), &request).await,
+            Ok(importer) => importer.multi_ingest(call_context(self.timeout.get()), &request).await,
             Err(status) => return CallResult::Rejected(status.message),
         };
         match response {

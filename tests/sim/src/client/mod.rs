@@ -85,7 +85,7 @@ pub struct Client {
 }
 
 /// Returns an RPC context that times out after `limit`.
-pub(crate) fn within(limit: Duration) -> CallContext {
+pub(crate) fn call_context(limit: Duration) -> CallContext {
     CallContext::with_deadline(executor::now() + limit)
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use proto::rpc::Status;
 use proto::{metapb, pdpb};
 
-use super::within;
+use super::call_context;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long one member may take to report the leader.
@@ -51,7 +51,7 @@ impl Pd {
         let (first, count) = (self.first.get(), self.endpoints.len());
         for index in (first..first + count).map(|index| index % count) {
             let member = Stub::new(self.channel(&self.endpoints[index]));
-            let Ok(members) = member.get_members(within(DISCOVERY_TIMEOUT), &Default::default()).await else {
+            let Ok(members) = member.get_members(call_context(DISCOVERY_TIMEOUT), &Default::default()).await else {
                 continue;
             };
             let cluster_id = members.header.map_or(0, |header| header.cluster_id);
@@ -87,12 +87,13 @@ impl Pd {
     /// Returns the members and their leader, as reported by a leader that is serving.
     pub(crate) async fn members(&self) -> Result<pdpb::GetMembersResponse, Status> {
         self.timestamp().await?;
-        self.call(async |pd, header| pd.get_members(within(TIMEOUT), &pdpb::GetMembersRequest { header }).await).await
+        self.call(async |pd, header| pd.get_members(call_context(TIMEOUT), &pdpb::GetMembersRequest { header }).await)
+            .await
     }
 
     pub(crate) async fn regions(&self) -> Result<Vec<metapb::Region>, Status> {
         let response = self.call(async |pd, header| {
-            pd.scan_regions(within(TIMEOUT), &pdpb::ScanRegionsRequest { header, ..Default::default() }).await
+            pd.scan_regions(call_context(TIMEOUT), &pdpb::ScanRegionsRequest { header, ..Default::default() }).await
         });
         Ok(response.await?.regions.into_iter().filter_map(|region| region.region).collect())
     }
@@ -101,7 +102,7 @@ impl Pd {
     pub(super) async fn region(&self, key: &[u8]) -> Result<(metapb::Region, u64), Status> {
         let response = self.call(async |pd, header| {
             let request = pdpb::GetRegionRequest { header, region_key: key.to_vec().into(), ..Default::default() };
-            pd.get_region(within(TIMEOUT), &request).await
+            pd.get_region(call_context(TIMEOUT), &request).await
         });
         let response = response.await?;
         let region = response.region.filter(|region| !region.peers.is_empty());
@@ -111,14 +112,15 @@ impl Pd {
 
     pub(crate) async fn store_ids(&self) -> Result<Vec<u64>, Status> {
         let response = self.call(async |pd, header| {
-            pd.get_all_stores(within(TIMEOUT), &pdpb::GetAllStoresRequest { header, ..Default::default() }).await
+            pd.get_all_stores(call_context(TIMEOUT), &pdpb::GetAllStoresRequest { header, ..Default::default() }).await
         });
         Ok(response.await?.stores.iter().map(|store| store.id).collect())
     }
 
     pub(super) async fn store_address(&self, store_id: u64) -> Result<String, Status> {
-        let response = self
-            .call(async |pd, header| pd.get_store(within(TIMEOUT), &pdpb::GetStoreRequest { header, store_id }).await);
+        let response = self.call(async |pd, header| {
+            pd.get_store(call_context(TIMEOUT), &pdpb::GetStoreRequest { header, store_id }).await
+        });
         let address = response.await?.store.map(|store| store.address);
         address.ok_or_else(|| Status::unavailable(format!("PD does not know store {store_id}")))
     }
@@ -126,7 +128,7 @@ impl Pd {
     /// Returns a TSO timestamp: milliseconds since the epoch, shifted left by 18 bits, plus a logical counter.
     pub(crate) async fn timestamp(&self) -> Result<u64, Status> {
         let response = self.call(async |pd, header| {
-            let (requests, mut responses) = pd.tso(within(TIMEOUT)).await?;
+            let (requests, mut responses) = pd.tso(call_context(TIMEOUT)).await?;
             requests.send(&pdpb::TsoRequest { header, count: 1, ..Default::default() }).await?;
             let timestamp = responses.next().await?.and_then(|response| response.timestamp);
             timestamp.ok_or_else(|| Status::unavailable("no timestamp"))
@@ -140,21 +142,21 @@ impl Pd {
         let response = self.call(async |pd, header| {
             let service_id = "simulator".into();
             let request = pdpb::UpdateServiceGcSafePointRequest { header, service_id, ttl: 1 << 20, safe_point };
-            pd.update_service_gc_safe_point(within(TIMEOUT), &request).await
+            pd.update_service_gc_safe_point(call_context(TIMEOUT), &request).await
         });
         response.await.map(drop)
     }
 
     pub(crate) async fn safe_point(&self) -> Result<u64, Status> {
         let response = self.call(async |pd, header| {
-            pd.get_gc_safe_point(within(TIMEOUT), &pdpb::GetGcSafePointRequest { header }).await
+            pd.get_gc_safe_point(call_context(TIMEOUT), &pdpb::GetGcSafePointRequest { header }).await
         });
         Ok(response.await?.safe_point)
     }
 
     pub(crate) async fn advance_safe_point(&self, safe_point: u64) -> Result<(), Status> {
         let response = self.call(async |pd, header| {
-            pd.update_gc_safe_point(within(TIMEOUT), &pdpb::UpdateGcSafePointRequest { header, safe_point }).await
+            pd.update_gc_safe_point(call_context(TIMEOUT), &pdpb::UpdateGcSafePointRequest { header, safe_point }).await
         });
         response.await.map(drop)
     }

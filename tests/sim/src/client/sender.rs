@@ -14,7 +14,7 @@ use super::backoff::{Backoff, Wait};
 use super::region_cache::CachedRegion;
 use super::selector::{Route, Selector, Target};
 use super::store::Transport;
-use super::{Client, Version, within};
+use super::{Client, Version, call_context};
 
 pub(crate) type Stub = tikvpb::TikvClient<Transport>;
 
@@ -123,7 +123,7 @@ impl Client {
             ..Default::default()
         };
         let transport = Transport::new(store.clone());
-        match rpc(Stub::new(transport.clone()), context, within(call.timeout)).await {
+        match rpc(Stub::new(transport.clone()), context, call_context(call.timeout)).await {
             Ok((None, response)) => {
                 if !target.is_replica_read && !target.is_stale_read {
                     cached.leader.set(target.index);

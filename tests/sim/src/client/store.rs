@@ -11,7 +11,7 @@ use proto::health::{HealthCheckRequest, HealthClient};
 use proto::rpc::{CallContext, Channel, LocalFuture, Status, Streams};
 
 use super::batch::{self, Batcher};
-use super::within;
+use super::call_context;
 
 /// The timeout of a health check, and the interval between checks of an unreachable store.
 const HEALTH_CHECK: Duration = Duration::from_secs(1);
@@ -43,7 +43,7 @@ impl Store {
 }
 
 async fn is_serving(channel: net::Channel) -> bool {
-    let response = HealthClient::new(channel).check(within(HEALTH_CHECK), &HealthCheckRequest::default()).await;
+    let response = HealthClient::new(channel).check(call_context(HEALTH_CHECK), &HealthCheckRequest::default()).await;
     response.is_ok_and(|response| response.status() == ServingStatus::Serving)
 }
 

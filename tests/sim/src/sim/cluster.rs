@@ -142,7 +142,7 @@ impl Cluster {
             config.balance = draw_balance_config(&mut prng);
         }
         config.log.injected_no_sync = plan.injected_bug == Some(InjectedBug::NoSync);
-        config.log.injected_lost_hard_states = plan.injected_bug == Some(InjectedBug::HardStateRecycled);
+        config.log.injected_lost_hard_states = plan.injected_bug == Some(InjectedBug::LogRecyclingDropsHardState);
         let mut nodes = vec![ClusterNode { sim: node, engines, config: config.clone(), serving_store: Arc::default() }];
         for number in 1..plan.nodes {
             let ip = IpAddr::V4(Ipv4Addr::new(10, 0, 1, number as u8));

@@ -12,46 +12,46 @@ pub fn plan(bug: InjectedBug) -> Plan {
     use InjectedBug as Bug;
     let (nodes, focus) = match bug {
         // These need one more node than replicas.
-        Bug::HardStateRecycled
+        Bug::LogRecyclingDropsHardState
         | Bug::SplitBeforeRecord
         | Bug::EngineBeforeRecord
         | Bug::DestroyWithoutFlush
         | Bug::DestroyKeepsData
         | Bug::ReplayPastDestroy
-        | Bug::NoRedo => (4, Focus::FaultFree),
+        | Bug::RecoverySkipsIngest => (4, Focus::FaultFree),
         _ if BUGS_WITH_SCENARIO.contains(&bug) => (3, Focus::FaultFree),
         Bug::AckBeforeLog
         | Bug::NoSync
-        | Bug::ForgetTail
-        | Bug::ForgetSplit
-        | Bug::MigrateUnfrozen
-        | Bug::FlushUnfinished
+        | Bug::RecoveryDropsLastEntry
+        | Bug::RecoverySkipsSplit
+        | Bug::MigrateWithoutFreeze
+        | Bug::FlushLoggedButNotDone
         | Bug::NoLatches
         | Bug::MigrateWithoutRecord => (1, Focus::Crashes),
         Bug::StaleRowCache => (1, Focus::Leaders),
-        Bug::ReadTooEarly => (1, Focus::Leaders),
-        Bug::AckBeforeSync | Bug::AckBeforeCommit | Bug::TimestampsFromClock => (3, Focus::Crashes),
+        Bug::NewLeaderReadsBeforeApply => (1, Focus::Leaders),
+        Bug::AckBeforeSync | Bug::AckBeforeCommit | Bug::TsoBoundNotPersisted => (3, Focus::Crashes),
         Bug::VoteBeforePersist
-        | Bug::HardStateLost
-        | Bug::VoteAtOnce
-        | Bug::LeaseFromReceipt
+        | Bug::HardStateNotLogged
+        | Bug::NoVoteDelayAfterRestart
+        | Bug::LeaseStartsAtResponse
         | Bug::LeaseTooLong
         | Bug::LeaseUnchecked
         | Bug::TransferKeepsLease
-        | Bug::FollowerReads
+        | Bug::FollowerServesLeaderReads
         | Bug::ReplicaReadWithoutReadIndex
         | Bug::UndecidedWriteRetried
-        | Bug::SwapAcrossTerms => (3, Focus::Leaders),
+        | Bug::CasSkipsTermCheck => (3, Focus::Leaders),
         Bug::EpochUnchecked
-        | Bug::SnapshotHalfApplied
-        | Bug::SnapshotTooWide
+        | Bug::SnapshotSkipsLastSst
+        | Bug::SnapshotExceedsRegion
         | Bug::IngestWithoutFlush
         | Bug::MergeWithoutCatchUp
-        | Bug::MigrateWithoutTail
+        | Bug::MigrateDropsUnappliedEntries
         | Bug::ConfChangeIgnored
         | Bug::FollowerDiverges
         | Bug::LeaderDiverges
-        | Bug::StalePeerStays => (3, Focus::Membership),
+        | Bug::RemovedPeerNotDestroyed => (3, Focus::Membership),
         Bug::ImportSkipsLostFile | Bug::ImportUnconfirmed => (3, Focus::Any),
         Bug::TxnReadWithoutReadIndex => (3, Focus::Leaders),
         _ => (1, Focus::Any),
@@ -75,25 +75,26 @@ pub fn plan(bug: InjectedBug) -> Plan {
 /// Returns whether only transactions expose `bug`.
 pub fn needs_transactions(bug: InjectedBug) -> bool {
     use InjectedBug as Bug;
-    (Bug::ReadsLeaveMaxTs..=Bug::SafeBeforeApplied).contains(&bug)
+    (Bug::ReadSkipsMaxTsUpdate..=Bug::SafeTsIgnoresAppliedIndex).contains(&bug)
         || matches!(bug, Bug::StaleReadRaisesMaxTs | Bug::MaxTsInvalidatedPerCore)
 }
 
 /// Returns the multi-step fault that triggers `bug`, if random faults would need too many seeds.
 fn triggering_fault(bug: InjectedBug) -> Option<Fault> {
     match bug {
-        InjectedBug::VoteAtOnce => Some(Fault::RestartDuringPartition),
+        InjectedBug::NoVoteDelayAfterRestart => Some(Fault::RestartDuringPartition),
         InjectedBug::VoteBeforePersist => Some(Fault::LoseVote),
         InjectedBug::LeaseTooLong => Some(Fault::IsolateLeader),
-        InjectedBug::SwapAcrossTerms => Some(Fault::TransferAndBack),
-        InjectedBug::LeaseFromReceipt => Some(Fault::DelayedResponses),
+        InjectedBug::CasSkipsTermCheck => Some(Fault::TransferAndBack),
+        InjectedBug::LeaseStartsAtResponse => Some(Fault::DelayedResponses),
         InjectedBug::TransferKeepsLease => Some(Fault::TransferOverSlowLink),
         InjectedBug::UndecidedWriteRetried => Some(Fault::FrozenFollowers),
         _ => None,
     }
 }
 
-/// Returns a test of whether a seed panics with `bug` and passes without it. `only_fault` overrides the plan's.
+/// Returns a test of whether a seed panics with `bug` enabled and passes with `bug` disabled. `only_fault` overrides
+/// the plan's field of that name.
 pub fn detector(bug: InjectedBug, only_fault: Option<Fault>) -> impl Fn(u64) -> bool + Sync {
     let plan = plan(bug);
     let plan = Plan { only_fault: only_fault.or(plan.only_fault), ..plan };

@@ -31,8 +31,9 @@ type PeerList = Vec<(u64, u64)>;
 /// A log block on disk. See docs/reference/formats.md.
 struct Block {
     path: PathBuf,
-    /// The block's offset in its file. `len` excludes padding and is capped at one unit.
+    /// The block's offset in its file.
     start: u64,
+    /// The block's length without padding, capped at one unit.
     len: u64,
     shard: u32,
     sequence: u64,

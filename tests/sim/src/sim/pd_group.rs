@@ -13,7 +13,7 @@ use shard::InjectedBug;
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::{Focus, operators};
-use crate::client::{Client, within};
+use crate::client::{Client, call_context};
 
 pub(super) const PD_MACHINES: usize = 5;
 /// The addresses of all PD machines, for clients. A node is configured with only the members at the time it starts.
@@ -97,7 +97,7 @@ impl Cluster {
             join: if generation == 0 { Vec::new() } else { self.pd_addresses() },
             max_replicas: self.replicas as u32,
             faults: pd::raft::Faults {
-                bound_not_persisted: self.plan.injected_bug == Some(InjectedBug::TimestampsFromClock),
+                bound_not_persisted: self.plan.injected_bug == Some(InjectedBug::TsoBoundNotPersisted),
                 keeps_leadership_when_stalled: self.plan.injected_bug == Some(InjectedBug::PdLeadsWithStalledDisk),
                 ..Default::default()
             },
@@ -125,7 +125,7 @@ impl Cluster {
         self.retry_until_some("promote the new member", async move |_| {
             let channel = net::Channel::new(pd_address(index).to_string(), net::ChannelConfig::default());
             let list =
-                etcdserverpb::ClusterClient::new(channel).member_list(within(TIMEOUT), &Default::default()).await;
+                etcdserverpb::ClusterClient::new(channel).member_list(call_context(TIMEOUT), &Default::default()).await;
             list.ok()?.members.into_iter().find(|member| member.name == name && !member.is_learner)
         });
     }

@@ -18,26 +18,26 @@ use crate::client::CallResult;
 
 /// The injected bugs that have a scenario.
 pub const BUGS_WITH_SCENARIO: [InjectedBug; 20] = [
-    InjectedBug::LeaseByOneClock,
-    InjectedBug::HardStateRecycled,
+    InjectedBug::LeaseIgnoresSuspend,
+    InjectedBug::LogRecyclingDropsHardState,
     InjectedBug::SplitBeforeRecord,
     InjectedBug::EngineBeforeRecord,
     InjectedBug::DestroyWithoutFlush,
     InjectedBug::DestroyKeepsData,
     InjectedBug::ReplayPastDestroy,
-    InjectedBug::NoRedo,
-    InjectedBug::GcDropsLive,
+    InjectedBug::RecoverySkipsIngest,
+    InjectedBug::GcIgnoresSafePoint,
     InjectedBug::MaxTsNotSynced,
-    InjectedBug::TxnAcrossTerms,
+    InjectedBug::TxnSkipsTermCheck,
     InjectedBug::TxnSplitAcrossEntries,
-    InjectedBug::MissingSecondaryMayCome,
-    InjectedBug::ReadBeforeWritten,
-    InjectedBug::ReplacedLockRemembered,
-    InjectedBug::SafeBeforeApplied,
+    InjectedBug::MissingSecondaryNotRolledBack,
+    InjectedBug::ReplicaReadBeforeEngineWrite,
+    InjectedBug::ReplacedMemoryLockNotRemoved,
+    InjectedBug::SafeTsIgnoresAppliedIndex,
     InjectedBug::StaleReadRaisesMaxTs,
     InjectedBug::PdLeadsWithStalledDisk,
     InjectedBug::MaxTsInvalidatedPerCore,
-    InjectedBug::HeartbeatsBehindData,
+    InjectedBug::HeartbeatsQueuedBehindEntries,
 ];
 
 /// Number of lifecycle events that one scenario interrupts.
@@ -63,21 +63,21 @@ impl Cluster {
             node.config.shard.region_max_bytes = u64::MAX;
             // Larger entries are applied on the blocking pool, which some scenarios stall.
             node.config.shard.entry_cut_bytes = if bug == InjectedBug::TxnSplitAcrossEntries { 100 } else { 32 << 10 };
-            if bug == InjectedBug::SafeBeforeApplied {
+            if bug == InjectedBug::SafeTsIgnoresAppliedIndex {
                 node.config.shard.advance_ts_interval = SHORT_DELAY;
             }
         }
         match bug {
-            InjectedBug::LeaseByOneClock => self.suspend_leader(),
-            InjectedBug::HardStateRecycled => self.recycle_hard_state(),
+            InjectedBug::LeaseIgnoresSuspend => self.suspend_leader(),
+            InjectedBug::LogRecyclingDropsHardState => self.recycle_hard_state(),
             InjectedBug::SplitBeforeRecord
             | InjectedBug::EngineBeforeRecord
             | InjectedBug::DestroyWithoutFlush
             | InjectedBug::DestroyKeepsData
             | InjectedBug::ReplayPastDestroy
-            | InjectedBug::NoRedo => self.crash_during_lifecycle_events(),
+            | InjectedBug::RecoverySkipsIngest => self.crash_during_lifecycle_events(),
             InjectedBug::PdLeadsWithStalledDisk => self.stall_pd_leader_disk(),
-            InjectedBug::HeartbeatsBehindData => self.write_over_narrow_links(),
+            InjectedBug::HeartbeatsQueuedBehindEntries => self.write_over_narrow_links(),
             _ => self.run_txn_scenario(bug),
         }
     }

@@ -75,8 +75,9 @@ pub(super) struct History {
     /// The operations that clients must not start for now.
     pub(super) blocked: Rc<Cell<Blocked>>,
     pub(super) workers_done: Cell<u64>,
-    /// The number of timestamps received, and the highest of them.
+    /// The number of timestamps received.
     pub(super) timestamps: Cell<u64>,
+    /// The highest timestamp received.
     highest_timestamp: Cell<u64>,
     keys: RefCell<BTreeMap<Bytes, Expected>>,
     /// Per counter: acknowledged increments, and increments in doubt.
@@ -136,12 +137,12 @@ pub(super) struct Worker {
     prng: Prng,
     history: Rc<History>,
     stop: Rc<Cell<bool>>,
-    written: u64,
+    values_generated: u64,
 }
 
 impl Worker {
     pub(super) fn new(number: u64, seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>) -> Worker {
-        Worker { number, prng: Prng::new(seed), history, stop, written: 0 }
+        Worker { number, prng: Prng::new(seed), history, stop, values_generated: 0 }
     }
 
     pub(super) async fn run(mut self) {
@@ -171,9 +172,9 @@ impl Worker {
     }
 
     fn value(&mut self) -> Bytes {
-        self.written += 1;
+        self.values_generated += 1;
         let length = if self.prng.one_in(20) { self.prng.below(20_000) } else { self.prng.below(200) };
-        format!("{}:{}:{}", self.number, self.written, "x".repeat(length as usize)).into()
+        format!("{}:{}:{}", self.number, self.values_generated, "x".repeat(length as usize)).into()
     }
 
     async fn operation(&mut self, client: &Client) {

@@ -25,6 +25,7 @@ pub(super) struct End {
 #[derive(Default)]
 pub(super) struct Pipe {
     pub(super) ring: VecDeque<u8>,
+    /// The number of readable bytes at the start of `ring`.
     pub(super) arrived: usize,
     pub(super) segments: VecDeque<Segment>,
     /// The arrival time of the newest segment. Later segments cannot overtake it.

@@ -17,11 +17,11 @@ use executor::sim::{Sim, SimConfig, SimNode};
 use mvcc::Cf;
 use proto::kvrpcpb;
 use raftlog::LogConfig;
+use shard::{Claim, RegionMap, merge_tombstones};
 use shard::{
-    Acceptance, Control, CoreHost, CoreMessage, InjectedBug, Opened, RaftClient, Shard, ShardConfig, ShardEvent,
+    Control, CoreHost, CoreMessage, InjectedBug, Opened, RaftClient, RepairContext, Shard, ShardConfig, ShardEvent,
     inspect_corruption, migration, open,
 };
-use shard::{Claim, RegionMap, merge_tombstones};
 
 use super::crash_points::{CrashHook, Steps};
 use super::model::{Model, Region};
@@ -204,7 +204,7 @@ impl<S: Backend> Harness<S> {
                 (shard, CrashHook::wrap(engine, run_steps.clone()))
             };
             let engines: Vec<_> = (0..SHARDS).map(ShardId).map(open).collect();
-            let check = async |index: usize, accept: Option<&Acceptance>| {
+            let check = async |index: usize, accept: Option<&RepairContext>| {
                 let (shard, engine) = &engines[index];
                 let (log_dir, snap_dir) = (PathBuf::from(format!("/log-{shard}")), shared.backend.snap_dir(*shard));
                 let report =
@@ -213,7 +213,7 @@ impl<S: Backend> Harness<S> {
             };
             let mut is_corrupt = false;
             for index in 0..engines.len() {
-                let mut accept = Acceptance::default();
+                let mut accept = RepairContext::default();
                 for other in (0..engines.len()).filter(|other| *other != index) {
                     accept.elsewhere.extend(check(other, None).await?.peers);
                 }

@@ -239,15 +239,15 @@ fn vote_of_an_uninitialized_peer_survives_its_initialization() {
 /// The injected bugs that affect a single shard and are visible to this test. The others need a whole cluster.
 const BUGS: [InjectedBug; 10] = [
     InjectedBug::AckBeforeLog,
-    InjectedBug::ForgetTail,
-    InjectedBug::ForgetSplit,
+    InjectedBug::RecoveryDropsLastEntry,
+    InjectedBug::RecoverySkipsSplit,
     InjectedBug::SplitBeforeRecord,
-    InjectedBug::FlushUnfinished,
+    InjectedBug::FlushLoggedButNotDone,
     InjectedBug::EngineBeforeRecord,
     InjectedBug::DestroyWithoutFlush,
     InjectedBug::DestroyKeepsData,
     InjectedBug::ReplayPastDestroy,
-    InjectedBug::NoRedo,
+    InjectedBug::RecoverySkipsIngest,
 ];
 
 /// Validates the test itself: it must catch bugs injected into recovery and the Raft loop.

@@ -18,8 +18,8 @@ use super::workload::{ACCOUNTS, BALANCE, FORK_GROUP_KEYS};
 pub(super) struct Findings {
     /// Whether the dependency graph has a write skew cycle.
     pub(super) has_skew: bool,
-    /// Snapshots in which both keys of a pair are off.
-    pub(super) pairs_off: u64,
+    /// The number of write skews seen: pairs of keys that both have the value `off` in one snapshot.
+    pub(super) skewed_pairs: u64,
     /// Snapshot reads of all accounts.
     pub(super) audits: u64,
 }
@@ -41,14 +41,14 @@ pub(super) fn check(txns: &[Txn]) -> Result<Findings, String> {
         long_fork::check(&seen).map_err(|violation| format!("group {group}: {violation}"))?;
     }
     inserts(txns)?;
-    let pairs_off = pairs_off(&snapshots)?;
+    let skewed_pairs = skewed_pairs(&snapshots)?;
     // The list-append checker classifies an anomaly, and the snapshot checker finds its first evidence.
     let (append_check, snapshot_check) = (list_append::check(&appenders(txns)), snapshot_isolation::check(txns));
     let has_skew = match (append_check, snapshot_check) {
         (Err(anomaly), Err(evidence)) => return Err(format!("{anomaly}: {evidence}")),
         (append_check, snapshot_check) => snapshot_check.and(append_check)?,
     };
-    Ok(Findings { has_skew, pairs_off, audits: audits.len() as u64 })
+    Ok(Findings { has_skew, skewed_pairs, audits: audits.len() as u64 })
 }
 
 /// Groups a transaction's non-locking reads by timestamp.
@@ -133,7 +133,7 @@ fn inserts(txns: &[Txn]) -> Result<(), String> {
     Ok(())
 }
 
-fn pairs_off(snapshots: &[(u64, Snapshot<'_>)]) -> Result<u64, String> {
+fn skewed_pairs(snapshots: &[(u64, Snapshot<'_>)]) -> Result<u64, String> {
     let mut off = 0;
     for (ts, snapshot) in snapshots {
         for ((_, number), value) in snapshot.iter().filter(|((family, _), _)| *family == KeyKind::Skew) {

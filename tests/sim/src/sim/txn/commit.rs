@@ -24,7 +24,7 @@ const LAST_GENERATION: u64 = 2;
 
 /// The state of a transaction after all its prewrites.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Prewritten {
+enum PrewriteOutcome {
     /// Committed by 1PC at this timestamp.
     Committed(u64),
     /// Committed by its async commit locks at this timestamp.
@@ -54,8 +54,8 @@ impl Coordinator {
         }
         let mut progress = Progress::default();
         let outcome = match self.prewrite_all(&mut progress).await {
-            Ok(Prewritten::Committed(ts) | Prewritten::AsyncCommitted(ts)) => TxnOutcome::Committed(ts),
-            Ok(Prewritten::NeedsCommit) => self.commit_primary(progress).await,
+            Ok(PrewriteOutcome::Committed(ts) | PrewriteOutcome::AsyncCommitted(ts)) => TxnOutcome::Committed(ts),
+            Ok(PrewriteOutcome::NeedsCommit) => self.commit_primary(progress).await,
             Err(Abort::CoordinatorDied) => TxnOutcome::Unknown,
             Err(Abort::GaveUp(_)) if progress.lacks_a_key => self.fail(progress).await,
             Err(Abort::GaveUp(_)) => self.abandon(progress).await,
@@ -98,7 +98,7 @@ impl Coordinator {
     }
 
     /// Prewrites all keys. A pipelined transaction first flushes placeholders, whose requests may recur at any time.
-    async fn prewrite_all(&mut self, progress: &mut Progress) -> Result<Prewritten, Abort> {
+    async fn prewrite_all(&mut self, progress: &mut Progress) -> Result<PrewriteOutcome, Abort> {
         if self.options.is_pipelined {
             self.prewrite_round(progress, 1).await?;
             return self.prewrite_round(progress, LAST_GENERATION).await;
@@ -107,7 +107,7 @@ impl Coordinator {
     }
 
     /// Prewrites all keys if `generation` is 0, and otherwise flushes them with that generation.
-    async fn prewrite_round(&mut self, progress: &mut Progress, generation: u64) -> Result<Prewritten, Abort> {
+    async fn prewrite_round(&mut self, progress: &mut Progress, generation: u64) -> Result<PrewriteOutcome, Abort> {
         let mut call = self.call();
         let mut remaining: BTreeSet<Bytes> = self.changes.keys().cloned().collect();
         let (mut sent_keys, mut in_doubt) = (BTreeSet::new(), BTreeSet::new());
@@ -153,7 +153,7 @@ impl Coordinator {
             };
             if response.errors.is_empty() {
                 if response.one_pc_commit_ts > 0 {
-                    return Ok(Prewritten::Committed(response.one_pc_commit_ts));
+                    return Ok(PrewriteOutcome::Committed(response.one_pc_commit_ts));
                 }
                 needs_commit |= response.min_commit_ts == 0;
                 commit_ts = commit_ts.max(response.min_commit_ts);
@@ -172,7 +172,7 @@ impl Coordinator {
             }
         }
         self.step().await?;
-        Ok(if needs_commit { Prewritten::NeedsCommit } else { Prewritten::AsyncCommitted(commit_ts) })
+        Ok(if needs_commit { PrewriteOutcome::NeedsCommit } else { PrewriteOutcome::AsyncCommitted(commit_ts) })
     }
 
     fn call(&self) -> Call {

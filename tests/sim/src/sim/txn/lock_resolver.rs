@@ -21,7 +21,7 @@ pub(super) enum TxnStatus {
 }
 
 /// The result of a status check at the primary.
-enum Checked {
+enum PrimaryStatus {
     Known(TxnStatus),
     /// An expired async commit, whose secondaries determine the status.
     Async(Box<kv::LockInfo>),
@@ -57,23 +57,23 @@ impl TxnClient {
         let now = if force_expiry || lock.lock_ttl == 0 { u64::MAX } else { self.timestamp().await? };
         let is_plain = !lock.use_async_commit && !is_pessimistic(lock);
         let primary_status = match is_plain && !force_expiry && self.one_in(8) {
-            true => Checked::Known(self.clean_up(lock, now).await?),
+            true => PrimaryStatus::Known(self.clean_up(lock, now).await?),
             false => self.check_txn_status(lock, caller_ts, now, false).await?,
         };
         let status = match primary_status {
-            Checked::Known(status) => status,
-            Checked::NoPrimary => match is_pessimistic(lock) {
+            PrimaryStatus::Known(status) => status,
+            PrimaryStatus::NoPrimary => match is_pessimistic(lock) {
                 true => TxnStatus::RolledBack,
                 false => return Ok(TxnStatus::Alive { is_pushed: false }),
             },
-            Checked::Async(primary) => match self.check_secondary_locks(&primary).await? {
+            PrimaryStatus::Async(primary) => match self.check_secondary_locks(&primary).await? {
                 Ok(status) => {
                     let keys: Vec<Bytes> = primary.secondaries.iter().chain([&lock.primary_lock]).cloned().collect();
                     self.resolve_keys(&keys, lock.lock_version, status).await?;
                     return Ok(status);
                 }
                 Err(NotAsync) => match self.check_txn_status(lock, caller_ts, now, true).await? {
-                    Checked::Known(status) => status,
+                    PrimaryStatus::Known(status) => status,
                     _ => return Ok(TxnStatus::Alive { is_pushed: false }),
                 },
             },
@@ -97,7 +97,7 @@ impl TxnClient {
         caller_ts: u64,
         now: u64,
         force_sync: bool,
-    ) -> Result<Checked, RpcError> {
+    ) -> Result<PrimaryStatus, RpcError> {
         let mut request = kv::CheckTxnStatusRequest {
             primary_key: lock.primary_lock.clone(),
             lock_ts: lock.lock_version,
@@ -112,7 +112,7 @@ impl TxnClient {
             let response = self.call(&lock.primary_lock, &request).await?;
             let Some(error) = response.error else { return Ok(parse_status(lock, response, now, force_sync)) };
             if error.primary_mismatch.is_some() {
-                return Ok(Checked::NoPrimary);
+                return Ok(PrimaryStatus::NoPrimary);
             }
             if error.txn_not_found.is_none() {
                 return Err(RpcError::Rejected(format!("{error:?}")));
@@ -127,7 +127,7 @@ impl TxnClient {
                 request.current_ts = self.timestamp().await?;
             }
         }
-        Ok(Checked::Known(TxnStatus::Alive { is_pushed: false }))
+        Ok(PrimaryStatus::Known(TxnStatus::Alive { is_pushed: false }))
     }
 
     /// Uses the Cleanup RPC, like clients that predate async commit.
@@ -267,12 +267,17 @@ fn commit_version(status: TxnStatus) -> u64 {
     }
 }
 
-fn parse_status(lock: &kv::LockInfo, response: kv::CheckTxnStatusResponse, now: u64, force_sync: bool) -> Checked {
+fn parse_status(
+    lock: &kv::LockInfo,
+    response: kv::CheckTxnStatusResponse,
+    now: u64,
+    force_sync: bool,
+) -> PrimaryStatus {
     let is_pushed = response.action() == kv::Action::MinCommitTsPushed;
     let status = match response.lock_info {
         Some(primary) if primary.use_async_commit && !force_sync => {
             if has_expired(lock.lock_version, response.lock_ttl, now) {
-                return Checked::Async(Box::new(primary));
+                return PrimaryStatus::Async(Box::new(primary));
             }
             TxnStatus::Alive { is_pushed: false }
         }
@@ -280,5 +285,5 @@ fn parse_status(lock: &kv::LockInfo, response: kv::CheckTxnStatusResponse, now: 
         _ if response.commit_version > 0 => TxnStatus::Committed(response.commit_version),
         _ => TxnStatus::RolledBack,
     };
-    Checked::Known(status)
+    PrimaryStatus::Known(status)
 }

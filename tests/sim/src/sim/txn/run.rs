@@ -167,7 +167,7 @@ impl TxnRun {
             unknown: count(TxnOutcome::Unknown),
             delayed_copies: self.delayed.sent.get(),
             audits: findings.audits,
-            write_skews: findings.pairs_off + u64::from(findings.has_skew),
+            write_skews: findings.skewed_pairs + u64::from(findings.has_skew),
             gc_rounds: self.history.gc_rounds.get(),
         })
     }

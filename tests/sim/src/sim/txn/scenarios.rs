@@ -33,14 +33,14 @@ impl Cluster {
         self.start_scenario();
         let client = TxnClient::new(PD_ENDPOINTS, self.seed, RpcFaults::default(), &Rc::default());
         match bug {
-            InjectedBug::GcDropsLive => self.read_at_safe_point(&client),
+            InjectedBug::GcIgnoresSafePoint => self.read_at_safe_point(&client),
             InjectedBug::MaxTsNotSynced => self.commit_after_leader_change(&client),
-            InjectedBug::TxnAcrossTerms => self.prewrite_across_terms(&client),
+            InjectedBug::TxnSkipsTermCheck => self.prewrite_across_terms(&client),
             InjectedBug::TxnSplitAcrossEntries => self.crash_during_large_commit(&client),
-            InjectedBug::MissingSecondaryMayCome => self.prewrite_missing_secondary(&client),
-            InjectedBug::ReadBeforeWritten => self.read_at_replicas(&client),
-            InjectedBug::ReplacedLockRemembered => self.relock_after_commit(&client),
-            InjectedBug::SafeBeforeApplied => self.stale_read_on_slow_follower(&client),
+            InjectedBug::MissingSecondaryNotRolledBack => self.prewrite_missing_secondary(&client),
+            InjectedBug::ReplicaReadBeforeEngineWrite => self.read_at_replicas(&client),
+            InjectedBug::ReplacedMemoryLockNotRemoved => self.relock_after_commit(&client),
+            InjectedBug::SafeTsIgnoresAppliedIndex => self.stale_read_on_slow_follower(&client),
             InjectedBug::StaleReadRaisesMaxTs => self.read_ahead_of_pd(&client),
             InjectedBug::MaxTsInvalidatedPerCore => self.elect_without_pd(&client),
             _ => panic!("{bug:?} has no scenario"),
