@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use mvcc::txn::Pairs;
-use prost::Message;
 use proto::tipb;
 
 use crate::codec::key::KeyBuffer;
@@ -49,6 +48,11 @@ impl Handler for Checksum {
 
     fn finish(&mut self, _: &mut EvalContext, _: Duration) -> Result<Vec<u8>> {
         let mvcc::raw::Checksum { checksum, pairs, bytes } = self.sum;
-        Ok(tipb::ChecksumResponse { checksum, total_kvs: pairs, total_bytes: bytes }.encode_to_vec())
+        // TiDB takes an empty response for the end of all regions, so the fields are written even if they are zero.
+        let mut response = Vec::new();
+        for (field, value) in (1..).zip([checksum, pairs, bytes]) {
+            prost::encoding::uint64::encode(field, &value, &mut response);
+        }
+        Ok(response)
     }
 }

@@ -197,6 +197,7 @@ fn checksum_is_the_xor_of_each_pairs_crc() {
     };
     let sum = |checksum, total_kvs, total_bytes| tipb::ChecksumResponse { checksum, total_kvs, total_bytes };
     assert_eq!(sum(0, 0, 0), decode(&checksum(&[], None)));
+    assert!(!checksum(&[], None).data.is_empty(), "TiDB would skip the regions after an empty one");
     assert_eq!(sum(CHECK, 1, 9), decode(&checksum(&[("1234", "56789")], None)));
     assert_eq!(sum(0, 2, 18), decode(&checksum(&[("12", "3456789"), ("1234", "56789")], None)));
     assert_eq!(sum(CHECK, 1, 9), decode(&checksum(&[("x4", "56789")], Some(("123", "x")))));
