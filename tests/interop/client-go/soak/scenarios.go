@@ -87,7 +87,8 @@ func (c *cluster) space(live float64) (v verdict.List) {
 	return v
 }
 
-// flipBit inverts one bit of an SST in place. It reports false if the file has disappeared or is still empty.
+// flipBit inverts one bit of an SST in place. It reports false if the file has disappeared or may still be being
+// written: a node that cannot read back a file that it has just flushed stops, as for any failed disk.
 func flipBit(path string, random *rand.Rand) (bool, error) {
 	file, err := os.OpenFile(path, os.O_RDWR, 0)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -97,7 +98,7 @@ func flipBit(path string, random *rand.Rand) (bool, error) {
 	}
 	defer file.Close()
 	info, err := file.Stat()
-	if err != nil || info.Size() == 0 {
+	if err != nil || info.Size() == 0 || time.Since(info.ModTime()) < time.Second {
 		return false, err
 	}
 	// The filter, index and footer are a small part at the end of the file, so half of the flips aim there.
