@@ -62,7 +62,7 @@ impl LockScan {
     ///
     /// # Errors
     /// If a key is malformed.
-    pub fn include_memory_locks(&mut self, in_memory: &PessimisticLocks) -> Result<(), ReadError> {
+    pub fn include_pessimistic_locks(&mut self, in_memory: &PessimisticLocks) -> Result<(), ReadError> {
         if !self.done && !in_memory.is_empty() {
             self.in_memory = in_memory.in_range(&self.lower, &self.upper, &self.filter)?;
         }

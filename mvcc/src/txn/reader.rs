@@ -32,7 +32,7 @@ pub struct Reader<'v, V> {
     /// In-memory pessimistic locks, which the view does not contain.
     in_memory: Option<&'v LocksByKey>,
     met_stored_lock: Cell<bool>,
-    unseen_commit_ts: Cell<TimeStamp>,
+    overwritten_commit_ts: Cell<TimeStamp>,
 }
 
 /// The outcome of a transaction on one key, according to the write CF.
@@ -74,12 +74,12 @@ impl<'v, V: ReadView> Reader<'v, V> {
             limit,
             in_memory: None,
             met_stored_lock,
-            unseen_commit_ts: Cell::default(),
+            overwritten_commit_ts: Cell::default(),
         }
     }
 
     /// Makes the reader treat these in-memory locks like stored locks.
-    pub fn with_memory_locks(self, in_memory: &'v LocksByKey) -> Reader<'v, V> {
+    pub fn with_pessimistic_locks(self, in_memory: &'v LocksByKey) -> Reader<'v, V> {
         Reader { in_memory: Some(in_memory), ..self }
     }
 
@@ -91,12 +91,12 @@ impl<'v, V: ReadView> Reader<'v, V> {
     /// Returns the newest commit above `for_update_ts` that the command overwrites, or 0. An async commit or 1PC may
     /// use a timestamp that the TSO has not allocated yet. The caller must wait until it has, or this transaction could
     /// get the same `commit_ts` and overwrite the other's record.
-    pub fn unseen_commit_ts(&self) -> TimeStamp {
-        self.unseen_commit_ts.get()
+    pub fn overwritten_commit_ts(&self) -> TimeStamp {
+        self.overwritten_commit_ts.get()
     }
 
-    pub(super) fn record_unseen_commit(&self, commit_ts: TimeStamp) {
-        self.unseen_commit_ts.set(self.unseen_commit_ts.get().max(commit_ts));
+    pub(super) fn record_overwritten_commit(&self, commit_ts: TimeStamp) {
+        self.overwritten_commit_ts.set(self.overwritten_commit_ts.get().max(commit_ts));
     }
 
     /// Returns the statistics so far. The caller counts the bytes.

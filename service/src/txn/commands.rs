@@ -12,7 +12,7 @@ use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
 use engine::RegionView;
-use shard::locks::{remove_memory_locks, with_memory_locks};
+use shard::locks::{remove_memory_locks, with_pessimistic_locks};
 use shard::{InjectedBug, RegionError};
 
 /// Locks per batch in a command that covers a whole region.
@@ -192,7 +192,7 @@ impl Request {
             let (shard, read) = self.leader_snapshot(&context).await?;
             let (start, end) = (&read.region.start_key, &read.region.end_key);
             let mut scan = LockScan::new(filter.clone(), &from, b"", start, end, LOCKS_PER_BATCH);
-            with_memory_locks(&shard, RegionId(read.region.id), |locks| scan.include_memory_locks(locks))?;
+            with_pessimistic_locks(&shard, RegionId(read.region.id), |locks| scan.include_pessimistic_locks(locks))?;
             let found = self.run_scan(&read, scan, 0).await?.into_locks();
             drop(read);
             let mut keys: Vec<Bytes> = found.into_iter().map(|(key, _)| key).collect();
@@ -226,7 +226,7 @@ impl Request {
             return Ok(kv::DeleteRangeResponse::default());
         }
         let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
-        let replaced = with_memory_locks(&shard, region, |locks| locks.replaced_by(&changes));
+        let replaced = with_pessimistic_locks(&shard, region, |locks| locks.replaced_by(&changes));
         let retry = self.unsafe_retry_policy(&context, shard.ctx.config.tick);
         let done = shard.write_in_term(None, &context, changes, true, self.deadline, retry).await?;
         remove_memory_locks(&shard, region, &replaced);

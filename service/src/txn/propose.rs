@@ -12,7 +12,7 @@ use proto::kvrpcpb::Context;
 
 use crate::request::Request;
 use crate::response::Outcome;
-use shard::locks::{keep_in_memory, remove_memory_locks, will_apply, with_memory_locks};
+use shard::locks::{keep_in_memory, remove_memory_locks, will_apply, with_pessimistic_locks};
 use shard::{InjectedBug, LatchGuard, RegionError, Retry};
 
 /// The changes of one command, and how to write them.
@@ -57,7 +57,7 @@ impl Request {
             notify_waiters();
             return Ok(());
         }
-        let replaced = with_memory_locks(&shard, region, |locks| locks.replaced_by(&changes));
+        let replaced = with_pessimistic_locks(&shard, region, |locks| locks.replaced_by(&changes));
         // client-rust and client-java make unary calls, and report a failure if their retries find no leader. client-go
         // batches commands and remembers a failed one, so it should try the next leader at once.
         let awaits_result = may_commit_txn && self.deadline.is_some();

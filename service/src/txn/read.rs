@@ -13,7 +13,7 @@ use crate::request::Request;
 use crate::response::{Outcome, check_response_size};
 use crate::scan::TxnScanner;
 use engine::RegionView;
-use shard::locks::with_memory_locks;
+use shard::locks::with_pessimistic_locks;
 use shard::{KeyKind, RegionRead, Row};
 
 /// The result of reading one key.
@@ -161,7 +161,9 @@ impl Request {
         let mut scan = LockScan::new(LockFilter::UpTo(max), &message.start_key, &message.end_key, start, end, limit);
         let (lower, upper) = scan.bounds();
         self.service.concurrency.check_scan_lock(lower, upper, max)?;
-        with_memory_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| scan.include_memory_locks(locks))?;
+        with_pessimistic_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
+            scan.include_pessimistic_locks(locks)
+        })?;
         let locks = txn::lock_infos(&self.run_scan(&read, scan, 0).await?.into_locks());
         Ok(kv::ScanLockResponse { locks, ..Default::default() })
     }
@@ -190,8 +192,8 @@ impl Request {
         let read = self.leader_snapshot(&context).await?.1;
         let (start, end) = (&read.region.start_key, &read.region.end_key);
         let mut search = StartTsSearch::new(TimeStamp(message.start_ts), start, end);
-        with_memory_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
-            search.include_memory_locks(locks)
+        with_pessimistic_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
+            search.include_pessimistic_locks(locks)
         })?;
         let Some(key) = self.run_scan(&read, search, 0).await?.into_key() else {
             return Ok(kv::MvccGetByStartTsResponse::default());
@@ -233,8 +235,9 @@ impl Request {
 
     async fn mvcc_info(&mut self, read: &RegionRead, key: Bytes) -> Outcome<kv::MvccInfo> {
         let shard = self.service.host.local(RegionId(read.region.id))?;
-        let locks = with_memory_locks(&shard, RegionId(read.region.id), |locks| locks.get_all([&key::encode(&key)]));
-        let work = move |view: &RegionView| mvcc_by_key(&reader(view).with_memory_locks(&locks), &key);
+        let locks =
+            with_pessimistic_locks(&shard, RegionId(read.region.id), |locks| locks.get_all([&key::encode(&key)]));
+        let work = move |view: &RegionView| mvcc_by_key(&reader(view).with_pessimistic_locks(&locks), &key);
         self.point_read(read, usize::MAX, prost::Message::encoded_len, work).await
     }
 }

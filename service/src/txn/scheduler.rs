@@ -150,21 +150,21 @@ impl Request {
             let status = shard.region_status(region);
             concurrency.update_max_ts(raises_max_ts_to);
             self.check_inside(&read, &encoded)?;
-            let locks = shard::locks::with_memory_locks(&shard, region, |locks| locks.get_all(&encoded));
+            let locks = shard::locks::with_pessimistic_locks(&shard, region, |locks| locks.get_all(&encoded));
             let work = work.clone();
             let execute = move |view: &RegionView| {
-                let reader = reader(view).with_memory_locks(&locks);
+                let reader = reader(view).with_pessimistic_locks(&locks);
                 match work(&reader) {
                     Err(TxnError::Read(error)) => Err(error),
                     output => Ok((
                         output,
                         reader.met_stored_lock(),
-                        reader.unseen_commit_ts(),
+                        reader.overwritten_commit_ts(),
                         reader.stats().entries_visited,
                     )),
                 }
             };
-            let (output, met_stored_lock, unseen_commit_ts, entries_visited) =
+            let (output, met_stored_lock, overwritten_commit_ts, entries_visited) =
                 self.point_read(&read, encoded.len(), |_| 0, execute).await?;
             self.tracker.entries_visited += entries_visited;
             if let Some(start_ts) = locking_txn {
@@ -174,7 +174,7 @@ impl Request {
                 (Err(TxnError::KeyIsLocked(info)), Some(wait)) => return self.enqueue(info, wait, status),
                 (output, _) => output?,
             };
-            concurrency.wait_until_allocated(host, unseen_commit_ts).await?;
+            concurrency.wait_until_allocated(host, overwritten_commit_ts).await?;
             if !must_sync || concurrency.is_synced(host, region) {
                 break (read, output, met_stored_lock);
             }

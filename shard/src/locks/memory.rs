@@ -35,7 +35,7 @@ use crate::state::Shard;
 use crate::types::{PessimisticConfig, RegionError};
 
 /// Calls `inspect` with the in-memory locks of `region`. A command does this together with taking its snapshot.
-pub fn with_memory_locks<T>(shard: &Shard, region: RegionId, inspect: impl FnOnce(&LockTable) -> T) -> T {
+pub fn with_pessimistic_locks<T>(shard: &Shard, region: RegionId, inspect: impl FnOnce(&LockTable) -> T) -> T {
     match shard.peers.borrow().get(&region) {
         Some(peer) => inspect(&peer.pessimistic_locks.locks),
         None => inspect(&LockTable::default()),

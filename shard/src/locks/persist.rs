@@ -9,7 +9,7 @@ use executor::Class;
 use mvcc::txn::{LocksByKey, to_modifies};
 use proto::kvrpcpb;
 
-use crate::locks::memory::{remove_memory_locks, with_memory_locks};
+use crate::locks::memory::{remove_memory_locks, with_pessimistic_locks};
 use crate::peer::{PeerState, Retry};
 use crate::state::{PeerInput, Shard};
 use crate::types::RegionError;
@@ -37,7 +37,7 @@ pub(crate) async fn persist_locks(shard: &Shard, region: RegionId) -> Result<(),
         }
         let _latched = latches.lock(keys.iter().map(|key| &key[..])).await;
         // Their transactions may have released some locks during the wait.
-        let locks = with_memory_locks(shard, region, |locks| locks.get_all(&keys));
+        let locks = with_pessimistic_locks(shard, region, |locks| locks.get_all(&keys));
         persist_lock_batch(shard, region, &locks).await?;
     }
 }

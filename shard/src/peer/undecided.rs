@@ -88,9 +88,9 @@ impl PeerState {
     }
 
     /// Fails the requests that have waited long enough with [`RegionError::Undetermined`].
-    pub(crate) fn abandon_writes(&mut self, now: Instant, safe_too: bool) {
+    pub(crate) fn abandon_writes(&mut self, now: Instant, includes_retryable: bool) {
         let due = |retry| match retry {
-            Retry::Safe => safe_too,
+            Retry::Safe => includes_retryable,
             Retry::Unsafe { until } => now >= until,
         };
         for (id, waiter) in std::mem::take(&mut self.proposals.waiting) {

@@ -190,7 +190,7 @@ impl<V: ReadView> Acquirer<'_, '_, V> {
         lock.min_commit_ts = TimeStamp(self.request.min_commit_ts);
         lock.last_change = last_change_after(newest.as_ref());
         lock.is_locked_with_conflict = conflict.is_some();
-        self.reader.record_unseen_commit(conflict_ts);
+        self.reader.record_overwritten_commit(conflict_ts);
         Ok((Granted { value, conflict_ts }, Some(lock)))
     }
 

@@ -305,7 +305,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         }
         let Some(kind) = kind else { return Ok(MutationResult::Checked) };
         if floor_ts > self.for_update_ts {
-            self.reader.record_unseen_commit(floor_ts);
+            self.reader.record_overwritten_commit(floor_ts);
         }
         let last_change = match (&own_lock, &newest) {
             _ if kind != LockKind::Lock => LastChange::Unknown,

@@ -165,8 +165,8 @@ impl World {
 
     /// Advances the TSO past the unseen commit that the last command overwrites.
     fn wait_for_tso(&mut self) {
-        self.counts.unseen += u64::from(self.region.unseen_commit_ts.get().0 > self.now);
-        self.now = self.now.max(self.region.unseen_commit_ts.get().0);
+        self.counts.unseen += u64::from(self.region.overwritten_commit_ts.get().0 > self.now);
+        self.now = self.now.max(self.region.overwritten_commit_ts.get().0);
     }
 
     fn begin(&mut self) {

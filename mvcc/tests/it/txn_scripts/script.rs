@@ -364,7 +364,7 @@ impl script_runner::World for World {
             "by_start_ts" => {
                 let view = self.region.view();
                 let mut search = StartTsSearch::new(TimeStamp(ts(args.positional[1])), b"", b"");
-                search.include_memory_locks(&self.region.pessimistic_locks).expect("valid keys");
+                search.include_pessimistic_locks(&self.region.pessimistic_locks).expect("valid keys");
                 while search.step(&view, 1).expect("readable") == Step::More {}
                 match search.into_key() {
                     Some(key) => print(out, &render::text(&key)),
@@ -396,7 +396,7 @@ impl World {
 
     /// Describes the timestamp that the last command must wait for.
     fn tso_wait(&self) -> String {
-        match self.region.unseen_commit_ts.get() {
+        match self.region.overwritten_commit_ts.get() {
             TimeStamp::ZERO => String::new(),
             ts => format!(", once {} is allocated", render::ts(ts.0)),
         }

@@ -24,7 +24,7 @@ pub struct Region {
     /// Whether the last command met a stored lock.
     met_stored_lock: Cell<bool>,
     /// The timestamp that the TSO must reach before the last command is applied.
-    pub unseen_commit_ts: Cell<TimeStamp>,
+    pub overwritten_commit_ts: Cell<TimeStamp>,
 }
 
 impl Region {
@@ -55,10 +55,10 @@ impl Region {
 
     fn run_over<T>(&self, view: &View, work: impl Fn(&Reader<'_, View>) -> Result<T, TxnError>) -> Result<T, TxnError> {
         let in_memory = self.pessimistic_locks.get_all(&self.pessimistic_locks.first_keys(usize::MAX));
-        let reader = Reader::new(view).with_memory_locks(&in_memory);
+        let reader = Reader::new(view).with_pessimistic_locks(&in_memory);
         let result = work(&reader);
         self.met_stored_lock.set(reader.met_stored_lock());
-        self.unseen_commit_ts.set(reader.unseen_commit_ts());
+        self.overwritten_commit_ts.set(reader.overwritten_commit_ts());
         result
     }
 
@@ -116,7 +116,7 @@ impl Region {
 
     /// Runs a lock scan in small steps.
     pub fn scan_locks(&self, mut scan: LockScan) -> Vec<(Bytes, Lock)> {
-        scan.include_memory_locks(&self.pessimistic_locks).expect("valid keys");
+        scan.include_pessimistic_locks(&self.pessimistic_locks).expect("valid keys");
         while scan.step(&self.view(), 2).expect("readable") == Step::More {}
         scan.into_locks()
     }
