@@ -15,8 +15,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::PeerId;
 use engine::EngineError;
 use executor::Class;
+use proto::metapb::{self, PeerRole};
 
 use crate::apply::{apply_entry, apply_import};
 use crate::import::confirm::verify;
@@ -87,7 +89,8 @@ pub(crate) async fn step_verified(
             return true;
         }
         paused.is_stranded = true;
-        request_snapshot(shard, peer);
+        paused.attempts += 1;
+        request_snapshot(shard, peer, paused.attempts);
         start_verifying(shard, import, paused);
         false
     });
@@ -98,13 +101,18 @@ pub(crate) async fn step_verified(
 }
 
 /// A follower requests a snapshot. A leader first has to become one.
-fn request_snapshot(shard: &Shard, peer: &PeerState) {
+fn request_snapshot(shard: &Shard, peer: &PeerState, attempt: usize) {
     if !peer.is_leader() {
         if let Some((leader, message)) = peer.snapshot_request() {
             shard.ctx.transport.send_raft(leader, message);
         }
-    } else if let Some(to) = peer.transferee() {
-        shard.inbox.push(PeerInput::TransferLeader { region: peer.meta.region_id(), to });
+        return;
+    }
+    // A voter that has lost its files too refuses the transfer, so each attempt tries the next one.
+    let is_other_voter = |other: &&metapb::Peer| other.id != peer.meta.peer.id && other.role() == PeerRole::Voter;
+    let voters: Vec<_> = peer.meta.region.peers.iter().filter(is_other_voter).collect();
+    if let Some(index) = attempt.checked_rem(voters.len()) {
+        shard.inbox.push(PeerInput::TransferLeader { region: peer.meta.region_id(), to: PeerId(voters[index].id) });
     }
 }
 

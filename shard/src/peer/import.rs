@@ -27,13 +27,15 @@ pub(crate) struct PausedImport {
     pub(crate) later: Vec<Committed>,
     /// A file is missing or corrupt, so only a snapshot can advance the peer.
     pub(crate) is_stranded: bool,
+    /// How often the peer has tried to get a snapshot.
+    pub(crate) attempts: usize,
     /// The engine has failed to ingest the files once.
     pub(crate) has_failed: bool,
 }
 
 impl PausedImport {
     pub(crate) fn new(pause: u64, ingest: Ingest, committed: Committed, later: Vec<Committed>) -> Box<PausedImport> {
-        Box::new(PausedImport { pause, ingest, committed, later, is_stranded: false, has_failed: false })
+        Box::new(PausedImport { pause, ingest, committed, later, is_stranded: false, attempts: 0, has_failed: false })
     }
 }
 

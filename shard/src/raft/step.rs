@@ -168,6 +168,8 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         _ if message.term < peer.role.term => true,
         MessageType::MsgHeartbeat => peer.check_leader_hash(&shard.ctx, from.id, &envelope.extra_ctx),
         MessageType::MsgHeartbeatResponse => peer.check_follower_hash(&shard.ctx, from.id, &envelope.extra_ctx),
+        // A peer that cannot apply serves nothing as a leader, and only as a follower can it get a snapshot.
+        MessageType::MsgTimeoutNow => !peer.imports.is_stranded(),
         _ if is_vote => executor::now() >= peer.role.no_vote_until || raftstore::is_transfer(&message),
         _ => true,
     };
