@@ -106,10 +106,7 @@ impl Drop for StockPd {
         if std::thread::panicking() {
             let log = self.log();
             let lines: Vec<&str> = log.lines().collect();
-            eprintln!(
-                "== the end of its log\n{}",
-                lines[lines.len().saturating_sub(200)..].join("== end of the stock PD's log\n{}")
-            );
+            eprintln!("== end of the stock PD's log\n{}", lines[lines.len().saturating_sub(200)..].join("\n"));
         }
     }
 }

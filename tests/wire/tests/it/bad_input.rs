@@ -361,7 +361,7 @@ fn malformed(context: &Context) -> Vec<Case> {
             cases.push(Case { name: (*name).into(), method, body: body.clone(), expected });
         }
     }
-    for method in ["KvGC", "KvImport", "Coprocessor", "Nonsense", "rawget"] {
+    for method in ["KvGC", "KvImport", "GetLockWaitHistory", "Nonsense", "rawget"] {
         let expected = Expected::Status(code::UNIMPLEMENTED, "");
         cases.push(Case { name: "unknown method".into(), method, body: Vec::new(), expected });
     }

@@ -85,6 +85,8 @@ fn waiters_acquire_a_hot_key_oldest_first() {
                     if hot.lock(&store, start_ts).await {
                         assert_eq!(holders.replace(1), 0, "two transactions hold the key");
                         order.borrow_mut().push(client);
+                        // A second holder, if there were one, gets to run here.
+                        tokio::time::sleep(Duration::from_millis(1)).await;
                         holders.set(0);
                         return hot.unlock(&store, start_ts).await;
                     }
