@@ -92,6 +92,11 @@ class Process:
         if self._child is not None and self._child.poll() is not None:
             raise Failure(f"{self.name} exited with {self._child.returncode}:\n{self.tail()}")
 
+    def check_not_failed(self) -> None:
+        """Fails if the process ended with an error."""
+        if self._child is not None and self._child.poll():
+            self.check_alive()
+
     def wait_until(self, what: str, condition: Callable[[], object], seconds: float = 120) -> None:
         """Like the function of this name, but fails at once if the process ends."""
 

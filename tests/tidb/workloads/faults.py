@@ -49,8 +49,7 @@ class Faults:
             self._cluster.check()
         summary = f"{self._splits} splits, {self._merges} merges, {self._kills} kills"
         print(f"faults: {summary}")
-        if not load.is_running():
-            load.finish(0)
+        load.check_not_failed()
         if not (self._splits and self._merges and self._kills):
             raise Failure(f"the load met only {summary}: raise --seconds")
 
