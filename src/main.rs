@@ -23,8 +23,8 @@ fn main() -> ExitCode {
 
 fn run() -> Result<()> {
     let cli = Cli::parse_or_exit()?;
-    // Dropping the guard flushes the queued log lines, before `main` prints an error.
-    // PD queues them: a member must be able to transfer its leadership while the disk under standard error hangs.
+    // Dropping the guard flushes the queued log lines, before `main` prints an error. Only PD queues its log lines: a
+    // member must be able to transfer its leadership while the disk under standard error hangs.
     let (log_filter, _log_guard) = basalt::logging::init(matches!(cli.command, Command::Pd(_)));
     match cli.command {
         Command::Dev(args) => dev::run(args),

@@ -54,7 +54,7 @@ impl Sample {
     }
 }
 
-/// A counter that was reset has not grown.
+/// Returns the increase of each counter, or 0 for one that was reset.
 fn growth(before: &Counters, after: &Counters) -> impl Iterator<Item = (&'static str, u64)> {
     before.iter().zip(after).map(|((key, before), (_, after))| (*key, after.saturating_sub(*before)))
 }
@@ -71,7 +71,7 @@ fn gauges() -> Vec<ServerInfoItem> {
     items
 }
 
-/// The time of guests is part of `user` and `nice`.
+/// Omits the time spent in virtual machine guests, which `user` and `nice` already include.
 fn cpu_counters(time: &CpuTime) -> Counters {
     vec![
         ("user", time.user),

@@ -19,7 +19,8 @@ pub(crate) fn items() -> Vec<ServerInfoItem> {
     ]
 }
 
-/// Reads the settings under `root` that every user may read. The others include keys, even if this process can read them.
+/// Reads the settings under `root` that every user may read. The others are skipped even if this process can read them,
+/// because they include secret keys.
 fn settings(root: &Path) -> BTreeMap<String, String> {
     let mut settings = BTreeMap::new();
     let mut directories = vec![(root.to_owned(), String::new())];

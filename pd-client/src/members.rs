@@ -1,9 +1,9 @@
 //! Discovers PD's members and its leader, and maintains a route to the leader.
 //!
-//! One task per client alternates between two states. Without a route, it polls all known members and configured
-//! endpoints concurrently, so a hung member causes no delay. The route is direct once the leader names itself. It goes
-//! through a follower if forwarding is enabled and the direct path fails. With a route, the task refreshes the member
-//! list and watches for failure.
+//! One task per client alternates between two states. Without a route, it searches: it polls all known members and
+//! configured endpoints concurrently, so a hung member causes no delay. A member that reports itself as the leader gets
+//! a direct route. If forwarding is enabled and the leader does not respond directly, the route goes through a
+//! follower. With a route, the task refreshes the member list and watches for failure.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -32,7 +32,8 @@ const ROUTE_WAIT: Duration = Duration::from_millis(500);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// Head start of each endpoint over the next while the cluster id is unknown. The first response determines the id.
 const HEAD_START: Duration = Duration::from_millis(200);
-/// How long a follower must name an unresponsive leader before calls are forwarded.
+/// How long a follower must keep reporting a leader that does not respond directly before calls go through that
+/// follower.
 const FORWARD_AFTER: Duration = Duration::from_millis(500);
 /// Pause between two probes of a route, and the timeout of one.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);

@@ -145,7 +145,8 @@ impl PdClient {
         call!(self, report_batch_split, request).await.map(drop)
     }
 
-    /// Requests splits at the region bounds `split_keys`, without retries. Returns the percentage that exist.
+    /// Requests splits at `split_keys`, without retries. Returns the percentage of these keys that are now region
+    /// bounds.
     pub async fn split_regions(&self, split_keys: Vec<Bytes>) -> Result<u64, PdClientError> {
         let request = pdpb::SplitRegionsRequest { header: self.0.header(), split_keys, retry_limit: 1 };
         Ok(call!(self, split_regions, request, call_once).await?.finished_percentage)

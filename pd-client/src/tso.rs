@@ -152,5 +152,6 @@ fn largest_of(response: &TsoResponse, count: u32) -> Result<u64, PdClientError> 
     if response.count != count || logical < u64::from(count) {
         return Err(Status::internal(format!("invalid TSO response: requested {count}, got {}", response.count)).into());
     }
+    // A timestamp has the physical milliseconds above an 18-bit logical counter.
     Ok((physical << 18) + logical)
 }

@@ -69,7 +69,7 @@ impl NodeConfig {
     }
 }
 
-/// The configuration as an operator sees it, by key.
+/// The configuration as an administrator sees it, by key.
 pub trait ConfigSource: std::fmt::Debug + Send + Sync {
     /// Returns the effective configuration as JSON.
     fn document(&self) -> String;

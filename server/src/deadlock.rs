@@ -168,6 +168,7 @@ impl Coordinator {
     pub(crate) fn remove_wait(&self, txn: TimeStamp, id: u64) {
         let detector = &self.detector;
         let Some(Waiter { wait, reported_to, .. }) = detector.waiters.borrow_mut().remove(&(txn, id)) else { return };
+        // Duplicates share one edge in the graph, which stays until the last of them ends.
         if !detector.duplicates(&wait).is_empty() {
             return;
         }
@@ -234,6 +235,7 @@ impl Coordinator {
     /// Returns the leader of the first region according to its local peer, or else according to PD.
     async fn find_detector_leader(&self) -> Option<DetectorLeader> {
         let host = self.host().ok()?;
+        // The first region is the one that overlaps the smallest key range. `RegionId(0)` excludes no region.
         let first_region = self.region_map.borrow().overlapping(RegionId(0), b"", &[0]).first().copied();
         if let Some((region, shard)) = first_region {
             let (reply, response) = reply();

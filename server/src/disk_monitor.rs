@@ -50,8 +50,8 @@ impl DiskConfig {
     }
 }
 
-/// Returns the space to keep free. Up to a tenth of `capacity`, the default covers twice the replay caps of all shards:
-/// one flush of each shard, and the compaction of its output.
+/// Returns the space to keep free. The default covers twice the replay caps of all shards, if that is within a tenth of
+/// `capacity`. That leaves room for one flush of each shard, and for the compaction of its output.
 fn reserve(config: &NodeConfig, limits: DiskConfig, capacity: u64) -> u64 {
     let flushes = 2 * config.cores.max(1) as u64 * config.shard.replay_cap_bytes;
     let default_bytes = RESERVE_BYTES.min(capacity / 20).max(flushes.min(capacity / 10));

@@ -13,8 +13,9 @@ use shard::{CorruptionReport, OpenError, RepairContext, inspect_corruption};
 
 use crate::{EngineSource, NodeError, NodeIdent, shard_dir};
 
-/// Checks every shard in `data_dir` for log corruption. With `accept`, which lists all regions known to PD (see
-/// [`RepairContext::shared`]), single-replica regions serve again from the next start, without the lost data.
+/// Checks every shard in `data_dir` for log corruption. Passing `accept` also accepts the data loss: single-replica
+/// regions then serve again from the next start, without the lost data. `accept` must list all regions known to PD,
+/// which shows the ranges that have other replicas (see [`RepairContext::shared`]).
 ///
 /// # Errors
 /// Returns [`NodeError`] if a shard cannot be opened, the directory is in use, or no node has ever used it.

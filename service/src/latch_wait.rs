@@ -12,7 +12,7 @@ use crate::response::Outcome;
 use shard::LatchGuard;
 
 impl Request {
-    /// Waits for the latches of `keys`. Fails if a leader read's checks fail while another request holds a latch.
+    /// Waits for the latches of `keys`. While it waits, it fails if this peer can no longer serve the region as leader.
     pub(super) async fn latch<'k>(
         &mut self,
         context: &Context,

@@ -5,7 +5,7 @@
 //! progress fill the quota, one of them may overdraw it, which guarantees progress.
 //!
 //! Large requests count against a separate quota until they complete, because a write may wait for a latch or a stalled
-//! disk. The connections limit the requests that wait for this quota.
+//! disk. The network layer's memory limits bound the requests that wait for this quota.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -98,7 +98,8 @@ impl ResponseQuota {
         let started = executor::now();
         // A read does not wait for its own reservation.
         while !reservation.may_overdraw && self.used().saturating_sub(reservation.bytes) >= self.bytes_max {
-            // Complete responses need no overdraft: they drain, or their client is disconnected.
+            // If complete responses alone fill the quota, no read may overdraw it. They free the quota without help:
+            // they are sent, or their client is disconnected.
             let is_full_of_complete = self.complete.load(Ordering::Relaxed) >= self.bytes_max;
             if !is_full_of_complete && !self.in_progress.is_overdrawn.replace(true) {
                 reservation.may_overdraw = true;

@@ -23,7 +23,8 @@ use shard::{ApiMode, RegionError, RegionRead, RemoteResponse, Row, Shard, check_
 /// back off for longer or give up, as client-rust does after ten errors.
 const MERGE_WAIT: Duration = Duration::from_millis(800);
 
-/// Maximum bytes of a response that come from the row cache. The rest is counted against the quota as it is read.
+/// Maximum bytes of a response that come from the row cache. These bytes need no reservation in the response quota; the
+/// rest of the response is read from the engine, under the quota.
 const ROW_CACHE_BYTES_MAX: usize = 1 << 20;
 
 /// The state of one request on the core of its region.
@@ -138,7 +139,8 @@ impl Request {
         self.service.host.local(RegionId(context.region_id))
     }
 
-    /// Returns the response to a failed read. If this replica is corrupt and others exist, the client is redirected.
+    /// Returns the response to a failed read. If the read hit corruption and the region has other voters, starts a
+    /// repair of this replica and returns `NotLeader`, so that the client tries another one.
     fn read_failure<R: ErrorResponse>(&self, error: String) -> R {
         let is_replicated = |region: &RegionId| {
             self.service.host.local(*region).is_ok_and(|shard| shard::maintenance::start_repair(&shard, *region))
@@ -168,7 +170,8 @@ impl Request {
         self.leader_snapshot_at(context, TimeStamp::MAX)
     }
 
-    /// Like `leader_snapshot`, for a read at `ts`. A region in a flashback serves only reads from before it.
+    /// Like `leader_snapshot`, for a read at `ts`. A region in a flashback serves only reads whose `ts` is before the
+    /// flashback.
     pub(crate) async fn leader_snapshot_at(
         &mut self,
         context: &Context,

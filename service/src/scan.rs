@@ -14,13 +14,14 @@ use shard::RegionRead;
 /// Entries that a scan visits before it yields.
 pub(crate) const SCAN_SLICE: usize = 256;
 
-/// Entries per slice of a long scan on the core. A full slice would take several times the scan class's CPU share.
+/// Entries per slice on the core after the first slice. With `SCAN_SLICE` entries, a scan would take several times the
+/// CPU share of its scheduling class, `Class::Scan`.
 const LONG_SCAN_SLICE: usize = 64;
 
 /// Bytes that a scan collects in the blocking pool before it returns to its core to reserve more quota.
 const BYTES_PER_POOL_JOB: u64 = 1 << 20;
 
-/// Full slices after which a scan moves from the core to the blocking pool.
+/// A scan moves from the core to the blocking pool after about this many times `SCAN_SLICE` entries.
 const SLICES_ON_CORE: usize = 16;
 
 impl Request {
@@ -60,7 +61,8 @@ impl Request {
             }
         }
         let view = view.with_tier(Tier::Disk);
-        // Short scans are often repeated, so they fill the block cache. A long scan would evict useful blocks.
+        // Short scans are often repeated, so the first pool job may fill the block cache. Later jobs do not, because a
+        // long scan would evict useful blocks.
         let (mut fills_cache, mut slices) = (read.fills_cache, SLICES_ON_CORE);
         loop {
             self.wait_for_quota().await?;

@@ -18,6 +18,7 @@ impl Request {
         let encoded = !message.is_raw_kv || self.mode() == RawMode::V2;
         let key = |key: &Bytes| if encoded { base::codec::memcomparable(key) } else { key.to_vec() };
         let requested = requested.iter().map(key).collect();
+        // Unless the region has only raw API V1 data, a bound must be an encoded key without a timestamp.
         let bounds = safe_bounds(&shard, self.service.host.node.api, &read.region, requested).await;
         let keys = split_keys_inside(&read.region, bounds.map_err(CommandError::Request)?);
         if keys.is_empty() {

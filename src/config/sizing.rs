@@ -1,8 +1,8 @@
 //! Fits a configuration to the machine: sizes all caches and queues from one memory budget, and divides the open files.
 //!
-//! The reserve, the caches and explicit settings are subtracted from the budget first. The rest is divided between the
-//! shards' write path (up to 60%) and the cores' network traffic. If a group's defaults do not fit, all its limits
-//! shrink in proportion.
+//! The reserve (memory that no limit controls), the caches and explicit settings are subtracted from the budget first.
+//! The rest is divided between two groups: the shards' write path (up to 60%) and the cores' network traffic. If a
+//! group's defaults do not fit, all its limits shrink in proportion.
 
 use anyhow::{Result, bail};
 use raftlog::{ENTRY_BYTES_MAX, LogConfig};
@@ -28,6 +28,7 @@ const PROCESS_FILES: u64 = 32;
 const SHARD_FILES: u64 = 16;
 /// With fewer descriptors for SSTs a node cannot hold 256 GiB, so it logs a warning at start-up.
 const SST_FILES_MIN: u64 = 8192;
+/// The assumed size of an SST, for the figure in that warning.
 const SST_BYTES: u64 = 32 * MIB;
 
 /// The settings that depend on the machine.

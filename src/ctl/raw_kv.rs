@@ -79,8 +79,8 @@ impl Cluster {
         self.retry(key, scan).await
     }
 
-    /// Splits at `key`. Every client accepts an encoded boundary, but among unencoded keys it sorts differently from
-    /// `key`.
+    /// Splits at `key`. The boundary is the encoded key, which every client accepts. With `raw`, or in a region with
+    /// unencoded keys, it is `key` itself, because the encoded form would sort differently among those keys.
     pub(super) async fn split(&self, key: &[u8], raw: bool) -> Result<()> {
         let is_raw_kv = raw || self.has_unencoded_keys(key).await?;
         let boundary = if is_raw_kv { key.to_vec() } else { memcomparable(key) };

@@ -3,11 +3,14 @@
 //! ```text
 //!  every round: each region's load ─▶ moving average (half old, half new)
 //!  the same core is overloaded for several rounds
-//!     └▶ migrate the region to the idlest core that most lowers the higher of both loads; then cool down
+//!     └▶ migrate one of its regions to the idlest core ─▶ that region stays in place for a cooldown
 //! ```
 //!
-//! The policy is pure: the caller passes in the load and the time. It proposes one migration at a time, and only for a
-//! gain of at least 10%, so a single hot region stays in place.
+//! A region's *load* is counted per round, in units of about one request: one per read or applied Raft entry, plus one
+//! per 16 keys and per 4 KiB. A core's load is the sum over its regions.
+//!
+//! The policy is pure: the caller passes in the load and the time. It proposes one migration at a time, and only if the
+//! higher load of the two cores drops by at least 10%, so a single hot region stays in place.
 //!
 //! The region map balances region *counts*. It uses [`BalancePolicy::migration_cost`] to pick the least loaded region
 //! that does not overload the target, so neither balancer undoes the other's work.
@@ -32,7 +35,7 @@ pub struct BalanceConfig {
     /// Overload threshold in percent of the mean core load. Latency suffers from saturation, not from imbalance, so a
     /// small excess is not worth a copy.
     pub overload_percent: u64,
-    /// Node load per round below which nothing migrates. The default is about 1,000 requests per second.
+    /// The node's total load per round below which nothing migrates. The default is about 1,000 requests per second.
     pub load_min: u64,
     /// How long a migrated region stays in place.
     pub cooldown: Duration,
@@ -64,6 +67,7 @@ pub struct BalancePolicy {
     config: BalanceConfig,
     /// The shards that take part in migrations, with their cores.
     shard_cores: BTreeMap<ShardId, CoreId>,
+    /// Each active region's shard, and the moving average of its load.
     regions: BTreeMap<RegionId, (ShardId, u64)>,
     /// The load per core.
     loads: BTreeMap<CoreId, u64>,
@@ -172,6 +176,8 @@ impl BalancePolicy {
         (self.total >= self.config.load_min && self.is_overloaded(*load)).then_some(*core)
     }
 
+    /// Picks the region of `from` whose migration to the idlest core leaves the lowest load on the busier of the two.
+    /// Returns `None` if that load is not at least 10% below the current load of `from`.
     fn best_migration(&self, from: CoreId, may_migrate: impl Fn(RegionId) -> bool) -> Option<MigrationPlan> {
         let (to, low) = self.loads.iter().min_by_key(|(core, load)| (**load, **core))?;
         let high = self.loads.get(&from)?;

@@ -55,8 +55,9 @@ impl Coordinator {
         });
     }
 
-    /// Notifies a source that its target was merged into another region before it absorbed the source. That is certain
-    /// only if the local target peer had followed its log since `version`.
+    /// Tells `source` to roll back its merge, because `target` was merged into another region before it absorbed
+    /// `source`. That is certain only if the local target peer was created at or before `version`, and so has applied
+    /// every later entry from its log.
     fn notify_target_merged(&self, source: RegionId, target: RegionId, version: u64) {
         let merged = self.tombstones.borrow().get(&target).and_then(|tombstone| tombstone.merged.clone());
         if merged.is_some_and(|merged| merged.initial_version <= version)
@@ -89,7 +90,8 @@ impl Coordinator {
     }
 
     /// Records that a snapshot of `region` was rejected because it overlaps other local regions. If those are sources
-    /// that `region` has merged, they must be destroyed: the target can no longer reach the merge through its log.
+    /// that `region` has merged, `destroy_stale_source` must destroy them: a target peer that needs a snapshot will
+    /// never apply the merge from its log.
     pub(super) fn record_rejected_snapshot(&self, region: &metapb::Region) {
         let now = executor::now();
         let mut rejected = self.rejected_snapshots.borrow_mut();
@@ -108,17 +110,20 @@ impl Coordinator {
         response.wait().await?
     }
 
-    /// Destroys a peer whose region has merged into `target`, unless the local target peer will still apply the merge
-    /// from its log. `target` has the epoch and range from before the merge.
+    /// Destroys the local peer of the merge source `region`, which other stores report as merged into `target`. Keeps
+    /// the peer if the local target peer will still apply the merge from its log, and so needs the source's data.
+    /// `target` has the epoch and range from before the merge.
     ///
-    /// The merge is committed, so a quorum of the target's peers have it in their logs. Their nodes keep the source
-    /// peer until the merge is applied: the target is present and has followed its log since before the merge. If the
-    /// target was created later by a snapshot, or will never be created, the source is not needed. If the target waits
-    /// for a snapshot from after the merge because the log is truncated, the source blocks that snapshot. The sender
-    /// has the source's data, and the third replica still keeps it.
+    /// - The source is kept if the local target peer was created before the merge. The merge is committed, so a quorum
+    ///   of the target's peers have it in their logs, and their nodes keep the source until they apply it.
+    /// - The source is kept if a local region may still create the target peer by a split.
+    /// - The source is not needed if a snapshot from after the merge created the target peer, or if the target peer
+    ///   will never be created.
+    /// - The source must go if the target peer waits for a snapshot from after the merge, because the source's range
+    ///   blocks that snapshot. The snapshot's sender has the source's data, and so does the third replica.
     ///
-    /// A stale source never waits for another stale source to create its target by a split. If a source is destroyed
-    /// too early, a snapshot restores its data.
+    /// Another source that was reported as merged does not count as a region that may create the target. If a source is
+    /// destroyed too early, a snapshot of the target restores its data.
     pub(super) async fn destroy_stale_source(
         &self,
         shard: ShardId,

@@ -161,7 +161,8 @@ async fn start(
     coordinator.balancer.init(node.config.balance, shard_cores);
     let (region_map, erase) = RegionMap::from_claims(shards, claims, &all_tombstones);
     let routes: Vec<Route> = region_map.routes().map(|(region, shard)| (region, Some(shard))).collect();
-    // Lost peers count as destroyed until the data loss is accepted, unless they had migrated to another shard.
+    // A lost peer is known only from a corrupt Raft log. It counts as destroyed until an administrator accepts the data
+    // loss, unless it had migrated to another shard.
     let lost = all_lost.into_iter().filter(|(region, _)| region_map.placement(*region).is_none());
     merge_tombstones(&mut all_tombstones, &lost.map(|(region, peer)| (region, Tombstone::of(peer))).collect());
     *coordinator.region_map.borrow_mut() = region_map;

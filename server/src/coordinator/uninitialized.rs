@@ -16,6 +16,7 @@ impl Coordinator {
         let Ok(host) = self.host() else { return };
         let (region, to) = (RegionId(message.region_id), message.to_peer.map_or(0, |peer| peer.id));
         let tombstone = self.tombstones.borrow().get(&region).cloned();
+        // The region was merged away here. Tell the sender, unless its message is such a notice itself.
         if let Some(merged) = tombstone.as_ref().and_then(|tombstone| tombstone.merged.as_ref())
             && let (None, Some(from), Some(shard)) = (&message.merge_target, message.from_peer, host.shards().first())
         {
@@ -56,7 +57,8 @@ impl Coordinator {
         });
     }
 
-    /// Persists `vote` in every shard of the node. Returns whether all shards succeeded.
+    /// Persists `vote` in every shard of the node, because the peer may later be created on any of them. Returns
+    /// whether all shards succeeded.
     async fn persist_vote(&self, vote: UninitializedVote) -> bool {
         let Ok(host) = self.host() else { return false };
         let request = |core: usize| {

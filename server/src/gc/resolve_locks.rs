@@ -116,7 +116,8 @@ impl LockResolver {
             }
             let found: Vec<kv::LockInfo> = response.locks.iter().flat_map(holder_infos).cloned().collect();
             let Some(lock) = found.first() else { return Ok((end, resolved)) };
-            // The shared locks of one key may fill many pages.
+            // A scan has made no progress if it starts with the same lock as the last one. The key alone does not show
+            // that, because the shared locks of one key may fill many pages.
             let lock_id = Some((lock.key.clone(), lock.lock_version));
             stalled_scans = if lock_id == first { stalled_scans + 1 } else { 0 };
             if stalled_scans >= STALLED_SCANS_MAX {

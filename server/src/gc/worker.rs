@@ -84,6 +84,7 @@ async fn round(pd: &PdClient, resolver: &LockResolver, api: ApiMode, life_time: 
     if advancing.is_empty() {
         return Ok(());
     }
+    // Wait until clients have seen the new txn safe point.
     executor::sleep(CLIENT_CACHE_TTL.min(life_time / 10)).await;
     for (keyspace, safe_point) in advancing {
         let advance = async {
@@ -99,7 +100,8 @@ async fn round(pd: &PdClient, resolver: &LockResolver, api: ApiMode, life_time: 
     Ok(())
 }
 
-/// Advances a scope's txn safe point towards `target`. Publishes and returns it if above the GC safe point `current`.
+/// Advances a scope's txn safe point towards `target`. If the result is above `current`, the scope's GC safe point,
+/// publishes it to clients and returns it.
 async fn advance_txn_safe_point(
     pd: &PdClient,
     keyspace: Option<u32>,
@@ -122,6 +124,7 @@ async fn resolve_scope(
     safe_point: u64,
 ) -> Result<u64, GcWorkerError> {
     if let Some(id) = keyspace {
+        // The last two bounds are those of the keyspace's transactional range.
         let [_, _, start, end] = base::keyspace::bounds(id);
         return resolver.resolve_range(&start, &end, safe_point).await;
     }

@@ -27,6 +27,7 @@ async fn split(coordinator: Rc<Coordinator>) {
     while !coordinator.is_stopping.get() {
         let Ok(pd) = coordinator.pd() else { return };
         match pd.split_regions(keys.clone()).await {
+            // 100 percent of the bounds exist.
             Ok(100) => return,
             result => tracing::debug!(?result, "the default keyspace is not split off yet"),
         }

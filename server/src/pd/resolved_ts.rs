@@ -33,8 +33,9 @@ async fn round(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) -> Res
     }
 }
 
-/// Returns the minimum resolved timestamp of `regions`, or `None` if one is unknown: a region may have been created,
-/// migrated, split or merged during the round. PD never lowers a reported value, so a partial minimum is unsafe.
+/// Returns the minimum resolved timestamp of `regions` (id and epoch version), or `None` if one is unknown: a region
+/// may have been created, migrated, split or merged during the round. A minimum over the others could be too high, and
+/// PD never lowers a reported value.
 fn min_resolved_ts(
     mut regions: impl Iterator<Item = (RegionId, u64)>,
     resolved: &ResolvedTimestamps,

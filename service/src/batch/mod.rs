@@ -1,8 +1,9 @@
 //! The `BatchCommands` stream, and the grouping of raw puts into one write and of raw gets into one read.
 //!
 //! A client's batch, or a message from another core, carries many requests. Each needs a decoded context, region
-//! checks, a future and, for a put, a task and a proposal. That costs several times more than its key and value, so
-//! requests with byte-identical contexts share it. A special case or a rejected request is served individually.
+//! checks, a future and, for a put, a task and a proposal. This overhead costs several times more than handling the key
+//! and value, so requests with byte-identical contexts share it. A request that its group cannot serve is served
+//! individually.
 
 mod get;
 mod put;
@@ -11,9 +12,10 @@ pub(crate) mod stream;
 use bytes::Bytes;
 use proto::shallow;
 
-/// Maximum size of a group, which fits in one Raft entry.
+/// Maximum size of a group's requests, small enough for one Raft entry.
 const BYTES_MAX: usize = 64 << 10;
-/// Groups that a request is compared with. A batch may have tens of thousands: comparing all would block the core.
+/// How many of the latest groups a request is compared with. A batch may have tens of thousands of groups, and
+/// comparing with all of them would block the core.
 const LOOKBACK_GROUPS: usize = 8;
 
 /// Requests of one command type with identical contexts.

@@ -75,7 +75,8 @@ impl Stream {
         self.response_ready.notify();
     }
 
-    /// Responds with the result of a unary call. client-go treats a response without a command as a failed call.
+    /// Responds with the result of a unary call. `Unavailable` becomes a response without a command (tag 0), which
+    /// client-go treats as a failed call.
     fn respond_with_result(&self, id: u64, tag: u32, result: Result<Bytes, Status>) {
         match result {
             Ok(body) => self.respond(id, tag, body),
@@ -287,7 +288,7 @@ async fn write(stream: &Rc<Stream>, outbound: Rc<dyn RawOutbound>) -> Result<(),
             continue;
         }
         let now = executor::now();
-        // client-go takes the feedback that it asked for from the enclosing message.
+        // client-go reads the health feedback from the batch message, not from the `GetHealthFeedback` response in it.
         let is_requested = responses.iter().any(|response| response.tag == tag::GET_HEALTH_FEEDBACK);
         let due = is_requested || health_sent.is_none_or(|sent| now.since(sent) >= HEALTH_PERIOD);
         let health = due.then(|| health(&stream.service));
@@ -319,6 +320,7 @@ fn take_responses(stream: &Stream) -> Vec<Command> {
 /// Returns a score from 1 (healthy) to 100. Clients send replica reads to other stores while it is high.
 fn slow_score(service: &TikvService) -> i32 {
     let node = &service.host.node;
+    // `stalls` is the number of shards whose Raft log is stalled.
     match (node.resources.stalls.load(Ordering::Relaxed) > 0, node.resources.storage.is_throttled()) {
         (true, _) => 100,
         // The lowest score at which client-go prefers other replicas.

@@ -1,7 +1,7 @@
 //! `DuplicateDetect`: finds the keys of a region that an import has written although they already had a value.
 //!
-//! A key counts if its newest record is above `min_commit_ts`. Its older puts are duplicates, down to a deletion or to
-//! the first put at or below that timestamp.
+//! Only keys whose newest record is above `min_commit_ts` are checked. The older puts of such a key are duplicates. The
+//! search of a key's versions stops at a deletion, or after the first put at or below `min_commit_ts`.
 
 use bytes::Bytes;
 use engine::{RegionView, Tier};
@@ -137,7 +137,8 @@ impl Detector {
         })
     }
 
-    /// Reads the newest record of a key, which only the import may have written.
+    /// Reads the newest record of a key, which is above `min_commit_ts`. Only the import may have written it, so a
+    /// record other than a put is an error.
     fn start_walk(&self, commit_ts: TimeStamp, value: &Bytes) -> Result<Walk, ReadError> {
         let record = WriteRecord::decode(value)?;
         if record.kind == WriteKind::Put {

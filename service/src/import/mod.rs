@@ -1,8 +1,9 @@
 //! The `import_sstpb.ImportSST` service, with which Lightning and TiDB load sorted data in bulk.
 //!
-//! A client first stages a file on every replica: `write` builds it from pairs, and `upload` from a finished SST. Any
-//! other source of files also goes through `stage`. The client then has the leader ingest the file. `duplicates`
-//! finds the keys that it has imported twice, and `peer` serves the leader's calls to the other replicas.
+//! A client first stages a file on every replica, which stores it there without ingesting it. The `write` module builds
+//! the file from pairs, and `upload` from a finished SST; both use `stage`. The client then has the leader ingest the
+//! file. `duplicates` finds the keys that were imported twice, and `peer` serves the leader's calls to the other
+//! replicas.
 //!
 //! Requests are served on their connection's core, and their file I/O on the blocking pool.
 
@@ -67,7 +68,7 @@ impl Importer {
         Err(RegionError::ServerIsBusy { reason: reason.into(), backoff_ms: 1000 })
     }
 
-    /// Ingests `ssts`. Clients send none to ask whether the node is busy.
+    /// Ingests `ssts`. Clients send an empty list to ask whether the node is busy.
     async fn ingest_files(&self, context: Context, ssts: &[pb::SstMeta]) -> Result<pb::IngestResponse, Status> {
         self.check_cluster(&context)?;
         if ssts.len() > FILES_MAX {

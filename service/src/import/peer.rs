@@ -1,4 +1,5 @@
-//! Serves a leader's calls about the files that this node has staged.
+//! Serves a region leader's calls about the files that this node has staged for an import. `Confirm` verifies the files
+//! and keeps them for the Raft entry that ingests them. `Discard` deletes them.
 
 use std::rc::Rc;
 

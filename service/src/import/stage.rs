@@ -19,7 +19,8 @@ use shard::{ApiMode, DiskUsage, NodeResources};
 
 use crate::import::Importer;
 
-/// How long a stream waits for the local peer to reach its epoch. Clients write right after they have split a region.
+/// How long a stream waits for the local peer to reach the file's region epoch. Clients write right after they have
+/// split a region, when this peer may not have applied the split yet.
 const EPOCH_WAIT: Duration = Duration::from_secs(1);
 
 const EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -99,6 +100,7 @@ fn key_modes(store: ApiMode, version: i32) -> Result<Option<&'static [u8]>, Stag
     match (store, ApiVersion::try_from(version).map_err(|_| invalid("the file has an unknown API version"))?) {
         (ApiMode::V1 | ApiMode::V1Ttl, ApiVersion::V1) | (ApiMode::V1Ttl, ApiVersion::V1ttl) => Ok(None),
         (ApiMode::V1, ApiVersion::V1ttl) => Err(invalid("the file has API version V1ttl, but TTL is not enabled")),
+        // Under API V2, raw keys start with `r` and transactional keys with `x`.
         (ApiMode::V2, ApiVersion::V2) => Ok(Some(b"mtrx")),
         (ApiMode::V2, _) | (_, ApiVersion::V2) => Ok(Some(b"mt")),
     }

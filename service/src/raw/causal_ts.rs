@@ -20,11 +20,13 @@ pub(crate) struct CausalTsProvider {
 }
 
 impl CausalTsProvider {
-    /// Returns a timestamp above all that this core returned before, and above all that `region` was written with
-    /// elsewhere. A write with a lower one would be hidden by an earlier write. Fails if PD does not respond.
+    /// Returns a timestamp above all that this core returned before, and above those of all writes to `region` on other
+    /// cores or nodes. A write with a lower one would be hidden by an earlier write. Fails if PD does not respond.
     pub(crate) async fn next(&self, host: &CoreHost, region: RegionId) -> Result<u64, RegionError> {
         loop {
             let next = self.next.get();
+            // The batch is invalid for a region that this core began to lead, or that gained keys, after the batch was
+            // requested.
             if next < self.end.get() && host.is_ts_valid(self.generation.get(), region) {
                 self.next.set(next + 1);
                 return Ok(next);

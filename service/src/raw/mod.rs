@@ -51,7 +51,8 @@ impl Request {
         mode_of(self.service.host.node.api)
     }
 
-    /// Checks the API version, the CF name and the mode byte of every key, and returns a reader for the CF.
+    /// Checks the API version, the CF name and, under API V2, that every key starts with `r`, the prefix of raw keys.
+    /// Returns a reader for the CF.
     pub(crate) fn check_raw_request<'a>(
         &self,
         context: &Context,

@@ -81,7 +81,7 @@ impl Request {
         let mut fetched = fetched.into_iter().peekable();
         let mut pairs = Vec::with_capacity(rows.len());
         for (key, row) in message.keys.into_iter().zip(rows) {
-            // `fetched` is in key order and omits the keys that were not found.
+            // `fetched` is in the order of the request and omits the keys that were not found.
             let value = row.or_else(|| {
                 let (_, value) = fetched.next_if(|(found, _)| *found == key)?;
                 cache_row(&shard, &read, reader, &key, &value);

@@ -71,8 +71,9 @@ impl Request {
         Ok(())
     }
 
-    /// Returns how long a write that is unsafe to retry waits after its leader is lost. Clients retry at the deadline,
-    /// so the wait ends earlier: by a tenth of the allowed time, and by at least two ticks.
+    /// Returns how long a write that is unsafe to retry waits for its outcome after this peer loses the leadership. A
+    /// client retries when its deadline passes, so the wait must end before that: by a tenth of the allowed time, and
+    /// by at least two Raft ticks.
     pub(crate) fn unsafe_retry_policy(&self, context: &Context, tick: Duration) -> Retry {
         let arrived = self.tracker.arrived;
         let allowed = self.deadline_of(context).map_or(UNDETERMINED_WAIT_MAX, |deadline| deadline.since(arrived));
@@ -135,7 +136,8 @@ impl Request {
 
     /// Writes `changes(ts)`. If `latched`, holds the keys' latches to serialize with compare-and-swap.
     ///
-    /// The timestamp is taken under the latches. An earlier one would hide this write behind the swap it waited for.
+    /// The timestamp is taken under the latches. With an earlier one, this write would be an older version than a
+    /// compare-and-swap that it waited for, and reads would not see it.
     async fn write_changes(
         &mut self,
         context: Context,

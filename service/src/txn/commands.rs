@@ -226,6 +226,7 @@ impl Request {
             return Ok(kv::DeleteRangeResponse::default());
         }
         let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
+        // The in-memory pessimistic locks in the range are not in the engine, so they are removed after the write.
         let replaced = with_pessimistic_locks(&shard, region, |locks| locks.replaced_by(&changes));
         let retry = self.unsafe_retry_policy(&context, shard.ctx.config.tick);
         let done = shard.write_in_term(None, &context, changes, true, self.deadline, retry).await?;

@@ -1,9 +1,11 @@
-//! One core's `max_ts` and the memory locks of async commit and 1PC prewrites in flight.
+//! One core's `max_ts` and the memory locks of async commit and 1PC prewrites in flight. As in TiKV's concurrency
+//! manager, a memory lock shows a prewrite to readers until it is applied. It is not an in-memory pessimistic lock.
 //!
 //! A region may have been read above this core's `max_ts`: on another node, on another core, or in a region that was
-//! merged into it. When the core starts to serve a region ([`CoreHost::invalidate_timestamps`]), it therefore raises
-//! `max_ts` to a fresh PD timestamp, which is above all completed reads. Until then, async commit and 1PC wait in that
-//! region only. The child of a split holds an election, so it also waits for a timestamp.
+//! merged into it. When the core starts to serve a region, it therefore *invalidates* `max_ts` for that region
+//! ([`CoreHost::invalidate_timestamps`]). It then *syncs* `max_ts`: it raises it to a fresh PD timestamp, which is
+//! above all completed reads. Until then, async commit and 1PC wait in that region only. The child of a split holds an
+//! election, so it also waits for a timestamp.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -32,7 +34,7 @@ const DRIFT_MS_MAX: u64 = 60_000;
 #[derive(Default)]
 pub(crate) struct ConcurrencyManager {
     locks: RefCell<MemoryLocks>,
-    /// The [`CoreHost::ts_generation`] that `max_ts` covers.
+    /// The [`CoreHost::ts_generation`], which counts the invalidations, at the start of the last successful sync.
     synced_generation: Cell<Option<u64>>,
     /// The newest timestamp received from PD, and when it arrived.
     newest: Cell<Option<(TimeStamp, Instant)>>,

@@ -20,9 +20,9 @@ use crate::scan::SCAN_SLICE;
 use engine::{RegionView, Tier};
 use shard::{RegionError, RegionRead};
 
-/// Slices after which a task moves from the core to the blocking pool.
+/// Slices (steps of `SCAN_SLICE` entries) after which a task moves from the core to the blocking pool.
 const SLICES_ON_CORE: usize = 8;
-/// A larger plan may take long to build and for each row, so it does not start on the core.
+/// The largest plan that starts on the core. A larger one may take long to build, and to evaluate for each row.
 const PLAN_BYTES_ON_CORE: usize = 16 << 10;
 /// Entries per slice in the blocking pool.
 const POOL_SLICE: u64 = 1024;
@@ -77,6 +77,7 @@ impl Request {
         };
         let (lower, upper) = encode_range(start, end);
         check_covers(&read, &lower, &upper)?;
+        // One check of the covering range usually suffices. If it finds a lock, that may lie between the ranges.
         if self.service.concurrency.check_range(&lower, &upper, &options).is_err() {
             self.check_memory_locks(&message.ranges, &options)?;
         }
@@ -95,6 +96,7 @@ impl Request {
     /// Takes a snapshot at the leader for a checksum, which a flashback does not block.
     async fn checksum_snapshot(&mut self, context: &Context, ts: TimeStamp) -> Outcome<RegionRead> {
         self.admit_read(context, ts).await?;
+        // A region in a flashback serves reads from before the flashback, so timestamp zero always passes.
         let (_, read) = self.leader_snapshot_at(context, TimeStamp::ZERO).await?;
         self.service.concurrency.update_max_ts(ts);
         Ok(read)
@@ -209,7 +211,7 @@ fn check_covers(read: &RegionRead, lower: &[u8], upper: &[u8]) -> Result<(), Reg
     Err(RegionError::KeyNotInRegion { key: key.to_vec(), region: Box::new((*read.region).clone()) })
 }
 
-/// Returns the request that a task of a store batch stands for. It has no pages and no cached result.
+/// Returns the request that a task of a store batch stands for. It uses neither paging nor TiDB's result cache.
 fn request_of(task: cop::StoreBatchTask, message: &cop::Request) -> cop::Request {
     let cop::StoreBatchTask { region_id, region_epoch, peer, ranges, .. } = task;
     let context = Some(Context { region_id, region_epoch, peer, ..message.context.clone().unwrap_or_default() });

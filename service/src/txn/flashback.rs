@@ -27,7 +27,8 @@ impl Request {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
         let work = Flashback::prepare(&message)?;
-        // Check the GC horizon before closing the region. On a retry this read fails, but the first attempt checked.
+        // Check the GC horizon before closing the region. On a retry the region is already closed and this read fails,
+        // but the first attempt has made the check.
         if let Ok((_, read)) = self.leader_snapshot(&context).await {
             let range = (&read.region.start_key, &read.region.end_key);
             super::gc_horizon::check_read(&read, TimeStamp(message.version), [range])?;

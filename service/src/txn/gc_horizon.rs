@@ -7,7 +7,8 @@ use mvcc::txn::{TimeStamp, key};
 use crate::response::{CommandError, Outcome};
 use shard::RegionRead;
 
-/// Checks a read of encoded ranges at `ts`. Call it after the read: compaction filters ignore engine snapshots.
+/// Checks a read of encoded ranges at `ts`. Call it after the read: compaction filters ignore engine snapshots, so GC
+/// may remove versions while the read runs.
 pub(super) fn check_read<K: AsRef<[u8]>>(
     read: &RegionRead,
     ts: TimeStamp,

@@ -89,7 +89,8 @@ impl From<TxnError> for CommandError {
 }
 
 impl Request {
-    /// Checks the API version and the mode byte of every key, for reads and for commands that take locks.
+    /// Checks the API version, for reads and for commands that take locks. Under API V2, also checks the mode (first
+    /// byte) of every key: `x` in a V2 request, and TiDB's `m` or `t` in a V1 request.
     fn check_txn<'a>(&self, context: &Context, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
         let storage = self.storage_version();
         let requested = kv::ApiVersion::try_from(context.api_version).ok();
@@ -179,7 +180,8 @@ impl Request {
         Ok(read)
     }
 
-    /// Records how many entries a read visited for its results. GC starts with the regions that have most garbage.
+    /// Records how many entries a read visited for its `found` results. Many entries per result indicate old versions,
+    /// and GC starts with the regions that have the most.
     fn record_visited(&self, context: &Context, entries_visited: u64, found: u64) {
         if let Ok(shard) = self.service.host.local(RegionId(context.region_id)) {
             shard::gc::record_scan(&shard, RegionId(context.region_id), entries_visited, found);
@@ -195,7 +197,8 @@ impl Request {
     }
 }
 
-/// Returns a reader that cannot block the core: after too many steps it reports a cache miss and moves to the pool.
+/// Returns a reader that cannot block the core. On the core, it reports a cache miss after `STEPS_ON_CORE` entries, so
+/// that the caller repeats the read in the blocking pool.
 fn reader(view: &RegionView) -> Reader<'_, RegionView> {
     match view.tier() {
         Tier::Cache => Reader::limited(view, STEPS_ON_CORE),

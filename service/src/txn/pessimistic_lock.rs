@@ -48,7 +48,8 @@ impl Request {
             let job = Job {
                 raises_max_ts_to: command::pessimistic_lock_read_ts(message),
                 wait: until.map(|until| WaitOptions { start_ts, allows_conflict, until }),
-                // A prewrite cannot amend a lost shared lock.
+                // A pipelined lock may be lost. A prewrite can make up for a lost exclusive lock, but not for a shared
+                // one.
                 is_pipelined: message.mutations.iter().all(|mutation| mutation.op() != kv::Op::SharedPessimisticLock),
                 ..Job::new(message.context.clone(), keys).with_locking_txn(message.start_version)
             };
@@ -88,8 +89,8 @@ impl Request {
     }
 }
 
-/// Returns the lock to report after a timeout: the `original`, or that of the latest new holder. The time since that
-/// change tells the client that the holder is alive.
+/// Returns the lock to report after a timeout: `original`, or the latest holder's lock if the key changed holders
+/// during the wait. The time since that change tells the client that the holder is alive.
 fn blocking_lock(original: Box<kv::LockInfo>, change: Option<Box<HolderChange>>) -> Box<kv::LockInfo> {
     let Some(change) = change else { return original };
     let HolderChange { locks, at } = *change;

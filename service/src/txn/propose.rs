@@ -19,11 +19,13 @@ use shard::{InjectedBug, LatchGuard, RegionError, Retry};
 pub(super) struct Proposal {
     /// The term of the snapshot that the command read.
     pub(super) term: Option<u64>,
+    /// Whether the changes must go into one Raft entry.
     pub(super) is_atomic: bool,
     pub(super) context: Context,
     pub(super) changes: Vec<Modify>,
+    /// The locks that the changes release. Their waiters are woken after the write.
     pub(super) released: Vec<Released>,
-    /// Whether the command read a persisted lock.
+    /// Whether the command found a lock in the engine. If so, its changes need a Raft entry.
     pub(super) met_stored_lock: bool,
     /// Whether to respond before the changes are applied. They are pessimistic locks, which may be lost.
     pub(super) is_pipelined: bool,
@@ -57,9 +59,12 @@ impl Request {
             notify_waiters();
             return Ok(());
         }
+        // The keys whose in-memory pessimistic locks the changes supersede. Those locks are removed after the write.
         let replaced = with_pessimistic_locks(&shard, region, |locks| locks.replaced_by(&changes));
-        // client-rust and client-java make unary calls, and report a failure if their retries find no leader. client-go
-        // batches commands and remembers a failed one, so it should try the next leader at once.
+        // If the leader is lost, a write that may commit waits for its outcome only in a unary call, which has a
+        // deadline here. client-rust and client-java make such calls, and report a failure if their retries find no
+        // leader. client-go batches commands and remembers that one has failed, so it should try the next leader at
+        // once.
         let awaits_result = may_commit_txn && self.deadline.is_some();
         let retry = if awaits_result { self.unsafe_retry_policy(&context, shard.ctx.config.tick) } else { Retry::Safe };
         let writing = shard.start_write(term, &context, changes, is_atomic, self.deadline, retry).await?;
@@ -81,6 +86,8 @@ impl Request {
             self.tracker.record_write(&completion.await?);
             return Ok(());
         }
+        // A pipelined lock is acknowledged once Raft has accepted the proposal, if only a leader failure can still lose
+        // it.
         let mut completion = Box::pin(completion);
         let done = {
             let mut proposed = pin!(shard.proposal_barrier().fuse());

@@ -221,6 +221,7 @@ impl Request {
         }
         let shard = self.service.host.local(RegionId(read.region.id)).ok()?;
         let row = shard.find_row(read, KeyKind::Txn, encoded)?;
+        // `row.time` is the timestamp from which the cached value is valid.
         let is_usable = row.time <= options.ts.0 && self.cached_row_fits(before, &row);
         is_usable.then_some(txn::Found { value: Some(row.value), commit_ts: TimeStamp(row.time), valid_from: None })
     }

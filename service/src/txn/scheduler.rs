@@ -17,7 +17,8 @@ use crate::response::Outcome;
 use engine::RegionView;
 use shard::{InjectedBug, RegionError, RegionStatus};
 
-/// How long a command retries while new invalidations keep `max_ts` unsynced.
+/// How long an async commit or 1PC prewrite repeats its read because `max_ts` was invalidated during the read. That
+/// happens when this core begins to lead the region or the region gains keys; see `concurrency_manager`.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The scheduling parameters of a command.
@@ -43,6 +44,7 @@ pub(super) struct Job {
 #[derive(Clone, Copy)]
 pub(super) struct WaitOptions {
     pub(super) start_ts: TimeStamp,
+    /// Whether the request may take the lock despite a newer commit (`WakeUpModeForceLock`).
     pub(super) allows_conflict: bool,
     pub(super) until: Instant,
 }
@@ -156,6 +158,8 @@ impl Request {
                 let reader = reader(view).with_pessimistic_locks(&locks);
                 match work(&reader) {
                     Err(TxnError::Read(error)) => Err(error),
+                    // `met_stored_lock`: the command found a lock in the engine. `overwritten_commit_ts`: the newest
+                    // commit above `for_update_ts` that the command overwrites, or 0.
                     output => Ok((
                         output,
                         reader.met_stored_lock(),
@@ -174,11 +178,14 @@ impl Request {
                 (Err(TxnError::KeyIsLocked(info)), Some(wait)) => return self.enqueue(info, wait, status),
                 (output, _) => output?,
             };
+            // If the overwritten commit was an async commit or 1PC, PD may not have allocated its timestamp yet. Wait
+            // until it has, or this transaction could get the same `commit_ts` and replace that commit's record.
             concurrency.wait_until_allocated(host, overwritten_commit_ts).await?;
             if !must_sync || concurrency.is_synced(host, region) {
                 break (read, output, met_stored_lock);
             }
-            // `max_ts` was invalidated during the read.
+            // `max_ts` was invalidated during the read, so it may be below reads that the region served elsewhere. Sync
+            // it and read again.
             if executor::now().since(started) > SYNC_TIMEOUT {
                 return Err(RegionError::MaxTimestampNotSynced(region).into());
             }
@@ -187,6 +194,7 @@ impl Request {
         fault::inject_into_plan(bug, &mut plan);
         let Plan { mut changes, in_memory, released } = plan;
         changes.retain(is_storable);
+        // Readers see these memory locks until the write completes, so none misses a commit at or below its timestamp.
         let _guard = (bug != Some(InjectedBug::PrewriteSkipsMemoryLocks)).then(|| concurrency.insert_locks(&in_memory));
         if !changes.is_empty() {
             let proposal = Proposal {

@@ -5,8 +5,9 @@
 //! to it are served locally; reads above it ask the leader. While a region has stale reads, its safe timestamp advances
 //! to a PD timestamp once a second.
 //!
-//! Clients derive the timestamp of a stale read from their own clocks. One that PD has not allocated yet gets
-//! `DataIsNotReady`: serving it would raise `max_ts`, and commits would lie above the start of later transactions.
+//! Clients derive the timestamp of a stale read from their own clocks. A read at a timestamp that PD has not allocated
+//! yet gets `DataIsNotReady`. Serving it would raise `max_ts` above PD's clock. An async commit or 1PC could then get a
+//! commit timestamp above the `start_ts` of a transaction that begins later, which would miss that commit.
 //!
 //! A peer has no safe timestamp after a restart, split, merge or migration.
 //!
@@ -54,8 +55,8 @@ struct LeaderReadState {
 }
 
 impl Request {
-    /// Checks that a read at `ts` may raise `max_ts`, on this core or at the leader. A stale read that is ahead of PD,
-    /// or that may be while PD is unreachable, fails with `DataIsNotReady`.
+    /// Checks that a read at `ts` may raise `max_ts`, on this core or at the leader. A stale read fails with
+    /// `DataIsNotReady` if PD has not allocated `ts` yet, or if PD is unreachable and cannot confirm that it has.
     pub(super) async fn admit_read(&mut self, context: &Context, ts: TimeStamp) -> Outcome<()> {
         let service = self.service.clone();
         let (concurrency, host) = (&service.concurrency, &service.host);
@@ -127,7 +128,8 @@ impl TikvService {
         confirmed
     }
 
-    /// Adopts resolved timestamps, except those ahead of PD, which no leader sends. Without PD, trusts plausible ones.
+    /// Adopts the leaders' resolved timestamps. Ignores one that PD has not allocated yet, because no correct leader
+    /// sends it. If PD is unreachable, accepts those within the allowed drift of PD's clock.
     async fn adopt_resolved_ts(self: Rc<Self>, states: Vec<LeaderReadState>) {
         let highest = states.iter().map(|state| state.ts).max().unwrap_or_default();
         let allocated = self.concurrency.newest_pd_ts(&self.host, highest).await;
@@ -185,7 +187,8 @@ async fn advance_region(shard: &Rc<Shard>, region: RegionId, ts: TimeStamp) -> O
     let Some(leader) = remote_leader(shard, &context)? else { return Ok(()) };
     let request_index = || request_read_index(shard, leader, &context, ts, vec![kv::KeyRange::default()]);
     let index = match request_index().await {
-        // A busy region always has a commit in flight. Those that start after the first request commit above `ts`.
+        // A memory lock blocked the request: a busy region always has a commit in flight. The request has raised the
+        // leader's `max_ts`, so later commits are above `ts` and do not block a second request.
         Err(CommandError::Key(_)) => {
             executor::sleep(ADVANCE_INTERVAL / 10).await;
             request_index().await?

@@ -3,8 +3,9 @@
 //! A request joins the queue while it holds the key's latch, and the command that removes the lock wakes it under the
 //! same latch. No request can therefore start to wait for a lock that is already gone.
 //!
-//! Waits are reported to the deadlock detector, with a short delay when a key changes its holder. A cycle may thus
-//! include finished waits, so it counts only if it is detected again after that delay. A real deadlock persists.
+//! Waits are reported to the deadlock detector. When a key changes its holder, the detector learns of it after a short
+//! delay, so a cycle may include finished waits. A cycle therefore counts only if it is detected again after that
+//! delay, as a real deadlock is.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -27,8 +28,8 @@ use shard::{CoordinatorMessage, CoreHost, ReplyReceiver, reply};
 
 /// Maximum number of waiting requests per core.
 const WAITERS_MAX: usize = 10_000;
-/// How long the detector may keep a finished wait: until the first waiter's client has retried or the other waiters
-/// were woken, and they have learned the new holder.
+/// The delay before a cycle is checked again. Within this time after a lock's release, the key's other waiters have
+/// been woken or have reported the new holder, so the detector no longer has their finished waits.
 const CONFIRM_DELAY: Duration = Duration::from_millis(50);
 
 pub(crate) struct WaiterManager {
@@ -153,7 +154,8 @@ impl Drop for WaitHandle {
 pub(crate) struct Edges(Vec<Edge>);
 
 impl Edges {
-    /// Reports the waits to the deadlock detector.
+    /// Reports the waits to the deadlock detector. `is_first` means that the request is for its transaction's first
+    /// lock.
     pub(crate) fn report(host: &Rc<CoreHost>, waits: impl Iterator<Item = Wait>, is_first: bool) -> Edges {
         Edges(waits.map(|wait| Edge::report(host, wait, is_first)).collect())
     }
@@ -184,7 +186,8 @@ struct Edge {
     host: Rc<CoreHost>,
     wait: Wait,
     id: u64,
-    /// A transaction's first lock cannot close a cycle, because it holds nothing yet. It is reported only for listings.
+    /// Whether the wait is for the transaction's first lock. It cannot close a cycle, because the transaction holds
+    /// nothing yet. It is reported only so that it appears in the list of lock waits.
     is_first: bool,
     cycles: ReplyReceiver<Vec<Wait>>,
     /// Whether the edge closed a cycle and was reported again to confirm it.
@@ -210,8 +213,9 @@ impl Edge {
         self.host.control(CoreId(0), CoordinatorMessage::WaitEnded { txn: self.wait.txn, id: self.id });
     }
 
-    /// Points the edge at a new holder. A first lock does not report this: on a hot key it would cost a message per
-    /// waiter and holder change, only to update a listing that is at most a second old.
+    /// Points the edge at a new holder. The wait for a first lock does not report this: on a hot key it would cost a
+    /// message per waiter and holder change, only to update the list of lock waits, whose entries last at most a
+    /// second.
     fn retarget(&mut self, holder: TimeStamp) {
         self.is_confirmed = false;
         self.wait.holder = holder;
@@ -257,7 +261,8 @@ pub(crate) async fn list_lock_waits(host: &CoreHost) -> Result<Vec<deadlock::Wai
     Ok(waits.into_iter().map(entry).collect())
 }
 
-/// Converts a cycle for clients. `cycle` starts with the rejected wait, as between nodes; `wait_chain` ends with it.
+/// Converts a cycle for clients. `cycle` starts with the wait that closed it, as in the messages between nodes. The
+/// client's `wait_chain` ends with that wait.
 fn deadlock_of(cycle: &[Wait]) -> kv::Deadlock {
     let rejected = cycle.first();
     let deadlock_key = cycle.last().map(|wait| wait.key.clone()).unwrap_or_default();
