@@ -14,6 +14,7 @@ use executor::{
 
 const ROUNDS: u64 = 20_000;
 
+/// One core's mailbox ends: a sender to each core, and the core's own receiver.
 type Ends = (Vec<MailboxSender<u64>>, Option<MailboxReceiver<u64>>);
 
 fn main() {

@@ -50,7 +50,8 @@ pub struct ServerConfig {
     /// How long output may wait for a client that does not read, before the connection is closed. Default: 30 s.
     pub stalled_write_timeout: Duration,
     /// How long a message may wait without progress for `core_inbound_bytes` or `connection_inbound_bytes`, before its
-    /// call fails with RESOURCE_EXHAUSTED. The message that may exceed the quotas waits twice as long. Default: 5 s.
+    /// call fails with RESOURCE_EXHAUSTED. One message per core may exceed these quotas, and its timeout is twice as
+    /// long. Default: 5 s.
     pub memory_wait: Duration,
     /// Time without a read after which the server pings a client. `None` disables pings. Default: 60 s, which only has
     /// to detect dead clients, because live clients ping sooner.

@@ -16,8 +16,9 @@ pub async fn blocking<T: Send + 'static>(class: Class, work: impl FnOnce() -> T 
     context::current().pool.run(Lane::Class(class), work).await
 }
 
-/// [`blocking`] for a foreground point read that missed the cache. Reads that are submitted together share a thread and
-/// their wake-ups while they are fast, so `work` must wait for nothing but a few disk reads.
+/// [`blocking`] for a foreground point read that missed the block cache. While reads are fast, those that are submitted
+/// together run in sequence on one thread, which wakes the core once for all of them. A slow `work` delays the others,
+/// so it must wait for nothing but a few disk reads.
 pub async fn blocking_read<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     if context::backend() == IoKind::Sim {
         return sim::blocking(Class::Foreground, work).await;

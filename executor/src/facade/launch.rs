@@ -39,7 +39,7 @@ pub(crate) fn run<T: 'static>(
     }
 }
 
-/// Lets the core's tasks run. Only for the future that was passed to [`run`].
+/// Lets the core's tasks run. Only the `main` future of [`run`] may call this; tasks use `yield_now`.
 pub(crate) async fn yield_to_tasks() {
     match context::backend() {
         // glommio stays on a task queue while it has a runnable task, so a self-wake would starve the other queues.

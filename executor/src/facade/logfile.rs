@@ -210,6 +210,7 @@ impl RealFile {
         Err(io::Error::new(io::ErrorKind::InvalidInput, message))
     }
 
+    /// Starts `op`. `finish` converts the operation's buffer to the caller's result.
     fn start<T: 'static>(&self, op: LogIo, finish: fn(AlignedBuf) -> io::Result<T>) -> LogOp<T> {
         let core = context::current();
         let pending = match &self.driver {

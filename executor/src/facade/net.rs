@@ -100,7 +100,8 @@ impl TcpStream {
     /// Connects to `address`.
     ///
     /// # Errors
-    /// Returns the OS error. Without a response that takes minutes, so use a [`timeout`](crate::timeout).
+    /// Returns the OS error. If the peer does not respond, the error takes minutes, so use a
+    /// [`timeout`](crate::timeout).
     pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
         Ok(TcpStream(match context::backend() {
             IoKind::Uring => Stream::Uring(uring::connect(address).await?),
@@ -253,8 +254,8 @@ impl AsyncWrite for TcpStream {
     }
 }
 
-/// Binds a listening socket. The kernel closes a ring's sockets shortly after their process has exited, so a port that
-/// is in use is retried for half a second.
+/// Binds a listening socket, and retries for half a second if the port is in use. After a process that used io_uring
+/// has exited, the kernel keeps its sockets open for a short time.
 async fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     for _ in 0..BIND_TRIES {
         match bound_listener(address) {

@@ -180,7 +180,7 @@ impl Drop for Runner {
     }
 }
 
-/// Lets the core's other runnable tasks run first. On io_uring, other classes also get their share.
+/// Lets the core's other runnable tasks run first. On io_uring, the other scheduling classes also get their CPU share.
 pub async fn yield_now() {
     context::backend(); // panics outside of a core
     reschedule().await;

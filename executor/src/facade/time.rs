@@ -32,8 +32,8 @@ pub struct Clocks {
 }
 
 impl Clocks {
-    /// The clocks may differ by the measured limit divided by this. That tolerates a preemption between the two
-    /// readings, but not a suspended machine.
+    /// The drift allowance is the `limit` of `within` divided by this. It tolerates a preemption between the readings
+    /// of the two clocks, but not a suspended machine.
     const DRIFT_DIVISOR: u32 = 20;
 
     /// Returns whether both clocks show less than `limit` since `earlier` and agree within the drift allowance. If they

@@ -21,7 +21,7 @@ pub(crate) struct PoolClient {
     pool: Arc<Pool>,
     core: usize,
     metrics: Rc<CoreMetrics>,
-    /// Whether a task is about to schedule the queued reads.
+    /// Whether a task of this core has yielded to let more reads join the queue. That task then wakes a worker.
     is_gathering_reads: Cell<bool>,
 }
 
@@ -53,10 +53,11 @@ impl PoolClient {
         receiver.await.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
+    /// Adds `job` to this core's queue for `lane`, and waits while the queue is full.
     async fn enqueue(&self, lane: Lane, job: Job) {
         let sender = &self.pool.queues.queue(lane, self.core).sender;
         let Err(full) = sender.try_send(job) else { return };
-        // The job may enter the queue just before the caller is cancelled.
+        // The job may enter the queue just before the caller is cancelled. The guard ensures that a worker runs it.
         let _schedule = OnDrop(|| self.pool.schedule(lane, self.core));
         let (mut remote_waker, mut send) = (RemoteWaker::default(), Box::pin(sender.send_async(full.into_inner())));
         let sent = poll_fn(|cx| Pin::new(&mut send).poll(&mut Context::from_waker(&remote_waker.waker(cx)))).await;

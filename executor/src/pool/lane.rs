@@ -2,7 +2,8 @@
 
 use crate::types::Class;
 
-/// A kind of blocking work that has its own queues: one lane per class, and one for cache misses.
+/// A kind of blocking work that has its own queues: one lane per scheduling class, and one for point reads that miss
+/// the block cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
     /// Jobs of any length, each of which gets a worker.
@@ -47,6 +48,7 @@ impl Lane {
 pub(super) struct StrideScheduler {
     /// The virtual time of each lane: jobs served, divided by its shares.
     served: [u64; Lane::COUNT],
+    /// The highest virtual time at which a job has started. A lane that was idle resumes from here.
     now: u64,
 }
 

@@ -1,4 +1,7 @@
 //! The pool's job queues, and each lane's ready list of non-empty queues.
+//!
+//! A *lane* is a kind of blocking work, with one queue per core. The *long* lanes are those of scans and background
+//! work. Their jobs may run for a long time, so the number of workers in them is limited.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
 use std::task::Waker;
@@ -111,6 +114,7 @@ impl Queues {
         })
     }
 
+    /// Counts a worker against the limits of a long lane. Returns false if a limit is reached.
     fn reserve(&self, lane: Lane) -> bool {
         if !lane.is_long() {
             return true;

@@ -1,8 +1,9 @@
-//! Batching of one core's cache misses.
+//! Batching of one core's point reads that miss the block cache.
 //!
-//! A read from the page cache takes about as long as the two context switches of the hand-off. One worker therefore
-//! runs such reads in sequence and wakes the core once for all of them. Reads from a disk must overlap instead. The
-//! recent read time decides between the two: the queue gets one worker for each [`BATCH_NANOS`] of expected work.
+//! A read from the page cache takes about as long as the two context switches to a worker and back. One worker
+//! therefore runs such reads in sequence and wakes the core once for all of them. Reads from a disk must overlap
+//! instead. The average time of recent reads decides between the two: the core's queue of reads gets one worker for
+//! each [`BATCH_NANOS`] of expected work.
 //!
 //! An unexpectedly slow read delays the rest of its batch until it ends, or until the core submits its next read.
 
@@ -20,7 +21,7 @@ const HISTORY_WEIGHT: u64 = 15;
 pub(super) struct ReadBatches {
     /// The number of workers that are running a batch for this core.
     workers: AtomicUsize,
-    /// A moving average. Concurrent updates may lose a sample.
+    /// The moving average of a read's duration. Concurrent updates may lose a sample.
     read_nanos: AtomicU64,
     /// When a batch last started or a read last finished.
     last_progress: AtomicU64,

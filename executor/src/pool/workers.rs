@@ -70,7 +70,8 @@ impl Pool {
         }
     }
 
-    /// Each core starts its search at a different worker, so that it mostly reuses a few workers with warm caches.
+    /// Wakes an idle worker, if there is one. Each core starts its search at a different worker, so that it mostly
+    /// reuses a few workers with warm caches.
     fn wake_one(&self, core: usize) {
         fence(Ordering::SeqCst);
         let (before, after) = self.workers.split_at(core * self.workers.len() / self.reads.len());
@@ -138,7 +139,8 @@ impl Pool {
             }
         }
         reads.finish_batch();
-        // The core may rely on this worker for the remaining reads. It claims them next, or wakes another worker first.
+        // The core may have queued reads without waking a worker, because this one was running. Mark the queue ready.
+        // This worker then claims it, or wakes another worker before it starts a different job.
         fence(Ordering::SeqCst);
         self.queues.mark_ready(Lane::Reads, core);
     }

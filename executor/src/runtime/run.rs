@@ -172,6 +172,7 @@ struct Node {
 }
 
 impl Node {
+    /// Plans the CPUs and starts the blocking pool. If `fatal`, a panic on a pool thread aborts the process.
     fn start(config: &CoresConfig, fatal: bool) -> Result<Node, StartError> {
         clock::prepare();
         let plan = affinity::CpuPlan::new(&affinity::CpuSet::allowed(), config.cores, config.pin);
@@ -219,7 +220,9 @@ struct CoreThread {
     idle_spin: Duration,
     rng: Prng,
     pool: Arc<Pool>,
+    /// Reports whether the core's backend started.
     report: Sender<(CoreId, io::Result<()>)>,
+    /// Receives whether all cores started. The core runs `main` only if they did.
     start_signal: Receiver<bool>,
 }
 

@@ -230,6 +230,7 @@ impl Drop for RemoteQueue {
 #[derive(Debug, Default)]
 pub(crate) struct RemoteWaker {
     slot: Option<Arc<Slot>>,
+    /// Whether `waker` has stored a runtime waker in the slot since the last `clear`.
     armed: bool,
 }
 

@@ -63,8 +63,8 @@ const NICE_INCREMENT: libc::c_int = 5;
 /// Runs `work` on a new thread with a lower priority than the cores. Threads that `work` spawns inherit that priority
 /// and the CPU affinity. Blocks until `work` returns, so call it from the blocking pool.
 ///
-/// At equal priority, compactions take half of a CPU that they share with a busy core. Reads at half load beside scans
-/// then have a p99 latency of 20 to 60 ms instead of 6 ms.
+/// At equal priority, compactions take half of a CPU that they share with a busy core. With reads at half load and
+/// concurrent scans, that raises the reads' p99 latency from 6 ms to between 20 and 60 ms.
 ///
 /// # Panics
 /// Panics if `work` panics.
@@ -79,8 +79,8 @@ pub fn with_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 }
 
 /// Yields the calling pool thread's CPU to a core that is waiting for it. Long jobs should call this about every 100
-/// µs; otherwise the kernel lets them run for milliseconds at a time and gives them half of the CPU. Beside a core that
-/// is never idle, the job advances by one such step per time slice of the core.
+/// µs; otherwise the kernel lets them run for milliseconds at a time and gives them half of the CPU. If the core on
+/// that CPU is never idle, the job runs from one call to the next only once per time slice of the core.
 ///
 /// Costs one system call.
 pub fn yield_cpu() {
@@ -107,8 +107,9 @@ pub(crate) fn request_short_time_slice() -> io::Result<()> {
 pub(crate) struct CpuPlan {
     /// The CPU of each core; empty if the cores are not pinned.
     pub(crate) cores: Vec<usize>,
-    /// The CPUs for pool and log threads, which do all flushes, compactions and disk reads. These are the CPUs without
-    /// a core if there are at least two, and one for every two cores. Otherwise they are all allowed CPUs.
+    /// The CPUs for pool and log threads, which do all flushes, compactions and disk reads. These are the spare CPUs,
+    /// to which no core is pinned, if there are at least two of them and at least half as many as cores. Otherwise they
+    /// are all allowed CPUs.
     pub(crate) pool: CpuSet,
 }
 

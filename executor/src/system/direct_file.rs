@@ -81,6 +81,7 @@ impl Drop for DirectFile {
     }
 }
 
+/// Waits until no other process holds the file's lock. If this process already has the file open, it does not wait.
 fn wait_for_other_processes(file: &File, id: (u64, u64), path: &Path) -> io::Result<()> {
     for _ in 0..LOCK_TRIES {
         match file.try_lock() {

@@ -21,6 +21,7 @@ pub(crate) struct Signals {
 
 /// The eventfd that the signal handler writes to; -1 until it exists.
 static EVENT_FD: AtomicI32 = AtomicI32::new(-1);
+/// Whether a SIGINT has arrived. A second one exits the process.
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn install() -> &'static Signals {

@@ -1,4 +1,7 @@
-//! The budget of a turn: how long each class of tasks may run before the core polls for I/O again.
+//! The budget of a turn: how long each scheduling class may run before the core polls for I/O again.
+//!
+//! A *turn* here is one iteration of the core's event loop, not of the Raft loop. A class's budget is proportional to
+//! its shares.
 
 use std::cell::Cell;
 

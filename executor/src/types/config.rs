@@ -90,9 +90,9 @@ pub struct Io {
 pub enum Class {
     /// Point requests and connections.
     Foreground,
-    /// Consensus: turns, log writes, heartbeats.
+    /// Consensus: the shards' Raft loops, log writes, heartbeats.
     Raft,
-    /// Long reads, in slices.
+    /// Long reads, which run in short parts so that other work can run in between.
     Scan,
     /// Work that no request waits for: flushes, statistics, purging.
     Background,

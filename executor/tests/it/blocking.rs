@@ -118,7 +118,7 @@ async fn cancelled_callers_do_not_block_waiting_ones() {
     for task in remaining {
         task.await;
     }
-    // Queued jobs run even if their caller was cancelled. Jobs that waited for capacity were dropped with it.
+    // Queued jobs run even if their caller was cancelled. A job that waited for capacity was dropped with its caller.
     let expected = QUEUE + WAITING / 2;
     while done.load(Ordering::SeqCst) < expected {
         sleep(Duration::from_millis(1)).await;

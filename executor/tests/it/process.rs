@@ -108,7 +108,8 @@ fn waits_for_signal() -> LocalFuture<()> {
     })
 }
 
-/// Returns with the turn's budget spent, while hundreds of tasks wait for the next turn.
+/// Returns when the core has spent its time budget for running tasks, while hundreds of tasks wait for the next
+/// iteration of the event loop.
 fn exits_after_a_long_turn() -> LocalFuture<()> {
     Box::pin(async {
         for _ in 0..500 {

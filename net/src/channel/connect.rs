@@ -111,7 +111,8 @@ impl ConnectionState {
     }
 }
 
-/// Returns the delay after `failures` earlier failures. It grows by a factor of 1.6 per failure, with 20% jitter.
+/// Returns the delay after `failures` earlier failures. It grows by a factor of 1.6 per failure. `jitter`, from 0 to 1,
+/// varies it by up to 20% in either direction.
 fn backoff(failures: u32, config: &ChannelConfig, jitter: f64) -> Duration {
     let grown = config.backoff_min.as_secs_f64() * 1.6f64.powi(failures.min(64) as i32);
     let wait = grown.min(config.backoff_max.as_secs_f64());
@@ -163,6 +164,7 @@ async fn connect(channel: Weak<super::Inner>, done: Rc<Notify>) {
     if let Some(channel) = channel.upgrade() {
         let mut connection = channel.connection.borrow_mut();
         let is_current = matches!(&connection.state, State::Up(connected) if connected.id == id);
+        // A server that closes without sending a byte has rejected the connection, so the backoff applies.
         let closed_early = !exit.has_read && executor::now().since(started) < channel.config.backoff_max;
         if is_current && closed_early {
             let why = exit.error.map(|error| format!(": {error}")).unwrap_or_default();
@@ -207,6 +209,7 @@ async fn attempt(channel: &super::Inner) -> Result<(SendRequest<OutMessage>, Dri
     if target.is_tls {
         add(&channel.metrics.tls_handshakes_total, 1);
     }
+    // A client uses the server's memory accounting only for outgoing messages, so it reserves no window there.
     let limits = ServerConfig { core_window_bytes: 0, ..ServerConfig::default() };
     let core = CoreMemory::new(&limits, Rc::clone(&channel.metrics));
     let memory = ConnectionMemory::new(&core, &limits);

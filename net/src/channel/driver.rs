@@ -1,4 +1,5 @@
-//! The task of a client connection. It drives h2, flushes once per pass, and sends keepalive pings.
+//! The task of a client connection. Each poll of it is one *pass*, which drives h2, flushes the socket once, and sends
+//! a keepalive ping if one is due.
 
 use crate::config::ChannelConfig;
 use crate::memory::{ConnectionMemory, OutMessage};
@@ -43,7 +44,9 @@ pub(crate) struct Driver<S: AsyncRead + AsyncWrite + Unpin> {
     /// The time of the last read, or the start of the first call after an idle period.
     last_read: Instant,
     last_written: Instant,
+    /// Whether no call was open in the previous pass.
     was_idle: bool,
+    /// Whether output was waiting to be written in the previous pass.
     had_output: bool,
 }
 
@@ -97,8 +100,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.poll_timeouts(executor::now(), activity, frames > 0, cx)
     }
 
-    /// Returns the timeout of the last ping. The server's first bytes do not wait behind our writes, and get no extra
-    /// time.
+    /// Returns the timeout of the last ping. The ping queues behind earlier writes, so their transfer time is added. No
+    /// time is added before the server's first bytes, which it sends without waiting for those writes.
     fn ping_timeout(&self) -> Duration {
         let rate = self.config.keepalive_bytes_per_second.filter(|_| self.has_read).unwrap_or(0);
         let millis = (self.pinged_bytes - self.confirmed_bytes).saturating_mul(1000).checked_div(rate).unwrap_or(0);

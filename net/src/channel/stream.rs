@@ -166,6 +166,7 @@ fn end_of_stream(status: Status) -> Result<Option<Bytes>, Status> {
 pub(crate) struct ClientWriter {
     send: RefCell<Option<SendStream<OutMessage>>>,
     memory: Rc<ConnectionMemory>,
+    /// The bytes that this stream has queued in h2. A send waits while there are `pending_max` or more.
     pending: Rc<Cell<u64>>,
     pending_max: u64,
 }

@@ -132,7 +132,7 @@ pub(crate) async fn serve(
     let connection = &Connection { core, handler, peer, stage: Cell::new(Stage::Idle), rejection: Cell::new(None) };
     let mut stream = ServerStream::new(stream, sniffed, connection);
     let service = service_fn(|request: Request<Incoming>| {
-        // hyper reads the body before it polls the future.
+        // Set the stage now, because hyper starts to read the body before it polls the returned future.
         connection.stage.set(request.body().size_hint().exact().map_or(Stage::ChunkedBody, Stage::Body));
         async move { Ok::<_, Infallible>(connection.respond(request).await) }
     });

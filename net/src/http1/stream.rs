@@ -111,7 +111,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> ServerStream<'a, S> {
                 self.connection.stage.set(Stage::Body(left - len));
                 len as usize
             }
-            // A chunked body ends with a line feed.
+            // A chunked body ends with a line feed, so passing one line at a time never goes past its end.
             Stage::ChunkedBody => input.iter().position(|byte| *byte == b'\n').map_or(input.len(), |at| at + 1),
             Stage::Idle | Stage::Closing => 0,
         })

@@ -1,4 +1,6 @@
 //! Memory accounting for requests, and the queue of streams that wait for the inbound quota.
+//!
+//! *Releasing the window* returns HTTP/2 flow-control credit, so that the client can send more.
 
 use super::{ConnectionMemory, CoreMemory, push_waker};
 use crate::metrics::{add, sub};
@@ -106,8 +108,8 @@ impl InboundCharge {
         }
     }
 
-    /// Leaves the wait queue after a complete message. The head stays until its message is consumed; otherwise every
-    /// queued stream would exceed the quotas in turn.
+    /// Leaves the wait queue after a complete message. The head of the queue stays until the handler has consumed its
+    /// message; otherwise the queued streams would exceed the quotas one after another, without freeing any memory.
     pub(crate) fn finish_message(&mut self) {
         if self.queue_position() == QueuePosition::Queued {
             self.dequeue();

@@ -34,8 +34,11 @@ const SMALL_WINDOW_BYTES: u32 = 1 << 20;
 pub(crate) struct CoreMemory {
     inbound_max: u64,
     outbound_max: u64,
+    /// The bytes of `core_window_bytes` that no connection has reserved.
     window_left: Cell<u64>,
+    /// Streams that need inbound quota to complete or decompress a message. The head may exceed the quotas.
     queue: RefCell<VecDeque<Rc<Waiter>>>,
+    /// Streams that wait for inbound quota between two messages. They are not in `queue`.
     inbound_waiters: RefCell<Vec<Waker>>,
     /// Connections with calls that wait for the core's outbound quota. Each appears once.
     outbound_waiters: RefCell<Vec<Weak<ConnectionMemory>>>,
@@ -99,9 +102,11 @@ pub(crate) struct ConnectionMemory {
     /// Whether this connection is in the core's `outbound_waiters`.
     waits_for_core: Cell<bool>,
     weak_self: Weak<ConnectionMemory>,
+    /// Whether the next `flush_wakeups` must wake the outbound waiters: bytes were freed or a call ended.
     has_drained: Cell<bool>,
     is_closed: Cell<bool>,
     frames_sent: Cell<u64>,
+    /// The bytes of HTTP/2 connection window that are reserved from the core.
     window: Cell<u32>,
 }
 
@@ -179,7 +184,7 @@ impl ConnectionMemory {
     pub(crate) fn close(&self) {
         self.is_closed.set(true);
         self.outbound_waiters.take().into_iter().for_each(Waker::wake);
-        // A handler may keep this object alive after the connection, so other connections cannot wait for its drop.
+        // Wake the other connections now, not on drop: a handler may keep this object alive after the close.
         self.core.wake_outbound();
     }
 

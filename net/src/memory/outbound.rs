@@ -15,6 +15,7 @@ pub(crate) struct OutMessage {
     prefix_offset: usize,
     body: Bytes,
     memory: Rc<ConnectionMemory>,
+    /// The stream's count of unwritten bytes, if the message is charged to its stream.
     stream: Option<Rc<Cell<u64>>>,
 }
 

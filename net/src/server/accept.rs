@@ -34,7 +34,8 @@ const NO_ERROR: u8 = 0;
 const ENHANCE_YOUR_CALM: u8 = 11;
 /// The refusal for a TLS connection: a fatal `internal_error` alert. TLS has no more specific alert.
 const TLS_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];
-/// How long a refused client has to read the refusal, and how many may linger at a time. Others are closed immediately.
+/// How long a refused client has to read the refusal, and how many refused connections may stay open for that at a
+/// time. Further refused connections are closed immediately.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(100);
 const REFUSALS_MAX: u64 = 64;
 
@@ -142,8 +143,8 @@ impl Server {
         }
     }
 
-    /// Runs a setup step until `deadline`, or until the server drains. Draining need not wait, because the connection
-    /// has no request yet. A timeout counts as a stall.
+    /// Runs a setup step until `deadline`, or until the server starts draining. The shutdown need not wait for this
+    /// connection, which has no request yet. A timeout counts in `stalled_total`.
     async fn setup_step<T>(
         &self,
         deadline: Instant,

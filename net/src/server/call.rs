@@ -173,7 +173,7 @@ impl Call {
                         writer.send_headers();
                         return self.poll_cancelled(cx);
                     };
-                    // The handler may have seen a reset on its request stream first.
+                    // The handler may have returned because it saw the client's reset. Count that call as cancelled.
                     if writer.poll_reset(cx).is_ready() {
                         add(&self.shared.metrics().cancelled_total, 1);
                     } else {

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// Limits after which a pass yields to the core's other tasks.
+/// A pass yields to the core's other tasks after it has polled this many calls, or has run for this long.
 const PASS_CALLS_MAX: usize = 256;
 const PASS_TIME_MAX: Duration = Duration::from_micros(500);
 /// How long a flooding client has to receive its GOAWAY.
@@ -82,6 +82,7 @@ pub(crate) struct Connection<S> {
     opened: Instant,
     last_read: Instant,
     last_written: Instant,
+    /// Whether output was waiting to be written in the previous pass.
     had_output: bool,
     /// Whether h2 closed the connection without an error.
     is_graceful: bool,
@@ -369,6 +370,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
+    /// Tells the acceptor whether this connection is in use. The acceptor prefers cores with few such connections.
     fn set_busy(&mut self, is_busy: bool) {
         if let Some(guard) = &mut self.guard {
             guard.set_busy(is_busy);

@@ -27,13 +27,14 @@ pub(crate) enum Waiting {
     HalfSent,
     /// The reader waits for memory quota.
     Memory,
-    /// The reader heads the memory queue and may exceed the quotas, so it only waits for a slow client.
+    /// The reader heads the core's queue for memory quota. It may exceed the quotas, so it only waits for the client.
     QueueHead,
 }
 
 /// A reader's wait state, which the connection checks for timeouts.
 pub(crate) struct Progress {
     pub(crate) waiting: Cell<Waiting>,
+    /// When the last data arrived, or when the wait for decompression quota began. The timeout counts from here.
     pub(crate) since: Cell<Instant>,
 }
 
@@ -63,12 +64,13 @@ pub(crate) struct Reader {
     inflating: Option<Inflating>,
     progress: ProgressRef,
     shared: Rc<ConnectionShared>,
-    /// The read timeout also applies between messages, until the half-close. Set for unary calls.
+    /// Whether the read timeout also applies between messages, until the half-close. Set for unary calls.
     expects_half_close: bool,
     /// The client may stream indefinitely, so the reader fails when the server drains.
     is_client_streaming: bool,
     is_finished: bool,
-    /// See [`RawInbound::exempt_small_messages`].
+    /// The reader releases the flow-control window regardless of the quotas while it has fewer than this many bytes of
+    /// a message. See [`RawInbound::exempt_small_messages`].
     exempt_bytes: usize,
 }
 
@@ -83,7 +85,8 @@ enum Inflating {
 /// The resources that a unary request holds while its handler runs.
 pub(crate) enum RequestGuard {
     Charge(#[allow(dead_code, reason = "kept for its drop")] InboundCharge),
-    /// The whole reader, because its window could not be released for lack of quota.
+    /// The whole reader. The memory quota was exhausted, so the reader still has to release the request's HTTP/2
+    /// flow-control window.
     Stream(Box<Reader>),
 }
 
@@ -283,6 +286,7 @@ fn wait_reason(position: QueuePosition) -> Waiting {
 
 impl RawInbound for Reader {
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        // The handler asks for another message, so it has consumed the previous one.
         if self.inflating.is_none() {
             self.discharge();
         }

@@ -20,7 +20,7 @@ pub(crate) struct CoreShared {
     pub(crate) router: Rc<Router>,
     pub(crate) metrics: Rc<NetMetrics>,
     pub(crate) memory: Rc<CoreMemory>,
-    /// The number of refused connections that are still lingering.
+    /// The number of refused connections that are still open, so that their clients can read the refusal.
     pub(crate) refusals: Cell<u64>,
     pub(crate) refusal_log: RefusalLog,
     pub(crate) lifecycle: Lifecycle,
@@ -60,11 +60,12 @@ pub(crate) struct ConnectionShared {
     pub(crate) core: Rc<CoreShared>,
     pub(crate) memory: Rc<ConnectionMemory>,
     pub(crate) peer: Option<SocketAddr>,
-    /// The start time of the current pass.
+    /// The start time of the current pass, which is one poll of the connection's task.
     pub(crate) now: Cell<Instant>,
     /// The earliest deadline among the calls.
     next_deadline: Cell<Option<Instant>>,
-    /// Calls finished since the connection last took this count.
+    /// Calls finished since the connection last took this count. Each one lets the client reset one more stream without
+    /// triggering the flood detector.
     pub(crate) finished_calls: Cell<u64>,
 }
 

@@ -1,8 +1,8 @@
 //! The wakers of a connection: one for h2 and the timer, and one per call.
 //!
-//! All calls run in the connection's task. A call's waker queues the call's slot, and the task polls only queued slots.
-//! During a pass, a wakeup only sets a flag. The pass checks the flag before it ends, which avoids rescheduling the
-//! task.
+//! All calls run in the connection's task. A call's waker queues the call's slot (its index in the `CallSet`), and the
+//! task polls only queued slots. A *pass* is one poll of the task. During a pass, a wakeup only sets a flag. The pass
+//! checks the flag before it ends, which avoids rescheduling the task.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -81,6 +81,7 @@ impl Wake for ConnectionWaker {
 pub(crate) struct SlotWaker {
     connection: Arc<ConnectionWaker>,
     slot: u32,
+    /// Whether the slot is in the connection's `ready` queue.
     is_ready: AtomicBool,
 }
 

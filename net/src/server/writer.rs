@@ -118,6 +118,7 @@ impl Writer {
                 drop(respond.send_response(response(StatusCode::OK, headers), true));
             }
         }
+        // A send may be waiting for outbound quota. Wake it, so that it sees that the call has finished.
         self.shared.memory.schedule_wakeup();
         add(&self.shared.finished_calls, 1);
         if result.is_err() {

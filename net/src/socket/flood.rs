@@ -29,7 +29,7 @@ pub(crate) enum Flood {
 struct Budget {
     left: i64,
     burst: i64,
-    /// Fractional credit from elapsed time, in 1/4000 units.
+    /// Credit from elapsed time that is less than one token, in 1/4000 of a token. A full refill takes 4000 ms.
     fraction: i64,
 }
 

@@ -1,4 +1,5 @@
-//! The socket as h2 sees it. It batches writes, limits the bytes read per pass, and detects frame floods.
+//! The socket as h2 sees it. It batches writes, limits the bytes read per pass, and detects frame floods. A *pass* is
+//! one poll of the connection's task.
 //!
 //! h2 owns a [`BufferedSocket`], which collects its frames in one buffer. The connection's task calls
 //! [`SocketHandle::flush`] at the end of each pass, so the responses of many streams go out in one system call.
@@ -235,7 +236,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SocketHandle<S> {
         let mut state = self.0.borrow_mut();
         let flushed = state.poll_flush(cx);
         if flushed.is_ready() && state.is_write_blocked {
-            // This write may have consumed the wakeup that h2 was waiting for.
+            // h2 waits for the socket to be writable, but this flush may have consumed that wakeup. Run another pass.
             state.is_write_blocked = false;
             state.has_more = true;
         }

@@ -11,7 +11,8 @@ const READ_BYTES: usize = 64 << 10;
 const BUFFERS_KEPT: usize = 4;
 
 thread_local! {
-    /// A pass consumes all that it reads, so one or two buffers serve all of a core's connections.
+    /// A connection's task consumes all that it reads before it yields, so one or two buffers serve all of a core's
+    /// connections.
     static BUFFERS: RefCell<Vec<Box<[u8]>>> = const { RefCell::new(Vec::new()) };
 }
 

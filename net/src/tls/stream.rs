@@ -157,7 +157,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                         return Ok(Drained::Empty);
                     }
                     match self.decrypt() {
-                        // Deliver the plaintext before the invalid record first.
+                        // `decrypt` keeps a protocol error in `read_error`, so earlier plaintext is returned first.
                         Err(error) if self.read_error.is_none() => return Err(error),
                         _ => {}
                     }

@@ -279,7 +279,7 @@ fn a_client_that_does_not_read_uses_bounded_memory_and_is_dropped() {
         ..short_timeouts()
     };
     on_each(config, |server| {
-        // With a 2 GiB window, only the socket holds the responses back.
+        // Setting 4 is the initial stream window. With 2 GiB windows, only the socket holds the responses back.
         let mut raw = Raw::handshake(server.address, &[(4, 0x7fff_ffff)]);
         raw.send(&frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000u32.to_be_bytes()));
         let mut block = call("/test.Test/Large");
@@ -303,6 +303,7 @@ fn a_client_that_does_not_read_uses_bounded_memory_and_is_dropped() {
 #[test]
 fn a_client_that_grants_no_window_is_dropped() {
     on_each(short_timeouts(), |server| {
+        // Setting 4 is the initial stream window.
         let mut raw = Raw::handshake(server.address, &[(4, 0)]);
         for i in 0..10 {
             raw.send(&frame(HEADERS, END_HEADERS, 2 * i + 1, &call("/test.Test/Echo")));

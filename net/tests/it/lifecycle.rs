@@ -248,6 +248,7 @@ fn a_stop_closes_an_http1_connection_after_the_current_response() {
         http.set_read_timeout(Some(TIMEOUT)).expect("a socket");
         http.write_all(b"POST / HTTP/1.1\r\nContent-Length: 4\r\n\r\nha").expect("the server reads");
         server.wait_for("received_bytes_total", |bytes| bytes > 0);
+        // This HTTP/2 connection receives GOAWAY, which shows that the server has started to drain.
         let mut witness = Raw::handshake(server.address, &[]);
         until_pong(&mut witness);
         let stopped = server.stop(NEVER);
@@ -384,7 +385,8 @@ fn calls_that_become_ready_together_are_all_polled() {
                 })
                 .collect();
             wait_until("the last call", || passed[0].get() == CALLS).await;
-            // The calls wait again after passing, so only the gate wakes the connection.
+            // After the first passage the calls wait again and send nothing, so no I/O wakes the connection. It must
+            // poll all of them after this one notification.
             gate.notify();
             wait_until("the last call's first passage", || passed[1].get() == CALLS).await;
             gate.notify();

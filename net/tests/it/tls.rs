@@ -411,6 +411,7 @@ fn a_tls_client_that_does_not_read_is_dropped() {
         let server = TestServer::start(io, limits);
         let mut client = dial(server.address, &config);
         let window = 0x7fff_ffffu32;
+        // Setting 4 is the initial stream window. With 2 GiB windows, only the socket holds the response back.
         let settings = [&4u16.to_be_bytes()[..], &window.to_be_bytes()].concat();
         let mut block = raw::call("/test.Test/Large");
         block.extend(raw::header("bytes", "16777216"));

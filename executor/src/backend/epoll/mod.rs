@@ -1,7 +1,8 @@
 //! The epoll backend: one tokio current-thread runtime and one `LocalSet` per core.
 //!
-//! tokio has one run queue per core, so class shares do not apply; new scans only wait for the next socket poll. File
-//! I/O runs on the blocking pool and the log thread.
+//! tokio has one run queue per core, so the CPU shares of the scheduling classes do not apply. Only `Class::Scan` gets
+//! special treatment: a new scan task waits for tokio's next socket poll. File I/O runs on the blocking pool and the
+//! log thread.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -44,7 +45,7 @@ pub(crate) fn run<T>(
 
 pub(crate) fn spawn(class: Class, future: impl Future<Output = ()> + 'static) {
     drop(match class {
-        // tokio polls about 60 tasks between socket polls, which takes milliseconds if they include scan slices.
+        // tokio polls about 60 tasks between socket polls. That takes milliseconds if the tasks run parts of scans.
         Class::Scan => tokio::task::spawn_local(async move {
             tokio::task::yield_now().await;
             future.await;

@@ -1,4 +1,6 @@
-//! The glommio backend: one glommio executor per core, one task queue per class.
+//! The glommio backend: one glommio executor per core, and one task queue per scheduling class.
+//!
+//! A *turn* here is the time in which tasks run between two polls of glommio's rings, not a turn of the Raft loop.
 //!
 //! Workarounds for glommio 0.9:
 //! - Its wakers stay on their thread (`remote_wake`). A task that finishes while another thread drops its waker may
@@ -32,8 +34,8 @@ thread_local! {
 
 /// glommio's task queue of each class.
 ///
-/// The task that starts turns needs its own queue. glommio stays on a queue while it has runnable tasks, so a class
-/// that shared this queue would take every turn from the others.
+/// The task that starts turns (`TurnLimiter::serve`) needs its own queue. glommio stays on a queue while it has
+/// runnable tasks, so a class that shared that task's queue would run first in every turn and starve the others.
 struct Queues {
     classes: [TaskQueueHandle; Class::COUNT],
     limiter: Rc<TurnLimiter>,
@@ -45,7 +47,8 @@ const INTERNAL_SHARES: usize = 1000;
 /// Registered buffers per executor. Basalt does no I/O through them, so this is far below the default of 10 MiB.
 const IO_MEMORY: usize = 1 << 20;
 
-/// Returns whether glommio can register its buffers on every core. It does so twice per core, and tolerates failure.
+/// Returns whether the locked memory limit lets glommio register its buffers on every core. glommio registers them
+/// twice per core, and keeps running if that fails.
 pub(crate) fn locked_memory_suffices(cores: usize) -> bool {
     let unlimited = {
         const CAP_IPC_LOCK: u32 = 14;

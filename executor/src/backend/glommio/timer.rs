@@ -11,8 +11,8 @@ pub(crate) type Timer = glommio::timer::Timer;
 /// Resolves once glommio has run all runnable tasks and polled its rings and timers.
 ///
 /// A zero-length timer does not work: a timer that is due is ready at its first poll, so a loop on it never yields.
-/// This uses the shortest timer that is not yet due, and spins until it is. glommio then finds it due and does not
-/// sleep, which takes 46 µs per turn instead of 151 µs on a virtual machine.
+/// This future instead registers the shortest timer that is not yet due, and spins until the timer is due. glommio then
+/// fires the timer without sleeping. On a virtual machine, this wait takes 46 µs, against 151 µs with a sleep.
 #[derive(Default)]
 pub(crate) struct ReactorPoll(Option<Timer>);
 

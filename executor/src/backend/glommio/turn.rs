@@ -6,8 +6,8 @@
 //! runs on a busy machine. That timer is therefore disabled. Instead, tasks that exceed their [`Budget`] are deferred,
 //! the queues drain, glommio polls its rings, and [`ReactorPoll`] resumes the tasks.
 //!
-//! Each class has its own budget per turn. glommio's shares do not suffice: a queue that becomes runnable starts at the
-//! running queue's virtual time, so the same queue would come first in every turn and use all of it.
+//! Each scheduling class has its own budget per turn. glommio's shares do not suffice: a queue that becomes runnable
+//! starts at the running queue's virtual time, so the same queue would come first in every turn and use the whole turn.
 //!
 //! A late wake-up can still cause the hang, if it arrives in the microsecond between glommio's last ring poll and the
 //! first task of a turn. Any other event ends the hang, and a periodic tick bounds it. The tick is fast only while the
@@ -28,7 +28,8 @@ use crate::types::budget::Budget;
 /// The tick intervals of a busy and an idle core. A core becomes idle if it polls no task between two ticks.
 const TICK_BUSY: Duration = Duration::from_millis(10);
 const TICK_IDLE: Duration = Duration::from_millis(200);
-/// The polls in one idle interval that make a core busy: one per busy interval, as fewer would not keep it busy.
+/// An idle core becomes busy after this many polls in one `TICK_IDLE`. That is one poll per `TICK_BUSY`, the rate that
+/// a busy core needs to stay busy.
 const BUSY_POLLS: u64 = (TICK_IDLE.as_millis() / TICK_BUSY.as_millis()) as u64;
 
 /// Tracks the budget of the current turn and the tasks that are deferred to the next.

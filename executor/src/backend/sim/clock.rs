@@ -64,7 +64,7 @@ impl Clock {
         self.wall = self.wall.saturating_add_unsigned(nanos);
     }
 
-    /// Steps the wall clock.
+    /// Steps the wall clock by `by` nanoseconds.
     pub(super) fn step(&mut self, by: i64) {
         self.wall = self.wall.saturating_add(by);
     }

@@ -54,6 +54,7 @@ impl Sim {
             let mut prng = world.rngs.node.borrow_mut();
             let offset = nanos(world.config.clock_offset);
             let unix = world.config.unix_start.0 + prng.below(2 * offset + 1) - offset;
+            // The monotonic clock starts at a random time between 1 and 1000 seconds.
             (prng.range(1_000_000_000, 1_000_000_000_000), unix + world.now())
         };
         let index = nodes.len();

@@ -64,6 +64,7 @@ impl World {
         let mut prng = self.rngs.node.borrow_mut().fork();
         node.generation.set(node.generation.get() + 1);
         let mut clock = node.clock.get();
+        // The monotonic clock restarts at a random time between 1 and 1000 seconds.
         clock.reboot(self.now(), prng.range(1_000_000_000, 1_000_000_000_000));
         node.clock.set(clock);
         self.record(TraceKind::Start, (node.index as u64) << 16 | u64::from(count));
@@ -134,6 +135,7 @@ impl World {
         node.generation.set(node.generation.get() + 1);
         node.paused.set(false);
         let parked = node.parked.take();
+        // After a crash, reset the connections first: dropping the tasks would close them with a normal EOF.
         if exit != ExitKind::Exit {
             self.abort_sockets(node.index);
         }

@@ -172,6 +172,7 @@ impl Tasks {
 
 impl Entry {
     fn count_poll(&mut self, now: u64, busy_polls_max: u32) {
+        /// 100 ms, in nanoseconds.
         const WINDOW: u64 = 100_000_000;
         if now - self.window_at > WINDOW {
             (self.window_at, self.window_polls) = (now, 0);

@@ -33,7 +33,7 @@ struct State {
     file: Arc<DirectFile>,
     /// The first one is in flight.
     ops: RefCell<VecDeque<Op>>,
-    /// The length of an injected delay in flight.
+    /// The duration of the delay that `LogFault` has injected. The kernel reads it for the timeout operation.
     delay: Cell<Timespec>,
 }
 

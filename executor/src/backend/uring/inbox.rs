@@ -1,8 +1,9 @@
-//! Wake-ups from other threads.
+//! Wake-ups from other threads. This inbox is a core's queue of woken tasks, and is unrelated to a shard's inbox.
 //!
 //! The waking thread pushes the task's ID and then reads the `sleeping` flag. The core sets the flag and then reads the
 //! queue. Each side has a fence between its two steps, so at least one sees the other and no wake-up is lost. Only a
-//! sleeping core is notified: by another core through its own ring, and by other threads through an eventfd.
+//! sleeping core is notified. Another core sends it a message from ring to ring if the kernel supports that, and any
+//! other thread writes to an eventfd.
 
 use std::cell::Cell;
 use std::fs::File;

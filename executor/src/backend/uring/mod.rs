@@ -6,6 +6,8 @@
 //!          handle completions, which wake tasks
 //! ```
 //!
+//! A *turn* here is one iteration of this loop, not a turn of the Raft loop.
+//!
 //! The ring owns every operation's buffers and descriptor until its last completion, so a future may be dropped at any
 //! time. An idle core sleeps until a completion arrives; no periodic timer runs.
 
@@ -111,11 +113,11 @@ impl EventLoop {
         }
     }
 
-    /// Runs tasks until none is runnable, or until each class with runnable tasks has used its budget.
+    /// Runs tasks until none is runnable, or until each scheduling class with runnable tasks has used its budget.
     fn run_turn(&self) {
         let budget = Budget::default();
         while self.scheduler.run_next(&budget) {
-            // A log write or a wake-up of another core overlaps with the rest of the turn.
+            // Submit a log write or a wake-up of another core now, so that it proceeds while the remaining tasks run.
             if self.ring.has_urgent() && self.scheduler.has_runnable() {
                 self.ring.submit();
             }
@@ -148,7 +150,7 @@ impl EventLoop {
         self.inbox.finish_sleep();
     }
 
-    /// Polls for events during the idle spin. Returns whether one arrived.
+    /// Polls for events for up to `idle_spin`. Returns whether the event loop has work, so that it must not sleep.
     fn spin(&self) -> bool {
         self.ring.submit();
         self.ring.reap();

@@ -63,7 +63,8 @@ impl Completion {
 pub(super) trait Handler {
     fn complete(self: Rc<Self>, ring: &Ring, completion: Completion);
 
-    /// Called at the end of the turn after [`Ring::defer`].
+    /// Queues the handler's operations. If [`Ring::defer`] asked for it, the event loop calls this once it has run its
+    /// tasks, just before it submits.
     fn flush(self: Rc<Self>, _ring: &Ring) {}
 
     /// Returns whether a stopping core waits for the handler's operations instead of cancelling them.
@@ -97,7 +98,9 @@ pub(super) struct Ring {
     ops: RefCell<Slab<Op>>,
     serial: Cell<u32>,
     queued: RefCell<VecDeque<Queued>>,
+    /// The handlers whose `flush` is due.
     deferred: RefCell<VecDeque<Rc<dyn Handler>>>,
+    /// Whether a queued operation should be submitted before the next task runs.
     is_urgent: Cell<bool>,
     is_closing: Cell<bool>,
     metrics: Rc<CoreMetrics>,
@@ -179,8 +182,9 @@ impl Ring {
         self.enqueue(handler, tag, entry, false)
     }
 
-    /// [`Ring::start`] for an operation that always completes during its submission. Its success does not end the wait
-    /// of that same system call; its failure does. Only in [`RingMode::Full`].
+    /// [`Ring::start`] for an *inline* operation: one that always completes during its submission. If the same
+    /// `io_uring_enter` also waits, the operation's success does not wake the core, but its failure does. Only in
+    /// [`RingMode::Full`].
     ///
     /// # Safety
     /// As for [`Ring::start`].
@@ -208,12 +212,12 @@ impl Ring {
         self.queued.borrow_mut().push_back(Queued { entry, is_inline: false });
     }
 
-    /// Schedules a call of [`Handler::flush`] at the end of the turn.
+    /// Schedules a call of [`Handler::flush`] for when the event loop has run its tasks.
     pub(super) fn defer(&self, handler: Rc<dyn Handler>) {
         self.deferred.borrow_mut().push_back(handler);
     }
 
-    /// Requests a submission before the turn's next task runs.
+    /// Makes the event loop submit the queued operations before it runs the next task.
     pub(super) fn set_urgent(&self) {
         self.is_urgent.set(true);
     }
@@ -240,7 +244,8 @@ impl Ring {
         !uring.completion().is_empty() || needs_enter(&mut uring)
     }
 
-    /// Submits the queued operations and collects deferred completions. Skips the system call if there are neither.
+    /// Submits the queued operations, and makes the kernel post the completions that it holds. Skips the system call if
+    /// there are neither.
     pub(super) fn submit(&self) {
         self.enter(false);
     }
@@ -260,6 +265,7 @@ impl Ring {
             if !wait && submissions == 0 && !needs_enter(&mut uring) {
                 return;
             }
+            // Each inline operation posts a completion at once, so the wait must ask for one more than that.
             let wanted = if wait && is_last { inline + 1 } else { 0 };
             add(&self.metrics.ring_enters_total, 1);
             // SAFETY: the handlers own the resources of the submitted entries, and no extended argument is passed.
@@ -303,7 +309,7 @@ impl Ring {
         if self.uring.borrow_mut().submission().cq_overflow() {
             add(&self.metrics.ring_overflows_total, 1);
         }
-        // Bounded, because on a basic ring the kernel keeps posting completions meanwhile.
+        // The loop is bounded, because in `RingMode::Basic` the kernel keeps posting completions while it runs.
         let available = self.uring.borrow_mut().completion().len();
         for _ in 0..available {
             let entry = self.uring.borrow_mut().completion().next().expect("counted above");

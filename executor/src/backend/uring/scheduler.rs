@@ -1,4 +1,6 @@
-//! The tasks of one core: a run queue per class, served round-robin within a turn's [`Budget`].
+//! The tasks of one core: a run queue per scheduling class, served round-robin within a turn's [`Budget`].
+//!
+//! A *turn* here is one iteration of the core's event loop: the tasks run, and then the core polls for I/O.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -29,11 +31,13 @@ struct Tasks {
 
 /// The slot of one task. Slots and their wakers are reused, so a stale waker causes at worst a spurious poll.
 struct Slot {
-    /// Both are taken out during a poll.
+    /// `future` and `waker` are `None` while the task is being polled.
     future: Option<LocalFuture<()>>,
     waker: Option<Waker>,
     class: Class,
+    /// Whether the slot holds an unfinished task.
     is_live: bool,
+    /// Whether the slot is in a run queue. It cannot be reused until it has left the queue.
     is_queued: bool,
 }
 
@@ -86,7 +90,7 @@ impl Scheduler {
         let slot = &mut tasks.slots[task];
         slot.is_queued = false;
         let Some(mut future) = slot.future.take() else {
-            // The task woke itself in its last poll.
+            // The task finished after it had woken itself, so its slot stayed in the run queue. Free the slot now.
             tasks.free.push(task);
             return true;
         };

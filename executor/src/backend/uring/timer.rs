@@ -1,7 +1,8 @@
 //! Timers: an ordered map of deadlines in memory, and one timeout operation on the ring.
 //!
-//! The operation is replaced only when an earlier deadline appears. Most timers are dropped before they fire, so a core
-//! sets one per request without any work in the kernel, at the price of an occasional needless wake-up.
+//! The operation is replaced only when an earlier deadline appears, and dropping a timer leaves the operation in
+//! flight. Most timers are dropped before they fire, so a timer per request costs no work in the kernel. In exchange,
+//! the core occasionally wakes for a timer that no longer exists.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -45,7 +46,7 @@ impl Timers {
         self.earliest().is_none_or(|earliest| self.armed.borrow().as_ref().is_some_and(|(t, _)| covers(earliest, t)))
     }
 
-    /// Submits a timeout for the earliest deadline, unless one already covers it.
+    /// Submits a timeout for the earliest deadline, unless the timeout in flight expires no later.
     pub(super) fn arm(&self, ring: &Ring) {
         let Some(deadline) = self.earliest().filter(|_| !self.is_armed()) else { return };
         let timespec = Timespec::from(Duration::from_nanos(deadline.min(i64::MAX as u64)));

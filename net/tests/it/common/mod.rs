@@ -48,7 +48,7 @@ impl HandlerCounts {
     }
 }
 
-/// Service `test.Test`.
+/// Service `test.Test`. A call's metadata holds the method's parameters, such as `millis` for `Sleep`.
 pub(crate) struct TestService {
     pub handlers: Arc<HandlerCounts>,
 }

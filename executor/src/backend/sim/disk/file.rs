@@ -23,6 +23,7 @@ type Pages = BTreeMap<u64, Page>;
 
 /// A write of whole pages.
 struct Write {
+    /// The number of the first page.
     first: u64,
     pages: Vec<Page>,
     /// Whether a failed sync covered this write.
@@ -138,7 +139,7 @@ impl File {
         self.completed_total
     }
 
-    /// Completes a sync of the writes up to `covered`.
+    /// Completes a sync of the writes whose completion sequence numbers are at most `covered`.
     pub(super) fn complete_sync(&mut self, covered: u64, failed: bool) {
         let mut remaining: VecDeque<(u64, Write)> = VecDeque::new();
         for (order, mut write) in std::mem::take(&mut self.unsynced) {
@@ -195,7 +196,8 @@ impl Write {
         pages.extend((self.first..).zip(self.pages.iter().cloned()));
     }
 
-    /// Takes over the pages that overlap a newer durable write, so that applying this write cannot undo that one.
+    /// Replaces this write's pages with those of a newer durable write where the two overlap. Applying this write later
+    /// then cannot undo the newer one.
     fn supersede_with(&mut self, newer: &Write) {
         for (number, page) in (self.first..).zip(&mut self.pages) {
             if let Some(at) = number.checked_sub(newer.first)

@@ -19,7 +19,7 @@ pub(crate) struct SimLogFile {
     world: Rc<World>,
     node: Rc<Node>,
     file: FileRef,
-    /// Cached, because a file's length changes only when the process dies, which also drops its handles.
+    /// Cached, because only a crash changes a file's length, and a crash also drops the process's file handles.
     len: u64,
     sync: LogSync,
 }

@@ -197,6 +197,7 @@ impl Disk {
         for creation in std::mem::take(&mut self.creations).into_values() {
             let Creation { mut path, file, is_atomic } = creation;
             let len = file.borrow().len();
+            // 0: the file is missing. 1: it is partial. 2: it is complete.
             let outcome = prng.below(3);
             if outcome == 0 || !path.parent().is_some_and(|dir| self.is_dir(dir)) {
                 continue;

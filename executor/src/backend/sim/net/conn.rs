@@ -32,8 +32,9 @@ pub(super) struct Pipe {
     pub(super) last_at: u64,
     /// Whether an `Arrive` event is scheduled.
     pub(super) armed: bool,
-    /// Whether the first segment is held by a blocked link.
+    /// Whether the first segment waits for a blocked link to be unblocked.
     pub(super) held: bool,
+    /// Whether the writing end has been shut down or closed.
     pub(super) closed: bool,
     pub(super) eof_arrived: bool,
     /// Whether the sender's retransmission timer is running. `timer_generation` invalidates older timers.
@@ -44,8 +45,10 @@ pub(super) struct Pipe {
 }
 
 pub(super) struct Segment {
+    /// The world time of the arrival, in nanoseconds.
     at: u64,
     len: usize,
+    /// Whether the segment carries EOF.
     is_last: bool,
 }
 
@@ -54,6 +57,7 @@ impl End {
         End { node, address, open: true, error: None }
     }
 
+    /// Returns whether this end was closed or has failed.
     pub(super) fn is_gone(&self) -> bool {
         !self.open || self.error.is_some()
     }
@@ -72,11 +76,13 @@ impl Conn {
         &mut self.pipes[usize::from(side)]
     }
 
+    /// Returns whether segments that `side` wrote have yet to arrive.
     pub(super) fn has_unsent(&mut self, side: u8) -> bool {
         !self.pipe(side).segments.is_empty()
     }
 
-    /// Starts the retransmission timer of `side` and returns its generation; `None` if it runs or the end is gone.
+    /// Starts the retransmission timer of `side` and returns its generation. Returns `None` if the timer is already
+    /// running, or if the end is closed and has no segment in flight.
     pub(super) fn start_retransmit_timer(&mut self, side: u8) -> Option<u32> {
         let gone = !self.end(side).open && !self.has_unsent(side);
         let pipe = self.pipe(side);
@@ -93,7 +99,8 @@ impl Conn {
         pipe.timer_generation = pipe.timer_generation.wrapping_add(1);
     }
 
-    /// Returns whether `side` must retransmit, because its segments were held or its peer vanished during a partition.
+    /// Called when the link is unblocked. Returns whether the caller must schedule an `Arrive` event for `side`,
+    /// because the link held its segments back or its peer vanished during the partition.
     pub(super) fn release_held(&mut self, side: u8) -> bool {
         let peer_gone = self.end(1 - side).is_gone();
         let pipe = self.pipe(side);
@@ -137,6 +144,7 @@ impl Pipe {
         Some(at)
     }
 
+    /// Makes the segments that are due at `now` readable, and returns their total length.
     pub(super) fn arrive(&mut self, now: u64) -> usize {
         let before = self.arrived;
         while let Some(segment) = self.segments.pop_front_if(|segment| segment.at <= now) {

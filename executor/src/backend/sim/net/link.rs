@@ -12,6 +12,7 @@ use std::num::NonZeroU64;
 /// The state of one direction between two nodes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LinkState {
+    /// Overrides the configured link.
     link: Option<Link>,
     blocked: bool,
     /// Bytes per second; `None` is unlimited.

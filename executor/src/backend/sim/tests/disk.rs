@@ -28,6 +28,7 @@ fn after_power_loss<F: Future<Output = ()> + 'static>(seed: u64, run: Duration, 
     sim.disk(nodes[0])
 }
 
+/// Writes two pages of ones, syncs them if `synced`, cuts the power, and returns what remains of the two pages.
 fn log_after(seed: u64, sync: LogSync, synced: bool) -> Vec<u8> {
     let disk = after_power_loss(seed, SECOND, || async move {
         let file = create(sync).await;

@@ -1,4 +1,5 @@
-//! TCP connections. Reads drain a receive buffer, and writes fill a buffer that is sent at the end of the turn.
+//! TCP connections. Reads drain a receive buffer, and writes fill a buffer that is sent at the end of the turn. A
+//! *turn* here is one iteration of the core's event loop.
 //!
 //! A dropped stream behaves like a closed socket: its written bytes are still sent, for at most [`LINGER`].
 
@@ -45,13 +46,17 @@ struct Connection {
     socket: TcpStream,
     receiver: RefCell<Receiver>,
     sender: RefCell<Sender>,
+    /// Whether the ring is due to call `flush`, which starts and cancels the connection's operations.
     is_deferred: Cell<bool>,
+    /// Whether the `Stream` was dropped.
     is_dropped: Cell<bool>,
+    /// The `LINGER` timeout in flight.
     linger: Cell<Option<OpId>>,
 }
 
 impl Stream {
-    /// Takes over a connected socket. It must be in blocking mode, because older kernels do not wait on other sockets.
+    /// Takes over a connected socket. It must be in blocking mode: on a non-blocking socket, older kernels fail an
+    /// operation with `EAGAIN` instead of waiting.
     pub(crate) fn new(socket: TcpStream) -> Stream {
         let connection = Connection {
             socket,
@@ -109,6 +114,7 @@ impl Drop for Stream {
         self.connection.is_dropped.set(true);
         self.connection.receiver.borrow_mut().close();
         self.connection.sender.borrow_mut().forget_writer();
+        // Any other reference belongs to the ring. Let `flush` cancel the receive and send the remaining bytes.
         if Rc::strong_count(&self.connection) > 1 {
             self.connection.defer(&self.ring);
         }

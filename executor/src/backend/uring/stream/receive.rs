@@ -16,11 +16,13 @@ use crate::backend::uring::buffers::GROUP;
 use crate::backend::uring::ring::{Completion, Handler, OpId, Ring};
 use crate::types::metrics::add;
 
-/// Unread bytes at which receiving pauses. One batch of completions can exceed it by the ring's provided buffers.
+/// Receiving pauses at this many unread bytes. One batch of completions can overshoot the limit by the total size of
+/// the ring's provided buffers.
 const BUFFERED_MAX: usize = 64 << 10;
 /// An empty buffer with a larger capacity is freed.
 const CAPACITY_KEPT: usize = 8 << 10;
-/// Receive buffer sizes on a basic ring. The large one is used after a receive that filled its buffer.
+/// Receive buffer sizes in `RingMode::Basic`, which has no multishot receive. The large size is used after a receive
+/// that filled its buffer.
 const SINGLE_SMALL: usize = 4 << 10;
 const SINGLE_LARGE: usize = 64 << 10;
 
@@ -31,6 +33,7 @@ enum Phase {
     Open,
     /// The peer has sent EOF, or the stream was dropped.
     Closed,
+    /// Holds the error number.
     Failed(i32),
 }
 
@@ -39,9 +42,11 @@ pub(super) struct Receiver {
     phase: Phase,
     buffered: VecDeque<u8>,
     op: Option<OpId>,
+    /// Whether the cancellation of `op` has been requested.
     is_cancelled: bool,
-    /// The buffer of a basic ring's receive. The kernel owns it while `op` is set.
+    /// The receive buffer in `RingMode::Basic`. The kernel owns it while `op` is set.
     single: Vec<u8>,
+    /// Whether the last receive filled `single`.
     was_full: bool,
     reader: Option<Waker>,
 }
@@ -124,7 +129,7 @@ impl Receiver {
         }
         self.take_data(ring, completion);
         match -completion.result {
-            // The receive starts again at the end of the turn; all buffers are back by then.
+            // The kernel ran out of provided buffers. They are all returned before `flush` restarts the receive.
             libc::ENOBUFS => add(&ring.metrics().ring_buffer_shortages_total, 1),
             libc::ECANCELED | libc::EINTR | libc::EAGAIN => {}
             errno => {

@@ -1,7 +1,9 @@
-//! The sending half of a connection. One send is in flight at a time, and carries all bytes written in the turn.
+//! The sending half of a connection. One send is in flight at a time, and carries all bytes that were written in one
+//! iteration of the core's event loop.
 //!
 //! In [`RingMode::Full`] a send is first tried without waiting, so that it shares the system call in which the core
-//! sleeps. After a short send the connection is *blocked*, and its sends wait in the kernel until the buffer is empty.
+//! sleeps. After a short send the connection is *blocked*: its sends wait in the kernel for space in the socket, and
+//! writers wait, until all buffered bytes have been sent.
 
 use std::io::{self, IoSlice};
 use std::rc::Rc;
@@ -21,8 +23,9 @@ const CAPACITY_KEPT: usize = 8 << 10;
 #[derive(Default)]
 pub(super) struct Sender {
     queued: Vec<u8>,
-    /// The kernel reads it while `op` is set.
+    /// The bytes of the current send. The kernel reads them while `op` is set.
     sending: Vec<u8>,
+    /// How many bytes of `sending` the socket has accepted.
     sent: usize,
     op: Option<OpId>,
     is_blocked: bool,
@@ -95,7 +98,8 @@ impl Sender {
         }
         let rest = &self.sending[self.sent..];
         let send = opcode::Send::new(connection.fd(), rest.as_ptr(), rest.len() as u32);
-        // An inline completion is handled only after the core's next wake-up, so nothing may depend on its success.
+        // A successful `start_inline` send does not wake the core, so its completion may be handled much later. Use it
+        // only if no writer, queued bytes or close of the socket waits for that completion.
         let is_awaited = self.writer.is_some() || !self.queued.is_empty() || connection.is_dropped.get();
         let handler = Rc::clone(connection) as Rc<dyn Handler>;
         // SAFETY: the connection owns the socket and `sending`, which is not touched while `op` is set.
@@ -103,7 +107,7 @@ impl Sender {
             if self.is_blocked || ring.mode() == RingMode::Basic {
                 ring.start(handler, SEND, send.flags(libc::MSG_NOSIGNAL).build())
             } else {
-                // `MSG_WAITALL` makes a short send count as a failure.
+                // `MSG_WAITALL` makes a short send count as a failure, which wakes the core to send the rest.
                 let entry = send.flags(libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT | libc::MSG_WAITALL).build();
                 if is_awaited { ring.start(handler, SEND, entry) } else { ring.start_inline(handler, SEND, entry) }
             }
