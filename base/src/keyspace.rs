@@ -3,7 +3,8 @@
 use crate::codec::memcomparable;
 
 /// Returns the region bounds of keyspace `id` in ascending order: start and end of its raw range, then of its
-/// transactional range. The end of keyspace 0xFFFFFF carries into the prefix byte.
+/// transactional range. A bound is the mode byte (`r` or `x`) and the 24-bit id, so the last keyspace ends at `s` or
+/// `y`.
 pub fn bounds(id: u32) -> [Vec<u8>; 4] {
     let bound = |prefix: u8, offset: u32| {
         let start = u32::from(prefix) << 24 | id & 0xFF_FFFF;
@@ -14,5 +15,6 @@ pub fn bounds(id: u32) -> [Vec<u8>; 4] {
 
 /// Returns whether the region bound `key` is the start or the end of a keyspace.
 pub fn is_bound(key: &[u8]) -> bool {
+    // The memcomparable form of four bytes: four bytes of padding, then the marker 0xFF - 4.
     matches!(key, [b'r' | b'x', _, _, _, 0, 0, 0, 0, 0xFB] | [b's' | b'y', 0, 0, 0, 0, 0, 0, 0, 0xFB])
 }

@@ -56,7 +56,8 @@ pub struct Family {
     pub samples: Samples,
 }
 
-/// A metric's name without prefix, type, HELP text, own labels and reader.
+/// One metric of a table: its name without the prefix, its type, its HELP text, its own labels, and the function that
+/// reads it.
 pub type Row<T> = (&'static str, Kind, &'static str, &'static [&'static str], fn(&T) -> Samples);
 
 /// Metrics that are read from a `T`: a name prefix, the labels that all rows share, and the rows.

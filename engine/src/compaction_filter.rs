@@ -7,9 +7,11 @@
 //! The filter keeps records with a value in the default CF, because it cannot remove both atomically. It keeps `Delete`
 //! records, because other SSTs may hold versions that they hide. It defers those keys to the shard's GC worker.
 //!
-//! Compaction filters ignore open snapshots. A read at or above the safe point is still correct: a snapshot that
-//! predates the hiding record contains that record's lock. A consistency check calls [`GcContext::pause_filters`]
-//! before it takes its snapshot. A compaction that started earlier has read only data that the snapshot contains.
+//! Compaction filters ignore open snapshots, so a snapshot can lose a version that a record written after the snapshot
+//! hides. A read at or above the safe point is still correct: the snapshot contains the lock of the transaction that
+//! wrote the newer record, so the read meets that lock first. A consistency check needs every record, so it calls
+//! [`GcContext::pause_filters`] before it takes its snapshot. A compaction that started earlier has read only data that
+//! the snapshot contains.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
@@ -23,11 +25,12 @@ use super::{Horizons, SafePoints};
 
 /// Limit of the deferred keys. The GC worker's periodic scan finds the rest.
 const DEFERRED_KEYS_MAX: usize = 4096;
-/// This many consecutive kept entries end a range whose GC horizon the filter raises.
+/// The filter raises the GC horizon of the key ranges in which it drops entries. Such a range ends after this many
+/// consecutive kept entries.
 const HORIZON_GAP: u64 = 1024;
 
 /// The GC state that an engine shares with its compaction threads: safe points, GC horizons, and the keys deferred to
-/// the GC worker. Neither side blocks on the deferred keys.
+/// the GC worker. Neither a compaction nor the GC worker ever waits for the mutex of the deferred keys.
 #[derive(Debug, Default)]
 pub struct GcContext {
     safe_points: RwLock<Option<Arc<SafePoints>>>,
@@ -143,7 +146,7 @@ pub struct WriteCompactionFilter {
     dropped: u64,
     /// Entries kept since the last one that was dropped.
     kept: u64,
-    /// The ranges in which entries were dropped.
+    /// The key ranges in which entries were dropped, each with the GC horizon that it must be raised to.
     raised: Vec<(Vec<u8>, Vec<u8>, Horizon)>,
 }
 
@@ -201,7 +204,8 @@ impl WriteCompactionFilter {
 }
 
 impl Drop for WriteCompactionFilter {
-    /// RocksDB drops a filter before it installs the compaction's output.
+    /// Persists the raised GC horizons. RocksDB drops a filter before it installs the compaction's output, so the
+    /// horizons are durable before the removals are visible.
     fn drop(&mut self) {
         if !self.raised.is_empty()
             && let Err(error) = self.gc.horizons.raise(&self.raised)

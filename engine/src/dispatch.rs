@@ -229,8 +229,8 @@ impl Engine {
     }
 
     /// Flushes, then removes SSTs from any level without reading them. Their values are lost and the values that their
-    /// tombstones hid reappear, so newer range tombstones must cover all live keys. Open snapshots keep the old state.
-    /// Blocks; writes with [`WriteMode::Core`] are rejected meanwhile.
+    /// tombstones hid reappear, so the caller must ensure that newer writes or range tombstones have replaced both.
+    /// Open snapshots keep the old state. Blocks; writes with [`WriteMode::Core`] are rejected meanwhile.
     pub fn drop_sst_files(&self, numbers: &[u64]) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.drop_sst_files(numbers))

@@ -54,7 +54,7 @@ struct Map {
     /// Ascending; the first starts at the empty key.
     #[prost(message, repeated, tag = "2")]
     ranges: Vec<Range>,
-    /// Removals may have happened that the ranges do not cover.
+    /// The ranges may be too low, because the file of an existing engine was missing or corrupt.
     #[prost(bool, tag = "3")]
     is_incomplete: bool,
 }

@@ -17,7 +17,8 @@ impl From<u64> for SafePoints {
     }
 }
 
-/// Returns the mode byte and the keyspace id of an encoded key, as one number.
+/// Returns the first four bytes of an API V2 key as one number: the mode (`r` for raw, `x` for transactional) and the
+/// 24-bit keyspace id.
 fn prefix(key: &[u8]) -> Option<u32> {
     key.first_chunk().map(|prefix| u32::from_be_bytes(*prefix)).filter(|_| matches!(key[0], b'r' | b'x'))
 }

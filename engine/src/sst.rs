@@ -36,7 +36,9 @@ impl SstFile {
 pub struct ScrubCursor {
     /// Bytes read so far.
     pub bytes: u64,
+    /// The CRC-32C of those bytes, for a file that has a recorded checksum.
     pub(super) checksum: u32,
+    /// The key at which the scan resumes, for a file that has none.
     pub(super) key: Option<Vec<u8>>,
 }
 

@@ -79,7 +79,8 @@ impl ReadView for RegionView {
     }
 
     fn versions(&self, encoded: &[u8]) -> Result<Self::Cursor, ReadError> {
-        // A raw split can put a region boundary among the versions of a key.
+        // The keys of a raw API split are not encoded, so a region boundary can lie among the versions of a key. Only
+        // an ordinary cursor stops at that boundary.
         if !keys::contains(&self.start, &self.end, encoded) || self.end.starts_with(encoded) {
             return self.cursor(Cf::Write, encoded, &mvcc::txn::key::after(encoded));
         }

@@ -1,4 +1,5 @@
-//! GC metadata: the forecast of future garbage, and the timestamps that GC has invalidated.
+//! GC metadata: an estimate of how many bytes each future safe point will make removable (the garbage forecast), and
+//! the timestamps below which GC has made requests unsafe (the GC horizon).
 
 /// The lowest timestamps that still get correct results after GC. Zero if GC has removed nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,7 +38,7 @@ impl GarbageSpan {
         }
     }
 
-    /// Assumes an even spread over the span.
+    /// Returns the bytes that are garbage at `safe_point`, assuming that they are spread evenly over the span.
     fn bytes_at(self, safe_point: u64) -> u64 {
         if safe_point < self.first_ts {
             return 0;
@@ -64,7 +65,8 @@ impl GarbageForecast {
         self.add_span(GarbageSpan { first_ts: ts, last_ts: ts, bytes });
     }
 
-    /// Records a whole span.
+    /// Records a whole span. It joins the preceding span if that one contains it or is small. Above `SPANS_MAX` spans,
+    /// the two neighbours with the fewest bytes are merged.
     pub fn add_span(&mut self, span: GarbageSpan) {
         if span.bytes == 0 || span.last_ts < span.first_ts {
             return;

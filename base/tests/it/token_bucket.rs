@@ -30,6 +30,7 @@ impl script_runner::World for World {
 
 #[test]
 fn scripts() {
+    // Fails if there are fewer than 6 scripts.
     script_runner::run_dir::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 6);
 }
 

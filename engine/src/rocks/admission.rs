@@ -1,15 +1,16 @@
 //! Decides which gets add their block to the block cache.
 //!
 //! Caching a block allocates cold memory and evicts another block, which costs more than reading a small block from the
-//! page cache. Sampling spares most blocks that are read once this cost, and still admits hot blocks quickly.
+//! page cache. While the cache is full, only a sample of the gets therefore cache their block. Most blocks that are
+//! read once avoid the cost, and a hot block is still cached after a few reads.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use super::options::BlockCache;
 
-/// While the cache is full, one get in this many fills it.
+/// While the cache is full, one get in this many adds its block.
 const ADMIT_ONE_IN: u32 = 4;
-/// The cache's usage is a sum over its shards, so it is read only once in this many gets.
+/// Reading the cache's usage sums over its internal partitions, so it is done only once in this many gets.
 const MEASURE_ONE_IN: u32 = 64;
 
 pub(super) struct Admission {

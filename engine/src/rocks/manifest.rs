@@ -44,6 +44,7 @@ fn frame(record: &[u8], offset: usize, out: &mut Vec<u8>) {
         }
         let fragment;
         (fragment, rest) = rest.split_at(rest.len().min(left - HEADER_BYTES));
+        // RocksDB's fragment types: full, first, middle and last.
         let kind: u8 = match (is_first, rest.is_empty()) {
             (true, true) => 1,
             (true, false) => 2,
@@ -51,6 +52,7 @@ fn frame(record: &[u8], offset: usize, out: &mut Vec<u8>) {
             (false, true) => 4,
         };
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&[kind]), fragment);
+        // RocksDB stores a masked checksum, as in its `crc32c::Mask`.
         out.extend(checksum.rotate_right(15).wrapping_add(0xA282_EAD8).to_le_bytes());
         out.extend((fragment.len() as u16).to_le_bytes());
         out.push(kind);

@@ -56,13 +56,15 @@ struct Shared {
     blocking_calls: AtomicU32,
     memtable_bytes: AtomicU64,
     flushed_sequence: AtomicU64,
+    /// The number of hard links that `link_all` has created. It makes their names unique.
     links: AtomicU64,
     closed: AtomicBool,
     corruption: Arc<CorruptionReports>,
     path: PathBuf,
     opener: Opener,
-    /// The current instance of the database, and the number of earlier instances.
+    /// The current instance of the database. `drop_sst_files` replaces it by opening the database again.
     handle: RwLock<Arc<Handle>>,
+    /// The number of earlier instances, which is also the number of the current one.
     reopened: AtomicU64,
     /// Shared by the calls that change the database; exclusive while the instance is replaced.
     instance_use: RwLock<()>,
@@ -138,6 +140,7 @@ impl RocksEngine {
         self.shared.handle.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Keeps `drop_sst_files` from replacing the instance while the guard exists.
     fn share_instance(&self) -> RwLockReadGuard<'_, ()> {
         self.shared.instance_use.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -320,6 +323,7 @@ impl RocksEngine {
             background_errors: db_property(property::BACKGROUND_ERRORS),
             pending_compaction_bytes: self.sum(property::ESTIMATE_PENDING_COMPACTION_BYTES),
             l0_files,
+            // With few level-0 files their number is a close enough bound, and saves listing all SSTs.
             l0_depth: if l0_files > 4 { self.l0_depth() } else { l0_files },
             memtable_bytes: self.sum(property::CUR_SIZE_ALL_MEM_TABLES),
             memtable_tombstones: self.sum(property::NUM_DELETES_ACTIVE_MEM_TABLE),
@@ -357,6 +361,7 @@ impl RocksEngine {
         handle.db().property_int_value_cf(handle.cf_handle(cf), name).ok().flatten().unwrap_or(0)
     }
 
+    /// Returns the largest number of level-0 files of one CF whose key ranges contain the same key.
     fn l0_depth(&self) -> u64 {
         let files = self.handle().db().live_files().unwrap_or_default();
         let mut bounds = Vec::new();

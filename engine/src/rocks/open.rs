@@ -1,8 +1,9 @@
-//! Opens an instance of a shard's database.
+//! Opens an instance of a shard's database: one open RocksDB `DB` object.
 //!
-//! Dropping a corrupt SST opens a new instance while snapshots still read the old one. When RocksDB closes an instance
-//! whose manifest has changed, it writes a new manifest from stale state. To prevent that, each instance opens the
-//! directory as `instance-N/..`, and removing that empty subdirectory revokes its access.
+//! Dropping a corrupt SST edits the manifest and opens a new instance, while snapshots still read the old one. When the
+//! old instance closes, RocksDB notices that the manifest has changed and writes a new one from stale state. To prevent
+//! that, each instance opens the database directory by the path `instance-N/..`. Once the empty subdirectory
+//! `instance-N` is removed, that path no longer resolves, so the instance cannot create files.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -44,7 +45,7 @@ impl Opener {
             Err(error) if error.as_ref().contains(".sst") && error.kind() != ErrorKind::IOError => {
                 tracing::error!(%error, "an SST cannot be opened; reads of its key range fail until it is repaired");
                 self.corruption.report_error(error.as_ref());
-                // RocksDB names only the first one.
+                // RocksDB's error names only the first corrupt SST. The scrub finds any others.
                 self.corruption.request_scrub();
                 attempt(false)
             }

@@ -141,9 +141,10 @@ pub(super) fn cf_descriptors(
 }
 
 fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcContext>) -> Result<Options, Error> {
-    // Evict the blocks of obsolete SSTs for as long as one probe in twenty finds one. Otherwise a small, often
-    // overwritten data set fills the whole cache with unreachable blocks. Limit the range tombstones per memtable: the
-    // first read after each one fragments them all again, which is quadratic if they overlap.
+    // `uncache_aggressiveness=300`: when an SST becomes obsolete, RocksDB looks up its blocks in the cache and evicts
+    // them, for as long as about one lookup in twenty finds a block. Otherwise a small, often overwritten data set
+    // fills the whole cache with unreachable blocks. `memtable_max_range_deletions` flushes a memtable that has many
+    // range tombstones: the first read after each new one fragments them all again, which is quadratic if they overlap.
     let extra_options = "uncache_aggressiveness=300;memtable_max_range_deletions=64";
     let mut cf_opts = Options::default().get_options_from_string(extra_options)?;
     cf_opts.set_block_based_table_factory(&table_options(cf, options, &cache.cache));
@@ -175,7 +176,8 @@ fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcCon
     cf_opts.set_soft_pending_compaction_bytes_limit(0);
     cf_opts.set_hard_pending_compaction_bytes_limit(0);
     if cf != Cf::Raft {
-        // A new SST with a dense run of tombstones is compacted at once, since scans pay for each of them.
+        // A new SST with 3072 tombstones among 4096 consecutive entries is compacted at once, since scans pay for each
+        // of them.
         cf_opts.add_compact_on_deletion_collector_factory(4096, 3072, 0.0);
     }
     if cf == Cf::Write {
@@ -191,7 +193,8 @@ fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcCon
     Ok(cf_opts)
 }
 
-/// Returns the prefix extractor that strips the timestamp. SSTs record its name; RocksDB ignores other prefix filters.
+/// Returns the prefix extractor that strips the timestamp. Each SST records the extractor's name, and RocksDB ignores
+/// the prefix filter of an SST that was built under another name.
 fn without_timestamp() -> SliceTransform {
     let name = "basalt.without-timestamp";
     SliceTransform::create(name, |key| &key[..key.len().saturating_sub(TS_BYTES)], Some(is_versioned))

@@ -226,7 +226,8 @@ impl RocksSnapshot {
 
     pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> GetResult {
         let inner = &*self.inner;
-        // A write command reads the other CFs again soon after a get, so their blocks are always kept.
+        // Only the default CF is subject to the sampling in `Admission`. After a get in another CF, a write command
+        // soon reads the same block again, so that block is always cached.
         if tier == Tier::Cache || cf != Cf::Default || inner.handle.admission.admits() {
             return inner.handle.get_with(cf, key, self.reads(tier));
         }

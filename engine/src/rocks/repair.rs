@@ -45,7 +45,8 @@ impl RocksEngine {
         let opened = match fs::File::open(path) {
             Ok(opened) => opened,
             Err(error) => {
-                // Most often a compaction has replaced it. The repair ignores reports of files that are not live.
+                // A missing file is reported as corrupt. Usually a compaction has just replaced it, which is harmless:
+                // the shard's repair ignores reports of files that are not live.
                 if error.kind() == ErrorKind::NotFound {
                     self.shared.corruption.report(file.number);
                 } else {
@@ -64,11 +65,13 @@ impl RocksEngine {
         is_done
     }
 
+    /// RocksDB has no call for this, so the method stops the open instance of the database, removes the files from the
+    /// manifest on disk, and opens a new instance on the same directory.
     pub(crate) fn drop_sst_files(&self, numbers: &[u64]) -> Result<(), EngineError> {
         let shared = &*self.shared;
         let _exclusive = shared.instance_use.write().unwrap_or_else(PoisonError::into_inner);
         self.flush_memtables()?;
-        // Open snapshots keep reading the old instance through its file descriptors.
+        // Stop the old instance's background work. Open snapshots keep reading it through its file descriptors.
         let old = self.handle();
         old.db().disable_file_deletions().map_err(engine_error)?;
         old.db().cancel_all_background_work(true);
@@ -76,11 +79,15 @@ impl RocksEngine {
             let number = file_number(&file.name).filter(|number| numbers.contains(number))?;
             Some((Cf::from_name(&file.column_family_name)?, u64::try_from(file.level).ok()?, number))
         };
-        // The old instance no longer accepts writes, so no later error may look temporary.
+        // The old instance no longer accepts writes. Each later error becomes `Failed`, which stops the shard, because
+        // the caller would treat `NoSpace` as temporary.
         let fatal = |error: EngineError| EngineError::Failed(format!("failed to drop corrupt SSTs: {error}"));
         let live = old.db().live_files().map_err(|error| fatal(engine_error(error)))?;
         let files: Vec<_> = live.into_iter().filter_map(locate).collect();
         let instance = shared.reopened.fetch_add(1, Ordering::Relaxed);
+        // The old instance reaches its files through the path `instance-N/..` (see `open.rs`). Removing the empty
+        // directory `instance-N` breaks that path, so the old instance cannot replace the edited manifest when it
+        // closes. No data is deleted here.
         fs::remove_dir(open::instance_dir(&shared.path, instance))
             .and_then(|()| manifest::remove_files(&shared.path, &files))
             .map_err(|error| fatal(io_error(&shared.path, &error)))?;
@@ -105,8 +112,8 @@ impl RocksEngine {
         true
     }
 
-    /// Writes the entries of `file` through the memtable. An ingest reads the SSTs that the file overlaps, so it fails
-    /// if one of them is corrupt.
+    /// Writes the entries of `file` through the memtable. It is the fallback for an ingest that has failed because the
+    /// file overlaps a corrupt SST: an ingest reads the SSTs that it overlaps, and a write does not.
     pub(super) fn ingest_by_write(&self, cf: Cf, file: &Path) -> Result<(), EngineError> {
         let mut batch = EncodedBatch::new();
         scan_sst::<EngineError>(file, &self.shared.path.join("scratch"), &mut |key, value| {

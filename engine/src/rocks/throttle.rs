@@ -18,10 +18,11 @@ const BEHIND_FILES: u64 = 8;
 /// Pending compaction bytes at which a database is behind: some tens of seconds of work.
 const BEHIND_BYTES: u64 = 4 << 30;
 
-/// A database that is still behind renews the suspension at its next flush. Without flushes its debt cannot grow.
+/// How long throttling stays suspended. A database that is still behind renews the suspension at its next flush.
+/// Without flushes its compaction debt cannot grow.
 const SUSPENSION: Duration = Duration::from_secs(120);
 
-/// An [`Instant`].
+/// The end of the suspension, as the nanoseconds of an [`Instant`].
 static SUSPENDED_UNTIL: AtomicU64 = AtomicU64::new(0);
 
 /// Stops all compactions from yielding for [`SUSPENSION`].
@@ -43,7 +44,8 @@ impl Throttle {
         Throttle(executor::now())
     }
 
-    /// Reads the clock for each key that the compaction filter sees, which excludes tombstones and hidden entries.
+    /// Yields the CPU if that is due. The compaction filter calls it for each key that it sees, which excludes
+    /// tombstones and overwritten entries.
     pub(super) fn step(&mut self) {
         if self.is_due(executor::now()) {
             executor::yield_cpu();

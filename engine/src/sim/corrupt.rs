@@ -1,4 +1,5 @@
-//! Corrupt SSTs of the simulated engine. It models no other live SSTs, so only these are listed.
+//! Corrupt SSTs of the simulated engine. The engine does not model healthy SSTs as files, so `sst_files` lists only the
+//! corrupt ones.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, RangeBounds};
@@ -25,6 +26,7 @@ impl CorruptFile {
         self.file.cf == cf && RangeBounds::<[u8]>::contains(&scanned, &self.block[..])
     }
 
+    /// Records that `key` has a newer durable state outside this file, so dropping the file no longer loses the key.
     pub(super) fn supersede(&mut self, cf: Cf, key: &[u8]) {
         if self.file.cf == cf {
             self.live.remove(key);

@@ -91,7 +91,7 @@ pub(super) struct Store {
     cfs: [CfMap<Vec<Version>>; 4],
     /// The newest state of each key written since the last flush.
     memtable: [CfMap<Option<Bytes>>; 4],
-    /// Open snapshots by sequence number.
+    /// The number of open snapshots at each sequence number.
     snapshots: BTreeMap<u64, u64>,
 }
 

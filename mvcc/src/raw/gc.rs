@@ -1,7 +1,8 @@
 //! Garbage collection of raw keys under API V2, where every put and delete adds a version.
 //!
-//! A version at or below the safe point hides all older ones, which are removed. If it is a deletion mark, it is
-//! removed after them, so every prefix of the deletions leaves the same visible data.
+//! A version at or below the safe point hides all older ones, which are removed. If that version is a deletion mark, it
+//! is removed too, but after the older ones. The visible data thus stays the same if only a prefix of the removals is
+//! applied.
 
 use bytes::Bytes;
 
@@ -67,6 +68,7 @@ impl RawSweep {
         self.lower.extend_from_slice(stored_key);
         self.lower.push(0);
         let (Ok((encoded, ts)), Ok(value)) = (key::split(stored_key), RawMode::V2.borrow_value(value)) else { return };
+        // The timestamp of the next newer version, which hides this one. `None` for the newest version of a key.
         let hidden_from = (self.key == encoded).then_some(self.newer_ts);
         if hidden_from.is_none() {
             self.finish_key();

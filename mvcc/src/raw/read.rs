@@ -143,6 +143,7 @@ impl ScanState {
         Ok(if self.done { Step::Done } else { Step::More })
     }
 
+    /// Reads up to `entries` entries in ascending order. Returns true if the scan is complete.
     fn forward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
         let bytes_max = self.bytes + STEP_BYTES;
         cursor.seek(&self.lower)?;
@@ -185,6 +186,7 @@ impl ScanState {
         self.push_if_alive(&user_key, stored)
     }
 
+    /// Reads up to `entries` entries in descending order. Returns true if the scan is complete.
     fn backward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
         let mode = self.reader.mode;
         let bytes_max = self.bytes + STEP_BYTES;
@@ -194,7 +196,8 @@ impl ScanState {
                 && let Some((candidate, _)) = &self.candidate
                 && mode.decode_key(candidate).is_some()
             {
-                // The newest version is the key's first entry. It may be the current candidate.
+                // The key has many versions, so seek to its newest one, which sorts first. The seek may find the
+                // current candidate again.
                 cursor.seek(mode.version_prefix(candidate))?;
             }
             let entry = cursor.prev_entry()?;

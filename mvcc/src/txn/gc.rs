@@ -8,9 +8,9 @@
 //!  Put@50          │ Delete@30  Put@10                               the Delete is removed last
 //! ```
 //!
-//! The party that advances the safe point guarantees that all transactions that started at or before it have finished,
-//! that their locks are resolved, and that no read is below it. GC therefore ignores locks, and need not preserve the
-//! outcome of a transaction at or below the safe point.
+//! The client that advances the safe point, such as TiDB, guarantees that all transactions that started at or before it
+//! have finished, that their locks are resolved, and that no read is below it. GC therefore ignores locks, and need not
+//! preserve the outcome of a transaction at or below the safe point.
 //!
 //! Put and Delete records are written in commit order, so a version that is hidden at the safe point stays hidden. A
 //! plan may therefore be applied late, partially, twice, or built from several snapshots. The only requirement is that
@@ -40,7 +40,7 @@ pub enum GcDecision {
 #[derive(Clone, Copy, Debug)]
 pub struct GcClassifier {
     safe_point: TimeStamp,
-    /// A record at or below the safe point hides all older ones.
+    /// The classifier has seen a Put or Delete at or below the safe point, which hides all older records.
     hides_older: bool,
     /// The commit timestamp of that record.
     hidden_from: TimeStamp,
@@ -63,7 +63,7 @@ impl GcClassifier {
         decision
     }
 
-    /// Returns the timestamps that the removals so far invalidate.
+    /// Returns the GC horizon that the removals so far require: requests below it may get wrong results.
     pub fn horizon(&self) -> Horizon {
         self.horizon
     }
@@ -79,7 +79,8 @@ impl GcClassifier {
         match record.kind {
             WriteKind::Lock | WriteKind::Rollback => GcDecision::Remove,
             WriteKind::Put if record.passes_fence(self.safe_point) => GcDecision::Keep,
-            // A fenced Put was rewritten after GC had removed it. Readers treat it as a Delete.
+            // A Put that fails its GC fence is obsolete: an overlapped rollback wrote it again, and GC has removed the
+            // newer version. Readers treat it as a Delete.
             WriteKind::Put | WriteKind::Delete => GcDecision::RemoveLast,
         }
     }
@@ -166,10 +167,12 @@ impl Sweep {
         self.horizon = self.horizon.join(key.classifier.horizon());
         match decision {
             GcDecision::Keep => {
+                // Forecast the safe point at which this record becomes garbage. An ordinary Put does so when the next
+                // newer version hides it, and any other record at its own `commit_ts`.
                 let is_plain = record.kind == WriteKind::Put && record.passes_fence(TimeStamp::MAX);
                 if let Some(due) = if is_plain { key.newer } else { Some(commit_ts) } {
                     let value_bytes = if record.has_long_value() { self.long_value_bytes } else { 0 };
-                    // A fenced value can stay below the safe point.
+                    // A Put with a GC fence may be kept although it is below the safe point. Count it for the next one.
                     let due = due.0.max(self.safe_point.0.saturating_add(1));
                     self.forecast.add(due, (stored_key.len() + stored.len()) as u64 + value_bytes);
                 }
@@ -192,7 +195,7 @@ impl Sweep {
     fn decode_entry(&mut self, stored_key: &Bytes, stored: &Bytes) -> Option<(TimeStamp, WriteRecord)> {
         let (encoded, commit_ts) = key::split(stored_key).ok()?;
         if self.key.as_ref().is_none_or(|key| key.encoded != encoded) {
-            // A raw key may sort between two records of one key.
+            // A raw key may sort between two records of one key, and must not end that key.
             key::decode(encoded).ok()?;
             self.finish_key();
             self.key = Some(CurrentKey {
@@ -235,12 +238,12 @@ impl Sweep {
         self.forecast.bytes_at(u64::MAX) > 0
     }
 
-    /// Returns the garbage that later safe points will find among the records seen so far.
+    /// Returns an estimate of the garbage that later safe points will find among the records seen so far.
     pub fn forecast(&self) -> &GarbageForecast {
         &self.forecast
     }
 
-    /// Returns the timestamps that the removals planned so far invalidate.
+    /// Returns the GC horizon that the removals planned so far require: requests below it may get wrong results.
     pub fn horizon(&self) -> Horizon {
         self.horizon
     }

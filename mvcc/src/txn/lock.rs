@@ -90,7 +90,7 @@ pub struct Lock {
     pub secondaries: Vec<Bytes>,
     /// Other transactions that were rolled back on this key, and whose rollback record the commit may overwrite.
     pub rollback_ts: Vec<TimeStamp>,
-    /// Copied into a record of kind [`WriteKind::Lock`].
+    /// The key's last Put or Delete. The commit copies it into a record of kind [`WriteKind::Lock`].
     pub last_change: LastChange,
     /// The transaction's source, for CDC.
     pub txn_source: u64,

@@ -69,7 +69,8 @@ impl LockScan {
         Ok(())
     }
 
-    /// Returns the remaining encoded range, for checking memory locks.
+    /// Returns the remaining encoded range. The caller checks it against `MemoryLocks`, the locks of async-commit and
+    /// 1PC writes in flight, which are distinct from in-memory pessimistic locks.
     pub fn bounds(&self) -> (&[u8], &[u8]) {
         (&self.lower, &self.upper)
     }

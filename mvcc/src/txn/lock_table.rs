@@ -1,5 +1,6 @@
 //! `max_ts` and the memory locks, as in TiKV's concurrency manager. They keep async commit and 1PC from committing at
-//! or below a read that has missed the transaction.
+//! or below a read that has missed the transaction. A memory lock is the lock of such a prewrite while its write is in
+//! flight. It is unrelated to in-memory pessimistic locks.
 //!
 //! A reader raises `max_ts`, checks the memory locks, and then takes its snapshot. A writer derives its commit
 //! timestamp from `max_ts` and inserts its locks in one atomic step, and removes them once they are applied. Either the

@@ -4,8 +4,9 @@
 //! retries, or takes the lock itself if it allows conflicts. The other waiters wake after a delay, unless the key is
 //! locked again by then. The delay gives the first client time to retry.
 //!
-//! A key with shared locks is released with the last of them. If it gets shared locks that are not shrink-only, all
-//! requests retry: shared ones join, and an exclusive one makes the locks shrink-only.
+//! A key with shared locks is released with the last of them. Shared locks are *shrink-only* once an exclusive request
+//! has met them: no further transaction may join. If a key gets shared locks that are not shrink-only, all its waiters
+//! retry: shared requests join, and an exclusive one makes the locks shrink-only.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -129,7 +130,7 @@ impl LockWaitQueues {
         let Ok(locks) = KeyLocks::decode(stored) else { return false };
         let holders = locks.holders();
         queue.is_joinable = matches!(&locks, KeyLocks::Shared(shared) if !shared.is_shrink_only);
-        // The holder or a reader may only have updated the lock.
+        // If the holders are unchanged, the write only updated a lock, such as its TTL or `min_commit_ts`.
         if holders != queue.holders || queue.is_joinable {
             queue.holders = holders;
             queue.holder_change = Some(Box::new(HolderChange { locks, at: now }));

@@ -66,7 +66,8 @@ impl PessimisticLocks {
     }
 
     /// Applies changes in memory if they only put pessimistic locks or delete locks, and add at most `quota` bytes. The
-    /// command must not have met a stored lock. On false nothing has changed, and the caller proposes them.
+    /// command must not have met a stored lock. If it returns false, nothing has changed, and the caller proposes the
+    /// changes through Raft.
     pub fn try_apply(&mut self, changes: &[Modify], quota: usize) -> bool {
         let mut growth = 0;
         let mut updates = Vec::with_capacity(changes.len());

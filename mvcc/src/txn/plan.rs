@@ -23,7 +23,8 @@ pub struct Plan {
     pub changes: Vec<Modify>,
     /// Locks that are released once the changes are applied.
     pub released: Vec<Released>,
-    /// Memory locks, by encoded key. Readers must check them until the changes are applied.
+    /// The locks of an async commit or 1PC by encoded key, for `MemoryLocks`. Readers must check them until the changes
+    /// are applied. They are not in-memory pessimistic locks.
     pub in_memory: Vec<(Bytes, Lock)>,
 }
 

@@ -1,7 +1,8 @@
 //! Scans a list of key ranges at a timestamp into a reusable buffer, for the coprocessor.
 //!
-//! Unlike [`Scan`](super::Scan), it allocates nothing per row and fails at the first blocking lock. It reads a span of
-//! write records first, and then the locks of that span only, so it passes each tombstone of the lock CF once.
+//! Unlike [`Scan`](super::Scan), it allocates nothing per row and fails at the first blocking lock. It first reads the
+//! write records of a *span*: as many consecutive keys as one step allows. It then reads the locks of that span only,
+//! so it passes each tombstone of the lock CF once.
 
 use std::collections::VecDeque;
 
@@ -13,7 +14,7 @@ use super::span::{Span, SpanLimit};
 use super::{Isolation, KeyLocks, LockKind, ReadOptions, Reader, Stats, TxnError, find, key};
 use crate::{Cf, Cursor, ReadView};
 
-/// The entries that a seek counts as.
+/// In a step's limit on entries, a seek counts as this many.
 const SEEK_COST: u64 = 8;
 
 /// A range of user keys.
@@ -133,8 +134,9 @@ impl RangeScan {
         Ok(())
     }
 
-    /// Checks the locks in an encoded range in scan order, and collects the changes of committed transactions. Returns
-    /// the key of the last checked lock if it stops at the limit.
+    /// Checks the locks in an encoded range in scan order. Adds to `changes` the puts and deletes in the locks of
+    /// transactions that are known to have committed. Returns the key of the last checked lock if it stops at the
+    /// limit.
     fn check_locks<V: ReadView>(
         &mut self,
         reader: &Reader<'_, V>,

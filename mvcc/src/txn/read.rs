@@ -118,7 +118,7 @@ impl ReadOptions {
         Err(TxnError::KeyIsLocked(Box::new(lock.info(user_key))))
     }
 
-    /// Checks a memory lock, which is about to be stored, against this read.
+    /// Checks a lock of an async-commit or 1PC write in flight (see `MemoryLocks`) against this read.
     ///
     /// # Errors
     /// The errors of a read that meets a stored lock.
@@ -130,6 +130,7 @@ impl ReadOptions {
         }
     }
 
+    /// Returns whether a version newer than the read timestamp fails the read.
     pub(super) fn checks_newer(&self) -> bool {
         self.isolation == Isolation::ReadCommittedCheckTs
     }

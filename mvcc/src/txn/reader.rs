@@ -88,9 +88,9 @@ impl<'v, V: ReadView> Reader<'v, V> {
         self.met_stored_lock.get()
     }
 
-    /// Returns the newest commit above `for_update_ts` that the command overwrites, or 0. An async commit or 1PC may
-    /// use a timestamp that the TSO has not allocated yet. The caller must wait until it has, or this transaction could
-    /// get the same `commit_ts` and overwrite the other's record.
+    /// Returns the newest commit above `for_update_ts` on a key that the command locks, or 0. If that was an async
+    /// commit or 1PC, the TSO may not have allocated its `commit_ts` yet. The caller must wait until the TSO has passed
+    /// it. Otherwise this transaction could get the same `commit_ts` and overwrite the other's write record.
     pub fn overwritten_commit_ts(&self) -> TimeStamp {
         self.overwritten_commit_ts.get()
     }

@@ -1,11 +1,13 @@
 //! The rollback of a transaction on one key.
 //!
-//! A rollback writes a record at its `start_ts`, so that a late prewrite fails. A newer rollback collapses an
-//! unprotected record. Records that decide a transaction's outcome, such as the primary's, are protected.
+//! A rollback writes a record at its `start_ts`, so that a late prewrite fails. A newer rollback collapses (deletes)
+//! that record unless it is protected. Records that decide a transaction's outcome, such as the primary's, are
+//! protected.
 //!
-//! If another transaction has committed at that timestamp, its record gets the overlapped rollback flag. If one may
-//! still commit there, its lock records the rollback. TiKV does this only for protected rollbacks, which lets a late
-//! 1PC succeed after its client was told of the rollback.
+//! If another transaction has committed at that timestamp, its commit record gets the overlapped rollback flag. If
+//! another transaction may still commit there, the rollback is noted in that transaction's lock. Basalt does both for
+//! every rollback. TiKV does so only for protected ones, which lets a late 1PC succeed after its client was told of the
+//! rollback.
 
 use bytes::Bytes;
 

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! Every commit leaves a tombstone in the lock CF, and an iterator skips tombstones until it finds a live lock or its
-//! bound. A step therefore first reads only write records, and then checks for locks in the span that it has covered.
-//! If the span has a lock, the step reads it again with both cursors.
+//! bound. A step therefore first reads only write records, and then checks for locks in the *span*, the key range that
+//! it has just read. If the span has a lock, the step reads it again with both cursors.
 
 use base::codec::decode_memcomparable;
 use bytes::Bytes;
@@ -52,6 +52,7 @@ pub struct Scan {
     lower: Vec<u8>,
     upper: Vec<u8>,
     done: bool,
+    /// The number of keys with a value so far, including those that sampling has left out.
     found: usize,
     pairs: Vec<kv::KvPair>,
     arena: PairArena,
@@ -66,7 +67,7 @@ impl Scan {
         Scan { request, options, lower, upper, done, ..Scan::default() }
     }
 
-    /// Returns the remaining encoded range, for checking memory locks.
+    /// Returns the remaining encoded range, which the caller checks against `MemoryLocks` for writes in flight.
     pub fn bounds(&self) -> (&[u8], &[u8]) {
         (&self.lower, &self.upper)
     }
@@ -92,7 +93,8 @@ impl Scan {
         let before = self.checkpoint();
         let result = self.pass(view, entries, Locks::Ignore);
         if !matches!(result, Ok(_) | Err(TxnError::Read(ReadError::NotCached))) {
-            // A lock may end the scan before the key that failed, or hide that key's records.
+            // The error may be spurious: with locks, the scan may reach its limit before the key that failed, or take
+            // that key's value from its lock. Repeat the pass with locks.
             self.restore(before);
             return self.pass(view, entries, Locks::Check);
         }
@@ -205,8 +207,9 @@ impl Scan {
         }
     }
 
-    /// The fast path after a finished key. Reads *plain* keys: they precede the `locked` key, and their newest record
-    /// is a visible Put with a short value. Unless the step ends, it leaves `writes` at the first other key.
+    /// The fast path after a finished key. Reads *plain* keys: they precede `locked`, the next key that has a lock, and
+    /// their newest record is a visible Put with a short value. Unless the step ends, it leaves `writes` at the first
+    /// key that is not plain.
     fn scan_plain<V: ReadView>(
         &mut self,
         reader: &Reader<'_, V>,
@@ -214,6 +217,7 @@ impl Scan {
         locked: Option<&[u8]>,
         step_limit: StepLimit,
     ) -> Result<(), ReadError> {
+        // The number of consecutive older versions of a finished key that the loop has skipped.
         let mut older = 0;
         while !self.is_full() && !step_limit.is_reached(reader, self.stats.bytes) {
             if older == STEPS_BEFORE_SEEK {
@@ -317,7 +321,7 @@ impl Scan {
         Ok(Some(NextKey { encoded, user_key, lock, has_records }))
     }
 
-    /// Returns the value according to the key's lock, or `None` if the write records decide.
+    /// Returns the value according to the key's lock: `Some(None)` for a delete, or `None` if the write records decide.
     fn value_from_lock<V: ReadView>(
         &self,
         reader: &Reader<'_, V>,

@@ -30,7 +30,8 @@ impl SpanLimit {
         out.len() >= self.pairs || out.bytes() >= self.bytes || entries >= self.entries
     }
 
-    /// The locks of a span have an allowance of their own, for their number and the bytes of their values.
+    /// Returns whether the lock check of a span must stop. The number of locks and the bytes of their values are
+    /// counted separately from the write records, against limits of the same size.
     pub(super) fn is_reached_by_locks(self, count: u64, bytes: usize) -> bool {
         count >= self.entries || bytes >= STEP_BYTES
     }
@@ -46,13 +47,14 @@ enum Next {
     Examine(TimeStamp, Bytes),
 }
 
-/// One pass over the write CF. It ignores locks.
+/// One pass over the write CF, for a span: as many consecutive keys as one step allows. It ignores locks.
 pub(super) struct Span<'a, V: ReadView> {
     reader: &'a Reader<'a, V>,
     options: &'a ReadOptions,
     key_only: bool,
     limit: SpanLimit,
     out: &'a mut Pairs,
+    /// A read at a later timestamp might return other pairs.
     met_newer_version: bool,
 }
 
@@ -160,7 +162,7 @@ impl<'a, V: ReadView> Span<'a, V> {
     fn visible_data(&mut self, encoded: &[u8], ts: TimeStamp, stored: &Bytes) -> Result<Option<WriteRecord>, TxnError> {
         let record = WriteRecord::decode(stored)?;
         if ts <= self.options.ts {
-            // The value of a fenced record depends on the read timestamp.
+            // A record with a GC fence is hidden from reads at or above the fence, so a later read may differ.
             self.met_newer_version |= !record.passes_fence(TimeStamp::MAX);
             return Ok(record.kind.is_data().then_some(record));
         }

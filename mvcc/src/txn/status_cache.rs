@@ -1,7 +1,8 @@
-//! The transaction status cache, which coordinators fill with `BroadcastTxnStatus`.
+//! The transaction status cache, which the clients of large transactions fill with `BroadcastTxnStatus`.
 //!
-//! A large transaction takes a while to remove its locks. The cache saves readers a check of the primary for each. An
-//! outcome is final and `min_commit_ts` only rises, so entries never become wrong and are evicted only for capacity.
+//! A large transaction takes a while to remove its locks. With the cache, a reader that meets one of them need not
+//! check the primary key. An outcome is final and `min_commit_ts` only rises, so entries never become wrong and are
+//! evicted only for capacity.
 
 use std::collections::BTreeMap;
 

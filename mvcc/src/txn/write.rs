@@ -75,7 +75,7 @@ pub struct WriteRecord {
     /// Set when an overlapped rollback rewrites an existing record: the `commit_ts` of the next newer version, or 0 if
     /// none. Reads at or above a non-zero fence treat the record as removed by GC.
     pub gc_fence: Option<TimeStamp>,
-    /// For [`WriteKind::Lock`] and [`WriteKind::Rollback`].
+    /// The key's last Put or Delete before this record. Set only for [`WriteKind::Lock`] and [`WriteKind::Rollback`].
     pub last_change: LastChange,
     /// The transaction's source, for CDC.
     pub txn_source: u64,

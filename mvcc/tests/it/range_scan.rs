@@ -86,7 +86,7 @@ fn listed(pairs: &Pairs) -> Vec<(Bytes, Bytes)> {
     (0..pairs.len()).map(pair).collect()
 }
 
-/// Runs one random scan. Returns whether it is the latest, or `None` if a lock or a conflict ends it.
+/// Runs one random scan. Returns `RangeScan::is_latest`, or `None` if a lock or a conflict ends the scan.
 fn check_scan(prng: &mut Prng, region: &Region, keys: &BTreeSet<Bytes>, seed: u64) -> Option<bool> {
     let (view, options, ranges) = (region.view(), random_options(prng), random_ranges(prng));
     let (reverse, key_only) = (prng.one_in(2), prng.one_in(4));

@@ -9,7 +9,8 @@ use mvcc::{Cf, ReadError, ReadView};
 
 use crate::raw_support::{BACKWARD, FORWARD, MapCursor, RawModel, View, format_pairs, range, reader, scan};
 
-/// Committed keys, each with a tombstone in the lock CF. No lock is live, so a cursor skips all within its bounds.
+/// A view of committed keys, each with a tombstone in the lock CF. No lock is live, so a cursor over the lock CF skips
+/// all tombstones within its bounds. `skipped` counts them.
 struct Committed {
     view: View,
     tombstones: Vec<Bytes>,

@@ -21,7 +21,8 @@ pub trait RawInbound {
         0
     }
 
-    /// Makes a server keep reading messages below this size while its request memory quota is exhausted.
+    /// Makes a server keep reading messages below this size while its memory quota for requests is exhausted. Raft
+    /// streams use it, so that small Raft messages still arrive under overload.
     fn exempt_small_messages(&mut self, _bytes: usize) {}
 }
 

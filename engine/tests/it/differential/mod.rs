@@ -18,6 +18,7 @@ use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use model::Model;
 use script::{Coverage, Script};
 
+/// A generation is one run of an engine, from its opening to the kill. The next one reopens the same data.
 const GENERATIONS: u64 = 4;
 const STEPS: u64 = 80;
 const ROCKS_SEEDS: std::ops::Range<u64> = 0..64;
@@ -124,6 +125,7 @@ fn child() {
         engines.push(engine);
         std::mem::forget(reporter);
     }
+    // RocksDB may never reject a write in so short a run, so that count is not required.
     check_coverage(Coverage { incomplete: 1, ..coverage });
     println!("\nready to be killed");
     let _ = std::io::stdin().read(&mut [0]);

@@ -88,6 +88,7 @@ enum Event {
 #[derive(Clone, Default)]
 pub(crate) struct Model {
     pub now: State,
+    /// The last state that is known to be durable. `events` have happened since.
     base: State,
     events: Vec<Event>,
 }

@@ -14,6 +14,7 @@ type Pair = (Vec<u8>, Vec<u8>);
 /// Counts the interesting events, to detect scripts that test nothing.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Coverage {
+    /// Writes that the engine rejected with `WriteError::Incomplete`.
     pub incomplete: u64,
     pub not_cached: u64,
     pub flushes: u64,

@@ -55,8 +55,8 @@ impl<V: ReadView> Check<'_, '_, V> {
             if self.request.resolving_pessimistic_lock || !lock.is_pessimistic() {
                 return Err(TxnError::PrimaryMismatch(Box::new(lock.info(self.user_key))));
             }
-            // The caller met a prewritten lock, whose primary is final. This lock is therefore stale: it dates from
-            // before the transaction chose that primary.
+            // The caller met a prewritten lock that names this key as the primary, and a prewrite's choice of primary
+            // is final. This pessimistic lock names another primary, so it is stale: it dates from before that choice.
             let response = self.without_lock(plan, None)?;
             plan.unlock(&self.encoded, self.start_ts, TimeStamp::ZERO);
             return Ok(response);
@@ -69,7 +69,7 @@ impl<V: ReadView> Check<'_, '_, V> {
             && lock.is_locked_with_conflict
             && let Some(finished) = self.finished_response()?
         {
-            // The lock was granted to a late request.
+            // The transaction has already finished. A late force-lock request took this lock afterwards.
             plan.unlock(&self.encoded, self.start_ts, TimeStamp::ZERO);
             return Ok(finished);
         }
@@ -104,6 +104,7 @@ impl<V: ReadView> Check<'_, '_, V> {
         Response { lock_ttl: lock.ttl_ms, lock_info: Some(lock.info(self.user_key)), ..response_with(action) }
     }
 
+    /// Handles a primary key that has no lock of the transaction. `other` is another transaction's lock on the key.
     fn without_lock(&self, plan: &mut Plan, other: Option<&Lock>) -> Result<Response, TxnError> {
         if let Some(finished) = self.finished_response()? {
             return Ok(finished);

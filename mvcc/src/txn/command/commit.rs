@@ -59,7 +59,8 @@ pub(super) fn commit_key<V: ReadView>(
         if !kind.is_data() {
             record.last_change = lock.last_change;
         }
-        // The locked key has no newer version, so the record needs no GC fence.
+        // Another transaction with `start_ts` equal to this `commit_ts` was rolled back, and this record takes the
+        // place of its rollback record. The locked key has no newer version, so the record needs no GC fence.
         if lock.rollback_ts.contains(&commit_ts) {
             record.has_overlapped_rollback = true;
         }

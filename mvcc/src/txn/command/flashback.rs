@@ -21,7 +21,8 @@ use crate::txn::scan::{Peeked, skip};
 use crate::txn::{KeyLocks, Plan, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};
 use crate::{Cf, Modify, ReadError, ReadView};
 
-/// A slice ends after this many bytes of changes. It may exceed them to finish a key.
+/// A slice is a part of the flashback's changes that is written as one batch. It ends after this many bytes, but may
+/// exceed them to finish a key.
 const SLICE_BYTES: usize = 128 << 10;
 
 /// Plans a flashback in slices. It holds no view; each slice's view must include the changes of earlier slices.
@@ -119,7 +120,8 @@ impl Flashback {
         Ok(Step::Done)
     }
 
-    /// Takes the changes, which must be applied in order before the next step. An empty, complete slice is the last.
+    /// Takes the changes, which must be applied in order before the next step. The flashback is finished when a step
+    /// has returned `Step::Done` and there are no changes.
     pub fn drain(&mut self) -> Vec<Modify> {
         (self.bytes, self.entries_visited) = (0, 0);
         std::mem::take(&mut self.changes)

@@ -36,7 +36,7 @@ pub fn flush<V: ReadView>(
         lock_ttl: request.lock_ttl,
         // The size is unknown. The maximum makes lock resolution scan the whole region.
         txn_size: u64::MAX,
-        // A non-zero value lets readers push it.
+        // Readers can push `min_commit_ts` only if it is not zero.
         min_commit_ts: request.min_commit_ts.max(TimeStamp(request.start_ts).next().0),
         assertion_level: request.assertion_level,
         ..Default::default()

@@ -67,6 +67,7 @@ fn to_mvcc_write(commit_ts: TimeStamp, record: WriteRecord) -> kv::MvccWrite {
 #[derive(Clone, Debug)]
 pub struct StartTsSearch {
     start_ts: TimeStamp,
+    /// The CF being searched: first `Lock`, then `Write`. `Default` means that both are exhausted.
     cf: Cf,
     lower: Vec<u8>,
     region: (Vec<u8>, Vec<u8>),

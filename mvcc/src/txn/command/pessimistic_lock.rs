@@ -21,8 +21,8 @@ pub fn pessimistic_lock_read_ts(request: &kv::PessimisticLockRequest) -> TimeSta
 
 /// Acquires pessimistic locks on all keys, or on none.
 ///
-/// The first exclusive request that meets shared locks makes them shrink-only. It does not wait: its plan stores the
-/// flag, and its response reports the locks.
+/// The first exclusive request that meets shared locks makes them shrink-only: no further transaction may join them.
+/// That request does not wait: its plan stores the flag, and its response reports the locks.
 ///
 /// # Errors
 /// [`TxnError::KeyIsLocked`] for the first key that another transaction holds; the caller may then wait.
@@ -99,6 +99,7 @@ struct Acquirer<'r, 'v, V> {
     request: &'r kv::PessimisticLockRequest,
     start_ts: TimeStamp,
     for_update_ts: TimeStamp,
+    /// Force-lock mode: the lock is granted even if the key has a commit above `for_update_ts`.
     allows_conflict: bool,
 }
 
@@ -181,7 +182,8 @@ impl<V: ReadView> Acquirer<'_, '_, V> {
         }
         let value = self.value_at(encoded, TimeStamp::MAX, conflict.is_some())?;
         if self.request.lock_only_if_exists && value.is_none() {
-            // No lock would protect the newer result, so the transaction must retry.
+            // The key is absent and gets no lock. If the client has not seen the commit that made it absent, nothing
+            // keeps that state valid, so the transaction must retry.
             return conflict.map_or(Ok((Granted { value, conflict_ts }, None)), Err);
         }
         let mut lock =
@@ -210,7 +212,8 @@ impl<V: ReadView> Acquirer<'_, '_, V> {
     /// Fails if the transaction has finished on this key. `record` is the key's newest; if it is older than the
     /// transaction, no search is needed.
     ///
-    /// Otherwise a late force lock would be granted over its own commit, and a late prewrite would commit again.
+    /// Without this check, a late force-lock request would get a lock although its transaction has committed the key,
+    /// and a late prewrite would then commit the key again.
     fn check_not_finished(
         &self,
         user_key: &Bytes,

@@ -18,7 +18,8 @@ use crate::{Cf, Cursor, ReadError, ReadView};
 /// Above this many mutations, it pays to check first whether their range has any write record.
 const EMPTY_RANGE_CHECK_THRESHOLD: usize = 12;
 
-/// Returns the timestamp that the request raises `max_ts` to. A key that must not exist may not get a commit below it.
+/// Returns the timestamp that the request raises `max_ts` to. Checking that a key does not exist is a read at
+/// `start_ts`, so no other transaction may later commit the key at or below that timestamp.
 pub fn prewrite_read_ts(request: &kv::PrewriteRequest) -> TimeStamp {
     let checks_absence = request.mutations.iter().any(|mutation| must_not_exist(mutation.op()));
     if checks_absence { TimeStamp(request.start_version) } else { TimeStamp::ZERO }
@@ -125,8 +126,11 @@ struct Checker<'r, 'v, V> {
     mode: CommitMode,
     start_ts: TimeStamp,
     for_update_ts: TimeStamp,
+    /// An optimistic prewrite skips the checks for write conflicts and existing keys, because the client asked for that
+    /// or the key range has no write record.
     skips_constraints: bool,
-    /// A flush into a range without any record.
+    /// The request is a flush of a pipelined transaction and `skips_constraints` is set. Assertions then treat each key
+    /// as having no write record.
     is_empty_flush: bool,
     is_retry: bool,
     txn_source: u64,
@@ -231,6 +235,8 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(None)
     }
 
+    /// Checks one key. A failed assertion goes to `assertion` if it is the first, and is reported only if no key has
+    /// another error.
     fn check_mutation(
         &self,
         index: usize,
@@ -316,7 +322,8 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(MutationResult::New(Box::new(self.build_lock(mutation, encoded, kind, own_lock, last_change, floor_ts))))
     }
 
-    /// Prewrites a shared pessimistic lock. It was stored when it was granted, so a missing one is never amended.
+    /// Prewrites a shared pessimistic lock. Shared locks are never kept only in memory, so a missing one is an error
+    /// and is not amended.
     fn check_shared(
         &self,
         index: usize,
@@ -348,6 +355,8 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(MutationResult::New(Box::new(KeyLock { shared, ..lock })))
     }
 
+    /// Checks the lock found on a key, and fails unless it belongs to this transaction. `must_lock` means that the
+    /// transaction must already hold a pessimistic lock on the key.
     fn check_lock(&self, index: usize, user_key: &Bytes, lock: Lock, must_lock: bool) -> Result<OwnLock, TxnError> {
         if lock.start_ts != self.start_ts {
             if must_lock {
@@ -355,7 +364,8 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             }
             let mut info = lock.info(user_key);
             if self.is_pessimistic() {
-                // The lock can only be stale, so the client may resolve it without waiting for its TTL.
+                // A pessimistic transaction skips locking a key only if its other locks exclude all live writers of
+                // that key. This lock is therefore stale, and the client may resolve it without waiting for its TTL.
                 info.lock_ttl = 0;
             }
             return Err(TxnError::KeyIsLocked(Box::new(info)));
@@ -392,7 +402,8 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(MutationResult::New(Box::new(lock)))
     }
 
-    /// Amends a lost in-memory pessimistic lock if the key has no write since `start_ts`. Returns the newest record.
+    /// Lets the prewrite proceed although its in-memory pessimistic lock was lost, provided that the key has no write
+    /// record since `start_ts`. Returns the newest record.
     fn amend(&self, user_key: &Bytes, encoded: &[u8]) -> Result<Option<(TimeStamp, WriteRecord)>, TxnError> {
         match self.reader.newest(encoded, TimeStamp::MAX)? {
             Some((commit_ts, _)) if commit_ts >= self.start_ts => Err(self.lock_not_found(user_key)),
@@ -402,8 +413,9 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
 
     /// Returns the newest record's timestamp for a key that was never locked. Fails if the transaction has finished.
     ///
-    /// Otherwise a late request would lock the key again. An async-commit lock above the commit would stay forever. Any
-    /// other lock would give an outdated value to readers that know of the commit and read through it.
+    /// Without this check, a late request would lock the key again. An async-commit lock whose `min_commit_ts` is above
+    /// the actual commit could never be resolved. Any other lock would give an outdated value to readers that know that
+    /// the transaction has committed, because they take the value from its lock.
     fn check_unlocked(&self, mutation: &kv::Mutation, encoded: &[u8]) -> Result<TimeStamp, TxnError> {
         let newest = self.reader.newest(encoded, TimeStamp::MAX)?.map_or(TimeStamp::ZERO, |(commit_ts, _)| commit_ts);
         if self.is_retry || newest < self.start_ts {
@@ -460,7 +472,8 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         Ok(None)
     }
 
-    /// Returns the error if the mutation's assertion fails. `newest` is the newest record, if it has been read.
+    /// Returns the error if the mutation's assertion fails. `newest` is `None` if the key's records have not been read,
+    /// and `Some(None)` if the key has none.
     fn check_assertion(
         &self,
         mutation: &kv::Mutation,

@@ -42,6 +42,8 @@ pub fn cleanup<V: ReadView>(
     }
 }
 
+/// Rolls back one key. If `now` is not 0, a lock that has not expired at `now` is an error. `protect` keeps later
+/// rollbacks from collapsing the rollback record.
 pub(super) fn rollback_key<V: ReadView>(
     reader: &Reader<'_, V>,
     plan: &mut Plan,

@@ -1,5 +1,5 @@
-//! Runs a flashback at the end of a history, in slices and with restarts. Later reads must return the values of the
-//! version, and earlier reads must be unaffected.
+//! Runs a flashback at the end of a history, in small batches of changes (slices) and with restarts. Later reads must
+//! return the values at the target timestamp, `version`, and earlier reads must be unaffected.
 
 use bytes::Bytes;
 use mvcc::raw::Step;

@@ -62,6 +62,7 @@ struct Txn {
     min_commit_ts: u64,
     /// Above it, async commit and 1PC fall back to 2PC. 0 means no bound.
     max_commit_ts: u64,
+    /// Its prewrites set `min_commit_ts`, so readers can push it.
     pushable: bool,
     /// How far its requested `min_commit_ts` is above the last allocated timestamp.
     ahead: u64,
@@ -94,11 +95,14 @@ struct Counts {
     reads: u64,
     pushed: u64,
     resolved: u64,
+    /// Successful prewrites of transactions that had already finished.
     late: u64,
     fell_back: u64,
     boundary_reads: u64,
+    /// In-memory pessimistic locks that leader changes have lost.
     lost: u64,
     flashed_back: u64,
+    /// Commands that had to wait for the TSO to pass an existing commit.
     unseen: u64,
 }
 
@@ -163,7 +167,8 @@ impl World {
         Ok(response)
     }
 
-    /// Advances the TSO past the unseen commit that the last command overwrites.
+    /// Advances the TSO to the newest commit on the keys that the last command locks. An async commit or 1PC may have
+    /// committed ahead of the TSO.
     fn wait_for_tso(&mut self) {
         self.counts.unseen += u64::from(self.region.overwritten_commit_ts.get().0 > self.now);
         self.now = self.now.max(self.region.overwritten_commit_ts.get().0);
@@ -453,7 +458,7 @@ impl World {
         self.txns.iter().position(|txn| txn.start_ts == start_ts).expect("a lock has a transaction")
     }
 
-    /// Resolves a lock as a blocked reader would.
+    /// Resolves a lock as a blocked reader at timestamp `caller` would. With `force`, the lock's TTL counts as expired.
     fn resolve(&mut self, info: &kv::LockInfo, caller: u64, force: bool) -> Resolution {
         let at = self.find(info.lock_version);
         let known = self.txns[at].outcome;

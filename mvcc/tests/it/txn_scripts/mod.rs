@@ -14,6 +14,7 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts");
 
 #[test]
 fn scripts() {
+    // Fails if there are fewer than 120 scripts.
     script_runner::run_dir::<script::World>(SCRIPTS, 120);
 }
 

@@ -23,7 +23,7 @@ use crate::txn_support::Region;
 pub(crate) struct World {
     region: Region,
     status_cache: TxnStatusCache,
-    /// Plans that are not applied yet.
+    /// The plans of prewrites with the `hold` flag. The `applied` command applies them.
     unapplied: Vec<Plan>,
 }
 
@@ -609,6 +609,7 @@ impl World {
         print(out, &format!("{} changes", planned.len()));
     }
 
+    /// Stores a write record directly: a Put if there is a `value`, otherwise a Delete.
     fn record(&mut self, args: &Args<'_>) {
         let value = args.named.get("value").map(|value| bytes(value));
         let kind = if value.is_some() { WriteKind::Put } else { WriteKind::Delete };
