@@ -18,13 +18,14 @@
 //! peer can lack no entry but PrepareMerge itself, which changes no data. Unlike TiKV's, CommitMerge therefore carries
 //! no source entries, and a source whose log stayed on another shard can still be merged.
 //!
-//! Both peers are then in one engine, so no data is copied: one record destroys the source and widens the target. The
-//! record discards the source's log, and the preceding flush ensures that no replay needs it.
+//! By CommitMerge, both peers are in one engine, so no data is copied: one lifecycle record destroys the source and
+//! widens the target. The record discards the source's log, and the preceding flush ensures that no replay needs it.
 //!
 //! PrepareMerge names the target's epoch, and CommitMerge is valid only in that epoch. If the target changes first, the
-//! source's leader proposes RollbackMerge. The proof must come from the target's peer on the same node, which must have
-//! applied its log without a gap since that epoch, because a snapshot could hide the merge. The tombstone of a target
-//! that was itself merged away is proof too: its own merge waited for every source that it absorbed.
+//! source's leader proposes RollbackMerge. Before that, it needs proof that the target has not committed the merge. The
+//! target's peer on the same node is such proof if it has applied every entry since that epoch; a snapshot could have
+//! skipped the CommitMerge. The tombstone of a target that was itself merged away is proof too, because that target had
+//! absorbed all of its own sources before it was merged.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -264,7 +265,8 @@ pub(crate) fn check_merge(shard: &Rc<Shard>, region: RegionId, ready: &mut Ready
             peers.get_mut(&region).expect("the source was found above").merging.proposed = true;
             propose_merge_step(shard, region, target_id, data);
         } else if is_leader && !target.is_leader() {
-            // Lead the target from this node: on its leader's node the source may lag and get no more snapshots.
+            // Request the target's leadership, so that this node can propose CommitMerge. On the node of the target's
+            // current leader, the source's peer may lag, and a merge source sends no snapshots.
             let source = peers.get_mut(&region).expect("the source was found above");
             source.merging.checks += 1;
             if source.merging.checks.is_multiple_of(CHECKS_BEFORE_RECLAIM) {
@@ -278,7 +280,8 @@ pub(crate) fn check_merge(shard: &Rc<Shard>, region: RegionId, ready: &mut Ready
     }
 }
 
-/// Counts an undecided check, and periodically transfers the source's leadership so that another node can decide.
+/// Counts a check that could neither commit nor roll back the merge. Periodically transfers the source's leadership, so
+/// that another node can decide.
 fn count_undecided_check(shard: &Rc<Shard>, region: RegionId, mut peers: PeersMut<'_>, ready: &mut ReadyBatch) {
     let source = peers.get_mut(&region).expect("the caller found the source");
     source.merging.checks += 1;

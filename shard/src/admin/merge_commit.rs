@@ -95,7 +95,7 @@ fn waiting_merge(shard: &Shard, target: RegionId) -> Option<raft_cmdpb::CommitMe
 }
 
 /// Stops the source if it is serving on this shard and has applied all entries before PrepareMerge at `commit`.
-/// Otherwise tells a lagging source that those entries are committed, because its group may be gone.
+/// Otherwise tells a lagging source that those entries are committed, because its other peers may be gone already.
 fn stop_source(shard: &Shard, source: RegionId, target: RegionId, commit: u64, ready: &mut ReadyBatch) -> bool {
     let mut peers = shard.peers.borrow_mut();
     let Some(peer) = peers.get_mut(&source) else {
@@ -173,7 +173,7 @@ fn finish_merge(shard: &Shard, target: RegionId, source: RegionId, meta: PeerMet
     peer.meta = meta;
     peer.repair.corruptions_repaired = peer.repair.corruptions_repaired.min(corruptions_repaired);
     shard.run_state.wake(Background::Maintenance);
-    // A running pre-copy lacks the source's range.
+    // Cancel a running migration of the target: the data that it has copied lacks the source's range.
     peer.migration.delta = None;
     peer.merging.committing = false;
     peer.raft.set_region((*peer.meta.region).clone());

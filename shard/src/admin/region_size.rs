@@ -85,6 +85,7 @@ pub(crate) fn save_stats(shard: &Shard, region: RegionId) {
         Some(peer) if peer.phase == Phase::Serving => peer.meta.put_applied(&mut batch),
         _ => return,
     }
-    // If this fails, the next apply writes them or reports the failure. A restart before that scans again.
+    // If this write fails, the next apply writes the statistics or reports the failure. After a restart before that
+    // apply, the region is scanned again.
     let _ = shard.read_cache.write_through(&shard.ctx, batch);
 }

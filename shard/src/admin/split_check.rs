@@ -22,8 +22,8 @@ struct CfSize {
 /// Scans a region. Reads every block once, so it must run on the blocking pool.
 ///
 /// Split keys come from the largest CF, one per `region_split_bytes`. With too many write records they come from the
-/// write CF, also one per `region_split_keys`. There are at most `batch_split_limit`. A last part of less than half the
-/// size stays with its neighbour.
+/// write CF, one per `region_split_bytes` or `region_split_keys`, whichever is reached first. There are at most
+/// `batch_split_limit`. If the last part would have less than half of that size, it joins the previous part.
 pub(crate) fn scan_region(
     snapshot: &EngineSnapshot,
     region: &metapb::Region,
@@ -177,7 +177,7 @@ fn measure_cf(
             cf_size.expired_bytes += size;
         } else {
             if let Some(expiry) = expiry {
-                // Steps of at most an eighth of the time left keep the map small.
+                // Round the expiry up by at most an eighth of the remaining TTL, so that the map stays small.
                 let step = 1 << (expiry - now).ilog2().saturating_sub(3);
                 *cf_size.expiring.entry(expiry.checked_next_multiple_of(step).unwrap_or(expiry)).or_default() += size;
             }

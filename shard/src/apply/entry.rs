@@ -234,7 +234,8 @@ fn merge_step(meta: &PeerMeta, request: &AdminRequest) -> Option<Outcome> {
         (None, AdminCmdType::PrepareMerge) => {
             let prepare = request.prepare_merge.clone().unwrap_or_default();
             if prepare.min_index != meta.applied_index {
-                // All peers have the log below `min_index`. No other entry may precede PrepareMerge from there.
+                // All peers have the log below `min_index`, so PrepareMerge is valid only at that index. Here, another
+                // entry has taken that index.
                 return refused;
             }
             let merge = MergeState { min_index: prepare.min_index, target: prepare.target, commit: meta.applied_index };
@@ -314,7 +315,8 @@ impl<'a> HashingBatch<'a> {
     }
 }
 
-/// Returns an entry's contribution to the apply hash, given its outcome and the hash of its writes.
+/// Returns an entry's contribution to the apply hash, given its outcome and `effects`, the hash of its writes. The
+/// constants are arbitrary tags for the kinds of outcome.
 fn digest(outcome: &Outcome, effects: u64) -> u64 {
     match outcome {
         Outcome::Done => effects,

@@ -10,7 +10,8 @@ use crate::apply::entry::{check_changes, check_header};
 use crate::peer::PeerMeta;
 use crate::types::RegionError;
 
-/// Checks that an import is valid for the region: as a write of its first and last keys, and for the same peers.
+/// Checks that an import is valid for the region. The first and last key of each file must pass the checks of a write,
+/// and the region's peers must be unchanged since the proposal.
 ///
 /// # Errors
 /// The region error that every replica returns for the entry.
@@ -41,6 +42,7 @@ pub(crate) fn committed_import(meta: &PeerMeta, entry: &Entry) -> Option<Ingest>
 pub(crate) fn apply_import(meta: &mut PeerMeta, entry: &Entry, ingest: &Ingest) {
     assert_eq!(entry.index, meta.applied_index + 1, "entries of {:?} must be applied in order", meta.region_id());
     (meta.applied_index, meta.applied_term) = (entry.index, entry.term);
+    // The 7 is an arbitrary tag that distinguishes imports from other entries in the hash.
     meta.apply_hash.add(entry.index, hash::fold_bytes(7, &entry.data));
     for sst in &ingest.ssts {
         meta.record_import(Cf::from_name(&sst.cf_name).unwrap_or(Cf::Default), sst.total_kvs, sst.total_bytes);

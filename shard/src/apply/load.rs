@@ -27,6 +27,7 @@ pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<RaftCfContents, St
     };
     let mut metas = Vec::new();
     let mut tombstones = Tombstones::new();
+    // The keys of region states start with these two bytes, as in TiKV.
     let mut iter = snapshot.iter(Cf::Raft, &[0x01, 0x03], &[0x01, 0x04], Tier::Disk, false);
     let mut at = iter.seek(&[0x01, 0x03]).map_err(|error| error.to_string())?;
     while let Some((key, value)) = at {

@@ -33,12 +33,14 @@ pub(crate) struct ApplyPass<'a> {
     log: &'a LogWriter,
     ready: &'a mut ReadyBatch,
     merges: &'a mut MergeTargets,
-    /// The longest pause before a refused write is retried.
+    /// The longest pause before a write that the engine has refused is retried.
     write_pause_max: Duration,
     batch: EncodedBatch,
+    /// When the turn's log write became durable.
     persisted: Instant,
     /// Bytes of locks and write records applied.
     txn_bytes: u64,
+    /// The regions whose apply state must be written with `batch`.
     touched: BTreeSet<RegionId>,
     responses: Vec<(Waiter, Result<WriteResponse, RegionError>)>,
     /// Each child, with whether its parent is the leader, the parent's resolved ts, and `corruptions_repaired`.
@@ -63,7 +65,7 @@ impl<'a> ApplyPass<'a> {
             log,
             ready,
             merges,
-            // An ingest pauses only briefly between its files.
+            // An ingest lets writes through only briefly between two of its files, so retry often.
             write_pause_max: if is_ingesting { Duration::from_millis(1) } else { WRITE_PAUSE_MAX },
             batch: shard.ctx.engine.batch(),
             persisted: log.written_at(),
@@ -102,7 +104,8 @@ impl<'a> ApplyPass<'a> {
     /// Applies entries of one region until the batch is full or no entry is left.
     fn apply_some(&mut self, region: RegionId, entries: &mut std::iter::Peekable<std::vec::IntoIter<Committed>>) {
         let (ctx, mut peers) = (&self.shard.ctx, self.shard.peers.borrow_mut());
-        // A stopped peer applies nothing more, because the flush that it waits for would not cover it.
+        // A stopped peer applies nothing more, because the flush that it waits for might miss those writes. A peer that
+        // a committed entry has removed applies nothing more either.
         let Some(peer) =
             peers.get_mut(&region).filter(|peer| peer.phase != Phase::Stopped && !peer.removal.pending_remove)
         else {
@@ -173,7 +176,8 @@ impl<'a> ApplyPass<'a> {
                     peer.raft.set_region((*peer.meta.region).clone());
                     peer.lease.revoke();
                     self.regions_to_report.push(region);
-                    // The node withholds the region's heartbeats until it knows the new version.
+                    // The coordinator withholds the region's heartbeats from PD until its region map has the new
+                    // version.
                     ctx.emit(ShardEvent::RangeChanged {
                         region: (*peer.meta.region).clone(),
                         bytes: peer.meta.approximate_bytes,

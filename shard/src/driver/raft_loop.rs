@@ -103,7 +103,8 @@ impl RaftLoop {
                 self.step(input).await?;
             }
             self.drain_effects().await?;
-            // While the gate is closed, the entries that merges and migrations wait for may be deferred.
+            // The gate is closed while SSTs are ingested or dropped. It may then defer the entries that merges and
+            // migrations wait for.
             if !self.gate.is_closed() {
                 self.merges.advance(shard, &mut self.ready, &mut self.flusher);
             }
@@ -303,8 +304,8 @@ impl RaftLoop {
             self.flusher.start_if_due(shard, &self.log);
         }
         self.log.maintain().await;
-        // The cap is a hard limit and the last resort after flow control. An exhausted disk may never allow a flush,
-        // so writes are refused instead.
+        // At the replay cap, block the loop until the running flush or SST operation finishes. This is the last resort
+        // after flow control. An exhausted disk may never allow a flush, so writes are refused instead in that case.
         while self.is_engine_busy()
             && log.unflushed_bytes() >= ctx.config.replay_cap_bytes
             && ctx.disk() < DiskUsage::Exhausted

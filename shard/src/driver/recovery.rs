@@ -163,7 +163,7 @@ fn claim(shard: ShardId, meta: &PeerMeta) -> Claim {
     }
 }
 
-/// Creates the Raft node of a recovered peer. Raft commits the entries that were not replayed again.
+/// Creates the Raft node of a recovered peer. Entries that were not replayed are applied when Raft commits them.
 fn restore_peer(recovering: RecoveringPeer, config: &ShardConfig, seed: u64) -> Result<PeerState, InitError> {
     let RecoveringPeer { meta, entries, hard_state, is_corrupt } = recovering;
     let applied = LogPosition { index: meta.applied_index, term: meta.applied_term };

@@ -80,8 +80,9 @@ impl RecoveringPeer {
         RecoveringPeer { meta, entries, hard_state, is_corrupt }
     }
 
-    /// Caps `index` below the first split or merge. Such an entry has no lifecycle record yet, so recovery must not
-    /// replay it: Raft commits it again, and the Raft loop logs the record first. Imports are left to Raft too.
+    /// Returns `index`, or the index before the first split, merge or import up to `index`. Such a split or merge has
+    /// no lifecycle record yet, so recovery must not replay it: Raft commits it again, and the Raft loop logs the
+    /// record first. Imports are left to the Raft loop too.
     fn before_event(&self, index: u64) -> u64 {
         let is_event = |entry: &&Entry| is_split_or_merge(entry) || Command::is_ingest(entry);
         let event = self.entries.iter().take_while(|entry| entry.index <= index).find(is_event);
@@ -176,6 +177,7 @@ pub(crate) struct Replay<'a> {
     pub(super) snap_dir: &'a Path,
     pub(super) peers: BTreeMap<RegionId, RecoveringPeer>,
     pub(super) tombstones: Tombstones,
+    /// What the log holds for each region, until `attach_log` gives it to the region's peer.
     pub(super) logged: BTreeMap<RegionId, RecoveredPeer>,
     /// The last event that restarts each region's log. The logged entries belong to the peer that it created.
     pub(super) last_starts: BTreeMap<RegionId, u64>,
@@ -363,8 +365,9 @@ impl Replay<'_> {
         ingested.map_err(|error| self.engine_failed(error.to_string()))
     }
 
-    /// Applies the entries of `region` up to `index` that the engine lacks. A split among them belongs to `event`:
-    /// earlier events have replayed theirs, and a split without a record is left to Raft.
+    /// Applies the entries of `region` up to `index` that the engine lacks. `event` is the number of the lifecycle
+    /// event of the split among them, or 0 if there is none. There is at most one such split: earlier splits were
+    /// replayed with their own events, and callers stop before a split that has no record.
     pub(super) async fn replay_through(&mut self, region: RegionId, index: u64, event: u64) -> Result<(), OpenError> {
         let replayed = self.replayed;
         while let Some(peer) = self.peers.get_mut(&region) {

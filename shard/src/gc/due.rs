@@ -52,6 +52,7 @@ pub(crate) fn due_bytes(peer: &PeerState, safe_points: &SafePoints) -> Option<u6
     if safe_point == 0 || !is_collectable(peer) || executor::now() < peer.activity.garbage.retry_at {
         return None;
     }
+    // Without an estimate of the garbage, a sweep is due. That sweep produces the estimate.
     let Some(forecast) = &meta.stats.garbage else { return Some(0) };
     let bytes = forecast.bytes_at(safe_point);
     let is_due = bytes >= meta.approximate_bytes / GARBAGE_FRACTION

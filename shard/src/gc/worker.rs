@@ -118,6 +118,7 @@ impl GcWorker {
     pub(crate) async fn run(self) {
         let bandwidth = &self.shard.ctx.resources.gc_io;
         let mut due = VecDeque::new();
+        // `round` holds the safe points from which `due` was last computed.
         let (garbage, mut round) = (self.shard.ctx.engine.gc_context(), Arc::default());
         while !self.shard.run_state.is_closing() {
             let Some(safe_points) = garbage.safe_points() else {
@@ -126,6 +127,7 @@ impl GcWorker {
             };
             let hot = || self.shard.gc_queue.pop();
             let result = if garbage.horizons().is_incomplete() {
+                // The engine lacks a record of some earlier removals, so raise all GC horizons to the safe point.
                 let (garbage, highest) = (garbage.clone(), safe_points.highest());
                 let complete = move || garbage.horizons().complete(highest).map_err(|error| error.to_string());
                 executor::blocking(Class::Background, complete).await
@@ -240,7 +242,8 @@ impl GcWorker {
         }
     }
 
-    /// Runs a sweep to its end. Each slice reads a new engine snapshot. Returns `None` if the peer became unavailable.
+    /// Runs a sweep to its end, one blocking-pool job at a time. Each job reads a new engine snapshot. Returns `None`
+    /// if the peer became unavailable.
     async fn sweep<P: GcSweep>(
         &self,
         region: RegionId,

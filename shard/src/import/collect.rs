@@ -41,6 +41,8 @@ async fn collect(host: Rc<CoreHost>, shard: Rc<Shard>) {
     staging.finish_collection(executor::now() + INTERVAL);
 }
 
+/// Returns whether `file` may be deleted. It is abandoned if no request has used it for `abandon_after`, and promised
+/// if this node has told a leader that it keeps the file for a Raft entry.
 async fn is_garbage(host: &CoreHost, file: &IdleFile) -> bool {
     let IdleFile { id, is_abandoned, is_promised, .. } = *file;
     if is_abandoned && !is_promised {
@@ -50,7 +52,7 @@ async fn is_garbage(host: &CoreHost, file: &IdleFile) -> bool {
         async move |shard: Rc<Shard>| Ok(is_outdated(&shard, id)? || (is_abandoned && is_idle(&shard, id).await));
     match on_shard(host, id.region, RegionError::Closing, check).await {
         Ok(is_garbage) => is_garbage,
-        // A peer that is created later starts from a snapshot.
+        // Without a local peer, no entry needs the file: a peer that is created later starts from a snapshot.
         Err(RegionError::RegionNotFound(_)) => is_abandoned,
         Err(_) => false,
     }

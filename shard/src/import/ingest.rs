@@ -100,7 +100,7 @@ pub(crate) async fn step_verified(
     }
 }
 
-/// A follower requests a snapshot. A leader first has to become one.
+/// Makes a follower request a snapshot. A leader cannot receive one, so it transfers its leadership first.
 fn request_snapshot(shard: &Shard, peer: &PeerState, attempt: usize) {
     if !peer.is_leader() {
         if let Some((leader, message)) = peer.snapshot_request() {
@@ -168,7 +168,7 @@ async fn write_apply_state(
             apply_entry(&mut peer.meta, &paused.committed.entry, &mut batch);
         }
         peer.consistency.hash_checkpoints.record(&peer.meta);
-        // A running pre-copy lacks the ingested data.
+        // Cancel a running migration: the data that it has copied lacks the ingested files.
         peer.migration.delta = None;
         peer.meta.put_applied(&mut batch);
     });

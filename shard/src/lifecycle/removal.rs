@@ -7,8 +7,8 @@
 //! - A voter that sees its own removal committed stops applying and never campaigns. It keeps voting and acknowledging
 //!   until it gets a tombstone message, from the leader or from any voter that it probes.
 //!
-//! A learner counts in no quorum, so it is destroyed at once. It sends no tombstone messages, because its knowledge
-//! does not help a voter that has lost the commit index.
+//! A learner counts in no quorum, so it is destroyed at once. A learner also sends no tombstone messages: that it knows
+//! of a removal does not help a voter that has lost the commit index and still needs the removed peer's vote.
 
 use base::{PeerId, RegionId, StoreId};
 use proto::metapb;

@@ -15,8 +15,9 @@
 //! - An entry that replaces or removes a lock drops it from memory when it is applied. An undetermined entry does too,
 //!   which may lose the lock. The lock stays if the entry definitely failed.
 //! - A lock is granted after the write checks, in the term in which its key was read. A new term drops all locks.
-//! - A split, merge, flashback, migration or leader transfer first persists all locks, each under its latch. Memory
-//!   accepts no new locks for a while, so that this terminates. If that time is too short, only locks are lost.
+//! - A split, merge, flashback, migration or leader transfer first persists all locks, each under its latch. New locks
+//!   are written to the log for a while, so that the table becomes empty. If the operation outlasts that period, it may
+//!   lose in-memory locks, but no data.
 //! - A lock entry behind a split or merge fails at apply because its epoch is stale. Its request therefore waits for
 //!   the apply even if `pipelined` is set ([`will_apply`]).
 //!

@@ -14,7 +14,8 @@ use crate::peer::{PeerState, Retry};
 use crate::state::{PeerInput, Shard};
 use crate::types::RegionError;
 
-/// How long new locks bypass memory after a region's locks are persisted. The operation that follows takes less time.
+/// How long new locks go to the Raft log instead of memory after `persist_locks`. The split, merge or other operation
+/// that follows normally finishes within this time.
 const SUSPEND_DURATION: Duration = Duration::from_secs(3);
 
 const LOCKS_PER_ENTRY: usize = 256;

@@ -31,7 +31,7 @@ const SMALL_REGION_BYTES: u64 = 16 << 20;
 /// Per-entry overhead of an uncompressed SST.
 const ENTRY_OVERHEAD_BYTES: u64 = 16;
 
-/// The number of checks that still examine the SSTs after the engine's last change.
+/// How many more checks look for ranges to compact after the engine's last write. Later checks skip that step.
 const CHECKS_AFTER_CHANGE: u32 = 3;
 
 /// Maximum doublings of the backoff for a range that stays too large after a compaction.
@@ -76,7 +76,8 @@ impl Maintenance {
                 if checks_left > 0 && !config.check_interval.is_zero() && self.reclaim_space().await {
                     checks_left = checks_left.saturating_sub(1);
                 }
-                // A flush may come long after the last write.
+                // A flush may change the SSTs long after the last write, so keep checking while the memtables hold
+                // data.
                 checks_left = checks_left.max(u32::from(self.shard.ctx.engine.memtable_bytes() >= DEAD_BYTES_MIN));
                 next_check = executor::now() + config.period();
             }
@@ -162,7 +163,8 @@ impl Maintenance {
         let mut covered = self.sst_bytes(ranges).await;
         let total = covered.pop().unwrap_or(0).max(1);
         let in_ssts = u128::from(bytes) * u128::from(covered.iter().sum::<u64>().min(total)) / u128::from(total);
-        // The ranges may also cover any part of the memtables. Assume that once, after the writes have stopped.
+        // The deleted ranges may also contain any part of the memtables. Once writes have stopped, assume the worst and
+        // count the whole memtables. The caller then clears the ranges, so they are counted only once.
         in_ssts as u64 + if is_idle { self.shard.ctx.engine.memtable_bytes().min(bytes) } else { 0 }
     }
 
@@ -215,7 +217,8 @@ impl Maintenance {
         is_done
     }
 
-    /// A store may exhaust `raftstore.capacity` while its file system has space, and only compactions can recover it.
+    /// Returns whether the disk has room to compact `candidate`. An exhausted store asks the file system: it may have
+    /// reached only `raftstore.capacity`, and then needs compactions to get below that limit again.
     async fn has_space_to_compact(&self, candidate: &Candidate) -> bool {
         let needed = 2 * candidate.live_bytes + COMPACTION_SPARE_BYTES;
         self.shard.ctx.disk() < DiskUsage::Exhausted
@@ -232,7 +235,7 @@ impl Maintenance {
             let expected_bytes = match &peer.activity.checks {
                 PeerChecks { has_shrunk: true, .. } => 0,
                 PeerChecks { is_idle: true, .. } => live_bytes + live_bytes / 2,
-                // RocksDB's own compactions are running.
+                // The region is being written to, so RocksDB's own compactions are running. Allow more dead data.
                 _ => 3 * live_bytes,
             };
             let threshold_bytes = expected_bytes + DEAD_BYTES_MIN;
@@ -261,7 +264,8 @@ impl Maintenance {
             && let Some(peer) = self.shard.peers.borrow_mut().get_mut(&region)
         {
             peer.activity.checks.has_shrunk = false;
-            // Under API V2, the compaction has turned expired values into tombstones for GC.
+            // Under API V2, the compaction has turned expired values into tombstones. Discard the estimate of garbage,
+            // so that GC sweeps the region and removes them.
             if std::mem::take(&mut peer.activity.checks.has_expired) && self.shard.ctx.config.versioned_raw_keys {
                 peer.meta.stats.garbage = None;
             }

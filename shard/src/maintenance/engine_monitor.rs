@@ -29,6 +29,7 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
         if previous.last_sequence != stats.last_sequence {
             written_at = now;
         }
+        // A flush pays off if tombstones have slowed a scan since the last one, or if the shard is idle.
         let is_useful = stats.slow_scans != flushed_for_scans || now.since(written_at) >= period;
         if stats.memtable_tombstones >= TOMBSTONES_MIN && is_useful && now >= next_flush {
             (next_flush, flushed_for_scans) = (now + period, stats.slow_scans);

@@ -112,6 +112,7 @@ fn request_snapshot(shard: &Shard, peer: &mut PeerState) -> bool {
     }
     let is_due = now >= peer.repair.next_snapshot_request && !peer.is_merging() && !peer.removal.pending_remove;
     let Some((leader, request)) = peer.snapshot_request().filter(|_| is_due) else { return false };
+    // The leader's shard may divide its rate limit among four snapshots. A rate of 0 is unlimited.
     let rate = Some(shard.ctx.resources.snapshot_io.rate() / 4).filter(|rate| *rate > 0).unwrap_or(u64::MAX);
     let limit = WAIT_MIN + Duration::from_secs(peer.meta.approximate_bytes / rate.min(SLOWEST_SNAPSHOT));
     peer.repair.waits_until.get_or_insert(now + limit);
@@ -132,7 +133,8 @@ pub(crate) fn drop_dead_files(shard: &Rc<Shard>) -> Option<Vec<u64>> {
         if file.cf == Cf::Raft {
             rewrite_raft_cf(shard, &mut batch);
         }
-        // The file's tombstones may hide the data of removed peers.
+        // The file's tombstones may hide the data of removed peers. Delete that data again, or dropping the file would
+        // bring it back.
         for (start, end) in gaps(shard).iter().filter(|(start, end)| file.first < *end && *start <= file.last) {
             batch.delete_range(file.cf, start, end);
         }
@@ -162,6 +164,7 @@ fn has_no_live_data(shard: &Shard, CorruptFile { file, ordinal }: &CorruptFile) 
 
 /// Rewrites the whole Raft CF from the shard's in-memory state.
 fn rewrite_raft_cf(shard: &Shard, batch: &mut EncodedBatch) {
+    // This range holds the apply states, the region states, `ShardState` and `PeerExtra`.
     batch.delete_range(Cf::Raft, &[0x01, 0x02], &[0x01, 0x06]);
     let peers = shard.peers.borrow();
     for (region, tombstone) in shard.peers.tombstones().iter().filter(|(region, _)| !peers.contains_key(region)) {

@@ -39,7 +39,7 @@ pub(crate) async fn copy(
     copied
 }
 
-/// Sends a delta in order, one chunk at a time.
+/// Sends `delta`, the writes that the source has applied since the copy started, in order and one chunk at a time.
 pub(crate) async fn send_changes(
     host: &Rc<CoreHost>,
     ticket: &MigrationTicket,

@@ -42,7 +42,8 @@ impl FrozenPeers {
         let _ = reply.send(result);
     }
 
-    /// Releases frozen peers to their migrations. A sole voter first applies its log; others take its tail along.
+    /// Hands the state of each frozen peer to its migration task. A sole voter first applies its whole log. Any other
+    /// peer takes its unapplied entries, the tail, along to the target shard.
     pub(crate) fn release(&mut self, shard: &Shard, log: &LogWriter) {
         let mut peers = shard.peers.borrow_mut();
         for (region, reply) in std::mem::take(&mut self.0) {
@@ -62,7 +63,8 @@ impl FrozenPeers {
             }
             let takes_tail = !peer.raft.is_sole_voter() || is_parked;
             if takes_tail {
-                // Another leader decides its proposals. A parked merge migrates with the entries behind it.
+                // This peer will not apply its proposals on this shard, so stop waiting for them. A merge target that
+                // is paused at CommitMerge takes that entry and the later ones along.
                 peer.abandon_waiters();
             }
             if (last == applied || takes_tail) && peer.proposals.waiting.is_empty() {

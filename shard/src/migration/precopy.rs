@@ -5,8 +5,9 @@
 //!    ─▶ transfer leadership, get a permit ─▶ send the delta until it is small ─▶ freeze ─▶ send the rest
 //! ```
 //!
-//! A full copy takes seconds, and a frozen peer neither accepts writes nor acknowledges entries nor votes. A small
-//! delta takes milliseconds. The delta omits deletions by GC, because the target collects that garbage itself.
+//! The delta holds the writes that the peer has applied since the engine snapshot. A full copy takes seconds, and a
+//! frozen peer neither accepts writes nor acknowledges entries nor votes. A small delta takes milliseconds. The delta
+//! omits deletions by GC, because the target collects that garbage itself.
 //!
 //! A delta covers one key range. A split or a merge discards it, which fails this attempt to migrate.
 

@@ -14,7 +14,9 @@
 //!  flush; the region may migrate again
 //! ```
 //!
-//! A small region or a merge source skips the pre-copy: it is frozen before it is copied.
+//! A large region is pre-copied: its data is copied while it serves, and the writes since then follow as the delta. A
+//! small region or a merge source is frozen first and then copied. The migration permit is the leader's confirmation
+//! that the region keeps a quorum without this peer.
 //!
 //! A sole voter applies its whole log first, and accepts no writes while frozen. Any other peer drops Raft messages
 //! while frozen, and the other peers keep the region available. A leader transfers its leadership first and reclaims
@@ -56,7 +58,7 @@ pub fn migrate<'a>(
     Box::pin(async move {
         let source = host.shard(ticket.source).ok_or(RegionError::RegionNotFound(ticket.region))?;
         let result = run_migration(host, &source, ticket, force).await;
-        // Without a reply the target may own the region durably, so the source must stay frozen.
+        // After `Closing`, the target may already own the region durably, so the source must stay frozen.
         if let Err(error) = &result
             && !matches!(error, MigrationError::Closing)
         {
@@ -105,7 +107,8 @@ async fn run_migration(
     host.control(host.core_of(shard), MigrationMessage::Activate { shard, region, was_leader });
     let pause = executor::now().since(frozen);
     tracing::debug!(%region, ?pause, is_precopied, "region migrated to another shard");
-    // The region map must learn the new shard before it releases the region. A closing core releases nothing.
+    // Core 0 must record the new shard in the region map before it allows another migration of the region. If core 0 is
+    // closing, it allows none, so its error is ignored.
     let arrived = |reply| CoordinatorMessage::MigrationCommit { ticket: ticket.clone(), reply };
     let (flushed, _) = join(source.flush(), call_core(host, CoreId(0), arrived)).await;
     Ok(flushed?)

@@ -16,13 +16,15 @@ const STEP_DOWN_LIMIT: Duration = Duration::from_secs(3);
 /// Pause between two attempts.
 const STEP_DOWN_PAUSE: Duration = Duration::from_millis(20);
 
-/// Permit refusals to tolerate. Another migrating peer may be back soon.
+/// The number of refused permit requests to tolerate. The leader refuses while another peer of the region migrates,
+/// which may end soon.
 const REFUSALS_MAX: u32 = 20;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Transfers the leadership if needed, and obtains a migration permit. Returns whether the peer was the leader. With
-/// `migrates_now` false, it only checks that the peer could migrate.
+/// `migrates_now` false, it only checks that the peer could migrate. `force` treats the peer as a merge source, which
+/// needs neither a leader nor a permit.
 ///
 /// The region needs a leader and a quorum without this peer: an election may need its vote, and a new leader its first
 /// response. If two of three peers migrated at once, writes would stop until one had finished.
@@ -50,6 +52,7 @@ pub(crate) async fn step_down(
             Step::RequestPermit => match request_permit(source, region).await {
                 Ok(true) => {
                     if !migrates_now {
+                        // This was only a check. `Unfreeze` returns the permit to the leader.
                         source.inbox.push(MigrationInput::Unfreeze(region));
                     }
                     return Ok(was_leader);
@@ -94,8 +97,9 @@ enum Role {
     Undecided,
 }
 
-/// A leader that the quorum needs gets no transferee, unless it is a merge source. Otherwise two peers that want to
-/// migrate would pass the leadership back and forth, and neither would keep it long enough to replace a lost third.
+/// Returns the role of `peer`. A leader gets no transferee if the region has no quorum without it, unless it is a merge
+/// source. Otherwise, with one of three peers lost, the other two could pass the leadership back and forth in order to
+/// migrate, and neither would lead long enough to replace the lost peer.
 fn role_of(peer: &PeerState, is_merge_source: bool) -> Role {
     match peer.role.leader {
         _ if peer.raft.is_sole_voter() => Role::SoleVoter,
@@ -147,7 +151,7 @@ mod tests {
         assert_eq!(next_step(Role::SoleVoter, false, false), Step::Proceed);
     }
 
-    /// The target serves nothing while it waits for its source.
+    /// The merge target serves nothing while it waits for its source, so the source must migrate without delay.
     #[test]
     fn merge_source_needs_no_leader_or_permit() {
         for role in [Role::Follower, Role::Leaderless] {

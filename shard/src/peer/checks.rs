@@ -12,7 +12,8 @@ impl PeerState {
     /// Builds the error for a request with epoch `version`, listing the known regions that may contain its keys.
     fn epoch_not_match(&self, version: u64) -> RegionError {
         let mut current = vec![(*self.meta.region).clone()];
-        // For any other version, the client would get neighbours that it did not ask for.
+        // Add the split-off regions only if the request has the version from just before the last split. For any other
+        // version, the client would get neighbours that it did not ask for.
         let before = self.meta.version().saturating_sub(self.reads.split_off.len() as u64);
         if version == before {
             current.extend(self.reads.split_off.iter().cloned());
@@ -20,8 +21,9 @@ impl PeerState {
         epoch_not_match(&self.meta, current)
     }
 
-    /// Returns the error for a leader-only request that this peer cannot serve. During an election the error makes the
-    /// node hold the request; otherwise the client would back off between peers that know no leader either.
+    /// Returns the error for a leader-only request that this peer cannot serve. During an election that is
+    /// `NeedsReroute`, on which the node holds the request and retries it. With `NotLeader`, the client would back off
+    /// and try other peers, which know no leader either.
     pub(crate) fn not_leader(&self) -> RegionError {
         let region = self.meta.region_id();
         let is_electing = || {

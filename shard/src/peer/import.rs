@@ -19,7 +19,7 @@ pub(crate) struct ImportProposal {
 
 /// A committed import at which a peer has paused.
 pub(crate) struct PausedImport {
-    /// See `ImportId`.
+    /// A unique number for this pause, with which background tasks recognize it. See `ImportId`.
     pub(crate) pause: u64,
     pub(crate) ingest: Ingest,
     pub(crate) committed: Committed,

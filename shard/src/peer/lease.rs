@@ -9,7 +9,8 @@
 //! lies between the client's request and the response, which makes the read linearizable. A read without a lease gets
 //! the same guarantee from a ReadIndex round that starts after the read arrives.
 //!
-//! Two unadjusted clocks measure the lease ([`Clocks`]), one of which runs during suspend. They must agree.
+//! Two unadjusted clocks measure the lease ([`Clocks`]). Only one of them runs while the machine is suspended. The
+//! lease is valid only if both show that it has time left and they agree on the elapsed time.
 //!
 //! Peers do not vote while they have a live leader (pre-vote and check-quorum), for [`no_vote_ticks`] after they start,
 //! or for [`no_vote_period`] after their last leader contact before a migration. A leader transfer bypasses these
@@ -123,7 +124,8 @@ struct ReadIndexRequest {
     readers: Vec<ReadReply>,
 }
 
-/// Returns the lease's length. One tick is subtracted, because a follower's first tick may come immediately.
+/// Returns the lease's length: the election timeout less one tick, because a follower's first tick may come
+/// immediately, and less a tenth for clock drift.
 fn lease_duration(config: &ShardConfig) -> Duration {
     if config.is_injected(InjectedBug::LeaseTooLong) {
         return config.tick * config.raft.election_ticks * 2;

@@ -146,7 +146,7 @@ impl PeerState {
         }
     }
 
-    /// Counts down `reclaim_ticks`, and requests a leader transfer at zero.
+    /// Counts down `reclaim_ticks`. At zero, asks the leader to transfer the leadership to this peer.
     pub(crate) fn tick_reclaim(&mut self, ctx: &ShardContext) {
         self.role.reclaim_ticks -= 1;
         let leader = self.leader_peer().filter(|leader| leader.id != self.meta.peer.id);

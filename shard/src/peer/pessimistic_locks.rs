@@ -15,7 +15,7 @@ use crate::peer::state::PeerState;
 #[derive(Default)]
 pub(crate) struct PessimisticLocks {
     pub(crate) locks: LockTable,
-    /// The node's total, including these locks.
+    /// The bytes of all in-memory pessimistic locks on the node, including these; `None` before the first lock request.
     pub(crate) node_bytes: Option<Arc<AtomicUsize>>,
     /// Until then new locks are persisted instead of kept in memory.
     pub(crate) suspended_until: Option<Instant>,
@@ -66,7 +66,7 @@ impl PeerState {
     /// Returns whether new locks may stay in memory. Lifts an expired suspension unless an admin command is pending.
     pub(crate) fn accepts_memory_locks(&mut self) -> bool {
         let Some(until) = self.pessimistic_locks.suspended_until else { return true };
-        // On a slow disk a split can outlast the suspension, and would lose its children's locks.
+        // On a slow disk a split can outlast the suspension. The split would drop new locks in its children's ranges.
         if executor::now() < until || self.has_pending_admin() {
             return false;
         }

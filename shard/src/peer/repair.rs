@@ -7,7 +7,8 @@ use raftstore::eraftpb::Message;
 
 use crate::peer::state::PeerState;
 
-/// A peer stops waiting for its snapshot once the leader has needed it for this long to commit new entries.
+/// A peer that waits for a snapshot ignores appends. It gives up the wait once the leader has been unable to commit new
+/// entries without it for this long.
 const QUORUM_WAIT: Duration = Duration::from_secs(1);
 
 /// Initial and maximum backoff after a failed attempt. Every replica may be corrupt.
@@ -48,8 +49,8 @@ pub(crate) fn next_backoff(attempts: &mut u32) -> Duration {
 }
 
 impl PeerState {
-    /// Returns whether the peer ignores `append`. It cannot install a snapshot older than its applied index, so it
-    /// stops appending while it waits for one, unless the quorum needs it.
+    /// Returns whether the peer ignores `append`. A peer cannot install a snapshot that is older than its applied
+    /// index, so it stops appending while it waits for one. It resumes if the quorum needs its acknowledgements.
     pub(crate) fn skips_for_repair(&mut self, append: &Message) -> bool {
         if self.repair.waits_until.is_none() {
             return false;

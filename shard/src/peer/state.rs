@@ -33,7 +33,7 @@ pub(crate) enum Phase {
     Serving,
     /// Migrating to another shard: serves reads and rejects writes.
     Frozen,
-    /// Migrated in, while the source copy still serves reads: inactive until it is activated.
+    /// Has migrated to this shard, and handles nothing until the source shard has removed its copy.
     Inactive,
     /// Being destroyed, or about to be replaced by a snapshot: permanently inactive.
     Stopped,
@@ -85,12 +85,14 @@ pub(crate) struct Proposals {
     pub(crate) waiting: BTreeMap<u64, Waiter>,
     /// When the peer lost its leadership. Set while proposals of that term are pending.
     pub(crate) deposed_at: Option<Instant>,
-    /// A write has timed out since this peer last knew a leader, so requests are not held for an election.
+    /// This peer may be partitioned: a write has timed out since it last knew a leader. Requests then get `NotLeader`
+    /// at once, and the node does not hold them until an election ends.
     pub(crate) is_isolated: bool,
     /// The proposals that were pending when the peer resigned outside the Raft loop.
     pub(super) stalled_proposals: Option<Box<StalledProposals>>,
-    /// Term and last log index at the time when pending requests were abandoned. Those released their latches and
-    /// in-memory locks, so the peer serves nothing in that term until it has applied up to that index.
+    /// The term and the last log index at the last call of `abandon_waiters`. The failed requests have released their
+    /// latches and the concurrency manager's memory locks, although their entries may still be applied. The peer
+    /// therefore serves nothing in that term until it has applied up to that index.
     abandoned_up_to: Option<(u64, u64)>,
     /// The `start_ts` of the last finished flashback. An older PrepareFlashback is not proposed.
     pub(crate) last_flashback_ts: u64,
@@ -156,6 +158,7 @@ pub(crate) struct Activity {
     pub(crate) load: LoadCounter,
     /// Bytes and keys written since the size was measured.
     pub(crate) unmeasured: (u64, u64),
+    /// A size scan of the region is running.
     pub(crate) measuring: bool,
     pub(crate) garbage: PeerGcState,
     pub(crate) checks: PeerChecks,
@@ -182,7 +185,8 @@ pub(crate) struct MergeProgress {
     pub(crate) committing: bool,
 }
 
-/// The writes applied to a region since its pre-copy started. `None` without a pre-copy, or if the delta overflowed.
+/// The writes applied to a region since the start of its pre-copy, which is the copy that a migration makes while the
+/// peer still serves. `None` without a pre-copy, or if the delta was discarded.
 pub(crate) type Delta = Option<EncodedBatch>;
 
 /// Maximum size of a delta. A region that is written faster than it is copied does not migrate.
@@ -264,7 +268,7 @@ impl PeerState {
         self.if_current(self.reads.resolved_ts)
     }
 
-    /// Sets the resolved timestamp after a split. The parent's holds for every resulting region.
+    /// Sets the resolved timestamp after a split. The parent's resolved timestamp is valid for every resulting region.
     pub(crate) fn inherit_resolved_ts(&mut self, resolved_ts: Option<TimeStamp>) {
         self.reads.resolved_ts = resolved_ts.map(|ts| (self.meta.version(), ts));
     }
@@ -290,7 +294,8 @@ impl PeerState {
         }
     }
 
-    /// Fails pending reads and retryable requests, although this peer may still apply their entries.
+    /// Fails the pending reads, the requests that are safe to retry, and the other writes whose deadline has passed.
+    /// This peer may still apply the entries of those requests; see `abandoned_up_to`.
     pub(crate) fn abandon_waiters(&mut self) {
         self.proposals.abandoned_up_to = Some((self.role.term, self.raft.last_index()));
         self.lease.fail_reads(&RegionError::NotLeader { region: self.meta.region_id(), leader: None });

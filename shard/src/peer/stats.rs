@@ -38,7 +38,8 @@ impl WriteStats {
         self.bytes += bytes;
         self.entries += 1;
         self.write_records += u64::from(cf == Cf::Write);
-        // A raw key of API V1 can look like this too, which only costs a sweep that finds nothing.
+        // An API V2 raw key starts with `r`, and consists of 9-byte memcomparable groups and a timestamp. A raw key of
+        // API V1 can look like this too, which only costs a sweep that finds nothing.
         let is_raw_version = key.first() == Some(&b'r') && key.len() % 9 == key::TS_BYTES;
         if cf == Cf::Write || is_raw_version {
             let ts = key::split(key).map_or(0, |(_, ts)| ts.0);
@@ -60,19 +61,20 @@ impl WriteStats {
     }
 }
 
-/// The statistics behind a region's approximate size and its GC forecast.
+/// The statistics behind a region's approximate size and its estimate of garbage.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RegionStats {
     /// The size at the last scan; `None` if this range has not been scanned.
     pub(crate) measured_bytes: Option<u64>,
     pub(crate) entries: u64,
     pub(crate) write_records: u64,
+    /// A bound on the error of the approximate size, from the overwrites and deletes since the last scan.
     pub(crate) drift_bytes: u64,
     /// Engine ranges deleted since the last scan, which `drift_bytes` does not include.
     pub(crate) deleted_ranges: Vec<(Vec<u8>, Vec<u8>)>,
     /// When enough raw values will have expired for another scan, in Unix seconds.
     pub(crate) expires_at: Option<u64>,
-    /// `None` if unknown until the next GC sweep.
+    /// The estimated bytes of garbage at each future safe point; `None` if unknown until the next GC sweep.
     pub(crate) garbage: Option<GarbageForecast>,
     /// A GC sweep is running, so `garbage` covers only the writes since its start.
     pub(crate) is_sweeping: bool,
@@ -181,7 +183,8 @@ impl PeerMeta {
         stats.entries = measured.entries + stats.entries.saturating_sub(before.stats.entries);
         stats.write_records = measured.write_records + stats.write_records.saturating_sub(before.stats.write_records);
         stats.drift_bytes = stats.drift_bytes.saturating_sub(before.stats.drift_bytes);
-        // A range that was deleted again held only puts since the scan started, which count as drift already.
+        // Forget the deleted ranges that the scan has seen. If one was deleted again during the scan, it held only the
+        // puts since the scan started, and `drift_bytes` includes those.
         stats.deleted_ranges.retain(|range| !before.stats.deleted_ranges.contains(range));
         stats.measured_bytes = Some(measured.bytes);
         stats.expires_at = measured.expires_at;
@@ -254,7 +257,7 @@ pub struct Measured {
     pub split_keys: Vec<Vec<u8>>,
 }
 
-/// A peer's in-memory GC state. Its garbage forecast is stored with the apply state.
+/// A peer's in-memory GC state. Its estimate of garbage is in `RegionStats`, which is stored with the apply state.
 #[derive(Debug, Default)]
 pub(crate) struct PeerGcState {
     /// Entries that reads have skipped since the last sweep started.
@@ -275,6 +278,7 @@ pub(crate) struct PeerChecks {
     pub(crate) is_idle: bool,
     /// The last scan found half of the data deleted. The SST size may hide this, because SSTs are compressed.
     pub(crate) has_shrunk: bool,
+    /// A scan has found expired raw values since the maintenance task last compacted the region.
     pub(crate) has_expired: bool,
     /// The earliest retry after a failed scan.
     pub(crate) retry_at: Instant,

@@ -7,8 +7,9 @@
 //!   stall, so that its client can try the next leader.
 //! - A [`Retry::Unsafe`] request waits for the outcome, and is undetermined only shortly before its deadline.
 //!
-//! A stalled shard cannot append or apply, so it infers the outcome from the next leader's messages. The first append
-//! shows how much of the old term that leader has, and a ReadIndex, which needs no disk, shows what is committed.
+//! A stalled shard cannot append or apply, so it infers the outcome from the messages of the next leader, the
+//! successor. The successor's first append shows which entries of the old term it has. Its response to a ReadIndex
+//! request, which needs no disk, shows which entries are committed.
 
 use base::{Instant, PeerId};
 use raftstore::eraftpb::{Entry, Message, MessageType};
@@ -24,10 +25,11 @@ struct SuccessorLog {
     own_term: u64,
     /// The term of the leader that the other fields describe.
     term: u64,
-    /// The highest index at which its log has an entry of `own_term`.
+    /// The highest index at which the successor's log has an entry of `own_term`.
     last_own: u64,
-    /// The lowest index at which its log has an entry of a later term.
+    /// The lowest index at which the successor's log has an entry of a later term.
     first_later: Option<u64>,
+    /// The successor's commit index.
     commit: u64,
 }
 
@@ -77,7 +79,7 @@ impl SuccessorLog {
 #[derive(Debug)]
 pub(crate) struct StalledProposals {
     log: SuccessorLog,
-    /// Their ids, each with whether it is certain to pass the apply checks.
+    /// The proposals' ids, each with whether its entry is certain to pass the epoch and key range checks at apply.
     ids: Vec<(u64, bool)>,
 }
 
@@ -87,7 +89,9 @@ impl PeerState {
         self.proposals.waiting.values().any(|waiter| waiter.replies.has_unsafe())
     }
 
-    /// Fails the requests that have waited long enough with [`RegionError::Undetermined`].
+    /// Stops waiting for the outcome of some requests, and fails them with [`RegionError::Undetermined`]. These are the
+    /// `Retry::Unsafe` requests whose deadline has passed, and all `Retry::Safe` requests if `includes_retryable` is
+    /// set. Their entries stay in the log and may still commit.
     pub(crate) fn abandon_writes(&mut self, now: Instant, includes_retryable: bool) {
         let due = |retry| match retry {
             Retry::Safe => includes_retryable,
@@ -109,6 +113,7 @@ impl PeerState {
 
     /// Starts watching the next leader's messages for the outcomes of this term's proposals.
     pub(crate) fn watch_successor(&mut self) {
+        // A committed write is certain to succeed only if no earlier entry can change the region before it.
         let is_stable = self.can_serve() && !self.has_pending_admin() && !self.meta.region.is_in_flashback;
         let version = Some(self.meta.version());
         let own = self.proposals.waiting.iter().filter(|(_, waiter)| waiter.term == Some(self.role.term));
@@ -131,14 +136,14 @@ impl PeerState {
                 Some(true) if *applies => {
                     Ok(WriteResponse { index, proposed, persisted: now, applied: now, ..WriteResponse::default() })
                 }
-                // Only this peer's own apply can determine the result.
+                // The entry is committed but may fail at apply. Its request waits until this peer has applied it.
                 Some(true) => return false,
                 Some(false) => Err(RegionError::StaleCommand),
             };
             waiting.remove(id).expect("just seen").respond(result);
             false
         });
-        // A new leader drops a ReadIndex before its first commit, so each of its heartbeats prompts another.
+        // A new leader ignores ReadIndex requests until its first commit, so ask again after each append or heartbeat.
         let needs_read_index = !stalled.ids.is_empty() && message.msg_type() != MessageType::MsgReadIndexResp;
         needs_read_index.then(|| Message {
             msg_type: MessageType::MsgReadIndex as i32,
@@ -150,11 +155,13 @@ impl PeerState {
         })
     }
 
-    /// Expires the pending proposals of a deposed leader.
+    /// Runs on each tick. Fails the requests that have waited too long since this peer lost its leadership.
     pub(crate) fn tick_undecided(&mut self, ctx: &ShardContext) {
         let Some(since) = self.proposals.deposed_at else { return };
         let now = executor::now();
-        // The error for an expired write does not make its client try another leader. The next response must do that.
+        // An expired write fails as `Undetermined`, which does not make its client try another peer. If no leader is
+        // known, this peer may be partitioned. Setting `is_isolated` gives the client's next request `NotLeader` at
+        // once; otherwise the node would hold that request until an election ends.
         self.proposals.is_isolated |=
             self.role.leader.is_none() && self.proposals.waiting.values().any(|waiter| waiter.replies.has_expired(now));
         self.abandon_writes(now, now.since(since) > ctx.config.election_timeout());
@@ -168,12 +175,15 @@ impl PeerState {
         self.is_leader() && self.phase == Phase::Serving && !self.raft.is_sole_voter()
     }
 
-    /// Makes this peer resign in favour of a follower that was live at `since`.
+    /// Gives up the leadership without a log write, and tells a follower that was live at `since` to campaign.
     pub(crate) fn resign(&mut self, ctx: &ShardContext, since: Instant) {
         if !ctx.config.is_injected(InjectedBug::TransferKeepsLease) {
+            // The follower may win before the lease expires, so end the lease now.
             self.lease.start_transfer();
         }
         self.watch_successor();
+        // Fail the reads and the requests that are safe to retry, so that their clients can try the next leader. Writes
+        // that are unsafe to retry keep waiting, until `learn_from` decides them or their deadline passes.
         self.abandon_waiters();
         if let Some(transferee) = self.transferee_at(since) {
             self.send_timeout_now(ctx, transferee);

@@ -130,7 +130,8 @@ impl Flusher {
         }
         let bytes = ctx.engine.memtable_bytes();
         let is_large = bytes >= ctx.config.early_flush_bytes(self.file_bytes);
-        // A transaction seeks each key in every SST that may hold it, so more SSTs cost more than early flushes save.
+        // A transaction seeks each key in every SST that may hold it. If at least a quarter of the memtables are locks
+        // and write records, the extra SSTs of early flushes therefore cost more than they save.
         let is_transactional = self.txn_bytes >= bytes / 4;
         (is_large && !is_transactional).then_some(FlushReason::Memtables)
     }

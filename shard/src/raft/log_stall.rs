@@ -52,7 +52,7 @@ fn tick_stalled_proposals(shard: &Shard) {
     }
 }
 
-/// Observes a Raft message that stays queued until the stall ends.
+/// Learns the outcome of pending proposals from a Raft message, which itself stays queued until the stall ends.
 pub(crate) fn observe_stalled(shard: &Shard, envelope: &RaftMessage) {
     let mut peers = shard.peers.borrow_mut();
     let Some(peer) = peers.get_mut(&RegionId(envelope.region_id)) else { return };

@@ -131,7 +131,8 @@ impl LogWriter {
     /// Waits for the task only if the log is oversized.
     pub(crate) async fn maintain(&mut self) {
         let now = executor::now();
-        // Unflushed bytes count twice, so the flush that frees the segments also ends the shortage. Prolong it.
+        // Unflushed bytes count twice towards the disk usage: as log files and as future SSTs. The flush that frees log
+        // segments may therefore end the shortage before they are deleted. Stay in the low-space mode for a while.
         if self.shard.ctx.disk() > DiskUsage::Normal {
             self.short_of_space_until = now + LOW_SPACE_PERIOD;
         }

@@ -96,8 +96,9 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         }
         return;
     }
-    // The sender knows a newer peer on this store, or that this one was removed. Both need a conf change, which a sole
-    // voter would have committed itself. It ignores the message, unless it is broken and may have lost that entry.
+    // The message shows that this store has a newer peer of the region, or that this peer was removed. Both need a conf
+    // change, which a sole voter would have committed itself. A sole voter therefore ignores the message, unless it is
+    // broken (see `PeerState::is_broken`) and may have lost that conf change.
     let is_superseded = to.id > own.id || (envelope.is_tombstone && to.id == own.id);
     if is_superseded && shard.ctx.config.is_injected(InjectedBug::RemovedPeerNotDestroyed) {
         return;
@@ -119,6 +120,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     };
     let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
     let is_listed = peer.meta.region.peers.iter().any(|other| other.id == from.id);
+    // A candidate that is missing from this peer's newer configuration was removed. Tell it to destroy itself.
     if is_vote && !is_listed && conf_ver < peer.meta.conf_ver() {
         if peer.removal.conf_change_durable && peer.meta.peer.role() != metapb::PeerRole::Learner {
             shard.ctx.transport.send_raft(StoreId(from.store_id), peer.tombstone_message(from));
@@ -151,7 +153,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         && (peer.skips_for_repair(&message)
             || (!message.entries.is_empty() && shard.flow.is_flush_behind(&shard.ctx, &shard.inbox)))
     {
-        // The leader retransmits it.
+        // Drop the append while the peer waits for a repair snapshot or a flush is behind. The leader retransmits it.
         return;
     }
     if message.request_snapshot > 0 {

@@ -58,7 +58,7 @@ pub struct CoreHost {
     next_id: Cell<u64>,
     /// The latches that serialize this core's transactional writes per key.
     pub latches: Rc<Latches>,
-    /// Counts the calls of [`invalidate_timestamps`](Self::invalidate_timestamps).
+    /// The current generation: the number of calls of [`invalidate_timestamps`](Self::invalidate_timestamps).
     ts_generation: Cell<u64>,
     /// The generation started by each region's last invalidation. An entry is removed with the region's route.
     invalidated_in: RefCell<BTreeMap<RegionId, u64>>,
@@ -84,8 +84,9 @@ impl CoreHost {
         })
     }
 
-    /// Invalidates this core's timestamps for `region`, which starts serving on this core or gains keys. Its previous
-    /// leader or core may have read and written at higher timestamps.
+    /// Marks the timestamps that this core has obtained from PD so far, such as the one behind `max_ts`, as too old for
+    /// `region`. Call it when the region starts serving on this core or gains keys: its previous leader or core may
+    /// have read and written at higher timestamps.
     pub fn invalidate_timestamps(&self, region: RegionId) {
         self.ts_generation.set(self.ts_generation.get() + 1);
         self.invalidated_in.borrow_mut().insert(region, self.ts_generation.get());

@@ -64,7 +64,8 @@ pub(crate) fn with_cf_prefix(cf: usize, key: &[u8]) -> Bytes {
 }
 
 /// Waits until the rate limiter has tokens, then takes `bytes`. A caller that is cancelled while waiting takes none.
-/// Otherwise a repeatedly rejected snapshot would starve the one that blocks it.
+/// Otherwise a snapshot that the receiver keeps rejecting, because another one is in progress, would use up the
+/// bandwidth that the other one needs to finish.
 pub(crate) async fn acquire_bandwidth(io: &TokenBucket, bytes: usize) {
     loop {
         let wait = io.take(executor::now(), 0);

@@ -41,7 +41,7 @@ pub(crate) struct IngestingSnapshot {
     tail: Vec<LogEntry>,
     /// The number of corrupt SSTs that the shard had found when the erasure of the range started.
     corruptions_repaired: u64,
-    /// The number of its lifecycle event. The engine contains neither this event nor a later one.
+    /// The number of the snapshot's lifecycle event. The engine contains neither this event nor a later one.
     event: u64,
 }
 
@@ -299,6 +299,7 @@ pub(crate) async fn ingest_flushed(
         files.pop();
     }
 
+    // With a corrupt SST, erase even a range that looks empty: dropping that SST could uncover deleted data.
     let (corruptions_repaired, always_erases) = (shard.repairs.corruptions_found(), shard.repairs.has_corrupt_files());
 
     let shard = shard.clone();
@@ -402,8 +403,9 @@ pub(crate) fn write_snapshot_pairs(
     Ok(())
 }
 
-/// Erases `ranges` and ingests the SSTs. Idempotent while the files exist. An empty range gets no range tombstone
-/// unless `always_erases` is set, so that its SSTs go straight to the last level.
+/// Erases `ranges` and ingests the SSTs. Idempotent while the files exist. A range that holds no data gets no range
+/// tombstone, so that RocksDB can put the SSTs straight into the last level. `always_erases` writes the tombstone in
+/// any case.
 pub(crate) async fn ingest_files(
     engine: &Engine,
     dir: &Path,

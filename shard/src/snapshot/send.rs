@@ -77,7 +77,8 @@ impl SnapshotSender {
                 continue;
             };
             if peer.meta.merge.is_some() {
-                // All peers had the log at PrepareMerge. One that lacks the rest catches up through the target.
+                // A merge source sends no snapshots. Every peer has the entries before PrepareMerge, and a lagging one
+                // learns from the target's CommitMerge that they are committed.
                 continue;
             }
             let recipient = peer.meta.region.peers.iter().find(|recipient| recipient.id == to.0).copied();

@@ -92,7 +92,7 @@ pub(crate) struct IdleFile {
 
 struct Slot {
     file: Arc<StagedFile>,
-    /// Set if a leader may propose the file, or may have: its entry then follows this index.
+    /// Set once this node has promised a leader to keep the file. The entry that names the file follows this index.
     promised_after: Option<u64>,
     /// When the collector first saw the file after its last use.
     idle_since: Option<Instant>,
@@ -129,7 +129,7 @@ impl Staging {
         let is_manifest = |path: &PathBuf, _: &mut _| path.extension().is_some_and(|extension| extension == MANIFEST);
         for (path, manifest) in found.extract_if(.., is_manifest).collect::<Vec<_>>() {
             match self.adopt(engine, manifest, &mut found) {
-                // The promises of the last run are not known.
+                // The last run may have promised the file to a leader, so assume that any entry may name it.
                 Some(file) => self.insert(file, Some(0)),
                 None => tracing::warn!(path = %path.display(), "discarding an incomplete or corrupt import file"),
             }

@@ -13,8 +13,8 @@ use crate::staging::manifest::{Manifest, ManifestSst, decode_pairs, encode_pair}
 use crate::staging::store::{MANIFEST, SST};
 use crate::staging::{FileId, ImportConfig, StagedFile, Staging, StagingError, StagingPath};
 
-/// Maximum open writers per node. Further ones are refused and do not wait: a client writes to all replicas in step,
-/// so two clients could each hold the place that the other needs.
+/// Maximum open writers per node. Further ones are refused and do not wait. A client writes to all replicas at once, so
+/// two clients could deadlock, each holding the last writer on a node where the other waits.
 const WRITERS_MAX: usize = 256;
 
 /// Bytes that the writers of a node buffer together. The more are open, the smaller their SSTs get.

@@ -9,13 +9,15 @@ use engine::EngineStats;
 use crate::state::inbox::Inbox;
 use crate::types::{MaintenanceConfig, RegionError, ShardContext, add};
 
-/// Pressure is in thousandths. At the maximum, writes are refused.
+/// Pressure measures how far compactions lag, in thousandths of the way from the soft to the hard limit. At the
+/// maximum, writes are refused.
 const PRESSURE_MAX: u64 = 1000;
 
 /// A shard's write rate at the lowest and at the highest pressure, in bytes per second.
 const RATES: (u64, u64) = (128 << 20, 256 << 10);
 
-/// Only a flush slower than this holds back appends. A follower may need them to commit the entries that it has.
+/// A flush holds back writes and appends only after it has run for this long, because a follower may need further
+/// appends to learn that its entries are committed.
 const SLOW_FLUSH: Duration = Duration::from_millis(100);
 
 /// A shard's flow control.

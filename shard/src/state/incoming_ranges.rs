@@ -24,7 +24,8 @@ impl IncomingRanges {
         self.0.borrow()
     }
 
-    /// Returns whether another region, such as a child split off during a pre-copy, has reserved `[start, end)`.
+    /// Returns whether another region has reserved a part of `[start, end)`. That may be the region's own child or
+    /// parent, if a split happened while a migration was copying the data.
     pub(crate) fn is_reserved_by_other(&self, region: RegionId, start: &[u8], end: &[u8]) -> bool {
         let overlaps = |range: &(Bytes, Bytes)| base::keys::overlaps(&range.0, &range.1, start, end);
         self.0.borrow().iter().any(|(other, range)| *other != region && overlaps(range))

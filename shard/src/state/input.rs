@@ -100,7 +100,7 @@ impl LifecycleInput {
 }
 
 pub(crate) enum MigrationInput {
-    /// Starts recording a region's writes, so that its data can be pre-copied while it serves.
+    /// Starts recording a region's writes, so that its data can be copied while it serves (the pre-copy).
     Precopy { region: RegionId, reply: oneshot::Sender<Option<Arc<metapb::Region>>> },
     /// Stops a peer's writes, and replies with its state once it may leave.
     Freeze { region: RegionId, reply: oneshot::Sender<Result<Departure, RegionError>> },

@@ -53,7 +53,7 @@ impl ReadCache {
         }
     }
 
-    /// Drops the cached snapshot, which keeps compactions from discarding overwritten data.
+    /// Drops the cached snapshot. While it is open, compactions cannot discard overwritten data.
     pub(crate) fn release_snapshot(&self) {
         drop(self.snapshot.take());
     }

@@ -350,7 +350,7 @@ impl Shard {
 
     fn enqueue(&self, region: RegionId, body: Proposal, retry: Retry, valid_at_version: Option<u64>) -> WriteReceiver {
         let (sender, receiver) = oneshot::channel();
-        // A quarter of an apply batch keeps the latency of the entry's first write low.
+        // Writes share an entry up to a quarter of `entry_cut_bytes`. A larger entry would delay its first write.
         self.inbox.propose(
             region,
             body,

@@ -36,7 +36,7 @@ impl StallDetector {
         self.is_stalled.get()
     }
 
-    /// Counts a tick. If the running operation stalls with it, returns when that operation started.
+    /// Counts a tick. On the first tick at which the running operation counts as stalled, returns when it started.
     pub(crate) fn tick(&self, ctx: &ShardContext, tick: Duration) -> Option<Instant> {
         let (since, ticks) = self.busy.get().filter(|_| !self.is_stalled())?;
         self.busy.set(Some((since, ticks + 1)));

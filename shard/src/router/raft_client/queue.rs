@@ -115,8 +115,8 @@ impl Queue {
         batch
     }
 
-    /// Marks all dequeued messages as written. Socket buffers hide the arrival time, so an append stays in flight for
-    /// as long again as it was queued. That is no time at all on a link that keeps up.
+    /// Marks all dequeued messages as written. Socket buffers hide when they arrive, so a large append counts as in
+    /// flight for as much longer as it has spent in the queue. On a link that keeps up, that time is close to zero.
     pub(super) fn written(&mut self, now: Instant) {
         self.in_flight.retain(|_, append| {
             if append.sequence < self.taken && append.until.is_none() {

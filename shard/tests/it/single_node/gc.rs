@@ -54,7 +54,9 @@ struct Model {
     now: u64,
     safe_point: u64,
     runs: u64,
+    /// Versions that the GC worker has deleted.
     deleted: u64,
+    /// Versions that the compaction filter has dropped.
     dropped: u64,
 }
 

@@ -111,7 +111,7 @@ impl Backend for RocksBackend {
 pub(crate) struct Plan {
     /// The number of operations to perform.
     pub(crate) ops: u64,
-    /// The run crashes before this step.
+    /// The run crashes before this step. A step is an engine write, flush or ingest, or a disk write or sync.
     pub(crate) crash_before: u64,
     /// Whether to close the shards cleanly if the run does not crash.
     pub(crate) close: bool,
@@ -228,8 +228,9 @@ impl<S: Backend> Harness<S> {
         }
     }
 
-    /// Starts the node after a repair and resets the model to the surviving data. Returns false if regions overlap: one
-    /// shard lost the destruction of a region whose range the other shard reuses, which only PD can resolve.
+    /// Starts the node after a repair and resets the model to the surviving data. Returns false if regions overlap.
+    /// That happens if one shard has lost the record that destroyed a region, and the other shard has reused that
+    /// region's range. Only PD can resolve such an overlap.
     pub(crate) fn restart_after_repair(&mut self) -> Result<bool, String> {
         let steps = Steps::new(u64::MAX, 0, self.prng.next_u64());
         let (shared, run_steps, seed) = (self.shared.clone(), steps.clone(), self.prng.next_u64());
