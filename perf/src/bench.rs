@@ -187,7 +187,8 @@ fn bare_rocksdb(run: &Run) -> Result<Vec<rocks::RocksCase>> {
     run_one(IoChoice::Epoll, move || rocks::measure(run.dir.join("rocks"), run.cpus, run.settings))
 }
 
-/// Runs one round: a short run with half the usual window. Each calibration runs next to the cases it dominates.
+/// Runs one round: the cases that the performance targets compare, with half the usual window. The machine and RocksDB
+/// are each measured right next to the cases whose hardware limit depends most on them.
 fn one_round(run: &Run, io: &str) -> Result<Report> {
     let settings = Settings { window: run.settings.window / 2, ..run.settings };
     let run = &Run { settings, dir: Arc::new(TempDir::create(&run.dir.join("round"))?), ..run.clone() };

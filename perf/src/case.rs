@@ -13,13 +13,15 @@ use crate::server::monitor::Monitor;
 use crate::server::proc_stats::{self, ProcSample};
 use crate::server::syscalls::SyscallCounter;
 
-/// Number of slices per window. `perf compare` estimates the noise from their variation.
+/// Number of slices, the equal time intervals into which a window is divided. `perf compare` estimates the noise from
+/// their variation.
 const SLICES: u32 = 8;
 
 /// Settings shared by all cases of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
     pub(crate) warm_up: Duration,
+    /// The duration for which a case is measured.
     pub(crate) window: Duration,
     pub(crate) connections: usize,
     pub(crate) keys: u64,
@@ -107,6 +109,7 @@ pub(crate) struct Case {
     pub(crate) note: String,
 }
 
+/// The results of one time interval of a case's window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Slice {
     pub(crate) operations_per_second: f64,
@@ -155,12 +158,15 @@ pub(crate) struct PerOperation {
 /// How long system calls are counted.
 const CALLS_WINDOW: Duration = Duration::from_millis(200);
 
+/// The counters at one end of a measurement window.
 struct Snapshot {
     counters: Counters,
     /// Operations completed when `counters` was received.
     counted: u64,
     server: ProcSample,
+    /// CPU nanoseconds of the generator's thread.
     generator: u64,
+    /// CPU nanoseconds of the whole machine.
     machine: u64,
     operations: u64,
     retries: u64,

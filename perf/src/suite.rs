@@ -163,7 +163,7 @@ impl SystemUnderTest {
             .await
     }
 
-    /// Returns raw workers on this system's keys. `size` is as [`raw::spread`] returns it.
+    /// Returns raw workers on this system's keys. `size` is the number of workers and the operations per worker.
     pub(crate) fn raw_workers(&self, op_mode: RawWorkload, size: (usize, usize), prng: &mut Prng) -> Vec<RawWorker> {
         RawWorker::workers(&self.client, op_mode, size, self.settings.keys, prng)
     }

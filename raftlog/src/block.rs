@@ -22,9 +22,13 @@ pub(crate) const VERSION: u16 = 1;
 pub(crate) struct Flags(pub(crate) u16);
 
 impl Flags {
+    /// Holds records.
     pub(crate) const DATA: Flags = Flags(0);
+    /// The first block after the log was opened.
     pub(crate) const OPEN: Flags = Flags(1);
+    /// An empty block that proves the blocks before it durable.
     pub(crate) const SEAL: Flags = Flags(2);
+    /// Written by a purge to make a new `Header::oldest` durable.
     pub(crate) const MARK: Flags = Flags(4);
 }
 
@@ -42,8 +46,11 @@ pub(crate) struct Header {
     pub(crate) segment: u64,
     /// Offset in the segment, in units.
     pub(crate) unit: u32,
+    /// Number of records.
     pub(crate) records: u32,
+    /// Increases each time the log is opened.
     pub(crate) incarnation: u64,
+    /// The block's number in the log: one above that of the previous block.
     pub(crate) sequence: u64,
     /// Every block up to this sequence was durable when this one was written.
     pub(crate) durable: u64,

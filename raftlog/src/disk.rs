@@ -75,8 +75,8 @@ pub struct SyncProbe {
 }
 
 impl SyncProbe {
-    /// Chooses `O_DSYNC` unless it was more than twice as slow. It needs one operation where `fdatasync` needs two and
-    /// a thread, and the probe is too short to measure a smaller difference.
+    /// Chooses `O_DSYNC` unless it was more than twice as slow; the probe is too short to measure a smaller difference.
+    /// `O_DSYNC` needs one I/O operation per write, whereas `fdatasync` needs two operations and a thread.
     pub fn choice(&self) -> LogSync {
         if self.dsync <= 2 * self.fdatasync { LogSync::Dsync } else { LogSync::Fdatasync }
     }

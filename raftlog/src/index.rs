@@ -26,7 +26,7 @@ pub(crate) struct PeerLog {
     hard_state_segment: Option<u64>,
     truncated_segment: Option<u64>,
     corrupt_segment: Option<u64>,
-    /// `truncated` is ahead of the newest `Truncated` record.
+    /// Whether `truncated` is ahead of the newest `Truncated` record. The next purge then writes such a record.
     unsaved: bool,
 }
 
@@ -52,6 +52,7 @@ impl PeerLog {
         self.runs.released()
     }
 
+    /// Sets `location`, the segment of a small record, to `to`, and moves the record's size in `usage` with it.
     fn relocate(location: &mut Option<u64>, to: Option<u64>, usage: &mut LiveUsage) {
         if let Some(segment) = std::mem::replace(location, to) {
             usage.sub(segment, SMALL_RECORD_BYTES);
@@ -82,6 +83,8 @@ impl PeerLog {
         Self::relocate(&mut self.hard_state_segment, Some(segment), usage);
     }
 
+    /// Indexes `entries`, which start at index `first`. New entries replace all entries from `first` on. Entries that a
+    /// purge has `rewritten` replace only those with the same indexes.
     fn put_entries(&mut self, first: u64, entries: &[LogEntry], rewritten: bool, at: BlockAddr, usage: &mut LiveUsage) {
         let skip = (self.truncated.index + 1).saturating_sub(first);
         let entries = entries.get(usize::try_from(skip).unwrap_or(usize::MAX)..);
@@ -112,7 +115,7 @@ impl PeerLog {
     }
 }
 
-/// A lifecycle record that no flush covers yet.
+/// A lifecycle record whose effects the engine has not flushed yet.
 #[derive(Clone, Copy, Debug)]
 struct Event {
     at: BlockAddr,
@@ -132,7 +135,8 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    /// Returns the log of `region`, reset if `peer` is newer than its owner, or `None` if `peer` is older.
+    /// Returns the log of `region`. Resets it if `peer` is newer than the log's peer, and returns `None` if `peer` is
+    /// older.
     fn peer(&mut self, region: RegionId, peer: PeerId) -> Option<(&mut PeerLog, &mut LiveUsage)> {
         let log = self.peers.entry(region).or_default();
         if log.peer > peer {
@@ -150,7 +154,8 @@ impl Index {
         self.peers.get(&region).is_some_and(|log| log.peer > peer)
     }
 
-    /// Indexes a record of `len` bytes in the block at `at`. Records of stale peers are ignored.
+    /// Indexes a record of `len` bytes in the block at `at`. `rewritten` marks a copy that a purge made. Records of
+    /// stale peers are ignored.
     pub(crate) fn apply(&mut self, record: &Record, rewritten: bool, len: usize, at: BlockAddr) {
         match record {
             Record::HardState { region, peer, state } => {
@@ -190,6 +195,7 @@ impl Index {
             }
             self.usage.add(at.segment, bytes);
         }
+        // The original record's effects have been applied. Applying them again would undo later records.
         if rewritten {
             return;
         }
@@ -250,12 +256,12 @@ impl Index {
         }
     }
 
-    /// Returns the size of the entries and events that no flush covers.
+    /// Returns the size of the entries and events that the engine has not flushed yet.
     pub(crate) fn unflushed_bytes(&self) -> u64 {
         self.usage.total.bytes - self.usage.small_bytes
     }
 
-    /// Drops released runs if there are more than `limit` runs. Their entries then count as truncated.
+    /// Drops the runs of flushed entries if there are more than `limit` runs. These entries then count as truncated.
     pub(crate) fn prune(&mut self, limit: u64) {
         if self.usage.runs <= limit {
             return;
@@ -332,12 +338,13 @@ impl Index {
         events.map(|(&number, event)| (number, event.at)).collect()
     }
 
-    /// Returns the block address of `event`, unless a flush covers it.
+    /// Returns the block address of `event`, unless the engine has flushed the event.
     pub(crate) fn event_at(&self, event: u64) -> Option<BlockAddr> {
         self.events.get(&event).map(|event| event.at)
     }
 
-    /// Cuts the entries of `region` at the first gap above the released index. Returns whether there was such a gap.
+    /// Removes the entries of `region` from the first gap among its unflushed entries on. Returns whether there was
+    /// such a gap, which means that records were lost.
     pub(crate) fn cut_at_gap(&mut self, region: RegionId) -> bool {
         let Some(log) = self.peers.get_mut(&region) else { return false };
         // Flushed entries may have gaps. Only those after the last such gap stay readable.

@@ -8,9 +8,10 @@
 //! - [`RaftLog::append`] buffers records and [`RaftLog::commit`] makes them durable, with one write per segment. After
 //!   a crash the log holds a prefix of the appended records that includes all committed ones.
 //! - Recovery uses later blocks and the engine's state to tell a torn tail from corruption.
-//! - An in-memory index tracks the live records, and [`RaftLog::purge`] recycles segments that have none.
+//! - A record is *live* until a newer record replaces it or an engine flush makes it unnecessary. An in-memory index
+//!   tracks the live records, and [`RaftLog::purge`] recycles segments that have none.
 //! - One write is in flight at a time. The format allows more: each block holds its predecessor's CRC and the highest
-//!   sequence that was durable when it was written.
+//!   block sequence number that was durable when the block was written.
 //!
 //! The crate treats entries and lifecycle payloads as opaque. See docs/reference/formats.md for the format.
 
@@ -67,7 +68,8 @@ pub struct LogConfig {
     pub spare_segments: usize,
     /// Idle time after a commit until [`RaftLog::seal`] is due.
     pub seal_after: Duration,
-    /// Number of index runs (48 bytes each) above which [`RaftLog::flushed`] drops those of flushed entries.
+    /// Number of index runs above which [`RaftLog::flushed`] drops the runs of flushed entries. A run locates
+    /// consecutive entries of one peer and takes 48 bytes.
     pub index_runs_max: u64,
     /// Injected bug for tests: skips all syncs.
     pub injected_no_sync: bool,
@@ -77,7 +79,8 @@ pub struct LogConfig {
 
 impl LogConfig {
     /// Returns the used size above which a purge rewrites the oldest segments: twice the replay cap, less the spares.
-    /// One more cap may be written before the next flush, so all files together stay within three caps.
+    /// The log may grow by one more replay cap before the next flush, so all files together stay within three times the
+    /// cap.
     fn rewrite_threshold_bytes(&self) -> u64 {
         let spare = self.spare_segments as u64 * self.segment_bytes;
         (2 * self.replay_cap_bytes).saturating_sub(spare).max(self.replay_cap_bytes)

@@ -1,4 +1,5 @@
-//! Opens a log: scans all files, links the blocks, replays the records and starts a new incarnation.
+//! Opens a log: scans all files, links the blocks, replays the records and starts a new incarnation. The incarnation is
+//! a counter in every block header that increases at each open. It tells new blocks from those of a discarded tail.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -191,8 +192,8 @@ impl<D: Disk> RaftLog<D> {
     }
 
     /// Makes a corrupt log writable: durably marks every peer as corrupt, and rewrites the surviving records into new
-    /// segments. If the peers have no other replicas, only an operator may decide this. An operator can later clear a
-    /// peer's mark with a [`Record::CorruptionMark`].
+    /// segments. If the peers have no other replicas, only an administrator may decide to call this. An administrator
+    /// can later clear a peer's mark with a [`Record::CorruptionMark`].
     ///
     /// # Errors
     /// As [`commit`](Self::commit). The log then stays corrupt, and reopening it reports the same corruption.
@@ -372,6 +373,8 @@ impl<'a> Replay<'a> {
         known.is_none_or(|known| known <= peer)
     }
 
+    /// Keeps the `entries`, which start at index `first`, that the engine has not applied. With `cut`, first drops all
+    /// collected entries from `first` on.
     fn collect_entries(&mut self, region: RegionId, peer: PeerId, first: u64, entries: &[LogEntry], cut: bool) {
         let engine = self.engine.peers.get(&region);
         let applied = engine.filter(|(owner, _)| *owner == peer).map_or(0, |&(_, applied)| applied);
@@ -460,7 +463,7 @@ impl<'a> Replay<'a> {
         for (&region, &(peer, applied)) in &self.engine.peers {
             let log = self.index.peers.get(&region);
             match log.filter(|log| log.peer >= peer) {
-                // This loss has already been accepted.
+                // The peer has a corruption mark, so an earlier recovery has already reported this loss.
                 Some(log) if log.is_corrupt() => {}
                 Some(log) if log.peer == peer && log.last().index < applied => evidence.push(format!(
                     "the engine applied entry {applied} of {region:?}, but its log ends at {}",

@@ -1,7 +1,8 @@
 //! Purges the log: rewrites live records, recycles obsolete segments and preallocates spares.
 //!
-//! Segments are freed oldest first, in three steps, each durable before the next. Their live records are rewritten at
-//! the head of the log, a block marks the segments obsolete, and only then are their files reused.
+//! Segments are freed oldest first, in three steps, each durable before the next. Their live records (those that are
+//! still needed) are appended to the log again, a block marks the segments obsolete, and only then are their files
+//! reused.
 
 #![allow(clippy::await_holding_refcell_ref, reason = "each borrow is dropped by hand before its await")]
 
@@ -71,7 +72,7 @@ impl<D: Disk> RaftLog<D> {
         let _reset = ClearOnDrop(&self.is_purging);
         self.state.borrow().check()?;
         stats.segments_freed += self.free_segments().await?;
-        // Each round frees a segment. Further rounds would only rewrite this call's own output.
+        // Each round frees a segment. More rounds than segments would only rewrite what this call has written.
         let rounds = self.state.borrow().segments.len();
         for _ in 0..rounds {
             if !self.needs_rewrite() || !self.free_oldest(&mut stats).await? {
@@ -121,6 +122,8 @@ impl<D: Disk> RaftLog<D> {
         Ok(())
     }
 
+    /// Frees the oldest segments that have no live records, and returns their number. First records, as a truncation,
+    /// the last entry that each peer loses with them.
     async fn free_segments(&self) -> Result<u64, LogError> {
         let (needed, truncations) = {
             let state = self.state.borrow();
@@ -220,6 +223,8 @@ impl<D: Disk> RaftLog<D> {
         self.state.borrow_mut().fail(error.to_string())
     }
 
+    /// Creates missing spare files and removes surplus ones. Unused files beyond the spares are kept while the log
+    /// stays within twice its replay cap, unless disk space is low.
     async fn keep_spares(&self, stats: &mut PurgeStats) -> Result<(), LogError> {
         stats.disk_full = false;
         loop {

@@ -1,4 +1,5 @@
-//! Reads entries and lifecycle records.
+//! Reads entries and lifecycle records. The index locates entries by *run*: consecutive entries of one peer and term
+//! that are close together in one segment. Offsets within a segment are in 4 KiB *units*.
 
 use std::rc::Rc;
 
@@ -65,6 +66,7 @@ impl<D: Disk> RaftLog<D> {
         Ok(out)
     }
 
+    /// Returns the run that holds `index`. `low`, the first requested index, is used only in the error.
     fn locate(&self, region: RegionId, low: u64, index: u64) -> Result<Run, ReadError> {
         let state = self.state.borrow();
         let log = state.index.peers.get(&region).ok_or(ReadError::NoSuchRegion(region))?;
@@ -88,7 +90,8 @@ impl<D: Disk> RaftLog<D> {
             for framed in record::decode_all(records) {
                 let Ok(framed) = framed else { return Ok(None) };
                 if framed.rewritten && matches!(framed.record, Record::Lifecycle(_)) {
-                    // Its entries date from the event. Those that are still live were rewritten separately.
+                    // A purge copied this record, so its entries may be outdated. The purge rewrote the live ones
+                    // separately.
                     continue;
                 }
                 for_each_entries(&framed.record, region, |first, entries| {
@@ -186,7 +189,8 @@ impl<D: Disk> RaftLog<D> {
                         blocks.push(records);
                         unit += block_units;
                     }
-                    // The block may be oversized: retry with the rest of the segment.
+                    // The block may be larger than `block_bytes` and thus read only in part. Retry with the rest of the
+                    // segment.
                     None if read_end < units => break,
                     None => unit += 1,
                 }

@@ -47,14 +47,14 @@ pub enum Record {
     Entries { region: RegionId, peer: PeerId, first_index: u64, entries: Vec<LogEntry> },
     /// Entries up to and including `at` are no longer needed.
     Truncated { region: RegionId, peer: PeerId, at: Position },
-    /// Marks a peer that may have lost durable records, or clears the mark at an operator's request.
+    /// Marks a peer that may have lost durable records, or clears the mark at an administrator's request.
     CorruptionMark { region: RegionId, peer: PeerId, is_corrupt: bool },
     /// A peer lifecycle event.
     Lifecycle(Lifecycle),
 }
 
 /// An event that creates, splits, merges, migrates or destroys peers, or changes data outside Raft. It stays in the log
-/// until a flush covers it ([`RaftLog::flushed`](super::RaftLog::flushed)).
+/// until the engine has flushed its effects ([`RaftLog::flushed`](super::RaftLog::flushed)).
 #[derive(Clone, Debug, PartialEq)]
 pub struct Lifecycle {
     /// The event number, which increases within the shard.

@@ -1,9 +1,10 @@
 //! Links the scanned blocks into the log, and tells a torn tail from corruption.
 //!
-//! The log starts at the first unit of the oldest live segment. Each further block has the next sequence, its
-//! predecessor's CRC and the same or a later incarnation, and is adjacent or starts a later segment. The chain ends
-//! either at a torn write, which was never acknowledged, or at a lost durable block. It is corruption if a later block
-//! proves that the missing one was durable.
+//! The log starts at offset 0 of the oldest live segment. Each further block has the next sequence number, its
+//! predecessor's CRC and the same or a later incarnation, a counter that increases each time the log is opened. It is
+//! adjacent to its predecessor or starts a later segment. The chain ends either at a torn write, which was never
+//! acknowledged, or at a lost durable block. The log is corrupt if a later block proves that the missing one was
+//! durable.
 
 use std::collections::BTreeMap;
 
@@ -90,6 +91,8 @@ fn detect_corruption(linked: &mut LinkedBlocks, by_sequence: &BTreeMap<u64, Vec<
         later.extend(all.iter().filter(|block| block.header.incarnation == newest));
     }
     linked.discarded = by_sequence.values().map(|all| all.len() as u64).sum::<u64>() - linked.chain.len() as u64;
+    // A block proves the loss if the log's first block is missing, if the missing block was durable when it was
+    // written, or if it is from a later incarnation. An open makes all earlier blocks durable before it writes.
     let proof = later
         .iter()
         .find(|block| end.is_none() || block.header.durable > sequence || block.header.incarnation > incarnation);

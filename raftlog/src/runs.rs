@@ -1,7 +1,7 @@
 //! Indexes a peer's entries as runs: consecutive entries of one term that are close together in one segment.
 //!
 //! A run takes 48 bytes for any number of entries. A read scans all blocks of the run, and the last entry with the
-//! requested index wins. An overwrite outside those blocks would have cut the run.
+//! requested index wins. That entry is current, because an overwrite in any later block removes the index from the run.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -31,7 +31,7 @@ pub(crate) struct Run {
     pub(crate) start: u32,
     /// First unit of the last block.
     pub(crate) end: u32,
-    /// Whether any entry is above the released index, so that the run must be kept. Maintained by [`Runs`].
+    /// Whether any entry is neither flushed nor truncated, so that the run must be kept. Maintained by [`Runs`].
     pub(crate) live: bool,
 }
 
@@ -109,7 +109,7 @@ impl LiveUsage {
 #[derive(Debug, Default)]
 pub(crate) struct Runs {
     runs: VecDeque<Run>,
-    /// Entries up to this index may be purged.
+    /// Entries up to this index are flushed or truncated, and may be purged.
     released: u64,
 }
 
@@ -167,7 +167,7 @@ impl Runs {
         let tail = self.split_off(run.next(), usage);
         self.cut_from(run.first, usage);
         self.push(run, usage);
-        // Never merge with the tail, whose blocks may hold an older entry with the same index.
+        // Never merge `run` with the runs after it. Their blocks may hold an older entry with one of its indexes.
         self.runs.extend(tail);
     }
 

@@ -1,4 +1,5 @@
-//! Buffers records into blocks, assigns the blocks to segments and writes them.
+//! Buffers records into blocks, assigns the blocks to segments and writes them. Offsets and sizes within a segment are
+//! in 4 KiB *units*.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -80,6 +81,7 @@ pub(crate) struct State<F> {
     pub(crate) segment_units: u32,
     block_bytes: usize,
     pub(crate) next_segment: u64,
+    /// The number in the name of the next new file.
     pub(crate) next_name: u64,
     pub(crate) tail: Tail,
     pub(crate) open: Option<OpenBlock>,
@@ -87,6 +89,7 @@ pub(crate) struct State<F> {
     /// Sequence and CRC of the last block that was written.
     pub(crate) sequence: u64,
     pub(crate) previous: u32,
+    /// Sequence of the last durable block.
     pub(crate) durable: u64,
     /// Segment of the last durable block.
     pub(crate) durable_segment: u64,
@@ -170,7 +173,7 @@ impl<F> State<F> {
         Ok(())
     }
 
-    /// Adds a record to the open block and to the index.
+    /// Adds a record to the open block and to the index. `rewritten` marks a copy that a purge made.
     pub(crate) fn append(&mut self, mut record: Record, rewritten: bool) -> Result<(), LogError> {
         if let Record::Lifecycle(lifecycle) = &mut record
             && !rewritten
@@ -180,6 +183,7 @@ impl<F> State<F> {
         let Record::Entries { region, peer, mut first_index, entries } = record else {
             return self.append_whole(&record, rewritten);
         };
+        // 64 bytes leave room for the record's other fields. Checking first ensures that no part is appended on error.
         if let Some(entry) = entries.iter().find(|entry| entry.data.len() + 64 > RECORD_BYTES_MAX) {
             return Err(LogError::TooLarge(entry.data.len()));
         }
@@ -339,6 +343,7 @@ fn split_entries(entries: Vec<LogEntry>, block_bytes: usize) -> Vec<Vec<LogEntry
     let mut chunks = vec![Vec::new()];
     let mut bytes = 0;
     for entry in entries {
+        // 16 bytes are an allowance for the entry's term and length.
         let len = entry.data.len() + 16;
         if bytes > 0 && bytes + len > block_bytes {
             chunks.push(Vec::new());
@@ -350,7 +355,8 @@ fn split_entries(entries: Vec<LogEntry>, block_bytes: usize) -> Vec<Vec<LogEntry
     chunks
 }
 
-/// Whether a commit may use the last spare segment.
+/// Whether a commit may use the last spare segment when no file can be created. That spare is reserved, so that an open
+/// or a purge can still write on a full disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reserve {
     Keep,
@@ -437,6 +443,7 @@ impl<D: Disk> RaftLog<D> {
         }
     }
 
+    /// Creates a segment file. If that fails, falls back to the last spare if `reserve` allows it.
     async fn allocate_file(&self, units: u32, reserve: Reserve) -> Result<Segment<D::File>, LogError> {
         let error = match self.create_file(u64::from(units) * UNIT as u64, FillRate::Full).await {
             Ok(segment) => return Ok(segment),

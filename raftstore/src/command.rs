@@ -130,11 +130,11 @@ pub enum Command<'a> {
     Write(Write<'a>),
     /// An admin command.
     Admin(Box<Admin>),
-    /// The ingestion of files that every replica has staged.
+    /// The ingestion of imported SST files, which every replica has already received.
     Ingest(Ingest),
 }
 
-/// The ingestion of files that every replica has staged.
+/// The ingestion of imported SST files, which every replica has already received.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Ingest {
     /// The proposer and epoch.

@@ -11,8 +11,8 @@ pub struct RaftConfig {
     /// lost heartbeat starts no election and a dead leader is replaced within a second.
     pub election_ticks: u32,
     /// Ticks added to the minimum election timeout. Voters ignore vote requests for `election_ticks` after their
-    /// leader's last message, and their ticks may lag by one. An ignored candidate waits for another whole timeout. A
-    /// margin of two avoids that.
+    /// leader's last message, and their tick counts may lag the candidate's by one. A candidate that campaigns too
+    /// early is ignored and waits for another whole timeout. A margin of two ticks prevents such early campaigns.
     pub election_margin_ticks: u32,
     /// Maximum bytes of entries in one append message. The default is TiKV's.
     pub message_bytes_max: u64,

@@ -8,7 +8,7 @@ use proto::raft_cmdpb::AdminCmdType;
 pub enum CommandKind {
     /// A read or a write of data.
     Data,
-    /// An ingestion. It is valid only for the peers that its files were staged on.
+    /// An SST ingestion. It also checks `conf_ver`, because a peer that was added after the upload lacks the files.
     Ingest,
     /// An admin command.
     Admin(AdminCmdType),

@@ -29,7 +29,8 @@ pub fn finish(region: &Region) -> Region {
 pub fn accepts(region: &Region, kind: CommandKind, flags: u64) -> bool {
     match kind {
         CommandKind::Admin(AdminCmdType::PrepareFlashback | AdminCmdType::FinishFlashback) => true,
-        // The source is already frozen and cannot apply PrepareFlashback. It joins the flashback by merging.
+        // The merge source has applied PrepareMerge, so it cannot apply PrepareFlashback. Its range enters the
+        // flashback when this region, the target, absorbs it.
         CommandKind::Admin(AdminCmdType::CommitMerge) => true,
         _ => region.is_in_flashback == (flags & FLASHBACK != 0),
     }

@@ -34,9 +34,9 @@ pub struct PeerInit {
     /// Entries up to `truncated` are ignored. If they start after `truncated.index + 1`, the log was purged and counts
     /// as truncated at `applied`.
     pub entries: Vec<Entry>,
-    /// Ticks during which the peer ignores vote requests and [`Input::Campaign`](crate::Input::Campaign), because it
-    /// may have granted a lease before it stopped. Set it to the longest lease. Sole voters and leader transfers are
-    /// exempt.
+    /// Ticks during which the peer ignores vote requests and [`Input::Campaign`](crate::Input::Campaign). The leader
+    /// may still hold a lease that relies on this peer's acknowledgement from before the restart, so set this to the
+    /// longest lease duration. Sole voters and leader transfers are exempt.
     pub no_vote_ticks: u32,
     /// Election timeouts are derived from this seed, the peer id and the term.
     pub seed: u64,

@@ -45,8 +45,9 @@ pub enum Input {
     },
     /// The log no longer holds entries up to and including `index`. All of them are applied.
     Compacted { index: u64 },
-    /// Advances the commit index to `index`, if the log has that entry. The caller guarantees that every peer had the
-    /// entries up to `index` when a later entry was proposed, and that the later entry is committed.
+    /// Advances the commit index to `index`, if the log has that entry. Used for a merge source whose leader may be
+    /// gone. The caller guarantees that every peer had the entries up to `index` when a later entry (PrepareMerge) was
+    /// proposed, and that the later entry is committed.
     KnownCommitted { index: u64 },
     /// A message to that peer could not be sent.
     Unreachable { peer: PeerId },

@@ -42,6 +42,7 @@ pub(crate) struct FetchRange {
 #[derive(Debug)]
 struct PendingFetch {
     range: FetchRange,
+    /// Whether `take_new_fetches` has handed the range to the shard.
     is_issued: bool,
     waiters: Vec<GetEntriesContext>,
 }
@@ -59,6 +60,7 @@ pub(crate) struct LogView {
     /// Entries `[cache_first, last]` with their encoded lengths.
     cache: VecDeque<(Entry, u32)>,
     cache_bytes: usize,
+    /// Entries that the shard has just read from its log, kept only while the waiting raft-rs calls are retried.
     fetched: Vec<Entry>,
     pending_fetches: RefCell<Vec<PendingFetch>>,
     snapshot_requests: RefCell<Vec<u64>>,

@@ -41,6 +41,7 @@ pub struct Peer {
     region: metapb::Region,
     peer: metapb::Peer,
     seed: u64,
+    /// Remaining ticks of `PeerInit::no_vote_ticks`, during which a restarted peer ignores vote requests.
     no_vote_ticks: u32,
     /// The peer is being removed: it votes and acknowledges appends, but never campaigns.
     is_retired: bool,
@@ -55,6 +56,7 @@ pub struct Peer {
     applying_bytes: usize,
     /// The last index emitted in an `Apply`.
     last_applying_index: u64,
+    /// Whether the peer has logged that it lost entries which it had acknowledged.
     loss_reported: bool,
     /// The number of ReadIndex requests received from other peers while leader.
     read_index_seq: u64,
@@ -139,7 +141,8 @@ impl Peer {
             return;
         }
         if self.is_retired && !self.is_leader() {
-            // The peer still votes, so the old leader's lease must expire. A Raft tick would also start an election.
+            // The peer still votes, but raft-rs ignores vote requests until `election_elapsed` reaches the election
+            // timeout. Advance only that counter, because a Raft tick would also start an election.
             self.node.raft.election_elapsed = self.node.raft.election_elapsed.saturating_add(1);
             return;
         }
@@ -150,8 +153,9 @@ impl Peer {
     /// Returns the election timeout, in ticks.
     ///
     /// A peer that knows a leader derives the timeout from its rank among the other voters, which all peers compute
-    /// alike. They campaign two ticks apart, which avoids split votes. The first campaigns one tick after the others
-    /// become free to vote. A peer without a leader, such as a failed candidate, uses a pseudo-random timeout.
+    /// alike. The voters campaign two ticks apart, which avoids split votes. Voters ignore vote requests for
+    /// `election_ticks` after the leader's last message, so the first one campaigns just after that. A peer without a
+    /// leader, such as a failed candidate, uses a pseudo-random timeout.
     fn election_timeout(&self) -> usize {
         let (low, high) = self.config.election_timeout_range();
         let raft = &self.node.raft;
@@ -198,7 +202,8 @@ impl Peer {
             }
             MessageType::MsgReadIndex if self.is_leader() => self.make_read_context_unique(&mut message),
             MessageType::MsgAppend if self.applying_bytes > self.config.applying_bytes_max => {
-                // The response still reports the matched index, and the leader retries after its next heartbeat.
+                // The apply backlog is full, so drop the entries. The response still reports the matched index, and the
+                // leader resends them after its next heartbeat.
                 message.entries.clear();
             }
             _ => {}
@@ -209,9 +214,9 @@ impl Peer {
 
     /// Appends a sequence number to the context of a follower's ReadIndex request. The follower reads only the prefix.
     ///
-    /// A retried or duplicated request repeats its context, possibly after the first was completed. raft-rs would count
-    /// late acks of the first for the second, and for all the leader's reads in between, which would grant a false
-    /// lease.
+    /// A retried or duplicated request repeats its context, possibly after the original has completed. raft-rs would
+    /// count late heartbeat responses to the original as a quorum for the repeat, and for all reads queued before the
+    /// repeat. The leader would then renew its lease without a current quorum.
     fn make_read_context_unique(&mut self, message: &mut Message) {
         self.read_index_seq += 1;
         self.has_follower_reads = true;

@@ -14,10 +14,13 @@ type Barriers = BTreeMap<&'static str, (u64, i64)>;
 
 #[derive(Default)]
 struct Model {
+    /// The transaction safe point.
     txn: u64,
+    /// The GC safe point, which never exceeds `txn`.
     gc: u64,
     barriers: Barriers,
     global: Barriers,
+    /// The oldest start timestamp of a running transaction, by TiDB server.
     running: BTreeMap<u64, u64>,
 }
 
@@ -32,6 +35,7 @@ impl Model {
         self.live(now).chain(self.running.values().copied()).min()
     }
 
+    /// Returns the new transaction safe point and whether a blocker held it back, or `None` if `target` is lower.
     fn advance_txn(&mut self, target: u64, now: i64) -> Option<(u64, bool)> {
         if target < self.txn {
             return None;

@@ -261,5 +261,6 @@ impl World {
 
 #[test]
 fn scripts() {
+    // The test fails if it finds fewer than 10 scripts.
     script_runner::run_dir::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 10);
 }

@@ -49,11 +49,14 @@ pub(crate) struct Http2 {
     responses: Deframer,
     /// Messages blocked by flow control: stream ID, message, and whether the message ends the stream.
     blocked: VecDeque<(u32, Bytes, bool)>,
+    /// Bytes that flow control still lets the client send, on the connection and on the batch stream.
     window: i64,
     batch_window: i64,
+    /// The server's `SETTINGS_INITIAL_WINDOW_SIZE`.
     batch_window_initial: i64,
+    /// Bytes of DATA received since the client's last WINDOW_UPDATE.
     received: u32,
-    /// The part of `received` that came on the batch stream. A stream is only granted the window it has consumed.
+    /// The part of `received` that came on the batch stream. That stream's WINDOW_UPDATE grants only this much.
     batch_received: u32,
     /// Why the connection closed.
     closed: Option<String>,

@@ -10,7 +10,9 @@ const TRIALS_MAX: u32 = 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Search {
+    /// The highest sustained rate, in operations per second.
     good: f64,
+    /// The lowest rate that counts as too high.
     bad: f64,
     rate: f64,
     failures: u32,

@@ -61,6 +61,7 @@ pub(crate) struct Recorder {
 const NEVER: Instant = Instant(u64::MAX);
 
 impl Recorder {
+    /// Starts recording the latencies of the requests that are scheduled from now on.
     pub(crate) fn resume(&self) {
         self.since.set(executor::now());
         self.until.set(NEVER);

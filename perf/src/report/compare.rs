@@ -1,8 +1,8 @@
 //! `basalt perf compare`: reports the differences between two runs that exceed their noise.
 //!
-//! Each case is divided into slices. The change is the ratio of the median slices of the two runs. Bootstrap resampling
-//! (Efron, 1979) estimates the noise within the runs. The calibrations show how much the machine itself drifted between
-//! the runs.
+//! Each case's measurement window is divided into equal time intervals, called slices. A metric's change is the ratio
+//! of its medians over the slices of the two runs. Bootstrap resampling (Efron, 1979) estimates the noise within the
+//! runs. The calibrations show how much the machine itself drifted between the runs.
 
 use std::path::PathBuf;
 

@@ -119,7 +119,7 @@ fn tails<'a>(cases: impl Iterator<Item = &'a Case>) -> String {
     plot::lines(series, Scale::LogXY, percentile)
 }
 
-/// Plots a metric over the slices of each case.
+/// Plots a metric over the slices (equal time intervals) of each case.
 fn slices<'a>(cases: impl Iterator<Item = &'a Case>, of: impl Fn(&crate::case::Slice) -> f64) -> String {
     let series = cases.map(|case| {
         let each = case.seconds / case.slices.len().max(1) as f64;

@@ -8,9 +8,10 @@
 //!   latency         in flight / (round trips + remaining CPU time + sequential durable writes)   (Little's law)
 //! ```
 //!
-//! The lowest bound is the limit, and the efficiency η is the measured throughput divided by it. [`MinimumWork`] holds
-//! the work that the protocol and storage format require, not the work Basalt does. Routing, Raft and latches count as
-//! free. RocksDB is measured with a shard's settings, and its writes include flushes and compactions.
+//! F(q, size) is the measured rate of durable writes of that size with q in flight. The lowest bound is the limit, and
+//! the efficiency η is the measured throughput divided by it. [`MinimumWork`] holds the work that the protocol and
+//! storage format require, not the work Basalt does. Routing, Raft and latches count as free. RocksDB is measured with
+//! a shard's settings, and its writes include flushes and compactions.
 //!
 //! When several nodes share the CPU and the disk, each follower adds one batched request, a RocksDB write and a log
 //! append to every write. The logs are written in parallel, and the client waits for one round trip to a follower.
@@ -34,6 +35,7 @@ struct MinimumWork {
     requests: f64,
     /// Sequential round trips, including those to PD.
     round_trips: f64,
+    /// RocksDB point lookups, iterator seeks and iterator steps.
     gets: f64,
     seeks: f64,
     steps: f64,
@@ -172,6 +174,7 @@ impl CostModel<'_> {
         self.rocks.iter().find(|case| case.call == call).map(|case| case.cpu_micros)
     }
 
+    /// Returns the CPU microseconds per operation, by component. `many` selects the costs of RocksDB's batched calls.
     fn cpu(&self, work: &MinimumWork, echo: &Case, many: bool, log_bytes: f64) -> Option<Vec<(String, f64)>> {
         let (get, put) = if many { (rocks::MULTI_GET, rocks::PUT_BATCH) } else { (rocks::GET, rocks::PUT) };
         let seek = self.engine(rocks::SEEK)?;

@@ -152,16 +152,19 @@ impl Evaluator<'_> {
         self.case(workload, PEAK_IN_FLIGHT).map(|case| case.operations_per_second)
     }
 
+    /// Returns the CPU time of a unary raw get, divided by that of an echo plus a RocksDB get.
     fn get_over_floor(&self) -> Option<f64> {
         let (case, model) = (self.case("raw get, unary", PEAK_IN_FLIGHT)?, self.report.cost_model());
         let floor = model.echo(case, PEAK_IN_FLIGHT, false)?.per_operation.cpu_micros + model.engine(rocks::GET)?;
         Some(case.per_operation.cpu_micros / floor)
     }
 
+    /// Returns a latency percentile of a single raw get, divided by that of a single echo.
     fn over_echo(&self, of: impl Fn(&crate::load::latency::LatencySummary) -> f64) -> Option<f64> {
         Some(of(&self.case("raw get, unary", 1)?.latency) / of(&self.case("echo, unary", 1)?.latency))
     }
 
+    /// Returns the median latency of a single raw put, divided by the cost model's minimum latency.
     fn put_over_floor(&self) -> Option<f64> {
         let case = self.case("raw put, unary", 1)?;
         let floor = 1e6 / self.report.cost_model().limit(case)?.operations_per_second;

@@ -68,7 +68,8 @@ async fn raw_gets(system: &SystemUnderTest, report: &mut Report) -> Result<()> {
     let started = executor::now();
     // Wait until there is data to compact.
     executor::sleep(system.settings.window).await;
-    // Only this case sleeps. Adding the sleep delay to the baseline too would understate the ratio.
+    // Only in this case does the generator sleep between requests, which adds to their latency. Sleeping in the
+    // baseline case too would understate the slowdown.
     let gets = system.paced(GETS_WITH_BACKGROUND, background_gets, rate, WaitMode::Sleep).await;
     let seconds = executor::now().since(started).as_secs_f64();
     let per_second = |load: &Load| load.recorder.operations.get() as f64 / seconds;

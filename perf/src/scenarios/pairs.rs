@@ -1,5 +1,5 @@
-//! Paired comparison with other stores, in the order A B, B A, A B and so on. Machine noise affects both sides of a
-//! pair, so their ratio is more reliable than either value.
+//! Paired comparison with other key-value stores, in the order A B, B A, A B and so on. Machine noise affects both
+//! sides of a pair, so their ratio is more reliable than either value.
 
 use anyhow::Result;
 

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct Child {
     process: std::process::Child,
-    /// The `ready` object of its ready line.
+    /// The `ready` object of the JSON line that the process prints to stdout once it has started.
     pub(crate) ready: serde_json::Value,
 }
 
@@ -153,7 +153,8 @@ impl Child {
     }
 }
 
-/// Returns the trigger file that activates an injected fault in the child that logs to `log`.
+/// Returns the trigger file of the child that logs to `log`. A fault that the child's `--plant` flag names is active
+/// while this file exists.
 pub(crate) fn trigger_file(log: &Path) -> PathBuf {
     log.with_extension("fault")
 }

@@ -50,6 +50,7 @@ impl Session {
         })
     }
 
+    /// Returns the arguments that select a request's connection and RPC mode.
     pub(crate) fn route(&self) -> (usize, RpcMode) {
         (self.number, self.mode)
     }

@@ -8,8 +8,8 @@
 //!                            └ prewrite B ┘
 //! ```
 //!
-//! ● marks where the commit returns to the application and latency ends. Steps in brackets finish before the worker's
-//! next transaction. Workers write disjoint keys, so only the workloads in [`contended`] have conflicts.
+//! ● marks where the commit returns to the application and latency ends. Steps in parentheses finish before the
+//! worker's next transaction. Workers write disjoint keys, so only the workloads in [`contended`] have conflicts.
 
 mod contended;
 

@@ -107,7 +107,7 @@ fn any_lost_acknowledged_block_is_reported_and_terms_survive() {
             assert_eq!(disk.written(), before, "the evidence must not be overwritten");
             assert_eq!(log.append(hard_state(1)), Err(LogError::Corrupt));
             for (region, expected) in &sealed.acknowledged.peers {
-                // The lost block held at most the region's newest hard state.
+                // The lost block held at most the region's newest hard state. The one before it is 3 terms older.
                 let found = &recovered.peers[region];
                 let term = found.hard_state.map_or(0, |state| state.term);
                 let newest = expected.hard_state.expect("written").term;
@@ -215,7 +215,7 @@ fn accepting_corruption_marks_peers_and_makes_the_log_writable() {
     assert!(interrupted > 3);
 }
 
-/// Replaces the corrupt peer of region 1, and clears the mark of region 2 as an operator would.
+/// Replaces the corrupt peer of region 1, and clears the mark of region 2 as an administrator would.
 fn repair_peers(log: &raftlog::RaftLog<FaultyDisk>, old: &RecoveredPeer) {
     let region = RegionId(1);
     let end = LogEffect::End { region, peer: old.peer };

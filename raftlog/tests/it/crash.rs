@@ -314,6 +314,7 @@ fn seal_is_due_once_after_idling() {
     assert_eq!(driver.log.next_seal(), None, "something is pending");
     driver.log.commit_now().expect("committed");
     let due = driver.log.next_seal().expect("sealed after a while");
+    // In nanoseconds: the disk's clock starts at 1 ms, and `seal_after` is 10 ms.
     assert_eq!(due.0, 1_000_000 + 10_000_000);
     block_on(driver.log.seal()).expect("sealed");
     assert_eq!(driver.log.next_seal(), None);

@@ -78,7 +78,8 @@ fn header_with_counters_out_of_range_is_rejected() {
 #[test]
 fn record_with_an_overflowing_index_or_event_is_rejected() {
     let max = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-    // The kind, and the bytes of the body before and after the number.
+    // The record kind (2 is entries, 3 a truncation, 5 a lifecycle event), and the bytes of the body before and after
+    // the index or event number.
     let cases: [(u8, &[u8], &[u8]); 4] = [
         (2, &[1, 1], &[1, 5, 0]),
         (3, &[1, 1], &[5]),

@@ -10,8 +10,10 @@ use crate::support::disk::{FaultyDisk, Survival};
 use crate::support::driver::{CommitNow, SHARD, entry, lifecycle};
 use crate::support::{block_on, block_on_both};
 
+/// Number of idle regions.
 const IDLE: u64 = 10_000;
 const HOT: RegionId = RegionId(IDLE + 1);
+/// The replay cap in bytes.
 const CAP: u64 = 8 << 20;
 
 fn config() -> LogConfig {

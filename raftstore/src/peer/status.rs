@@ -148,7 +148,8 @@ impl Peer {
     /// A transfer to any other peer would block writes until it times out.
     pub fn can_transfer_to(&self, to: PeerId) -> bool {
         let tracker = self.node.raft.prs();
-        // A once unreachable peer stays in `Probe` until the next append, which a region frozen for a merge never has.
+        // A peer that was reported unreachable stays in `Probe` until the next append. A merge source appends nothing
+        // after PrepareMerge, so a peer that has the whole log also qualifies.
         let last = self.last_index();
         let keeps_up = |progress: &raft::Progress| {
             progress.recent_active && (progress.state == ProgressState::Replicate || progress.matched == last)

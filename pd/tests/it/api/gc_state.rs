@@ -5,7 +5,8 @@ use prost::Message;
 use proto::pdpb::{RequestHeader, ResponseHeader};
 use proto::rpc::Channel as _;
 
-/// Also serves as a `GetGCState` request, which has no target.
+/// The request of `AdvanceTxnSafePoint` and `AdvanceGCSafePoint`. Also serves as a `GetGCState` request, which has no
+/// target.
 #[derive(Clone, PartialEq, Message)]
 struct Advance {
     #[prost(message, optional, tag = "1")]

@@ -36,6 +36,8 @@ struct FoundRegion {
     leader: Option<proto::metapb::Peer>,
 }
 
+/// Both messages of `AllocID`. In the request, `second` is the count. In the response, `second` is the last id and
+/// `third` is the count.
 #[derive(Clone, PartialEq, Message)]
 struct Ids {
     #[prost(message, optional, tag = "1")]

@@ -82,7 +82,8 @@ fn invalid_changes_are_refused() {
     });
 }
 
-/// Reports 7 RU in each group and asks for a million. Returns the group, tokens and trickle time of each grant.
+/// Reports 7 request units (RU) as consumed in each group and asks for a million. Each group is a name and
+/// `is_background`. Returns each grant's group, tokens, and the milliseconds over which the client must spend them.
 async fn acquire(pd: &Pd, groups: &[(&str, bool)]) -> Vec<(String, f64, i64)> {
     let items = token_bucket_request::RequestRu { request_r_u: vec![RequestUnitItem { r#type: 0, value: 1e6 }] };
     let request = |(name, is_background): &(&str, bool)| TokenBucketRequest {

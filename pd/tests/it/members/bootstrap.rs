@@ -28,7 +28,7 @@ fn wiped_initial_member_cannot_vote() {
         kv.put(cx(), &put).await.expect("acknowledged");
         group.servers[wiped].take().expect("running").stop().await.expect("stops");
         assert_rejected_after_wipe(&group, wiped).await;
-        // The other two would form a quorum that lacks the key.
+        // If the wiped member could vote, it and `behind` would form a quorum that lacks the key.
         group.servers[leader].take().expect("running").stop().await.expect("stops");
         group.start_member(behind).await;
         assert_rejected_after_wipe(&group, wiped).await;
@@ -71,7 +71,7 @@ fn a_new_group_waits_for_its_slowest_member() {
                 !group.server(0).is_leader() && !group.server(1).is_leader(),
                 "two of three members bootstrapped alone"
             );
-            // It has not voted or acknowledged anything, so it may return without its data.
+            // Member 1 has not voted or acknowledged anything, so it may return without its data.
             group.servers[1].take().expect("running").stop().await.expect("stops");
             let _ = executor::fs::remove_dir_all(&group.config(1).data_dir).await;
             group.start_member(1).await;

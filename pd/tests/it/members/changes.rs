@@ -126,7 +126,7 @@ fn one_becomes_three_becomes_one() {
         join(&mut group, 3, left[0]).await;
         wait_for_members(&group, &[left[0], left[1], 3]).await;
         wait_for_timestamps(&counter).await;
-        // It was down when it was removed, so it learns that from the others.
+        // The old leader was down when it was removed, so it learns of its removal from the others.
         let back = PdServer::start(config(&group, dead, &[])).await.expect("the removal is not persisted yet");
         assert_exits_as_removed(back).await;
         let refused =

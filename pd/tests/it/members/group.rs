@@ -12,6 +12,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Group {
     pub(crate) servers: Vec<Option<PdServer>>,
+    /// The name and URL of each member.
     pub(crate) cluster: Vec<(String, String)>,
     pub(crate) dir: PathBuf,
 }

@@ -20,8 +20,8 @@ fn run(seed: u64, faults: Faults) -> Counts {
     world.counts()
 }
 
-/// Regression seeds that ended without a leader. In 853 and 1743, one of two voters had seen its own removal and the
-/// other had lost it. In 2789, the response to a snapshot was lost.
+/// Regression seeds that ended without a leader. In 853 and 1743, one of two voters had seen the commit of its own
+/// removal and the other voter had lost that knowledge. In 2789, the response to a snapshot was lost.
 const REGRESSION_SEEDS: [u64; 3] = [853, 1743, 2789];
 
 #[test]

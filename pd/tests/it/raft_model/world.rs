@@ -73,9 +73,10 @@ pub(crate) struct World {
     /// The slot reserved for a joining member, and the proposer slot and id of its proposal.
     joiner: Option<(usize, usize, u64)>,
     now_ms: u64,
-    /// Packets in flight, by arrival time.
+    /// Packets in flight with their sender and receiver slots, by arrival time and packet number.
     in_flight: BTreeMap<(u64, u64), (usize, usize, Packet)>,
     sent: u64,
+    /// The (sender, receiver) slots between which packets are dropped.
     blocked: BTreeSet<(usize, usize)>,
     /// When the network faults end.
     heal_at: u64,
@@ -464,6 +465,7 @@ impl World {
                     self.acknowledged.insert(proposal);
                 }
                 Output::Rejected(_) => self.slots[index].node.as_mut().expect("running").step_down(),
+                // Id 0 is a promotion that `run_member` proposed after the faults ended. It is not tracked.
                 Output::ConfChanged(0, _) | Output::ConfChangeDropped(0) => {}
                 Output::ConfChanged(proposal, outcome) => self.finish_change(index, proposal, outcome.is_ok()),
                 Output::ConfChangeDropped(proposal) => self.finish_change(index, proposal, false),
@@ -571,6 +573,7 @@ impl World {
             let node = slot.node.as_ref().expect("all run");
             assert!(membership.find(slot.id).is_some(), "member {} was removed but still runs", slot.id);
             assert_eq!(node.membership().voters().collect::<Vec<_>>(), membership.voters().collect::<Vec<_>>());
+            // The leader still proposes, so a member may lag by up to 20 entries.
             assert!(node.applied().index + 20 >= last, "member {} is left behind", slot.id);
             let lost = self.acknowledged.iter().rev().skip(20).find(|n| node.state().space().get(&key(**n)).is_none());
             assert_eq!(lost, None, "a member lacks an acknowledged write");

@@ -157,7 +157,7 @@ fn lost_quorum_is_detected() {
     assert_fails(shrink, Fault::DeadStoresSendHeartbeats, "lost its quorum");
 }
 
-/// Six stores in three zones.
+/// Six stores in four zones.
 fn zones(seed: u64, fault: Option<Fault>) -> Checked {
     let config = ScheduleConfig { location_labels: vec!["zone".into()], ..no_merges() };
     let mut world = World::new(seed, REGIONS, 10, config, fault);
@@ -227,6 +227,7 @@ fn merge(seed: u64, fault: Option<Fault>) -> Checked {
     world.run_until_quiet(4 * HOUR)?;
     replicas_are(&world, 3)?;
     let sizes: Vec<u64> = world.regions.values().map(|region| region.size_mib).collect();
+    // A merge may produce twice the default `max-merge-region-size` of 54 MiB.
     if world.regions.len() as u64 > REGIONS / 5 || sizes.iter().any(|size| *size > 108) {
         return Err(format!("unexpected region sizes: {sizes:?}"));
     }

@@ -177,6 +177,7 @@ impl World {
                 return Err(format!("scheduling does not terminate: {:?}", self.scheduler.controller().counts()));
             }
         }
+        // The influence is the pending effect of the running operators on each store.
         let influence = &self.scheduler.controller().influence;
         if influence.is_empty() { Ok(()) } else { Err(format!("influence remains without operators: {influence:?}")) }
     }

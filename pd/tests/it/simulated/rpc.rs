@@ -37,8 +37,9 @@ impl Kv {
         outcome
     }
 
-    /// Returns a key's value (0 if it is absent), or `None` if the request failed. Followers refuse it, so
-    /// that a reader stays with the leader and still reaches it when it is deposed.
+    /// Returns a key's value (0 if it is absent), or `None` if the request failed. The request is marked as already
+    /// forwarded, so followers refuse it. A reader therefore stays with the leader, and still reads from that member
+    /// after it has lost leadership.
     pub(crate) async fn get(&self, key: &str) -> Option<u64> {
         let range = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
         let mut cx = cx();

@@ -237,6 +237,7 @@ impl Driver {
         self.report_flush();
     }
 
+    /// Returns the highest index, at most `last`, that no unacknowledged record overwrites.
     fn safe_index(&self, region: RegionId, peer: PeerId, last: u64) -> u64 {
         let replaced = self.appended.iter().filter_map(|record| match record {
             Record::Entries { region: r, peer: p, first_index, .. } if (*r, *p) == (region, peer) => {
@@ -281,6 +282,8 @@ impl Driver {
         self.coverage.segments_rewritten += stats.segments_rewritten;
     }
 
+    /// Takes the result of a commit. On success, all appended records count as durable. Returns false if power was
+    /// lost.
     pub(crate) fn acknowledge(&mut self, done: Result<(), LogError>) -> bool {
         match done {
             Ok(()) => {
@@ -342,6 +345,7 @@ impl Driver {
         self.last_event = self.last_event.max(recovered.last_event);
     }
 
+    /// Advances the clock by the default `seal_after`, so that a seal becomes due.
     pub(crate) fn idle(&mut self) {
         self.disk.advance(Duration::from_millis(10));
     }

@@ -41,6 +41,7 @@ pub(crate) struct Node {
     pub(crate) peer: Option<Peer>,
     pub(crate) disk: Disk,
     pub(crate) persists: VecDeque<PendingWrite>,
+    /// Messages that wait for the `Persist` with this number.
     waiting: VecDeque<(u64, Vec<Message>)>,
     pub(crate) outbox: Vec<Message>,
     pub(crate) applies: VecDeque<Vec<Committed>>,
@@ -50,6 +51,7 @@ pub(crate) struct Node {
     pub(crate) data: Vec<(u64, Bytes)>,
     pub(crate) applied: LogPosition,
     pub(crate) outcomes: BTreeMap<u64, Outcome>,
+    /// The id and read index of each completed read.
     pub(crate) reads: Vec<(u64, u64)>,
     pub(crate) roles: Vec<Role>,
     pub(crate) sent: Vec<Message>,

@@ -115,6 +115,7 @@ impl Run {
         *self.prng.pick(&self.ids).expect("a cluster has peers")
     }
 
+    /// Runs one random step. `faults` is the run's fault level, from 0 (none) to 3.
     fn step(&mut self, faults: u64) {
         let id = self.random_peer();
         match self.prng.below(100) {

@@ -22,6 +22,7 @@ fn timestamps_advance_while_the_wall_clock_is_behind() {
         let metric = |name| cluster.metric(cluster.leader(0), name);
         cluster.take_timestamps();
         assert!((9_900..10_100).contains(&advance(&cluster)));
+        // While PD's clock is ahead of the wall clock, it runs 5% slow until the wall clock catches up.
         step_all(-HOUR_NS);
         assert!((9_400..9_600).contains(&advance(&cluster)));
         assert_eq!((metric("pd_clock_steps_backward_total"), metric("pd_clock_steps_forward_total")), (1, 0));

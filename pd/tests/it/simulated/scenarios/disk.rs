@@ -110,7 +110,7 @@ fn a_leader_stays_and_serves_when_all_disks_are_slow() {
         cluster.take_timestamps();
         cluster.sim.run_for(secs(1));
         (0..3).for_each(|index| cluster.slow_disk(index, delay));
-        // The TSO window adapts to the first slow saves.
+        // After the first slow writes, the leader persists the TSO upper bound further ahead.
         cluster.sim.run_for(secs(25));
         assert!(cluster.longest_gap(secs(50)) < Duration::from_millis(200), "{delay:?}");
         assert_eq!(cluster.metric(leader, "pd_raft_term"), term);

@@ -10,7 +10,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The text on which etcd's Go client repeats a write.
+/// The error message after which etcd's Go client retries a write.
 const TRY_ANOTHER: &str = "there is no connection available";
 
 fn channel(index: usize) -> Channel {

@@ -97,7 +97,8 @@ fn the_minimum_resolved_timestamp_follows_the_leaders() {
     cluster.report_leader(3, 6);
     assert_eq!(cluster.resolve(1, 90), u64::MAX, "the leader's store has not reported");
     assert_eq!(cluster.resolve(3, 20), 20);
-    // Store 3 dies. The last report of store 1 may predate its peer.
+    // Store 3 dies and store 1 takes over. Store 1 may have sent its last report before it had a peer of the region, so
+    // PD waits for its next report.
     cluster.report_leader(1, 7);
     assert_eq!(cluster.resolve(2, 95), 20);
     assert_eq!(cluster.resolve(1, 30), 30);
