@@ -1,13 +1,14 @@
-//! The lease clock, and the steady clock used for timestamps and TTLs.
+//! The clock that measures the leader lease, and the steady clock used for timestamps and TTLs.
 
 use base::{Instant, UnixTime};
 use std::time::Duration;
 
 /// The smallest jump of the wall clock against the monotonic clock that counts as a step, on top of NTP slewing.
 const STEP_MIN: Duration = Duration::from_secs(1);
-/// While ahead of the wall clock, the steady clock runs slow by 1/`SLOWDOWN`.
+/// While more than `SMALL_OFFSET` ahead of the wall clock, the steady clock loses 1/`SLOWDOWN` of the elapsed time.
 const SLOWDOWN: u32 = 20;
-/// Within this offset the steady clock runs at half speed. Every leader starts up to this far ahead, at the TSO bound.
+/// While at most this far ahead of the wall clock, the steady clock runs at half speed. Such an offset is normal,
+/// because a new leader starts its clock at the TSO upper bound that the previous leader persisted.
 const SMALL_OFFSET: Duration = Duration::from_millis(crate::tso::WINDOW_MS);
 
 /// Returns the boot time clock, which also advances during suspend, so that a lease expires while the machine sleeps.
@@ -44,7 +45,9 @@ impl SteadyClock {
     pub(crate) fn advance(&mut self, monotonic: Instant, wall: UnixTime) -> Option<Step> {
         let elapsed = monotonic.since(self.monotonic);
         let now = since_epoch(wall);
+        // How far this clock would be ahead of the wall clock if it had run at full speed.
         let offset = (since_epoch(self.time) + elapsed).saturating_sub(now);
+        // The part of `elapsed` in which the offset exceeded `SMALL_OFFSET`. The rest passes at half speed.
         let slowed = elapsed.min(offset.saturating_sub(SMALL_OFFSET) * SLOWDOWN);
         let offset = offset.saturating_sub(slowed / SLOWDOWN + (elapsed - slowed) / 2);
         let expected = since_epoch(self.wall) + elapsed;

@@ -250,7 +250,8 @@ async fn load(config: &PdConfig, recovered: &Recovered, url: &str) -> Result<(Lo
     let configured = initial.iter().flat_map(|initial| &initial.members);
     let mut url_hints: BTreeMap<u64, (String, String)> =
         configured.map(|(id, _, url)| (*id, (url.clone(), at_start(*id)))).collect();
-    // The initial members may not have published their URLs yet, either in the local log or in the coming snapshot.
+    // A joining member may get a membership without the URLs of the initial members, which publish them only after an
+    // election. The snapshot that it will receive may lack them too, so it asks a running member.
     let lacks_url = |member: &MemberRecord| member.id != persisted.own_id && member.url.is_empty();
     let discovered = if persisted.membership.members().iter().any(lacks_url) {
         fetch_member_urls(config, url, &persisted.membership).await
@@ -280,6 +281,8 @@ fn bootstrap(
     };
     if let Some(initial) = initial {
         if !is_new {
+            // A version 1 directory cannot become part of an initial cluster. No member has the id 0, so this check
+            // fails, with an error that names both groups.
             initial.check(0, &single_member(load()?.cluster_id()))?;
         }
         return Ok(PersistentState::bootstrapping(initial.own_id, initial.membership()));
@@ -289,7 +292,8 @@ fn bootstrap(
     Ok(PersistentState::initial(state, membership.group, membership))
 }
 
-/// Loads an existing data directory. The flags of the first start stay valid after membership changes.
+/// Loads an existing data directory. `initial` is checked against the group id and this member's id, not against the
+/// current members, so the `--initial-cluster` of the first start stays valid after membership changes.
 fn resume(recovered: &Recovered, initial: Option<&InitialCluster>) -> Result<PersistentState, PdError> {
     let mut persisted = PersistentState::read(recovered.image.as_ref(), &recovered.records)?;
     if persisted.membership.group == 0 {

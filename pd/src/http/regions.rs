@@ -225,6 +225,7 @@ pub(super) fn by_key(leader_state: &LeaderState, key: &str, query: &Query) -> Re
 pub(super) fn stats(leader_state: &LeaderState, query: &Query) -> Reply {
     let (start, end) = key_range(query, "start_key")?;
     let (mut count, mut empty, mut size, mut keys) = (0_u64, 0_u64, 0_u64, 0_u64);
+    // Per store: the number of leaders and of peers, their sizes in MiB, and their key counts, in that order.
     let mut by_store: BTreeMap<u64, [u64; 6]> = BTreeMap::new();
     for region in leader_state.region_tree.borrow().scan(&start, &end) {
         count += 1;

@@ -5,11 +5,12 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Maximum number of events in the history. PD compacts after an hour, which this covers at nine writes a second.
+/// Maximum number of events in the history. Upstream PD keeps one hour of history. This limit holds as much at nine
+/// writes a second.
 const HISTORY_EVENTS_MAX: usize = 32_768;
 /// Maximum size of the keys and values in the history.
 const HISTORY_BYTES_MAX: usize = 16 << 20;
-/// A batch takes no further revision once its keys and values have this size.
+/// An `EventBatch` ends at the next revision boundary once its keys and values have this size.
 const BATCH_BYTES: usize = 512 << 10;
 
 /// One change of a key, as watches report it.
@@ -55,7 +56,8 @@ impl KeySpace {
 
     pub(super) fn push_event(&mut self, event: Event) {
         if event.revision < self.revision {
-            // The record is part of a copy of the state. The history must stay in order.
+            // The event comes from replaying a copy of the state, whose records are not in revision order. The history
+            // must be in order, so it restarts after the newest revision.
             self.forget(self.revision);
         }
         self.revision = self.revision.max(event.revision);

@@ -45,7 +45,7 @@ impl Op {
     }
 }
 
-/// The revisioned key-value map.
+/// The revisioned key-value map: etcd's key space. It is unrelated to the keyspaces of API V2.
 #[derive(Clone, Debug)]
 pub struct KeySpace {
     map: BTreeMap<Bytes, Record>,
@@ -56,6 +56,7 @@ pub struct KeySpace {
     compacted_revision: i64,
     history: VecDeque<Rc<Event>>,
     history_bytes: usize,
+    /// The total size of the keys and values in `map`.
     bytes: usize,
 }
 

@@ -24,9 +24,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// A member silent for this long counts as inactive, for example towards the quorum that must remain after a removal.
 const ACTIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The proposed changes that have a waiter, with their outcomes.
+/// The proposed membership changes that a request waits for, with their outcomes.
 #[derive(Default)]
 pub(super) struct PendingChanges {
+    /// The last number given to a change. Numbers start at 1.
     last: u64,
     waiting: BTreeMap<u64, Option<ChangeOutcome>>,
 }
@@ -100,6 +101,7 @@ impl Member {
                     Err(AttemptError::Refused(status)) => return Err(status),
                     Err(AttemptError::Retry) => {}
                 },
+                // `hops` counts how often the request was forwarded. The limits keep it from circling.
                 _ if request.hops > 1 => return Err(Status::unavailable("not leader")),
                 Some(id) => {
                     if let Some(response) = self.forward_change(id, &request, deadline).await {
@@ -133,6 +135,9 @@ impl Member {
     }
 
     /// Executes a change as the leader. Returns the id of the affected member.
+    ///
+    /// `proposed` records across attempts that the removal was proposed. If a later attempt finds the member removed,
+    /// it reports success instead of an unknown member.
     async fn change_as_leader(&self, request: &MemberRequest, proposed: &mut bool) -> Result<u64, AttemptError> {
         let membership = self.node.borrow().membership().clone();
         match request.action() {
@@ -169,6 +174,7 @@ impl Member {
         }
     }
 
+    /// Adds a learner with a random, nonzero id. If `joining` is set, it is promoted once it has caught up.
     async fn add(&self, request: &MemberRequest, joining: bool) -> Result<u64, AttemptError> {
         if strip_scheme(&request.url).is_empty() {
             return Err(AttemptError::Refused(Status::invalid_argument("a member needs a URL")));
@@ -221,7 +227,7 @@ impl Member {
     pub(super) fn promote_caught_up_learner(&self) {
         let mut node = self.node.borrow_mut();
         if let Some(id) = node.promotable_learner() {
-            // There is no waiter: the outcome shows in the membership.
+            // No request waits for this change, so it gets the unused number 0.
             node.propose_change(0, &MemberChange::Promote { id });
         }
     }

@@ -33,7 +33,8 @@ pub(crate) struct LocalInfo {
     pub(crate) own_id: u64,
     pub(crate) name: String,
     pub(crate) url: String,
-    /// For each member, a URL hint and the membership's URL at start-up. The hint applies until the latter changes.
+    /// For each member id: a URL learned outside the log, such as from `--initial-cluster`, and the URL that the
+    /// membership had for that member at start-up. The first is used as long as the membership still has the second.
     pub(crate) url_hints: BTreeMap<u64, (String, String)>,
 }
 
@@ -79,6 +80,7 @@ impl InitialCluster {
             return Err(GroupError::Size(names.len()));
         }
         let group_id = group_id_from_names(&names);
+        // `| 1` keeps the id from being 0, which Raft reserves.
         let id_of = |name: &str| hash::fold_bytes(group_id, name.as_bytes()) | 1;
         let member = |(name, url): &(String, String)| (id_of(name), name.clone(), with_scheme(url, config));
         let mut members: Vec<_> = config.initial_cluster.iter().map(member).collect();
@@ -122,6 +124,7 @@ fn sorted_names(membership: &Membership) -> Vec<&str> {
 }
 
 fn group_id_from_names(sorted_names: &[&str]) -> u64 {
+    // The seed of the hash is "PDGR" in ASCII.
     sorted_names.iter().fold(0x5044_4752, |hash, name| hash::fold_bytes(hash, name.as_bytes()))
 }
 

@@ -67,6 +67,7 @@ pub(crate) struct Member {
     local: LocalInfo,
     /// The group, and the membership version that it was built from.
     group: RefCell<(u64, Rc<Group>)>,
+    /// The proposed membership changes that requests wait for.
     changes: RefCell<PendingChanges>,
     pub(crate) metrics: Rc<PdMetrics>,
     pub(crate) started: UnixTime,
@@ -75,10 +76,12 @@ pub(crate) struct Member {
     raft_client: RaftClient,
     inbox: RefCell<VecDeque<Message>>,
     inbox_bytes: Cell<usize>,
+    /// A received Raft snapshot that the Raft loop has yet to pass to the node.
     snapshot: RefCell<Option<Snapshot>>,
     /// Set while this member is the leader.
     term: RefCell<Option<Rc<Term>>>,
     lease_state: Rc<Cell<LeaseState>>,
+    /// Wakes the Raft loop.
     wake: Rc<Notify>,
     stopping: Cell<bool>,
     stopped: Cell<bool>,

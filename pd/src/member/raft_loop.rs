@@ -31,6 +31,7 @@ struct InFlightWrite {
 struct Timers {
     /// The next tick; `None` for an idle single member.
     tick: Option<Instant>,
+    /// When to write a seal, unless another write starts first.
     seal: Option<Instant>,
 }
 
@@ -92,7 +93,8 @@ impl Member {
         }
     }
 
-    /// Passes ticks, messages, snapshots and proposals to the node.
+    /// Passes ticks, messages, snapshots and proposals to the node. `is_idle` means that no journal write is in flight;
+    /// proposals wait until then.
     fn feed_inputs(&self, timers: &mut Timers, is_idle: bool) {
         let now = lease_now();
         let mut node = self.node.borrow_mut();
@@ -160,7 +162,8 @@ impl Member {
         }
     }
 
-    /// Returns the served term if it is still the node's term. Proposal numbers restart in each term.
+    /// Returns the `Term` that this member serves, or `None` if the node has moved on to a later Raft term. Proposal
+    /// numbers restart in each term, so a result from one term must not reach the queue of another.
     fn current_term(&self) -> Option<Rc<super::Term>> {
         let term = self.term.borrow().clone()?;
         (self.node.borrow().term() == term.number).then_some(term)

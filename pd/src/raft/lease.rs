@@ -1,18 +1,19 @@
 //! The leader lease: how long a leader may serve without contacting a quorum.
 //!
 //! On each tick the leader sends a renewal (a Raft ReadIndex). A member that acknowledges it grants no vote for one
-//! election timeout (pre-vote and check-quorum), even after a restart. No other leader can therefore be elected for
-//! that long after the renewal was *sent*, less an allowance for clock drift and tick granularity.
+//! election timeout (pre-vote and check-quorum), even after a restart. Once a quorum has acknowledged, no other leader
+//! can be elected for that long after the renewal was *sent*, less an allowance for clock drift and tick granularity.
 //!
-//! Conf changes affect one member at a time, so the quorums before and after a change intersect and a lease survives
-//! one change. It would not survive two. The leader therefore starts the next change only after the current members
-//! have acknowledged a renewal sent since the last one ([`Lease::is_confirmed`]).
+//! A conf change adds or removes one voter, so every quorum after it includes a member that acknowledged the renewal,
+//! and the lease stays safe. After a second change a quorum might include no such member, and could elect another
+//! leader during the lease. The leader therefore starts the next change only after a quorum of the current voters has
+//! acknowledged a renewal sent since the last change ([`Lease::is_confirmed`]).
 
 use base::Instant;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Maximum number of pending renewals. Older ones would grant an expired lease.
+/// Maximum number of unacknowledged renewals. The oldest is dropped: the lease that it would grant has expired.
 const PENDING_RENEWALS_MAX: usize = 64;
 
 /// Whether a member may serve as leader without contacting the others.
@@ -55,7 +56,7 @@ impl Lease {
     }
 
     /// Returns the longest safe lease if no member votes within `election_ticks` of a message from its leader. One tick
-    /// is subtracted because the first may fire at once, and a tenth for clock drift.
+    /// is subtracted because a voter's first tick may fire right after the message, and a tenth for clock drift.
     pub fn max_duration(tick: Duration, election_ticks: u32) -> Duration {
         tick * election_ticks.saturating_sub(1) * 9 / 10
     }
@@ -98,7 +99,7 @@ impl Lease {
         !self.pending.is_empty()
     }
 
-    /// Returns whether the current members have confirmed the lease.
+    /// Returns whether a quorum has acknowledged a renewal sent since the last conf change.
     pub fn is_confirmed(&self) -> bool {
         self.confirmed
     }

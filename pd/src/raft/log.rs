@@ -73,6 +73,7 @@ impl Log {
         let mut bytes = 0;
         let mut newest_first = self.entries.iter().rev().filter(|entry| entry.index <= applied);
         let first_excess = newest_first.find(|entry| {
+            // Each entry counts 64 bytes more than its data, for its other fields.
             bytes += entry.data.len() + 64;
             bytes > keep_bytes
         });

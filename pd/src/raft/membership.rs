@@ -17,7 +17,8 @@ use raftstore::eraftpb::ConfChangeV2;
 
 /// Maximum number of members, learners included. More would only slow down writes.
 pub const MEMBERS_MAX: usize = 9;
-/// Maximum number of removed ids kept. Older members get no confirmation of their removal, but cannot win an election.
+/// Maximum number of removed ids kept; the oldest is dropped. A removed member whose id was dropped can no longer get a
+/// confirmation of its removal, but it cannot win an election either.
 const REMOVED_MAX: usize = 1024;
 
 /// A member's role in the Raft group.

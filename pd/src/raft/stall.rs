@@ -43,6 +43,7 @@ pub(super) struct WriteKind {
 #[derive(Debug)]
 struct PendingWrite {
     kind: WriteKind,
+    /// For how many ticks the write has been pending.
     ticks: u32,
     /// The value of `ticks` when the last probe was proposed.
     probed_at: Option<u32>,
@@ -52,7 +53,9 @@ struct PendingWrite {
 pub(super) struct StallDetector {
     tick: Duration,
     write: Option<PendingWrite>,
+    /// For how many ticks this member has been the leader; 0 on a follower.
     leader_ticks: u32,
+    /// For how many more ticks this member holds back its next campaign, because its last vote write was slow.
     election_grace_ticks: u32,
 }
 
@@ -67,7 +70,9 @@ impl StallDetector {
 
     pub(super) fn finish_write(&mut self) {
         if let Some(write) = self.write.take().filter(|write| write.kind.has_vote) {
-            // An equally slow voter finishes one write and then writes its vote. The first tick may fire at once.
+            // Give the other voters twice the duration of this write: one with an equally slow disk may have to finish
+            // another write before it writes its vote. One tick is subtracted because it may have fired right after the
+            // write started.
             self.election_grace_ticks = write.ticks.saturating_sub(1).min(self.ticks_in(ELECTION_GRACE_MAX) / 2) * 2;
         }
     }
@@ -85,8 +90,8 @@ impl StallDetector {
         self.write.as_ref().is_some_and(|write| write.ticks >= self.limit(write.kind.is_image))
     }
 
-    /// Returns whether an election may still be waiting for a disk. Elections that time out faster than votes are
-    /// written would never succeed.
+    /// Returns whether the votes of an election may still be waiting for a disk, so that this member must not start
+    /// another election. Elections that time out faster than votes are written would never succeed.
     pub(super) fn delays_election(&self) -> bool {
         self.election_grace_ticks > 0 || self.write.as_ref().is_some_and(|write| write.kind.has_vote)
     }
@@ -109,6 +114,7 @@ impl StallDetector {
         }
     }
 
+    /// Returns the stall threshold in ticks.
     fn limit(&self, is_doubled: bool) -> u32 {
         self.ticks_in(if is_doubled { STALL_THRESHOLD * 2 } else { STALL_THRESHOLD })
     }

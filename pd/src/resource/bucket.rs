@@ -1,8 +1,9 @@
 //! The token bucket of one resource group, shared by its clients.
 //!
-//! A request is served from the saved tokens first. The rest is lent, up to one period of the client's share of the
-//! fill rate, and the client must spread a loan over the *trickle time*. A client's share repays its debt, and is
-//! saved for all clients once the debt is repaid.
+//! Tokens that no client has used accumulate in the bucket as *saved* tokens. A request is served from these first. The
+//! rest is lent, up to one period of the client's share of the fill rate. The response names a *trickle time*, over
+//! which the client must spread the tokens. A client's share of the refill repays its debt. Once the debt is repaid,
+//! that share adds to the saved tokens.
 //!
 //! Shares are max-min fair: a client that wants less than an equal share gets what it wants, and the others divide
 //! the rest equally.
@@ -23,7 +24,8 @@ const TRICKLE_SECONDS_MAX: f64 = 3600.0;
 const IDLE_PERIODS: u32 = 2;
 /// Clients beyond this number share one account.
 const CLIENTS_MAX: usize = 1024;
-/// A throttled client asks for little more than it got. This factor lets its share grow.
+/// A client's demand is taken as this multiple of its request. A throttled client asks for little more than it got last
+/// time, so its share could not grow otherwise.
 const DEMAND_HEADROOM: f64 = 1.25;
 /// The fraction of an equal share that a client keeps however little it wants.
 const SHARE_MIN: f64 = 0.1;
@@ -154,11 +156,13 @@ impl Bucket {
 }
 
 impl Client {
-    /// Lends up to `missing` tokens for `period` seconds, and grants them with the `taken` saved ones.
+    /// Lends up to `missing` tokens for `period` seconds. The grant also includes `taken`, the tokens that the caller
+    /// took from the saved ones.
     fn lend(&mut self, missing: f64, taken: f64, period: f64) -> Grant {
         let loan = missing.min(self.share * period - self.debt).max(0.0);
         self.debt += loan;
-        // A stock client keeps its rate until its next request, so a very short trickle would give it free tokens.
+        // A stock client refills at `tokens / trickle` until its next request, even after the trickle time has ended. A
+        // very short trickle time would give it free tokens, so use at least half a period.
         let spread = ((taken + self.debt) / self.share).clamp(period / 2.0, period);
         let seconds = if self.debt > 0.0 { spread.max(self.debt / self.share) } else { 0.0 };
         Grant { tokens: taken + loan, trickle: Duration::from_secs_f64(seconds.min(TRICKLE_SECONDS_MAX)) }

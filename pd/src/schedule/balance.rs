@@ -1,5 +1,8 @@
 //! The schedulers: balance-leader, balance-region and evict-leader.
 //!
+//! A store's *score* is its leader count (leader score) or the size of its peers (region score), divided by its weight.
+//! The region score is also scaled by the store's capacity.
+//!
 //! Each call plans at most one operator and checks a bounded number of regions. A balance plan always narrows the gap
 //! between two stores, so the sum of squared scores falls and balancing terminates.
 
@@ -21,7 +24,9 @@ pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     let stores = by_score(ctx, |store| ctx.leader_score(store.id));
     let mean = mean(&stores);
     stores.iter().filter(|(score, _)| *score >= mean).find_map(|(score, source)| {
+        // The floor on weights prevents a division by zero.
         let weight = ctx.cluster.config.weight(source.id).leader.max(0.01);
+        // The source's score after it has given up one leader and the tolerance. The target must not end up above it.
         let target_score_max = score - (1.0 + (mean / TOLERANCE).floor()) / weight;
         let pick_transferee = |region: &Region| {
             let to = ctx.pick_transferee(region, &[source.id]).filter(|_| ctx.cluster.labels.may_balance(region))?;
@@ -51,10 +56,12 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
             let old = peer_on(region, source.id)
                 .filter(|_| ctx.cluster.labels.may_balance(region))
                 .filter(|_| is_fully_replicated(ctx, region) && !ctx.is_colocating(region))?;
+            // The target must be isolated from the other peers at least as well as the source is.
             let limit = ctx.crowding(source, &other_stores(region, Some(old)));
             let target = ctx.best_store(region, Some(old), StorePreference::LeastLoaded(&limit))?;
             let load = region.load_mib() as f64;
             let (source_delta, target_delta) = (ctx.scale(source, load, capacity), ctx.scale(target, load, capacity));
+            // How far the source's score would still be above the target's after the move.
             let gap = score - source_delta - ctx.region_score(target, capacity) - target_delta;
             if gap < (mean / TOLERANCE).max(source_delta.min(target_delta)) {
                 return None;

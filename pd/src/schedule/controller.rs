@@ -28,6 +28,7 @@ const COOLDOWN_AFTER_CANCEL: Duration = Duration::from_secs(10);
 const COOLDOWN_AFTER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long two regions are excluded from balancing after each move that co-locates them for a merge.
 const COLOCATION_HOLD: Duration = Duration::from_secs(600);
+/// The number of peer ids that are allocated at once.
 const ID_BATCH: usize = 64;
 
 /// A heartbeat response for the store that has a region's leader.
@@ -72,10 +73,14 @@ pub struct Controller {
     /// The store limits.
     pub limits: Limits,
     records: VecDeque<Record>,
+    /// Until when each region is not scheduled because its operator has failed.
     cooldowns: BTreeMap<u64, Instant>,
+    /// Until when each region is excluded from balancing because it is being co-located for a merge.
     colocating: BTreeMap<u64, Instant>,
+    /// The pool of allocated ids for new peers.
     ids: VecDeque<u64>,
     wants_ids: bool,
+    /// The region id at which the next tick continues to check operators.
     check_cursor: u64,
     counts: BTreeMap<(&'static str, &'static str), u64>,
 }
@@ -86,8 +91,8 @@ impl Controller {
         !self.is_running(region) && self.cooldowns.get(&region).is_none_or(|until| *until <= now)
     }
 
-    /// Returns whether `region` is being co-located with a neighbour for a merge. Balancing must skip it, or the two
-    /// would undo each other's moves forever.
+    /// Returns whether the peers of `region` and of a neighbour are being moved to the same stores for a merge.
+    /// Balancing must skip the region, or balancing and the merge checker would undo each other's moves forever.
     pub fn is_colocating(&self, region: u64, now: Instant) -> bool {
         self.colocating.get(&region).is_some_and(|until| *until > now)
     }
@@ -243,7 +248,8 @@ impl Controller {
                 Progress::Ready => {
                     let message = step.to_response(cluster, region)?;
                     let (store, epoch) = (region.leader?.store_id, region.meta.region_epoch.unwrap_or_default());
-                    // A prepared source waits for its target until the step times out.
+                    // A merge source that has applied PrepareMerge shows no progress while it waits for its target.
+                    // That does not count as ignoring the step; only the step's timeout ends the wait.
                     let is_prepared = is_merge && merging == MergeState::Prepared;
                     if !is_prepared && operator.is_ignored(epoch, store, now) {
                         self.finish(id, OperatorStatus::Cancel, "the leader did not execute the step", now);

@@ -11,12 +11,15 @@ use proto::metapb::Peer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Maximum number of splits on record. A region whose record is evicted may be merged before its interval ends.
+/// Maximum number of splits on record. A region whose record is evicted may be merged before `split-merge-interval` has
+/// passed.
 const SPLITS_MAX: usize = 100_000;
-/// A merged region may be this many times the merge limits. Nodes do not report their split size, so users must keep
-/// the two consistent. With the defaults, 2 × 54 MiB is well below the split size of 144 MiB.
+/// A merged region may be this many times `max-merge-region-size` and `max-merge-region-keys`. It should stay below the
+/// size at which nodes split. Nodes do not report that size, so users must keep the settings consistent. With the
+/// defaults, 2 × 54 MiB is well below the split size of 144 MiB.
 const GROWTH: u64 = 2;
-/// A region with more reads and writes per second is not merged: a merge pauses it briefly and enlarges a hot spot.
+/// A region that reads and writes more bytes or keys per second than this is not merged: a merge pauses it briefly and
+/// enlarges a hot spot.
 const HOT_BYTES: u64 = 128 << 10;
 const HOT_KEYS: u64 = 1_000;
 

@@ -51,7 +51,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use view::Cluster;
 
-/// Regions that the patrol checks per tick. This takes well below a millisecond.
+/// Regions that the patrol, a round-robin run of the checkers over all regions, checks per tick. This takes well below
+/// a millisecond.
 const PATROL_BATCH: usize = 128;
 /// Maximum number of operators that `balance-region-scheduler` starts per tick.
 const REGION_BATCH: u64 = 4;
@@ -106,6 +107,7 @@ pub struct Scheduler {
     started: Instant,
     /// Id of the last region that the patrol checked; 0 between rounds.
     patrol_cursor: u64,
+    /// The time until the next tick. It doubles while there is no work.
     wait: Duration,
 }
 

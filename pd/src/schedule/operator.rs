@@ -93,7 +93,8 @@ pub struct Operator {
     pub plan: Plan,
     /// The region's epoch at the start.
     pub epoch: RegionEpoch,
-    /// The region's load at the start, for the influence on stores.
+    /// The region's size in MiB at the start, at least 1. Planners count it towards the stores that gain or lose a
+    /// peer.
     pub load_mib: u64,
     /// When the operator started.
     pub created: Instant,
@@ -105,9 +106,13 @@ pub struct Operator {
     pub sent: Option<Instant>,
     /// How often the current step was sent since the epoch or the leader last changed.
     send_count: u32,
+    /// When the first of these `send_count` sends happened.
     first_sent: Instant,
+    /// The region's epoch and its leader's store at the last send.
     sent_to: Option<(RegionEpoch, u64)>,
+    /// The index of the current step.
     current: usize,
+    /// How much the finished steps have raised `conf_ver`.
     applied_conf_changes: u64,
 }
 

@@ -41,7 +41,8 @@ impl<'a> PlanContext<'a> {
         self.controller.is_colocating(region.meta.id, self.cluster.now)
     }
 
-    /// Returns a store's expected leader count divided by its weight.
+    /// Returns a store's leader count after the running operators, divided by its weight. The floor on the weight
+    /// prevents a division by zero.
     pub fn leader_score(&self, store: u64) -> f64 {
         self.leaders(store) as f64 / self.cluster.config.weight(store).leader.max(0.01)
     }
@@ -52,7 +53,8 @@ impl<'a> PlanContext<'a> {
         i64::try_from(current).unwrap_or(i64::MAX) + self.controller.influence.leaders(store)
     }
 
-    /// Returns a store's expected load in MiB, normalized to the mean capacity and weight 1.
+    /// Returns the size of a store's peers in MiB after the running operators, normalized to the mean capacity and
+    /// weight 1.
     pub fn region_score(&self, store: &StoreView, mean_capacity: f64) -> f64 {
         let current = self.cluster.region_tree.store_totals(store.id).map_or(0, |totals| totals.load_mib);
         let load = i64::try_from(current).unwrap_or(i64::MAX) + self.controller.influence.load_mib(store.id);
@@ -141,7 +143,8 @@ impl<'a> PlanContext<'a> {
         ready.min_by(|a, b| self.region_score(a, mean).total_cmp(&self.region_score(b, mean)))
     }
 
-    /// Picks the next leader: the healthy voter outside `without` that has the lowest leader score.
+    /// Picks the next leader: the healthy voter with the lowest leader score that is not on one of the stores
+    /// `without`. Stores that are offline, slow, busy or evicting their leaders are chosen last.
     pub fn pick_transferee(&self, region: &Region, without: &[u64]) -> Option<Peer> {
         let is_eligible = |peer: &Peer| !without.contains(&peer.store_id) && self.cluster.is_healthy(region, peer);
         let is_preferred = |peer: &Peer| {
@@ -219,6 +222,7 @@ fn swap(pairs: &[(Peer, Peer)], transfer: Option<(u64, Peer)>) -> Vec<Step> {
     let mut steps = new_learners(pairs);
     steps.extend(transfer.map(|(from, to)| Step::TransferLeader { from, to }));
     steps.push(Step::EnterJoint { promote, demote });
+    // Each pair changes the roles of two peers.
     steps.push(Step::LeaveJoint(2 * pairs.len() as u64));
     steps.extend(pairs.iter().map(|(old, _)| Step::RemovePeer(*old)));
     steps

@@ -107,9 +107,10 @@ fn lost_voter(ctx: &PlanContext<'_>, region: &Region, voters: &[Peer], learners:
     Some(plan(region, desc, ctx.replace(region, old, new_peer(store.id))?))
 }
 
-/// Returns whether to remove a down peer, such as a corrupt one, so that it can be recreated on the same store. No
-/// other store may be available, and all other voters must be healthy. The store must also respond to the leader's
-/// store in another region; otherwise the link may be at fault, and a new peer would be unreachable too.
+/// Returns whether to remove a down peer, such as a corrupt one, so that it can be recreated on the same store. This
+/// requires that no other store can take the peer and that all other voters are healthy. The peer's store must also
+/// have a healthy peer in another region whose leader is on the same store as this region's leader. Otherwise the
+/// network between the two stores may be at fault, and a new peer would be unreachable too.
 fn should_recreate_in_place(ctx: &PlanContext<'_>, region: &Region, voters: &[Peer], old: &Peer) -> bool {
     let stores = &ctx.cluster.stores;
     let is_healthy = |peer: &Peer| peer.id == old.id || ctx.cluster.is_healthy(region, peer);

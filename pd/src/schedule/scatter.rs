@@ -1,4 +1,5 @@
-//! Scattering: moves the peers and leaders of a group's regions to the stores that have the fewest of that group.
+//! Scattering: spreads the regions of a *group*, which the client names in its requests. The peers and the leader of
+//! each region move to the stores that so far have the fewest peers and leaders of that group.
 
 use super::operator::{Kind, Plan};
 use super::placement::{PlanContext, new_peer};

@@ -20,11 +20,11 @@ pub struct StoreView {
     pub id: u64,
     /// Up, offline or tombstone.
     pub state: StoreState,
-    /// Time of the last heartbeat, or the start of this PD if that is later.
+    /// Time of the last heartbeat or registration, or the start of this PD leader's term if there was none since.
     pub last_heartbeat: Instant,
-    /// How long the store had already been silent at `last_heartbeat`.
+    /// How long the store had already been silent when this PD leader's term started; zero after its first contact.
     pub silent_before: Duration,
-    /// Whether the store has sent a heartbeat since this PD started.
+    /// Whether the store has sent a heartbeat in this PD leader's term.
     pub has_reported: bool,
     /// The labels, with lower-case keys.
     pub labels: BTreeMap<String, String>,
@@ -90,7 +90,7 @@ pub struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Returns the number of TiKV stores that are up and not down.
+    /// Returns the number of TiKV stores whose state is Up and that have not been silent for `max-store-down-time`.
     pub fn live_stores(&self) -> usize {
         let live = |store: &&StoreView| store.is_up() && store.is_tikv() && !store.is_down(self.now, self.config);
         self.stores.values().filter(live).count()

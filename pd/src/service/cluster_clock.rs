@@ -1,5 +1,5 @@
-//! The cluster time, kept by the leader. Timestamps and TTLs use it, so a backward step of the wall clock neither
-//! stalls timestamps nor extends TTLs.
+//! The cluster time: the PD leader's wall-clock time, adjusted so that it never goes backwards or stops. Timestamps and
+//! TTLs use it, so a backward step of the wall clock neither stalls timestamps nor extends TTLs.
 
 use super::LeaderState;
 use crate::clock::{SteadyClock, Step, lease_now};
@@ -7,7 +7,8 @@ use crate::metrics::add;
 use base::UnixTime;
 use std::time::Duration;
 
-/// A new leader warns if it is this far ahead of its wall clock. Smaller offsets are normal after repeated elections.
+/// A new leader warns if the cluster time is this far ahead of its wall clock. Smaller offsets are normal after
+/// repeated elections, because each leader starts at the previous leader's TSO upper bound.
 const OFFSET_WARN_THRESHOLD: Duration = Duration::from_secs(30);
 
 /// Creates the clock of a term, starting no earlier than the durable TSO upper bound.

@@ -85,7 +85,8 @@ impl LeaderState {
         let ttl = self.state.borrow_mut().leases().renew(request.id, executor::now());
         self.check_serving()?;
         if ttl.is_none() {
-            // The client gives the lease up, so its revocation must be committed.
+            // A TTL of 0 makes the client abandon the lease. Wait until the revocation is committed, or a new leader
+            // could still have the lease.
             self.proposals.wait_committed().await?;
         }
         let header = self.etcd_header(self.proposals.committed_revision());

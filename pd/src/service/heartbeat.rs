@@ -20,10 +20,12 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Streams {
     by_store: RefCell<BTreeMap<u64, Stream>>,
+    /// The last token given to a stream.
     tokens: Cell<u64>,
 }
 
 struct Stream {
+    /// Identifies the stream, so that an old stream that ends does not unregister its store's newer one.
     token: u64,
     responses: Outbound<RegionHeartbeatResponse>,
 }
@@ -42,6 +44,8 @@ impl Streams {
 /// Registers a stream for the store that reports on it, until dropped.
 struct Binding<'a> {
     leader_state: &'a LeaderState,
+    /// The store ended the stream in an orderly way. Any other end suggests that the store has died, and makes lookups
+    /// of its regions wait for new leaders.
     is_closed_by_store: bool,
     token: u64,
     store: Option<u64>,

@@ -1,8 +1,8 @@
 //! Keeps the regions of an API V2 cluster split at the bounds of every keyspace.
 //!
-//! Stores do not register their API version. An API V2 node requests the bounds of the default keyspace when it starts,
-//! and a cluster that has those bounds gets the bounds of all other keyspaces. The regions are the only state, so a
-//! new PD leader continues where the last one stopped.
+//! Stores do not register their API version, so PD infers it. When an API V2 node starts, it requests a split at the
+//! bounds of the default keyspace. If the regions are split there, PD splits them at the bounds of all other keyspaces
+//! too. The regions are the only state, so a new PD leader continues where the last one stopped.
 
 use super::LeaderState;
 use bytes::Bytes;

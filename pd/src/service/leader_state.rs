@@ -57,18 +57,21 @@ pub(crate) struct LeaderState {
     pub(crate) tso: TsoAllocator,
     pub(crate) streams: Streams,
     pub(crate) pending_lookups: PendingLookups,
-    /// Wakes the lease expiry task, which sleeps while there are no leases.
+    /// Wakes the task that expires etcd leases, which sleeps while there are none.
     pub(crate) lease_granted: Signal,
     pub(crate) scheduling: Scheduling,
     pub(crate) metrics: Rc<PdMetrics>,
+    /// The Raft leader lease, which is unrelated to etcd's leases.
     lease_state: Rc<Cell<LeaseState>>,
     stopping: Cell<bool>,
 }
 
 impl LeaderState {
-    /// Creates the leader's state. All of `state` must be committed, except for its pending changes.
+    /// Creates the leader's state. All of `state` must be committed, except for the changes that `State::take_changes`
+    /// has yet to return.
     pub(crate) fn new(identity: Identity, config: PdConfig, mut state: State, context: MemberContext) -> LeaderState {
         let region_tree = RegionTree::from_persisted(state.regions());
+        // Delete the persisted regions that the tree has dropped because newer ones overlap them.
         let outdated = state.regions().map(|region| region.id).filter(|id| region_tree.by_id(*id).is_none());
         for id in outdated.collect::<Vec<_>>() {
             state.drop_region(id);
@@ -111,7 +114,8 @@ impl LeaderState {
         !self.stopping.get() && !self.proposals.is_closed() && self.lease_state.get().is_valid(lease_now())
     }
 
-    /// Fails unless this member is serving. Success means that all earlier reads happened under the lease.
+    /// Fails unless this member is serving. Success means that the caller's earlier reads of the state happened under
+    /// the leader lease.
     pub(crate) fn check_serving(&self) -> Result<(), Status> {
         if self.is_serving() { Ok(()) } else { Err(not_leader()) }
     }

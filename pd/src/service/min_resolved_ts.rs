@@ -1,11 +1,12 @@
 //! The cluster's minimum resolved timestamp: no region will commit at or below it.
 //!
-//! It is the minimum over the reports of the stores that lead a region, so a dead store stops counting once its leaders
-//! have moved. Two rules keep every region covered:
+//! Each store reports one value for its regions. The minimum is taken over the stores that lead a region, so a dead
+//! store stops counting once its leaders have moved. Two rules ensure that no region is left out:
 //!
 //! - While a region's leader is unknown, the stores of all its peers count.
-//! - A store's last report may predate its peer of a region that it has come to lead. Until its next report, the region
-//!   counts with the value reported by the previous leader's store.
+//! - When a region's leader moves, the last report of the new leader's store may be older than that store's peer, and
+//!   then does not include the region. Until that store reports again, the region counts with the value reported by the
+//!   previous leader's store.
 
 use super::LeaderState;
 use crate::region_tree::RegionTree;
@@ -50,8 +51,8 @@ impl ResolvedTsTracker {
         }
     }
 
-    /// Detects a leader move to `store`; call it before the region tree is updated. Returns `None` if the store's last
-    /// report covers the region's whole range.
+    /// Detects a move of the leader of `region` to `store`; call it before the region tree is updated. Returns `None`
+    /// if the store's last report already includes every known region in the range of `region`.
     pub(super) fn detect_leader_move(
         &self,
         region_tree: &RegionTree,
@@ -85,6 +86,7 @@ impl ResolvedTsTracker {
         self.leader_moves.retain(|id, _| region_tree.by_id(*id).is_some());
         let reported = stores.iter().map(|store| self.reports.get(store).copied().unwrap_or(0));
         let min = reported.chain(self.leader_moves.values().map(|leader_move| leader_move.resolved_ts)).min();
+        // 0 stands for an unknown value, and `u64::MAX` is not a real timestamp.
         self.min = self.min.max(min.filter(|min| !matches!(*min, 0 | u64::MAX)));
         self.min
     }

@@ -152,7 +152,8 @@ impl LeaderState {
         let split: Vec<SplitId> = split.await?;
         let last = split.iter().flat_map(|ids| &ids.new_peer_ids).max();
         self.ids_allocated(last.copied().unwrap_or_default());
-        // Record the split at once: its report may be lost and is not retried.
+        // Tell the scheduler now, so that it does not merge these regions right after the split. The store's report of
+        // the split may be lost, and the store does not resend it.
         self.regions_split(split.iter().map(|ids| ids.new_region_id).chain([region.id]));
         Ok(Ok(split))
     }

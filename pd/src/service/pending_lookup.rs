@@ -1,13 +1,14 @@
-//! Delays region lookups whose result is about to change. This applies when the heartbeat stream of the leader's store
-//! has just broken (at once when a node is killed), when a new PD leader has no heartbeat of the region yet, and when
-//! no region covers the key.
+//! Delays region lookups whose result is about to change. This applies when the heartbeat stream from the store of the
+//! region's leader has just broken (at once when a node is killed), when a new PD leader has no heartbeat of the region
+//! yet, and when the key is in a *hole*: a range that no known region contains.
 //!
-//! The remaining peers elect a leader within a second. A client that is given the dead leader retries with growing
-//! backoff and learns of the new one up to half a second late. The lookup waits for the new leader's heartbeat instead,
-//! for about one election at most. After that it returns the region tree's current entry.
+//! After a node has died, the remaining peers elect a leader within a second. A client that is given the dead leader
+//! retries with growing backoff and learns of the new one up to half a second late. The lookup waits for the new
+//! leader's heartbeat instead, for about one election at most. After that it returns the region tree's current entry.
 //!
-//! After a split, a child whose leader has moved may send a heartbeat before the split is reported, which leaves the
-//! other children's keys uncovered. Some clients give up if a key has no region, so these lookups wait too.
+//! After a split, a child whose leader has moved may send a heartbeat before the split is reported. The child replaces
+//! its parent in the region tree, which leaves a hole where the other children belong. Some clients give up if a key
+//! has no region, so these lookups wait too.
 
 use super::LeaderState;
 use crate::region_tree::{Region, RegionTree};

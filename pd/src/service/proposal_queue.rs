@@ -51,7 +51,8 @@ pub(crate) struct ProposalQueue {
 }
 
 impl ProposalQueue {
-    /// Creates an empty queue. All of `state` must be committed, except for its pending changes.
+    /// Creates an empty queue. All of `state` must be committed, except for the changes that `State::take_changes` has
+    /// yet to return.
     pub(crate) fn new(state: Rc<RefCell<State>>, wake: Rc<Notify>) -> ProposalQueue {
         let revision = state.borrow().space().revision();
         ProposalQueue {

@@ -120,7 +120,8 @@ impl ResourceManagerHandler {
             let wanted = items.request_r_u.iter().map(|item| item.value).sum();
             let period = Duration::from_millis(batch.target_request_period_ms);
             let grant = usage.bucket.acquire(executor::now(), batch.client_unique_id, wanted, period);
-            // A client would add a fill rate to the rate of the grant.
+            // Report a fill rate of 0. The client adds the reported fill rate to the rate at which it releases the
+            // granted tokens, and would exceed its share.
             let settings = TokenLimitSettings { fill_rate: 0, ..limit_of(&mut group) };
             response.granted_r_u_tokens.push(GrantedRuTokenBucket {
                 r#type: RequestUnitType::Ru.into(),

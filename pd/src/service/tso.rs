@@ -1,4 +1,5 @@
-//! The TSO service: connects the oracle to the cluster clock and persists its upper bound.
+//! The TSO service: feeds the leader's adjusted wall-clock time (`cluster_clock`) to the `Oracle`, which allocates
+//! timestamps in memory, and persists the upper bound below which the oracle may allocate.
 //!
 //! There is no background timer. A request ticks the oracle if its last tick is at least 50 ms old.
 
@@ -16,14 +17,16 @@ use std::time::Duration;
 
 /// How often the physical part follows the clock.
 const TICK: Duration = Duration::from_millis(50);
-/// The number of ticks that a request waits for logical space before it fails.
+/// The number of ticks that a request waits before it fails, if the current millisecond has too few logical values
+/// left.
 const ROUNDS_MAX: u32 = 10;
 /// How long a request waits for the bound to become durable before it fails.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How far a reset may raise timestamps without `force`, in milliseconds; PD's `max-gap-reset-ts`.
+/// How far `raise_timestamps` may advance timestamps without `force`, in milliseconds; PD's `max-gap-reset-ts`.
 const RAISE_MS_MAX: u64 = 24 * 3600 * 1000;
-/// The hard limit of a reset, in the year 2248, so that a bound in nanoseconds fits in 64 bits.
+/// The limit of the physical part for `raise_timestamps`, even with `force`: the year 2248. The bound is persisted in
+/// nanoseconds and must fit in 64 bits.
 const PHYSICAL_END: u64 = 1 << 43;
 
 /// The reason a timestamp reset is rejected.

@@ -174,7 +174,8 @@ impl State {
                 merged.set_node_state(NodeState::Preparing);
             }
             Some(mut known) => {
-                // This label describes one run of the node, so only the new registration can set it.
+                // The label marks a node that was started with a fault injected for tests. It must not outlive that
+                // run, so only the new registration can set it.
                 known.labels.retain(|label| !label.key.eq_ignore_ascii_case("injected-fault"));
                 merged.state = known.state;
                 merged.node_state = known.node_state;
@@ -194,8 +195,9 @@ impl State {
         Ok(())
     }
 
-    /// Records a store heartbeat: clears the disconnected mark and moves the store from Preparing to Serving. That
-    /// needs no wait, because the store receives its regions gradually.
+    /// Records a store heartbeat: resets `last_heartbeat`, which is set only while the store is disconnected, and moves
+    /// the store from Preparing to Serving. A new store need not stay in Preparing until it has its share of regions,
+    /// because it receives them gradually.
     pub fn mark_store_alive(&mut self, id: u64) -> Result<metapb::Store, ClusterError> {
         let mut store = self.store(id).ok_or_else(|| ClusterError::Refused(format!("store {id} not found")))?;
         if store.state() == StoreState::Tombstone {

@@ -1,8 +1,9 @@
 //! GC safe points and barriers.
 //!
-//! Each scope has two safe points. Transactions that started before the *txn safe point* are rejected. Versions that
-//! are invisible at or after the *GC safe point* may be removed. Neither decreases, the GC safe point never passes the
-//! txn safe point, and that never passes a live barrier. A scope is the cluster or a keyspace with keyspace-level GC.
+//! A *scope* is the cluster or a keyspace with keyspace-level GC. Each scope has two safe points. Transactions that
+//! started before the *txn safe point* are rejected. Versions that are invisible at or after the *GC safe point* may be
+//! removed. Neither decreases, and the GC safe point never passes the txn safe point. The txn safe point never passes
+//! an unexpired *barrier*: a timestamp that a service, such as a backup, still needs to read at.
 
 use super::{State, seconds};
 use crate::kv::Op;
@@ -300,7 +301,8 @@ impl State {
             (false, false) => self.delete_gc_barrier(scope, id, now).map(drop),
         };
         match outcome {
-            // The caller detects a rejected barrier because the minimum is above its own safe point.
+            // This API has no error for a barrier below the txn safe point. The client detects the rejection because
+            // `min_safe_point` is above the safe point that it requested.
             Ok(()) | Err(GcError::BarrierBehind { .. }) => Ok(ServiceSafePoint {
                 service_id: GC_WORKER.into(),
                 ttl: i64::MAX - seconds(now),

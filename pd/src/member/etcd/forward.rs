@@ -19,10 +19,11 @@ pub(super) const KEEP_ALIVE: &str = "LeaseKeepAlive";
 const IDEMPOTENT: [&str; 4] = ["Range", "LeaseTimeToLive", "LeaseLeases", KEEP_ALIVE];
 /// Metadata that marks a request from another member, which must not be forwarded again.
 const FORWARDED: &str = "basalt-forwarded";
-/// The response to a forwarded request that was not started. The sender matches on the exact text. A plain "not leader"
-/// does not say this much: it also ends the requests that are in progress when a term ends.
+/// The response to a forwarded request that was not started, and is therefore safe to send again. The sender matches on
+/// the exact text. A plain "not leader" gives no such guarantee: a request that is in progress when the term ends gets
+/// that error too.
 const NOT_STARTED: &str = "not leader: the request was not started";
-/// A request may take this long, plus a few election timeouts.
+/// A request times out after `REQUEST_TIMEOUT` plus `REQUEST_ELECTIONS` election timeouts.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_ELECTIONS: u32 = 5;
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -85,7 +86,8 @@ impl Call {
             return Some(self.run_locally(&term).await);
         }
         let leader = self.member.live_leader().filter(|_| !self.member.is_stopping())?;
-        // A failure to connect could not be told from a lost response. Raft's messages restore the connection.
+        // Send only on an open connection: a failure to connect would look like a lost response, and a write could not
+        // be retried. The Raft client reopens the connection with its next message.
         let channel = self.member.raft_client.channel(leader).filter(net::Channel::is_connected)?;
         Some(self.forward(leader, &channel).await)
     }

@@ -33,7 +33,7 @@ const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What the Raft loop tells the etcd services about the local replica.
 pub(super) struct Progress {
-    /// The last time at which the replica was current.
+    /// The last time at which this member was serving as the leader or keeping up with one; see `is_current`.
     current_at: Cell<Instant>,
     revision: Cell<i64>,
     /// Raised when the applied revision changes.
@@ -82,7 +82,8 @@ impl Member {
         self.progress.advanced.wait(|| (self.applied_revision() > seen).then_some(())).await;
     }
 
-    /// Returns whether this member applies what the group commits.
+    /// Returns whether this member keeps up with the group: it serves as the leader, or it has recently heard from the
+    /// leader and its disk is not stalled.
     fn is_current(&self) -> bool {
         self.serving_term().is_some() || self.live_leader().is_some() && !self.node.borrow().is_stalled()
     }
@@ -91,10 +92,12 @@ impl Member {
         self.config.raft_tick * self.config.raft_election_ticks
     }
 
-    /// Fails if this member is stopping or cut off. The error is only for requests that have had no effect.
+    /// Fails if this member is stopping or cut off. Clients retry after this error, so it must not be returned for a
+    /// request that may have taken effect.
     fn check_available(&self, cx: &CallContext) -> Result<(), Status> {
         let behind = executor::now().since(self.progress.current_at.get());
         let is_cut_off = behind > self.election_timeout() * CUT_OFF_ELECTIONS && !self.is_current();
+        // etcd's clients set `hasleader` on calls that must fail while the member has no leader.
         if is_cut_off && cx.metadata.get_str("hasleader") == Some("true") {
             return Err(Status::unavailable("etcdserver: no leader"));
         }

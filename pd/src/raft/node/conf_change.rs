@@ -1,8 +1,10 @@
 //! Conf changes, and a member's stages from bootstrap to removal.
 //!
 //! Raft switches to the new configuration when a [`MemberChange`] is applied. A member that applies its own removal
-//! stops serving and voting. The others may lose their commit index and request its vote; it rejects the request and
-//! reports the commit index. It exits once another member confirms the removal from disk ([`Node::has_removed`]).
+//! stops serving and voting, but does not exit yet. A remaining member that restarts may no longer know that the
+//! removal is committed, and then requests the removed member's vote. The removed member rejects the request and
+//! reports the commit index. It exits once another member confirms that it has the removal on disk
+//! ([`Node::has_removed`]).
 
 use super::{CONF_CHANGE_FLAG, Node, Output};
 use crate::raft::{ChangeError, MemberChange, MemberRole, Membership, Stage};
@@ -73,15 +75,16 @@ impl Node {
         self.removed().contains(&id)
     }
 
-    /// Returns the ids whose removal is durable on this member, or none if it was removed itself. Otherwise two removed
-    /// members could confirm each other's removal and exit before the remaining members learn of either.
+    /// Returns the ids whose removal is durable on this member. A member that was removed itself returns none:
+    /// otherwise two removed members could confirm each other's removal and exit before the remaining members learn of
+    /// either.
     pub fn removed(&self) -> &[u64] {
         if self.leaving { &[] } else { &self.removed }
     }
 
-    /// Returns a removed member's rejection of a vote request. Its vote could elect a leader that has missed conf
-    /// changes. The rejection carries the commit index, so a candidate that has the log applies the removal and
-    /// campaigns again among the remaining members.
+    /// Returns the rejection of a vote request if this member was removed, because its vote could elect a leader that
+    /// has missed conf changes. The rejection carries the commit index, so a candidate whose log holds the removal
+    /// applies it and campaigns again among the remaining members.
     pub(super) fn reject_vote_if_removed(&self, request: &Message) -> Option<Message> {
         let (kind, term) = match request.msg_type() {
             MessageType::MsgRequestVote => (MessageType::MsgRequestVoteResponse, request.term),
@@ -160,9 +163,9 @@ impl Node {
         if let MemberChange::Remove { id } = change {
             self.last_contact.remove(id);
         }
-        // A removal is confirmed to the removed member only once it is in an image, because until then that member may
-        // have to reject a vote. URLs must be in an image because a restart needs them before it learns the commit
-        // index.
+        // Write an image after a removal: the removed member may exit only when a restart cannot make this member
+        // forget the removal. Write one after an update too: a restarted member needs the URLs to reach the others, and
+        // thus before it learns the commit index.
         self.image_wanted |= matches!(change, MemberChange::Remove { .. } | MemberChange::Update { .. });
         if self.membership.voters().count() != voters_before {
             self.lease.members_changed();

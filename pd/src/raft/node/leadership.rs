@@ -25,19 +25,23 @@ impl Node {
         }
     }
 
-    /// Returns whether Raft ticks are withheld because of this member's disk.
+    /// Returns whether to withhold ticks from Raft, so that this member neither sends heartbeats nor campaigns.
     pub(super) fn suspends_ticks(&self) -> bool {
         if self.config.faults.keeps_leadership_when_stalled {
             return false;
         }
         if self.peer.is_leader() {
-            // The leader steps down only after its pending writes. Stopping heartbeats lets the others elect sooner.
+            // A leader that has to step down (`needs_reset`) does so only after its pending writes, which a stalled
+            // disk delays. Stopping its heartbeats lets the others elect a new leader sooner.
             return self.needs_reset;
         }
-        // A member that cannot write its vote does not campaign.
+        // A member does not campaign while its disk is stalled, or while the votes of an election may still be waiting
+        // for slow disks.
         self.stall.is_stalled() || self.leader().is_none() && self.stall.delays_election()
     }
 
+    /// During a stalled write, tests the followers' disks with an empty entry, and transfers leadership if they are
+    /// faster. The `stall` module gives the rule.
     pub(super) fn transfer_if_stalled(&mut self, now: Instant) {
         if !self.stall.is_stalled() || self.config.faults.keeps_leadership_when_stalled {
             return;

@@ -1,8 +1,10 @@
 //! A member's Raft peer, with its log, lease and applied state.
 //!
-//! The peer is recreated ([`raftstore::Peer::new`], as on a restart) in two cases, both with no write in flight: when a
-//! snapshot replaces the log, and when a leader transfer times out. In the second case a `MsgTimeoutNow`, which
-//! bypasses the lease, may still be in flight. The leader steps down so that the next term invalidates that message.
+//! The peer is recreated ([`raftstore::Peer::new`], as on a restart) when a snapshot replaces the log, and when a
+//! leader has to step down. Both wait until no write is in flight. A leader steps down when one of its proposals is
+//! rejected, and when a leader transfer times out. After such a transfer a `MsgTimeoutNow` may still be in flight,
+//! which lets the transferee be elected in spite of the lease. The leader must therefore not serve again in the same
+//! term. A later term invalidates the message.
 
 mod conf_change;
 mod leadership;
@@ -81,7 +83,7 @@ pub enum NodeError {
     UnknownConfChange,
 }
 
-/// The Raft state machine of one PD member.
+/// The Raft state machine of one PD member. It is a node in Raft's sense, not a storage node.
 pub struct Node {
     config: NodeConfig,
     id: u64,
@@ -90,6 +92,7 @@ pub struct Node {
     /// This member has applied its own removal.
     leaving: bool,
     stage: Stage,
+    /// The stage in the image on disk.
     durable_stage: Stage,
     /// The removed ids in the image on disk.
     removed: Vec<u64>,
@@ -104,19 +107,27 @@ pub struct Node {
     pending: Pending,
     /// The number of the last `Persist` effect in the write in flight.
     writing: Option<u64>,
+    /// The number of the last `Persist` effect that is durable.
     durable: u64,
     /// The term and vote in the most recently started write.
     written_vote: (u64, u64),
     stall: StallDetector,
+    /// Outgoing messages, each batch with the number of the `Persist` effect that must be durable first.
     held_messages: VecDeque<(u64, Vec<Message>)>,
     outputs: Vec<Output>,
+    /// The next write must be an image, even if a record would fit in the journal.
     image_wanted: bool,
+    /// A received snapshot that waits for the write in flight to finish.
     incoming: Option<Snapshot>,
     /// The response for the snapshot being persisted. Incoming messages are dropped until it is sent.
     installing: Option<Message>,
+    /// When the running leader transfer times out.
     transfer_deadline: Option<Instant>,
+    /// The leader has to step down: `poll` recreates the peer once its pending writes are durable.
     needs_reset: bool,
+    /// The number of leader transfers caused by a stalled disk.
     stall_transfers: u64,
+    /// The id of the last lease renewal sent.
     last_renewal: u64,
     last_contact: BTreeMap<u64, Instant>,
     /// The latest time passed in by the caller.
@@ -229,6 +240,7 @@ impl Node {
             }
             match self.reject_vote_if_removed(&message) {
                 Some(rejection) => self.outputs.push(Output::Send(rejection)),
+                // With a stalled disk this member could not persist its vote, so it ignores a leader transfer.
                 None if message.msg_type() == MessageType::MsgTimeoutNow && self.is_stalled() => {}
                 None => self.peer.handle(Input::Step(message)),
             }
@@ -252,8 +264,8 @@ impl Node {
             && self.lease.until().is_none()
             && !self.lease.is_renewing()
         {
-            // A new leader requests its lease without waiting for a tick. `self.now` is in the past, which only
-            // shortens the lease.
+            // A new leader requests its lease without waiting for a tick. `self.now` is earlier than the real send
+            // time, which only shortens the lease.
             self.renew_lease(self.now);
             self.handle_effects()?;
         }

@@ -25,8 +25,9 @@ pub enum Write {
 /// Raft state accumulated for the next write.
 #[derive(Default)]
 pub(super) struct Pending {
-    /// The number of the last `Persist` effect, or 0 if there is none.
+    /// The number of the last `Persist` effect, or 0 if there is none. `raftstore` numbers the writes that it requests.
     number: u64,
+    /// Whether the hard state has changed.
     hard_state: bool,
     entries: Vec<Entry>,
 }
@@ -50,6 +51,7 @@ impl Node {
         self.pending.entries.extend(entries);
     }
 
+    /// Sends `messages` once the `Persist` effect numbered `after` is durable, or at once if it is `None`.
     pub(super) fn send(&mut self, messages: Vec<Message>, after: Option<u64>) {
         match after.filter(|number| *number > self.durable && !self.config.faults.send_before_persist) {
             Some(number) => {
@@ -82,6 +84,7 @@ impl Node {
                 persistent_state::put_hard_state(&mut record, self.hard_state);
             }
             pending.entries.iter().for_each(|entry| persistent_state::put_entry(&mut record, entry));
+            // The journal takes an empty record for a seal, so write at least the hard state.
             if record.is_empty() {
                 persistent_state::put_hard_state(&mut record, self.hard_state);
             }
