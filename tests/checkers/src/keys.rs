@@ -10,7 +10,7 @@ pub enum KeyKind {
     Bank,
     /// Lists to which transactions append.
     List,
-    /// Keys that are written once.
+    /// Keys that are written once, for the long-fork checker.
     Fork,
     /// Counters.
     Count,
@@ -36,7 +36,7 @@ const KEY_KINDS: [(KeyKind, &str); 7] = [
 pub const FIRST: &str = "00-";
 /// An upper bound of all keys.
 pub const LAST: &str = "99~";
-/// Returns the key of the first account, which multi-step faults target.
+/// Returns the key of the first account. The simulator's multi-step faults target the leader of its region.
 pub fn hot() -> Bytes {
     key(KeyKind::Bank, 0)
 }

@@ -81,12 +81,14 @@ struct Search {
     value: Value,
     /// The number of completed calls that are not linearized yet.
     remaining: usize,
+    /// The pairs of `linearized` and `value` that the search has already explored.
     seen: BTreeSet<(Vec<u64>, Value)>,
 }
 
 /// A linearized call, with the state needed to backtrack.
 struct Frame {
     call: usize,
+    /// The register's value before the call.
     before: Value,
     /// The call is a read of the current value. If the search fails after it, no alternative succeeds either.
     is_forced: bool,
@@ -95,7 +97,9 @@ struct Frame {
 impl Search {
     fn run(mut self, steps: usize) -> Verdict {
         let mut path: Vec<Frame> = Vec::new();
+        // `stuck` is the frontier of the dead end that had the `fewest` calls left, for the error report.
         let (mut fewest, mut stuck) = (usize::MAX, Vec::new());
+        // The lowest call index to try next. After backtracking, it skips the calls that were already tried.
         let mut from = 0;
         for _ in 0..steps {
             if self.remaining == 0 {

@@ -1,9 +1,11 @@
 //! The list-append checker of Elle (Kingsbury and Alvaro, VLDB 2020), which finds cycles in the dependency graph of
 //! transactions. Each element is appended once, so a list reveals its own version order.
 //!
-//! Snapshot isolation allows only cycles with two consecutive anti-dependencies (Cerone and Gotsman, 2018). With D for
-//! ww and wr edges and R for rw edges, the relation "D followed by at most one R" must be acyclic. A cycle with two
-//! consecutive R edges is write skew, which is allowed and reported.
+//! Transaction B depends on A if B overwrote A's version (a ww edge from A to B), read A's version (wr), or overwrote a
+//! version that A read (rw, an anti-dependency).
+//!
+//! Snapshot isolation allows only cycles with two consecutive rw edges (Cerone and Gotsman, 2018). Such a cycle is
+//! write skew, which the checker reports without failing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,9 +16,9 @@ pub struct Appender {
     pub name: String,
     /// Whether the transaction committed.
     pub is_committed: bool,
-    /// The elements that it read from other transactions, by list.
+    /// The elements that the transaction read, by list number. Excludes its own appends.
     pub reads: BTreeMap<usize, Vec<u64>>,
-    /// The elements that it appended, in order, by list.
+    /// The elements that the transaction appended, in order, by list number.
     pub appends: BTreeMap<usize, Vec<u64>>,
 }
 
@@ -31,12 +33,15 @@ enum Edge {
     ReadWrite,
 }
 
+/// The outgoing edges of each transaction, as (target, kind). Transactions are indexes into the history.
 type Graph = BTreeMap<usize, BTreeSet<(usize, Edge)>>;
 
 /// Checks a history. Returns whether it contains write skew.
 ///
 /// # Errors
-/// The anomaly's name from Adya's thesis, and the transactions involved.
+/// The anomaly's name from Adya's thesis, and the transactions involved. G0 is a cycle of ww edges, and G1c of ww and
+/// wr edges. G1a is a read of an aborted write, and G1b of an intermediate one. Any other forbidden cycle is reported
+/// as G-single.
 pub fn check(txns: &[Appender]) -> Result<bool, String> {
     let orders = version_orders(txns)?;
     let graph = graph(txns, &orders)?;
@@ -133,7 +138,7 @@ fn graph(txns: &[Appender], orders: &BTreeMap<usize, Vec<u64>>) -> Result<Graph,
     Ok(graph)
 }
 
-/// Formats a cycle with the edges between its transactions.
+/// Formats a cycle of the `composed` graph, with the original edges that make up each of its steps.
 fn format_cycle(txns: &[Appender], graph: &Graph, cycle: &[usize]) -> String {
     let empty = BTreeSet::new();
     let mut out = String::new();
@@ -141,6 +146,7 @@ fn format_cycle(txns: &[Appender], graph: &Graph, cycle: &[usize]) -> String {
         let to = cycle[(at + 1) % cycle.len()];
         let edges = graph.get(from).unwrap_or(&empty);
         let direct = edges.iter().find(|(next, edge)| *next == to && *edge != Edge::ReadWrite);
+        // Whether `via` has an rw edge to `to`: it read a list without seeing the element that `to` appended next.
         let has_missed = |via: &&(usize, Edge)| graph.get(&via.0).unwrap_or(&empty).contains(&(to, Edge::ReadWrite));
         let label = match (direct, edges.iter().filter(|(_, edge)| *edge != Edge::ReadWrite).find(has_missed)) {
             (Some((_, edge)), _) => format!("{edge:?}"),
@@ -152,7 +158,8 @@ fn format_cycle(txns: &[Appender], graph: &Graph, cycle: &[usize]) -> String {
     out
 }
 
-/// Returns the relation "D followed by at most one R".
+/// Returns the graph in which each step is a ww or wr edge, optionally followed by one rw edge. No path in it has two
+/// consecutive rw edges, so each of its cycles violates snapshot isolation.
 fn composed(graph: &Graph) -> BTreeMap<usize, Vec<usize>> {
     let empty = BTreeSet::new();
     let mut out = BTreeMap::new();
@@ -160,6 +167,7 @@ fn composed(graph: &Graph) -> BTreeMap<usize, Vec<usize>> {
         let mut to = Vec::new();
         for (via, _) in edges.iter().filter(|(_, edge)| *edge != Edge::ReadWrite) {
             to.push(*via);
+            // The rw edges of `via`, which lead to transactions whose appends `via` did not see.
             let missed = graph.get(via).unwrap_or(&empty).iter().filter(|(_, edge)| *edge == Edge::ReadWrite);
             to.extend(missed.map(|(to, _)| *to));
         }
@@ -172,6 +180,7 @@ fn composed(graph: &Graph) -> BTreeMap<usize, Vec<usize>> {
 fn find_cycle(graph: &BTreeMap<usize, Vec<usize>>) -> Option<Vec<usize>> {
     let mut done: BTreeSet<usize> = BTreeSet::new();
     for start in graph.keys() {
+        // Each entry is a node and the index of its next edge to follow.
         let mut path: Vec<(usize, usize)> = vec![(*start, 0)];
         let mut on_path: BTreeSet<usize> = [*start].into();
         while let Some((at, next)) = path.last_mut() {

@@ -1,4 +1,5 @@
-//! The long-fork checker: independent transactions write one key each, and all snapshots must agree on their order.
+//! The long-fork checker: independent transactions each write one key of a group, and all snapshots must agree on the
+//! order of those writes.
 
 use std::collections::BTreeSet;
 

@@ -11,7 +11,7 @@ pub enum TxnOutcome {
     Committed(u64),
     /// Will never commit.
     Aborted,
-    /// The coordinator died or got no response.
+    /// The client that ran the transaction died or got no response, so the transaction may have committed.
     Unknown,
 }
 
@@ -26,7 +26,7 @@ pub struct Read {
     pub started_at: u64,
     /// The value, or `None` if the key was absent.
     pub found: Option<Bytes>,
-    /// Whether the value came with a pessimistic lock, which must keep out later writes.
+    /// Whether a pessimistic lock request returned the value. The lock must block later writes of other transactions.
     pub is_locked: bool,
 }
 
@@ -64,13 +64,13 @@ pub struct Txn {
     pub writes: BTreeMap<Bytes, Option<Bytes>>,
     /// Each written or locked key, with the timestamp after which another transaction's write is a conflict.
     pub conflict_ts: BTreeMap<Bytes, u64>,
-    /// The keys that it asserts to be absent.
+    /// The keys that the transaction inserts, which must not exist when it commits.
     pub inserts: Vec<Bytes>,
     /// The outcome reported to the client.
     pub reported: TxnOutcome,
     /// The actual outcome, once known.
     pub outcome: TxnOutcome,
-    /// Whether GC has passed `start_ts`. The cluster can then no longer report the outcome.
+    /// Whether the GC safe point may be past `start_ts`. GC may then have removed the records that show the outcome.
     pub is_collected: bool,
 }
 

@@ -7,6 +7,7 @@ use proto::metapb::{self, PeerRole};
 pub fn min_voters(mut known: Vec<(u64, usize)>) -> Option<usize> {
     known.sort_unstable();
     let between = known.windows(2).map(|pair| {
+        // To pass through `m` voters, the count must fall to `m` and rise again, which takes `voters - 2 * m` steps.
         let (versions, voters) = (pair[1].0 - pair[0].0, pair[0].1 + pair[1].1);
         voters.saturating_sub(usize::try_from(versions).unwrap_or(usize::MAX)).div_ceil(2).max(1)
     });

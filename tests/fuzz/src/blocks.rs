@@ -1,8 +1,9 @@
 //! The input format of the targets that read files of checksummed blocks.
 //!
 //! An input is a list of blocks with a separator between them, so that a mutation can insert or remove bytes anywhere.
-//! A block is a byte of options and its bytes, without padding. Unless an option says otherwise, the target recomputes
-//! its length, its link to the previous block and its checksum, so that mutations reach the code behind those checks.
+//! A block is one byte of option flags, followed by the block's contents without padding. Unless a flag says otherwise,
+//! the fuzz target recomputes the block's length, its link to the previous block and its checksum, so that mutations
+//! reach the code behind those checks.
 
 const SEPARATOR: &[u8; 4] = b"\xf5<>\xf5";
 /// Each block takes at least 4 KiB of a file.

@@ -10,7 +10,8 @@ use std::time::Duration;
 const STREAM: u8 = 0;
 const GZIP: u8 = 1;
 const HEADERS: u8 = 2;
-/// The server's default, which is above the allocation limit: an announced length alone must not be allocated.
+/// The server's default message limit. It is above the fuzzer's allocation limit, so the fuzzer aborts if the decoder
+/// allocates a message's announced length before the bytes arrive.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 /// The result of inflating is allocated at once, so it has a lower limit here.
 const INFLATED_BYTES_MAX: usize = 64 << 10;

@@ -1,7 +1,8 @@
 //! Reads a PD member's image and journal, and starts its Raft node from them.
 //!
-//! The first block of an input is the image, and the others are the journal's records. If the first has the option
-//! `PAYLOAD_ONLY`, all are payloads and no file is read, which is much faster. The offsets in the headers are those of
+//! The first block of an input is the image, and the others are the journal's records. If the first block has the
+//! option `PAYLOAD_ONLY`, all blocks are decoded directly as payloads, without files, which is much faster. `NEW_FILE`
+//! on that block then selects format version 1. The `_AT` constants are the header offsets in
 //! docs/reference/formats.md.
 
 use crate::blocks::{self, Block, KEEP_CHECKSUM, KEEP_LENGTH, KEEP_LINK, NEW_FILE};
@@ -122,7 +123,8 @@ fn encode_files(image: &Block<'_>, records: &[Block<'_>]) -> Vec<(String, Vec<u8
             file.extend_from_slice(&bytes);
         }
         let name = format!("journal-{:016}", blocks::get_u64(&file, JOURNAL_AT));
-        // A crash while a file is created may leave it at any length.
+        // A crash while a file is created may leave it at any length. `PAYLOAD_ONLY` on the file's last record imitates
+        // that, by cutting off the record's padding.
         if let Some(last) = records.last().filter(|last| last.has(PAYLOAD_ONLY)) {
             file.truncate(file.len() - last.bytes.len().max(HEADER).next_multiple_of(UNIT) + last.bytes.len());
         }

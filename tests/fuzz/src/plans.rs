@@ -49,9 +49,10 @@ fn limit_sizes(request: &mut Request) {
     }
 }
 
-/// Returns the columns of a table with a value of each representation, and its rows in all formats.
+/// Returns the columns of a table with one column per internal value type, and its rows in all row formats.
 fn table() -> (Vec<ColumnInfo>, Vec<Pair>) {
     let raw = |bytes: &[u8]| Cell::Text(bytes.to_vec());
+    // The numbers are MySQL's type codes for TIMESTAMP, TIME, DOUBLE, JSON, VECTOR, ENUM and BIT.
     let typed = [
         (INT, Int(-2)),
         (TEXT, Cell::text("aß ")),
@@ -140,6 +141,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         Input { request, pairs: pairs.iter().cloned().map(pair).collect() }.encode_to_vec()
     };
     let (columns, rows) = table();
+    // An index value of version 1 (0x7d) with a common handle (0x7f), a partition id (0x7e) and restored data.
     let options =
         [&b"\0\x7d\x01\x7f\0\x09"[..], &Int(1).key_datum(), b"\x7e", &ordered(9), &row_v2(&[(2, Int(1))], false)];
     let entries = [(index_key(&[Cell::text("a")]), options.concat()), (index_key(&[Null, Int(2)]), b"0".to_vec())];

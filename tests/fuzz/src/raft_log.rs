@@ -1,8 +1,9 @@
 //! Opens a Raft log, reads its entries, recycles its segments and opens it again.
 //!
-//! The first block of an input is the engine's state: the last event in place of the options, then three bytes (region,
-//! peer, applied index) for each peer. If no block follows, its bytes are a Raft entry. The offsets in a block's header
-//! are those of docs/reference/formats.md.
+//! The first block of an input describes the engine's state. Its options byte is the number of the last lifecycle event
+//! in the engine, and its contents are three bytes (region, peer, applied index) for each peer. The other blocks are
+//! the log's. An input with a single block is decoded as a Raft entry instead. The `_AT` constants are the header
+//! offsets in docs/reference/formats.md.
 
 use crate::blocks::{self, Block, KEEP_CHECKSUM, KEEP_LENGTH, KEEP_LINK, NEW_FILE, PAYLOAD_ONLY};
 use crate::blocks::{get_u32, increment, set_u32, set_u64};
@@ -175,7 +176,8 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         seeds.push(seed(&history, 1, false, options));
     }
     seeds.push(seed(&history, 1, true, 0));
-    // At one of the four alignments, the magic number starts a unit and is escaped.
+    // The log escapes its magic number wherever a payload has it at the start of a 4 KiB unit. One of these four
+    // alignments puts it there.
     let escaped = (0..4).map(|shift| [&[0; 3][..shift], &MAGIC.repeat(UNIT / 4)].concat());
     let escaped = escaped.map(|data| seed(&[history[0].clone(), entries(7, 6, &[&data, b"g"])], 2, false, KEEP_LENGTH));
     seeds.extend(escaped.max_by_key(|seed| blocks::split(seed).iter().skip(1).map(escapes).sum::<u32>()));
@@ -200,6 +202,7 @@ fn seed(records: &[Record], records_per_commit: usize, is_purged: bool, options:
         }
     });
     let mut input = Vec::new();
+    // The engine's state: peer 2 of region 1 has applied index 8.
     blocks::push(&mut input, 0, &[1, 2, 8]);
     // Recycled files are not in block order, so keep their links.
     let options = if is_purged { options | KEEP_LINK } else { options };

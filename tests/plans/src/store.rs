@@ -40,7 +40,7 @@ impl ReadView for Store {
     }
 }
 
-/// A cursor that keeps one direction between seeks.
+/// A cursor over a copy of a range's entries. It supports only one direction between two seeks.
 #[derive(Debug)]
 pub struct Entries {
     entries: Vec<(Bytes, Bytes)>,

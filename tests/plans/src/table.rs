@@ -21,7 +21,7 @@ impl Cell {
         Cell::Text(text.into())
     }
 
-    /// Returns the datum in the form of values.
+    /// Returns the datum in the compact encoding that TiDB uses in values.
     pub fn datum(&self) -> Vec<u8> {
         let (flag, number, data) = match self {
             Cell::Null => return vec![0],
@@ -33,7 +33,7 @@ impl Cell {
         [&datum[..], data].concat()
     }
 
-    /// Returns the datum in the form of keys.
+    /// Returns the datum in the memcomparable encoding that TiDB uses in keys.
     pub fn key_datum(&self) -> Vec<u8> {
         match self {
             Cell::Null => vec![0],
@@ -42,6 +42,7 @@ impl Cell {
         }
     }
 
+    /// Returns the value as a row of version 2 stores it, or `None` for NULL.
     fn compact(&self) -> Option<Vec<u8>> {
         match self {
             Cell::Null => None,

@@ -39,6 +39,7 @@ impl Wait {
 /// The retry budget of one call. It expires at a deadline, like a Go context.
 pub(crate) struct Backoff {
     deadline: Instant,
+    /// The number of waits so far, by reason.
     waits: BTreeMap<Wait, u32>,
 }
 

@@ -1,4 +1,5 @@
-//! The calls of an import of raw pairs. Unlike other calls they are not retried: a tool starts over instead.
+//! The RPCs that import raw pairs. Unlike other calls they are not retried, because import tools restart the whole
+//! import after an error.
 
 use bytes::Bytes;
 use proto::import_sstpb::raw_write_request::Chunk;
@@ -20,7 +21,7 @@ impl Client {
         Some((region, leader))
     }
 
-    /// Stages the sorted `pairs` on `store`, and returns the metas of its files.
+    /// Sends the sorted `pairs` to `store`, which stages them in files for a later ingest. Returns the files' metadata.
     pub(crate) async fn stage(
         &self,
         store: u64,

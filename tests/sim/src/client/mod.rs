@@ -148,6 +148,7 @@ impl Client {
 }
 
 impl Call {
+    /// Limits the call to a single attempt.
     pub(crate) fn once(self) -> Call {
         Call { backoff: Backoff::new(Duration::ZERO), ..self }
     }

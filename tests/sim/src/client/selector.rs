@@ -25,8 +25,10 @@ pub(super) struct Replica {
     pub(super) peer: metapb::Peer,
     attempts: u32,
     pub(super) is_not_leader: bool,
+    /// The peer returned DataIsNotReady for a stale read. It may get a second attempt, as a replica read.
     pub(super) is_data_not_ready: bool,
-    /// The peer was busy and the request moved on without a backoff, which is due before the next attempt at this peer.
+    /// The peer returned ServerIsBusy, and the sender skipped the backoff to try other peers. The sender must back off
+    /// before its next attempt at this peer.
     pub(super) is_busy: bool,
     is_reachable: bool,
 }

@@ -14,7 +14,7 @@ use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::workload::count;
 use crate::client::CallResult;
 
-/// Enough for a dozen regions of ten to twenty keys.
+/// Enough keys for a dozen regions of ten to twenty keys.
 const KEYS: usize = 150;
 const REGIONS_MIN: usize = 9;
 const HOT_REGIONS: usize = 4;
@@ -25,14 +25,16 @@ const WINDOW: Duration = Duration::from_secs(20);
 /// The shard that holds a region's peer.
 #[derive(Clone, Debug, Default)]
 struct Placement {
+    /// The index of the shard's engine. The node has one shard per core.
     engine: usize,
     migration_number: u64,
     start: Bytes,
 }
 
 impl Cluster {
-    /// Creates a dozen regions on a two-core node, which balances them by count, and reads four that share a core.
-    /// Returns the final number of hot regions on each core. `interval` is [`BalanceConfig::interval`].
+    /// Creates a dozen regions on a two-core node, which spreads them evenly over its cores. Then makes four regions of
+    /// one core hot by reading them continuously. Returns the final number of hot regions on each core. `interval` is
+    /// [`BalanceConfig::interval`].
     ///
     /// # Panics
     /// If the regions are not balanced by count first, a read fails, or the final placement is not stable.
@@ -40,7 +42,7 @@ impl Cluster {
         let config = &mut self.nodes[0].config;
         config.cores = 2;
         config.balance = BalanceConfig { interval, load_min: 20, ..BalanceConfig::default() };
-        // 20 and 10 keys.
+        // At 14 bytes per pair, a region splits above 20 keys, into parts of 10 keys.
         config.shard.region_max_bytes = 280;
         config.shard.region_split_bytes = 140;
         config.shard.split_check_diff_bytes = 100;
@@ -95,7 +97,8 @@ impl Cluster {
         before
     }
 
-    /// Returns the placement of the first node's regions. Of two copies, the higher migration number counts.
+    /// Returns the placement of the first node's regions. A migrating region is on two shards, and the copy with the
+    /// higher migration number is the current one.
     fn placements(&self) -> BTreeMap<RegionId, Placement> {
         let mut placements: BTreeMap<RegionId, Placement> = BTreeMap::new();
         for view in self.views() {

@@ -36,6 +36,7 @@ const TSO_CLIENTS: u64 = 2;
 pub(super) const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// How long replicas may take to converge after that.
 const CONVERGENCE_LIMIT: Duration = Duration::from_secs(300);
+/// How long resolving and verifying all transactions may take at the end of a run.
 const RESOLVE_LIMIT: Duration = Duration::from_secs(600);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -66,8 +67,9 @@ pub struct Cluster {
     pub(super) nodes: Vec<ClusterNode>,
     pub(super) leaders: Arc<Mutex<Leaders>>,
     peer_history: RefCell<PeerHistory>,
+    /// The number of replicas that PD maintains per region.
     pub(super) replicas: u64,
-    /// See [`History::blocked`].
+    /// The operations that clients must not start for now. Shared with [`History::blocked`].
     pub(super) blocked: Rc<Cell<Blocked>>,
     pub(super) faults: u64,
     restarts: u64,
@@ -75,9 +77,10 @@ pub struct Cluster {
     pub(super) paused_until: Instant,
     /// Whether a node's log has been corrupted in this run.
     pub(super) is_log_corrupted: Rc<Cell<bool>>,
-    /// Region and peer ids of the replicas that were closed for log corruption and await replacement.
+    /// Region and peer ids of the replicas that stopped serving because of log corruption, and await replacement.
     pub(super) closed_peers: Vec<(u64, u64)>,
-    /// The corrupt store, until its data loss is accepted. It replays nothing, so it may hold destroyed peers.
+    /// The store with a corrupt log, until its data loss is accepted. It does not replay that log, so its engine may
+    /// still hold destroyed peers, and the invariant checks skip it.
     pub(super) corrupt_store: Option<StoreId>,
     /// Number of replicas that log corruption forced to be replaced.
     pub(super) corrupt_replicas: u64,
@@ -119,7 +122,8 @@ impl Cluster {
         config.shard.advance_ts_interval =
             if is_fault_free { Duration::ZERO } else { draw_ts_interval(seed, plan.txn) };
         if plan.only_fault == Some(Fault::RestartDuringPartition) {
-            // Longer ticks let a lease outlast a restart. Delayed messages would miss that window.
+            // Longer ticks let a lease outlast a follower's restart. Message faults are off, because a delayed vote
+            // request would arrive after the lease has expired.
             config.shard.message_faults = None;
             config.shard.tick = Duration::from_millis(150);
             config.shard.raft.election_ticks = 12;
@@ -554,7 +558,8 @@ impl Cluster {
         panic!("seed {}: after {limit:?} without a fault: {violation}", self.seed);
     }
 
-    /// Reads all keys and checks them against the history.
+    /// Reads all keys and checks them against the history. `is_recheck` is set for the second call, after the final
+    /// restart.
     fn check_all(&self, history: &Rc<History>, when: &str, is_recheck: bool) {
         if let Some(txns) = &self.txns {
             let resolving = txns.resolve_and_verify(PD_ENDPOINTS, is_recheck);
@@ -625,7 +630,8 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
             split_check_diff_bytes: prng.range(100, 10_000),
             replay_cap_bytes: replay_cap,
             flush_at_bytes: replay_cap / 2,
-            // In a quarter of the runs, early flushes often put the engine ahead of the log's flush records.
+            // In a quarter of the runs, small memtables are flushed early. The engine then often has more durable data
+            // than the Raft log has recorded as flushed.
             flush_bytes_min: if replay_cap.is_multiple_of(4) { replay_cap / 64 } else { u64::MAX },
             flush_age: Duration::from_millis(prng.range(500, 60_000)),
             entry_cut_bytes: prng.range(100, 4096) as usize,
@@ -660,7 +666,8 @@ fn randomize_timing(config: &mut NodeConfig, focus: Focus, prng: &mut Prng) {
     }
 }
 
-/// Draws the SST threshold and bandwidth of snapshots. Draws from `seed` use separate PRNGs, to keep the rest stable.
+/// Draws the bandwidth of snapshots, and the size above which they are installed as SSTs. Like all `draw_` functions
+/// that take `seed`, it uses its own PRNG, so that it does not change the run's other random choices.
 fn draw_snapshot_config(seed: u64) -> SnapshotConfig {
     let mut prng = Prng::new(base::hash::fold(seed, 0x5AA5));
     let bytes_per_second = match prng.below(3) {
@@ -676,17 +683,18 @@ fn draw_row_cache_bytes(seed: u64) -> u64 {
     [0, 2 << 10, 64 << 10, 1 << 20][Prng::new(base::hash::fold(seed, 0x4095)).below(4) as usize]
 }
 
-/// Draws whether migrations pre-copy always, above a small size, or never.
+/// Draws whether a migration copies a region's data before it freezes the peer: always, above a small size, or never.
 fn draw_precopy_bytes(seed: u64) -> u64 {
     [0, 2000, u64::MAX][Prng::new(base::hash::fold(seed, 0xA4EA)).below(3) as usize]
 }
 
-/// Draws whether a replay uses many batches, a few or one.
+/// Draws whether the log replay at startup uses many write batches, a few or one.
 fn draw_replay_batch_bytes(seed: u64) -> usize {
     [500, 20_000, 32 << 20][Prng::new(base::hash::fold(seed, 0xBA7C)).below(3) as usize]
 }
 
-/// Returns the default interval or, with transactions, possibly a much shorter one.
+/// Returns the interval at which the resolved ts advances: the default or, with transactions, possibly a much shorter
+/// one.
 fn draw_ts_interval(seed: u64, txn: bool) -> Duration {
     let choice = if txn { Prng::new(base::hash::fold(seed, 0x4E50)).below(3) } else { 0 };
     Duration::from_millis([20_000, 3000, 500][choice as usize])

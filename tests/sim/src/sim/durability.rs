@@ -27,7 +27,7 @@ pub(super) struct Disks {
     pub(super) durability_checks: Cell<u64>,
     /// Set once a log is corrupted. From then on a disk may lack data that was once durable.
     pub(super) is_log_corrupted: Rc<Cell<bool>>,
-    /// Set once staged files are corrupted. From then on the first node may lack its copy of an import.
+    /// Set once the first node's staged import files are corrupted. From then on that node may lack imported data.
     has_corrupt_imports: Cell<bool>,
 }
 
@@ -63,6 +63,7 @@ impl Disks {
         let Some(quorum) = self.quorum(key) else { return };
         count(&self.durability_checks);
         let needle = &value[..value.len().min(NEEDLE_BYTES)];
+        // If the first node may have lost imported data, count it as having the value.
         let excused = usize::from(self.has_corrupt_imports.get());
         let copies = excused + self.nodes.iter().skip(excused).filter(|node| node.is_durable(needle)).count();
         let prefix = String::from_utf8_lossy(needle);

@@ -80,7 +80,7 @@ impl SimEngineSource {
         disks.iter().any(|disk| disk.has_value_with_prefix(prefix))
     }
 
-    /// Lists the external files in `dir`, which all disks of the node share.
+    /// Lists the files in `dir` that are outside the engines, such as staged imports. The node's shards share them.
     pub(super) fn external_files(&self, dir: &Path) -> Vec<PathBuf> {
         self.with(|state| state.disks.values().next().map(|disk| disk.external_files(dir)).unwrap_or_default())
     }

@@ -15,7 +15,8 @@ use crate::client::{CallResult, Client};
 
 /// Time for a node to check its disk, report the usage to other stores, and transfer its leaders away.
 const DETECTION_DELAY: Duration = Duration::from_secs(3);
-/// Free bytes, relative to the default reserve of 5 GiB on a 100 GiB disk.
+/// Free bytes that put a disk into the AlmostFull and AlreadyFull states, given the default reserve of 5 GiB on a 100
+/// GiB disk.
 const ALMOST_FULL: u64 = 4 << 30;
 const ALREADY_FULL: u64 = 1 << 30;
 
@@ -134,7 +135,8 @@ impl Cluster {
         assert!(has_leader, "seed {}: the nodes did not reconnect", self.seed);
     }
 
-    /// One of three replicas, the leader or a follower, applies some entries differently. Only that replica must close.
+    /// One of three replicas, the leader or a follower, applies some entries differently. Only that replica must stop
+    /// serving.
     ///
     /// # Panics
     /// If the divergent replica keeps serving, or the others stop.

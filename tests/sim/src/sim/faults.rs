@@ -56,7 +56,8 @@ pub enum Fault {
     SlowRestart,
     /// A node's blocking pool is slow to start jobs, so disk reads stall.
     SlowBlockingPool,
-    /// A follower that confirmed a lease restarts at once. See `multi_step_faults.rs` for this and the next eight.
+    /// The only follower that confirms the leader's lease restarts while the lease lasts. See `multi_step_faults.rs`
+    /// for this and the next eight faults.
     RestartDuringPartition,
     /// The leader is isolated until another peer is elected.
     IsolateLeader,
@@ -88,7 +89,8 @@ pub enum Fault {
     FrozenFollowers,
 }
 
-/// Seeds below this never draw [`Fault::LeaderInboundPartition`] or later faults, so regression seeds stay valid.
+/// Seeds below this never draw [`Fault::LeaderInboundPartition`] or the variants after it. Regression seeds were
+/// recorded without those faults, and must keep drawing the same ones.
 pub const LEGACY_SEED_LIMIT: u64 = 1_000_000;
 
 /// Builds a table row from the weights for [`Focus::Any`], `Leaders`, `Crashes` and `Membership`.

@@ -29,6 +29,7 @@ const CONTEXT_WINDOW: Duration = Duration::from_millis(700);
 #[derive(Default)]
 pub(super) struct HotKeys {
     calls: RefCell<BTreeMap<Bytes, Vec<Call>>>,
+    /// The number of writes issued so far, which gives each write a unique value.
     written: Cell<u64>,
 }
 
@@ -46,7 +47,7 @@ fn decode(value: &Option<Bytes>) -> Value {
     let text = std::str::from_utf8(value).unwrap_or_default();
     let number = text.split(':').next().and_then(|digits| digits.parse().ok());
     let number = number.filter(|number| encode(*number) == *value);
-    // No write has this number, so the linearizability check fails.
+    // A malformed value maps to `u64::MAX`. No write has that number, so the linearizability check fails.
     Some(number.unwrap_or(u64::MAX))
 }
 
@@ -109,6 +110,7 @@ impl HotKeys {
         }
     }
 
+    /// Runs a compare-and-swap. Returns the value to expect next: the one found on a mismatch, else the one sent.
     async fn swap(&self, client: &Client, key: &Bytes, expected: Value, history: &History) -> Value {
         let (number, start) = (self.next_number(), now());
         let action = Action::Swap { expected, value: Some(number) };
@@ -203,14 +205,17 @@ pub(super) async fn run(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, m
     count(&history.workers_done);
 }
 
+/// Runs a client in one of the modes that use only the first hot key.
 async fn probe(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, mode: ClientMode) {
     let (mut prng, hot_keys) = (Prng::new(seed), &history.hot_keys);
     let client = Client::arbitrary(PD_ENDPOINTS, &mut prng);
     client.timeout.set(Duration::from_millis(100));
-    // A stalled swap needs a long timeout to resume, because the node drops requests that are past their deadline.
+    // The node drops requests that are past their deadline. Swaps get a long timeout, so that one that a fault stalls
+    // on the node still continues afterwards.
     let swap_client = Client::new(PD_ENDPOINTS);
     swap_client.timeout.set(Duration::from_secs(9));
     while !stop.get() {
+        // The client takes the peer number modulo the peer count, and 60 is a multiple of every count.
         let (key, peer) = (Bytes::from(KEYS[0]), Some(prng.below(60) as usize));
         match mode {
             _ if history.blocked.get() == Blocked::All => {}

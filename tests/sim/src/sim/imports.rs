@@ -1,4 +1,5 @@
-//! Imports in the raw workload. A worker imports its own keys between its other operations, so its model checks them.
+//! Imports in the raw workload. A worker imports its own keys between its other operations, so the checks of its reads
+//! cover the imported values too.
 //!
 //! Some imports are abandoned, sent twice at once, or not staged on one follower. During others, the first node's
 //! staged files are corrupted. At the end, no staged file may remain.
@@ -19,18 +20,19 @@ use crate::client::{CallResult, Client, Outcome};
 /// The staging directory of every node.
 pub(super) const IMPORT_DIR: &str = "/node/import";
 
-/// Longer than a leader waits for confirmations.
+/// How long a node keeps staged files that are not ingested. Longer than a leader waits for the other replicas to
+/// confirm that they have the files.
 const ABANDON_AFTER: Duration = Duration::from_secs(60);
 
-/// Draws whether imports are inline never or when small, and how many SSTs the others have.
+/// Draws whether small imports are replicated as ordinary writes (inline), and the SST size for other imports.
 pub(super) fn draw_config(seed: u64) -> ImportConfig {
     let mut prng = Prng::new(base::hash::fold(seed, 0x1490));
     let (inline_bytes, sst_bytes) = ([0, 0, 500][prng.below(3) as usize], prng.range(100, 3000) as usize);
     ImportConfig { inline_bytes, sst_bytes, abandon_after: ABANDON_AFTER }
 }
 
-/// Imports those of the sorted `pairs` that are in the region of the first, and removes the others. Returns `None` if
-/// no ingest was sent.
+/// Imports the sorted `pairs` that are in the same region as the first pair, and removes the rest from `pairs`. Returns
+/// `None` if no ingest was sent.
 ///
 /// # Panics
 /// If an import succeeds by naming files that a replica does not have.
@@ -44,9 +46,11 @@ pub(super) async fn import(
     pairs.retain(|(key, _)| base::keys::contains(&region.start_key, &region.end_key, key));
     let uuid = [prng.next_u64(), prng.next_u64()].map(u64::to_le_bytes).concat().into();
     let meta = SstMeta { uuid, region_id: region.id, region_epoch: region.region_epoch, ..Default::default() };
+    // One import in ten is not staged on one follower.
     let skipped = region.peers.iter().find(|peer| **peer != leader).filter(|_| prng.one_in(10));
     let peers = region.peers.iter().filter(|peer| Some(*peer) != skipped);
     let staged = join_all(peers.map(|peer| client.stage(peer.store_id, &meta, pairs))).await;
+    // One import in ten is abandoned after staging.
     let ssts = staged.into_iter().collect::<Result<Vec<_>, _>>().ok()?.pop().filter(|_| !prng.one_in(10))?;
 
     let (copies, corrupts) = (if prng.one_in(5) { 2 } else { 1 }, prng.one_in(4));

@@ -119,7 +119,7 @@ impl NodeView {
     }
 
     /// Checks that no two peers overlap, except for the two copies of a migrating region. Ignores `closed_peers`, which
-    /// are inactive and may have missed a split.
+    /// log corruption has stopped and which may therefore have missed a split.
     ///
     /// # Errors
     /// Names the overlapping regions.
@@ -155,7 +155,8 @@ fn describe(region: &metapb::Region) -> String {
     )
 }
 
-/// Compares all replicas key by key, except garbage, which each collects independently. Counts regions and replicas.
+/// Compares all replicas key by key. Skips versions that GC may remove, because each replica runs GC independently.
+/// Returns the numbers of regions and replicas.
 ///
 /// # Errors
 /// Describes data that differs, is missing or is outside all regions. The difference may be temporary.

@@ -13,7 +13,8 @@ use crate::client::{CallResult, Client};
 
 /// The longest that service may be interrupted while a quorum is healthy.
 pub(super) const OUTAGE_MAX: Duration = Duration::from_secs(3);
-/// Longer than the TSO window that a PD leader has persisted.
+/// How long a scenario observes the cluster. Longer than a PD leader can allocate timestamps without persisting a new
+/// upper bound.
 const WINDOW: Duration = Duration::from_secs(15);
 /// The large value takes four seconds on the narrow link, which is several election timeouts.
 const NARROW_BYTES_PER_SECOND: u64 = 128 << 10;

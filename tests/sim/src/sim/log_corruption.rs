@@ -47,6 +47,7 @@ impl Block {
         Block {
             path: path.to_owned(),
             start: (number * UNIT) as u64,
+            // The header has 96 bytes, and the payload's length is the `u32` at offset 12.
             len: (96 + (u64_at(12) & u64::from(u32::MAX))).min(UNIT as u64),
             shard: u64_at(16) as u32,
             sequence: u64_at(48),
@@ -76,7 +77,8 @@ impl Cluster {
         if is_crash {
             self.kill(index);
         } else {
-            // A graceful stop appends a seal, an empty block, so corruption never looks like a torn tail.
+            // A graceful stop appends a seal (an empty block), which proves the earlier blocks durable. Recovery then
+            // cannot mistake their corruption for a torn write.
             self.sim.stop(node);
             let stopped = self.sim.run_until(Duration::from_secs(60), || !self.sim.running(node));
             assert!(stopped, "seed {}: the node did not stop on request", self.seed);
@@ -122,8 +124,8 @@ impl Cluster {
     }
 
     /// Returns the blocks whose corruption is detectable. After a crash, that excludes blocks that recovery could take
-    /// for a torn write. After a stop, it excludes the seal: without the seal and the block before it, a log looks
-    /// intact.
+    /// for a torn write. After a stop, it excludes the seal: if both the seal and the block before it were corrupt, the
+    /// log would look like an intact, shorter one.
     fn corruptible_blocks(&self, index: usize, is_crash: bool) -> Vec<Block> {
         let disk = self.sim.disk(self.nodes[index].sim);
         let mut blocks: Vec<Block> = Vec::new();
@@ -197,8 +199,8 @@ impl Cluster {
     }
 }
 
-/// Returns the highest sequence number of a shard's log that is provably durable after a crash. It comes from the last
-/// block that a later block proves to be completely written.
+/// Returns the highest sequence number in a shard's log that recovery can prove durable after a crash. It is the
+/// `durable` field of the newest block that is itself known to be durable, and therefore completely written.
 fn known_durable(blocks: &[Block], shard: u32) -> u64 {
     let shard_blocks = || blocks.iter().filter(|block| block.shard == shard);
     let max_durable = shard_blocks().map(|block| block.durable).max().unwrap_or(0);

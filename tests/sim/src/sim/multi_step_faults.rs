@@ -59,8 +59,9 @@ impl Cluster {
         self.sim.heal_all();
     }
 
-    /// Isolates the leader and slows the other disks. Once a new leader is elected, its voters lose their unsynced
-    /// writes. They can then reach only the old leader, which has not seen the new term and campaigns for it.
+    /// Isolates the leader and slows the other disks. Once a new leader is elected, the peers that voted for it lose
+    /// power, and with it any unsynced vote. They can then reach only the old leader, which has not seen the new term
+    /// and campaigns in that term. A peer that has lost its vote would vote twice.
     pub(super) fn lose_vote(&mut self) {
         self.quiesce();
         let Some(leader) = self.hot_key_leader() else { return self.blocked.set(Blocked::Nothing) };
@@ -126,7 +127,7 @@ impl Cluster {
         let (node, follower) = (self.nodes[index].sim, self.nodes[follower_index].sim);
         let others = self.nodes_without(index, follower_index);
         others.iter().for_each(|other| self.sim.partition(node, *other));
-        // Shorter than the time after which a leader abandons its ReadIndex request.
+        // Less than the one second after which a leader abandons its ReadIndex request.
         let latency = Duration::from_millis(self.prng.range(400, 980));
         self.sim.set_link_one_way(follower, node, Some(Link { latency, jitter: Duration::ZERO, reset_rate: 0.0 }));
         self.run_for(latency);
@@ -185,7 +186,8 @@ impl Cluster {
         self.nodes.iter().for_each(|node| self.sim.disk(node.sim).slow(Duration::ZERO));
     }
 
-    /// All nodes but one have slow disks when the power fails everywhere. They must recover while that node is down.
+    /// All nodes except `index` have slow disks when the power fails everywhere. They must recover while node `index`,
+    /// the one most likely to have the latest writes, is still down.
     pub(super) fn lose_unsynced_writes(&mut self, index: usize) {
         let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != index).collect();
         let slow = Duration::from_millis(self.prng.range(200, 1000));

@@ -30,7 +30,8 @@ pub(super) fn pd_address(index: usize) -> SocketAddr {
 /// One machine, which may host several members, one after the other.
 pub(super) struct PdMachine {
     pub(super) sim: SimNode,
-    /// Members that have joined on this machine, or 0 for an initial member. Each has its own name and directory.
+    /// The number of members that have joined on this machine, not counting an initial member. Each generation has its
+    /// own member name and data directory.
     generation: u32,
     is_member: bool,
 }
@@ -182,7 +183,7 @@ async fn serve(config: PdConfig) {
         // A failed stop is equivalent to a crash, which is allowed at any time.
         None => drop(server.stop().await),
         Some(PdError::Removed) => {}
-        // Stay up without serving, so that the member is restarted only by the fault that made it fail.
+        // Stay up without serving. The fault that caused the failure kills and restarts the member.
         Some(_) => stop.await,
     }
 }

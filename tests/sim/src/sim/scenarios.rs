@@ -40,8 +40,9 @@ pub const BUGS_WITH_SCENARIO: [InjectedBug; 20] = [
     InjectedBug::HeartbeatsQueuedBehindEntries,
 ];
 
-/// Number of lifecycle events that one scenario interrupts.
+/// Number of lifecycle events (splits, and creations or destructions of peers) that one scenario interrupts.
 const EVENTS: usize = 10;
+/// Number of keys written before each event.
 const WRITES: usize = 5;
 /// How long PD may take for one event. Its store limit allows only a few new replicas per minute.
 const EVENT_LIMIT: Duration = Duration::from_secs(60);
@@ -178,8 +179,9 @@ impl Cluster {
         assert!(has_started, "seed {}: {operator} had no effect", self.seed);
     }
 
-    /// A voter's latest hard state is in its oldest log file, which is recycled as another region is written. After a
-    /// restart, a peer that has not seen that term requests the voter's vote in it.
+    /// A voter's latest hard state is in its oldest log file, which is recycled while another region is written. The
+    /// voter restarts, and a peer that missed the last election requests its vote in the same term. If recycling lost
+    /// the hard state, the voter votes twice and the term gets two leaders.
     fn recycle_hard_state(&mut self) {
         for node in &mut self.nodes {
             node.config.log.replay_cap_bytes = SMALL_LOG_BYTES;

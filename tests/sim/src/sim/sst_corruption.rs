@@ -68,6 +68,7 @@ impl Cluster {
         corrupted
     }
 
+    /// Corrupts SSTs on a node, possibly restarts it, and waits for the repair. Returns the number of corruptions.
     fn corrupt_one_node(&mut self, index: usize) -> u64 {
         self.sim.run_for(Duration::from_secs(2));
         // A node must read the Raft CF to start, so that CF stays intact if the node will be killed.
@@ -84,6 +85,7 @@ impl Cluster {
             self.restart_node(index);
             self.sim.run_for(Duration::from_secs(2));
         }
+        // The simulated engine lists only its corrupt SSTs.
         let is_repaired = || {
             let engines = self.nodes[index].engines.current();
             !engines.is_empty() && engines.iter().all(|engine| engine.sst_files().is_ok_and(|files| files.is_empty()))

@@ -1,8 +1,8 @@
 //! The raw workload, and the model of the data that the cluster must hold.
 //!
-//! Each worker owns its keys, so it knows its last write to each and which writes are in doubt. It scans and deletes
-//! ranges within a private key range. All workers increment shared counters by compare-and-swap. TSO clients check that
-//! each timestamp exceeds all that were allocated before it was requested.
+//! Each worker owns its keys, so it knows its last write to each and which writes have an unknown outcome (are in
+//! doubt). It scans and deletes ranges within a private key range. All workers increment shared counters by
+//! compare-and-swap. TSO clients check that each timestamp exceeds all that were allocated before it was requested.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -211,7 +211,7 @@ impl Worker {
     }
 
     async fn import(&mut self, client: &Client) {
-        // The shared keys are mostly in different regions, and the private ones in few.
+        // Interleaved keys are mostly in different regions, and private keys in few. An import covers one region.
         let keys: BTreeSet<Bytes> =
             if self.prng.one_in(2) { self.keys(20) } else { (0..8).map(|_| self.private_key()).collect() };
         let skipped = self.prng.below(keys.len() as u64) as usize / 2;

@@ -267,7 +267,8 @@ fn region_with_one_key_is_not_split() {
     assert_eq!(fixture.wait_for_leaders(2)[1].start, key(4));
 }
 
-/// PD holds lookups for 1.5 s until the first heartbeats arrive, but this node sends its own only after its lookup.
+/// A new PD leader delays lookups of a region for up to 1.5 s, until the region's first heartbeat arrives. A starting
+/// node looks up the first region before it sends any heartbeat, so PD must not delay that lookup.
 #[test]
 fn node_starting_with_pd_does_not_wait_for_its_own_heartbeat() {
     let fixture = Fixture::new(1, 1);

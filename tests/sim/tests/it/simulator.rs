@@ -13,6 +13,7 @@ const REGRESSIONS: [u64; 3] = [
     147, // a node hung at startup while PD was down
 ];
 
+/// The number of consecutive seeds that run for each commit, without and with transactions.
 const WINDOW: u64 = 100;
 const TXN_WINDOW: u64 = 40;
 
@@ -87,6 +88,7 @@ fn imports_lose_nothing() {
     assert!(imported > 200, "{imported} imports were acknowledged");
 }
 
+/// Derives a seed from the Git commit, so that each commit tests different seeds.
 fn first_seed() -> u64 {
     let commit =
         Command::new("git").args(["rev-parse", "HEAD"]).output().map(|output| output.stdout).unwrap_or_default();
@@ -229,6 +231,7 @@ fn replicas_with_a_corrupt_log_are_replaced() {
     assert!(corrupt > 0);
 }
 
+/// The number of seeds within which each injected bug must be detected.
 const ATTEMPTS: usize = 24;
 
 /// A few seeds must detect each injected bug. `sim --inject-all --count 20` prints the detection rates.

@@ -76,7 +76,7 @@ pub(crate) fn replicated(mebibytes: u32) {
         let numbers = tokio::task::block_in_place(|| split_per_probe(&cluster, count));
         for (node, role) in [(0, "leaders"), (1, "followers")] {
             let migrated = tokio::task::block_in_place(|| trigger_migrations(&cluster, node, &probes));
-            // A former leader requests its leadership back.
+            // A leader transfers its leadership away to migrate, and then requests it back. Wait for that.
             tokio::time::sleep(PAUSE).await;
             probes.outages(Instant::now()).await;
             let keys: Vec<Vec<u8>> = migrated.iter().map(|region| probe(numbers[region], count)).collect();
@@ -121,7 +121,7 @@ fn cores(cluster: &Cluster, node: usize) -> Vec<BTreeMap<u64, u64>> {
 }
 
 /// Transfers the leaders of the regions on one core of `node` to the first node, and removes the replicas on the other
-/// core. Half of the remaining regions then migrate. Returns their ids.
+/// core. To even out its cores, `node` then migrates half of the remaining regions. Returns the ids of those.
 fn trigger_migrations(cluster: &Cluster, node: usize, probes: &Probes) -> Vec<u64> {
     wait_until("balanced region counts", || {
         cores(cluster, node).iter().all(|regions| (PROBES / 2).abs_diff(regions.len()) < 2)

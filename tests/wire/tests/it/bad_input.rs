@@ -415,6 +415,7 @@ async fn invalid_headers(node: &Node, good: &Context) {
         [("grpc-timeout", "soon"), ("grpc-timeout", "999999999999S"), ("grpc-encoding", "snappy"), ("x-bin", "%%%")]
     {
         let response = node.tikv.bytes("/tikvpb.Tikv/RawGet", &get, &[(name, value)]).await;
+        // 17 is above every gRPC status code. The test client reports HTTP/2 errors as higher codes.
         assert!(response.as_ref().map_or_else(|status| status.code < 17, |_| true), "{name}: {response:?}");
     }
     let mut late = node.tikv.open("/tikvpb.Tikv/BatchCommands", &[]).await;
@@ -691,8 +692,8 @@ fn half_sent_messages_stay_within_the_budget() {
         }
         println!("half-sent messages: {} MiB counted, {} MiB resident", peak / MIB, resident / MIB);
         assert!(peak >= 64 * MIB, "the flood reached only {} MiB", peak / MIB);
-        // The bound is `core_inbound_bytes` (512 MiB), plus the windows already granted (`core_window_bytes`, also 512
-        // MiB), plus one read pass. Buffers take up to 50% more memory than their contents.
+        // The bound is `core_inbound_bytes` (512 MiB), plus the HTTP/2 windows already granted (`core_window_bytes`,
+        // also 512 MiB), plus one pass of socket reads. Buffers take up to 50% more memory than their contents.
         assert!(peak <= 1040 * MIB, "{} MiB of messages", peak / MIB);
         assert_growth_within(&node.cluster, before, 1536 * MIB, "half-sent messages");
         drop(flood);
@@ -722,7 +723,7 @@ fn slow_readers_stay_within_the_budget() {
         let before = node.cluster.resident_bytes();
         let mut flood = Vec::new();
         let connect_with_large_windows = || {
-            // With 2 GiB windows, only the socket applies backpressure.
+            // Setting 4 is the initial stream window. With 2 GiB windows, only the socket applies backpressure.
             let mut raw = Raw::handshake(node.cluster.address, &[(4, 0x7fff_ffff)]);
             raw.send(&frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000u32.to_be_bytes()));
             raw

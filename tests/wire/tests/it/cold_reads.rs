@@ -37,6 +37,8 @@ async fn load(node: &Node, context: &kv::Context) {
     assert_eq!(response, Default::default());
 }
 
+/// A core first tries a get against the block cache, and repeats it on the blocking pool after a miss. When most gets
+/// miss, the core must send most of them straight to the pool.
 #[test]
 fn repeated_cache_misses_skip_the_lookup_on_the_core() {
     with_node(1, CONFIG, async |node| {

@@ -169,7 +169,7 @@ async fn pages_add_up(peer: &Peer<'_>) {
     assert_eq!(pages.concat(), rows(0..3000));
 }
 
-/// The response would have 200 MB.
+/// The full response would be about 200 MB, which takes far longer than the 1 ms deadline.
 async fn a_deadline_ends_a_long_task(peer: &Peer<'_>) {
     let wide = projection(vec![
         call(ScalarFuncSig::Space, TEXT, &[constant(Cell::Int(50_000))]),

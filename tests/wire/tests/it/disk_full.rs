@@ -199,7 +199,7 @@ fn full_node_transfers_its_leaders_and_writes_continue() {
 /// A follower's memtables exceed its free disk space, while the other nodes have enough space.
 #[test]
 fn node_without_space_to_flush_stays_up_and_restarts() {
-    /// Below the flush threshold of a disk with free space.
+    /// The number of 1 MiB values. They stay below the flush threshold while the disk has free space.
     const VALUES: u64 = 96;
     let Some(disk) = SmallDisk::mount(2 * DISK_MEBIBYTES) else { return };
     // The memtable size of a shard with much data.

@@ -36,7 +36,8 @@ fn check(
     fault: &str,
     verify: impl AsyncFnOnce(&Node, &Context, &SyncTracer) -> Result<(), String>,
 ) -> Result<(), String> {
-    // A basic ring posts completions outside `io_uring_enter`, where the tracer misses them.
+    // A basic ring, which has only the io_uring features of Linux 5.8, posts completions outside `io_uring_enter`,
+    // where the tracer misses them.
     let is_basic = executor::preflight(executor::IoChoice::Auto, None).is_ok_and(|io| io.reason.contains("basic"));
     let io = if io == "auto" && is_basic { "glommio" } else { io };
     let config = format!("[basalt]\nlog-sync = \"{log_sync}\"\n");
@@ -99,7 +100,7 @@ async fn check_sync_counts(node: &Node, context: &Context, tracer: &SyncTracer) 
 /// Checks that a put is not acknowledged while its sync is blocked.
 async fn check_held_sync(node: &Node, context: &Context, tracer: &SyncTracer) -> Result<(), String> {
     for i in 0..HELD {
-        // Let the log finish the write that it makes when it goes idle.
+        // Let the log finish the seal that it writes when it goes idle.
         tokio::time::sleep(Duration::from_millis(50)).await;
         tracer.hold();
         let mut acknowledged = std::pin::pin!(put(node, context, format!("held-{i}")));

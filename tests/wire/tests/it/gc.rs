@@ -271,7 +271,8 @@ fn keyspace_level_gc_does_not_block_the_cluster_safe_point() {
     cluster.post("/pd/api/v2/keyspaces", &keyspace);
     let safe_point = || cluster.metric(0, "basalt_shard_gc_safe_point");
     wait_for("the safe point", || safe_point() > 0);
-    // By now the safe point is stored under TiDB's keys, which must not be mistaken for a TiDB.
+    // By now the node has stored the safe point under TiDB's keys in PD. It must not take that as a sign that a TiDB
+    // runs GC, which would stop its own GC worker.
     let first = safe_point();
     wait_for("the safe point to advance again", || safe_point() > first);
 }

@@ -1,5 +1,5 @@
-//! The safe points of the cluster and of keyspaces with their own GC advance independently. Each scope resolves only
-//! its own locks.
+//! The cluster is one GC scope, and each keyspace with keyspace-level GC is another. The scopes' safe points advance
+//! independently, and GC in a scope resolves only the locks of that scope.
 
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ fn key(keyspace: u32, name: u8) -> Bytes {
 }
 
 impl Scopes {
+    /// Returns the cluster's safe point, and those of the keyspaces with their own GC.
     async fn safe_points(&self) -> (u64, Vec<pdpb::GcSafePointV2>) {
         let request = pdpb::GetGcSafePointRequest { header: self.header };
         let cluster: pdpb::GetGcSafePointResponse = self.pd.pd("GetGCSafePoint", &request).await;
@@ -32,7 +33,8 @@ impl Scopes {
         (cluster.safe_point, own.gc_safe_points)
     }
 
-    /// Sets a service safe point at the current time, for `ttl` seconds.
+    /// Sets a service safe point at the current time, for `ttl` seconds. A `ttl` of 0 removes it. Without `keyspace`,
+    /// it applies to the cluster's scope.
     async fn hold(&self, keyspace: Option<u32>, ttl: i64) {
         let (header, service_id, safe_point) = (self.header, bytes("test"), self.clients.timestamp().await);
         let header = if let Some(keyspace_id) = keyspace {
@@ -45,6 +47,7 @@ impl Scopes {
         assert_eq!(header.and_then(|header| header.error), None);
     }
 
+    /// Waits until a safe point exceeds `ts`. `safe_point` picks either the cluster's or the keyspace's.
     async fn until_above(&self, ts: u64, safe_point: impl Fn(u64, u64) -> u64) {
         for _ in 0..600 {
             let (cluster, own) = self.safe_points().await;

@@ -1,5 +1,5 @@
 //! A Raft log block is corrupted while the node is down. The corruption is reported, and the region is unavailable
-//! until an operator accepts the data loss. All writes before the lost block then remain.
+//! until an administrator accepts the data loss. All writes before the lost block then remain.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -30,6 +30,7 @@ fn blocks(dir: &Path) -> Vec<(PathBuf, usize)> {
     for file in std::fs::read_dir(dir).expect("the log directory") {
         let path = file.expect("a file").path();
         let bytes = std::fs::read(&path).expect("a segment");
+        // Blocks are aligned to 4096 bytes. The header has the payload's length at offset 12 and the sequence at 48.
         let length = |unit: &[u8]| u32::from_le_bytes(unit[12..16].try_into().expect("four bytes"));
         let holds_an_entry = |unit: &[u8]| unit.starts_with(MAGIC) && length(unit) as usize > VALUE_BYTES;
         let starts = bytes.chunks(4096).enumerate().filter(|(_, unit)| holds_an_entry(unit));

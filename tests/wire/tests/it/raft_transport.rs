@@ -136,8 +136,8 @@ fn followers_that_never_communicated_elect_a_leader_without_pd() {
     let mut pd = PdCluster::new(dir.path(), 1);
     let flags: Vec<String> = shared().into_iter().flat_map(Certificates::flags).collect();
     pd.start_member(0, &flags.iter().map(String::as_str).collect::<Vec<_>>());
-    // The second node starts before the third exists. The long interval keeps a periodic address refresh from hiding
-    // that.
+    // The second node starts before the third exists, so it cannot learn the third's address at startup. The long
+    // interval keeps the periodic address refresh from supplying that address during the test.
     let config = "[raftstore]\npd-store-heartbeat-tick-interval = \"15s\"\n".into();
     let mut cluster = Cluster::start(ClusterOptions {
         config,

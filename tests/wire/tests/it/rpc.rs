@@ -303,7 +303,8 @@ async fn informational_calls(node: &Node) {
     assert!(response.error.contains("not found"), "{response:?}");
 }
 
-/// When a lock changes holder, its waiters' edges follow: no stale deadlock is reported, and a new one is detected.
+/// When a lock changes holder, the deadlock detector must point the lock's waiters at the new holder. It must report no
+/// deadlock through the old holder, and must detect one through the new holder.
 #[test]
 fn deadlock_detection_follows_the_current_lock_holder() {
     const FIRST: u64 = 100;
@@ -831,7 +832,8 @@ fn flush_size_grows_with_the_data() {
             node.put(&number.to_be_bytes(), &value).await;
             assert!(number != 64 || node.cluster.metric("basalt_shard_flushes_total") > 0, "no flush after 4 MiB");
         }
-        // For 64 MiB: four flushes of 1 MiB, then 13 that each add a quarter to the SSTs. A slow disk causes fewer.
+        // A shard flushes when its memtables reach `flush-min-size` and a quarter of its SST size. For 64 MiB, that
+        // makes four flushes of 1 MiB, then 13 that each grow the SSTs by a quarter. A slow disk causes fewer.
         let flushes = node.cluster.metric("basalt_shard_flushes_total");
         assert!(flushes <= 20, "{flushes}");
     });

@@ -65,7 +65,8 @@ fn holders(info: &kv::LockInfo) -> Vec<u64> {
     info.shared_lock_infos.iter().map(|holder| holder.lock_version).collect()
 }
 
-/// Makes transactions 10 and 11 share the key `k`, and transaction 20 make the lock shrink-only.
+/// Makes transactions 10 and 11 share the key `k`. An exclusive request of transaction 20 then fails and makes the lock
+/// shrink-only, so that it admits no new holders.
 async fn share(node: &Node) {
     for ts in [10, 11] {
         assert_eq!(lock(node, SHARED, "k", ts, NO_WAIT).await, None);

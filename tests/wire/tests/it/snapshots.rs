@@ -23,7 +23,7 @@ const MIB: u64 = 1 << 20;
 const RATE: u64 = 4 * MIB;
 const VALUES: u64 = 64;
 const VALUE_BYTES: u64 = 256 << 10;
-/// Allowed burst: a tenth of a second of bandwidth, plus one piece per snapshot.
+/// Bytes allowed above the rate: a tenth of a second of bandwidth, plus one value for each of the two snapshots.
 const BURST: u64 = RATE / 10 + 2 * VALUE_BYTES;
 /// Maximum write latency. It allows for a busy machine and for elections while peers are added.
 const WRITE_MAX: Duration = Duration::from_secs(3);

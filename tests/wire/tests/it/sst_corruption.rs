@@ -127,7 +127,8 @@ fn node_starts_with_a_corrupt_footer_and_repairs_it() {
     check_repaired(cluster, &file);
 }
 
-/// Clients ignore errors inside the pairs of a raw response, so only a region error or a gRPC status counts for those.
+/// Asserts that a batch get or scan failed with a region error or a gRPC status. An error inside the pairs of a raw
+/// response does not count, because clients ignore it.
 fn check_refused<A>(what: &str, response: Result<A, RequestError>) {
     assert!(response.is_err(), "{what} of a corrupt block must fail");
 }

@@ -18,11 +18,12 @@ use serde_json::json;
 
 /// The raw keys of most tests: 8 MiB.
 const KEYS: u32 = 8 * KEYS_PER_MIB;
+/// Counts the bytes that scans have read to measure region sizes.
 const MEASURED: &str = "basalt_shard_measured_bytes_total";
 const GC_SCANNED: &str = "basalt_shard_gc_scanned_total";
 const GC_DELETED: &str = "basalt_shard_gc_deleted_total";
 const V2: &str = "storage.api-version = 2\nstorage.enable-ttl = true\n";
-/// Only the test raises the safe point, and only sweeps remove versions.
+/// Only the test raises the safe point, and only sweeps (GC passes over a region) remove versions.
 const MANUAL_GC: &str = "basalt.gc-life-time = '0s'\ngc.enable-compaction-filter = false";
 
 fn one_node(more: &str) -> Cluster {

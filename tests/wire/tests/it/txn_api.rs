@@ -117,8 +117,9 @@ async fn conflicts(client: &TransactionClient) -> Result<()> {
         let mut first = client.begin_with_options(options.clone()).await?;
         let mut second = client.begin_with_options(options).await?;
         first.put(to_key("k"), "first").await?;
-        // A transaction that has read nothing may be ordered after a commit at its own start timestamp, because this
-        // client does not fetch a new timestamp before async commit or 1PC.
+        // This read raises `max_ts`, so that `first` commits above `second`'s start timestamp. This client fetches no
+        // new timestamp before async commit or 1PC, so `first` could otherwise commit at exactly that timestamp, which
+        // is no conflict.
         second.get(to_key("k")).await?;
         second.put(to_key("k"), "second").await?;
         second.put(to_key("other"), "second").await?;

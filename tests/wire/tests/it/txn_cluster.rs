@@ -274,7 +274,8 @@ fn distributed_deadlocks_are_detected_and_described() {
     });
 }
 
-/// The lock is only in memory, and a single node has no peer to transfer leadership to.
+/// The lock is only in memory, and a single node has no peer to transfer leadership to. The node must therefore persist
+/// the lock when it stops.
 #[test]
 fn pessimistic_lock_survives_a_graceful_restart() {
     let mut cluster = Cluster::replicated(1, 2, "");
@@ -361,7 +362,7 @@ fn check_leader_advances_a_followers_safe_ts() {
         // commit.
         client.clients.get(&route.context(peer), &key).await;
         let safe_ts = client.clients.timestamp().await;
-        // One of these terms is the region's.
+        // The test does not know the region's term, so it sends one `LeaderInfo` for each term from 1 to 99.
         let check_at = async |safe_ts, peer_id, region_epoch| {
             let read_state = Some(kv::ReadState { applied_index: 1, safe_ts });
             let region_id = route.region.id;

@@ -13,11 +13,12 @@ use tokio::task::LocalSet;
 const CLIENTS: usize = 1000;
 /// Number of connections that the clients share.
 const CONNECTIONS: usize = 10;
+/// The start timestamp of the first client.
 const FIRST: u64 = 1000;
 /// Attempts per client. Each waits up to a second, and the whole queue drains in well under a minute.
 const TRIES: usize = 120;
-/// How far most clients may be from their position in timestamp order. A client whose wait has just timed out is passed
-/// over, and clients that started waiting together time out together.
+/// How far most clients may be from their position in timestamp order. A client whose wait has just timed out is not in
+/// the queue until it retries, so younger clients overtake it. Clients that started waiting together time out together.
 const DISPLACEMENT_MAX: usize = 50;
 
 struct HotKey {

@@ -42,7 +42,8 @@ pub(super) fn check(txns: &[Txn]) -> Result<Findings, String> {
     }
     inserts(txns)?;
     let skewed_pairs = skewed_pairs(&snapshots)?;
-    // The list-append checker classifies an anomaly, and the snapshot checker finds its first evidence.
+    // If both fail, report both: the list-append checker names the anomaly, and the snapshot isolation checker names
+    // the first wrong read or write.
     let (append_check, snapshot_check) = (list_append::check(&appenders(txns)), snapshot_isolation::check(txns));
     let has_skew = match (append_check, snapshot_check) {
         (Err(anomaly), Err(evidence)) => return Err(format!("{anomaly}: {evidence}")),
@@ -61,6 +62,7 @@ fn snapshots_of(txn: &Txn) -> Vec<(u64, Snapshot<'_>)> {
     }
     for scan in &txn.scans {
         let snapshot = all.entry(scan.ts).or_default();
+        // A scan covers all accounts. One that it did not return is absent, and still has its initial balance.
         snapshot.extend((0..ACCOUNTS).map(|number| ((KeyKind::Bank, number), None)));
         let found = scan.found.iter().filter_map(|(key, value)| Some((keys::parse(key)?, Some(value))));
         snapshot.extend(found);
@@ -133,6 +135,8 @@ fn inserts(txns: &[Txn]) -> Result<(), String> {
     Ok(())
 }
 
+/// Counts the key pairs that a snapshot shows as both `off`, which is write skew. Fails if such a pair has an odd
+/// number, because the writers of odd pairs lock both keys.
 fn skewed_pairs(snapshots: &[(u64, Snapshot<'_>)]) -> Result<u64, String> {
     let mut off = 0;
     for (ts, snapshot) in snapshots {
@@ -156,7 +160,8 @@ fn appenders(txns: &[Txn]) -> Vec<Appender> {
     for txn in txns {
         let is_committed = txn.commit_ts().is_some();
         let is_locking = txn.reads.iter().any(|read| read.is_locked);
-        // A pessimistic transaction counts as two: locking reads are as of its commit, other reads as of its start.
+        // A pessimistic transaction counts as two. `local` has its appends and locking reads, which are as of its
+        // commit. `at_start` has its other reads, which are as of its start.
         let (mut local, mut at_start) = (Appender::default(), Appender::default());
         (local.name, at_start.name) = (txn.show(), format!("the start of {}", txn.show()));
         local.is_committed = is_committed;
@@ -175,7 +180,9 @@ fn appenders(txns: &[Txn]) -> Vec<Appender> {
             }
         }
         if !local.reads.is_empty() || !local.appends.is_empty() {
-            // A read-only snapshot is always consistent. Locking reads are consistent only if the transaction commits.
+            // The checker takes dependencies only from committed transactions. Plain reads of a read-only transaction
+            // must be consistent whatever its outcome, so it counts as committed. Locking reads must be consistent only
+            // if the transaction commits.
             local.is_committed |= local.appends.is_empty() && !is_locking;
             appenders.push(local);
         }

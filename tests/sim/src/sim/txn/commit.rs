@@ -1,7 +1,8 @@
 //! The commit protocol: prewrites region by region, then the primary (unless async commit or 1PC), then secondaries.
 //!
-//! Like client-go, it reports a failure if a key's prewrite or the primary's commit gets only region errors and key
-//! errors. After a transport error, or with a duplicate in flight, the outcome is unknown until the primary is checked.
+//! Like client-go, the client reports a failure if a key's prewrite or the primary's commit gets only region errors and
+//! key errors. After a transport error, or with a duplicate request in flight, the outcome is unknown until the primary
+//! is checked.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,7 +42,7 @@ struct Progress {
     may_commit: bool,
     /// All keys were sent and none failed permanently, so all locks may exist now or later.
     may_be_complete: bool,
-    /// A key is not prewritten, and no attempt on it has an unknown outcome.
+    /// Some key is certainly not prewritten: no attempt on it succeeded or has an unknown outcome.
     lacks_a_key: bool,
 }
 
@@ -64,7 +65,7 @@ impl Coordinator {
         let txn = self.txn.clone();
         executor::spawn_local(Class::Foreground, async move {
             if let TxnOutcome::Committed(ts) = outcome {
-                // If the coordinator dies now, other clients resolve the locks.
+                // If this client dies now, other clients resolve the locks.
                 drop(self.commit_secondaries(ts).await);
             }
         });
@@ -97,7 +98,8 @@ impl Coordinator {
         true
     }
 
-    /// Prewrites all keys. A pipelined transaction first flushes placeholders, whose requests may recur at any time.
+    /// Prewrites all keys. A pipelined transaction first flushes placeholder values. A duplicate of that flush may
+    /// arrive at any time, and must not overwrite the final values.
     async fn prewrite_all(&mut self, progress: &mut Progress) -> Result<PrewriteOutcome, Abort> {
         if self.options.is_pipelined {
             self.prewrite_round(progress, 1).await?;
@@ -270,7 +272,8 @@ impl Coordinator {
         }
     }
 
-    /// Reports a failure regardless of the cleanup's result. The run fails if the transaction did commit.
+    /// Tries to roll back, and reports an abort even if the rollback fails. The run's final check fails if the
+    /// transaction did commit.
     async fn fail(&mut self, progress: Progress) -> TxnOutcome {
         self.abandon(Progress { may_be_complete: false, ..progress }).await;
         TxnOutcome::Aborted
@@ -293,7 +296,8 @@ impl Coordinator {
             return default_outcome;
         }
         if self.options.uses_async_commit && progress.may_be_complete {
-            // A resolver that found all locks has already reported the commit, so a plain rollback would be wrong.
+            // A lock resolver may have found all locks and treated the transaction as committed, so a plain rollback
+            // would be wrong.
             return self.resolve_outcome(&primary).await;
         }
         let mut outcome = default_outcome;

@@ -1,4 +1,5 @@
 //! The client side of one transaction before its commit: timestamps, reads, pessimistic locks, and the write buffer.
+//! Here, *coordinator* means the client that runs the transaction, not the coordinator on a node's core 0.
 //!
 //! Each transaction draws its options: optimistic or pessimistic, 2PC, async commit or 1PC, short lock TTLs, and a
 //! coordinator that is slow or dies after any step.
@@ -50,14 +51,17 @@ pub(super) struct TxnOptions {
     /// The lock TTL without heartbeats.
     pub(super) ttl_ms: u64,
     pub(super) sends_heartbeats: bool,
+    /// The longest pause between two steps. A step is a read, or one request of locking or committing.
     pub(super) step_delay_ms_max: u64,
+    /// The number of steps after which the client dies and leaves its locks behind.
     pub(super) dies_after: Option<u32>,
-    /// Sets `max_commit_ts` for async commit and 1PC, relative to the start or `for_update_ts`.
+    /// Sets `max_commit_ts` for async commit and 1PC to this long after `start_ts` or `for_update_ts`, whichever is
+    /// later.
     pub(super) max_commit_ts_offset_ms: Option<u64>,
     /// Readers can push the locks' `min_commit_ts`.
     pub(super) can_be_pushed: bool,
     pub(super) uses_replica_reads: bool,
-    /// Pessimistic locks are granted despite newer commits.
+    /// Some lock requests use `WakeUpModeForceLock`, which grants the lock despite a newer commit.
     pub(super) forces_locks: bool,
 }
 
@@ -112,7 +116,7 @@ pub(super) struct Coordinator {
     pub(super) options: TxnOptions,
     pub(super) start_ts: u64,
     pub(super) for_update_ts: u64,
-    /// The lower bound for async commit and 1PC. It is above every timestamp allocated before the prewrite.
+    /// The lowest commit timestamp for async commit and 1PC. It is above every timestamp allocated before the prewrite.
     pub(super) min_commit_ts: u64,
     pub(super) primary: Option<Bytes>,
     pub(super) changes: BTreeMap<Bytes, Change>,
@@ -121,6 +125,7 @@ pub(super) struct Coordinator {
     pub(super) txn: Txn,
     /// Cleared on drop, which stops the heartbeat task.
     is_alive: Rc<Cell<bool>>,
+    /// Whether the heartbeat task has been started.
     has_heartbeat: bool,
     steps_left: Option<u32>,
 }
@@ -278,6 +283,7 @@ impl Coordinator {
             lock_ttl: self.lock_ttl(),
             for_update_ts: self.for_update_ts,
             is_first_lock: self.locked.is_empty(),
+            // In milliseconds. -1 does not wait, and 0 uses the server's default.
             wait_timeout: [-1, 0, 200][self.client.below(3) as usize],
             return_values: true,
             min_commit_ts: if self.options.can_be_pushed { self.for_update_ts + 1 } else { 0 },
@@ -363,7 +369,7 @@ impl Coordinator {
     }
 }
 
-/// The locks that a read may bypass (`resolved`) or read through (`committed`).
+/// Start timestamps of transactions whose locks a read may ignore (`resolved`) or read as committed (`committed`).
 #[derive(Default)]
 struct Bypass {
     resolved: Vec<u64>,
@@ -401,6 +407,7 @@ impl TxnClient {
                 // Imitate a client whose clock is ahead. Its read must not affect later commits and reads.
                 self.read_ahead(&keys[0], ts + (self.below(30_000) << 18), self.below(STALE_READ_BASE)).await;
             }
+            // Half of these numbers select a replica read, and the other half a stale read.
             let replica = uses_replica_reads.then(|| self.below(2 * STALE_READ_BASE));
             let locks = match self.read_once(&keys, ts, replica, &bypass).await {
                 Err(_) => {
@@ -447,7 +454,7 @@ impl TxnClient {
             kv::BatchGetRequest { context: bypass.context(), keys: keys.to_vec(), version: ts, need_commit_ts: false };
         let response = self.send_once(&keys[0], &request, replica, false).await?;
         match response.error {
-            // A replica read found a memory lock on the leader.
+            // A replica read was blocked by a lock in the leader's concurrency manager.
             Some(kv::KeyError { locked: Some(lock), .. }) => return Err(RpcError::Rejected(format!("{lock:?}"))),
             Some(error) => return Err(rejected(error)),
             None => {}

@@ -1,9 +1,10 @@
 //! GC during transactions. Either a client resolves old locks and advances the safe point, as TiDB does, or the nodes
-//! do so themselves. In the second case a service safe point protects the transactions that the client has not
-//! verified.
+//! do so themselves. In the second case the client holds a service safe point, so that GC keeps a transaction's records
+//! until the client has verified its outcome.
 //!
-//! A duplicate command must find the records of its transaction. After GC a server may treat the command as new, as
-//! TiKV does. The safe point therefore stays below every transaction that has a pending duplicate.
+//! The workload sends delayed duplicates of commands. If GC has removed the records of a duplicate's transaction, a
+//! server may treat the command as new, as TiKV does. The safe point therefore stays below every transaction that has a
+//! pending duplicate.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -18,6 +19,7 @@ use crate::sim::workload::{Blocked, History, count};
 pub(in crate::sim) const GC_LIFE_TIME: Duration = Duration::from_secs(12);
 const INTERVAL: Duration = Duration::from_secs(3);
 
+/// Who advances the safe point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::sim) enum GcDriver {
     Client,
@@ -51,6 +53,7 @@ async fn hold_safe_point(client: &TxnClient) -> Result<(), RpcError> {
     client.inner.pd.set_service_safe_point(now).await.map_err(|status| RpcError::Rejected(status.message))
 }
 
+/// Verifies the outcomes of the transactions up to a new safe point, and then lets GC advance to it.
 async fn advance(driver: GcDriver, client: &TxnClient, txns: &TxnHistory, stop: &Cell<bool>) -> Result<(), RpcError> {
     let lagged_ts = client.timestamp().await?.saturating_sub((GC_LIFE_TIME.as_millis() as u64) << 18);
     let oldest = txns.open.borrow().values().copied().min().unwrap_or(u64::MAX);

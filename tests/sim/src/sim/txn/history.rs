@@ -10,7 +10,7 @@ use checkers::txn::{Txn, TxnOutcome};
 pub(super) struct TxnHistory {
     pub(super) txns: RefCell<Vec<Txn>>,
     pub(super) last_value_id: Cell<u64>,
-    /// The start timestamp of each worker's running transaction.
+    /// The start timestamp of each worker's running transaction, by worker number.
     pub(super) open: RefCell<BTreeMap<u64, u64>>,
     pub(super) gc_rounds: Cell<u64>,
     /// The highest safe point that PD has reported.
@@ -23,8 +23,9 @@ pub(super) struct TxnHistory {
 pub(super) struct Groups {
     /// The current long fork group, and how many of its keys have been claimed.
     pub(super) fork: (u64, u64),
-    /// Appends started, by list slot.
+    /// The number of accesses to each list slot. A slot switches to a new list after a fixed number of them.
     pub(super) appends: BTreeMap<u64, u64>,
+    /// The number of inserts started.
     pub(super) inserts: u64,
 }
 

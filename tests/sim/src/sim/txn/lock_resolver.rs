@@ -11,7 +11,8 @@ const STATUS_CHECKS: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TxnStatus {
-    /// The transaction may still commit. If `is_pushed`, it commits above the caller's timestamp.
+    /// The transaction may still commit. If `is_pushed`, the status check has raised its `min_commit_ts` above the
+    /// caller's timestamp, so the caller's read may ignore the lock.
     Alive {
         is_pushed: bool,
     },
@@ -25,7 +26,7 @@ enum PrimaryStatus {
     Known(TxnStatus),
     /// An expired async commit, whose secondaries determine the status.
     Async(Box<kv::LockInfo>),
-    /// The lock names a key as its primary that is not the primary.
+    /// The key that the lock names as its primary is not the transaction's primary (`PrimaryMismatch`).
     NoPrimary,
 }
 
@@ -42,8 +43,8 @@ fn is_pessimistic(lock: &kv::LockInfo) -> bool {
 }
 
 impl TxnClient {
-    /// Determines the status of `lock`'s transaction, and applies a final status to the lock if `applies_status` is
-    /// set. With `force_expiry`, the transaction is treated as expired.
+    /// Determines the status of `lock`'s transaction. If the transaction has finished and `applies_status` is set, also
+    /// commits or rolls back the lock. With `force_expiry`, the transaction is treated as expired.
     ///
     /// # Errors
     /// Returns [`RpcError`] if a request fails.

@@ -22,7 +22,8 @@ async fn commit_key(client: &TxnClient, key: &Bytes) -> Result<u64, RpcError> {
 }
 
 impl Cluster {
-    /// Each peer gets a stale read ahead of PD. The peer must reject it, and the next commit must be visible at once.
+    /// Each peer gets a stale read at a timestamp that PD has not allocated yet. The peer must reject the read without
+    /// raising `max_ts`, so that the next commit is visible at once.
     pub(super) fn read_ahead_of_pd(&self, client: &Rc<TxnClient>) {
         for peer in 0..self.replicas {
             let (client, key) = (client.clone(), Bytes::from(format!("ahead-{peer}")));
@@ -37,7 +38,8 @@ impl Cluster {
         }
     }
 
-    /// A node loses PD and is then elected in a second region. Its first region must still commit with 1PC.
+    /// A node is partitioned from PD and then becomes the leader of a second region, for which it cannot sync `max_ts`.
+    /// Its first region must still commit with 1PC.
     pub(super) fn elect_without_pd(&mut self, client: &Rc<TxnClient>) {
         let (kept, gained) = (encode(b"kept"), encode(b"other"));
         self.split_at(&gained, RECOVERY_LIMIT);

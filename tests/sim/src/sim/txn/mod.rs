@@ -9,8 +9,8 @@
 //!  history ─▶ checks ─▶ `checkers`       the final verdict
 //! ```
 //!
-//! A client may not know its transaction's outcome. At the end of a run every transaction is resolved at its primary,
-//! so each read has exactly one correct result.
+//! The coordinator is the client that runs a transaction. It may never learn the outcome. At the end of a run every
+//! transaction is resolved at its primary, so each read has exactly one correct result.
 
 mod checks;
 mod commit;

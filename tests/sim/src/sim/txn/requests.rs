@@ -17,7 +17,7 @@ use proto::kvrpcpb as kv;
 
 use crate::client::{Backoff, CachedRegion, Call, Client, Failure, NextStep, Route, Wait};
 
-/// How long PD is asked for a timestamp or a region.
+/// How long the client retries a request to PD for a timestamp or a region.
 const PD_TIMEOUT: Duration = Duration::from_secs(5);
 const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -47,12 +47,15 @@ impl RpcFaults {
     }
 }
 
-/// Tracks the copies of requests that have not been sent yet.
+/// Tracks the duplicates (copies) of requests that have not been sent yet.
+///
+/// Each copy has a phase. Phase 0 is for immediate duplicates. A delayed copy has phase 1 or 2, and is sent early if
+/// the run's first or second final check, respectively, starts before its delay is over.
 #[derive(Debug, Default)]
 pub(super) struct Duplicates {
     /// The highest timestamp that any client has received.
     newest_ts: Cell<u64>,
-    /// The run's phase. Copies of this phase and earlier ones are sent at once.
+    /// The highest phase that has been released.
     phase: Cell<u8>,
     /// Number of pending copies, by phase and by the start timestamp of their transaction.
     waiting: RefCell<BTreeMap<(u8, u64), u64>>,
@@ -60,10 +63,12 @@ pub(super) struct Duplicates {
 }
 
 impl Duplicates {
+    /// Makes the delayed copies of `phase` and earlier phases stop waiting.
     pub(super) fn release(&self, phase: u8) {
         self.phase.set(self.phase.get().max(phase));
     }
 
+    /// Returns the number of pending copies of `phase` and earlier phases.
     pub(super) fn waiting(&self, phase: u8) -> u64 {
         self.waiting.borrow().range(..=(phase, u64::MAX)).map(|(_, count)| count).sum()
     }
@@ -226,7 +231,7 @@ impl TxnClient {
         send(&self.inner, &mut call, &cached, &request).await.is_ok()
     }
 
-    /// Returns the number of copies.
+    /// Randomly schedules an immediate and a delayed copy of a command. Returns the number of copies.
     fn maybe_send_copies<C: RegionCommand>(&self, key: &Bytes, command: &C) -> u32 {
         let is_duplicated = self.one_in(self.faults.duplicate_one_in);
         let is_delayed = self.one_in(self.faults.delay_one_in);
@@ -316,7 +321,8 @@ fn rpc_error(call: &Call, failure: Failure) -> RpcError {
     if call.unknown_attempts > 0 { RpcError::Unknown(failure.reason) } else { RpcError::Rejected(failure.reason) }
 }
 
-/// Replica numbers from this one on select a stale read. It is a multiple of every peer count.
+/// A `replica` number below this selects a replica read, and any other a stale read. The number modulo the peer count
+/// selects the peer, so this is a multiple of every peer count.
 pub(super) const STALE_READ_BASE: u64 = 60;
 
 fn route(replica: Option<u64>) -> Route {

@@ -24,9 +24,10 @@ pub(in crate::sim) const CLIENTS: u64 = 7;
 /// Maximum attempts of a request that must eventually succeed.
 const ATTEMPTS: u32 = 20;
 const SCAN_LIMIT: u32 = 256;
-/// Maximum delay of a copy in runs with GC, because pending copies hold the safe point back.
+/// Maximum delay of a duplicate request in runs with GC, because pending duplicates hold the safe point back.
 const DELAY_MS_MAX: u64 = 3000;
-/// The phases of delayed copies: before all transactions are resolved, and afterwards.
+/// The phases of delayed duplicates. A duplicate is sent at the latest just before the final resolution of all
+/// transactions (phase 1), or after it and before the recheck (phase 2).
 const PHASE_BEFORE_RESOLVE: u8 = 1;
 const PHASE_AFTER_RESOLVE: u8 = 2;
 
@@ -35,7 +36,9 @@ pub(in crate::sim) struct TxnRun {
     history: Rc<TxnHistory>,
     delayed: Rc<Duplicates>,
     faults: RpcFaults,
+    /// The maximum lock TTL.
     ttl_ms: u64,
+    /// The longest pause between two transactions of a worker.
     pause_ms: u64,
     gc_driver: Option<GcDriver>,
     ranges: Option<Rc<DeleteRangeWorkload>>,

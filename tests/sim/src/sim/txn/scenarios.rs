@@ -18,7 +18,7 @@ use crate::sim::pd_group::PD_ENDPOINTS;
 
 /// Repetitions of a scenario that depends on timing.
 const ROUNDS: u64 = 12;
-/// Longer than two leader changes, and shorter than the client's timeout.
+/// The delay of a stalled disk or blocking pool: longer than two leader changes, and shorter than the client's timeout.
 const STALL: Duration = Duration::from_millis(1800);
 /// Time for the nodes to learn of a safe point and collect their garbage.
 const GC_DELAY: Duration = Duration::from_secs(20);
@@ -109,7 +109,8 @@ impl Cluster {
         }
     }
 
-    /// A prewrite reads its key and stalls. Meanwhile another leader commits a later transaction and transfers back.
+    /// A prewrite reads its key and stalls. Meanwhile another leader commits a later transaction on that key, and
+    /// transfers the leadership back. The prewrite must not succeed on its outdated read.
     fn prewrite_across_terms(&mut self, client: &Rc<TxnClient>) {
         self.set_engine_faults(|faults| SimEngineFaults { not_cached_one_in: 1, ..faults });
         for number in 0..ROUNDS {
@@ -175,7 +176,8 @@ impl Cluster {
         assert!(!errors.is_empty(), "seed {}: a secondary was prewritten after it was found missing", self.seed);
     }
 
-    /// Replica reads must see entries that a follower has applied while its engine still rejects the writes.
+    /// Replica reads must see the entries that a follower has applied, even while its engine is stalled and their write
+    /// batch still waits to be written.
     fn read_at_replicas(&mut self, client: &Rc<TxnClient>) {
         self.set_engine_faults(|faults| SimEngineFaults { incomplete_one_in: 2, ..faults });
         for number in 0..ROUNDS * 10 {

@@ -18,14 +18,16 @@ use crate::sim::workload::{Blocked, History, count};
 /// The number of accounts, and the initial balance of each.
 pub(super) const ACCOUNTS: u64 = 8;
 pub(super) const BALANCE: i64 = 100;
-/// The number of active lists, and the appends after which a new list takes over a list's slot.
+/// The number of list slots, each of which holds one active list. After `APPENDS_MAX` accesses, a new list takes over
+/// the slot, which keeps lists short.
 const LISTS: u64 = 5;
 const APPENDS_MAX: u64 = 25;
+/// The number of lists that a slot uses before it starts over.
 const GENERATIONS: u64 = 1000;
 /// Keys per group for the long fork anomaly: two readers disagree on the order of writes. Each key is written once.
 pub(super) const FORK_GROUP_KEYS: u64 = 3;
 const COUNTERS: u64 = 2;
-/// Key pairs for write skew. Writers of odd pairs lock both keys, which prevents it.
+/// Key pairs for write skew. The writers of odd-numbered pairs lock both keys, which prevents write skew.
 const PAIRS: u64 = 4;
 const KEYS_PER_WORKER: u64 = 60;
 /// Long enough that the value is stored in the default CF instead of its write record.
@@ -40,7 +42,9 @@ pub(super) struct Worker {
     pub(super) history: Rc<History>,
     pub(super) txns: Rc<TxnHistory>,
     pub(super) stop: Rc<Cell<bool>>,
+    /// The maximum lock TTL.
     pub(super) ttl_ms: u64,
+    /// The longest pause between two transactions.
     pub(super) pause_ms: u64,
 }
 

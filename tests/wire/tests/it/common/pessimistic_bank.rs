@@ -11,8 +11,8 @@ use tikv_client::{Error, Result, Transaction, TransactionClient};
 use super::txn::{ACCOUNTS, OPENING_BALANCE, account, balance, count, final_balances, pessimistic, spawn_readers};
 
 const CLIENTS: u64 = 6;
-/// The longest that a client may go without a transfer. It is below `tikv-client`'s 20 s lock TTL, which a waiter on a
-/// lock lost with its node would wait out.
+/// The longest that a client may go without a transfer. It is below `tikv-client`'s 20 s lock TTL, so the test fails if
+/// a client waits for the expiry of a lock that was lost with its node.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of rollback attempts, each of which takes about a second.
 const ROLLBACK_ATTEMPTS: u32 = 5;

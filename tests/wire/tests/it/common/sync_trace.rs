@@ -1,6 +1,6 @@
-//! Observes a node's Raft log writes through ptrace, independently of the node's own counters. It traces the log
-//! threads, or else the cores, whose io_uring queues it reads from /proc at each `io_uring_enter`. It counts completed
-//! durable writes, and can delay their completion.
+//! Observes a node's Raft log writes through ptrace, independently of the node's own counters. It traces the node's log
+//! threads if there are any. Otherwise the cores write the log through io_uring, so it traces them and reads their
+//! queues from /proc at each `io_uring_enter`. It counts completed durable writes, and can delay their completion.
 //!
 //! A durable write is an `fdatasync` of a previously written log file, or a write to a log file opened with O_DSYNC.
 
@@ -18,8 +18,11 @@ pub(crate) struct SyncTracer {
 
 #[derive(Default)]
 struct Shared {
+    /// The number of completed durable writes.
     done: AtomicU64,
+    /// Set by the test to block durable writes.
     hold: AtomicBool,
+    /// Set by a tracer while it blocks a write.
     held: AtomicBool,
 }
 
@@ -123,8 +126,8 @@ impl SyncTracer {
         self.shared.done.load(Ordering::SeqCst)
     }
 
-    /// Blocks the next durable write: a log thread before the kernel sees the write, a core before it sees the
-    /// completion. The core runs until then, so it can still send a premature acknowledgement.
+    /// Blocks the next durable write. A log thread is stopped before the kernel sees the write. A core is stopped
+    /// before it sees the completion, so until then it can still send a premature acknowledgement.
     pub(crate) fn hold(&self) {
         self.shared.held.store(false, Ordering::SeqCst);
         self.shared.hold.store(true, Ordering::SeqCst);
