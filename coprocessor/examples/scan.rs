@@ -22,6 +22,7 @@ use proto::tipb::{self, ExecType, Expr, ExprType, ScalarFuncSig as Sig};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// How often each plan is timed. The median counts.
 const ROUNDS: usize = 7;
 const COMMIT_TS: TimeStamp = TimeStamp(456_000_000_000_000_000);
 const ROW_PREFIX: &[u8] = b"t\x80\0\0\0\0\0\0\x01_r";
@@ -110,6 +111,7 @@ fn row(n: u64) -> Vec<u8> {
         vec![b"FO"[(n / 13 % 2) as usize]],
         packed_date(1992 + n * 31 % 7, 1 + n * 5 % 12, 1 + n % 28).to_le_bytes().into(),
     ];
+    // The version, flags, counts of 7 values and 0 NULLs, and the column ids.
     let mut row = vec![0x80, 0, 7, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7];
     let mut end = 0;
     for value in &values {
@@ -129,6 +131,7 @@ fn packed_date(year: u64, month: u64, day: u64) -> u64 {
     ((year * 13 + month) << 5 | day) << 41
 }
 
+/// Encodes an integer so that its bytes sort like its value.
 fn ordered(value: u64) -> [u8; 8] {
     (value | 1 << 63).to_be_bytes()
 }
@@ -162,6 +165,7 @@ fn plans() -> [(&'static str, Request); 3] {
     ]
 }
 
+/// `field` is a MySQL type code. The collation id -46 is `utf8mb4_bin`.
 fn expr(tp: ExprType, field: i32, value: &[u8], children: &[&Expr]) -> Expr {
     Expr {
         tp: tp.into(),

@@ -120,7 +120,7 @@ impl EvalContext {
         Ok(())
     }
 
-    /// Returns the first warnings.
+    /// Returns the kept warnings, which are the first `warnings_max`.
     pub fn warnings(&self) -> &[Error] {
         &self.warnings
     }

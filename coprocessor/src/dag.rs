@@ -95,7 +95,8 @@ fn build_scan(executor: &tipb::Executor, keyspace_len: usize) -> Result<(Box<dyn
         }
         Ok(ExecType::TypeIndexScan) => {
             let message = required(&executor.idx_scan)?;
-            // A range over the whole index is also a prefix and its successor.
+            // A range over the whole index also runs from a key to its successor, so only a longer key can be a point.
+            // The prefix of an index is as long as a row key with an integer handle.
             let index_prefix_len = keyspace_len + INT_ROW_KEY_LEN;
             let points = if message.unique { PointRanges::LongerThan(index_prefix_len) } else { PointRanges::None };
             let mode = ScanMode { reverse: message.desc, key_only: false, points };
@@ -137,7 +138,8 @@ impl Handler for Dag {
     }
 
     fn rows_wanted(&self) -> usize {
-        // A limit bounds the scan only if no executor precedes it, but a limit that is reached ends the scan anywhere.
+        // A limit bounds the number of scanned rows only if it directly follows the scan. A limit that is already
+        // reached ends the scan wherever it is in the chain.
         let mut wanted = self.chain.executors.iter().map(|executor| executor.rows_wanted());
         let first = wanted.next().unwrap_or(usize::MAX);
         if wanted.any(|rows| rows == 0) { 0 } else { first }

@@ -6,7 +6,8 @@ use mvcc::txn::Pairs;
 
 use crate::{EvalContext, Result};
 
-/// Which ranges from a key to its successor hold only that key. The others hold all keys with that prefix.
+/// Tells point ranges from prefix ranges. TiDB sends both as a range from a key to its successor. Such a range is a
+/// point if its start is a whole key, which the variants recognise by its length in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum PointRanges {
     #[default]

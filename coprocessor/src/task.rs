@@ -24,7 +24,7 @@ pub const ANALYZE: i64 = 104;
 /// The request type of ADMIN CHECKSUM.
 pub const CHECKSUM: i64 = 105;
 
-/// Batches start small, because a limit above a filter may need few rows, and double up to the maximum.
+/// Batches start small, because a LIMIT after a filter may need few rows. They double up to the maximum.
 const BATCH_ROWS_MIN: usize = 32;
 const BATCH_ROWS_MAX: usize = 1024;
 

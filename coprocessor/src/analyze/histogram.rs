@@ -19,6 +19,7 @@ struct Bucket {
 pub(super) struct Histogram {
     buckets: Vec<Bucket>,
     buckets_max: usize,
+    /// The number of values at which a bucket is full.
     capacity: i64,
 }
 

@@ -17,7 +17,9 @@ use crate::handler::{Handler, ScanMode};
 use crate::{EvalContext, Result};
 
 pub(super) struct IndexStatistics {
+    /// Whether the scanned keys are row keys with a common handle, and not index keys.
     is_handle: bool,
+    /// The number of leading columns of a key that form its value.
     columns: usize,
     version: i32,
     keys: KeyBuffer,
@@ -32,6 +34,7 @@ pub(super) struct IndexStatistics {
 struct MostFrequent {
     limit: usize,
     runs: BinaryHeap<Reverse<(u64, Vec<u8>)>>,
+    /// The length and the value of the run in progress.
     current: (u64, Vec<u8>),
 }
 

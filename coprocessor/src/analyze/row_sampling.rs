@@ -53,6 +53,7 @@ impl Sampler {
         lightest.is_none_or(|((lightest, _), _)| weight > *lightest).then_some(weight)
     }
 
+    /// `number` is the row's position in the scan, which tells rows of equal weight apart.
     fn insert(&mut self, weight: i64, number: i64, row: Vec<Bytes>) {
         let bytes_of = |row: &[Bytes]| size_of_val(row) + row.iter().map(Bytes::len).sum::<usize>();
         self.bytes += bytes_of(&row);

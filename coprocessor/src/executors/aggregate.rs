@@ -19,7 +19,7 @@ enum State {
     SumReal(Vec<Option<f64>>),
     /// The operator, its identity and the results.
     Bits(fn(i64, i64) -> i64, i64, Vec<i64>),
-    /// MIN or MAX: a value replaces the result if it compares to it like this.
+    /// MIN (`Less`) or MAX (`Greater`): a value replaces its group's result if it has this ordering to the result.
     Extreme(Ordering, Vec<OwnedValue>),
     First(Vec<OwnedValue>),
 }

@@ -150,7 +150,7 @@ impl Executor for Aggregation {
     }
 
     fn pending_rows(&self) -> usize {
-        // A single group must not end a page of size 1 after every batch.
+        // The first group does not count. Otherwise a single group would end a page of size 1 after every batch.
         self.groups.saturating_sub(1)
     }
 

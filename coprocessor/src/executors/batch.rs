@@ -70,7 +70,8 @@ impl<'a> Batch<'a> {
         Input::new(&self.columns, self.len)
     }
 
-    /// Evaluates expressions whose columns are loaded. It counts the memory of a copy, which the caller may make.
+    /// Evaluates expressions whose columns are loaded. A result that borrows a column or a constant counts toward the
+    /// batch's memory limit as if it were a copy, because the caller may copy it.
     pub(crate) fn eval_all<'e>(&'e self, cx: &mut EvalContext, exprs: &'e [Expr]) -> Result<Vec<Operand<'e>>> {
         cx.hold(exprs.len().max(1) * self.len * CELL_BYTES)?;
         let eval = |expr: &'e Expr| {

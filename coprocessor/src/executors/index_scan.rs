@@ -15,7 +15,7 @@ use crate::{Error, Result};
 /// The id under which older versions of TiDB ask for the partition id.
 const PARTITION_ID_COLUMN: i64 = -2;
 
-/// More trailing spaces than an index key can have had.
+/// A count of restored trailing spaces from this number on is corrupt: no index key is that long.
 const SPACES_MAX: i64 = 1 << 16;
 
 /// The columns are the index's own, then the handle if it is wanted, then the table id if it is wanted.
@@ -81,7 +81,8 @@ impl IndexScan {
         Ok(())
     }
 
-    /// Decodes a datum of the key or the handle. A string is restored from the value if that has its original.
+    /// Decodes a datum of the key or the handle. A key holds only a string's sort key, so the original string is
+    /// restored from the index value where that has it.
     fn decode_value(
         &self,
         datum: &[u8],
@@ -140,6 +141,7 @@ mod tests {
 
     #[test]
     fn a_null_ignores_its_count_of_spaces() {
+        // A VARCHAR (15) in `utf8mb4_bin` (-46). The index value restores 0 spaces for it.
         let text = tipb::ColumnInfo { column_id: 1, tp: 15, collation: -46, ..Default::default() };
         let scan =
             IndexScan::new(&tipb::IndexScan { columns: vec![text], ..Default::default() }, 0).expect("a valid scan");

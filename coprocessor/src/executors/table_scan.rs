@@ -16,7 +16,8 @@ use crate::{Error, Result};
 enum Source {
     IntHandle,
     TableId,
-    /// In the row's value. If it is absent there, at a position in the common handle, or else in the default datum.
+    /// In the row's value. If the value lacks the column, it is read from the common handle at `handle_position`, or
+    /// else from the `default` datum.
     Row {
         id: i64,
         handle_position: Option<usize>,

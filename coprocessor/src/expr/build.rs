@@ -57,8 +57,11 @@ fn function(expr: &tipb::Expr, parent: i32, args: Vec<Expr>) -> Result<Expr> {
     functions::build(expr.sig, call.with_metadata(expr.val.clone()).with_parent(parent))
 }
 
-/// TiDB overwrites the collation of a function's type with one derived from the arguments or the connection. So when a
-/// string is converted to another character set, only the name of that set tells the target.
+/// Returns the result type of a function.
+///
+/// TiDB overwrites the collation of that type with one derived from the arguments or the connection. When a string is
+/// converted to another character set, only the type's `charset` field therefore names the target. The result then gets
+/// that set's default collation.
 fn result_field_of(expr: &tipb::Expr) -> Result<FieldType> {
     let field = field_of(expr)?;
     let target = (expr.field_type.as_ref())

@@ -110,7 +110,7 @@ impl Call {
     fn rowwise_boxed<R: Scalar>(self, types: &[EvalType], f: RowFunction<R>) -> Result<Expr> {
         self.vectorized::<R>(types, move |cx, args, input| {
             cx.hold(args.iter().filter(|arg| arg.as_constant().is_none()).count() * input.len() * CELL_BYTES)?;
-            // A loop adds no frames to the recursion.
+            // Unlike iterator adapters, a plain loop adds no stack frames to the recursion through nested expressions.
             let mut operands = Vec::with_capacity(args.len());
             for arg in args {
                 operands.push(arg.eval(cx, input)?);

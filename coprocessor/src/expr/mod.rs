@@ -81,13 +81,14 @@ impl Expr {
             Node::Constant(column) => Operand::constant(column),
             Node::Function { args, kernel } => Operand::owned(kernel(cx, args, input)?),
         };
-        // The result replaces the function's arguments.
+        // The arguments have been dropped, so only the result still counts toward the batch's memory.
         cx.held_bytes = held_bytes;
         cx.hold(operand.owned_bytes())?;
         Ok(operand)
     }
 
-    /// Makes the expression return `target` values. Only NULL and the hybrid types change their type without a cast.
+    /// Makes the expression return `target` values. Only NULL and the hybrid types (ENUM, SET and BIT) change their
+    /// type without a cast.
     pub(crate) fn coerce(self, target: EvalType) -> Result<Expr> {
         let field = self.field.clone();
         let value = match (self.as_constant(), self.eval_type, target) {

@@ -41,6 +41,9 @@ mod tests {
 
     #[test]
     fn like_follows_its_own_collation() {
+        // Collation ids: -46 `utf8mb4_bin`, -63 `binary`, -45 `utf8mb4_general_ci`, -224 `utf8mb4_unicode_ci`, -255
+        // `utf8mb4_0900_ai_ci`, -87 `gbk_bin`, -28 `gbk_chinese_ci`. A positive id is of the old collation framework,
+        // which compares code points.
         let cases = [
             (-46, "abc", "a%", "1"),
             (-46, "abc", "A%", "0"),

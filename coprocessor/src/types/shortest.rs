@@ -8,14 +8,16 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug)]
 pub struct Shortest<F>(pub F);
 
-/// A text of fewer bytes is too coarse for two to identify the same float, even an `f32`.
+/// The shortest text that can tie. With fewer bytes, neighbouring texts are too far apart to identify the same float,
+/// even an `f32`.
 const TIE_LEN_MIN: usize = 8;
 
 impl<F: FromStr + PartialEq> Shortest<F> {
     /// `round` formats the float with a given number of digits after the point, and rounds half to even.
     fn break_tie(&self, text: String, round: impl FnOnce(usize) -> String) -> String {
         let digits = text.split_once('e').map_or(text.as_str(), |(digits, _)| digits);
-        // A binary fraction ends in 25 or 75. Rounded away from zero, only the former gives an odd digit.
+        // In a tie, the float's exact digits end in 25 or 75, which Rust rounds to 3 or 8. Only 3 is odd and needs a
+        // correction.
         let may_tie = digits.len() >= TIE_LEN_MIN && digits.ends_with('3');
         let rounded = digits.split_once('.').filter(|_| may_tie).map(|(_, fraction)| round(fraction.len()));
         rounded.filter(|rounded| rounded.parse().is_ok_and(|value: F| value == self.0)).unwrap_or(text)

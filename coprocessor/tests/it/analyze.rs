@@ -13,7 +13,7 @@ use crate::support::{decode, run};
 
 const ROWS: i64 = 500;
 
-/// Returns a number of which 0 is the most frequent, and a name or NULL.
+/// Returns the cells of row `id`: a number, which is 0 in the first 202 rows, and a name or NULL.
 fn cells(id: i64) -> [Cell; 2] {
     [Int((id - 199).max(0) / 3), [Cell::text("a"), Cell::text("A "), Cell::text("b"), Null][id as usize % 4].clone()]
 }
@@ -22,6 +22,7 @@ fn table() -> Store {
     (0..ROWS).map(|id| (row_key(id), row_v2(&Vec::from_iter((2..).zip(cells(id))), false))).collect()
 }
 
+/// The name column has the collation -45, `utf8mb4_general_ci`.
 fn column_request() -> AnalyzeColumnsReq {
     AnalyzeColumnsReq {
         bucket_size: 8,
@@ -62,6 +63,7 @@ fn values(value: impl Fn(i64) -> Vec<u8>) -> Vec<Vec<u8>> {
     (0..ROWS).map(value).collect()
 }
 
+/// Checks that the sketch has exactly the hashes that pass its mask, and that the mask is no longer than needed.
 fn check_fm(sketch: Option<&tipb::FmSketch>, values: &[Vec<u8>]) {
     let sketch = sketch.expect("an FM sketch");
     let hashes = values.iter().map(|value| mur3::murmurhash3_x64_128(value, 0).0);

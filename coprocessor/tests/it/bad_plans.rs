@@ -76,12 +76,13 @@ fn a_thousand_levels_fit_in_a_default_stack() {
     std::thread::Builder::new().stack_size(2 << 20).spawn(test).expect("a thread").join().expect("no panic");
 }
 
-/// A batch multiplies what a plan holds once.
+/// A plan holds a constant, a default or an ENUM name once, but a batch repeats it for each row.
 #[test]
 fn values_that_are_too_large_for_one_batch_are_refused() {
     let long = Cell::Text(vec![b'x'; 9 << 20]);
     let large = || constant(long.clone());
     let with_default = ColumnInfo { default_val: Cell::Text(vec![b'x'; 1 << 20]).datum().into(), ..column(3, TEXT) };
+    // The type code 247 is ENUM.
     let named = ColumnInfo { elems: vec![vec![b'x'; 9 << 20].into()], ..column(2, 247) };
     let copy = || call(Sig::IfNullString, TEXT, &[input(0), input(0)]);
     let defaults = |executor| dag(vec![table_scan(std::slice::from_ref(&with_default), &[], false), executor], 1);

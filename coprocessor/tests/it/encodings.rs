@@ -8,6 +8,7 @@ use test_plans::*;
 
 use crate::support::{data_of, error_of, rows_of, run, select, unhex};
 
+/// The collation -46 is `utf8mb4_bin`, and -45 is `utf8mb4_general_ci`.
 fn text_column(id: i64, collation: i32) -> ColumnInfo {
     ColumnInfo { collation, ..column(id, TEXT) }
 }
@@ -17,6 +18,7 @@ fn text_column(id: i64, collation: i32) -> ColumnInfo {
 fn rows_of_both_versions_give_chunks_and_datums() {
     let v2 = "80 00 0400 0000 02030405 0100 0600 0800 1000 fe 06027ff3cd 6120 70580a052144b219";
     let v1 = "0806 0606027ff3cd 0808 02046120 080a 09f0b0a9a8908491d919";
+    // The type code 3 is INT, and 7 is TIMESTAMP.
     let columns = [
         handle_column(),
         column(2, 3),
@@ -55,6 +57,7 @@ fn chunks_of_json_hybrids_and_floats() {
     let json = "01 01000000 21000000 130000000100 0314000000 6b 01000000 0d000000 0401000000";
     let named = |tp| ColumnInfo { elems: vec!["x".into(), "y".into()], ..column(2, tp) };
     let variable = |data: &str| format!("0000000000000000 {:02x}00000000000000 {data}", unhex(data).len());
+    // The types are JSON, ENUM, SET, BIT(10), FLOAT, DOUBLE, TINYINT UNSIGNED and TIME.
     for (column, stored, expected) in [
         (column(2, 245), json, variable(json)),
         (named(247), "02", variable("0200000000000000 79")),
@@ -82,11 +85,13 @@ fn a_column_comes_from_the_row_then_the_handle_then_the_default() {
         (key("d"), [row_v2(&[(4, Int(4))], false), vec![0, 1, 2, 3, 4]].concat()),
     ]);
     let with_default = ColumnInfo { default_val: Int(9).datum().into(), ..column(300, INT) };
+    // The column id -3 asks for the id of the table or partition.
     let columns = [column(1, INT), column(2, TEXT), with_default, column(4, INT), column(-3, INT)];
     let row = |name, third, fourth| vec![Int(-5), Cell::text(name), third, fourth, Int(TABLE)];
     let expected =
         [row("a", Int(9), Null), row("B", Int(1 << 40), Null), row("c", Null, Null), row("d", Int(9), Int(4))];
     assert_eq!(select(&store, &dag(vec![table_scan(&columns, &[1, 2], false)], 5)), expected);
+    // The flag 1 is NOT NULL.
     let required = [ColumnInfo { flag: 1, ..column(4, INT) }];
     assert!(error_of(&store, &dag(vec![table_scan(&required, &[1, 2], false)], 1)).contains("NOT NULL column 4"));
 }
@@ -101,6 +106,7 @@ fn every_layout_of_index_values() {
     let (a, b) = ("016100000000000000f8", "010042000000000000f9");
     let restored = "8000020000000102010002000162";
     let in_partition = |id| vec![Int(-2), Int(1), Int(id)];
+    // Each case has the scanned columns, the key after the index's prefix, the index value and the expected row.
     let cases = [
         (&int, minus_two.into(), "0000000000000001".into(), in_partition(TABLE)),
         (&int, minus_two.into(), "0000000000000001 31".into(), in_partition(TABLE)),

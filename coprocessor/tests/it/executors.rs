@@ -11,18 +11,21 @@ use test_plans::*;
 
 use crate::support::{Row, decode, pick, rows_of, run};
 
-/// The positions of the columns. `RUN` ascends with the handle, and `NAME` ignores case and trailing spaces.
+/// The positions of the columns. `ID` is the handle. `RUN` has the same value in up to nine consecutive rows, which
+/// gives sorted groups. `NAME` has the collation `utf8mb4_general_ci` (id -45), which ignores case and trailing spaces.
 const ID: usize = 0;
 const RUN: usize = 1;
 const NUMBER: usize = 2;
 const NAME: usize = 3;
 
+/// Values of `paging_size`. 0 disables paging.
 const PAGE_SIZES: [u64; 5] = [0, 1, 2, 7, 128];
 
 fn at(position: usize) -> proto::tipb::Expr {
     input(position as i64)
 }
 
+/// Returns a cell in the form in which the collation of `NAME` compares it.
 fn folded(cell: &Cell) -> Cell {
     match cell {
         Cell::Text(text) => Cell::Text(text.trim_ascii_end().to_ascii_uppercase()),
@@ -40,6 +43,7 @@ struct Case {
     store: Store,
     ranges: Vec<KeyRange>,
     desc: bool,
+    /// The engine entries that each `Task::step` may read.
     entries: u64,
     /// The rows that the scan returns.
     rows: Vec<Row>,
@@ -104,7 +108,8 @@ impl Case {
         rows
     }
 
-    /// Checks the exact result without paging, and that `merge`, which is TiDB's part, makes it out of any pages.
+    /// Checks that the plan returns exactly `expected` without paging. With each page size, `merge` must turn the rows
+    /// of all pages into `expected`; it stands for TiDB's final merge. `width` is the number of output columns.
     fn check(&self, executors: &[Executor], width: usize, expected: &[Row], merge: impl Fn(Vec<Row>) -> Vec<Row>) {
         assert_eq!(self.pages(executors, width, 0), expected, "seed {}", self.seed);
         for size in &PAGE_SIZES[1..] {
@@ -166,7 +171,8 @@ fn limits_and_top_n_with_and_without_partitions() {
 /// Combines two partial results, of which neither is NULL.
 type Combine = fn(i64, i64) -> i64;
 
-/// Merges rows of partial results and group values. Groups stay in the order of their first rows.
+/// Merges rows of 11 partial results, followed by the group values. Groups stay in the order of their first rows. The
+/// last result, FIRST, keeps the value of the group's first row.
 fn merge_groups(rows: Vec<Row>) -> Vec<Row> {
     let add: Combine = |a, b| a + b;
     let combine: [Combine; 10] =
@@ -222,6 +228,7 @@ fn summaries_count_the_rows_of_each_executor() {
 #[test]
 fn only_a_plan_without_volatile_functions_can_be_cached() {
     let case = Case::new(0);
+    // The type code 5 is DOUBLE, and 12 is DATETIME.
     for (sig, tp, can_be_cached) in [(Sig::Pi, 5, true), (Sig::Uuid, TEXT, false), (Sig::SysDateWithoutFsp, 12, false)]
     {
         let request = case.request(&[projection(vec![call(sig, tp, &[])])], 1);

@@ -10,7 +10,8 @@ use test_plans::*;
 
 use crate::support::{error_of, pick};
 
-/// The type codes of each representation, under its name in errors.
+/// The MySQL type codes of each `EvalType`, under the name that errors use for it. A *kind* is an index into this
+/// table.
 const TYPES: [(&str, &[i32]); 8] = [
     ("Int", &[8, 8, 8, 1, 13, 16, 247]),
     ("Real", &[5, 4]),
@@ -46,6 +47,7 @@ fn random_field(prng: &mut Prng, kind: usize) -> FieldType {
         flag: prng.next_u64() as u32,
         flen: if is_plain { -1 } else { pick(prng, &[0, 1, 10, 65, 66, 255, 300, -2, i32::MAX, i32::MIN]) },
         decimal: if is_plain { -1 } else { pick(prng, &[0, 1, 6, 7, 30, 31, 82, 300, -2, i32::MAX, i32::MIN]) },
+        // Supported collations of every order and most character sets. The positive id is of the old framework.
         collate: pick(prng, &[-63, -46, -45, -224, -255, -87, -28, -47, -65, 46]),
         elems: vec!["a".into(), "b".into()],
         ..Default::default()
@@ -108,6 +110,7 @@ fn call_randomly(prng: &mut Prng, store: &Store, sig: Sig, result: usize, kinds:
     let args: Vec<Expr> = constants.iter().zip(0..).map(arg).collect();
     let function = Expr { field_type: Some(random_field(prng, result)), ..call(sig, INT, &args) };
     let plan = DagRequest {
+        // 0 is a strict statement, 1 ignores truncation, and 8 is an INSERT.
         flags: pick(prng, &[SELECT, SELECT, 0, 1, 8]),
         time_zone_offset: pick(prng, &[0, -43_200, 50_400]),
         encode_type: pick(prng, &[EncodeType::TypeDefault, EncodeType::TypeChunk]).into(),
@@ -117,7 +120,8 @@ fn call_randomly(prng: &mut Prng, store: &Store, sig: Sig, result: usize, kinds:
     std::panic::catch_unwind(|| error_of(store, &plan)).unwrap_or_else(|_| format!("panic: {:?}", plan.executors))
 }
 
-/// Searches for types that a function accepts, guided by the errors of the others.
+/// Searches for a result kind and `arity` argument kinds that a function accepts. Each type error names the expected
+/// kind, which the next attempt uses.
 fn accepted_types(prng: &mut Prng, store: &Store, sig: Sig, arity: usize) -> Option<(usize, Vec<usize>)> {
     let (mut result, mut kinds) = (0, vec![0; arity]);
     let kind_after =

@@ -23,7 +23,7 @@ pub(crate) fn unhex(text: &str) -> Vec<u8> {
     hex::decode(text.replace(' ', "")).expect("hexadecimal")
 }
 
-/// Runs a request in steps of `entries`. A bad plan becomes `other_error`, as it does in the service.
+/// Runs a request in steps of `entries` engine entries. A bad plan becomes `other_error`, as it does in the service.
 pub(crate) fn run(store: &Store, request: &Request, entries: u64) -> Response {
     let options = ReadOptions { ts: TimeStamp(10), ..ReadOptions::default() };
     let mut task = match Task::new(request, options, UnixTime(1_704_164_645_000_000_000), 1) {
@@ -53,6 +53,7 @@ pub(crate) fn rows_of(response: &Response, width: usize) -> Vec<Row> {
     let zigzag = |bytes: &mut &[u8]| decode_varint(bytes).map(|n| (n >> 1) as i64 ^ -(n as i64 & 1)).expect("a varint");
     while let Some(flag) = bytes.split_off_first() {
         cells.push(match flag {
+            // The datum flags are 0 for NULL, 2 for bytes, 6 for a decimal and 8 for a signed varint.
             0 => Cell::Null,
             2 => {
                 let len = zigzag(bytes) as usize;

@@ -40,7 +40,8 @@ fn int_as_int(call: Call) -> Result<Expr> {
     call.unary::<i64, i64>(move |_, value| Ok(Some(value.max(min))))
 }
 
-/// Returns the smallest bits that an integer argument keeps, and whether they are read as unsigned.
+/// Returns the lower bound to which the argument's `i64` is raised (0 if the cast clips it), and whether its bits are
+/// then read as unsigned.
 fn int_source(call: &Call) -> Result<(i64, bool)> {
     let is_unsigned = call.arg_field(0)?.is_unsigned();
     Ok((if clips(call)? && !is_unsigned { 0 } else { i64::MIN }, is_unsigned || call.field.is_unsigned()))
@@ -169,7 +170,8 @@ fn string_as_decimal(call: Call) -> Result<Expr> {
     })
 }
 
-/// Reports a value that does not fit: as an error it is out of range of one type, as a warning a truncation of another.
+/// Reports a value that does not fit. In a strict statement it is out of range for `error_type`. If truncation is a
+/// warning, it is a truncated `warning_type` value.
 fn handle_overflow(
     cx: &mut EvalContext,
     error_type: &str,

@@ -78,6 +78,7 @@ mod tests {
     use crate::expr::testing::{call, call_in, context, decimal, field, int, null, real, string, uint};
     use crate::types::Collation;
 
+    /// `collation` is a protocol id: -46 is `utf8mb4_bin`, and -63 is `binary`.
     fn target(tp: SqlType, flen: i32, collation: i32) -> FieldType {
         FieldType { flen, collation: Collation::from_id(collation).expect("a collation"), ..field(tp) }
     }

@@ -63,7 +63,8 @@ fn cast<A: Scalar, R: Scalar>(call: Call, convert: Conversion<A, R>) -> Result<E
     call.rowwise(&[A::TYPE], move |cx, row| row.get::<A>(0).map_or(Ok(None), |value| convert(cx, value, &field)))
 }
 
-/// Applies the flags to an invalid time, and removes the time of day if the result is a DATE.
+/// Turns an invalid time into NULL or an error, according to the statement's flags. Removes the time of day if the
+/// result is a DATE.
 fn finish(cx: &mut EvalContext, time: Result<Time>, field: &FieldType) -> Result<Option<Time>> {
     null_if_invalid(cx, time.map(|time| if field.tp == SqlType::Date { time.midnight() } else { time }))
 }

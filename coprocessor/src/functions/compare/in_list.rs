@@ -42,7 +42,7 @@ impl List {
             let rules = Rules { right_unsigned: item.field().is_unsigned(), ..rules };
             match item.as_constant().filter(|value| value.is_null() || item.eval_type() == T::TYPE) {
                 Some(Value::Null) => list.miss = None,
-                // The number is outside the range of the first argument.
+                // A negative `i64` of the other signedness is outside the first argument's range, and can never match.
                 Some(Value::Int(..0)) if rules.left_unsigned != rules.right_unsigned => {}
                 Some(value) => {
                     list.constants.push(value);

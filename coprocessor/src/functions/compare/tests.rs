@@ -52,6 +52,8 @@ fn json_numbers_are_equal_within_a_tolerance() {
 
 #[test]
 fn strings_use_the_collation_of_the_function() {
+    // The collations are `binary`, `utf8mb4_bin` and `utf8mb4_general_ci`. `padded` says whether one ignores trailing
+    // spaces, and `folded` whether it ignores case.
     for (id, padded, folded) in [(-63, "0", "0"), (-46, "1", "0"), (-45, "1", "1")] {
         let result = FieldType { collation: Collation::from_id(id).expect("a collation"), ..field(SqlType::LongLong) };
         assert_eq!(call(Sig::EqString, result.clone(), &[string("a "), string("a")]), padded);

@@ -69,6 +69,7 @@ struct Shift {
     result_fsp: u8,
     amount_field: FieldType,
     constant_unit: Option<Unit>,
+    /// Whether both the amount and the unit are constants.
     is_constant: bool,
     /// The span of a constant interval, once a row has read it without a warning.
     constant_span: Cell<Option<Span>>,
@@ -129,6 +130,7 @@ impl Shift {
     /// As in TiDB, only the interval must be in TIME's range.
     fn duration(&self, start: Duration, Interval { span, flaw }: Interval, unit: Unit) -> Result<Duration> {
         let micros_max = match unit {
+            // TiDB's limit depends on the unit. `is(1)` is the unit MICROSECOND.
             _ if unit.is(1) => Duration::MICROS_MAX / 1000,
             _ if unit.is(MICROS_PER_SECOND) => Duration::MICROS_MAX + MICROS_PER_SECOND - 1,
             _ => Duration::MICROS_MAX,

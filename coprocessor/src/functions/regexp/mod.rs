@@ -214,7 +214,7 @@ fn offset_of(text: &[u8], position: i64) -> Result<usize> {
         .ok_or_else(|| error("Index out of bounds in regular expression search"))
 }
 
-/// Returns the number of matches before an occurrence. One below 1 means the first.
+/// Returns the number of matches before an occurrence. An occurrence below 1 counts as the first.
 fn skipped_before(occurrence: i64) -> usize {
     occurrence.max(1) as usize - 1
 }

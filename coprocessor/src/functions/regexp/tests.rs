@@ -48,6 +48,7 @@ fn patterns_have_the_syntax_of_re2() {
 
 #[test]
 fn the_match_type_overrides_the_collation() {
+    // The collation -46 is `utf8mb4_bin`, and -45 is `utf8mb4_general_ci`.
     let cases = [
         (-46, "A", "a", "", "0"),
         (-45, "A", "a", "", "1"),

@@ -4,6 +4,8 @@ use super::*;
 use crate::expr::testing::{self, Arg, call, call_in, context, int, null, real, string, uint};
 use crate::types::{Collation, FieldType, SqlType};
 
+/// Returns a string type in a collation: -46 `utf8mb4_bin`, -45 `utf8mb4_general_ci`, -255 `utf8mb4_0900_ai_ci`, -63
+/// `binary`, -28 `gbk_chinese_ci`, -65 `ascii_bin` or -47 `latin1_bin`.
 fn text_in(id: i32) -> FieldType {
     FieldType { collation: Collation::from_id(id).expect("a collation"), ..testing::field(SqlType::VarString) }
 }

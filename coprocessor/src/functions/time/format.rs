@@ -23,7 +23,7 @@ pub(super) fn date_format(cx: &mut EvalContext, time: Time, format: &[u8]) -> Re
     if format == b"0" {
         return Ok(Some(format.to_vec()));
     }
-    // TiDB takes this for the number 0, which gives no warning.
+    // TiDB treats a zero time without a fraction as the number 0, and returns NULL without a warning.
     if time.to_integer() == 0 && time.fsp() == 0 {
         return Ok(None);
     }

@@ -23,7 +23,9 @@ use crate::{Error, Result};
 pub struct Collation {
     charset: Charset,
     order: Order,
+    /// Whether trailing spaces are ignored.
     pads: bool,
+    /// Whether the collation's name ends in `_ci`, for case-insensitive.
     named_ci: bool,
 }
 
@@ -46,12 +48,19 @@ impl Collation {
     pub fn from_id(id: i32) -> Result<Collation> {
         let (order, pads) = match id {
             0 | -63 => return Ok(Collation::BINARY),
+            // Any id of the old framework, and `utf8mb4_0900_bin`.
             1.. | -309 => (Order::CodePoints, false),
+            // `utf8mb4_bin`, `utf8_bin`, `ascii_bin` and `latin1_bin`.
             -46 | -83 | -65 | -47 => (Order::CodePoints, true),
+            // `utf8mb4_general_ci` and `utf8_general_ci`.
             -45 | -33 => (Order::Weights(Weighting::General), true),
+            // `utf8mb4_unicode_ci` and `utf8_unicode_ci`.
             -224 | -192 => (Order::Weights(Weighting::Unicode400), true),
+            // `utf8mb4_0900_ai_ci`.
             -255 => (Order::Weights(Weighting::Unicode900), false),
+            // `gbk_bin`.
             -87 => (Order::Weights(Weighting::GbkCode), true),
+            // `gbk_chinese_ci`.
             -28 => (Order::Weights(Weighting::GbkChinese), true),
             _ => return Err(Error::plan(format!("the collation with id {id} is not supported"))),
         };

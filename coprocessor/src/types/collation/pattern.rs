@@ -108,7 +108,8 @@ fn match_tokens(mut tokens: &[Token], order: Order, mut text: &[u8]) -> bool {
         Order::Weights(weighting) => weighting.is_like(a.into(), b.into()),
         Order::Bytes | Order::CodePoints => a == b,
     };
-    // The tokens behind the latest `%`, and the text at which they are being tried. Earlier ones need no other choice.
+    // The tokens after the latest `%`, and the text at which they are being tried. A mismatch backtracks only to that
+    // `%`, because it can absorb whatever an earlier `%` could.
     let mut retry = None;
     loop {
         let matched = match tokens.split_off_first() {

@@ -2,6 +2,12 @@ use base::Prng;
 
 use super::*;
 
+/// The collation ids of these tests. TiDB negates an id under the new collation framework.
+///
+/// - -63 `binary`, -309 `utf8mb4_0900_bin`, -46 `utf8mb4_bin`, -47 `latin1_bin`
+/// - -45 `utf8mb4_general_ci`, -224 `utf8mb4_unicode_ci`, -255 `utf8mb4_0900_ai_ci`
+/// - -87 `gbk_bin`, -28 `gbk_chinese_ci`
+/// - 45 `utf8mb4_general_ci` under the old framework, which compares bytes
 const IDS: [i32; 10] = [-63, -309, -46, -47, -45, -224, -255, -87, -28, 45];
 
 fn collation(id: i32) -> Collation {
@@ -42,6 +48,7 @@ fn sort_keys() {
 
 #[test]
 fn unknown_collations_are_refused() {
+    // -8 is `latin1_swedish_ci` and -248 is `gb18030_chinese_ci`. The others are not collations.
     for id in [-8, -248, -2048, i32::MIN] {
         assert_eq!(Collation::from_id(id).map_err(|error| error.code()), Err(None));
     }

@@ -74,7 +74,8 @@ impl Weighting {
 
     #[inline]
     fn of_text(self, text: &[u8]) -> impl Iterator<Item = u16> {
-        // Elsewhere every character has one weight, which may be 0.
+        // The Unicode collations skip characters without weights. In the others every character has one weight, which
+        // may be 0.
         let has_ignorables = matches!(self, Weighting::Unicode400 | Weighting::Unicode900);
         let mut sequences = utf8::sequences(text);
         let mut pending: Weights = 0;

@@ -79,7 +79,7 @@ impl Decimal {
         self.mul_wide(&other, display_scale)
     }
 
-    /// If the product could need more than nine words, TiDB shortens the factors and not the product.
+    /// If the product could need more than nine words of nine digits, TiDB shortens the factors and not the product.
     #[inline(never)]
     fn mul_wide(&self, other: &Decimal, display_scale: u8) -> Option<Decimal> {
         let room = room_after(self.reserved_int_digits() + other.reserved_int_digits())?;
@@ -98,8 +98,9 @@ impl Decimal {
         }
     }
 
-    /// Divides, or returns `None` if `divisor` is zero. The quotient displays `increment` more digits than the dividend.
-    /// It carries at least these and those of the divisor's scale, in whole words, and is not rounded.
+    /// Divides, or returns `None` if `divisor` is zero. The quotient displays `increment` more digits after the point
+    /// than the dividend. It stores at least the two scales plus `increment` digits there, padded to whole words of
+    /// nine digits, and is not rounded.
     pub fn try_div(self, divisor: Decimal, increment: u8) -> Option<Result<Decimal, Inexact>> {
         if divisor.is_zero() {
             return None;

@@ -126,7 +126,8 @@ impl<'a> JsonRef<'a> {
             tag::DOUBLE => Node::Double(f64::from_bits(bits()?)),
             tag::STRING => Node::String(split_string(self.body)?.0),
             tag::OPAQUE => Node::Opaque(*self.body.first()?, split_string(self.body.get(1..)?)?.0),
-            // A DATETIME and a TIMESTAMP get the fsp 6.
+            // The argument is the low four bits of a `Time`: 14 for a DATE, and 12 or 13 for a DATETIME or a TIMESTAMP
+            // with the fsp 6.
             tag::DATE => time(14)?,
             tag::DATETIME => time(12)?,
             tag::TIMESTAMP => time(13)?,

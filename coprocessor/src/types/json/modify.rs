@@ -17,7 +17,8 @@ pub enum Modification {
     Replace,
     /// Inserts or replaces.
     Set,
-    /// Appends it to the value at the path, which becomes an array. Of an array, the elements are appended.
+    /// Appends it to the value at the path, which becomes an array. If the new value is an array, its elements are
+    /// appended.
     Append,
 }
 

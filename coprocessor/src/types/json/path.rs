@@ -127,7 +127,7 @@ impl<'a> Parser<'a> {
         (!self.rest().is_empty()).then_some(number.into())
     }
 
-    /// Returns whether there were any.
+    /// Skips white space, and returns whether there was any.
     fn skip_spaces(&mut self) -> bool {
         !self.take_while(is_space).is_empty()
     }

@@ -10,7 +10,7 @@ use super::path::{Leg, Path};
 use super::{Container, Json, JsonRef, Node, code};
 use crate::{Error, Result};
 
-/// The most states that a search may remember, in addition to one per byte of the document.
+/// The most visited (value, leg) pairs that a search may remember, in addition to one per byte of the document.
 const EXTRA_STATES_MAX: usize = 1 << 20;
 
 impl<'a> JsonRef<'a> {

@@ -12,7 +12,7 @@ use crate::{Error, Result};
 /// The bits that hold the kind and the fsp.
 const TAG_MASK: u64 = 0b1111;
 const DATE_TAG: u64 = 0b1110;
-/// The bits from the day to the second, which the packed form has in the same place.
+/// The bits from the day to the second, which TiDB's stored (packed) form has in the same place.
 const DAY_TO_SECOND_MASK: u64 = (1 << 46) - (1 << 24);
 const CLOCK_MASK: u64 = (1 << 41) - (1 << 4);
 const YEAR_LIMIT: u32 = 1 << 14;

@@ -10,7 +10,8 @@ use super::{
 use crate::types::Decimal;
 use crate::{Error, EvalContext, Result};
 
-/// The largest magnitude of a value. TiDB's date arithmetic leaves TIME's range, and such results become constants.
+/// The largest magnitude of a value: 100 times TIME's range. TiDB's date arithmetic can exceed that range, and TiDB
+/// pushes such results down as constants.
 const NANOS_MAX: u64 = 100 * 1000 * Duration::MICROS_MAX as u64;
 
 /// A TIME. Comparisons ignore the fsp.

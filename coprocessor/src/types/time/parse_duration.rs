@@ -10,8 +10,9 @@ use crate::{Error, EvalContext, Result};
 type Parsed = std::result::Result<Duration, Option<Duration>>;
 
 impl Duration {
-    /// Parses a duration, rounded to `fsp` digits. A fault is a truncation, which the flags may tolerate: a value out
-    /// of range is then clamped, a short surplus is ignored, and other text gives `None`.
+    /// Parses a duration, rounded to `fsp` digits. Invalid text is a truncation, which the statement's flags may
+    /// tolerate. A value out of range is then clamped, trailing characters of a text below 12 bytes are ignored, and
+    /// other text gives `None`.
     pub fn parse(cx: &mut EvalContext, text: &[u8], fsp: u8) -> Result<Option<Duration>> {
         parse(cx, text, fsp).map(Some).or_else(|nearest| cx.handle_truncate(truncated(text)).map(|()| nearest))
     }

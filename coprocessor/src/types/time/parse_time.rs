@@ -93,6 +93,8 @@ impl<'a> Groups<'a> {
         }
     }
 
+    /// Returns whether `byte` may separate the group that is being read from the next. A space or `T` may follow the
+    /// day.
     fn ends_next_group(&self, byte: u8) -> bool {
         match self.len {
             2 => byte.is_ascii_punctuation() || matches!(byte, b'T' | b' ' | b'\t'..=b'\r'),
@@ -205,7 +207,8 @@ fn read_delimited(Sections { groups, fraction, .. }: &Sections<'_>) -> Option<Ti
     Some(fields_of(values))
 }
 
-/// Reads `[YY]YYMMDD[hh[mm[ss]]]`, and returns whether it has seconds. Otherwise the fraction continues the fields.
+/// Reads `[YY]YYMMDD[hh[mm[ss]]]`. Returns the fields, and whether the digits include seconds. If they do not, the
+/// digits after the point fill further fields and are not a fraction.
 fn read_compact(cx: &mut EvalContext, text: &[u8], sections: &Sections<'_>) -> Result<(TimeFields, bool)> {
     let (digits, fraction) = (sections.groups.first[0], sections.fraction);
     let (year, rest) = match digits.len() {
