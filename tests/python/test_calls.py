@@ -16,7 +16,7 @@ SERVED = {
     "RawCompareAndSwap RawChecksum RawCoprocessor UnsafeDestroyRange SplitRegion ReadIndex MvccGetByKey",
     "KvFlush KvBufferBatchGet BroadcastTxnStatus KvPrepareFlashbackToVersion KvFlashbackToVersion",
     "MvccGetByStartTs BatchCommands Raft BatchRaft Snapshot CheckLeader GetStoreSafeTS GetLockWaitInfo",
-    "GetHealthFeedback",
+    "GetHealthFeedback Coprocessor",
 }
 OTHERS = [method.name for method in METHODS if method.name not in " ".join(SERVED).split()]
 
