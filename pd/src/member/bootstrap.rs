@@ -1,5 +1,5 @@
 //! Bootstrap of a new group. All initial members start together, so a member that later starts with an empty data
-//! directory is known to have lost its data. [`Stage`] gives the argument.
+//! directory is known to have lost its data. [`Stage`] explains why this is safe.
 //!
 //! A quorum is not enough. Two of three members that cannot reach the third cannot tell whether it is late, or has
 //! committed entries with one of them whose disk was replaced since.

@@ -120,7 +120,7 @@ impl Coordinator {
     /// - The source is not needed if a snapshot from after the merge created the target peer, or if the target peer
     ///   will never be created.
     /// - The source must go if the target peer waits for a snapshot from after the merge, because the source's range
-    ///   blocks that snapshot. The snapshot's sender has the source's data, and so does the third replica.
+    ///   blocks that snapshot. The snapshot's sender has the source's data.
     ///
     /// Another source that was reported as merged does not count as a region that may create the target. If a source is
     /// destroyed too early, a snapshot of the target restores its data.

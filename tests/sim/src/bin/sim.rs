@@ -19,13 +19,14 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Parser)]
 struct Args {
+    // The aliases are the former names of the flags.
     /// Replay one seed, and print the nodes' log to standard error.
     #[arg(long)]
     seed: Option<u64>,
     /// Number of seeds to run.
     #[arg(long, default_value_t = 200)]
     count: u64,
-    /// First seed. Seeds below the default draw only the legacy subset of faults.
+    /// First seed. Seeds below the default never choose the newer kinds of fault, so that they replay unchanged.
     #[arg(long, default_value_t = LEGACY_SEED_LIMIT)]
     from: u64,
     /// Number of seeds to run in parallel, one per thread.
@@ -37,7 +38,8 @@ struct Args {
     /// Initial number of PD members: 1, 3 or 5.
     #[arg(long, default_value_t = 1, value_parser = pd_members)]
     pd_members: usize,
-    /// Let each seed choose the node count (3 or 5), the PD member count, the focus, and whether regions merge.
+    /// Let each seed choose the node count (3 or 5), the PD member count, which faults to emphasize, and whether
+    /// regions merge.
     #[arg(long, alias = "drawn", conflicts_with_all = ["nodes", "pd_members", "merges"])]
     random_plan: bool,
     /// Merge small regions.
@@ -49,7 +51,7 @@ struct Args {
     /// Add imports to the raw operations.
     #[arg(long, conflicts_with = "txn")]
     imports: bool,
-    /// Inject only this fault, in runs that focus on leaders.
+    /// Inject only this fault, while clients read from current and deposed leaders.
     #[arg(long, alias = "scenario")]
     fault: Option<Fault>,
     /// Inject this bug, with a plan that is likely to expose it.
@@ -113,7 +115,7 @@ fn main() {
     let sum = |field: fn(&Report) -> u64| results.reports.iter().map(field).sum::<u64>();
     eprintln!(
         "{} seeds passed: {} operations, {} acknowledged writes, {} faults, {} restarts, {} durability \
-         checks, {} corrupt replicas, {} undecided keys, in {} s",
+         checks, {} corrupt replicas, {} keys whose linearizability check hit its step limit, in {} s",
         results.reports.len(),
         sum(|report| report.operations),
         sum(|report| report.acknowledged),
@@ -130,7 +132,8 @@ fn main() {
     if args.txn {
         let skew_seeds = results.reports.iter().filter(|report| report.write_skews > 0).count();
         eprintln!(
-            "{} transactions committed, {} aborted, {} in doubt, {} delayed copies, {} audits, {} GC rounds, {skew_seeds} seeds with write skew",
+            "{} transactions committed, {} aborted, {} in doubt, {} duplicate requests sent late, \
+             {} snapshot reads of all accounts, {} GC rounds, {skew_seeds} seeds with write skew",
             sum(|report| report.committed),
             sum(|report| report.aborted),
             sum(|report| report.in_doubt),
