@@ -108,7 +108,7 @@ def check_dependencies(packages: list[dict[str, Any]]) -> Iterator[str]:
 def check_effects(root: Path) -> Iterator[str]:
     for directory in ["src", *(f"{crate}/src" for crate in ALLOWED if crate != "executor")]:
         for path in sorted((root / directory).rglob("*.rs")):
-            for number, code in code_lines(path) if path.name != "tests.rs" else ():
+            for number, code in code_lines(path):
                 place = f"{path.relative_to(root)}:{number}"
                 if FORBIDDEN.search(code):
                     yield f"{place}: clock, thread, socket or runtime outside executor: {code.strip()}"

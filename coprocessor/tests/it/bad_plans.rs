@@ -61,9 +61,12 @@ fn malformed_plans_are_refused() {
 fn a_thousand_levels_fit_in_a_default_stack() {
     let test = || {
         let one = || constant(Int(1));
-        let wrappers: [&dyn Fn(Expr) -> Expr; 4] = [
+        let wrappers: [&dyn Fn(Expr) -> Expr; 7] = [
             &|inner| call(Sig::MultiplyInt, INT, &[inner, one()]),
             &|inner| call(Sig::LogicalAnd, INT, &[one(), inner]),
+            &|inner| call(Sig::LogicalOr, INT, &[inner, one()]),
+            &|inner| call(Sig::CoalesceInt, INT, &[inner, one()]),
+            &|inner| call(Sig::InInt, INT, &[inner, one()]),
             &|inner| call(Sig::IfInt, INT, &[one(), inner, one()]),
             &|inner| call(Sig::FieldInt, INT, &[inner, one()]),
         ];

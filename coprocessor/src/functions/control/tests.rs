@@ -115,28 +115,6 @@ fn operands_are_evaluated_only_for_the_rows_that_need_them() {
 }
 
 #[test]
-fn the_deepest_expressions_fit_in_the_default_stack_of_a_thread() {
-    let run = || {
-        let one = || Tree::Constant(Some(1)).build();
-        let calls = [
-            (Sig::LogicalAnd, 1, 0),
-            (Sig::LogicalOr, 0, 1),
-            (Sig::IfInt, 1, 1),
-            (Sig::CoalesceInt, 0, 1),
-            (Sig::InInt, 0, 1),
-        ];
-        for (sig, before, after) in calls {
-            let nest = |inner, _| {
-                function(sig, (0..before).map(|_| one()).chain([inner]).chain((0..after).map(|_| one())).collect())
-            };
-            let expr = (0..1000).fold(one(), nest);
-            assert_eq!(expr.eval(&mut context(), Input::new(&[], 1)).expect("no error").reader::<i64>()(0), Some(1));
-        }
-    };
-    std::thread::Builder::new().stack_size(2 << 20).spawn(run).expect("a thread").join().expect("no panic");
-}
-
-#[test]
 fn other_types_and_argument_counts() {
     let second = || (field(SqlType::Duration), Value::Duration(Duration::new(1_000_000_000, 0).expect("in range")));
     let cases = [
