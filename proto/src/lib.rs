@@ -32,6 +32,8 @@ macro_rules! packages {
 packages! {
     /// Coprocessor requests and responses.
     coprocessor = "coprocessor";
+    /// The placement of regions on cores. Basalt's own.
+    corepb = "corepb";
     /// The deadlock detector's service.
     deadlock = "deadlock";
     /// Log search and machine information.
