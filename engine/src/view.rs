@@ -119,6 +119,7 @@ impl RegionCursor {
         found.map(|_| ())
     }
 
+    #[inline]
     fn step<T>(&mut self, forward: bool, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
         let found = match (self.state, forward) {
             (CursorState::Pending, _) => Ok(self.iter.entry()),
@@ -166,6 +167,10 @@ impl Cursor for RegionCursor {
 
     fn prev_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError> {
         self.step(false, copy_entry)
+    }
+
+    fn prev_with<T>(&mut self, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
+        self.step(false, take)
     }
 }
 

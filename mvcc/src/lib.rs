@@ -1,14 +1,17 @@
 //! Transactions and raw key-value semantics over a read view: pure, synchronous, without a clock.
 
 mod cf;
+mod encoded_pairs;
 mod gc_metadata;
 mod modify;
-mod pair_arena;
 pub mod raw;
+mod step;
 pub mod txn;
 mod view;
 
 pub use cf::Cf;
+pub use encoded_pairs::EncodedPairs;
 pub use gc_metadata::{GarbageForecast, GarbageSpan, Horizon};
 pub use modify::Modify;
+pub use step::Cursors;
 pub use view::{Cursor, ReadError, ReadView};

@@ -39,6 +39,11 @@ pub trait Cursor {
     /// Returns the entry found by the last seek, then the preceding entries. Returns `None` from the start until the
     /// next seek. A new cursor starts below the upper bound.
     fn prev_entry(&mut self) -> Result<Option<(Bytes, Bytes)>, ReadError>;
+
+    /// Like [`prev_entry`](Self::prev_entry), but lends the key and value to `visit` instead of copying them.
+    fn prev_with<T>(&mut self, visit: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
+        Ok(self.prev_entry()?.map(|(key, value)| visit(&key, &value)))
+    }
 }
 
 /// A snapshot of one region's data. Reads are repeatable.

@@ -119,7 +119,7 @@ impl Request {
             Err(CommandError::Key(error)) => R::key(*error),
         };
         self.service.metrics.observe(tag, 1, &self.tracker, now);
-        RemoteResponse::Bytes(self.service.response_quota.track(response.encode_to_vec()))
+        RemoteResponse::Bytes(self.service.response_quota.track(response.into_encoded()))
     }
 
     /// Returns the earlier of the RPC's deadline and the command's.

@@ -1,7 +1,9 @@
 //! Request failures, and how each response type encodes them.
 
+use std::marker::PhantomData;
+
 use bytes::Bytes;
-use mvcc::ReadError;
+use mvcc::{EncodedPairs, ReadError};
 use proto::kvrpcpb as kv;
 
 use crate::memory_quota::RESPONSE_BYTES_MAX;
@@ -34,8 +36,52 @@ impl From<ReadError> for CommandError {
     }
 }
 
+/// A response that can be sent.
+pub(crate) trait Encode {
+    fn into_encoded(self) -> Vec<u8>;
+}
+
+impl<M: prost::Message> Encode for M {
+    fn into_encoded(self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+}
+
+/// The response to a scan, which has encoded its pairs as it read them. `R` is the message type.
+pub(crate) struct ScanResponse<R>(Vec<u8>, PhantomData<R>);
+
+impl<R> From<EncodedPairs> for ScanResponse<R> {
+    fn from(pairs: EncodedPairs) -> Self {
+        ScanResponse(pairs.into_response(), PhantomData)
+    }
+}
+
+impl<R> Encode for ScanResponse<R> {
+    fn into_encoded(self) -> Vec<u8> {
+        self.0
+    }
+}
+
+impl<R: ErrorResponse> ErrorResponse for ScanResponse<R> {
+    fn region(error: proto::errorpb::Error) -> Self {
+        ScanResponse(R::region(error).into_encoded(), PhantomData)
+    }
+
+    fn request(error: String) -> Self {
+        ScanResponse(R::request(error).into_encoded(), PhantomData)
+    }
+
+    fn read(error: String) -> Self {
+        ScanResponse(R::read(error).into_encoded(), PhantomData)
+    }
+
+    fn key(error: kv::KeyError) -> Self {
+        ScanResponse(R::key(error).into_encoded(), PhantomData)
+    }
+}
+
 /// A response type that can carry errors.
-pub(crate) trait ErrorResponse: Default + prost::Message {
+pub(crate) trait ErrorResponse: Encode + Sized {
     /// Returns a response with only a region error.
     fn region(error: proto::errorpb::Error) -> Self;
     /// Returns a response with only an error text.

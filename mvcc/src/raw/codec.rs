@@ -132,6 +132,7 @@ impl RawMode {
     }
 
     /// Like [`decode_value`](Self::decode_value), but borrows. The value is a prefix of `stored`.
+    #[inline]
     pub(crate) fn borrow_value(self, stored: &[u8]) -> Result<RawValue<&[u8]>, ValueError> {
         let error = ValueError(stored.len());
         let (rest, flags) = match self {

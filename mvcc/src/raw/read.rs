@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use super::codec::{RawMode, RawValue, ValueError};
-use crate::pair_arena::PairArena;
-use crate::{Cf, Cursor, ReadError, ReadView};
+use crate::step::step_bytes;
+use crate::{Cf, Cursor, Cursors, EncodedPairs, ReadError, ReadView};
 
 /// The parameters of a raw read.
 #[derive(Clone, Copy, Debug)]
@@ -63,9 +63,6 @@ pub struct ScanOptions {
     pub limit: usize,
 }
 
-/// A step ends after this many bytes of keys and values, so that the caller can charge its memory quota in time.
-const STEP_BYTES: u64 = 256 << 10;
-
 /// Old versions of one key that a scan steps over before it seeks past the rest.
 const VERSIONS_BEFORE_SEEK: u32 = 8;
 
@@ -89,11 +86,8 @@ pub struct ScanState {
     done: bool,
     /// The newest version so far of the current key. A reverse scan sees older versions first.
     candidate: Option<(Bytes, Bytes)>,
-    pairs: Vec<(Bytes, RawValue)>,
-    arena: PairArena,
+    pairs: EncodedPairs,
     entries_visited: u64,
-    /// The size of `pairs`.
-    bytes: u64,
 }
 
 impl ScanState {
@@ -114,18 +108,8 @@ impl ScanState {
             (false, false) => end.min(region_end.to_vec()),
         };
         let done = options.limit == 0 || (!upper.is_empty() && lower >= upper);
-        ScanState {
-            reader,
-            options,
-            lower,
-            upper,
-            done,
-            candidate: None,
-            pairs: Vec::new(),
-            arena: PairArena::default(),
-            entries_visited: 0,
-            bytes: 0,
-        }
+        let pairs = EncodedPairs::new(options.limit);
+        ScanState { reader, options, lower, upper, done, candidate: None, pairs, entries_visited: 0 }
     }
 
     /// Reads between one and `entries` entries, including old versions. Stops early if they are large.
@@ -133,20 +117,73 @@ impl ScanState {
     /// # Errors
     /// If the view fails. Earlier results are kept, and the next call resumes after them.
     pub fn step(&mut self, view: &impl ReadView, entries: usize) -> Result<Step, ReadError> {
+        self.step_with(view, &mut Cursors::default(), entries)
+    }
+
+    /// Like [`step`](Self::step), but continues with the cursor of the previous step, and leaves its own.
+    pub fn step_with<V: ReadView>(
+        &mut self,
+        view: &V,
+        cursors: &mut Cursors<V::Cursor>,
+        entries: usize,
+    ) -> Result<Step, ReadError> {
         if self.done {
             return Ok(Step::Done);
         }
-        let entries = entries.max(1);
-        let mut cursor = view.cursor(self.reader.cf, &self.lower, &self.upper)?;
-        let reverse = self.options.reverse;
-        self.done = if reverse { self.backward(&mut cursor, entries)? } else { self.forward(&mut cursor, entries)? };
+        let (entries, bytes_max) = (entries.max(1), self.bytes() + step_bytes(entries as u64) as u64);
+        let mut cursor = match cursors.entries.take() {
+            Some(cursor) => cursor,
+            None => view.cursor(self.reader.cf, &self.lower, &self.upper)?,
+        };
+        let is_at_end = match (self.reader.mode, self.options.reverse) {
+            (RawMode::V1 | RawMode::V1Ttl, _) => self.read_unversioned(&mut cursor, entries, bytes_max)?,
+            (RawMode::V2, false) => self.forward(&mut cursor, entries, bytes_max)?,
+            (RawMode::V2, true) => self.backward(&mut cursor, entries, bytes_max)?,
+        };
+        cursors.entries = Some(cursor);
+        self.done = is_at_end || self.pairs.remaining() == 0;
         Ok(if self.done { Step::Done } else { Step::More })
     }
 
-    /// Reads up to `entries` entries in ascending order. Returns true if the scan is complete.
-    fn forward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
-        let bytes_max = self.bytes + STEP_BYTES;
-        cursor.seek(&self.lower)?;
+    /// Returns whether the step must end.
+    #[inline]
+    fn is_full(&self, bytes_max: u64) -> bool {
+        self.pairs.remaining() == 0 || self.bytes() >= bytes_max
+    }
+
+    /// Reads up to `entries` keys that are stored unchanged. Returns true at the end of the range.
+    fn read_unversioned(
+        &mut self,
+        cursor: &mut impl Cursor,
+        entries: usize,
+        bytes_max: u64,
+    ) -> Result<bool, ReadError> {
+        let reverse = self.options.reverse;
+        for _ in 0..entries {
+            let visit = |key: &[u8], stored: &[u8]| {
+                self.entries_visited += 1;
+                if reverse {
+                    key.clone_into(&mut self.upper);
+                } else {
+                    key.clone_into(&mut self.lower);
+                    self.lower.push(0);
+                }
+                self.push_if_alive(key, stored)
+            };
+            let visited = if reverse { cursor.prev_with(visit)? } else { cursor.next_with(visit)? };
+            // No key sorts below the empty one, and an empty upper bound would mean unbounded.
+            if visited.transpose()?.is_none() || (reverse && self.upper.is_empty()) {
+                return Ok(true);
+            }
+            if self.is_full(bytes_max) {
+                break;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Reads up to `entries` versions in ascending order. Returns true at the end of the range.
+    fn forward(&mut self, cursor: &mut impl Cursor, entries: usize, bytes_max: u64) -> Result<bool, ReadError> {
         let mut versions = 0;
         for _ in 0..entries {
             if versions == VERSIONS_BEFORE_SEEK {
@@ -157,13 +194,11 @@ impl ScanState {
                 versions = if *key < *self.lower { versions + 1 } else { 0 };
                 self.visit(key, stored)
             })?;
-            let Some(visited) = visited else { return Ok(true) };
-            visited?;
-            if self.pairs.len() >= self.options.limit {
+            if visited.transpose()?.is_none() {
                 return Ok(true);
             }
-            if self.bytes >= bytes_max {
-                return Ok(false);
+            if self.is_full(bytes_max) {
+                break;
             }
         }
         Ok(false)
@@ -186,10 +221,9 @@ impl ScanState {
         self.push_if_alive(&user_key, stored)
     }
 
-    /// Reads up to `entries` entries in descending order. Returns true if the scan is complete.
-    fn backward(&mut self, cursor: &mut impl Cursor, entries: usize) -> Result<bool, ReadError> {
+    /// Reads up to `entries` versions in descending order. Returns true at the end of the range.
+    fn backward(&mut self, cursor: &mut impl Cursor, entries: usize, bytes_max: u64) -> Result<bool, ReadError> {
         let mode = self.reader.mode;
-        let bytes_max = self.bytes + STEP_BYTES;
         let mut versions = 0;
         for _ in 0..entries {
             if versions == VERSIONS_BEFORE_SEEK
@@ -211,36 +245,26 @@ impl ScanState {
                 && let Some(user_key) = mode.decode_key(&key)
             {
                 self.push_if_alive(&user_key, &stored)?;
-                if self.pairs.len() >= self.options.limit {
-                    return Ok(true);
-                }
-                if self.bytes >= bytes_max {
-                    return Ok(false);
-                }
             }
-            let Some((key, stored)) = entry else { return Ok(true) };
+            // The empty key is not in this format, and no key sorts lower.
+            let Some((key, stored)) = entry.filter(|(key, _)| !key.is_empty()) else { return Ok(true) };
             self.entries_visited += 1;
-            if key.is_empty() {
-                // No key sorts lower, and an empty upper bound would mean unbounded.
-                mode.decode_key(&key).map_or(Ok(()), |user_key| self.push_if_alive(&user_key, &stored))?;
-                return Ok(true);
-            }
             key[..].clone_into(&mut self.upper);
             self.candidate = Some((key, stored));
+            if self.is_full(bytes_max) {
+                break;
+            }
         }
         Ok(false)
     }
 
     /// Copies a pair into the results, unless it is deleted or expired.
+    #[inline]
     fn push_if_alive(&mut self, key: &[u8], stored: &[u8]) -> Result<(), ReadError> {
         let found = self.reader.mode.borrow_value(stored).map_err(malformed)?;
-        if !found.is_alive(self.reader.now) {
-            return Ok(());
+        if found.is_alive(self.reader.now) {
+            self.pairs.push(key, if self.options.key_only { &[] } else { found.value });
         }
-        let value = if self.options.key_only { &[] } else { found.value };
-        let [key, value] = self.arena.copy([key, value], self.bytes);
-        self.bytes += (key.len() + value.len()) as u64;
-        self.pairs.push((key, RawValue { value, expires: found.expires, deleted: false }));
         Ok(())
     }
 
@@ -250,22 +274,20 @@ impl ScanState {
     }
 
     /// Returns the size of the buffered keys and values.
+    #[inline]
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.pairs.bytes()
     }
 
     /// Returns the results in scan order.
-    pub fn into_pairs(self) -> Vec<(Bytes, RawValue)> {
+    pub fn into_pairs(self) -> EncodedPairs {
         self.pairs
     }
 
     /// Takes the results so far. They still count toward the limit.
-    pub fn drain_pairs(&mut self) -> Vec<(Bytes, RawValue)> {
-        let pairs = std::mem::take(&mut self.pairs);
-        self.bytes = 0;
-        self.options.limit = self.options.limit.saturating_sub(pairs.len());
-        self.done |= self.options.limit == 0;
-        pairs
+    pub fn drain_pairs(&mut self) -> EncodedPairs {
+        let rest = EncodedPairs::new(self.pairs.remaining());
+        std::mem::replace(&mut self.pairs, rest)
     }
 }
 

@@ -28,8 +28,13 @@ pub fn encode(user_key: &[u8]) -> Bytes {
 /// # Errors
 /// [`ReadError::Failed`] if the key is malformed.
 pub fn decode(encoded: &[u8]) -> Result<Bytes, ReadError> {
+    decode_to_vec(encoded).map(Bytes::from)
+}
+
+/// Like [`decode`], but saves the second allocation that `Bytes` may need.
+pub(super) fn decode_to_vec(encoded: &[u8]) -> Result<Vec<u8>, ReadError> {
     let decoded = decode_memcomparable(encoded).and_then(|(key, used)| match used == encoded.len() {
-        true => Ok(key.into()),
+        true => Ok(key),
         false => Err(DecodeError::Malformed),
     });
     decoded.map_err(|error| ReadError::Failed(format!("invalid transactional key of {} bytes: {error}", encoded.len())))

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 
-use super::scan::{Peeked, clip};
+use super::peeked::Peeked;
+use super::scan::clip;
 use super::{KeyLocks, Lock, PessimisticLocks, Reader, TimeStamp, key};
 use crate::raw::Step;
 use crate::{Cf, ReadError, ReadView};

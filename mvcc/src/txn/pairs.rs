@@ -2,6 +2,9 @@
 
 use bytes::Bytes;
 
+use super::span::Sink;
+use crate::ReadError;
+
 /// Pairs of an encoded key and a value, in one allocation.
 #[derive(Clone, Debug, Default)]
 pub struct Pairs {
@@ -73,5 +76,23 @@ impl Pairs {
                 self.push(&key, &value);
             }
         }
+    }
+}
+
+impl Sink for Pairs {
+    #[inline]
+    fn push(&mut self, encoded: &[u8], value: &[u8]) -> Result<(), ReadError> {
+        Pairs::push(self, encoded, value);
+        Ok(())
+    }
+
+    #[inline]
+    fn len(&self) -> usize {
+        Pairs::len(self)
+    }
+
+    #[inline]
+    fn bytes(&self) -> usize {
+        Pairs::bytes(self)
     }
 }

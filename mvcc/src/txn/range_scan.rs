@@ -1,6 +1,6 @@
 //! Scans a list of key ranges at a timestamp into a reusable buffer, for the coprocessor.
 //!
-//! Unlike [`Scan`](super::Scan), it allocates nothing per row and fails at the first blocking lock. It first reads the
+//! Unlike [`Scan`](super::Scan), it fails at the first blocking lock. It first reads the
 //! write records of a *span*: as many consecutive keys as one step allows. It then reads the locks of that span only,
 //! so it passes each tombstone of the lock CF once.
 
@@ -12,7 +12,7 @@ use super::pairs::Pairs;
 use super::read::LockAction;
 use super::span::{Span, SpanLimit};
 use super::{Isolation, KeyLocks, LockKind, ReadOptions, Reader, Stats, TxnError, find, key};
-use crate::{Cf, Cursor, ReadView};
+use crate::{Cf, Cursor, Cursors, ReadView};
 
 /// In a step's limit on entries, a seek counts as this many.
 const SEEK_COST: u64 = 8;
@@ -99,7 +99,7 @@ impl RangeScan {
     ) -> Result<(), TxnError> {
         let ((lower, upper), first) = (encode(&range), out.len());
         let mut span = Span::new(reader, &self.options, self.key_only, limit, out);
-        let mut last = if self.reverse { span.backward(&lower, &upper)? } else { span.forward(&lower, &upper)? };
+        let mut last = span.read(&mut Cursors::default(), (&lower, &upper), self.reverse)?;
         self.is_latest &= !span.met_newer_version();
         if self.options.isolation != Isolation::ReadCommitted {
             let (lower, upper) = match &last {

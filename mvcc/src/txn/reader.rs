@@ -217,9 +217,9 @@ impl<V: ReadView> Versions<'_, '_, V> {
     /// Returns the next older record and its `commit_ts`.
     pub(super) fn next(&mut self) -> Result<Option<(TimeStamp, WriteRecord)>, ReadError> {
         self.reader.step()?;
-        let Some((stored_key, stored)) = self.cursor.next_entry()? else { return Ok(None) };
-        let (_, ts) = key::split(&stored_key)?;
-        Ok(Some((ts, WriteRecord::decode(&stored)?)))
+        let decode =
+            |stored_key: &[u8], stored: &[u8]| Ok((key::split(stored_key)?.1, WriteRecord::decode_borrowed(stored)?));
+        self.cursor.next_with(decode)?.transpose()
     }
 
     /// Returns the newest Put or Delete at or before `ts`, and whether no newer one can exist. It tries the newest

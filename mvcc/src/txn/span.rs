@@ -1,16 +1,27 @@
-//! Reads the committed values of consecutive keys from the write CF, for [`RangeScan`](super::RangeScan).
+//! Reads the committed values of consecutive keys, for [`Scan`](super::Scan) and [`RangeScan`](super::RangeScan).
 
 use bytes::Bytes;
 
-use super::pairs::Pairs;
+use super::long_values::LongValues;
 use super::read::read_committed_value;
 use super::reader::STEPS_BEFORE_SEEK;
-use super::write::plain_value;
+use super::write::plain_put;
 use super::{ReadOptions, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};
-use crate::{Cf, Cursor, ReadView};
+use crate::step::step_bytes;
+use crate::{Cf, Cursor, Cursors, ReadError, ReadView};
 
-/// A step ends after this many bytes of keys and values, so that its pairs stay in the CPU's cache.
-const STEP_BYTES: usize = 256 << 10;
+/// For this many long values or fewer, point reads are cheaper than a new cursor.
+const POINT_READS_MAX: usize = 2;
+
+/// Receives the pairs of a span.
+pub(super) trait Sink {
+    /// Adds the value of an encoded key.
+    fn push(&mut self, encoded: &[u8], value: &[u8]) -> Result<(), ReadError>;
+    /// Returns the number of pairs.
+    fn len(&self) -> usize;
+    /// Returns the size of the keys and values that were pushed.
+    fn bytes(&self) -> usize;
+}
 
 /// When a step ends.
 #[derive(Clone, Copy)]
@@ -21,19 +32,19 @@ pub(super) struct SpanLimit {
 }
 
 impl SpanLimit {
-    pub(super) fn new(out: &Pairs, rows: usize, entries: u64) -> SpanLimit {
-        SpanLimit { pairs: out.len().saturating_add(rows), bytes: out.bytes() + STEP_BYTES, entries }
+    pub(super) fn new(out: &impl Sink, rows: usize, entries: u64) -> SpanLimit {
+        SpanLimit { pairs: out.len().saturating_add(rows), bytes: out.bytes() + step_bytes(entries), entries }
     }
 
     #[inline]
-    pub(super) fn is_reached(self, out: &Pairs, entries: u64) -> bool {
+    pub(super) fn is_reached(self, out: &impl Sink, entries: u64) -> bool {
         out.len() >= self.pairs || out.bytes() >= self.bytes || entries >= self.entries
     }
 
     /// Returns whether the lock check of a span must stop. The number of locks and the bytes of their values are
     /// counted separately from the write records, against limits of the same size.
     pub(super) fn is_reached_by_locks(self, count: u64, bytes: usize) -> bool {
-        count >= self.entries || bytes >= STEP_BYTES
+        count >= self.entries || bytes >= step_bytes(self.entries)
     }
 }
 
@@ -43,29 +54,33 @@ enum Next {
     Skip,
     /// The entry finished its key.
     Finished,
-    /// The entry is not a visible Put with a short value.
+    /// The entry is a visible Put of this transaction, with a long value.
+    ReadValue(TimeStamp),
+    /// The entry is not a visible, plain Put.
     Examine(TimeStamp, Bytes),
+    /// The previous key had no visible record, and the step ends with it.
+    Stop,
 }
 
 /// One pass over the write CF, for a span: as many consecutive keys as one step allows. It ignores locks.
-pub(super) struct Span<'a, V: ReadView> {
+pub(super) struct Span<'a, V: ReadView, S> {
     reader: &'a Reader<'a, V>,
     options: &'a ReadOptions,
     key_only: bool,
     limit: SpanLimit,
-    out: &'a mut Pairs,
+    out: &'a mut S,
     /// A read at a later timestamp might return other pairs.
     met_newer_version: bool,
 }
 
-impl<'a, V: ReadView> Span<'a, V> {
+impl<'a, V: ReadView, S: Sink> Span<'a, V, S> {
     pub(super) fn new(
         reader: &'a Reader<'a, V>,
         options: &'a ReadOptions,
         key_only: bool,
         limit: SpanLimit,
-        out: &'a mut Pairs,
-    ) -> Span<'a, V> {
+        out: &'a mut S,
+    ) -> Span<'a, V, S> {
         Span { reader, options, key_only, limit, out, met_newer_version: false }
     }
 
@@ -73,59 +88,102 @@ impl<'a, V: ReadView> Span<'a, V> {
         self.met_newer_version
     }
 
-    /// Reads upwards in an encoded range. Returns the last key that it finished, or `None` if it finished the range.
-    pub(super) fn forward(&mut self, lower: &[u8], upper: &[u8]) -> Result<Option<Vec<u8>>, TxnError> {
-        let mut writes = self.reader.view().cursor(Cf::Write, lower, upper)?;
-        self.reader.count_seek();
-        let mut long_values = None;
-        // The key of the last entry, whether it is finished, and how many of its entries have been read.
-        let (mut current, mut is_finished, mut versions) = (Vec::new(), false, 0);
-        loop {
+    /// Reads from one end of an encoded range. Returns the last key that it finished, or `None` if it finished the
+    /// range. `cursors` are those of the preceding span, if any. After an error they must be dropped.
+    pub(super) fn read(
+        &mut self,
+        cursors: &mut Cursors<V::Cursor>,
+        (lower, upper): (&[u8], &[u8]),
+        reverse: bool,
+    ) -> Result<Option<Vec<u8>>, TxnError> {
+        let is_new = cursors.entries.is_none();
+        let mut writes = match cursors.entries.take() {
+            Some(writes) => writes,
+            None => {
+                self.reader.count_seek();
+                self.reader.view().cursor(Cf::Write, lower, upper)?
+            }
+        };
+        let mut values = LongValues::new(&mut cursors.values, reverse, if reverse { lower } else { upper });
+        if !reverse {
+            let mut writes = Some(writes);
+            let has_rest = self.forward(&mut writes, &mut values, &mut cursors.finished)?;
+            cursors.entries = writes;
+            return Ok(has_rest.then(|| cursors.finished.clone()));
+        }
+        if is_new {
+            cursors.lookahead = writes.prev_entry()?;
+        }
+        self.backward(cursors.entries.insert(writes), &mut values, &mut cursors.lookahead)
+    }
+
+    /// Reads the keys after `current`, and leaves the last finished key in it. Returns false at the end of the range.
+    /// Closes `cursor` if it has moved beyond that key.
+    fn forward(
+        &mut self,
+        cursor: &mut Option<V::Cursor>,
+        values: &mut LongValues<'_, V::Cursor>,
+        current: &mut Vec<u8>,
+    ) -> Result<bool, TxnError> {
+        // Whether the key of the last entry is finished, and how many of its entries have been read.
+        let (mut is_finished, mut versions) = (!current.is_empty(), 0);
+        while let Some(writes) = cursor {
             self.reader.step()?;
             let next = writes.next_with(|stored_key, stored| {
                 let (encoded, commit_ts) = key::split(stored_key)?;
-                if *encoded != *current {
-                    encoded.clone_into(&mut current);
+                if *encoded != **current {
+                    if !is_finished && versions > 0 && self.is_full(values) {
+                        return Ok(Next::Stop);
+                    }
+                    encoded.clone_into(current);
                     (is_finished, versions) = (false, 0);
                 }
                 versions += 1;
-                Ok::<_, crate::ReadError>(match plain_value(stored) {
-                    _ if is_finished => Next::Skip,
-                    Some(value) if commit_ts <= self.options.ts => {
-                        self.push(encoded, value);
-                        Next::Finished
-                    }
-                    _ => Next::Examine(commit_ts, Bytes::copy_from_slice(stored)),
-                })
+                if is_finished { Ok(Next::Skip) } else { self.visit(encoded, commit_ts, stored) }
             })?;
-            let Some(next) = next else { return Ok(None) };
+            let Some(next) = next else { return Ok(false) };
             match next? {
                 Next::Skip if versions > STEPS_BEFORE_SEEK => {
                     self.reader.count_seek();
-                    writes.seek(&key::after(&current))?;
+                    writes.seek(&key::after(current))?;
                     continue;
                 }
                 Next::Skip => continue,
                 Next::Finished => {}
-                Next::Examine(commit_ts, stored) => match self.visible_data(&current, commit_ts, &stored)? {
-                    Some(record) => self.push_forward(&current, &record, upper, &mut long_values)?,
-                    None if versions >= STEPS_BEFORE_SEEK => self.push_by_point_get(&current)?,
+                Next::ReadValue(start_ts) => self.push_long_value(current, start_ts, values)?,
+                Next::Examine(commit_ts, stored) => match self.visible_data(current, commit_ts, &stored)? {
+                    Some(record) => self.push_record(current, &record, values)?,
+                    None if versions >= STEPS_BEFORE_SEEK => self.push_by_point_get(current)?,
                     None => continue,
                 },
+                Next::Stop => *cursor = None,
             }
             is_finished = true;
-            if self.is_full() {
-                return Ok(Some(current));
+            if self.is_full(values) {
+                break;
             }
+        }
+        Ok(true)
+    }
+
+    /// Handles a record of an unfinished key as far as that needs neither a copy nor another read.
+    #[inline]
+    fn visit(&mut self, encoded: &[u8], commit_ts: TimeStamp, stored: &[u8]) -> Result<Next, ReadError> {
+        match plain_put(stored).filter(|_| commit_ts <= self.options.ts) {
+            Some((_, Some(value))) => self.push(encoded, value).map(|()| Next::Finished),
+            Some((start_ts, None)) => Ok(Next::ReadValue(start_ts)),
+            None => Ok(Next::Examine(commit_ts, Bytes::copy_from_slice(stored))),
         }
     }
 
-    /// Reads downwards in an encoded range. Returns the last key that it finished, or `None` if it finished the range.
-    pub(super) fn backward(&mut self, lower: &[u8], upper: &[u8]) -> Result<Option<Vec<u8>>, TxnError> {
-        let mut writes = self.reader.view().cursor(Cf::Write, lower, upper)?;
-        self.reader.count_seek();
-        let mut entry = writes.prev_entry()?;
-        while let Some((stored_key, _)) = &entry {
+    /// Reads downwards from `entry`. Returns the last key that it finished, or `None` at the start of the range.
+    fn backward(
+        &mut self,
+        writes: &mut V::Cursor,
+        values: &mut LongValues<'_, V::Cursor>,
+        entry: &mut Option<(Bytes, Bytes)>,
+    ) -> Result<Option<Vec<u8>>, TxnError> {
+        while let Some((stored_key, _)) = &*entry {
             let encoded = stored_key.slice_ref(key::split(stored_key)?.0);
             // The versions of a key come from the oldest to the newest.
             let (mut newest, mut versions) = (None, 0);
@@ -136,17 +194,17 @@ impl<'a, V: ReadView> Span<'a, V> {
                     break;
                 }
                 newest = self.visible_data(&encoded, key::split(stored_key)?.1, stored)?.or(newest);
-                entry = writes.prev_entry()?;
+                *entry = writes.prev_entry()?;
             }
             if versions > STEPS_BEFORE_SEEK {
                 self.push_by_point_get(&encoded)?;
                 self.reader.count_seek();
                 writes.seek_for_prev(&encoded)?;
-                entry = writes.prev_entry()?;
+                *entry = writes.prev_entry()?;
             } else if let Some(record) = newest {
-                self.push_record(&encoded, &record)?;
+                self.push_record(&encoded, &record, values)?;
             }
-            if self.is_full() {
+            if self.is_full(values) {
                 return Ok(Some(encoded.into()));
             }
         }
@@ -154,8 +212,9 @@ impl<'a, V: ReadView> Span<'a, V> {
     }
 
     #[inline]
-    fn is_full(&self) -> bool {
-        self.limit.is_reached(self.out, self.reader.stats().entries_visited)
+    fn is_full(&self, values: &LongValues<'_, V::Cursor>) -> bool {
+        let limit = SpanLimit { bytes: self.limit.bytes.saturating_sub(values.skipped_bytes()), ..self.limit };
+        limit.is_reached(self.out, self.reader.stats().entries_visited)
     }
 
     /// Returns the record if it is a Put or a Delete at or before the read timestamp.
@@ -174,61 +233,47 @@ impl<'a, V: ReadView> Span<'a, V> {
     }
 
     #[inline]
-    fn push(&mut self, encoded: &[u8], value: &[u8]) {
-        self.out.push(encoded, if self.key_only { &[] } else { value });
+    fn push(&mut self, encoded: &[u8], value: &[u8]) -> Result<(), ReadError> {
+        self.out.push(encoded, if self.key_only { &[] } else { value })
     }
 
-    fn has_value(&self, record: &WriteRecord) -> bool {
-        record.kind == WriteKind::Put && record.passes_fence(self.options.ts)
-    }
-
-    fn push_record(&mut self, encoded: &[u8], record: &WriteRecord) -> Result<(), TxnError> {
-        match self.has_value(record) {
-            true if self.key_only => self.push(encoded, &[]),
-            true => self.push(encoded, &self.reader.value(encoded, record.short_value.as_ref(), record.start_ts)?),
-            false => {}
-        }
-        Ok(())
-    }
-
-    /// Like `push_record`, but reads a long value with a cursor, which usually finds it a step or two ahead.
-    fn push_forward(
+    fn push_record(
         &mut self,
         encoded: &[u8],
         record: &WriteRecord,
-        upper: &[u8],
-        long_values: &mut Option<V::Cursor>,
-    ) -> Result<(), TxnError> {
-        if self.key_only || record.short_value.is_some() || !self.has_value(record) {
-            return self.push_record(encoded, record);
+        values: &mut LongValues<'_, V::Cursor>,
+    ) -> Result<(), ReadError> {
+        match &record.short_value {
+            _ if record.kind != WriteKind::Put || !record.passes_fence(self.options.ts) => Ok(()),
+            Some(value) => self.push(encoded, value),
+            None => self.push_long_value(encoded, record.start_ts, values),
         }
-        let wanted = key::versioned(encoded, record.start_ts);
-        let values = match long_values {
-            Some(values) => values,
-            None => long_values.insert(self.reader.view().cursor(Cf::Default, &wanted, upper)?),
-        };
-        for steps in 0..=STEPS_BEFORE_SEEK / 2 {
-            if steps == STEPS_BEFORE_SEEK / 2 {
-                self.reader.count_seek();
-                values.seek(&wanted)?;
-            }
-            let found =
-                values.next_with(|stored_key, value| (*stored_key == *wanted).then(|| self.push(encoded, value)));
-            if found?.flatten().is_some() {
-                return Ok(());
-            }
+    }
+
+    fn push_long_value(
+        &mut self,
+        encoded: &[u8],
+        start_ts: TimeStamp,
+        values: &mut LongValues<'_, V::Cursor>,
+    ) -> Result<(), ReadError> {
+        if self.key_only {
+            return self.push(encoded, &[]);
         }
-        // The value is missing, which the point read reports.
-        self.push_record(encoded, record)
+        let uses_cursor = values.is_open() || self.limit.pairs.saturating_sub(self.out.len()) > POINT_READS_MAX;
+        let (reader, out) = (self.reader, &mut *self.out);
+        if uses_cursor
+            && let Some(pushed) = values.read(reader, (encoded, start_ts), |value| out.push(encoded, value))?
+        {
+            return pushed;
+        }
+        // The point read also reports a value that the cursor has not found.
+        out.push(encoded, &reader.value(encoded, None, start_ts)?)
     }
 
     /// Reads a key that has many versions. A point get seeks, and can skip runs of rollbacks.
     fn push_by_point_get(&mut self, encoded: &[u8]) -> Result<(), TxnError> {
         let found = read_committed_value(self.reader, &key::decode(encoded)?, encoded, self.options)?;
         self.met_newer_version |= found.valid_from.is_none();
-        if let Some(value) = found.value {
-            self.push(encoded, &value);
-        }
-        Ok(())
+        Ok(found.value.map_or(Ok(()), |value| self.push(encoded, &value))?)
     }
 }

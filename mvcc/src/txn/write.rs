@@ -140,15 +140,28 @@ impl WriteRecord {
         let error = |error| ReadError::Failed(format!("invalid write record of {} bytes: {error}", stored.len()));
         decode(Decoder(stored.clone())).map_err(error)
     }
+
+    /// Like [`decode`](Self::decode), for a record that a cursor lends. Of a plain Put it copies only the short value.
+    pub(super) fn decode_borrowed(stored: &[u8]) -> Result<WriteRecord, ReadError> {
+        match plain_put(stored) {
+            Some((start_ts, value)) => {
+                Ok(WriteRecord::new(WriteKind::Put, start_ts, value.map(Bytes::copy_from_slice)))
+            }
+            None => WriteRecord::decode(&Bytes::copy_from_slice(stored)),
+        }
+    }
 }
 
-/// Returns the value of a stored Put that has a short value and no other optional field, which is the common case.
+/// Returns the `start_ts` and the short value of a stored Put without other optional fields, which is the common case.
 #[inline]
-pub(super) fn plain_value(stored: &[u8]) -> Option<&[u8]> {
+pub(super) fn plain_put(stored: &[u8]) -> Option<(TimeStamp, Option<&[u8]>)> {
     let mut rest = stored.strip_prefix(&[WriteKind::Put.tag()])?;
-    decode_varint(&mut rest).ok()?;
-    let [b'v', len, value @ ..] = rest else { return None };
-    (value.len() == usize::from(*len)).then_some(value)
+    let start_ts = TimeStamp(decode_varint(&mut rest).ok()?);
+    match rest {
+        [] => Some((start_ts, None)),
+        [b'v', len, value @ ..] if value.len() == usize::from(*len) => Some((start_ts, Some(value))),
+        _ => None,
+    }
 }
 
 fn decode(mut decoder: Decoder) -> Result<WriteRecord, DecodeError> {

@@ -1,12 +1,13 @@
-//! `RangeScan` against point gets, over random histories, locks, ranges, step sizes and cache misses.
+//! `RangeScan` and `Scan` against point gets, over random histories, locks, ranges, step sizes and cache misses.
 
 use std::collections::BTreeSet;
 
 use base::Prng;
 use bytes::Bytes;
 use mvcc::txn::{Isolation, Lock, LockKind, Pairs, RangeScan, ReadOptions, Reader, ScanRange, TimeStamp, TxnError};
-use mvcc::txn::{WriteKind, WriteRecord, get, key};
-use mvcc::{Cf, Modify, ReadError};
+use mvcc::txn::{Scan, ScanRequest, WriteKind, WriteRecord, get, key};
+use mvcc::{Cf, Cursors, Modify, ReadError, raw::Step};
+use proto::kvrpcpb::KvPair;
 
 use crate::txn_support::Region;
 
@@ -31,7 +32,7 @@ fn random_value(prng: &mut Prng, region: &mut Region, encoded: &[u8], start_ts: 
     if prng.one_in(2) {
         return Some(text.into());
     }
-    put(region, Cf::Default, key::versioned(encoded, start_ts), text.repeat(100).into());
+    put(region, Cf::Default, key::versioned(encoded, start_ts), text.repeat(pick(prng, &[100, 100, 100, 4000])).into());
     None
 }
 
@@ -56,6 +57,13 @@ fn write_history(prng: &mut Prng, region: &mut Region, name: &[u8], lock_one_in:
         }
         put(region, Cf::Lock, encoded, lock.encode());
     }
+}
+
+fn random_region(prng: &mut Prng) -> (Region, BTreeSet<Bytes>) {
+    let keys: BTreeSet<Bytes> = (0..prng.below(40)).map(|_| random_key(prng)).collect();
+    let (mut region, lock_one_in) = (Region::default(), pick(prng, &[1, 4, 1000]));
+    keys.iter().for_each(|name| write_history(prng, &mut region, name, lock_one_in));
+    (region, keys)
 }
 
 fn random_options(prng: &mut Prng) -> ReadOptions {
@@ -138,15 +146,85 @@ fn check_scan(prng: &mut Prng, region: &Region, keys: &BTreeSet<Bytes>, seed: u6
 fn range_scans_match_point_gets() {
     let mut outcomes = Vec::new();
     for seed in 0..400 {
-        let (prng, mut region) = (&mut Prng::new(seed), Region::default());
-        let keys: BTreeSet<Bytes> = (0..prng.below(40)).map(|_| random_key(prng)).collect();
-        let lock_one_in = pick(prng, &[1, 4, 1000]);
-        keys.iter().for_each(|name| write_history(prng, &mut region, name, lock_one_in));
+        let prng = &mut Prng::new(seed);
+        let (region, keys) = random_region(prng);
         outcomes.extend((0..8).map(|_| check_scan(prng, &region, &keys, seed)));
     }
     for outcome in [None, Some(false), Some(true)] {
         assert!(outcomes.iter().filter(|found| **found == outcome).count() > 100, "{outcome:?}");
     }
+}
+
+/// Returns the result of a scan according to point gets of `keys`.
+fn scan_by_gets(
+    region: &Region,
+    keys: &BTreeSet<Bytes>,
+    request: &ScanRequest,
+    options: &ReadOptions,
+) -> Result<Vec<KvPair>, TxnError> {
+    let mut keys = Vec::from_iter(keys.iter().filter(|key| base::keys::contains(&request.start, &request.end, key)));
+    if request.reverse {
+        keys.reverse();
+    }
+    let (view, mut pairs, mut found) = (region.view(), Vec::new(), 0);
+    for key in keys {
+        match get(&Reader::new(&view), key, options) {
+            _ if pairs.len() == request.limit => break,
+            Ok(None) => {}
+            Ok(Some(value)) => {
+                if found % request.sample_step.max(1) == 0 {
+                    let value = if request.key_only { Bytes::new() } else { value };
+                    pairs.push(KvPair { key: key.clone(), value, ..KvPair::default() });
+                }
+                found += 1;
+            }
+            Err(error @ TxnError::KeyIsLocked(_)) => {
+                pairs.push(KvPair { error: Some(Box::new(error.key_error())), ..KvPair::default() });
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(pairs)
+}
+
+/// Runs a scan in steps of random length that mostly keep their cursors. Any read may miss the cache.
+fn scan_in_steps(prng: &mut Prng, region: &Region, mut scan: Scan) -> Result<Vec<KvPair>, TxnError> {
+    let (view, mut cursors) = (region.view(), Cursors::default());
+    let cold = view.cold(prng.fork(), pick(prng, &[3, 10, 50]));
+    for _ in 0..1000 {
+        let entries = pick(prng, &[1, 2, 3, 20, 1000]);
+        match scan.step_with(if prng.one_in(2) { &cold } else { &view }, &mut cursors, entries) {
+            Ok(Step::Done) => return Ok(scan.into_pairs().decode()),
+            Ok(Step::More) if prng.one_in(6) => cursors = Cursors::default(),
+            Ok(Step::More) | Err(TxnError::Read(ReadError::NotCached)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    panic!("the scan does not end");
+}
+
+#[test]
+fn scans_with_kept_cursors_match_point_gets() {
+    let (mut values, mut locks, mut conflicts) = (0, 0, 0);
+    for seed in 0..400 {
+        let prng = &mut Prng::new(seed);
+        let (region, keys) = random_region(prng);
+        for _ in 0..12 {
+            let [start, end] = [(); 2].map(|()| if prng.one_in(3) { random_key(prng) } else { Bytes::new() });
+            let (reverse, key_only) = (prng.one_in(2), prng.one_in(4));
+            let (limit, sample_step) = (pick(prng, &[1, 2, 3, 5, 100, 100]), pick(prng, &[0, 0, 1, 2, 3]));
+            let (request, options) =
+                (ScanRequest { start, end, reverse, key_only, limit, sample_step }, random_options(prng));
+            let expected = scan_by_gets(&region, &keys, &request, &options);
+            let found = scan_in_steps(prng, &region, Scan::new(request.clone(), options, b"", b""));
+            assert!(found == expected, "seed {seed}: {request:?}");
+            conflicts += usize::from(found.is_err());
+            for pair in found.unwrap_or_default() {
+                *(if pair.error.is_some() { &mut locks } else { &mut values }) += 1;
+            }
+        }
+    }
+    assert!(values > 5000 && locks > 200 && conflicts > 200, "{values} {locks} {conflicts}");
 }
 
 #[test]

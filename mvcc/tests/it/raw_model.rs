@@ -1,10 +1,10 @@
 //! Checks gets and scans of random raw keys, versions and TTLs against a model, in every format.
 
-use crate::raw_support::{RawModel, View, reader};
+use crate::raw_support::{RawModel, View, decoded, reader};
 use base::Prng;
 use bytes::Bytes;
-use mvcc::raw::{RawMode, RawRange, RawValue, ScanOptions, ScanState, Step, get};
-use mvcc::{Cf, ReadError};
+use mvcc::raw::{RawMode, RawRange, ScanOptions, ScanState, Step, get};
+use mvcc::{Cf, Cursors, ReadError};
 
 const SEEDS: u64 = 300;
 const NOW: u64 = 1_000;
@@ -31,7 +31,7 @@ fn random_model(prng: &mut Prng) -> RawModel {
     model
 }
 
-/// Scans in steps of random length, with random cache misses, and drains the results at random points.
+/// Scans in steps of random length, with random cache misses, and drains the results and drops the cursor at random points.
 fn scan_in_steps(
     prng: &mut Prng,
     view: &View,
@@ -39,25 +39,28 @@ fn scan_in_steps(
     options: ScanOptions,
     range: &RawRange,
     region: (&[u8], &[u8]),
-) -> Vec<(Bytes, RawValue)> {
+) -> Vec<(Bytes, Bytes)> {
     let cold = view.cold(prng.fork(), prng.range(2, 6));
     let mut state = ScanState::new(reader(mode, NOW), options, range, region.0, region.1);
-    let mut pairs = Vec::new();
+    let (mut pairs, mut cursors) = (Vec::new(), Cursors::default());
     for _ in 0..10_000 {
         let entries = prng.range(1, 6);
         let before = state.entries_visited();
-        let step = state.step(if prng.one_in(2) { &cold } else { view }, entries as usize);
+        let step = state.step_with(if prng.one_in(2) { &cold } else { view }, &mut cursors, entries as usize);
         assert!(state.entries_visited() - before <= entries, "{options:?}");
         match step {
             Ok(Step::Done) => {
-                pairs.extend(state.into_pairs());
+                pairs.extend(decoded(state.into_pairs()));
                 return pairs;
             }
             Ok(Step::More) | Err(ReadError::NotCached) => {}
             Err(error) => panic!("{error}"),
         }
+        if prng.one_in(4) {
+            cursors = Cursors::default();
+        }
         if prng.one_in(3) {
-            pairs.extend(state.drain_pairs());
+            pairs.extend(decoded(state.drain_pairs()));
         }
     }
     panic!("the scan does not end");

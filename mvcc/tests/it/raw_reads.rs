@@ -1,6 +1,6 @@
 //! Tests of raw gets, scans and checksums.
 
-use crate::raw_support::{BACKWARD, FORWARD, RawModel, View, format_pairs, range, reader, scan};
+use crate::raw_support::{BACKWARD, FORWARD, RawModel, View, decoded, format_pairs, range, reader, scan};
 use base::Prng;
 use bytes::Bytes;
 use mvcc::raw::{Checksum, RawMode, RawReader, ScanOptions, ScanState, Step, batch_ranges, get};
@@ -164,7 +164,7 @@ fn scan_stays_within_region() {
             for requested in [range("", ""), range("a", "e"), range("b", "d")] {
                 let mut state = ScanState::new(reader(mode, NOW), options, &requested, &start, &end);
                 assert_eq!(state.step(&view, usize::MAX), Ok(Step::Done));
-                assert_eq!(format_pairs(&state.into_pairs()), expected, "{mode:?} {requested:?}");
+                assert_eq!(format_pairs(&decoded(state.into_pairs())), expected, "{mode:?} {requested:?}");
             }
             let mut state = ScanState::new(reader(mode, NOW), options, &range("d", ""), &start, &end);
             assert_eq!(state.step(&view, usize::MAX), Ok(Step::Done), "the range is outside the region");
@@ -225,7 +225,7 @@ fn v2_scan_skips_keys_of_other_formats() {
         for entries in [1, 2, 100] {
             let mut state = ScanState::new(reader(RawMode::V2, NOW), options, &range("", ""), b"", b"");
             while state.step(&view, entries).expect("readable") == Step::More {}
-            assert_eq!(format_pairs(&state.into_pairs()), ["k=v"]);
+            assert_eq!(format_pairs(&decoded(state.into_pairs())), ["k=v"]);
         }
     }
 }
@@ -267,7 +267,7 @@ fn step_respects_entry_limit_with_many_versions() {
                 }
                 assert!(before < 1000, "the scan does not end");
             }
-            assert_eq!(format_pairs(&state.into_pairs()), expected, "{entries}");
+            assert_eq!(format_pairs(&decoded(state.into_pairs())), expected, "{entries}");
         }
     }
 }
@@ -290,7 +290,7 @@ fn scan_resumes_after_cache_miss() {
                         step = state.step(&cold, 100);
                     }
                 }
-                assert_eq!(state.into_pairs(), whole, "{mode:?} {options:?} {seed}");
+                assert_eq!(decoded(state.into_pairs()), whole, "{mode:?} {options:?} {seed}");
             }
         }
     }
@@ -305,9 +305,9 @@ fn drained_pairs_count_toward_limit() {
             let mut state = ScanState::new(reader(mode, NOW), options, &range("", ""), b"", b"");
             let mut pairs = Vec::new();
             while state.step(&view, 2) == Ok(Step::More) {
-                pairs.extend(state.drain_pairs());
+                pairs.extend(decoded(state.drain_pairs()));
             }
-            pairs.extend(state.drain_pairs());
+            pairs.extend(decoded(state.drain_pairs()));
             assert_eq!(pairs, scan(&view, reader(mode, NOW), options, &range("", "")), "{mode:?}");
             assert_eq!(state.step(&view, 2), Ok(Step::Done), "a finished scan stays done");
         }

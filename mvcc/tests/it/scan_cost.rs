@@ -3,11 +3,13 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use mvcc::raw::{RawMode, Step};
+use mvcc::raw::{RawMode, ScanState, Step};
+use mvcc::txn::{Lock, LockKind};
 use mvcc::txn::{Pairs, RangeScan, ReadOptions, Scan, ScanRange, ScanRequest, TimeStamp, WriteKind, WriteRecord, key};
-use mvcc::{Cf, ReadError, ReadView};
+use mvcc::{Cf, Cursors, Modify, ReadError, ReadView};
 
 use crate::raw_support::{BACKWARD, FORWARD, MapCursor, RawModel, View, format_pairs, range, reader, scan};
+use crate::txn_support::Region;
 
 /// A view of committed keys, each with a tombstone in the lock CF. No lock is live, so a cursor over the lock CF skips
 /// all tombstones within its bounds. `skipped` counts them.
@@ -83,6 +85,111 @@ fn raw_scan_seeks_past_old_versions() {
             let pairs = scan(&view, reader(RawMode::V2, 0), options, &range("r", "s"));
             assert_eq!(format_pairs(&pairs), format_pairs(&model.scan(RawMode::V2, 0, b"r", b"s", options)));
             assert!(view.reads() < 40, "{} reads for {versions} versions, {options:?}", view.reads());
+        }
+    }
+}
+
+/// A view that counts its point reads, and its cursors over the default and write CFs.
+struct Counted {
+    view: View,
+    gets: Cell<u64>,
+    cursors: Cell<u64>,
+}
+
+impl Counted {
+    fn new(view: View) -> Counted {
+        Counted { view, gets: Cell::new(0), cursors: Cell::new(0) }
+    }
+}
+
+impl ReadView for Counted {
+    type Cursor = MapCursor;
+
+    fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+        self.gets.update(|gets| gets + 1);
+        self.view.get(cf, key)
+    }
+
+    fn cursor(&self, cf: Cf, lower: &[u8], upper: &[u8]) -> Result<MapCursor, ReadError> {
+        self.cursors.update(|cursors| cursors + u64::from(cf != Cf::Lock));
+        self.view.cursor(cf, lower, upper)
+    }
+}
+
+/// Returns 300 keys with `versions` long values each, committed from timestamp 11 on. Every tenth has a later lock.
+fn long_values(versions: u64, value_bytes: usize) -> Counted {
+    let (mut region, value) = (Region::default(), Bytes::from(vec![7; value_bytes]));
+    let mut put = |cf, key, value| region.change(&[Modify::Put { cf, key, value }]);
+    for number in 0..300u32 {
+        let encoded = key::encode(&number.to_be_bytes());
+        for start_ts in (0..versions).map(|version| TimeStamp(10 + 2 * version)) {
+            let record = WriteRecord::new(WriteKind::Put, start_ts, None).encode();
+            put(Cf::Write, key::versioned(&encoded, TimeStamp(start_ts.0 + 1)), record);
+            put(Cf::Default, key::versioned(&encoded, start_ts), value.clone());
+        }
+        if number % 10 == 0 {
+            put(Cf::Lock, encoded, Lock::new(LockKind::Delete, "p".into(), TimeStamp(200), 3000).encode());
+        }
+    }
+    Counted::new(region.view())
+}
+
+/// Runs a scan at `ts` in steps of 256 entries. Returns it and the number of steps.
+fn scan_counted(view: &Counted, ts: u64, limit: usize, reverse: bool) -> (Scan, u64) {
+    let request = ScanRequest { limit, reverse, ..ScanRequest::default() };
+    let mut scan = Scan::new(request, ReadOptions { ts: TimeStamp(ts), ..ReadOptions::default() }, b"", b"");
+    let (mut cursors, mut steps) = (Cursors::default(), 1);
+    while scan.step_with(view, &mut cursors, 256).expect("readable") == Step::More {
+        steps += 1;
+    }
+    (scan, steps)
+}
+
+#[test]
+fn scan_reads_long_values_with_two_cursors_for_all_its_steps() {
+    for (versions, reverse) in [(1, false), (1, true), (3, false), (3, true)] {
+        let view = long_values(versions, 1020);
+        let (scan, steps) = scan_counted(&view, 100, 256, reverse);
+        assert_eq!((view.gets.take(), view.cursors.take()), (0, 2), "{versions} {reverse}");
+        assert!((2 * versions..=2 * versions + 1).contains(&steps), "a step reads 128 KiB, but there are {steps}");
+        // One for each cursor, and one for the locks of each step.
+        assert_eq!(scan.stats().seeks, 2 + steps);
+        assert_eq!(scan.into_pairs().bytes(), 256 << 10);
+        scan_counted(&view, 100, 2, reverse);
+        assert_eq!((view.gets.take(), view.cursors.take()), (2, 1), "a few values are read with point reads");
+    }
+}
+
+#[test]
+fn scan_seeks_past_large_old_values() {
+    for reverse in [false, true] {
+        let view = long_values(6, 20_000);
+        let (scan, steps) = scan_counted(&view, 100, 100, reverse);
+        assert_eq!((view.gets.get(), scan.stats().seeks), (0, 2 + steps + 99));
+        assert_eq!(scan.into_pairs().bytes(), 100 * 20_004);
+    }
+}
+
+#[test]
+fn step_is_bounded_among_keys_without_a_visible_version() {
+    for reverse in [false, true] {
+        let (scan, steps) = scan_counted(&long_values(3, 300), 5, 100, reverse);
+        assert_eq!((steps, scan.into_pairs().len()), (4, 0), "reverse: {reverse}");
+    }
+}
+
+#[test]
+fn raw_scan_uses_one_cursor_for_all_its_steps() {
+    let mut model = RawModel::default();
+    (0..256u32).for_each(|number| model.put(&number.to_be_bytes(), &[7; 1020], 0));
+    for mode in [RawMode::V1, RawMode::V1Ttl, RawMode::V2] {
+        for options in [FORWARD, BACKWARD] {
+            let (view, mut cursors) = (Counted::new(model.view(mode, Cf::Default)), Cursors::default());
+            let mut state = ScanState::new(reader(mode, 0), options, &range("", ""), b"", b"");
+            assert_eq!(state.step_with(&view, &mut cursors, 256), Ok(Step::More));
+            assert_eq!(state.bytes(), 128 << 10);
+            while state.step_with(&view, &mut cursors, 16).expect("readable") == Step::More {}
+            assert_eq!((state.bytes(), view.cursors.get(), view.view.reads()), (256 << 10, 1, 256), "{mode:?}");
         }
     }
 }

@@ -128,7 +128,7 @@ impl World {
             let options = ReadOptions { ts: TimeStamp(ts), ..ReadOptions::default() };
             let mut scan = Scan::new(request, options, b"", b"");
             while scan.step(&self.region.view(), 3).expect("readable") == Step::More {}
-            let found: Vec<_> = scan.into_pairs().into_iter().map(|pair| (pair.key, pair.value)).collect();
+            let found: Vec<_> = scan.into_pairs().decode().into_iter().map(|pair| (pair.key, pair.value)).collect();
             let all = KEYS
                 .iter()
                 .filter_map(|name| Some((Bytes::from_static(name.as_bytes()), self.expected_value(name, ts)?)));

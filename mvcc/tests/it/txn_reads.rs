@@ -119,7 +119,7 @@ fn scan_stays_within_region() {
         let request = ScanRequest { limit: 10, reverse, ..ScanRequest::default() };
         let mut scan = Scan::new(request, at(10), &start, &end);
         while scan.step(&region.view(), u64::MAX).expect("readable") == Step::More {}
-        let mut keys: Vec<Bytes> = scan.into_pairs().into_iter().map(|pair| pair.key).collect();
+        let mut keys: Vec<Bytes> = scan.into_pairs().decode().into_iter().map(|pair| pair.key).collect();
         keys.sort();
         assert_eq!(keys, ["b", "c"]);
     }
@@ -245,6 +245,7 @@ fn gets_and_resumed_scans_match_model() {
             long_scans += usize::from(steps > 3);
             let got: Vec<_> = scan
                 .into_pairs()
+                .decode()
                 .into_iter()
                 .map(|pair| match pair.error {
                     None => Ok((pair.key.to_vec(), pair.value)),
@@ -288,5 +289,5 @@ fn scan_fast_path_respects_gc_fence() {
     }
     let mut scan = Scan::new(ScanRequest { limit: 9, ..Default::default() }, at(10), b"", b"");
     assert_eq!(scan.step(&region.view(), u64::MAX), Ok(Step::Done));
-    assert_eq!(Vec::from_iter(scan.into_pairs().into_iter().map(|pair| pair.value)), ["a", "b", "d", "e"]);
+    assert_eq!(Vec::from_iter(scan.into_pairs().decode().into_iter().map(|pair| pair.value)), ["a", "b", "d", "e"]);
 }

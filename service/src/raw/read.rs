@@ -6,11 +6,11 @@ use base::RegionId;
 use bytes::Bytes;
 use executor::Class;
 use mvcc::raw::{Checksum, RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step, batch_ranges};
-use mvcc::{Cf, ReadError};
+use mvcc::{Cf, Cursors, EncodedPairs, ReadError};
 use proto::kvrpcpb::{self as kv, Context};
 
 use crate::request::{Request, region_view};
-use crate::response::{CommandError, Outcome, check_response_size};
+use crate::response::{CommandError, Outcome, ScanResponse, check_response_size};
 use crate::scan::SCAN_SLICE;
 use engine::{RegionView, Tier};
 use shard::{KeyKind, RegionError, RegionRead, Row, Shard};
@@ -134,7 +134,7 @@ impl Request {
         })
     }
 
-    pub(super) async fn scan(&mut self, message: kv::RawScanRequest) -> Outcome<kv::RawScanResponse> {
+    pub(super) async fn scan(&mut self, message: kv::RawScanRequest) -> Outcome<ScanResponse<kv::RawScanResponse>> {
         let context = message.context.unwrap_or_default();
         let reader = self.check_raw_request(&context, &message.cf, [])?;
         let range = if message.reverse {
@@ -149,7 +149,8 @@ impl Request {
         self.check_reverse_start(&read, options, &range)?;
         let scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
         let pairs = self.run_scan(&read, scan, 0).await?.into_pairs();
-        Ok(kv::RawScanResponse { kvs: self.finish_scan(&shard, &read, pairs), ..Default::default() })
+        self.record_read(&shard, &read, pairs.len() as u64, pairs.bytes());
+        Ok(pairs.into())
     }
 
     /// A reverse scan must start in the region or at its end. Otherwise it would not return the highest keys.
@@ -169,13 +170,10 @@ impl Request {
         Err(RegionError::KeyNotInRegion { key: range.end.to_vec(), region: Box::new((*read.region).clone()) }.into())
     }
 
-    fn finish_scan(&mut self, shard: &Shard, read: &RegionRead, pairs: Vec<(Bytes, RawValue)>) -> Vec<kv::KvPair> {
-        let bytes = pairs.iter().map(|(key, value)| (key.len() + value.value.len()) as u64).sum();
-        self.record_read(shard, read, pairs.len() as u64, bytes);
-        pairs.into_iter().map(|(key, value)| kv::KvPair { key, value: value.value, ..Default::default() }).collect()
-    }
-
-    pub(super) async fn batch_scan(&mut self, message: kv::RawBatchScanRequest) -> Outcome<kv::RawBatchScanResponse> {
+    pub(super) async fn batch_scan(
+        &mut self,
+        message: kv::RawBatchScanRequest,
+    ) -> Outcome<ScanResponse<kv::RawBatchScanResponse>> {
         let context = message.context.unwrap_or_default();
         let reader = self.check_raw_request(&context, &message.cf, [])?;
         let requested: Vec<(Bytes, Bytes)> =
@@ -187,16 +185,15 @@ impl Request {
         let options =
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.each_limit as usize };
         let (shard, read) = self.raw_snapshot(&context).await?;
-        let mut kvs = Vec::new();
-        let mut bytes = 0;
+        let mut all = EncodedPairs::default();
         for range in &ranges {
             self.check_reverse_start(&read, options, range)?;
             let scan = ScanState::new(reader, options, range, &read.region.start_key, &read.region.end_key);
-            let scan = self.run_scan(&read, scan, bytes).await?;
-            bytes += scan.bytes();
-            kvs.extend(self.finish_scan(&shard, &read, scan.into_pairs()));
+            let pairs = self.run_scan(&read, scan, all.bytes()).await?.into_pairs();
+            self.record_read(&shard, &read, pairs.len() as u64, pairs.bytes());
+            all.append(pairs);
         }
-        Ok(kv::RawBatchScanResponse { kvs, ..Default::default() })
+        Ok(all.into())
     }
 
     pub(super) async fn checksum(&mut self, message: kv::RawChecksumRequest) -> Outcome<kv::RawChecksumResponse> {
@@ -214,11 +211,11 @@ impl Request {
             let mut scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
             let view = region_view(&read, Tier::Disk).fill_cache(false);
             let work = move || {
-                let mut sum = Checksum::default();
+                let (mut sum, mut cursors) = (Checksum::default(), Cursors::default());
                 loop {
-                    let step = scan.step(&view, SCAN_SLICE)?;
-                    for (key, value) in scan.drain_pairs() {
-                        sum.add(&key, &value.value);
+                    let step = scan.step_with(&view, &mut cursors, SCAN_SLICE)?;
+                    for pair in scan.drain_pairs().decode() {
+                        sum.add(&pair.key, &pair.value);
                     }
                     if step == Step::Done {
                         return Ok::<_, ReadError>(sum);

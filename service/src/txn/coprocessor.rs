@@ -127,11 +127,11 @@ impl Request {
         };
         let mut task = Box::new(task.map_err(|error| CommandError::Request(error.to_string()))?);
         self.service.metrics.count_signatures(task.signatures());
-        let view = region_view(read, Tier::Cache);
+        let view = region_view(read, Tier::Cache).fill_cache(read.fills_cache);
         let starts_on_core = message.tp == coprocessor::DAG && is_small;
         let is_done = starts_on_core && self.step_on_core(&mut task, &view).await?;
         if !is_done {
-            let view = view.with_tier(Tier::Disk).fill_cache(read.fills_cache);
+            let view = view.with_tier(Tier::Disk);
             task = self.step_in_pool(context, task, view).await?;
         }
         let (rows, stats) = task.stats();

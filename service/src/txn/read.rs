@@ -10,7 +10,7 @@ use proto::kvrpcpb as kv;
 use super::response::pair;
 use super::{encode_all, gc_horizon, ranges_of, reader};
 use crate::request::Request;
-use crate::response::{Outcome, check_response_size};
+use crate::response::{Outcome, ScanResponse, check_response_size};
 use crate::scan::TxnScanner;
 use engine::RegionView;
 use shard::locks::with_pessimistic_locks;
@@ -116,7 +116,7 @@ impl Request {
         Ok(kv::BatchGetResponse { pairs, ..Default::default() })
     }
 
-    pub(super) async fn kv_scan(&mut self, message: kv::ScanRequest) -> Outcome<kv::ScanResponse> {
+    pub(super) async fn kv_scan(&mut self, message: kv::ScanRequest) -> Outcome<ScanResponse<kv::ScanResponse>> {
         let context = message.context.unwrap_or_default();
         let (start, end) = match message.reverse {
             true => (message.end_key, message.start_key),
@@ -147,7 +147,7 @@ impl Request {
         let pairs = scanner.scan.into_pairs();
         self.record_visited(&context, entries_visited, pairs.len() as u64);
         self.record_keys_read(&context, pairs.len() as u64, bytes);
-        Ok(kv::ScanResponse { pairs, ..Default::default() })
+        Ok(pairs.into())
     }
 
     pub(super) async fn kv_scan_lock(&mut self, message: kv::ScanLockRequest) -> Outcome<kv::ScanLockResponse> {

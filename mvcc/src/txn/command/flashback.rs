@@ -16,8 +16,8 @@ use proto::kvrpcpb as kv;
 
 use super::commit::check_order;
 use crate::raw::Step;
+use crate::txn::peeked::{Peeked, skip};
 use crate::txn::rollback::Rollback;
-use crate::txn::scan::{Peeked, skip};
 use crate::txn::{KeyLocks, Plan, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};
 use crate::{Cf, Modify, ReadError, ReadView};
 

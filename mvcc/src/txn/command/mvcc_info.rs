@@ -4,7 +4,7 @@ use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
 use crate::raw::Step;
-use crate::txn::scan::Peeked;
+use crate::txn::peeked::Peeked;
 use crate::txn::{KeyLocks, Lock, LockFilter, PessimisticLocks, Reader, TimeStamp, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};
 

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use base::Prng;
 use bytes::Bytes;
 use mvcc::raw::{RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step};
-use mvcc::{Cf, Cursor, ReadError, ReadView};
+use mvcc::{Cf, Cursor, EncodedPairs, ReadError, ReadView};
 
 /// The entries of each CF, and optional fault injection.
 #[derive(Clone, Default)]
@@ -187,23 +187,13 @@ impl RawModel {
     }
 
     /// Returns the live pairs in `[start, end)` in scan order. An empty `end` is unbounded.
-    pub fn scan(
-        &self,
-        mode: RawMode,
-        now: u64,
-        start: &[u8],
-        end: &[u8],
-        options: ScanOptions,
-    ) -> Vec<(Bytes, RawValue)> {
+    pub fn scan(&self, mode: RawMode, now: u64, start: &[u8], end: &[u8], options: ScanOptions) -> Vec<(Bytes, Bytes)> {
         let inside = |key: &&Vec<u8>| key.as_slice() >= start && (end.is_empty() || key.as_slice() < end);
         let live = self.keys.keys().filter(inside).filter_map(|key| {
-            let mut value = self.get(mode, now, key)?;
-            if options.key_only {
-                value.value = Bytes::new();
-            }
-            Some((Bytes::copy_from_slice(key), value))
+            let value = self.get(mode, now, key)?.value;
+            Some((Bytes::copy_from_slice(key), if options.key_only { Bytes::new() } else { value }))
         });
-        let mut pairs: Vec<(Bytes, RawValue)> = live.collect();
+        let mut pairs: Vec<(Bytes, Bytes)> = live.collect();
         if options.reverse {
             pairs.reverse();
         }
@@ -225,13 +215,18 @@ pub const FORWARD: ScanOptions = ScanOptions { reverse: false, key_only: false, 
 pub const BACKWARD: ScanOptions = ScanOptions { reverse: true, key_only: false, limit: usize::MAX };
 
 /// Runs a scan in one step, in a region without bounds.
-pub fn scan(view: &View, reader: RawReader, options: ScanOptions, range: &RawRange) -> Vec<(Bytes, RawValue)> {
+pub fn scan(view: &View, reader: RawReader, options: ScanOptions, range: &RawRange) -> Vec<(Bytes, Bytes)> {
     let mut state = ScanState::new(reader, options, range, b"", b"");
     assert_eq!(state.step(view, usize::MAX), Ok(Step::Done));
-    state.into_pairs()
+    decoded(state.into_pairs())
+}
+
+/// Returns the keys and values of a scan's results.
+pub fn decoded(pairs: EncodedPairs) -> Vec<(Bytes, Bytes)> {
+    pairs.decode().into_iter().map(|pair| (pair.key, pair.value)).collect()
 }
 
 /// Formats each pair as `key=value`.
-pub fn format_pairs(pairs: &[(Bytes, RawValue)]) -> Vec<String> {
-    pairs.iter().map(|(key, value)| format!("{}={}", key.escape_ascii(), value.value.escape_ascii())).collect()
+pub fn format_pairs(pairs: &[(Bytes, Bytes)]) -> Vec<String> {
+    pairs.iter().map(|(key, value)| format!("{}={}", key.escape_ascii(), value.escape_ascii())).collect()
 }

@@ -624,7 +624,7 @@ impl World {
         self.region.lock_table.update_max_ts(options.ts);
         let mut scan = Scan::new(request, options, b"", b"");
         while scan.step(&self.region.view(), self.prng.range(1, 10)).expect("readable") == Step::More {}
-        let pairs = scan.into_pairs();
+        let pairs = scan.into_pairs().decode();
         if pairs.iter().any(|pair| pair.error.is_some()) {
             return;
         }

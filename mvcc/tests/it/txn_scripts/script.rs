@@ -684,7 +684,7 @@ impl World {
                 while scan.step(&view, entries)? == Step::More {}
                 Ok(())
             };
-            // Scan key by key, and also in one step, which uses the fast path for plain keys.
+            // Scan key by key, and also in one step.
             let mut single_step = scan.clone();
             let stepwise = run_scan(&mut scan, 1);
             assert_eq!(run_scan(&mut single_step, u64::MAX), stepwise);
@@ -697,7 +697,7 @@ impl World {
         if args.has("stats") {
             print(out, &format!("{} seeks, {} stepped", scan.stats().seeks, scan.stats().entries_visited));
         }
-        let pairs = scan.into_pairs();
+        let pairs = scan.into_pairs().decode();
         if pairs.is_empty() {
             print(out, "nothing");
         }
