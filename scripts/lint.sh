@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lints every Go, Python and shell file that lint-exempt.txt does not list, and type-checks Python files other than tests.
+# Lints every C++, Go, Python and shell file that lint-exempt.txt does not list, and type-checks Python files other than tests.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
@@ -27,6 +27,14 @@ lint_python() {
   if [ ${#sources[@]} -gt 0 ]; then
     "$tools/bin/mypy" --strict --follow-imports=silent --cache-dir "$BASALT_TARGET_DIR/mypy" "${sources[@]}"
   fi
+}
+
+lint_cpp() {
+  local tools manifest
+  tools=$(python_environment scripts/lint-requirements.txt)
+  manifest=$(cargo metadata --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
+    grep -o '"manifest_path":"[^"]*/librocksdb-sys-[^"]*' | cut -d'"' -f4)
+  "$tools/bin/clang-tidy" --quiet "$@" -- -std=c++20 -Wall -Wextra -isystem "$(dirname "$manifest")/rocksdb/include"
 }
 
 # vet DIRECTORY [FLAG...]: go vet takes whole packages, so its findings in exempt files are dropped.
@@ -68,12 +76,13 @@ lint_go() {
 }
 
 files=$(git -c core.quotePath=false ls-files --cached --others --exclude-standard | grep -vxFf "$exempt")
-shell=() python=() go=()
+shell=() python=() go=() cpp=()
 while read -r file; do
   [ -f "$file" ] || continue
   case $file in
     *.sh) shell+=("$file") ;;
     *.py) python+=("$file") ;;
+    *.cc) cpp+=("$file") ;;
     *.go) go+=("$file") ;;
     *)
       [ -x "$file" ] || continue
@@ -88,4 +97,5 @@ done <<<"$files"
 [ ${#shell[@]} -eq 0 ] || lint_shell "${shell[@]}"
 [ ${#python[@]} -eq 0 ] || lint_python "${python[@]}"
 [ ${#go[@]} -eq 0 ] || lint_go "${go[@]}"
-echo "lint: ${#shell[@]} shell, ${#python[@]} Python and ${#go[@]} Go files"
+[ ${#cpp[@]} -eq 0 ] || lint_cpp "${cpp[@]}"
+echo "lint: ${#shell[@]} shell, ${#python[@]} Python, ${#cpp[@]} C++ and ${#go[@]} Go files"
