@@ -51,6 +51,7 @@ impl RocksSource {
                 enable_compaction_filter: config.gc_compaction_filter,
                 memtable_bytes_max: defaults.memtable_bytes_max.min(2 * sizing.shard.replay_cap_bytes as usize),
                 background_jobs: sizing.background_jobs as i32,
+                reads_page_cache: true,
             },
             unix_seconds,
         }

@@ -52,9 +52,9 @@ pub use view::{RegionCursor, RegionView};
 /// The deepest storage tier that a read may access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tier {
-    /// Memtables and block cache only, for cores. A miss is [`ReadError::NotCached`].
+    /// Memtables, block cache and page cache only, for cores. A miss is [`ReadError::NotCached`].
     Cache,
-    /// SSTs too. The read may block, so it must run on the blocking pool.
+    /// The disk too. The read may block, so it must run on the blocking pool.
     Disk,
 }
 

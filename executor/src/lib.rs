@@ -31,6 +31,7 @@ pub use facade::blocking::{blocking, blocking_read};
 pub use facade::current::{core, cores, io_kind, metrics, with_rng};
 pub use facade::dns::lookup_host;
 pub use facade::logfile::{LogFile, LogOp};
+pub use facade::page_cache::FileRange;
 pub use facade::shutdown::{request_shutdown, shutdown_signal};
 pub use facade::task::{Task, spawn_local, yield_now};
 pub use facade::time::{Clocks, Elapsed, Sleep, clocks, now, sleep, sleep_until, timeout, unix_time};
@@ -41,6 +42,7 @@ pub use sync::mailbox::{Closed, Full, MailboxReceiver, MailboxSender, mailbox};
 pub use sync::notify::{Notified, Notify};
 pub use system::affinity::{with_low_priority, yield_cpu};
 pub use system::allocations::{CountingAllocator, allocations};
+pub use system::buffered_file::{BufferedFile, CachedRead};
 pub use system::probe::{PreflightError, preflight};
 pub use system::process::{
     allowed_cpus, die_with_parent, memory_bytes, raise_open_files_limit, resident_bytes, terminate, usable_cpus,

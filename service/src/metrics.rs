@@ -44,7 +44,7 @@ base::metrics! {
         Counter undetermined as undetermined_total "Writes with an undetermined result.";
         Counter hops as hops_total "Requests that were sent to another core.";
         Counter retries as retries_total "Retries because a region was migrating or merging, or a mailbox was full.";
-        Counter cache_misses as cache_misses_total "Reads that moved to the blocking pool after a block cache miss.";
+        Counter cache_misses as cache_misses_total "Times that a read waited for the disk or the blocking pool after a cache miss.";
         Counter shared_reads as shared_reads_total "Gets that reused the snapshot of another get.";
         Counter batches as batches_total "`BatchCommands` messages received.";
         Counter batch_responses as batch_answers_total "`BatchCommands` messages sent.";

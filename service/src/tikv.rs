@@ -11,7 +11,6 @@ use proto::{kvrpcpb, shallow};
 
 use crate::memory_quota::{RequestQuota, ResponseQuota};
 use crate::metrics::ServiceMetrics;
-use crate::point_read::MissRate;
 use crate::raw::causal_ts::CausalTsProvider;
 use crate::txn::StaleReads;
 use crate::txn::concurrency_manager::ConcurrencyManager;
@@ -33,7 +32,6 @@ pub struct TikvService {
     pub(crate) txn_statuses: RefCell<Option<Arc<TxnStatusCache>>>,
     pub(crate) causal_ts: CausalTsProvider,
     pub(crate) response_quota: ResponseQuota,
-    pub(crate) miss_rate: MissRate,
     pub(crate) request_quota: RequestQuota,
 }
 
@@ -49,7 +47,6 @@ impl TikvService {
             txn_statuses: RefCell::default(),
             causal_ts: CausalTsProvider::default(),
             response_quota: ResponseQuota::new(config.response_bytes),
-            miss_rate: MissRate::default(),
             request_quota: RequestQuota::new(config.request_bytes),
         })
     }

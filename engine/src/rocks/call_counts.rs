@@ -7,6 +7,7 @@ base::metrics! {
     pub struct CallCounts("basalt_core_engine_", ["core"]) {
         Counter gets_total "Keys looked up in RocksDB.";
         Counter iterators_total "RocksDB iterators created.";
+        Counter page_cache_reads_total "Blocks that missed the block cache and were read from the page cache.";
         Counter seeks_total "Iterator seeks to a key or to either end.";
         Counter steps_total "Iterator calls of `next` and `prev`.";
         Counter writes_total "Operations in RocksDB write batches.";

@@ -7,6 +7,7 @@ mod admission;
 mod call_counts;
 mod external;
 mod ffi;
+mod file_system;
 mod manifest;
 mod open;
 mod options;
@@ -29,6 +30,7 @@ use super::{
 };
 
 pub use call_counts::{CallCounts, with_call_counts};
+pub use file_system::attempt;
 use open::Opener;
 pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use rocksdb::{DB, ErrorKind};
 
 use super::owned::Handle;
-use super::{BlockCache, RocksOptions, check_encoding, engine_error, ffi, io_error, options};
+use super::{BlockCache, RocksOptions, check_encoding, engine_error, ffi, file_system, io_error, options};
 use crate::{CorruptionReports, EngineError, GcContext, Horizons};
 
 const INSTANCE_PREFIX: &str = "instance-";
@@ -38,6 +38,7 @@ impl Opener {
             db_options.set_paranoid_checks(is_strict);
             ffi::survive_corrupt_compactions(&mut db_options, &self.corruption);
             ffi::record_file_checksums(&mut db_options);
+            file_system::install(&mut db_options);
             let cf_descriptors = options::cf_descriptors(&self.options, &self.cache, &self.gc)?;
             executor::with_low_priority(|| DB::open_cf_descriptors(&db_options, path, cf_descriptors))
         };
@@ -51,7 +52,7 @@ impl Opener {
             }
             opened => opened,
         };
-        let handle = Handle::new(db.map_err(engine_error)?, &self.cache, self.corruption.clone())
+        let handle = Handle::new(db.map_err(engine_error)?, self)
             .ok_or_else(|| EngineError::Corruption("a column family is missing".into()))?;
         check_encoding(&handle)?;
         // Remove the instance directories of earlier processes. Holding the database lock proves that they are unused.

@@ -60,6 +60,9 @@ pub struct RocksOptions {
     pub block_bytes: usize,
     /// Compression of the bottommost level, which holds 90% of the data. Default LZ4.
     pub bottommost_compression: Compression,
+    /// Whether [`Tier::Cache`](crate::Tier::Cache) includes the page cache. Default true. Without it, a read in that
+    /// tier shows whether a block is in the block cache.
+    pub reads_page_cache: bool,
 }
 
 /// A compression algorithm for SST blocks.
@@ -80,6 +83,7 @@ impl Default for RocksOptions {
             enable_compaction_filter: true,
             block_bytes: 16 << 10,
             bottommost_compression: Compression::Lz4,
+            reads_page_cache: true,
         }
     }
 }
@@ -153,6 +157,9 @@ fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcCon
     cf_opts.set_max_write_buffer_number(6);
     // The default is an eighth of the memtable, which is too much with four CFs per shard.
     cf_opts.set_arena_block_size(64 << 10);
+    // A filter saves the search of the memtable for most keys that are not in it.
+    cf_opts.set_memtable_prefix_bloom_ratio(memtable_filter_bytes(cf) as f64 / options.memtable_bytes_max as f64);
+    cf_opts.set_memtable_whole_key_filtering(cf != Cf::Write);
     // The top levels are rewritten soon, so they are not compressed.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     cf_opts.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
@@ -191,6 +198,15 @@ fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcCon
     }
     cf_opts.set_compaction_filter_factory(FilterFactory { ttl, gc });
     Ok(cf_opts)
+}
+
+/// Returns the size of a memtable's filter, which gives about ten bits per key when a busy shard flushes.
+fn memtable_filter_bytes(cf: Cf) -> usize {
+    match cf {
+        Cf::Default => 1 << 20,
+        Cf::Lock | Cf::Write => 512 << 10,
+        Cf::Raft => 0,
+    }
 }
 
 /// Returns the prefix extractor that strips the timestamp. Each SST records the extractor's name, and RocksDB ignores

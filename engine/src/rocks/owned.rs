@@ -14,7 +14,7 @@ use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadO
 use super::admission::Admission;
 use super::call_counts::count;
 use super::is_corruption;
-use super::options::BlockCache;
+use super::open::Opener;
 use crate::{CorruptionReports, Entry, GetResult, Tier, versions_range};
 
 /// Shorter values are copied out of the cache; longer ones pin their block.
@@ -26,8 +26,8 @@ const SKIP_MAX: u64 = 4096;
 /// An open database and its CF handles.
 pub(super) struct Handle {
     cfs: [&'static ColumnFamily; 4],
-    cache_reads: ReadOptions,
-    disk_reads: ReadOptions,
+    reads_page_cache: bool,
+    latest_reads: GetOptions,
     admission: Admission,
     corruption: Arc<CorruptionReports>,
     slow_scans: AtomicU64,
@@ -36,7 +36,7 @@ pub(super) struct Handle {
 
 impl Handle {
     /// Returns `None` if a CF is missing.
-    pub(super) fn new(db: DB, cache: &BlockCache, corruption: Arc<CorruptionReports>) -> Option<Arc<Handle>> {
+    pub(super) fn new(db: DB, opener: &Opener) -> Option<Arc<Handle>> {
         let db = Arc::new(db);
         let mut cfs = Vec::with_capacity(4);
         for cf in Cf::ALL {
@@ -44,10 +44,10 @@ impl Handle {
         }
         Some(Arc::new(Handle {
             cfs: cfs.try_into().ok()?,
-            cache_reads: read_options(Tier::Cache, None),
-            disk_reads: read_options(Tier::Disk, None),
-            admission: Admission::new(cache.clone()),
-            corruption,
+            reads_page_cache: opener.options.reads_page_cache,
+            latest_reads: GetOptions::default(),
+            admission: Admission::new(opener.cache.clone()),
+            corruption: opener.corruption.clone(),
             slow_scans: AtomicU64::new(0),
             db,
         }))
@@ -71,7 +71,7 @@ impl Handle {
 
     fn read_error(&self, error: rocksdb::Error) -> ReadError {
         let kind = error.kind();
-        if kind == ErrorKind::Incomplete {
+        if matches!(kind, ErrorKind::Incomplete | ErrorKind::TimedOut) {
             if error.as_ref().contains("internal keys skipped") {
                 self.slow_scans.fetch_add(1, Ordering::Relaxed);
             }
@@ -83,11 +83,23 @@ impl Handle {
         ReadError::Failed(error.into_string())
     }
 
-    fn reads(&self, tier: Tier) -> &ReadOptions {
+    fn read_options(&self, tier: Tier, fill_cache: bool, snapshot: Option<&Snapshot<'_>>) -> ReadOptions {
+        let mut options = ReadOptions::default();
         match tier {
-            Tier::Cache => &self.cache_reads,
-            Tier::Disk => &self.disk_reads,
+            // `file_system` takes any timeout to mean that the read must not wait.
+            Tier::Cache if self.reads_page_cache => options.set_io_timeout(1),
+            Tier::Cache => options.set_read_tier(ReadTier::BlockCache),
+            Tier::Disk => {}
         }
+        options.fill_cache(fill_cache);
+        if let Some(snapshot) = snapshot {
+            options.set_snapshot(snapshot);
+        }
+        options
+    }
+
+    fn reads(&self, tier: Tier) -> &ReadOptions {
+        self.latest_reads.slot(tier, true).get_or_init(|| self.read_options(tier, true, None))
     }
 
     pub(super) fn get(self: &Arc<Handle>, cf: Cf, key: &[u8], tier: Tier) -> GetResult {
@@ -146,15 +158,14 @@ fn extend_lifetime(db: &Arc<DB>) -> &'static DB {
     unsafe { &*Arc::as_ptr(db) }
 }
 
-fn read_options(tier: Tier, snapshot: Option<&Snapshot<'_>>) -> ReadOptions {
-    let mut options = ReadOptions::default();
-    if tier == Tier::Cache {
-        options.set_read_tier(ReadTier::BlockCache);
+/// The options of gets for each tier, with and without filling the block cache. Each is created at its first use.
+#[derive(Default)]
+struct GetOptions([[OnceLock<ReadOptions>; 2]; 2]);
+
+impl GetOptions {
+    fn slot(&self, tier: Tier, fill_cache: bool) -> &OnceLock<ReadOptions> {
+        &self.0[tier as usize][usize::from(fill_cache)]
     }
-    if let Some(snapshot) = snapshot {
-        options.set_snapshot(snapshot);
-    }
-    options
 }
 
 /// A value that is pinned in the block cache.
@@ -176,10 +187,7 @@ pub struct RocksSnapshot {
 }
 
 struct OpenSnapshot {
-    cache_reads: OnceLock<ReadOptions>,
-    disk_reads: OnceLock<ReadOptions>,
-    /// For disk reads that do not fill the block cache.
-    uncached_reads: OnceLock<ReadOptions>,
+    reads: GetOptions,
     snapshot: Snapshot<'static>,
     handle: Arc<Handle>,
 }
@@ -188,17 +196,14 @@ impl RocksSnapshot {
     pub(super) fn new(handle: Arc<Handle>) -> RocksSnapshot {
         RocksSnapshot {
             inner: Arc::new(OpenSnapshot {
-                cache_reads: OnceLock::new(),
-                disk_reads: OnceLock::new(),
-                uncached_reads: OnceLock::new(),
+                reads: GetOptions::default(),
                 snapshot: extend_lifetime(&handle.db).snapshot(),
                 handle,
             }),
         }
     }
 
-    fn iter_with(&self, cf: Cf, mut options: ReadOptions, tier: Tier, fill_cache: bool) -> RocksIter {
-        options.fill_cache(fill_cache);
+    fn iter_with(&self, cf: Cf, mut options: ReadOptions, tier: Tier) -> RocksIter {
         if tier == Tier::Cache {
             options.set_max_skippable_internal_keys(SKIP_MAX);
         }
@@ -208,13 +213,12 @@ impl RocksSnapshot {
         RocksIter { iter, snapshot: self.clone() }
     }
 
-    fn reads(&self, tier: Tier) -> &ReadOptions {
-        let inner = &*self.inner;
-        let options = match tier {
-            Tier::Cache => &inner.cache_reads,
-            Tier::Disk => &inner.disk_reads,
-        };
-        options.get_or_init(|| read_options(tier, Some(&inner.snapshot)))
+    fn read_options(&self, tier: Tier, fill_cache: bool) -> ReadOptions {
+        self.inner.handle.read_options(tier, fill_cache, Some(&self.inner.snapshot))
+    }
+
+    fn reads(&self, tier: Tier, fill_cache: bool) -> &ReadOptions {
+        self.inner.reads.slot(tier, fill_cache).get_or_init(|| self.read_options(tier, fill_cache))
     }
 }
 
@@ -225,26 +229,20 @@ impl RocksSnapshot {
     }
 
     pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> GetResult {
-        let inner = &*self.inner;
+        let handle = &self.inner.handle;
         // Only the default CF is subject to the sampling in `Admission`. After a get in another CF, a write command
         // soon reads the same block again, so that block is always cached.
-        if tier == Tier::Cache || cf != Cf::Default || inner.handle.admission.admits() {
-            return inner.handle.get_with(cf, key, self.reads(tier));
-        }
-        let options = inner.uncached_reads.get_or_init(|| {
-            let mut options = read_options(tier, Some(&inner.snapshot));
-            options.fill_cache(false);
-            options
-        });
-        inner.handle.get_with(cf, key, options)
+        let can_miss = tier == Tier::Disk || handle.reads_page_cache;
+        let fill_cache = cf != Cf::Default || !can_miss || handle.admission.admits();
+        handle.get_with(cf, key, self.reads(tier, fill_cache))
     }
 
     pub(crate) fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<GetResult> {
-        self.inner.handle.multi_get_with(cf, keys, tier, self.reads(tier))
+        self.inner.handle.multi_get_with(cf, keys, tier, self.reads(tier, true))
     }
 
     pub(crate) fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, fill_cache: bool) -> RocksIter {
-        let mut options = read_options(tier, Some(&self.inner.snapshot));
+        let mut options = self.read_options(tier, fill_cache);
         if !lower.is_empty() {
             options.set_iterate_lower_bound(lower);
         }
@@ -253,15 +251,15 @@ impl RocksSnapshot {
         }
         // This iterator crosses user keys, so it must ignore the write CF's prefix filters.
         options.set_total_order_seek(true);
-        self.iter_with(cf, options, tier, fill_cache)
+        self.iter_with(cf, options, tier)
     }
 
     pub(crate) fn versions(&self, key: &[u8], tier: Tier, fill_cache: bool) -> RocksIter {
-        let mut options = read_options(tier, Some(&self.inner.snapshot));
+        let mut options = self.read_options(tier, fill_cache);
         let (lower, upper) = versions_range(key);
         options.set_iterate_lower_bound(lower);
         options.set_iterate_upper_bound(upper);
-        self.iter_with(Cf::Write, options, tier, fill_cache)
+        self.iter_with(Cf::Write, options, tier)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The integration tests of `engine`, in one binary so that they are compiled and linked once.
 
 mod differential;
+mod page_cache;
 mod rocks;
 mod sim;

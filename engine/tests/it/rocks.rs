@@ -14,8 +14,9 @@ fn open_with(dir: &Path, options: &RocksOptions) -> Result<Engine, EngineError> 
     RocksEngine::open(&dir.join("db"), &BlockCache::new(8 << 20), options).map(Engine::Rocks)
 }
 
+/// Opens an engine whose cache tier shows what is in the block cache.
 fn open(dir: &Path) -> Engine {
-    open_with(dir, &RocksOptions::default()).expect("the database opens")
+    open_with(dir, &RocksOptions { reads_page_cache: false, ..RocksOptions::default() }).expect("the database opens")
 }
 
 fn put(engine: &Engine, cf: Cf, key: &[u8], value: &[u8]) {
@@ -414,7 +415,8 @@ fn statistics_follow_writes_and_flushes() {
     batch.put(Cf::Raft, b"\x01", b"state");
     engine.write(batch, WriteMode::Core).expect("written");
     assert_eq!(engine.last_sequence(), 1_001);
-    let (counted, real) = (engine.memtable_bytes(), engine.stats().memtable_bytes);
+    let filter = 1 << 20;
+    let (counted, real) = (engine.memtable_bytes(), engine.stats().memtable_bytes - filter);
     assert!(counted > 1_000_000 && counted < real * 2 && real < counted * 2, "{counted} {real}");
     engine.flush().expect("flushed");
     assert_eq!((engine.memtable_bytes(), engine.flushed_sequence()), (0, 1_001));

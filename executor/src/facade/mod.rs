@@ -7,6 +7,7 @@ pub mod fs;
 pub(crate) mod launch;
 pub(crate) mod logfile;
 pub mod net;
+pub(crate) mod page_cache;
 pub(crate) mod shutdown;
 pub(crate) mod task;
 pub(crate) mod time;

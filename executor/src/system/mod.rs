@@ -2,6 +2,7 @@
 
 pub(crate) mod affinity;
 pub(crate) mod allocations;
+pub(crate) mod buffered_file;
 pub(crate) mod cgroup;
 pub(crate) mod clock;
 pub(crate) mod direct_file;

@@ -70,7 +70,7 @@ struct SharedRead {
     reader: RawReader,
     shard: Rc<Shard>,
     read: RegionRead,
-    /// `None` after the first cache miss. More misses are likely, and the individual path would repeat each lookup.
+    /// `None` after the first get that needs the disk. More misses are likely, and the individual path would repeat each lookup.
     view: Option<RegionView>,
 }
 
@@ -108,9 +108,7 @@ impl SharedRead {
     }
 
     fn get_from_block_cache(&mut self, key: &[u8]) -> Option<Bytes> {
-        let miss_rate = &self.request.service.miss_rate;
-        let result = mvcc::raw::get(self.view.as_ref().filter(|_| !miss_rate.is_high())?, self.reader, key);
-        miss_rate.record(&result);
+        let result = mvcc::raw::get(self.view.as_ref()?, self.reader, key);
         let Some(value) = result.inspect_err(|_| self.view = None).ok()? else {
             return Some(proto::rpc::encode(&RawGetResponse { not_found: true, ..Default::default() }));
         };

@@ -1,4 +1,4 @@
-//! The io_uring backend: one ring per core for sockets, log files, timers and wake-ups from other threads.
+//! The io_uring backend: one ring per core for sockets, files, timers and wake-ups from other threads.
 //!
 //! ```text
 //!   loop:  run tasks (scheduler) ── they queue operations (stream, listener, file, timer)
@@ -15,6 +15,7 @@ mod buffers;
 mod file;
 mod inbox;
 mod listener;
+mod pages;
 mod ring;
 mod scheduler;
 mod stream;
@@ -36,6 +37,7 @@ use crate::types::{Class, CoreMetrics};
 
 pub(crate) use file::{File, FileOp};
 pub(crate) use listener::Listener;
+pub(crate) use pages::load_pages;
 pub(crate) use ring::RingSizes;
 pub(crate) use scheduler::spawn;
 pub(crate) use stream::{Stream, connect};

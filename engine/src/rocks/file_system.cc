@@ -1,0 +1,105 @@
+// A RocksDB file system that passes reads of SSTs to file_system.rs. RocksDB's C interface cannot define one.
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <string>
+#include <system_error>
+#include <utility>
+
+#include "rocksdb/env.h"
+#include "rocksdb/file_system.h"
+#include "rocksdb/options.h"
+
+// file_system.rs defines and documents these functions.
+extern "C" {
+struct BasaltSst;
+const BasaltSst* basalt_sst_open(const char* path, uint64_t* size);
+void basalt_sst_close(const BasaltSst* sst);
+int64_t basalt_sst_read(const BasaltSst* sst, uint64_t offset, char* buffer, size_t len);
+bool basalt_sst_read_cached(const BasaltSst* sst, uint64_t offset, char* buffer, size_t len);
+void basalt_sst_read_ahead(const BasaltSst* sst, uint64_t offset, size_t len);
+}
+
+namespace {
+
+using rocksdb::IODebugContext;
+using rocksdb::IOOptions;
+using rocksdb::IOStatus;
+
+// Only the reads of cores have a timeout.
+bool MayWait(const IOOptions& options) { return options.timeout.count() == 0; }
+
+class SstFile final : public rocksdb::FSRandomAccessFile {
+ public:
+  SstFile(const BasaltSst* sst, std::string path, uint64_t size)
+      : sst_(sst, basalt_sst_close), path_(std::move(path)), size_(size) {}
+
+  IOStatus Read(uint64_t offset, size_t len, const IOOptions& options, rocksdb::Slice* result, char* scratch,
+                IODebugContext* /*debug*/) const override {
+    *result = rocksdb::Slice(scratch, 0);
+    if (!MayWait(options)) {
+      if (!basalt_sst_read_cached(sst_.get(), offset, scratch, len)) {
+        return IOStatus::TimedOut();
+      }
+      *result = rocksdb::Slice(scratch, len);
+      return IOStatus::OK();
+    }
+    const int64_t count = basalt_sst_read(sst_.get(), offset, scratch, len);
+    if (count < 0) {
+      return IOStatus::IOError("cannot read " + path_, std::generic_category().message(static_cast<int>(-count)));
+    }
+    *result = rocksdb::Slice(scratch, static_cast<size_t>(count));
+    return IOStatus::OK();
+  }
+
+  IOStatus Prefetch(uint64_t offset, size_t len, const IOOptions& options, IODebugContext* /*debug*/) override {
+    if (MayWait(options)) {
+      basalt_sst_read_ahead(sst_.get(), offset, len);
+    }
+    return IOStatus::OK();
+  }
+
+  IOStatus GetFileSize(uint64_t* result) override {
+    *result = size_;
+    return IOStatus::OK();
+  }
+
+ private:
+  std::unique_ptr<const BasaltSst, decltype(&basalt_sst_close)> sst_;
+  std::string path_;
+  uint64_t size_;
+};
+
+class FileSystem final : public rocksdb::FileSystemWrapper {
+ public:
+  FileSystem() : FileSystemWrapper(rocksdb::FileSystem::Default()) {}
+
+  const char* Name() const override { return "Basalt"; }
+
+  // `SstFile` has no asynchronous reads, which the default file system may claim.
+  void SupportedOps(int64_t& operations) override { operations = int64_t{1} << rocksdb::kFSPrefetch; }
+
+  IOStatus NewRandomAccessFile(const std::string& path, const rocksdb::FileOptions& options,
+                               std::unique_ptr<rocksdb::FSRandomAccessFile>* result, IODebugContext* debug) override {
+    uint64_t size = 0;
+    const BasaltSst* sst = basalt_sst_open(path.c_str(), &size);
+    if (sst != nullptr) {
+      *result = std::make_unique<SstFile>(sst, path, size);
+      return IOStatus::OK();
+    }
+    // RocksDB's own attempt describes the failure. If it succeeds, its file would block the cores.
+    const IOStatus status = target()->NewRandomAccessFile(path, options, result, debug);
+    result->reset();
+    return status.ok() ? IOStatus::IOError("cannot open " + path) : status;
+  }
+};
+
+}  // namespace
+
+// `options` is a `rocksdb_options_t`, whose only member is a `rocksdb::Options`.
+extern "C" void basalt_use_file_system(rocksdb::Options* options) {
+  // Never destroyed, because RocksDB's threads may run until the process exits.
+  static rocksdb::Env* const env = rocksdb::NewCompositeEnv(std::make_shared<FileSystem>()).release();
+  options->env = env;
+}

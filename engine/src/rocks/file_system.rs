@@ -1,0 +1,125 @@
+//! Reads of SSTs, which RocksDB passes here through `file_system.cc`.
+//!
+//! A core's read has an I/O timeout. It succeeds only if the page cache has the block, and otherwise times out at once.
+
+use std::cell::{Cell, RefCell};
+use std::ffi::{CStr, OsStr, c_char};
+use std::os::unix::ffi::OsStrExt;
+use std::sync::{Arc, Once};
+
+use executor::{BufferedFile, CachedRead, FileRange};
+use librocksdb_sys::rocksdb_options_t;
+use rocksdb::{AsRawPtr as _, Options};
+
+use super::call_counts::count;
+
+/// The largest block that a core reads. Copying, verifying and decompressing it takes up to about 200 µs.
+const BLOCK_BYTES_MAX: usize = 256 << 10;
+
+/// Bytes that one [`attempt`] may read from the page cache: about half a millisecond of work.
+const ATTEMPT_BYTES_MAX: usize = 1 << 20;
+
+/// Linux's error number for a failed read.
+const EIO: i32 = 5;
+
+thread_local! {
+    /// The bytes that the running [`attempt`] may still read. `None` outside an attempt.
+    static BUDGET: Cell<Option<usize>> = const { Cell::new(None) };
+    /// The first block that the running attempt did not find in the page cache.
+    static MISSED: RefCell<Option<FileRange>> = const { RefCell::new(None) };
+}
+
+/// Runs `read`, which uses [`Tier::Cache`](crate::Tier::Cache), with a bound on the blocks that it takes from the page
+/// cache. Also returns the first block that was not there. Once that is loaded, a new attempt gets further.
+pub fn attempt<T>(read: impl FnOnce() -> T) -> (T, Option<FileRange>) {
+    BUDGET.set(Some(ATTEMPT_BYTES_MAX));
+    let result = read();
+    BUDGET.set(None);
+    (result, MISSED.take())
+}
+
+/// Makes a database that is opened with `options` read its SSTs through this module.
+pub(super) fn install(options: &mut Options) {
+    unsafe extern "C" {
+        fn basalt_use_file_system(options: *mut rocksdb_options_t);
+    }
+    // SAFETY: `options` is alive and borrowed exclusively. The environment that it receives is never destroyed.
+    unsafe { basalt_use_file_system(options.as_raw_ptr()) }
+}
+
+type Sst = Arc<BufferedFile>;
+
+fn read_cached(sst: &Sst, offset: u64, buffer: &mut [u8]) -> bool {
+    let budget = BUDGET.get();
+    if buffer.len() > BLOCK_BYTES_MAX.min(budget.unwrap_or(usize::MAX)) {
+        return false;
+    }
+    BUDGET.set(budget.map(|bytes| bytes - buffer.len()));
+    let outcome = sst.read_cached(offset, buffer);
+    if outcome == CachedRead::Miss && budget.is_some() {
+        MISSED.with_borrow_mut(|missed| {
+            missed.get_or_insert_with(|| FileRange { file: sst.clone(), offset, len: buffer.len() as u32 });
+        });
+    }
+    if outcome == CachedRead::Unavailable {
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| tracing::warn!("cannot read SSTs with RWF_NOWAIT; for faster reads, use ext4 or XFS"));
+    }
+    count(|calls| &calls.page_cache_reads_total, usize::from(outcome == CachedRead::Hit));
+    outcome == CachedRead::Hit
+}
+
+/// Opens a file and stores its size. Returns null on failure.
+///
+/// # Safety
+/// `path` is a NUL-terminated string.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn basalt_sst_open(path: *const c_char, size: &mut u64) -> Option<Box<Sst>> {
+    // SAFETY: guaranteed by the caller.
+    let path = OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes());
+    let file = BufferedFile::open(path.as_ref()).ok()?;
+    *size = file.size().ok()?;
+    Some(Box::new(Arc::new(file)))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn basalt_sst_close(sst: Box<Sst>) {
+    drop(sst);
+}
+
+/// Returns the number of bytes read, or a negated error number. Blocks.
+///
+/// # Safety
+/// `buffer` is valid for writes of `len` bytes.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn basalt_sst_read(sst: &Sst, offset: u64, buffer: *mut u8, len: usize) -> i64 {
+    // SAFETY: guaranteed by the caller.
+    match sst.read(offset, unsafe { scratch(buffer, len) }) {
+        Ok(count) => count as i64,
+        Err(error) => -i64::from(error.raw_os_error().unwrap_or(EIO)),
+    }
+}
+
+/// Returns whether the buffer was filled from the page cache.
+///
+/// # Safety
+/// `buffer` is valid for writes of `len` bytes.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn basalt_sst_read_cached(sst: &Sst, offset: u64, buffer: *mut u8, len: usize) -> bool {
+    // SAFETY: guaranteed by the caller.
+    read_cached(sst, offset, unsafe { scratch(buffer, len) })
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn basalt_sst_read_ahead(sst: &Sst, offset: u64, len: usize) {
+    sst.read_ahead(offset, len as u64);
+}
+
+/// Returns RocksDB's buffer as a slice, which only the kernel writes and no Rust code reads.
+///
+/// # Safety
+/// `buffer` is valid for writes of `len` bytes while the slice exists. It may be null if `len` is 0.
+unsafe fn scratch<'a>(buffer: *mut u8, len: usize) -> &'a mut [u8] {
+    // SAFETY: guaranteed by the caller.
+    if len == 0 { &mut [] } else { unsafe { std::slice::from_raw_parts_mut(buffer, len) } }
+}
