@@ -43,6 +43,11 @@ pub(super) fn unescape(text: &str, plus: bool) -> Vec<u8> {
     percent_encoding::percent_decode_str(text).collect()
 }
 
+/// Decodes a segment of a path.
+pub(super) fn segment_text(segment: &str) -> String {
+    String::from_utf8_lossy(&unescape(segment, false)).into_owned()
+}
+
 /// Decodes hex digits of either case.
 pub(super) fn unhex(digits: &[u8]) -> Option<Bytes> {
     hex::decode(digits).ok().map(Bytes::from)

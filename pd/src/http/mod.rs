@@ -102,6 +102,7 @@ async fn get(leader_state: &Rc<LeaderState>, path: &[&str], query: &Query) -> Re
         ["store", id] => stores::by_id(leader_state, id).await,
         ["labels"] => stores::labels(leader_state).await,
         ["labels", "stores"] => stores::by_label(leader_state, query).await,
+        ["regions", "replicated"] => rules::replicated(leader_state, query).await,
         ["regions", rest @ ..] => regions::list(leader_state, rest, query).await,
         ["region", "id", id] => regions::by_id(leader_state, id),
         ["region", "id", id, rest @ ..] => region_labels::of_region(leader_state, id, rest).await,
@@ -115,6 +116,8 @@ async fn get(leader_state: &Rc<LeaderState>, path: &[&str], query: &Query) -> Re
         ["schedulers"] => schedulers::list(leader_state, query),
         ["schedulers", "diagnostic", name] => schedulers::diagnose(leader_state, name),
         ["scheduler-config", rest @ ..] => schedulers::config(leader_state, rest),
+        ["config", "rules", "region", id, "detail"] => rules::fit(leader_state, id),
+        ["config", rest @ ..] if rules::is_route(rest) => rules::get(leader_state, rest).await,
         ["config", rest @ ..] => settings::get(leader_state, rest),
         ["replication_mode", "status"] => {
             let sync = json!({ "label_key": "", "state": "", "acid_consistent": false });
@@ -141,7 +144,7 @@ async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest, path: &[&
         ("POST", ["regions", "split"]) => regions::split(leader_state, request).await,
         ("POST", ["regions", "scatter"]) => regions::scatter(leader_state, request).await,
         ("POST", ["regions", "accelerate-schedule"] | ["regions", "accelerate-schedule", "batch"]) => {
-            ok(json!("Accelerate regions scheduling in a given range, the patrol takes them in turn"))
+            rules::accelerate(leader_state, request)
         }
         (_, ["admin", rest @ ..]) => admin::change(leader_state, request, rest).await,
         ("DELETE", ["gc", "safepoint", service]) => delete_service_safe_point(leader_state, service).await,
@@ -156,7 +159,7 @@ async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest, path: &[&
         ("POST", ["config"] | ["config", "schedule"] | ["config", "replicate"]) => {
             settings::set(leader_state, path, request, query).await
         }
-        (_, ["config", rest @ ..]) if rules::is_route(rest) => rules::change(request, rest, query),
+        (_, ["config", rest @ ..]) if rules::is_route(rest) => rules::change(leader_state, request, rest, query).await,
         // Not 404 or 412, which TiDB takes for success.
         (_, ["config", ..]) => Err(Failure::bad_request("this part of the configuration cannot be changed on this PD")),
         _ => Err(Failure::not_found()),

@@ -1,6 +1,6 @@
 //! `/config/region-label` and the labels of a region.
 
-use super::encoding::unescape;
+use super::encoding::segment_text;
 use super::regions::find;
 use super::{Failure, Reply, json_body, ok};
 use crate::schedule::{LabelRule, RegionLabels};
@@ -54,7 +54,7 @@ pub(super) async fn of_region(leader_state: &LeaderState, id: &str, path: &[&str
         let labels = labels.of(&region);
         match path {
             ["labels"] => ok(labels.iter().map(|(key, value)| json!({ "key": key, "value": value })).collect()),
-            ["label", key] => ok(json!(labels.get(text(key).as_str()).unwrap_or(&""))),
+            ["label", key] => ok(json!(labels.get(segment_text(key).as_str()).unwrap_or(&""))),
             _ => Err(Failure::not_found()),
         }
     };
@@ -62,7 +62,7 @@ pub(super) async fn of_region(leader_state: &LeaderState, id: &str, path: &[&str
 }
 
 async fn rule(leader_state: &LeaderState, segment: &str) -> Result<LabelRule, Failure> {
-    let id = text(segment);
+    let id = segment_text(segment);
     let rule = leader_state.read_labels(|labels| labels.rules().get(&id).cloned()).await?;
     rule.ok_or_else(|| Failure::new(404, format!("region label rule not found for id {id}")))
 }
@@ -74,9 +74,4 @@ async fn patch(leader_state: &LeaderState, deletes: &[String], sets: Vec<LabelRu
         Code::InvalidArgument => Failure::bad_request(status.message),
         _ => status.into(),
     })
-}
-
-/// Decodes a segment of a path.
-fn text(segment: &str) -> String {
-    String::from_utf8_lossy(&unescape(segment, false)).into_owned()
 }

@@ -65,7 +65,6 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
                 region_tree.iter().filter(|region| check(&scheduler, region)).cloned().collect()
             }
             ["count"] => return ok(json!({ "count": region_tree.len(), "regions": null })),
-            ["replicated"] => return replicated(leader_state, query),
             ["range-holes"] => return holes(&region_tree),
             [by] => top(&region_tree, rank(by).ok_or_else(Failure::not_found)?, limit(query)?),
             _ => return Err(Failure::not_found()),
@@ -134,8 +133,11 @@ fn holes(region_tree: &RegionTree) -> Reply {
 /// Returns the filter of the list `/regions/check/{name}`, or `None` if there is no such list.
 fn check(name: &str) -> Option<fn(&Scheduler, &Region) -> bool> {
     Some(match name {
-        "miss-peer" => |scheduler, region| (voters(region).len() as u64) < scheduler.config().max_replicas,
-        "extra-peer" => |scheduler, region| voters(region).len() as u64 > scheduler.config().max_replicas,
+        "miss-peer" => |scheduler, region| {
+            let (wanted_voters, wanted_peers) = scheduler.rules().wanted(region);
+            voters(region).len() < wanted_voters || region.meta.peers.len() < wanted_peers
+        },
+        "extra-peer" => |scheduler, region| voters(region).len() > scheduler.rules().wanted(region).0,
         "offline-peer" => |scheduler, region| {
             let is_offline = |peer: &metapb::Peer| scheduler.stores().get(&peer.store_id).is_none_or(|s| !s.is_up());
             region.meta.peers.iter().any(is_offline)
@@ -173,30 +175,6 @@ fn histogram(region_tree: &RegionTree, query: &Query, metric: fn(&Region) -> u64
     region_tree.iter().for_each(|region| *buckets.entry(metric(region) / bound).or_default() += 1);
     let bucket = |(index, count)| json!({ "start": index * bound, "end": index * bound + (bound - 1), "count": count });
     ok(buckets.into_iter().map(bucket).collect())
-}
-
-/// Reports whether each region of a range has `max-replicas` voters, no other or pending peer, and no running operator.
-/// The state is `PENDING` if a region lacks voters and there are too few stores for them.
-fn replicated(leader_state: &LeaderState, query: &Query) -> Reply {
-    let key = |name| unhex(query.bytes(name).unwrap_or_default()).ok_or_else(Failure::not_hex);
-    let (start, end) = (key("startKey")?, key("endKey")?);
-    let region_tree = leader_state.region_tree.borrow();
-    let scheduler = leader_state.scheduler();
-    let has_operator = |region: &Region| scheduler.controller().is_running(region.meta.id);
-    let wanted = usize::try_from(scheduler.config().max_replicas).unwrap_or(usize::MAX);
-    let lacks_stores = !scheduler.has_stores_for_replicas(executor::now(), &region_tree);
-    let mut state = "REPLICATED";
-    for region in region_tree.scan(&start, &end) {
-        let voters = crate::schedule::view::voters(region).len();
-        if voters < wanted && lacks_stores {
-            return ok(json!("PENDING"));
-        }
-        let has_its_peers = voters == wanted && region.meta.peers.len() == wanted;
-        if !has_its_peers || !region.pending_peers.is_empty() || has_operator(region) {
-            state = "INPROGRESS";
-        }
-    }
-    ok(json!(state))
 }
 
 /// Returns the region whose id is this segment of a path.

@@ -1,7 +1,7 @@
 //! `/config`: reads and changes PD's configuration.
 
 use super::encoding::Query;
-use super::{Failure, Reply, json_body, ok, rules, stores};
+use super::{Failure, Reply, json_body, ok, stores};
 use crate::schedule::fixed_config;
 use crate::service::LeaderState;
 use base::UnixTime;
@@ -13,11 +13,11 @@ pub(super) fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
         [] => ok(all(leader_state)),
         ["schedule"] => ok(schedule(leader_state)),
         ["replicate"] => ok(leader_state.settings().replication_json()),
-        ["pd-server"] => ok(fixed_config::server()),
+        ["pd-server"] => ok(leader_state.settings().server_json()),
         ["replication-mode"] => ok(fixed_config::replication_mode()),
         ["store"] | ["label-property"] => ok(json!({})),
         ["cluster-version"] => ok(json!(cluster_version(leader_state))),
-        _ => rules::get(leader_state, path),
+        _ => Err(Failure::not_found()),
     }
 }
 
@@ -35,7 +35,7 @@ fn all(leader_state: &LeaderState) -> Value {
         "quota-backend-bytes": leader_state.config.quota_backend_bytes.to_string(),
         "schedule": schedule(leader_state),
         "replication": leader_state.settings().replication_json(),
-        "pd-server": fixed_config::server(),
+        "pd-server": leader_state.settings().server_json(),
         "replication-mode": fixed_config::replication_mode(),
         "label-property": {},
         "keyspace": { "pre-alloc": [] },
@@ -69,12 +69,14 @@ pub(super) async fn set(leader_state: &LeaderState, path: &[&str], request: &Htt
                 section.iter().try_for_each(|(name, value)| config.set_permanent(name, value, now))
             }
             (_, None) => {
-                let bare = name.strip_prefix("schedule.").or_else(|| name.strip_prefix("replication."));
+                let bare =
+                    ["schedule.", "replication.", "pd-server."].iter().find_map(|prefix| name.strip_prefix(prefix));
                 config.set_permanent(bare.unwrap_or(name), value, now)
             }
         };
         outcome.map_err(Failure::bad_request)?;
     }
+    leader_state.check_rules_follow(&config).map_err(Failure::bad_request)?;
     leader_state.change_settings(|current| *current = config).await?;
     ok(json!("The config is updated."))
 }

@@ -1,4 +1,5 @@
-//! Operators that an administrator requests.
+//! Operators that an administrator requests. They may change the number of peers, but not put a peer or the leader
+//! where the placement rules forbid it.
 
 use super::operator::{Kind, Plan};
 use super::placement::{PlanContext, new_peer};
@@ -57,7 +58,9 @@ pub fn plan(ctx: &PlanContext<'_>, id: u64, request: &Request) -> Result<Plan, R
         return Err(RequestError::Invalid("the region is in a joint configuration"));
     }
     let (desc, kind, steps) = match request {
-        Request::TransferLeader(store) => ("admin-transfer-leader", Kind::Leader, transfer_leader(region, *store)?),
+        Request::TransferLeader(store) => {
+            ("admin-transfer-leader", Kind::Leader, transfer_leader(ctx, region, *store)?)
+        }
         Request::TransferRegion(stores) => ("admin-move-region", Kind::Region, transfer_region(ctx, region, stores)?),
         Request::TransferPeer { from, to } => {
             let old = *peer_on(region, *from).ok_or(RequestError::Invalid("region has no peer in that store"))?;
@@ -89,18 +92,28 @@ pub fn plan(ctx: &PlanContext<'_>, id: u64, request: &Request) -> Result<Plan, R
     Ok(Plan { is_admin: true, ..Plan::new(id, desc, kind, steps) })
 }
 
-fn transfer_leader(region: &Region, store: u64) -> Result<Vec<Step>, RequestError> {
+fn transfer_leader(ctx: &PlanContext<'_>, region: &Region, store: u64) -> Result<Vec<Step>, RequestError> {
     let to = peer_on(region, store).filter(|peer| peer.role() == PeerRole::Voter);
     let to = to.ok_or(RequestError::Invalid("region has no voter in that store"))?;
+    if !ctx.may_lead(region, store) {
+        return Err(RequestError::Invalid("the placement rules keep the leader off that store; change them first"));
+    }
     let from = region.leader.map_or(0, |leader| leader.store_id);
     Ok(if from == store { Vec::new() } else { vec![Step::TransferLeader { from, to: *to }] })
 }
 
 fn move_peer(ctx: &PlanContext<'_>, region: &Region, old: &Peer, to: u64) -> Result<Vec<Step>, RequestError> {
-    if old.role() == PeerRole::Learner {
-        return Ok(vec![Step::AddLearner(new_peer(to)), Step::RemovePeer(*old)]);
-    }
+    check_moves(ctx, region, &[(*old, new_peer(to))])?;
     ctx.replace(region, old, new_peer(to)).ok_or(RequestError::Invalid("no other voter can take over the leadership"))
+}
+
+/// Refuses moves after which the rules would have fewer peers.
+fn check_moves(ctx: &PlanContext<'_>, region: &Region, pairs: &[(Peer, Peer)]) -> Result<(), RequestError> {
+    let before = ctx.cluster.fit(region).assigned().count();
+    if ctx.layout_after(region, pairs).is_some_and(|after| after.fit().assigned().count() < before) {
+        return Err(RequestError::Invalid("the move would leave a placement rule short; change the rules first"));
+    }
+    Ok(())
 }
 
 fn remove(ctx: &PlanContext<'_>, region: &Region, peer: &Peer) -> Result<Vec<Step>, RequestError> {
@@ -129,11 +142,10 @@ fn transfer_region(ctx: &PlanContext<'_>, region: &Region, stores: &[u64]) -> Re
     let outgoing: Vec<Peer> = voters.into_iter().filter(|peer| !stores.contains(&peer.store_id)).collect();
     let pairs: Vec<(Peer, Peer)> = outgoing.iter().copied().zip(incoming.iter().copied()).collect();
     let no_leader = RequestError::Invalid("no other voter can take over the leadership");
-    let mut steps = match pairs.as_slice() {
-        [] => Vec::new(),
-        [(old, new)] => ctx.replace(region, old, *new).ok_or(no_leader)?,
-        pairs => ctx.replace_all(region, pairs).ok_or(no_leader)?.0,
-    };
+    if incoming.len() == outgoing.len() {
+        check_moves(ctx, region, &pairs)?;
+    }
+    let (mut steps, _) = ctx.replace_all(region, &pairs).ok_or(no_leader)?;
     for new in incoming.iter().skip(pairs.len()) {
         steps.extend((new.id == 0).then_some(Step::AddLearner(*new)));
         steps.push(Step::Promote(*new));
@@ -153,6 +165,11 @@ fn merge(ctx: &PlanContext<'_>, source: &Region, target: u64) -> Result<Plan, Re
     if base::keyspace::is_bound(bound) && ctx.cluster.region_tree.has_keyspace_bounds() {
         return Err(RequestError::Invalid("a keyspace bound separates the regions; merge within one keyspace"));
     }
+    if !ctx.cluster.rules.may_merge(source, target) {
+        return Err(RequestError::Invalid(
+            "the bound of a placement rule separates the regions; delete the rule first",
+        ));
+    }
     if !have_the_same_stores(source, target) {
         return Err(RequestError::Invalid("the regions have peers on different stores; move them first"));
     }
@@ -163,7 +180,10 @@ fn merge(ctx: &PlanContext<'_>, source: &Region, target: u64) -> Result<Plan, Re
 fn check_target_store(ctx: &PlanContext<'_>, region: &Region, store: u64) -> Result<(), RequestError> {
     match ctx.cluster.stores.get(&store) {
         _ if peer_on(region, store).is_some() => Err(RequestError::Invalid("region already has peer in that store")),
-        Some(view) if view.is_up() => Ok(()),
+        Some(view) if view.is_up() && ctx.cluster.rules.of(region).iter().any(|rule| rule.matches(view)) => Ok(()),
+        Some(view) if view.is_up() => {
+            Err(RequestError::Invalid("that store matches no placement rule of the region; change the rules first"))
+        }
         _ => Err(RequestError::NoStore(store)),
     }
 }

@@ -4,11 +4,13 @@
 //! The region score is also scaled by the store's capacity.
 //!
 //! Each call plans at most one operator and checks a bounded number of regions. A balance plan always narrows the gap
-//! between two stores, so the sum of squared scores falls and balancing terminates.
+//! between two stores, so the sum of squared scores falls and balancing terminates. It never worsens a region's fit.
+//! Any store can be a source, because rules and zones may confine its regions to stores that are all below the mean.
 
+use super::fit::{Layout, LeaderRank};
 use super::merge::is_fully_replicated;
 use super::operator::{Kind, Plan};
-use super::placement::{PlanContext, StorePreference, new_peer, other_stores};
+use super::placement::{PlanContext, new_peer};
 use super::step::Step;
 use super::view::{StoreView, peer_on, voters};
 use crate::region_tree::{Region, StoreTotals};
@@ -16,23 +18,25 @@ use base::Prng;
 
 /// Regions sampled per store in one call.
 const SAMPLE_SIZE: usize = 8;
+/// Source stores per call: this many with the highest scores, and as many of the others.
+const SOURCES: usize = 6;
 /// Stores are balanced if their scores differ by less than `mean / TOLERANCE`.
 const TOLERANCE: f64 = 50.0;
 
-/// Plans a leader transfer away from a store whose leader score is at or above the mean.
+/// Plans a leader transfer to a store with a lower leader score.
 pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     let stores = by_score(ctx, |store| ctx.leader_score(store.id));
     let mean = mean(&stores);
-    stores.iter().filter(|(score, _)| *score >= mean).find_map(|(score, source)| {
+    sources(&stores, mean / TOLERANCE, prng).into_iter().find_map(|(score, source)| {
         // The floor on weights prevents a division by zero.
         let weight = ctx.cluster.config.weight(source.id).leader.max(0.01);
         // The source's score after it has given up one leader and the tolerance. The target must not end up above it.
         let target_score_max = score - (1.0 + (mean / TOLERANCE).floor()) / weight;
         let pick_transferee = |region: &Region| {
             let to = ctx.pick_transferee(region, &[source.id]).filter(|_| ctx.cluster.labels.may_balance(region))?;
-            let target = ctx.cluster.stores.get(&to.store_id).filter(|store| is_target(ctx, store))?;
-            let share = 1.0 / ctx.cluster.config.weight(target.id).leader.max(0.01);
-            (ctx.leader_score(target.id) + share <= target_score_max).then_some(to)
+            let share = 1.0 / ctx.cluster.config.weight(to.store_id).leader.max(0.01);
+            (ctx.accepts_leaders(to.store_id) && ctx.leader_score(to.store_id) + share <= target_score_max)
+                .then_some(to)
         };
         let totals = ctx.cluster.region_tree.store_totals(source.id);
         pick(ctx, totals, StoreTotals::leaders_from, prng, |region| {
@@ -42,27 +46,26 @@ pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     })
 }
 
-/// Plans a peer move away from a store whose region score is at or above the mean.
+/// Plans a peer move to a store with a lower region score.
 pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
-    if !ctx.cluster.has_stores_for_replicas() {
-        return None;
-    }
     let capacity = ctx.mean_capacity();
     let stores = by_score(ctx, |store| ctx.region_score(store, capacity));
     let mean = mean(&stores);
-    stores.iter().filter(|(score, _)| *score >= mean).find_map(|(score, source)| {
+    sources(&stores, mean / TOLERANCE, prng).into_iter().find_map(|(score, source)| {
         let totals = ctx.cluster.region_tree.store_totals(source.id);
         pick(ctx, totals, StoreTotals::peers_from, prng, |region| {
             let old = peer_on(region, source.id)
                 .filter(|_| ctx.cluster.labels.may_balance(region))
                 .filter(|_| is_fully_replicated(ctx, region) && !ctx.is_colocating(region))?;
-            // The target must be isolated from the other peers at least as well as the source is.
-            let limit = ctx.crowding(source, &other_stores(region, Some(old)));
-            let target = ctx.best_store(region, Some(old), StorePreference::LeastLoaded(&limit))?;
+            let slot = ctx.slot_of(region, old)?;
+            let mut lighter = stores.iter().rev().take_while(|(other, _)| score - other > mean / TOLERANCE);
+            let (target_score, target) = lighter.find(|(_, store)| {
+                slot.accepts(store) && ctx.may_hold(region, store) && ctx.is_ready_for_peer(region, store)
+            })?;
             let load = region.load_mib() as f64;
             let (source_delta, target_delta) = (ctx.scale(source, load, capacity), ctx.scale(target, load, capacity));
             // How far the source's score would still be above the target's after the move.
-            let gap = score - source_delta - ctx.region_score(target, capacity) - target_delta;
+            let gap = score - source_delta - target_score - target_delta;
             if gap < (mean / TOLERANCE).max(source_delta.min(target_delta)) {
                 return None;
             }
@@ -72,17 +75,29 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     })
 }
 
-/// Plans a leader transfer away from `store`.
+/// Plans a leader transfer away from `store`. If no other peer meets a rule for the leader, any voter takes over that
+/// its rule allows to lead.
 pub fn evict_leader(ctx: &PlanContext<'_>, store: u64, prng: &mut Prng) -> Option<Plan> {
     pick(ctx, ctx.cluster.region_tree.store_totals(store), StoreTotals::leaders_from, prng, |region| {
-        let to = ctx.pick_transferee(region, &[store]).filter(|to| !ctx.cluster.is_evicted(to.store_id))?;
+        let layout = Layout::of(&ctx.cluster, region);
+        let best = ctx.best_leader(region, &layout, |other| other != store && !ctx.cluster.is_evicted(other));
+        let (_, to) = best.filter(|(rank, _)| *rank <= layout.leader_rank(store).max(LeaderRank::Substitute))?;
         let steps = vec![Step::TransferLeader { from: store, to }];
         Some(Plan::new(region.meta.id, "evict-leader", Kind::Leader, steps))
     })
 }
 
-fn is_target(ctx: &PlanContext<'_>, store: &StoreView) -> bool {
-    store.is_up() && !store.is_busy && !store.is_slow() && !ctx.cluster.is_evicted(store.id)
+/// Samples the stores whose scores exceed the lowest by more than `margin`. `stores` and the result are by descending
+/// score.
+fn sources<'a>(stores: &[(f64, &'a StoreView)], margin: f64, prng: &mut Prng) -> Vec<(f64, &'a StoreView)> {
+    let lowest = stores.last().map_or(0.0, |(score, _)| *score);
+    let mut sources: Vec<_> = stores.iter().copied().take_while(|(score, _)| score - lowest > margin).collect();
+    if sources.len() > 2 * SOURCES {
+        prng.shuffle(&mut sources[SOURCES..]);
+        sources.truncate(2 * SOURCES);
+        sources.sort_by(|(a, _), (b, _)| b.total_cmp(a));
+    }
+    sources
 }
 
 /// Returns the stores that take part in balancing, by descending score.

@@ -8,8 +8,8 @@ use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-const LABELS_MAX: usize = 16;
-const REPLICAS_MAX: u64 = 63;
+pub(super) const LABELS_MAX: usize = 16;
+pub(super) const REPLICAS_MAX: u64 = 63;
 
 /// Settings that accept a TTL. Backups and imports pause scheduling this way, since they may crash before undoing it.
 const TTL_SETTINGS: [&str; 9] = [
@@ -37,6 +37,8 @@ pub struct ScheduleConfig {
     pub location_labels: Vec<String>,
     /// One of the location labels, or empty. No two replicas are placed in the same domain at this level.
     pub isolation_level: String,
+    /// `table`, `txn` or `raw`. Unless it is `raw`, the bounds of placement rules must be encoded keys.
+    pub key_type: String,
     /// A store's replicas are replaced after this long without a heartbeat.
     pub max_store_down_time: Duration,
     /// Maximum number of running leader transfer operators.
@@ -121,6 +123,7 @@ impl Default for ScheduleConfig {
             max_replicas: 3,
             location_labels: Vec::new(),
             isolation_level: String::new(),
+            key_type: "table".into(),
             max_store_down_time: Duration::from_secs(30 * 60),
             leader_schedule_limit: 4,
             region_schedule_limit: 2048,
@@ -224,6 +227,11 @@ impl ScheduleConfig {
         merge_objects(fixed_config::replication(), configurable)
     }
 
+    /// Returns PD's `pd-server` section.
+    pub fn server_json(&self) -> Value {
+        merge_objects(fixed_config::server(), json!({ "key-type": self.key_type }))
+    }
+
     /// Returns the JSON to persist: only the differences from `defaults`, so unset items follow the reader's defaults.
     pub fn to_persisted(&self, defaults: &ScheduleConfig) -> Value {
         let (mut persisted, defaults) = (self.to_json(), defaults.to_json());
@@ -236,7 +244,7 @@ impl ScheduleConfig {
         persisted
     }
 
-    /// Returns PD's two sections and the settings that PD stores elsewhere.
+    /// Returns PD's sections and the settings that PD stores elsewhere.
     fn to_json(&self) -> Value {
         let weight_json = |weight: &Weight| json!({ "leader": weight.leader, "region": weight.region });
         let weights: Map<_, _> =
@@ -248,6 +256,7 @@ impl ScheduleConfig {
         json!({
             "schedule": self.schedule_json(),
             "replication": self.replication_json(),
+            "pd-server": self.server_json(),
             "default-store-limit": self.default_store_limit.to_json(),
             "store-weight": weights,
             "temporary": temporary,
@@ -261,7 +270,7 @@ impl ScheduleConfig {
         let is_old_default = |name: &str, value: &Value| {
             persisted[ONLY_CHANGED].is_null() && name == "merge-schedule-limit" && *value == 0
         };
-        for section in ["schedule", "replication"] {
+        for section in ["schedule", "replication", "pd-server"] {
             for (name, value) in persisted[section].as_object().into_iter().flatten() {
                 if !is_old_default(name, value) {
                     let _ = self.set(name, value);
@@ -320,7 +329,7 @@ impl ScheduleConfig {
         self.set(name, value)
     }
 
-    /// Sets one item of either section.
+    /// Sets one item of any section.
     ///
     /// # Errors
     /// [`ConfigError`] for an unknown name or an invalid value. The configuration is then unchanged.
@@ -334,6 +343,10 @@ impl ScheduleConfig {
             }
             "location-labels" => self.location_labels = as_labels(value).ok_or_else(bad)?,
             "isolation-level" => self.isolation_level = value.as_str().ok_or_else(bad)?.to_owned(),
+            "key-type" => {
+                let known = value.as_str().filter(|kind| ["table", "txn", "raw"].contains(kind));
+                self.key_type = known.ok_or_else(bad)?.to_owned();
+            }
             "max-store-down-time" => self.max_store_down_time = time()?,
             "leader-schedule-limit" => self.leader_schedule_limit = number()?,
             "region-schedule-limit" => self.region_schedule_limit = number()?,

@@ -40,7 +40,7 @@ pub fn replication() -> Value {
     })
 }
 
-/// Returns the `pd-server` section.
+/// Returns the fixed items of the `pd-server` section.
 pub fn server() -> Value {
     json!({
         "block-safe-point-v1": "false",
@@ -48,7 +48,6 @@ pub fn server() -> Value {
         "enable-gogc-tuner": "false",
         "flow-round-by-digit": 0,
         "gc-tuner-threshold": 0.6,
-        "key-type": "table",
         "max-gap-reset-ts": "24h0m0s",
         "metric-storage": "",
         "min-resolved-ts-persistence-interval": "1s",

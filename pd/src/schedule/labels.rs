@@ -5,20 +5,16 @@
 //! leader eviction, scattering or an administrator's operators.
 
 use super::label_rule::LabelRule;
-use super::operator::{Kind, Plan};
-use super::step::Step;
+use super::operator::Plan;
 use crate::region_tree::Region;
 use base::UnixTime;
 use bytes::Bytes;
-use proto::pdpb::CheckPolicy;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 const SCHEDULE: &str = "schedule";
 const MERGE_OPTION: &str = "merge_option";
-/// The maximum number of keys in one split operator.
-const SPLIT_KEYS_MAX: usize = 64;
 
 /// What the labels forbid between one bound and the next.
 #[derive(Clone, Copy, Debug, Default)]
@@ -111,9 +107,7 @@ impl RegionLabels {
 
     /// Plans the split of a region at the bounds inside it.
     pub fn plan_split(&self, region: &Region) -> Option<Plan> {
-        let keys: Vec<Bytes> = self.inside(region).map(|(key, _)| key.clone()).take(SPLIT_KEYS_MAX).collect();
-        let split = (!keys.is_empty()).then_some(Step::Split { policy: CheckPolicy::Usekey, keys })?;
-        Some(Plan::new(region.meta.id, "labeler-split-region", Kind::Split, vec![split]))
+        Plan::split_at(region.meta.id, "labeler-split-region", self.inside(region).map(|(key, _)| key))
     }
 
     fn restrictions(&self, region: &Region) -> impl Iterator<Item = DeniedOperations> {
@@ -131,9 +125,12 @@ impl RegionLabels {
 mod tests {
     use super::super::balance::{balance_leader, balance_region, evict_leader};
     use super::super::merge::{self, Splits};
+    use super::super::operator::Kind;
+    use super::super::step::Step;
     use super::super::testing::{NOW, TestCluster, heartbeat, voter};
     use super::*;
     use base::Prng;
+    use proto::pdpb::CheckPolicy;
     use serde_json::json;
     use std::time::Duration;
 

@@ -2,9 +2,9 @@
 
 use super::config::ScheduleConfig;
 use super::operator::{Kind, Plan};
-use super::placement::{PlanContext, new_peer, other_stores};
+use super::placement::{PlanContext, new_peer};
 use super::step::{Step, have_the_same_stores};
-use super::view::{StoreView, is_joint, peer_on, voters};
+use super::view::{StoreView, is_joint, peer_on};
 use crate::region_tree::Region;
 use base::Instant;
 use proto::metapb::Peer;
@@ -95,6 +95,7 @@ pub fn check(ctx: &PlanContext<'_>, region: &Region, splits: &Splits) -> Option<
             && !is_hot(other)
             && !base::keyspace::is_bound(Ord::max(&region.meta.start_key, &other.meta.start_key))
             && ctx.cluster.labels.may_merge(region, other)
+            && ctx.cluster.rules.may_merge(region, other)
             && is_fully_replicated(ctx, other)
     };
     let neighbours = neighbours.into_iter().flatten().map(std::rc::Rc::as_ref);
@@ -127,32 +128,23 @@ pub fn plan(ctx: &PlanContext<'_>, source: &Region, target: &Region) -> Option<P
     Some(Plan { colocate_with: Some(target.meta.id), ..plan })
 }
 
-/// Picks a peer of `source` and a store of `target` to move it to, without worsening the isolation.
+/// Picks a peer of `source` and a store of `target` to move it to, without worsening the fit.
 fn next_move<'a>(ctx: &PlanContext<'a>, source: &'a Region, target: &Region) -> Option<(&'a Peer, &'a StoreView)> {
-    let stores = ctx.cluster.stores;
-    let outgoing = source.meta.peers.iter().filter(|peer| peer_on(target, peer.store_id).is_none());
-    let candidates = target.meta.peers.iter().filter_map(|peer| stores.get(&peer.store_id));
-    let candidates = candidates.filter(|store| ctx.may_hold(source, store) && ctx.is_ready_for_peer(source, store));
-    let candidates: Vec<&StoreView> = candidates.collect();
-    outgoing.into_iter().find_map(|old| {
-        let rest = other_stores(source, Some(old));
-        let current = ctx.crowding(stores.get(&old.store_id)?, &rest);
-        let is_as_good = |candidate: &&&StoreView| {
-            let candidate_crowding = ctx.crowding(candidate, &rest);
-            ctx.is_isolated(&candidate_crowding) && candidate_crowding <= current
-        };
-        candidates.iter().find(is_as_good).map(|candidate| (old, *candidate))
+    let mut outgoing = source.meta.peers.iter().filter(|peer| peer_on(target, peer.store_id).is_none());
+    outgoing.find_map(|old| {
+        let same_role = target.meta.peers.iter().filter(|peer| peer.role() == old.role());
+        let mut stores = same_role.filter_map(|peer| ctx.cluster.stores.get(&peer.store_id));
+        Some((old, stores.find(|store| ctx.may_move(source, old, store) && ctx.is_ready_for_peer(source, store))?))
     })
 }
 
-/// Returns whether a region has a leader and `max-replicas` healthy voters, and no other peers.
+/// Returns whether a region has a leader, and healthy peers that satisfy its rules.
 pub fn is_fully_replicated(ctx: &PlanContext<'_>, region: &Region) -> bool {
-    let voters = voters(region);
-    voters.len() == region.meta.peers.len()
-        && voters.len() as u64 == ctx.cluster.config.max_replicas
-        && region.leader.is_some()
+    region.leader.is_some()
         && !is_joint(region)
-        && voters.iter().all(|peer| ctx.cluster.is_healthy(region, peer))
+        && region.meta.peers.iter().all(|peer| ctx.cluster.is_healthy(region, peer))
+        && !ctx.cluster.rules.divides(region)
+        && ctx.cluster.fit(region).is_satisfied()
 }
 
 #[cfg(test)]
@@ -219,8 +211,7 @@ mod tests {
     fn colocation_preserves_zone_isolation() {
         let mut env = TestCluster::new(6);
         env.config.split_merge_interval = Duration::ZERO;
-        env.config.location_labels = vec!["zone".into()];
-        env.config.isolation_level = "zone".into();
+        env.set_rules(&["voter 3 @zone!"]);
         for store in 1_u64..=6 {
             let labels = &mut env.stores.get_mut(&store).expect("a store").labels;
             labels.insert("zone".into(), format!("z{}", store.div_ceil(2)));

@@ -9,8 +9,9 @@
 //!
 //! - [`view`] is the input, [`placement`] picks stores, [`step`] and [`operator`] describe changes, and [`controller`]
 //!   runs at most one operator per region, subject to [`store_limit`].
+//! - [`rules`] say where peers belong. [`fit`] assigns a region's peers to its rules, and every planner obeys it.
 //! - No step leaves a region without a healthy quorum, and a region has one conf change at a time.
-//! - With fewer live stores than `max-replicas`, no peer is added or balanced, so a one-node cluster is stable.
+//! - With fewer live stores than `max-replicas`, the default rule adds no peer, so a one-node cluster is stable.
 //! - A tick checks a bounded number of regions, and the next tick continues after them.
 
 pub mod admin_operator;
@@ -18,15 +19,21 @@ pub mod balance;
 pub mod config;
 pub mod controller;
 pub mod duration;
+pub mod fit;
 pub mod fixed_config;
 pub mod influence;
 mod label_rule;
 mod labels;
 pub mod merge;
+mod moves;
 pub mod operator;
+mod patrol;
 pub mod placement;
+mod placement_state;
 pub mod replica;
+pub mod rules;
 pub mod scatter;
+pub mod slot;
 pub mod step;
 pub mod store_limit;
 #[cfg(test)]
@@ -39,21 +46,22 @@ pub use controller::{AdmitError, Controller, ScheduleCommand};
 pub use label_rule::{Label, LabelRule, LabelRuleError};
 pub use labels::RegionLabels;
 pub use operator::{Kind, Operator, Plan, Record};
+pub use placement_state::PlacementState;
 pub(crate) use view::DISCONNECTED_AFTER;
 pub use view::StoreView;
 
-use crate::region_tree::RegionTree;
+use crate::region_tree::{Region, RegionTree};
 use base::{Instant, Prng};
+use bytes::Bytes;
 use merge::Splits;
+use patrol::Patrol;
 use placement::PlanContext;
+use rules::PlacementRules;
 use scatter::Groups;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use view::Cluster;
 
-/// Regions that the patrol, a round-robin run of the checkers over all regions, checks per tick. This takes well below
-/// a millisecond.
-const PATROL_BATCH: usize = 128;
 /// Maximum number of operators that `balance-region-scheduler` starts per tick.
 const REGION_BATCH: u64 = 4;
 /// Minimum interval between ticks, regardless of the configuration. This is PD's default interval.
@@ -77,7 +85,7 @@ pub const EVICT_LEADER: &str = "evict-leader-scheduler";
 pub enum Checker {
     /// Repairs the number, roles and placement of peers.
     Replica,
-    /// Splits at the bounds of region label rules.
+    /// Splits at the bounds of placement rules and region label rules.
     Split,
     /// Merges small regions.
     Merge,
@@ -94,19 +102,40 @@ impl Checker {
     }
 }
 
+/// Why a region is checked. The search for better isolation can visit every store, so only the patrol runs it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    Heartbeat,
+    Patrol,
+}
+
+/// Builds a scheduler's view of the cluster. Unlike a method, it leaves the controller free to be borrowed mutably.
+macro_rules! cluster {
+    ($scheduler:ident, $now:ident, $region_tree:ident) => {
+        Cluster {
+            now: $now,
+            config: &$scheduler.config,
+            stores: &$scheduler.stores,
+            labels: &$scheduler.labels,
+            rules: &$scheduler.rules,
+            region_tree: $region_tree,
+        }
+    };
+}
+
 /// Runs the checkers and schedulers, and owns the operator controller.
 #[derive(Debug)]
 pub struct Scheduler {
     config: ScheduleConfig,
     stores: BTreeMap<u64, StoreView>,
     labels: RegionLabels,
+    rules: PlacementRules,
     controller: Controller,
     splits: Splits,
     groups: Groups,
     paused: BTreeMap<String, Instant>,
     started: Instant,
-    /// Id of the last region that the patrol checked; 0 between rounds.
-    patrol_cursor: u64,
+    patrol: Patrol,
     /// The time until the next tick. It doubles while there is no work.
     wait: Duration,
 }
@@ -125,6 +154,7 @@ impl Scheduler {
     pub fn new(config: ScheduleConfig, now: Instant) -> Scheduler {
         Scheduler {
             wait: config.patrol_region_interval,
+            rules: PlacementRules::initial(&config),
             config,
             stores: BTreeMap::new(),
             labels: RegionLabels::default(),
@@ -133,7 +163,7 @@ impl Scheduler {
             groups: Groups::default(),
             paused: BTreeMap::new(),
             started: now,
-            patrol_cursor: 0,
+            patrol: Patrol::default(),
         }
     }
 
@@ -142,9 +172,28 @@ impl Scheduler {
         &self.config
     }
 
-    /// Replaces the configuration.
+    /// Replaces the configuration. The rule `pd/default` follows it.
     pub fn set_config(&mut self, config: ScheduleConfig) {
+        if let Some(rules) = self.rules.with_settings(&config) {
+            self.set_rules(rules);
+        }
         self.config = config;
+    }
+
+    /// Returns the placement rules.
+    pub fn rules(&self) -> &PlacementRules {
+        &self.rules
+    }
+
+    /// Replaces the placement rules. The regions that this affects are checked ahead of the others.
+    pub fn set_rules(&mut self, rules: PlacementRules) {
+        self.patrol.add_urgent(rules.changed_since(&self.rules));
+        self.rules = rules;
+    }
+
+    /// Has the regions of some key ranges checked ahead of the others.
+    pub fn accelerate(&mut self, ranges: Vec<(Bytes, Bytes)>) {
+        self.patrol.add_urgent(ranges);
     }
 
     /// Returns the stores as last set.
@@ -182,10 +231,10 @@ impl Scheduler {
 
     /// Handles a region heartbeat. Returns the command to respond with, if any.
     pub fn heartbeat(&mut self, now: Instant, region_tree: &RegionTree, id: u64) -> Option<ScheduleCommand> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
+        let cluster = cluster!(self, now, region_tree);
         let region = cluster.region(id)?;
         let command = self.controller.observe(&cluster, region);
-        if command.is_some() { command } else { self.check(now, region_tree, id) }
+        if command.is_some() { command } else { self.check(now, region_tree, id, Trigger::Heartbeat) }
     }
 
     /// Records that a region no longer exists.
@@ -200,17 +249,18 @@ impl Scheduler {
 
     /// Checks the running operators, patrols the next batch of regions and runs the schedulers.
     pub fn tick(&mut self, now: Instant, region_tree: &RegionTree, prng: &mut Prng) -> TickOutput {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
+        let cluster = cluster!(self, now, region_tree);
         let mut commands = self.controller.tick(&cluster);
         self.splits.evict_expired(self.config.split_merge_interval, now);
         self.paused.retain(|_, until| *until > now);
-        let ids: Vec<u64> =
-            region_tree.after_id(self.patrol_cursor).map(|region| region.meta.id).take(PATROL_BATCH).collect();
-        self.patrol_cursor = ids.last().filter(|_| ids.len() == PATROL_BATCH).copied().unwrap_or(0);
-        commands.extend(ids.into_iter().filter_map(|id| self.check(now, region_tree, id)));
+        // Urgent regions keep their turn while no repair can start.
+        let can_repair = self.controller.is_below_limit(&cluster, Kind::Replica) && self.controller.ids_wanted() == 0;
+        let mut ids = if can_repair { self.patrol.next_urgent(region_tree) } else { Vec::new() };
+        ids.extend(self.patrol.next_batch(region_tree));
+        commands.extend(ids.into_iter().filter_map(|id| self.check(now, region_tree, id, Trigger::Patrol)));
         commands.extend(self.schedule(now, region_tree, prng));
         let busy = !commands.is_empty()
-            || self.patrol_cursor != 0
+            || self.patrol.is_busy()
             || self.controller.ids_wanted() > 0
             || self.controller.operators().next().is_some();
         let interval = self.config.patrol_region_interval.clamp(TICK_INTERVAL_MIN, TICK_INTERVAL_MAX);
@@ -219,13 +269,16 @@ impl Scheduler {
     }
 
     /// Runs the checkers on one region. Returns the first command of a new operator.
-    fn check(&mut self, now: Instant, region_tree: &RegionTree, id: u64) -> Option<ScheduleCommand> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
+    fn check(&mut self, now: Instant, region_tree: &RegionTree, id: u64, trigger: Trigger) -> Option<ScheduleCommand> {
+        let cluster = cluster!(self, now, region_tree);
         let ctx = PlanContext { cluster, controller: &self.controller };
         let region = cluster.region(id).filter(|region| region.leader.is_some() && ctx.is_schedulable(region))?;
         let run = |checker| match checker {
-            Checker::Replica if ctx.is_below_limit(Kind::Replica) => replica::check(&ctx, region),
-            Checker::Split => self.labels.plan_split(region),
+            Checker::Replica if ctx.is_below_limit(Kind::Replica) => {
+                let relocate = || (trigger == Trigger::Patrol).then(|| replica::relocate(&ctx, region)).flatten();
+                replica::check(&ctx, region).or_else(relocate)
+            }
+            Checker::Split => self.rules.plan_split(region).or_else(|| self.labels.plan_split(region)),
             Checker::Merge if self.is_prepared(now, region_tree) => merge::check(&ctx, region, &self.splits),
             Checker::Replica | Checker::Merge => None,
         };
@@ -268,8 +321,7 @@ impl Scheduler {
     ) -> Vec<ScheduleCommand> {
         let mut commands = Vec::new();
         for _ in 0..batch {
-            let cluster =
-                Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
+            let cluster = cluster!(self, now, region_tree);
             let ctx = PlanContext { cluster, controller: &self.controller };
             if !ctx.is_below_limit(kind) {
                 break;
@@ -289,10 +341,15 @@ impl Scheduler {
             || now.since(self.started) >= PREPARE_TIMEOUT
     }
 
-    /// Returns whether there are at least `max-replicas` live stores.
-    pub fn has_stores_for_replicas(&self, now: Instant, region_tree: &RegionTree) -> bool {
-        Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree }
-            .has_stores_for_replicas()
+    /// Returns the best assignment of a region's peers to its rules.
+    pub fn fit<'a>(&'a self, now: Instant, region_tree: &'a RegionTree, region: &Region) -> fit::Fit<'a> {
+        cluster!(self, now, region_tree).fit(region)
+    }
+
+    /// Returns whether a region meets its rules, and if not, whether it can.
+    pub fn placement_state(&self, now: Instant, region_tree: &RegionTree, region: &Region) -> PlacementState {
+        let cluster = cluster!(self, now, region_tree);
+        placement_state::state(&PlanContext { cluster, controller: &self.controller }, region)
     }
 
     /// Starts an operator for `plan`. Returns its first command if that is due immediately.
@@ -302,7 +359,7 @@ impl Scheduler {
         region_tree: &RegionTree,
         plan: Plan,
     ) -> Result<Option<ScheduleCommand>, AdmitError> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
+        let cluster = cluster!(self, now, region_tree);
         let id = plan.region;
         self.controller.admit(&cluster, plan)?;
         Ok(cluster.region(id).and_then(|region| self.controller.observe(&cluster, region)))
@@ -316,7 +373,7 @@ impl Scheduler {
         id: u64,
         request: &Request,
     ) -> Result<Plan, RequestError> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
+        let cluster = cluster!(self, now, region_tree);
         admin_operator::plan(&PlanContext { cluster, controller: &self.controller }, id, request)
     }
 
@@ -328,7 +385,7 @@ impl Scheduler {
         id: u64,
         group: &str,
     ) -> Result<Option<ScheduleCommand>, AdmitError> {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
+        let cluster = cluster!(self, now, region_tree);
         let region = cluster.region(id).ok_or(AdmitError::NoRegion(id))?;
         if self.controller.is_running(id) {
             return Err(AdmitError::Busy(id));

@@ -2,13 +2,16 @@
 
 use super::step::Step;
 use base::Instant;
+use bytes::Bytes;
 use proto::metapb::RegionEpoch;
-use proto::pdpb::OperatorStatus;
+use proto::pdpb::{CheckPolicy, OperatorStatus};
 use std::time::Duration;
 
 /// Timeout of an operator that only transfers the leadership.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const REGION_TIMEOUT: Duration = Duration::from_secs(600);
+/// The maximum number of keys in a checker's split operator.
+const SPLIT_KEYS_MAX: usize = 64;
 
 /// A step counts as ignored once it was sent this many times, over `IGNORED_AFTER`, without an effect.
 const SENDS_MAX: u32 = 6;
@@ -64,6 +67,13 @@ impl Plan {
     /// Creates a plan of a checker or a scheduler.
     pub fn new(region: u64, desc: &'static str, kind: Kind, steps: Vec<Step>) -> Plan {
         Plan { region, desc, kind, is_admin: false, colocate_with: None, steps }
+    }
+
+    /// Creates a checker's plan that splits a region at the first of `keys`, or returns `None` if there are none.
+    pub fn split_at<'a>(region: u64, desc: &'static str, keys: impl Iterator<Item = &'a Bytes>) -> Option<Plan> {
+        let keys: Vec<Bytes> = keys.take(SPLIT_KEYS_MAX).cloned().collect();
+        let split = (!keys.is_empty()).then_some(Step::Split { policy: CheckPolicy::Usekey, keys })?;
+        Some(Plan::new(region, desc, Kind::Split, vec![split]))
     }
 
     /// Returns the target region if the plan has a merge step.

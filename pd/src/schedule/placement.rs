@@ -1,10 +1,10 @@
-//! Peer placement: prefers the best isolation by location labels, then the lowest region score.
+//! Peer placement: among the stores that a rule accepts, prefers the best isolation, then the lowest region score.
 
 use super::controller::Controller;
 use super::operator::Kind;
-use super::step::Step;
+use super::slot::Slot;
 use super::store_limit::{LimitType, cost};
-use super::view::{Cluster, StoreView, is_leader_peer, peer_on, voters};
+use super::view::{Cluster, StoreView, peer_on};
 use crate::region_tree::Region;
 use proto::metapb::{Peer, PeerRole};
 
@@ -14,15 +14,6 @@ use proto::metapb::{Peer, PeerRole};
 pub struct PlanContext<'a> {
     pub cluster: Cluster<'a>,
     pub controller: &'a Controller,
-}
-
-/// The criterion for choosing a target store.
-#[derive(Clone, Copy, Debug)]
-pub enum StorePreference<'a> {
-    /// The best isolation from the other peers.
-    MostIsolated,
-    /// The lowest load among the stores that are at least this well isolated. See [`PlanContext::crowding`].
-    LeastLoaded(&'a [usize]),
 }
 
 impl<'a> PlanContext<'a> {
@@ -74,35 +65,25 @@ impl<'a> PlanContext<'a> {
         if count == 0 { 0.0 } else { sum / f64::from(count) }
     }
 
-    /// Returns, for each location label, how many of `others` share the store's failure domain at that level. Results
-    /// compare lexicographically, and a smaller one means better isolation.
-    pub fn crowding(&self, store: &StoreView, others: &[u64]) -> Vec<usize> {
-        let labels = &self.cluster.config.location_labels;
-        let others: Vec<&StoreView> = others.iter().filter_map(|other| self.cluster.stores.get(other)).collect();
-        let shares_domain = |other: &&&StoreView, depth: usize| {
-            labels[..=depth].iter().all(|label| other.label(label).eq_ignore_ascii_case(store.label(label)))
-        };
-        (0..labels.len()).map(|depth| others.iter().filter(|other| shares_domain(other, depth)).count()).collect()
+    /// Returns whether moving `old` to `store` leaves the fit no worse, ignoring temporary conditions. To test many
+    /// stores, compute the peer's [`Slot`] once instead.
+    pub fn may_move(&self, region: &Region, old: &Peer, store: &StoreView) -> bool {
+        self.may_hold(region, store) && self.slot_of(region, old).is_some_and(|slot| slot.accepts(store))
     }
 
-    /// Returns whether `crowding` satisfies the isolation level.
-    pub fn is_isolated(&self, crowding: &[usize]) -> bool {
-        let level = &self.cluster.config.isolation_level;
-        let depth = self.cluster.config.location_labels.iter().position(|label| label == level);
-        depth.is_none_or(|depth| crowding[depth] == 0)
+    /// Returns the place of a peer in its rule, or `None` if it is an orphan.
+    pub fn slot_of(&self, region: &Region, peer: &Peer) -> Option<Slot<'a>> {
+        Slot::occupied(&self.cluster.fit(region), self.cluster.stores.get(&peer.store_id)?)
     }
 
-    /// Returns whether a store can hold a new peer of `region`, ignoring temporary conditions.
+    /// Returns whether a store can hold a new peer of `region`, ignoring its labels and temporary conditions.
     pub fn may_hold(&self, region: &Region, store: &StoreView) -> bool {
         self.accepts_peers(store) && peer_on(region, store.id).is_none()
     }
 
     /// Returns whether a store accepts new peers at all.
     pub fn accepts_peers(&self, store: &StoreView) -> bool {
-        store.is_up()
-            && store.is_tikv()
-            && store.is_connected(self.cluster.now)
-            && !store.is_low_on_space(self.cluster.config)
+        store.is_up() && store.is_connected(self.cluster.now) && !store.is_low_on_space(self.cluster.config)
     }
 
     /// Returns whether a store can take a new peer now: it is not busy, slow or at one of its limits.
@@ -117,117 +98,24 @@ impl<'a> PlanContext<'a> {
             && limits.is_available(self.cluster.now, store.id, LimitType::Add, rates, cost(region.size_mib()))
     }
 
-    /// Returns the best store for a new peer of `region`, which replaces `leaving` if given. Returns `None` while the
-    /// best stores are temporarily unavailable, because a peer on a worse store would have to move again.
-    pub fn best_store(
-        &self,
-        region: &Region,
-        leaving: Option<&Peer>,
-        preference: StorePreference<'_>,
-    ) -> Option<&'a StoreView> {
-        let others = other_stores(region, leaving);
-        let mean = self.mean_capacity();
-        let stores = self.cluster.stores.values().filter(|store| self.may_hold(region, store));
-        let mut candidates: Vec<(Vec<usize>, &StoreView)> =
-            stores.map(|store| (self.crowding(store, &others), store)).collect();
-        candidates.retain(|(crowding, _)| self.is_isolated(crowding));
-        match preference {
-            StorePreference::LeastLoaded(limit) => candidates.retain(|(crowding, _)| crowding.as_slice() <= limit),
-            StorePreference::MostIsolated => {
-                let best = candidates.iter().map(|(crowding, _)| crowding).min()?.clone();
-                candidates.retain(|(crowding, _)| *crowding == best);
-            }
-        }
-        let ready =
-            candidates.into_iter().map(|(_, store)| store).filter(|store| self.is_ready_for_peer(region, store));
-        ready.min_by(|a, b| self.region_score(a, mean).total_cmp(&self.region_score(b, mean)))
+    /// Returns the stores that could fill `slot`, ignoring temporary conditions.
+    pub fn candidates(&self, region: &Region, slot: &Slot<'_>) -> impl Iterator<Item = &'a StoreView> {
+        self.cluster.stores.values().filter(|store| self.may_hold(region, store) && slot.accepts(store))
     }
 
-    /// Picks the next leader: the healthy voter with the lowest leader score that is not on one of the stores
-    /// `without`. Stores that are offline, slow, busy or evicting their leaders are chosen last.
-    pub fn pick_transferee(&self, region: &Region, without: &[u64]) -> Option<Peer> {
-        let is_eligible = |peer: &Peer| !without.contains(&peer.store_id) && self.cluster.is_healthy(region, peer);
-        let is_preferred = |peer: &Peer| {
-            let store = self.cluster.stores.get(&peer.store_id);
-            store.is_some_and(|store| store.is_up() && !store.is_slow() && !store.is_busy)
-                && !self.cluster.is_evicted(peer.store_id)
-        };
-        let score = |peer: &Peer| (!is_preferred(peer), self.leader_score(peer.store_id));
-        voters(region).into_iter().filter(is_eligible).min_by(|a, b| {
-            let ((a_avoided, a), (b_avoided, b)) = (score(a), score(b));
-            a_avoided.cmp(&b_avoided).then(a.total_cmp(&b))
-        })
+    /// Returns the least loaded of the best isolated stores for `slot`. Returns `None` while those are temporarily
+    /// unavailable, because a peer on a worse store would have to move again.
+    pub fn best_store(&self, region: &Region, slot: &Slot<'_>) -> Option<&'a StoreView> {
+        let candidates: Vec<_> = self.candidates(region, slot).map(|store| (slot.isolation(store), store)).collect();
+        let (best, mean) = (candidates.iter().map(|(isolation, _)| *isolation).max()?, self.mean_capacity());
+        let is_ready =
+            |(isolation, store): &(u128, &StoreView)| *isolation == best && self.is_ready_for_peer(region, store);
+        let scored = candidates.into_iter().filter(is_ready).map(|(_, store)| (self.region_score(store, mean), store));
+        scored.min_by(|(a, _), (b, _)| a.total_cmp(b)).map(|(_, store)| store)
     }
-
-    /// Returns the steps that replace `old` with `new`. The id of `new` is 0 if the peer must be created.
-    pub fn replace(&self, region: &Region, old: &Peer, new: Peer) -> Option<Vec<Step>> {
-        let transferee = self.pick_transferee(region, &[old.store_id]);
-        if self.cluster.config.enable_joint_consensus && (transferee.is_some() || !is_leader_peer(region, old)) {
-            return self.replace_all(region, &[(*old, new)]).map(|(steps, _)| steps);
-        }
-        let mut steps = new_learners(&[(*old, new)]);
-        steps.push(Step::Promote(new));
-        if is_leader_peer(region, old) {
-            steps.push(Step::TransferLeader { from: old.store_id, to: transferee.unwrap_or(new) });
-        }
-        steps.push(Step::RemovePeer(*old));
-        Some(steps)
-    }
-
-    /// Returns the steps that replace several peers by joint consensus, and the store of the resulting leader. Returns
-    /// `None` if no peer can lead during the change.
-    pub fn replace_all(&self, region: &Region, pairs: &[(Peer, Peer)]) -> Option<(Vec<Step>, u64)> {
-        let leader = region.leader?.store_id;
-        let leaving: Vec<u64> = pairs.iter().map(|(old, _)| old.store_id).collect();
-        if !leaving.contains(&leader) {
-            return Some((swap(pairs, None), leader));
-        }
-        if let Some(transferee) = self.pick_transferee(region, &leaving) {
-            return Some((swap(pairs, Some((leader, transferee))), transferee.store_id));
-        }
-        // No remaining voter can lead. Replace the leader last, once a new peer can take over.
-        let (last, first): (Vec<_>, Vec<_>) = pairs.iter().partition(|(old, _)| old.store_id == leader);
-        let (_, transferee) = *first.first()?;
-        let mut steps = swap(&first, None);
-        steps.extend(swap(&last, Some((leader, transferee))));
-        Some((steps, transferee.store_id))
-    }
-
-    /// Returns the steps that remove a peer, or `None` if it is the leader and there is no transferee.
-    pub fn remove(&self, region: &Region, peer: &Peer) -> Option<Vec<Step>> {
-        let mut steps = Vec::new();
-        if is_leader_peer(region, peer) {
-            let to = self.pick_transferee(region, &[peer.store_id])?;
-            steps.push(Step::TransferLeader { from: peer.store_id, to });
-        }
-        steps.push(Step::RemovePeer(*peer));
-        Some(steps)
-    }
-}
-
-/// Returns the stores of a region's peers, except that of `leaving`.
-pub fn other_stores(region: &Region, leaving: Option<&Peer>) -> Vec<u64> {
-    let stays = |peer: &&Peer| leaving.is_none_or(|leaving| leaving.id != peer.id);
-    region.meta.peers.iter().filter(stays).map(|peer| peer.store_id).collect()
 }
 
 /// Returns a learner on `store` that has no id yet.
 pub fn new_peer(store: u64) -> Peer {
     Peer { id: 0, store_id: store, role: PeerRole::Learner.into(), is_witness: false }
-}
-
-/// Returns the steps that replace peers in one joint configuration, after an optional leader transfer.
-fn swap(pairs: &[(Peer, Peer)], transfer: Option<(u64, Peer)>) -> Vec<Step> {
-    let (demote, promote): (Vec<Peer>, Vec<Peer>) = pairs.iter().copied().unzip();
-    let mut steps = new_learners(pairs);
-    steps.extend(transfer.map(|(from, to)| Step::TransferLeader { from, to }));
-    steps.push(Step::EnterJoint { promote, demote });
-    // Each pair changes the roles of two peers.
-    steps.push(Step::LeaveJoint(2 * pairs.len() as u64));
-    steps.extend(pairs.iter().map(|(old, _)| Step::RemovePeer(*old)));
-    steps
-}
-
-fn new_learners(pairs: &[(Peer, Peer)]) -> Vec<Step> {
-    pairs.iter().filter(|(_, new)| new.id == 0).map(|(_, new)| Step::AddLearner(*new)).collect()
 }

@@ -1,13 +1,16 @@
 //! Scattering: spreads the regions of a *group*, which the client names in its requests. The peers and the leader of
-//! each region move to the stores that so far have the fewest peers and leaders of that group.
+//! each region move to the stores that so far have the fewest peers and leaders of that group, as far as
+//! the placement rules allow.
 
+use super::fit::{Layout, LeaderRank};
 use super::operator::{Kind, Plan};
 use super::placement::{PlanContext, new_peer};
+use super::slot::Slot;
 use super::step::Step;
-use super::view::{StoreView, voters};
+use super::view::StoreView;
 use crate::region_tree::Region;
 use base::Instant;
-use proto::metapb::Peer;
+use proto::metapb::{Peer, PeerRole};
 use std::collections::BTreeMap;
 
 /// Maximum number of groups. The least recently used one is evicted.
@@ -38,31 +41,19 @@ impl Groups {
     /// Plans the placement of one region of a group. Call [`Groups::record`] once the plan is admitted.
     pub fn plan(&self, ctx: &PlanContext<'_>, region: &Region, group: &str) -> ScatterPlacement {
         let group = self.0.get(group).cloned().unwrap_or_default();
-        let voters = voters(region);
-        let mut pairs: Vec<(Peer, Peer)> = Vec::new();
-        let mut stores: Vec<u64> = voters.iter().map(|peer| peer.store_id).collect();
-        for (index, old) in voters.iter().enumerate() {
-            if let Some(store) = lighter_store(ctx, region, old, &stores, &group) {
-                pairs.push((*old, new_peer(store.id)));
-                stores[index] = store.id;
-            }
-        }
-        let joint = ctx.cluster.config.enable_joint_consensus;
-        let is_replicated = super::merge::is_fully_replicated(ctx, region);
-        let moved = if is_replicated && joint && !pairs.is_empty() { ctx.replace_all(region, &pairs) } else { None };
-        if moved.is_none() {
-            pairs.clear();
-            stores = voters.iter().map(|peer| peer.store_id).collect();
-        }
-        let current_leader = region.leader.map_or(0, |leader| leader.store_id);
-        let (mut steps, from) = moved.unwrap_or((Vec::new(), current_leader));
-        let final_voters =
-            voters.iter().map(|old| pairs.iter().find(|(o, _)| o.id == old.id).map_or(*old, |(_, new)| *new));
+        let may_move = ctx.cluster.config.enable_joint_consensus && super::merge::is_fully_replicated(ctx, region);
+        let pairs = if may_move { pick_moves(ctx, region, &group) } else { Vec::new() };
+        let (mut steps, from) = ctx.replace_all(region, &pairs).unwrap_or_default();
+        let layout = ctx.layout_after(region, &pairs).unwrap_or_else(|| Layout::of(&ctx.cluster, region));
+        let after = |old: &Peer| pairs.iter().find(|(moved, _)| moved.id == old.id).map_or(*old, |(_, new)| *new);
+        let stores = region.meta.peers.iter().map(|old| after(old).store_id).collect();
+        let final_voters = region.meta.peers.iter().filter(|old| old.role() != PeerRole::Learner).map(after);
         let is_eligible = |peer: &Peer| {
             let store = ctx.cluster.stores.get(&peer.store_id);
             (peer.id == 0 || ctx.cluster.is_healthy(region, peer))
                 && !ctx.cluster.is_evicted(peer.store_id)
                 && store.is_some_and(StoreView::is_up)
+                && layout.leader_rank(peer.store_id) == LeaderRank::Wanted
         };
         let leader_count = |peer: &Peer| group.leaders.get(&peer.store_id).copied().unwrap_or(0);
         // On a tie, the current leader stays.
@@ -90,27 +81,30 @@ impl Groups {
     }
 }
 
-/// Returns a store with fewer peers of the group than the store of `old`, and with no worse isolation.
-fn lighter_store<'a>(
-    ctx: &PlanContext<'a>,
-    region: &Region,
-    old: &Peer,
-    taken: &[u64],
-    group: &Group,
-) -> Option<&'a StoreView> {
+/// Pairs each peer that should move with its replacement, on a store that has fewer peers of the group and does not
+/// worsen the fit.
+fn pick_moves(ctx: &PlanContext<'_>, region: &Region, group: &Group) -> Vec<(Peer, Peer)> {
     let count = |store: u64| group.peers.get(&store).copied().unwrap_or(0);
-    let others: Vec<u64> = taken.iter().copied().filter(|store| *store != old.store_id).collect();
-    let current = ctx.crowding(ctx.cluster.stores.get(&old.store_id)?, &others);
-    let is_candidate = |store: &&StoreView| {
-        let crowding = ctx.crowding(store, &others);
-        ctx.may_hold(region, store)
-            && ctx.is_ready_for_peer(region, store)
-            && !taken.contains(&store.id)
-            && crowding <= current
-            && ctx.is_isolated(&crowding)
-            && count(store.id) < count(old.store_id)
-    };
-    ctx.cluster.stores.values().filter(is_candidate).min_by_key(|store| count(store.id))
+    let mut pairs: Vec<(Peer, Peer)> = Vec::new();
+    let mut fit = ctx.cluster.fit(region);
+    for old in &region.meta.peers {
+        let Some(slot) = ctx.cluster.stores.get(&old.store_id).and_then(|store| Slot::occupied(&fit, store)) else {
+            continue;
+        };
+        let is_lighter = |store: &&StoreView| {
+            count(store.id) < count(old.store_id)
+                && pairs.iter().all(|(_, new)| new.store_id != store.id)
+                && ctx.is_ready_for_peer(region, store)
+        };
+        let Some(store) = ctx.candidates(region, &slot).filter(is_lighter).min_by_key(|store| count(store.id)) else {
+            continue;
+        };
+        pairs.push((*old, new_peer(store.id)));
+        // Later peers are isolated from this one at its new store.
+        let members = fit.rules.iter_mut().flat_map(|rule| &mut rule.members);
+        members.filter(|member| member.peer == *old).for_each(|member| member.store = Some(store));
+    }
+    pairs
 }
 
 #[cfg(test)]

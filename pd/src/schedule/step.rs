@@ -25,6 +25,8 @@ pub enum Step {
     AddLearner(Peer),
     /// Promotes a learner to a voter.
     Promote(Peer),
+    /// Demotes a voter to a learner.
+    Demote(Peer),
     /// Removes a peer.
     RemovePeer(Peer),
     /// Transfers the leadership from the store `from` to the peer `to`.
@@ -57,7 +59,7 @@ impl Step {
     pub fn conf_changes(&self) -> u64 {
         match self {
             // PrepareMerge raises the source's `conf_ver`.
-            Step::AddLearner(_) | Step::Promote(_) | Step::RemovePeer(_) | Step::Merge { .. } => 1,
+            Step::AddLearner(_) | Step::Promote(_) | Step::Demote(_) | Step::RemovePeer(_) | Step::Merge { .. } => 1,
             Step::EnterJoint { promote, demote } => (promote.len() + demote.len()) as u64,
             Step::LeaveJoint(changes) => *changes,
             Step::TransferLeader { .. } | Step::Split { .. } => 0,
@@ -81,6 +83,7 @@ impl Step {
         match self {
             Step::AddLearner(peer) => add_learner(cluster, region, peer),
             Step::Promote(peer) => promote(cluster, region, peer),
+            Step::Demote(peer) => demote(cluster, region, peer),
             Step::RemovePeer(peer) => remove_peer(cluster, region, peer),
             Step::TransferLeader { from, to } => transfer_leader(cluster, region, *from, to),
             Step::EnterJoint { promote, demote } => enter_joint(cluster, region, promote, demote),
@@ -101,7 +104,9 @@ impl Step {
             ..RegionHeartbeatResponse::default()
         };
         match self {
-            Step::AddLearner(peer) => response.change_peer_v2 = changes([(*peer, ConfChangeType::AddLearnerNode)]),
+            Step::AddLearner(peer) | Step::Demote(peer) => {
+                response.change_peer_v2 = changes([(*peer, ConfChangeType::AddLearnerNode)])
+            }
             Step::Promote(peer) => response.change_peer_v2 = changes([(*peer, ConfChangeType::AddNode)]),
             Step::RemovePeer(peer) => response.change_peer_v2 = changes([(*peer, ConfChangeType::RemoveNode)]),
             Step::TransferLeader { to, .. } => response.transfer_leader = transfer(to),
@@ -135,6 +140,7 @@ impl Step {
         match self {
             Step::AddLearner(peer)
             | Step::Promote(peer)
+            | Step::Demote(peer)
             | Step::RemovePeer(peer)
             | Step::TransferLeader { to: peer, .. } => assign(peer),
             Step::EnterJoint { promote, demote } => promote.iter_mut().chain(demote).for_each(assign),
@@ -197,6 +203,15 @@ fn promote(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress {
     }
 }
 
+fn demote(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress {
+    match find_peer(region, peer) {
+        None => Progress::Failed("the voter no longer exists"),
+        Some(known) if known.role() == PeerRole::Learner => Progress::Done,
+        Some(known) if is_leader_peer(region, known) => Progress::Failed("the peer to demote is the leader"),
+        Some(known) => drop_vote(cluster, region, known),
+    }
+}
+
 fn remove_peer(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress {
     let Some(known) = find_peer(region, peer) else { return Progress::Done };
     if is_leader_peer(region, known) {
@@ -205,6 +220,10 @@ fn remove_peer(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress 
     if known.role() == PeerRole::Learner {
         return Progress::Ready;
     }
+    drop_vote(cluster, region, peer)
+}
+
+fn drop_vote(cluster: &Cluster<'_>, region: &Region, peer: &Peer) -> Progress {
     let after: Vec<Peer> = voters(region).into_iter().filter(|voter| voter.id != peer.id).collect();
     if cluster.has_quorum(region, &after) { Progress::Ready } else { Progress::Wait("too few voters would be healthy") }
 }
@@ -280,6 +299,7 @@ impl std::fmt::Display for Step {
         match self {
             Step::AddLearner(peer) => write!(f, "add learner peer {} on store {}", peer.id, peer.store_id),
             Step::Promote(peer) => write!(f, "promote learner peer {} on store {} to voter", peer.id, peer.store_id),
+            Step::Demote(peer) => write!(f, "demote voter peer {} on store {} to learner", peer.id, peer.store_id),
             Step::RemovePeer(peer) => write!(f, "remove peer on store {}", peer.store_id),
             Step::TransferLeader { from, to } => {
                 write!(f, "transfer leader from store {from} to store {}", to.store_id)

@@ -1,7 +1,9 @@
 //! The read-only view of stores and regions on which scheduling decisions are based.
 
 use super::config::ScheduleConfig;
+use super::fit::{Fit, Layout};
 use super::labels::RegionLabels;
+use super::rules::PlacementRules;
 use crate::region_tree::{Region, RegionTree};
 use base::Instant;
 use proto::metapb::{Peer, PeerRole, StoreState};
@@ -58,7 +60,9 @@ impl StoreView {
 
     /// Returns the value of a label, or an empty string.
     pub fn label(&self, key: &str) -> &str {
-        self.labels.get(&key.to_lowercase()).map_or("", String::as_str)
+        let is_lower_case = key.bytes().all(|byte| byte.is_ascii() && !byte.is_ascii_uppercase());
+        let value = if is_lower_case { self.labels.get(key) } else { self.labels.get(&key.to_lowercase()) };
+        value.map_or("", String::as_str)
     }
 
     /// Returns whether this is a TiKV store. Columnar engines get their replicas by other means.
@@ -86,6 +90,7 @@ pub struct Cluster<'a> {
     /// Every store, tombstones included.
     pub stores: &'a BTreeMap<u64, StoreView>,
     pub labels: &'a RegionLabels,
+    pub rules: &'a PlacementRules,
     pub region_tree: &'a RegionTree,
 }
 
@@ -96,7 +101,7 @@ impl<'a> Cluster<'a> {
         self.stores.values().filter(live).count()
     }
 
-    /// Returns whether there are at least `max-replicas` live stores. Otherwise no peers are placed.
+    /// Returns whether there are at least `max-replicas` live stores. Otherwise the default rule places no peers.
     pub fn has_stores_for_replicas(&self) -> bool {
         self.live_stores() as u64 >= self.config.max_replicas
     }
@@ -121,6 +126,11 @@ impl<'a> Cluster<'a> {
     /// Returns whether a store has an evict-leader scheduler.
     pub fn is_evicted(&self, store: u64) -> bool {
         self.config.schedulers.evict_leader.contains(&store)
+    }
+
+    /// Returns the best assignment of a region's peers to its rules.
+    pub fn fit(&self, region: &Region) -> Fit<'a> {
+        Layout::of(self, region).fit()
     }
 
     /// Returns the region with `id`.

@@ -81,7 +81,7 @@ impl LeaderState {
         let cluster_clock = super::cluster_clock::resume(state.timestamp_bound());
         let store_stats = StoreStatsTable::resume(&state.stores(), executor::now(), cluster_clock.time());
         let resolved_ts = ResolvedTsTracker::resume(state.min_resolved_ts());
-        let scheduling = Scheduling::new(&config, super::region_labels::load(&state), executor::now());
+        let scheduling = Scheduling::new(&config, &state, executor::now());
         let state = Rc::new(RefCell::new(state));
         LeaderState {
             identity,

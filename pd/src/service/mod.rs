@@ -20,6 +20,7 @@ mod pd_gc;
 mod pd_regions;
 mod pd_stores;
 mod pending_lookup;
+mod placement_rules;
 mod proposal_queue;
 mod region_labels;
 mod resource_manager;
@@ -34,6 +35,7 @@ pub(crate) use etcd_txn::key_value as etcd_key_value;
 pub(crate) use leader_state::{Identity, LeaderState, MemberContext, check_cluster_id, not_leader};
 pub(crate) use liveness::StoreStatus;
 pub(crate) use meta_storage::key_value as meta_key_value;
+pub(crate) use placement_rules::ChangeRulesError;
 pub(crate) use scheduling::AddOperatorError;
 pub(crate) use store_stats::StoreStatsEntry;
 

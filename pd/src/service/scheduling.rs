@@ -3,9 +3,9 @@
 use super::LeaderState;
 use crate::config::PdConfig;
 use crate::schedule::{
-    AdmitError, DISCONNECTED_AFTER, LabelRule, Plan, Request, RequestError, ScheduleCommand, ScheduleConfig, Scheduler,
-    StoreView,
+    AdmitError, DISCONNECTED_AFTER, Plan, Request, RequestError, ScheduleCommand, ScheduleConfig, Scheduler, StoreView,
 };
+use crate::state::State;
 use base::{Instant, UnixTime};
 use bytes::Bytes;
 use proto::metapb::{self, StoreState};
@@ -33,10 +33,11 @@ pub(crate) struct Scheduling {
 }
 
 impl Scheduling {
-    pub(super) fn new(config: &PdConfig, label_rules: Vec<LabelRule>, now: Instant) -> Scheduling {
+    pub(super) fn new(config: &PdConfig, state: &State, now: Instant) -> Scheduling {
         let defaults = ScheduleConfig { max_replicas: u64::from(config.max_replicas), ..config.schedule.clone() };
         let scheduler = RefCell::new(Scheduler::new(defaults.clone(), now));
-        scheduler.borrow_mut().labels_mut().update(&[], label_rules);
+        scheduler.borrow_mut().labels_mut().update(&[], super::region_labels::load(state));
+        scheduler.borrow_mut().set_rules(super::placement_rules::load(state, &defaults));
         let settings = RefCell::new(defaults.clone());
         Scheduling {
             scheduler,
@@ -46,6 +47,11 @@ impl Scheduling {
             override_expiry: Cell::new(None),
             started: now,
         }
+    }
+
+    /// Encodes settings for storage.
+    pub(super) fn encode(&self, config: &ScheduleConfig) -> Vec<u8> {
+        config.to_persisted(&self.defaults).to_string().into_bytes()
     }
 }
 
@@ -137,12 +143,12 @@ impl LeaderState {
     pub(crate) async fn change_settings(&self, change: impl FnOnce(&mut ScheduleConfig)) -> Result<(), Status> {
         let mut config = self.settings().clone();
         change(&mut config);
-        let json = config.to_persisted(&self.scheduling.defaults).to_string().into_bytes();
+        let json = self.scheduling.encode(&config);
         self.write(|state| state.put_settings(json)).await
     }
 
     /// Updates the scheduler's view of the stores.
-    fn refresh_stores(&self) {
+    pub(crate) fn refresh_stores(&self) {
         let reports = self.store_stats.borrow();
         // A store that returned while PD had no leader gets time to report before its replicas are replaced.
         let is_past_grace = executor::now().since(self.scheduling.started) >= DISCONNECTED_AFTER;

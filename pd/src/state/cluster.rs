@@ -330,6 +330,8 @@ impl State {
             || key.starts_with(&self.keys.stores())
             || key.starts_with(&self.keys.store_starts())
             || key.starts_with(&self.keys.label_rule(""))
+            || key.starts_with(&self.keys.placement_rules())
+            || key.starts_with(&self.keys.rule_group(""))
             || key.starts_with(&self.keys.keyspaces())
     }
 

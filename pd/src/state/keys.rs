@@ -76,6 +76,21 @@ impl Keys {
         self.key(&format!("region_label/{id}"))
     }
 
+    /// One placement rule, as JSON. An empty value marks `pd/default` as deleted.
+    pub fn placement_rule(&self, group: &str, id: &str) -> Vec<u8> {
+        self.key(&format!("rules/{}-{}", hex::encode(group), hex::encode(id)))
+    }
+
+    /// Prefix of the placement rule keys.
+    pub fn placement_rules(&self) -> Vec<u8> {
+        self.key("rules/")
+    }
+
+    /// The settings of one group of placement rules, as JSON. An empty id gives the prefix of all.
+    pub fn rule_group(&self, id: &str) -> Vec<u8> {
+        self.key(&format!("rule_group/{id}"))
+    }
+
     /// The minimum resolved timestamp of all stores.
     pub fn min_resolved_ts(&self) -> Vec<u8> {
         self.key("raft/min_resolved_ts")

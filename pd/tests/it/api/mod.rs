@@ -8,6 +8,7 @@ mod gc_state;
 mod global_config;
 mod pd_extensions;
 mod placement;
+mod placement_rules;
 mod regions;
 mod resource_groups;
 mod rest;

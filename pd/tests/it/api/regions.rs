@@ -153,7 +153,7 @@ fn lookups_return_what_the_leader_reported() {
         assert_eq!((found.down_peers, found.pending_peers), (vec![down], vec![peer(22, 9)]));
         let shown = pd.get_json("/pd/api/v1/region/id/2").await;
         assert_eq!((&shown["approximate_size"], &shown["approximate_keys"]), (&30.into(), &77.into()));
-        assert_eq!(pd.get_json("/pd/api/v1/regions/replicated?startKey=&endKey=").await, "INPROGRESS");
+        assert_eq!(pd.get_json("/pd/api/v1/regions/replicated?startKey=&endKey=").await, "PENDING");
         assert_eq!(pd.get_json("/pd/api/v1/regions/check/down-peer").await["count"], 1);
         assert_eq!(shown["down_peers"][0]["down_seconds"], 700);
         for (kind, store, count) in

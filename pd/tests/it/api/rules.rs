@@ -1,4 +1,4 @@
-//! Region label rules, paused checkers and placement rules, as TiDB and its import tools use them.
+//! Region label rules and paused checkers, as TiDB and its import tools use them.
 
 use crate::common::{Pd, on_core, start, with_pd};
 use serde_json::{Value, json};
@@ -7,16 +7,16 @@ use std::time::Duration;
 const RULE: &str = "config/region-label/rule";
 const RULES: &str = "config/region-label/rules";
 
-async fn call(pd: &Pd, method: &str, path: &str, body: Value) -> (u16, Value) {
+pub(super) async fn call(pd: &Pd, method: &str, path: &str, body: Value) -> (u16, Value) {
     let (status, body) = pd.http(method, &format!("/pd/api/v1/{path}"), &body.to_string()).await;
     (status, serde_json::from_str(&body).expect("JSON"))
 }
 
-async fn get(pd: &Pd, path: &str) -> Value {
+pub(super) async fn get(pd: &Pd, path: &str) -> Value {
     call(pd, "GET", path, Value::Null).await.1
 }
 
-async fn wait_for(pd: &Pd, path: &str, holds: impl Fn(&Value) -> bool) {
+pub(super) async fn wait_for(pd: &Pd, path: &str, holds: impl Fn(&Value) -> bool) {
     let wait = async {
         while !holds(&get(pd, path).await) {
             executor::sleep(Duration::from_millis(20)).await;
@@ -86,47 +86,5 @@ fn the_split_checker_splits_at_bounds_unless_it_is_paused() {
         assert_eq!(call(&pd, "POST", "checker/split", json!({ "delay": -1 })).await.0, 400);
         assert_eq!(call(&pd, "POST", "checker/split", json!({ "delay": 0 })).await.0, 200);
         wait_for(&pd, "operators/3", |operator| operator.to_string().contains("labeler-split-region")).await;
-    });
-}
-
-#[test]
-fn only_changes_that_keep_the_default_placement_rule_are_accepted() {
-    with_pd(|pd| async move {
-        let voters = json!({ "group_id": "TiDB_DDL_9", "id": "t", "role": "voter", "count": 5 });
-        let (empty, policy) = (
-            json!({ "group_id": "TiDB_DDL_8", "rules": null }),
-            json!({ "group_id": "TiDB_DDL_9", "rules": [voters] }),
-        );
-        let deletion = |group: &str, id: &str| json!([{ "group_id": group, "id": id, "action": "del", "delete_by_id_prefix": true }]);
-        for (method, path, body, status) in [
-            ("POST", "placement-rule?partial=true", json!([empty]), 200),
-            ("POST", "placement-rule?partial=true", json!([empty, policy]), 400),
-            ("POST", "placement-rule?partial=true", json!([{ "group_id": "pd" }]), 400),
-            ("POST", "placement-rule", json!([empty]), 400),
-            ("POST", "placement-rule/TiDB_DDL_9", policy.clone(), 400),
-            ("POST", "rule", voters.clone(), 400),
-            ("POST", "rule_group", json!({ "id": "tiflash", "index": 120 }), 200),
-            ("POST", "rules/batch", deletion("tiflash", "table-8-r"), 200),
-            ("POST", "rules/batch", deletion("pd", "def"), 400),
-            ("POST", "rules/batch", json!([{ "group_id": "tiflash", "id": "r", "action": "add" }]), 400),
-            ("DELETE", "rule/tiflash/table-8-r", Value::Null, 200),
-            ("DELETE", "rule/pd/default", Value::Null, 400),
-            ("DELETE", "placement-rule/pd", Value::Null, 400),
-        ] {
-            let (got, text) = call(&pd, method, &format!("config/{path}"), body.clone()).await;
-            let is_refusal = text.to_string().contains("placement rules are not supported");
-            assert_eq!((got, is_refusal), (status, status == 400), "{method} {path} {body}");
-        }
-    });
-}
-
-#[test]
-fn replication_is_complete_only_with_max_replicas_voters() {
-    with_pd(|pd| async move {
-        pd.bootstrap().await;
-        pd.split_in_three().await;
-        assert_eq!(get(&pd, "regions/replicated?startKey=&endKey=").await, "PENDING");
-        assert_eq!(call(&pd, "POST", "config", json!({ "max-replicas": 1 })).await.0, 200);
-        assert_eq!(get(&pd, "regions/replicated?startKey=&endKey=").await, "REPLICATED");
     });
 }

@@ -1,9 +1,17 @@
-//! The replica checker: keeps `max-replicas` voters per region, on live stores and isolated by location labels.
+//! The replica checker: makes each region meet its placement rules, one operator at a time.
+//!
+//! A peer is added, promoted or relocated only if that improves the region's fit, and removed only if that leaves the
+//! fit no worse, so repair terminates.
 
+mod lost;
+mod orphans;
+
+use super::fit::{Fit, Health, Layout, LeaderRank, Member, RuleFit};
 use super::operator::{Kind, Plan};
-use super::placement::{PlanContext, StorePreference, new_peer, other_stores};
+use super::placement::{PlanContext, new_peer};
+use super::slot::Slot;
 use super::step::Step;
-use super::view::{is_joint, is_pending, voters};
+use super::view::{StoreView, is_joint, is_pending, voters};
 use crate::region_tree::Region;
 use proto::metapb::{Peer, PeerRole};
 
@@ -44,22 +52,50 @@ fn is_disabled(ctx: &PlanContext<'_>, repair: Repair) -> bool {
 
 /// Plans at most one repair of a region's replicas.
 ///
-/// A region without a healthy quorum is skipped, because it could not commit a conf change.
+/// A region without a healthy quorum is skipped, because it could not commit a conf change. One that has yet to be
+/// split at the bound of a rule only has its lost peers replaced.
 pub fn check(ctx: &PlanContext<'_>, region: &Region) -> Option<Plan> {
     if is_joint(region) {
         return Some(leave_joint(region));
     }
-    let voters: Vec<Peer> = voters(region).into_iter().filter(|peer| is_tikv_peer(ctx, peer)).collect();
-    if !ctx.cluster.has_quorum(region, &voters) {
+    let fit = ctx.cluster.fit(region);
+    let is_settled = fit.is_satisfied() && !fit.assigned().any(|(_, member)| member.is_lost());
+    if is_settled || fit.rules.is_empty() || !ctx.cluster.has_quorum(region, &voters(region)) {
         return None;
     }
-    let is_learner = |peer: &Peer| peer.role() == PeerRole::Learner && is_tikv_peer(ctx, peer);
-    let learners: Vec<Peer> = region.meta.peers.iter().copied().filter(is_learner).collect();
-    lost_voter(ctx, region, &voters, &learners)
-        .or_else(|| missing_voter(ctx, region, &voters, &learners))
-        .or_else(|| surplus_learner(ctx, region, &voters, &learners))
-        .or_else(|| surplus_voter(ctx, region, &voters))
-        .or_else(|| misplaced_voter(ctx, region, &voters))
+    if ctx.cluster.rules.divides(region) {
+        return lost::check(ctx, region, &fit);
+    }
+    misplaced_leader(ctx, region, &fit)
+        .or_else(|| lost::check(ctx, region, &fit))
+        .or_else(|| missing_vote(ctx, region, &fit))
+        .or_else(|| fit.rules.iter().find_map(|rule| missing_peer(ctx, region, &fit, rule)))
+        .or_else(|| surplus_vote(ctx, region, &fit))
+        .or_else(|| orphans::check(ctx, region, &fit))
+}
+
+/// Plans the move of a peer to a store with strictly better isolation.
+///
+/// Cost: visits all stores if two peers of a rule share a failure domain, which may be unavoidable.
+pub fn relocate(ctx: &PlanContext<'_>, region: &Region) -> Option<Plan> {
+    let has_labels = ctx.cluster.rules.of(region).iter().any(|rule| !rule.location_labels.is_empty());
+    if !has_labels || is_disabled(ctx, Repair::Misplaced) || is_joint(region) || ctx.cluster.rules.divides(region) {
+        return None;
+    }
+    let fit = ctx.cluster.fit(region);
+    let is_ready = |rule: &&RuleFit<'_>| !rule.is_fully_isolated() && is_intact(rule);
+    fit.rules.iter().filter(is_ready).find_map(|rule| {
+        let mean = ctx.mean_capacity();
+        let placed = |member: &Member<'_>| {
+            let store = ctx.cluster.stores.get(&member.peer.store_id)?;
+            let slot = Slot::occupied(&fit, store)?;
+            Some((slot.isolation(store), ctx.region_score(store, mean), member.peer, slot))
+        };
+        let worst = rule.members.iter().filter_map(placed).min_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1)));
+        let (.., old, slot) = worst?;
+        let store = ctx.best_store(region, &slot.improved())?;
+        Some(plan(region, "move-to-better-location", ctx.replace(region, &old, new_peer(store.id))?))
+    })
 }
 
 /// Leaves a joint configuration that an earlier operator abandoned.
@@ -69,139 +105,88 @@ fn leave_joint(region: &Region) -> Plan {
     plan(region, "leave-joint-state", vec![Step::LeaveJoint(changes)])
 }
 
-/// Replicas on other engines, such as TiFlash, are not managed by this checker.
-fn is_tikv_peer(ctx: &PlanContext<'_>, peer: &Peer) -> bool {
-    ctx.cluster.stores.get(&peer.store_id).is_none_or(|store| store.is_tikv())
+/// Returns whether a rule has all its peers, and they are healthy and vote if they should.
+fn is_intact(fit: &RuleFit<'_>) -> bool {
+    let is_sound = |member: &Member<'_>| member.health == Health::Healthy && member.votes() == fit.rule.votes();
+    !fit.is_short() && fit.members.iter().all(is_sound)
 }
 
-fn replacement_reason(ctx: &PlanContext<'_>, region: &Region, peer: &Peer) -> Option<Repair> {
-    let Some(store) = ctx.cluster.stores.get(&peer.store_id).filter(|store| store.is_up()) else {
-        return Some(Repair::Offline);
+/// Returns whether the region can do without the votes of the peers that no voting rule has.
+fn has_its_voters(fit: &Fit<'_>) -> bool {
+    fit.rules.iter().filter(|fit| fit.rule.votes()).all(is_intact)
+}
+
+/// Returns whether a peer is healthy, or is waiting for its snapshot on a connected store.
+fn is_usable(ctx: &PlanContext<'_>, region: &Region, member: &Member<'_>) -> bool {
+    let is_connected = member.store.is_some_and(|store| store.is_connected(ctx.cluster.now));
+    member.health == Health::Healthy || (!member.is_lost() && is_connected && is_pending(region, member.peer.id))
+}
+
+/// Transfers the leadership to a peer that suits the rules better.
+fn misplaced_leader(ctx: &PlanContext<'_>, region: &Region, fit: &Fit<'_>) -> Option<Plan> {
+    let from = region.leader?.store_id;
+    let current = Some(fit.leader_rank(from)).filter(|rank| *rank != LeaderRank::Wanted)?;
+    let (rank, to) = ctx.best_leader(region, &Layout::of(&ctx.cluster, region), |store| ctx.accepts_leaders(store))?;
+    (rank < current).then(|| plan(region, "fix-leader-role", vec![Step::TransferLeader { from, to }]))
+}
+
+/// Promotes a learner of a voting rule.
+fn missing_vote(ctx: &PlanContext<'_>, region: &Region, fit: &Fit<'_>) -> Option<Plan> {
+    let is_due = |(fit, member): &(&RuleFit<'_>, &Member<'_>)| {
+        fit.rule.votes() && !member.votes() && member.health == Health::Healthy
     };
-    let down_time_max = ctx.cluster.config.max_store_down_time.as_secs();
-    let is_reported_down = |down: &proto::pdpb::PeerStats| {
-        down.peer.is_some_and(|down| down.id == peer.id) && down.down_seconds >= down_time_max.max(1)
-    };
-    let down = store.is_down(ctx.cluster.now, ctx.cluster.config) || region.down_peers.iter().any(is_reported_down);
-    down.then_some(Repair::Down)
+    let (_, learner) = fit.assigned().find(is_due).filter(|_| !is_disabled(ctx, Repair::Missing))?;
+    Some(plan(region, "promote-learner", vec![Step::Promote(learner.peer)]))
 }
 
-/// Replaces or removes a voter that is down or on an offline store.
-fn lost_voter(ctx: &PlanContext<'_>, region: &Region, voters: &[Peer], learners: &[Peer]) -> Option<Plan> {
-    let mut lost = voters.iter().filter_map(|peer| Some((peer, replacement_reason(ctx, region, peer)?)));
-    let (old, loss) = lost.find(|(_, loss)| !is_disabled(ctx, *loss))?;
-    if voters.len() as u64 > ctx.cluster.config.max_replicas {
-        let desc = if loss == Repair::Down { "remove-extra-down-replica" } else { "remove-extra-offline-replica" };
-        return Some(plan(region, desc, ctx.remove(region, old)?));
-    }
-    let desc = if loss == Repair::Down { "replace-down-replica" } else { "replace-offline-replica" };
-    // Reuse a learner that an abandoned operator left behind before creating a new one.
-    if let Some(learner) = usable_learner(ctx, region, learners) {
-        let ready = ctx.cluster.is_healthy(region, learner);
-        return if ready { Some(plan(region, desc, ctx.replace(region, old, *learner)?)) } else { None };
-    }
-    if should_recreate_in_place(ctx, region, voters, old) {
-        return Some(plan(region, "remove-broken-replica", ctx.remove(region, old)?));
-    }
-    let store = ctx.best_store(region, Some(old), StorePreference::MostIsolated)?;
-    Some(plan(region, desc, ctx.replace(region, old, new_peer(store.id))?))
+/// Demotes a voter of a learner rule.
+fn surplus_vote(ctx: &PlanContext<'_>, region: &Region, fit: &Fit<'_>) -> Option<Plan> {
+    let (_, voter) = fit.assigned().find(|(fit, member)| !fit.rule.votes() && member.votes())?;
+    let steps = ctx.demote(region, &voter.peer).filter(|_| has_its_voters(fit))?;
+    Some(plan(region, "fix-demote-voter", steps))
 }
 
-/// Returns whether to remove a down peer, such as a corrupt one, so that it can be recreated on the same store. This
-/// requires that no other store can take the peer and that all other voters are healthy. The peer's store must also
-/// have a healthy peer in another region whose leader is on the same store as this region's leader. Otherwise the
-/// network between the two stores may be at fault, and a new peer would be unreachable too.
-fn should_recreate_in_place(ctx: &PlanContext<'_>, region: &Region, voters: &[Peer], old: &Peer) -> bool {
-    let stores = &ctx.cluster.stores;
-    let is_healthy = |peer: &Peer| peer.id == old.id || ctx.cluster.is_healthy(region, peer);
-    stores.get(&old.store_id).is_some_and(|store| ctx.accepts_peers(store))
-        && voters.len() > 2
-        && voters.iter().all(is_healthy)
-        && !stores.values().any(|store| ctx.may_hold(region, store))
-        && responds_in_another_region(ctx, region, old)
-}
-
-fn responds_in_another_region(ctx: &PlanContext<'_>, region: &Region, peer: &Peer) -> bool {
-    let leader = |region: &Region| region.leader.map(|leader| leader.store_id);
-    let responds = |other: &Region| {
-        let sibling = other.meta.peers.iter().find(|other| other.store_id == peer.store_id);
-        sibling.is_some_and(|sibling| ctx.cluster.is_healthy(other, sibling))
-    };
-    let mut others = ctx.cluster.region_tree.iter().filter(|other| other.meta.id != region.meta.id);
-    others.any(|other| leader(other) == leader(region) && responds(other))
-}
-
-/// Adds a missing voter if there are enough stores for all replicas.
-fn missing_voter(ctx: &PlanContext<'_>, region: &Region, voters: &[Peer], learners: &[Peer]) -> Option<Plan> {
-    if voters.len() as u64 >= ctx.cluster.config.max_replicas || is_disabled(ctx, Repair::Missing) {
+/// Adds a peer to a rule that is short, or that waits for the promotion of a learner that has become unreachable.
+fn missing_peer<'a>(ctx: &PlanContext<'a>, region: &Region, fit: &Fit<'a>, rule: &RuleFit<'a>) -> Option<Plan> {
+    if is_disabled(ctx, Repair::Missing) {
         return None;
     }
-    if let Some(learner) = usable_learner(ctx, region, learners) {
-        let ready = ctx.cluster.is_healthy(region, learner);
-        return ready.then(|| plan(region, "promote-learner", vec![Step::Promote(*learner)]));
-    }
-    if !ctx.cluster.has_stores_for_replicas() {
-        return None;
-    }
-    let new = new_peer(ctx.best_store(region, None, StorePreference::MostIsolated)?.id);
-    Some(plan(region, "make-up-replica", vec![Step::AddLearner(new), Step::Promote(new)]))
+    let is_stuck = |member: &&Member<'_>| rule.rule.votes() && !member.votes() && !is_usable(ctx, region, member);
+    let (slot, votes) = match rule.members.iter().find(is_stuck) {
+        Some(stuck) => (Slot::vacant(rule, Some(stuck.peer.store_id)), true),
+        None if rule.is_short() => vacancy(ctx, region, fit, rule)?,
+        None => return None,
+    };
+    let new = new_peer(ctx.best_store(region, &slot)?.id);
+    let steps = [Step::AddLearner(new)].into_iter().chain(votes.then_some(Step::Promote(new)));
+    Some(plan(region, "make-up-replica", steps.collect()))
 }
 
-/// Returns a learner that is healthy, or is waiting for its snapshot on a connected store.
-fn usable_learner<'a>(ctx: &PlanContext<'_>, region: &Region, learners: &'a [Peer]) -> Option<&'a Peer> {
-    learners.iter().find(|peer| {
-        let is_connected = ctx.cluster.stores.get(&peer.store_id).is_some_and(|s| s.is_connected(ctx.cluster.now));
-        let waits = is_pending(region, peer.id) && is_connected;
-        replacement_reason(ctx, region, peer).is_none() && (waits || ctx.cluster.is_healthy(region, peer))
+/// Returns a place at which a new peer would help a short rule, and whether that peer votes. Returns `None` if no store
+/// could fill such a place.
+pub(super) fn vacancy<'a>(
+    ctx: &PlanContext<'a>,
+    region: &Region,
+    fit: &Fit<'a>,
+    short: &RuleFit<'a>,
+) -> Option<(Slot<'a>, bool)> {
+    // With two voters of three, the loss of either store would stop the region.
+    let is_only_default = fit.rules.len() == 1 && short.rule.is_default() && short.rule.label_constraints.is_empty();
+    if is_only_default && !ctx.cluster.has_stores_for_replicas() {
+        return None;
+    }
+    let has_store = |slot: &Slot<'a>| ctx.candidates(region, slot).next().is_some();
+    let own = Slot::vacant(short, None);
+    if has_store(&own) {
+        return Some((own, short.rule.votes()));
+    }
+    // Another rule may hold the only suitable store. It gives that up once it has a peer that is as good.
+    let is_suitable = |store: &&StoreView| own.accepts(store) && ctx.accepts_peers(store);
+    let mut holders = fit.assigned().filter(|(holder, _)| !std::ptr::eq(holder.rule, short.rule));
+    holders.find_map(|(holder, member)| {
+        let slot = Slot::occupied(fit, member.store.filter(is_suitable)?).filter(has_store)?;
+        Some((slot, holder.rule.votes()))
     })
-}
-
-fn surplus_learner(ctx: &PlanContext<'_>, region: &Region, voters: &[Peer], learners: &[Peer]) -> Option<Plan> {
-    if is_disabled(ctx, Repair::Extra) {
-        return None;
-    }
-    let full = voters.len() as u64 >= ctx.cluster.config.max_replicas;
-    let all_stay = voters.iter().all(|peer| replacement_reason(ctx, region, peer).is_none());
-    let learner = learners.iter().find(|peer| (full && all_stay) || replacement_reason(ctx, region, peer).is_some())?;
-    Some(plan(region, "remove-orphan-peer", vec![Step::RemovePeer(*learner)]))
-}
-
-/// Removes an extra voter: an unhealthy one, else the least isolated, else the one on the fullest store.
-fn surplus_voter(ctx: &PlanContext<'_>, region: &Region, voters: &[Peer]) -> Option<Plan> {
-    if voters.len() as u64 <= ctx.cluster.config.max_replicas || is_disabled(ctx, Repair::Extra) {
-        return None;
-    }
-    let unhealthy = voters.iter().find(|peer| !ctx.cluster.is_healthy(region, peer));
-    let worst = unhealthy.or_else(|| worst_placed(ctx, region, voters))?;
-    Some(plan(region, "remove-extra-replica", ctx.remove(region, worst)?))
-}
-
-fn worst_placed<'a>(ctx: &PlanContext<'_>, region: &Region, voters: &'a [Peer]) -> Option<&'a Peer> {
-    let mean = ctx.mean_capacity();
-    let badness = |peer: &Peer| {
-        let store = ctx.cluster.stores.get(&peer.store_id)?;
-        Some((ctx.crowding(store, &other_stores(region, Some(peer))), ctx.region_score(store, mean)))
-    };
-    let known = voters.iter().filter_map(|peer| Some((peer, badness(peer)?)));
-    known.max_by(|(_, (a, a_score)), (_, (b, b_score))| a.cmp(b).then(a_score.total_cmp(b_score))).map(|(peer, _)| peer)
-}
-
-/// Moves a voter to a store with strictly better isolation. Strictness guarantees termination.
-fn misplaced_voter(ctx: &PlanContext<'_>, region: &Region, voters: &[Peer]) -> Option<Plan> {
-    if ctx.cluster.config.location_labels.is_empty()
-        || is_disabled(ctx, Repair::Misplaced)
-        || voters.len() as u64 != ctx.cluster.config.max_replicas
-        || voters.iter().any(|peer| !ctx.cluster.is_healthy(region, peer))
-    {
-        return None;
-    }
-    let old = worst_placed(ctx, region, voters)?;
-    let current = ctx.crowding(ctx.cluster.stores.get(&old.store_id)?, &other_stores(region, Some(old)));
-    let store = ctx.best_store(region, Some(old), StorePreference::MostIsolated)?;
-    if ctx.crowding(store, &other_stores(region, Some(old))) >= current {
-        return None;
-    }
-    Some(plan(region, "move-to-better-location", ctx.replace(region, old, new_peer(store.id))?))
 }
 
 fn plan(region: &Region, desc: &'static str, steps: Vec<Step>) -> Plan {
@@ -217,7 +202,7 @@ mod tests {
 
     fn planned(env: &TestCluster) -> Option<&'static str> {
         let region = env.region_tree.by_id(1).expect("a region");
-        check(&env.context(), region).map(|plan| plan.desc)
+        check(&env.context(), region).or_else(|| relocate(&env.context(), region)).map(|plan| plan.desc)
     }
 
     #[test]
@@ -260,7 +245,7 @@ mod tests {
                 }
                 Repair::Offline => env.stores.get_mut(&3).expect("a store").state = StoreState::Offline,
                 Repair::Misplaced => {
-                    env.config.location_labels = vec!["zone".into()];
+                    env.set_rules(&["voter 3 @zone"]);
                     for (store, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "c")] {
                         let labels = &mut env.stores.get_mut(&store).expect("a store").labels;
                         labels.insert("zone".into(), zone.into());
@@ -352,7 +337,7 @@ mod tests {
     #[test]
     fn replica_moves_out_of_a_shared_zone_if_a_free_one_exists() {
         let mut env = TestCluster::new(4);
-        env.config.location_labels = vec!["zone".into()];
+        env.set_rules(&["voter 3 @zone"]);
         for (store, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "B")] {
             let labels = &mut env.stores.get_mut(&store).expect("a store").labels;
             labels.insert("zone".into(), zone.into());
