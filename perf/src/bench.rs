@@ -1,7 +1,6 @@
 //! `basalt perf bench`: runs the scenarios in order and writes the report.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
@@ -10,9 +9,9 @@ use executor::{IoChoice, run_one};
 use crate::calibrate::{self, Calibration, rocks};
 use crate::case::Settings;
 use crate::report::{Machine, Report, html};
-use crate::scenarios::{self, Run, Scenario, cores, disruptions, mixed, pairs, replicas, restart, round, steady};
-use crate::server::child::TempDir;
-use crate::server::cpus::Cpus;
+use crate::scenarios::{
+    self, Run, Scenario, cores, disruptions, mixed, pairs, replicas, restart, round, run_scenario, steady,
+};
 use crate::server::empty;
 use crate::workload::competitors::COMPETITORS;
 use crate::workload::ycsb::{Parameters, WORKLOADS};
@@ -114,18 +113,15 @@ fn plan(args: &BenchArgs, security: net::TlsConfig) -> Result<Run> {
         seed: args.seed,
     };
     Ok(Run {
-        settings,
-        cpus: Cpus::choose()?,
-        dir: Arc::new(TempDir::create(&args.data_dir)?),
         scenarios: args.only.clone(),
         ycsb: workloads(args)?,
         allow_buffered: args.allow_buffered,
-        security,
         tikv: args.tikv.clone(),
         steady_seconds: args.steady.unwrap_or(if args.quick { 20 } else { 120 }),
         rounds: args.rounds.unwrap_or(if args.quick { 1 } else { 5 }),
         kills: args.kills.unwrap_or(if args.quick { 2 } else { 30 }),
         idle: Duration::from_secs(if args.quick { 3 } else { 10 }),
+        ..Run::new(settings, &args.data_dir, security)?
     })
 }
 
@@ -176,7 +172,7 @@ fn measure(args: &BenchArgs, run: &Run, report: &mut Report) -> Result<()> {
     result
 }
 
-fn calibration(run: &Run) -> Result<Calibration> {
+pub(crate) fn calibration(run: &Run) -> Result<Calibration> {
     let run = run.clone();
     run_one(IoChoice::Epoll, move || calibrate::run(run.dir.join("durable-writes"), run.cpus, run.settings.window / 8))
 }
@@ -191,7 +187,7 @@ fn bare_rocksdb(run: &Run) -> Result<Vec<rocks::RocksCase>> {
 /// are each measured right next to the cases whose hardware limit depends most on them.
 fn one_round(run: &Run, io: &str) -> Result<Report> {
     let settings = Settings { window: run.settings.window / 2, ..run.settings };
-    let run = &Run { settings, dir: Arc::new(TempDir::create(&run.dir.join("round"))?), ..run.clone() };
+    let run = &Run { settings, ..run.in_subdirectory("round")? };
     let mut report = Report::default();
     run_scenario(run, io, &mut report, round::echo)?;
     report.calibration = calibration(run)?;
@@ -248,17 +244,4 @@ fn with_own_nodes(run: &Run, io: &str, report: &mut Report) -> Result<()> {
         results.push(run_scenario(run, io, report, cores::connections));
     }
     results.into_iter().collect()
-}
-
-/// Runs a scenario on a new, unpinned thread. The scenario's child processes exit when that thread does.
-fn run_scenario(
-    run: &Run,
-    io: &str,
-    report: &mut Report,
-    scenario: impl AsyncFnOnce(&Run, &str, &mut Report) -> Result<()> + Send + 'static,
-) -> Result<()> {
-    let (run, io, mut moved) = (run.clone(), io.to_owned(), std::mem::take(report));
-    let (result, updated) = run_one(IoChoice::Epoll, async move || (scenario(&run, &io, &mut moved).await, moved));
-    *report = updated;
-    result
 }

@@ -90,13 +90,15 @@ pub(crate) struct Case {
     pub(crate) seconds: f64,
     pub(crate) operations_per_second: f64,
     pub(crate) retries_per_operation: f64,
+    /// Requests that the server refused as too busy, and that were not retried. They count as no operations.
+    pub(crate) refused_per_second: f64,
     /// In microseconds.
     pub(crate) latency: LatencySummary,
     /// Points `(n, micros)`: one request in `n` took longer than `micros` microseconds.
     pub(crate) tail: Vec<(f64, f64)>,
     pub(crate) slices: Vec<Slice>,
     pub(crate) per_operation: PerOperation,
-    /// CPU usage of the server; 1.0 is one CPU.
+    /// CPU usage of the server; 1.0 is one CPU, and 0 is unknown.
     pub(crate) server_cpus: f64,
     /// CPU usage of the load generator.
     pub(crate) generator_cpus: f64,
@@ -143,6 +145,9 @@ pub(crate) struct PerOperation {
     pub(crate) durable_writes: f64,
     pub(crate) log_bytes: f64,
     pub(crate) device_bytes: f64,
+    pub(crate) device_read_bytes: f64,
+    /// Keys served from the row cache.
+    pub(crate) row_hits: f64,
     /// Keys read from RocksDB on the core.
     pub(crate) engine_gets: f64,
     /// RocksDB iterators created on the core.
@@ -157,6 +162,8 @@ pub(crate) struct PerOperation {
 
 /// How long system calls are counted.
 const CALLS_WINDOW: Duration = Duration::from_millis(200);
+/// The least window of a second attempt, after one in which no request completed.
+const STALL_WINDOW: Duration = Duration::from_secs(1);
 
 /// The counters at one end of a measurement window.
 struct Snapshot {
@@ -170,6 +177,7 @@ struct Snapshot {
     machine: u64,
     operations: u64,
     retries: u64,
+    refused: u64,
     at: base::Instant,
 }
 
@@ -179,13 +187,14 @@ impl Snapshot {
         let recorder = &load.recorder;
         let counted = recorder.operations.get();
         Ok(Snapshot {
-            server: if server.pids.is_empty() { counters.process() } else { server.sample()? },
+            server: server.sample()?,
             counters,
             counted,
             generator: proc_stats::thread_cpu_nanos(),
             machine: proc_stats::machine_cpu_nanos(),
             operations: recorder.operations.get(),
             retries: recorder.retries.get(),
+            refused: recorder.refused.get(),
             at: executor::now(),
         })
     }
@@ -213,6 +222,19 @@ pub(crate) async fn measure<W: Worker>(
     let (rate, p99) = (case.operations_per_second, case.latency.p99);
     eprintln!("{}: {}, load {}: {rate:.0}/s, p99 {p99:.0} µs", case.server, case.workload, case.load());
     Ok(case)
+}
+
+/// Observes a new load for `window`, after a quarter of that as warm-up, and stops it.
+pub(crate) async fn interval(load: Load, server: &Monitor, window: Duration) -> Result<Case> {
+    load.run_during(async |load| {
+        executor::sleep(window / 4).await;
+        match observe(load, server, window).await {
+            // A disk stall can last a whole interval, so retry with a longer one.
+            Err(_) if !load.has_failed() => observe(load, server, window.max(STALL_WINDOW)).await,
+            observed => observed,
+        }
+    })
+    .await
 }
 
 /// Observes a running load for `window`. Counts every request scheduled in the window, however late it completes.
@@ -254,7 +276,7 @@ pub(crate) async fn observe(load: &Load, server: &Monitor, window: Duration) -> 
     if after.operations == before.operations || latency.count() == 0 {
         bail!("no request completed during the measurement window");
     }
-    let mut case = summarize(&before, &after);
+    let mut case = summarize(server, &before, &after);
     case.offered_per_second = load.pace.offered();
     case.stalled_share = stalled_share;
     case.latency = latency.summary();
@@ -275,10 +297,14 @@ pub(crate) async fn calls_per_operation(pids: &[u32], load: &Load) -> Option<[f6
     (done > 0).then(|| [0, 1].map(|at| (calls_after[at] - calls[at]) as f64 / done as f64))
 }
 
-fn summarize(before: &Snapshot, after: &Snapshot) -> Case {
+fn summarize(monitor: &Monitor, before: &Snapshot, after: &Snapshot) -> Case {
     let operations = after.operations - before.operations;
     let nanos = after.at.since(before.at).as_nanos() as f64;
-    let server = after.server.since(&before.server);
+    let server = if monitor.pids.is_empty() {
+        after.counters.process_since(&before.counters, monitor.status.len())
+    } else {
+        after.server.since(&before.server)
+    };
     let generator = after.generator.saturating_sub(before.generator) as f64;
     let machine = after.machine.saturating_sub(before.machine) as f64;
     let cpu = server.cpu_nanos() as f64;
@@ -290,6 +316,7 @@ fn summarize(before: &Snapshot, after: &Snapshot) -> Case {
         seconds: nanos / 1e9,
         operations_per_second: operations as f64 / (nanos / 1e9),
         retries_per_operation: each((after.retries - before.retries) as f64),
+        refused_per_second: (after.refused - before.refused) as f64 / (nanos / 1e9),
         per_operation: PerOperation {
             cpu_micros: each(cpu) / 1000.0,
             system_micros: each(cpu) / 1000.0 * server.system_share(),
@@ -305,6 +332,8 @@ fn summarize(before: &Snapshot, after: &Snapshot) -> Case {
             durable_writes: counter("basalt_core_log_durable_total"),
             log_bytes: counter("basalt_core_log_bytes_total"),
             device_bytes: each(server.device_bytes as f64),
+            device_read_bytes: each(server.device_read_bytes as f64),
+            row_hits: counter("basalt_shard_row_hits_total"),
             engine_gets: counter("basalt_core_engine_gets_total"),
             engine_iterators: counter("basalt_core_engine_iterators_total"),
             engine_seeks: counter("basalt_core_engine_seeks_total"),

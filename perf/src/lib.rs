@@ -9,6 +9,8 @@
 //!     └── report ── limits, targets ── html
 //! ```
 //!
+//! `headline` and `versus` alternate between builds, and `single` runs one workload against a running cluster.
+//!
 //! The generator has its own HTTP/2 client, because a full client uses as much CPU as the server and would become the
 //! bottleneck. A worker is a task that repeats one operation from `workload`. The generator never exceeds the
 //! configured number of requests in flight, and only stops processes that it started.
@@ -17,10 +19,12 @@ mod bench;
 mod calibrate;
 mod case;
 mod client;
+mod headline;
 mod load;
 mod report;
 mod scenarios;
 mod server;
+mod single;
 mod suite;
 mod versus;
 mod workload;
@@ -40,6 +44,10 @@ pub struct PerfArgs {
 enum PerfCommand {
     /// Benchmark local nodes or a running cluster, and compare the results with this machine's hardware limits.
     Bench(Box<bench::BenchArgs>),
+    /// Run one workload against a running TiKV-compatible cluster.
+    Run(single::RunArgs),
+    /// Measure the headline cases at real data sizes, optionally in turn with another build.
+    Headline(headline::HeadlineArgs),
     /// Report the differences between two runs that exceed their noise.
     Compare(report::compare::CompareArgs),
     /// Measure several builds in short alternating intervals, to detect differences below the noise between runs.
@@ -69,6 +77,8 @@ struct ShowArgs {
 pub fn run(args: PerfArgs, security: net::TlsConfig) -> Result<()> {
     let result = match args.command {
         PerfCommand::Bench(args) => bench::run(&args, security),
+        PerfCommand::Run(args) => single::run(args, security),
+        PerfCommand::Headline(args) => headline::run(&args, security),
         PerfCommand::Compare(args) => report::compare::run(&args),
         PerfCommand::Versus(args) => versus::run(args, security),
         PerfCommand::Show(args) => report::Report::load(&args.run).and_then(|run| match &args.html {

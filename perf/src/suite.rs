@@ -1,7 +1,6 @@
 //! The benchmark cases that run against one cluster or echo server.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use anyhow::Result;
 use base::Prng;
@@ -35,10 +34,6 @@ const YCSB_IN_FLIGHT: usize = 64;
 pub(crate) const OPEN_IN_FLIGHT: usize = 512;
 /// Fractions of the capacity at which latency is measured.
 const CAPACITY_SHARES: [f64; 3] = [0.5, 0.75, 0.9];
-/// Under overload, a request is dropped if no worker is free within this time.
-const QUEUE_TIMEOUT: Duration = Duration::from_millis(1);
-/// Maximum time to wait for latency to recover after an overload.
-const RECOVERY_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) const RPC_MODES: [RpcMode; 2] = [RpcMode::Unary, RpcMode::Batched];
 /// Concurrency that saturates a server.
@@ -71,22 +66,6 @@ pub(crate) struct Capacity {
     pub(crate) operations_per_second: f64,
     /// The p99 limit in microseconds.
     pub(crate) p99_max: f64,
-}
-
-/// The results of offering twice the capacity.
-#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Overload {
-    pub(crate) server: String,
-    /// The name of the measured requests, such as `raw get, unary`.
-    #[serde(rename = "path")]
-    pub(crate) workload: String,
-    pub(crate) offered_per_second: f64,
-    pub(crate) operations_per_second: f64,
-    /// p99 of the completed requests in microseconds, at half of the capacity and at twice the capacity.
-    pub(crate) p99_before: f64,
-    pub(crate) p99: f64,
-    /// Time until p99 was back within twice `p99_before`.
-    pub(crate) recovery_seconds: f64,
 }
 
 /// The echo server under test, with its connections.
@@ -281,44 +260,6 @@ impl SystemUnderTest {
         let observed = observed.await?;
         // A 1% shortfall builds a one-second backlog in two minutes. A window without responses also counts as failed.
         Ok(observed.is_ok_and(|case| case.latency.p99 <= p99_max && case.operations_per_second >= rate * 0.99))
-    }
-
-    /// Measures the closed-loop peak of unary gets, then offers half of it, twice it, and half of it again.
-    pub(crate) async fn overload(&self) -> Result<Overload> {
-        let op_mode = RAW_WORKLOADS[0];
-        raw::read_all(&self.client, self.settings.keys).await?;
-        let workers = || self.open_loop_workers(op_mode);
-        let full = self.closed_loop(Section::Open, "raw get at full load", OPEN_IN_FLIGHT, workers()).await?;
-        let (peak, window) = (full.operations_per_second, self.settings.window);
-        let load = Load::start(workers(), Pace::open(peak / 2.0, Some(QUEUE_TIMEOUT), wait_mode(op_mode.0)));
-        let observed = load.run_during(async |load| {
-            executor::sleep(self.settings.warm_up).await;
-            let before = case::observe(load, &self.monitor, window).await?;
-            load.pace.set_rate(peak * 2.0);
-            executor::sleep(self.settings.warm_up).await;
-            let during = case::observe(load, &self.monitor, window).await?;
-            load.pace.set_rate(peak / 2.0);
-            let started = executor::now();
-            while executor::now().since(started) < RECOVERY_MAX {
-                load.recorder.resume();
-                executor::sleep(Duration::from_millis(50)).await;
-                let latency = load.recorder.pause();
-                if latency.count() > 0 && latency.quantile(0.99) <= before.latency.p99 * 2.0 {
-                    break;
-                }
-            }
-            Ok((before, during, executor::now().since(started)))
-        });
-        let (before, during, recovery) = observed.await?;
-        Ok(Overload {
-            server: self.name.clone(),
-            workload: raw_workload_name(op_mode),
-            offered_per_second: peak * 2.0,
-            operations_per_second: during.operations_per_second,
-            p99_before: before.latency.p99,
-            p99: during.latency.p99,
-            recovery_seconds: recovery.as_secs_f64(),
-        })
     }
 
     /// Measures every kind of transaction. Reads run first, while each key has only one version.

@@ -5,17 +5,13 @@
 //! interval and slow the next build. If builds differ in those, use intervals of seconds (`--millis`).
 
 use std::path::PathBuf;
-use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Result;
-use base::Prng;
 use executor::{IoChoice, run_one};
 
 use crate::case::{self, Case};
-use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::pace::Pace;
-use crate::load::{Load, Worker};
 use crate::report::table::{Table, grouped, short};
 use crate::scenarios::pairs::{Pairs, alternate};
 use crate::scenarios::replicas;
@@ -25,10 +21,8 @@ use crate::server::cpus::Cpus;
 use crate::server::monitor::Monitor;
 use crate::server::multi_node::MultiNode;
 use crate::suite::{PEAK_IN_FLIGHT, REPLICAS};
-use crate::workload::calls::{CallWorker, RawCall};
-use crate::workload::data::{RAW, VALUE_BYTES, key};
-use crate::workload::raw::{self, RawOperation, RawWorker};
-use crate::workload::txn::{self, Kind, TxnWorker};
+use crate::workload::driver::{Driver, Workload};
+use crate::workload::raw;
 
 /// Arguments of `basalt perf versus`.
 #[derive(clap::Args)]
@@ -67,25 +61,6 @@ pub(crate) struct VersusArgs {
     data_dir: PathBuf,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Workload {
-    Get,
-    BatchedGet,
-    Put,
-    BatchedPut,
-    Scan,
-    SnapshotGet,
-    SnapshotScan,
-    OnePhase,
-    TwoPhase,
-}
-
-impl Workload {
-    fn is_raw(self) -> bool {
-        matches!(self, Workload::Get | Workload::BatchedGet | Workload::Put | Workload::BatchedPut | Workload::Scan)
-    }
-}
-
 pub(crate) fn run(args: VersusArgs, security: net::TlsConfig) -> Result<()> {
     let (cpus, dir) = (Cpus::choose()?, TempDir::create(&args.data_dir)?);
     if cpus.is_shared() {
@@ -102,7 +77,7 @@ pub(crate) fn run(args: VersusArgs, security: net::TlsConfig) -> Result<()> {
                 allow_buffered: false,
                 connections: 4,
                 security: &security,
-                settings: replicas::SETTINGS,
+                settings: replicas::SETTINGS.into(),
             };
             clusters.push(MultiNode::start(config, cpus, if args.replicated { REPLICAS } else { 1 }).await?);
         }
@@ -158,11 +133,8 @@ fn figures(pairs: &Pairs) -> [String; 7] {
 /// The cluster of one build, with its keys loaded.
 struct Side<'a> {
     args: &'a VersusArgs,
-    client: Rc<Tikv>,
+    driver: Driver,
     monitor: Monitor,
-    /// A timestamp at which the transactional keys are visible.
-    snapshot: u64,
-    prng: Prng,
 }
 
 impl<'a> Side<'a> {
@@ -170,59 +142,24 @@ impl<'a> Side<'a> {
         if args.replicated {
             cluster.replicate().await?;
         }
-        let (client, mut prng, mut snapshot) = (cluster.client().await?, Prng::new(1), 0);
-        if args.workloads.iter().any(|workload| !workload.is_raw()) {
-            snapshot = txn::prepare(&client, args.keys, &mut prng).await?;
-        }
+        let mut driver = Driver::new(cluster.client().await?, args.keys);
+        driver.load(&args.workloads).await?;
         if args.workloads.iter().any(|workload| workload.is_raw()) {
-            raw::write_all(&client, args.keys, VALUE_BYTES, |number| key(RAW, number), &mut prng).await?;
-            raw::read_all(&client, args.keys).await?;
+            raw::read_all(&driver.client, args.keys).await?;
         }
-        Ok(Side { args, client, monitor: cluster.monitor()?, snapshot, prng })
-    }
-
-    fn start(&mut self, workload: Workload) -> Load {
-        let (client, keys, many) = (&self.client, self.args.keys, usize::from(self.args.in_flight));
-        let prng = &mut self.prng;
-        let raw = |operation, mode, prng| {
-            closed(RawWorker::workers(client, (operation, mode), raw::spread(mode, many), keys, prng))
-        };
-        let txn = |kind, prng| closed(TxnWorker::workers(client, kind, many, (keys, self.snapshot), prng));
-        match workload {
-            Workload::Get => raw(RawOperation::Get, RpcMode::Unary, prng),
-            Workload::BatchedGet => raw(RawOperation::Get, RpcMode::Batched, prng),
-            Workload::Put => raw(RawOperation::Put, RpcMode::Unary, prng),
-            Workload::BatchedPut => raw(RawOperation::Put, RpcMode::Batched, prng),
-            Workload::Scan => closed(CallWorker::workers(client, (RawCall::Scan, RpcMode::Unary), many, keys, prng)),
-            Workload::SnapshotGet => txn(Kind::Get, prng),
-            Workload::SnapshotScan => txn(Kind::Scan, prng),
-            Workload::OnePhase => txn(Kind::OnePhase, prng),
-            Workload::TwoPhase => txn(Kind::TwoPhase, prng),
-        }
+        Ok(Side { args, driver, monitor: cluster.monitor()? })
     }
 
     /// Returns system calls per operation, traced in a separate interval. Returns `None` if tracing is not permitted.
     async fn system_calls(&mut self, workload: Workload) -> Result<Option<f64>> {
-        let load = self.start(workload);
+        let load = self.driver.start(workload, self.args.in_flight.into(), Pace::Closed);
         let calls = case::calls_per_operation(&self.monitor.pids, &load).await;
         load.stop().await?;
         Ok(calls.map(|[calls, _]| calls))
     }
 
     async fn measure_interval(&mut self, workload: Workload) -> Result<Case> {
-        let load = self.start(workload);
-        let window = Duration::from_millis(self.args.millis);
-        executor::sleep(window / 4).await;
-        let mut case = case::observe(&load, &self.monitor, window).await;
-        if case.is_err() && !load.has_failed() {
-            // A disk stall can last a whole interval, so retry with a longer one.
-            case = case::observe(&load, &self.monitor, window * 10).await;
-        }
-        load.stop().await?;
-        case
+        let load = self.driver.start(workload, self.args.in_flight.into(), Pace::Closed);
+        case::interval(load, &self.monitor, Duration::from_millis(self.args.millis)).await
     }
-}
-
-fn closed(workers: Vec<impl Worker>) -> Load {
-    Load::start(workers, Pace::Closed)
 }

@@ -1,12 +1,13 @@
-//! Measures durable writes in the Raft log's pattern: direct I/O into a preallocated file.
+//! Measures durable writes in the Raft log's pattern: direct I/O into a preallocated file. Also measures random reads.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+use base::Prng;
 use executor::AlignedBuf;
 
 use super::DurableWrites;
@@ -17,6 +18,8 @@ const AREA_BYTES: u64 = 1 << 20;
 /// Writes in flight and write size of each case.
 const CASES: [(usize, usize); 6] =
     [(1, 4 << 10), (4, 4 << 10), (16, 4 << 10), (1, 64 << 10), (4, 64 << 10), (16, 64 << 10)];
+/// Random reads in flight.
+const READERS: u64 = 64;
 
 /// Measures each of [`CASES`] for `window` in a new file, with one thread per write in flight.
 pub(super) fn durable_writes(path: &Path, window: Duration) -> io::Result<Vec<DurableWrites>> {
@@ -33,6 +36,31 @@ pub(super) fn durable_writes(path: &Path, window: Duration) -> io::Result<Vec<Du
         CASES.iter().map(|(in_flight, bytes)| case(&file, *in_flight, *bytes, window)).collect();
     std::fs::remove_file(path)?;
     cases
+}
+
+/// Returns how many random reads of `bytes` from `files` the device completes per second, past the page cache.
+pub(crate) fn random_reads(files: &[PathBuf], bytes: usize, window: Duration) -> io::Result<f64> {
+    let mut opened = Vec::new();
+    for path in files {
+        let file = OpenOptions::new().read(true).custom_flags(libc::O_DIRECT).open(path)?;
+        let blocks = file.metadata()?.len() / bytes as u64;
+        opened.extend((blocks > 0).then_some((file, blocks)));
+    }
+    let started = executor::now();
+    let read = |seed| {
+        let (mut prng, mut buffer, mut reads) = (Prng::new(seed), AlignedBuf::zeroed(bytes), 0_u64);
+        while executor::now().since(started) < window {
+            let (file, blocks) = prng.pick(&opened).ok_or_else(|| io::Error::other("no file holds a whole block"))?;
+            file.read_exact_at(buffer.as_mut_slice(), prng.below(*blocks) * bytes as u64)?;
+            reads += 1;
+        }
+        Ok(reads)
+    };
+    let reads: io::Result<u64> = thread::scope(|scope| {
+        let readers: Vec<_> = (0..READERS).map(|seed| scope.spawn(move || read(seed))).collect();
+        readers.into_iter().map(|reader| reader.join().expect("the reader thread panicked")).sum()
+    });
+    Ok(reads? as f64 / executor::now().since(started).as_secs_f64())
 }
 
 fn open(path: &Path) -> io::Result<File> {

@@ -1,7 +1,7 @@
 //! Calibration: measures the cost of basic operations on this machine, in the same run as the results they bound.
 
 mod cpu;
-mod disk;
+pub(crate) mod disk;
 mod loopback;
 pub(crate) mod rocks;
 
@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use executor::Class;
 
 use crate::load::latency::LatencySummary;
 use crate::server::cpus::Cpus;
@@ -30,6 +29,10 @@ pub(crate) struct Calibration {
     pub(crate) protobuf_get_nanos: f64,
     /// Time to decode the request and encode the response of a raw put.
     pub(crate) protobuf_put_nanos: f64,
+    /// Time to encode one row of a scan's response.
+    pub(crate) protobuf_row_nanos: f64,
+    /// CPU time of the sender per byte of a large write to a loopback socket.
+    pub(crate) send_byte_nanos: f64,
     /// Round-trip time of 100 bytes over loopback TCP between blocking threads, in microseconds.
     pub(crate) loopback: LatencySummary,
     pub(crate) durable: Vec<DurableWrites>,
@@ -58,9 +61,7 @@ impl Calibration {
 
 /// Runs each microbenchmark for `window`. Creates `file` for the durable writes and removes it afterwards.
 pub(crate) async fn run(file: PathBuf, cpus: Cpus, window: Duration) -> Result<Calibration> {
-    // The microbenchmarks block their thread, so they run on the blocking pool.
-    executor::blocking(Class::Background, move || {
-        cpus.pin_to_server();
+    cpus.on_server(move || {
         Ok(Calibration {
             syscall_nanos: cpu::syscall(window),
             copy_hot_bytes_per_second: cpu::copy(4 << 10, window),
@@ -68,6 +69,8 @@ pub(crate) async fn run(file: PathBuf, cpus: Cpus, window: Duration) -> Result<C
             crc_bytes_per_second: cpu::crc(window),
             protobuf_get_nanos: cpu::protobuf_get(window),
             protobuf_put_nanos: cpu::protobuf_put(window),
+            protobuf_row_nanos: cpu::protobuf_row(window),
+            send_byte_nanos: loopback::send_byte_nanos(cpus, window).context("failed to measure socket writes")?,
             loopback: loopback::round_trips(cpus, window).context("failed to measure loopback")?,
             durable: disk::durable_writes(&file, window).context("failed to measure durable writes")?,
         })

@@ -1,13 +1,12 @@
 //! Measures RocksDB without a server, by calling the engine directly on the server's CPU.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use base::{Prng, keys};
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
 use engine::{Engine, Tier, WriteMode};
-use executor::Class;
 use mvcc::Cf;
 use shard::ShardConfig;
 
@@ -16,11 +15,13 @@ use crate::client::http2::BATCH;
 use crate::load::latency::{Latency, LatencySummary};
 use crate::server::cpus::Cpus;
 use crate::server::proc_stats;
-use crate::workload::data::{RAW, VALUE_BYTES, key, scan_range};
+use crate::workload::data::{RAW, VALUE_BYTES, block_samples, key, scan_range};
 
 const CACHE_BYTES: usize = 256 << 20;
 /// Number of calls between checks of the deadline.
 const ROUND: u64 = 64;
+/// Keys per write while loading.
+const LOAD_KEYS: u64 = 1000;
 
 /// Results for one kind of RocksDB call.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
@@ -34,9 +35,9 @@ pub(crate) struct RocksCase {
     pub(crate) latency: LatencySummary,
 }
 
-/// Names of the calls that the cost model uses.
-pub(crate) const GET: &str = "get, memtable";
-pub(crate) const MULTI_GET: &str = "multi_get, memtable";
+/// Names of the calls that the cost model uses. `GET` and `MULTI_GET` are followed by where the data was.
+pub(crate) const GET: &str = "get, ";
+pub(crate) const MULTI_GET: &str = "multi_get, ";
 pub(crate) const PUT: &str = "put";
 pub(crate) const PUT_BATCH: &str = "put, batched";
 /// `SEEK` creates an iterator and seeks to a key. `SCAN` also advances it.
@@ -47,48 +48,82 @@ pub(crate) const SCAN_ROWS: usize = 100;
 /// Measures get, seek, scan and put, each for one window.
 pub(crate) async fn measure(dir: PathBuf, cpus: Cpus, settings: Settings) -> Result<Vec<RocksCase>> {
     let Settings { keys, window, seed, .. } = settings;
-    // The calls block their thread, so they run on the blocking pool.
-    executor::blocking(Class::Background, move || {
-        cpus.pin_to_server();
-        let cache = BlockCache::new(CACHE_BYTES);
-        let engine = RocksEngine::open(&dir, &cache, &RocksOptions::default()).map(Engine::Rocks)?;
-        let mut bench = Bench { engine, keys, window, prng: Prng::new(seed), flush_bytes: u64::MAX };
-        let cases = bench.run();
-        bench.engine.close()?;
+    cpus.on_server(move || {
+        let mut bench = Bench::open(&dir, CACHE_BYTES, keys, seed)?;
+        let cases = bench.run(window);
+        bench.close()?;
         cases
     })
     .await
 }
 
-struct Bench {
+/// A RocksDB instance with a shard's settings and the keys of the raw workloads. All methods block.
+pub(crate) struct Bench {
     engine: Engine,
     keys: u64,
-    window: Duration,
     prng: Prng,
     /// Memtable size that triggers a flush.
     flush_bytes: u64,
 }
 
 impl Bench {
-    fn run(&mut self) -> Result<Vec<RocksCase>> {
-        for number in 0..self.keys {
-            self.put(std::iter::once(number))?;
-        }
-        let mut cases = vec![
-            self.time(GET, 1, Bench::get)?,
-            self.time(MULTI_GET, BATCH, Bench::multi_get)?,
-            self.time(SEEK, 1, Bench::scan)?,
-            self.time(SCAN, SCAN_ROWS, Bench::scan)?,
-        ];
-        self.flush()?;
-        for number in 0..self.keys {
-            check(self.engine.get(Cf::Default, &engine_key(number), Tier::Disk))?;
-        }
-        cases.push(self.time("get, block cache", 1, Bench::get)?);
-        cases.push(self.time("multi_get, block cache", BATCH, Bench::multi_get)?);
-        cases.push(self.time(PUT, 1, Bench::put_random)?);
-        cases.push(self.time(PUT_BATCH, BATCH, Bench::put_random)?);
+    /// Opens or creates the instance in `dir`.
+    pub(crate) fn open(dir: &Path, cache_bytes: usize, keys: u64, seed: u64) -> Result<Bench> {
+        let engine = RocksEngine::open(dir, &BlockCache::new(cache_bytes), &RocksOptions::default())?;
+        let flush_bytes = ShardConfig::default().flush_at_bytes;
+        Ok(Bench { engine: Engine::Rocks(engine), keys, prng: Prng::new(seed), flush_bytes })
+    }
+
+    /// Flushes and closes the instance.
+    pub(crate) fn close(self) -> Result<()> {
+        Ok(self.engine.close()?)
+    }
+
+    fn run(&mut self, window: Duration) -> Result<Vec<RocksCase>> {
+        self.load()?;
+        let mut cases = self.gets("memtable", window)?;
+        cases.extend(self.scans(window)?);
+        self.warm()?;
+        cases.extend(self.gets("block cache", window)?);
+        cases.push(self.time(PUT, 1, window, Bench::put_random)?);
+        cases.push(self.batched_puts(window)?);
         Ok(cases)
+    }
+
+    /// Writes all keys in order.
+    pub(crate) fn load(&mut self) -> Result<()> {
+        for first in (0..self.keys).step_by(LOAD_KEYS as usize) {
+            self.put(first..self.keys.min(first + LOAD_KEYS))?;
+            if self.engine.memtable_bytes() >= self.flush_bytes {
+                self.engine.flush()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Flushes, and reads every block once.
+    pub(crate) fn warm(&mut self) -> Result<()> {
+        self.flush()?;
+        block_samples(self.keys)
+            .try_for_each(|number| check(self.engine.get(Cf::Default, &engine_key(number), Tier::Disk)))
+    }
+
+    /// Measures single and batched gets of data that is in `place`, each for `window`.
+    pub(crate) fn gets(&mut self, place: &str, window: Duration) -> Result<Vec<RocksCase>> {
+        Ok(vec![
+            self.time(&format!("{GET}{place}"), 1, window, Bench::get)?,
+            self.time(&format!("{MULTI_GET}{place}"), BATCH, window, Bench::multi_get)?,
+        ])
+    }
+
+    /// Measures seeks and scans, each for `window`.
+    pub(crate) fn scans(&mut self, window: Duration) -> Result<Vec<RocksCase>> {
+        Ok(vec![self.time(SEEK, 1, window, Bench::scan)?, self.time(SCAN, SCAN_ROWS, window, Bench::scan)?])
+    }
+
+    /// Measures batches of random overwrites.
+    pub(crate) fn batched_puts(&mut self, window: Duration) -> Result<RocksCase> {
+        self.time(PUT_BATCH, BATCH, window, Bench::put_random)
     }
 
     /// Flushes, and sets the next flush threshold as a shard would.
@@ -99,12 +134,18 @@ impl Bench {
         Ok(())
     }
 
-    /// Runs `call` repeatedly for the window, with `keys` keys per call.
-    fn time(&mut self, name: &str, keys: usize, call: impl Fn(&mut Bench, usize) -> Result<()>) -> Result<RocksCase> {
+    /// Runs `call` repeatedly for `window`, with `keys` keys per call.
+    fn time(
+        &mut self,
+        name: &str,
+        keys: usize,
+        window: Duration,
+        call: fn(&mut Bench, usize) -> Result<()>,
+    ) -> Result<RocksCase> {
         let mut latency = Latency::new();
         let (started, cpu) = (executor::now(), cpu_nanos());
         let mut last = started;
-        while last.since(started) < self.window {
+        while last.since(started) < window {
             for _ in 0..ROUND {
                 call(self, keys)?;
                 let now = executor::now();
@@ -129,20 +170,20 @@ impl Bench {
 
     fn get(&mut self, _keys: usize) -> Result<()> {
         let number = self.prng.below(self.keys);
-        check(self.engine.get(Cf::Default, &engine_key(number), Tier::Cache))
+        check(self.engine.get(Cf::Default, &engine_key(number), Tier::Disk))
     }
 
     fn multi_get(&mut self, keys: usize) -> Result<()> {
         let count = self.keys;
         let keys: Vec<_> = (0..keys).map(|_| engine_key(self.prng.below(count))).collect();
-        // All data is in memory, but only `Tier::Disk` issues a single RocksDB MultiGet.
+        // Only `Tier::Disk` issues a single RocksDB MultiGet.
         self.engine.multi_get(Cf::Default, &keys, Tier::Disk).into_iter().try_for_each(check)
     }
 
     /// Scans `rows` rows from a random key, with a new iterator on a new snapshot.
     fn scan(&mut self, rows: usize) -> Result<()> {
         let first = scan_range(&mut self.prng, self.keys, rows as u64).start;
-        let mut iter = self.engine.snapshot().iter(Cf::Default, b"", b"", Tier::Cache, true);
+        let mut iter = self.engine.snapshot().iter(Cf::Default, b"", b"", Tier::Disk, true);
         let mut found = iter.seek(&engine_key(first)).map(|entry| entry.is_some());
         for _ in 1..rows {
             found = iter.next().map(|entry| entry.is_some());

@@ -18,13 +18,13 @@ use futures_util::lock::Mutex;
 use pd_client::PdClient;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::shallow::{self, tag};
-use proto::{errorpb, rpc};
+use proto::{errorpb, metapb, rpc};
 
 use crate::client::http2::{self, GrpcConnection, Http2};
 
 const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
-/// Attempts to reach a region's leader. With the backoff, they take a few seconds.
-const ATTEMPTS: u32 = 500;
+/// Attempts to reach a region's leader. With the backoff they take 15 s, which outlasts an election in TiKV.
+const ATTEMPTS: u32 = 3000;
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// How requests are sent.
@@ -45,14 +45,21 @@ impl RpcMode {
     }
 }
 
-/// A request addressed to one region.
+/// What to do with a request that the server refuses with `ServerIsBusy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnBusy {
+    Retry,
+    /// The request gets no response.
+    GiveUp,
+}
+
+/// A request addressed to one region. Its `context` is field 1, and is left unset for the client to add.
 pub(crate) trait RegionRequest: prost::Message {
     type Response: prost::Message + Default;
     /// The gRPC method, and the field number in BatchCommands.
     const PATH: &'static str;
     const TAG: u32;
 
-    fn set_context(&mut self, context: Context);
     fn region_error(response: &Self::Response) -> Option<&errorpb::Error>;
 }
 
@@ -62,10 +69,6 @@ macro_rules! requests {
             type Response = kv::$response;
             const PATH: &'static str = concat!("/tikvpb.Tikv/", $method);
             const TAG: u32 = $tag;
-
-            fn set_context(&mut self, context: Context) {
-                self.context = Some(context);
-            }
 
             fn region_error(response: &kv::$response) -> Option<&errorpb::Error> {
                 response.region_error.as_ref()
@@ -95,7 +98,10 @@ requests! {
 struct CachedRegion {
     start: Bytes,
     end: Bytes,
-    context: Context,
+    id: u64,
+    store_id: u64,
+    /// The encoded `context` field of a request to the leader.
+    context: Bytes,
     connections: Rc<Vec<Rc<GrpcConnection>>>,
 }
 
@@ -104,14 +110,25 @@ impl CachedRegion {
         key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
     }
 
+    fn connection(&self, worker: usize) -> &Rc<GrpcConnection> {
+        &self.connections[worker % self.connections.len()]
+    }
+
+    /// Encodes `request` with the region's context.
+    fn encode(&self, request: &impl RegionRequest) -> Bytes {
+        let mut body = Vec::with_capacity(self.context.len() + request.encoded_len());
+        body.extend_from_slice(&self.context);
+        request.encode_raw(&mut body);
+        body.into()
+    }
+
     /// Sends one request to the leader, without retries.
-    async fn call<R: RegionRequest>(&self, (worker, mode): (usize, RpcMode), request: &mut R) -> Result<R::Response> {
-        request.set_context(self.context.clone());
-        let connection = &self.connections[worker % self.connections.len()];
+    async fn call<R: RegionRequest>(&self, (worker, mode): (usize, RpcMode), request: &R) -> Result<R::Response> {
+        let connection = self.connection(worker);
         let body = match mode {
-            RpcMode::Unary => http2::call(connection, R::PATH, rpc::encode(request)).await?,
+            RpcMode::Unary => http2::call(connection, R::PATH, self.encode(request)).await?,
             RpcMode::Batched => {
-                let responses = http2::commands(connection, [(R::TAG, rpc::encode(request))]).await?;
+                let responses = http2::commands(connection, [(R::TAG, self.encode(request))]).await?;
                 response_body::<R>(responses.into_iter().next())?
             }
         };
@@ -119,8 +136,8 @@ impl CachedRegion {
     }
 }
 
-/// The commands for one store: its connection, their tags and bodies, and their indexes in the request list.
-type StoreBatch = (Rc<GrpcConnection>, Vec<(u32, Bytes)>, Vec<usize>);
+/// The commands for one store: its connection, their tags and bodies, and each one's region and index in the request list.
+type StoreBatch = (Rc<GrpcConnection>, Vec<(u32, Bytes)>, Vec<(Rc<CachedRegion>, usize)>);
 
 /// A TiKV client with a region cache and a connection pool per store.
 pub(crate) struct Tikv {
@@ -160,18 +177,32 @@ impl Tikv {
 
     /// Returns the ID of the region that contains the encoded `key`.
     pub(crate) async fn region_id(&self, key: &[u8]) -> Result<u64> {
-        Ok(self.locate(key).await?.context.region_id)
+        Ok(self.locate(key).await?.id)
     }
 
     /// Returns the store ID of the leader of the region that contains the encoded `key`.
     pub(crate) async fn leader(&self, key: &[u8]) -> Result<u64> {
-        Ok(self.locate(key).await?.context.peer.as_ref().map_or(0, |peer| peer.store_id))
+        Ok(self.locate(key).await?.store_id)
     }
 
-    /// Returns the status address of the store that leads the region of `key`.
-    pub(crate) async fn status_address(&self, key: &[u8]) -> Result<SocketAddr> {
-        let store = self.pd.store(self.leader(key).await?).await?;
-        address(&store.status_address)
+    /// Returns the start and end keys of the region that contains the encoded `key`. They are current as of the last
+    /// response from that region.
+    pub(crate) async fn region_bounds(&self, key: &[u8]) -> Result<(Bytes, Bytes)> {
+        self.locate(key).await.map(|region| (region.start.clone(), region.end.clone()))
+    }
+
+    /// Returns the status addresses of the stores that are not tombstones, without TiFlash's.
+    pub(crate) async fn status_addresses(&self) -> Result<Vec<SocketAddr>> {
+        let serves_keys = |store: &&metapb::Store| {
+            store.state != metapb::StoreState::Tombstone as i32
+                && !store.labels.iter().any(|label| label.key == "engine" && label.value.starts_with("tiflash"))
+        };
+        self.pd.stores().await?.iter().filter(serves_keys).map(|store| address(&store.status_address)).collect()
+    }
+
+    /// Returns whether TiDB uses the cluster.
+    pub(crate) async fn has_tidb(&self) -> Result<bool> {
+        self.pd.has_tidb().await.context("failed to ask PD whether TiDB uses the cluster")
     }
 
     /// Drops the cached region of `key` and the connections to its store. A load that continues after an error must
@@ -191,16 +222,16 @@ impl Tikv {
         &self,
         route: (usize, RpcMode),
         key: &[u8],
-        mut request: R,
+        request: R,
     ) -> Result<R::Response> {
         let mut last = String::new();
         for _ in 0..ATTEMPTS {
-            let response = self.locate(key).await?.call(route, &mut request).await?;
-            match R::region_error(&response) {
-                None => return Ok(response),
-                Some(error) => last = format!("{error:?}"),
-            }
-            self.invalidate(key).await;
+            let region = self.locate(key).await?;
+            let response = region.call(route, &request).await?;
+            let Some(error) = R::region_error(&response) else { return Ok(response) };
+            last = format!("{error:?}");
+            self.on_region_error(&region, error);
+            executor::sleep(PAUSE).await;
         }
         Err(anyhow!("{} failed after {ATTEMPTS} attempts: {last}", R::PATH))
     }
@@ -222,11 +253,12 @@ impl Tikv {
             let region = self.locate(&first).await?;
             let is_inside = |item: &T| region.contains(&key(item));
             let (inside, outside) = items.iter().cloned().partition(is_inside);
-            let response = region.call(route, &mut request(inside)).await?;
+            let response = region.call(route, &request(inside)).await?;
             if let Some(error) = R::region_error(&response) {
                 failures += 1;
                 ensure!(failures < ATTEMPTS, "{} failed after {ATTEMPTS} attempts: {error:?}", R::PATH);
-                self.invalidate(&first).await;
+                self.on_region_error(&region, error);
+                executor::sleep(PAUSE).await;
             } else {
                 responses.push(response);
                 items = outside;
@@ -235,43 +267,74 @@ impl Tikv {
         Ok(responses)
     }
 
-    /// Sends requests concurrently, in one batch per store. Returns the responses in any order.
+    /// Sends requests, each with its encoded key, concurrently. Returns the responses in any order.
+    ///
+    /// # Errors
+    /// Fails on a transport error, or if region errors persist.
     pub(crate) async fn send_all<R: RegionRequest + Clone>(
         &self,
         worker: usize,
-        requests: Vec<(Bytes, R)>,
+        mut requests: Vec<(Bytes, R)>,
+        on_busy: OnBusy,
     ) -> Result<Vec<R::Response>> {
+        let (mut responses, mut last) = (Vec::with_capacity(requests.len()), None);
+        for _ in 0..ATTEMPTS {
+            let mut batches = self.batch_by_store(worker, &requests).await?;
+            let sent: Vec<_> = batches
+                .iter_mut()
+                .map(|(connection, commands, origins)| (http2::commands(connection, take(commands)), take(origins)))
+                .collect();
+            let mut failed = Vec::new();
+            for (pending, origins) in sent {
+                for (response, (region, index)) in pending.await?.into_iter().zip(origins) {
+                    let response = rpc::decode::<R::Response>(response_body::<R>(Some(response))?)?;
+                    match R::region_error(&response) {
+                        None => responses.push(response),
+                        Some(error) if error.server_is_busy.is_some() && on_busy == OnBusy::GiveUp => {}
+                        Some(error) => {
+                            self.on_region_error(&region, error);
+                            failed.push(requests[index].clone());
+                            last = Some(Box::new(error.clone()));
+                        }
+                    }
+                }
+            }
+            if failed.is_empty() {
+                return Ok(responses);
+            }
+            requests = failed;
+            executor::sleep(PAUSE).await;
+        }
+        Err(anyhow!("{} failed after {ATTEMPTS} attempts: {:?}", R::PATH, last.unwrap_or_default()))
+    }
+
+    async fn batch_by_store<R: RegionRequest>(
+        &self,
+        worker: usize,
+        requests: &[(Bytes, R)],
+    ) -> Result<Vec<StoreBatch>> {
         let mut batches: Vec<StoreBatch> = Vec::with_capacity(1);
-        for (number, (key, request)) in requests.iter().enumerate() {
-            let cached = self.locate(key).await?;
-            let mut request = request.clone();
-            request.set_context(cached.context.clone());
-            let connection = &cached.connections[worker % cached.connections.len()];
+        for (index, (key, request)) in requests.iter().enumerate() {
+            let region = self.locate(key).await?;
+            let connection = region.connection(worker);
             let at = batches.iter().position(|(other, ..)| Rc::ptr_eq(other, connection)).unwrap_or_else(|| {
-                batches.push((Rc::clone(connection), Vec::with_capacity(requests.len()), Vec::new()));
+                let count = requests.len() - index;
+                batches.push((Rc::clone(connection), Vec::with_capacity(count), Vec::with_capacity(count)));
                 batches.len() - 1
             });
-            batches[at].1.push((R::TAG, rpc::encode(&request)));
-            batches[at].2.push(number);
+            batches[at].1.push((R::TAG, region.encode(request)));
+            batches[at].2.push((region, index));
         }
-        let sent: Vec<_> = batches
-            .iter_mut()
-            .map(|(connection, commands, numbers)| (http2::commands(connection, take(commands)), take(numbers)))
-            .collect();
-        let mut responses = Vec::with_capacity(requests.len());
-        for (pending, numbers) in sent {
-            for (response, number) in pending.await?.into_iter().zip(numbers) {
-                let response = rpc::decode::<R::Response>(response_body::<R>(Some(response))?)?;
-                responses.push(if R::region_error(&response).is_none() {
-                    response
-                } else {
-                    let (key, request) = &requests[number];
-                    self.invalidate(key).await;
-                    self.send((worker, RpcMode::Batched), key, request.clone()).await?
-                });
-            }
+        Ok(batches)
+    }
+
+    /// Drops `region` from the cache, unless the server is only busy or another request has already reloaded it.
+    fn on_region_error(&self, region: &Rc<CachedRegion>, error: &errorpb::Error) {
+        let mut regions = self.regions.borrow_mut();
+        let is_cached = regions.get(&region.start[..]).is_some_and(|cached| Rc::ptr_eq(cached, region));
+        if is_cached && error.server_is_busy.is_none() {
+            regions.remove(&region.start[..]);
         }
-        Ok(responses)
     }
 
     /// Drops the cached region of `key` and backs off. The next request reloads the region from PD.
@@ -299,8 +362,14 @@ impl Tikv {
                     peer: Some(leader),
                     ..Context::default()
                 };
-                let cached =
-                    Rc::new(CachedRegion { start: region.start_key, end: region.end_key, context, connections });
+                let cached = Rc::new(CachedRegion {
+                    start: region.start_key,
+                    end: region.end_key,
+                    id: region.id,
+                    store_id: leader.store_id,
+                    context: context_field(context),
+                    connections,
+                });
                 self.regions.borrow_mut().insert(cached.start.to_vec(), Rc::clone(&cached));
                 return Ok(cached);
             }
@@ -332,6 +401,11 @@ impl Tikv {
     }
 }
 
+/// Encodes the `context` field that all requests begin with.
+fn context_field(context: Context) -> Bytes {
+    rpc::encode(&kv::RawGetRequest { context: Some(context), ..Default::default() })
+}
+
 /// Returns the cached region with the greatest start key at or before `key`.
 fn region_at_or_before<'a>(
     regions: &'a BTreeMap<Vec<u8>, Rc<CachedRegion>>,
@@ -354,4 +428,21 @@ pub(crate) fn address(text: &str) -> Result<SocketAddr> {
     let bare = text.split_once("://").map_or(text, |(_, address)| address);
     let found = bare.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
     found.with_context(|| format!("failed to resolve the address {text:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_encoded_with_the_context_of_its_region() {
+        let (key, context) = (Bytes::from_static(b"k"), crate::workload::raw::typical_context());
+        let (start, end, connections) = (Bytes::new(), Bytes::new(), Rc::default());
+        let region =
+            CachedRegion { start, end, id: 2, store_id: 1, context: context_field(context.clone()), connections };
+        let put = kv::RawPutRequest { key: key.clone(), value: key.clone(), ..Default::default() };
+        assert_eq!(region.encode(&put), rpc::encode(&kv::RawPutRequest { context: Some(context.clone()), ..put }));
+        let scan = kv::ScanRequest { start_key: key, limit: 7, ..Default::default() };
+        assert_eq!(region.encode(&scan), rpc::encode(&kv::ScanRequest { context: Some(context), ..scan }));
+    }
 }

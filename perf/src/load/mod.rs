@@ -34,6 +34,8 @@ pub(crate) struct Completion {
     pub(crate) operations: u64,
     /// Number of retries caused by conflicts or timeouts.
     pub(crate) retries: u64,
+    /// Requests that the server refused as too busy. They are not among `operations`.
+    pub(crate) refused: u64,
     /// When the application would have had its result. Later cleanup by the worker is not part of the latency.
     pub(crate) at: Instant,
 }
@@ -41,7 +43,7 @@ pub(crate) struct Completion {
 impl Completion {
     /// Returns a completion of `operations` at the current time, without retries.
     pub(crate) fn now(operations: u64) -> Completion {
-        Completion { operations, retries: 0, at: executor::now() }
+        Completion { operations, retries: 0, refused: 0, at: executor::now() }
     }
 }
 
@@ -49,6 +51,7 @@ impl Completion {
 pub(crate) struct Recorder {
     pub(crate) operations: Cell<u64>,
     pub(crate) retries: Cell<u64>,
+    pub(crate) refused: Cell<u64>,
     /// Latency is recorded for requests scheduled in `since..until`.
     since: Cell<Instant>,
     until: Cell<Instant>,
@@ -82,7 +85,8 @@ impl Recorder {
     fn record(&self, done: &Completion, due: Instant) {
         self.operations.set(self.operations.get() + done.operations);
         self.retries.set(self.retries.get() + done.retries);
-        if (self.since.get()..self.until.get()).contains(&due) {
+        self.refused.set(self.refused.get() + done.refused);
+        if done.operations > 0 && (self.since.get()..self.until.get()).contains(&due) {
             self.latency.borrow_mut().record(done.at.since(due), done.operations);
         }
     }
@@ -100,6 +104,7 @@ impl Load {
         let recorder = Rc::new(Recorder {
             operations: Cell::new(0),
             retries: Cell::new(0),
+            refused: Cell::new(0),
             since: Cell::new(NEVER),
             until: Cell::new(NEVER),
             in_flight: vec![Cell::new(NEVER); workers.len()],
@@ -193,7 +198,7 @@ mod tests {
         async fn run_once(&mut self) -> Result<Completion> {
             executor::sleep(Duration::from_millis(1)).await;
             // Complete before the scheduled time, so that the latency is zero.
-            Ok(Completion { operations: 2, retries: 0, at: Instant(0) })
+            Ok(Completion { at: Instant(0), ..Completion::now(2) })
         }
     }
 

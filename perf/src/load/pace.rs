@@ -96,13 +96,6 @@ impl Pace {
         })
     }
 
-    /// Changes the rate. Requests that are already scheduled keep their send times.
-    pub(crate) fn set_rate(&self, per_second: f64) {
-        if let Pace::Open(open) = self {
-            open.schedule.replace(Schedule::new(executor::now(), per_second));
-        }
-    }
-
     /// Returns the offered rate per second, or `None` in a closed loop.
     pub(crate) fn offered(&self) -> Option<f64> {
         match self {

@@ -3,7 +3,8 @@
 //! The throughput of a single-core server has three upper bounds:
 //!
 //! ```text
-//!   CPU             1 / (requests × (HTTP/2 + protobuf) + RocksDB calls + log: checksum, copy, system call)
+//!   CPU             1 / (requests × (HTTP/2 + protobuf) + RocksDB calls + rows: encoding, sending
+//!                        + log: checksum, copy, system call)
 //!   durable writes  F(q, g × bytes) × g, for the best number q of concurrent writes; group size g = in flight / q
 //!   latency         in flight / (round trips + remaining CPU time + sequential durable writes)   (Little's law)
 //! ```
@@ -11,7 +12,8 @@
 //! F(q, size) is the measured rate of durable writes of that size with q in flight. The lowest bound is the limit, and
 //! the efficiency η is the measured throughput divided by it. [`MinimumWork`] holds the work that the protocol and
 //! storage format require, not the work Basalt does. Routing, Raft and latches count as free. RocksDB is measured with
-//! a shard's settings, and its writes include flushes and compactions.
+//! a shard's settings, and its writes include flushes and compactions. A read that the row cache served is charged no
+//! RocksDB call. An η above 1 means that the model is wrong for the measured path.
 //!
 //! When several nodes share the CPU and the disk, each follower adds one batched request, a RocksDB write and a log
 //! append to every write. The logs are written in parallel, and the client waits for one round trip to a follower.
@@ -28,6 +30,9 @@ use crate::workload::txn::{BATCH_KEYS, Kind, SCAN_ROWS};
 /// The numbers of concurrent durable writes that the model considers.
 const WRITERS: [usize; 3] = [1, 4, 16];
 
+/// The verdict on an η above 1.
+pub(crate) const MODEL_ERROR: &str = "MODEL ERROR";
+
 /// The minimum work for one operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct MinimumWork {
@@ -39,6 +44,8 @@ struct MinimumWork {
     gets: f64,
     seeks: f64,
     steps: f64,
+    /// Rows in the response of a multi-key read.
+    rows: f64,
     /// Engine mutations.
     writes: f64,
     /// Operations in the Raft log.
@@ -59,9 +66,9 @@ impl MinimumWork {
         if let Some(call) = RawCall::ALL.into_iter().find(|call| workload.starts_with(call.name())) {
             let many = CALL_KEYS as f64;
             return Some(match call {
-                RawCall::BatchGet => MinimumWork { gets: many, ..read },
+                RawCall::BatchGet => MinimumWork { gets: many, rows: many, ..read },
                 RawCall::BatchPut => MinimumWork { writes: many, entries: many, durable: 1.0, ..read },
-                RawCall::Scan => MinimumWork { seeks: 1.0, steps: many, ..read },
+                RawCall::Scan => MinimumWork { seeks: 1.0, steps: many, rows: many, ..read },
                 RawCall::Delete => MinimumWork { writes: 1.0, entries: 1.0, durable: 1.0, ..read },
             });
         }
@@ -70,10 +77,11 @@ impl MinimumWork {
         let version = MinimumWork { gets: 1.0, seeks: 1.0, ..read };
         // Two regions: two prewrites, then two commits that each read a lock, delete it and add a write record.
         let two = MinimumWork { requests: 4.0, gets: 4.0, seeks: 2.0, writes: 6.0, entries: 4.0, ..read };
+        let (batch, scanned) = (BATCH_KEYS as f64, f64::from(SCAN_ROWS));
         match kind {
             Kind::Get => Some(version),
-            Kind::BatchGet => Some(MinimumWork { gets: BATCH_KEYS as f64, seeks: BATCH_KEYS as f64, ..read }),
-            Kind::Scan => Some(MinimumWork { seeks: 2.0, steps: f64::from(SCAN_ROWS), ..read }),
+            Kind::BatchGet => Some(MinimumWork { gets: batch, seeks: batch, rows: batch, ..read }),
+            Kind::Scan => Some(MinimumWork { seeks: 2.0, steps: scanned, rows: scanned, ..read }),
             Kind::OnePhase => {
                 Some(MinimumWork { round_trips: 2.0, writes: 1.0, entries: 1.0, durable: 1.0, ..version })
             }
@@ -81,6 +89,12 @@ impl MinimumWork {
             Kind::TwoPhase => Some(MinimumWork { round_trips: 4.0, durable: 2.0, ..two }),
             Kind::Counter | Kind::Transfer => None,
         }
+    }
+
+    /// Returns the work that remains if the row cache serves `hits` of the keys.
+    fn with_row_hits(self, hits: f64) -> MinimumWork {
+        let hits = hits.min(self.gets);
+        MinimumWork { gets: self.gets - hits, seeks: (self.seeks - hits).max(0.0), ..self }
     }
 }
 
@@ -121,6 +135,7 @@ impl CostModel<'_> {
         let is_replicated = case.section == Section::Replicas && work.durable > 0.0;
         let replicas = if is_replicated { REPLICAS } else { 1 };
         let in_a_batch = work.gets.max(work.writes) * if is_batched { case.in_flight as f64 } else { 1.0 };
+        let work = work.with_row_hits(case.per_operation.row_hits);
         let mut cpu = self.cpu(&work, echo, in_a_batch >= BATCH as f64, durable_bytes)?;
         let http2 = work.requests * echo.per_operation.cpu_micros;
         let hops = if is_replicated { work.durable } else { 0.0 };
@@ -169,19 +184,23 @@ impl CostModel<'_> {
         self.cases.iter().find(is_match)
     }
 
-    /// Returns RocksDB's CPU microseconds per key for `call`.
+    /// Returns RocksDB's CPU microseconds per key for the cheapest of the calls whose names begin with `call`.
     pub(crate) fn engine(&self, call: &str) -> Option<f64> {
-        self.rocks.iter().find(|case| case.call == call).map(|case| case.cpu_micros)
+        let cases = self.rocks.iter().filter(|case| case.call.starts_with(call));
+        cases.map(|case| case.cpu_micros).reduce(f64::min)
     }
 
     /// Returns the CPU microseconds per operation, by component. `many` selects the costs of RocksDB's batched calls.
     fn cpu(&self, work: &MinimumWork, echo: &Case, many: bool, log_bytes: f64) -> Option<Vec<(String, f64)>> {
-        let (get, put) = if many { (rocks::MULTI_GET, rocks::PUT_BATCH) } else { (rocks::GET, rocks::PUT) };
-        let seek = self.engine(rocks::SEEK)?;
-        let rows = rocks::SCAN_ROWS as f64;
-        let step = (self.engine(rocks::SCAN)? * rows - seek).max(0.0) / (rows - 1.0);
+        let single_get = self.engine(rocks::GET);
+        let get = single_get.into_iter().chain(self.engine(rocks::MULTI_GET).filter(|_| many)).reduce(f64::min);
+        let put = self.rocks.iter().find(|case| case.call == if many { rocks::PUT_BATCH } else { rocks::PUT });
+        let (seek, rows) = (self.engine(rocks::SEEK), rocks::SCAN_ROWS as f64);
+        let step = self.engine(rocks::SCAN).zip(seek).map(|(row, seek)| (row * rows - seek).max(0.0) / (rows - 1.0));
         let calls =
-            work.gets * self.engine(get)? + work.seeks * seek + work.steps * step + work.writes * self.engine(put)?;
+            [(work.gets, get), (work.seeks, seek), (work.steps, step), (work.writes, put.map(|put| put.cpu_micros))];
+        let needed = calls.into_iter().filter(|(count, _)| *count > 0.0);
+        let calls = needed.map(|(count, micros)| Some(count * micros?)).sum::<Option<f64>>()?;
         let machine = self.calibration;
         let protobuf = if work.writes > 0.0 { machine.protobuf_put_nanos } else { machine.protobuf_get_nanos };
         let mut cpu = vec![
@@ -189,6 +208,10 @@ impl CostModel<'_> {
             ("protobuf".to_owned(), work.requests * protobuf / 1000.0),
             ("RocksDB".to_owned(), calls),
         ];
+        if work.rows > 0.0 {
+            let row_nanos = machine.protobuf_row_nanos + (KEY_BYTES + VALUE_BYTES) as f64 * machine.send_byte_nanos;
+            cpu.push(("encoding and sending rows".to_owned(), work.rows * row_nanos / 1000.0));
+        }
         if work.durable > 0.0 {
             cpu.push(("Raft log".to_owned(), self.log(work, echo.in_flight, log_bytes)));
         }
@@ -238,6 +261,8 @@ pub(crate) mod tests {
             crc_bytes_per_second: 1e12,
             protobuf_get_nanos: 500.0,
             protobuf_put_nanos: 500.0,
+            protobuf_row_nanos: 10.0,
+            send_byte_nanos: 0.25,
             loopback: latency(20.0),
             durable: vec![durable(1, 4096, 10_000.0), durable(4, 4096, 20_000.0), durable(1, 65_536, 5_000.0)],
         }
@@ -292,12 +317,22 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_row_cache_hit_is_charged_no_rocksdb_call() {
+        for (row_hits, engine_micros) in [(1.0, 0.0), (0.75, 0.25), (1.01, 0.0)] {
+            let mut case = case("raw get, batched", 256, 4.0);
+            case.per_operation.row_hits = row_hits;
+            assert!(near(limit(&case).cpu_micros(), 0.5 + 0.5 + engine_micros), "{row_hits}");
+        }
+    }
+
+    #[test]
     fn a_multi_key_call_costs_one_request() {
+        let row = (10.0 + 144.0 * 0.25) / 1000.0;
         let found = limit(&case(RawCall::BatchGet.name(), 64, 500.0));
-        assert!(near(found.operations_per_second, 1e6 / (8.0 + 0.5 + 100.0 * 1.0)), "{found:?}");
+        assert!(near(found.operations_per_second, 1e6 / (8.0 + 0.5 + 100.0 * (1.0 + row))), "{found:?}");
         let found = limit(&case(RawCall::Scan.name(), 64, 500.0));
         let step = (0.1 * 100.0 - 2.0) / 99.0;
-        assert!(near(found.operations_per_second, 1e6 / (8.0 + 0.5 + 2.0 + 100.0 * step)), "{found:?}");
+        assert!(near(found.operations_per_second, 1e6 / (8.0 + 0.5 + 2.0 + 100.0 * (step + row))), "{found:?}");
     }
 
     #[test]

@@ -3,10 +3,10 @@
 mod clusters;
 pub(crate) mod compare;
 pub(crate) mod html;
-mod limits;
+pub(crate) mod limits;
 mod plot;
 pub(crate) mod table;
-mod tables;
+pub(crate) mod tables;
 mod targets;
 
 use std::fmt::Write as _;
@@ -23,12 +23,13 @@ use crate::report::limits::CostModel;
 use crate::report::table::grouped;
 use crate::scenarios::failover::Failover;
 use crate::scenarios::mixed;
+use crate::scenarios::overload::Overload;
 use crate::scenarios::pairs::Pairs;
 use crate::scenarios::restart::Restart;
 use crate::scenarios::steady::SteadyLoad;
 use crate::server::cpus::Cpus;
 use crate::server::empty::EmptyNode;
-use crate::suite::{Capacity, Overload};
+use crate::suite::Capacity;
 
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
@@ -234,6 +235,16 @@ mod tests {
     fn efficiency_and_bottleneck_are_shown() {
         let text = report().render();
         assert!(text.contains("0.50    20.0     10.0  CPU, mostly HTTP/2"), "{text}");
+    }
+
+    #[test]
+    fn an_efficiency_above_one_is_a_model_error() {
+        let mut report = report();
+        report.cases[2] = case("raw get, unary", 256, 5.0);
+        let text = report.render();
+        let lines: Vec<_> =
+            text.lines().filter(|line| line.contains("raw get") && line.contains(limits::MODEL_ERROR)).collect();
+        assert_eq!(lines.len(), 2, "the target and the efficiency table: {text}");
     }
 
     #[test]

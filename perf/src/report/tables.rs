@@ -3,11 +3,12 @@
 use crate::calibrate::Calibration;
 use crate::case::{Case, Section};
 use crate::report::Report;
+use crate::report::limits::MODEL_ERROR;
 use crate::report::table::{Table, grouped, short};
 use crate::report::targets::targets;
 
 /// CPU usage at which the generator is flagged as the bottleneck.
-const GENERATOR_LIMIT: f64 = 0.95;
+pub(crate) const GENERATOR_LIMIT: f64 = 0.95;
 /// CPU usage at which other processes are flagged as interference.
 const DISTURBANCE: f64 = 0.1;
 
@@ -49,7 +50,7 @@ impl Report {
     fn targets(&self) -> Table {
         let mut table = Table::new(&["", "server", "", "measured", "target", "range over rounds"], 3);
         for target in targets(self) {
-            let (mark, bound) = (if target.is_reached() { "reached" } else { "MISSED" }, target.bound());
+            let (mark, bound) = (target.verdict(), target.bound());
             let spread = target.spread.map(|both| both.map(short).join(" to ")).unwrap_or_default();
             table.row(vec![mark.into(), target.server, target.name, short(target.measured), bound, spread]);
         }
@@ -68,7 +69,7 @@ impl Report {
                 ("η", format!("{:.2}", limit.eta)),
                 ("CPU µs", short(case.per_operation.cpu_micros)),
                 ("minimum", short(limit.cpu_micros())),
-                ("bottleneck", limit.bottleneck),
+                ("bottleneck", if limit.eta > 1.0 { MODEL_ERROR.to_owned() } else { limit.bottleneck }),
             ])
         };
         Table::from_rows(2, self.cases.iter().filter_map(row)).text_last()
@@ -84,7 +85,17 @@ impl Report {
     }
 
     fn overload(&self) -> Table {
-        let head = ["server", "path", "offered/s", "completed/s", "p99 µs", "p99 before", "recovery s"];
+        let head = [
+            "server",
+            "path",
+            "offered/s",
+            "accepted/s",
+            "refused/s",
+            "p99 µs",
+            "target µs",
+            "p99 before",
+            "recovery s",
+        ];
         let mut table = Table::new(&head, 2);
         for overload in &self.overloads {
             table.row(vec![
@@ -92,7 +103,9 @@ impl Report {
                 overload.workload.clone(),
                 grouped(overload.offered_per_second),
                 grouped(overload.operations_per_second),
+                grouped(overload.refused_per_second),
                 short(overload.p99),
+                short(overload.target_micros),
                 short(overload.p99_before),
                 short(overload.recovery_seconds),
             ]);
@@ -213,6 +226,8 @@ impl Report {
         row("CRC-32C".into(), &|machine| machine.crc_bytes_per_second / 1e9, "GB/s");
         row("protobuf of a get".into(), &|machine| machine.protobuf_get_nanos, "ns");
         row("protobuf of a put".into(), &|machine| machine.protobuf_put_nanos, "ns");
+        row("protobuf of a scanned row".into(), &|machine| machine.protobuf_row_nanos, "ns");
+        row("sending a byte".into(), &|machine| machine.send_byte_nanos, "ns");
         row("loopback round trip, p50".into(), &|machine| machine.loopback.p50, "µs");
         for (at, case) in self.calibration.durable.iter().enumerate() {
             let name = format!("durable writes of {} KiB, {} in flight", case.bytes >> 10, case.in_flight);
@@ -247,7 +262,7 @@ fn rates(cases: &[&Case]) -> Table {
             ("p99.9", short(case.latency.p999)),
             ("p99.99", short(case.latency.p9999)),
             ("max", short(case.latency.max)),
-            ("server CPU", percent(case.server_cpus)),
+            ("server CPU", if case.server_cpus > 0.0 { percent(case.server_cpus) } else { "-".to_owned() }),
             ("generator CPU", percent(case.generator_cpus)),
             ("other CPU", percent(case.other_cpus)),
             ("", format!("{marks} {}", case.note).trim().to_owned()),
@@ -263,7 +278,7 @@ const CALL_LEGEND: &str =
     "An operation is one request with any number of keys: a unary call or one command in BatchCommands.\n";
 const EFFICIENCY_LEGEND: &str = "\
 limit: the highest throughput that the base costs measured in this run allow (see docs/performance.md).\n\
-η: ops/s divided by limit. minimum: the CPU µs that the base costs add up to.\n";
+η: ops/s divided by limit. minimum: the CPU µs that the base costs add up to. MODEL ERROR: η is above 1.\n";
 const REPLICA_LEGEND: &str = "\
 Costs are summed over three processes, one of which is the leader. A put completes once two of the three logs have it.\n";
 const FAILOVER_LEGEND: &str = "\
@@ -289,7 +304,8 @@ Open loop: requests are scheduled at a fixed rate, and latency is measured from 
 up to 0.5 ms late, which is included in their latency. S: the share of time the generator itself was stalled; the\n\
 latencies of that share of the requests do not reflect the server.\n";
 const OVERLOAD_LEGEND: &str = "\
-A request is dropped if none of 512 clients is free within 1 ms. Latency covers the completed requests only.\n";
+Open loop at twice the closed-loop peak; every request is sent. refused: ServerIsBusy, not retried. Latency covers the\n\
+accepted requests, from their scheduled time. recovery: the time to answer the backlog after the load ends.\n";
 const MIXED_LEGEND: &str = "\
 Open loop at half of the closed-loop peak; all server threads share one CPU. In the background one client scans all keys\n\
 repeatedly. With raw gets, another client overwrites 16 KiB values to cause flushes and compactions. × alone: p50, p99\n\

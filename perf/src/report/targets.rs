@@ -4,11 +4,13 @@ use crate::calibrate::rocks;
 use crate::case::{Case, Section};
 use crate::report::Report;
 use crate::report::compare::median;
+use crate::report::limits::MODEL_ERROR;
 use crate::report::table::short;
+use crate::scenarios::overload::Overload;
 use crate::scenarios::steady::SteadyLoad;
 use crate::scenarios::{cores, mixed, restart};
 use crate::server::empty::EmptyNode;
-use crate::suite::{Overload, PEAK_IN_FLIGHT, RAW_WORKLOADS, TXN_CONCURRENCY};
+use crate::suite::{PEAK_IN_FLIGHT, RAW_WORKLOADS, TXN_CONCURRENCY};
 use crate::workload::raw::RawOperation;
 use crate::workload::txn::Kind;
 
@@ -33,6 +35,14 @@ pub(crate) struct Target {
 impl Target {
     pub(crate) fn is_reached(&self) -> bool {
         if self.is_lower_bound { self.measured >= self.bound } else { self.measured <= self.bound }
+    }
+
+    pub(crate) fn verdict(&self) -> &'static str {
+        match self.is_reached() {
+            true if self.name.ends_with('η') && self.measured > 1.0 => MODEL_ERROR,
+            true => "reached",
+            false => "MISSED",
+        }
     }
 
     /// Formats the bound, for example `≥ 0.85`.
@@ -109,7 +119,7 @@ impl Evaluator<'_> {
         let spread = steady.map(|load| load.spread_percent(|interval| interval.operations_per_second));
         let growth = steady.and_then(SteadyLoad::growth_percent);
         let overload = self.report.overloads.iter().find(|overload| overload.server == self.server);
-        let share_of_peak = |result: &Overload| result.operations_per_second / (result.offered_per_second / 2.0);
+        let over_target = overload.filter(|load| load.target_micros > 0.0).map(|load| load.p99 / load.target_micros);
         let targets = [
             ("batched raw get: η", self.eta("raw get, batched"), at_least(0.85)),
             ("batched raw get: operations/s", self.rate("raw get, batched"), at_least(250_000.0)),
@@ -125,8 +135,8 @@ impl Evaluator<'_> {
             ("single raw get: p50 / echo p50", self.over_echo(|latency| latency.p50), at_most(1.5)),
             ("single raw get: p99 / echo p99", self.over_echo(|latency| latency.p99), at_most(2.0)),
             ("single raw put: p50 / minimum latency", self.put_over_floor(), at_most(1.3)),
-            ("2× overload: throughput / peak", overload.map(share_of_peak), at_least(0.95)),
-            ("2× overload: p99 / p99 at half load", overload.map(|load| load.p99 / load.p99_before), at_most(3.0)),
+            ("2× overload: goodput / peak", overload.map(Overload::goodput_share), at_least(0.9)),
+            ("2× overload: p99 of accepted requests / latency target", over_target, at_most(1.0)),
             ("2× overload: seconds to recover", overload.map(|load| load.recovery_seconds), at_most(2.0)),
             ("raw get during scans and compactions: p99.9 / baseline", self.background_slowdown(), at_most(2.0)),
             ("snapshot get: CPU / raw get CPU", self.cpu_ratio(get, "raw get, unary"), at_most(1.5)),

@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLLS_MAX: u32 = 1200;
 
 pub(crate) async fn run(run: &Run, io: &str, report: &mut Report) -> Result<()> {
-    let config = ClusterConfig { settings: replicas::SETTINGS, ..run.cluster_config(io, "trouble") };
+    let config = ClusterConfig { settings: replicas::SETTINGS.into(), ..run.cluster_config(io, "trouble") };
     let mut cluster = MultiNode::start(config, run.cpus, 0).await?;
     let result = run_cases(run, io, &mut cluster, &mut report.cases).await;
     cluster.stop().await;

@@ -15,7 +15,7 @@ use proto::kvrpcpb::{RawPutRequest, RawScanRequest};
 
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::server::multi_node::MultiNode;
-use crate::workload::data::{RAW, key};
+use crate::workload::data::{RAW, key, key_number};
 use crate::workload::raw;
 
 const RANGES: u64 = 24;
@@ -229,11 +229,14 @@ async fn numbers(client: &Tikv, range: &Bytes) -> Result<Vec<u64>> {
             ..RawScanRequest::default()
         };
         let rows = client.send((0, RpcMode::Unary), &next, request).await?.kvs;
-        let Some(last) = rows.last() else {
-            return Ok(numbers);
+        next = match rows.last() {
+            Some(last) => [&last.key[..], &[0]].concat().into(),
+            None => client.region_bounds(&next).await?.1,
         };
-        next = [&last.key[..], &[0]].concat().into();
-        numbers.extend(rows.iter().filter_map(|row| row.key.last_chunk()).map(|number| u64::from_be_bytes(*number)));
+        numbers.extend(rows.iter().filter_map(|row| key_number(&row.key)));
+        if next.is_empty() || next >= end_key {
+            return Ok(numbers);
+        }
     }
 }
 
@@ -251,9 +254,9 @@ async fn write(client: Rc<Tikv>, worker: usize, range: Rc<Range>, is_stopped: Rc
         range.last.set(number);
         let started = executor::now();
         let value = Bytes::copy_from_slice(&number.to_be_bytes());
-        let request = RawPutRequest { key: [&range.key[..], &value[..]].concat().into(), value, ..Default::default() };
-        let response =
-            executor::timeout(WRITE_TIMEOUT, client.send((worker, RpcMode::Unary), &range.key, request)).await;
+        let key = Bytes::from([&range.key[..], &value[..]].concat());
+        let request = RawPutRequest { key: key.clone(), value, ..Default::default() };
+        let response = executor::timeout(WRITE_TIMEOUT, client.send((worker, RpcMode::Unary), &key, request)).await;
         if matches!(response, Ok(Ok(response)) if response.error.is_empty()) {
             if let Some(since) = range.since.get().filter(|since| started > *since) {
                 range.outage.set(Some(executor::now().since(since)));
@@ -261,7 +264,7 @@ async fn write(client: Rc<Tikv>, worker: usize, range: Rc<Range>, is_stopped: Rc
             }
         } else {
             range.undetermined.borrow_mut().push(number);
-            client.disconnect(&range.key);
+            client.disconnect(&key);
         }
         executor::sleep(WRITE_PAUSE).await;
     }

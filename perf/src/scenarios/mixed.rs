@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result};
 use base::Prng;
 use base::codec::memcomparable;
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use crate::report::Report;
 use crate::scenarios::{Run, with_node};
 use crate::server::cluster::ClusterConfig;
 use crate::suite::{OPEN_IN_FLIGHT, PEAK_IN_FLIGHT, SystemUnderTest};
-use crate::workload::data::{RAW, Values, key};
+use crate::workload::data::{RAW, Values, key, key_number};
 use crate::workload::raw::{self, RawOperation};
 use crate::workload::txn::{self, Kind, TxnWorker};
 
@@ -45,7 +45,7 @@ const LARGE_PAUSE: Duration = Duration::from_millis(1);
 
 /// Measures raw gets on a new node.
 pub(crate) async fn raw(run: &Run, io: &str, report: &mut Report) -> Result<()> {
-    let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(io, "mixed") };
+    let config = ClusterConfig { settings: SETTINGS.into(), ..run.cluster_config(io, "mixed") };
     with_node(run, config, async |system| raw_gets(system, report).await).await
 }
 
@@ -100,7 +100,7 @@ async fn transactions(system: &SystemUnderTest, report: &mut Report) -> Result<(
     Ok(())
 }
 
-/// Scans all keys of the first transactional region in one request. Each row counts as an operation.
+/// Scans all keys with the first transactional prefix, in one request per region. Each row counts as an operation.
 struct SnapshotScan {
     client: Rc<Tikv>,
     keys: u64,
@@ -109,22 +109,21 @@ struct SnapshotScan {
 
 impl Worker for SnapshotScan {
     async fn run_once(&mut self) -> Result<Completion> {
-        let start_key = key(txn::REGION_A, 0);
-        let routing_key = memcomparable(&start_key);
-        let request = ScanRequest {
-            start_key,
-            limit: u32::MAX,
-            sample_step: SAMPLE_ROWS as u32,
-            version: self.snapshot,
-            ..ScanRequest::default()
-        };
-        let response = self.client.send((0, RpcMode::Unary), &routing_key, request).await?;
-        let (rows, wanted) = (response.pairs.len() as u64, self.keys.div_ceil(SAMPLE_ROWS));
-        ensure!(
-            response.error.is_none() && rows == wanted,
-            "a scan returned {rows} of {wanted} rows: {:?}",
-            response.error
-        );
+        let mut first = 0;
+        while first < self.keys {
+            let start_key = key(txn::REGION_A, first);
+            let routing_key = memcomparable(&start_key);
+            let request = ScanRequest {
+                start_key,
+                limit: u32::try_from((self.keys - first).div_ceil(SAMPLE_ROWS))?,
+                sample_step: SAMPLE_ROWS as u32,
+                version: self.snapshot,
+                ..ScanRequest::default()
+            };
+            let response = self.client.send((0, RpcMode::Unary), &routing_key, request).await?;
+            let last = response.pairs.last().and_then(|pair| key_number(&pair.key));
+            first = last.with_context(|| format!("a scan returned no rows: {:?}", response.error))? + SAMPLE_ROWS;
+        }
         Ok(Completion::now(self.keys))
     }
 }
@@ -148,7 +147,8 @@ impl Worker for FullScan {
         self.next = match rows.last() {
             // The smallest key after the last row.
             Some(last) if rows.len() == PAGE_ROWS => [&last.key[..], &[0]].concat().into(),
-            _ => key(RAW, 0),
+            // The last region's end key is empty, and restarts the scan.
+            _ => self.client.region_bounds(&self.next).await?.1.max(key(RAW, 0)),
         };
         Ok(Completion::now(rows.len() as u64))
     }

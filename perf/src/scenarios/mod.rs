@@ -4,17 +4,20 @@ pub(crate) mod cores;
 pub(crate) mod disruptions;
 pub(crate) mod failover;
 pub(crate) mod mixed;
+pub(crate) mod overload;
 pub(crate) mod pairs;
 pub(crate) mod replicas;
 pub(crate) mod restart;
 pub(crate) mod round;
 pub(crate) mod steady;
 
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use executor::{IoChoice, run_one};
 
 use crate::case::{Section, Settings};
 use crate::client::http2::Http2;
@@ -25,7 +28,7 @@ use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::cpus::Cpus;
 use crate::server::monitor::Monitor;
 use crate::suite::{Echo, IN_FLIGHT, PEAK_IN_FLIGHT, SystemUnderTest};
-use crate::workload::data::{RAW, key};
+use crate::workload::raw::RawOperation;
 use crate::workload::ycsb::Parameters;
 
 /// Starting rate of a capacity search when no closed-loop result is available.
@@ -71,6 +74,8 @@ pub(crate) enum Scenario {
 /// The configuration of a run, shared by all scenarios.
 #[derive(Clone)]
 pub(crate) struct Run {
+    /// The binary of the nodes; `None` for this one.
+    pub(crate) build: Option<PathBuf>,
     pub(crate) settings: Settings,
     pub(crate) cpus: Cpus,
     pub(crate) dir: Arc<TempDir>,
@@ -90,6 +95,30 @@ pub(crate) struct Run {
 }
 
 impl Run {
+    /// Returns a run of this binary in a new directory under `data_dir`, without the options of single scenarios.
+    pub(crate) fn new(settings: Settings, data_dir: &Path, security: net::TlsConfig) -> Result<Run> {
+        Ok(Run {
+            build: None,
+            settings,
+            cpus: Cpus::choose()?,
+            dir: Arc::new(TempDir::create(data_dir)?),
+            scenarios: Vec::new(),
+            ycsb: Vec::new(),
+            allow_buffered: false,
+            security,
+            steady_seconds: 0,
+            kills: 0,
+            rounds: 1,
+            tikv: Vec::new(),
+            idle: Duration::ZERO,
+        })
+    }
+
+    /// Returns this run in a new subdirectory, which is removed with the last clone of the result.
+    pub(crate) fn in_subdirectory(&self, name: &str) -> Result<Run> {
+        Ok(Run { dir: Arc::new(TempDir::create(&self.dir.join(name))?), ..self.clone() })
+    }
+
     pub(crate) fn has(&self, scenario: Scenario) -> bool {
         self.scenarios.is_empty() || self.scenarios.contains(&scenario)
     }
@@ -97,16 +126,29 @@ impl Run {
     /// Returns the configuration for single-core nodes with default settings, in the subdirectory `name`.
     pub(crate) fn cluster_config<'a>(&'a self, io: &'a str, name: &str) -> ClusterConfig<'a> {
         ClusterConfig {
-            build: None,
+            build: self.build.as_deref(),
             io,
             cores: 1,
             dir: self.dir.join(name),
             allow_buffered: self.allow_buffered,
             connections: self.settings.connections,
             security: &self.security,
-            settings: "",
+            settings: String::new(),
         }
     }
+}
+
+/// Runs a scenario on a new, unpinned thread. The scenario's child processes exit when that thread does.
+pub(crate) fn run_scenario<R: Default + Send + 'static>(
+    run: &Run,
+    io: &str,
+    results: &mut R,
+    scenario: impl AsyncFnOnce(&Run, &str, &mut R) -> Result<()> + Send + 'static,
+) -> Result<()> {
+    let (run, io, mut moved) = (run.clone(), io.to_owned(), std::mem::take(results));
+    let (result, updated) = run_one(IoChoice::Epoll, async move || (scenario(&run, &io, &mut moved).await, moved));
+    *results = updated;
+    result
 }
 
 pub(crate) async fn echo(run: &Run, io: &str, report: &mut Report) -> Result<()> {
@@ -115,7 +157,7 @@ pub(crate) async fn echo(run: &Run, io: &str, report: &mut Report) -> Result<()>
 }
 
 /// Starts an echo server, runs `measure` against it and stops it.
-async fn with_echo<T>(run: &Run, io: &str, measure: impl AsyncFnOnce(&Echo<'_>) -> Result<T>) -> Result<T> {
+pub(crate) async fn with_echo<T>(run: &Run, io: &str, measure: impl AsyncFnOnce(&Echo<'_>) -> Result<T>) -> Result<T> {
     run.cpus.pin_to_server();
     let log = run.dir.join(&format!("echo-{io}.log"));
     let child = Child::launch(None, &["perf", "echo-server", "--io", io], &log)?.ready().await?;
@@ -161,8 +203,7 @@ pub(crate) async fn external(run: &Run, name: &str, pd: &[String], report: &mut 
 async fn connect_external(run: &Run, name: &str, pd: &[String]) -> Result<SystemUnderTest> {
     let tls = run.security.clone().load()?;
     let client = Rc::new(Tikv::connect(pd, tls.clone(), run.settings.connections).await?);
-    let status = client.status_address(&key(RAW, 0)).await.ok();
-    let monitor = Monitor { status: status.into_iter().collect(), pids: Vec::new(), tls };
+    let monitor = Monitor::of_cluster(&client, tls).await;
     Ok(SystemUnderTest { name: name.into(), monitor, pd_monitor: Monitor::default(), client, settings: run.settings })
 }
 
@@ -185,7 +226,7 @@ async fn run_cases(run: &Run, system: &SystemUnderTest, is_first: bool, report: 
             case.map_or(DEFAULT_ESTIMATE, |case| case.operations_per_second)
         };
         let (capacities, cases) = system.open(&peak).await?;
-        report.overloads.push(system.overload().await?);
+        report.overloads.push(overload::measure(system, RawOperation::Put, overload::DEFAULT_TARGET).await?);
         report.capacities.extend(capacities);
         report.cases.extend(cases);
     }

@@ -52,11 +52,11 @@ impl Pairs {
 }
 
 /// Measures every side once per round and returns the cases by side. Odd rounds run in reverse order to cancel drift.
-pub(crate) async fn alternate(
+pub(crate) async fn alternate<T: Clone>(
     sides: usize,
     rounds: usize,
-    mut case: impl AsyncFnMut(usize) -> Result<Case>,
-) -> Result<Vec<Vec<Case>>> {
+    mut case: impl AsyncFnMut(usize) -> Result<T>,
+) -> Result<Vec<Vec<T>>> {
     let mut cases = vec![Vec::new(); sides];
     for round in 0..rounds {
         for position in 0..sides {

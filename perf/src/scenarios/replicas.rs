@@ -31,7 +31,7 @@ pub(super) async fn with_replicas(
     io: &str,
     measure: impl AsyncFnOnce(&mut MultiNode<'_>, &SystemUnderTest) -> Result<()>,
 ) -> Result<()> {
-    let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(io, "replicas") };
+    let config = ClusterConfig { settings: SETTINGS.into(), ..run.cluster_config(io, "replicas") };
     let mut cluster = MultiNode::start(config, run.cpus, REPLICAS).await?;
     let measured = async {
         cluster.replicate().await?;

@@ -36,7 +36,7 @@ pub(crate) struct Restart {
 
 /// Writes to a new node, kills it and restarts it.
 pub(crate) async fn run(run: &Run, io: &str, report: &mut Report) -> Result<()> {
-    let config = ClusterConfig { settings: SETTINGS, ..run.cluster_config(io, "restart") };
+    let config = ClusterConfig { settings: SETTINGS.into(), ..run.cluster_config(io, "restart") };
     let mut cluster = MultiNode::start(config, run.cpus, 1).await?;
     let result = measure(run, io, &mut cluster).await;
     cluster.stop().await;

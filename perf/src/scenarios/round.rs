@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use crate::case::{Section, Settings};
 use crate::report::Report;
-use crate::scenarios::{Run, replicas, with_echo, with_node};
+use crate::scenarios::{Run, overload, replicas, with_echo, with_node};
 use crate::suite::{PEAK_IN_FLIGHT, RAW_WORKLOADS, RPC_MODES, SystemUnderTest, TXN_CONCURRENCY};
 use crate::workload::txn::{self, Kind};
 
@@ -54,9 +54,9 @@ async fn raw_cases(system: &SystemUnderTest, report: &mut Report) -> Result<()> 
     for (op_mode, in_flight) in [(get, 1), (batched_get, PEAK_IN_FLIGHT), (get, PEAK_IN_FLIGHT)] {
         report.cases.push(system.raw_case(Section::Raw, op_mode, in_flight, prng).await?);
     }
-    report.overloads.push(system.overload().await?);
     report.cases.push(system.raw_case(Section::Raw, put, 1, prng).await?);
     report.cases.push(longer(system).raw_case(Section::Raw, batched_put, PEAK_IN_FLIGHT, prng).await?);
+    report.overloads.push(overload::measure(system, batched_put.0, overload::DEFAULT_TARGET).await?);
     Ok(())
 }
 

@@ -122,31 +122,34 @@ impl Child {
         self.process.id()
     }
 
-    /// Suspends the process with SIGSTOP for `time`.
-    pub(crate) async fn pause(&self, time: Duration) {
+    /// Suspends the process with SIGSTOP, or resumes it.
+    pub(crate) fn set_suspended(&self, is_suspended: bool) {
         // SAFETY: the call takes no pointers, and the PID cannot be reused before the child is reaped.
-        let signal = |signal| unsafe { libc::kill(self.id().cast_signed(), signal) };
-        signal(libc::SIGSTOP);
-        executor::sleep(time).await;
-        signal(libc::SIGCONT);
+        unsafe { libc::kill(self.id().cast_signed(), if is_suspended { libc::SIGSTOP } else { libc::SIGCONT }) };
+    }
+
+    /// Waits for the process to exit by itself. Returns whether it succeeded within `timeout`.
+    pub(crate) async fn finish(mut self, timeout: Duration) -> bool {
+        self.wait_for_exit(timeout).await;
+        matches!(self.process.try_wait(), Ok(Some(status)) if status.success())
     }
 
     /// Sends SIGTERM and waits for the process to exit. Kills it after a timeout.
     pub(crate) async fn stop(mut self) {
         executor::terminate(self.process.id());
-        self.wait_for_exit().await;
+        self.wait_for_exit(STOP_TIMEOUT).await;
     }
 
     /// Sends SIGKILL and waits for the process to exit.
     pub(crate) async fn kill(mut self) {
         // The process may already have exited.
         let _ = self.process.kill();
-        self.wait_for_exit().await;
+        self.wait_for_exit(STOP_TIMEOUT).await;
     }
 
-    async fn wait_for_exit(&mut self) {
+    async fn wait_for_exit(&mut self, timeout: Duration) {
         let mut waited = Duration::ZERO;
-        while matches!(self.process.try_wait(), Ok(None)) && waited < STOP_TIMEOUT {
+        while matches!(self.process.try_wait(), Ok(None)) && waited < timeout {
             executor::sleep(POLL_INTERVAL).await;
             waited += POLL_INTERVAL;
         }

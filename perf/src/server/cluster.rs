@@ -33,7 +33,7 @@ pub(crate) struct ClusterConfig<'a> {
     /// TLS certificates of the cluster and its clients.
     pub(crate) security: &'a net::TlsConfig,
     /// Extra TOML for the nodes' configuration file.
-    pub(crate) settings: &'a str,
+    pub(crate) settings: String,
 }
 
 impl ClusterConfig<'_> {

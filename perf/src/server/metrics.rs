@@ -10,6 +10,11 @@ use crate::server::proc_stats::ProcSample;
 
 /// Scrape timeout. A core with 256 requests in flight responds within milliseconds.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
+const CPU_SECONDS: &str = "process_cpu_seconds_total";
+/// The resolution of the kernel's CPU accounting.
+const CPU_TICK_SECONDS: f64 = 0.01;
+/// The largest relative rounding error of a CPU time that is still reported.
+const CPU_ERROR_MAX: f64 = 0.05;
 
 /// Counters by name, summed over cores and all other labels.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -39,10 +44,20 @@ impl Counters {
         self.0.get(name).copied().unwrap_or(0.0)
     }
 
-    /// Returns the standard Prometheus process metrics, for servers on other machines.
-    pub(crate) fn process(&self) -> ProcSample {
+    /// Returns whether the server exports its CPU time.
+    pub(crate) fn has_cpu_time(&self) -> bool {
+        self.0.contains_key(CPU_SECONDS)
+    }
+
+    /// Returns the standard process metrics of `processes` servers on other machines, as an increase since `earlier`.
+    ///
+    /// TiKV exports its CPU time in whole seconds. The time is left at 0, for unknown, unless rounding affects it little.
+    pub(crate) fn process_since(&self, earlier: &Counters, processes: usize) -> ProcSample {
+        let is_whole = [self, earlier].iter().all(|counters| counters.value(CPU_SECONDS).fract() == 0.0);
+        let error = processes as f64 * if is_whole { 1.0 } else { CPU_TICK_SECONDS };
+        let seconds = self.since(earlier, CPU_SECONDS);
         ProcSample {
-            run_nanos: (self.value("process_cpu_seconds_total") * 1e9) as u64,
+            run_nanos: if error <= seconds * CPU_ERROR_MAX { (seconds * 1e9) as u64 } else { 0 },
             resident_bytes: self.value("process_resident_memory_bytes") as u64,
             ..ProcSample::default()
         }
@@ -98,6 +113,17 @@ mod tests {
         let mut sum = Counters::parse("x 1\ny 2");
         sum.add(&Counters::parse("x 4\nz 8"));
         assert_eq!(["x", "y", "z"].map(|name| sum.value(name)), [5.0, 2.0, 8.0]);
+    }
+
+    #[test]
+    fn a_coarse_cpu_time_is_not_reported() {
+        let at = |seconds: f64| Counters::parse(&format!("{CPU_SECONDS} {seconds}"));
+        for (before, after, processes, millis) in
+            [(7.0, 8.0, 1, 0), (7.0, 37.0, 1, 30_000), (7.0, 37.0, 3, 0), (7.0, 7.5, 1, 500), (7.25, 7.375, 1, 0)]
+        {
+            let nanos = at(after).process_since(&at(before), processes).cpu_nanos();
+            assert_eq!(nanos / 1_000_000, millis, "{before} to {after} in {processes} processes");
+        }
     }
 
     #[test]

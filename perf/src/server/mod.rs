@@ -8,5 +8,6 @@ pub(crate) mod empty;
 pub(crate) mod metrics;
 pub(crate) mod monitor;
 pub(crate) mod multi_node;
+pub(crate) mod page_cache;
 pub(crate) mod proc_stats;
 pub(crate) mod syscalls;

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -98,8 +98,37 @@ impl<'a> MultiNode<'a> {
 
     pub(crate) async fn pause(&self, number: usize, time: Duration) {
         if let Some(child) = &self.nodes[number].child {
-            child.pause(time).await;
+            child.set_suspended(true);
+            executor::sleep(time).await;
+            child.set_suspended(false);
         }
+    }
+
+    /// Suspends or resumes all nodes.
+    pub(crate) fn set_suspended(&self, is_suspended: bool) {
+        self.nodes.iter().filter_map(|node| node.child.as_ref()).for_each(|child| child.set_suspended(is_suspended));
+    }
+
+    /// Stops each node, which flushes its memtables, and starts it with `settings` as its configuration file.
+    pub(crate) async fn restart(&mut self, settings: String) -> Result<()> {
+        self.config.settings = settings;
+        for number in 0..self.nodes.len() {
+            if let Some(child) = self.nodes[number].child.take() {
+                child.stop().await;
+            }
+            self.launch(number).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the directory that holds the data of all nodes.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.config.dir
+    }
+
+    /// Returns PD's endpoint.
+    pub(crate) fn pd(&self) -> &str {
+        &self.pd
     }
 
     /// Delays each log write of a node by `millis` for `time`. The node must have [`SLOW_DISK_FLAGS`].

@@ -19,6 +19,8 @@ pub(crate) struct ProcSample {
     pub(crate) io_calls: u64,
     /// Bytes submitted to the storage layer.
     pub(crate) device_bytes: u64,
+    /// Bytes fetched from the storage layer.
+    pub(crate) device_read_bytes: u64,
     pub(crate) resident_bytes: u64,
     pub(crate) threads: u64,
 }
@@ -36,6 +38,7 @@ impl ProcSample {
         };
         if let Ok(io) = process.io() {
             (sample.io_calls, sample.device_bytes) = (io.syscr + io.syscw, io.write_bytes);
+            sample.device_read_bytes = io.read_bytes;
         }
         for task in process.tasks().into_iter().flatten().flatten() {
             sample.run_nanos += task.schedstat().map_or(0, |stat| stat.sum_exec_runtime);
@@ -56,6 +59,7 @@ impl ProcSample {
         self.context_switches += other.context_switches;
         self.io_calls += other.io_calls;
         self.device_bytes += other.device_bytes;
+        self.device_read_bytes += other.device_read_bytes;
         self.resident_bytes += other.resident_bytes;
         self.threads += other.threads;
     }
@@ -69,6 +73,7 @@ impl ProcSample {
             context_switches: self.context_switches.saturating_sub(earlier.context_switches),
             io_calls: self.io_calls.saturating_sub(earlier.io_calls),
             device_bytes: self.device_bytes.saturating_sub(earlier.device_bytes),
+            device_read_bytes: self.device_read_bytes.saturating_sub(earlier.device_read_bytes),
             ..*self
         }
     }

@@ -4,12 +4,12 @@ use std::rc::Rc;
 
 use anyhow::{Result, ensure};
 use base::Prng;
-use proto::kvrpcpb::{KvPair, RawBatchGetRequest, RawBatchPutRequest, RawDeleteRequest, RawScanRequest};
+use proto::kvrpcpb::{KvPair, RawBatchGetRequest, RawDeleteRequest, RawScanRequest};
 
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::{Completion, Worker};
 use crate::workload::data::{RAW, VALUE_BYTES, key, scan_range};
-use crate::workload::{Session, scan_across_regions};
+use crate::workload::{Session, raw, scan_across_regions};
 
 /// Keys per batch request, and rows per scan.
 pub(crate) const CALL_KEYS: usize = 100;
@@ -82,12 +82,8 @@ async fn batch_get(session: &mut Session) -> Result<()> {
 async fn batch_put(session: &mut Session) -> Result<()> {
     let pair =
         |_| KvPair { key: session.random_key(RAW), value: session.random_value(VALUE_BYTES), ..Default::default() };
-    let pairs: Vec<_> = (0..CALL_KEYS).map(pair).collect();
-    let request = |pairs| RawBatchPutRequest { pairs, ..Default::default() };
-    for response in session.client.send_by_region(session.route(), pairs, |pair| pair.key[..].into(), request).await? {
-        ensure!(response.error.is_empty(), "raw batch put failed: {}", response.error);
-    }
-    Ok(())
+    let pairs = (0..CALL_KEYS).map(pair).collect();
+    raw::batch_put(session, pairs).await
 }
 
 async fn scan(session: &mut Session) -> Result<()> {

@@ -28,7 +28,7 @@ use crate::workload::raw::{self, RawOperation};
 
 const IN_FLIGHT: usize = 64;
 /// Limits the load phase to a few seconds on etcd.
-const KEYS_MAX: u64 = 10_000;
+pub(crate) const KEYS_MAX: u64 = 10_000;
 /// Connection attempts while a server starts.
 const ATTEMPTS: u32 = 200;
 const PAUSE: Duration = Duration::from_millis(50);
@@ -46,14 +46,16 @@ pub(crate) struct Competitor {
     log: &'static [&'static str],
 }
 
+pub(crate) const DURABLE_REDIS: Competitor = Competitor {
+    name: "redis, each write durable",
+    program: "redis-server",
+    mode: RpcMode::Batched,
+    log: &["--appendonly", "yes", "--appendfsync", "always"],
+};
+
 pub(crate) const COMPETITORS: [Competitor; 4] = [
     Competitor { name: "etcd", program: "etcd", mode: RpcMode::Unary, log: &[] },
-    Competitor {
-        name: "redis, each write durable",
-        program: "redis-server",
-        mode: RpcMode::Batched,
-        log: &["--appendonly", "yes", "--appendfsync", "always"],
-    },
+    DURABLE_REDIS,
     Competitor {
         name: "redis, log without sync",
         program: "redis-server",

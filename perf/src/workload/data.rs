@@ -5,6 +5,8 @@ use std::ops::Range;
 use base::Prng;
 use bytes::Bytes;
 
+use crate::report::table::{grouped, short};
+
 pub(crate) const KEY_BYTES: usize = 16;
 /// Default value size.
 pub(crate) const VALUE_BYTES: usize = 128;
@@ -21,6 +23,22 @@ pub(crate) fn key(prefix: &[u8; 8], number: u64) -> Bytes {
 pub(crate) fn scan_range(prng: &mut Prng, keys: u64, rows: u64) -> Range<u64> {
     let first = prng.below(keys.saturating_sub(rows).max(1));
     first..keys.min(first + rows)
+}
+
+/// Returns the numbers of some of `keys` keys: at least one in every SST block of 4 KiB or more.
+pub(crate) fn block_samples(keys: u64) -> impl Iterator<Item = u64> {
+    (0..keys).step_by((4 << 10) / (KEY_BYTES + VALUE_BYTES) - 4)
+}
+
+/// Returns the number of a key that [`key`] made.
+pub(crate) fn key_number(key: &[u8]) -> Option<u64> {
+    key.last_chunk().map(|number| u64::from_be_bytes(*number))
+}
+
+/// Describes a data set, for example `100,000 keys (14.4 MB)`.
+pub(crate) fn describe(keys: u64) -> String {
+    let megabytes = keys as f64 * (KEY_BYTES + VALUE_BYTES) as f64 / 1e6;
+    format!("{} keys ({} MB)", grouped(keys as f64), short(megabytes))
 }
 
 /// The prefix of the raw workloads' keys.

@@ -2,18 +2,21 @@
 
 use std::rc::Rc;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, ensure};
 use base::Prng;
 use bytes::Bytes;
-use proto::kvrpcpb::{Context, RawGetRequest, RawGetResponse, RawPutRequest, SplitRegionRequest};
+use proto::kvrpcpb::{
+    Context, KvPair, RawBatchGetRequest, RawBatchPutRequest, RawGetRequest, RawGetResponse, RawPutRequest,
+    SplitRegionRequest,
+};
 use proto::rpc;
 use proto::shallow::tag;
 
 use crate::client::http2::{self, BATCH, GrpcConnection};
-use crate::client::tikv::{RegionRequest, RpcMode, Tikv};
+use crate::client::tikv::{OnBusy, RegionRequest, RpcMode, Tikv};
 use crate::load::{self, Completion, Worker};
 use crate::workload::Session;
-use crate::workload::data::{RAW, VALUE_BYTES, key};
+use crate::workload::data::{KEY_BYTES, RAW, VALUE_BYTES, block_samples, key};
 
 /// A raw operation and how it is sent.
 pub(crate) type RawWorkload = (RawOperation, RpcMode);
@@ -44,6 +47,7 @@ pub(crate) struct RawWorker {
     operation: RawOperation,
     /// Operations in flight per iteration. They share one message.
     operations: usize,
+    on_busy: OnBusy,
 }
 
 impl RawWorker {
@@ -56,7 +60,12 @@ impl RawWorker {
         prng: &mut Prng,
     ) -> Vec<RawWorker> {
         let sessions = Session::many(client, mode, workers, keys, prng);
-        sessions.map(|session| RawWorker { session, operation, operations }).collect()
+        sessions.map(|session| RawWorker { session, operation, operations, on_busy: OnBusy::Retry }).collect()
+    }
+
+    /// Makes a worker with several operations count `ServerIsBusy` as a refusal instead of retrying.
+    pub(crate) fn without_busy_retries(self) -> RawWorker {
+        RawWorker { on_busy: OnBusy::GiveUp, ..self }
     }
 
     /// Sends one iteration's requests. `next` returns each request with its key.
@@ -69,7 +78,7 @@ impl RawWorker {
             return Ok(vec![self.session.send(&key, request).await?]);
         }
         let requests = (0..self.operations).map(|_| next(&mut self.session)).collect();
-        self.session.client.send_all(self.session.number, requests).await
+        self.session.client.send_all(self.session.number, requests, self.on_busy).await
     }
 }
 
@@ -83,22 +92,26 @@ fn put_request(key: Bytes, value: Bytes) -> (Bytes, RawPutRequest) {
 
 impl Worker for RawWorker {
     async fn run_once(&mut self) -> Result<Completion> {
-        match self.operation {
+        let accepted = match self.operation {
             RawOperation::Get => {
-                for response in self.send(|session| get_request(session.random_key(RAW))).await? {
+                let responses = self.send(|session| get_request(session.random_key(RAW))).await?;
+                for response in &responses {
                     let is_valid = response.value.len() == VALUE_BYTES;
                     ensure!(is_valid, "get returned a missing or wrong-sized value: {response:?}");
                 }
+                responses.len()
             }
             RawOperation::Put => {
                 let put =
                     |session: &mut Session| put_request(session.random_key(RAW), session.random_value(VALUE_BYTES));
-                for response in self.send(put).await? {
+                let responses = self.send(put).await?;
+                for response in &responses {
                     ensure!(response.error.is_empty(), "raw put failed: {}", response.error);
                 }
+                responses.len()
             }
-        }
-        Ok(Completion::now(self.operations as u64))
+        };
+        Ok(Completion { refused: (self.operations - accepted) as u64, ..Completion::now(accepted as u64) })
     }
 }
 
@@ -111,10 +124,23 @@ pub(crate) async fn put(client: &Tikv, route: (usize, RpcMode), key: Bytes, valu
     if response.error.is_empty() { Ok(()) } else { Err(anyhow!(response.error)) }
 }
 
-/// Number of batches in flight while loading keys.
-const LOADERS: usize = 8;
+/// Writes `pairs` with one batch put per region.
+pub(super) async fn batch_put(session: &Session, pairs: Vec<KvPair>) -> Result<()> {
+    let request = |pairs| RawBatchPutRequest { pairs, ..Default::default() };
+    for response in session.client.send_by_region(session.route(), pairs, |pair| pair.key[..].into(), request).await? {
+        ensure!(response.error.is_empty(), "raw batch put failed: {}", response.error);
+    }
+    Ok(())
+}
 
-/// Writes the keys `key(0)` to `key(count - 1)`.
+/// Number of batches in flight while loading keys.
+const LOADERS: usize = 16;
+/// Key and value bytes per batch while loading. A batch fits HTTP/2's default flow-control window.
+const LOAD_BATCH_BYTES: usize = 56 << 10;
+/// Keys per request while warming a cache.
+const WARM_BATCH_KEYS: usize = 256;
+
+/// Writes the keys `key(0)` to `key(count - 1)`, in batches of consecutive numbers.
 pub(crate) async fn write_all(
     client: &Rc<Tikv>,
     count: u64,
@@ -122,25 +148,36 @@ pub(crate) async fn write_all(
     key: impl Fn(u64) -> Bytes + Copy + 'static,
     prng: &mut Prng,
 ) -> Result<()> {
+    let batch = (LOAD_BATCH_BYTES / (KEY_BYTES + value_bytes)).max(1);
     let loaders = Session::many(client, RpcMode::Batched, LOADERS, count, prng).map(|mut session| async move {
-        for first in ((session.number * BATCH) as u64..count).step_by(LOADERS * BATCH) {
-            let put = |number| put_request(key(number), session.random_value(value_bytes));
-            let requests = (first..count.min(first + BATCH as u64)).map(put).collect();
-            let responses = session.client.send_all(session.number, requests).await?;
-            if let Some(failed) = responses.into_iter().find(|response| !response.error.is_empty()) {
-                bail!(failed.error);
-            }
+        for first in ((session.number * batch) as u64..count).step_by(LOADERS * batch) {
+            let pair =
+                |number| KvPair { key: key(number), value: session.random_value(value_bytes), ..Default::default() };
+            let pairs = (first..count.min(first + batch as u64)).map(pair).collect();
+            batch_put(&session, pairs).await?;
         }
         Ok(())
     });
     load::all(loaders).await
 }
 
-/// Reads the keys `0..count` to warm the cache.
+/// Reads the keys `0..count` with gets, to warm the row cache.
 pub(crate) async fn read_all(client: &Tikv, count: u64) -> Result<()> {
     let get = |number| get_request(key(RAW, number));
-    for first in (0..count).step_by(8 * BATCH) {
-        client.send_all(0, (first..count.min(first + 8 * BATCH as u64)).map(get).collect()).await?;
+    for first in (0..count).step_by(WARM_BATCH_KEYS) {
+        let gets = (first..count.min(first + WARM_BATCH_KEYS as u64)).map(get).collect();
+        client.send_all(0, gets, OnBusy::Retry).await?;
+    }
+    Ok(())
+}
+
+/// Reads a few keys of every SST block that holds the keys `0..count`, to warm the block cache.
+pub(crate) async fn read_blocks(client: &Tikv, count: u64) -> Result<()> {
+    let mut keys = block_samples(count).map(|number| key(RAW, number)).peekable();
+    while keys.peek().is_some() {
+        let batch: Vec<_> = keys.by_ref().take(WARM_BATCH_KEYS).collect();
+        let request = |keys| RawBatchGetRequest { keys, ..Default::default() };
+        client.send_by_region((0, RpcMode::Batched), batch, |key| key[..].into(), request).await?;
     }
     Ok(())
 }
@@ -150,6 +187,9 @@ pub(crate) async fn split(client: &Rc<Tikv>, count: u64, pieces: u64) -> Result<
     let pieces = pieces.min(count);
     for piece in 1..pieces {
         let split_key = key(RAW, count * piece / pieces);
+        if client.region_bounds(&split_key).await?.0 == split_key {
+            continue;
+        }
         let request = SplitRegionRequest {
             split_keys: vec![split_key.clone()],
             is_raw_kv: true,

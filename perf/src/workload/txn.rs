@@ -161,45 +161,16 @@ impl TxnWorker {
         Ok(Completion::now(1))
     }
 
-    /// Prewrites `pairs`, a transaction's mutations in one region. Returns `None` on a key error such as a conflict.
+    /// Prewrites `pair`, a transaction's mutation in one region. Returns `None` on a key error such as a conflict.
     async fn prewrite(
         &self,
         commit_mode: CommitMode,
         start_version: u64,
-        pairs: &[(Bytes, Bytes)],
-        (primary_lock, others): (&Bytes, &[Bytes]),
+        pair: &(Bytes, Bytes),
+        txn_keys: (&Bytes, &[Bytes]),
     ) -> Result<Option<PrewriteResponse>> {
-        let key = &pairs[0].0;
-        let is_primary = key == primary_lock;
-        let put = |(key, value): &(Bytes, Bytes)| Mutation {
-            op: Op::Put as i32,
-            key: key.clone(),
-            value: value.clone(),
-            ..Default::default()
-        };
-        let request = PrewriteRequest {
-            mutations: pairs.iter().map(put).collect(),
-            primary_lock: primary_lock.clone(),
-            start_version,
-            lock_ttl: LOCK_TTL_MILLIS,
-            txn_size: (pairs.len() + others.len()) as u64,
-            min_commit_ts: start_version + 1,
-            use_async_commit: commit_mode != CommitMode::TwoPhase,
-            secondaries: if is_primary && commit_mode == CommitMode::Async { others.to_vec() } else { Vec::new() },
-            try_one_pc: commit_mode == CommitMode::OnePhase,
-            ..Default::default()
-        };
-        let response = self.send(key, request).await?;
-        if !response.errors.is_empty() {
-            return Ok(None);
-        }
-        let is_as_requested = match commit_mode {
-            CommitMode::OnePhase => response.one_pc_commit_ts > start_version,
-            CommitMode::Async => response.min_commit_ts > start_version,
-            CommitMode::TwoPhase => true,
-        };
-        ensure!(is_as_requested, "{commit_mode:?} commit fell back to 2PC: {response:?}");
-        Ok(Some(response))
+        let request = prewrite_request(commit_mode, start_version, std::slice::from_ref(pair), txn_keys);
+        check_prewrite(commit_mode, start_version, self.send(&pair.0, request).await?)
     }
 
     async fn commit(&self, key: &Bytes, start_version: u64, commit_version: u64) -> Result<()> {
@@ -212,7 +183,7 @@ impl TxnWorker {
         let key = key(REGION_A, self.own_key_number());
         let value = self.session.random_value(VALUE_BYTES);
         let start = self.session.client.timestamp().await?;
-        let written = self.prewrite(CommitMode::OnePhase, start, &[(key.clone(), value)], (&key, &[])).await?;
+        let written = self.prewrite(CommitMode::OnePhase, start, &(key.clone(), value), (&key, &[])).await?;
         written.map(|_| Completion::now(1)).ok_or_else(unexpected_conflict)
     }
 
@@ -225,8 +196,8 @@ impl TxnWorker {
         let (pairs, others) = ([(one.clone(), value.clone()), (other.clone(), value)], [other.clone()]);
         let txn_keys = (&one, &others[..]);
         let written = try_join(
-            self.prewrite(commit_mode, start, &pairs[..1], txn_keys),
-            self.prewrite(commit_mode, start, &pairs[1..], txn_keys),
+            self.prewrite(commit_mode, start, &pairs[0], txn_keys),
+            self.prewrite(commit_mode, start, &pairs[1], txn_keys),
         );
         let (Some(first), Some(second)) = written.await? else {
             return Err(unexpected_conflict());
@@ -249,7 +220,7 @@ impl TxnWorker {
         Ok(done)
     }
 
-    /// Writes this worker's share of the keys of both regions, many keys per transaction.
+    /// Writes this worker's share of the keys of both regions, with one transaction per batch and region.
     async fn load(mut self) -> Result<()> {
         let (offset, keys) = (self.session.number as u64 * LOAD_KEYS, self.session.keys);
         for prefix in [REGION_A, REGION_B] {
@@ -257,8 +228,15 @@ impl TxnWorker {
                 let pair = |number| (key(prefix, number), self.session.random_value(VALUE_BYTES));
                 let pairs: Vec<_> = (first..keys.min(first + LOAD_KEYS)).map(pair).collect();
                 let start = self.session.client.timestamp().await?;
-                let written = self.prewrite(CommitMode::OnePhase, start, &pairs, (&pairs[0].0, &[])).await?;
-                written.ok_or_else(unexpected_conflict)?;
+                let request = |pairs: Vec<(Bytes, Bytes)>| {
+                    prewrite_request(CommitMode::OnePhase, start, &pairs, (&pairs[0].0, &[]))
+                };
+                let (client, route) = (&self.session.client, self.session.route());
+                for response in
+                    client.send_by_region(route, pairs, |(key, _)| memcomparable(key).into(), request).await?
+                {
+                    check_prewrite(CommitMode::OnePhase, start, response)?.ok_or_else(unexpected_conflict)?;
+                }
             }
         }
         Ok(())
@@ -278,6 +256,52 @@ impl Worker for TxnWorker {
             Kind::Transfer => self.transfer().await,
         }
     }
+}
+
+/// Returns the prewrite of `pairs`, which are in one region, for a transaction with these primary and other keys.
+fn prewrite_request(
+    commit_mode: CommitMode,
+    start_version: u64,
+    pairs: &[(Bytes, Bytes)],
+    (primary_lock, others): (&Bytes, &[Bytes]),
+) -> PrewriteRequest {
+    let is_primary = pairs.iter().any(|(key, _)| key == primary_lock);
+    let put = |(key, value): &(Bytes, Bytes)| Mutation {
+        op: Op::Put as i32,
+        key: key.clone(),
+        value: value.clone(),
+        ..Default::default()
+    };
+    PrewriteRequest {
+        mutations: pairs.iter().map(put).collect(),
+        primary_lock: primary_lock.clone(),
+        start_version,
+        lock_ttl: LOCK_TTL_MILLIS,
+        txn_size: (pairs.len() + others.len()) as u64,
+        min_commit_ts: start_version + 1,
+        use_async_commit: commit_mode != CommitMode::TwoPhase,
+        secondaries: if is_primary && commit_mode == CommitMode::Async { others.to_vec() } else { Vec::new() },
+        try_one_pc: commit_mode == CommitMode::OnePhase,
+        ..Default::default()
+    }
+}
+
+/// Returns `None` on a key error, and fails if the server did not use the requested commit protocol.
+fn check_prewrite(
+    commit_mode: CommitMode,
+    start_version: u64,
+    response: PrewriteResponse,
+) -> Result<Option<PrewriteResponse>> {
+    if !response.errors.is_empty() {
+        return Ok(None);
+    }
+    let is_as_requested = match commit_mode {
+        CommitMode::OnePhase => response.one_pc_commit_ts > start_version,
+        CommitMode::Async => response.min_commit_ts > start_version,
+        CommitMode::TwoPhase => true,
+    };
+    ensure!(is_as_requested, "{commit_mode:?} commit fell back to 2PC: {response:?}");
+    Ok(Some(response))
 }
 
 /// Reads loaded keys at the timestamp `version`, with one batch get per region.
@@ -300,9 +324,11 @@ fn unexpected_conflict() -> anyhow::Error {
 pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Result<u64> {
     for split_key in [&REGION_A[..], REGION_B, AFTER] {
         let split_key = Bytes::copy_from_slice(split_key);
+        if client.region_bounds(&memcomparable(&split_key)).await?.0 == memcomparable(&split_key) {
+            continue;
+        }
         let request = SplitRegionRequest { split_keys: vec![split_key.clone()], ..Default::default() };
-        // The split fails harmlessly if an earlier run has already created the boundary.
-        let _ = client.send((0, RpcMode::Unary), &memcomparable(&split_key), request).await;
+        client.send((0, RpcMode::Unary), &memcomparable(&split_key), request).await?;
     }
     let writers = TxnWorker::workers(client, Kind::OnePhase, LOADERS, (keys, 0), prng);
     load::all(writers.into_iter().map(|writer| writer.load())).await?;

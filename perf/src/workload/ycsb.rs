@@ -203,12 +203,20 @@ impl YcsbWorker {
         raw::put(&self.session.client, self.session.route(), key, value).await
     }
 
-    /// Scans within one region, so a scan that reaches the region's end returns fewer rows.
-    async fn scan(&mut self, start_key: Bytes) -> Result<()> {
-        let limit = 1 + self.session.prng.below(self.parameters.maxscanlength) as u32;
-        let request = RawScanRequest { start_key: start_key.clone(), limit, ..Default::default() };
-        let response = self.session.send(&start_key, request).await?;
-        if response.kvs.is_empty() { Err(anyhow!("a scan from an existing record returned no rows")) } else { Ok(()) }
+    /// Scans a random number of records, or up to the last one.
+    async fn scan(&mut self, mut start_key: Bytes) -> Result<()> {
+        let wanted = 1 + self.session.prng.below(self.parameters.maxscanlength) as usize;
+        let mut found = 0;
+        while found < wanted && start_key.starts_with(b"user") {
+            let (limit, end_key) = (u32::try_from(wanted - found)?, Bytes::from_static(b"uses"));
+            let request = RawScanRequest { start_key: start_key.clone(), end_key, limit, ..Default::default() };
+            found += self.session.send(&start_key, request).await?.kvs.len();
+            if found < wanted {
+                (_, start_key) = self.session.client.region_bounds(&start_key).await?;
+            }
+        }
+        ensure!(found > 0, "a scan from an existing record returned no rows");
+        Ok(())
     }
 }
 

@@ -33,7 +33,7 @@ impl TxnWorker {
             let start = self.session.client.timestamp().await?;
             if let Some(count) = self.read_number(&key, start).await? {
                 let value = Bytes::copy_from_slice(&(count + 1).to_be_bytes());
-                let pair = [(key.clone(), value)];
+                let pair = (key.clone(), value);
                 if self.prewrite(CommitMode::OnePhase, start, &pair, (&key, &[])).await?.is_some() {
                     self.increments.set(self.increments.get() + 1);
                     return Ok(Completion { retries, ..Completion::now(1) });
@@ -74,8 +74,8 @@ impl TxnWorker {
         let others = [to.clone()];
         let txn_keys = (from, &others[..]);
         let written = try_join(
-            self.prewrite(CommitMode::TwoPhase, start, &pairs[..1], txn_keys),
-            self.prewrite(CommitMode::TwoPhase, start, &pairs[1..], txn_keys),
+            self.prewrite(CommitMode::TwoPhase, start, &pairs[0], txn_keys),
+            self.prewrite(CommitMode::TwoPhase, start, &pairs[1], txn_keys),
         );
         if let (Some(_), Some(_)) = written.await? {
             return self.second_phase(from, to, start).await.map(Some);
@@ -135,11 +135,10 @@ pub(crate) async fn check_counters(client: &Rc<Tikv>, expected: u64) -> Result<(
 pub(crate) async fn check_accounts(client: &Rc<Tikv>) -> Result<()> {
     let version = client.timestamp().await?;
     let mut sum = 0_u64;
-    for prefix in [REGION_A, REGION_B] {
-        let keys: Vec<_> = (0..ACCOUNTS).map(|account| key(prefix, ACCOUNT_FIRST + account)).collect();
-        let routing_key = memcomparable(&keys[0]);
-        let request = BatchGetRequest { keys, version, ..Default::default() };
-        let response = client.send((0, RpcMode::Unary), &routing_key, request).await?;
+    let accounts = |prefix| (0..ACCOUNTS).map(move |account| key(prefix, ACCOUNT_FIRST + account));
+    let keys: Vec<_> = [REGION_A, REGION_B].into_iter().flat_map(accounts).collect();
+    let request = |keys| BatchGetRequest { keys, version, ..Default::default() };
+    for response in client.send_by_region((0, RpcMode::Unary), keys, |key| memcomparable(key).into(), request).await? {
         if let Some(error) =
             response.error.as_ref().or_else(|| response.pairs.iter().find_map(|pair| pair.error.as_deref()))
         {

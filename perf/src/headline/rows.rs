@@ -1,0 +1,155 @@
+//! The results of the headline cases: one figure per row, with its value for each build and round.
+
+use crate::report::compare::median;
+use crate::report::limits::MODEL_ERROR;
+use crate::report::table::{Table, grouped, short};
+
+const LEGEND: &str = "\
+Medians over the rounds, with their range. gain: how many times better than the baseline in the same round.\n\
+η: throughput divided by the limit of the measured path. MODEL ERROR: η is above 1, so the limit is wrong.\n";
+
+/// Which direction is better for a figure, and its target if it has one.
+#[derive(Clone, Copy, Debug, PartialEq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Goal {
+    Higher,
+    Lower,
+    AtLeast(f64),
+    AtMost(f64),
+    /// At least this many times the baseline's value.
+    TimesHigher(f64),
+    /// At most the baseline's value divided by this.
+    TimesLower(f64),
+    /// An η, with its least value.
+    Efficiency(Option<f64>),
+}
+
+#[derive(Debug, serde::Serialize)]
+struct Row {
+    figure: String,
+    goal: Goal,
+    /// The values by round: first of the measured build, then of the baseline if there is one.
+    builds: Vec<Vec<f64>>,
+}
+
+/// The figures of one case.
+#[derive(Debug, serde::Serialize)]
+pub(super) struct CaseRows {
+    case: String,
+    /// The size and the place of the data.
+    data: String,
+    rows: Vec<Row>,
+    notes: Vec<String>,
+}
+
+/// The results of all cases. JSON field names are a stable format.
+#[derive(Debug, Default, serde::Serialize)]
+pub(super) struct Rows {
+    cases: Vec<CaseRows>,
+}
+
+impl CaseRows {
+    /// Adds a row with the figure `of` each build's results.
+    pub(super) fn add<T>(&mut self, figure: &str, goal: Goal, builds: &[Vec<T>], of: impl Fn(&T) -> f64) {
+        let builds = builds.iter().map(|rounds| rounds.iter().map(&of).collect()).collect();
+        self.rows.push(Row { figure: figure.to_owned(), goal, builds });
+    }
+
+    pub(super) fn note(&mut self, note: String) {
+        self.notes.push(note);
+    }
+}
+
+impl Rows {
+    /// Adds a case without rows.
+    pub(super) fn case(&mut self, case: &str, data: &str) -> &mut CaseRows {
+        eprintln!("measured: {case}; {data}");
+        let at = self.cases.len();
+        self.cases.push(CaseRows { case: case.to_owned(), data: data.to_owned(), rows: Vec::new(), notes: Vec::new() });
+        &mut self.cases[at]
+    }
+
+    pub(super) fn render(&self) -> String {
+        let render = |case: &CaseRows| {
+            let table = Table::from_rows(1, case.rows.iter().map(Row::cells)).text_last().render();
+            let notes: String = case.notes.iter().flat_map(|note| ["Note: ", note, ".\n"]).collect();
+            format!("{}: {}\n{table}{notes}\n", case.case, case.data)
+        };
+        self.cases.iter().map(render).chain([LEGEND.to_owned()]).collect()
+    }
+}
+
+impl Row {
+    /// Returns, for each round, how many times better the measured build was than the baseline.
+    fn gains(&self) -> Vec<f64> {
+        let [ours, baseline] = &self.builds[..] else { return Vec::new() };
+        let is_lower_better = matches!(self.goal, Goal::Lower | Goal::AtMost(_) | Goal::TimesLower(_));
+        let gain = |(ours, baseline): (&f64, &f64)| if is_lower_better { baseline / ours } else { ours / baseline };
+        ours.iter().zip(baseline).map(gain).filter(|gain| gain.is_finite()).collect()
+    }
+
+    /// Returns the target and whether it was reached. Both are empty if there is nothing to judge.
+    fn verdict(&self) -> (String, &'static str) {
+        let (value, gains) = (median(self.builds.first().cloned().unwrap_or_default()), self.gains());
+        let (target, is_reached) = match self.goal {
+            Goal::Efficiency(_) if value > 1.0 => return (String::new(), MODEL_ERROR),
+            Goal::AtLeast(bound) | Goal::Efficiency(Some(bound)) => (format!("≥ {}", short(bound)), value >= bound),
+            Goal::AtMost(bound) => (format!("≤ {}", short(bound)), value <= bound),
+            Goal::TimesHigher(bound) | Goal::TimesLower(bound) if !gains.is_empty() => {
+                (format!("gain ≥ {}", short(bound)), median(gains) >= bound)
+            }
+            _ => return (String::new(), ""),
+        };
+        (target, if is_reached { "reached" } else { "MISSED" })
+    }
+
+    fn cells(&self) -> [(&'static str, String); 6] {
+        let build = |at: usize| self.builds.get(at).map_or_else(String::new, |values| summary(values));
+        let (target, verdict) = self.verdict();
+        [
+            ("", self.figure.clone()),
+            ("measured", build(0)),
+            ("baseline", build(1)),
+            ("gain", summary(&self.gains())),
+            ("target", target),
+            ("", verdict.to_owned()),
+        ]
+    }
+}
+
+/// Formats the median of `values`, with their range if there are several.
+fn summary(values: &[f64]) -> String {
+    let number = |value: f64| if value < 1000.0 { short(value) } else { grouped(value) };
+    let [low, high] = [f64::min, f64::max].map(|pick| values.iter().copied().reduce(pick).map(number));
+    match low.zip(high) {
+        Some((low, high)) if values.len() > 1 => format!("{} ({low} to {high})", number(median(values.to_vec()))),
+        only => only.map(|(value, _)| value).unwrap_or_default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_is_judged_by_the_median_of_its_rounds() {
+        let (ours, baseline) = (vec![0.2, 0.6, 0.9], vec![0.1, 0.2, 0.9]);
+        for (goal, builds, verdict) in [
+            (Goal::TimesHigher(2.0), vec![ours.clone(), baseline.clone()], "reached"),
+            (Goal::TimesHigher(2.5), vec![ours.clone(), baseline.clone()], "MISSED"),
+            (Goal::TimesLower(2.0), vec![baseline.clone(), ours.clone()], "reached"),
+            (Goal::TimesHigher(2.0), vec![ours.clone()], ""),
+            (Goal::AtMost(0.5), vec![ours.clone(), baseline], "MISSED"),
+            (Goal::Efficiency(Some(0.5)), vec![ours], "reached"),
+            (Goal::Efficiency(Some(0.5)), vec![vec![1.2]], MODEL_ERROR),
+            (Goal::Efficiency(None), vec![vec![1.2]], MODEL_ERROR),
+        ] {
+            assert_eq!(Row { figure: String::new(), goal, builds }.verdict().1, verdict, "{goal:?}");
+        }
+    }
+
+    #[test]
+    fn a_summary_has_a_range_only_for_several_values() {
+        assert_eq!([&[][..], &[2.0], &[3.0, 1.0, 2000.0]].map(summary), ["", "2.00", "3.00 (1.00 to 2,000)"]);
+    }
+}

@@ -1,0 +1,87 @@
+//! Overload: batched raw requests in an open loop at twice the server's peak rate.
+//!
+//! The generator drops nothing, and has enough workers for the whole backlog of a server that refuses nothing. A
+//! request that gets `ServerIsBusy` counts as refused and is not retried.
+
+use std::time::Duration;
+
+use anyhow::Result;
+
+use crate::case;
+use crate::client::http2::BATCH;
+use crate::client::tikv::RpcMode;
+use crate::load::Load;
+use crate::load::pace::{Pace, WaitMode};
+use crate::suite::{SystemUnderTest, raw_workload_name};
+use crate::workload::raw::{self, RawOperation, RawWorker};
+
+/// The default of `basalt.latency-target`.
+pub(crate) const DEFAULT_TARGET: Duration = Duration::from_millis(50);
+/// Operations in flight at which the peak is measured. With fewer, group commit is not at its best.
+const PEAK_IN_FLIGHT: usize = 1024;
+const WORKERS_MIN: usize = 256;
+/// Bounds the generator's memory to a few hundred MiB. Beyond it requests are sent late, which counts as latency.
+const WORKERS_MAX: usize = 16 << 10;
+
+/// The results of offering twice the peak rate.
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub(crate) struct Overload {
+    pub(crate) server: String,
+    /// The name of the measured requests, such as `raw put, batched`.
+    #[serde(rename = "path")]
+    pub(crate) workload: String,
+    pub(crate) offered_per_second: f64,
+    /// Goodput: the requests that the server accepted.
+    pub(crate) operations_per_second: f64,
+    pub(crate) refused_per_second: f64,
+    /// p99 of the accepted requests in microseconds, at half of the peak rate and at twice the peak rate.
+    pub(crate) p99_before: f64,
+    pub(crate) p99: f64,
+    /// The server's latency target.
+    pub(crate) target_micros: f64,
+    /// Time from the last request to the last response.
+    pub(crate) recovery_seconds: f64,
+    /// CPU usage of the generator. Near 1, it may have offered less than it should.
+    pub(crate) generator_cpus: f64,
+}
+
+impl Overload {
+    /// Returns the goodput divided by the peak rate.
+    pub(crate) fn goodput_share(&self) -> f64 {
+        self.operations_per_second / (self.offered_per_second / 2.0)
+    }
+}
+
+/// Measures the closed-loop peak, then offers half of it and twice it. `target` is the server's latency target.
+pub(crate) async fn measure(system: &SystemUnderTest, operation: RawOperation, target: Duration) -> Result<Overload> {
+    let (op_mode, window, monitor) = ((operation, RpcMode::Batched), system.settings.window, &system.monitor);
+    let mut prng = system.prng();
+    let closed = system.raw_workers(op_mode, raw::spread(RpcMode::Batched, PEAK_IN_FLIGHT), &mut prng);
+    let peak = case::interval(Load::start(closed, Pace::Closed), monitor, window).await?.operations_per_second;
+    let mut offer = |per_second: f64| {
+        let messages = per_second / BATCH as f64;
+        let count = ((messages * window.as_secs_f64()) as usize).clamp(WORKERS_MIN, WORKERS_MAX);
+        let workers = system.raw_workers(op_mode, (count, BATCH), &mut prng);
+        let workers = workers.into_iter().map(RawWorker::without_busy_retries).collect();
+        Load::start(workers, Pace::open(messages, None, WaitMode::Sleep))
+    };
+    let before = case::interval(offer(peak / 2.0), monitor, window / 4).await?;
+    let observed = offer(peak * 2.0).run_during(async |load| {
+        executor::sleep(window / 4).await;
+        Ok((case::observe(load, monitor, window).await?, executor::now()))
+    });
+    let (during, ended) = observed.await?;
+    Ok(Overload {
+        server: system.name.clone(),
+        workload: raw_workload_name(op_mode),
+        offered_per_second: peak * 2.0,
+        operations_per_second: during.operations_per_second,
+        refused_per_second: during.refused_per_second,
+        p99_before: before.latency.p99,
+        p99: during.latency.p99,
+        target_micros: target.as_secs_f64() * 1e6,
+        recovery_seconds: executor::now().since(ended).as_secs_f64(),
+        generator_cpus: during.generator_cpus,
+    })
+}

@@ -1,0 +1,119 @@
+//! The workloads that can be chosen on the command line, and their keys in one cluster.
+
+use std::rc::Rc;
+
+use anyhow::Result;
+use base::Prng;
+
+use crate::client::tikv::{RpcMode, Tikv};
+use crate::load::Load;
+use crate::load::pace::Pace;
+use crate::workload::calls::{CallWorker, RawCall};
+use crate::workload::data::{RAW, VALUE_BYTES, key};
+use crate::workload::raw::{self, RawOperation, RawWorker};
+use crate::workload::txn::{self, Kind, TxnWorker};
+
+/// A request type. Keys are chosen uniformly.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Workload {
+    /// Raw gets, one call each.
+    Get,
+    /// Raw gets through BatchCommands.
+    BatchedGet,
+    /// Raw puts, one call each.
+    Put,
+    /// Raw puts through BatchCommands.
+    BatchedPut,
+    /// Raw scans of 100 rows, one call each.
+    Scan,
+    /// Raw scans of 100 rows through BatchCommands.
+    BatchedScan,
+    /// Transactional gets.
+    SnapshotGet,
+    /// Transactional scans of 100 rows.
+    SnapshotScan,
+    /// One-phase commits of one key.
+    OnePhase,
+    /// Two-phase commits of two keys in two regions.
+    TwoPhase,
+}
+
+/// What a workload sends.
+enum Requests {
+    Raw(RawOperation, RpcMode),
+    Scan(RpcMode),
+    Txn(Kind),
+}
+
+impl Workload {
+    fn requests(self) -> Requests {
+        match self {
+            Workload::Get => Requests::Raw(RawOperation::Get, RpcMode::Unary),
+            Workload::BatchedGet => Requests::Raw(RawOperation::Get, RpcMode::Batched),
+            Workload::Put => Requests::Raw(RawOperation::Put, RpcMode::Unary),
+            Workload::BatchedPut => Requests::Raw(RawOperation::Put, RpcMode::Batched),
+            Workload::Scan => Requests::Scan(RpcMode::Unary),
+            Workload::BatchedScan => Requests::Scan(RpcMode::Batched),
+            Workload::SnapshotGet => Requests::Txn(Kind::Get),
+            Workload::SnapshotScan => Requests::Txn(Kind::Scan),
+            Workload::OnePhase => Requests::Txn(Kind::OnePhase),
+            Workload::TwoPhase => Requests::Txn(Kind::TwoPhase),
+        }
+    }
+
+    pub(crate) fn is_raw(self) -> bool {
+        !matches!(self.requests(), Requests::Txn(_))
+    }
+
+    /// Returns the name in reports, by which the cost model also finds its formula.
+    pub(crate) fn name(self) -> String {
+        match self.requests() {
+            Requests::Raw(operation, mode) => crate::suite::raw_workload_name((operation, mode)),
+            Requests::Scan(mode) => format!("{}, {}", RawCall::Scan.name(), mode.name()),
+            Requests::Txn(kind) => kind.name().to_owned(),
+        }
+    }
+}
+
+/// Loads the keys of workloads into a cluster, and starts loads on them.
+pub(crate) struct Driver {
+    pub(crate) client: Rc<Tikv>,
+    keys: u64,
+    /// The timestamp of transactional reads.
+    pub(crate) snapshot: u64,
+    prng: Prng,
+}
+
+impl Driver {
+    pub(crate) fn new(client: Rc<Tikv>, keys: u64) -> Driver {
+        Driver { client, keys, snapshot: 0, prng: Prng::new(1) }
+    }
+
+    /// Writes the keys that `workloads` use.
+    pub(crate) async fn load(&mut self, workloads: &[Workload]) -> Result<()> {
+        if workloads.iter().any(|workload| !workload.is_raw()) {
+            self.snapshot = txn::prepare(&self.client, self.keys, &mut self.prng).await?;
+        }
+        if workloads.iter().any(|workload| workload.is_raw()) {
+            raw::write_all(&self.client, self.keys, VALUE_BYTES, |number| key(RAW, number), &mut self.prng).await?;
+        }
+        Ok(())
+    }
+
+    /// Starts a load with at most `in_flight` operations in flight. The rate of an open loop counts operations.
+    pub(crate) fn start(&mut self, workload: Workload, in_flight: usize, pace: Pace) -> Load {
+        let (client, keys, prng) = (&self.client, self.keys, &mut self.prng);
+        match workload.requests() {
+            Requests::Raw(operation, mode) => {
+                let size = if pace.offered().is_some() { (in_flight, 1) } else { raw::spread(mode, in_flight) };
+                Load::start(RawWorker::workers(client, (operation, mode), size, keys, prng), pace)
+            }
+            Requests::Scan(mode) => {
+                Load::start(CallWorker::workers(client, (RawCall::Scan, mode), in_flight, keys, prng), pace)
+            }
+            Requests::Txn(kind) => {
+                Load::start(TxnWorker::workers(client, kind, in_flight, (keys, self.snapshot), prng), pace)
+            }
+        }
+    }
+}
