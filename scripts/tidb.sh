@@ -7,6 +7,7 @@
 #   differential  pushed expressions and executors against TiDB's own evaluation
 #   workloads     sysbench, TPC-C, index creation, imports and features
 #   bench         pushdown speed against unistore
+#   sysbench      sysbench's speed, optionally against another build
 #
 # TiDB's programs, at the version of tests/tidb/go.mod, are cached in ${XDG_CACHE_HOME:-~/.cache}/basalt/tidb-VERSION. The first
 # run builds them, in about 13 CPU minutes. BASALT_BIN overrides the server binary.
@@ -51,9 +52,9 @@ run() {
 
 command=${1:-}
 case $command in
-  start | test | suite | differential | workloads | bench) shift ;;
+  start | test | suite | differential | workloads | bench | sysbench) shift ;;
   *)
-    echo "usage: scripts/tidb.sh start|test|suite|differential|workloads|bench [OPTION...]" >&2
+    echo "usage: scripts/tidb.sh start|test|suite|differential|workloads|bench|sysbench [OPTION...]" >&2
     exit 2
     ;;
 esac

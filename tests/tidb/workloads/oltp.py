@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 from argparse import Namespace
 
 from harness.cluster import Cluster
 from harness.process import HOST, Failure, Process
 from harness.sql import Session
+from harness.sysbench import sysbench_command
 
 from .checks import check_tables, expect
 from .faults import Faults
 
 LOAD_SECONDS = 3600
-# Deadlock, lock timeout, write conflict, expired lock, changed schema, and the connection that TiDB closes when the
-# outcome of a commit is unknown.
-RETRIED_ERRORS = "1213,1205,9007,8229,8028,2013"
 
 
 def _run_under_faults(cluster: Cluster, session: Session, load: Process, options: Namespace) -> str:
@@ -31,20 +28,11 @@ def _run_under_faults(cluster: Cluster, session: Session, load: Process, options
 
 
 def sysbench(cluster: Cluster, session: Session, options: Namespace) -> None:
-    if not shutil.which("sysbench"):
-        raise Failure("sysbench is missing (Debian: apt install sysbench)")
-    command = [
-        "sysbench",
-        "oltp_read_write",
-        "--db-driver=mysql",
-        f"--mysql-host={HOST}",
-        f"--mysql-port={cluster.port}",
-    ]
-    command += ["--mysql-user=root", "--mysql-db=sysbench", "--tables=2", f"--table-size={options.rows}"]
-    command += ["--auto-inc=off", f"--threads={options.threads}", f"--rand-seed={options.seed}"]
+    command = sysbench_command(cluster, "oltp_read_write", options.rows, options.threads)
+    command += [f"--rand-seed={options.seed}"]
     Process("sysbench-prepare", cluster.directory, [*command, "prepare"]).run(LOAD_SECONDS)
 
-    command += [f"--time={options.seconds}", f"--mysql-ignore-errors={RETRIED_ERRORS}", "run"]
+    command += [f"--time={options.seconds}", "run"]
     output = _run_under_faults(cluster, session, Process("sysbench", cluster.directory, command), options)
     counts = re.search(r"transactions: +([1-9]\d*).*ignored errors: +(\d+)", output, re.DOTALL)
     if not counts:

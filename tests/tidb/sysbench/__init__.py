@@ -1,0 +1,1 @@
+"""sysbench through stock TiDB, as a benchmark."""
