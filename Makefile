@@ -53,8 +53,9 @@ interop:
 	scripts/interop.sh
 
 ## go-ycsb, workload A, raw and transactional, on three nodes. RECORDS, OPERATIONS and THREADS size it. Needs Go.
+## With BASELINE=old/basalt, compares two builds in workloads C, A and E. CASES and BENCH_FLAGS go to `basalt perf headline`.
 ycsb:
-	scripts/ycsb.sh
+	scripts/ycsb.sh $(BENCH_FLAGS)
 
 ## client-go on three nodes with restarts and kills, checked against a model. MINUTES (30), SEED, SOAK_FLAGS (-h). Needs Go.
 soak:
@@ -69,10 +70,10 @@ bitflips:
 faults:
 	scripts/faults.sh $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(FAULTS_FLAGS)
 
-.PHONY: tidb tidb-test tidb-suite tidb-workloads tidb-bench
+.PHONY: tidb tidb-test tidb-suite tidb-workloads tidb-bench tidb-sysbench
 
 ## Start a cluster with stock TiDB on this machine, and print the `mysql` command. The first run builds TiDB. Needs Go.
-## TIDB_FLAGS go to this and the next four targets: `TIDB_FLAGS=--help` lists them.
+## TIDB_FLAGS go to this and the next five targets: `TIDB_FLAGS=--help` lists them.
 tidb:
 	exec scripts/tidb.sh start --nodes $(NODES) --port $(TIDB_PORT) --data-dir $(DATA_DIR)/tidb $(TIDB_FLAGS)
 
@@ -91,6 +92,10 @@ tidb-workloads:
 ## Pushdown speed against the same TiDB on its built-in store. Needs Go.
 tidb-bench:
 	scripts/tidb.sh bench $(TIDB_FLAGS)
+
+## sysbench's speed through TiDB, in turn with BASELINE=old/basalt if it is given. Needs Go and sysbench.
+tidb-sysbench:
+	scripts/tidb.sh sysbench $(if $(BASELINE),--baseline $(BASELINE)) $(TIDB_FLAGS)
 
 ## Formatting, layering, features, lints, licences, documentation.
 check:
@@ -114,6 +119,11 @@ sim:
 ## BENCH_FLAGS go to `basalt perf bench`: `--steady 3600` runs an hour of steady load.
 bench: build
 	$(TARGET)/release/basalt perf bench --json $(TARGET)/bench.json --html $(TARGET)/bench.html $(BENCH_FLAGS)
+
+## The headline cases at real data sizes, in turn with BASELINE=old/basalt if it is given. Takes BENCH_FLAGS. Needs Redis.
+.PHONY: headline
+headline: build
+	$(TARGET)/release/basalt perf headline --json $(TARGET)/headline.json $(if $(BASELINE),--baseline $(BASELINE)) $(BENCH_FLAGS)
 
 ## The coprocessor's CPU cost per row, against a bare RocksDB iteration. NUMBER (3000000) counts rows.
 .PHONY: scan-bench

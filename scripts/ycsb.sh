@@ -2,6 +2,9 @@
 # go-ycsb loads and runs workload A, raw and transactional, each on a new cluster of three nodes.
 # Any failed operation fails the run, except a write conflict between transactions.
 #
+# With BASELINE, another server binary, it compares the two builds in workloads C, A and E instead. CASES then
+# selects among the go-ycsb cases of `basalt perf headline`, and arguments go to that command.
+#
 # RECORDS, OPERATIONS and THREADS size the run. BASALT_BIN overrides the server binary.
 # BASALT_YCSB names a directory that has the program `go-ycsb` and its `workloads`; by default they are built into the cache.
 set -euo pipefail
@@ -90,6 +93,10 @@ if [ ! -x "$ycsb/go-ycsb" ]; then
 fi
 [ -n "${BASALT_BIN:-}" ] || build_basalt
 binary=${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}
+
+if [ -n "${BASELINE:-}" ]; then
+  exec "$binary" perf headline --baseline "$BASELINE" --go-ycsb "$ycsb" --only "${CASES:-ycsb-cached,ycsb-uncached,ycsb-txn}" "$@"
+fi
 
 client='' cluster=''
 work=$(mktemp -d -t basalt-ycsb.XXXXXX)
