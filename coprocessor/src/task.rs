@@ -92,11 +92,22 @@ impl Task {
     /// After [`mvcc::ReadError::NotCached`], the task can continue on another view of the same engine snapshot. A lock
     /// or any other error ends it. An error in the evaluation is part of the response.
     pub fn step(&mut self, view: &impl ReadView, entries: u64) -> std::result::Result<Step, TxnError> {
+        self.step_with(view, &mut mvcc::Cursors::default(), entries)
+    }
+
+    /// Like [`step`](Self::step), but continues with the cursors of the previous step, and leaves its own.
+    pub fn step_with<V: ReadView>(
+        &mut self,
+        view: &V,
+        cursors: &mut mvcc::Cursors<V::Cursor>,
+        entries: u64,
+    ) -> std::result::Result<Step, TxnError> {
         if self.is_complete() {
             return Ok(Step::Done);
         }
         self.pairs.truncate(0);
-        let scanned = self.scan.step(view, self.batch_rows.min(self.handler.rows_wanted()), entries, &mut self.pairs);
+        let rows = self.batch_rows.min(self.handler.rows_wanted());
+        let scanned = self.scan.step_with(view, cursors, rows, entries, &mut self.pairs);
         self.batch_rows = BATCH_ROWS_MAX.min(2 * self.batch_rows);
         self.rows += self.pairs.len() as u64;
         self.error = self.handler.push(&mut self.cx, &self.pairs).err();

@@ -58,13 +58,28 @@ impl RangeScan {
     /// After [`ReadError::NotCached`](crate::ReadError::NotCached), the pairs in `out` are valid and the next call
     /// continues after them. Any other error ends the scan.
     pub fn step(&mut self, view: &impl ReadView, rows: usize, entries: u64, out: &mut Pairs) -> Result<(), TxnError> {
+        self.step_with(view, &mut Cursors::default(), rows, entries, out)
+    }
+
+    /// Like [`step`](Self::step), but continues with the cursors of the previous step, and leaves its own.
+    pub fn step_with<V: ReadView>(
+        &mut self,
+        view: &V,
+        cursors: &mut Cursors<V::Cursor>,
+        rows: usize,
+        entries: u64,
+        out: &mut Pairs,
+    ) -> Result<(), TxnError> {
         let reader = Reader::new(view);
         let limit = SpanLimit::new(out, rows, entries);
         let mut result = Ok(());
         while let Some(range) = self.ranges.front().cloned() {
             let (before, bytes_before) = (out.len(), out.bytes());
-            result =
-                if range.is_point { self.get(&reader, &range, out) } else { self.scan(&reader, range, limit, out) };
+            result = if range.is_point {
+                self.get(&reader, &range, out)
+            } else {
+                self.scan(&reader, cursors, range, limit, out)
+            };
             if result.is_err() {
                 out.truncate(before);
             }
@@ -93,13 +108,15 @@ impl RangeScan {
     fn scan<V: ReadView>(
         &mut self,
         reader: &Reader<'_, V>,
+        cursors: &mut Cursors<V::Cursor>,
         mut range: ScanRange,
         limit: SpanLimit,
         out: &mut Pairs,
     ) -> Result<(), TxnError> {
         let ((lower, upper), first) = (encode(&range), out.len());
+        let mut open = std::mem::take(cursors);
         let mut span = Span::new(reader, &self.options, self.key_only, limit, out);
-        let mut last = span.read(&mut Cursors::default(), (&lower, &upper), self.reverse)?;
+        let mut last = span.read(&mut open, (&lower, &upper), self.reverse)?;
         self.is_latest &= !span.met_newer_version();
         if self.options.isolation != Isolation::ReadCommitted {
             let (lower, upper) = match &last {
@@ -111,7 +128,8 @@ impl RangeScan {
             if let Some(cut) = self.check_locks(reader, (lower, &upper), limit, &mut changes)? {
                 let is_beyond = |key: &[u8]| if self.reverse { *key < *cut } else { *key > *cut };
                 out.truncate((first..out.len()).find(|row| is_beyond(out.key(*row))).unwrap_or(out.len()));
-                last = Some(cut.into());
+                // The cursors are beyond the cut.
+                (last, open) = (Some(cut.into()), Cursors::default());
             }
             out.overlay(first, changes, self.reverse);
         }
@@ -127,7 +145,7 @@ impl RangeScan {
             }
         };
         if has_rest {
-            self.ranges[0] = range;
+            (self.ranges[0], *cursors) = (range, open);
         } else {
             self.ranges.pop_front();
         }

@@ -106,7 +106,7 @@ fn check_scan(prng: &mut Prng, region: &Region, keys: &BTreeSet<Bytes>, seed: u6
     let read = |key: &Bytes, options: &ReadOptions| get(&Reader::new(&view), key, options);
     let results: Vec<_> = keys.iter().map(|key| (*key, read(key, &options))).collect();
     let mut scan = RangeScan::new(ranges, options.clone(), reverse, key_only);
-    let (cold, mut pairs) = (view.cold(prng.fork(), 30), Pairs::default());
+    let (cold, mut pairs, mut cursors) = (view.cold(prng.fork(), 30), Pairs::default(), Cursors::default());
     for _ in 0..1000 {
         let is_scanned = |key: &Bytes| match scan.position() {
             Some(position) if reverse => !position.is_empty() && key >= position,
@@ -125,7 +125,10 @@ fn check_scan(prng: &mut Prng, region: &Region, keys: &BTreeSet<Bytes>, seed: u6
             return Some(scan.is_latest());
         };
         let (rows, entries) = (pick(prng, &[1, 2, 5, 100]), pick(prng, &[1, 2, 3, 20, 1000]));
-        match scan.step(if prng.one_in(2) { &cold } else { &view }, rows, entries, &mut pairs) {
+        if prng.one_in(6) {
+            cursors = Cursors::default();
+        }
+        match scan.step_with(if prng.one_in(2) { &cold } else { &view }, &mut cursors, rows, entries, &mut pairs) {
             Ok(()) => assert_ne!(scan.position(), Some(&position), "seed {seed}: a step advances"),
             Err(TxnError::Read(ReadError::NotCached)) => {}
             Err(error) => {

@@ -161,6 +161,20 @@ fn scan_reads_long_values_with_two_cursors_for_all_its_steps() {
 }
 
 #[test]
+fn range_scan_reads_long_values_with_two_cursors_for_all_its_steps() {
+    for reverse in [false, true] {
+        let all = vec![ScanRange { start: Bytes::new(), end: Bytes::new(), is_point: false }];
+        let mut scan =
+            RangeScan::new(all, ReadOptions { ts: TimeStamp(100), ..ReadOptions::default() }, reverse, false);
+        let (view, mut cursors, mut pairs) = (long_values(2, 1000), Cursors::default(), Pairs::default());
+        while scan.position().is_some() {
+            scan.step_with(&view, &mut cursors, 32, 256, &mut pairs).expect("readable");
+        }
+        assert_eq!((pairs.len(), view.gets.get(), view.cursors.get()), (300, 0, 2), "reverse: {reverse}");
+    }
+}
+
+#[test]
 fn scan_seeks_past_large_old_values() {
     for reverse in [false, true] {
         let view = long_values(6, 20_000);

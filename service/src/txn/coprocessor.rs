@@ -4,9 +4,9 @@ use bytes::Bytes;
 use coprocessor::Task;
 use executor::Class;
 use futures_util::future::{join, join_all};
-use mvcc::ReadError;
 use mvcc::raw::Step;
 use mvcc::txn::{ReadOptions, TimeStamp, TxnError, key};
+use mvcc::{Cursors, ReadError};
 use prost::Message as _;
 use proto::coprocessor as cop;
 use proto::kvrpcpb::{self as kv, Context};
@@ -146,8 +146,9 @@ impl Request {
 
     /// Runs the first slices while their blocks are cached. Returns whether the task is done.
     async fn step_on_core(&mut self, task: &mut Task, view: &RegionView) -> Outcome<bool> {
+        let mut cursors = Cursors::default();
         for _ in 0..SLICES_ON_CORE {
-            match task.step(view, SCAN_SLICE as u64) {
+            match task.step_with(view, &mut cursors, SCAN_SLICE as u64) {
                 Ok(Step::Done) => return Ok(true),
                 Ok(Step::More) => self.reserve_quota(task.bytes())?,
                 Err(TxnError::Read(ReadError::NotCached)) => {
@@ -171,8 +172,9 @@ impl Request {
             let (enough, view) = (task.bytes() + BYTES_PER_POOL_JOB, view.clone());
             self.reserve_quota(enough)?;
             let job = move || {
+                let mut cursors = Cursors::default();
                 for _ in 0..SLICES_PER_POOL_JOB {
-                    let step = task.step(&view, POOL_SLICE)?;
+                    let step = task.step_with(&view, &mut cursors, POOL_SLICE)?;
                     if step == Step::Done || task.bytes() >= enough {
                         return Ok::<_, TxnError>((task, step));
                     }

@@ -19,6 +19,7 @@ mod interop_pd;
 mod io_uring;
 mod limits;
 mod log_corruption;
+mod long_scans;
 mod max_ts;
 mod operations;
 mod pd_members;
