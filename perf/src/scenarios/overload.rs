@@ -44,6 +44,8 @@ pub(crate) struct Overload {
     pub(crate) recovery_seconds: f64,
     /// CPU usage of the generator. Near 1, it may have offered less than it should.
     pub(crate) generator_cpus: f64,
+    /// Fraction of the window in which the generator was stalled. Stalls add to the latency.
+    pub(crate) stalled_share: f64,
 }
 
 impl Overload {
@@ -83,5 +85,6 @@ pub(crate) async fn measure(system: &SystemUnderTest, operation: RawOperation, t
         target_micros: target.as_secs_f64() * 1e6,
         recovery_seconds: executor::now().since(ended).as_secs_f64(),
         generator_cpus: during.generator_cpus,
+        stalled_share: during.stalled_share,
     })
 }
