@@ -161,6 +161,8 @@ pub struct Found {
     pub commit_ts: TimeStamp,
     /// If known, reads at or after this timestamp return this value until the key's locks or records change.
     pub valid_from: Option<TimeStamp>,
+    /// The timestamp of the key's newest write record of any kind, if `valid_from` is known.
+    pub newest_ts: TimeStamp,
 }
 
 /// Reads a key, and returns its value with metadata.
@@ -216,11 +218,12 @@ pub(super) fn read_committed_value<V: ReadView>(
             }
         }
     }
-    let (found, is_newest) = versions.newest_data(options.ts)?;
+    let (found, newest_ts) = versions.newest_data(options.ts)?;
     let Some((commit_ts, record)) = found.filter(|(_, record)| record.kind == WriteKind::Put) else {
         return Ok(Found::default());
     };
     let value = reader.value(encoded, record.short_value.as_ref(), record.start_ts)?;
     let is_unfenced = record.passes_fence(TimeStamp::MAX);
-    Ok(Found { value: Some(value), commit_ts, valid_from: Some(commit_ts).filter(|_| is_newest && is_unfenced) })
+    let valid_from = Some(commit_ts).filter(|_| newest_ts <= options.ts && is_unfenced);
+    Ok(Found { value: Some(value), commit_ts, valid_from, newest_ts })
 }

@@ -31,6 +31,8 @@ pub struct Reader<'v, V> {
     limit: u64,
     /// In-memory pessimistic locks, which the view does not contain.
     in_memory: Option<&'v LocksByKey>,
+    /// No key of the command has a write record above this timestamp.
+    newest_ts: Option<TimeStamp>,
     met_stored_lock: Cell<bool>,
     overwritten_commit_ts: Cell<TimeStamp>,
 }
@@ -73,6 +75,7 @@ impl<'v, V: ReadView> Reader<'v, V> {
             entries_visited,
             limit,
             in_memory: None,
+            newest_ts: None,
             met_stored_lock,
             overwritten_commit_ts: Cell::default(),
         }
@@ -81,6 +84,16 @@ impl<'v, V: ReadView> Reader<'v, V> {
     /// Makes the reader treat these in-memory locks like stored locks.
     pub fn with_pessimistic_locks(self, in_memory: &'v LocksByKey) -> Reader<'v, V> {
         Reader { in_memory: Some(in_memory), ..self }
+    }
+
+    /// Tells the reader that no key of the command has a write record above `newest_ts`, if that is known.
+    pub fn with_newest_ts(self, newest_ts: Option<TimeStamp>) -> Reader<'v, V> {
+        Reader { newest_ts, ..self }
+    }
+
+    /// Returns whether all write records of the command's keys are known to be below `ts`.
+    pub(super) fn has_only_records_below(&self, ts: TimeStamp) -> bool {
+        self.newest_ts.is_some_and(|newest_ts| newest_ts < ts)
     }
 
     /// Returns whether [`locks`](Self::locks) has found a stored lock.
@@ -222,16 +235,20 @@ impl<V: ReadView> Versions<'_, '_, V> {
         self.cursor.next_with(decode)?.transpose()
     }
 
-    /// Returns the newest Put or Delete at or before `ts`, and whether no newer one can exist. It tries the newest
-    /// record first, because most reads need that one.
-    pub(super) fn newest_data(&mut self, ts: TimeStamp) -> Result<(Option<(TimeStamp, WriteRecord)>, bool), ReadError> {
+    /// Returns the newest Put or Delete at or before `ts`, and the timestamp of the newest record, or 0. It tries that
+    /// record first, because most reads need it.
+    pub(super) fn newest_data(
+        &mut self,
+        ts: TimeStamp,
+    ) -> Result<(Option<(TimeStamp, WriteRecord)>, TimeStamp), ReadError> {
         self.seek(TimeStamp::MAX)?;
         let newest = self.next()?;
-        if newest.as_ref().is_some_and(|(commit_ts, _)| *commit_ts > ts) {
+        let newest_ts = newest.as_ref().map_or(TimeStamp::ZERO, |(commit_ts, _)| *commit_ts);
+        if newest_ts > ts {
             self.seek(ts)?;
-            return Ok((self.data(ts)?, false));
+            return Ok((self.data(ts)?, newest_ts));
         }
-        Ok((self.data_from(newest, ts)?, true))
+        Ok((self.data_from(newest, ts)?, newest_ts))
     }
 
     /// Returns the next Put or Delete, unless its GC fence hides it from a read at `ts`.

@@ -48,6 +48,41 @@ fn get_seeks_instead_of_stepping() {
     }
 }
 
+/// Prewrites on a reader that knows what a get has seen must have the same result as those on an ordinary one.
+#[test]
+fn prewrite_after_a_get_saves_the_seek_and_decides_alike() {
+    use proto::kvrpcpb::{Assertion, AssertionLevel, Mutation, Op, PrewriteRequest};
+    let (mut prng, name, mut saved) = (Prng::new(1), Bytes::from_static(b"k"), 0);
+    for _ in 0..5000 {
+        let mut region = Region::default();
+        for _ in 0..prng.below(4) {
+            let kinds = [WriteKind::Put, WriteKind::Delete, WriteKind::Lock, WriteKind::Rollback];
+            let (kind, ts) = (kinds[prng.below(4) as usize], prng.range(2, 10));
+            let start_ts = TimeStamp(ts - u64::from(kind != WriteKind::Rollback));
+            put_record(&mut region, &name, ts, &WriteRecord::new(kind, start_ts, value("v")));
+        }
+        let (view, start_version) = (region.view(), prng.range(1, 12));
+        let found = find(&Reader::new(&view), &name, &at(prng.range(1, 20))).expect("readable");
+        let newest_ts = found.valid_from.map(|_| found.newest_ts);
+        let op = [Op::Put, Op::Del, Op::Lock, Op::Insert, Op::CheckNotExists][prng.below(5) as usize] as i32;
+        let assertion = [Assertion::None, Assertion::Exist, Assertion::NotExist][prng.below(3) as usize] as i32;
+        let request = PrewriteRequest {
+            mutations: vec![Mutation { op, key: name.clone(), assertion, ..Default::default() }],
+            assertion_level: AssertionLevel::Fast as i32,
+            start_version,
+            ..Default::default()
+        };
+        let [ordinary, informed] = [None, newest_ts].map(|newest_ts| {
+            let reader = Reader::new(&view).with_newest_ts(newest_ts);
+            let planned = mvcc::txn::command::prewrite(&reader, &request).expect("readable").finish(TimeStamp::ZERO);
+            ((planned.plan, planned.response), reader.stats().seeks)
+        });
+        assert_eq!(ordinary.0, informed.0, "{request:?} after {newest_ts:?}");
+        saved += ordinary.1 - informed.1;
+    }
+    assert!(saved > 10, "{saved}");
+}
+
 #[test]
 fn limited_reader_fails_long_reads_with_not_cached() {
     let region = many_versions();

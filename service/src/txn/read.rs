@@ -223,13 +223,14 @@ impl Request {
         let row = shard.find_row(read, KeyKind::Txn, encoded)?;
         // `row.time` is the timestamp from which the cached value is valid.
         let is_usable = row.time <= options.ts.0 && self.cached_row_fits(before, &row);
-        is_usable.then_some(txn::Found { value: Some(row.value), commit_ts: TimeStamp(row.time), valid_from: None })
+        is_usable.then(|| txn::Found { value: Some(row.value), commit_ts: TimeStamp(row.time), ..Default::default() })
     }
 
     fn cache_committed(&self, read: &RegionRead, encoded: &Bytes, found: &txn::Found) {
         if let txn::Found { value: Some(value), valid_from: Some(since), .. } = found
             && let Ok(shard) = self.service.host.local(RegionId(read.region.id))
         {
+            shard.cache_newest_ts(read, encoded, found.newest_ts);
             shard.cache_row(read, KeyKind::Txn, encoded, &Row { value: value.clone(), time: since.0 });
         }
     }

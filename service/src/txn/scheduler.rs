@@ -153,9 +153,10 @@ impl Request {
             concurrency.update_max_ts(raises_max_ts_to);
             self.check_inside(&read, &encoded)?;
             let locks = shard::locks::with_pessimistic_locks(&shard, region, |locks| locks.get_all(&encoded));
+            let newest_ts = locking_txn.and_then(|_| shard.find_newest_ts(&read, &encoded));
             let work = work.clone();
             let execute = move |view: &RegionView| {
-                let reader = reader(view).with_pessimistic_locks(&locks);
+                let reader = reader(view).with_pessimistic_locks(&locks).with_newest_ts(newest_ts);
                 match work(&reader) {
                     Err(TxnError::Read(error)) => Err(error),
                     // `met_stored_lock`: the command found a lock in the engine. `overwritten_commit_ts`: the newest

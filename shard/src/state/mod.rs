@@ -10,6 +10,7 @@ pub(crate) mod input;
 pub(crate) mod latches;
 pub(crate) mod peer_table;
 pub(crate) mod read_cache;
+pub(crate) mod recent_reads;
 pub(crate) mod region_watch;
 pub(crate) mod row_cache;
 pub(crate) mod run_state;

@@ -4,7 +4,9 @@ use std::cell::{Ref, RefCell};
 use std::sync::Arc;
 
 use base::ShardId;
+use bytes::Bytes;
 use engine::{EncodedBatch, Engine, EngineSnapshot, GcContext, WriteError, WriteMode};
+use mvcc::txn::TimeStamp;
 use proto::metapb;
 
 use crate::state::row_cache::{KeyKind, Row, RowCache};
@@ -71,6 +73,18 @@ impl ReadCache {
         if read.shard == ctx.id && is_admitted {
             rows.insert(read.snapshot.sequence(), kind, key, row);
         }
+    }
+
+    pub(crate) fn admit_newest_ts(&self, ctx: &ShardContext, read: &RegionRead, key: &[u8], newest_ts: TimeStamp) {
+        if read.shard == ctx.id {
+            self.rows.borrow_mut().insert_newest_ts(read.snapshot.sequence(), key, newest_ts);
+        }
+    }
+
+    /// Returns the newest timestamp among the write records of `keys`, if recent reads have seen that of each key.
+    pub(crate) fn newest_ts(&self, ctx: &ShardContext, read: &RegionRead, keys: &[Bytes]) -> Option<TimeStamp> {
+        let (rows, sequence) = (self.rows(), Some(read.snapshot.sequence()).filter(|_| read.shard == ctx.id)?);
+        keys.iter().try_fold(TimeStamp::ZERO, |newest, key| Some(newest.max(rows.newest_ts(sequence, key)?)))
     }
 
     /// Writes `batch` without blocking, and invalidates its rows. Every engine write from a core must use this.

@@ -14,8 +14,11 @@ use base::{hash, keys};
 use bytes::Bytes;
 use engine::{BatchOp, EncodedBatch};
 use mvcc::Cf;
+use mvcc::txn::TimeStamp;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, Weighter};
+
+use crate::state::recent_reads::RecentReads;
 
 /// Longer values are not cached, because copying one takes as long as the lookup.
 const VALUE_BYTES_MAX: usize = 16 << 10;
@@ -47,6 +50,7 @@ pub struct Row<B = Bytes> {
 /// The row cache of one shard.
 pub(crate) struct RowCache {
     cache: Cache<CacheKey, Entry, Weight, SeededState, DefaultLifecycle<CacheKey, Entry>>,
+    recent: RecentReads,
     /// The engine sequence number at which the rows are valid.
     sequence: u64,
     /// Rows of earlier generations are invalid, and are evicted over time.
@@ -65,7 +69,7 @@ impl RowCache {
     /// Creates a cache of about `bytes_max`; 0 disables it. Eviction is deterministic for a given `seed`.
     pub(crate) fn new(bytes_max: u64, versioned_raw_keys: bool, seed: u64) -> RowCache {
         let cache = Cache::with(bytes_max, Weight, SeededState(seed), DefaultLifecycle::default());
-        RowCache { cache, sequence: 0, generation: 0, versioned_raw_keys }
+        RowCache { cache, recent: RecentReads::default(), sequence: 0, generation: 0, versioned_raw_keys }
     }
 
     /// Returns the memory in use, including invalidated rows.
@@ -87,11 +91,8 @@ impl RowCache {
     }
 
     pub(crate) fn insert(&mut self, sequence: u64, kind: KeyKind, key: &[u8], row: &Row) {
-        if sequence < self.sequence || row.value.len() > VALUE_BYTES_MAX || self.cache.capacity() == 0 {
+        if row.value.len() > VALUE_BYTES_MAX || !self.accepts(sequence) {
             return;
-        }
-        if sequence > self.sequence {
-            self.advance(0, sequence);
         }
         // Copy the value, because it may pin a block of the engine's block cache.
         let pair: Rc<[u8]> = [key, &row.value].concat().into();
@@ -99,9 +100,28 @@ impl RowCache {
         self.cache.insert(cache_key, Entry { generation: self.generation, time: row.time, pair });
     }
 
+    /// Returns the timestamp of the newest write record of an encoded key, if a recent read has seen it.
+    pub(crate) fn newest_ts(&self, sequence: u64, key: &[u8]) -> Option<TimeStamp> {
+        self.recent.get(self.generation, key).filter(|_| sequence == self.sequence)
+    }
+
+    pub(crate) fn insert_newest_ts(&mut self, sequence: u64, key: &[u8], newest_ts: TimeStamp) {
+        if self.accepts(sequence) {
+            self.recent.insert(self.generation, key, newest_ts);
+        }
+    }
+
+    /// Returns whether the result of a read at `sequence` may be cached. Catches up with untracked writes before it.
+    fn accepts(&mut self, sequence: u64) -> bool {
+        if sequence > self.sequence {
+            self.advance(0, sequence);
+        }
+        sequence == self.sequence && self.cache.capacity() > 0
+    }
+
     /// Removes the rows that `batch` is about to change.
     pub(crate) fn invalidate(&mut self, batch: &EncodedBatch) {
-        if self.cache.is_empty() {
+        if self.cache.is_empty() && self.recent.is_empty() {
             return;
         }
         for change in batch.ops() {
@@ -122,6 +142,9 @@ impl RowCache {
                 Cf::Raft => continue,
             };
             self.cache.remove(&KeyRef { kind, key });
+            if cf == Cf::Write {
+                self.recent.remove(key);
+            }
         }
     }
 
@@ -309,6 +332,29 @@ mod tests {
         write(&mut rows, &batch, 11);
         rows.insert(10, KeyKind::Raw, b"a", &row("one"));
         assert_eq!(rows.get(11, KeyKind::Raw, b"a"), None);
+    }
+
+    #[test]
+    fn newest_ts_is_forgotten_when_the_key_may_have_a_newer_record() {
+        type Change = fn(&mut EncodedBatch);
+        // The change, the sequence number after it, and whether the timestamp survives.
+        let cases: [(Change, u64, bool); 5] = [
+            (|batch| batch.put_data(Cf::Write, b"b12345678", b"record"), 11, true),
+            (|batch| batch.put_data(Cf::Lock, b"a", b"lock"), 11, true),
+            (|batch| batch.put_data(Cf::Write, b"a12345678", b"record"), 11, false),
+            (|batch| batch.delete_range(Cf::Write, b"zx", b"zy"), 11, false),
+            (|batch| batch.put_data(Cf::Lock, b"b", b"after an untracked write"), 12, false),
+        ];
+        for (change, sequence, survives) in cases {
+            let (mut rows, mut batch) = (RowCache::new(1 << 20, false, 1), EncodedBatch::new());
+            rows.insert_newest_ts(10, b"a", TimeStamp(7));
+            assert_eq!([9, 10, 11].map(|at| rows.newest_ts(at, b"a")), [None, Some(TimeStamp(7)), None]);
+            change(&mut batch);
+            write(&mut rows, &batch, sequence);
+            // A read that started before the write finishes after it.
+            rows.insert_newest_ts(10, b"a", TimeStamp(7));
+            assert_eq!(rows.newest_ts(sequence, b"a").is_some(), survives, "{:?}", batch.ops().next());
+        }
     }
 
     #[test]

@@ -182,6 +182,16 @@ impl Shard {
         self.read_cache.admit(&self.ctx, read, kind, key, row);
     }
 
+    /// Remembers the timestamp of the newest write record that `read` found for an encoded key with a value.
+    pub fn cache_newest_ts(&self, read: &RegionRead, key: &[u8], newest_ts: TimeStamp) {
+        self.read_cache.admit_newest_ts(&self.ctx, read, key, newest_ts);
+    }
+
+    /// Returns a timestamp above which no encoded key of `keys` has a write record in `read`, if one is cached.
+    pub fn find_newest_ts(&self, read: &RegionRead, keys: &[Bytes]) -> Option<TimeStamp> {
+        self.read_cache.newest_ts(&self.ctx, read, keys)
+    }
+
     /// Replicates `changes` and returns once they are applied. They form one entry if they fit into `entry_cut_bytes`
     /// or are `atomic`, and several consecutive entries otherwise.
     ///

@@ -92,7 +92,7 @@ enum MutationResult {
 
 /// Checks the keys of a prewrite. Collects `KeyIsLocked` errors, and stops at any other error.
 ///
-/// Cost: one point read of the lock CF and one seek of the write CF per key.
+/// Cost: one point read of the lock CF and one seek of the write CF per key; see [`Reader::with_newest_ts`].
 ///
 /// # Errors
 /// If the view fails. Key errors are in the result.
@@ -294,7 +294,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             own_lock.is_none() && self.is_pessimistic() && action == PessimisticAction::SkipPessimisticCheck;
         let floor_ts = if is_unlocked { self.check_unlocked(mutation, &encoded)? } else { TimeStamp::ZERO };
         let skips = match (self.is_pessimistic(), action) {
-            (false, _) => self.skips_constraints,
+            (false, _) => self.skips_constraints || self.is_known_to_pass(mutation),
             (true, PessimisticAction::DoConstraintCheck) => false,
             (true, PessimisticAction::DoPessimisticCheck) => true,
             (true, PessimisticAction::SkipPessimisticCheck) => !self.is_retry,
@@ -320,6 +320,14 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             (None, None) => LastChange::Unknown,
         };
         Ok(MutationResult::New(Box::new(self.build_lock(mutation, encoded, kind, own_lock, last_change, floor_ts))))
+    }
+
+    /// Returns whether an optimistic `mutation` needs nothing from the write records but that all precede `start_ts`,
+    /// and the reader knows that they do.
+    fn is_known_to_pass(&self, mutation: &kv::Mutation) -> bool {
+        matches!(mutation.op(), kv::Op::Put | kv::Op::Del)
+            && mutation.assertion() == kv::Assertion::None
+            && self.reader.has_only_records_below(self.start_ts)
     }
 
     /// Prewrites a shared pessimistic lock. Shared locks are never kept only in memory, so a missing one is an error
