@@ -41,10 +41,21 @@ impl Command<'_> {
 
     /// Returns whether a valid entry is an ingestion. Reads no further than its first request.
     pub fn is_ingest(entry: &Entry) -> bool {
-        let first = || Fields::new(&entry.data).map_while(Result::ok).find(|(tag, _)| *tag == field::REQUESTS);
-        entry.entry_type == EntryType::EntryNormal as i32
-            && first().and_then(|(tag, value)| value.message(tag).ok()).map(cmd_type) == Some(Ok(INGEST_SST))
+        first_request_type(entry) == Some(CmdType::IngestSst)
     }
+
+    /// Returns whether a valid entry puts or deletes data. Reads no further than its first request.
+    pub fn is_write(entry: &Entry) -> bool {
+        matches!(first_request_type(entry), Some(CmdType::Put | CmdType::Delete | CmdType::DeleteRange))
+    }
+}
+
+fn first_request_type(entry: &Entry) -> Option<CmdType> {
+    if entry.entry_type != EntryType::EntryNormal as i32 {
+        return None;
+    }
+    let (tag, request) = Fields::new(&entry.data).map_while(Result::ok).find(|(tag, _)| *tag == field::REQUESTS)?;
+    CmdType::try_from(cmd_type(request.message(tag).ok()?).ok()?).ok()
 }
 
 const INGEST_SST: i32 = CmdType::IngestSst as i32;

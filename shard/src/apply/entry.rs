@@ -101,8 +101,8 @@ pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut Encode
 /// # Panics
 /// As [`apply_entry`].
 pub(crate) fn is_split_or_merge(entry: &Entry) -> bool {
-    let kind = Command::admin_type(entry).expect("a committed entry must be a valid command");
-    matches!(kind, Some(AdminCmdType::BatchSplit | AdminCmdType::CommitMerge))
+    let kind = || Command::admin_type(entry).expect("a committed entry must be a valid command");
+    !Command::is_write(entry) && matches!(kind(), Some(AdminCmdType::BatchSplit | AdminCmdType::CommitMerge))
 }
 
 /// Checks a command's header against the region's epoch and flashback state.

@@ -18,6 +18,7 @@ use crate::apply::{
     committed_import, committed_merge, maybe_tampered, removes_self,
 };
 use crate::consistency::check::start_hash;
+use crate::driver::sst_gate::SstGate;
 use crate::import::ingest::pause_at_import;
 use crate::lifecycle::event::fresh_peer;
 use crate::lifecycle::record::{initial_hard_state, lifecycle_record, start_effect};
@@ -25,7 +26,12 @@ use crate::lifecycle::removal::{log_conf_change, start_removal};
 use crate::peer::{PausedImport, PeerMeta, PeerState, Phase, Waiter, WriteResponse};
 use crate::raft::{LogWriter, retry_campaign};
 use crate::state::{Background, MergeInput, PeerInput, Shard, WRITE_PAUSE_MAX};
-use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, SplitRecord, add, put_event};
+use crate::types::{
+    CommittedEntries, InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, SplitRecord, add, put_event,
+};
+
+/// Room in a batch for the apply state of a peer.
+const APPLY_STATE_BYTES: usize = 256;
 
 /// One apply pass: a write batch, and the actions that follow its write.
 pub(crate) struct ApplyPass<'a> {
@@ -79,8 +85,22 @@ impl<'a> ApplyPass<'a> {
         }
     }
 
+    /// Applies the entries that `gate` admits. Returns the bytes of locks and write records among them.
+    pub(crate) async fn run(mut self, committed: CommittedEntries, gate: &mut SstGate) -> Result<u64, ShardFailure> {
+        let entry_bytes = committed.iter().flat_map(|(_, entries)| entries).map(|next| next.entry.data.len());
+        let bytes = entry_bytes.sum::<usize>() + committed.len() * APPLY_STATE_BYTES;
+        self.batch = EncodedBatch::with_capacity(bytes.min(2 * self.shard.ctx.config.entry_cut_bytes));
+        for (region, entries) in committed {
+            if let Some(entries) = gate.admit_entries(region, entries) {
+                self.apply(region, entries).await?;
+            }
+        }
+        self.write_pass().await?;
+        Ok(self.txn_bytes)
+    }
+
     /// Applies entries of `region`, in batches of about `entry_cut_bytes`, each with its peers' apply states.
-    pub(crate) async fn apply(&mut self, region: RegionId, entries: Vec<Committed>) -> Result<(), ShardFailure> {
+    async fn apply(&mut self, region: RegionId, entries: Vec<Committed>) -> Result<(), ShardFailure> {
         let mut entries = entries.into_iter().peekable();
         if entries.peek().is_none() {
             // The peer has resumed after an import, and its applied index has advanced.
@@ -93,12 +113,6 @@ impl<'a> ApplyPass<'a> {
             }
         }
         Ok(())
-    }
-
-    /// Writes the last batch. Returns the bytes of locks and write records that the pass has applied.
-    pub(crate) async fn finish(&mut self) -> Result<u64, ShardFailure> {
-        self.write_pass().await?;
-        Ok(self.txn_bytes)
     }
 
     /// Applies entries of one region until the batch is full or no entry is left.

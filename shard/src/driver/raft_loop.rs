@@ -5,11 +5,13 @@
 //!    ▲                     (awaits)                      (awaits if refused)     │
 //!    └──────── new inputs queue up meanwhile; the next turn takes them all ◀─────┘
 //! ```
+//!
+//! Committed data writes are applied during the log write of the next proposals, so the disk need not wait for them.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::hash;
+use base::{Instant, hash};
 use engine::EngineError;
 use futures_channel::oneshot;
 use futures_util::FutureExt as _;
@@ -20,6 +22,7 @@ use crate::admin::merge::{check_merge, step_merge_proposal_done, tick_merge};
 use crate::admin::merge_commit::{MergeTargets, merge_flushed};
 use crate::admin::region_size::{save_stats, step_measured};
 use crate::driver::apply_pass::ApplyPass;
+use crate::driver::pacing::Pacer;
 use crate::driver::sst_gate::{SstGate, SstOp};
 use crate::import::ingest::{finish_import, import_flushed, resume_imported, step_verified};
 use crate::lifecycle::event::{destroy_flushed, install_migrated, remove_migrated, step_create, step_destroy};
@@ -43,11 +46,15 @@ use crate::types::{
     CommittedEntries, DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, add, engine_failed,
 };
 
+/// How often a turn takes further writes from the inbox. Bounds the delay of the work between turns.
+const REFILLS_PER_TURN: usize = 16;
+
 /// A shard's Raft loop. It owns the state that no other task accesses, and decides the order of all work on it.
 pub(crate) struct RaftLoop {
     shard: Rc<Shard>,
     log: LogWriter,
     ready: ReadyBatch,
+    pacer: Pacer,
     flusher: Flusher,
     gate: SstGate,
     snapshots: SnapshotSender,
@@ -66,6 +73,7 @@ impl RaftLoop {
             shard: shard.clone(),
             log,
             ready,
+            pacer: Pacer::default(),
             flusher,
             gate,
             snapshots,
@@ -96,9 +104,8 @@ impl RaftLoop {
     async fn run_turns(&mut self) -> Result<(), ShardFailure> {
         let shard = &self.shard.clone();
         loop {
-            self.wait().await?;
-            let inputs = shard.inbox.take_turn();
-            add(&shard.ctx.metrics.turns_total, u64::from(!inputs.is_empty()));
+            let inputs = self.wait().await?;
+            add(&shard.ctx.metrics.turns_total, 1);
             for input in inputs {
                 self.step(input).await?;
             }
@@ -126,25 +133,44 @@ impl RaftLoop {
     }
 
     /// Waits for inputs. If none arrive in time, seals the log, so that recovery can tell corruption from a torn tail.
-    async fn wait(&self) -> Result<(), ShardFailure> {
-        let inbox = &self.shard.inbox;
-        while inbox.is_empty() {
-            let Some(due) = self.log.raft_log().next_seal() else {
+    async fn wait(&mut self) -> Result<Vec<Input>, ShardFailure> {
+        loop {
+            let (held_until, inbox) = (self.writes_held_until(), &self.shard.inbox);
+            let inputs = if held_until.is_some() { inbox.take_turn_without_writes() } else { inbox.take_turn() };
+            if !inputs.is_empty() {
+                return Ok(inputs);
+            }
+            let Some(due) = held_until.or_else(|| self.log.raft_log().next_seal()) else {
                 inbox.notified().await;
                 continue;
             };
             futures_util::select_biased! {
                 () = inbox.notified().fuse() => {}
-                () = executor::sleep_until(due).fuse() => self.log.seal().await?,
+                () = executor::sleep_until(due).fuse() => if held_until.is_none() { self.log.seal().await? },
             }
         }
-        Ok(())
+    }
+
+    /// Returns until when the queued writes wait for the last round. Those that fill an entry do not wait.
+    fn writes_held_until(&mut self) -> Option<Instant> {
+        let Shard { ctx, inbox, peers, .. } = &*self.shard;
+        if !(1..ctx.config.shared_entry_bytes()).contains(&inbox.bytes()) {
+            return None;
+        }
+        self.pacer.held_until(executor::now(), |region, index| {
+            peers.borrow().get(&region).is_some_and(|peer| peer.is_leader() && peer.raft.committed() < index)
+        })
     }
 
     async fn step(&mut self, input: Input) -> Result<(), ShardFailure> {
         let (shard, ready) = (&self.shard, &mut self.ready);
         match input {
-            Input::Propose { region, body, replies } => step_propose(shard, region, body, replies, ready),
+            Input::Propose { region, body, replies } => {
+                step_propose(shard, region, body, replies, ready);
+                if let Some(peer) = shard.peers.borrow().get(&region) {
+                    self.pacer.on_proposed(region, peer.raft.last_index(), executor::now());
+                }
+            }
             Input::Barrier { reply } => self.barriers.push(reply),
             Input::Read { region, reply } => step_read(shard, region, reply, ready),
             Input::Raft(message) => step_raft(shard, &message, ready),
@@ -243,8 +269,16 @@ impl RaftLoop {
     /// Executes the peers' Raft effects until none are left, alternating log writes and apply passes.
     async fn drain_effects(&mut self) -> Result<(), ShardFailure> {
         let shard = &self.shard.clone();
+        let mut refills = 0;
         loop {
             collect_effects(shard, &mut self.ready);
+            if refills < REFILLS_PER_TURN && self.may_refill() {
+                refills += 1;
+                for write in shard.inbox.take_writes() {
+                    self.step(write).await?;
+                }
+                collect_effects(shard, &mut self.ready);
+            }
             for barrier in self.barriers.drain(..) {
                 // The caller may have left after a rejection.
                 let _ = barrier.send(());
@@ -252,7 +286,7 @@ impl RaftLoop {
             if shard.ctx.config.is_injected(InjectedBug::AckBeforeLog) {
                 self.apply_unlogged().await?;
             }
-            self.log.write(&mut self.ready).await?;
+            self.write_log().await?;
             send_persisted_messages(shard, &mut self.ready);
             conf_changes_logged(shard, &mut self.ready);
             notify_persisted(shard, &mut self.ready);
@@ -260,8 +294,39 @@ impl RaftLoop {
                 return Ok(());
             }
             collect_effects(shard, &mut self.ready);
-            self.apply(Vec::new()).await?;
+            if self.ready.has_committed() && !self.ready.has_committed_only_writes() {
+                self.apply(Vec::new()).await?;
+            }
         }
+    }
+
+    /// Returns whether to propose the queued writes before the committed entries are applied. A large backlog waits for
+    /// the next turn, so that flushes start in time.
+    fn may_refill(&mut self) -> bool {
+        let is_small = (1..=self.shard.ctx.config.entry_cut_bytes).contains(&self.shard.inbox.bytes());
+        is_small && self.ready.has_committed_only_writes() && self.writes_held_until().is_none()
+    }
+
+    /// Makes the records durable. If only data writes are committed, applies them meanwhile.
+    async fn write_log(&mut self) -> Result<(), ShardFailure> {
+        self.log.append_all(&mut self.ready)?;
+        if self.ready.has_committed_only_writes() {
+            let (committed, is_writing) = (self.ready.take_committed(), self.log.has_pending());
+            let RaftLoop { shard, log, ready, merges, gate, flusher, .. } = self;
+            let pass = ApplyPass::new(shard, log, ready, merges, gate.is_ingesting());
+            let (written, applied) = futures_util::join!(log.sync(), async {
+                if is_writing {
+                    // The core submits the log write when this task yields.
+                    executor::yield_now().await;
+                }
+                pass.run(committed, gate).await
+            });
+            flusher.count_txn_bytes(written.and(applied)?);
+        } else {
+            self.log.sync().await?;
+        }
+        self.pacer.on_logged(self.log.written_at());
+        Ok(())
     }
 
     /// The injected bug that applies entries and responds before the log write.
@@ -277,15 +342,10 @@ impl RaftLoop {
 
     /// Applies the `deferred` entries and then the newly committed ones. While a peer's entries are deferred,
     /// [`raftstore::RaftConfig::applying_bytes_max`] bounds its backlog.
-    async fn apply(&mut self, deferred: CommittedEntries) -> Result<(), ShardFailure> {
-        let (committed, is_ingesting) = (self.ready.take_committed(), self.gate.is_ingesting());
-        let mut pass = ApplyPass::new(&self.shard, &self.log, &mut self.ready, &mut self.merges, is_ingesting);
-        for (region, entries) in deferred.into_iter().chain(committed) {
-            if let Some(entries) = self.gate.admit_entries(region, entries) {
-                pass.apply(region, entries).await?;
-            }
-        }
-        self.flusher.count_txn_bytes(pass.finish().await?);
+    async fn apply(&mut self, mut deferred: CommittedEntries) -> Result<(), ShardFailure> {
+        deferred.append(&mut self.ready.take_committed());
+        let pass = ApplyPass::new(&self.shard, &self.log, &mut self.ready, &mut self.merges, self.gate.is_ingesting());
+        self.flusher.count_txn_bytes(pass.run(deferred, &mut self.gate).await?);
         Ok(())
     }
 

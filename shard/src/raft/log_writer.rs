@@ -97,8 +97,23 @@ impl LogWriter {
 
     /// Makes the turn's records durable.
     pub(crate) async fn write(&self, ready: &mut ReadyBatch) -> Result<(), ShardFailure> {
-        ready.drain_records().try_for_each(|record| self.append(record))?;
-        if self.log.pending_bytes() > 0 {
+        self.append_all(ready)?;
+        self.sync().await
+    }
+
+    /// Appends the turn's records, for [`sync`](Self::sync) to write.
+    pub(crate) fn append_all(&self, ready: &mut ReadyBatch) -> Result<(), ShardFailure> {
+        ready.drain_records().try_for_each(|record| self.append(record))
+    }
+
+    /// Returns whether [`sync`](Self::sync) has records to write.
+    pub(crate) fn has_pending(&self) -> bool {
+        self.log.pending_bytes() > 0
+    }
+
+    /// Makes the appended records durable, if there are any.
+    pub(crate) async fn sync(&self) -> Result<(), ShardFailure> {
+        if self.has_pending() {
             self.commit().await?;
             self.written_at.set(executor::now());
             self.unflushed_since.set(self.unflushed_since().or(Some(self.written_at())));

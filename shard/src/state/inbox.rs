@@ -6,6 +6,8 @@ use std::collections::VecDeque;
 use base::RegionId;
 use executor::Notify;
 use proto::raft_serverpb;
+use proto::shallow::wire::Fields;
+use raftstore::eraftpb::MessageType;
 
 use crate::peer::{Proposal, Replies, Responder};
 use crate::state::input::{EngineInput, Input, LifecycleInput};
@@ -18,7 +20,7 @@ const RAFT_INBOX_MAX: usize = 8192;
 /// Maximum inputs per turn. Bounds the latency of the first one.
 const INPUTS_PER_TURN: usize = 4096;
 
-/// The inputs for a shard's next turns, in arrival order.
+/// The inputs for a shard's next turns, in arrival order. Only writes and replication messages may pass each other.
 #[derive(Default)]
 pub(crate) struct Inbox {
     queue: RefCell<VecDeque<Input>>,
@@ -115,6 +117,28 @@ impl Inbox {
         queue.drain(..count).collect()
     }
 
+    /// Like [`take_turn`](Self::take_turn), but leaves the writes queued unless an input must not pass them.
+    pub(crate) fn take_turn_without_writes(&self) -> Vec<Input> {
+        if !self.queue.borrow().iter().all(|input| is_write(input) || is_replication(input)) {
+            return self.take_turn();
+        }
+        let (mut queue, mut messages) = (self.queue.borrow_mut(), Vec::new());
+        for _ in 0..queue.len() {
+            match queue.pop_front() {
+                Some(write) if is_write(&write) => queue.push_back(write),
+                message => messages.extend(message),
+            }
+        }
+        messages
+    }
+
+    /// Takes the writes at the front of the queue.
+    pub(crate) fn take_writes(&self) -> Vec<Input> {
+        let mut queue = self.queue.borrow_mut();
+        let count = queue.iter().take(INPUTS_PER_TURN).take_while(|input| is_write(input)).count();
+        queue.drain(..count).collect()
+    }
+
     /// Takes the completion of the engine's running operation, out of order.
     pub(crate) fn take_engine_completion(&self) -> Option<Input> {
         let mut queue = self.queue.borrow_mut();
@@ -163,11 +187,26 @@ impl Inbox {
     }
 }
 
-/// Returns the last queued write to `region`, provided that only writes to other regions follow it.
+fn is_write(input: &Input) -> bool {
+    matches!(input, Input::Propose { body: Proposal::Write { .. }, .. })
+}
+
+/// Returns whether `input` is an append or its response. A write may change places with those, as if they had arrived
+/// earlier or later. They elect no leader, so the write is still proposed in the term of its checks or not at all.
+fn is_replication(input: &Input) -> bool {
+    /// The field of `eraftpb.Message` with its type.
+    const TYPE: u32 = 1;
+    let Input::Raft(envelope) = input else { return false };
+    let Some(Ok((TYPE, kind))) = Fields::new(&envelope.message).next() else { return false };
+    [MessageType::MsgAppend, MessageType::MsgAppendResponse].iter().any(|other| kind.varint(TYPE) == Ok(*other as u64))
+}
+
+/// Returns the last queued write to `region`, if only replication messages and writes to other regions follow it.
 fn last_write(inbox: &mut VecDeque<Input>, region: RegionId) -> Option<(&mut Proposal, &mut Replies)> {
     /// With more active regions than this, few writes of a turn share a region.
     const LOOKBACK_MAX: usize = 32;
-    let mut writes = inbox.iter_mut().rev().take(LOOKBACK_MAX).map_while(|input| match input {
+    let recent = inbox.iter_mut().rev().take(LOOKBACK_MAX).filter(|input| !is_replication(input));
+    let mut writes = recent.map_while(|input| match input {
         Input::Propose { region, body: body @ Proposal::Write { .. }, replies } => Some((*region, body, replies)),
         _ => None,
     });
@@ -180,6 +219,7 @@ mod tests {
     use crate::peer::proposal::Retry;
     use crate::state::input::PeerInput;
     use futures_channel::oneshot;
+    use raftstore::command::{CfName, EncodedWrite, Header, WriteOp};
 
     #[test]
     fn rejecting_a_region_releases_only_its_proposals() {
@@ -196,6 +236,57 @@ mod tests {
         assert!(matches!(first.try_recv(), Ok(Some(Err(RegionError::NotLeader { .. })))));
         inbox.close();
         assert!(matches!(second.try_recv(), Ok(Some(Err(RegionError::Closing)))));
+    }
+
+    /// Returns an inbox with one input per letter: `w` is a write to region 1, `a` an append, `r` its response, `v` a
+    /// vote, and `t` a tick.
+    fn inbox_of(letters: &str) -> Inbox {
+        let inbox = Inbox::default();
+        let push = |kind: MessageType| {
+            let message = raftstore::eraftpb::Message { msg_type: kind as i32, to: 2, ..Default::default() };
+            let message = prost::Message::encode_to_vec(&message).into();
+            inbox.push_raft(Box::new(raft_serverpb::RaftMessage { message, ..Default::default() }), false);
+        };
+        for letter in letters.chars() {
+            match letter {
+                'w' => {
+                    let op: WriteOp = WriteOp::Delete { cf: CfName::Default, key: "k".into() };
+                    let body = Proposal::Write { data: EncodedWrite::new(&Header::default(), &[op]), is_valid: true };
+                    let reply = Responder { sender: oneshot::channel().0, retry: Retry::Safe };
+                    inbox.propose(RegionId(1), body, reply, None, usize::MAX);
+                }
+                'a' => push(MessageType::MsgAppend),
+                'r' => push(MessageType::MsgAppendResponse),
+                'v' => push(MessageType::MsgRequestVoteResponse),
+                _ => inbox.push_tick(),
+            }
+        }
+        inbox
+    }
+
+    /// Returns `w` for each write, `m` for each replication message, and `-` for any other input.
+    fn kinds(inputs: &[Input]) -> String {
+        let kind = |input| match (is_write(input), is_replication(input)) {
+            (true, _) => 'w',
+            (_, true) => 'm',
+            _ => '-',
+        };
+        inputs.iter().map(kind).collect()
+    }
+
+    #[test]
+    fn only_replication_messages_and_writes_pass_each_other() {
+        // The inputs, those of a turn that holds writes back, and the rest.
+        for (queued, taken, left) in
+            [("ww", "", "w"), ("rwarw", "mmm", "w"), ("wrvw", "wm-w", ""), ("wtw", "w-w", ""), ("r", "m", "")]
+        {
+            let inbox = inbox_of(queued);
+            assert_eq!(kinds(&inbox.take_turn_without_writes()), taken, "{queued}");
+            assert_eq!(kinds(&inbox.take_turn()), left, "{queued}");
+        }
+        for (queued, taken) in [("wtw", "w"), ("tw", ""), ("rw", "")] {
+            assert_eq!(kinds(&inbox_of(queued).take_writes()), taken, "{queued}");
+        }
     }
 
     #[test]

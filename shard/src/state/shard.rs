@@ -360,13 +360,12 @@ impl Shard {
 
     fn enqueue(&self, region: RegionId, body: Proposal, retry: Retry, valid_at_version: Option<u64>) -> WriteReceiver {
         let (sender, receiver) = oneshot::channel();
-        // Writes share an entry up to a quarter of `entry_cut_bytes`. A larger entry would delay its first write.
         self.inbox.propose(
             region,
             body,
             Responder { sender, retry },
             valid_at_version,
-            self.ctx.config.entry_cut_bytes / 4,
+            self.ctx.config.shared_entry_bytes(),
         );
         receiver
     }

@@ -151,6 +151,11 @@ impl Default for SnapshotConfig {
 }
 
 impl ShardConfig {
+    /// Returns the size up to which writes share an entry. A larger entry would delay its first write.
+    pub(crate) fn shared_entry_bytes(&self) -> usize {
+        self.entry_cut_bytes / 4
+    }
+
     /// Returns the memtable size for an early flush. See [`flush_bytes_min`](Self::flush_bytes_min).
     pub fn early_flush_bytes(&self, file_bytes: u64) -> u64 {
         self.flush_bytes_min.max(file_bytes / 4)

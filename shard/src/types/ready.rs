@@ -7,6 +7,7 @@ use futures_channel::oneshot;
 use proto::{metapb, raft_serverpb};
 use raftlog::Record;
 use raftstore::Committed;
+use raftstore::command::Command;
 
 /// Committed entries, by region, in the order in which they are to be applied.
 pub(crate) type CommittedEntries = Vec<(RegionId, Vec<Committed>)>;
@@ -88,6 +89,19 @@ impl ReadyBatch {
         self.committed.push((region, entries));
     }
 
+    pub(crate) fn has_committed(&self) -> bool {
+        !self.committed.is_empty()
+    }
+
+    /// Returns whether there are committed entries, and all are data writes. Applying those neither changes a region
+    /// nor adds a record, so it may overlap with a log write.
+    pub(crate) fn has_committed_only_writes(&self) -> bool {
+        let are_writes = |entries: &[Committed]| {
+            !entries.is_empty() && entries.iter().all(|committed| Command::is_write(&committed.entry))
+        };
+        self.has_committed() && self.committed.iter().all(|(_, entries)| are_writes(entries))
+    }
+
     pub(crate) fn take_committed(&mut self) -> CommittedEntries {
         std::mem::take(&mut self.committed)
     }
@@ -125,6 +139,25 @@ pub(crate) struct Fetch {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_data_writes_may_be_applied_during_a_log_write() {
+        use raftstore::command::{CfName, Header, WriteOp, encode_admin, encode_ingest, encode_write};
+        let header = Header::default();
+        let delete: WriteOp = WriteOp::Delete { cf: CfName::Lock, key: "k".into() };
+        let write = encode_write(&header, &[delete]);
+        let (admin, ingest) =
+            (encode_admin(&header, Default::default()), encode_ingest(&header, &[Default::default()]));
+        for (last, expected) in [(write.clone(), true), (admin, false), (ingest, false), (Default::default(), false)] {
+            let mut ready = ReadyBatch::default();
+            assert!(!ready.has_committed_only_writes());
+            for (region, data) in [(1, write.clone()), (2, last)] {
+                let entry = raftstore::eraftpb::Entry { data, ..Default::default() };
+                ready.add_committed(RegionId(region), vec![Committed { entry, proposal: None }]);
+            }
+            assert_eq!(ready.has_committed_only_writes(), expected);
+        }
+    }
 
     #[test]
     #[should_panic(expected = "before their records are logged")]

@@ -20,15 +20,15 @@ use super::harness::{Backend, RunningNode, STORE};
 
 const REGION: RegionId = RegionId(7);
 const OWN: PeerId = PeerId(71);
-const LEADER: u64 = 72;
-const TERM: u64 = 9;
+pub(super) const LEADER: u64 = 72;
+pub(super) const TERM: u64 = 9;
 /// The follower's log starts at `FIRST`, it acknowledges entries up to `LAST`, and a late snapshot ends at `MIDDLE`.
-const FIRST: u64 = 10;
+pub(super) const FIRST: u64 = 10;
 const LAST: u64 = 30;
 const MIDDLE: u64 = 20;
 const LIMIT: Duration = Duration::from_secs(5);
 
-fn region() -> metapb::Region {
+pub(super) fn region() -> metapb::Region {
     let peer = |id, store_id| metapb::Peer { id, store_id, ..Default::default() };
     metapb::Region {
         id: REGION.0,
@@ -39,11 +39,11 @@ fn region() -> metapb::Region {
     }
 }
 
-fn from_leader(message: Message) -> Box<raft_serverpb::RaftMessage> {
+pub(super) fn from_leader(message: Message) -> Box<raft_serverpb::RaftMessage> {
     raft_message(LEADER, TERM, message)
 }
 
-fn raft_message(from: u64, term: u64, message: Message) -> Box<raft_serverpb::RaftMessage> {
+pub(super) fn raft_message(from: u64, term: u64, message: Message) -> Box<raft_serverpb::RaftMessage> {
     let region = region();
     let message = Message { from, to: OWN.0, term, ..message };
     Box::new(raft_serverpb::RaftMessage {
@@ -56,7 +56,7 @@ fn raft_message(from: u64, term: u64, message: Message) -> Box<raft_serverpb::Ra
     })
 }
 
-fn snapshot(index: u64, term: u64) -> ApplyingRecord {
+pub(super) fn snapshot(index: u64, term: u64) -> ApplyingRecord {
     let peer_record = PeerRecord {
         region: Some(region()),
         peer_id: OWN.0,
@@ -69,7 +69,7 @@ fn snapshot(index: u64, term: u64) -> ApplyingRecord {
 }
 
 /// Waits until the peer has applied up to `index`.
-async fn wait_applied<S: Backend>(node: &RunningNode<S>, index: u64) -> Result<(), String> {
+pub(super) async fn wait_applied<S: Backend>(node: &RunningNode<S>, index: u64) -> Result<(), String> {
     let started = executor::now();
     loop {
         let regions = shard::status::describe(&node.shard(0), base::CoreId(0)).regions;

@@ -178,6 +178,11 @@ impl<S: Backend> Harness<S> {
         self.sim.slow_pool(self.node, by);
     }
 
+    /// Delays each later disk operation by `by`.
+    pub(crate) fn slow_disk(&self, by: Duration) {
+        self.sim.disk(self.node).slow(by);
+    }
+
     /// Corrupts the start of a random log block, which may or may not be acknowledged.
     pub(crate) fn corrupt_log_block(&mut self) {
         let disk = self.sim.disk(self.node);

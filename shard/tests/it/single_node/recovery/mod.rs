@@ -13,6 +13,7 @@ mod disk_full;
 mod follower;
 mod harness;
 mod model;
+mod pipelining;
 mod scenario;
 
 use std::collections::BTreeMap;
@@ -195,6 +196,24 @@ fn follower_responds_while_another_region_ingests_a_snapshot() {
         let mut harness = Harness::new(seed, SimBackend::default(), None);
         harness.slow_blocking_pool(follower::BLOCKING_DELAY);
         must(harness.run_scenario(follower::respond_during_ingest), seed, NEVER);
+    }
+}
+
+#[test]
+fn committed_writes_are_applied_during_the_next_log_write() {
+    for seed in 0..4 {
+        let mut harness = Harness::new(seed, SimBackend::default(), None);
+        harness.slow_disk(pipelining::DISK_DELAY);
+        must(harness.run_scenario(pipelining::apply_during_log_write), seed, NEVER);
+    }
+}
+
+#[test]
+fn writes_wait_briefly_for_the_round_in_flight() {
+    for seed in 0..4 {
+        let mut harness = Harness::new(seed, SimBackend::default(), None);
+        harness.slow_disk(pipelining::DISK_DELAY);
+        must(harness.run_scenario(pipelining::share_the_next_round), seed, NEVER);
     }
 }
 
