@@ -52,7 +52,9 @@ pub use types::{
     LogSync, UnknownIo,
 };
 
-/// The I/O traits that [`net::TcpStream`] implements. They are tokio's, because h2 requires them.
+/// The I/O traits that [`net::TcpStream`] implements. They are tokio's, because h2 requires them. Also the
+/// reuse of socket buffers.
 pub mod io {
+    pub use crate::types::spare::{borrow_spare, return_spare};
     pub use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 }

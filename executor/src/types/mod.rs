@@ -7,6 +7,7 @@ pub(crate) mod fault;
 pub(crate) mod future;
 pub(crate) mod log;
 pub(crate) mod metrics;
+pub(crate) mod spare;
 
 pub use buf::{ALIGNMENT, AlignedBuf};
 pub use config::{Class, CoresConfig, Io, IoChoice, IoKind, UnknownIo};

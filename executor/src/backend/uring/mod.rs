@@ -18,6 +18,7 @@ mod listener;
 mod pages;
 mod ring;
 mod scheduler;
+mod spin;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,7 @@ pub(crate) use timer::Timer;
 use inbox::InboxReader;
 use ring::Ring;
 use scheduler::Scheduler;
+use spin::SpinBackoff;
 use timer::Timers;
 
 /// Settings of a core's event loop.
@@ -81,6 +83,7 @@ struct EventLoop {
     timers: Rc<Timers>,
     inbox: Rc<InboxReader>,
     idle_spin: Duration,
+    spin_backoff: SpinBackoff,
 }
 
 impl EventLoop {
@@ -92,7 +95,14 @@ impl EventLoop {
         Ring::set_current(Some(Rc::clone(&ring)));
         Scheduler::set_current(Some(Rc::clone(&scheduler)));
         Timers::set_current(Some(Rc::clone(&timers)));
-        Ok(EventLoop { ring, scheduler, timers, inbox, idle_spin: settings.idle_spin })
+        Ok(EventLoop {
+            ring,
+            scheduler,
+            timers,
+            inbox,
+            idle_spin: settings.idle_spin,
+            spin_backoff: SpinBackoff::default(),
+        })
     }
 
     fn block_on<T: 'static>(&self, main: impl Future<Output = T> + 'static) -> T {
@@ -141,7 +151,7 @@ impl EventLoop {
     }
 
     fn park(&self) {
-        if !self.idle_spin.is_zero() && self.spin() {
+        if !self.idle_spin.is_zero() && self.spin_backoff.is_due() && self.spin() {
             return self.ring.submit();
         }
         if self.inbox.prepare_sleep() {
@@ -162,10 +172,12 @@ impl EventLoop {
         let until = monotonic_nanos().saturating_add(u64::try_from(self.idle_spin.as_nanos()).unwrap_or(u64::MAX));
         while monotonic_nanos() < until {
             if self.ring.has_completions() || !self.inbox.is_empty() {
+                self.spin_backoff.record(true);
                 return true;
             }
             std::hint::spin_loop();
         }
+        self.spin_backoff.record(false);
         false
     }
 }

@@ -14,11 +14,10 @@ use io_uring::opcode;
 use super::{Connection, SEND};
 use crate::backend::uring::ring::{Completion, Handler, OpId, Ring};
 use crate::system::ring_setup::RingMode;
+use crate::types::spare::{borrow_spare, return_spare};
 
 /// Bytes that may wait for the next send. None are added while the connection is blocked.
 const QUEUED_MAX: usize = 256 << 10;
-/// An empty buffer with a larger capacity is freed.
-const CAPACITY_KEPT: usize = 8 << 10;
 
 #[derive(Default)]
 pub(super) struct Sender {
@@ -51,6 +50,8 @@ impl Sender {
     pub(super) fn poll_write(&mut self, cx: &Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         std::task::ready!(self.poll_until(cx, !self.is_blocked && self.queued.len() < QUEUED_MAX))?;
         let before = self.queued.len();
+        let offered: usize = slices.iter().map(|slice| slice.len()).sum();
+        borrow_spare(&mut self.queued, offered.min(QUEUED_MAX - before));
         for slice in slices {
             self.queued.extend_from_slice(&slice[..slice.len().min(QUEUED_MAX - self.queued.len())]);
         }
@@ -124,10 +125,7 @@ impl Sender {
         }
         if self.sent == self.sending.len() {
             self.sent = 0;
-            self.sending.clear();
-            if self.sending.capacity() > CAPACITY_KEPT {
-                self.sending = Vec::new();
-            }
+            return_spare(&mut self.sending);
             self.is_blocked &= !self.queued.is_empty();
         } else {
             self.is_blocked = true;
