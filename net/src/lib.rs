@@ -42,5 +42,5 @@ pub use health::{Health, Serving};
 pub use http1::{HttpHandler, HttpRequest, HttpResponse};
 pub use memory::SMALL_WINDOW;
 pub use metrics::{NetMetrics, TLS_RELOAD_METRICS};
-pub use server::{Router, Server};
+pub use server::{Router, Server, call_arrival};
 pub use tls::{Reload, ReloadCounts, Tls, TlsConfig, TlsError};

@@ -6,6 +6,7 @@
 //! ```
 //! A call is polled within its connection's task. Dropping the call drops its handler.
 
+use super::arrival::with_arrival;
 use super::reader::{Progress, ReadError, Reader, RequestGuard};
 use super::shared::{ConnectionShared, OpenCall};
 use super::writer::{Writer, response};
@@ -61,6 +62,8 @@ struct Collect {
     context: CallContext,
     service: Rc<dyn Service>,
     path: http::Uri,
+    /// When the request was read. `None` once the call has waited for its client.
+    arrived: Option<Instant>,
 }
 
 impl Call {
@@ -68,6 +71,7 @@ impl Call {
     pub(crate) fn accept(
         request: Request<RecvStream>,
         mut respond: SendResponse<OutMessage>,
+        arrived: Option<Instant>,
         shared: &Rc<ConnectionShared>,
     ) -> Option<Call> {
         add(&shared.metrics().requests_total, 1);
@@ -78,7 +82,7 @@ impl Call {
             return None;
         }
         let writer = Writer::new(respond, headers::accepts_gzip(&parts.headers), shared);
-        match Call::start(parts, body, shared, writer) {
+        match Call::start(parts, body, arrived, shared, writer) {
             Ok(call) => Some(call),
             Err((writer, status)) => {
                 writer.finish(Err(status));
@@ -91,6 +95,7 @@ impl Call {
     fn start(
         parts: http::request::Parts,
         body: RecvStream,
+        arrived: Option<Instant>,
         shared: &Rc<ConnectionShared>,
         writer: Writer,
     ) -> Result<Call, (Writer, Status)> {
@@ -129,6 +134,7 @@ impl Call {
                 context,
                 service: Rc::clone(service),
                 path: parts.uri,
+                arrived,
             })
         } else {
             let writer = Rc::new(writer);
@@ -240,7 +246,11 @@ impl Collect {
             let Some(reader) = &mut self.reader else {
                 return Poll::Ready(None);
             };
-            let status = match ready!(reader.poll_next(cx)) {
+            let Poll::Ready(next) = reader.poll_next(cx) else {
+                self.arrived = None;
+                return Poll::Pending;
+            };
+            let status = match next {
                 Err(ReadError::Cancelled(_)) => {
                     add(&metrics.cancelled_total, 1);
                     return Poll::Ready(None);
@@ -267,7 +277,7 @@ impl Collect {
         let path = std::mem::take(&mut self.path);
         let method = path.path().rsplit_once('/').map_or("", |(_, method)| method);
         let context = std::mem::take(&mut self.context);
-        let future = self.service.unary(method, context, message);
+        let future = with_arrival(self.arrived, || self.service.unary(method, context, message));
         let reader = self.reader.take().expect("the reader just returned the message");
         let writer = self.writer.take().expect("the call has not finished");
         Stage::Handle { future, writer, guard: reader.into_guard(), is_compressed: false }

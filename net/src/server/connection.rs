@@ -3,6 +3,7 @@
 //! Each poll is one pass: read up to 256 KiB, start the new calls, poll the woken calls, let h2 frame their responses,
 //! and flush once. Handlers run inside the pass. A pending handler is polled again only when its own waker fires.
 
+use super::arrival::Arrivals;
 use super::call::Call;
 use super::call_set::CallSet;
 use super::lifecycle::Phase as ServerPhase;
@@ -73,6 +74,7 @@ pub(crate) struct Connection<S> {
     phase: Phase<S>,
     socket: SocketHandle<S>,
     calls: CallSet<Call>,
+    arrivals: Arrivals,
     shared: Rc<ConnectionShared>,
     connection_waker: Arc<ConnectionWaker>,
     waker: Waker,
@@ -105,6 +107,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let memory = ConnectionMemory::new(&core.memory, config);
         let detector = FloodDetector::new(config.control_frames_burst, config.resets_burst);
         let (h2_socket, socket) = wrap_socket(io, sniffed, Some(detector), Rc::clone(&core.metrics));
+        if executor::io_kind() == executor::IoKind::Uring {
+            socket.bypass_buffer();
+        }
         let shared = ConnectionShared::new(core, memory, peer);
         let waker = Arc::new(ConnectionWaker::default());
         core.register(&waker);
@@ -113,6 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             phase: Phase::Handshake(builder(config, shared.memory.window_bytes()).handshake(h2_socket)),
             socket,
             calls: CallSet::new(Arc::clone(&waker)),
+            arrivals: Arrivals::default(),
             shared,
             waker: Waker::from(Arc::clone(&waker)),
             connection_waker: waker,
@@ -149,6 +155,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             return Poll::Ready(());
         }
         self.record_progress();
+        self.record_arrivals();
         let activity = self.socket.activity();
         if activity.has_more {
             self.connection_waker.notify();
@@ -175,7 +182,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     break;
                 }
             }
-            polled += self.calls.poll_ready(PASS_CALLS_MAX / 4, Call::poll);
+            // A call that yields is not polled again before the time has been checked.
+            polled += self.calls.poll_ready(self.connection_waker.ready_len().min(PASS_CALLS_MAX / 4), Call::poll);
             self.record_progress();
             if should_yield(polled, started) {
                 // Send the finished responses in this pass, and schedule another pass for the remaining work.
@@ -183,7 +191,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 return self.poll_frames(cx);
             }
             // `poll_ready` may have left woken calls in the queue without any new wakeup.
-            if !self.connection_waker.take_woken() && !self.connection_waker.has_ready() {
+            if !self.connection_waker.take_woken() && self.connection_waker.ready_len() == 0 {
                 return Poll::Pending;
             }
         }
@@ -227,10 +235,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             h2.set_target_window_size(bytes);
         }
         accepted.map(|accepted| match accepted {
-            Some(Ok((request, respond))) => match Call::accept(request, respond, &self.shared) {
-                Some(call) => H2Event::Call(call),
-                None => H2Event::Refused,
-            },
+            Some(Ok((request, respond))) => {
+                self.record_arrivals();
+                let arrived = self.arrivals.accept(respond.stream_id().as_u32());
+                Call::accept(request, respond, arrived, &self.shared).map_or(H2Event::Refused, H2Event::Call)
+            }
             Some(Err(error)) => {
                 if error.reason() == Some(Reason::ENHANCE_YOUR_CALM) && error.is_library() {
                     add(&self.shared.metrics().floods_total, 1);
@@ -242,6 +251,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 H2Event::Closed
             }
         })
+    }
+
+    fn record_arrivals(&mut self) {
+        let now = self.shared.now.get();
+        self.socket.with_flood_detector(|detector| self.arrivals.record(detector.highest_stream(), now));
     }
 
     /// Wakes the outbound waiters, and credits the flood detector for sent frames and finished calls.

@@ -1,6 +1,7 @@
 //! The gRPC and HTTP/1.1 server.
 
 mod accept;
+mod arrival;
 mod call;
 mod call_set;
 mod connection;
@@ -13,6 +14,7 @@ mod sniff;
 mod waker;
 mod writer;
 
+pub use arrival::call_arrival;
 pub use router::Router;
 pub(crate) use shared::CoreShared;
 

@@ -48,8 +48,9 @@ impl ConnectionWaker {
         lock(&self.ready).pop_front()
     }
 
-    pub(crate) fn has_ready(&self) -> bool {
-        !lock(&self.ready).is_empty()
+    /// Returns the number of woken calls.
+    pub(crate) fn ready_len(&self) -> usize {
+        lock(&self.ready).len()
     }
 
     /// Schedules the task, or makes the running pass continue.

@@ -63,6 +63,7 @@ pub(crate) struct FloodDetector {
     payload_left: usize,
     in_header_block: bool,
     settings_seen: bool,
+    highest_stream: u32,
     control: Budget,
     resets: Budget,
     uncredited_time: Duration,
@@ -113,6 +114,11 @@ impl FloodDetector {
         self.settings_seen
     }
 
+    /// Returns the highest ID of a stream whose headers have begun to arrive.
+    pub(crate) fn highest_stream(&self) -> u32 {
+        self.highest_stream
+    }
+
     /// Credits data frames sent to the client.
     pub(crate) fn credit_sent_frames(&mut self, frames: u64) {
         self.control.earn(EARNED_PER_FRAME.saturating_mul(frames.min(1 << 32) as i64));
@@ -144,7 +150,7 @@ impl FloodDetector {
         const ACK_OR_END_STREAM: u8 = 1;
         const END_HEADERS: u8 = 4;
 
-        let [a, b, c, kind, flags, ..] = self.head;
+        let [a, b, c, kind, flags, stream @ ..] = self.head;
         self.payload_left = u32::from_be_bytes([0, a, b, c]) as usize;
         let is_free = match kind {
             DATA => {
@@ -154,6 +160,7 @@ impl FloodDetector {
                 self.payload_left > 0 || flags & ACK_OR_END_STREAM != 0
             }
             HEADERS => {
+                self.highest_stream = self.highest_stream.max(u32::from_be_bytes(stream) & (u32::MAX >> 1));
                 self.in_header_block = flags & END_HEADERS == 0;
                 self.control.earn(EARNED_PER_FRAME);
                 true

@@ -12,7 +12,7 @@ pub(crate) use read_buffer::ReadBuffer;
 
 use crate::metrics::{NetMetrics, add};
 use bytes::Bytes;
-use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
+use executor::io::{AsyncRead, AsyncWrite, ReadBuf, borrow_spare, return_spare};
 use std::cell::RefCell;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -23,8 +23,8 @@ use std::task::{Context, Poll, ready};
 const PASS_READ_BYTES: usize = 256 << 10;
 /// Maximum unwritten bytes. Above this, h2's writes return `Pending`.
 const WRITE_BYTES_MAX: usize = 64 << 10;
-/// An empty write buffer with a larger capacity is freed.
-const WRITE_BYTES_KEPT: usize = 16 << 10;
+/// Writes of at least this size bypass the buffer if the socket has its own. See [`SocketHandle::bypass_buffer`].
+const BYPASS_BYTES_MIN: usize = 2 << 10;
 
 struct State<S> {
     io: S,
@@ -45,6 +45,7 @@ struct State<S> {
     has_read: bool,
     out: Vec<u8>,
     out_offset: usize,
+    may_bypass: bool,
     /// `io` may still buffer written bytes, as TLS does.
     is_unflushed: bool,
     /// Bytes were written since the last call of `activity`.
@@ -115,21 +116,30 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             self.out_offset += written;
-            self.written_bytes += written as u64;
-            self.has_written = true;
-            self.is_unflushed = true;
-            add(&self.metrics.socket_writes_total, 1);
-            add(&self.metrics.sent_bytes_total, written as u64);
+            self.record_written(written);
         }
         self.out_offset = 0;
-        self.out.clear();
-        if self.out.capacity() > WRITE_BYTES_KEPT {
-            self.out = Vec::new();
-        }
+        return_spare(&mut self.out);
         ready!(Pin::new(&mut self.io).poll_flush(cx))?;
         self.is_unflushed = false;
         self.has_written = true;
         Poll::Ready(Ok(()))
+    }
+
+    fn record_written(&mut self, bytes: usize) {
+        self.written_bytes += bytes as u64;
+        self.has_written = true;
+        self.is_unflushed = true;
+        add(&self.metrics.socket_writes_total, 1);
+        add(&self.metrics.sent_bytes_total, bytes as u64);
+    }
+
+    /// Writes the buffered output and then `slices` to the socket. Returns `Pending` if it takes none of `slices`.
+    fn poll_bypass(&mut self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_flush(cx))?;
+        let written = ready!(Pin::new(&mut self.io).poll_write_vectored(cx, slices))?;
+        self.record_written(written);
+        Poll::Ready(Ok(written))
     }
 
     /// Returns the free space in the write buffer, or `Pending` if there is none.
@@ -200,6 +210,7 @@ pub(crate) fn wrap_socket<S: AsyncRead + AsyncWrite + Unpin>(
         has_read: false,
         out: Vec::new(),
         out_offset: 0,
+        may_bypass: false,
         is_unflushed: false,
         has_written: false,
         written_bytes: 0,
@@ -229,6 +240,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SocketHandle<S> {
         state.is_read_blocked = false;
         state.has_more = false;
         state.pass_left = PASS_READ_BYTES;
+    }
+
+    /// Lets large writes go directly to the socket, which saves a copy. Only for a socket that gathers the writes of a
+    /// pass by itself. It has no effect with TLS, which would make a record of each frame header.
+    pub(crate) fn bypass_buffer(&self) {
+        let mut state = self.0.borrow_mut();
+        state.may_bypass = state.io.is_write_vectored();
     }
 
     /// Writes the buffered output. Returns `Pending` while the socket is full.
@@ -278,6 +296,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
         let mut state = self.0.borrow_mut();
         let space = ready!(state.poll_free_space(cx))?;
         let taken = bytes.len().min(space);
+        borrow_spare(&mut state.out, taken);
         state.out.extend_from_slice(&bytes[..taken]);
         Poll::Ready(Ok(taken))
     }
@@ -288,9 +307,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.0.borrow_mut();
+        let offered: usize = slices.iter().map(|slice| slice.len()).sum();
+        if state.may_bypass
+            && offered >= BYPASS_BYTES_MIN
+            && let Poll::Ready(written) = state.poll_bypass(cx, slices)
+        {
+            return Poll::Ready(written);
+        }
         // A client may allow 16 MiB frames. The buffer is not charged to any quota, so it takes only a part of such a
         // frame.
         let space = ready!(state.poll_free_space(cx))?;
+        borrow_spare(&mut state.out, offered.min(space));
         let mut taken = 0;
         for slice in slices {
             let part = slice.len().min(space - taken);
