@@ -75,6 +75,8 @@ pub trait ConfigSource: std::fmt::Debug + Send + Sync {
     fn document(&self) -> String;
     /// Sets all of these dotted keys or none. Returns the disk limits from now on, or the reason for the refusal.
     fn update(&self, changes: &serde_json::Map<String, serde_json::Value>) -> Result<DiskConfig, String>;
+    /// Returns the current `basalt.latency-target`.
+    fn latency_target(&self) -> std::time::Duration;
 }
 
 /// The memory that a node may use, and how it is divided.

@@ -3,7 +3,8 @@
 //! A request passes through these modules in order:
 //!
 //! - `tikv` receives unary RPCs, and `batch` the `BatchCommands` stream. `forward` proxies calls for other stores.
-//! - `router` sends the request to the core of its region.
+//! - `router` sends the request to the core of the region in its `header`.
+//! - `admission` rejects it if that core is overloaded. `health` reports the overload to clients and PD.
 //! - `request` decodes it, admits it under the `memory_quota`, and takes snapshots for it.
 //! - `raw`, `txn` or `split` executes it, reading through `point_read` and `scan` and latching through `latch_wait`.
 //! - `response`, `errors` and `undetermined` encode its failures. `tracker` and `metrics` record its cost.
@@ -11,11 +12,14 @@
 //! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector, and
 //! [`import`] bulk imports.
 
+mod admission;
 mod batch;
 mod command;
 pub mod deadlock;
 mod errors;
 mod forward;
+mod header;
+mod health;
 pub mod import;
 mod latch_wait;
 mod memory_quota;
@@ -34,5 +38,6 @@ mod txn;
 mod undetermined;
 
 pub use forward::Forwarding;
+pub use health::heartbeat_slow_score;
 pub use router::serve_remote;
 pub use tikv::{ServiceHandle, TikvService};

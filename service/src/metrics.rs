@@ -8,6 +8,7 @@ use base::Instant;
 use base::metrics::{Family, Samples, Value};
 use proto::tipb::ScalarFuncSig;
 
+use crate::admission::Admission;
 use crate::tracker::Tracker;
 use crate::{TikvService, command};
 
@@ -55,6 +56,7 @@ base::metrics! {
 base::metrics! {
     const USAGE("basalt_service_", ["core"]) = |service: TikvService| {
         Gauge answer_bytes "Bytes of responses being built or waiting to be sent." = service.response_quota.used();
+        Gauge read_ahead_bytes "Bytes of `BatchCommands` commands that were read and wait to start." = service.read_ahead.used();
         Gauge memory_locks "Locks in the concurrency manager." = service.concurrency.len() as u64;
         Gauge lock_waits "Requests that wait for a lock." = service.waiters.len() as u64;
     }
@@ -76,17 +78,26 @@ base::metrics! {
 impl TikvService {
     /// Returns the declarations of the service's metrics.
     pub fn metric_families() -> Vec<Family> {
-        [ServiceMetrics::TABLE.describe(), USAGE.describe(), LATENCY.describe(), COPROCESSOR.describe()].concat()
+        [
+            ServiceMetrics::TABLE.describe(),
+            USAGE.describe(),
+            LATENCY.describe(),
+            COPROCESSOR.describe(),
+            Admission::metric_families(),
+        ]
+        .concat()
     }
 
     /// Reads the service's metrics and labels them with `core`.
     pub fn read_metrics(&self, core: &str) -> Vec<Family> {
+        let admission = self.admission.read_metrics(core);
         let (cells, core) = (&self.metrics, &[core]);
         [
             ServiceMetrics::TABLE.read(cells, core),
             USAGE.read(self, core),
             LATENCY.read(cells, core),
             COPROCESSOR.read(cells, core),
+            admission,
         ]
         .concat()
     }

@@ -82,6 +82,7 @@ impl Request {
             Err(error) => Err(error.into()),
         };
         let now = executor::now();
+        service.admission.record_replication(1, &self.tracker);
         let response = match outcome {
             Ok(mut response) => {
                 if let Some(details) = response.exec_details() {

@@ -6,25 +6,34 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mvcc::txn::TxnStatusCache;
+use proto::kvrpcpb;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
-use proto::{kvrpcpb, shallow};
 
+use crate::admission::Admission;
+use crate::batch::intake::ReadAhead;
+use crate::header::Header;
 use crate::memory_quota::{RequestQuota, ResponseQuota};
 use crate::metrics::ServiceMetrics;
 use crate::raw::causal_ts::CausalTsProvider;
+use crate::router::parse_header;
 use crate::txn::StaleReads;
 use crate::txn::concurrency_manager::ConcurrencyManager;
 use crate::txn::waiter_manager::{self, WaiterManager};
 use crate::{batch, command, raft};
-use shard::{Control, CoreHost, Reply, ShardMessage, TxnMessage};
+use shard::{Control, CoreHost, Reply, RequestTimes, ShardMessage, TxnMessage};
 
 /// TiKV's error text for a request that addresses another cluster.
 pub(crate) const WRONG_CLUSTER: &str = "the cluster id of the request does not match the TiKV cluster";
+
+/// The part of a core's request quota that its streams may additionally read ahead.
+const READ_AHEAD_DIVISOR: u64 = 8;
 
 /// One core's instance of the `tikvpb.Tikv` service.
 pub struct TikvService {
     pub(crate) host: Rc<CoreHost>,
     pub(crate) metrics: ServiceMetrics,
+    pub(crate) admission: Admission,
+    pub(crate) read_ahead: Rc<ReadAhead>,
     pub(crate) concurrency: ConcurrencyManager,
     pub(crate) waiters: Rc<WaiterManager>,
     pub(crate) stale_reads: StaleReads,
@@ -39,6 +48,8 @@ impl TikvService {
     /// Creates the service for the core of `host`.
     pub fn new(host: Rc<CoreHost>, config: &shard::ShardConfig) -> Rc<TikvService> {
         Rc::new(TikvService {
+            admission: Admission::new(host.node.resources.clone()),
+            read_ahead: ReadAhead::new(config.request_bytes / READ_AHEAD_DIVISOR),
             host,
             metrics: ServiceMetrics::default(),
             concurrency: ConcurrencyManager::default(),
@@ -101,18 +112,13 @@ impl TikvService {
     }
 
     /// Rejects a request that carries another cluster's id.
-    pub(crate) fn check_cluster(&self, body: &Bytes) -> Result<(), Status> {
-        match cluster_of(body) {
+    pub(crate) fn check_cluster(&self, header: &Header) -> Result<(), Status> {
+        match header.cluster {
             0 => Ok(()),
             id if id == self.host.node.cluster.0 => Ok(()),
             _ => Err(Status::invalid_argument(WRONG_CLUSTER)),
         }
     }
-}
-
-/// Returns a request's `Context.cluster_id`, or 0 if it has none. Malformed requests are rejected later.
-fn cluster_of(body: &Bytes) -> u64 {
-    shallow::cluster_id(body).unwrap_or(0)
 }
 
 /// Implements [`Service`] for a shared [`TikvService`].
@@ -158,7 +164,7 @@ impl Service for ServiceHandle {
                 Ok(response.encode_to_vec().into())
             }),
             "GetLockWaitInfo" => Box::pin(async move {
-                service.check_cluster(&request)?;
+                service.check_cluster(&Header::parse(&request).unwrap_or_default())?;
                 let (entries, error) = match waiter_manager::list_lock_waits(&service.host).await {
                     Ok(entries) => (entries, String::new()),
                     Err(error) => (Vec::new(), error),
@@ -167,14 +173,14 @@ impl Service for ServiceHandle {
                 Ok(response.encode_to_vec().into())
             }),
             "UnsafeDestroyRange" => Box::pin(async move {
-                service.check_cluster(&request)?;
+                service.check_cluster(&Header::parse(&request).unwrap_or_default())?;
                 let request = kvrpcpb::UnsafeDestroyRangeRequest::decode(request)
                     .map_err(|error| Status::internal(format!("request: {error}")))?;
                 let error = service.destroy_range(&request.start_key, &request.end_key).await.err().unwrap_or_default();
                 Ok(kvrpcpb::UnsafeDestroyRangeResponse { error, ..Default::default() }.encode_to_vec().into())
             }),
             "GetHealthFeedback" => Box::pin(async move {
-                let health = Some(batch::stream::health(&service));
+                let health = Some(service.health());
                 let response = kvrpcpb::GetHealthFeedbackResponse { health_feedback: health, ..Default::default() };
                 Ok(response.encode_to_vec().into())
             }),
@@ -182,10 +188,12 @@ impl Service for ServiceHandle {
                 let Some(tag) = command::by_name(method) else {
                     return refuse(Status::no_method("tikvpb.Tikv", method));
                 };
-                let arrived = executor::now();
+                let arrived = net::call_arrival().unwrap_or_else(executor::now);
+                let times = RequestTimes { arrived, queued: arrived, deadline: cx.deadline };
                 Box::pin(async move {
-                    service.check_cluster(&request)?;
-                    service.call(tag, request, arrived, cx.deadline).await
+                    let header = parse_header(&request)?;
+                    service.check_cluster(&header)?;
+                    service.route(tag, request, &header, times).await
                 })
             }
         }

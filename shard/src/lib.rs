@@ -56,7 +56,9 @@ pub use router::control::{
     SnapshotReply, TxnMessage,
 };
 pub use router::core::{CoreHost, NodeShared, Overloaded, core_of, push_raft, unreachable};
-pub use router::message::{CoreMessage, RemoteRequest, RemoteResponse, Reply, ReplyReceiver, Route, reply};
+pub use router::message::{
+    CoreMessage, RemoteRequest, RemoteResponse, Reply, ReplyReceiver, RequestTimes, Route, reply,
+};
 pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
 pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};
 pub use state::input::UninitializedVote;
@@ -75,6 +77,7 @@ pub use types::injected_bug::InjectedBug;
 pub use types::load::RegionLoad;
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
+pub use types::overload::OverloadGauge;
 pub use types::records::{
     ApplyHashRecord, ApplyingRecord, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY, ShardState,
     SplitRecord,

@@ -244,6 +244,10 @@ keys! {
     /// A shard gives up its leaders when a Raft log write takes longer than this; not 0.
     #[key("basalt.log-stall", "duration", unreported)]
     log_stall: Duration = ShardConfig::default().log_stall,
+    /// Under lasting overload, a core rejects the requests that it could not serve within this time; at least 1 ms, or
+    /// `0s` to reject none. Can be changed at run time.
+    #[key("basalt.latency-target", "duration")]
+    latency_target: Duration = ShardConfig::default().latency_target,
     /// Read rate per node of the background verification of SST checksums. 0 disables it. At the default rate, a pass
     /// over 2 TB takes three days.
     #[key("basalt.scrub-max-bytes-per-sec", "size")]

@@ -14,6 +14,7 @@ use crate::logging::LogFilter;
 const LOG_LEVEL: &str = "log.level";
 const CAPACITY: &str = "raftstore.capacity";
 const RESERVE_SPACE: &str = "storage.reserve-space";
+const LATENCY_TARGET: &str = "basalt.latency-target";
 
 /// The configuration of a running node.
 #[derive(Debug)]
@@ -41,9 +42,11 @@ impl LiveConfig {
                 LOG_LEVEL => level = Some(parse_level(value)?),
                 CAPACITY => config.capacity = parse(key, value)?.capacity,
                 RESERVE_SPACE => config.reserve_space = parse(key, value)?.reserve_space,
+                LATENCY_TARGET => config.latency_target = parse(key, value)?.latency_target,
                 _ => bail!(
-                    "`{key}` cannot be changed at run time, so nothing was changed; only {LOG_LEVEL}, {CAPACITY} and \
-                     {RESERVE_SPACE} can; set Basalt's other keys in the configuration file and restart the node"
+                    "`{key}` cannot be changed at run time, so nothing was changed; only {LOG_LEVEL}, {CAPACITY}, \
+                     {RESERVE_SPACE} and {LATENCY_TARGET} can; set Basalt's other keys in the configuration file and \
+                     restart the node"
                 ),
             }
         }
@@ -63,6 +66,10 @@ impl server::ConfigSource for LiveConfig {
 
     fn update(&self, changes: &Map<String, Value>) -> Result<server::DiskConfig, String> {
         self.apply(changes).map_err(|error| crate::error_chain(&error))
+    }
+
+    fn latency_target(&self) -> std::time::Duration {
+        self.config().latency_target
     }
 }
 

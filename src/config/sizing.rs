@@ -287,6 +287,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         flush_bytes_min: config.flush_min_size,
         entry_max_bytes: config.raft_entry_max_size.min(ENTRY_BYTES_MAX as u64),
         log_stall: config.log_stall,
+        latency_target: config.latency_target,
         advance_ts_interval: config.advance_ts_interval,
         gc: GcConfig {
             life_time: config.gc_life_time,

@@ -401,6 +401,7 @@ fn a_change_at_run_time_applies_all_keys_or_none() {
         ("raftstore.capacity", json!("lots"), "invalid raftstore.capacity"),
         ("raftstore.capacity", json!(null), "invalid raftstore.capacity"),
         ("storage.reserve-space", json!("2048TiB"), "at most 1024TiB"),
+        ("basalt.latency-target", json!("soon"), "invalid basalt.latency-target"),
         ("log.level", json!("loud"), "invalid log.level"),
     ] {
         let mut changes = json!({ "log.level": "debug", "raftstore.capacity": "1GiB" });
@@ -410,6 +411,8 @@ fn a_change_at_run_time_applies_all_keys_or_none() {
         assert_eq!(live.document(), before);
     }
     update(json!({ "log.level": "WARN", "raftstore.capacity": "1GiB" })).expect("applied");
+    update(json!({ "basalt.latency-target": "20ms" })).expect("applied");
+    assert_eq!(live.latency_target().as_millis(), 20);
     let limits = server::DiskConfig { capacity_bytes: 1 << 30, reserve_bytes: Some(1 << 20) };
     assert_eq!(update(json!({ "storage.reserve-space": 1 << 20 })), Ok(limits));
     let document: serde_json::Value = live.document().parse().expect("JSON");

@@ -37,6 +37,7 @@ impl Config {
             ensure!(rate == 0 || rate >= MIB, "{key} must be at least 1MiB, or 0 for no limit");
         }
         for (key, value, min) in [
+            ("basalt.latency-target", self.latency_target, Duration::from_millis(1)),
             ("basalt.gc-life-time", self.gc_life_time, Duration::from_secs(1)),
             ("resolved-ts.advance-ts-interval", self.advance_ts_interval, INTERVAL_MIN),
             ("raftstore.region-compact-check-interval", self.compact_check_interval, INTERVAL_MIN),

@@ -143,6 +143,7 @@ async fn start(
         resources: shard::NodeResources::new(node.config.snapshots.bucket(), node.config.shard.gc.bucket()),
         small_snapshot_bytes: node.config.snapshots.small_bytes,
     });
+    shared.resources.overload.set_target(node.config.shard.latency_target);
     send_to_cores(node, || ToCore::Open { shared: shared.clone(), shards: ident.shards, ident: ident.clone() }).await?;
     let mut claims: Vec<Claim> = Vec::new();
     let mut all_tombstones = Tombstones::new();

@@ -16,9 +16,6 @@ use crate::disk_monitor::{self, Space};
 
 /// A term below that of any leader.
 const FIRST_TERM: u64 = 1;
-/// A store's slow score ranges from 1 to 100. PD treats 80 or more as slow.
-const HEALTHY_SCORE: u64 = 1;
-const SLOW_SCORE: u64 = 100;
 
 impl Coordinator {
     /// Forwards a leader's report to PD as a region heartbeat.
@@ -92,6 +89,7 @@ impl Coordinator {
         let Space { capacity, available } = space;
         let host = self.host();
         let is_slow = host.as_ref().is_ok_and(|host| host.node.resources.stalls.load(Ordering::Relaxed) > 0);
+        let slow_score = host.as_ref().map_or(1, |host| service::heartbeat_slow_score(&host.node.resources));
         let used_size = host.as_ref().map_or(0, |host| host.node.resources.storage.file_bytes());
         let is_full = host.is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::Normal);
         // A busy store gets no new replicas or leaders. Upstream PD does not check `is_stopping` everywhere.
@@ -106,7 +104,7 @@ impl Coordinator {
             start_time: u32::try_from(started).unwrap_or(0),
             interval: Some(pdpb::TimeInterval { start_timestamp: interval.0, end_timestamp: interval.1 }),
             is_busy,
-            slow_score: if is_slow { SLOW_SCORE } else { HEALTHY_SCORE },
+            slow_score: slow_score.into(),
             is_stopping: self.is_stopping.get(),
             ..Default::default()
         };

@@ -148,6 +148,7 @@ impl Status {
             let changes = serde_json::from_slice(&request.body);
             let limits = source.update(&changes.map_err(|error| format!("the body is not a JSON object: {error}"))?)?;
             *self.node.disk_limits() = limits;
+            self.host.node.resources.overload.set_target(source.latency_target());
             Ok(HttpResponse::text(200, ""))
         };
         match request.method.as_str() {

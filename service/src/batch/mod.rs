@@ -1,12 +1,14 @@
 //! The `BatchCommands` stream, and the grouping of raw puts into one write and of raw gets into one read.
 //!
-//! A client's batch, or a message from another core, carries many requests. Each needs a decoded context, region
+//! One read of a stream, or a message from another core, brings many requests. Each needs a decoded context, region
 //! checks, a future and, for a put, a task and a proposal. This overhead costs several times more than handling the key
 //! and value, so requests with byte-identical contexts share it. A request that its group cannot serve is served
 //! individually.
 
 mod get;
+pub(crate) mod intake;
 mod put;
+mod start;
 pub(crate) mod stream;
 
 use bytes::Bytes;
@@ -14,8 +16,8 @@ use proto::shallow;
 
 /// Maximum size of a group's requests, small enough for one Raft entry.
 const BYTES_MAX: usize = 64 << 10;
-/// How many of the latest groups a request is compared with. A batch may have tens of thousands of groups, and
-/// comparing with all of them would block the core.
+/// How many of the latest groups a request is compared with. Each request may have its own context, and
+/// comparing with all groups would take quadratic time.
 const LOOKBACK_GROUPS: usize = 8;
 
 /// Requests of one command type with identical contexts.
@@ -23,6 +25,19 @@ pub(super) struct RequestGroup<T> {
     context: Bytes,
     pub(super) requests: Vec<T>,
     bytes: usize,
+}
+
+impl RequestGroup<Bytes> {
+    /// Returns a group of one request, or `None` if it is too large or its context is malformed.
+    pub(super) fn of_one(body: &Bytes) -> Option<RequestGroup<Bytes>> {
+        let context = body.slice_ref(context_of(body)?);
+        Some(RequestGroup { context, requests: vec![body.clone()], bytes: body.len() })
+    }
+}
+
+/// Returns the context of a request that may join a group.
+fn context_of(body: &Bytes) -> Option<&[u8]> {
+    shallow::context(body).filter(|_| body.len() <= BYTES_MAX)
 }
 
 /// Splits `requests` into groups and single requests. `body` returns `None` for a request that must not be grouped.
@@ -33,23 +48,7 @@ pub(super) fn group_by_context<T>(
     if requests.iter().filter_map(&body).nth(1).is_none() {
         return (Vec::new(), requests);
     }
-    let (mut groups, mut singles) = (Vec::<RequestGroup<T>>::new(), Vec::new());
-    for request in requests {
-        let small = body(&request).filter(|body| body.len() <= BYTES_MAX);
-        let Some((body, context)) = small.and_then(|body| Some((body, shallow::context(body)?))) else {
-            singles.push(request);
-            continue;
-        };
-        let bytes = body.len();
-        let has_space = |group: &&mut RequestGroup<T>| group.context == context && group.bytes + bytes <= BYTES_MAX;
-        match groups.iter_mut().rev().take(LOOKBACK_GROUPS).find(has_space) {
-            Some(group) => {
-                group.requests.push(request);
-                group.bytes += bytes;
-            }
-            None => groups.push(RequestGroup { context: body.slice_ref(context), requests: vec![request], bytes }),
-        }
-    }
+    let (mut groups, mut singles) = group_gets(requests, body);
     groups.retain_mut(|group| {
         let is_one = group.requests.len() == 1;
         if is_one {
@@ -57,6 +56,31 @@ pub(super) fn group_by_context<T>(
         }
         !is_one
     });
+    (groups, singles)
+}
+
+/// Like [`group_by_context`], but keeps groups of one request. Even a single get is cheaper as a group, which needs no
+/// future and copies the value once.
+pub(super) fn group_gets<T>(requests: Vec<T>, body: impl Fn(&T) -> Option<&Bytes>) -> (Vec<RequestGroup<T>>, Vec<T>) {
+    let (mut groups, mut singles, len) = (Vec::<RequestGroup<T>>::new(), Vec::new(), requests.len());
+    for request in requests {
+        let Some((body, context)) = body(&request).and_then(|body| Some((body, context_of(body)?))) else {
+            singles.push(request);
+            continue;
+        };
+        let bytes = body.len();
+        let has_space = |group: &&mut RequestGroup<T>| group.context == context && group.bytes + bytes <= BYTES_MAX;
+        if let Some(group) = groups.iter_mut().rev().take(LOOKBACK_GROUPS).find(has_space) {
+            group.requests.push(request);
+            group.bytes += bytes;
+            continue;
+        }
+        let context = body.slice_ref(context);
+        // Often all requests join the first group.
+        let mut requests = Vec::with_capacity(if groups.is_empty() { len } else { 4 });
+        requests.push(request);
+        groups.push(RequestGroup { context, requests, bytes });
+    }
     (groups, singles)
 }
 

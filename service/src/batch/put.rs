@@ -71,6 +71,7 @@ impl TikvService {
             }
             Err(_) => return None,
         };
+        self.admission.record_replication(puts.requests.len(), &request.tracker);
         self.metrics.observe(tag::RAW_PUT, puts.requests.len(), &request.tracker, executor::now());
         Some(response)
     }

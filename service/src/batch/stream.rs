@@ -1,8 +1,9 @@
 //! The `BatchCommands` stream. A message carries many commands, and their responses are sent in completion order.
 //!
-//! One task reads and starts commands. Responses are queued and sent in batches. Reading pauses while too many commands
-//! are in flight. Pending pessimistic lock requests do not count, because they may wait for commits that come later in
-//! the stream. They have a separate limit, above which they are rejected.
+//! One task reads commands into the stream's [`Intake`] and starts them. It yields regularly, so that the connection
+//! reads more and sends responses. These are queued and sent in batches. No command starts while too many are in flight.
+//! Pending pessimistic lock requests do not count, because they may wait for commits that come later in the stream.
+//! They have a separate limit, above which they are rejected.
 //!
 //! `grpc-timeout` applies to the stream: when it expires, the stream and its commands in flight end. A command's own
 //! deadline is `max_execution_duration_ms` in its context.
@@ -11,51 +12,51 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use base::Instant;
 use bytes::Bytes;
-use executor::{Class, Notify, Task};
-use futures_util::FutureExt as _;
-use prost::Message as _;
+use executor::{Notify, Task};
 use proto::rpc::{Code, RawInbound, RawOutbound, Status};
 use proto::shallow::{self, Command, tag};
-use proto::{kvrpcpb, tikvpb};
 
-use super::{RequestGroup, group_by_context};
+use super::intake::{Intake, Received};
+use super::start::{start_single, start_slice};
+use crate::header::Header;
 use crate::metrics::count;
 use crate::response::{encode_region_error, text_error};
-use crate::router::region_of;
-use crate::{TikvService, command, errors, undetermined};
-use shard::{RegionError, RemoteResponse};
+use crate::{TikvService, command};
 
-/// Maximum number of commands in flight per stream.
+/// No more commands start while a stream has this many in flight.
 const IN_FLIGHT_MAX: usize = 4096;
-/// Maximum number of pending pessimistic lock requests per stream, in addition to `IN_FLIGHT_MAX`.
-const LOCKS_MAX: usize = 16_384;
+/// A stream stops reading ahead while this many responses wait for its client.
+const UNSENT_MAX: usize = 1024;
+/// How long a stream starts commands before it yields.
+const RUN_TIME_MAX: Duration = Duration::from_micros(500);
 /// Maximum number of responses per message, as in TiKV.
 const RESPONSES_PER_MESSAGE: usize = 128;
 /// Maximum size of the responses in a message. A single response may exceed it.
 const BYTES_PER_MESSAGE: usize = 1 << 20;
 /// Interval of health feedback on a stream.
 const HEALTH_PERIOD: Duration = Duration::from_secs(1);
+/// The field number of `BatchCommandsResponse.transport_layer_load`.
+const TRANSPORT_LAYER_LOAD: u32 = 3;
 
-/// Maximum delay of the response to `Empty`: one day, which cannot overflow a timer.
-const DELAY_MS_MAX: u64 = 24 * 3600 * 1000;
-
-struct Stream {
-    service: Rc<TikvService>,
+/// The state that a stream shares with the tasks of its commands.
+pub(super) struct Stream {
+    pub(super) service: Rc<TikvService>,
     responses: RefCell<VecDeque<Command>>,
     response_ready: Notify,
     capacity_freed: Notify,
-    in_flight: Cell<usize>,
+    /// The commands that have left the intake and whose responses have not been sent.
+    pub(super) in_flight: Cell<usize>,
     /// The pessimistic lock requests among `in_flight` that have no response yet.
-    locks: Cell<usize>,
+    pub(super) locks: Cell<usize>,
     is_reading: Cell<bool>,
     /// Delayed responses to `Empty`. The client chooses the delay, so these tasks are cancelled with the stream.
-    delayed: RefCell<BTreeMap<u64, Task<()>>>,
-    next_delayed: Cell<u64>,
+    pub(super) delayed: RefCell<BTreeMap<u64, Task<()>>>,
+    pub(super) next_delayed: Cell<u64>,
 }
 
 impl Drop for Stream {
@@ -67,20 +68,33 @@ impl Drop for Stream {
 }
 
 impl Stream {
-    fn respond(&self, id: u64, tag: u32, body: Bytes) {
+    pub(super) fn respond(&self, id: u64, tag: u32, body: Bytes) {
+        self.respond_as(id, tag, tag, body);
+    }
+
+    /// Responds to a command of type `tag` with a response of type `response_tag`.
+    fn respond_as(&self, id: u64, tag: u32, response_tag: u32, body: Bytes) {
         if tag == tag::PESSIMISTIC_LOCK {
             self.locks.set(self.locks.get() - 1);
         }
-        self.responses.borrow_mut().push_back(Command { id, tag, body });
-        self.response_ready.notify();
+        let mut responses = self.responses.borrow_mut();
+        responses.push_back(Command { id, tag: response_tag, body });
+        // The writer waits only after it has emptied the queue.
+        if responses.len() == 1 {
+            self.response_ready.notify();
+        }
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.in_flight.get() - self.locks.get() < IN_FLIGHT_MAX
     }
 
     /// Responds with the result of a unary call. `Unavailable` becomes a response without a command (tag 0), which
     /// client-go treats as a failed call.
-    fn respond_with_result(&self, id: u64, tag: u32, result: Result<Bytes, Status>) {
+    pub(super) fn respond_with_result(&self, id: u64, tag: u32, result: Result<Bytes, Status>) {
         match result {
             Ok(body) => self.respond(id, tag, body),
-            Err(status) if status.code == Code::Unavailable => self.respond(id, 0, Bytes::new()),
+            Err(status) if status.code == Code::Unavailable => self.respond_as(id, tag, 0, Bytes::new()),
             Err(status) => self.respond(id, tag, encode_region_error(tag, &text_error(status.message))),
         }
     }
@@ -89,7 +103,7 @@ impl Stream {
 /// Serves one stream until the client closes it and all responses are sent.
 pub(crate) async fn serve(
     service: Rc<TikvService>,
-    mut inbound: Box<dyn RawInbound>,
+    inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
 ) -> Result<(), Status> {
     let stream = Rc::new(Stream {
@@ -104,7 +118,7 @@ pub(crate) async fn serve(
         next_delayed: Cell::new(0),
     });
     let reader = async {
-        let result = read(&stream, &mut inbound).await;
+        let result = read(&stream, inbound).await;
         stream.is_reading.set(false);
         stream.response_ready.notify();
         result
@@ -113,166 +127,102 @@ pub(crate) async fn serve(
     read.and(written)
 }
 
-async fn read(stream: &Rc<Stream>, inbound: &mut Box<dyn RawInbound>) -> Result<(), Status> {
+/// The receiving side of a stream.
+struct Reader<'a> {
+    stream: &'a Rc<Stream>,
+    inbound: Box<dyn RawInbound>,
+    intake: Intake,
+    /// Local commands of the latest slice that have not started. They count as in flight.
+    singles: VecDeque<Received>,
+    /// How the inbound stream ended. The commands that were read before still run.
+    end: Option<Result<(), Status>>,
+}
+
+async fn read(stream: &Rc<Stream>, inbound: Box<dyn RawInbound>) -> Result<(), Status> {
+    let intake = Intake::new(stream.service.read_ahead.clone());
+    let mut reader = Reader { stream, inbound, intake, singles: VecDeque::new(), end: None };
     loop {
-        while stream.in_flight.get() - stream.locks.get() >= IN_FLIGHT_MAX {
-            stream.capacity_freed.notified().await;
+        let mut freed = std::pin::pin!(stream.capacity_freed.notified());
+        let step = poll_fn(|cx| match reader.poll(cx) {
+            Poll::Ready(result) => Poll::Ready(Some(result)),
+            Poll::Pending if reader.is_blocked() => freed.as_mut().poll(cx).map(|()| None),
+            Poll::Pending => Poll::Pending,
+        });
+        if let Some(result) = step.await {
+            return result;
         }
-        let Some(message) = poll_fn(|cx| inbound.poll_message(cx)).await else { return Ok(()) };
-        let message = message?;
-        count(&stream.service.metrics.batches);
-        let commands = shallow::batch_commands(&message).map_err(Status::from)?;
-        start(stream, commands)?;
     }
 }
 
-/// Starts the commands of one message. Local raw puts and gets are grouped; other cores get one message each.
-fn start(stream: &Rc<Stream>, commands: Vec<Command>) -> Result<(), Status> {
-    let arrived = executor::now();
-    let service = &stream.service;
-    // A message for another cluster closes the stream before any of its commands starts.
-    for command in commands.iter().filter(|command| command::is_supported(command.tag)) {
-        service.check_cluster(&command.body)?;
+impl Reader<'_> {
+    /// Reads the available messages, and starts commands for a limited time. Unless [`Reader::is_blocked`], the task is
+    /// woken when there is more to do.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let now = executor::now();
+        let is_drained = self.read_messages(cx, now);
+        self.start_commands(now);
+        if self.intake.is_empty()
+            && self.singles.is_empty()
+            && let Some(result) = self.end.take()
+        {
+            return Poll::Ready(result);
+        }
+        if self.can_start() || (!is_drained && self.can_read()) {
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
     }
-    let mut local = Vec::with_capacity(commands.len());
-    stream.in_flight.set(stream.in_flight.get() + commands.len());
-    for command in commands {
-        if command.tag == tag::PESSIMISTIC_LOCK {
-            stream.locks.set(stream.locks.get() + 1);
-            if stream.locks.get() > LOCKS_MAX {
-                let reason = "too many requests wait for locks".into();
-                let error = errors::region_error(RegionError::ServerIsBusy { reason, backoff_ms: 100 });
-                stream.respond(command.id, command.tag, encode_region_error(command.tag, &error));
-                continue;
+
+    fn can_read(&self) -> bool {
+        self.end.is_none() && self.intake.has_space() && self.stream.responses.borrow().len() < UNSENT_MAX
+    }
+
+    fn can_start(&self) -> bool {
+        !self.singles.is_empty() || (!self.intake.is_empty() && self.stream.has_capacity())
+    }
+
+    /// Returns whether the reader waits for responses to be sent.
+    fn is_blocked(&self) -> bool {
+        !self.can_start() && (!self.intake.is_empty() || !self.can_read())
+    }
+
+    /// Returns whether all available messages were read.
+    fn read_messages(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
+        while self.can_read() {
+            match self.inbound.poll_message(cx) {
+                Poll::Pending => return true,
+                Poll::Ready(None) => self.end = Some(Ok(())),
+                Poll::Ready(Some(message)) => {
+                    self.end = message.and_then(|message| self.receive(&message, now)).err().map(Err);
+                }
             }
         }
-        if command.tag == tag::EMPTY {
-            start_empty(stream, command);
-            continue;
-        }
-        if command.tag == tag::GET_HEALTH_FEEDBACK {
-            let response =
-                kvrpcpb::GetHealthFeedbackResponse { health_feedback: Some(health(service)), ..Default::default() };
-            stream.respond(command.id, command.tag, response.encode_to_vec().into());
-            continue;
-        }
-        if !command::is_supported(command.tag) {
-            // A response without a command tells the client that the command is unsupported.
-            stream.respond(command.id, 0, Bytes::new());
-            continue;
-        }
-        let Ok(region) = region_of(&command.body) else {
-            respond_malformed(stream, &command);
-            continue;
-        };
-        let core = service.host.route(region);
-        if core == service.host.core {
-            local.push(command);
-        } else {
-            start_remote(stream, core, command, arrived);
-        }
+        false
     }
-    let (groups, singles) = group_by_context(local, |command| (command.tag == tag::RAW_PUT).then_some(&command.body));
-    groups.into_iter().for_each(|puts| start_puts(stream, puts, arrived));
-    let (groups, singles) = group_by_context(singles, |command| (command.tag == tag::RAW_GET).then_some(&command.body));
-    groups.into_iter().for_each(|gets| start_gets(stream, gets, arrived));
-    singles.into_iter().for_each(|command| start_local(stream, command, arrived));
-    Ok(())
-}
 
-fn start_empty(stream: &Rc<Stream>, command: Command) {
-    let request = tikvpb::BatchCommandsEmptyRequest::decode(command.body).unwrap_or_default();
-    let response = tikvpb::BatchCommandsEmptyResponse { test_id: request.test_id }.encode_to_vec();
-    if request.delay_time == 0 {
-        return stream.respond(command.id, tag::EMPTY, response.into());
+    fn receive(&mut self, message: &Bytes, arrived: Instant) -> Result<(), Status> {
+        let service = &self.stream.service;
+        count(&service.metrics.batches);
+        self.intake.push(shallow::batch_commands(message)?, message.len(), |command| {
+            let header = if command::is_supported(command.tag) { Header::parse(&command.body).ok() } else { None };
+            // A message for another cluster closes the stream before any of its commands starts.
+            header.as_ref().map_or(Ok(()), |header| service.check_cluster(header))?;
+            Ok(Received { command, header, arrived })
+        })
     }
-    let number = stream.next_delayed.get();
-    stream.next_delayed.set(number + 1);
-    let weak = Rc::downgrade(stream);
-    let task = executor::spawn_local(Class::Foreground, async move {
-        executor::sleep(Duration::from_millis(request.delay_time.min(DELAY_MS_MAX))).await;
-        if let Some(stream) = weak.upgrade() {
-            stream.delayed.borrow_mut().remove(&number);
-            stream.respond(command.id, tag::EMPTY, response.into());
-        }
-    });
-    stream.delayed.borrow_mut().insert(number, task);
-}
 
-fn respond_malformed(stream: &Stream, command: &Command) {
-    let error = text_error("failed to decode the request".into());
-    stream.respond(command.id, command.tag, encode_region_error(command.tag, &error));
-}
-
-/// Runs a command on this core. No task is spawned if it completes at once, as cached reads do.
-fn start_local(stream: &Rc<Stream>, command: Command, arrived: Instant) {
-    let mut work = stream.service.execute(command.tag, command.body.clone(), arrived, None);
-    if let Some(result) = (&mut work).now_or_never() {
-        return finish(stream, command, result, arrived);
-    }
-    let stream = stream.clone();
-    executor::spawn_local(Class::Foreground, async move {
-        let result = work.await;
-        finish(&stream, command, result, arrived);
-    });
-}
-
-/// Runs raw puts on this core as one write, or individually if that write is rejected.
-fn start_puts(stream: &Rc<Stream>, puts: RequestGroup<Command>, arrived: Instant) {
-    let stream = stream.clone();
-    executor::spawn_local(Class::Foreground, async move {
-        match stream.service.put_group(&puts, |command| &command.body, arrived).await {
-            Some(response) => {
-                puts.requests.iter().for_each(|command| stream.respond(command.id, command.tag, response.clone()));
+    fn start_commands(&mut self, started: Instant) {
+        let mut now = started;
+        while self.can_start() && now.since(started) < RUN_TIME_MAX {
+            match self.singles.pop_front() {
+                Some(received) => start_single(self.stream, received, now),
+                None => start_slice(self.stream, &mut self.intake, &mut self.singles, now),
             }
-            None => puts.requests.into_iter().for_each(|command| start_local(&stream, command, arrived)),
-        }
-    });
-}
-
-/// Serves raw gets on this core from one snapshot, and the remaining ones individually.
-fn start_gets(stream: &Rc<Stream>, gets: RequestGroup<Command>, arrived: Instant) {
-    let responses = stream.service.get_group(&gets, |command| &command.body, arrived);
-    for (command, response) in gets.requests.into_iter().zip(responses) {
-        match response {
-            Some(response) => stream.respond(command.id, command.tag, response),
-            None => start_local(stream, command, arrived),
+            if self.can_start() {
+                now = executor::now();
+            }
         }
     }
-}
-
-fn start_remote(stream: &Rc<Stream>, core: base::CoreId, command: Command, arrived: Instant) {
-    count(&stream.service.metrics.hops);
-    let (weak, sent) = (Rc::downgrade(stream), command.clone());
-    let on_response = move |result| {
-        if let Some(stream) = weak.upgrade() {
-            finish(&stream, sent, result, arrived);
-        }
-    };
-    if stream.service.host.forward(core, (command.tag, command.body.clone()), arrived, None, on_response).is_err() {
-        retry(stream, command, arrived);
-    }
-}
-
-fn finish(stream: &Rc<Stream>, command: Command, result: RemoteResponse, arrived: Instant) {
-    match result {
-        RemoteResponse::Bytes(body) => stream.respond(command.id, command.tag, body),
-        RemoteResponse::Undetermined => {
-            stream.respond_with_result(command.id, command.tag, undetermined::response(command.tag))
-        }
-        RemoteResponse::Malformed(_) => respond_malformed(stream, &command),
-        RemoteResponse::NeedsReroute(_) => retry(stream, command, arrived),
-    }
-}
-
-/// Retries a command on the unary path, which waits for a migrating region or a full mailbox.
-fn retry(stream: &Rc<Stream>, command: Command, arrived: Instant) {
-    let stream = stream.clone();
-    executor::spawn_local(Class::Foreground, async move {
-        executor::sleep(Duration::from_millis(1)).await;
-        let Command { id, tag, body } = command;
-        stream.respond_with_result(id, tag, stream.service.call(tag, body, arrived, None).await);
-    });
 }
 
 /// Sends responses as they become ready, batching those that are queued.
@@ -291,11 +241,12 @@ async fn write(stream: &Rc<Stream>, outbound: Rc<dyn RawOutbound>) -> Result<(),
         // client-go reads the health feedback from the batch message, not from the `GetHealthFeedback` response in it.
         let is_requested = responses.iter().any(|response| response.tag == tag::GET_HEALTH_FEEDBACK);
         let due = is_requested || health_sent.is_none_or(|sent| now.since(sent) >= HEALTH_PERIOD);
-        let health = due.then(|| health(&stream.service));
-        if due {
+        let mut message = Some(if due {
             health_sent = Some(now);
-        }
-        let mut message = Some(shallow::encode_batch_response(&responses, health.as_ref()));
+            encode_with_health(&stream.service, &responses)
+        } else {
+            shallow::encode_batch_response(&responses, None)
+        });
         count(&stream.service.metrics.batch_responses);
         poll_fn(|cx| outbound.poll_send(cx, &mut message)).await?;
         stream.in_flight.set(stream.in_flight.get() - responses.len());
@@ -317,23 +268,11 @@ fn take_responses(stream: &Stream) -> Vec<Command> {
     queue.drain(..count).collect()
 }
 
-/// Returns a score from 1 (healthy) to 100. Clients send replica reads to other stores while it is high.
-fn slow_score(service: &TikvService) -> i32 {
-    let node = &service.host.node;
-    // `stalls` is the number of shards whose Raft log is stalled.
-    match (node.resources.stalls.load(Ordering::Relaxed) > 0, node.resources.storage.is_throttled()) {
-        (true, _) => 100,
-        // The lowest score at which client-go prefers other replicas.
-        (false, true) => 80,
-        (false, false) => 1,
-    }
-}
-
-/// Returns the store's health feedback for clients.
-pub(crate) fn health(service: &TikvService) -> kvrpcpb::HealthFeedback {
-    kvrpcpb::HealthFeedback {
-        store_id: service.host.node.store.0,
-        feedback_seq_no: executor::unix_time().millis(),
-        slow_score: slow_score(service),
-    }
+/// Encodes a message that also has the store's health and load. Clients keep the latest value of both.
+fn encode_with_health(service: &TikvService, responses: &[Command]) -> Bytes {
+    let mut message = Vec::from(shallow::encode_batch_response(responses, Some(&service.health())));
+    // Exactly the largest key and value, because the message may be large.
+    message.reserve_exact(11);
+    prost::encoding::uint64::encode(TRANSPORT_LAYER_LOAD, &service.transport_load(), &mut message);
+    message.into()
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use base::{ClusterId, CoreId, Instant, PeerId, RegionId, ShardId, StoreId};
+use base::{ClusterId, CoreId, PeerId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
 use executor::{MailboxReceiver, MailboxSender};
 use proto::raft_serverpb;
@@ -13,7 +13,7 @@ use slab::Slab;
 
 use crate::raft::observe_stalled;
 use crate::router::control::Control;
-use crate::router::message::{CoreMessage, RemoteRequest, RemoteResponse, Reply, Route, reply};
+use crate::router::message::{CoreMessage, RemoteRequest, RemoteResponse, Reply, RequestTimes, Route, reply};
 use crate::router::outbox::Outbox;
 use crate::state::{Latches, PeerInput, Shard};
 use crate::types::{ApiMode, InjectedBug, NodeResources, RegionError, add};
@@ -37,9 +37,9 @@ pub struct NodeShared {
     pub small_snapshot_bytes: u64,
 }
 
-/// The target core's mailbox is full or closed, and the request was not sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Overloaded;
+/// The target core's mailbox is full or closed, and the request was not sent. Holds its body.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Overloaded(pub Bytes);
 
 type OnResponse = Box<dyn FnOnce(RemoteResponse)>;
 
@@ -198,13 +198,15 @@ impl CoreHost {
         &self,
         core: CoreId,
         (tag, body): (u32, Bytes),
-        arrived: Instant,
-        deadline: Option<Instant>,
+        times: RequestTimes,
         on_response: impl FnOnce(RemoteResponse) + 'static,
     ) -> Result<(), Overloaded> {
-        let outbox = Some(self.outbox(core)).filter(|outbox| outbox.is_open()).ok_or(Overloaded)?;
+        let outbox = self.outbox(core);
+        if !outbox.is_open() {
+            return Err(Overloaded(body));
+        }
         let token = self.pending.borrow_mut().insert(Box::new(on_response)) as u64;
-        outbox.request(RemoteRequest { token, tag, deadline, arrived, body });
+        outbox.request(RemoteRequest { token, tag, times, body });
         Ok(())
     }
 

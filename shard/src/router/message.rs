@@ -43,12 +43,21 @@ pub struct RemoteRequest {
     pub token: u64,
     /// The command's field number in `BatchCommands`.
     pub tag: u32,
-    /// The client's deadline, if it set one.
-    pub deadline: Option<base::Instant>,
-    /// When the node received the request.
-    pub arrived: base::Instant,
+    /// When it arrived and expires.
+    pub times: RequestTimes,
     /// The encoded request.
     pub body: Bytes,
+}
+
+/// The times that travel with a request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RequestTimes {
+    /// When the node received the request.
+    pub arrived: base::Instant,
+    /// Since when it has waited for a core. Later than `arrived` if it has also waited for a migration or a merge.
+    pub queued: base::Instant,
+    /// The client's deadline, if it set one.
+    pub deadline: Option<base::Instant>,
 }
 
 /// A region and its shard; `None` if the region has left this node.

@@ -53,6 +53,8 @@ pub struct ShardConfig {
     pub request_bytes: u64,
     /// Bytes of responses that a core buffers until their sockets accept them.
     pub response_bytes: u64,
+    /// The initial latency target of admission control (`basalt.latency-target`). Zero disables load shedding.
+    pub latency_target: Duration,
     /// How long a throttled writer waits before it gets `ServerIsBusy`.
     pub busy_timeout: Duration,
     /// Raw keys end in an 8-byte timestamp (API V2), which split keys must omit.
@@ -193,6 +195,7 @@ impl Default for ShardConfig {
             entry_cache_bytes: 64 << 20,
             raft_queue_bytes: 256 << 20,
             request_bytes: 256 << 20,
+            latency_target: Duration::from_millis(50),
             response_bytes: 256 << 20,
             busy_timeout: Duration::from_secs(1),
             versioned_raw_keys: false,

@@ -8,6 +8,7 @@ pub(crate) mod injected_bug;
 pub(crate) mod load;
 pub(crate) mod metrics;
 pub(crate) mod operator;
+pub(crate) mod overload;
 pub(crate) mod ready;
 pub(crate) mod records;
 pub(crate) mod report;

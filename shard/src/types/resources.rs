@@ -7,6 +7,7 @@ use base::TokenBucket;
 
 use crate::staging::{ImportSwitches, Staging};
 use crate::types::disk_usage::DiskGauge;
+use crate::types::overload::OverloadGauge;
 
 /// The gauges and rate limiters that all shards of a node share.
 pub struct NodeResources {
@@ -16,6 +17,8 @@ pub struct NodeResources {
     pub storage: StorageGauge,
     /// The number of shards whose Raft log is stalled.
     pub stalls: AtomicUsize,
+    /// The latency target and the load of the cores.
+    pub overload: OverloadGauge,
     /// The disk rate limit for sending and receiving snapshots.
     pub snapshot_io: TokenBucket,
     /// The rate limit for GC reads and deletions.
@@ -31,8 +34,18 @@ pub struct NodeResources {
 impl NodeResources {
     /// Creates the resources of a node with the given rate limiters.
     pub fn new(snapshot_io: TokenBucket, gc_io: TokenBucket) -> Arc<NodeResources> {
-        let (disk, storage, stalls, lock_bytes, staging, import_switches) = Default::default();
-        Arc::new(NodeResources { disk, storage, stalls, snapshot_io, gc_io, lock_bytes, staging, import_switches })
+        let (disk, storage, stalls, overload, lock_bytes, staging, import_switches) = Default::default();
+        Arc::new(NodeResources {
+            disk,
+            storage,
+            stalls,
+            overload,
+            snapshot_io,
+            gc_io,
+            lock_bytes,
+            staging,
+            import_switches,
+        })
     }
 }
 
