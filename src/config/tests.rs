@@ -381,7 +381,7 @@ fn the_effective_configuration_has_tikv_sections_and_derived_values() {
         ("/coprocessor/region-split-size", json!("256MiB")),
         ("/coprocessor/region-split-keys", json!(2_560_000)),
         ("/import/num-threads", json!(sized(&config).cores)),
-        ("/basalt/block-size", json!("16384B")),
+        ("/basalt/block-size", json!("8192B")),
         ("/basalt/log-sync", json!("auto")),
     ] {
         assert_eq!(document.pointer(pointer), Some(&expected), "{pointer}");

@@ -7,7 +7,7 @@ use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ChecksumType, ColumnFamilyDescriptor, CompactOptions,
-    CompactionDecision, DBCompressionType, Error, InfoLogger, LogLevel, Options, SliceTransform,
+    CompactionDecision, DBCompressionType, DataBlockIndexType, Error, InfoLogger, LogLevel, Options, SliceTransform,
 };
 
 use super::throttle::Throttle;
@@ -56,7 +56,7 @@ pub struct RocksOptions {
     /// Whether compactions drop MVCC versions below the safe point (`gc.enable-compaction-filter`). Default true.
     pub enable_compaction_filter: bool,
     /// Uncompressed size of the data blocks of new SSTs. A get that misses the cache reads and decompresses a whole
-    /// block, while scans, the index and a cold page cache favour large ones. Default 16 KiB.
+    /// block, while scans, the index and a cold page cache favour large ones. Default 8 KiB.
     pub block_bytes: usize,
     /// Compression of the bottommost level, which holds 90% of the data. Default LZ4.
     pub bottommost_compression: Compression,
@@ -81,7 +81,7 @@ impl Default for RocksOptions {
             background_jobs: 4,
             ttl: None,
             enable_compaction_filter: true,
-            block_bytes: 16 << 10,
+            block_bytes: 8 << 10,
             bottommost_compression: Compression::Lz4,
             reads_page_cache: true,
         }
@@ -273,6 +273,10 @@ fn table_options(cf: Cf, options: &RocksOptions, cache: &Cache) -> BlockBasedOpt
     table_options.set_block_size(options.block_bytes);
     // Delta-encoded entries shrink the index and its binary search, each step of which misses the CPU cache.
     table_options.set_index_block_restart_interval(8);
+    if cf != Cf::Write {
+        // A hash table in each block, of about a byte per key, replaces the binary search of a get.
+        table_options.set_data_block_index_type(DataBlockIndexType::BinaryAndHash);
+    }
     // Version 6 checksums cover a block's file and offset, which detects misplaced blocks.
     table_options.set_format_version(6);
     // Index and filter blocks count against the cache, which bounds a node's memory whatever its data size. Those of

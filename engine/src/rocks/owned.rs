@@ -217,6 +217,14 @@ impl RocksSnapshot {
         self.inner.handle.read_options(tier, fill_cache, Some(&self.inner.snapshot))
     }
 
+    /// Returns whether a read should add its blocks to the block cache. Only the default CF is sampled: after a read of
+    /// another CF, a write command soon reads the same block again.
+    fn admits(&self, cf: Cf, tier: Tier) -> bool {
+        let handle = &self.inner.handle;
+        let can_miss = tier == Tier::Disk || handle.reads_page_cache;
+        cf != Cf::Default || !can_miss || handle.admission.admits()
+    }
+
     fn reads(&self, tier: Tier, fill_cache: bool) -> &ReadOptions {
         self.inner.reads.slot(tier, fill_cache).get_or_init(|| self.read_options(tier, fill_cache))
     }
@@ -229,12 +237,7 @@ impl RocksSnapshot {
     }
 
     pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> GetResult {
-        let handle = &self.inner.handle;
-        // Only the default CF is subject to the sampling in `Admission`. After a get in another CF, a write command
-        // soon reads the same block again, so that block is always cached.
-        let can_miss = tier == Tier::Disk || handle.reads_page_cache;
-        let fill_cache = cf != Cf::Default || !can_miss || handle.admission.admits();
-        handle.get_with(cf, key, self.reads(tier, fill_cache))
+        self.inner.handle.get_with(cf, key, self.reads(tier, self.admits(cf, tier)))
     }
 
     pub(crate) fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<GetResult> {
@@ -242,7 +245,7 @@ impl RocksSnapshot {
     }
 
     pub(crate) fn iter(&self, cf: Cf, lower: &[u8], upper: &[u8], tier: Tier, fill_cache: bool) -> RocksIter {
-        let mut options = self.read_options(tier, fill_cache);
+        let mut options = self.read_options(tier, fill_cache && self.admits(cf, tier));
         if !lower.is_empty() {
             options.set_iterate_lower_bound(lower);
         }
