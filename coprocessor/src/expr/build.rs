@@ -15,7 +15,7 @@ const DEPTH_MAX: usize = 1000;
 impl Expr {
     /// Builds an expression over input columns of the types in `schema`.
     pub(crate) fn build(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext) -> Result<Expr> {
-        build(expr, 0, schema, cx, 1)
+        build(expr, schema, cx, 1)
     }
 
     /// Builds the arguments of a scalar or an aggregate function.
@@ -24,11 +24,10 @@ impl Expr {
     }
 }
 
-/// `parent` is the signature number of the function that has `expr` as an argument, or 0.
-fn build(expr: &tipb::Expr, parent: i32, schema: &[FieldType], cx: &mut EvalContext, depth: usize) -> Result<Expr> {
+fn build(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext, depth: usize) -> Result<Expr> {
     if expr.tp == ExprType::ScalarFunc as i32 {
         cx.signatures.push(expr.sig);
-        function(expr, parent, build_args(expr, schema, cx, depth)?)
+        function(expr, build_args(expr, schema, cx, depth)?)
     } else {
         leaf(expr, schema, cx)
     }
@@ -40,7 +39,7 @@ fn build_args(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext, dep
     }
     let mut args = Vec::with_capacity(expr.children.len());
     for child in &expr.children {
-        args.push(build(&*decode(child)?, expr.sig, schema, cx, depth + 1)?);
+        args.push(build(&*decode(child)?, schema, cx, depth + 1)?);
     }
     Ok(args)
 }
@@ -52,9 +51,9 @@ fn decode(bytes: &bytes::Bytes) -> Result<Box<tipb::Expr>> {
 }
 
 #[inline(never)]
-fn function(expr: &tipb::Expr, parent: i32, args: Vec<Expr>) -> Result<Expr> {
+fn function(expr: &tipb::Expr, args: Vec<Expr>) -> Result<Expr> {
     let call = Call::new(result_field_of(expr)?, args);
-    functions::build(expr.sig, call.with_metadata(expr.val.clone()).with_parent(parent))
+    functions::build(expr.sig, call.with_metadata(expr.val.clone()))
 }
 
 /// Returns the result type of a function.
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn conversions_follow_the_name_of_the_character_set_and_warn_only_in_a_cast() {
+    fn conversions_follow_the_name_of_the_character_set_and_fail_even_in_a_cast() {
         let text = |charset| sent(SqlType::VarString, -1, charset);
         let bytes = |val: &[u8]| constant(ExprType::Bytes, val, text("binary"));
         let decoded = |val: &[u8], charset| apply(Sig::FromBinary, text(charset), bytes(val));
@@ -165,7 +164,7 @@ mod tests {
             (apply(Sig::CastStringAsString, sent(SqlType::String, 3, "utf8mb4"), bytes(b"a")), "a", &[]),
             (decoded(b"\xd6\xd0", "gbk"), "中", &[]),
             (decoded("é".as_bytes(), "ascii"), "error", &[3854]),
-            (apply(Sig::CastStringAsString, text("utf8mb4"), decoded(b"\xff", "utf8mb4")), "NULL", &[3854]),
+            (apply(Sig::CastStringAsString, text("utf8mb4"), decoded(b"\xff", "utf8mb4")), "error", &[3854]),
         ] {
             assert_eq!(evaluate(&expr), (result.into(), codes.to_vec()));
         }

@@ -16,26 +16,15 @@ pub(crate) struct Call {
     pub(crate) field: FieldType,
     args: Vec<Expr>,
     metadata: Bytes,
-    /// The signature number of the scalar function that has this call as an argument, or 0.
-    parent: i32,
 }
 
 impl Call {
     pub(crate) fn new(field: FieldType, args: Vec<Expr>) -> Call {
-        Call { field, args, metadata: Bytes::new(), parent: 0 }
+        Call { field, args, metadata: Bytes::new() }
     }
 
     pub(super) fn with_metadata(self, metadata: Bytes) -> Call {
         Call { metadata, ..self }
-    }
-
-    pub(super) fn with_parent(self, parent: i32) -> Call {
-        Call { parent, ..self }
-    }
-
-    /// Returns whether the result is directly an argument of the function `sig`.
-    pub(crate) fn is_argument_of(&self, sig: tipb::ScalarFuncSig) -> bool {
-        self.parent == sig as i32
     }
 
     /// Returns the arguments.

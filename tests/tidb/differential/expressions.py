@@ -196,7 +196,9 @@ class Checker:
         actual = self._observe([case], rows, True)
         is_equal = expected.agrees(actual, case.ulps)
         if len(rows) == 1:
-            if is_equal or self._observe_vectorized(case, rows).agrees(actual, case.ulps):
+            if is_equal or expected.is_lenient_form_of(actual):
+                return True
+            if self._observe_vectorized(case, rows).agrees(actual, case.ulps):
                 return True
             self._report_row(case, rows[0], expected, actual)
             return False

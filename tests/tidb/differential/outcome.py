@@ -11,6 +11,8 @@ from harness.sql import Row, Session, SqlError, text
 WARNINGS_MAX = 64
 # TiDB shows every other code of a store's errors and warnings as 1105.
 KEPT_CODES = {1292, 1365, 1690}
+# The kind of error 3854: bytes are invalid in a character set.
+CANNOT_CONVERT = "Cannot convert"
 
 
 @dataclass
@@ -37,6 +39,10 @@ class Outcome:
         It does for a date that ends in a letter, and for JSON_UNQUOTE of a surrogate pair.
         """
         return bool(self.error) and self.message.startswith(("strconv.Atoi: ", "runtime error: slice bounds"))
+
+    def is_lenient_form_of(self, stored: Outcome) -> bool:
+        """Whether TiDB only warned about a cast of invalid bytes that failed in the store, as it does in TiKV."""
+        return not self.error and stored.error == CANNOT_CONVERT and CANNOT_CONVERT in self.warnings
 
     def describe(self, rows: list[Row]) -> str:
         if self.error:

@@ -229,15 +229,11 @@ fn to_binary(call: Call) -> Result<Expr> {
     })
 }
 
-/// Malformed input is an error. In a cast it gives NULL and a warning, as under the default `sql_mode`.
+/// Malformed input is an error, as in TiKV. TiDB itself only warns in an explicit cast, but a plan does not mark one.
 fn from_binary(call: Call) -> Result<Expr> {
-    let (charset, is_in_cast) = (call.field.collation.charset(), call.is_argument_of(Sig::CastStringAsString));
-    call.unary::<Str, Str>(move |cx, bytes| match charset.decode(bytes) {
-        None if is_in_cast => {
-            cx.warn(cannot_convert(bytes, charset));
-            Ok(None)
-        }
-        text => text.map(Some).ok_or_else(|| cannot_convert(bytes, charset)),
+    let charset = call.field.collation.charset();
+    call.unary::<Str, Str>(move |_, bytes| {
+        charset.decode(bytes).map(Some).ok_or_else(|| cannot_convert(bytes, charset))
     })
 }
 
