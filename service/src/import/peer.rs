@@ -1,12 +1,13 @@
 //! Serves a region leader's calls about the files that this node has staged for an import. `Confirm` verifies the files
-//! and keeps them for the Raft entry that ingests them. `Discard` deletes them.
+//! and keeps them for the Raft entry that ingests them. `Discard` deletes them. `GiveUp` asks whether the peer can still
+//! apply that entry.
 
 use std::rc::Rc;
 
 use bytes::Bytes;
 use proto::rpc::{self, CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 use shard::CoreHost;
-use shard::import::{CONFIRM_METHOD, DISCARD_METHOD, PEER_SERVICE, StagedFiles, confirm};
+use shard::import::{CONFIRM_METHOD, DISCARD_METHOD, GIVE_UP_METHOD, PEER_SERVICE, StagedFiles, confirm, give_up};
 
 use crate::raft;
 use crate::tikv::WRONG_CLUSTER;
@@ -19,11 +20,11 @@ impl Service for PeerService {
     }
 
     fn shape(&self, method: &str) -> Option<Shape> {
-        matches!(method, CONFIRM_METHOD | DISCARD_METHOD).then_some(Shape::Unary)
+        matches!(method, CONFIRM_METHOD | DISCARD_METHOD | GIVE_UP_METHOD).then_some(Shape::Unary)
     }
 
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
-        let (host, is_discard) = (self.0.clone(), method == DISCARD_METHOD);
+        let (host, method) = (self.0.clone(), method.to_owned());
         if raft::is_from_other_cluster(host.node.cluster, &cx) {
             return refuse(Status::invalid_argument(WRONG_CLUSTER));
         }
@@ -32,9 +33,10 @@ impl Service for PeerService {
         }
         Box::pin(async move {
             let files: StagedFiles = rpc::decode(request)?;
-            match is_discard {
-                true => host.node.resources.staging.discard(&files.ssts),
-                false => confirm(&host, &files).await?,
+            match &method[..] {
+                GIVE_UP_METHOD => return give_up(&host, files).await.map(|progress| rpc::encode(&progress)),
+                DISCARD_METHOD => host.node.resources.staging.discard(&files.ssts),
+                _ => confirm(&host, &files).await?,
             }
             Ok(Bytes::new())
         })

@@ -42,7 +42,7 @@ impl Stager {
         check_identity(meta).map_err(to_status)?;
         let key_modes = key_modes(importer.host.node.api, meta.api_version).map_err(to_status)?;
         let (resources, config, uuid) = (importer.host.node.resources.clone(), importer.config, meta.uuid.clone());
-        check_space(&resources)?;
+        check_space(&resources).map_err(to_status)?;
         let (region, engine) = region_at_epoch(importer, meta).await?;
         let staging = resources.staging.clone();
         let start = move || StagingWriter::new(staging, engine, config, region, &uuid);
@@ -59,7 +59,7 @@ impl Stager {
         mut self,
         work: impl FnOnce(&mut Stager) -> Result<(), StagingError> + Send + 'static,
     ) -> Result<Stager, Status> {
-        check_space(&self.resources)?;
+        check_space(&self.resources).map_err(to_status)?;
         executor::blocking(Class::Background, move || work(&mut self).map(|()| self)).await.map_err(to_status)
     }
 
@@ -69,6 +69,8 @@ impl Stager {
         if self.key_modes.is_some_and(|modes| key.first().is_none_or(|mode| !modes.contains(mode))) {
             return Err(invalid("a key's mode does not match the API versions of the file and the store"));
         }
+        // One call of `run` may rewrite a whole uploaded file.
+        check_space(&self.resources)?;
         self.writer.put(cf, key, value)
     }
 
@@ -129,10 +131,10 @@ async fn region_at_epoch(importer: &Importer, meta: &SstMeta) -> Result<(Arc<met
     }
 }
 
-fn check_space(resources: &NodeResources) -> Result<(), Status> {
+fn check_space(resources: &NodeResources) -> Result<(), StagingError> {
     match resources.disk.usage() {
         DiskUsage::Normal => Ok(()),
-        _ => Err(to_status(EngineError::NoSpace("the disk is full or almost full".into()).into())),
+        _ => Err(EngineError::NoSpace("the disk is full or almost full".into()).into()),
     }
 }
 
@@ -140,7 +142,7 @@ fn to_status(error: StagingError) -> Status {
     let message = error.to_string();
     match error {
         StagingError::Invalid(_) => Status::invalid_argument(message),
-        StagingError::TooManyStreams => Status::resource_exhausted(message),
+        StagingError::TooManyStreams | StagingError::TooManyFiles => Status::resource_exhausted(message),
         StagingError::Engine(EngineError::NoSpace(_)) => Status::unknown(format!("DiskSpaceNotEnough: {message}")),
         StagingError::Engine(_) => Status::unknown(message),
     }

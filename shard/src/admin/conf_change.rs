@@ -5,6 +5,7 @@ use proto::{metapb, raft_cmdpb};
 use raftstore::command;
 use raftstore::membership::to_conf_change;
 
+use crate::import::wait_for_import;
 use crate::peer::{Proposal, epoch_not_match, header, keeps_quorum};
 use crate::state::Shard;
 use crate::types::RegionError;
@@ -26,6 +27,7 @@ pub(crate) async fn change_peers(
     epoch: &metapb::RegionEpoch,
     changes: Vec<raft_cmdpb::ChangePeerRequest>,
 ) -> Result<metapb::Region, RegionError> {
+    wait_for_import(shard, region).await;
     let (change, next) = {
         let peer = &*shard.peers.find(region)?;
         if !peer.is_leader() || !peer.role.readable {

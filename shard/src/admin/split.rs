@@ -6,6 +6,7 @@ use base::{CoreId, RegionId, ShardId};
 use proto::{metapb, pdpb, raft_cmdpb};
 use raftstore::command;
 
+use crate::import::wait_for_import;
 use crate::locks::persist::persist_locks;
 use crate::peer::{Proposal, header};
 use crate::router::control::CoordinatorMessage;
@@ -62,6 +63,7 @@ pub async fn propose_split(
     requests: Vec<raft_cmdpb::SplitRequest>,
 ) -> Result<Vec<metapb::Region>, RegionError> {
     let id = RegionId(region.id);
+    wait_for_import(shard, id).await;
     persist_locks(shard, id).await?;
     let admin = raft_cmdpb::AdminRequest {
         cmd_type: raft_cmdpb::AdminCmdType::BatchSplit as i32,

@@ -71,7 +71,7 @@ impl Applied {
 /// Applies `entry` to `meta` and adds its changes to `batch`.
 ///
 /// The caller writes the batch and creates the peers that result from a split. A valid ingestion is skipped, which is
-/// safe only for a region without other replicas; see `apply_import`.
+/// safe only if no other replica applies it; see `import::lost`.
 ///
 /// # Panics
 /// If the entry does not follow `meta.applied_index` or cannot be decoded. Continuing would make replicas diverge.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{RegionId, StoreId};
+use bytes::Bytes;
 use engine::Engine;
 use executor::Class;
 use proto::import_sstpb::SstMeta;
@@ -18,7 +19,7 @@ use crate::staging::{StagedFile, Staging};
 use crate::state::Shard;
 use crate::types::InjectedBug;
 
-/// The name of the service. Both methods take [`StagedFiles`] and have an empty response.
+/// The name of the service. All its methods take [`StagedFiles`]. The two in this module have an empty response.
 pub const PEER_SERVICE: &str = "basalt.ImportPeer";
 /// Verifies the files and keeps them for a Raft entry. Fails with NOT_FOUND if one is missing or corrupt.
 pub const CONFIRM_METHOD: &str = "Confirm";
@@ -28,15 +29,21 @@ pub const DISCARD_METHOD: &str = "Discard";
 /// The time for a store to read a region's worth of files from a slow disk.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The request of both methods of [`PEER_SERVICE`].
+/// The request of all methods of [`PEER_SERVICE`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct StagedFiles {
     /// The files, as the leader has staged them.
     #[prost(message, repeated, tag = "1")]
     pub ssts: Vec<SstMeta>,
-    /// The leader's applied index. The entry will follow it.
+    /// The leader's applied index. The entry follows it.
     #[prost(uint64, tag = "2")]
     pub after: u64,
+}
+
+impl StagedFiles {
+    pub(super) fn region(&self) -> RegionId {
+        RegionId(self.ssts.first().map_or(0, |sst| sst.region_id))
+    }
 }
 
 /// Serves [`CONFIRM_METHOD`].
@@ -44,8 +51,7 @@ pub struct StagedFiles {
 /// # Errors
 /// NOT_FOUND with the reason.
 pub async fn confirm(host: &CoreHost, files: &StagedFiles) -> Result<(), Status> {
-    let region = RegionId(files.ssts.first().map_or(0, |sst| sst.region_id));
-    let (_, engine) = locate(host, region).await.map_err(|error| Status::not_found(error.to_string()))?;
+    let (_, engine) = locate(host, files.region()).await.map_err(|error| Status::not_found(error.to_string()))?;
     let staging = &host.node.resources.staging;
     verify(staging, &engine, &files.ssts, Some(files.after)).await.map(drop).map_err(Status::not_found)
 }
@@ -67,7 +73,7 @@ pub(super) async fn verify(
 /// Has `store` confirm `files`.
 pub(super) async fn confirm_at(shard: &Shard, store: StoreId, files: &StagedFiles) -> Result<(), Status> {
     if store != shard.ctx.store && !shard.ctx.config.is_injected(InjectedBug::ImportUnconfirmed) {
-        return call(shard, store, "/basalt.ImportPeer/Confirm", files).await;
+        return call(shard, store, "/basalt.ImportPeer/Confirm", files).await.map(drop);
     }
     let verified = verify(&shard.ctx.resources.staging, &shard.ctx.engine, &files.ssts, Some(files.after)).await;
     verified.map(drop).map_err(Status::not_found)
@@ -86,8 +92,13 @@ pub(super) fn discard_at(shard: &Rc<Shard>, store: StoreId, ssts: &[SstMeta]) {
     });
 }
 
-async fn call(shard: &Shard, store: StoreId, path: &'static str, files: &StagedFiles) -> Result<(), Status> {
+pub(super) async fn call(
+    shard: &Shard,
+    store: StoreId,
+    path: &'static str,
+    files: &StagedFiles,
+) -> Result<Bytes, Status> {
     let channel = shard.ctx.transport.channel(store).await;
     let channel = channel.ok_or_else(|| Status::unavailable("its address is unknown"))?;
-    channel.unary(path, CallContext::with_deadline(executor::now() + CALL_TIMEOUT), rpc::encode(files)).await.map(drop)
+    channel.unary(path, CallContext::with_deadline(executor::now() + CALL_TIMEOUT), rpc::encode(files)).await
 }

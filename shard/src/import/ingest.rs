@@ -3,7 +3,7 @@
 //! ```text
 //!  pause ─▶ verify the files ─▶ flush ─▶ ingest ─▶ apply state ─▶ flush ─▶ respond, delete the files, resume
 //!             ▲      │ missing or corrupt
-//!             └──────┴─▶ request a snapshot
+//!             └──────┴─▶ see `lost`
 //! ```
 //!
 //! An ingested SST is durable at once. The first flush makes the entries before it durable too, so that after a crash
@@ -13,24 +13,19 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
-use base::PeerId;
 use engine::EngineError;
 use executor::Class;
-use proto::metapb::{self, PeerRole};
 
 use crate::apply::{apply_entry, apply_import};
 use crate::import::confirm::verify;
+use crate::import::lost::{RETRY_INTERVAL, attempt_recovery, may_skip};
 use crate::peer::{PausedImport, PeerState, Phase, WriteResponse};
 use crate::raft::{AfterFlush, Flusher};
 use crate::snapshot::install::ingest_ssts;
 use crate::staging::StagedFile;
-use crate::state::{Background, EngineInput, ImportId, Input, PeerInput, Shard, WRITE_PAUSE_MAX};
-use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardFailure, add, engine_failed};
-
-/// Time between two attempts of a peer that lacks a file.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+use crate::state::{Background, EngineInput, ImportId, Input, Shard, WRITE_PAUSE_MAX};
+use crate::types::{ReadyBatch, RegionError, ShardFailure, add, engine_failed};
 
 /// Pauses the apply of `peer` at an import, and starts to verify its files.
 pub(crate) fn pause_at_import(shard: &Rc<Shard>, peer: &mut PeerState, paused: Box<PausedImport>) {
@@ -64,8 +59,7 @@ fn with_paused<T>(
     Some(result)
 }
 
-/// Queues verified files for after the next flush. Without them the peer needs a snapshot, unless it is the only
-/// replica: it then skips the entry, which no client has seen succeed.
+/// Queues verified files for after the next flush. Without them the peer is stranded, and tries to recover.
 pub(crate) async fn step_verified(
     shard: &Rc<Shard>,
     import: ImportId,
@@ -75,6 +69,7 @@ pub(crate) async fn step_verified(
     let skips = with_paused(shard, import, |peer, paused| {
         let was_stranded = std::mem::replace(&mut paused.is_stranded, false);
         let why = match files {
+            Ok(_) if paused.has_given_up => "the peer has given up the import".into(),
             Ok(files) => {
                 flusher.after_flush(AfterFlush::Import { import, files });
                 return false;
@@ -85,34 +80,18 @@ pub(crate) async fn step_verified(
             add(&shard.ctx.metrics.import_files_lost_total, 1);
             tracing::error!(region = %import.region, %why, "an import has lost its files on this node");
         }
-        if peer.meta.region.peers.len() == 1 || shard.ctx.config.is_injected(InjectedBug::ImportSkipsLostFile) {
+        if may_skip(shard, peer, paused) {
+            tracing::error!(region = %import.region, "skipping an import whose files are lost on all replicas");
             return true;
         }
         paused.is_stranded = true;
-        paused.attempts += 1;
-        request_snapshot(shard, peer, paused.attempts);
+        attempt_recovery(shard, import, peer, paused);
         start_verifying(shard, import, paused);
         false
     });
     match skips {
         Some(true) => write_apply_state(shard, import, Err(RegionError::Undetermined), flusher).await,
         _ => Ok(()),
-    }
-}
-
-/// Makes a follower request a snapshot. A leader cannot receive one, so it transfers its leadership first.
-fn request_snapshot(shard: &Shard, peer: &PeerState, attempt: usize) {
-    if !peer.is_leader() {
-        if let Some((leader, message)) = peer.snapshot_request() {
-            shard.ctx.transport.send_raft(leader, message);
-        }
-        return;
-    }
-    // A voter that has lost its files too refuses the transfer, so each attempt tries the next one.
-    let is_other_voter = |other: &&metapb::Peer| other.id != peer.meta.peer.id && other.role() == PeerRole::Voter;
-    let voters: Vec<_> = peer.meta.region.peers.iter().filter(is_other_voter).collect();
-    if let Some(index) = attempt.checked_rem(voters.len()) {
-        shard.inbox.push(PeerInput::TransferLeader { region: peer.meta.region_id(), to: PeerId(voters[index].id) });
     }
 }
 

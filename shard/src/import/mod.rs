@@ -1,13 +1,14 @@
 //! Imports: replicates the ingestion of staged files. See docs/internals/import.md.
 //!
 //! `propose` runs on the leader, and asks the other replicas through `confirm`. `ingest` applies the entry on every
-//! replica. `collect` deletes the files that are no longer needed.
+//! replica, and `lost` recovers those that lack its files. `collect` deletes the files that are no longer needed.
 //!
 //! The public functions may be called on any core.
 
 mod collect;
 mod confirm;
 pub(crate) mod ingest;
+mod lost;
 mod propose;
 
 use std::rc::Rc;
@@ -23,6 +24,7 @@ use proto::{kvrpcpb, metapb};
 
 pub use collect::collect_if_due;
 pub use confirm::{CONFIRM_METHOD, DISCARD_METHOD, PEER_SERVICE, StagedFiles, confirm};
+pub use lost::{GIVE_UP_METHOD, ImportProgress, give_up};
 pub use propose::{ImportError, ingest};
 
 use crate::read::wait_for_lease;
@@ -32,6 +34,9 @@ use crate::types::RegionError;
 
 /// How long a request waits for its region to finish a migration, an election or a merge.
 const TRANSITION_WAIT: Duration = Duration::from_secs(1);
+
+/// How long an import or an admin command waits for the earlier imports of its region.
+const IMPORT_WAIT: Duration = Duration::from_secs(10);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -57,6 +62,14 @@ async fn on_shard<T: Send + 'static>(
         if executor::now().since(started) > TRANSITION_WAIT {
             return Err(RegionError::NotLeader { region, leader: None });
         }
+        executor::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits for a while if `region` is ingesting an import, during which its leader refuses admin commands.
+pub(crate) async fn wait_for_import(shard: &Shard, region: RegionId) {
+    let deadline = executor::now() + IMPORT_WAIT;
+    while shard.peers.find(region).is_ok_and(|peer| peer.has_unfinished_import()) && executor::now() < deadline {
         executor::sleep(POLL_INTERVAL).await;
     }
 }

@@ -3,7 +3,6 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use base::{RegionId, StoreId};
 use executor::Class;
@@ -17,15 +16,12 @@ use raftstore::epoch::epoch_of;
 
 use crate::apply::check_import;
 use crate::import::confirm::{StagedFiles, confirm_at, discard_at};
-use crate::import::{POLL_INTERVAL, on_shard};
+use crate::import::{IMPORT_WAIT, POLL_INTERVAL, on_shard};
 use crate::peer::{ImportProposal, Proposal, epoch_not_match, header};
 use crate::router::core::CoreHost;
 use crate::staging::{FileId, StagedFile, StagingError};
 use crate::state::Shard;
 use crate::types::{RegionError, add, busy};
-
-/// How long an import waits for the earlier imports of its region.
-const QUEUE_WAIT: Duration = Duration::from_secs(10);
 
 /// Why an import was not applied.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -119,7 +115,7 @@ async fn propose_files(
 ) -> Result<(), ImportError> {
     let (region, started) = (RegionId(context.region_id), executor::now());
     shard.flow.throttle(&shard.ctx, || 0, None).await?;
-    while executor::now().since(started) < QUEUE_WAIT {
+    while executor::now().since(started) < IMPORT_WAIT {
         let stores = check_leader(shard, context, ids)?;
         if let Some(proposal) = prepare(shard, region, &ssts)? {
             let files = StagedFiles { ssts: ssts.clone(), after: proposal.after };

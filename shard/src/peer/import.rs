@@ -25,17 +25,34 @@ pub(crate) struct PausedImport {
     pub(crate) committed: Committed,
     /// The committed entries that follow it.
     pub(crate) later: Vec<Committed>,
-    /// A file is missing or corrupt, so only a snapshot can advance the peer.
+    /// A file is missing or corrupt. See `import::lost`.
     pub(crate) is_stranded: bool,
-    /// How often the peer has tried to get a snapshot.
+    /// How often the peer has tried to recover.
     pub(crate) attempts: usize,
+    /// The peer has promised a leader never to ingest the files.
+    pub(crate) has_given_up: bool,
+    /// This leader is asking the other peers to give up.
+    pub(crate) is_asking: bool,
+    /// The term in which all peers have given up for this leader.
+    pub(crate) skips_in_term: Option<u64>,
     /// The engine has failed to ingest the files once.
     pub(crate) has_failed: bool,
 }
 
 impl PausedImport {
     pub(crate) fn new(pause: u64, ingest: Ingest, committed: Committed, later: Vec<Committed>) -> Box<PausedImport> {
-        Box::new(PausedImport { pause, ingest, committed, later, is_stranded: false, attempts: 0, has_failed: false })
+        Box::new(PausedImport {
+            pause,
+            ingest,
+            committed,
+            later,
+            is_stranded: false,
+            attempts: 0,
+            has_given_up: false,
+            is_asking: false,
+            skips_in_term: None,
+            has_failed: false,
+        })
     }
 }
 
@@ -58,12 +75,20 @@ impl PeerImports {
 }
 
 impl PeerState {
+    /// Returns whether the peer has paused at an import, or has proposed one in this term and not applied it.
+    pub(crate) fn has_unfinished_import(&self) -> bool {
+        self.imports.paused.is_some() || self.imports.has_proposed_after(self.raft.term(), self.meta.applied_index)
+    }
+
+    /// Returns whether the peer has applied or skipped an import, and waits for the flush that makes this durable.
+    pub(crate) fn has_unflushed_import(&self) -> bool {
+        self.imports.paused.as_ref().is_some_and(|paused| paused.committed.entry.index <= self.meta.applied_index)
+    }
+
     /// Returns whether this leader's log has no unfinished import, which may delete the files of a new one, and no
     /// unapplied conf change, which may add a peer that has no files or cannot even decode the entry.
     pub(crate) fn is_ready_for_import(&self) -> bool {
-        !self.imports.has_proposed_after(self.raft.term(), self.meta.applied_index)
-            && self.imports.paused.is_none()
-            && !self.raft.has_pending_conf_change()
+        !self.has_unfinished_import() && !self.raft.has_pending_conf_change()
     }
 
     /// Returns whether the confirmation of the files of `proposal` still holds.

@@ -21,7 +21,7 @@ const PEER_CACHE_MAX: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct Contacts {
     /// Senders that the region does not list, by id: removed candidates, or peers whose addition is not applied yet.
-    peer_cache: BTreeMap<u64, metapb::Peer>,
+    pub(crate) peer_cache: BTreeMap<u64, metapb::Peer>,
     /// When each peer's last message arrived.
     last_seen: BTreeMap<u64, base::Instant>,
     /// The `conf_ver` for which store addresses were last prefetched.
@@ -89,11 +89,16 @@ impl PeerState {
     /// Builds a snapshot request to the leader, for a peer that has the log but cannot use it.
     pub(crate) fn snapshot_request(&self) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
         // The leader may have been added by an entry that this peer cannot apply.
-        let (leader, last) = (self.role.leader?, self.raft.last_index());
+        self.snapshot_request_to(self.role.leader?)
+    }
+
+    /// Builds a snapshot request to the peer `to`.
+    pub(crate) fn snapshot_request_to(&self, to: u64) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
+        let last = self.raft.last_index();
         self.envelope(&Message {
             msg_type: MessageType::MsgAppendResponse as i32,
             from: self.meta.peer.id,
-            to: leader,
+            to,
             term: self.role.term,
             index: last,
             reject: true,

@@ -10,7 +10,7 @@ use raftstore::eraftpb::{Message, MessageType};
 
 use crate::peer::{PeerState, Phase, Proposal, Replies, Waiter};
 use crate::state::{LifecycleInput, PeerInput, Shard};
-use crate::types::{DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, add};
+use crate::types::{DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, add, busy};
 
 /// Proposes `body` to Raft, and registers `replies` to wait for its entry. Fails them if the peer is not serving.
 pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, replies: Replies, ready: &mut ReadyBatch) {
@@ -21,6 +21,10 @@ pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, repl
         Some(peer) if peer.phase != Phase::Serving => Some(RegionError::NeedsReroute(region)),
         Some(peer) if matches!(&body, Proposal::Import(import) if !peer.may_propose_import(import)) => {
             Some(RegionError::NeedsReroute(region))
+        }
+        // The recovery from lost files relies on the region being unchanged until a leader has applied the import.
+        Some(peer) if matches!(body, Proposal::Admin(_) | Proposal::ConfChange(_)) && peer.has_unfinished_import() => {
+            Some(busy("the region is ingesting an import"))
         }
         Some(peer) => {
             let now = executor::now();

@@ -1,4 +1,4 @@
-//! Sends Raft snapshots from a shard's leaders.
+//! Sends Raft snapshots from a shard's peers.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use proto::{metapb, raft_serverpb, tikvpb};
 use raftstore::eraftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
 
 use crate::gc::safe_point::gc_horizon;
-use crate::peer::{PeerMeta, Phase, snapshot_hash_report};
+use crate::peer::{PeerMeta, PeerState, Phase, snapshot_hash_report};
 use crate::snapshot::format::{
     CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, read_chunk, with_cf_prefix,
 };
@@ -72,10 +72,7 @@ impl SnapshotSender {
             let now = executor::now();
             let mut peers = shard.peers.borrow_mut();
             let sending: usize = self.sending.get();
-            let Some(peer) = peers.get_mut(&region).filter(|peer| peer.is_leader() && peer.phase == Phase::Serving)
-            else {
-                continue;
-            };
+            let Some(peer) = peers.get_mut(&region).filter(|peer| may_send(peer)) else { continue };
             if peer.meta.merge.is_some() {
                 // A merge source sends no snapshots. Every peer has the entries before PrepareMerge, and a lagging one
                 // learns from the target's CommitMerge that they are committed.
@@ -109,6 +106,14 @@ impl SnapshotSender {
             });
         }
     }
+}
+
+/// Learners and peers without a leader send snapshots too, for a peer that has lost the files of an import. A skipped
+/// import must not reach another peer while a crash could still undo the skip.
+fn may_send(peer: &PeerState) -> bool {
+    let is_source =
+        peer.is_leader() || peer.role.leader.is_none() || peer.meta.peer.role() == metapb::PeerRole::Learner;
+    is_source && peer.phase == Phase::Serving && !peer.has_unflushed_import()
 }
 
 /// Records that a transfer has finished or failed. Raft requests another snapshot if it still needs one.

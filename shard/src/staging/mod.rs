@@ -33,11 +33,18 @@ pub struct ImportConfig {
     /// How long a file that no request has used is kept. Lightning writes for up to 15 minutes, and then retries its
     /// ingest for about as long.
     pub abandon_after: Duration,
+    /// No stream starts while the node has this many staged files, each of which keeps two keys in memory.
+    pub files_max: usize,
 }
 
 impl Default for ImportConfig {
     fn default() -> Self {
-        ImportConfig { inline_bytes: 1 << 20, sst_bytes: 8 << 20, abandon_after: Duration::from_secs(3600) }
+        ImportConfig {
+            inline_bytes: 1 << 20,
+            sst_bytes: 8 << 20,
+            abandon_after: Duration::from_secs(3600),
+            files_max: 16 << 10,
+        }
     }
 }
 
@@ -50,6 +57,9 @@ pub enum StagingError {
     /// The node receives too many files at once.
     #[error("too many import streams are open on this store; retry later")]
     TooManyStreams,
+    /// The node keeps too many files that were not ingested.
+    #[error("too many import files are staged on this store; ingest them, or retry once they have expired")]
+    TooManyFiles,
     /// The file could not be written or read.
     #[error(transparent)]
     Engine(#[from] EngineError),

@@ -4,6 +4,7 @@
 //! after the last [`StagingPath`] for it is dropped, which covers cancelled requests and readers that still use it.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::RangeMut;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -15,8 +16,8 @@ use engine::{Engine, EngineError};
 use mvcc::Cf;
 use proto::import_sstpb::SstMeta;
 
-use crate::staging::FileId;
 use crate::staging::manifest::{Manifest, decode_pairs};
+use crate::staging::{FileId, StagingError};
 
 pub(super) const MANIFEST: &str = "manifest";
 pub(super) const SST: &str = "sst";
@@ -54,7 +55,7 @@ pub(crate) struct StagedFile {
     /// The size of the copy of the pairs in the manifest; `None` if the file is too large for one.
     pub(crate) inline_bytes: Option<usize>,
     pub(super) manifest: StagingPath,
-    /// The SSTs, with their checksums.
+    /// The SSTs, with their checksums. A manifest without any revokes the identity; see [`Staging::revoke`].
     pub(super) ssts: Vec<(StagingPath, u32)>,
 }
 
@@ -179,7 +180,7 @@ impl Staging {
     /// Returns the last file that was staged as `id`.
     pub(crate) fn latest(&self, id: FileId) -> Option<Arc<StagedFile>> {
         let mut slots = lock(&self.slots);
-        let (_, slot) = slots.range_mut(copies(id)).next_back()?;
+        let (_, slot) = usable_copies(&mut slots, id)?.next_back()?;
         slot.idle_since = None;
         Some(slot.file.clone())
     }
@@ -188,9 +189,24 @@ impl Staging {
     /// keep it for an entry that follows this index.
     pub(crate) fn find(&self, meta: &SstMeta, promised_after: Option<u64>) -> Option<Arc<StagedFile>> {
         let mut slots = lock(&self.slots);
-        let (_, slot) = slots.range_mut(copies(FileId::of(meta).ok()?)).rfind(|(_, slot)| slot.file.meta == *meta)?;
+        let (_, slot) =
+            usable_copies(&mut slots, FileId::of(meta).ok()?)?.rfind(|(_, slot)| slot.file.meta == *meta)?;
         (slot.promised_after, slot.idle_since) = (slot.promised_after.max(promised_after), None);
         Some(slot.file.clone())
+    }
+
+    /// Durably makes all files with the identity of `meta` unusable, including those that are staged later. The
+    /// revocation is deleted under the same rules as a promised file. Blocks.
+    pub(crate) fn revoke(&self, engine: &Engine, meta: SstMeta) -> Result<(), StagingError> {
+        let id = FileId::of(&meta)?;
+        if usable_copies(&mut lock(&self.slots), id).is_none() {
+            return Ok(());
+        }
+        engine.create_external_dir(self.dir())?;
+        let (manifest, contents) = (self.new_path(MANIFEST), Manifest { meta, ..Default::default() });
+        engine.append_external_file(manifest.path(), &contents.to_file())?;
+        self.insert(StagedFile { id, meta: contents.meta, inline_bytes: None, manifest, ssts: Vec::new() }, Some(0));
+        Ok(())
     }
 
     /// Deletes the files of `ssts`, except those that an entry after `applied` may name. With `None`, deletes only
@@ -248,6 +264,12 @@ impl Staging {
 
 fn copies(id: FileId) -> std::ops::RangeInclusive<(FileId, u64)> {
     (id, 0)..=(id, u64::MAX)
+}
+
+/// Returns the files that were staged as `id`; `None` if that identity is revoked.
+fn usable_copies(slots: &mut Slots, id: FileId) -> Option<RangeMut<'_, (FileId, u64), Slot>> {
+    let is_revoked = slots.range(copies(id)).any(|(_, slot)| slot.file.ssts.is_empty());
+    (!is_revoked).then(|| slots.range_mut(copies(id)))
 }
 
 fn read_manifest(engine: &Engine, path: &Path) -> Result<Manifest, EngineError> {

@@ -20,6 +20,9 @@ const WRITERS_MAX: usize = 256;
 /// Bytes that the writers of a node buffer together. The more are open, the smaller their SSTs get.
 const BUFFERED_BYTES_MAX: usize = 256 << 20;
 
+/// Maximum length of a stored key. The longest key that a write accepts, 8 KiB, takes about 9 KiB when it is encoded.
+const KEY_BYTES_MAX: usize = 16 << 10;
+
 /// Stages the pairs for one region. All methods block. Dropping the writer deletes what it has not finished.
 pub struct StagingWriter {
     place: WriterPlace,
@@ -57,7 +60,7 @@ impl StagingWriter {
     /// Starts the files `uuid` for the current epoch of `region`. Any engine of the node can write them.
     ///
     /// # Errors
-    /// [`StagingError::TooManyStreams`], or the error of creating the staging directory.
+    /// [`StagingError::TooManyStreams`], [`StagingError::TooManyFiles`], or the error of creating the staging directory.
     pub fn new(
         staging: Arc<Staging>,
         engine: Engine,
@@ -69,6 +72,9 @@ impl StagingWriter {
         let place = WriterPlace(staging);
         if others >= WRITERS_MAX {
             return Err(StagingError::TooManyStreams);
+        }
+        if place.0.file_count() >= config.files_max {
+            return Err(StagingError::TooManyFiles);
         }
         engine.create_external_dir(place.0.dir())?;
         let (uuid, cfs) = (Bytes::copy_from_slice(uuid), [Cf::Default, Cf::Write].map(CfWriter::new));
@@ -88,11 +94,14 @@ impl StagingWriter {
     /// Adds a pair. `key` has no `z` prefix.
     ///
     /// # Errors
-    /// [`StagingError::Invalid`] if the key is outside the region or not above the CF's previous key.
+    /// [`StagingError::Invalid`] if the key is too long, outside the region or not above the CF's previous key.
     pub fn put(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), StagingError> {
         let invalid = |why: &str| StagingError::Invalid(format!("key {} {why}", abbreviate(key)));
         let writer = self.cfs.iter_mut().find(|writer| writer.cf == cf);
         let writer = writer.ok_or_else(|| invalid("is in a column family that cannot be imported"))?;
+        if key.len() > KEY_BYTES_MAX {
+            return Err(invalid(&format!("has {} bytes; the limit is {KEY_BYTES_MAX}", key.len())));
+        }
         if !base::keys::contains(&self.region.start_key, &self.region.end_key, key) {
             return Err(invalid(&format!("is not in region {}", self.region.id)));
         }

@@ -10,6 +10,7 @@ mod engines;
 mod failure_scenarios;
 mod faults;
 mod hot_keys;
+mod import_scenarios;
 mod imports;
 pub mod injected_bugs;
 mod invariants;
@@ -33,6 +34,7 @@ use shard::InjectedBug;
 pub use cluster::Cluster;
 pub use engines::start_fault_free_node;
 pub use faults::{Fault, LEGACY_SEED_LIMIT};
+pub use import_scenarios::{FileLoss, Sequel};
 pub use scenarios::BUGS_WITH_SCENARIO;
 
 /// The kind of faults and client behaviour that a run emphasizes.

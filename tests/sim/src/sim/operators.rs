@@ -77,6 +77,11 @@ pub(super) async fn post(body: &str) -> std::io::Result<bool> {
     http_request("POST /pd/api/v1/operators", body).await
 }
 
+/// Changes PD's configuration. Returns whether PD accepted the change.
+pub(super) async fn configure(body: &str) -> std::io::Result<bool> {
+    http_request("POST /pd/api/v1/config", body).await
+}
+
 /// Cancels all pending operators, which PD could otherwise run minutes later.
 pub(super) async fn cancel_all() -> std::io::Result<bool> {
     http_request("DELETE /pd/api/v1/operators", "").await

@@ -3,7 +3,9 @@
 use std::process::Command;
 use std::time::Duration;
 
-use basalt_tests::sim::{BUGS_WITH_SCENARIO, Cluster, Fault, Focus, Plan, Report, injected_bugs, run};
+use basalt_tests::sim::{
+    BUGS_WITH_SCENARIO, Cluster, Fault, FileLoss, Focus, Plan, Report, Sequel, injected_bugs, run,
+};
 use shard::InjectedBug;
 
 /// Seeds that found a bug, each with a description of the bug.
@@ -86,6 +88,41 @@ fn imports_lose_nothing() {
     let plans = single.chain((20..28).map(|seed| (seed, Plan::random(seed))));
     let imported: u64 = plans.map(|(seed, plan)| run(seed, Plan { imports: true, ..plan }).imported).sum();
     assert!(imported > 200, "{imported} imports were acknowledged");
+}
+
+#[test]
+fn a_region_recovers_whichever_peers_lose_the_files_of_an_import() {
+    // Nodes, voters, the peers that lose their files, and what happens then.
+    let cases: [(usize, usize, &[usize], Sequel); 19] = [
+        (1, 1, &[0], Sequel::Nothing),
+        (2, 1, &[0], Sequel::Nothing),
+        (2, 1, &[0], Sequel::Crash),
+        (2, 1, &[0], Sequel::Removal),
+        (2, 1, &[0], Sequel::Split),
+        (2, 1, &[1], Sequel::Nothing),
+        (2, 1, &[0, 1], Sequel::Nothing),
+        (2, 1, &[0, 1], Sequel::Restaging),
+        (2, 2, &[0], Sequel::Removal),
+        (2, 2, &[0, 1], Sequel::Restaging),
+        (3, 1, &[0, 1], Sequel::Nothing),
+        (3, 2, &[0, 1], Sequel::Nothing),
+        (3, 3, &[0, 1], Sequel::Nothing),
+        (3, 3, &[1, 2], Sequel::Split),
+        (3, 3, &[0, 1, 2], Sequel::Nothing),
+        (3, 3, &[0, 1, 2], Sequel::Crash),
+        (3, 3, &[0, 1, 2], Sequel::Split),
+        (3, 2, &[1], Sequel::LeaderCrash),
+        (3, 3, &[1], Sequel::LeaderCrash),
+    ];
+    for (seed, (nodes, voters, losers, sequel)) in (0..).zip(cases) {
+        let plan = Plan { nodes, focus: Focus::FaultFree, ..Plan::default() };
+        Cluster::new(seed, plan).lose_staged_files(FileLoss { voters, losers, sequel });
+    }
+}
+
+#[test]
+fn the_files_and_keys_staged_for_imports_are_limited() {
+    Cluster::new(0, Plan { focus: Focus::FaultFree, ..Plan::default() }).exceed_staging_limits();
 }
 
 /// Derives a seed from the Git commit, so that each commit tests different seeds.
