@@ -190,7 +190,7 @@ fn check_target_store(ctx: &PlanContext<'_>, region: &Region, store: u64) -> Res
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{TestCluster, peer, voter};
+    use super::super::testing::{TestCluster, labelled, peer, voter};
     use super::*;
 
     #[test]
@@ -216,6 +216,31 @@ mod tests {
         let new = all.iter().filter(|step| matches!(step, Step::AddLearner(_))).count();
         let joints = all.iter().filter(|step| matches!(step, Step::EnterJoint { .. })).count();
         assert_eq!((new, joints), (2, 2), "the learner is reused and the leader moves last: {all:?}");
+    }
+
+    #[test]
+    fn requests_that_break_the_rules_are_refused() {
+        let mut env = TestCluster::new(0);
+        for (id, zone) in (1..).zip(["a", "b", "b", "a", "b", "c"]) {
+            env.stores.insert(id, labelled(id, &format!("zone={zone}")));
+        }
+        env.set_rules(&["leader 1 zone=a", "follower 2 zone=b"]);
+        env.region(1, &[voter(1), voter(2), voter(3)]);
+        for (request, reason) in [
+            (Request::TransferLeader(2), "keep the leader off"),
+            (Request::AddLearner(6), "matches no placement rule"),
+            (Request::TransferPeer { from: 1, to: 5 }, "leave a placement rule short"),
+            (Request::TransferRegion(vec![1, 2, 4]), "leave a placement rule short"),
+        ] {
+            let error = plan(&env.context(), 1, &request).expect_err(reason).to_string();
+            assert!(error.contains(reason), "{request:?}: {error}");
+        }
+        for request in [Request::TransferPeer { from: 1, to: 4 }, Request::TransferRegion(vec![3, 4, 5])] {
+            let steps = plan(&env.context(), 1, &request).expect("a plan").steps;
+            let transferee =
+                |step: &Step| if let Step::TransferLeader { to, .. } = step { Some(to.store_id) } else { None };
+            assert_eq!(steps.iter().filter_map(transferee).collect::<Vec<_>>(), [4], "the leader stays in its zone");
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@ use super::step::Step;
 use super::view::{StoreView, peer_on, voters};
 use crate::region_tree::{Region, StoreTotals};
 use base::Prng;
+use proto::metapb::Peer;
 
 /// Regions sampled per store in one call.
 const SAMPLE_SIZE: usize = 8;
@@ -32,11 +33,14 @@ pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
         let weight = ctx.cluster.config.weight(source.id).leader.max(0.01);
         // The source's score after it has given up one leader and the tolerance. The target must not end up above it.
         let target_score_max = score - (1.0 + (mean / TOLERANCE).floor()) / weight;
+        let has_room = |peer: &Peer| {
+            let share = 1.0 / ctx.cluster.config.weight(peer.store_id).leader.max(0.01);
+            ctx.leader_score(peer.store_id) + share <= target_score_max && ctx.accepts_leaders(peer.store_id)
+        };
         let pick_transferee = |region: &Region| {
-            let to = ctx.pick_transferee(region, &[source.id]).filter(|_| ctx.cluster.labels.may_balance(region))?;
-            let share = 1.0 / ctx.cluster.config.weight(to.store_id).leader.max(0.01);
-            (ctx.accepts_leaders(to.store_id) && ctx.leader_score(to.store_id) + share <= target_score_max)
-                .then_some(to)
+            // The scores are tested first, because ranking the peers costs a fit for each.
+            let is_worthwhile = region.meta.peers.iter().any(has_room) && ctx.cluster.labels.may_balance(region);
+            is_worthwhile.then(|| ctx.pick_transferee(region, &[source.id]))?.filter(has_room)
         };
         let totals = ctx.cluster.region_tree.store_totals(source.id);
         pick(ctx, totals, StoreTotals::leaders_from, prng, |region| {
@@ -54,21 +58,24 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     sources(&stores, mean / TOLERANCE, prng).into_iter().find_map(|(score, source)| {
         let totals = ctx.cluster.region_tree.store_totals(source.id);
         pick(ctx, totals, StoreTotals::peers_from, prng, |region| {
+            let load = region.load_mib() as f64;
+            let narrows_gap = |(target_score, target): &&(f64, &StoreView)| {
+                let (source_delta, target_delta) =
+                    (ctx.scale(source, load, capacity), ctx.scale(target, load, capacity));
+                // How far the source's score would still be above the target's after the move.
+                let gap = score - source_delta - target_score - target_delta;
+                gap >= (mean / TOLERANCE).max(source_delta.min(target_delta))
+            };
+            let lighter = stores.iter().rev().take_while(|(other, _)| score - other > mean / TOLERANCE);
+            let mut targets = lighter.filter(narrows_gap).map(|(_, store)| store).peekable();
+            targets.peek()?;
             let old = peer_on(region, source.id)
                 .filter(|_| ctx.cluster.labels.may_balance(region))
                 .filter(|_| is_fully_replicated(ctx, region) && !ctx.is_colocating(region))?;
             let slot = ctx.slot_of(region, old)?;
-            let mut lighter = stores.iter().rev().take_while(|(other, _)| score - other > mean / TOLERANCE);
-            let (target_score, target) = lighter.find(|(_, store)| {
+            let target = targets.find(|store| {
                 slot.accepts(store) && ctx.may_hold(region, store) && ctx.is_ready_for_peer(region, store)
             })?;
-            let load = region.load_mib() as f64;
-            let (source_delta, target_delta) = (ctx.scale(source, load, capacity), ctx.scale(target, load, capacity));
-            // How far the source's score would still be above the target's after the move.
-            let gap = score - source_delta - target_score - target_delta;
-            if gap < (mean / TOLERANCE).max(source_delta.min(target_delta)) {
-                return None;
-            }
             let steps = ctx.replace(region, old, new_peer(target.id))?;
             Some(Plan::new(region.meta.id, "balance-region", Kind::Region, steps))
         })

@@ -152,24 +152,27 @@ fn missing_peer<'a>(ctx: &PlanContext<'a>, region: &Region, fit: &Fit<'a>, rule:
         return None;
     }
     let is_stuck = |member: &&Member<'_>| rule.rule.votes() && !member.votes() && !is_usable(ctx, region, member);
-    let (slot, votes) = match rule.members.iter().find(is_stuck) {
-        Some(stuck) => (Slot::vacant(rule, Some(stuck.peer.store_id)), true),
+    let (slot, holder) = match rule.members.iter().find(is_stuck) {
+        Some(stuck) => (Slot::vacant(rule, Some(stuck.peer.store_id)), None),
         None if rule.is_short() => vacancy(ctx, region, fit, rule)?,
         None => return None,
     };
     let new = new_peer(ctx.best_store(region, &slot)?.id);
-    let steps = [Step::AddLearner(new)].into_iter().chain(votes.then_some(Step::Promote(new)));
+    if let Some(holder) = holder {
+        return Some(plan(region, "make-room-for-replica", ctx.replace(region, &holder, new)?));
+    }
+    let steps = [Step::AddLearner(new)].into_iter().chain(rule.rule.votes().then_some(Step::Promote(new)));
     Some(plan(region, "make-up-replica", steps.collect()))
 }
 
-/// Returns a place at which a new peer would help a short rule, and whether that peer votes. Returns `None` if no store
-/// could fill such a place.
+/// Returns a place that some store could fill to help a short rule. If the peers of other rules hold all stores that
+/// suit it, this is the place of such a peer, which is returned too and must move.
 pub(super) fn vacancy<'a>(
     ctx: &PlanContext<'a>,
     region: &Region,
     fit: &Fit<'a>,
     short: &RuleFit<'a>,
-) -> Option<(Slot<'a>, bool)> {
+) -> Option<(Slot<'a>, Option<Peer>)> {
     // With two voters of three, the loss of either store would stop the region.
     let is_only_default = fit.rules.len() == 1 && short.rule.is_default() && short.rule.label_constraints.is_empty();
     if is_only_default && !ctx.cluster.has_stores_for_replicas() {
@@ -178,14 +181,13 @@ pub(super) fn vacancy<'a>(
     let has_store = |slot: &Slot<'a>| ctx.candidates(region, slot).next().is_some();
     let own = Slot::vacant(short, None);
     if has_store(&own) {
-        return Some((own, short.rule.votes()));
+        return Some((own, None));
     }
-    // Another rule may hold the only suitable store. It gives that up once it has a peer that is as good.
     let is_suitable = |store: &&StoreView| own.accepts(store) && ctx.accepts_peers(store);
     let mut holders = fit.assigned().filter(|(holder, _)| !std::ptr::eq(holder.rule, short.rule));
-    holders.find_map(|(holder, member)| {
+    holders.find_map(|(_, member)| {
         let slot = Slot::occupied(fit, member.store.filter(is_suitable)?).filter(has_store)?;
-        Some((slot, holder.rule.votes()))
+        Some((slot, Some(member.peer)))
     })
 }
 
@@ -195,7 +197,7 @@ fn plan(region: &Region, desc: &'static str, steps: Vec<Step>) -> Plan {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{NOW, TestCluster, heartbeat, peer, voter};
+    use super::super::testing::{NOW, TestCluster, heartbeat, labelled, peer, voter};
     use super::*;
     use proto::metapb::StoreState;
     use std::time::Duration;
@@ -316,6 +318,17 @@ mod tests {
         let mut env = TestCluster::new(3);
         env.region(1, &[voter(1), voter(2)]);
         assert_eq!(planned(&env), Some("make-up-replica"), "the removed replica is recreated");
+    }
+
+    #[test]
+    fn a_peer_makes_room_for_a_rule_that_needs_its_store() {
+        let mut env = TestCluster::new(2);
+        env.stores.insert(1, labelled(1, "zone=a"));
+        env.set_rules(&["leader 1", "learner 1 zone=a"]);
+        env.region(1, &[voter(1)]);
+        assert_eq!(planned(&env), Some("make-room-for-replica"));
+        env.region(2, &[voter(2)]);
+        assert_eq!(planned(&env), Some("make-up-replica"));
     }
 
     #[test]

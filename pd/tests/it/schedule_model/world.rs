@@ -45,6 +45,7 @@ pub(crate) struct Store {
     last_heartbeat: Instant,
 }
 
+#[derive(Clone)]
 pub(crate) struct Region {
     pub(crate) meta: metapb::Region,
     pub(crate) leader: Option<u64>,
@@ -375,7 +376,20 @@ impl World {
         if let Some(target) = command.merge.as_ref().and_then(|merge| merge.target.as_ref()) {
             self.merge(id, target.id)?;
         }
+        command.split_region.iter().flat_map(|split| &split.keys).for_each(|key| self.split(id, key));
         Ok(())
+    }
+
+    /// Gives the keys below `key` to a new region.
+    fn split(&mut self, id: u64, key: &bytes::Bytes) {
+        let region = self.regions.get_mut(&id).expect("a region");
+        region.meta.region_epoch.as_mut().expect("an epoch").version += 1;
+        region.next_report = self.now;
+        let mut left = region.clone();
+        (left.meta.id, left.meta.end_key, region.meta.start_key) = (self.next_id, key.clone(), key.clone());
+        self.scheduler.regions_split(self.now, [id, self.next_id]);
+        self.regions.insert(self.next_id, left);
+        self.next_id += 1;
     }
 
     fn transfer(&mut self, id: u64, to: &Peer) {
@@ -425,6 +439,11 @@ impl World {
                         }
                         peers.push(peer);
                         pending.insert(peer.id, snapshot);
+                    }
+                    (ConfChangeType::AddLearnerNode, Some(index))
+                        if peers[index].id == peer.id && region.leader != Some(peer.id) =>
+                    {
+                        peers[index].set_role(PeerRole::Learner);
                     }
                     (ConfChangeType::AddNode, Some(index)) if peers[index].id == peer.id => {
                         peers[index].set_role(PeerRole::Voter);
