@@ -131,6 +131,12 @@ scan-bench:
 	$(BUILD) --package coprocessor --example scan
 	$(TARGET)/release/examples/scan $(NUMBER)
 
+## PD's scheduler on 200 simulated stores: convergence, CPU per heartbeat and memory. NUMBER (1000000) counts regions.
+.PHONY: pd-scale
+pd-scale:
+	$(BUILD) --package pd --example scale
+	$(TARGET)/release/examples/scale $(NUMBER)
+
 ## Measure failover and scaling on real processes. WHAT is kills, restarts, disk, balance, scale, moves (region migration
 ## between cores) or replica-moves (the same with three replicas). NUMBER counts kills, rounds, regions or MiB.
 measure:
