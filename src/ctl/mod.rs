@@ -8,6 +8,7 @@ mod lists;
 mod output;
 mod pd_api;
 mod raw_kv;
+mod rules;
 
 use anyhow::Result;
 use clap::Subcommand;

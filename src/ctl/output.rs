@@ -5,6 +5,8 @@ use std::fmt::Write as _;
 use comfy_table::{Table, presets};
 use serde_json::Value;
 
+use super::rules;
+
 /// The output format of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Format {
@@ -18,6 +20,8 @@ pub(super) enum Format {
     Stores,
     /// `/stores/limit`.
     Limits,
+    /// A list of placement rules.
+    Rules,
     /// `/members`.
     Members,
 }
@@ -33,6 +37,7 @@ pub(super) fn render(format: Format, response: &Value) -> String {
             out
         }
         Format::Stores => table(STORES, items(&response["stores"]).map(store_row)),
+        Format::Rules => table(rules::COLUMNS, items(response).map(rules::row)),
         Format::Limits => {
             let limits = response.as_object().into_iter().flatten();
             let row = |(store, limit): (&String, &Value)| {
@@ -76,12 +81,12 @@ fn store_row(item: &Value) -> Vec<String> {
     ]
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
 /// Formats a string without quotes, null as an empty string, and any other value as JSON.
-fn display(value: &Value) -> String {
+pub(super) fn display(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),

@@ -5,6 +5,7 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
 use super::output::Format;
+use super::rules::RuleCommand;
 
 /// A request under `/pd/api/v1`, and the output format of its response.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,6 +43,12 @@ pub(super) enum PdCommand {
     Config {
         #[command(subcommand)]
         command: Option<ConfigCommand>,
+    },
+    /// Show, set and delete placement rules. Lists them by default.
+    #[command(disable_help_subcommand = true)]
+    Rule {
+        #[command(subcommand)]
+        command: Option<RuleCommand>,
     },
     /// Show and change PD's members and leader. Lists the members by default.
     #[command(disable_help_subcommand = true)]
@@ -238,15 +245,15 @@ fn usage_lines(parent: &str, command: &clap::Command) -> Vec<String> {
     own.into_iter().chain(command.get_subcommands().flat_map(|child| usage_lines(&path, child))).collect()
 }
 
-fn get(path: impl Into<String>, format: Format) -> PdRequest {
+pub(super) fn get(path: impl Into<String>, format: Format) -> PdRequest {
     PdRequest { method: "GET", path: path.into(), body: None, format }
 }
 
-fn post(path: impl Into<String>, body: Value) -> PdRequest {
+pub(super) fn post(path: impl Into<String>, body: Value) -> PdRequest {
     PdRequest { method: "POST", path: path.into(), body: Some(body), format: Format::Message }
 }
 
-fn delete(path: impl Into<String>) -> PdRequest {
+pub(super) fn delete(path: impl Into<String>) -> PdRequest {
     PdRequest { method: "DELETE", path: path.into(), body: None, format: Format::Message }
 }
 
@@ -270,6 +277,7 @@ impl PdCommand {
             PdCommand::Config { command } => {
                 Ok(config(command.unwrap_or(ConfigCommand::Show { section: Section::All })))
             }
+            PdCommand::Rule { command } => command.unwrap_or(RuleCommand::List { region: None }).into_request(),
             PdCommand::Member { command } => Ok(member(command.unwrap_or(MemberCommand::List))),
         }
     }
