@@ -45,6 +45,9 @@ struct Args {
     /// Merge small regions.
     #[arg(long)]
     merges: bool,
+    /// Change the placement rules during the run, and check at its end that they hold.
+    #[arg(long, requires = "random_plan", conflicts_with = "fault_free")]
+    rules: bool,
     /// Run transactions instead of raw operations.
     #[arg(long)]
     txn: bool,
@@ -169,6 +172,7 @@ fn run_seeds(args: &Args, next: &AtomicU64, end: u64, results: &Mutex<Results>) 
         let plan = args.inject.map_or(base_plan, injected_bugs::plan);
         let plan = args.bug_scenario.map_or(plan, |bug| Plan { injected_bug: None, ..injected_bugs::plan(bug) });
         let plan = Plan { only_fault: args.fault.or(plan.only_fault), ..plan };
+        let plan = Plan { rules: args.rules, ..plan };
         let fault_free = args.fault_free.map(std::time::Duration::from_secs);
         let result = catch_unwind(AssertUnwindSafe(|| {
             let cluster =

@@ -99,7 +99,7 @@ impl Pd {
     }
 
     /// Returns the region of an encoded key, and its leader's store id or 0.
-    pub(super) async fn region(&self, key: &[u8]) -> Result<(metapb::Region, u64), Status> {
+    pub(crate) async fn region(&self, key: &[u8]) -> Result<(metapb::Region, u64), Status> {
         let response = self.call(async |pd, header| {
             let request = pdpb::GetRegionRequest { header, region_key: key.to_vec().into(), ..Default::default() };
             pd.get_region(call_context(TIMEOUT), &request).await

@@ -198,7 +198,7 @@ impl Cluster {
         (0..self.nodes.len()).for_each(|index| self.start_node(index));
         let history = self.history();
         let stop = Rc::new(Cell::new(false));
-        let clients = self.start_clients(&history, &stop);
+        let clients = self.start_clients(&history, &stop) + self.start_rule_changes(history.clone(), stop.clone());
         let started = self.sim.now();
         loop {
             let pause_ms = match self.plan.focus {
@@ -226,6 +226,9 @@ impl Cluster {
         let finished = self.sim.run_until(RECOVERY_LIMIT, || history.workers_done.get() == clients);
         assert!(finished, "seed {}: workers hang after all faults are over", self.seed);
         assert!(history.timestamps.get() > 0, "seed {}: no timestamp was ever allocated", self.seed);
+        if self.plan.rules {
+            self.wait_until_rules_hold();
+        }
         self.verify(history)
     }
 
@@ -428,6 +431,7 @@ impl Cluster {
         }
         let cores = config.cores;
         config.pd = self.pd_addresses();
+        config.labels.extend(self.plan.rules.then(|| ("node".to_owned(), index.to_string())));
         config.seed = self.prng.next_u64();
         let io = Io { kind: IoKind::Sim, reason: "simulated".into(), direct_files: true };
         let serving_store = self.nodes[index].serving_store.clone();

@@ -21,6 +21,7 @@ mod multi_step_faults;
 mod operators;
 mod partial_failures;
 mod pd_group;
+mod rules;
 mod scenarios;
 mod sst_corruption;
 mod txn;
@@ -67,6 +68,8 @@ pub struct Plan {
     pub pd_members: usize,
     /// Whether PD merges small regions.
     pub merges: bool,
+    /// Whether the placement rules change during the run. Needs at least three nodes.
+    pub rules: bool,
     /// Whether clients run transactions instead of raw operations.
     pub txn: bool,
     /// Whether the raw workload includes imports.
@@ -88,6 +91,7 @@ impl Default for Plan {
             nodes: 1,
             pd_members: 1,
             merges: false,
+            rules: false,
             txn: false,
             imports: false,
             focus: Focus::Any,

@@ -64,12 +64,15 @@ fn draw_operator(prng: &mut Prng, regions: &[metapb::Region], stores: &[u64], pl
 
 /// Returns the operator that splits a region at an encoded key.
 pub(super) fn split(region: u64, key: &[u8]) -> String {
-    let hex = key.iter().fold(String::new(), |mut hex, byte| {
+    format!(r#"{{"name":"split-region","region_id":{region},"policy":"usekey","keys":["{}"]}}"#, hex(key))
+}
+
+pub(super) fn hex(key: &[u8]) -> String {
+    key.iter().fold(String::new(), |mut hex, byte| {
         // Writing to a string cannot fail.
         let _ = write!(hex, "{byte:02x}");
         hex
-    });
-    format!(r#"{{"name":"split-region","region_id":{region},"policy":"usekey","keys":["{hex}"]}}"#)
+    })
 }
 
 /// Submits an operator. Returns whether PD accepted it.
@@ -102,7 +105,7 @@ async fn connect() -> std::io::Result<TcpStream> {
 }
 
 /// Returns whether the response has status 200.
-async fn http_request(target: &str, body: &str) -> std::io::Result<bool> {
+pub(super) async fn http_request(target: &str, body: &str) -> std::io::Result<bool> {
     let mut stream = connect().await?;
     let length = body.len();
     let request =
