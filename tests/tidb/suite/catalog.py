@@ -11,7 +11,6 @@ QUICK = ("collation_agg_func_enabled", "expression/enum_set", "globalindex/aggre
 
 # Tests whose output may differ from the recorded one, each with the reason.
 EXCEPTIONS = {
-    "partition": "it applies a placement policy, which Basalt refuses",
     "planner/core/cbo": "its plans depend on the execution times that the stores report",
 }
 

@@ -33,14 +33,40 @@ def table_attributes(_: Cluster, session: Session) -> None:
     expect("the removed attributes", session.rows(listing), [])
 
 
-def placement_policy(_: Cluster, session: Session) -> None:
-    session.execute("create placement policy five followers = 4")
+def placement_policy(cluster: Cluster, session: Session) -> None:
+    stores = [item["store"]["id"] for item in cluster.pd("stores")["stores"]]
+    for store in stores:
+        cluster.pd(f"store/{store}/label", {"disk": f"d{store}"})
+
+    def wait_for(state: str) -> None:
+        wait_until(
+            f"the placement to be {state}", lambda: session.rows("show placement for table placed")[0][2] == state
+        )
+
+    def regions() -> set[tuple[str, int]]:
+        """The leader's store and the number of peers of each region."""
+        return {(row[4], len(row[5].split(","))) for row in session.rows("show table placed regions")}
+
+    session.execute(f"create placement policy pinned leader_constraints = '[+disk=d{stores[-1]}]' followers = 1")
+    session.execute("create table placed (id int primary key) placement policy = pinned")
+    wait_for("SCHEDULED")
+    wait_until("two peers and the pinned leader", lambda: regions() == {(str(stores[-1]), 2)})
+
+    session.execute(f"alter placement policy pinned followers = {len(stores)}")
+    wait_for("PENDING")
+
+    session.execute("create placement policy nowhere constraints = '[+disk=none]'")
     # TiDB retries a failing DDL job this often before it returns the error.
     session.execute("set global tidb_ddl_error_count_limit = 1")
-    error = refusal(session, "alter table t placement policy = five")
+    error = refusal(session, "alter table placed placement policy = nowhere")
     session.execute("set global tidb_ddl_error_count_limit = default")
-    expect(f"whether {error.message!r} explains the refusal", "placement" in error.message.lower(), True)
-    session.execute("drop placement policy five")
+    expect(f"whether {error.message!r} explains the refusal", "can not match any store" in error.message, True)
+
+    session.execute("alter table placed placement policy = default")
+    expect("the groups of rules", {rule["group_id"] for rule in cluster.pd("config/rules")}, {"pd"})
+    session.execute("drop table placed")
+    session.execute("drop placement policy pinned")
+    session.execute("drop placement policy nowhere")
 
 
 def diagnostics(cluster: Cluster, session: Session) -> None:

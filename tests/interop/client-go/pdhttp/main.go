@@ -1,10 +1,7 @@
 // Command pdhttp asks a placement driver for what its HTTP client (tikv/pd/client/http) offers for a cluster of stores, holds the
 // answers against what gRPC or the set-up says, and ends with "ok", or with the first answer that is wrong and exit code 1.
 //
-//	pdhttp PD_ADDRESS [rules]
-//
-// With "rules" placement rules and labels of regions can be set there, as in the stock placement driver; without it that must be
-// refused as not supported.
+//	pdhttp PD_ADDRESS
 //
 // Left out, since Basalt has nothing behind it:
 //   - jobs of schedulers (CancelSchedulerJob), and every scheduler but balance-leader, balance-region and evict-leader;
@@ -43,16 +40,15 @@ func key(i int) []byte { return []byte(fmt.Sprintf("http-%06d", i)) }
 // cluster is what each step asks: over HTTP, and over gRPC for what must be.
 type cluster struct {
 	pdhttp.Client
-	ctx      context.Context
-	pd       pdpb.PDClient
-	header   *pdpb.RequestHeader
-	hasRules bool
+	ctx    context.Context
+	pd     pdpb.PDClient
+	header *pdpb.RequestHeader
 }
 
 func main() {
 	words := os.Args[1:]
-	if len(words) < 1 || len(words) > 2 || len(words) == 2 && words[1] != "rules" {
-		check.Fail("usage: pdhttp PD_ADDRESS [rules]")
+	if len(words) != 1 {
+		check.Fail("usage: pdhttp PD_ADDRESS")
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
@@ -60,11 +56,10 @@ func main() {
 	check.Must(err, "a connection")
 	defer connection.Close()
 	c := &cluster{
-		Client:   pdhttp.NewClient("pdhttp", []string{words[0]}),
-		ctx:      ctx,
-		pd:       pdpb.NewPDClient(connection),
-		header:   &pdpb.RequestHeader{},
-		hasRules: len(words) == 2,
+		Client: pdhttp.NewClient("pdhttp", []string{words[0]}),
+		ctx:    ctx,
+		pd:     pdpb.NewPDClient(connection),
+		header: &pdpb.RequestHeader{},
 	}
 	defer c.Close()
 	members, err := c.pd.GetMembers(ctx, &pdpb.GetMembersRequest{Header: c.header})

@@ -1,21 +1,10 @@
 package main
 
 import (
-	"strings"
-
 	"basalt/tests/interop/client-go/internal/check"
 
 	pdhttp "github.com/tikv/pd/client/http"
 )
-
-// changed ends the program unless a rule could be set, or was refused as not supported where rules cannot be.
-func (c *cluster) changed(err error, what string) {
-	if c.hasRules {
-		check.Must(err, what)
-	} else if err == nil || !strings.Contains(err.Error(), "400") {
-		check.Fail("%s should not be supported: %v", what, err)
-	}
-}
 
 // rules looks at the one that makes three replicas of everything, then at others.
 func (c *cluster) rules() {
@@ -58,23 +47,21 @@ func (c *cluster) newRules() {
 	}
 	group := &pdhttp.RuleGroup{ID: "pdhttp", Index: 7}
 	check.Must(c.SetPlacementRuleGroup(c.ctx, group), "a group of rules")
-	c.changed(c.SetPlacementRule(c.ctx, rule), "a rule")
-	if c.hasRules {
-		found, err := c.GetPlacementRule(c.ctx, "pdhttp", "learner")
-		check.Must(err, "the new rule")
-		is(
-			same("its role", found.Role, pdhttp.Learner),
-			same("its start", string(found.StartKey), string(key(0))),
-			same("its stores", found.LabelConstraints, rule.LabelConstraints),
-		)
-		asked, err := c.GetPlacementRuleGroupByID(c.ctx, "pdhttp")
-		check.Must(err, "the new group")
-		is(same("its place", asked.Index, 7))
-	}
+	check.Must(c.SetPlacementRule(c.ctx, rule), "a rule")
+	found, err := c.GetPlacementRule(c.ctx, "pdhttp", "learner")
+	check.Must(err, "the new rule")
+	is(
+		same("its role", found.Role, pdhttp.Learner),
+		same("its start", string(found.StartKey), string(key(0))),
+		same("its stores", found.LabelConstraints, rule.LabelConstraints),
+	)
+	asked, err := c.GetPlacementRuleGroupByID(c.ctx, "pdhttp")
+	check.Must(err, "the new group")
+	is(same("its place", asked.Index, 7))
 	remove := []*pdhttp.RuleOp{{Rule: rule, Action: pdhttp.RuleOpDel}}
 	check.Must(c.SetPlacementRuleInBatch(c.ctx, remove), "a batch of rules")
 	bundle := []*pdhttp.GroupBundle{{ID: "pdhttp", Index: 7, Rules: []*pdhttp.Rule{rule}}}
-	c.changed(c.SetPlacementRuleBundles(c.ctx, bundle, true), "a bundle of rules")
+	check.Must(c.SetPlacementRuleBundles(c.ctx, bundle, true), "a bundle of rules")
 	check.Must(c.DeletePlacementRule(c.ctx, "pdhttp", "learner"), "a rule less")
 	check.Must(c.DeletePlacementRuleGroupByID(c.ctx, "pdhttp"), "a group less")
 	left, err := c.GetPlacementRulesByGroup(c.ctx, "pdhttp")

@@ -23,9 +23,8 @@ const TRANSACTIONS: Program = ("txnkv", &[]);
 const NEWEST_TRANSACTIONS: Program = ("newest/txnkv", &[]);
 /// Shared locks, with a client version that supports them.
 const SHARED_LOCKS: Program = ("sharedlocks", &[]);
-/// PD's HTTP client, without and with changes to placement rules and region labels.
+/// PD's HTTP client.
 const HTTP: Program = ("pdhttp", &[]);
-const HTTP_AND_RULES: Program = ("pdhttp", &["rules"]);
 const NEWEST_HTTP: Program = ("newest/pdhttp", &[]);
 
 /// The paths that `pd-ctl`'s read-only commands use. Omits those that Basalt lacks: `config show all` (etcd's
@@ -157,7 +156,7 @@ fn config_for(program: Program) -> String {
     };
     let (limits, check_bytes) = match program {
         RAW => by_size(20),
-        HTTP | HTTP_AND_RULES | NEWEST_HTTP => by_size(16),
+        HTTP | NEWEST_HTTP => by_size(16),
         _ => ("region-max-keys = 20\nregion-split-keys = 10".into(), 256),
     };
     format!(
@@ -256,9 +255,9 @@ fn newest_http_client_works_with_basalt_pd() {
 #[test]
 #[ignore = "needs Go: make interop"]
 fn http_client_works_with_stock_pd() {
-    let (_pd, cluster) = stock(3, 1, HTTP_AND_RULES);
+    let (_pd, cluster) = stock(3, 1, HTTP);
     cluster.wait_for_replicas(3);
-    run_undisturbed(HTTP_AND_RULES, &cluster);
+    run_undisturbed(HTTP, &cluster);
 }
 
 /// Adds a label and a scheduler, so that optional fields appear in responses. Returns a store id and a region id.
