@@ -85,6 +85,10 @@ fn merge_flow(older: &RegionHeartbeatRequest, newer: &mut RegionHeartbeatRequest
     newer.bytes_read += older.bytes_read;
     newer.keys_written += older.keys_written;
     newer.keys_read += older.keys_read;
+    if let (Some(older), Some(newer)) = (&older.query_stats, &mut newer.query_stats) {
+        newer.get += older.get;
+        newer.put += older.put;
+    }
     if let (Some(older), Some(newer)) = (&older.interval, &mut newer.interval) {
         newer.start_timestamp = newer.start_timestamp.min(older.start_timestamp);
     }

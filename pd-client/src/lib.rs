@@ -4,6 +4,7 @@
 //! A client is bound to one core. Every call is safe to retry: at worst, a lost response wastes an id.
 
 mod client;
+mod cores;
 mod error;
 mod etcd;
 mod heartbeat;

@@ -86,12 +86,14 @@ async fn run_shards(
         host.add_shard(opened.start(&to_erase).await?);
     }
     let ticker = executor::spawn_local(Class::Raft, tick(node.clone(), host.clone()));
+    let splitter = executor::spawn_local(Class::Background, shard::admin::split_hot_regions(host.clone()));
     let dispatcher = dispatch::start(node, &host, coordinator.as_ref(), mailbox);
     if let Some(coordinator) = &coordinator {
         coordinator.attach(host.clone());
     }
     node.to_coordinator.send(FromCore::Started).await.map_err(|_| NodeError::Stopped)?;
     executor::shutdown_signal().await;
+    splitter.cancel();
     // After a failure, elections on the other nodes are faster than leader transfers.
     if node.failure().is_none() {
         shutdown::evict_leaders(&host).await;

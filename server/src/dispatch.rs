@@ -121,9 +121,7 @@ fn handle_shard_message(host: &Rc<CoreHost>, message: ShardMessage) {
         ShardMessage::ComputeHash { region, safe_point, reply } => {
             consistency::start_check(host, region, safe_point, reply)
         }
-        ShardMessage::TakeLoad { reply } => {
-            reply.send(host.shards().iter().flat_map(|shard| shard::status::take_load(shard)).collect())
-        }
+        ShardMessage::TakeLoad { reply } => reply.send(shard::status::take_load(host)),
         ShardMessage::Describe { reply } => {
             reply.send(host.shards().iter().map(|shard| shard::status::describe(shard, host.core)).collect())
         }

@@ -34,7 +34,7 @@ mod pd;
 mod shutdown;
 mod status;
 
-pub use balance::{BalanceConfig, BalancePolicy, MigrationPlan};
+pub use balance::{BalanceConfig, BalancePolicy, MigrationPlan, RegionLoad};
 pub use config::{ConfigSource, DEFAULT_MAILBOX_CAPACITY, MemoryBudget, NodeConfig};
 pub use core_main::run_core;
 pub use disk_monitor::DiskConfig;

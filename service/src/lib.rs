@@ -30,6 +30,7 @@ mod raw;
 mod request;
 mod response;
 mod router;
+mod sampling;
 mod scan;
 mod split;
 mod tikv;

@@ -74,7 +74,7 @@ pub use types::context::{EventHandler, ShardContext, ShardEvent, Transport};
 pub use types::disk_usage::{DiskGauge, DiskUsage};
 pub use types::error::{MigrationError, RegionError, ShardFailure};
 pub use types::injected_bug::InjectedBug;
-pub use types::load::RegionLoad;
+pub use types::load::{CoreLoad, Load, LoadSplitConfig, PeerLoad};
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
 pub use types::overload::OverloadGauge;

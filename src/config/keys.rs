@@ -7,12 +7,12 @@ use std::time::Duration;
 use engine::rocks::RocksOptions;
 use pd_client::PdOptions;
 use serde::{Deserialize, Serialize};
-use shard::{GcConfig, MaintenanceConfig, PessimisticConfig, ShardConfig, SnapshotConfig};
+use shard::{GcConfig, LoadSplitConfig, MaintenanceConfig, PessimisticConfig, ShardConfig, SnapshotConfig};
 
 use super::security::{no_encryption, no_redaction};
 use super::values::{
-    GrpcCompression, LogSyncMode, SstCompression, boolean, choice, duration, integer, list, path, size, size_in_bytes,
-    size_in_kib, size_or_auto, string, table,
+    GrpcCompression, LogSyncMode, SstCompression, boolean, choice, duration, integer, list, path, ratio, size,
+    size_in_bytes, size_in_kib, size_or_auto, string, table,
 };
 
 /// A configuration key.
@@ -38,7 +38,7 @@ macro_rules! keys {
         $field:ident: $type:ty = $default:expr,
     )+) => {
         /// A node's configuration, with one field per key. `None` means that the value is derived at start-up.
-        #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
         #[serde(default)]
         pub struct Config {
             $($(#[doc = $doc])+ #[serde(rename = $name, with = $format)] pub $field: $type,)+
@@ -153,6 +153,29 @@ keys! {
     #[key("coprocessor.batch-split-limit", "integer")]
     batch_split_limit: u64 = ShardConfig::default().batch_split_limit as u64,
 
+    /// Requests per second from which a region is hot; more than `sample-num`. Reads count, and unlike in TiKV, writes
+    /// too. To disable load-based splits, raise this and `byte-threshold`, or set `basalt.split-min-load-share` to 1.
+    #[key("split.qps-threshold", "integer")]
+    split_qps_threshold: u64 = LoadSplitConfig::default().qps_threshold,
+    /// Bytes read and written per second from which a region is hot; not 0.
+    #[key("split.byte-threshold", "size")]
+    split_byte_threshold: u64 = LoadSplitConfig::default().byte_threshold,
+    /// The difference between the requests on the two sides of a split key, over their sum, must be below this.
+    #[key("split.split-balance-score", "ratio")]
+    split_balance_score: f64 = LoadSplitConfig::default().balance_score,
+    /// The fraction of requests whose range spans a split key must be below this.
+    #[key("split.split-contained-score", "ratio")]
+    split_contained_score: f64 = LoadSplitConfig::default().contained_score,
+    /// Consecutive seconds for which a region must be hot before it is split; not 0.
+    #[key("split.detect-times", "integer")]
+    split_detect_times: u64 = LoadSplitConfig::default().detect_times,
+    /// Keys that are sampled per second of a hot region; not 0. Multiplied by `detect-times`, at most 10,000.
+    #[key("split.sample-num", "integer")]
+    split_sample_num: u64 = LoadSplitConfig::default().sample_num,
+    /// Samples that a split needs; at most `sample-num` times `detect-times`.
+    #[key("split.sample-threshold", "integer")]
+    split_sample_threshold: u64 = LoadSplitConfig::default().sample_threshold,
+
     /// Threads for flushes and compactions, from 1 to 1024. Default: one per core, from 4 to 64.
     #[key("rocksdb.max-background-jobs", "integer")]
     background_jobs: Option<u64> = None,
@@ -248,6 +271,10 @@ keys! {
     /// `0s` to reject none. Can be changed at run time.
     #[key("basalt.latency-target", "duration")]
     latency_target: Duration = ShardConfig::default().latency_target,
+    /// A hot region is split only while it has more than this fraction of its shard's load. 0 splits as far as TiKV
+    /// does, which breaks up batches of requests. 1 disables load-based splits.
+    #[key("basalt.split-min-load-share", "ratio")]
+    split_load_share_min: f64 = LoadSplitConfig::default().load_share_min,
     /// Read rate per node of the background verification of SST checksums. 0 disables it. At the default rate, a pass
     /// over 2 TB takes three days.
     #[key("basalt.scrub-max-bytes-per-sec", "size")]

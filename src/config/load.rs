@@ -13,7 +13,7 @@ use super::keys::KEYS;
 use super::{Config, MEMORY_LIMIT_VARIABLE, security};
 
 /// Sections of TiKV's configuration. An unknown key in one of them is ignored with a warning.
-pub(crate) const TIKV_SECTIONS: [&str; 25] = [
+pub(crate) const TIKV_SECTIONS: [&str; 26] = [
     "backup",
     "backup-stream",
     "causal-ts",
@@ -38,6 +38,7 @@ pub(crate) const TIKV_SECTIONS: [&str; 25] = [
     "resource-metering",
     "rocksdb",
     "server",
+    "split",
     "storage",
 ];
 

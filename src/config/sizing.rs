@@ -7,7 +7,7 @@
 use anyhow::{Result, bail};
 use raftlog::{ENTRY_BYTES_MAX, LogConfig};
 use server::MemoryBudget;
-use shard::{ApiMode, GcConfig, MaintenanceConfig, PessimisticConfig, ShardConfig};
+use shard::{ApiMode, GcConfig, LoadSplitConfig, MaintenanceConfig, PessimisticConfig, ShardConfig};
 
 use super::machine::IDLE_CORE_BYTES;
 use super::values::format_size;
@@ -284,6 +284,16 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         region_split_keys: config.region_split_keys,
         split_check_diff_bytes: config.region_split_check_diff,
         batch_split_limit: usize::try_from(config.batch_split_limit).unwrap_or(usize::MAX),
+        load_split: LoadSplitConfig {
+            qps_threshold: config.split_qps_threshold,
+            byte_threshold: config.split_byte_threshold,
+            balance_score: config.split_balance_score,
+            contained_score: config.split_contained_score,
+            detect_times: config.split_detect_times,
+            sample_num: config.split_sample_num,
+            sample_threshold: config.split_sample_threshold,
+            load_share_min: config.split_load_share_min,
+        },
         flush_bytes_min: config.flush_min_size,
         entry_max_bytes: config.raft_entry_max_size.min(ENTRY_BYTES_MAX as u64),
         log_stall: config.log_stall,

@@ -354,6 +354,25 @@ fn values_of_the_wrong_type_are_rejected_by_name() {
 }
 
 #[test]
+fn the_split_section_is_honoured_refused_or_listed_as_ignored() {
+    let text = "[split]\nqps-threshold = 100\nsplit-balance-score = 0.1\nregion-cpu-overload-threshold-ratio = 0.5";
+    let (config, ignored) = load(text).expect("valid");
+    assert_eq!((config.split_qps_threshold, config.split_balance_score), (100, 0.1));
+    assert_eq!(ignored, ["split.region-cpu-overload-threshold-ratio"]);
+    for (key, value) in [
+        ("qps-threshold", "20"),
+        ("byte-threshold", "0"),
+        ("split-balance-score", "1.5"),
+        ("split-contained-score", "nan"),
+        ("detect-times", "0"),
+        ("sample-num", "0"),
+        ("sample-threshold", "201"),
+    ] {
+        assert_rejected(load(&format!("split.{key} = {value}")), key);
+    }
+}
+
+#[test]
 fn quoted_keys_may_contain_dots() {
     let (config, _) = load("'storage.api-version' = '2'\n[server.labels]\n'k8s.io/zone' = 'a'").expect("valid");
     assert_eq!(config.api(), ApiMode::V2);

@@ -57,6 +57,7 @@ impl Config {
             "server.labels: `{FAULT_LABEL}` is reserved for fault injection; use another name"
         );
         self.validate_raft()?;
+        self.validate_load_split()?;
         self.validate_compaction()
     }
 
@@ -86,6 +87,21 @@ impl Config {
             format_size(segment)
         );
         ensure!(cap <= 1 << 50, "basalt.replay-cap must be at most 1024TiB");
+        Ok(())
+    }
+
+    fn validate_load_split(&self) -> Result<()> {
+        ensure!(self.split_byte_threshold > 0, "split.byte-threshold must not be 0: every region would be hot");
+        ensure!(self.split_sample_num < self.split_qps_threshold, "split.qps-threshold must exceed sample-num");
+        let samples = self.split_sample_num.saturating_mul(self.split_detect_times);
+        ensure!(
+            (1..=10_000).contains(&samples),
+            "split.sample-num times detect-times is {samples}; it must be from 1 to 10000"
+        );
+        ensure!(
+            self.split_sample_threshold <= samples,
+            "split.sample-threshold must not exceed sample-num times detect-times ({samples}): no region would split"
+        );
         Ok(())
     }
 

@@ -45,6 +45,7 @@ Addresses, the data directory, the number of cores and the I/O backend are [flag
 | size | An integer number of bytes, or a string with a unit: B, K, M, G, T or P, optionally followed by `B` or `iB`. Units are binary, as in TiKV, and case-insensitive. | `4096`, `"256MiB"`, `"1.5GB"` |
 | duration | A string with the units `d`, `h`, `m`, `s`, `ms` and `us`, in that order. Rounded up to whole milliseconds and limited to 100 years. | `"500ms"`, `"0.5s"`, `"1h30m"`, `"7d"` |
 | integer, boolean | A TOML value, or the same text in a string. | `20`, `true`, `"false"` |
+| ratio | A number from 0 to 1, or the same text in a string. | `0.25`, `"0.5"` |
 | list | An array of strings, or one string with commas. | `["tidb", "pd"]`, `"tidb,pd"` |
 
 An environment variable holds the string without quotes: `BASALT_BASALT__GC_LIFE_TIME=1h30m`.

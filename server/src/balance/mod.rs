@@ -1,20 +1,24 @@
 //! Balances regions across the cores by migrating them between shards, one at a time.
 //!
-//! Region counts are evened out immediately. Load is sampled periodically and passed to [`BalancePolicy`]. A migration
-//! that the policy proposes waits for the one in progress.
+//! Load has one owner at a time: PD while it answers the core heartbeats, and otherwise [`BalancePolicy`]. The node
+//! always evens out the region counts itself, but under PD it moves only regions that are idle.
 
+mod pd_moves;
 mod policy;
+mod watch;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use base::metrics::Samples;
-use base::{CoreId, ShardId};
+use base::{CoreId, RegionId, ShardId};
 use futures_util::FutureExt as _;
-pub use policy::{BalanceConfig, BalancePolicy, MigrationPlan};
-use shard::MigrationTicket;
-use shard::{DiskUsage, RegionLoad, ShardMessage, reply};
+use pd_moves::PdMoves;
+pub use policy::{BalanceConfig, BalancePolicy, MigrationPlan, RegionLoad};
+use proto::corepb;
+use shard::{DiskUsage, MigrationTicket};
+pub(crate) use watch::watch_load;
 
 use crate::coordinator::Coordinator;
 
@@ -23,14 +27,26 @@ const BALANCE_PERIOD: Duration = Duration::from_secs(1);
 /// The pause after a failed migration.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(100);
 
+/// Why a region migrates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    Load,
+    Count,
+    Operator,
+}
+
+impl Cause {
+    const ALL: [(Cause, &'static str); 3] = [(Cause::Load, "load"), (Cause::Count, "number"), (Cause::Operator, "pd")];
+}
+
 /// The balancer's state and counters.
 #[derive(Default)]
 pub(crate) struct Balancer {
     policy: RefCell<BalancePolicy>,
     proposal: Cell<Option<MigrationPlan>>,
-    /// Completed migrations, by cause: load or region count.
-    by_load_total: Cell<u64>,
-    by_count_total: Cell<u64>,
+    pd_moves: RefCell<PdMoves>,
+    /// Completed migrations, by cause.
+    moves_total: [Cell<u64>; Cause::ALL.len()],
 }
 
 impl Balancer {
@@ -42,98 +58,93 @@ impl Balancer {
 
 base::metrics! {
     pub(crate) const BALANCER_METRICS("basalt_region_", ["core"]) = |counts: Balancer| {
-        Counter moves_total["why"] "Migrations between shards, to balance the `load` or the `number` of regions."
-            = Samples::labelled([(["load"], counts.by_load_total.get()), (["number"], counts.by_count_total.get())]);
+        Counter moves_total["why"]
+            "Migrations between shards, to balance the `load` or the `number` of regions, or for an operator of `pd`."
+            = Samples::labelled(Cause::ALL.map(|(cause, name)| ([name], counts.moves_total[cause as usize].get())));
     }
 }
 
 impl Coordinator {
-    /// Reserves the migration proposed for load, or else one that evens out region counts. The flag is true for load.
-    fn next_migration(&self) -> Option<(MigrationTicket, bool)> {
-        if self.host().is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::AlmostFull) {
-            // A migration writes a second copy of the region, so it would stall halfway on a full disk.
+    /// Reserves the next migration: one of PD's, the one proposed for load, or one that evens out region counts.
+    fn next_migration(&self) -> Option<(MigrationTicket, Cause)> {
+        let now = executor::now();
+        let mut pd_moves = self.balancer.pd_moves.borrow_mut();
+        while let Some(next) = pd_moves.start(now) {
+            match self.reserve_move(&next) {
+                Ok(Some(ticket)) => return Some((ticket, Cause::Operator)),
+                Ok(None) => pd_moves.finish(Ok(())),
+                Err(reason) => pd_moves.finish(Err(reason.to_owned())),
+            }
+        }
+        if self.lacks_space() {
             return None;
         }
+        let is_under_pd = pd_moves.is_pd_in_charge(now);
         let mut region_map = self.region_map.borrow_mut();
-        let proposal = self.balancer.proposal.take().filter(|proposal| !self.is_pinned(proposal.region));
+        let proposal = self.balancer.proposal.take().filter(|plan| !is_under_pd && !self.is_pinned(plan.region));
         if let Some(ticket) = proposal.and_then(|proposal| region_map.reserve(proposal.region, proposal.target)) {
-            return Some((ticket, true));
+            return Some((ticket, Cause::Load));
         }
-        let (policy, now) = (self.balancer.policy.borrow(), executor::now());
+        let policy = self.balancer.policy.borrow();
         let ticket = region_map.next_balancing_migration(|region, target| {
-            if self.is_pinned(region) { None } else { policy.migration_cost(now, region, target) }
+            let stays = self.is_pinned(region) || (is_under_pd && !policy.is_idle(region));
+            if stays { None } else { policy.migration_cost(now, region, target) }
         });
-        Some((ticket?, false))
+        Some((ticket?, Cause::Count))
     }
 
-    /// Returns the load of each region since the last call, or `None` if the node is shutting down.
-    async fn take_loads(&self) -> Option<Vec<RegionLoad>> {
-        let host = self.host().ok()?;
-        let request = |core| {
-            let (reply, response) = reply();
-            host.control(CoreId(core), ShardMessage::TakeLoad { reply });
-            response
-        };
-        let responses: Vec<_> = (0..host.node.mailboxes.len()).map(|core| request(core as u16)).collect();
-        let mut loads = Vec::new();
-        for response in responses {
-            loads.extend(response.wait().await?);
+    /// Reserves the migration for one of PD's moves. Returns `None` if the region is on that core already.
+    fn reserve_move(&self, next: &corepb::Move) -> Result<Option<MigrationTicket>, &'static str> {
+        let region = RegionId(next.region_id);
+        let source = self.shard_of(region).ok_or("the region has no peer on this store")?;
+        let core = u16::try_from(next.to_core).ok().map(CoreId);
+        if self.host().is_ok_and(|host| Some(host.core_of(source)) == core) {
+            return Ok(None);
         }
-        Some(loads)
-    }
-
-    fn check_load(&self, loads: &[RegionLoad]) {
-        let may_migrate = |region| !self.is_pinned(region) && !self.region_map.borrow().is_migrating(region);
-        let proposal = self.balancer.policy.borrow_mut().run_round(executor::now(), loads, may_migrate);
-        if let Some(proposal) = proposal {
-            tracing::info!(
-                region = proposal.region.0,
-                shard = proposal.target.0,
-                "scheduling a migration from an overloaded core"
-            );
-            self.balancer.proposal.set(Some(proposal));
-            self.wake_balancer.notify();
+        let target = core.and_then(|core| self.balancer.policy.borrow().idlest_shard(core));
+        let target = target.ok_or("the core has no shard that accepts regions")?;
+        if self.lacks_space() {
+            return Err("the disk is full");
         }
+        if self.is_pinned(region) {
+            return Err("the region is being merged");
+        }
+        let ticket = self.region_map.borrow_mut().reserve(region, target);
+        ticket.map(Some).ok_or("the region is migrating or receiving a snapshot")
     }
-}
 
-/// Samples the load of all cores once per `interval`. Does nothing if `interval` is zero or the node has one core.
-pub(crate) async fn watch_load(coordinator: Rc<Coordinator>, interval: Duration) {
-    let cores = coordinator.host().map_or(0, |host| host.node.mailboxes.len());
-    if interval.is_zero() || cores < 2 {
-        return;
-    }
-    loop {
-        executor::sleep(interval).await;
-        let Some(loads) = coordinator.take_loads().await else { return };
-        coordinator.check_load(&loads);
+    /// A migration writes a second copy of the region, so it would stall halfway on a full disk.
+    fn lacks_space(&self) -> bool {
+        self.host().is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::AlmostFull)
     }
 }
 
 /// Runs migrations, one at a time.
 pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
+    let balancer = &coordinator.balancer;
     loop {
-        let Some((ticket, is_for_load)) = coordinator.next_migration() else {
+        let Some((ticket, cause)) = coordinator.next_migration() else {
             futures_util::select_biased! {
                 () = coordinator.wake_balancer.notified().fuse() => {}
                 () = executor::sleep(BALANCE_PERIOD).fuse() => {}
             }
             continue;
         };
-        match coordinator.migrate(&ticket, false).await {
-            Some(Ok(())) => {
-                tracing::debug!(?ticket, is_for_load, "migrated a region");
-                let balancer = &coordinator.balancer;
-                let counter = if is_for_load { &balancer.by_load_total } else { &balancer.by_count_total };
-                counter.set(counter.get() + 1);
+        let Some(result) = coordinator.migrate(&ticket, false).await else { return };
+        if cause == Cause::Operator {
+            balancer.pd_moves.borrow_mut().finish(result.as_ref().copied().map_err(ToString::to_string));
+        }
+        match result {
+            Ok(()) => {
+                tracing::debug!(?ticket, ?cause, "migrated a region");
+                balancer.moves_total[cause as usize].update(|total| total + 1);
                 balancer.policy.borrow_mut().record_migration(executor::now(), ticket.region);
             }
-            Some(Err(error)) => {
+            Err(error) => {
                 tracing::debug!(?ticket, %error, "failed to migrate a region");
-                coordinator.balancer.policy.borrow_mut().record_failure(executor::now(), ticket.region);
+                balancer.policy.borrow_mut().record_failure(executor::now(), ticket.region);
                 executor::sleep(FAILURE_BACKOFF).await;
             }
-            None => return,
         }
     }
 }

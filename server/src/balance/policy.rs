@@ -1,4 +1,4 @@
-//! The policy that balances load between a node's cores by migrating regions.
+//! The policy that balances load between a node's cores if PD does not.
 //!
 //! ```text
 //!  every round: each region's load ─▶ moving average (half old, half new)
@@ -6,8 +6,8 @@
 //!     └▶ migrate one of its regions to the idlest core ─▶ that region stays in place for a cooldown
 //! ```
 //!
-//! A region's *load* is counted per round, in units of about one request: one per read or applied Raft entry, plus one
-//! per 16 keys and per 4 KiB. A core's load is the sum over its regions.
+//! A region's *load* is counted per round, in units of about one request: one per read, write or applied Raft entry,
+//! plus one per 16 keys and per 4 KiB. A core's load is the sum over its regions.
 //!
 //! The policy is pure: the caller passes in the load and the time. It proposes one migration at a time, and only if the
 //! higher load of the two cores drops by at least 10%, so a single hot region stays in place.
@@ -20,15 +20,13 @@ use std::time::Duration;
 
 use base::{CoreId, Instant, RegionId, ShardId};
 
-use shard::RegionLoad;
-
 /// Cooldown after a failed migration. An election finishes within this time.
 const FAILURE_COOLDOWN: Duration = Duration::from_secs(2);
 
 /// Settings of [`BalancePolicy`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BalanceConfig {
-    /// Interval between rounds; zero disables load balancing. Each round visits the regions of every core.
+    /// Interval between rounds; zero disables load balancing. Each round visits the active regions of every core.
     pub interval: Duration,
     /// Consecutive rounds for which the same core must be overloaded. Shorter bursts end before a migration would.
     pub rounds: u32,
@@ -39,6 +37,8 @@ pub struct BalanceConfig {
     pub load_min: u64,
     /// How long a migrated region stays in place.
     pub cooldown: Duration,
+    /// Whether the node reports its load to PD. If not, it behaves as under a PD that does not schedule cores.
+    pub reports_to_pd: bool,
 }
 
 impl Default for BalanceConfig {
@@ -49,8 +49,20 @@ impl Default for BalanceConfig {
             overload_percent: 130,
             load_min: 2000,
             cooldown: Duration::from_secs(60),
+            reports_to_pd: true,
         }
     }
+}
+
+/// The load of one region in one round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RegionLoad {
+    /// The shard that served the region.
+    pub shard: ShardId,
+    /// The region.
+    pub region: RegionId,
+    /// The load in units.
+    pub load: u64,
 }
 
 /// A proposed migration.
@@ -133,12 +145,17 @@ impl BalancePolicy {
             return None;
         }
         let region_load = self.regions.get(&region).map_or(0, |(_, region_load)| *region_load);
-        let is_idle = region_load == 0 || self.total < self.config.load_min;
+        let is_idle = self.is_idle(region);
         let Some(load) = self.shard_cores.get(&target).and_then(|core| self.loads.get(core)).filter(|_| !is_idle)
         else {
             return Some(region_load);
         };
         (!self.is_overloaded(load + region_load)).then_some(region_load)
+    }
+
+    /// Returns whether the place of `region` does not matter for the load: it has none, or the node has little.
+    pub(super) fn is_idle(&self, region: RegionId) -> bool {
+        !self.regions.contains_key(&region) || self.total < self.config.load_min
     }
 
     /// Averages each region's old and new load. A region without history takes its new load.
@@ -197,7 +214,7 @@ impl BalancePolicy {
     }
 
     /// Returns the least loaded shard of `core`.
-    fn idlest_shard(&self, core: CoreId) -> Option<ShardId> {
+    pub(super) fn idlest_shard(&self, core: CoreId) -> Option<ShardId> {
         let load_of = |id: ShardId| -> u64 {
             self.regions.values().filter(|(shard, _)| *shard == id).map(|(_, load)| load).sum()
         };

@@ -92,7 +92,7 @@ async fn serve(
         executor::spawn_local(Class::Foreground, acceptor(node, &host).run(listener)),
         spawn_background(status::serve(node.clone(), host.clone(), ident.clone(), status_listener)),
         spawn_background(balance::run_migrations(coordinator.clone())),
-        spawn_background(balance::watch_load(coordinator.clone(), node.config.balance.interval)),
+        spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
         spawn_background(addresses::refresh(coordinator.clone(), node.config.store_heartbeat)),
         spawn_background(report_splits(coordinator.clone())),
         spawn_background(disk_monitor::watch(node.clone(), coordinator.clone())),

@@ -1,88 +1,90 @@
 //! Read and write flow statistics for store heartbeats.
 //!
-//! Leaders report their flow once a minute by default, but the store reports every ten seconds, and PD attributes each
-//! sum to the interval of its heartbeat. Each sum is therefore spread evenly over as long a period as it was counted
-//! in. No flow is lost, and a steady load appears steady.
+//! The cores report their load at another interval than the store, and PD attributes each sum to the interval of its
+//! heartbeat. Each sum is therefore spread evenly over as long a period as it was counted in. No flow is lost, and a
+//! steady load appears steady.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
+use base::RegionId;
 use proto::pdpb;
+use shard::{Load, PeerLoad};
 
-/// The maximum number of regions with read statistics in a store heartbeat. PD needs only the hot ones.
-const READ_PEERS_MAX: usize = 500;
-/// The longest period over which a sum is spread. A longer interval may result from a clock change.
+/// The number of peers that a store heartbeat lists for each of [`RANKINGS`]. PD needs only the hot ones.
+const PEERS_PER_RANKING: usize = 250;
+/// The measures by which PD finds hot peers.
+const RANKINGS: [fn(&Load) -> u64; 4] =
+    [|load| load.read_bytes, |load| load.read_keys, |load| load.reads, |load| load.written_bytes];
+/// The longest period over which a sum is spread.
 const SECONDS_MAX: u64 = 600;
 
 /// Flow that has not been reported yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct PendingFlow {
-    bytes: u64,
-    keys: u64,
+    load: Load,
     /// The period over which the remainder is spread.
     seconds: u64,
 }
 
 impl PendingFlow {
-    /// Adds flow that was counted over `seconds`.
-    fn add(&mut self, bytes: u64, keys: u64, seconds: u64) {
-        self.bytes += bytes;
-        self.keys += keys;
-        self.seconds = self.seconds.max(seconds.min(SECONDS_MAX));
-    }
-
-    /// Removes and returns the bytes and keys that fall into the next `seconds`.
-    fn take(&mut self, seconds: u64) -> (u64, u64) {
+    /// Removes and returns the load that falls into the next `seconds`.
+    fn take(&mut self, seconds: u64) -> Load {
         let left = self.seconds.saturating_sub(seconds);
         // The product may overflow 64 bits.
-        let keep = |sum: u64| u64::try_from(u128::from(sum) * u128::from(left) / u128::from(self.seconds.max(1)));
-        let (bytes, keys) = (keep(self.bytes).unwrap_or(0), keep(self.keys).unwrap_or(0));
-        let reported = (self.bytes - bytes, self.keys - keys);
-        *self = PendingFlow { bytes, keys, seconds: left };
-        reported
-    }
-
-    fn is_empty(&self) -> bool {
-        self.bytes == 0 && self.keys == 0
+        let keep = |sum: u64, _| (u128::from(sum) * u128::from(left) / u128::from(self.seconds.max(1))) as u64;
+        let kept = self.load.combine(Load::default(), keep);
+        let taken = self.load.combine(kept, u64::saturating_sub);
+        *self = PendingFlow { load: kept, seconds: left };
+        taken
     }
 }
 
-/// The flow of the whole store, and the read flow of each region. Bounded by the number of recent local leaders.
+/// The flow of each peer that had load since the last store heartbeat.
 #[derive(Default)]
-pub(crate) struct FlowStats(RefCell<Flows>);
-
-#[derive(Default)]
-struct Flows {
-    writes: PendingFlow,
-    reads: PendingFlow,
-    region_reads: BTreeMap<u64, PendingFlow>,
-}
+pub(crate) struct FlowStats(RefCell<BTreeMap<RegionId, PendingFlow>>);
 
 impl FlowStats {
-    /// Records the `(bytes, keys)` that a region's leader wrote and read over `seconds`.
-    pub(crate) fn record(&self, region: u64, written: (u64, u64), read: (u64, u64), seconds: u64) {
+    /// Records the load that a peer had over `seconds`.
+    pub(crate) fn record(&self, peer: &PeerLoad, seconds: u64) {
         let mut flows = self.0.borrow_mut();
-        flows.writes.add(written.0, written.1, seconds);
-        flows.reads.add(read.0, read.1, seconds);
-        if read != (0, 0) {
-            flows.region_reads.entry(region).or_default().add(read.0, read.1, seconds);
-        }
+        let flow = flows.entry(peer.region).or_default();
+        flow.load += peer.load;
+        flow.seconds = flow.seconds.max(seconds.min(SECONDS_MAX));
     }
 
-    /// Fills in the flow of a store heartbeat that covers `seconds`.
+    /// Fills in the flow of a store heartbeat that covers `seconds`. As in TiKV, it includes the writes of followers.
     pub(crate) fn drain_into(&self, stats: &mut pdpb::StoreStats, seconds: u64) {
         let mut flows = self.0.borrow_mut();
-        (stats.bytes_written, stats.keys_written) = flows.writes.take(seconds);
-        (stats.bytes_read, stats.keys_read) = flows.reads.take(seconds);
-        let peer_stat = |(&region_id, flow): (&u64, &mut PendingFlow)| {
-            let (read_bytes, read_keys) = flow.take(seconds);
-            pdpb::PeerStat { region_id, read_bytes, read_keys, ..Default::default() }
-        };
-        let mut peers: Vec<_> = flows.region_reads.iter_mut().map(peer_stat).collect();
-        peers.sort_by_key(|peer| std::cmp::Reverse(peer.read_bytes));
-        peers.truncate(READ_PEERS_MAX);
-        stats.peer_stats = peers;
-        flows.region_reads.retain(|_, flow| !flow.is_empty());
+        let peers: Vec<(RegionId, Load)> = flows.iter_mut().map(|(id, flow)| (*id, flow.take(seconds))).collect();
+        flows.retain(|_, flow| flow.load != Load::default());
+        let mut total = Load::default();
+        peers.iter().for_each(|(_, load)| total += *load);
+        (stats.bytes_written, stats.keys_written) = (total.written_bytes, total.written_keys);
+        (stats.bytes_read, stats.keys_read) = (total.read_bytes, total.read_keys);
+        stats.query_stats = Some(total.query_stats());
+        let hot: BTreeSet<RegionId> = RANKINGS.into_iter().flat_map(|measure| hottest(&peers, measure)).collect();
+        stats.peer_stats = peers.iter().filter(|(region, _)| hot.contains(region)).map(peer_stat).collect();
+    }
+}
+
+fn hottest(peers: &[(RegionId, Load)], measure: fn(&Load) -> u64) -> impl Iterator<Item = RegionId> + use<> {
+    let measured = peers.iter().map(|(region, load)| (Reverse(measure(load)), *region));
+    let mut ranked: Vec<_> = measured.filter(|(Reverse(value), _)| *value > 0).collect();
+    ranked.sort_unstable();
+    ranked.into_iter().take(PEERS_PER_RANKING).map(|(_, region)| region)
+}
+
+fn peer_stat((region, load): &(RegionId, Load)) -> pdpb::PeerStat {
+    pdpb::PeerStat {
+        region_id: region.0,
+        read_bytes: load.read_bytes,
+        read_keys: load.read_keys,
+        written_bytes: load.written_bytes,
+        written_keys: load.written_keys,
+        query_stats: Some(load.query_stats()),
+        ..Default::default()
     }
 }
 
@@ -90,18 +92,28 @@ impl FlowStats {
 mod tests {
     use super::*;
 
+    fn record(flow: &FlowStats, region: u64, load: Load, seconds: u64) {
+        let peer = PeerLoad { shard: base::ShardId(0), region: RegionId(region), is_leader: true, size_bytes: 0, load };
+        flow.record(&peer, seconds);
+    }
+
+    fn drain(flow: &FlowStats, seconds: u64) -> pdpb::StoreStats {
+        let mut stats = pdpb::StoreStats::default();
+        flow.drain_into(&mut stats, seconds);
+        stats
+    }
+
     #[test]
     fn one_minute_of_reads_is_reported_in_six_equal_parts() {
         let flow = FlowStats::default();
-        flow.record(7, (0, 0), (6000, 60), 60);
+        record(&flow, 7, Load { reads: 12, read_keys: 60, read_bytes: 6000, ..Load::default() }, 60);
         for _ in 0..6 {
-            let mut stats = pdpb::StoreStats::default();
-            flow.drain_into(&mut stats, 10);
+            let stats = drain(&flow, 10);
             assert_eq!((stats.bytes_read, stats.keys_read), (1000, 10));
-            assert_eq!((stats.peer_stats[0].region_id, stats.peer_stats[0].read_bytes), (7, 1000));
+            let peer = &stats.peer_stats[0];
+            assert_eq!((peer.region_id, peer.read_bytes, peer.query_stats.map(|stats| stats.get)), (7, 1000, Some(2)));
         }
-        let mut stats = pdpb::StoreStats::default();
-        flow.drain_into(&mut stats, 10);
+        let stats = drain(&flow, 10);
         assert_eq!((stats.bytes_read, stats.peer_stats.len()), (0, 0));
     }
 
@@ -110,28 +122,20 @@ mod tests {
         let flow = FlowStats::default();
         let (mut recorded, mut reported) = (0, 0);
         for round in 1..100 {
-            flow.record(round % 5, (round * 1001, round), (0, 0), round % 7 + 1);
+            record(&flow, round % 5, Load { written_bytes: round * 1001, ..Load::default() }, round % 7 + 1);
             recorded += round * 1001;
-            let mut stats = pdpb::StoreStats::default();
-            flow.drain_into(&mut stats, round % 3 + 1);
-            reported += stats.bytes_written;
-            assert!(stats.peer_stats.is_empty(), "nothing was read");
+            reported += drain(&flow, round % 3 + 1).bytes_written;
         }
-        let mut stats = pdpb::StoreStats::default();
-        flow.drain_into(&mut stats, 100);
-        assert_eq!(reported + stats.bytes_written, recorded);
+        assert_eq!(reported + drain(&flow, 100).bytes_written, recorded);
     }
 
     #[test]
-    fn only_the_hottest_regions_are_reported() {
+    fn only_the_hottest_peers_of_each_ranking_are_reported() {
         let flow = FlowStats::default();
         for region in 0..2000 {
-            flow.record(region, (0, 0), (region + 1, 1), 1);
+            record(&flow, region, Load { read_bytes: region + 1, reads: 2000 - region, ..Load::default() }, 1);
         }
-        let mut stats = pdpb::StoreStats::default();
-        flow.drain_into(&mut stats, 1);
-        assert_eq!(stats.peer_stats.len(), READ_PEERS_MAX);
-        assert_eq!(stats.peer_stats[0].region_id, 1999);
-        assert!(stats.peer_stats.iter().all(|peer| peer.region_id >= 1500));
+        let reported: Vec<u64> = drain(&flow, 1).peer_stats.iter().map(|peer| peer.region_id).collect();
+        assert_eq!(reported, (0..250).chain(1750..2000).collect::<Vec<u64>>());
     }
 }

@@ -22,8 +22,6 @@ impl Coordinator {
     pub(crate) fn heartbeat(&self, report: RegionReport) {
         // PD divides by the interval.
         let now = executor::unix_time().seconds().max(report.counted_since + 1);
-        let (written, read) = ((report.bytes_written, report.keys_written), (report.bytes_read, report.keys_read));
-        self.flow.record(report.region.id, written, read, now - report.counted_since);
         let region = RegionId(report.region.id);
         if report.approximate_bytes > 0 {
             self.region_map.borrow_mut().set_size(region, report.approximate_bytes);
@@ -48,6 +46,7 @@ impl Coordinator {
             keys_written: report.keys_written,
             bytes_read: report.bytes_read,
             keys_read: report.keys_read,
+            query_stats: Some(report.queries),
             interval: Some(interval),
             ..Default::default()
         });

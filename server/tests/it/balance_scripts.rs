@@ -17,8 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use base::{CoreId, Instant, RegionId, ShardId};
-use server::{BalanceConfig, BalancePolicy};
-use shard::RegionLoad;
+use server::{BalanceConfig, BalancePolicy, RegionLoad};
 
 struct Interpreter {
     policy: BalancePolicy,
@@ -54,6 +53,7 @@ fn new_policy(words: &[&str]) -> BalancePolicy {
         overload_percent: 130,
         load_min: setting(words, "min", 100),
         cooldown: Duration::from_secs(100),
+        reports_to_pd: false,
     };
     let shards = 0..setting(words, "shards", cores);
     BalancePolicy::new(config, shards.map(|shard| (ShardId(shard as u32), CoreId((shard % cores) as u16))))

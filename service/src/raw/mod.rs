@@ -125,6 +125,7 @@ impl Request {
                 let (key, region) = (key.to_vec(), Box::new((*read.region).clone()));
                 return Err(RegionError::KeyNotInRegion { key, region }.into());
             }
+            self.sample_key(read, || mode.prefix(key));
         }
         Ok(())
     }

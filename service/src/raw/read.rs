@@ -147,6 +147,7 @@ impl Request {
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.limit as usize };
         let (shard, read) = self.raw_snapshot(&context).await?;
         self.check_reverse_start(&read, options, &range)?;
+        self.sample_key(&read, || reader.mode.prefix(if options.reverse { &range.end } else { &range.start }));
         let scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
         let pairs = self.run_scan(&read, scan, 0).await?.into_pairs();
         self.record_read(&shard, &read, pairs.len() as u64, pairs.bytes());
@@ -188,6 +189,7 @@ impl Request {
         let mut all = EncodedPairs::default();
         for range in &ranges {
             self.check_reverse_start(&read, options, range)?;
+            self.sample_key(&read, || reader.mode.prefix(if options.reverse { &range.end } else { &range.start }));
             let scan = ScanState::new(reader, options, range, &read.region.start_key, &read.region.end_key);
             let pairs = self.run_scan(&read, scan, all.bytes()).await?.into_pairs();
             self.record_read(&shard, &read, pairs.len() as u64, pairs.bytes());

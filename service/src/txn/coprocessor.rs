@@ -77,6 +77,7 @@ impl Request {
         };
         let (lower, upper) = encode_range(start, end);
         check_covers(&read, &lower, &upper)?;
+        self.sample_range(&read, &lower, &upper);
         // One check of the covering range usually suffices. If it finds a lock, that may lie between the ranges.
         if self.service.concurrency.check_range(&lower, &upper, &options).is_err() {
             self.check_memory_locks(&message.ranges, &options)?;

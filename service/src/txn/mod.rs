@@ -146,6 +146,7 @@ impl Request {
                 let (key, region) = (key.to_vec(), Box::new((*read.region).clone()));
                 return Err(RegionError::KeyNotInRegion { key, region }.into());
             }
+            self.sample_key(read, || key);
         }
         Ok(())
     }

@@ -126,6 +126,7 @@ impl Request {
         let options = self.read_options(&context, message.version);
         let range = || vec![kv::KeyRange { start_key: start.clone(), end_key: end.clone() }];
         let read = self.snapshot_at(&context, &options, range).await?;
+        self.sample_key(&read, || key::encode(if message.reverse { &end } else { &start }));
         let request = ScanRequest {
             start,
             end,

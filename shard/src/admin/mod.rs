@@ -3,6 +3,8 @@
 pub(crate) mod conf_change;
 pub(crate) mod destroy_range;
 pub(crate) mod flashback;
+pub(crate) mod load_split;
+mod load_split_keys;
 pub(crate) mod merge;
 pub(crate) mod merge_commit;
 pub(crate) mod operator;
@@ -13,6 +15,7 @@ pub(crate) mod split_keys;
 
 pub use destroy_range::start_destroy_range;
 pub use flashback::{finish_flashback, prepare_flashback, write_flashback};
+pub use load_split::split_hot_regions;
 pub use merge::rollback_merge;
 pub use merge_commit::merge_source_destroyed;
 pub use operator::spawn_operator;

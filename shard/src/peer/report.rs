@@ -3,7 +3,7 @@
 use proto::metapb;
 
 use crate::peer::state::{PeerState, Phase};
-use crate::types::{PeerView, RegionDescription, RegionReport, ShardContext, ShardEvent};
+use crate::types::{Load, PeerView, RegionDescription, RegionReport, ShardContext, ShardEvent};
 
 /// A follower that is silent for this long is reported as down (`raftstore.max-peer-down-duration`).
 const PEER_DOWN_AFTER: std::time::Duration = std::time::Duration::from_secs(600);
@@ -17,6 +17,8 @@ pub(crate) struct Traffic {
     pub(crate) keys_written: u64,
     pub(crate) bytes_read: u64,
     pub(crate) keys_read: u64,
+    pub(crate) reads: u64,
+    pub(crate) writes: u64,
 }
 
 impl Traffic {
@@ -61,6 +63,7 @@ impl PeerState {
             keys_written: traffic.keys_written,
             bytes_read: traffic.bytes_read,
             keys_read: traffic.keys_read,
+            queries: Load { reads: traffic.reads, writes: traffic.writes, ..Load::default() }.query_stats(),
             counted_since: traffic.since,
         }
     }

@@ -198,8 +198,7 @@ impl Activity {
         self.unmeasured = (self.unmeasured.0 + bytes, self.unmeasured.1 + keys);
         self.traffic.bytes_written += bytes;
         self.traffic.keys_written += keys;
-        self.load.count_operation();
-        self.load.count_data(keys, bytes);
+        self.load.count_entry(keys, bytes);
     }
 }
 

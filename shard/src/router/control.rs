@@ -19,7 +19,7 @@ use crate::router::raft_client::Lookup;
 use crate::router::region_map::MigrationTicket;
 use crate::state::UninitializedVote;
 use crate::types::{
-    ApplyingRecord, MigrationError, Operator, PeerRecord, PeerView, RegionLoad, RegionReport, ResolvedTimestamps,
+    ApplyingRecord, CoreLoad, MigrationError, Operator, PeerRecord, PeerView, RegionReport, ResolvedTimestamps,
     ShardDescription, Tombstone,
 };
 
@@ -122,7 +122,7 @@ pub enum ShardMessage {
     /// New GC safe points.
     SafePoint(engine::SafePoints),
     /// Reports and resets the load of the regions. Idle regions are omitted.
-    TakeLoad { reply: Reply<Vec<RegionLoad>> },
+    TakeLoad { reply: Reply<CoreLoad> },
     /// Describes the shards for the status page.
     Describe { reply: Reply<Vec<ShardDescription>> },
 }

@@ -8,6 +8,7 @@ pub(crate) mod inbox;
 pub(crate) mod incoming_ranges;
 pub(crate) mod input;
 pub(crate) mod latches;
+pub(crate) mod load_tracker;
 pub(crate) mod peer_table;
 pub(crate) mod read_cache;
 pub(crate) mod recent_reads;
@@ -24,6 +25,7 @@ pub(crate) use input::{
     StatsInput, UninitializedVote,
 };
 pub(crate) use latches::Latches;
+pub(crate) use load_tracker::{HotRegion, Sample};
 pub(crate) use peer_table::{PeerTable, PeersMut};
 pub(crate) use read_cache::RegionRead;
 pub(crate) use run_state::{Background, RunState};

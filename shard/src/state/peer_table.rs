@@ -7,7 +7,7 @@ use std::ops::{Deref, RangeFrom};
 use base::RegionId;
 
 use crate::peer::{PeerState, Phase};
-use crate::types::{RegionError, Tombstone, Tombstones};
+use crate::types::{ActiveRegions, LoadCounter, RegionError, Tombstone, Tombstones};
 
 /// A shard's peers, the tombstones of its destroyed peers, and the count of the events that changed them.
 ///
@@ -17,6 +17,7 @@ pub(crate) struct PeerTable {
     /// The highest destroyed peer of each region.
     tombstones: RefCell<Tombstones>,
     last_event: Cell<u64>,
+    loaded: ActiveRegions,
 }
 
 /// Mutable access to the peers, which cannot add or remove any.
@@ -52,8 +53,15 @@ impl PeersMut<'_> {
 }
 
 impl PeerTable {
-    pub(crate) fn new(peers: BTreeMap<RegionId, PeerState>, tombstones: Tombstones, last_event: u64) -> PeerTable {
-        PeerTable { peers: peers.into(), tombstones: tombstones.into(), last_event: last_event.into() }
+    pub(crate) fn new(mut peers: BTreeMap<RegionId, PeerState>, tombstones: Tombstones, last_event: u64) -> PeerTable {
+        let loaded = ActiveRegions::default();
+        peers.iter_mut().for_each(|(region, peer)| peer.activity.load = LoadCounter::new(&loaded, *region));
+        PeerTable { peers: peers.into(), tombstones: tombstones.into(), last_event: last_event.into(), loaded }
+    }
+
+    /// Returns the regions that had load since the last call. The caller must take the load of each.
+    pub(crate) fn take_loaded(&self) -> Vec<RegionId> {
+        self.loaded.take()
     }
 
     pub(crate) fn borrow(&self) -> Ref<'_, BTreeMap<RegionId, PeerState>> {
@@ -78,8 +86,9 @@ impl PeerTable {
     }
 
     /// Adds a peer. It may replace only one that has stopped, and so has no pending requests.
-    pub(crate) fn insert(&self, peer: PeerState) {
+    pub(crate) fn insert(&self, mut peer: PeerState) {
         let region = peer.meta.region_id();
+        peer.activity.load = LoadCounter::new(&self.loaded, region);
         let replaced = self.peers.borrow_mut().insert(region, peer);
         assert!(replaced.is_none_or(|old| old.phase == Phase::Stopped), "replaced the running peer of region {region}");
     }

@@ -31,6 +31,8 @@ pub struct RegionRead {
     pub term: u64,
     /// Whether a short scan may fill the block cache (the inverse of `Context.not_fill_cache`).
     pub fills_cache: bool,
+    /// Whether the read should pass its keys to [`Shard::sample_read`](crate::Shard::sample_read).
+    pub is_sampled: bool,
 }
 
 /// The state that a shard's reads share: the row cache and the last engine snapshot.

@@ -27,6 +27,7 @@ use crate::state::inbox::Inbox;
 use crate::state::incoming_ranges::IncomingRanges;
 use crate::state::input::Input;
 use crate::state::latches::Latches;
+use crate::state::load_tracker::{LoadTracker, Sample};
 use crate::state::peer_table::PeerTable;
 use crate::state::read_cache::{ReadCache, RegionRead};
 use crate::state::region_watch::RegionWatchers;
@@ -66,6 +67,7 @@ pub struct Shard {
     pub(crate) incoming_ranges: IncomingRanges,
     pub(crate) repairs: Repairs,
     pub(crate) gc_queue: GcQueue,
+    pub(crate) load: LoadTracker,
     pub(crate) latches: Rc<Latches>,
     watchers: RegionWatchers,
 }
@@ -86,6 +88,7 @@ impl Shard {
             incoming_ranges,
             repairs,
             gc_queue,
+            load: LoadTracker::default(),
             latches,
             watchers,
         }
@@ -93,7 +96,6 @@ impl Shard {
 
     /// Takes the engine snapshot for a read of `peer` that has passed its checks.
     pub(crate) fn start_read(&self, peer: &PeerState, context: &kvrpcpb::Context) -> RegionRead {
-        peer.activity.load.count_operation();
         RegionRead {
             shard: self.ctx.id,
             region: peer.meta.region.clone(),
@@ -102,6 +104,7 @@ impl Shard {
             applied_index: self.readable_index(peer),
             term: peer.role.term,
             fills_cache: !context.not_fill_cache,
+            is_sampled: peer.activity.load.count_read(),
         }
     }
 
@@ -135,7 +138,7 @@ impl Shard {
         if let Some(peer) = self.peers.borrow_mut().get_mut(&region) {
             peer.activity.traffic.keys_read += keys;
             peer.activity.traffic.bytes_read += bytes;
-            peer.activity.load.count_data(keys, bytes);
+            peer.activity.load.count_read_data(keys, bytes);
         }
     }
 
@@ -144,6 +147,13 @@ impl Shard {
         if let Some(peer) = self.peers.borrow().get(&region) {
             peer.activity.load.count_shared_reads(requests);
         }
+    }
+
+    /// Records the key `start` of a sampled read, or its range up to `end`. Both are encoded like region bounds.
+    pub fn sample_read(&self, region: RegionId, start: &[u8], end: Option<&[u8]>) {
+        let range = |end: &[u8]| Sample { start: start.to_vec(), end: end.to_vec() };
+        let sample = || end.map_or_else(|| Sample::of_key(start), range);
+        self.load.sample(region, self.ctx.config.load_split.sample_num, sample);
     }
 
     /// Returns the applied index that an engine snapshot reflects, for callers outside the Raft loop. `peer.meta` is
@@ -293,6 +303,9 @@ impl Shard {
         let (data, valid_at_version) = {
             let peer = &*self.peers.find(region)?;
             self.check_write(term, peer, context)?;
+            if peer.activity.load.count_write(term.is_some()) {
+                self.load.sample_write(region, self.ctx.config.load_split.sample_num, ops);
+            }
             let header = header(peer);
             let is_valid = check_changes(&peer.meta, &header, ops).is_ok();
             let data = Proposal::Write { data: command::EncodedWrite::new(&header, ops), is_valid };

@@ -5,8 +5,9 @@ use engine::EngineStats;
 use raftlog::HardState;
 
 use crate::peer::PeerState;
+use crate::router::core::CoreHost;
 use crate::state::Shard;
-use crate::types::{PeerView, RegionLoad, RegionReport, ShardDescription};
+use crate::types::{CoreLoad, PeerView, RegionReport, ShardDescription};
 
 /// Returns the term, vote and commit index of the peer of `region`. The log may be one write behind.
 pub fn hard_state(shard: &Shard, region: RegionId) -> Option<HardState> {
@@ -34,15 +35,14 @@ pub fn reports(shard: &Shard, from: RegionId, limit: usize) -> (Vec<RegionReport
     (reports, rest.next().map(|(region, _)| *region))
 }
 
-/// Returns and resets the load of each region. Omits regions without load.
-pub fn take_load(shard: &Shard) -> Vec<RegionLoad> {
-    let peers = shard.peers.borrow();
-    let work = peers.iter().map(|(region, peer)| RegionLoad {
-        shard: shard.ctx.id,
-        region: *region,
-        load: peer.activity.load.take(),
-    });
-    work.filter(|counted| counted.load > 0).collect()
+/// Returns and resets the load of the core's peers. Visits only the peers that had load.
+pub fn take_load(host: &CoreHost) -> CoreLoad {
+    let shards = host.shards();
+    CoreLoad {
+        busy_nanos_total: executor::metrics().busy_nanos_total.iter().map(std::cell::Cell::get).sum(),
+        peer_count: shards.iter().map(|shard| shard.regions()).sum(),
+        peers: shards.iter().flat_map(|shard| shard.load.take_report(shard.ctx.id, &shard.peers)).collect(),
+    }
 }
 
 /// Returns the approximate size of each region whose local peer is not the leader.

@@ -6,6 +6,7 @@ use base::TokenBucket;
 
 use crate::staging::ImportConfig;
 use crate::types::injected_bug::InjectedBug;
+use crate::types::load::LoadSplitConfig;
 
 /// The configuration of a shard.
 #[derive(Clone, Debug)]
@@ -22,6 +23,8 @@ pub struct ShardConfig {
     pub split_check_diff_bytes: u64,
     /// Maximum split keys per split (`coprocessor.batch-split-limit`). The next check splits the rest.
     pub batch_split_limit: usize,
+    /// When and where hot regions are split.
+    pub load_split: LoadSplitConfig,
     /// Maximum bytes of log per shard that a restart has to replay. 256 MiB replay within seconds.
     pub replay_cap_bytes: u64,
     /// Size of the sorted batches that the replay writes. Large batches improve key locality: replaying 256 MiB of
@@ -183,6 +186,7 @@ impl Default for ShardConfig {
             region_split_keys: 2_560_000,
             split_check_diff_bytes: 16 << 20,
             batch_split_limit: 10,
+            load_split: LoadSplitConfig::default(),
             replay_cap_bytes: 256 << 20,
             replay_batch_bytes: 32 << 20,
             flush_at_bytes: 128 << 20,

@@ -13,6 +13,7 @@ base::metrics! {
         Counter flushes_total "Flushes that the shard requested.";
         Counter flushes_refused_total "Flushes that failed for lack of disk space. They are retried.";
         Counter splits_total "Splits applied.";
+        Counter load_splits_total "Hot regions that this shard's leaders have split.";
         Counter moves_in_total "Regions that migrated in from another shard.";
         Counter merges_total "Merges committed.";
         Counter merge_rollbacks_total "Merges rolled back.";

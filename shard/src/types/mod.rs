@@ -20,7 +20,7 @@ pub(crate) use context::{EventHandler, ShardContext, ShardEvent, Transport};
 pub(crate) use disk_usage::DiskUsage;
 pub(crate) use error::{MigrationError, RegionError, ShardFailure, busy, engine_failed, flashback_error, log_failed};
 pub(crate) use injected_bug::InjectedBug;
-pub(crate) use load::{LoadCounter, RegionLoad};
+pub(crate) use load::{ActiveRegions, CoreLoad, Load, LoadCounter, LoadSplitConfig, PeerLoad};
 pub(crate) use metrics::{ShardMetrics, add};
 pub(crate) use operator::{Operator, SplitOperator};
 pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch};

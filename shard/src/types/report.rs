@@ -65,6 +65,8 @@ pub struct RegionReport {
     pub bytes_read: u64,
     /// Keys read since the last report.
     pub keys_read: u64,
+    /// Requests since the last report.
+    pub queries: proto::pdpb::QueryStats,
     /// The start of the reporting interval, in Unix seconds.
     pub counted_since: u64,
 }

@@ -41,7 +41,7 @@ impl Cluster {
     pub fn balance_hot_regions(mut self, interval: Duration) -> [usize; 2] {
         let config = &mut self.nodes[0].config;
         config.cores = 2;
-        config.balance = BalanceConfig { interval, load_min: 20, ..BalanceConfig::default() };
+        config.balance = BalanceConfig { interval, load_min: 20, reports_to_pd: false, ..BalanceConfig::default() };
         // At 14 bytes per pair, a region splits above 20 keys, into parts of 10 keys.
         config.shard.region_max_bytes = 280;
         config.shard.region_split_bytes = 140;

@@ -723,6 +723,7 @@ fn draw_balance_config(prng: &mut Prng) -> BalanceConfig {
         overload_percent: prng.range(101, 140),
         load_min: prng.range(1, 100),
         cooldown: Duration::from_millis(prng.range(500, 20_000)),
+        reports_to_pd: false,
     }
 }
 

@@ -1,0 +1,129 @@
+//! Splits regions that stay hot, so that their load can be spread over cores and nodes.
+//!
+//! ```text
+//!  counted ──hot for one round──▶ sampled ──hot for `detect_times` rounds──▶ split, if a key divides the load
+//!     ▲                              │
+//!     └─────── not hot in a round ───┘
+//! ```
+//!
+//! A round lasts a second and visits only the regions that had load in it.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::RegionId;
+use executor::Class;
+use proto::metapb;
+
+use crate::admin::load_split_keys;
+use crate::admin::split::split_at;
+use crate::admin::split_check::split_keys_inside;
+use crate::admin::split_keys::safe_bounds;
+use crate::router::core::CoreHost;
+use crate::state::{HotRegion, Sample, Shard};
+use crate::types::{Load, LoadSplitConfig, add};
+
+const ROUND: Duration = Duration::from_secs(1);
+/// The maximum number of regions that a shard samples at a time.
+const HOT_REGIONS_MAX: usize = 64;
+
+/// A region's load in one round.
+#[derive(Clone, Copy)]
+struct Heat {
+    queries_per_second: f64,
+    bytes_per_second: f64,
+    /// The region's fraction of its shard's load.
+    share: f64,
+}
+
+impl Heat {
+    fn new(load: &Load, elapsed: Duration, shard_units: u64) -> Heat {
+        Heat {
+            queries_per_second: load.queries() as f64 / elapsed.as_secs_f64(),
+            bytes_per_second: load.bytes() as f64 / elapsed.as_secs_f64(),
+            share: load.units() as f64 / shard_units.max(1) as f64,
+        }
+    }
+
+    /// Returns whether a part of the region with `fraction` of its load is hot.
+    fn is_hot(&self, config: &LoadSplitConfig, fraction: f64) -> bool {
+        let exceeds = |rate: f64, threshold: u64| rate * fraction >= threshold as f64;
+        (exceeds(self.queries_per_second, config.qps_threshold)
+            || exceeds(self.bytes_per_second, config.byte_threshold))
+            && self.share * fraction > config.load_share_min
+    }
+}
+
+/// Checks the load of the core's regions once per second, and splits the hot ones. Runs until it is cancelled.
+pub async fn split_hot_regions(host: Rc<CoreHost>) {
+    let mut round_start = executor::now();
+    loop {
+        executor::sleep(ROUND).await;
+        let now = executor::now();
+        let elapsed = now.since(std::mem::replace(&mut round_start, now)).max(ROUND);
+        for shard in host.shards() {
+            for (region, keys) in run_round(&shard, elapsed) {
+                executor::spawn_local(Class::Background, split(host.clone(), shard.clone(), region, keys));
+            }
+        }
+    }
+}
+
+/// Updates which regions are sampled. Returns the regions that are due for a split, with their split keys.
+fn run_round(shard: &Shard, elapsed: Duration) -> Vec<(Arc<metapb::Region>, Vec<Vec<u8>>)> {
+    let config = &shard.ctx.config.load_split;
+    let loads = shard.load.take_round(&shard.peers);
+    let shard_units = loads.values().map(Load::units).sum();
+    let (peers, mut hot_regions) = (shard.peers.borrow(), shard.load.hot_regions());
+    let mut before: BTreeMap<RegionId, HotRegion> = std::mem::take(&mut *hot_regions);
+    before.keys().filter_map(|region| peers.get(region)).for_each(|peer| peer.activity.load.sample_one_in(0));
+    let heats = loads.iter().map(|(region, load)| (region, load, Heat::new(load, elapsed, shard_units)));
+    let hot = heats.filter(|(_, _, heat)| heat.is_hot(config, 1.0));
+    let hot = hot.filter_map(|(region, load, heat)| Some((peers.get(region).filter(|p| p.is_leader())?, load, heat)));
+    let mut due = Vec::new();
+    for (peer, load, heat) in hot.take(HOT_REGIONS_MAX) {
+        let (region, version) = (peer.meta.region_id(), peer.meta.version());
+        let mut samples = before.remove(&region).filter(|samples| samples.version == version);
+        let keys = samples.as_mut().map(|samples| finish_round(config, samples, heat)).unwrap_or_default();
+        if !keys.is_empty() {
+            due.push((peer.meta.region.clone(), keys));
+            continue;
+        }
+        // Twice as many requests are sampled as needed, so that a round has enough even if the load falls.
+        let stride = (load.reads + load.writes) / config.sample_num.saturating_mul(2).max(1);
+        peer.activity.load.sample_one_in(u32::try_from(stride.max(1)).unwrap_or(u32::MAX));
+        hot_regions.insert(region, samples.unwrap_or_else(|| HotRegion::new(version)));
+    }
+    due
+}
+
+/// Ends a round of a sampled region. Returns its split keys if it has been hot for long enough.
+fn finish_round(config: &LoadSplitConfig, region: &mut HotRegion, heat: Heat) -> Vec<Vec<u8>> {
+    region.finish_round(config.detect_times);
+    let samples: Vec<&Sample> = region.rounds.iter().flatten().collect();
+    if (region.rounds.len() as u64) < config.detect_times || (samples.len() as u64) < config.sample_threshold {
+        return Vec::new();
+    }
+    let keys = load_split_keys::choose(config, &samples, &|fraction| heat.is_hot(config, fraction));
+    region.rounds.clear();
+    keys
+}
+
+async fn split(host: Rc<CoreHost>, shard: Rc<Shard>, region: Arc<metapb::Region>, keys: Vec<Vec<u8>>) {
+    let split = async {
+        let keys = split_keys_inside(&region, safe_bounds(&shard, host.node.api, &region, keys).await?);
+        if keys.is_empty() {
+            return Err("no sampled key is inside the region".to_owned());
+        }
+        split_at(&host, shard.ctx.id, (*region).clone(), keys).await.map_err(|error| error.to_string())
+    };
+    match split.await {
+        Ok(regions) => {
+            add(&shard.ctx.metrics.load_splits_total, 1);
+            tracing::info!(region = region.id, into = regions.len(), "split a hot region");
+        }
+        Err(error) => tracing::debug!(region = region.id, error, "failed to split a hot region"),
+    }
+}
