@@ -12,6 +12,7 @@ base::metrics! {
         Counter region_heartbeats_total "Region heartbeats accepted.";
         Counter region_heartbeats_refused_total "Region heartbeats rejected.";
         Counter store_heartbeats_total "Store heartbeats accepted.";
+        Counter core_heartbeats_total "Core heartbeats accepted.";
         Counter journal_records_total "Records written to the journal.";
         Counter journal_bytes_total "Payload bytes written to the journal.";
         Counter journal_images_total "State images written to the journal.";

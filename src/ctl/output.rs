@@ -18,6 +18,8 @@ pub(super) enum Format {
     Fields,
     /// `/stores`.
     Stores,
+    /// `/hotspot/cores`.
+    Cores,
     /// `/stores/limit`.
     Limits,
     /// A list of placement rules.
@@ -38,6 +40,7 @@ pub(super) fn render(format: Format, response: &Value) -> String {
         }
         Format::Stores => table(STORES, items(&response["stores"]).map(store_row)),
         Format::Rules => table(rules::COLUMNS, items(response).map(rules::row)),
+        Format::Cores => table(CORES, items(&response["stores"]).flat_map(core_rows)),
         Format::Limits => {
             let limits = response.as_object().into_iter().flatten();
             let row = |(store, limit): (&String, &Value)| {
@@ -79,6 +82,22 @@ fn store_row(item: &Value) -> Vec<String> {
         format!("{}/{}", display(&status["leader_weight"]), display(&status["region_weight"])),
         labels.join(","),
     ]
+}
+
+const CORES: &[&str] = &["store", "core", "load", "busy", "regions", "hot regions"];
+
+fn core_rows(store: &Value) -> impl Iterator<Item = Vec<String>> {
+    items(&store["cores"]).map(|core| {
+        let hot: Vec<String> = items(&core["hot_peers"]).map(|peer| display(&peer["region_id"])).collect();
+        vec![
+            display(&store["store_id"]),
+            display(&core["core"]),
+            display(&core["load"]),
+            format!("{}%", display(&core["busy_percent"])),
+            display(&core["peer_count"]),
+            hot.join(","),
+        ]
+    })
 }
 
 pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {

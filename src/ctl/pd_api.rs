@@ -62,6 +62,8 @@ pub(super) enum PdCommand {
 pub(super) enum StoreCommand {
     /// List the stores with their state, load and labels.
     List,
+    /// List the cores of all stores with their load and hot regions.
+    Cores,
     /// Set labels of a store. An empty value removes the label.
     #[command(override_usage = "basalt ctl store ID label KEY=VALUE...")]
     Label {
@@ -128,6 +130,8 @@ pub(super) enum Operator {
     },
     /// Move one peer of a region to another store.
     TransferPeer { region: u64, from_store: u64, to_store: u64 },
+    /// Move the peer of a region on a store to another core of that store.
+    TransferCore { region: u64, store: u64, core: u32 },
     /// Add a voter on a store.
     AddPeer { region: u64, store: u64 },
     /// Add a learner on a store.
@@ -286,6 +290,7 @@ impl PdCommand {
 fn store(command: StoreCommand) -> Result<PdRequest> {
     Ok(match command {
         StoreCommand::List => get("/stores", Format::Stores),
+        StoreCommand::Cores => get("/hotspot/cores", Format::Cores),
         StoreCommand::Label { .. } => bail!("the store ID is missing; use `store ID label KEY=VALUE...`"),
         StoreCommand::Delete { id, force: None } => delete(format!("/store/{id}")),
         StoreCommand::Delete { id, force: Some(_) } => delete(format!("/store/{id}?force=true")),
@@ -331,6 +336,9 @@ fn operator_body(operator: Operator) -> Result<Value> {
         }
         Operator::TransferPeer { region, from_store: from, to_store: to } => {
             json!({ "name": "transfer-peer", "region_id": region, "from_store_id": from, "to_store_id": to })
+        }
+        Operator::TransferCore { region, store, core } => {
+            json!({ "name": "transfer-core", "region_id": region, "store_id": store, "to_core": core })
         }
         Operator::AddPeer { region, store } => on_store("add-peer", region, store),
         Operator::AddLearner { region, store } => on_store("add-learner", region, store),

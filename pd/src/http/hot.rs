@@ -1,17 +1,18 @@
-//! `/hotspot`: read and write flow from the latest heartbeats. No history is kept, and scheduling does not use it.
+//! `/hotspot`: read and write flow from the latest heartbeats, and the load of the cores. No history is kept.
 
 use super::encoding::{Query, rfc3339};
 use super::{Failure, Reply, ok};
 use crate::region_tree::{Region, RegionTree};
+use crate::schedule::load::{HotPeer, StoreLoad};
 use crate::schedule::view::peer_on;
 use crate::service::LeaderState;
 use base::UnixTime;
 use proto::metapb::{PeerRole, StoreState};
-use proto::pdpb::{StoreStats, TimeInterval};
+use proto::pdpb::{QueryStats, StoreStats, TimeInterval};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Minimum bytes and keys per second of a hot peer, as in PD.
+/// Minimum bytes, and keys or queries, per second of a hot peer, as in PD.
 const WRITTEN_MIN: (f64, f64) = (1024.0, 32.0);
 const READ_MIN: (f64, f64) = (8192.0, 128.0);
 const HOT_PEERS_MAX: usize = 60;
@@ -21,6 +22,7 @@ struct Flow<'a> {
     region: &'a Region,
     bytes: f64,
     keys: f64,
+    queries: f64,
 }
 
 pub(super) fn get(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
@@ -29,6 +31,7 @@ pub(super) fn get(leader_state: &LeaderState, path: &[&str], query: &Query) -> R
         ["regions", "read"] => ok(peers(leader_state, query, read_flows, READ_MIN)),
         ["regions", "history"] => ok(json!({ "history_hot_region": [] })),
         ["stores"] => ok(stores(leader_state)),
+        ["cores"] => ok(cores(leader_state)),
         ["buckets"] => ok(json!({})),
         _ => Err(Failure::not_found()),
     }
@@ -55,19 +58,49 @@ fn stores(leader_state: &LeaderState) -> Value {
         "bytes-read-rate": rate(|stats| stats.bytes_read),
         "keys-write-rate": rate(|stats| stats.keys_written),
         "keys-read-rate": rate(|stats| stats.keys_read),
-        "query-write-rate": rate(|stats| {
-            stats.query_stats.map_or(0, |q| q.put + q.delete + q.delete_range + q.prewrite + q.commit + q.rollback)
-        }),
-        "query-read-rate": rate(|stats| stats.query_stats.map_or(0, |q| q.get + q.scan + q.coprocessor)),
+        "query-write-rate": rate(|stats| write_queries(stats.query_stats)),
+        "query-read-rate": rate(|stats| read_queries(stats.query_stats)),
     })
 }
 
-/// Returns the write flow of a store's peers, as reported by their leaders.
-fn write_flows<'a>(region_tree: &'a RegionTree, store: u64, _: &StoreStats) -> Vec<Flow<'a>> {
+fn write_queries(stats: Option<QueryStats>) -> u64 {
+    let q = stats.unwrap_or_default();
+    [q.put, q.delete, q.delete_range, q.prewrite, q.commit, q.rollback].into_iter().fold(0, u64::saturating_add)
+}
+
+fn read_queries(stats: Option<QueryStats>) -> u64 {
+    let q = stats.unwrap_or_default();
+    [q.get, q.scan, q.coprocessor].into_iter().fold(0, u64::saturating_add)
+}
+
+/// Lists the cores of the stores that report them, with the load from which the schedulers plan.
+fn cores(leader_state: &LeaderState) -> Value {
+    let peer_json = |peer: &HotPeer| json!({ "region_id": peer.region, "is_leader": peer.is_leader, "load": peer.load.round() as u64 });
+    let store_json = |(store, load): (&u64, &StoreLoad)| {
+        let cores = load.cores().iter().enumerate().map(|(index, core)| {
+            let peers = load.peers().values().filter(|peer| peer.core == index);
+            json!({
+                "core": index,
+                "load": core.load.round() as u64,
+                "busy_percent": (core.busy * 100.0).round() as u64,
+                "peer_count": core.peer_count,
+                "hot_peers": peers.map(peer_json).collect::<Value>(),
+            })
+        });
+        json!({ "store_id": store, "cores": cores.collect::<Value>() })
+    };
+    json!({ "stores": leader_state.scheduler().controller().loads.stores().iter().map(store_json).collect::<Value>() })
+}
+
+/// Returns the write flow of a store's peers, as reported by their leaders. The queries are those that the store served.
+fn write_flows<'a>(region_tree: &'a RegionTree, store: u64, stats: &StoreStats) -> Vec<Flow<'a>> {
     let ids = region_tree.store_totals(store).into_iter().flat_map(|totals| totals.peers_from(0));
+    let queries: BTreeMap<u64, u64> =
+        stats.peer_stats.iter().map(|peer| (peer.region_id, write_queries(peer.query_stats))).collect();
     let flow = |region: &'a Region| {
+        let queries = queries.get(&region.meta.id).map_or(0.0, |queries| *queries as f64 / seconds(stats.interval));
         let (flow, seconds) = (&region.flow, region.flow_seconds() as f64);
-        Flow { region, bytes: flow.bytes_written as f64 / seconds, keys: flow.keys_written as f64 / seconds }
+        Flow { region, bytes: flow.bytes_written as f64 / seconds, keys: flow.keys_written as f64 / seconds, queries }
     };
     ids.filter_map(|id| region_tree.by_id(id)).map(|region| flow(region)).collect()
 }
@@ -80,6 +113,7 @@ fn read_flows<'a>(region_tree: &'a RegionTree, _: u64, stats: &StoreStats) -> Ve
         region,
         bytes: peer.read_bytes as f64 / seconds,
         keys: peer.read_keys as f64 / seconds,
+        queries: read_queries(peer.query_stats) as f64 / seconds,
     });
     flow.collect()
 }
@@ -99,7 +133,7 @@ fn peers(
             continue;
         }
         let mut hot = flows(&region_tree, store, &stats);
-        hot.retain(|flow| flow.bytes >= bytes_min || flow.keys >= keys_min);
+        hot.retain(|flow| flow.bytes >= bytes_min || flow.keys.max(flow.queries) >= keys_min);
         hot.sort_by(|a, b| b.bytes.total_cmp(&a.bytes));
         hot.truncate(HOT_PEERS_MAX);
         let leaders: Vec<&Flow<'_>> = hot.iter().filter(|flow| is_led_by(flow.region, store)).collect();
@@ -115,8 +149,9 @@ fn is_led_by(region: &Region, store: u64) -> bool {
 
 fn summary(store: u64, flows: &[&Flow<'_>]) -> Value {
     let (bytes, keys) = flows.iter().fold((0.0, 0.0), |(bytes, keys), flow| (bytes + flow.bytes, keys + flow.keys));
+    let queries = flows.iter().fold(0.0, |queries, flow| queries + flow.queries);
     let to_json = |flow: &&Flow<'_>| {
-        let Flow { region, bytes, keys } = flow;
+        let Flow { region, bytes, keys, queries } = flow;
         json!({
             "store_id": store,
             "stores": region.meta.peers.iter().map(|peer| peer.store_id).collect::<Vec<_>>(),
@@ -126,7 +161,7 @@ fn summary(store: u64, flows: &[&Flow<'_>]) -> Value {
             "hot_degree": 1,
             "flow_bytes": bytes,
             "flow_keys": keys,
-            "flow_query": 0,
+            "flow_query": queries,
             "anti_count": 0,
             "last_update_time": rfc3339(UnixTime(region.reported_s * 1_000_000_000)),
         })
@@ -134,10 +169,10 @@ fn summary(store: u64, flows: &[&Flow<'_>]) -> Value {
     json!({
         "store_bytes": bytes,
         "store_keys": keys,
-        "store_query": 0,
+        "store_query": queries,
         "total_flow_bytes": bytes,
         "total_flow_keys": keys,
-        "total_flow_query": 0,
+        "total_flow_query": queries,
         "regions_count": flows.len(),
         "statistics": flows.iter().map(to_json).collect::<Vec<_>>(),
     })

@@ -3,7 +3,7 @@
 use super::encoding::{Query, unhex};
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
-use crate::schedule::{Kind, Operator, Request, RequestError};
+use crate::schedule::{CoreMove, Kind, Request, RequestError};
 use crate::service::{AddOperatorError, LeaderState};
 use bytes::Bytes;
 use net::HttpRequest;
@@ -23,6 +23,7 @@ struct Body {
     from_store_id: Option<u64>,
     to_store_id: Option<u64>,
     to_store_ids: Option<Vec<u64>>,
+    to_core: Option<u32>,
     #[serde(default)]
     policy: String,
     #[serde(default)]
@@ -51,6 +52,12 @@ pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Re
             let key = |text: &str| unhex(text.as_bytes()).ok_or_else(Failure::not_hex);
             let (start, end) = (key(&body.start_key)?, key(&body.end_key)?);
             return scatter(leader_state, &start, &end, body.region_ids, &body.group, body.retry_limit).await;
+        }
+        "transfer-core" => {
+            let store = body.store_id.ok_or_else(|| Failure::bad_request("invalid store id"))?;
+            let to_core = body.to_core.ok_or_else(|| Failure::bad_request("missing core to transfer the peer to"))?;
+            let plan = CoreMove { region: body.region_id, store, to_core, is_admin: true };
+            leader_state.add_core_operator(plan).map_err(failure)?;
         }
         _ => {
             let (region, request) = parse_request(&body)?;
@@ -131,19 +138,24 @@ fn failure(error: AddOperatorError) -> Failure {
 /// `GET /operators`: the running operators. `kind=` filters them.
 pub(super) fn list(leader_state: &LeaderState, query: &Query) -> Reply {
     let kinds: Vec<&str> = query.all("kind").filter_map(|kind| std::str::from_utf8(kind).ok()).collect();
-    let is_selected = |operator: &&Operator| {
+    let is_selected = |own: Kind, is_admin: bool| {
         let has_kind = |kind: &&str| match *kind {
-            "admin" => operator.plan.is_admin,
-            "region" => operator.plan.kind != Kind::Leader,
-            kind => kind == operator.plan.kind.name(),
+            "admin" => is_admin,
+            "region" => !matches!(own, Kind::Leader | Kind::Core),
+            kind => kind == own.name(),
         };
         kinds.is_empty() || kinds.iter().any(has_kind)
     };
     let now = executor::now();
     let scheduler = leader_state.scheduler();
-    let operators: Vec<String> =
-        scheduler.controller().operators().filter(is_selected).map(|operator| operator.describe(now)).collect();
-    ok(json!(operators))
+    let on_stores = scheduler.controller().operators();
+    let on_stores = on_stores.filter(|operator| is_selected(operator.plan.kind, operator.plan.is_admin));
+    let on_cores = scheduler.core_operators().running().values();
+    let on_cores = on_cores.filter(|operator| is_selected(Kind::Core, operator.plan.is_admin));
+    ok(on_stores
+        .map(|operator| operator.describe(now))
+        .chain(on_cores.map(|operator| operator.describe(now)))
+        .collect())
 }
 
 /// `GET /operators/records`: the finished operators, newest first.
@@ -158,8 +170,10 @@ pub(super) fn by_region(leader_state: &LeaderState, region: &str) -> Reply {
     let region = parse_id(region)?;
     let scheduler = leader_state.scheduler();
     let controller = scheduler.controller();
-    if let Some(operator) = controller.operator(region) {
-        return ok(json!(format!("status: RUNNING, operator: {}", operator.describe(executor::now()))));
+    let now = executor::now();
+    let on_cores = || scheduler.core_operators().running().get(&region).map(|operator| operator.describe(now));
+    if let Some(text) = controller.operator(region).map(|operator| operator.describe(now)).or_else(on_cores) {
+        return ok(json!(format!("status: RUNNING, operator: {text}")));
     }
     let record = controller.records().rev().find(|record| record.region == region);
     let record = record.ok_or_else(|| Failure::new(404, "operator not found"))?;
@@ -167,7 +181,9 @@ pub(super) fn by_region(leader_state: &LeaderState, region: &str) -> Reply {
 }
 
 pub(super) fn remove(leader_state: &LeaderState, region: &str) -> Reply {
-    if !leader_state.scheduler_mut().controller_mut().cancel(parse_id(region)?, executor::now()) {
+    let (region, now) = (parse_id(region)?, executor::now());
+    let mut scheduler = leader_state.scheduler_mut();
+    if !scheduler.controller_mut().cancel(region, now) && !scheduler.cancel_core_move(now, region) {
         return Err(Failure::new(404, "operator not found"));
     }
     ok(json!("The pending operator is canceled."))
@@ -176,9 +192,11 @@ pub(super) fn remove(leader_state: &LeaderState, region: &str) -> Reply {
 pub(super) fn remove_all(leader_state: &LeaderState) -> Reply {
     let now = executor::now();
     let mut scheduler = leader_state.scheduler_mut();
-    let regions: Vec<u64> = scheduler.controller().operators().map(|operator| operator.plan.region).collect();
+    let regions = scheduler.controller().operators().map(|operator| operator.plan.region);
+    let regions: Vec<u64> = regions.chain(scheduler.core_operators().running().keys().copied()).collect();
     for region in regions {
         scheduler.controller_mut().cancel(region, now);
+        scheduler.cancel_core_move(now, region);
     }
     ok(json!("All pending operators are canceled."))
 }

@@ -4,7 +4,7 @@ use super::encoding::Query;
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
 use crate::schedule::config::{Schedulers, as_batch, as_number};
-use crate::schedule::{BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER};
+use crate::schedule::{BALANCE_CORE, BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER, HOT_REGION, Kind};
 use crate::service::LeaderState;
 use crate::state::ClusterError;
 use net::HttpRequest;
@@ -25,8 +25,8 @@ pub(super) fn list(leader_state: &LeaderState, query: &Query) -> Reply {
             ok(listed_names(&paused))
         }
         Some("disabled") => {
-            let disabled = [BALANCE_LEADER, BALANCE_REGION].into_iter().filter(|name| !names.iter().any(|n| n == name));
-            ok(json!(disabled.collect::<Vec<_>>()))
+            let disabled = scheduler.config().schedulers.switches().into_iter().filter(|(_, is_enabled)| !is_enabled);
+            ok(disabled.map(|(name, _)| name).collect())
         }
         Some(other) => Err(Failure::bad_request(format!("unknown status {other:?}"))),
     }
@@ -42,17 +42,20 @@ fn listed_names(names: &[String]) -> Value {
 
 /// `GET /schedulers/diagnostic/{name}`: the current status of a balance scheduler.
 pub(super) fn diagnose(leader_state: &LeaderState, name: &str) -> Reply {
-    let desc = match name {
-        BALANCE_LEADER => "balance-leader",
-        BALANCE_REGION => "balance-region",
+    let scheduler = leader_state.scheduler();
+    let mut plans = scheduler.controller().operators().map(|operator| &operator.plan);
+    let is_scheduling = match name {
+        BALANCE_LEADER => plans.any(|plan| plan.desc == "balance-leader"),
+        BALANCE_REGION => plans.any(|plan| plan.desc == "balance-region"),
+        HOT_REGION => plans.any(|plan| plan.kind == Kind::Hot),
+        BALANCE_CORE => scheduler.core_operators().running().values().any(|operator| !operator.plan.is_admin),
         _ => return Err(Failure::bad_request(format!("{name} hasn't supported diagnostic"))),
     };
-    let scheduler = leader_state.scheduler();
     let status = if !scheduler.schedulers().iter().any(|running| running == name) {
         "disabled"
     } else if scheduler.is_paused(name, executor::now()) {
         "paused"
-    } else if scheduler.controller().operators().any(|operator| operator.plan.desc == desc) {
+    } else if is_scheduling {
         "scheduling"
     } else {
         "normal"
@@ -69,12 +72,12 @@ pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Re
         let store = as_number(&body["store_id"]).ok_or_else(|| Failure::bad_request("missing store id"))?;
         leader_state.peek().store(store).ok_or_else(|| Failure::new(404, ClusterError::StoreNotFound(store)))?;
     }
-    let change = |running: &mut Schedulers| match name {
-        BALANCE_LEADER => running.balance_leader = true,
-        BALANCE_REGION => running.balance_region = true,
-        _ => running.evict_leader.extend(as_number(&body["store_id"])),
+    let change = |running: &mut Schedulers| {
+        if !running.switch(name, true) {
+            running.evict_leader.extend(as_number(&body["store_id"]));
+        }
     };
-    if ![BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER].contains(&name) {
+    if name != EVICT_LEADER && Schedulers::default().switches().iter().all(|(known, _)| *known != name) {
         return Err(Failure::bad_request("unknown scheduler"));
     }
     leader_state.change_settings(|config| change(&mut config.schedulers)).await?;
@@ -89,10 +92,9 @@ pub(super) async fn remove(leader_state: &LeaderState, name: &str) -> Reply {
     }
     let store = evicted_store(name);
     let change = |running: &mut Schedulers| match (name, store) {
-        (BALANCE_LEADER, _) => running.balance_leader = false,
-        (BALANCE_REGION, _) => running.balance_region = false,
+        (EVICT_LEADER, _) => running.evict_leader.clear(),
         (_, Some(store)) => drop(running.evict_leader.remove(&store)),
-        _ => running.evict_leader.clear(),
+        _ => drop(running.switch(name, false)),
     };
     leader_state.change_settings(|config| change(&mut config.schedulers)).await?;
     ok(json!("The scheduler is removed."))
@@ -136,6 +138,7 @@ pub(super) fn config(leader_state: &LeaderState, path: &[&str]) -> Reply {
     let mut all = Map::new();
     all.insert(BALANCE_LEADER.into(), json!({ "ranges": full_range(), "batch": config.balance_leader_batch }));
     all.insert(BALANCE_REGION.into(), json!({ "ranges": full_range() }));
+    all.extend([HOT_REGION, BALANCE_CORE].map(|name| (name.to_owned(), json!({}))));
     all.insert(EVICT_LEADER.into(), json!({ "store-id-ranges": stores, "batch": config.evict_leader_batch }));
     match path {
         [] => ok(Value::Object(all)),
@@ -156,6 +159,7 @@ pub(super) async fn set_config(leader_state: &LeaderState, request: &HttpRequest
                 None => Err(Failure::bad_request("Config item is not found.")),
             }
         }
+        ("POST", [HOT_REGION | BALANCE_CORE, "config"]) => Err(Failure::bad_request("Config item is not found.")),
         ("DELETE", [EVICT_LEADER, "delete", store]) => {
             remove(leader_state, &format!("{EVICT_LEADER}-{}", parse_id(store)?)).await
         }

@@ -2,7 +2,7 @@
 
 use super::replica::Repair;
 use super::store_limit::Rates;
-use super::{duration, fixed_config};
+use super::{BALANCE_CORE, BALANCE_LEADER, BALANCE_REGION, HOT_REGION, duration, fixed_config};
 use base::UnixTime;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ pub(super) const LABELS_MAX: usize = 16;
 pub(super) const REPLICAS_MAX: u64 = 63;
 
 /// Settings that accept a TTL. Backups and imports pause scheduling this way, since they may crash before undoing it.
-const TTL_SETTINGS: [&str; 9] = [
+const TTL_SETTINGS: [&str; 10] = [
     "max-snapshot-count",
     "max-pending-peer-count",
     "max-merge-region-size",
@@ -21,6 +21,7 @@ const TTL_SETTINGS: [&str; 9] = [
     "region-schedule-limit",
     "replica-schedule-limit",
     "merge-schedule-limit",
+    "hot-region-schedule-limit",
     "enable-location-replacement",
 ];
 
@@ -49,6 +50,10 @@ pub struct ScheduleConfig {
     pub replica_schedule_limit: u64,
     /// Maximum number of running merge operators.
     pub merge_schedule_limit: u64,
+    /// Maximum number of running hot-region operators.
+    pub hot_region_schedule_limit: u64,
+    /// A hot peer of more than this many MiB is not moved to another store or core.
+    pub max_movable_hot_peer_size: u64,
     /// Regions of at most this many MiB are merged with a neighbour; 0 disables merging.
     pub max_merge_region_size: u64,
     /// The same limit in keys; 0 means 10,000 per MiB of `max_merge_region_size`.
@@ -113,6 +118,10 @@ pub struct Schedulers {
     pub balance_leader: bool,
     /// `balance-region-scheduler`.
     pub balance_region: bool,
+    /// `balance-hot-region-scheduler`.
+    pub hot_region: bool,
+    /// `balance-core-scheduler`.
+    pub balance_core: bool,
     /// Stores of `evict-leader-scheduler-{id}`.
     pub evict_leader: BTreeSet<u64>,
 }
@@ -129,6 +138,8 @@ impl Default for ScheduleConfig {
             region_schedule_limit: 2048,
             replica_schedule_limit: 64,
             merge_schedule_limit: 8,
+            hot_region_schedule_limit: 4,
+            max_movable_hot_peer_size: 512,
             max_merge_region_size: 54,
             max_merge_region_keys: 0,
             split_merge_interval: Duration::from_secs(3600),
@@ -140,7 +151,7 @@ impl Default for ScheduleConfig {
             store_limit: BTreeMap::new(),
             default_store_limit: Rates::default(),
             store_weight: BTreeMap::new(),
-            schedulers: Schedulers { balance_leader: true, balance_region: true, evict_leader: BTreeSet::new() },
+            schedulers: Schedulers::default(),
             balance_leader_batch: 4,
             evict_leader_batch: 4,
             disabled_repairs: BTreeSet::new(),
@@ -208,6 +219,8 @@ impl ScheduleConfig {
             "region-schedule-limit": self.region_schedule_limit,
             "replica-schedule-limit": self.replica_schedule_limit,
             "merge-schedule-limit": self.merge_schedule_limit,
+            "hot-region-schedule-limit": self.hot_region_schedule_limit,
+            "max-movable-hot-peer-size": self.max_movable_hot_peer_size,
             "low-space-ratio": self.low_space_ratio,
             "patrol-region-interval": duration::print(self.patrol_region_interval),
             "enable-joint-consensus": self.enable_joint_consensus.to_string(),
@@ -352,6 +365,8 @@ impl ScheduleConfig {
             "region-schedule-limit" => self.region_schedule_limit = number()?,
             "replica-schedule-limit" => self.replica_schedule_limit = number()?,
             "merge-schedule-limit" => self.merge_schedule_limit = number()?,
+            "hot-region-schedule-limit" => self.hot_region_schedule_limit = number()?,
+            "max-movable-hot-peer-size" => self.max_movable_hot_peer_size = number()?,
             "max-merge-region-size" => self.max_merge_region_size = number()?,
             "max-merge-region-keys" => self.max_merge_region_keys = number()?,
             "split-merge-interval" => self.split_merge_interval = time()?,
@@ -388,24 +403,58 @@ fn merge_objects(mut all: Value, more: Value) -> Value {
     all
 }
 
+impl Default for Schedulers {
+    fn default() -> Self {
+        let evict_leader = BTreeSet::new();
+        Schedulers { balance_leader: true, balance_region: true, hot_region: true, balance_core: true, evict_leader }
+    }
+}
+
 impl Schedulers {
+    /// Returns the names of the schedulers that take no arguments, and whether each is enabled.
+    pub fn switches(&self) -> [(&'static str, bool); 4] {
+        [
+            (BALANCE_LEADER, self.balance_leader),
+            (BALANCE_REGION, self.balance_region),
+            (HOT_REGION, self.hot_region),
+            (BALANCE_CORE, self.balance_core),
+        ]
+    }
+
+    /// Enables or disables one of the [`switches`](Self::switches). Returns false for any other name.
+    pub fn switch(&mut self, name: &str, is_enabled: bool) -> bool {
+        match name {
+            BALANCE_LEADER => self.balance_leader = is_enabled,
+            BALANCE_REGION => self.balance_region = is_enabled,
+            HOT_REGION => self.hot_region = is_enabled,
+            BALANCE_CORE => self.balance_core = is_enabled,
+            _ => return false,
+        }
+        true
+    }
+
     fn to_json(&self) -> Value {
         let entry = |kind: &str, disable: bool, args: Vec<String>| json!({ "type": kind, "args": args, "disable": disable, "args-payload": "" });
         let mut list = vec![
             entry("balance-leader", !self.balance_leader, vec![]),
             entry("balance-region", !self.balance_region, vec![]),
+            entry("hot-region", !self.hot_region, vec![]),
+            entry("balance-core", !self.balance_core, vec![]),
         ];
         list.extend(self.evict_leader.iter().map(|store| entry("evict-leader", false, vec![store.to_string()])));
         Value::from(list)
     }
 
     fn from_json(list: &Value) -> Option<Schedulers> {
-        let mut schedulers = Schedulers { balance_leader: false, balance_region: false, evict_leader: BTreeSet::new() };
+        // The lists of older versions lack the schedulers for load, which are then enabled.
+        let mut schedulers = Schedulers { balance_leader: false, balance_region: false, ..Schedulers::default() };
         for entry in list.as_array()? {
             let is_enabled = entry["disable"] != Value::Bool(true);
             match entry["type"].as_str()? {
                 "balance-leader" => schedulers.balance_leader = is_enabled,
                 "balance-region" => schedulers.balance_region = is_enabled,
+                "hot-region" => schedulers.hot_region = is_enabled,
+                "balance-core" => schedulers.balance_core = is_enabled,
                 "evict-leader" if is_enabled => {
                     let stores = entry["args"].as_array()?.iter();
                     schedulers.evict_leader.extend(stores.filter_map(|store| store.as_str()?.parse::<u64>().ok()));

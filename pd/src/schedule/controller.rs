@@ -7,6 +7,7 @@
 //! ```
 
 use super::influence::Influence;
+use super::load::Loads;
 use super::operator::{Kind, MergeState, Operator, Plan, Record};
 use super::step::{Progress, Step};
 use super::store_limit::{LimitType, Limits, cost};
@@ -72,6 +73,8 @@ pub struct Controller {
     pub influence: Influence,
     /// The store limits.
     pub limits: Limits,
+    /// The load of the stores.
+    pub loads: Loads,
     records: VecDeque<Record>,
     /// Until when each region is not scheduled because its operator has failed.
     cooldowns: BTreeMap<u64, Instant>,
@@ -110,7 +113,8 @@ impl Controller {
             Kind::Region => config.region_schedule_limit,
             Kind::Replica => config.replica_schedule_limit,
             Kind::Merge => config.merge_schedule_limit,
-            Kind::Split | Kind::Scatter => OPERATORS_MAX as u64,
+            Kind::Hot => config.hot_region_schedule_limit,
+            Kind::Split | Kind::Scatter | Kind::Core => OPERATORS_MAX as u64,
         };
         self.running.len() < OPERATORS_MAX && self.by_kind.get(&kind).copied().unwrap_or(0) < limit
     }
@@ -315,30 +319,34 @@ impl Controller {
         if let Some(count) = self.by_kind.get_mut(&operator.plan.kind) {
             *count -= 1;
         }
-        let event = match status {
-            OperatorStatus::Success => "finish",
-            OperatorStatus::Timeout => "timeout",
-            OperatorStatus::Replace => "replace",
-            _ => "cancel",
-        };
-        self.count(operator.plan.desc, event);
         match status {
             OperatorStatus::Timeout => drop(self.cooldowns.insert(id, now + COOLDOWN_AFTER_TIMEOUT)),
             OperatorStatus::Cancel => drop(self.cooldowns.insert(id, now + COOLDOWN_AFTER_CANCEL)),
             _ => {}
         }
-        let mut text = operator.describe(now);
+        let Plan { desc, kind, .. } = operator.plan;
+        self.add_record(Record { region: id, desc, kind, status, text: operator.describe(now) }, reason);
+    }
+
+    /// Counts and keeps a finished operator. A `reason` is appended to its text.
+    pub(super) fn add_record(&mut self, mut record: Record, reason: &str) {
+        let event = match record.status {
+            OperatorStatus::Success => "finish",
+            OperatorStatus::Timeout => "timeout",
+            OperatorStatus::Replace => "replace",
+            _ => "cancel",
+        };
+        self.count(record.desc, event);
         if !reason.is_empty() {
-            text = format!("{text} {event}: {reason}");
+            record.text = format!("{} {event}: {reason}", record.text);
         }
-        let Operator { plan: Plan { desc, kind, .. }, .. } = operator;
         if self.records.len() >= RECORDS_MAX {
             self.records.pop_front();
         }
-        self.records.push_back(Record { region: id, desc, kind, status, text });
+        self.records.push_back(record);
     }
 
-    fn count(&mut self, desc: &'static str, event: &'static str) {
+    pub(super) fn count(&mut self, desc: &'static str, event: &'static str) {
         *self.counts.entry((desc, event)).or_default() += 1;
     }
 

@@ -79,7 +79,7 @@ pub fn check(ctx: &PlanContext<'_>, region: &Region, splits: &Splits) -> Option<
     if !small
         || !ctx.is_below_limit(Kind::Merge)
         || !is_past_interval(region)
-        || is_hot(region)
+        || is_hot(ctx, region)
         || !is_fully_replicated(ctx, region)
     {
         return None;
@@ -92,7 +92,7 @@ pub fn check(ctx: &PlanContext<'_>, region: &Region, splits: &Splits) -> Option<
             && region.approximate_keys + other.approximate_keys <= GROWTH * config.merge_keys_max()
             && ctx.is_schedulable(other)
             && is_past_interval(other)
-            && !is_hot(other)
+            && !is_hot(ctx, other)
             && !base::keyspace::is_bound(Ord::max(&region.meta.start_key, &other.meta.start_key))
             && ctx.cluster.labels.may_merge(region, other)
             && ctx.cluster.rules.may_merge(region, other)
@@ -108,11 +108,12 @@ pub fn is_small(config: &ScheduleConfig, region: &Region) -> bool {
     region.size_mib() <= config.max_merge_region_size && region.approximate_keys <= config.merge_keys_max()
 }
 
-/// Returns whether a region's last reported flow is too high for a merge.
-fn is_hot(region: &Region) -> bool {
+/// Returns whether a region's load or last reported flow is too high for a merge.
+fn is_hot(ctx: &PlanContext<'_>, region: &Region) -> bool {
     let (seconds, flow) = (region.flow_seconds(), &region.flow);
     (flow.bytes_read + flow.bytes_written) / seconds > HOT_BYTES
         || (flow.keys_read + flow.keys_written) / seconds > HOT_KEYS
+        || ctx.has_hot_peer(region)
 }
 
 /// Plans the next operator for merging `source` into `target`.

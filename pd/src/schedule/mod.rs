@@ -10,6 +10,7 @@
 //! - [`view`] is the input, [`placement`] picks stores, [`step`] and [`operator`] describe changes, and [`controller`]
 //!   runs at most one operator per region, subject to [`store_limit`].
 //! - [`rules`] say where peers belong. [`fit`] assigns a region's peers to its rules, and every planner obeys it.
+//! - [`load`] follows the stores' core heartbeats, from which the hot-region and balance-core schedulers plan.
 //! - No step leaves a region without a healthy quorum, and a region has one conf change at a time.
 //! - With fewer live stores than `max-replicas`, the default rule adds no peer, so a one-node cluster is stable.
 //! - A tick checks a bounded number of regions, and the next tick continues after them.
@@ -18,12 +19,18 @@ pub mod admin_operator;
 pub mod balance;
 pub mod config;
 pub mod controller;
+mod core_balance;
+pub mod core_operator;
 pub mod duration;
 pub mod fit;
 pub mod fixed_config;
+mod hot_move;
+mod hot_region;
 pub mod influence;
 mod label_rule;
 mod labels;
+pub mod load;
+mod load_scheduling;
 pub mod merge;
 mod moves;
 pub mod operator;
@@ -34,6 +41,7 @@ pub mod replica;
 pub mod rules;
 pub mod scatter;
 pub mod slot;
+mod spread;
 pub mod step;
 pub mod store_limit;
 #[cfg(test)]
@@ -43,6 +51,7 @@ pub mod view;
 pub use admin_operator::{Request, RequestError};
 pub use config::ScheduleConfig;
 pub use controller::{AdmitError, Controller, ScheduleCommand};
+pub use core_operator::CoreMove;
 pub use label_rule::{Label, LabelRule, LabelRuleError};
 pub use labels::RegionLabels;
 pub use operator::{Kind, Operator, Plan, Record};
@@ -77,6 +86,10 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(300);
 pub const BALANCE_LEADER: &str = "balance-leader-scheduler";
 /// The name of the balance-region scheduler.
 pub const BALANCE_REGION: &str = "balance-region-scheduler";
+/// The name of the hot-region scheduler.
+pub const HOT_REGION: &str = "balance-hot-region-scheduler";
+/// The name of the scheduler that balances the cores of each store.
+pub const BALANCE_CORE: &str = "balance-core-scheduler";
 /// The name of the evict-leader scheduler. Each instance appends `-{store_id}`.
 pub const EVICT_LEADER: &str = "evict-leader-scheduler";
 
@@ -133,6 +146,10 @@ pub struct Scheduler {
     controller: Controller,
     splits: Splits,
     groups: Groups,
+    hot: hot_region::HotScheduler,
+    cores: core_operator::CoreOperators,
+    /// When the hot-region and balance-core schedulers last planned.
+    load_planned: Instant,
     paused: BTreeMap<String, Instant>,
     started: Instant,
     patrol: Patrol,
@@ -161,6 +178,9 @@ impl Scheduler {
             controller: Controller::default(),
             splits: Splits::new(now),
             groups: Groups::default(),
+            hot: Default::default(),
+            cores: Default::default(),
+            load_planned: now,
             paused: BTreeMap::new(),
             started: now,
             patrol: Patrol::default(),
@@ -259,6 +279,7 @@ impl Scheduler {
         ids.extend(self.patrol.next_batch(region_tree));
         commands.extend(ids.into_iter().filter_map(|id| self.check(now, region_tree, id, Trigger::Patrol)));
         commands.extend(self.schedule(now, region_tree, prng));
+        commands.extend(self.schedule_load(now, region_tree, prng));
         let busy = !commands.is_empty()
             || self.patrol.is_busy()
             || self.controller.ids_wanted() > 0
@@ -402,8 +423,8 @@ impl Scheduler {
     /// Returns the names of the enabled schedulers.
     pub fn schedulers(&self) -> Vec<String> {
         let running = &self.config.schedulers;
-        let balance = [(running.balance_leader, BALANCE_LEADER), (running.balance_region, BALANCE_REGION)];
-        let balance = balance.into_iter().filter(|(is_enabled, _)| *is_enabled).map(|(_, name)| name.to_owned());
+        let balance = running.switches().into_iter().filter(|(_, is_enabled)| *is_enabled);
+        let balance = balance.map(|(name, _)| name.to_owned());
         balance.chain(running.evict_leader.iter().map(|store| format!("{EVICT_LEADER}-{store}"))).collect()
     }
 

@@ -32,6 +32,10 @@ pub enum Kind {
     Split,
     /// Moves a region's peers to stores that have fewer peers of its scatter group.
     Scatter,
+    /// Moves a hot leader or peer.
+    Hot,
+    /// Moves a peer to another core of its store.
+    Core,
 }
 
 impl Kind {
@@ -44,6 +48,8 @@ impl Kind {
             Kind::Merge => "merge",
             Kind::Split => "split",
             Kind::Scatter => "scatter",
+            Kind::Hot => "hot-region",
+            Kind::Core => "core",
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The leader's gRPC services, which share one [`LeaderState`].
 
 mod cluster_clock;
+mod cores;
 mod etcd;
 mod etcd_lease;
 mod etcd_txn;
@@ -39,6 +40,7 @@ pub(crate) use placement_rules::ChangeRulesError;
 pub(crate) use scheduling::AddOperatorError;
 pub(crate) use store_stats::StoreStatsEntry;
 
+use proto::corepb::{CORE_SCHEDULER_METHODS, CORE_SCHEDULER_NAME, CoreSchedulerService};
 use proto::etcdserverpb::{KvService, LeaseService};
 use proto::keyspacepb::KeyspaceService;
 use proto::meta_storagepb::MetaStorageService;
@@ -59,6 +61,7 @@ pub(crate) fn services(leader_state: &Rc<LeaderState>) -> Vec<Rc<dyn Service>> {
         ))))),
         Rc::new(KeyspaceService::new(Rc::new(keyspace::KeyspaceHandler(Rc::clone(leader_state))))),
         Rc::new(MetaStorageService::new(Rc::new(meta_storage::MetaStorageHandler(Rc::clone(leader_state))))),
+        Rc::new(CoreSchedulerService::new(Rc::new(cores::CoreHandler(Rc::clone(leader_state))))),
         Rc::new(KvService::new(Rc::clone(&etcd))),
         Rc::new(LeaseService::new(etcd)),
     ]
@@ -73,6 +76,7 @@ pub(crate) const SERVICES: &[(&str, &[(&str, Shape)])] = &[
     (RESOURCE_MANAGER_NAME, RESOURCE_MANAGER_METHODS),
     (keyspacepb::KEYSPACE_NAME, keyspacepb::KEYSPACE_METHODS),
     (meta_storagepb::META_STORAGE_NAME, meta_storagepb::META_STORAGE_METHODS),
+    (CORE_SCHEDULER_NAME, CORE_SCHEDULER_METHODS),
     (etcdserverpb::KV_NAME, etcdserverpb::KV_METHODS),
     (etcdserverpb::LEASE_NAME, etcdserverpb::LEASE_METHODS),
     (etcdserverpb::WATCH_NAME, etcdserverpb::WATCH_METHODS),

@@ -3,6 +3,7 @@
 mod api;
 mod common;
 mod gc_model;
+mod load_model;
 mod members;
 mod raft_model;
 mod schedule_model;

@@ -2,6 +2,7 @@
 //! `service` covers each API once. The other modules cover the details on which particular callers depend.
 
 mod clients;
+mod cores;
 mod diagnostics;
 mod etcd;
 mod gc_state;

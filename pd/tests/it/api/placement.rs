@@ -204,7 +204,13 @@ fn settings_are_changed_persisted_and_reported() {
             let (got, response) = pd.http("POST", &format!("/pd/api/v1/{path}"), &body.to_string()).await;
             assert_eq!(got, status, "{path} {body}: {response}");
         }
-        let names = json!(["balance-leader-scheduler", "balance-region-scheduler", "evict-leader-scheduler"]);
+        let names = json!([
+            "balance-leader-scheduler",
+            "balance-region-scheduler",
+            "balance-hot-region-scheduler",
+            "balance-core-scheduler",
+            "evict-leader-scheduler"
+        ]);
         assert_eq!(pd.get_json("/pd/api/v1/schedulers").await, names);
         let paused = pd.get_json("/pd/api/v1/schedulers?status=paused").await;
         assert_eq!(paused, json!(["balance-region-scheduler"]));
@@ -232,13 +238,18 @@ fn settings_are_changed_persisted_and_reported() {
             ("schedulers/evict-leader-scheduler-1", 200),
             ("schedulers/evict-leader-scheduler-1", 404),
             ("schedulers/balance-region-scheduler", 200),
+            ("schedulers/balance-hot-region-scheduler", 200),
+            ("schedulers/balance-core-scheduler", 200),
             ("scheduler-config/evict-leader-scheduler/delete/1", 404),
         ] {
             assert_eq!(pd.http("DELETE", &format!("/pd/api/v1/{path}"), "").await.0, status, "{path}");
         }
         assert_eq!(pd.get_json("/pd/api/v1/schedulers").await, json!(["balance-leader-scheduler"]));
         let disabled = pd.get_json("/pd/api/v1/schedulers?status=disabled").await;
-        assert_eq!(disabled, json!(["balance-region-scheduler"]));
+        assert_eq!(
+            disabled,
+            json!(["balance-region-scheduler", "balance-hot-region-scheduler", "balance-core-scheduler"])
+        );
     });
 }
 
