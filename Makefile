@@ -139,6 +139,7 @@ pd-scale:
 
 ## Measure failover and scaling on real processes. WHAT is kills, restarts, disk, balance, scale, moves (region migration
 ## between cores) or replica-moves (the same with three replicas). NUMBER counts kills, rounds, regions or MiB.
+## WHAT=hotspot puts all load on one small range; its NUMBER is split.qps-threshold.
 measure:
 	$(BUILD) --package basalt --package basalt-wire --bin basalt --example measure
 	$(TARGET)/release/examples/measure $(WHAT) $(NUMBER)

@@ -1,7 +1,9 @@
 //! Benchmarks on local processes: `measure kills [N]`, `restarts [ROUNDS]`, `disk [N]`, `balance [REGIONS]`, `scale
-//! [REGIONS]`, `moves [MIB]` and `replica-moves [MIB]`. The results are in docs/performance.md.
+//! [REGIONS]`, `hotspot [QPS_THRESHOLD]`, `moves [MIB]` and `replica-moves [MIB]`. The results are in
+//! docs/performance.md.
 
 mod balance;
+mod hotspot;
 mod migration;
 mod scale;
 
@@ -46,11 +48,12 @@ fn main() {
         "restarts" => restarts(number.unwrap_or(3)),
         "disk" => disk(number.unwrap_or(10)),
         "balance" => balance::run(number.unwrap_or(60)),
+        "hotspot" => hotspot::run(number.unwrap_or(300)),
         "moves" => migration::unreplicated(number.unwrap_or(512)),
         "replica-moves" => migration::replicated(number.unwrap_or(256)),
         "scale" => scale::run(number.unwrap_or(5000)),
         _ => {
-            eprintln!("usage: measure kills|restarts|disk|balance|scale|moves|replica-moves [NUMBER]");
+            eprintln!("usage: measure kills|restarts|disk|balance|hotspot|scale|moves|replica-moves [NUMBER]");
             std::process::exit(2);
         }
     }
