@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use base::metrics::Samples;
 use base::{CoreId, RegionId, ShardId};
-use futures_util::FutureExt as _;
 use pd_moves::PdMoves;
 pub use policy::{BalanceConfig, BalancePolicy, MigrationPlan, RegionLoad};
 use proto::corepb;
@@ -22,7 +21,7 @@ pub(crate) use watch::watch_load;
 
 use crate::coordinator::Coordinator;
 
-/// How often region counts are checked if nothing wakes the balancer.
+/// How often the balancer retries while uneven region counts remain. Even ones are checked again after a route changes.
 const BALANCE_PERIOD: Duration = Duration::from_secs(1);
 /// The pause after a failed migration.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(100);
@@ -45,6 +44,8 @@ pub(crate) struct Balancer {
     policy: RefCell<BalancePolicy>,
     proposal: Cell<Option<MigrationPlan>>,
     pd_moves: RefCell<PdMoves>,
+    /// The last search found a migration that was due but not possible.
+    is_blocked: Cell<bool>,
     /// Completed migrations, by cause.
     moves_total: [Cell<u64>; Cause::ALL.len()],
 }
@@ -76,7 +77,8 @@ impl Coordinator {
                 Err(reason) => pd_moves.finish(Err(reason.to_owned())),
             }
         }
-        if self.lacks_space() {
+        self.balancer.is_blocked.set(self.lacks_space());
+        if self.balancer.is_blocked.get() {
             return None;
         }
         let is_under_pd = pd_moves.is_pd_in_charge(now);
@@ -87,6 +89,7 @@ impl Coordinator {
         }
         let policy = self.balancer.policy.borrow();
         let ticket = region_map.next_balancing_migration(|region, target| {
+            self.balancer.is_blocked.set(true);
             let stays = self.is_pinned(region) || (is_under_pd && !policy.is_idle(region));
             if stays { None } else { policy.migration_cost(now, region, target) }
         });
@@ -124,9 +127,11 @@ pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
     let balancer = &coordinator.balancer;
     loop {
         let Some((ticket, cause)) = coordinator.next_migration() else {
-            futures_util::select_biased! {
-                () = coordinator.wake_balancer.notified().fuse() => {}
-                () = executor::sleep(BALANCE_PERIOD).fuse() => {}
+            let woken = coordinator.wake_balancer.notified();
+            if balancer.is_blocked.get() {
+                let _ = executor::timeout(BALANCE_PERIOD, woken).await;
+            } else {
+                woken.await;
             }
             continue;
         };

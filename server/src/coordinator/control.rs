@@ -50,6 +50,7 @@ impl Coordinator {
             CoordinatorMessage::SnapshotRelease { region } => {
                 tracing::debug!(%region, "finished or aborted receiving a snapshot");
                 self.region_map.borrow_mut().release_snapshot(region);
+                self.wake_balancer.notify();
             }
             CoordinatorMessage::PeerCreated { shard, region, bytes } => self.register_region(shard, &region, bytes),
             CoordinatorMessage::Colocate { source, target, version } => self.colocate(source, target, version),
@@ -60,7 +61,7 @@ impl Coordinator {
                     coordinator.destroy_stale_source(shard, region, peer, &target).await;
                 });
             }
-            CoordinatorMessage::RangeChanged { shard, region, bytes } => self.on_range_changed(shard, &region, bytes),
+            CoordinatorMessage::RangeChanged { shard, region, bytes } => self.register_region(shard, &region, bytes),
             CoordinatorMessage::PeerDestroyed { region, tombstone } => {
                 merge_tombstones(&mut self.tombstones.borrow_mut(), &Tombstones::from([(region, tombstone)]));
                 self.region_map.borrow_mut().remove(region);

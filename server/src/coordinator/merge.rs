@@ -80,13 +80,8 @@ impl Coordinator {
         host.control(host.core_of(ticket.source), MigrationMessage::Migrate { ticket: ticket.clone(), force, reply });
         let result = response.wait().await;
         self.region_map.borrow_mut().release(ticket);
-        result
-    }
-
-    /// Records a region's new range or version.
-    pub(super) fn on_range_changed(&self, shard: ShardId, region: &metapb::Region, bytes: u64) {
-        self.register_region(shard, region, bytes);
         self.wake_balancer.notify();
+        result
     }
 
     /// Records that a snapshot of `region` was rejected because it overlaps other local regions. If those are sources

@@ -40,6 +40,7 @@ impl Coordinator {
     pub(super) fn broadcast(&self, routes: &[Route]) {
         let Ok(host) = self.host() else { return };
         host.update_routes(routes);
+        self.wake_balancer.notify();
         for core in 1..host.node.mailboxes.len() {
             host.control(CoreId(core as u16), Control::Routes(routes.to_vec()));
         }
@@ -53,7 +54,6 @@ impl Coordinator {
             self.unreported_splits.borrow_mut().push_back((shard, regions));
             self.wake_split_reporter.notify();
         }
-        self.wake_balancer.notify();
     }
 
     /// Reserves the range of an incoming snapshot. Returns the shard that will install it.

@@ -98,7 +98,7 @@ impl Coordinator {
             capacity,
             available,
             used_size,
-            region_count: u32::try_from(region_map.routes().count()).unwrap_or(u32::MAX),
+            region_count: u32::try_from(region_map.routes().len()).unwrap_or(u32::MAX),
             receiving_snap_count: self.receiving_snapshot_count(),
             start_time: u32::try_from(started).unwrap_or(0),
             interval: Some(pdpb::TimeInterval { start_timestamp: interval.0, end_timestamp: interval.1 }),

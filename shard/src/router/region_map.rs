@@ -145,7 +145,7 @@ impl RegionMap {
     }
 
     /// Returns all regions with their shards, ordered by region id.
-    pub fn routes(&self) -> impl Iterator<Item = (RegionId, ShardId)> + '_ {
+    pub fn routes(&self) -> impl ExactSizeIterator<Item = (RegionId, ShardId)> + '_ {
         self.regions.iter().map(|(region, placement)| (*region, placement.shard))
     }
 
