@@ -1,7 +1,7 @@
 //! The balance-core scheduler: evens out the load of a store's cores by moving hot peers between them.
 
 use super::load::{HotPeer, STORE_LOAD_MIN, StoreLoad};
-use super::spread::{BATCH_MAX, Bin};
+use super::spread::{BATCH_MAX, Bin, Tolerance};
 
 /// Plans the moves that relieve a store's overloaded cores. Returns each peer with its new core.
 pub(super) fn plan(store: &StoreLoad, may_move: impl Fn(&HotPeer) -> bool) -> Vec<(HotPeer, usize)> {
@@ -10,14 +10,14 @@ pub(super) fn plan(store: &StoreLoad, may_move: impl Fn(&HotPeer) -> bool) -> Ve
         return moves;
     }
     let mut cores: Vec<Bin> = store.cores().iter().map(|core| Bin { load: core.load, cores: 1.0 }).collect();
-    let mean = Bin::mean(cores.iter().copied());
-    let mut sources: Vec<usize> = (0..cores.len()).filter(|core| cores[*core].is_overloaded(mean)).collect();
+    let (mean, tolerance) = (Bin::mean(cores.iter().copied()), store.tolerance());
+    let mut sources: Vec<usize> = (0..cores.len()).filter(|core| cores[*core].is_overloaded(mean, tolerance)).collect();
     sources.sort_by(|a, b| cores[*b].load.total_cmp(&cores[*a].load));
     for source in sources {
         let on_source = store.peers().values().filter(|peer| peer.core == source && peer.is_steady);
         let mut peers: Vec<HotPeer> = on_source.filter(|peer| may_move(peer)).copied().collect();
         while moves.len() < BATCH_MAX && !cores[source].is_relieved(mean) {
-            let Some((index, target)) = best_move(&cores, &peers) else { break };
+            let Some((index, target)) = best_move(&cores, &peers, tolerance) else { break };
             let peer = peers.remove(index);
             cores[source].load -= peer.load;
             cores[target].load += peer.load;
@@ -28,9 +28,9 @@ pub(super) fn plan(store: &StoreLoad, may_move: impl Fn(&HotPeer) -> bool) -> Ve
 }
 
 /// Returns the idlest core, after the index of the peer whose move there evens out the two cores best.
-fn best_move(cores: &[Bin], peers: &[HotPeer]) -> Option<(usize, usize)> {
+fn best_move(cores: &[Bin], peers: &[HotPeer], tolerance: Tolerance) -> Option<(usize, usize)> {
     let (target, idlest) = cores.iter().enumerate().min_by(|(_, a), (_, b)| a.load.total_cmp(&b.load))?;
-    let level_after = |peer: &HotPeer| cores.get(peer.core)?.level_after_move(*idlest, peer.load);
+    let level_after = |peer: &HotPeer| cores.get(peer.core)?.level_after_move(*idlest, peer.load, tolerance);
     let levels = peers.iter().enumerate().filter_map(|(index, peer)| Some((index, level_after(peer)?)));
     levels.min_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(index, _)| (index, target))
 }

@@ -1,13 +1,12 @@
-//! Turns a move of the hot-region scheduler into an operator, within the constraints of the balance schedulers.
+//! Turns a move of the hot-region scheduler into an operator, within the placement rules and the store limits.
 
-use super::balance::is_target;
 use super::merge::is_fully_replicated;
 use super::operator::{Kind, Plan};
-use super::placement::{PlanContext, new_peer, other_stores};
+use super::placement::{PlanContext, new_peer};
 use super::step::Step;
-use super::view::{StoreView, is_leader_peer, peer_on};
+use super::view::{is_joint, is_leader_peer, peer_on};
 use crate::region_tree::Region;
-use proto::metapb::Peer;
+use proto::metapb::{Peer, PeerRole};
 
 /// How a hot peer's load gets to another store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,42 +30,44 @@ impl HotMove {
     /// Returns the operator, or `None` if the move is not allowed now.
     pub(super) fn plan(&self, ctx: &PlanContext<'_>) -> Option<Plan> {
         let is_free = |region: &&Region| {
-            ctx.is_schedulable(region) && ctx.cluster.labels.may_balance(region) && is_fully_replicated(ctx, region)
+            ctx.is_schedulable(region) && ctx.cluster.labels.may_balance(region) && !is_joint(region)
         };
         let region = ctx.cluster.region(self.region).filter(is_free)?;
         let leads = self.method != Method::MoveFollower;
         let old = peer_on(region, self.from).filter(|old| is_leader_peer(region, old) == leads)?;
-        let target = ctx.cluster.stores.get(&self.to).filter(|target| !leads || is_target(ctx, target))?;
+        if leads && !ctx.accepts_leaders(self.to) {
+            return None;
+        }
         let (desc, steps) = match self.method {
-            Method::TransferLeader => {
-                ("transfer-hot-leader", vec![Step::TransferLeader { from: self.from, to: *peer_on(region, self.to)? }])
-            }
-            Method::MoveLeader => ("move-hot-leader", self.with_leadership(move_peer(ctx, region, old, target)?)),
-            Method::MoveFollower => ("move-hot-peer", move_peer(ctx, region, old, target)?),
+            Method::TransferLeader => ("transfer-hot-leader", self.transfer_leader(ctx, region)?),
+            Method::MoveLeader => ("move-hot-leader", self.move_leader(ctx, region, old)?),
+            Method::MoveFollower => ("move-hot-peer", self.move_peer(ctx, region, old)?.0),
         };
         Some(Plan::new(self.region, desc, Kind::Hot, steps))
     }
 
-    /// Appends the transfer from the voter that leads during the move to the new peer.
-    fn with_leadership(&self, mut steps: Vec<Step>) -> Vec<Step> {
-        let interim = steps.iter().rev().find_map(|step| match step {
-            Step::TransferLeader { to, .. } => Some(to.store_id),
-            _ => None,
-        });
-        let interim = interim.filter(|store| *store != self.to);
-        steps.extend(interim.map(|from| Step::TransferLeader { from, to: new_peer(self.to) }));
-        steps
+    fn transfer_leader(&self, ctx: &PlanContext<'_>, region: &Region) -> Option<Vec<Step>> {
+        let to = *peer_on(region, self.to)?;
+        let is_allowed =
+            to.role() == PeerRole::Voter && ctx.cluster.is_healthy(region, &to) && ctx.may_lead(region, self.to);
+        is_allowed.then(|| vec![Step::TransferLeader { from: self.from, to }])
     }
-}
 
-fn move_peer(ctx: &PlanContext<'_>, region: &Region, old: &Peer, target: &StoreView) -> Option<Vec<Step>> {
-    let others = other_stores(region, Some(old));
-    let crowding = ctx.crowding(target, &others);
-    let is_allowed = region.size_mib() <= ctx.cluster.config.max_movable_hot_peer_size
-        && !ctx.is_colocating(region)
-        && ctx.may_hold(region, target)
-        && ctx.is_ready_for_peer(region, target)
-        && ctx.is_isolated(&crowding)
-        && crowding <= ctx.crowding(ctx.cluster.stores.get(&old.store_id)?, &others);
-    if is_allowed { ctx.replace(region, old, new_peer(target.id)) } else { None }
+    /// The new peer takes the old one's place in its rule, so it may lead like the old one.
+    fn move_leader(&self, ctx: &PlanContext<'_>, region: &Region, old: &Peer) -> Option<Vec<Step>> {
+        let (mut steps, leader) = self.move_peer(ctx, region, old)?;
+        steps.extend((leader != self.to).then(|| Step::TransferLeader { from: leader, to: new_peer(self.to) }));
+        Some(steps)
+    }
+
+    /// Returns the steps that replace `old`, and the store that leads afterwards.
+    fn move_peer(&self, ctx: &PlanContext<'_>, region: &Region, old: &Peer) -> Option<(Vec<Step>, u64)> {
+        let target = ctx.cluster.stores.get(&self.to)?;
+        let is_allowed = region.size_mib() <= ctx.cluster.config.max_movable_hot_peer_size
+            && !ctx.is_colocating(region)
+            && ctx.is_ready_for_peer(region, target)
+            && ctx.may_move(region, old, target)
+            && is_fully_replicated(ctx, region);
+        if is_allowed { ctx.replace_all(region, &[(*old, new_peer(self.to))]) } else { None }
+    }
 }

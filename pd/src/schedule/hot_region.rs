@@ -18,7 +18,7 @@ const PEERS_MAX: usize = 64;
 const TARGETS_MAX: usize = 16;
 /// The candidates for one move that are checked against the placement constraints.
 const CHECKS_MAX: usize = 128;
-/// How long an overloaded store is skipped after no move was found for it.
+/// How long an overloaded store is skipped after the placement constraints have refused all its moves.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Moves that the schedule limit has delayed for this long are planned again.
 const BATCH_LIFETIME: Duration = Duration::from_secs(30);
@@ -65,10 +65,10 @@ impl HotScheduler {
         let mut bins = bins(ctx);
         let mean = Bin::mean(bins.values().map(|(bin, _)| *bin));
         bins.retain(|_, (_, load)| load.is_settled());
-        let is_source = |id: &u64, bin: &Bin| {
-            bin.load >= STORE_LOAD_MIN && bin.is_overloaded(mean) && !self.skipped.contains_key(id)
+        let is_source = |id: &u64, bin: &Bin, load: &StoreLoad| {
+            bin.load >= STORE_LOAD_MIN && bin.is_overloaded(mean, load.tolerance()) && !self.skipped.contains_key(id)
         };
-        let sources = bins.iter().filter(|(id, (bin, _))| is_source(id, bin));
+        let sources = bins.iter().filter(|(id, (bin, load))| is_source(id, bin, load));
         let mut sources: Vec<(u64, f64)> = sources.map(|(id, (bin, _))| (*id, bin.level())).collect();
         sources.sort_by(|(_, a), (_, b)| b.total_cmp(a));
         for (source, _) in sources {
@@ -95,19 +95,21 @@ impl HotScheduler {
         let mut targets: Vec<u64> = bins.iter().filter(|(_, (bin, _))| bin.level() < mean).map(|(id, _)| *id).collect();
         prng.shuffle(&mut targets);
         targets.truncate(TARGETS_MAX);
-        let (now, planned_before) = (ctx.cluster.now, self.waiting.len());
+        let now = ctx.cluster.now;
         while self.waiting.len() < BATCH_MAX && !bins[&source].0.is_relieved(mean) {
             let candidates = peers.iter().flat_map(|peer| candidates(ctx, bins, source, peer, &targets));
-            let Some((hot_move, load)) = best_move(ctx, bins, mean, candidates) else { break };
+            let ranked = rank(bins, mean, candidates);
+            let allowed = ranked.iter().take(CHECKS_MAX).find(|(hot_move, _)| hot_move.plan(ctx).is_some());
+            let Some(&(hot_move, load)) = allowed else {
+                self.skipped.extend((!ranked.is_empty()).then_some((source, now + RETRY_AFTER)));
+                break;
+            };
             for (store, change) in [(source, -load), (hot_move.to, load)] {
                 bins.entry(store).and_modify(|(bin, _)| bin.load += change);
             }
             peers.retain(|peer| peer.region != hot_move.region);
             self.cooldowns.insert(hot_move.region, now + COOLDOWN);
             self.waiting.push_back(hot_move);
-        }
-        if self.waiting.len() == planned_before {
-            self.skipped.insert(source, now + RETRY_AFTER);
         }
     }
 }
@@ -142,21 +144,15 @@ fn candidates(
     transfers.chain(moves).filter(|(_, load)| *load >= HOT_PEER_MIN).collect()
 }
 
-/// Returns the allowed move that evens out its two stores best. Moves that keep their target near the mean come first,
-/// and among them leader transfers, which copy no data.
-fn best_move(
-    ctx: &PlanContext<'_>,
-    bins: &Bins<'_>,
-    mean: f64,
-    candidates: impl Iterator<Item = (HotMove, f64)>,
-) -> Option<(HotMove, f64)> {
+/// Returns the moves that gain enough, by how well they even out their two stores. Moves that keep their target near the
+/// mean come first, and among them leader transfers, which copy no data.
+fn rank(bins: &Bins<'_>, mean: f64, candidates: impl Iterator<Item = (HotMove, f64)>) -> Vec<(HotMove, f64)> {
     let rank = |(hot_move, load): (HotMove, f64)| {
-        let (source, target) = (bins.get(&hot_move.from)?.0, bins.get(&hot_move.to)?.0);
+        let ((source, reports), target) = (bins.get(&hot_move.from)?, bins.get(&hot_move.to)?.0);
         let class = (!target.plus(load).is_relieved(mean), hot_move.method != Method::TransferLeader);
-        Some((class, source.level_after_move(target, load)?, target.level(), hot_move, load))
+        Some((class, source.level_after_move(target, load, reports.tolerance())?, target.level(), hot_move, load))
     };
     let mut ranked: Vec<_> = candidates.filter_map(rank).collect();
     ranked.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)).then(a.2.total_cmp(&b.2)));
-    let mut best = ranked.into_iter().take(CHECKS_MAX).map(|(.., hot_move, load)| (hot_move, load));
-    best.find(|(hot_move, _)| hot_move.plan(ctx).is_some())
+    ranked.into_iter().map(|(.., hot_move, load)| (hot_move, load)).collect()
 }

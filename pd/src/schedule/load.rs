@@ -4,6 +4,7 @@
 //! last reports, so that a burst moves nothing. A move invalidates the reports of its stores, and they are not
 //! scheduled again until they have *settled*: sent a full window of reports that show its effect.
 
+use super::spread::Tolerance;
 use super::view::DISCONNECTED_AFTER;
 use base::Instant;
 use proto::corepb::{CoreHeartbeatRequest, CoreLoad, PeerLoad};
@@ -12,6 +13,8 @@ use std::time::Duration;
 
 /// The number of reports from which the load is taken (`hot-region-cache-hits-threshold`).
 const WINDOW: usize = 3;
+/// The number of reports without a move after which a store is at rest.
+const REST_AFTER: u32 = 15;
 /// The load from which a peer is hot.
 pub(super) const HOT_PEER_MIN: f64 = 32.0;
 /// The load below which a store is not worth balancing. It is above the load from which a node leaves its active
@@ -106,6 +109,8 @@ pub struct StoreLoad {
     window: VecDeque<Report>,
     /// The next report includes time before the end of a move.
     skips_next: bool,
+    /// The number of reports since the last move.
+    quiet_reports: u32,
     reported: Instant,
     /// The regions whose peer was hot lately, each with the end of its [`HOT_HOLD`].
     held: BTreeMap<u64, Instant>,
@@ -132,7 +137,12 @@ impl StoreLoad {
         self.window.len() == WINDOW
     }
 
+    pub(super) fn tolerance(&self) -> Tolerance {
+        if self.quiet_reports < REST_AFTER { Tolerance::WHILE_BALANCING } else { Tolerance::AT_REST }
+    }
+
     fn record(&mut self, now: Instant, report: Report) {
+        self.quiet_reports = self.quiet_reports.saturating_add(1);
         self.reported = now;
         self.held.retain(|_, until| now < *until);
         self.held.extend(report.peers.keys().map(|region| (*region, now + HOT_HOLD)));
@@ -209,7 +219,7 @@ impl Loads {
     pub(super) fn unsettle(&mut self, store: u64) {
         if let Some(store) = self.stores.get_mut(&store) {
             store.window.clear();
-            store.skips_next = true;
+            (store.skips_next, store.quiet_reports) = (true, 0);
         }
     }
 

@@ -104,7 +104,7 @@ impl Scheduler {
     }
 
     fn plan_hot_moves(&mut self, now: Instant, region_tree: &RegionTree, prng: &mut Prng) {
-        let cluster = Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
+        let cluster = cluster!(self, now, region_tree);
         let ctx = PlanContext { cluster, controller: &self.controller };
         if ctx.is_below_limit(Kind::Hot) {
             self.hot.plan(&ctx, prng, |region| !self.cores.running().contains_key(&region));
@@ -116,8 +116,7 @@ impl Scheduler {
     fn start_hot_moves(&mut self, now: Instant, region_tree: &RegionTree) -> Vec<ScheduleCommand> {
         let mut commands = Vec::new();
         while let Some(hot_move) = self.hot.waiting.front().copied() {
-            let cluster =
-                Cluster { now, config: &self.config, stores: &self.stores, labels: &self.labels, region_tree };
+            let cluster = cluster!(self, now, region_tree);
             let plan = hot_move.plan(&PlanContext { cluster, controller: &self.controller });
             match plan.map(|plan| self.start(now, region_tree, plan)) {
                 Some(Err(AdmitError::Full | AdmitError::NoIds)) => break,

@@ -30,7 +30,6 @@ pub mod influence;
 mod label_rule;
 mod labels;
 pub mod load;
-mod load_scheduling;
 pub mod merge;
 mod moves;
 pub mod operator;
@@ -135,6 +134,9 @@ macro_rules! cluster {
         }
     };
 }
+
+// Declared after the macro, which it uses.
+mod load_scheduling;
 
 /// Runs the checkers and schedulers, and owns the operator controller.
 #[derive(Debug)]

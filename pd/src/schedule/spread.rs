@@ -1,17 +1,30 @@
 //! The rules by which load is spread, over stores and over the cores of a store alike.
 //!
-//! A *level* is a load per core. A source starts to shed load above 1.1 times the mean level, and stops at 1.05. A move
-//! must leave its target at least 5% below the level that its source had. Each move therefore lowers the higher of two
-//! levels, balancing terminates, and noise in the reports does not reverse a move.
+//! A *level* is a load per core. A source sheds load from some level above the mean. A move must leave its target below
+//! the level that its source had. Each move therefore lowers the higher of two levels, and balancing terminates.
 
-const START_ABOVE: f64 = 1.1;
-const STOP_AT: f64 = 1.05;
-const TARGET_LEVEL_MAX: f64 = 0.95;
+/// A source stops shedding load at this multiple of the mean level.
+const STOP_AT: f64 = 1.04;
 
 /// The maximum number of moves that are planned from one set of reports.
 pub(super) const BATCH_MAX: usize = 32;
 /// How long a peer is not moved again by the same scheduler.
 pub(super) const COOLDOWN: std::time::Duration = std::time::Duration::from_secs(60);
+
+/// The thresholds of a source. They are wider once balancing has ended, so that noise in the reports does not restart
+/// it for a state that was just within the limits.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tolerance {
+    /// The multiple of the mean level above which the source starts to shed load.
+    start_above: f64,
+    /// The fraction of the source's level that a move's target may reach.
+    target_max: f64,
+}
+
+impl Tolerance {
+    pub(super) const WHILE_BALANCING: Tolerance = Tolerance { start_above: 1.07, target_max: 0.97 };
+    pub(super) const AT_REST: Tolerance = Tolerance { start_above: 1.14, target_max: 0.9 };
+}
 
 /// A store or a core, with its load after the moves planned so far.
 #[derive(Clone, Copy, Debug)]
@@ -36,8 +49,8 @@ impl Bin {
     }
 
     /// Returns whether it should start to shed load.
-    pub(super) fn is_overloaded(self, mean: f64) -> bool {
-        self.level() > mean * START_ABOVE
+    pub(super) fn is_overloaded(self, mean: f64, tolerance: Tolerance) -> bool {
+        self.level() > mean * tolerance.start_above
     }
 
     /// Returns whether it can stop shedding load.
@@ -46,8 +59,8 @@ impl Bin {
     }
 
     /// Returns the higher of the two levels after `load` has moved to `target`, or `None` if the move gains too little.
-    pub(super) fn level_after_move(self, target: Bin, load: f64) -> Option<f64> {
+    pub(super) fn level_after_move(self, target: Bin, load: f64, tolerance: Tolerance) -> Option<f64> {
         let level = target.plus(load).level();
-        (level <= self.level() * TARGET_LEVEL_MAX).then(|| level.max(self.plus(-load).level()))
+        (level <= self.level() * tolerance.target_max).then(|| level.max(self.plus(-load).level()))
     }
 }

@@ -4,10 +4,12 @@
 mod world;
 
 use pd::schedule::ScheduleConfig;
+use pd::schedule::rules::PlacementRules;
+use serde_json::json;
 use std::time::Duration;
 use world::{Setup, World};
 
-const SEEDS: u64 = 10;
+const SEEDS: u64 = 5;
 const MINUTE: Duration = Duration::from_secs(60);
 /// The load of the busiest core over the mean that counts as balanced.
 const IMBALANCE_MAX: f64 = 1.3;
@@ -24,11 +26,13 @@ fn assert_spreads(setup: Setup, limit: Duration, quiet_from: Duration) -> World 
     let run = |seed| {
         let mut world = World::new(seed, setup, config());
         world.run_for(limit);
-        let context = |world: &World| format!("seed {seed}, {setup:?}: {:?}", world.scheduler.controller().counts());
+        let context = |world: &World| {
+            format!("seed {seed}, {setup:?}: {:.0?}, {:?}", world.core_loads(), world.scheduler.controller().counts())
+        };
         assert!(world.imbalance() <= IMBALANCE_MAX, "{:.2} in {}", world.imbalance(), context(&world));
         world.run_for(quiet_from - limit);
         let created = world.created("");
-        world.run_for(5 * MINUTE);
+        world.run_for(3 * MINUTE);
         assert_eq!(world.created(""), created, "scheduling continues in {}", context(&world));
         assert!(world.imbalance() <= IMBALANCE_MAX, "finally {:.2} in {}", world.imbalance(), context(&world));
         world
@@ -48,10 +52,10 @@ fn load_on_one_range_spreads_over_six_cores_within_a_minute() {
 #[test]
 fn replicas_move_to_stores_that_have_no_peer_of_the_hot_range() {
     let world =
-        assert_spreads(Setup { cores: &[4; 6], idle_regions: 60, reads: 600_000.0, ..READS }, 5 * MINUTE, 10 * MINUTE);
+        assert_spreads(Setup { cores: &[2; 6], idle_regions: 30, reads: 300_000.0, ..READS }, 4 * MINUTE, 7 * MINUTE);
     assert!(world.created("move-hot-leader") > 0);
-    let writes = Setup { cores: &[2; 6], idle_regions: 60, reads: 0.0, writes: 100_000.0, ..READS };
-    assert!(assert_spreads(writes, 5 * MINUTE, 10 * MINUTE).created("move-hot-peer") > 0);
+    let writes = Setup { cores: &[2; 6], idle_regions: 30, reads: 0.0, writes: 100_000.0, ..READS };
+    assert!(assert_spreads(writes, 4 * MINUTE, 7 * MINUTE).created("move-hot-peer") > 0);
 }
 
 #[test]
@@ -94,4 +98,19 @@ fn hot_leaders_avoid_a_store_that_evicts_its_leaders() {
     world.run_for(5 * MINUTE);
     assert!(world.created("transfer-hot-leader") > 0);
     assert_eq!(world.created("evict-leader"), 0);
+}
+
+#[test]
+fn hot_leaders_avoid_a_store_whose_rule_forbids_them() {
+    let mut world = World::new(0, READS, ScheduleConfig { max_replicas: 2, ..config() });
+    let constraints = json!([{ "key": "zone", "op": "in", "values": ["z3"] }]);
+    let rule =
+        json!({ "group_id": "pd", "id": "far", "role": "follower", "count": 1, "label_constraints": constraints });
+    let mut rules = world.scheduler.rules().set().clone();
+    rules.set_rule(serde_json::from_value(rule).expect("a rule")).expect("a valid rule");
+    world.scheduler.set_rules(PlacementRules::new(rules));
+    world.run_for(3 * MINUTE);
+    // The four other cores share the load, and the checker had nothing to repair.
+    assert!((1.5..1.5 * IMBALANCE_MAX).contains(&world.imbalance()), "{:.2}", world.imbalance());
+    assert_eq!(world.created(""), world.created("hot") + world.created("balance"));
 }

@@ -10,8 +10,9 @@ use proto::{corepb, pdpb};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const STEP: Duration = Duration::from_millis(250);
-const STEPS_PER_REPORT: u64 = 8;
+const STEP: Duration = Duration::from_millis(500);
+const STEPS_PER_REPORT: u64 = 4;
+const STEPS_PER_REGION_HEARTBEAT: u64 = 120;
 const REPORT_SECONDS: f64 = 2.0;
 /// Each load in a report is off by up to this fraction.
 const NOISE: f64 = 0.05;
@@ -111,10 +112,15 @@ impl World {
         }
     }
 
+    /// Returns the loads of all cores, by store.
+    pub(super) fn core_loads(&self) -> Vec<f64> {
+        let cores = self.stores().flat_map(|(store, cores)| (0..cores).map(move |core| (store, core)));
+        cores.map(|(store, core)| self.core_load(store, core)).collect()
+    }
+
     /// Returns the load of the busiest core over the mean of all cores.
     pub(super) fn imbalance(&self) -> f64 {
-        let cores = self.stores().flat_map(|(store, cores)| (0..cores).map(move |core| (store, core)));
-        let loads: Vec<f64> = cores.map(|(store, core)| self.core_load(store, core)).collect();
+        let loads = self.core_loads();
         loads.iter().copied().fold(0.0, f64::max) * loads.len() as f64 / loads.iter().sum::<f64>()
     }
 
@@ -144,12 +150,19 @@ impl World {
 
     fn step(&mut self) {
         (self.now, self.steps) = (self.now + STEP, self.steps + 1);
-        let view = |id| StoreView { id, last_heartbeat: self.now, has_reported: true, ..StoreView::default() };
+        let labels = |id| BTreeMap::from([("zone".to_owned(), format!("z{id}"))]);
+        let view = |id| StoreView {
+            id,
+            last_heartbeat: self.now,
+            has_reported: true,
+            labels: labels(id),
+            ..StoreView::default()
+        };
         self.scheduler.set_stores(self.stores().map(|(id, _)| (id, view(id))).collect());
         std::mem::take(&mut self.commands).into_iter().for_each(|command| self.execute(&command.message));
         for id in self.regions.keys().copied().collect::<Vec<_>>() {
             self.split_if_hot(id);
-            if self.steps % 240 == 1 {
+            if self.steps % STEPS_PER_REGION_HEARTBEAT == 1 {
                 self.report_region(id);
             }
         }

@@ -266,6 +266,7 @@ fn replaced_node_drops_its_stale_replicas_on_return() {
     });
     // Only replica repair may move replicas. PD never considers a store down before 20 seconds of silence.
     cluster.ctl(&["scheduler", "remove", "balance-region-scheduler"]);
+    cluster.ctl(&["scheduler", "remove", "balance-hot-region-scheduler"]);
     cluster.ctl(&["config", "set", "max-store-down-time", "1s"]);
     cluster.ctl(&["store", "limit", "all", "600"]);
     let data_dir = cluster.dir().join("node-3");

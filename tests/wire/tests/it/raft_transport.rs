@@ -145,6 +145,7 @@ fn followers_that_never_communicated_elect_a_leader_without_pd() {
         ..ClusterOptions::default()
     });
     cluster.post("/pd/api/v1/schedulers/balance-leader-scheduler", &json!({ "delay": 3600 }));
+    cluster.post("/pd/api/v1/schedulers/balance-hot-region-scheduler", &json!({ "delay": 3600 }));
     cluster.replicate(3);
     block_on(async {
         let clients = Clients::connect(&cluster).await;
