@@ -75,7 +75,10 @@ fn read_queries(stats: Option<QueryStats>) -> u64 {
 
 /// Lists the cores of the stores that report them, with the load from which the schedulers plan.
 fn cores(leader_state: &LeaderState) -> Value {
-    let peer_json = |peer: &HotPeer| json!({ "region_id": peer.region, "is_leader": peer.is_leader, "load": peer.load.round() as u64 });
+    let peer_json = |peer: &HotPeer| {
+        let load = peer.load.round() as u64;
+        json!({ "region_id": peer.region, "is_leader": peer.is_leader, "load": load })
+    };
     let store_json = |(store, load): (&u64, &StoreLoad)| {
         let cores = load.cores().iter().enumerate().map(|(index, core)| {
             let peers = load.peers().values().filter(|peer| peer.core == index);
@@ -92,7 +95,7 @@ fn cores(leader_state: &LeaderState) -> Value {
     json!({ "stores": leader_state.scheduler().controller().loads.stores().iter().map(store_json).collect::<Value>() })
 }
 
-/// Returns the write flow of a store's peers, as reported by their leaders. The queries are those that the store served.
+/// Returns the write flow of a store's peers, as reported by their leaders. The queries are the store's own.
 fn write_flows<'a>(region_tree: &'a RegionTree, store: u64, stats: &StoreStats) -> Vec<Flow<'a>> {
     let ids = region_tree.store_totals(store).into_iter().flat_map(|totals| totals.peers_from(0));
     let queries: BTreeMap<u64, u64> =

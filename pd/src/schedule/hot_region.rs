@@ -144,8 +144,8 @@ fn candidates(
     transfers.chain(moves).filter(|(_, load)| *load >= HOT_PEER_MIN).collect()
 }
 
-/// Returns the moves that gain enough, by how well they even out their two stores. Moves that keep their target near the
-/// mean come first, and among them leader transfers, which copy no data.
+/// Returns the moves that gain enough, by how well they even out their two stores. Moves that keep their target near
+/// the mean come first, and among them leader transfers, which copy no data.
 fn rank(bins: &Bins<'_>, mean: f64, candidates: impl Iterator<Item = (HotMove, f64)>) -> Vec<(HotMove, f64)> {
     let rank = |(hot_move, load): (HotMove, f64)| {
         let ((source, reports), target) = (bins.get(&hot_move.from)?, bins.get(&hot_move.to)?.0);
