@@ -37,7 +37,8 @@ fn assert_spreads(setup: Setup, limit: Duration, quiet_from: Duration) -> World 
         assert!(world.imbalance() <= IMBALANCE_MAX, "finally {:.2} in {}", world.imbalance(), context(&world));
         world
     };
-    (0..SEEDS).map(run).last().expect("a seed")
+    (1..SEEDS).for_each(|seed| drop(run(seed)));
+    run(0)
 }
 
 #[test]
