@@ -138,6 +138,9 @@ pub struct PdArgs {
     /// Data directory of this member.
     #[arg(long, env = "BASALT_DATA_DIR")]
     pub data_dir: PathBuf,
+    /// Time added to the election timeout of 0.5 to 0.8 s, for links that often pause; at most 1m.
+    #[arg(long, default_value = "0s", value_parser = parse_election_delay)]
+    pub election_delay: std::time::Duration,
     /// Name of this member.
     #[arg(long, default_value = "pd")]
     pub name: String,
@@ -164,6 +167,12 @@ pub struct PerfArgs {
     /// The benchmark to run.
     #[command(flatten)]
     pub perf: perf::PerfArgs,
+}
+
+fn parse_election_delay(text: &str) -> anyhow::Result<std::time::Duration> {
+    let delay = crate::config::parse_duration(text)?;
+    anyhow::ensure!(delay <= crate::config::ELECTION_DELAY_MAX, "it must be at most 1m");
+    Ok(delay)
 }
 
 fn parse_member(text: &str) -> Result<(String, String)> {

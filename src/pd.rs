@@ -24,6 +24,7 @@ pub(crate) fn run(args: PdArgs) -> Result<()> {
         server: net::ServerConfig { tls, ..Default::default() },
         initial_cluster: args.initial_cluster,
         join: args.join,
+        election_delay: args.election_delay,
         ..Default::default()
     };
     executor::run_one(args.io, move || async move {

@@ -7,11 +7,12 @@ use std::time::Duration;
 /// Configuration of a [`Server`](crate::Server): timeouts, and resource limits per connection and per core.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
-    /// HTTP/2 stream window, in bytes. Default: 2 MiB, as in TiKV.
+    /// Initial HTTP/2 stream window, in bytes. It grows up to eightfold while it limits a client. Default: 2 MiB, as in
+    /// TiKV.
     pub stream_window_bytes: u32,
-    /// HTTP/2 connection window, in bytes, reserved from `core_window_bytes`. If too little is left, the connection
-    /// gets HTTP/2's default of 64 KiB. Default: 16 MiB, so that a few streams with slow handlers do not block the
-    /// others.
+    /// Initial HTTP/2 connection window, in bytes, reserved from the first half of `core_window_bytes`. If too little
+    /// is left, the connection starts with HTTP/2's default of 64 KiB and grows with use. Default: 16 MiB, so that a
+    /// few streams with slow handlers do not block the others.
     pub connection_window_bytes: u32,
     /// Limit on the sum of a core's connection windows, in bytes. Default: 512 MiB.
     pub core_window_bytes: u64,

@@ -38,6 +38,9 @@ pub struct PdConfig {
     /// least two more ticks and before twice as many. With 50 ms and 8 ticks, a dead leader is replaced in 0.5 to 0.8
     /// s, and so is one that pauses for 0.4 s.
     pub raft_election_ticks: u32,
+    /// Time by which campaigns and the leader's quorum checks are delayed (`--election-delay`). The lease is unchanged,
+    /// so members may differ in it.
+    pub election_delay: Duration,
     /// The number of replicas per region (`replication.max-replicas`). A value set over HTTP overrides it.
     pub max_replicas: u32,
     /// Scheduling settings (`schedule`, `replication`). Values set over HTTP override them.
@@ -63,6 +66,7 @@ impl Default for PdConfig {
             join: Vec::new(),
             raft_tick: Duration::from_millis(50),
             raft_election_ticks: 8,
+            election_delay: Duration::ZERO,
             max_replicas: 3,
             schedule: ScheduleConfig::default(),
             quota_backend_bytes: 256 << 20,

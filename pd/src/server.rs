@@ -98,6 +98,7 @@ impl PdServer {
             raft: raftstore::RaftConfig {
                 election_ticks: config.raft_election_ticks,
                 election_margin_ticks: 2,
+                election_delay_ticks: config.election_delay.div_duration_f64(config.raft_tick) as u32,
                 ..Default::default()
             },
             keep_bytes: KEEP_BYTES,

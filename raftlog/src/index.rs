@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use base::{PeerId, RegionId};
 
 use super::record::{HardState, Lifecycle, LogEffect, LogEntry, Position, Record};
+use super::retention::Retention;
 use super::runs::{BlockAddr, LiveUsage, Run, Runs};
 
 /// Size that is accounted for a small record (hard state, truncation or corruption mark).
@@ -125,6 +126,7 @@ struct Event {
 /// The index of all peers and unflushed lifecycle events.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
+    pub(crate) retention: Option<Retention>,
     pub(crate) peers: BTreeMap<RegionId, PeerLog>,
     pub(crate) usage: LiveUsage,
     /// Highest lifecycle event seen.

@@ -23,6 +23,7 @@ mod purge;
 mod read;
 mod record;
 mod recover;
+mod retention;
 mod runs;
 mod write;
 

@@ -47,7 +47,7 @@ impl<D: Disk> RaftLog<D> {
     }
 
     fn needs_rewrite(&self) -> bool {
-        let used = self.used_bytes();
+        let used = self.unretained_bytes();
         let is_mostly_dead = || used > 2 * self.config.segment_bytes && self.live_bytes() <= used / 2;
         used > self.config.rewrite_threshold_bytes() || (self.is_low_on_space.get() && is_mostly_dead())
     }
@@ -55,11 +55,12 @@ impl<D: Disk> RaftLog<D> {
     /// While the store is low on disk space, the log frees segments early and keeps no files beyond the spares.
     pub fn set_low_on_space(&self, is_low: bool) {
         self.is_low_on_space.set(is_low);
+        self.state.borrow_mut().index.retention.take_if(|_| is_low);
     }
 
     /// Returns whether the log is approaching three times its replay cap. Writers must then wait for a purge.
     pub fn is_oversized(&self) -> bool {
-        self.used_bytes() > self.config.replay_cap_bytes / 2 * 5
+        self.unretained_bytes() > self.config.replay_cap_bytes / 2 * 5
     }
 
     /// Frees obsolete segments, and creates or removes spares. If the log is about twice its replay cap or disk space
@@ -81,6 +82,8 @@ impl<D: Disk> RaftLog<D> {
         }
         self.keep_spares(&mut stats).await?;
         if stats.disk_full {
+            // The next purge frees the retained segments.
+            self.state.borrow_mut().index.retention = None;
             match self.free_oldest(&mut stats).await {
                 Ok(true) => self.keep_spares(&mut stats).await?,
                 // There is no space even for the rewritten records.
@@ -93,11 +96,11 @@ impl<D: Disk> RaftLog<D> {
 
     /// Rewrites the live records of the oldest segment and frees it. Returns false if that would gain too little.
     async fn free_oldest(&self, stats: &mut PurgeStats) -> Result<bool, LogError> {
-        if self.live_bytes() > self.used_bytes() / 2 {
+        if self.live_bytes() > self.unretained_bytes() / 2 {
             stats.flush_needed = true;
             return Ok(false);
         }
-        let oldest = self.state.borrow().first_needed();
+        let oldest = self.state.borrow().first_live();
         if oldest >= self.state.borrow().durable_segment {
             return Ok(false);
         }
@@ -262,7 +265,7 @@ impl<D: Disk> RaftLog<D> {
 
 impl<F: DiskFile> super::write::State<F> {
     /// Returns the oldest segment with a live record, or that of the last durable block if it is older.
-    fn first_needed(&self) -> u64 {
+    pub(crate) fn first_live(&self) -> u64 {
         let live = self.index.usage.first_segment();
         live.unwrap_or(u64::MAX).min(self.durable_segment).max(self.oldest)
     }

@@ -14,6 +14,9 @@ pub struct RaftConfig {
     /// leader's last message, and their tick counts may lag the candidate's by one. A candidate that campaigns too
     /// early is ignored and waits for another whole timeout. A margin of two ticks prevents such early campaigns.
     pub election_margin_ticks: u32,
+    /// Ticks by which campaigns and a leader's quorum checks are delayed. Leases do not depend on it, so peers may
+    /// differ in it.
+    pub election_delay_ticks: u32,
     /// Maximum bytes of entries in one append message. The default is TiKV's.
     pub message_bytes_max: u64,
     /// Maximum append messages in flight to one follower. The default is TiKV's.
@@ -41,6 +44,7 @@ impl Default for RaftConfig {
             heartbeat_ticks: 1,
             election_ticks: 6,
             election_margin_ticks: 0,
+            election_delay_ticks: 0,
             message_bytes_max: 1 << 20,
             messages_inflight_max: 256,
             apply_bytes_max: 16 << 20,
@@ -62,6 +66,7 @@ impl RaftConfig {
             heartbeat_ticks,
             election_ticks: heartbeat_ticks * prng.range(3, 12) as u32,
             election_margin_ticks: 0,
+            election_delay_ticks: 0,
             message_bytes_max: prng.range(0, 4 << 10),
             messages_inflight_max: prng.range(1, 300) as u32,
             apply_bytes_max: prng.range(0, 64 << 10),

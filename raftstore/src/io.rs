@@ -11,6 +11,9 @@ use proto::metapb;
 pub enum Input {
     /// One tick has elapsed.
     Tick,
+    /// Ticks resume after a pause. The peer's last message from a leader, or else its start, was at least
+    /// `silent_ticks` whole ticks ago. A higher number would let it vote during that leader's lease.
+    Resume { silent_ticks: u32 },
     /// A Raft message from another peer. Invalid messages are dropped.
     Step(Message),
     /// Proposes `data`, a [`command`](crate::command). The entry's `context` is opaque to Raft. The result is a

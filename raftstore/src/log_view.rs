@@ -153,6 +153,10 @@ impl LogView {
         }
     }
 
+    pub(crate) fn shrink_cache(&mut self) {
+        self.cache.shrink_to_fit();
+    }
+
     fn evict_first(&mut self) {
         if let Some((_, size)) = self.cache.pop_front() {
             self.cache_bytes -= size as usize;

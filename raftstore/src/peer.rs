@@ -13,6 +13,7 @@
 
 mod ready;
 mod status;
+mod timers;
 
 pub use status::PeerLoad;
 
@@ -43,6 +44,10 @@ pub struct Peer {
     seed: u64,
     /// Remaining ticks of `PeerInit::no_vote_ticks`, during which a restarted peer ignores vote requests.
     no_vote_ticks: u32,
+    /// Ticks by which a long round trip delays the timeouts.
+    distance_ticks: u32,
+    /// Ticks for which the current timeout has been delayed.
+    delayed_ticks: u32,
     /// The peer is being removed: it votes and acknowledges appends, but never campaigns.
     is_retired: bool,
     effects: VecDeque<Effect>,
@@ -72,8 +77,9 @@ impl Peer {
         let recovered = init.hard_state;
         let view = init.check()?;
         let raft_config = config.to_raft(init.peer.id, init.applied.index);
-        let node = RawNode::new(&raft_config, view, &crate::log_bridge::logger())
+        let mut node = RawNode::new(&raft_config, view, &crate::log_bridge::logger())
             .expect("the settings and the state are valid");
+        node.raft.maybe_free_inflight_buffers();
         let role = Role { kind: RoleKind::Follower, term: node.raft.term, leader: None };
         Ok(Peer {
             node,
@@ -82,6 +88,8 @@ impl Peer {
             peer: init.peer,
             seed: init.seed,
             no_vote_ticks: init.no_vote_ticks,
+            distance_ticks: 0,
+            delayed_ticks: 0,
             is_retired: false,
             effects: VecDeque::new(),
             role,
@@ -102,6 +110,7 @@ impl Peer {
     pub fn handle(&mut self, input: Input) {
         match input {
             Input::Tick => self.tick(),
+            Input::Resume { silent_ticks } => self.resume(silent_ticks),
             Input::Step(message) => self.step(message),
             Input::Propose { id, data, context } => self.propose(id, Entry { data, context, ..Entry::default() }),
             Input::ProposeConfChange { id, change, context } => self.propose_conf_change(id, &change, context),
@@ -146,7 +155,9 @@ impl Peer {
             self.node.raft.election_elapsed = self.node.raft.election_elapsed.saturating_add(1);
             return;
         }
-        self.node.raft.set_randomized_election_timeout(self.election_timeout());
+        let timeout = self.election_timeout();
+        self.delay_timeout(if self.is_leader() { self.config.election_ticks as usize } else { timeout });
+        self.node.raft.set_randomized_election_timeout(timeout);
         self.node.tick();
     }
 

@@ -88,6 +88,12 @@ pub(crate) fn start(
 fn handle_shard_message(host: &Rc<CoreHost>, message: ShardMessage) {
     match message {
         ShardMessage::Report => report_regions(host),
+        ShardMessage::ReportRegions { shard, regions } => {
+            if let Some(shard) = host.shard(shard) {
+                let reports = regions.into_iter().flat_map(|region| shard::status::report_of(&shard, region));
+                host.control(CoreId(0), CoordinatorMessage::Heartbeats(reports.collect()));
+            }
+        }
         ShardMessage::Operator(operator) => admin::spawn_operator(host, operator),
         ShardMessage::RollbackMerge { shard, region, target } => {
             if let Some(shard) = host.shard(shard) {

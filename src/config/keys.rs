@@ -73,6 +73,10 @@ keys! {
     /// `none`, or `gzip` to compress responses for clients that accept it.
     #[key("server.grpc-compression-type", "choice")]
     grpc_compression: GrpcCompression = GrpcCompression::None,
+    /// Initial HTTP/2 window of a stream, from 64 KiB to 8 MiB; less with a small memory budget. It grows up to
+    /// eightfold on a long link.
+    #[key("server.grpc-stream-initial-window-size", "size", unreported)]
+    stream_window_size: u64 = net::ServerConfig::default().stream_window_bytes.into(),
     /// Disk bandwidth limit per node for sending and receiving Raft snapshots; at least 1 MiB, or 0 for no limit.
     #[key("server.snap-io-max-bytes-per-sec", "size")]
     snapshot_bytes_per_second: u64 = SnapshotConfig::default().bytes_per_second,
@@ -129,6 +133,9 @@ keys! {
     /// `0s` to disable these compactions.
     #[key("raftstore.region-compact-check-interval", "duration")]
     compact_check_interval: Duration = MaintenanceConfig::default().check_interval,
+    /// Lets idle regions hibernate: they send no heartbeats until a request or a failure wakes them.
+    #[key("raftstore.hibernate-regions", "boolean", unreported)]
+    hibernate_regions: bool = ShardConfig::default().hibernates,
     /// Interval between region heartbeats to PD; not 0.
     #[key("raftstore.pd-heartbeat-tick-interval", "duration", unreported)]
     pd_heartbeat: Duration = Duration::from_secs(60),
@@ -264,6 +271,14 @@ keys! {
     /// start-up finds it more than twice as slow.
     #[key("basalt.log-sync", "choice")]
     log_sync: LogSyncMode = LogSyncMode::Auto,
+    /// Flushed Raft log that each shard keeps for lagging followers; at most 1 TiB. Default: four times
+    /// `basalt.replay-cap`.
+    #[key("basalt.log-retention", "size", unreported)]
+    log_retention: Option<u64> = None,
+    /// Time added to the election timeout of 0.7 s, for links that often pause; at most 1m. Twice the measured round
+    /// trip is added in any case. Nodes may differ in it.
+    #[key("basalt.election-delay", "duration", unreported)]
+    election_delay: Duration = Duration::ZERO,
     /// A shard gives up its leaders when a Raft log write takes longer than this; not 0.
     #[key("basalt.log-stall", "duration", unreported)]
     log_stall: Duration = ShardConfig::default().log_stall,

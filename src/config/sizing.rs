@@ -101,6 +101,7 @@ impl Sizing {
         sizing.budget.parts.push(("reserve", PROGRAM_BYTES + shards * IDLE_CORE_BYTES + total_bytes / 8 / MIB * MIB));
         sizing.size_caches(config, machine, shards);
         sizing.size_write_path(config, shards);
+        sizing.server.stream_window_bytes = u32::try_from(config.stream_window_size).unwrap_or(u32::MAX);
         sizing.size_traffic();
         sizing.check_memory(config, shards);
         sizing.divide_files(machine, shards)?;
@@ -150,6 +151,8 @@ impl Sizing {
         self.log.replay_cap_bytes = cap;
         self.log.segment_bytes = config.log_segment_size.unwrap_or(self.log.segment_bytes.min(cap / 4 / MIB * MIB));
         (shard.replay_cap_bytes, shard.flush_at_bytes) = (cap, cap / 2);
+        shard.log_retention_bytes = config.log_retention.unwrap_or(4 * cap);
+        shard.raft.election_delay_ticks = shard.ticks_in(config.election_delay);
         shard.replay_batch_bytes = scale.apply_usize(shard.replay_batch_bytes);
         shard.inbox_max_bytes = scale.apply_usize(shard.inbox_max_bytes);
         shard.entry_cache_bytes = scale.apply_usize(shard.entry_cache_bytes);
@@ -239,6 +242,13 @@ impl Sizing {
                 format_size(log.segment_bytes)
             );
         }
+        // Retained log segments stay open too, and may take a quarter of the remaining files.
+        let retained_max = ((limit - needed) / 4 / shards).saturating_mul(log.segment_bytes);
+        if self.shard.log_retention_bytes > retained_max {
+            self.shard.log_retention_bytes = retained_max;
+            let retention = format_size(retained_max);
+            self.warnings.push(format!("the limit of {limit} open files lowers basalt.log-retention to {retention}"));
+        }
         let connections = (limit / 2).min(limit - needed) / self.cores as u64;
         self.server.connections_max = self.server.connections_max.min(connections.max(1));
         let ssts = (limit - needed).saturating_sub(self.server.connections_max * self.cores as u64);
@@ -298,6 +308,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         entry_max_bytes: config.raft_entry_max_size.min(ENTRY_BYTES_MAX as u64),
         log_stall: config.log_stall,
         latency_target: config.latency_target,
+        hibernates: config.hibernate_regions,
         advance_ts_interval: config.advance_ts_interval,
         gc: GcConfig {
             life_time: config.gc_life_time,

@@ -51,6 +51,10 @@ impl Config {
         ] {
             ensure!(value >= min, "{key} must be at least {min:?}");
         }
+        ensure!(
+            (64 << 10..=8 << 20).contains(&self.stream_window_size),
+            "server.grpc-stream-initial-window-size must be from 64KiB to 8MiB"
+        );
         ensure!(!self.log_stall.is_zero(), "basalt.log-stall must not be 0");
         ensure!(
             !self.labels.keys().any(|name| name.eq_ignore_ascii_case(FAULT_LABEL)),
@@ -72,6 +76,8 @@ impl Config {
         ] {
             ensure!(!interval.is_zero(), "{key} must not be 0: PD needs the heartbeats");
         }
+        ensure!(self.election_delay <= super::ELECTION_DELAY_MAX, "basalt.election-delay must be at most 1m");
+        ensure!(self.log_retention.is_none_or(|bytes| bytes <= 1 << 40), "basalt.log-retention must be at most 1TiB");
         let defaults = LogConfig::default();
         let segment = self.log_segment_size.unwrap_or(defaults.segment_bytes);
         ensure!(

@@ -40,6 +40,7 @@ impl InboundCharge {
     pub(crate) fn record_received(&mut self, bytes: usize) {
         self.charge(bytes);
         self.unreleased_window_bytes += bytes;
+        add(&self.memory.received, bytes as u64);
     }
 
     fn charge(&mut self, bytes: usize) {

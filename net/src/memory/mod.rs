@@ -36,6 +36,8 @@ pub(crate) struct CoreMemory {
     outbound_max: u64,
     /// The bytes of `core_window_bytes` that no connection has reserved.
     window_left: Cell<u64>,
+    /// The part of `core_window_bytes` that only growing windows may reserve.
+    window_growth_bytes: u64,
     /// Streams that need inbound quota to complete or decompress a message. The head may exceed the quotas.
     queue: RefCell<VecDeque<Rc<Waiter>>>,
     /// Streams that wait for inbound quota between two messages. They are not in `queue`.
@@ -51,6 +53,7 @@ impl CoreMemory {
             inbound_max: config.core_inbound_bytes,
             outbound_max: config.core_outbound_bytes,
             window_left: Cell::new(config.core_window_bytes),
+            window_growth_bytes: config.core_window_bytes / 2,
             queue: RefCell::default(),
             inbound_waiters: RefCell::default(),
             outbound_waiters: RefCell::default(),
@@ -108,13 +111,17 @@ pub(crate) struct ConnectionMemory {
     frames_sent: Cell<u64>,
     /// The bytes of HTTP/2 connection window that are reserved from the core.
     window: Cell<u32>,
+    /// The bytes that a grown window has reserved in addition.
+    window_growth: Cell<u32>,
+    /// The total bytes of requests received.
+    received: Cell<u64>,
 }
 
 impl ConnectionMemory {
     /// Reserves the connection's window from the core. If too little is left, the connection keeps HTTP/2's 64 KiB.
     pub(crate) fn new(core: &Rc<CoreMemory>, config: &ServerConfig) -> Rc<ConnectionMemory> {
         let requested = u64::from(config.connection_window_bytes);
-        let is_granted = requested <= core.window_left.get();
+        let is_granted = requested + core.window_growth_bytes <= core.window_left.get();
         if is_granted {
             core.window_left.set(core.window_left.get() - requested);
         }
@@ -131,6 +138,8 @@ impl ConnectionMemory {
             is_closed: Cell::new(false),
             frames_sent: Cell::new(0),
             window: Cell::new(if is_granted { config.connection_window_bytes } else { 0 }),
+            window_growth: Cell::new(0),
+            received: Cell::new(0),
         })
     }
 
@@ -145,6 +154,20 @@ impl ConnectionMemory {
         self.core.window_left.set(self.core.window_left.get() + u64::from(spare));
         self.window.set(SMALL_WINDOW_BYTES);
         Some(SMALL_WINDOW_BYTES)
+    }
+
+    /// Changes the reservation to a window of `bytes`, or to the initial one if that is larger. Returns the window to
+    /// announce, or `None` if the core has too little left.
+    pub(crate) fn resize_window(&self, bytes: u32) -> Option<u32> {
+        let growth = bytes.saturating_sub(self.window.get());
+        let available = self.core.window_left.get() + u64::from(self.window_growth.get());
+        self.core.window_left.set(available.checked_sub(growth.into())?);
+        self.window_growth.set(growth);
+        Some(self.window.get() + growth)
+    }
+
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.received.get()
     }
 
     fn has_inbound_quota(&self) -> bool {
@@ -208,7 +231,7 @@ impl ConnectionMemory {
 impl Drop for ConnectionMemory {
     fn drop(&mut self) {
         let left = &self.core.window_left;
-        left.set(left.get() + u64::from(self.window.get()));
+        left.set(left.get() + u64::from(self.window.get()) + u64::from(self.window_growth.get()));
         sub(&self.core.metrics.inbound_bytes, self.inbound.get());
         sub(&self.core.metrics.outbound_bytes, self.outbound.get());
         self.core.wake_outbound();
@@ -235,25 +258,27 @@ mod tests {
 
     #[test]
     fn windows_are_granted_while_the_core_has_some() {
-        let config = ServerConfig { connection_window_bytes: 100, core_window_bytes: 250, ..ServerConfig::default() };
+        let config = ServerConfig { connection_window_bytes: 100, core_window_bytes: 500, ..ServerConfig::default() };
         let core = core(&config);
         let connections: Vec<_> = (0..3).map(|_| ConnectionMemory::new(&core, &config)).collect();
         let windows: Vec<_> = connections.iter().map(|memory| memory.window_bytes()).collect();
         assert_eq!(windows, [100, 100, 0]);
+        assert_eq!(connections[2].resize_window(301), None);
+        assert_eq!(connections[2].resize_window(300), Some(300), "half of the quota is kept for growth");
         drop(connections);
         assert_eq!(ConnectionMemory::new(&core, &config).window_bytes(), 100);
-        assert_eq!(core.window_left.get(), 250);
+        assert_eq!(core.window_left.get(), 500);
     }
 
     #[test]
     fn a_shrunk_window_is_available_to_other_connections() {
-        let config = ServerConfig { core_window_bytes: 17 << 20, ..ServerConfig::default() };
+        let config = ServerConfig { core_window_bytes: 34 << 20, ..ServerConfig::default() };
         let core = core(&config);
         let control = ConnectionMemory::new(&core, &config);
         assert_eq!((control.shrink_window(), control.shrink_window()), (Some(1 << 20), None));
         assert_eq!(ConnectionMemory::new(&core, &config).window_bytes(), 16 << 20);
         drop(control);
-        assert_eq!(core.window_left.get(), 17 << 20);
+        assert_eq!(core.window_left.get(), 34 << 20);
     }
 
     #[test]

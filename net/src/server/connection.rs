@@ -9,6 +9,7 @@ use super::call_set::CallSet;
 use super::lifecycle::Phase as ServerPhase;
 use super::shared::{ConnectionShared, CoreShared};
 use super::waker::ConnectionWaker;
+use super::window::{DEFAULT_WINDOW_BYTES, WindowStep, WindowTuner};
 use crate::acceptor::ConnectionGuard;
 use crate::config::ServerConfig;
 use crate::memory::{ConnectionMemory, OutMessage};
@@ -81,6 +82,7 @@ pub(crate) struct Connection<S> {
     timer: Option<Sleep>,
     pings: Option<PingPong>,
     ping_sent: Option<Instant>,
+    window: WindowTuner,
     opened: Instant,
     last_read: Instant,
     last_written: Instant,
@@ -116,6 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let now = shared.now.get();
         Connection {
             phase: Phase::Handshake(builder(config, shared.memory.window_bytes()).handshake(h2_socket)),
+            window: WindowTuner::new(config, shared.memory.window_bytes(), now),
             socket,
             calls: CallSet::new(Arc::clone(&waker)),
             arrivals: Arrivals::default(),
@@ -151,6 +154,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if self.poll_lifecycle(cx).is_ready() || self.drive(now, cx).is_ready() {
             return Poll::Ready(());
         }
+        self.tune_window(now, cx);
         if let Poll::Ready(Err(_)) = self.socket.flush(cx) {
             return Poll::Ready(());
         }
@@ -233,6 +237,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             && let Some(bytes) = self.shared.memory.shrink_window()
         {
             h2.set_target_window_size(bytes);
+            self.window.limit(bytes);
         }
         accepted.map(|accepted| match accepted {
             Some(Ok((request, respond))) => {
@@ -256,6 +261,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn record_arrivals(&mut self) {
         let now = self.shared.now.get();
         self.socket.with_flood_detector(|detector| self.arrivals.record(detector.highest_stream(), now));
+    }
+
+    /// Pings the client or resizes the receive windows, if the tuner asks for it.
+    fn tune_window(&mut self, now: Instant, cx: &mut Context<'_>) {
+        let (Phase::Open(h2), Some(pings)) = (&mut self.phase, &mut self.pings) else { return };
+        let has_pong = self.window.is_probing() && pings.poll_pong(cx).is_ready();
+        match self.window.step(now, self.shared.memory.received_bytes(), has_pong) {
+            None => return,
+            Some(WindowStep::Probe) => {
+                // The pong of a keepalive ping may be unconsumed. If it is still outstanding, it serves as the probe.
+                let _ = pings.poll_pong(cx);
+                let _ = pings.send_ping(Ping::opaque());
+            }
+            Some(WindowStep::Resize { stream, connection }) => {
+                let Some(bytes) = self.shared.memory.resize_window(connection) else { return };
+                h2.set_target_window_size(bytes.max(DEFAULT_WINDOW_BYTES));
+                // This fails while earlier settings are unacknowledged. Streams then keep their window.
+                let _ = h2.set_initial_window_size(stream);
+                self.window.resized(connection);
+            }
+        }
+        // h2 writes the frames in the next pass.
+        self.connection_waker.notify();
     }
 
     /// Wakes the outbound waiters, and credits the flood detector for sent frames and finished calls.

@@ -12,6 +12,7 @@ mod router;
 mod shared;
 mod sniff;
 mod waker;
+mod window;
 mod writer;
 
 pub use arrival::call_arrival;

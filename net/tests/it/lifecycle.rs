@@ -267,7 +267,7 @@ fn a_stop_closes_an_http1_connection_after_the_current_response() {
 fn a_closed_connection_frees_its_window() {
     for io in io_backends() {
         let config =
-            ServerConfig { connection_window_bytes: 1 << 20, core_window_bytes: 2 << 20, ..ServerConfig::default() };
+            ServerConfig { connection_window_bytes: 1 << 20, core_window_bytes: 4 << 20, ..ServerConfig::default() };
         let server = TestServer::start(io, config);
         for round in 0..3 {
             let mut clients: Vec<Raw> = (0..3).map(|_| Raw::handshake(server.address, &[])).collect();

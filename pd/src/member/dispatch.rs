@@ -35,6 +35,23 @@ pub(super) fn dispatchers(member: &Rc<Member>) -> Vec<Rc<dyn Service>> {
 }
 
 impl Dispatcher {
+    /// Starts a call on the leader's service, after any short lapse of the lease.
+    fn serve<T: 'static>(
+        &self,
+        start: impl FnOnce(&dyn Service) -> LocalFuture<Result<T, Status>> + 'static,
+    ) -> LocalFuture<Result<T, Status>> {
+        let (member, name) = (Rc::clone(&self.member), self.name);
+        Box::pin(async move {
+            let lapsed = member.term.borrow().clone().filter(|term| term.leader_state.has_lease_lapsed());
+            if let Some(term) = lapsed {
+                term.leader_state.wait_for_lease().await;
+            }
+            let term = member.serving_term().ok_or_else(not_leader)?;
+            let service = term.service(name).ok_or_else(|| Status::no_method(name, ""))?;
+            until_term_ends(&term.leader_state, start(&**service)).await
+        })
+    }
+
     fn methods(&self) -> impl Iterator<Item = &'static (&'static str, Shape)> {
         let name = self.name;
         SERVICES.iter().filter(move |(service, _)| *service == name).flat_map(|(_, methods)| *methods)
@@ -104,10 +121,8 @@ impl Service for Dispatcher {
         if let Some(response) = self.member.handle_local_method(self.name, method) {
             return response;
         }
-        let Some(term) = self.member.serving_term() else { return rpc::refuse(not_leader()) };
-        let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };
-        let work = service.unary(method, cx, request);
-        Box::pin(async move { until_term_ends(&term.leader_state, work).await })
+        let method = method.to_owned();
+        self.serve(move |service| service.unary(&method, cx, request))
     }
 
     fn stream(
@@ -130,9 +145,7 @@ impl Service for Dispatcher {
         if let Some(service) = etcd::stream_service(&self.member, self.name, method) {
             return service.stream(method, cx, inbound, outbound);
         }
-        let Some(term) = self.member.serving_term() else { return rpc::refuse(not_leader()) };
-        let Some(service) = term.service(self.name) else { return rpc::refuse(Status::no_method(self.name, method)) };
-        let work = service.stream(method, cx, inbound, outbound);
-        Box::pin(async move { until_term_ends(&term.leader_state, work).await })
+        let method = method.to_owned();
+        self.serve(move |service| service.stream(&method, cx, inbound, outbound))
     }
 }

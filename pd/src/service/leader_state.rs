@@ -22,6 +22,11 @@ use proto::pdpb::{self, ErrorType};
 use proto::rpc::Status;
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
+use std::time::Duration;
+
+/// How long a call is held while the leader's lease has lapsed, and how often the lease is checked.
+const LAPSE_WAIT_MAX: Duration = Duration::from_millis(500);
+const LAPSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The leader's identity, as reported in responses.
 #[derive(Clone, Debug)]
@@ -112,6 +117,20 @@ impl LeaderState {
     /// Returns whether this member is the leader and its lease is valid.
     pub(crate) fn is_serving(&self) -> bool {
         !self.stopping.get() && !self.proposals.is_closed() && self.lease_state.get().is_valid(lease_now())
+    }
+
+    /// Returns whether this member leads, but its lease has run out. The next renewal may restore it.
+    pub(crate) fn has_lease_lapsed(&self) -> bool {
+        !self.stopping.get() && !self.proposals.is_closed() && !self.lease_state.get().is_valid(lease_now())
+    }
+
+    /// Waits out a short lapse of the lease, such as after a retransmission. "Not leader" would cost a client a
+    /// reconnect and a backoff. A leader that has lost its quorum steps down, which also ends the wait.
+    pub(crate) async fn wait_for_lease(&self) {
+        let deadline = executor::now() + LAPSE_WAIT_MAX;
+        while self.has_lease_lapsed() && executor::now() < deadline {
+            executor::sleep(LAPSE_POLL_INTERVAL).await;
+        }
     }
 
     /// Fails unless this member is serving. Success means that the caller's earlier reads of the state happened under

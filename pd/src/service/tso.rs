@@ -84,7 +84,12 @@ impl LeaderState {
             let allocated = self.tso.oracle.borrow_mut().allocate(count);
             match allocated {
                 // A lease that is still valid proves that no other leader has allocated a higher timestamp.
-                Ok(timestamp) => return self.check_serving().map(|()| timestamp),
+                Ok(timestamp) => {
+                    if self.has_lease_lapsed() {
+                        self.wait_for_lease().await;
+                    }
+                    return self.check_serving().map(|()| timestamp);
+                }
                 Err(AllocError::LogicalExhausted) if rounds == ROUNDS_MAX => {
                     return Err(Status::unknown(
                         "[PD:tso:ErrGenerateTimestamp]generate timestamp failed, generate tso maximum number of retries exceeded",

@@ -124,6 +124,17 @@ impl Peer {
         followers
     }
 
+    /// Returns the matched index of `follower`, or `None` unless this peer is its leader.
+    pub fn matched(&self, follower: PeerId) -> Option<u64> {
+        let progress = self.node.raft.prs().get(follower.0).filter(|_| self.is_leader() && follower != self.id());
+        progress.map(|progress| progress.matched)
+    }
+
+    /// Returns whether the next entry that this leader sends to `follower` is the one at `index`.
+    pub fn sends_next(&self, follower: PeerId, index: u64) -> bool {
+        self.node.raft.prs().get(follower.0).is_some_and(|progress| progress.next_idx == index)
+    }
+
     /// Returns the peer with the longest log among those that pass [`Peer::can_transfer_to`].
     pub fn best_transferee(&self) -> Option<PeerId> {
         self.best_transferee_among(|_| true)

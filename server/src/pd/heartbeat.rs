@@ -118,7 +118,7 @@ impl Coordinator {
     }
 }
 
-/// Reports splits to PD in order. After each report, it requests heartbeats from the leaders on the split's core.
+/// Reports splits to PD in order. After each report, it requests heartbeats from the resulting regions.
 pub(crate) async fn report_splits(coordinator: Rc<Coordinator>) {
     loop {
         let next = coordinator.unreported_splits.borrow().front().cloned();
@@ -130,12 +130,13 @@ pub(crate) async fn report_splits(coordinator: Rc<Coordinator>) {
             tracing::debug!(%error, "failed to report a split; heartbeats will update PD");
         }
         coordinator.unreported_splits.borrow_mut().pop_front();
+        let ids = regions.iter().map(|region| RegionId(region.id)).collect();
         // Ids increase, so the parent has the lowest.
         if let Some(parent) = regions.iter().map(|region| region.id).min() {
             let children = regions.into_iter().filter(|region| region.id != parent);
             coordinator.unannounced_regions.borrow_mut().extend(children.map(|child| (parent, child)));
         }
-        host.control(host.core_of(shard), ShardMessage::Report);
+        host.control(host.core_of(shard), ShardMessage::ReportRegions { shard, regions: ids });
     }
 }
 

@@ -20,6 +20,7 @@ mod pipelined_dml;
 mod propose;
 mod read;
 mod replica_read;
+mod resolve_hibernating;
 mod resolved_ts;
 mod response;
 mod scheduler;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use base::{RegionId, StoreId};
 use executor::Class;
 use futures_util::future::join_all;
-use mvcc::txn::{LockFilter, LockScan, ReadOptions, TimeStamp};
+use mvcc::txn::{LockFilter, LockScan, TimeStamp};
 use proto::kvrpcpb::{self as kv, Context};
 use proto::rpc::CallContext;
 use proto::tikvpb::TikvClient;
@@ -27,6 +27,7 @@ use crate::request::Request;
 use crate::response::Outcome;
 use crate::scan::OldestLock;
 use crate::tracker::Tracker;
+use shard::read::Leaders;
 use shard::{InjectedBug, RegionRead, ResolvedTimestamps, Shard};
 
 /// Regions that are resolved together and share one RPC to each store. A batch takes a few hundred microseconds.
@@ -38,11 +39,12 @@ impl TikvService {
     /// Advances the resolved timestamps of the regions that this core leads, to at most `fresh`, and sends them to the
     /// other peers. Returns a summary of all regions on this core.
     ///
-    /// Each led region costs a lease check and a scan of its locks.
+    /// Each led region that is awake costs a lease check and a scan of its locks.
     pub async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> ResolvedTimestamps {
         self.concurrency.record_pd_ts(fresh);
         for shard in self.host.shards() {
-            let regions: Vec<RegionId> = shard.region_ids();
+            let Leaders { awake: mut regions, hibernating } = shard::read::leaders(&shard);
+            regions.extend(self.resolve_hibernating(&shard, &hibernating, fresh).await);
             for chunk in regions.chunks(REGIONS_PER_BATCH) {
                 let mut updates: BTreeMap<StoreId, Vec<kv::LeaderInfo>> = BTreeMap::new();
                 let resolved = join_all(chunk.iter().map(|region| self.resolve_region(&shard, *region, fresh))).await;
@@ -50,7 +52,9 @@ impl TikvService {
                     others.into_iter().for_each(|store| updates.entry(store).or_default().push(info));
                 }
                 for (store, regions) in updates {
-                    send_check_leader(&shard, store, kv::CheckLeaderRequest { regions, ts: fresh.0 });
+                    // The lease has already confirmed the leadership, so the response is ignored.
+                    let call = check_leader(&shard, store, kv::CheckLeaderRequest { regions, ts: fresh.0 });
+                    executor::spawn_local(Class::Background, call);
                 }
                 executor::yield_now().await;
             }
@@ -67,7 +71,7 @@ impl TikvService {
     ) -> Option<(kv::LeaderInfo, Vec<StoreId>)> {
         let (context, version) = shard.context_of(region)?;
         let (read, ts) =
-            Request::new(self.clone(), None, Tracker::default()).oldest_lock(&context, fresh).await.ok()?;
+            Request::new(self.clone(), None, Tracker::default()).oldest_lock(shard, &context, fresh).await.ok()?;
         shard::read::set_resolved_ts(shard, region, version, read.applied_index, ts).await.ok()?;
         let applied_index =
             if shard.ctx.config.is_injected(InjectedBug::SafeTsIgnoresAppliedIndex) { 0 } else { read.applied_index };
@@ -85,19 +89,38 @@ impl TikvService {
 
 impl Request {
     /// Returns a leader snapshot, and the minimum of `ts` and the `start_ts` of all prewrite locks and memory locks.
-    async fn oldest_lock(&mut self, context: &Context, ts: TimeStamp) -> Outcome<(RegionRead, TimeStamp)> {
-        let read = self.snapshot_at(context, &ReadOptions::from_context(context, ts.0), Vec::new).await?;
+    async fn oldest_lock(
+        &mut self,
+        shard: &Shard,
+        context: &Context,
+        ts: TimeStamp,
+    ) -> Outcome<(RegionRead, TimeStamp)> {
+        shard::read::confirm_leadership(shard, RegionId(context.region_id)).await?;
+        let read = shard.read(context, ts)?;
+        self.service.concurrency.update_max_ts(ts);
         let (start, end) = (&read.region.start_key, &read.region.end_key);
         let start_ts = self.service.concurrency.min_lock_ts(start, end).map_or(ts, |oldest| oldest.min(ts));
-        let scan = LockScan::new(LockFilter::UpTo(start_ts), b"", b"", start, end, 0);
-        let oldest = self.run_scan(&read, OldestLock { scan, start_ts }, 0).await?;
-        Ok((read, oldest.start_ts))
+        let oldest = self.scan_locks(&read, start_ts).await?;
+        Ok((read, oldest))
+    }
+
+    /// Returns the minimum of `start_ts` and that of all prewrite locks in `read`.
+    pub(super) async fn scan_locks(&mut self, read: &RegionRead, start_ts: TimeStamp) -> Outcome<TimeStamp> {
+        let scan = LockScan::new(LockFilter::UpTo(start_ts), b"", b"", &read.region.start_key, &read.region.end_key, 0);
+        Ok(self.run_scan(read, OldestLock { scan, start_ts }, 0).await?.start_ts)
     }
 }
 
-/// Ignores the response, because the lease has already confirmed the leadership.
-fn send_check_leader(shard: &Shard, store: StoreId, request: kv::CheckLeaderRequest) {
+/// Sends `request` to `store`. Returns the regions whose peers there follow the given leaders; none after a failure.
+pub(super) fn check_leader(
+    shard: &Shard,
+    store: StoreId,
+    request: kv::CheckLeaderRequest,
+) -> impl Future<Output = Vec<u64>> + use<> {
     let channel = shard.ctx.transport.channel(store);
     let call = async move { TikvClient::new(channel.await?).check_leader(CallContext::default(), &request).await.ok() };
-    executor::spawn_local(Class::Background, executor::timeout(CHECK_LEADER_TIMEOUT, call));
+    async move {
+        let response = executor::timeout(CHECK_LEADER_TIMEOUT, call).await.ok().flatten();
+        response.map_or_else(Vec::new, |response| response.regions)
+    }
 }

@@ -134,7 +134,9 @@ impl TikvService {
         let highest = states.iter().map(|state| state.ts).max().unwrap_or_default();
         let allocated = self.concurrency.newest_pd_ts(&self.host, highest).await;
         for LeaderReadState { shard, region, version, applied_index, ts } in states {
-            if allocated.as_ref().map_or_else(|_| self.concurrency.is_plausible(ts), |allocated| ts <= *allocated) {
+            let is_valid =
+                allocated.as_ref().map_or_else(|_| self.concurrency.is_plausible(ts), |newest| ts <= *newest);
+            if is_valid && !shard::read::try_set_resolved_ts(&shard, region, version, applied_index, ts) {
                 executor::spawn_local(Class::Background, async move {
                     // After a failure the next round brings a newer one.
                     let _ = shard::read::set_resolved_ts(&shard, region, version, applied_index, ts).await;

@@ -7,7 +7,7 @@ use raftstore::membership::to_conf_change;
 
 use crate::import::wait_for_import;
 use crate::peer::{Proposal, epoch_not_match, header, keeps_quorum};
-use crate::state::Shard;
+use crate::state::{Shard, keep_awake};
 use crate::types::RegionError;
 
 /// Returns whether `peer` is a voter in `next`, even if only until the joint configuration is left.
@@ -28,6 +28,7 @@ pub(crate) async fn change_peers(
     changes: Vec<raft_cmdpb::ChangePeerRequest>,
 ) -> Result<metapb::Region, RegionError> {
     wait_for_import(shard, region).await;
+    keep_awake(shard, region);
     let (change, next) = {
         let peer = &*shard.peers.find(region)?;
         if !peer.is_leader() || !peer.role.readable {

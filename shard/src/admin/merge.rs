@@ -42,7 +42,7 @@ use raftstore::epoch::epoch_of;
 use crate::locks::persist::persist_locks;
 use crate::peer::{PeerMeta, PeerState, Phase, Proposal, epoch_not_match, header};
 use crate::raft::step_transfer;
-use crate::state::{MergeInput, PeersMut, Shard};
+use crate::state::{MergeInput, PeersMut, Shard, keep_awake};
 use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardEvent};
 
 /// How long the source's leader keeps serving and waits for its followers before it abandons the merge.
@@ -126,6 +126,7 @@ async fn wait_for_followers(
 ) -> Result<(), RegionError> {
     let started = executor::now();
     loop {
+        keep_awake(shard, region);
         {
             let peers = shard.peers.borrow();
             let peer = check_merge_source(shard, &peers, region, epoch, target)?;
@@ -212,9 +213,9 @@ async fn drain(
                 };
                 return Ok(command::encode_admin(&header(peer), request));
             }
-        }
-        if executor::now().since(started) > DRAIN_TIMEOUT {
-            return Err(follower_lagging());
+            if executor::now().since(started) > DRAIN_TIMEOUT + 2 * peer.replication.round_trip {
+                return Err(follower_lagging());
+            }
         }
         executor::sleep(POLL_INTERVAL).await;
     }

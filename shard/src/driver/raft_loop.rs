@@ -36,7 +36,7 @@ use crate::migration::precopy::step_precopy;
 use crate::raft::{
     AfterFlush, Flusher, LogWriter, activate_peer, collect_effects, final_flush, notify_persisted, resign_leaders,
     send_persisted_messages, start_fetches, step_fetched, step_propose, step_raft, step_reclaim, step_transfer,
-    tick_peer,
+    step_wake, tick_awake, tick_peer,
 };
 use crate::read::read_index::step_read;
 use crate::snapshot::install::{finish_ingest, ingest_done, ingest_flushed, step_ingest};
@@ -219,6 +219,7 @@ impl RaftLoop {
                     self.merges.recheck();
                 }
             }
+            PeerInput::Wake(region) => step_wake(shard, region, ready),
             PeerInput::Fetched { region, low, entries } => step_fetched(shard, region, low, entries, ready),
             PeerInput::SnapshotSent { region, to } => step_snapshot_sent(shard, region, to),
             PeerInput::TransferLeader { region, to } => step_transfer(shard, region, to, ready),
@@ -253,11 +254,11 @@ impl RaftLoop {
         shard.inbox.start_tick();
         shard.read_cache.release_snapshot();
         self.merges.recheck();
-        for (region, peer) in shard.peers.borrow_mut().iter_mut() {
-            tick_merge(shard, *region, peer);
+        tick_awake(shard, |region, peer| {
+            tick_merge(shard, region, peer);
             check_leader_missing(shard, peer);
             tick_peer(&shard.ctx, peer, &mut self.ready);
-        }
+        });
         if tick_repairs(shard)
             && !self.is_engine_busy()
             && let Some(numbers) = drop_dead_files(shard)

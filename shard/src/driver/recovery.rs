@@ -19,7 +19,7 @@ use crate::maintenance::engine_monitor::watch_engine;
 use crate::maintenance::gaps::erase_gaps;
 use crate::maintenance::scrub::run_scrub;
 use crate::peer::{PeerMeta, PeerState, Phase, no_vote_ticks};
-use crate::raft::retry_on_no_space;
+use crate::raft::{queue_recovered, retry_on_no_space};
 use crate::router::region_map::{Claim, Placement};
 use crate::state::{Environment, PeerInput, PeerTable, RunState, Shard};
 use crate::types::{ShardConfig, ShardContext, ShardMetrics, Tombstones, put_event};
@@ -129,9 +129,11 @@ pub fn open<'a>(
                 .map_err(|error| OpenError::Inconsistent { shard: id, why: format!("region {region}: {error}") })?;
             restored.insert(region, peer);
         }
+        queue_recovered(&config, restored.values_mut());
         let Environment { transport, on_event, resources, latches } = environment;
-        let (snap_dir, metrics) = (snap_dir.to_owned(), ShardMetrics::default());
-        let ctx = ShardContext { id, store, engine, config, snap_dir, metrics, transport, resources, on_event, seed };
+        let (snap_dir, metrics, links) = (snap_dir.to_owned(), ShardMetrics::default(), Default::default());
+        let ctx =
+            ShardContext { id, store, engine, config, snap_dir, metrics, transport, resources, on_event, seed, links };
         let peers = PeerTable::new(restored, tombstones.clone(), last_event.max(last_logged));
         let shard = Rc::new(Shard::new(ctx, peers, RunState::new(corruption.is_some()), latches));
         Ok(Opened { shard, claims, tombstones, corruption, lost, replayed, log })

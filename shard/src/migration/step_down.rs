@@ -7,11 +7,12 @@ use base::{PeerId, RegionId};
 
 use crate::peer::PeerState;
 use crate::raft::transfer_leader;
-use crate::state::{MigrationInput, Shard};
+use crate::state::{MigrationInput, Shard, keep_awake};
 use crate::types::{MigrationError, RegionError};
 
-/// Timeout for the leader transfer and the permit together.
+/// Timeout for the leader transfer and the permit together, to which [`STEP_DOWN_ROUND_TRIPS`] are added.
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(3);
+const STEP_DOWN_ROUND_TRIPS: u32 = 10;
 
 /// Pause between two attempts.
 const STEP_DOWN_PAUSE: Duration = Duration::from_millis(20);
@@ -20,7 +21,8 @@ const STEP_DOWN_PAUSE: Duration = Duration::from_millis(20);
 /// which may end soon.
 const REFUSALS_MAX: u32 = 20;
 
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
+/// Timeout for a permit, to which two round trips are added. It also covers a link whose round trip is unknown.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Transfers the leadership if needed, and obtains a migration permit. Returns whether the peer was the leader. With
 /// `migrates_now` false, it only checks that the peer could migrate. `force` treats the peer as a merge source, which
@@ -37,10 +39,11 @@ pub(crate) async fn step_down(
     let started = executor::now();
     let (mut was_leader, mut refusals) = (false, 0);
     loop {
-        let step = {
+        keep_awake(source, region);
+        let (step, round_trip) = {
             let peer = &*source.peers.find(region)?;
             let is_merge_source = force || peer.meta.merge.is_some();
-            next_step(role_of(peer, is_merge_source), was_leader, is_merge_source)
+            (next_step(role_of(peer, is_merge_source), was_leader, is_merge_source), peer.replication.round_trip)
         };
         match step {
             Step::Proceed => return Ok(was_leader),
@@ -49,7 +52,7 @@ pub(crate) async fn step_down(
                 transfer_leader(source, region, transferee);
                 was_leader = true;
             }
-            Step::RequestPermit => match request_permit(source, region).await {
+            Step::RequestPermit => match request_permit(source, region, RESPONSE_TIMEOUT + 2 * round_trip).await {
                 Ok(true) => {
                     if !migrates_now {
                         // This was only a check. `Unfreeze` returns the permit to the leader.
@@ -64,7 +67,9 @@ pub(crate) async fn step_down(
             Step::Wait => {}
             Step::Abort => return Err(RegionError::NotLeader { region, leader: None }.into()),
         }
-        if refusals > REFUSALS_MAX || executor::now().since(started) > STEP_DOWN_LIMIT {
+        if refusals > REFUSALS_MAX
+            || executor::now().since(started) > STEP_DOWN_LIMIT + STEP_DOWN_ROUND_TRIPS * round_trip
+        {
             let reason = "the region has no quorum without this peer".into();
             return Err(RegionError::ServerIsBusy { reason, backoff_ms: 1000 }.into());
         }
@@ -76,12 +81,12 @@ pub(crate) async fn step_down(
 ///
 /// # Errors
 /// [`RegionError::NotLeader`] if no leader is known, or this peer is the leader.
-async fn request_permit(shard: &Shard, region: RegionId) -> Result<bool, RegionError> {
+async fn request_permit(shard: &Shard, region: RegionId, timeout: Duration) -> Result<bool, RegionError> {
     let receiver = {
         let mut peers = shard.peers.borrow_mut();
         peers.get_mut(&region).ok_or(RegionError::RegionNotFound(region))?.request_permit(&shard.ctx)?
     };
-    Ok(matches!(executor::timeout(RESPONSE_TIMEOUT, receiver).await, Ok(Ok(true))))
+    Ok(matches!(executor::timeout(timeout, receiver).await, Ok(Ok(true))))
 }
 
 /// The Raft role of a peer that is about to migrate.

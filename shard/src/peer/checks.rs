@@ -4,6 +4,7 @@ use base::StoreId;
 use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 
+use crate::peer::hibernation::Wakefulness;
 use crate::peer::meta::PeerMeta;
 use crate::peer::state::{ELECTION_WAIT_MAX, PeerState, Phase};
 use crate::types::{RegionError, flashback_error};
@@ -28,9 +29,10 @@ impl PeerState {
         let region = self.meta.region_id();
         let is_electing = || {
             let is_member = self.phase == Phase::Serving && !self.removal.pending_remove && !self.proposals.is_isolated;
-            self.role.leader.is_none()
-                && is_member
-                && executor::now().since(self.role.leader_seen_at) < ELECTION_WAIT_MAX
+            let waiting_since = self.role.leader_seen_at.max(self.hibernation.woken_at);
+            let is_leaderless = self.role.leader.is_none() && executor::now().since(waiting_since) < ELECTION_WAIT_MAX;
+            // The request wakes a queued peer, whose leader may be gone.
+            is_member && (is_leaderless || self.hibernation.state == Wakefulness::Queued)
         };
         // A leader that was just elected, or is applying abandoned proposals, serves shortly.
         if self.is_leader() || is_electing() {

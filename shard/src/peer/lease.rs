@@ -2,7 +2,8 @@
 //!
 //! A region with one voter needs no lease. Any other leader confirms its leadership with ReadIndex, and may then read
 //! locally while no peer of that quorum can vote for another candidate. That is the minimum election timeout, counted
-//! from *sending* the request, less a margin for clock drift. Concurrent reads share one request.
+//! from *sending* the request, less a margin for clock drift. Concurrent reads share one request. While a leader is
+//! being read, it sends such requests ahead of time, so that its lease does not lapse.
 //!
 //! The lease is checked before a read and not again after it. The reader takes its engine snapshot without an await in
 //! between, so the snapshot is at least as new as the region was at the check, even if the process is paused. The check
@@ -16,6 +17,7 @@
 //! or for [`no_vote_period`] after their last leader contact before a migration. A leader transfer bypasses these
 //! rules, so the leader has no lease for the rest of the term once it starts one.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use base::Instant;
@@ -29,8 +31,11 @@ use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardConfig, ShardConte
 /// How long a read waits for its read index. Clients give up after a few such timeouts.
 pub(crate) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Ticks after which a follower resends its request. Longer than a round trip, a heartbeat round and two turns.
+/// Ticks after which a follower resends its request. Two round trips are added, for the request and the heartbeats.
 const RESEND_TICKS: u32 = 2;
+
+/// Ticks after a client's read for which a leader keeps renewing its lease.
+const RENEW_TICKS: u32 = 10;
 
 /// A peer's lease, and the reads that wait for one.
 #[derive(Default)]
@@ -39,6 +44,8 @@ pub(crate) struct Lease {
     start: Option<Clocks>,
     /// A leader transfer was started in this term. `MsgTimeoutNow` may arrive at any time, so no lease starts.
     transfer_started: bool,
+    /// Remaining ticks for which the lease is renewed ahead.
+    renew_ticks: Cell<u32>,
     pending: Option<ReadIndexRequest>,
     /// Reads that arrived after the pending request was sent.
     queued: Vec<ReadReply>,
@@ -55,6 +62,26 @@ impl Lease {
             return now.monotonic_raw.since(start.monotonic_raw) < limit;
         }
         now.within(limit, start)
+    }
+
+    /// Records a client's read, after which the lease is renewed ahead for a while.
+    pub(crate) fn record_read(&self) {
+        self.renew_ticks.set(RENEW_TICKS);
+    }
+
+    /// Returns whether clients have read recently.
+    pub(super) fn is_in_use(&self) -> bool {
+        self.renew_ticks.get() > 0
+    }
+
+    /// Counts a tick without a read.
+    pub(super) fn age(&self) {
+        self.renew_ticks.set(self.renew_ticks.get().saturating_sub(1));
+    }
+
+    /// Returns whether no read is waiting.
+    pub(super) fn is_idle(&self) -> bool {
+        self.pending.is_none() && self.queued.is_empty() && self.awaiting_apply.is_empty()
     }
 
     /// Ends the lease and fails all waiting reads.
@@ -152,12 +179,29 @@ impl PeerState {
         (self.raft.is_sole_voter() || self.lease.is_valid(config)) && self.raft.has_caught_up_with_follower_reads()
     }
 
-    /// Sends one ReadIndex request for all queued reads, unless an earlier request is pending and has not timed out.
+    /// Returns whether a lease in use has run for a third of its length. The rest covers a tick and a round trip.
+    fn is_renewal_due(&self, config: &ShardConfig) -> bool {
+        let is_fresh = |start| executor::clocks().within(lease_duration(config) / 3, start);
+        self.lease.is_in_use()
+            && self.can_serve()
+            && !self.lease.transfer_started
+            && !self.raft.is_sole_voter()
+            && !self.lease.start.is_some_and(is_fresh)
+    }
+
+    /// Sends one ReadIndex request for all queued reads or to renew the lease, unless an earlier request is pending and
+    /// has not timed out.
     pub(crate) fn send_read_index(&mut self, ctx: &ShardContext, ready: &mut ReadyBatch) {
         let now = executor::now();
         // A lost request gets no response, so replace it after the timeout.
         let is_lost = |request: &ReadIndexRequest| now.since(request.sent) > READ_INDEX_TIMEOUT;
-        if self.lease.queued.is_empty() || self.lease.pending.as_ref().is_some_and(|request| !is_lost(request)) {
+        if self.lease.pending.as_ref().is_some_and(|request| !is_lost(request)) {
+            return;
+        }
+        let is_renewal = self.lease.queued.is_empty();
+        if is_renewal && !self.is_renewal_due(&ctx.config) {
+            // The reads of a lost request have timed out as well.
+            self.lease.pending.take_if(|request| request.readers.iter().all(ReadReply::is_canceled));
             return;
         }
         let id = ready.next_request_id();
@@ -172,17 +216,22 @@ impl PeerState {
             readers,
         });
         self.raft.handle(RaftInput::ReadIndex { id });
-        add(&ctx.metrics.read_index_total, 1);
+        add(if is_renewal { &ctx.metrics.lease_renewals_total } else { &ctx.metrics.read_index_total }, 1);
         ready.mark_dirty(self.meta.region_id());
     }
 
-    /// Resends a follower's pending request under its id, which the leader deduplicates. Replaces a timed-out request.
-    pub(crate) fn resend_read_index(&mut self, ctx: &ShardContext, ready: &mut ReadyBatch) {
-        if self.lease.pending.is_none() && self.lease.queued.is_empty() {
+    /// Runs on each tick. Renews a leader's lease, resends a follower's pending request under its id, which the leader
+    /// deduplicates, and replaces a timed-out request.
+    pub(crate) fn tick_lease(&mut self, ctx: &ShardContext, ready: &mut ReadyBatch) {
+        self.lease.awaiting_apply.retain(|(_, reader)| !reader.is_canceled());
+        if self.lease.is_idle() && !self.lease.is_in_use() {
             return;
         }
+        if ctx.config.is_injected(InjectedBug::LeaseRenewedWithoutQuorum) && self.is_renewal_due(&ctx.config) {
+            self.lease.start = Some(executor::clocks());
+        }
         let now = executor::now();
-        let interval = RESEND_TICKS * ctx.config.tick;
+        let interval = RESEND_TICKS * ctx.config.tick + 2 * self.replication.round_trip;
         let is_follower = !self.is_leader();
         if let Some(request) = self.lease.pending.as_mut()
             && is_follower

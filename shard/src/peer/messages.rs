@@ -48,6 +48,12 @@ impl Contacts {
         *self.last_seen.entry(peer).or_insert(now)
     }
 
+    /// Counts `peer` as seen at `seen`, or forgets its last message for `None`.
+    pub(super) fn credit(&mut self, peer: u64, seen: Option<base::Instant>) {
+        let before = self.last_seen.remove(&peer);
+        self.last_seen.extend(seen.map(|seen| (peer, before.map_or(seen, |before| before.max(seen)))));
+    }
+
     /// Returns whether a message of `peer` arrived within `limit` before `now`.
     pub(crate) fn seen_within(&self, peer: u64, now: base::Instant, limit: std::time::Duration) -> bool {
         self.last_seen.get(&peer).is_some_and(|seen| now.since(*seen) <= limit)
@@ -141,12 +147,13 @@ impl PeerState {
         }
     }
 
-    /// Prefetches the store addresses of new peers. A follower contacts other followers only when it campaigns.
+    /// Prefetches the store addresses of new peers, and starts sending beacons to their stores.
     pub(crate) fn prefetch_addresses(&mut self, ctx: &ShardContext) {
         let conf_ver = self.meta.conf_ver();
         if std::mem::replace(&mut self.replication.contacts.prefetched_conf_ver, conf_ver) != conf_ver {
             for other in self.meta.region.peers.iter().filter(|other| other.store_id != ctx.store.0) {
                 ctx.transport.prefetch_address(StoreId(other.store_id));
+                ctx.resources.liveness.add_store(StoreId(other.store_id));
             }
         }
     }

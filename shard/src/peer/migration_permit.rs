@@ -74,6 +74,11 @@ pub(crate) struct MigrationPermits {
 }
 
 impl MigrationPermits {
+    /// Returns whether any peer holds an unexpired permit.
+    pub(super) fn is_any_granted(&self, now: Instant) -> bool {
+        self.granted.values().any(|until| now < *until)
+    }
+
     /// Returns whether `peer` holds an unexpired permit.
     pub(crate) fn is_granted(&self, peer: u64, now: Instant) -> bool {
         self.granted.get(&peer).is_some_and(|until| now < *until)

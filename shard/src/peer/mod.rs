@@ -1,8 +1,11 @@
 //! The state of one peer, and the logic that needs nothing but that peer and its shard's context.
 
+mod agreement;
 pub(crate) mod apply_hash;
 pub(crate) mod checks;
+pub(crate) mod hibernation;
 pub(crate) mod import;
+pub(crate) mod lag;
 pub(crate) mod lease;
 pub(crate) mod messages;
 pub(crate) mod meta;
@@ -18,11 +21,12 @@ pub(crate) mod undecided;
 
 pub(crate) use apply_hash::{ApplyExtra, ApplyHash, fold_region, reported_hash_at, snapshot_hash_report};
 pub(crate) use checks::{RegionStatus, check_store, epoch_not_match};
+pub(crate) use hibernation::Wakefulness;
 pub(crate) use import::{ImportProposal, PausedImport};
 pub(crate) use lease::{READ_INDEX_TIMEOUT, ReadReply, no_vote_period, no_vote_ticks};
 pub(crate) use meta::{INITIAL_INDEX, PeerMeta, build_peer_record, erase_range, meta_from_record, range_of};
 pub(crate) use proposal::{Proposal, Replies, Responder, Retry, Waiter, WriteResponse, header};
-pub(crate) use quorum::keeps_quorum;
+pub(crate) use quorum::{is_quorum, keeps_quorum};
 pub(crate) use repair::next_backoff;
 pub(crate) use state::{Delta, PeerState, Phase};
 pub(crate) use stats::{DEAD_BYTES_MIN, Measured, PeerChecks, WriteStats};

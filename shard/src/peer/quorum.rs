@@ -9,6 +9,10 @@ use crate::peer::state::PeerState;
 const LIVENESS_WINDOW: std::time::Duration = std::time::Duration::from_millis(300);
 
 impl PeerState {
+    fn liveness_window(&self) -> std::time::Duration {
+        LIVENESS_WINDOW + self.replication.round_trip
+    }
+
     /// Returns the best target for a leader transfer: the live voter with the longest log.
     pub(crate) fn transferee(&self) -> Option<base::PeerId> {
         self.transferee_at(executor::now())
@@ -20,7 +24,7 @@ impl PeerState {
             |id: u64| self.meta.region.peers.iter().any(|peer| peer.id == id && peer.role() == metapb::PeerRole::Voter);
         let followers = self.raft.followers().into_iter();
         let is_live = |id: u64| {
-            self.replication.contacts.seen_within(id, now, LIVENESS_WINDOW)
+            self.replication.contacts.seen_within(id, now, self.liveness_window())
                 && !self.migration.permits.is_granted(id, executor::now())
         };
         let candidates = followers.filter(|(id, _)| is_voter(id.0) && is_live(id.0));
@@ -32,7 +36,7 @@ impl PeerState {
     pub(crate) fn followers_have(&self, index: u64) -> bool {
         let now = executor::now();
         let keeps_up = |(id, matched): &(PeerId, u64)| {
-            *matched >= index && self.replication.contacts.seen_within(id.0, now, LIVENESS_WINDOW)
+            *matched >= index && self.replication.contacts.seen_within(id.0, now, self.liveness_window())
         };
         self.raft.followers().iter().all(keeps_up)
     }
@@ -46,10 +50,18 @@ pub(crate) fn keeps_quorum(peer: &PeerState, next: &metapb::Region, counts: impl
     let has_log = |id: &u64| {
         let keeps_up = |(peer, matched): &(PeerId, u64)| peer.0 == *id && *matched > 0 && *matched >= raft.truncated();
         *id == raft.id().0
-            || (followers.iter().any(keeps_up) && peer.replication.contacts.seen_within(*id, now, LIVENESS_WINDOW))
+            || (followers.iter().any(keeps_up)
+                && peer.replication.contacts.seen_within(*id, now, peer.liveness_window()))
     };
-    let conf = raftstore::conf_state(next);
-    let keeps_up = |voters: &[u64]| voters.iter().filter(|id| has_log(id) && counts(**id)).count();
-    let is_quorum = |voters: &[u64]| voters.is_empty() || 2 * keeps_up(voters) > voters.len();
-    is_quorum(&conf.voters) && is_quorum(&conf.voters_outgoing)
+    is_quorum(next, |id| has_log(&id) && counts(id))
+}
+
+/// Returns whether the peers that pass `counts` are a majority of each voter set of `region`.
+pub(crate) fn is_quorum(region: &metapb::Region, counts: impl Fn(u64) -> bool) -> bool {
+    // A joint configuration has two sets. Otherwise both are the same.
+    [metapb::PeerRole::IncomingVoter, metapb::PeerRole::DemotingVoter].into_iter().all(|joint_role| {
+        let voters = region.peers.iter().filter(|peer| [metapb::PeerRole::Voter, joint_role].contains(&peer.role()));
+        let (total, counted) = (voters.clone().count(), voters.filter(|peer| counts(peer.id)).count());
+        total == 0 || 2 * counted > total
+    })
 }

@@ -6,7 +6,7 @@ use crate::peer::state::{PeerState, Phase};
 use crate::types::{Load, PeerView, RegionDescription, RegionReport, ShardContext, ShardEvent};
 
 /// A follower that is silent for this long is reported as down (`raftstore.max-peer-down-duration`).
-const PEER_DOWN_AFTER: std::time::Duration = std::time::Duration::from_secs(600);
+pub(super) const PEER_DOWN_AFTER: std::time::Duration = std::time::Duration::from_secs(600);
 
 /// Traffic since the last report to PD.
 #[derive(Clone, Debug, Default)]
@@ -55,7 +55,7 @@ impl PeerState {
             leader: self.meta.peer,
             term: self.role.term,
             pending,
-            down: self.down_peers(),
+            down: self.down_peers(ctx),
             approximate_bytes,
             // PD treats 0 as unknown for keys too.
             approximate_keys: if approximate_bytes == 0 { 0 } else { self.meta.approximate_keys.max(1) },
@@ -68,15 +68,11 @@ impl PeerState {
         }
     }
 
-    /// Returns the followers that have not acknowledged any entry.
-    pub(crate) fn pending_peers(&self) -> Vec<metapb::Peer> {
-        let behind: Vec<u64> =
-            self.raft.followers().into_iter().filter(|(_, matched)| *matched == 0).map(|(peer, _)| peer.0).collect();
-        self.meta.region.peers.iter().filter(|peer| behind.contains(&peer.id)).copied().collect()
-    }
-
     /// Returns the followers that are down, each with the seconds since its last message.
-    fn down_peers(&mut self) -> Vec<(metapb::Peer, u64)> {
+    fn down_peers(&mut self, ctx: &ShardContext) -> Vec<(metapb::Peer, u64)> {
+        if !self.hibernation.is_awake() {
+            self.credit_beacons(&ctx.links());
+        }
         let now = executor::now();
         let others = self.meta.region.peers.iter().filter(|peer| peer.id != self.meta.peer.id);
         let silent = others.map(|peer| (*peer, now.since(self.replication.contacts.last_seen_or(peer.id, now))));

@@ -9,7 +9,9 @@ use proto::metapb;
 use raftstore::Committed;
 
 use crate::peer::apply_hash::{HashCheckpoints, PeerHashes};
+use crate::peer::hibernation::Hibernation;
 use crate::peer::import::PeerImports;
+use crate::peer::lag::Lag;
 use crate::peer::lease::Lease;
 use crate::peer::messages::Contacts;
 use crate::peer::meta::PeerMeta;
@@ -46,11 +48,13 @@ pub(crate) enum Phase {
 /// The state of one replica of a region.
 pub(crate) struct PeerState {
     pub(crate) meta: PeerMeta,
-    pub(crate) raft: raftstore::Peer,
+    /// Boxed, because the nodes of the peer table are often half empty.
+    pub(crate) raft: Box<raftstore::Peer>,
     pub(crate) phase: Phase,
     pub(crate) role: RoleState,
     pub(crate) proposals: Proposals,
     pub(crate) lease: Lease,
+    pub(crate) hibernation: Hibernation,
     pub(crate) reads: ReadState,
     pub(crate) replication: Replication,
     pub(crate) removal: Removal,
@@ -119,6 +123,9 @@ pub(crate) struct Replication {
     pub(crate) snapshots: BTreeMap<u64, Instant>,
     /// The number of pending peers in the last report to PD.
     pub(crate) reported_pending: usize,
+    pub(crate) lag: Lag,
+    /// The longest round trip to the other peers' stores, as of the last tick.
+    pub(crate) round_trip: std::time::Duration,
 }
 
 /// The progress of conf changes that remove this peer or others.
@@ -206,11 +213,12 @@ impl PeerState {
     pub(crate) fn new(meta: PeerMeta, raft: raftstore::Peer, phase: Phase) -> PeerState {
         PeerState {
             meta,
-            raft,
+            raft: Box::new(raft),
             phase,
             role: RoleState { leader_seen_at: executor::now(), ..RoleState::default() },
             proposals: Proposals::default(),
             lease: Lease::default(),
+            hibernation: Hibernation::default(),
             reads: ReadState::default(),
             replication: Replication::default(),
             removal: Removal { conf_change_durable: true, ..Removal::default() },

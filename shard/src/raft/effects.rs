@@ -1,15 +1,21 @@
 //! Executes the effects of the peers' Raft nodes, the parts of a raft-rs `Ready`, before and after the log write.
 
 use std::rc::Rc;
+use std::time::Duration;
 
-use base::RegionId;
+use base::{PeerId, RegionId, StoreId};
 use raftlog::{HardState, Record};
 use raftstore::{Effect, Input as RaftInput, RejectReason};
 
 use crate::peer::{PeerState, Phase, WriteResponse};
 use crate::raft::log_writer::LogWriter;
-use crate::state::{PeerInput, Shard};
+use crate::state::{PeerInput, Shard, wake};
 use crate::types::{Fetch, InjectedBug, ReadyBatch, RegionError, ShardEvent, add, decode_entries, log_entry};
+
+/// A log read for a lagging follower waits while more than this is queued for its store. The log is faster than a
+/// long link, and an overflowing queue would make Raft send everything in flight again.
+const FETCH_QUEUE_BYTES_MAX: usize = 4 << 20;
+const FETCH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Polls the effects of all dirty peers. Executes them at once, or adds them to `ready` for later in the turn.
 pub(crate) fn collect_effects(shard: &Shard, ready: &mut ReadyBatch) {
@@ -23,6 +29,10 @@ pub(crate) fn collect_effects(shard: &Shard, ready: &mut ReadyBatch) {
 }
 
 fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect: Effect, ready: &mut ReadyBatch) {
+    // A peer that has just begun to hibernate may still respond to a heartbeat.
+    if !matches!(effect, Effect::Send { .. }) {
+        wake(shard, peer);
+    }
     match effect {
         Effect::Persist { number, hard_state, entries } => {
             let region_peer = peer.meta.peer_id();
@@ -69,6 +79,8 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
                 peer.replication.contacts.reset();
                 peer.clear_hash_reports();
                 peer.replication.snapshots.clear();
+                peer.replication.lag = Default::default();
+                peer.hibernation.reset();
                 peer.send_permit_release(&shard.ctx);
             }
             peer.role.readable |= shard.ctx.config.is_injected(InjectedBug::NewLeaderReadsBeforeApply);
@@ -130,11 +142,22 @@ pub(crate) fn start_fetches(shard: &Rc<Shard>, ready: &mut ReadyBatch, log: &Log
         let (shard, log) = (shard.clone(), log.raft_log().clone());
         executor::spawn_local(executor::Class::Raft, async move {
             let Fetch { region, low, high, max_bytes } = fetch;
+            while is_recipient_congested(&shard, region, low) {
+                executor::sleep(FETCH_POLL_INTERVAL).await;
+            }
             let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
             let found = log.entries(region, low, high, max_bytes).await;
             shard.inbox.push(PeerInput::Fetched { region, low, entries: found.ok() });
         });
     }
+}
+
+/// Returns whether followers wait for the entry at `index`, and the queues to all their stores are long.
+fn is_recipient_congested(shard: &Shard, region: RegionId, index: u64) -> bool {
+    let Ok(peer) = shard.peers.find(region) else { return false };
+    let recipients = peer.meta.region.peers.iter().filter(|other| peer.raft.sends_next(PeerId(other.id), index));
+    let shortest = recipients.map(|other| shard.ctx.transport.queued_bytes(StoreId(other.store_id))).min();
+    !shard.run_state.is_closing() && shortest.is_some_and(|bytes| bytes > FETCH_QUEUE_BYTES_MAX)
 }
 
 /// Passes fetched entries to Raft. If the log no longer has them, Raft falls back to a snapshot.

@@ -7,9 +7,16 @@
 
 use crate::state::Shard;
 
+/// Returns the size of the entry cache of each peer that is awake. A peer empties its cache when it hibernates.
+fn cache_sizes(shard: &Shard) -> Vec<usize> {
+    let peers = shard.peers.borrow();
+    let awake = shard.peers.wakeups.awake().into_iter().filter_map(|region| peers.get(&region));
+    awake.map(|peer| peer.raft.load().cached_bytes).collect()
+}
+
 /// Returns the bytes of Raft entries cached by all peers.
 pub fn entry_cache_bytes(shard: &Shard) -> usize {
-    shard.peers.borrow().values().map(|peer| peer.raft.load().cached_bytes).sum()
+    cache_sizes(shard).into_iter().sum()
 }
 
 /// Trims the largest caches if the total exceeds the limit. Called on each tick, outside the Raft loop.
@@ -17,10 +24,12 @@ pub fn trim_entry_cache(shard: &Shard) {
     if entry_cache_bytes(shard) <= shard.ctx.config.entry_cache_bytes {
         return;
     }
-    let mut peers = shard.peers.borrow_mut();
-    let sizes: Vec<usize> = peers.values().map(|peer| peer.raft.load().cached_bytes).collect();
-    let limit = per_cache_limit(&sizes, shard.ctx.config.entry_cache_bytes);
-    peers.values_mut().for_each(|peer| peer.raft.evict_entry_cache(limit));
+    let limit = per_cache_limit(&cache_sizes(shard), shard.ctx.config.entry_cache_bytes);
+    for region in shard.peers.wakeups.awake() {
+        if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
+            peer.raft.evict_entry_cache(limit);
+        }
+    }
 }
 
 /// Returns a per-cache limit that keeps the sum of `sizes` within `total`.

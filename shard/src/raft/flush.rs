@@ -153,6 +153,7 @@ impl Flusher {
             let work = move || if skip { Ok(0) } else { engine.flush().map(|()| engine.disk_bytes()) };
             let result = executor::blocking(Class::Background, work).await;
             if result.is_ok() && (reason == FlushReason::Log || !shard.needs_ticks()) {
+                log.retain(needed_entries(&shard), shard.ctx.config.log_retention_bytes);
                 // Notify the log directly: the Raft loop may be blocked until the log can free space.
                 log.flushed(applied, last_event);
             }
@@ -207,6 +208,13 @@ pub(crate) async fn final_flush(shard: &Shard, last_event: u64, log: &LogWriter)
 fn flush_marks(shard: &Shard) -> Vec<FlushMark> {
     let peers = shard.peers.borrow();
     peers.iter().map(|(region, peer)| (*region, peer.meta.peer_id(), peer.meta.applied_index)).collect()
+}
+
+/// Returns the first entry that each lagging follower needs, with its region.
+fn needed_entries(shard: &Shard) -> Vec<(RegionId, u64)> {
+    let peers = shard.peers.borrow();
+    let leaders = peers.iter().filter(|(_, peer)| peer.is_leader());
+    leaders.flat_map(|(region, peer)| peer.entries_needed().map(|index| (*region, index))).collect()
 }
 
 /// Runs `work` on the blocking pool, and retries while the disk is full.

@@ -34,7 +34,9 @@ pub fn watch_log(shard: &Shard, tick: Duration) {
 /// Makes all replaceable leaders resign, and returns their number. Follower liveness is judged as of `since`.
 pub(crate) fn resign_leaders(shard: &Shard, since: Instant) -> usize {
     let mut resigned = 0;
-    for (region, peer) in shard.peers.borrow_mut().iter_mut().filter(|(_, peer)| peer.can_resign()) {
+    // The followers of a hibernating leader learn of the stall from the beacons.
+    let must_resign = |peer: &PeerState| peer.can_resign() && peer.hibernation.is_awake();
+    for (region, peer) in shard.peers.borrow_mut().iter_mut().filter(|(_, peer)| must_resign(peer)) {
         peer.resign(&shard.ctx, since);
         resigned += 1;
         tracing::debug!(%region, "resigned leadership");
@@ -47,8 +49,10 @@ pub(crate) fn resign_leaders(shard: &Shard, since: Instant) -> usize {
 /// Expires the pending proposals of all peers while a stall blocks the regular tick.
 fn tick_stalled_proposals(shard: &Shard) {
     let now = executor::now();
-    for peer in shard.peers.borrow_mut().values_mut().filter(|peer| !peer.raft.is_sole_voter()) {
-        peer.abandon_writes(now, !peer.is_leader());
+    for region in shard.peers.wakeups.awake() {
+        if let Some(peer) = shard.peers.borrow_mut().get_mut(&region).filter(|peer| !peer.raft.is_sole_voter()) {
+            peer.abandon_writes(now, !peer.is_leader());
+        }
     }
 }
 

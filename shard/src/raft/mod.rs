@@ -4,6 +4,7 @@ pub(crate) mod campaign;
 pub(crate) mod effects;
 pub(crate) mod entry_cache;
 pub(crate) mod flush;
+pub(crate) mod hibernation;
 pub(crate) mod log_stall;
 pub(crate) mod log_writer;
 pub(crate) mod step;
@@ -16,6 +17,7 @@ pub use transfer_leader::{evict_leaders, evict_leaders_for_space, transfer_leade
 pub(crate) use campaign::{activate_peer, retry_campaign};
 pub(crate) use effects::{collect_effects, notify_persisted, send_persisted_messages, start_fetches, step_fetched};
 pub(crate) use flush::{AfterFlush, Flusher, final_flush, retry_on_no_space};
+pub(crate) use hibernation::{queue_recovered, step_wake, tick_awake};
 pub(crate) use log_stall::{observe_stalled, resign_leaders};
 pub(crate) use log_writer::LogWriter;
 pub(crate) use step::{step_propose, step_raft, tick_peer};

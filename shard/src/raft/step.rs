@@ -9,7 +9,8 @@ use raftstore::Input as RaftInput;
 use raftstore::eraftpb::{Message, MessageType};
 
 use crate::peer::{PeerState, Phase, Proposal, Replies, Waiter};
-use crate::state::{LifecycleInput, PeerInput, Shard};
+use crate::raft::hibernation::step_extra;
+use crate::state::{LifecycleInput, PeerInput, Shard, wake};
 use crate::types::{DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, add, busy};
 
 /// Proposes `body` to Raft, and registers `replies` to wait for its entry. Fails them if the peer is not serving.
@@ -62,6 +63,9 @@ pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut Re
     if peer.phase != Phase::Serving || peer.meta.region.peers.len() <= 1 {
         return;
     }
+    peer.prefetch_addresses(ctx);
+    peer.replication.round_trip = ctx.links.borrow().round_trip(&peer.meta.region);
+    peer.raft.set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip));
     peer.raft.handle(RaftInput::Tick);
     ready.mark_dirty(peer.meta.region_id());
     if peer.role.reclaim_ticks > 0 {
@@ -70,15 +74,11 @@ pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut Re
     if peer.removal.pending_remove {
         peer.tick_removal(ctx);
     }
-    peer.resend_read_index(ctx, ready);
+    peer.tick_lease(ctx, ready);
     peer.tick_undecided(ctx);
     peer.start_apply_hash();
-    // Report a peer that has caught up at once, even if others are still pending: PD waits for it.
-    if peer.replication.reported_pending > 0
-        && peer.is_leader()
-        && peer.pending_peers().len() < peer.replication.reported_pending
-    {
-        peer.report(ctx);
+    if peer.is_leader() {
+        peer.tick_lag(ctx);
     }
 }
 
@@ -115,7 +115,11 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     if to.id != own.id || envelope.is_tombstone {
         return;
     }
+    if envelope.extra_msg.is_some() {
+        return step_extra(shard, peer, from, envelope, ready);
+    }
     if envelope.message.is_empty() {
+        wake(shard, peer);
         return peer.step_permit(&shard.ctx, from, &envelope.extra_ctx);
     }
     let Ok(message) = Message::decode(envelope.message.clone()) else {
@@ -140,6 +144,10 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     if is_from_leader && message.term >= peer.role.term {
         peer.role.leader_seen_at = executor::now();
     }
+    // Responses to a leader's last heartbeats arrive after it has begun to hibernate.
+    if message.msg_type() != MessageType::MsgHeartbeatResponse {
+        wake(shard, peer);
+    }
     add(&shard.ctx.metrics.raft_received_total, 1);
     shard.full_stores.record(StoreId(from.store_id), envelope.disk_usage());
     if message.msg_type() == MessageType::MsgAppend
@@ -151,7 +159,6 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         return;
     }
     peer.replication.contacts.record(&peer.meta.region, from);
-    peer.prefetch_addresses(&shard.ctx);
     if message.msg_type() == MessageType::MsgAppend
         && message.term == peer.role.term
         && (peer.skips_for_repair(&message)

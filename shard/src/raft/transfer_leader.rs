@@ -8,7 +8,7 @@ use raftstore::Input as RaftInput;
 
 use crate::locks::persist::persist_locks_before_transfer;
 use crate::peer::{PeerState, Phase, no_vote_ticks};
-use crate::state::{PeerInput, Shard};
+use crate::state::{PeerInput, Shard, keep_awake};
 use crate::types::{InjectedBug, ReadyBatch};
 
 /// Transfers the leadership of `region` to peer `to`, if this shard leads it and `to` is active and up to date. The
@@ -19,6 +19,7 @@ pub fn transfer_leader(shard: &Rc<Shard>, region: RegionId, to: base::PeerId) {
 
 /// Revokes the lease and starts a transfer to `to`. In-memory locks are persisted first, which requeues the transfer.
 pub(crate) fn step_transfer(shard: &Rc<Shard>, region: RegionId, to: base::PeerId, ready: &mut ReadyBatch) {
+    keep_awake(shard, region);
     let can_transfer =
         |peer: &PeerState| peer.is_leader() && peer.phase == Phase::Serving && peer.raft.can_transfer_to(to);
     let may_start = shard.peers.borrow().get(&region).is_some_and(can_transfer);

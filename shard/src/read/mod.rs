@@ -1,9 +1,13 @@
 //! Reads that need a lease, a read index or a safe timestamp.
 
+pub(crate) mod hibernating;
 pub(crate) mod read_index;
 pub(crate) mod replica;
 pub(crate) mod safe_ts;
 
-pub use read_index::{lacks_lease, wait_for_lease};
+pub use hibernating::{HibernatingLeader, Leaders, hibernating_leader, leaders, set_lock_free};
+pub use read_index::{confirm_leadership, lacks_lease, wait_for_lease};
 pub use replica::{read_applied, remote_leader, replica_read};
-pub use safe_ts::{min_safe_ts, resolved_timestamps, safe_ts, set_resolved_ts, set_safe_ts, version_if_following};
+pub use safe_ts::{
+    min_safe_ts, resolved_timestamps, safe_ts, set_resolved_ts, set_safe_ts, try_set_resolved_ts, version_if_following,
+};

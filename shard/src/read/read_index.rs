@@ -4,7 +4,7 @@ use base::RegionId;
 use futures_channel::oneshot;
 
 use crate::peer::{PeerState, Phase, READ_INDEX_TIMEOUT, ReadReply};
-use crate::state::{Input, Shard};
+use crate::state::{Input, Shard, wake};
 use crate::types::{InjectedBug, ReadyBatch, RegionError};
 
 /// Waits until the local leader of `region` may read. Returns at once on other peers, which [`Shard::read`]
@@ -16,11 +16,26 @@ pub async fn wait_for_lease(shard: &Shard, region: RegionId) -> Result<(), Regio
     if lacks_lease(shard, region) { read_index(shard, region).await.map(drop) } else { Ok(()) }
 }
 
-/// Returns whether [`wait_for_lease`] would wait.
+/// Like [`wait_for_lease`], for background work, which neither renews the lease ahead nor keeps the region awake.
+///
+/// # Errors
+/// As [`wait_for_lease`].
+pub async fn confirm_leadership(shard: &Shard, region: RegionId) -> Result<(), RegionError> {
+    let must_wait = shard.peers.find(region).is_ok_and(|peer| needs_read_index(shard, &peer));
+    if must_wait { read_index(shard, region).await.map(drop) } else { Ok(()) }
+}
+
+/// Returns whether [`wait_for_lease`] would wait. Counts as a read, for which the lease is renewed ahead.
 pub fn lacks_lease(shard: &Shard, region: RegionId) -> bool {
-    let lacks =
-        shard.peers.borrow().get(&region).is_some_and(|peer| peer.can_serve() && !peer.may_read(&shard.ctx.config));
-    lacks && !shard.ctx.config.is_injected(InjectedBug::LeaseUnchecked)
+    let Ok(peer) = shard.peers.find(region) else { return false };
+    if peer.is_leader() {
+        peer.lease.record_read();
+    }
+    needs_read_index(shard, &peer)
+}
+
+fn needs_read_index(shard: &Shard, peer: &PeerState) -> bool {
+    peer.can_serve() && !peer.may_read(&shard.ctx.config) && !shard.ctx.config.is_injected(InjectedBug::LeaseUnchecked)
 }
 
 /// Gets a read index from the leader and waits until the local peer has applied it.
@@ -62,6 +77,12 @@ pub(crate) async fn wait_applied(shard: &Shard, region: RegionId, index: u64) ->
 /// Queues a read, and sends a ReadIndex request unless one is pending.
 pub(crate) fn step_read(shard: &Shard, region: RegionId, reply: ReadReply, ready: &mut ReadyBatch) {
     let mut peers = shard.peers.borrow_mut();
+    if let Some(peer) = peers.get_mut(&region) {
+        wake(shard, peer);
+        if !peer.is_leader() {
+            peer.hibernation.postpone();
+        }
+    }
     let is_ready = |peer: &PeerState| peer.role.leader.is_some() && peer.phase == Phase::Serving;
     let Some(peer) = peers.get_mut(&region).filter(|peer| is_ready(peer)) else {
         let unknown = RegionError::NotLeader { region, leader: None };

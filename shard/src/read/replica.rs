@@ -15,9 +15,9 @@ use base::RegionId;
 use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 
-use crate::peer::{PeerState, check_store};
+use crate::peer::{PeerState, Wakefulness, check_store};
 use crate::read::read_index::{read_index, wait_applied, wait_for_lease};
-use crate::state::{RegionRead, Shard};
+use crate::state::{RegionRead, Shard, request_wake};
 use crate::types::{InjectedBug, RegionError};
 
 /// Like [`read`](Shard::read), on any voter or learner. A follower gets a read index from its leader and waits
@@ -66,6 +66,9 @@ pub fn remote_leader(shard: &Shard, context: &kvrpcpb::Context) -> Result<Option
     peer.check_peer(shard.ctx.store, context)?;
     if peer.is_leader() {
         return Ok(None);
+    }
+    if peer.hibernation.state == Wakefulness::Queued {
+        request_wake(shard, peer);
     }
     peer.leader_peer().map(Some).ok_or(RegionError::NotLeader { region, leader: None })
 }

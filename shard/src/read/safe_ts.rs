@@ -45,11 +45,25 @@ pub async fn set_resolved_ts(
     index: u64,
     ts: TimeStamp,
 ) -> Result<(), RegionError> {
-    set_safe_ts(shard, region, version, index, ts).await?;
-    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
-        peer.reads.resolved_ts = peer.reads.resolved_ts.max(Some((version, ts)));
-    }
+    wait_applied(shard, region, index).await?;
+    try_set_resolved_ts(shard, region, version, index, ts);
     Ok(())
+}
+
+/// Like [`set_resolved_ts`], but returns `false` instead of waiting for `index`.
+pub fn try_set_resolved_ts(shard: &Shard, region: RegionId, version: u64, index: u64, ts: TimeStamp) -> bool {
+    let mut peers = shard.peers.borrow_mut();
+    let Some(peer) = peers.get_mut(&region).filter(|peer| shard.readable_index(peer) >= index) else { return false };
+    raise_safe_ts(peer, version, ts);
+    peer.reads.resolved_ts = peer.reads.resolved_ts.max(Some((version, ts)));
+    true
+}
+
+fn raise_safe_ts(peer: &mut PeerState, version: u64, ts: TimeStamp) {
+    if peer.meta.version() == version {
+        let before = peer.reads.safe_ts.filter(|(stored, _)| *stored == version);
+        peer.reads.safe_ts = before.max(Some((version, ts)));
+    }
 }
 
 /// Advances the safe timestamp to the leader's `ts` once `index` is applied. Does nothing unless the region still
@@ -63,11 +77,9 @@ pub async fn set_safe_ts(
 ) -> Result<(), RegionError> {
     wait_applied(shard, region, index).await?;
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&region)
-        && peer.meta.version() == version
         && shard.readable_index(peer) >= index
     {
-        let before = peer.reads.safe_ts.filter(|(stored, _)| *stored == version);
-        peer.reads.safe_ts = before.max(Some((version, ts)));
+        raise_safe_ts(peer, version, ts);
     }
     Ok(())
 }

@@ -105,6 +105,8 @@ pub enum ShardMessage {
     Operator(Operator),
     /// Sends the heartbeats of all leaders to core 0.
     Report,
+    /// Sends the heartbeats of the leaders among `regions` to core 0.
+    ReportRegions { shard: ShardId, regions: Vec<RegionId> },
     /// Starts a consistency check that excludes garbage at `safe_point`. Replies with the index that is hashed.
     ComputeHash { region: RegionId, safe_point: u64, reply: Reply<Result<u64, String>> },
     /// The source that the merge target `region` waits for was destroyed on this node; `peer` was its last peer.

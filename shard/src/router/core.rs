@@ -124,6 +124,9 @@ impl CoreHost {
     /// Routes a Raft message to its peer, or to core 0 if its region is unknown. Drops it if that core is overloaded.
     pub fn deliver(&self, message: Box<raft_serverpb::RaftMessage>) {
         let region = RegionId(message.region_id);
+        if region == RegionId(0) {
+            return self.node.resources.liveness.receive(&message, executor::now());
+        }
         match self.local(region) {
             Ok(shard) => push_raft(&shard, message),
             Err(_) => {

@@ -185,6 +185,10 @@ impl Transport for RaftClient {
         })
     }
 
+    fn queued_bytes(&self, store: StoreId) -> usize {
+        self.0.as_ref().map_or(0, |inner| inner.connections(store).data.queue.borrow().bytes())
+    }
+
     fn prefetch_address(&self, store: StoreId) {
         if let Some(inner) = &self.0
             && inner.prefetched.borrow_mut().insert(store)

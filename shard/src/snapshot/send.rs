@@ -86,6 +86,7 @@ impl SnapshotSender {
             }
             let timeout = send_timeout(peer.meta.approximate_bytes, shard.ctx.resources.snapshot_io.rate());
             peer.replication.snapshots.insert(to.0, now + timeout);
+            peer.replication.lag.record_snapshot(to, peer.meta.applied_index);
             self.sending.set(sending + 1);
             add(&shard.ctx.metrics.snapshots_sent_total, 1);
             let job = SendJob {

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use base::StoreId;
 use proto::{disk_usage, kvrpcpb, metapb};
 
+use crate::peer::is_quorum;
 use crate::types::{DiskUsage, RegionError, ShardContext};
 
 /// The other stores that have reported a full disk. Bounded by the number of stores that send Raft messages.
@@ -55,11 +56,7 @@ impl FullStores {
 
 /// Returns whether each of the region's voter sets has a majority on stores that are not full.
 fn has_quorum(region: &metapb::Region, is_full: impl Fn(u64) -> bool) -> bool {
-    let conf = raftstore::conf_state(region);
-    let has_space =
-        |id: &&u64| region.peers.iter().find(|peer| peer.id == **id).is_some_and(|peer| !is_full(peer.store_id));
-    let is_quorum = |voters: &[u64]| voters.is_empty() || 2 * voters.iter().filter(has_space).count() > voters.len();
-    is_quorum(&conf.voters) && is_quorum(&conf.voters_outgoing)
+    is_quorum(region, |id| region.peers.iter().any(|peer| peer.id == id && !is_full(peer.store_id)))
 }
 
 #[cfg(test)]

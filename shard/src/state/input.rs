@@ -56,6 +56,8 @@ pub(crate) enum PeerInput {
     Activate(RegionId),
     /// Like `Activate`, but always campaigns, as the child of a split does if its parent is the leader.
     ForceCampaign(RegionId),
+    /// A request has reached a sleeping peer that cannot serve it.
+    Wake(RegionId),
     /// A log read for a lagging follower has finished.
     Fetched { region: RegionId, low: u64, entries: Option<Vec<LogEntry>> },
     /// A snapshot transfer has finished or failed.

@@ -17,6 +17,7 @@ pub(crate) mod row_cache;
 pub(crate) mod run_state;
 pub(crate) mod shard;
 pub(crate) mod stall_detector;
+pub(crate) mod wakeups;
 pub(crate) mod write;
 
 pub(crate) use corrupt_files::{CorruptFile, EngineRange};
@@ -30,4 +31,5 @@ pub(crate) use peer_table::{PeerTable, PeersMut};
 pub(crate) use read_cache::RegionRead;
 pub(crate) use run_state::{Background, RunState};
 pub(crate) use shard::{Environment, Shard, WRITE_PAUSE_MAX};
+pub(crate) use wakeups::{keep_awake, request_wake, wake};
 pub(crate) use write::split_into_entries;

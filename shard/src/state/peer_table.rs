@@ -7,6 +7,7 @@ use std::ops::{Deref, RangeFrom};
 use base::RegionId;
 
 use crate::peer::{PeerState, Phase};
+use crate::state::wakeups::Wakeups;
 use crate::types::{ActiveRegions, LoadCounter, RegionError, Tombstone, Tombstones};
 
 /// A shard's peers, the tombstones of its destroyed peers, and the count of the events that changed them.
@@ -18,6 +19,7 @@ pub(crate) struct PeerTable {
     tombstones: RefCell<Tombstones>,
     last_event: Cell<u64>,
     loaded: ActiveRegions,
+    pub(crate) wakeups: Wakeups,
 }
 
 /// Mutable access to the peers, which cannot add or remove any.
@@ -56,7 +58,9 @@ impl PeerTable {
     pub(crate) fn new(mut peers: BTreeMap<RegionId, PeerState>, tombstones: Tombstones, last_event: u64) -> PeerTable {
         let loaded = ActiveRegions::default();
         peers.iter_mut().for_each(|(region, peer)| peer.activity.load = LoadCounter::new(&loaded, *region));
-        PeerTable { peers: peers.into(), tombstones: tombstones.into(), last_event: last_event.into(), loaded }
+        let wakeups = Wakeups::default();
+        peers.values().for_each(|peer| wakeups.add(peer));
+        PeerTable { peers: peers.into(), tombstones: tombstones.into(), last_event: last_event.into(), loaded, wakeups }
     }
 
     /// Returns the regions that had load since the last call. The caller must take the load of each.
@@ -89,6 +93,7 @@ impl PeerTable {
     pub(crate) fn insert(&self, mut peer: PeerState) {
         let region = peer.meta.region_id();
         peer.activity.load = LoadCounter::new(&self.loaded, region);
+        self.wakeups.add(&peer);
         let replaced = self.peers.borrow_mut().insert(region, peer);
         assert!(replaced.is_none_or(|old| old.phase == Phase::Stopped), "replaced the running peer of region {region}");
     }

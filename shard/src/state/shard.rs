@@ -34,6 +34,7 @@ use crate::state::region_watch::RegionWatchers;
 use crate::state::row_cache::{KeyKind, Row};
 use crate::state::run_state::RunState;
 use crate::state::stall_detector::StallDetector;
+use crate::state::wakeups::request_wake;
 use crate::state::write::{HEADER_BYTES_MAX, OP_OVERHEAD_BYTES, PendingWrite, WriteReceiver, split_into_entries};
 use crate::types::{EventHandler, InjectedBug, NodeResources, RegionError, ShardContext, ShardFailure, Transport, add};
 
@@ -119,7 +120,7 @@ impl Shard {
         let region = RegionId(context.region_id);
         let peer = &*self.peers.find(region)?;
         let is_follower = |error: &RegionError| matches!(error, RegionError::NotLeader { .. });
-        match peer.check(self.ctx.store, context) {
+        match peer.check(self.ctx.store, context).inspect_err(|_| request_wake(self, peer)) {
             Err(error)
                 if is_follower(&error) && self.ctx.config.is_injected(InjectedBug::FollowerServesLeaderReads) => {}
             checked => checked?,
@@ -325,7 +326,7 @@ impl Shard {
         context: &kvrpcpb::Context,
     ) -> Result<(), RegionError> {
         let is_stale_epoch = |error: &RegionError| matches!(error, RegionError::EpochNotMatch { .. });
-        match peer.check(self.ctx.store, context) {
+        match peer.check(self.ctx.store, context).inspect_err(|_| request_wake(self, peer)) {
             Err(error) if is_stale_epoch(&error) && self.ctx.config.is_injected(InjectedBug::EpochUnchecked) => {}
             checked => checked?,
         }

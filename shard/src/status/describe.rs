@@ -25,6 +25,13 @@ pub fn peer_of(shard: &Shard, region: RegionId) -> Option<PeerView> {
     Some(view)
 }
 
+/// Returns the report of `region` if the local peer is its leader. Resets its traffic counters.
+pub fn report_of(shard: &Shard, region: RegionId) -> Option<RegionReport> {
+    let mut peers = shard.peers.borrow_mut();
+    let peer = peers.get_mut(&region).filter(|peer| peer.is_leader() && peer.removal.conf_change_durable)?;
+    Some(peer.take_report(&shard.ctx))
+}
+
 /// Returns reports for the leaders among the `limit` regions starting at `from`, and the region to continue from.
 /// Resets the traffic counters of the reported regions.
 pub fn reports(shard: &Shard, from: RegionId, limit: usize) -> (Vec<RegionReport>, Option<RegionId>) {

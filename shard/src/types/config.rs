@@ -69,6 +69,10 @@ pub struct ShardConfig {
     pub tick: Duration,
     /// Raft settings, in ticks.
     pub raft: raftstore::RaftConfig,
+    /// Whether idle regions hibernate (`raftstore.hibernate-regions`).
+    pub hibernates: bool,
+    /// Bytes of flushed Raft log that a shard keeps for lagging followers (`basalt.log-retention`).
+    pub log_retention_bytes: u64,
     /// GC settings.
     pub gc: GcConfig,
     /// Limits for imported files.
@@ -171,6 +175,17 @@ impl ShardConfig {
         self.injected_bug == Some(bug)
     }
 
+    /// Returns the number of whole ticks in `duration`.
+    pub fn ticks_in(&self, duration: Duration) -> u32 {
+        u32::try_from(duration.as_nanos() / self.tick.as_nanos().max(1)).unwrap_or(u32::MAX)
+    }
+
+    /// Returns the ticks by which timeouts grow for peers that are `round_trip` apart. A retransmission and an election
+    /// each take up to two round trips.
+    pub(crate) fn distance_ticks(&self, round_trip: Duration) -> u32 {
+        self.ticks_in(2 * round_trip)
+    }
+
     /// Returns the minimum election timeout.
     pub fn election_timeout(&self) -> Duration {
         self.tick * self.raft.election_ticks
@@ -206,6 +221,8 @@ impl Default for ShardConfig {
             log_stall: Duration::from_millis(500),
             tick: Duration::from_millis(100),
             raft: raftstore::RaftConfig::default(),
+            hibernates: true,
+            log_retention_bytes: 1 << 30,
             gc: GcConfig::default(),
             import: ImportConfig::default(),
             maintenance: MaintenanceConfig::default(),

@@ -1,5 +1,6 @@
 //! A shard's context: its identity, its engine, and its connections to its core and to other stores.
 
+use std::cell::RefCell;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use proto::{metapb, raft_serverpb};
 
 use crate::types::config::ShardConfig;
 use crate::types::disk_usage::DiskUsage;
+use crate::types::links::Links;
 use crate::types::metrics::ShardMetrics;
 use crate::types::report::{PeerView, RegionReport};
 use crate::types::resources::NodeResources;
@@ -26,6 +28,8 @@ pub trait Transport {
     fn snapshot_channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>>;
     /// Resolves the address of `store` in advance, because it may be needed while PD is down.
     fn prefetch_address(&self, store: StoreId);
+    /// Returns the bytes of appends that wait to be sent to `store`.
+    fn queued_bytes(&self, store: StoreId) -> usize;
 }
 
 /// An event that a shard reports to its core.
@@ -78,11 +82,17 @@ pub struct ShardContext {
     pub(crate) resources: Arc<NodeResources>,
     pub(crate) on_event: EventHandler,
     pub(crate) seed: u64,
+    /// The links to other stores, as of the last tick.
+    pub(crate) links: RefCell<Arc<Links>>,
 }
 
 impl ShardContext {
     pub(crate) fn emit(&self, event: ShardEvent) {
         (self.on_event)(self.id, event);
+    }
+
+    pub(crate) fn links(&self) -> Arc<Links> {
+        self.links.borrow().clone()
     }
 
     /// Returns how full the node's disk is.

@@ -147,6 +147,12 @@ pub enum InjectedBug {
     MaxTsInvalidatedPerCore,
     /// Raft heartbeats and votes share a queue and a connection with entries.
     HeartbeatsQueuedBehindEntries,
+    /// A leader that is being read renews its lease without waiting for a quorum.
+    LeaseRenewedWithoutQuorum,
+    /// A follower votes as soon as it wakes up, whatever it has heard from its leader.
+    WokenPeerVotesAtOnce,
+    /// A hibernating follower sleeps on when its leader's shard is lost.
+    HibernationIgnoresLostLeader,
     /// A replica that lacks the files of a committed import skips the entry.
     ImportSkipsLostFile,
     /// A leader proposes an import without asking whether the other replicas have its files.
@@ -155,7 +161,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All variants.
-    pub const ALL: [InjectedBug; 73] = [
+    pub const ALL: [InjectedBug; 76] = [
         InjectedBug::AckBeforeLog,
         InjectedBug::NoSync,
         InjectedBug::RecoveryDropsLastEntry,
@@ -227,6 +233,9 @@ impl InjectedBug {
         InjectedBug::PdLeadsWithStalledDisk,
         InjectedBug::MaxTsInvalidatedPerCore,
         InjectedBug::HeartbeatsQueuedBehindEntries,
+        InjectedBug::LeaseRenewedWithoutQuorum,
+        InjectedBug::WokenPeerVotesAtOnce,
+        InjectedBug::HibernationIgnoresLostLeader,
         InjectedBug::ImportSkipsLostFile,
         InjectedBug::ImportUnconfirmed,
     ];

@@ -26,6 +26,8 @@ base::metrics! {
         Counter raft_sent_total "Raft messages that were sent.";
         Counter raft_received_total "Raft messages received for a local peer.";
         Counter raft_dropped_total "Raft messages dropped because the inbox was full.";
+        Counter lease_renewals_total "ReadIndex requests that renew a lease before a read needs it.";
+        Counter wakeups_total "Sleeping peers that were woken.";
         Counter read_index_total "ReadIndex requests by leaders without a lease, and by followers.";
         Counter leave_granted_total "Migration permits granted.";
         Counter leave_refused_total "Migration permits refused because the quorum needs the peer.";
@@ -44,6 +46,8 @@ base::metrics! {
         Counter repairs_total "Corrupt SSTs that were dropped after their data had been replaced.";
         Counter disk_refused_total "Appends dropped because the disk is exhausted.";
         Counter log_stalls_total "Log writes that exceeded the stall timeout.";
+        Gauge awake_peers "Peers that get ticks. The others hibernate or are queued.";
+        Gauge queued_peers "Peers that wait for their turn to wake up after a failure or restart.";
         Gauge log_bytes "Bytes of log on disk.";
         Gauge log_unflushed_bytes "Bytes of log that a restart would replay.";
         Gauge import_staged_files "Files of the whole node that wait to be ingested. Only shard 0 counts them.";

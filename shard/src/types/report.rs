@@ -49,7 +49,7 @@ pub struct RegionReport {
     pub leader: metapb::Peer,
     /// The Raft term.
     pub term: u64,
-    /// Followers that have no log entry yet.
+    /// Followers that have no log entry yet, or lag behind.
     pub pending: Vec<metapb::Peer>,
     /// Followers that have been silent for a long time, with the duration in seconds.
     pub down: Vec<(metapb::Peer, u64)>,

@@ -7,6 +7,7 @@ use base::TokenBucket;
 
 use crate::staging::{ImportSwitches, Staging};
 use crate::types::disk_usage::DiskGauge;
+use crate::types::liveness::Liveness;
 use crate::types::overload::OverloadGauge;
 
 /// The gauges and rate limiters that all shards of a node share.
@@ -29,12 +30,14 @@ pub struct NodeResources {
     pub staging: Arc<Staging>,
     /// The import mode, and whether imports are suspended.
     pub import_switches: ImportSwitches,
+    /// The beacons to and from other stores.
+    pub(crate) liveness: Liveness,
 }
 
 impl NodeResources {
     /// Creates the resources of a node with the given rate limiters.
     pub fn new(snapshot_io: TokenBucket, gc_io: TokenBucket) -> Arc<NodeResources> {
-        let (disk, storage, stalls, overload, lock_bytes, staging, import_switches) = Default::default();
+        let (disk, storage, stalls, overload, lock_bytes, staging, import_switches, liveness) = Default::default();
         Arc::new(NodeResources {
             disk,
             storage,
@@ -45,6 +48,7 @@ impl NodeResources {
             lock_bytes,
             staging,
             import_switches,
+            liveness,
         })
     }
 }

@@ -117,6 +117,7 @@ impl Cluster {
             config.shard.replay_batch_bytes = draw_replay_batch_bytes(seed);
             config.mailbox_capacity = draw_mailbox_capacity(seed);
             config.pd_options = draw_pd_options(seed);
+            config.shard.log_retention_bytes = draw_log_retention(seed) * config.shard.replay_cap_bytes;
         }
         // Advancing the resolved ts raises `max_ts`, which would hide the bugs that fault-free scenarios test for.
         config.shard.advance_ts_interval =
@@ -200,7 +201,14 @@ impl Cluster {
         let stop = Rc::new(Cell::new(false));
         let clients = self.start_clients(&history, &stop) + self.start_rule_changes(history.clone(), stop.clone());
         let started = self.sim.now();
+        // Plans for one fault depend on its timing, and so keep near nodes and busy clients.
+        let mut prng = Prng::new(base::hash::fold(self.seed, 0x1D7E));
+        let is_varied = self.plan.only_fault.is_none() && self.plan.injected_bug.is_none() && self.nodes.len() > 1;
+        let (is_wide_area, has_idle_periods) = (is_varied && prng.one_in(3), is_varied && prng.one_in(2));
         loop {
+            if is_wide_area {
+                self.set_wide_area_links();
+            }
             let pause_ms = match self.plan.focus {
                 Focus::Any => self.prng.range(200, 6000),
                 _ => self.prng.range(200, 2000),
@@ -219,7 +227,7 @@ impl Cluster {
                 self.seed,
                 history.operations.get()
             );
-            self.inject_fault();
+            if has_idle_periods && prng.one_in(2) { self.inject_fault_while_idle() } else { self.inject_fault() }
         }
         stop.set(true);
         self.heal();
@@ -680,6 +688,11 @@ fn draw_snapshot_config(seed: u64) -> SnapshotConfig {
     };
     let small_bytes = [0, prng.range(1, 4000), SnapshotConfig::default().small_bytes][prng.below(3) as usize];
     SnapshotConfig { bytes_per_second, small_bytes }
+}
+
+/// Draws how many times the replay cap the log keeps for lagging followers.
+fn draw_log_retention(seed: u64) -> u64 {
+    [0, 1, 4][Prng::new(base::hash::fold(seed, 0x4E7A)).below(3) as usize]
 }
 
 /// Draws a row cache that holds no rows, a few, many or all.

@@ -37,6 +37,7 @@ pub fn plan(bug: InjectedBug) -> Plan {
         | Bug::LeaseStartsAtResponse
         | Bug::LeaseTooLong
         | Bug::LeaseUnchecked
+        | Bug::LeaseRenewedWithoutQuorum
         | Bug::TransferKeepsLease
         | Bug::FollowerServesLeaderReads
         | Bug::ReplicaReadWithoutReadIndex
@@ -84,7 +85,7 @@ fn triggering_fault(bug: InjectedBug) -> Option<Fault> {
     match bug {
         InjectedBug::NoVoteDelayAfterRestart => Some(Fault::RestartDuringPartition),
         InjectedBug::VoteBeforePersist => Some(Fault::LoseVote),
-        InjectedBug::LeaseTooLong => Some(Fault::IsolateLeader),
+        InjectedBug::LeaseTooLong | InjectedBug::LeaseRenewedWithoutQuorum => Some(Fault::IsolateLeader),
         InjectedBug::CasSkipsTermCheck => Some(Fault::TransferAndBack),
         InjectedBug::LeaseStartsAtResponse => Some(Fault::DelayedResponses),
         InjectedBug::TransferKeepsLease => Some(Fault::TransferOverSlowLink),

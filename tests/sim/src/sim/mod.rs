@@ -9,6 +9,7 @@ mod durability;
 mod engines;
 mod failure_scenarios;
 mod faults;
+mod hibernation_scenarios;
 mod hot_keys;
 mod import_scenarios;
 mod imports;
@@ -25,6 +26,7 @@ mod rules;
 mod scenarios;
 mod sst_corruption;
 mod txn;
+mod wide_area;
 mod workload;
 
 use std::time::Duration;

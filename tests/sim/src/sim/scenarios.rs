@@ -17,7 +17,7 @@ use super::{invariants, operators};
 use crate::client::CallResult;
 
 /// The injected bugs that have a scenario.
-pub const BUGS_WITH_SCENARIO: [InjectedBug; 20] = [
+pub const BUGS_WITH_SCENARIO: [InjectedBug; 22] = [
     InjectedBug::LeaseIgnoresSuspend,
     InjectedBug::LogRecyclingDropsHardState,
     InjectedBug::SplitBeforeRecord,
@@ -38,6 +38,8 @@ pub const BUGS_WITH_SCENARIO: [InjectedBug; 20] = [
     InjectedBug::PdLeadsWithStalledDisk,
     InjectedBug::MaxTsInvalidatedPerCore,
     InjectedBug::HeartbeatsQueuedBehindEntries,
+    InjectedBug::WokenPeerVotesAtOnce,
+    InjectedBug::HibernationIgnoresLostLeader,
 ];
 
 /// Number of lifecycle events (splits, and creations or destructions of peers) that one scenario interrupts.
@@ -79,6 +81,8 @@ impl Cluster {
             | InjectedBug::RecoverySkipsIngest => self.crash_during_lifecycle_events(),
             InjectedBug::PdLeadsWithStalledDisk => self.stall_pd_leader_disk(),
             InjectedBug::HeartbeatsQueuedBehindEntries => self.write_over_narrow_links(),
+            InjectedBug::WokenPeerVotesAtOnce => self.cut_off_hibernating_follower(),
+            InjectedBug::HibernationIgnoresLostLeader => self.kill_hibernating_leader(),
             _ => self.run_txn_scenario(bug),
         }
     }

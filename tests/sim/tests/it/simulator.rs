@@ -326,6 +326,38 @@ fn leader_that_receives_nothing_is_replaced() {
     }
 }
 
+fn three_quiet_nodes(seed: u64) -> Cluster {
+    Cluster::new(seed, Plan { nodes: 3, focus: Focus::FaultFree, ..Plan::default() })
+}
+
+#[test]
+fn hibernating_leader_that_receives_nothing_is_replaced() {
+    (0..3).for_each(|seed| three_quiet_nodes(seed).cut_hibernating_leader_inbound());
+}
+
+#[test]
+fn hibernation_needs_the_agreement_of_all_peers() {
+    (0..3).for_each(|seed| three_quiet_nodes(seed).refuse_hibernation_on_one_node());
+}
+
+#[test]
+fn hibernating_regions_advance_their_resolved_timestamps() {
+    (0..3).for_each(|seed| three_quiet_nodes(seed).resolve_while_hibernating());
+}
+
+#[test]
+fn wide_area_leader_reads_wait_for_no_round_trip() {
+    (0..5).for_each(|seed| three_quiet_nodes(seed).read_across_sites());
+}
+
+#[test]
+fn wide_area_follower_catches_up_from_the_retained_log() {
+    for seed in 0..2 {
+        assert_eq!(three_quiet_nodes(seed).catch_up_across_sites(8), 0, "seed {seed}");
+        assert!(three_quiet_nodes(seed).catch_up_across_sites(1) > 0, "seed {seed}: the retention is bounded");
+    }
+}
+
 #[test]
 fn nodes_reconnect_without_pd() {
     for seed in 0..5 {

@@ -11,8 +11,8 @@ use tikv_client::KvPair;
 const CONFIG: &str = "[coprocessor]\nregion-max-size = \"102B\"\nregion-split-size = \"68B\"\n\
                       [raftstore]\nregion-split-check-diff = \"1B\"\n";
 const KEYS_PER_REGION: u32 = 4;
-/// Length of the idle measurement.
-const IDLE_PERIOD: Duration = Duration::from_secs(10);
+/// Length of the idle measurement, which includes one round of region heartbeats.
+const IDLE_PERIOD: Duration = Duration::from_secs(60);
 /// Time limit for pending splits.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -29,6 +29,15 @@ fn sum(cluster: &Cluster, name: &str) -> u64 {
     (0..3).map(|number| cluster.metric(number, name)).sum()
 }
 
+fn wait_until_hibernating(cluster: &Cluster) {
+    let started = Instant::now();
+    while sum(cluster, "basalt_shard_awake_peers") + sum(cluster, "basalt_shard_queued_peers") > 0 {
+        assert!(started.elapsed() < TIMEOUT, "some regions stay awake");
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    println!("all regions hibernate after {:.1?}", started.elapsed());
+}
+
 /// Prints the resource use of the idle cluster.
 fn measure_idle(cluster: &Cluster, empty_bytes: u64) {
     let regions = cluster.regions().len() as u64;
@@ -38,10 +47,10 @@ fn measure_idle(cluster: &Cluster, empty_bytes: u64) {
     let (messages, cpu) = (sum(cluster, sent), busy());
     std::thread::sleep(IDLE_PERIOD);
     println!(
-        "{regions} regions: {} MiB resident, {} KiB per replica; {} Raft messages/s between nodes; {}% \
+        "{regions} regions: {} MiB resident, {} bytes per replica; {} Raft messages/s between nodes; {}% \
          of one CPU in total",
         resident >> 20,
-        (resident.saturating_sub(empty_bytes) / (3 * regions)) >> 10,
+        resident.saturating_sub(empty_bytes) / (3 * regions),
         (sum(cluster, sent) - messages) / IDLE_PERIOD.as_secs(),
         (busy() - cpu).as_millis() / (IDLE_PERIOD.as_millis() / 100),
     );
@@ -92,14 +101,14 @@ pub(crate) fn run(regions: u32) {
         // A region may hold one extra key.
         grow(&cluster, written..wanted * (KEYS_PER_REGION + 1), wanted as usize);
         written = wanted * (KEYS_PER_REGION + 1);
-        std::thread::sleep(Duration::from_secs(20));
+        wait_until_hibernating(&cluster);
         measure_idle(&cluster, empty);
     }
-    restart(&mut cluster, written);
+    restart(&mut cluster);
 }
 
 /// Kills a node and restarts it immediately.
-fn restart(cluster: &mut Cluster, keys: u32) {
+fn restart(cluster: &mut Cluster) {
     let (regions, logged) = (cluster.regions().len(), cluster.metric(1, "basalt_shard_log_unflushed_bytes"));
     let started = Instant::now();
     cluster.kill(1);
@@ -107,9 +116,10 @@ fn restart(cluster: &mut Cluster, keys: u32) {
     cluster.launch(1);
     let ready = started.elapsed();
     println!("kill: exited after {dead:.0?}, replayed {} KiB of log, ready after {ready:.0?}", logged >> 10);
-    write(cluster, 0..keys);
-    println!("a new client finished writing to all {regions} regions after {:.1?}", started.elapsed());
+    write(cluster, 0..100 * KEYS_PER_REGION);
+    println!("a new client finished writing to 100 of {regions} regions after {:.1?}", started.elapsed());
+    wait_until_hibernating(cluster);
     let baseline = Instant::now();
-    write(cluster, 0..keys);
+    write(cluster, 0..100 * KEYS_PER_REGION);
     println!("the same writes without a kill: {:.1?}", baseline.elapsed());
 }

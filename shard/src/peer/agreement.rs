@@ -1,0 +1,138 @@
+//! The agreement by which a region's peers hibernate.
+//!
+//! ```text
+//!  leader                                   follower
+//!  ── request: term, last index ─────────▶  idle, and has applied that index
+//!  ◀── response: its shard ───────────────
+//!  all have agreed or are down: hibernate
+//!  ── request, final ────────────────────▶  hibernate
+//! ```
+//!
+//! Any message may be lost. A follower that is left awake hears no heartbeats and wakes its leader. A peer of a release
+//! without hibernation responds to heartbeats but never agrees, so its region stays awake.
+
+use base::StoreId;
+use prost::Message as _;
+use proto::metapb;
+use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
+
+use crate::peer::hibernation::Watch;
+use crate::peer::state::PeerState;
+use crate::types::{Links, ShardContext, add};
+
+/// Missed heartbeats after which a follower assumes that its leader hibernates.
+const MISSED_HEARTBEATS: u32 = 3;
+
+/// The `extra_ctx` of the messages of the agreement.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct Agreement {
+    #[prost(uint64, tag = "1")]
+    term: u64,
+    /// The sender's last log index.
+    #[prost(uint64, tag = "2")]
+    index: u64,
+    /// The sender's shard, whose beacons the recipient is to watch.
+    #[prost(uint32, tag = "3")]
+    shard: u32,
+    /// The leader hibernates.
+    #[prost(bool, tag = "4")]
+    is_final: bool,
+}
+
+impl PeerState {
+    /// Asks the followers that have not agreed yet, or hibernates if there are none.
+    pub(super) fn seek_agreement(&mut self, ctx: &ShardContext) {
+        let links = ctx.links();
+        self.hibernation.watches.retain(|watch| watch.is_live(&links));
+        let has_agreed = |id| self.hibernation.watches.iter().any(|watch| watch.peer == id);
+        let others = self.meta.region.peers.iter().filter(|peer| peer.id != self.meta.peer.id && !has_agreed(peer.id));
+        let (down, undecided): (Vec<metapb::Peer>, Vec<metapb::Peer>) =
+            others.copied().partition(|peer| self.is_down(ctx, &links, peer));
+        let can_agree = |peer: &metapb::Peer| links.is_reachable(StoreId(peer.store_id));
+        if !self.can_serve() || !self.is_quiescent() || !undecided.iter().all(can_agree) {
+            return;
+        }
+        for follower in &undecided {
+            self.send_extra(ctx, *follower, ExtraMessageType::MsgHibernateRequest, false);
+        }
+        if !undecided.is_empty() || !self.has_live_quorum(&links) {
+            return;
+        }
+        for follower in self.meta.region.peers.iter().filter(|peer| has_agreed(peer.id)) {
+            self.send_extra(ctx, *follower, ExtraMessageType::MsgHibernateRequest, true);
+        }
+        let absent = |peer: &metapb::Peer| Watch { peer: peer.id, store: StoreId(peer.store_id), agreed: None };
+        self.hibernation.watches.extend(down.iter().map(absent));
+        self.settle_lag(ctx);
+        self.hibernate(ctx);
+    }
+
+    /// Returns whether `follower` is silent, and beacons will show when its store recovers.
+    fn is_down(&self, ctx: &ShardContext, links: &Links, follower: &metapb::Peer) -> bool {
+        !links.is_healthy(StoreId(follower.store_id))
+            && !self.replication.contacts.seen_within(follower.id, executor::now(), ctx.config.election_timeout())
+    }
+
+    /// Handles a hibernation request or response of a peer that is awake.
+    pub(crate) fn step_agreement(&mut self, ctx: &ShardContext, from: metapb::Peer, message: &RaftMessage) {
+        let Ok(agreement) = Agreement::decode(message.extra_ctx.clone()) else { return };
+        let store = StoreId(from.store_id);
+        let Some(shard) = ctx.links().shard(store, agreement.shard).copied().filter(|shard| shard.is_live) else {
+            return;
+        };
+        let watch = Watch { peer: from.id, store, agreed: Some((agreement.shard, shard.session)) };
+        let is_current = (agreement.term, agreement.index) == (self.raft.term(), self.raft.last_index());
+        let kind = message.extra_msg.as_ref().map(ExtraMessage::r#type);
+        if kind == Some(ExtraMessageType::MsgHibernateResponse) {
+            if is_current && self.is_leader() && self.raft.matched(from.id.into()) == Some(agreement.index) {
+                self.hibernation.watches.retain(|watch| watch.peer != from.id);
+                self.hibernation.watches.push(watch);
+            }
+        } else if is_current && !self.is_leader() && self.raft.leader() == Some(from.id.into()) {
+            self.hibernation.was_asked = true;
+            if !self.may_agree(ctx) {
+                return;
+            }
+            if agreement.is_final {
+                self.hibernation.watches = vec![watch];
+                self.hibernate(ctx);
+            } else {
+                self.send_extra(ctx, from, ExtraMessageType::MsgHibernateResponse, false);
+            }
+        }
+    }
+
+    fn may_agree(&self, ctx: &ShardContext) -> bool {
+        let is_idle = self.hibernation.idle_ticks >= ctx.config.raft.election_ticks;
+        ctx.config.hibernates && is_idle && !self.is_busy() && self.is_quiescent()
+    }
+
+    fn is_quiescent(&self) -> bool {
+        self.raft.is_quiescent() && self.lease.is_idle()
+    }
+
+    /// Wakes this follower's leader if its heartbeats have stopped.
+    pub(super) fn wake_silent_leader(&self, ctx: &ShardContext) {
+        let silent_ticks = ctx.config.ticks_in(executor::now().since(self.role.leader_seen_at));
+        if silent_ticks >= MISSED_HEARTBEATS * ctx.config.raft.heartbeat_ticks
+            && let Some(leader) = self.leader_peer()
+        {
+            self.send_extra(ctx, leader, ExtraMessageType::MsgRegionWakeUp, false);
+        }
+    }
+
+    fn send_extra(&self, ctx: &ShardContext, to: metapb::Peer, kind: ExtraMessageType, is_final: bool) {
+        let agreement = Agreement { term: self.raft.term(), index: self.raft.last_index(), shard: ctx.id.0, is_final };
+        let message = RaftMessage {
+            region_id: self.meta.region.id,
+            from_peer: Some(self.meta.peer),
+            to_peer: Some(to),
+            region_epoch: self.meta.region.region_epoch,
+            extra_msg: Some(ExtraMessage { r#type: kind as i32, ..Default::default() }),
+            extra_ctx: agreement.encode_to_vec().into(),
+            ..Default::default()
+        };
+        add(&ctx.metrics.raft_sent_total, 1);
+        ctx.transport.send_raft(StoreId(to.store_id), message);
+    }
+}

@@ -1,0 +1,229 @@
+//! A peer's hibernation: an idle region gets no ticks, so it sends no heartbeats and holds no elections.
+//!
+//! ```text
+//!             all peers agree                  a watched shard is lost or has a new session
+//!   Awake ─────────────────────▶ Hibernating ──────────────────────────────────────────────▶ Queued
+//!     ▲                               │ a request or a message                                 │ the same, or its turn
+//!     └───────────────────────────────┴────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! Withholding ticks only delays votes, which is always safe. A waking follower makes up for missed ticks, but never
+//! for more than have really passed since its leader's last message. It therefore keeps its promise to the lease.
+
+use std::cell::Cell;
+
+use base::{Instant, PeerId, StoreId};
+use raftstore::Input as RaftInput;
+
+use crate::peer::quorum::is_quorum;
+use crate::peer::state::{PeerState, Phase};
+use crate::types::{InjectedBug, Links, RemoteShard, Session, ShardContext};
+
+/// A region hibernates after this many election timeouts without activity.
+const IDLE_TIMEOUTS: u32 = 2;
+/// A peer without a leader gives way to queued peers after this many election timeouts.
+const SEARCH_TIMEOUTS: u32 = 4;
+
+/// Whether a peer gets ticks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Wakefulness {
+    #[default]
+    Awake,
+    /// It relies on the beacons of the watched shards.
+    Hibernating,
+    /// It has work to do, and waits for its turn to wake up.
+    Queued,
+}
+
+/// Another peer that a hibernating peer relies on: a follower's leader, or any follower of a leader.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Watch {
+    pub(super) peer: u64,
+    pub(super) store: StoreId,
+    /// Its shard, and that shard's session at the agreement. `None` for a follower whose store was down.
+    pub(super) agreed: Option<(u32, Session)>,
+}
+
+impl Watch {
+    fn shard<'a>(&self, links: &'a Links) -> Option<&'a RemoteShard> {
+        links.shard(self.store, self.agreed?.0)
+    }
+
+    /// Returns the watched shard if it has not started a new session. It may be lost.
+    fn same_session<'a>(&self, links: &'a Links) -> Option<&'a RemoteShard> {
+        self.shard(links).filter(|shard| self.agreed.is_some_and(|(_, session)| session == shard.session))
+    }
+
+    /// Returns whether the peer has been live ever since it agreed.
+    pub(super) fn is_live(&self, links: &Links) -> bool {
+        self.same_session(links).is_some_and(|shard| shard.is_live)
+    }
+
+    /// Returns whether the peer is back after an absence, in which it may have missed or forgotten anything.
+    fn has_returned(&self, links: &Links) -> bool {
+        if self.agreed.is_some() { self.same_session(links).is_none() } else { links.is_healthy(self.store) }
+    }
+
+    /// Returns the ticks for which the peer has been silent, taking its shard's beacons for heartbeats.
+    fn silent_ticks(&self, links: &Links) -> u32 {
+        let is_same_process =
+            |shard: &&RemoteShard| self.agreed.is_some_and(|(_, old)| old.incarnation == shard.session.incarnation);
+        self.shard(links).filter(is_same_process).map_or(u32::MAX, |shard| shard.silent_rounds)
+    }
+}
+
+/// A peer's hibernation state.
+#[derive(Default)]
+pub(crate) struct Hibernation {
+    pub(crate) state: Wakefulness,
+    /// Ticks since the peer woke up, was used, or its log changed.
+    pub(super) idle_ticks: u32,
+    /// The last log index at the previous tick.
+    last_index: u64,
+    /// While a leader is awake, the followers that have agreed so far.
+    pub(super) watches: Vec<Watch>,
+    /// This follower's leader has asked to hibernate in this term, so its silence need not mean that it is gone.
+    pub(super) was_asked: bool,
+    pub(super) woken_at: Instant,
+    /// A request has queued an input that wakes the peer.
+    pub(crate) is_wake_requested: Cell<bool>,
+    /// An applied index at which the region had no prewrite locks.
+    pub(crate) lock_free_index: Option<u64>,
+}
+
+impl Hibernation {
+    pub(crate) fn is_awake(&self) -> bool {
+        self.state == Wakefulness::Awake
+    }
+
+    /// Restarts the idle period of a peer that is awake, and discards the agreements so far.
+    pub(crate) fn postpone(&mut self) {
+        self.idle_ticks = 0;
+        self.watches.clear();
+    }
+
+    /// Forgets the agreements after a change of term or leader.
+    pub(crate) fn reset(&mut self) {
+        self.was_asked = false;
+        self.postpone();
+    }
+}
+
+impl PeerState {
+    /// Runs before the tick of a peer that is awake, and may put it to sleep. `has_backlog`: other peers are queued.
+    pub(crate) fn tick_hibernation(&mut self, ctx: &ShardContext, has_backlog: bool) {
+        self.lease.age();
+        let last_index = self.raft.last_index();
+        if std::mem::replace(&mut self.hibernation.last_index, last_index) != last_index || self.is_busy() {
+            self.hibernation.postpone();
+        }
+        self.hibernation.idle_ticks = self.hibernation.idle_ticks.saturating_add(1);
+        let idle_timeouts = self.hibernation.idle_ticks / ctx.config.raft.election_ticks;
+        if self.hibernation.was_asked {
+            self.wake_silent_leader(ctx);
+        }
+        if self.role.leader.is_none() && has_backlog && idle_timeouts >= SEARCH_TIMEOUTS {
+            self.hibernation.state = Wakefulness::Queued;
+        } else if ctx.config.hibernates && self.is_leader() && idle_timeouts >= IDLE_TIMEOUTS {
+            self.seek_agreement(ctx);
+        }
+    }
+
+    /// Returns whether the peer has work that needs ticks.
+    pub(super) fn is_busy(&self) -> bool {
+        let now = executor::now();
+        self.phase != Phase::Serving
+            || !self.proposals.waiting.is_empty()
+            || self.lease.is_in_use()
+            || self.is_merging()
+            || !self.merging.parked.is_empty()
+            || self.imports.paused.is_some()
+            || self.repair.waits_until.is_some()
+            || self.removal.pending_remove
+            || !self.removal.conf_change_durable
+            || self.role.reclaim_ticks > 0
+            || self.has_hash_mismatch()
+            || self.migration.permits.is_any_granted(now)
+            || self.replication.snapshots.values().any(|until| now < *until)
+    }
+
+    /// Stops the ticks, and frees the memory that only an active peer needs.
+    pub(super) fn hibernate(&mut self, ctx: &ShardContext) {
+        self.hibernation.state = Wakefulness::Hibernating;
+        self.hibernation.watches.shrink_to_fit();
+        self.mark_live_followers(&ctx.links());
+        self.raft.release_memory();
+        // An emptied map keeps its last node.
+        self.proposals.waiting = Default::default();
+        self.replication.snapshots = Default::default();
+        self.clear_hash_reports();
+    }
+
+    /// Tells Raft which followers could take over the leadership.
+    fn mark_live_followers(&mut self, links: &Links) {
+        for watch in &self.hibernation.watches {
+            self.raft.set_active(PeerId(watch.peer), watch.is_live(links));
+        }
+    }
+
+    /// Returns whether a hibernating peer must wake up after the links have changed. A leader sleeps through the loss
+    /// of a minority.
+    pub(crate) fn review_links(&mut self, ctx: &ShardContext, links: &Links) -> bool {
+        if !self.is_leader() {
+            let is_lost = !self.hibernation.watches.iter().all(|leader| leader.is_live(links));
+            return is_lost && !ctx.config.is_injected(InjectedBug::HibernationIgnoresLostLeader);
+        }
+        self.mark_live_followers(links);
+        self.hibernation.watches.iter().any(|watch| watch.has_returned(links)) || !self.has_live_quorum(links)
+    }
+
+    pub(super) fn has_live_quorum(&self, links: &Links) -> bool {
+        let is_live = |id| self.hibernation.watches.iter().any(|watch| watch.peer == id && watch.is_live(links));
+        is_quorum(&self.meta.region, |id| id == self.meta.peer.id || is_live(id))
+    }
+
+    /// Returns the followers that hibernate with this leader and are live, with their stores.
+    pub(crate) fn live_followers(&self, links: &Links) -> Vec<(PeerId, StoreId)> {
+        let live = self.hibernation.watches.iter().filter(|watch| watch.is_live(links));
+        live.map(|watch| (PeerId(watch.peer), watch.store)).collect()
+    }
+
+    /// Counts the beacons of a sleeping leader's followers as messages from them.
+    pub(super) fn credit_beacons(&mut self, links: &Links) {
+        let now = executor::now();
+        for watch in self.hibernation.watches.iter().filter(|watch| watch.agreed.is_some()) {
+            // After a new session, the follower is neither known to be up nor to be down.
+            self.replication.contacts.credit(watch.peer, watch.same_session(links).map(|shard| shard.last_seen(now)));
+        }
+    }
+
+    /// Resumes the ticks of a sleeping peer. Returns whether its leader has been silent for an election timeout.
+    pub(crate) fn wake(&mut self, ctx: &ShardContext) -> bool {
+        let (links, now) = (ctx.links(), executor::now());
+        let mut silent_ticks = 0;
+        if self.is_leader() {
+            self.credit_beacons(&links);
+        } else {
+            silent_ticks = self.leader_silence(ctx, &links, now);
+            self.wake_silent_leader(ctx);
+            if let Some(shard) = self.hibernation.watches.first().and_then(|leader| leader.shard(&links)) {
+                // The leader was not missing while its shard was live. A later time only delays votes.
+                self.role.leader_seen_at = self.role.leader_seen_at.max(shard.last_seen(now));
+            }
+        }
+        self.raft.handle(RaftInput::Resume { silent_ticks });
+        (self.hibernation.state, self.hibernation.woken_at) = (Wakefulness::Awake, now);
+        self.hibernation.postpone();
+        silent_ticks >= ctx.config.raft.election_ticks + ctx.config.raft.election_delay_ticks
+    }
+
+    /// Returns the ticks for which neither a message nor a beacon has come from the leader.
+    fn leader_silence(&self, ctx: &ShardContext, links: &Links, now: Instant) -> u32 {
+        if ctx.config.is_injected(InjectedBug::WokenPeerVotesAtOnce) {
+            return u32::MAX;
+        }
+        let without_message = ctx.config.ticks_in(now.since(self.role.leader_seen_at));
+        let without_beacon = self.hibernation.watches.first().map_or(u32::MAX, |leader| leader.silent_ticks(links));
+        without_message.min(without_beacon)
+    }
+}

@@ -1,0 +1,76 @@
+//! The shard's part in advancing the resolved timestamps of hibernating regions without waking them.
+
+use std::sync::Arc;
+
+use base::{PeerId, RegionId, StoreId};
+use proto::{kvrpcpb, metapb};
+
+use crate::peer::{Phase, is_quorum};
+use crate::state::Shard;
+
+/// A hibernating leader whose region has no prewrite locks.
+pub struct HibernatingLeader {
+    /// The region.
+    pub region: Arc<metapb::Region>,
+    /// The leader, its applied index and its last resolved timestamp, for CheckLeader.
+    pub info: kvrpcpb::LeaderInfo,
+    /// The followers that are live.
+    pub followers: Vec<(PeerId, StoreId)>,
+}
+
+impl HibernatingLeader {
+    /// Returns whether the leader and its followers on the stores that pass `has_confirmed` are a quorum.
+    pub fn is_confirmed(&self, has_confirmed: impl Fn(StoreId) -> bool) -> bool {
+        let confirms = |id| self.followers.iter().any(|(peer, store)| peer.0 == id && has_confirmed(*store));
+        is_quorum(&self.region, |id| id == self.info.peer_id || confirms(id))
+    }
+}
+
+/// A shard's leaders.
+#[derive(Default)]
+pub struct Leaders {
+    /// Those that are awake.
+    pub awake: Vec<RegionId>,
+    /// Those that hibernate, each with whether it is known to have no prewrite locks.
+    pub hibernating: Vec<(RegionId, bool)>,
+}
+
+/// Returns the regions that this shard leads.
+pub fn leaders(shard: &Shard) -> Leaders {
+    let mut leaders = Leaders::default();
+    for (region, peer) in shard.peers.borrow().iter().filter(|(_, peer)| peer.is_leader()) {
+        if peer.hibernation.is_awake() {
+            leaders.awake.push(*region);
+        } else {
+            leaders.hibernating.push((*region, peer.hibernation.lock_free_index == Some(peer.meta.applied_index)));
+        }
+    }
+    leaders
+}
+
+/// Records that `region` had no prewrite locks at `applied_index`.
+pub fn set_lock_free(shard: &Shard, region: RegionId, applied_index: u64) {
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
+        peer.hibernation.lock_free_index = Some(applied_index);
+    }
+}
+
+/// Returns the leader of `region` if it hibernates and is known to have no prewrite locks. Its whole log is applied.
+pub fn hibernating_leader(shard: &Shard, region: RegionId) -> Option<HibernatingLeader> {
+    let peers = shard.peers.borrow();
+    let peer = peers.get(&region)?;
+    let applied_index = peer.raft.last_index();
+    let is_serving = peer.phase == Phase::Serving && peer.can_serve() && !peer.meta.region.is_in_flashback;
+    if peer.hibernation.is_awake() || !is_serving || peer.hibernation.lock_free_index != Some(applied_index) {
+        return None;
+    }
+    let info = kvrpcpb::LeaderInfo {
+        region_id: region.0,
+        peer_id: peer.meta.peer.id,
+        term: peer.role.term,
+        region_epoch: peer.meta.region.region_epoch,
+        read_state: Some(kvrpcpb::ReadState { applied_index, safe_ts: peer.resolved_ts().unwrap_or_default().0 }),
+    };
+    let followers = peer.live_followers(&shard.ctx.links());
+    peer.raft.is_leader().then(|| HibernatingLeader { region: peer.meta.region.clone(), info, followers })
+}

@@ -1,0 +1,129 @@
+//! What a node knows about the other stores from their beacons: which shards are live, and the round trip.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use base::{Instant, StoreId};
+use proto::{disk_usage, metapb};
+
+/// A shard that has missed at most this many beacons counts as heard just now.
+const RECENT_ROUNDS: u32 = 2;
+/// Samples per window of [`RoundTrip`].
+const WINDOW_SAMPLES: u32 = 32;
+/// Longer round trips come from queues rather than distance, and extend no timeout.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+
+/// An uninterrupted period in which a remote shard was live. A hang, a partition or a restart starts the next one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Session {
+    /// Identifies the store's process.
+    pub(crate) incarnation: u64,
+    pub(super) number: u32,
+}
+
+/// A shard of another store.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RemoteShard {
+    pub(crate) session: Session,
+    /// The shard's last epoch in a beacon.
+    pub(super) epoch: u32,
+    /// Rounds since a beacon last showed the shard running.
+    pub(crate) silent_rounds: u32,
+    pub(crate) is_live: bool,
+    pub(super) seen_at: Instant,
+}
+
+impl RemoteShard {
+    /// Returns when the shard was last known to run.
+    pub(crate) fn last_seen(&self, now: Instant) -> Instant {
+        if self.is_live && self.silent_rounds <= RECENT_ROUNDS { now } else { self.seen_at }
+    }
+}
+
+/// Estimates a round trip as the minimum of the last two windows of samples, which ignores queueing.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RoundTrip {
+    current: Option<Duration>,
+    previous: Option<Duration>,
+    samples: u32,
+}
+
+impl RoundTrip {
+    pub(super) fn record(&mut self, sample: Duration) {
+        if self.samples == WINDOW_SAMPLES {
+            *self = RoundTrip { previous: self.current, ..RoundTrip::default() };
+        }
+        self.samples += 1;
+        self.current = Some(self.current.map_or(sample, |lowest| lowest.min(sample)));
+    }
+
+    pub(super) fn estimate(&self) -> Duration {
+        self.current.into_iter().chain(self.previous).min().unwrap_or_default().min(ROUND_TRIP_MAX)
+    }
+}
+
+/// The state of the link to one store.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Link {
+    /// Identifies the store's process; 0 before its first beacon.
+    pub(super) incarnation: u64,
+    /// The send time in the store's last beacon, on its clock.
+    pub(super) sent_nanos: u64,
+    pub(super) received_at: Instant,
+    /// Rounds since that beacon.
+    pub(super) silent_rounds: u32,
+    pub(super) round_trip: RoundTrip,
+    pub(super) disk_usage: disk_usage::DiskUsage,
+    /// Indexed by shard id.
+    pub(super) shards: Vec<RemoteShard>,
+}
+
+/// The links to all known stores.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Links {
+    /// Changes whenever a shard is lost or starts a session, or a store's disk usage changes.
+    pub(crate) generation: u64,
+    pub(super) stores: BTreeMap<StoreId, Link>,
+}
+
+impl Links {
+    pub(crate) fn shard(&self, store: StoreId, shard: u32) -> Option<&RemoteShard> {
+        self.stores.get(&store)?.shards.get(shard as usize)
+    }
+
+    /// Returns whether any shard of `store` is live. That is never so for a release without beacons.
+    pub(crate) fn is_reachable(&self, store: StoreId) -> bool {
+        self.stores.get(&store).is_some_and(|link| link.shards.iter().any(|shard| shard.is_live))
+    }
+
+    /// Returns whether all shards of `store` are live.
+    pub(crate) fn is_healthy(&self, store: StoreId) -> bool {
+        self.is_reachable(store) && self.stores[&store].shards.iter().all(|shard| shard.is_live)
+    }
+
+    /// Returns the longest measured round trip to the stores of `region`.
+    pub(crate) fn round_trip(&self, region: &metapb::Region) -> Duration {
+        let links = region.peers.iter().filter_map(|peer| self.stores.get(&StoreId(peer.store_id)));
+        links.map(|link| link.round_trip.estimate()).max().unwrap_or_default()
+    }
+
+    /// Returns the disk usage of each store that has sent a beacon.
+    pub(crate) fn disk_usages(&self) -> impl Iterator<Item = (StoreId, disk_usage::DiskUsage)> {
+        self.stores.iter().filter(|(_, link)| link.incarnation != 0).map(|(store, link)| (*store, link.disk_usage))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_round_trip_ignores_spikes_and_follows_a_longer_route() {
+        let (near, far) = (Duration::from_millis(60), Duration::from_millis(150));
+        let mut round_trip = RoundTrip::default();
+        [near, 10 * far, near].into_iter().for_each(|sample| round_trip.record(sample));
+        assert_eq!(round_trip.estimate(), near);
+        (0..2 * WINDOW_SAMPLES).for_each(|_| round_trip.record(far));
+        assert_eq!(round_trip.estimate(), far);
+    }
+}

@@ -1,0 +1,216 @@
+//! Liveness between stores. Once per tick, a *round*, each node sends one beacon to every store that it shares a region
+//! with. Beacons stand in for the heartbeats of hibernating regions, and measure the round trip.
+//!
+//! A remote shard is live while beacons arrive, report that its Raft loop turns, and confirm that their sender hears
+//! this node. Silence is counted in rounds, so a pause of this node does not look like the loss of the others.
+//!
+//! Beacons decide only when peers wake up. No lease depends on them.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use base::{Instant, ShardId, StoreId};
+use prost::Message as _;
+use proto::metapb;
+use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
+
+use crate::types::config::ShardConfig;
+use crate::types::links::{Link, Links, RemoteShard, Session};
+
+/// Limits on what beacons can make a node remember.
+const STORES_MAX: usize = 4096;
+const SHARDS_MAX: usize = 1024;
+/// A store that is silent for this many rounds may be gone, or run a release without beacons. It gets one beacon per
+/// [`PROBE_ROUNDS`].
+const ABANDON_ROUNDS: u32 = 600;
+const PROBE_ROUNDS: u32 = 50;
+
+/// The `extra_ctx` of a `RaftMessage` for region 0.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Beacon {
+    /// Identifies the sender's process; not 0.
+    #[prost(fixed64, tag = "1")]
+    incarnation: u64,
+    /// For each shard, 0 if its Raft loop hangs, or else a number that grows with each hang.
+    #[prost(uint32, repeated, tag = "2")]
+    epochs: Vec<u32>,
+    /// The send time, on the sender's clock.
+    #[prost(fixed64, tag = "3")]
+    sent_nanos: u64,
+    /// The recipient's incarnation, or 0 if the sender does not hear it.
+    #[prost(fixed64, tag = "4")]
+    heard_incarnation: u64,
+    /// The `sent_nanos` of the recipient's last beacon, plus the time since it arrived.
+    #[prost(fixed64, tag = "5")]
+    echo_nanos: u64,
+}
+
+/// A node's side of the beacons, shared by its shards.
+#[derive(Default)]
+pub(crate) struct Liveness(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    incarnation: u64,
+    next_round: Instant,
+    /// Indexed by shard id.
+    shards: Vec<LocalShard>,
+    links: Links,
+    /// `links` as of the last round.
+    published: Arc<Links>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct LocalShard {
+    /// 0 before the shard's first tick.
+    epoch: u32,
+    /// Rounds since its last tick; `None` if it has no replicated region and so ticks rarely.
+    missed_rounds: Option<u32>,
+}
+
+impl LocalShard {
+    fn is_hung(&self, config: &ShardConfig) -> bool {
+        self.missed_rounds.is_some_and(|missed| missed > config.raft.election_ticks + config.raft.election_delay_ticks)
+    }
+}
+
+/// The result of [`Liveness::tick`].
+pub(crate) struct LivenessTick {
+    pub(crate) links: Arc<Links>,
+    /// The beacons to send, if this tick has started a round.
+    pub(crate) beacons: Vec<(StoreId, RaftMessage)>,
+    /// Other stores were told that this shard hangs.
+    pub(crate) was_hung: bool,
+}
+
+impl Liveness {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Starts sending beacons to `store`.
+    pub(crate) fn add_store(&self, store: StoreId) {
+        link_to(&mut self.lock().links, store);
+    }
+
+    /// Records a tick of a shard of `store`, and runs a round if one is due.
+    pub(crate) fn tick(
+        &self,
+        (store, shard): (StoreId, ShardId),
+        is_replicated: bool,
+        config: &ShardConfig,
+        now: Instant,
+    ) -> LivenessTick {
+        let mut state = self.lock();
+        let index = shard.0 as usize;
+        if state.shards.len() <= index {
+            state.shards.resize(index + 1, LocalShard::default());
+        }
+        let local = &mut state.shards[index];
+        let was_hung = local.is_hung(config);
+        local.epoch = local.epoch.wrapping_add(u32::from(was_hung)).max(1);
+        local.missed_rounds = is_replicated.then_some(0);
+        let is_due = now >= state.next_round && !state.links.stores.is_empty();
+        let beacons = if is_due { state.run_round(store, config, now) } else { Vec::new() };
+        LivenessTick { links: state.published.clone(), beacons, was_hung }
+    }
+
+    /// Handles a message for region 0. Ignores it unless it is a beacon.
+    pub(crate) fn receive(&self, message: &RaftMessage, now: Instant) {
+        let (Some(from), Ok(beacon)) = (message.from_peer, Beacon::decode(message.extra_ctx.clone())) else { return };
+        if from.store_id == 0 || beacon.incarnation == 0 || beacon.epochs.len() > SHARDS_MAX {
+            return;
+        }
+        let state = &mut *self.lock();
+        let Some(link) = link_to(&mut state.links, StoreId(from.store_id)) else { return };
+        if beacon.incarnation == link.incarnation && beacon.sent_nanos <= link.sent_nanos {
+            return;
+        }
+        (link.incarnation, link.sent_nanos) = (beacon.incarnation, beacon.sent_nanos);
+        (link.received_at, link.silent_rounds) = (now, 0);
+        let is_heard = beacon.heard_incarnation != 0 && beacon.heard_incarnation == state.incarnation;
+        if is_heard {
+            link.round_trip.record(Duration::from_nanos(now.0.saturating_sub(beacon.echo_nanos)));
+        }
+        let mut has_changed = std::mem::replace(&mut link.disk_usage, message.disk_usage()) != message.disk_usage();
+        link.shards.resize(link.shards.len().max(beacon.epochs.len()), RemoteShard::default());
+        for (index, shard) in link.shards.iter_mut().enumerate() {
+            let epoch = beacon.epochs.get(index).copied().filter(|epoch| is_heard && *epoch != 0);
+            has_changed |= update_shard(shard, beacon.incarnation, epoch, now);
+        }
+        state.links.generation += u64::from(has_changed);
+    }
+}
+
+fn link_to(links: &mut Links, store: StoreId) -> Option<&mut Link> {
+    let has_space = links.stores.len() < STORES_MAX || links.stores.contains_key(&store);
+    has_space.then(|| links.stores.entry(store).or_default())
+}
+
+/// Applies a beacon that shows `shard` running in `epoch`, or not at all. Returns whether it was lost or has a new
+/// session.
+fn update_shard(shard: &mut RemoteShard, incarnation: u64, epoch: Option<u32>, now: Instant) -> bool {
+    let Some(epoch) = epoch else {
+        // The sender has already waited for an election timeout.
+        shard.silent_rounds = u32::MAX;
+        return std::mem::take(&mut shard.is_live);
+    };
+    let is_new = !shard.is_live || shard.epoch != epoch || shard.session.incarnation != incarnation;
+    let session = Session { incarnation, number: shard.session.number.wrapping_add(u32::from(is_new)) };
+    *shard = RemoteShard { session, epoch, silent_rounds: 0, is_live: true, seen_at: now };
+    is_new
+}
+
+impl State {
+    /// Counts a round of silence for all shards, publishes the links, and returns the beacons of store `own`.
+    fn run_round(&mut self, own: StoreId, config: &ShardConfig, now: Instant) -> Vec<(StoreId, RaftMessage)> {
+        // A little less than a tick, so that a shard whose ticks jitter runs every round.
+        self.next_round = now + config.tick * 9 / 10;
+        if self.incarnation == 0 {
+            self.incarnation = executor::with_rng(base::Prng::next_u64).max(1);
+        }
+        let count_round = |shard: &mut LocalShard| {
+            shard.missed_rounds = shard.missed_rounds.map(|missed| missed.saturating_add(1));
+            if shard.is_hung(config) { 0 } else { shard.epoch }
+        };
+        let epochs: Vec<u32> = self.shards.iter_mut().map(count_round).collect();
+        let mut beacons = Vec::new();
+        for (store, link) in &mut self.links.stores {
+            let extra_rounds = config.raft.election_delay_ticks + config.distance_ticks(link.round_trip.estimate());
+            let rounds_max = config.raft.election_ticks + extra_rounds;
+            link.silent_rounds = link.silent_rounds.wrapping_add(1);
+            for shard in link.shards.iter_mut().filter(|shard| shard.is_live) {
+                shard.silent_rounds += 1;
+                shard.is_live = shard.silent_rounds <= rounds_max;
+                self.links.generation += u64::from(!shard.is_live);
+            }
+            if link.silent_rounds < ABANDON_ROUNDS || link.silent_rounds.is_multiple_of(PROBE_ROUNDS) {
+                let beacon = Beacon {
+                    incarnation: self.incarnation,
+                    epochs: epochs.clone(),
+                    sent_nanos: now.0,
+                    heard_incarnation: if link.silent_rounds <= rounds_max { link.incarnation } else { 0 },
+                    echo_nanos: link.sent_nanos.saturating_add(now.0.saturating_sub(link.received_at.0)),
+                };
+                beacons.push((*store, envelope(own, *store, &beacon)));
+            }
+        }
+        self.published = Arc::new(self.links.clone());
+        beacons
+    }
+}
+
+fn envelope(from: StoreId, to: StoreId, beacon: &Beacon) -> RaftMessage {
+    let peer = |store: StoreId| Some(metapb::Peer { store_id: store.0, ..Default::default() });
+    let kind = ExtraMessageType::MsgAvailabilityResponse;
+    RaftMessage {
+        from_peer: peer(from),
+        to_peer: peer(to),
+        extra_msg: Some(ExtraMessage { r#type: kind as i32, ..Default::default() }),
+        extra_ctx: beacon.encode_to_vec().into(),
+        ..Default::default()
+    }
+}
+
+#[cfg(test)]
+mod tests;
