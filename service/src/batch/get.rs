@@ -27,6 +27,9 @@ const KEY: u32 = 2;
 const CF: u32 = 3;
 const VALUE: u32 = 3;
 
+/// By how many the misses of a group may exceed its hits before the remaining gets are served individually.
+const INITIAL_CREDIT: u32 = 3;
+
 impl TikvService {
     /// Returns each get's response in order, or `None` if it must be served individually. `get` extracts the body.
     pub(crate) fn get_group<T>(
@@ -70,8 +73,10 @@ struct SharedRead {
     reader: RawReader,
     shard: Rc<Shard>,
     read: RegionRead,
-    /// `None` after the first get that needs the disk. More misses are likely, and the individual path would repeat each lookup.
-    view: Option<RegionView>,
+    view: RegionView,
+    /// Rises with each engine lookup that succeeds, and falls with each that needs the disk. At zero the lookups stop,
+    /// because the individual path repeats those that miss.
+    credit: u32,
 }
 
 impl SharedRead {
@@ -86,7 +91,8 @@ impl SharedRead {
             return None;
         }
         let read = shard.read(&context, TimeStamp::MAX).ok()?;
-        Some(SharedRead { request, context, reader, shard, view: Some(region_view(&read, Tier::Cache)), read })
+        let view = region_view(&read, Tier::Cache);
+        Some(SharedRead { request, context, reader, shard, read, view, credit: INITIAL_CREDIT })
     }
 
     fn get(&mut self, body: &Bytes) -> Option<Bytes> {
@@ -108,8 +114,12 @@ impl SharedRead {
     }
 
     fn get_from_block_cache(&mut self, key: &[u8]) -> Option<Bytes> {
-        let result = mvcc::raw::get(self.view.as_ref()?, self.reader, key);
-        let Some(value) = result.inspect_err(|_| self.view = None).ok()? else {
+        if self.credit == 0 {
+            return None;
+        }
+        let result = mvcc::raw::get(&self.view, self.reader, key);
+        self.credit = if result.is_ok() { self.credit + 1 } else { self.credit - 1 };
+        let Some(value) = result.ok()? else {
             return Some(proto::rpc::encode(&RawGetResponse { not_found: true, ..Default::default() }));
         };
         cache_row(&self.shard, &self.read, self.reader, key, &value);
