@@ -16,6 +16,9 @@ pub(super) const DEFAULT_WINDOW_BYTES: u32 = 65_535;
 const GROWTH_FACTOR: u32 = 4;
 /// A stream's window grows to at most this many times `stream_window_bytes`: 100 MiB/s at 150 ms by default.
 const STREAM_FACTOR_MAX: u32 = 8;
+/// A window grows to at most what arrives in this time. On a slow link the pong waits behind the data, so the window
+/// always looks like the limit, and a larger one would only lengthen the queue.
+const IN_FLIGHT_MAX: Duration = Duration::from_millis(600);
 /// HTTP/2 windows have 31 bits, and the connection's is twice a grown stream's.
 const WINDOW_BYTES_MAX: u32 = 1 << 29;
 /// The period over which use is measured. It also bounds the round trips that a window can follow.
@@ -41,8 +44,8 @@ pub(super) struct WindowTuner {
     bytes_max: u32,
     /// The start of the current period, and the bytes received before it.
     period: (Instant, u64),
-    /// The bytes received before the outstanding ping.
-    probe: Option<u64>,
+    /// When the outstanding ping was sent, and the bytes received before it.
+    probe: Option<(Instant, u64)>,
     /// When the connection last received much of its initial window within a period.
     used_at: Instant,
 }
@@ -75,12 +78,14 @@ impl WindowTuner {
 
     /// Returns the next step, given the total bytes `received` and whether the ping was acknowledged.
     pub(super) fn step(&mut self, now: Instant, received: u64, has_pong: bool) -> Option<WindowStep> {
-        if let Some(before) = self.probe.take_if(|_| has_pong) {
+        if let Some((sent, before)) = self.probe.take_if(|_| has_pong) {
             self.period = (now, received);
             // h2 returns credit in halves of a window, so a client that is limited by it has at least that in flight.
             let is_limited = received - before >= u64::from(self.bytes / 3);
-            return (is_limited && self.bytes < self.bytes_max)
-                .then(|| self.resize(self.bytes.saturating_mul(GROWTH_FACTOR).min(self.bytes_max)));
+            let useful = u128::from(received - before) * IN_FLIGHT_MAX.as_nanos() / now.since(sent).as_nanos().max(1);
+            let grown = self.bytes.saturating_mul(GROWTH_FACTOR).min(self.bytes_max);
+            let grown = grown.min(u32::try_from(useful).unwrap_or(u32::MAX));
+            return (is_limited && grown > self.bytes).then(|| self.resize(grown));
         }
         let recent = received - self.period.1;
         if now.since(self.period.0) > PERIOD {
@@ -90,7 +95,7 @@ impl WindowTuner {
             self.used_at = now;
         }
         if recent >= u64::from(self.bytes / 2) && self.bytes < self.bytes_max && !self.is_probing() {
-            self.probe = Some(received);
+            self.probe = Some((now, received));
             return Some(WindowStep::Probe);
         }
         let is_quiet = self.bytes > self.initial_bytes && now.since(self.used_at) > QUIET_PERIOD;
@@ -131,6 +136,7 @@ mod tests {
             ("a late connection", 0, 150, 1 << 30, 16 << 20),
             ("a distant store", 16 << 20, 150, 1 << 30, 16 << 20),
             ("a distant store with little to send", 16 << 20, 150, 2 << 20, 2 << 20),
+            ("a slow link, where the pong waits behind data", 16 << 20, 600, 3 << 20, 2 << 20),
             ("a near store", 16 << 20, 1, 200 << 20, 2 << 20),
         ] {
             let mut tuner = WindowTuner::new(&ServerConfig::default(), initial, Instant(0));
