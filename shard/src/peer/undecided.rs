@@ -31,6 +31,8 @@ struct SuccessorLog {
     first_later: Option<u64>,
     /// The successor's commit index.
     commit: u64,
+    /// The `term`, `last_own` and `first_later` of the previous successor that sent an append.
+    previous: Option<(u64, u64, u64)>,
 }
 
 impl SuccessorLog {
@@ -50,7 +52,8 @@ impl SuccessorLog {
         }
         if message.term > self.term {
             // This leader may have replaced its predecessor's entries.
-            *self = SuccessorLog { term: message.term, ..SuccessorLog::new(self.own_term) };
+            let previous = self.first_later.map(|first| (self.term, self.last_own, first)).or(self.previous);
+            *self = SuccessorLog { term: message.term, previous, ..SuccessorLog::new(self.own_term) };
         }
         self.commit = self.commit.max(commit);
         if message.msg_type() == MessageType::MsgAppend {
@@ -59,11 +62,20 @@ impl SuccessorLog {
                 if term == self.own_term {
                     self.last_own = self.last_own.max(index);
                 } else if term > self.own_term {
-                    self.first_later = Some(self.first_later.map_or(index, |first| first.min(index)));
+                    self.record_later(index);
+                }
+                // By log matching, this log equals the previous successor's up to any entry of that one's term.
+                if let Some((_, last_own, first_later)) = self.previous.filter(|(previous, ..)| *previous == term) {
+                    self.last_own = self.last_own.max(last_own);
+                    self.record_later(first_later);
                 }
             }
         }
         true
+    }
+
+    fn record_later(&mut self, index: u64) {
+        self.first_later = Some(self.first_later.map_or(index, |first| first.min(index)));
     }
 
     /// Returns, by log matching, whether this peer's entry at `index` is committed (true) or never will be (false).
@@ -241,8 +253,23 @@ mod tests {
         log.observe(&read_index(7, 20));
         assert!(!log.observe(&append(6, (10, 5), &[6])));
         assert_eq!(decisions(&log), [None; 4]);
-        log.observe(&append(7, (11, 6), &[7]));
-        assert_eq!(decisions(&log), [None, None, Some(false), Some(false)], "term 6 may start below 11");
+        log.observe(&append(7, (9, 5), &[7]));
+        assert_eq!(decisions(&log), [Some(true), Some(false), Some(false), Some(false)]);
+    }
+
+    #[test]
+    fn a_leader_that_kept_the_entries_of_its_predecessor_decides_all_proposals() {
+        let after = |first: &[Message]| {
+            let mut log = SuccessorLog::new(5);
+            first.iter().chain(&[append(8, (11, 6), &[8]), read_index(8, 12)]).for_each(|next| _ = log.observe(next));
+            decisions(&log)
+        };
+        let decided = [Some(true), Some(true), Some(false), Some(false)];
+        assert_eq!(after(&[append(6, (10, 5), &[6])]), decided);
+        assert_eq!(after(&[append(6, (10, 5), &[6]), read_index(7, 11)]), decided);
+        let unknown = [None, None, Some(false), Some(false)];
+        assert_eq!(after(&[]), unknown, "term 6 may start below 11");
+        assert_eq!(after(&[append(7, (10, 5), &[7])]), unknown, "the entries of term 7 were replaced");
     }
 
     #[test]

@@ -42,7 +42,8 @@ pub(crate) fn resign_leaders(shard: &Shard, since: Instant) -> usize {
         tracing::debug!(%region, "resigned leadership");
     }
     let peers = shard.peers.borrow();
-    shard.inbox.reject(|region| peers.get(&region).is_some_and(PeerState::can_resign));
+    // A write that waited for its round may still be queued for a peer that has just been deposed.
+    shard.inbox.reject(|region| peers.get(&region).is_some_and(|peer| peer.can_resign() || !peer.is_leader()));
     resigned
 }
 
