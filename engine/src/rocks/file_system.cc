@@ -78,7 +78,7 @@ class FileSystem final : public rocksdb::FileSystemWrapper {
   const char* Name() const override { return "Basalt"; }
 
   // `SstFile` has no asynchronous reads, which the default file system may claim.
-  void SupportedOps(int64_t& operations) override { operations = int64_t{1} << rocksdb::kFSPrefetch; }
+  void SupportedOps(int64_t& operations) override { operations = 1U << unsigned{rocksdb::kFSPrefetch}; }
 
   IOStatus NewRandomAccessFile(const std::string& path, const rocksdb::FileOptions& options,
                                std::unique_ptr<rocksdb::FSRandomAccessFile>* result, IODebugContext* debug) override {
@@ -89,9 +89,12 @@ class FileSystem final : public rocksdb::FileSystemWrapper {
       return IOStatus::OK();
     }
     // RocksDB's own attempt describes the failure. If it succeeds, its file would block the cores.
-    const IOStatus status = target()->NewRandomAccessFile(path, options, result, debug);
+    IOStatus status = target()->NewRandomAccessFile(path, options, result, debug);
     result->reset();
-    return status.ok() ? IOStatus::IOError("cannot open " + path) : status;
+    if (status.ok()) {
+      return IOStatus::IOError("cannot open " + path);
+    }
+    return status;
   }
 };
 
