@@ -37,7 +37,7 @@ pub enum ReportError {
     Cores,
 }
 
-/// A peer with at least [`HOT_PEER_MIN`] of load in its store's last report.
+/// A peer with at least `HOT_PEER_MIN` of load in its store's last report.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[allow(missing_docs, reason = "some field names say it all")]
 pub struct HotPeer {
