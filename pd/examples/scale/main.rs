@@ -8,7 +8,7 @@ mod cluster;
 use cluster::{Cluster, STORES_PER_ZONE, TICK};
 use pd::schedule::PlacementState;
 use std::error::Error;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Scheduling counts as finished after this long without an operator.
 const QUIET: Duration = Duration::from_secs(120);
@@ -53,9 +53,9 @@ fn heartbeats(cluster: &mut Cluster) -> Outcome<()> {
     // A stride that is coprime to the count visits every region once, and defeats the CPU's caches as stores do.
     for id in (0..regions).map(|index| 1 + index * 1_000_003 % regions) {
         let request = cluster.request(id)?;
-        let started = Instant::now();
+        let started = executor::now();
         cluster.report(&request)?;
-        spent += started.elapsed();
+        spent += executor::now().since(started);
     }
     println!("  heartbeat: {:.2} µs", spent.as_secs_f64() * 1e6 / regions as f64);
     Ok(())
@@ -69,9 +69,9 @@ fn converge(cluster: &mut Cluster) -> Outcome<()> {
     let quiet = QUIET + TICK * u32::try_from(cluster.region_tree.len() / 128)?;
     while cluster.now.since(active) < quiet {
         cluster.execute()?;
-        let tick_started = Instant::now();
+        let tick_started = executor::now();
         cluster.tick();
-        ticks.push(tick_started.elapsed());
+        ticks.push(executor::now().since(tick_started));
         if cluster.scheduler.controller().operators().next().is_some() {
             active = cluster.now;
         }
