@@ -25,8 +25,10 @@ ALLOWED: dict[str, set[str]] = {
     "engine": {"base", "executor", "mvcc"},
     "raftlog": {"base", "executor"},
     "pd-client": {"base", "proto", "executor", "net"},
+    "external-storage": {"proto", "executor"},
+    "backup": {"base", "proto", "executor", "net", "pd-client", "external-storage"},
     "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "engine", "raftlog"},
-    "service": {"base", "proto", "executor", "net", "mvcc", "coprocessor", "engine", "shard"},
+    "service": {"base", "proto", "executor", "net", "mvcc", "coprocessor", "engine", "external-storage", "shard"},
     "server": {
         "base",
         "proto",
@@ -47,11 +49,12 @@ OWNERS = {
     "rocksdb": {"engine"},
     "h2": {"net", "perf"},
     "hyper": {"net"},
-    "rustls": {"net"},
+    "rustls": {"net", "external-storage"},
     "x509-cert": {"net"},
     "glommio": {"executor"},
     "io-uring": {"executor"},
-    "tokio": {"executor"},
+    "tokio": {"executor", "external-storage"},
+    "object_store": {"external-storage"},
     "raft": {"raftstore"},
 }
 # Test and benchmark crates, which may import anything.
@@ -106,7 +109,7 @@ def check_dependencies(packages: list[dict[str, Any]]) -> Iterator[str]:
 
 
 def check_effects(root: Path) -> Iterator[str]:
-    for directory in ["src", *(f"{crate}/src" for crate in ALLOWED if crate != "executor")]:
+    for directory in ["src", *(f"{crate}/src" for crate in ALLOWED if crate not in OWNERS["tokio"])]:
         for path in sorted((root / directory).rglob("*.rs")):
             for number, code in code_lines(path):
                 place = f"{path.relative_to(root)}:{number}"

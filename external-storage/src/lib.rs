@@ -1,0 +1,1 @@
+//! Backup files in directories and S3, and their encryption.
