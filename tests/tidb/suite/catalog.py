@@ -11,6 +11,8 @@ QUICK = ("collation_agg_func_enabled", "expression/enum_set", "globalindex/aggre
 
 # Tests whose output may differ from the recorded one, each with the reason.
 EXCEPTIONS = {
+    "executor/analyze": "one note assumes that TiDB's statistics loader, which runs every 3 s, has not yet seen a new"
+    " table; it also differs on unistore once the loader has",
     "planner/core/cbo": "its plans depend on the execution times that the stores report",
 }
 
