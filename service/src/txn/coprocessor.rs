@@ -24,10 +24,12 @@ use shard::{RegionError, RegionRead};
 const SLICES_ON_CORE: usize = 8;
 /// The largest plan that starts on the core. A larger one may take long to build, and to evaluate for each row.
 const PLAN_BYTES_ON_CORE: usize = 16 << 10;
-/// Entries per slice in the blocking pool.
-const POOL_SLICE: u64 = 1024;
-/// Slices of one pool job. Between jobs the core checks the deadline, and drops the task of a client that has left.
-const SLICES_PER_POOL_JOB: usize = 64;
+/// Entries per slice of a query in the blocking pool. The thread yields its CPU after each slice.
+const QUERY_SLICE: u64 = 1024;
+/// The same for ANALYZE and checksums, which take longer per row and are less urgent than other requests.
+const MAINTENANCE_SLICE: u64 = 64;
+/// Entries of one pool job. Between jobs the core checks the deadline, and drops the task of a client that has left.
+const ENTRIES_PER_POOL_JOB: u64 = 64 << 10;
 /// Bytes that a task may add in one pool job before it returns to its core to reserve more quota.
 const BYTES_PER_POOL_JOB: u64 = 1 << 20;
 /// The most tasks of a store batch that are served. TiDB sends the others again, one by one.
@@ -133,7 +135,8 @@ impl Request {
         let is_done = starts_on_core && self.step_on_core(&mut task, &view).await?;
         if !is_done {
             let view = view.with_tier(Tier::Disk);
-            task = self.step_in_pool(context, task, view).await?;
+            let slice = if message.tp == coprocessor::DAG { QUERY_SLICE } else { MAINTENANCE_SLICE };
+            task = self.step_in_pool(context, task, view, slice).await?;
         }
         let (rows, stats) = task.stats();
         self.tracker.entries_visited += stats.entries_visited;
@@ -163,7 +166,13 @@ impl Request {
         Ok(false)
     }
 
-    async fn step_in_pool(&mut self, context: &Context, mut task: Box<Task>, view: RegionView) -> Outcome<Box<Task>> {
+    async fn step_in_pool(
+        &mut self,
+        context: &Context,
+        mut task: Box<Task>,
+        view: RegionView,
+        slice: u64,
+    ) -> Outcome<Box<Task>> {
         loop {
             if self.deadline_of(context).is_some_and(|deadline| executor::now() >= deadline) {
                 return Err(RegionError::DeadlineExceeded.into());
@@ -174,8 +183,8 @@ impl Request {
             self.reserve_quota(enough)?;
             let job = move || {
                 let mut cursors = Cursors::default();
-                for _ in 0..SLICES_PER_POOL_JOB {
-                    let step = task.step_with(&view, &mut cursors, POOL_SLICE)?;
+                for _ in 0..ENTRIES_PER_POOL_JOB / slice {
+                    let step = task.step_with(&view, &mut cursors, slice)?;
                     if step == Step::Done || task.bytes() >= enough {
                         return Ok::<_, TxnError>((task, step));
                     }
