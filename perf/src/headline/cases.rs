@@ -222,6 +222,7 @@ async fn overloaded(bed: &Testbed<'_>, case: Headline, operation: RawOperation, 
     rows.add("refused/s", Goal::Higher, &loads, |load| load.refused_per_second);
     rows.add("goodput / capacity", Goal::AtLeast(0.9), &loads, Overload::goodput_share);
     rows.add("p99 ms of accepted requests", Goal::AtMost(target.as_secs_f64() * 1e3), &loads, |load| load.p99 / 1e3);
+    rows.add("the same during the onset", Goal::Lower, &loads, |load| load.p99_onset / 1e3);
     rows.add("% of the time the generator stalled", Goal::Lower, &loads, |load| load.stalled_share * 100.0);
     if loads.iter().flatten().any(|load| load.generator_cpus >= GENERATOR_LIMIT) {
         rows.note("the generator was saturated, so it may have offered less and added latency".to_owned());

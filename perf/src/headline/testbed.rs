@@ -112,10 +112,9 @@ impl<'a> Testbed<'a> {
         let (old, dir, bytes, keys) = (self.bare.take(), self.bare_dir(), self.block_cache_bytes(), self.keys);
         let opened = self.plan.run().cpus.on_server(move || {
             old.map_or(Ok(()), Bench::close)?;
-            let mut bare = Bench::open(&dir, usize::try_from(bytes)?, keys, 1)?;
-            bare.warm().map(|()| bare)
+            Bench::open(&dir, usize::try_from(bytes)?, keys, 1)
         });
-        self.bare = Some(opened.await?);
+        let mut bare = opened.await?;
         // Only writes are measured with replicas, and a restart would leave their leaders in different places.
         for at in (0..self.sides.len()).filter(|_| !self.is_replicated) {
             let settings = self.settings(at);
@@ -123,7 +122,9 @@ impl<'a> Testbed<'a> {
             side.cluster.restart(settings).await?;
             side.driver.client = side.cluster.client().await?;
         }
+        // A compaction would replace the cached blocks with cold ones.
         self.settle(LOAD_SETTLE_MAX).await?;
+        self.bare = Some(self.plan.run().cpus.on_server(move || bare.warm().map(|()| bare)).await?);
         for Side { driver, .. } in &self.sides {
             match cache {
                 Cache::Row => raw::read_all(&driver.client, keys).await?,

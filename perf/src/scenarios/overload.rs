@@ -19,6 +19,9 @@ use crate::workload::raw::{self, RawOperation, RawWorker};
 pub(crate) const DEFAULT_TARGET: Duration = Duration::from_millis(50);
 /// Operations in flight at which the peak is measured. With fewer, group commit is not at its best.
 const PEAK_IN_FLIGHT: usize = 1024;
+/// The start of an overload, which is measured separately. A server queues requests for a second before it sheds any,
+/// and then has to drain that queue.
+const ONSET: Duration = Duration::from_secs(3);
 const WORKERS_MIN: usize = 256;
 /// Bounds the generator's memory to a few hundred MiB. Beyond it requests are sent late, which counts as latency.
 const WORKERS_MAX: usize = 16 << 10;
@@ -38,6 +41,8 @@ pub(crate) struct Overload {
     /// p99 of the accepted requests in microseconds, at half of the peak rate and at twice the peak rate.
     pub(crate) p99_before: f64,
     pub(crate) p99: f64,
+    /// The same during the onset of the overload, which the other figures leave out.
+    pub(crate) p99_onset: f64,
     /// The server's latency target.
     pub(crate) target_micros: f64,
     /// Time from the last request to the last response.
@@ -70,10 +75,10 @@ pub(crate) async fn measure(system: &SystemUnderTest, operation: RawOperation, t
     };
     let before = case::interval(offer(peak / 2.0), monitor, window / 4).await?;
     let observed = offer(peak * 2.0).run_during(async |load| {
-        executor::sleep(window / 4).await;
-        Ok((case::observe(load, monitor, window).await?, executor::now()))
+        let onset = case::observe(load, monitor, ONSET).await?;
+        Ok((onset, case::observe(load, monitor, window).await?, executor::now()))
     });
-    let (during, ended) = observed.await?;
+    let (onset, during, ended) = observed.await?;
     Ok(Overload {
         server: system.name.clone(),
         workload: raw_workload_name(op_mode),
@@ -82,6 +87,7 @@ pub(crate) async fn measure(system: &SystemUnderTest, operation: RawOperation, t
         refused_per_second: during.refused_per_second,
         p99_before: before.latency.p99,
         p99: during.latency.p99,
+        p99_onset: onset.latency.p99,
         target_micros: target.as_secs_f64() * 1e6,
         recovery_seconds: executor::now().since(ended).as_secs_f64(),
         generator_cpus: during.generator_cpus,
