@@ -25,7 +25,7 @@ ALLOWED: dict[str, set[str]] = {
     "engine": {"base", "executor", "mvcc"},
     "raftlog": {"base", "executor"},
     "pd-client": {"base", "proto", "executor", "net"},
-    "external-storage": {"proto", "executor"},
+    "external-storage": {"base", "proto", "executor"},
     "backup": {"base", "proto", "executor", "net", "pd-client", "external-storage"},
     "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "engine", "raftlog"},
     "service": {"base", "proto", "executor", "net", "mvcc", "coprocessor", "engine", "external-storage", "shard"},

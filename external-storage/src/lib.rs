@@ -1,1 +1,33 @@
 //! Backup files in directories and S3, and their encryption.
+//!
+//! [`Storage`] is the entry point. Its futures must be awaited on a core of `executor`, and not in the simulator. All
+//! I/O, hashing and encryption run on this crate's own low-priority threads, which start at first use. Files move in
+//! chunks, and dropping a future stops its work after the current chunk and removes what it had written.
+//!
+//! ```text
+//!   storage, transfer   the asynchronous interface; checked and encrypted copies of local files
+//!   threads             runs blocking calls off the cores
+//!   local, s3, noop     the blocking implementations of `backend`
+//!   location, cipher    storage URLs; AES-CTR
+//! ```
+//!
+//! No error, log line or `Debug` output of this crate has a key or token. The `Debug` output of the protobuf messages
+//! `StorageBackend` and `CipherInfo` does, so log a [`Storage`] instead.
+
+mod backend;
+mod cipher;
+mod error;
+mod local;
+mod location;
+mod noop;
+mod s3;
+mod storage;
+mod threads;
+mod transfer;
+
+pub use backend::Entry;
+pub use cipher::{Cipher, IV_BYTES, random_iv};
+pub use error::{Error, ErrorKind, Result};
+pub use location::{add_env_credentials, parse_url};
+pub use storage::{Listing, Reader, Storage, Writer};
+pub use transfer::{Expected, Uploaded, sha256};

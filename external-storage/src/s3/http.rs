@@ -1,0 +1,111 @@
+//! The HTTP clients for S3, which all requests of a process share, and the texts of their errors.
+
+use std::error::Error as _;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use object_store::ClientOptions;
+use object_store::client::{HttpClient, HttpConnector};
+use reqwest::{Client, ClientBuilder, redirect};
+use url::{Host, Url};
+
+use crate::{Error, ErrorKind, Result};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time for sending a request and receiving the head of its response, and then for each read of the body.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Below the 20 s after which S3 closes an idle connection.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How `object_store` introduces a response's status and body.
+const RESPONSE_MARK: &str = "Server returned ";
+
+/// Gives `object_store` one of the shared clients.
+#[derive(Debug)]
+pub(super) struct Connector(Client);
+
+impl Connector {
+    /// The client honours `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, unless `endpoint` is on this machine.
+    pub(super) fn new(endpoint: &Url) -> Result<Connector> {
+        static CLIENTS: [OnceLock<Client>; 2] = [OnceLock::new(), OnceLock::new()];
+        let is_direct = is_loopback(endpoint);
+        let shared = &CLIENTS[usize::from(is_direct)];
+        if let Some(client) = shared.get() {
+            return Ok(Connector(client.clone()));
+        }
+        // This fails only if a provider is installed already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let client = client_builder(is_direct).build().or_else(|error| {
+            tracing::warn!(%error, "cannot load the system's CA certificates; only http endpoints of S3 will work");
+            client_builder(is_direct).tls_certs_only([]).build()
+        });
+        let client = client.map_err(|error| Error::new(ErrorKind::Unavailable, error))?;
+        Ok(Connector(shared.get_or_init(|| client).clone()))
+    }
+}
+
+impl HttpConnector for Connector {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.0.clone()))
+    }
+}
+
+fn client_builder(is_direct: bool) -> ClientBuilder {
+    let builder = Client::builder()
+        .user_agent(concat!("basalt/", env!("CARGO_PKG_VERSION")))
+        .http1_only()
+        // A redirect would take the session token to another host.
+        .redirect(redirect::Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
+        .pool_idle_timeout(IDLE_TIMEOUT);
+    if is_direct { builder.no_proxy() } else { builder }
+}
+
+fn is_loopback(url: &Url) -> bool {
+    match url.host() {
+        Some(Host::Ipv4(address)) => address.is_loopback(),
+        Some(Host::Ipv6(address)) => address.is_loopback(),
+        Some(Host::Domain(name)) => name.rsplit('.').next() == Some("localhost"),
+        None => false,
+    }
+}
+
+impl From<object_store::Error> for Error {
+    fn from(error: object_store::Error) -> Error {
+        use object_store::Error::{InvalidPath, NotFound, PermissionDenied, Unauthenticated};
+        let kind = match error {
+            NotFound { .. } => ErrorKind::NotFound,
+            PermissionDenied { .. } | Unauthenticated { .. } => ErrorKind::PermissionDenied,
+            InvalidPath { .. } => ErrorKind::Invalid,
+            _ => ErrorKind::Unavailable,
+        };
+        let text = error.to_string();
+        if let Some((_, response)) = text.split_once(RESPONSE_MARK) {
+            return Error::new(kind, describe_response(response));
+        }
+        let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
+        match cause.map(ToString::to_string) {
+            Some(cause) if cause.contains("timed out") => {
+                Error::new(kind, format!("the S3 server does not respond (timeout after {READ_TIMEOUT:?})"))
+            }
+            Some(cause) if !text.contains(&cause) => Error::new(kind, format!("{text}: {cause}")),
+            _ => Error::new(kind, text),
+        }
+    }
+}
+
+/// Keeps only the status and the error code of a response. The rest of its body may quote the key and session token.
+fn describe_response(response: &str) -> String {
+    let between = |start: &str, end: &str| Some(response.split_once(start)?.1.split_once(end)?.0);
+    let status = response.strip_prefix("non-2xx status code: ").and_then(|rest| rest.split(':').next());
+    let mut text = format!("the S3 server answered {}", status.unwrap_or("with an error"));
+    let is_code = |code: &&str| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    if let Some(code) = between("<Code>", "</Code>").filter(is_code) {
+        // BR looks for some codes with their tags.
+        text += &format!(" <Code>{code}</Code>");
+    }
+    text
+}

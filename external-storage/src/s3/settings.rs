@@ -1,0 +1,155 @@
+//! Checks the S3 settings of a request, and turns them into the configuration of a client.
+
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::{BackoffConfig, RetryConfig};
+use proto::backup::S3;
+use url::{Host, Url};
+
+use super::http::Connector;
+use crate::{Error, ErrorKind, Result};
+
+/// Looks up an environment variable that is set and not empty.
+pub(crate) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+const DEFAULT_REGION: &str = "us-east-1";
+
+/// A refused connection fails within about 10 s. A silent server fails after two time-outs.
+const RETRY: RetryConfig = RetryConfig {
+    backoff: BackoffConfig { init_backoff: Duration::from_millis(100), max_backoff: Duration::from_secs(3), base: 3. },
+    max_retries: 6,
+    retry_timeout: Duration::from_secs(40),
+};
+
+/// The variables with which Kubernetes and ECS give a process its role. A group counts if all are set.
+const ROLE_VARIABLES: [&[&str]; 3] = [
+    &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
+    &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
+    &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
+];
+
+pub(crate) fn process_env(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Fills in the keys and region that `s3` lacks.
+pub(crate) fn complete_from_env(s3: &mut S3, env: Env<'_>) {
+    if s3.access_key.is_empty()
+        && s3.secret_access_key.is_empty()
+        && let (Some(key), Some(secret)) = (env("AWS_ACCESS_KEY_ID"), env("AWS_SECRET_ACCESS_KEY"))
+    {
+        (s3.access_key, s3.secret_access_key) = (key, secret);
+        s3.session_token = env("AWS_SESSION_TOKEN").unwrap_or_default();
+    }
+    if s3.region.is_empty() {
+        s3.region = env("AWS_REGION").or_else(|| env("AWS_DEFAULT_REGION")).unwrap_or_default();
+    }
+}
+
+/// Refuses settings that are malformed or not supported. Errors quote no value, since any may be a misplaced secret.
+pub(crate) fn validate(s3: &S3) -> Result<()> {
+    let is_label = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let is_header = |text: &&String| text.bytes().all(|byte| byte.is_ascii_graphic());
+    let headers = [&s3.access_key, &s3.session_token, &s3.storage_class, &s3.acl, &s3.sse_kms_key_id];
+    let has_keys = !s3.access_key.is_empty();
+    let rules = [
+        (s3.bucket.starts_with(char::is_alphanumeric), "the S3 bucket name is missing or malformed"),
+        (is_label(&s3.bucket), "an S3 bucket name may have only letters, digits, `-`, `_` and `.`"),
+        (is_label(&s3.region), "an S3 region may have only letters, digits, `-`, `_` and `.`"),
+        (headers.iter().all(is_header), "an S3 key, token, storage class or ACL has a space or is not ASCII"),
+        (has_keys != s3.secret_access_key.is_empty(), "access-key and secret-access-key must be given together"),
+        (has_keys || s3.session_token.is_empty(), "session-token needs access-key and secret-access-key"),
+        (
+            matches!(s3.sse.as_str(), "" | "AES256" | "aws:kms" | "aws:kms:dsse"),
+            "sse must be AES256, aws:kms or aws:kms:dsse",
+        ),
+        (s3.sse_kms_key_id.is_empty() || s3.sse.starts_with("aws:kms"), "sse-kms-key-id needs sse=aws:kms"),
+        (
+            s3.role_arn.is_empty() && s3.external_id.is_empty(),
+            "role-arn and external-id are not supported; pass the role's temporary keys, or run the stores in that role",
+        ),
+        (s3.profile.is_empty(), "an AWS profile is not supported; pass its keys"),
+        (s3.provider != "ks3-sdk", "the KS3 protocol is not supported; use an s3:// URL with an endpoint"),
+    ];
+    match rules.into_iter().find(|(holds, _)| !holds) {
+        Some((_, why)) => Err(Error::invalid(why)),
+        None => endpoint(s3).map(drop),
+    }
+}
+
+/// Returns the configuration of a client for valid settings.
+pub(super) fn builder(s3: &S3, env: Env<'_>) -> Result<AmazonS3Builder> {
+    let endpoint = endpoint(s3)?;
+    let mut builder = AmazonS3Builder::new()
+        .with_bucket_name(&s3.bucket)
+        .with_region(region(s3))
+        .with_endpoint(endpoint.as_str().trim_end_matches('/'))
+        .with_virtual_hosted_style_request(is_virtual_hosted(s3, &endpoint))
+        .with_http_connector(Connector::new(&endpoint)?)
+        .with_retry(RETRY)
+        // Not every compatible server has DeleteObjects.
+        .with_disable_bulk_delete(true);
+    if s3.object_lock_enabled {
+        // A bucket with Object Lock refuses uploads without a checksum.
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
+    for (key, value) in [("aws_server_side_encryption", &s3.sse), ("aws_sse_kms_key_id", &s3.sse_kms_key_id)] {
+        if !value.is_empty() {
+            builder = configure(builder, key, value)?;
+        }
+    }
+    if s3.access_key.is_empty() {
+        return with_role(builder, &endpoint, env);
+    }
+    builder = builder.with_access_key_id(&s3.access_key).with_secret_access_key(&s3.secret_access_key);
+    Ok(if s3.session_token.is_empty() { builder } else { builder.with_token(&s3.session_token) })
+}
+
+/// Selects the role of the pod or container, or else that of the EC2 instance. Only AWS accepts the latter, so the
+/// instance metadata service is not asked for other endpoints.
+fn with_role(builder: AmazonS3Builder, endpoint: &Url, env: Env<'_>) -> Result<AmazonS3Builder> {
+    let values =
+        |names: &[&'static str]| names.iter().map(|name| Some((*name, env(name)?))).collect::<Option<Vec<_>>>();
+    if let Some(role) = ROLE_VARIABLES.into_iter().find_map(values) {
+        let set = |builder, (name, value): (&str, String)| configure(builder, &name.to_ascii_lowercase(), &value);
+        return role.into_iter().try_fold(builder, set);
+    }
+    let is_aws = endpoint.domain().is_some_and(|host| host.trim_end_matches(".cn").ends_with(".amazonaws.com"));
+    let is_disabled = env("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    if is_aws && !is_disabled {
+        return Ok(builder);
+    }
+    let remedy = "give access-key and secret-access-key, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+    Err(Error::new(ErrorKind::PermissionDenied, format!("there are no S3 credentials; {remedy}")))
+}
+
+fn configure(builder: AmazonS3Builder, key: &str, value: &str) -> Result<AmazonS3Builder> {
+    Ok(builder.with_config(key.parse::<AmazonS3ConfigKey>()?, value))
+}
+
+fn region(s3: &S3) -> &str {
+    if s3.region.is_empty() { DEFAULT_REGION } else { &s3.region }
+}
+
+/// An IP address cannot have the bucket as a subdomain.
+fn is_virtual_hosted(s3: &S3, endpoint: &Url) -> bool {
+    !s3.force_path_style && matches!(endpoint.host(), Some(Host::Domain(_)))
+}
+
+/// Returns the server's URL, which includes the bucket for virtual-hosted requests.
+fn endpoint(s3: &S3) -> Result<Url> {
+    let malformed = || Error::invalid("the S3 endpoint must be an http or https URL without a user, query or fragment");
+    let suffix = if region(s3).starts_with("cn-") { ".cn" } else { "" };
+    let default = format!("https://s3.{}.amazonaws.com{suffix}", region(s3));
+    let mut url = Url::parse(if s3.endpoint.is_empty() { &default } else { &s3.endpoint }).map_err(|_| malformed())?;
+    let has_extras = !url.username().is_empty() || url.password().or(url.query()).or(url.fragment()).is_some();
+    if has_extras || !matches!(url.scheme(), "http" | "https") {
+        return Err(malformed());
+    }
+    if is_virtual_hosted(s3, &url) {
+        let host = format!("{}.{}", s3.bucket, url.host_str().unwrap_or_default());
+        url.set_host(Some(&host)).map_err(|_| malformed())?;
+    }
+    Ok(url)
+}

@@ -1,0 +1,196 @@
+//! The asynchronous interface to a directory or bucket.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use proto::backup::{StorageBackend, storage_backend};
+
+use crate::backend::{Backend, Entry, Name, Sink, Source};
+use crate::local::Local;
+use crate::noop::Noop;
+use crate::s3::Bucket;
+use crate::threads::{self, Remote};
+use crate::{Error, ErrorKind, Result, location};
+
+/// The most entries in a page of a [`Listing`].
+const PAGE_ENTRIES: usize = 1000;
+
+/// A directory or a prefix of a bucket. Clones are cheap, and may move to other cores.
+///
+/// File names are relative, with `/` between directories. A name with `..`, or one that leads through a symbolic link,
+/// is refused. A file becomes visible only when it is complete and durable. `Display` gives the URL without secrets.
+#[derive(Clone)]
+pub struct Storage {
+    backend: Arc<dyn Backend>,
+    url: Arc<str>,
+}
+
+impl Storage {
+    /// Checks the settings of `backend`. Makes no request, and creates no directory before the first write.
+    ///
+    /// S3 settings without keys use this process's AWS environment variables, or else its role.
+    pub async fn open(backend: &StorageBackend) -> Result<Storage> {
+        let backend = backend.backend.clone().ok_or_else(|| Error::invalid("the request names no storage"))?;
+        let url: Arc<str> = location::display(&backend).into();
+        let opened = threads::run(move || -> Result<Arc<dyn Backend>> {
+            match backend {
+                storage_backend::Backend::Local(local) => Ok(Arc::new(Local::new(&local.path)?)),
+                storage_backend::Backend::S3(s3) => Ok(Arc::new(Bucket::open(s3)?)),
+                storage_backend::Backend::Noop(_) => Ok(Arc::new(Noop)),
+                _ => Err(location::unsupported()),
+            }
+        });
+        Ok(Storage { backend: opened.await.map_err(|error| error.context(format!("cannot use {url}")))?, url })
+    }
+
+    /// Writes a whole file, replacing any file of that name.
+    pub async fn put(&self, name: &str, data: Bytes) -> Result<()> {
+        let mut writer = self.writer(name).await?;
+        writer.write(data).await?;
+        writer.finish().await
+    }
+
+    /// Writes a small file unless it exists. Returns whether it was written.
+    pub async fn put_if_absent(&self, name: &str, data: Bytes) -> Result<bool> {
+        self.call("write", name, move |backend, name| backend.put_if_absent(name, data)).await
+    }
+
+    /// Starts a file that is written in pieces.
+    pub async fn writer(&self, name: &str) -> Result<Writer> {
+        let sink = self.call("write", name, |backend, name| backend.create(name).map(Remote::new)).await?;
+        Ok(Writer { sink, failure: self.failure("write", name) })
+    }
+
+    /// Reads a whole file.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Corrupt`] if the file is longer than `bytes_max`.
+    pub async fn get(&self, name: &str, bytes_max: usize) -> Result<Bytes> {
+        let mut reader = self.reader(name).await?;
+        let mut data = Vec::new();
+        while let Some(chunk) = reader.next().await? {
+            if reader.size > bytes_max as u64 || chunk.len() > bytes_max - data.len() {
+                let why = format!("it is longer than the limit of {bytes_max} bytes");
+                return Err(Error::new(ErrorKind::Corrupt, why).context(&reader.failure));
+            }
+            data.extend_from_slice(&chunk);
+        }
+        Ok(data.into())
+    }
+
+    /// Opens a file that is read in pieces.
+    pub async fn reader(&self, name: &str) -> Result<Reader> {
+        let open =
+            |backend: &dyn Backend, name: &Name| backend.open(name).map(|(size, data)| (size, Remote::new(data)));
+        let (size, chunks) = self.call("read", name, open).await?;
+        Ok(Reader { size, chunks, failure: self.failure("read", name) })
+    }
+
+    /// Returns the length of a file in bytes, or `None` if it does not exist.
+    pub async fn size(&self, name: &str) -> Result<Option<u64>> {
+        if_found(self.call("look up", name, |backend, name| backend.size(name)).await)
+    }
+
+    /// Returns whether a file exists.
+    pub async fn exists(&self, name: &str) -> Result<bool> {
+        Ok(self.size(name).await?.is_some())
+    }
+
+    /// Lists all files, including those in subdirectories, in no particular order. A missing directory has none.
+    pub async fn list(&self) -> Result<Listing> {
+        let (backend, failure) = (self.backend.clone(), format!("cannot list {self}"));
+        let entries = threads::run(move || backend.list().map(|entries| Remote::new(entries.fuse()))).await;
+        Ok(Listing { entries: entries.map_err(|error| error.context(&failure))?, failure })
+    }
+
+    /// Removes a file if it exists.
+    pub async fn delete(&self, name: &str) -> Result<()> {
+        if_found(self.call("delete", name, |backend, name| backend.delete(name)).await).map(drop)
+    }
+
+    /// Runs `call` on a storage thread. `verb` describes it in errors.
+    pub(crate) async fn call<T: Send + 'static>(
+        &self,
+        verb: &str,
+        name: &str,
+        call: impl FnOnce(&dyn Backend, &Name) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (backend, checked) = (self.backend.clone(), Name::new(name)?);
+        threads::run(move || call(&*backend, &checked)).await.map_err(|error| error.context(self.failure(verb, name)))
+    }
+
+    pub(crate) fn failure(&self, verb: &str, name: &str) -> String {
+        format!("cannot {verb} {self}/{name}")
+    }
+}
+
+impl fmt::Display for Storage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.url)
+    }
+}
+
+impl fmt::Debug for Storage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Storage({self})")
+    }
+}
+
+fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// A file that is being written. It is discarded after an error, or if it is dropped unfinished. Holds at most 8 MiB.
+pub struct Writer {
+    sink: Remote<Box<dyn Sink>>,
+    failure: String,
+}
+
+impl Writer {
+    /// Appends `data`. Each call switches threads, so pieces should have about 1 MiB.
+    pub async fn write(&mut self, data: Bytes) -> Result<()> {
+        self.sink.run(move |sink| sink.write(data)).await.map_err(|error| error.context(&self.failure))
+    }
+
+    /// Makes the file durable and visible, replacing any file of its name.
+    pub async fn finish(mut self) -> Result<()> {
+        self.sink.run(|sink| sink.finish()).await.map_err(|error| error.context(&self.failure))
+    }
+}
+
+/// A file that is being read.
+pub struct Reader {
+    size: u64,
+    chunks: Remote<Source<Bytes>>,
+    failure: String,
+}
+
+impl Reader {
+    /// Returns the file's length in bytes.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Returns the next piece, of about 1 MiB, or `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<Bytes>> {
+        self.chunks.run(|chunks| chunks.next().transpose()).await.map_err(|error| error.context(&self.failure))
+    }
+}
+
+/// The files of a [`Storage`], in pages.
+pub struct Listing {
+    entries: Remote<std::iter::Fuse<Source<Entry>>>,
+    failure: String,
+}
+
+impl Listing {
+    /// Returns up to 1,000 more files, or `None` at the end.
+    pub async fn next(&mut self) -> Result<Option<Vec<Entry>>> {
+        let page = self.entries.run(|entries| entries.take(PAGE_ENTRIES).collect::<Result<Vec<Entry>>>()).await;
+        Ok(Some(page.map_err(|error| error.context(&self.failure))?).filter(|page| !page.is_empty()))
+    }
+}

@@ -1,0 +1,240 @@
+//! Copies between local files and a [`Storage`], with encryption, checksums and a rate limit.
+//!
+//! Sizes and checksums cover the stored bytes, that is, the ciphertext of an encrypted file.
+
+use std::fs::File;
+use std::path::Path;
+
+use base::TokenBucket;
+use bytes::{Bytes, BytesMut};
+use ring::digest::{self, SHA256};
+
+use crate::backend::{Backend, Name, Sink, Source, read_chunks};
+use crate::cipher::Keystream;
+use crate::local::NewFile;
+use crate::threads::Remote;
+use crate::{Cipher, Error, ErrorKind, Result, Storage, random_iv};
+
+/// What a backup's metadata records of an uploaded file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Uploaded {
+    /// The length in bytes.
+    pub size: u64,
+    /// The SHA-256 of the stored bytes.
+    pub sha256: Bytes,
+    /// The initialization vector; empty without encryption.
+    pub iv: Bytes,
+}
+
+/// The properties that a stored file must have. Those that are `None` are not checked.
+#[derive(Clone, Debug, Default)]
+pub struct Expected {
+    /// The length in bytes.
+    pub size: Option<u64>,
+    /// The SHA-256 of the stored bytes.
+    pub sha256: Option<Bytes>,
+    /// The CRC-32 (IEEE) of the stored bytes.
+    pub crc32: Option<u32>,
+}
+
+/// Returns the SHA-256 of `data`, computed on the calling thread.
+pub fn sha256(data: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(digest::digest(&SHA256, data).as_ref())
+}
+
+impl Storage {
+    /// Stores the local file `source` as `name`, encrypted with `cipher` and a random IV.
+    pub async fn upload(
+        &self,
+        source: &Path,
+        name: &str,
+        cipher: Option<&Cipher>,
+        limiter: Option<&TokenBucket>,
+    ) -> Result<Uploaded> {
+        let iv = if cipher.is_some() { Bytes::copy_from_slice(&random_iv()?) } else { Bytes::new() };
+        let keystream = cipher.map(|cipher| cipher.keystream(&iv)).transpose()?;
+        let source = source.to_owned();
+        let start = move |backend: &dyn Backend, name: &Name| {
+            let chunks = read_chunks(File::open(&source).map_err(in_file(&source))?);
+            Ok(Upload {
+                chunks,
+                keystream,
+                sink: backend.create(name)?,
+                size: 0,
+                sha256: digest::Context::new(&SHA256),
+            })
+        };
+        let (size, sha256) = self.transfer("write", name, start, limiter).await?;
+        Ok(Uploaded { size, sha256, iv })
+    }
+
+    /// Copies `name` to the new local file `target`, which is not synced. `decryption` has the key and the file's IV.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Corrupt`] if the file differs from `expected`. No error leaves `target` behind.
+    pub async fn download(
+        &self,
+        name: &str,
+        target: &Path,
+        expected: Expected,
+        decryption: Option<(&Cipher, &[u8])>,
+        limiter: Option<&TokenBucket>,
+    ) -> Result<()> {
+        let keystream = decryption.map(|(cipher, iv)| cipher.keystream(iv)).transpose()?;
+        let target = target.to_owned();
+        let start = move |backend: &dyn Backend, name: &Name| {
+            let source = Check::start(backend, name, expected)?;
+            Ok(Download { source, keystream, target: NewFile::create(target.clone()).map_err(in_file(&target))? })
+        };
+        self.transfer("read", name, start, limiter).await
+    }
+
+    /// Reads `name` and compares it with `expected`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if the file is missing, and [`ErrorKind::Corrupt`] if it differs.
+    pub async fn verify(&self, name: &str, expected: Expected, limiter: Option<&TokenBucket>) -> Result<()> {
+        self.transfer("verify", name, move |backend, name| Check::start(backend, name, expected), limiter).await
+    }
+
+    async fn transfer<T: Transfer>(
+        &self,
+        verb: &str,
+        name: &str,
+        start: impl FnOnce(&dyn Backend, &Name) -> Result<T> + Send + 'static,
+        limiter: Option<&TokenBucket>,
+    ) -> Result<T::Output> {
+        let mut transfer = self.call(verb, name, |backend, name| start(backend, name).map(Remote::new)).await?;
+        let failed = |error: Error| error.context(self.failure(verb, name));
+        while let Some(bytes) = transfer.run(T::step).await.map_err(failed)? {
+            if let Some(limiter) = limiter {
+                executor::sleep(limiter.take(executor::now(), bytes as u64)).await;
+            }
+        }
+        transfer.run(T::finish).await.map_err(failed)
+    }
+}
+
+/// The blocking steps of a pass over a file.
+trait Transfer: Send + 'static {
+    type Output: Send + 'static;
+
+    /// Processes a chunk and returns its length, or `None` at the end.
+    fn step(&mut self) -> Result<Option<usize>>;
+
+    fn finish(&mut self) -> Result<Self::Output>;
+}
+
+struct Upload {
+    chunks: Source<Bytes>,
+    keystream: Option<Keystream>,
+    sink: Box<dyn Sink>,
+    size: u64,
+    sha256: digest::Context,
+}
+
+impl Transfer for Upload {
+    type Output = (u64, Bytes);
+
+    fn step(&mut self) -> Result<Option<usize>> {
+        let Some(chunk) = self.chunks.next().transpose()? else { return Ok(None) };
+        let (bytes, chunk) = (chunk.len(), apply(&mut self.keystream, chunk));
+        self.size += bytes as u64;
+        self.sha256.update(&chunk);
+        self.sink.write(chunk).map(|()| Some(bytes))
+    }
+
+    fn finish(&mut self) -> Result<(u64, Bytes)> {
+        self.sink.finish()?;
+        Ok((self.size, Bytes::copy_from_slice(self.sha256.clone().finish().as_ref())))
+    }
+}
+
+/// Reads a stored file and compares it with what is expected.
+struct Check {
+    chunks: Source<Bytes>,
+    expected: Expected,
+    unread_bytes: u64,
+    sha256: digest::Context,
+    crc32: crc32fast::Hasher,
+}
+
+impl Check {
+    fn start(backend: &dyn Backend, name: &Name, expected: Expected) -> Result<Check> {
+        let (size, chunks) = backend.open(name)?;
+        if let Some(expected) = expected.size.filter(|expected| *expected != size) {
+            return Err(corrupt(&format!("it has {size} bytes instead of {expected}")));
+        }
+        let (sha256, crc32) = (digest::Context::new(&SHA256), crc32fast::Hasher::new());
+        Ok(Check { chunks, expected, unread_bytes: size, sha256, crc32 })
+    }
+
+    fn next(&mut self) -> Result<Option<Bytes>> {
+        let Some(chunk) = self.chunks.next().transpose()? else { return Ok(None) };
+        let unread_bytes = self.unread_bytes.checked_sub(chunk.len() as u64);
+        self.unread_bytes = unread_bytes.ok_or_else(|| corrupt("it grew while it was read"))?;
+        if self.expected.sha256.is_some() {
+            self.sha256.update(&chunk);
+        }
+        if self.expected.crc32.is_some() {
+            self.crc32.update(&chunk);
+        }
+        Ok(Some(chunk))
+    }
+}
+
+impl Transfer for Check {
+    type Output = ();
+
+    fn step(&mut self) -> Result<Option<usize>> {
+        Ok(self.next()?.map(|chunk| chunk.len()))
+    }
+
+    fn finish(&mut self) -> Result<()> {
+        if self.unread_bytes > 0 {
+            Err(corrupt("it shrank while it was read"))
+        } else if self.expected.sha256.as_ref().is_some_and(|sha256| sha256 != self.sha256.clone().finish().as_ref()) {
+            Err(corrupt("its SHA-256 differs from the recorded one"))
+        } else if self.expected.crc32.is_some_and(|crc32| crc32 != self.crc32.clone().finalize()) {
+            Err(corrupt("its CRC-32 differs from the recorded one"))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+struct Download {
+    source: Check,
+    keystream: Option<Keystream>,
+    target: NewFile,
+}
+
+impl Transfer for Download {
+    type Output = ();
+
+    fn step(&mut self) -> Result<Option<usize>> {
+        let Some(chunk) = self.source.next()? else { return Ok(None) };
+        let chunk = apply(&mut self.keystream, chunk);
+        self.target.write(&chunk).map_err(|error| Error::from(error).context("cannot write its local copy"))?;
+        Ok(Some(chunk.len()))
+    }
+
+    fn finish(&mut self) -> Result<()> {
+        self.source.finish().map(|()| self.target.keep())
+    }
+}
+
+fn apply(keystream: &mut Option<Keystream>, chunk: Bytes) -> Bytes {
+    let Some(keystream) = keystream else { return chunk };
+    let mut chunk = BytesMut::from(chunk);
+    keystream(&mut chunk);
+    chunk.freeze()
+}
+
+fn corrupt(why: &str) -> Error {
+    Error::new(ErrorKind::Corrupt, format!("the file is truncated or altered: {why}"))
+}
+
+fn in_file(path: &Path) -> impl FnOnce(std::io::Error) -> Error {
+    move |error| Error::from(error).context(path.display())
+}
