@@ -153,3 +153,56 @@ fn endpoint(s3: &S3) -> Result<Url> {
     }
     Ok(url)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(endpoint: &str, region: &str, force_path_style: bool) -> S3 {
+        S3 { bucket: "b".into(), endpoint: endpoint.into(), region: region.into(), force_path_style, ..S3::default() }
+    }
+
+    fn env_of(names: &[&str]) -> impl Fn(&str) -> Option<String> {
+        |name| names.contains(&name).then(|| "true".into())
+    }
+
+    #[test]
+    fn the_endpoint_follows_the_region_and_the_addressing_style() {
+        let cases = [
+            (settings("", "", true), "https://s3.us-east-1.amazonaws.com/"),
+            (settings("", "cn-north-1", false), "https://b.s3.cn-north-1.amazonaws.com.cn/"),
+            (settings("http://s3.test:9000", "", false), "http://b.s3.test:9000/"),
+            (settings("http://127.0.0.1:9000", "", false), "http://127.0.0.1:9000/"),
+        ];
+        for (s3, expected) in cases {
+            assert_eq!(endpoint(&s3).map(String::from), Ok(expected.into()));
+        }
+    }
+
+    #[test]
+    fn keys_of_the_request_win_over_the_environment() {
+        let env = env_of(&["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"]);
+        let explicit = S3 { access_key: "k".into(), secret_access_key: "s".into(), ..S3::default() };
+        let (mut with_keys, mut without_keys) = (explicit.clone(), S3::default());
+        complete_from_env(&mut with_keys, &env);
+        complete_from_env(&mut without_keys, &env);
+        assert_eq!(with_keys, explicit);
+        assert_eq!([without_keys.access_key, without_keys.secret_access_key, without_keys.session_token], ["true"; 3]);
+    }
+
+    /// Builds no client, so nothing is contacted.
+    #[test]
+    fn the_instance_role_is_used_only_for_aws() {
+        let cases: [(&str, &[&str], bool); 5] = [
+            ("https://s3.us-east-1.amazonaws.com", &[], true),
+            ("https://s3.us-east-1.amazonaws.com", &["AWS_EC2_METADATA_DISABLED"], false),
+            ("http://127.0.0.1:9000", &[], false),
+            ("https://s3.test", &["AWS_ROLE_ARN"], false),
+            ("https://s3.test", &["AWS_ROLE_ARN", "AWS_WEB_IDENTITY_TOKEN_FILE"], true),
+        ];
+        for (endpoint, variables, has_role) in cases {
+            let role = with_role(AmazonS3Builder::new(), &Url::parse(endpoint).expect("a URL"), &env_of(variables));
+            assert_eq!(role.is_ok(), has_role, "{endpoint} with {variables:?}");
+        }
+    }
+}

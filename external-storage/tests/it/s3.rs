@@ -1,0 +1,92 @@
+//! S3: the requests that the settings cause, and failures of the server.
+
+use external_storage::{ErrorKind, Expected};
+
+use crate::mock_s3::{KEY, MockS3, SECRET, TOKEN};
+use crate::{check_against_model, eventually, on_core, open, random_bytes};
+
+/// More than one part.
+const LARGE_BYTES: usize = (8 << 20) + 3;
+
+#[test]
+fn a_bucket_behaves_like_a_map() {
+    on_core(async || check_against_model(&open(&MockS3::start().url("")).await).await);
+}
+
+#[test]
+fn settings_reach_the_requests_that_create_objects() {
+    on_core(async || {
+        let mock = MockS3::start();
+        let settings = "region=eu-1&storage-class=COLD&acl=private&sse=aws:kms&sse-kms-key-id=k1";
+        let (storage, data) = (open(&mock.url(settings)).await, random_bytes(LARGE_BYTES));
+        storage.put("small", "data".into()).await.expect("a put");
+        storage.put("large", data.clone()).await.expect("a put");
+        assert!(storage.get("large", LARGE_BYTES).await == Ok(data));
+        let requests = mock.state().requests.clone();
+        // One put; the start, two parts and the end of an upload; one get.
+        assert_eq!(requests.len(), 6, "{requests:#?}");
+        for (number, request) in requests.iter().enumerate() {
+            assert!(request.contains("/eu-1/s3/") && request.contains(TOKEN), "{request}");
+            for header in ["storage-class: cold", "acl: private", "encryption: aws:kms", "kms-key-id: k1"] {
+                assert_eq!(request.contains(header), number < 2, "{header}: {request}");
+            }
+        }
+        open(&mock.url("object-lock-enabled=true")).await.put("locked", "data".into()).await.expect("a put");
+        assert!(mock.state().requests[6].contains("x-amz-checksum-sha256"));
+    });
+}
+
+#[test]
+fn a_failed_or_dropped_upload_is_aborted() {
+    on_core(async || {
+        let mock = MockS3::start();
+        let storage = open(&mock.url("")).await;
+        mock.state().failure = Some(("partnumber=2", 400));
+        storage.put("file", random_bytes(LARGE_BYTES)).await.expect_err("a refused part");
+        assert!(mock.state().upload.is_none());
+
+        let mut writer = storage.writer("file").await.expect("a writer");
+        writer.write(random_bytes(LARGE_BYTES)).await.expect("the first part");
+        assert!(mock.state().upload.is_some());
+        drop(writer);
+        eventually("the upload is aborted", || mock.state().upload.is_none()).await;
+        assert!(mock.state().objects.is_empty());
+    });
+}
+
+#[test]
+fn errors_are_classified_and_have_no_credentials() {
+    on_core(async || {
+        let mock = MockS3::start();
+        let storage = open(&mock.url("")).await;
+        let cases = [
+            (403, ErrorKind::PermissionDenied, "io error PermissionDenied"),
+            (404, ErrorKind::NotFound, "io error NotFound"),
+            (400, ErrorKind::Unavailable, "400 Bad Request <Code>Refused</Code>"),
+        ];
+        for (status, kind, text) in cases {
+            mock.state().failure = Some(("", status));
+            let mut listing = storage.list().await.expect("no request yet");
+            let errors = [storage.put("file", "data".into()).await.err(), storage.get("file", 9).await.err()];
+            assert!(errors.iter().all(|error| error.as_ref().is_some_and(|error| error.kind() == kind)), "{errors:?}");
+            assert!(errors.iter().flatten().all(|error| error.to_string().contains(text)), "{errors:?}");
+            let shown = format!("{storage:?} {errors:?} {:?}", listing.next().await.expect_err("a refusal"));
+            assert!([KEY, SECRET, TOKEN].iter().all(|secret| !shown.contains(secret)), "{shown}");
+        }
+    });
+}
+
+#[test]
+fn a_server_that_stops_midway_fails_the_download() {
+    on_core(async || {
+        let (mock, dir) = (MockS3::start(), tempfile::tempdir().expect("a directory"));
+        let (storage, target) = (open(&mock.url("")).await, dir.path().join("copy"));
+        storage.put("file", random_bytes(5000)).await.expect("a put");
+        // The first response is cut, and the request to resume it is refused.
+        mock.state().cut_after = Some(1000);
+        mock.state().failure = Some(("range: ", 400));
+        let error = storage.download("file", &target, Expected::default(), None, None).await.expect_err("a failure");
+        assert!(error.to_string().starts_with("cannot read s3://bucket/prefix/file: "), "{error}");
+        assert_eq!((error.kind(), target.exists()), (ErrorKind::Unavailable, false));
+    });
+}
