@@ -1,12 +1,14 @@
-//! Compiles `file_system.cc` against the headers in `librocksdb-sys`, whose version a prebuilt RocksDB also has.
+//! Compiles the C++ sources against the headers in `librocksdb-sys`, whose version a prebuilt RocksDB also has.
 
 use std::error::Error;
 use std::path::Path;
 
-const SOURCE: &str = "src/rocks/file_system.cc";
+const SOURCES: [&str; 2] = ["src/rocks/file_system.cc", "src/rocks/sst_reader.cc"];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed={SOURCE}");
+    for source in SOURCES {
+        println!("cargo::rerun-if-changed={source}");
+    }
     let headers = Path::new(&std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?).join("rocksdb/include");
     cc::Build::new()
         .cpp(true)
@@ -16,7 +18,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .flag("-fno-rtti")
         .flag("-isystem")
         .flag(headers)
-        .file(SOURCE)
-        .try_compile("basalt_file_system")?;
+        .files(SOURCES)
+        .try_compile("basalt_rocksdb")?;
     Ok(())
 }

@@ -6,13 +6,10 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use mvcc::Cf;
-use rocksdb::{DB, IngestExternalFileOptions, IteratorMode, SstFileWriter};
+use rocksdb::SstFileWriter;
 
-use super::{RocksEngine, engine_error, io_error, options};
+use super::{RocksEngine, SstReader, engine_error, io_error, options};
 use crate::{EngineError, EntryVisitor, ExternalSstInfo};
-
-/// The extension of the scratch database through which an SST is read.
-const SCRATCH: &str = "scratch";
 
 /// The backend of [`Engine`](crate::Engine), which documents these methods.
 impl RocksEngine {
@@ -44,7 +41,7 @@ impl RocksEngine {
         let mut ssts = Vec::new();
         for entry in entries {
             let entry = entry.map_err(|error| io_error(dir, &error))?;
-            if entry.file_type().is_ok_and(|kind| kind.is_file()) || is_scratch(&entry.path()) {
+            if entry.file_type().is_ok_and(|kind| kind.is_file()) {
                 ssts.push(entry.path());
             }
         }
@@ -53,7 +50,7 @@ impl RocksEngine {
     }
 
     pub(crate) fn remove_external_sst(&self, path: &Path) -> Result<(), EngineError> {
-        if is_scratch(path) { remove_scratch(path) } else { unless_missing(path, fs::remove_file(path)) }
+        unless_missing(path, fs::remove_file(path))
     }
 
     pub(crate) fn create_external_dir(&self, dir: &Path) -> Result<(), EngineError> {
@@ -90,47 +87,17 @@ impl RocksEngine {
         path: &Path,
         visit: EntryVisitor<'_, E>,
     ) -> Result<(), E> {
-        scan_sst(path, &path.with_extension(SCRATCH), visit)
+        scan_sst(path, visit)
     }
 }
 
-/// Visits the entries of `file`. The binding has no SST reader, so a scratch database in `dir` reads the file.
-pub(super) fn scan_sst<E: From<EngineError>>(file: &Path, dir: &Path, visit: EntryVisitor<'_, E>) -> Result<(), E> {
-    remove_scratch(dir)?;
-    let mut scan = || -> Result<(), E> {
-        let mut options = options::external_sst_options();
-        options.create_if_missing(true);
-        options.set_disable_auto_compactions(true);
-        let scratch = DB::open(&options, dir).map_err(engine_error)?;
-        scratch.ingest_external_file_opts(&IngestExternalFileOptions::default(), vec![file]).map_err(engine_error)?;
-        check_only_puts(&scratch)?;
-        for entry in scratch.iterator(IteratorMode::Start) {
-            let (key, value) = entry.map_err(engine_error)?;
-            visit(&key, &value)?;
-        }
-        Ok(())
-    };
-    let scanned = scan();
-    scanned.and(remove_scratch(dir).map_err(E::from))
-}
-
-/// An iterator hides deletions, so a scan would lose them silently.
-fn check_only_puts(scratch: &DB) -> Result<(), EngineError> {
-    let properties = scratch.property_value(rocksdb::properties::AGGREGATED_TABLE_PROPERTIES).map_err(engine_error)?;
-    let properties = properties.unwrap_or_default();
-    let has_none = |kind: &&str| properties.contains(&format!("# {kind}=0;"));
-    match ["deletions", "range deletions", "merge operands"].into_iter().find(|kind| !has_none(kind)) {
-        Some(kind) => Err(EngineError::Corruption(format!("the SST has {kind}, and only puts are supported"))),
-        None => Ok(()),
+/// Visits the entries of `file`.
+pub(super) fn scan_sst<E: From<EngineError>>(file: &Path, visit: EntryVisitor<'_, E>) -> Result<(), E> {
+    let mut reader = SstReader::open(file, b"")?;
+    while let Some((key, value)) = reader.next_entry()? {
+        visit(key, value)?;
     }
-}
-
-fn is_scratch(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == SCRATCH)
-}
-
-fn remove_scratch(dir: &Path) -> Result<(), EngineError> {
-    unless_missing(dir, fs::remove_dir_all(dir))
+    Ok(())
 }
 
 fn unless_missing(path: &Path, removed: std::io::Result<()>) -> Result<(), EngineError> {

@@ -13,6 +13,7 @@ mod open;
 mod options;
 mod owned;
 mod repair;
+mod sst_reader;
 mod throttle;
 
 use std::fs;
@@ -35,6 +36,7 @@ use open::Opener;
 pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;
 pub use owned::{RocksIter, RocksSnapshot};
+pub use sst_reader::SstReader;
 
 /// Overhead of a skiplist entry beyond its key and value: node, tower, length prefixes and sequence number.
 const MEMTABLE_ENTRY_BYTES: u64 = 56;

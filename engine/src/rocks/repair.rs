@@ -116,7 +116,7 @@ impl RocksEngine {
     /// file overlaps a corrupt SST: an ingest reads the SSTs that it overlaps, and a write does not.
     pub(super) fn ingest_by_write(&self, cf: Cf, file: &Path) -> Result<(), EngineError> {
         let mut batch = EncodedBatch::new();
-        scan_sst::<EngineError>(file, &self.shared.path.join("scratch"), &mut |key, value| {
+        scan_sst::<EngineError>(file, &mut |key, value| {
             batch.put(cf, key, value);
             if batch.data_bytes() >= COPY_BATCH_BYTES {
                 self.write(std::mem::take(&mut batch), WriteMode::Blocking)?;
