@@ -1,14 +1,16 @@
-//! The `import_sstpb.ImportSST` service, with which Lightning and TiDB load sorted data in bulk.
+//! The `import_sstpb.ImportSST` service, with which Lightning, BR and TiDB load sorted data in bulk.
 //!
 //! A client first stages a file on every replica, which stores it there without ingesting it. The `write` module builds
-//! the file from pairs, and `upload` from a finished SST; both use `stage`. The client then has the leader ingest the
-//! file. `duplicates` finds the keys that were imported twice, and `peer` serves the leader's calls to the other
-//! replicas.
+//! the file from pairs, `upload` from a finished SST, and `download` from a backup file with the help of `rewrite`; all
+//! use `stage`. The client then has the leader ingest the file. `duplicates` finds the keys that were imported twice,
+//! and `peer` serves the leader's calls to the other replicas.
 //!
 //! Requests are served on their connection's core, and their file I/O on the blocking pool.
 
+mod download;
 mod duplicates;
 mod peer;
+mod rewrite;
 mod stage;
 mod upload;
 mod write;
@@ -77,6 +79,7 @@ impl Importer {
         let ingested = async {
             check_store(self.host.node.store, &context)?;
             self.check_admission()?;
+            ssts.iter().try_for_each(|sst| stage::check_api_version(self.host.node.api, sst))?;
             if ssts.is_empty() { Ok(()) } else { shard::import::ingest(&self.host, context, ssts).await }
         };
         let Err(error) = ingested.await else { return Ok(pb::IngestResponse::default()) };
@@ -107,6 +110,10 @@ impl ImportSst for Importer {
 
     async fn upload(&self, _: CallContext, requests: Inbound<pb::UploadRequest>) -> Result<pb::UploadResponse, Status> {
         upload::receive(self, requests).await.map(|()| pb::UploadResponse {})
+    }
+
+    async fn download(&self, _: CallContext, request: pb::DownloadRequest) -> Result<pb::DownloadResponse, Status> {
+        Ok(Box::pin(download::serve(self, &request)).await)
     }
 
     async fn ingest(&self, _: CallContext, request: pb::IngestRequest) -> Result<pb::IngestResponse, Status> {
@@ -177,8 +184,10 @@ impl ImportSst for Importer {
     async fn set_download_speed_limit(
         &self,
         _: CallContext,
-        _: pb::SetDownloadSpeedLimitRequest,
+        request: pb::SetDownloadSpeedLimitRequest,
     ) -> Result<pb::SetDownloadSpeedLimitResponse, Status> {
-        Err(Status::unimplemented("this store does not download files, so it has no download speed to limit"))
+        tracing::info!(bytes_per_second = request.speed_limit, "setting the speed limit of downloads");
+        self.host.node.resources.downloads.set_speed_limit(request.speed_limit);
+        Ok(pb::SetDownloadSpeedLimitResponse {})
     }
 }

@@ -41,9 +41,38 @@ impl Stager {
     pub(super) async fn start(importer: &Importer, meta: &SstMeta) -> Result<Stager, Status> {
         check_identity(meta).map_err(to_status)?;
         let key_modes = key_modes(importer.host.node.api, meta.api_version).map_err(to_status)?;
+        let (region, engine) = region_at_epoch(importer, meta).await?;
+        Stager::new(importer, meta, key_modes, region, engine).await
+    }
+
+    /// Like [`Stager::start`], but leaves to the ingest what a download cannot or need not check. Unless the local peer
+    /// is at the epoch of `meta`, any key is accepted. BR sets the API version only for the ingest.
+    pub(super) async fn start_download(importer: &Importer, meta: &SstMeta) -> Result<Stager, Status> {
+        check_identity(meta).map_err(to_status)?;
+        let api = importer.host.node.api;
+        let is_unset = api == ApiMode::V2 && meta.api_version == ApiVersion::V1 as i32;
+        let version = if is_unset { ApiVersion::V2 as i32 } else { meta.api_version };
+        let key_modes = key_modes(api, version).map_err(to_status)?;
+        let (region, engine) = match region_at_epoch(importer, meta).await {
+            Ok(found) => found,
+            Err(status) => {
+                let region =
+                    metapb::Region { id: meta.region_id, region_epoch: meta.region_epoch, ..Default::default() };
+                (Arc::new(region), shard::import::any_engine(&importer.host).await.ok_or(status)?)
+            }
+        };
+        Stager::new(importer, meta, key_modes, region, engine).await
+    }
+
+    async fn new(
+        importer: &Importer,
+        meta: &SstMeta,
+        key_modes: Option<&'static [u8]>,
+        region: Arc<metapb::Region>,
+        engine: Engine,
+    ) -> Result<Stager, Status> {
         let (resources, config, uuid) = (importer.host.node.resources.clone(), importer.config, meta.uuid.clone());
         check_space(&resources).map_err(to_status)?;
-        let (region, engine) = region_at_epoch(importer, meta).await?;
         let staging = resources.staging.clone();
         let start = move || StagingWriter::new(staging, engine, config, region, &uuid);
         let writer = executor::blocking(Class::Background, start).await.map_err(to_status)?;
@@ -56,19 +85,25 @@ impl Stager {
 
     /// Runs `work` on the blocking pool, unless the disk is full.
     pub(super) async fn run(
-        mut self,
+        self,
         work: impl FnOnce(&mut Stager) -> Result<(), StagingError> + Send + 'static,
     ) -> Result<Stager, Status> {
+        self.run_with(work).await.map(|(stager, ())| stager)
+    }
+
+    /// Like [`Stager::run`], for work that has an output.
+    pub(super) async fn run_with<T: Send + 'static>(
+        mut self,
+        work: impl FnOnce(&mut Stager) -> Result<T, StagingError> + Send + 'static,
+    ) -> Result<(Stager, T), Status> {
         check_space(&self.resources).map_err(to_status)?;
-        executor::blocking(Class::Background, move || work(&mut self).map(|()| self)).await.map_err(to_status)
+        let work = move || work(&mut self).map(|output| (self, output));
+        executor::blocking(Class::Background, work).await.map_err(to_status)
     }
 
     /// Adds a pair in its stored form, without the `z` prefix. Blocks.
     pub(super) fn put(&mut self, cf: Cf, key: &[u8], value: &[u8]) -> Result<(), StagingError> {
-        // The memcomparable encoding keeps a key's first byte.
-        if self.key_modes.is_some_and(|modes| key.first().is_none_or(|mode| !modes.contains(mode))) {
-            return Err(invalid("a key's mode does not match the API versions of the file and the store"));
-        }
+        check_key_mode(self.key_modes, key)?;
         // One call of `run` may rewrite a whole uploaded file.
         check_space(&self.resources)?;
         self.writer.put(cf, key, value)
@@ -94,6 +129,21 @@ pub(super) fn misplaced_chunk() -> Status {
 
 pub(super) fn invalid(why: &str) -> StagingError {
     StagingError::Invalid(why.into())
+}
+
+/// Checks the API version that an ingest gives for a file, and the bounds of its range unless they are empty.
+pub(super) fn check_api_version(store: ApiMode, meta: &SstMeta) -> Result<(), StagingError> {
+    let modes = key_modes(store, meta.api_version)?;
+    let bounds = meta.range.iter().flat_map(|range| [&range.start, &range.end]);
+    bounds.filter(|key| !key.is_empty()).try_for_each(|key| check_key_mode(modes, key))
+}
+
+fn check_key_mode(modes: Option<&[u8]>, key: &[u8]) -> Result<(), StagingError> {
+    // The memcomparable encoding keeps a key's first byte.
+    if modes.is_some_and(|modes| key.first().is_none_or(|mode| !modes.contains(mode))) {
+        return Err(invalid("a key's mode does not match the API versions of the file and the store"));
+    }
+    Ok(())
 }
 
 /// Returns the first bytes that the keys of a file of API `version` may have in `store`; `None` for any. TiDB's keys,
@@ -138,7 +188,7 @@ fn check_space(resources: &NodeResources) -> Result<(), StagingError> {
     }
 }
 
-fn to_status(error: StagingError) -> Status {
+pub(super) fn to_status(error: StagingError) -> Status {
     let message = error.to_string();
     match error {
         StagingError::Invalid(_) => Status::invalid_argument(message),

@@ -85,6 +85,12 @@ pub async fn locate(host: &CoreHost, region: RegionId) -> Result<(Arc<metapb::Re
     on_shard(host, region, RegionError::Closing, find).await
 }
 
+/// Returns an engine that can stage files, for a region that has no local peer; `None` if the node is stopping.
+pub async fn any_engine(host: &CoreHost) -> Option<Engine> {
+    let first = async |host: Rc<CoreHost>| host.shards().first().map(|shard| shard.ctx.engine.clone());
+    host.run_on(base::CoreId(0), first).await?
+}
+
 /// Takes a snapshot of the region of `context` under its leader's lease.
 ///
 /// # Errors

@@ -4,6 +4,7 @@
 //! A [`StagingWriter`] turns sorted pairs into one staged file per CF: a few SSTs, and a manifest that describes them.
 //! [`Staging`] keeps track of the complete ones.
 
+mod downloads;
 mod manifest;
 mod store;
 mod switches;
@@ -17,6 +18,7 @@ use mvcc::Cf;
 use proto::import_sstpb::SstMeta;
 use proto::metapb::RegionEpoch;
 
+pub use downloads::{DownloadTurn, Downloads};
 pub(crate) use store::{IdleFile, StagedFile};
 pub use store::{Staging, StagingPath};
 pub use switches::ImportSwitches;

@@ -86,6 +86,16 @@ impl StagingWriter {
         &self.engine
     }
 
+    /// Returns the region that the keys must lie in.
+    pub fn region(&self) -> &metapb::Region {
+        &self.region
+    }
+
+    /// Returns the first and the last key of `cf` so far, if it has any.
+    pub fn range(&self, cf: Cf) -> Option<Range> {
+        self.cfs.iter().find(|writer| writer.cf == cf && writer.pairs > 0).map(CfWriter::range)
+    }
+
     /// Reserves a path for a file that is needed only while the pairs are written.
     pub fn temporary_path(&self) -> StagingPath {
         self.place.0.new_path("received")
@@ -171,10 +181,14 @@ impl CfWriter {
         Ok(encoded)
     }
 
+    fn range(&self) -> Range {
+        Range { start: self.first_key.clone().into(), end: self.last_key.clone().into() }
+    }
+
     fn summary(&self, region: &metapb::Region, uuid: Bytes) -> SstMeta {
         SstMeta {
             uuid,
-            range: Some(Range { start: self.first_key.clone().into(), end: self.last_key.clone().into() }),
+            range: Some(self.range()),
             crc32: self.checksum,
             cf_name: self.cf.name().into(),
             region_id: region.id,

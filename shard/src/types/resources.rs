@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use base::TokenBucket;
 
-use crate::staging::{ImportSwitches, Staging};
+use crate::staging::{Downloads, ImportSwitches, Staging};
 use crate::types::disk_usage::DiskGauge;
 use crate::types::liveness::Liveness;
 use crate::types::overload::OverloadGauge;
@@ -30,6 +30,8 @@ pub struct NodeResources {
     pub staging: Arc<Staging>,
     /// The import mode, and whether imports are suspended.
     pub import_switches: ImportSwitches,
+    /// The queue and the speed limit of downloads.
+    pub downloads: Downloads,
     /// The beacons to and from other stores.
     pub(crate) liveness: Liveness,
 }
@@ -48,6 +50,7 @@ impl NodeResources {
             lock_bytes,
             staging,
             import_switches,
+            downloads: Downloads::default(),
             liveness,
         })
     }

@@ -20,7 +20,7 @@ const UNKNOWN: u32 = 2;
 /// With these many keys, an import is too large to be replicated as an ordinary write.
 const LARGE: u32 = 3000;
 
-fn path(method: &str) -> String {
+pub(crate) fn path(method: &str) -> String {
     format!("/import_sstpb.ImportSST/{method}")
 }
 
@@ -29,11 +29,11 @@ fn key(number: u32) -> Bytes {
 }
 
 /// Every other value is too long for a write record.
-fn value(number: u32, commit_ts: u64) -> Bytes {
+pub(crate) fn value(number: u32, commit_ts: u64) -> Bytes {
     format!("{number}@{commit_ts}{}", " ".repeat(number as usize % 2 * 1000)).into()
 }
 
-fn meta(region: &metapb::Region, uuid: u8) -> SstMeta {
+pub(crate) fn meta(region: &metapb::Region, uuid: u8) -> SstMeta {
     SstMeta {
         uuid: vec![uuid; 16].into(),
         region_id: region.id,
@@ -42,7 +42,7 @@ fn meta(region: &metapb::Region, uuid: u8) -> SstMeta {
     }
 }
 
-fn batch(numbers: impl IntoIterator<Item = u32>, commit_ts: u64) -> pb::WriteBatch {
+pub(crate) fn batch(numbers: impl IntoIterator<Item = u32>, commit_ts: u64) -> pb::WriteBatch {
     let pair = |number| pb::Pair { key: key(number), value: value(number, commit_ts), op: 0 };
     pb::WriteBatch { commit_ts, pairs: numbers.into_iter().map(pair).collect() }
 }
@@ -57,7 +57,7 @@ async fn stream(rpc: &Rpc, method: &str, messages: impl IntoIterator<Item = Vec<
     response.ok_or(status)
 }
 
-async fn write(rpc: &Rpc, meta: &SstMeta, batch: pb::WriteBatch) -> Result<Vec<SstMeta>, Status> {
+pub(crate) async fn write(rpc: &Rpc, meta: &SstMeta, batch: pb::WriteBatch) -> Result<Vec<SstMeta>, Status> {
     let chunks = [write_request::Chunk::Meta(meta.clone()), write_request::Chunk::Batch(batch)];
     let messages = chunks.map(|chunk| pb::WriteRequest { chunk: Some(chunk), context: None }.encode_to_vec());
     Ok(pb::WriteResponse::decode(stream(rpc, "Write", messages).await?).expect("a response").metas)
@@ -69,7 +69,7 @@ async fn upload(rpc: &Rpc, meta: &SstMeta, file: &[u8]) -> Result<(), Status> {
     stream(rpc, "Upload", chunks.map(|chunk| pb::UploadRequest { chunk: Some(chunk) }.encode_to_vec())).await.map(drop)
 }
 
-async fn ingest(rpc: &Rpc, context: &Context, ssts: &[SstMeta]) -> Option<errorpb::Error> {
+pub(crate) async fn ingest(rpc: &Rpc, context: &Context, ssts: &[SstMeta]) -> Option<errorpb::Error> {
     let request = pb::MultiIngestRequest { context: Some(context.clone()), ssts: ssts.to_vec() };
     rpc.call::<pb::IngestResponse>(&path("MultiIngest"), &request).await.expect("a response").error
 }
@@ -79,7 +79,7 @@ async fn import(rpc: &Rpc, region: &metapb::Region, uuid: u8, batch: pb::WriteBa
     assert_eq!(ingest(rpc, &context(region), &ssts).await, None);
 }
 
-async fn get(rpc: &Rpc, context: &Context, number: u32) -> Option<Bytes> {
+pub(crate) async fn get(rpc: &Rpc, context: &Context, number: u32) -> Option<Bytes> {
     let request =
         kv::GetRequest { context: Some(context.clone()), key: key(number), version: 1000, ..Default::default() };
     let response: kv::GetResponse = rpc.tikv("KvGet", &request).await;
@@ -87,7 +87,7 @@ async fn get(rpc: &Rpc, context: &Context, number: u32) -> Option<Bytes> {
     (!response.not_found).then_some(response.value)
 }
 
-fn staged_files(data_dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn staged_files(data_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(data_dir.join("import")).expect("the staging directory");
     entries.map(|entry| entry.expect("an entry").path()).collect()
 }
@@ -330,7 +330,5 @@ fn switches_and_compactions_are_honoured_or_refused() {
             let request = pb::CompactRequest { output_level, ..Default::default() };
             assert_eq!(code_of(rpc.call(&path("Compact"), &request).await), expected);
         }
-        let request = pb::SetDownloadSpeedLimitRequest { speed_limit: 1 };
-        assert_eq!(code_of(rpc.call(&path("SetDownloadSpeedLimit"), &request).await), Some(code::UNIMPLEMENTED));
     });
 }

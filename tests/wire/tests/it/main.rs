@@ -9,6 +9,7 @@ mod coprocessor;
 mod crash;
 mod disk_faults;
 mod disk_full;
+mod download;
 mod durability;
 mod forbidden_uring;
 mod gc;
