@@ -1,5 +1,6 @@
 //! Transactions and raw key-value semantics over a read view: pure, synchronous, without a clock.
 
+pub mod backup;
 mod cf;
 mod encoded_pairs;
 mod gc_metadata;

@@ -32,7 +32,7 @@ pub fn decode(encoded: &[u8]) -> Result<Bytes, ReadError> {
 }
 
 /// Like [`decode`], but saves the second allocation that `Bytes` may need.
-pub(super) fn decode_to_vec(encoded: &[u8]) -> Result<Vec<u8>, ReadError> {
+pub(crate) fn decode_to_vec(encoded: &[u8]) -> Result<Vec<u8>, ReadError> {
     let decoded = decode_memcomparable(encoded).and_then(|(key, used)| match used == encoded.len() {
         true => Ok(key),
         false => Err(DecodeError::Malformed),

@@ -9,7 +9,7 @@ const SEEK_BYTES: usize = 16 << 10;
 
 /// The long values of an encoded range, in scan order. Only other versions lie between them, so the next one is usually
 /// a step or two away.
-pub(super) struct LongValues<'a, C> {
+pub(crate) struct LongValues<'a, C> {
     cursor: &'a mut Option<C>,
     reverse: bool,
     /// The bound of the range at which the scan ends.
@@ -22,7 +22,7 @@ pub(super) struct LongValues<'a, C> {
 
 impl<'a, C: Cursor> LongValues<'a, C> {
     /// `cursor` is the one that earlier values of the same scan were read with, if any.
-    pub(super) fn new(cursor: &'a mut Option<C>, reverse: bool, end: &'a [u8]) -> LongValues<'a, C> {
+    pub(crate) fn new(cursor: &'a mut Option<C>, reverse: bool, end: &'a [u8]) -> LongValues<'a, C> {
         LongValues { cursor, reverse, end, wanted: Vec::new(), skipped_bytes: 0 }
     }
 
@@ -30,12 +30,12 @@ impl<'a, C: Cursor> LongValues<'a, C> {
         self.cursor.is_some()
     }
 
-    pub(super) fn skipped_bytes(&self) -> usize {
+    pub(crate) fn skipped_bytes(&self) -> usize {
         self.skipped_bytes
     }
 
     /// Lends `take` the value that transaction `start_ts` put. Returns `None` if the value is missing.
-    pub(super) fn read<V: ReadView<Cursor = C>, T>(
+    pub(crate) fn read<V: ReadView<Cursor = C>, T>(
         &mut self,
         reader: &Reader<'_, V>,
         (encoded, start_ts): (&[u8], TimeStamp),

@@ -55,3 +55,7 @@ pub use shared_locks::{KeyLocks, SharedLocks, holder_infos, lock_infos};
 pub use status_cache::{TxnState, TxnStatusCache};
 pub use ts::TimeStamp;
 pub use write::{WriteKind, WriteRecord};
+
+pub(crate) use long_values::LongValues;
+pub(crate) use reader::STEPS_BEFORE_SEEK;
+pub(crate) use write::plain_put;

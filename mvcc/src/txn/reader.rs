@@ -10,7 +10,7 @@ use super::{KeyLocks, Lock, TimeStamp, WriteKind, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};
 
 /// The number of steps after which a seek is cheaper.
-pub(super) const STEPS_BEFORE_SEEK: u64 = 8;
+pub(crate) const STEPS_BEFORE_SEEK: u64 = 8;
 
 /// Read statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

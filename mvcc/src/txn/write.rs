@@ -154,7 +154,7 @@ impl WriteRecord {
 
 /// Returns the `start_ts` and the short value of a stored Put without other optional fields, which is the common case.
 #[inline]
-pub(super) fn plain_put(stored: &[u8]) -> Option<(TimeStamp, Option<&[u8]>)> {
+pub(crate) fn plain_put(stored: &[u8]) -> Option<(TimeStamp, Option<&[u8]>)> {
     let mut rest = stored.strip_prefix(&[WriteKind::Put.tag()])?;
     let start_ts = TimeStamp(decode_varint(&mut rest).ok()?);
     match rest {

@@ -1,5 +1,6 @@
 //! Integration tests of `mvcc`, in one binary so that they are linked once.
 
+mod backup;
 mod range_scan;
 mod raw_model;
 mod raw_reads;

@@ -14,11 +14,11 @@ use crate::txn_support::Region;
 /// All timestamps of a history are below this.
 const TS_MAX: u64 = 100;
 
-fn pick<T: Copy>(prng: &mut Prng, items: &[T]) -> T {
+pub(crate) fn pick<T: Copy>(prng: &mut Prng, items: &[T]) -> T {
     *prng.pick(items).expect("not empty")
 }
 
-fn random_key(prng: &mut Prng) -> Bytes {
+pub(crate) fn random_key(prng: &mut Prng) -> Bytes {
     (0..pick(prng, &[0, 1, 2, 3, 7, 8, 9])).map(|_| pick(prng, &[0, b'a', 0xFF])).collect()
 }
 
@@ -59,7 +59,7 @@ fn write_history(prng: &mut Prng, region: &mut Region, name: &[u8], lock_one_in:
     }
 }
 
-fn random_region(prng: &mut Prng) -> (Region, BTreeSet<Bytes>) {
+pub(crate) fn random_region(prng: &mut Prng) -> (Region, BTreeSet<Bytes>) {
     let keys: BTreeSet<Bytes> = (0..prng.below(40)).map(|_| random_key(prng)).collect();
     let (mut region, lock_one_in) = (Region::default(), pick(prng, &[1, 4, 1000]));
     keys.iter().for_each(|name| write_history(prng, &mut region, name, lock_one_in));
