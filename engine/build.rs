@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::Path;
 
-const SOURCES: [&str; 2] = ["src/rocks/file_system.cc", "src/rocks/sst_reader.cc"];
+const SOURCES: [&str; 3] = ["src/rocks/file_system.cc", "src/rocks/sst_reader.cc", "src/rocks/sst_stream.cc"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     for source in SOURCES {

@@ -14,6 +14,7 @@ mod options;
 mod owned;
 mod repair;
 mod sst_reader;
+mod sst_stream;
 mod throttle;
 
 use std::fs;
@@ -37,6 +38,7 @@ pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;
 pub use owned::{RocksIter, RocksSnapshot};
 pub use sst_reader::SstReader;
+pub use sst_stream::{BackupCompression, SstStream};
 
 /// Overhead of a skiplist entry beyond its key and value: node, tower, length prefixes and sequence number.
 const MEMTABLE_ENTRY_BYTES: u64 = 56;

@@ -4,3 +4,4 @@ mod differential;
 mod page_cache;
 mod rocks;
 mod sim;
+mod sst_stream;
