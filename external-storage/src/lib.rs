@@ -5,7 +5,8 @@
 //! chunks, and dropping a future stops its work after the current chunk and removes what it had written.
 //!
 //! ```text
-//!   storage, transfer   the asynchronous interface; checked and encrypted copies of local files
+//!   storage, transfer   the asynchronous interface; checked and decrypted downloads
+//!   uploader            encrypted and hashed writes
 //!   threads             runs blocking calls off the cores
 //!   local, s3, noop     the blocking implementations of `backend`
 //!   location, cipher    storage URLs; AES-CTR
@@ -24,10 +25,12 @@ mod s3;
 mod storage;
 mod threads;
 mod transfer;
+mod uploader;
 
 pub use backend::Entry;
 pub use cipher::{Cipher, IV_BYTES, random_iv};
 pub use error::{Error, ErrorKind, Result};
 pub use location::{add_env_credentials, parse_url};
 pub use storage::{Listing, Reader, Storage, Writer};
-pub use transfer::{Expected, Uploaded, sha256};
+pub use transfer::{Expected, sha256};
+pub use uploader::{Uploaded, Uploader};

@@ -1,30 +1,18 @@
-//! Copies between local files and a [`Storage`], with encryption, checksums and a rate limit.
+//! Downloads and verifies the files of a [`Storage`], with decryption, checksums and a rate limit.
 //!
 //! Sizes and checksums cover the stored bytes, that is, the ciphertext of an encrypted file.
 
-use std::fs::File;
 use std::path::Path;
 
 use base::TokenBucket;
 use bytes::{Bytes, BytesMut};
 use ring::digest::{self, SHA256};
 
-use crate::backend::{Backend, Name, Sink, Source, read_chunks};
+use crate::backend::{Backend, Name, Source};
 use crate::cipher::Keystream;
 use crate::local::NewFile;
 use crate::threads::Remote;
-use crate::{Cipher, Error, ErrorKind, Result, Storage, random_iv};
-
-/// What a backup's metadata records of an uploaded file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Uploaded {
-    /// The length in bytes.
-    pub size: u64,
-    /// The SHA-256 of the stored bytes.
-    pub sha256: Bytes,
-    /// The initialization vector; empty without encryption.
-    pub iv: Bytes,
-}
+use crate::{Cipher, Error, ErrorKind, Result, Storage};
 
 /// The properties that a stored file must have. Those that are `None` are not checked.
 #[derive(Clone, Debug, Default)]
@@ -43,31 +31,6 @@ pub fn sha256(data: &[u8]) -> Bytes {
 }
 
 impl Storage {
-    /// Stores the local file `source` as `name`, encrypted with `cipher` and a random IV.
-    pub async fn upload(
-        &self,
-        source: &Path,
-        name: &str,
-        cipher: Option<&Cipher>,
-        limiter: Option<&TokenBucket>,
-    ) -> Result<Uploaded> {
-        let iv = if cipher.is_some() { Bytes::copy_from_slice(&random_iv()?) } else { Bytes::new() };
-        let keystream = cipher.map(|cipher| cipher.keystream(&iv)).transpose()?;
-        let source = source.to_owned();
-        let start = move |backend: &dyn Backend, name: &Name| {
-            let chunks = read_chunks(File::open(&source).map_err(in_file(&source))?);
-            Ok(Upload {
-                chunks,
-                keystream,
-                sink: backend.create(name)?,
-                size: 0,
-                sha256: digest::Context::new(&SHA256),
-            })
-        };
-        let (size, sha256) = self.transfer("write", name, start, limiter).await?;
-        Ok(Uploaded { size, sha256, iv })
-    }
-
     /// Copies `name` to the new local file `target`, which is not synced. `decryption` has the key and the file's IV.
     ///
     /// # Errors
@@ -123,31 +86,6 @@ trait Transfer: Send + 'static {
     fn step(&mut self) -> Result<Option<usize>>;
 
     fn finish(&mut self) -> Result<Self::Output>;
-}
-
-struct Upload {
-    chunks: Source<Bytes>,
-    keystream: Option<Keystream>,
-    sink: Box<dyn Sink>,
-    size: u64,
-    sha256: digest::Context,
-}
-
-impl Transfer for Upload {
-    type Output = (u64, Bytes);
-
-    fn step(&mut self) -> Result<Option<usize>> {
-        let Some(chunk) = self.chunks.next().transpose()? else { return Ok(None) };
-        let (bytes, chunk) = (chunk.len(), apply(&mut self.keystream, chunk));
-        self.size += bytes as u64;
-        self.sha256.update(&chunk);
-        self.sink.write(chunk).map(|()| Some(bytes))
-    }
-
-    fn finish(&mut self) -> Result<(u64, Bytes)> {
-        self.sink.finish()?;
-        Ok((self.size, Bytes::copy_from_slice(self.sha256.clone().finish().as_ref())))
-    }
 }
 
 /// Reads a stored file and compares it with what is expected.

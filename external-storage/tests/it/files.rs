@@ -64,11 +64,14 @@ fn names_cannot_leave_the_directory() {
 #[test]
 fn transfers_round_trip_with_every_cipher() {
     with_directory(async |storage, dir| {
-        let (source, data) = (dir.join("source"), random_bytes((1 << 20) + 5));
-        fs::write(&source, &data).expect("a write");
+        let data = random_bytes((1 << 20) + 5);
         for (method, key_bytes) in [(Plaintext, 0), (Aes128Ctr, 16), (Aes192Ctr, 24), (Aes256Ctr, 32)] {
             let cipher = cipher(method, random_bytes(key_bytes)).expect("a valid key");
-            let uploaded = storage.upload(&source, "file", cipher.as_ref(), None).await.expect("an upload");
+            let mut uploader = storage.uploader("file", cipher.as_ref()).await.expect("a new file");
+            for chunk in data.chunks(300_001) {
+                uploader.write(chunk.to_vec().into()).await.expect("a write");
+            }
+            let uploaded = uploader.finish().await.expect("an upload");
             let mut stored = fs::read(dir.join("root/file")).expect("the stored file");
             assert_eq!((uploaded.size, &uploaded.sha256), (data.len() as u64, &sha256(&stored)));
             assert_eq!(stored == data, method == Plaintext);
