@@ -39,6 +39,7 @@ pub(crate) fn start(
     let deadlock = DeadlockService::new(Rc::new(DeadlockHandle(host.clone())));
     let tikv = Forwarding::new(service.clone(), node.config.channel_config());
     let router = net::Router::new().add(Rc::new(tikv)).add(Rc::new(deadlock)).add(health.service());
+    let router = service::backup::add_service(router, &service, node.backup_workers.clone());
     let router = router.add(diagnostics::service(&node.config.data_dir));
     let router = service::import::add_services(router, host, &node.config.shard);
     let metrics = Rc::new(net::NetMetrics::default());

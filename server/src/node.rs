@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::Engine;
 use executor::{MailboxReceiver, MailboxSender};
+use service::backup::BackupWorkers;
 use shard::{Claim, CoreMessage, NodeShared, Tombstones};
 
 use crate::{DiskConfig, NodeConfig, NodeIdent};
@@ -92,6 +93,7 @@ pub struct Node {
     failure: Mutex<Option<String>>,
     disk_limits: Mutex<DiskConfig>,
     pub(crate) connections: Vec<net::ConnectionCounter>,
+    pub(crate) backup_workers: Arc<BackupWorkers>,
 }
 
 impl Node {
@@ -111,6 +113,7 @@ impl Node {
         let starts = receivers.map(|(mailbox, commands)| Some(CoreStart { commands, mailbox })).collect();
         Arc::new(Node {
             disk_limits: Mutex::new(config.disk),
+            backup_workers: BackupWorkers::new(config.shard.backup),
             config,
             source,
             io,

@@ -9,10 +9,11 @@
 //! - `raw`, `txn` or `split` executes it, reading through `point_read` and `scan` and latching through `latch_wait`.
 //! - `response`, `errors` and `undetermined` encode its failures. `tracker` and `metrics` record its cost.
 //!
-//! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector, and
-//! [`import`] bulk imports.
+//! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector,
+//! [`backup`] backups, and [`import`] bulk imports.
 
 mod admission;
+pub mod backup;
 mod batch;
 mod command;
 pub mod deadlock;

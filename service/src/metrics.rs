@@ -9,6 +9,7 @@ use base::metrics::{Family, Samples, Value};
 use proto::tipb::ScalarFuncSig;
 
 use crate::admission::Admission;
+use crate::backup::BackupMetrics;
 use crate::tracker::Tracker;
 use crate::{TikvService, command};
 
@@ -80,6 +81,7 @@ impl TikvService {
     pub fn metric_families() -> Vec<Family> {
         [
             ServiceMetrics::TABLE.describe(),
+            BackupMetrics::TABLE.describe(),
             USAGE.describe(),
             LATENCY.describe(),
             COPROCESSOR.describe(),
@@ -94,6 +96,7 @@ impl TikvService {
         let (cells, core) = (&self.metrics, &[core]);
         [
             ServiceMetrics::TABLE.read(cells, core),
+            BackupMetrics::TABLE.read(&self.backup, core),
             USAGE.read(self, core),
             LATENCY.read(cells, core),
             COPROCESSOR.read(cells, core),

@@ -10,6 +10,7 @@ use proto::kvrpcpb;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 
 use crate::admission::Admission;
+use crate::backup::BackupMetrics;
 use crate::batch::intake::ReadAhead;
 use crate::header::Header;
 use crate::memory_quota::{RequestQuota, ResponseQuota};
@@ -32,6 +33,7 @@ const READ_AHEAD_DIVISOR: u64 = 8;
 pub struct TikvService {
     pub(crate) host: Rc<CoreHost>,
     pub(crate) metrics: ServiceMetrics,
+    pub(crate) backup: BackupMetrics,
     pub(crate) admission: Admission,
     pub(crate) read_ahead: Rc<ReadAhead>,
     pub(crate) concurrency: ConcurrencyManager,
@@ -52,6 +54,7 @@ impl TikvService {
             read_ahead: ReadAhead::new(config.request_bytes / READ_AHEAD_DIVISOR),
             host,
             metrics: ServiceMetrics::default(),
+            backup: BackupMetrics::default(),
             concurrency: ConcurrencyManager::default(),
             waiters: Rc::default(),
             stale_reads: StaleReads::default(),

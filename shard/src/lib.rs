@@ -68,7 +68,7 @@ pub use state::row_cache::{KeyKind, Row};
 pub use state::shard::{Environment, Shard};
 pub use state::write::PendingWrite;
 pub use types::config::{
-    ApiMode, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig, SnapshotConfig,
+    ApiMode, BackupConfig, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig, SnapshotConfig,
 };
 pub use types::context::{EventHandler, ShardContext, ShardEvent, Transport};
 pub use types::disk_usage::{DiskGauge, DiskUsage};

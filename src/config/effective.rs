@@ -12,6 +12,7 @@ impl Config {
         let values = json!(Config {
             memory_limit: Some(sizing.budget.total_bytes),
             background_jobs: Some(sizing.background_jobs),
+            backup_threads: Some(sizing.shard.backup.threads as u64),
             block_cache: Some(sizing.block_cache_bytes),
             enable_ttl: self.enable_ttl || self.api_version == 2,
             raft_entry_max_size: sizing.shard.entry_max_bytes,

@@ -206,6 +206,14 @@ keys! {
     #[key("resolved-ts.advance-ts-interval", "duration")]
     advance_ts_interval: Duration = ShardConfig::default().advance_ts_interval,
 
+    /// Key ranges that backups copy at a time, each on about one thread; from 1 to 64. Default: half the cores, from 1
+    /// to 8.
+    #[key("backup.num-threads", "integer")]
+    backup_threads: Option<u64> = None,
+    /// Size of the keys and values, before compression, at which a backup starts new files; from 64 KiB to 4 GiB.
+    #[key("backup.sst-max-size", "size")]
+    backup_sst_max_size: u64 = shard::BackupConfig::default().piece_bytes,
+
     /// Lets compactions drop versions below the GC safe point, in addition to the GC worker.
     #[key("gc.enable-compaction-filter", "boolean")]
     gc_compaction_filter: bool = true,
@@ -302,6 +310,9 @@ keys! {
     /// read or prewrite once it has removed versions that the request might need.
     #[key("basalt.gc-life-time", "duration")]
     gc_life_time: Duration = GcConfig::default().life_time,
+    /// Bandwidth limit per node for backups that have no rate limit of their own; at least 1 MiB, or 0 for no limit.
+    #[key("basalt.backup-io-max-bytes-per-sec", "size")]
+    backup_bytes_per_second: u64 = shard::BackupConfig::default().default_bytes_per_second,
     /// Interval at which a node fetches the GC safe point from PD; at least 100 ms.
     #[key("basalt.gc-poll-interval", "duration")]
     gc_poll_interval: Duration = GcConfig::default().poll_interval,

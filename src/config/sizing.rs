@@ -315,6 +315,11 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
             poll_interval: config.gc_poll_interval,
             bytes_per_second: config.gc_bytes_per_second,
         },
+        backup: shard::BackupConfig {
+            threads: config.backup_threads.unwrap_or((shards / 2).clamp(1, 8)) as usize,
+            piece_bytes: config.backup_sst_max_size,
+            default_bytes_per_second: config.backup_bytes_per_second,
+        },
         maintenance: MaintenanceConfig {
             check_interval: config.compact_check_interval,
             ttl_interval: config.ttl_check_interval,

@@ -33,6 +33,7 @@ impl Config {
         for (key, rate) in [
             ("server.snap-io-max-bytes-per-sec", self.snapshot_bytes_per_second),
             ("basalt.gc-io-max-bytes-per-sec", self.gc_bytes_per_second),
+            ("basalt.backup-io-max-bytes-per-sec", self.backup_bytes_per_second),
         ] {
             ensure!(rate == 0 || rate >= MIB, "{key} must be at least 1MiB, or 0 for no limit");
         }
@@ -54,6 +55,11 @@ impl Config {
         ensure!(
             (64 << 10..=8 << 20).contains(&self.stream_window_size),
             "server.grpc-stream-initial-window-size must be from 64KiB to 8MiB"
+        );
+        ensure!(self.backup_threads.is_none_or(|n| (1..=64).contains(&n)), "backup.num-threads must be from 1 to 64");
+        ensure!(
+            (64 << 10..=4 << 30).contains(&self.backup_sst_max_size),
+            "backup.sst-max-size must be from 64KiB to 4GiB"
         );
         ensure!(!self.log_stall.is_zero(), "basalt.log-stall must not be 0");
         ensure!(

@@ -27,6 +27,7 @@ mod scheduler;
 mod stale_read;
 pub(crate) mod waiter_manager;
 
+pub(super) use replica_read::request_read_index;
 pub(super) use stale_read::StaleReads;
 
 use base::RegionId;

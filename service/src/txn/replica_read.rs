@@ -78,7 +78,7 @@ fn clip_to_region(region: &metapb::Region, range: &kv::KeyRange) -> (Bytes, Byte
 
 /// Asks the leader which index a replica must apply for a read at `ts`. Afterwards, only transactions with locks in the
 /// log up to that index can commit at or below `ts`.
-pub(super) async fn request_read_index(
+pub(crate) async fn request_read_index(
     shard: &Shard,
     leader: metapb::Peer,
     context: &Context,

@@ -44,7 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// # Errors
 /// `closed` if the core stopped, perhaps after it started the work.
-async fn on_shard<T: Send + 'static>(
+pub async fn on_shard<T: Send + 'static>(
     host: &CoreHost,
     region: RegionId,
     closed: RegionError,

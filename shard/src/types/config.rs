@@ -75,6 +75,8 @@ pub struct ShardConfig {
     pub log_retention_bytes: u64,
     /// GC settings.
     pub gc: GcConfig,
+    /// Limits for backups.
+    pub backup: BackupConfig,
     /// Limits for imported files.
     pub import: ImportConfig,
     /// Compaction checks, the scrub and flow control.
@@ -224,6 +226,7 @@ impl Default for ShardConfig {
             hibernates: true,
             log_retention_bytes: 1 << 30,
             gc: GcConfig::default(),
+            backup: BackupConfig::default(),
             import: ImportConfig::default(),
             maintenance: MaintenanceConfig::default(),
             advance_ts_interval: Duration::from_secs(20),
@@ -273,6 +276,24 @@ impl GcConfig {
     /// Returns a rate limiter with a burst of 100 ms.
     pub fn bucket(&self) -> TokenBucket {
         TokenBucket::new(self.bytes_per_second, self.bytes_per_second / 10)
+    }
+}
+
+/// Node-wide limits for backups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BackupConfig {
+    /// Ranges that are copied at a time (`backup.num-threads`). Each keeps about one thread busy.
+    pub threads: usize,
+    /// Bytes of keys and values after which a backup starts new files (`backup.sst-max-size`). The default bounds the
+    /// work that a failure loses, and the temporary space of a restore.
+    pub piece_bytes: u64,
+    /// Rate limit for all requests that have none (`basalt.backup-io-max-bytes-per-sec`); 0 is unlimited, as in TiKV.
+    pub default_bytes_per_second: u64,
+}
+
+impl Default for BackupConfig {
+    fn default() -> Self {
+        BackupConfig { threads: 1, piece_bytes: 96 << 20, default_bytes_per_second: 0 }
     }
 }
 

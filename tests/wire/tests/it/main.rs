@@ -1,5 +1,6 @@
 //! The wire and process tests, in one binary so that they are linked once.
 
+mod backup_service;
 mod bad_input;
 mod batch_commands;
 mod cold_reads;

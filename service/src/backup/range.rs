@@ -1,0 +1,63 @@
+//! Copies one region's part of a requested range, and sends a response for each piece.
+
+use proto::backup::BackupResponse;
+use proto::kvrpcpb::KeyRange;
+
+use super::Call;
+use super::error::BackupError;
+use super::metrics::Tracked;
+use super::regions::{self, Part};
+use super::scanner::{PieceEnd, Scanner};
+use super::upload::PieceUpload;
+use crate::metrics::count;
+
+/// Copies `part`, or reports the locks or the region error that prevent it.
+///
+/// # Errors
+/// Those that end the request.
+pub(super) async fn copy(call: &Call<'_>, part: Part) -> Result<(), BackupError> {
+    let metrics = &call.service.backup;
+    let waiting = Tracked::new(&metrics.waiting_ranges);
+    let _permit = call.workers.acquire().await;
+    drop(waiting);
+    let _running = Tracked::new(&metrics.running_ranges);
+    let error = match copy_pieces(call, &part).await {
+        Err(error) if error.is_retryable() => error,
+        result => return result,
+    };
+    count(&metrics.range_errors);
+    tracing::debug!(region = %part.region, %error, "a range cannot be backed up yet");
+    for error in error.into_errors() {
+        let KeyRange { start_key, end_key } = part.range.clone();
+        send(call, BackupResponse { error: Some(error), start_key, end_key, ..Default::default() }).await?;
+    }
+    Ok(())
+}
+
+async fn copy_pieces(call: &Call<'_>, part: &Part) -> Result<(), BackupError> {
+    let Some((read, mut range)) = regions::snapshot(call.service, &call.job, part).await? else { return Ok(()) };
+    let mut scanner = Scanner::open(&call.job, &read, &range, call.workers.config.piece_bytes).await?;
+    let mut upload = PieceUpload::new(call, &read.region, range.clone());
+    let mut batch;
+    (scanner, batch) = scanner.next().await?;
+    loop {
+        if let Some(PieceEnd::Range) = batch.end {
+            // Release the engine's files before the last upload.
+            drop((scanner, read));
+            upload.write(batch.chunks).await?;
+            return send(call, upload.into_response(None)).await;
+        }
+        // The next job runs while the output of the last one is uploaded.
+        let (next, ()) = futures_util::try_join!(scanner.next(), upload.write(batch.chunks))?;
+        if let Some(PieceEnd::Before(cut)) = batch.end {
+            send(call, upload.into_response(Some(cut.clone()))).await?;
+            range.start_key = cut;
+            upload = PieceUpload::new(call, &read.region, range.clone());
+        }
+        (scanner, batch) = next;
+    }
+}
+
+async fn send(call: &Call<'_>, response: BackupResponse) -> Result<(), BackupError> {
+    call.responses.send(&response).await.map_err(BackupError::Disconnected)
+}
