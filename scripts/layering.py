@@ -78,6 +78,7 @@ SHARD_MODULES = [
     "migration",
     "consistency",
     "maintenance",
+    "unsafe_recovery",
     "status",
     "driver",
 ]

@@ -116,12 +116,19 @@ impl PdClient {
         Ok(call!(self, get_region_by_id, request).await?.region)
     }
 
-    /// Reports the store's statistics. The call is not retried, because the next heartbeat supersedes it.
+    /// Reports the store's statistics and, during an unsafe recovery, its peers. The call is not retried, because the
+    /// next heartbeat supersedes it.
     pub async fn store_heartbeat(
         &self,
         stats: pdpb::StoreStats,
+        store_report: Option<pdpb::StoreReport>,
     ) -> Result<pdpb::StoreHeartbeatResponse, PdClientError> {
-        let request = pdpb::StoreHeartbeatRequest { header: self.0.header(), stats: Some(stats), ..Default::default() };
+        let request = pdpb::StoreHeartbeatRequest {
+            header: self.0.header(),
+            stats: Some(stats),
+            store_report,
+            ..Default::default()
+        };
         call!(self, store_heartbeat, request, call_once).await
     }
 

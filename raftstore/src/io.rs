@@ -50,7 +50,8 @@ pub enum Input {
     Compacted { index: u64 },
     /// Advances the commit index to `index`, if the log has that entry. Used for a merge source whose leader may be
     /// gone. The caller guarantees that every peer had the entries up to `index` when a later entry (PrepareMerge) was
-    /// proposed, and that the later entry is committed.
+    /// proposed, and that the later entry is committed. Unsafe recovery uses it without this guarantee, on a peer whose
+    /// log it then replaces.
     KnownCommitted { index: u64 },
     /// A message to that peer could not be sent.
     Unreachable { peer: PeerId },

@@ -4,6 +4,7 @@
 //! - [`command`] encodes the payload of Raft entries exactly as TiKV does.
 //! - [`epoch`], [`split`], [`membership`], [`merge`] and [`flashback`] check commands and compute the new region
 //!   metadata. They are pure functions, because all replicas must get the same result.
+//! - [`unsafe_recovery`] computes the metadata of a region that is rebuilt without its quorum.
 //! - [`state`] encodes the region state in the `raft` CF.
 //!
 //! Only this crate depends on raft-rs 0.7. Its messages come from the local `raft-proto` crate, which uses `Bytes`
@@ -26,6 +27,7 @@ mod proposals;
 mod send_order;
 pub mod split;
 pub mod state;
+pub mod unsafe_recovery;
 mod validate;
 
 pub use config::RaftConfig;

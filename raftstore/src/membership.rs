@@ -84,6 +84,16 @@ pub fn to_conf_change(changes: &[ChangePeerRequest], command: Bytes) -> ConfChan
     ConfChangeV2 { transition: transition as i32, changes: changes.iter().map(single).collect(), context: command }
 }
 
+/// Returns whether the peers that pass `counts` are a majority of each voter set of `region`.
+pub fn has_quorum(region: &Region, counts: impl Fn(&Peer) -> bool) -> bool {
+    // A joint configuration has two sets. Otherwise both are the same.
+    [PeerRole::IncomingVoter, PeerRole::DemotingVoter].into_iter().all(|joint_role| {
+        let voters = region.peers.iter().filter(|peer| [PeerRole::Voter, joint_role].contains(&peer.role()));
+        let (total, counted) = (voters.clone().count(), voters.filter(|peer| counts(peer)).count());
+        total == 0 || 2 * counted > total
+    })
+}
+
 fn is_joint(role: PeerRole) -> bool {
     matches!(role, PeerRole::IncomingVoter | PeerRole::DemotingVoter)
 }

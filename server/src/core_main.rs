@@ -9,9 +9,7 @@ use executor::{Class, MailboxReceiver};
 use futures_util::future::LocalBoxFuture;
 use proto::rpc::LocalFuture;
 use shard::Tombstones;
-use shard::{
-    CoordinatorMessage, CoreHost, DiskUsage, Environment, Opened, RaftClient, ShardConfig, ShardEvent, core_of, reply,
-};
+use shard::{CoordinatorMessage, CoreHost, DiskUsage, Environment, Opened, RaftClient, ShardEvent, core_of, reply};
 
 use crate::coordinator::{self, Coordinator};
 use crate::node::{CoreStart, FromCore, ToCore};
@@ -62,7 +60,7 @@ async fn run_shards(
         ShardEvent::BecameLeader { region, peer, term } => observer.source.on_leader(region, peer, term),
         _ => {}
     };
-    let raft_client = raft_client(&host, node.config.channel_config(), &node.config.shard);
+    let raft_client = raft_client(node, &host);
     let environment = shard::core_environment(&host, raft_client, observe);
     let local_shards = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mailboxes.len()) == core);
     let mut opened: Vec<Opened> = Vec::new();
@@ -117,7 +115,7 @@ async fn run_shards(
 }
 
 /// Creates the core's Raft client, which resolves store addresses through the coordinator.
-fn raft_client(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &ShardConfig) -> RaftClient {
+fn raft_client(node: &Arc<Node>, host: &Rc<CoreHost>) -> RaftClient {
     let (resolve_host, unreachable_host) = (Rc::downgrade(host), Rc::downgrade(host));
     let resolve = move |store, lookup| -> LocalFuture<Option<String>> {
         let host = resolve_host.upgrade();
@@ -132,7 +130,10 @@ fn raft_client(host: &Rc<CoreHost>, channels: net::ChannelConfig, config: &Shard
             shard::unreachable(&shard, region, peer);
         }
     };
-    RaftClient::new(host.node.cluster, Rc::new(resolve), Rc::new(on_unreachable), channels, config)
+    let (removed_node, removed_host) = (node.clone(), Rc::downgrade(host));
+    let on_removed = move || removed_host.upgrade().iter().for_each(|host| shutdown::stop_removed(&removed_node, host));
+    let (channels, config) = (node.config.channel_config(), &node.config.shard);
+    RaftClient::new(host.node.cluster, Rc::new(resolve), Rc::new(on_unreachable), Rc::new(on_removed), channels, config)
 }
 
 /// Returns the next message from the coordinator, or `None` if shutdown is requested first.

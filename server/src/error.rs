@@ -19,6 +19,10 @@ pub enum NodeError {
     Pd(String),
     #[error("PD rejected this node: {0}")]
     Refused(String),
+    #[error(
+        "this store was removed from the cluster and is a tombstone, so its data is outdated; to add the machine again, start it with an empty data directory"
+    )]
+    Removed,
     #[error("there is no cluster yet to join; start its first node with --pd")]
     NoCluster,
     #[error("{} lacks the shards of store {store}; remove node.json to start a wiped directory as a new store", dir.display())]
@@ -42,6 +46,7 @@ pub enum NodeError {
 
 pub(crate) fn pd_error(error: PdClientError) -> NodeError {
     match error {
+        PdClientError::Refused { kind: proto::pdpb::ErrorType::StoreTombstone, .. } => NodeError::Removed,
         PdClientError::Refused { .. } => NodeError::Refused(error.to_string()),
         _ => NodeError::Pd(error.to_string()),
     }

@@ -8,7 +8,7 @@
 //! | `ident` | the store's identity in `node.json` |
 //! | `core_main` | the main task of each core: opens, ticks and closes its shards |
 //! | `dispatch` | reads a core's mailbox and dispatches the messages |
-//! | `coordinator` | node-wide state on core 0: start-up, the region map, merges, uninitialized peers |
+//! | `coordinator` | node-wide state on core 0: start-up, the region map, merges, uninitialized peers, unsafe recovery |
 //! | `pd` | heartbeats, PD's responses, store addresses, the resolved timestamp |
 //! | `gc` | follows the GC safe point, and advances it in clusters without TiDB |
 //! | `balance` | migrates regions between the node's shards |

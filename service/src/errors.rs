@@ -65,6 +65,9 @@ pub(crate) fn region_error(error: RegionError) -> errorpb::Error {
         RegionError::FlashbackNotPrepared(region) => {
             out.flashback_not_prepared = Some(errorpb::FlashbackNotPrepared { region_id: region.0 });
         }
+        RegionError::RecoveryInProgress(region) => {
+            out.recovery_in_progress = Some(errorpb::RecoveryInProgress { region_id: region.0 });
+        }
         RegionError::MaxTimestampNotSynced(_) => {
             out.max_timestamp_not_synced = Some(errorpb::MaxTimestampNotSynced {});
         }
@@ -154,6 +157,10 @@ mod tests {
         let flashback_not_prepared = Some(errorpb::FlashbackNotPrepared { region_id: 7 });
         let fields = errorpb::Error { flashback_not_prepared, ..Default::default() };
         check(RegionError::FlashbackNotPrepared(REGION), "", fields);
+
+        let recovery_in_progress = Some(errorpb::RecoveryInProgress { region_id: 7 });
+        let fields = errorpb::Error { recovery_in_progress, ..Default::default() };
+        check(RegionError::RecoveryInProgress(REGION), "", fields);
 
         let data_is_not_ready = Some(errorpb::DataIsNotReady { region_id: 7, peer_id: 8, safe_ts: 0 });
         let fields = errorpb::Error { data_is_not_ready, ..Default::default() };

@@ -56,7 +56,9 @@ async fn receive_messages<M: prost::Message + Default>(
 ) -> Result<Done, Status> {
     let mut received = 0;
     while let Some(item) = inbound.next().await? {
-        for message in unpack(item) {
+        let messages = unpack(item);
+        host.node.resources.removed_stores.check(messages.first().and_then(|message| message.from_peer))?;
+        for message in messages {
             if message.to_peer.is_some_and(|to| to.store_id != 0 && to.store_id != host.node.store.0) {
                 return Err(wrong_store(host.node.store));
             }

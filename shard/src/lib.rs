@@ -4,8 +4,8 @@
 //! proposals. Other operations are functions over that handle, in the public modules.
 //!
 //! A module imports only those before it: `staging`, `types`, `peer`, `apply`, `state`, `locks`, `raft`, `router`,
-//! `read`, `lifecycle`, `gc`, `snapshot`, `import`, `admin`, `migration`, `consistency`, `maintenance`, `status`,
-//! `driver`.
+//! `read`, `lifecycle`, `gc`, `snapshot`, `import`, `admin`, `migration`, `consistency`, `maintenance`,
+//! `unsafe_recovery`, `status`, `driver`.
 
 /// Implements `From` for each variant of `$outer` that wraps a nested enum.
 macro_rules! from_nested {
@@ -37,6 +37,7 @@ pub mod staging;
 mod state;
 pub mod status;
 mod types;
+pub mod unsafe_recovery;
 
 pub use admin::split::SplitError;
 pub use consistency::inspect::{StoredPair, StoredPeer, live_data, stored_data, stored_peers};
@@ -82,6 +83,7 @@ pub use types::records::{
     ApplyHashRecord, ApplyingRecord, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY, ShardState,
     SplitRecord,
 };
+pub use types::removed_stores::RemovedStores;
 pub use types::report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
 pub use types::resources::{NodeResources, StorageGauge};
 pub use types::tombstone::{Merged, Tombstone, Tombstones, merge_tombstones};

@@ -7,6 +7,7 @@ mod routes;
 mod stale_peer;
 mod startup;
 mod uninitialized;
+mod unsafe_recovery;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -49,6 +50,7 @@ pub(crate) struct Coordinator {
     /// The last destroyed peer of each region on this node.
     pub(crate) tombstones: RefCell<Tombstones>,
     pub(crate) detector: Detector,
+    pub(crate) recovery: unsafe_recovery::Recovery,
     /// Regions that the balancer must not migrate, each with the expiry of its pin.
     pub(crate) pinned: RefCell<BTreeMap<RegionId, base::Instant>>,
     /// Local regions that other stores report as merged.
@@ -74,6 +76,7 @@ impl Coordinator {
             unannounced_regions: RefCell::default(),
             tombstones: RefCell::default(),
             detector: Detector::default(),
+            recovery: unsafe_recovery::Recovery::default(),
             pinned: RefCell::default(),
             uninitialized: RefCell::default(),
             rejected_snapshots: RefCell::default(),

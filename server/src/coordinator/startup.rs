@@ -13,7 +13,7 @@ use proto::metapb;
 use shard::{Claim, RegionMap, Tombstone, Tombstones, merge_tombstones};
 use shard::{CoreHost, CoreMessage, NodeShared, Route, core_of};
 
-use super::Coordinator;
+use super::{Coordinator, unsafe_recovery};
 use crate::config::ANNOUNCED_VERSION;
 use crate::error::pd_error;
 use crate::ident::identify;
@@ -78,7 +78,9 @@ async fn serve(
     };
     let registered = retry_while_pd_is_down(async || {
         coordinator.bootstrap(&store, node.config.join_only).await?;
-        coordinator.pd()?.put_store(store.clone(), start.as_ref()).await.map_err(pd_error)
+        coordinator.pd()?.put_store(store.clone(), start.as_ref()).await.map_err(pd_error)?;
+        // The node must know the removed stores before it accepts their connections.
+        addresses::fetch_all(&coordinator).await
     });
     futures_util::select_biased! {
         result = registered.fuse() => result?,
@@ -94,6 +96,7 @@ async fn serve(
         spawn_background(balance::run_migrations(coordinator.clone())),
         spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
         spawn_background(addresses::refresh(coordinator.clone(), node.config.store_heartbeat)),
+        spawn_background(unsafe_recovery::run(coordinator.clone())),
         spawn_background(report_splits(coordinator.clone())),
         spawn_background(disk_monitor::watch(node.clone(), coordinator.clone())),
         spawn_background(gc::safe_point::watch(node.clone(), coordinator.clone())),

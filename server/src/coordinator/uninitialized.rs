@@ -16,6 +16,8 @@ impl Coordinator {
         let Ok(host) = self.host() else { return };
         let (region, to) = (RegionId(message.region_id), message.to_peer.map_or(0, |peer| peer.id));
         let tombstone = self.tombstones.borrow().get(&region).cloned();
+        // A later peer of a destroyed one starts afresh, even after a merge: unsafe recovery may have undone that.
+        let tombstone = tombstone.filter(|last| last.peer.0 >= to);
         // The region was merged away here. Tell the sender, unless its message is such a notice itself.
         if let Some(merged) = tombstone.as_ref().and_then(|tombstone| tombstone.merged.as_ref())
             && let (None, Some(from), Some(shard)) = (&message.merge_target, message.from_peer, host.shards().first())
@@ -23,9 +25,8 @@ impl Coordinator {
             shard.ctx.transport.send_raft(from.store_id.into(), merged_response(message, &merged.target));
             return;
         }
-        let is_tombstone = tombstone.is_some_and(|last| last.peer.0 >= to);
         // The region may have been created or destroyed while the message passed between cores.
-        if is_tombstone || self.shard_of(region).is_some() {
+        if tombstone.is_some() || self.shard_of(region).is_some() {
             return;
         }
         let Some(shard) = host.shards().into_iter().next() else { return };

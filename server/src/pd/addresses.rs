@@ -15,6 +15,7 @@ use proto::metapb;
 use shard::{Lookup, Reply};
 
 use crate::coordinator::Coordinator;
+use crate::error::{NodeError, pd_error};
 
 /// How long a lookup waits for PD if an address is cached. A later response is kept for the next lookup.
 const REFRESH_WAIT: Duration = Duration::from_millis(300);
@@ -71,15 +72,25 @@ impl Coordinator {
     }
 }
 
-/// Fetches the addresses of all stores, immediately and then once per `period`.
-pub(crate) async fn refresh(coordinator: Rc<Coordinator>, period: Duration) {
-    let Ok(pd) = coordinator.pd() else { return };
-    loop {
-        match pd.stores().await {
-            Ok(stores) => stores.into_iter().for_each(|store| coordinator.addresses.update(store)),
-            Err(error) => tracing::debug!(%error, "failed to refresh store addresses; using the cached ones"),
+/// Fetches the addresses of all stores, and shuts out those that were removed.
+pub(crate) async fn fetch_all(coordinator: &Coordinator) -> Result<(), NodeError> {
+    let host = coordinator.host()?;
+    for store in coordinator.pd()?.stores().await.map_err(pd_error)? {
+        if store.state() == metapb::StoreState::Tombstone {
+            host.node.resources.removed_stores.insert(StoreId(store.id));
         }
+        coordinator.addresses.update(store);
+    }
+    Ok(())
+}
+
+/// Calls [`fetch_all`] once per `period`.
+pub(crate) async fn refresh(coordinator: Rc<Coordinator>, period: Duration) {
+    loop {
         executor::sleep(period).await;
+        if let Err(error) = fetch_all(&coordinator).await {
+            tracing::debug!(%error, "failed to refresh store addresses; using the cached ones");
+        }
     }
 }
 

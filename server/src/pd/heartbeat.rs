@@ -10,9 +10,10 @@ use pd_client::PdClient;
 use proto::{metapb, pdpb};
 use shard::{CoreHost, DiskUsage, RegionReport, ShardMessage};
 
-use crate::Node;
 use crate::coordinator::{Coordinator, version_of};
 use crate::disk_monitor::{self, Space};
+use crate::error::{NodeError, pd_error};
+use crate::{Node, shutdown};
 
 /// A term below that of any leader.
 const FIRST_TERM: u64 = 1;
@@ -150,8 +151,16 @@ pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinato
         let (Ok(pd), Ok(host)) = (coordinator.pd(), coordinator.host()) else { return };
         let stats = coordinator.store_stats(host.node.store.0, start_timestamp, (since, now), space);
         since = now;
-        if let Err(error) = pd.store_heartbeat(stats).await {
-            tracing::warn!(%error, "store heartbeat failed");
+        let report = coordinator.recovery.report();
+        let reported = report.as_ref().map(|report| report.step);
+        match pd.store_heartbeat(stats, report).await {
+            Ok(response) => coordinator.recovery.on_response(reported, response.recovery_plan),
+            Err(error) => {
+                tracing::warn!(%error, "store heartbeat failed");
+                if matches!(pd_error(error), NodeError::Removed) {
+                    shutdown::stop_removed(&node, &host);
+                }
+            }
         }
         futures_util::select_biased! {
             () = coordinator.wake_store_heartbeat.notified().fuse() => {}

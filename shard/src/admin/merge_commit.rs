@@ -105,6 +105,10 @@ fn stop_source(shard: &Shard, source: RegionId, target: RegionId, commit: u64, r
     if peer.phase != Phase::Serving || peer.merging.committing || !peer.merging.parked.is_empty() {
         return false;
     }
+    if peer.meta.applied_index >= commit && peer.meta.merge.is_none() {
+        // Unsafe recovery has undone the merge, and will replace the target too.
+        return false;
+    }
     if peer.meta.applied_index + 1 < commit {
         peer.raft.handle(RaftInput::KnownCommitted { index: commit - 1 });
         ready.mark_dirty(source);

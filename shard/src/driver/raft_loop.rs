@@ -45,6 +45,8 @@ use crate::state::{EngineInput, Input, LifecycleInput, MergeInput, MigrationInpu
 use crate::types::{
     CommittedEntries, DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, add, engine_failed,
 };
+use crate::unsafe_recovery::force::tick_force;
+use crate::unsafe_recovery::rebuild::{rebuild_flushed, step_rebuild};
 
 /// How often a turn takes further writes from the inbox. Bounds the delay of the work between turns.
 const REFILLS_PER_TURN: usize = 16;
@@ -245,6 +247,7 @@ impl RaftLoop {
                 step_destroy(shard, region, peer, reply, flusher, log).await?
             }
             LifecycleInput::Ingest { record, reply } => step_ingest(shard, record, reply, flusher, log).await?,
+            LifecycleInput::Rebuild { region, how, reply } => step_rebuild(shard, region, how, reply, flusher),
         }
         Ok(())
     }
@@ -256,6 +259,7 @@ impl RaftLoop {
         self.merges.recheck();
         tick_awake(shard, |region, peer| {
             tick_merge(shard, region, peer);
+            tick_force(&shard.ctx, peer, &mut self.ready);
             check_leader_missing(shard, peer);
             tick_peer(&shard.ctx, peer, &mut self.ready);
         });
@@ -407,6 +411,9 @@ impl RaftLoop {
                 }
                 AfterFlush::Imported { import, result } => resume_imported(shard, import, result, &mut self.ready),
                 AfterFlush::Merge { target } => merge_flushed(shard, target, &mut self.ready, log).await?,
+                AfterFlush::Rebuild { region, records, reply } => {
+                    rebuild_flushed(shard, region, records, reply, log).await?
+                }
             }
         }
         Ok(())

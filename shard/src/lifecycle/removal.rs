@@ -23,7 +23,8 @@ use crate::types::{InjectedBug, ReadyBatch};
 pub(crate) fn start_removal(shard: &Shard, region: RegionId, peer: &mut PeerState) {
     peer.removal.pending_remove = true;
     peer.raft.handle(RaftInput::Retire);
-    if peer.meta.peer.role() == metapb::PeerRole::Learner {
+    // A force leader may have the last copy of the data.
+    if peer.meta.peer.role() == metapb::PeerRole::Learner && !peer.is_force_leader() {
         shard.inbox.push(LifecycleInput::remove_peer(region, peer.meta.peer_id()));
     }
 }

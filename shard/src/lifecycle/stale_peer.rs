@@ -6,12 +6,15 @@
 
 use proto::metapb;
 
-use crate::peer::{PeerState, Phase};
+use crate::peer::{Force, PeerState, Phase};
 use crate::state::Shard;
 use crate::types::{InjectedBug, ShardEvent};
 
 /// Runs on each tick. Reports `peer` to the node if it has had no leader for too long.
 pub(crate) fn check_leader_missing(shard: &Shard, peer: &mut PeerState) {
+    if peer.force != Force::Off {
+        return;
+    }
     let now = executor::now();
     let may_be_destroyed = peer.phase == Phase::Serving || peer.is_broken();
     // A broken peer may have lost the entries that added other voters.

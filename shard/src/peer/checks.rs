@@ -60,6 +60,7 @@ impl PeerState {
             return Err(RegionError::MismatchPeerId { region, request, actual });
         }
         match self.phase {
+            _ if self.is_force_leader() => return Err(RegionError::RecoveryInProgress(region)),
             Phase::Corrupt => return Err(RegionError::LogCorrupt(region)),
             Phase::Diverged => return Err(RegionError::Diverged(region)),
             Phase::Inactive => return Err(RegionError::NeedsReroute(region)),

@@ -15,6 +15,7 @@ use std::cell::Cell;
 use base::{Instant, PeerId, StoreId};
 use raftstore::Input as RaftInput;
 
+use crate::peer::force::Force;
 use crate::peer::quorum::is_quorum;
 use crate::peer::state::{PeerState, Phase};
 use crate::types::{InjectedBug, Links, RemoteShard, Session, ShardContext};
@@ -141,6 +142,7 @@ impl PeerState {
             || self.repair.waits_until.is_some()
             || self.removal.pending_remove
             || !self.removal.conf_change_durable
+            || self.force != Force::Off
             || self.role.reclaim_ticks > 0
             || self.has_hash_mismatch()
             || self.migration.permits.is_any_granted(now)

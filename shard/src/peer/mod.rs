@@ -3,6 +3,7 @@
 mod agreement;
 pub(crate) mod apply_hash;
 pub(crate) mod checks;
+pub(crate) mod force;
 pub(crate) mod hibernation;
 pub(crate) mod import;
 pub(crate) mod lag;
@@ -21,6 +22,7 @@ pub(crate) mod undecided;
 
 pub(crate) use apply_hash::{ApplyExtra, ApplyHash, fold_region, reported_hash_at, snapshot_hash_report};
 pub(crate) use checks::{RegionStatus, check_store, epoch_not_match};
+pub(crate) use force::Force;
 pub(crate) use hibernation::Wakefulness;
 pub(crate) use import::{ImportProposal, PausedImport};
 pub(crate) use lease::{READ_INDEX_TIMEOUT, ReadReply, no_vote_period, no_vote_ticks};

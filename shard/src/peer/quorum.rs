@@ -58,10 +58,5 @@ pub(crate) fn keeps_quorum(peer: &PeerState, next: &metapb::Region, counts: impl
 
 /// Returns whether the peers that pass `counts` are a majority of each voter set of `region`.
 pub(crate) fn is_quorum(region: &metapb::Region, counts: impl Fn(u64) -> bool) -> bool {
-    // A joint configuration has two sets. Otherwise both are the same.
-    [metapb::PeerRole::IncomingVoter, metapb::PeerRole::DemotingVoter].into_iter().all(|joint_role| {
-        let voters = region.peers.iter().filter(|peer| [metapb::PeerRole::Voter, joint_role].contains(&peer.role()));
-        let (total, counted) = (voters.clone().count(), voters.filter(|peer| counts(peer.id)).count());
-        total == 0 || 2 * counted > total
-    })
+    raftstore::membership::has_quorum(region, |peer| counts(peer.id))
 }

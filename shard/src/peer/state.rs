@@ -9,6 +9,7 @@ use proto::metapb;
 use raftstore::Committed;
 
 use crate::peer::apply_hash::{HashCheckpoints, PeerHashes};
+use crate::peer::force::Force;
 use crate::peer::hibernation::Hibernation;
 use crate::peer::import::PeerImports;
 use crate::peer::lag::Lag;
@@ -64,6 +65,7 @@ pub(crate) struct PeerState {
     pub(crate) consistency: Consistency,
     pub(crate) activity: Activity,
     pub(crate) repair: PeerRepair,
+    pub(crate) force: Force,
     pub(crate) pessimistic_locks: PessimisticLocks,
 }
 
@@ -228,6 +230,7 @@ impl PeerState {
             consistency: Consistency::default(),
             activity: Activity { traffic: Traffic::start(), ..Activity::default() },
             repair: PeerRepair::default(),
+            force: Force::Off,
             pessimistic_locks: PessimisticLocks::default(),
         }
     }

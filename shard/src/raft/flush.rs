@@ -15,7 +15,7 @@ use crate::raft::log_writer::LogWriter;
 use crate::staging::StagedFile;
 use crate::state::{EngineInput, EventReply, ImportId, Shard};
 use crate::types::{
-    ApplyingRecord, DiskUsage, InjectedBug, RegionError, ShardContext, ShardFailure, add, engine_failed,
+    ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardContext, ShardFailure, add, engine_failed,
 };
 
 /// Delay before retrying an engine operation that ran out of disk space. Equals the disk's poll interval.
@@ -52,6 +52,8 @@ pub(crate) enum AfterFlush {
     Imported { import: ImportId, result: Result<(), RegionError> },
     /// Commits a merge into `target`.
     Merge { target: RegionId },
+    /// Replaces a stopped force leader with the peers of `records`.
+    Rebuild { region: RegionId, records: Vec<PeerRecord>, reply: EventReply },
 }
 
 impl AfterFlush {

@@ -60,7 +60,7 @@ pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, repl
 
 /// Advances the clock of a peer that has other peers.
 pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut ReadyBatch) {
-    if peer.phase != Phase::Serving || peer.meta.region.peers.len() <= 1 {
+    if peer.phase != Phase::Serving || peer.meta.region.peers.len() <= 1 || peer.is_force_leader() {
         return;
     }
     peer.prefetch_addresses(ctx);
@@ -87,7 +87,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     let region = RegionId(envelope.region_id);
     let (Some(from), Some(to)) = (envelope.from_peer, envelope.to_peer) else { return };
     let mut peers = shard.peers.borrow_mut();
-    let Some(peer) = peers.get_mut(&region) else { return };
+    let Some(peer) = peers.get_mut(&region).filter(|peer| !peer.is_force_leader()) else { return };
     let own = peer.meta.peer;
     let conf_ver = envelope.region_epoch.as_ref().map_or(0, |epoch| epoch.conf_ver);
     // A shard with a corrupt log cannot log a peer's destruction until the corruption is accepted.
@@ -95,7 +95,11 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         return;
     }
     if let Some(target) = &envelope.merge_target {
-        if to.id == own.id {
+        // A leader would have prepared the merge, so this is one that unsafe recovery has undone. A rebuilt peer is the
+        // sole voter before it leads.
+        let is_unmerged =
+            peer.meta.merge.is_none() && !peer.is_broken() && (peer.is_leader() || peer.raft.is_sole_voter());
+        if to.id == own.id && !is_unmerged {
             shard.ctx.emit(ShardEvent::MergedRemotely { region, peer: PeerId(own.id), target: target.clone() });
         }
         return;

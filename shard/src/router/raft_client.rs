@@ -31,7 +31,7 @@ use proto::raft_serverpb::RaftMessage;
 use proto::rpc::{CallContext, Code, LocalFuture, Metadata, Status};
 use proto::tikvpb;
 
-use crate::types::{InjectedBug, MessageFaults, ShardConfig, Transport};
+use crate::types::{InjectedBug, MessageFaults, RemovedStores, ShardConfig, Transport};
 pub(crate) use queue::is_append;
 use queue::{Queue, recipient};
 
@@ -64,6 +64,8 @@ pub const TO_STORE_ID_KEY: &str = "basalt-to-store-id";
 pub(crate) type Resolve = Rc<dyn Fn(StoreId, Lookup) -> LocalFuture<Option<String>>>;
 /// Called for each peer whose messages were dropped.
 pub(crate) type OnUnreachable = Rc<dyn Fn(RegionId, PeerId)>;
+/// Called when another store refuses a stream because this store was removed from the cluster.
+pub(crate) type OnRemoved = Rc<dyn Fn()>;
 
 /// How to resolve a store's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +86,7 @@ struct Inner {
     prefetched: RefCell<BTreeSet<StoreId>>,
     resolve: Resolve,
     on_unreachable: OnUnreachable,
+    on_removed: OnRemoved,
     channels: net::ChannelConfig,
     faults: Option<MessageFaults>,
     /// An injected bug: control messages use the data connection.
@@ -135,6 +138,7 @@ impl RaftClient {
         cluster: ClusterId,
         resolve: Resolve,
         on_unreachable: OnUnreachable,
+        on_removed: OnRemoved,
         channels: net::ChannelConfig,
         config: &ShardConfig,
     ) -> RaftClient {
@@ -153,6 +157,7 @@ impl RaftClient {
             prefetched: RefCell::default(),
             resolve,
             on_unreachable,
+            on_removed,
             channels,
             faults: config.message_faults,
             is_all_data: config.is_injected(InjectedBug::HeartbeatsQueuedBehindEntries),
@@ -315,7 +320,10 @@ async fn run(inner: Weak<Inner>, connections: Rc<RaftConnection>, store: StoreId
         let Some(owner) = inner.upgrade() else { return };
         if let Err(status) = result {
             tracing::debug!(%store, ?traffic, %status, "dropped Raft messages: the stream failed");
-            if status.code == Code::FailedPrecondition {
+            if RemovedStores::is_refusal(&status) {
+                (owner.on_removed)();
+                backoff = BACKOFF.1;
+            } else if status.code == Code::FailedPrecondition {
                 // Another store has this address. Each retry costs a request to PD.
                 backoff = BACKOFF.1;
             }

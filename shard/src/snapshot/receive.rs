@@ -74,8 +74,11 @@ pub async fn receive(
 ) -> Result<raft_serverpb::Done, Status> {
     let first = next_chunk(&mut chunks).await?.and_then(|chunk| chunk.message);
     let first = first.ok_or_else(|| Status::invalid_argument("the first snapshot chunk has no Raft message"))?;
+    host.node.resources.removed_stores.check(first.from_peer)?;
     let mut incoming = start_receiving(host, &first).await?;
     receive_chunks(host, &mut incoming, &mut chunks).await?;
+    // The sender may have been removed during the transfer.
+    host.node.resources.removed_stores.check(first.from_peer)?;
     // Spawned, because the region map must learn of the new peer even if the sender disconnects.
     executor::spawn_local(Class::Background, install(host.clone(), incoming)).await?;
     Ok(raft_serverpb::Done::default())

@@ -79,6 +79,16 @@ pub(crate) enum LifecycleInput {
     Destroy { region: RegionId, peer: PeerId, reply: EventReply },
     /// Installs a Raft snapshot.
     Ingest { record: Box<ApplyingRecord>, reply: EventReply },
+    /// Rebuilds a region from its force leader.
+    Rebuild { region: RegionId, how: Rebuild, reply: EventReply },
+}
+
+/// What unsafe recovery makes of a force leader.
+pub(crate) enum Rebuild {
+    /// The same range without these peers.
+    Demote(Vec<metapb::Peer>),
+    /// These parts of its range. Newer regions cover the rest.
+    Trim(Vec<metapb::Region>),
 }
 
 impl LifecycleInput {
@@ -93,9 +103,9 @@ impl LifecycleInput {
             LifecycleInput::Create { region, reply } => (RegionId(region.id), reply),
             LifecycleInput::Install { record, reply, .. } => (region_of(&record), reply),
             LifecycleInput::Ingest { record, reply } => (record.peer.as_ref().map_or(RegionId(0), region_of), reply),
-            LifecycleInput::MigrateOut { region, reply } | LifecycleInput::Destroy { region, reply, .. } => {
-                (region, reply)
-            }
+            LifecycleInput::MigrateOut { region, reply }
+            | LifecycleInput::Destroy { region, reply, .. }
+            | LifecycleInput::Rebuild { region, reply, .. } => (region, reply),
         };
         let _ = reply.send(Err(error(region)));
     }

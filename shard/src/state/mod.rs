@@ -23,7 +23,7 @@ pub(crate) mod write;
 pub(crate) use corrupt_files::{CorruptFile, EngineRange};
 pub(crate) use input::{
     Departure, EngineInput, EventReply, ImportId, Input, LifecycleInput, MergeInput, MigrationInput, PeerInput,
-    StatsInput, UninitializedVote,
+    Rebuild, StatsInput, UninitializedVote,
 };
 pub(crate) use latches::Latches;
 pub(crate) use load_tracker::{HotRegion, Sample};

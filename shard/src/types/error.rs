@@ -76,6 +76,9 @@ pub enum RegionError {
     /// A flashback request reached a region that is not in a flashback.
     #[error("region {0} is not prepared for a flashback")]
     FlashbackNotPrepared(RegionId),
+    /// The peer is the force leader of an unsafe recovery, and serves nothing until its region is rebuilt.
+    #[error("region {0} is in an unsafe recovery")]
+    RecoveryInProgress(RegionId),
     /// The region is migrating to another shard or changing its leader. The node routes the request again after a short
     /// wait; clients never see this error.
     #[error("region {0} is migrating or changing its leader")]

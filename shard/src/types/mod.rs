@@ -13,6 +13,7 @@ pub(crate) mod operator;
 pub(crate) mod overload;
 pub(crate) mod ready;
 pub(crate) mod records;
+pub(crate) mod removed_stores;
 pub(crate) mod report;
 pub(crate) mod resources;
 pub(crate) mod tombstone;
@@ -32,6 +33,7 @@ pub(crate) use records::{
     SplitRecord, TAIL_BYTES_MAX, apply_state, decode_entries, hard_state_from_record, log_entry, peer_extra_key,
     put_event, region_of,
 };
+pub(crate) use removed_stores::RemovedStores;
 pub(crate) use report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
 pub(crate) use resources::NodeResources;
 pub(crate) use tombstone::{Tombstone, Tombstones, merge_tombstones, merged_away};

@@ -9,6 +9,7 @@ use crate::staging::{Downloads, ImportSwitches, Staging};
 use crate::types::disk_usage::DiskGauge;
 use crate::types::liveness::Liveness;
 use crate::types::overload::OverloadGauge;
+use crate::types::removed_stores::RemovedStores;
 
 /// The gauges and rate limiters that all shards of a node share.
 pub struct NodeResources {
@@ -32,6 +33,8 @@ pub struct NodeResources {
     pub import_switches: ImportSwitches,
     /// The queue and the speed limit of downloads.
     pub downloads: Downloads,
+    /// The stores whose Raft messages are refused.
+    pub removed_stores: RemovedStores,
     /// The beacons to and from other stores.
     pub(crate) liveness: Liveness,
 }
@@ -51,6 +54,7 @@ impl NodeResources {
             staging,
             import_switches,
             downloads: Downloads::default(),
+            removed_stores: RemovedStores::default(),
             liveness,
         })
     }

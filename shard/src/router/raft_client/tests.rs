@@ -186,7 +186,14 @@ fn simulate<T: 'static>(
         let counted = lost.clone();
         let resolve: Resolve = Rc::new(|_, _| Box::pin(std::future::ready(Some(ADDRESS.to_owned()))));
         let on_unreachable: OnUnreachable = Rc::new(move |_, _| counted.set(counted.get() + 1));
-        let client = RaftClient::new(ClusterId(1), resolve, on_unreachable, net::ChannelConfig::default(), &config);
+        let client = RaftClient::new(
+            ClusterId(1),
+            resolve,
+            on_unreachable,
+            Rc::new(|| {}),
+            net::ChannelConfig::default(),
+            &config,
+        );
         test(Sender { client, receiver, lost }).await
     };
     sim.block_on(from, test, Duration::from_secs(120)).expect("everything arrives")

@@ -1,0 +1,38 @@
+//! The stores that were removed from the cluster, and whose Raft messages a node refuses.
+
+use std::collections::BTreeSet;
+use std::sync::{PoisonError, RwLock};
+
+use base::StoreId;
+use proto::metapb;
+use proto::rpc::{Code, Status};
+
+const REFUSAL: &str = "the sending store was removed from the cluster";
+
+/// The stores that this node knows to be removed. A store never returns to the cluster under its old id.
+#[derive(Debug, Default)]
+pub struct RemovedStores(RwLock<BTreeSet<StoreId>>);
+
+impl RemovedStores {
+    /// Refuses the messages of `store` from now on.
+    pub fn insert(&self, store: StoreId) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(store);
+    }
+
+    /// Checks the sender of a Raft message or snapshot.
+    ///
+    /// # Errors
+    /// The status that closes the stream, and from which the sender learns of its removal.
+    pub fn check(&self, sender: Option<metapb::Peer>) -> Result<(), Status> {
+        let stores = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        match sender.is_some_and(|peer| stores.contains(&StoreId(peer.store_id))) {
+            true => Err(Status::new(Code::PermissionDenied, REFUSAL)),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether `status` is the error of another node's [`check`](Self::check).
+    pub(crate) fn is_refusal(status: &Status) -> bool {
+        status.code == Code::PermissionDenied && status.message == REFUSAL
+    }
+}
