@@ -16,6 +16,7 @@
 //! - [`state`] is the durable state: an ordered map with etcd's revisions ([`kv`]), using PD's key layout.
 //! - [`region_tree`] is built from region heartbeats. Only region metadata is persisted, lazily.
 //! - [`schedule`] places replicas and leaders by sending operators to region leaders.
+//! - [`unsafe_recovery`] plans the recovery of regions that have lost their quorum.
 //! - [`resource`] divides the request units of resource groups between clients.
 //! - [`tso`] allocates timestamps in memory, below a durable upper bound.
 //! - [`storage`] is the file journal of a member's log and state.
@@ -41,6 +42,7 @@ mod signal;
 pub mod state;
 pub mod storage;
 pub mod tso;
+pub mod unsafe_recovery;
 
 pub use config::{ANNOUNCED_VERSION, PdConfig};
 pub use member::{GroupError, metric_families};

@@ -1,6 +1,6 @@
 //! `/admin`: operations for restoring a cluster from a backup.
 
-use super::{Failure, Reply, json_body, ok, regions};
+use super::{Failure, Reply, json_body, ok, regions, unsafe_recovery};
 use crate::schedule::config::as_number;
 use crate::service::LeaderState;
 use net::{HttpRequest, HttpResponse};
@@ -15,8 +15,7 @@ pub(super) async fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
         ["cluster", "markers", "snapshot-recovering"] => {
             ok(json!({ "marked": leader_state.read(|state| state.is_snapshot_recovering()).await? }))
         }
-        // Unsafe recovery of regions that have lost their quorum is not supported.
-        ["unsafe", "remove-failed-stores", "show"] => ok(json!([{ "info": "No on-going recovery." }])),
+        ["unsafe", "remove-failed-stores", "show"] => unsafe_recovery::show(leader_state).await,
         _ => Err(Failure::not_found()),
     }
 }
@@ -29,6 +28,7 @@ pub(super) async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest
             Ok(HttpResponse::text(200, ""))
         }
         ("POST", ["base-alloc-id"]) => skip_ids(leader_state, request).await,
+        ("POST", ["unsafe", "remove-failed-stores"]) => unsafe_recovery::start(leader_state, request).await,
         ("POST", ["reset-ts"]) => reset_ts(leader_state, request).await,
         _ => Err(Failure::not_found()),
     }

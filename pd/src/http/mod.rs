@@ -13,6 +13,7 @@ mod rules;
 mod schedulers;
 mod settings;
 mod stores;
+mod unsafe_recovery;
 
 use crate::service::LeaderState;
 use crate::state::{GcScope, State};

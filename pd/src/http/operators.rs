@@ -130,7 +130,7 @@ fn failure(error: AddOperatorError) -> Failure {
     let status = match &error {
         AddOperatorError::Request(RequestError::NoRegion(_) | RequestError::NoStore(_)) => 404,
         AddOperatorError::Request(RequestError::Invalid(_)) => 400,
-        AddOperatorError::Refused(_) | AddOperatorError::NoStream { .. } => 500,
+        AddOperatorError::Refused(_) | AddOperatorError::NoStream { .. } | AddOperatorError::Recovering => 500,
     };
     Failure::new(status, error)
 }

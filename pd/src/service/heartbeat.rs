@@ -117,6 +117,10 @@ impl LeaderState {
                 return Ok(());
             }
             let store = request.leader.as_ref().map_or(0, |leader| leader.store_id);
+            // A removed store may still lead its old regions, with epochs that would hide the recovered ones.
+            if self.peek().is_failed_store(store) {
+                return Err(Status::unknown(format!("store {store} was removed by an unsafe recovery")));
+            }
             let now = executor::now();
             if binding.store != Some(store) || now >= rebind_at {
                 if self.peek().store(store).is_none() {

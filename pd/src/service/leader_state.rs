@@ -65,6 +65,8 @@ pub(crate) struct LeaderState {
     /// Wakes the task that expires etcd leases, which sleeps while there are none.
     pub(crate) lease_granted: Signal,
     pub(crate) scheduling: Scheduling,
+    /// The last unsafe recovery of this term.
+    pub(super) recovery: RefCell<Option<crate::unsafe_recovery::Task>>,
     pub(crate) metrics: Rc<PdMetrics>,
     /// The Raft leader lease, which is unrelated to etcd's leases.
     lease_state: Rc<Cell<LeaseState>>,
@@ -104,6 +106,7 @@ impl LeaderState {
             pending_lookups: PendingLookups::new(),
             lease_granted: Signal::default(),
             scheduling,
+            recovery: RefCell::default(),
             lease_state: context.lease_state,
             stopping: Cell::new(false),
         }

@@ -30,6 +30,7 @@ mod scheduling;
 mod split;
 mod store_stats;
 mod tso;
+mod unsafe_recovery;
 mod watch;
 
 pub(crate) use etcd_txn::key_value as etcd_key_value;
@@ -39,6 +40,7 @@ pub(crate) use meta_storage::key_value as meta_key_value;
 pub(crate) use placement_rules::ChangeRulesError;
 pub(crate) use scheduling::AddOperatorError;
 pub(crate) use store_stats::StoreStatsEntry;
+pub(crate) use unsafe_recovery::FailedStores;
 
 use proto::corepb::{CORE_SCHEDULER_METHODS, CORE_SCHEDULER_NAME, CoreSchedulerService};
 use proto::etcdserverpb::{KvService, LeaseService};

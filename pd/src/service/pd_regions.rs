@@ -15,6 +15,8 @@ const SPLIT_COUNT_MAX: u32 = 1024;
 enum SplitError {
     #[error("missing region for split")]
     MissingRegion,
+    #[error("unsafe recovery is running")]
+    Recovering,
     #[error("cannot split into {0} regions at once, at most {SPLIT_COUNT_MAX}")]
     TooMany(u32),
     #[error("region not found, request region: {0}")]
@@ -164,6 +166,9 @@ impl LeaderState {
         count: u32,
     ) -> Result<&'a metapb::Region, SplitError> {
         let region = region.ok_or(SplitError::MissingRegion)?;
+        if self.is_recovering() {
+            return Err(SplitError::Recovering);
+        }
         if count > SPLIT_COUNT_MAX {
             return Err(SplitError::TooMany(count));
         }

@@ -135,6 +135,7 @@ impl LeaderState {
             header: self.header(),
             cluster_version: version.map(|version| version.to_string()).unwrap_or_default(),
             state: store.node_state,
+            recovery_plan: self.step_recovery(store.id, request.store_report).await?,
             ..StoreHeartbeatResponse::default()
         })
     }

@@ -17,6 +17,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the timeout of an unsafe recovery is checked.
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// An Offline store without peers becomes a tombstone after this much silence, without its own confirmation.
 const TOMBSTONE_AFTER_SILENCE: Duration = Duration::from_secs(20);
 
@@ -64,6 +66,8 @@ pub(crate) enum AddOperatorError {
     Refused(#[from] AdmitError),
     #[error("store {store}, which leads region {region}, has no heartbeat stream")]
     NoStream { region: u64, store: u64 },
+    #[error("unsafe recovery is running")]
+    Recovering,
 }
 
 impl LeaderState {
@@ -74,6 +78,11 @@ impl LeaderState {
             executor::sleep(wait).await;
             if !self.is_serving() || !self.peek().is_bootstrapped() {
                 wait = BOOTSTRAP_POLL_INTERVAL;
+                continue;
+            }
+            if self.is_recovering() {
+                let _ = self.time_out_recovery().await;
+                wait = RECOVERY_POLL_INTERVAL;
                 continue;
             }
             // This call also lets an idle leader detect a step of the wall clock.
@@ -179,6 +188,9 @@ impl LeaderState {
 
     /// Returns the operator step to send in response to a region's heartbeat.
     pub(super) fn step_for(&self, region: u64) -> Option<RegionHeartbeatResponse> {
+        if self.is_recovering() {
+            return None;
+        }
         let region_tree = self.region_tree.borrow();
         let step = self.scheduler_mut().heartbeat(executor::now(), &region_tree, region)?;
         Some(RegionHeartbeatResponse { header: self.header(), ..step.message })
@@ -208,7 +220,7 @@ impl LeaderState {
 
     async fn push(&self, step: &ScheduleCommand) -> bool {
         let message = RegionHeartbeatResponse { header: self.header(), ..step.message.clone() };
-        self.streams.send(step.store, &message).await
+        !self.is_recovering() && self.streams.send(step.store, &message).await
     }
 
     /// Allocates ids for new peers if the controller needs them.
@@ -248,6 +260,9 @@ impl LeaderState {
     /// [`AddOperatorError`] if the request is invalid or rejected. A split is cancelled if its region's leader is
     /// unreachable; other operators wait for the next heartbeat.
     pub(crate) async fn add_operator(&self, region: u64, request: &Request) -> Result<(), AddOperatorError> {
+        if self.is_recovering() {
+            return Err(AddOperatorError::Recovering);
+        }
         self.refresh_stores();
         let plan = self.scheduler().request(executor::now(), &self.region_tree.borrow(), region, request)?;
         let Some(step) = self.start_operator(plan).await? else { return Ok(()) };

@@ -161,7 +161,8 @@ impl State {
             return Err(ClusterError::Refused("invalid put store: id is 0".into()));
         }
         let known = self.store(store.id);
-        if known.as_ref().is_some_and(|known| known.state() == StoreState::Tombstone) {
+        if known.as_ref().is_some_and(|known| known.state() == StoreState::Tombstone) || self.is_failed_store(store.id)
+        {
             return Err(ClusterError::Tombstone);
         }
         check_engine(store)?;
@@ -199,6 +200,9 @@ impl State {
     /// the store from Preparing to Serving. A new store need not stay in Preparing until it has its share of regions,
     /// because it receives them gradually.
     pub fn mark_store_alive(&mut self, id: u64) -> Result<metapb::Store, ClusterError> {
+        if self.is_failed_store(id) {
+            return Err(ClusterError::Tombstone);
+        }
         let mut store = self.store(id).ok_or_else(|| ClusterError::Refused(format!("store {id} not found")))?;
         if store.state() == StoreState::Tombstone {
             return Err(ClusterError::Tombstone);
@@ -329,6 +333,7 @@ impl State {
         reserved.iter().any(|reserved| reserved == key)
             || key.starts_with(&self.keys.stores())
             || key.starts_with(&self.keys.store_starts())
+            || key.starts_with(&self.keys.unsafe_recovery())
             || key.starts_with(&self.keys.label_rule(""))
             || key.starts_with(&self.keys.placement_rules())
             || key.starts_with(&self.keys.rule_group(""))

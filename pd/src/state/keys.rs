@@ -106,6 +106,21 @@ impl Keys {
         self.key("cluster/markers/snapshot-recovering")
     }
 
+    /// Prefix of the keys of unsafe recovery.
+    pub fn unsafe_recovery(&self) -> Vec<u8> {
+        self.key("unsafe_recovery/")
+    }
+
+    /// Present if an unsafe recovery has removed the store.
+    pub fn failed_store(&self, id: u64) -> Vec<u8> {
+        self.key(&format!("unsafe_recovery/stores/{id:020}"))
+    }
+
+    /// The outcome of the last unsafe recovery, JSON.
+    pub fn recovery_outcome(&self) -> Vec<u8> {
+        self.key("unsafe_recovery/outcome")
+    }
+
     /// Upper bound of the allocated keyspace ids.
     pub fn keyspace_alloc_id(&self) -> Vec<u8> {
         self.key("keyspaces/alloc_id")

@@ -13,6 +13,7 @@ mod keys;
 mod keyspace;
 mod resource_group;
 mod store_starts;
+mod unsafe_recovery;
 mod version;
 
 pub use cluster::{BootstrapError, ClusterError, InvalidBootstrap};
