@@ -9,6 +9,7 @@ mod output;
 mod pd_api;
 mod raw_kv;
 mod rules;
+mod unsafe_recovery;
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -81,6 +82,9 @@ enum CtlCommand {
     Pd(PdCommand),
     /// Compare the replicas of a region by hashing their data at the same Raft entry. Fails if they differ.
     Consistency(ConsistencyArgs),
+    /// Recover regions that have lost their quorum.
+    #[command(subcommand)]
+    Unsafe(unsafe_recovery::UnsafeCommand),
     /// Check the Raft logs of a stopped node for corruption.
     #[command(alias = "damage")]
     CheckLog(check_log::CheckLogArgs),
@@ -111,6 +115,7 @@ pub fn run(args: CtlArgs) -> Result<()> {
                 print!("{}", output::render(request.format, &response));
                 Ok(())
             }
+            CtlCommand::Unsafe(command) => unsafe_recovery::run(command, connect().await?, &args.pd).await,
             CtlCommand::CheckLog(args) => check_log::run(args, connect).await,
             CtlCommand::Stores => connect().await?.stores().await,
             CtlCommand::Regions { limit } => connect().await?.regions(limit).await,
