@@ -9,7 +9,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use basalt_tests::sim::{BUGS_WITH_SCENARIO, Cluster, Fault, Focus, LEGACY_SEED_LIMIT, Plan, Report, injected_bugs};
+use basalt_tests::sim::{
+    BUGS_WITH_SCENARIO, Cluster, Fault, Focus, LEGACY_SEED_LIMIT, Plan, Report, injected_bugs, run_quorum_loss,
+};
 use clap::Parser;
 use shard::InjectedBug;
 use tracing_subscriber::filter::LevelFilter;
@@ -69,6 +71,12 @@ struct Args {
     /// Run for this many seconds without faults, and fail on any unexpected election.
     #[arg(long, alias = "quiet")]
     fault_free: Option<u64>,
+    /// Lose a majority of the nodes for good, and run an unsafe recovery. Each seed chooses its own plan.
+    #[arg(long, conflicts_with_all = [
+        "nodes", "pd_members", "merges", "random_plan", "txn", "imports", "fault", "inject", "bug_scenario", "inject_all",
+        "fault_free", "trace",
+    ])]
+    quorum_loss: bool,
     /// Print the event hash of each seed.
     #[arg(long)]
     hashes: bool,
@@ -175,6 +183,9 @@ fn run_seeds(args: &Args, next: &AtomicU64, end: u64, results: &Mutex<Results>) 
         let plan = Plan { rules: args.rules, ..plan };
         let fault_free = args.fault_free.map(std::time::Duration::from_secs);
         let result = catch_unwind(AssertUnwindSafe(|| {
+            if args.quorum_loss {
+                return run_quorum_loss(seed);
+            }
             let cluster =
                 Cluster::new(seed, if fault_free.is_some() { Plan { focus: Focus::FaultFree, ..plan } } else { plan });
             if args.trace {

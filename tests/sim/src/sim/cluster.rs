@@ -266,7 +266,7 @@ impl Cluster {
         self.verify(history)
     }
 
-    fn history(&self) -> Rc<History> {
+    pub(super) fn history(&self) -> Rc<History> {
         let disks = |node: &ClusterNode| NodeDisks {
             disk: self.sim.disk(node.sim),
             engines: node.engines.clone(),

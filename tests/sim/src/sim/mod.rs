@@ -22,6 +22,7 @@ mod multi_step_faults;
 mod operators;
 mod partial_failures;
 mod pd_group;
+mod quorum_loss;
 mod rules;
 mod scenarios;
 mod sst_corruption;
@@ -38,6 +39,7 @@ pub use cluster::Cluster;
 pub use engines::start_fault_free_node;
 pub use faults::{Fault, LEGACY_SEED_LIMIT};
 pub use import_scenarios::{FileLoss, Sequel};
+pub use quorum_loss::run_quorum_loss;
 pub use scenarios::BUGS_WITH_SCENARIO;
 
 /// The kind of faults and client behaviour that a run emphasizes.

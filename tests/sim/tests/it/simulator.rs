@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use basalt_tests::sim::{
-    BUGS_WITH_SCENARIO, Cluster, Fault, FileLoss, Focus, Plan, Report, Sequel, injected_bugs, run,
+    BUGS_WITH_SCENARIO, Cluster, Fault, FileLoss, Focus, Plan, Report, Sequel, injected_bugs, run, run_quorum_loss,
 };
 use shard::InjectedBug;
 
@@ -61,6 +61,14 @@ fn random_plan_regression_seeds_pass() {
     ];
     for seed in regressions {
         run(seed, Plan::random(seed));
+    }
+}
+
+/// Most nodes are lost for good, and an unsafe recovery follows. `sim --quorum-loss` runs more seeds.
+#[test]
+fn unsafe_recovery_keeps_what_the_survivors_have() {
+    for seed in 1..=6 {
+        run_quorum_loss(seed);
     }
 }
 

@@ -481,3 +481,10 @@ fn safe_point_advanced_by_nodes_is_visible_to_clients() {
     let first = saved();
     wait_for("a later one", || saved() != first);
 }
+
+#[test]
+#[ignore = "needs the stock PD: make interop"]
+fn unsafe_recovery_plans_are_executed() {
+    let mut stock = StockCluster::start(FAST_HEARTBEATS);
+    crate::unsafe_recovery::lose_two_of_three_nodes(&mut stock.cluster);
+}

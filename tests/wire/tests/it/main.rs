@@ -42,3 +42,4 @@ mod tls;
 mod txn_api;
 mod txn_cluster;
 mod txn_hot_key;
+mod unsafe_recovery;
