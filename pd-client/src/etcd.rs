@@ -1,10 +1,11 @@
-//! Access to the keys that TiDB and its clients use in PD's etcd.
+//! Access to the keys that TiDB, its clients and our tools use in PD's etcd.
 
 use bytes::Bytes;
 use net::Channel;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{Compare, KvClient, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use proto::etcdserverpb::{Compare, DeleteRangeRequest, KvClient, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use proto::mvccpb::KeyValue;
 use proto::rpc::{CallContext, Code, Status};
 
 use crate::{PdClient, PdClientError};
@@ -45,27 +46,40 @@ impl PdClient {
             None => SAVED_SAFE_POINT.to_owned(),
             Some(id) => format!("/keyspaces/tidb/{id}{SAVED_SAFE_POINT}"),
         });
-        let request = RangeRequest { key: key.clone(), ..Default::default() };
-        let current =
-            self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs.pop().unwrap_or_default();
+        let current = self.etcd_get(&key).await?.unwrap_or_default();
         let published = std::str::from_utf8(&current.value).ok().and_then(|text| text.parse::<u64>().ok());
         if published.is_some_and(|published| published >= safe_point) {
             return Ok(());
         }
+        match self.etcd_swap(&key, current.mod_revision, Some(safe_point.to_string().into())).await? {
+            true => Ok(()),
+            false => Err(Status::new(Code::Aborted, "the safe point was updated concurrently").into()),
+        }
+    }
+
+    /// Returns a key's value and revisions. The call is not retried.
+    pub async fn etcd_get(&self, key: &Bytes) -> Result<Option<KeyValue>, PdClientError> {
+        let request = RangeRequest { key: key.clone(), ..Default::default() };
+        Ok(self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs.pop())
+    }
+
+    /// Sets a key, or deletes it if `value` is `None`, provided that it was last changed at `revision` (0 if it is
+    /// absent). Returns whether it was. The call is not retried.
+    pub async fn etcd_swap(&self, key: &Bytes, revision: i64, value: Option<Bytes>) -> Result<bool, PdClientError> {
         let is_unchanged = Compare {
             result: CompareResult::Equal as i32,
             target: CompareTarget::Mod as i32,
             key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(current.mod_revision)),
+            target_union: Some(TargetUnion::ModRevision(revision)),
             ..Default::default()
         };
-        let put = PutRequest { key, value: safe_point.to_string().into(), ..Default::default() };
-        let put = RequestOp { request: Some(Request::RequestPut(put)) };
-        let request = TxnRequest { compare: vec![is_unchanged], success: vec![put], failure: Vec::new() };
-        match self.call_etcd(async |etcd, cx| etcd.txn(cx, &request).await).await?.succeeded {
-            true => Ok(()),
-            false => Err(Status::new(Code::Aborted, "the safe point was updated concurrently").into()),
-        }
+        let change = match value {
+            Some(value) => Request::RequestPut(PutRequest { key: key.clone(), value, ..Default::default() }),
+            None => Request::RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() }),
+        };
+        let success = vec![RequestOp { request: Some(change) }];
+        let request = TxnRequest { compare: vec![is_unchanged], success, failure: Vec::new() };
+        Ok(self.call_etcd(async |etcd, cx| etcd.txn(cx, &request).await).await?.succeeded)
     }
 
     async fn call_etcd<R>(

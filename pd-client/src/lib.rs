@@ -1,5 +1,5 @@
-//! The PD client: leader discovery (`members`), retries (`client`), unary RPCs (`rpc`, `etcd`), batched timestamps
-//! (`tso`) and the region heartbeat stream (`heartbeat`).
+//! The PD client: leader discovery (`members`), retries (`client`), unary RPCs (`rpc`, `etcd`, `tools`), batched
+//! timestamps (`tso`) and the region heartbeat stream (`heartbeat`).
 //!
 //! A client is bound to one core. Every call is safe to retry: at worst, a lost response wastes an id.
 
@@ -10,6 +10,7 @@ mod etcd;
 mod heartbeat;
 mod members;
 mod rpc;
+mod tools;
 mod tso;
 
 pub use client::PdClient;

@@ -1,0 +1,67 @@
+//! The calls that only tools make, such as backup and restore.
+
+use proto::rpc::CallContext;
+use proto::{keyspacepb, pdpb};
+
+use crate::client::{Stub, check_header};
+use crate::{PdClient, PdClientError};
+
+impl PdClient {
+    /// Returns the address of the member that calls go to, for requests to PD's REST API.
+    pub async fn leader_address(&self) -> Result<String, PdClientError> {
+        Ok(self.0.members.route().await?.leader().to_owned())
+    }
+
+    /// Returns the id of the keyspace `name`. The call is not retried.
+    ///
+    /// # Errors
+    /// [`PdClientError::Refused`] for an unknown keyspace.
+    pub async fn keyspace_id(&self, name: &str) -> Result<u32, PdClientError> {
+        let route = self.0.members.route().await?;
+        let stub = keyspacepb::KeyspaceClient::new(route.channel.clone());
+        let request = keyspacepb::LoadKeyspaceRequest { header: self.0.header(), name: name.to_owned() };
+        let response = self.0.attempt(&route, stub.load_keyspace(self.0.call_context(), &request)).await?;
+        check_header(response.header.as_ref())?;
+        Ok(response.keyspace.unwrap_or_default().id)
+    }
+
+    /// Holds GC back at `safe_point` for `ttl` seconds; a TTL of 0 ends the hold. `keyspace` selects a keyspace with
+    /// its own safe point. Returns the lowest safe point that PD still accepts: if it is higher, nothing is held.
+    pub async fn set_service_safe_point(
+        &self,
+        keyspace: Option<u32>,
+        service: &str,
+        safe_point: u64,
+        ttl: i64,
+    ) -> Result<u64, PdClientError> {
+        let (header, service_id) = (self.0.header(), service.to_owned().into());
+        if let Some(keyspace_id) = keyspace {
+            let request = &pdpb::UpdateServiceSafePointV2Request { header, keyspace_id, service_id, ttl, safe_point };
+            let rpc = |stub: Stub, cx: CallContext| async move { stub.update_service_safe_point_v2(cx, request).await };
+            return Ok(self.0.call(rpc, |response| &response.header).await?.min_safe_point);
+        }
+        let request = &pdpb::UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
+        let rpc = |stub: Stub, cx: CallContext| async move { stub.update_service_gc_safe_point(cx, request).await };
+        Ok(self.0.call(rpc, |response| &response.header).await?.min_safe_point)
+    }
+
+    /// Asks PD to spread the peers and leaders of these regions evenly among the regions of `group`.
+    pub async fn scatter_regions(&self, regions_id: Vec<u64>, group: &str) -> Result<(), PdClientError> {
+        let (header, group) = (self.0.header(), group.to_owned());
+        let request =
+            &pdpb::ScatterRegionRequest { header, regions_id, group, skip_store_limit: true, ..Default::default() };
+        let rpc = |stub: Stub, cx: CallContext| async move { stub.scatter_region(cx, request).await };
+        self.0.call(rpc, |response| &response.header).await.map(drop)
+    }
+
+    /// Returns whether an operator is running on the region.
+    pub async fn has_operator(&self, region_id: u64) -> Result<bool, PdClientError> {
+        let request = &pdpb::GetOperatorRequest { header: self.0.header(), region_id };
+        let rpc = |stub: Stub, cx: CallContext| async move { stub.get_operator(cx, request).await };
+        match self.0.call(rpc, |response| &response.header).await {
+            Ok(response) => Ok(response.status() == pdpb::OperatorStatus::Running),
+            Err(PdClientError::Refused { kind: pdpb::ErrorType::RegionNotFound, .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+}
