@@ -21,7 +21,7 @@ use crate::peer::{ImportProposal, Proposal, epoch_not_match, header};
 use crate::router::core::CoreHost;
 use crate::staging::{FileId, StagedFile, StagingError};
 use crate::state::Shard;
-use crate::types::{RegionError, add, busy};
+use crate::types::{ApiMode, RegionError, add, busy};
 
 /// Why an import was not applied.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -57,7 +57,12 @@ pub async fn ingest(host: &CoreHost, context: Context, ssts: &[SstMeta]) -> Resu
         Err(ImportError::Region(error)) => Err(error),
         result => Ok(result),
     };
-    on_shard(host, region, RegionError::Undetermined, work).await?
+    let ingested = on_shard(host, region, RegionError::Undetermined, work).await;
+    if host.node.api == ApiMode::V2 {
+        // A raw write with a timestamp that its core obtained earlier would be hidden by an ingested version.
+        host.run_on(host.route(region), async move |host: Rc<CoreHost>| host.invalidate_timestamps(region)).await;
+    }
+    ingested?
 }
 
 async fn ingest_on(shard: &Rc<Shard>, context: &Context, ids: &[FileId]) -> Result<(), ImportError> {
