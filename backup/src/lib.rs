@@ -1,1 +1,35 @@
-//! The client side of backup, restore and verification.
+//! The client side of backup, restore and verification. The stores write and read the data files. This crate directs
+//! them, and keeps the metadata in br's format.
+//!
+//! ```text
+//!   create/    reserves the place, asks the stores for ranges until none is left, writes `backupmeta`
+//!   restore/   checks the target, splits it, has each piece downloaded and ingested, compares checksums
+//!   verify     compares the files with `backupmeta`
+//!   cluster/   PD and the stores: retries, locks, GC, mutual exclusion
+//!   manifest   `backupmeta`
+//!   archive    the files of a backup, and their encryption
+//!   scope      which keys of which kind; `range` has their arithmetic
+//! ```
+//!
+//! A *piece* is a key range with the files that hold its data: none, one, or one for each column family.
+
+mod archive;
+mod cluster;
+mod create;
+mod error;
+mod manifest;
+mod progress;
+mod range;
+mod restore;
+mod scope;
+mod verify;
+
+pub use archive::Archive;
+pub use cluster::Cluster;
+pub use create::{BackupOptions, back_up};
+pub use error::{Damage, Error, Result};
+pub use manifest::Summary;
+pub use progress::{Progress, Unit};
+pub use restore::{RestoreOptions, RestoreSummary, restore};
+pub use scope::{Mode, Selection};
+pub use verify::verify;

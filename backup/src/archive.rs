@@ -1,0 +1,88 @@
+//! The place of a backup, and the key of its files.
+
+use std::fmt;
+
+use bytes::Bytes;
+use external_storage::{Cipher, IV_BYTES, Storage};
+use proto::backup::storage_backend::Backend;
+use proto::backup::{CipherInfo, StorageBackend};
+use proto::encryptionpb::EncryptionMethod;
+
+use crate::{Error, Result};
+
+/// The longest metadata file that is read. It suffices for millions of data files.
+const METADATA_BYTES_MAX: usize = 1 << 30;
+
+/// A directory or an S3 prefix with one backup. `Display` gives its URL without secrets.
+pub struct Archive {
+    pub(crate) storage: Storage,
+    /// The storage and the key as the stores receive them.
+    pub(crate) backend: StorageBackend,
+    pub(crate) cipher_info: CipherInfo,
+    cipher: Option<Cipher>,
+}
+
+impl Archive {
+    /// Opens the storage at `url`. The length of `key` selects AES-128, AES-192 or AES-256.
+    ///
+    /// # Errors
+    /// The URL or the key is malformed.
+    pub async fn open(url: &str, key: Option<Bytes>) -> Result<Archive> {
+        let mut backend = external_storage::parse_url(url)?;
+        if matches!(backend.backend, Some(Backend::Noop(_))) {
+            return Err(Error::Invalid("noop storage keeps no files; use a directory or S3".into()));
+        }
+        external_storage::add_env_credentials(&mut backend);
+        let method = match key.as_ref().map(Bytes::len) {
+            None => EncryptionMethod::Plaintext,
+            Some(16) => EncryptionMethod::Aes128Ctr,
+            Some(24) => EncryptionMethod::Aes192Ctr,
+            Some(32) => EncryptionMethod::Aes256Ctr,
+            Some(_) => {
+                return Err(Error::Invalid("the encryption key must have 32, 48 or 64 hexadecimal digits".into()));
+            }
+        };
+        let cipher_info = CipherInfo { cipher_type: method as i32, cipher_key: key.unwrap_or_default() };
+        let cipher = Cipher::from_info(Some(&cipher_info))?;
+        Ok(Archive { storage: Storage::open(&backend).await?, backend, cipher_info, cipher })
+    }
+
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.cipher.is_some()
+    }
+
+    /// Returns the stored bytes of a metadata file, or `None` if it does not exist.
+    pub(crate) async fn read(&self, name: &str) -> Result<Option<Bytes>> {
+        match self.storage.get(name, METADATA_BYTES_MAX).await {
+            Err(error) if error.kind() == external_storage::ErrorKind::NotFound => Ok(None),
+            stored => Ok(Some(stored?)),
+        }
+    }
+
+    /// Returns the stored form of a file that carries its own IV, as `backupmeta` does.
+    pub(crate) fn seal(&self, mut plain: Vec<u8>) -> Result<Bytes> {
+        let Some(cipher) = &self.cipher else { return Ok(plain.into()) };
+        let iv = external_storage::random_iv()?;
+        cipher.apply(&iv, &mut plain)?;
+        Ok([&iv[..], &plain].concat().into())
+    }
+
+    /// Reverses [`seal`](Self::seal). A wrong key gives wrong bytes.
+    pub(crate) fn unseal(&self, stored: &Bytes) -> Option<Bytes> {
+        let (iv, body) = stored.split_at_checked(if self.is_encrypted() { IV_BYTES } else { 0 })?;
+        self.decrypt(iv, stored.slice_ref(body))
+    }
+
+    /// Decrypts a file whose IV is stored elsewhere. Returns `None` if the IV is malformed.
+    pub(crate) fn decrypt(&self, iv: &[u8], stored: Bytes) -> Option<Bytes> {
+        let Some(cipher) = &self.cipher else { return Some(stored) };
+        let mut plain = Vec::from(stored);
+        cipher.apply(iv, &mut plain).ok().map(|()| plain.into())
+    }
+}
+
+impl fmt::Display for Archive {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.storage.fmt(f)
+    }
+}

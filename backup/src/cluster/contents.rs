@@ -1,0 +1,86 @@
+//! Finds out whether a range has keys of some kind.
+
+use base::codec::decode_memcomparable;
+use bytes::Bytes;
+use proto::kvrpcpb::{self as kv, ApiVersion};
+
+use super::retry::{self, Attempt, Failure};
+use super::{Cluster, Region, call_context};
+use crate::range::KeyRange;
+use crate::scope::Scope;
+use crate::{Mode, Result};
+
+/// Keys per request while looking for raw keys among the long values of transactions.
+const PAGE_KEYS: u32 = 1024;
+
+/// How to tell raw keys from the long values of transactions, which share the default CF under API V1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Depth {
+    /// Counts both.
+    AnyKey,
+    /// Looks for raw keys among the first keys of each region.
+    Sample,
+    /// Looks for raw keys among all keys.
+    Exhaustive,
+}
+
+impl Cluster {
+    /// Returns whether `scope` has a visible or locked key.
+    pub(crate) async fn has_keys(&self, scope: &Scope, depth: Depth) -> Result<bool> {
+        if scope.mode == Mode::Txn && self.api == ApiVersion::V1ttl {
+            return Ok(false);
+        }
+        let ts = self.timestamp().await?;
+        for range in scope.readable_parts(&scope.range) {
+            let visit = async |region: &Region, _: &KeyRange| match scope.mode {
+                Mode::Txn => self.has_txn_keys(region, &range, ts).await,
+                Mode::Raw => self.has_raw_keys(region, &range, depth).await,
+            };
+            let mut walk = self.walk("look for keys", scope.stored(&range));
+            while let Some(is_found) = walk.next(&visit).await? {
+                if is_found {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// The store limits the scan to the region. A key error means a lock, or a record that a raw client has written.
+    async fn has_txn_keys(&self, region: &Region, range: &KeyRange, version: u64) -> Attempt<bool> {
+        let (start_key, end_key) = (range.start.clone(), range.end.clone());
+        let request = kv::ScanRequest { start_key, end_key, version, limit: 1, key_only: true, ..Default::default() };
+        let response = self.send(region, &range.start, request).await?;
+        Ok(!response.pairs.is_empty() || response.error.is_some())
+    }
+
+    async fn has_raw_keys(&self, region: &Region, range: &KeyRange, depth: Depth) -> Attempt<bool> {
+        let is_mixed = self.api == ApiVersion::V1 && depth != Depth::AnyKey;
+        let store = self.leader_of(region).await?;
+        let mut request = kv::RawScanRequest {
+            context: Some(self.context(region, &range.start)),
+            start_key: range.start.clone(),
+            end_key: range.end.clone(),
+            limit: if is_mixed { PAGE_KEYS } else { 1 },
+            key_only: true,
+            ..Default::default()
+        };
+        loop {
+            let response = store.raw_scan(call_context(), &request).await?;
+            retry::check(response.region_error)?;
+            if let Some(error) = response.kvs.iter().find_map(|pair| pair.error.as_ref()) {
+                return Err(Failure::Unknown(error.abort.clone()));
+            }
+            if response.kvs.iter().any(|pair| !is_mixed || !is_versioned(&pair.key)) {
+                return Ok(true);
+            }
+            let Some(last) = response.kvs.last().filter(|_| depth == Depth::Exhaustive) else { return Ok(false) };
+            request.start_key = Bytes::from([&last.key[..], &[0]].concat());
+        }
+    }
+}
+
+/// Returns whether a key has the form of a transaction's: a memcomparable key and a timestamp.
+fn is_versioned(key: &[u8]) -> bool {
+    decode_memcomparable(key).is_ok_and(|(_, used)| key.len() == used + size_of::<u64>())
+}

@@ -1,0 +1,188 @@
+//! A client of PD and the stores.
+
+pub(crate) mod claim;
+mod contents;
+pub(crate) mod gc;
+mod locks;
+pub(crate) mod retry;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use net::{Channel, ChannelConfig};
+use pd_client::PdClient;
+use proto::command::RegionCommand;
+use proto::kvrpcpb::{self as kv, ApiVersion};
+use proto::metapb;
+use proto::rpc::CallContext;
+use proto::tikvpb::TikvClient;
+use serde_json::Value;
+
+pub(crate) use contents::Depth;
+use retry::{Attempt, Failure};
+
+use crate::range::KeyRange;
+use crate::{Error, Result, Selection};
+
+/// The time limit of a request that may read a whole region. Pings detect a dead store sooner.
+const CALL_TIMEOUT: Duration = Duration::from_secs(300);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A connection to a cluster, bound to one core.
+pub struct Cluster {
+    pub(crate) pd: PdClient,
+    pub(crate) api: ApiVersion,
+    /// How long an action is retried without progress.
+    pub(crate) retry_timeout: Duration,
+    config: ChannelConfig,
+    /// The address of each store that was looked up since the last failure.
+    addresses: RefCell<BTreeMap<u64, String>>,
+    channels: RefCell<BTreeMap<String, Channel>>,
+}
+
+/// A region and its leader, as PD knows them.
+pub(crate) struct Region {
+    pub(crate) meta: metapb::Region,
+    pub(crate) leader: metapb::Peer,
+    pub(crate) range: KeyRange,
+}
+
+impl Cluster {
+    /// Connects to PD through `endpoints`, and asks a store for its API version.
+    ///
+    /// # Errors
+    /// PD has no leader, or no store responds within `retry_timeout`.
+    pub async fn connect(endpoints: &[String], tls: Option<net::Tls>, retry_timeout: Duration) -> Result<Cluster> {
+        let config = ChannelConfig { tls, ..Default::default() };
+        let pd = PdClient::connect(endpoints, config.clone()).await?;
+        let (addresses, channels) = Default::default();
+        let mut cluster = Cluster { pd, api: ApiVersion::V1, retry_timeout, config, addresses, channels };
+        cluster.api = cluster.retry("find the API version", async || cluster.probe_api().await).await?;
+        Ok(cluster)
+    }
+
+    /// Stores do not register their API version, so this sends requests that only some versions accept.
+    async fn probe_api(&self) -> Attempt<ApiVersion> {
+        let region = self.locate(&Bytes::new()).await?;
+        let store = self.leader_of(&region).await?;
+        let context = |api: ApiVersion| Some(kv::Context { api_version: api as i32, ..self.context(&region, b"") });
+        let request = kv::RawChecksumRequest { context: context(ApiVersion::V2), ..Default::default() };
+        let response = store.raw_checksum(call_context(), &request).await?;
+        retry::check(response.region_error)?;
+        if response.error.is_empty() {
+            return Ok(ApiVersion::V2);
+        }
+        let request = kv::RawGetKeyTtlRequest { context: context(ApiVersion::V1), ..Default::default() };
+        let response = store.raw_get_key_ttl(call_context(), &request).await?;
+        retry::check(response.region_error)?;
+        Ok(if response.error.is_empty() { ApiVersion::V1ttl } else { ApiVersion::V1 })
+    }
+
+    pub(crate) async fn timestamp(&self) -> Result<u64> {
+        self.retry("get a timestamp", async || Ok(self.pd.timestamps(1).await?)).await
+    }
+
+    /// Returns the id of the selection's keyspace, if it names one.
+    pub(crate) async fn keyspace(&self, selection: &Selection) -> Result<Option<u32>> {
+        let Some(name) = &selection.keyspace else { return Ok(None) };
+        if self.api != ApiVersion::V2 {
+            return Err(Error::Invalid("--keyspace needs a cluster with storage.api-version = 2".into()));
+        }
+        self.retry("find the keyspace", async || Ok(Some(self.pd.keyspace_id(name).await?))).await
+    }
+
+    /// Returns the ids of the stores that may lead regions, which excludes removed stores and TiFlash.
+    pub(crate) async fn stores(&self) -> Result<Vec<u64>> {
+        let stores = self.retry("list the stores", async || Ok(self.pd.stores().await?)).await?;
+        let is_tiflash = |label: &metapb::StoreLabel| label.key == "engine" && label.value.starts_with("tiflash");
+        let serves = |store: &metapb::Store| {
+            store.state() != metapb::StoreState::Tombstone && !store.labels.iter().any(is_tiflash)
+        };
+        Ok(stores.into_iter().filter(serves).map(|store| store.id).collect())
+    }
+
+    pub(crate) async fn channel(&self, store: u64) -> Attempt<Channel> {
+        let known = self.addresses.borrow().get(&store).cloned();
+        let address = match known {
+            Some(address) => address,
+            None => self.pd.store(store).await?.address,
+        };
+        self.addresses.borrow_mut().insert(store, address.clone());
+        let connect = |address: &String| Channel::new(address.clone(), self.config.clone());
+        Ok(self.channels.borrow_mut().entry(address).or_insert_with_key(connect).clone())
+    }
+
+    /// Makes the next calls look their stores up again, because a store may restart at another address.
+    pub(crate) fn forget_addresses(&self) {
+        self.addresses.borrow_mut().clear();
+    }
+
+    pub(crate) async fn leader_of(&self, region: &Region) -> Attempt<TikvClient<Channel>> {
+        Ok(TikvClient::new(self.channel(region.leader.store_id).await?))
+    }
+
+    /// Returns the region of a key in its stored form.
+    pub(crate) async fn locate(&self, stored: &Bytes) -> Attempt<Region> {
+        match self.pd.region(stored.clone()).await? {
+            Some((meta, Some(leader))) if leader.store_id != 0 => {
+                Ok(Region { range: KeyRange::new(&meta.start_key, &meta.end_key), meta, leader })
+            }
+            _ => Err(Failure::Transient(format!("the region of key \"{}\" has no leader", stored.escape_ascii()))),
+        }
+    }
+
+    /// Returns the context of a request to the leader of `region` about keys like `key`.
+    pub(crate) fn context(&self, region: &Region, key: &[u8]) -> kv::Context {
+        let has_keyspace = self.api == ApiVersion::V2 && !matches!(key.first(), Some(b'm' | b't'));
+        kv::Context {
+            region_id: region.meta.id,
+            region_epoch: region.meta.region_epoch,
+            peer: Some(region.leader),
+            api_version: if has_keyspace { ApiVersion::V2 } else { ApiVersion::V1 } as i32,
+            not_fill_cache: true,
+            ..Default::default()
+        }
+    }
+
+    /// Sends a transactional command about keys like `key` to the leader of `region`, once.
+    async fn send<C: RegionCommand>(&self, region: &Region, key: &[u8], mut command: C) -> Attempt<C::Response> {
+        *command.context() = Some(self.context(region, key));
+        let mut response = command.send(&self.leader_of(region).await?, call_context()).await?;
+        retry::check(C::region_error(&mut response))?;
+        Ok(response)
+    }
+
+    /// Calls PD's REST API once. `path` follows `/pd/api/v1/`, and a null `body` is not sent.
+    pub(crate) async fn http(&self, method: &str, path: &str, body: &Value) -> Attempt<Value> {
+        let (address, path) = (self.pd.leader_address().await?, format!("/pd/api/v1/{path}"));
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let fetch = net::fetch(&address, self.config.tls.as_ref(), (method, &path), body.as_bytes(), HTTP_TIMEOUT);
+        let response = Box::pin(fetch).await.map_err(|error| Failure::Transient(error.to_string()))?;
+        let cause = || format!("PD responded {}: {}", response.status, String::from_utf8_lossy(&response.body).trim());
+        match response.status {
+            200 => Ok(serde_json::from_slice(&response.body).unwrap_or_default()),
+            500.. => Err(Failure::Transient(cause())),
+            _ => Err(Failure::Permanent(cause())),
+        }
+    }
+
+    /// Returns the number of regions that overlap a range of stored keys.
+    pub(crate) async fn count_regions(&self, stored: &KeyRange) -> Result<u64> {
+        let escape = |key: &Bytes| key.iter().map(|byte| format!("%{byte:02X}")).collect::<String>();
+        let path = format!("stats/region?start_key={}&end_key={}&count", escape(&stored.start), escape(&stored.end));
+        let stats = self.retry("count the regions", async || self.http("GET", &path, &Value::Null).await).await?;
+        Ok(stats["count"].as_u64().unwrap_or(0))
+    }
+}
+
+/// Returns the context of a call to a store.
+pub(crate) fn call_context() -> CallContext {
+    CallContext::with_deadline(executor::now() + CALL_TIMEOUT)
+}
+
+/// Returns 16 bytes that no other call returns, in any process.
+pub(crate) fn unique_id() -> Result<[u8; 16]> {
+    Ok(external_storage::random_iv()?)
+}

@@ -1,0 +1,115 @@
+//! The finished pieces of a running backup, and their copy in the storage.
+//!
+//! The file has the encoding of `backupmeta`, with the pieces in `ranges` and no `files`.
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use proto::backup::{BackupMeta, BackupRange};
+
+use crate::manifest::codec;
+use crate::range::{Gaps, KeyRange};
+use crate::verify::FILES_IN_FLIGHT;
+use crate::{Archive, Result};
+
+pub(super) const CHECKPOINT: &str = "backup.checkpoint";
+/// The pause between two saves. The file is written whole, so the pause grows by a millisecond for each piece.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct Checkpoint<'a> {
+    archive: &'a Archive,
+    meta: RefCell<BackupMeta>,
+    gaps: RefCell<Gaps>,
+    /// The number of pieces in the stored copy; `None` before the first save.
+    saved: Cell<Option<u64>>,
+}
+
+impl<'a> Checkpoint<'a> {
+    pub(super) async fn load(archive: &Archive) -> Result<Option<BackupMeta>> {
+        archive.read(CHECKPOINT).await?.map(|stored| codec::decode(archive, CHECKPOINT, &stored)).transpose()
+    }
+
+    /// Starts from a plan or a loaded checkpoint of `range`, without the pieces whose files are gone, and saves it.
+    pub(super) async fn open(archive: &'a Archive, range: &KeyRange, mut meta: BackupMeta) -> Result<Checkpoint<'a>> {
+        let pieces = stream::iter(std::mem::take(&mut meta.ranges));
+        let (meta, gaps) = (RefCell::new(meta), RefCell::new(Gaps::new(range)));
+        let checkpoint = Checkpoint { archive, meta, gaps, saved: Cell::new(None) };
+        let check = async |piece: BackupRange| (first_absent(archive, &piece).await, piece);
+        let mut checked = pieces.map(check).buffer_unordered(FILES_IN_FLIGHT);
+        while let Some((absent, piece)) = checked.next().await {
+            if absent?.is_none() {
+                checkpoint.add(piece);
+            }
+        }
+        checkpoint.save().await?;
+        Ok(checkpoint)
+    }
+
+    /// Records a piece, unless some of its keys are in another one. Returns whether it was recorded.
+    pub(super) fn add(&self, piece: BackupRange) -> bool {
+        let is_new = self.gaps.borrow_mut().fill(&KeyRange::new(&piece.start_key, &piece.end_key));
+        if is_new {
+            self.meta.borrow_mut().ranges.push(piece);
+        }
+        is_new
+    }
+
+    /// Returns the first `limit` ranges that no piece covers.
+    pub(super) fn gaps(&self, limit: usize) -> Vec<KeyRange> {
+        self.gaps.borrow().iter().take(limit).collect()
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.gaps.borrow().is_empty()
+    }
+
+    pub(super) fn pieces(&self) -> u64 {
+        self.meta.borrow().ranges.len() as u64
+    }
+
+    /// Returns the start and the end version.
+    pub(super) fn versions(&self) -> (u64, u64) {
+        let meta = self.meta.borrow();
+        (meta.start_version, meta.end_version)
+    }
+
+    pub(super) async fn save(&self) -> Result<()> {
+        let pieces = Some(self.pieces());
+        if self.saved.get() != pieces {
+            let stored = codec::encode(self.archive, &self.meta.borrow())?;
+            self.archive.storage.put(CHECKPOINT, stored).await?;
+            self.saved.set(pieces);
+        }
+        Ok(())
+    }
+
+    /// Saves periodically, until that fails.
+    pub(super) async fn keep(&self) -> Result<Infallible> {
+        loop {
+            executor::sleep(SAVE_INTERVAL + Duration::from_millis(self.pieces())).await;
+            self.save().await?;
+        }
+    }
+
+    /// Returns the contents of `backupmeta`.
+    pub(super) fn into_manifest(self) -> BackupMeta {
+        assert!(self.is_complete(), "a backup with gaps must not be published");
+        let mut meta = self.meta.into_inner();
+        meta.ranges.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+        meta.files = meta.ranges.drain(..).flat_map(|piece| piece.files).collect();
+        meta.backup_size = meta.files.iter().fold(0, |sum, file| file.size.saturating_add(sum));
+        meta
+    }
+}
+
+/// Returns the name of a file of `piece` that the storage lacks, or has with another size.
+pub(super) async fn first_absent(archive: &Archive, piece: &BackupRange) -> Result<Option<String>> {
+    for file in &piece.files {
+        if archive.storage.size(&file.name).await? != Some(file.size) {
+            return Ok(Some(file.name.clone()));
+        }
+    }
+    Ok(None)
+}

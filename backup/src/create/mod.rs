@@ -1,0 +1,127 @@
+//! Makes a backup.
+//!
+//! `plan` decides what to copy, `place` reserves the storage, `checkpoint` keeps the finished pieces, and `collect`
+//! obtains the others from the stores. `backupmeta` is created last, and only if it does not exist.
+
+mod checkpoint;
+mod collect;
+mod place;
+mod plan;
+
+use std::time::Duration;
+
+use futures_util::future::try_join3;
+use proto::backup::{BackupMeta, CompressionType};
+
+use checkpoint::Checkpoint;
+
+use crate::cluster::claim::Claim;
+use crate::cluster::gc::{GcHold, GcRequest};
+use crate::cluster::retry::{guarded, interruption, tidy};
+use crate::manifest::{self, MANIFEST, codec};
+use crate::{Archive, Cluster, Error, Mode, Progress, Result, Selection, Summary, Unit};
+
+/// What to back up, and how.
+#[derive(Clone, Debug)]
+pub struct BackupOptions {
+    /// The keys.
+    pub selection: Selection,
+    /// The kind of data; `None` for the one that the range holds.
+    pub mode: Option<Mode>,
+    /// The timestamp of the snapshot; `None` for now.
+    pub backup_ts: Option<u64>,
+    /// Copies only the changes after this timestamp.
+    pub since_ts: Option<u64>,
+    /// The compression of the files.
+    pub compression: CompressionType,
+    /// The rate limit of each store; 0 for none.
+    pub bytes_per_second: u64,
+    /// How long GC stays held back after an interruption.
+    pub gc_ttl: Duration,
+}
+
+/// One run of the command.
+#[derive(Clone, Copy)]
+struct Run<'a> {
+    cluster: &'a Cluster,
+    archive: &'a Archive,
+    options: &'a BackupOptions,
+    progress: &'a dyn Progress,
+}
+
+/// Makes a backup in `archive`, or continues the unfinished one there. SIGINT and SIGTERM interrupt it.
+///
+/// # Errors
+/// See [`Error`]. After any error the place has no `backupmeta` of this run, unless writing that file was the failure.
+pub async fn back_up(
+    cluster: &Cluster,
+    archive: &Archive,
+    options: &BackupOptions,
+    progress: &dyn Progress,
+) -> Result<Summary> {
+    let run = Run { cluster, archive, options, progress };
+    // Planning comes first in an unused place, so that a refused command leaves nothing there.
+    let plan = if place::is_reserved(archive).await? { None } else { Some(run.plan().await?) };
+    let id = place::reserve(archive, cluster.pd.cluster_id()).await?;
+    let claim = Claim::acquire(cluster, "backup", &id).await?;
+    let result = guarded(run.resume_or_start(&id, plan), claim.keep()).await;
+    claim.release().await;
+    result
+}
+
+impl Run<'_> {
+    async fn resume_or_start(&self, id: &str, plan: Option<BackupMeta>) -> Result<Summary> {
+        // The previous owner of the claim may have finished meanwhile.
+        place::refuse_finished(self.archive).await?;
+        let meta = match (Checkpoint::load(self.archive).await?, plan) {
+            (Some(saved), _) => {
+                self.check_resumable(&saved).await?;
+                self.progress.note("resuming the unfinished backup");
+                saved
+            }
+            (None, Some(plan)) => plan,
+            (None, None) => self.plan().await?,
+        };
+        let scope = manifest::scope_of(&meta)?;
+        let request = GcRequest {
+            service: format!("basalt-backup-{id}"),
+            // An incremental backup needs the deletes since its start, which GC would remove.
+            ts: if meta.start_version == 0 { meta.end_version } else { meta.start_version },
+            ttl: self.options.gc_ttl,
+            remedy: "make a full backup at a newer timestamp, in an empty place",
+        };
+        let hold = GcHold::acquire(self.cluster, &scope, request).await?;
+        let checkpoint = Checkpoint::open(self.archive, &scope.range, meta).await?;
+        let regions = self.cluster.count_regions(&scope.stored(&scope.range)).await?;
+        self.progress.start("backing up", regions, Unit::Regions);
+        self.progress.advance(checkpoint.pieces());
+        let upkeep = async { Ok(try_join3(hold.keep(), checkpoint.keep(), interruption()).await?.0) };
+        if let Err(error) = guarded(collect::collect(*self, &scope, &checkpoint), upkeep).await {
+            tidy(checkpoint.save()).await;
+            return Err(error);
+        }
+        hold.renew().await?;
+        let meta = checkpoint.into_manifest();
+        self.publish(&meta).await?;
+        hold.release().await;
+        if meta.files.is_empty() && meta.start_version == 0 {
+            self.progress.note(&format!("warning: the backup is empty, because the range has no {} data", scope.mode));
+        }
+        Ok(Summary::of(&meta, &meta.files))
+    }
+
+    async fn publish(&self, meta: &BackupMeta) -> Result<()> {
+        let stored = codec::encode(self.archive, meta)?;
+        // A request that the storage client has repeated finds its own file.
+        let is_written = self.archive.storage.put_if_absent(MANIFEST, stored.clone()).await?
+            || self.archive.read(MANIFEST).await? == Some(stored);
+        if !is_written {
+            return Err(Error::Finished(self.archive.to_string()));
+        }
+        if let Err(error) = place::remove_leftovers(self.archive, meta).await {
+            self.progress
+                .note(&format!("warning: the backup is finished, but has files that it does not need: {error}"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,95 @@
+//! Why a backup, a restore or a verification fails.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::Mode;
+
+/// The result of a backup, a restore or a verification.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Why a backup, a restore or a verification failed.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
+pub enum Error {
+    #[error("{0}")]
+    Invalid(String),
+    #[error(transparent)]
+    Storage(#[from] external_storage::Error),
+    #[error(transparent)]
+    Pd(#[from] pd_client::PdClientError),
+    #[error("failed to {action}: {cause}")]
+    Refused { action: &'static str, cause: String },
+    #[error("failed to {action}: no progress for {}s: {cause}", .waited.as_secs())]
+    Stalled { action: &'static str, waited: Duration, cause: String },
+    #[error("interrupted; run the same command again to continue")]
+    Interrupted,
+    #[error("another {0} is running in the same place; wait for it, or stop it")]
+    Busy(&'static str),
+    #[error("GC has passed timestamp {ts}: the safe point is {safe_point}, so versions may be gone; {remedy}")]
+    GcPassed { ts: u64, safe_point: u64, remedy: &'static str },
+
+    #[error("{0} already holds a finished backup; choose an empty place")]
+    Finished(String),
+    #[error("{place} holds an unfinished backup {origin}; finish it, delete its files, or choose an empty place")]
+    Unfinished { place: String, origin: String },
+    #[error("the range holds no data; to write an empty backup, give --mode")]
+    NoData,
+    #[error("the range holds both raw and transactional data; make one backup with --mode raw and one with --mode txn")]
+    BothModes,
+    #[error("the range holds no {0} data, but only {other} data; change or omit --mode", other = .0.other())]
+    WrongMode(Mode),
+    #[error("store {store} failed: {cause}; remove the cause, and run the same command again")]
+    Store { store: u64, cause: String },
+    #[error(
+        "{0}, which a node wrote, is not visible to this command; every node and the command must share the storage"
+    )]
+    NotShared(String),
+
+    #[error("{0} has no backupmeta: it holds no backup, or an unfinished one")]
+    NoManifest(String),
+    #[error("failed to decode {0}: the file is damaged, or it is encrypted and needs --encryption-key-file")]
+    Undecodable(&'static str),
+    #[error("failed to decode {0}: the key is wrong, or the file is damaged")]
+    WrongKey(&'static str),
+    #[error("{0} is not encrypted; omit the encryption key")]
+    NotEncrypted(&'static str),
+    #[error("the backup is damaged:{}", .0.iter().map(|damage| format!("\n  {damage}")).collect::<String>())]
+    Damaged(Vec<Damage>),
+
+    #[error("this is a backup of TiDB's tables; restore it with `br restore full`, `db` or `table`")]
+    Tables,
+    #[error("the range {0} is not empty; delete its keys, or give --allow-non-empty to overwrite them")]
+    NotEmpty(String),
+    #[error(
+        "this incremental backup has the changes since {0}, and does not follow the last restore into the range; \
+         restore the earlier backups first, or give --allow-non-empty if another tool has restored them"
+    )]
+    NoBase(u64),
+    #[error(
+        "checksum mismatch in {range}: the backup has {expected}, and the cluster has {found}; stop the clients that \
+         write to the range, delete its keys, and restore again"
+    )]
+    Checksum { range: String, expected: String, found: String },
+}
+
+/// A file that differs from its description in the backup's metadata.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "the names say it all")]
+pub enum Damage {
+    Missing { name: String },
+    Truncated { name: String, bytes: u64, expected: u64 },
+    Altered { name: String },
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Damage::Missing { name } => write!(f, "{} is missing", name.escape_debug()),
+            Damage::Truncated { name, bytes, expected } => {
+                write!(f, "{} is truncated to {bytes} of {expected} bytes", name.escape_debug())
+            }
+            Damage::Altered { name } => write!(f, "{} is altered", name.escape_debug()),
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The bytes of `backupmeta`, which the checkpoint shares.
+//!
+//! The file is a `BackupMeta` message. br's has no checksum. Ours ends with the field `backup_result`, which br does
+//! not read, and which holds the SHA-256 of the bytes before it.
+
+use bytes::Bytes;
+use prost::Message as _;
+use proto::backup::BackupMeta;
+
+use crate::{Archive, Error, Result};
+
+/// The start of `br_version` in the backups that this crate writes.
+pub(super) const WRITER: &str = "Basalt";
+const DIGEST_PREFIX: &str = "sha256:";
+
+/// Returns the stored form of `meta`, whose `backup_result` must be empty.
+pub(crate) fn encode(archive: &Archive, meta: &BackupMeta) -> Result<Bytes> {
+    let mut plain = meta.encode_to_vec();
+    plain.extend(trailer(&plain));
+    archive.seal(plain)
+}
+
+/// Decrypts, decodes and checks the file `name`.
+pub(crate) fn decode(archive: &Archive, name: &'static str, stored: &Bytes) -> Result<BackupMeta> {
+    archive.unseal(stored).as_ref().and_then(parse).ok_or_else(|| match archive.is_encrypted() {
+        true if parse(stored).is_some() => Error::NotEncrypted(name),
+        true => Error::WrongKey(name),
+        false => Error::Undecodable(name),
+    })
+}
+
+fn trailer(body: &[u8]) -> Vec<u8> {
+    let backup_result = format!("{DIGEST_PREFIX}{}", hex::encode(external_storage::sha256(body)));
+    BackupMeta { backup_result, ..Default::default() }.encode_to_vec()
+}
+
+fn parse(plain: &Bytes) -> Option<BackupMeta> {
+    let mut meta = BackupMeta::decode(plain.clone()).ok()?;
+    if meta.br_version.starts_with(WRITER) || meta.backup_result.starts_with(DIGEST_PREFIX) {
+        let (body, found) = plain.split_at_checked(plain.len().checked_sub(trailer(&[]).len())?)?;
+        meta.backup_result.clear();
+        return (found == trailer(body)).then_some(meta);
+    }
+    // A message that was cut between two fields still decodes, but lacks the late fields that tell its kind.
+    let has_tables = meta.backup_size != 0 || !meta.schemas.is_empty() || meta.schema_index.is_some();
+    let is_whole = match meta.is_raw_kv {
+        true => !meta.br_version.is_empty(),
+        false => meta.end_version != 0 && (meta.is_txn_kv || has_tables),
+    };
+    is_whole.then_some(meta)
+}

@@ -1,0 +1,175 @@
+//! `backupmeta`: what a backup holds, and in which files.
+//!
+//! Version 1 lists the files itself, and is what we write, because `br restore txn` and `raw` read no other. Version 2
+//! names index files that list them.
+
+pub(crate) mod codec;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message as _;
+use proto::backup::{BackupMeta, File, MetaFile, RawRange};
+use proto::kvrpcpb::ApiVersion;
+
+use crate::range::{Gaps, KeyRange};
+use crate::scope::{DEFAULT_CF, Scope};
+use crate::{Archive, Damage, Error, Mode, Result};
+
+pub(crate) const MANIFEST: &str = "backupmeta";
+/// The value of `BackupMeta::version` in version 2.
+const VERSION_MAX: i32 = 1;
+
+/// The figures of a backup, or of the part that was restored.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// The kind of data; `None` for TiDB's tables.
+    pub mode: Option<Mode>,
+    /// The timestamp of the snapshot; 0 for raw data.
+    pub backup_ts: u64,
+    /// The timestamp after which an incremental backup starts; otherwise 0.
+    pub since_ts: u64,
+    /// The number of data files.
+    pub files: u64,
+    /// Their size in the storage.
+    pub file_bytes: u64,
+    /// The number of keys, including the deletes of an incremental backup.
+    pub keys: u64,
+    /// The size of the keys and values.
+    pub bytes: u64,
+    /// The XOR of the CRC-64 of each pair.
+    pub checksum: u64,
+}
+
+impl Summary {
+    pub(crate) fn of<'a>(meta: &BackupMeta, files: impl IntoIterator<Item = &'a File>) -> Summary {
+        let (backup_ts, since_ts) = (meta.end_version, meta.start_version);
+        let mut sum = Summary { mode: mode_of(meta), backup_ts, since_ts, ..Default::default() };
+        for file in files {
+            sum.files += 1;
+            sum.file_bytes = sum.file_bytes.saturating_add(file.size);
+            sum.keys = sum.keys.saturating_add(file.total_kvs);
+            sum.bytes = sum.bytes.saturating_add(file.total_bytes);
+            sum.checksum ^= file.crc64xor;
+        }
+        sum
+    }
+}
+
+/// A range of user keys, and the files with its data.
+#[derive(Debug)]
+pub(crate) struct Piece<'a> {
+    pub(crate) range: KeyRange,
+    pub(crate) files: Vec<&'a File>,
+}
+
+/// The metadata of a finished backup.
+pub(crate) struct Manifest {
+    /// Includes what the index files list.
+    pub(crate) meta: BackupMeta,
+    /// Identifies the backup.
+    pub(crate) digest: Bytes,
+}
+
+impl Manifest {
+    /// Reads and checks the metadata.
+    pub(crate) async fn load(archive: &Archive) -> Result<Manifest> {
+        let stored = archive.read(MANIFEST).await?.ok_or_else(|| Error::NoManifest(archive.to_string()))?;
+        let mut meta = codec::decode(archive, MANIFEST, &stored)?;
+        if !(0..=VERSION_MAX).contains(&meta.version) {
+            return Err(unsupported("its metadata has a newer version"));
+        }
+        read_indexes(archive, &mut meta).await?;
+        Ok(Manifest { meta, digest: external_storage::sha256(&stored) })
+    }
+
+    /// Groups the files of a raw or transactional backup by their range, in key order.
+    pub(crate) fn pieces(&self, scope: &Scope) -> Result<Vec<Piece<'_>>> {
+        let mut by_range = BTreeMap::<_, Vec<&File>>::new();
+        for file in &self.meta.files {
+            by_range.entry((&file.start_key, &file.end_key)).or_default().push(file);
+        }
+        let (mut gaps, mut pieces) = (Gaps::new(&KeyRange::default()), Vec::new());
+        for ((start, end), files) in by_range {
+            let range = KeyRange { start: start.clone(), end: end.clone() };
+            let count = |cf: &str| files.iter().filter(|file| file.cf == cf).count();
+            let long_values = if scope.mode == Mode::Txn { count(DEFAULT_CF).min(1) } else { 0 };
+            if !gaps.fill(&range) || count(scope.mode.cf()) != 1 || files.len() != 1 + long_values {
+                return Err(Error::Invalid(format!("{MANIFEST} is damaged: the files of {range} do not fit together")));
+            }
+            pieces.push(Piece { range, files });
+        }
+        Ok(pieces)
+    }
+}
+
+/// Returns the metadata of a backup of `scope`, without timestamps and files.
+pub(crate) fn describe(scope: &Scope, cluster_id: u64) -> BackupMeta {
+    let KeyRange { start: start_key, end: end_key } = scope.range.clone();
+    BackupMeta {
+        cluster_id,
+        br_version: format!("{} {}", codec::WRITER, env!("CARGO_PKG_VERSION")),
+        is_raw_kv: scope.mode == Mode::Raw,
+        is_txn_kv: scope.mode == Mode::Txn,
+        // br reads this field only in raw mode, and its transactional backups cover all keys.
+        raw_ranges: vec![RawRange { start_key, end_key, cf: scope.mode.cf().into() }],
+        api_version: scope.api as i32,
+        ..Default::default()
+    }
+}
+
+/// Reverses [`describe`].
+///
+/// # Errors
+/// [`Error::Tables`] for a backup of tables.
+pub(crate) fn scope_of(meta: &BackupMeta) -> Result<Scope> {
+    let mode = mode_of(meta).ok_or(Error::Tables)?;
+    let api = ApiVersion::try_from(meta.api_version).map_err(|_| unsupported("its API version is unknown"))?;
+    let range = match (mode, &meta.raw_ranges[..]) {
+        (Mode::Txn, []) => KeyRange::default(),
+        (_, [only]) if only.cf == mode.cf() => KeyRange::new(&only.start_key, &only.end_key),
+        _ => return Err(unsupported("it must have one key range, and raw data must be in the column family default")),
+    };
+    Ok(Scope { mode, api, range })
+}
+
+fn mode_of(meta: &BackupMeta) -> Option<Mode> {
+    if meta.is_raw_kv { Some(Mode::Raw) } else { meta.is_txn_kv.then_some(Mode::Txn) }
+}
+
+fn unsupported(why: &str) -> Error {
+    Error::Invalid(format!("this backup is not supported: {why}"))
+}
+
+/// Checks all index files, and moves the data files and ranges that they list into `meta`.
+async fn read_indexes(archive: &Archive, meta: &mut BackupMeta) -> Result<()> {
+    let roots = [&mut meta.file_index, &mut meta.raw_range_index, &mut meta.schema_index, &mut meta.ddl_indexes];
+    let mut pending: Vec<MetaFile> = roots.into_iter().filter_map(Option::take).collect();
+    let (mut seen, mut damages) = (BTreeSet::new(), Vec::new());
+    while let Some(index) = pending.pop() {
+        meta.files.extend(index.data_files);
+        meta.raw_ranges.extend(index.raw_ranges);
+        for file in index.meta_files.into_iter().filter(|file| seen.insert(file.name.clone())) {
+            match read_index(archive, file).await? {
+                Ok(child) => pending.push(child),
+                Err(damage) => damages.push(damage),
+            }
+        }
+    }
+    if damages.is_empty() { Ok(()) } else { Err(Error::Damaged(damages)) }
+}
+
+/// Unlike that of a data file, the SHA-256 of an index file covers the decrypted bytes.
+async fn read_index(archive: &Archive, file: File) -> Result<Result<MetaFile, Damage>> {
+    let File { name, size: expected, sha256, cipher_iv, .. } = file;
+    let Some(stored) = archive.read(&name).await? else { return Ok(Err(Damage::Missing { name })) };
+    let bytes = stored.len() as u64;
+    let plain = archive.decrypt(&cipher_iv, stored).filter(|plain| external_storage::sha256(plain) == sha256);
+    Ok(match plain.and_then(|plain| MetaFile::decode(plain).ok()) {
+        Some(index) => Ok(index),
+        None if bytes < expected => Err(Damage::Truncated { name, bytes, expected }),
+        None => Err(Damage::Altered { name }),
+    })
+}

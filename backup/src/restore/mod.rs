@@ -1,0 +1,210 @@
+//! Restores a backup.
+//!
+//! `record` decides whether the range may be written, and keeps the progress in PD. `layout` prepares the regions,
+//! `ingest` loads one piece, and `checksum` compares it with the backup.
+//!
+//! Versioned data is ingested at a new timestamp of the target. With its original timestamps, it could be hidden by
+//! newer deletes in a range that looks empty, or join old versions below the GC safe point, which each replica removes
+//! at its own pace.
+
+mod checksum;
+mod ingest;
+mod layout;
+mod record;
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::try_join4;
+use futures_util::{StreamExt as _, stream};
+use proto::kvrpcpb::ApiVersion;
+use serde_json::json;
+
+use checksum::Comparison;
+use record::Record;
+
+use crate::cluster::claim::Claim;
+use crate::cluster::gc::{GcHold, GcRequest};
+use crate::cluster::retry::{guarded, interruption, keep, tidy};
+use crate::manifest::{self, Manifest, Piece};
+use crate::scope::Scope;
+use crate::verify::verify_files;
+use crate::{Archive, Cluster, Error, Mode, Progress, Result, Selection, Summary, Unit};
+
+/// How long the pause of scheduling and GC outlives the command.
+const PAUSE_TTL: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The pieces in flight for each store, unless the options set their number.
+const PIECES_PER_STORE: usize = 4;
+
+/// What to restore, and how.
+#[derive(Clone, Debug)]
+pub struct RestoreOptions {
+    /// The part of the backup.
+    pub selection: Selection,
+    /// Overwrites the keys that the range already has.
+    pub allows_non_empty: bool,
+    /// The download limit of each store; 0 for none.
+    pub bytes_per_second: u64,
+    /// The number of pieces in flight; `None` for a few per store.
+    pub concurrency: Option<usize>,
+}
+
+/// The result of a restore.
+#[derive(Clone, Debug)]
+pub struct RestoreSummary {
+    /// The figures of the files that overlap the restored range.
+    pub files: Summary,
+    /// The number of key ranges with data.
+    pub ranges: u64,
+    /// Those whose checksum was compared with the backup's.
+    pub verified_ranges: u64,
+}
+
+/// One run of the command.
+struct Run<'a> {
+    cluster: &'a Cluster,
+    archive: &'a Archive,
+    options: &'a RestoreOptions,
+    progress: &'a dyn Progress,
+    manifest: &'a Manifest,
+    /// The keys to restore.
+    scope: Scope,
+    /// The pieces that overlap `scope`, in key order.
+    pieces: Vec<Piece<'a>>,
+    /// Names the range in PD.
+    id: String,
+    concurrency: usize,
+    /// The stores that have received the rate limit.
+    limited_stores: RefCell<BTreeSet<u64>>,
+}
+
+/// Restores the backup in `archive`, or continues an interrupted restore of it. SIGINT and SIGTERM interrupt it.
+///
+/// # Errors
+/// See [`Error`]. After [`Error::NotEmpty`], [`Error::NoBase`] and [`Error::Damaged`], this run has ingested nothing.
+pub async fn restore(
+    cluster: &Cluster,
+    archive: &Archive,
+    options: &RestoreOptions,
+    progress: &dyn Progress,
+) -> Result<RestoreSummary> {
+    let manifest = &Manifest::load(archive).await?;
+    let scope = target_scope(cluster, manifest::scope_of(&manifest.meta)?, &options.selection).await?;
+    let mut pieces = manifest.pieces(&scope)?;
+    pieces.retain(|piece| piece.range.intersect(&scope.range).is_some());
+    let concurrency = options.concurrency.unwrap_or(PIECES_PER_STORE * cluster.stores().await?.len()).max(1);
+    let (id, limited_stores) = (record::range_id(&scope), RefCell::default());
+    let run = Run { cluster, archive, options, progress, manifest, scope, pieces, id, concurrency, limited_stores };
+    let claim = Claim::acquire(cluster, "restore", &run.id).await?;
+    let result = guarded(run.check_and_load(), claim.keep()).await;
+    claim.release().await;
+    let files = Summary::of(&manifest.meta, run.pieces.iter().flat_map(|piece| piece.files.iter().copied()));
+    Ok(RestoreSummary { files, ranges: run.pieces.len() as u64, verified_ranges: result? })
+}
+
+/// Returns the selected part of the backup's scope, in the target's API version.
+async fn target_scope(cluster: &Cluster, source: Scope, selection: &Selection) -> Result<Scope> {
+    // br records API V1 for the transactional data of any cluster. The stores refuse keys that do not fit.
+    let is_br_txn = (source.mode, source.api, cluster.api) == (Mode::Txn, ApiVersion::V1, ApiVersion::V2);
+    if source.api != cluster.api && !is_br_txn {
+        let (source, target) = (source.api.as_str_name(), cluster.api.as_str_name());
+        let remedy = "restore into a cluster with the source's storage.api-version and storage.enable-ttl";
+        return Err(Error::Invalid(format!("the backup has API {source}, but the cluster has {target}; {remedy}")));
+    }
+    let selected = selection.range(source.mode, cluster.api, cluster.keyspace(selection).await?)?;
+    let outside = || Error::Invalid(format!("the backup covers only {}; choose keys in it", source.range));
+    let range = selected.and_then(|selected| selected.intersect(&source.range)).ok_or_else(outside)?;
+    Ok(Scope { api: cluster.api, range, ..source })
+}
+
+impl Run<'_> {
+    /// Returns the number of pieces whose checksums were compared.
+    async fn check_and_load(&self) -> Result<u64> {
+        let record = RefCell::new(self.admit().await?);
+        let files = self.pieces.iter().flat_map(|piece| piece.files.iter().copied()).collect();
+        verify_files(self.archive, files, self.progress).await?;
+        let ts = self.timestamp_after_backup().await?;
+        let service = format!("basalt-restore-{}", self.id);
+        let request = GcRequest { service, ts, ttl: PAUSE_TTL, remedy: "run the same command again" };
+        let hold = GcHold::acquire(self.cluster, &self.scope, request).await?;
+        let save = async || {
+            let current = record.borrow().clone();
+            self.save(&current).await
+        };
+        save().await?;
+        let load = async {
+            self.pause().await?;
+            self.split_and_scatter().await?;
+            self.load_pieces(ts, &record).await
+        };
+        let stay_paused = keep(PAUSE_TTL / 6, async || self.pause().await);
+        let upkeep = try_join4(hold.keep(), stay_paused, keep(SAVE_INTERVAL, &save), interruption());
+        let result = guarded(load, async { Ok(upkeep.await?.0) }).await;
+        record.borrow_mut().is_finished = result.is_ok();
+        if result.is_ok() {
+            save().await?;
+        } else {
+            tidy(save()).await;
+        }
+        self.unpause().await;
+        hold.release().await;
+        result
+    }
+
+    /// Returns a timestamp above the backup's. The data may refer to timestamps of the source, as TiDB's does.
+    async fn timestamp_after_backup(&self) -> Result<u64> {
+        let (now, backup_ts) = (self.cluster.timestamp().await?, self.manifest.meta.end_version);
+        if now > backup_ts {
+            return Ok(now);
+        }
+        let body = json!({ "tso": backup_ts.to_string(), "force-use-larger": true });
+        self.cluster
+            .retry("advance the TSO", async || self.cluster.http("POST", "admin/reset-ts", &body).await)
+            .await?;
+        self.progress.note(&format!("advanced the TSO from {now} past the backup's timestamp, {backup_ts}"));
+        self.cluster.timestamp().await
+    }
+
+    async fn load_pieces(&self, ts: u64, record: &RefCell<Record>) -> Result<u64> {
+        let bytes = |piece: &Piece| Summary::of(&self.manifest.meta, piece.files.iter().copied()).file_bytes;
+        self.progress.start("restoring", self.pieces.iter().map(bytes).fold(0, u64::saturating_add), Unit::Bytes);
+        let Record { loaded_pieces, is_exclusive, .. } = *record.borrow();
+        let load = async |(number, piece): (u64, &Piece<'_>)| {
+            let is_verified = self.load_piece(piece, ts, number < loaded_pieces, is_exclusive).await?;
+            self.progress.advance(bytes(piece));
+            Ok::<_, Error>((number, is_verified))
+        };
+        let mut loads = stream::iter((0..).zip(&self.pieces)).map(load).buffer_unordered(self.concurrency);
+        let (mut ahead, mut leading, mut verified) = (BTreeSet::new(), 0, 0);
+        while let Some(loaded) = loads.next().await {
+            let (number, is_verified) = loaded?;
+            verified += u64::from(is_verified);
+            ahead.insert(number);
+            while ahead.remove(&leading) {
+                leading += 1;
+            }
+            record.borrow_mut().loaded_pieces = leading.max(loaded_pieces);
+        }
+        Ok(verified)
+    }
+
+    /// Ingests a piece, unless an earlier run has and it is still there. Returns whether its checksum was compared.
+    async fn load_piece(&self, piece: &Piece<'_>, ts: u64, was_loaded: bool, is_exclusive: bool) -> Result<bool> {
+        let compare = async || if is_exclusive { self.compare(piece, ts).await } else { Ok(Comparison::Impossible) };
+        if was_loaded {
+            match compare().await? {
+                Comparison::Equal => return Ok(true),
+                Comparison::Impossible => return Ok(false),
+                Comparison::Different(_) => {}
+            }
+        }
+        self.ingest(piece, ts).await?;
+        match compare().await? {
+            Comparison::Equal => Ok(true),
+            Comparison::Impossible => Ok(false),
+            Comparison::Different(error) => Err(error),
+        }
+    }
+}

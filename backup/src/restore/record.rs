@@ -1,0 +1,139 @@
+//! The last restore into a range, as recorded in PD's etcd. It lets an interrupted restore continue in a range that is
+//! no longer empty, and shows which incremental backup may follow.
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::Run;
+use crate::cluster::Depth;
+use crate::cluster::retry::Failure;
+use crate::manifest::Manifest;
+use crate::scope::Scope;
+use crate::{Error, Result};
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct Record {
+    /// The SHA-256 of `backupmeta`.
+    #[prost(bytes = "bytes", tag = "1")]
+    digest: Bytes,
+    /// The id of the cluster that was backed up.
+    #[prost(uint64, tag = "2")]
+    source: u64,
+    #[prost(uint64, tag = "3")]
+    backup_ts: u64,
+    /// Whether the range holds nothing but the backup's keys, so that checksums can be compared.
+    #[prost(bool, tag = "4")]
+    pub(super) is_exclusive: bool,
+    /// The number of pieces at the start of the range that are restored.
+    #[prost(uint64, tag = "5")]
+    pub(super) loaded_pieces: u64,
+    #[prost(bool, tag = "6")]
+    pub(super) is_finished: bool,
+}
+
+/// Why a restore may not write to its range.
+#[derive(Debug, PartialEq, Eq)]
+enum Refusal {
+    NotEmpty,
+    NoBase,
+}
+
+/// Returns a name for the keys of `scope`.
+pub(super) fn range_id(Scope { mode, range, .. }: &Scope) -> String {
+    let text = format!("{} {} {}", mode.cf(), hex::encode(&range.start), hex::encode(&range.end));
+    hex::encode(external_storage::sha256(text.as_bytes()).slice(..16))
+}
+
+impl Run<'_> {
+    /// Checks that the range may be written, and returns the record to continue from.
+    pub(super) async fn admit(&self) -> Result<Record> {
+        let get = async || Ok(self.cluster.pd.etcd_get(&self.record_key()).await?);
+        let last = self.cluster.retry("look for an earlier restore", get).await?;
+        let last = last.and_then(|entry| Record::decode(entry.value).ok());
+        let is_empty = !self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
+        match decide(self.manifest, last, is_empty, self.options.allows_non_empty) {
+            Ok(record) => {
+                if record.loaded_pieces > 0 {
+                    self.progress.note("resuming the interrupted restore");
+                }
+                Ok(record)
+            }
+            Err(Refusal::NotEmpty) => Err(Error::NotEmpty(self.scope.range.to_string())),
+            Err(Refusal::NoBase) => Err(Error::NoBase(self.manifest.meta.start_version)),
+        }
+    }
+
+    pub(super) async fn save(&self, record: &Record) -> Result<()> {
+        let (pd, key, value) = (&self.cluster.pd, self.record_key(), Bytes::from(record.encode_to_vec()));
+        let put = async || {
+            let current = pd.etcd_get(&key).await?.unwrap_or_default();
+            let is_saved =
+                current.value == value || pd.etcd_swap(&key, current.mod_revision, Some(value.clone())).await?;
+            if is_saved { Ok(()) } else { Err(Failure::Transient("the record changed concurrently".into())) }
+        };
+        self.cluster.retry("record the progress", put).await
+    }
+
+    fn record_key(&self) -> Bytes {
+        format!("/basalt/restore/record/{}", self.id).into()
+    }
+}
+
+fn decide(manifest: &Manifest, last: Option<Record>, is_empty: bool, is_allowed: bool) -> Result<Record, Refusal> {
+    let (digest, meta) = (manifest.digest.clone(), &manifest.meta);
+    let new = Record { digest, source: meta.cluster_id, backup_ts: meta.end_version, ..Default::default() };
+    let is_incremental = meta.start_version != 0;
+    // The changes since an earlier time include those since the last restore.
+    let is_base = |last: &Record| {
+        last.is_finished
+            && last.source == new.source
+            && (meta.start_version..=meta.end_version).contains(&last.backup_ts)
+    };
+    match last {
+        _ if is_empty && !is_incremental => Ok(Record { is_exclusive: true, ..new }),
+        Some(last) if last.digest == new.digest && !last.is_finished => {
+            Ok(Record { is_exclusive: last.is_exclusive && !is_allowed, ..last })
+        }
+        Some(last) if is_incremental && is_base(&last) => Ok(new),
+        _ if is_allowed => Ok(new),
+        _ => Err(if is_incremental { Refusal::NoBase } else { Refusal::NotEmpty }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::backup::BackupMeta;
+
+    use super::*;
+
+    #[test]
+    fn only_an_empty_range_an_interrupted_run_or_a_base_admits_a_restore() {
+        let last = |digest: &'static str, source, backup_ts, is_finished| {
+            Some(Record { digest: digest.into(), source, backup_ts, is_exclusive: true, loaded_pieces: 3, is_finished })
+        };
+        // The backup is "new", of cluster 1 at timestamp 20. The result is whether it is exclusive, and where it starts.
+        for (since_ts, last, is_empty, is_allowed, expected) in [
+            (0, None, true, false, Ok((true, 0))),
+            (0, None, false, false, Err(Refusal::NotEmpty)),
+            (0, None, false, true, Ok((false, 0))),
+            (0, last("new", 1, 20, false), false, false, Ok((true, 3))),
+            (0, last("new", 1, 20, false), false, true, Ok((false, 3))),
+            (0, last("new", 1, 20, false), true, false, Ok((true, 0))),
+            (0, last("new", 1, 20, true), false, false, Err(Refusal::NotEmpty)),
+            (0, last("old", 1, 10, false), false, false, Err(Refusal::NotEmpty)),
+            (10, None, true, false, Err(Refusal::NoBase)),
+            (10, None, false, true, Ok((false, 0))),
+            (10, last("old", 1, 10, true), false, false, Ok((false, 0))),
+            (10, last("old", 1, 15, true), false, false, Ok((false, 0))),
+            (10, last("old", 1, 10, false), false, false, Err(Refusal::NoBase)),
+            (10, last("old", 1, 9, true), false, false, Err(Refusal::NoBase)),
+            (10, last("old", 1, 21, true), false, false, Err(Refusal::NoBase)),
+            (10, last("old", 2, 10, true), false, false, Err(Refusal::NoBase)),
+        ] {
+            let case = format!("{since_ts} {last:?} {is_empty} {is_allowed}");
+            let meta = BackupMeta { cluster_id: 1, start_version: since_ts, end_version: 20, ..Default::default() };
+            let decided = decide(&Manifest { meta, digest: "new".into() }, last, is_empty, is_allowed);
+            assert_eq!(decided.map(|record| (record.is_exclusive, record.loaded_pieces)), expected, "{case}");
+        }
+    }
+}
