@@ -1,6 +1,7 @@
 //! The command line, the node configuration and `basalt ctl`. The server roles are modules of the binary, so that the
 //! unit tests of this library compile without them.
 
+pub mod backup;
 pub mod cli;
 pub mod config;
 pub mod ctl;

@@ -31,6 +31,8 @@ fn run() -> Result<()> {
         Command::Serve(args) => serve::run(args, log_filter),
         Command::Pd(args) => pd::run(args),
         Command::Ctl(args) => ctl::run(args),
+        Command::Backup(args) => basalt::backup::run_backup(*args),
+        Command::Restore(args) => basalt::backup::run_restore(*args),
         Command::Perf(args) => perf::run(args.perf, args.security.config()),
     }
 }

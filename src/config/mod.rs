@@ -22,8 +22,8 @@ pub use keys::Config;
 pub use machine::Machine;
 pub use online::LiveConfig;
 pub use sizing::Sizing;
-pub(crate) use values::parse_duration;
 pub use values::{GrpcCompression, LogSyncMode, SstCompression};
+pub(crate) use values::{parse_duration, parse_size};
 
 /// The most that may be added to the election timeout of a node or a PD member.
 pub(crate) const ELECTION_DELAY_MAX: std::time::Duration = std::time::Duration::from_secs(60);

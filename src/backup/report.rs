@@ -1,0 +1,68 @@
+//! The summary that a finished command prints.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use backup::{Mode, RestoreSummary, Summary};
+use indicatif::HumanBytes;
+
+/// JSON field names are a stable format.
+#[derive(serde::Serialize)]
+pub(super) struct Report {
+    #[serde(skip)]
+    verb: &'static str,
+    /// `txn`, `raw` or `tables`.
+    mode: &'static str,
+    backup_ts: u64,
+    since_ts: u64,
+    keys: u64,
+    bytes: u64,
+    files: u64,
+    file_bytes: u64,
+    checksum: String,
+    seconds: f64,
+    #[serde(flatten)]
+    ranges: Option<Ranges>,
+}
+
+#[derive(serde::Serialize)]
+struct Ranges {
+    ranges: u64,
+    verified_ranges: u64,
+}
+
+impl Report {
+    pub(super) fn new(verb: &'static str, summary: &Summary, elapsed: Duration) -> Report {
+        let Summary { mode, backup_ts, since_ts, files, file_bytes, keys, bytes, checksum } = *summary;
+        let mode = mode.map_or("tables", |mode| if mode == Mode::Txn { "txn" } else { "raw" });
+        let (checksum, seconds) = (format!("{checksum:016x}"), elapsed.as_secs_f64());
+        Report { verb, mode, backup_ts, since_ts, keys, bytes, files, file_bytes, checksum, seconds, ranges: None }
+    }
+
+    pub(super) fn of_restore(summary: &RestoreSummary, elapsed: Duration) -> Report {
+        let ranges = Some(Ranges { ranges: summary.ranges, verified_ranges: summary.verified_ranges });
+        Report { ranges, ..Report::new("restored", &summary.files, elapsed) }
+    }
+
+    pub(super) fn print(&self, as_json: bool) -> Result<()> {
+        let text = if as_json { serde_json::to_string(self)? } else { self.text() };
+        writeln!(std::io::stdout(), "{text}").context("the command has finished, but failed to print its summary")
+    }
+
+    fn text(&self) -> String {
+        let timestamp = |ts: u64| (ts != 0).then(|| ts.to_string());
+        let compared = |ranges: &Ranges| format!("in {} of {} ranges", ranges.verified_ranges, ranges.ranges);
+        let rows = [
+            ("mode", Some(self.mode.to_owned())),
+            ("backup-ts", timestamp(self.backup_ts)),
+            ("since-ts", timestamp(self.since_ts)),
+            ("keys", Some(format!("{} ({})", self.keys, HumanBytes(self.bytes)))),
+            ("files", Some(format!("{} ({})", self.files, HumanBytes(self.file_bytes)))),
+            ("checksum", Some(self.checksum.clone())),
+            ("compared", self.ranges.as_ref().map(compared)),
+        ];
+        let lines = rows.into_iter().filter_map(|(name, value)| Some(format!("\n  {name:10} {}", value?)));
+        format!("{} in {:.1} s{}", self.verb, self.seconds, lines.collect::<String>())
+    }
+}
