@@ -42,7 +42,7 @@ ALLOWED: dict[str, set[str]] = {
         "shard",
         "service",
     },
-    "pd": {"base", "proto", "executor", "net", "diagnostics", "raftstore"},
+    "pd": {"base", "proto", "executor", "net", "diagnostics", "raftstore", "pd-client"},
 }
 # Third-party crates that only these crates may import, except as dev-dependencies.
 OWNERS = {

@@ -139,6 +139,10 @@ pub struct PdArgs {
     /// Comma-separated URLs of members of a running PD cluster, which this member joins if its data directory is empty.
     #[arg(long, value_delimiter = ',', conflicts_with = "initial_cluster")]
     pub join: Vec<String>,
+    /// Replace a PD cluster that has permanently lost its quorum with a new one of this member alone. Use it on one
+    /// member, once. A repeated recovery needs the group ID that the error names.
+    #[arg(long, value_name = "GROUP", num_args = 0..=1, require_equals = true, default_missing_value = "0")]
+    pub force_new_cluster: Option<u64>,
     /// Data directory of this member.
     #[arg(long, env = "BASALT_DATA_DIR")]
     pub data_dir: PathBuf,

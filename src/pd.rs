@@ -24,6 +24,7 @@ pub(crate) fn run(args: PdArgs) -> Result<()> {
         server: net::ServerConfig { tls, ..Default::default() },
         initial_cluster: args.initial_cluster,
         join: args.join,
+        force_new_cluster: args.force_new_cluster,
         election_delay: args.election_delay,
         ..Default::default()
     };

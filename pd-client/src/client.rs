@@ -9,7 +9,7 @@ use proto::pdpb::{self, ErrorType};
 use proto::rpc::{CallContext, Code, Status};
 
 use crate::members::{Members, Route};
-use crate::{PdClientError, PdOptions, heartbeat, tso};
+use crate::{PdClientError, PdOptions, Watermarks, heartbeat, tso};
 
 pub(crate) type Stub = pdpb::PdClient<Channel>;
 /// Extracts the header from a response of type `R`.
@@ -87,7 +87,19 @@ impl PdClient {
         options: PdOptions,
         cluster_id: Option<u64>,
     ) -> Result<PdClient, PdClientError> {
+        PdClient::resume(endpoints, channels, options, cluster_id, Watermarks::default()).await
+    }
+
+    /// Like [`connect_with`](Self::connect_with), for a store that has saved `watermarks`.
+    pub async fn resume(
+        endpoints: &[String],
+        channels: ChannelConfig,
+        options: PdOptions,
+        cluster_id: Option<u64>,
+        watermarks: Watermarks,
+    ) -> Result<PdClient, PdClientError> {
         let members = Members::new(endpoints, channels, options, cluster_id.unwrap_or(0));
+        members.watermarks.set(watermarks);
         let searched = executor::timeout(CONNECT_TIMEOUT, members.search()).await;
         searched.map_err(|_| PdClientError::NoLeader(endpoints.to_vec()))??;
         let inner = Rc::new(Inner { members, tso: tso::Queue::default(), heartbeats: heartbeat::Outbox::default() });

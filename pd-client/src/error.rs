@@ -14,7 +14,9 @@ pub enum PdClientError {
     Call(#[from] Status),
     #[error("found no PD leader among {}", .0.join(", "))]
     NoLeader(Vec<String>),
-    #[error("PD at {address} belongs to cluster {theirs}, not to {ours}; check the PD endpoints")]
+    #[error(
+        "PD at {address} belongs to cluster {theirs}, not to {ours}; check the PD endpoints or, if PD has lost its data, run `basalt ctl recover-pd`"
+    )]
     OtherCluster { address: String, theirs: u64, ours: u64 },
     #[error("too many callers are waiting for timestamps")]
     Busy,

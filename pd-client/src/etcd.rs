@@ -13,7 +13,7 @@ use crate::{PdClient, PdClientError};
 /// Prefixes under which TiDB has keys from its first start on.
 const TIDB_KEYS: [&str; 3] = ["/tidb/ddl/", "/tidb/server/info/", "/keyspaces/tidb/"];
 /// The key of the txn safe point. A keyspace with its own safe point has it under `/keyspaces/tidb/ID`.
-const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
+pub(crate) const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
 /// Keys per range request.
 const PAGE: i64 = 100;
 

@@ -1,5 +1,5 @@
 //! The PD client: leader discovery (`members`), retries (`client`), unary RPCs (`rpc`, `etcd`, `tools`), batched
-//! timestamps (`tso`) and the region heartbeat stream (`heartbeat`).
+//! timestamps (`tso`), the region heartbeat stream (`heartbeat`) and the record of PD's counters (`watermarks`).
 //!
 //! A client is bound to one core. Every call is safe to retry: at worst, a lost response wastes an id.
 
@@ -12,9 +12,11 @@ mod members;
 mod rpc;
 mod tools;
 mod tso;
+mod watermarks;
 
 pub use client::PdClient;
 pub use error::PdClientError;
 pub use heartbeat::PdEvent;
 pub use members::PdOptions;
 pub use rpc::StoreStart;
+pub use watermarks::Watermarks;

@@ -18,8 +18,8 @@ use net::{Channel, ChannelConfig};
 use proto::pdpb::{self, GetMembersResponse};
 use proto::rpc::{CallContext, Status};
 
-use crate::PdClientError;
 use crate::client::{BACKOFF_MAX, BACKOFF_MIN, CALL_TIMEOUT, Stub};
+use crate::{PdClientError, Watermarks, watermarks};
 
 /// Metadata that tells a member to forward a call to the member with this URL.
 const FORWARDED_HOST: &str = "pd-forwarded-host";
@@ -89,8 +89,9 @@ pub(super) struct Members {
     endpoints: Vec<String>,
     /// The member list that the leader last returned.
     listed: RefCell<Vec<pdpb::Member>>,
-    /// Addresses that were logged as belonging to another cluster.
+    /// Addresses that were logged as belonging to another cluster, or to a replaced PD.
     foreign: RefCell<BTreeSet<String>>,
+    pub(super) watermarks: Cell<Watermarks>,
     /// 0 until it is known.
     cluster_id: Cell<u64>,
     /// `None` during a search.
@@ -133,6 +134,7 @@ impl Members {
             endpoints: endpoints.to_vec(),
             listed: RefCell::default(),
             foreign: RefCell::default(),
+            watermarks: Cell::default(),
             cluster_id: Cell::new(cluster_id),
             route: RefCell::default(),
             path: RefCell::default(),
@@ -247,7 +249,8 @@ impl Members {
                 PollResult::Foreign(theirs) => {
                     let (address, ours) = (candidate.address.clone(), self.cluster_id());
                     if self.foreign.borrow_mut().insert(address.clone()) {
-                        tracing::warn!(address, theirs, ours, "skipping a PD member of another cluster");
+                        let remedy = "if PD has lost its data, run `basalt ctl recover-pd`";
+                        tracing::warn!(address, theirs, ours, "skipping a PD member of another cluster; {remedy}");
                     }
                     foreign.insert(address.clone());
                     if foreign.len() == polled.len() {
@@ -297,11 +300,31 @@ impl Members {
             (theirs, ours) if theirs != ours => return PollResult::Foreign(theirs),
             _ => {}
         }
+        let is_basalt = response.leader.as_ref().is_some_and(|leader| leader.git_hash == BASALT_GIT_HASH);
+        if is_basalt && !self.is_current_incarnation(address, channel).await {
+            return PollResult::Unresponsive;
+        }
         let mut leader_urls = response.leader.iter().flat_map(|leader| &leader.client_urls);
         match leader_urls.find(|url| strip_scheme(url) == strip_scheme(address)).cloned() {
             Some(leader) => PollResult::Leader(Path { leader, via: None }, response),
             None => PollResult::Member(response),
         }
+    }
+
+    /// Returns whether the member at `address` is known not to belong to a PD that a recovery has replaced.
+    async fn is_current_incarnation(&self, address: &str, channel: &Channel) -> bool {
+        let ours = self.watermarks.get().incarnation;
+        if ours == 0 {
+            return true;
+        }
+        let Ok(Watermarks { incarnation: theirs, .. }) = watermarks::fetch(channel, self.cluster_id()).await else {
+            return false;
+        };
+        if theirs < ours && self.foreign.borrow_mut().insert(address.to_owned()) {
+            let remedy = "stop it or, if it is the only PD left, run `basalt ctl recover-pd`";
+            tracing::warn!(address, theirs, ours, "skipping a PD member from before the last recovery; {remedy}");
+        }
+        theirs >= ours
     }
 
     /// Tries the path through `follower`, once the leader that it names has had time to respond directly.

@@ -76,6 +76,7 @@ impl PdClient {
             if let Some(start) = start {
                 cx.metadata.push(STORE_START, start.to_string());
             }
+            self.watermarks().attach(&mut cx);
             async move { stub.put_store(cx, &request).await }
         };
         self.0.call(rpc, |response| &response.header).await.map(drop)
@@ -129,7 +130,12 @@ impl PdClient {
             store_report,
             ..Default::default()
         };
-        call!(self, store_heartbeat, request, call_once).await
+        let rpc = |stub: Stub, mut cx: CallContext| {
+            let request = request.clone();
+            self.watermarks().attach(&mut cx);
+            async move { stub.store_heartbeat(cx, &request).await }
+        };
+        self.0.call_once(rpc, |response| &response.header).await
     }
 
     /// Allocates ids for `count` new regions, each with as many peers as `region`.

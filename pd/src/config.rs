@@ -32,6 +32,9 @@ pub struct PdConfig {
     /// URLs of members of a running group (`join`). A member with an empty data directory joins that group; any other
     /// member stays in its own.
     pub join: Vec<String>,
+    /// Replaces the data directory's group with a new group of this member alone (`force-new-cluster`). The value is
+    /// the id of the old group. It may be 0 unless that group was forced itself.
+    pub force_new_cluster: Option<u64>,
     /// The Raft tick interval.
     pub raft_tick: Duration,
     /// Ticks without a leader before a member grants a vote. A lease lasts 0.9 × (ticks − 1). Members campaign after at
@@ -64,6 +67,7 @@ impl Default for PdConfig {
             name: String::from("pd"),
             initial_cluster: Vec::new(),
             join: Vec::new(),
+            force_new_cluster: None,
             raft_tick: Duration::from_millis(50),
             raft_election_ticks: 8,
             election_delay: Duration::ZERO,

@@ -2,8 +2,8 @@
 
 use crate::config::PdConfig;
 use crate::member::{
-    GroupError, InitialCluster, LocalInfo, Member, RestHandler, fetch_member_urls, join, legacy_group_id, member_names,
-    new_cluster_id, scheme, single_member_group_id, with_scheme,
+    GroupError, InitialCluster, LocalInfo, Member, RestHandler, fetch_member_urls, force_new_group, join,
+    legacy_group_id, member_names, new_cluster_id, scheme, single_member_group_id, with_scheme,
 };
 use crate::metrics::PdMetrics;
 use crate::raft::{
@@ -122,7 +122,9 @@ impl PdServer {
             publishing.bootstrap().await;
             publishing.publish_attributes().await;
         });
-        let tasks = vec![accept, publish];
+        let watching = Rc::clone(&member);
+        let watch = executor::spawn_local(Class::Background, async move { watching.watch_for_successor().await });
+        let tasks = vec![accept, publish, watch];
         let mut server = PdServer { addr, url, member, server, health, metrics, run: Some(run), tasks, _lock: lock };
         if is_sole_voter {
             server.member.until_serving().await;
@@ -240,13 +242,19 @@ async fn load(config: &PdConfig, recovered: &Recovered, url: &str) -> Result<(Lo
     }
     let initial = (config.initial_cluster.len() > 1).then(|| InitialCluster::from_config(config)).transpose()?;
     let is_new = recovered.image.is_none() && recovered.records.is_empty();
-    let persisted = if is_new && !config.join.is_empty() {
+    if is_new && config.force_new_cluster.is_some() {
+        return Err(GroupError::NothingToForce.into());
+    }
+    let mut persisted = if is_new && !config.join.is_empty() {
         join(config, url).await.map_err(PdError::Join)?
     } else if is_new || recovered.is_first_version {
         bootstrap(config, recovered, url, initial.as_ref())?
     } else {
         resume(recovered, initial.as_ref())?
     };
+    if let Some(named) = config.force_new_cluster {
+        persisted = force_new_group(config, named, persisted, initial.as_ref(), url).await?;
+    }
     let at_start = |id: u64| persisted.membership.find(id).map(|member| member.url.clone()).unwrap_or_default();
     let configured = initial.iter().flat_map(|initial| &initial.members);
     let mut url_hints: BTreeMap<u64, (String, String)> =

@@ -41,7 +41,9 @@ pub enum IdentError {
     /// The file is malformed or has a newer format.
     #[error("failed to parse node.json: {0}")]
     Unreadable(String),
-    #[error("cluster ID mismatch: the data belongs to cluster {ours}, but PD belongs to cluster {theirs}")]
+    #[error(
+        "cluster ID mismatch: the data belongs to cluster {ours}, but PD belongs to cluster {theirs}; check the PD endpoints or, if PD has lost its data, run `basalt ctl recover-pd`"
+    )]
     Cluster { ours: u64, theirs: u64 },
     #[error("storage.api-version: the data was written as {stored}, but the configuration sets {configured}")]
     Api { stored: String, configured: String },

@@ -17,6 +17,7 @@
 //! | `status` | the HTTP status port and `/metrics` |
 //! | `shutdown` | leader eviction and connection draining |
 //! | `log_repair` | offline inspection and repair of corrupt Raft logs |
+//! | `survey` | what a store knows that the recovery of PD needs |
 
 mod balance;
 mod config;
@@ -33,6 +34,7 @@ mod node;
 mod pd;
 mod shutdown;
 mod status;
+mod survey;
 
 pub use balance::{BalanceConfig, BalancePolicy, MigrationPlan, RegionLoad};
 pub use config::{ConfigSource, DEFAULT_MAILBOX_CAPACITY, MemoryBudget, NodeConfig};
@@ -43,3 +45,4 @@ pub use ident::{IdentError, NodeIdent};
 pub use log_repair::check_node_logs;
 pub use node::{EngineSource, Node, NodeReady, shard_dir};
 pub use status::{StatusReport, metric_families};
+pub use survey::StoreSurvey;

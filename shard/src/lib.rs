@@ -43,6 +43,7 @@ pub use admin::split::SplitError;
 pub use consistency::inspect::{StoredPair, StoredPeer, live_data, stored_data, stored_peers};
 pub use driver::events::core_environment;
 pub use driver::log_repair::{CorruptRegion, CorruptionReport, PeerSet, RepairContext, inspect_corruption};
+pub use driver::offline::replay_offline;
 pub use driver::raft_loop::close;
 pub use driver::recovery::{Opened, open};
 pub use driver::replay::OpenError;

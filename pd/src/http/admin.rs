@@ -29,6 +29,10 @@ pub(super) async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest
         }
         ("POST", ["base-alloc-id"]) => skip_ids(leader_state, request).await,
         ("POST", ["unsafe", "remove-failed-stores"]) => unsafe_recovery::start(leader_state, request).await,
+        ("POST", ["recover"]) => {
+            leader_state.recover(&json_body(request)?, true).await?.map_err(|reason| Failure::new(403, reason))?;
+            ok(json!("The cluster is recovered."))
+        }
         ("POST", ["reset-ts"]) => reset_ts(leader_state, request).await,
         _ => Err(Failure::not_found()),
     }

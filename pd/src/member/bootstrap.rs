@@ -6,7 +6,7 @@
 
 use super::Member;
 use super::conf_change::stage_from_wire;
-use super::group::MemberInfo;
+use super::group::{GroupError, MemberInfo};
 use crate::raft::Stage;
 use base::Instant;
 use futures_util::future::join_all;
@@ -33,8 +33,7 @@ impl Member {
             let any_active = stages.contains(&Some(Stage::Active));
             match own {
                 Stage::Probing if any_active => {
-                    self.lost_data.set(true);
-                    self.wake.notify();
+                    self.fail(GroupError::LostData);
                     return pending().await;
                 }
                 Stage::Probing if all(|_| true) => self.node.borrow_mut().make_ready(),

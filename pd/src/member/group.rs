@@ -57,6 +57,22 @@ pub enum GroupError {
     LostData,
     #[error("the data directory belongs to a group of {stored}, not of {given}")]
     OtherGroup { stored: String, given: String },
+    #[error(
+        "another member has replaced this member's group with --force-new-cluster; start this one with an empty data directory and --join"
+    )]
+    Superseded,
+    #[error(
+        "--force-new-cluster needs the data directory of a surviving member, but this one holds no cluster; without a survivor, use `basalt ctl recover-pd`"
+    )]
+    NothingToForce,
+    #[error(
+        "--force-new-cluster would split a working group: enough members are running for a quorum; remove the flag"
+    )]
+    HasQuorum,
+    #[error(
+        "--force-new-cluster is left from an earlier recovery, or names another group; remove it or, if this group has lost its quorum, pass --force-new-cluster={0}"
+    )]
+    ForceUnconfirmed(u64),
 }
 
 /// The initial group, as configured by `initial-cluster`.
@@ -102,9 +118,9 @@ impl InitialCluster {
         Membership::new(self.group_id, self.members.iter().map(voter).collect(), Vec::new())
     }
 
-    /// Rejects the data directory of another group or another member.
+    /// Rejects the data directory of another group or another member. A group that was forced from this one passes.
     pub(crate) fn check(&self, own_id: u64, stored: &Membership) -> Result<(), GroupError> {
-        if self.group_id == stored.group && self.own_id == own_id {
+        if self.group_id == stored.group && self.own_id == own_id || stored.was_removed(self.group_id) {
             return Ok(());
         }
         let given = self.members.iter().map(|(_, name, _)| name.as_str()).collect::<Vec<_>>();

@@ -58,11 +58,16 @@ async fn send_request(
     client.change(CallContext::with_deadline(executor::now() + timeout), request).await
 }
 
+/// Queries the view of the group that the member at `url` has.
+pub(super) async fn query(config: &PdConfig, url: &str) -> Result<MemberResponse, Status> {
+    let request = MemberRequest { action: MemberAction::List.into(), ..MemberRequest::default() };
+    send_request(config, url, &request, QUERY_TIMEOUT).await
+}
+
 /// Fetches the members' URLs from the first member in `config.join` that responds.
 pub(crate) async fn fetch_member_urls(config: &PdConfig, url: &str, membership: &Membership) -> Vec<(u64, String)> {
-    let request = MemberRequest { action: MemberAction::List.into(), ..MemberRequest::default() };
     for member in config.join.iter().filter(|member| strip_scheme(member) != strip_scheme(url)) {
-        match send_request(config, member, &request, QUERY_TIMEOUT).await {
+        match query(config, member).await {
             Ok(response) if response.group == membership.group => {
                 return response.members.into_iter().map(|member| (member.id, member.url)).collect();
             }

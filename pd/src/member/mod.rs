@@ -11,12 +11,14 @@
 //!   conf_change, join  membership changes
 //!   etcd               etcd's API on every member
 //!   bootstrap          the start of a new group
+//!   force              a new group from the survivor of an old one
 //! ```
 
 mod bootstrap;
 mod conf_change;
 mod dispatch;
 mod etcd;
+mod force;
 mod group;
 mod handlers;
 mod http;
@@ -27,6 +29,7 @@ mod raft_loop;
 mod status;
 mod term;
 
+pub(crate) use force::force_new_group;
 pub use group::GroupError;
 pub(crate) use group::{
     Group, InitialCluster, LocalInfo, legacy_group_id, member_names, scheme, single_member_group_id, with_scheme,
@@ -85,8 +88,8 @@ pub(crate) struct Member {
     wake: Rc<Notify>,
     stopping: Cell<bool>,
     stopped: Cell<bool>,
-    /// The data directory is empty, but the group was bootstrapped with this member.
-    lost_data: Cell<bool>,
+    /// The reason why the Raft loop must exit.
+    failure: RefCell<Option<GroupError>>,
     /// A disk stall was logged and has not ended yet.
     stalled: Cell<bool>,
     /// Raised when the leader, the membership or the serving state changes, or a conf change completes.
@@ -119,7 +122,7 @@ impl Member {
             wake,
             stopping: Cell::new(false),
             stopped: Cell::new(false),
-            lost_data: Cell::new(false),
+            failure: RefCell::new(None),
             stalled: Cell::new(false),
             changed: Signal::default(),
             progress: etcd::Progress::new(),
@@ -220,6 +223,12 @@ impl Member {
             let _ = executor::timeout(TRANSFER_WAIT, self.changed.wait(other)).await;
         }
         started
+    }
+
+    /// Stops serving, and makes [`Member::run`] return `error`.
+    fn fail(&self, error: GroupError) {
+        self.failure.replace(Some(error));
+        self.stop();
     }
 
     /// Makes [`Member::run`] return once the pending changes are durable.

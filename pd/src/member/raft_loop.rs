@@ -3,14 +3,14 @@
 //! One journal write is in flight at a time. Meanwhile the loop handles messages and ticks, and changes accumulate.
 //! They are proposed together when the write completes, so each write batches the changes made during the previous one.
 
+use super::Member;
 use super::conf_change::ChangeOutcome;
-use super::{GroupError, Member};
 use crate::clock::lease_now;
 use crate::metrics::add;
 use crate::raft::{Output, Write};
 use crate::server::PdError;
 use crate::storage::JournalError;
-use base::Instant;
+use base::{ClusterId, Instant};
 use futures_util::FutureExt as _;
 use proto::rpc::LocalFuture;
 use std::future::pending;
@@ -58,6 +58,7 @@ impl Member {
             let outputs = self.node.borrow_mut().poll()?;
             self.handle_outputs(outputs);
             self.sync_membership();
+            self.sync_cluster_id();
             self.sync_term();
             self.report_stalls();
             self.publish_progress();
@@ -71,8 +72,8 @@ impl Member {
                 timers.tick.get_or_insert_with(|| executor::now() + self.config.raft_tick);
             }
             if writing.is_none() {
-                if self.lost_data.get() {
-                    return Err(GroupError::LostData.into());
+                if let Some(error) = self.failure.take() {
+                    return Err(error.into());
                 }
                 if self.node.borrow().is_removal_confirmed() && !self.node.borrow().has_write() {
                     return Err(PdError::Removed);
@@ -167,6 +168,16 @@ impl Member {
     fn current_term(&self) -> Option<Rc<super::Term>> {
         let term = self.term.borrow().clone()?;
         (self.node.borrow().term() == term.number).then_some(term)
+    }
+
+    /// Ends the term once a recovery has changed the cluster id, so that the next term serves with the new one.
+    fn sync_cluster_id(&self) {
+        let served = self.term.borrow().as_ref().map(|term| term.leader_state.identity.cluster_id);
+        if served.is_some_and(|served| ![ClusterId(0), served].contains(&self.cluster_id())) {
+            self.end_term();
+            self.node.borrow_mut().step_down();
+            self.wake.notify();
+        }
     }
 
     /// Creates or drops the [`super::Term`] to match the node's leadership.

@@ -114,6 +114,13 @@ impl Membership {
         Membership { group, members, removed }
     }
 
+    /// Returns a group of one that replaces this group. It has its member's id, and lists this group's id as removed.
+    pub fn successor(&self, member: MemberRecord) -> Membership {
+        let mut successor = Membership::new(member.id, vec![member], self.removed.clone());
+        successor.record_removed(self.group);
+        successor
+    }
+
     /// Returns the members, sorted by id.
     pub fn members(&self) -> &[MemberRecord] {
         &self.members

@@ -164,6 +164,21 @@ impl PersistentState {
         Ok(persisted)
     }
 
+    /// Returns the state and the membership after all entries of the log. Entries that this member does not know to be
+    /// committed are included, because they may have been acknowledged.
+    pub fn at_end_of_log(&self) -> Result<(State, Membership), LoadError> {
+        let (mut state, mut membership) = (self.state.clone_for_leader(), self.membership.clone());
+        for entry in self.log.entries().filter(|entry| entry.index > self.applied.index) {
+            match changes_of(entry) {
+                // An invalid change is rejected on every member.
+                (_, Some(change)) => drop(membership.apply(&change)),
+                (None, None) => state.replay(&entry.data)?,
+                (Some(_), None) => {}
+            }
+        }
+        Ok((state, membership))
+    }
+
     /// Encodes an image.
     pub(super) fn image(
         hard_state: HardState,
@@ -214,12 +229,18 @@ fn is_valid_membership(membership: &Membership) -> bool {
 /// Returns whether an entry's Raft conf change matches its membership change. An undecodable change passes: a newer
 /// version may have written it, and it is rejected when applied.
 fn is_consistent(entry: &Entry) -> bool {
+    let (conf_change, change) = changes_of(entry);
+    change.is_none_or(|change| change.to_conf_change() == conf_change)
+}
+
+/// Decodes an entry's Raft conf change and its membership change.
+fn changes_of(entry: &Entry) -> (Option<ConfChangeV2>, Option<MemberChange>) {
     let conf_change = match entry.entry_type() {
         EntryType::EntryConfChangeV2 => ConfChangeV2::decode(entry.data.clone()).ok(),
         EntryType::EntryNormal | EntryType::EntryConfChange => None,
     };
-    let context = conf_change.as_ref().map_or(&entry.context, |change| &change.context);
-    MemberChange::decode(context).is_none_or(|change| change.to_conf_change() == conf_change)
+    let change = MemberChange::decode(conf_change.as_ref().map_or(&entry.context, |change| &change.context));
+    (conf_change, change)
 }
 
 /// Decodes the state of an image.

@@ -55,6 +55,7 @@ pub use label_rule::{Label, LabelRule, LabelRuleError};
 pub use labels::RegionLabels;
 pub use operator::{Kind, Operator, Plan, Record};
 pub use placement_state::PlacementState;
+pub use replica::Repair;
 pub(crate) use view::DISCONNECTED_AFTER;
 pub use view::StoreView;
 

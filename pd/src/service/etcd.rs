@@ -2,6 +2,7 @@
 
 use super::LeaderState;
 use super::etcd_txn::{self, query};
+use super::pd_recover::PdRecover;
 use crate::kv::RangeError;
 use crate::state::State;
 use bytes::Bytes;
@@ -22,6 +23,9 @@ impl EtcdHandler {
     async fn transact(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         self.0.check_serving()?;
         self.0.check_size(etcd_txn::check(&request, 0)?)?;
+        if let Some(command) = PdRecover::parse(&request, self.0.identity.cluster_id) {
+            return self.0.run_pd_recover(command, &request).await;
+        }
         let command = |state: &mut State| {
             etcd_txn::check_against(state, &request)?;
             let revision = state.space().revision() + 1;

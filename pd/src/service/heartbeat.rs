@@ -144,6 +144,7 @@ impl LeaderState {
         request: &RegionHeartbeatRequest,
     ) -> Result<Result<Option<RegionHeartbeatResponse>, UpdateError>, Status> {
         self.proposals.admit().await?;
+        request.region.iter().for_each(|region| self.skip_ids_of(region));
         let now_s = executor::unix_time().seconds();
         let reported = request.region.as_ref().zip(request.leader);
         let leader_move = reported.and_then(|(region, leader)| {

@@ -85,6 +85,7 @@ impl LeaderState {
         }
         state.init_resource_groups();
         let tso = TsoAllocator::resume(state.timestamp_bound());
+        tso.withhold(state.is_awaiting_store());
         let cluster_clock = super::cluster_clock::resume(state.timestamp_bound());
         let store_stats = StoreStatsTable::resume(&state.stores(), executor::now(), cluster_clock.time());
         let resolved_ts = ResolvedTsTracker::resume(state.min_resolved_ts());

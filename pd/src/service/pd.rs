@@ -56,7 +56,21 @@ impl Pd for PdHandler {
         if let Some(header) = self.0.not_bootstrapped_header() {
             return Ok(PutStoreResponse { header: Some(header), ..PutStoreResponse::default() });
         }
+        self.0.learn_from_store(&cx, false).await?;
         self.0.put_store(request, cx.metadata.get_str(STORE_START).and_then(StoreStart::parse)).await
+    }
+
+    async fn store_heartbeat(
+        &self,
+        cx: CallContext,
+        request: StoreHeartbeatRequest,
+    ) -> Result<StoreHeartbeatResponse, Status> {
+        self.0.check_request(request.header.as_ref())?;
+        if let Some(header) = self.0.not_bootstrapped_header() {
+            return Ok(StoreHeartbeatResponse { header: Some(header), ..StoreHeartbeatResponse::default() });
+        }
+        self.0.learn_from_store(&cx, request.stats.as_ref().is_some_and(|stats| stats.region_count > 0)).await?;
+        self.0.store_heartbeat(request).await
     }
 
     async fn tso(
@@ -128,7 +142,6 @@ impl Pd for PdHandler {
     cluster_methods! {
         get_store: GetStoreRequest => GetStoreResponse;
         get_all_stores: GetAllStoresRequest => GetAllStoresResponse;
-        store_heartbeat: StoreHeartbeatRequest => StoreHeartbeatResponse;
         get_region: GetRegionRequest => GetRegionResponse;
         get_prev_region: GetRegionRequest => GetRegionResponse;
         get_region_by_id: GetRegionByIdRequest => GetRegionResponse;

@@ -142,6 +142,7 @@ impl LeaderState {
             Ok(region) => region,
             Err(error) => return Ok(Err(error)),
         };
+        self.skip_ids_of(region);
         let peers = u32::try_from(region.peers.len()).unwrap_or(u32::MAX);
         let split = self.write(|state| {
             let alloc = |_| {

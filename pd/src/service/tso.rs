@@ -9,6 +9,7 @@ use crate::signal::Signal;
 use crate::tso::{AllocError, LOGICAL_BITS, Oracle, Timestamp};
 use base::Instant;
 use executor::Class;
+use pd_client::Watermarks;
 use proto::pdpb::{self, TsoRequest, TsoResponse};
 use proto::rpc::{Inbound, Outbound, Status};
 use std::cell::{Cell, RefCell};
@@ -44,6 +45,7 @@ pub(crate) struct TsoAllocator {
     last_tick: Cell<Option<Instant>>,
     is_saving: Cell<bool>,
     save_finished: Signal,
+    is_withheld: Cell<bool>,
 }
 
 impl TsoAllocator {
@@ -53,7 +55,13 @@ impl TsoAllocator {
             last_tick: Cell::new(None),
             is_saving: Cell::new(false),
             save_finished: Signal::default(),
+            is_withheld: Cell::new(false),
         }
+    }
+
+    /// Sets whether allocations fail because no store has reported since a recovery.
+    pub(super) fn withhold(&self, is_withheld: bool) {
+        self.is_withheld.set(is_withheld);
     }
 }
 
@@ -77,6 +85,11 @@ impl LeaderState {
     async fn alloc_with_retries(self: &Rc<Self>, count: u32) -> Result<Timestamp, Status> {
         if count == 0 {
             return Err(Status::unknown("tso count should be positive"));
+        }
+        if self.tso.is_withheld.get() {
+            return Err(Status::unavailable(
+                "PD was recovered and issues no timestamps until a node with data reports",
+            ));
         }
         self.tick_if_due();
         let mut rounds = 0;
@@ -191,13 +204,24 @@ impl LeaderState {
         if physical >= PHYSICAL_END || !force && physical - (newest >> LOGICAL_BITS) > RAISE_MS_MAX {
             return Ok(Err(RaiseError::Far));
         }
-        self.tso.oracle.borrow_mut().raise(physical + 1);
-        self.cluster_clock.borrow_mut().raise(super::cluster_clock::from_millis(physical + 1));
-        self.tick();
+        if physical - (newest >> LOGICAL_BITS) > Watermarks::TIMESTAMP_STEP_MS && !self.peek().stores().is_empty() {
+            // The stores record the target first, so that it survives the loss of PD right after the jump.
+            self.write(|state| state.announce_timestamp(physical + 1)).await?;
+            executor::sleep(Watermarks::POLL_INTERVAL * 3 / 2).await;
+        }
+        self.jump_to(physical + 1);
         // This allocation completes only once the raised bound is durable.
         let next = self.fresh_timestamp().await?;
         assert!(next > to, "{next} is not above {to}");
         Ok(Ok(()))
+    }
+
+    /// Makes `physical` the minimum of all further timestamps.
+    pub(super) fn jump_to(&self, physical: u64) {
+        self.tso.oracle.borrow_mut().raise(physical);
+        self.cluster_clock.borrow_mut().raise(super::cluster_clock::from_millis(physical));
+        // The next allocation ticks first.
+        self.tso.last_tick.set(None);
     }
 
     /// Serves a stream's requests in order until the client half-closes.

@@ -127,6 +127,11 @@ impl State {
         last
     }
 
+    /// Returns the last id that was allocated or skipped.
+    pub fn last_id(&self) -> u64 {
+        self.ids.last()
+    }
+
     /// Ensures that no id up to `to` is allocated afterwards.
     pub fn skip_ids(&mut self, to: u64) {
         if let Some(end) = self.ids.skip(to, ID_WINDOW) {
@@ -334,6 +339,7 @@ impl State {
             || key.starts_with(&self.keys.stores())
             || key.starts_with(&self.keys.store_starts())
             || key.starts_with(&self.keys.unsafe_recovery())
+            || key.starts_with(&self.keys.recovery())
             || key.starts_with(&self.keys.label_rule(""))
             || key.starts_with(&self.keys.placement_rules())
             || key.starts_with(&self.keys.rule_group(""))

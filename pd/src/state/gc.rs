@@ -195,7 +195,8 @@ impl State {
         Ok(TxnAdvance { old, new, blocker })
     }
 
-    /// Advances the GC safe point to `target`. Returns the old and the new value.
+    /// Advances the GC safe point to `target`. Returns the old and the new value, which are equal while a rebuilt PD
+    /// holds GC.
     ///
     /// # Errors
     /// [`GcError`] if `target` is below the current value or above the txn safe point.
@@ -206,6 +207,9 @@ impl State {
         }
         if target > txn {
             return Err(GcError::GcExceedsTxn { current, given: target, txn });
+        }
+        if self.is_gc_held_by_rebuild(scope) {
+            return Ok((current, current));
         }
         if target > current {
             self.commit(vec![Op::put(self.keys.gc_safe_point(scope.0), format!("{target:016x}").into_bytes())]);
@@ -373,7 +377,7 @@ impl State {
         }
     }
 
-    fn barriers_at(&self, prefix: &[u8], now: UnixTime) -> Vec<Barrier> {
+    pub(super) fn barriers_at(&self, prefix: &[u8], now: UnixTime) -> Vec<Barrier> {
         let stored = self.space.prefix(prefix).filter_map(|(_, record)| read_barrier(&record.value));
         stored.filter(|barrier| barrier.id != GC_WORKER && barrier.expires_at > seconds(now)).collect()
     }
@@ -443,7 +447,7 @@ fn check_barrier_id(id: &str) -> Result<(), GcError> {
     }
 }
 
-fn saved_safe_point(scope: GcScope) -> Vec<u8> {
+pub(super) fn saved_safe_point(scope: GcScope) -> Vec<u8> {
     match scope.0 {
         None => SAVED_SAFE_POINT.to_owned(),
         Some(id) => format!("/keyspaces/tidb/{id}{SAVED_SAFE_POINT}"),

@@ -13,6 +13,11 @@ impl Window {
         Window { last: end, end }
     }
 
+    /// Returns the last id that was allocated or skipped.
+    pub(super) fn last(&self) -> u64 {
+        self.last
+    }
+
     /// Skips the ids up to `to`. Returns the new end if the window grew.
     pub(super) fn skip(&mut self, to: u64, step: u64) -> Option<u64> {
         self.allocate(to.saturating_sub(self.last), step).1

@@ -1,9 +1,10 @@
 //! The layout of PD's keys in etcd.
 
 use base::ClusterId;
+use pd_client::Watermarks;
 
 /// The cluster's id, eight bytes big-endian.
-pub(super) const CLUSTER_ID: &[u8] = b"/pd/cluster_id";
+pub(crate) const CLUSTER_ID: &[u8] = b"/pd/cluster_id";
 
 /// Keys of one cluster.
 #[derive(Clone, Debug)]
@@ -19,6 +20,11 @@ impl Keys {
 
     fn key(&self, rest: &str) -> Vec<u8> {
         format!("{}/{rest}", self.root).into_bytes()
+    }
+
+    /// Prefix of all keys of the cluster.
+    pub(super) fn root(&self) -> Vec<u8> {
+        self.key("")
     }
 
     /// Upper bound of the allocated ids.
@@ -64,6 +70,31 @@ impl Keys {
     /// Prefix of the store start keys.
     pub fn store_starts(&self) -> Vec<u8> {
         self.key("basalt/start/")
+    }
+
+    /// Prefix of the keys that recoveries use.
+    pub(super) fn recovery(&self) -> Vec<u8> {
+        self.key("basalt/recovery/")
+    }
+
+    /// The incarnation that the last recovery started.
+    pub(super) fn incarnation(&self) -> Vec<u8> {
+        self.key(Watermarks::INCARNATION_KEY)
+    }
+
+    /// The incarnation that the last forced group started.
+    pub(super) fn forced_incarnation(&self) -> Vec<u8> {
+        self.key("basalt/recovery/forced")
+    }
+
+    /// Present while timestamps are withheld after a recovery.
+    pub(super) fn awaiting_store(&self) -> Vec<u8> {
+        self.key("basalt/recovery/awaiting_store")
+    }
+
+    /// The target of the last long jump of the timestamps, in nanoseconds.
+    pub(super) fn announced_timestamp(&self) -> Vec<u8> {
+        self.key(Watermarks::ANNOUNCED_KEY)
     }
 
     /// `resource_manager.Consumption` of one resource group.

@@ -1,11 +1,11 @@
 //! Keyspaces: named ranges of the key space, each with a 24-bit id.
 
-use super::{State, seconds};
+use super::{RecoveryError, State, seconds};
 use crate::kv::Op;
 use base::UnixTime;
 use prost::Message;
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The name of keyspace 0.
 pub const DEFAULT_KEYSPACE_NAME: &str = "DEFAULT";
@@ -66,6 +66,38 @@ impl State {
         }
         let id = u32::try_from(id).expect("checked against 24 bits");
         Ok(self.save_new(id, name, default_config(config), now))
+    }
+
+    /// Ensures that no keyspace id up to `to` is allocated afterwards.
+    pub(super) fn skip_keyspace_ids(&mut self, to: u64) {
+        if let Some(end) = self.keyspace_ids.skip(to, ID_WINDOW) {
+            self.put_u64(self.keys.keyspace_alloc_id(), end);
+        }
+    }
+
+    /// Checks that each name and id is valid, and either unused or in use for exactly that keyspace.
+    pub fn check_keyspaces_restorable(&self, ids: &BTreeMap<String, u32>) -> Result<(), RecoveryError> {
+        let mut seen = BTreeSet::new();
+        ids.iter().try_for_each(|(name, &id)| {
+            let is_taken = !seen.insert(id) || self.keyspace(id) != self.keyspace_by_name(name);
+            let checked = match u64::from(id) {
+                0 => Err(KeyspaceError::Default),
+                id if id > ID_MAX => Err(KeyspaceError::Full),
+                _ if is_taken => Err(KeyspaceError::Exists),
+                _ => check_name(name),
+            };
+            checked.map_err(|reason| RecoveryError::Keyspace { name: name.clone(), id, reason })
+        })
+    }
+
+    /// Recreates lost keyspaces that have passed [`State::check_keyspaces_restorable`].
+    pub fn restore_keyspaces(&mut self, ids: &BTreeMap<String, u32>, now: UnixTime) {
+        for (name, &id) in ids {
+            if self.keyspace(id).is_none() {
+                self.skip_keyspace_ids(id.into());
+                self.save_new(id, name, default_config(BTreeMap::new()), now);
+            }
+        }
     }
 
     /// Returns a keyspace by name. The empty name means the default keyspace.

@@ -11,6 +11,7 @@ mod gc;
 mod ids;
 mod keys;
 mod keyspace;
+mod recovery;
 mod resource_group;
 mod store_starts;
 mod unsafe_recovery;
@@ -19,8 +20,10 @@ mod version;
 pub use cluster::{BootstrapError, ClusterError, InvalidBootstrap};
 pub(crate) use gc::NULL_KEYSPACE;
 pub use gc::{Barrier, GcError, GcScope, GcState, MIN_START_TS_PREFIX, ServiceSafePoint, TxnAdvance};
+pub(crate) use keys::CLUSTER_ID;
 pub use keys::Keys;
 pub use keyspace::{DEFAULT_KEYSPACE_NAME, KeyspaceError};
+pub use recovery::{RECOVERY_BARRIER, RecoveryError};
 pub use resource_group::ResourceGroupError;
 pub(crate) use resource_group::{CONTROLLER_KEY, token_bucket};
 pub use store_starts::{STORE_START, StoreStart};
@@ -59,7 +62,7 @@ pub enum LoadError {
 }
 
 impl State {
-    /// Creates the state of a new cluster with the permanent id `cluster_id`.
+    /// Creates the state of a new cluster with the id `cluster_id`.
     pub fn create(cluster_id: ClusterId) -> State {
         let mut state = State::empty(cluster_id);
         state.put_u64(keys::CLUSTER_ID.to_vec(), cluster_id.0);
@@ -94,9 +97,10 @@ impl State {
             }
             self.apply(&change);
         }
-        if self.cluster_id == ClusterId(0) {
-            self.cluster_id = ClusterId(self.get_u64(keys::CLUSTER_ID).unwrap_or(0));
-            self.keys = Keys::new(self.cluster_id);
+        // The first batch sets the cluster id, and a recovery changes it.
+        let cluster_id = ClusterId(self.get_u64(keys::CLUSTER_ID).unwrap_or(0));
+        if cluster_id != self.cluster_id {
+            (self.cluster_id, self.keys) = (cluster_id, Keys::new(cluster_id));
         }
         Ok(())
     }
@@ -230,10 +234,11 @@ impl State {
         self.get_u64(&self.keys.timestamp()).unwrap_or(0).div_ceil(1_000_000)
     }
 
-    /// Raises the TSO upper bound.
+    /// Raises the TSO upper bound to at least `physical_ms`.
     pub fn set_timestamp_bound(&mut self, physical_ms: u64) {
-        assert!(physical_ms >= self.timestamp_bound(), "the TSO upper bound never decreases");
-        self.put_u64(self.keys.timestamp(), physical_ms.saturating_mul(1_000_000));
+        if physical_ms > self.timestamp_bound() {
+            self.put_u64(self.keys.timestamp(), physical_ms.saturating_mul(1_000_000));
+        }
     }
 
     /// Reads a big-endian `u64`, the format in which PD stores numbers.

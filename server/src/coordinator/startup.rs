@@ -19,7 +19,7 @@ use crate::error::pd_error;
 use crate::ident::identify;
 use crate::node::{FromCore, ToCore};
 use crate::pd::heartbeat::{region_heartbeats, report_splits, request_reports, store_heartbeats};
-use crate::pd::{addresses, keyspace_bounds, resolved_ts};
+use crate::pd::{addresses, keyspace_bounds, resolved_ts, watermarks};
 use crate::shutdown::{self, DRAIN_GRACE, DRAIN_LIMIT, wait_all_drained, wait_all_evicted};
 use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, balance, disk_monitor, gc, status};
 
@@ -97,6 +97,7 @@ async fn serve(
         spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
         spawn_background(addresses::refresh(coordinator.clone(), node.config.store_heartbeat)),
         spawn_background(unsafe_recovery::run(coordinator.clone())),
+        spawn_background(watermarks::follow(coordinator.clone(), data_dir.clone(), store.clone(), start)),
         spawn_background(report_splits(coordinator.clone())),
         spawn_background(disk_monitor::watch(node.clone(), coordinator.clone())),
         spawn_background(gc::safe_point::watch(node.clone(), coordinator.clone())),
@@ -181,11 +182,12 @@ async fn start(
 /// Connects to the PD of the cluster that the data directory belongs to.
 async fn connect(config: &NodeConfig) -> Result<PdClient, NodeError> {
     let cluster_id = NodeIdent::load(&config.data_dir).await?.map(|ident| ident.cluster_id);
+    let marks = watermarks::load(&config.data_dir, cluster_id.unwrap_or(0)).await.unwrap_or_default();
     let connect =
-        |cluster_id| PdClient::connect_with(&config.pd, config.channel_config(), config.pd_options, cluster_id);
-    match connect(cluster_id).await {
+        |cluster_id, marks| PdClient::resume(&config.pd, config.channel_config(), config.pd_options, cluster_id, marks);
+    match connect(cluster_id, marks).await {
         // No endpoint belongs to this node's cluster. Connect anyway, so that `identify` reports the mismatch.
-        Err(PdClientError::OtherCluster { .. }) => connect(None).await.map_err(pd_error),
+        Err(PdClientError::OtherCluster { .. }) => connect(None, Default::default()).await.map_err(pd_error),
         connected => connected.map_err(pd_error),
     }
 }

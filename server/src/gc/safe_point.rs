@@ -17,9 +17,12 @@ use crate::coordinator::Coordinator;
 /// Polls the safe points, and broadcasts them whenever they change.
 pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
-    let mut known = None;
+    let mut known: Option<SafePoints> = None;
     loop {
         match fetch(&pd, node.config.api).await {
+            // A recovered PD may have forgotten keyspaces. Without their own safe points, they would be collected up to
+            // the cluster's, which the engines never lower.
+            Ok(safe_points) if known.as_ref().is_some_and(|known| safe_points.cluster < known.cluster) => {}
             Ok(safe_points) if known.as_ref() != Some(&safe_points) => {
                 known = Some(safe_points.clone());
                 tracing::info!(safe_point = safe_points.cluster, "updated the GC safe point");

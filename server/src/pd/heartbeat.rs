@@ -112,6 +112,12 @@ impl Coordinator {
         stats
     }
 
+    /// Reports the store and its regions to a PD that has been recovered without them.
+    pub(crate) fn on_pd_recovered(&self) {
+        self.wake_store_heartbeat.notify();
+        self.host().iter().for_each(|host| request_reports(host));
+    }
+
     /// Reports to PD that the node is stopping, so that PD transfers no leaders to it.
     pub(crate) fn report_stopping(&self) {
         self.is_stopping.set(true);

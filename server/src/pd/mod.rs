@@ -6,3 +6,4 @@ pub(crate) mod heartbeat;
 pub(crate) mod keyspace_bounds;
 pub(crate) mod resolved_ts;
 pub(crate) mod response;
+pub(crate) mod watermarks;

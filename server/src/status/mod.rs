@@ -85,6 +85,7 @@ impl HttpHandler for Status {
                 "/consistency" => status.compute_hash(&request.query).await,
                 "/region" => status.region(&request.query).await,
                 "/status" => HttpResponse::json(200, to_json(&status.report().await)),
+                "/survey" => HttpResponse::json(200, to_json(&status.survey().await)),
                 "/ready" => HttpResponse::text(200, fault_notice().unwrap_or_default()),
                 "/engine_type" => HttpResponse::text(200, "raft-kv"),
                 "/" => HttpResponse::html(page(&status.report().await)),
@@ -170,6 +171,13 @@ impl Status {
             Ok(index) => HttpResponse::json(200, format!("{{\"region\": {region}, \"index\": {index}}}")),
             Err(reason) => HttpResponse::text(409, format!("{reason}\n")),
         }
+    }
+
+    /// Handles `/survey`, for `basalt ctl recover-pd`.
+    async fn survey(&self) -> crate::StoreSurvey {
+        let shards = self.report().await.shards;
+        let regions = shards.iter().flat_map(|shard| &shard.regions).map(|found| &found.region);
+        crate::StoreSurvey::of_running(&self.node.config.data_dir, &self.ident, regions).await
     }
 
     /// Handles `/region?region=ID`: describes one local region.

@@ -3,6 +3,7 @@
 pub(crate) mod apply_pass;
 pub(crate) mod events;
 pub(crate) mod log_repair;
+pub(crate) mod offline;
 pub(crate) mod pacing;
 pub(crate) mod raft_loop;
 pub(crate) mod recovery;

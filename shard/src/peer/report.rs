@@ -99,6 +99,7 @@ impl PeerState {
             approximate_bytes: self.meta.approximate_bytes,
             approximate_keys: self.meta.approximate_keys,
             moves: self.meta.migration_number,
+            region: (*self.meta.region).clone(),
         }
     }
 

@@ -119,6 +119,9 @@ pub struct RegionDescription {
     pub approximate_keys: u64,
     /// The number of migrations between shards.
     pub moves: u64,
+    /// The region itself.
+    #[serde(skip)]
+    pub region: metapb::Region,
 }
 
 /// The hash of a region's data at one applied index.

@@ -10,6 +10,7 @@ mod global_config;
 mod pd_extensions;
 mod placement;
 mod placement_rules;
+mod recovery;
 mod regions;
 mod resource_groups;
 mod rest;
