@@ -8,6 +8,7 @@ mod lists;
 mod output;
 mod pd_api;
 mod raw_kv;
+mod recover_pd;
 mod rules;
 mod unsafe_recovery;
 
@@ -88,6 +89,8 @@ enum CtlCommand {
     /// Check the Raft logs of a stopped node for corruption.
     #[command(alias = "damage")]
     CheckLog(check_log::CheckLogArgs),
+    /// Find the cluster ID and safe bounds for IDs and timestamps from the stores, and rebuild a lost PD from them.
+    RecoverPd(recover_pd::RecoverPdArgs),
 }
 
 #[derive(clap::Args)]
@@ -107,7 +110,8 @@ struct ConsistencyArgs {
 /// The command is invalid, the cluster rejects it, or the cluster is unreachable.
 pub fn run(args: CtlArgs) -> Result<()> {
     executor::run_one(executor::IoChoice::Epoll, move || async move {
-        let connect = async || Cluster::connect(&args.pd, args.security.config().load()?).await;
+        let tls = args.security.config().load()?;
+        let connect = async || Cluster::connect(&args.pd, tls.clone()).await;
         match args.command {
             CtlCommand::Pd(command) => {
                 let request = command.into_request()?;
@@ -117,6 +121,7 @@ pub fn run(args: CtlArgs) -> Result<()> {
             }
             CtlCommand::Unsafe(command) => unsafe_recovery::run(command, connect().await?, &args.pd).await,
             CtlCommand::CheckLog(args) => check_log::run(args, connect).await,
+            CtlCommand::RecoverPd(recover) => recover_pd::run(recover, &args.pd, tls.as_ref()).await,
             CtlCommand::Stores => connect().await?.stores().await,
             CtlCommand::Regions { limit } => connect().await?.regions(limit).await,
             CtlCommand::Get { key } => connect().await?.get(key.as_bytes()).await,
