@@ -84,6 +84,14 @@ impl Pd {
         result
     }
 
+    /// Allocates an id.
+    pub(crate) async fn alloc_id(&self) -> Result<u64, Status> {
+        let call = async |pd: Stub, header| {
+            pd.alloc_id(call_context(DISCOVERY_TIMEOUT), &pdpb::AllocIdRequest { header }).await
+        };
+        Ok(self.call(call).await?.id)
+    }
+
     /// Returns the members and their leader, as reported by a leader that is serving.
     pub(crate) async fn members(&self) -> Result<pdpb::GetMembersResponse, Status> {
         self.timestamp().await?;

@@ -23,6 +23,7 @@ mod operators;
 mod partial_failures;
 mod pd_group;
 mod quorum_loss;
+mod pd_recovery_scenarios;
 mod rules;
 mod scenarios;
 mod sst_corruption;

@@ -33,7 +33,19 @@ pub(super) struct PdMachine {
     /// The number of members that have joined on this machine, not counting an initial member. Each generation has its
     /// own member name and data directory.
     generation: u32,
-    is_member: bool,
+    pub(super) is_member: bool,
+    origin: Origin,
+}
+
+/// How a machine's member has come to its group.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// It is an initial member, or has joined.
+    Regular,
+    /// It runs with `--force-new-cluster`.
+    Forced,
+    /// It has started alone with an empty data directory.
+    Empty,
 }
 
 impl PdMachine {
@@ -41,7 +53,7 @@ impl PdMachine {
     pub(super) fn all(sim: &Sim, members: usize) -> Vec<PdMachine> {
         let machine = |index| {
             let sim = sim.add_node(&format!("pd-{index}"), pd_address(index).ip());
-            PdMachine { sim, generation: 0, is_member: index < members }
+            PdMachine { sim, generation: 0, is_member: index < members, origin: Origin::Regular }
         };
         (0..PD_MACHINES).map(machine).collect()
     }
@@ -83,10 +95,25 @@ impl Cluster {
         }
     }
 
+    /// Makes a stopped machine the only member, and starts it.
+    pub(super) fn restart_pd_from(&mut self, index: usize, origin: Origin) {
+        self.pd.iter_mut().enumerate().for_each(|(other, machine)| machine.is_member = other == index);
+        self.pd[index].origin = origin;
+        self.pd[index].generation += u32::from(origin == Origin::Empty);
+        self.start_pd();
+    }
+
+    /// Partitions a member from the other members and from the nodes.
+    pub(super) fn partition_from_pd_member(&self, index: usize) {
+        let machines = self.pd.iter().map(|pd| pd.sim).chain(self.nodes.iter().map(|node| node.sim));
+        let own = self.pd[index].sim;
+        machines.filter(|other| *other != own).for_each(|other| self.sim.partition(own, other));
+    }
+
     fn pd_config(&self, index: usize) -> PdConfig {
         let defaults = pd::schedule::ScheduleConfig::default();
         let balancing = if self.plan.focus == Focus::FaultFree { 0 } else { defaults.leader_schedule_limit };
-        let generation = self.pd[index].generation;
+        let PdMachine { generation, origin, .. } = self.pd[index];
         let initial = if generation == 0 && self.plan.pd_members > 1 { self.plan.pd_members } else { 0 };
         PdConfig {
             listen: pd_address(index),
@@ -95,7 +122,8 @@ impl Cluster {
             initial_cluster: (0..initial)
                 .map(|index| (name(index, 0), format!("http://{}", pd_address(index))))
                 .collect(),
-            join: if generation == 0 { Vec::new() } else { self.pd_addresses() },
+            join: if generation == 0 || origin == Origin::Empty { Vec::new() } else { self.pd_addresses() },
+            force_new_cluster: (origin == Origin::Forced).then_some(0),
             max_replicas: self.replicas as u32,
             faults: pd::raft::Faults {
                 bound_not_persisted: self.plan.injected_bug == Some(InjectedBug::TsoBoundNotPersisted),
@@ -149,7 +177,11 @@ impl Cluster {
     }
 
     /// Repeats `step` until it returns a result. `goal` describes the step in the panic message.
-    fn retry_until_some<T: 'static>(&self, goal: &str, step: impl AsyncFn(&Client) -> Option<T> + 'static) -> T {
+    pub(super) fn retry_until_some<T: 'static>(
+        &self,
+        goal: &str,
+        step: impl AsyncFn(&Client) -> Option<T> + 'static,
+    ) -> T {
         let steps = async move {
             let client = Client::new(PD_ENDPOINTS);
             loop {
@@ -182,7 +214,7 @@ async fn serve(config: PdConfig) {
     match failure {
         // A failed stop is equivalent to a crash, which is allowed at any time.
         None => drop(server.stop().await),
-        Some(PdError::Removed) => {}
+        Some(PdError::Removed | PdError::Group(pd::GroupError::Superseded)) => {}
         // Stay up without serving. The fault that caused the failure kills and restarts the member.
         Some(_) => stop.await,
     }

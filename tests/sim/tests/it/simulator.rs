@@ -247,6 +247,15 @@ fn nodes_follow_when_all_pd_members_are_replaced() {
 }
 
 #[test]
+fn pd_recovery_repeats_no_id_or_timestamp() {
+    for seed in 0..3 {
+        let plan = Plan { nodes: 3, pd_members: 3, focus: Focus::FaultFree, ..Plan::default() };
+        Cluster::new(seed, plan).lose_pd_quorum();
+        Cluster::new(seed, plan).lose_all_pd_data();
+    }
+}
+
+#[test]
 fn a_node_reaches_the_pd_leader_through_a_follower() {
     for seed in 0..3 {
         Cluster::new(seed, Plan { nodes: 3, pd_members: 3, focus: Focus::FaultFree, ..Plan::default() })

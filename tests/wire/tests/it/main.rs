@@ -25,6 +25,7 @@ mod long_scans;
 mod max_ts;
 mod operations;
 mod pd_members;
+mod pd_recovery;
 mod raft_transport;
 mod raw_api;
 mod read_results;
