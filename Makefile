@@ -70,10 +70,10 @@ bitflips:
 faults:
 	scripts/faults.sh $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(FAULTS_FLAGS)
 
-.PHONY: tidb tidb-test tidb-suite tidb-workloads tidb-bench tidb-sysbench
+.PHONY: tidb tidb-test tidb-suite tidb-workloads tidb-bench tidb-sysbench backup-test
 
 ## Start a cluster with stock TiDB on this machine, and print the `mysql` command. The first run builds TiDB. Needs Go.
-## TIDB_FLAGS go to this and the next five targets: `TIDB_FLAGS=--help` lists them.
+## TIDB_FLAGS go to this and the next six targets: `TIDB_FLAGS=--help` lists them.
 tidb:
 	exec scripts/tidb.sh start --nodes $(NODES) --port $(TIDB_PORT) --data-dir $(DATA_DIR)/tidb $(TIDB_FLAGS)
 
@@ -96,6 +96,10 @@ tidb-bench:
 ## sysbench's speed through TiDB, in turn with BASELINE=old/basalt if it is given. Needs Go and sysbench.
 tidb-sysbench:
 	scripts/tidb.sh sysbench $(if $(BASELINE),--baseline $(BASELINE)) $(TIDB_FLAGS)
+
+## Backup and restore with br and with Basalt's commands, in a directory and in S3, under faults. Needs Go, and conda for S3.
+backup-test:
+	scripts/tidb.sh backup $(TIDB_FLAGS)
 
 ## Formatting, layering, features, lints, licences, documentation.
 check:

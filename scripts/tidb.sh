@@ -6,6 +6,7 @@
 #   suite         TiDB's tests/integrationtest
 #   differential  pushed expressions and executors against TiDB's own evaluation
 #   workloads     sysbench, TPC-C, index creation, imports and features
+#   backup        backup and restore, with br and with Basalt's commands
 #   bench         pushdown speed against unistore
 #   sysbench      sysbench's speed, optionally against another build
 #
@@ -20,6 +21,7 @@ version=$(awk -v module="$module" '$1 == module { print $2; exit }' tests/tidb/g
 release=v8.5.0
 tpc_version=v1.0.7
 tpc_sum=h1:su+ZPXu4X3jf8GZOkP/iH0HBfyWmBqhhmL+TGyn1fl4=
+seaweedfs_version=4.18
 
 export BASALT_TIDB=$BASALT_CACHE/tidb-$version
 export BASALT_GO_TPC=$BASALT_CACHE/go-tpc-$tpc_version/go-tpc
@@ -52,9 +54,9 @@ run() {
 
 command=${1:-}
 case $command in
-  start | test | suite | differential | workloads | bench | sysbench) shift ;;
+  start | test | suite | differential | workloads | backup | bench | sysbench) shift ;;
   *)
-    echo "usage: scripts/tidb.sh start|test|suite|differential|workloads|bench|sysbench [OPTION...]" >&2
+    echo "usage: scripts/tidb.sh start|test|suite|differential|workloads|backup|bench|sysbench [OPTION...]" >&2
     exit 2
     ;;
 esac
@@ -75,16 +77,21 @@ case $command in
     BASALT_TIDB_SOURCE=$(go -C tests/tidb list -m -f '{{.Dir}}' "$module")
     export BASALT_TIDB_SOURCE
     ;;
-  workloads)
+  workloads | backup)
     build_once "$BASALT_GO_TPC" "go-tpc $tpc_version" with_go_module "github.com/pingcap/go-tpc@$tpc_version" "$tpc_sum" build_tpc
     ;;
 esac
+
+if [ "$command" = backup ] && conda_install seaweedfs "$seaweedfs_version"; then
+  export BASALT_WEED=$BASALT_CACHE/seaweedfs-$seaweedfs_version/bin/weed
+fi
 
 case $command in
   start) run harness "$@" ;;
   test)
     (run differential "$@")
     (run workloads features "$@")
+    (run backup quick "$@")
     run suite --quick "$@"
     ;;
   *) run "$command" "$@" ;;

@@ -32,6 +32,7 @@ class Layout:
     node_memory: str = "2GiB"
     node_config: Path | None = None
     unistore: bool = False
+    starts_tidb: bool = True
     tidb_port: int = 0
     tidb_config: Path | None = None
     tidb_environment: Mapping[str, str] = field(default_factory=dict)
@@ -105,6 +106,10 @@ class Cluster:
         self.restart(*self.nodes)
         if self.nodes:
             self._wait_for_replicas()
+        if self.layout.starts_tidb:
+            self.start_tidb()
+
+    def start_tidb(self) -> None:
         self.tidb.start()
         self.tidb.wait_until("to open its port", self._is_tidb_listening, BOOTSTRAP_SECONDS)
 

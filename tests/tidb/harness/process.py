@@ -106,16 +106,19 @@ class Process:
 
         wait_until(f"{self.name} {what}", holds, seconds)
 
-    def finish(self, seconds: float) -> str:
-        """Waits for the program to succeed, and returns its output."""
+    def wait(self, seconds: float) -> int:
+        """Waits for the program to end, and returns its exit code."""
         assert self._child is not None
         try:
-            code = self._child.wait(seconds)
+            return self._child.wait(seconds)
         except subprocess.TimeoutExpired:
             raise Failure(f"{self.name} took more than {seconds:.0f} s:\n{self.tail()}") from None
         finally:
             self.kill()
-        if code != 0:
+
+    def finish(self, seconds: float) -> str:
+        """Waits for the program to succeed, and returns its output."""
+        if code := self.wait(seconds):
             raise Failure(f"{self.name} exited with {code}:\n{self.tail()}")
         return self.output()
 

@@ -44,14 +44,23 @@ def sysbench(cluster: Cluster, session: Session, options: Namespace) -> None:
     check_tables(session)
 
 
-def tpcc(cluster: Cluster, session: Session, options: Namespace) -> None:
-    def go_tpc(verb: str, *flags: str) -> Process:
-        command = [os.environ["BASALT_GO_TPC"], "tpcc", verb, "--host", HOST, "--port", cluster.port, "--db", "tpcc"]
-        command += ["--warehouses", options.warehouses, "--threads", options.threads, *flags]
-        return Process(f"tpcc-{verb}", cluster.directory, command)
+def go_tpc(cluster: Cluster, options: Namespace, verb: str, *flags: str) -> Process:
+    command = [os.environ["BASALT_GO_TPC"], "tpcc", verb, "--host", HOST, "--port", cluster.port, "--db", "tpcc"]
+    command += ["--warehouses", options.warehouses, "--threads", options.threads, *flags]
+    return Process(f"tpcc-{verb}", cluster.directory, command)
 
-    go_tpc("prepare", "--no-check").run(LOAD_SECONDS)
-    run = go_tpc("run", "--time", f"{options.seconds}s", "--ignore-error")
+
+def check_tpcc(cluster: Cluster, options: Namespace) -> None:
+    # go-tpc exits with 0 whatever its check finds.
+    check = go_tpc(cluster, options, "check")
+    output = check.run(LOAD_SECONDS)
+    if "failed" in output or "begin to check" not in output:
+        raise Failure(f"TPC-C's consistency check failed:\n{check.tail()}")
+
+
+def tpcc(cluster: Cluster, session: Session, options: Namespace) -> None:
+    go_tpc(cluster, options, "prepare", "--no-check").run(LOAD_SECONDS)
+    run = go_tpc(cluster, options, "run", "--time", f"{options.seconds}s", "--ignore-error")
     output = _run_under_faults(cluster, session, run, options)
     orders = re.search(r"\[Summary\] NEW_ORDER - .*?Count: ([1-9]\d*)", output)
     if not orders:
@@ -60,10 +69,5 @@ def tpcc(cluster: Cluster, session: Session, options: Namespace) -> None:
     print(f"tpcc: {orders[1]} new orders, {len(errors)} failed transactions")
     for error in sorted(set(errors))[:5]:
         print(f"    {error[:300]}")
-
-    # go-tpc exits with 0 whatever its check finds.
-    check = go_tpc("check")
-    output = check.run(LOAD_SECONDS)
-    if "failed" in output or "begin to check" not in output:
-        raise Failure(f"TPC-C's consistency check failed:\n{check.tail()}")
+    check_tpcc(cluster, options)
     check_tables(session)
