@@ -89,7 +89,7 @@ impl From<object_store::Error> for Error {
         let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
         match cause.map(ToString::to_string) {
             Some(cause) if cause.contains("timed out") => {
-                Error::new(kind, format!("the S3 server does not respond (timeout after {READ_TIMEOUT:?})"))
+                Error::new(kind, "the S3 server does not respond (timeout after all retries)")
             }
             Some(cause) if !text.contains(&cause) => Error::new(kind, format!("{text}: {cause}")),
             _ => Error::new(kind, text),

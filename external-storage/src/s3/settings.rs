@@ -67,7 +67,7 @@ pub(crate) fn validate(s3: &S3) -> Result<()> {
         (s3.sse_kms_key_id.is_empty() || s3.sse.starts_with("aws:kms"), "sse-kms-key-id needs sse=aws:kms"),
         (
             s3.role_arn.is_empty() && s3.external_id.is_empty(),
-            "role-arn and external-id are not supported; pass the role's temporary keys, or run the stores in that role",
+            "role-arn and external-id are not supported; pass the role's keys, or run the stores in that role",
         ),
         (s3.profile.is_empty(), "an AWS profile is not supported; pass its keys"),
         (s3.provider != "ks3-sdk", "the KS3 protocol is not supported; use an s3:// URL with an endpoint"),

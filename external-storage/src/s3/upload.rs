@@ -85,7 +85,7 @@ impl Drop for Upload {
         let abort =
             async { tokio::time::timeout(ABORT_TIMEOUT, self.bucket.client.abort_multipart(&self.path, id)).await };
         if !matches!(block_on(abort), Ok(Ok(()))) {
-            tracing::warn!(path = %self.path, "cannot abort an S3 upload; its parts stay until a lifecycle rule expires them");
+            tracing::warn!(path = %self.path, "cannot abort an S3 upload; its parts stay in the bucket");
         }
     }
 }
