@@ -97,7 +97,7 @@ impl Engine {
     }
 
     /// Writes `entries`, in strictly ascending engine key order, to a new SST at `path` and syncs it. An existing file
-    /// is removed first. RocksDB's SSTs use format version 5, which TiKV reads. Blocks.
+    /// is removed first. Blocks.
     ///
     /// # Errors
     /// [`EngineError::Failed`] if `entries` is empty or out of order.

@@ -124,7 +124,12 @@ impl StagingWriter {
         let is_over_share = default.buffer.len() + write.buffer.len() > share;
         let larger = if default.buffer.len() > write.buffer.len() { default } else { write };
         if is_over_share || larger.buffer.len() >= self.config.sst_bytes {
-            larger.cut_sst(&self.place.0, &self.engine)?;
+            let written = larger.cut_sst(&self.place.0, &self.engine)?;
+            // A buffer that grows again copies its pairs. Under memory pressure it must shrink, though.
+            if let (false, Ok(mut buffer)) = (is_over_share, written.try_into_mut()) {
+                buffer.clear();
+                larger.buffer = buffer.into();
+            }
         }
         Ok(())
     }
