@@ -46,7 +46,8 @@ pub struct ServerConfig {
     /// Timeout for the TLS handshake and the client's first bytes. It then applies again to the client's first HTTP/2
     /// SETTINGS frame. Default: 10 s.
     pub handshake_timeout: Duration,
-    /// Timeout for progress on a partial frame, header block or message, and for a whole HTTP/1 request. Default: 30 s.
+    /// Timeout for progress on a partial frame, header block or message, and for a whole plain HTTP request.
+    /// Default: 30 s.
     pub half_sent_timeout: Duration,
     /// How long output may wait for a client that does not read, before the connection is closed. Default: 30 s.
     pub stalled_write_timeout: Duration,
@@ -68,7 +69,7 @@ pub struct ServerConfig {
     /// Whether to gzip responses of at least 1 KiB for clients that accept it. Default: off, because CPU costs more
     /// than bandwidth within a data center.
     pub gzip: bool,
-    /// Maximum size of an HTTP/1.1 request body, in bytes. Default: 1 MiB.
+    /// Maximum size of the body of a plain HTTP request, in bytes. It also applies over HTTP/2. Default: 1 MiB.
     pub http1_body_bytes_max: usize,
     /// Idle timeout of an HTTP/1.1 connection between requests. Default: 75 s, slightly above that of common clients.
     pub http1_idle_timeout: Duration,

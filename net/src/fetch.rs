@@ -1,8 +1,8 @@
 //! A one-shot HTTP/1.1 client, for tools that query PD's REST API and status pages.
 
 use crate::channel::Transport;
-use crate::http1::HttpResponse;
-use crate::tls::Tls;
+use crate::plain::HttpResponse;
+use crate::tls::{Alpn, Tls};
 use bytes::Bytes;
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
 use http::Request;
@@ -50,7 +50,7 @@ pub async fn fetch(
         let request = request.body(Full::new(Bytes::copy_from_slice(body))).map_err(|error| {
             io::Error::new(io::ErrorKind::InvalidInput, format!("invalid request {method} {path}: {error}"))
         })?;
-        let stream = Transport::dial(address, tls).await?;
+        let stream = Transport::dial_for(Alpn::Http1, address, tls).await?;
         Box::pin(exchange(stream, request)).await.map_err(|error| to_io_error(address, &*error))
     };
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, format!("timed out waiting for {address}"));

@@ -1,9 +1,10 @@
-//! A gRPC server and client over HTTP/2, and HTTP/1.1 on the same port, running on the executor.
+//! A gRPC server and client over HTTP/2, and plain HTTP on the same port, running on the executor.
 //!
 //! ```text
 //!   Acceptor ── least loaded core ──> Server::serve ── sniff the protocol, TLS if configured
-//!                                        ├──> http1 (hyper) ──> HttpHandler
-//!                                        └──> server::connection (h2) ──> Router ──> rpc::Service
+//!                                        ├──> http1 (hyper) ──────────────┬──> HttpHandler
+//!                                        └──> server::connection (h2) ─┬──┘
+//!                                                                      └─────> Router ──> rpc::Service
 //!   stubs ──> Channel ── channel::driver (h2) ──> another process
 //! ```
 //!
@@ -28,6 +29,7 @@ mod health;
 mod http1;
 mod memory;
 mod metrics;
+mod plain;
 mod server;
 mod socket;
 mod tls;
@@ -39,8 +41,8 @@ pub use exposition::encode_metrics;
 pub use fetch::fetch;
 pub use forward::{MethodPaths, forwarded_context, relay};
 pub use health::{Health, Serving};
-pub use http1::{HttpHandler, HttpRequest, HttpResponse};
 pub use memory::SMALL_WINDOW;
 pub use metrics::{NetMetrics, TLS_RELOAD_METRICS};
+pub use plain::{HttpHandler, HttpRequest, HttpResponse};
 pub use server::{Router, Server, call_arrival};
 pub use tls::{Reload, ReloadCounts, Tls, TlsConfig, TlsError};

@@ -17,6 +17,7 @@ base::metrics! {
         Counter deadlines_total "Calls that exceeded their deadline while being handled.";
         Counter refused_total "Calls refused because of a memory quota or a count limit.";
         Counter http1_requests_total "HTTP/1.1 requests.";
+        Counter http2_requests_total "HTTP/2 requests that are not gRPC calls.";
         Counter received_bytes_total "Bytes read from sockets. With TLS, this counts plaintext.";
         Counter sent_bytes_total "Bytes written to sockets. With TLS, this counts plaintext.";
         Counter socket_reads_total "Socket reads that returned data.";

@@ -6,6 +6,7 @@ use crate::config::{ChannelConfig, ServerConfig};
 use crate::memory::{ConnectionMemory, CoreMemory, OutMessage};
 use crate::metrics::add;
 use crate::socket::wrap_socket;
+use crate::tls::Alpn;
 use base::Instant;
 use bytes::Bytes;
 use executor::net::TcpStream;
@@ -201,7 +202,7 @@ async fn attempt(channel: &super::Inner) -> Result<(SendRequest<OutMessage>, Dri
     let target = channel.target.as_ref().map_err(Clone::clone)?;
     let connect_error =
         |why: String| Status::unavailable(format!("failed to connect to {}:{}: {why}", target.host, target.port));
-    let connecting = Transport::connect(target, config.tls.as_ref(), config.user_timeout);
+    let connecting = Transport::connect(Alpn::Http2, target, config.tls.as_ref(), config.user_timeout);
     let stream = executor::timeout(config.connect_timeout, connecting)
         .await
         .map_err(|_| connect_error("timed out".to_owned()))?

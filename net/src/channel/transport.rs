@@ -1,7 +1,7 @@
 //! The byte stream under a client connection: TCP, or TLS over TCP.
 
 use super::connect::Target;
-use crate::tls::{Tls, TlsStream};
+use crate::tls::{Alpn, Tls, TlsStream};
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
 use executor::net::TcpStream;
 use rustls::pki_types::ServerName;
@@ -19,15 +19,20 @@ enum Kind {
 }
 
 impl Transport {
-    /// Connects to `host:port`, with or without a scheme, for a client that implements HTTP itself. Only the kernel's
+    /// Connects to `host:port`, with or without a scheme, for a client that implements HTTP/2 itself. Only the kernel's
     /// connect timeout applies.
     ///
     /// # Errors
     /// Fails if the address is invalid, the TCP connection fails, or either side rejects the TLS handshake.
     pub async fn dial(address: &str, tls: Option<&Tls>) -> io::Result<Transport> {
+        Transport::dial_for(Alpn::Http2, address, tls).await
+    }
+
+    /// Like [`Transport::dial`], for a client that speaks `protocol`.
+    pub(crate) async fn dial_for(protocol: Alpn, address: &str, tls: Option<&Tls>) -> io::Result<Transport> {
         let target = Target::parse(address, tls.is_some());
         let target = target.map_err(|status| io::Error::new(io::ErrorKind::InvalidInput, status.message))?;
-        Transport::connect(&target, tls, None).await
+        Transport::connect(protocol, &target, tls, None).await
     }
 
     /// Connects, and performs the TLS handshake if `tls` is set. See [`crate::ChannelConfig::user_timeout`].
@@ -36,6 +41,7 @@ impl Transport {
     /// Fails if the TCP connection fails or either side rejects the handshake. With TLS 1.3, the server's rejection
     /// only shows at the first read.
     pub(crate) async fn connect(
+        protocol: Alpn,
         target: &Target,
         tls: Option<&Tls>,
         user_timeout: Option<Duration>,
@@ -52,7 +58,7 @@ impl Transport {
         let invalid_name = |_| io::Error::new(io::ErrorKind::InvalidInput, "the host is not a valid TLS server name");
         let name = ServerName::try_from(target.host.clone()).map_err(invalid_name)?;
         tls.refresh().await;
-        let mut stream = TlsStream::client(stream, name, tls.client())?;
+        let mut stream = TlsStream::client(stream, name, tls.client(protocol))?;
         stream.handshake().await.map_err(|error| io::Error::new(error.kind(), format!("TLS: {error}")))?;
         Ok(Transport(Kind::Tls(stream)))
     }

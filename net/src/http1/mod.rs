@@ -1,22 +1,22 @@
 //! The HTTP/1.1 server for status pages and PD's REST API.
 //!
-//! hyper parses and encodes messages. This module bounds request bodies, and [`stream`] applies the timeouts.
+//! hyper parses and encodes messages. [`stream`] applies the timeouts, and a rejection closes the connection.
 //! hyper's timers and `Date` header are off, so the system clock cannot affect a simulated run.
 
 mod stream;
 
 use crate::memory::BodyCharge;
 use crate::metrics::add;
+use crate::plain::{BodyBuffer, HEAD_BYTES_MAX, HttpHandler, HttpRequest, HttpResponse, Rejection};
 use crate::server::CoreShared;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use executor::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use http::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
-use http::{Method, Request, Response, StatusCode, Version};
+use http::header::{CONNECTION, HeaderValue};
+use http::{Request, Response, Version};
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
-use proto::rpc::LocalFuture;
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::io;
@@ -24,90 +24,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use stream::{ServerStream, Stage};
 
-/// Maximum size of a request line and its headers. hyper also limits a request to 100 headers.
-const HEAD_BYTES_MAX: usize = 16 << 10;
 /// Limits on how long [`linger`] waits, and on how many bytes it discards.
 const LINGER_TIME: Duration = Duration::from_millis(500);
 const LINGER_BYTES_MAX: usize = 1 << 20;
-
-/// An HTTP request with its complete body.
-#[derive(Clone, Debug)]
-pub struct HttpRequest {
-    /// The method, such as `GET`.
-    pub method: String,
-    /// The path without the query, as sent (not percent-decoded).
-    pub path: String,
-    /// The query without the `?`, or empty.
-    pub query: String,
-    /// The headers, with lower-case names. Values of the same name keep their order.
-    pub headers: Vec<(String, Vec<u8>)>,
-    /// The body.
-    pub body: Bytes,
-    /// The client's address.
-    pub peer: Option<SocketAddr>,
-}
-
-impl HttpRequest {
-    /// Returns the first value of the header with the lower-case `name`.
-    pub fn header(&self, name: &str) -> Option<&[u8]> {
-        let found = self.headers.iter().find(|(other, _)| other == name);
-        found.map(|(_, value)| value.as_slice())
-    }
-}
-
-/// An HTTP response.
-#[derive(Clone, Debug)]
-pub struct HttpResponse {
-    /// The status code, such as 200.
-    pub status: u16,
-    /// The value of `Content-Type`.
-    pub content_type: String,
-    /// The body.
-    pub body: Bytes,
-}
-
-impl HttpResponse {
-    /// Creates a response.
-    pub fn new(status: u16, content_type: &str, body: impl Into<Bytes>) -> HttpResponse {
-        HttpResponse { status, content_type: content_type.to_owned(), body: body.into() }
-    }
-
-    /// Creates a plain-text response.
-    pub fn text(status: u16, text: impl Into<String>) -> HttpResponse {
-        HttpResponse::new(status, "text/plain; charset=utf-8", text.into())
-    }
-
-    /// Creates a response from serialized JSON.
-    pub fn json(status: u16, json: impl Into<String>) -> HttpResponse {
-        HttpResponse::new(status, "application/json; charset=UTF-8", json.into())
-    }
-
-    /// Creates an HTML response with status 200.
-    pub fn html(page: impl Into<String>) -> HttpResponse {
-        HttpResponse::new(200, "text/html; charset=utf-8", page.into())
-    }
-}
-
-/// Handles HTTP/1.1 requests.
-pub trait HttpHandler: 'static {
-    /// Handles one request. A `HEAD` request arrives as `GET`, and the server omits the response body.
-    fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse>;
-}
-
-/// The status code and reason for a request that does not reach the handler. The connection closes afterwards.
-#[derive(Clone, Copy)]
-struct Rejection(StatusCode, &'static str);
-
-impl Rejection {
-    const TIMED_OUT: Rejection = Rejection(StatusCode::REQUEST_TIMEOUT, "timed out reading the request");
-    const TOO_LARGE: Rejection = Rejection(StatusCode::PAYLOAD_TOO_LARGE, "the request body is too large");
-    const MALFORMED_BODY: Rejection = Rejection(StatusCode::BAD_REQUEST, "the request body is malformed");
-    const NO_MEMORY: Rejection = Rejection(StatusCode::SERVICE_UNAVAILABLE, "the request memory quota is exhausted");
-
-    fn response(self) -> HttpResponse {
-        HttpResponse::text(self.0.as_u16(), format!("{}\n", self.1))
-    }
-}
 
 /// The state that a connection's request handling shares with its [`ServerStream`].
 struct Connection<'a> {
@@ -168,46 +87,21 @@ impl Connection<'_> {
     /// Reads the body, and charges it to the core's memory quota.
     async fn read_request(&self, request: Request<Incoming>) -> Result<(HttpRequest, BodyCharge), Rejection> {
         let (head, mut incoming) = request.into_parts();
-        let limit = self.core.config.http1_body_bytes_max;
-        let len = incoming.size_hint().exact().unwrap_or(limit as u64);
-        if len > limit as u64 {
-            return Err(Rejection::TOO_LARGE);
-        }
-        let charge = BodyCharge::new(&self.core.memory, len as usize).ok_or(Rejection::NO_MEMORY)?;
-        let mut body = BytesMut::new();
+        let mut body = BodyBuffer::new(self.core, incoming.size_hint().exact())?;
         while let Some(frame) = incoming.frame().await {
             let frame = frame.map_err(|_| self.rejection.get().unwrap_or(Rejection::MALFORMED_BODY))?;
-            let data = frame.into_data().unwrap_or_default();
-            if data.len() > limit - body.len() {
-                return Err(Rejection::TOO_LARGE);
-            }
-            body.extend_from_slice(&data);
+            body.append(&frame.into_data().unwrap_or_default())?;
         }
-        let request = HttpRequest {
-            method: if head.method == Method::HEAD { Method::GET } else { head.method }.to_string(),
-            path: head.uri.path().to_owned(),
-            query: head.uri.query().unwrap_or_default().to_owned(),
-            headers: head.headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect(),
-            body: body.freeze(),
-            peer: self.peer,
-        };
-        Ok((request, charge))
+        Ok(body.into_request(&head, self.peer))
     }
 }
 
 fn to_hyper(response: HttpResponse, close: bool) -> Response<Full<Bytes>> {
-    let len = response.body.len();
-    let mut out = Response::new(Full::new(response.body));
-    *out.status_mut() = StatusCode::from_u16(response.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    let headers = out.headers_mut();
-    if let Ok(content_type) = HeaderValue::try_from(response.content_type) {
-        headers.insert(CONTENT_TYPE, content_type);
-    }
-    headers.insert(http::header::CONTENT_LENGTH, len.into());
+    let mut response = response.into_http().map(Full::new);
     if close {
-        headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    out
+    response
 }
 
 /// Shuts down the write side and discards input until the client closes. Closing a socket with unread input resets the

@@ -3,8 +3,9 @@
 //! hyper never receives bytes beyond the current request. The stream therefore knows when each request starts, which
 //! decides between the idle timeout and the request timeout, and it sees each head before hyper normalizes it.
 
-use super::{Connection, HttpResponse, Rejection};
+use super::Connection;
 use crate::metrics::add;
+use crate::plain::{HttpResponse, Rejection};
 use bytes::{Buf, Bytes, BytesMut};
 use executor::Sleep;
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};

@@ -145,7 +145,7 @@ impl Drop for InboundCharge {
     }
 }
 
-/// A charge against the core's inbound quota, for an HTTP/1.1 body or large gRPC headers.
+/// A charge against the core's inbound quota, for the body of a plain HTTP request or large headers.
 pub(crate) struct BodyCharge {
     core: Rc<CoreMemory>,
     bytes: u64,

@@ -26,31 +26,29 @@ impl OutMessage {
         is_compressed: bool,
         body: Bytes,
     ) -> OutMessage {
-        let message = OutMessage {
-            prefix: prefix(is_compressed, body.len()),
-            prefix_offset: 0,
-            body,
-            memory: Rc::clone(memory),
-            stream,
-        };
-        let bytes = message.remaining() as u64;
-        add(&memory.outbound, bytes);
-        add(&memory.core.metrics.outbound_bytes, bytes);
-        if let Some(stream) = &message.stream {
-            add(stream, bytes);
-        }
-        message
+        let (prefix, memory) = (prefix(is_compressed, body.len()), Rc::clone(memory));
+        OutMessage { prefix, prefix_offset: 0, body, memory, stream }.charged()
+    }
+
+    /// Returns `body` without a gRPC prefix.
+    pub(crate) fn unframed(memory: &Rc<ConnectionMemory>, body: Bytes) -> OutMessage {
+        let (prefix, memory) = ([0; PREFIX_BYTES], Rc::clone(memory));
+        OutMessage { prefix, prefix_offset: PREFIX_BYTES, body, memory, stream: None }.charged()
     }
 
     /// Returns an empty buffer for the DATA frame that ends a stream.
     pub(crate) fn end_of_stream(memory: &Rc<ConnectionMemory>) -> OutMessage {
-        OutMessage {
-            prefix: [0; PREFIX_BYTES],
-            prefix_offset: PREFIX_BYTES,
-            body: Bytes::new(),
-            memory: Rc::clone(memory),
-            stream: None,
+        OutMessage::unframed(memory, Bytes::new())
+    }
+
+    fn charged(self) -> OutMessage {
+        let bytes = self.remaining() as u64;
+        add(&self.memory.outbound, bytes);
+        add(&self.memory.core.metrics.outbound_bytes, bytes);
+        if let Some(stream) = &self.stream {
+            add(stream, bytes);
         }
+        self
     }
 
     fn discharge(&self, bytes: usize) {

@@ -134,7 +134,7 @@ impl Server {
                 }
             }
             Sniffed::Http1(bytes) => {
-                if let Some(handler) = &self.http {
+                if let Some(handler) = &self.shared.http {
                     let serving = http1::serve(stream, bytes, peer, &**handler, &self.shared);
                     lifecycle.run_until(Phase::Closing, serving).await;
                 }

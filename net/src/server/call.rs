@@ -3,10 +3,12 @@
 //! ```text
 //!   accept ─> Collect ─> Handle ─> finished      unary: one message, half-close, handler, response
 //!          └> Stream ────────────> finished      streaming: the handler reads and writes by itself
+//!          └> Plain ─────────────> finished      not gRPC: see `plain_call`
 //! ```
 //! A call is polled within its connection's task. Dropping the call drops its handler.
 
 use super::arrival::with_arrival;
+use super::plain_call::PlainCall;
 use super::reader::{Progress, ReadError, Reader, RequestGuard};
 use super::shared::{ConnectionShared, OpenCall};
 use super::writer::{Writer, response};
@@ -14,6 +16,7 @@ use crate::grpc::headers::{self, GRPC_TIMEOUT};
 use crate::grpc::{gzip, timeout};
 use crate::memory::{BodyCharge, OutMessage};
 use crate::metrics::{NetMetrics, add};
+use crate::plain::{HttpHandler, Rejection};
 use base::Instant;
 use bytes::Bytes;
 use h2::RecvStream;
@@ -37,6 +40,9 @@ pub(crate) struct Call {
 /// Headers up to this size are not charged. Stock clients send a few hundred bytes.
 const UNCHARGED_HEADER_BYTES: usize = 1 << 10;
 
+const TOO_MANY_REQUESTS: Rejection =
+    Rejection(StatusCode::SERVICE_UNAVAILABLE, "too many requests in progress on the server");
+
 #[allow(clippy::large_enum_variant, reason = "most calls pass through the large stage; a box would cost each of them")]
 enum Stage {
     Collect(Collect),
@@ -52,6 +58,7 @@ enum Stage {
         writer: Rc<Writer>,
         progress: Rc<Progress>,
     },
+    Plain(LocalFuture<()>),
 }
 
 /// A unary call that is still receiving its request.
@@ -74,9 +81,13 @@ impl Call {
         arrived: Option<Instant>,
         shared: &Rc<ConnectionShared>,
     ) -> Option<Call> {
+        let rejection = reject_non_grpc(request.method(), request.headers());
+        if let (Some(_), Some(handler)) = (&rejection, &shared.core.http) {
+            return Call::start_plain(request, respond, handler, shared);
+        }
         add(&shared.metrics().requests_total, 1);
         let (parts, body) = request.into_parts();
-        if let Some(rejection) = reject_non_grpc(&parts.method, &parts.headers) {
+        if let Some(rejection) = rejection {
             add(&shared.metrics().errors_total, 1);
             drop(respond.send_response(rejection, true));
             return None;
@@ -86,6 +97,30 @@ impl Call {
             Ok(call) => Some(call),
             Err((writer, status)) => {
                 writer.finish(Err(status));
+                None
+            }
+        }
+    }
+
+    #[cold]
+    fn start_plain(
+        request: Request<RecvStream>,
+        respond: SendResponse<OutMessage>,
+        handler: &Rc<dyn HttpHandler>,
+        shared: &Rc<ConnectionShared>,
+    ) -> Option<Call> {
+        let (head, body) = request.into_parts();
+        let open = OpenCall::try_new(&shared.core).ok_or(TOO_MANY_REQUESTS);
+        let charge = charge_headers(&head.headers, shared).map_err(|()| Rejection::NO_MEMORY);
+        let call = PlainCall { head, respond, shared: Rc::clone(shared) };
+        match (open, charge) {
+            (Ok(_open), Ok(_header_charge)) => {
+                let stage = Stage::Plain(Box::pin(call.serve(body, Rc::clone(handler))));
+                Some(Call { stage, deadline: None, shared: Rc::clone(shared), _open, _header_charge })
+            }
+            (Err(rejection), _) | (_, Err(rejection)) => {
+                add(&shared.metrics().refused_total, 1);
+                call.finish(rejection.response());
                 None
             }
         }
@@ -187,6 +222,7 @@ impl Call {
                     }
                     return Poll::Ready(());
                 }
+                Stage::Plain(future) => return future.as_mut().poll(cx),
             }
         }
     }
@@ -204,7 +240,7 @@ impl Call {
         let progress = match &self.stage {
             Stage::Collect(Collect { reader: Some(reader), .. }) => reader.progress(),
             Stage::Stream { progress, .. } => progress,
-            Stage::Collect(_) | Stage::Handle { .. } => return Poll::Pending,
+            Stage::Collect(_) | Stage::Handle { .. } | Stage::Plain(_) => return Poll::Pending,
         };
         let Some(at) = progress.deadline(&self.shared) else { return Poll::Pending };
         if now < at {
@@ -222,7 +258,7 @@ impl Call {
                 writer.finish(Err(status));
             }
             Stage::Stream { writer, .. } => writer.finish(Err(status)),
-            Stage::Collect(_) => {}
+            Stage::Collect(_) | Stage::Plain(_) => {}
         }
     }
 
@@ -230,7 +266,7 @@ impl Call {
         let reset = match &self.stage {
             Stage::Handle { writer, .. } => writer.poll_reset(cx),
             Stage::Stream { writer, .. } => writer.poll_reset(cx),
-            Stage::Collect(_) => Poll::Pending,
+            Stage::Collect(_) | Stage::Plain(_) => Poll::Pending,
         };
         if reset.is_ready() {
             add(&self.shared.metrics().cancelled_total, 1);
@@ -289,7 +325,7 @@ fn compress(message: Bytes) -> LocalFuture<Result<Bytes, Status>> {
     Box::pin(async move { Ok(executor::blocking(executor::Class::Foreground, move || gzip::deflate(&message)).await) })
 }
 
-/// Returns the HTTP error response if the request is not gRPC.
+/// If the request is not gRPC, returns the response of a server that serves nothing else.
 fn reject_non_grpc(method: &Method, headers: &HeaderMap) -> Option<http::Response<()>> {
     if method != Method::POST {
         let allow = HeaderMap::from_iter([(http::header::ALLOW, HeaderValue::from_static("POST"))]);

@@ -1,4 +1,4 @@
-//! The gRPC and HTTP/1.1 server.
+//! The server for gRPC and plain HTTP.
 
 mod accept;
 mod arrival;
@@ -6,6 +6,7 @@ mod call;
 mod call_set;
 mod connection;
 mod lifecycle;
+mod plain_call;
 mod reader;
 mod refusal_log;
 mod router;
@@ -21,9 +22,9 @@ pub(crate) use shared::CoreShared;
 
 use crate::acceptor::{ConnectionGuard, PlacedConnection};
 use crate::config::ServerConfig;
-use crate::http1::HttpHandler;
 use crate::memory::CoreMemory;
 use crate::metrics::{NetMetrics, add, sub};
+use crate::plain::HttpHandler;
 use executor::io::{AsyncRead, AsyncWrite};
 use executor::net::TcpStream;
 use lifecycle::{Lifecycle, Phase};
@@ -37,12 +38,11 @@ use std::time::Duration;
 #[derive(Clone)]
 pub struct Server {
     shared: Rc<CoreShared>,
-    http: Option<Rc<dyn HttpHandler>>,
 }
 
 impl Server {
-    /// Creates a server for the services of `router`, and for HTTP/1.1 if `http` is set. With [`ServerConfig::tls`], it
-    /// accepts only TLS connections.
+    /// Creates a server for the services of `router`, and for plain HTTP if `http` is set. With [`ServerConfig::tls`],
+    /// it accepts only TLS connections.
     pub fn new(
         router: Rc<Router>,
         http: Option<Rc<dyn HttpHandler>>,
@@ -54,6 +54,7 @@ impl Server {
             shared: Rc::new(CoreShared {
                 config,
                 router,
+                http,
                 metrics,
                 memory,
                 refusals: Cell::new(0),
@@ -61,7 +62,6 @@ impl Server {
                 lifecycle: Lifecycle::default(),
                 connection_wakers: RefCell::default(),
             }),
-            http,
         }
     }
 

@@ -3,6 +3,7 @@
 use crate::config::ServerConfig;
 use crate::memory::{ConnectionMemory, CoreMemory};
 use crate::metrics::{NetMetrics, add, sub};
+use crate::plain::HttpHandler;
 use crate::server::router::Router;
 use base::Instant;
 use std::cell::{Cell, RefCell};
@@ -18,6 +19,7 @@ use super::waker::ConnectionWaker;
 pub(crate) struct CoreShared {
     pub(crate) config: ServerConfig,
     pub(crate) router: Rc<Router>,
+    pub(crate) http: Option<Rc<dyn HttpHandler>>,
     pub(crate) metrics: Rc<NetMetrics>,
     pub(crate) memory: Rc<CoreMemory>,
     /// The number of refused connections that are still open, so that their clients can read the refusal.
@@ -67,6 +69,8 @@ pub(crate) struct ConnectionShared {
     /// Calls finished since the connection last took this count. Each one lets the client reset one more stream without
     /// triggering the flood detector.
     pub(crate) finished_calls: Cell<u64>,
+    /// The number of plain HTTP requests whose handlers are running.
+    pub(crate) plain_handlers: Cell<u64>,
 }
 
 impl ConnectionShared {
@@ -78,6 +82,7 @@ impl ConnectionShared {
             now: Cell::new(executor::now()),
             next_deadline: Cell::new(None),
             finished_calls: Cell::new(0),
+            plain_handlers: Cell::new(0),
         })
     }
 

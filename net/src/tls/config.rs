@@ -53,7 +53,24 @@ pub enum TlsError {
 #[derive(Clone)]
 pub(super) struct RustlsConfigs {
     pub(super) server: Arc<ServerConfig>,
-    pub(super) client: Arc<ClientConfig>,
+    pub(super) http1_client: Arc<ClientConfig>,
+    pub(super) http2_client: Arc<ClientConfig>,
+}
+
+/// The protocol that a client speaks. It offers no other, because a server may hold it to its offer.
+#[derive(Clone, Copy)]
+pub(crate) enum Alpn {
+    Http1,
+    Http2,
+}
+
+impl Alpn {
+    fn name(self) -> Vec<u8> {
+        match self {
+            Alpn::Http1 => b"http/1.1".to_vec(),
+            Alpn::Http2 => b"h2".to_vec(),
+        }
+    }
 }
 
 impl TlsConfig {
@@ -113,7 +130,7 @@ impl TlsConfig {
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(|error| self.key_mismatch(&error))?;
-        server.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        server.alpn_protocols = vec![Alpn::Http2.name(), Alpn::Http1.name()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
@@ -123,9 +140,12 @@ impl TlsConfig {
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)
             .map_err(|error| self.key_mismatch(&error))?;
-        client.alpn_protocols = vec![b"h2".to_vec()];
         client.resumption = Resumption::disabled();
-        Ok(RustlsConfigs { server: Arc::new(server), client: Arc::new(client) })
+        let [http1_client, http2_client] = [Alpn::Http1, Alpn::Http2].map(|protocol| {
+            client.alpn_protocols = vec![protocol.name()];
+            Arc::new(client.clone())
+        });
+        Ok(RustlsConfigs { server: Arc::new(server), http1_client, http2_client })
     }
 
     fn root_store(&self) -> Result<RootCertStore, TlsError> {

@@ -20,6 +20,7 @@ mod config;
 mod reload;
 mod stream;
 
+pub(crate) use config::Alpn;
 pub use config::{TlsConfig, TlsError};
 pub use reload::{Reload, ReloadCounts, Tls};
 pub(crate) use stream::TlsStream;

@@ -1,6 +1,6 @@
 //! The current certificates, and their reloading.
 
-use super::config::{RustlsConfigs, TlsConfig, TlsError};
+use super::config::{Alpn, RustlsConfigs, TlsConfig, TlsError};
 use executor::Class;
 use rustls::{ClientConfig, ServerConfig};
 use std::fmt;
@@ -157,8 +157,12 @@ impl Tls {
         Arc::clone(&lock(&self.0.current).server)
     }
 
-    pub(crate) fn client(&self) -> Arc<ClientConfig> {
-        Arc::clone(&lock(&self.0.current).client)
+    pub(crate) fn client(&self, protocol: Alpn) -> Arc<ClientConfig> {
+        let current = lock(&self.0.current);
+        Arc::clone(match protocol {
+            Alpn::Http1 => &current.http1_client,
+            Alpn::Http2 => &current.http2_client,
+        })
     }
 }
 

@@ -477,7 +477,7 @@ fn large_headers_are_charged_while_their_call_lives() {
 }
 
 #[test]
-fn non_grpc_requests_are_rejected() {
+fn non_grpc_requests_reach_no_service() {
     on_each(ServerConfig::default(), |server| {
         let mut raw = Raw::handshake(server.address, &[]);
         let plain = [(":method", "GET"), (":scheme", "http"), (":path", "/"), (":authority", "test")];
@@ -488,14 +488,7 @@ fn non_grpc_requests_are_rejected() {
         json.extend(header("content-type", "application/json"));
         raw.send(&frame(HEADERS, END_HEADERS, 3, &json));
         raw.send(&frame(DATA, END_STREAM, 3, b"{}"));
-        let mut responses = Vec::new();
-        while responses.len() < 2 {
-            let frame = raw.frame(TIMEOUT).expect("a response");
-            if frame.kind == HEADERS {
-                assert_ne!(frame.flags & END_STREAM, 0);
-                responses.push(String::from_utf8_lossy(&frame.payload).into_owned());
-            }
-        }
+        server.wait_for("http2_requests_total", |count| count == 2);
         assert_eq!(server.handlers.started(), 0);
     });
 }

@@ -4,6 +4,7 @@ mod channel;
 mod common;
 mod hostile;
 mod http1;
+mod http2;
 mod lifecycle;
 mod tls;
 mod tonic;

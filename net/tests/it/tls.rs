@@ -167,6 +167,28 @@ fn http1_keep_alive_works_over_tls_12_and_13() {
 }
 
 #[test]
+fn fetch_offers_only_the_protocol_that_it_speaks() {
+    let fixture = Fixture::new();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let (address, tls) = (listener.local_addr().expect("bound").to_string(), fixture.files.tls(&[]));
+    let server = std::thread::spawn(move || {
+        let (mut socket, _) = listener.accept().expect("a client");
+        let mut acceptor = rustls::server::Acceptor::default();
+        loop {
+            assert_ne!(acceptor.read_tls(&mut socket).expect("a record"), 0);
+            if let Some(accepted) = acceptor.accept().map_err(|(error, _)| error).expect("a valid hello") {
+                return accepted.client_hello().alpn().into_iter().flatten().map(<[u8]>::to_vec).collect::<Vec<_>>();
+            }
+        }
+    });
+    let is_refused = executor::run_one(executor::IoChoice::Epoll, move || async move {
+        net::fetch(&address, Some(&tls), ("GET", "/"), b"", LIMIT).await.is_err()
+    });
+    assert!(is_refused);
+    assert_eq!(server.join().expect("the server ends"), [b"http/1.1"]);
+}
+
+#[test]
 fn unauthorized_clients_are_refused_and_logged() {
     let fixture = Fixture::new();
     let (ours, other_ca) = (&fixture.authority, Authority::new("stranger"));

@@ -80,7 +80,7 @@ fn pair(read_max: usize, write_max: usize, capacity: usize) -> (TlsStream<PipeEn
         PipeEnd { from, to, read_max, write_max, capacity }
     };
     let name = ServerName::try_from("localhost").expect("a name");
-    let client = TlsStream::client(end(0), name, tls.client()).expect("settings");
+    let client = TlsStream::client(end(0), name, tls.client(crate::tls::Alpn::Http2)).expect("settings");
     (client, TlsStream::server(end(1), Bytes::new(), tls.server()).expect("settings"))
 }
 

@@ -179,11 +179,14 @@ async fn send(outbound: &Rc<dyn RawOutbound>, message: Bytes) -> Result<(), Stat
     poll_fn(|cx| outbound.poll_send(cx, &mut message)).await
 }
 
-/// Echoes the method, path, query and body of an HTTP request.
+/// Echoes the method, path, query and body of an HTTP request. Never responds to the path `/hang`.
 struct EchoHttp;
 
 impl HttpHandler for EchoHttp {
     fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
+        if request.path == "/hang" {
+            return Box::pin(std::future::pending());
+        }
         let text = format!(
             "{} {} {:?} {}",
             request.method,
@@ -323,6 +326,7 @@ fn snapshot(metrics: &NetMetrics) -> Vec<(&'static str, u64)> {
         ("deadlines_total", metrics.deadlines_total.get()),
         ("refused_total", metrics.refused_total.get()),
         ("http1_requests_total", metrics.http1_requests_total.get()),
+        ("http2_requests_total", metrics.http2_requests_total.get()),
         ("socket_reads_total", metrics.socket_reads_total.get()),
         ("socket_writes_total", metrics.socket_writes_total.get()),
         ("received_bytes_total", metrics.received_bytes_total.get()),
