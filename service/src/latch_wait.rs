@@ -9,6 +9,7 @@ use proto::kvrpcpb::Context;
 
 use crate::request::Request;
 use crate::response::Outcome;
+use crate::stage::Stage;
 use shard::LatchGuard;
 
 impl Request {
@@ -20,13 +21,19 @@ impl Request {
     ) -> Outcome<LatchGuard> {
         let latches = self.service.host.latches.clone();
         let mut acquire = pin!(latches.lock(keys).fuse());
-        loop {
+        if let Some(latched) = acquire.as_mut().now_or_never() {
+            return Ok(latched);
+        }
+        let since = executor::now();
+        let latched = loop {
             let mut region_changed = pin!(self.region_changed(context).fuse());
             futures_util::select_biased! {
-                latched = acquire => return Ok(latched),
-                result = region_changed => result?,
+                latched = acquire => break Ok(latched),
+                result = region_changed => if let Err(error) = result { break Err(error) },
             }
-        }
+        };
+        self.tracker.record_wait(Stage::LatchWait, since);
+        latched
     }
 
     /// Checks that this peer serves the region of `context`, then waits until the region's status changes.

@@ -5,37 +5,31 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::Instant;
-use base::metrics::{Family, Samples, Value};
+use base::metrics::{Family, Samples};
 use proto::tipb::ScalarFuncSig;
+use shard::LatencyHistogram;
 
 use crate::admission::Admission;
 use crate::backup::BackupMetrics;
+use crate::stage::Stage;
 use crate::tracker::Tracker;
 use crate::{TikvService, command};
 
 /// Slower requests are logged.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// Upper bounds of the latency histogram, in microseconds.
-const BUCKETS: [u64; 12] = [50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 50_000, 200_000, 1_000_000, 10_000_000];
-
-#[derive(Debug, Default)]
-struct CommandMetrics {
-    count: Cell<u64>,
-    nanos: Cell<u64>,
-    buckets: [Cell<u64>; BUCKETS.len()],
-}
-
 #[derive(Debug)]
 struct PerCommand {
-    latencies: [CommandMetrics; command::COUNT],
+    latencies: [LatencyHistogram; command::COUNT],
+    stages: [LatencyHistogram; Stage::NAMES.len()],
     /// How often each scalar function has appeared in a coprocessor plan.
     signatures: RefCell<BTreeMap<i32, u64>>,
 }
 
 impl Default for PerCommand {
     fn default() -> PerCommand {
-        PerCommand { latencies: std::array::from_fn(|_| CommandMetrics::default()), signatures: RefCell::default() }
+        let latencies = std::array::from_fn(|_| LatencyHistogram::default());
+        PerCommand { latencies, stages: Default::default(), signatures: RefCell::default() }
     }
 }
 
@@ -60,6 +54,7 @@ base::metrics! {
         Gauge read_ahead_bytes "Bytes of `BatchCommands` commands that were read and wait to start." = service.read_ahead.used();
         Gauge memory_locks "Locks in the concurrency manager." = service.concurrency.len() as u64;
         Gauge lock_waits "Requests that wait for a lock." = service.waiters.len() as u64;
+        Histogram stage_duration_seconds["stage"] "Time in each stage, of the requests that had it." = service.metrics.stages();
     }
 }
 
@@ -113,19 +108,14 @@ pub(crate) fn count(cell: &Cell<u64>) {
 impl ServiceMetrics {
     /// Records the completion of `requests` requests that shared `tracker`.
     pub(crate) fn observe(&self, tag: u32, requests: usize, tracker: &Tracker, now: Instant) {
-        let Some(metrics) = command::index(tag).map(|index| &self.commands.latencies[index]) else { return };
-        let elapsed = now.since(tracker.arrived);
-        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-        let add =
-            |cell: &Cell<u64>, each: u64| cell.set(cell.get().saturating_add(each.saturating_mul(requests as u64)));
-        add(&metrics.count, 1);
-        add(&metrics.nanos, micros.saturating_mul(1000));
-        if let Some(bucket) = BUCKETS.iter().position(|bound| micros <= *bound) {
-            add(&metrics.buckets[bucket], 1);
-        }
+        let Some(latencies) = command::index(tag).map(|index| &self.commands.latencies[index]) else { return };
+        let (elapsed, stages) = (now.since(tracker.arrived), tracker.all_stages());
+        latencies.observe(elapsed, requests as u64);
+        stages.iter().for_each(|(index, time)| self.commands.stages[index].observe(time, requests as u64));
         if elapsed > SLOW_THRESHOLD && requests > 0 {
+            let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
             let command = command::index(tag).and_then(|index| command::names().nth(index)).unwrap_or_default();
-            tracing::warn!(command, requests, micros, details = ?tracker.details(now), "slow request");
+            tracing::warn!(command, requests, micros, ?stages, details = ?tracker.details(now), "slow request");
         }
     }
 
@@ -144,17 +134,13 @@ impl ServiceMetrics {
 
     /// Returns the latency histogram of each command that has been called.
     fn latencies(&self) -> Samples {
-        let histogram = |(name, metrics): (&str, &CommandMetrics)| {
-            let mut below = 0;
-            let buckets = BUCKETS.iter().zip(&metrics.buckets).map(|(bound, bucket)| {
-                below += bucket.get();
-                (*bound as f64 / 1e6, below)
-            });
-            let seconds = metrics.nanos.get() as f64 / 1e9;
-            (vec![snake_case(name)], Value::Histogram(buckets.collect(), metrics.count.get(), seconds))
-        };
-        let called = command::names().zip(&self.commands.latencies).filter(|(_, metrics)| metrics.count.get() > 0);
-        Samples(called.map(histogram).collect())
+        let called = command::names().zip(&self.commands.latencies).filter(|(_, latencies)| latencies.count() > 0);
+        Samples(called.map(|(name, latencies)| (vec![snake_case(name)], latencies.read())).collect())
+    }
+
+    fn stages(&self) -> Samples {
+        let stages = Stage::NAMES.iter().zip(&self.commands.stages);
+        Samples(stages.map(|(name, times)| (vec![(*name).to_owned()], times.read())).collect())
     }
 }
 

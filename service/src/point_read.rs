@@ -8,6 +8,7 @@ use mvcc::ReadError;
 
 use crate::request::{Request, region_view};
 use crate::response::Outcome;
+use crate::stage::Stage;
 use engine::{RegionView, Tier};
 use shard::RegionRead;
 
@@ -37,7 +38,10 @@ impl Request {
             self.record_cache_miss();
             let Some(block) = missed.filter(|_| loads_left > 0) else { break cached };
             loads_left -= 1;
-            if !Box::pin(block.load()).await {
+            let since = executor::now();
+            let is_loaded = Box::pin(block.load()).await;
+            self.tracker.record_wait(Stage::CacheMiss, since);
+            if !is_loaded {
                 break cached;
             }
         };
@@ -56,12 +60,15 @@ impl Request {
                 self.service.response_quota.reserve(&mut self.reservation, needed as u64);
             }
             let (work_copy, view) = (work.clone(), view.clone());
-            let job = move || work_copy(&view);
+            let (job, since) = (move || work_copy(&view), executor::now());
             let found = if keys <= BATCHED_KEYS_MAX {
                 executor::blocking_read(job).await?
             } else {
                 executor::blocking(Class::Foreground, job).await?
             };
+            if needed == 0 {
+                self.tracker.record_wait(Stage::CacheMiss, since);
+            }
             // A repeated read of the same snapshot has the same size, which is already reserved.
             if needed > 0 || self.service.response_quota.has_space(bytes(&found)) {
                 return Ok(found);

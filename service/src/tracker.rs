@@ -5,6 +5,7 @@ use std::time::Duration;
 use base::Instant;
 use proto::kvrpcpb;
 
+use crate::stage::{Stage, StageTimes};
 use shard::WriteResponse;
 
 /// The timings and work of one request, for execution details, histograms and the slow log.
@@ -25,11 +26,30 @@ pub(crate) struct Tracker {
     pub(crate) cache_misses: u64,
     /// When its write was proposed, persisted and applied.
     pub(crate) write: Option<(Instant, Instant, Instant)>,
+    /// The stages after `started`.
+    pub(crate) stages: StageTimes,
 }
 
 impl Tracker {
     pub(crate) fn record_write(&mut self, done: &WriteResponse) {
         self.write = Some((done.proposed, done.persisted, done.applied));
+        let stages = &mut self.stages;
+        stages.record(Stage::Propose, self.started.max(stages.last_end), done.proposed);
+        stages.record(Stage::LogSync, done.proposed, done.logged);
+        stages.record(Stage::Replication, done.logged, done.committed);
+        stages.record(Stage::Apply, done.committed, done.applied);
+    }
+
+    /// Counts the time from `since` until now for `stage`.
+    pub(crate) fn record_wait(&mut self, stage: Stage, since: Instant) {
+        self.stages.record(stage, since, executor::now());
+    }
+
+    /// Returns all stages of the request.
+    pub(crate) fn all_stages(&self) -> StageTimes {
+        let mut stages = self.stages;
+        stages.record(Stage::Queue, self.arrived, self.started);
+        stages
     }
 
     /// Returns the execution details for a transactional response. Raw responses have no such field in TiKV 8.5, so

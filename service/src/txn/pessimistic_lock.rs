@@ -13,6 +13,7 @@ use super::scheduler::{Job, Queued, RunResult, WaitOptions, holders};
 use super::waiter_manager::Edges;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
+use crate::stage::Stage;
 use engine::RegionView;
 
 /// The default and maximum lock wait (`pessimistic-txn.wait-for-lock-timeout`).
@@ -65,12 +66,14 @@ impl Request {
             let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
             let mut wake_up = pin!(handle.wait(edges).fuse());
             let mut region_changed = pin!(shard.wait_for_status_change(region, status).fuse());
+            let since = executor::now();
             let woken = futures_util::select_biased! {
-                woken = wake_up => woken?,
+                woken = wake_up => woken,
                 // The retry detects what happened to the region.
-                () = region_changed => WakeUp::Retry,
+                () = region_changed => Ok(WakeUp::Retry),
             };
-            match woken {
+            self.tracker.record_wait(Stage::LockWait, since);
+            match woken? {
                 WakeUp::Retry | WakeUp::HeldBy(_) => {}
                 WakeUp::TimedOut(change) => return Err(TxnError::KeyIsLocked(blocking_lock(info, change)).into()),
                 WakeUp::Released { start_ts: conflict_ts, commit_ts } => {

@@ -44,6 +44,7 @@ pub(crate) struct ApplyPass<'a> {
     batch: EncodedBatch,
     /// When the turn's log write became durable.
     persisted: Instant,
+    started: Instant,
     /// Bytes of locks and write records applied.
     txn_bytes: u64,
     /// The regions whose apply state must be written with `batch`.
@@ -75,6 +76,7 @@ impl<'a> ApplyPass<'a> {
             write_pause_max: if is_ingesting { Duration::from_millis(1) } else { WRITE_PAUSE_MAX },
             batch: shard.ctx.engine.batch(),
             persisted: log.written_at(),
+            started: executor::now(),
             txn_bytes: 0,
             touched: BTreeSet::new(),
             responses: Vec::new(),
@@ -309,8 +311,10 @@ impl<'a> ApplyPass<'a> {
             self.shard.ctx.emit(ShardEvent::Split { is_leader, regions, bytes });
         }
         for (waiter, result) in self.responses.drain(..) {
-            let (proposed, persisted) = (waiter.proposed, self.persisted);
-            waiter.respond(result.map(|done| WriteResponse { proposed, persisted, applied: now, ..done }));
+            let (proposed, persisted, committed) = (waiter.proposed, self.persisted, self.started);
+            let logged = waiter.logged.unwrap_or(committed);
+            let with_times = |done| WriteResponse { proposed, logged, persisted, committed, applied: now, ..done };
+            waiter.respond(result.map(with_times));
         }
         Ok(())
     }

@@ -294,7 +294,7 @@ impl RaftLoop {
             self.write_log().await?;
             send_persisted_messages(shard, &mut self.ready);
             conf_changes_logged(shard, &mut self.ready);
-            notify_persisted(shard, &mut self.ready);
+            notify_persisted(shard, &mut self.ready, &self.log);
             if self.ready.is_drained() {
                 return Ok(());
             }
@@ -336,7 +336,7 @@ impl RaftLoop {
 
     /// The injected bug that applies entries and responds before the log write.
     async fn apply_unlogged(&mut self) -> Result<(), ShardFailure> {
-        notify_persisted(&self.shard, &mut self.ready);
+        notify_persisted(&self.shard, &mut self.ready, &self.log);
         let mut records: Vec<Record> = self.ready.drain_records().collect();
         collect_effects(&self.shard, &mut self.ready);
         self.apply(Vec::new()).await?;

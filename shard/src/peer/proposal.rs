@@ -124,8 +124,12 @@ pub struct WriteResponse {
     pub index: u64,
     /// When the Raft loop proposed the entry.
     pub proposed: Instant,
-    /// When the entry became durable.
+    /// When the entry became durable in the local log.
+    pub logged: Instant,
+    /// When the last log write before the apply ended, which may be that of later entries.
     pub persisted: Instant,
+    /// When the Raft loop began to apply the committed entry.
+    pub committed: Instant,
     /// When the entry was applied to the engine.
     pub applied: Instant,
     /// The resulting regions in key order, if it was a split.
@@ -135,6 +139,8 @@ pub struct WriteResponse {
 /// A pending proposal.
 pub(crate) struct Waiter {
     pub(crate) proposed: Instant,
+    /// When the entry became durable in the local log.
+    pub(crate) logged: Option<Instant>,
     pub(crate) index: u64,
     /// The entry's term; `None` if Raft has refused the proposal.
     pub(crate) term: Option<u64>,
@@ -163,6 +169,12 @@ pub(crate) fn header(peer: &PeerState) -> command::Header {
 }
 
 impl PeerState {
+    /// Records that the proposals since the previous log write became durable `at` that time.
+    pub(crate) fn record_logged(&mut self, at: Instant) {
+        let newest_first = self.proposals.waiting.values_mut().rev();
+        newest_first.take_while(|waiter| waiter.logged.is_none()).for_each(|waiter| waiter.logged = Some(at));
+    }
+
     /// Returns whether an admin command is proposed and not yet applied.
     pub(crate) fn has_pending_admin(&self) -> bool {
         self.proposals.waiting.values().any(|waiter| waiter.is_admin)

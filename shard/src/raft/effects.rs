@@ -110,7 +110,7 @@ fn rejection(peer: &PeerState, reason: RejectReason) -> RegionError {
 }
 
 /// Notifies the peers whose records have been persisted.
-pub(crate) fn notify_persisted(shard: &Shard, ready: &mut ReadyBatch) {
+pub(crate) fn notify_persisted(shard: &Shard, ready: &mut ReadyBatch, log: &LogWriter) {
     for (region, number) in ready.take_persisted() {
         if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
             if shard.ctx.config.is_injected(InjectedBug::AckBeforeCommit) {
@@ -118,6 +118,7 @@ pub(crate) fn notify_persisted(shard: &Shard, ready: &mut ReadyBatch) {
                     .into_values()
                     .for_each(|waiter| waiter.respond(Ok(WriteResponse::default())));
             }
+            peer.record_logged(log.written_at());
             peer.raft.handle(RaftInput::Persisted { number });
             ready.mark_dirty(region);
         }

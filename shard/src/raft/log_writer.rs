@@ -114,8 +114,10 @@ impl LogWriter {
     /// Makes the appended records durable, if there are any.
     pub(crate) async fn sync(&self) -> Result<(), ShardFailure> {
         if self.has_pending() {
+            let started = executor::now();
             self.commit().await?;
             self.written_at.set(executor::now());
+            self.shard.ctx.metrics.log_syncs().observe(self.written_at().since(started), 1);
             self.unflushed_since.set(self.unflushed_since().or(Some(self.written_at())));
         }
         Ok(())

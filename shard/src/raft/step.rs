@@ -47,7 +47,7 @@ pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, repl
             if let Some(term) = term.filter(|_| is_import) {
                 peer.imports.last_proposed = (term, index);
             }
-            peer.proposals.waiting.insert(id, Waiter { proposed: now, index, term, is_admin, replies });
+            peer.proposals.waiting.insert(id, Waiter { proposed: now, logged: None, index, term, is_admin, replies });
             ready.mark_dirty(region);
             add(&shard.ctx.metrics.proposals_total, 1);
             return;

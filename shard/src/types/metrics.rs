@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 
+use super::histogram::LatencyHistogram;
+
 base::metrics! {
     /// Counters of one shard.
     pub struct ShardMetrics("basalt_shard_", ["core", "shard"]) {
@@ -52,6 +54,14 @@ base::metrics! {
         Gauge log_unflushed_bytes "Bytes of log that a restart would replay.";
         Gauge import_staged_files "Files of the whole node that wait to be ingested. Only shard 0 counts them.";
         Gauge inbox_bytes "Bytes of proposals in the inbox.";
+        ..log_syncs: LatencyHistogram
+    }
+}
+
+impl ShardMetrics {
+    /// Returns the durations of the log commits, for leaders and followers alike.
+    pub fn log_syncs(&self) -> &LatencyHistogram {
+        &self.log_syncs
     }
 }
 

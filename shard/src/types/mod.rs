@@ -4,6 +4,7 @@ pub(crate) mod config;
 pub(crate) mod context;
 pub(crate) mod disk_usage;
 pub(crate) mod error;
+pub(crate) mod histogram;
 pub(crate) mod injected_bug;
 pub(crate) mod links;
 pub(crate) mod liveness;
