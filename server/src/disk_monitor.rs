@@ -39,6 +39,23 @@ pub(crate) struct Space {
     pub(crate) available: u64,
 }
 
+/// The result of a poll of the disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DiskReport {
+    space: Space,
+    reserve: u64,
+    usage: DiskUsage,
+}
+
+base::metrics! {
+    pub(crate) const DISK_METRICS("basalt_disk_", []) = |report: DiskReport| {
+        Gauge capacity_bytes "The size of the data disk, or `raftstore.capacity` if that is less." = report.space.capacity;
+        Gauge available_bytes "The free part of the capacity, including the reserve." = report.space.available;
+        Gauge reserve_bytes "The space that the node keeps free by rejecting writes." = report.reserve;
+        Gauge full_level "0 normal, 1 below the reserve, 2 below half of it, 3 below an eighth." = report.usage as u64;
+    }
+}
+
 impl DiskConfig {
     /// Limits `disk` to the configured capacity, of which the store occupies `used` bytes.
     fn limit(&self, disk: Space, used: u64) -> Space {
@@ -141,6 +158,7 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
                 has_reserve = create_reserve_file(config, bytes).await;
             }
         }
+        coordinator.disk.set((space.capacity > 0).then(|| DiskReport { space, reserve, usage: disk.usage() }));
         executor::sleep(POLL_INTERVAL).await;
     }
 }

@@ -3,11 +3,13 @@
 use base::metrics::{Family, Samples, Table};
 use executor::CoreMetrics;
 use net::{NetMetrics, ReloadCounts};
+use proto::metapb::{Store, StoreState};
 
 use super::Member;
 use crate::metrics::PdMetrics;
 use crate::raft::Node;
-use crate::service::{LeaderState, StoreStatus};
+use crate::region_tree::StoreTotals;
+use crate::service::{LeaderState, RegionHealth, StoreStatus};
 
 const EXECUTOR: Table<CoreMetrics> = CoreMetrics::TABLE.with("pd_core_", &[]);
 const NET: Table<NetMetrics> = NetMetrics::TABLE.with("pd_net_", &[]);
@@ -42,6 +44,63 @@ base::metrics! {
     }
 }
 
+base::metrics! {
+    const PROCESS("pd_", []) = |_: ()| {
+        Gauge memory_resident_bytes "Resident memory of the process." = executor::resident_bytes();
+    }
+}
+
+base::metrics! {
+    const REGIONS("pd_regions_", []) = |health: RegionHealth| {
+        Gauge unavailable "Regions whose voters on connected stores form no quorum." = health.unavailable;
+        Gauge under_replicated "Regions with fewer connected, caught-up replicas than their rules ask for."
+            = health.under_replicated;
+        Gauge leaderless "Regions whose leader is unknown, is on a silent store, or has not reported for 5 minutes."
+            = health.leaderless;
+    }
+}
+
+base::metrics! {
+    const STORE("pd_store_", ["store", "address"]) = |store: StoreSample| {
+        Gauge status["status"] "Always 1. The label is Up, Disconnected, Down or Offline."
+            = Samples::labelled([([store.status.name()], 1)]);
+        Gauge silence_seconds "Time since the store's last heartbeat." = store.silence_s;
+        Gauge regions "Regions with a peer on the store." = store.regions;
+        Gauge leaders "Regions whose last known leader is on the store." = store.leaders;
+        Gauge slow_score "The store's last slow score, from 1 (healthy) to 100." = store.slow_score;
+    }
+}
+
+/// The metrics of a store that is not a tombstone.
+struct StoreSample {
+    status: StoreStatus,
+    silence_s: u64,
+    regions: u64,
+    leaders: u64,
+    slow_score: u64,
+}
+
+fn read_store(leader_state: &LeaderState, store: &Store) -> Vec<Family> {
+    let region_tree = leader_state.region_tree.borrow();
+    let totals = region_tree.store_totals(store.id);
+    let sample = StoreSample {
+        status: leader_state.store_status(store),
+        silence_s: leader_state.store_silence(store.id).as_secs(),
+        regions: totals.map_or(0, StoreTotals::regions),
+        leaders: totals.map_or(0, StoreTotals::leaders),
+        slow_score: leader_state.store_stats.borrow().get(store.id).stats.slow_score.max(1),
+    };
+    STORE.read(&sample, &[&store.id.to_string(), &store.address])
+}
+
+fn read_leader(leader_state: &LeaderState) -> Vec<Family> {
+    let mut families = LEADER.read(leader_state, &[]);
+    families.extend(leader_state.region_health.get().iter().flat_map(|health| REGIONS.read(health, &[])));
+    let stores = leader_state.peek().stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
+    families.extend(stores.flat_map(|store| read_store(leader_state, &store)));
+    families
+}
+
 fn count_stores(leader_state: &LeaderState, status: StoreStatus) -> u64 {
     let stores = leader_state.peek().stores();
     stores.iter().filter(|store| leader_state.store_status(store) == status).count() as u64
@@ -49,9 +108,9 @@ fn count_stores(leader_state: &LeaderState, status: StoreStatus) -> u64 {
 
 /// Returns the declarations of the metrics that every member exports, and of those that only the leader exports.
 pub fn metric_families() -> [Vec<Family>; 2] {
-    let member =
-        [PdMetrics::TABLE.describe(), EXECUTOR.describe(), NET.describe(), RELOADS.describe(), RAFT.describe()];
-    [member.concat(), LEADER.describe()]
+    let member = [PdMetrics::TABLE.describe(), RAFT.describe()];
+    let process = [EXECUTOR.describe(), NET.describe(), RELOADS.describe(), PROCESS.describe()];
+    [[member.concat(), process.concat()].concat(), [LEADER.describe(), REGIONS.describe(), STORE.describe()].concat()]
 }
 
 pub(super) fn render(member: &Member, net: &NetMetrics) -> String {
@@ -61,6 +120,7 @@ pub(super) fn render(member: &Member, net: &NetMetrics) -> String {
     families.extend(EXECUTOR.read(&executor::metrics(), &[]));
     families.extend(NET.read(net, &[]));
     families.extend(RELOADS.read(&reloads, &[]));
-    families.extend(member.serving_term().iter().flat_map(|term| LEADER.read(&term.leader_state, &[])));
+    families.extend(PROCESS.read(&(), &[]));
+    families.extend(member.serving_term().iter().flat_map(|term| read_leader(&term.leader_state)));
     net::encode_metrics(&families)
 }

@@ -72,6 +72,7 @@ impl Member {
             executor::spawn_local(Class::Background, Rc::clone(&leader_state).expire_leases()),
             executor::spawn_local(Class::Background, Rc::clone(&leader_state).keep_keyspace_bounds()),
             executor::spawn_local(Class::Background, Rc::clone(&leader_state).save_consumption()),
+            executor::spawn_local(Class::Background, Rc::clone(&leader_state).watch_region_health()),
             executor::spawn_local(Class::Background, leader_state.schedule()),
         ];
         *term.tasks.borrow_mut() = tasks;

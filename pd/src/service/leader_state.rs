@@ -5,6 +5,7 @@ use super::heartbeat::Streams;
 use super::min_resolved_ts::ResolvedTsTracker;
 use super::pending_lookup::PendingLookups;
 use super::proposal_queue::ProposalQueue;
+use super::region_health::RegionHealth;
 use super::resource_manager::UsageTable;
 use super::scheduling::Scheduling;
 use super::store_stats::StoreStatsTable;
@@ -54,6 +55,8 @@ pub(crate) struct LeaderState {
     pub(crate) config: PdConfig,
     pub(crate) state: Rc<RefCell<State>>,
     pub(crate) region_tree: RefCell<RegionTree>,
+    /// The result of the last count; `None` before the first of this term.
+    pub(crate) region_health: Cell<Option<RegionHealth>>,
     pub(crate) store_stats: RefCell<StoreStatsTable>,
     pub(super) resolved_ts: RefCell<ResolvedTsTracker>,
     pub(super) resource_usage: RefCell<UsageTable>,
@@ -95,6 +98,7 @@ impl LeaderState {
             identity,
             config,
             region_tree: RefCell::new(region_tree),
+            region_health: Cell::new(None),
             store_stats: RefCell::new(store_stats),
             resolved_ts: RefCell::new(resolved_ts),
             resource_usage: RefCell::default(),

@@ -45,8 +45,13 @@ pub(super) fn saved_silence(store: &metapb::Store, now: UnixTime) -> Duration {
 }
 
 impl LeaderState {
+    /// Returns the time since the store's last heartbeat.
+    pub(crate) fn store_silence(&self, store: u64) -> Duration {
+        self.store_stats.borrow().silence(store, executor::now())
+    }
+
     pub(crate) fn store_status(&self, store: &metapb::Store) -> StoreStatus {
-        let silence = self.store_stats.borrow().silence(store.id, executor::now());
+        let silence = self.store_silence(store.id);
         match store.state() {
             StoreState::Up if silence < DISCONNECTED_AFTER => StoreStatus::Up,
             StoreState::Up if silence < self.scheduler().config().max_store_down_time => StoreStatus::Disconnected,
@@ -60,7 +65,7 @@ impl LeaderState {
     pub(super) async fn save_disconnected_stores(&self) -> Result<(), Status> {
         let stores = self.peek().stores();
         for store in stores.iter().filter(|store| store.state() != StoreState::Tombstone && store.last_heartbeat <= 0) {
-            let silence = self.store_stats.borrow().silence(store.id, executor::now());
+            let silence = self.store_silence(store.id);
             if silence >= DISCONNECTED_AFTER {
                 tracing::warn!(store = store.id, address = store.address, ?silence, "the store is disconnected");
                 let last = self.now().0.saturating_sub(u64::try_from(silence.as_nanos()).unwrap_or(u64::MAX));

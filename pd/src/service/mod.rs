@@ -25,6 +25,7 @@ mod pending_lookup;
 mod placement_rules;
 mod proposal_queue;
 mod recovery;
+mod region_health;
 mod region_labels;
 mod resource_manager;
 mod scatter;
@@ -40,6 +41,7 @@ pub(crate) use leader_state::{Identity, LeaderState, MemberContext, check_cluste
 pub(crate) use liveness::StoreStatus;
 pub(crate) use meta_storage::key_value as meta_key_value;
 pub(crate) use placement_rules::ChangeRulesError;
+pub(crate) use region_health::RegionHealth;
 pub(crate) use scheduling::AddOperatorError;
 pub(crate) use store_stats::StoreStatsEntry;
 pub(crate) use unsafe_recovery::FailedStores;

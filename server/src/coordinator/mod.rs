@@ -21,6 +21,7 @@ use shard::{CoreHost, RegionMap, ShardMessage, Tombstones, UninitializedPeers};
 use crate::NodeError;
 use crate::balance::Balancer;
 use crate::deadlock::Detector;
+use crate::disk_monitor::DiskReport;
 use crate::pd::addresses::StoreAddresses;
 use crate::pd::flow::FlowStats;
 use crate::pd::response::PdStreamMetrics;
@@ -45,6 +46,8 @@ pub(crate) struct Coordinator {
     /// Whether the node is evicting its leaders in order to shut down.
     pub(crate) is_stopping: Cell<bool>,
     pub(crate) pd_metrics: PdStreamMetrics,
+    /// The last poll of the disk, unless it failed. A scrape reads it, so that a hung disk does not block the scrape.
+    pub(crate) disk: Cell<Option<DiskReport>>,
     /// Whether the store is registered with PD and bootstrap is complete. No region is reported before that.
     pub(crate) registered: Cell<bool>,
     /// The last destroyed peer of each region on this node.
@@ -85,6 +88,7 @@ impl Coordinator {
             wake_store_heartbeat: executor::Notify::new(),
             is_stopping: Cell::new(false),
             pd_metrics: PdStreamMetrics::default(),
+            disk: Cell::new(None),
             registered: Cell::new(false),
         })
     }

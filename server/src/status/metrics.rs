@@ -10,10 +10,11 @@ use shard::status::{corrupt_files, engine_stats, write_pressure};
 use shard::{Control, CoreHost, Shard, ShardMetrics, reply};
 
 use super::Status;
-use crate::MemoryBudget;
 use crate::balance::BALANCER_METRICS;
 use crate::coordinator::Coordinator;
+use crate::disk_monitor::DISK_METRICS;
 use crate::pd::response::PdStreamMetrics;
+use crate::{MemoryBudget, NodeIdent};
 
 base::metrics! {
     const SHARD("basalt_shard_", ["core", "shard"]) = |shard: Shard| {
@@ -38,6 +39,8 @@ base::metrics! {
         Counter gc_filtered_total "Records that compactions dropped." = shard.ctx.engine.gc_context().dropped_total();
         Counter gc_handed_over_total "Keys that compactions deferred to the GC worker."
             = shard.ctx.engine.gc_context().deferred_keys_total();
+        Histogram log_sync_duration_seconds "Durable writes of the Raft log, as leader or follower."
+            = Samples(vec![(Vec::new(), shard.ctx.metrics.log_syncs().read())]);
     }
 }
 
@@ -63,13 +66,20 @@ base::metrics! {
     }
 }
 
+base::metrics! {
+    const IDENTITY("basalt_", []) = |ident: NodeIdent| {
+        Gauge node_info["store", "version"] "Always 1. The labels are the store id and the Basalt version."
+            = Samples::labelled([([ident.store_id.to_string(), env!("CARGO_PKG_VERSION").to_owned()], 1)]);
+    }
+}
+
 /// Returns the declarations of all metrics of a node.
 pub fn metric_families() -> Vec<Family> {
     let shard = [ShardMetrics::TABLE.describe(), SHARD.describe(), TikvService::metric_families()];
     let core = [CoreMetrics::TABLE.describe(), CallCounts::TABLE.describe(), NetMetrics::TABLE.describe()];
-    let coordinator = [PdStreamMetrics::TABLE.describe(), BALANCER_METRICS.describe()];
+    let coordinator = [PdStreamMetrics::TABLE.describe(), BALANCER_METRICS.describe(), DISK_METRICS.describe()];
     let process = [THREAD.describe(), MEMORY.describe(), PROCESS.describe(), TLS_RELOAD_METRICS.describe()];
-    [shard.concat(), core.concat(), coordinator.concat(), process.concat()].concat()
+    [shard.concat(), core.concat(), coordinator.concat(), process.concat(), IDENTITY.describe()].concat()
 }
 
 /// Reads the metrics of the calling core. `coordinator` is set only on core 0.
@@ -93,6 +103,7 @@ pub(crate) fn core_metrics(
     if let Some(coordinator) = coordinator {
         families.extend(PdStreamMetrics::TABLE.read(&coordinator.pd_metrics, &[core]));
         families.extend(BALANCER_METRICS.read(&coordinator.balancer, &[core]));
+        families.extend(coordinator.disk.get().iter().flat_map(|report| DISK_METRICS.read(report, &[])));
     }
     families
 }
@@ -108,11 +119,12 @@ impl Status {
         // The status port's other counters would mix scrapes into the sums of client traffic.
         let port = NetMetrics::TABLE.with("basalt_net_", &["core", "port"]).read(&self.port, &["0", "status"]);
         families
-            .extend(port.into_iter().filter(|family| family.name.contains("_tls_") || family.name.contains("_http1_")));
+            .extend(port.into_iter().filter(|family| family.name.contains("_tls_") || family.name.contains("_http")));
         families
             .extend(self.node.config.server.tls.iter().flat_map(|tls| TLS_RELOAD_METRICS.read(&tls.reloads(), &[])));
         families.extend(MEMORY.read(&self.node.config.memory_budget, &[]));
         families.extend(PROCESS.read(&(), &[]));
+        families.extend(IDENTITY.read(&self.ident, &[]));
         net::encode_metrics(&families)
     }
 }

@@ -1,4 +1,4 @@
-//! The status port: metrics, configuration and an HTML overview, served over HTTP/1.1 on core 0.
+//! The status port: metrics, configuration and an HTML overview, served on core 0.
 
 mod metrics;
 mod page;
