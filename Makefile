@@ -36,7 +36,7 @@ build:
 deps:
 	@. scripts/env.sh
 
-## Everything that CI checks, apart from `interop` and `tidb-test`.
+## Everything that CI checks, apart from `monitoring-test`, `interop` and `tidb-test`.
 test:
 	scripts/test.sh
 
@@ -100,6 +100,11 @@ tidb-sysbench:
 ## Backup and restore with br and with Basalt's commands, in a directory and in S3, under faults. Needs Go, and conda for S3.
 backup-test:
 	scripts/tidb.sh backup $(TIDB_FLAGS)
+
+## A real Prometheus scrapes a TLS cluster, and checks the alert rules and the dashboard. Needs apt, or Prometheus on the path.
+.PHONY: monitoring-test
+monitoring-test: build
+	scripts/monitoring.sh
 
 ## Formatting, layering, features, lints, licences, documentation.
 check:

@@ -5,10 +5,10 @@ use super::{assert_current, row, table_header};
 const INTRODUCTION: &str = "# Metrics
 
 Nodes serve `/metrics` on the status port, and PD members on the client port, in the Prometheus text format.
-[Operations](../operations.md) lists the metrics to alert on.
+[Monitoring](../monitoring.md) describes the alert rules and the dashboard.
 
 A node reports most metrics per core or per shard; sum over `core` and `shard` for the node's total. The TLS and
-HTTP/1.1 counters of the status port have the extra label `port=\"status\"`.
+HTTP request counters of the status port have the extra label `port=\"status\"`.
 A metric without samples is omitted.
 ";
 

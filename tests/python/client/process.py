@@ -53,7 +53,9 @@ def _end(process: subprocess.Popen, log: Path) -> None:
 
 
 @contextmanager
-def dev(folder: Path, nodes: int = 1, config: str = "", cores: int = 1, keeps_data: bool = False) -> Iterator[dict]:
+def dev(
+    folder: Path, nodes: int = 1, config: str = "", cores: int = 1, keeps_data: bool = False, pds: int = 1
+) -> Iterator[dict]:
     """A cluster on free ports; what it says of itself when it is ready. Of the folder its log stays, and its data if
     the next one there is to go on with them."""
     folder.mkdir(parents=True, exist_ok=True)
@@ -63,7 +65,7 @@ def dev(folder: Path, nodes: int = 1, config: str = "", cores: int = 1, keeps_da
     (folder / "node.toml").write_text(config)
     log = folder / "log"
     command = [os.fspath(binary()), "dev", "--die-with-parent", "--pd-port", "0", "--allow-buffered"]
-    command += ["--nodes", str(nodes), "--cores", str(cores)]
+    command += ["--nodes", str(nodes), "--cores", str(cores), "--pds", str(pds)]
     command += ["--data-dir", os.fspath(folder / "data"), "--config", os.fspath(folder / "node.toml")]
     with log.open("ab") as errors:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors)
