@@ -98,7 +98,7 @@ def kill(method: Method, site: Site) -> None:
         with started(method.restore(site, cluster, backup, is_slow=True)) as restore:
             node = _wait_for_download(cluster, restore, files)
             node.kill()
-            expect_failure(restore, method.node_down_error)
+            method.expect_node_down(restore)
         cluster.restart(node)
         files = _staged_files(cluster)
         with started(method.restore(site, cluster, backup, is_slow=True)) as restore:

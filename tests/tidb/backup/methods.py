@@ -12,7 +12,7 @@ from harness.process import Process
 
 from .bank import DATABASE, Snapshot
 from .site import Site
-from .tools import SECONDS, basalt, br
+from .tools import SECONDS, basalt, br, expect_failure
 
 KEY = "00112233445566778899aabbccddeeff" * 2
 # Per node. At this rate, a copy of the bank takes several seconds.
@@ -33,7 +33,11 @@ class Br:
     # br does not print the errors of nodes. It may also meet the fault itself, when it writes its checkpoint.
     full_disk_error = "error happen in store|no space left"
     outage_error = "error happen in store|connection refused"
-    node_down_error = "connection refused|Unavailable"
+
+    @staticmethod
+    def expect_node_down(restore: Process) -> None:
+        """br retries for minutes before it fails, and logs each failure."""
+        restore.wait_until("to report the node", lambda: "connection refused" in restore.output())
 
     @staticmethod
     def _run(site: Site, cluster: Cluster, verb: str, backup: Backup, is_slow: bool, *more: object) -> Process:
@@ -61,7 +65,10 @@ class Commands:
     name = "commands"
     full_disk_error = "No space left"
     outage_error = "(?i)connection refused"
-    node_down_error = "no progress"
+
+    @staticmethod
+    def expect_node_down(restore: Process) -> None:
+        expect_failure(restore, "no progress")
 
     @staticmethod
     def _run(site: Site, cluster: Cluster, verb: str, backup: Backup, is_slow: bool, *more: object) -> Process:

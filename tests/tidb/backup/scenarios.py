@@ -83,8 +83,9 @@ def br_incremental(site: Site) -> None:
         session.use_new_database("shop")
         session.execute("create table item (id int primary key, note text)")
         insert = "insert into item values " + ",".join(f"({row}, repeat('{row}', {row % 200}))" for row in range(1000))
-        changes = """delete from item where id % 3 = 0; update item set note = repeat('new', id) where id % 3 = 1;
-                     insert into item values (-1, 'late'); alter table item add index (note(10))"""
+        # The index comes first. br builds it before it restores the changes, which must delete its outdated entries.
+        changes = """alter table item add index (note(10)); insert into item values (-1, 'late');
+                     delete from item where id % 3 = 0; update item set note = repeat('new', id) where id % 3 = 1"""
         last_ts = "0"
         for statements, compression in (insert, "lz4"), (changes, "snappy"):
             session.execute(f"{statements}; begin")
