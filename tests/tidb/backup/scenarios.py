@@ -111,7 +111,7 @@ def raw(site: Site) -> None:
     keys, first, second = ["--start", "bench", "--end", "benci"], site.new_directory(), site.new_directory()
 
     def pairs(cluster: Cluster) -> list[str]:
-        scan = basalt(site, "ctl scan", "--pd", cluster.pd_addresses, "--limit", 2 * RAW_KEYS)
+        scan = basalt(site, "ctl", "--pd", cluster.pd_addresses, "scan", "--limit", 2 * RAW_KEYS)
         return scan.run(SECONDS).splitlines()
 
     with site.empty_cluster() as cluster:
