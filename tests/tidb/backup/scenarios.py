@@ -112,13 +112,14 @@ def raw(site: Site) -> None:
 
     def pairs(cluster: Cluster) -> list[str]:
         scan = basalt(site, "ctl", "--pd", cluster.pd_addresses, "scan", "--limit", 2 * RAW_KEYS)
-        return scan.run(SECONDS).splitlines()
+        # The output also has the log.
+        return [line for line in scan.run(SECONDS).splitlines() if line.startswith("benchkey")]
 
     with site.empty_cluster() as cluster:
         basalt(site, "perf run get", "--pd", cluster.pd_addresses, "--keys", RAW_KEYS, "--seconds", 1).run(SECONDS)
         original = pairs(cluster)
         br(site, cluster, "backup raw", first, "--format", "raw", *keys).run(SECONDS)
-    expect("the number of raw keys", sum("benchkey" in line for line in original), RAW_KEYS)
+    expect("the number of raw keys", len(original), RAW_KEYS)
     with site.empty_cluster() as cluster:
         basalt(site, "restore", "--pd", cluster.pd_addresses, "--storage", first).run(SECONDS)
         basalt(site, "backup", "--pd", cluster.pd_addresses, "--storage", second, *keys).run(SECONDS)
