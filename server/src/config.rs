@@ -23,10 +23,13 @@ pub const DEFAULT_MAILBOX_CAPACITY: usize = 4096;
 pub struct NodeConfig {
     /// The listen address for clients and other nodes. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// The advertised address, `host:port`. If empty, the bound address is advertised.
+    /// The advertised address, `host:port`. If empty, the bound address is advertised. A wildcard host is replaced by
+    /// the IP address from which the node reaches PD.
     pub advertise: String,
     /// The listen address of the status port. Port 0 picks a free port.
     pub status_listen: SocketAddr,
+    /// Like `advertise`, for the status port. A wildcard host is replaced by that of the advertised address.
+    pub advertise_status: String,
     /// PD's addresses, `host:port`.
     pub pd: Vec<String>,
     pub pd_options: PdOptions,

@@ -1,8 +1,10 @@
 //! The coordinator: node-wide state and tasks on core 0, such as the region map, the PD client and the balancer.
 
+mod advertise;
 mod bootstrap;
 mod control;
 mod merge;
+mod pd_probe;
 mod routes;
 mod stale_peer;
 mod startup;

@@ -1,11 +1,13 @@
 //! The coordinator's main task: starts the node, runs the background tasks, and orders the shutdown.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{CoreId, ShardId};
+use executor::net::TcpListener;
 use executor::{Class, MailboxReceiver, Task};
 use futures_util::FutureExt as _;
 use pd_client::{PdClient, PdClientError, StoreStart};
@@ -13,7 +15,7 @@ use proto::metapb;
 use shard::{Claim, RegionMap, Tombstone, Tombstones, merge_tombstones};
 use shard::{CoreHost, CoreMessage, NodeShared, Route, core_of};
 
-use super::{Coordinator, unsafe_recovery};
+use super::{Coordinator, advertise, pd_probe, unsafe_recovery};
 use crate::config::ANNOUNCED_VERSION;
 use crate::error::pd_error;
 use crate::ident::identify;
@@ -61,10 +63,13 @@ async fn serve(
         started = starting.fuse() => started?,
         () = executor::shutdown_signal().fuse() => return Ok(()),
     };
-    let listener = listen(node.config.listen, "gRPC port").await?;
-    let status_listener = listen(node.config.status_listen, "status port").await?;
-    let address = advertised_address(&node.config.advertise, &listener)?;
-    let status_address = advertised_address("", &status_listener)?;
+    let (listener, bound) = listen(node.config.listen, "gRPC port").await?;
+    let (status_listener, status_bound) = listen(node.config.status_listen, "status port").await?;
+    let advertised = retry_while_pd_is_down(async || advertise::addresses(&node.config, bound, status_bound).await);
+    let (address, status_address) = futures_util::select_biased! {
+        addresses = advertised.fuse() => addresses?,
+        () = executor::shutdown_signal().fuse() => return Ok(()),
+    };
     let label = |(key, value): &(String, String)| metapb::StoreLabel { key: key.clone(), value: value.clone() };
     let store = metapb::Store {
         id: ident.store_id,
@@ -135,7 +140,10 @@ async fn start(
     coordinator: &Rc<Coordinator>,
     from_cores: &mut MailboxReceiver<FromCore>,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
-    let pd = retry_while_pd_is_down(async || connect(&node.config).await).await?;
+    let pd = futures_util::select_biased! {
+        pd = retry_while_pd_is_down(async || connect(&node.config).await).fuse() => pd?,
+        never = pd_probe::report_endpoints(&node.config).fuse() => match never {},
+    };
     let (ident, start) = retry_while_pd_is_down(async || identify(node, &pd).await).await?;
     // This is set only once.
     let _ = coordinator.pd.set(pd);
@@ -199,17 +207,12 @@ async fn send_to_cores(node: &Node, message: impl Fn() -> ToCore) -> Result<(), 
     Ok(())
 }
 
-async fn listen(address: std::net::SocketAddr, what: &str) -> Result<executor::net::TcpListener, NodeError> {
+/// Returns a listener and the address that it is bound to.
+async fn listen(address: SocketAddr, what: &str) -> Result<(TcpListener, SocketAddr), NodeError> {
     let io = |source| NodeError::Io { what: format!("failed to bind the {what} to {address}"), source };
-    executor::net::TcpListener::bind(address).await.map_err(io)
-}
-
-fn advertised_address(configured: &str, listener: &executor::net::TcpListener) -> Result<String, NodeError> {
-    if !configured.is_empty() {
-        return Ok(configured.into());
-    }
-    let io = |source| NodeError::Io { what: "failed to get a listener's local address".into(), source };
-    Ok(listener.local_addr().map_err(io)?.to_string())
+    let listener = TcpListener::bind(address).await.map_err(io)?;
+    let bound = listener.local_addr().map_err(io)?;
+    Ok((listener, bound))
 }
 
 /// Retries `attempt` while PD is unreachable: a node may start before PD, or during a PD outage.

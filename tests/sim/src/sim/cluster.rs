@@ -623,6 +623,7 @@ fn node_config(prng: &mut Prng) -> NodeConfig {
         listen: SocketAddr::new(NODE_IP, 20160),
         advertise: String::new(),
         status_listen: SocketAddr::new(NODE_IP, 20180),
+        advertise_status: String::new(),
         pd: Vec::new(),
         pd_options: PdOptions::default(),
         join_only: false,

@@ -150,6 +150,7 @@ fn config(cores: usize) -> NodeConfig {
         listen: NODE,
         advertise: String::new(),
         status_listen: STATUS,
+        advertise_status: String::new(),
         pd: vec![PD.to_string()],
         pd_options: Default::default(),
         join_only: false,
