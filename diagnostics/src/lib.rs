@@ -17,12 +17,20 @@ use proto::diagnosticspb::{
 use proto::rpc::{CallContext, Outbound, Service, Status};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// The time over which CPU usage and I/O rates are measured.
 const LOAD_INTERVAL: Duration = Duration::from_millis(500);
-/// Standard error, which receives the log. Opening this path gives a position of its own in the same file.
-const LOG_PATH: &str = "/proc/self/fd/2";
+/// Standard error. Opening this path gives a position of its own in the same file.
+const STANDARD_ERROR: &str = "/proc/self/fd/2";
+
+static LOG_FILE: OnceLock<PathBuf> = OnceLock::new();
+
+/// Makes log searches read `path` instead of standard error. Only the first call of a process has an effect.
+pub fn set_log_file(path: &Path) {
+    LOG_FILE.get_or_init(|| path.to_owned());
+}
 
 /// Creates the service of a process that keeps its data in `data_dir`.
 pub fn service(data_dir: &Path) -> Rc<dyn Service> {
@@ -40,7 +48,8 @@ impl Diagnostics for Handler {
         request: SearchLogRequest,
         responses: Outbound<SearchLogResponse>,
     ) -> Result<(), Status> {
-        let mut search = blocking(Class::Background, move || log::Search::open(Path::new(LOG_PATH), &request)).await?;
+        let path = LOG_FILE.get().map_or(Path::new(STANDARD_ERROR), PathBuf::as_path);
+        let mut search = blocking(Class::Background, move || log::Search::open(path, &request)).await?;
         while !search.is_done() {
             let messages;
             (messages, search) = blocking(Class::Background, move || (search.next_batch(), search)).await;

@@ -38,7 +38,7 @@ impl Search {
         let metadata = path.metadata().map_err(read_error)?;
         if !metadata.is_file() {
             return Err(Status::failed_precondition(
-                "cannot search the log: standard error is not a file; redirect it to one",
+                "cannot search the log: standard error is not a file; redirect it to one, or set --log-file",
             ));
         }
         let mut levels: Vec<LogLevel> = request.levels().collect();

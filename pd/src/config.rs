@@ -3,8 +3,10 @@
 use crate::raft::Faults;
 use crate::schedule::ScheduleConfig;
 use crate::storage::JournalConfig;
+use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The version that PD reports: the TiKV release whose RPCs it serves. Clients would expect more of a later one.
@@ -18,6 +20,8 @@ pub(crate) const ANNOUNCED_HASH: &str = "basalt";
 pub struct PdConfig {
     /// The listen address (`client-urls`). Port 0 picks a free port.
     pub listen: SocketAddr,
+    /// Further listen addresses (`client-urls`, `peer-urls`), which serve the same as `listen`.
+    pub also_listen: Vec<SocketAddr>,
     /// The URL advertised to clients: `http://host:port`, or `https://` with TLS (`advertise-client-urls`). Clients
     /// must be able to reach it. It defaults to the bound address, which then must not be 0.0.0.0.
     pub advertise_url: Option<String>,
@@ -29,6 +33,8 @@ pub struct PdConfig {
     /// data directory belongs to the group that it was bootstrapped in and tracks later membership changes. The URLs
     /// given here override the persisted ones.
     pub initial_cluster: Vec<(String, String)>,
+    /// Whether `initial_cluster` has peer URLs, which are used only until a member has published its advertised URL.
+    pub has_peer_urls: bool,
     /// URLs of members of a running group (`join`). A member with an empty data directory joins that group; any other
     /// member stays in its own.
     pub join: Vec<String>,
@@ -48,6 +54,10 @@ pub struct PdConfig {
     pub max_replicas: u32,
     /// Scheduling settings (`schedule`, `replication`). Values set over HTTP override them.
     pub schedule: ScheduleConfig,
+    /// Items for [`ScheduleConfig::set`], which the first leader of a new cluster stores as if they were set over HTTP.
+    pub initial_settings: Vec<(String, Value)>,
+    /// The settings of the process. Without them, the log level cannot be changed.
+    pub process: Option<Arc<dyn ProcessConfig>>,
     /// The maximum size of the keys and values that clients store in PD's memory (`quota-backend-bytes`).
     pub quota_backend_bytes: usize,
     /// Journal settings.
@@ -58,14 +68,24 @@ pub struct PdConfig {
     pub faults: Faults,
 }
 
+/// The settings of the process that runs a member.
+pub trait ProcessConfig: std::fmt::Debug + Send + Sync {
+    /// Returns them as a JSON object with the sections of PD's configuration file.
+    fn document(&self) -> Value;
+    /// Changes the log level until the process exits, or returns the reason for the refusal.
+    fn set_log_level(&self, level: &Value) -> Result<(), String>;
+}
+
 impl Default for PdConfig {
     fn default() -> Self {
         PdConfig {
             listen: SocketAddr::from(([127, 0, 0, 1], 2379)),
+            also_listen: Vec::new(),
             advertise_url: None,
             data_dir: PathBuf::from("pd"),
             name: String::from("pd"),
             initial_cluster: Vec::new(),
+            has_peer_urls: false,
             join: Vec::new(),
             force_new_cluster: None,
             raft_tick: Duration::from_millis(50),
@@ -73,6 +93,8 @@ impl Default for PdConfig {
             election_delay: Duration::ZERO,
             max_replicas: 3,
             schedule: ScheduleConfig::default(),
+            initial_settings: Vec::new(),
+            process: None,
             quota_backend_bytes: 256 << 20,
             journal: JournalConfig::default(),
             server: net::ServerConfig::default(),

@@ -44,7 +44,7 @@ pub mod storage;
 pub mod tso;
 pub mod unsafe_recovery;
 
-pub use config::{ANNOUNCED_VERSION, PdConfig};
+pub use config::{ANNOUNCED_VERSION, PdConfig, ProcessConfig};
 pub use member::{GroupError, metric_families};
 pub use metrics::PdMetrics;
 pub use server::{PdError, PdServer, run};

@@ -55,7 +55,7 @@ pub enum PdError {
     #[error("failed to listen on {addr}")]
     Listen { addr: SocketAddr, source: io::Error },
     /// The advertised URL has an empty or unspecified host.
-    #[error("clients cannot connect to {0}; set --advertise-url")]
+    #[error("clients cannot connect to {0}; set --advertise-url or --advertise-client-urls")]
     Advertise(String),
 }
 
@@ -91,6 +91,10 @@ impl PdServer {
         let listen = |source| PdError::Listen { addr: config.listen, source };
         let listener = TcpListener::bind(config.listen).await.map_err(listen)?;
         let addr = listener.local_addr().map_err(listen)?;
+        let mut listeners = vec![listener];
+        for &addr in &config.also_listen {
+            listeners.push(TcpListener::bind(addr).await.map_err(|source| PdError::Listen { addr, source })?);
+        }
         let url = advertised_url(&config, addr)?;
         let (local, persisted) = load(&config, &recovered, &url).await?;
         let node_config = NodeConfig {
@@ -115,7 +119,8 @@ impl PdServer {
         let metrics = Rc::new(NetMetrics::default());
         let http_handler = Rc::new(RestHandler { member: Rc::clone(&member), net: Rc::clone(&metrics) });
         let server = Server::new(Rc::new(router), Some(http_handler), server_config, Rc::clone(&metrics));
-        let accept = executor::spawn_local(Class::Foreground, accept(listener, server.clone()));
+        let serve = |listener| executor::spawn_local(Class::Foreground, accept(listener, server.clone()));
+        let mut tasks: Vec<Task<()>> = listeners.into_iter().map(serve).collect();
         let run = executor::spawn_local(Class::Foreground, Rc::clone(&member).run());
         let publishing = Rc::clone(&member);
         let publish = executor::spawn_local(Class::Background, async move {
@@ -124,7 +129,7 @@ impl PdServer {
         });
         let watching = Rc::clone(&member);
         let watch = executor::spawn_local(Class::Background, async move { watching.watch_for_successor().await });
-        let tasks = vec![accept, publish, watch];
+        tasks.extend([publish, watch]);
         let mut server = PdServer { addr, url, member, server, health, metrics, run: Some(run), tasks, _lock: lock };
         if is_sole_voter {
             server.member.until_serving().await;
@@ -256,7 +261,8 @@ async fn load(config: &PdConfig, recovered: &Recovered, url: &str) -> Result<(Lo
         persisted = force_new_group(config, named, persisted, initial.as_ref(), url).await?;
     }
     let at_start = |id: u64| persisted.membership.find(id).map(|member| member.url.clone()).unwrap_or_default();
-    let configured = initial.iter().flat_map(|initial| &initial.members);
+    let is_hint = |id: u64| !config.has_peer_urls || at_start(id).is_empty();
+    let configured = initial.iter().flat_map(|initial| &initial.members).filter(|(id, _, _)| is_hint(*id));
     let mut url_hints: BTreeMap<u64, (String, String)> =
         configured.map(|(id, _, url)| (*id, (url.clone(), at_start(*id)))).collect();
     // A joining member may get a membership without the URLs of the initial members, which publish them only after an
@@ -329,7 +335,8 @@ fn advertised_url(config: &PdConfig, addr: SocketAddr) -> Result<String, PdError
         None => format!("{}://{addr}", scheme(config)),
     };
     let host = url.split("://").nth(1).unwrap_or_default();
-    if host.is_empty() || host.starts_with("0.0.0.0") || host.starts_with("[::]") {
+    let is_wildcard = host.parse().is_ok_and(|addr: SocketAddr| addr.ip().to_canonical().is_unspecified());
+    if is_wildcard || host.is_empty() || host.starts_with("0.0.0.0") || host.starts_with("[::]") {
         return Err(PdError::Advertise(url));
     }
     Ok(url)

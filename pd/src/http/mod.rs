@@ -7,6 +7,7 @@ mod encoding;
 mod hot;
 mod keyspaces;
 mod operators;
+pub(crate) mod process;
 mod region_labels;
 mod regions;
 mod rules;

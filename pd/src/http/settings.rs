@@ -1,7 +1,7 @@
 //! `/config`: reads and changes PD's configuration.
 
 use super::encoding::Query;
-use super::{Failure, Reply, json_body, ok, stores};
+use super::{Failure, Reply, json_body, ok, process, stores};
 use crate::schedule::fixed_config;
 use crate::service::LeaderState;
 use base::UnixTime;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 pub(super) fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
     match path {
-        [] => ok(all(leader_state)),
+        [] => ok(process::complete(&leader_state.config, all(leader_state))),
         ["schedule"] => ok(schedule(leader_state)),
         ["replicate"] => ok(leader_state.settings().replication_json()),
         ["pd-server"] => ok(leader_state.settings().server_json()),
@@ -60,7 +60,8 @@ pub(super) async fn set(leader_state: &LeaderState, path: &[&str], request: &Htt
     let (ttl, now) = (ttl.transpose().map_err(Failure::bad_request)?, leader_state.now());
     let until = |seconds: u32| (seconds > 0).then(|| UnixTime(now.0 + u64::from(seconds) * 1_000_000_000));
     let mut config = leader_state.settings().clone();
-    for (name, value) in items {
+    let log_level = items.get(process::LOG_LEVEL).filter(|_| ttl.is_none() && path.len() == 1);
+    for (name, value) in items.iter().filter(|(name, _)| log_level.is_none() || *name != process::LOG_LEVEL) {
         let outcome = match (value, ttl) {
             (_, Some(seconds)) => config.set_until(name, value, until(seconds)),
             (Value::Object(section), None)
@@ -77,6 +78,7 @@ pub(super) async fn set(leader_state: &LeaderState, path: &[&str], request: &Htt
         outcome.map_err(Failure::bad_request)?;
     }
     leader_state.check_rules_follow(&config).map_err(Failure::bad_request)?;
+    log_level.map_or(Ok(()), |level| process::set_log_level(&leader_state.config, level))?;
     leader_state.change_settings(|current| *current = config).await?;
     ok(json!("The config is updated."))
 }

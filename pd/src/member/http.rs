@@ -44,6 +44,7 @@ fn is_local(request: &HttpRequest) -> bool {
     let in_v1 = path.strip_prefix("/pd/api/v1").is_some_and(|path| own.contains(&path));
     let changes_members = request.method != "GET" && path.starts_with("/pd/api/v1/members");
     changes_members
+        || path == "/pd/api/v1/admin/log"
         || request.method == "GET" && (in_v1 || matches!(path, "/pd/api/v2/members" | "/health" | "/version"))
 }
 
@@ -51,15 +52,18 @@ async fn forward_to_leader(member: &Member, leader: u64, request: HttpRequest) -
     let Some(channel) = member.raft_client.channel(leader) else { return no_leader() };
     let forwarded = ForwardedHttpRequest {
         group: member.group().id,
-        method: request.method,
-        path: request.path,
-        query: request.query,
-        body: request.body,
+        method: request.method.clone(),
+        path: request.path.clone(),
+        query: request.query.clone(),
+        body: request.body.clone(),
     };
     let cx = CallContext::with_deadline(executor::now() + FORWARD_TIMEOUT);
     match MembersClient::new(channel).http(cx, &forwarded).await {
         Ok(response) => {
             let status = u16::try_from(response.status).unwrap_or(500);
+            if status == 200 {
+                http::process::follow_log_level(&member.config, &request);
+            }
             HttpResponse { status, content_type: response.content_type, body: response.body }
         }
         Err(status) => error(503, &format!("failed to forward the request to the leader: {status}")),
@@ -101,6 +105,7 @@ pub(super) async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -
             remove(member, |info| info.id == number, id).await
         }
         ("POST", ["pd", "api", "v1", "members"]) => add(member, request).await,
+        ("POST", ["pd", "api", "v1", "admin", "log"]) => http::process::post_log_level(&member.config, request),
         // etcd's own paths, which some tools probe.
         ("GET", ["health"]) => json_of(&json!({ "health": member.leader().is_some().to_string() })),
         ("GET", ["version"]) => json_of(&json!({ "etcdserver": "3.5.0", "etcdcluster": "3.5.0" })),

@@ -93,6 +93,7 @@ impl LeaderState {
         let store_stats = StoreStatsTable::resume(&state.stores(), executor::now(), cluster_clock.time());
         let resolved_ts = ResolvedTsTracker::resume(state.min_resolved_ts());
         let scheduling = Scheduling::new(&config, &state, executor::now());
+        super::initial_settings::apply(&config.initial_settings, &scheduling, &mut state);
         let state = Rc::new(RefCell::new(state));
         LeaderState {
             identity,

@@ -9,6 +9,7 @@ mod gc_state;
 mod global_config;
 mod header;
 mod heartbeat;
+mod initial_settings;
 mod keyspace;
 mod keyspace_bounds;
 mod leader_state;

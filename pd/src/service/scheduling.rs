@@ -55,6 +55,19 @@ impl Scheduling {
     pub(super) fn encode(&self, config: &ScheduleConfig) -> Vec<u8> {
         config.to_persisted(&self.defaults).to_string().into_bytes()
     }
+
+    /// Decodes stored settings.
+    pub(super) fn decode(&self, persisted: Option<&Bytes>) -> ScheduleConfig {
+        let mut config = self.defaults.clone();
+        match persisted.map(|json| serde_json::from_slice(json)) {
+            Some(Ok(json)) => config.restore(&json),
+            Some(Err(error)) => {
+                tracing::warn!(%error, "the persisted scheduling settings are not valid JSON; using the defaults")
+            }
+            None => {}
+        }
+        config
+    }
 }
 
 /// The reason a requested operator was not started.
@@ -132,15 +145,7 @@ impl LeaderState {
         if *self.scheduling.persisted.borrow() == persisted.cloned() {
             return;
         }
-        let mut config = self.scheduling.defaults.clone();
-        if let Some(json) = persisted {
-            match serde_json::from_slice(json) {
-                Ok(json) => config.restore(&json),
-                Err(error) => {
-                    tracing::warn!(%error, "the persisted scheduling settings are not valid JSON; using the defaults")
-                }
-            }
-        }
+        let config = self.scheduling.decode(persisted);
         let (effective, expiry) = config.effective_at(self.now());
         self.scheduling.scheduler.borrow_mut().set_config(effective);
         self.scheduling.override_expiry.set(expiry);
