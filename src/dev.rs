@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use basalt::cli::DevArgs;
-use basalt::config::{Config, MEMORY_LIMIT_VARIABLE, Machine};
+use basalt::config::{Config, MEMORY_LIMIT_VARIABLE, Machine, Role, refuse_foreign_data};
 use serde_json::Value;
 
 /// Time for a child to become ready. Replaying a large Raft log takes seconds.
@@ -37,6 +37,9 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
     if args.pd_port.checked_add(args.pds.saturating_sub(1)).is_none() {
         bail!("--pd-port {} leaves too few ports for --pds {}; use a lower port", args.pd_port, args.pds);
     }
+    if !Role::Pd.has_data_in(&args.data_dir.join("pd")) {
+        refuse_foreign_data(&args.data_dir)?;
+    }
     std::fs::create_dir_all(&args.data_dir)
         .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
     executor::run_one(executor::IoChoice::Epoll, move || async move {
@@ -64,6 +67,12 @@ async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> 
     let mut nodes = Vec::new();
     for number in 1..=args.nodes {
         let mut command = node_command(args, &binary, &data_dir, number, &pd_address);
+        if let Some(name) = config.log_filename.file_name().filter(|_| args.nodes > 1) {
+            // Each node rotates its own file.
+            command
+                .arg("--log-file")
+                .arg(config.log_filename.with_file_name(format!("node-{number}-{}", name.display())));
+        }
         if args.nodes > 1 && config.memory_limit.is_none() {
             // The nodes share one machine's memory.
             let mib = (Machine::detect().default_budget_bytes() / args.nodes as u64) >> 20;
@@ -124,6 +133,7 @@ fn node_command(args: &DevArgs, binary: &Path, data_dir: &Path, number: usize, p
     let mut command = Command::new(binary);
     command
         .args(["serve", "--die-with-parent", "--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0"])
+        .args(["--advertise-addr", "", "--advertise-status-addr", ""])
         .args(["--idle-spin-us", "0", "--pd", pd, "--io", &args.io, "--cores", &args.cores.to_string()])
         .args(["--inject-fault", &args.inject_fault])
         .arg("--data-dir")

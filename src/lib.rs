@@ -6,6 +6,7 @@ pub mod cli;
 pub mod config;
 pub mod ctl;
 pub mod engine;
+pub mod launch;
 pub mod logging;
 #[cfg(test)]
 mod reference;

@@ -1,17 +1,75 @@
-//! The process's log, which goes to standard error.
+//! The process's log, which goes to standard error or to a file.
+
+mod file;
+
+use std::io::Write;
 
 use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, filter::LevelFilter, reload};
 
+pub(crate) use file::LogFile;
+
 /// Capacity of the log queue. Further lines are dropped while it is full.
 const LOG_LINES_MAX: usize = 16_384;
 
+/// Values of `log.level`, with TiKV's and PD's other names for them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[allow(missing_docs, reason = "the names say it all")]
+pub enum LogLevel {
+    Trace,
+    Debug,
+    Info,
+    #[serde(alias = "warning")]
+    Warn,
+    #[serde(alias = "critical", alias = "fatal")]
+    Error,
+}
+
+impl LogLevel {
+    fn filter(self) -> EnvFilter {
+        let level = match self {
+            LogLevel::Trace => LevelFilter::TRACE,
+            LogLevel::Debug => LevelFilter::DEBUG,
+            LogLevel::Info => LevelFilter::INFO,
+            LogLevel::Warn => LevelFilter::WARN,
+            LogLevel::Error => LevelFilter::ERROR,
+        };
+        EnvFilter::default().add_directive(level.into())
+    }
+}
+
+/// Values of `log.format`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Plain text.
+    #[serde(alias = "console")]
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+/// The settings of a server's log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogSettings {
+    pub(crate) level: LogLevel,
+    pub(crate) format: LogFormat,
+    /// Without a file, the log goes to standard error.
+    pub(crate) file: Option<LogFile>,
+    /// Whether `level` comes from a flag, and so overrides `BASALT_LOG`.
+    pub(crate) is_level_from_flag: bool,
+    /// Whether a dedicated thread writes to standard error. One always writes to a file.
+    pub(crate) is_queued: bool,
+}
+
 /// A handle to the log's filter.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct LogFilter(reload::Handle<EnvFilter, Registry>);
 
 impl LogFilter {
@@ -27,28 +85,55 @@ impl LogFilter {
     }
 
     /// Replaces the filter by one level for all modules.
-    pub(crate) fn set(&self, level: LevelFilter) -> Result<()> {
-        self.0.reload(EnvFilter::default().add_directive(level.into())).context("failed to change the log level")
+    pub(crate) fn set(&self, level: LogLevel) -> Result<()> {
+        self.0.reload(level.filter()).context("failed to change the log level")
     }
 }
 
-/// Starts logging. `BASALT_LOG` sets the filter (default `info`), and `BASALT_LOG_FORMAT=json` selects JSON.
-///
-/// If `is_queued`, a dedicated thread writes the lines, and lives as long as the returned guard.
-pub fn init(is_queued: bool) -> (LogFilter, Option<WorkerGuard>) {
-    let (writer, guard) = if is_queued {
-        let queue = NonBlockingBuilder::default().buffered_lines_limit(LOG_LINES_MAX).thread_name("log");
-        let (writer, guard) = queue.finish(std::io::stderr());
-        (BoxMakeWriter::new(writer), Some(guard))
-    } else {
-        (BoxMakeWriter::new(std::io::stderr), None)
+/// Returns whether `BASALT_LOG_FORMAT` selects JSON.
+pub(crate) fn is_json_requested() -> bool {
+    std::env::var("BASALT_LOG_FORMAT").is_ok_and(|format| format == "json")
+}
+
+/// Starts the log of a command without a configuration. `BASALT_LOG` sets the filter, which defaults to `info`.
+pub fn init() {
+    install(BoxMakeWriter::new(std::io::stderr), filter_or(LogLevel::Info), is_json_requested());
+}
+
+/// Starts the log of a server and runs it. Its error also goes to the log file, and queued lines are flushed at the end.
+pub(crate) fn run_logged(settings: &LogSettings, server: impl FnOnce(LogFilter) -> Result<()>) -> Result<()> {
+    let (writer, _guard) = match &settings.file {
+        Some(file) => {
+            diagnostics::set_log_file(&file.path);
+            queued(file.open()?)
+        }
+        None if settings.is_queued => queued(std::io::stderr()),
+        None => (BoxMakeWriter::new(std::io::stderr), None),
     };
-    let (filter, handle) =
-        LogFilter::new(EnvFilter::try_from_env("BASALT_LOG").unwrap_or_else(|_| EnvFilter::new("info")));
+    let filter = if settings.is_level_from_flag { settings.level.filter() } else { filter_or(settings.level) };
+    server(install(writer, filter, settings.format == LogFormat::Json)).inspect_err(|error| {
+        if settings.file.is_some() {
+            tracing::error!(reason = crate::error_chain(error), "exiting");
+        }
+    })
+}
+
+fn filter_or(level: LogLevel) -> EnvFilter {
+    EnvFilter::try_from_env("BASALT_LOG").unwrap_or_else(|_| level.filter())
+}
+
+/// Returns a writer whose lines a dedicated thread writes to `output`, for as long as the guard lives.
+fn queued(output: impl Write + Send + 'static) -> (BoxMakeWriter, Option<WorkerGuard>) {
+    let (writer, guard) =
+        NonBlockingBuilder::default().buffered_lines_limit(LOG_LINES_MAX).thread_name("log").finish(output);
+    (BoxMakeWriter::new(writer), Some(guard))
+}
+
+fn install(writer: BoxMakeWriter, filter: EnvFilter, is_json: bool) -> LogFilter {
+    let (filter, handle) = LogFilter::new(filter);
     // Ignore write errors, such as a closed pipe: the subscriber would report them on standard error and panic.
     let output = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
-    let is_json = std::env::var("BASALT_LOG_FORMAT").is_ok_and(|format| format == "json");
     let output = if is_json { output.json().boxed() } else { output.with_ansi(false).boxed() };
     Registry::default().with(filter).with(output).init();
-    (handle, guard)
+    handle
 }

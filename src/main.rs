@@ -15,6 +15,9 @@ fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
+            if let Some(usage) = error.downcast_ref::<clap::Error>() {
+                usage.exit();
+            }
             eprintln!("basalt: {}", basalt::error_chain(&error));
             ExitCode::FAILURE
         }
@@ -23,12 +26,13 @@ fn main() -> ExitCode {
 
 fn run() -> Result<()> {
     let cli = Cli::parse_or_exit()?;
-    // Dropping the guard flushes the queued log lines, before `main` prints an error. Only PD queues its log lines: a
-    // member must be able to transfer its leadership while the disk under standard error hangs.
-    let (log_filter, _log_guard) = basalt::logging::init(matches!(cli.command, Command::Pd(_)));
+    // A server starts its log itself, once it has read its configuration.
+    if !matches!(cli.command, Command::Serve(_) | Command::Pd(_)) {
+        basalt::logging::init();
+    }
     match cli.command {
         Command::Dev(args) => dev::run(args),
-        Command::Serve(args) => serve::run(args, log_filter),
+        Command::Serve(args) => serve::run(args),
         Command::Pd(args) => pd::run(args),
         Command::Ctl(args) => ctl::run(args),
         Command::Backup(args) => basalt::backup::run_backup(*args),

@@ -1,36 +1,53 @@
 //! `basalt pd`: runs a PD member.
 
-use anyhow::{Context as _, Result};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Result;
 use basalt::cli::PdArgs;
-use basalt::config::Config;
+use basalt::config::{MemberConfig, Role};
+use basalt::launch::{self, Launch};
+use basalt::logging::LogFilter;
+use executor::Class;
 use futures_util::FutureExt as _;
+
+/// The interval at which a new member checks whether it has written its journal.
+const JOURNAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(args: PdArgs) -> Result<()> {
     if args.die_with_parent {
         executor::die_with_parent()?;
     }
-    let tls = args.security.or(Config::security_from_environment()?).load()?;
-    std::fs::create_dir_all(&args.data_dir)
-        .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
+    if args.common.version {
+        return launch::print_version();
+    }
+    let (member, notes) = MemberConfig::load(&args)?;
+    let launch = Launch { role: Role::Pd, args: &args.common, config: &member.shared, notes: &notes };
+    if args.common.config_check {
+        return launch.check();
+    }
+    member.check_required()?;
+    launch.run(&member.server.data_dir, |log_filter| run_member(&args, &member, log_filter))
+}
+
+fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Result<()> {
     executor::LogFile::allow_buffered(args.allow_buffered);
     // Raise the open file limit: each client connection takes a descriptor.
     executor::raise_open_files_limit();
-    let io = executor::preflight(args.io, Some(&args.data_dir))?;
+    let io = executor::preflight(args.io, Some(&member.server.data_dir))?;
     let config = pd::PdConfig {
-        listen: args.addr,
-        advertise_url: Some(args.advertise_url).filter(|url| !url.is_empty()),
-        data_dir: args.data_dir,
-        name: args.name,
-        server: net::ServerConfig { tls, ..Default::default() },
-        initial_cluster: args.initial_cluster,
-        join: args.join,
+        server: net::ServerConfig { tls: member.shared.tls().load()?, ..Default::default() },
+        process: Some(member.process(log_filter)),
         force_new_cluster: args.force_new_cluster,
-        election_delay: args.election_delay,
-        ..Default::default()
+        ..member.server.clone()
     };
     executor::run_one(args.io, move || async move {
         let name = config.name.clone();
+        let marked_dir = config.has_peer_urls.then(|| config.data_dir.clone());
         let mut server = pd::PdServer::start(config).await?;
+        if let Some(data_dir) = marked_dir {
+            executor::spawn_local(Class::Background, mark_as_member(data_dir));
+        }
         let line = serde_json::json!({ "ready": {
             "name": name,
             "address": server.addr().to_string(),
@@ -48,4 +65,19 @@ pub(crate) fn run(args: PdArgs) -> Result<()> {
             None => Ok(server.stop().await?),
         }
     })
+}
+
+/// Creates an empty `member/wal`, by which the start script of TiDB Operator tells a restart from a first start. A
+/// restart gets no `--join`, so the directory must not appear before the journal holds the membership.
+async fn mark_as_member(data_dir: PathBuf) {
+    loop {
+        let dir = data_dir.clone();
+        if executor::blocking(Class::Background, move || Role::Pd.has_data_in(&dir)).await {
+            break;
+        }
+        executor::sleep(JOURNAL_POLL_INTERVAL).await;
+    }
+    if let Err(error) = executor::fs::create_dir_all(&data_dir.join("member/wal")).await {
+        tracing::warn!(%error, "failed to create member/wal in the data directory");
+    }
 }

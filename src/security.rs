@@ -1,5 +1,4 @@
-//! TLS flags for the roles without a configuration file. The names are those of PD and `pd-ctl`. Nodes use TiKV's
-//! `security.*` keys instead.
+//! TLS flags, with the names of PD and `pd-ctl`. Nodes use TiKV's `security.*` keys instead.
 
 use std::path::PathBuf;
 

@@ -2,40 +2,59 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Result, anyhow};
 use basalt::cli::ServeArgs;
-use basalt::config::{Config, FAULT_LABEL, LiveConfig, Machine, Sizing};
+use basalt::config::{Config, FAULT_LABEL, LiveConfig, Machine, Role, Sizing};
 use basalt::engine::RocksSource;
+use basalt::launch::{self, Launch};
 use basalt::logging::LogFilter;
 use server::{DEFAULT_MAILBOX_CAPACITY, Node, NodeConfig, NodeIdent, NodeReady, run_core};
 
-pub(crate) fn run(args: ServeArgs, log_filter: LogFilter) -> Result<()> {
+pub(crate) fn run(args: ServeArgs) -> Result<()> {
     if args.die_with_parent {
         executor::die_with_parent()?;
     }
-    let config = Config::load(args.config.as_deref())?;
+    if args.common.version {
+        return launch::print_version();
+    }
+    if args.print_sample_config {
+        return launch::print(&Config::sample()?);
+    }
+    let (config, notes) = Config::for_node(&args)?;
+    let launch = Launch { role: Role::Node, args: &args.common, config: &config, notes: &notes };
+    if args.common.config_check {
+        return launch.check();
+    }
+    if args.config_info.is_some() {
+        return launch::print(&format!("{:#}", config.info()));
+    }
+    config.check_required()?;
+    launch.run(&config.data_dir, |log_filter| run_node(&args, &config, log_filter))
+}
+
+fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<()> {
     let machine = Machine::detect();
-    let sizing = Sizing::new(&config, &machine, args.cores, NodeIdent::stored_shards(&args.data_dir))?;
+    let sizing = Sizing::new(config, &machine, args.cores, NodeIdent::stored_shards(&config.data_dir))?;
     tracing::info!(?machine, budget = ?sizing.budget, "detected resource limits");
     for warning in &sizing.warnings {
         tracing::warn!("{warning}");
     }
-    std::fs::create_dir_all(&args.data_dir)
-        .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
     executor::LogFile::allow_buffered(args.allow_buffered);
     args.inject_fault.inject();
-    let io = executor::preflight(args.io, Some(&args.data_dir))?;
+    let io = executor::preflight(args.io, Some(&config.data_dir))?;
     tracing::info!(kind = ?io.kind, reason = io.reason, "I/O backend");
     let cores = sizing.cores;
     let fault_label = executor::LogFault::injected().map(|fault| (FAULT_LABEL.to_owned(), fault.to_owned()));
+    let (listen, status_listen) = config.listen_addresses()?;
     let node_config = NodeConfig {
-        listen: args.addr,
-        advertise: args.advertise_addr,
-        status_listen: args.status_addr,
+        listen,
+        advertise: config.advertise_addr.clone(),
+        status_listen,
+        advertise_status: config.advertise_status_addr.clone(),
         join_only: !args.join.is_empty(),
-        pd: if args.join.is_empty() { args.pd } else { args.join },
+        pd: config.pd_endpoints.clone(),
         pd_options: config.pd(),
-        data_dir: args.data_dir,
+        data_dir: config.data_dir.clone(),
         disk: config.disk(),
         cores,
         mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
@@ -52,7 +71,7 @@ pub(crate) fn run(args: ServeArgs, log_filter: LogFilter) -> Result<()> {
         balance: Default::default(),
         seed: 0,
     };
-    let source = Arc::new(RocksSource::new(&config, &sizing));
+    let source = Arc::new(RocksSource::new(config, &sizing));
     let node = Node::new(node_config, source, io, print_ready);
     let main_node = node.clone();
     executor::run_cores(

@@ -11,16 +11,15 @@ use shard::{GcConfig, LoadSplitConfig, MaintenanceConfig, PessimisticConfig, Sha
 
 use super::security::{no_encryption, no_redaction};
 use super::values::{
-    GrpcCompression, LogSyncMode, SstCompression, boolean, choice, duration, integer, list, path, ratio, size,
+    GrpcCompression, LogSyncMode, SstCompression, address, boolean, choice, duration, integer, list, path, ratio, size,
     size_in_bytes, size_in_kib, size_or_auto, string, table,
 };
+use crate::logging::{LogFormat, LogLevel};
 
 /// A configuration key.
 pub(crate) struct Key {
     /// The dotted name.
     pub(crate) name: &'static str,
-    /// Whether `/config` includes the key.
-    pub(crate) is_reported: bool,
     /// The name of the value's serde module.
     #[cfg(test)]
     pub(crate) format: &'static str,
@@ -29,15 +28,14 @@ pub(crate) struct Key {
     pub(crate) doc: &'static str,
 }
 
-/// Defines [`Config`], its defaults and [`KEYS`]. `#[key]` takes the dotted name, the serde module for the value, and
-/// `unreported` if `/config` omits the key.
+/// Defines [`Config`], its defaults and [`KEYS`]. `#[key]` takes the dotted name and the serde module for the value.
 macro_rules! keys {
     ($(
         $(#[doc = $doc:literal])+
-        #[key($name:literal, $format:literal $(, $unreported:ident)?)]
+        #[key($name:literal, $format:literal)]
         $field:ident: $type:ty = $default:expr,
     )+) => {
-        /// A node's configuration, with one field per key. `None` means that the value is derived at start-up.
+        /// A configuration, with one field per key. `None` means that the value is derived at start-up.
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
         #[serde(default)]
         pub struct Config {
@@ -52,7 +50,6 @@ macro_rules! keys {
 
         pub(crate) const KEYS: &[Key] = &[$(Key {
             name: $name,
-            is_reported: stringify!($($unreported)?).is_empty(),
             #[cfg(test)]
             format: $format,
             #[cfg(test)]
@@ -60,6 +57,7 @@ macro_rules! keys {
         },)+];
     };
 }
+pub(super) use keys;
 
 keys! {
     /// Memory budget from which all caches and queues are sized; at least 128 MiB. 0 selects the default.
@@ -67,20 +65,56 @@ keys! {
     #[key("memory-usage-limit", "size_or_auto")]
     memory_limit: Option<u64> = None,
 
+    /// `trace`, `debug`, `info`, `warn` or `error`. `BASALT_LOG` overrides it. Can be changed at run time.
+    #[key("log.level", "choice")]
+    log_level: LogLevel = LogLevel::Info,
+    /// `text`, or `json` for one object per line.
+    #[key("log.format", "choice")]
+    log_format: LogFormat = LogFormat::Text,
+    /// The log file. If empty, the log goes to standard error.
+    #[key("log.file.filename", "path")]
+    log_filename: PathBuf = PathBuf::new(),
+    /// MiB beyond which the log file is rotated. 0 selects the default.
+    #[key("log.file.max-size", "integer")]
+    log_max_size: u64 = super::LOG_FILE_MIB,
+    /// A rotation deletes the rotated files that are older than this many days. 0 sets no limit.
+    #[key("log.file.max-days", "integer")]
+    log_max_days: u64 = 0,
+    /// Number of rotated files that are kept. 0 sets no limit.
+    #[key("log.file.max-backups", "integer")]
+    log_max_backups: u64 = 0,
+
+    /// Listen address for clients and other nodes; port 0 picks a free port.
+    #[key("server.addr", "address")]
+    addr: String = "127.0.0.1:20160".into(),
+    /// Address advertised to clients and other nodes. If empty, the listen address. A wildcard host is replaced by the
+    /// IP address from which the node reaches PD.
+    #[key("server.advertise-addr", "address")]
+    advertise_addr: String = String::new(),
+    /// Listen address of the HTTP status server; port 0 picks a free port.
+    #[key("server.status-addr", "address")]
+    status_addr: String = "127.0.0.1:20180".into(),
+    /// Status address that PD publishes. If empty, the listen address. A wildcard host is replaced by that of the
+    /// advertised address.
+    #[key("server.advertise-status-addr", "address")]
+    advertise_status_addr: String = String::new(),
     /// Store labels, as a table of strings. The name `injected-fault` is reserved.
-    #[key("server.labels", "table", unreported)]
+    #[key("server.labels", "table")]
     labels: BTreeMap<String, String> = BTreeMap::new(),
-    /// `none`, or `gzip` to compress responses for clients that accept it.
+    /// `none`, or `gzip` to compress responses for clients that accept it. `deflate` acts as `none`, with a warning.
     #[key("server.grpc-compression-type", "choice")]
     grpc_compression: GrpcCompression = GrpcCompression::None,
     /// Initial HTTP/2 window of a stream, from 64 KiB to 8 MiB; less with a small memory budget. It grows up to
     /// eightfold on a long link.
-    #[key("server.grpc-stream-initial-window-size", "size", unreported)]
+    #[key("server.grpc-stream-initial-window-size", "size")]
     stream_window_size: u64 = net::ServerConfig::default().stream_window_bytes.into(),
     /// Disk bandwidth limit per node for sending and receiving Raft snapshots; at least 1 MiB, or 0 for no limit.
     #[key("server.snap-io-max-bytes-per-sec", "size")]
     snapshot_bytes_per_second: u64 = SnapshotConfig::default().bytes_per_second,
 
+    /// PD's addresses; required.
+    #[key("pd.endpoints", "list")]
+    pd_endpoints: Vec<String> = Vec::new(),
     /// Interval between refreshes of PD's member list; at least 100 ms. A restart needs one live member in `--pd`.
     #[key("pd.update-interval", "duration")]
     pd_update_interval: Duration = PdOptions::default().update_interval,
@@ -88,6 +122,9 @@ keys! {
     #[key("pd.enable-forwarding", "boolean")]
     pd_forwarding: bool = PdOptions::default().enable_forwarding,
 
+    /// Data directory; required.
+    #[key("storage.data-dir", "path")]
+    data_dir: PathBuf = PathBuf::new(),
     /// TiKV API version, 1 or 2, which sets the format of keys and raw values. Fixed at the first start.
     #[key("storage.api-version", "integer")]
     api_version: u64 = 1,
@@ -134,25 +171,25 @@ keys! {
     #[key("raftstore.region-compact-check-interval", "duration")]
     compact_check_interval: Duration = MaintenanceConfig::default().check_interval,
     /// Lets idle regions hibernate: they send no heartbeats until a request or a failure wakes them.
-    #[key("raftstore.hibernate-regions", "boolean", unreported)]
+    #[key("raftstore.hibernate-regions", "boolean")]
     hibernate_regions: bool = ShardConfig::default().hibernates,
     /// Interval between region heartbeats to PD; not 0.
-    #[key("raftstore.pd-heartbeat-tick-interval", "duration", unreported)]
+    #[key("raftstore.pd-heartbeat-tick-interval", "duration")]
     pd_heartbeat: Duration = Duration::from_secs(60),
     /// Interval between store heartbeats to PD; not 0.
-    #[key("raftstore.pd-store-heartbeat-tick-interval", "duration", unreported)]
+    #[key("raftstore.pd-store-heartbeat-tick-interval", "duration")]
     pd_store_heartbeat: Duration = Duration::from_secs(10),
 
-    /// Size above which a region is split; at least `region-split-size`.
+    /// Size above which a region is split; at least `region-split-size`. Default: 1.5 times that size.
     #[key("coprocessor.region-max-size", "size")]
-    region_max_size: u64 = ShardConfig::default().region_max_bytes,
+    region_max_size: Option<u64> = None,
     /// Size of the regions that a split creates; not 0.
     #[key("coprocessor.region-split-size", "size")]
     region_split_size: u64 = ShardConfig::default().region_split_bytes,
     /// Number of keys above which a region is split; at least `region-split-keys`. As in TiKV, only records in the
-    /// write CF count, so raw data splits by size alone.
+    /// write CF count, so raw data splits by size alone. Default: 1.5 times `region-split-keys`.
     #[key("coprocessor.region-max-keys", "integer")]
-    region_max_keys: u64 = ShardConfig::default().region_max_keys,
+    region_max_keys: Option<u64> = None,
     /// Number of keys in the regions that a split creates; not 0.
     #[key("coprocessor.region-split-keys", "integer")]
     region_split_keys: u64 = ShardConfig::default().region_split_keys,
@@ -238,23 +275,23 @@ keys! {
     #[key("security.encryption.data-encryption-method", "no_encryption")]
     data_encryption_method: () = (),
     /// Must be `"plaintext"`. Any other key under `master-key` is an error.
-    #[key("security.encryption.master-key.type", "no_encryption", unreported)]
+    #[key("security.encryption.master-key.type", "no_encryption")]
     master_key_type: () = (),
     /// Must be `"plaintext"`. Any other key under `previous-master-key` is an error.
-    #[key("security.encryption.previous-master-key.type", "no_encryption", unreported)]
+    #[key("security.encryption.previous-master-key.type", "no_encryption")]
     previous_master_key_type: () = (),
     /// Has no effect, as in TiKV without encryption.
-    #[key("security.encryption.data-key-rotation-period", "string", unreported)]
+    #[key("security.encryption.data-key-rotation-period", "string")]
     data_key_rotation_period: String = "7d".into(),
     /// Has no effect, as in TiKV without encryption.
-    #[key("security.encryption.enable-file-dictionary-log", "boolean", unreported)]
+    #[key("security.encryption.enable-file-dictionary-log", "boolean")]
     enable_file_dictionary_log: bool = true,
     /// Has no effect, as in TiKV without encryption.
-    #[key("security.encryption.file-dictionary-rewrite-threshold", "size", unreported)]
+    #[key("security.encryption.file-dictionary-rewrite-threshold", "size")]
     file_dictionary_rewrite_threshold: u64 = 1_000_000,
 
     /// Cache of recently read rows, for all shards together. 0 disables it. Default: 1/8 of the block cache.
-    #[key("basalt.row-cache", "size", unreported)]
+    #[key("basalt.row-cache", "size")]
     row_cache: Option<u64> = None,
     /// Data block size of new SSTs, from 1 KiB to 1 MiB.
     #[key("basalt.block-size", "size_in_bytes")]
@@ -281,14 +318,14 @@ keys! {
     log_sync: LogSyncMode = LogSyncMode::Auto,
     /// Flushed Raft log that each shard keeps for lagging followers; at most 1 TiB. Default: four times
     /// `basalt.replay-cap`.
-    #[key("basalt.log-retention", "size", unreported)]
+    #[key("basalt.log-retention", "size")]
     log_retention: Option<u64> = None,
     /// Time added to the election timeout of 0.7 s, for links that often pause; at most 1m. Twice the measured round
     /// trip is added in any case. Nodes may differ in it.
-    #[key("basalt.election-delay", "duration", unreported)]
+    #[key("basalt.election-delay", "duration")]
     election_delay: Duration = Duration::ZERO,
     /// A shard gives up its leaders when a Raft log write takes longer than this; not 0.
-    #[key("basalt.log-stall", "duration", unreported)]
+    #[key("basalt.log-stall", "duration")]
     log_stall: Duration = ShardConfig::default().log_stall,
     /// Under lasting overload, a core rejects the requests that it could not serve within this time; at least 1 ms, or
     /// `0s` to reject none. Can be changed at run time.

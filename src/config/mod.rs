@@ -1,15 +1,25 @@
-//! Node configuration.
+//! The configuration of nodes and PD members.
 //!
-//! A key with the same meaning as a TiKV key has TiKV's name. Other TiKV keys are ignored with one warning, so that a
-//! node starts from a TiKV file. Any other key is an error, and no key under `security` is ignored.
+//! A key with the same meaning as a key of TiKV or PD has that name. Their other keys are ignored with one warning, so
+//! that a server starts from their files. Any other key is an error, and no key under `security` is ignored.
 
+mod address;
+mod data_dir;
 mod effective;
+mod file;
+#[cfg(test)]
+mod file_tests;
 pub(crate) mod keys;
 pub(crate) mod load;
 mod machine;
+pub(crate) mod member;
+mod node;
+mod notes;
 mod online;
+pub(crate) mod role;
 mod security;
 mod sizing;
+mod spelling;
 #[cfg(test)]
 mod tests;
 mod validate;
@@ -18,15 +28,24 @@ pub(crate) mod values;
 use pd_client::PdOptions;
 use shard::{ApiMode, SnapshotConfig};
 
+use crate::logging::LogFile;
+
+pub use data_dir::refuse_foreign_data;
 pub use keys::Config;
 pub use machine::Machine;
+pub use member::MemberConfig;
+pub use notes::Notes;
 pub use online::LiveConfig;
+pub use role::Role;
 pub use sizing::Sizing;
 pub use values::{GrpcCompression, LogSyncMode, SstCompression};
 pub(crate) use values::{parse_duration, parse_size};
 
 /// The most that may be added to the election timeout of a node or a PD member.
 pub(crate) const ELECTION_DELAY_MAX: std::time::Duration = std::time::Duration::from_secs(60);
+
+/// The default of `log.file.max-size`, as in TiKV and PD.
+const LOG_FILE_MIB: u64 = 300;
 
 /// The store label that names an injected fault.
 pub const FAULT_LABEL: &str = "injected-fault";
@@ -58,6 +77,27 @@ impl Config {
         SnapshotConfig { bytes_per_second: self.snapshot_bytes_per_second, ..Default::default() }
     }
 
+    /// Returns the size above which a region is split.
+    fn region_max_size(&self) -> u64 {
+        self.region_max_size.unwrap_or(self.region_split_size.saturating_add(self.region_split_size / 2))
+    }
+
+    /// Returns the number of keys above which a region is split.
+    fn region_max_keys(&self) -> u64 {
+        self.region_max_keys.unwrap_or(self.region_split_keys.saturating_add(self.region_split_keys / 2))
+    }
+
+    /// Returns the settings of the log file, if there is one.
+    pub(crate) fn log_file(&self) -> Option<LogFile> {
+        let mib = if self.log_max_size == 0 { LOG_FILE_MIB } else { self.log_max_size };
+        (!self.log_filename.as_os_str().is_empty()).then(|| LogFile {
+            path: self.log_filename.clone(),
+            bytes_max: mib.saturating_mul(1 << 20),
+            days_max: self.log_max_days,
+            backups_max: self.log_max_backups,
+        })
+    }
+
     /// Returns the TLS settings.
     pub fn tls(&self) -> net::TlsConfig {
         net::TlsConfig {
@@ -67,4 +107,10 @@ impl Config {
             cert_allowed_cn: self.cert_allowed_cn.clone(),
         }
     }
+}
+
+/// Returns the usage error for a required setting that neither `flag` nor `key` gives.
+fn missing(flag: &str, key: &str) -> anyhow::Error {
+    let message = format!("{flag} is required, unless the configuration sets {key}\n");
+    clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, message).into()
 }

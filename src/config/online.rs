@@ -2,16 +2,14 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, bail};
 use serde_json::{Map, Value, json};
-use tracing_subscriber::filter::LevelFilter;
 
-use super::load::Loader;
-use super::{Config, Sizing};
+use super::load::{Loader, canonical};
+use super::{Config, Role, Sizing};
 use crate::logging::LogFilter;
 
-/// TiKV's key for the log level. It exists only at run time; `BASALT_LOG` sets its initial value.
-const LOG_LEVEL: &str = "log.level";
+pub(super) const LOG_LEVEL: &str = "log.level";
 const CAPACITY: &str = "raftstore.capacity";
 const RESERVE_SPACE: &str = "storage.reserve-space";
 const LATENCY_TARGET: &str = "basalt.latency-target";
@@ -38,15 +36,15 @@ impl LiveConfig {
         let mut current = self.config();
         let (mut config, mut level) = (current.clone(), None);
         for (key, value) in changes {
-            match key.as_str() {
-                LOG_LEVEL => level = Some(parse_level(value)?),
+            match canonical(key) {
+                LOG_LEVEL => level = Some(parse(key, value)?.log_level),
                 CAPACITY => config.capacity = parse(key, value)?.capacity,
                 RESERVE_SPACE => config.reserve_space = parse(key, value)?.reserve_space,
                 LATENCY_TARGET => config.latency_target = parse(key, value)?.latency_target,
                 _ => bail!(
-                    "`{key}` cannot be changed at run time, so nothing was changed; only {LOG_LEVEL}, {CAPACITY}, \
-                     {RESERVE_SPACE} and {LATENCY_TARGET} can; set Basalt's other keys in the configuration file and \
-                     restart the node"
+                    "nothing was changed, because only {LOG_LEVEL}, {CAPACITY}, {RESERVE_SPACE} and {LATENCY_TARGET} \
+                     change at run time: {}",
+                    refusal(key)
                 ),
             }
         }
@@ -73,20 +71,20 @@ impl server::ConfigSource for LiveConfig {
     }
 }
 
-/// Returns the defaults with one key set, after the same checks as in a configuration file.
-fn parse(key: &str, value: &Value) -> Result<Config> {
-    let mut loader = Loader::default();
-    loader.merge_key(key, &toml::Value::try_from(value).with_context(|| format!("invalid {key}"))?)?;
-    loader.finish()
+/// Says why `key` is not one of those that change at run time.
+fn refusal(key: &str) -> String {
+    let loader = Loader::new(Role::Node);
+    if loader.is_declared(key) {
+        format!("`{key}` cannot be changed at run time; set it in the configuration file and restart the node")
+    } else {
+        loader.unknown(key).to_string()
+    }
 }
 
-fn parse_level(value: &Value) -> Result<LevelFilter> {
-    Ok(match value.as_str().unwrap_or_default().to_ascii_lowercase().as_str() {
-        "trace" => LevelFilter::TRACE,
-        "debug" => LevelFilter::DEBUG,
-        "info" => LevelFilter::INFO,
-        "warn" | "warning" => LevelFilter::WARN,
-        "error" | "fatal" | "critical" => LevelFilter::ERROR,
-        _ => return Err(anyhow!("invalid {LOG_LEVEL} {value}; use trace, debug, info, warn or error")),
-    })
+/// Returns the defaults with one key set, after the same checks as in a configuration file.
+pub(super) fn parse(key: &str, value: &Value) -> Result<Config> {
+    let value = toml::Value::try_from(value).with_context(|| format!("invalid {key}"))?;
+    let mut loader = Loader::new(Role::Node);
+    loader.merge_value("nothing was changed", key, Some(value))?;
+    loader.finish()
 }

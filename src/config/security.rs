@@ -1,32 +1,37 @@
 //! The `security` keys. None is ever ignored: an unknown key or an unsupported value stops the start.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, anyhow};
 use serde::de::Error as _;
 use serde::{Deserialize as _, Deserializer, Serializer};
 use toml::Value;
 
 use super::keys::KEYS;
+use super::spelling;
 
 const MASTER_KEY_SECTIONS: [&str; 2] = ["security.encryption.master-key", "security.encryption.previous-master-key"];
 const SECTIONS: [&str; 4] = ["security", "security.encryption", MASTER_KEY_SECTIONS[0], MASTER_KEY_SECTIONS[1]];
 
 pub(super) fn is_security_key(key: &str) -> bool {
-    key.starts_with("security")
+    key.to_ascii_lowercase().starts_with("security")
 }
 
-/// Rejects an undeclared security key, unless it is a known section with a table as its value.
-pub(super) fn check_undeclared(key: &str, value: &Value) -> Result<()> {
+/// Returns whether the table `key` is an error even if it is empty.
+pub(super) fn is_unknown_section(key: &str) -> bool {
+    is_security_key(key) && !SECTIONS.contains(&key)
+}
+
+/// Returns the error for an undeclared security key.
+pub(super) fn unknown(key: &str) -> anyhow::Error {
     if SECTIONS.contains(&key) {
-        ensure!(value.is_table(), "{key} must be a table");
-    } else if MASTER_KEY_SECTIONS.iter().any(|section| key.starts_with(&format!("{section}."))) {
-        bail!("{key} describes a master key, but {}", encryption_unsupported("remove it"));
-    } else if is_security_key(key) {
-        let keys = KEYS.iter().map(|known| known.name).filter(|name| is_security_key(name));
-        let candidates = keys.chain(SECTIONS[1..].iter().copied());
-        let nearest = candidates.min_by_key(|name| strsim::levenshtein(key, name)).expect("the list is not empty");
-        bail!("unknown key `{key}`, and security settings are never ignored; did you mean `{nearest}`?");
+        return anyhow!("{key} must be a table");
     }
-    Ok(())
+    if MASTER_KEY_SECTIONS.iter().any(|section| key.starts_with(&format!("{section}."))) {
+        return anyhow!("{key} describes a master key, but {}", encryption_unsupported("remove it"));
+    }
+    let keys = KEYS.iter().map(|known| known.name).filter(|name| is_security_key(name));
+    let candidates: Vec<String> = keys.chain(SECTIONS).map(str::to_owned).collect();
+    let nearest = spelling::nearest(key, &candidates).unwrap_or_default();
+    anyhow!("unknown key `{key}`, and security settings are never ignored; did you mean `{nearest}`?")
 }
 
 fn encryption_unsupported(remedy: &str) -> String {

@@ -17,8 +17,6 @@ const MIB: u64 = 1 << 20;
 /// Memory for code, threads and connections. The reserve adds an eighth of the budget for compactions, snapshots, open
 /// SSTs and the allocator's free blocks.
 const PROGRAM_BYTES: u64 = 32 * MIB;
-/// Smallest `memory-usage-limit`.
-const BUDGET_BYTES_MIN: u64 = 128 * MIB;
 /// Memtables take up to twice the bytes of the Raft log that they cover, if the values are small.
 const MEMTABLE_FACTOR: u64 = 2;
 /// Copies of a Raft entry on a leader: request, entry, log block, write buffer, two messages, batch, memtable.
@@ -80,7 +78,7 @@ impl Sizing {
     /// The node cannot run within the machine's limits. The message names the keys and the figures.
     pub fn new(config: &Config, machine: &Machine, wanted_cores: usize, stored_shards: usize) -> Result<Sizing> {
         let mut warnings = Vec::new();
-        let total_bytes = budget_bytes(config, machine, &mut warnings)?;
+        let total_bytes = budget_bytes(config, machine, &mut warnings);
         let cores = machine.cores(wanted_cores, total_bytes)?;
         let shards = cores.max(stored_shards) as u64;
         let sync = match config.log_sync {
@@ -263,15 +261,8 @@ impl Sizing {
     }
 }
 
-fn budget_bytes(config: &Config, machine: &Machine, warnings: &mut Vec<String>) -> Result<u64> {
+fn budget_bytes(config: &Config, machine: &Machine, warnings: &mut Vec<String>) -> u64 {
     match config.memory_limit {
-        Some(limit) if limit < BUDGET_BYTES_MIN => {
-            bail!(
-                "memory-usage-limit is {}; a node needs at least {}",
-                format_size(limit),
-                format_size(BUDGET_BYTES_MIN)
-            )
-        }
         Some(limit) if limit > machine.memory_bytes => {
             warnings.push(format!(
                 "memory-usage-limit is {}, but this process may use only {}MiB of memory; {} is used instead",
@@ -279,18 +270,18 @@ fn budget_bytes(config: &Config, machine: &Machine, warnings: &mut Vec<String>) 
                 machine.memory_bytes / MIB,
                 format_size(machine.default_budget_bytes())
             ));
-            Ok(machine.default_budget_bytes())
+            machine.default_budget_bytes()
         }
-        other => Ok(other.unwrap_or(machine.default_budget_bytes())),
+        other => other.unwrap_or(machine.default_budget_bytes()),
     }
 }
 
 /// Returns the settings of one of `shards` shards, with the default memory limits.
 fn shard_config(config: &Config, shards: u64) -> ShardConfig {
     ShardConfig {
-        region_max_bytes: config.region_max_size,
+        region_max_bytes: config.region_max_size(),
         region_split_bytes: config.region_split_size,
-        region_max_keys: config.region_max_keys,
+        region_max_keys: config.region_max_keys(),
         region_split_keys: config.region_split_keys,
         split_check_diff_bytes: config.region_split_check_diff,
         batch_split_limit: usize::try_from(config.batch_split_limit).unwrap_or(usize::MAX),

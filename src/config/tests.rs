@@ -13,18 +13,20 @@ use super::*;
 
 /// Returns the configuration and the ignored keys.
 fn load_with(text: &str, variables: &[(&str, &str)]) -> Result<(Config, Vec<String>)> {
-    let mut loader = Loader::default();
+    let mut loader = Loader::new(Role::Node);
     loader.merge_toml(text)?;
     loader.merge_environment(variables.iter().map(|(name, value)| (name.into(), value.into())), |_| true)?;
-    Ok((loader.finish()?, loader.ignored))
+    let config = loader.finish()?;
+    loader.notes.refuse_mistakes()?;
+    Ok((config, loader.notes.ignored))
 }
 
-fn load(text: &str) -> Result<(Config, Vec<String>)> {
+pub(super) fn load(text: &str) -> Result<(Config, Vec<String>)> {
     load_with(text, &[])
 }
 
 #[track_caller]
-fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
+pub(super) fn assert_rejected<T: std::fmt::Debug>(result: Result<T>, expected: &str) {
     let error = format!("{:#}", result.expect_err(expected));
     assert!(error.contains(expected), "expected `{expected}` in: {error}");
 }
@@ -37,8 +39,8 @@ fn tikv_keys_set_their_fields() {
     )
     .expect("valid");
     assert_eq!(config.api(), ApiMode::V2);
-    assert_eq!((config.region_max_keys, config.region_split_keys), (100, 50));
-    assert_eq!((config.region_max_size, config.region_split_size), (2 << 20, 1 << 20));
+    assert_eq!((config.region_max_keys(), config.region_split_keys), (100, 50));
+    assert_eq!((config.region_max_size(), config.region_split_size), (2 << 20, 1 << 20));
     assert_eq!(sized(&config).shard.split_check_diff_bytes, 4096);
     assert!(ignored.is_empty());
 }
@@ -88,7 +90,7 @@ fn pd_keys_are_applied_or_reported_as_ignored() {
                 retry-interval = '300ms'\nretry-log-every = 10\nretry-max-count = -1";
     let (config, ignored) = load(text).expect("valid");
     assert_eq!(config.pd(), PdOptions { update_interval: Duration::from_secs(2), enable_forwarding: true });
-    assert_eq!(ignored, ["pd.endpoints", "pd.retry-interval", "pd.retry-log-every", "pd.retry-max-count"]);
+    assert_eq!(ignored, ["pd.retry-interval", "pd.retry-log-every", "pd.retry-max-count"]);
 }
 
 #[test]
@@ -181,7 +183,7 @@ fn durations_may_be_compound_or_fractional() {
 const MIB: u64 = 1 << 20;
 const LARGE: Machine = Machine { allowed_cpus: 16, usable_cpus: 16, memory_bytes: 256 << 30, open_files: 1 << 20 };
 
-fn sized(config: &Config) -> Sizing {
+pub(super) fn sized(config: &Config) -> Sizing {
     Sizing::new(config, &LARGE, 0, 0).expect("fits the machine")
 }
 
@@ -225,8 +227,8 @@ fn values_out_of_range_are_rejected_by_name() {
         ("storage.flow-control.l0-files-threshold", "4"),
         ("storage.flow-control.hard-pending-compaction-bytes-limit", "'1GiB'"),
         ("rocksdb.max-background-jobs", "0"),
-        ("coprocessor.region-split-size", "'1TiB'"),
-        ("coprocessor.region-split-keys", "1000000000"),
+        ("coprocessor.region-max-size", "'1MiB'"),
+        ("coprocessor.region-split-keys", "0"),
         ("storage.reserve-space", "'8000000TiB'"),
         ("server.labels", "{ Injected-Fault = 'none' }"),
         ("memory-usage-limit", "'1MiB'"),
@@ -333,7 +335,7 @@ fn invalid_variables_are_rejected_by_name() {
         assert_rejected(load_with("", &[(name, value)]), name);
     }
     let variable = ("BASALT_SECURITY__CA_PATH".into(), OsString::from_vec(vec![0xff]));
-    assert_rejected(Loader::default().merge_environment([variable], |_| true), "not UTF-8");
+    assert_rejected(Loader::new(Role::Node).merge_environment([variable], |_| true), "not UTF-8");
 }
 
 #[test]
@@ -385,6 +387,9 @@ fn the_effective_configuration_has_tikv_sections_and_derived_values() {
     let document = config.to_json(&sized(&config));
     let raftstore = json!({
         "capacity": "0MiB",
+        "hibernate-regions": true,
+        "pd-heartbeat-tick-interval": "60000ms",
+        "pd-store-heartbeat-tick-interval": "10000ms",
         "raft-entry-max-size": "128MiB",
         "region-compact-check-interval": "10000ms",
         "region-split-check-diff": "16MiB",
@@ -396,7 +401,7 @@ fn the_effective_configuration_has_tikv_sections_and_derived_values() {
         ("/storage/enable-ttl", json!(true)),
         ("/storage/flow-control/l0-files-threshold", json!(20)),
         ("/pessimistic-txn/in-memory-instance-size-limit", json!("102400KiB")),
-        ("/security/encryption", json!({ "data-encryption-method": "plaintext" })),
+        ("/security/encryption/data-encryption-method", json!("plaintext")),
         ("/coprocessor/region-split-size", json!("256MiB")),
         ("/coprocessor/region-split-keys", json!(2_560_000)),
         ("/import/num-threads", json!(sized(&config).cores)),
@@ -404,6 +409,9 @@ fn the_effective_configuration_has_tikv_sections_and_derived_values() {
         ("/basalt/log-sync", json!("auto")),
     ] {
         assert_eq!(document.pointer(pointer), Some(&expected), "{pointer}");
+    }
+    for key in keys::KEYS {
+        assert!(document.pointer(&format!("/{}", key.name.replace('.', "/"))).is_some(), "{}", key.name);
     }
     assert!(!document.to_string().contains("null"), "{document}");
 }
@@ -421,6 +429,7 @@ fn a_change_at_run_time_applies_all_keys_or_none() {
         ("raftstore.capacity", json!(null), "invalid raftstore.capacity"),
         ("storage.reserve-space", json!("2048TiB"), "at most 1024TiB"),
         ("basalt.latency-target", json!("soon"), "invalid basalt.latency-target"),
+        ("log.levle", json!("info"), "did you mean `log.level`?"),
         ("log.level", json!("loud"), "invalid log.level"),
     ] {
         let mut changes = json!({ "log.level": "debug", "raftstore.capacity": "1GiB" });

@@ -9,22 +9,29 @@ use super::values::format_size;
 use super::{Config, FAULT_LABEL};
 
 const MIB: u64 = 1 << 20;
+/// Smallest `memory-usage-limit`.
+const BUDGET_BYTES_MIN: u64 = 128 * MIB;
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 impl Config {
     pub(super) fn validate(&self) -> Result<()> {
+        if let Some(limit) = self.memory_limit {
+            let (given, min) = (format_size(limit), format_size(BUDGET_BYTES_MIN));
+            ensure!(limit >= BUDGET_BYTES_MIN, "memory-usage-limit is {given}; a node needs at least {min}");
+        }
+        ensure!(!self.addr.is_empty(), "server.addr must not be empty; write it as host:port");
         ensure!(matches!(self.api_version, 1 | 2), "storage.api-version is {}; it must be 1 or 2", self.api_version);
         ensure!(
             self.region_split_size > 0 && self.region_split_keys > 0,
-            "coprocessor.region-split-size and region-split-keys must not be 0"
+            "coprocessor.region-split-size and coprocessor.region-split-keys must not be 0"
         );
         ensure!(
-            self.region_split_size <= self.region_max_size,
-            "coprocessor.region-split-size must not exceed region-max-size"
+            self.region_split_size <= self.region_max_size(),
+            "coprocessor.region-max-size must not be below region-split-size; raise it, or lower both"
         );
         ensure!(
-            self.region_split_keys <= self.region_max_keys,
-            "coprocessor.region-split-keys must not exceed region-max-keys"
+            self.region_split_keys <= self.region_max_keys(),
+            "coprocessor.region-max-keys must not be below region-split-keys; raise it, or lower both"
         );
         ensure!(self.reserve_space.unwrap_or(0) <= 1 << 50, "storage.reserve-space must be at most 1024TiB");
         ensure!(self.batch_split_limit > 0, "coprocessor.batch-split-limit must not be 0");

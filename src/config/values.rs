@@ -23,6 +23,8 @@ pub enum GrpcCompression {
     None,
     /// Responses are compressed for clients that accept gzip.
     Gzip,
+    /// Accepted for TiKV's files, but responses are not compressed.
+    Deflate,
 }
 
 /// Values of `basalt.bottommost-compression`.
@@ -81,12 +83,12 @@ pub(super) fn format_size(bytes: u64) -> String {
 }
 
 fn to_string(value: &Value) -> Result<String> {
-    value.as_str().map(str::to_owned).with_context(|| format!("expected a string, found {value}"))
+    value.as_str().map(str::to_owned).with_context(|| format!("expected a string in quotes, found {value}"))
 }
 
 fn to_integer(value: &Value) -> Result<u64> {
     let integer = match value {
-        Value::String(text) => text.parse().ok(),
+        Value::String(text) => text.trim().parse().ok(),
         other => other.as_integer().and_then(|integer| integer.try_into().ok()),
     };
     integer.with_context(|| format!("expected a non-negative integer, found {value}"))
@@ -94,7 +96,7 @@ fn to_integer(value: &Value) -> Result<u64> {
 
 fn to_ratio(value: &Value) -> Result<f64> {
     let number = match value {
-        Value::String(text) => text.parse().ok(),
+        Value::String(text) => text.trim().parse().ok(),
         other => other.as_float().or(other.as_integer().map(|integer| integer as f64)),
     };
     let ratio = number.filter(|number| (0.0..=1.0).contains(number));
@@ -106,11 +108,13 @@ fn to_size(value: &Value) -> Result<u64> {
 }
 
 fn to_duration(value: &Value) -> Result<Duration> {
-    parse_duration(&to_string(value)?)
+    value
+        .as_str()
+        .map_or_else(|| bail!("{value} is not a duration; write it like \"500ms\" or \"10s\""), parse_duration)
 }
 
 fn to_boolean(value: &Value) -> Result<bool> {
-    let boolean = value.as_bool().or_else(|| value.as_str()?.parse().ok());
+    let boolean = value.as_bool().or_else(|| value.as_str()?.trim().to_ascii_lowercase().parse().ok());
     boolean.with_context(|| format!("expected true or false, found {value}"))
 }
 
@@ -123,8 +127,23 @@ fn to_list(value: &Value) -> Result<Vec<String>> {
     }
 }
 
+/// Accepts `host:port`, a URL, or nothing.
+fn to_address(value: &Value) -> Result<String> {
+    let text = to_string(value)?.trim().to_owned();
+    if !text.is_empty() {
+        super::address::split(&text)?;
+    }
+    Ok(text)
+}
+
+fn to_addresses(value: &Value) -> Result<Vec<String>> {
+    let items = to_list(value)?.into_iter().filter(|item| !item.is_empty());
+    items.map(|item| to_address(&Value::String(item))).collect()
+}
+
 fn to_table(value: &Value) -> Result<BTreeMap<String, String>> {
-    let table = value.as_table().with_context(|| format!("expected a table, found {value}"))?;
+    let table =
+        value.as_table().with_context(|| format!("expected a table like {{ zone = \"east\" }}, found {value}"))?;
     table.iter().map(|(name, value)| Ok((name.clone(), to_string(value)?))).collect()
 }
 
@@ -163,7 +182,9 @@ format_module!(size_in_bytes: u64, read: to_size, write: |bytes| format!("{bytes
 format_module!(duration: Duration, read: to_duration, write: |duration| format!("{}ms", duration.as_millis()));
 format_module!(boolean: bool, read: to_boolean, write: identity);
 format_module!(string: String, read: to_string, write: identity);
-format_module!(path: PathBuf, read: |value| to_string(value).map(PathBuf::from), write: identity);
+format_module!(path: PathBuf, read: |value| to_string(value).map(PathBuf::from), write: |path| path.display().to_string());
+format_module!(address: String, read: to_address, write: identity);
+format_module!(addresses: Vec<String>, read: to_addresses, write: identity);
 format_module!(list: Vec<String>, read: to_list, write: identity);
 format_module!(table: BTreeMap<String, String>, read: to_table, write: identity);
 
@@ -177,7 +198,7 @@ pub(super) mod size_or_auto {
     }
 }
 
-/// An enum variant, by name only: figment would also accept its index.
+/// An enum variant, by name only and in any case: figment would also accept its index.
 pub(super) mod choice {
     use super::*;
 
@@ -186,7 +207,8 @@ pub(super) mod choice {
         D: Deserializer<'de>,
         T: Deserialize<'de>,
     {
-        let name = StringDeserializer::<serde::de::value::Error>::new(string::deserialize(deserializer)?);
+        let name: String = string::deserialize(deserializer)?;
+        let name = StringDeserializer::<serde::de::value::Error>::new(name.trim().to_ascii_lowercase());
         T::deserialize(name).map_err(serde::de::Error::custom)
     }
 

@@ -16,12 +16,15 @@ page. A flag overrides its environment variable. Node settings are in the [confi
 | 1 | The command failed, or a `store`, `operator`, `scheduler`, `config` or `member` command of `basalt ctl` is malformed. The reason is on standard error. |
 | 2 | Any other usage error, such as an unknown flag. |
 
-Logs go to standard error. `dev`, `serve` and `pd` print one JSON line, `{\"ready\":…}`, on standard output when they
+Through a link named `tikv-server` or `pd-server`, the binary runs `basalt serve` or `basalt pd`; see
+[TiKV's start scripts](../deployment.md#use-tikvs-start-scripts).
+
+Logs go to standard error, or to `--log-file`. `dev`, `serve` and `pd` print one JSON line, `{\"ready\":…}`, on standard output when they
 accept requests, and stop on SIGTERM or SIGINT.
 
 | Environment variable | Meaning |
 |---|---|
-| `BASALT_LOG` | Log filter in the syntax of `tracing`'s `EnvFilter`, such as `debug` or `info,shard=debug`. Defaults to `info`. |
+| `BASALT_LOG` | Log filter in the syntax of `tracing`'s `EnvFilter`, such as `debug` or `info,shard=debug`. It overrides `log.level`, but not `--log-level`. |
 | `BASALT_LOG_FORMAT` | `json` for one JSON object per line. Defaults to plain text. |
 ";
 
@@ -44,6 +47,11 @@ fn argument_row(command: &Command, arg: &Arg) -> String {
         }
         let values = arg.get_default_values().iter().filter(|value| !value.is_empty());
         default = values.map(|value| format!("`{}`", value.display())).collect::<Vec<_>>().join(", ");
+    }
+    let aliases = arg.get_visible_aliases().unwrap_or_default().into_iter().map(|alias| format!("`--{alias}`"));
+    let aliases: Vec<String> = arg.get_short().map(|short| format!("`-{short}`")).into_iter().chain(aliases).collect();
+    if !aliases.is_empty() {
+        description += &format!(" Also {}.", aliases.join(", "));
     }
     if arg.is_global_set() && command.has_subcommands() {
         description += " Applies to all subcommands.";

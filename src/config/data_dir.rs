@@ -1,0 +1,37 @@
+//! Tells whose data a directory holds, without changing it.
+
+use std::path::Path;
+
+use anyhow::{Result, bail};
+
+use super::Role;
+
+/// Paths in the data directories of TiKV and of the stock PD, which Basalt never creates.
+const FOREIGN: [(&str, &str); 7] = [
+    ("TiKV", "db/CURRENT"),
+    ("TiKV", "raft/CURRENT"),
+    ("TiKV", "raft-engine"),
+    ("TiKV", "tablets"),
+    ("TiKV", "last_tikv.toml"),
+    ("the stock PD", "member/snap"),
+    ("the stock PD", "region-meta"),
+];
+
+impl Role {
+    /// Returns whether the role has started in `data_dir` before.
+    pub fn has_data_in(self, data_dir: &Path) -> bool {
+        data_dir.join(if self == Role::Node { "node.json" } else { "image" }).exists()
+    }
+}
+
+/// Fails if `data_dir` belongs to TiKV or the stock PD. A start there would look like the loss of all data.
+pub fn refuse_foreign_data(data_dir: &Path) -> Result<()> {
+    if let Some((owner, path)) = FOREIGN.iter().find(|(_, path)| data_dir.join(path).exists()) {
+        bail!(
+            "{} is a data directory of {owner} (it has {path}), which Basalt cannot open and has not changed; use an \
+             empty directory, and see \"Migrating from TiKV\" in docs/backup.md",
+            data_dir.display()
+        );
+    }
+    Ok(())
+}
