@@ -8,7 +8,6 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-
 from client.patience import wait_for
 from client.process import binary
 
