@@ -1,6 +1,6 @@
 //! `/checker/{name}`: pauses a checker. As in PD, a pause ends with the leader's term.
 
-use super::schedulers::pause_end;
+use super::schedulers::pause_period;
 use super::{Failure, Reply, ok};
 use crate::schedule::Checker;
 use crate::service::LeaderState;
@@ -14,13 +14,10 @@ pub(super) fn status(leader_state: &LeaderState, name: &str) -> Reply {
 
 /// `POST /checker/{name}` with `{"delay": seconds}`; 0 resumes.
 pub(super) fn pause(leader_state: &LeaderState, name: &str, request: &HttpRequest) -> Reply {
-    let (checker, until) = (find(name)?, pause_end(request)?);
-    leader_state.scheduler_mut().pause(checker.name(), until);
-    ok(json!(if until > executor::now() {
-        "Pause the checker successfully."
-    } else {
-        "Resume the checker successfully."
-    }))
+    let (checker, period) = (find(name)?, pause_period(request)?);
+    let is_paused = !period.is_empty();
+    leader_state.scheduler_mut().pause(checker.name(), period);
+    ok(json!(if is_paused { "Pause the checker successfully." } else { "Resume the checker successfully." }))
 }
 
 fn find(name: &str) -> Result<Checker, Failure> {

@@ -2,13 +2,13 @@
 
 use super::encoding::{Query, rfc3339};
 use super::{Failure, Reply, ok};
-use crate::region_tree::{Region, RegionTree};
+use crate::region_tree::{Region, RegionTree, read_queries, write_queries};
 use crate::schedule::load::{HotPeer, StoreLoad};
 use crate::schedule::view::peer_on;
 use crate::service::LeaderState;
 use base::UnixTime;
 use proto::metapb::{PeerRole, StoreState};
-use proto::pdpb::{QueryStats, StoreStats, TimeInterval};
+use proto::pdpb::{StoreStats, TimeInterval};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -61,16 +61,6 @@ fn stores(leader_state: &LeaderState) -> Value {
         "query-write-rate": rate(|stats| write_queries(stats.query_stats)),
         "query-read-rate": rate(|stats| read_queries(stats.query_stats)),
     })
-}
-
-fn write_queries(stats: Option<QueryStats>) -> u64 {
-    let q = stats.unwrap_or_default();
-    [q.put, q.delete, q.delete_range, q.prewrite, q.commit, q.rollback].into_iter().fold(0, u64::saturating_add)
-}
-
-fn read_queries(stats: Option<QueryStats>) -> u64 {
-    let q = stats.unwrap_or_default();
-    [q.get, q.scan, q.coprocessor].into_iter().fold(0, u64::saturating_add)
 }
 
 /// Lists the cores of the stores that report them, with the load from which the schedulers plan.

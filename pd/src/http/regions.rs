@@ -24,6 +24,8 @@ const LIST_DEFAULT: i64 = 16;
 const HISTOGRAM_KEYS_MIN: u64 = 1000;
 /// Maximum length of a list by rank, as in PD.
 const TOP_MAX: usize = 10_240;
+/// The size above which nodes split a region by default. PD does not know their configuration.
+const REGION_MAX_MIB: u64 = 384;
 
 pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
     let regions: Vec<Rc<Region>> = {
@@ -32,8 +34,7 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
             [] => region_tree.iter().cloned().collect(),
             ["key"] => {
                 let (start, end) = key_range(query, "key")?;
-                let limit = limit(query)?.try_into().unwrap_or(usize::MAX);
-                region_tree.scan(&start, &end).take(limit).cloned().collect()
+                region_tree.scan(&start, &end).take(range_limit(query)?).cloned().collect()
             }
             ["store", id] => {
                 let (id, kind) = (parse_id(id)?, query.text("type").unwrap_or("all"));
@@ -48,8 +49,7 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
                 // One region can overlap both ranges.
                 let is_new = |region: &&Rc<Region>| std::mem::replace(&mut last, region.meta.id) != region.meta.id;
                 let regions = bounds.iter().flat_map(|[start, end]| region_tree.scan(start, end)).filter(is_new);
-                let limit = usize::try_from(limit(query)?).ok().filter(|limit| *limit > 0);
-                regions.take(limit.unwrap_or(usize::MAX)).cloned().collect()
+                regions.take(range_limit(query)?).cloned().collect()
             }
             ["sibling", id] => {
                 let region = region_tree.by_id(parse_id(id)?).ok_or_else(|| Failure::new(404, "region not found"))?;
@@ -96,11 +96,18 @@ fn limit(query: &Query) -> Result<i64, Failure> {
     }
 }
 
+/// Returns the limit of a list by key. As in PD, 0 or less means none.
+fn range_limit(query: &Query) -> Result<usize, Failure> {
+    Ok(usize::try_from(limit(query)?).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX))
+}
+
 /// Returns the sort key of the ranked list `/regions/{by}`, or `None` if there is no such list.
 fn rank(by: &str) -> Option<fn(&Region) -> u64> {
     Some(match by {
         "writeflow" => |region| region.flow.bytes_written,
         "readflow" => |region| region.flow.bytes_read,
+        "writequery" => |region| region.flow.write_queries,
+        "readquery" => |region| region.flow.read_queries,
         "size" => |region| region.approximate_size,
         "keys" => |region| region.approximate_keys,
         "confver" => Region::conf_ver,
@@ -143,6 +150,7 @@ fn check(name: &str) -> Option<fn(&Scheduler, &Region) -> bool> {
             region.meta.peers.iter().any(is_offline)
         },
         "empty-region" => |_, region| region.size_mib() <= 1,
+        "oversized-region" => |_, region| region.size_mib() > REGION_MAX_MIB,
         "undersized-region" => |scheduler, region| merge::is_small(scheduler.config(), region),
         "down-peer" => |_, region| !region.down_peers.is_empty(),
         "pending-peer" => |_, region| !region.pending_peers.is_empty(),

@@ -1,25 +1,32 @@
 //! `/schedulers` and `/scheduler-config`.
 
-use super::encoding::Query;
+use super::encoding::{Query, rfc3339};
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
 use crate::schedule::config::{Schedulers, as_batch, as_number};
 use crate::schedule::{BALANCE_CORE, BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER, HOT_REGION, Kind};
 use crate::service::LeaderState;
 use crate::state::ClusterError;
+use base::{Instant, UnixTime};
 use net::HttpRequest;
 use serde_json::{Map, Value, json};
+use std::ops::Range;
 use std::time::Duration;
 
 /// The longest pause. To stop a scheduler for longer, remove it.
 const PAUSE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// `GET /schedulers`: the scheduler names. `status=paused` or `status=disabled` filters them.
+/// `GET /schedulers`: the scheduler names. `status=paused` or `status=disabled` filters them. With
+/// `timestamp`, each paused scheduler has the start and the end of its pause.
 pub(super) fn list(leader_state: &LeaderState, query: &Query) -> Reply {
     let (scheduler, now) = (leader_state.scheduler(), executor::now());
     let names = scheduler.schedulers();
     match query.text("status") {
         None | Some("") => ok(listed_names(&names)),
+        Some("paused") if query.bytes("timestamp").is_some() => {
+            let to_json = |name: &String| Some(pause_to_json(name, scheduler.pause_period(name, now)?));
+            ok(names.iter().filter_map(to_json).collect())
+        }
         Some("paused") => {
             let paused: Vec<_> = names.into_iter().filter(|name| scheduler.is_paused(name, now)).collect();
             ok(listed_names(&paused))
@@ -30,6 +37,12 @@ pub(super) fn list(leader_state: &LeaderState, query: &Query) -> Reply {
         }
         Some(other) => Err(Failure::bad_request(format!("unknown status {other:?}"))),
     }
+}
+
+fn pause_to_json(name: &str, period: &Range<Instant>) -> Value {
+    let (now, unix_now) = (executor::now(), executor::unix_time());
+    let time = |at: Instant| rfc3339(UnixTime(unix_now.0.saturating_add(at.0).saturating_sub(now.0)));
+    json!({ "name": name, "paused_at": time(period.start), "resume_at": time(period.end) })
 }
 
 /// Collapses the per-store evict-leader schedulers into one name, as PD lists them.
@@ -102,22 +115,23 @@ pub(super) async fn remove(leader_state: &LeaderState, name: &str) -> Reply {
 
 /// `POST /schedulers/{name}` with `{"delay": seconds}`; 0 resumes. The name `all` selects every scheduler.
 pub(super) fn pause(leader_state: &LeaderState, name: &str, request: &HttpRequest) -> Reply {
-    let until = pause_end(request)?;
+    let period = pause_period(request)?;
     let mut scheduler = leader_state.scheduler_mut();
     let names: Vec<String> = scheduler.schedulers();
     let chosen: Vec<String> = names.into_iter().filter(|other| matches_name(other, name)).collect();
     if chosen.is_empty() && name != "all" {
         return Err(Failure::new(404, "scheduler not found"));
     }
-    chosen.iter().for_each(|name| scheduler.pause(name, until));
+    chosen.iter().for_each(|name| scheduler.pause(name, period.clone()));
     ok(json!("Pause or resume the scheduler successfully."))
 }
 
-/// Returns the end of the pause that a request asks for.
-pub(super) fn pause_end(request: &HttpRequest) -> Result<base::Instant, Failure> {
+/// Returns the period of the pause that a request asks for.
+pub(super) fn pause_period(request: &HttpRequest) -> Result<Range<Instant>, Failure> {
     let body: Value = json_body(request)?;
     let delay = as_number(&body["delay"]).ok_or_else(|| Failure::bad_request("missing pause time"))?;
-    Ok(executor::now() + Duration::from_secs(delay).min(PAUSE_MAX))
+    let now = executor::now();
+    Ok(now..now + Duration::from_secs(delay).min(PAUSE_MAX))
 }
 
 fn matches_name(scheduler: &str, name: &str) -> bool {

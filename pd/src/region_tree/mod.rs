@@ -9,6 +9,7 @@ mod store_totals;
 
 pub use query::{RangesError, ScanRange};
 pub use region::{Flow, Region};
+pub(crate) use region::{read_queries, write_queries};
 pub use store_totals::StoreTotals;
 
 use bytes::Bytes;

@@ -13,6 +13,20 @@ pub struct Flow {
     pub bytes_read: u64,
     pub keys_written: u64,
     pub keys_read: u64,
+    pub write_queries: u64,
+    pub read_queries: u64,
+}
+
+/// Returns the number of requests that write.
+pub(crate) fn write_queries(stats: Option<pdpb::QueryStats>) -> u64 {
+    let q = stats.unwrap_or_default();
+    [q.put, q.delete, q.delete_range, q.prewrite, q.commit, q.rollback].into_iter().fold(0, u64::saturating_add)
+}
+
+/// Returns the number of requests that read.
+pub(crate) fn read_queries(stats: Option<pdpb::QueryStats>) -> u64 {
+    let q = stats.unwrap_or_default();
+    [q.get, q.scan, q.coprocessor].into_iter().fold(0, u64::saturating_add)
 }
 
 /// One region.
@@ -57,6 +71,8 @@ impl Region {
                 bytes_read: request.bytes_read,
                 keys_written: request.keys_written,
                 keys_read: request.keys_read,
+                write_queries: write_queries(request.query_stats),
+                read_queries: read_queries(request.query_stats),
             },
             interval: request.interval,
             reported_s: now_s,

@@ -68,6 +68,7 @@ use placement::PlanContext;
 use rules::PlacementRules;
 use scatter::Groups;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 use view::Cluster;
 
@@ -153,7 +154,7 @@ pub struct Scheduler {
     cores: core_operator::CoreOperators,
     /// When the hot-region and balance-core schedulers last planned.
     load_planned: Instant,
-    paused: BTreeMap<String, Instant>,
+    paused: BTreeMap<String, Range<Instant>>,
     started: Instant,
     patrol: Patrol,
     /// The time until the next tick. It doubles while there is no work.
@@ -275,7 +276,7 @@ impl Scheduler {
         let cluster = cluster!(self, now, region_tree);
         let mut commands = self.controller.tick(&cluster);
         self.splits.evict_expired(self.config.split_merge_interval, now);
-        self.paused.retain(|_, until| *until > now);
+        self.paused.retain(|_, period| period.end > now);
         // Urgent regions keep their turn while no repair can start.
         let can_repair = self.controller.is_below_limit(&cluster, Kind::Replica) && self.controller.ids_wanted() == 0;
         let mut ids = if can_repair { self.patrol.next_urgent(region_tree) } else { Vec::new() };
@@ -431,13 +432,18 @@ impl Scheduler {
         balance.chain(running.evict_leader.iter().map(|store| format!("{EVICT_LEADER}-{store}"))).collect()
     }
 
-    /// Pauses a scheduler or a checker until `until`.
-    pub fn pause(&mut self, name: &str, until: Instant) {
-        self.paused.insert(name.to_owned(), until);
+    /// Pauses a scheduler or a checker for `period`, which starts now.
+    pub fn pause(&mut self, name: &str, period: Range<Instant>) {
+        self.paused.insert(name.to_owned(), period);
+    }
+
+    /// Returns the period for which a scheduler or a checker is paused, if it is.
+    pub fn pause_period(&self, name: &str, now: Instant) -> Option<&Range<Instant>> {
+        self.paused.get(name).filter(|period| period.end > now)
     }
 
     /// Returns whether a scheduler or a checker is paused.
     pub fn is_paused(&self, name: &str, now: Instant) -> bool {
-        self.paused.get(name).is_some_and(|until| *until > now)
+        self.pause_period(name, now).is_some()
     }
 }

@@ -28,8 +28,8 @@ const HTTP: Program = ("pdhttp", &[]);
 const NEWEST_HTTP: Program = ("newest/pdhttp", &[]);
 
 /// The paths that `pd-ctl`'s read-only commands use. Omits those that Basalt lacks: `config show all` (etcd's
-/// settings), `service-middleware`, `store limit-scene`, `region check oversized-region`, the hot region scheduler,
-/// resource groups, keyspace groups and PD microservices.
+/// settings), `service-middleware`, `store limit-scene`, the hot region scheduler, resource groups, keyspace
+/// groups and PD microservices.
 const PD_CTL_PATHS: &[&str] = &[
     "v1/cluster",
     "v1/cluster/status",
@@ -75,6 +75,7 @@ const PD_CTL_PATHS: &[&str] = &[
     "v1/regions/check/learner-peer",
     "v1/regions/check/miss-peer",
     "v1/regions/check/offline-peer",
+    "v1/regions/check/oversized-region",
     "v1/regions/check/pending-peer",
     "v1/regions/check/undersized-region",
     "v1/regions/confver",
