@@ -5,9 +5,11 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use proto::metapb;
+use serde_json::json;
 use server::NodeIdent;
 
 use super::cluster::Cluster;
+use super::console::Console;
 use crate::config::Config;
 use crate::engine::RocksSource;
 
@@ -32,7 +34,11 @@ pub(super) struct CheckLogArgs {
 ///
 /// # Errors
 /// The data directory cannot be read, or PD is needed and unreachable.
-pub(super) async fn run(args: CheckLogArgs, connect: impl AsyncFnOnce() -> Result<Cluster>) -> Result<()> {
+pub(super) async fn run(
+    args: CheckLogArgs,
+    connect: impl AsyncFnOnce() -> Result<Cluster>,
+    console: &Console,
+) -> Result<()> {
     let config = Config::load(args.config.as_deref())?;
     // O_DIRECT matters only to a running node, which checks for it itself.
     executor::LogFile::allow_buffered(true);
@@ -49,19 +55,30 @@ pub(super) async fn run(args: CheckLogArgs, connect: impl AsyncFnOnce() -> Resul
         }
     };
     let reports = server::check_node_logs(&args.data_dir, source, &sizing.log, regions.as_deref()).await?;
+    let (mut shards, mut text) = (Vec::new(), String::new());
     for (shard, report) in reports {
         let state = if report.is_intact() { "whole" } else { "damaged" };
-        println!("shard {shard}: {state}");
-        report.evidence.iter().for_each(|evidence| println!("  {evidence}"));
+        text += &format!("shard {shard}: {state}\n");
+        let evidence: Vec<String> = report.evidence.iter().map(ToString::to_string).collect();
+        text.extend(evidence.iter().map(|evidence| format!("  {evidence}\n")));
+        let mut regions = Vec::new();
         for region in report.regions {
             let state = if region.is_accepted { "serves from the next start on" } else { "closed" };
-            println!(
-                "  region {} (peer {}): entries applied up to {}, known to be committed up to {}; {state}",
+            text += &format!(
+                "  region {} (peer {}): entries applied up to {}, known to be committed up to {}; {state}\n",
                 region.region, region.peer, region.applied, region.committed
             );
+            regions.push(json!({
+                "region": region.region.0,
+                "peer": region.peer.0,
+                "applied": region.applied,
+                "committed": region.committed,
+                "accepted": region.is_accepted,
+            }));
         }
+        shards.push(json!({ "shard": shard.0, "state": state, "evidence": evidence, "regions": regions }));
     }
-    Ok(())
+    console.result(&shards.into(), &text)
 }
 
 async fn regions_from_pd(

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use net::HttpResponse;
 use proto::{kvrpcpb, metapb, pdpb, rpc, tikvpb};
 use serde_json::Value;
@@ -12,11 +14,19 @@ use super::pd_api::PdRequest;
 /// Attempts before a region error or a lost connection is reported.
 const ATTEMPTS: u32 = 10;
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
+/// Head start of each PD address over the next, so that a hung member causes little delay.
+const HEAD_START: Duration = Duration::from_millis(200);
+const REGIONS_PER_SCAN: i32 = 1000;
+/// A timestamp has the physical milliseconds above a logical counter of this width.
+pub(super) const TS_LOGICAL_BITS: u32 = 18;
 
 pub(super) struct Cluster {
     pub(super) pd: pdpb::PdClient<net::Channel>,
     /// URL of the PD leader, `http(s)://host:port`.
-    pd_url: String,
+    pub(super) pd_url: String,
+    /// PD's members and its leader, at the time of connecting.
+    pub(super) members: Vec<pdpb::Member>,
+    pub(super) leader: Option<pdpb::Member>,
     pub(super) cluster_id: u64,
     pub(super) channels: net::ChannelConfig,
 }
@@ -29,38 +39,44 @@ pub(super) struct Location {
 }
 
 /// The outcome of one RPC: a failed call, a region error or a response.
-type Attempt<T> = Result<Result<T, proto::errorpb::Error>, rpc::Status>;
+pub(super) type Attempt<T> = Result<Result<T, proto::errorpb::Error>, rpc::Status>;
 
 pub(super) fn rpc_context() -> rpc::CallContext {
     rpc::CallContext::with_deadline(executor::now() + RPC_TIMEOUT)
 }
 
-/// Escapes all bytes that are not printable ASCII.
-pub(super) fn printable(bytes: &[u8]) -> String {
-    bytes.escape_ascii().to_string()
+/// Repeats `attempt` with backoff until it succeeds. Returns the last error if it never does.
+pub(super) async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    for retries in 1..ATTEMPTS {
+        if let Ok(outcome) = attempt().await {
+            return Ok(outcome);
+        }
+        executor::sleep(Duration::from_millis(20 << retries.min(5))).await;
+    }
+    attempt().await
 }
 
 impl Cluster {
     /// Connects to the PD leader, which it learns from the first of `addresses` that responds.
     pub(super) async fn connect(addresses: &[String], tls: Option<net::Tls>) -> Result<Cluster> {
         let channels = net::ChannelConfig { tls, ..Default::default() };
+        let client = |address: &String| pdpb::PdClient::new(net::Channel::new(address.clone(), channels.clone()));
+        let ask = |(position, address)| async move {
+            executor::sleep(HEAD_START * position).await;
+            (address, client(address).get_members(rpc_context(), &pdpb::GetMembersRequest::default()).await)
+        };
+        let mut responses: FuturesUnordered<_> = (0_u32..).zip(addresses).map(ask).collect();
         let mut last_error = anyhow!("no PD address was given; set --pd");
-        for address in addresses {
-            let client = pdpb::PdClient::new(net::Channel::new(address.clone(), channels.clone()));
-            let members = match client.get_members(rpc_context(), &pdpb::GetMembersRequest::default()).await {
-                Ok(members) => members,
-                Err(status) => {
-                    last_error = anyhow!(status).context(format!("failed to connect to PD at {address}"));
-                    continue;
+        while let Some((address, response)) = responses.next().await {
+            match response {
+                Ok(pdpb::GetMembersResponse { header, members, leader, .. }) => {
+                    let cluster_id = header.map_or(0, |header| header.cluster_id);
+                    let url = leader.as_ref().and_then(|leader| leader.client_urls.first()).unwrap_or(address);
+                    let (pd, pd_url) = (client(url), url.clone());
+                    return Ok(Cluster { pd, pd_url, members, leader, cluster_id, channels: channels.clone() });
                 }
-            };
-            let cluster_id = members.header.map_or(0, |header| header.cluster_id);
-            let leader = members.leader.and_then(|leader| leader.client_urls.first().cloned());
-            let (pd, pd_url) = match leader {
-                Some(url) => (pdpb::PdClient::new(net::Channel::new(url.clone(), channels.clone())), url),
-                None => (client, address.clone()),
-            };
-            return Ok(Cluster { pd, pd_url, cluster_id, channels });
+                Err(status) => last_error = anyhow!(status).context(format!("failed to connect to PD at {address}")),
+            }
         }
         Err(last_error)
     }
@@ -75,7 +91,8 @@ impl Cluster {
     /// PD is unreachable or rejects the request. The error then carries PD's message.
     pub(super) async fn http(&self, request: &PdRequest) -> Result<Value> {
         let body = request.body.as_ref().map(Value::to_string).unwrap_or_default();
-        let path = format!("/pd/api/v1{}", request.path);
+        let prefix = if request.path.starts_with("/pd/") { "" } else { "/pd/api/v1" };
+        let path = format!("{prefix}{}", request.path);
         let request_line = (request.method, path.as_str());
         let HttpResponse { status, body, .. } =
             net::fetch(&self.pd_url, self.channels.tls.as_ref(), request_line, body.as_bytes(), RPC_TIMEOUT).await?;
@@ -86,6 +103,37 @@ impl Cluster {
         let message = value.as_str().map_or_else(|| value.to_string(), str::to_string);
         ensure!(!message.is_empty(), "PD responded with HTTP status {status}");
         bail!(message)
+    }
+
+    /// Returns a new timestamp.
+    pub(super) async fn timestamp(&self) -> Result<u64> {
+        let (requests, mut responses) = self.pd.tso(rpc_context()).await?;
+        requests.send(&pdpb::TsoRequest { header: self.header(), count: 1, dc_location: "global".into() }).await?;
+        let timestamp = responses.next().await?.and_then(|response| response.timestamp);
+        let timestamp = timestamp.context("PD returned no timestamp")?;
+        Ok(timestamp.physical.unsigned_abs() << TS_LOGICAL_BITS | timestamp.logical.unsigned_abs())
+    }
+
+    /// Passes all regions that PD knows to `visit`, in key order.
+    pub(super) async fn for_each_region(&self, mut visit: impl FnMut(pdpb::Region)) -> Result<()> {
+        let mut request =
+            pdpb::ScanRegionsRequest { header: self.header(), limit: REGIONS_PER_SCAN, ..Default::default() };
+        loop {
+            let regions = self.pd.scan_regions(rpc_context(), &request).await?.regions;
+            let end = regions.last().and_then(|last| last.region.as_ref()).map(|region| region.end_key.clone());
+            regions.into_iter().for_each(&mut visit);
+            match end {
+                Some(end) if end > request.start_key => request.start_key = end,
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    /// Returns all regions that PD knows.
+    pub(super) async fn all_regions(&self) -> Result<Vec<pdpb::Region>> {
+        let mut regions = Vec::new();
+        self.for_each_region(|region| regions.push(region)).await?;
+        Ok(regions)
     }
 
     async fn locate(&self, key: &[u8]) -> Result<Location> {
@@ -109,20 +157,6 @@ impl Cluster {
 
     /// Locates `key` and calls `attempt`. Retries with backoff after a region error or a failed RPC.
     pub(super) async fn retry<T>(&self, key: &[u8], attempt: impl AsyncFn(Location) -> Attempt<T>) -> Result<T> {
-        let mut last_error = anyhow!("the request was not attempted");
-        for retries in 0..ATTEMPTS {
-            if retries > 0 {
-                executor::sleep(Duration::from_millis(20 << retries.min(5))).await;
-            }
-            match self.locate(key).await {
-                Err(error) => last_error = error,
-                Ok(location) => match attempt(location).await {
-                    Ok(Ok(response)) => return Ok(response),
-                    Ok(Err(region_error)) => last_error = anyhow!(region_error.message),
-                    Err(status) => last_error = status.into(),
-                },
-            }
-        }
-        Err(last_error)
+        with_retries(async || attempt(self.locate(key).await?).await?.map_err(|error| anyhow!(error.message))).await
     }
 }

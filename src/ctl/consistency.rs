@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use proto::{metapb, pdpb};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::cluster::{Cluster, rpc_context};
+use super::console::Console;
 use crate::error_chain;
 
 /// Timeout of one request to a status server.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the hashes of one region. A node can read several hundred MiB in this time.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
-const REGIONS_PER_SCAN: i32 = 1000;
 /// Attempts to find a region's leader, and to compare the region under a stable GC safe point.
 const ATTEMPTS: u32 = 20;
 
@@ -36,10 +36,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Replicas differ, or a region could not be compared.
-    pub(super) async fn consistency(&self, region: Option<u64>) -> Result<()> {
+    pub(super) async fn consistency(&self, region: Option<u64>, console: &Console) -> Result<()> {
         let request = pdpb::GetAllStoresRequest { header: self.header(), ..Default::default() };
         let stores = self.pd.get_all_stores(rpc_context(), &request).await?.stores;
         let (mut same, mut different, mut unknown) = (0, 0, 0);
+        let mut results = Vec::new();
         let is_selected = |meta: &metapb::Region| region.is_none_or(|region| region == meta.id);
         let found = self.all_regions().await?.into_iter().filter_map(|found| found.region);
         let mut pending: VecDeque<metapb::Region> = found.filter(is_selected).collect();
@@ -49,19 +50,22 @@ impl Cluster {
             if let Outcome::Unknown(_) = outcome
                 && let Some(merge_target) = self.merge_target(&meta).await?
             {
-                println!("region {}: has merged into region {}", meta.id, merge_target.id);
+                console.progress(&format!("region {}: has merged into region {}\n", meta.id, merge_target.id))?;
+                results.push(json!({ "region": meta.id, "result": "merged", "into": merge_target.id }));
                 if pending.iter().all(|next| next.id != merge_target.id) {
                     pending.push_back(merge_target);
                 }
                 continue;
             }
-            println!("region {}: {}", meta.id, describe(&outcome));
+            console.progress(&format!("region {}: {}\n", meta.id, describe(&outcome)))?;
+            results.push(to_json(meta.id, &outcome));
             match outcome {
                 Outcome::Same { .. } => same += 1,
                 Outcome::Different(_) => different += 1,
                 Outcome::Unknown(_) => unknown += 1,
             }
         }
+        console.result(&results.into(), "")?;
         match (different, unknown) {
             (0, 0) if same == 0 => bail!("region not found"),
             (0, 0) => Ok(()),
@@ -106,26 +110,6 @@ impl Cluster {
         };
         Ok(self.pd.get_region(rpc_context(), &request).await?.region)
     }
-
-    /// Returns all regions that PD knows.
-    pub(super) async fn all_regions(&self) -> Result<Vec<pdpb::Region>> {
-        let mut regions: Vec<pdpb::Region> = Vec::new();
-        let mut start_key = bytes::Bytes::new();
-        loop {
-            let request = pdpb::ScanRegionsRequest {
-                header: self.header(),
-                start_key,
-                limit: REGIONS_PER_SCAN,
-                ..Default::default()
-            };
-            regions.extend(self.pd.scan_regions(rpc_context(), &request).await?.regions);
-            let end = regions.last().and_then(|last| last.region.as_ref()).map(|region| region.end_key.clone());
-            match end {
-                Some(end) if !end.is_empty() && end > request.start_key => start_key = end,
-                _ => return Ok(regions),
-            }
-        }
-    }
 }
 
 fn describe(outcome: &Outcome) -> String {
@@ -136,6 +120,19 @@ fn describe(outcome: &Outcome) -> String {
             format!("DIFFERENT: {}", each.collect::<Vec<_>>().join(", "))
         }
         Outcome::Unknown(error) => format!("not compared: {error}"),
+    }
+}
+
+fn to_json(region: u64, outcome: &Outcome) -> Value {
+    match outcome {
+        Outcome::Same { index, keys, bytes } => {
+            json!({ "region": region, "result": "same", "index": index, "keys": keys, "bytes": bytes })
+        }
+        Outcome::Different(hashes) => {
+            let replicas: Value = hashes.iter().map(|(store, hash)| json!({ "store": store, "hash": hash })).collect();
+            json!({ "region": region, "result": "different", "replicas": replicas })
+        }
+        Outcome::Unknown(error) => json!({ "region": region, "result": "unknown", "error": error }),
     }
 }
 

@@ -1,31 +1,51 @@
 //! `basalt ctl`: accesses a running cluster as a client, administers PD with the commands of `pd-ctl`, and checks the
-//! Raft logs of a stopped node.
+//! Raft logs of a stopped node. All output goes through `console`.
 
 mod check_log;
 mod cluster;
 mod consistency;
+mod console;
+mod escape;
+mod health;
+mod keys;
+mod keyspaces;
+mod labels;
 mod lists;
 mod output;
 mod pd_api;
-mod raw_kv;
 mod recover_pd;
+mod region;
 mod rules;
 mod unsafe_recovery;
 
-use anyhow::Result;
-use clap::Subcommand;
+use anyhow::{Result, anyhow, ensure};
+use clap::{CommandFactory as _, Subcommand};
+use clap_complete::Shell;
+use serde_json::json;
 
 use crate::security::SecurityArgs;
 use cluster::Cluster;
-use pd_api::PdCommand;
+use console::Console;
+use keys::{KeyArgs, KeyCommand};
+use keyspaces::KeyspaceCommand;
+use output::Format;
 pub(crate) use pd_api::pd_command_usage;
+use pd_api::{PdCommand, PdRequest};
 
 /// The arguments of `basalt ctl`.
 #[derive(clap::Args)]
 pub struct CtlArgs {
     /// Comma-separated PD addresses.
-    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1:2379", env = "BASALT_PD")]
+    #[arg(long, short = 'u', value_delimiter = ',', default_value = "127.0.0.1:2379", env = "BASALT_PD")]
     pd: Vec<String>,
+    /// Print the result as one JSON document.
+    #[arg(long, global = true)]
+    json: bool,
+    /// Read and print keys and values in hexadecimal.
+    #[arg(long, global = true)]
+    hex: bool,
+    #[command(flatten)]
+    keys: KeyArgs,
     #[command(flatten)]
     security: SecurityArgs,
     #[command(subcommand)]
@@ -34,6 +54,8 @@ pub struct CtlArgs {
 
 #[derive(Subcommand)]
 enum CtlCommand {
+    /// Check PD's members, the stores and the regions. Names what is wrong, and then fails.
+    Health,
     /// List the stores with their addresses, version and state.
     Stores,
     /// List the regions in key order.
@@ -42,42 +64,12 @@ enum CtlCommand {
         #[arg(long, default_value_t = 1000)]
         limit: i32,
     },
-    /// Print the value of a raw key.
-    Get {
-        /// The key, as text.
-        key: String,
-    },
-    /// Set a raw key.
-    Put {
-        /// The key, as text.
-        key: String,
-        /// The value, as text.
-        value: String,
-    },
-    /// Delete a raw key.
-    Delete {
-        /// The key, as text.
-        key: String,
-    },
-    /// Print raw key-value pairs in key order.
-    Scan {
-        /// Start key (inclusive), as text. Defaults to the first key.
-        #[arg(default_value = "", hide_default_value = true)]
-        start: String,
-        /// End key (exclusive), as text. Defaults to no end.
-        #[arg(default_value = "", hide_default_value = true)]
-        end: String,
-        /// Maximum number of pairs.
-        #[arg(long, default_value_t = 100)]
-        limit: u32,
-    },
-    /// Split a region at a key. The boundary is the encoded key, unless the region has only raw API V1 data.
-    Split {
-        /// The key, as text.
-        key: String,
-        /// Use the unencoded key even in an empty region. For API V1 clusters with only raw clients.
-        #[arg(long)]
-        raw: bool,
+    #[command(flatten)]
+    Key(KeyCommand),
+    /// Show and create the keyspaces of API V2. Lists them by default.
+    Keyspace {
+        #[command(subcommand)]
+        command: Option<KeyspaceCommand>,
     },
     #[command(flatten)]
     Pd(PdCommand),
@@ -86,6 +78,11 @@ enum CtlCommand {
     /// Recover regions that have lost their quorum.
     #[command(subcommand)]
     Unsafe(unsafe_recovery::UnsafeCommand),
+    /// Print a script that makes a shell complete all commands of basalt.
+    Completions {
+        /// The shell.
+        shell: Shell,
+    },
     /// Check the Raft logs of a stopped node for corruption.
     #[command(alias = "damage")]
     CheckLog(check_log::CheckLogArgs),
@@ -109,30 +106,52 @@ struct ConsistencyArgs {
 /// # Errors
 /// The command is invalid, the cluster rejects it, or the cluster is unreachable.
 pub fn run(args: CtlArgs) -> Result<()> {
-    executor::run_one(executor::IoChoice::Epoll, move || async move {
-        let tls = args.security.config().load()?;
-        let connect = async || Cluster::connect(&args.pd, tls.clone()).await;
-        match args.command {
-            CtlCommand::Pd(command) => {
-                let request = command.into_request()?;
-                let response = connect().await?.http(&request).await?;
-                print!("{}", output::render(request.format, &response));
-                Ok(())
-            }
-            CtlCommand::Unsafe(command) => unsafe_recovery::run(command, connect().await?, &args.pd).await,
-            CtlCommand::CheckLog(args) => check_log::run(args, connect).await,
-            CtlCommand::RecoverPd(recover) => recover_pd::run(recover, &args.pd, tls.as_ref()).await,
-            CtlCommand::Stores => connect().await?.stores().await,
-            CtlCommand::Regions { limit } => connect().await?.regions(limit).await,
-            CtlCommand::Get { key } => connect().await?.get(key.as_bytes()).await,
-            CtlCommand::Put { key, value } => connect().await?.put(key.as_bytes(), value.into_bytes()).await,
-            CtlCommand::Delete { key } => connect().await?.delete(key.as_bytes()).await,
-            CtlCommand::Scan { start, end, limit } => {
-                connect().await?.scan(start.into_bytes(), end.as_bytes(), limit).await
-            }
-            // `region` is `None` with `--all`.
-            CtlCommand::Consistency(ConsistencyArgs { region, .. }) => connect().await?.consistency(region).await,
-            CtlCommand::Split { key, raw } => connect().await?.split(key.as_bytes(), raw).await,
+    let takes_keys = matches!(args.command, CtlCommand::Key(_));
+    ensure!(
+        takes_keys || args.keys == KeyArgs::default(),
+        "--txn, --keyspace, --api-version, --literal and --lock-wait apply only to get, put, delete, scan and split"
+    );
+    let outcome = executor::run_one(executor::IoChoice::Epoll, move || Box::pin(dispatch(args)));
+    // An error may quote text from the cluster.
+    outcome.map_err(|error| anyhow!(escape::lines(&crate::error_chain(&error))))
+}
+
+async fn dispatch(args: CtlArgs) -> Result<()> {
+    let console = &Console::new(args.json, args.hex);
+    let tls = args.security.config().load()?;
+    let connect = async || Cluster::connect(&args.pd, tls.clone()).await;
+    match args.command {
+        CtlCommand::Pd(command) => {
+            let request = command.into_request()?;
+            show(&request, &connect().await?, console).await
         }
-    })
+        CtlCommand::Unsafe(command) => unsafe_recovery::run(command, connect().await?, &args.pd).await,
+        CtlCommand::RecoverPd(recover) => recover_pd::run(recover, &args.pd, tls.as_ref()).await,
+        CtlCommand::CheckLog(args) => check_log::run(args, connect, console).await,
+        CtlCommand::Health => health::run(connect().await, console).await,
+        CtlCommand::Stores => connect().await?.stores(console).await,
+        CtlCommand::Regions { limit } => connect().await?.regions(limit, console).await,
+        CtlCommand::Key(command) => Box::pin(keys::run(command, &args.keys, &connect().await?, console)).await,
+        CtlCommand::Keyspace { command } => {
+            keyspaces::run(command.unwrap_or(KeyspaceCommand::List), &connect().await?, console).await
+        }
+        // `region` is `None` with `--all`.
+        CtlCommand::Consistency(ConsistencyArgs { region, .. }) => connect().await?.consistency(region, console).await,
+        CtlCommand::Completions { shell } => completions(shell, console),
+    }
+}
+
+/// Sends a request to PD and prints the response.
+async fn show(request: &PdRequest, cluster: &Cluster, console: &Console) -> Result<()> {
+    let response = cluster.http(request).await?;
+    // For a missing region, PD returns one with ID 0.
+    ensure!(request.format != Format::Region || response["id"].as_u64() > Some(0), "region not found");
+    console.result(&response, &output::render(request.format, &response))
+}
+
+fn completions(shell: Shell, console: &Console) -> Result<()> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut crate::cli::Cli::command(), "basalt", &mut script);
+    let script = String::from_utf8_lossy(&script);
+    console.result(&json!({ "shell": shell.to_string(), "script": script }), &script)
 }

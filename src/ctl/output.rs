@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use comfy_table::{Table, presets};
 use serde_json::Value;
 
-use super::rules;
+use super::{escape, region, rules};
 
 /// The output format of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +26,12 @@ pub(super) enum Format {
     Rules,
     /// `/members`.
     Members,
+    /// One region.
+    Region,
+    /// `/regions`.
+    Regions,
+    /// The buckets of a region histogram.
+    Histogram,
 }
 
 /// Renders a response. The text ends with a newline unless it is empty.
@@ -40,6 +46,15 @@ pub(super) fn render(format: Format, response: &Value) -> String {
         }
         Format::Stores => table(STORES, items(&response["stores"]).map(store_row)),
         Format::Rules => table(rules::COLUMNS, items(response).map(rules::row)),
+        Format::Region => table(region::COLUMNS, std::iter::once(region::row(response))),
+        // For a missing neighbour, the stock PD lists null.
+        Format::Regions => {
+            table(region::COLUMNS, items(&response["regions"]).filter(|item| !item.is_null()).map(region::row))
+        }
+        Format::Histogram => {
+            let columns = ["start", "end", "count"];
+            table(&columns, items(response).map(|bucket| columns.map(|name| display(&bucket[name])).to_vec()))
+        }
         Format::Cores => table(CORES, items(&response["stores"]).flat_map(core_rows)),
         Format::Limits => {
             let limits = response.as_object().into_iter().flatten();
@@ -104,12 +119,12 @@ pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// Formats a string without quotes, null as an empty string, and any other value as JSON.
+/// Formats a string without quotes, null as an empty string, and any other value as JSON. Control characters are escaped.
 pub(super) fn display(value: &Value) -> String {
     match value {
-        Value::String(text) => text.clone(),
+        Value::String(text) => escape::line(text),
         Value::Null => String::new(),
-        other => other.to_string(),
+        other => escape::json(other),
     }
 }
 
@@ -166,6 +181,7 @@ mod tests {
         );
         assert_eq!(render(Format::Lines, &json!(["a", "b"])), "a\nb\n");
         assert_eq!(render(Format::Lines, &json!([])), "");
+        assert_eq!(render(Format::Lines, &json!(["a\n\u{1b}b"])), "a\\x0a\\x1bb\n");
         assert_eq!(render(Format::Message, &json!("Done.")), "Done.\n");
         let shown = render(Format::Fields, &json!({ "schedule": { "limit": 4 }, "name": "pd" }));
         let lines: Vec<Vec<&str>> = shown.lines().map(|line| line.split_whitespace().collect()).collect();

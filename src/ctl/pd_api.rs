@@ -2,12 +2,15 @@
 
 use anyhow::{Context as _, Result, bail};
 use clap::{Subcommand, ValueEnum};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
 
+use super::labels::{self, LabelArgs};
 use super::output::Format;
+use super::region::RegionCommand;
 use super::rules::RuleCommand;
 
-/// A request under `/pd/api/v1`, and the output format of its response.
+/// A request, and the output format of its response. A path that does not start with `/pd/` is under `/pd/api/v1`.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct PdRequest {
     pub(super) method: &'static str,
@@ -25,6 +28,14 @@ pub(super) enum PdCommand {
         id: Option<u64>,
         #[command(subcommand)]
         command: Option<StoreCommand>,
+    },
+    /// Show regions as PD knows them. Lists all of them by default.
+    #[command(disable_help_subcommand = true)]
+    Region {
+        /// Region to show.
+        id: Option<u64>,
+        #[command(subcommand)]
+        command: Option<RegionCommand>,
     },
     /// Show, add and cancel operators. Lists the running ones by default.
     #[command(disable_help_subcommand = true)]
@@ -65,11 +76,8 @@ pub(super) enum StoreCommand {
     /// List the cores of all stores with their load and hot regions.
     Cores,
     /// Set labels of a store. An empty value removes the label.
-    #[command(override_usage = "basalt ctl store ID label KEY=VALUE...")]
-    Label {
-        #[arg(value_name = "KEY=VALUE", required = true, value_parser = parse_label)]
-        labels: Vec<(String, String)>,
-    },
+    #[command(override_usage = labels::USAGE)]
+    Label(LabelArgs),
     /// Move a store's replicas to other stores, then make it a tombstone.
     Delete {
         id: u64,
@@ -106,7 +114,12 @@ pub(super) enum StoreCommand {
 #[derive(Subcommand)]
 pub(super) enum OperatorCommand {
     /// List the running operators.
-    List,
+    #[command(visible_alias = "show")]
+    List {
+        /// List only operators of this kind.
+        #[arg(value_parser = ["admin", "leader", "region", "merge", "waiting"])]
+        kind: Option<String>,
+    },
     /// List the finished operators.
     Records,
     /// Show a region's running operator, or else its last one.
@@ -157,7 +170,12 @@ pub(super) enum Operator {
 #[derive(Subcommand)]
 pub(super) enum SchedulerCommand {
     /// List the schedulers.
-    List,
+    #[command(visible_alias = "show")]
+    List {
+        /// List only the schedulers in this state.
+        #[arg(long, value_parser = ["paused", "disabled"])]
+        status: Option<String>,
+    },
     /// Add a scheduler, such as balance-leader-scheduler.
     Add {
         name: String,
@@ -225,10 +243,6 @@ fn parse_finite(text: &str) -> Result<f64> {
     text.parse().ok().filter(|number: &f64| number.is_finite()).context("expected a finite number")
 }
 
-fn parse_label(text: &str) -> Result<(String, String)> {
-    text.split_once('=').map(|(key, value)| (key.into(), value.into())).context("expected KEY=VALUE")
-}
-
 /// Returns one line for each form of the pd-ctl command `name`, or `None` if there is no such command.
 pub(crate) fn pd_command_usage(name: &str) -> Option<String> {
     let commands = PdCommand::augment_subcommands(clap::Command::new("ctl"));
@@ -237,7 +251,7 @@ pub(crate) fn pd_command_usage(name: &str) -> Option<String> {
 
 fn usage_lines(parent: &str, command: &clap::Command) -> Vec<String> {
     if let Some(usage) = command.get_overridden_usage() {
-        return vec![format!("  {usage}")];
+        return usage.to_string().lines().map(|line| format!("  {}", line.trim_start())).collect();
     }
     let path = format!("{parent} {}", command.get_name());
     let arguments = command.get_positionals().map(|arg| {
@@ -247,6 +261,11 @@ fn usage_lines(parent: &str, command: &clap::Command) -> Vec<String> {
     });
     let own = (!command.is_subcommand_required_set()).then(|| format!("  {path}{}", arguments.collect::<String>()));
     own.into_iter().chain(command.get_subcommands().flat_map(|child| usage_lines(&path, child))).collect()
+}
+
+/// Escapes a path segment or a query value.
+pub(super) fn url_escape(bytes: impl AsRef<[u8]>) -> String {
+    percent_encode(bytes.as_ref(), NON_ALPHANUMERIC).to_string()
 }
 
 pub(super) fn get(path: impl Into<String>, format: Format) -> PdRequest {
@@ -270,14 +289,20 @@ impl PdCommand {
         match self {
             PdCommand::Store { id: Some(id), command } => match command {
                 None => Ok(get(format!("/store/{id}"), Format::Fields)),
-                Some(StoreCommand::Label { labels }) => {
-                    Ok(post(format!("/store/{id}/label"), Value::from_iter(labels)))
-                }
+                Some(StoreCommand::Label(args)) => args.into_request(Some(id)),
                 Some(_) => bail!("only `label` may follow `store {id}`; see `basalt ctl store --help`"),
             },
             PdCommand::Store { id: None, command } => store(command.unwrap_or(StoreCommand::List)),
-            PdCommand::Operator { command } => operator(command.unwrap_or(OperatorCommand::List)),
-            PdCommand::Scheduler { command } => Ok(scheduler(command.unwrap_or(SchedulerCommand::List))),
+            PdCommand::Region { id, command } => match (id, command) {
+                (None, None) => Ok(get("/regions", Format::Regions)),
+                (None, Some(command)) => command.into_request(),
+                (Some(id), None) => Ok(get(format!("/region/id/{id}"), Format::Region)),
+                (Some(id), Some(_)) => bail!("nothing may follow `region {id}`; see `basalt ctl region --help`"),
+            },
+            PdCommand::Operator { command } => operator(command.unwrap_or(OperatorCommand::List { kind: None })),
+            PdCommand::Scheduler { command } => {
+                Ok(scheduler(command.unwrap_or(SchedulerCommand::List { status: None })))
+            }
             PdCommand::Config { command } => {
                 Ok(config(command.unwrap_or(ConfigCommand::Show { section: Section::All })))
             }
@@ -291,7 +316,7 @@ fn store(command: StoreCommand) -> Result<PdRequest> {
     Ok(match command {
         StoreCommand::List => get("/stores", Format::Stores),
         StoreCommand::Cores => get("/hotspot/cores", Format::Cores),
-        StoreCommand::Label { .. } => bail!("the store ID is missing; use `store ID label KEY=VALUE...`"),
+        StoreCommand::Label(args) => args.into_request(None)?,
         StoreCommand::Delete { id, force: None } => delete(format!("/store/{id}")),
         StoreCommand::Delete { id, force: Some(_) } => delete(format!("/store/{id}?force=true")),
         StoreCommand::CancelDelete { id } => post(format!("/store/{id}/state?state=Up"), json!({})),
@@ -316,7 +341,8 @@ fn store(command: StoreCommand) -> Result<PdRequest> {
 
 fn operator(command: OperatorCommand) -> Result<PdRequest> {
     Ok(match command {
-        OperatorCommand::List => get("/operators", Format::Lines),
+        OperatorCommand::List { kind: None } => get("/operators", Format::Lines),
+        OperatorCommand::List { kind: Some(kind) } => get(format!("/operators?kind={kind}"), Format::Lines),
         OperatorCommand::Records => get("/operators/records", Format::Lines),
         OperatorCommand::Check { region } => get(format!("/operators/{region}"), Format::Message),
         OperatorCommand::Add(operator) => post("/operators", operator_body(operator)?),
@@ -362,7 +388,8 @@ fn operator_body(operator: Operator) -> Result<Value> {
 
 fn scheduler(command: SchedulerCommand) -> PdRequest {
     match command {
-        SchedulerCommand::List => get("/schedulers", Format::Lines),
+        SchedulerCommand::List { status: None } => get("/schedulers", Format::Lines),
+        SchedulerCommand::List { status: Some(status) } => get(format!("/schedulers?status={status}"), Format::Lines),
         SchedulerCommand::Add { name, store: None } => post("/schedulers", json!({ "name": name })),
         SchedulerCommand::Add { name, store: Some(id) } => post("/schedulers", json!({ "name": name, "store_id": id })),
         SchedulerCommand::Remove { name } => delete(format!("/schedulers/{name}")),
@@ -396,96 +423,4 @@ fn member(command: MemberCommand) -> PdRequest {
 }
 
 #[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use super::*;
-
-    #[derive(Parser)]
-    struct Cli {
-        #[command(subcommand)]
-        command: PdCommand,
-    }
-
-    fn request(command: &str, arguments: &str) -> Result<PdRequest> {
-        Cli::try_parse_from(["ctl", command].into_iter().chain(arguments.split_whitespace()))?.command.into_request()
-    }
-
-    fn assert_requests(command: &str, cases: &[(&str, &str)]) {
-        for (arguments, expected) in cases {
-            let request = request(command, arguments).expect(arguments);
-            assert_eq!(format!("{} {} {}", request.method, request.path, request.body.unwrap_or_default()), *expected);
-        }
-    }
-
-    #[test]
-    fn commands_become_the_requests_of_pd_ctl() {
-        let stores = [
-            ("", "GET /stores null"),
-            ("7", "GET /store/7 null"),
-            ("7 label zone=a disk=", r#"POST /store/7/label {"disk":"","zone":"a"}"#),
-            ("delete 7", "DELETE /store/7 null"),
-            ("delete 7 force", "DELETE /store/7?force=true null"),
-            ("cancel-delete 7", "POST /store/7/state?state=Up {}"),
-            ("remove-tombstone", "DELETE /stores/remove-tombstone null"),
-            ("weight 7 1 0.5", r#"POST /store/7/weight {"leader":1.0,"region":0.5}"#),
-            ("limit", "GET /stores/limit null"),
-            ("limit 7 30", r#"POST /store/7/limit {"rate":30.0}"#),
-            ("limit all 30 add-peer", r#"POST /stores/limit {"rate":30.0,"type":"add-peer"}"#),
-        ];
-        assert_requests("store", &stores);
-        let operators = [
-            ("list", "GET /operators null"),
-            ("check 2", "GET /operators/2 null"),
-            ("remove 2", "DELETE /operators/2 null"),
-            ("add transfer-leader 2 3", r#"POST /operators {"name":"transfer-leader","region_id":2,"to_store_id":3}"#),
-            ("add remove-peer 2 3", r#"POST /operators {"name":"remove-peer","region_id":2,"store_id":3}"#),
-            (
-                "add transfer-region 2 3 4",
-                r#"POST /operators {"name":"transfer-region","region_id":2,"to_store_ids":[3,4]}"#,
-            ),
-            (
-                "add split-region 2 usekey 7a",
-                r#"POST /operators {"keys":["7a"],"name":"split-region","policy":"usekey","region_id":2}"#,
-            ),
-        ];
-        assert_requests("operator", &operators);
-        let members = [
-            ("", "GET /members null"),
-            ("add http://h:1", r#"POST /members {"url":"http://h:1"}"#),
-            ("delete name pd-2", "DELETE /members/name/pd-2 null"),
-            ("delete id 17", "DELETE /members/id/17 null"),
-            ("leader transfer pd-1", "POST /leader/transfer/pd-1 {}"),
-        ];
-        assert_requests("member", &members);
-        let schedulers = [
-            ("add evict-leader-scheduler 3", r#"POST /schedulers {"name":"evict-leader-scheduler","store_id":3}"#),
-            ("remove evict-leader-scheduler-3", "DELETE /schedulers/evict-leader-scheduler-3 null"),
-            ("resume all", r#"POST /schedulers/all {"delay":0}"#),
-        ];
-        assert_requests("scheduler", &schedulers);
-        let settings = [
-            ("set max-replicas 5", r#"POST /config {"max-replicas":5}"#),
-            ("set max-store-down-time 10m", r#"POST /config {"max-store-down-time":"10m"}"#),
-            ("set location-labels zone,host", r#"POST /config {"location-labels":"zone,host"}"#),
-        ];
-        assert_requests("config", &settings);
-    }
-
-    #[test]
-    fn malformed_commands_are_rejected() {
-        for (command, cases) in [
-            ("store", "nonsense, delete, delete x, delete 7 now, 7 label, 7 label zone, label zone=a, 7 8"),
-            ("store", "7 list, 7 delete 8, weight 7 1, limit 7, limit 7 nan, limit some 1, limit 7 1 add-peer 2"),
-            ("operator", "add, add fly 2, add transfer-leader 2, add transfer-region 2, add add-peer a 2, remove"),
-            ("operator", "add split-region 2 usekey, add split-region 2 scan 7a, add split-region 2 7a"),
-            ("scheduler", "pause all soon"),
-            ("member", "delete pd-1, delete id pd-1, leader"),
-            ("config", "set max-replicas, show nonsense"),
-        ] {
-            for arguments in cases.split(", ") {
-                assert!(request(command, arguments).is_err(), "{command} {arguments}");
-            }
-        }
-    }
-}
+mod tests;

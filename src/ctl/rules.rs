@@ -4,11 +4,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::output::{Format, display, items};
-use super::pd_api::{PdRequest, delete, get, post};
+use super::pd_api::{PdRequest, delete, get, post, url_escape};
 
 pub(super) const COLUMNS: &[&str] = &["group", "id", "start", "end", "role", "count", "constraints", "locations"];
 
@@ -32,7 +31,6 @@ pub(super) enum RuleCommand {
 
 impl RuleCommand {
     pub(super) fn into_request(self) -> Result<PdRequest> {
-        let escape = |name: &str| utf8_percent_encode(name, NON_ALPHANUMERIC).to_string();
         Ok(match self {
             RuleCommand::List { region: None } => get("/config/rules", Format::Rules),
             RuleCommand::List { region: Some(id) } => get(format!("/config/rules/region/{id}"), Format::Rules),
@@ -40,9 +38,9 @@ impl RuleCommand {
                 let text = std::fs::read(&file).with_context(|| format!("failed to read {}", file.display()))?;
                 set(serde_json::from_slice(&text).with_context(|| format!("{} is not valid JSON", file.display()))?)
             }
-            RuleCommand::Delete { group, id: None } => delete(format!("/config/placement-rule/{}", escape(&group))),
+            RuleCommand::Delete { group, id: None } => delete(format!("/config/placement-rule/{}", url_escape(group))),
             RuleCommand::Delete { group, id: Some(id) } => {
-                delete(format!("/config/rule/{}/{}", escape(&group), escape(&id)))
+                delete(format!("/config/rule/{}/{}", url_escape(group), url_escape(id)))
             }
             RuleCommand::Status => get("/regions/replicated?startKey=&endKey=", Format::Message),
         })

@@ -1,0 +1,107 @@
+//! The flags that select a mode and a keyspace, and the detection of the cluster's API version.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use futures_util::StreamExt as _;
+use proto::keyspacepb::{KeyspaceClient, KeyspaceState, LoadKeyspaceRequest};
+use proto::kvrpcpb::{ApiVersion, Context, RawGetRequest};
+use proto::{pdpb, tikvpb};
+
+use super::client::{Client, Mode, Scope};
+use crate::ctl::cluster::{Cluster, rpc_context, with_retries};
+
+/// The ID of the keyspace `DEFAULT`.
+const DEFAULT_KEYSPACE: u32 = 0;
+const LOCK_WAIT_DEFAULT_S: u32 = 30;
+/// Stores that are asked for their API version at the same time, so that a hung one causes no delay.
+const PROBES_MAX: usize = 8;
+
+/// The flags of the commands that take keys. Explicit IDs avoid clashes with the arguments of subcommands.
+#[derive(clap::Args, Default, PartialEq)]
+pub(in crate::ctl) struct KeyArgs {
+    /// Use transactional keys instead of raw keys.
+    #[arg(id = "keys-txn", long = "txn", global = true)]
+    txn: bool,
+    /// Keyspace of the keys, under API V2. Defaults to DEFAULT.
+    #[arg(id = "keys-keyspace", long = "keyspace", value_name = "NAME", global = true)]
+    keyspace: Option<String>,
+    /// API version of the requests, 1 or 2. Defaults to the cluster's.
+    #[arg(id = "keys-api-version", long = "api-version", value_name = "VERSION", global = true)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=2))]
+    api_version: Option<u8>,
+    /// Take key arguments as they are, without replacing \xNN by a byte.
+    #[arg(id = "keys-literal", long = "literal", global = true)]
+    pub(super) literal: bool,
+    /// Seconds to wait for the lock of a running transaction. Defaults to 30.
+    #[arg(id = "keys-lock-wait", long = "lock-wait", value_name = "SECONDS", global = true)]
+    lock_wait: Option<u32>,
+}
+
+impl KeyArgs {
+    pub(super) fn mode(&self) -> Mode {
+        if self.txn { Mode::Txn } else { Mode::Raw }
+    }
+
+    /// Returns whether the flags name a keyspace or an API version.
+    pub(super) fn is_explicit(&self) -> bool {
+        self.keyspace.is_some() || self.api_version.is_some()
+    }
+
+    /// Returns the client for the selected keys.
+    pub(super) async fn client<'a>(&self, cluster: &'a Cluster) -> Result<Client<'a>> {
+        let is_v2 = match self.api_version {
+            Some(version) => version == 2,
+            None => with_retries(async || cluster.is_api_v2().await).await?,
+        };
+        let keyspace = match &self.keyspace {
+            None => is_v2.then_some(DEFAULT_KEYSPACE),
+            Some(name) if is_v2 => Some(cluster.keyspace_id(name).await?),
+            Some(_) => bail!("--keyspace needs API V2, but API V1 is in use; see `storage.api-version`"),
+        };
+        let lock_wait = Duration::from_secs(self.lock_wait.unwrap_or(LOCK_WAIT_DEFAULT_S).into());
+        Ok(Client { cluster, scope: Scope { mode: self.mode(), keyspace }, lock_wait })
+    }
+}
+
+impl Cluster {
+    /// Learns the API version from the first store that responds. PD does not know it.
+    async fn is_api_v2(&self) -> Result<bool> {
+        let request = pdpb::GetAllStoresRequest { header: self.header(), exclude_tombstone_stores: true };
+        let stores = self.pd.get_all_stores(rpc_context(), &request).await?.stores;
+        let probes = stores.iter().map(|store| self.is_api_v2_at(&store.address));
+        let mut probes = futures_util::stream::iter(probes).buffer_unordered(PROBES_MAX);
+        let mut last_error = anyhow!("the cluster has no stores yet");
+        while let Some(outcome) = probes.next().await {
+            match outcome {
+                Ok(is_v2) => return Ok(is_v2),
+                Err(error) => last_error = error,
+            }
+        }
+        Err(last_error)
+    }
+
+    /// Sends a request that is invalid in every API version. The error names the store's version.
+    async fn is_api_v2_at(&self, address: &str) -> Result<bool> {
+        let client = tikvpb::TikvClient::new(net::Channel::new(address.to_owned(), self.channels.clone()));
+        let context = Some(Context { api_version: ApiVersion::V2.into(), ..Default::default() });
+        let response = client.raw_get(rpc_context(), &RawGetRequest { context, ..Default::default() }).await;
+        let error = response.with_context(|| format!("failed to reach the store at {address}"))?.error;
+        let version = error.split_once("storage_api_version: ");
+        let (_, version) = version.context("failed to detect the cluster's API version; pass --api-version")?;
+        Ok(version.starts_with("V2"))
+    }
+
+    async fn keyspace_id(&self, name: &str) -> Result<u32> {
+        let client = KeyspaceClient::new(net::Channel::new(self.pd_url.clone(), self.channels.clone()));
+        let request = LoadKeyspaceRequest { header: self.header(), name: name.to_owned() };
+        let response = client.load_keyspace(rpc_context(), &request).await?;
+        let Some(keyspace) = response.keyspace else {
+            let reason = response.header.and_then(|header| header.error).unwrap_or_default().message;
+            bail!("failed to load the keyspace `{name}`: {reason}; see `basalt ctl keyspace list`");
+        };
+        let state = keyspace.state();
+        ensure!(state == KeyspaceState::Enabled, "the keyspace `{name}` is {}", state.as_str_name().to_lowercase());
+        Ok(keyspace.id)
+    }
+}
