@@ -134,6 +134,11 @@ bench: build
 headline: build
 	$(TARGET)/release/basalt perf headline --json $(TARGET)/headline.json $(if $(BASELINE),--baseline $(BASELINE)) $(BENCH_FLAGS)
 
+## Backup and restore against a bare RocksDB scan and batch puts. SIZES (0.5,5) lists the data sizes in GB. Takes BENCH_FLAGS.
+.PHONY: backup-bench
+backup-bench: build
+	$(TARGET)/release/basalt perf backup --json $(TARGET)/backup-bench.json $(if $(SIZES),--sizes $(SIZES)) $(BENCH_FLAGS)
+
 ## The coprocessor's CPU cost per row, against a bare RocksDB iteration. NUMBER (3000000) counts rows.
 .PHONY: scan-bench
 scan-bench:

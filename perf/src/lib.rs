@@ -15,6 +15,7 @@
 //! bottleneck. A worker is a task that repeats one operation from `workload`. The generator never exceeds the
 //! configured number of requests in flight, and only stops processes that it started.
 
+mod backup;
 mod bench;
 mod calibrate;
 mod case;
@@ -48,6 +49,8 @@ enum PerfCommand {
     Run(single::RunArgs),
     /// Measure the headline cases at real data sizes, optionally in turn with another build.
     Headline(headline::HeadlineArgs),
+    /// Measure backup and restore against a bare RocksDB scan and against batch puts.
+    Backup(backup::BackupArgs),
     /// Report the differences between two runs that exceed their noise.
     Compare(report::compare::CompareArgs),
     /// Measure several builds in short alternating intervals, to detect differences below the noise between runs.
@@ -79,6 +82,7 @@ pub fn run(args: PerfArgs, security: net::TlsConfig) -> Result<()> {
         PerfCommand::Bench(args) => bench::run(&args, security),
         PerfCommand::Run(args) => single::run(args, security),
         PerfCommand::Headline(args) => headline::run(&args, security),
+        PerfCommand::Backup(args) => backup::run(args, security),
         PerfCommand::Compare(args) => report::compare::run(&args),
         PerfCommand::Versus(args) => versus::run(args, security),
         PerfCommand::Show(args) => report::Report::load(&args.run).and_then(|run| match &args.html {

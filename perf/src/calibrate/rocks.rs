@@ -1,11 +1,13 @@
 //! Measures RocksDB without a server, by calling the engine directly on the server's CPU.
 
+use std::fs::File;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use base::{Prng, keys};
-use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
+use engine::rocks::{BackupCompression, BlockCache, RocksEngine, RocksOptions, SstStream};
 use engine::{Engine, Tier, WriteMode};
 use mvcc::Cf;
 use shard::ShardConfig;
@@ -15,13 +17,15 @@ use crate::client::http2::BATCH;
 use crate::load::latency::{Latency, LatencySummary};
 use crate::server::cpus::Cpus;
 use crate::server::proc_stats;
-use crate::workload::data::{RAW, VALUE_BYTES, block_samples, key, scan_range};
+use crate::workload::data::{KEY_BYTES, RAW, VALUE_BYTES, block_samples, key, scan_range};
 
 const CACHE_BYTES: usize = 256 << 20;
 /// Number of calls between checks of the deadline.
 const ROUND: u64 = 64;
 /// Keys per write while loading.
 const LOAD_KEYS: u64 = 1000;
+/// Keys between two writes to a backup SST: about 1 MiB.
+const SST_WRITE_KEYS: u64 = 8192;
 
 /// Results for one kind of RocksDB call.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
@@ -119,6 +123,31 @@ impl Bench {
     /// Measures seeks and scans, each for `window`.
     pub(crate) fn scans(&mut self, window: Duration) -> Result<Vec<RocksCase>> {
         Ok(vec![self.time(SEEK, 1, window, Bench::scan)?, self.time(SCAN, SCAN_ROWS, window, Bench::scan)?])
+    }
+
+    /// Flushes, and then copies all keys into synced SSTs in `dir`, with the size and the compression of a backup's.
+    /// Returns the time of the copy.
+    pub(crate) fn scan_into_ssts(&mut self, dir: &Path) -> Result<Duration> {
+        self.flush()?;
+        let keys_per_file = ShardConfig::default().backup.piece_bytes / (KEY_BYTES + VALUE_BYTES) as u64;
+        let started = executor::now();
+        let mut iter = self.engine.snapshot().iter(Cf::Default, b"", b"", Tier::Disk, false);
+        for first in (0..self.keys).step_by(keys_per_file as usize) {
+            let mut file = File::create(dir.join(format!("{first}.sst")))?;
+            let mut sst = SstStream::new(BackupCompression::Zstd, 0)?;
+            for number in first..self.keys.min(first + keys_per_file) {
+                let entry = if number == 0 { iter.seek(&engine_key(0)) } else { iter.next() };
+                let entry = entry.map_err(|error| anyhow!("RocksDB scan failed: {error}"))?;
+                let (key, value) = entry.ok_or_else(|| anyhow!("a loaded key is missing from RocksDB"))?;
+                sst.put(keys::origin_key(key).unwrap_or(key), value)?;
+                if number % SST_WRITE_KEYS == 0 {
+                    file.write_all(&sst.take_bytes())?;
+                }
+            }
+            file.write_all(&sst.finish()?)?;
+            file.sync_all()?;
+        }
+        Ok(executor::now().since(started))
     }
 
     /// Measures batches of random overwrites.
