@@ -94,6 +94,11 @@ impl Controller {
         !self.is_running(region) && self.cooldowns.get(&region).is_none_or(|until| *until <= now)
     }
 
+    /// Ends all cooldowns.
+    pub fn clear_cooldowns(&mut self) {
+        self.cooldowns.clear();
+    }
+
     /// Returns whether the peers of `region` and of a neighbour are being moved to the same stores for a merge.
     /// Balancing must skip the region, or balancing and the merge checker would undo each other's moves forever.
     pub fn is_colocating(&self, region: u64, now: Instant) -> bool {

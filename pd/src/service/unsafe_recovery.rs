@@ -127,7 +127,7 @@ impl LeaderState {
         if self.recovery.borrow().is_none() {
             return Ok(None);
         }
-        let (time, mut last_id, mut dropped) = (self.now(), 0, Vec::new());
+        let (time, mut last_id, mut dropped) = (self.now(), 0, None);
         // A plan leaves only once the tombstones and the ids that it uses are committed.
         let step = self.write(|state| {
             let mut recovery = self.recovery.borrow_mut();
@@ -139,14 +139,18 @@ impl LeaderState {
                 });
                 if !task.is_running() {
                     save_outcome(state, &task.outcome(time));
-                    dropped = self.drop_lost_regions(state, task);
+                    dropped = Some(self.drop_lost_regions(state, task));
                 }
             }
             task.plan_for(store, executor::now())
         });
         let plan = step.await?;
         self.ids_allocated(last_id);
-        self.regions_removed(&dropped);
+        if let Some(dropped) = dropped {
+            self.regions_removed(&dropped);
+            // Operators that failed earlier must not delay the repair of regions that now have a single copy.
+            self.scheduler_mut().controller_mut().clear_cooldowns();
+        }
         Ok(plan)
     }
 
