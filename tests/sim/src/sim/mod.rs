@@ -24,6 +24,7 @@ mod partial_failures;
 mod pd_group;
 mod pd_recovery_scenarios;
 mod quorum_loss;
+mod quorum_loss_scenario;
 mod rules;
 mod scenarios;
 mod sst_corruption;

@@ -23,10 +23,10 @@ use super::pd_group::{PD_ENDPOINTS, pd_address};
 use super::{Focus, Plan, Report, operators};
 use crate::client::{CallResult, Client};
 
-const PATH: &str = "/pd/api/v1/admin/unsafe/remove-failed-stores";
+pub(super) const PATH: &str = "/pd/api/v1/admin/unsafe/remove-failed-stores";
 const WRITERS: u64 = 3;
 /// Longer than PD takes to consider a store disconnected, and than a removed peer takes to find out.
-const SILENCE: Duration = Duration::from_secs(30);
+pub(super) const SILENCE: Duration = Duration::from_secs(30);
 const LIMIT: Duration = Duration::from_secs(300);
 
 /// The state that the scenario shares with its writers. Each key is written once.
@@ -131,7 +131,7 @@ impl Cluster {
     }
 
     /// Starts a node with an empty disk, and waits until it serves.
-    fn add_node(&mut self, number: usize) {
+    pub(super) fn add_node(&mut self, number: usize) {
         let ip = IpAddr::V4(Ipv4Addr::new(10, 0, 5, number as u8 + 1));
         let (listen, status_listen) = (SocketAddr::new(ip, 20160), SocketAddr::new(ip, 20180));
         let config = NodeConfig { listen, status_listen, ..self.nodes[0].config.clone() };
@@ -144,10 +144,10 @@ impl Cluster {
     }
 
     /// Requests the recovery, again whenever it fails, until it finishes. Crashes nodes and PD meanwhile.
-    fn recover(&mut self, stores: &[u64]) {
+    pub(super) fn recover(&mut self, stores: &[u64]) {
         let (started, mut crashes) = (self.sim.now(), self.prng.below(4));
         loop {
-            let shown = self.call_pd("GET", format!("{PATH}/show"), String::new());
+            let shown = self.show_recovery();
             if shown.contains(FINISHED) {
                 return;
             }
@@ -166,8 +166,12 @@ impl Cluster {
         }
     }
 
+    pub(super) fn show_recovery(&self) -> String {
+        self.call_pd("GET", format!("{PATH}/show"), String::new())
+    }
+
     /// Returns the body of PD's response, or nothing if the request fails.
-    fn call_pd(&self, method: &'static str, path: String, body: String) -> String {
+    pub(super) fn call_pd(&self, method: &'static str, path: String, body: String) -> String {
         let address = pd_address(self.pd_members()[0]).to_string();
         self.block_on(RECOVERY_LIMIT, async move {
             let response = net::fetch(&address, None, (method, &path), body.as_bytes(), Duration::from_secs(5)).await;
@@ -190,16 +194,22 @@ impl Cluster {
         lost.iter().for_each(|node| self.sim.kill(node.sim));
     }
 
-    /// Reads all ranges and checks the required keys, then writes to every range.
-    fn check_keys(&self, client: &Rc<Client>, writes: &Writes) {
-        let (required, reader) = (writes.required.borrow().clone(), client.clone());
-        let found: BTreeSet<Bytes> = self.block_on(LIMIT, async move {
+    /// Returns the keys of all ranges, once they all serve.
+    pub(super) fn read_keys(&self, client: &Rc<Client>) -> BTreeSet<Bytes> {
+        let client = client.clone();
+        self.block_on(LIMIT, async move {
             loop {
-                if let CallResult::Done(pairs) = reader.scan_all(&Bytes::new()).await {
+                if let CallResult::Done(pairs) = client.scan_all(&Bytes::new()).await {
                     return pairs.into_iter().map(|(key, _)| key).collect();
                 }
             }
-        });
+        })
+    }
+
+    /// Checks the required keys, then writes to every range.
+    fn check_keys(&self, client: &Rc<Client>, writes: &Writes) {
+        let required = writes.required.borrow().clone();
+        let found = self.read_keys(client);
         let missing: Vec<_> = required.difference(&found).collect();
         assert!(missing.is_empty(), "seed {}: the recovery lost {missing:?}", self.seed);
         let starts: BTreeSet<Bytes> =

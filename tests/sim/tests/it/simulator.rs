@@ -72,6 +72,14 @@ fn unsafe_recovery_keeps_what_the_survivors_have() {
     }
 }
 
+#[test]
+fn unsafe_recovery_trims_an_outdated_survivor_and_completes_after_interruptions() {
+    for seed in 1..=3 {
+        Cluster::new(seed, Plan { nodes: 4, focus: Focus::FaultFree, ..Plan::default() })
+            .recover_overlapping_survivors();
+    }
+}
+
 /// Small regions merge continuously and others split, while nodes fail.
 #[test]
 fn merges_lose_nothing() {
