@@ -125,8 +125,8 @@ async fn dispatch(args: CtlArgs) -> Result<()> {
             let request = command.into_request()?;
             show(&request, &connect().await?, console).await
         }
-        CtlCommand::Unsafe(command) => unsafe_recovery::run(command, connect().await?, &args.pd).await,
-        CtlCommand::RecoverPd(recover) => recover_pd::run(recover, &args.pd, tls.as_ref()).await,
+        CtlCommand::Unsafe(command) => unsafe_recovery::run(command, connect().await?, &args.pd, console).await,
+        CtlCommand::RecoverPd(recover) => recover_pd::run(recover, &args.pd, tls.as_ref(), console).await,
         CtlCommand::CheckLog(args) => check_log::run(args, connect, console).await,
         CtlCommand::Health => health::run(connect().await, console).await,
         CtlCommand::Stores => connect().await?.stores(console).await,

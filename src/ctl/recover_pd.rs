@@ -9,8 +9,10 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use pd::state::RECOVERY_BARRIER;
 use pd::tso::Timestamp;
 use pd_client::Watermarks;
+use serde_json::{Value, json};
 use server::StoreSurvey;
 
+use super::console::Console;
 use crate::config::{Config, Machine, Sizing};
 use crate::engine::RocksSource;
 
@@ -63,17 +65,16 @@ struct Findings {
 ///
 /// # Errors
 /// A store cannot be examined, the stores belong to different clusters, or PD refuses the recovery.
-pub(super) async fn run(args: RecoverPdArgs, pd: &[String], tls: Option<&net::Tls>) -> Result<()> {
+pub(super) async fn run(args: RecoverPdArgs, pd: &[String], tls: Option<&net::Tls>, console: &Console) -> Result<()> {
     let surveys = collect(&args, tls).await?;
     let findings = Findings::of(&surveys, executor::unix_time().millis())?;
     if let Some(path) = &args.save {
         let text = serde_json::to_vec_pretty(&surveys)?;
         std::fs::write(path, text).with_context(|| format!("failed to write {}", path.display()))?;
     }
-    findings.print();
+    console.progress(&findings.describe())?;
     if !args.apply {
-        println!("nothing was changed; add --apply to rebuild a new PD");
-        return Ok(());
+        return console.result(&findings.to_json(false), "nothing was changed; add --apply to rebuild a new PD\n");
     }
     ensure!(
         findings.missing.is_empty() || args.allow_missing_stores,
@@ -81,11 +82,13 @@ pub(super) async fn run(args: RecoverPdArgs, pd: &[String], tls: Option<&net::Tl
         list(&findings.missing)
     );
     apply(&findings, &args.restore_keyspace, pd, tls).await?;
-    println!("PD now serves cluster {}", findings.cluster_id);
-    println!("restore its settings, placement rules, keyspaces and service safe points; until then:");
-    println!("  extra replicas stay; to end that, set enable-remove-extra-replica to true");
-    println!("  GC is stopped; to end that, send DELETE /pd/api/v1/gc/safepoint/{RECOVERY_BARRIER}");
-    Ok(())
+    let lines = [
+        format!("PD now serves cluster {}", findings.cluster_id),
+        "restore its settings, placement rules, keyspaces and service safe points; until then:".to_owned(),
+        "  extra replicas stay; to end that, set enable-remove-extra-replica to true".to_owned(),
+        format!("  GC is stopped; to end that, send DELETE /pd/api/v1/gc/safepoint/{RECOVERY_BARRIER}"),
+    ];
+    console.result(&findings.to_json(true), &(lines.join("\n") + "\n"))
 }
 
 async fn collect(args: &RecoverPdArgs, tls: Option<&net::Tls>) -> Result<Vec<StoreSurvey>> {
@@ -128,8 +131,7 @@ fn read_saved(path: &Path) -> Result<Vec<StoreSurvey>> {
 async fn apply(findings: &Findings, keyspaces: &[(String, u32)], pd: &[String], tls: Option<&net::Tls>) -> Result<()> {
     let by_name: BTreeMap<_, _> = keyspaces.iter().cloned().collect();
     ensure!(by_name.len() == keyspaces.len(), "--restore-keyspace names a keyspace twice");
-    let body =
-        serde_json::json!({ "cluster_id": findings.cluster_id, "floors": findings.floors, "keyspaces": by_name });
+    let body = json!({ "cluster_id": findings.cluster_id, "floors": findings.floors, "keyspaces": by_name });
     let (target, body) = (("POST", "/pd/api/v1/admin/recover"), body.to_string());
     let mut last_error = anyhow!("no PD address was given; set --pd");
     for address in pd {
@@ -166,17 +168,37 @@ impl Findings {
         Ok(Findings { cluster_id: first.cluster_id, floors, examined, missing, replicas_max })
     }
 
-    fn print(&self) {
-        let timestamp = Timestamp { physical: self.floors.timestamp_ms, logical: 0 }.compose();
+    fn timestamp(&self) -> u64 {
+        Timestamp { physical: self.floors.timestamp_ms, logical: 0 }.compose()
+    }
+
+    fn describe(&self) -> String {
         let lead_seconds = self.floors.timestamp_ms.saturating_sub(executor::unix_time().millis()) / 1000;
-        println!("cluster id:        {}", self.cluster_id);
-        println!("alloc id:          {}", self.floors.id);
-        println!("timestamp:         {timestamp} ({lead_seconds} s ahead of this machine's clock)");
-        println!("keyspace alloc id: {}", self.floors.keyspace_id);
-        println!("txn safe point:    {}", self.floors.txn_safe_point);
-        println!("most replicas:     {}", self.replicas_max);
-        println!("examined stores:   {}", list(&self.examined));
-        println!("missing stores:    {}", list(&self.missing));
+        let lines = [
+            format!("cluster id:        {}", self.cluster_id),
+            format!("alloc id:          {}", self.floors.id),
+            format!("timestamp:         {} ({lead_seconds} s ahead of this machine's clock)", self.timestamp()),
+            format!("keyspace alloc id: {}", self.floors.keyspace_id),
+            format!("txn safe point:    {}", self.floors.txn_safe_point),
+            format!("most replicas:     {}", self.replicas_max),
+            format!("examined stores:   {}", list(&self.examined)),
+            format!("missing stores:    {}", list(&self.missing)),
+        ];
+        lines.join("\n") + "\n"
+    }
+
+    fn to_json(&self, is_applied: bool) -> Value {
+        json!({
+            "cluster_id": self.cluster_id,
+            "alloc_id": self.floors.id,
+            "timestamp": self.timestamp(),
+            "keyspace_alloc_id": self.floors.keyspace_id,
+            "txn_safe_point": self.floors.txn_safe_point,
+            "most_replicas": self.replicas_max,
+            "examined_stores": self.examined,
+            "missing_stores": self.missing,
+            "applied": is_applied,
+        })
     }
 }
 

@@ -1,7 +1,7 @@
 //! `basalt ctl unsafe`: recovers the regions that have lost their quorum, with Basalt's PD or the stock one.
 
 use std::collections::BTreeSet;
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -11,6 +11,7 @@ use proto::metapb;
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
+use super::console::Console;
 use super::output::{Format, items, table};
 use super::pd_api::PdRequest;
 
@@ -77,23 +78,30 @@ enum Loss {
 }
 
 /// Runs a subcommand of `basalt ctl unsafe`. `pd` has the addresses at which to look for a new PD leader.
-pub(super) async fn run(command: UnsafeCommand, cluster: Cluster, pd: &[String]) -> Result<()> {
+pub(super) async fn run(command: UnsafeCommand, cluster: Cluster, pd: &[String], console: &Console) -> Result<()> {
     let UnsafeCommand::RemoveFailedStores(args) = command;
     if args.show.is_some() {
-        stages(&cluster).await?.iter().for_each(print_stage);
-        return Ok(());
+        let stages = stages(&cluster).await?;
+        return console.result(&json!(stages), &stages.iter().map(describe_stage).collect::<String>());
     }
+    ensure!(!console.is_json || args.yes || args.dry_run, "--json cannot ask for confirmation; add --dry-run or --yes");
     let stores = stores(&cluster).await?;
     let failed = failed_stores(&args, &stores)?;
     let remaining = || stores.iter().filter(|store| store.state != "Tombstone" && !failed.contains(&store.id));
     let regions: Vec<_> = cluster.all_regions().await?.into_iter().filter_map(|found| found.region).collect();
-    println!("Stores to remove: {failed:?}");
-    print!("{}", describe_losses(&regions, &remaining().map(|store| store.id).collect()));
-    for store in remaining().filter(|store| store.is_silent()) {
-        println!("Store {} is disconnected too. The recovery times out unless it returns or is removed.", store.id);
+    let alive = remaining().map(|store| store.id).collect();
+    console.progress(&format!("Stores to remove: {failed:?}\n{}", describe_losses(&regions, &alive)))?;
+    for Store { id, .. } in remaining().filter(|store| store.is_silent()) {
+        let risk = "The recovery times out unless it returns or is removed.";
+        console.progress(&format!("Store {id} is disconnected too. {risk}\n"))?;
     }
+    let ids = |kind| -> Vec<u64> {
+        regions.iter().filter(|region| loss(region, &alive) == Some(kind)).map(|region| region.id).collect()
+    };
+    let mut result =
+        json!({ "stores": failed, "may_lose_writes": ids(Loss::Writes), "lose_all_data": ids(Loss::AllData) });
     if args.dry_run {
-        return Ok(());
+        return console.result(&result, "");
     }
     if !args.yes {
         confirm()?;
@@ -102,7 +110,9 @@ pub(super) async fn run(command: UnsafeCommand, cluster: Cluster, pd: &[String])
     let mut body = if failed.is_empty() { json!({ "auto-detect": true }) } else { json!({ "stores": failed }) };
     body["timeout"] = args.timeout.into();
     call(&cluster, "POST", PATH.into(), Some(body)).await?;
-    follow(async || Cluster::connect(pd, cluster.channels.tls.clone()).await).await
+    let connect = async || Cluster::connect(pd, cluster.channels.tls.clone()).await;
+    result["stages"] = json!(follow(connect, console).await?);
+    console.result(&result, "")
 }
 
 async fn call(cluster: &Cluster, method: &'static str, path: String, body: Option<Value>) -> Result<Value> {
@@ -170,15 +180,15 @@ fn describe_losses(regions: &[metapb::Region], alive: &BTreeSet<u64>) -> String 
 
 fn confirm() -> Result<()> {
     ensure!(std::io::stdin().is_terminal(), "cannot ask for confirmation without a terminal; pass --yes to proceed");
-    eprint!("This cannot be undone, and the stores can never return. Type \"yes\" to proceed: ");
+    write!(std::io::stderr(), "This cannot be undone, and the stores can never return. Type \"yes\" to proceed: ")?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).context("failed to read the confirmation")?;
     ensure!(answer.trim() == "yes", "the recovery was not confirmed; nothing has changed");
     Ok(())
 }
 
-/// Prints each stage of the running recovery until it ends.
-async fn follow(connect: impl AsyncFn() -> Result<Cluster>) -> Result<()> {
+/// Prints each stage of the running recovery until it ends, and returns the stages.
+async fn follow(connect: impl AsyncFn() -> Result<Cluster>, console: &Console) -> Result<Vec<StageOutput>> {
     let (mut printed, mut failures, mut status) = (0, 0, String::new());
     loop {
         match async { stages(&connect().await?).await }.await {
@@ -188,13 +198,14 @@ async fn follow(connect: impl AsyncFn() -> Result<Cluster>) -> Result<()> {
             Err(_) => failures += 1,
             Ok(mut stages) => {
                 let last = stages.pop().unwrap_or_default();
-                stages.iter().skip(printed).for_each(print_stage);
+                console.progress(&stages.iter().skip(printed).map(describe_stage).collect::<String>())?;
                 (printed, failures) = (printed.max(stages.len()), 0);
-                if has_finished(&last, stages.is_empty())? {
-                    return Ok(());
+                if has_finished(&last, stages.is_empty(), console)? {
+                    stages.push(last);
+                    return Ok(stages);
                 }
                 if status != last.info {
-                    println!("{}", last.info);
+                    console.progress(&format!("{}\n", last.info))?;
                     status = last.info;
                 }
             }
@@ -204,26 +215,27 @@ async fn follow(connect: impl AsyncFn() -> Result<Cluster>) -> Result<()> {
 }
 
 /// Prints the `last` entry of the progress list if it ends the recovery, and returns whether that has succeeded.
-fn has_finished(last: &StageOutput, is_alone: bool) -> Result<bool> {
+fn has_finished(last: &StageOutput, is_alone: bool, console: &Console) -> Result<bool> {
     let starts_with = |prefix: &str| last.info.to_lowercase().starts_with(&prefix.to_lowercase());
     if starts_with(FINISHED) {
-        print_stage(last);
+        console.progress(&describe_stage(last))?;
         return Ok(true);
     }
     if starts_with(FAILED) {
-        print_stage(last);
+        console.progress(&describe_stage(last))?;
         bail!("the recovery failed; the stores stay removed, so run the command again to complete it");
     }
     ensure!(!is_alone, "PD no longer knows the recovery, because its leader changed; run the command again");
     Ok(false)
 }
 
-fn print_stage(stage: &StageOutput) {
-    println!("{}", format!("{} {}", stage.time, stage.info).trim_start());
+fn describe_stage(stage: &StageOutput) -> String {
+    let mut text = format!("{} {}", stage.time, stage.info).trim_start().to_owned() + "\n";
     for (store, actions) in &stage.actions {
-        actions.iter().for_each(|action| println!("  {store}: {action}"));
+        text.extend(actions.iter().map(|action| format!("  {store}: {action}\n")));
     }
-    stage.details.iter().for_each(|detail| println!("  {detail}"));
+    text.extend(stage.details.iter().map(|detail| format!("  {detail}\n")));
+    text
 }
 
 #[cfg(test)]
