@@ -97,7 +97,10 @@ pub(crate) fn is_json_requested() -> bool {
 
 /// Starts the log of a command without a configuration. `BASALT_LOG` sets the filter, which defaults to `info`.
 pub fn init() {
-    install(BoxMakeWriter::new(std::io::stderr), filter_or(LogLevel::Info), is_json_requested());
+    // A tool may block, for example on a pager, so the executor's warning about that would be noise.
+    let default = |_| EnvFilter::new("info,executor::runtime::watchdog=error");
+    let filter = EnvFilter::try_from_env("BASALT_LOG").unwrap_or_else(default);
+    install(BoxMakeWriter::new(std::io::stderr), filter, is_json_requested());
 }
 
 /// Starts the log of a server and runs it. Its error also goes to the log file, and queued lines are flushed at the end.

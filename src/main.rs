@@ -5,6 +5,7 @@ mod dev;
 mod pd;
 mod serve;
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use anyhow::Result;
@@ -18,7 +19,8 @@ fn main() -> ExitCode {
             if let Some(usage) = error.downcast_ref::<clap::Error>() {
                 usage.exit();
             }
-            eprintln!("basalt: {}", basalt::error_chain(&error));
+            // Standard error may be a closed pipe.
+            drop(writeln!(std::io::stderr(), "basalt: {}", basalt::error_chain(&error)));
             ExitCode::FAILURE
         }
     }
