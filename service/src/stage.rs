@@ -51,6 +51,11 @@ impl StageTimes {
         self.last_end = end;
     }
 
+    /// Returns the time in `stage`.
+    pub(crate) fn time(&self, stage: Stage) -> Duration {
+        Duration::from_nanos(self.nanos[stage as usize])
+    }
+
     /// Returns the index in [`Stage::NAMES`] and the time of each stage that the request has had.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (usize, Duration)> {
         let mut left = self.visited;

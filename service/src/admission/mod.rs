@@ -24,6 +24,7 @@ use shard::NodeResources;
 use crate::header::Header;
 use crate::metrics::count;
 use crate::response::{encode_region_error, text_error};
+use crate::stage::Stage;
 use crate::tracker::Tracker;
 pub(crate) use controller::SHEDDING_SCORE;
 use controller::{Controller, nanos};
@@ -113,8 +114,9 @@ impl Admission {
 
     /// Records how long `requests` finished requests that shared `tracker` waited for other replicas.
     pub(crate) fn record_replication(&self, requests: usize, tracker: &Tracker) {
-        if let Some((proposed, persisted, applied)) = tracker.write {
-            self.controller.borrow_mut().record_replication(requests as u64, applied.since(persisted.max(proposed)));
+        if tracker.write.is_some() {
+            let waited = tracker.stages.time(Stage::Replication) + tracker.stages.time(Stage::Apply);
+            self.controller.borrow_mut().record_replication(requests as u64, waited);
         }
     }
 
