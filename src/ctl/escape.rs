@@ -3,8 +3,6 @@
 //! `\xNN` is the only escape in a key. Any other backslash in an argument stands for itself, so `C:\temp` needs no
 //! care. A printed key is ordinary text where possible, and parses back to the same bytes.
 
-use std::fmt::Write as _;
-
 use anyhow::{Context as _, Result};
 
 /// Returns whether a character is visible: not a control or format character, nor a space other than ASCII's.
@@ -18,7 +16,7 @@ fn is_visible(character: char) -> bool {
 
 fn push_escaped(out: &mut String, bytes: &[u8]) {
     // Writing to a string cannot fail.
-    bytes.iter().for_each(|byte| drop(write!(out, "\\x{byte:02x}")));
+    out.extend(bytes.iter().map(|byte| format!("\\x{byte:02x}")));
 }
 
 /// Escapes invalid UTF-8 and invisible non-ASCII characters. `push_ascii` gets each ASCII byte with its offset.
@@ -79,7 +77,7 @@ pub(super) fn json(value: &serde_json::Value) -> String {
         if is_visible(character) {
             out.push(character);
         } else {
-            character.encode_utf16(&mut [0; 2]).iter().for_each(|unit| drop(write!(out, "\\u{unit:04x}")));
+            out.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
         }
     }
     out

@@ -13,7 +13,7 @@ page. A flag overrides its environment variable. Node settings are in the [confi
 | Exit code | Meaning |
 |---|---|
 | 0 | Success. |
-| 1 | The command failed, or a `store`, `operator`, `scheduler`, `config` or `member` command of `basalt ctl` is malformed. The reason is on standard error. |
+| 1 | The command failed, or a `store`, `region`, `operator`, `scheduler`, `config` or `member` command of `basalt ctl` is malformed. The reason is on standard error. |
 | 2 | Any other usage error, such as an unknown flag. |
 
 Through a link named `tikv-server` or `pd-server`, the binary runs `basalt serve` or `basalt pd`; see
