@@ -136,7 +136,7 @@ def check_shard(source: Path) -> Iterator[str]:
             for target in re.findall(r"\b(?:crate|super::super)::(\w*)", code):
                 if target not in earlier:
                     yield f"{path}:{number}: {module} may import only by a path into an earlier module: {code.strip()}"
-            if match := re.match(r"(?:pub\S* )?(?:struct|enum) (\w+)", code):
+            if match := re.match(r"\s*(?:pub\S* )?(?:struct|enum) (\w+)", code):
                 defined.setdefault(match[1], set()).add(module)
             if match := re.match(r"impl(?:<.*?>)? (\w+)(?:<[^>]*>)? \{", code):
                 impls.append((match[1], module, path))
