@@ -34,7 +34,7 @@ pub(super) async fn run(
     history: Rc<History>,
     stop: Rc<Cell<bool>>,
 ) {
-    while driver == GcDriver::Nodes && hold_safe_point(&client).await.is_err() && !stop.get() {
+    while driver == GcDriver::Nodes && hold_safe_point(&client, &txns).await.is_err() && !stop.get() {
         executor::sleep(INTERVAL / 10).await;
     }
     while !stop.get() {
@@ -47,10 +47,13 @@ pub(super) async fn run(
     count(&history.workers_done);
 }
 
-/// Sets a service safe point that protects all transactions that start from now on.
-async fn hold_safe_point(client: &TxnClient) -> Result<(), RpcError> {
-    let now = client.timestamp().await?;
-    client.inner.pd.set_service_safe_point(now).await.map_err(|status| RpcError::Rejected(status.message))
+/// Sets a service safe point that protects all transactions, including those that have started before this call.
+async fn hold_safe_point(client: &TxnClient, txns: &TxnHistory) -> Result<(), RpcError> {
+    // The margin covers a transaction whose start timestamp is still in transit.
+    let recent = client.timestamp().await?.saturating_sub((GC_LIFE_TIME.as_millis() as u64 / 2) << 18);
+    let first_finished = txns.txns.borrow().iter().map(|txn| txn.start_ts).min();
+    let held = txns.open.borrow().values().copied().chain(first_finished).fold(recent, u64::min).saturating_sub(1);
+    client.inner.pd.set_service_safe_point(held).await.map_err(|status| RpcError::Rejected(status.message))
 }
 
 /// Verifies the outcomes of the transactions up to a new safe point, and then lets GC advance to it.
