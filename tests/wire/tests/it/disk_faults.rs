@@ -198,6 +198,8 @@ fn paused_leader_serves_no_stale_read() {
             for _ in 0..READERS {
                 let store = Rpc::connect(cluster.nodes[number].address.parse().expect("an address")).await;
                 let context = route.context(route.leader);
+                // A node that is paused during a connection's handshake closes it for the timeout when it resumes.
+                counter.get(&store, context.clone(), "the leader").await;
                 readers.push(tokio::spawn(keep_reading(store, context, counter.clone(), done.clone())));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
