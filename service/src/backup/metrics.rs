@@ -11,7 +11,7 @@ base::metrics! {
         Counter files as files_total "Backup files completed.";
         Counter pairs as pairs_total "Keys in the completed backup files.";
         Counter written_bytes as written_bytes_total "Bytes of backup files sent to their storage.";
-        Counter throttled_ms as throttled_milliseconds_total "Time that ranges have waited for the rate limit.";
+        Counter throttled as throttled_total "Writes to the storage that waited for the rate limit.";
         Gauge running_ranges "Ranges being copied.";
         Gauge waiting_ranges "Ranges that wait because the node copies `backup.num-threads` others.";
     }

@@ -76,7 +76,7 @@ impl<'a> PieceUpload<'a> {
         let wait = rate.take(executor::now(), bytes);
         if !wait.is_zero() {
             executor::sleep(wait).await;
-            add(&self.call.service.backup.throttled_ms, wait.as_millis() as u64);
+            add(&self.call.service.backup.throttled, 1);
         }
     }
 

@@ -13,7 +13,7 @@ from harness.process import Failure, Process
 from .methods import Backup, Method, verify
 from .scenarios import check_no_secrets
 from .site import Site, Skipped
-from .tools import SECONDS, expect_failure, started, throttled_time, wait_until_midway
+from .tools import SECONDS, expect_failure, started, throttled_writes, wait_until_midway
 
 
 @contextmanager
@@ -67,7 +67,7 @@ def full_disk(method: Method, site: Site) -> None:
 
 def s3_outage(method: Method, site: Site) -> None:
     backup = Backup(site.new_prefix(), site.bank.snapshot())
-    throttled, logs = throttled_time(site.source), _log_lengths(site.source)
+    throttled, logs = throttled_writes(site.source), _log_lengths(site.source)
     with started(method.back_up(site, backup, is_slow=True)) as tool:
         wait_until_midway(site.source, tool, throttled)
         site.s3.gateway.kill()

@@ -13,7 +13,7 @@ from .bank import DATABASE
 from .methods import SLOW_KIB_PER_SECOND, Backup, Br, Method, check_backup, verify
 from .s3 import SECRET_KEY
 from .site import Site, Skipped
-from .tools import SECONDS, basalt, br, started, throttled_time, wait_until_midway
+from .tools import SECONDS, basalt, br, started, throttled_writes, wait_until_midway
 
 RAW_KEYS = 20_000
 
@@ -34,7 +34,7 @@ def _run_under_faults(site: Site, backup: Process) -> None:
     cluster = site.source
     if len(cluster.nodes) < 3:
         raise Skipped("the loss of a node needs three nodes")
-    throttled = throttled_time(cluster)
+    throttled = throttled_writes(cluster)
     with started(backup):
         node = wait_until_midway(cluster, backup, throttled)
         node.kill()

@@ -48,8 +48,8 @@ def _node_metrics(cluster: Cluster, name: str) -> list[float]:
     return [sum(map(float, re.findall(rf"^{name}\S* (\S+)$", page, re.MULTILINE))) for page in pages]
 
 
-def throttled_time(cluster: Cluster) -> list[float]:
-    return _node_metrics(cluster, "basalt_backup_throttled_milliseconds_total")
+def throttled_writes(cluster: Cluster) -> list[float]:
+    return _node_metrics(cluster, "basalt_backup_throttled_total")
 
 
 def wait_until_midway(cluster: Cluster, backup: Process, throttled_before: list[float]) -> Process:
@@ -57,7 +57,7 @@ def wait_until_midway(cluster: Cluster, backup: Process, throttled_before: list[
     busy: list[Process] = []
 
     def find_busy() -> list[Process]:
-        throttled, ranges = throttled_time(cluster), _node_metrics(cluster, "basalt_backup_running_ranges")
+        throttled, ranges = throttled_writes(cluster), _node_metrics(cluster, "basalt_backup_running_ranges")
         nodes = zip(cluster.nodes, throttled_before, throttled, ranges)
         busy.extend(node for node, before, now, running in nodes if now > before and running)
         return busy

@@ -213,7 +213,7 @@ fn cancelled_backup_frees_its_worker_and_leaves_no_file() {
         drop(call);
         let files = || dir.path().join(node.cluster.store_id.to_string()).read_dir().expect("a directory").count();
         wait_for("the end of the backup", || node.cluster.metric("basalt_backup_running_ranges") == 0 && files() == 0);
-        assert!(node.cluster.metric("basalt_backup_throttled_milliseconds_total") > 0);
+        assert!(node.cluster.metric("basalt_backup_throttled_total") > 0);
         assert_eq!((sums(&back_up_all(&node.tikv, &request).await).1, files()), (4000, 1));
     });
 }
