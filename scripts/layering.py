@@ -87,6 +87,8 @@ FORBIDDEN = re.compile(
     r"std::time::(Instant|SystemTime)|\bInstant::now\(\)|SystemTime::now\(\)|std::thread\b|std::net::(Tcp|Udp)|"
     r"thread_rng\(\)|rand::rng\(\)|\b(glommio|tokio)::"
 )
+# The S3 client needs a tokio runtime. docs/decisions/runtime.md explains the exception.
+OWN_RUNTIME = ("external-storage/src/threads.rs", "external-storage/src/s3/upload.rs")
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
 PURE_CRATES = ("base", "mvcc", "raftstore", "coprocessor")
 
@@ -110,11 +112,11 @@ def check_dependencies(packages: list[dict[str, Any]]) -> Iterator[str]:
 
 
 def check_effects(root: Path) -> Iterator[str]:
-    for directory in ["src", *(f"{crate}/src" for crate in ALLOWED if crate not in OWNERS["tokio"])]:
+    for directory in ["src", *(f"{crate}/src" for crate in ALLOWED if crate != "executor")]:
         for path in sorted((root / directory).rglob("*.rs")):
             for number, code in code_lines(path):
                 place = f"{path.relative_to(root)}:{number}"
-                if FORBIDDEN.search(code):
+                if FORBIDDEN.search(code) and not str(path.relative_to(root)).startswith(OWN_RUNTIME):
                     yield f"{place}: clock, thread, socket or runtime outside executor: {code.strip()}"
                 if directory.startswith(PURE_CRATES) and IMPURE.search(code):
                     yield f"{place}: this crate must stay pure: {code.strip()}"
