@@ -56,8 +56,8 @@ impl Sink for Upload {
     fn write(&mut self, mut data: Bytes) -> Result<()> {
         while !data.is_empty() {
             // Some servers require that all parts but the last have the same size.
-            let room = PART_BYTES - self.buffer.len();
-            self.buffer.extend_from_slice(&data.split_to(room.min(data.len())));
+            let free_bytes = PART_BYTES - self.buffer.len();
+            self.buffer.extend_from_slice(&data.split_to(free_bytes.min(data.len())));
             if self.buffer.len() == PART_BYTES {
                 self.put_part()?;
             }
