@@ -146,13 +146,15 @@ impl Pd {
     }
 
     /// Keeps the GC safe point from advancing past `safe_point`. Each call replaces the previous one.
-    pub(crate) async fn set_service_safe_point(&self, safe_point: u64) -> Result<(), Status> {
+    /// Returns `false` if PD has refused it, because the cluster is not bootstrapped yet or GC is already beyond it.
+    pub(crate) async fn set_service_safe_point(&self, safe_point: u64) -> Result<bool, Status> {
         let response = self.call(async |pd, header| {
             let service_id = "simulator".into();
             let request = pdpb::UpdateServiceGcSafePointRequest { header, service_id, ttl: 1 << 20, safe_point };
             pd.update_service_gc_safe_point(call_context(TIMEOUT), &request).await
         });
-        response.await.map(drop)
+        let pdpb::UpdateServiceGcSafePointResponse { header, min_safe_point, .. } = response.await?;
+        Ok(header.is_some_and(|header| header.error.is_none()) && min_safe_point <= safe_point)
     }
 
     pub(crate) async fn safe_point(&self) -> Result<u64, Status> {

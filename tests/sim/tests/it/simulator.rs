@@ -179,9 +179,10 @@ fn transactions_are_isolated() {
     let reports = regressions.into_iter().map(|seed| run(seed, three));
     let reports = reports.chain((20..24).map(|seed| run(seed, one)));
     let reports = reports.chain((20..22).map(|seed| run(seed, Plan { merges: true, ..three })));
-    // The checker's first service safe point came after a transaction, whose record GC then removed.
-    let late_hold = 260_404_230_464_651;
-    let reports: Vec<_> = reports.chain([run(late_hold, Plan::random(late_hold).with_transactions())]).collect();
+    // The checker's first service safe point came after a transaction, or before the bootstrap, when PD refuses it.
+    let late_holds = [260_404_230_464_651, 158_258_204_754_887];
+    let reports = reports.chain(late_holds.map(|seed| run(seed, Plan::random(seed).with_transactions())));
+    let reports: Vec<_> = reports.collect();
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
     assert!(sum(|report| report.committed) > 1000, "{reports:?}");
     assert!(sum(|report| report.in_doubt) > 0 && sum(|report| report.delayed_copies) > 0, "{reports:?}");

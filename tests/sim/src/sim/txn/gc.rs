@@ -1,6 +1,6 @@
 //! GC during transactions. Either a client resolves old locks and advances the safe point, as TiDB does, or the nodes
 //! do so themselves. In the second case the client holds a service safe point, so that GC keeps a transaction's records
-//! until the client has verified its outcome.
+//! until the client has verified its outcome. No transaction starts before PD has accepted that safe point.
 //!
 //! The workload sends delayed duplicates of commands. If GC has removed the records of a duplicate's transaction, a
 //! server may treat the command as new, as TiKV does. The safe point therefore stays below every transaction that has a
@@ -34,8 +34,11 @@ pub(super) async fn run(
     history: Rc<History>,
     stop: Rc<Cell<bool>>,
 ) {
-    while driver == GcDriver::Nodes && hold_safe_point(&client, &txns).await.is_err() && !stop.get() {
-        executor::sleep(INTERVAL / 10).await;
+    while txns.awaits_hold.get() && !stop.get() {
+        match hold_safe_point(&client, &txns).await {
+            Ok(true) => txns.awaits_hold.set(false),
+            Ok(false) | Err(_) => executor::sleep(INTERVAL / 10).await,
+        }
     }
     while !stop.get() {
         executor::sleep(INTERVAL).await;
@@ -47,13 +50,17 @@ pub(super) async fn run(
     count(&history.workers_done);
 }
 
-/// Sets a service safe point that protects all transactions, including those that have started before this call.
-async fn hold_safe_point(client: &TxnClient, txns: &TxnHistory) -> Result<(), RpcError> {
-    // The margin covers a transaction whose start timestamp is still in transit.
+/// Sets the first service safe point. Returns whether PD has accepted it.
+async fn hold_safe_point(client: &TxnClient, txns: &TxnHistory) -> Result<bool, RpcError> {
+    // The margin covers reads of past versions.
     let recent = client.timestamp().await?.saturating_sub((GC_LIFE_TIME.as_millis() as u64 / 2) << 18);
-    let first_finished = txns.txns.borrow().iter().map(|txn| txn.start_ts).min();
-    let held = txns.open.borrow().values().copied().chain(first_finished).fold(recent, u64::min).saturating_sub(1);
-    client.inner.pd.set_service_safe_point(held).await.map_err(|status| RpcError::Rejected(status.message))
+    set_service_safe_point(client, txns, recent).await
+}
+
+async fn set_service_safe_point(client: &TxnClient, txns: &TxnHistory, safe_point: u64) -> Result<bool, RpcError> {
+    // A call that fails may still take effect.
+    txns.highest_hold.set(txns.highest_hold.get().max(safe_point));
+    client.inner.pd.set_service_safe_point(safe_point).await.map_err(|status| RpcError::Rejected(status.message))
 }
 
 /// Verifies the outcomes of the transactions up to a new safe point, and then lets GC advance to it.
@@ -82,8 +89,9 @@ async fn advance(driver: GcDriver, client: &TxnClient, txns: &TxnHistory, stop: 
     let has_advanced = match driver {
         GcDriver::Client => pd.advance_safe_point(safe_point).await.is_ok(),
         GcDriver::Nodes => {
-            drop(pd.set_service_safe_point(safe_point).await);
-            let current = pd.safe_point().await.unwrap_or(0);
+            drop(set_service_safe_point(client, txns, safe_point).await);
+            let (current, held) = (pd.safe_point().await.unwrap_or(0), txns.highest_hold.get());
+            assert!(current <= held, "the GC safe point {current} has passed the service safe point {held}");
             txns.safe_point.replace(current.max(txns.safe_point.get())) < current
         }
     };

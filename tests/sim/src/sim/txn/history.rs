@@ -15,6 +15,10 @@ pub(super) struct TxnHistory {
     pub(super) gc_rounds: Cell<u64>,
     /// The highest safe point that PD has reported.
     pub(super) safe_point: Cell<u64>,
+    /// The nodes drive GC, and no service safe point protects new transactions yet.
+    pub(super) awaits_hold: Cell<bool>,
+    /// The highest service safe point that has been sent to PD.
+    pub(super) highest_hold: Cell<u64>,
     pub(super) groups: RefCell<Groups>,
 }
 

@@ -61,7 +61,10 @@ impl TxnRun {
         let faults = RpcFaults::arbitrary(prng);
         let faults = if gc_driver.is_some() { RpcFaults { delay_ms_max: DELAY_MS_MAX, ..faults } } else { faults };
         TxnRun {
-            history: Rc::default(),
+            history: Rc::new(TxnHistory {
+                awaits_hold: (gc_driver == Some(GcDriver::Nodes)).into(),
+                ..Default::default()
+            }),
             delayed: Rc::default(),
             faults: if no_faults { RpcFaults::default() } else { faults },
             ttl_ms: [100, 400, 1500, 5000][prng.below(4) as usize],

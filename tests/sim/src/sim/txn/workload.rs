@@ -64,7 +64,7 @@ impl Worker {
     pub(super) async fn run(mut self) {
         while !self.stop.get() {
             let blocked = self.history.blocked.get();
-            if blocked != Blocked::All {
+            if blocked != Blocked::All && !self.txns.awaits_hold.get() {
                 self.run_one(blocked == Blocked::Nothing).await;
                 count(&self.history.operations);
             }
