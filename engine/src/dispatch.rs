@@ -10,7 +10,7 @@ use super::rocks::RocksEngine;
 use super::sim::SimEngine;
 use super::{
     CorruptionReports, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, EntryVisitor,
-    ExternalSstInfo, GcContext, ScrubCursor, SstFile, Tier, TtlFilter, WriteError, WriteMode,
+    ExternalSstInfo, GcContext, IngestMode, ScrubCursor, SstFile, Tier, TtlFilter, WriteError, WriteMode,
 };
 
 /// A handle to one shard's database, which closes when the last clone, snapshot and iterator are dropped.
@@ -101,9 +101,10 @@ impl Engine {
     ///
     /// # Errors
     /// [`EngineError::Failed`] if `entries` is empty or out of order.
-    pub fn build_sst<I>(&self, cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
+    pub fn build_sst<I, B>(&self, cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
     where
-        I: IntoIterator<Item = (Bytes, Bytes)>,
+        I: IntoIterator<Item = (B, B)>,
+        B: AsRef<[u8]>,
     {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.build_sst(cf, path, entries))
@@ -153,8 +154,13 @@ impl Engine {
     /// not. The files stay in place and are hard-linked into the database: they may be removed or ingested again, but
     /// never modified. Blocks; writes with [`WriteMode::Core`] are rejected meanwhile.
     pub fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {
+        self.ingest_with(cf, files, IngestMode::Isolated)
+    }
+
+    /// Like [`ingest`](Self::ingest), with a choice of what open snapshots see. Blocks.
+    pub fn ingest_with(&self, cf: Cf, files: &[PathBuf], mode: IngestMode) -> Result<(), EngineError> {
         self.before_durable_change()?;
-        dispatch!(self, engine => engine.ingest(cf, files))
+        dispatch!(self, engine => engine.ingest_with(cf, files, mode))
     }
 
     /// Drops the SSTs that lie entirely in `[start, end)`, including their *tombstones*, so an older value in an SST

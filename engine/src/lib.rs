@@ -67,6 +67,15 @@ pub enum WriteMode {
     Blocking,
 }
 
+/// Whether snapshots that are open during an ingestion may see its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IngestMode {
+    /// They do not. The SSTs then need a sequence number, and RocksDB later rewrites them only to clear it.
+    Isolated,
+    /// They may see the SSTs that overlap no other data. The engine's sequence number need not advance.
+    Immediate,
+}
+
 /// An engine error. Every variant except [`EngineError::NoSpace`] stops the shard.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {

@@ -13,9 +13,10 @@ use crate::{EngineError, EntryVisitor, ExternalSstInfo};
 
 /// The backend of [`Engine`](crate::Engine), which documents these methods.
 impl RocksEngine {
-    pub(crate) fn build_sst<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
+    pub(crate) fn build_sst<I, B>(&self, _cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
     where
-        I: IntoIterator<Item = (Bytes, Bytes)>,
+        I: IntoIterator<Item = (B, B)>,
+        B: AsRef<[u8]>,
     {
         // An existing file must not be overwritten in place: if it was ingested, the database holds a hard link to it.
         self.remove_external_sst(path)?;

@@ -27,8 +27,8 @@ use rocksdb::properties as property;
 use rocksdb::{ErrorKind, FlushOptions, IngestExternalFileOptions, Range, WriteOptions};
 
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, Tier, TtlFilter, WriteError,
-    WriteMode,
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, IngestMode, Tier, TtlFilter,
+    WriteError, WriteMode,
 };
 
 pub use call_counts::{CallCounts, with_call_counts};
@@ -258,7 +258,7 @@ impl RocksEngine {
         Ok(())
     }
 
-    pub(crate) fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {
+    pub(crate) fn ingest_with(&self, cf: Cf, files: &[PathBuf], mode: IngestMode) -> Result<(), EngineError> {
         self.check_open()?;
         if files.is_empty() {
             return Ok(());
@@ -266,6 +266,7 @@ impl RocksEngine {
         let links = self.link_all(files)?;
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
+        options.set_snapshot_consistency(mode == IngestMode::Isolated);
         let ingested = {
             let (_shared, _guard, handle) = (self.share_instance(), self.start_blocking_call(), self.handle());
             handle.db().ingest_external_file_cf_opts(handle.cf_handle(cf), &options, links.clone())

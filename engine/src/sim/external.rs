@@ -59,11 +59,13 @@ impl SimEngineDisk {
 
 /// The backend of [`Engine`](crate::Engine), which documents these methods.
 impl SimEngine {
-    pub(crate) fn build_sst<I>(&self, _cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
+    pub(crate) fn build_sst<I, B>(&self, _cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
     where
-        I: IntoIterator<Item = (Bytes, Bytes)>,
+        I: IntoIterator<Item = (B, B)>,
+        B: AsRef<[u8]>,
     {
-        let entries: Vec<(Bytes, Bytes)> = entries.into_iter().collect();
+        let copy = |bytes: B| Bytes::copy_from_slice(bytes.as_ref());
+        let entries: Vec<(Bytes, Bytes)> = entries.into_iter().map(|(key, value)| (copy(key), copy(value))).collect();
         if entries.is_empty() || !entries.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(EngineError::Failed("the SST's entries are empty or out of order".into()));
         }

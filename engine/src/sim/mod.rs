@@ -24,8 +24,8 @@ use bytes::Bytes;
 use mvcc::Cf;
 
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, Horizons, Tier, TtlFilter,
-    WriteError, WriteMode,
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, Horizons, IngestMode, Tier,
+    TtlFilter, WriteError, WriteMode,
 };
 
 use external::{ExternalFile, ExternalFiles};
@@ -246,7 +246,8 @@ impl SimEngine {
         Ok(())
     }
 
-    pub(crate) fn ingest(&self, cf: Cf, files: &[PathBuf]) -> Result<(), EngineError> {
+    /// Snapshots are isolated in both modes.
+    pub(crate) fn ingest_with(&self, cf: Cf, files: &[PathBuf], _: IngestMode) -> Result<(), EngineError> {
         let mut store = self.shared.lock();
         store.check_writable()?;
         let mut disk = self.shared.disk.lock();

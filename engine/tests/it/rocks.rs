@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use engine::{Engine, EngineError, EngineIter, RawFormat, ReadError, Tier, TtlFilter, WriteError, WriteMode};
+use engine::{
+    Engine, EngineError, EngineIter, IngestMode, RawFormat, ReadError, Tier, TtlFilter, WriteError, WriteMode,
+};
 use mvcc::Cf;
 use mvcc::txn::{TimeStamp, WriteKind, WriteRecord, key};
 
@@ -260,6 +262,20 @@ fn an_ingested_file_stays_and_can_be_ingested_again() {
     let engine = open(dir.path());
     assert!(get(&engine, Cf::Default, b"zb").is_some());
     assert!(get(&engine, Cf::Default, b"zm").is_none());
+}
+
+/// RocksDB rewrites every bottommost SST that has a sequence number.
+#[test]
+fn only_an_isolated_ingestion_into_an_empty_range_takes_a_sequence_number() {
+    for (mode, is_isolated) in [(IngestMode::Isolated, true), (IngestMode::Immediate, false)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let engine = open(dir.path());
+        let (path, snapshot) = (write_sst(&engine, dir.path().join("table"), &[b"za"]), engine.snapshot());
+        engine.ingest_with(Cf::Default, &[path], mode).expect("ingested");
+        assert_eq!(engine.snapshot().sequence() > snapshot.sequence(), is_isolated);
+        assert_eq!(snapshot.get(Cf::Default, b"za", Tier::Disk).expect("readable").is_none(), is_isolated);
+        assert!(get(&engine, Cf::Default, b"za").is_some());
+    }
 }
 
 #[test]

@@ -14,7 +14,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::EngineError;
+use engine::{EngineError, IngestMode};
 use executor::Class;
 
 use crate::apply::{apply_entry, apply_import};
@@ -97,14 +97,13 @@ pub(crate) async fn step_verified(
 
 /// Starts ingesting `files` in the background after the first flush. Returns `false` if the peer is gone.
 pub(crate) fn import_flushed(shard: &Rc<Shard>, import: ImportId, files: Vec<Arc<StagedFile>>) -> bool {
-    let start = |_: &mut PeerState, _: &mut PausedImport| {
+    let start = |peer: &mut PeerState, _: &mut PausedImport| {
+        // Reads may see an unfinished import, but a consistency check at an earlier index must not.
+        let mode = if peer.consistency.hashing.is_some() { IngestMode::Isolated } else { IngestMode::Immediate };
         let shard = shard.clone();
         executor::spawn_local(Class::Background, async move {
-            // RocksDB gives an ingested SST a new sequence number only if it overlaps other data or a snapshot is
-            // open. The row cache and the shared snapshot rely on that number to notice a change.
-            let snapshot = shard.ctx.engine.snapshot();
-            let result = ingest_ssts(&shard.ctx.engine, files.iter().flat_map(|file| file.ssts()).collect()).await;
-            drop(snapshot);
+            let ssts = files.iter().flat_map(|file| file.ssts()).collect();
+            let result = ingest_ssts(&shard.ctx.engine, ssts, mode).await;
             shard.inbox.push(EngineInput::SstOpFinished(result));
         });
     };
@@ -154,6 +153,8 @@ async fn write_apply_state(
     if applied.is_some() {
         add(&shard.ctx.metrics.applied_total, 1);
         shard.write_engine(batch, WRITE_PAUSE_MAX).await?;
+        // The ingestion may not have advanced the sequence number. This write has, so earlier reads cache nothing more.
+        shard.read_cache.clear_rows();
         flusher.after_flush(AfterFlush::Imported { import, result });
     }
     Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::{RegionId, StoreId};
 use bytes::Bytes;
-use engine::{EncodedBatch, Engine, EngineError, Tier, WriteMode, data_range};
+use engine::{EncodedBatch, Engine, EngineError, IngestMode, Tier, WriteMode, data_range};
 use executor::Class;
 use mvcc::Cf;
 use prost::Message as _;
@@ -419,14 +419,18 @@ pub(crate) async fn ingest_files(
         let matches_cf = |cf: &Cf| Path::new(name).extension().is_some_and(|extension| extension == cf.name());
         Some((Cf::DATA.into_iter().find(matches_cf)?, dir.join(name)))
     };
-    ingest_ssts(engine, files.iter().filter_map(locate).collect()).await
+    ingest_ssts(engine, files.iter().filter_map(locate).collect(), IngestMode::Isolated).await
 }
 
 /// Ingests `ssts` one by one, so that the core's writes wait for no more than one of them.
-pub(crate) async fn ingest_ssts(engine: &Engine, ssts: Vec<(Cf, PathBuf)>) -> Result<(), EngineError> {
+pub(crate) async fn ingest_ssts(
+    engine: &Engine,
+    ssts: Vec<(Cf, PathBuf)>,
+    mode: IngestMode,
+) -> Result<(), EngineError> {
     for (cf, path) in ssts {
         let (engine, file) = (engine.clone(), [path]);
-        retry_on_no_space(move || engine.ingest(cf, &file)).await?;
+        retry_on_no_space(move || engine.ingest_with(cf, &file, mode)).await?;
         executor::sleep(INGEST_PAUSE).await;
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! The manifest of a staged file: a version byte, a protobuf message, and the CRC-32C of both. A file is staged once
 //! its manifest is complete. See docs/reference/formats.md.
 
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{decode_varint, encode_varint};
 use proto::import_sstpb::SstMeta;
@@ -58,10 +58,10 @@ pub(super) fn encode_pair(key: &[u8], value: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Returns the engine keys and values in `encoded`.
-pub(super) fn decode_pairs(mut encoded: Bytes) -> impl Iterator<Item = (Bytes, Bytes)> {
+pub(super) fn decode_pairs(mut encoded: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let mut next = move || {
         let len = usize::try_from(decode_varint(&mut encoded).ok()?).ok()?;
-        (len <= encoded.remaining()).then(|| encoded.split_to(len))
+        encoded.split_off(..len)
     };
     std::iter::from_fn(move || Some((next()?, next()?)))
 }
@@ -85,8 +85,8 @@ mod tests {
         assert_eq!(hex::encode(manifest().to_file()), hex::encode(&stored));
         let decoded = Manifest::from_file(&stored).expect("a valid manifest");
         assert_eq!(decoded, manifest());
-        let pairs: Vec<_> = decode_pairs(decoded.pairs).collect();
-        assert_eq!(pairs, [("za".into(), "1".into()), ("zb".into(), "".into())]);
+        let pairs: Vec<_> = decode_pairs(&decoded.pairs).collect();
+        assert_eq!(pairs, [(&b"za"[..], &b"1"[..]), (b"zb", b"")]);
     }
 
     #[test]

@@ -76,7 +76,8 @@ impl StagedFile {
 
     /// Reads the engine keys and values of a small file. Blocks.
     pub(crate) fn read_inline(&self, engine: &Engine) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        Ok(decode_pairs(read_manifest(engine, &self.manifest.path)?.pairs).collect())
+        let pairs = read_manifest(engine, &self.manifest.path)?.pairs;
+        Ok(decode_pairs(&pairs).map(|(key, value)| (pairs.slice_ref(key), pairs.slice_ref(value))).collect())
     }
 }
 

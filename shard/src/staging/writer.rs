@@ -179,7 +179,7 @@ impl CfWriter {
         if !encoded.is_empty() {
             self.checksum = crc32c::crc32c_append(self.checksum, &encoded);
             let sst = staging.new_path(SST);
-            engine.build_sst(self.cf, sst.path(), decode_pairs(encoded.clone()))?;
+            engine.build_sst(self.cf, sst.path(), decode_pairs(&encoded))?;
             let checksum = engine.external_checksum(sst.path())?;
             self.ssts.push((sst, checksum));
         }

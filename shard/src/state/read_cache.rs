@@ -62,6 +62,10 @@ impl ReadCache {
         drop(self.snapshot.take());
     }
 
+    pub(crate) fn clear_rows(&self) {
+        self.rows.borrow_mut().invalidate_all();
+    }
+
     pub(crate) fn rows(&self) -> Ref<'_, RowCache> {
         self.rows.borrow()
     }

@@ -5,7 +5,8 @@
 //! All rows belong to one engine sequence number, and only reads at exactly that number hit or fill the cache. A write
 //! from the core first invalidates its keys, and then advances the number by its count of changes. If the engine is
 //! further ahead, the blocking pool has written, and all rows are invalidated. An SST ingestion may not advance the
-//! number, but the range deletion before it does, and the range is not read until the ingestion has finished.
+//! number. An import therefore invalidates all rows itself. A Raft snapshot deletes its range first, which advances the
+//! number, and the range is not read until the ingestion has finished.
 
 use std::hash::{BuildHasher, Hash, Hasher};
 use std::rc::Rc;
@@ -128,10 +129,7 @@ impl RowCache {
             let (cf, key) = match change {
                 BatchOp::Put(cf, key, _) | BatchOp::Delete(cf, key) => (cf, key),
                 BatchOp::DeleteRange(Cf::Raft, ..) => continue,
-                BatchOp::DeleteRange(..) => {
-                    self.generation += 1;
-                    return;
-                }
+                BatchOp::DeleteRange(..) => return self.invalidate_all(),
             };
             let Some(key) = keys::origin_key(key) else { continue };
             let (kind, key) = match cf {
@@ -146,6 +144,10 @@ impl RowCache {
                 self.recent.remove(key);
             }
         }
+    }
+
+    pub(crate) fn invalidate_all(&mut self) {
+        self.generation += 1;
     }
 
     /// Advances to `sequence` after `count` invalidated changes. Any other change in between invalidates all rows.
