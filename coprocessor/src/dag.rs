@@ -19,6 +19,9 @@ const EXECUTORS_MAX: usize = 64;
 /// A page ends when its rows and its executors' state reach this size.
 const PAGE_BYTES: usize = 8 << 20;
 
+/// An aggregation with more groups than this is not divided, because every part might return all of them.
+const DIVISIBLE_GROUPS_MAX: usize = 64;
+
 /// The work of one executor.
 #[derive(Clone, Copy, Default)]
 struct Summary {
@@ -38,6 +41,8 @@ pub(crate) struct Dag {
     mode: ScanMode,
     chain: Chain,
     wants_summaries: bool,
+    /// The plan ends with an aggregation, and the executors before it treat each row by itself.
+    only_aggregates: bool,
 }
 
 /// The executors after the scan.
@@ -61,7 +66,13 @@ impl Dag {
             rest.iter().map(|executor| executors::build(executor, &mut schema, cx)).collect::<Result<_>>()?;
         let summaries = vec![Summary::default(); request.executors.len()];
         let chain = Chain { executors, summaries, output: Output::new(request, &schema)? };
-        Ok(Dag { scan, mode, chain, wants_summaries: request.collect_execution_summaries })
+        let only_aggregates = rest.split_last().is_some_and(|(last, before)| {
+            matches!(last.tp(), ExecType::TypeAggregation | ExecType::TypeStreamAgg)
+                && before
+                    .iter()
+                    .all(|executor| matches!(executor.tp(), ExecType::TypeSelection | ExecType::TypeProjection))
+        });
+        Ok(Dag { scan, mode, chain, wants_summaries: request.collect_execution_summaries, only_aggregates })
     }
 }
 
@@ -148,6 +159,10 @@ impl Handler for Dag {
     fn is_page_full(&self, rows: usize) -> bool {
         let pending = self.chain.executors.iter().map(|executor| executor.pending_rows());
         pending.sum::<usize>() + self.chain.output.rows >= rows || self.bytes() >= PAGE_BYTES
+    }
+
+    fn is_divisible(&self) -> bool {
+        self.only_aggregates && !self.is_page_full(DIVISIBLE_GROUPS_MAX)
     }
 
     fn bytes(&self) -> usize {

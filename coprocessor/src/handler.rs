@@ -57,6 +57,11 @@ pub(crate) trait Handler: Send {
         false
     }
 
+    /// Returns whether separate handlers may consume parts of the remaining pairs, with little extra output.
+    fn is_divisible(&self) -> bool {
+        false
+    }
+
     /// Returns the approximate memory in use.
     fn bytes(&self) -> usize;
 

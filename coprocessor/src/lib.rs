@@ -13,7 +13,7 @@
 //! | [`mod@column`] | The values of one column for a batch of rows |
 //! | `codec` | Datums, keys, rows, index values and chunks |
 //! | `expr`, `functions` | Expression trees, and the tables of scalar functions |
-//! | `executors`, `dag` | The executors, and the plan that chains them |
+//! | `executors`, `dag`, `parts` | The executors, the plan that chains them, and the joining of a divided plan's results |
 //! | `analyze`, `checksum` | The other two types of request |
 
 mod analyze;
@@ -28,6 +28,7 @@ mod expr;
 mod functions;
 mod handler;
 mod output;
+mod parts;
 mod task;
 pub mod types;
 

@@ -15,7 +15,7 @@ use proto::tipb::{self, ScalarFuncSig};
 use crate::checksum::Checksum;
 use crate::dag::{self, Dag};
 use crate::handler::Handler;
-use crate::{Error, EvalContext, Result, analyze};
+use crate::{Error, EvalContext, Result, analyze, parts};
 
 /// The request type of a plan of executors.
 pub const DAG: i64 = 103;
@@ -35,11 +35,31 @@ const KEYSPACE_LEN: usize = 4;
 const VOLATILE: [ScalarFuncSig; 3] =
     [ScalarFuncSig::Uuid, ScalarFuncSig::SysDateWithFsp, ScalarFuncSig::SysDateWithoutFsp];
 
+/// The part of a request from which its handler is built.
+#[derive(Clone)]
+struct Plan {
+    request_type: i64,
+    data: Bytes,
+    keyspace_len: usize,
+}
+
+impl Plan {
+    fn build(&self, cx: &mut EvalContext) -> Result<Box<dyn Handler>> {
+        let (data, keyspace_len) = (self.data.clone(), self.keyspace_len);
+        Ok(match self.request_type {
+            DAG => Box::new(Dag::new(&tipb::DagRequest::decode(data)?, keyspace_len, cx)?),
+            ANALYZE => analyze::build(&tipb::AnalyzeReq::decode(data)?, keyspace_len)?,
+            CHECKSUM => Box::new(Checksum::new(tipb::ChecksumRequest::decode(data)?, keyspace_len)?),
+            other => return Err(Error::plan(format!("unknown coprocessor request type {other}"))),
+        })
+    }
+}
+
 /// A request in progress. It holds no view, so it can continue on another thread.
 pub struct Task {
     cx: EvalContext,
     handler: Box<dyn Handler>,
-    is_dag: bool,
+    plan: Plan,
     scan: RangeScan,
     /// Where the scan started.
     origin: Bytes,
@@ -58,13 +78,9 @@ impl Task {
     pub fn new(request: &Request, options: ReadOptions, now: UnixTime, seed: u64) -> Result<Task> {
         let mut cx = EvalContext::new(now, seed);
         let is_v2 = request.context.as_ref().is_some_and(|context| context.api_version() == ApiVersion::V2);
-        let (data, keyspace_len) = (request.data.clone(), if is_v2 { KEYSPACE_LEN } else { 0 });
-        let handler: Box<dyn Handler> = match request.tp {
-            DAG => Box::new(Dag::new(&tipb::DagRequest::decode(data)?, keyspace_len, &mut cx)?),
-            ANALYZE => analyze::build(&tipb::AnalyzeReq::decode(data)?, keyspace_len)?,
-            CHECKSUM => Box::new(Checksum::new(tipb::ChecksumRequest::decode(data)?, keyspace_len)?),
-            other => return Err(Error::plan(format!("unknown coprocessor request type {other}"))),
-        };
+        let keyspace_len = if is_v2 { KEYSPACE_LEN } else { 0 };
+        let plan = Plan { request_type: request.tp, data: request.data.clone(), keyspace_len };
+        let handler = plan.build(&mut cx)?;
         let mode = handler.scan_mode();
         let range = |KeyRange { start, end }: &KeyRange| ScanRange {
             is_point: mode.points.contains(start, end),
@@ -72,18 +88,27 @@ impl Task {
             end: end.clone(),
         };
         let scan = RangeScan::new(request.ranges.iter().map(range).collect(), options, mode.reverse, mode.key_only);
-        Ok(Task {
-            cx,
-            handler,
-            is_dag: request.tp == DAG,
-            origin: scan.position().cloned().unwrap_or_default(),
-            scan,
-            paging_size: request.paging_size as usize,
-            pairs: Pairs::default(),
-            batch_rows: BATCH_ROWS_MIN,
-            rows: 0,
-            error: None,
-        })
+        Ok(Task::start(cx, handler, plan, scan, request.paging_size as usize))
+    }
+
+    fn start(cx: EvalContext, handler: Box<dyn Handler>, plan: Plan, scan: RangeScan, paging_size: usize) -> Task {
+        let (origin, pairs) = (scan.position().cloned().unwrap_or_default(), Pairs::default());
+        Task { cx, handler, plan, origin, scan, paging_size, pairs, batch_rows: BATCH_ROWS_MIN, rows: 0, error: None }
+    }
+
+    /// Moves about the second half of the remaining rows to a new task, if the plan aggregates them into few groups.
+    /// TiDB merges the partial results of the two as it merges those of two regions. Cursors of earlier steps must not
+    /// be used afterwards, and [`finish_parts`](Self::finish_parts) builds the response.
+    ///
+    /// # Errors
+    /// If the view fails.
+    pub fn split_off(&mut self, view: &impl ReadView) -> std::result::Result<Option<Task>, TxnError> {
+        if self.is_complete() || !self.handler.is_divisible() {
+            return Ok(None);
+        }
+        let mut cx = EvalContext::new(self.cx.now, self.cx.prng.next_u64());
+        let Ok(handler) = self.plan.build(&mut cx) else { return Ok(None) };
+        Ok(self.scan.split_off(view)?.map(|scan| Task::start(cx, handler, self.plan.clone(), scan, self.paging_size)))
     }
 
     /// Reads about `entries` engine entries, and processes their rows.
@@ -146,13 +171,21 @@ impl Task {
             KeyRange { start, end }
         });
         let is_volatile = VOLATILE.iter().any(|sig| self.cx.signatures.contains(&(*sig as i32)));
-        let can_be_cached = self.is_dag && self.scan.is_latest() && !is_volatile;
+        let is_dag = self.plan.request_type == DAG;
+        let can_be_cached = is_dag && self.scan.is_latest() && !is_volatile;
         match self.error.map_or_else(|| self.handler.finish(&mut self.cx, elapsed), Err) {
             Ok(data) => Response { data: data.into(), range, can_be_cached, ..Default::default() },
-            Err(error) if self.is_dag && error.code().is_some() => {
+            Err(error) if is_dag && error.code().is_some() => {
                 Response { data: dag::encode_error(&self.cx, &error).into(), ..Default::default() }
             }
             Err(error) => Response { other_error: error.to_string(), ..Default::default() },
         }
+    }
+
+    /// Like [`finish`](Self::finish), for a task and the parts that were split off from it, in scan order.
+    pub fn finish_parts(self, later: impl IntoIterator<Item = Task>, elapsed: Duration) -> Response {
+        let (origin, warnings_max) = (self.origin.clone(), self.cx.warnings_max);
+        let later = later.into_iter().map(|part| part.finish(elapsed));
+        parts::merge(self.finish(elapsed), later, origin, warnings_max)
     }
 }

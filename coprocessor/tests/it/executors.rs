@@ -9,7 +9,7 @@ use proto::tipb::{ColumnInfo, DagRequest, Executor, ExprType, ScalarFuncSig as S
 use test_plans::Cell::{Int, Null};
 use test_plans::*;
 
-use crate::support::{Row, decode, pick, rows_of, run};
+use crate::support::{Row, decode, pick, rows_of, run, run_divided};
 
 /// The positions of the columns. `ID` is the handle. `RUN` has the same value in up to nine consecutive rows, which
 /// gives sorted groups. `NAME` has the collation `utf8mb4_general_ci` (id -45), which ignores case and trailing spaces.
@@ -88,10 +88,13 @@ impl Case {
     }
 
     /// Returns the rows of all pages, which it requests as TiDB does.
-    fn pages(&self, executors: &[Executor], width: usize, paging_size: u64) -> Vec<Row> {
+    fn pages(&self, executors: &[Executor], width: usize, paging_size: u64, divides: bool) -> Vec<Row> {
         let (mut request, mut rows) = (Request { paging_size, ..self.request(executors, width) }, Vec::new());
         while !request.ranges.is_empty() {
-            let response = run(&self.store, &request, self.entries);
+            let response = match divides {
+                true => run_divided(&self.store, &request, self.entries).0,
+                false => run(&self.store, &request, self.entries),
+            };
             rows.extend(rows_of(&response, width));
             let Some(done) = response.range else { break };
             assert_ne!(paging_size, 0, "seed {}", self.seed);
@@ -111,9 +114,10 @@ impl Case {
     /// Checks that the plan returns exactly `expected` without paging. With each page size, `merge` must turn the rows
     /// of all pages into `expected`; it stands for TiDB's final merge. `width` is the number of output columns.
     fn check(&self, executors: &[Executor], width: usize, expected: &[Row], merge: impl Fn(Vec<Row>) -> Vec<Row>) {
-        assert_eq!(self.pages(executors, width, 0), expected, "seed {}", self.seed);
-        for size in &PAGE_SIZES[1..] {
-            assert_eq!(merge(self.pages(executors, width, *size)), expected, "seed {}, pages of {size}", self.seed);
+        assert_eq!(self.pages(executors, width, 0, false), expected, "seed {}", self.seed);
+        for (size, divides) in PAGE_SIZES.into_iter().flat_map(|size| [(size, false), (size, true)]) {
+            let merged = merge(self.pages(executors, width, size, divides));
+            assert_eq!(merged, expected, "seed {}, pages of {size}, divided: {divides}", self.seed);
         }
     }
 }
@@ -214,6 +218,22 @@ fn both_aggregations_with_all_aggregates() {
             case.check(&[executor], 11 + group_by.len(), &expected, merge_groups);
         }
     }
+}
+
+#[test]
+fn only_forward_aggregations_are_divided_and_their_summaries_add_up() {
+    let count = aggregation(vec![aggregate(ExprType::Count, INT, &[constant(Int(1))])], Vec::new(), true);
+    let mut divided = 0;
+    for case in cases() {
+        assert_eq!(run_divided(&case.store, &case.request(&[is_positive()], 1), 5).1, 1);
+        let (response, parts) = run_divided(&case.store, &case.request(&[is_positive(), count.clone()], 1), 5);
+        let summaries = decode::<SelectResponse>(&response).execution_summaries;
+        let rows: Vec<_> = summaries.iter().map(|summary| summary.num_produced_rows() as usize).collect();
+        assert_eq!(rows[..2], [case.rows.len(), positive(&case.rows).len()], "seed {}", case.seed);
+        assert!(response.can_be_cached && (parts == 1 || !case.desc), "seed {}", case.seed);
+        divided += usize::from(parts > 2);
+    }
+    assert!(divided >= 5, "{divided} cases were divided");
 }
 
 #[test]

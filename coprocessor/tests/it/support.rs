@@ -34,6 +34,21 @@ pub(crate) fn run(store: &Store, request: &Request, entries: u64) -> Response {
     task.finish(Duration::from_millis(1))
 }
 
+/// Like [`run`], but tries to divide each part after every other step. Also returns the number of parts.
+pub(crate) fn run_divided(store: &Store, request: &Request, entries: u64) -> (Response, usize) {
+    let options = ReadOptions { ts: TimeStamp(10), ..ReadOptions::default() };
+    let (mut waiting, mut done) =
+        (vec![Task::new(request, options, UnixTime(0), 1).expect("a valid plan")], Vec::new());
+    while let Some(mut task) = waiting.pop() {
+        while (0..2).all(|_| task.step(store, entries).expect("the store is readable") == Step::More) {
+            waiting.extend(task.split_off(store).expect("the store is readable"));
+        }
+        done.push(task);
+    }
+    let count = done.len();
+    (done.remove(0).finish_parts(done, Duration::from_millis(1)), count)
+}
+
 pub(crate) fn decode<M: Message + Default>(response: &Response) -> M {
     assert_eq!(response.other_error, "");
     M::decode(response.data.clone()).expect("a response")

@@ -186,6 +186,27 @@ impl RangeScan {
         Ok(None)
     }
 
+    /// Moves about the second half of what remains to a new scan. Returns `None` if the scan is in reverse, or too little
+    /// remains. A list of ranges is halved by their number, and a single range midway between its start and its last key.
+    ///
+    /// # Errors
+    /// If the view fails. The scan is then unchanged.
+    pub fn split_off(&mut self, view: &impl ReadView) -> Result<Option<RangeScan>, TxnError> {
+        let rest = match self.ranges.make_contiguous() {
+            _ if self.reverse => return Ok(None),
+            [] | [ScanRange { is_point: true, .. }] => return Ok(None),
+            [range] => {
+                let (lower, upper) = encode(range);
+                let Some((last, _)) = view.cursor(Cf::Write, &lower, &upper)?.prev_entry()? else { return Ok(None) };
+                let Some(middle) = midpoint(&range.start, &key::decode(key::split(&last)?.0)?) else { return Ok(None) };
+                let end = std::mem::replace(&mut range.end, middle.clone());
+                vec![ScanRange { start: middle, end, is_point: false }]
+            }
+            _ => self.ranges.split_off(self.ranges.len() / 2).into(),
+        };
+        Ok(Some(RangeScan::new(rest, self.options.clone(), false, self.key_only)))
+    }
+
     /// Returns the user key that divides the scanned keys from the remaining ones, or `None` if the scan is complete.
     pub fn position(&self) -> Option<&Bytes> {
         self.ranges.front().map(|range| if self.reverse { &range.end } else { &range.start })
@@ -200,6 +221,14 @@ impl RangeScan {
     pub fn stats(&self) -> Stats {
         self.stats
     }
+}
+
+/// Returns a key in `(low, high]` that is about midway. The eight bytes after the common prefix count as a number.
+fn midpoint(low: &[u8], high: &[u8]) -> Option<Bytes> {
+    let common = low.iter().zip(high).take_while(|(a, b)| a == b).count();
+    let number = |key: &[u8]| u64::from_be_bytes(std::array::from_fn(|at| key.get(common + at).copied().unwrap_or(0)));
+    let middle = [&low[..common], &number(low).midpoint(number(high)).to_be_bytes()].concat();
+    (*low < *middle && *middle <= *high).then(|| middle.into())
 }
 
 fn encode(range: &ScanRange) -> (Bytes, Bytes) {

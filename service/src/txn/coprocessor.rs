@@ -12,6 +12,7 @@ use proto::coprocessor as cop;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::shallow::tag;
 
+use super::coprocessor_pool::{BYTES_PER_POOL_JOB, MAINTENANCE_SLICE, QUERY_SLICE};
 use super::gc_horizon;
 use crate::memory_quota::RESPONSE_BYTES_MAX;
 use crate::request::{Request, region_view};
@@ -24,14 +25,6 @@ use shard::{RegionError, RegionRead};
 const SLICES_ON_CORE: usize = 8;
 /// The largest plan that starts on the core. A larger one may take long to build, and to evaluate for each row.
 const PLAN_BYTES_ON_CORE: usize = 16 << 10;
-/// Entries per slice of a query in the blocking pool. The thread yields its CPU after each slice.
-const QUERY_SLICE: u64 = 1024;
-/// The same for ANALYZE and checksums, which take longer per row and are less urgent than other requests.
-const MAINTENANCE_SLICE: u64 = 64;
-/// Entries of one pool job. Between jobs the core checks the deadline, and drops the task of a client that has left.
-const ENTRIES_PER_POOL_JOB: u64 = 64 << 10;
-/// Bytes that a task may add in one pool job before it returns to its core to reserve more quota.
-const BYTES_PER_POOL_JOB: u64 = 1 << 20;
 /// The most tasks of a store batch that are served. TiDB sends the others again, one by one.
 const BATCHED_TASKS_MAX: usize = 64;
 
@@ -133,18 +126,22 @@ impl Request {
         let view = region_view(read, Tier::Cache).fill_cache(read.fills_cache);
         let starts_on_core = message.tp == coprocessor::DAG && is_small;
         let is_done = starts_on_core && self.step_on_core(&mut task, &view).await?;
+        let mut later = Vec::new();
         if !is_done {
-            let view = view.with_tier(Tier::Disk);
             let slice = if message.tp == coprocessor::DAG { QUERY_SLICE } else { MAINTENANCE_SLICE };
-            task = self.step_in_pool(context, task, view, slice).await?;
+            (task, later) = self.run_in_pool(context, task, view.with_tier(Tier::Disk), slice).await?;
         }
-        let (rows, stats) = task.stats();
-        self.tracker.entries_visited += stats.entries_visited;
-        self.record_visited(context, stats.entries_visited, rows);
-        self.record_keys_read(context, rows, stats.bytes);
-        self.reserve_quota(task.bytes())?;
-        let (is_large, elapsed) = (task.bytes() > BYTES_PER_POOL_JOB, executor::now().since(started));
-        let finish = move || task.finish(elapsed);
+        let mut bytes = 0;
+        for part in std::iter::once(&*task).chain(&later) {
+            let (rows, stats) = part.stats();
+            self.tracker.entries_visited += stats.entries_visited;
+            self.record_visited(context, stats.entries_visited, rows);
+            self.record_keys_read(context, rows, stats.bytes);
+            bytes += part.bytes();
+        }
+        self.reserve_quota(bytes)?;
+        let (is_large, elapsed) = (bytes > BYTES_PER_POOL_JOB, executor::now().since(started));
+        let finish = move || task.finish_parts(later, elapsed);
         Ok(if is_large { executor::blocking(Class::Scan, finish).await } else { finish() })
     }
 
@@ -164,40 +161,6 @@ impl Request {
             executor::yield_now().await;
         }
         Ok(false)
-    }
-
-    async fn step_in_pool(
-        &mut self,
-        context: &Context,
-        mut task: Box<Task>,
-        view: RegionView,
-        slice: u64,
-    ) -> Outcome<Box<Task>> {
-        loop {
-            if self.deadline_of(context).is_some_and(|deadline| executor::now() >= deadline) {
-                return Err(RegionError::DeadlineExceeded.into());
-            }
-            self.wait_for_quota().await?;
-            // Reserve before reading: many tasks may be queued for the pool.
-            let (enough, view) = (task.bytes() + BYTES_PER_POOL_JOB, view.clone());
-            self.reserve_quota(enough)?;
-            let job = move || {
-                let mut cursors = Cursors::default();
-                for _ in 0..ENTRIES_PER_POOL_JOB / slice {
-                    let step = task.step_with(&view, &mut cursors, slice)?;
-                    if step == Step::Done || task.bytes() >= enough {
-                        return Ok::<_, TxnError>((task, step));
-                    }
-                    executor::yield_cpu();
-                }
-                Ok((task, Step::More))
-            };
-            let step;
-            (task, step) = executor::blocking(Class::Scan, job).await?;
-            if step == Step::Done {
-                return Ok(task);
-            }
-        }
     }
 }
 

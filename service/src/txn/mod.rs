@@ -12,6 +12,7 @@
 mod commands;
 pub(crate) mod concurrency_manager;
 mod coprocessor;
+mod coprocessor_pool;
 mod fault;
 mod flashback;
 mod gc_horizon;

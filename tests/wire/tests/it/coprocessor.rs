@@ -8,7 +8,10 @@ use proto::coprocessor::{KeyRange, Request, Response, StoreBatchTask};
 use proto::kvrpcpb::{self as kv, Context};
 use proto::tikvpb::{self, batch_commands_request, batch_commands_response};
 use proto::tipb::{self, ScalarFuncSig};
-use test_plans::{Cell, TEXT, call, constant, dag, handle_column, handles, projection, request, row_key, table_scan};
+use test_plans::{
+    Cell, INT, TEXT, aggregate, aggregation, call, constant, dag, handle_column, handles, projection, request, row_key,
+    table_scan,
+};
 
 use crate::common::clients::Clients;
 use crate::common::rpc::Rpc;
@@ -129,6 +132,31 @@ fn one_store_serves_requests() {
         a_read_raises_max_ts(&peer).await;
         let first = tasks_of_a_batch_fail_alone(&peer).await;
         only_a_checksum_is_served_during_a_flashback(&first).await;
+    });
+}
+
+#[test]
+fn a_long_aggregation_is_divided_and_counts_each_row_once() {
+    const ROWS: i64 = 200_000;
+    let cluster = Cluster::replicated(1, 1, "");
+    block_on(async {
+        let clients = Clients::connect(&cluster).await;
+        let peer = Peer::leader(&clients).await;
+        for first in (0..ROWS).step_by(20_000) {
+            peer.insert(first..first + 20_000).await;
+        }
+        let count =
+            aggregation(vec![aggregate(tipb::ExprType::Count, INT, &[constant(Cell::Int(1))])], Vec::new(), true);
+        let plan = dag(vec![table_scan(&[handle_column()], &[], false), count], 1);
+        let request = Request { data: plan.encode_to_vec().into(), ..peer.scan(handles(0, i64::MAX)).await };
+        let data = rows_in(&peer.served(&request).await.data);
+        let (mut data, mut counts) = (&data[..], Vec::new());
+        // A datum is a flag and a varint, whose lowest bit is the sign.
+        while data.split_off_first().is_some() {
+            counts.push(prost::encoding::decode_varint(&mut data).expect("a count") as i64 / 2);
+        }
+        assert!(counts.len() > 1, "{counts:?}");
+        assert_eq!(counts.iter().sum::<i64>(), ROWS);
     });
 }
 

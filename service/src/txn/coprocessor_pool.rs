@@ -1,0 +1,110 @@
+//! Runs a coprocessor task in the blocking pool. A long aggregation is divided among the pool's idle threads.
+
+use std::ops::Range;
+
+use coprocessor::Task;
+use engine::RegionView;
+use executor::Class;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use mvcc::Cursors;
+use mvcc::raw::Step;
+use mvcc::txn::TxnError;
+use proto::kvrpcpb::Context;
+use shard::RegionError;
+
+use crate::request::Request;
+use crate::response::Outcome;
+
+/// Entries per slice of a query. The thread yields its CPU after each slice.
+pub(super) const QUERY_SLICE: u64 = 1024;
+/// The same for ANALYZE and checksums, which take longer per row and are less urgent than other requests.
+pub(super) const MAINTENANCE_SLICE: u64 = 64;
+/// Bytes that a task may add in one job before it returns to its core to reserve more quota.
+pub(super) const BYTES_PER_POOL_JOB: u64 = 1 << 20;
+/// Entries of one job. Between jobs the core checks the deadline, and drops the task of a client that has left.
+const ENTRIES_PER_POOL_JOB: u64 = 64 << 10;
+/// No task is divided while its core has this many scans in the pool, whichever requests they belong to.
+const SCANS_PER_CORE: u64 = 4;
+/// The most parts of one task.
+const PARTS_MAX: u32 = 64;
+
+/// A task over a part of a request's ranges.
+struct Part {
+    task: Box<Task>,
+    /// The positions in scan order that belong to this part and to those that will be split off from it.
+    positions: Range<u32>,
+}
+
+impl Part {
+    /// Runs one job, which first tries to split off a second part if `may_split`. Blocks.
+    fn run(&mut self, view: &RegionView, slice: u64, may_split: bool) -> Result<(Step, Option<Part>), TxnError> {
+        let (enough, mut cursors) = (self.task.bytes() + BYTES_PER_POOL_JOB, Cursors::default());
+        if may_split && let Some(rest) = self.split_off(view)? {
+            return Ok((Step::More, Some(rest)));
+        }
+        for _ in 0..ENTRIES_PER_POOL_JOB / slice {
+            let step = self.task.step_with(view, &mut cursors, slice)?;
+            if step == Step::Done || self.task.bytes() >= enough {
+                return Ok((step, None));
+            }
+            executor::yield_cpu();
+        }
+        Ok((Step::More, None))
+    }
+
+    fn split_off(&mut self, view: &RegionView) -> Result<Option<Part>, TxnError> {
+        let Range { start, end } = self.positions;
+        if end - start < 2 {
+            return Ok(None);
+        }
+        Ok(self.task.split_off(view)?.map(|task| {
+            self.positions.end = start.midpoint(end);
+            Part { task: Box::new(task), positions: self.positions.end..end }
+        }))
+    }
+}
+
+impl Request {
+    /// Runs `task` to its end. Returns it, and the parts that were split off from it in scan order.
+    pub(super) async fn run_in_pool(
+        &mut self,
+        context: &Context,
+        task: Box<Task>,
+        view: RegionView,
+        slice: u64,
+    ) -> Outcome<(Box<Task>, Vec<Task>)> {
+        // Each waiting part comes with whether it has just scanned for a whole job, and so is worth dividing.
+        let mut waiting = vec![(Part { task, positions: 0..PARTS_MAX }, false)];
+        let (mut running, mut done, mut reserved) = (FuturesUnordered::new(), Vec::new(), 0);
+        loop {
+            for (mut part, is_long) in waiting.drain(..) {
+                if self.deadline_of(context).is_some_and(|deadline| executor::now() >= deadline) {
+                    return Err(RegionError::DeadlineExceeded.into());
+                }
+                self.wait_for_quota().await?;
+                // Reserve before reading: many tasks may be queued for the pool.
+                let share = part.task.bytes() + BYTES_PER_POOL_JOB;
+                reserved += share;
+                self.reserve_quota(reserved)?;
+                let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
+                let (may_split, view) = (is_long && scans + 1 < SCANS_PER_CORE, view.clone());
+                let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));
+                running.push(executor::blocking(Class::Scan, job));
+            }
+            let Some(finished) = running.next().await else { break };
+            let (part, step, rest, share) = finished?;
+            reserved -= share;
+            if step == Step::Done {
+                reserved += part.task.bytes();
+                done.push(part);
+            } else {
+                waiting.push((part, rest.is_none()));
+                waiting.extend(rest.map(|rest| (rest, false)));
+            }
+        }
+        done.sort_unstable_by_key(|part| part.positions.start);
+        let first = done.remove(0).task;
+        Ok((first, done.into_iter().map(|part| *part.task).collect()))
+    }
+}
