@@ -3,6 +3,9 @@
 //! A client can send one window per round trip. When a connection receives much of its window in a short time, the
 //! server pings the client and counts the bytes that arrive until the pong. If they fill much of the window, the window
 //! is the limit and grows, as far as the core's `core_window_bytes` allow. A quiet connection shrinks it again.
+//!
+//! Only the connection's window shrinks, which is the one that bounds memory. Lowering the streams' window can leave an
+//! open stream with a negative one. h2 returns credit only after it has received more, so that stream would hang forever.
 
 use std::time::Duration;
 
@@ -37,6 +40,7 @@ pub(super) enum WindowStep {
 
 /// Decides when a connection's windows change.
 pub(super) struct WindowTuner {
+    /// The largest window that streams have had.
     stream_bytes: u32,
     /// The bytes that one stream may have in flight: at first, now and at most.
     initial_bytes: u32,
@@ -110,6 +114,7 @@ impl WindowTuner {
     /// Records that the `connection` window of a [`WindowStep::Resize`] was announced.
     pub(super) fn resized(&mut self, connection: u32) {
         self.bytes = (connection / 2).max(self.initial_bytes);
+        self.stream_bytes = self.stream_bytes.max(self.bytes);
     }
 }
 
@@ -146,11 +151,13 @@ mod tests {
     }
 
     #[test]
-    fn a_quiet_connection_returns_to_its_initial_window() {
+    fn a_quiet_connection_returns_to_its_initial_window_and_its_streams_keep_theirs() {
         let mut tuner = WindowTuner::new(&ServerConfig::default(), 0, Instant(0));
         let (now, received) = run(&mut tuner, Duration::from_millis(150), 1 << 30);
         assert_eq!(tuner.step(now + 2 * PERIOD, received, false), None);
-        let expected = WindowStep::Resize { stream: 2 << 20, connection: 0 };
+        let expected = WindowStep::Resize { stream: 16 << 20, connection: 0 };
         assert_eq!(tuner.step(now + 2 * QUIET_PERIOD, received, false), Some(expected));
+        tuner.resized(0);
+        assert_eq!(tuner.resize(4 << 20), WindowStep::Resize { stream: 16 << 20, connection: 8 << 20 });
     }
 }

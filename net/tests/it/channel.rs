@@ -346,6 +346,38 @@ fn a_channel_outlives_restarts_and_partitions_of_its_server() {
     }
 }
 
+/// The burst makes the windows grow, and ends with a different amount of unreturned credit for each size.
+#[test]
+fn a_stream_continues_after_a_burst_and_a_quiet_period() {
+    const MESSAGE_BYTES: usize = 256 << 10;
+    for messages in [96, 112, 128] {
+        let cluster = SimCluster::new(1);
+        let link = Link { latency: Duration::from_millis(20), jitter: Duration::ZERO, reset_rate: 0.0 };
+        cluster.sim.set_link(cluster.client, cluster.server, link);
+        cluster.sim.set_link(cluster.server, cluster.client, link);
+        cluster.run(async move {
+            let channel = Channel::new(ADDRESS.to_owned(), ChannelConfig::default());
+            let (mut inbound, outbound) =
+                channel.stream("/test.Test/Bidi", context(&[], None)).await.expect("a stream");
+            let sender = outbound.clone();
+            executor::spawn_local(Class::Foreground, async move {
+                for _ in 0..messages {
+                    send(&sender, vec![0; MESSAGE_BYTES]).await.expect("sent");
+                }
+            });
+            for _ in 0..messages {
+                next(&mut inbound).await.expect("an echo");
+            }
+            for _ in 0..6 {
+                executor::sleep(Duration::from_secs(10)).await;
+                send(&outbound, "later").await.expect("sent");
+                let echoed = executor::timeout(Duration::from_secs(5), next(&mut inbound)).await;
+                assert_eq!(echoed.ok(), Some(Ok(Some("later".into()))), "after {messages} messages");
+            }
+        });
+    }
+}
+
 #[test]
 fn responses_match_their_calls_over_a_lossy_link() {
     for seed in 0..20 {
