@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use engine::{EngineError, IngestMode};
 use executor::Class;
+use mvcc::Cf;
 
 use crate::apply::{apply_entry, apply_import};
 use crate::import::confirm::verify;
@@ -102,12 +103,26 @@ pub(crate) fn import_flushed(shard: &Rc<Shard>, import: ImportId, files: Vec<Arc
         let mode = if peer.consistency.hashing.is_some() { IngestMode::Isolated } else { IngestMode::Immediate };
         let shard = shard.clone();
         executor::spawn_local(Class::Background, async move {
+            compact_if_small(&shard).await;
             let ssts = files.iter().flat_map(|file| file.ssts()).collect();
             let result = ingest_ssts(&shard.ctx.engine, ssts, mode).await;
             shard.inbox.push(EngineInput::SstOpFinished(result));
         });
     };
     with_paused(shard, import, start).is_some()
+}
+
+/// Removes the range tombstones that creating and moving empty regions has left in a new shard. SSTs that overlap one
+/// would be ingested into level 0, as would all later ones that overlap its compactions, and be rewritten several times.
+async fn compact_if_small(shard: &Shard) {
+    let (engine, bytes_max) = (shard.ctx.engine.clone(), shard.ctx.config.import.compact_below_bytes);
+    let work = move || {
+        let is_small = engine.disk_bytes() < bytes_max;
+        [Cf::Default, Cf::Write].into_iter().filter(|_| is_small).try_for_each(|cf| engine.compact(cf, b"", b""))
+    };
+    if let Err(error) = executor::blocking(Class::Background, work).await {
+        tracing::warn!(%error, "failed to compact a shard before an import");
+    }
 }
 
 /// Writes the peer's apply state after the files are ingested. The peer resumes after the next flush.

@@ -32,6 +32,8 @@ pub struct ImportConfig {
     pub inline_bytes: usize,
     /// Bytes of keys and values per SST. The core's writes wait while one is ingested.
     pub sst_bytes: usize,
+    /// An engine with fewer bytes of SSTs is compacted before an import, in less time than a region takes to ingest.
+    pub compact_below_bytes: u64,
     /// How long a file that no request has used is kept. Lightning writes for up to 15 minutes, and then retries its
     /// ingest for about as long.
     pub abandon_after: Duration,
@@ -44,6 +46,7 @@ impl Default for ImportConfig {
         ImportConfig {
             inline_bytes: 1 << 20,
             sst_bytes: 8 << 20,
+            compact_below_bytes: 8 << 20,
             abandon_after: Duration::from_secs(3600),
             files_max: 16 << 10,
         }

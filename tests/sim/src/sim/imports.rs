@@ -28,7 +28,15 @@ const ABANDON_AFTER: Duration = Duration::from_secs(60);
 pub(super) fn draw_config(seed: u64) -> ImportConfig {
     let mut prng = Prng::new(base::hash::fold(seed, 0x1490));
     let (inline_bytes, sst_bytes) = ([0, 0, 500][prng.below(3) as usize], prng.range(100, 3000) as usize);
-    ImportConfig { inline_bytes, sst_bytes, abandon_after: ABANDON_AFTER, ..ImportConfig::default() }
+    // A simulated engine is always small, and its compaction also flushes it.
+    let compact_below_bytes = if prng.one_in(4) { u64::MAX } else { 0 };
+    ImportConfig {
+        inline_bytes,
+        sst_bytes,
+        compact_below_bytes,
+        abandon_after: ABANDON_AFTER,
+        ..ImportConfig::default()
+    }
 }
 
 /// Imports the sorted `pairs` that are in the same region as the first pair, and removes the rest from `pairs`. Returns
