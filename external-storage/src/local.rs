@@ -15,6 +15,8 @@ use crate::{Error, Result, random_iv};
 
 /// The suffix of files that are being written.
 const TEMPORARY_SUFFIX: &str = ".partial";
+/// A file is synced after this many bytes. On a node's disk, one large writeback would delay the Raft log's syncs.
+const SYNC_BYTES: usize = 2 << 20;
 
 pub(crate) struct Local {
     root: PathBuf,
@@ -44,7 +46,7 @@ impl Local {
         let target = self.resolve(name)?;
         create_dirs(parent(&target))?;
         let temporary = target.with_file_name(format!(".{}{TEMPORARY_SUFFIX}", hex::encode(random_iv()?)));
-        Ok(LocalSink { file: NewFile::create(temporary)?, target })
+        Ok(LocalSink { file: NewFile::create(temporary)?, target, unsynced_bytes: 0 })
     }
 }
 
@@ -124,6 +126,7 @@ impl Drop for NewFile {
 struct LocalSink {
     file: NewFile,
     target: PathBuf,
+    unsynced_bytes: usize,
 }
 
 impl LocalSink {
@@ -149,7 +152,13 @@ impl LocalSink {
 
 impl Sink for LocalSink {
     fn write(&mut self, data: Bytes) -> Result<()> {
-        Ok(self.file.write(&data)?)
+        self.file.write(&data)?;
+        self.unsynced_bytes += data.len();
+        if self.unsynced_bytes >= SYNC_BYTES {
+            self.unsynced_bytes = 0;
+            self.file.file.sync_data()?;
+        }
+        Ok(())
     }
 
     fn finish(&mut self) -> Result<()> {
