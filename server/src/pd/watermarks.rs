@@ -60,7 +60,7 @@ pub(crate) async fn follow(
     start: Option<StoreStart>,
 ) {
     let Ok(pd) = coordinator.pd() else { return };
-    let mut saved = pd.watermarks();
+    let (mut saved, mut is_failing) = (pd.watermarks(), false);
     loop {
         if let Err(error) = poll(&coordinator, &pd, &store, start.as_ref()).await {
             tracing::debug!(%error, "failed to fetch PD's watermarks");
@@ -68,8 +68,12 @@ pub(crate) async fn follow(
         let current = pd.watermarks();
         if is_due(saved, current) {
             match save(&data_dir, pd.cluster_id(), current).await {
-                Ok(()) => saved = current,
-                Err(error) => tracing::debug!(%error, "failed to save PD's watermarks"),
+                Ok(()) => (saved, is_failing) = (current, false),
+                Err(_) if is_failing => {}
+                Err(error) => {
+                    is_failing = true;
+                    tracing::warn!(%error, "failed to save PD's watermarks, which a recovery of PD relies on; retrying");
+                }
             }
         }
         executor::sleep(Watermarks::POLL_INTERVAL).await;
