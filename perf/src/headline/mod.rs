@@ -56,6 +56,9 @@ pub(crate) struct HeadlineArgs {
     /// Also write the results of every round as JSON to this file.
     #[arg(long)]
     json: Option<PathBuf>,
+    /// Also plot the gains over the baseline in this file.
+    #[arg(long, requires = "baseline")]
+    svg: Option<PathBuf>,
     /// Directory for the nodes' temporary data: about 10 GB at scale 1.
     #[arg(long, default_value = "basalt-bench-data")]
     data_dir: PathBuf,
@@ -190,6 +193,9 @@ pub(crate) fn run(args: &HeadlineArgs, security: net::TlsConfig) -> Result<()> {
     print!("{}", rows.render());
     if let Some(path) = &args.json {
         bench::write(path, &serde_json::to_string(&rows)?)?;
+    }
+    if let Some(path) = &args.svg {
+        bench::write(path, &rows.plot())?;
     }
     let errors: Vec<_> = results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect();
     ensure!(errors.is_empty(), errors.join("; "));

@@ -2,6 +2,7 @@
 
 use crate::report::compare::median;
 use crate::report::limits::MODEL_ERROR;
+use crate::report::plot;
 use crate::report::table::{Table, grouped, short};
 
 const LEGEND: &str = "\
@@ -77,6 +78,22 @@ impl Rows {
         };
         self.cases.iter().map(render).chain([LEGEND.to_owned()]).collect()
     }
+
+    /// Returns an SVG file with the median gain of each figure whose target is a gain. It is empty without a baseline.
+    pub(super) fn plot(&self) -> String {
+        let mut bars = Vec::new();
+        for CaseRows { case, data, rows, .. } in &self.cases {
+            let size = data.split(", ").next().unwrap_or(data);
+            let has_gain =
+                |row: &&Row| matches!(row.goal, Goal::TimesHigher(_) | Goal::TimesLower(_)) && !row.gains().is_empty();
+            bars.extend(
+                rows.iter()
+                    .filter(has_gain)
+                    .map(|row| (format!("{case}, {size}: {}", row.figure), median(row.gains()))),
+            );
+        }
+        plot::bars(&bars, true).replacen("<svg ", "<svg style=\"background:white\" ", 1)
+    }
 }
 
 impl Row {
@@ -146,6 +163,16 @@ mod tests {
         ] {
             assert_eq!(Row { figure: String::new(), goal, builds }.verdict().1, verdict, "{goal:?}");
         }
+    }
+
+    #[test]
+    fn the_plot_has_the_median_gains() {
+        let mut rows = Rows::default();
+        let case = rows.case("Get", "10 keys, cached");
+        case.add("CPU", Goal::TimesLower(2.0), &[vec![1.0, 2.0, 4.0], vec![9.0, 7.0, 4.0]], |value| *value);
+        case.add("p99", Goal::Lower, &[vec![1.0], vec![2.0]], |value| *value);
+        let plot = rows.plot();
+        assert!(plot.contains("Get, 10 keys: CPU") && plot.contains("3.50") && !plot.contains("p99"), "{plot}");
     }
 
     #[test]

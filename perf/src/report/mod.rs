@@ -4,7 +4,7 @@ mod clusters;
 pub(crate) mod compare;
 pub(crate) mod html;
 pub(crate) mod limits;
-mod plot;
+pub(crate) mod plot;
 pub(crate) mod table;
 pub(crate) mod tables;
 mod targets;

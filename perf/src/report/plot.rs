@@ -11,6 +11,8 @@ const WIDTH: u32 = 640;
 const HEIGHT: u32 = 300;
 const BAR_HEIGHT: u32 = 22;
 const BAR_LABEL_WIDTH: u32 = 250;
+/// The space for longer labels, per character.
+const CHARACTER_WIDTH: u32 = 7;
 const FONT: (&str, u32) = ("sans-serif", 15);
 const GRID: RGBAColor = RGBAColor(128, 128, 128, 0.3);
 
@@ -67,7 +69,7 @@ pub(crate) fn lines(series: impl Iterator<Item = Series>, scale: Scale, label_x:
         let low = exponents().reduce(f64::min).unwrap_or(0.0).floor();
         (10f64.powf(low)..10f64.powf(exponents().fold(low + 1.0, f64::max).ceil())).log_scale()
     };
-    let plot = svg(HEIGHT, |area| match scale {
+    let plot = svg((WIDTH, HEIGHT), |area| match scale {
         Scale::Linear => draw_lines(area, &series, (linear(&xs), linear(&ys)), &label_x),
         Scale::LogY => draw_lines(area, &series, (linear(&xs), log(&ys)), &label_x),
         Scale::LogXY => draw_lines(area, &series, (log(&xs), log(&ys)), &label_x),
@@ -118,10 +120,11 @@ pub(crate) fn bars(bars: &[(String, f64)], is_ratio: bool) -> String {
     }
     let max = bars.iter().map(|(_, value)| *value).fold(if is_ratio { 1.0 } else { 1e-3 }, f64::max);
     let rows = bars.len() as f64;
-    svg(bars.len() as u32 * BAR_HEIGHT, |area| {
+    let labels =
+        bars.iter().map(|(name, _)| name.chars().count() as u32 * CHARACTER_WIDTH).fold(BAR_LABEL_WIDTH, u32::max);
+    svg((WIDTH - BAR_LABEL_WIDTH + labels, bars.len() as u32 * BAR_HEIGHT), |area| {
         let mut builder = ChartBuilder::on(area);
-        let mut chart =
-            builder.margin_left(BAR_LABEL_WIDTH).margin_right(60).build_cartesian_2d(0.0..max, rows..0.0)?;
+        let mut chart = builder.margin_left(labels).margin_right(60).build_cartesian_2d(0.0..max, rows..0.0)?;
         for (row, (name, value)) in (0..).map(f64::from).zip(&bars) {
             let label = |text: String, x: f64, offset: i32, anchor: HPos| {
                 let style = TextStyle::from(FONT).pos(Pos::new(anchor, VPos::Center));
@@ -141,10 +144,10 @@ pub(crate) fn bars(bars: &[(String, f64)], is_ratio: bool) -> String {
 }
 
 /// Returns the `<svg>` element that `draw` paints, with the extra elements that `draw` returns on top.
-fn svg(height: u32, draw: impl FnOnce(&Area<'_>) -> DrawResult<String>) -> String {
+fn svg(size: (u32, u32), draw: impl FnOnce(&Area<'_>) -> DrawResult<String>) -> String {
     let mut out = String::new();
     // Dropping the drawing area closes the element.
-    let extra = draw(&SVGBackend::with_string(&mut out, (WIDTH, height)).into_drawing_area());
+    let extra = draw(&SVGBackend::with_string(&mut out, size).into_drawing_area());
     let extra = extra.expect("drawing into a string does no I/O");
     out.replacen("<svg ", "<svg role=\"img\" ", 1).replacen("</svg>", &format!("{extra}</svg>"), 1)
 }
