@@ -158,6 +158,15 @@ impl Process {
             .unwrap_or_else(|| panic!("{arguments:?} failed to start:\n{}", log_of(data_dir)))
     }
 
+    /// Stops the process gracefully (SIGTERM), and waits for it to exit.
+    ///
+    /// # Panics
+    /// If the wait call fails.
+    pub fn stop(mut self) {
+        executor::terminate(self.0.id());
+        self.0.wait().expect("a child");
+    }
+
     /// Returns the exit status if the process has exited.
     ///
     /// # Panics

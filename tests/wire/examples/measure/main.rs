@@ -1,11 +1,16 @@
-//! Benchmarks on local processes: `measure kills [N]`, `restarts [ROUNDS]`, `disk [N]`, `balance [REGIONS]`, `scale
-//! [REGIONS]`, `hotspot [QPS_THRESHOLD]`, `moves [MIB]` and `replica-moves [MIB]`. The results are in
-//! docs/performance.md.
+//! Benchmarks on local processes. The Makefile's `measure` target lists them, and docs/performance.md has the results.
 
 mod balance;
+#[allow(dead_code, reason = "the tests use the rest")]
+#[path = "../../tests/it/common/mod.rs"]
+mod common;
 mod hotspot;
+mod links;
 mod migration;
 mod scale;
+mod sites;
+mod upgrade;
+mod wide_area;
 
 use std::time::Duration;
 
@@ -14,11 +19,7 @@ use basalt_wire::disk_faults::{DiskFault, FaultyCluster};
 use basalt_wire::leader_kills::{CONFIG, kill_repeatedly};
 use basalt_wire::probe::quantiles;
 use basalt_wire::rolling_restart::restart_one_by_one;
-
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.expect("a runtime").block_on(work)
-}
+use common::block_on;
 
 fn kills(count: u32) {
     let mut cluster = Cluster::replicated(3, 1, CONFIG);
@@ -42,7 +43,8 @@ fn disk(rounds: u32) {
 fn main() {
     let mut arguments = std::env::args().skip(1);
     let what = arguments.next().unwrap_or_default();
-    let number = arguments.next().and_then(|number| number.parse::<u32>().ok());
+    let argument = arguments.next();
+    let number = argument.as_ref().and_then(|number| number.parse::<u32>().ok());
     match what.as_str() {
         "kills" => kills(number.unwrap_or(30)),
         "restarts" => restarts(number.unwrap_or(3)),
@@ -52,8 +54,15 @@ fn main() {
         "moves" => migration::unreplicated(number.unwrap_or(512)),
         "replica-moves" => migration::replicated(number.unwrap_or(256)),
         "scale" => scale::run(number.unwrap_or(5000)),
+        "sites" => wide_area::latency(),
+        "site-loss" => wide_area::site_loss(),
+        "catch-up" => wide_area::catch_up(),
+        "distant-cores" => wide_area::distant_cores(),
+        "upgrade" if argument.is_some() => upgrade::run(argument.unwrap_or_default().as_ref()),
         _ => {
             eprintln!("usage: measure kills|restarts|disk|balance|hotspot|scale|moves|replica-moves [NUMBER]");
+            eprintln!("       measure sites|site-loss|catch-up|distant-cores");
+            eprintln!("       measure upgrade OLD_BINARY");
             std::process::exit(2);
         }
     }

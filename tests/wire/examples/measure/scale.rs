@@ -3,18 +3,21 @@
 use std::time::{Duration, Instant};
 
 use basalt_wire::cluster::Cluster;
-use basalt_wire::probe::client;
+use basalt_wire::probe::{Probes, quantiles};
 use basalt_wire::process::resident_bytes;
-use tikv_client::KvPair;
+use proto::kvrpcpb::SplitRegionResponse;
 
-/// Regions of four keys (17 bytes per pair), with the default PD heartbeat intervals.
-const CONFIG: &str = "[coprocessor]\nregion-max-size = \"102B\"\nregion-split-size = \"68B\"\n\
-                      [raftstore]\nregion-split-check-diff = \"1B\"\n";
-const KEYS_PER_REGION: u32 = 4;
+use crate::common::clients::Clients;
+use crate::common::{block_on, split_request};
+
+/// The regions that one split creates.
+const SPLIT_KEYS: u32 = 100;
+/// The regions that are written to while a node is killed.
+const ACTIVE_REGIONS: u32 = 100;
 /// Length of the idle measurement, which includes one round of region heartbeats.
 const IDLE_PERIOD: Duration = Duration::from_secs(60);
-/// Time limit for pending splits.
-const TIMEOUT: Duration = Duration::from_secs(600);
+/// Time limit for the splits, and for hibernation.
+const TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Returns the CPU time of a process.
 fn cpu(pid: u32) -> Duration {
@@ -40,19 +43,19 @@ fn wait_until_hibernating(cluster: &Cluster) {
 
 /// Prints the resource use of the idle cluster.
 fn measure_idle(cluster: &Cluster, empty_bytes: u64) {
-    let regions = cluster.regions().len() as u64;
+    let regions = cluster.get("/pd/api/v1/regions/count")["count"].as_u64().expect("a count");
     let resident: u64 = (0..3).map(|number| resident_bytes(cluster.pid(number))).sum();
     let busy = || (0..3).map(|number| cpu(cluster.pid(number))).sum::<Duration>();
     let sent = "basalt_shard_raft_sent_total";
     let (messages, cpu) = (sum(cluster, sent), busy());
     std::thread::sleep(IDLE_PERIOD);
     println!(
-        "{regions} regions: {} MiB resident, {} bytes per replica; {} Raft messages/s between nodes; {}% \
-         of one CPU in total",
+        "{regions} regions: {} MiB resident, {} bytes per replica; {} Raft messages/s between nodes; {:.1}% \
+         of a CPU per node",
         resident >> 20,
         resident.saturating_sub(empty_bytes) / (3 * regions),
         (sum(cluster, sent) - messages) / IDLE_PERIOD.as_secs(),
-        (busy() - cpu).as_millis() / (IDLE_PERIOD.as_millis() / 100),
+        (busy() - cpu).div_duration_f64(IDLE_PERIOD) * 100.0 / 3.0,
     );
     let each = |name| sum(cluster, name) / (3 * regions);
     println!(
@@ -62,64 +65,56 @@ fn measure_idle(cluster: &Cluster, empty_bytes: u64) {
     );
 }
 
-/// Writes each key once through a new client.
-fn write(cluster: &Cluster, keys: std::ops::Range<u32>) {
-    const BATCH: usize = 200;
-    let pair = |i| KvPair(format!("key-{i:08}").into_bytes().into(), b"value".to_vec());
-    super::block_on(async {
-        let (raw, started) = (client(&cluster.pd).await, Instant::now());
-        for first in keys.clone().step_by(BATCH) {
-            while let Err(error) = raw.batch_put((first..keys.end).take(BATCH).map(pair)).await {
-                println!("a batch failed after {:.1?}; retrying", started.elapsed());
-                assert!(started.elapsed() < TIMEOUT, "{error}");
+fn key(number: u32) -> Vec<u8> {
+    format!("key-{number:08}").into_bytes()
+}
+
+/// Splits off the regions with these numbers from the last one.
+async fn grow(cluster: &Cluster, numbers: std::ops::Range<u32>) {
+    let (clients, started) = (Clients::connect(cluster).await, Instant::now());
+    for first in numbers.clone().step_by(SPLIT_KEYS as usize) {
+        let keys: Vec<Vec<u8>> = (first..numbers.end).take(SPLIT_KEYS as usize).map(key).collect();
+        loop {
+            let route = clients.put(&keys[0], b"value").await;
+            let request =
+                split_request(&route.context(route.leader), &keys.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            let response: SplitRegionResponse = clients.store(route.leader).tikv("SplitRegion", &request).await;
+            if response.region_error.is_none() || route.region.start_key >= keys[0] {
+                break;
             }
+            assert!(started.elapsed() < TIMEOUT, "{response:?}");
         }
-    });
-}
-
-/// Rewrites `keys` until there are enough regions. A newly split region is checked again only after a write.
-fn grow(cluster: &Cluster, keys: std::ops::Range<u32>, regions: usize) {
-    let started = Instant::now();
-    loop {
-        write(cluster, keys.clone());
-        std::thread::sleep(Duration::from_secs(1));
-        let found = cluster.regions().len();
-        if found >= regions {
-            return;
-        }
-        assert!(started.elapsed() < TIMEOUT, "{found} of {regions} regions");
     }
+    println!("split into {} regions in {:.1?}", numbers.end, started.elapsed());
 }
 
+/// `regions` is the final number. The cluster is also measured at a tenth of it.
 pub(crate) fn run(regions: u32) {
-    let mut cluster = Cluster::replicated(3, 1, CONFIG);
+    let mut cluster = Cluster::replicated(3, 1, "");
     let empty: u64 = (0..3).map(|number| resident_bytes(cluster.pid(number))).sum();
     println!("1 region: {} MiB resident", empty >> 20);
-    let mut written = 0;
-    for part in [5, 2, 1] {
-        let wanted = regions / part;
-        // A region may hold one extra key.
-        grow(&cluster, written..wanted * (KEYS_PER_REGION + 1), wanted as usize);
-        written = wanted * (KEYS_PER_REGION + 1);
+    for numbers in [1..regions / 10, regions / 10..regions] {
+        block_on(grow(&cluster, numbers));
         wait_until_hibernating(&cluster);
         measure_idle(&cluster, empty);
     }
-    restart(&mut cluster);
+    block_on(kill(&mut cluster, regions));
+    wait_until_hibernating(&cluster);
+    measure_idle(&cluster, empty);
 }
 
-/// Kills a node and restarts it immediately.
-fn restart(cluster: &mut Cluster) {
-    let (regions, logged) = (cluster.regions().len(), cluster.metric(1, "basalt_shard_log_unflushed_bytes"));
+/// Kills the node with the most leaders while some regions are active, and restarts it.
+async fn kill(cluster: &mut Cluster, regions: u32) {
+    let keys = (0..ACTIVE_REGIONS).map(|number| key(number * (regions / ACTIVE_REGIONS)));
+    let probes = Probes::start(&cluster.pd, keys).await;
+    probes.outages(Instant::now()).await;
+    let victim = cluster.with_most_leaders();
+    let logged = cluster.metric(victim, "basalt_shard_log_unflushed_bytes");
+    cluster.signal("KILL", victim);
+    println!("a node is killed: write outage per active region: {}", quantiles(&probes.outages(Instant::now()).await));
+    cluster.kill(victim);
     let started = Instant::now();
-    cluster.kill(1);
-    let dead = started.elapsed();
-    cluster.launch(1);
-    let ready = started.elapsed();
-    println!("kill: exited after {dead:.0?}, replayed {} KiB of log, ready after {ready:.0?}", logged >> 10);
-    write(cluster, 0..100 * KEYS_PER_REGION);
-    println!("a new client finished writing to 100 of {regions} regions after {:.1?}", started.elapsed());
-    wait_until_hibernating(cluster);
-    let baseline = Instant::now();
-    write(cluster, 0..100 * KEYS_PER_REGION);
-    println!("the same writes without a kill: {:.1?}", baseline.elapsed());
+    tokio::task::block_in_place(|| cluster.launch(victim));
+    println!("it replayed {} KiB of log, and was ready after {:.1?}", logged >> 10, started.elapsed());
+    probes.finish().await;
 }
