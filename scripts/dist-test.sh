@@ -1,0 +1,124 @@
+#!/usr/bin/env bash
+# Runs a cluster from each product of `make dist`: the package, the tarball and the binary that cargo has installed. The
+# README's program, which uses the tikv-client crate, then writes to it. Needs root.
+#
+# Each run has private mount, network and PID namespaces. They hide the checkout and all build directories, keep the
+# package's files off this machine, and leave the default ports free.
+set -euo pipefail
+
+fail() {
+  echo "dist-test: $1" >&2
+  tail -n 20 "$work"/*.log >&2
+  exit 1
+}
+
+# wait_for WHAT COMMAND...
+wait_for() {
+  local what=$1 deadline=$((SECONDS + 60))
+  shift
+  until "$@" >>"$work/commands.log" 2>&1; do
+    [ "$SECONDS" -lt "$deadline" ] || fail "timed out waiting for $what"
+    sleep 0.2
+  done
+}
+
+isolate() {
+  local directory
+  ip link set lo up
+  for directory in etc usr var; do
+    mkdir -p "$work/$product/$directory/"{upper,work}
+    mount -t overlay overlay "/$directory" \
+      -o "lowerdir=/$directory,upperdir=$work/$product/$directory/upper,workdir=$work/$product/$directory/work"
+  done
+  # The package's scripts must not reach this machine's systemd.
+  for directory in /run "$@"; do
+    [ ! -d "$directory" ] || mount -t tmpfs tmpfs "$directory"
+  done
+}
+
+# Runs a unit's command as its user. Sets `started` to the process.
+start_unit() {
+  local command
+  read -ra command < <(sed -n 's/^ExecStart=\(.*\) .OPTIONS$/\1/p' "$1")
+  setpriv --reuid basalt --regid basalt --clear-groups "${command[@]}" >>"$work/$product.log" 2>&1 &
+  started=$!
+}
+
+check_cluster() {
+  wait_for "a node" basalt ctl put probe 1
+  [ "$("$work/client")" = "hello from a core of its own" ] || fail "the client has not read its value"
+  wait_for "a healthy cluster" basalt ctl health
+  wait_for "the console" curl --disable --fail --silent --noproxy '*' http://127.0.0.1:2379/console/main.js
+}
+
+run_units() {
+  local pd
+  if command -v systemd-analyze >/dev/null; then
+    systemd-analyze verify --man=no "$1"/basalt-{pd,node}.service || fail "systemd refuses the units"
+  fi
+  start_unit "$1/basalt-pd.service"
+  pd=$started
+  start_unit "$1/basalt-node.service"
+  check_cluster
+  for pid in "$started" "$pd"; do
+    kill "$pid"
+    wait "$pid" || fail "a process did not stop cleanly"
+  done
+}
+
+test_package() {
+  dpkg --install "$work"/*.deb >>"$work/dpkg.log"
+  run_units /usr/lib/systemd/system
+  echo "# edited" >>/etc/basalt/node.toml
+  dpkg --install "$work"/*.deb >>"$work/dpkg.log"
+  grep -q "# edited" /etc/basalt/node.toml || fail "an upgrade has replaced the configuration"
+  dpkg --purge basalt >>"$work/dpkg.log"
+  [[ ! -e /usr/bin/basalt && -d /var/lib/basalt/node ]] || fail "a purge must remove the binary and keep the data"
+}
+
+# The steps of docs/deployment.md.
+test_tarball() {
+  tar -xf "$work"/*.tar.gz -C "$work/$product" --strip-components=1
+  cd "$work/$product"
+  install bin/basalt /usr/local/bin
+  install -D -m 644 -t /etc/basalt config/*
+  install -D -m 644 -t /etc/systemd/system systemd/*
+  useradd --system --user-group --home-dir /var/lib/basalt basalt
+  # systemd's StateDirectory.
+  install -d -o basalt -g basalt /var/lib/basalt
+  run_units /etc/systemd/system
+}
+
+test_cargo() {
+  PATH=$work/install/bin:$PATH
+  basalt dev --cores 1 --data-dir "$work/$product/data" >>"$work/$product.log" 2>&1 &
+  check_cluster
+}
+
+if [ "${1:-}" = --inside ]; then
+  work=$2 product=$3
+  shift 3
+  cd "$work"
+  isolate "$@"
+  "test_$product"
+  exit
+fi
+
+cd "$(dirname "$0")/.."
+. scripts/lib.sh
+[ "$(id -u)" -eq 0 ] || { echo "dist-test: run as root, which the namespaces need" >&2; exit 1; }
+[ -f "$BASALT_TARGET_DIR/dist/SHA256SUMS" ] || { echo "dist-test: run \`make dist\` first" >&2; exit 1; }
+scripts/deps.sh dist-test
+cargo build --release --package feature-set --package basalt-wire --example first_session
+
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+cp -r "$BASALT_TARGET_DIR/dist/"* scripts/dist-test.sh "$work"
+cp "$BASALT_TARGET_DIR/release/examples/first_session" "$work/client"
+for product in package tarball cargo; do
+  step "$product" timeout 300 unshare --mount --net --pid --fork --kill-child --mount-proc \
+    env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
+    "$work/dist-test.sh" --inside "$work" "$product" \
+    "$BASALT_TARGET_DIR" "$BASALT_ROOT" "$BASALT_CACHE" "${CARGO_HOME:-$HOME/.cargo}"
+done
+echo "dist-test: 3 passed, 0 failed"
