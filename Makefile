@@ -36,7 +36,7 @@ build:
 deps:
 	@. scripts/env.sh
 
-## Everything that CI checks, apart from `monitoring-test`, `interop` and `tidb-test`.
+## Everything that CI checks, apart from `monitoring-test`, `console-test`, `interop` and `tidb-test`.
 test:
 	scripts/test.sh
 
@@ -106,6 +106,20 @@ backup-test:
 monitoring-test: build
 	scripts/monitoring.sh
 
+## The web console in headless Chromium. Saves screenshots in target/console. Needs apt, or Chromium on the path.
+.PHONY: console-test
+console-test: build
+	scripts/console.sh
+
+## A tarball and a Debian package of the last commit, in target/dist. The first run compiles RocksDB.
+.PHONY: dist dist-test
+dist:
+	scripts/dist.sh
+
+## Run a cluster from each product of `make dist`, with the checkout and the build directories hidden. Needs root.
+dist-test:
+	scripts/dist-test.sh
+
 ## Formatting, layering, features, lints, licences, documentation.
 check:
 	scripts/check.sh
@@ -154,9 +168,11 @@ pd-scale:
 ## Measure failover and scaling on real processes. WHAT is kills, restarts, disk, balance, scale, moves (region migration
 ## between cores) or replica-moves (the same with three replicas). NUMBER counts kills, rounds, regions or MiB.
 ## WHAT=hotspot puts all load on one small range; its NUMBER is split.qps-threshold.
+## WHAT=sites, site-loss, catch-up and distant-cores run over delayed links, and need root.
+## WHAT=upgrade replaces BASELINE=old/basalt by this build under load.
 measure:
 	$(BUILD) --package basalt --package basalt-wire --bin basalt --example measure
-	$(TARGET)/release/examples/measure $(WHAT) $(NUMBER)
+	$(TARGET)/release/examples/measure $(WHAT) $(or $(NUMBER),$(BASELINE))
 
 ## Remove cargo's output, including the build directory that checkouts share. Downloaded tools stay.
 clean:

@@ -9,7 +9,7 @@ step "format" cargo fmt --all --check
 step "format of the fuzz entry points" rustfmt --edition 2024 --check fuzz/fuzz_targets/*.rs
 step "layering" python3 scripts/layering.py
 step "features" scripts/features.sh
-step "Go, Python and shell" scripts/lint.sh
+step "other languages" scripts/lint.sh
 step "cargo deny" scripts/deny.sh
 step "clippy" cargo clippy --release --workspace --all-targets -- -D warnings
 step "cargo doc" env RUSTDOCFLAGS="${RUSTDOCFLAGS:-} -D warnings" cargo doc --release --workspace --no-deps

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the system packages that a build needs: a C++ compiler, libclang for RocksDB's bindings, and ccache.
-# `deps.sh check` adds those of `make check`, `deps.sh faults` those of `make faults`, and `deps.sh shellcheck` that one program.
+# `deps.sh check`, `faults`, `dist`, `dist-test` and `console` add those of that script, and `deps.sh shellcheck` that one program.
 set -euo pipefail
 
 missing=()
@@ -16,6 +16,18 @@ case ${1:-} in
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3 python3-venv)
     ;;
   faults) command -v mkfs.ext4 >/dev/null || missing+=(e2fsprogs) ;;
+  dist)
+    command -v git >/dev/null || missing+=(git)
+    ! command -v dpkg-deb >/dev/null || command -v dpkg-shlibdeps >/dev/null || missing+=(dpkg-dev)
+    ;;
+  dist-test)
+    command -v ip >/dev/null || missing+=(iproute2)
+    command -v curl >/dev/null || missing+=(curl)
+    ;;
+  console)
+    command -v chromium >/dev/null || missing+=(chromium fonts-dejavu-core)
+    python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3 python3-venv)
+    ;;
   shellcheck) command -v shellcheck >/dev/null || missing+=(shellcheck) ;;
 esac
 
@@ -31,7 +43,7 @@ if [ ${#missing[@]} -gt 0 ]; then
   command -v apt-get >/dev/null || { echo "basalt: please install: ${missing[*]}" >&2; exit 1; }
   echo "installing ${missing[*]}"
   $sudo apt-get update -qq
-  $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "${missing[@]}" >/dev/null
+  $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 fi
 
 command -v cargo >/dev/null || {

@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Lints every C++, Go, Python and shell file that lint-exempt.txt does not list, and type-checks Python files other than tests.
+# Lints every C++, Go, JavaScript, Python and shell file that lint-exempt.txt does not list, and type-checks JavaScript
+# and Python files other than tests.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
 shellcheck_version=0.11.0
+npm_packages=(@biomejs/biome@2.6.11 typescript@7.1.2 uplot@1.6.32)
 exempt=scripts/lint-exempt.txt
 
 lint_shell() {
@@ -35,6 +37,28 @@ lint_cpp() {
   manifest=$(cargo metadata --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
     grep -o '"manifest_path":"[^"]*/librocksdb-sys-[^"]*' | cut -d'"' -f4)
   "$tools/bin/clang-tidy" --quiet "$@" -- -std=c++20 -Wall -Wextra -isystem "$(dirname "$manifest")/rocksdb/include"
+}
+
+# Also checks that the console's copy of uPlot is that of the package.
+lint_javascript() {
+  local tools file
+  if ! command -v npm >/dev/null; then
+    echo "SKIPPED: biome and tsc, since npm is not installed"
+    return
+  fi
+  tools=$BASALT_CACHE/npm-$(echo "${npm_packages[*]}" | cksum | cut -d' ' -f1)
+  if [ ! -e "$tools/complete" ]; then
+    mkdir -p "$tools"
+    npm install --silent --ignore-scripts --no-audit --no-fund --prefix "$tools" "${npm_packages[@]}"
+    touch "$tools/complete"
+  fi
+  tools=$tools/node_modules
+  "$tools/.bin/biome" lint --error-on-warnings "$@"
+  "$tools/.bin/tsc" --noEmit --allowJs --checkJs --strict --allowUmdGlobalAccess --target es2022 --module es2022 \
+    --lib es2022,dom "$@" pd/console/types.d.ts "$tools/uplot/dist/uPlot.d.ts"
+  for file in uPlot.iife.min.js uPlot.min.css; do
+    cmp "pd/console/uplot/$file" "$tools/uplot/dist/$file"
+  done
 }
 
 # vet DIRECTORY [FLAG...]: go vet takes whole packages, so its findings in exempt files are dropped.
@@ -76,13 +100,15 @@ lint_go() {
 }
 
 files=$(git -c core.quotePath=false ls-files --cached --others --exclude-standard | grep -vxFf "$exempt")
-shell=() python=() go=() cpp=()
+shell=() python=() go=() cpp=() javascript=()
 while read -r file; do
   [ -f "$file" ] || continue
   case $file in
     *.sh) shell+=("$file") ;;
     *.py) python+=("$file") ;;
     *.cc) cpp+=("$file") ;;
+    pd/console/uplot/*) ;;
+    *.js) javascript+=("$file") ;;
     *.go) go+=("$file") ;;
     *)
       [ -x "$file" ] || continue
@@ -98,4 +124,5 @@ done <<<"$files"
 [ ${#python[@]} -eq 0 ] || lint_python "${python[@]}"
 [ ${#go[@]} -eq 0 ] || lint_go "${go[@]}"
 [ ${#cpp[@]} -eq 0 ] || lint_cpp "${cpp[@]}"
-echo "lint: ${#shell[@]} shell, ${#python[@]} Python, ${#cpp[@]} C++ and ${#go[@]} Go files"
+[ ${#javascript[@]} -eq 0 ] || lint_javascript "${javascript[@]}"
+echo "lint: ${#shell[@]} shell, ${#python[@]} Python, ${#javascript[@]} JavaScript, ${#cpp[@]} C++ and ${#go[@]} Go files"

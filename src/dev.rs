@@ -216,6 +216,8 @@ fn print_hints(ready: &Value, config: &Config) {
     let ready = &ready["ready"];
     let pd = ready["pd"].as_str().unwrap_or_default();
     eprintln!("placement driver  {pd}");
+    let scheme = if config.tls().flags().is_empty() { "http" } else { "https" };
+    eprintln!("console           {scheme}://{}/console", pd.split(',').next().unwrap_or(pd));
     for node in ready["nodes"].as_array().into_iter().flatten() {
         let text = |key: &str| node[key].as_str().unwrap_or_default().to_string();
         eprintln!("node {:<13}{}   status page {}", node["store_id"].to_string(), text("address"), text("status"));

@@ -19,6 +19,7 @@
 //! - [`unsafe_recovery`] plans the recovery of regions that have lost their quorum.
 //! - [`resource`] divides the request units of resource groups between clients.
 //! - [`tso`] allocates timestamps in memory, below a durable upper bound.
+//! - `console` serves the web console, whose files are in `pd/console/`.
 //! - [`storage`] is the file journal of a member's log and state.
 //!
 //! The leader's state is rebuilt from the committed state in each term and dropped when the term ends. Uncommitted
@@ -28,6 +29,7 @@
 
 mod clock;
 mod config;
+mod console;
 mod http;
 pub mod kv;
 mod member;

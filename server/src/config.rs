@@ -80,6 +80,8 @@ pub trait ConfigSource: std::fmt::Debug + Send + Sync {
     fn update(&self, changes: &serde_json::Map<String, serde_json::Value>) -> Result<DiskConfig, String>;
     /// Returns the current `basalt.latency-target`.
     fn latency_target(&self) -> std::time::Duration;
+    /// Returns the current `basalt.slow-request-threshold`.
+    fn slow_request_threshold(&self) -> std::time::Duration;
 }
 
 /// The memory that a node may use, and how it is divided.

@@ -53,7 +53,7 @@ pub(crate) fn start(
         }
         CoreMessage::Requests { from, requests } => service::serve_remote(&service, from, requests),
         CoreMessage::Control(control) => match *control {
-            Control::Shard(message) => handle_shard_message(&handler_host, message),
+            Control::Shard(message) => handle_shard_message(&handler_host, &service, message),
             Control::Txn(message) => handle_txn_message(&service, message),
             Control::Snapshot(message) => snapshot::handle(&handler_host, message),
             Control::Migration(message) => {
@@ -86,7 +86,7 @@ pub(crate) fn start(
     Dispatcher { max_ts_sync, reader, server, health }
 }
 
-fn handle_shard_message(host: &Rc<CoreHost>, message: ShardMessage) {
+fn handle_shard_message(host: &Rc<CoreHost>, service: &TikvService, message: ShardMessage) {
     match message {
         ShardMessage::Report => report_regions(host),
         ShardMessage::ReportRegions { shard, regions } => {
@@ -128,7 +128,7 @@ fn handle_shard_message(host: &Rc<CoreHost>, message: ShardMessage) {
         ShardMessage::ComputeHash { region, safe_point, reply } => {
             consistency::start_check(host, region, safe_point, reply)
         }
-        ShardMessage::TakeLoad { reply } => reply.send(shard::status::take_load(host)),
+        ShardMessage::TakeLoad { reply } => reply.send(shard::status::take_load(host, service.take_request_stats())),
         ShardMessage::Describe { reply } => {
             reply.send(host.shards().iter().map(|shard| shard::status::describe(shard, host.core)).collect())
         }

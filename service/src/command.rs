@@ -72,6 +72,16 @@ pub(crate) fn names() -> impl Iterator<Item = &'static str> {
     COMMANDS.iter().map(|(name, _)| *name)
 }
 
+/// Returns the tags in index order.
+pub(crate) fn tags() -> impl Iterator<Item = u32> {
+    COMMANDS.iter().map(|(_, tag)| *tag)
+}
+
+/// Returns the method name of a command, which is empty for an unknown one.
+pub(crate) fn name(tag: u32) -> &'static str {
+    index(tag).map_or("", |index| COMMANDS[index].0)
+}
+
 /// Returns whether the command with this tag is supported.
 pub(crate) fn is_supported(tag: u32) -> bool {
     index(tag).is_some()

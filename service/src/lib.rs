@@ -7,7 +7,8 @@
 //! - `admission` rejects it if that core is overloaded. `health` reports the overload to clients and PD.
 //! - `request` decodes it, admits it under the `memory_quota`, and takes snapshots for it.
 //! - `raw`, `txn` or `split` executes it, reading through `point_read` and `scan` and latching through `latch_wait`.
-//! - `response`, `errors` and `undetermined` encode its failures. `tracker`, `stage` and `metrics` record its cost.
+//! - `response`, `errors` and `undetermined` encode its failures. `tracker`, `stage` and `metrics` record its cost,
+//!   and `request_stats` reports it to PD's console.
 //!
 //! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector,
 //! [`backup`] backups, and [`import`] bulk imports.
@@ -29,6 +30,7 @@ mod point_read;
 mod raft;
 mod raw;
 mod request;
+mod request_stats;
 mod response;
 mod router;
 mod sampling;

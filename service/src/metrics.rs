@@ -114,9 +114,14 @@ impl ServiceMetrics {
         stages.iter().for_each(|(index, time)| self.commands.stages[index].observe(time, requests as u64));
         if elapsed > SLOW_THRESHOLD && requests > 0 {
             let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-            let command = command::index(tag).and_then(|index| command::names().nth(index)).unwrap_or_default();
+            let command = command::name(tag);
             tracing::warn!(command, requests, micros, ?stages, details = ?tracker.details(now), "slow request");
         }
+    }
+
+    /// Returns the latencies of the commands, in index order.
+    pub(crate) fn latencies_by_command(&self) -> &[LatencyHistogram] {
+        &self.commands.latencies
     }
 
     /// Counts the scalar functions of a coprocessor plan.

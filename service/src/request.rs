@@ -36,11 +36,14 @@ pub(crate) struct Request {
     pub(crate) reservation: Reservation,
     /// The region that the request has looked up.
     pub(crate) region: Cell<Option<RegionId>>,
+    /// The lock that the request has last waited for.
+    pub(crate) awaited_lock: Option<Box<proto::corepb::LockHolder>>,
 }
 
 impl Request {
     pub(crate) fn new(service: Rc<TikvService>, deadline: Option<Instant>, tracker: Tracker) -> Request {
-        Request { service, deadline, tracker, reservation: Reservation::default(), region: Cell::new(None) }
+        let (reservation, region, awaited_lock) = Default::default();
+        Request { service, deadline, tracker, reservation, region, awaited_lock }
     }
 
     /// Returns the future that serves the request. Each command has its own future type, so reads allocate half as much
@@ -104,7 +107,7 @@ impl Request {
             }
             Err(CommandError::Region(RegionError::Undetermined)) => {
                 count(&self.service.metrics.undetermined);
-                self.service.metrics.observe(tag, 1, &self.tracker, now);
+                self.observe(tag, 1, now);
                 return RemoteResponse::Undetermined;
             }
             Err(CommandError::Region(error)) => {
@@ -119,7 +122,7 @@ impl Request {
             Err(CommandError::Read(error)) => self.read_failure(error),
             Err(CommandError::Key(error)) => R::key(*error),
         };
-        self.service.metrics.observe(tag, 1, &self.tracker, now);
+        self.observe(tag, 1, now);
         RemoteResponse::Bytes(self.service.response_quota.track(response.into_encoded()))
     }
 

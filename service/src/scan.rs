@@ -12,6 +12,7 @@ use crate::TikvService;
 use crate::memory_quota::Reservation;
 use crate::request::{Request, region_view};
 use crate::response::Outcome;
+use crate::stage::Stage;
 use engine::{RegionView, Tier};
 use shard::RegionRead;
 
@@ -50,10 +51,10 @@ impl Request {
         }
         match step {
             Ok(Step::Done) => self.reserve_quota(before + scan.bytes())?,
-            Ok(Step::More) => scan = self.scan_in_pool(view, scan, before, false).await?,
+            Ok(Step::More) => scan = self.scan_in_pool(view, scan, before, false, None).await?,
             Err(ReadError::NotCached) => {
                 self.record_cache_miss();
-                scan = self.scan_in_pool(view, scan, before, read.fills_cache).await?;
+                scan = self.scan_in_pool(view, scan, before, read.fills_cache, Some(executor::now())).await?;
             }
             Err(error) => return Err(error.into()),
         }
@@ -62,12 +63,14 @@ impl Request {
     }
 
     /// Completes `scan` in the blocking pool. Only the first job, which is as long as a short scan, may fill the cache.
+    /// After a cache miss at `missed_at`, that job counts as the wait for the missing blocks.
     async fn scan_in_pool<W: Scanner>(
         &mut self,
         view: RegionView,
         mut scan: W,
         before: u64,
         mut fills_cache: bool,
+        mut missed_at: Option<base::Instant>,
     ) -> Outcome<W> {
         let view = view.with_tier(Tier::Disk);
         let mut slices = SHORT_SCAN_SLICES;
@@ -90,6 +93,9 @@ impl Request {
             (fills_cache, slices) = (false, usize::MAX);
             let step;
             (scan, step) = executor::blocking(Class::Scan, work).await?;
+            if let Some(since) = missed_at.take() {
+                self.tracker.record_wait(Stage::CacheMiss, since);
+            }
             if step == Step::Done {
                 return Ok(scan);
             }

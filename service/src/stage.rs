@@ -14,7 +14,7 @@ pub(crate) enum Stage {
     LatchWait,
     /// Waiting for another transaction's pessimistic lock.
     LockWait,
-    /// Waiting for the blocks that a point read or a conflict check missed in the block cache.
+    /// Waiting for the blocks that a point read, a short scan or a conflict check missed in the block cache.
     CacheMiss,
     /// From the previous stage until the Raft loop proposes the write: checks, flow control and the previous log write.
     Propose,

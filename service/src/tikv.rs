@@ -16,6 +16,7 @@ use crate::header::Header;
 use crate::memory_quota::{RequestQuota, ResponseQuota};
 use crate::metrics::ServiceMetrics;
 use crate::raw::causal_ts::CausalTsProvider;
+use crate::request_stats::RequestStats;
 use crate::router::parse_header;
 use crate::txn::StaleReads;
 use crate::txn::concurrency_manager::ConcurrencyManager;
@@ -33,6 +34,7 @@ const READ_AHEAD_DIVISOR: u64 = 8;
 pub struct TikvService {
     pub(crate) host: Rc<CoreHost>,
     pub(crate) metrics: ServiceMetrics,
+    pub(crate) request_stats: RequestStats,
     pub(crate) backup: BackupMetrics,
     pub(crate) admission: Admission,
     pub(crate) read_ahead: Rc<ReadAhead>,
@@ -54,6 +56,7 @@ impl TikvService {
             read_ahead: ReadAhead::new(config.request_bytes / READ_AHEAD_DIVISOR),
             host,
             metrics: ServiceMetrics::default(),
+            request_stats: RequestStats::default(),
             backup: BackupMetrics::default(),
             concurrency: ConcurrencyManager::default(),
             waiters: Rc::default(),

@@ -331,6 +331,9 @@ keys! {
     /// `0s` to reject none. Can be changed at run time.
     #[key("basalt.latency-target", "duration")]
     latency_target: Duration = ShardConfig::default().latency_target,
+    /// The console lists the slowest of the requests that take at least this long. Can be changed at run time.
+    #[key("basalt.slow-request-threshold", "duration")]
+    slow_request_threshold: Duration = ShardConfig::default().slow_request_threshold,
     /// A hot region is split only while it has more than this fraction of its shard's load. 0 splits as far as TiKV
     /// does, which breaks up batches of requests. 1 disables load-based splits.
     #[key("basalt.split-min-load-share", "ratio")]

@@ -13,6 +13,7 @@ pub(super) const LOG_LEVEL: &str = "log.level";
 const CAPACITY: &str = "raftstore.capacity";
 const RESERVE_SPACE: &str = "storage.reserve-space";
 const LATENCY_TARGET: &str = "basalt.latency-target";
+const SLOW_THRESHOLD: &str = "basalt.slow-request-threshold";
 
 /// The configuration of a running node.
 #[derive(Debug)]
@@ -41,9 +42,10 @@ impl LiveConfig {
                 CAPACITY => config.capacity = parse(key, value)?.capacity,
                 RESERVE_SPACE => config.reserve_space = parse(key, value)?.reserve_space,
                 LATENCY_TARGET => config.latency_target = parse(key, value)?.latency_target,
+                SLOW_THRESHOLD => config.slow_request_threshold = parse(key, value)?.slow_request_threshold,
                 _ => bail!(
-                    "nothing was changed, because only {LOG_LEVEL}, {CAPACITY}, {RESERVE_SPACE} and {LATENCY_TARGET} \
-                     change at run time: {}",
+                    "nothing was changed, because only {LOG_LEVEL}, {CAPACITY}, {RESERVE_SPACE}, {LATENCY_TARGET} and \
+                     {SLOW_THRESHOLD} change at run time: {}",
                     refusal(key)
                 ),
             }
@@ -68,6 +70,10 @@ impl server::ConfigSource for LiveConfig {
 
     fn latency_target(&self) -> std::time::Duration {
         self.config().latency_target
+    }
+
+    fn slow_request_threshold(&self) -> std::time::Duration {
+        self.config().slow_request_threshold
     }
 }
 

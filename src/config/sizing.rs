@@ -299,6 +299,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         entry_max_bytes: config.raft_entry_max_size.min(ENTRY_BYTES_MAX as u64),
         log_stall: config.log_stall,
         latency_target: config.latency_target,
+        slow_request_threshold: config.slow_request_threshold,
         hibernates: config.hibernate_regions,
         advance_ts_interval: config.advance_ts_interval,
         gc: GcConfig {

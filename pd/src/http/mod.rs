@@ -16,6 +16,7 @@ mod settings;
 mod stores;
 mod unsafe_recovery;
 
+use crate::console;
 use crate::service::LeaderState;
 use crate::state::{GcScope, State};
 use encoding::{Query, unescape};
@@ -88,6 +89,8 @@ async fn route(leader_state: &Rc<LeaderState>, request: &HttpRequest) -> Reply {
         ("GET", ["pd", "api", "v1", rest @ ..]) => get(leader_state, rest, &query).await,
         (_, ["pd", "api", "v1", rest @ ..]) => change(leader_state, request, rest, &query).await,
         (_, ["pd", "api", "v2", "keyspaces", rest @ ..]) => keyspaces::route(leader_state, request, rest, &query).await,
+        ("GET", ["console", "data", "state"]) => ok(console::state(leader_state)),
+        ("GET", ["console", "data", "heat-map"]) => ok(console::heat_map(leader_state)),
         _ => Err(Failure::not_found()),
     }
 }

@@ -28,6 +28,11 @@ impl HttpHandler for RestHandler {
             if request.method == "GET" && request.path == "/metrics" {
                 return HttpResponse::new(200, "text/plain; version=0.0.4", super::metrics::render(&member, &net));
             }
+            if request.method == "GET"
+                && let Some(file) = crate::console::file(&request.path)
+            {
+                return file;
+            }
             let leader = member.leader().map(|leader| leader.id).filter(|leader| *leader != member.own_id());
             match leader {
                 Some(leader) if !is_local(&request) => forward_to_leader(&member, leader, request).await,

@@ -1,6 +1,7 @@
 //! The state, services and background tasks that a member has while it is the leader.
 
 use super::Member;
+use crate::console;
 use crate::service::{self, Identity, LeaderState, MemberContext};
 use crate::state::State;
 use base::ClusterId;
@@ -73,6 +74,8 @@ impl Member {
             executor::spawn_local(Class::Background, Rc::clone(&leader_state).keep_keyspace_bounds()),
             executor::spawn_local(Class::Background, Rc::clone(&leader_state).save_consumption()),
             executor::spawn_local(Class::Background, Rc::clone(&leader_state).watch_region_health()),
+            executor::spawn_local(Class::Background, console::sample_requests(Rc::clone(&leader_state))),
+            executor::spawn_local(Class::Background, console::sample_regions(Rc::clone(&leader_state))),
             executor::spawn_local(Class::Background, leader_state.schedule()),
         ];
         *term.tasks.borrow_mut() = tasks;

@@ -30,6 +30,7 @@ impl CoreScheduler for CoreHandler {
         }
         let moves = leader_state.scheduler_mut().core_heartbeat(executor::now(), &request);
         let moves = moves.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        leader_state.console.requests.borrow_mut().record(executor::now(), request);
         add(&leader_state.metrics.core_heartbeats_total, 1);
         Ok(CoreHeartbeatResponse { header: leader_state.header(), moves })
     }

@@ -12,6 +12,7 @@ use super::store_stats::StoreStatsTable;
 use super::tso::TsoAllocator;
 use crate::clock::{SteadyClock, lease_now};
 use crate::config::PdConfig;
+use crate::console::Console;
 use crate::metrics::PdMetrics;
 use crate::raft::LeaseState;
 use crate::region_tree::RegionTree;
@@ -58,6 +59,7 @@ pub(crate) struct LeaderState {
     /// The result of the last count; `None` before the first of this term.
     pub(crate) region_health: Cell<Option<RegionHealth>>,
     pub(crate) store_stats: RefCell<StoreStatsTable>,
+    pub(crate) console: Console,
     pub(super) resolved_ts: RefCell<ResolvedTsTracker>,
     pub(super) resource_usage: RefCell<UsageTable>,
     pub(super) cluster_clock: RefCell<SteadyClock>,
@@ -101,6 +103,7 @@ impl LeaderState {
             region_tree: RefCell::new(region_tree),
             region_health: Cell::new(None),
             store_stats: RefCell::new(store_stats),
+            console: Console::default(),
             resolved_ts: RefCell::new(resolved_ts),
             resource_usage: RefCell::default(),
             cluster_clock: RefCell::new(cluster_clock),

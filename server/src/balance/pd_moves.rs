@@ -90,6 +90,7 @@ pub(super) fn describe_core(core: u32, load: &CoreLoad, busy: Duration) -> corep
         queries: load.peers.iter().map(|peer| peer.load.operations()).sum(),
         peer_count: load.peer_count as u64,
         peers: busiest.into_iter().take(PEERS_PER_CORE).map(describe).collect(),
+        requests: Some(load.requests.clone()),
         ..Default::default()
     }
 }

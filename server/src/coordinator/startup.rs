@@ -156,6 +156,7 @@ async fn start(
         small_snapshot_bytes: node.config.snapshots.small_bytes,
     });
     shared.resources.overload.set_target(node.config.shard.latency_target);
+    shared.resources.set_slow_request_threshold(node.config.shard.slow_request_threshold);
     send_to_cores(node, || ToCore::Open { shared: shared.clone(), shards: ident.shards, ident: ident.clone() }).await?;
     let mut claims: Vec<Claim> = Vec::new();
     let mut all_tombstones = Tombstones::new();

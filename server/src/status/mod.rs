@@ -150,6 +150,7 @@ impl Status {
             let limits = source.update(&changes.map_err(|error| format!("the body is not a JSON object: {error}"))?)?;
             *self.node.disk_limits() = limits;
             self.host.node.resources.overload.set_target(source.latency_target());
+            self.host.node.resources.set_slow_request_threshold(source.slow_request_threshold());
             Ok(HttpResponse::text(200, ""))
         };
         match request.method.as_str() {

@@ -72,6 +72,11 @@ base::metrics! {
     }
 }
 
+/// Returns whether the command with this tag is a point read or a scan.
+pub(crate) fn is_read(tag: u32) -> bool {
+    matches!(Lane::of(tag), Some(Lane::Read | Lane::Scan))
+}
+
 impl Admission {
     pub(crate) fn new(resources: Arc<NodeResources>) -> Admission {
         Admission {

@@ -48,7 +48,7 @@ impl TikvService {
         shared_read.shard.record_read(region, tracker.keys, tracker.bytes);
         shared_read.shard.record_shared_reads(region, shared);
         self.metrics.shared_reads.update(|before| before + shared);
-        self.metrics.observe(tag::RAW_GET, served, tracker, executor::now());
+        shared_read.request.observe(tag::RAW_GET, served, executor::now());
         responses
     }
 }

@@ -72,7 +72,7 @@ impl TikvService {
             Err(_) => return None,
         };
         self.admission.record_replication(puts.requests.len(), &request.tracker);
-        self.metrics.observe(tag::RAW_PUT, puts.requests.len(), &request.tracker, executor::now());
+        request.observe(tag::RAW_PUT, puts.requests.len(), executor::now());
         Some(response)
     }
 }

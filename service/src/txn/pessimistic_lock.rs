@@ -13,7 +13,6 @@ use super::scheduler::{Job, Queued, RunResult, WaitOptions, holders};
 use super::waiter_manager::Edges;
 use crate::request::Request;
 use crate::response::{CommandError, Outcome};
-use crate::stage::Stage;
 use engine::RegionView;
 
 /// The default and maximum lock wait (`pessimistic-txn.wait-for-lock-timeout`).
@@ -72,7 +71,7 @@ impl Request {
                 // The retry detects what happened to the region.
                 () = region_changed => Ok(WakeUp::Retry),
             };
-            self.tracker.record_wait(Stage::LockWait, since);
+            self.record_lock_wait(&info, holders(&info).first().map_or(0, |holder| holder.0), since);
             match woken? {
                 WakeUp::Retry | WakeUp::HeldBy(_) => {}
                 WakeUp::TimedOut(change) => return Err(TxnError::KeyIsLocked(blocking_lock(info, change)).into()),

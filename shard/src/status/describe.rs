@@ -43,12 +43,13 @@ pub fn reports(shard: &Shard, from: RegionId, limit: usize) -> (Vec<RegionReport
 }
 
 /// Returns and resets the load of the core's peers. Visits only the peers that had load.
-pub fn take_load(host: &CoreHost) -> CoreLoad {
+pub fn take_load(host: &CoreHost, requests: proto::corepb::RequestStats) -> CoreLoad {
     let shards = host.shards();
     CoreLoad {
         busy_nanos_total: executor::metrics().busy_nanos_total.iter().map(std::cell::Cell::get).sum(),
         peer_count: shards.iter().map(|shard| shard.regions()).sum(),
         peers: shards.iter().flat_map(|shard| shard.load.take_report(shard.ctx.id, &shard.peers)).collect(),
+        requests,
     }
 }
 

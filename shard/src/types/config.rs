@@ -58,6 +58,8 @@ pub struct ShardConfig {
     pub response_bytes: u64,
     /// The initial latency target of admission control (`basalt.latency-target`). Zero disables load shedding.
     pub latency_target: Duration,
+    /// The initial time from which a request is reported as slow (`basalt.slow-request-threshold`).
+    pub slow_request_threshold: Duration,
     /// How long a throttled writer waits before it gets `ServerIsBusy`.
     pub busy_timeout: Duration,
     /// Raw keys end in an 8-byte timestamp (API V2), which split keys must omit.
@@ -217,6 +219,7 @@ impl Default for ShardConfig {
             raft_queue_bytes: 256 << 20,
             request_bytes: 256 << 20,
             latency_target: Duration::from_millis(50),
+            slow_request_threshold: Duration::from_millis(100),
             response_bytes: 256 << 20,
             busy_timeout: Duration::from_secs(1),
             versioned_raw_keys: false,

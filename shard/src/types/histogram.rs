@@ -17,6 +17,14 @@ pub struct LatencyHistogram {
 }
 
 impl LatencyHistogram {
+    /// The upper bounds of all buckets but the last, in microseconds.
+    pub const BOUNDS_MICROS: [u64; BOUNDS.len()] = BOUNDS;
+
+    /// Returns the number of observations in each bucket.
+    pub fn counts(&self) -> impl Iterator<Item = u64> {
+        self.buckets.iter().map(Cell::get)
+    }
+
     /// Records `count` observations of `latency`, rounded to microseconds.
     #[inline]
     pub fn observe(&self, latency: Duration, count: u64) {

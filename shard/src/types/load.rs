@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use base::{RegionId, ShardId};
-use proto::pdpb;
+use proto::{corepb, pdpb};
 
 /// The number of keys that cost about as much as one request.
 const KEYS_PER_UNIT: u64 = 16;
@@ -97,6 +97,8 @@ pub struct CoreLoad {
     pub peer_count: usize,
     /// The peers that had load since the last report.
     pub peers: Vec<PeerLoad>,
+    /// The requests that have finished since the last report.
+    pub requests: corepb::RequestStats,
 }
 
 /// The regions of a shard whose counters are not zero. Collecting the load visits only these.

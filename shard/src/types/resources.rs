@@ -21,6 +21,8 @@ pub struct NodeResources {
     pub stalls: AtomicUsize,
     /// The latency target and the load of the cores.
     pub overload: OverloadGauge,
+    /// `basalt.slow-request-threshold`, in nanoseconds.
+    slow_request_nanos: AtomicU64,
     /// The disk rate limit for sending and receiving snapshots.
     pub snapshot_io: TokenBucket,
     /// The rate limit for GC reads and deletions.
@@ -48,6 +50,7 @@ impl NodeResources {
             storage,
             stalls,
             overload,
+            slow_request_nanos: AtomicU64::new(u64::MAX),
             snapshot_io,
             gc_io,
             lock_bytes,
@@ -57,6 +60,16 @@ impl NodeResources {
             removed_stores: RemovedStores::default(),
             liveness,
         })
+    }
+
+    /// Returns the time from which a request is reported to PD as slow.
+    pub fn slow_request_threshold(&self) -> std::time::Duration {
+        std::time::Duration::from_nanos(self.slow_request_nanos.load(Ordering::Relaxed))
+    }
+
+    /// Sets that time for all cores.
+    pub fn set_slow_request_threshold(&self, threshold: std::time::Duration) {
+        self.slow_request_nanos.store(u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 }
 

@@ -6,7 +6,7 @@ import select
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -54,7 +54,13 @@ def _end(process: subprocess.Popen, log: Path) -> None:
 
 @contextmanager
 def dev(
-    folder: Path, nodes: int = 1, config: str = "", cores: int = 1, keeps_data: bool = False, pds: int = 1
+    folder: Path,
+    nodes: int = 1,
+    config: str = "",
+    cores: int = 1,
+    keeps_data: bool = False,
+    pds: int = 1,
+    flags: Sequence[str] = (),
 ) -> Iterator[dict]:
     """A cluster on free ports; what it says of itself when it is ready. Of the folder its log stays, and its data if
     the next one there is to go on with them."""
@@ -65,7 +71,7 @@ def dev(
     (folder / "node.toml").write_text(config)
     log = folder / "log"
     command = [os.fspath(binary()), "dev", "--die-with-parent", "--pd-port", "0", "--allow-buffered"]
-    command += ["--nodes", str(nodes), "--cores", str(cores), "--pds", str(pds)]
+    command += ["--nodes", str(nodes), "--cores", str(cores), "--pds", str(pds), *flags]
     command += ["--data-dir", os.fspath(folder / "data"), "--config", os.fspath(folder / "node.toml")]
     with log.open("ab") as errors:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors)

@@ -1,0 +1,65 @@
+// Polls PD and updates the page.
+
+import { createCharts } from "./charts.js";
+import { byId, element } from "./dom.js";
+import { showHealth, showUnreachable } from "./health.js";
+import { createHeatMap } from "./heat-map.js";
+import { showNodes } from "./nodes.js";
+import { showSlowRequests } from "./slow-requests.js";
+
+const POLL_MS = 2000;
+const TIMEOUT_MS = 5000;
+
+const showCharts = createCharts();
+const showHeatMap = createHeatMap();
+
+/**
+ * @template T
+ * @param {string} path
+ * @returns {Promise<T>}
+ */
+async function get(path) {
+  const response = await fetch(path, { cache: "no-store", signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (!response.ok) throw new Error(`PD responded with status ${response.status}, ${await response.text()}`);
+  return response.json();
+}
+
+/** @type {(operators: State["operators"]) => void} */
+function showOperators({ count, first }) {
+  const lines = first.map((text) => element("div", "", element("code", "", text)));
+  if (count > first.length) lines.push(element("p", "muted", `${count - first.length} more`));
+  byId("operators").replaceChildren(...(count ? lines : [element("p", "muted", "None.")]));
+}
+
+/** @returns {Promise<void>} */
+async function refresh() {
+  /** @type {[State, HeatMap, Member[]]} */
+  const [state, heatMap, members] = await Promise.all([
+    get("/console/data/state"),
+    get("/console/data/heat-map"),
+    get("/pd/api/v1/health"),
+  ]);
+  byId("about").textContent = `cluster ${state.cluster_id} · PD leader ${state.leader} · version ${state.version}`;
+  showHealth(state, members);
+  showNodes(state);
+  showCharts(state.points);
+  showHeatMap(heatMap);
+  showOperators(state.operators);
+  showSlowRequests(state.slow_requests);
+}
+
+/** @returns {Promise<void>} */
+async function poll() {
+  if (!byId("paused").matches(":checked")) {
+    try {
+      await refresh();
+      document.body.classList.remove("stale");
+    } catch (error) {
+      showUnreachable(error instanceof Error ? error.message : String(error));
+      document.body.classList.add("stale");
+    }
+  }
+  setTimeout(poll, POLL_MS);
+}
+
+poll();

@@ -1,0 +1,70 @@
+// The JSON of pd/src/console/view.rs and of /pd/api/v1/health. Keys are in hex.
+
+interface Member {
+  name: string;
+  health: boolean;
+}
+
+interface Core {
+  load: number;
+  busy: number;
+  regions: number;
+  hottest: { region: number; is_leader: boolean; load: number }[];
+}
+
+interface Store {
+  id: number;
+  address: string;
+  labels: [string, string][];
+  status: "Up" | "Disconnected" | "Down" | "Offline";
+  silent_s: number;
+  capacity: number;
+  available: number;
+  slow_score: number;
+  is_busy: boolean;
+  is_stopping: boolean;
+  regions: number;
+  leaders: number;
+  cores: Core[];
+}
+
+interface Summary {
+  rate: number;
+  p50_us: number | null;
+  p99_us: number | null;
+}
+
+interface Point {
+  time_s: number;
+  reads: Summary;
+  writes: Summary;
+}
+
+interface SlowRequest {
+  time_ms: number;
+  store: number;
+  core: number;
+  region: number;
+  command: string;
+  total_us: number;
+  stages: [string, number][];
+  lock: { start_ts: string; key: string; primary: string } | null;
+}
+
+interface State {
+  cluster_id: string;
+  version: string;
+  leader: string;
+  low_space_ratio: number;
+  regions: number;
+  unhealthy_regions: { unavailable: number; under_replicated: number; leaderless: number } | null;
+  stores: Store[];
+  operators: { count: number; first: string[] };
+  points: Point[];
+  slow_requests: SlowRequest[];
+}
+
+interface HeatMap {
+  rows: { start_key: string; regions: number }[];
+  columns: { time_s: number; loads: number[] }[];
+}

@@ -1,0 +1,107 @@
+//! The JSON that the console's page reads. It may change with any release. `pd/console/types.d.ts` describes it.
+//!
+//! Keys are in hex, and timestamps are strings, because JavaScript's numbers have only 53 bits.
+
+use super::requests::SlowEntry;
+use crate::schedule::load::{HotPeer, StoreLoad};
+use crate::service::LeaderState;
+use proto::metapb::{self, StoreState};
+use serde_json::{Value, json};
+
+const OPERATORS_MAX: usize = 50;
+const HOT_PEERS_PER_CORE: usize = 6;
+
+/// Returns everything but the heat map.
+pub(crate) fn state(leader_state: &LeaderState) -> Value {
+    let stores = leader_state.peek().stores();
+    let stores = stores.iter().filter(|store| store.state() != StoreState::Tombstone);
+    let unhealthy = leader_state.region_health.get().map(|health| {
+        json!({
+            "unavailable": health.unavailable,
+            "under_replicated": health.under_replicated,
+            "leaderless": health.leaderless,
+        })
+    });
+    let requests = leader_state.console.requests.borrow();
+    json!({
+        "cluster_id": leader_state.identity.cluster_id.0.to_string(),
+        "version": env!("CARGO_PKG_VERSION"),
+        "leader": leader_state.identity.name,
+        "low_space_ratio": leader_state.scheduler().config().low_space_ratio,
+        "regions": leader_state.region_tree.borrow().len(),
+        "unhealthy_regions": unhealthy,
+        "stores": stores.map(|store| describe_store(leader_state, store)).collect::<Value>(),
+        "operators": operators(leader_state),
+        "points": requests.points,
+        "slow_requests": requests.slow.iter().rev().map(describe_slow).collect::<Value>(),
+    })
+}
+
+/// Returns the rows of the heat map, and its columns from the oldest.
+pub(crate) fn heat_map(leader_state: &LeaderState) -> Value {
+    let map = leader_state.console.heat_map.borrow();
+    let rows = map.rows().iter().map(|row| json!({ "start_key": hex::encode(&row.start_key), "regions": row.regions }));
+    let columns = map.columns().map(|(time, loads)| {
+        json!({ "time_s": time.seconds(), "loads": loads.iter().map(|load| (load * 10.0).round() / 10.0).collect::<Value>() })
+    });
+    json!({ "rows": rows.collect::<Value>(), "columns": columns.collect::<Value>() })
+}
+
+fn describe_store(leader_state: &LeaderState, store: &metapb::Store) -> Value {
+    let stats = leader_state.store_stats.borrow().get(store.id).stats;
+    let (tree, scheduler) = (leader_state.region_tree.borrow(), leader_state.scheduler());
+    let (regions, leaders) = tree.store_totals(store.id).map_or((0, 0), |totals| (totals.regions(), totals.leaders()));
+    let is_reporting = leader_state.console.requests.borrow().is_reporting(store.id, executor::now());
+    let load = scheduler.controller().loads.stores().get(&store.id).filter(|_| is_reporting);
+    json!({
+        "id": store.id,
+        "address": store.address,
+        "labels": store.labels.iter().map(|label| json!([label.key, label.value])).collect::<Value>(),
+        "status": leader_state.store_status(store).name(),
+        "silent_s": leader_state.store_silence(store.id).as_secs(),
+        "capacity": stats.capacity,
+        "available": stats.available,
+        "slow_score": stats.slow_score,
+        "is_busy": stats.is_busy,
+        "is_stopping": stats.is_stopping,
+        "regions": regions,
+        "leaders": leaders,
+        "cores": load.map_or_else(|| json!([]), describe_cores),
+    })
+}
+
+fn describe_cores(load: &StoreLoad) -> Value {
+    let mut peers: Vec<&HotPeer> = load.peers().values().collect();
+    peers.sort_by(|a, b| b.load.total_cmp(&a.load));
+    let cores = load.cores().iter().enumerate().map(|(index, core)| {
+        let hottest = peers.iter().filter(|peer| peer.core == index).take(HOT_PEERS_PER_CORE);
+        let hottest = hottest.map(|peer| json!({ "region": peer.region, "is_leader": peer.is_leader, "load": peer.load }));
+        json!({ "load": core.load, "busy": core.busy, "regions": core.peer_count, "hottest": hottest.collect::<Value>() })
+    });
+    cores.collect()
+}
+
+fn operators(leader_state: &LeaderState) -> Value {
+    let (scheduler, now) = (leader_state.scheduler(), executor::now());
+    let on_cores = scheduler.core_operators().running();
+    let count = scheduler.controller().operators().count() + on_cores.len();
+    let on_stores = scheduler.controller().operators().map(|operator| operator.describe(now));
+    let all = on_stores.chain(on_cores.values().map(|operator| operator.describe(now)));
+    json!({ "count": count, "first": all.take(OPERATORS_MAX).collect::<Value>() })
+}
+
+fn describe_slow(SlowEntry { store, core, request }: &SlowEntry) -> Value {
+    let lock = request.lock.as_ref().map(|lock| {
+        json!({ "start_ts": lock.start_ts.to_string(), "key": hex::encode(&lock.key), "primary": hex::encode(&lock.primary) })
+    });
+    json!({
+        "time_ms": request.finished_unix_ms,
+        "store": store,
+        "core": core,
+        "region": request.region_id,
+        "command": request.command,
+        "total_us": request.total_us,
+        "stages": request.stages.iter().map(|time| json!([time.stage, time.time_us])).collect::<Value>(),
+        "lock": lock,
+    })
+}
