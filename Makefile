@@ -146,7 +146,8 @@ bench: build
 ## The headline cases at real data sizes, in turn with BASELINE=old/basalt if it is given. Takes BENCH_FLAGS. Needs Redis.
 .PHONY: headline
 headline: build
-	$(TARGET)/release/basalt perf headline --json $(TARGET)/headline.json $(if $(BASELINE),--baseline $(BASELINE)) $(BENCH_FLAGS)
+	$(TARGET)/release/basalt perf headline --json $(TARGET)/headline.json \
+		$(if $(BASELINE),--baseline $(BASELINE) --svg $(TARGET)/headline.svg) $(BENCH_FLAGS)
 
 ## Backup and restore against a bare RocksDB scan and batch puts. SIZES (0.5,5) lists the data sizes in GB. Takes BENCH_FLAGS.
 .PHONY: backup-bench
