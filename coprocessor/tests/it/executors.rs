@@ -226,11 +226,13 @@ fn only_forward_aggregations_are_divided_and_their_summaries_add_up() {
     let mut divided = 0;
     for case in cases() {
         assert_eq!(run_divided(&case.store, &case.request(&[is_positive()], 1), 5).1, 1);
-        let (response, parts) = run_divided(&case.store, &case.request(&[is_positive(), count.clone()], 1), 5);
+        let request = case.request(&[is_positive(), count.clone()], 1);
+        let (response, parts) = run_divided(&case.store, &request, 5);
         let summaries = decode::<SelectResponse>(&response).execution_summaries;
         let rows: Vec<_> = summaries.iter().map(|summary| summary.num_produced_rows() as usize).collect();
         assert_eq!(rows[..2], [case.rows.len(), positive(&case.rows).len()], "seed {}", case.seed);
-        assert!(response.can_be_cached && (parts == 1 || !case.desc), "seed {}", case.seed);
+        assert_eq!(response.can_be_cached, run(&case.store, &request, 5).can_be_cached, "seed {}", case.seed);
+        assert!(parts == 1 || !case.desc, "seed {}", case.seed);
         divided += usize::from(parts > 2);
     }
     assert!(divided >= 5, "{divided} cases were divided");

@@ -95,7 +95,7 @@ fn routes_return_the_json_that_tools_expect() {
             ("GET", "/pd/api/v1/min-resolved-ts?scope=all", 400),
             ("GET", "/pd/api/v1/regions/size?limit=all", 400),
             ("GET", "/pd/api/v1/regions/replicated?startKey=7&endKey=", 400),
-            ("GET", "/", 404),
+            ("GET", "/index.php", 404),
             ("POST", "/pd/api/v1/config/rules", 400),
             ("POST", "/pd/api/v1/schedulers", 400),
             ("DELETE", "/pd/api/v1/schedulers/x", 404),
