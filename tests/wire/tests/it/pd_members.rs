@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use basalt_wire::certificates::with_shared_tls;
 use basalt_wire::pd_cluster::PdCluster;
 use basalt_wire::process::{Process, log_of, wait_for};
-use tikv_client::{Config, RawClient, TimestampExt as _, TransactionClient};
+use tikv_client::{Config, RawClient, TransactionClient};
+
+use crate::common::txn::try_timestamp;
 
 fn config() -> Config {
     with_shared_tls(Config::default())
@@ -24,7 +26,7 @@ async fn clients_and_nodes_survive_pd_leader_kills() {
     let ports = ["--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0", "--cores", "1", "--io", "epoll"];
     let node = Process::start(&[], &[&["serve", "--pd", &pd][..], &ports].concat(), &dir.path().join("node"));
     let raw = RawClient::new_with_config(members.addresses.clone(), config()).await.expect("a client");
-    let tso = TransactionClient::new_with_config(members.addresses.clone(), config()).await.expect("a client");
+    let mut tso = TransactionClient::new_with_config(members.addresses.clone(), config()).await.expect("a client");
     let mut last = 0;
     // Set BASALT_KILLS for a longer measurement.
     let rounds = std::env::var("BASALT_KILLS").ok().and_then(|kills| kills.parse().ok()).unwrap_or(4);
@@ -35,8 +37,11 @@ async fn clients_and_nodes_survive_pd_leader_kills() {
         members.running[leader] = None;
         let killed = Instant::now();
         let timestamp = loop {
-            if let Ok(timestamp) = tso.current_timestamp().await {
-                break timestamp.version();
+            if let Some(timestamp) = try_timestamp(&tso).await {
+                break timestamp;
+            }
+            if let Ok(fresh) = TransactionClient::new_with_config(members.addresses.clone(), config()).await {
+                tso = fresh;
             }
             assert!(killed.elapsed() < Duration::from_secs(60), "no timestamp within a minute");
         };
@@ -70,9 +75,9 @@ async fn take_timestamps(addresses: Vec<String>, done: Arc<AtomicBool>, taken: A
         let Ok(tso) = TransactionClient::new_with_config(addresses.clone(), config()).await else { continue };
         let until = Instant::now() + Duration::from_secs(2);
         while !done.load(Ordering::Relaxed) && Instant::now() < until {
-            if let Ok(timestamp) = tso.current_timestamp().await {
-                assert!(timestamp.version() > last, "{} after {last}", timestamp.version());
-                last = timestamp.version();
+            if let Some(timestamp) = try_timestamp(&tso).await {
+                assert!(timestamp > last, "{timestamp} after {last}");
+                last = timestamp;
                 taken.fetch_add(1, Ordering::Relaxed);
             }
             tokio::time::sleep(Duration::from_millis(2)).await;

@@ -8,7 +8,9 @@ use basalt_wire::http;
 use basalt_wire::pd_cluster::PdCluster;
 use basalt_wire::process::{Process, log_of, wait_for};
 use serde_json::{Value, json};
-use tikv_client::{Config, TimestampExt as _, TransactionClient};
+use tikv_client::{Config, TransactionClient};
+
+use crate::common::txn::try_timestamp;
 
 const HOUR: u64 = 3_600_000 << 18;
 
@@ -21,9 +23,9 @@ fn start_nodes(pd: &str, nodes: usize) -> Cluster {
 async fn timestamp(pd: &str) -> u64 {
     for _ in 0..300 {
         if let Ok(client) = TransactionClient::new_with_config(vec![pd], with_shared_tls(Config::default())).await
-            && let Ok(timestamp) = client.current_timestamp().await
+            && let Some(timestamp) = try_timestamp(&client).await
         {
-            return timestamp.version();
+            return timestamp;
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }

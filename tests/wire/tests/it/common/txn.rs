@@ -89,6 +89,13 @@ async fn move_money(txn: &mut Transaction, from: u32, to: u32, amount: i64) -> t
     txn.commit().await.map(drop)
 }
 
+/// Returns a timestamp, or `None` after an error or a timeout. `tikv-client` sets no timeout for timestamps, and may wait
+/// forever once PD's leader has died. Only a new client recovers from that.
+pub(crate) async fn try_timestamp(client: &TransactionClient) -> Option<u64> {
+    let timestamp = tokio::time::timeout(Duration::from_secs(5), client.current_timestamp()).await.ok()?.ok()?;
+    Some(tikv_client::TimestampExt::version(&timestamp))
+}
+
 /// Reads all balances in one snapshot and checks their total. Returns `None` if the read fails.
 async fn read_balances(client: &TransactionClient, reverse: bool) -> Option<Vec<i64>> {
     let now = client.current_timestamp().await.ok()?;
