@@ -12,7 +12,7 @@ use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use crate::common::clients::Clients;
-use crate::common::{block_on, bytes, pessimistic_bank, txn};
+use crate::common::{block_on, bytes, txn};
 use crate::links::SITES;
 use crate::sites::{Sites, time_until};
 
@@ -116,9 +116,11 @@ pub(crate) fn site_loss() {
             println!("site 0 is back: the rules hold again after {waited:.1?}");
             sleep(Duration::from_secs(3)).await;
         };
-        println!("no transfer is lost: {:?}", pessimistic_bank::run_transfers(bank, faults).await);
-        println!("{} acknowledged puts", probes.acknowledged());
+        // The transfers are optimistic: a pessimistic lock request that times out would block its key for 20 s.
+        let (transfers, audits) = txn::run_transfers(bank, faults).await;
+        let puts = probes.acknowledged();
         probes.finish().await;
+        println!("{transfers} transfers, {audits} audits with the right total; {puts} acknowledged puts, none lost");
     });
     sites.cluster.check_consistency();
 }
