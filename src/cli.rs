@@ -172,7 +172,8 @@ pub struct PdArgs {
     /// Data directory of this member. Required unless the configuration file has data-dir.
     #[arg(long, env = "BASALT_DATA_DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Time added to the election timeout of 0.5 to 0.8 s, for links that often pause; at most 1m.
+    /// Time added to the election timeout of 0.5 to 0.8 s, for links that often pause; at most 1m. Twice the measured round
+    /// trip is added in any case.
     #[arg(long, default_value = "0s", value_parser = parse_election_delay)]
     pub election_delay: std::time::Duration,
     /// Name of this member. Defaults to pd.

@@ -159,6 +159,10 @@ impl Runs {
             }
         }
         Self::add_usage(&run, usage);
+        if self.runs.is_empty() {
+            // Most idle regions have one run, and the default capacity is four.
+            self.runs.reserve_exact(1);
+        }
         self.runs.push_back(run);
     }
 

@@ -24,6 +24,7 @@ pub mod membership;
 pub mod merge;
 mod peer;
 mod proposals;
+mod round_trip;
 mod send_order;
 pub mod split;
 pub mod state;
@@ -38,3 +39,4 @@ pub use io::{Committed, Effect, Input, RejectReason, Role, RoleKind};
 pub use peer::{Peer, PeerLoad, is_transfer, read_context};
 /// The messages of raft-rs.
 pub use raft_proto::eraftpb;
+pub use round_trip::RoundTrip;

@@ -31,6 +31,7 @@ use prost::Message as _;
 use proto::metapb;
 use raft::RawNode;
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 /// One replica of a region.
 ///
@@ -39,7 +40,7 @@ use std::collections::VecDeque;
 pub struct Peer {
     node: RawNode<LogView>,
     config: RaftConfig,
-    region: metapb::Region,
+    region: Arc<metapb::Region>,
     peer: metapb::Peer,
     seed: u64,
     /// Remaining ticks of `PeerInit::no_vote_ticks`, during which a restarted peer ignores vote requests.
@@ -84,7 +85,7 @@ impl Peer {
         Ok(Peer {
             node,
             config: config.clone(),
-            region: init.region,
+            region: Arc::new(init.region),
             peer: init.peer,
             seed: init.seed,
             no_vote_ticks: init.no_vote_ticks,
@@ -336,7 +337,7 @@ impl Peer {
             region.id,
             region.peers
         );
-        self.region = region;
+        self.region = Arc::new(region);
     }
 
     fn read_index(&mut self, id: u64) {

@@ -24,6 +24,10 @@ impl Proposals {
         self.pending.len()
     }
 
+    pub(crate) fn shrink(&mut self) {
+        self.pending.shrink_to_fit();
+    }
+
     /// Records that `id` was appended at `index` in `term`. `(term, index)` must increase from call to call.
     pub(crate) fn push(&mut self, id: u64, index: u64, term: u64) {
         self.pending.push_back(Proposal { id, index, term });

@@ -48,8 +48,9 @@ pub fn split_region(region: &Region, request: &BatchSplitRequest) -> Result<Vec<
             let split = new.next().expect("one request for each part but the derived one");
             child(region, split)
         };
-        part.start_key = start.clone();
-        part.end_key = end.clone();
+        // A split key is a slice of a network buffer, which the region would otherwise keep allocated.
+        part.start_key = bytes::Bytes::copy_from_slice(start);
+        part.end_key = bytes::Bytes::copy_from_slice(end);
         part.region_epoch = Some(epoch);
         part
     });

@@ -26,7 +26,7 @@ pub fn run_core(node: Arc<Node>, core: CoreId) -> LocalBoxFuture<'static, ()> {
         }
         let from_cores = node.from_cores.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(from_cores) = from_cores else { return };
-        let coordinator = Coordinator::new();
+        let coordinator = Coordinator::new(&node.config.shard);
         let coordinator_task =
             executor::spawn_local(Class::Foreground, coordinator::run(node.clone(), coordinator.clone(), from_cores));
         serve_core(&node, core, start, Some(coordinator)).await;

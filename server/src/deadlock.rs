@@ -26,8 +26,8 @@ use shard::{Reply, ShardMessage, reply};
 
 use crate::coordinator::Coordinator;
 
-/// The longest lock wait: `pessimistic-txn.wait-for-lock-timeout` plus a margin for message delays.
-const WAIT_TTL: Duration = Duration::from_millis(1500);
+/// How much longer than the lock wait timeout the graph keeps a wait, to allow for message delays.
+const WAIT_MARGIN: Duration = Duration::from_millis(500);
 /// How long the detector leader is cached.
 const LEADER_TTL: Duration = Duration::from_secs(1);
 /// The pause after a broken stream or a failed leader lookup.
@@ -69,11 +69,12 @@ pub(crate) struct Detector {
     stream_to: Cell<Option<StoreId>>,
 }
 
-impl Default for Detector {
-    fn default() -> Detector {
+impl Detector {
+    /// Creates a detector for lock waits of up to `wait_max`.
+    pub(crate) fn new(wait_max: Duration) -> Detector {
         Detector {
             waiters: RefCell::default(),
-            graph: RefCell::new(WaitGraph::new(WAIT_TTL)),
+            graph: RefCell::new(WaitGraph::new(wait_max + WAIT_MARGIN)),
             leader: Cell::new(None),
             is_searching: Cell::new(false),
             queue: RefCell::default(),

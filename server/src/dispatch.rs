@@ -88,7 +88,8 @@ pub(crate) fn start(
 
 fn handle_shard_message(host: &Rc<CoreHost>, service: &TikvService, message: ShardMessage) {
     match message {
-        ShardMessage::Report => report_regions(host),
+        ShardMessage::Report => report_regions(host, async |shard| shard.region_ids()),
+        ShardMessage::ReportChanged => report_regions(host, shard::status::regions_to_report),
         ShardMessage::ReportRegions { shard, regions } => {
             if let Some(shard) = host.shard(shard) {
                 let reports = regions.into_iter().flat_map(|region| shard::status::report_of(&shard, region));
@@ -147,20 +148,15 @@ fn handle_txn_message(service: &Rc<TikvService>, message: TxnMessage) {
     }
 }
 
-/// Sends the reports of this core's leaders to the coordinator, in batches because there may be thousands.
-fn report_regions(host: &Rc<CoreHost>) {
+/// Sends the reports of the regions that `select` returns to the coordinator, in batches because there may be thousands.
+fn report_regions(host: &Rc<CoreHost>, select: impl AsyncFn(&shard::Shard) -> Vec<RegionId> + 'static) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         for shard in host.shards() {
-            host.control(CoreId(0), CoordinatorMessage::Sizes(shard::status::follower_sizes(&shard)));
-            let mut from = RegionId(0);
-            loop {
-                let (reports, next) = shard::status::reports(&shard, from, REPORTS_PER_MESSAGE);
-                if !reports.is_empty() {
-                    host.control(CoreId(0), CoordinatorMessage::Heartbeats(reports));
-                }
-                let Some(next) = next else { break };
-                from = next;
+            for regions in select(&shard).await.chunks(REPORTS_PER_MESSAGE) {
+                host.control(CoreId(0), CoordinatorMessage::Sizes(shard::status::follower_sizes(&shard, regions)));
+                let reports = regions.iter().filter_map(|region| shard::status::report_of(&shard, *region));
+                host.control(CoreId(0), CoordinatorMessage::Heartbeats(reports.collect()));
                 executor::yield_now().await;
             }
         }

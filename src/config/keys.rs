@@ -11,8 +11,8 @@ use shard::{GcConfig, LoadSplitConfig, MaintenanceConfig, PessimisticConfig, Sha
 
 use super::security::{no_encryption, no_redaction};
 use super::values::{
-    GrpcCompression, LogSyncMode, SstCompression, address, boolean, choice, duration, integer, list, path, ratio, size,
-    size_in_bytes, size_in_kib, size_or_auto, string, table,
+    GrpcCompression, LogSyncMode, SstCompression, address, boolean, choice, duration, duration_or_millis, integer,
+    list, path, ratio, size, size_in_bytes, size_in_kib, size_or_auto, string, table,
 };
 use crate::logging::{LogFormat, LogLevel};
 
@@ -173,7 +173,7 @@ keys! {
     /// Lets idle regions hibernate: they send no heartbeats until a request or a failure wakes them.
     #[key("raftstore.hibernate-regions", "boolean")]
     hibernate_regions: bool = ShardConfig::default().hibernates,
-    /// Interval between region heartbeats to PD; not 0.
+    /// Interval between region heartbeats to PD; not 0. On a core with over 1,024 regions, idle ones may skip up to nine.
     #[key("raftstore.pd-heartbeat-tick-interval", "duration")]
     pd_heartbeat: Duration = Duration::from_secs(60),
     /// Interval between store heartbeats to PD; not 0.
@@ -228,6 +228,9 @@ keys! {
     /// detects at prewrite.
     #[key("pessimistic-txn.pipelined", "boolean")]
     pipelined_locks: bool = PessimisticConfig::default().pipelined,
+    /// The longest wait of a lock request, after which the client retries it; not 0. A number is in milliseconds.
+    #[key("pessimistic-txn.wait-for-lock-timeout", "duration_or_millis")]
+    lock_wait_timeout: Duration = PessimisticConfig::default().wait_max,
     /// Keeps pessimistic locks in the leader's memory only. Requires `pipelined`.
     #[key("pessimistic-txn.in-memory", "boolean")]
     in_memory_locks: bool = PessimisticConfig::default().in_memory,

@@ -327,6 +327,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
             pipelined: config.pipelined_locks,
             in_memory: config.in_memory_locks,
             region_bytes_max: usize::try_from(config.region_lock_memory).unwrap_or(usize::MAX),
+            wait_max: config.lock_wait_timeout,
             ..Default::default()
         },
         versioned_raw_keys: config.api() == ApiMode::V2,

@@ -75,13 +75,26 @@ fn other_tikv_keys_are_ignored_and_unknown_keys_are_rejected() {
 fn pessimistic_locks_use_tikv_keys_and_defaults() {
     let keys =
         |text: &str| load(text).map(|(config, ignored)| (sized(&config).shard.pessimistic, ignored)).expect(text);
-    let defaults =
-        PessimisticConfig { pipelined: true, in_memory: true, region_bytes_max: 512 << 10, node_bytes_max: 100 << 20 };
+    let defaults = PessimisticConfig {
+        pipelined: true,
+        in_memory: true,
+        region_bytes_max: 512 << 10,
+        node_bytes_max: 100 << 20,
+        wait_max: Duration::from_secs(1),
+    };
     assert_eq!(keys(""), (defaults, Vec::new()));
     let text =
         "[pessimistic-txn]\nin-memory = false\nin-memory-peer-size-limit = \"1MiB\"\nwake-up-delay-duration = \"20ms\"";
     let changed = PessimisticConfig { in_memory: false, region_bytes_max: 1 << 20, ..defaults };
     assert_eq!(keys(text), (changed, vec!["pessimistic-txn.wake-up-delay-duration".to_owned()]));
+    let wait = |value: &str| format!("[pessimistic-txn]\nwait-for-lock-timeout = {value}");
+    for value in ["'3s'", "3000"] {
+        assert_eq!(
+            keys(&wait(value)),
+            (PessimisticConfig { wait_max: Duration::from_secs(3), ..defaults }, Vec::new())
+        );
+    }
+    assert!(["0", "-1"].iter().all(|value| load(&wait(value)).is_err()));
 }
 
 #[test]

@@ -54,6 +54,7 @@ impl Config {
         }
         for (key, value, min) in [
             ("basalt.gc-poll-interval", self.gc_poll_interval, INTERVAL_MIN),
+            ("pessimistic-txn.wait-for-lock-timeout", self.lock_wait_timeout, Duration::from_millis(1)),
             ("pd.update-interval", self.pd_update_interval, INTERVAL_MIN),
             ("basalt.scrub-interval", self.scrub_interval, Duration::from_secs(1)),
         ] {

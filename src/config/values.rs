@@ -113,6 +113,13 @@ fn to_duration(value: &Value) -> Result<Duration> {
         .map_or_else(|| bail!("{value} is not a duration; write it like \"500ms\" or \"10s\""), parse_duration)
 }
 
+fn to_duration_or_millis(value: &Value) -> Result<Duration> {
+    match value.as_integer() {
+        Some(millis) => parse_duration(&format!("{millis}ms")),
+        None => to_duration(value),
+    }
+}
+
 fn to_boolean(value: &Value) -> Result<bool> {
     let boolean = value.as_bool().or_else(|| value.as_str()?.trim().to_ascii_lowercase().parse().ok());
     boolean.with_context(|| format!("expected true or false, found {value}"))
@@ -180,6 +187,7 @@ format_module!(size: u64, read: to_size, write: format_size);
 format_module!(size_in_kib: u64, read: to_size, write: |bytes| format!("{}KiB", bytes >> 10));
 format_module!(size_in_bytes: u64, read: to_size, write: |bytes| format!("{bytes}B"));
 format_module!(duration: Duration, read: to_duration, write: |duration| format!("{}ms", duration.as_millis()));
+format_module!(duration_or_millis: Duration, read: to_duration_or_millis, write: |wait| format!("{}ms", wait.as_millis()));
 format_module!(boolean: bool, read: to_boolean, write: identity);
 format_module!(string: String, read: to_string, write: identity);
 format_module!(path: PathBuf, read: |value| to_string(value).map(PathBuf::from), write: |path| path.display().to_string());

@@ -94,7 +94,7 @@ fn variable(key: &Key) -> String {
 /// Formats a default value, with the largest exact unit for a size or a duration.
 fn format_default(key: &Key, value: &Value) -> String {
     let text = value.as_str().unwrap_or_default();
-    if key.format == "duration" {
+    if key.format.starts_with("duration") {
         let duration = jiff::SignedDuration::try_from(parse_duration(text).expect(key.name)).expect(key.name);
         format!("`\"{duration:#}\"`")
     } else if key.format.starts_with("size") {

@@ -7,6 +7,7 @@ use crate::io::{Effect, RejectReason};
 use base::{PeerId, RegionId};
 use proto::metapb;
 use raft::{ProgressState, StateRole};
+use std::sync::Arc;
 
 impl Peer {
     /// Returns the region as of the last [`Peer::set_region`] or [`Input::ConfChanged`](crate::Input::ConfChanged).
@@ -20,7 +21,14 @@ impl Peer {
             raft_proto::conf_state_eq(&conf_state(&region), &conf_state(&self.region)),
             "only ConfChanged may change the peers"
         );
-        self.region = region;
+        self.region = Arc::new(region);
+    }
+
+    /// Replaces the peer's copy of the region by `region` if they are equal, to save memory.
+    pub fn share_region(&mut self, region: &Arc<metapb::Region>) {
+        if self.region == *region {
+            self.region = Arc::clone(region);
+        }
     }
 
     /// Returns the region's id.

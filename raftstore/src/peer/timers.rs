@@ -53,5 +53,6 @@ impl Peer {
         self.node.raft.read_only.read_index_queue.shrink_to_fit();
         self.effects.shrink_to_fit();
         self.applying.shrink_to_fit();
+        self.proposals.shrink();
     }
 }

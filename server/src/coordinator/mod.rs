@@ -67,7 +67,7 @@ pub(crate) struct Coordinator {
 }
 
 impl Coordinator {
-    pub(crate) fn new() -> Rc<Coordinator> {
+    pub(crate) fn new(config: &shard::ShardConfig) -> Rc<Coordinator> {
         let (region_map, _) = RegionMap::from_claims([], Vec::new(), &BTreeMap::new());
         Rc::new(Coordinator {
             region_map: RefCell::new(region_map),
@@ -80,7 +80,7 @@ impl Coordinator {
             unreported_splits: RefCell::default(),
             unannounced_regions: RefCell::default(),
             tombstones: RefCell::default(),
-            detector: Detector::default(),
+            detector: Detector::new(config.pessimistic.wait_max),
             recovery: unsafe_recovery::Recovery::default(),
             pinned: RefCell::default(),
             uninitialized: RefCell::default(),

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use base::{CoreId, PeerId, RegionId, ShardId};
+use bytes::Bytes;
 use proto::metapb;
 use shard::{Control, MigrationTicket, Placement, Route, SnapshotRefusal};
 
@@ -27,8 +28,8 @@ impl Coordinator {
             shard,
             migration_number,
             version: version_of(region),
-            start: region.start_key.to_vec(),
-            end: region.end_key.to_vec(),
+            start: Bytes::copy_from_slice(&region.start_key),
+            end: Bytes::copy_from_slice(&region.end_key),
             bytes,
         };
         region_map.update(id, placement);

@@ -175,11 +175,13 @@ pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinato
     }
 }
 
-/// Requests the leader reports of all cores once per period.
+/// Requests the periodic leader reports of all cores.
 pub(crate) async fn region_heartbeats(node: Arc<Node>, host: Rc<CoreHost>) {
     loop {
         executor::sleep(node.config.region_heartbeat).await;
-        request_reports(&host);
+        for core in 0..host.node.mailboxes.len() {
+            host.control(CoreId(core as u16), ShardMessage::ReportChanged);
+        }
     }
 }
 

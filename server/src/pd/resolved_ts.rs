@@ -25,7 +25,9 @@ pub(crate) async fn advance(coordinator: Rc<Coordinator>, pause: Duration) {
 async fn round(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
     let fresh = TimeStamp(pd.timestamps(1).await?);
     let Some(per_core) = host.request_all(|reply| TxnMessage::Resolve { fresh, reply }).await else { return Ok(()) };
-    let resolved: ResolvedTimestamps = per_core.into_iter().flatten().collect();
+    let mut resolved: ResolvedTimestamps = per_core.concat();
+    // Each shard's regions are in order, so this only merges them.
+    resolved.sort();
     let min_ts = min_resolved_ts(coordinator.region_map.borrow().versions(), &resolved, fresh);
     match min_ts {
         Some(min_ts) => pd.report_min_resolved_ts(host.node.store.0, min_ts.0).await,
@@ -35,13 +37,14 @@ async fn round(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) -> Res
 
 /// Returns the minimum resolved timestamp of `regions` (id and epoch version), or `None` if one is unknown: a region
 /// may have been created, migrated, split or merged during the round. A minimum over the others could be too high, and
-/// PD never lowers a reported value.
+/// PD never lowers a reported value. Both lists are in ascending order.
 fn min_resolved_ts(
     mut regions: impl Iterator<Item = (RegionId, u64)>,
     resolved: &ResolvedTimestamps,
     fresh: TimeStamp,
 ) -> Option<TimeStamp> {
-    regions.try_fold(fresh, |min_ts, region| Some(min_ts.min(*resolved.get(&region)?)))
+    let mut rest = resolved.iter();
+    regions.try_fold(fresh, |min_ts, region| Some(min_ts.min(rest.find(|(other, _)| *other == region)?.1)))
 }
 
 #[cfg(test)]

@@ -15,9 +15,6 @@ use crate::request::Request;
 use crate::response::{CommandError, Outcome};
 use engine::RegionView;
 
-/// The default and maximum lock wait (`pessimistic-txn.wait-for-lock-timeout`).
-const WAIT_MS_MAX: u64 = 1000;
-
 impl Request {
     /// Acquires pessimistic locks. If another transaction holds one, waits until its release, a timeout or a deadlock.
     pub(super) async fn kv_pessimistic_lock(
@@ -42,7 +39,10 @@ impl Request {
     ) -> Outcome<kv::PessimisticLockResponse> {
         let context = message.context.clone().unwrap_or_default();
         let start_ts = TimeStamp(message.start_version);
-        let until = wait_until(message.wait_timeout, self.deadline);
+        // Without the shard, the request fails before it can wait.
+        let shard = self.service.host.local(RegionId(context.region_id));
+        let wait_max = shard.map_or(Duration::ZERO, |shard| shard.ctx.config.pessimistic.wait_max);
+        let until = wait_until(message.wait_timeout, wait_max, self.deadline);
         loop {
             let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
             let job = Job {
@@ -104,11 +104,11 @@ fn blocking_lock(original: Box<kv::LockInfo>, change: Option<Box<HolderChange>>)
 }
 
 /// Returns when a request with this `wait_timeout` stops waiting, or `None` if it does not wait.
-fn wait_until(wait_timeout: i64, deadline: Option<Instant>) -> Option<Instant> {
-    let millis = match wait_timeout {
-        0 => WAIT_MS_MAX,
-        timeout => u64::try_from(timeout).ok()?.min(WAIT_MS_MAX),
+fn wait_until(wait_timeout: i64, wait_max: Duration, deadline: Option<Instant>) -> Option<Instant> {
+    let wait = match wait_timeout {
+        0 => wait_max,
+        timeout => Duration::from_millis(u64::try_from(timeout).ok()?).min(wait_max),
     };
-    let until = executor::now() + Duration::from_millis(millis);
+    let until = executor::now() + wait;
     Some(deadline.map_or(until, |deadline| until.min(deadline)))
 }

@@ -43,7 +43,7 @@ impl TikvService {
     pub async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> ResolvedTimestamps {
         self.concurrency.record_pd_ts(fresh);
         for shard in self.host.shards() {
-            let Leaders { awake: mut regions, hibernating } = shard::read::leaders(&shard);
+            let Leaders { awake: mut regions, hibernating } = shard::read::leaders(&shard).await;
             regions.extend(self.resolve_hibernating(&shard, &hibernating, fresh).await);
             for chunk in regions.chunks(REGIONS_PER_BATCH) {
                 let mut updates: BTreeMap<StoreId, Vec<kv::LeaderInfo>> = BTreeMap::new();
@@ -59,7 +59,11 @@ impl TikvService {
                 executor::yield_now().await;
             }
         }
-        self.host.shards().iter().flat_map(|shard| shard::read::resolved_timestamps(shard)).collect()
+        let mut resolved = ResolvedTimestamps::new();
+        for shard in self.host.shards() {
+            shard::read::resolved_timestamps(&shard, &mut resolved).await;
+        }
+        resolved
     }
 
     /// Resolves one region. Returns the update and the stores to send it to, or `None` if this peer does not serve it.

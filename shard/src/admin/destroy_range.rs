@@ -31,6 +31,7 @@ async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<
         if base::keys::overlaps(&region.start_key, &region.end_key, start, end) {
             peer.reads.range_deletions += 1;
             peer.meta.stats.measured_bytes = None;
+            shard.peers.checks.add(peer.meta.region_id());
             if peer.phase == Phase::Serving {
                 drop(start_measuring(shard, peer));
             }

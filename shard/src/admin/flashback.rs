@@ -12,8 +12,6 @@
 //!
 //! The flashback commits its writes above its `start_ts`, so any peer can serve reads below that timestamp throughout.
 
-use std::collections::BTreeMap;
-
 use base::{Instant, RegionId};
 use mvcc::Modify;
 use mvcc::txn::TimeStamp;
@@ -23,7 +21,7 @@ use raftstore::command;
 
 use crate::locks::persist::persist_locks;
 use crate::peer::{PeerState, Proposal, WriteResponse, header};
-use crate::state::{Shard, split_into_entries};
+use crate::state::{Peers, Shard, split_into_entries};
 use crate::types::{RegionError, flashback_error};
 
 /// Starts flashback `start_ts` on a region led by this shard, unless it is running. Replaces an abandoned one.
@@ -104,11 +102,7 @@ pub async fn write_flashback(
 }
 
 /// Returns the peer for a flashback request, after all write checks but the one for a running flashback.
-fn flashback_peer<'a>(
-    shard: &Shard,
-    peers: &'a BTreeMap<RegionId, PeerState>,
-    context: &Context,
-) -> Result<&'a PeerState, RegionError> {
+fn flashback_peer<'a>(shard: &Shard, peers: &'a Peers, context: &Context) -> Result<&'a PeerState, RegionError> {
     let region = RegionId(context.region_id);
     let peer = peers.get(&region).ok_or(RegionError::RegionNotFound(region))?;
     peer.check(shard.ctx.store, context)?;

@@ -27,7 +27,6 @@
 //! skipped the CommitMerge. The tombstone of a target that was itself merged away is proof too, because that target had
 //! absorbed all of its own sources before it was merged.
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -42,7 +41,7 @@ use raftstore::epoch::epoch_of;
 use crate::locks::persist::persist_locks;
 use crate::peer::{PeerMeta, PeerState, Phase, Proposal, epoch_not_match, header};
 use crate::raft::step_transfer;
-use crate::state::{MergeInput, PeersMut, Shard, keep_awake};
+use crate::state::{MergeInput, Peers, PeersMut, Shard, keep_awake};
 use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardEvent};
 
 /// How long the source's leader keeps serving and waits for its followers before it abandons the merge.
@@ -144,7 +143,7 @@ async fn wait_for_followers(
 /// Returns the source's peer if it can be merged into `target`.
 fn check_merge_source<'a>(
     shard: &Shard,
-    peers: &'a BTreeMap<RegionId, PeerState>,
+    peers: &'a Peers,
     region: RegionId,
     epoch: &metapb::RegionEpoch,
     target: &metapb::Region,

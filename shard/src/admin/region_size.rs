@@ -55,6 +55,7 @@ pub(crate) fn step_measured(
     // A Raft snapshot or a migration replaces the peer's state, and the new one is not measuring.
     let Some(peer) = peers.get_mut(&region).filter(|peer| peer.activity.measuring) else { return };
     peer.activity.measuring = false;
+    shard.peers.checks.add(region);
     let measured = match result {
         Ok(measured) if peer.meta.version() == before.version() => measured,
         Ok(_) => return shard.run_state.wake(Background::Maintenance),

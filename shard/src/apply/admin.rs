@@ -12,7 +12,7 @@ use raftstore::eraftpb::{Entry, EntryType};
 use raftstore::membership::change_peers;
 
 use crate::apply::entry::{check_header, is_split_or_merge};
-use crate::peer::PeerMeta;
+use crate::peer::{PeerMeta, with_own_keys};
 use crate::types::MergeRecord;
 
 /// Returns the peer changes in an admin command; `None` if it is not a conf change.
@@ -81,7 +81,7 @@ pub(crate) fn apply_merge_state(
     batch: &mut EncodedBatch,
 ) {
     meta.region = std::sync::Arc::new(region);
-    meta.merge = merge;
+    meta.merge = merge.map(Box::new);
     meta.put_all(batch);
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn apply_merge(
         target.stats.merge(&source.stats);
         source.mark_merged(&target.region, record.commit, batch);
     }
-    target.region = std::sync::Arc::new(record.region.clone().unwrap_or_default());
+    target.region = with_own_keys(record.region.clone().unwrap_or_default());
     target.apply_hash.add_merge(record.index, &target.region);
     target.applied_index = record.index;
     target.applied_term = record.term;

@@ -74,7 +74,7 @@ fn load_meta(
     if let Some(stats) = &stats {
         meta.load_stats(stats);
     }
-    meta.merge = merge;
+    meta.merge = merge.map(Box::new);
     if extra.initial_version > 0 {
         meta.initial_version = extra.initial_version;
     }

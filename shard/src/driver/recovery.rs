@@ -1,6 +1,5 @@
 //! Opens a shard: loads the engine's state, replays the log on top of it, and restores the peers.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -122,20 +121,19 @@ pub fn open<'a>(
             None => Vec::new(),
         };
         let claims = peers.values().map(|peer| claim(id, &peer.meta)).collect();
-        let mut restored = BTreeMap::new();
+        let table = PeerTable::new(tombstones.clone(), last_event.max(last_logged));
         for (region, peer) in peers {
             let peer = RecoveringPeer { is_corrupt: peer.is_corrupt || corruption.is_some(), ..peer };
             let peer = restore_peer(peer, &config, seed)
                 .map_err(|error| OpenError::Inconsistent { shard: id, why: format!("region {region}: {error}") })?;
-            restored.insert(region, peer);
+            table.insert(peer);
         }
-        queue_recovered(&config, restored.values_mut());
+        queue_recovered(&config, &table);
         let Environment { transport, on_event, resources, latches } = environment;
         let (snap_dir, metrics, links) = (snap_dir.to_owned(), ShardMetrics::default(), Default::default());
         let ctx =
             ShardContext { id, store, engine, config, snap_dir, metrics, transport, resources, on_event, seed, links };
-        let peers = PeerTable::new(restored, tombstones.clone(), last_event.max(last_logged));
-        let shard = Rc::new(Shard::new(ctx, peers, RunState::new(corruption.is_some()), latches));
+        let shard = Rc::new(Shard::new(ctx, table, RunState::new(corruption.is_some()), latches));
         Ok(Opened { shard, claims, tombstones, corruption, lost, replayed, log })
     })
 }
@@ -158,8 +156,8 @@ fn claim(shard: ShardId, meta: &PeerMeta) -> Claim {
             shard,
             migration_number: meta.migration_number,
             version: meta.version(),
-            start: meta.region.start_key.to_vec(),
-            end: meta.region.end_key.to_vec(),
+            start: meta.region.start_key.clone(),
+            end: meta.region.end_key.clone(),
             bytes: meta.approximate_bytes,
         },
     }

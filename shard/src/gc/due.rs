@@ -6,7 +6,7 @@ use base::RegionId;
 use engine::SafePoints;
 
 use crate::peer::{PeerState, Phase};
-use crate::state::Shard;
+use crate::state::{Check, Shard, check_peers_in_slices};
 use crate::types::add;
 
 /// A region is swept when 1/N of it is estimated to be garbage. Equivalent to TiKV's `gc.ratio-threshold`.
@@ -29,18 +29,25 @@ pub fn record_scan(shard: &Shard, region: RegionId, scanned: u64, found: u64) {
     add(&peer.activity.garbage.skipped, skipped);
     let is_due =
         || shard.ctx.engine.gc_context().safe_points().is_some_and(|points| due_bytes(peer, &points).is_some());
-    if peer.activity.garbage.skipped.get() >= HOT_SKIPPED_ENTRIES && is_due() {
+    if peer.activity.garbage.skipped.get() < HOT_SKIPPED_ENTRIES {
+        return;
+    }
+    if is_due() {
         shard.gc_queue.push(region);
+    } else if !peer.hibernation.is_awake() {
+        // A stale read wakes no peer.
+        shard.peers.checks.add(region);
     }
 }
 
 /// Returns the regions that are due for a sweep, ordered by skipped entries and then by garbage, descending.
-pub(crate) fn due_regions(shard: &Shard, safe_points: &SafePoints) -> VecDeque<RegionId> {
-    let peers = shard.peers.borrow();
-    let rank = |(region, peer): (&RegionId, &PeerState)| {
-        Some((peer.activity.garbage.skipped.get(), due_bytes(peer, safe_points)?, *region))
-    };
-    let mut due: Vec<(u64, u64, RegionId)> = peers.iter().filter_map(rank).collect();
+pub(crate) async fn due_regions(shard: &Shard, safe_points: &SafePoints) -> VecDeque<RegionId> {
+    let mut due: Vec<(u64, u64, RegionId)> = Vec::new();
+    check_peers_in_slices(shard, Check::Gc, |region, peer| {
+        due.extend(due_bytes(peer, safe_points).map(|bytes| (peer.activity.garbage.skipped.get(), bytes, region)));
+        due_bytes_at(peer, u64::MAX).is_some()
+    })
+    .await;
     due.sort_unstable_by(|a, b| b.cmp(a));
     due.into_iter().map(|(.., region)| region).collect()
 }
@@ -52,6 +59,12 @@ pub(crate) fn due_bytes(peer: &PeerState, safe_points: &SafePoints) -> Option<u6
     if safe_point == 0 || !is_collectable(peer) || executor::now() < peer.activity.garbage.retry_at {
         return None;
     }
+    due_bytes_at(peer, safe_point)
+}
+
+/// Returns the estimated bytes of garbage at `safe_point`, if they justify a sweep.
+fn due_bytes_at(peer: &PeerState, safe_point: u64) -> Option<u64> {
+    let meta = &peer.meta;
     // Without an estimate of the garbage, a sweep is due. That sweep produces the estimate.
     let Some(forecast) = &meta.stats.garbage else { return Some(0) };
     let bytes = forecast.bytes_at(safe_point);

@@ -39,7 +39,7 @@ use proto::metapb;
 
 use crate::gc::due::{due_bytes, due_regions, is_collectable};
 use crate::peer::PeerState;
-use crate::state::{Background, Shard, StatsInput};
+use crate::state::{Background, Peers, Shard, StatsInput};
 use crate::types::{InjectedBug, add};
 
 /// Records scanned per blocking-pool job. Takes a few milliseconds from memory.
@@ -141,7 +141,7 @@ impl GcWorker {
                     self.wait_for_gc_work().await;
                 }
                 round = garbage.safe_points().unwrap_or(safe_points);
-                due = due_regions(&self.shard, &round);
+                due = due_regions(&self.shard, &round).await;
                 Ok(())
             };
             if let Err(error) = result {
@@ -203,6 +203,7 @@ impl GcWorker {
                 }
                 _ => stats.garbage = None,
             }
+            self.shard.peers.checks.add(region);
             if swept.is_err() {
                 state.activity.garbage.retry_at = executor::now() + RETRY_DELAY;
             }
@@ -283,6 +284,7 @@ impl GcWorker {
             add(&self.shard.ctx.metrics.gc_deleted_total, after.garbage - before.garbage);
             if let Some(state) = self.shard.peers.borrow_mut().get_mut(&region) {
                 state.meta.record_deletes(after.garbage - before.garbage);
+                self.shard.peers.checks.add(region);
             }
             if add_and_get(&self.unflushed, bytes) >= FLUSH_AFTER_BYTES && !self.shard.run_state.is_closing() {
                 self.unflushed.set(0);
@@ -304,12 +306,7 @@ impl GcWorker {
         Some((view.fill_cache(false), meta.clone()))
     }
 
-    fn collectable_peer<'a>(
-        &self,
-        peers: &'a std::collections::BTreeMap<RegionId, PeerState>,
-        region: RegionId,
-        peer: PeerId,
-    ) -> Option<&'a PeerState> {
+    fn collectable_peer<'a>(&self, peers: &'a Peers, region: RegionId, peer: PeerId) -> Option<&'a PeerState> {
         let is_closing = self.shard.run_state.is_closing();
         peers.get(&region).filter(|state| !is_closing && state.meta.peer_id() == peer && is_collectable(state))
     }

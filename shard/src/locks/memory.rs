@@ -32,7 +32,7 @@ use mvcc::{Cf, Modify};
 use proto::kvrpcpb;
 
 use crate::peer::{PeerState, Phase};
-use crate::state::Shard;
+use crate::state::{Check, Shard, check_peers};
 use crate::types::{PessimisticConfig, RegionError};
 
 /// Calls `inspect` with the in-memory locks of `region`. A command does this together with taking its snapshot.
@@ -45,7 +45,13 @@ pub fn with_pessimistic_locks<T>(shard: &Shard, region: RegionId, inspect: impl 
 
 /// Returns the bytes used by in-memory locks.
 pub fn lock_memory_bytes(shard: &Shard) -> usize {
-    shard.peers.borrow().values().map(|peer| peer.pessimistic_locks.locks.bytes()).sum()
+    let mut total = 0;
+    check_peers(shard, Check::LockMemory, |_, peer| {
+        let bytes = peer.pessimistic_locks.locks.bytes();
+        total += bytes;
+        bytes > 0
+    });
+    total
 }
 
 /// Applies a command's changes in memory if they affect only in-memory pessimistic locks. Returns false if they
@@ -59,7 +65,7 @@ pub fn keep_in_memory(
     context: &kvrpcpb::Context,
     changes: &[Modify],
 ) -> Result<bool, RegionError> {
-    let PessimisticConfig { pipelined, in_memory, region_bytes_max, node_bytes_max } = shard.ctx.config.pessimistic;
+    let PessimisticConfig { pipelined, in_memory, region_bytes_max, node_bytes_max, .. } = shard.ctx.config.pessimistic;
     if !pipelined || !in_memory || changes.iter().any(|change| change.cf() != Cf::Lock) {
         return Ok(false);
     }

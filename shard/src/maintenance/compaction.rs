@@ -14,9 +14,9 @@ use futures_util::FutureExt as _;
 use mvcc::Cf;
 
 use crate::admin::region_size::start_measuring;
-use crate::maintenance::gaps::gaps;
+use crate::maintenance::gaps::TakenRanges;
 use crate::peer::{DEAD_BYTES_MIN, PeerChecks, PeerState, Phase};
-use crate::state::{Background, EngineRange, Shard};
+use crate::state::{Background, Check, EngineRange, Shard, check_peers_in_slices};
 use crate::types::{DiskUsage, add};
 
 /// A region that is being written to is rescanned when its size may be off by 1/N.
@@ -49,16 +49,33 @@ struct Candidate {
     threshold_bytes: u64,
 }
 
+impl Candidate {
+    fn of(peer: &PeerState) -> Candidate {
+        let live_bytes = peer.meta.approximate_bytes + peer.meta.stats.entries * ENTRY_OVERHEAD_BYTES;
+        let expected_bytes = match &peer.activity.checks {
+            PeerChecks { has_shrunk: true, .. } => 0,
+            PeerChecks { is_idle: true, .. } => live_bytes + live_bytes / 2,
+            // The region is being written to, so RocksDB's own compactions are running. Allow more dead data.
+            _ => 3 * live_bytes,
+        };
+        let range = data_range(&peer.meta.region.start_key, &peer.meta.region.end_key);
+        let threshold_bytes = expected_bytes + DEAD_BYTES_MIN;
+        Candidate { region: Some(peer.meta.region_id()), range, live_bytes, threshold_bytes }
+    }
+}
+
 /// A shard's maintenance task.
 pub(crate) struct Maintenance {
     shard: Rc<Shard>,
     /// Ranges that stayed too large after a compaction, by start key: the attempts so far and the earliest retry.
     retries: RefCell<BTreeMap<Vec<u8>, (u32, Instant)>>,
+    /// The gaps between the peers, with the generation of the peer table that they belong to.
+    gaps: RefCell<Option<(u64, Vec<EngineRange>)>>,
 }
 
 impl Maintenance {
     pub(crate) fn new(shard: Rc<Shard>) -> Maintenance {
-        Maintenance { shard, retries: RefCell::default() }
+        Maintenance { shard, retries: RefCell::default(), gaps: RefCell::default() }
     }
 
     /// Runs until the shard closes.
@@ -88,15 +105,15 @@ impl Maintenance {
         }
     }
 
-    fn serving_regions(&self, is_wanted: impl Fn(&mut PeerState) -> bool) -> Vec<RegionId> {
-        let mut peers = self.shard.peers.borrow_mut();
-        let serving = peers.iter_mut().filter(|(_, peer)| peer.phase == Phase::Serving);
-        serving.filter_map(|(region, peer)| is_wanted(peer).then_some(*region)).collect()
-    }
-
     /// Scans the regions of unknown size for up to one period, small ones first. The SSTs give a lower bound meanwhile.
     async fn measure_new_regions(&self) {
-        let regions = self.serving_regions(|peer| peer.meta.stats.measured_bytes.is_none() && !peer.activity.measuring);
+        let mut regions = Vec::new();
+        check_peers_in_slices(&self.shard, Check::Size, |region, peer| {
+            let is_new = peer.meta.stats.measured_bytes.is_none() && !peer.activity.measuring;
+            regions.extend((is_new && peer.phase == Phase::Serving).then_some(region));
+            true
+        })
+        .await;
         if regions.is_empty() {
             return;
         }
@@ -120,12 +137,20 @@ impl Maintenance {
     /// Rescans the regions whose size estimate may be too far off, or whose raw values have expired.
     async fn measure_drifted_regions(&self) {
         let (now, unix_seconds) = (executor::now(), self.shard.ctx.engine.ttl().map_or(0, |ttl| ttl.now()));
-        let regions = self.serving_regions(|peer| {
+        let mut regions = Vec::new();
+        check_peers_in_slices(&self.shard, Check::Size, |region, peer| {
+            if peer.phase != Phase::Serving {
+                return true;
+            }
             let (checks, stats) = (&mut peer.activity.checks, &peer.meta.stats);
             checks.is_idle =
                 std::mem::replace(&mut checks.applied_index, peer.meta.applied_index) == checks.applied_index;
-            stats.drift_bytes > 0 || !stats.deleted_ranges.is_empty() || stats.expires_at.is_some()
-        });
+            let may_shrink = !stats.deleted_ranges.is_empty() || stats.expires_at.is_some();
+            regions.extend((may_shrink || stats.drift_bytes > 0).then_some(region));
+            let is_accurate = stats.measured_bytes.is_some_and(|measured| stats.drift_bytes <= measured / IDLE_DRIFT);
+            may_shrink || !is_accurate || !checks.is_idle
+        })
+        .await;
         for region in regions {
             let deleted_bytes = self.estimate_deleted_bytes(region).await;
             let is_due = self.shard.peers.borrow_mut().get_mut(&region).is_some_and(|peer| {
@@ -189,11 +214,15 @@ impl Maintenance {
 
     /// Compacts the ranges with much dead data. Returns `true` if there were none.
     async fn reclaim_space(&self) -> bool {
-        let candidates = self.compaction_candidates();
+        let candidates = self.compaction_candidates().await;
         let sizes = self.sst_bytes(candidates.iter().map(|candidate| candidate.range.clone()).collect()).await;
-        let large = candidates.into_iter().zip(sizes).filter(|(candidate, bytes)| *bytes >= candidate.threshold_bytes);
-        let large: BTreeMap<Vec<u8>, Candidate> =
-            large.map(|(candidate, _)| (candidate.range.0.clone(), candidate)).collect();
+        let mut large = BTreeMap::new();
+        for (candidate, bytes) in candidates.into_iter().zip(sizes) {
+            if bytes >= candidate.threshold_bytes {
+                candidate.region.into_iter().for_each(|region| self.shard.peers.checks.keep(Check::DeadData, region));
+                large.insert(candidate.range.0.clone(), candidate);
+            }
+        }
         self.retries.borrow_mut().retain(|start, _| large.contains_key(start));
         let (is_done, period) = (large.is_empty(), self.shard.ctx.config.maintenance.period());
         let (storage, until) = (&self.shard.ctx.resources.storage, executor::now() + period);
@@ -225,26 +254,32 @@ impl Maintenance {
             || executor::fs::disk_space(&self.shard.ctx.snap_dir).await.is_ok_and(|(_, free)| free >= needed)
     }
 
-    /// Returns the gaps and the measured regions that overlap no corrupt SST, each with its compaction threshold.
-    fn compaction_candidates(&self) -> Vec<Candidate> {
-        let peers = self.shard.peers.borrow();
-        let serving =
-            peers.iter().filter(|(_, peer)| peer.phase == Phase::Serving && peer.meta.stats.measured_bytes.is_some());
-        let regions = serving.map(|(region, peer)| {
-            let live_bytes = peer.meta.approximate_bytes + peer.meta.stats.entries * ENTRY_OVERHEAD_BYTES;
-            let expected_bytes = match &peer.activity.checks {
-                PeerChecks { has_shrunk: true, .. } => 0,
-                PeerChecks { is_idle: true, .. } => live_bytes + live_bytes / 2,
-                // The region is being written to, so RocksDB's own compactions are running. Allow more dead data.
-                _ => 3 * live_bytes,
-            };
-            let threshold_bytes = expected_bytes + DEAD_BYTES_MIN;
-            let range = data_range(&peer.meta.region.start_key, &peer.meta.region.end_key);
-            Candidate { region: Some(*region), range, live_bytes, threshold_bytes }
-        });
+    /// Returns the gaps and the changed regions that overlap no corrupt SST, each with its compaction threshold.
+    async fn compaction_candidates(&self) -> Vec<Candidate> {
         let gap = |range| Candidate { region: None, range, live_bytes: 0, threshold_bytes: DEAD_BYTES_MIN };
-        let gaps = gaps(&self.shard).into_iter().map(gap);
-        gaps.chain(regions).filter(|candidate| !self.shard.repairs.overlaps(&candidate.range)).collect()
+        let is_intact = |candidate: &Candidate| !self.shard.repairs.overlaps(&candidate.range);
+        let mut candidates: Vec<Candidate> = self.gaps().await.into_iter().map(gap).filter(is_intact).collect();
+        check_peers_in_slices(&self.shard, Check::DeadData, |region, peer| {
+            let is_measured = peer.phase == Phase::Serving && peer.meta.stats.measured_bytes.is_some();
+            let Some(candidate) = is_measured.then(|| Candidate::of(peer)).filter(is_intact) else { return true };
+            candidates.push(candidate);
+            // The threshold falls once the region is idle, and its SSTs grow until its writes are flushed.
+            !peer.activity.checks.is_idle || self.shard.peers.checks.contains(Check::Flush, region)
+        })
+        .await;
+        candidates
+    }
+
+    /// Returns the gaps, which change only with the peers or while a peer arrives.
+    async fn gaps(&self) -> Vec<EngineRange> {
+        let generation = self.shard.incoming_ranges.borrow().is_empty().then(|| self.shard.peers.generation());
+        if let Some((_, gaps)) = self.gaps.borrow().as_ref().filter(|(known_at, _)| Some(*known_at) == generation) {
+            return gaps.clone();
+        }
+        let taken = TakenRanges::of(&self.shard);
+        let gaps = executor::blocking(Class::Background, move || taken.gaps()).await;
+        self.gaps.replace(generation.map(|generation| (generation, gaps.clone())));
+        gaps
     }
 
     /// Compacts a range. Returns `false` if it is still too large afterwards.
@@ -268,6 +303,7 @@ impl Maintenance {
             // so that GC sweeps the region and removes them.
             if std::mem::take(&mut peer.activity.checks.has_expired) && self.shard.ctx.config.versioned_raw_keys {
                 peer.meta.stats.garbage = None;
+                self.shard.peers.checks.keep(Check::Gc, region);
             }
         }
         self.sst_bytes(vec![range]).await[0] < threshold_bytes.max(live_bytes + DEAD_BYTES_MIN)

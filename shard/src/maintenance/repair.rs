@@ -17,7 +17,7 @@ use engine::{EncodedBatch, EngineError, SstFile};
 use executor::Class;
 use mvcc::Cf;
 
-use crate::maintenance::gaps::gaps;
+use crate::maintenance::gaps::TakenRanges;
 use crate::peer::{PeerMeta, PeerState, Phase, next_backoff};
 use crate::state::{CorruptFile, EngineInput, PeerInput, Shard};
 use crate::types::{ShardFailure, add, engine_failed, put_event};
@@ -135,7 +135,9 @@ pub(crate) fn drop_dead_files(shard: &Rc<Shard>) -> Option<Vec<u64>> {
         }
         // The file's tombstones may hide the data of removed peers. Delete that data again, or dropping the file would
         // bring it back.
-        for (start, end) in gaps(shard).iter().filter(|(start, end)| file.first < *end && *start <= file.last) {
+        for (start, end) in
+            TakenRanges::of(shard).gaps().iter().filter(|(start, end)| file.first < *end && *start <= file.last)
+        {
             batch.delete_range(file.cf, start, end);
         }
     }

@@ -111,10 +111,15 @@ impl PeerState {
         self.raft.is_quiescent() && self.lease.is_idle()
     }
 
+    /// Returns the ticks that this follower's leader may skip between two of its own, because many peers are awake.
+    pub(crate) fn ticks_skipped_by_leader(&self, ctx: &ShardContext) -> u32 {
+        self.leader_peer().map_or(0, |leader| ctx.links.borrow().skipped_ticks(StoreId(leader.store_id)))
+    }
+
     /// Wakes this follower's leader if its heartbeats have stopped.
     pub(super) fn wake_silent_leader(&self, ctx: &ShardContext) {
         let silent_ticks = ctx.config.ticks_in(executor::now().since(self.role.leader_seen_at));
-        if silent_ticks >= MISSED_HEARTBEATS * ctx.config.raft.heartbeat_ticks
+        if silent_ticks >= MISSED_HEARTBEATS * ctx.config.raft.heartbeat_ticks * (1 + self.ticks_skipped_by_leader(ctx))
             && let Some(leader) = self.leader_peer()
         {
             self.send_extra(ctx, leader, ExtraMessageType::MsgRegionWakeUp, false);

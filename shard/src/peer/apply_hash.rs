@@ -141,8 +141,8 @@ pub(crate) fn fold_region(sum: u64, region: &metapb::Region) -> u64 {
 /// A peer's recent hash checkpoints, and a leader's checkpoint that it has yet to reach.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HashCheckpoints {
-    /// Ring buffer of (index, hash); see [`ring_slot`].
-    ring: [(u64, u64); CHECKPOINT_COUNT],
+    /// Ring buffer of (index, hash); see [`ring_slot`]. A hibernating peer has none.
+    ring: Option<Box<[(u64, u64); CHECKPOINT_COUNT]>>,
     /// A checkpoint of the leader above this peer's applied index.
     pending: Option<(u64, u64)>,
     /// A mismatch with the leader was found and logged.
@@ -158,7 +158,7 @@ impl HashCheckpoints {
     pub(crate) fn record(&mut self, meta: &PeerMeta) {
         let index = meta.applied_index;
         if index.is_multiple_of(CHECKPOINT_INTERVAL) {
-            self.ring[ring_slot(index)] = (index, meta.apply_hash.hash);
+            self.ring.get_or_insert_default()[ring_slot(index)] = (index, meta.apply_hash.hash);
         }
     }
 
@@ -167,7 +167,7 @@ impl HashCheckpoints {
     }
 
     fn at(&self, index: u64) -> Option<u64> {
-        let (stored, hash) = self.ring[ring_slot(index)];
+        let (stored, hash) = self.ring.as_ref()?[ring_slot(index)];
         (stored == index && index > 0).then_some(hash)
     }
 }

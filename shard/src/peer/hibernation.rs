@@ -155,6 +155,8 @@ impl PeerState {
         self.hibernation.watches.shrink_to_fit();
         self.mark_live_followers(&ctx.links());
         self.raft.release_memory();
+        self.raft.share_region(&self.meta.region);
+        self.consistency.hash_checkpoints = Default::default();
         // An emptied map keeps its last node.
         self.proposals.waiting = Default::default();
         self.replication.snapshots = Default::default();

@@ -22,8 +22,8 @@ const PEER_CACHE_MAX: usize = 16;
 pub(crate) struct Contacts {
     /// Senders that the region does not list, by id: removed candidates, or peers whose addition is not applied yet.
     pub(crate) peer_cache: BTreeMap<u64, metapb::Peer>,
-    /// When each peer's last message arrived.
-    last_seen: BTreeMap<u64, base::Instant>,
+    /// When each peer's last message arrived. A map would take several times the memory.
+    last_seen: Vec<(u64, base::Instant)>,
     /// The `conf_ver` for which store addresses were last prefetched.
     prefetched_conf_ver: u64,
 }
@@ -31,8 +31,8 @@ pub(crate) struct Contacts {
 impl Contacts {
     /// Records that a message from `from` has arrived. Caches the sender if `region` does not list it.
     pub(crate) fn record(&mut self, region: &metapb::Region, from: metapb::Peer) {
-        self.last_seen.insert(from.id, executor::now());
-        self.last_seen.retain(|id, _| *id == from.id || region.peers.iter().any(|peer| peer.id == *id));
+        self.last_seen.retain(|(id, _)| *id != from.id && region.peers.iter().any(|peer| peer.id == *id));
+        self.last_seen.push((from.id, executor::now()));
         if region.peers.iter().any(|peer| peer.id == from.id) {
             self.peer_cache.remove(&from.id);
         } else {
@@ -45,18 +45,26 @@ impl Contacts {
 
     /// Returns when the last message of `peer` arrived. If none has, records and returns `now`.
     pub(crate) fn last_seen_or(&mut self, peer: u64, now: base::Instant) -> base::Instant {
-        *self.last_seen.entry(peer).or_insert(now)
+        self.seen_at(peer).unwrap_or_else(|| {
+            self.last_seen.push((peer, now));
+            now
+        })
+    }
+
+    fn seen_at(&self, peer: u64) -> Option<base::Instant> {
+        self.last_seen.iter().find(|(id, _)| *id == peer).map(|(_, seen)| *seen)
     }
 
     /// Counts `peer` as seen at `seen`, or forgets its last message for `None`.
     pub(super) fn credit(&mut self, peer: u64, seen: Option<base::Instant>) {
-        let before = self.last_seen.remove(&peer);
+        let before = self.seen_at(peer);
+        self.last_seen.retain(|(id, _)| *id != peer);
         self.last_seen.extend(seen.map(|seen| (peer, before.map_or(seen, |before| before.max(seen)))));
     }
 
     /// Returns whether a message of `peer` arrived within `limit` before `now`.
     pub(crate) fn seen_within(&self, peer: u64, now: base::Instant, limit: std::time::Duration) -> bool {
-        self.last_seen.get(&peer).is_some_and(|seen| now.since(*seen) <= limit)
+        self.seen_at(peer).is_some_and(|seen| now.since(seen) <= limit)
     }
 
     /// Resets the arrival times after a leader change.

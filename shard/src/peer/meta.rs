@@ -30,7 +30,7 @@ pub(crate) struct PeerMeta {
     /// Term of that entry.
     pub(crate) applied_term: u64,
     /// Set once PrepareMerge is applied. The region then accepts no requests.
-    pub(crate) merge: Option<MergeState>,
+    pub(crate) merge: Option<Box<MergeState>>,
     /// The region's version when this replica was created. It has applied every entry since.
     pub(crate) initial_version: u64,
     /// The hash of the effects of all applied entries.
@@ -51,7 +51,7 @@ impl PeerMeta {
         let initial_version = raftstore::epoch::epoch_of(&region).version;
         Some(PeerMeta {
             apply_hash: ApplyHash::initial(RegionId(region.id)),
-            region: Arc::new(region),
+            region: with_own_keys(region),
             peer,
             applied_index: INITIAL_INDEX,
             applied_term: INITIAL_INDEX,
@@ -91,7 +91,8 @@ impl PeerMeta {
 
     /// Adds the region state, the apply state and [`PeerExtra`] to `batch`.
     pub(crate) fn put_all(&self, batch: &mut EncodedBatch) {
-        let state = raftstore::state::encode_region_state(local_state(self), &self.region, self.merge.clone());
+        let state =
+            raftstore::state::encode_region_state(local_state(self), &self.region, self.merge.as_deref().cloned());
         batch.put(Cf::Raft, &base::keys::region_state(self.region_id()), &state);
         self.put_extra(batch);
         self.put_applied(batch);
@@ -167,6 +168,12 @@ pub(crate) fn erase_range(batch: &mut EncodedBatch, start: &[u8], end: &[u8]) {
     }
 }
 
+/// Copies the keys of `region`. As slices of a message or a log block, they would keep that whole buffer allocated.
+pub(crate) fn with_own_keys(region: metapb::Region) -> Arc<metapb::Region> {
+    let (start_key, end_key) = (Bytes::copy_from_slice(&region.start_key), Bytes::copy_from_slice(&region.end_key));
+    Arc::new(metapb::Region { start_key, end_key, ..region })
+}
+
 /// Returns the peer state to store in the `raft` CF.
 fn local_state(meta: &PeerMeta) -> raft_serverpb::PeerState {
     match meta.merge {
@@ -189,7 +196,7 @@ pub(crate) fn meta_from_record(peer_record: &PeerRecord, store: base::StoreId) -
     meta.migration_number = peer_record.migration_number;
     meta.approximate_bytes = peer_record.approximate_bytes;
     meta.approximate_keys = peer_record.approximate_keys;
-    meta.merge.clone_from(&peer_record.merge);
+    meta.merge = peer_record.merge.clone().map(Box::new);
     if peer_record.initial_version > 0 {
         meta.initial_version = peer_record.initial_version;
     }
@@ -211,7 +218,7 @@ pub(crate) fn build_peer_record(peer: &PeerState) -> PeerRecord {
         approximate_bytes: peer.meta.approximate_bytes,
         approximate_keys: peer.meta.approximate_keys,
         initial_version: peer.meta.initial_version,
-        merge: peer.meta.merge.clone(),
+        merge: peer.meta.merge.as_deref().cloned(),
         apply_hash: peer.meta.apply_hash.record(),
         gc_horizon: None,
     }

@@ -26,7 +26,9 @@ pub(crate) use force::Force;
 pub(crate) use hibernation::Wakefulness;
 pub(crate) use import::{ImportProposal, PausedImport};
 pub(crate) use lease::{READ_INDEX_TIMEOUT, ReadReply, no_vote_period, no_vote_ticks};
-pub(crate) use meta::{INITIAL_INDEX, PeerMeta, build_peer_record, erase_range, meta_from_record, range_of};
+pub(crate) use meta::{
+    INITIAL_INDEX, PeerMeta, build_peer_record, erase_range, meta_from_record, range_of, with_own_keys,
+};
 pub(crate) use proposal::{Proposal, Replies, Responder, Retry, Waiter, WriteResponse, header};
 pub(crate) use quorum::{is_quorum, keeps_quorum};
 pub(crate) use repair::next_backoff;

@@ -25,6 +25,10 @@ impl Traffic {
     pub(super) fn start() -> Traffic {
         Traffic { since: executor::unix_time().seconds(), ..Traffic::default() }
     }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        [self.keys_written, self.keys_read, self.reads, self.writes] == [0; 4]
+    }
 }
 
 impl PeerState {

@@ -49,8 +49,7 @@ pub(crate) enum Phase {
 /// The state of one replica of a region.
 pub(crate) struct PeerState {
     pub(crate) meta: PeerMeta,
-    /// Boxed, because the nodes of the peer table are often half empty.
-    pub(crate) raft: Box<raftstore::Peer>,
+    pub(crate) raft: raftstore::Peer,
     pub(crate) phase: Phase,
     pub(crate) role: RoleState,
     pub(crate) proposals: Proposals,
@@ -212,10 +211,11 @@ impl Activity {
 }
 
 impl PeerState {
-    pub(crate) fn new(meta: PeerMeta, raft: raftstore::Peer, phase: Phase) -> PeerState {
+    pub(crate) fn new(meta: PeerMeta, mut raft: raftstore::Peer, phase: Phase) -> PeerState {
+        raft.share_region(&meta.region);
         PeerState {
             meta,
-            raft: Box::new(raft),
+            raft,
             phase,
             role: RoleState { leader_seen_at: executor::now(), ..RoleState::default() },
             proposals: Proposals::default(),

@@ -13,7 +13,7 @@ use proto::metapb;
 
 use crate::raft::log_writer::LogWriter;
 use crate::staging::StagedFile;
-use crate::state::{EngineInput, EventReply, ImportId, Shard};
+use crate::state::{Check, EngineInput, EventReply, ImportId, Shard, check_peers};
 use crate::types::{
     ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardContext, ShardFailure, add, engine_failed,
 };
@@ -148,14 +148,15 @@ impl Flusher {
             log.on_flush_started();
         }
         add(&shard.ctx.metrics.flushes_total, 1);
-        let (applied, last_event) = (flush_marks(shard), shard.peers.last_event());
+        let applied = (reason == FlushReason::Log || !shard.needs_ticks()).then(|| flush_marks(shard));
+        let last_event = shard.peers.last_event();
         let (shard, engine, log) = (shard.clone(), shard.ctx.engine.clone(), log.raft_log().clone());
         executor::spawn_local(Class::Background, async move {
             let skip = reason == FlushReason::Log && shard.ctx.config.is_injected(InjectedBug::FlushLoggedButNotDone);
             let work = move || if skip { Ok(0) } else { engine.flush().map(|()| engine.disk_bytes()) };
             let result = executor::blocking(Class::Background, work).await;
-            if result.is_ok() && (reason == FlushReason::Log || !shard.needs_ticks()) {
-                log.retain(needed_entries(&shard), shard.ctx.config.log_retention_bytes);
+            if let Some(applied) = applied.filter(|_| result.is_ok()) {
+                log.retain(needed_entries(&shard, &applied), shard.ctx.config.log_retention_bytes);
                 // Notify the log directly: the Raft loop may be blocked until the log can free space.
                 log.flushed(applied, last_event);
             }
@@ -206,17 +207,29 @@ pub(crate) async fn final_flush(shard: &Shard, last_event: u64, log: &LogWriter)
     Ok(())
 }
 
-/// Returns each peer's applied index, which a flush that starts now will persist.
+/// Returns the applied index of each peer that has changed since the log learnt of its last flush, in ascending order.
+/// A flush that starts now will persist them.
 fn flush_marks(shard: &Shard) -> Vec<FlushMark> {
-    let peers = shard.peers.borrow();
-    peers.iter().map(|(region, peer)| (*region, peer.meta.peer_id(), peer.meta.applied_index)).collect()
+    let mut marks = Vec::new();
+    check_peers(shard, Check::Flush, |region, peer| {
+        marks.push((region, peer.meta.peer_id(), peer.meta.applied_index));
+        true
+    });
+    marks
 }
 
-/// Returns the first entry that each lagging follower needs, with its region.
-fn needed_entries(shard: &Shard) -> Vec<(RegionId, u64)> {
-    let peers = shard.peers.borrow();
-    let leaders = peers.iter().filter(|(_, peer)| peer.is_leader());
-    leaders.flat_map(|(region, peer)| peer.entries_needed().map(|index| (*region, index))).collect()
+/// Returns the first entry that each lagging follower needs, with its region. Later flushes skip the sleeping peers that
+/// have no such follower and are covered by the `flushed` marks.
+fn needed_entries(shard: &Shard, flushed: &[FlushMark]) -> Vec<(RegionId, u64)> {
+    let mut needed = Vec::new();
+    check_peers(shard, Check::Flush, |region, peer| {
+        let before = needed.len();
+        if peer.is_leader() {
+            needed.extend(peer.entries_needed().map(|index| (region, index)));
+        }
+        needed.len() > before || flushed.binary_search(&(region, peer.meta.peer_id(), peer.meta.applied_index)).is_err()
+    });
+    needed
 }
 
 /// Runs `work` on the blocking pool, and retries while the disk is full.

@@ -1,4 +1,8 @@
 //! Ticks the peers that are awake, and wakes the others at a bounded rate when beacons show a change.
+//!
+//! A burst of splits or requests can wake more peers than a core can tick. Their heartbeats would then crowd out each
+//! other, and the elections that follow would keep all of them awake for good. Beyond a limit, peers therefore take
+//! turns. Beacons tell the other stores how many ticks a peer skips, and their followers wait longer for its heartbeats.
 
 use base::RegionId;
 use proto::metapb;
@@ -6,43 +10,45 @@ use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use raftstore::Input as RaftInput;
 
 use crate::peer::{PeerState, Phase, Wakefulness};
-use crate::state::{Shard, wake};
+use crate::state::{PeerTable, Shard, wake};
 use crate::types::{ReadyBatch, ShardConfig};
 
 /// Queued peers that a shard wakes per tick. Each stays awake for about 15 ticks, so the loss or restart of a store
 /// adds the load of about a thousand active regions to a shard, however many it has.
 const WAKEUPS_PER_TICK: usize = 64;
 
-/// Runs a tick: exchanges beacons, calls `tick` for each peer that stays awake, and wakes some queued peers.
+/// Runs a tick: exchanges beacons, calls `tick` for the awake peers whose turn it is, and wakes some queued peers.
 pub(crate) fn tick_awake(shard: &Shard, mut tick: impl FnMut(RegionId, &mut PeerState)) {
-    exchange_beacons(shard);
-    let (wakeups, mut peers) = (&shard.peers.wakeups, shard.peers.borrow_mut());
-    let has_backlog = wakeups.counts().1 > 0;
-    for region in wakeups.awake() {
+    let (wakeups, limit) = (&shard.peers.wakeups, shard.ctx.config.peers_per_tick);
+    let skipped_ticks = wakeups.counts().0.saturating_sub(1) / limit;
+    exchange_beacons(shard, skipped_ticks as u32);
+    let (mut peers, has_backlog) = (shard.peers.borrow_mut(), wakeups.counts().1 > 0);
+    for region in wakeups.next_to_tick(limit) {
         let Some(peer) = peers.get_mut(&region).filter(|peer| peer.hibernation.is_awake()) else {
-            wakeups.remove_awake(region);
+            shard.peers.stop_ticks(region);
             continue;
         };
         peer.tick_hibernation(&shard.ctx, has_backlog);
         if peer.hibernation.is_awake() {
             tick(region, peer);
         } else {
-            wakeups.remove_awake(region);
+            shard.peers.stop_ticks(region);
             wakeups.add(peer);
         }
     }
     drop(peers);
     patrol(shard);
-    wake_queued(shard);
+    wake_queued(shard, WAKEUPS_PER_TICK.div_ceil(skipped_ticks + 1));
     let (awake, queued) = wakeups.counts();
     shard.ctx.metrics.awake_peers.set(awake as u64);
     shard.ctx.metrics.queued_peers.set(queued as u64);
 }
 
 /// Sends the node's beacons if they are due. If a link has changed, queues the hibernating peers that it affects.
-fn exchange_beacons(shard: &Shard) {
+fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
     let ctx = &shard.ctx;
-    let tick = ctx.resources.liveness.tick((ctx.store, ctx.id), shard.needs_ticks(), &ctx.config, executor::now());
+    let pace = shard.needs_ticks().then_some(skipped_ticks);
+    let tick = ctx.resources.liveness.tick((ctx.store, ctx.id), pace, &ctx.config, executor::now());
     for (store, beacon) in tick.beacons {
         ctx.transport.send_raft(store, RaftMessage { disk_usage: ctx.disk().to_wire() as i32, ..beacon });
     }
@@ -71,23 +77,22 @@ fn patrol(shard: &Shard) {
     }
 }
 
-fn wake_queued(shard: &Shard) {
-    let (mut peers, mut woken) = (shard.peers.borrow_mut(), 0);
-    while woken < WAKEUPS_PER_TICK
-        && let Some(region) = shard.peers.wakeups.pop_queued()
-    {
+fn wake_queued(shard: &Shard, limit: usize) {
+    let mut peers = shard.peers.borrow_mut();
+    for region in shard.peers.wakeups.next_to_wake(limit) {
         if let Some(peer) = peers.get_mut(&region).filter(|peer| peer.hibernation.state == Wakefulness::Queued) {
             wake(shard, peer);
-            woken += 1;
         }
     }
 }
 
 /// Queues the recovered `peers` beyond the first few, so that a large shard does not campaign for all at once.
-pub(crate) fn queue_recovered<'a>(config: &ShardConfig, peers: impl Iterator<Item = &'a mut PeerState>) {
+pub(crate) fn queue_recovered(config: &ShardConfig, peers: &PeerTable) {
     let may_wait = |peer: &&mut PeerState| config.hibernates && peer.phase == Phase::Serving && !peer.is_merging();
-    for peer in peers.filter(may_wait).skip(WAKEUPS_PER_TICK) {
+    for peer in peers.borrow_mut().values_mut().filter(may_wait).skip(WAKEUPS_PER_TICK) {
         peer.hibernation.state = Wakefulness::Queued;
+        peers.stop_ticks(peer.meta.region_id());
+        peers.wakeups.add(peer);
     }
 }
 

@@ -65,7 +65,8 @@ pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut Re
     }
     peer.prefetch_addresses(ctx);
     peer.replication.round_trip = ctx.links.borrow().round_trip(&peer.meta.region);
-    peer.raft.set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip));
+    let slow_leader_ticks = ctx.config.raft.election_ticks * peer.ticks_skipped_by_leader(ctx);
+    peer.raft.set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip) + slow_leader_ticks);
     peer.raft.handle(RaftInput::Tick);
     ready.mark_dirty(peer.meta.region_id());
     if peer.role.reclaim_ticks > 0 {

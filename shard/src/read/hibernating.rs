@@ -5,7 +5,7 @@ use std::sync::Arc;
 use base::{PeerId, RegionId, StoreId};
 use proto::{kvrpcpb, metapb};
 
-use crate::peer::{Phase, is_quorum};
+use crate::peer::{PeerState, Phase, is_quorum};
 use crate::state::Shard;
 
 /// A hibernating leader whose region has no prewrite locks.
@@ -36,15 +36,16 @@ pub struct Leaders {
 }
 
 /// Returns the regions that this shard leads.
-pub fn leaders(shard: &Shard) -> Leaders {
+pub async fn leaders(shard: &Shard) -> Leaders {
     let mut leaders = Leaders::default();
-    for (region, peer) in shard.peers.borrow().iter().filter(|(_, peer)| peer.is_leader()) {
-        if peer.hibernation.is_awake() {
-            leaders.awake.push(*region);
-        } else {
-            leaders.hibernating.push((*region, peer.hibernation.lock_free_index == Some(peer.meta.applied_index)));
+    let visit = |region: RegionId, peer: &PeerState| {
+        if peer.is_leader() && peer.hibernation.is_awake() {
+            leaders.awake.push(region);
+        } else if peer.is_leader() {
+            leaders.hibernating.push((region, peer.hibernation.lock_free_index == Some(peer.meta.applied_index)));
         }
-    }
+    };
+    shard.peers.visit_all(visit).await;
     leaders
 }
 

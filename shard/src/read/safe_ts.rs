@@ -31,10 +31,12 @@ pub fn min_safe_ts(shard: &Shard, start: &[u8], end: &[u8]) -> Option<TimeStamp>
     shard.peers.borrow().values().filter(is_inside).filter_map(PeerState::safe_ts).min()
 }
 
-/// Returns the known resolved timestamps of this shard's regions.
-pub fn resolved_timestamps(shard: &Shard) -> ResolvedTimestamps {
-    let peers = shard.peers.borrow();
-    peers.iter().filter_map(|(id, peer)| Some(((*id, peer.meta.version()), peer.resolved_ts()?))).collect()
+/// Adds the known resolved timestamps of this shard's regions to `resolved`.
+pub async fn resolved_timestamps(shard: &Shard, resolved: &mut ResolvedTimestamps) {
+    let visit = |region: RegionId, peer: &PeerState| {
+        resolved.extend(peer.resolved_ts().map(|ts| ((region, peer.meta.version()), ts)));
+    };
+    shard.peers.visit_all(visit).await;
 }
 
 /// Like [`set_safe_ts`], and also advances the resolved timestamp. No lock may be below `ts`.

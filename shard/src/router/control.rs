@@ -105,6 +105,8 @@ pub enum ShardMessage {
     Operator(Operator),
     /// Sends the heartbeats of all leaders to core 0.
     Report,
+    /// Sends the heartbeats of the leaders that have changed, and of some others, to core 0.
+    ReportChanged,
     /// Sends the heartbeats of the leaders among `regions` to core 0.
     ReportRegions { shard: ShardId, regions: Vec<RegionId> },
     /// Starts a consistency check that excludes garbage at `safe_point`. Replies with the index that is hashed.

@@ -5,4 +5,5 @@ pub(crate) mod core;
 pub(crate) mod message;
 pub(crate) mod outbox;
 pub(crate) mod raft_client;
+mod range_index;
 pub(crate) mod region_map;

@@ -14,6 +14,7 @@ use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
 use proto::metapb;
 
+use crate::router::range_index::RangeIndex;
 use crate::types::Tombstones;
 
 /// The location and range of a region on this node.
@@ -26,9 +27,9 @@ pub struct Placement {
     /// The `RegionEpoch.version` of the range.
     pub version: u64,
     /// First key, inclusive.
-    pub start: Vec<u8>,
+    pub start: Bytes,
     /// End key, exclusive; empty means unbounded.
-    pub end: Vec<u8>,
+    pub end: Bytes,
     /// Estimated size.
     pub bytes: u64,
 }
@@ -97,6 +98,7 @@ struct IncomingSnapshot {
 #[derive(Debug)]
 pub struct RegionMap {
     regions: BTreeMap<RegionId, Placement>,
+    ranges: RangeIndex,
     migrations: BTreeMap<RegionId, MigrationTicket>,
     snapshots: BTreeMap<RegionId, IncomingSnapshot>,
     /// Regions whose peer was destroyed at the target before their migration finished.
@@ -115,6 +117,7 @@ impl RegionMap {
     ) -> (RegionMap, Vec<(ShardId, RegionId)>) {
         let mut map = RegionMap {
             regions: BTreeMap::new(),
+            ranges: RangeIndex::default(),
             migrations: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             destroyed: BTreeSet::new(),
@@ -132,7 +135,7 @@ impl RegionMap {
                 }
                 other => {
                     erase.extend(other.map(|current| (current.shard, claim.region)));
-                    map.regions.insert(claim.region, claim.placement);
+                    map.set(claim.region, Some(claim.placement));
                 }
             }
         }
@@ -158,13 +161,21 @@ impl RegionMap {
     /// stays at its source until the migration commits.
     pub fn update(&mut self, region: RegionId, placement: Placement) {
         self.destroyed.remove(&region);
-        match self.regions.get_mut(&region) {
-            Some(current)
-                if current.version > placement.version || current.migration_number > placement.migration_number => {}
-            Some(current) => *current = placement,
-            None => {
-                self.regions.insert(region, placement);
-            }
+        let is_newer = |current: &Placement| {
+            current.version > placement.version || current.migration_number > placement.migration_number
+        };
+        if !self.regions.get(&region).is_some_and(is_newer) {
+            self.set(region, Some(placement));
+        }
+    }
+
+    fn set(&mut self, region: RegionId, placement: Option<Placement>) {
+        if let Some(old) = self.regions.remove(&region) {
+            self.ranges.remove(region, &old.start);
+        }
+        if let Some(placement) = placement {
+            self.ranges.insert(region, placement.start.clone(), placement.end.clone());
+            self.regions.insert(region, placement);
         }
     }
 
@@ -173,7 +184,7 @@ impl RegionMap {
         if self.migrations.contains_key(&region) {
             self.destroyed.insert(region);
         } else {
-            self.regions.remove(&region);
+            self.set(region, None);
         }
     }
 
@@ -191,16 +202,13 @@ impl RegionMap {
 
     /// Returns whether a region other than `region` overlaps `[start, end)`.
     pub fn overlaps(&self, region: RegionId, start: &[u8], end: &[u8]) -> bool {
-        self.regions
-            .iter()
-            .any(|(id, current)| *id != region && base::keys::overlaps(&current.start, &current.end, start, end))
+        self.ranges.find(start, end).any(|id| id != region)
     }
 
     /// Returns the regions other than `region` that overlap `[start, end)`, with their shards.
     pub fn overlapping(&self, region: RegionId, start: &[u8], end: &[u8]) -> Vec<(RegionId, ShardId)> {
-        let others = self.regions.iter().filter(|(id, _)| **id != region);
-        let overlapping = others.filter(|(_, current)| base::keys::overlaps(&current.start, &current.end, start, end));
-        overlapping.map(|(id, current)| (*id, current.shard)).collect()
+        let others: BTreeSet<RegionId> = self.ranges.find(start, end).filter(|id| *id != region).collect();
+        others.into_iter().map(|id| (id, self.regions[&id].shard)).collect()
     }
 
     /// Returns whether a local region may still create `target` by a split: it overlaps `target` and its version is not
@@ -302,7 +310,7 @@ impl RegionMap {
         if self.migrations.get(&ticket.region) == Some(ticket) {
             self.migrations.remove(&ticket.region);
             if self.destroyed.remove(&ticket.region) {
-                self.regions.remove(&ticket.region);
+                self.set(ticket.region, None);
             }
         }
     }
@@ -329,6 +337,9 @@ impl RegionMap {
         &mut self,
         cost: impl Fn(RegionId, ShardId) -> Option<u64>,
     ) -> Option<MigrationTicket> {
+        if self.shards.len() < 2 {
+            return None;
+        }
         let mut counts = self.region_counts();
         // Regions on an excluded shard stay there.
         counts.retain(|shard, _| self.shards.contains(shard));
@@ -352,7 +363,14 @@ mod tests {
     use crate::types::tombstone::Tombstone;
 
     fn placement(shard: u32, migration_number: u64) -> Placement {
-        Placement { shard: ShardId(shard), migration_number, version: 1, start: vec![], end: vec![], bytes: 0 }
+        Placement {
+            shard: ShardId(shard),
+            migration_number,
+            version: 1,
+            start: Bytes::new(),
+            end: Bytes::new(),
+            bytes: 0,
+        }
     }
 
     fn claim(region: u64, shard: u32, migration_number: u64) -> Claim {

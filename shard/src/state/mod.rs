@@ -1,5 +1,6 @@
 //! The [`Shard`] handle, and the state that requests and background tasks share with the Raft loop.
 
+pub(crate) mod check_lists;
 pub(crate) mod corrupt_files;
 pub(crate) mod flow_control;
 pub(crate) mod full_stores;
@@ -20,6 +21,7 @@ pub(crate) mod stall_detector;
 pub(crate) mod wakeups;
 pub(crate) mod write;
 
+pub(crate) use check_lists::{Check, check_peers, check_peers_in_slices};
 pub(crate) use corrupt_files::{CorruptFile, EngineRange};
 pub(crate) use input::{
     Departure, EngineInput, EventReply, ImportId, Input, LifecycleInput, MergeInput, MigrationInput, PeerInput,
@@ -27,7 +29,7 @@ pub(crate) use input::{
 };
 pub(crate) use latches::Latches;
 pub(crate) use load_tracker::{HotRegion, Sample};
-pub(crate) use peer_table::{PeerTable, PeersMut};
+pub(crate) use peer_table::{PeerTable, Peers, PeersMut};
 pub(crate) use read_cache::RegionRead;
 pub(crate) use run_state::{Background, RunState};
 pub(crate) use shard::{Environment, Shard, WRITE_PAUSE_MAX};

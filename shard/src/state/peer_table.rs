@@ -7,60 +7,148 @@ use std::ops::{Deref, RangeFrom};
 use base::RegionId;
 
 use crate::peer::{PeerState, Phase};
+use crate::state::check_lists::CheckLists;
 use crate::state::wakeups::Wakeups;
 use crate::types::{ActiveRegions, LoadCounter, RegionError, Tombstone, Tombstones};
+
+/// Peers that a background task visits without yielding.
+pub(super) const PEERS_PER_SLICE: usize = 512;
 
 /// A shard's peers, the tombstones of its destroyed peers, and the count of the events that changed them.
 ///
 /// No borrow of the peers may be held across an await.
 pub(crate) struct PeerTable {
-    peers: RefCell<BTreeMap<RegionId, PeerState>>,
+    peers: RefCell<Peers>,
     /// The highest destroyed peer of each region.
     tombstones: RefCell<Tombstones>,
     last_event: Cell<u64>,
+    /// Counts insertions and removals.
+    generation: Cell<u64>,
+    /// The generation at which no region had a second peer.
+    unreplicated_at: Cell<Option<u64>>,
     loaded: ActiveRegions,
     pub(crate) wakeups: Wakeups,
+    pub(crate) checks: CheckLists,
+}
+
+/// The peers by region id. They are boxed, because the nodes of the tree are often half empty.
+pub(crate) struct Peers(BTreeMap<RegionId, Box<PeerState>>);
+
+impl Peers {
+    pub(crate) fn get(&self, region: &RegionId) -> Option<&PeerState> {
+        self.0.get(region).map(Box::as_ref)
+    }
+
+    pub(crate) fn contains_key(&self, region: &RegionId) -> bool {
+        self.0.contains_key(region)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&RegionId, &PeerState)> {
+        self.range(RegionId(0)..)
+    }
+
+    pub(crate) fn range(&self, range: RangeFrom<RegionId>) -> impl Iterator<Item = (&RegionId, &PeerState)> {
+        self.0.range(range).map(|(region, peer)| (region, &**peer))
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &RegionId> {
+        self.0.keys()
+    }
+
+    pub(crate) fn values(&self) -> impl Iterator<Item = &PeerState> + Clone {
+        self.0.values().map(Box::as_ref)
+    }
 }
 
 /// Mutable access to the peers, which cannot add or remove any.
-pub(crate) struct PeersMut<'a>(RefMut<'a, BTreeMap<RegionId, PeerState>>);
+pub(crate) struct PeersMut<'a>(RefMut<'a, Peers>);
 
 impl Deref for PeersMut<'_> {
-    type Target = BTreeMap<RegionId, PeerState>;
+    type Target = Peers;
 
-    fn deref(&self) -> &Self::Target {
+    fn deref(&self) -> &Peers {
         &self.0
     }
 }
 
 impl PeersMut<'_> {
     pub(crate) fn get_mut(&mut self, region: &RegionId) -> Option<&mut PeerState> {
-        self.0.get_mut(region)
+        self.0.0.get_mut(region).map(Box::as_mut)
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&RegionId, &mut PeerState)> {
-        self.0.iter_mut()
+        self.range_mut(RegionId(0)..)
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut PeerState> {
-        self.0.values_mut()
+        self.0.0.values_mut().map(Box::as_mut)
     }
 
     pub(crate) fn range_mut(
         &mut self,
         range: RangeFrom<RegionId>,
     ) -> impl Iterator<Item = (&RegionId, &mut PeerState)> {
-        self.0.range_mut(range)
+        self.0.0.range_mut(range).map(|(region, peer)| (region, &mut **peer))
     }
 }
 
 impl PeerTable {
-    pub(crate) fn new(mut peers: BTreeMap<RegionId, PeerState>, tombstones: Tombstones, last_event: u64) -> PeerTable {
-        let loaded = ActiveRegions::default();
-        peers.iter_mut().for_each(|(region, peer)| peer.activity.load = LoadCounter::new(&loaded, *region));
-        let wakeups = Wakeups::default();
-        peers.values().for_each(|peer| wakeups.add(peer));
-        PeerTable { peers: peers.into(), tombstones: tombstones.into(), last_event: last_event.into(), loaded, wakeups }
+    pub(crate) fn new(tombstones: Tombstones, last_event: u64) -> PeerTable {
+        PeerTable {
+            peers: Peers(BTreeMap::new()).into(),
+            tombstones: tombstones.into(),
+            last_event: last_event.into(),
+            generation: Cell::default(),
+            unreplicated_at: Cell::default(),
+            loaded: ActiveRegions::default(),
+            wakeups: Wakeups::default(),
+            checks: CheckLists::default(),
+        }
+    }
+
+    /// Takes `region` off the awake peers.
+    pub(crate) fn stop_ticks(&self, region: RegionId) {
+        self.wakeups.remove_awake(region);
+        self.checks.add(region);
+    }
+
+    /// Calls `visit` for every peer, and yields between slices. Peers that arrive meanwhile may be missed.
+    pub(crate) async fn visit_all(&self, mut visit: impl FnMut(RegionId, &PeerState)) {
+        let mut from = RegionId(0);
+        loop {
+            let next = {
+                let peers = self.peers.borrow();
+                let mut rest = peers.range(from..);
+                rest.by_ref().take(PEERS_PER_SLICE).for_each(|(region, peer)| visit(*region, peer));
+                rest.next().map(|(region, _)| *region)
+            };
+            let Some(next) = next else { return };
+            from = next;
+            executor::yield_now().await;
+        }
+    }
+
+    /// Returns whether any region has more than one peer. Call it on every tick: it relies on seeing a region that has
+    /// gained a peer before that region falls asleep.
+    pub(crate) fn has_replicated(&self) -> bool {
+        let (peers, generation) = (self.peers.borrow(), self.generation.get());
+        let is_replicated = |peer: &PeerState| peer.meta.region.peers.len() > 1;
+        let found = if self.unreplicated_at.get() == Some(generation) {
+            self.wakeups.awake().iter().filter_map(|region| peers.get(region)).any(is_replicated)
+        } else {
+            peers.values().any(is_replicated)
+        };
+        self.unreplicated_at.set((!found).then_some(generation));
+        found
+    }
+
+    /// Returns a number that changes whenever a peer is added or removed, and so whenever a range changes.
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.get()
     }
 
     /// Returns the regions that had load since the last call. The caller must take the load of each.
@@ -68,7 +156,7 @@ impl PeerTable {
         self.loaded.take()
     }
 
-    pub(crate) fn borrow(&self) -> Ref<'_, BTreeMap<RegionId, PeerState>> {
+    pub(crate) fn borrow(&self) -> Ref<'_, Peers> {
         self.peers.borrow()
     }
 
@@ -94,12 +182,16 @@ impl PeerTable {
         let region = peer.meta.region_id();
         peer.activity.load = LoadCounter::new(&self.loaded, region);
         self.wakeups.add(&peer);
-        let replaced = self.peers.borrow_mut().insert(region, peer);
+        self.checks.add(region);
+        self.generation.update(|generation| generation + 1);
+        let replaced = self.peers.borrow_mut().0.insert(region, Box::new(peer));
         assert!(replaced.is_none_or(|old| old.phase == Phase::Stopped), "replaced the running peer of region {region}");
     }
 
     pub(crate) fn remove(&self, region: RegionId) -> Option<PeerState> {
-        self.peers.borrow_mut().remove(&region)
+        self.checks.remove(region);
+        self.generation.update(|generation| generation + 1);
+        self.peers.borrow_mut().0.remove(&region).map(|peer| *peer)
     }
 
     pub(crate) fn tombstones(&self) -> Ref<'_, Tombstones> {

@@ -433,7 +433,7 @@ impl Shard {
 
     /// Returns whether any region has more than one peer. Only such regions need Raft ticks.
     pub fn needs_ticks(&self) -> bool {
-        self.peers.borrow().values().any(|peer| peer.meta.region.peers.len() > 1)
+        self.peers.has_replicated()
     }
 
     /// Returns the regions that have a peer on this shard.

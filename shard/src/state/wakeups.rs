@@ -1,7 +1,7 @@
 //! Which peers of a shard get ticks, and which wait for their turn to wake up.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use base::RegionId;
 
@@ -14,7 +14,10 @@ use crate::types::add;
 #[derive(Default)]
 pub(crate) struct Wakeups {
     awake: RefCell<BTreeSet<RegionId>>,
-    queue: RefCell<VecDeque<RegionId>>,
+    queued: RefCell<BTreeSet<RegionId>>,
+    /// The regions from which the ticks and the wake-ups continue.
+    tick_from: Cell<RegionId>,
+    wake_from: Cell<RegionId>,
     /// The region from which the patrol continues.
     pub(crate) patrol_from: Cell<RegionId>,
 }
@@ -22,9 +25,13 @@ pub(crate) struct Wakeups {
 impl Wakeups {
     /// Lists `peer` according to its state.
     pub(crate) fn add(&self, peer: &PeerState) {
+        let region = peer.meta.region_id();
         match peer.hibernation.state {
-            Wakefulness::Awake => drop(self.awake.borrow_mut().insert(peer.meta.region_id())),
-            Wakefulness::Queued => self.queue.borrow_mut().push_back(peer.meta.region_id()),
+            Wakefulness::Awake => {
+                self.queued.borrow_mut().remove(&region);
+                self.awake.borrow_mut().insert(region);
+            }
+            Wakefulness::Queued => drop(self.queued.borrow_mut().insert(region)),
             Wakefulness::Hibernating => {}
         }
     }
@@ -37,14 +44,34 @@ impl Wakeups {
         self.awake.borrow().iter().copied().collect()
     }
 
-    pub(crate) fn pop_queued(&self) -> Option<RegionId> {
-        self.queue.borrow_mut().pop_front()
+    /// Returns the next `limit` awake regions in turn.
+    pub(crate) fn next_to_tick(&self, limit: usize) -> Vec<RegionId> {
+        take_turn(&self.awake.borrow(), &self.tick_from, limit)
+    }
+
+    /// Removes and returns the next `limit` queued regions in turn.
+    pub(crate) fn next_to_wake(&self, limit: usize) -> Vec<RegionId> {
+        let mut queued = self.queued.borrow_mut();
+        let regions = take_turn(&queued, &self.wake_from, limit);
+        for region in &regions {
+            queued.remove(region);
+        }
+        regions
     }
 
     /// Returns the number of awake and of queued regions.
     pub(crate) fn counts(&self) -> (usize, usize) {
-        (self.awake.borrow().len(), self.queue.borrow().len())
+        (self.awake.borrow().len(), self.queued.borrow().len())
     }
+}
+
+/// Returns up to `limit` of `regions`, starting at `from` and wrapping around, and moves `from` past them.
+fn take_turn(regions: &BTreeSet<RegionId>, from: &Cell<RegionId>, limit: usize) -> Vec<RegionId> {
+    let start = from.take();
+    let mut in_turn = regions.range(start..).chain(regions.range(..start)).copied();
+    let turn = in_turn.by_ref().take(limit).collect();
+    from.set(in_turn.next().unwrap_or_default());
+    turn
 }
 
 /// Wakes `peer` if it sleeps. Returns whether it slept and its leader has been silent for an election timeout.

@@ -6,8 +6,13 @@ use raftlog::HardState;
 
 use crate::peer::PeerState;
 use crate::router::core::CoreHost;
-use crate::state::Shard;
+use crate::state::{Check, Shard, check_peers_in_slices};
 use crate::types::{CoreLoad, PeerView, RegionReport, ShardDescription};
+
+/// An unchanged region is reported at least once in this many rounds. That is how PD learns of its down peers.
+const ROUNDS_PER_REPORT: usize = 10;
+/// Each round reports at least this many unchanged regions, so a small shard reports all of them.
+const UNCHANGED_REPORTS_MIN: usize = 1024;
 
 /// Returns the term, vote and commit index of the peer of `region`. The log may be one write behind.
 pub fn hard_state(shard: &Shard, region: RegionId) -> Option<HardState> {
@@ -32,14 +37,23 @@ pub fn report_of(shard: &Shard, region: RegionId) -> Option<RegionReport> {
     Some(peer.take_report(&shard.ctx))
 }
 
-/// Returns reports for the leaders among the `limit` regions starting at `from`, and the region to continue from.
-/// Resets the traffic counters of the reported regions.
-pub fn reports(shard: &Shard, from: RegionId, limit: usize) -> (Vec<RegionReport>, Option<RegionId>) {
-    let mut peers = shard.peers.borrow_mut();
-    let mut rest = peers.range_mut(from..);
-    let leaders = rest.by_ref().take(limit).filter(|(_, peer)| peer.is_leader() && peer.removal.conf_change_durable);
-    let reports = leaders.map(|(_, peer)| peer.take_report(&shard.ctx)).collect();
-    (reports, rest.next().map(|(region, _)| *region))
+/// Returns the regions for a periodic report: those that have changed or had traffic, and some of the others in turn.
+pub async fn regions_to_report(shard: &Shard) -> Vec<RegionId> {
+    let mut regions = Vec::new();
+    check_peers_in_slices(shard, Check::Report, |region, peer| {
+        regions.push(region);
+        // PD keeps a region's traffic until a later report replaces it.
+        peer.is_leader() && !peer.activity.traffic.is_empty()
+    })
+    .await;
+    let (peers, from) = (shard.peers.borrow(), &shard.peers.checks.report_from);
+    let count = peers.len().div_ceil(ROUNDS_PER_REPORT).max(UNCHANGED_REPORTS_MIN).min(peers.len());
+    let mut in_turn = peers.range(from.get()..).chain(peers.iter()).map(|(region, _)| *region);
+    regions.extend(in_turn.by_ref().take(count));
+    from.set(in_turn.next().unwrap_or_default());
+    regions.sort();
+    regions.dedup();
+    regions
 }
 
 /// Returns and resets the load of the core's peers. Visits only the peers that had load.
@@ -53,11 +67,11 @@ pub fn take_load(host: &CoreHost, requests: proto::corepb::RequestStats) -> Core
     }
 }
 
-/// Returns the approximate size of each region whose local peer is not the leader.
-pub fn follower_sizes(shard: &Shard) -> Vec<(RegionId, u64)> {
+/// Returns the approximate size of each of `regions` whose local peer is not the leader.
+pub fn follower_sizes(shard: &Shard, regions: &[RegionId]) -> Vec<(RegionId, u64)> {
     let peers = shard.peers.borrow();
-    let followers = peers.iter().filter(|(_, peer)| !peer.is_leader());
-    followers.map(|(region, peer)| (*region, peer.meta.approximate_bytes)).collect()
+    let followers = regions.iter().filter_map(|region| peers.get(region)).filter(|peer| !peer.is_leader());
+    followers.map(|peer| (peer.meta.region_id(), peer.meta.approximate_bytes)).collect()
 }
 
 /// Describes the shard for the status page.

@@ -3,6 +3,6 @@
 pub(crate) mod describe;
 
 pub use describe::{
-    corrupt_files, describe, engine_stats, follower_sizes, hard_state, peer_of, report_of, reports, take_load,
-    write_pressure,
+    corrupt_files, describe, engine_stats, follower_sizes, hard_state, peer_of, regions_to_report, report_of,
+    take_load, write_pressure,
 };

@@ -73,6 +73,8 @@ pub struct ShardConfig {
     pub raft: raftstore::RaftConfig,
     /// Whether idle regions hibernate (`raftstore.hibernate-regions`).
     pub hibernates: bool,
+    /// The most peers that one tick serves. More peers that are awake take turns, which bounds their heartbeats.
+    pub peers_per_tick: usize,
     /// Bytes of flushed Raft log that a shard keeps for lagging followers (`basalt.log-retention`).
     pub log_retention_bytes: u64,
     /// GC settings.
@@ -227,6 +229,7 @@ impl Default for ShardConfig {
             tick: Duration::from_millis(100),
             raft: raftstore::RaftConfig::default(),
             hibernates: true,
+            peers_per_tick: 2048,
             log_retention_bytes: 1 << 30,
             gc: GcConfig::default(),
             backup: BackupConfig::default(),
@@ -311,12 +314,20 @@ pub struct PessimisticConfig {
     pub region_bytes_max: usize,
     /// Memory limit per node (`pessimistic-txn.in-memory-instance-size-limit`).
     pub node_bytes_max: usize,
+    /// The default and longest wait for a lock (`pessimistic-txn.wait-for-lock-timeout`).
+    pub wait_max: Duration,
 }
 
 impl Default for PessimisticConfig {
     /// TiKV's defaults.
     fn default() -> Self {
-        PessimisticConfig { pipelined: true, in_memory: true, region_bytes_max: 512 << 10, node_bytes_max: 100 << 20 }
+        PessimisticConfig {
+            pipelined: true,
+            in_memory: true,
+            region_bytes_max: 512 << 10,
+            node_bytes_max: 100 << 20,
+            wait_max: Duration::from_secs(1),
+        }
     }
 }
 

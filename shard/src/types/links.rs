@@ -5,13 +5,10 @@ use std::time::Duration;
 
 use base::{Instant, StoreId};
 use proto::{disk_usage, metapb};
+use raftstore::RoundTrip;
 
 /// A shard that has missed at most this many beacons counts as heard just now.
 const RECENT_ROUNDS: u32 = 2;
-/// Samples per window of [`RoundTrip`].
-const WINDOW_SAMPLES: u32 = 32;
-/// Longer round trips come from queues rather than distance, and extend no timeout.
-const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 
 /// An uninterrupted period in which a remote shard was live. A hang, a partition or a restart starts the next one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,28 +37,6 @@ impl RemoteShard {
     }
 }
 
-/// Estimates a round trip as the minimum of the last two windows of samples, which ignores queueing.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RoundTrip {
-    current: Option<Duration>,
-    previous: Option<Duration>,
-    samples: u32,
-}
-
-impl RoundTrip {
-    pub(super) fn record(&mut self, sample: Duration) {
-        if self.samples == WINDOW_SAMPLES {
-            *self = RoundTrip { previous: self.current, ..RoundTrip::default() };
-        }
-        self.samples += 1;
-        self.current = Some(self.current.map_or(sample, |lowest| lowest.min(sample)));
-    }
-
-    pub(super) fn estimate(&self) -> Duration {
-        self.current.into_iter().chain(self.previous).min().unwrap_or_default().min(ROUND_TRIP_MAX)
-    }
-}
-
 /// The state of the link to one store.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Link {
@@ -73,6 +48,8 @@ pub(super) struct Link {
     /// Rounds since that beacon.
     pub(super) silent_rounds: u32,
     pub(super) round_trip: RoundTrip,
+    /// The most ticks that the store's awake peers skip between two of their own.
+    pub(super) skipped_ticks: u32,
     pub(super) disk_usage: disk_usage::DiskUsage,
     /// Indexed by shard id.
     pub(super) shards: Vec<RemoteShard>,
@@ -101,6 +78,12 @@ impl Links {
         self.is_reachable(store) && self.stores[&store].shards.iter().all(|shard| shard.is_live)
     }
 
+    /// Returns the most ticks that a peer on `store` skips between two of its own; 0 unless all its shards are live.
+    pub(crate) fn skipped_ticks(&self, store: StoreId) -> u32 {
+        let link = self.stores.get(&store).filter(|link| link.skipped_ticks > 0 && self.is_healthy(store));
+        link.map_or(0, |link| link.skipped_ticks)
+    }
+
     /// Returns the longest measured round trip to the stores of `region`.
     pub(crate) fn round_trip(&self, region: &metapb::Region) -> Duration {
         let links = region.peers.iter().filter_map(|peer| self.stores.get(&StoreId(peer.store_id)));
@@ -110,20 +93,5 @@ impl Links {
     /// Returns the disk usage of each store that has sent a beacon.
     pub(crate) fn disk_usages(&self) -> impl Iterator<Item = (StoreId, disk_usage::DiskUsage)> {
         self.stores.iter().filter(|(_, link)| link.incarnation != 0).map(|(store, link)| (*store, link.disk_usage))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_round_trip_ignores_spikes_and_follows_a_longer_route() {
-        let (near, far) = (Duration::from_millis(60), Duration::from_millis(150));
-        let mut round_trip = RoundTrip::default();
-        [near, 10 * far, near].into_iter().for_each(|sample| round_trip.record(sample));
-        assert_eq!(round_trip.estimate(), near);
-        (0..2 * WINDOW_SAMPLES).for_each(|_| round_trip.record(far));
-        assert_eq!(round_trip.estimate(), far);
     }
 }

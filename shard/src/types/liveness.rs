@@ -20,6 +20,7 @@ use crate::types::links::{Link, Links, RemoteShard, Session};
 /// Limits on what beacons can make a node remember.
 const STORES_MAX: usize = 4096;
 const SHARDS_MAX: usize = 1024;
+const SKIPPED_TICKS_MAX: u32 = 1024;
 /// A store that is silent for this many rounds may be gone, or run a release without beacons. It gets one beacon per
 /// [`PROBE_ROUNDS`].
 const ABANDON_ROUNDS: u32 = 600;
@@ -43,6 +44,9 @@ struct Beacon {
     /// The `sent_nanos` of the recipient's last beacon, plus the time since it arrived.
     #[prost(fixed64, tag = "5")]
     echo_nanos: u64,
+    /// The most ticks that an awake peer of any shard skips between two of its own.
+    #[prost(uint32, tag = "6")]
+    skipped_ticks: u32,
 }
 
 /// A node's side of the beacons, shared by its shards.
@@ -66,6 +70,7 @@ struct LocalShard {
     epoch: u32,
     /// Rounds since its last tick; `None` if it has no replicated region and so ticks rarely.
     missed_rounds: Option<u32>,
+    skipped_ticks: u32,
 }
 
 impl LocalShard {
@@ -93,11 +98,12 @@ impl Liveness {
         link_to(&mut self.lock().links, store);
     }
 
-    /// Records a tick of a shard of `store`, and runs a round if one is due.
+    /// Records a tick of a shard of `store`, and runs a round if one is due. `skipped_ticks` is the number that its
+    /// awake peers skip, or `None` if it has no replicated region.
     pub(crate) fn tick(
         &self,
         (store, shard): (StoreId, ShardId),
-        is_replicated: bool,
+        skipped_ticks: Option<u32>,
         config: &ShardConfig,
         now: Instant,
     ) -> LivenessTick {
@@ -109,7 +115,8 @@ impl Liveness {
         let local = &mut state.shards[index];
         let was_hung = local.is_hung(config);
         local.epoch = local.epoch.wrapping_add(u32::from(was_hung)).max(1);
-        local.missed_rounds = is_replicated.then_some(0);
+        local.missed_rounds = skipped_ticks.map(|_| 0);
+        local.skipped_ticks = skipped_ticks.unwrap_or(0);
         let is_due = now >= state.next_round && !state.links.stores.is_empty();
         let beacons = if is_due { state.run_round(store, config, now) } else { Vec::new() };
         LivenessTick { links: state.published.clone(), beacons, was_hung }
@@ -128,6 +135,7 @@ impl Liveness {
         }
         (link.incarnation, link.sent_nanos) = (beacon.incarnation, beacon.sent_nanos);
         (link.received_at, link.silent_rounds) = (now, 0);
+        link.skipped_ticks = beacon.skipped_ticks.min(SKIPPED_TICKS_MAX);
         let is_heard = beacon.heard_incarnation != 0 && beacon.heard_incarnation == state.incarnation;
         if is_heard {
             link.round_trip.record(Duration::from_nanos(now.0.saturating_sub(beacon.echo_nanos)));
@@ -174,6 +182,7 @@ impl State {
             if shard.is_hung(config) { 0 } else { shard.epoch }
         };
         let epochs: Vec<u32> = self.shards.iter_mut().map(count_round).collect();
+        let skipped_ticks = self.shards.iter().map(|shard| shard.skipped_ticks).max().unwrap_or(0);
         let mut beacons = Vec::new();
         for (store, link) in &mut self.links.stores {
             let extra_rounds = config.raft.election_delay_ticks + config.distance_ticks(link.round_trip.estimate());
@@ -191,6 +200,7 @@ impl State {
                     sent_nanos: now.0,
                     heard_incarnation: if link.silent_rounds <= rounds_max { link.incarnation } else { 0 },
                     echo_nanos: link.sent_nanos.saturating_add(now.0.saturating_sub(link.received_at.0)),
+                    skipped_ticks,
                 };
                 beacons.push((*store, envelope(own, *store, &beacon)));
             }

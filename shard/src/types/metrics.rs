@@ -30,6 +30,7 @@ base::metrics! {
         Counter raft_dropped_total "Raft messages dropped because the inbox was full.";
         Counter lease_renewals_total "ReadIndex requests that renew a lease before a read needs it.";
         Counter wakeups_total "Sleeping peers that were woken.";
+        Counter checked_peers_total "Visits to peers by periodic checks. They skip peers that sleep and need nothing.";
         Counter read_index_total "ReadIndex requests by leaders without a lease, and by followers.";
         Counter leave_granted_total "Migration permits granted.";
         Counter leave_refused_total "Migration permits refused because the quorum needs the peer.";

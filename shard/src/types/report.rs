@@ -1,13 +1,11 @@
 //! The descriptions of shards and regions for PD, for core 0 and for the status page.
 
-use std::collections::BTreeMap;
-
 use base::{PeerId, RegionId, ShardId};
 use mvcc::txn::TimeStamp;
 use proto::metapb;
 
-/// Resolved timestamps, by region id and version.
-pub type ResolvedTimestamps = BTreeMap<(RegionId, u64), TimeStamp>;
+/// Resolved timestamps, each with its region's id and version.
+pub type ResolvedTimestamps = Vec<((RegionId, u64), TimeStamp)>;
 
 /// A peer's view of its region.
 #[derive(Clone, Debug)]

@@ -40,7 +40,7 @@ fn peer_report(peer: &PeerState) -> pdpb::PeerReport {
         region_state: Some(raft_serverpb::RegionLocalState {
             state: state as i32,
             region: Some((*meta.region).clone()),
-            merge_state: meta.merge.clone(),
+            merge_state: meta.merge.as_deref().cloned(),
             ..Default::default()
         }),
         is_force_leader: peer.is_force_leader() && !peer.is_force_pending(),

@@ -1,7 +1,7 @@
 //! Ten thousand idle regions and one hot region: the Raft log stays small, replay after a restart stays within its cap,
-//! and no idle peer loses its hard state.
+//! no idle peer loses its hard state, and periodic work skips the idle peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::rc::Rc;
@@ -62,9 +62,7 @@ impl Machine {
         let shard = self.run(async move { opened.start(&[]).await.expect("start the shard") });
         let serving = shard.clone();
         self.run(async move {
-            while shard::status::reports(&serving, RegionId(0), usize::MAX).0.len() < serving.regions()
-                || regions(&serving).iter().any(|r| !serves(&serving, r))
-            {
+            while regions(&serving).iter().any(|region| !serves(&serving, region)) {
                 executor::sleep(Duration::from_millis(20)).await;
             }
         });
@@ -223,5 +221,47 @@ fn idle_regions_keep_their_hard_state_while_the_log_stays_small() {
             let value = snapshot.get(Cf::Default, &key, engine::Tier::Disk);
             assert_eq!(value, Ok(Some(Bytes::from(vec![7; 20]))), "region {}", region.id);
         }
+    });
+}
+
+/// Ticks the shard for `seconds`, and writes to the last region before each tick.
+async fn run_one_hot_region(shard: &Rc<Shard>, seconds: u64) {
+    let hot = shard.region_by_id(RegionId(1)).expect("the region exists");
+    for _ in 0..seconds {
+        shard.write(&context(&hot), vec![put(&hot, b"k", vec![1; 100])], true, None).await.expect("written");
+        shard.tick();
+        executor::sleep(Duration::from_secs(1)).await;
+    }
+}
+
+#[test]
+fn periodic_work_skips_hibernating_regions() {
+    let sim = Sim::new(1, SimConfig::default());
+    let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
+    let mut machine = Machine { sim, node, disk: SimEngineDisk::new(), engine: None };
+    let opened = machine.open();
+    let shard = machine.start(opened);
+    machine.run(split_all(shard.clone()));
+    machine.run(async move {
+        shard::gc::raise_safe_point(&shard, 1);
+        for _ in 0..2 {
+            run_one_hot_region(&shard, 60).await;
+            shard.flush().await.expect("flushed");
+            shard::status::regions_to_report(&shard).await;
+        }
+        let metrics = &shard.ctx.metrics;
+        assert_eq!((metrics.awake_peers.get(), metrics.gc_regions_total.get()), (1, REGIONS));
+
+        let (before, mut reported) = (metrics.checked_peers_total.get(), BTreeSet::new());
+        for _ in 0..10 {
+            run_one_hot_region(&shard, 10).await;
+            shard.flush().await.expect("flushed");
+            let regions = shard::status::regions_to_report(&shard).await;
+            assert!(regions.len() as u64 <= REGIONS / 9 && regions.contains(&RegionId(1)), "{}", regions.len());
+            reported.extend(regions);
+        }
+        assert_eq!(reported.len() as u64, REGIONS, "every region is reported in ten rounds");
+        let checked = metrics.checked_peers_total.get() - before;
+        assert!((1..200).contains(&checked), "{checked} visits to peers");
     });
 }

@@ -102,6 +102,31 @@ impl Cluster {
         assert_eq!((self.terms(), self.shard_metric("wakeups_total")), (terms, wakeups), "seed {}", self.seed);
     }
 
+    /// The leaders' node has many more peers awake than one tick serves. The other nodes tick all of theirs.
+    ///
+    /// # Panics
+    /// If the heartbeats are not bounded, a leader is deposed, or the regions do not hibernate.
+    pub fn take_turns_on_one_node(mut self, hibernates: bool) {
+        const REGIONS: u64 = 24;
+        const PEERS_PER_TICK: usize = 2;
+        self.nodes.iter_mut().for_each(|node| node.config.shard.hibernates = hibernates);
+        self.nodes[0].config.shard.peers_per_tick = PEERS_PER_TICK;
+        self.start_scenario();
+        self.ensure_leader_on(b"first", 0);
+        (1..REGIONS).for_each(|number| self.split_at(format!("key-{number:02}").as_bytes(), RECOVERY_LIMIT));
+        self.run_for(12 * SETTLE);
+        let (terms, sent) = (self.terms(), self.shard_metric("raft_sent_total"));
+        self.run_for(4 * SETTLE);
+        assert_eq!(self.terms(), terms, "seed {}: a live leader was deposed", self.seed);
+        if hibernates {
+            return self.assert_hibernates();
+        }
+        // Each tick of a leader causes two heartbeats and two responses.
+        let ticks = (4 * SETTLE).div_duration_f64(self.nodes[0].config.shard.tick) as u64;
+        let ticked_leaders = (self.shard_metric("raft_sent_total") - sent) / ticks / 4;
+        assert!((1..=PEERS_PER_TICK as u64).contains(&ticked_leaders), "seed {}: {ticked_leaders} leaders", self.seed);
+    }
+
     /// Resolved timestamps advance while the region hibernates.
     ///
     /// # Panics

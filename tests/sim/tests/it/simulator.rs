@@ -369,6 +369,14 @@ fn hibernation_needs_the_agreement_of_all_peers() {
 }
 
 #[test]
+fn peers_that_take_turns_keep_their_leaders_and_hibernate() {
+    for seed in 0..2 {
+        three_quiet_nodes(seed).take_turns_on_one_node(false);
+        three_quiet_nodes(seed).take_turns_on_one_node(true);
+    }
+}
+
+#[test]
 fn hibernating_regions_advance_their_resolved_timestamps() {
     (0..3).for_each(|seed| three_quiet_nodes(seed).resolve_while_hibernating());
 }
