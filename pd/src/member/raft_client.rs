@@ -10,11 +10,14 @@ use executor::{Class, Notify, Task};
 use futures_util::FutureExt as _;
 use net::{Channel, ChannelConfig};
 use prost::Message as _;
+use proto::health::{HealthCheckRequest, HealthClient};
 use proto::memberpb::{MembersClient, RaftBatch, SnapshotChunk, SnapshotHeader};
 use proto::rpc::{CallContext, Code, Status};
+use raftstore::RoundTrip;
 use raftstore::eraftpb::Message;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,6 +26,8 @@ const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// The target size of a batch. Its last message may exceed it.
 const BATCH_BYTES: usize = 1 << 20;
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// The interval at which an open stream's round trip is measured.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const CHUNK_BYTES: usize = 256 << 10;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The delay before another snapshot to the same member, which leaves time for its Raft response to arrive.
@@ -55,6 +60,7 @@ struct Connection {
     bytes: Cell<usize>,
     wake: Notify,
     is_sending_snapshot: Cell<bool>,
+    round_trip: RefCell<RoundTrip>,
     task: RefCell<Option<Task<()>>>,
 }
 
@@ -105,6 +111,7 @@ impl RaftClient {
                     bytes: Cell::new(0),
                     wake: Notify::new(),
                     is_sending_snapshot: Cell::new(false),
+                    round_trip: RefCell::default(),
                     task: RefCell::new(None),
                 });
                 let run = run(Rc::clone(&connection), self.group, self.own_id, Rc::clone(&self.removal));
@@ -128,6 +135,12 @@ impl RaftClient {
     /// Returns the channel to a member, or `None` for this member and unknown ones.
     pub(crate) fn channel(&self, member: u64) -> Option<Channel> {
         self.connections.borrow().get(&member).map(|connection| connection.channel.clone())
+    }
+
+    /// Returns the longest measured round trip to another member.
+    pub(crate) fn round_trip(&self) -> Duration {
+        let connections = self.connections.borrow();
+        connections.values().map(|connection| connection.round_trip.borrow().estimate()).max().unwrap_or_default()
     }
 
     /// Queues a message, or drops it if the queue is full or the recipient is unknown.
@@ -200,7 +213,11 @@ async fn run(connection: Rc<Connection>, group: u64, own_id: u64, removal: Rc<Re
             connection.wake.notified().await;
             continue;
         }
-        if let Err(status) = stream(&connection, group, own_id).await {
+        let outcome = futures_util::select_biased! {
+            outcome = stream(&connection, group, own_id).fuse() => outcome,
+            never = measure_round_trips(&connection).fuse() => match never {},
+        };
+        if let Err(status) = outcome {
             tracing::debug!(to = connection.to, %status, "the Raft stream failed; dropping queued messages");
             if status.code == Code::FailedPrecondition && status.message == REMOVED {
                 removal.removed.set(true);
@@ -210,6 +227,18 @@ async fn run(connection: Rc<Connection>, group: u64, own_id: u64, removal: Rc<Re
         connection.queue.borrow_mut().clear();
         connection.bytes.set(0);
         executor::sleep(RECONNECT_DELAY).await;
+    }
+}
+
+/// Times health checks, which members of every release answer.
+async fn measure_round_trips(connection: &Connection) -> Infallible {
+    let health = HealthClient::new(connection.channel.clone());
+    loop {
+        executor::sleep(PROBE_INTERVAL).await;
+        let sent = executor::now();
+        if health.check(CallContext::default(), &HealthCheckRequest::default()).await.is_ok() {
+            connection.round_trip.borrow_mut().record(executor::now().since(sent));
+        }
     }
 }
 

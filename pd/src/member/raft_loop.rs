@@ -102,6 +102,7 @@ impl Member {
         if node.is_alone() && is_idle {
             timers.tick = None;
         } else if timers.tick.is_none_or(|due| executor::now() >= due) {
+            node.set_round_trip(self.raft_client.round_trip());
             node.tick(now);
             // Missed ticks are skipped, so that timeouts do not expire during a pause.
             timers.tick = Some(executor::now() + self.config.raft_tick);

@@ -6,6 +6,7 @@ use crate::raft::stall::Action;
 use base::{Instant, PeerId};
 use bytes::Bytes;
 use raftstore::Input;
+use std::time::Duration;
 
 impl Node {
     /// Returns the term if this member is the leader, has applied all earlier terms, and is not giving up leadership.
@@ -23,6 +24,11 @@ impl Node {
             (Some(_), None) => LeaseState::Invalid,
             (Some(_), Some(until)) => LeaseState::ValidUntil(until),
         }
+    }
+
+    /// Delays campaigns and quorum checks by twice the `round_trip` to the other members, which a retransmission takes.
+    pub fn set_round_trip(&mut self, round_trip: Duration) {
+        self.peer.set_distance_ticks((2 * round_trip).div_duration_f64(self.config.tick) as u32);
     }
 
     /// Returns whether to withhold ticks from Raft, so that this member neither sends heartbeats nor campaigns.

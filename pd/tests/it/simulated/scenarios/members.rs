@@ -1,8 +1,10 @@
-//! Forwarding through a follower, and member replacement.
+//! Forwarding through a follower, member replacement, and distant members.
 
 use super::{Cluster, address, region_heartbeat, secs, stub};
+use executor::sim::Link;
 use proto::pdpb;
 use proto::rpc::{CallContext, Metadata};
+use std::time::Duration;
 
 #[test]
 fn a_follower_forwards_for_a_client_that_is_cut_from_the_leader() {
@@ -59,5 +61,26 @@ fn tso_stays_available_while_a_member_is_replaced() {
         cluster.sim.kill(cluster.machines[other]);
         assert!(cluster.longest_gap(secs(6)) < secs(3));
         assert_eq!(cluster.members(3).members.len(), 3);
+    }
+}
+
+#[test]
+fn timeouts_follow_the_round_trip_between_members() {
+    let cluster = Cluster::new(3);
+    let link = Link { latency: Duration::from_millis(100), jitter: Duration::ZERO, reset_rate: 0.0 };
+    for index in 0..3 {
+        cluster.sim.set_link(cluster.machines[index], cluster.machines[(index + 1) % 3], link);
+    }
+    cluster.sim.run_for(secs(40));
+    let leader = cluster.leader(0);
+    for _ in 0..5 {
+        // Longer than the election timeout of members that are close together.
+        for other in [1, 2] {
+            cluster.sim.partition(cluster.machines[leader], cluster.machines[(leader + other) % 3]);
+        }
+        cluster.sim.run_for(Duration::from_millis(600));
+        cluster.sim.heal_all();
+        cluster.sim.run_for(secs(5));
+        assert_eq!(cluster.leader(0), leader);
     }
 }
