@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::raw::{KEYS, SMALL_REGIONS, client, exercise_api, key, value};
+use crate::common::raw::{KEYS, SMALL_REGIONS, client, exercise_api_with, key, value};
 use crate::common::{FAST_HEARTBEATS, block_on};
 use basalt_wire::certificates::shared;
 use basalt_wire::cluster::Cluster;
@@ -13,6 +13,7 @@ use basalt_wire::leader_kills::{CONFIG, kill_repeatedly};
 use basalt_wire::steal_time::StealTime;
 use base::Prng;
 use serde_json::{Value, json};
+use tikv_client::{Backoff, RawClient};
 
 /// State shared with the thread that adds random operators.
 #[derive(Default)]
@@ -68,8 +69,7 @@ fn add_random_operators(cluster: &Cluster, nemesis: &Nemesis) {
 }
 
 /// Writes and reads keys until enough regions have merged.
-async fn use_while_regions_merge(pd: &str, nemesis: &Nemesis) {
-    let client = client(pd).await;
+async fn use_while_regions_merge(client: &RawClient, nemesis: &Nemesis) {
     let started = Instant::now();
     let mut round = 3;
     while nemesis.merged.load(Ordering::Relaxed) < MERGES {
@@ -91,8 +91,11 @@ fn raw_api_works_during_transfers_splits_and_merges() {
         let operator_thread = scope.spawn(|| add_random_operators(&cluster, &nemesis));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             block_on(async {
-                exercise_api(&cluster.pd, KEYS, || nemesis.seen.load(Ordering::Relaxed)).await;
-                use_while_regions_merge(&cluster.pd, &nemesis).await;
+                // A merge blocks its source for a migration and several flushes. The client's default of 1.5 s for all
+                // retries would test the disk's speed, so it gets the 20 s of client-go.
+                let client = client(&cluster.pd).await.with_backoff(Backoff::no_jitter_backoff(2, 500, 47));
+                exercise_api_with(client.clone(), KEYS, || nemesis.seen.load(Ordering::Relaxed)).await;
+                use_while_regions_merge(&client, &nemesis).await;
             });
         }));
         nemesis.done.store(true, Ordering::Relaxed);

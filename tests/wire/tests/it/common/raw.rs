@@ -25,8 +25,12 @@ pub(crate) fn value(i: u32, round: u32) -> Vec<u8> {
 ///
 /// `regions` returns the number of regions known to PD, or its peak if regions merge.
 pub(crate) async fn exercise_api(pd: &str, keys: u32, regions: impl Fn() -> u64) {
-    let client = Arc::new(client(pd).await.with_atomic_for_cas());
-    let plain = Arc::new(self::client(pd).await);
+    exercise_api_with(client(pd).await, keys, regions).await;
+}
+
+/// Like [`exercise_api`], for a client with settings of its own.
+pub(crate) async fn exercise_api_with(plain: RawClient, keys: u32, regions: impl Fn() -> u64) {
+    let (client, plain) = (plain.with_atomic_for_cas(), Arc::new(plain));
     let done = Arc::new(AtomicBool::new(false));
     let reader = tokio::spawn({
         let (plain, done) = (plain.clone(), done.clone());
