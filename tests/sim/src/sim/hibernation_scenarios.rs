@@ -109,13 +109,22 @@ impl Cluster {
     pub fn take_turns_on_one_node(mut self, hibernates: bool) {
         const REGIONS: u64 = 24;
         const PEERS_PER_TICK: usize = 2;
-        self.nodes.iter_mut().for_each(|node| node.config.shard.hibernates = hibernates);
+        for node in &mut self.nodes {
+            (node.config.shard.hibernates, node.config.shard.message_faults) = (hibernates, None);
+            node.config.shard.leader_missing_timeout = 100 * RECOVERY_LIMIT;
+        }
         self.nodes[0].config.shard.peers_per_tick = PEERS_PER_TICK;
-        self.start_scenario();
-        self.ensure_leader_on(b"first", 0);
-        (1..REGIONS).for_each(|number| self.split_at(format!("key-{number:02}").as_bytes(), RECOVERY_LIMIT));
-        self.run_for(12 * SETTLE);
-        let (terms, sent) = (self.terms(), self.shard_metric("raft_sent_total"));
+        let client = self.start_scenario();
+        let keys: Vec<Vec<u8>> = (0..REGIONS).map(|number| format!("key-{number:02}").into_bytes()).collect();
+        for key in &keys[1..] {
+            self.ensure_leader_on(key, 0);
+            self.split_at(key, RECOVERY_LIMIT);
+        }
+        let terms = self.terms();
+        keys.iter().for_each(|key| self.must_put(&client, key.clone(), RECOVERY_LIMIT));
+        self.run_for(SETTLE);
+        assert!(self.shard_metric("awake_peers") > REGIONS, "seed {}: few peers are awake", self.seed);
+        let sent = self.shard_metric("raft_sent_total");
         self.run_for(4 * SETTLE);
         assert_eq!(self.terms(), terms, "seed {}: a live leader was deposed", self.seed);
         if hibernates {
@@ -124,7 +133,11 @@ impl Cluster {
         // Each tick of a leader causes two heartbeats and two responses.
         let ticks = (4 * SETTLE).div_duration_f64(self.nodes[0].config.shard.tick) as u64;
         let ticked_leaders = (self.shard_metric("raft_sent_total") - sent) / ticks / 4;
-        assert!((1..=PEERS_PER_TICK as u64).contains(&ticked_leaders), "seed {}: {ticked_leaders} leaders", self.seed);
+        // Another node may have won the first election of a region.
+        let elsewhere = keys.iter().filter(|key| self.leader_node(key) != Some(0)).count() as u64;
+        assert!(elsewhere < REGIONS / 2, "seed {}: {elsewhere} leaders are on other nodes", self.seed);
+        let expected = 1..=elsewhere + PEERS_PER_TICK as u64;
+        assert!(expected.contains(&ticked_leaders), "seed {}: {ticked_leaders} leaders, not {expected:?}", self.seed);
     }
 
     /// Resolved timestamps advance while the region hibernates.
