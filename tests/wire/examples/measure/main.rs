@@ -1,6 +1,7 @@
 //! Benchmarks on local processes. The Makefile's `measure` target lists them, and docs/performance.md has the results.
 
 mod balance;
+mod bank;
 #[allow(dead_code, reason = "the tests use the rest")]
 #[path = "../../tests/it/common/mod.rs"]
 mod common;

@@ -117,7 +117,7 @@ pub(crate) fn site_loss() {
             sleep(Duration::from_secs(3)).await;
         };
         // The transfers are optimistic: a pessimistic lock request that times out would block its key for 20 s.
-        let (transfers, audits) = txn::run_transfers(bank, faults).await;
+        let (transfers, audits) = crate::bank::run(bank, faults).await;
         let puts = probes.acknowledged();
         probes.finish().await;
         println!("{transfers} transfers, {audits} audits with the right total; {puts} acknowledged puts, none lost");

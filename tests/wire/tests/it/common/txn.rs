@@ -46,7 +46,7 @@ pub(crate) fn account(i: u32) -> Vec<u8> {
     format!("account-{i:04}").into_bytes()
 }
 
-pub(super) fn balance(value: &[u8]) -> i64 {
+pub(crate) fn balance(value: &[u8]) -> i64 {
     std::str::from_utf8(value).expect("text").parse().expect("a number")
 }
 
@@ -115,7 +115,7 @@ async fn read_balances(client: &TransactionClient, reverse: bool) -> Option<Vec<
 }
 
 /// Spawns a forward and a reverse reader of all accounts. Each runs until `done` and returns its number of snapshots.
-pub(super) fn spawn_readers(client: &TransactionClient, done: &Arc<AtomicBool>) -> [JoinHandle<u64>; 2] {
+pub(crate) fn spawn_readers(client: &TransactionClient, done: &Arc<AtomicBool>) -> [JoinHandle<u64>; 2] {
     [false, true].map(|reverse| {
         let (client, done) = (client.clone(), done.clone());
         tokio::spawn(async move {
@@ -129,7 +129,7 @@ pub(super) fn spawn_readers(client: &TransactionClient, done: &Arc<AtomicBool>) 
 }
 
 /// Reads all balances after the transfers have stopped.
-pub(super) async fn final_balances(client: &TransactionClient, reverse: bool) -> Vec<i64> {
+pub(crate) async fn final_balances(client: &TransactionClient, reverse: bool) -> Vec<i64> {
     for _ in 0..SNAPSHOT_TRIES {
         if let Some(balances) = read_balances(client, reverse).await {
             return balances;
@@ -174,7 +174,7 @@ pub(crate) async fn run_transfers(client: TransactionClient, stop: impl Future<O
 }
 
 /// Sums the counts that the tasks return.
-pub(super) async fn count(clients: impl IntoIterator<Item = JoinHandle<u64>>) -> u64 {
+pub(crate) async fn count(clients: impl IntoIterator<Item = JoinHandle<u64>>) -> u64 {
     let mut all = 0;
     for client in clients {
         all += client.await.expect("a bank task");
