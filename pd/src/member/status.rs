@@ -4,8 +4,9 @@ use super::Member;
 use super::conf_change::from_wire;
 use super::group::MemberInfo;
 use crate::raft::MemberRecord;
+use base::Instant;
 use bytes::Bytes;
-use proto::etcdserverpb::{self as etcd, Cluster, Maintenance};
+use proto::etcdserverpb::{self as etcd, Cluster, Maintenance, MaintenanceClient};
 use proto::memberpb::{self, MemberAction, MemberRequest};
 use proto::pdpb::{self, ServiceMode};
 use proto::rpc::{self, CallContext, Status};
@@ -62,16 +63,30 @@ impl Member {
         }
     }
 
-    /// Waits briefly for a leader with recent contact. A client that is given a dead leader, or none, sleeps for a
-    /// second before it retries, and an election is faster than that.
+    /// Waits briefly for a leader that serves. A client that is given a dead leader, or none, sleeps for a second before
+    /// it retries, and an election is faster than that. `tikv-client` does worse with a leader that is stepping down: it
+    /// connects, fails all timestamp requests of the next second, and abandons their transactions with the locks held.
     async fn wait_for_leader(&self) {
         let deadline = executor::now() + LEADER_WAIT;
-        while !self.is_stopping()
-            && self.serving_term().is_none()
-            && self.live_leader().is_none()
-            && executor::now() < deadline
-        {
+        while !self.is_stopping() && self.serving_term().is_none() && executor::now() < deadline {
+            if let Some(leader) = self.live_leader()
+                && self.may_be_serving(leader, deadline).await
+                && self.live_leader() == Some(leader)
+            {
+                return;
+            }
             executor::sleep(LEADER_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Asks `leader` whether it serves. A leader that is too slow or too distant to respond in time is assumed to.
+    async fn may_be_serving(&self, leader: u64, deadline: Instant) -> bool {
+        let Some(channel) = self.raft_client.channel(leader) else { return true };
+        let (client, request) = (MaintenanceClient::new(channel), etcd::StatusRequest::default());
+        let limit = (self.config.raft_tick * LEADER_SILENCE_TICKS).min(deadline.since(executor::now()));
+        match executor::timeout(limit, client.status(CallContext::default(), &request)).await {
+            Ok(status) => status.is_ok_and(|status| status.leader == leader),
+            Err(_) => true,
         }
     }
 

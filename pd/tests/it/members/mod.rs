@@ -58,6 +58,32 @@ fn every_member_names_the_leader_and_only_the_leader_serves() {
 }
 
 #[test]
+fn follower_does_not_name_a_leader_that_is_stepping_down() {
+    on_core(|path| async move {
+        let group = Group::start(&path).await;
+        for _ in 0..10 {
+            let leader = group.leader().await;
+            let (to, follower) = ((leader + 1) % 3, (leader + 2) % 3);
+            group.wait_until_leader_known(follower, leader).await;
+            let (requests, mut responses) = group.pd(leader).tso(cx()).await.expect("the stream opens");
+            let request = pdpb::TsoRequest { header: group.header(leader), count: 1, dc_location: String::new() };
+            requests.send(&request).await.expect("sent");
+            responses.next().await.expect("a timestamp");
+            let client = group.pd(follower);
+            // Like a stock client, ask another member as soon as the stream ends.
+            let reconnect = async {
+                responses.next().await.expect_err("the term ends");
+                client.get_members(cx(), &pdpb::GetMembersRequest::default()).await.expect("members").leader
+            };
+            let path = format!("/pd/api/v1/leader/transfer/pd-{to}");
+            let (named, (status, _)) = futures_util::join!(reconnect, group.http(leader, "POST", &path));
+            assert_eq!(status, 200);
+            assert_ne!(named.map(|member| member.name), Some(format!("pd-{leader}")));
+        }
+    });
+}
+
+#[test]
 fn any_member_serves_rest_requests() {
     on_core(|path| async move {
         let group = Group::start(&path).await;

@@ -78,7 +78,8 @@ pub(crate) fn run(old: &Path) {
         };
         let upgrade = async {
             report("before".into()).await;
-            for member in 0..3 {
+            let leader = block_in_place(|| pd.leader());
+            for member in [(leader + 1) % 3, (leader + 2) % 3, leader] {
                 block_in_place(|| {
                     pd.running[member].take().expect("the member runs").stop();
                     pd.start_initial_member(member);

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use base::Prng;
 use tikv_client::{Error, Result, Transaction, TransactionClient};
@@ -105,7 +105,8 @@ impl TransferLog {
             return Err(Error::StringError("a lock was lost, and another transaction changed the key".into()));
         }
         self.undetermined = Some(transfer);
-        txn.commit().await?;
+        // After a failed commit, `tikv-client` leaves the prewritten locks to expire, which blocks the other clients.
+        txn.commit().await.inspect_err(|error| eprintln!("a commit failed at {:?}: {error:?}", SystemTime::now()))?;
         self.resolve(self.transfers + 1);
         Ok(())
     }
