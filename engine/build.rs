@@ -3,13 +3,18 @@
 use std::error::Error;
 use std::path::Path;
 
-const SOURCES: [&str; 3] = ["src/rocks/file_system.cc", "src/rocks/sst_reader.cc", "src/rocks/sst_stream.cc"];
+const SOURCES: [&str; 4] = [
+    "src/rocks/file_system.cc",
+    "src/rocks/memtable/memtable.cc",
+    "src/rocks/sst_reader.cc",
+    "src/rocks/sst_stream.cc",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     for source in SOURCES {
         println!("cargo::rerun-if-changed={source}");
     }
-    let headers = Path::new(&std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?).join("rocksdb/include");
+    let rocksdb = Path::new(&std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?).join("rocksdb");
     cc::Build::new()
         .cpp(true)
         .std("c++20")
@@ -17,7 +22,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         // A RocksDB that is compiled from source has no type information to link against.
         .flag("-fno-rtti")
         .flag("-isystem")
-        .flag(headers)
+        .flag(rocksdb.join("include"))
+        // A memtable needs some internal headers.
+        .flag("-isystem")
+        .flag(rocksdb)
         .files(SOURCES)
         .try_compile("basalt_rocksdb")?;
     Ok(())

@@ -32,11 +32,12 @@ lint_python() {
 }
 
 lint_cpp() {
-  local tools manifest
+  local tools manifest rocksdb
   tools=$(python_environment scripts/lint-requirements.txt)
   manifest=$(cargo metadata --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
     grep -o '"manifest_path":"[^"]*/librocksdb-sys-[^"]*' | cut -d'"' -f4)
-  "$tools/bin/clang-tidy" --quiet "$@" -- -std=c++20 -Wall -Wextra -isystem "$(dirname "$manifest")/rocksdb/include"
+  rocksdb=$(dirname "$manifest")/rocksdb
+  "$tools/bin/clang-tidy" --quiet "$@" -- -std=c++20 -Wall -Wextra -isystem "$rocksdb/include" -isystem "$rocksdb"
 }
 
 # Also checks that the console's copy of uPlot is that of the package.

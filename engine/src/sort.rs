@@ -1,7 +1,7 @@
 //! Sorts large write batches by key.
 //!
-//! Sorted memtable inserts find their skiplist path in the CPU cache. They take 1.2 µs per key in batches of 200,000,
-//! against 3.7 µs unsorted (measured with a million 16-byte keys and 128-byte values).
+//! Sorted memtable inserts find their path through the index in the CPU cache, and a key that a batch overwrites many
+//! times is inserted only once.
 
 use super::{BatchOp, EncodedBatch};
 

@@ -9,6 +9,7 @@ mod external;
 mod ffi;
 mod file_system;
 mod manifest;
+mod memtable;
 mod open;
 mod options;
 mod owned;
@@ -40,7 +41,7 @@ pub use owned::{RocksIter, RocksSnapshot};
 pub use sst_reader::SstReader;
 pub use sst_stream::{BackupCompression, SstStream};
 
-/// Overhead of a skiplist entry beyond its key and value: node, tower, length prefixes and sequence number.
+/// Overhead of a memtable entry beyond its key and value: its slot in the index, length prefixes and sequence number.
 const MEMTABLE_ENTRY_BYTES: u64 = 56;
 
 /// Disk space that a flush needs beyond the memtables' size: RocksDB preallocates 4 MiB for a manifest.

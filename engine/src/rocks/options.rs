@@ -10,6 +10,7 @@ use rocksdb::{
     CompactionDecision, DBCompressionType, DataBlockIndexType, Error, InfoLogger, LogLevel, Options, SliceTransform,
 };
 
+use super::memtable;
 use super::throttle::Throttle;
 use crate::ttl::TOMBSTONE_V2;
 use crate::{GcContext, TtlDecision, TtlFilter, WriteCompactionFilter};
@@ -152,6 +153,7 @@ fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcCon
     let extra_options = "uncache_aggressiveness=300;memtable_max_range_deletions=64";
     let mut cf_opts = Options::default().get_options_from_string(extra_options)?;
     cf_opts.set_block_based_table_factory(&table_options(cf, options, &cache.cache));
+    memtable::install(&mut cf_opts);
     cf_opts.set_write_buffer_size(options.memtable_bytes_max);
     // Writes stall when all memtables but one await a flush. Flushes are serial, so this is slack for slow disks.
     cf_opts.set_max_write_buffer_number(6);
