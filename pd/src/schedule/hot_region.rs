@@ -66,7 +66,8 @@ impl HotScheduler {
         let mean = Bin::mean(bins.values().map(|(bin, _)| *bin));
         bins.retain(|_, (_, load)| load.is_settled());
         let is_source = |id: &u64, bin: &Bin, load: &StoreLoad| {
-            bin.load >= STORE_LOAD_MIN && bin.is_overloaded(mean, load.tolerance()) && !self.skipped.contains_key(id)
+            let is_overloaded = bin.is_overloaded(mean, load.tolerance()) && ctx.controller.loads.has_busy_core(load);
+            bin.load >= STORE_LOAD_MIN && is_overloaded && !self.skipped.contains_key(id)
         };
         let sources = bins.iter().filter(|(id, (bin, load))| is_source(id, bin, load));
         let mut sources: Vec<(u64, f64)> = sources.map(|(id, (bin, _))| (*id, bin.level())).collect();

@@ -185,6 +185,8 @@ pub struct Loads {
     stores: BTreeMap<u64, StoreLoad>,
     /// The load of all stores at the last [`refresh`](Self::refresh).
     total: f64,
+    /// The number of their cores.
+    cores: usize,
 }
 
 impl Loads {
@@ -203,6 +205,12 @@ impl Loads {
         self.total >= STORE_LOAD_MIN
     }
 
+    /// Returns whether a core of `store` is far enough above the cluster's mean to be worth any move.
+    pub(super) fn has_busy_core(&self, store: &StoreLoad) -> bool {
+        let limit = self.total / self.cores as f64 * store.tolerance().busiest_core_above;
+        store.cores().iter().any(|core| core.load > limit)
+    }
+
     pub(super) fn record(&mut self, now: Instant, request: &CoreHeartbeatRequest) -> Result<(), ReportError> {
         let report = Report::new(request)?;
         self.stores.entry(request.store_id).or_default().record(now, report);
@@ -213,6 +221,7 @@ impl Loads {
     pub(super) fn refresh(&mut self, now: Instant) {
         self.stores.retain(|_, store| now.since(store.reported) < DISCONNECTED_AFTER);
         self.total = self.stores.values().map(StoreLoad::total).sum();
+        self.cores = self.stores.values().map(|store| store.cores().len()).sum();
     }
 
     /// Discards the reports of a store whose load a move is changing.

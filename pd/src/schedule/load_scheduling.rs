@@ -140,7 +140,8 @@ impl Scheduler {
                 && region_tree.by_id(peer.region).is_some_and(|region| self.labels.may_balance(region))
         };
         let mut plans = Vec::new();
-        for (&store, load) in self.controller.loads.stores() {
+        let loads = &self.controller.loads;
+        for (&store, load) in loads.stores().iter().filter(|(_, load)| loads.has_busy_core(load)) {
             for (peer, core) in core_balance::plan(load, |peer| may_move(store, peer)) {
                 plans.push(CoreMove { region: peer.region, store, to_core: core as u32, is_admin: false });
             }

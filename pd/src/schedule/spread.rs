@@ -15,6 +15,8 @@ pub(super) const COOLDOWN: std::time::Duration = std::time::Duration::from_secs(
 /// it for a state that was just within the limits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tolerance {
+    /// A store and its cores shed nothing unless one of the cores exceeds this multiple of the cluster's mean level.
+    pub(super) busiest_core_above: f64,
     /// The multiple of the mean level above which the source starts to shed load.
     start_above: f64,
     /// The fraction of the source's level that a move's target may reach.
@@ -22,8 +24,9 @@ pub(super) struct Tolerance {
 }
 
 impl Tolerance {
-    pub(super) const WHILE_BALANCING: Tolerance = Tolerance { start_above: 1.07, target_max: 0.97 };
-    pub(super) const AT_REST: Tolerance = Tolerance { start_above: 1.14, target_max: 0.9 };
+    pub(super) const WHILE_BALANCING: Tolerance =
+        Tolerance { busiest_core_above: 1.18, start_above: 1.07, target_max: 0.97 };
+    pub(super) const AT_REST: Tolerance = Tolerance { busiest_core_above: 1.27, start_above: 1.1, target_max: 0.9 };
 }
 
 /// A store or a core, with its load after the moves planned so far.

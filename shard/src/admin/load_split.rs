@@ -28,6 +28,9 @@ use crate::types::{Load, LoadSplitConfig, add};
 const ROUND: Duration = Duration::from_secs(1);
 /// The maximum number of regions that a shard samples at a time.
 const HOT_REGIONS_MAX: usize = 64;
+/// The parts of a split stay this factor below the share that makes a region hot. Their share grows as other regions
+/// leave the shard, and each further split would move regions again.
+const SHARE_HEADROOM: f64 = 2.0;
 
 /// A region's load in one round.
 #[derive(Clone, Copy)]
@@ -106,6 +109,7 @@ fn finish_round(config: &LoadSplitConfig, region: &mut HotRegion, heat: Heat) ->
     if (region.rounds.len() as u64) < config.detect_times || (samples.len() as u64) < config.sample_threshold {
         return Vec::new();
     }
+    let heat = Heat { share: heat.share * SHARE_HEADROOM, ..heat };
     let keys = load_split_keys::choose(config, &samples, &|fraction| heat.is_hot(config, fraction));
     region.rounds.clear();
     keys

@@ -6,8 +6,8 @@
 use crate::state::Sample;
 use crate::types::LoadSplitConfig;
 
-/// A region is halved at most this many times at once, which gives eight parts.
-const HALVINGS_MAX: u32 = 3;
+/// A region is halved at most this many times at once, which gives 16 parts.
+const HALVINGS_MAX: u32 = 4;
 /// A part with fewer samples is not halved again.
 const PART_SAMPLES_MIN: usize = 16;
 /// In each half of the period, the less loaded side of a split key must have one in this many of the requests.
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn parts_that_are_still_hot_are_split_again() {
-        for (fraction_max, counts) in [(0.6, 1..=1), (0.3, 3..=3), (0.0, 5..=7)] {
+        for (fraction_max, counts) in [(0.6, 1..=1), (0.3, 3..=3), (0.0, 8..=15)] {
             for seed in 0..50 {
                 let keys = split(seed, |prng, _| key(prng.below(100_000)), fraction_max);
                 assert!(counts.contains(&keys.len()) && keys.is_sorted(), "{fraction_max}, seed {seed}: {keys:?}");

@@ -46,7 +46,7 @@ fn load_on_one_range_spreads_over_six_cores_within_a_minute() {
     let writes = Setup { reads: 0.0, writes: 50_000.0, ..READS };
     let mixed = Setup { writes: 20_000.0, ..READS };
     for setup in [READS, writes, mixed, Setup { idle_regions: 60, ..READS }] {
-        assert_spreads(setup, MINUTE, 2 * MINUTE);
+        assert_spreads(setup, MINUTE, MINUTE);
     }
 }
 

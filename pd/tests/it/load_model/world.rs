@@ -178,14 +178,14 @@ impl World {
         self.last_id += wanted;
     }
 
-    /// Halves a region that has been hot for long enough, and its hot parts, up to three times.
+    /// Halves a region that has been hot for long enough, and its hot parts, up to four times.
     fn split_if_hot(&mut self, id: u64) {
         let region = self.regions[&id].clone();
         let queries = region.share * (self.setup.reads + self.setup.writes);
         let core_load = || self.core_load(region.leader, region.cores[&region.leader]);
         let core_share = if queries < SPLIT_QPS { 0.0 } else { self.peer_load(&region, region.leader) / core_load() };
-        let is_hot = |fraction: f64| queries * fraction >= SPLIT_QPS && core_share * fraction > SPLIT_SHARE;
-        if self.setup.is_one_key || !is_hot(1.0) || self.scheduler.controller().is_running(id) {
+        let is_hot = |fraction: f64, share: f64| queries * fraction >= SPLIT_QPS && core_share * fraction > share;
+        if self.setup.is_one_key || !is_hot(1.0, SPLIT_SHARE) || self.scheduler.controller().is_running(id) {
             self.regions.entry(id).and_modify(|region| region.hot_since = self.now);
             return;
         }
@@ -193,9 +193,12 @@ impl World {
             return;
         }
         let mut ids = vec![id];
-        for _ in 0..3 {
-            let hot: Vec<u64> =
-                ids.iter().copied().filter(|id| is_hot(self.regions[id].share / region.share)).collect();
+        for _ in 0..4 {
+            let hot: Vec<u64> = ids
+                .iter()
+                .copied()
+                .filter(|id| is_hot(self.regions[id].share / region.share, SPLIT_SHARE / 2.0))
+                .collect();
             ids.extend(hot.into_iter().map(|id| self.halve(id)));
         }
         self.scheduler.regions_split(self.now, ids.iter().copied());
