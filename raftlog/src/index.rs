@@ -127,7 +127,8 @@ struct Event {
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     pub(crate) retention: Option<Retention>,
-    pub(crate) peers: BTreeMap<RegionId, PeerLog>,
+    /// Boxed, because the nodes of the tree are often half empty.
+    pub(crate) peers: BTreeMap<RegionId, Box<PeerLog>>,
     pub(crate) usage: LiveUsage,
     /// Highest lifecycle event seen.
     pub(crate) last_event: u64,
@@ -140,7 +141,7 @@ impl Index {
     /// Returns the log of `region`. Resets it if `peer` is newer than the log's peer, and returns `None` if `peer` is
     /// older.
     fn peer(&mut self, region: RegionId, peer: PeerId) -> Option<(&mut PeerLog, &mut LiveUsage)> {
-        let log = self.peers.entry(region).or_default();
+        let log = &mut **self.peers.entry(region).or_default();
         if log.peer > peer {
             return None;
         }

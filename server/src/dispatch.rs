@@ -144,6 +144,13 @@ fn handle_txn_message(service: &Rc<TikvService>, message: TxnMessage) {
             let service = service.clone();
             executor::spawn_local(Class::Background, async move { reply.send(service.resolve(fresh).await) });
         }
+        TxnMessage::ResolveAwake { fresh, reply } => {
+            let service = service.clone();
+            executor::spawn_local(Class::Background, async move {
+                service.resolve_awake(fresh).await;
+                reply.send(());
+            });
+        }
         TxnMessage::CheckLeaders { leaders, reply } => reply.send(service.confirm_leaders(&leaders)),
     }
 }

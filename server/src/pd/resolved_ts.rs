@@ -11,18 +11,50 @@ use shard::{CoreHost, ResolvedTimestamps, TxnMessage};
 
 use crate::coordinator::Coordinator;
 
+/// The number of idle regions that a core resolves per round, on average. Each takes a few microseconds.
+const IDLE_REGIONS_PER_ROUND: usize = 20_000;
+
 /// Runs a round after each `pause`. Does nothing if `pause` is zero.
 pub(crate) async fn advance(coordinator: Rc<Coordinator>, pause: Duration) {
     let (Ok(host), Ok(pd), false) = (coordinator.host(), coordinator.pd(), pause.is_zero()) else { return };
+    let mut pacer = Pacer::default();
     loop {
         executor::sleep(pause).await;
-        if let Err(error) = round(&coordinator, &host, &pd).await {
+        let regions = coordinator.region_map.borrow().routes().len();
+        let result = if pacer.includes_idle(regions / host.node.mailboxes.len()) {
+            resolve_all(&coordinator, &host, &pd).await
+        } else {
+            resolve_awake(&host, &pd).await
+        };
+        if let Err(error) = result {
             tracing::debug!(%error, "failed to advance the resolved timestamp");
         }
     }
 }
 
-async fn round(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
+/// Spaces the rounds that visit all regions, so that their cost does not grow with the number of regions.
+#[derive(Default)]
+struct Pacer {
+    /// The rounds since the last of them.
+    rounds: usize,
+}
+
+impl Pacer {
+    /// Counts a round, and returns whether it visits all regions.
+    fn includes_idle(&mut self, regions_per_core: usize) -> bool {
+        let is_due = (self.rounds + 1) * IDLE_REGIONS_PER_ROUND >= regions_per_core;
+        self.rounds = if is_due { 0 } else { self.rounds + 1 };
+        is_due
+    }
+}
+
+async fn resolve_awake(host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
+    let fresh = TimeStamp(pd.timestamps(1).await?);
+    host.request_all(|reply| TxnMessage::ResolveAwake { fresh, reply }).await;
+    Ok(())
+}
+
+async fn resolve_all(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
     let fresh = TimeStamp(pd.timestamps(1).await?);
     let Some(per_core) = host.request_all(|reply| TxnMessage::Resolve { fresh, reply }).await else { return Ok(()) };
     let mut resolved: ResolvedTimestamps = per_core.concat();
@@ -50,6 +82,14 @@ fn min_resolved_ts(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn idle_regions_are_visited_at_a_bounded_rate() {
+        for (regions, expected) in [(0, 30), (20_000, 30), (20_001, 15), (100_000, 6)] {
+            let mut pacer = Pacer::default();
+            assert_eq!((0..30).filter(|_| pacer.includes_idle(regions)).count(), expected, "{regions} regions");
+        }
+    }
 
     #[test]
     fn minimum_requires_every_region_at_its_current_version() {

@@ -45,25 +45,37 @@ impl TikvService {
         for shard in self.host.shards() {
             let Leaders { awake: mut regions, hibernating } = shard::read::leaders(&shard).await;
             regions.extend(self.resolve_hibernating(&shard, &hibernating, fresh).await);
-            for chunk in regions.chunks(REGIONS_PER_BATCH) {
-                let mut updates: BTreeMap<StoreId, Vec<kv::LeaderInfo>> = BTreeMap::new();
-                let resolved = join_all(chunk.iter().map(|region| self.resolve_region(&shard, *region, fresh))).await;
-                for (info, others) in resolved.into_iter().flatten() {
-                    others.into_iter().for_each(|store| updates.entry(store).or_default().push(info));
-                }
-                for (store, regions) in updates {
-                    // The lease has already confirmed the leadership, so the response is ignored.
-                    let call = check_leader(&shard, store, kv::CheckLeaderRequest { regions, ts: fresh.0 });
-                    executor::spawn_local(Class::Background, call);
-                }
-                executor::yield_now().await;
-            }
+            self.resolve_regions(&shard, &regions, fresh).await;
         }
         let mut resolved = ResolvedTimestamps::new();
         for shard in self.host.shards() {
             shard::read::resolved_timestamps(&shard, &mut resolved).await;
         }
         resolved
+    }
+
+    /// Like [`resolve`](Self::resolve), but skips the regions that hibernate.
+    pub async fn resolve_awake(self: &Rc<Self>, fresh: TimeStamp) {
+        self.concurrency.record_pd_ts(fresh);
+        for shard in self.host.shards() {
+            self.resolve_regions(&shard, &shard::read::awake_leaders(&shard), fresh).await;
+        }
+    }
+
+    async fn resolve_regions(self: &Rc<Self>, shard: &Shard, regions: &[RegionId], fresh: TimeStamp) {
+        for chunk in regions.chunks(REGIONS_PER_BATCH) {
+            let mut updates: BTreeMap<StoreId, Vec<kv::LeaderInfo>> = BTreeMap::new();
+            let resolved = join_all(chunk.iter().map(|region| self.resolve_region(shard, *region, fresh))).await;
+            for (info, others) in resolved.into_iter().flatten() {
+                others.into_iter().for_each(|store| updates.entry(store).or_default().push(info));
+            }
+            for (store, regions) in updates {
+                // The lease has already confirmed the leadership, so the response is ignored.
+                let call = check_leader(shard, store, kv::CheckLeaderRequest { regions, ts: fresh.0 });
+                executor::spawn_local(Class::Background, call);
+            }
+            executor::yield_now().await;
+        }
     }
 
     /// Resolves one region. Returns the update and the stores to send it to, or `None` if this peer does not serve it.

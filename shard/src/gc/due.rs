@@ -45,7 +45,12 @@ pub(crate) async fn due_regions(shard: &Shard, safe_points: &SafePoints) -> VecD
     let mut due: Vec<(u64, u64, RegionId)> = Vec::new();
     check_peers_in_slices(shard, Check::Gc, |region, peer| {
         due.extend(due_bytes(peer, safe_points).map(|bytes| (peer.activity.garbage.skipped.get(), bytes, region)));
-        due_bytes_at(peer, u64::MAX).is_some()
+        let safe_point = safe_points.for_range(&peer.meta.region.start_key, &peer.meta.region.end_key);
+        let is_due = safe_point > 0 && due_bytes_at(peer, safe_point).is_some();
+        if !is_due && due_bytes_at(peer, u64::MAX).is_some() {
+            shard.peers.checks.keep(Check::LaterGc, region);
+        }
+        is_due
     })
     .await;
     due.sort_unstable_by(|a, b| b.cmp(a));

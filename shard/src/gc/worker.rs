@@ -39,7 +39,7 @@ use proto::metapb;
 
 use crate::gc::due::{due_bytes, due_regions, is_collectable};
 use crate::peer::PeerState;
-use crate::state::{Background, Peers, Shard, StatsInput};
+use crate::state::{Background, Check, Peers, Shard, StatsInput};
 use crate::types::{InjectedBug, add};
 
 /// Records scanned per blocking-pool job. Takes a few milliseconds from memory.
@@ -119,7 +119,7 @@ impl GcWorker {
         let bandwidth = &self.shard.ctx.resources.gc_io;
         let mut due = VecDeque::new();
         // `round` holds the safe points from which `due` was last computed.
-        let (garbage, mut round) = (self.shard.ctx.engine.gc_context(), Arc::default());
+        let (garbage, mut round) = (self.shard.ctx.engine.gc_context(), Arc::<SafePoints>::default());
         while !self.shard.run_state.is_closing() {
             let Some(safe_points) = garbage.safe_points() else {
                 self.shard.run_state.wait_for_wake(Background::Gc).await;
@@ -137,10 +137,12 @@ impl GcWorker {
                 self.collect_region(region, &safe_points, bandwidth).await
             } else {
                 // A replica that is catching up always has new garbage, so pause between rounds.
-                if std::mem::replace(&mut round, safe_points.clone()) == safe_points {
+                if round == safe_points {
                     self.wait_for_gc_work().await;
                 }
-                round = garbage.safe_points().unwrap_or(safe_points);
+                if std::mem::replace(&mut round, garbage.safe_points().unwrap_or(safe_points)) != round {
+                    self.shard.peers.checks.transfer(Check::LaterGc, Check::Gc);
+                }
                 due = due_regions(&self.shard, &round).await;
                 Ok(())
             };

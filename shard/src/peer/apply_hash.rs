@@ -365,7 +365,8 @@ impl PeerState {
         if !self.is_leader() {
             return true;
         }
-        self.consistency.peer_hashes.record(&self.meta, &self.consistency.hash_checkpoints, from, &report);
+        let consistency = &mut *self.consistency;
+        consistency.peer_hashes.record(&self.meta, &consistency.hash_checkpoints, from, &report);
         let (region, id) = (self.meta.region_id(), self.meta.peer_id());
         let Some(index) = self.consistency.peer_hashes.outvoted_at(&self.meta.region, id.0) else { return true };
         tracing::error!(%region, peer = id.0, index, "leader's apply hash differs from the majority's");

@@ -90,6 +90,8 @@ pub(crate) struct Hibernation {
     pub(crate) is_wake_requested: Cell<bool>,
     /// An applied index at which the region had no prewrite locks.
     pub(crate) lock_free_index: Option<u64>,
+    /// When the peer last adopted a resolved timestamp. That shows that it has a leader and all of its entries.
+    pub(crate) resolved_at: Instant,
 }
 
 impl Hibernation {
@@ -161,6 +163,7 @@ impl PeerState {
         self.proposals.waiting = Default::default();
         self.replication.snapshots = Default::default();
         self.clear_hash_reports();
+        self.release_unused_state();
     }
 
     /// Tells Raft which followers could take over the leadership.

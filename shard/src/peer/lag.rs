@@ -13,7 +13,7 @@ use crate::types::ShardContext;
 const LAG_PERIOD: Duration = Duration::from_secs(3);
 
 /// A leader's view of its followers' lag in one term.
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 pub(crate) struct Lag {
     /// Followers below this index are pending.
     due_index: u64,
@@ -42,7 +42,7 @@ impl PeerState {
 
     /// Runs on a leader's ticks. Reports to PD at once when a follower falls behind or catches up.
     pub(crate) fn tick_lag(&mut self, ctx: &ShardContext) {
-        let (now, lag) = (executor::now(), &mut self.replication.lag);
+        let (now, lag) = (executor::now(), &mut *self.replication.lag);
         let has_period_ended = now >= lag.period_end;
         if has_period_ended {
             lag.due_index = std::mem::replace(&mut lag.next_due_index, self.raft.committed());

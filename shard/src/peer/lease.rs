@@ -25,6 +25,7 @@ use executor::Clocks;
 use futures_channel::oneshot;
 use raftstore::Input as RaftInput;
 
+use crate::peer::sparse::{Sparse, sparse};
 use crate::peer::state::PeerState;
 use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardConfig, ShardContext, add};
 
@@ -46,12 +47,19 @@ pub(crate) struct Lease {
     transfer_started: bool,
     /// Remaining ticks for which the lease is renewed ahead.
     renew_ticks: Cell<u32>,
+    reads: Sparse<WaitingReads>,
+}
+
+#[derive(Default)]
+struct WaitingReads {
     pending: Option<ReadIndexRequest>,
     /// Reads that arrived after the pending request was sent.
     queued: Vec<ReadReply>,
     /// Reads that wait for an index to be applied.
     awaiting_apply: Vec<(u64, ReadReply)>,
 }
+
+sparse!(WaitingReads);
 
 impl Lease {
     /// Returns whether the lease is valid now.
@@ -81,22 +89,29 @@ impl Lease {
 
     /// Returns whether no read is waiting.
     pub(super) fn is_idle(&self) -> bool {
-        self.pending.is_none() && self.queued.is_empty() && self.awaiting_apply.is_empty()
+        self.reads.pending.is_none() && self.reads.queued.is_empty() && self.reads.awaiting_apply.is_empty()
+    }
+
+    /// Frees the queues if no read is waiting.
+    pub(super) fn release_memory(&mut self) {
+        let is_idle = self.is_idle();
+        self.reads.release_if(|_| is_idle);
     }
 
     /// Ends the lease and fails all waiting reads.
     pub(crate) fn fail_reads(&mut self, error: &RegionError) {
         self.start = None;
-        let pending = self.pending.take().into_iter().flat_map(|request| request.readers);
-        let awaiting_apply = self.awaiting_apply.drain(..).map(|(_, reader)| reader);
-        for reader in pending.chain(self.queued.drain(..)).chain(awaiting_apply) {
+        let reads = &mut *self.reads;
+        let pending = reads.pending.take().into_iter().flat_map(|request| request.readers);
+        let awaiting_apply = reads.awaiting_apply.drain(..).map(|(_, reader)| reader);
+        for reader in pending.chain(reads.queued.drain(..)).chain(awaiting_apply) {
             let _ = reader.send(Err(error.clone()));
         }
     }
 
     /// Releases the reads that wait for an index up to `applied`.
     fn on_applied(&mut self, applied: u64) {
-        let ready = self.awaiting_apply.extract_if(.., |(index, _)| *index <= applied);
+        let ready = self.reads.awaiting_apply.extract_if(.., |(index, _)| *index <= applied);
         for (_, reader) in ready {
             let _ = reader.send(Ok(applied));
         }
@@ -127,13 +142,13 @@ impl Lease {
 
     /// Queues a read for the next ReadIndex request.
     pub(crate) fn queue(&mut self, reply: ReadReply) {
-        self.queued.push(reply);
+        self.reads.queued.push(reply);
     }
 
     /// Queues a read that waits for `index` to be applied, and drops the cancelled ones.
     pub(crate) fn await_apply(&mut self, index: u64, reply: ReadReply) {
-        self.awaiting_apply.retain(|(_, reader)| !reader.is_canceled());
-        self.awaiting_apply.push((index, reply));
+        self.reads.awaiting_apply.retain(|(_, reader)| !reader.is_canceled());
+        self.reads.awaiting_apply.push((index, reply));
     }
 }
 
@@ -195,19 +210,19 @@ impl PeerState {
         let now = executor::now();
         // A lost request gets no response, so replace it after the timeout.
         let is_lost = |request: &ReadIndexRequest| now.since(request.sent) > READ_INDEX_TIMEOUT;
-        if self.lease.pending.as_ref().is_some_and(|request| !is_lost(request)) {
+        if self.lease.reads.pending.as_ref().is_some_and(|request| !is_lost(request)) {
             return;
         }
-        let is_renewal = self.lease.queued.is_empty();
+        let is_renewal = self.lease.reads.queued.is_empty();
         if is_renewal && !self.is_renewal_due(&ctx.config) {
             // The reads of a lost request have timed out as well.
-            self.lease.pending.take_if(|request| request.readers.iter().all(ReadReply::is_canceled));
+            self.lease.reads.pending.take_if(|request| request.readers.iter().all(ReadReply::is_canceled));
             return;
         }
         let id = ready.next_request_id();
-        let lost = self.lease.pending.take().into_iter().flat_map(|request| request.readers);
-        let readers = lost.chain(std::mem::take(&mut self.lease.queued)).collect();
-        self.lease.pending = Some(ReadIndexRequest {
+        let lost = self.lease.reads.pending.take().into_iter().flat_map(|request| request.readers);
+        let readers = lost.chain(std::mem::take(&mut self.lease.reads.queued)).collect();
+        self.lease.reads.pending = Some(ReadIndexRequest {
             id,
             sent: now,
             sent_by_clocks: executor::clocks(),
@@ -223,7 +238,7 @@ impl PeerState {
     /// Runs on each tick. Renews a leader's lease, resends a follower's pending request under its id, which the leader
     /// deduplicates, and replaces a timed-out request.
     pub(crate) fn tick_lease(&mut self, ctx: &ShardContext, ready: &mut ReadyBatch) {
-        self.lease.awaiting_apply.retain(|(_, reader)| !reader.is_canceled());
+        self.lease.reads.awaiting_apply.retain(|(_, reader)| !reader.is_canceled());
         if self.lease.is_idle() && !self.lease.is_in_use() {
             return;
         }
@@ -233,7 +248,7 @@ impl PeerState {
         let now = executor::now();
         let interval = RESEND_TICKS * ctx.config.tick + 2 * self.replication.round_trip;
         let is_follower = !self.is_leader();
-        if let Some(request) = self.lease.pending.as_mut()
+        if let Some(request) = self.lease.reads.pending.as_mut()
             && is_follower
             && request.index.is_none()
             && now.since(request.resent) >= interval
@@ -246,7 +261,7 @@ impl PeerState {
 
     /// Handles a confirmed read index.
     pub(crate) fn read_ready(&mut self, ctx: &ShardContext, id: u64, index: u64, ready: &mut ReadyBatch) {
-        if let Some(request) = self.lease.pending.as_mut().filter(|request| request.id == id) {
+        if let Some(request) = self.lease.reads.pending.as_mut().filter(|request| request.id == id) {
             request.index = Some(index);
             self.finish_reads(ctx, ready);
         }
@@ -254,9 +269,9 @@ impl PeerState {
 
     /// Fails the reads of request `id`, which Raft has rejected. Returns `false` if `id` is not the pending request.
     pub(crate) fn read_rejected(&mut self, id: u64, error: &RegionError) -> bool {
-        let is_pending = self.lease.pending.as_ref().is_some_and(|request| request.id == id);
+        let is_pending = self.lease.reads.pending.as_ref().is_some_and(|request| request.id == id);
         if is_pending {
-            let pending = self.lease.pending.take().map_or_else(Vec::new, |request| request.readers);
+            let pending = self.lease.reads.pending.take().map_or_else(Vec::new, |request| request.readers);
             for reader in pending {
                 let _ = reader.send(Err(error.clone()));
             }
@@ -269,7 +284,7 @@ impl PeerState {
         let applied = self.meta.applied_index;
         self.lease.on_applied(applied);
         let is_ready = |request: &ReadIndexRequest| request.index.is_some_and(|index| index <= applied);
-        if let Some(request) = self.lease.pending.take_if(|request| is_ready(request)) {
+        if let Some(request) = self.lease.reads.pending.take_if(|request| is_ready(request)) {
             if self.is_leader() && !self.lease.transfer_started {
                 let counts_from_response = ctx.config.is_injected(InjectedBug::LeaseStartsAtResponse);
                 self.lease.start = Some(if counts_from_response { executor::clocks() } else { request.sent_by_clocks });

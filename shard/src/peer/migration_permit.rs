@@ -74,6 +74,10 @@ pub(crate) struct MigrationPermits {
 }
 
 impl MigrationPermits {
+    pub(super) fn is_unused(&self) -> bool {
+        self.granted.is_empty() && self.pending.is_none() && !self.needs_release
+    }
+
     /// Returns whether any peer holds an unexpired permit.
     pub(super) fn is_any_granted(&self, now: Instant) -> bool {
         self.granted.values().any(|until| now < *until)

@@ -16,6 +16,7 @@ pub(crate) mod proposal;
 pub(crate) mod quorum;
 pub(crate) mod repair;
 pub(crate) mod report;
+mod sparse;
 pub(crate) mod state;
 pub(crate) mod stats;
 pub(crate) mod undecided;

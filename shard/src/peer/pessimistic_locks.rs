@@ -24,6 +24,10 @@ pub(crate) struct PessimisticLocks {
 }
 
 impl PessimisticLocks {
+    pub(super) fn is_unused(&self) -> bool {
+        self.locks.is_empty() && self.suspended_until.is_none() && !self.is_transferring
+    }
+
     /// Calls `change` on the locks, and updates the node's total of lock bytes.
     pub(crate) fn change<T>(&mut self, change: impl FnOnce(&mut LockTable) -> T) -> T {
         let before = self.locks.bytes();

@@ -15,7 +15,7 @@ const QUORUM_WAIT: Duration = Duration::from_secs(1);
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
 /// A peer's repair state.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct PeerRepair {
     /// The number of corrupt SSTs that the shard had found when a snapshot last rewrote the peer's range. The peer has
     /// no live data in those SSTs.

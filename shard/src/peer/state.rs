@@ -21,6 +21,7 @@ use crate::peer::pessimistic_locks::PessimisticLocks;
 use crate::peer::proposal::Waiter;
 use crate::peer::repair::PeerRepair;
 use crate::peer::report::Traffic;
+use crate::peer::sparse::{Sparse, sparse};
 use crate::peer::stats::{PeerChecks, PeerGcState};
 use crate::peer::undecided::StalledProposals;
 use crate::types::{LoadCounter, RegionError, RegionHash};
@@ -58,14 +59,14 @@ pub(crate) struct PeerState {
     pub(crate) reads: ReadState,
     pub(crate) replication: Replication,
     pub(crate) removal: Removal,
-    pub(crate) migration: MigrationState,
-    pub(crate) merging: MergeProgress,
+    pub(crate) migration: Sparse<MigrationState>,
+    pub(crate) merging: Sparse<MergeProgress>,
     pub(crate) imports: PeerImports,
-    pub(crate) consistency: Consistency,
+    pub(crate) consistency: Sparse<Consistency>,
     pub(crate) activity: Activity,
-    pub(crate) repair: PeerRepair,
+    pub(crate) repair: Sparse<PeerRepair>,
     pub(crate) force: Force,
-    pub(crate) pessimistic_locks: PessimisticLocks,
+    pub(crate) pessimistic_locks: Sparse<PessimisticLocks>,
 }
 
 /// The peer's Raft role, as of the last effects that the Raft loop has executed.
@@ -124,7 +125,7 @@ pub(crate) struct Replication {
     pub(crate) snapshots: BTreeMap<u64, Instant>,
     /// The number of pending peers in the last report to PD.
     pub(crate) reported_pending: usize,
-    pub(crate) lag: Lag,
+    pub(crate) lag: Sparse<Lag>,
     /// The longest round trip to the other peers' stores, as of the last tick.
     pub(crate) round_trip: std::time::Duration,
 }
@@ -193,6 +194,30 @@ pub(crate) struct MergeProgress {
     pub(crate) committing: bool,
 }
 
+sparse!(Consistency);
+sparse!(Lag);
+sparse!(MergeProgress);
+sparse!(MigrationState);
+sparse!(PeerRepair);
+sparse!(PessimisticLocks);
+
+impl MergeProgress {
+    fn is_unused(&self) -> bool {
+        let MergeProgress {
+            preparing,
+            proposed,
+            ticks,
+            checks,
+            parked,
+            is_stranded,
+            next_snapshot_request,
+            committing,
+        } = self;
+        let is_flagged = *preparing || *proposed || *is_stranded || *committing;
+        !is_flagged && (*ticks, *checks) == (0, 0) && parked.is_empty() && *next_snapshot_request <= executor::now()
+    }
+}
+
 /// The writes applied to a region since the start of its pre-copy, which is the copy that a migration makes while the
 /// peer still serves. `None` without a pre-copy, or if the delta was discarded.
 pub(crate) type Delta = Option<EncodedBatch>;
@@ -224,15 +249,26 @@ impl PeerState {
             reads: ReadState::default(),
             replication: Replication::default(),
             removal: Removal { conf_change_durable: true, ..Removal::default() },
-            migration: MigrationState::default(),
-            merging: MergeProgress::default(),
+            migration: Sparse::default(),
+            merging: Sparse::default(),
             imports: PeerImports::default(),
-            consistency: Consistency::default(),
+            consistency: Sparse::default(),
             activity: Activity { traffic: Traffic::start(), ..Activity::default() },
-            repair: PeerRepair::default(),
+            repair: Sparse::default(),
             force: Force::Off,
-            pessimistic_locks: PessimisticLocks::default(),
+            pessimistic_locks: Sparse::default(),
         }
+    }
+
+    /// Frees the state that has no content, and the apply hashes that a hibernating peer does not need.
+    pub(super) fn release_unused_state(&mut self) {
+        self.consistency.release_if(|consistency| consistency.hashed.is_none() && consistency.hashing.is_none());
+        self.replication.lag.release_if(|lag| *lag == Lag::default());
+        self.merging.release_if(MergeProgress::is_unused);
+        self.migration.release_if(|migration| migration.delta.is_none() && migration.permits.is_unused());
+        self.repair.release_if(|repair| *repair == PeerRepair::default());
+        self.pessimistic_locks.release_if(PessimisticLocks::is_unused);
+        self.lease.release_memory();
     }
 
     /// Records the regions of an applied split. Cancels a running pre-copy, whose range is out of date.
@@ -321,5 +357,16 @@ impl PeerState {
         for waiter in std::mem::take(&mut self.proposals.waiting).into_values() {
             waiter.respond(Err(error.clone()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The allocator rounds anything larger up to 3 KiB, which is half of an idle replica's budget.
+    #[test]
+    fn peer_fits_its_size_class() {
+        assert!(size_of::<PeerState>() <= 2560, "{} bytes", size_of::<PeerState>());
     }
 }

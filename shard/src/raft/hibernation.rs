@@ -66,13 +66,14 @@ fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
     }
 }
 
-/// Visits one peer, and wakes it if it is a follower that has long had no message from its leader. This finds what
-/// beacons cannot show, such as a peer that was removed while all messages to it were lost.
+/// Visits one peer, and wakes it if it is a follower that has long had neither a message nor a resolved timestamp from
+/// its leader. This finds what beacons cannot show, such as a peer that was removed while all messages to it were lost.
 fn patrol(shard: &Shard) {
     let (from, mut peers) = (&shard.peers.wakeups.patrol_from, shard.peers.borrow_mut());
     let Some((region, peer)) = peers.range_mut(from.take()..).next() else { return };
     from.set(RegionId(region.0.saturating_add(1)));
-    if !peer.is_leader() && executor::now().since(peer.role.leader_seen_at) > shard.ctx.config.leader_missing_timeout {
+    let last_contact = peer.role.leader_seen_at.max(peer.hibernation.resolved_at);
+    if !peer.is_leader() && executor::now().since(last_contact) > shard.ctx.config.leader_missing_timeout {
         wake(shard, peer);
     }
 }

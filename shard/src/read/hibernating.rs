@@ -49,6 +49,13 @@ pub async fn leaders(shard: &Shard) -> Leaders {
     leaders
 }
 
+/// Returns the regions that this shard leads and that are awake, without visiting the others.
+pub fn awake_leaders(shard: &Shard) -> Vec<RegionId> {
+    let (mut regions, peers) = (shard.peers.wakeups.awake(), shard.peers.borrow());
+    regions.retain(|region| peers.get(region).is_some_and(|peer| peer.is_leader() && peer.hibernation.is_awake()));
+    regions
+}
+
 /// Records that `region` had no prewrite locks at `applied_index`.
 pub fn set_lock_free(shard: &Shard, region: RegionId, applied_index: u64) {
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {

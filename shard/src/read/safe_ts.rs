@@ -58,6 +58,7 @@ pub fn try_set_resolved_ts(shard: &Shard, region: RegionId, version: u64, index:
     let Some(peer) = peers.get_mut(&region).filter(|peer| shard.readable_index(peer) >= index) else { return false };
     raise_safe_ts(peer, version, ts);
     peer.reads.resolved_ts = peer.reads.resolved_ts.max(Some((version, ts)));
+    peer.hibernation.resolved_at = executor::now();
     true
 }
 

@@ -180,6 +180,8 @@ pub enum TxnMessage {
     SafeTs { start: Bytes, end: Bytes, reply: Reply<Option<TimeStamp>> },
     /// Advances the leaders' resolved timestamps towards `fresh`, just allocated. Replies with those of all peers.
     Resolve { fresh: TimeStamp, reply: Reply<ResolvedTimestamps> },
+    /// The same for the leaders that are awake.
+    ResolveAwake { fresh: TimeStamp, reply: Reply<()> },
     /// Handles CheckLeader, and replies with the regions whose local peer follows the given leader.
     CheckLeaders { leaders: Arc<[kvrpcpb::LeaderInfo]>, reply: Reply<Vec<u64>> },
     /// Transaction statuses that clients have broadcast.

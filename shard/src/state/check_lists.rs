@@ -17,6 +17,8 @@ use crate::types::add;
 /// A periodic task that has its own list.
 #[derive(Clone, Copy)]
 pub(crate) enum Check {
+    /// Peers that wait for a higher GC safe point. They are not visited, but return to `Gc` when it changes.
+    LaterGc,
     Gc,
     Size,
     DeadData,
@@ -38,7 +40,7 @@ pub(crate) struct CheckLists {
 impl CheckLists {
     /// Has every check visit `region` again.
     pub(crate) fn add(&self, region: RegionId) {
-        for list in &self.lists {
+        for list in &self.lists[Check::Gc as usize..] {
             list.borrow_mut().insert(region);
         }
     }
@@ -46,6 +48,11 @@ impl CheckLists {
     /// Has `check` visit `region` again.
     pub(crate) fn keep(&self, check: Check, region: RegionId) {
         self.lists[check as usize].borrow_mut().insert(region);
+    }
+
+    /// Moves all regions from one list to another.
+    pub(crate) fn transfer(&self, from: Check, to: Check) {
+        self.lists[to as usize].borrow_mut().append(&mut self.lists[from as usize].borrow_mut());
     }
 
     pub(crate) fn remove(&self, region: RegionId) {
