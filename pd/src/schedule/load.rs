@@ -232,6 +232,16 @@ impl Loads {
         }
     }
 
+    /// Counts all `parts` of a split as hot where the region was hot, until the stores' reports show their load.
+    pub(super) fn hold_parts(&mut self, now: Instant, parts: &[u64]) {
+        if !self.is_loaded() {
+            return;
+        }
+        for store in self.stores.values_mut().filter(|store| parts.iter().any(|id| store.held.contains_key(id))) {
+            store.held.extend(parts.iter().map(|id| (*id, now + HOT_HOLD)));
+        }
+    }
+
     /// Counts a peer as hot that is about to receive load, until its store's reports show it.
     pub(super) fn hold(&mut self, now: Instant, region: u64, store: u64) {
         if let Some(store) = self.stores.get_mut(&store) {

@@ -268,7 +268,9 @@ impl Scheduler {
 
     /// Records that these regions took part in a split.
     pub fn regions_split(&mut self, now: Instant, ids: impl IntoIterator<Item = u64>) {
-        ids.into_iter().for_each(|id| self.splits.record(id, now));
+        let ids: Vec<u64> = ids.into_iter().collect();
+        ids.iter().for_each(|id| self.splits.record(*id, now));
+        self.controller.loads.hold_parts(now, &ids);
     }
 
     /// Checks the running operators, patrols the next batch of regions and runs the schedulers.

@@ -25,8 +25,8 @@ pub(super) struct Tolerance {
 
 impl Tolerance {
     pub(super) const WHILE_BALANCING: Tolerance =
-        Tolerance { busiest_core_above: 1.18, start_above: 1.07, target_max: 0.97 };
-    pub(super) const AT_REST: Tolerance = Tolerance { busiest_core_above: 1.27, start_above: 1.1, target_max: 0.9 };
+        Tolerance { busiest_core_above: 1.24, start_above: 1.07, target_max: 0.97 };
+    pub(super) const AT_REST: Tolerance = Tolerance { busiest_core_above: 1.28, start_above: 1.1, target_max: 0.9 };
 }
 
 /// A store or a core, with its load after the moves planned so far.

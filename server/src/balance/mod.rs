@@ -15,7 +15,7 @@ use base::metrics::Samples;
 use base::{CoreId, RegionId, ShardId};
 use pd_moves::PdMoves;
 pub use policy::{BalanceConfig, BalancePolicy, MigrationPlan, RegionLoad};
-use proto::corepb;
+use proto::{corepb, metapb};
 use shard::{DiskUsage, MigrationTicket};
 pub(crate) use watch::watch_load;
 
@@ -54,6 +54,12 @@ impl Balancer {
     /// Registers the shards that take part in migrations, each with its core.
     pub(crate) fn init(&self, config: BalanceConfig, shard_cores: impl IntoIterator<Item = (ShardId, CoreId)>) {
         *self.policy.borrow_mut() = BalancePolicy::new(config, shard_cores);
+    }
+
+    /// Records a split into `regions`.
+    pub(crate) fn record_split(&self, regions: &[metapb::Region]) {
+        let parts: Vec<RegionId> = regions.iter().map(|region| RegionId(region.id)).collect();
+        self.policy.borrow_mut().record_split(&parts);
     }
 }
 

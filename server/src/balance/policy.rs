@@ -124,6 +124,13 @@ impl BalancePolicy {
         Some(plan)
     }
 
+    /// Divides the load of a region among the `parts` of its split, so that they do not pass for idle.
+    pub(super) fn record_split(&mut self, parts: &[RegionId]) {
+        if let Some((shard, load)) = parts.iter().find_map(|region| self.regions.get(region)).copied() {
+            self.regions.extend(parts.iter().map(|region| (*region, (shard, load.div_ceil(parts.len() as u64)))));
+        }
+    }
+
     /// Starts the cooldown of a region that migrates for any reason.
     pub fn record_migration(&mut self, now: Instant, region: RegionId) {
         self.start_cooldown(now, region, self.config.cooldown);
@@ -220,5 +227,20 @@ impl BalancePolicy {
         };
         let shards = self.shard_cores.iter().filter(|(_, owner)| **owner == core).map(|(shard, _)| *shard);
         shards.min_by_key(|shard| (load_of(*shard), *shard))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_parts_of_an_active_region_are_active() {
+        let shard = ShardId(0);
+        let mut policy = BalancePolicy::new(BalanceConfig::default(), [(shard, CoreId(0))]);
+        policy.run_round(Instant(0), &[RegionLoad { shard, region: RegionId(1), load: 10_000 }], |_| true);
+        policy.record_split(&[RegionId(3), RegionId(1)]);
+        policy.record_split(&[RegionId(4), RegionId(2)]);
+        assert_eq!([1, 2, 3, 4].map(|id| policy.is_idle(RegionId(id))), [false, true, false, true]);
     }
 }

@@ -48,6 +48,7 @@ impl Coordinator {
     }
 
     pub(super) fn on_split(self: &Rc<Self>, shard: ShardId, is_leader: bool, regions: Vec<metapb::Region>, bytes: u64) {
+        self.balancer.record_split(&regions);
         for region in &regions {
             self.register_region(shard, region, bytes);
         }
