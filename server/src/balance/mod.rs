@@ -56,10 +56,12 @@ impl Balancer {
         *self.policy.borrow_mut() = BalancePolicy::new(config, shard_cores);
     }
 
-    /// Records a split into `regions`.
+    /// Records a split into `regions`, so that count balancing does not undo the placement that PD has chosen.
     pub(crate) fn record_split(&self, regions: &[metapb::Region]) {
-        let parts: Vec<RegionId> = regions.iter().map(|region| RegionId(region.id)).collect();
-        self.policy.borrow_mut().record_split(&parts);
+        if self.pd_moves.borrow().is_pd_in_charge(executor::now()) {
+            let parts: Vec<RegionId> = regions.iter().map(|region| RegionId(region.id)).collect();
+            self.policy.borrow_mut().record_split(&parts);
+        }
     }
 }
 

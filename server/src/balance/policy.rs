@@ -124,8 +124,12 @@ impl BalancePolicy {
         Some(plan)
     }
 
-    /// Divides the load of a region among the `parts` of its split, so that they do not pass for idle.
+    /// Divides the load of a region among the `parts` of its split, so that they do not pass for idle. While a core is
+    /// overloaded they should: evening out the region counts then spreads the load at once.
     pub(super) fn record_split(&mut self, parts: &[RegionId]) {
+        if self.overloaded_core().is_some() {
+            return;
+        }
         if let Some((shard, load)) = parts.iter().find_map(|region| self.regions.get(region)).copied() {
             self.regions.extend(parts.iter().map(|region| (*region, (shard, load.div_ceil(parts.len() as u64)))));
         }
@@ -235,12 +239,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_parts_of_an_active_region_are_active() {
-        let shard = ShardId(0);
-        let mut policy = BalancePolicy::new(BalanceConfig::default(), [(shard, CoreId(0))]);
-        policy.run_round(Instant(0), &[RegionLoad { shard, region: RegionId(1), load: 10_000 }], |_| true);
-        policy.record_split(&[RegionId(3), RegionId(1)]);
-        policy.record_split(&[RegionId(4), RegionId(2)]);
-        assert_eq!([1, 2, 3, 4].map(|id| policy.is_idle(RegionId(id))), [false, true, false, true]);
+    fn parts_of_an_active_region_are_active_unless_a_core_is_overloaded() {
+        for (other_load, is_part_idle) in [(9000, false), (1000, true)] {
+            let mut policy =
+                BalancePolicy::new(BalanceConfig::default(), [0, 1].map(|id| (ShardId(id), CoreId(id as u16))));
+            let load = |shard, region, load| RegionLoad { shard: ShardId(shard), region: RegionId(region), load };
+            policy.run_round(Instant(0), &[load(0, 1, 10_000), load(1, 9, other_load)], |_| true);
+            policy.record_split(&[RegionId(3), RegionId(1)]);
+            policy.record_split(&[RegionId(4), RegionId(2)]);
+            assert_eq!([1, 2, 3, 4].map(|id| policy.is_idle(RegionId(id))), [false, true, is_part_idle, true]);
+        }
     }
 }
