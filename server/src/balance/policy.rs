@@ -127,7 +127,7 @@ impl BalancePolicy {
     /// Divides the load of a region among the `parts` of its split, so that they do not pass for idle. While a core is
     /// overloaded they should: evening out the region counts then spreads the load at once.
     pub(super) fn record_split(&mut self, parts: &[RegionId]) {
-        if self.overloaded_core().is_some() {
+        if self.total < self.config.load_min || self.overloaded_core().is_some() {
             return;
         }
         if let Some((shard, load)) = parts.iter().find_map(|region| self.regions.get(region)).copied() {
