@@ -45,6 +45,7 @@ fi
 
 if [ -z "${BASALT_STOCK_PD:-}" ]; then
   export BASALT_STOCK_PD=$cache/pd-server
+  require_cached_server "$BASALT_STOCK_PD" interop
   if [ ! -x "$BASALT_STOCK_PD" ]; then
     step "build pd-server $pd_release" with_go_module "github.com/tikv/pd@$pd_version" "$pd_sum" build_pd
   fi

@@ -51,6 +51,13 @@ use_go() {
   command -v go >/dev/null
 }
 
+# require_cached_server FILE TARGET: with BASALT_CACHED_SERVERS_ONLY set, ends the script unless FILE has been built.
+require_cached_server() {
+  [[ -n ${BASALT_CACHED_SERVERS_ONLY:-} && ! -x $1 ]] || return 0
+  echo "SKIPPED: $2, since $1 is not built. Run \`make $2\` once on this machine."
+  exit 0
+}
+
 # with_go_module MODULE@VERSION SUM COMMAND...: runs the command in a temporary copy of a Go module that has this sum.
 # A copy is needed because `go install` refuses a module whose go.mod replaces others.
 with_go_module() (

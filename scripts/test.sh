@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs all CI checks except interop, the most likely failures first. Each step prints its duration.
+# Runs the checks and tests of `make test`, the most likely failures first. Each step prints its duration.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
@@ -18,13 +18,28 @@ over_tls() {
   BASALT_TLS=1 wire_tests "$@"
 }
 
+# The simulator runs on virtual time, so it can use the CPU time that the other tests leave while they wait.
+simulator_tests() {
+  nice -n 19 cargo test --release --package feature-set --package basalt-tests --tests
+}
+
+other_tests() {
+  step "tests" cargo test --release --workspace --exclude basalt-tests --tests --no-fail-fast -- --skip timed::
+  step "python client" scripts/python.sh
+  # Skip the tests that concern only data directories and replicas, so that these two steps take about a minute.
+  step "clients over mutual TLS" over_tls raw_api:: txn_api:: pd_members:: --skip everything_works
+  step "several nodes over mutual TLS" over_tls three_nodes:: operations:: \
+    --skip wiped --skip stale_copy --skip replaced --skip too_few
+  step "documentation tests" cargo test --release --workspace --doc
+}
+
 step "check" scripts/check.sh
-step "build" cargo build --release --workspace --bins --examples --tests
+# Clippy has checked the examples, and no test runs them.
+step "build" cargo build --release --workspace --bins --tests
+# Both run at once. The pipe holds the simulator's output until the other tests end.
+step "simulator" simulator_tests 2>&1 | {
+  other_tests </dev/null
+  cat
+}
 # Tests in a module named `timed` have tight time bounds, so nothing runs beside them.
-step "tests" cargo test --release --workspace --no-fail-fast -- --skip timed::
 step "timed tests" filtered_tests --workspace --tests -- timed:: --test-threads=1
-step "python client" scripts/python.sh
-# Skip the tests that concern only data directories and replicas, so that these two steps take about a minute.
-step "clients over mutual TLS" over_tls raw_api:: txn_api:: pd_members:: --skip everything_works
-step "several nodes over mutual TLS" over_tls three_nodes:: operations:: \
-  --skip wiped --skip stale_copy --skip replaced --skip too_few

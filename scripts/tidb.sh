@@ -66,6 +66,7 @@ if ! use_go; then
   exit 0
 fi
 
+require_cached_server "$BASALT_TIDB/tidb-server" tidb-test
 build_once "$BASALT_TIDB/tidb-server" "TiDB $release" build_tidb
 python=$(python_environment tests/tidb/requirements.txt)/bin/python
 [ -n "${BASALT_BIN:-}" ] || build_basalt
