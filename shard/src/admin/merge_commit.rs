@@ -174,6 +174,7 @@ fn finish_merge(shard: &Shard, target: RegionId, source: RegionId, meta: PeerMet
     }
     let mut peers = shard.peers.borrow_mut();
     let Some(peer) = peers.get_mut(&target) else { return };
+    shard.peers.reindex(&peer.meta.region, &meta.region);
     peer.meta = meta;
     peer.repair.corruptions_repaired = peer.repair.corruptions_repaired.min(corruptions_repaired);
     shard.run_state.wake(Background::Maintenance);

@@ -178,6 +178,7 @@ impl<'a> ApplyPass<'a> {
                 Outcome::ConfChange { change, region: next } => {
                     let before = peer.meta.region.clone();
                     apply_conf_change(&mut peer.meta, next.clone(), &mut self.batch);
+                    self.shard.peers.reindex(&before, &peer.meta.region);
                     peer.lease.revoke();
                     if peer.is_leader() || !ctx.config.is_injected(InjectedBug::ConfChangeIgnored) {
                         peer.raft.handle(RaftInput::ConfChanged { change, region: next });
@@ -231,8 +232,9 @@ impl<'a> ApplyPass<'a> {
     fn apply_split(&mut self, peer: &mut PeerState, index: u64, regions: Vec<metapb::Region>) {
         let event = self.shard.peers.next_event();
         let record = SplitRecord { index, regions: regions.clone() };
-        let resolved_ts = peer.resolved_ts();
+        let (resolved_ts, before) = (peer.resolved_ts(), peer.meta.region.clone());
         let children = apply_split(&mut peer.meta, regions.clone(), self.shard.ctx.store, &mut self.batch);
+        self.shard.peers.reindex(&before, &peer.meta.region);
         peer.inherit_resolved_ts(resolved_ts);
         let starts = children.iter().map(|child| start_effect(child, initial_hard_state())).collect();
         self.ready.add_record(lifecycle_record(event, LifecycleKind::Split, &peer.meta, starts, &record));

@@ -5,5 +5,4 @@ pub(crate) mod core;
 pub(crate) mod message;
 pub(crate) mod outbox;
 pub(crate) mod raft_client;
-mod range_index;
 pub(crate) mod region_map;

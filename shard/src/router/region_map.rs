@@ -14,8 +14,7 @@ use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
 use proto::metapb;
 
-use crate::router::range_index::RangeIndex;
-use crate::types::Tombstones;
+use crate::types::{RangeIndex, Tombstones};
 
 /// The location and range of a region on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,7 +97,7 @@ struct IncomingSnapshot {
 #[derive(Debug)]
 pub struct RegionMap {
     regions: BTreeMap<RegionId, Placement>,
-    ranges: RangeIndex,
+    ranges: RangeIndex<(RegionId, Bytes, Bytes)>,
     migrations: BTreeMap<RegionId, MigrationTicket>,
     snapshots: BTreeMap<RegionId, IncomingSnapshot>,
     /// Regions whose peer was destroyed at the target before their migration finished.
@@ -174,7 +173,7 @@ impl RegionMap {
             self.ranges.remove(region, &old.start);
         }
         if let Some(placement) = placement {
-            self.ranges.insert(region, placement.start.clone(), placement.end.clone());
+            self.ranges.insert((region, placement.start.clone(), placement.end.clone()));
             self.regions.insert(region, placement);
         }
     }

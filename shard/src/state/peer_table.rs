@@ -3,13 +3,15 @@
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::ops::{Deref, RangeFrom};
+use std::sync::Arc;
 
 use base::RegionId;
+use proto::metapb;
 
 use crate::peer::{PeerState, Phase};
 use crate::state::check_lists::CheckLists;
 use crate::state::wakeups::Wakeups;
-use crate::types::{ActiveRegions, LoadCounter, RegionError, Tombstone, Tombstones};
+use crate::types::{ActiveRegions, LoadCounter, RangeIndex, RegionError, Tombstone, Tombstones};
 
 /// Peers that a background task visits without yielding.
 pub(super) const PEERS_PER_SLICE: usize = 512;
@@ -19,6 +21,8 @@ pub(super) const PEERS_PER_SLICE: usize = 512;
 /// No borrow of the peers may be held across an await.
 pub(crate) struct PeerTable {
     peers: RefCell<Peers>,
+    /// The peers' ranges. See [`PeerTable::reindex`].
+    ranges: RefCell<RangeIndex<Arc<metapb::Region>>>,
     /// The highest destroyed peer of each region.
     tombstones: RefCell<Tombstones>,
     last_event: Cell<u64>,
@@ -100,6 +104,7 @@ impl PeerTable {
     pub(crate) fn new(tombstones: Tombstones, last_event: u64) -> PeerTable {
         PeerTable {
             peers: Peers(BTreeMap::new()).into(),
+            ranges: RefCell::default(),
             tombstones: tombstones.into(),
             last_event: last_event.into(),
             generation: Cell::default(),
@@ -172,9 +177,20 @@ impl PeerTable {
 
     /// Returns whether a region other than `except` overlaps `[start, end)`.
     pub(crate) fn overlaps(&self, except: Option<RegionId>, start: &[u8], end: &[u8]) -> bool {
-        let peers = self.peers.borrow();
-        let mut others = peers.iter().filter(|(id, _)| Some(**id) != except).map(|(_, peer)| &peer.meta.region);
-        others.any(|other| base::keys::overlaps(&other.start_key, &other.end_key, start, end))
+        self.ranges.borrow().find(start, end).any(|region| Some(region) != except)
+    }
+
+    /// Records that a peer's region has changed from `before` to `after`. Required if its range has changed; otherwise
+    /// it only frees `before`.
+    pub(crate) fn reindex(&self, before: &metapb::Region, after: &Arc<metapb::Region>) {
+        self.unindex(before);
+        self.ranges.borrow_mut().insert(after.clone());
+    }
+
+    fn unindex(&self, region: &metapb::Region) {
+        let indexed = self.ranges.borrow_mut().remove(RegionId(region.id), &region.start_key);
+        let is_current = indexed.is_some_and(|old| old.start_key == region.start_key && old.end_key == region.end_key);
+        assert!(is_current, "the range of region {} has changed without `reindex`", region.id);
     }
 
     /// Adds a peer. It may replace only one that has stopped, and so has no pending requests.
@@ -184,14 +200,20 @@ impl PeerTable {
         self.wakeups.add(&peer);
         self.checks.add(region);
         self.generation.update(|generation| generation + 1);
-        let replaced = self.peers.borrow_mut().0.insert(region, Box::new(peer));
-        assert!(replaced.is_none_or(|old| old.phase == Phase::Stopped), "replaced the running peer of region {region}");
+        let range = peer.meta.region.clone();
+        if let Some(old) = self.peers.borrow_mut().0.insert(region, Box::new(peer)) {
+            assert!(old.phase == Phase::Stopped, "replaced the running peer of region {region}");
+            self.unindex(&old.meta.region);
+        }
+        self.ranges.borrow_mut().insert(range);
     }
 
     pub(crate) fn remove(&self, region: RegionId) -> Option<PeerState> {
         self.checks.remove(region);
         self.generation.update(|generation| generation + 1);
-        self.peers.borrow_mut().0.remove(&region).map(|peer| *peer)
+        let peer = self.peers.borrow_mut().0.remove(&region)?;
+        self.unindex(&peer.meta.region);
+        Some(*peer)
     }
 
     pub(crate) fn tombstones(&self) -> Ref<'_, Tombstones> {

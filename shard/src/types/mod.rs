@@ -12,6 +12,7 @@ pub(crate) mod load;
 pub(crate) mod metrics;
 pub(crate) mod operator;
 pub(crate) mod overload;
+pub(crate) mod range_index;
 pub(crate) mod ready;
 pub(crate) mod records;
 pub(crate) mod removed_stores;
@@ -28,6 +29,7 @@ pub(crate) use links::{Links, RemoteShard, Session};
 pub(crate) use load::{ActiveRegions, CoreLoad, Load, LoadCounter, LoadSplitConfig, PeerLoad};
 pub(crate) use metrics::{ShardMetrics, add};
 pub(crate) use operator::{Operator, SplitOperator};
+pub(crate) use range_index::RangeIndex;
 pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch};
 pub(crate) use records::{
     ApplyHashRecord, ApplyingRecord, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY, ShardState,
