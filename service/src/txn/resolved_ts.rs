@@ -43,9 +43,14 @@ impl TikvService {
     pub async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> ResolvedTimestamps {
         self.concurrency.record_pd_ts(fresh);
         for shard in self.host.shards() {
-            let Leaders { awake: mut regions, hibernating } = shard::read::leaders(&shard).await;
-            regions.extend(self.resolve_hibernating(&shard, &hibernating, fresh).await);
-            self.resolve_regions(&shard, &regions, fresh).await;
+            let Leaders { awake, hibernating } = shard::read::leaders(&shard).await;
+            let mut others = self.resolve_hibernating(&shard, &hibernating, fresh).await;
+            let asleep = self.resolve_if_awake(&shard, &awake, fresh).await;
+            let unchecked: Vec<_> = asleep.into_iter().map(|region| (region, false)).collect();
+            others.extend(self.resolve_hibernating(&shard, &unchecked, fresh).await);
+            for batch in others.chunks(REGIONS_PER_BATCH) {
+                self.resolve_batch(&shard, batch, fresh).await;
+            }
         }
         let mut resolved = ResolvedTimestamps::new();
         for shard in self.host.shards() {
@@ -58,24 +63,35 @@ impl TikvService {
     pub async fn resolve_awake(self: &Rc<Self>, fresh: TimeStamp) {
         self.concurrency.record_pd_ts(fresh);
         for shard in self.host.shards() {
-            self.resolve_regions(&shard, &shard::read::awake_leaders(&shard), fresh).await;
+            self.resolve_if_awake(&shard, &shard::read::awake_leaders(&shard), fresh).await;
         }
     }
 
-    async fn resolve_regions(self: &Rc<Self>, shard: &Shard, regions: &[RegionId], fresh: TimeStamp) {
-        for chunk in regions.chunks(REGIONS_PER_BATCH) {
-            let mut updates: BTreeMap<StoreId, Vec<kv::LeaderInfo>> = BTreeMap::new();
-            let resolved = join_all(chunk.iter().map(|region| self.resolve_region(shard, *region, fresh))).await;
-            for (info, others) in resolved.into_iter().flatten() {
-                others.into_iter().for_each(|store| updates.entry(store).or_default().push(info));
-            }
-            for (store, regions) in updates {
-                // The lease has already confirmed the leadership, so the response is ignored.
-                let call = check_leader(shard, store, kv::CheckLeaderRequest { regions, ts: fresh.0 });
-                executor::spawn_local(Class::Background, call);
-            }
-            executor::yield_now().await;
+    /// Resolves those of `regions` that are still awake at their turn. Returns the others, which it would wake again.
+    async fn resolve_if_awake(self: &Rc<Self>, shard: &Shard, regions: &[RegionId], fresh: TimeStamp) -> Vec<RegionId> {
+        let mut asleep = Vec::new();
+        for batch in regions.chunks(REGIONS_PER_BATCH) {
+            let (awake, others): (Vec<RegionId>, Vec<RegionId>) =
+                batch.iter().partition(|region| shard::read::is_awake(shard, **region));
+            asleep.extend(others);
+            self.resolve_batch(shard, &awake, fresh).await;
         }
+        asleep
+    }
+
+    /// Resolves `regions` under their leases, which wakes those that hibernate.
+    async fn resolve_batch(self: &Rc<Self>, shard: &Shard, regions: &[RegionId], fresh: TimeStamp) {
+        let mut updates: BTreeMap<StoreId, Vec<kv::LeaderInfo>> = BTreeMap::new();
+        let resolved = join_all(regions.iter().map(|region| self.resolve_region(shard, *region, fresh))).await;
+        for (info, others) in resolved.into_iter().flatten() {
+            others.into_iter().for_each(|store| updates.entry(store).or_default().push(info));
+        }
+        for (store, regions) in updates {
+            // The lease has already confirmed the leadership, so the response is ignored.
+            let call = check_leader(shard, store, kv::CheckLeaderRequest { regions, ts: fresh.0 });
+            executor::spawn_local(Class::Background, call);
+        }
+        executor::yield_now().await;
     }
 
     /// Resolves one region. Returns the update and the stores to send it to, or `None` if this peer does not serve it.

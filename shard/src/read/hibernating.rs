@@ -56,6 +56,11 @@ pub fn awake_leaders(shard: &Shard) -> Vec<RegionId> {
     regions
 }
 
+/// Returns whether the local peer of `region` is awake.
+pub fn is_awake(shard: &Shard, region: RegionId) -> bool {
+    shard.peers.find(region).is_ok_and(|peer| peer.hibernation.is_awake())
+}
+
 /// Records that `region` had no prewrite locks at `applied_index`.
 pub fn set_lock_free(shard: &Shard, region: RegionId, applied_index: u64) {
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {

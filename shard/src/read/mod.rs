@@ -5,7 +5,9 @@ pub(crate) mod read_index;
 pub(crate) mod replica;
 pub(crate) mod safe_ts;
 
-pub use hibernating::{HibernatingLeader, Leaders, awake_leaders, hibernating_leader, leaders, set_lock_free};
+pub use hibernating::{
+    HibernatingLeader, Leaders, awake_leaders, hibernating_leader, is_awake, leaders, set_lock_free,
+};
 pub use read_index::{confirm_leadership, lacks_lease, wait_for_lease};
 pub use replica::{read_applied, remote_leader, replica_read};
 pub use safe_ts::{

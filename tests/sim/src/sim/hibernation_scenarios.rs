@@ -155,6 +155,34 @@ impl Cluster {
         assert_eq!(self.shard_metric("wakeups_total"), wakeups, "seed {}", self.seed);
     }
 
+    /// A region falls asleep during a round of resolved timestamps, which distant followers make long.
+    ///
+    /// # Panics
+    /// If the round wakes it again.
+    pub fn hibernate_while_resolving(mut self) {
+        const REGIONS: u64 = 6;
+        for node in &mut self.nodes {
+            (node.config.shard.advance_ts_interval, node.config.shard.message_faults) =
+                (Duration::from_millis(20), None);
+        }
+        let client = self.start_hibernating();
+        let keys: Vec<Vec<u8>> = (0..REGIONS).map(|number| format!("key-{number}").into_bytes()).collect();
+        for key in &keys[1..] {
+            self.ensure_leader_on(key, 0);
+            self.split_at(key, RECOVERY_LIMIT);
+        }
+        self.assert_hibernates();
+        self.set_wide_area_links();
+        self.assert_hibernates();
+        for key in keys {
+            self.must_put(&client, key, RECOVERY_LIMIT);
+            self.run_for(SETTLE / 10);
+            let wakeups = self.shard_metric("wakeups_total");
+            self.assert_hibernates();
+            assert_eq!(self.shard_metric("wakeups_total"), wakeups, "seed {}", self.seed);
+        }
+    }
+
     fn safe_timestamps(&self) -> Vec<u64> {
         let ask = |address: String| async move {
             let client = proto::tikvpb::TikvClient::new(net::Channel::new(address, net::ChannelConfig::default()));

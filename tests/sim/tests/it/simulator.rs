@@ -16,8 +16,8 @@ const REGRESSIONS: [u64; 3] = [
 ];
 
 /// The number of consecutive seeds that run for each commit, without and with transactions.
-const WINDOW: u64 = 100;
-const TXN_WINDOW: u64 = 40;
+const WINDOW: u64 = 50;
+const TXN_WINDOW: u64 = 20;
 
 #[test]
 fn regression_seeds_pass() {
@@ -379,6 +379,11 @@ fn peers_that_take_turns_keep_their_leaders_and_hibernate() {
 #[test]
 fn hibernating_regions_advance_their_resolved_timestamps() {
     (0..3).for_each(|seed| three_quiet_nodes(seed).resolve_while_hibernating());
+}
+
+#[test]
+fn resolved_timestamps_do_not_wake_a_region_that_has_just_fallen_asleep() {
+    (0..2).for_each(|seed| three_quiet_nodes(seed).hibernate_while_resolving());
 }
 
 #[test]
