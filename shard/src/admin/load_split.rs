@@ -31,6 +31,8 @@ const HOT_REGIONS_MAX: usize = 64;
 /// The parts of a split stay this factor below the share that makes a region hot. Their share grows as other regions
 /// leave the shard, and each further split would move regions again.
 const SHARE_HEADROOM: f64 = 2.0;
+/// They also stay this factor below the rate thresholds, because their rates are estimates from a few samples.
+const RATE_HEADROOM: f64 = 1.25;
 
 /// A region's load in one round.
 #[derive(Clone, Copy)]
@@ -47,6 +49,15 @@ impl Heat {
             queries_per_second: load.queries() as f64 / elapsed.as_secs_f64(),
             bytes_per_second: load.bytes() as f64 / elapsed.as_secs_f64(),
             share: load.units() as f64 / shard_units.max(1) as f64,
+        }
+    }
+
+    /// Returns the load by which the parts of a split are judged.
+    fn with_headroom(self) -> Heat {
+        Heat {
+            queries_per_second: self.queries_per_second * RATE_HEADROOM,
+            bytes_per_second: self.bytes_per_second * RATE_HEADROOM,
+            share: self.share * SHARE_HEADROOM,
         }
     }
 
@@ -109,7 +120,7 @@ fn finish_round(config: &LoadSplitConfig, region: &mut HotRegion, heat: Heat) ->
     if (region.rounds.len() as u64) < config.detect_times || (samples.len() as u64) < config.sample_threshold {
         return Vec::new();
     }
-    let heat = Heat { share: heat.share * SHARE_HEADROOM, ..heat };
+    let heat = heat.with_headroom();
     let keys = load_split_keys::choose(config, &samples, &|fraction| heat.is_hot(config, fraction));
     region.rounds.clear();
     keys
@@ -129,5 +140,22 @@ async fn split(host: Rc<CoreHost>, shard: Rc<Shard>, region: Arc<metapb::Region>
             tracing::info!(region = region.id, into = regions.len(), "split a hot region");
         }
         Err(error) => tracing::debug!(region = region.id, error, "failed to split a hot region"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_just_below_a_rate_threshold_is_halved_again() {
+        let config = LoadSplitConfig::default();
+        let (queries, bytes) = (config.qps_threshold as f64, config.byte_threshold as f64);
+        for (queries_per_second, bytes_per_second) in [(2.0 * queries, 0.0), (0.0, 2.0 * bytes)] {
+            let heat = Heat { queries_per_second, bytes_per_second, share: 1.0 };
+            assert!(!heat.is_hot(&config, 0.45));
+            assert!(heat.with_headroom().is_hot(&config, 0.45));
+            assert!(!heat.with_headroom().is_hot(&config, 0.35));
+        }
     }
 }

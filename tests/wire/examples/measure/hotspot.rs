@@ -8,11 +8,15 @@ use basalt_wire::probe::client;
 use base::Prng;
 use serde_json::Value;
 use tikv_client::RawClient;
+use tokio::time::MissedTickBehavior;
 
 const NODES: usize = 3;
 const CORES: usize = 2;
 const KEYS: u64 = 10_000;
-const READERS: u64 = 64;
+const READERS: u32 = 64;
+/// The offered rate, as a multiple of `split.qps-threshold`. With much less, the regions stay too coarse to be spread
+/// evenly. It is fixed, because a rising rate causes further splits and moves.
+const RATE_PER_THRESHOLD: u32 = 25;
 /// The load of the busiest core over the mean that counts as balanced.
 const IMBALANCE_MAX: f64 = 1.3;
 /// The time to get there, and the time for which the cluster is watched afterwards.
@@ -25,10 +29,12 @@ fn key(number: u64) -> String {
     format!("hot-{number:05}")
 }
 
-/// Reads random keys until it is aborted. A read may fail while its region splits or moves.
-async fn read(raw: RawClient, seed: u64) {
-    let mut prng = Prng::new(seed);
+/// Reads a random key once per `period` until it is aborted. A read may fail while its region splits or moves.
+async fn read(raw: RawClient, seed: u32, period: Duration) {
+    let (mut prng, mut ticks) = (Prng::new(seed.into()), tokio::time::interval(period));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
+        ticks.tick().await;
         if let Ok(value) = raw.get(key(prng.below(KEYS))).await {
             assert!(value.is_some(), "a key is missing");
         }
@@ -80,14 +86,14 @@ fn watch(cluster: &Cluster) {
     println!("after {LIMIT:?}, the busiest core had at most {worst:.2} x the mean");
 }
 
-/// `qps_threshold` is `split.qps-threshold`. The client must reach about 20 times as much, or the regions stay too
-/// coarse to be spread evenly.
+/// `qps_threshold` is `split.qps-threshold`. The client must reach [`RATE_PER_THRESHOLD`] times as much.
 pub(crate) fn run(qps_threshold: u32) {
     let cluster = Cluster::replicated(NODES, CORES, &format!("[split]\nqps-threshold = {qps_threshold}\n"));
     super::block_on(async {
         let raw = client(&cluster.pd).await;
         raw.batch_put((0..KEYS).map(|number| (key(number), vec![b'v'; 100]))).await.expect("a batch put");
-        let readers: Vec<_> = (0..READERS).map(|seed| tokio::spawn(read(raw.clone(), seed))).collect();
+        let period = Duration::from_secs(1) * READERS / (qps_threshold.max(1) * RATE_PER_THRESHOLD);
+        let readers: Vec<_> = (0..READERS).map(|seed| tokio::spawn(read(raw.clone(), seed, period))).collect();
         tokio::task::block_in_place(|| watch(&cluster));
         assert!(readers.iter().all(|reader| !reader.is_finished()), "a reader has failed");
         readers.iter().for_each(tokio::task::JoinHandle::abort);
