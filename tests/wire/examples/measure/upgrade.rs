@@ -92,7 +92,8 @@ pub(crate) fn run(old: &Path) {
                 report(format!("node {node}")).await;
             }
         };
-        println!("no transfer is lost: {:?}", pessimistic_bank::run_transfers(bank, upgrade).await);
+        let stats = pessimistic_bank::run_transfers(bank, pessimistic_bank::FailedCommit::LeaveLocks, upgrade).await;
+        println!("no transfer is lost: {stats:?}");
         let (acknowledged, errors) = (probes.acknowledged(), probes.errors());
         probes.finish().await;
         println!("{acknowledged} acknowledged puts, none lost; client errors: {errors:?}");

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::{deadlock, metapb};
 use serde_json::json;
+use tikv_client::TimestampExt;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 
@@ -492,6 +493,39 @@ fn kill_node_with_locks(cluster: &mut Cluster) {
 }
 
 #[test]
+fn the_prewrites_of_a_failed_commit_can_be_rolled_back_before_they_expire() {
+    let cluster = Cluster::replicated(3, 1, "");
+    block_on(async {
+        let client = Client { clients: Clients::connect(&cluster).await, dead: None };
+        client.split(&[key(2)]).await;
+        let bank = txn::client(&cluster.pd).await;
+        let keys = [key(1).to_vec(), key(2).to_vec()];
+        let mut txn = bank.begin_with_options(txn::pessimistic()).await.expect("a transaction");
+        for key in &keys {
+            txn.put(key.clone(), "value").await.expect("a lock");
+        }
+        let start_version = txn.start_timestamp().version();
+        let lose_lock = async |store: &Rpc, context| {
+            let (context, keys) = (Some(context), vec![key(2)]);
+            let request = kv::BatchRollbackRequest { context, start_version, keys, ..Default::default() };
+            let response: kv::BatchRollbackResponse = store.tikv("KvBatchRollback", &request).await;
+            response.region_error.is_none().then_some(())
+        };
+        client.at_leader(&key(2), lose_lock).await;
+        txn.commit().await.expect_err("one lock is lost");
+        txn.rollback().await.expect("a rollback");
+        let locked = async || {
+            let now = bank.current_timestamp().await.expect("a timestamp");
+            let locks = bank.scan_locks(&now, keys[0].clone()..=keys[1].clone(), 10).await.expect("a scan");
+            locks.into_iter().map(|lock| lock.key).collect::<Vec<_>>()
+        };
+        assert_eq!(locked().await, keys[..1], "`tikv-client` leaves the prewritten lock");
+        pessimistic_bank::roll_back_prewrites(&bank, &txn, &keys).await.expect("a cleanup");
+        assert_eq!(locked().await, keys[..0]);
+    });
+}
+
+#[test]
 fn bank_loses_no_transfer_when_in_memory_locks_are_lost() {
     const KILLS: usize = 3;
     let mut cluster = Cluster::replicated(
@@ -513,7 +547,7 @@ fn bank_loses_no_transfer_when_in_memory_locks_are_lost() {
                 tokio::task::block_in_place(|| kill_node_with_locks(&mut cluster));
             }
         };
-        let stats = pessimistic_bank::run_transfers(bank, faults).await;
+        let stats = pessimistic_bank::run_transfers(bank, pessimistic_bank::FailedCommit::RollBack, faults).await;
         println!("{KILLS} kills, {transferred} leader transfers: {stats:?}");
         assert!(transferred > KILLS && stats.transfers > 50 && stats.snapshots > 5, "{transferred} {stats:?}");
     });

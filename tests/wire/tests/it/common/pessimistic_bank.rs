@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use base::Prng;
-use tikv_client::{Error, Result, Transaction, TransactionClient};
+use tikv_client::transaction::ResolveLocksOptions;
+use tikv_client::{Error, Result, TimestampExt, Transaction, TransactionClient};
 
 use super::txn::{ACCOUNTS, OPENING_BALANCE, account, balance, count, final_balances, pessimistic, spawn_readers};
 
@@ -16,6 +17,17 @@ const CLIENTS: u64 = 6;
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of rollback attempts, each of which takes about a second.
 const ROLLBACK_ATTEMPTS: u32 = 5;
+
+/// What a client does with the locks that a failed commit has prewritten. A commit may fail when a node dies: a lost
+/// in-memory lock fails its prewrite, and a failover can outlast the 1.5 s for which `tikv-client` retries.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum FailedCommit {
+    /// Roll them back, as client-go does.
+    RollBack,
+    /// Leave them to expire, as `tikv-client` does. They block the other clients beyond [`TIMEOUT`].
+    #[allow(dead_code, reason = "`measure upgrade` uses it")]
+    LeaveLocks,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Transfer {
@@ -77,12 +89,15 @@ impl TransferLog {
         self.deltas[to] += amount;
     }
 
-    async fn transfer(&mut self, client: &TransactionClient, transfer: Transfer) -> Result<()> {
+    async fn transfer(&mut self, client: &TransactionClient, transfer: Transfer, policy: FailedCommit) -> Result<()> {
         let mut txn = client.begin_with_options(pessimistic()).await?;
         let result = self.move_money(&mut txn, transfer).await;
         if result.is_err() {
+            let has_prewrites = self.undetermined.is_some() && policy == FailedCommit::RollBack;
+            let keys = [self.key.clone(), account(transfer.from as u32), account(transfer.to as u32)];
             for _ in 0..ROLLBACK_ATTEMPTS {
-                if txn.rollback().await.is_ok() {
+                let is_clean = !has_prewrites || roll_back_prewrites(client, &txn, &keys).await.is_ok();
+                if txn.rollback().await.is_ok() && is_clean {
                     break;
                 }
             }
@@ -105,11 +120,24 @@ impl TransferLog {
             return Err(Error::StringError("a lock was lost, and another transaction changed the key".into()));
         }
         self.undetermined = Some(transfer);
-        // After a failed commit, `tikv-client` leaves the prewritten locks to expire, which blocks the other clients.
         txn.commit().await.inspect_err(|error| eprintln!("a commit failed at {:?}: {error:?}", SystemTime::now()))?;
         self.resolve(self.transfers + 1);
         Ok(())
     }
+}
+
+/// Resolves the locks that `txn` holds on `keys`, without waiting for their TTL. `tikv-client` rolls back only the
+/// pessimistic locks of a pessimistic transaction.
+pub(crate) async fn roll_back_prewrites(client: &TransactionClient, txn: &Transaction, keys: &[Vec<u8>]) -> Result<()> {
+    let now = client.current_timestamp().await?;
+    for key in keys {
+        let range = key.clone()..=key.clone();
+        let locks = client.scan_locks(&now, range.clone(), 1).await?;
+        if locks.iter().any(|lock| lock.lock_version == txn.start_timestamp().version()) {
+            client.cleanup_locks(range, &now, ResolveLocksOptions::default()).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Locks both accounts, always in the same order, and returns their balances.
@@ -120,13 +148,18 @@ async fn lock(txn: &mut Transaction, Transfer { from, to, .. }: Transfer) -> Res
 }
 
 /// Transfers money until `done` is set and the outcome of every transfer is known.
-async fn transfer_loop(client: TransactionClient, number: u64, done: Arc<AtomicBool>) -> TransferLog {
+async fn transfer_loop(
+    client: TransactionClient,
+    number: u64,
+    policy: FailedCommit,
+    done: Arc<AtomicBool>,
+) -> TransferLog {
     let (mut log, mut prng, mut last) = (TransferLog::new(number), Prng::new(number), Instant::now());
     while !done.load(Ordering::Relaxed) || log.undetermined.is_some() {
         let from = prng.below(u64::from(ACCOUNTS) - 1);
         let to = prng.range(from + 1, ACCOUNTS.into()) as usize;
         let transfer = Transfer { from: from as usize, to, amount: prng.below(100) as i64 - 50 };
-        let result = log.transfer(&client, transfer).await;
+        let result = log.transfer(&client, transfer, policy).await;
         let waited = last.elapsed();
         log.longest = log.longest.max(waited);
         match result {
@@ -144,10 +177,14 @@ async fn transfer_loop(client: TransactionClient, number: u64, done: Arc<AtomicB
 ///
 /// # Panics
 /// If a snapshot has the wrong total, a transfer is lost, or a client makes no progress.
-pub(crate) async fn run_transfers(client: TransactionClient, stop: impl Future<Output = ()>) -> BankStats {
+pub(crate) async fn run_transfers(
+    client: TransactionClient,
+    policy: FailedCommit,
+    stop: impl Future<Output = ()>,
+) -> BankStats {
     let done = Arc::new(AtomicBool::new(false));
     let readers = spawn_readers(&client, &done);
-    let clients = (0..CLIENTS).map(|number| tokio::spawn(transfer_loop(client.clone(), number, done.clone())));
+    let clients = (0..CLIENTS).map(|number| tokio::spawn(transfer_loop(client.clone(), number, policy, done.clone())));
     let clients: Vec<_> = clients.collect();
     stop.await;
     done.store(true, Ordering::Relaxed);
