@@ -25,6 +25,8 @@ pub enum Input {
     Campaign,
     /// A committed conf change removes this peer. It keeps voting and acknowledging appends, but never campaigns.
     Retire,
+    /// Become a follower in the current term, without a leader.
+    StepDown,
     /// Makes a leader broadcast a heartbeat immediately, so that followers learn the commit index.
     Ping,
     /// All [`Effect::Persist`] up to this number are durable.

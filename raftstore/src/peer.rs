@@ -117,6 +117,7 @@ impl Peer {
             Input::ProposeConfChange { id, change, context } => self.propose_conf_change(id, &change, context),
             Input::Campaign => self.campaign(),
             Input::Retire => self.is_retired = true,
+            Input::StepDown => self.node.raft.become_follower(self.node.raft.term, raft::INVALID_ID),
             Input::Ping => self.node.ping(),
             Input::Persisted { number } => self.persisted(number),
             Input::Applied { index } => self.applied_to(index),

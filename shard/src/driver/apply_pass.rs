@@ -183,6 +183,13 @@ impl<'a> ApplyPass<'a> {
                     if peer.is_leader() || !ctx.config.is_injected(InjectedBug::ConfChangeIgnored) {
                         peer.raft.handle(RaftInput::ConfChanged { change, region: next });
                     }
+                    // A demoting voter can win an election and then apply its own demotion. Raft would keep it leading.
+                    if peer.raft.is_leader()
+                        && peer.meta.peer.role() == metapb::PeerRole::Learner
+                        && !peer.is_force_leader()
+                    {
+                        peer.raft.handle(RaftInput::StepDown);
+                    }
                     log_conf_change(self.shard, region, peer, &before, entry.index, self.ready);
                     self.regions_to_report.push(region);
                 }
