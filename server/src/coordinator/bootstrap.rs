@@ -16,7 +16,7 @@ impl Coordinator {
     pub(super) async fn bootstrap(&self, store: &metapb::Store, join_only: bool) -> Result<(), NodeError> {
         let pd = self.pd()?;
         if pd.is_bootstrapped().await.map_err(pd_error)? {
-            return self.destroy_unused_first_region().await;
+            return self.destroy_unused_first_region(None).await;
         }
         if join_only {
             return Err(NodeError::NoCluster);
@@ -39,7 +39,7 @@ impl Coordinator {
         match pd.bootstrap(store.clone(), region).await {
             // An earlier attempt succeeded and its response was lost, or another node bootstrapped first.
             Err(PdClientError::Refused { kind: pdpb::ErrorType::AlreadyBootstrapped, .. }) => {
-                self.destroy_unused_first_region().await
+                self.destroy_unused_first_region(Some(store.id)).await
             }
             result => result.map_err(pd_error),
         }
@@ -47,7 +47,8 @@ impl Coordinator {
 
     /// Destroys the local first region if another node bootstrapped the cluster. Nodes that start together each create
     /// a region with the full key range and the initial epoch. The losers destroy theirs before reporting it to PD.
-    async fn destroy_unused_first_region(&self) -> Result<(), NodeError> {
+    /// `refused_store` is this node's store id if PD has just refused its bootstrap request.
+    async fn destroy_unused_first_region(&self, refused_store: Option<u64>) -> Result<(), NodeError> {
         let Some((region, shard)) = self.region_map.borrow().routes().next() else { return Ok(()) };
         let Some(shard) = self.host()?.shard(shard) else { return Ok(()) };
         let Some(local) = shard.region_by_id(region) else { return Ok(()) };
@@ -58,7 +59,15 @@ impl Coordinator {
             return Ok(());
         }
         let first = self.pd()?.first_region().await.map_err(pd_error)?;
-        if first.is_some_and(|first| first.id != region.0) {
+        let has_lost = match (first, refused_store) {
+            (Some(first), _) => first.id != region.0,
+            // PD may lack the winner's region until its first heartbeat. It does have the winner's store, which the
+            // bootstrap registers. The other stores register after this check.
+            (None, Some(own)) => self.pd()?.stores().await.map_err(pd_error)?.iter().all(|store| store.id != own),
+            // A recovered PD has neither, and the region may hold data.
+            (None, None) => false,
+        };
+        if has_lost {
             tracing::info!(%region, "another node bootstrapped the cluster; destroying the local first region");
             destroy_peer(&shard, region, PeerId(peer.id)).await.map_err(|error| NodeError::Pd(error.to_string()))?;
         }

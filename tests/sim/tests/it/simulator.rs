@@ -45,6 +45,18 @@ fn three_nodes_lose_nothing() {
     assert!(replicas > 2 * regions, "{replicas} replicas of {regions} regions");
 }
 
+/// Regression seeds that change the placement rules.
+#[test]
+fn placement_rule_regression_seeds_pass() {
+    let regressions = [
+        2316, // a demoting voter won an election, and stayed the leader as a learner
+        2794, // a node lost the bootstrap before PD knew the winner's region, kept its own and refused every snapshot
+    ];
+    for seed in regressions {
+        run(seed, Plan { rules: true, ..Plan::random(seed) });
+    }
+}
+
 /// Regression seeds whose plan is drawn from the seed too.
 #[test]
 fn random_plan_regression_seeds_pass() {
