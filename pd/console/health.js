@@ -34,7 +34,7 @@ export function storeFinding(store, state) {
 /** @type {(state: State) => Finding[]} */
 function regionFindings({ unhealthy_regions: counts, stores, regions }) {
   if (stores.length === 0 || regions === 0) return [warning("No node has bootstrapped the cluster yet.")];
-  if (!counts) return [warning("PD has a new leader, which is still checking the regions.")];
+  if (!counts) return [warning("PD is still checking the regions.")];
   const findings = [];
   if (counts.unavailable) findings.push(problem(`${counted(counts.unavailable, "region")} without a quorum.`));
   if (counts.leaderless) findings.push(problem(`${counted(counts.leaderless, "region")} without a known leader.`));

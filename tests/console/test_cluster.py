@@ -101,6 +101,7 @@ def test_html_in_keys_labels_and_addresses_stays_text(start, console):
 
 def test_a_running_operator_is_listed(start, console):
     with start(nodes=3) as (cluster, about):
+        wait_for("three replicas", lambda: len(cluster.place(b"k").region.peers) == 3)
         page = console(about["pd"])
         expect(page.locator("#health h2")).to_have_text("Healthy")
         place = cluster.place(b"k")

@@ -15,7 +15,8 @@ const HOT_PEERS_PER_CORE: usize = 6;
 pub(crate) fn state(leader_state: &LeaderState) -> Value {
     let stores = leader_state.peek().stores();
     let stores = stores.iter().filter(|store| store.state() != StoreState::Tombstone);
-    let unhealthy = leader_state.region_health.get().map(|health| {
+    // A count from before the first region heartbeat would show a new cluster as healthy.
+    let unhealthy = leader_state.region_health.get().filter(|health| health.checked > 0).map(|health| {
         json!({
             "unavailable": health.unavailable,
             "under_replicated": health.under_replicated,

@@ -28,6 +28,8 @@ const OUTGOING: [PeerRole; 2] = [PeerRole::Voter, PeerRole::DemotingVoter];
 /// The numbers of unhealthy regions. A region can count in several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RegionHealth {
+    /// All regions that were checked.
+    pub(crate) checked: u64,
     /// Regions whose reachable voters form no quorum.
     pub(crate) unavailable: u64,
     /// Regions with fewer reachable, caught-up voters or peers than their placement rules ask for.
@@ -51,6 +53,7 @@ impl RegionHealth {
         let healthy_voters = healthy().filter(|peer| INCOMING.contains(&peer.role())).count();
         let has_leader = region.leader.is_some_and(|leader| connected.contains(&leader.store_id))
             && now_s.saturating_sub(region.reported_s) < LEADERLESS_AFTER_S;
+        self.checked += 1;
         self.unavailable += u64::from(!(has_quorum(INCOMING) && has_quorum(OUTGOING)));
         self.under_replicated += u64::from(healthy_voters < wanted.0 || healthy().count() < wanted.1);
         self.leaderless += u64::from(!has_leader);

@@ -125,4 +125,9 @@ impl Cluster {
     pub fn metric(&self, number: usize, name: &str) -> u64 {
         metric(&self.http(&self.nodes[number].status, &get("/metrics")).expect_ok("/metrics"), name)
     }
+
+    /// Returns PD's page of metrics.
+    pub fn pd_metrics(&self) -> String {
+        self.http(&self.pd, &get("/metrics")).expect_ok("/metrics")
+    }
 }

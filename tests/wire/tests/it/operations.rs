@@ -48,6 +48,18 @@ fn ctl_error(cluster: &Cluster, arguments: &[&str]) -> String {
 }
 
 #[test]
+fn console_has_no_region_health_until_pd_has_checked_a_region() {
+    let mut cluster = cluster(0);
+    let unhealthy = |cluster: &Cluster| cluster.get("/console/data/state")["unhealthy_regions"].clone();
+    wait_for("the first count", || cluster.pd_metrics().contains("pd_regions_under_replicated"));
+    assert_eq!(unhealthy(&cluster), Value::Null);
+
+    cluster.add(cluster.dir().join("node"), "127.0.0.1:0");
+    wait_for("a count of the first region", || !unhealthy(&cluster).is_null());
+    assert_eq!(unhealthy(&cluster)["under_replicated"], 1);
+}
+
+#[test]
 fn ctl_supports_pd_ctl_commands() {
     let cluster = cluster(4);
     cluster.ctl(&["config", "set", "low-space-ratio", "0.999"]);
