@@ -177,6 +177,7 @@ impl<'a> ApplyPass<'a> {
                 Outcome::Hash { safe_point, expiry } => self.hashes.push((region, entry.index, safe_point, expiry)),
                 Outcome::ConfChange { change, region: next } => {
                     let before = peer.meta.region.clone();
+                    self.record_membership_change(&before);
                     apply_conf_change(&mut peer.meta, next.clone(), &mut self.batch);
                     self.shard.peers.reindex(&before, &peer.meta.region);
                     peer.lease.revoke();
@@ -196,6 +197,7 @@ impl<'a> ApplyPass<'a> {
                 Outcome::Merging { region: next, merge } => {
                     add(&ctx.metrics.merge_rollbacks_total, u64::from(merge.is_none()));
                     let frozen = merge.is_some();
+                    self.record_membership_change(&next);
                     apply_merge_state(&mut peer.meta, next, merge, &mut self.batch);
                     peer.raft.set_region((*peer.meta.region).clone());
                     peer.lease.revoke();
@@ -236,6 +238,13 @@ impl<'a> ApplyPass<'a> {
     }
 
     /// Applies a split and queues its lifecycle record. `write_pass` starts the children.
+    fn record_membership_change(&self, region: &metapb::Region) {
+        let ctx = &self.shard.ctx;
+        if !ctx.config.is_injected(InjectedBug::HibernationIgnoresMissedRemoval) {
+            ctx.resources.liveness.record_membership_change(region);
+        }
+    }
+
     fn apply_split(&mut self, peer: &mut PeerState, index: u64, regions: Vec<metapb::Region>) {
         let event = self.shard.peers.next_event();
         let record = SplitRecord { index, regions: regions.clone() };

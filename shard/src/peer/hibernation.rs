@@ -3,7 +3,8 @@
 //! ```text
 //!             all peers agree                  a watched shard is lost or has a new session
 //!   Awake ─────────────────────▶ Hibernating ──────────────────────────────────────────────▶ Queued
-//!     ▲                               │ a request or a message                                 │ the same, or its turn
+//!     ▲                               │      ◀──────── it returns in the same session ──────── │
+//!     │                               │ a request or a message                                 │ the same, or its turn
 //!     └───────────────────────────────┴────────────────────────────────────────────────────────┘
 //! ```
 //!
@@ -55,12 +56,12 @@ impl Watch {
         self.shard(links).filter(|shard| self.agreed.is_some_and(|(_, session)| session == shard.session))
     }
 
-    /// Returns whether the peer has been live ever since it agreed.
+    /// Returns whether the peer is live, in the session in which it agreed.
     pub(super) fn is_live(&self, links: &Links) -> bool {
         self.same_session(links).is_some_and(|shard| shard.is_live)
     }
 
-    /// Returns whether the peer is back after an absence, in which it may have missed or forgotten anything.
+    /// Returns whether the peer is back after an absence in which it may have missed or forgotten something.
     fn has_returned(&self, links: &Links) -> bool {
         if self.agreed.is_some() { self.same_session(links).is_none() } else { links.is_healthy(self.store) }
     }
@@ -86,6 +87,8 @@ pub(crate) struct Hibernation {
     /// This follower's leader has asked to hibernate in this term, so its silence need not mean that it is gone.
     pub(super) was_asked: bool,
     pub(super) woken_at: Instant,
+    /// The peer is queued only for the state of its links, and goes back to sleep if they recover.
+    is_queued_for_links: bool,
     /// A request has queued an input that wakes the peer.
     pub(crate) is_wake_requested: Cell<bool>,
     /// An applied index at which the region had no prewrite locks.
@@ -97,6 +100,11 @@ pub(crate) struct Hibernation {
 impl Hibernation {
     pub(crate) fn is_awake(&self) -> bool {
         self.state == Wakefulness::Awake
+    }
+
+    /// Queues a sleeping peer to wake up, whatever its links show later.
+    pub(crate) fn queue(&mut self) {
+        (self.state, self.is_queued_for_links) = (Wakefulness::Queued, false);
     }
 
     /// Restarts the idle period of a peer that is awake, and discards the agreements so far.
@@ -126,7 +134,7 @@ impl PeerState {
             self.wake_silent_leader(ctx);
         }
         if self.role.leader.is_none() && has_backlog && idle_timeouts >= SEARCH_TIMEOUTS {
-            self.hibernation.state = Wakefulness::Queued;
+            self.hibernation.queue();
         } else if ctx.config.hibernates && self.is_leader() && idle_timeouts >= IDLE_TIMEOUTS {
             self.seek_agreement(ctx);
         }
@@ -173,9 +181,18 @@ impl PeerState {
         }
     }
 
-    /// Returns whether a hibernating peer must wake up after the links have changed. A leader sleeps through the loss
-    /// of a minority.
-    pub(crate) fn review_links(&mut self, ctx: &ShardContext, links: &Links) -> bool {
+    /// Queues a hibernating peer if the changed `links` require that, or takes it off the queue if they no longer do.
+    pub(crate) fn review_links(&mut self, ctx: &ShardContext, links: &Links) {
+        let Hibernation { state, is_queued_for_links, .. } = self.hibernation;
+        if state == Wakefulness::Hibernating || (state == Wakefulness::Queued && is_queued_for_links) {
+            let must_wake = self.must_wake_for(ctx, links);
+            self.hibernation.state = if must_wake { Wakefulness::Queued } else { Wakefulness::Hibernating };
+            self.hibernation.is_queued_for_links = must_wake;
+        }
+    }
+
+    /// Returns whether a sleeping peer must wake up. A leader sleeps through the loss of a minority.
+    fn must_wake_for(&mut self, ctx: &ShardContext, links: &Links) -> bool {
         if !self.is_leader() {
             let is_lost = !self.hibernation.watches.iter().all(|leader| leader.is_live(links));
             return is_lost && !ctx.config.is_injected(InjectedBug::HibernationIgnoresLostLeader);

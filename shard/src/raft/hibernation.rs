@@ -13,10 +13,6 @@ use crate::peer::{PeerState, Phase, Wakefulness};
 use crate::state::{PeerTable, Shard, wake};
 use crate::types::{ReadyBatch, ShardConfig};
 
-/// Queued peers that a shard wakes per tick. Each stays awake for about 15 ticks, so the loss or restart of a store
-/// adds the load of about a thousand active regions to a shard, however many it has.
-const WAKEUPS_PER_TICK: usize = 64;
-
 /// Runs a tick: exchanges beacons, calls `tick` for the awake peers whose turn it is, and wakes some queued peers.
 pub(crate) fn tick_awake(shard: &Shard, mut tick: impl FnMut(RegionId, &mut PeerState)) {
     let (wakeups, limit) = (&shard.peers.wakeups, shard.ctx.config.peers_per_tick);
@@ -38,13 +34,13 @@ pub(crate) fn tick_awake(shard: &Shard, mut tick: impl FnMut(RegionId, &mut Peer
     }
     drop(peers);
     patrol(shard);
-    wake_queued(shard, WAKEUPS_PER_TICK.div_ceil(skipped_ticks + 1));
+    wake_queued(shard, shard.ctx.config.wakeups_per_tick.div_ceil(skipped_ticks + 1));
     let (awake, queued) = wakeups.counts();
     shard.ctx.metrics.awake_peers.set(awake as u64);
     shard.ctx.metrics.queued_peers.set(queued as u64);
 }
 
-/// Sends the node's beacons if they are due. If a link has changed, queues the hibernating peers that it affects.
+/// Sends the node's beacons if they are due. If a link has changed, updates the queue of wake-ups.
 fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
     let ctx = &shard.ctx;
     let pace = shard.needs_ticks().then_some(skipped_ticks);
@@ -53,16 +49,29 @@ fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
         ctx.transport.send_raft(store, RaftMessage { disk_usage: ctx.disk().to_wire() as i32, ..beacon });
     }
     let links = tick.links;
-    if ctx.links.replace(links.clone()).generation == links.generation && !tick.was_hung {
+    let earlier = ctx.links.replace(links.clone());
+    // A peer that was removed during a hang of this shard may get no further message.
+    let may_be_removed = tick.was_hung && links.has_membership_changed(&earlier);
+    if earlier.generation == links.generation && !may_be_removed {
         return;
     }
     links.disk_usages().for_each(|(store, usage)| shard.full_stores.record(store, usage));
-    for peer in shard.peers.borrow_mut().values_mut() {
-        // After a hang of this shard, the other peers may have elected a leader or removed this one.
-        if peer.hibernation.state == Wakefulness::Hibernating && (tick.was_hung || peer.review_links(ctx, &links)) {
-            peer.hibernation.state = Wakefulness::Queued;
+    let (_, queued_before) = shard.peers.wakeups.counts();
+    for peer in shard.peers.borrow_mut().values_mut().filter(|peer| !peer.hibernation.is_awake()) {
+        let before = peer.hibernation.state;
+        if may_be_removed {
+            peer.hibernation.queue();
+        } else {
+            peer.review_links(ctx, &links);
+        }
+        if peer.hibernation.state != before {
             shard.peers.wakeups.add(peer);
         }
+    }
+    let (_, queued) = shard.peers.wakeups.counts();
+    if queued != queued_before {
+        let unhealthy_stores = links.unhealthy_stores();
+        tracing::info!(shard = %ctx.id, ?unhealthy_stores, queued_before, queued, "a link changed, updated the wake-up queue");
     }
 }
 
@@ -90,8 +99,8 @@ fn wake_queued(shard: &Shard, limit: usize) {
 /// Queues the recovered `peers` beyond the first few, so that a large shard does not campaign for all at once.
 pub(crate) fn queue_recovered(config: &ShardConfig, peers: &PeerTable) {
     let may_wait = |peer: &&mut PeerState| config.hibernates && peer.phase == Phase::Serving && !peer.is_merging();
-    for peer in peers.borrow_mut().values_mut().filter(may_wait).skip(WAKEUPS_PER_TICK) {
-        peer.hibernation.state = Wakefulness::Queued;
+    for peer in peers.borrow_mut().values_mut().filter(may_wait).skip(config.wakeups_per_tick) {
+        peer.hibernation.queue();
         peers.stop_ticks(peer.meta.region_id());
         peers.wakeups.add(peer);
     }

@@ -32,7 +32,7 @@ impl Wakeups {
                 self.awake.borrow_mut().insert(region);
             }
             Wakefulness::Queued => drop(self.queued.borrow_mut().insert(region)),
-            Wakefulness::Hibernating => {}
+            Wakefulness::Hibernating => drop(self.queued.borrow_mut().remove(&region)),
         }
     }
 

@@ -75,6 +75,9 @@ pub struct ShardConfig {
     pub hibernates: bool,
     /// The most peers that one tick serves. More peers that are awake take turns, which bounds their heartbeats.
     pub peers_per_tick: usize,
+    /// Queued peers that a shard wakes per tick. Each stays awake for about 15 ticks, so the loss or restart of a store
+    /// adds the load of 15 times as many active regions to a shard, however many it has.
+    pub wakeups_per_tick: usize,
     /// Bytes of flushed Raft log that a shard keeps for lagging followers (`basalt.log-retention`).
     pub log_retention_bytes: u64,
     /// GC settings.
@@ -230,6 +233,7 @@ impl Default for ShardConfig {
             raft: raftstore::RaftConfig::default(),
             hibernates: true,
             peers_per_tick: 2048,
+            wakeups_per_tick: 64,
             log_retention_bytes: 1 << 30,
             gc: GcConfig::default(),
             backup: BackupConfig::default(),

@@ -153,6 +153,8 @@ pub enum InjectedBug {
     WokenPeerVotesAtOnce,
     /// A hibernating follower sleeps on when its leader's shard is lost.
     HibernationIgnoresLostLeader,
+    /// Queued peers go back to sleep after a partition, although a conf change may have removed them meanwhile.
+    HibernationIgnoresMissedRemoval,
     /// A replica that lacks the files of a committed import skips the entry.
     ImportSkipsLostFile,
     /// A leader proposes an import without asking whether the other replicas have its files.
@@ -161,7 +163,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All variants.
-    pub const ALL: [InjectedBug; 76] = [
+    pub const ALL: [InjectedBug; 77] = [
         InjectedBug::AckBeforeLog,
         InjectedBug::NoSync,
         InjectedBug::RecoveryDropsLastEntry,
@@ -236,6 +238,7 @@ impl InjectedBug {
         InjectedBug::LeaseRenewedWithoutQuorum,
         InjectedBug::WokenPeerVotesAtOnce,
         InjectedBug::HibernationIgnoresLostLeader,
+        InjectedBug::HibernationIgnoresMissedRemoval,
         InjectedBug::ImportSkipsLostFile,
         InjectedBug::ImportUnconfirmed,
     ];

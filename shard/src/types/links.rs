@@ -10,7 +10,8 @@ use raftstore::RoundTrip;
 /// A shard that has missed at most this many beacons counts as heard just now.
 const RECENT_ROUNDS: u32 = 2;
 
-/// An uninterrupted period in which a remote shard was live. A hang, a partition or a restart starts the next one.
+/// A period in which hibernating peers can rely on a remote shard. A restart starts the next one. So does the end of a
+/// hang or a partition, if a region on both stores changed its membership meanwhile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Session {
     /// Identifies the store's process.
@@ -24,6 +25,8 @@ pub(crate) struct RemoteShard {
     pub(crate) session: Session,
     /// The shard's last epoch in a beacon.
     pub(super) epoch: u32,
+    /// The count of membership changes in the last beacon that showed the shard running.
+    pub(super) membership_changes: u32,
     /// Rounds since a beacon last showed the shard running.
     pub(crate) silent_rounds: u32,
     pub(crate) is_live: bool,
@@ -51,6 +54,8 @@ pub(super) struct Link {
     /// The most ticks that the store's awake peers skip between two of their own.
     pub(super) skipped_ticks: u32,
     pub(super) disk_usage: disk_usage::DiskUsage,
+    /// Counts the conf changes and merges that this node has applied in regions with a peer on the store.
+    pub(super) membership_changes: u32,
     /// Indexed by shard id.
     pub(super) shards: Vec<RemoteShard>,
 }
@@ -58,7 +63,7 @@ pub(super) struct Link {
 /// The links to all known stores.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Links {
-    /// Changes whenever a shard is lost or starts a session, or a store's disk usage changes.
+    /// Changes whenever a shard is lost, returns or starts a session, or a store's disk usage changes.
     pub(crate) generation: u64,
     pub(super) stores: BTreeMap<StoreId, Link>,
 }
@@ -76,6 +81,19 @@ impl Links {
     /// Returns whether all shards of `store` are live.
     pub(crate) fn is_healthy(&self, store: StoreId) -> bool {
         self.is_reachable(store) && self.stores[&store].shards.iter().all(|shard| shard.is_live)
+    }
+
+    /// Returns the ids of the stores that are not [healthy](Links::is_healthy).
+    pub(crate) fn unhealthy_stores(&self) -> Vec<u64> {
+        self.stores.keys().filter(|store| !self.is_healthy(**store)).map(|store| store.0).collect()
+    }
+
+    /// Returns whether a store has reported a membership change since `earlier`.
+    pub(crate) fn has_membership_changed(&self, earlier: &Links) -> bool {
+        let counts = |links: &Links| -> Vec<u32> {
+            links.stores.values().flat_map(|link| &link.shards).map(|shard| shard.membership_changes).collect()
+        };
+        counts(self) != counts(earlier)
     }
 
     /// Returns the most ticks that a peer on `store` skips between two of its own; 0 unless all its shards are live.

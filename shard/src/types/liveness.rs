@@ -47,6 +47,9 @@ struct Beacon {
     /// The most ticks that an awake peer of any shard skips between two of its own.
     #[prost(uint32, tag = "6")]
     skipped_ticks: u32,
+    /// Counts the conf changes and merges that the sender has applied in regions with a peer on the recipient.
+    #[prost(uint32, tag = "7")]
+    membership_changes: u32,
 }
 
 /// A node's side of the beacons, shared by its shards.
@@ -98,6 +101,16 @@ impl Liveness {
         link_to(&mut self.lock().links, store);
     }
 
+    /// Records a conf change or a merge of `region`. A peer that misses it may never get another message.
+    pub(crate) fn record_membership_change(&self, region: &metapb::Region) {
+        let stores = &mut self.lock().links.stores;
+        for peer in &region.peers {
+            if let Some(link) = stores.get_mut(&StoreId(peer.store_id)) {
+                link.membership_changes = link.membership_changes.wrapping_add(1);
+            }
+        }
+    }
+
     /// Records a tick of a shard of `store`, and runs a round if one is due. `skipped_ticks` is the number that its
     /// awake peers skip, or `None` if it has no replicated region.
     pub(crate) fn tick(
@@ -144,7 +157,7 @@ impl Liveness {
         link.shards.resize(link.shards.len().max(beacon.epochs.len()), RemoteShard::default());
         for (index, shard) in link.shards.iter_mut().enumerate() {
             let epoch = beacon.epochs.get(index).copied().filter(|epoch| is_heard && *epoch != 0);
-            has_changed |= update_shard(shard, beacon.incarnation, epoch, now);
+            has_changed |= update_shard(shard, &beacon, epoch, now);
         }
         state.links.generation += u64::from(has_changed);
     }
@@ -155,18 +168,21 @@ fn link_to(links: &mut Links, store: StoreId) -> Option<&mut Link> {
     has_space.then(|| links.stores.entry(store).or_default())
 }
 
-/// Applies a beacon that shows `shard` running in `epoch`, or not at all. Returns whether it was lost or has a new
-/// session.
-fn update_shard(shard: &mut RemoteShard, incarnation: u64, epoch: Option<u32>, now: Instant) -> bool {
+/// Applies a beacon that shows `shard` running in `epoch`, or not at all. Returns whether it was lost, has returned
+/// or has a new session.
+fn update_shard(shard: &mut RemoteShard, beacon: &Beacon, epoch: Option<u32>, now: Instant) -> bool {
     let Some(epoch) = epoch else {
         // The sender has already waited for an election timeout.
         shard.silent_rounds = u32::MAX;
         return std::mem::take(&mut shard.is_live);
     };
-    let is_new = !shard.is_live || shard.epoch != epoch || shard.session.incarnation != incarnation;
+    let Beacon { incarnation, membership_changes, .. } = *beacon;
+    let has_returned = !shard.is_live || shard.epoch != epoch;
+    let is_new =
+        shard.session.incarnation != incarnation || (has_returned && shard.membership_changes != membership_changes);
     let session = Session { incarnation, number: shard.session.number.wrapping_add(u32::from(is_new)) };
-    *shard = RemoteShard { session, epoch, silent_rounds: 0, is_live: true, seen_at: now };
-    is_new
+    *shard = RemoteShard { session, epoch, membership_changes, silent_rounds: 0, is_live: true, seen_at: now };
+    has_returned || is_new
 }
 
 impl State {
@@ -201,6 +217,7 @@ impl State {
                     heard_incarnation: if link.silent_rounds <= rounds_max { link.incarnation } else { 0 },
                     echo_nanos: link.sent_nanos.saturating_add(now.0.saturating_sub(link.received_at.0)),
                     skipped_ticks,
+                    membership_changes: link.membership_changes,
                 };
                 beacons.push((*store, envelope(own, *store, &beacon)));
             }

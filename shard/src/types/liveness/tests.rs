@@ -45,8 +45,13 @@ fn shards(links: &Links) -> [RemoteShard; 2] {
     [0, 1].map(|shard| *links.shard(SECOND, shard).expect("a known shard"))
 }
 
+fn region_on(store: StoreId) -> metapb::Region {
+    let peers = vec![metapb::Peer { id: 5, store_id: store.0, ..Default::default() }];
+    metapb::Region { peers, ..Default::default() }
+}
+
 #[test]
-fn a_failure_loses_shards_and_their_return_starts_a_session() {
+fn a_failure_loses_shards_and_their_return_starts_a_session_if_a_shared_region_changed() {
     for (what, ticking, arrive, expected) in [
         ("no failure", 2, (true, true), [true, true]),
         ("one shard hangs", 1, (true, true), [true, false]),
@@ -54,15 +59,20 @@ fn a_failure_loses_shards_and_their_return_starts_a_session() {
         ("the store is silent", 2, (true, false), [false, false]),
         ("the store hears nothing", 2, (false, true), [false, false]),
     ] {
-        let mut pair = Pair::connected();
-        let before = pair.run(2, (true, true));
-        let during = pair.run(ticking, arrive);
-        assert_eq!(shards(&during).map(|shard| shard.is_live), expected, "{what}");
-        assert_eq!(during.generation == before.generation, expected == [true, true], "{what}");
-        let after = pair.run(2, (true, true));
-        assert!(after.is_healthy(SECOND), "{what}");
-        let is_kept = |index: usize| shards(&after)[index].session == shards(&before)[index].session;
-        assert_eq!([0, 1].map(is_kept), expected, "{what}");
+        for (changed, is_shared) in [(FIRST, true), (StoreId(3), false)] {
+            let mut pair = Pair::connected();
+            let before = pair.run(2, (true, true));
+            let during = pair.run(ticking, arrive);
+            assert_eq!(shards(&during).map(|shard| shard.is_live), expected, "{what}");
+            assert_eq!(during.generation == before.generation, expected == [true, true], "{what}");
+            pair.second.record_membership_change(&region_on(changed));
+            let after = pair.run(2, (true, true));
+            assert!(after.is_healthy(SECOND), "{what}");
+            assert_eq!(after.generation == during.generation, expected == [true, true], "{what}");
+            assert_eq!(after.has_membership_changed(&before), is_shared, "{what}");
+            let is_kept = |index: usize| shards(&after)[index].session == shards(&before)[index].session;
+            assert_eq!([0, 1].map(is_kept), expected.map(|was_live| was_live || !is_shared), "{what}");
+        }
     }
 }
 
@@ -75,9 +85,8 @@ fn a_quick_restart_starts_a_session() {
 
 #[test]
 fn beacons_measure_the_round_trip() {
-    let peers = vec![metapb::Peer { id: 5, store_id: SECOND.0, ..Default::default() }];
     let links = Pair::connected().run(2, (true, true));
-    assert_eq!(links.round_trip(&metapb::Region { peers, ..Default::default() }), 2 * DELAY);
+    assert_eq!(links.round_trip(&region_on(SECOND)), 2 * DELAY);
 }
 
 #[test]

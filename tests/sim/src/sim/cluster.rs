@@ -117,6 +117,7 @@ impl Cluster {
             config.shard.replay_batch_bytes = draw_replay_batch_bytes(seed);
             config.mailbox_capacity = draw_mailbox_capacity(seed);
             config.pd_options = draw_pd_options(seed);
+            config.shard.wakeups_per_tick = draw_wakeups_per_tick(seed);
             config.shard.log_retention_bytes = draw_log_retention(seed) * config.shard.replay_cap_bytes;
         }
         // Advancing the resolved ts raises `max_ts`, which would hide the bugs that fault-free scenarios test for.
@@ -694,6 +695,11 @@ fn draw_snapshot_config(seed: u64) -> SnapshotConfig {
 /// Draws how many times the replay cap the log keeps for lagging followers.
 fn draw_log_retention(seed: u64) -> u64 {
     [0, 1, 4][Prng::new(base::hash::fold(seed, 0x4E7A)).below(3) as usize]
+}
+
+/// Draws whether peers can wait in the wake-up queue for longer than a fault lasts.
+fn draw_wakeups_per_tick(seed: u64) -> usize {
+    [1, ShardConfig::default().wakeups_per_tick][Prng::new(base::hash::fold(seed, 0x3A4E)).below(2) as usize]
 }
 
 /// Draws a row cache that holds no rows, a few, many or all.

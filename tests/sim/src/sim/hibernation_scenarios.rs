@@ -35,14 +35,14 @@ impl Cluster {
     }
 
     /// Starts the cluster, with no patrol that could stand in for a missing wake-up, and waits until it hibernates.
-    fn start_hibernating(&mut self) -> Rc<Client> {
+    pub(super) fn start_hibernating(&mut self) -> Rc<Client> {
         self.nodes.iter_mut().for_each(|node| node.config.shard.leader_missing_timeout = 10 * RECOVERY_LIMIT);
         let client = self.start_scenario();
         self.assert_hibernates();
         client
     }
 
-    fn assert_hibernates(&self) {
+    pub(super) fn assert_hibernates(&self) {
         self.run_for(SETTLE);
         let sent = self.shard_metric("raft_sent_total");
         self.run_for(SETTLE);

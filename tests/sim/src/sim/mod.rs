@@ -29,6 +29,7 @@ mod rules;
 mod scenarios;
 mod sst_corruption;
 mod txn;
+mod wakeup_queue_scenarios;
 mod wide_area;
 mod workload;
 

@@ -64,7 +64,13 @@ fn draw_operator(prng: &mut Prng, regions: &[metapb::Region], stores: &[u64], pl
 
 /// Returns the operator that splits a region at an encoded key.
 pub(super) fn split(region: u64, key: &[u8]) -> String {
-    format!(r#"{{"name":"split-region","region_id":{region},"policy":"usekey","keys":["{}"]}}"#, hex(key))
+    split_at_all(region, &[key.to_vec()])
+}
+
+/// Returns the operator that splits a region at several encoded keys.
+pub(super) fn split_at_all(region: u64, keys: &[Vec<u8>]) -> String {
+    let keys: Vec<String> = keys.iter().map(|key| hex(key)).collect();
+    format!(r#"{{"name":"split-region","region_id":{region},"policy":"usekey","keys":{keys:?}}}"#)
 }
 
 pub(super) fn hex(key: &[u8]) -> String {

@@ -17,7 +17,7 @@ use super::{invariants, operators};
 use crate::client::CallResult;
 
 /// The injected bugs that have a scenario.
-pub const BUGS_WITH_SCENARIO: [InjectedBug; 22] = [
+pub const BUGS_WITH_SCENARIO: [InjectedBug; 23] = [
     InjectedBug::LeaseIgnoresSuspend,
     InjectedBug::LogRecyclingDropsHardState,
     InjectedBug::SplitBeforeRecord,
@@ -40,6 +40,7 @@ pub const BUGS_WITH_SCENARIO: [InjectedBug; 22] = [
     InjectedBug::HeartbeatsQueuedBehindEntries,
     InjectedBug::WokenPeerVotesAtOnce,
     InjectedBug::HibernationIgnoresLostLeader,
+    InjectedBug::HibernationIgnoresMissedRemoval,
 ];
 
 /// Number of lifecycle events (splits, and creations or destructions of peers) that one scenario interrupts.
@@ -83,6 +84,7 @@ impl Cluster {
             InjectedBug::HeartbeatsQueuedBehindEntries => self.write_over_narrow_links(),
             InjectedBug::WokenPeerVotesAtOnce => self.cut_off_hibernating_follower(),
             InjectedBug::HibernationIgnoresLostLeader => self.kill_hibernating_leader(),
+            InjectedBug::HibernationIgnoresMissedRemoval => self.remove_isolated_hibernating_peer(),
             _ => self.run_txn_scenario(bug),
         }
     }

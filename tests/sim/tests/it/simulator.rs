@@ -376,6 +376,11 @@ fn hibernating_leader_that_receives_nothing_is_replaced() {
 }
 
 #[test]
+fn queued_peers_go_back_to_sleep_after_a_short_partition() {
+    (0..3).for_each(|seed| three_quiet_nodes(seed).isolate_hibernating_leaders_briefly());
+}
+
+#[test]
 fn hibernation_needs_the_agreement_of_all_peers() {
     (0..3).for_each(|seed| three_quiet_nodes(seed).refuse_hibernation_on_one_node());
 }
