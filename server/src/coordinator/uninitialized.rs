@@ -6,7 +6,7 @@ use std::rc::Rc;
 use base::{CoreId, RegionId, StoreId};
 use executor::Class;
 use proto::{metapb, raft_serverpb};
-use shard::{ShardMessage, UninitializedVote, merged_response, reply};
+use shard::{InjectedBug, ShardMessage, UninitializedVote, merged_response, reply};
 
 use super::Coordinator;
 
@@ -38,7 +38,8 @@ impl Coordinator {
                 region_epoch: message.region_epoch,
                 ..Default::default()
             };
-            self.region_map.borrow().may_split_into(region, &sender_view, &BTreeSet::new())
+            !shard.ctx.config.is_injected(InjectedBug::PendingSplitIgnored)
+                && self.region_map.borrow().may_split_into(region, &sender_view, &BTreeSet::new())
         };
         let (store, timeout) = (host.node.store, shard.ctx.config.election_timeout());
         let response = self.uninitialized.borrow_mut().respond(message, store, timeout, awaits_split);

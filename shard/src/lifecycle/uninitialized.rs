@@ -1,7 +1,8 @@
 //! Raft responses on behalf of uninitialized peers, which are in a region's configuration but not yet on this node.
 //!
 //! An uninitialized peer has no Raft group. The node rejects the leader's appends for it, so the leader sends a
-//! snapshot, which creates the peer. These responses acknowledge no entry and confirm no read.
+//! snapshot, which creates the peer. These responses acknowledge no entry and confirm no read. While a split may still
+//! create the peer, appends get no response: after a rejection, the leader would send nothing but a snapshot.
 //!
 //! The peer does vote, or a region could not survive the loss of a voter while another is uninitialized. A split or a
 //! snapshot may later create the peer on any shard, so every shard logs the vote before the response is sent. The log
@@ -29,7 +30,9 @@ use crate::state::{Input, Shard, UninitializedVote};
 use crate::types::{ReadyBatch, ShardFailure};
 
 /// Maximum number of tracked regions. Uninitialized peers of further regions do not vote.
-const REGIONS_MAX: usize = 10_000;
+const REGIONS_MAX: usize = 100_000;
+/// Election timeouts for which appends wait for a split. The overlapping region may be stale and never split.
+const SPLIT_WAIT_TIMEOUTS: u32 = 20;
 
 /// The regions that send messages to uninitialized peers on this node.
 #[derive(Debug, Default)]
@@ -39,6 +42,8 @@ pub struct UninitializedPeers {
 
 #[derive(Clone, Copy, Debug)]
 struct UninitializedPeer {
+    /// When this node first learned of the region.
+    first_seen: Instant,
     /// When this node last saw a leader's message for the region, or first learned of the region.
     leaderless_since: Instant,
     /// The last term in which the peer voted. Messages of earlier terms get no response.
@@ -48,13 +53,13 @@ struct UninitializedPeer {
 impl UninitializedPeers {
     /// Returns the response to `request`, if an uninitialized peer may send one, and the vote that it grants. All
     /// shards must persist the vote before the response is sent. `timeout` is the election timeout. `awaits_split`
-    /// returns whether a local region may still create the peer by a split; that peer then votes itself.
+    /// returns whether a local region may still create the peer by a split; that peer then responds itself.
     pub fn respond(
         &mut self,
         request: &RaftMessage,
         store: StoreId,
         timeout: Duration,
-        awaits_split: impl FnOnce() -> bool,
+        awaits_split: impl Fn() -> bool,
     ) -> Option<(RaftMessage, Option<UninitializedVote>)> {
         let (from, to) = (request.from_peer?, request.to_peer?);
         if to.store_id != store.0 || request.is_tombstone {
@@ -62,7 +67,7 @@ impl UninitializedPeers {
         }
         let message = Message::decode(request.message.clone()).ok()?;
         let (region, now) = (RegionId(request.region_id), executor::now());
-        let mut untracked = UninitializedPeer { leaderless_since: now, voted_term: 0 };
+        let mut untracked = UninitializedPeer { first_seen: now, leaderless_since: now, voted_term: 0 };
         let is_tracked = self.regions.len() < REGIONS_MAX || self.regions.contains_key(&region);
         let state = if is_tracked { self.regions.entry(region).or_insert(untracked) } else { &mut untracked };
         if message.term < state.voted_term {
@@ -77,6 +82,12 @@ impl UninitializedPeers {
         let kind = match message.msg_type() {
             MessageType::MsgAppend => {
                 state.leaderless_since = now;
+                // Leaders of 0.1.0 send no range, and a region that a split creates has a bound.
+                let has_range = !request.start_key.is_empty() || !request.end_key.is_empty();
+                let may_wait = is_tracked && now.since(state.first_seen) < timeout * SPLIT_WAIT_TIMEOUTS;
+                if has_range && may_wait && awaits_split() {
+                    return None;
+                }
                 (response.index, response.reject) = (message.index, true);
                 MessageType::MsgAppendResponse
             }
@@ -213,6 +224,20 @@ mod tests {
         assert_eq!(respond(&mut peers, MessageType::MsgTimeoutNow, TIMEOUT), None);
         let misrouted = peers.respond(&request(MessageType::MsgAppend), StoreId(3), TIMEOUT, || false);
         assert_eq!(misrouted, None, "the message is for another store");
+    }
+
+    #[test]
+    fn appends_wait_for_a_pending_split_for_a_limited_time() {
+        for (what, start_key, timeout, awaits_split, is_rejected) in [
+            ("a pending split", "k", TIMEOUT, true, false),
+            ("no overlapping region", "k", TIMEOUT, false, true),
+            ("the wait is over", "k", Duration::ZERO, true, true),
+            ("an unknown range", "", TIMEOUT, true, true),
+        ] {
+            let append = RaftMessage { start_key: start_key.into(), ..request(MessageType::MsgAppend) };
+            let response = UninitializedPeers::default().respond(&append, StoreId(2), timeout, || awaits_split);
+            assert_eq!(response.is_some(), is_rejected, "{what}");
+        }
     }
 
     #[test]

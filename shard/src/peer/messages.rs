@@ -80,8 +80,10 @@ impl PeerState {
         let listed = region.peers.iter().find(|peer| peer.id == message.to);
         let to = *listed.or_else(|| self.replication.contacts.peer_cache.get(&message.to))?;
         let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
+        let is_first_append =
+            message.msg_type() == MessageType::MsgAppend && self.raft.matched(message.to.into()) == Some(0);
         // A store without this peer needs the range to tell whether a pending split will create it.
-        let range = is_vote.then(|| (region.start_key.clone(), region.end_key.clone()));
+        let range = (is_vote || is_first_append).then(|| (region.start_key.clone(), region.end_key.clone()));
         let (start_key, end_key) = range.unwrap_or_default();
         let envelope = raft_serverpb::RaftMessage {
             region_id: region.id,

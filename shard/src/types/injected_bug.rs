@@ -155,6 +155,8 @@ pub enum InjectedBug {
     HibernationIgnoresLostLeader,
     /// Queued peers go back to sleep after a partition, although a conf change may have removed them meanwhile.
     HibernationIgnoresMissedRemoval,
+    /// An uninitialized peer rejects appends although a split is about to create it, so it gets a needless snapshot.
+    PendingSplitIgnored,
     /// A replica that lacks the files of a committed import skips the entry.
     ImportSkipsLostFile,
     /// A leader proposes an import without asking whether the other replicas have its files.
@@ -163,7 +165,7 @@ pub enum InjectedBug {
 
 impl InjectedBug {
     /// All variants.
-    pub const ALL: [InjectedBug; 77] = [
+    pub const ALL: [InjectedBug; 78] = [
         InjectedBug::AckBeforeLog,
         InjectedBug::NoSync,
         InjectedBug::RecoveryDropsLastEntry,
@@ -239,6 +241,7 @@ impl InjectedBug {
         InjectedBug::WokenPeerVotesAtOnce,
         InjectedBug::HibernationIgnoresLostLeader,
         InjectedBug::HibernationIgnoresMissedRemoval,
+        InjectedBug::PendingSplitIgnored,
         InjectedBug::ImportSkipsLostFile,
         InjectedBug::ImportUnconfirmed,
     ];

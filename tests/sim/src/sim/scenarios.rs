@@ -17,7 +17,7 @@ use super::{invariants, operators};
 use crate::client::CallResult;
 
 /// The injected bugs that have a scenario.
-pub const BUGS_WITH_SCENARIO: [InjectedBug; 23] = [
+pub const BUGS_WITH_SCENARIO: [InjectedBug; 24] = [
     InjectedBug::LeaseIgnoresSuspend,
     InjectedBug::LogRecyclingDropsHardState,
     InjectedBug::SplitBeforeRecord,
@@ -41,6 +41,7 @@ pub const BUGS_WITH_SCENARIO: [InjectedBug; 23] = [
     InjectedBug::WokenPeerVotesAtOnce,
     InjectedBug::HibernationIgnoresLostLeader,
     InjectedBug::HibernationIgnoresMissedRemoval,
+    InjectedBug::PendingSplitIgnored,
 ];
 
 /// Number of lifecycle events (splits, and creations or destructions of peers) that one scenario interrupts.
@@ -85,6 +86,7 @@ impl Cluster {
             InjectedBug::WokenPeerVotesAtOnce => self.cut_off_hibernating_follower(),
             InjectedBug::HibernationIgnoresLostLeader => self.kill_hibernating_leader(),
             InjectedBug::HibernationIgnoresMissedRemoval => self.remove_isolated_hibernating_peer(),
+            InjectedBug::PendingSplitIgnored => self.split_with_a_slow_follower(),
             _ => self.run_txn_scenario(bug),
         }
     }
@@ -101,6 +103,19 @@ impl Cluster {
                 None => invariants::compare(views).map(drop),
             }
         });
+    }
+
+    /// One follower applies a split long after the new region has a leader. It must not need a snapshot.
+    fn split_with_a_slow_follower(&mut self) {
+        self.start_scenario();
+        let limits = r#"{"leader-schedule-limit":0}"#;
+        assert!(self.block_on(RECOVERY_LIMIT, operators::configure(limits)).expect("PD responds"));
+        let follower = self.other_nodes(self.must_get_leader().node)[0];
+        let snapshots = self.shard_metric("snapshots_sent_total");
+        self.sim.disk(follower).slow(2 * SHORT_DELAY);
+        self.split_at(b"second", RECOVERY_LIMIT);
+        self.wait_until_replicated();
+        assert_eq!(self.shard_metric("snapshots_sent_total"), snapshots, "seed {}: a needless snapshot", self.seed);
     }
 
     /// Splits regions and moves peers between nodes. Each time, an involved node crashes as soon as its set of peers
