@@ -263,8 +263,12 @@ impl Maintenance {
             let is_measured = peer.phase == Phase::Serving && peer.meta.stats.measured_bytes.is_some();
             let Some(candidate) = is_measured.then(|| Candidate::of(peer)).filter(is_intact) else { return true };
             candidates.push(candidate);
-            // The threshold falls once the region is idle, and its SSTs grow until its writes are flushed.
-            !peer.activity.checks.is_idle || self.shard.peers.checks.contains(Check::Flush, region)
+            // The region's SSTs grow when its writes are flushed.
+            if self.shard.peers.checks.contains(Check::Flush, region) {
+                self.shard.peers.checks.keep(Check::LaterDeadData, region);
+            }
+            // The threshold falls once the region is idle.
+            !peer.activity.checks.is_idle
         })
         .await;
         candidates

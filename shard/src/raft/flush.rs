@@ -179,6 +179,7 @@ impl Flusher {
         }
         self.file_bytes = result.map_err(engine_failed)?;
         self.retry_at = None;
+        shard.peers.checks.transfer(Check::LaterDeadData, Check::DeadData);
         // Send replies first, so that they do not wait for an ingest.
         actions.sort_by_key(|next| !matches!(next, AfterFlush::Reply(_)));
         self.flushed.extend(actions);

@@ -19,6 +19,8 @@ use crate::types::add;
 pub(crate) enum Check {
     /// Peers that wait for a higher GC safe point. They are not visited, but return to `Gc` when it changes.
     LaterGc,
+    /// Peers with unflushed writes. They are not visited, but return to `DeadData` after a flush.
+    LaterDeadData,
     Gc,
     Size,
     DeadData,

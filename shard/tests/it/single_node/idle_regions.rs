@@ -243,6 +243,12 @@ fn periodic_work_skips_hibernating_regions() {
     let shard = machine.start(opened);
     machine.run(split_all(shard.clone()));
     machine.run(async move {
+        run_one_hot_region(&shard, 120).await;
+        let before = shard.ctx.metrics.checked_peers_total.get();
+        run_one_hot_region(&shard, 60).await;
+        let checked = shard.ctx.metrics.checked_peers_total.get() - before;
+        assert!((1..200).contains(&checked), "{checked} visits to peers whose splits are not flushed");
+
         shard::gc::raise_safe_point(&shard, 1);
         for _ in 0..2 {
             run_one_hot_region(&shard, 60).await;
