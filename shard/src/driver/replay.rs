@@ -240,6 +240,7 @@ impl Replay<'_> {
             LifecycleKind::Split => {
                 let record: SplitRecord = self.decode(payload)?;
                 self.replay_through(region, record.index, number).await?;
+                self.attach_child_logs(&record, number);
                 if self.discards_unreadable {
                     self.force_split(region, record, number);
                 }
@@ -423,6 +424,17 @@ impl Replay<'_> {
         for child in children {
             let child = self.attach_log(child, event);
             self.peers.insert(child.meta.region_id(), child);
+        }
+    }
+
+    /// Gives their logs to the children of the split `event` that were already in the engine. An earlier recovery may
+    /// have written them in one batch and the event's number in the next, with a flush in between.
+    fn attach_child_logs(&mut self, split: &SplitRecord, event: u64) {
+        for region in split.regions.iter().map(|region| RegionId(region.id)) {
+            let lacks_log = self.last_starts.get(&region) == Some(&event) && self.logged.contains_key(&region);
+            if lacks_log && let Some(child) = self.peers.remove(&region) {
+                self.add_children(vec![child.meta], event);
+            }
         }
     }
 

@@ -57,6 +57,13 @@ fn placement_rule_regression_seeds_pass() {
     }
 }
 
+/// The engine flushes during a recovery, between a split's children and its event number. The node then crashes again.
+#[test]
+fn the_child_of_a_replayed_split_keeps_its_log() {
+    const SEED: u64 = 1_000_698;
+    run(SEED, Plan { rules: true, ..Plan::random(SEED).with_transactions() });
+}
+
 /// Regression seeds whose plan is drawn from the seed too.
 #[test]
 fn random_plan_regression_seeds_pass() {
