@@ -237,7 +237,6 @@ impl<'a> ApplyPass<'a> {
         }
     }
 
-    /// Applies a split and queues its lifecycle record. `write_pass` starts the children.
     fn record_membership_change(&self, region: &metapb::Region) {
         let ctx = &self.shard.ctx;
         if !ctx.config.is_injected(InjectedBug::HibernationIgnoresMissedRemoval) {
@@ -245,6 +244,7 @@ impl<'a> ApplyPass<'a> {
         }
     }
 
+    /// Applies a split and queues its lifecycle record. `write_pass` starts the children.
     fn apply_split(&mut self, peer: &mut PeerState, index: u64, regions: Vec<metapb::Region>) {
         let event = self.shard.peers.next_event();
         let record = SplitRecord { index, regions: regions.clone() };
