@@ -61,6 +61,11 @@ pub fn memcomparable(bytes: &[u8]) -> Vec<u8> {
 /// [`DecodeError`] if the input ends early, a marker is below `0xF7` or a pad byte is not zero.
 pub fn decode_memcomparable(encoded: &[u8]) -> Result<(Vec<u8>, usize), DecodeError> {
     let mut out = Vec::with_capacity(encoded.len());
+    decode_memcomparable_into(encoded, &mut out).map(|used| (out, used))
+}
+
+/// Like [`decode_memcomparable`], but appends the value to `out`. After an error, `out` may hold a part of it.
+pub fn decode_memcomparable_into(encoded: &[u8], out: &mut Vec<u8>) -> Result<usize, DecodeError> {
     for (i, group) in encoded.chunks(GROUP + 1).enumerate() {
         let Some((data, [marker])) = group.split_at_checked(GROUP) else { return Err(DecodeError::Truncated) };
         let pad = usize::from(0xFF - marker);
@@ -73,7 +78,7 @@ pub fn decode_memcomparable(encoded: &[u8]) -> Result<(Vec<u8>, usize), DecodeEr
         }
         out.extend_from_slice(value);
         if pad > 0 {
-            return Ok((out, (i + 1) * (GROUP + 1)));
+            return Ok((i + 1) * (GROUP + 1));
         }
     }
     Err(DecodeError::Truncated)

@@ -6,7 +6,7 @@
 //!  write    memcomparable(key) ++ descending commit_ts      so that the newest record of a key comes first
 //! ```
 
-use base::codec::{DecodeError, decode_memcomparable, encode_u64_desc, memcomparable};
+use base::codec::{DecodeError, decode_memcomparable_into, encode_u64_desc, memcomparable};
 use bytes::Bytes;
 
 use super::TimeStamp;
@@ -33,8 +33,16 @@ pub fn decode(encoded: &[u8]) -> Result<Bytes, ReadError> {
 
 /// Like [`decode`], but saves the second allocation that `Bytes` may need.
 pub(crate) fn decode_to_vec(encoded: &[u8]) -> Result<Vec<u8>, ReadError> {
-    let decoded = decode_memcomparable(encoded).and_then(|(key, used)| match used == encoded.len() {
-        true => Ok(key),
+    let mut key = Vec::new();
+    decode_into(encoded, &mut key).map(|()| key)
+}
+
+/// Like [`decode`], but replaces the contents of `key`.
+pub(crate) fn decode_into(encoded: &[u8], key: &mut Vec<u8>) -> Result<(), ReadError> {
+    key.clear();
+    key.reserve_exact(encoded.len());
+    let decoded = decode_memcomparable_into(encoded, key).and_then(|used| match used == encoded.len() {
+        true => Ok(()),
         false => Err(DecodeError::Malformed),
     });
     decoded.map_err(|error| ReadError::Failed(format!("invalid transactional key of {} bytes: {error}", encoded.len())))

@@ -14,6 +14,8 @@ pub(super) struct Results {
     found: usize,
     /// The size of those keys and values.
     found_bytes: usize,
+    /// A buffer for decoding keys.
+    key: Vec<u8>,
 }
 
 /// The results before a pass that may have to be undone.
@@ -25,7 +27,7 @@ pub(super) struct Checkpoint {
 
 impl Results {
     pub(super) fn new(limit: usize, sample_step: usize) -> Results {
-        Results { pairs: EncodedPairs::new(limit), sample_step, found: 0, found_bytes: 0 }
+        Results { pairs: EncodedPairs::new(limit), sample_step, found: 0, found_bytes: 0, key: Vec::new() }
     }
 
     /// Adds the pair that reports a locked key.
@@ -51,7 +53,8 @@ impl Sink for Results {
     #[inline]
     fn push(&mut self, encoded: &[u8], value: &[u8]) -> Result<(), ReadError> {
         if self.sample_step <= 1 || self.found.is_multiple_of(self.sample_step) {
-            self.pairs.push(&key::decode_to_vec(encoded)?, value);
+            key::decode_into(encoded, &mut self.key)?;
+            self.pairs.push(&self.key, value);
         }
         self.found += 1;
         self.found_bytes += encoded.len() + value.len();
