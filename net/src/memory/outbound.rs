@@ -30,6 +30,18 @@ impl OutMessage {
         OutMessage { prefix, prefix_offset: 0, body, memory, stream }.charged()
     }
 
+    /// Returns one part of an uncompressed message. Only the first has the prefix, and so a `message_len`.
+    pub(crate) fn part(
+        memory: &Rc<ConnectionMemory>,
+        stream: Rc<Cell<u64>>,
+        message_len: Option<usize>,
+        body: Bytes,
+    ) -> OutMessage {
+        let (prefix, prefix_offset) =
+            message_len.map_or(([0; PREFIX_BYTES], PREFIX_BYTES), |len| (prefix(false, len), 0));
+        OutMessage { prefix, prefix_offset, body, memory: Rc::clone(memory), stream: Some(stream) }.charged()
+    }
+
     /// Returns `body` without a gRPC prefix.
     pub(crate) fn unframed(memory: &Rc<ConnectionMemory>, body: Bytes) -> OutMessage {
         let (prefix, memory) = ([0; PREFIX_BYTES], Rc::clone(memory));

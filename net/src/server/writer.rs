@@ -14,7 +14,7 @@ use http::{Response, StatusCode};
 use proto::rpc::{Code, RawOutbound, Status};
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 /// The largest message that h2 can send, because its windows have 31 bits.
 const SENT_BYTES_MAX: usize = (1 << 31) - 64;
@@ -77,7 +77,7 @@ impl Writer {
     /// # Errors
     /// Returns CANCELLED if the stream is closed, and RESOURCE_EXHAUSTED if the message is too large for HTTP/2.
     pub(crate) fn send(&self, message: Bytes, charge_stream: bool) -> Result<(), Status> {
-        if self.gzip && (COMPRESS_BYTES_MIN..=INLINE_DEFLATE_BYTES_MAX).contains(&message.len()) {
+        if self.compresses_inline(message.len()) {
             self.send_encoded(deflate(&message), true, charge_stream)
         } else {
             self.send_encoded(message, false, charge_stream)
@@ -86,20 +86,56 @@ impl Writer {
 
     /// Like [`Writer::send`], but does not compress the message.
     pub(crate) fn send_encoded(&self, message: Bytes, is_compressed: bool, charge_stream: bool) -> Result<(), Status> {
-        if message.len() > SENT_BYTES_MAX {
-            return Err(Status::resource_exhausted(format!("a response of {} bytes is too large", message.len())));
+        check_size(message.len())?;
+        let stream = charge_stream.then(|| self.stream_bytes());
+        self.send_data(OutMessage::new(&self.shared.memory, stream, is_compressed, message))
+    }
+
+    /// Sends the concatenation of `parts` as one message of a stream. It copies them only to compress them.
+    fn send_parts(&self, parts: Vec<Bytes>) -> Result<(), Status> {
+        let len = parts.iter().map(Bytes::len).sum();
+        if self.compresses_inline(len) {
+            return self.send(parts.concat().into(), true);
         }
+        check_size(len)?;
+        let mut message_len = Some(len);
+        parts.into_iter().try_for_each(|part| {
+            self.send_data(OutMessage::part(&self.shared.memory, self.stream_bytes(), message_len.take(), part))
+        })
+    }
+
+    fn send_data(&self, data: OutMessage) -> Result<(), Status> {
         self.send_headers();
         let mut stage = self.stage.borrow_mut();
         let Stage::Open(send) = &mut *stage else {
             return Err(Status::cancelled("the call has finished"));
         };
-        let stream = charge_stream.then(|| Rc::clone(self.pending.get_or_init(Rc::default)));
-        let message = OutMessage::new(&self.shared.memory, stream, is_compressed, message);
-        send.send_data(message, false).map_err(|_| {
+        send.send_data(data, false).map_err(|_| {
             *stage = Stage::Closed;
             Status::cancelled("the client has reset the stream")
         })
+    }
+
+    fn compresses_inline(&self, len: usize) -> bool {
+        self.gzip && (COMPRESS_BYTES_MIN..=INLINE_DEFLATE_BYTES_MAX).contains(&len)
+    }
+
+    fn stream_bytes(&self) -> Rc<Cell<u64>> {
+        Rc::clone(self.pending.get_or_init(Rc::default))
+    }
+
+    /// Returns `Ready` once the stream and the core have outbound quota for another message, or the call has finished.
+    fn poll_space(&self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        if matches!(*self.stage.borrow(), Stage::Closed) || self.shared.memory.is_closed() {
+            return Poll::Ready(Err(Status::cancelled("the call has finished")));
+        }
+        let pending = self.pending.get().map_or(0, |pending| pending.get());
+        let is_full = pending >= self.shared.config().stream_outbound_bytes;
+        if is_full || !self.shared.memory.has_outbound_quota() {
+            self.shared.memory.wait_for_outbound_quota(cx.waker());
+            return Poll::Pending;
+        }
+        Poll::Ready(Ok(()))
     }
 
     /// Finishes the call with `result`, unless it has already finished.
@@ -140,22 +176,26 @@ impl Writer {
 
 impl RawOutbound for Writer {
     fn poll_send(&self, cx: &mut Context<'_>, message: &mut Option<Bytes>) -> Poll<Result<(), Status>> {
-        if matches!(*self.stage.borrow(), Stage::Closed) || self.shared.memory.is_closed() {
-            return Poll::Ready(Err(Status::cancelled("the call has finished")));
-        }
-        let pending = self.pending.get().map_or(0, |pending| pending.get());
-        let is_full = pending >= self.shared.config().stream_outbound_bytes;
-        if is_full || !self.shared.memory.has_outbound_quota() {
-            self.shared.memory.wait_for_outbound_quota(cx.waker());
-            return Poll::Pending;
-        }
+        ready!(self.poll_space(cx))?;
         Poll::Ready(match message.take() {
             Some(message) => self.send(message, true),
             None => Ok(()),
         })
     }
 
+    fn poll_send_parts(&self, cx: &mut Context<'_>, parts: &mut Vec<Bytes>) -> Poll<Result<(), Status>> {
+        ready!(self.poll_space(cx))?;
+        Poll::Ready(self.send_parts(std::mem::take(parts)))
+    }
+
     fn close(&self) {}
+}
+
+fn check_size(len: usize) -> Result<(), Status> {
+    if len > SENT_BYTES_MAX {
+        return Err(Status::resource_exhausted(format!("a response of {len} bytes is too large")));
+    }
+    Ok(())
 }
 
 /// Builds the head of an HTTP response.

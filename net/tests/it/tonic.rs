@@ -286,6 +286,24 @@ fn gzip_is_always_accepted_and_sent_if_enabled() {
 }
 
 #[test]
+fn a_message_that_is_sent_in_parts_arrives_whole() {
+    for gzip in [false, true] {
+        on_each(ServerConfig { gzip, ..ServerConfig::default() }, async |server, mut client| {
+            client.0 = client.0.accept_compressed(CompressionEncoding::Gzip);
+            let message = |len| Bytes::from((0..len).map(|at| (at % 251) as u8).collect::<Vec<_>>());
+            let messages = [0, 10, 5_000, 100_000, 5 << 20, 3].map(message);
+            let requests = tokio_stream::iter(messages.clone());
+            let mut responses = client.bidi("/test.Test/EchoInParts", requests).await.expect("headers");
+            for message in messages {
+                assert!(responses.message().await.expect("a message") == Some(message));
+            }
+            assert_eq!(responses.message().await.expect("the end"), None);
+            server.wait_for("outbound_bytes", |bytes| bytes == 0);
+        });
+    }
+}
+
+#[test]
 fn a_gzip_bomb_is_stopped_and_an_unknown_encoding_refused() {
     let config = ServerConfig { message_bytes_max: 1 << 20, ..ServerConfig::default() };
     on_each(config, async |server, mut client| {

@@ -343,7 +343,7 @@ mod tests {
         let command = |id: &u64| Command { id: *id, tag: tag::RAW_PUT, body: Bytes::new() };
         let commands: Vec<_> = ids.iter().map(command).collect();
         let mut out = Vec::new();
-        frames::put_message(&mut out, BATCH_STREAM, &shallow::encode_batch_response(&commands, None), false);
+        frames::put_message(&mut out, BATCH_STREAM, &shallow::encode_batch_response(&commands, None).concat(), false);
         out
     }
 

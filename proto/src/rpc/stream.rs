@@ -36,6 +36,16 @@ pub trait RawOutbound {
     /// `Pending` means backpressure and leaves the message in place. An error means that the call has ended.
     fn poll_send(&self, cx: &mut Context<'_>, message: &mut Option<Bytes>) -> Poll<Result<(), Status>>;
 
+    /// Like [`poll_send`](RawOutbound::poll_send) for the message that is the concatenation of `parts`. It takes them all
+    /// at once. By default it copies them into one buffer, which a transport may avoid.
+    fn poll_send_parts(&self, cx: &mut Context<'_>, parts: &mut Vec<Bytes>) -> Poll<Result<(), Status>> {
+        let mut message = if parts.len() > 1 { Some(parts.concat().into()) } else { parts.pop() };
+        let sent = self.poll_send(cx, &mut message);
+        parts.clear();
+        parts.extend(message);
+        sent
+    }
+
     /// Half-closes the call on a client. Has no effect on a server, where the handler's result ends the call.
     fn close(&self);
 }

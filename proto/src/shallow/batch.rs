@@ -7,7 +7,6 @@ use super::wire::{Fields, Value, delimited_len, put_prefix, varint};
 use super::{ShallowError, tag};
 use crate::kvrpcpb::HealthFeedback;
 use bytes::Bytes;
-use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use std::borrow::Cow;
 
@@ -17,8 +16,12 @@ use std::borrow::Cow;
 /// gigabytes.
 pub const BATCH_COMMANDS_MAX: usize = 1 << 16;
 
+/// A body of this size costs more to copy than to send as a part of its own.
+const SHARED_BODY_BYTES_MIN: usize = 8 << 10;
+
 const COMMANDS: u32 = 1;
 const IDS: u32 = 2;
+const TRANSPORT_LAYER_LOAD: u32 = 3;
 const HEALTH_FEEDBACK: u32 = 4;
 
 /// One request or response in a batch.
@@ -31,6 +34,15 @@ pub struct Command {
     pub tag: u32,
     /// The encoded message, e.g. a `kvrpcpb.RawGetRequest`. It shares the batch's memory.
     pub body: Bytes,
+}
+
+/// The fields of a `BatchCommandsResponse` that describe the store. Clients keep the latest values.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StoreStatus {
+    /// The utilization of the store's transport, in percent.
+    pub transport_layer_load: u64,
+    /// The store's id and slow score.
+    pub health_feedback: HealthFeedback,
 }
 
 /// Splits a `BatchCommandsRequest` into commands that share its memory.
@@ -68,19 +80,28 @@ pub fn batch_responses(response: &Bytes) -> Result<Vec<Command>, ShallowError> {
 
 /// Encodes a `BatchCommandsRequest`, for clients. Tag 0 becomes a request without a command.
 pub fn encode_batch_request(commands: &[Command]) -> Bytes {
-    join(commands, 0).into()
+    join(commands, 0, |_| false).0.into()
 }
 
-/// Encodes a `BatchCommandsResponse`. Tag 0 becomes a response without a command.
+/// Encodes a `BatchCommandsResponse` as consecutive parts. Tag 0 becomes a response without a command.
 ///
-/// Cost: each body is copied once into the message.
-pub fn encode_batch_response(responses: &[Command], health: Option<&HealthFeedback>) -> Bytes {
-    let feedback_len = health.map_or(0, |health| delimited_len(HEALTH_FEEDBACK, health.encoded_len()));
-    let mut out = join(responses, feedback_len);
-    if let Some(health) = health {
-        prost::encoding::message::encode(HEALTH_FEEDBACK, health, &mut out);
+/// Cost: each small body is copied once. A large one is a part of its own.
+pub fn encode_batch_response(responses: &[Command], status: Option<&StoreStatus>) -> Vec<Bytes> {
+    let mut status_fields = Vec::new();
+    if let Some(status) = status {
+        prost::encoding::uint64::encode(TRANSPORT_LAYER_LOAD, &status.transport_layer_load, &mut status_fields);
+        prost::encoding::message::encode(HEALTH_FEEDBACK, &status.health_feedback, &mut status_fields);
     }
-    out.into()
+    let (mut copied, shared) = join(responses, status_fields.len(), |body| body.len() >= SHARED_BODY_BYTES_MIN);
+    copied.extend_from_slice(&status_fields);
+    let (mut rest, mut start) = (Bytes::from(copied), 0);
+    let mut parts = Vec::with_capacity(2 * shared.len() + 1);
+    for (offset, body) in shared {
+        parts.extend([rest.split_to(offset - start), body]);
+        start = offset;
+    }
+    parts.push(rest);
+    parts
 }
 
 /// Counts the commands and ids, so that an oversized batch is rejected before any allocation.
@@ -130,17 +151,26 @@ fn command(batch: &Bytes, encoded: &[u8]) -> Result<Command, ShallowError> {
     Ok(Command { id: 0, tag: command, body })
 }
 
-/// Encodes the commands and ids of a request or response batch, and reserves `extra` more bytes.
-fn join(commands: &[Command], extra: usize) -> Vec<u8> {
+/// Encodes the commands and ids of a request or response batch, and reserves `extra` more bytes. A body that
+/// `is_shared` is not copied, but returned with the offset at which it belongs.
+fn join(commands: &[Command], extra: usize, is_shared: impl Fn(&Bytes) -> bool) -> (Vec<u8>, Vec<(usize, Bytes)>) {
     let ids_len: usize = commands.iter().map(|command| encoded_len_varint(command.id)).sum();
     let ids_field = if commands.is_empty() { 0 } else { delimited_len(IDS, ids_len) };
-    let commands_len: usize = commands.iter().map(|command| delimited_len(COMMANDS, command_len(command))).sum();
-    let mut out = Vec::with_capacity(commands_len + ids_field + extra);
+    let copied_len = |command: &Command| {
+        let shared_len = if command.tag != 0 && is_shared(&command.body) { command.body.len() } else { 0 };
+        delimited_len(COMMANDS, command_len(command)) - shared_len
+    };
+    let mut out = Vec::with_capacity(commands.iter().map(copied_len).sum::<usize>() + ids_field + extra);
+    let mut shared = Vec::new();
     for command in commands {
         put_prefix(COMMANDS, command_len(command), &mut out);
         if command.tag != 0 {
             put_prefix(command.tag, command.body.len(), &mut out);
-            out.extend_from_slice(&command.body);
+            if is_shared(&command.body) {
+                shared.push((out.len(), command.body.clone()));
+            } else {
+                out.extend_from_slice(&command.body);
+            }
         }
     }
     if !commands.is_empty() {
@@ -149,7 +179,7 @@ fn join(commands: &[Command], extra: usize) -> Vec<u8> {
             encode_varint(command.id, &mut out);
         }
     }
-    out
+    (out, shared)
 }
 
 fn command_len(command: &Command) -> usize {

@@ -16,7 +16,8 @@ pub mod tag {
 }
 
 pub use batch::{
-    BATCH_COMMANDS_MAX, Command, batch_commands, batch_responses, encode_batch_request, encode_batch_response,
+    BATCH_COMMANDS_MAX, Command, StoreStatus, batch_commands, batch_responses, encode_batch_request,
+    encode_batch_response,
 };
 
 use crate::rpc::Status;

@@ -294,6 +294,18 @@ impl RawOutbound for Pipe {
     }
 }
 
+#[test]
+fn parts_are_joined_by_default_and_survive_backpressure() {
+    let (pipe, cx) = (Pipe::default(), &mut Context::from_waker(std::task::Waker::noop()));
+    let mut messages =
+        [vec!["a"], vec!["b", "", "c"], vec!["d", "e"]].map(|parts| parts.into_iter().map(Bytes::from).collect());
+    let sent = messages.each_mut().map(|parts| pipe.poll_send_parts(cx, parts).is_ready());
+    assert_eq!((sent, pipe.queue.take()), ([true, true, false], ["a", "bc"].map(Bytes::from).into()));
+    assert_eq!(pipe.poll_send_parts(cx, &mut messages[2]), Poll::Ready(Ok(())));
+    assert_eq!(pipe.queue.take(), ["de"]);
+    assert!(messages.iter().all(Vec::is_empty));
+}
+
 /// The client's inbound half, which drives the server's handler whenever it is polled.
 struct DrivingInbound {
     call: Option<LocalFuture<Result<(), Status>>>,

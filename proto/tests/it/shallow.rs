@@ -4,7 +4,7 @@ use base::Prng;
 use bytes::Bytes;
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use proto::shallow::{self, BATCH_COMMANDS_MAX, Command, ShallowError, tag};
+use proto::shallow::{self, BATCH_COMMANDS_MAX, Command, ShallowError, StoreStatus, tag};
 use proto::tikvpb::batch_commands_request::{Request, request::Cmd};
 use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest, BatchCommandsResponse, batch_commands_response};
 use proto::{coprocessor, kvrpcpb, metapb};
@@ -183,7 +183,8 @@ fn responses_encode_like_prost() {
         let mut responses = Vec::new();
         for _ in 0..prng.below(6) {
             let id = prng.next_u64() >> prng.below(64);
-            let value = random_bytes(prng, 300);
+            let len_max = if prng.one_in(3) { 20_000 } else { 300 };
+            let value = random_bytes(prng, len_max);
             let get = kvrpcpb::RawGetResponse { value, ..Default::default() };
             let (command, body, cmd) = match prng.below(3) {
                 0 => (0, Bytes::new(), None),
@@ -194,15 +195,30 @@ fn responses_encode_like_prost() {
             expected.request_ids.push(id);
             expected.responses.push(Response { cmd });
         }
-        expected.health_feedback = prng.one_in(2).then(|| kvrpcpb::HealthFeedback {
-            store_id: prng.below(9),
-            feedback_seq_no: prng.next_u64(),
-            slow_score: 1,
+        let status = prng.one_in(2).then(|| StoreStatus {
+            transport_layer_load: 1 + prng.below(3200),
+            health_feedback: kvrpcpb::HealthFeedback {
+                store_id: prng.below(9),
+                feedback_seq_no: prng.next_u64(),
+                slow_score: 1,
+            },
         });
-        let encoded = shallow::encode_batch_response(&responses, expected.health_feedback.as_ref());
+        expected.transport_layer_load = status.as_ref().map_or(0, |status| status.transport_layer_load);
+        expected.health_feedback = status.clone().map(|status| status.health_feedback);
+        let encoded = Bytes::from(shallow::encode_batch_response(&responses, status.as_ref()).concat());
         assert_eq!(encoded, expected.encode_to_vec(), "seed {seed}");
         assert_eq!(shallow::batch_responses(&encoded), Ok(responses), "seed {seed}");
     }
+}
+
+#[test]
+fn only_small_responses_are_copied() {
+    let response = |len| Command { id: 1, tag: tag::RAW_SCAN, body: vec![0; len].into() };
+    let responses = [100, 50_000, 200, 300, 60_000].map(response);
+    let parts = shallow::encode_batch_response(&responses, None);
+    let is_shared = |response: &Command| parts.iter().any(|part| part.as_ptr() == response.body.as_ptr());
+    assert_eq!(responses.each_ref().map(is_shared), [false, true, false, false, true]);
+    assert_eq!(parts.len(), 5);
 }
 
 #[test]

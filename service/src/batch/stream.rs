@@ -19,7 +19,7 @@ use base::Instant;
 use bytes::Bytes;
 use executor::{Notify, Task};
 use proto::rpc::{Code, RawInbound, RawOutbound, Status};
-use proto::shallow::{self, Command, tag};
+use proto::shallow::{self, Command, StoreStatus, tag};
 
 use super::intake::{Intake, Received};
 use super::start::{start_single, start_slice};
@@ -40,8 +40,6 @@ const RESPONSES_PER_MESSAGE: usize = 128;
 const BYTES_PER_MESSAGE: usize = 1 << 20;
 /// Interval of health feedback on a stream.
 const HEALTH_PERIOD: Duration = Duration::from_secs(1);
-/// The field number of `BatchCommandsResponse.transport_layer_load`.
-const TRANSPORT_LAYER_LOAD: u32 = 3;
 
 /// The state that a stream shares with the tasks of its commands.
 pub(super) struct Stream {
@@ -241,14 +239,16 @@ async fn write(stream: &Rc<Stream>, outbound: Rc<dyn RawOutbound>) -> Result<(),
         // client-go reads the health feedback from the batch message, not from the `GetHealthFeedback` response in it.
         let is_requested = responses.iter().any(|response| response.tag == tag::GET_HEALTH_FEEDBACK);
         let due = is_requested || health_sent.is_none_or(|sent| now.since(sent) >= HEALTH_PERIOD);
-        let mut message = Some(if due {
+        let status = due.then(|| {
             health_sent = Some(now);
-            encode_with_health(&stream.service, &responses)
-        } else {
-            shallow::encode_batch_response(&responses, None)
+            StoreStatus {
+                transport_layer_load: stream.service.transport_load(),
+                health_feedback: stream.service.health(),
+            }
         });
+        let mut parts = shallow::encode_batch_response(&responses, status.as_ref());
         count(&stream.service.metrics.batch_responses);
-        poll_fn(|cx| outbound.poll_send(cx, &mut message)).await?;
+        poll_fn(|cx| outbound.poll_send_parts(cx, &mut parts)).await?;
         stream.in_flight.set(stream.in_flight.get() - responses.len());
         stream.capacity_freed.notify();
     }
@@ -266,13 +266,4 @@ fn take_responses(stream: &Stream) -> Vec<Command> {
         count += 1;
     }
     queue.drain(..count).collect()
-}
-
-/// Encodes a message that also has the store's health and load. Clients keep the latest value of both.
-fn encode_with_health(service: &TikvService, responses: &[Command]) -> Bytes {
-    let mut message = Vec::from(shallow::encode_batch_response(responses, Some(&service.health())));
-    // Exactly the largest key and value, because the message may be large.
-    message.reserve_exact(11);
-    prost::encoding::uint64::encode(TRANSPORT_LAYER_LOAD, &service.transport_load(), &mut message);
-    message.into()
 }

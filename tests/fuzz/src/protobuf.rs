@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use prost::Message;
-use proto::kvrpcpb::{Context, HealthFeedback, Mutation, PrewriteRequest, RawGetRequest, RawGetResponse};
-use proto::shallow::{self, Command, ShallowError, tag};
+use proto::kvrpcpb::{Context, Mutation, PrewriteRequest, RawGetRequest, RawGetResponse};
+use proto::shallow::{self, Command, ShallowError, StoreStatus, tag};
 use proto::tikvpb::BatchCommandsRequest;
 
 /// Any request to a region, with all fields but the context unknown.
@@ -37,7 +37,8 @@ fn check_batch(input: &Bytes) -> bool {
     let commands = shallow::batch_commands(input);
     if let Ok(commands) = &commands {
         assert_eq!(shallow::batch_commands(&shallow::encode_batch_request(commands)).as_ref(), Ok(commands));
-        assert_eq!(shallow::batch_responses(&shallow::encode_batch_response(commands, None)).as_ref(), Ok(commands));
+        let response = shallow::encode_batch_response(commands, None).concat().into();
+        assert_eq!(shallow::batch_responses(&response).as_ref(), Ok(commands));
     }
     let Ok(batch) = BatchCommandsRequest::decode(input.clone()) else { return false };
     match commands {
@@ -71,7 +72,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     vec![
         shallow::encode_batch_request(&commands).to_vec(),
         shallow::encode_batch_request(&commands[..1]).to_vec(),
-        shallow::encode_batch_response(&response, Some(&HealthFeedback::default())).to_vec(),
+        shallow::encode_batch_response(&response, Some(&StoreStatus::default())).concat(),
         get.repeat(2),
         get,
         prewrite,

@@ -88,7 +88,7 @@ impl Service for TestService {
             "Echo" | "Fail" | "Sleep" | "Describe" | "Large" => Some(Shape::Unary),
             "Count" | "Context" => Some(Shape::ServerStream),
             "Sum" => Some(Shape::ClientStream),
-            "Bidi" | "Ignore" => Some(Shape::Bidi),
+            "Bidi" | "Ignore" | "EchoInParts" => Some(Shape::Bidi),
             _ => None,
         }
     }
@@ -153,6 +153,13 @@ impl Service for TestService {
                         sum += message.len() as u64;
                     }
                     send(&outbound, Bytes::from(sum.to_string())).await?;
+                }
+                "EchoInParts" => {
+                    while let Some(message) = poll_fn(|cx| inbound.poll_message(cx)).await.transpose()? {
+                        let (first, last) = (message.len() / 100, message.len() - message.len() / 3);
+                        let mut parts = vec![message.slice(..first), message.slice(first..last), message.slice(last..)];
+                        poll_fn(|cx| outbound.poll_send_parts(cx, &mut parts)).await?;
+                    }
                 }
                 "Ignore" => std::future::pending::<()>().await,
                 _ => {
