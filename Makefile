@@ -112,6 +112,7 @@ console-test: build
 	scripts/console.sh
 
 ## A tarball and a Debian package of the last commit, in target/dist. The first run compiles RocksDB.
+## The binary is built twice, for profile-guided optimization, unless BASALT_PGO=off.
 .PHONY: dist dist-test
 dist:
 	scripts/dist.sh

@@ -1,12 +1,16 @@
 #!/usr/bin/env bash
 # Builds a tarball and a Debian package of the last commit into target/dist. The binary comes from `cargo install`, with
-# link-time optimization and RocksDB compiled in, so it depends on nothing in the checkout or the cache.
+# link-time and profile-guided optimization. RocksDB is compiled in, so it depends on nothing in the checkout or the cache.
+#
+# BASALT_PGO=off builds once, without a profile.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export BASALT_ROCKSDB=source
 . scripts/lib.sh
 scripts/deps.sh dist
 
+pgo=${BASALT_PGO:-on}
+[[ $pgo =~ ^(on|off)$ ]] || { echo "dist: BASALT_PGO is '$pgo'; use on or off" >&2; exit 1; }
 commit=$(git rev-parse HEAD)
 [ -z "$(git status --porcelain)" ] || echo "dist: uncommitted changes are left out" >&2
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
@@ -19,11 +23,43 @@ umask 022
 mkdir "$work/source"
 git archive "$commit" | tar -x -C "$work/source"
 
-install_binary() {
+# install_binary [FLAG]: builds the binary, and passes FLAG to rustc for the workspace's crates.
+install_binary() (
   # RocksDB computes checksums in software unless it is compiled for these instructions.
   [ "$(uname -m)" != x86_64 ] || export RUSTFLAGS="${RUSTFLAGS:-} -Ctarget-cpu=x86-64-v2 -Ctarget-feature=+pclmulqdq"
-  CARGO_BUILD_BUILD_DIR=$BASALT_CACHE/dist RUSTC_WORKSPACE_WRAPPER='' cargo install --locked --git "file://$BASALT_ROOT" \
-    --rev "$commit" --profile dist --root "$out/install" --target-dir "$BASALT_CACHE/dist" basalt
+  export CARGO_BUILD_BUILD_DIR=$BASALT_CACHE/dist CARGO_TARGET_DIR=$BASALT_CACHE/dist
+  export RUSTC_WORKSPACE_WRAPPER=$BASALT_ROOT/scripts/pgo-rustc.sh BASALT_PGO_FLAG=${1:-}
+  # Cargo notices neither another flag nor another commit, whose files may be older than the last build.
+  cargo clean --quiet --locked --workspace --profile dist --manifest-path "$work/source/Cargo.toml"
+  cargo install --locked --force --path "$work/source" --profile dist --root "$out/install"
+)
+
+# Prints the path of an llvm-profdata of rustc's LLVM release, which alone can read its raw profiles.
+find_llvm_profdata() {
+  local llvm bundled
+  llvm=$(rustc --version --verbose | sed -n 's/^LLVM version: //p')
+  bundled=$(rustc --print target-libdir)/../bin/llvm-profdata
+  if [ -x "$bundled" ]; then
+    echo "$bundled"
+  elif type -P "llvm-profdata-${llvm%%.*}"; then
+    :
+  elif conda_install llvm-tools "$llvm"; then
+    echo "$BASALT_CACHE/llvm-tools-$llvm/bin/llvm-profdata"
+  else
+    echo "dist: llvm-profdata ${llvm%%.*} is missing. Run \`rustup component add llvm-tools\`, or set BASALT_PGO=off." >&2
+    return 1
+  fi
+}
+
+install_with_profile() {
+  local profdata
+  profdata=$(find_llvm_profdata)
+  step "instrumented build" install_binary "-Cprofile-generate=$work/build-scripts"
+  step "training" scripts/pgo-train.sh "$binary" "$work/profiles"
+  # A sparse profile omits the functions that never ran, such as the coprocessor's. They are then optimized as usual,
+  # whereas a count of zero would optimize them for size.
+  "$profdata" merge --sparse --output "$work/basalt.profdata" "$work/profiles"
+  step "optimized build" install_binary "-Cprofile-use=$work/basalt.profdata"
 }
 
 # Copies the manual, the monitoring files and the licences into a directory.
@@ -66,10 +102,11 @@ make_package() (
   dpkg-deb --root-owner-group -Zgzip --build "$root" "$out" >/dev/null
 )
 
-step "cargo install" install_binary
+# A failed build must not leave its instrumented binary beside older packages.
+rm -f "$out"/{*.tar.gz,*.deb,SHA256SUMS}
+if [ "$pgo" = on ]; then install_with_profile; else step "build" install_binary; fi
 release=$("$binary" --version | awk 'NR == 1 { print $2 }')
 version=$release+git$(date -u -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S).${commit:0:8}
-rm -f "$out"/*.tar.gz "$out"/*.deb
 step "tarball" make_tarball
 if command -v dpkg-deb >/dev/null; then
   step "Debian package" make_package

@@ -45,6 +45,18 @@ wire_tests() {
   filtered_tests --package basalt-wire --test it -- "$@"
 }
 
+# wait_for_cluster PID OUTPUT: waits until this `basalt dev` reports in the file OUTPUT that it is ready. Prints PD's address.
+wait_for_cluster() {
+  local deadline=$((SECONDS + 120))
+  until sed -n 's/^{"ready":.*"pd":"\([^"]*\)".*/\1/p' "$2" | grep .; do
+    if ! kill -0 "$1" 2>/dev/null || [ "$SECONDS" -ge "$deadline" ]; then
+      echo "the cluster has ended, or was not ready in time" >&2
+      return 1
+    fi
+    sleep 0.1
+  done
+}
+
 # Puts the installed Go on the path, or fails if there is none. No other toolchain is downloaded.
 use_go() {
   export PATH=$PATH:/usr/local/go/bin GOTOOLCHAIN=local

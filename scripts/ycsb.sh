@@ -35,18 +35,11 @@ build_ycsb() {
 
 # Starts a cluster on free loopback ports, and sets `pd` to its address.
 start_cluster() {
-  local deadline=$((SECONDS + 120))
   : >"$work/ready"
   "$binary" dev --nodes 3 --cores 1 --pd-port 0 --data-dir "$work/data" --allow-buffered --die-with-parent \
     >"$work/ready" 2>"$work/cluster.log" &
   cluster=$!
-  pd=
-  while [ -z "$pd" ]; do
-    kill -0 "$cluster" 2>/dev/null || fail "the cluster ended before it was ready"
-    [ "$SECONDS" -lt "$deadline" ] || fail "the cluster was not ready in time"
-    sleep 0.1
-    pd=$(sed -n 's/^{"ready":.*"pd":"\([^"]*\)".*/\1/p' "$work/ready")
-  done
+  pd=$(wait_for_cluster "$cluster" "$work/ready") || fail "the cluster did not start"
 }
 
 stop_processes() {
