@@ -9,14 +9,16 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, ensure};
 use base::Instant;
 use executor::{Class, Task};
+use futures_util::future::try_join;
 
 use crate::load::latency::Latency;
 use crate::load::pace::Pace;
 
-/// Timeout for the requests still in flight at the end of a window or a load.
+/// The requests that remain at the end of a window or a load count as stuck if none of them completes for this long.
+/// A backlog may take longer as a whole.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A worker that repeats one request or one transaction.
@@ -82,6 +84,28 @@ impl Recorder {
         self.latency.replace(Latency::new())
     }
 
+    /// Waits for the requests that were scheduled before `end`, and fails if they are stuck.
+    async fn wait_for_requests(&self, end: Instant) -> Result<()> {
+        let (mut last_checksum, mut progressed_at) = (None, executor::now());
+        loop {
+            // The sum changes when a request completes, also if its worker continues with another overdue one.
+            let pending = self.in_flight.iter().map(Cell::get).filter(|due| *due < end);
+            let checksum = pending.map(|due| due.0).reduce(u64::wrapping_add);
+            if checksum.is_none() {
+                return Ok(());
+            }
+            if checksum != last_checksum {
+                (last_checksum, progressed_at) = (checksum, executor::now());
+            }
+            let timeout = DRAIN_TIMEOUT.as_secs();
+            ensure!(
+                executor::now().since(progressed_at) <= DRAIN_TIMEOUT,
+                "requests did not complete within {timeout} s"
+            );
+            executor::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
     fn record(&self, done: &Completion, due: Instant) {
         self.operations.set(self.operations.get() + done.operations);
         self.retries.set(self.retries.get() + done.retries);
@@ -135,16 +159,11 @@ impl Load {
     /// Waits for the requests in flight, which include the slowest, and then calls [`Recorder::pause`].
     ///
     /// # Errors
-    /// Fails if they take longer than 20 s.
+    /// Fails if none of them completes for 20 s.
     pub(crate) async fn drain(&self) -> Result<Latency> {
         let (recorder, end) = (&self.recorder, executor::now());
         recorder.until.set(end);
-        while recorder.in_flight.iter().any(|due| due.get() < end) {
-            if executor::now().since(end) > DRAIN_TIMEOUT {
-                return Err(drain_timeout());
-            }
-            executor::sleep(Duration::from_millis(1)).await;
-        }
+        recorder.wait_for_requests(end).await?;
         Ok(recorder.pause())
     }
 
@@ -168,12 +187,8 @@ impl Load {
     pub(crate) async fn stop(self) -> Result<()> {
         self.recorder.is_stopping.set(true);
         self.pace.wake_all();
-        executor::timeout(DRAIN_TIMEOUT, join(self.running)).await.map_err(|_| drain_timeout())?
+        try_join(join(self.running), self.recorder.wait_for_requests(NEVER)).await.map(drop)
     }
-}
-
-fn drain_timeout() -> anyhow::Error {
-    anyhow!("requests did not complete within {} s", DRAIN_TIMEOUT.as_secs())
 }
 
 /// Runs all futures concurrently, each in its own task. Returns the first error.
@@ -190,6 +205,8 @@ async fn join(tasks: Vec<Task<Result<()>>>) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use anyhow::anyhow;
+
     use super::*;
 
     struct Sleeper;
@@ -230,6 +247,44 @@ mod tests {
             stopped.await.map_err(|_| "stop timed out")
         });
         assert!(matches!(ended, Ok(Ok(()))), "{ended:?}");
+    }
+
+    struct Slow(Duration);
+
+    impl Worker for Slow {
+        async fn run_once(&mut self) -> Result<Completion> {
+            executor::sleep(self.0).await;
+            Ok(Completion::now(1))
+        }
+    }
+
+    /// Runs `test` in simulated time, with a closed loop of workers whose requests take `seconds`.
+    fn with_slow_workers<T: 'static>(seconds: &[u64], test: impl AsyncFnOnce(Load) -> T + 'static) -> T {
+        let sim = executor::sim::Sim::new(1, Default::default());
+        let node = sim.add_node("generator", [10, 0, 0, 1].into());
+        let workers = seconds.iter().map(|seconds| Slow(Duration::from_secs(*seconds))).collect();
+        let run = async move {
+            let load = Load::start(workers, Pace::Closed);
+            load.recorder.resume();
+            executor::sleep(Duration::from_millis(10)).await;
+            test(load).await
+        };
+        sim.block_on(node, run, Duration::from_secs(100)).expect("no timeout")
+    }
+
+    #[test]
+    fn a_backlog_may_take_longer_than_the_timeout() {
+        let latency = with_slow_workers(&[15, 30, 45], async |load| load.drain().await).expect("the backlog shrinks");
+        assert_eq!(latency.count(), 3);
+        with_slow_workers(&[15, 30, 45], Load::stop).expect("the backlog shrinks");
+    }
+
+    #[test]
+    fn a_stuck_request_times_out_although_later_ones_complete() {
+        let drained = with_slow_workers(&[1, 3600], async |load| load.drain().await.map(drop));
+        for ended in [drained, with_slow_workers(&[1, 3600], Load::stop)] {
+            assert_eq!(ended.expect_err("a request is stuck").to_string(), "requests did not complete within 20 s");
+        }
     }
 
     struct Failing;
