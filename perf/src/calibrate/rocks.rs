@@ -105,6 +105,12 @@ impl Bench {
         Ok(())
     }
 
+    /// Flushes and compacts everything, so that no compaction runs during later reads.
+    pub(crate) fn compact(&mut self) -> Result<()> {
+        self.flush()?;
+        Ok(self.engine.compact(Cf::Default, b"", b"")?)
+    }
+
     /// Flushes, and reads every block once.
     pub(crate) fn warm(&mut self) -> Result<()> {
         self.flush()?;
@@ -114,8 +120,13 @@ impl Bench {
 
     /// Measures single and batched gets of data that is in `place`, each for `window`.
     pub(crate) fn gets(&mut self, place: &str, window: Duration) -> Result<Vec<RocksCase>> {
+        // As in a shard, gets use a snapshot. Only those leave most of their blocks out of a full cache.
+        let snapshot = self.engine.snapshot();
+        let get = |bench: &mut Bench, _| {
+            check(snapshot.get(Cf::Default, &engine_key(bench.prng.below(bench.keys)), Tier::Disk))
+        };
         Ok(vec![
-            self.time(&format!("{GET}{place}"), 1, window, Bench::get)?,
+            self.time(&format!("{GET}{place}"), 1, window, get)?,
             self.time(&format!("{MULTI_GET}{place}"), BATCH, window, Bench::multi_get)?,
         ])
     }
@@ -169,7 +180,7 @@ impl Bench {
         name: &str,
         keys: usize,
         window: Duration,
-        call: fn(&mut Bench, usize) -> Result<()>,
+        call: impl Fn(&mut Bench, usize) -> Result<()>,
     ) -> Result<RocksCase> {
         let mut latency = Latency::new();
         let (started, cpu) = (executor::now(), cpu_nanos());
@@ -195,11 +206,6 @@ impl Bench {
             cpu_micros: cpu / count / 1000.0,
             latency: latency.summary(),
         })
-    }
-
-    fn get(&mut self, _keys: usize) -> Result<()> {
-        let number = self.prng.below(self.keys);
-        check(self.engine.get(Cf::Default, &engine_key(number), Tier::Disk))
     }
 
     fn multi_get(&mut self, keys: usize) -> Result<()> {

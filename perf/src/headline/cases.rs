@@ -129,6 +129,9 @@ async fn throughput(bed: &mut Testbed<'_>, spec: &Throughput, rows: &mut Rows) -
     let window = plan.interval() * if is_write { WRITE_INTERVALS } else { 1 };
     let cases = alternate(plan.builds.len(), plan.rounds(), async |side| {
         let dir = bed.sides[side].cluster.dir().to_owned();
+        if !is_device {
+            bed.fill_page_cache(side)?;
+        }
         let interval = Box::pin(bed.interval(side, workload, window));
         let case = if is_device { page_cache::while_evicting(&dir, interval).await } else { interval.await }?;
         bed.settle_after_interval().await?;
@@ -147,7 +150,7 @@ async fn throughput(bed: &mut Testbed<'_>, spec: &Throughput, rows: &mut Rows) -
     let rows = rows.case(spec.name, &bed.describe());
     add_rates(rows, &cases, spec.rate);
     add_efficiency(rows, &cases, &limits, spec.efficiency);
-    if is_device {
+    if is_device || spec.case == Headline::UncachedGet {
         rows.add("KiB read per get", Goal::Lower, &cases, |case| case.per_operation.device_read_bytes / 1024.0);
     }
     Ok(())
@@ -181,6 +184,7 @@ async fn steady_puts(bed: &mut Testbed<'_>, rows: &mut Rows) -> Result<()> {
     let (sides, window) = (plan.builds.len(), plan.interval() * STEADY_INTERVALS);
     bed.sides.iter().for_each(|side| side.cluster.set_suspended(true));
     let mut interval = async |side: usize| {
+        bed.fill_page_cache(side)?;
         bed.sides[side].cluster.set_suspended(false);
         let case = bed.interval(side, workload, window).await;
         bed.sides[side].cluster.set_suspended(true);
@@ -214,6 +218,7 @@ async fn overloaded(bed: &Testbed<'_>, case: Headline, operation: RawOperation, 
         // The same keys as in the last round would still be cached.
         seed += 1;
         bed.settle_after_interval().await?;
+        bed.fill_page_cache(side)?;
         overload::measure(&bed.system(side, plan.interval() * 2, seed)?, operation, target).await
     })
     .await?;

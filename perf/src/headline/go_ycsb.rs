@@ -14,6 +14,7 @@ use crate::report::table::{grouped, short};
 use crate::scenarios::pairs::alternate;
 use crate::server::child::Child;
 use crate::server::multi_node::MultiNode;
+use crate::server::page_cache;
 
 /// The workloads in the order in which they run, and their operations per round at scale 1.
 const WORKLOADS: [(char, u64); 3] = [('c', 100_000), ('a', 30_000), ('e', 2000)];
@@ -126,6 +127,7 @@ impl GoYcsb<'_> {
         let mut arguments = vec![verb, "tikv", "-P", &workload, "--interval", "9999"];
         arguments.extend(properties.split(' ').flat_map(|property| ["-p", property]));
         let (log, monitor) = (self.plan.run().dir.join("go-ycsb.log"), cluster.monitor()?);
+        page_cache::fill(cluster.dir())?;
         let before = monitor.cpu_nanos();
         let has_succeeded = Child::launch_program(&program, &arguments, &log)?.finish(TIMEOUT).await;
         monitor.wait_until_idle(settle).await;

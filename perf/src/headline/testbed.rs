@@ -95,6 +95,7 @@ impl<'a> Testbed<'a> {
         cpus.on_server(move || {
             let mut bare = Bench::open(&dir, 1 << 20, keys, 1)?;
             bare.load()?;
+            bare.compact()?;
             bare.close()
         })
         .await?;
@@ -180,6 +181,11 @@ impl<'a> Testbed<'a> {
         self.settle(INTERVAL_SETTLE_MAX).await
     }
 
+    /// Reads a build's SSTs into the page cache, unless the block cache holds all of them.
+    pub(super) fn fill_page_cache(&self, side: usize) -> Result<()> {
+        if self.cache == Cache::Page { page_cache::fill(self.sides[side].cluster.dir()) } else { Ok(()) }
+    }
+
     /// Returns a build's cluster as a system under test whose cases take `window`.
     pub(super) fn system(&self, side: usize, window: Duration, seed: u64) -> Result<SystemUnderTest> {
         let Side { cluster, driver } = &self.sides[side];
@@ -209,6 +215,9 @@ impl<'a> Testbed<'a> {
             let load = Load::start(EchoWorker::workers(&self.echo.connections, RpcMode::Batched, size), Pace::Closed);
             let name = CaseName { section: Section::Raw, server: IO, workload: "echo, batched", in_flight };
             echoes.push(case::interval(load, &self.echo.monitor, window).await?.named(name));
+        }
+        if self.cache == Cache::Page {
+            page_cache::fill(&self.bare_dir())?;
         }
         let mut bare = self.bare.take().context("the bare RocksDB is not open")?;
         let measured = self.plan.run().cpus.on_server(move || {

@@ -1,12 +1,16 @@
-//! Keeps the SSTs of the benchmark's own nodes out of the page cache. Other files stay cached.
+//! Puts the SSTs of the benchmark's own nodes into the page cache, or keeps them out of it. Other files are unaffected.
 
 use std::fs::{self, File};
+use std::io::{self, BufReader, ErrorKind};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
+use anyhow::{Context as _, Result};
+
+const READ_BYTES: usize = 1 << 20;
 /// At 1 GB/s of reads, at most 20 MB are cached at a time.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -24,6 +28,20 @@ pub(crate) fn sst_files(dir: &Path) -> Vec<PathBuf> {
         }
     }
     files
+}
+
+/// Reads the SSTs under `dir`. A kernel with proactive reclaim evicts idle files even when memory is free, such as those
+/// of one build while the other is loaded.
+pub(crate) fn fill(dir: &Path) -> Result<()> {
+    for path in sst_files(dir) {
+        let read = |file| io::copy(&mut BufReader::with_capacity(READ_BYTES, file), &mut io::sink());
+        match File::open(&path).and_then(read) {
+            // A compaction has deleted the file since it was listed.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            result => _ = result.with_context(|| format!("failed to read {}", path.display()))?,
+        }
+    }
+    Ok(())
 }
 
 /// Runs `work` while another thread evicts the SSTs under `dir` repeatedly. That thread inherits the CPU affinity.
@@ -45,5 +63,22 @@ fn evict(dir: &Path) {
     for file in sst_files(dir).iter().filter_map(|path| File::open(path).ok()) {
         // SAFETY: the descriptor is open, and the call takes no pointers.
         unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::child::TempDir;
+
+    #[test]
+    fn filling_skips_a_deleted_sst_and_reports_an_unreadable_one() {
+        let dir = TempDir::create(&std::env::temp_dir().join("basalt-page-cache")).unwrap();
+        fs::create_dir(dir.join("core")).unwrap();
+        std::os::unix::fs::symlink(dir.join("deleted"), dir.join("core/1.sst")).unwrap();
+        fill(&dir.join("")).unwrap();
+        // A directory can be opened, but not read.
+        std::os::unix::fs::symlink(dir.join("core"), dir.join("core/2.sst")).unwrap();
+        assert!(fill(&dir.join("")).unwrap_err().to_string().ends_with("core/2.sst"));
     }
 }
