@@ -72,13 +72,14 @@ mod tests {
     use crate::server::child::TempDir;
 
     #[test]
-    fn filling_skips_a_deleted_sst_and_reports_an_unreadable_one() {
-        let dir = TempDir::create(&std::env::temp_dir().join("basalt-page-cache")).unwrap();
-        fs::create_dir(dir.join("core")).unwrap();
-        std::os::unix::fs::symlink(dir.join("deleted"), dir.join("core/1.sst")).unwrap();
-        fill(&dir.join("")).unwrap();
+    fn filling_skips_a_deleted_sst_and_reports_an_unreadable_one() -> Result<()> {
+        let dir = TempDir::create(&std::env::temp_dir())?;
+        fs::create_dir(dir.join("core"))?;
+        std::os::unix::fs::symlink(dir.join("deleted"), dir.join("core/1.sst"))?;
+        fill(&dir.join(""))?;
         // A directory can be opened, but not read.
-        std::os::unix::fs::symlink(dir.join("core"), dir.join("core/2.sst")).unwrap();
-        assert!(fill(&dir.join("")).unwrap_err().to_string().ends_with("core/2.sst"));
+        std::os::unix::fs::symlink(dir.join("core"), dir.join("core/2.sst"))?;
+        assert!(fill(&dir.join("")).is_err_and(|error| error.to_string().ends_with("core/2.sst")));
+        Ok(())
     }
 }
