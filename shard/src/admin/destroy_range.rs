@@ -11,7 +11,7 @@ use engine::data_range;
 use executor::Class;
 use mvcc::Cf;
 
-use crate::admin::region_size::start_measuring;
+use crate::admin::region_size::request_measuring;
 use crate::peer::Phase;
 use crate::router::core::CoreHost;
 use crate::router::message::Reply;
@@ -33,7 +33,7 @@ async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<
             peer.meta.stats.measured_bytes = None;
             shard.peers.checks.add(peer.meta.region_id());
             if peer.phase == Phase::Serving {
-                drop(start_measuring(shard, peer));
+                drop(request_measuring(shard, peer.meta.region_id()));
             }
         }
     }

@@ -15,22 +15,35 @@ use crate::types::{ShardEvent, add};
 /// Delay before the periodic check retries a failed scan.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Starts a scan of a region that may have grown large enough to split.
+/// Starts a scan of a region that may have grown large enough to split. Call only between applies.
 pub(crate) fn measure_if_due(shard: &Rc<Shard>, peer: &mut PeerState) {
     let (bytes, keys) = peer.activity.unmeasured;
     let due = bytes >= shard.ctx.config.split_check_diff_bytes || keys >= (shard.ctx.config.region_max_keys / 8).max(1);
     let large = peer.meta.approximate_bytes >= shard.ctx.config.region_max_bytes
         || peer.meta.stats.write_records >= shard.ctx.config.region_max_keys;
     if due && large && peer.phase == Phase::Serving {
-        drop(start_measuring(shard, peer));
+        start_measuring(shard, peer, oneshot::channel().0);
     }
 }
 
-/// Starts a scan unless one is running. The receiver gets the bytes read once the result is applied.
-pub(crate) fn start_measuring(shard: &Rc<Shard>, peer: &mut PeerState) -> oneshot::Receiver<u64> {
+/// Asks the Raft loop to start a scan, unless one is running. The receiver gets the bytes read once the result is applied.
+pub(crate) fn request_measuring(shard: &Shard, region: RegionId) -> oneshot::Receiver<u64> {
     let (reply, receiver) = oneshot::channel();
+    shard.inbox.push(StatsInput::Measure { region, reply });
+    receiver
+}
+
+pub(crate) fn step_measure(shard: &Rc<Shard>, region: RegionId, reply: oneshot::Sender<u64>) {
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region).filter(|peer| peer.phase == Phase::Serving) {
+        start_measuring(shard, peer, reply);
+    }
+}
+
+/// Starts a scan unless one is running. Call only between applies: while an apply waits for the engine, the statistics
+/// include writes that the snapshot lacks, and the scan's result would drop them from the size.
+fn start_measuring(shard: &Rc<Shard>, peer: &mut PeerState, reply: oneshot::Sender<u64>) {
     if std::mem::replace(&mut peer.activity.measuring, true) {
-        return receiver;
+        return;
     }
     peer.activity.unmeasured = (0, 0);
     let (shard, config, before) = (shard.clone(), shard.ctx.config.clone(), Box::new(peer.meta.clone()));
@@ -40,7 +53,6 @@ pub(crate) fn start_measuring(shard: &Rc<Shard>, peer: &mut PeerState) -> onesho
         let result = executor::blocking(Class::Background, work).await;
         shard.inbox.push(StatsInput::Measured { before, result, reply });
     });
-    receiver
 }
 
 /// Applies the result of a size scan, unless the region's version has changed. A leader then requests any due split.

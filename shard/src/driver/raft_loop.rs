@@ -20,7 +20,7 @@ use raftstore::Input as RaftInput;
 
 use crate::admin::merge::{check_merge, step_merge_proposal_done, tick_merge};
 use crate::admin::merge_commit::{MergeTargets, merge_flushed};
-use crate::admin::region_size::{save_stats, step_measured};
+use crate::admin::region_size::{save_stats, step_measure, step_measured};
 use crate::driver::apply_pass::ApplyPass;
 use crate::driver::pacing::Pacer;
 use crate::driver::sst_gate::{SstGate, SstOp};
@@ -197,6 +197,7 @@ impl RaftLoop {
             Input::Merge(MergeInput::Check(region)) => check_merge(shard, region, ready),
             Input::Merge(MergeInput::StepFinished(region)) => step_merge_proposal_done(shard, region),
             Input::ImportVerified { import, files } => step_verified(shard, import, files, &mut self.flusher).await?,
+            Input::Stats(StatsInput::Measure { region, reply }) => step_measure(shard, region, reply),
             Input::Stats(StatsInput::Measured { before, result, reply }) => {
                 step_measured(shard, &before, result, reply)
             }

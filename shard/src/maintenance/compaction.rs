@@ -13,7 +13,7 @@ use executor::Class;
 use futures_util::FutureExt as _;
 use mvcc::Cf;
 
-use crate::admin::region_size::start_measuring;
+use crate::admin::region_size::request_measuring;
 use crate::maintenance::gaps::TakenRanges;
 use crate::peer::{DEAD_BYTES_MIN, PeerChecks, PeerState, Phase};
 use crate::state::{Background, Check, EngineRange, Shard, check_peers_in_slices};
@@ -195,13 +195,13 @@ impl Maintenance {
 
     /// Scans a region and charges the bytes to the node's GC rate limit.
     async fn measure_paced(&self, region: RegionId) {
-        let scan = match self.shard.peers.borrow_mut().get_mut(&region) {
+        let scan = match self.shard.peers.borrow().get(&region) {
             Some(peer)
                 if peer.phase == Phase::Serving
                     && !self.shard.run_state.is_closing()
                     && executor::now() >= peer.activity.checks.retry_at =>
             {
-                start_measuring(&self.shard, peer)
+                request_measuring(&self.shard, region)
             }
             _ => return,
         };

@@ -130,6 +130,8 @@ pub(crate) enum MergeInput {
 }
 
 pub(crate) enum StatsInput {
+    /// Starts a size scan. `reply` gets the bytes that it has read.
+    Measure { region: RegionId, reply: oneshot::Sender<u64> },
     /// A size scan has finished. `before` is the peer's state at its start.
     Measured { before: Box<PeerMeta>, result: Result<Measured, String>, reply: oneshot::Sender<u64> },
     /// A region's statistics have changed without an apply.

@@ -5,6 +5,7 @@ mod idle_regions;
 mod mailbox;
 mod recovery;
 mod region_isolation;
+mod region_size;
 
 use std::rc::Rc;
 use std::sync::Arc;

@@ -1,0 +1,44 @@
+//! A region's size includes a write that the engine rejects at first, even if a size scan is due meanwhile.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use base::CoreId;
+use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
+use executor::sim::{Sim, SimConfig};
+use mvcc::{Cf, Modify};
+use shard::ShardConfig;
+
+use super::gc::{context, region, start};
+
+async fn write_and_check_sizes(engine: SimEngine, seed: u64) {
+    let mut config = ShardConfig::default();
+    config.maintenance.check_interval = Duration::from_millis(1);
+    let shard = start(engine.into(), config, seed).await;
+    shard::lifecycle::create_peer(&shard, region()).await.expect("create the peer");
+    while shard.region(&context()).is_err() {
+        executor::sleep(Duration::from_millis(20)).await;
+    }
+    let mut written = 0;
+    // Each write doubles the size, which makes a scan due.
+    for number in 8..16u8 {
+        let value = vec![number; 1 << number];
+        written += value.len() as u64;
+        let put = Modify::Put { cf: Cf::Default, key: vec![number].into(), value: value.into() };
+        shard.write(&context(), vec![put], true, None).await.expect("write");
+        executor::sleep(Duration::from_millis(100)).await;
+        let size = shard::status::describe(&shard, CoreId(0)).regions[0].approximate_bytes;
+        assert!(size.abs_diff(written) <= written / 16, "seed {seed}: the size is {size} after writing {written}");
+    }
+}
+
+#[test]
+fn a_scan_during_a_write_stall_loses_no_bytes() {
+    for seed in 0..20 {
+        let sim = Sim::new(seed, SimConfig::default());
+        let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
+        let faults = SimEngineFaults { incomplete_one_in: 2, ..SimEngineFaults::default() };
+        let engine = SimEngine::open(&SimEngineDisk::new(), seed, faults).expect("open the engine");
+        sim.block_on(node, write_and_check_sizes(engine, seed), Duration::from_secs(60)).expect("no timeout");
+    }
+}
