@@ -4,7 +4,7 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use bytes::Bytes;
-use proto::kvrpcpb::{KvPair, RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse, RawScanResponse};
+use proto::kvrpcpb::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
 use proto::rpc;
 
 use crate::client::tikv::RegionRequest;
@@ -63,15 +63,6 @@ pub(super) fn protobuf_put(window: Duration) -> f64 {
     let (context, key) = (Some(typical_context()), Bytes::from_static(&[1; KEY_BYTES]));
     let value = Bytes::from_static(&[2; VALUE_BYTES]);
     protobuf(window, &RawPutRequest { context, key, value, ..Default::default() }, RawPutResponse::default)
-}
-
-/// Returns the nanoseconds to encode one row of a scan's response.
-pub(super) fn protobuf_row(window: Duration) -> f64 {
-    const ROWS: usize = 100;
-    let (key, value) = (Bytes::from_static(&[1; KEY_BYTES]), Bytes::from_static(&[2; VALUE_BYTES]));
-    let response =
-        RawScanResponse { kvs: vec![KvPair { key, value, ..Default::default() }; ROWS], ..Default::default() };
-    seconds_each(window, 10, || drop(black_box(rpc::encode(black_box(&response))))) * 1e9 / ROWS as f64
 }
 
 /// Returns the nanoseconds to decode `request` and encode a response.

@@ -29,8 +29,6 @@ pub(crate) struct Calibration {
     pub(crate) protobuf_get_nanos: f64,
     /// Time to decode the request and encode the response of a raw put.
     pub(crate) protobuf_put_nanos: f64,
-    /// Time to encode one row of a scan's response.
-    pub(crate) protobuf_row_nanos: f64,
     /// CPU time of the sender per byte of a large write to a loopback socket.
     pub(crate) send_byte_nanos: f64,
     /// Round-trip time of 100 bytes over loopback TCP between blocking threads, in microseconds.
@@ -69,7 +67,6 @@ pub(crate) async fn run(file: PathBuf, cpus: Cpus, window: Duration) -> Result<C
             crc_bytes_per_second: cpu::crc(window),
             protobuf_get_nanos: cpu::protobuf_get(window),
             protobuf_put_nanos: cpu::protobuf_put(window),
-            protobuf_row_nanos: cpu::protobuf_row(window),
             send_byte_nanos: loopback::send_byte_nanos(cpus, window).context("failed to measure socket writes")?,
             loopback: loopback::round_trips(cpus, window).context("failed to measure loopback")?,
             durable: disk::durable_writes(&file, window).context("failed to measure durable writes")?,

@@ -24,6 +24,9 @@ const CACHE_BYTES: usize = 256 << 20;
 const ROUND: u64 = 64;
 /// Keys per write while loading.
 const LOAD_KEYS: u64 = 1000;
+/// Scans start among this many keys. On more data their cost varies between processes, and is no lower bound of a
+/// server's.
+const SCANNED_KEYS_MAX: u64 = 100_000;
 /// Keys between two writes to a backup SST: about 1 MiB.
 const SST_WRITE_KEYS: u64 = 8192;
 
@@ -217,7 +220,7 @@ impl Bench {
 
     /// Scans `rows` rows from a random key, with a new iterator on a new snapshot.
     fn scan(&mut self, rows: usize) -> Result<()> {
-        let first = scan_range(&mut self.prng, self.keys, rows as u64).start;
+        let first = scan_range(&mut self.prng, self.keys.min(SCANNED_KEYS_MAX), rows as u64).start;
         let mut iter = self.engine.snapshot().iter(Cf::Default, b"", b"", Tier::Disk, true);
         let mut found = iter.seek(&engine_key(first)).map(|entry| entry.is_some());
         for _ in 1..rows {

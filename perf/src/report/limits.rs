@@ -209,7 +209,9 @@ impl CostModel<'_> {
             ("RocksDB".to_owned(), calls),
         ];
         if work.rows > 0.0 {
-            let row_nanos = machine.protobuf_row_nanos + (KEY_BYTES + VALUE_BYTES) as f64 * machine.send_byte_nanos;
+            // The server encodes a row by copying it into the response.
+            let byte_nanos = 1e9 / machine.copy_hot_bytes_per_second + machine.send_byte_nanos;
+            let row_nanos = (KEY_BYTES + VALUE_BYTES) as f64 * byte_nanos;
             cpu.push(("encoding and sending rows".to_owned(), work.rows * row_nanos / 1000.0));
         }
         if work.durable > 0.0 {
@@ -261,7 +263,6 @@ pub(crate) mod tests {
             crc_bytes_per_second: 1e12,
             protobuf_get_nanos: 500.0,
             protobuf_put_nanos: 500.0,
-            protobuf_row_nanos: 10.0,
             send_byte_nanos: 0.25,
             loopback: latency(20.0),
             durable: vec![durable(1, 4096, 10_000.0), durable(4, 4096, 20_000.0), durable(1, 65_536, 5_000.0)],
@@ -327,7 +328,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_multi_key_call_costs_one_request() {
-        let row = (10.0 + 144.0 * 0.25) / 1000.0;
+        let row = 144.0 * (0.001 + 0.25) / 1000.0;
         let found = limit(&case(RawCall::BatchGet.name(), 64, 500.0));
         assert!(near(found.operations_per_second, 1e6 / (8.0 + 0.5 + 100.0 * (1.0 + row))), "{found:?}");
         let found = limit(&case(RawCall::Scan.name(), 64, 500.0));

@@ -226,7 +226,6 @@ impl Report {
         row("CRC-32C".into(), &|machine| machine.crc_bytes_per_second / 1e9, "GB/s");
         row("protobuf of a get".into(), &|machine| machine.protobuf_get_nanos, "ns");
         row("protobuf of a put".into(), &|machine| machine.protobuf_put_nanos, "ns");
-        row("protobuf of a scanned row".into(), &|machine| machine.protobuf_row_nanos, "ns");
         row("sending a byte".into(), &|machine| machine.send_byte_nanos, "ns");
         row("loopback round trip, p50".into(), &|machine| machine.loopback.p50, "µs");
         for (at, case) in self.calibration.durable.iter().enumerate() {
