@@ -1,4 +1,4 @@
-//! The simulator in CI: regression seeds, seeds derived from the commit, scenarios, and a determinism check.
+//! The simulator in CI: regression seeds, constant windows of seeds, scenarios, and a determinism check.
 
 use std::process::Command;
 use std::time::Duration;
@@ -15,7 +15,9 @@ const REGRESSIONS: [u64; 3] = [
     147, // a node hung at startup while PD was down
 ];
 
-/// The number of consecutive seeds that run for each commit, without and with transactions.
+/// The start of the windows. It is constant, so that only a change of the code can fail them. `make sim` explores.
+const FIRST_SEED: u64 = 1_000_000;
+/// The number of consecutive seeds in a window, without and with transactions.
 const WINDOW: u64 = 50;
 const TXN_WINDOW: u64 = 20;
 
@@ -160,18 +162,9 @@ fn the_files_and_keys_staged_for_imports_are_limited() {
     Cluster::new(0, Plan { focus: Focus::FaultFree, ..Plan::default() }).exceed_staging_limits();
 }
 
-/// Derives a seed from the Git commit, so that each commit tests different seeds.
-fn first_seed() -> u64 {
-    let commit =
-        Command::new("git").args(["rev-parse", "HEAD"]).output().map(|output| output.stdout).unwrap_or_default();
-    base::hash::fold_bytes(0, &commit) >> 16
-}
-
 #[test]
-fn a_window_of_seeds_derived_from_the_commit_passes() {
-    let first = first_seed();
-    println!("seeds {first} to {}", first + WINDOW - 1);
-    for seed in first..first + WINDOW {
+fn a_window_of_seeds_passes() {
+    for seed in FIRST_SEED..FIRST_SEED + WINDOW {
         let report = run(seed, Plan::default());
         assert!(report.operations >= 2000 && report.faults >= 3, "{report:?}");
     }
@@ -180,10 +173,9 @@ fn a_window_of_seeds_derived_from_the_commit_passes() {
 /// A window of seeds with transactions, on three or five nodes.
 #[test]
 fn a_window_of_seeds_with_transactions_passes() {
-    let first = first_seed();
-    println!("seeds {first} to {}", first + TXN_WINDOW - 1);
-    let committed: u64 =
-        (first..first + TXN_WINDOW).map(|seed| run(seed, Plan::random(seed).with_transactions()).committed).sum();
+    let committed: u64 = (FIRST_SEED..FIRST_SEED + TXN_WINDOW)
+        .map(|seed| run(seed, Plan::random(seed).with_transactions()).committed)
+        .sum();
     assert!(committed > 50 * TXN_WINDOW, "{committed} transactions have committed");
 }
 
