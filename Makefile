@@ -32,6 +32,11 @@ run: build
 build:
 	$(BUILD) --package basalt --bin basalt
 
+## Build the last release into the cache, unless it is there, and print its path for BASELINE=. COMMIT names another.
+.PHONY: baseline
+baseline:
+	@scripts/baseline.sh $(COMMIT)
+
 ## Install missing build dependencies, or list them. Every target that builds does this automatically.
 deps:
 	@. scripts/env.sh

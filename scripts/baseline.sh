@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# baseline.sh [COMMIT]: builds a commit, by default release 0.2.0, into the cache once, and prints the binary's path.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+. scripts/lib.sh
+
+commit=$(git rev-parse --short=8 "${1:-0f390f46}^{commit}")
+directory=$BASALT_CACHE/baseline-$commit
+exec 9>"$directory.lock"
+flock 9
+if [ ! -x "$directory/basalt" ]; then
+  checkout=$(mktemp -d "$BASALT_CACHE/baseline-source.XXXXXX")
+  trap 'rm -rf "$checkout"' EXIT
+  git archive "$commit" | tar -x -C "$checkout"
+  CARGO_TARGET_DIR=$checkout/target make -C "$checkout" build >&2
+  mkdir -p "$directory"
+  cp "$checkout/target/release/basalt" "$directory/partial"
+  mv "$directory/partial" "$directory/basalt"
+fi
+echo "$directory/basalt"
