@@ -9,6 +9,7 @@ pub mod keys;
 pub mod keyspace;
 pub mod metrics;
 mod prng;
+pub mod rare;
 mod time;
 mod token_bucket;
 

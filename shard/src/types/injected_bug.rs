@@ -161,6 +161,18 @@ pub enum InjectedBug {
     ImportSkipsLostFile,
     /// A leader proposes an import without asking whether the other replicas have its files.
     ImportUnconfirmed,
+    /// A GC sweep continues after a snapshot has replaced its range.
+    GcOutlivesSnapshot,
+    /// Only the request handler of an import drops the cached raw timestamps, so a cancelled request keeps them.
+    ImportKeepsCachedTimestamps,
+    /// GC collects the versions that a running flashback restores, and the flashback does not notice.
+    GcOvertakesFlashback,
+    /// A peer that awaits the repair of its data accepts the leadership, which cancels the repair.
+    CorruptPeerLeads,
+    /// A merge whose source cannot be read on the target's leader neither finishes nor rolls back.
+    MergeWaitsForCorruptSource,
+    /// A corrupt leader chooses its successor without regard to corruption, so two corrupt peers choose each other.
+    RepairIgnoresCorruptFollowers,
 }
 
 impl InjectedBug {
