@@ -10,7 +10,6 @@ use crate::codec::key::INT_ROW_KEY_LEN;
 use crate::executors::{self, Batch, Executor, IndexScan, Scan, TableScan, required};
 use crate::handler::{Handler, PointRanges, ScanMode};
 use crate::output::Output;
-use crate::types::TimeZone;
 use crate::{Error, EvalContext, Flags, Result};
 
 /// The longest chain of executors. TiDB builds at most a handful.
@@ -54,7 +53,7 @@ struct Chain {
 }
 
 impl Dag {
-    /// Builds the plan, and applies its settings to `cx`.
+    /// Builds the plan, and applies its settings to `cx`, which must have its time zone already.
     pub(crate) fn new(request: &tipb::DagRequest, keyspace_len: usize, cx: &mut EvalContext) -> Result<Dag> {
         configure(request, cx)?;
         let Some((first, rest)) = request.executors.split_first().filter(|(_, rest)| rest.len() < EXECUTORS_MAX) else {
@@ -78,7 +77,6 @@ impl Dag {
 
 fn configure(request: &tipb::DagRequest, cx: &mut EvalContext) -> Result<()> {
     cx.flags = Flags(request.flags);
-    cx.time_zone = TimeZone::from_request(&request.time_zone_name, request.time_zone_offset)?;
     if let Some(increment) = request.div_precision_increment {
         let increment = u8::try_from(increment).ok().filter(|increment| *increment <= 30);
         cx.div_precision_increment = increment.ok_or_else(|| Error::plan("div_precision_increment exceeds 30"))?;

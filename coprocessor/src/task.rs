@@ -15,6 +15,7 @@ use proto::tipb::{self, ScalarFuncSig};
 use crate::checksum::Checksum;
 use crate::dag::{self, Dag};
 use crate::handler::Handler;
+use crate::types::TimeZone;
 use crate::{Error, EvalContext, Result, analyze, parts};
 
 /// The request type of a plan of executors.
@@ -41,13 +42,21 @@ struct Plan {
     request_type: i64,
     data: Bytes,
     keyspace_len: usize,
+    zone: Option<TimeZone>,
 }
 
 impl Plan {
     fn build(&self, cx: &mut EvalContext) -> Result<Box<dyn Handler>> {
         let (data, keyspace_len) = (self.data.clone(), self.keyspace_len);
         Ok(match self.request_type {
-            DAG => Box::new(Dag::new(&tipb::DagRequest::decode(data)?, keyspace_len, cx)?),
+            DAG => {
+                let request = tipb::DagRequest::decode(data)?;
+                cx.time_zone = match &self.zone {
+                    Some(zone) => zone.clone(),
+                    None => TimeZone::from_request(&request.time_zone_name, request.time_zone_offset)?,
+                };
+                Box::new(Dag::new(&request, keyspace_len, cx)?)
+            }
             ANALYZE => analyze::build(&tipb::AnalyzeReq::decode(data)?, keyspace_len)?,
             CHECKSUM => Box::new(Checksum::new(tipb::ChecksumRequest::decode(data)?, keyspace_len)?),
             other => return Err(Error::plan(format!("unknown coprocessor request type {other}"))),
@@ -76,10 +85,21 @@ impl Task {
     /// # Errors
     /// If the plan is malformed or uses something unsupported.
     pub fn new(request: &Request, options: ReadOptions, now: UnixTime, seed: u64) -> Result<Task> {
+        Task::in_zone(request, None, options, now, seed)
+    }
+
+    /// Like [`new`](Self::new). `zone` replaces the bundled rules of the time zone that the plan names.
+    pub fn in_zone(
+        request: &Request,
+        zone: Option<TimeZone>,
+        options: ReadOptions,
+        now: UnixTime,
+        seed: u64,
+    ) -> Result<Task> {
         let mut cx = EvalContext::new(now, seed);
         let is_v2 = request.context.as_ref().is_some_and(|context| context.api_version() == ApiVersion::V2);
         let keyspace_len = if is_v2 { KEYSPACE_LEN } else { 0 };
-        let plan = Plan { request_type: request.tp, data: request.data.clone(), keyspace_len };
+        let plan = Plan { request_type: request.tp, data: request.data.clone(), keyspace_len, zone };
         let handler = plan.build(&mut cx)?;
         let mode = handler.scan_mode();
         let range = |KeyRange { start, end }: &KeyRange| ScanRange {

@@ -38,6 +38,7 @@ mod scan;
 mod split;
 mod stage;
 mod tikv;
+mod time_zone;
 mod tracker;
 mod txn;
 mod undetermined;

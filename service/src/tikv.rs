@@ -18,6 +18,7 @@ use crate::metrics::ServiceMetrics;
 use crate::raw::causal_ts::CausalTsProvider;
 use crate::request_stats::RequestStats;
 use crate::router::parse_header;
+use crate::time_zone::TimeZones;
 use crate::txn::StaleReads;
 use crate::txn::concurrency_manager::ConcurrencyManager;
 use crate::txn::waiter_manager::{self, WaiterManager};
@@ -43,6 +44,7 @@ pub struct TikvService {
     pub(crate) stale_reads: StaleReads,
     /// The transaction statuses received through `BroadcastTxnStatus`, if any.
     pub(crate) txn_statuses: RefCell<Option<Arc<TxnStatusCache>>>,
+    pub(crate) time_zones: TimeZones,
     pub(crate) causal_ts: CausalTsProvider,
     pub(crate) response_quota: ResponseQuota,
     pub(crate) request_quota: RequestQuota,
@@ -62,6 +64,7 @@ impl TikvService {
             waiters: Rc::default(),
             stale_reads: StaleReads::default(),
             txn_statuses: RefCell::default(),
+            time_zones: TimeZones::default(),
             causal_ts: CausalTsProvider::default(),
             response_quota: ResponseQuota::new(config.response_bytes),
             request_quota: RequestQuota::new(config.request_bytes),

@@ -112,14 +112,15 @@ impl Request {
         message: &cop::Request,
         options: ReadOptions,
     ) -> Outcome<cop::Response> {
+        let zone = self.service.time_zones.of_request(message).await.map_err(CommandError::Request)?;
         self.wait_for_quota().await?;
         let (started, seed) = (executor::now(), executor::with_rng(|prng| prng.next_u64()));
         let (now, is_small) = (executor::unix_time(), message.data.len() <= PLAN_BYTES_ON_CORE);
         let task = if is_small {
-            Task::new(message, options, now, seed)
+            Task::in_zone(message, zone, options, now, seed)
         } else {
             let message = message.clone();
-            executor::blocking(Class::Scan, move || Task::new(&message, options, now, seed)).await
+            executor::blocking(Class::Scan, move || Task::in_zone(&message, zone, options, now, seed)).await
         };
         let mut task = Box::new(task.map_err(|error| CommandError::Request(error.to_string()))?);
         self.service.metrics.count_signatures(task.signatures());

@@ -60,7 +60,7 @@ fn unknown_zones_and_malformed_values_are_refused() {
     for (name, offset) in [("Mars/Olympus", 0), ("../../etc/passwd", 0), ("", 86_400), ("", i64::MIN)] {
         assert_eq!(TimeZone::from_request(name, offset).expect_err("no zone").code(), None);
     }
-    assert!(TimeZone::from_request("System", i64::MAX).is_ok());
+    assert!(TimeZone::from_tzif("Cut", b"TZif2").is_none());
     assert!(Time::from_packed(u64::MAX, TimeKind::Date, 0, &TimeZone::utc()).is_err());
     assert!(Time::from_bits(13 << 46).is_err());
     assert!(Duration::new(i64::MIN, 0).is_err());

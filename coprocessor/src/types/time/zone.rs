@@ -26,7 +26,7 @@ impl TimeZone {
         TimeZone(Rules::Fixed(0))
     }
 
-    /// Returns the zone with an IANA name, the machine's zone for `System`, or else a fixed offset east of UTC.
+    /// Returns the bundled zone with an IANA name, or without a name a fixed offset east of UTC.
     ///
     /// # Errors
     /// A plan error for an unknown name, or for an offset of a day or more.
@@ -36,13 +36,29 @@ impl TimeZone {
                 return Ok(TimeZone(Rules::Fixed(offset_seconds * MICROS_PER_SECOND)));
             }
             "" => return Err(Error::plan(format!("the time zone offset of {offset_seconds} s is out of range"))),
-            _ if name.eq_ignore_ascii_case("System") => jiff::tz::TimeZone::system(),
             _ => jiff::tz::TimeZone::get(name).map_err(|_| Error::plan(format!("unknown time zone {name:?}")))?,
         };
-        Ok(TimeZone(match zone.to_fixed_offset() {
-            Ok(offset) => Rules::Fixed(i64::from(offset.seconds()) * MICROS_PER_SECOND),
-            Err(_) => Rules::Named(zone),
-        }))
+        Ok(TimeZone::with_rules(zone))
+    }
+
+    /// Returns the zone in a file of a time zone database (RFC 8536), or `None` if it is malformed.
+    pub fn from_tzif(name: &str, file: &[u8]) -> Option<TimeZone> {
+        jiff::tz::TimeZone::tzif(name, file).ok().map(TimeZone::with_rules)
+    }
+
+    fn with_rules(zone: jiff::tz::TimeZone) -> TimeZone {
+        let offset = zone.to_offset(Timestamp::MIN);
+        let is_fixed = zone.to_offset(Timestamp::MAX) == offset && zone.preceding(Timestamp::MAX).next().is_none();
+        TimeZone(if is_fixed {
+            Rules::Fixed(i64::from(offset.seconds()) * MICROS_PER_SECOND)
+        } else {
+            Rules::Named(zone)
+        })
+    }
+
+    /// Returns the seconds east of UTC at `time`.
+    pub fn offset_seconds(&self, time: UnixTime) -> i64 {
+        self.offset_at(UNIX_EPOCH + (time.0 / 1000) as i64) / MICROS_PER_SECOND
     }
 
     #[inline]
