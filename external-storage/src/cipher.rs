@@ -78,6 +78,9 @@ fn keystream<C: KeyIvInit + StreamCipher + Send + 'static>(key: &[u8], iv: &[u8]
 
 /// Returns an initialization vector from the system's random source. Each file needs its own.
 pub fn random_iv() -> Result<[u8; IV_BYTES]> {
+    if let Some(iv) = crate::sim::iv() {
+        return Ok(iv);
+    }
     let mut iv = [0; IV_BYTES];
     let filled = SystemRandom::new().fill(&mut iv);
     filled.map(|()| iv).map_err(|_| Error::new(ErrorKind::Unavailable, "the system's random source failed"))

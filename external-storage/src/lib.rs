@@ -1,6 +1,6 @@
 //! Backup files in directories and S3, and their encryption.
 //!
-//! [`Storage`] is the entry point. Its futures must be awaited on a core of `executor`, and not in the simulator. All
+//! [`Storage`] is the entry point. Its futures must be awaited on a core of `executor`. Outside the simulator, all
 //! I/O, hashing and encryption run on this crate's own low-priority threads, which start at first use. Files move in
 //! chunks, and dropping a future stops its work after the current chunk and removes what it had written.
 //!
@@ -9,6 +9,7 @@
 //!   uploader            encrypted and hashed writes
 //!   threads             runs blocking calls off the cores
 //!   local, s3, noop     the blocking implementations of `backend`
+//!   sim                 replaces the threads and all kinds of storage in the simulator
 //!   location, cipher    storage URLs; AES-CTR
 //! ```
 //!
@@ -22,6 +23,7 @@ mod local;
 mod location;
 mod noop;
 mod s3;
+pub mod sim;
 mod storage;
 mod threads;
 mod transfer;

@@ -11,7 +11,7 @@ use crate::local::Local;
 use crate::noop::Noop;
 use crate::s3::Bucket;
 use crate::threads::{self, Remote};
-use crate::{Error, ErrorKind, Result, location};
+use crate::{Error, ErrorKind, Result, location, sim};
 
 /// The most entries in a page of a [`Listing`].
 const PAGE_ENTRIES: usize = 1000;
@@ -33,6 +33,9 @@ impl Storage {
     pub async fn open(backend: &StorageBackend) -> Result<Storage> {
         let backend = backend.backend.clone().ok_or_else(|| Error::invalid("the request names no storage"))?;
         let url: Arc<str> = location::display(&backend).into();
+        if sim::is_active() {
+            return Ok(Storage { backend: Arc::new(sim::Directory(url.to_string())), url });
+        }
         let opened = threads::run(move || -> Result<Arc<dyn Backend>> {
             match backend {
                 storage_backend::Backend::Local(local) => Ok(Arc::new(Local::new(&local.path)?)),

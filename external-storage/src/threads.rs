@@ -10,7 +10,7 @@ use executor::Class;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, ErrorKind, Result, sim};
 
 /// The most calls that run at once. Others wait in order.
 const CALLS_MAX: usize = 32;
@@ -26,6 +26,9 @@ static CALLS: Semaphore = Semaphore::const_new(CALLS_MAX);
 
 /// Runs `call` on a storage thread. Once submitted, it runs even if the future is dropped.
 pub(crate) async fn run<T: Send + 'static>(call: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    if sim::is_active() {
+        return sim::run(call).await;
+    }
     let runtime = match RUNTIME.get() {
         Some(runtime) => runtime,
         // A thread inherits its parent's affinity and priority, so the parent must not be a pinned core.

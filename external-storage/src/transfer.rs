@@ -52,6 +52,21 @@ impl Storage {
         self.transfer("read", name, start, limiter).await
     }
 
+    /// Like [`download`](Self::download), but into memory.
+    pub async fn download_bytes(
+        &self,
+        name: &str,
+        expected: Expected,
+        decryption: Option<(&Cipher, &[u8])>,
+        limiter: Option<&TokenBucket>,
+    ) -> Result<Vec<u8>> {
+        let keystream = decryption.map(|(cipher, iv)| cipher.keystream(iv)).transpose()?;
+        let start = move |backend: &dyn Backend, name: &Name| {
+            Ok(Download { source: Check::start(backend, name, expected)?, keystream, target: Vec::<u8>::new() })
+        };
+        self.transfer("read", name, start, limiter).await
+    }
+
     /// Reads `name` and compares it with `expected`.
     ///
     /// # Errors
@@ -141,13 +156,13 @@ impl Transfer for Check {
     }
 }
 
-struct Download {
+struct Download<T> {
     source: Check,
     keystream: Option<Keystream>,
-    target: NewFile,
+    target: T,
 }
 
-impl Transfer for Download {
+impl Transfer for Download<NewFile> {
     type Output = ();
 
     fn step(&mut self) -> Result<Option<usize>> {
@@ -159,6 +174,21 @@ impl Transfer for Download {
 
     fn finish(&mut self) -> Result<()> {
         self.source.finish().map(|()| self.target.keep())
+    }
+}
+
+impl Transfer for Download<Vec<u8>> {
+    type Output = Vec<u8>;
+
+    fn step(&mut self) -> Result<Option<usize>> {
+        let Some(chunk) = self.source.next()? else { return Ok(None) };
+        let chunk = apply(&mut self.keystream, chunk);
+        self.target.extend_from_slice(&chunk);
+        Ok(Some(chunk.len()))
+    }
+
+    fn finish(&mut self) -> Result<Vec<u8>> {
+        self.source.finish().map(|()| std::mem::take(&mut self.target))
     }
 }
 

@@ -15,6 +15,7 @@
 
 mod admission;
 pub mod backup;
+mod backup_file;
 mod batch;
 mod command;
 pub mod deadlock;

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as Slot;
 
 use bytes::Bytes;
-use engine::rocks::{BackupCompression, SstStream};
+use engine::rocks::BackupCompression;
 use mvcc::Cf;
 use mvcc::backup::{Entry, Sink};
 use mvcc::raw::Checksum;
 
 use super::error::BackupError;
+use crate::backup_file::{FileFormat, FileWriter};
 
 /// Consecutive bytes of a file.
 pub(super) struct Chunk {
@@ -20,15 +21,15 @@ pub(super) struct Chunk {
 }
 
 pub(super) struct Piece {
-    compression: (BackupCompression, i32),
-    files: BTreeMap<Cf, (SstStream, Checksum)>,
+    format: FileFormat,
+    files: BTreeMap<Cf, (FileWriter, Checksum)>,
     entry_bytes: u64,
 }
 
 impl Piece {
-    /// Creates a piece without files, for this compression algorithm and level.
+    /// Creates a piece without files, for this compression algorithm and level. Must run on a core.
     pub(super) fn new(compression: (BackupCompression, i32)) -> Piece {
-        Piece { compression, files: BTreeMap::new(), entry_bytes: 0 }
+        Piece { format: FileFormat::new(compression), files: BTreeMap::new(), entry_bytes: 0 }
     }
 
     /// Returns the size of the keys and values so far, before compression.
@@ -46,7 +47,7 @@ impl Piece {
     /// Completes the files and returns their last chunks. Further entries start a new piece.
     pub(super) fn finish(&mut self) -> Result<Vec<Chunk>, BackupError> {
         self.entry_bytes = 0;
-        let last_chunk = |(cf, (sst, checksum)): (Cf, (SstStream, Checksum))| {
+        let last_chunk = |(cf, (sst, checksum)): (Cf, (FileWriter, Checksum))| {
             Ok(Chunk { cf, bytes: sst.finish()?.into(), checksum: Some(checksum) })
         };
         std::mem::take(&mut self.files).into_iter().map(last_chunk).collect()
@@ -58,10 +59,9 @@ impl Sink for Piece {
 
     #[inline]
     fn put(&mut self, Entry { cf, key, value, pair }: Entry<'_>) -> Result<(), BackupError> {
-        let (algorithm, level) = self.compression;
         let (sst, checksum) = match self.files.entry(cf) {
             Slot::Occupied(file) => file.into_mut(),
-            Slot::Vacant(slot) => slot.insert((SstStream::new(algorithm, level)?, Checksum::default())),
+            Slot::Vacant(slot) => slot.insert((FileWriter::new(self.format)?, Checksum::default())),
         };
         if let Some((user_key, user_value)) = pair {
             checksum.add(user_key, user_value);

@@ -6,15 +6,15 @@
 
 use std::fmt::Display;
 
-use base::keys::{DATA_PREFIX, origin_key};
-use engine::EngineError;
-use engine::rocks::SstReader;
+use base::keys::{data_key, origin_key};
+use engine::{Engine, EngineError};
 use external_storage::{Cipher, Expected, Storage};
 use mvcc::Cf;
 use proto::import_sstpb::{self as pb, SstMeta};
 use proto::rpc::Status;
 use shard::staging::{StagingError, StagingPath};
 
+use crate::backup_file::{FileReader, is_simulated};
 use crate::import::Importer;
 use crate::import::rewrite::Rewriter;
 use crate::import::stage::{Stager, invalid, to_status};
@@ -38,6 +38,15 @@ pub(super) async fn serve(importer: &Importer, request: &pb::DownloadRequest) ->
 
 /// Returns the first and last key that were staged, if any.
 async fn download(importer: &Importer, request: &pb::DownloadRequest) -> Result<Option<pb::Range>, Status> {
+    with_file(importer, request, stage).await
+}
+
+/// Waits for its turn, fetches the file of `request`, and passes its entries to `consume`.
+pub(super) async fn with_file<T>(
+    importer: &Importer,
+    request: &pb::DownloadRequest,
+    consume: impl AsyncFnOnce(Stager, &SstMeta, Entries) -> Result<T, Status>,
+) -> Result<T, Status> {
     importer.check_cluster(&request.context.clone().unwrap_or_default())?;
     let meta = request.sst.as_ref().ok_or_else(|| refusal("the request has no SST meta"))?;
     let cipher = Cipher::from_info(request.cipher_info.as_ref()).map_err(refusal)?;
@@ -50,13 +59,23 @@ async fn download(importer: &Importer, request: &pb::DownloadRequest) -> Result<
     let rewriter = Rewriter::new(request, cf, &stager.writer().region().end_key).map_err(to_status)?;
     let (file, limiter) = (stager.writer().temporary_path(), downloads.limiter());
     let decryption = cipher.as_ref().map(|cipher| (cipher, &meta.cipher_iv[..]));
-    storage
-        .download(&request.name, file.path(), expected(meta), decryption, limiter.as_deref())
-        .await
-        .map_err(refusal)?;
+    let (name, path, limiter) = (&request.name, file.path().to_owned(), limiter.as_deref());
+    let engine = stager.writer().engine().clone();
+    let entries = Entries { engine, file, reader: None, rewriter, cf };
+    let (stager, entries) = if is_simulated() {
+        let bytes = storage.download_bytes(name, expected(meta), decryption, limiter).await.map_err(refusal)?;
+        let write = move |_: &mut Stager| {
+            entries.engine.append_external_file(&path, &bytes)?;
+            Ok(entries)
+        };
+        stager.run_with(write).await?
+    } else {
+        storage.download(name, &path, expected(meta), decryption, limiter).await.map_err(refusal)?;
+        (stager, entries)
+    };
 
-    let staged = stage(stager, meta, Copier { file, reader: None, rewriter, cf }).await;
-    staged.map_err(|status| refusal(format!("cannot restore {storage}/{}: {}", request.name, status.message)))
+    let consumed = Box::pin(consume(stager, meta, entries)).await;
+    consumed.map_err(|status| refusal(format!("cannot restore {storage}/{}: {}", request.name, status.message)))
 }
 
 fn expected(meta: &SstMeta) -> Expected {
@@ -64,58 +83,67 @@ fn expected(meta: &SstMeta) -> Expected {
     Expected { size, crc32, sha256: None }
 }
 
-async fn stage(mut stager: Stager, meta: &SstMeta, copier: Copier) -> Result<Option<pb::Range>, Status> {
-    let (cf, mut unfinished) = (copier.cf, Some(copier));
-    while let Some(mut copier) = unfinished {
-        let step = move |stager: &mut Stager| Ok(copier.step(stager).map_err(explain_corruption)?.then_some(copier));
+async fn stage(mut stager: Stager, meta: &SstMeta, entries: Entries) -> Result<Option<pb::Range>, Status> {
+    let (cf, mut unfinished) = (entries.cf, Some(entries));
+    while let Some(mut entries) = unfinished {
+        let step = move |stager: &mut Stager| {
+            Ok(entries.step(STEP_BYTES, |key, value| stager.put(cf, key, value))?.then_some(entries))
+        };
         (stager, unfinished) = stager.run_with(step).await?;
     }
     let range = stager.writer().range(cf);
     stager.finish(meta).await.map(|_| range)
 }
 
-/// Moves the entries of a downloaded file to a [`Stager`].
-struct Copier {
+/// The selected and rewritten entries of a downloaded file.
+pub(super) struct Entries {
+    engine: Engine,
     file: StagingPath,
     /// Opened by the first step.
-    reader: Option<SstReader>,
+    reader: Option<FileReader>,
     rewriter: Rewriter,
     cf: Cf,
 }
 
-impl Copier {
-    /// Returns whether entries may be left. Blocks.
-    fn step(&mut self, stager: &mut Stager) -> Result<bool, StagingError> {
+impl Entries {
+    /// Visits about `bytes_max` of stored keys and values. Returns whether entries may be left. Blocks.
+    pub(super) fn step(
+        &mut self,
+        bytes_max: usize,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StagingError>,
+    ) -> Result<bool, StagingError> {
         let reader = match &mut self.reader {
             Some(reader) => reader,
-            // An open range starts before the `z` prefix, so that no foreign key goes unnoticed.
-            None if self.rewriter.start().is_empty() => self.reader.insert(SstReader::open(self.file.path(), b"")?),
-            None => self
-                .reader
-                .insert(SstReader::open(self.file.path(), &[&[DATA_PREFIX], self.rewriter.start()].concat())?),
+            None => {
+                // An open range starts before the `z` prefix, so that no foreign key goes unnoticed.
+                let start = self.rewriter.start();
+                let start = if start.is_empty() { Vec::new() } else { data_key(start) };
+                self.reader
+                    .insert(FileReader::open(&self.engine, self.file.path(), &start).map_err(explain_corruption)?)
+            }
         };
         let mut bytes = 0;
-        while bytes < STEP_BYTES {
-            let Some((key, value)) = reader.next_entry()? else { return Ok(false) };
+        while bytes < bytes_max {
+            let Some((key, value)) = reader.next_entry().map_err(explain_corruption)? else { return Ok(false) };
             bytes += key.len() + value.len();
             let key = origin_key(key).ok_or_else(|| invalid("a key of the SST lacks the prefix z"))?;
             if self.rewriter.is_past_end(key) {
                 return Ok(false);
             }
             if let Some((key, value)) = self.rewriter.rewrite(key, value)? {
-                stager.put(self.cf, key, value)?;
+                visit(key, value)?;
             }
         }
         Ok(true)
     }
 }
 
-fn explain_corruption(error: StagingError) -> StagingError {
+fn explain_corruption(error: EngineError) -> StagingError {
     match error {
-        StagingError::Engine(EngineError::Corruption(why)) => {
+        EngineError::Corruption(why) => {
             invalid(&format!("the file is truncated or altered, or the encryption key is wrong: {why}"))
         }
-        error => error,
+        error => error.into(),
     }
 }
 
