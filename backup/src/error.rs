@@ -62,7 +62,7 @@ pub enum Error {
     #[error("the range {0} is not empty; delete its keys, or give --allow-non-empty to overwrite them")]
     NotEmpty(String),
     #[error(
-        "this incremental backup has the changes since {0}, and does not follow the last restore into the range; \
+        "this incremental backup has the changes since {0}, and the range does not hold the backup before it; \
          restore the earlier backups first, or give --allow-non-empty if another tool has restored them"
     )]
     NoBase(u64),
@@ -71,6 +71,12 @@ pub enum Error {
          write to the range, delete its keys, and restore again"
     )]
     Checksum { range: String, expected: String, found: String },
+    #[error(
+        "the restored key \"{}\" is missing or has another value; stop the clients that write to the range, and run \
+         the same command again",
+        .0.escape_ascii()
+    )]
+    KeyDiffers(bytes::Bytes),
 }
 
 /// A file that differs from its description in the backup's metadata.

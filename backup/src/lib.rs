@@ -30,6 +30,6 @@ pub use create::{BackupOptions, back_up};
 pub use error::{Damage, Error, Result};
 pub use manifest::Summary;
 pub use progress::{Progress, Unit};
-pub use restore::{RestoreOptions, RestoreSummary, restore};
+pub use restore::{KeyspaceMatch, RestoreOptions, RestoreSummary, restore};
 pub use scope::{Mode, Selection};
 pub use verify::verify;

@@ -37,6 +37,18 @@ impl KeyRange {
         Some(KeyRange { start, end }).filter(|range| !range.is_empty())
     }
 
+    /// Returns the items that overlap this range. Their ranges must be disjoint and ascend.
+    pub(crate) fn overlapping<'a, T>(&self, items: &'a [T], range: fn(&T) -> &KeyRange) -> impl Iterator<Item = &'a T> {
+        let first = items.partition_point(|item| !range(item).end.is_empty() && range(item).end <= self.start);
+        items[first..].iter().take_while(move |item| self.intersect(range(item)).is_some())
+    }
+
+    /// Returns the smallest range that covers both.
+    pub(crate) fn hull(&self, other: &KeyRange) -> KeyRange {
+        let end = std::cmp::max_by_key(&self.end, &other.end, |end| (end.is_empty(), *end));
+        KeyRange { start: (&self.start).min(&other.start).clone(), end: end.clone() }
+    }
+
     /// Returns whether `other` has keys, and all of them are in this range.
     pub(crate) fn covers(&self, other: &KeyRange) -> bool {
         self.intersect(other).as_ref() == Some(other)

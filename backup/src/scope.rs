@@ -25,6 +25,11 @@ impl Mode {
         if self == Mode::Txn { WRITE_CF } else { DEFAULT_CF }
     }
 
+    /// Returns the keys of this kind in an API V2 keyspace. The range starts with their prefix.
+    pub(crate) fn keyspace(self, id: u32) -> KeyRange {
+        KeyRange::of_keyspace(if self == Mode::Raw { b'r' } else { b'x' }, id)
+    }
+
     pub(crate) fn other(self) -> Mode {
         if self == Mode::Txn { Mode::Raw } else { Mode::Txn }
     }
@@ -58,7 +63,7 @@ impl Selection {
             let is_limited = mode == Mode::Raw && api == ApiVersion::V2;
             return Ok(if is_limited { range.intersect(&KeyRange::new(b"r", b"s")) } else { Some(range) });
         };
-        let whole = KeyRange::of_keyspace(if mode == Mode::Raw { b'r' } else { b'x' }, id);
+        let whole = mode.keyspace(id);
         let prefixed = |key: &Bytes| Bytes::from([&whole.start[..], key].concat());
         let end = if range.end.is_empty() { whole.end.clone() } else { prefixed(&range.end) };
         Ok(Some(KeyRange { start: prefixed(&range.start), end }))

@@ -25,6 +25,16 @@ impl PdClient {
         Ok(response.keyspace.unwrap_or_default().id)
     }
 
+    /// Returns up to `limit` keyspaces from `start_id` on, in the order of their ids. The call is not retried.
+    pub async fn keyspaces(&self, start_id: u32, limit: u32) -> Result<Vec<keyspacepb::KeyspaceMeta>, PdClientError> {
+        let route = self.0.members.route().await?;
+        let stub = keyspacepb::KeyspaceClient::new(route.channel.clone());
+        let request = keyspacepb::GetAllKeyspacesRequest { header: self.0.header(), start_id, limit };
+        let response = self.0.attempt(&route, stub.get_all_keyspaces(self.0.call_context(), &request)).await?;
+        check_header(response.header.as_ref())?;
+        Ok(response.keyspaces)
+    }
+
     /// Holds GC back at `safe_point` for `ttl` seconds; a TTL of 0 ends the hold. `keyspace` selects a keyspace with
     /// its own safe point. Returns the lowest safe point that PD still accepts: if it is higher, nothing is held.
     pub async fn set_service_safe_point(

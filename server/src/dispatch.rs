@@ -42,6 +42,7 @@ pub(crate) fn start(
     let router = service::backup::add_service(router, &service, node.backup_workers.clone());
     let router = router.add(diagnostics::service(&node.config.data_dir));
     let router = service::import::add_services(router, host, &node.config.shard);
+    let router = service::import::add_check_service(router, &service, &node.config.shard);
     let metrics = Rc::new(net::NetMetrics::default());
     let server = Rc::new(net::Server::new(Rc::new(router), None, node.config.server.clone(), metrics.clone()));
     let (handler_host, coordinator) = (host.clone(), coordinator.cloned());

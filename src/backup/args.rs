@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use backup::{Archive, BackupOptions, Cluster, Mode, RestoreOptions, Selection};
+use backup::{Archive, BackupOptions, Cluster, KeyspaceMatch, Mode, RestoreOptions, Selection};
 use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use proto::backup::CompressionType;
@@ -62,6 +62,12 @@ pub struct RestoreArgs {
     pub(super) storage: StorageArgs,
     #[command(flatten)]
     range: RangeArgs,
+    /// ID in the backup of the keyspace to restore into --keyspace. Defaults to that of the same name.
+    #[arg(long, value_name = "ID", requires = "keyspace", value_parser = clap::value_parser!(u32).range(..1 << 24))]
+    source_keyspace_id: Option<u32>,
+    /// Restore each keyspace under its ID in the backup, whatever name that ID has in this cluster.
+    #[arg(long, conflicts_with = "source_keyspace_id")]
+    keep_keyspace_ids: bool,
     /// Restore into a range that has keys. The backup's keys replace equal ones, and the others stay.
     #[arg(long)]
     allow_non_empty: bool,
@@ -132,6 +138,11 @@ impl RestoreArgs {
     pub(super) fn options(&self) -> Result<RestoreOptions> {
         Ok(RestoreOptions {
             selection: self.range.selection()?,
+            keyspace_match: match self.source_keyspace_id {
+                Some(id) => KeyspaceMatch::SourceId(id),
+                None if self.keep_keyspace_ids => KeyspaceMatch::Id,
+                None => KeyspaceMatch::Name,
+            },
             allows_non_empty: self.allow_non_empty,
             bytes_per_second: self.rate_limit,
             concurrency: self.concurrency.map(usize::from),

@@ -23,12 +23,14 @@ use serde_json::Value;
 pub(crate) use contents::Depth;
 use retry::{Attempt, Failure};
 
+use crate::manifest::Keyspaces;
 use crate::range::KeyRange;
 use crate::{Error, Result, Selection};
 
 /// The time limit of a request that may read a whole region. Pings detect a dead store sooner.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+const KEYSPACES_PER_PAGE: u32 = 1024;
 
 /// A connection to a cluster, bound to one core.
 pub struct Cluster {
@@ -91,6 +93,18 @@ impl Cluster {
             return Err(Error::Invalid("--keyspace needs a cluster with storage.api-version = 2".into()));
         }
         self.retry("find the keyspace", async || Ok(Some(self.pd.keyspace_id(name).await?))).await
+    }
+
+    pub(crate) async fn keyspaces(&self) -> Result<Keyspaces> {
+        let mut all = Keyspaces::new();
+        loop {
+            let (start, known) = (all.last_key_value().map_or(0, |(id, _)| id + 1), all.len());
+            let list = async || Ok(self.pd.keyspaces(start, KEYSPACES_PER_PAGE).await?);
+            all.extend(self.retry("list the keyspaces", list).await?.into_iter().map(|meta| (meta.id, meta.name)));
+            if all.len() == known {
+                return Ok(all);
+            }
+        }
     }
 
     /// Returns the ids of the stores that may lead regions, which excludes removed stores and TiFlash.

@@ -78,7 +78,7 @@ impl<'a> Checkpoint<'a> {
     pub(super) async fn save(&self) -> Result<()> {
         let pieces = Some(self.pieces());
         if self.saved.get() != pieces {
-            let stored = codec::encode(self.archive, &self.meta.borrow())?;
+            let stored = codec::encode(self.archive, &self.meta.borrow(), None)?;
             self.archive.storage.put(CHECKPOINT, stored).await?;
             self.saved.set(pieces);
         }

@@ -12,13 +12,15 @@ use std::time::Duration;
 
 use futures_util::future::try_join3;
 use proto::backup::{BackupMeta, CompressionType};
+use proto::kvrpcpb::ApiVersion;
 
 use checkpoint::Checkpoint;
 
 use crate::cluster::claim::Claim;
 use crate::cluster::gc::{GcHold, GcRequest};
 use crate::cluster::retry::{guarded, interruption, tidy};
-use crate::manifest::{self, MANIFEST, codec};
+use crate::manifest::{self, Keyspaces, MANIFEST, codec};
+use crate::scope::Scope;
 use crate::{Archive, Cluster, Error, Mode, Progress, Result, Selection, Summary, Unit};
 
 /// What to back up, and how.
@@ -102,7 +104,7 @@ impl Run<'_> {
         }
         hold.renew().await?;
         let meta = checkpoint.into_manifest();
-        self.publish(&meta).await?;
+        self.publish(&meta, &scope).await?;
         hold.release().await;
         if meta.files.is_empty() && meta.start_version == 0 {
             self.progress.note(&format!("warning: the backup is empty, because the range has no {} data", scope.mode));
@@ -110,8 +112,18 @@ impl Run<'_> {
         Ok(Summary::of(&meta, &meta.files))
     }
 
-    async fn publish(&self, meta: &BackupMeta) -> Result<()> {
-        let stored = codec::encode(self.archive, meta)?;
+    /// Returns the keyspaces that overlap `scope`. An id never changes its name, so a list from after the copy is complete.
+    async fn keyspaces(&self, scope: &Scope) -> Result<Option<Keyspaces>> {
+        if scope.api != ApiVersion::V2 {
+            return Ok(None);
+        }
+        let mut keyspaces = self.cluster.keyspaces().await?;
+        keyspaces.retain(|id, _| scope.mode.keyspace(*id).intersect(&scope.range).is_some());
+        Ok(Some(keyspaces))
+    }
+
+    async fn publish(&self, meta: &BackupMeta, scope: &Scope) -> Result<()> {
+        let stored = codec::encode(self.archive, meta, self.keyspaces(scope).await?)?;
         // A request that the storage client has repeated finds its own file.
         let is_written = self.archive.storage.put_if_absent(MANIFEST, stored.clone()).await?
             || self.archive.read(MANIFEST).await? == Some(stored);

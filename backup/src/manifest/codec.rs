@@ -1,21 +1,37 @@
 //! The bytes of `backupmeta`, which the checkpoint shares.
 //!
 //! The file is a `BackupMeta` message. br's has no checksum. Ours ends with the field `backup_result`, which br does
-//! not read, and which holds the SHA-256 of the bytes before it.
+//! not read, and which holds the SHA-256 of the bytes before it. A field that br does not know precedes it, with the
+//! names of the keyspaces.
 
 use bytes::Bytes;
 use prost::Message as _;
 use proto::backup::BackupMeta;
 
+use super::{Keyspaces, unsupported};
 use crate::{Archive, Error, Result};
 
 /// The start of `br_version` in the backups that this crate writes.
 pub(super) const WRITER: &str = "Basalt";
 const DIGEST_PREFIX: &str = "sha256:";
+const KEYSPACES_VERSION: u32 = 1;
+
+/// The fields that Basalt adds to `BackupMeta`. Their numbers are far above br's.
+#[derive(prost::Message)]
+struct Extension {
+    /// 0 if the backup does not record keyspaces.
+    #[prost(uint32, tag = "1000")]
+    keyspaces_version: u32,
+    #[prost(btree_map = "uint32, string", tag = "1001")]
+    keyspaces: Keyspaces,
+}
 
 /// Returns the stored form of `meta`, whose `backup_result` must be empty.
-pub(crate) fn encode(archive: &Archive, meta: &BackupMeta) -> Result<Bytes> {
+pub(crate) fn encode(archive: &Archive, meta: &BackupMeta, keyspaces: Option<Keyspaces>) -> Result<Bytes> {
     let mut plain = meta.encode_to_vec();
+    if let Some(keyspaces) = keyspaces {
+        plain.extend(Extension { keyspaces_version: KEYSPACES_VERSION, keyspaces }.encode_to_vec());
+    }
     plain.extend(trailer(&plain));
     archive.seal(plain)
 }
@@ -27,6 +43,15 @@ pub(crate) fn decode(archive: &Archive, name: &'static str, stored: &Bytes) -> R
         true => Error::WrongKey(name),
         false => Error::Undecodable(name),
     })
+}
+
+/// Returns the keyspaces of a file that [`decode`] has accepted, if it records them.
+pub(super) fn decode_keyspaces(archive: &Archive, stored: &Bytes) -> Result<Option<Keyspaces>> {
+    match archive.unseal(stored).and_then(|plain| Extension::decode(plain).ok()) {
+        Some(Extension { keyspaces_version: 0, .. }) => Ok(None),
+        Some(Extension { keyspaces_version: KEYSPACES_VERSION, keyspaces }) => Ok(Some(keyspaces)),
+        _ => Err(unsupported("its list of keyspaces has a newer version")),
+    }
 }
 
 fn trailer(body: &[u8]) -> Vec<u8> {

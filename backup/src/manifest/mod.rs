@@ -22,6 +22,9 @@ pub(crate) const MANIFEST: &str = "backupmeta";
 /// The value of `BackupMeta::version` in version 2.
 const VERSION_MAX: i32 = 1;
 
+/// The names of API V2 keyspaces, by id.
+pub(crate) type Keyspaces = BTreeMap<u32, String>;
+
 /// The figures of a backup, or of the part that was restored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
@@ -71,6 +74,8 @@ pub(crate) struct Manifest {
     pub(crate) meta: BackupMeta,
     /// Identifies the backup.
     pub(crate) digest: Bytes,
+    /// The source's keyspaces in the backup's range. br and release 0.2.0 do not record them.
+    pub(crate) keyspaces: Option<Keyspaces>,
 }
 
 impl Manifest {
@@ -82,7 +87,8 @@ impl Manifest {
             return Err(unsupported("its metadata has a newer version"));
         }
         read_indexes(archive, &mut meta).await?;
-        Ok(Manifest { meta, digest: external_storage::sha256(&stored) })
+        let keyspaces = codec::decode_keyspaces(archive, &stored)?;
+        Ok(Manifest { meta, keyspaces, digest: external_storage::sha256(&stored) })
     }
 
     /// Groups the files of a raw or transactional backup by their range, in key order.

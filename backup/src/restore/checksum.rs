@@ -1,25 +1,32 @@
-//! Compares the restored keys of a piece with the checksums in the backup's metadata.
+//! Compares the restored keys of a piece with the backup.
+//!
+//! The checksums in the metadata usually suffice. Raw keys that may have expired, have another prefix or are only a part
+//! of their file are compared one by one, by their region's leader.
 
 use std::fmt;
 
 use prost::Message as _;
+use proto::import_sstpb::DownloadRequest;
 use proto::kvrpcpb::{self as kv, ApiVersion};
-use proto::{coprocessor as cop, tipb};
+use proto::rpc::{Channel as _, Code};
+use proto::{coprocessor as cop, rpc, tipb};
 
 use super::Run;
+use super::download::new_uuid;
+use super::placement::{Part, PlacedPiece};
 use crate::cluster::retry::{self, Attempt, Failure};
 use crate::cluster::{Region, call_context};
-use crate::manifest::Piece;
 use crate::range::KeyRange;
 use crate::{Error, Mode, Result, Summary};
 
 /// The type of a coprocessor request for a checksum.
 const CHECKSUM: i64 = 105;
+const CHECK_RAW: &str = "/basalt.Restore/CheckRaw";
 
 pub(super) enum Comparison {
     Equal,
     Different(Error),
-    /// The stores cannot compute the checksum of exactly the keys in the piece's files.
+    /// The stores cannot compare exactly the restored keys.
     Impossible,
 }
 
@@ -46,35 +53,77 @@ impl fmt::Display for Checksum {
 
 impl Run<'_> {
     /// Compares the keys that are visible at `ts` in the range of `piece`, which must hold no others.
-    pub(super) async fn compare(&self, piece: &Piece<'_>, ts: u64) -> Result<Comparison> {
+    pub(super) async fn compare(&self, piece: &PlacedPiece<'_>, ts: u64) -> Result<Comparison> {
         let is_raw = self.scope.mode == Mode::Raw;
-        if !self.scope.range.covers(&piece.range) {
-            return Ok(Comparison::Impossible);
-        }
-        let mut found = Checksum::default();
-        for range in self.scope.readable_parts(&piece.range) {
-            let visit = async |region: &Region, part: &KeyRange| match self.scope.user(part) {
-                None => Ok(None),
-                Some(keys) if is_raw => self.raw_checksum(region, keys).await.map(Some),
-                Some(keys) => self.txn_checksum(region, keys, ts).await.map(Some),
-            };
-            let mut walk = self.cluster.walk("compute a checksum", self.scope.stored(&range));
-            while let Some(part) = walk.next(&visit).await? {
-                let Some(part) = part else { return Ok(Comparison::Impossible) };
-                found.add(part);
-            }
-        }
         let Summary { checksum: crc, keys, bytes, .. } = Summary::of(&self.manifest.meta, piece.files.iter().copied());
         let expected = Checksum { crc, keys, bytes };
-        Ok(if found == expected {
-            Comparison::Equal
-        } else if is_raw && self.scope.api != ApiVersion::V1 && found.keys < keys {
-            // Keys may have expired since the backup.
-            Comparison::Impossible
-        } else {
-            let (range, expected, found) = (piece.range.to_string(), expected.to_string(), found.to_string());
-            Comparison::Different(Error::Checksum { range, expected, found })
-        })
+        let may_have_expired = |found: Checksum| is_raw && self.scope.api != ApiVersion::V1 && found.keys < keys;
+        match self.checksum(piece, ts).await? {
+            Some(found) if found == expected => Ok(Comparison::Equal),
+            Some(found) if !may_have_expired(found) => {
+                let range = piece.parts.iter().map(|part| part.target.to_string()).collect::<Vec<_>>().join(" and ");
+                let (expected, found) = (expected.to_string(), found.to_string());
+                Ok(Comparison::Different(Error::Checksum { range, expected, found }))
+            }
+            _ if is_raw => self.compare_raw_keys(piece, ts).await,
+            _ => Ok(Comparison::Impossible),
+        }
+    }
+
+    /// Returns the checksum that a backup of the restored piece would have, if the stores can compute it.
+    async fn checksum(&self, piece: &PlacedPiece<'_>, ts: u64) -> Result<Option<Checksum>> {
+        let is_raw = self.scope.mode == Mode::Raw;
+        if !piece.is_whole || (is_raw && piece.parts.iter().any(|part| part.old_prefix != part.new_prefix)) {
+            return Ok(None);
+        }
+        let mut found = Checksum::default();
+        for part in &piece.parts {
+            let visit = async |region: &Region, stored: &KeyRange| match self.scope.user(stored) {
+                None => Ok(None),
+                Some(keys) if is_raw => self.raw_checksum(region, keys).await.map(Some),
+                Some(keys) => self.txn_checksum(region, part, keys, ts).await.map(Some),
+            };
+            for range in self.scope.readable_parts(&part.target) {
+                let mut walk = self.cluster.walk("compute a checksum", self.scope.stored(&range));
+                while let Some(sum) = walk.next(&visit).await? {
+                    let Some(sum) = sum else { return Ok(None) };
+                    found.add(sum);
+                }
+            }
+        }
+        Ok(Some(found))
+    }
+
+    /// Checks that each key of a raw piece, which has one file, is stored or has expired.
+    async fn compare_raw_keys(&self, piece: &PlacedPiece<'_>, ts: u64) -> Result<Comparison> {
+        base::rare::reached("a restore compares raw keys one by one");
+        let uuid = new_uuid()?;
+        for part in &piece.parts {
+            let visit = async |region: &Region, keys: &KeyRange| {
+                let request = self.download_request(piece.files[0], part, &self.sst_meta(&uuid, region, keys), ts);
+                self.check_raw(region, request).await.map_err(|failure| failure.at(region.leader.store_id))
+            };
+            let mut walk = self.cluster.walk("compare the restored keys", self.scope.stored(&part.target));
+            while let Some(comparison) = walk.next(&visit).await? {
+                if !matches!(comparison, Comparison::Equal) {
+                    return Ok(comparison);
+                }
+            }
+        }
+        Ok(Comparison::Equal)
+    }
+
+    async fn check_raw(&self, region: &Region, mut request: DownloadRequest) -> Attempt<Comparison> {
+        request.context = Some(self.cluster.context(region, b""));
+        let channel = self.cluster.channel(region.leader.store_id).await?;
+        let response = match channel.unary(CHECK_RAW, self.download_context(&request), rpc::encode(&request)).await {
+            // TiKV and release 0.2.0 lack the method.
+            Err(status) if status.code == Code::Unimplemented => return Ok(Comparison::Impossible),
+            response => response?,
+        };
+        let kv::RawScanResponse { region_error, mut kvs } = rpc::decode(response)?;
+        retry::check(region_error)?;
+        Ok(kvs.pop().map_or(Comparison::Equal, |pair| Comparison::Different(Error::KeyDiffers(pair.key))))
     }
 
     async fn raw_checksum(&self, region: &Region, keys: KeyRange) -> Attempt<Checksum> {
@@ -89,9 +138,11 @@ impl Run<'_> {
         if response.error.is_empty() { Ok(sum) } else { Err(Failure::Unknown(response.error)) }
     }
 
-    async fn txn_checksum(&self, region: &Region, keys: KeyRange, start_ts: u64) -> Attempt<Checksum> {
+    async fn txn_checksum(&self, region: &Region, part: &Part, keys: KeyRange, start_ts: u64) -> Attempt<Checksum> {
         // Any rule makes the keyspace prefix count, as it does in the files.
-        let plan = tipb::ChecksumRequest { rule: Some(Default::default()), ..Default::default() };
+        let rule =
+            tipb::ChecksumRewriteRule { old_prefix: part.old_prefix.clone(), new_prefix: part.new_prefix.clone() };
+        let plan = tipb::ChecksumRequest { rule: Some(rule), ..Default::default() };
         let request = cop::Request {
             context: Some(self.cluster.context(region, &keys.start)),
             tp: CHECKSUM,

@@ -65,8 +65,9 @@ impl Run<'_> {
 
     /// Gives each piece a region of its own, and spreads the new regions while they are empty.
     pub(super) async fn split_and_scatter(&self) -> Result<()> {
-        let starts = self.pieces.iter().map(|piece| &piece.range.start);
-        let keys: Vec<Bytes> = starts.filter(|start| **start > self.scope.range.start).cloned().collect();
+        let starts = self.pieces.iter().map(|piece| &piece.parts[0].target.start);
+        let mut keys: Vec<Bytes> = starts.filter(|start| **start > self.scope.range.start).cloned().collect();
+        keys.sort_unstable();
         self.progress.start("splitting", keys.len() as u64, Unit::Regions);
         let (mut rest, mut created) = (&keys[..], Vec::new());
         while !rest.is_empty() {

@@ -1,29 +1,35 @@
 //! Restores a backup.
 //!
-//! `record` decides whether the range may be written, and keeps the progress in PD. `layout` prepares the regions,
-//! `ingest` loads one piece, and `checksum` compares it with the backup.
+//! `placement` matches the keyspaces. `record` decides whether the range may be written, and keeps the progress in PD.
+//! `layout` prepares the regions. `ingest` loads one piece through `download`, and `checksum` compares it with the backup.
 //!
 //! Versioned data is ingested at a new timestamp of the target. With its original timestamps, it could be hidden by
 //! newer deletes in a range that looks empty, or join old versions below the GC safe point, which each replica removes
 //! at its own pace.
 
 mod checksum;
+mod download;
 mod ingest;
 mod layout;
+mod placement;
 mod record;
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use base::Instant;
 use futures_util::future::try_join4;
 use futures_util::{StreamExt as _, stream};
 use proto::kvrpcpb::ApiVersion;
 use serde_json::json;
 
 use checksum::Comparison;
+pub use placement::KeyspaceMatch;
+use placement::{PlacedPiece, Placement};
 use record::Record;
 
+use crate::cluster::Depth;
 use crate::cluster::claim::Claim;
 use crate::cluster::gc::{GcHold, GcRequest};
 use crate::cluster::retry::{guarded, interruption, keep, tidy};
@@ -43,6 +49,8 @@ const PIECES_PER_STORE: usize = 4;
 pub struct RestoreOptions {
     /// The part of the backup.
     pub selection: Selection,
+    /// Which keyspace of the backup belongs in which of the target.
+    pub keyspace_match: KeyspaceMatch,
     /// Overwrites the keys that the range already has.
     pub allows_non_empty: bool,
     /// The download limit of each store; 0 for none.
@@ -58,7 +66,7 @@ pub struct RestoreSummary {
     pub files: Summary,
     /// The number of key ranges with data.
     pub ranges: u64,
-    /// Those whose checksum was compared with the backup's.
+    /// Those that were compared with the backup.
     pub verified_ranges: u64,
 }
 
@@ -69,15 +77,17 @@ struct Run<'a> {
     options: &'a RestoreOptions,
     progress: &'a dyn Progress,
     manifest: &'a Manifest,
-    /// The keys to restore.
+    /// The target's keys that the restore may write.
     scope: Scope,
-    /// The pieces that overlap `scope`, in key order.
-    pieces: Vec<Piece<'a>>,
+    /// The pieces with selected keys, in the order of the backup.
+    pieces: Vec<PlacedPiece<'a>>,
     /// Names the range in PD.
     id: String,
     concurrency: usize,
     /// The stores that have received the rate limit.
     limited_stores: RefCell<BTreeSet<u64>>,
+    /// When each store that does not respond was last tried.
+    unreachable_stores: RefCell<BTreeMap<u64, Instant>>,
 }
 
 /// Restores the backup in `archive`, or continues an interrupted restore of it. SIGINT and SIGTERM interrupt it.
@@ -91,12 +101,31 @@ pub async fn restore(
     progress: &dyn Progress,
 ) -> Result<RestoreSummary> {
     let manifest = &Manifest::load(archive).await?;
-    let scope = target_scope(cluster, manifest::scope_of(&manifest.meta)?, &options.selection).await?;
-    let mut pieces = manifest.pieces(&scope)?;
-    pieces.retain(|piece| piece.range.intersect(&scope.range).is_some());
+    let source = manifest::scope_of(&manifest.meta)?;
+    check_api(cluster, &source)?;
+    let placement = Placement::new(cluster, manifest, &source, options).await?;
+    let scope = Scope { mode: source.mode, api: cluster.api, range: placement.range.clone() };
+    let all_pieces = manifest.pieces(&source)?;
+    let pieces = all_pieces.iter().filter_map(|piece| placement.place(piece)).collect();
     let concurrency = options.concurrency.unwrap_or(PIECES_PER_STORE * cluster.stores().await?.len()).max(1);
-    let (id, limited_stores) = (record::range_id(&scope), RefCell::default());
-    let run = Run { cluster, archive, options, progress, manifest, scope, pieces, id, concurrency, limited_stores };
+    let (id, (limited_stores, unreachable_stores)) = (record::range_id(&scope), Default::default());
+    let run = Run {
+        cluster,
+        archive,
+        options,
+        progress,
+        manifest,
+        scope,
+        pieces,
+        id,
+        concurrency,
+        limited_stores,
+        unreachable_stores,
+    };
+    run.refuse_unmatched(&placement, &all_pieces).await?;
+    if run.pieces.is_empty() && manifest.meta.start_version == 0 {
+        progress.note("warning: the backup has no keys in the selected range");
+    }
     let claim = Claim::acquire(cluster, "restore", &run.id).await?;
     let result = guarded(run.check_and_load(), claim.keep()).await;
     claim.release().await;
@@ -104,8 +133,7 @@ pub async fn restore(
     Ok(RestoreSummary { files, ranges: run.pieces.len() as u64, verified_ranges: result? })
 }
 
-/// Returns the selected part of the backup's scope, in the target's API version.
-async fn target_scope(cluster: &Cluster, source: Scope, selection: &Selection) -> Result<Scope> {
+fn check_api(cluster: &Cluster, source: &Scope) -> Result<()> {
     // br records API V1 for the transactional data of any cluster. The stores refuse keys that do not fit.
     let is_br_txn = (source.mode, source.api, cluster.api) == (Mode::Txn, ApiVersion::V1, ApiVersion::V2);
     if source.api != cluster.api && !is_br_txn {
@@ -113,14 +141,23 @@ async fn target_scope(cluster: &Cluster, source: Scope, selection: &Selection) -
         let remedy = "restore into a cluster with the source's storage.api-version and storage.enable-ttl";
         return Err(Error::Invalid(format!("the backup has API {source}, but the cluster has {target}; {remedy}")));
     }
-    let selected = selection.range(source.mode, cluster.api, cluster.keyspace(selection).await?)?;
-    let outside = || Error::Invalid(format!("the backup covers only {}; choose keys in it", source.range));
-    let range = selected.and_then(|selected| selected.intersect(&source.range)).ok_or_else(outside)?;
-    Ok(Scope { api: cluster.api, range, ..source })
+    Ok(())
 }
 
 impl Run<'_> {
-    /// Returns the number of pieces whose checksums were compared.
+    /// Fails if the backup has a selected key for which the target has no keyspace.
+    async fn refuse_unmatched(&self, placement: &Placement, pieces: &[Piece<'_>]) -> Result<()> {
+        for (range, why) in &placement.unmatched {
+            for piece in range.overlapping(pieces, |piece| &piece.range) {
+                if self.has_keys_in(piece, range).await? {
+                    return Err(Error::Invalid(why.clone()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of pieces that were compared with the backup.
     async fn check_and_load(&self) -> Result<u64> {
         let record = RefCell::new(self.admit().await?);
         let files = self.pieces.iter().flat_map(|piece| piece.files.iter().copied()).collect();
@@ -137,7 +174,10 @@ impl Run<'_> {
         let load = async {
             self.pause().await?;
             self.split_and_scatter().await?;
-            self.load_pieces(ts, &record).await
+            let verified = self.load_pieces(ts, &record).await?;
+            let has_keys = self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
+            record.borrow_mut().was_left_empty = !has_keys;
+            Ok(verified)
         };
         let stay_paused = keep(PAUSE_TTL / 6, async || self.pause().await);
         let upkeep = try_join4(hold.keep(), stay_paused, keep(SAVE_INTERVAL, &save), interruption());
@@ -168,10 +208,10 @@ impl Run<'_> {
     }
 
     async fn load_pieces(&self, ts: u64, record: &RefCell<Record>) -> Result<u64> {
-        let bytes = |piece: &Piece| Summary::of(&self.manifest.meta, piece.files.iter().copied()).file_bytes;
+        let bytes = |piece: &PlacedPiece| Summary::of(&self.manifest.meta, piece.files.iter().copied()).file_bytes;
         self.progress.start("restoring", self.pieces.iter().map(bytes).fold(0, u64::saturating_add), Unit::Bytes);
         let Record { loaded_pieces, is_exclusive, .. } = *record.borrow();
-        let load = async |(number, piece): (u64, &Piece<'_>)| {
+        let load = async |(number, piece): (u64, &PlacedPiece<'_>)| {
             let is_verified = self.load_piece(piece, ts, number < loaded_pieces, is_exclusive).await?;
             self.progress.advance(bytes(piece));
             Ok::<_, Error>((number, is_verified))
@@ -190,15 +230,15 @@ impl Run<'_> {
         Ok(verified)
     }
 
-    /// Ingests a piece, unless an earlier run has and it is still there. Returns whether its checksum was compared.
-    async fn load_piece(&self, piece: &Piece<'_>, ts: u64, was_loaded: bool, is_exclusive: bool) -> Result<bool> {
+    /// Ingests a piece, unless an earlier run has and a comparison proves that it is still there. Returns whether it
+    /// was compared.
+    async fn load_piece(&self, piece: &PlacedPiece<'_>, ts: u64, was_loaded: bool, is_exclusive: bool) -> Result<bool> {
         let compare = async || if is_exclusive { self.compare(piece, ts).await } else { Ok(Comparison::Impossible) };
         if was_loaded {
-            match compare().await? {
-                Comparison::Equal => return Ok(true),
-                Comparison::Impossible => return Ok(false),
-                Comparison::Different(_) => {}
+            if matches!(compare().await?, Comparison::Equal) {
+                return Ok(true);
             }
+            base::rare::reached("a resumed restore ingests a piece again");
         }
         self.ingest(piece, ts).await?;
         match compare().await? {

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::Run;
+use super::{KeyspaceMatch, Run};
 use crate::cluster::Depth;
 use crate::cluster::retry::Failure;
 use crate::manifest::Manifest;
@@ -24,11 +24,17 @@ pub(super) struct Record {
     /// Whether the range holds nothing but the backup's keys, so that checksums can be compared.
     #[prost(bool, tag = "4")]
     pub(super) is_exclusive: bool,
-    /// The number of pieces at the start of the range that are restored.
+    /// The number of pieces at the start of the range that were restored. Their keys may have been deleted since.
     #[prost(uint64, tag = "5")]
     pub(super) loaded_pieces: u64,
     #[prost(bool, tag = "6")]
     pub(super) is_finished: bool,
+    /// Whether the last finished restore left no key in the range. Otherwise an empty range has lost its keys.
+    #[prost(bool, tag = "7")]
+    pub(super) was_left_empty: bool,
+    /// How keyspaces were matched: empty for by name, `id`, or the id in the source.
+    #[prost(string, tag = "8")]
+    keyspace_match: String,
 }
 
 /// Why a restore may not write to its range.
@@ -50,13 +56,20 @@ impl Run<'_> {
         let get = async || Ok(self.cluster.pd.etcd_get(&self.record_key()).await?);
         let last = self.cluster.retry("look for an earlier restore", get).await?;
         let last = last.and_then(|entry| Record::decode(entry.value).ok());
+        let keyspace_match = match self.options.keyspace_match {
+            KeyspaceMatch::Name => String::new(),
+            KeyspaceMatch::Id => "id".into(),
+            KeyspaceMatch::SourceId(id) => id.to_string(),
+        };
+        // An interrupted run with another match has left the keys of other keyspaces.
+        let last = last.filter(|last| last.is_finished || last.keyspace_match == keyspace_match);
         let is_empty = !self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
         match decide(self.manifest, last, is_empty, self.options.allows_non_empty) {
             Ok(record) => {
                 if record.loaded_pieces > 0 {
                     self.progress.note("resuming the interrupted restore");
                 }
-                Ok(record)
+                Ok(Record { keyspace_match, ..record })
             }
             Err(Refusal::NotEmpty) => Err(Error::NotEmpty(self.scope.range.to_string())),
             Err(Refusal::NoBase) => Err(Error::NoBase(self.manifest.meta.start_version)),
@@ -89,12 +102,12 @@ fn decide(manifest: &Manifest, last: Option<Record>, is_empty: bool, is_allowed:
             && last.source == new.source
             && (meta.start_version..=meta.end_version).contains(&last.backup_ts)
     };
-    match last {
+    match last.filter(|last| !is_empty || last.was_left_empty) {
         _ if is_empty && !is_incremental => Ok(Record { is_exclusive: true, ..new }),
         Some(last) if last.digest == new.digest && !last.is_finished => {
             Ok(Record { is_exclusive: last.is_exclusive && !is_allowed, ..last })
         }
-        Some(last) if is_incremental && is_base(&last) => Ok(new),
+        Some(last) if is_incremental && is_base(&last) => Ok(Record { was_left_empty: is_empty, ..new }),
         _ if is_allowed => Ok(new),
         _ => Err(if is_incremental { Refusal::NoBase } else { Refusal::NotEmpty }),
     }
@@ -109,7 +122,16 @@ mod tests {
     #[test]
     fn only_an_empty_range_an_interrupted_run_or_a_base_admits_a_restore() {
         let last = |digest: &'static str, source, backup_ts, is_finished| {
-            Some(Record { digest: digest.into(), source, backup_ts, is_exclusive: true, loaded_pieces: 3, is_finished })
+            Some(Record {
+                digest: digest.into(),
+                source,
+                backup_ts,
+                is_exclusive: true,
+                loaded_pieces: 3,
+                is_finished,
+                was_left_empty: digest == "empty",
+                keyspace_match: String::new(),
+            })
         };
         // The backup is "new", of cluster 1 at timestamp 20. The result is whether it is exclusive, and where it starts.
         for (since_ts, last, is_empty, is_allowed, expected) in [
@@ -124,6 +146,9 @@ mod tests {
             (10, None, true, false, Err(Refusal::NoBase)),
             (10, None, false, true, Ok((false, 0))),
             (10, last("old", 1, 10, true), false, false, Ok((false, 0))),
+            (10, last("old", 1, 10, true), true, false, Err(Refusal::NoBase)),
+            (10, last("new", 1, 20, false), true, false, Err(Refusal::NoBase)),
+            (10, last("empty", 1, 10, true), true, false, Ok((false, 0))),
             (10, last("old", 1, 15, true), false, false, Ok((false, 0))),
             (10, last("old", 1, 10, false), false, false, Err(Refusal::NoBase)),
             (10, last("old", 1, 9, true), false, false, Err(Refusal::NoBase)),
@@ -132,7 +157,7 @@ mod tests {
         ] {
             let case = format!("{since_ts} {last:?} {is_empty} {is_allowed}");
             let meta = BackupMeta { cluster_id: 1, start_version: since_ts, end_version: 20, ..Default::default() };
-            let decided = decide(&Manifest { meta, digest: "new".into() }, last, is_empty, is_allowed);
+            let decided = decide(&Manifest { meta, digest: "new".into(), keyspaces: None }, last, is_empty, is_allowed);
             assert_eq!(decided.map(|record| (record.is_exclusive, record.loaded_pieces)), expected, "{case}");
         }
     }

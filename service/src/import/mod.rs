@@ -7,6 +7,7 @@
 //!
 //! Requests are served on their connection's core, and their file I/O on the blocking pool.
 
+mod check;
 mod download;
 mod duplicates;
 mod peer;
@@ -28,6 +29,7 @@ use shard::{CoreHost, RegionError, ShardConfig, check_store};
 
 use crate::errors::region_error;
 use crate::tikv::WRONG_CLUSTER;
+pub use check::add_check_service;
 
 /// The longest suspension of imports, as in TiKV.
 const SUSPEND_MAX: Duration = Duration::from_secs(6 * 3600);

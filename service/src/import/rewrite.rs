@@ -51,6 +51,10 @@ impl Rewriter {
         let (start, end) = match (start, end) {
             (Err(Ordering::Greater), _) | (_, Err(Ordering::Less)) => (Vec::new(), Some(Vec::new())),
             (start, Ok(end)) if is_inclusive => (start.unwrap_or_default(), Some([&end[..], &[0]].concat())),
+            // A file may hold several keyspaces, of which the request selects one up to its end.
+            (start, Err(Ordering::Greater)) if !has_user_keys && sst.end_key_exclusive => {
+                (start.unwrap_or_default(), prefix_end(&rule.old_key_prefix))
+            }
             (start, end) => (start.unwrap_or_default(), end.ok()),
         };
         let (user_key, new_key, new_value) = Default::default();
@@ -123,6 +127,12 @@ impl Rewriter {
         self.new_value = record.encode();
         Ok(true)
     }
+}
+
+/// Returns the lowest key above all keys with `prefix`, if there is one.
+fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
+    let last = prefix.iter().rposition(|byte| *byte != 0xFF)?;
+    Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }
 
 fn not_versioned() -> StagingError {

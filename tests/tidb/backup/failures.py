@@ -10,7 +10,7 @@ from pathlib import Path
 from harness.cluster import Cluster
 from harness.process import Failure, Process
 
-from .methods import Backup, Method, verify
+from .methods import Backup, Br, Method, verify
 from .scenarios import check_no_secrets
 from .site import Site, Skipped
 from .tools import SECONDS, expect_failure, started, throttled_writes, wait_until_midway
@@ -98,7 +98,10 @@ def kill(method: Method, site: Site) -> None:
         with started(method.restore(site, cluster, backup, is_slow=True)) as restore:
             node = _wait_for_download(cluster, restore, files)
             node.kill()
-            method.expect_node_down(restore)
+            if isinstance(method, Br):
+                method.expect_node_down(restore)
+            else:
+                _wait_for_download(cluster, restore, _staged_files(cluster))
         cluster.restart(node)
         files = _staged_files(cluster)
         with started(method.restore(site, cluster, backup, is_slow=True)) as restore:

@@ -12,7 +12,7 @@ from harness.process import Process
 
 from .bank import DATABASE, Snapshot
 from .site import Site
-from .tools import SECONDS, basalt, br, expect_failure
+from .tools import SECONDS, basalt, br
 
 KEY = "00112233445566778899aabbccddeeff" * 2
 # Per node. At this rate, a copy of the bank takes several seconds.
@@ -65,10 +65,6 @@ class Commands:
     name = "commands"
     full_disk_error = "No space left"
     outage_error = "(?i)connection refused"
-
-    @staticmethod
-    def expect_node_down(restore: Process) -> None:
-        expect_failure(restore, "no progress")
 
     @staticmethod
     def _run(site: Site, cluster: Cluster, verb: str, backup: Backup, is_slow: bool, *more: object) -> Process:
