@@ -3,6 +3,8 @@
 //! A run is a function of its seed. It lasts at least [`Plan::operations`] operations and [`Plan::duration`] of virtual
 //! time, then checks every key, the histories of the hot keys, and all replicas. A violation causes a panic.
 
+pub mod backup_client;
+mod backup_scenario;
 mod balance_scenario;
 mod cluster;
 mod durability;

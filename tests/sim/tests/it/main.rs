@@ -1,4 +1,5 @@
 //! The tests that run in the simulator, in one binary so that they are compiled and linked once.
 
+mod backups;
 mod pd_heartbeats;
 mod simulator;

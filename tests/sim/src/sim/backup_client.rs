@@ -1,0 +1,70 @@
+//! Backups and restores by the real `backup` crate, for a task on a simulated client machine.
+//!
+//! A run must call [`reset_storage`] before its first backup. Both commands may run under any faults, and may be
+//! dropped. A failed one continues when it is called again with the same arguments.
+
+use std::time::Duration;
+
+use backup::{Archive, BackupOptions, Cluster, KeyspaceMatch, Progress, RestoreOptions, Unit};
+pub use backup::{Error, Mode, Selection};
+use bytes::Bytes;
+pub use external_storage::sim::{Faults as StorageFaults, reset as reset_storage, set_faults as set_storage_faults};
+use proto::backup::CompressionType;
+
+use super::pd_group::PD_ENDPOINTS;
+
+/// How long a step is retried without progress.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a failed backup holds GC back.
+const GC_TTL: Duration = Duration::from_secs(30);
+
+/// Backs up the selected keys to `location`. Returns the timestamp of the snapshot, which is 0 for raw data.
+///
+/// Under API V2, the bounds include the keyspace's prefix unless the selection names a keyspace.
+///
+/// # Errors
+/// Those of [`backup::back_up`]. After [`Error::Finished`], an earlier call has completed the backup.
+pub async fn back_up(location: &str, mode: Mode, selection: Selection) -> Result<u64, Error> {
+    let options = BackupOptions {
+        selection,
+        mode: Some(mode),
+        backup_ts: None,
+        since_ts: None,
+        compression: CompressionType::Lz4,
+        bytes_per_second: 0,
+        gc_ttl: GC_TTL,
+    };
+    let (cluster, archive) = connect(location).await?;
+    Ok(Box::pin(backup::back_up(&cluster, &archive, &options, &Silent)).await?.backup_ts)
+}
+
+/// Restores all of the backup in `location`. Versioned keys get a timestamp from during the call.
+///
+/// # Errors
+/// Those of [`backup::restore`]. Any part of the backup may then be ingested, even after the call has returned.
+pub async fn restore(location: &str, allows_non_empty: bool) -> Result<(), Error> {
+    let options = RestoreOptions {
+        selection: Selection::default(),
+        keyspace_match: KeyspaceMatch::Name,
+        allows_non_empty,
+        bytes_per_second: 0,
+        concurrency: None,
+    };
+    let (cluster, archive) = connect(location).await?;
+    Box::pin(backup::restore(&cluster, &archive, &options, &Silent)).await.map(drop)
+}
+
+async fn connect(location: &str) -> Result<(Cluster, Archive), Error> {
+    let endpoints: Vec<String> = PD_ENDPOINTS.split(',').map(str::to_owned).collect();
+    let cluster = Box::pin(Cluster::connect(&endpoints, None, RETRY_TIMEOUT)).await?;
+    let key = Some(Bytes::from_static(&[7; 16]));
+    Ok((cluster, Archive::open(&format!("/backups/{location}"), key).await?))
+}
+
+struct Silent;
+
+impl Progress for Silent {
+    fn start(&self, _: &'static str, _: u64, _: Unit) {}
+    fn advance(&self, _: u64) {}
+    fn note(&self, _: &str) {}
+}

@@ -1,0 +1,15 @@
+//! Backup and restore on the simulated storage.
+
+use basalt_tests::sim::{Cluster, Focus, Plan};
+
+fn restore_without_a_node(seed: u64, inline_bytes: usize) -> u64 {
+    Cluster::new(seed, Plan { nodes: 3, focus: Focus::FaultFree, ..Plan::default() })
+        .restore_without_a_node(inline_bytes)
+}
+
+#[test]
+fn a_backup_and_its_restore_are_a_function_of_the_seed() {
+    for seed in 0..2 {
+        assert_eq!(restore_without_a_node(seed, 1 << 20), restore_without_a_node(seed, 1 << 20), "seed {seed}");
+    }
+}
