@@ -91,6 +91,20 @@ FORBIDDEN = re.compile(
 OWN_RUNTIME = ("external-storage/src/threads.rs", "external-storage/src/s3/upload.rs")
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
 PURE_CRATES = ("base", "mvcc", "raftstore", "coprocessor")
+# Engine access that no `RangePlan` guards, and the parts of `shard` that may use it: those that act within a turn of
+# the Raft loop or before it starts, that replace a range themselves, or that change no data based on what they read.
+UNPLANNED = {
+    "engine.snapshot()": (
+        "state/",
+        "apply/load.rs",
+        "snapshot/install.rs",
+        "admin/split_keys.rs",
+        "consistency/",
+        "maintenance/gaps.rs",
+    ),
+    ".write_through(": ("state/", "admin/region_size.rs", "maintenance/repair"),
+    "engine.write(": ("state/", "snapshot/install.rs", "migration/target.rs", "driver/"),
+}
 
 
 def code_lines(path: Path) -> Iterator[tuple[int, str]]:
@@ -138,6 +152,9 @@ def check_shard(source: Path) -> Iterator[str]:
             for target in re.findall(r"\b(?:crate|super::super)::(\w*)", code):
                 if target not in earlier:
                     yield f"{path}:{number}: {module} may import only by a path into an earlier module: {code.strip()}"
+            for call, exempt in UNPLANNED.items():
+                if call in code and not str(path.relative_to(source)).startswith(exempt):
+                    yield f"{path}:{number}: a background task must use a RangePlan: {code.strip()}"
             if match := re.match(r"\s*(?:pub\S* )?(?:struct|enum) (\w+)", code):
                 defined.setdefault(match[1], set()).add(module)
             if match := re.match(r"impl(?:<.*?>)? (\w+)(?:<[^>]*>)? \{", code):

@@ -4,6 +4,9 @@
 //! by a newer one at or below the safe point is garbage whatever other SSTs hold. Above the bottommost level RocksDB
 //! turns a dropped record into a tombstone, so no older copy of the record reappears.
 //!
+//! The input may also hold records that a range tombstone has deleted. Such a record hides nothing, and a restore may
+//! since have written an older version of its key. The filter therefore looks the hiding record up in the database.
+//!
 //! The filter keeps records with a value in the default CF, because it cannot remove both atomically. It keeps `Delete`
 //! records, because other SSTs may hold versions that they hide. It defers those keys to the shard's GC worker.
 //!
@@ -14,7 +17,7 @@
 //! the snapshot contains.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
+use std::sync::{Arc, Mutex, PoisonError, TryLockError};
 
 use base::keys;
 use bytes::Bytes;
@@ -26,14 +29,13 @@ use super::{Horizons, SafePoints};
 /// Limit of the deferred keys. The GC worker's periodic scan finds the rest.
 const DEFERRED_KEYS_MAX: usize = 4096;
 /// The filter raises the GC horizon of the key ranges in which it drops entries. Such a range ends after this many
-/// consecutive kept entries.
+/// consecutive kept entries, and with its keyspace.
 const HORIZON_GAP: u64 = 1024;
 
 /// The GC state that an engine shares with its compaction threads: safe points, GC horizons, and the keys deferred to
 /// the GC worker. Neither a compaction nor the GC worker ever waits for the mutex of the deferred keys.
 #[derive(Debug, Default)]
 pub struct GcContext {
-    safe_points: RwLock<Option<Arc<SafePoints>>>,
     horizons: Horizons,
     pauses: AtomicU32,
     dropped: AtomicU64,
@@ -59,7 +61,7 @@ impl GcContext {
 
     /// Sets the safe points and returns whether they changed. The cluster's safe point never decreases.
     pub fn set_safe_points(&self, safe_points: impl Into<SafePoints>) -> bool {
-        let mut current = self.safe_points.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.horizons.safe_points.write().unwrap_or_else(PoisonError::into_inner);
         let mut next = safe_points.into();
         next.cluster = next.cluster.max(current.as_ref().map_or(0, |current| current.cluster));
         let has_changed = current.as_deref() != Some(&next);
@@ -69,7 +71,7 @@ impl GcContext {
 
     /// Returns the safe points, or `None` until PD has reported them.
     pub fn safe_points(&self) -> Option<Arc<SafePoints>> {
-        self.safe_points.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.horizons.safe_points.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the cluster's safe point, or 0 if there is none.
@@ -123,8 +125,8 @@ impl GcContext {
 
     /// Creates the filter for a new compaction.
     pub fn filter(self: &Arc<GcContext>) -> WriteCompactionFilter {
-        let is_paused = self.pauses.load(Ordering::SeqCst) > 0;
-        let safe_points = self.safe_points().filter(|points| !is_paused && points.highest() > 0);
+        let is_paused = || self.pauses.load(Ordering::SeqCst) > 0;
+        let safe_points = self.safe_points().filter(|points| !is_paused() && points.highest() > 0);
         WriteCompactionFilter {
             gc: self.clone(),
             safe_points,
@@ -155,20 +157,32 @@ pub struct WriteCompactionFilter {
 struct CurrentKey {
     encoded: Vec<u8>,
     classifier: GcClassifier,
-    /// The key is a valid memcomparable key, as transactions write them.
-    is_txn_key: bool,
+    /// The key is a valid memcomparable key, as transactions write them, and no lookup has found `hiding` deleted.
+    is_filtered: bool,
+    /// The commit timestamp of the record that hides the older ones.
+    hiding: Option<TimeStamp>,
+    /// The database still has that record.
+    is_confirmed: bool,
     is_deferred: bool,
 }
 
 impl WriteCompactionFilter {
-    /// Returns whether to drop the entry with engine key `key`.
+    /// Returns whether to drop the entry with engine key `key`, of an input that has no deleted entries.
     pub fn should_drop(&mut self, key: &[u8], value: &[u8]) -> bool {
-        let should_drop = self.is_droppable(key, value).unwrap_or(false);
+        self.should_drop_with(key, value, |_| true)
+    }
+
+    /// Like [`should_drop`](Self::should_drop), for any input. `exists` looks an engine key up in the write CF. It is
+    /// called at most once for each user key that has garbage.
+    pub fn should_drop_with(&mut self, key: &[u8], value: &[u8], exists: impl FnOnce(&[u8]) -> bool) -> bool {
+        let should_drop = self.is_droppable(key, value, exists).unwrap_or(false);
         match self.key.as_ref().filter(|_| should_drop) {
             None => self.kept += 1,
             Some(current) => {
                 let (end, horizon) = (key::after(&current.encoded), current.classifier.horizon());
-                match self.raised.last_mut().filter(|_| self.kept < HORIZON_GAP) {
+                let is_shared =
+                    |start: &[u8]| self.safe_points.as_ref().is_some_and(|points| points.are_shared(start, &end));
+                match self.raised.last_mut().filter(|last| self.kept < HORIZON_GAP && is_shared(&last.0)) {
                     Some(last) => (last.1, last.2) = (end, last.2.join(horizon)),
                     None => self.raised.push((current.encoded.clone(), end, horizon)),
                 }
@@ -179,7 +193,7 @@ impl WriteCompactionFilter {
     }
 
     /// Returns `None` for entries that no transaction wrote, and when the filter is disabled.
-    fn is_droppable(&mut self, key: &[u8], value: &[u8]) -> Option<bool> {
+    fn is_droppable(&mut self, key: &[u8], value: &[u8], exists: impl FnOnce(&[u8]) -> bool) -> Option<bool> {
         let safe_points = self.safe_points.as_ref()?;
         let (encoded, commit_ts) = key::split(keys::origin_key(key)?).ok()?;
         let safe_point = TimeStamp(safe_points.for_key(encoded));
@@ -187,11 +201,16 @@ impl WriteCompactionFilter {
             return Some(false);
         }
         if self.key.as_ref().is_none_or(|current| current.encoded != encoded) {
-            let is_txn_key = key::decode(encoded).is_ok();
-            let classifier = GcClassifier::new(safe_point);
-            self.key = Some(CurrentKey { encoded: encoded.to_vec(), classifier, is_txn_key, is_deferred: false });
+            self.key = Some(CurrentKey {
+                encoded: encoded.to_vec(),
+                classifier: GcClassifier::new(safe_point),
+                is_filtered: key::decode(encoded).is_ok(),
+                hiding: None,
+                is_confirmed: false,
+                is_deferred: false,
+            });
         }
-        let current = self.key.as_mut().filter(|current| current.is_txn_key)?;
+        let current = self.key.as_mut().filter(|current| current.is_filtered)?;
         let record = WriteRecord::decode(&Bytes::copy_from_slice(value)).ok()?;
         let decision = current.classifier.classify(commit_ts, &record);
         let must_defer =
@@ -199,7 +218,15 @@ impl WriteCompactionFilter {
         if must_defer && !std::mem::replace(&mut current.is_deferred, true) {
             self.gc.defer_key(encoded);
         }
-        Some(decision == GcDecision::Remove && !must_defer)
+        let is_garbage = decision == GcDecision::Remove && !must_defer;
+        if record.kind.is_data() {
+            let hiding = *current.hiding.get_or_insert(commit_ts);
+            if is_garbage && !current.is_confirmed {
+                current.is_confirmed = exists(&keys::data_key(&key::versioned(encoded, hiding)));
+                current.is_filtered = current.is_confirmed;
+            }
+        }
+        Some(is_garbage && current.is_filtered)
     }
 }
 
@@ -210,7 +237,7 @@ impl Drop for WriteCompactionFilter {
         if !self.raised.is_empty()
             && let Err(error) = self.gc.horizons.raise(&self.raised)
         {
-            tracing::error!(%error, "failed to persist the GC horizon; reads below the safe point may miss versions");
+            tracing::error!(%error, "failed to persist the GC horizon; after a restart, old reads may miss versions");
         }
         self.gc.dropped.fetch_add(self.dropped, Ordering::Relaxed);
     }
@@ -275,5 +302,30 @@ mod tests {
             gc.defer_key(&number.to_be_bytes());
         }
         assert_eq!(gc.take_deferred_keys().len(), DEFERRED_KEYS_MAX);
+    }
+
+    #[test]
+    fn a_horizon_ends_with_its_keyspace() {
+        let gc = Arc::new(GcContext::default());
+        gc.set_safe_points(SafePoints { cluster: 0, keyspaces: [(1, 30), (2, 5), (3, 30)].into() });
+        let (mut filter, put) = (gc.filter(), record(WriteKind::Put, 9, Some(b"v")));
+        for name in [b"x\0\0\x01k", b"x\0\0\x03k"] {
+            assert_eq!([20, 10].map(|ts| filter.should_drop(&write_key(name, ts), &put)), [false, true]);
+        }
+        drop(filter);
+        let bound = |id: u8| key::encode(&[b'x', 0, 0, id]);
+        assert_eq!([1, 2, 3].map(|id| gc.horizons().max_in_range(&bound(id), &bound(id + 1)).read_ts), [20, 0, 20]);
+    }
+
+    /// Another SST may hold the Put that the Delete hid.
+    #[test]
+    fn a_dropped_delete_raises_the_horizon_of_reads() {
+        let gc = Arc::new(GcContext::default());
+        gc.set_safe_points(30);
+        let mut filter = gc.filter();
+        assert!(!filter.should_drop(&write_key(b"k", 30), &record(WriteKind::Put, 29, Some(b"v"))));
+        assert!(filter.should_drop(&write_key(b"k", 20), &record(WriteKind::Delete, 19, None)));
+        drop(filter);
+        assert_eq!(gc.horizons().max_in_range(b"", b"").read_ts, 30);
     }
 }

@@ -1,18 +1,20 @@
 //! The GC horizons of an engine by key range: the timestamps below which removed versions make a request unsafe.
 //!
 //! A horizon is durable before the removal that raised it is visible. See docs/reference/formats.md for the file.
+//!
+//! A horizon may cover more keys than have lost versions, but never keys that have another safe point. One keyspace's
+//! GC would otherwise abort the transactions of its neighbour.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError, RwLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
-use base::keys;
 use mvcc::Horizon;
 use prost::Message as _;
 
-use super::EngineError;
+use super::{EngineError, SafePoints};
 
 const FORMAT: u32 = 1;
-/// Above this many ranges, neighbours are merged. Merging rejects more requests, never fewer.
+/// Above this many ranges, neighbours with one safe point are merged. Merging rejects more requests, never fewer.
 const RANGES_MAX: usize = 2048;
 
 /// The protobuf form of a [`Horizon`].
@@ -97,16 +99,29 @@ impl Map {
                 self.ranges.insert(at + 1, Range { start: bound.to_vec(), horizon: self.ranges[at].horizon });
             }
         }
-        for range in self.ranges.iter_mut().filter(|range| keys::contains(start, end, &range.start)) {
+        let first = self.index_of(start);
+        for range in self.ranges[first..].iter_mut().take_while(|range| end.is_empty() || range.start[..] < *end) {
             range.horizon = horizon.join(range.horizon.into()).into();
         }
+    }
+
+    /// Merges equal neighbours. If too many ranges remain, also merges pairs that lie under one safe point.
+    fn shrink(&mut self, safe_points: Option<&SafePoints>) {
         self.ranges.dedup_by_key(|range| range.horizon);
-        if self.ranges.len() > RANGES_MAX {
-            let joined = |pair: &[Range]| Range {
-                start: pair[0].start.clone(),
-                horizon: pair.iter().map(|range| range.horizon.into()).fold(Horizon::default(), Horizon::join).into(),
-            };
-            self.ranges = self.ranges.chunks(2).map(joined).collect();
+        let Some(safe_points) = safe_points.filter(|_| self.ranges.len() > RANGES_MAX) else { return };
+        let parts = safe_points.split_range(b"", b"");
+        // Each bound between two parts keeps at most one pair apart.
+        while self.ranges.len() > RANGES_MAX + 2 * (parts.len() - 1) {
+            let mut rest = std::mem::take(&mut self.ranges).into_iter().peekable();
+            while let Some(mut first) = rest.next() {
+                let (_, part_end) = &parts[parts.partition_point(|(start, _)| start[..] <= first.start[..]) - 1];
+                let mut second = rest.next();
+                let is_inside = part_end.is_empty() || rest.peek().is_some_and(|next| next.start[..] <= part_end[..]);
+                if let Some(second) = second.take_if(|_| is_inside) {
+                    first.horizon = Horizon::from(first.horizon).join(second.horizon.into()).into();
+                }
+                self.ranges.extend([first].into_iter().chain(second));
+            }
         }
     }
 }
@@ -119,6 +134,10 @@ pub struct Horizons {
     /// No horizon is above this, so most requests take no lock.
     highest_ts: AtomicU64,
     persist: Mutex<Persist>,
+    /// The file lacks a change of `map`.
+    is_unsaved: AtomicBool,
+    /// The limits of the horizons; `None` until PD has reported them.
+    pub(super) safe_points: RwLock<Option<Arc<SafePoints>>>,
 }
 
 impl std::fmt::Debug for Horizons {
@@ -144,7 +163,8 @@ impl Horizons {
         }
         let highest = map.max_in_range(b"", b"");
         let highest_ts = AtomicU64::new(highest.read_ts.max(highest.write_ts));
-        Horizons { map: RwLock::new(map), highest_ts, persist: Mutex::new(persist) }
+        let (is_unsaved, safe_points) = Default::default();
+        Horizons { map: RwLock::new(map), highest_ts, persist: Mutex::new(persist), is_unsaved, safe_points }
     }
 
     /// Returns whether no range has a horizon above `ts`.
@@ -163,17 +183,21 @@ impl Horizons {
         self.map.read().unwrap_or_else(PoisonError::into_inner).is_incomplete
     }
 
-    /// Raises the horizon of each `[start, end)` durably. Blocks. Nothing changes if the file cannot be written.
+    /// Raises the horizon of each `[start, end)` durably. Blocks. If the file cannot be written, the new horizons
+    /// apply all the same, because a compaction cannot take its removals back. The next call writes them.
     pub fn raise<K: AsRef<[u8]>>(&self, raised: &[(K, K, Horizon)]) -> Result<(), EngineError> {
         self.update(|map| {
             raised.iter().for_each(|(start, end, horizon)| map.raise(start.as_ref(), end.as_ref(), *horizon))
         })
     }
 
-    /// Raises all horizons to `safe_point`, which covers the removals that were not recorded. Blocks.
-    pub fn complete(&self, safe_point: u64) -> Result<(), EngineError> {
+    /// Raises the horizon of all keys to their safe point, which covers the removals that were not recorded. Blocks.
+    pub fn complete(&self, safe_points: &SafePoints) -> Result<(), EngineError> {
         self.update(|map| {
-            map.raise(b"", b"", Horizon { read_ts: safe_point, write_ts: safe_point });
+            for (start, end) in safe_points.split_range(b"", b"") {
+                let safe_point = safe_points.for_key(&start);
+                map.raise(&start, &end, Horizon { read_ts: safe_point, write_ts: safe_point });
+            }
             map.is_incomplete = false;
         })
     }
@@ -183,13 +207,17 @@ impl Horizons {
         let before = self.map.read().unwrap_or_else(PoisonError::into_inner).clone();
         let mut map = before.clone();
         change(&mut map);
-        if map != before {
-            persist(&map.to_file())?;
-            let highest = map.max_in_range(b"", b"");
-            *self.map.write().unwrap_or_else(PoisonError::into_inner) = map;
-            self.highest_ts.store(highest.read_ts.max(highest.write_ts), Ordering::Release);
+        let safe_points = self.safe_points.read().unwrap_or_else(PoisonError::into_inner).clone();
+        map.shrink(safe_points.as_deref());
+        if map == before && !self.is_unsaved.load(Ordering::Relaxed) {
+            return Ok(());
         }
-        Ok(())
+        let saved = persist(&map.to_file());
+        self.is_unsaved.store(saved.is_err(), Ordering::Relaxed);
+        let highest = map.max_in_range(b"", b"");
+        *self.map.write().unwrap_or_else(PoisonError::into_inner) = map;
+        self.highest_ts.store(highest.read_ts.max(highest.write_ts), Ordering::Release);
+        saved
     }
 }
 
@@ -223,9 +251,51 @@ mod tests {
         let key = |number: u64| number.to_be_bytes();
         let mut map = Map::new(false);
         (0..3000).for_each(|number| map.raise(&key(2 * number), &key(2 * number + 1), at(number)));
+        map.shrink(Some(&SafePoints::from(3000)));
         assert!(map.ranges.len() <= RANGES_MAX);
         for number in 0..3000 {
             assert!(map.within(&key(2 * number), &key(2 * number + 1)).all(|horizon| horizon.read_ts >= number));
+        }
+    }
+
+    /// Only the keyspaces with even ids have advanced their safe points.
+    fn alternating_keyspaces() -> SafePoints {
+        SafePoints { cluster: 0, keyspaces: (0..10).map(|id| (id, if id % 2 == 0 { 5000 } else { 0 })).collect() }
+    }
+
+    fn assert_within_safe_points(horizons: &Horizons, points: &SafePoints) {
+        for (start, end) in points.split_range(b"", b"") {
+            assert!(horizons.max_in_range(&start, &end).read_ts <= points.for_key(&start), "{start:?}");
+        }
+    }
+
+    #[test]
+    fn a_full_map_keeps_keyspaces_apart() {
+        let (horizons, points) = (Horizons::default(), alternating_keyspaces());
+        *horizons.safe_points.write().expect("not poisoned") = Some(Arc::new(points.clone()));
+        let key =
+            |n: u64, last| mvcc::txn::key::encode(&[b'x', 0, 0, (n / 1000 * 2) as u8, (n >> 8) as u8, n as u8, last]);
+        let raised: Vec<_> = (0..5000).map(|number| (key(number, 0), key(number, 1), at(number))).collect();
+        horizons.raise(&raised).expect("raised");
+        assert!(horizons.map.read().expect("not poisoned").ranges.len() <= RANGES_MAX);
+        assert!(raised.iter().all(|(start, end, low)| horizons.max_in_range(start, end).read_ts >= low.read_ts));
+        assert_within_safe_points(&horizons, &points);
+    }
+
+    #[test]
+    fn a_lost_file_is_replaced_by_the_safe_point_of_each_keyspace() {
+        let (horizons, points) = (Horizons::open(None, false, Box::new(|_| Ok(()))), alternating_keyspaces());
+        horizons.complete(&points).expect("completed");
+        assert_eq!(horizons.max_in_range(b"", b"").read_ts, 5000);
+        assert_within_safe_points(&horizons, &points);
+    }
+
+    #[test]
+    fn a_horizon_applies_although_the_disk_is_full() {
+        let horizons = Horizons::open(None, true, Box::new(|_| Err(EngineError::NoSpace("full".into()))));
+        for _ in 0..2 {
+            assert!(horizons.raise(&[(b"a", b"b", at(7))]).is_err());
+            assert_eq!(horizons.max_in_range(b"", b""), at(7));
         }
     }
 }

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 /// The safe points that PD last reported. A safe point of 0 disables GC.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SafePoints {
@@ -48,6 +50,26 @@ impl SafePoints {
         self.keyspaces.iter().filter(|(id, _)| has_keys_of(**id)).map(|(_, ts)| *ts).fold(self.cluster, u64::min)
     }
 
+    /// Returns whether it is certain that one safe point applies to two encoded keys and to all between them.
+    pub(crate) fn are_shared(&self, first: &[u8], last: &[u8]) -> bool {
+        self.keyspaces.is_empty() || (first.first() == last.first() && prefix(first) == prefix(last))
+    }
+
+    /// Cuts the encoded range `[start, end)` at the bounds of `keyspaces`, so that each part has one safe point.
+    pub fn split_range(&self, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
+        let mut bounds = vec![Bytes::copy_from_slice(start)];
+        for mode in [b'r', b'x'] {
+            let firsts = self.keyspaces.keys().map(|id| u32::from(mode) << 24 | id);
+            let prefixes = firsts.flat_map(|first| [first, first + 1]).map(u32::to_be_bytes);
+            let near = prefixes.filter(|prefix| prefix[..] >= start[..start.len().min(4)]);
+            let encoded = near.map(|prefix| mvcc::txn::key::encode(&prefix)).filter(|bound| bound[..] > *start);
+            bounds.extend(encoded.take_while(|bound| end.is_empty() || bound[..] < *end));
+        }
+        bounds.dedup();
+        bounds.push(Bytes::copy_from_slice(end));
+        bounds.windows(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()
+    }
+
     /// Returns the highest safe point of the cluster and all keyspaces.
     pub fn highest(&self) -> u64 {
         self.keyspaces.values().copied().fold(self.cluster, u64::max)
@@ -70,5 +92,16 @@ mod tests {
         assert_eq!(safe_point(b"x\xFF\xFF\xFF", b"y\0\0\0"), 70);
         assert_eq!(safe_point(b"x\0\0\x02", b"x\0\0\x04"), 50, "the lowest of two keyspaces");
         assert_eq!((safe_point(b"t", b"u"), points.for_range(b"", b"")), (50, 10));
+    }
+
+    #[test]
+    fn a_range_is_cut_where_its_safe_point_changes() {
+        let points = SafePoints { cluster: 50, keyspaces: BTreeMap::from([(1, 10), (2, 90)]) };
+        let parts = |start: &[u8], end: &[u8]| -> Vec<u64> {
+            points.split_range(start, end).iter().map(|(start, end)| points.for_range(start, end)).collect()
+        };
+        assert_eq!(parts(b"", b""), [50, 10, 90, 50, 10, 90, 50]);
+        assert_eq!(parts(&encode(b"x\0\0\x01"), &encode(b"x\0\0\x02")), [10]);
+        assert_eq!(parts(&encode(b"x\0\0\x01a"), &encode(b"x\0\0\x02a")), [10, 90]);
     }
 }

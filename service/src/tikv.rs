@@ -23,7 +23,7 @@ use crate::txn::StaleReads;
 use crate::txn::concurrency_manager::ConcurrencyManager;
 use crate::txn::waiter_manager::{self, WaiterManager};
 use crate::{batch, command, raft};
-use shard::{Control, CoreHost, Reply, RequestTimes, ShardMessage, TxnMessage};
+use shard::{Control, CoreHost, Reply, RequestTimes, TxnMessage};
 
 /// TiKV's error text for a request that addresses another cluster.
 pub(crate) const WRONG_CLUSTER: &str = "the cluster id of the request does not match the TiKV cluster";
@@ -92,8 +92,7 @@ impl TikvService {
             return Ok(());
         }
         let (start, end) = (mvcc::txn::key::encode(start), mvcc::txn::key::encode(end));
-        let message = |reply| ShardMessage::DestroyRange { start: start.clone(), end: end.clone(), reply }.into();
-        self.broadcast(message).await?.into_iter().collect()
+        shard::admin::destroy_on_node(&self.host, start, end).await
     }
 
     /// Returns the lowest safe timestamp of this store's peers in `range`, or 0 if none is known.

@@ -65,6 +65,8 @@ pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, SMALL_BATCH_BY
 pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};
 pub use state::input::UninitializedVote;
 pub use state::latches::{LatchGuard, Latches};
+pub use state::plan_registry::RangeChange;
+pub use state::range_plan::RangePlan;
 pub use state::read_cache::RegionRead;
 pub use state::row_cache::{KeyKind, Row};
 pub use state::shard::{Environment, Shard};
@@ -82,8 +84,8 @@ pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
 pub use types::overload::OverloadGauge;
 pub use types::records::{
-    ApplyHashRecord, ApplyingRecord, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY, ShardState,
-    SplitRecord,
+    ApplyHashRecord, ApplyingRecord, HorizonPart, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY,
+    ShardState, SplitRecord,
 };
 pub use types::removed_stores::RemovedStores;
 pub use types::report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};

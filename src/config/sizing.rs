@@ -306,6 +306,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
             life_time: config.gc_life_time,
             poll_interval: config.gc_poll_interval,
             bytes_per_second: config.gc_bytes_per_second,
+            ..GcConfig::default()
         },
         backup: shard::BackupConfig {
             threads: config.backup_threads.unwrap_or((shards / 2).clamp(1, 8)) as usize,

@@ -8,6 +8,7 @@ mod call_counts;
 mod external;
 mod ffi;
 mod file_system;
+mod lookup;
 mod manifest;
 mod memtable;
 mod open;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use rocksdb::{DB, ErrorKind};
 
+use super::lookup::Lookup;
 use super::owned::Handle;
 use super::{BlockCache, RocksOptions, check_encoding, engine_error, ffi, file_system, io_error, options};
 use crate::{CorruptionReports, EngineError, GcContext, Horizons};
@@ -33,13 +34,14 @@ impl Opener {
         let instance_path = instance_dir(dir, instance);
         fs::create_dir_all(&instance_path).map_err(|error| io_error(&instance_path, &error))?;
         let path = &instance_path.join("..");
+        let lookup = Lookup::default();
         let attempt = |is_strict: bool| {
             let mut db_options = options::db_options(&self.options)?;
             db_options.set_paranoid_checks(is_strict);
             ffi::survive_corrupt_compactions(&mut db_options, &self.corruption);
             ffi::record_file_checksums(&mut db_options);
             file_system::install(&mut db_options);
-            let cf_descriptors = options::cf_descriptors(&self.options, &self.cache, &self.gc)?;
+            let cf_descriptors = options::cf_descriptors(&self.options, &self.cache, &self.gc, &lookup)?;
             executor::with_low_priority(|| DB::open_cf_descriptors(&db_options, path, cf_descriptors))
         };
         let db = match attempt(true) {
@@ -52,7 +54,7 @@ impl Opener {
             }
             opened => opened,
         };
-        let handle = Handle::new(db.map_err(engine_error)?, self)
+        let handle = Handle::new(db.map_err(engine_error)?, self, lookup)
             .ok_or_else(|| EngineError::Corruption("a column family is missing".into()))?;
         check_encoding(&handle)?;
         // Remove the instance directories of earlier processes. Holding the database lock proves that they are unused.

@@ -10,6 +10,7 @@ use rocksdb::{
     CompactionDecision, DBCompressionType, DataBlockIndexType, Error, InfoLogger, LogLevel, Options, SliceTransform,
 };
 
+use super::lookup::Lookup;
 use super::memtable;
 use super::throttle::Throttle;
 use crate::ttl::TOMBSTONE_V2;
@@ -140,12 +141,19 @@ pub(super) fn cf_descriptors(
     options: &RocksOptions,
     cache: &BlockCache,
     gc: &Arc<GcContext>,
+    lookup: &Lookup,
 ) -> Result<Vec<ColumnFamilyDescriptor>, Error> {
-    let descriptor = |cf: Cf| Ok(ColumnFamilyDescriptor::new(cf.name(), cf_options(cf, options, cache, gc)?));
+    let descriptor = |cf: Cf| Ok(ColumnFamilyDescriptor::new(cf.name(), cf_options(cf, options, cache, gc, lookup)?));
     Cf::ALL.into_iter().map(descriptor).collect()
 }
 
-fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcContext>) -> Result<Options, Error> {
+fn cf_options(
+    cf: Cf,
+    options: &RocksOptions,
+    cache: &BlockCache,
+    gc: &Arc<GcContext>,
+    lookup: &Lookup,
+) -> Result<Options, Error> {
     // `uncache_aggressiveness=300`: when an SST becomes obsolete, RocksDB looks up its blocks in the cache and evicts
     // them, for as long as about one lookup in twenty finds a block. Otherwise a small, often overwritten data set
     // fills the whole cache with unreachable blocks. `memtable_max_range_deletions` flushes a memtable that has many
@@ -198,7 +206,7 @@ fn cf_options(cf: Cf, options: &RocksOptions, cache: &BlockCache, gc: &Arc<GcCon
         // With a compaction filter set, RocksDB would otherwise rewrite all SSTs every 30 days.
         cf_opts.set_periodic_compaction_seconds(0);
     }
-    cf_opts.set_compaction_filter_factory(FilterFactory { ttl, gc });
+    cf_opts.set_compaction_filter_factory(FilterFactory { ttl, gc, lookup: lookup.clone() });
     Ok(cf_opts)
 }
 
@@ -231,13 +239,19 @@ fn is_versioned(key: &[u8]) -> bool {
 struct FilterFactory {
     ttl: Option<TtlFilter>,
     gc: Option<Arc<GcContext>>,
+    lookup: Lookup,
 }
 
 impl CompactionFilterFactory for FilterFactory {
     type Filter = Filter;
 
     fn create(&mut self, _: CompactionFilterContext) -> Filter {
-        Filter { throttle: Throttle::new(), ttl: self.ttl.clone(), gc: self.gc.as_ref().map(|gc| gc.filter()) }
+        Filter {
+            throttle: Throttle::new(),
+            ttl: self.ttl.clone(),
+            gc: self.gc.as_ref().map(|gc| gc.filter()),
+            lookup: self.lookup.clone(),
+        }
     }
 
     fn name(&self) -> &CStr {
@@ -249,12 +263,13 @@ struct Filter {
     throttle: Throttle,
     ttl: Option<TtlFilter>,
     gc: Option<WriteCompactionFilter>,
+    lookup: Lookup,
 }
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
         self.throttle.step();
-        if self.gc.as_mut().is_some_and(|gc| gc.should_drop(key, value)) {
+        if self.gc.as_mut().is_some_and(|gc| gc.should_drop_with(key, value, |key| self.lookup.has_write_record(key))) {
             return CompactionDecision::Remove;
         }
         match self.ttl.as_ref().map_or(TtlDecision::Keep, |ttl| ttl.decide(key, value)) {

@@ -14,6 +14,7 @@ use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadO
 use super::admission::Admission;
 use super::call_counts::count;
 use super::is_corruption;
+use super::lookup::{Lookup, LookupGuard};
 use super::open::Opener;
 use crate::{CorruptionReports, Entry, GetResult, Tier, versions_range};
 
@@ -31,12 +32,13 @@ pub(super) struct Handle {
     admission: Admission,
     corruption: Arc<CorruptionReports>,
     slow_scans: AtomicU64,
+    _lookup: LookupGuard,
     db: Arc<DB>,
 }
 
 impl Handle {
     /// Returns `None` if a CF is missing.
-    pub(super) fn new(db: DB, opener: &Opener) -> Option<Arc<Handle>> {
+    pub(super) fn new(db: DB, opener: &Opener, lookup: Lookup) -> Option<Arc<Handle>> {
         let db = Arc::new(db);
         let mut cfs = Vec::with_capacity(4);
         for cf in Cf::ALL {
@@ -49,6 +51,7 @@ impl Handle {
             admission: Admission::new(opener.cache.clone()),
             corruption: opener.corruption.clone(),
             slow_scans: AtomicU64::new(0),
+            _lookup: lookup.connect(&db),
             db,
         }))
     }

@@ -90,6 +90,11 @@ impl RawSweep {
         self.removals.extend(self.mark.take().map(|key| Modify::Delete { cf: Cf::Default, key }));
     }
 
+    /// Returns an encoded key below which the plan is complete.
+    pub fn frontier(&self) -> &[u8] {
+        if self.key.is_empty() { &self.lower } else { &self.key }
+    }
+
     /// Takes the removals planned so far, to be written in this order.
     pub fn drain(&mut self) -> Vec<Modify> {
         std::mem::take(&mut self.removals)

@@ -15,6 +15,7 @@
 //! Put and Delete records are written in commit order, so a version that is hidden at the safe point stays hidden. A
 //! plan may therefore be applied late, partially, twice, or built from several snapshots. The only requirement is that
 //! a Delete is removed after the versions that it hides. Plans keep that order, so every prefix of a plan is safe.
+//! The caller must discard a plan if old records are added or removed by other means, such as a snapshot or a restore.
 //!
 //! GC skips entries of the write CF that are not write records, such as raw keys.
 
@@ -57,7 +58,9 @@ impl GcClassifier {
     pub fn classify(&mut self, commit_ts: TimeStamp, record: &WriteRecord) -> GcDecision {
         let decision = self.decide(commit_ts, record);
         if decision != GcDecision::Keep {
-            let read_ts = if record.kind == WriteKind::Put { self.hidden_from.0 } else { 0 };
+            // A hidden Delete may be removed before the Put below it, which older reads would then see.
+            let is_hidden_delete = record.kind == WriteKind::Delete && decision == GcDecision::Remove;
+            let read_ts = if record.kind == WriteKind::Put || is_hidden_delete { self.hidden_from.0 } else { 0 };
             self.horizon = self.horizon.join(Horizon { read_ts, write_ts: commit_ts.0.saturating_add(1) });
         }
         decision

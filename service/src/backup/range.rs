@@ -35,8 +35,8 @@ pub(super) async fn copy(call: &Call<'_>, part: Part) -> Result<(), BackupError>
 }
 
 async fn copy_pieces(call: &Call<'_>, part: &Part) -> Result<(), BackupError> {
-    let Some((read, mut range)) = regions::snapshot(call.service, &call.job, part).await? else { return Ok(()) };
-    let mut scanner = Scanner::open(&call.job, &read, &range, call.workers.config.piece_bytes).await?;
+    let Some((plan, read, mut range)) = regions::snapshot(call.service, &call.job, part).await? else { return Ok(()) };
+    let mut scanner = Scanner::open(&call.job, plan, &read, &range, call.workers.config.piece_bytes).await?;
     let mut upload = PieceUpload::new(call, &read.region, range.clone());
     let mut batch;
     (scanner, batch) = scanner.next().await?;

@@ -11,7 +11,7 @@ use proto::kvrpcpb::{self as kv, Context, KeyRange};
 use proto::{metapb, rpc};
 use shard::import::{leader_read, on_shard};
 use shard::read::{read_applied, remote_leader, replica_read};
-use shard::{CoreHost, RegionError, RegionRead, Shard};
+use shard::{CoreHost, RangePlan, RegionError, RegionRead, Shard};
 
 use super::error::BackupError;
 use super::job::Job;
@@ -72,7 +72,7 @@ pub(super) async fn snapshot(
     service: &Rc<TikvService>,
     job: &Job,
     Part { region: id, range }: &Part,
-) -> Result<Option<(RegionRead, KeyRange)>, BackupError> {
+) -> Result<Option<(RangePlan, RegionRead, KeyRange)>, BackupError> {
     let (host, id, requested) = (&service.host, *id, job.context.clone());
     let locate = async move |shard: Rc<Shard>| {
         let found = shard.context_of(id).zip(shard.region_by_id(id));
@@ -80,9 +80,9 @@ pub(super) async fn snapshot(
             found.ok_or(RegionError::RegionNotFound(id))?;
         let context = Context { region_id, region_epoch, peer, ..requested };
         let leader = if context.replica_read { remote_leader(&shard, &context)? } else { None };
-        Ok((context, region, leader))
+        Ok((RangePlan::for_backup(&shard, id)?, context, region, leader))
     };
-    let (context, region, leader) = on_shard(host, id, RegionError::Closing, locate).await?;
+    let (plan, context, region, leader) = on_shard(host, id, RegionError::Closing, locate).await?;
     let current = user_range(&region, job.selection.key_format());
     let Some(range) = current.and_then(|current| overlap(&current, range)) else { return Ok(None) };
     let read = match job.selection {
@@ -96,7 +96,7 @@ pub(super) async fn snapshot(
             on_shard(host, id, RegionError::Closing, read).await?
         }
     };
-    Ok(Some((read, range)))
+    Ok(Some((plan, read, range)))
 }
 
 /// Has the leader raise its `max_ts` and check its memory locks. Returns the index that the snapshot must contain.

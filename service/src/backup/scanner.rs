@@ -7,7 +7,7 @@ use mvcc::backup::{BackupScan, LockCheck, Selection, TxnSelection};
 use mvcc::raw::Step;
 use mvcc::txn::ReadOptions;
 use proto::kvrpcpb::KeyRange;
-use shard::RegionRead;
+use shard::{RangePlan, RegionError, RegionRead};
 
 use super::error::BackupError;
 use super::job::Job;
@@ -46,9 +46,11 @@ pub(super) struct Scanner {
 }
 
 impl Scanner {
-    /// Opens the cursors over `range`, and checks that GC has removed no version that they need.
+    /// Opens the cursors over `range`, and checks that GC has removed no version that they need. The plan ends here,
+    /// because no later change of the range reaches an open cursor.
     pub(super) async fn open(
         job: &Job,
+        plan: RangePlan,
         read: &RegionRead,
         range: &KeyRange,
         piece_bytes_max: u64,
@@ -68,7 +70,7 @@ impl Scanner {
             }
             Ok(Box::new(Scanner { locks, scan, piece, piece_bytes_max }))
         };
-        executor::blocking(Class::Background, open).await
+        plan.run(open).await.map_err(RegionError::from)?
     }
 
     /// Runs the next job. The scan is complete after [`PieceEnd::Range`].

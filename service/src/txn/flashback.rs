@@ -10,14 +10,48 @@
 //! stopped, and returns at once if no work is left.
 //!
 //! No latches are needed. A closed region rejects other writes, and two calls for one flashback write the same data.
+//!
+//! No replica starts to collect a closed region, but GC may have passed the version before a replica learned of the
+//! flashback. A removed version looks like a key that did not exist, so each batch is checked against the GC horizon.
+//! A flashback that fails this check can never finish, and opens the region again.
 
 use mvcc::txn::TimeStamp;
 use mvcc::txn::command::Flashback;
 use proto::kvrpcpb::{self as kv, Context};
+use shard::{InjectedBug, RegionRead};
 
 use super::scheduler::allow_on_almost_full_disk;
 use crate::request::Request;
-use crate::response::Outcome;
+use crate::response::{CommandError, Outcome};
+
+/// The data that a flashback needs: an encoded range at a timestamp.
+struct Source {
+    version: TimeStamp,
+    lower: Vec<u8>,
+    upper: Vec<u8>,
+}
+
+impl Source {
+    fn of(work: &Flashback, version: u64) -> Source {
+        let (lower, upper) = work.remaining_range();
+        Source { version: TimeStamp(version), lower: lower.to_vec(), upper: upper.to_vec() }
+    }
+
+    /// Checks that GC has removed nothing of it in the region of `read`.
+    fn check(&self, read: &RegionRead) -> Outcome<()> {
+        let lower = self.lower.as_slice().max(&read.region.start_key[..]);
+        let ends = [&self.upper[..], &read.region.end_key[..]];
+        let upper = ends.into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
+        super::gc_horizon::check_read(read, self.version, [(lower, upper)]).map_err(|_| {
+            CommandError::Request(format!(
+                "GC life time is shorter than transaction duration: GC has removed versions that a flashback to {} \
+                 needs in region {}; the flashback has ended there, and any keys that it has restored stay so; hold GC \
+                 back and flash back to a later timestamp, or restore a backup",
+                self.version.0, read.region.id
+            ))
+        })
+    }
+}
 
 impl Request {
     pub(super) async fn kv_prepare_flashback(
@@ -27,14 +61,13 @@ impl Request {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
         let work = Flashback::prepare(&message)?;
-        // Check the GC horizon before closing the region. On a retry the region is already closed and this read fails,
-        // but the first attempt has made the check.
+        let source = Source::of(&work, message.version);
+        // Spare the region from being closed in vain. This read fails if it is closed already.
         if let Ok((_, read)) = self.leader_snapshot(&context).await {
-            let range = (&read.region.start_key, &read.region.end_key);
-            super::gc_horizon::check_read(&read, TimeStamp(message.version), [range])?;
+            source.check(&read)?;
         }
         shard::admin::prepare_flashback(&*self.shard(&context)?, &context, start_ts).await?;
-        self.run_flashback(&context, start_ts, work).await?;
+        self.run_flashback(&context, start_ts, &source, work).await?;
         Ok(kv::PrepareFlashbackToVersionResponse::default())
     }
 
@@ -45,21 +78,34 @@ impl Request {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
         let work = Flashback::to_version(&message)?;
+        let source = Source::of(&work, message.version);
         // Later async commits and 1PCs must get a commit timestamp above the flashback's.
         let (service, commit_ts) = (self.service.clone(), TimeStamp(message.commit_ts));
         service.concurrency.validate_ts(&service.host, commit_ts).await?;
         service.concurrency.update_max_ts(commit_ts);
-        self.run_flashback(&context, start_ts, work).await?;
+        self.run_flashback(&context, start_ts, &source, work).await?;
         shard::admin::finish_flashback(&*self.shard(&context)?, &context, start_ts).await?;
         Ok(kv::FlashbackToVersionResponse::default())
     }
 
     /// Completes `work`. Fails if work is left and the region is not in this flashback.
-    async fn run_flashback(&mut self, context: &Context, start_ts: TimeStamp, mut work: Flashback) -> Outcome<()> {
+    async fn run_flashback(
+        &mut self,
+        context: &Context,
+        start_ts: TimeStamp,
+        source: &Source,
+        mut work: Flashback,
+    ) -> Outcome<()> {
         loop {
             let (shard, read) = self.leader_snapshot_at(context, start_ts.prev()).await?;
-            work = self.run_scan(&read, work, 0).await?;
+            work = self.run_scan(&read, work.with_slice_bytes(shard.ctx.config.flashback_batch_bytes), 0).await?;
+            let checked = source.check(&read);
             drop(read);
+            if checked.is_err() && !shard.ctx.config.is_injected(InjectedBug::GcOvertakesFlashback) {
+                base::rare::reached("GC overtakes a flashback");
+                shard::admin::finish_flashback(&shard, context, start_ts).await?;
+                return checked;
+            }
             let changes = work.drain();
             if changes.is_empty() {
                 return Ok(());

@@ -2,36 +2,67 @@
 //!
 //! TiDB sends it to every store for a dropped table that has no readers left. It frees the space without Raft entries
 //! or per-key tombstones. It is unsafe because concurrent writes to the range may survive on one store and not on
-//! another, and because a snapshot or migration that has already read the data restores it.
+//! another, and because a Raft snapshot from a store that still had the data restores it.
 
 use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
 
+use base::CoreId;
 use bytes::Bytes;
 use engine::data_range;
 use executor::Class;
+use futures_util::future::join_all;
 use mvcc::Cf;
 
 use crate::admin::region_size::request_measuring;
 use crate::peer::Phase;
+use crate::router::control::ShardMessage;
 use crate::router::core::CoreHost;
 use crate::router::message::Reply;
-use crate::state::Shard;
+use crate::state::{RangeChange, RunningChange, Shard, StatsInput};
+
+/// The longest wait for the Raft loop, which may itself wait for the space that the destruction frees.
+const RAFT_LOOP_WAIT: Duration = Duration::from_millis(100);
+
+/// Durably deletes the encoded range `[start, end)` from all shards of the node.
+///
+/// # Errors
+/// If the node is closing or an engine fails. Part of the range may then be deleted.
+pub async fn destroy_on_node(host: &CoreHost, start: Bytes, end: Bytes) -> Result<(), String> {
+    const CLOSING: &str = "TiKV is Closing";
+    // Stop the range's migrations first. One could carry data from a shard that still has it to one that is done.
+    let stop_migrations = |core: usize| {
+        let (start, end) = (start.clone(), end.clone());
+        host.run_on(CoreId(core as u16), async move |host: Rc<CoreHost>| -> Vec<Arc<RunningChange>> {
+            let stop = |shard: &Rc<Shard>| shard.peers.plans.start_change(RangeChange::NodeDestruction, &start, &end);
+            host.shards().iter().map(stop).collect()
+        })
+    };
+    let stopped = join_all((0..host.node.mailboxes.len()).map(stop_migrations)).await;
+    let _stopped = stopped.into_iter().collect::<Option<Vec<_>>>().ok_or(CLOSING)?;
+    let message = |reply| ShardMessage::DestroyRange { start: start.clone(), end: end.clone(), reply };
+    host.request_all(message).await.ok_or(CLOSING)?.into_iter().collect()
+}
 
 /// Durably deletes `[start, end)` from this shard. The keys have no `z` prefix.
 ///
 /// Costs an engine flush and a scan of the keys that remain in the range.
 async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<(), String> {
+    let destruction = shard.peers.plans.start_change(RangeChange::Destruction, start, end);
+    // The erasure's flush makes this durable, so the regions are measured again even after a crash.
+    let forget = shard.call(|reply| StatsInput::Forget { range: Box::new((start.clone(), end.clone())), reply });
+    let _ = executor::timeout(RAFT_LOOP_WAIT, forget).await;
     let engine = shard.ctx.engine.clone();
     let (lower, upper) = data_range(start, end);
     let work = move || engine.erase(&Cf::DATA, &lower, &upper);
     executor::blocking(Class::Background, work).await.map_err(|error| error.to_string())?;
+    drop(destruction);
     for peer in shard.peers.borrow_mut().values_mut() {
         peer.pessimistic_locks.remove_range(start, end);
         let region = &peer.meta.region;
         if base::keys::overlaps(&region.start_key, &region.end_key, start, end) {
             peer.reads.range_deletions += 1;
-            peer.meta.stats.measured_bytes = None;
-            shard.peers.checks.add(peer.meta.region_id());
             if peer.phase == Phase::Serving {
                 drop(request_measuring(shard, peer.meta.region_id()));
             }

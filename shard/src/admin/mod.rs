@@ -13,7 +13,7 @@ pub(crate) mod split;
 pub(crate) mod split_check;
 pub(crate) mod split_keys;
 
-pub use destroy_range::start_destroy_range;
+pub use destroy_range::{destroy_on_node, start_destroy_range};
 pub use flashback::{finish_flashback, prepare_flashback, write_flashback};
 pub use load_split::split_hot_regions;
 pub use merge::rollback_merge;

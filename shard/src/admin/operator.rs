@@ -18,7 +18,7 @@ use crate::admin::split_keys::safe_bounds;
 use crate::peer::epoch_not_match;
 use crate::raft::transfer_leader;
 use crate::router::core::CoreHost;
-use crate::state::Shard;
+use crate::state::{Purpose, RangePlan, Shard};
 use crate::types::{Operator, RegionError, SplitOperator};
 
 /// Why an operator failed.
@@ -134,15 +134,12 @@ fn best_transferee(shard: &Shard, region: RegionId, candidates: &[PeerId]) -> Op
 /// Finds a region's middle key on the blocking pool. At most one size scan runs per region.
 async fn measure_middle(shard: &Shard, region: &Arc<metapb::Region>) -> Result<Option<Vec<u8>>, OperatorError> {
     let id = RegionId(region.id);
-    match shard.peers.borrow_mut().get_mut(&id) {
-        None => return Err(RegionError::RegionNotFound(id).into()),
-        Some(peer) if peer.activity.measuring => return Err(OperatorError::Measuring(id)),
-        Some(peer) => peer.activity.measuring = true,
+    if shard.peers.plans.is_measuring(id) {
+        return Err(OperatorError::Measuring(id));
     }
-    let (snapshot, config, region) = (shard.ctx.engine.snapshot(), shard.ctx.config.clone(), region.clone());
-    let found = executor::blocking(Class::Background, move || middle_key(&snapshot, &region, &config)).await;
-    if let Some(peer) = shard.peers.borrow_mut().get_mut(&id) {
-        peer.activity.measuring = false;
-    }
+    let plan = RangePlan::begin_at(shard, id, Purpose::SizeScan).map_err(RegionError::from)?;
+    let (snapshot, config, region) = (plan.snapshot(shard), shard.ctx.config.clone(), region.clone());
+    let found =
+        snapshot.read(move |snapshot| middle_key(snapshot, &region, &config)).await.map_err(RegionError::from)?;
     found.map_err(|why| OperatorError::Engine(id, why))
 }

@@ -9,7 +9,7 @@ use futures_channel::oneshot;
 
 use crate::admin::split_check::scan_region;
 use crate::peer::{Measured, PeerMeta, PeerState, Phase};
-use crate::state::{Background, Shard, StatsInput};
+use crate::state::{Background, Purpose, RangePlan, Shard, StatsInput};
 use crate::types::{ShardEvent, add};
 
 /// Delay before the periodic check retries a failed scan.
@@ -42,35 +42,38 @@ pub(crate) fn step_measure(shard: &Rc<Shard>, region: RegionId, reply: oneshot::
 /// Starts a scan unless one is running. Call only between applies: while an apply waits for the engine, the statistics
 /// include writes that the snapshot lacks, and the scan's result would drop them from the size.
 fn start_measuring(shard: &Rc<Shard>, peer: &mut PeerState, reply: oneshot::Sender<u64>) {
-    if std::mem::replace(&mut peer.activity.measuring, true) {
+    if shard.peers.plans.is_measuring(peer.meta.region_id()) {
         return;
     }
+    let Ok(plan) = RangePlan::begin(shard, peer, Purpose::SizeScan) else { return };
     peer.activity.unmeasured = (0, 0);
     let (shard, config, before) = (shard.clone(), shard.ctx.config.clone(), Box::new(peer.meta.clone()));
-    let (snapshot, ttl, region) = (shard.ctx.engine.snapshot(), shard.ctx.engine.ttl(), before.region.clone());
+    let (snapshot, ttl, region) = (plan.snapshot(&shard), shard.ctx.engine.ttl(), before.region.clone());
     executor::spawn_local(Class::Background, async move {
-        let work = move || scan_region(&snapshot, &region, &config, ttl.as_ref());
-        let result = executor::blocking(Class::Background, work).await;
-        shard.inbox.push(StatsInput::Measured { before, result, reply });
+        let scanned = snapshot.read(move |snapshot| scan_region(snapshot, &region, &config, ttl.as_ref())).await;
+        let result = scanned.unwrap_or_else(|change| Err(change.to_string()));
+        shard.inbox.push(StatsInput::Measured { plan, before, result, reply });
     });
 }
 
-/// Applies the result of a size scan, unless the region's version has changed. A leader then requests any due split.
+/// Applies the result of a size scan, unless its plan is void. A leader then requests any due split.
 pub(crate) fn step_measured(
     shard: &Shard,
+    plan: RangePlan,
     before: &PeerMeta,
     result: Result<Measured, String>,
     reply: oneshot::Sender<u64>,
 ) {
     let region = before.region_id();
     let mut peers = shard.peers.borrow_mut();
-    // A Raft snapshot or a migration replaces the peer's state, and the new one is not measuring.
-    let Some(peer) = peers.get_mut(&region).filter(|peer| peer.activity.measuring) else { return };
-    peer.activity.measuring = false;
+    let Ok(peer) = plan.peer(&mut peers) else {
+        drop(peers);
+        forget_size(shard, region);
+        return shard.run_state.wake(Background::Maintenance);
+    };
     shard.peers.checks.add(region);
     let measured = match result {
-        Ok(measured) if peer.meta.version() == before.version() => measured,
-        Ok(_) => return shard.run_state.wake(Background::Maintenance),
+        Ok(measured) => measured,
         Err(error) => {
             peer.activity.checks.retry_at = executor::now() + RETRY_DELAY;
             return tracing::warn!(%region, %error, "failed to measure a region");
@@ -89,6 +92,22 @@ pub(crate) fn step_measured(
     save_stats(shard, region);
     // Most callers do not wait.
     let _ = reply.send(measured.bytes + measured.expired_bytes);
+}
+
+/// Marks the sizes of the regions in `[start, end)` as unknown, also in the engine.
+pub(crate) fn step_forget_sizes(shard: &Shard, start: &[u8], end: &[u8], reply: oneshot::Sender<()>) {
+    shard.peers.regions_in(start, end).into_iter().for_each(|region| forget_size(shard, region));
+    // The caller does not wait for a stalled Raft loop.
+    let _ = reply.send(());
+}
+
+/// Leaves `region` to be scanned by the maintenance task, even after a restart. Call only between applies.
+fn forget_size(shard: &Shard, region: RegionId) {
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
+        peer.meta.stats.measured_bytes = None;
+        shard.peers.checks.add(region);
+    }
+    save_stats(shard, region);
 }
 
 /// Writes a peer's statistics with its apply state. Call only between applies, when that state matches the engine.

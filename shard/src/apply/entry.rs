@@ -58,13 +58,15 @@ pub(crate) struct Applied {
     pub(crate) keys: u64,
     /// The part of `bytes` in the lock and write CFs.
     pub(crate) txn_bytes: u64,
+    /// See [`WriteStats::oldest_ts`].
+    pub(crate) oldest_ts: Option<u64>,
     /// Hash of the written data, for the apply hash.
     write_hash: u64,
 }
 
 impl Applied {
     fn without_writes(outcome: Outcome) -> Applied {
-        Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, write_hash: 0 }
+        Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, oldest_ts: None, write_hash: 0 }
     }
 }
 
@@ -178,6 +180,7 @@ pub(crate) fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: 
             }
         }
     }
+    applied.oldest_ts = written.oldest_ts();
     meta.record_writes(written);
     Applied { write_hash: batch.hash, ..applied }
 }

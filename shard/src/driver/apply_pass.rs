@@ -25,7 +25,7 @@ use crate::lifecycle::record::{initial_hard_state, lifecycle_record, start_effec
 use crate::lifecycle::removal::{log_conf_change, start_removal};
 use crate::peer::{PausedImport, PeerMeta, PeerState, Phase, Waiter, WriteResponse};
 use crate::raft::{LogWriter, retry_campaign};
-use crate::state::{Background, MergeInput, PeerInput, Shard, WRITE_PAUSE_MAX};
+use crate::state::{Background, MergeInput, PeerInput, RangeChange, Shard, WRITE_PAUSE_MAX};
 use crate::types::{
     CommittedEntries, InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, SplitRecord, add, put_event,
 };
@@ -153,6 +153,7 @@ impl<'a> ApplyPass<'a> {
                 return;
             }
             if let Some(ingest) = committed_import(&peer.meta, &entry) {
+                self.shard.peers.plans.void(RangeChange::Import, &peer.meta.region);
                 let (committed, pause) = (Committed { entry, proposal }, self.ready.next_request_id());
                 return pause_at_import(
                     self.shard,
@@ -167,6 +168,9 @@ impl<'a> ApplyPass<'a> {
                 false => apply_entry(&mut peer.meta, &entry, &mut self.batch),
             };
             peer.consistency.hash_checkpoints.record(&peer.meta);
+            if let Some(ts) = effect.oldest_ts {
+                self.shard.peers.plans.void(RangeChange::Versions(ts), &peer.meta.region);
+            }
             self.txn_bytes += effect.txn_bytes;
             peer.activity.record_write(effect.keys, effect.bytes);
             let mut done = WriteResponse { index: entry.index, ..Default::default() };
@@ -221,7 +225,9 @@ impl<'a> ApplyPass<'a> {
                         peer.proposals.last_flashback_ts =
                             peer.proposals.last_flashback_ts.max(peer.meta.region.flashback_start_ts);
                     }
+                    let before = peer.meta.region.clone();
                     apply_flashback(&mut peer.meta, next, &mut self.batch);
+                    self.shard.peers.reindex(&before, &peer.meta.region);
                     peer.raft.set_region((*peer.meta.region).clone());
                     peer.pessimistic_locks.clear();
                     self.regions_to_report.push(region);

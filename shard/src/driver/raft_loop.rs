@@ -20,7 +20,7 @@ use raftstore::Input as RaftInput;
 
 use crate::admin::merge::{check_merge, step_merge_proposal_done, tick_merge};
 use crate::admin::merge_commit::{MergeTargets, merge_flushed};
-use crate::admin::region_size::{save_stats, step_measure, step_measured};
+use crate::admin::region_size::{save_stats, step_forget_sizes, step_measure, step_measured};
 use crate::driver::apply_pass::ApplyPass;
 use crate::driver::pacing::Pacer;
 use crate::driver::sst_gate::{SstGate, SstOp};
@@ -198,9 +198,10 @@ impl RaftLoop {
             Input::Merge(MergeInput::StepFinished(region)) => step_merge_proposal_done(shard, region),
             Input::ImportVerified { import, files } => step_verified(shard, import, files, &mut self.flusher).await?,
             Input::Stats(StatsInput::Measure { region, reply }) => step_measure(shard, region, reply),
-            Input::Stats(StatsInput::Measured { before, result, reply }) => {
-                step_measured(shard, &before, result, reply)
+            Input::Stats(StatsInput::Measured { plan, before, result, reply }) => {
+                step_measured(shard, plan, &before, result, reply)
             }
+            Input::Stats(StatsInput::Forget { range, reply }) => step_forget_sizes(shard, &range.0, &range.1, reply),
             Input::Stats(StatsInput::Save(region)) => save_stats(shard, region),
             Input::Engine(EngineInput::Flushed(result)) => {
                 if self.flusher.finish(shard, result)? {

@@ -21,7 +21,7 @@ use crate::peer::{PeerMeta, PeerState, Phase, no_vote_ticks};
 use crate::raft::{queue_recovered, retry_on_no_space};
 use crate::router::region_map::{Claim, Placement};
 use crate::state::{Environment, PeerInput, PeerTable, RunState, Shard};
-use crate::types::{ShardConfig, ShardContext, ShardMetrics, Tombstones, put_event};
+use crate::types::{InjectedBug, ShardConfig, ShardContext, ShardMetrics, Tombstones, put_event};
 
 /// A recovered shard that does not serve yet.
 pub struct Opened {
@@ -121,7 +121,8 @@ pub fn open<'a>(
             None => Vec::new(),
         };
         let claims = peers.values().map(|peer| claim(id, &peer.meta)).collect();
-        let table = PeerTable::new(tombstones.clone(), last_event.max(last_logged));
+        let gc = (!config.is_injected(InjectedBug::GcOvertakesFlashback)).then(|| engine.gc_context());
+        let table = PeerTable::new(tombstones.clone(), last_event.max(last_logged), gc);
         for (region, peer) in peers {
             let peer = RecoveringPeer { is_corrupt: peer.is_corrupt || corruption.is_some(), ..peer };
             let peer = restore_peer(peer, &config, seed)

@@ -7,7 +7,7 @@ use engine::SafePoints;
 
 use crate::peer::{PeerState, Phase};
 use crate::state::{Check, Shard, check_peers_in_slices};
-use crate::types::add;
+use crate::types::{InjectedBug, add};
 
 /// A region is swept when 1/N of it is estimated to be garbage. Equivalent to TiKV's `gc.ratio-threshold`.
 const GARBAGE_FRACTION: u64 = 10;
@@ -28,7 +28,7 @@ pub fn record_scan(shard: &Shard, region: RegionId, scanned: u64, found: u64) {
     let Some(peer) = peers.get(&region) else { return };
     add(&peer.activity.garbage.skipped, skipped);
     let is_due =
-        || shard.ctx.engine.gc_context().safe_points().is_some_and(|points| due_bytes(peer, &points).is_some());
+        || shard.ctx.engine.gc_context().safe_points().is_some_and(|points| due_bytes(shard, peer, &points).is_some());
     if peer.activity.garbage.skipped.get() < HOT_SKIPPED_ENTRIES {
         return;
     }
@@ -44,7 +44,9 @@ pub fn record_scan(shard: &Shard, region: RegionId, scanned: u64, found: u64) {
 pub(crate) async fn due_regions(shard: &Shard, safe_points: &SafePoints) -> VecDeque<RegionId> {
     let mut due: Vec<(u64, u64, RegionId)> = Vec::new();
     check_peers_in_slices(shard, Check::Gc, |region, peer| {
-        due.extend(due_bytes(peer, safe_points).map(|bytes| (peer.activity.garbage.skipped.get(), bytes, region)));
+        due.extend(
+            due_bytes(shard, peer, safe_points).map(|bytes| (peer.activity.garbage.skipped.get(), bytes, region)),
+        );
         let safe_point = safe_points.for_range(&peer.meta.region.start_key, &peer.meta.region.end_key);
         let is_due = safe_point > 0 && due_bytes_at(peer, safe_point).is_some();
         if !is_due && due_bytes_at(peer, u64::MAX).is_some() {
@@ -58,10 +60,10 @@ pub(crate) async fn due_regions(shard: &Shard, safe_points: &SafePoints) -> VecD
 }
 
 /// Returns a region's estimated bytes of garbage, if a sweep is due.
-pub(crate) fn due_bytes(peer: &PeerState, safe_points: &SafePoints) -> Option<u64> {
+pub(crate) fn due_bytes(shard: &Shard, peer: &PeerState, safe_points: &SafePoints) -> Option<u64> {
     let meta = &peer.meta;
     let safe_point = safe_points.for_range(&meta.region.start_key, &meta.region.end_key);
-    if safe_point == 0 || !is_collectable(peer) || executor::now() < peer.activity.garbage.retry_at {
+    if safe_point == 0 || !is_collectable(shard, peer) || executor::now() < peer.activity.garbage.retry_at {
         return None;
     }
     due_bytes_at(peer, safe_point)
@@ -79,7 +81,8 @@ fn due_bytes_at(peer: &PeerState, safe_point: u64) -> Option<u64> {
     (bytes > 0 && is_due).then_some(bytes)
 }
 
-/// Returns whether GC may delete a peer's data: the peer is serving, and is neither being removed nor merging.
-pub(crate) fn is_collectable(peer: &PeerState) -> bool {
-    peer.phase == Phase::Serving && !peer.removal.pending_remove && !peer.is_merging()
+/// Returns whether GC may delete a peer's data: the peer is serving, and is not being removed, merged or flashed back.
+pub(crate) fn is_collectable(shard: &Shard, peer: &PeerState) -> bool {
+    let is_held = peer.meta.region.is_in_flashback && !shard.ctx.config.is_injected(InjectedBug::GcOvertakesFlashback);
+    peer.phase == Phase::Serving && !peer.removal.pending_remove && !peer.is_merging() && !is_held
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod due;
 pub(crate) mod safe_point;
+mod sweep;
 pub(crate) mod worker;
 
 pub use due::record_scan;

@@ -107,10 +107,12 @@ impl Maintenance {
 
     /// Scans the regions of unknown size for up to one period, small ones first. The SSTs give a lower bound meanwhile.
     async fn measure_new_regions(&self) {
+        let is_new = |peer: &PeerState| {
+            peer.meta.stats.measured_bytes.is_none() && !self.shard.peers.plans.is_measuring(peer.meta.region_id())
+        };
         let mut regions = Vec::new();
         check_peers_in_slices(&self.shard, Check::Size, |region, peer| {
-            let is_new = peer.meta.stats.measured_bytes.is_none() && !peer.activity.measuring;
-            regions.extend((is_new && peer.phase == Phase::Serving).then_some(region));
+            regions.extend((is_new(peer) && peer.phase == Phase::Serving).then_some(region));
             true
         })
         .await;
@@ -121,7 +123,7 @@ impl Maintenance {
         let mut regions: Vec<(u64, RegionId)> = self.sst_bytes(ranges).await.into_iter().zip(regions).collect();
         regions.sort_unstable();
         for (bytes, region) in &regions {
-            if let Some(peer) = self.shard.peers.borrow_mut().get_mut(region).filter(|peer| !peer.activity.measuring) {
+            if let Some(peer) = self.shard.peers.borrow_mut().get_mut(region).filter(|peer| is_new(peer)) {
                 peer.meta.approximate_bytes = peer.meta.approximate_bytes.max(*bytes);
             }
         }
@@ -293,21 +295,28 @@ impl Maintenance {
             return true;
         }
         self.shard.read_cache.release_snapshot();
+        // Take the findings first. This compaction does not cover those of a scan that finishes during it.
+        let has_expired = region.is_some_and(|region| {
+            self.shard.peers.borrow_mut().get_mut(&region).is_some_and(|peer| {
+                peer.activity.checks.has_shrunk = false;
+                std::mem::take(&mut peer.activity.checks.has_expired)
+            })
+        });
         let (engine, (start, end)) = (self.shard.ctx.engine.clone(), range.clone());
         let work = move || Cf::DATA.into_iter().try_for_each(|cf| engine.compact(cf, &start, &end));
         if let Err(error) = executor::blocking(Class::Background, work).await {
             tracing::warn!(shard = self.shard.ctx.id.0, %error, "failed to compact a range with dead data");
         }
         add(&self.shard.ctx.metrics.compactions_total, 1);
-        if let Some(region) = region
-            && let Some(peer) = self.shard.peers.borrow_mut().get_mut(&region)
-        {
-            peer.activity.checks.has_shrunk = false;
-            // Under API V2, the compaction has turned expired values into tombstones. Discard the estimate of garbage,
-            // so that GC sweeps the region and removes them.
-            if std::mem::take(&mut peer.activity.checks.has_expired) && self.shard.ctx.config.versioned_raw_keys {
-                peer.meta.stats.garbage = None;
-                self.shard.peers.checks.keep(Check::Gc, region);
+        // Under API V2, the compaction has turned expired values into tombstones. Discard the estimates of garbage, so
+        // that GC sweeps the regions that hold the range now.
+        if has_expired && self.shard.ctx.config.versioned_raw_keys {
+            let [start, end] = [&range.0, &range.1].map(|key| keys::origin_key(key).unwrap_or_default());
+            for region in self.shard.peers.regions_in(start, end) {
+                if let Some(peer) = self.shard.peers.borrow_mut().get_mut(&region) {
+                    peer.meta.stats.garbage = None;
+                    self.shard.peers.checks.keep(Check::Gc, region);
+                }
             }
         }
         self.sst_bytes(vec![range]).await[0] < threshold_bytes.max(live_bytes + DEAD_BYTES_MIN)

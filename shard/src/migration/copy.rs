@@ -4,8 +4,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use base::CoreId;
-use engine::{EncodedBatch, data_range};
-use executor::Class;
+use engine::{EncodedBatch, EngineSnapshot, data_range};
 use mvcc::Cf;
 use proto::metapb;
 
@@ -13,30 +12,31 @@ use crate::router::control::{Control, MigrationMessage, MigrationReply};
 use crate::router::core::CoreHost;
 use crate::router::message::{ReplyReceiver, reply};
 use crate::router::region_map::MigrationTicket;
-use crate::snapshot::format::{CHUNK_BYTES, read_chunk};
-use crate::state::Shard;
+use crate::snapshot::format::read_chunk;
+use crate::state::{Purpose, RangePlan, Shard};
 use crate::types::MigrationError;
 
 /// Maximum chunks in flight. The source reads the next chunk while the target writes earlier ones.
 const CHUNKS_IN_FLIGHT: usize = 4;
 
-/// Clears the region's range at the target and copies its data there.
+/// Clears the region's range at the target and copies its data there. The copy is valid as long as the returned plan.
 pub(crate) async fn copy(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
     ticket: &MigrationTicket,
     region: &metapb::Region,
-) -> Result<(), MigrationError> {
+) -> Result<RangePlan, MigrationError> {
+    let plan = RangePlan::begin_at(source, ticket.region, Purpose::Migration)?;
     let (shard, start, end) = (ticket.target, region.start_key.clone(), region.end_key.clone());
     let prepare = |reply| MigrationMessage::Prepare { shard, region: ticket.region, start, end, reply };
     call_core(host, host.core_of(shard), prepare).await?;
     let mut in_flight = VecDeque::new();
-    let mut copied = send_data(host, source, ticket, region, &mut in_flight).await;
+    let mut copied = send_data(host, source, ticket, &plan, region, &mut in_flight).await;
     for written in in_flight {
         // Wait for all chunks even after an error. A late write could corrupt the next attempt.
         copied = copied.and(await_reply(written).await);
     }
-    copied
+    copied.map(|()| plan)
 }
 
 /// Sends `delta`, the writes that the source has applied since the copy started, in order and one chunk at a time.
@@ -44,11 +44,12 @@ pub(crate) async fn send_changes(
     host: &Rc<CoreHost>,
     ticket: &MigrationTicket,
     delta: &EncodedBatch,
+    chunk_bytes: usize,
 ) -> Result<(), MigrationError> {
     let (shard, mut ops) = (ticket.target, delta.ops().peekable());
     while ops.peek().is_some() {
         let mut changes = EncodedBatch::new();
-        while changes.data_bytes() < CHUNK_BYTES
+        while changes.data_bytes() < chunk_bytes.max(1)
             && let Some(op) = ops.next()
         {
             changes.add(op);
@@ -63,22 +64,23 @@ async fn send_data(
     host: &CoreHost,
     source: &Shard,
     ticket: &MigrationTicket,
+    plan: &RangePlan,
     region: &metapb::Region,
     in_flight: &mut VecDeque<ReplyReceiver<Result<(), MigrationError>>>,
 ) -> Result<(), MigrationError> {
     let (target, shard) = (host.core_of(ticket.target), ticket.target);
-    let snapshot = source.ctx.engine.snapshot();
+    let (snapshot, chunk_bytes) = (plan.snapshot(source), source.ctx.config.migration_chunk_bytes);
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
     for cf in Cf::DATA {
         let mut from = Some(lower.clone());
         while let Some(at) = from {
-            let (snapshot, upper) = (snapshot.clone(), upper.clone());
-            let work = move || read_chunk(&snapshot, cf, &at, &upper);
+            let upper = upper.clone();
+            let work = move |snapshot: &EngineSnapshot| read_chunk(snapshot, cf, &at, &upper, chunk_bytes);
             let entries;
-            (entries, from) = executor::blocking(Class::Background, work).await.map_err(MigrationError::Failed)?;
+            (entries, from) = snapshot.read(work).await?.map_err(MigrationError::Failed)?;
             if !entries.is_empty() {
                 let (reply, written) = reply();
-                let mut changes = EncodedBatch::with_capacity(2 * CHUNK_BYTES);
+                let mut changes = EncodedBatch::with_capacity(2 * chunk_bytes);
                 entries.iter().for_each(|(cf, key, value)| changes.put(*cf, key, value));
                 host.control(target, MigrationMessage::Data { shard, changes, reply });
                 in_flight.push_back(written);

@@ -9,7 +9,8 @@
 //! frozen peer neither accepts writes nor acknowledges entries nor votes. A small delta takes milliseconds. The delta
 //! omits deletions by GC, because the target collects that garbage itself.
 //!
-//! A delta covers one key range. A split or a merge discards it, which fails this attempt to migrate.
+//! A delta covers one key range. A split or a merge discards it, which fails this attempt to migrate. So does any
+//! other change that voids the plan of the copy, such as a range destruction.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::peer::{Delta, PeerState, Phase};
 use crate::router::control::MigrationMessage;
 use crate::router::core::CoreHost;
 use crate::router::region_map::MigrationTicket;
-use crate::state::{MigrationInput, Shard};
+use crate::state::{MigrationInput, RangePlan, Shard};
 use crate::types::{MigrationError, RegionError};
 
 /// A delta up to this size is sent and written within a few milliseconds.
@@ -67,25 +68,25 @@ pub(crate) fn discard_delta(shard: &Shard, region: RegionId) {
     }
 }
 
-/// Pre-copies a large region until its delta is small. Returns `false` if the region is to be copied while frozen.
+/// Pre-copies a large region until its delta is small. Returns `None` if the region is to be copied while frozen.
 pub(crate) async fn precopy(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
     ticket: &MigrationTicket,
     force: bool,
-) -> Result<bool, MigrationError> {
+) -> Result<Option<RangePlan>, MigrationError> {
     let (reply, receiver) = oneshot::channel();
     source.inbox.push(MigrationInput::Precopy { region: ticket.region, reply });
-    let Some(region) = receiver.await.map_err(|_| MigrationError::Closing)? else { return Ok(false) };
+    let Some(region) = receiver.await.map_err(|_| MigrationError::Closing)? else { return Ok(None) };
     // Check first that the region has a quorum without the peer. Otherwise every attempt would waste a copy.
     step_down(source, ticket.region, force, false).await?;
-    copy(host, source, ticket, &region).await?;
+    let plan = copy(host, source, ticket, &region).await?;
     // Flushing now shortens the flushes while the peer is frozen.
     let (target, shard) = (host.core_of(ticket.target), ticket.target);
     call_core(host, target, |reply| MigrationMessage::Flush { shard, reply }).await?;
     source.flush().await?;
     catch_up(host, source, ticket).await?;
-    Ok(true)
+    Ok(Some(plan))
 }
 
 /// Sends the delta repeatedly until it is small.
@@ -100,7 +101,7 @@ pub(crate) async fn catch_up(
     for _ in 0..ROUNDS_MAX {
         let changes = take_delta(source, ticket.region);
         let is_small = changes.as_ref().is_some_and(|changes| changes.data_bytes() <= SMALL_DELTA_BYTES);
-        send_delta(host, ticket, changes).await?;
+        send_delta(host, source, ticket, changes).await?;
         if is_small {
             return Ok(());
         }
@@ -111,10 +112,11 @@ pub(crate) async fn catch_up(
 /// Sends a delta to the target shard. Fails if the delta was discarded.
 pub(crate) async fn send_delta(
     host: &Rc<CoreHost>,
+    source: &Shard,
     ticket: &MigrationTicket,
     delta: Delta,
 ) -> Result<(), MigrationError> {
-    send_changes(host, ticket, &delta.ok_or_else(delta_overflow)?).await
+    send_changes(host, ticket, &delta.ok_or_else(delta_overflow)?, source.ctx.config.migration_chunk_bytes).await
 }
 
 fn delta_overflow() -> MigrationError {

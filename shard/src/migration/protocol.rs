@@ -42,7 +42,7 @@ use crate::migration::step_down::step_down;
 use crate::router::control::{CoordinatorMessage, MigrationMessage};
 use crate::router::core::CoreHost;
 use crate::router::region_map::MigrationTicket;
-use crate::state::{Departure, LifecycleInput, MigrationInput, Shard};
+use crate::state::{Departure, LifecycleInput, MigrationInput, RangePlan, Shard};
 use crate::types::{MigrationError, RegionError, region_of};
 
 /// Migrates `ticket.region` from a shard of this core, and returns when both sides have finished. `force` is for a
@@ -84,7 +84,8 @@ async fn run_migration(
     force: bool,
 ) -> Result<(), MigrationError> {
     let (shard, region) = (ticket.target, ticket.region);
-    let is_precopied = precopy(host, source, ticket, force).await?;
+    let precopied = precopy(host, source, ticket, force).await?;
+    let is_precopied = precopied.is_some();
     let was_leader = step_down(source, region, force, true).await?;
     persist_locks(source, region).await?;
     if is_precopied {
@@ -98,7 +99,7 @@ async fn run_migration(
     // Children of earlier splits must be durable before the log drops the region's entries.
     // The flush may wait for disk space. It runs concurrently, so that a failure at the target unfreezes at once.
     let flushed = source.flush().map_err(|_| MigrationError::Closing);
-    try_join(install_at_target(host, source, ticket, is_precopied, departure), flushed).await?;
+    try_join(install_at_target(host, source, ticket, precopied, departure), flushed).await?;
     // Requests go to the target, which holds them until the peer is activated.
     host.update_routes(&[(region, Some(shard))]);
     let (reply, receiver) = oneshot::channel();
@@ -119,17 +120,17 @@ async fn install_at_target(
     host: &Rc<CoreHost>,
     source: &Rc<Shard>,
     ticket: &MigrationTicket,
-    is_precopied: bool,
+    precopied: Option<RangePlan>,
     departure: Departure,
 ) -> Result<(), MigrationError> {
     let Departure { mut record, tail, delta, leader_seen_at } = departure;
-    if is_precopied {
-        send_delta(host, ticket, delta).await?;
-    } else {
-        let region = record.region.clone().unwrap_or_default();
-        copy(host, source, ticket, &region).await?;
-    }
-    record.gc_horizon = record.region.as_ref().map(|region| gc_horizon(source, region).into());
+    let plan = match precopied {
+        Some(plan) => send_delta(host, source, ticket, delta).await.map(|()| plan)?,
+        None => copy(host, source, ticket, &record.region.clone().unwrap_or_default()).await?,
+    };
+    // All data is at the target now, where a later range destruction finds it.
+    let region = plan.finish()?;
+    (record.gc_horizon, record.gc_horizon_parts) = gc_horizon(source, &region);
     let shard = ticket.target;
     call_core(host, host.core_of(shard), |reply| MigrationMessage::Install {
         shard,

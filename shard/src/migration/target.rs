@@ -58,11 +58,11 @@ pub(crate) async fn flush(shard: &Rc<Shard>) -> Result<(), MigrationError> {
 /// Makes the data durable and creates the peer, inactive.
 pub(crate) async fn install(
     shard: &Rc<Shard>,
-    record: Box<PeerRecord>,
+    mut record: Box<PeerRecord>,
     tail: Vec<LogEntry>,
     leader_seen_at: Instant,
 ) -> Result<(), MigrationError> {
-    adopt_gc_horizon(shard, &record).await.map_err(|error| MigrationError::Failed(error.to_string()))?;
+    adopt_gc_horizon(shard, &mut record).await.map_err(|error| MigrationError::Failed(error.to_string()))?;
     flush(shard).await?;
     let region = region_of(&record);
     let installed = shard.call(|reply| LifecycleInput::Install { record, tail, leader_seen_at, reply });

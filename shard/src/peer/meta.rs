@@ -221,5 +221,6 @@ pub(crate) fn build_peer_record(peer: &PeerState) -> PeerRecord {
         merge: peer.meta.merge.as_deref().cloned(),
         apply_hash: peer.meta.apply_hash.record(),
         gc_horizon: None,
+        gc_horizon_parts: Vec::new(),
     }
 }

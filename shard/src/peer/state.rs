@@ -167,8 +167,6 @@ pub(crate) struct Activity {
     pub(crate) load: LoadCounter,
     /// Bytes and keys written since the size was measured.
     pub(crate) unmeasured: (u64, u64),
-    /// A size scan of the region is running.
-    pub(crate) measuring: bool,
     pub(crate) garbage: PeerGcState,
     pub(crate) checks: PeerChecks,
 }

@@ -55,6 +55,11 @@ impl WriteStats {
         self.deletes += u64::from(cf != Cf::Lock);
     }
 
+    /// Returns the lowest timestamp of the versions that were written; 0 after a range deletion.
+    pub(crate) fn oldest_ts(&self) -> Option<u64> {
+        if self.deleted_ranges.is_empty() { (self.versions > 0).then_some(self.version_span.first_ts) } else { Some(0) }
+    }
+
     /// Takes engine keys.
     pub(crate) fn delete_range(&mut self, start: Vec<u8>, end: Vec<u8>) {
         self.deleted_ranges.push((start, end));

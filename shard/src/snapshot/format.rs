@@ -24,14 +24,19 @@ use engine::{EngineSnapshot, HorizonRecord, Tier};
 use mvcc::Cf;
 use proto::raft_serverpb;
 
+use crate::types::records::HorizonPart;
+
 /// Interval of the sender's keepalives while it waits for the disk or the rate limiter.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Basalt's extension of the last chunk. Release 0.1.0 neither sends nor reads it.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
+#[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct SnapshotExtra {
     #[prost(message, optional, tag = "1000")]
     pub(crate) gc_horizon: Option<HorizonRecord>,
+    /// Release 0.2.0 neither sends nor reads this.
+    #[prost(message, repeated, tag = "1001")]
+    pub(crate) gc_horizon_parts: Vec<HorizonPart>,
 }
 
 /// The size and checksum of one CF's pairs.
@@ -82,19 +87,20 @@ pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
 type Entries = Vec<(Cf, Bytes, Bytes)>;
 
-/// Reads about [`CHUNK_BYTES`] starting at `at`. Also returns the key to continue from, if there is more.
+/// Reads about `chunk_bytes` starting at `at`. Also returns the key to continue from, if there is more.
 pub(crate) fn read_chunk(
     snapshot: &EngineSnapshot,
     cf: Cf,
     at: &[u8],
     upper: &[u8],
+    chunk_bytes: usize,
 ) -> Result<(Entries, Option<Vec<u8>>), String> {
     let mut iter = snapshot.iter(cf, at, upper, Tier::Disk, false);
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut entry = iter.seek(at).map_err(|error| error.to_string())?;
     while let Some((key, value)) = entry {
-        if bytes >= CHUNK_BYTES {
+        if bytes >= chunk_bytes.max(1) {
             return Ok((entries, Some(key.to_vec())));
         }
         bytes += key.len() + value.len();

@@ -72,13 +72,13 @@ pub fn handle(host: &Rc<CoreHost>, message: SnapshotMessage) {
                 };
                 reply.send(result);
             }
-            SnapshotMessage::Install { shard, record, leader, term, reply } => {
+            SnapshotMessage::Install { shard, mut record, leader, term, reply } => {
                 let result = match find(shard) {
                     Err(why) => Err(why),
                     Ok(shard) => {
                         let region = record.peer.as_ref().map_or(RegionId(0), region_of);
                         let files = record.files.clone();
-                        let result = match adopt_gc_horizon(&shard, &record.peer.clone().unwrap_or_default()).await {
+                        let result = match adopt_gc_horizon(&shard, record.peer.get_or_insert_default()).await {
                             Ok(()) => install_snapshot(&shard, *record).await,
                             Err(error) => Err(busy(&error.to_string())),
                         };

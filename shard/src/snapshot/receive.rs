@@ -183,7 +183,8 @@ async fn receive_chunks(
         let invalid = |_| Status::invalid_argument("failed to decode a snapshot chunk");
         let data = raft_serverpb::RaftSnapshotData::decode(chunk.data.clone()).map_err(invalid)?;
         if data.meta.is_some() {
-            incoming.record.gc_horizon = SnapshotExtra::decode(chunk.data).map_err(invalid)?.gc_horizon;
+            let extra = SnapshotExtra::decode(chunk.data).map_err(invalid)?;
+            (incoming.record.gc_horizon, incoming.record.gc_horizon_parts) = (extra.gc_horizon, extra.gc_horizon_parts);
         }
         for pair in data.data {
             incoming.add_pair(host, pair).await?;

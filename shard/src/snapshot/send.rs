@@ -16,9 +16,9 @@ use raftstore::eraftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
 use crate::gc::safe_point::gc_horizon;
 use crate::peer::{PeerMeta, PeerState, Phase, snapshot_hash_report};
 use crate::snapshot::format::{
-    CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, read_chunk, with_cf_prefix,
+    CHUNK_BYTES, CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, read_chunk, with_cf_prefix,
 };
-use crate::state::{PeerInput, Shard};
+use crate::state::{PeerInput, PlanSnapshot, Purpose, RangePlan, Shard};
 use crate::types::{InjectedBug, ReadyBatch, add};
 
 /// Send timeout without rate limiting. Even a slow network transfers a typical region within minutes.
@@ -46,7 +46,7 @@ struct SendJob {
     meta: PeerMeta,
     to: metapb::Peer,
     term: u64,
-    snapshot: EngineSnapshot,
+    snapshot: PlanSnapshot,
     timeout: Duration,
 }
 
@@ -84,6 +84,7 @@ impl SnapshotSender {
             if is_busy || sending >= SENDING_MAX {
                 continue;
             }
+            let Ok(plan) = RangePlan::begin(shard, peer, Purpose::SnapshotSend) else { continue };
             let timeout = send_timeout(peer.meta.approximate_bytes, shard.ctx.resources.snapshot_io.rate());
             peer.replication.snapshots.insert(to.0, now + timeout);
             peer.replication.lag.record_snapshot(to, peer.meta.applied_index);
@@ -93,7 +94,7 @@ impl SnapshotSender {
                 meta: peer.meta.clone(),
                 to: recipient,
                 term: peer.role.term,
-                snapshot: shard.ctx.engine.snapshot(),
+                snapshot: plan.snapshot(shard),
                 timeout,
             };
             let (shard, sending) = (shard.clone(), self.sending.clone());
@@ -157,10 +158,10 @@ async fn send_chunks(
         let mut sum = CfChecksum::default();
         let mut from = Some(lower.clone());
         while let Some(at) = from {
-            let (snapshot, upper) = (job.snapshot.clone(), upper.clone());
+            let upper = upper.clone();
             let read = async {
-                let work = move || read_chunk(&snapshot, cf, &at, &upper);
-                let (entries, next) = executor::blocking(Class::Background, work).await?;
+                let work = move |snapshot: &EngineSnapshot| read_chunk(snapshot, cf, &at, &upper, CHUNK_BYTES);
+                let (entries, next) = job.snapshot.read(work).await.map_err(|change| change.to_string())??;
                 let bytes = entries.iter().map(|(_, key, value)| key.len() + value.len()).sum();
                 acquire_bandwidth(io, bytes).await;
                 Ok((entries, next, bytes))
@@ -183,7 +184,8 @@ async fn send_chunks(
     let meta = raft_serverpb::SnapshotMeta { cf_files: sums, ..Default::default() };
     let last = raft_serverpb::RaftSnapshotData { meta: Some(meta), ..Default::default() };
     // Read the GC horizon last, because a compaction filter may have dropped versions during the scan.
-    let extra = SnapshotExtra { gc_horizon: Some(gc_horizon(shard, &region).into()) };
+    let (gc_horizon, gc_horizon_parts) = gc_horizon(shard, &region);
+    let extra = SnapshotExtra { gc_horizon, gc_horizon_parts };
     let data = [last.encode_to_vec(), extra.encode_to_vec()].concat().into();
     chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() }).await?;
     Ok(())

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base::{Instant, PeerId, RegionId};
+use bytes::Bytes;
 use engine::EngineError;
 use futures_channel::oneshot;
 use proto::{metapb, raft_serverpb};
@@ -10,6 +11,7 @@ use raftlog::LogEntry;
 
 use crate::peer::{Delta, Measured, PeerMeta, PeerState, Proposal, ReadReply, Replies, build_peer_record};
 use crate::staging::StagedFile;
+use crate::state::range_plan::RangePlan;
 use crate::types::{ApplyingRecord, PeerRecord, RegionError, region_of};
 
 /// An input to the Raft loop.
@@ -133,7 +135,9 @@ pub(crate) enum StatsInput {
     /// Starts a size scan. `reply` gets the bytes that it has read.
     Measure { region: RegionId, reply: oneshot::Sender<u64> },
     /// A size scan has finished. `before` is the peer's state at its start.
-    Measured { before: Box<PeerMeta>, result: Result<Measured, String>, reply: oneshot::Sender<u64> },
+    Measured { plan: RangePlan, before: Box<PeerMeta>, result: Result<Measured, String>, reply: oneshot::Sender<u64> },
+    /// An encoded range is about to be destroyed, so the sizes of its regions become unknown.
+    Forget { range: Box<(Bytes, Bytes)>, reply: oneshot::Sender<()> },
     /// A region's statistics have changed without an apply.
     Save(RegionId),
 }

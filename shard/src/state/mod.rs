@@ -11,6 +11,8 @@ pub(crate) mod input;
 pub(crate) mod latches;
 pub(crate) mod load_tracker;
 pub(crate) mod peer_table;
+pub(crate) mod plan_registry;
+pub(crate) mod range_plan;
 pub(crate) mod read_cache;
 pub(crate) mod recent_reads;
 pub(crate) mod region_watch;
@@ -30,6 +32,8 @@ pub(crate) use input::{
 pub(crate) use latches::Latches;
 pub(crate) use load_tracker::{HotRegion, Sample};
 pub(crate) use peer_table::{PeerTable, Peers, PeersMut};
+pub(crate) use plan_registry::{Purpose, RangeChange, RunningChange};
+pub(crate) use range_plan::{PlanSnapshot, RangePlan};
 pub(crate) use read_cache::RegionRead;
 pub(crate) use run_state::{Background, RunState};
 pub(crate) use shard::{Environment, Shard, WRITE_PAUSE_MAX};

@@ -6,10 +6,12 @@ use std::ops::{Deref, RangeFrom};
 use std::sync::Arc;
 
 use base::RegionId;
+use engine::{FilterPauseGuard, GcContext};
 use proto::metapb;
 
 use crate::peer::{PeerState, Phase};
 use crate::state::check_lists::CheckLists;
+use crate::state::plan_registry::{PlanRegistry, Purpose, RangeChange};
 use crate::state::wakeups::Wakeups;
 use crate::types::{ActiveRegions, LoadCounter, RangeIndex, RegionError, Tombstone, Tombstones};
 
@@ -33,6 +35,11 @@ pub(crate) struct PeerTable {
     loaded: ActiveRegions,
     pub(crate) wakeups: Wakeups,
     pub(crate) checks: CheckLists,
+    /// Replacing a peer, removing it or changing its range voids the plans for that range.
+    pub(crate) plans: PlanRegistry,
+    /// The regions in a flashback. Each pauses the compaction filter of `gc`, which is `None` with an injected bug.
+    flashbacks: RefCell<BTreeMap<RegionId, FilterPauseGuard>>,
+    gc: Option<Arc<GcContext>>,
 }
 
 /// The peers by region id. They are boxed, because the nodes of the tree are often half empty.
@@ -101,7 +108,7 @@ impl PeersMut<'_> {
 }
 
 impl PeerTable {
-    pub(crate) fn new(tombstones: Tombstones, last_event: u64) -> PeerTable {
+    pub(crate) fn new(tombstones: Tombstones, last_event: u64, gc: Option<Arc<GcContext>>) -> PeerTable {
         PeerTable {
             peers: Peers(BTreeMap::new()).into(),
             ranges: RefCell::default(),
@@ -112,6 +119,9 @@ impl PeerTable {
             loaded: ActiveRegions::default(),
             wakeups: Wakeups::default(),
             checks: CheckLists::default(),
+            plans: PlanRegistry::default(),
+            flashbacks: RefCell::default(),
+            gc,
         }
     }
 
@@ -180,11 +190,28 @@ impl PeerTable {
         self.ranges.borrow().find(start, end).any(|region| Some(region) != except)
     }
 
-    /// Records that a peer's region has changed from `before` to `after`. Required if its range has changed; otherwise
-    /// it only frees `before`.
+    /// Returns the regions that overlap `[start, end)`.
+    pub(crate) fn regions_in(&self, start: &[u8], end: &[u8]) -> Vec<RegionId> {
+        self.ranges.borrow().find(start, end).collect()
+    }
+
+    /// Records that a peer's region has changed from `before` to `after`. Required if its range or its flashback state
+    /// has changed; otherwise it only frees `before`.
     pub(crate) fn reindex(&self, before: &metapb::Region, after: &Arc<metapb::Region>) {
         self.unindex(before);
-        self.ranges.borrow_mut().insert(after.clone());
+        self.index(after.clone());
+        if (&before.start_key, &before.end_key) != (&after.start_key, &after.end_key) {
+            self.plans.void(RangeChange::Bounds, before);
+        }
+    }
+
+    fn index(&self, region: Arc<metapb::Region>) {
+        let (id, mut flashbacks) = (RegionId(region.id), self.flashbacks.borrow_mut());
+        match self.gc.as_ref().filter(|_| region.is_in_flashback) {
+            Some(gc) => flashbacks.insert(id, gc.pause_filters()),
+            None => flashbacks.remove(&id),
+        };
+        self.ranges.borrow_mut().insert(region);
     }
 
     fn unindex(&self, region: &metapb::Region) {
@@ -204,8 +231,12 @@ impl PeerTable {
         if let Some(old) = self.peers.borrow_mut().0.insert(region, Box::new(peer)) {
             assert!(old.phase == Phase::Stopped, "replaced the running peer of region {region}");
             self.unindex(&old.meta.region);
+            self.plans.void(RangeChange::Peer, &old.meta.region);
         }
-        self.ranges.borrow_mut().insert(range);
+        if self.plans.has_plan(region, |purpose| matches!(purpose, Purpose::Gc { .. })) {
+            base::rare::reached("snapshot during a GC sweep");
+        }
+        self.index(range);
     }
 
     pub(crate) fn remove(&self, region: RegionId) -> Option<PeerState> {
@@ -213,6 +244,8 @@ impl PeerTable {
         self.generation.update(|generation| generation + 1);
         let peer = self.peers.borrow_mut().0.remove(&region)?;
         self.unindex(&peer.meta.region);
+        self.plans.void(RangeChange::Peer, &peer.meta.region);
+        self.flashbacks.borrow_mut().remove(&region);
         Some(*peer)
     }
 

@@ -41,6 +41,10 @@ pub struct ShardConfig {
     pub flush_age: Duration,
     /// Minimum region size for a pre-copy. A smaller region is frozen while it is copied, for tens of milliseconds.
     pub precopy_bytes: u64,
+    /// Bytes of keys and values that a migration reads and writes at a time.
+    pub migration_chunk_bytes: usize,
+    /// Bytes of changes that a flashback plans and writes at a time.
+    pub flashback_batch_bytes: usize,
     /// Maximum size of a Raft entry, in bytes (`raftstore.raft-entry-max-size`).
     pub entry_max_bytes: u64,
     /// Size at which raw batches are split into several entries, and of the write batches that a core writes itself. A
@@ -217,6 +221,8 @@ impl Default for ShardConfig {
             flush_bytes_min: 16 << 20,
             flush_age: Duration::from_secs(600),
             precopy_bytes: 2 << 20,
+            migration_chunk_bytes: 256 << 10,
+            flashback_batch_bytes: mvcc::txn::command::Flashback::SLICE_BYTES,
             entry_max_bytes: 8 << 20,
             entry_cut_bytes: 256 << 10,
             inbox_max_bytes: 64 << 20,
@@ -270,6 +276,12 @@ pub struct GcConfig {
     /// Node-wide rate limit for GC reads and deletions (`basalt.gc-io-max-bytes-per-sec`); 0 is unlimited. The default
     /// is a third of that for snapshots, because GC runs continuously.
     pub bytes_per_second: u64,
+    /// Records that a sweep scans per blocking-pool job. The default takes a few milliseconds from memory.
+    pub slice_records: u64,
+    /// Bytes of raw values that a sweep scans per job.
+    pub slice_bytes: u64,
+    /// Deletions per engine write. The default occupies the core for a few hundred microseconds.
+    pub batch_deletes: usize,
 }
 
 impl Default for GcConfig {
@@ -278,6 +290,9 @@ impl Default for GcConfig {
             life_time: Duration::from_secs(86_400),
             poll_interval: Duration::from_secs(10),
             bytes_per_second: 32 << 20,
+            slice_records: 4096,
+            slice_bytes: 2 << 20,
+            batch_deletes: 256,
         }
     }
 }

@@ -51,6 +51,23 @@ pub struct PeerRecord {
     /// The GC horizon of the copied data. The engine persists it before this record is written.
     #[prost(message, optional, tag = "13")]
     pub gc_horizon: Option<HorizonRecord>,
+    /// Replaces `gc_horizon` if the region has several safe points. Emptied before this record is written.
+    #[prost(message, repeated, tag = "14")]
+    pub gc_horizon_parts: Vec<HorizonPart>,
+}
+
+/// The GC horizon of a part of a region that has one safe point.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct HorizonPart {
+    /// The first encoded key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: bytes::Bytes,
+    /// The encoded key after the part; empty if unbounded.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: bytes::Bytes,
+    /// The highest horizon in the part.
+    #[prost(message, required, tag = "3")]
+    pub horizon: HorizonRecord,
 }
 
 /// Payload of `Split`. Lets recovery create the children before it replays their entries and events.

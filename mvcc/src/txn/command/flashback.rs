@@ -8,8 +8,8 @@
 //! No committed version is removed, so reads below the flashback are unaffected. No progress record is kept: a
 //! restarted flashback finds the remaining work in the data.
 //!
-//! The caller must block other writes for the whole flashback. Like TiKV, it trusts the client that GC has removed
-//! nothing that was visible at the version, and that transactions committed by then have no locks left.
+//! The caller must block other writes for the whole flashback, and check after each slice that GC has removed nothing
+//! that was visible at the version. As in TiKV, transactions committed by then must have no locks left.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
@@ -21,10 +21,6 @@ use crate::txn::rollback::Rollback;
 use crate::txn::{KeyLocks, Plan, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};
 use crate::{Cf, Modify, ReadError, ReadView};
 
-/// A slice is a part of the flashback's changes that is written as one batch. It ends after this many bytes, but may
-/// exceed them to finish a key.
-const SLICE_BYTES: usize = 128 << 10;
-
 /// Plans a flashback in slices. It holds no view; each slice's view must include the changes of earlier slices.
 #[derive(Clone, Debug)]
 pub struct Flashback {
@@ -33,6 +29,7 @@ pub struct Flashback {
     upper: Vec<u8>,
     changes: Vec<Modify>,
     bytes: usize,
+    slice_bytes: usize,
     entries_visited: u64,
 }
 
@@ -48,6 +45,10 @@ enum Phase {
 }
 
 impl Flashback {
+    /// A slice is a part of the flashback's changes that is written as one batch. It ends after this many bytes, but
+    /// may exceed them to finish a key.
+    pub const SLICE_BYTES: usize = 128 << 10;
+
     /// Creates the prepare phase, which rolls back all locks.
     ///
     /// # Errors
@@ -72,7 +73,26 @@ impl Flashback {
     fn new(phase: Phase, start: &Bytes, end: &Bytes) -> Flashback {
         let [lower, upper] =
             [start, end].map(|bound| if bound.is_empty() { Vec::new() } else { key::encode(bound).to_vec() });
-        Flashback { phase, lower, upper, changes: Vec::new(), bytes: 0, entries_visited: 0 }
+        Flashback {
+            phase,
+            lower,
+            upper,
+            changes: Vec::new(),
+            bytes: 0,
+            slice_bytes: Self::SLICE_BYTES,
+            entries_visited: 0,
+        }
+    }
+
+    /// Replaces [`Flashback::SLICE_BYTES`].
+    #[must_use]
+    pub fn with_slice_bytes(self, bytes: usize) -> Flashback {
+        Flashback { slice_bytes: bytes.max(1), ..self }
+    }
+
+    /// Returns the encoded range that is still to be planned. An empty end is unbounded.
+    pub fn remaining_range(&self) -> (&[u8], &[u8]) {
+        (&self.lower, &self.upper)
     }
 
     /// Reads about `entries` entries. Returns [`Step::Done`] when the slice is complete.
@@ -90,7 +110,7 @@ impl Flashback {
         let cf = if matches!(self.phase, Phase::RollBackLocks) { Cf::Lock } else { Cf::Write };
         let mut cursor = Peeked::new(reader.view().cursor(cf, &self.lower, &self.upper)?);
         cursor.seek(reader, &self.lower)?;
-        while self.bytes < SLICE_BYTES {
+        while self.bytes < self.slice_bytes {
             let Some((stored_key, stored)) = cursor.entry.clone() else { return Ok(Step::Done) };
             let (encoded, changes) = match self.phase {
                 Phase::RollBackLocks => {

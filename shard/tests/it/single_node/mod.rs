@@ -6,6 +6,7 @@ mod mailbox;
 mod recovery;
 mod region_isolation;
 mod region_size;
+mod replaced_ranges;
 
 use std::rc::Rc;
 use std::sync::Arc;
