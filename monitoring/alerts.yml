@@ -116,6 +116,21 @@ groups:
         annotations:
           summary: "A replica on {{ $labels.instance }} differs from the majority"
 
+      - alert: BasaltReplicaDiffers
+        expr: max by (cluster, region, store) (pd_replica_differs)
+        labels: {severity: critical}
+        annotations:
+          summary: "The data of region {{ $labels.region }} on store {{ $labels.store }} differs from other replicas"
+
+      - alert: BasaltComparisonStuck
+        expr: |
+          sum by (cluster, instance) (basalt_compare_postponed_regions) > 0
+          and sum by (cluster, instance) (increase(basalt_compare_regions_total[1h])) == 0
+        for: 1d
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has been unable to compare the replicas of {{ $value }} regions for a day"
+
   - name: basalt-load
     rules:
       - alert: BasaltLoadShedding

@@ -82,7 +82,7 @@ impl PdClient {
         Ok(self.call_etcd(async |etcd, cx| etcd.txn(cx, &request).await).await?.succeeded)
     }
 
-    async fn call_etcd<R>(
+    pub(crate) async fn call_etcd<R>(
         &self,
         rpc: impl AsyncFn(KvClient<Channel>, CallContext) -> Result<R, Status>,
     ) -> Result<R, PdClientError> {

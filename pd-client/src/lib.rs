@@ -5,6 +5,7 @@
 
 mod client;
 mod cores;
+mod differences;
 mod error;
 mod etcd;
 mod heartbeat;
@@ -15,6 +16,7 @@ mod tso;
 mod watermarks;
 
 pub use client::PdClient;
+pub use differences::{Difference, ReplicaHash};
 pub use error::PdClientError;
 pub use heartbeat::PdEvent;
 pub use members::PdOptions;

@@ -60,6 +60,8 @@ export function showHealth(state, members) {
     ...regionFindings(state),
     ...members.filter((member) => !member.health).map(({ name }) => problem(`PD member ${name} is unreachable.`)),
     ...state.stores.flatMap((store) => storeFinding(store, state) ?? []),
+    // A leader of an older release sends none.
+    ...(state.differences ?? []).map((text) => problem(`The data of ${text}. See "basalt ctl health".`)),
   ].sort((a, b) => a.level.localeCompare(b.level));
   const items = findings.slice(0, FINDINGS_MAX).map(({ level, text }) => element("li", level, text));
   if (findings.length > FINDINGS_MAX) items.push(element("li", "", `${findings.length - FINDINGS_MAX} more`));

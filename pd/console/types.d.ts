@@ -58,6 +58,7 @@ interface State {
   low_space_ratio: number;
   regions: number;
   unhealthy_regions: { unavailable: number; under_replicated: number; leaderless: number } | null;
+  differences?: string[];
   stores: Store[];
   operators: { count: number; first: string[] };
   points: Point[];

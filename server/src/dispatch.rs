@@ -11,6 +11,7 @@ use service::{self, Forwarding, TikvService};
 use shard::{Control, CoordinatorMessage, CoreHost, CoreMessage, MigrationMessage, ShardMessage, TxnMessage};
 use shard::{admin, consistency, gc, lifecycle, migration, snapshot};
 
+use crate::compare::{ReplicaService, record_destruction};
 use crate::coordinator::Coordinator;
 use crate::{Node, status};
 
@@ -43,10 +44,11 @@ pub(crate) fn start(
     let router = router.add(diagnostics::service(&node.config.data_dir));
     let router = service::import::add_services(router, host, &node.config.shard);
     let router = service::import::add_check_service(router, &service, &node.config.shard);
+    let router = router.add(Rc::new(ReplicaService { node: node.clone(), host: host.clone() }));
     let metrics = Rc::new(net::NetMetrics::default());
     let server = Rc::new(net::Server::new(Rc::new(router), None, node.config.server.clone(), metrics.clone()));
     let (handler_host, coordinator) = (host.clone(), coordinator.cloned());
-    let handler_server = server.clone();
+    let (node, handler_server) = (node.clone(), server.clone());
     let handler = move |message: CoreMessage| match message {
         CoreMessage::Connection(connection) => {
             let server = handler_server.clone();
@@ -54,7 +56,7 @@ pub(crate) fn start(
         }
         CoreMessage::Requests { from, requests } => service::serve_remote(&service, from, requests),
         CoreMessage::Control(control) => match *control {
-            Control::Shard(message) => handle_shard_message(&handler_host, &service, message),
+            Control::Shard(message) => handle_shard_message(&node, &handler_host, &service, message),
             Control::Txn(message) => handle_txn_message(&service, message),
             Control::Snapshot(message) => snapshot::handle(&handler_host, message),
             Control::Migration(message) => {
@@ -87,7 +89,7 @@ pub(crate) fn start(
     Dispatcher { max_ts_sync, reader, server, health }
 }
 
-fn handle_shard_message(host: &Rc<CoreHost>, service: &TikvService, message: ShardMessage) {
+fn handle_shard_message(node: &Arc<Node>, host: &Rc<CoreHost>, service: &TikvService, message: ShardMessage) {
     match message {
         ShardMessage::Report => report_regions(host, async |shard| shard.region_ids()),
         ShardMessage::ReportChanged => report_regions(host, shard::status::regions_to_report),
@@ -123,7 +125,14 @@ fn handle_shard_message(host: &Rc<CoreHost>, service: &TikvService, message: Sha
                 reply.send(());
             });
         }
-        ShardMessage::DestroyRange { start, end, reply } => admin::start_destroy_range(host, start, end, reply),
+        ShardMessage::DestroyRange { start, end, reply } => {
+            let (node, host) = (node.clone(), host.clone());
+            executor::spawn_local(Class::Background, async move {
+                if record_destruction(&node, &host, &start, &end).await {
+                    admin::start_destroy_range(&host, start, end, reply);
+                }
+            });
+        }
         ShardMessage::SafePoint(points) => {
             host.shards().iter().for_each(|shard| gc::raise_safe_point(shard, points.clone()))
         }

@@ -12,6 +12,7 @@
 //! | `pd` | heartbeats, PD's responses, store addresses, the resolved timestamp |
 //! | `gc` | follows the GC safe point, and advances it in clusters without TiDB |
 //! | `balance` | migrates regions between the node's shards |
+//! | `compare` | compares replicas in the background, and rebuilds one that differs |
 //! | `deadlock` | the distributed deadlock detector |
 //! | `disk_monitor` | watches free disk space |
 //! | `status` | the HTTP status port and `/metrics` |
@@ -20,6 +21,7 @@
 //! | `survey` | what a store knows that the recovery of PD needs |
 
 mod balance;
+mod compare;
 mod config;
 mod coordinator;
 mod core_main;
@@ -37,6 +39,7 @@ mod status;
 mod survey;
 
 pub use balance::{BalanceConfig, BalancePolicy, MigrationPlan, RegionLoad};
+pub use compare::{CompareError, Comparer, RebuildError, Rebuilt, differences_found};
 pub use config::{ConfigSource, DEFAULT_MAILBOX_CAPACITY, MemoryBudget, NodeConfig};
 pub use core_main::run_core;
 pub use disk_monitor::DiskConfig;

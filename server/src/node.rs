@@ -21,6 +21,7 @@ use executor::{MailboxReceiver, MailboxSender};
 use service::backup::BackupWorkers;
 use shard::{Claim, CoreMessage, NodeShared, Tombstones};
 
+use crate::compare::DestroyedRanges;
 use crate::{DiskConfig, NodeConfig, NodeIdent};
 
 /// Opens the storage engines of a node's shards.
@@ -94,6 +95,9 @@ pub struct Node {
     disk_limits: Mutex<DiskConfig>,
     pub(crate) connections: Vec<net::ConnectionCounter>,
     pub(crate) backup_workers: Arc<BackupWorkers>,
+    /// The rate limit for the reads of background comparisons.
+    pub(crate) compare_io: base::TokenBucket,
+    pub(crate) destroyed_ranges: DestroyedRanges,
 }
 
 impl Node {
@@ -114,6 +118,8 @@ impl Node {
         Arc::new(Node {
             disk_limits: Mutex::new(config.disk),
             backup_workers: BackupWorkers::new(config.shard.backup),
+            compare_io: config.shard.compare.bucket(),
+            destroyed_ranges: DestroyedRanges::default(),
             config,
             source,
             io,

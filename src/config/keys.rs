@@ -348,6 +348,13 @@ keys! {
     /// Interval between two verification passes; at least 1 s.
     #[key("basalt.scrub-interval", "duration")]
     scrub_interval: Duration = MaintenanceConfig::default().scrub_interval,
+    /// Read rate per node of the background comparison of replicas, before compression; at least 1 MiB. At the default
+    /// rate, a pass over 2 TB takes three days.
+    #[key("basalt.compare-max-bytes-per-sec", "size")]
+    compare_bytes_per_second: u64 = ShardConfig::default().compare.bytes_per_second,
+    /// Interval between the starts of two comparison passes; at least 1 s. `0s` on all nodes disables them.
+    #[key("basalt.compare-interval", "duration")]
+    compare_interval: Duration = ShardConfig::default().compare.interval,
     /// How far the GC safe point trails the current time in a cluster without TiDB; at least 1 s, or `0s` to let clients
     /// advance it. GC removes older versions and resolves the locks of older transactions. A region rejects an older
     /// read or prewrite once it has removed versions that the request might need.

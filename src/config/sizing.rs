@@ -313,6 +313,11 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
             piece_bytes: config.backup_sst_max_size,
             default_bytes_per_second: config.backup_bytes_per_second,
         },
+        compare: shard::CompareConfig {
+            interval: config.compare_interval,
+            bytes_per_second: config.compare_bytes_per_second,
+            ..Default::default()
+        },
         maintenance: MaintenanceConfig {
             check_interval: config.compact_check_interval,
             ttl_interval: config.ttl_check_interval,

@@ -236,6 +236,8 @@ fn values_out_of_range_are_rejected_by_name() {
         ("basalt.log-segment-size", "5000"),
         ("basalt.log-segment-size", "'8000000TiB'"),
         ("basalt.replay-cap", "'8000000TiB'"),
+        ("basalt.compare-interval", "'999ms'"),
+        ("basalt.compare-max-bytes-per-sec", "0"),
         ("basalt.scrub-interval", "'999ms'"),
         ("storage.flow-control.l0-files-threshold", "4"),
         ("storage.flow-control.hard-pending-compaction-bytes-limit", "'1GiB'"),

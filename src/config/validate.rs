@@ -49,6 +49,7 @@ impl Config {
             ("basalt.gc-life-time", self.gc_life_time, Duration::from_secs(1)),
             ("resolved-ts.advance-ts-interval", self.advance_ts_interval, INTERVAL_MIN),
             ("raftstore.region-compact-check-interval", self.compact_check_interval, INTERVAL_MIN),
+            ("basalt.compare-interval", self.compare_interval, Duration::from_secs(1)),
         ] {
             ensure!(value.is_zero() || value >= min, "{key} must be at least {min:?}, or 0s to disable it");
         }
@@ -63,6 +64,10 @@ impl Config {
         ensure!(
             (64 << 10..=8 << 20).contains(&self.stream_window_size),
             "server.grpc-stream-initial-window-size must be from 64KiB to 8MiB"
+        );
+        ensure!(
+            self.compare_bytes_per_second >= 1 << 20,
+            "basalt.compare-max-bytes-per-sec must be at least 1MiB; to stop comparing, set basalt.compare-interval to 0s"
         );
         ensure!(self.backup_threads.is_none_or(|n| (1..=64).contains(&n)), "backup.num-threads must be from 1 to 64");
         ensure!(

@@ -81,6 +81,11 @@ impl Cluster {
         Err(last_error)
     }
 
+    /// Returns a client that follows the PD leader.
+    pub(super) async fn pd_client(&self) -> Result<pd_client::PdClient> {
+        Ok(pd_client::PdClient::connect(std::slice::from_ref(&self.pd_url), self.channels.clone()).await?)
+    }
+
     pub(super) fn header(&self) -> Option<pdpb::RequestHeader> {
         Some(pdpb::RequestHeader { cluster_id: self.cluster_id, ..Default::default() })
     }

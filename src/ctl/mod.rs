@@ -13,6 +13,7 @@ mod labels;
 mod lists;
 mod output;
 mod pd_api;
+mod rebuild;
 mod recover_pd;
 mod region;
 mod rules;
@@ -75,6 +76,8 @@ enum CtlCommand {
     Pd(PdCommand),
     /// Compare the replicas of a region by hashing their data at the same Raft entry. Fails if they differ.
     Consistency(ConsistencyArgs),
+    /// Replace the data of a replica that differs from the others. Refuses if it may be the last good copy.
+    RebuildReplica(rebuild::RebuildArgs),
     /// Recover regions that have lost their quorum.
     #[command(subcommand)]
     Unsafe(unsafe_recovery::UnsafeCommand),
@@ -137,6 +140,7 @@ async fn dispatch(args: CtlArgs) -> Result<()> {
         }
         // `region` is `None` with `--all`.
         CtlCommand::Consistency(ConsistencyArgs { region, .. }) => connect().await?.consistency(region, console).await,
+        CtlCommand::RebuildReplica(args) => Box::pin(rebuild::run(args, &connect().await?, console)).await,
         CtlCommand::Completions { shell } => completions(shell, console),
     }
 }

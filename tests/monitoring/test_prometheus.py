@@ -129,7 +129,8 @@ def test_every_selector_of_the_rules_finds_series(server):
     for rule in server.rules():
         selectors = re.findall(r"\b(?:up|(?:basalt|pd|tikv)_\w+)\b(?:\{.*?\})?", rule["query"])
         assert selectors, rule["name"]
-        for selector in selectors:
+        # A healthy cluster has no differing replica. tests/python/test_comparison.py checks that metric.
+        for selector in set(selectors) - {"pd_replica_differs"}:
             assert server.query(selector.replace('"Down"', '"Up"')), f"{rule['name']}: {selector}"
 
 

@@ -31,6 +31,7 @@ pub(crate) fn state(leader_state: &LeaderState) -> Value {
         "low_space_ratio": leader_state.scheduler().config().low_space_ratio,
         "regions": leader_state.region_tree.borrow().len(),
         "unhealthy_regions": unhealthy,
+        "differences": leader_state.differences().iter().map(ToString::to_string).collect::<Value>(),
         "stores": stores.map(|store| describe_store(leader_state, store)).collect::<Value>(),
         "operators": operators(leader_state),
         "points": requests.points,

@@ -1,5 +1,7 @@
 //! Declares and renders a member's `/metrics`.
 
+use std::collections::BTreeSet;
+
 use base::metrics::{Family, Samples, Table};
 use executor::CoreMetrics;
 use net::{NetMetrics, ReloadCounts};
@@ -35,6 +37,8 @@ base::metrics! {
         Gauge cluster_status["type"] "Stores by status." = Samples::labelled(StoreStatus::ALL.map(|status| {
             ([format!("store_{}_count", status.name().to_lowercase())], count_stores(leader_state, status))
         }));
+        Gauge replica_differs["region", "store"] "1 for each replica whose data is not the majority's, in up to 100 regions."
+            = Samples::labelled(odd_replicas(leader_state).into_iter().map(|labels| (labels, 1)));
         Gauge schedule_up_stores "Stores with the status Up." = count_stores(leader_state, StoreStatus::Up);
         Gauge schedule_operators_running "Running operators."
             = leader_state.scheduler().controller().operators().count() as u64;
@@ -99,6 +103,12 @@ fn read_leader(leader_state: &LeaderState) -> Vec<Family> {
     let stores = leader_state.peek().stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
     families.extend(stores.flat_map(|store| read_store(leader_state, &store)));
     families
+}
+
+/// Returns pairs of region and store. A region that has split can have two records for a while.
+fn odd_replicas(leader_state: &LeaderState) -> BTreeSet<[u64; 2]> {
+    let differences = leader_state.differences();
+    differences.iter().flat_map(|found| found.odd_stores().into_iter().map(|store| [found.region, store])).collect()
 }
 
 fn count_stores(leader_state: &LeaderState, status: StoreStatus) -> u64 {

@@ -7,6 +7,7 @@ use super::LeaderState;
 use crate::region_tree::Region;
 use crate::schedule::DISCONNECTED_AFTER;
 use crate::schedule::view::is_pending;
+use pd_client::Difference;
 use proto::metapb::{Peer, PeerRole, StoreState};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -20,6 +21,8 @@ const PAUSE_PER_REGION: Duration = Duration::from_micros(50);
 const BATCH: usize = 256;
 /// A region without a heartbeat for this long has no leader. Leaders report every minute by default.
 const LEADERLESS_AFTER_S: u64 = 300;
+/// Differences between replicas that the metrics and the console name.
+const DIFFERENCES_MAX: usize = 100;
 
 /// The roles that vote in the incoming and in the outgoing configuration. The two differ only in a joint configuration.
 const INCOMING: [PeerRole; 2] = [PeerRole::Voter, PeerRole::IncomingVoter];
@@ -73,6 +76,13 @@ impl LeaderState {
             }
             executor::sleep(CHECK_INTERVAL).await;
         }
+    }
+
+    /// Returns the first of the differences between replicas that the nodes have recorded.
+    pub(crate) fn differences(&self) -> Vec<Difference> {
+        let state = self.peek();
+        let records = state.space().prefix(Difference::PREFIX.as_bytes()).take(DIFFERENCES_MAX);
+        records.filter_map(|(_, record)| Difference::decode(&record.value)).collect()
     }
 
     /// Returns the stores that are not known to be silent. A new leader gives them time to report.

@@ -22,6 +22,7 @@ use shard::{CoreHost, RegionMap, ShardMessage, Tombstones, UninitializedPeers};
 
 use crate::NodeError;
 use crate::balance::Balancer;
+use crate::compare::CompareMetrics;
 use crate::deadlock::Detector;
 use crate::disk_monitor::DiskReport;
 use crate::pd::addresses::StoreAddresses;
@@ -47,6 +48,7 @@ pub(crate) struct Coordinator {
     pub(crate) wake_store_heartbeat: executor::Notify,
     /// Whether the node is evicting its leaders in order to shut down.
     pub(crate) is_stopping: Cell<bool>,
+    pub(crate) compare_metrics: CompareMetrics,
     pub(crate) pd_metrics: PdStreamMetrics,
     /// The last poll of the disk, unless it failed. A scrape reads it, so that a hung disk does not block the scrape.
     pub(crate) disk: Cell<Option<DiskReport>>,
@@ -89,6 +91,7 @@ impl Coordinator {
             wake_split_reporter: executor::Notify::new(),
             wake_store_heartbeat: executor::Notify::new(),
             is_stopping: Cell::new(false),
+            compare_metrics: CompareMetrics::default(),
             pd_metrics: PdStreamMetrics::default(),
             disk: Cell::new(None),
             registered: Cell::new(false),

@@ -11,6 +11,7 @@ use shard::{Control, CoreHost, Shard, ShardMetrics, reply};
 
 use super::Status;
 use crate::balance::BALANCER_METRICS;
+use crate::compare::CompareMetrics;
 use crate::coordinator::Coordinator;
 use crate::disk_monitor::DISK_METRICS;
 use crate::pd::response::PdStreamMetrics;
@@ -77,7 +78,12 @@ base::metrics! {
 pub fn metric_families() -> Vec<Family> {
     let shard = [ShardMetrics::TABLE.describe(), SHARD.describe(), TikvService::metric_families()];
     let core = [CoreMetrics::TABLE.describe(), CallCounts::TABLE.describe(), NetMetrics::TABLE.describe()];
-    let coordinator = [PdStreamMetrics::TABLE.describe(), BALANCER_METRICS.describe(), DISK_METRICS.describe()];
+    let coordinator = [
+        PdStreamMetrics::TABLE.describe(),
+        BALANCER_METRICS.describe(),
+        DISK_METRICS.describe(),
+        CompareMetrics::TABLE.describe(),
+    ];
     let process = [THREAD.describe(), MEMORY.describe(), PROCESS.describe(), TLS_RELOAD_METRICS.describe()];
     [shard.concat(), core.concat(), coordinator.concat(), process.concat(), IDENTITY.describe()].concat()
 }
@@ -102,6 +108,7 @@ pub(crate) fn core_metrics(
     }
     if let Some(coordinator) = coordinator {
         families.extend(PdStreamMetrics::TABLE.read(&coordinator.pd_metrics, &[core]));
+        families.extend(CompareMetrics::TABLE.read(&coordinator.compare_metrics, &[core]));
         families.extend(BALANCER_METRICS.read(&coordinator.balancer, &[core]));
         families.extend(coordinator.disk.get().iter().flat_map(|report| DISK_METRICS.read(report, &[])));
     }

@@ -40,6 +40,8 @@ pub(crate) enum Outcome {
         safe_point: u64,
         /// Raw values that expire before this Unix time, in seconds, are excluded.
         expiry: u64,
+        /// If set, the entry is the barrier of this comparison session, and starts no hash.
+        session: Option<u64>,
     },
     /// A conf change.
     ConfChange {
@@ -210,10 +212,9 @@ fn apply_admin(meta: &PeerMeta, admin: Admin) -> Applied {
     }
     if admin.request.cmd_type() == proto::raft_cmdpb::AdminCmdType::ComputeHash {
         let request = admin.request.compute_hash.unwrap_or_default();
-        let safe_point = request.context.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
-        let expiry =
-            request.context.get(8..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_be_bytes(*bytes));
-        return Applied::without_writes(Outcome::Hash { safe_point, expiry });
+        let mut numbers = request.context.as_chunks().0.iter().copied().map(u64::from_be_bytes);
+        let (safe_point, expiry, session) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0), numbers.next());
+        return Applied::without_writes(Outcome::Hash { safe_point, expiry, session });
     }
     if let (Some(changes), Some(change)) = (peer_changes(&admin.request), admin.conf_change) {
         let next = raftstore::membership::change_peers(&meta.region, &changes);

@@ -2,5 +2,7 @@
 
 pub(crate) mod check;
 pub(crate) mod inspect;
+pub mod protocol;
+pub mod session;
 
 pub use check::{compute_hash, start_check};

@@ -18,6 +18,7 @@ use crate::apply::{
     committed_import, committed_merge, maybe_tampered, removes_self,
 };
 use crate::consistency::check::start_hash;
+use crate::consistency::session::pin;
 use crate::driver::sst_gate::SstGate;
 use crate::import::ingest::pause_at_import;
 use crate::lifecycle::event::fresh_peer;
@@ -53,8 +54,8 @@ pub(crate) struct ApplyPass<'a> {
     /// Each child, with whether its parent is the leader, the parent's resolved ts, and `corruptions_repaired`.
     children: Vec<(PeerMeta, bool, Option<TimeStamp>, u64)>,
     regions_to_report: Vec<RegionId>,
-    /// Consistency checks to start: region, entry index, safe point and expiry.
-    hashes: Vec<(RegionId, u64, u64, u64)>,
+    /// Consistency checks to start: region, entry index, safe point, expiry and session.
+    hashes: Vec<(RegionId, u64, u64, u64, Option<u64>)>,
     /// Applied splits: whether the parent is the leader, the resulting regions, and the approximate bytes.
     splits: Vec<(bool, Vec<metapb::Region>, u64)>,
 }
@@ -154,6 +155,8 @@ impl<'a> ApplyPass<'a> {
             }
             if let Some(ingest) = committed_import(&peer.meta, &entry) {
                 self.shard.peers.plans.void(RangeChange::Import, &peer.meta.region);
+                // Their engine snapshots would see the ingested files.
+                peer.consistency.sessions.clear();
                 let (committed, pause) = (Committed { entry, proposal }, self.ready.next_request_id());
                 return pause_at_import(
                     self.shard,
@@ -178,7 +181,9 @@ impl<'a> ApplyPass<'a> {
             match effect.outcome {
                 Outcome::Done => {}
                 Outcome::Refused(error) => result = Err(error),
-                Outcome::Hash { safe_point, expiry } => self.hashes.push((region, entry.index, safe_point, expiry)),
+                Outcome::Hash { safe_point, expiry, session } => {
+                    self.hashes.push((region, entry.index, safe_point, expiry, session))
+                }
                 Outcome::ConfChange { change, region: next } => {
                     let before = peer.meta.region.clone();
                     self.record_membership_change(&before);
@@ -307,9 +312,11 @@ impl<'a> ApplyPass<'a> {
             peer.finish_reads(&self.shard.ctx, self.ready);
             measure_if_due(self.shard, peer);
         }
-        for (region, index, safe_point, expiry) in self.hashes.drain(..) {
-            if let Some(peer) = peers.get_mut(&region) {
-                start_hash(self.shard, peer, index, safe_point, expiry);
+        for (region, index, safe_point, expiry, session) in self.hashes.drain(..) {
+            let Some(peer) = peers.get_mut(&region) else { continue };
+            match session {
+                Some(session) => pin(self.shard, peer, session, index),
+                None => start_hash(self.shard, peer, index, safe_point, expiry),
             }
         }
         for region in self.regions_to_report.drain(..) {

@@ -3,7 +3,9 @@
 pub(crate) mod compaction;
 pub(crate) mod engine_monitor;
 pub(crate) mod gaps;
+mod rebuild;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 
+pub use rebuild::rebuild;
 pub use repair::start_repair;

@@ -3,6 +3,8 @@
 mod agreement;
 pub(crate) mod apply_hash;
 pub(crate) mod checks;
+pub(crate) mod comparison;
+pub(crate) mod data_hash;
 pub(crate) mod force;
 pub(crate) mod hibernation;
 pub(crate) mod import;

@@ -9,6 +9,7 @@ use proto::metapb;
 use raftstore::Committed;
 
 use crate::peer::apply_hash::{HashCheckpoints, PeerHashes};
+use crate::peer::comparison::CompareSession;
 use crate::peer::force::Force;
 use crate::peer::hibernation::Hibernation;
 use crate::peer::import::PeerImports;
@@ -158,6 +159,9 @@ pub(crate) struct Consistency {
     pub(crate) hashed: Option<Box<RegionHash>>,
     /// The index of the running consistency check.
     pub(crate) hashing: Option<u64>,
+    pub(crate) sessions: Vec<CompareSession>,
+    /// The peer waits for a snapshot that replaces data which differs from the other replicas'.
+    pub(crate) is_rebuilding: bool,
 }
 
 /// The in-memory statistics that drive balancing, size scans, GC and compactions.
@@ -260,13 +264,20 @@ impl PeerState {
 
     /// Frees the state that has no content, and the apply hashes that a hibernating peer does not need.
     pub(super) fn release_unused_state(&mut self) {
-        self.consistency.release_if(|consistency| consistency.hashed.is_none() && consistency.hashing.is_none());
+        self.release_consistency();
         self.replication.lag.release_if(|lag| *lag == Lag::default());
         self.merging.release_if(MergeProgress::is_unused);
         self.migration.release_if(|migration| migration.delta.is_none() && migration.permits.is_unused());
         self.repair.release_if(|repair| *repair == PeerRepair::default());
         self.pessimistic_locks.release_if(PessimisticLocks::is_unused);
         self.lease.release_memory();
+    }
+
+    /// Frees a hibernating peer's comparison state, unless it is in use.
+    pub(crate) fn release_consistency(&mut self) {
+        self.consistency.release_if(|state| {
+            state.hashed.is_none() && state.hashing.is_none() && state.sessions.is_empty() && !state.is_rebuilding
+        });
     }
 
     /// Records the regions of an applied split. Cancels a running pre-copy, whose range is out of date.

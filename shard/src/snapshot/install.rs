@@ -196,9 +196,10 @@ fn may_replace(shard: &Shard, meta: &PeerMeta) -> bool {
     let region = &meta.region;
     !shard.incoming_ranges.is_reserved_by_other(meta.region_id(), &region.start_key, &region.end_key)
         && peers.get(&meta.region_id()).is_some_and(|current| {
-            // A snapshot at the same index may replace corrupt data.
+            // A snapshot at the same index may replace corrupt or differing data.
+            let is_bad = shard.repairs.needs_snapshot(current) || current.consistency.is_rebuilding;
             current.meta.peer_id() == meta.peer_id()
-                && meta.applied_index + u64::from(shard.repairs.needs_snapshot(current)) > current.meta.applied_index
+                && meta.applied_index + u64::from(is_bad) > current.meta.applied_index
                 && meta.version() >= current.meta.version()
         })
         && !shard.peers.overlaps(Some(meta.region_id()), &region.start_key, &region.end_key)

@@ -5,6 +5,7 @@ use std::time::Duration;
 use base::TokenBucket;
 
 use crate::staging::ImportConfig;
+use crate::types::compare_config::CompareConfig;
 use crate::types::injected_bug::InjectedBug;
 use crate::types::load::LoadSplitConfig;
 
@@ -92,6 +93,8 @@ pub struct ShardConfig {
     pub import: ImportConfig,
     /// Compaction checks, the scrub and flow control.
     pub maintenance: MaintenanceConfig,
+    /// The background comparison of replicas.
+    pub compare: CompareConfig,
     /// Interval at which leaders advance the resolved timestamp (`resolved-ts.advance-ts-interval`); zero disables it.
     /// The default is TiKV's, which TiDB's timeouts assume.
     pub advance_ts_interval: Duration,
@@ -245,6 +248,7 @@ impl Default for ShardConfig {
             backup: BackupConfig::default(),
             import: ImportConfig::default(),
             maintenance: MaintenanceConfig::default(),
+            compare: CompareConfig::default(),
             advance_ts_interval: Duration::from_secs(20),
             pessimistic: PessimisticConfig::default(),
             row_cache_bytes: 8 << 20,

@@ -35,6 +35,7 @@ base::metrics! {
         Counter leave_granted_total "Migration permits granted.";
         Counter leave_refused_total "Migration permits refused because the quorum needs the peer.";
         Counter divergence_total "Replicas closed because they diverged from the majority.";
+        Counter compared_bytes_total "Bytes of keys and values read to compare replicas.";
         Counter snapshots_sent_total "Snapshot transfers started.";
         Counter snapshot_read_bytes_total "Bytes of keys and values read for snapshots, after rate limiting.";
         Counter gc_scanned_total "Write records that GC scanned.";

@@ -1,11 +1,13 @@
 //! Plain data that every other module uses: configuration, errors, records, metrics and a shard's context.
 
+pub(crate) mod compare_config;
 pub(crate) mod config;
 pub(crate) mod context;
 pub(crate) mod disk_usage;
 pub(crate) mod error;
 pub(crate) mod histogram;
 pub(crate) mod injected_bug;
+pub(crate) mod key_ranges;
 pub(crate) mod links;
 pub(crate) mod liveness;
 pub(crate) mod load;
@@ -25,6 +27,7 @@ pub(crate) use context::{EventHandler, ShardContext, ShardEvent, Transport};
 pub(crate) use disk_usage::DiskUsage;
 pub(crate) use error::{MigrationError, RegionError, ShardFailure, busy, engine_failed, flashback_error, log_failed};
 pub(crate) use injected_bug::InjectedBug;
+pub(crate) use key_ranges::KeyRanges;
 pub(crate) use links::{Links, RemoteShard, Session};
 pub(crate) use load::{ActiveRegions, CoreLoad, Load, LoadCounter, LoadSplitConfig, PeerLoad};
 pub(crate) use metrics::{ShardMetrics, add};

@@ -3,6 +3,7 @@
 //! PD notices a dead store only after 20 s, so the command also calls each member and store itself. All calls have a
 //! time limit, and those to members and stores run concurrently.
 
+mod differences;
 mod members;
 mod regions;
 mod stores;
@@ -104,6 +105,9 @@ async fn check(cluster: &Cluster, report: &mut Report) {
     match regions::inspect(cluster, &stores.alive()).await {
         Ok(regions) => regions.add_to(report, stores.is_single_node()),
         Err(error) => report.unchecked("the regions", &error),
+    }
+    if let Err(error) = Box::pin(differences::check(cluster, report)).await {
+        report.unchecked("the comparisons of replicas", &error);
     }
 }
 

@@ -7,6 +7,7 @@ pub mod backup_client;
 mod backup_scenario;
 mod balance_scenario;
 mod cluster;
+mod comparison;
 mod durability;
 mod engines;
 mod failure_scenarios;

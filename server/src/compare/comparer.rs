@@ -1,0 +1,155 @@
+//! Compares the replicas of one region. It needs no local peer, so a change of leader does not interrupt it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use pd_client::{Difference, PdClient, PdClientError, ReplicaHash};
+use proto::metapb;
+use proto::rpc::{self, CallContext, Code, Status};
+use shard::consistency::protocol::{Method, ReplicaRequest, ReplicaResponse};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The node has a limit of its own, which depends on the region's size.
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(3600);
+
+thread_local! {
+    static DIFFERENCES_FOUND: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Returns how many background comparisons on this thread have reported a difference. In the simulator that covers all
+/// nodes, and includes the differences that a later comparison has cleared.
+pub fn differences_found() -> u64 {
+    DIFFERENCES_FOUND.get()
+}
+
+/// Why a comparison has no result.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages say it all")]
+pub enum CompareError {
+    #[error(transparent)]
+    Pd(#[from] PdClientError),
+    #[error("store {0} runs a release that cannot compare replicas; upgrade it")]
+    Unsupported(u64),
+    #[error("store {0} is unreachable: {1}")]
+    Unreachable(u64, String),
+    #[error("store {0}: {1}")]
+    Replica(u64, String),
+    #[error("the region has no leader")]
+    NoLeader,
+    #[error("the region has changed")]
+    Changed,
+}
+
+impl CompareError {
+    fn of_call(store: u64, status: Status) -> CompareError {
+        match status.code {
+            Code::Aborted => CompareError::Replica(store, status.message),
+            Code::Unimplemented => CompareError::Unsupported(store),
+            _ => CompareError::Unreachable(store, status.message),
+        }
+    }
+}
+
+/// A client that compares and rebuilds replicas. It is bound to one core.
+pub struct Comparer {
+    pub(super) pd: PdClient,
+    config: net::ChannelConfig,
+    /// By store. A failed channel is dropped, because the store's address may have changed.
+    channels: RefCell<BTreeMap<u64, net::Channel>>,
+}
+
+impl Comparer {
+    /// Creates a client whose connections to stores use `config`.
+    pub fn new(pd: PdClient, config: net::ChannelConfig) -> Comparer {
+        Comparer { pd, config, channels: RefCell::default() }
+    }
+
+    /// Compares all replicas of `region`, and records the result in PD. `is_urgent` lifts the nodes' rate limits.
+    ///
+    /// The first comparison does not pause the compaction filters, which would otherwise stay paused for most of a
+    /// pass. Only an exact second one can report a difference.
+    pub async fn compare(&self, region: &metapb::Region, is_urgent: bool) -> Result<Option<Difference>, CompareError> {
+        let request = |is_exact| ReplicaRequest { region: region.clone(), is_exact, is_urgent, ..Default::default() };
+        let difference = match self.run_session(request(false)).await? {
+            Some(_) => self.run_session(request(true)).await?,
+            None => None,
+        };
+        if let Some(difference) = difference.as_ref().filter(|_| !is_urgent) {
+            DIFFERENCES_FOUND.set(differences_found() + 1);
+            tracing::error!(%difference, "replicas differ; see `basalt ctl health`");
+        }
+        let is_recorded = self.pd.record_comparison(region, difference.as_ref()).await?;
+        is_recorded.then_some(difference).ok_or(CompareError::Changed)
+    }
+
+    async fn run_session(&self, mut request: ReplicaRequest) -> Result<Option<Difference>, CompareError> {
+        request.session = executor::with_rng(base::Prng::next_u64);
+        let hashes = match self.pin(&mut request).await {
+            Ok(()) => try_join_all(request.region.peers.iter().map(|peer| self.hash(peer.store_id, &request))).await,
+            Err(error) => Err(error),
+        };
+        // A session that is not closed expires.
+        let is_connected = |peer: &&metapb::Peer| self.channels.borrow().contains_key(&peer.store_id);
+        let connected = request.region.peers.iter().filter(is_connected);
+        join_all(connected.map(|peer| self.call(peer.store_id, Method::Close, &request))).await;
+        Ok(Difference::among(&request.region, hashes?))
+    }
+
+    /// Has all replicas pin their data at one index. Sets that index and their removals in `request`.
+    async fn pin(&self, request: &mut ReplicaRequest) -> Result<(), CompareError> {
+        let mut opened = self.open(request).await?;
+        request.index = opened.first().map_or(0, |first| first.index);
+        if request.index == 0 || opened.iter().any(|replica| replica.index != request.index) {
+            base::rare::reached("comparison at a barrier");
+            let leader = opened.iter().position(|replica| replica.is_leader).ok_or(CompareError::NoLeader)?;
+            request.index = self.call(request.region.peers[leader].store_id, Method::Barrier, request).await?.index;
+            opened = self.open(request).await?;
+        }
+        opened.into_iter().for_each(|replica| request.removals.join(replica.removals));
+        Ok(())
+    }
+
+    /// Waits for all responses, so that no `Close` overtakes its `Open`.
+    async fn open(&self, request: &ReplicaRequest) -> Result<Vec<ReplicaResponse>, CompareError> {
+        let calls = request.region.peers.iter().map(|peer| self.call(peer.store_id, Method::Open, request));
+        join_all(calls).await.into_iter().collect()
+    }
+
+    async fn hash(&self, store: u64, request: &ReplicaRequest) -> Result<ReplicaHash, CompareError> {
+        loop {
+            let ReplicaResponse { hash, keys, pause_ms, .. } = self.call(store, Method::Hash, request).await?;
+            executor::sleep(Duration::from_millis(pause_ms)).await;
+            if let Some(hash) = hash {
+                return Ok(ReplicaHash { store, hash: format!("{hash:016x}"), keys });
+            }
+        }
+    }
+
+    pub(super) async fn call(
+        &self,
+        store_id: u64,
+        method: Method,
+        request: &ReplicaRequest,
+    ) -> Result<ReplicaResponse, CompareError> {
+        let channel = self.channel(store_id).await?;
+        let request = ReplicaRequest { cluster_id: self.pd.cluster_id(), store_id, ..request.clone() };
+        let deadline = executor::now() + if method == Method::Rebuild { REBUILD_TIMEOUT } else { CALL_TIMEOUT };
+        let response =
+            rpc::Channel::unary(&channel, method.path(), CallContext::with_deadline(deadline), rpc::encode(&request));
+        let response = response.await.and_then(rpc::decode).map_err(|status| CompareError::of_call(store_id, status));
+        if let Err(CompareError::Unreachable(..) | CompareError::Unsupported(_)) = response {
+            self.channels.borrow_mut().remove(&store_id);
+        }
+        response
+    }
+
+    async fn channel(&self, store: u64) -> Result<net::Channel, PdClientError> {
+        if let Some(channel) = self.channels.borrow().get(&store) {
+            return Ok(channel.clone());
+        }
+        let channel = net::Channel::new(Box::pin(self.pd.store(store)).await?.address, self.config.clone());
+        Ok(self.channels.borrow_mut().entry(store).or_insert(channel).clone())
+    }
+}

@@ -1,0 +1,18 @@
+//! The comparison of the replicas' stored data, and the rebuilding of a replica that differs.
+//!
+//! `patrol` decides which region is next. `comparer` calls the `service` of each replica's node, and records the result
+//! in PD. `review` follows a recorded difference through splits, merges and conf changes.
+
+mod comparer;
+mod destroyed;
+mod patrol;
+mod rebuild;
+mod review;
+mod service;
+mod state_file;
+
+pub use comparer::{CompareError, Comparer, differences_found};
+pub(crate) use destroyed::{DestroyedRanges, record_destruction};
+pub(crate) use patrol::{CompareMetrics, run};
+pub use rebuild::{RebuildError, Rebuilt};
+pub(crate) use service::ReplicaService;

@@ -1,0 +1,151 @@
+//! Rebuilds a replica in place: compares the region, chooses the good replicas, has one of them send a Raft snapshot, and
+//! compares again. The old data stays until the snapshot is complete, and the peer keeps its log and its vote.
+
+use std::time::Duration;
+
+use pd_client::Difference;
+use proto::metapb;
+use shard::consistency::protocol::{Method, ReplicaRequest};
+
+use super::{CompareError, Comparer};
+
+/// Attempts to compare the region, which a split, an election or a migration may interrupt.
+const COMPARE_ATTEMPTS: u32 = 10;
+const SNAPSHOT_ATTEMPTS: u32 = 3;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Why a replica was not rebuilt.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages say it all")]
+pub enum RebuildError {
+    #[error("region {0} does not exist; it may have been merged, so run `basalt ctl health` again")]
+    NoRegion(u64),
+    #[error("the region has no replica on store {0}")]
+    NoReplica(u64),
+    #[error("this is the region's only replica")]
+    OnlyReplica,
+    #[error("a replica cannot be rebuilt from itself; name another store with --from-store")]
+    OwnSource,
+    #[error(
+        "this replica agrees with the majority: {0}; if the majority is wrong, name the good replica with --from-store"
+    )]
+    InMajority(String),
+    #[error("this replica may be the last good copy: {0}; check the data, and name the good replica with --from-store")]
+    MayBeGood(String),
+    #[error("failed to compare the replicas, which must all be up and readable: {0}")]
+    Compare(CompareError),
+    #[error("failed to replace the replica's data: {0}")]
+    Snapshot(CompareError),
+    #[error("the replica still differs after {SNAPSHOT_ATTEMPTS} snapshots; test its machine's memory and disk")]
+    StillDiffers,
+}
+
+/// The outcome of a successful [`Comparer::rebuild`].
+#[derive(Debug, PartialEq)]
+pub struct Rebuilt {
+    /// `false` if the replica already had the good data.
+    pub was_replaced: bool,
+    /// The difference that remains in other replicas.
+    pub remaining: Option<Difference>,
+}
+
+/// Returns the stores with the good data: that of `from`, or else that of the majority.
+///
+/// Snapshots copy a revived key to new replicas, so a majority with more keys than the replica on `store` proves nothing.
+fn good_stores(difference: &Difference, store: u64, from: Option<u64>) -> Result<Vec<u64>, RebuildError> {
+    let on =
+        |store| difference.replicas.iter().find(|replica| replica.store == store).ok_or(RebuildError::NoReplica(store));
+    let good = match (from, difference.majority()) {
+        (Some(from), _) => on(from)?,
+        (None, Some(majority)) if majority.keys <= on(store)?.keys => majority,
+        (None, _) => return Err(RebuildError::MayBeGood(difference.to_string())),
+    };
+    Ok(difference.replicas.iter().filter(|replica| replica.hash == good.hash).map(|replica| replica.store).collect())
+}
+
+fn check_stores(region: &metapb::Region, store: u64, from: Option<u64>) -> Result<(), RebuildError> {
+    let is_missing = |store: &u64| region.peers.iter().all(|peer| peer.store_id != *store);
+    match [store].into_iter().chain(from).find(is_missing) {
+        Some(missing) => Err(RebuildError::NoReplica(missing)),
+        None if region.peers.len() == 1 => Err(RebuildError::OnlyReplica),
+        None if from == Some(store) => Err(RebuildError::OwnSource),
+        None => Ok(()),
+    }
+}
+
+impl Comparer {
+    /// Gives the replica of `region` on `store` the data of the majority, or that of the replica on the store `from`.
+    pub async fn rebuild(&self, region: u64, store: u64, from: Option<u64>) -> Result<Rebuilt, RebuildError> {
+        let mut failure = None;
+        for attempt in 0..=SNAPSHOT_ATTEMPTS {
+            let (region, difference) = Box::pin(self.compare_current(region, store, from)).await?;
+            let was_replaced = attempt > 0;
+            let Some(difference) = difference else { return Ok(Rebuilt { was_replaced, remaining: None }) };
+            let good = good_stores(&difference, store, from)?;
+            if good.contains(&store) {
+                return match was_replaced || from.is_some() {
+                    true => Ok(Rebuilt { was_replaced, remaining: Some(difference) }),
+                    false => Err(RebuildError::InMajority(difference.to_string())),
+                };
+            }
+            if attempt < SNAPSHOT_ATTEMPTS {
+                let sources =
+                    region.peers.iter().filter(|peer| good.contains(&peer.store_id)).map(|peer| peer.id).collect();
+                let request = ReplicaRequest { region, sources, ..Default::default() };
+                failure = self.call(store, Method::Rebuild, &request).await.err();
+            }
+        }
+        Err(failure.map_or(RebuildError::StillDiffers, RebuildError::Snapshot))
+    }
+
+    /// Fetches the region from PD, checks that it is on the given stores, and compares it.
+    async fn compare_current(
+        &self,
+        id: u64,
+        store: u64,
+        from: Option<u64>,
+    ) -> Result<(metapb::Region, Option<Difference>), RebuildError> {
+        let mut attempts = 1;
+        loop {
+            let region = self.pd.region_by_id(id).await.map_err(|error| RebuildError::Compare(error.into()))?;
+            let region = region.ok_or(RebuildError::NoRegion(id))?;
+            check_stores(&region, store, from)?;
+            match self.compare(&region, true).await {
+                Ok(difference) => return Ok((region, difference)),
+                Err(error @ (CompareError::Unreachable(..) | CompareError::Unsupported(_))) => {
+                    return Err(RebuildError::Compare(error));
+                }
+                Err(error) if attempts == COMPARE_ATTEMPTS => return Err(RebuildError::Compare(error)),
+                Err(_) => executor::sleep(RETRY_PAUSE * attempts).await,
+            }
+            attempts += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pd_client::ReplicaHash;
+
+    use super::*;
+
+    #[test]
+    fn only_a_clear_majority_or_the_administrator_names_the_good_data() {
+        // Each word is a replica's data, with one key per letter. The replica on store 1 is to be rebuilt.
+        for (data, from, expected) in [
+            ("ab a a", None, Some(vec![2, 3])),
+            ("b a c a a", None, Some(vec![2, 4, 5])),
+            ("a ab ab", None, None),
+            ("ab a", None, None),
+            ("ab ab a a", None, None),
+            ("a b c", None, None),
+            ("a ab ab", Some(3), Some(vec![2, 3])),
+            ("ab ab a", Some(3), Some(vec![3])),
+        ] {
+            let replica =
+                |(store, data): (u64, &str)| ReplicaHash { store, hash: data.into(), keys: data.len() as u64 };
+            let difference = Difference::among(&Default::default(), (1..).zip(data.split(' ')).map(replica).collect());
+            assert_eq!(good_stores(&difference.expect("a difference"), 1, from).ok(), expected, "{data}");
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Replaces the data of a replica that differs from the others with a Raft snapshot.
+//!
+//! As in an SST repair, the peer appends nothing while it waits, unless the quorum needs it. A leader starts to wait
+//! before it transfers its leadership. It therefore lacks the new leader's first entry, and PD cannot move the
+//! leadership back. Nothing is removed before the snapshot is complete, so a rebuild keeps no state on disk.
+
+use std::time::Duration;
+
+use base::{Instant, RegionId};
+
+use crate::consistency::protocol::ReplicaRequest;
+use crate::consistency::session::with_peer;
+use crate::peer::{PeerState, Phase};
+use crate::state::{PeerInput, Shard, keep_awake};
+
+/// Time between two requests for a snapshot.
+const REQUEST_PAUSE: Duration = Duration::from_millis(300);
+/// How long the peer appends again after the quorum has needed it.
+const CATCH_UP: Duration = Duration::from_secs(2);
+/// A rebuild may take this long, plus the region's size at `SLOWEST_SNAPSHOT` bytes per second.
+const TIMEOUT_MIN: Duration = Duration::from_secs(30);
+const SLOWEST_SNAPSHOT: u64 = 1 << 20;
+
+/// Serves `Rebuild`, and must run to its end. Returns when a new state of the peer serves. A migration has the same
+/// effect as the snapshot, so the caller must compare the replicas again.
+pub async fn rebuild(shard: &Shard, request: &ReplicaRequest) -> Result<(), String> {
+    let region = RegionId(request.region.id);
+    let deadline = with_peer(shard, request, |peer| {
+        let is_other_peer =
+            |id: &u64| *id != peer.meta.peer.id && peer.meta.region.peers.iter().any(|other| other.id == *id);
+        if request.sources.is_empty() || !request.sources.iter().all(is_other_peer) {
+            return Err("the sources must be other peers of the region".into());
+        }
+        if peer.raft.is_sole_voter() {
+            return Err("the replica is the region's only voter; add a voter with a placement rule".into());
+        }
+        peer.consistency.is_rebuilding = true;
+        Ok(executor::now() + TIMEOUT_MIN + Duration::from_secs(peer.meta.approximate_bytes / SLOWEST_SNAPSHOT))
+    })?;
+    tracing::warn!(%region, sources = ?request.sources, "rebuilding a replica");
+    let result = wait_for_snapshot(shard, request, deadline).await;
+    if let Some(peer) = shard.peers.borrow_mut().get_mut(&region).filter(|peer| peer.consistency.is_rebuilding) {
+        (peer.consistency.is_rebuilding, peer.repair.waits_until) = (false, None);
+    }
+    result
+}
+
+async fn wait_for_snapshot(shard: &Shard, request: &ReplicaRequest, deadline: Instant) -> Result<(), String> {
+    let (region, mut was_waiting) = (RegionId(request.region.id), false);
+    while executor::now() < deadline && !shard.run_state.is_closing() {
+        let state = |peer: &PeerState| (peer.phase, peer.consistency.is_rebuilding, peer.repair.waits_until);
+        let state = shard.peers.borrow().get(&region).map(state);
+        match state {
+            Some((Phase::Serving, false, _)) => return Ok(()),
+            Some((Phase::Serving, true, None)) if was_waiting => {
+                was_waiting = false;
+                executor::sleep(CATCH_UP).await;
+            }
+            Some((Phase::Serving, true, _)) => {
+                was_waiting = true;
+                keep_awake(shard, region);
+                with_peer(shard, request, |peer| {
+                    peer.repair.waits_until = Some(deadline);
+                    request_snapshot(shard, peer, &request.sources);
+                    Ok(())
+                })?;
+            }
+            // The snapshot is being installed.
+            _ => {}
+        }
+        executor::sleep(REQUEST_PAUSE).await;
+    }
+    Err("no snapshot has arrived in time; if the region has no quorum without this replica, pause its writes".into())
+}
+
+/// A leader transfers its leadership first.
+fn request_snapshot(shard: &Shard, peer: &PeerState, sources: &[u64]) {
+    if peer.is_leader() {
+        let source = peer.raft.best_transferee_among(|id| sources.contains(&id.0));
+        if let Some(to) = source.or_else(|| peer.raft.best_transferee()) {
+            shard.inbox.push(PeerInput::TransferLeader { region: peer.meta.region_id(), to });
+        }
+    } else if let Some(leader) = peer.role.leader
+        && let Some((store, message)) =
+            peer.snapshot_request_to(if sources.contains(&leader) { leader } else { sources[0] })
+    {
+        shard.ctx.transport.send_raft(store, message);
+    }
+}

@@ -1,0 +1,29 @@
+//! The differences between replicas that the nodes have recorded in PD.
+
+use anyhow::{Result, anyhow};
+use pd_client::Difference;
+use serde_json::json;
+
+use super::{Finding, PROBE_TIMEOUT, Report};
+use crate::ctl::cluster::Cluster;
+
+/// Adds one problem for each region whose replicas differ.
+pub(super) async fn check(cluster: &Cluster, report: &mut Report) -> Result<()> {
+    let fetch = async { anyhow::Ok(cluster.pd_client().await?.differences().await?) };
+    let found =
+        executor::timeout(5 * PROBE_TIMEOUT, fetch).await.map_err(|_| anyhow!("PD did not respond in time"))??;
+    let describe = |difference: &Difference| json!({ "region": difference.region, "odd_stores": difference.odd_stores(), "replicas": difference.replicas });
+    report.sections.insert("differences".to_owned(), found.iter().map(describe).collect());
+    report.problems.extend(found.iter().map(finding));
+    Ok(())
+}
+
+fn finding(difference: &Difference) -> Finding {
+    let store = match (difference.majority(), difference.odd_stores().first()) {
+        (Some(_), Some(store)) => store.to_string(),
+        _ => "BAD --from-store GOOD".to_owned(),
+    };
+    let region = difference.region;
+    let message = format!("{difference}; run `basalt ctl rebuild-replica --region {region} --store {store}`");
+    Finding { kind: "replicas-differ", ids: vec![region], message }
+}

@@ -1,0 +1,89 @@
+"""The background comparison of replicas, and `basalt ctl rebuild-replica`."""
+
+import json
+import urllib.request
+
+from client.ctl import Ctl
+from client.patience import wait_for
+from client.protos import kv
+
+CONFIG = '[basalt]\ncompare-interval = "1s"\n'
+
+
+def differences(ctl):
+    report = json.loads(ctl.run("health", "--json").stdout)
+    return [(found["region"], found["odd_stores"]) for found in report["differences"]]
+
+
+def total(cluster, metric):
+    return sum(store.metric(metric) for store in cluster.stores)
+
+
+def wait_for_comparisons(cluster):
+    before = total(cluster, "basalt_compare_regions_total")
+    wait_for("two comparisons", lambda: total(cluster, "basalt_compare_regions_total") >= before + 2)
+
+
+def page(cluster, path):
+    with urllib.request.urlopen(f"http://{cluster.pd_address}{path}", timeout=30) as response:
+        return response.read().decode()
+
+
+def test_a_key_that_only_the_leader_has_is_reported_and_removed(start, folder):
+    with start("compare", nodes=3, config=CONFIG, keeps_data=True) as cluster:
+        ctl = Ctl(cluster.pd_address, "--txn")
+        ctl("put", "dropped", "old")
+        ctl("put", "kept", "v" * 100_000)
+        ctl = Ctl(cluster.pd_address)
+        ctl("config", "set", "low-space-ratio", "0.999")
+        wait_for("three replicas", lambda: ctl.run("health").returncode == 0)
+        wait_for_comparisons(cluster)
+        odd, good, _ = (store.id for store in cluster.stores)
+        for store in cluster.stores[1:]:
+            assert not store.ask(kv.UnsafeDestroyRangeRequest(start_key=b"d", end_key=b"e")).error
+    with start("compare", nodes=3, config=CONFIG, keeps_data=True) as cluster:
+        wait_for_comparisons(cluster)
+        assert differences(Ctl(cluster.pd_address)) == [], "a range that is being destroyed is not compared"
+    # Without these records, the key looks as if it had returned on one replica.
+    for record in (folder / "compare").rglob("destroyed-ranges.json"):
+        record.unlink()
+    with start("compare", nodes=3, config=CONFIG) as cluster:
+        ctl = Ctl(cluster.pd_address)
+        [region] = (region["id"] for region in ctl.json("regions"))
+        wait_for("the finding", lambda: differences(ctl) == [(region, [odd])])
+        health = ctl.run("health")
+        assert health.returncode == 1 and f"rebuild-replica --region {region} --store {odd}`" in health.stdout
+        assert f'pd_replica_differs{{region="{region}",store="{odd}"}} 1' in page(cluster, "/metrics")
+        assert f"region {region} differs on store {odd} " in page(cluster, "/console/data/state")
+
+        ctl("store", "label", str(odd), "leads=yes")
+        for name, role, count, op in [("pin", "leader", 1, "in"), ("default", "follower", 2, "notIn")]:
+            constraints = [{"key": "leads", "op": op, "values": ["yes"]}]
+            rule = {"group_id": "pd", "id": name, "role": role, "count": count, "label_constraints": constraints}
+            cluster.http("config/rule", rule)
+        wait_for("the odd replica to lead", lambda: cluster.place(b"").leader.store_id == odd)
+        txn = Ctl(cluster.pd_address, "--txn")
+        assert "dropped" in txn("scan")
+
+        rebuild = ["rebuild-replica", "--region", str(region), "--store"]
+        assert "agrees with the majority" in ctl.error(*rebuild, str(good))
+        assert "no replica on store 999" in ctl.error(*rebuild, str(odd), "--from-store", "999")
+        assert "from itself" in ctl.error(*rebuild, str(odd), "--from-store", str(odd))
+        assert "does not exist" in ctl.error("rebuild-replica", "--region", "99999", "--store", str(odd))
+        assert ctl(*rebuild, str(odd)).endswith("was rebuilt; all replicas are equal\n")
+        assert differences(ctl) == [] and "pd_replica_differs{" not in page(cluster, "/metrics")
+        wait_for("the rebuilt replica to lead", lambda: cluster.place(b"").leader.store_id == odd)
+        assert [line.split()[0] for line in txn("scan").splitlines()] == ["kept"]
+        assert not ctl.json(*rebuild, str(odd))["rebuilt"]
+
+        def compares_while_hibernating():
+            wakeups, awake = (total(cluster, f"basalt_shard_{name}") for name in ["wakeups_total", "awake_peers"])
+            wait_for_comparisons(cluster)
+            return awake == 0 and total(cluster, "basalt_shard_wakeups_total") == wakeups
+
+        wait_for("comparisons that wake no peer", compares_while_hibernating)
+
+
+def test_an_only_replica_is_not_rebuilt(cluster):
+    region, store = str(cluster.place(b"").region.id), str(cluster.stores[0].id)
+    assert "only replica" in Ctl(cluster.pd_address).error("rebuild-replica", "--region", region, "--store", store)
