@@ -22,14 +22,12 @@ impl EtcdHandler {
 
     async fn transact(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         self.0.check_serving()?;
-        self.0.check_size(etcd_txn::check(&request, 0)?)?;
+        self.0.check_size(etcd_txn::check(&request)?)?;
         if let Some(command) = PdRecover::parse(&request, self.0.identity.cluster_id) {
             return self.0.run_pd_recover(command, &request).await;
         }
         let command = |state: &mut State| {
-            etcd_txn::check_against(state, &request)?;
-            let revision = state.space().revision() + 1;
-            let response = etcd_txn::run(state, &request, revision)?;
+            let response = etcd_txn::execute(state, &request)?;
             Ok(TxnResponse { header: self.header(state.space().revision()), ..response })
         };
         self.0.write(command).await?

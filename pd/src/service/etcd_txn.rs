@@ -1,4 +1,5 @@
-//! etcd transactions, without I/O. The comparisons select a branch, whose operations run in order at one revision.
+//! etcd transactions, without I/O. All comparisons, including nested ones, see the state before the transaction. They
+//! select a path through the branches. Only that path is validated, and its operations run in order at one revision.
 
 use super::etcd::{lease_not_found, range_status};
 use crate::kv::{Op, RangeQuery, RangeResult, Record, SortBy};
@@ -13,14 +14,59 @@ use proto::mvccpb::KeyValue;
 use proto::rpc::Status;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 /// The maximum number of comparisons, and of operations per branch.
 pub(super) const OPS_MAX: usize = 128;
 /// The maximum nesting depth of transactions.
 const DEPTH_MAX: usize = 4;
 
-/// Validates a transaction at nesting `depth` without the state. Returns the number of bytes that it may write.
-pub(super) fn check(request: &TxnRequest, depth: usize) -> Result<usize, Status> {
+/// What a transaction or a branch may write.
+#[derive(Default)]
+struct Writes<'a> {
+    bytes: usize,
+    puts: BTreeSet<&'a [u8]>,
+    deletes: Vec<&'a DeleteRangeRequest>,
+}
+
+impl<'a> Writes<'a> {
+    /// Adds puts, unless one of their keys is already put or deleted.
+    fn add_puts(&mut self, keys: BTreeSet<&'a [u8]>) -> Result<(), Status> {
+        // As in etcd, the end of a range is compared literally, so a delete without an upper bound conflicts with no put.
+        let covers_key = |delete: &&DeleteRangeRequest| {
+            let (start, end) = (&delete.key[..], &delete.range_end[..]);
+            let first = keys.range::<[u8], _>((Bound::Included(start), Bound::Unbounded)).next();
+            first.is_some_and(|key| if end.is_empty() { *key == start } else { *key < end })
+        };
+        if !self.puts.is_disjoint(&keys) || self.deletes.iter().any(covers_key) {
+            return Err(Status::invalid_argument("etcdserver: duplicate key given in txn request"));
+        }
+        self.puts.extend(keys);
+        Ok(())
+    }
+}
+
+/// The branch that a transaction's comparisons select, and the paths of the transactions in it, in order.
+struct Path<'a> {
+    succeeded: bool,
+    ops: &'a [RequestOp],
+    nested: Vec<Path<'a>>,
+}
+
+/// Validates a transaction without the state. Returns the number of bytes that it may write.
+pub(super) fn check(request: &TxnRequest) -> Result<usize, Status> {
+    Ok(check_txn(request, 0)?.bytes)
+}
+
+/// Executes a transaction that has passed [`check`].
+pub(super) fn execute(state: &mut State, request: &TxnRequest) -> Result<TxnResponse, Status> {
+    let path = select_path(state, request);
+    check_path(state, &path)?;
+    let revision = state.space().revision() + 1;
+    run(state, &path, revision)
+}
+
+fn check_txn(request: &TxnRequest, depth: usize) -> Result<Writes<'_>, Status> {
     if request.compare.len() > OPS_MAX || request.success.len() > OPS_MAX || request.failure.len() > OPS_MAX {
         return Err(Status::invalid_argument("etcdserver: too many operations in txn request"));
     }
@@ -30,28 +76,36 @@ pub(super) fn check(request: &TxnRequest, depth: usize) -> Result<usize, Status>
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(key_missing());
     }
-    Ok(check_branch(&request.success, depth)?.max(check_branch(&request.failure, depth)?))
+    // Only one branch runs, so the two may write the same keys.
+    let (mut writes, failure) = (check_branch(&request.success, depth)?, check_branch(&request.failure, depth)?);
+    writes.bytes = writes.bytes.max(failure.bytes);
+    writes.puts.extend(failure.puts);
+    writes.deletes.extend(failure.deletes);
+    Ok(writes)
 }
 
-fn check_branch(ops: &[RequestOp], depth: usize) -> Result<usize, Status> {
-    let (mut bytes, mut puts) = (0, BTreeSet::new());
+fn check_branch(ops: &[RequestOp], depth: usize) -> Result<Writes<'_>, Status> {
+    let (mut writes, mut puts, mut nested) = (Writes::default(), Vec::new(), Vec::new());
     for op in ops {
-        match op.request.as_ref() {
-            Some(Request::RequestRange(range)) => check_range(range)?,
-            Some(Request::RequestPut(put)) => {
+        match op.request.as_ref().ok_or_else(key_missing)? {
+            Request::RequestRange(range) => check_range(range)?,
+            Request::RequestPut(put) => {
                 check_put(put)?;
-                bytes += put.key.len() + put.value.len();
-                if !puts.insert(put.key.clone()) {
-                    return Err(Status::invalid_argument("etcdserver: duplicate key given in txn request"));
-                }
+                writes.bytes += put.key.len() + put.value.len();
+                puts.push(&put.key[..]);
             }
-            Some(Request::RequestDeleteRange(delete)) if delete.key.is_empty() => return Err(key_missing()),
-            Some(Request::RequestDeleteRange(_)) => {}
-            Some(Request::RequestTxn(inner)) => bytes += check(inner, depth + 1)?,
-            None => return Err(key_missing()),
+            Request::RequestDeleteRange(delete) if delete.key.is_empty() => return Err(key_missing()),
+            Request::RequestDeleteRange(delete) => writes.deletes.push(delete),
+            Request::RequestTxn(inner) => nested.push(check_txn(inner, depth + 1)?),
         }
     }
-    Ok(bytes)
+    for inner in nested {
+        writes.bytes += inner.bytes;
+        writes.add_puts(inner.puts)?;
+        writes.deletes.extend(inner.deletes);
+    }
+    puts.into_iter().try_for_each(|key| writes.add_puts([key].into()))?;
+    Ok(writes)
 }
 
 pub(super) fn check_range(range: &RangeRequest) -> Result<(), Status> {
@@ -75,10 +129,19 @@ pub(super) fn key_missing() -> Status {
     Status::invalid_argument("etcdserver: key is not provided")
 }
 
-/// Validates a transaction against the state: reserved keys, leases and required keys. Both branches are checked, so
-/// that execution cannot fail halfway.
-pub(super) fn check_against(state: &mut State, request: &TxnRequest) -> Result<(), Status> {
-    for op in request.success.iter().chain(&request.failure) {
+fn select_path<'a>(state: &State, request: &'a TxnRequest) -> Path<'a> {
+    let succeeded = request.compare.iter().all(|compare| holds(state, compare));
+    let ops = if succeeded { &request.success } else { &request.failure };
+    let nested = ops.iter().filter_map(|op| match &op.request {
+        Some(Request::RequestTxn(inner)) => Some(select_path(state, inner)),
+        _ => None,
+    });
+    Path { succeeded, ops, nested: nested.collect() }
+}
+
+/// Checks reserved keys, leases, required keys and revisions, so that execution cannot fail halfway.
+fn check_path(state: &mut State, path: &Path<'_>) -> Result<(), Status> {
+    for op in path.ops {
         match op.request.as_ref() {
             Some(Request::RequestPut(put)) => {
                 if state.is_reserved(&put.key) {
@@ -100,19 +163,16 @@ pub(super) fn check_against(state: &mut State, request: &TxnRequest) -> Result<(
             Some(Request::RequestRange(range)) => {
                 state.space().range(&RangeQuery { count_only: true, ..query(range) }).map_err(range_status)?;
             }
-            Some(Request::RequestTxn(inner)) => check_against(state, inner)?,
-            None => {}
+            Some(Request::RequestTxn(_)) | None => {}
         }
     }
-    Ok(())
+    path.nested.iter().try_for_each(|inner| check_path(state, inner))
 }
 
-/// Executes a validated transaction. Its writes get `revision`.
-pub(super) fn run(state: &mut State, request: &TxnRequest, revision: i64) -> Result<TxnResponse, Status> {
-    let succeeded = request.compare.iter().all(|compare| holds(state, compare));
-    let branch = if succeeded { &request.success } else { &request.failure };
-    let mut responses = Vec::with_capacity(branch.len());
-    for op in branch {
+/// Executes a validated path. Its writes get `revision`.
+fn run(state: &mut State, path: &Path<'_>, revision: i64) -> Result<TxnResponse, Status> {
+    let (mut responses, mut nested) = (Vec::with_capacity(path.ops.len()), path.nested.iter());
+    for op in path.ops {
         let response = match op.request.as_ref().ok_or_else(key_missing)? {
             Request::RequestRange(range) => {
                 let found = state.space().range(&query(range)).map_err(range_status)?;
@@ -120,11 +180,14 @@ pub(super) fn run(state: &mut State, request: &TxnRequest, revision: i64) -> Res
             }
             Request::RequestPut(put) => Response::ResponsePut(run_put(state, put, revision)),
             Request::RequestDeleteRange(delete) => Response::ResponseDeleteRange(run_delete(state, delete, revision)),
-            Request::RequestTxn(inner) => Response::ResponseTxn(run(state, inner, revision)?),
+            Request::RequestTxn(_) => {
+                let inner = nested.next().expect("each nested transaction has a path");
+                Response::ResponseTxn(run(state, inner, revision)?)
+            }
         };
         responses.push(ResponseOp { response: Some(response) });
     }
-    Ok(TxnResponse { header: None, succeeded, responses })
+    Ok(TxnResponse { header: None, succeeded: path.succeeded, responses })
 }
 
 fn run_put(state: &mut State, put: &PutRequest, revision: i64) -> PutResponse {

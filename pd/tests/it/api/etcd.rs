@@ -227,3 +227,59 @@ fn meta_storage_shows_the_same_keys() {
         assert_eq!(update.events[0].kv.as_ref().map(|kv| &kv.value[..]), Some(&b"x"[..]));
     });
 }
+
+fn txn(success: Vec<Request>) -> TxnRequest {
+    TxnRequest { success: success.into_iter().map(op).collect(), ..TxnRequest::default() }
+}
+
+fn if_missing(key: &'static str, then: PutRequest, otherwise: PutRequest) -> TxnRequest {
+    let [success, failure] = [then, otherwise].map(|put| vec![op(Request::RequestPut(put))]);
+    TxnRequest { compare: vec![created(key, 0)], success, failure }
+}
+
+#[test]
+fn transactions_validate_only_the_selected_path() {
+    with_pd(|pd| async move {
+        let upsert = if_missing("/a", put("/a", "new", 0), PutRequest { ignore_lease: true, ..put("/a", "old", 0) });
+        assert!(pd.kv.txn(cx(), &upsert).await.expect("creates").succeeded);
+        assert!(!pd.kv.txn(cx(), &upsert).await.expect("updates").succeeded);
+        let unknown_lease = if_missing("/b", put("/b", "1", 0), put("/b", "2", 77));
+        assert!(pd.kv.txn(cx(), &unknown_lease).await.expect("creates").succeeded);
+        let nested = txn(vec![Request::RequestPut(put("/c", "1", 0)), Request::RequestTxn(unknown_lease)]);
+        assert_eq!(pd.kv.txn(cx(), &nested).await.expect_err("no such lease").code, Code::NotFound);
+        assert_eq!(pd.kv.range(cx(), &range("/c", "")).await.expect("range").count, 0);
+    });
+}
+
+#[test]
+fn nested_comparisons_see_the_state_before_the_transaction() {
+    with_pd(|pd| async move {
+        let inner = if_missing("/a", put("/b", "missing", 0), put("/b", "present", 0));
+        let outer = txn(vec![Request::RequestPut(put("/a", "1", 0)), Request::RequestTxn(inner)]);
+        pd.kv.txn(cx(), &outer).await.expect("txn");
+        assert_eq!(pd.kv.range(cx(), &range("/b", "")).await.expect("range").kvs[0].value, "missing");
+    });
+}
+
+#[test]
+fn transactions_reject_overlapping_writes() {
+    with_pd(|pd| async move {
+        let write = || Request::RequestPut(put("/b", "1", 0));
+        let delete = |key: &'static str, end: &'static str| {
+            Request::RequestDeleteRange(DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv: false })
+        };
+        let nest = |request| Request::RequestTxn(txn(vec![request]));
+        for ops in [
+            [write(), delete("/b", "")],
+            [delete("/a", "/c"), write()],
+            [write(), nest(write())],
+            [nest(write()), nest(write())],
+            [nest(write()), delete("/b", "")],
+            [write(), nest(delete("/b", ""))],
+        ] {
+            let status = pd.kv.txn(cx(), &txn(ops.into())).await.expect_err("refused");
+            assert_eq!(status.message, "etcdserver: duplicate key given in txn request");
+        }
+        pd.kv.txn(cx(), &txn(vec![delete("/a", "/b"), delete("/a", ""), write()])).await.expect("deletes may overlap");
+    });
+}
