@@ -81,6 +81,7 @@ pub(super) fn diagnose(leader_state: &LeaderState, name: &str) -> Reply {
 pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     let body: Value = json_body(request)?;
     let name = body["name"].as_str().ok_or_else(|| Failure::bad_request("missing scheduler name"))?;
+    leader_state.admit_write().await?;
     if name == EVICT_LEADER {
         let store = as_number(&body["store_id"]).ok_or_else(|| Failure::bad_request("missing store id"))?;
         leader_state.peek().store(store).ok_or_else(|| Failure::new(404, ClusterError::StoreNotFound(store)))?;
@@ -98,6 +99,7 @@ pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Re
 }
 
 pub(super) async fn remove(leader_state: &LeaderState, name: &str) -> Reply {
+    leader_state.admit_write().await?;
     let runs = leader_state.scheduler().schedulers().iter().any(|running| running == name);
     let evicts = name == EVICT_LEADER && !leader_state.scheduler().config().schedulers.evict_leader.is_empty();
     if !runs && !evicts {

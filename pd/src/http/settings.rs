@@ -59,6 +59,7 @@ pub(super) async fn set(leader_state: &LeaderState, path: &[&str], request: &Htt
     let ttl = query.text("ttlSecond").filter(|ttl| !ttl.is_empty()).map(str::parse::<u32>);
     let (ttl, now) = (ttl.transpose().map_err(Failure::bad_request)?, leader_state.now());
     let until = |seconds: u32| (seconds > 0).then(|| UnixTime(now.0 + u64::from(seconds) * 1_000_000_000));
+    leader_state.admit_write().await?;
     let mut config = leader_state.settings().clone();
     let log_level = items.get(process::LOG_LEVEL).filter(|_| ttl.is_none() && path.len() == 1);
     for (name, value) in items.iter().filter(|(name, _)| log_level.is_none() || *name != process::LOG_LEVEL) {

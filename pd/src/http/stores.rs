@@ -114,6 +114,7 @@ pub(super) async fn set_state(leader_state: &LeaderState, id: &str, query: &Quer
 pub(super) async fn remove(leader_state: &LeaderState, id: &str, query: &Query) -> Reply {
     let id = parse_id(id)?;
     let force = query.text("force").is_some();
+    leader_state.admit_write().await?;
     let stores = leader_state.peek().stores();
     let up: Vec<u64> = stores.iter().filter(|store| store.state() == StoreState::Up).map(|store| store.id).collect();
     let (left, need) = (up.len().saturating_sub(1) as u64, leader_state.settings().max_replicas);
@@ -151,6 +152,7 @@ pub(super) fn limits_of(config: &ScheduleConfig, stores: &[metapb::Store]) -> Va
 /// `POST /store/{id}/limit` and `/stores/limit` with `{"rate": n, "type": "add-peer" | "remove-peer"}`. Without a type,
 /// sets both limits.
 pub(super) async fn set_limit(leader_state: &LeaderState, id: Option<&str>, request: &HttpRequest) -> Reply {
+    leader_state.admit_write().await?;
     let id = id.map(|id| existing_store(leader_state, id)).transpose()?;
     let body: Value = json_body(request)?;
     let rate = as_float(&body["rate"]).filter(|rate| *rate > 0.0);
@@ -183,6 +185,7 @@ pub(super) async fn set_limit(leader_state: &LeaderState, id: Option<&str>, requ
 
 /// `POST /store/{id}/weight` with `{"leader": n, "region": n}`.
 pub(super) async fn set_weight(leader_state: &LeaderState, id: &str, request: &HttpRequest) -> Reply {
+    leader_state.admit_write().await?;
     let id = existing_store(leader_state, id)?;
     let body: Value = json_body(request)?;
     let field =

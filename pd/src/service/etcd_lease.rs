@@ -98,10 +98,11 @@ impl LeaderState {
         loop {
             let is_empty = || self.state.borrow_mut().leases().is_empty();
             self.lease_granted.wait(|| (!is_empty()).then_some(())).await;
-            let expired = self.state.borrow_mut().leases().expired(executor::now(), EXPIRE_BATCH);
-            if !expired.is_empty() {
+            // A lease may be renewed during this wait. If the journal is too slow, the next round tries again.
+            if self.admit_write().await.is_ok() {
+                let expired = self.state.borrow_mut().leases().expired(executor::now(), EXPIRE_BATCH);
                 let revoke = |state: &mut State| expired.iter().for_each(|id| _ = state.revoke_lease(*id));
-                if self.write(revoke).await.is_err() {
+                if !expired.is_empty() && self.write(revoke).await.is_err() {
                     return;
                 }
             }

@@ -178,7 +178,16 @@ impl LeaderState {
         bootstrapped.err().and_then(|error| self.header_of(&error))
     }
 
+    /// Waits until the proposal queue has space. A [`write`](Self::write) that follows without another await runs its
+    /// command at once, so whatever the caller reads in between is still current.
+    pub(crate) async fn admit_write(&self) -> Result<(), Status> {
+        self.proposals.admit().await
+    }
+
     /// Runs a command and returns its result once its changes are committed.
+    ///
+    /// Other commands may run first. Read what the command depends on inside it, or after
+    /// [`admit_write`](Self::admit_write).
     pub(crate) async fn write<T>(&self, command: impl FnOnce(&mut State) -> T) -> Result<T, Status> {
         self.proposals.admit().await?;
         let result = command(&mut self.state.borrow_mut());

@@ -65,6 +65,7 @@ impl LeaderState {
     pub(super) async fn save_disconnected_stores(&self) -> Result<(), Status> {
         let stores = self.peek().stores();
         for store in stores.iter().filter(|store| store.state() != StoreState::Tombstone && store.last_heartbeat <= 0) {
+            self.admit_write().await?;
             let silence = self.store_silence(store.id);
             if silence >= DISCONNECTED_AFTER {
                 tracing::warn!(store = store.id, address = store.address, ?silence, "the store is disconnected");

@@ -2,7 +2,7 @@
 
 use super::{LeaderState, tso};
 use crate::metrics::add;
-use crate::state::{ClusterError, StoreStart};
+use crate::state::{ClusterError, State, StoreStart};
 use proto::metapb::{self, StoreState};
 use proto::pdpb::*;
 use proto::rpc::Status;
@@ -11,17 +11,19 @@ use std::rc::Rc;
 impl LeaderState {
     pub(super) async fn bootstrap(&self, request: BootstrapRequest) -> Result<BootstrapResponse, Status> {
         let (max_replicas, now) = (self.config.max_replicas, executor::unix_time());
-        let outcome = self
-            .write(|state| state.bootstrap(request.store.as_ref(), request.region.as_ref(), max_replicas, now))
-            .await?;
-        if outcome.is_ok()
-            && let Some(region) = &request.region
-        {
-            let accepted = self.region_tree.borrow_mut().report(region);
-            accepted.map_err(|refused| Status::unknown(refused.to_string()))?;
-            tracing::info!(region = region.id, "the cluster is bootstrapped");
-        }
-        let (header, ()) = self.split_result(outcome);
+        let command = |state: &mut State| {
+            let outcome = state.bootstrap(request.store.as_ref(), request.region.as_ref(), max_replicas, now);
+            // The region enters the tree at once, because the request may be cancelled while it waits for the commit.
+            if outcome.is_ok()
+                && let Some(region) = &request.region
+            {
+                let accepted = self.region_tree.borrow_mut().report(region);
+                accepted.map_err(|refused| Status::unknown(refused.to_string()))?;
+                tracing::info!(region = region.id, "the cluster is bootstrapped");
+            }
+            Ok::<_, Status>(outcome)
+        };
+        let (header, ()) = self.split_result(self.write(command).await??);
         Ok(BootstrapResponse { header, replication_status: None })
     }
 
@@ -106,6 +108,16 @@ impl LeaderState {
         self.change_settings(|config| stores.iter().for_each(|store| config.remove_store(*store))).await
     }
 
+    /// Turns an Offline store into a tombstone, unless a region has a peer on it.
+    pub(super) async fn tombstone_if_empty(&self, store: u64) -> Result<(), Status> {
+        self.write(|state| {
+            if !self.region_tree.borrow().has_peer_on(store) {
+                state.tombstone_store(store);
+            }
+        })
+        .await
+    }
+
     pub(super) async fn store_heartbeat(
         &self,
         request: StoreHeartbeatRequest,
@@ -116,7 +128,7 @@ impl LeaderState {
         let store = stats.store_id;
         let is_offline = self.peek().store(store).is_some_and(|store| store.state() == StoreState::Offline);
         if is_offline && stats.region_count == 0 && !self.region_tree.borrow().has_peer_on(store) {
-            self.write(|state| state.tombstone_store(store)).await?;
+            self.tombstone_if_empty(store).await?;
         }
         // Record the heartbeat before waiting for the journal: a slow PD disk must not count as store silence.
         if self.peek().store(store).is_some_and(|store| store.state() != StoreState::Tombstone) {

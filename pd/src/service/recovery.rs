@@ -30,6 +30,7 @@ impl LeaderState {
         request: &Recovery,
         is_complete: bool,
     ) -> Result<Result<(), RecoveryError>, Status> {
+        self.admit_write().await?;
         // The replica counts are lost, and the default must not trim the regions that have more.
         let mut settings = self.settings().clone();
         settings.disabled_repairs.insert(Repair::Extra);

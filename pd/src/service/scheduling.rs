@@ -155,6 +155,7 @@ impl LeaderState {
 
     /// Changes the settings and waits for the commit.
     pub(crate) async fn change_settings(&self, change: impl FnOnce(&mut ScheduleConfig)) -> Result<(), Status> {
+        self.admit_write().await?;
         let mut config = self.settings().clone();
         change(&mut config);
         let json = self.scheduling.encode(&config);
@@ -253,8 +254,11 @@ impl LeaderState {
             silent.map(|store| store.id).filter(|id| !region_tree.has_peer_on(*id)).collect()
         };
         for store in empty {
-            tracing::info!(store, "marking a silent Offline store without peers as Tombstone");
-            self.write(|state| state.tombstone_store(store)).await?;
+            self.admit_write().await?;
+            if self.store_silence(store) >= TOMBSTONE_AFTER_SILENCE {
+                tracing::info!(store, "marking a silent Offline store without peers as Tombstone");
+                self.tombstone_if_empty(store).await?;
+            }
         }
         Ok(())
     }

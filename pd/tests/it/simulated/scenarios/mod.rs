@@ -1,5 +1,6 @@
 //! Scenarios that inject one fault at a time, in simulated time, and check its consequences.
 
+mod backlog;
 mod clock;
 mod disk;
 mod etcd;
