@@ -3,8 +3,9 @@
 use std::error::Error;
 use std::path::Path;
 
-const SOURCES: [&str; 4] = [
+const SOURCES: [&str; 5] = [
     "src/rocks/file_system.cc",
+    "src/rocks/full_disk.cc",
     "src/rocks/memtable/memtable.cc",
     "src/rocks/sst_reader.cc",
     "src/rocks/sst_stream.cc",

@@ -1,5 +1,6 @@
 //! The log's file abstraction. Production uses the executor's files; tests lose and tear unsynced writes.
 
+use std::cell::Cell;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -56,6 +57,8 @@ pub struct LogFiles {
     dir: PathBuf,
     sync: LogSync,
     no_sync: bool,
+    /// Whether the last creation of a file ran out of space.
+    was_full: Cell<bool>,
 }
 
 /// A segment file of [`LogFiles`].
@@ -87,7 +90,7 @@ impl LogFiles {
     pub async fn new(dir: &Path, sync: LogSync, no_sync: bool) -> io::Result<LogFiles> {
         executor::fs::create_dir_all(dir).await?;
         let sync = if no_sync { LogSync::Fdatasync } else { sync };
-        Ok(LogFiles { dir: dir.to_owned(), sync, no_sync })
+        Ok(LogFiles { dir: dir.to_owned(), sync, no_sync, was_full: Cell::new(false) })
     }
 
     fn segment(&self, file: LogFile) -> SegmentFile {
@@ -126,7 +129,15 @@ impl Disk for LogFiles {
     }
 
     async fn create(&self, name: &str, len: u64, rate: FillRate) -> io::Result<SegmentFile> {
-        LogFile::create_with(&self.dir.join(name), len, self.sync, rate).await.map(|file| self.segment(file))
+        // An attempt that fails takes all free space for a moment, and can make a flush fail. A spare, which is filled
+        // slowly, must also leave some space for the flush that frees the other segments.
+        let needed = if matches!(rate, FillRate::Throttled) { 2 * len } else { len };
+        if self.was_full.get() && executor::fs::disk_space(&self.dir).await.is_ok_and(|(_, free)| free < needed) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let created = LogFile::create_with(&self.dir.join(name), len, self.sync, rate).await;
+        self.was_full.set(created.as_ref().is_err_and(crate::purge::is_full));
+        created.map(|file| self.segment(file))
     }
 
     async fn open(&self, name: &str) -> io::Result<SegmentFile> {

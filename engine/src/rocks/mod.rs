@@ -8,6 +8,7 @@ mod call_counts;
 mod external;
 mod ffi;
 mod file_system;
+mod full_disk;
 mod lookup;
 mod manifest;
 mod memtable;
@@ -22,7 +23,7 @@ mod throttle;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use mvcc::Cf;
 use rocksdb::properties as property;
@@ -45,8 +46,8 @@ pub use sst_stream::{BackupCompression, SstStream};
 /// Overhead of a memtable entry beyond its key and value: its slot in the index, length prefixes and sequence number.
 const MEMTABLE_ENTRY_BYTES: u64 = 56;
 
-/// Disk space that a flush needs beyond the memtables' size: RocksDB preallocates 4 MiB for a manifest.
-const FLUSH_OVERHEAD_BYTES: u64 = 4 << 20;
+/// Disk space that a flush needs beyond the memtables' size, for the SSTs' metadata and the manifest.
+const FLUSH_OVERHEAD_BYTES: u64 = 256 << 10;
 
 /// Bytes that flushes of this process are about to write.
 static FLUSHING_BYTES: AtomicU64 = AtomicU64::new(0);
@@ -76,6 +77,7 @@ struct Shared {
     reopened: AtomicU64,
     /// Shared by the calls that change the database; exclusive while the instance is replaced.
     instance_use: RwLock<()>,
+    compaction_pause: Mutex<full_disk::CompactionPause>,
 }
 
 /// Disk space that is reserved for a running flush.
@@ -83,7 +85,7 @@ struct SpaceReservation(u64);
 
 impl SpaceReservation {
     /// After a flush hits a full disk, RocksDB rejects all writes and compactions, even those that would free space,
-    /// until a whole memtable fits. A flush that may not fit must therefore not start.
+    /// until that flush succeeds. A flush that may not fit must therefore not start.
     fn reserve(path: &Path, bytes: u64) -> Result<SpaceReservation, EngineError> {
         let needed = FLUSHING_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes + FLUSH_OVERHEAD_BYTES;
         let reservation = SpaceReservation(bytes);
@@ -138,6 +140,7 @@ impl RocksEngine {
                 handle: RwLock::new(handle),
                 reopened: AtomicU64::new(0),
                 instance_use: RwLock::new(()),
+                compaction_pause: Mutex::default(),
             }),
         };
         throttle::suspend_if_behind(&engine.stats());
@@ -244,7 +247,9 @@ impl RocksEngine {
         let sequence = self.last_sequence();
         let memtable = &self.shared.memtable_bytes;
         let bytes = memtable.swap(0, Ordering::Relaxed);
-        let flushed = SpaceReservation::reserve(&self.shared.path, bytes).and_then(|_reservation| {
+        // RocksDB may have flushed by itself, before a compaction or after an error.
+        let needed = bytes.min(self.sum(property::CUR_SIZE_ALL_MEM_TABLES));
+        let flushed = SpaceReservation::reserve(&self.shared.path, needed).and_then(|_reservation| {
             let mut options = FlushOptions::default();
             options.set_wait(true);
             let handle = self.handle();

@@ -123,6 +123,7 @@ pub(super) fn db_options(options: &RocksOptions) -> Result<Options, Error> {
     // The manifests of many shards add up, and each open reads one in full.
     db.set_max_manifest_file_size(16 << 20);
     db.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, log));
+    super::full_disk::install(&mut db);
     Ok(db)
 }
 

@@ -8,6 +8,7 @@ use executor::Class;
 use futures_util::FutureExt as _;
 
 use crate::state::{Background, Shard};
+use crate::types::DiskUsage;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -21,9 +22,16 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
     let (mut written_at, mut flushed_for_scans) = (executor::now(), 0);
     while !shard.run_state.is_closing() {
         let engine = shard.ctx.engine.clone();
-        let stats = executor::blocking(Class::Background, move || engine.stats()).await;
+        let poll = move || {
+            let stats = engine.stats();
+            engine.pause_failing_compactions(&stats);
+            stats
+        };
+        let stats = executor::blocking(Class::Background, poll).await;
         let now = executor::now();
-        let previous = shard.flow.update(&shard.ctx, &stats, shard.repairs.has_corrupt_files());
+        // On a full disk, throttling would refuse the deletes that let compactions run again.
+        let cannot_compact = shard.repairs.has_corrupt_files() || shard.ctx.disk() > DiskUsage::Normal;
+        let previous = shard.flow.update(&shard.ctx, &stats, cannot_compact);
         let before = std::mem::replace(&mut file_bytes, stats.disk_bytes + shard.ctx.metrics.log_bytes.get());
         storage.update_file_bytes(before, file_bytes);
         if previous.last_sequence != stats.last_sequence {
