@@ -1,4 +1,4 @@
-"""A disk that is almost full: what is refused, and what is let through."""
+"""A disk that is full: what is refused, and what is let through."""
 
 import shutil
 
@@ -11,10 +11,12 @@ from client.calls import (
     check_status,
     cleanup,
     commit,
-    force_lock,
+    delete,
+    flush,
     get,
     heart_beat,
     pessimistic_lock,
+    pessimistic_prewrite,
     pessimistic_rollback,
     prewrite,
     put,
@@ -24,10 +26,10 @@ from client.calls import (
 from client.protos import errorpb, kv
 
 
-@pytest.fixture(scope="module")
-def cluster(start, folder):
-    """One node whose reserve is more than what is free, and less than twice of that."""
-    reserve = shutil.disk_usage(folder).free * 3 // 2
+@pytest.fixture(scope="module", params=[1.5, 4, 64], ids=["almost full", "already full", "exhausted"])
+def cluster(start, folder, request):
+    """One node whose reserve is a multiple of what is free."""
+    reserve = int(shutil.disk_usage(folder).free * request.param)
     with start("full", config=f"[storage]\nreserve-space = {reserve}\n") as cluster:
         yield cluster
 
@@ -43,10 +45,9 @@ def pushy(client):
     [
         lambda key: prewrite(10, put(key)),
         lambda key: prewrite(10, put(key), try_one_pc=True),
-        lambda key: pessimistic_lock(10, 10, key),
-        lambda key: force_lock(10, 10, key),
+        lambda key: prewrite(10, delete(key), put(key + b"2")),
     ],
-    ids=["prewrite", "one phase", "lock", "lock by force"],
+    ids=["prewrite", "one phase", "delete and put"],
 )
 def test_what_takes_room_is_refused_with_the_store_that_has_none(client, key, request_of):
     error = region_error(client.ask(request_of(key)), "disk_full")
@@ -86,3 +87,28 @@ def test_ranges_are_deleted(client, pushy, key):
     committed(pushy, 10, 15, {key: b"v"})
     assert is_empty(client.ask(kv.DeleteRangeRequest(start_key=key, end_key=key + b"\xff")))
     assert stored(client, key) == kv.MvccInfo()
+
+
+@pytest.mark.parametrize(
+    "requests_of",
+    [
+        lambda key: [prewrite(20, delete(key))],
+        lambda key: [flush(20, 1, delete(key))],
+        lambda key: [pessimistic_lock(20, 20, key), pessimistic_prewrite(20, 20, delete(key))],
+    ],
+    ids=["optimistic", "pipelined", "pessimistic"],
+)
+def test_transactions_delete(client, pushy, key, requests_of):
+    committed(pushy, 10, 15, {key: b"v"})
+    for request in requests_of(key):
+        assert is_empty(client.ask(request))
+    assert client.ask(commit(20, 25, key)) == kv.CommitResponse(commit_version=25)
+    assert client.ask(get(key, 30)).not_found
+
+
+def test_ddl_marks_its_prewrite_but_not_its_lock(client, pushy, key):
+    assert is_empty(client.ask(pessimistic_lock(10, 10, key)))
+    error = region_error(client.ask(pessimistic_prewrite(10, 10, put(key))), "disk_full")
+    assert f"stores [{client.store.id}] are full" in error.message
+    assert is_empty(pushy.ask(pessimistic_prewrite(10, 10, put(key))))
+    assert pushy.ask(commit(10, 15, key)) == kv.CommitResponse(commit_version=15)

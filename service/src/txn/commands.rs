@@ -32,7 +32,8 @@ impl Request {
             raises_max_ts_to: command::prewrite_read_ts(&message),
             calculates_commit_ts,
             may_commit_txn: calculates_commit_ts,
-            ..Job::new(message.context.clone(), keys).with_locking_txn(message.start_version)
+            ..Job::new(self.prewrite_context(&message.context, &message.mutations), keys)
+                .with_locking_txn(message.start_version)
         };
         let finish = move |prewritten: Prewritten, max_ts| {
             prewritten.finish(if ignores_max_ts { TimeStamp::ZERO } else { max_ts })
@@ -47,10 +48,8 @@ impl Request {
     }
 
     pub(super) async fn kv_commit(&mut self, message: kv::CommitRequest) -> Outcome<kv::CommitResponse> {
-        let job = Job {
-            may_commit_txn: true,
-            ..Job::allowed_on_almost_full_disk(message.context.clone(), message.keys.clone())
-        };
+        let job =
+            Job { may_commit_txn: true, ..Job::allowed_on_full_disk(message.context.clone(), message.keys.clone()) };
         let changes_ts = self.has_bug(&job.context, InjectedBug::CommitTsSilentlyRaised);
         self.command(job, move |reader| {
             let outcome = command::commit(reader, &message);
@@ -67,10 +66,8 @@ impl Request {
     pub(super) async fn kv_cleanup(&mut self, message: kv::CleanupRequest) -> Outcome<kv::CleanupResponse> {
         // Raise `max_ts`, so that no later async commit or 1PC gets the timestamp of the rollback record.
         let raises_max_ts_to = TimeStamp(message.start_version);
-        let job = Job {
-            raises_max_ts_to,
-            ..Job::allowed_on_almost_full_disk(message.context.clone(), vec![message.key.clone()])
-        };
+        let job =
+            Job { raises_max_ts_to, ..Job::allowed_on_full_disk(message.context.clone(), vec![message.key.clone()]) };
         let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedSucceeds);
         self.command(job, move |reader| match command::cleanup(reader, &message) {
             Ok(planned) if ignores_commit && planned.response.commit_version > 0 => Ok(Planned::default()),
@@ -85,8 +82,7 @@ impl Request {
     ) -> Outcome<kv::BatchRollbackResponse> {
         // As in `kv_cleanup`.
         let raises_max_ts_to = TimeStamp(message.start_version);
-        let job =
-            Job { raises_max_ts_to, ..Job::allowed_on_almost_full_disk(message.context.clone(), message.keys.clone()) };
+        let job = Job { raises_max_ts_to, ..Job::allowed_on_full_disk(message.context.clone(), message.keys.clone()) };
         let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedSucceeds);
         self.command(job, move |reader| match command::batch_rollback(reader, &message) {
             Err(TxnError::Committed { .. }) if ignores_commit => Ok(Planned::default()),
@@ -99,7 +95,7 @@ impl Request {
         &mut self,
         message: kv::TxnHeartBeatRequest,
     ) -> Outcome<kv::TxnHeartBeatResponse> {
-        let job = Job::allowed_on_almost_full_disk(message.context.clone(), vec![message.primary_lock.clone()]);
+        let job = Job::allowed_on_full_disk(message.context.clone(), vec![message.primary_lock.clone()]);
         self.command(job, move |reader| command::heart_beat(reader, &message)).await
     }
 
@@ -112,7 +108,7 @@ impl Request {
         let raises_max_ts_to = command::check_txn_status_read_ts(&message);
         let job = Job {
             raises_max_ts_to,
-            ..Job::allowed_on_almost_full_disk(message.context.clone(), vec![message.primary_key.clone()])
+            ..Job::allowed_on_full_disk(message.context.clone(), vec![message.primary_key.clone()])
         };
         self.command(job, move |reader| {
             let mut planned = command::check_txn_status(reader, &message)?;
@@ -130,8 +126,7 @@ impl Request {
         message: kv::CheckSecondaryLocksRequest,
     ) -> Outcome<kv::CheckSecondaryLocksResponse> {
         let raises_max_ts_to = TimeStamp(message.start_version);
-        let job =
-            Job { raises_max_ts_to, ..Job::allowed_on_almost_full_disk(message.context.clone(), message.keys.clone()) };
+        let job = Job { raises_max_ts_to, ..Job::allowed_on_full_disk(message.context.clone(), message.keys.clone()) };
         let skips_rollback = self.has_bug(&job.context, InjectedBug::MissingSecondaryNotRolledBack);
         self.command(job, move |reader| {
             let mut planned = command::check_secondary_locks(reader, &message)?;
@@ -149,7 +144,7 @@ impl Request {
     ) -> Outcome<kv::ResolveLockResponse> {
         self.inject_into_resolve_lock(&mut message);
         if !message.keys.is_empty() {
-            let job = Job::allowed_on_almost_full_disk(message.context.clone(), message.keys.clone());
+            let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone());
             return self.command(job, move |reader| command::resolve_keys(reader, &message)).await;
         }
         let decisions = command::decisions(&message)?;
@@ -166,7 +161,7 @@ impl Request {
         message: kv::PessimisticRollbackRequest,
     ) -> Outcome<kv::PessimisticRollbackResponse> {
         if !message.keys.is_empty() {
-            let job = Job::allowed_on_almost_full_disk(message.context.clone(), message.keys.clone());
+            let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone());
             return self.command(job, move |reader| command::pessimistic_rollback(reader, &message)).await;
         }
         let filter = LockFilter::PessimisticOf(TimeStamp(message.start_version));
@@ -201,7 +196,7 @@ impl Request {
             // A key with shared locks is found once for each holder.
             keys.dedup();
             let (batch, work) = (keys.clone(), work.clone());
-            self.command(Job::allowed_on_almost_full_disk(Some(context.clone()), keys), move |reader| {
+            self.command(Job::allowed_on_full_disk(Some(context.clone()), keys), move |reader| {
                 Ok(Planned { plan: work(reader, &batch)?, response: () })
             })
             .await?;

@@ -15,6 +15,7 @@ mod coprocessor;
 mod coprocessor_pool;
 mod fault;
 mod flashback;
+mod full_disk;
 mod gc_horizon;
 mod pessimistic_lock;
 mod pipelined_dml;

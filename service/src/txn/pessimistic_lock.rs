@@ -51,7 +51,8 @@ impl Request {
                 // A pipelined lock may be lost. A prewrite can make up for a lost exclusive lock, but not for a shared
                 // one.
                 is_pipelined: message.mutations.iter().all(|mutation| mutation.op() != kv::Op::SharedPessimisticLock),
-                ..Job::new(message.context.clone(), keys).with_locking_txn(message.start_version)
+                // A lock does not tell whether its transaction deletes or adds data, so the prewrite decides.
+                ..Job::allowed_on_full_disk(message.context.clone(), keys).with_locking_txn(message.start_version)
             };
             let request = message.clone();
             let work = move |reader: &Reader<'_, RegionView>| command::pessimistic_lock(reader, &request);

@@ -19,8 +19,11 @@ impl Request {
     pub(super) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
         let raises_max_ts_to = command::flush_read_ts(&message);
-        let job =
-            Job { raises_max_ts_to, ..Job::new(message.context.clone(), keys).with_locking_txn(message.start_ts) };
+        let job = Job {
+            raises_max_ts_to,
+            ..Job::new(self.prewrite_context(&message.context, &message.mutations), keys)
+                .with_locking_txn(message.start_ts)
+        };
         self.command(job, move |reader| command::flush(reader, &message)).await
     }
 

@@ -12,6 +12,7 @@ use proto::kvrpcpb::{self as kv, Context};
 use super::propose::Proposal;
 use super::waiter_manager::WaitHandle;
 use super::{check_length, encode_all, fault, is_storable, reader};
+use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
 use crate::response::Outcome;
 use engine::RegionView;
@@ -75,9 +76,9 @@ impl Job {
         Job { locking_txn: Some(TimeStamp(start_ts)), ..self }
     }
 
-    /// Creates a job that finishes or inspects a transaction. It is allowed on an almost full disk.
-    pub(super) fn allowed_on_almost_full_disk(context: Option<Context>, keys: Vec<Bytes>) -> Job {
-        Job::new(Some(allow_on_almost_full_disk(context)), keys)
+    /// Creates a job that stores no new value, and is therefore allowed on a full disk.
+    pub(super) fn allowed_on_full_disk(context: Option<Context>, keys: Vec<Bytes>) -> Job {
+        Job::new(Some(allow_on_full_disk(context)), keys)
     }
 }
 

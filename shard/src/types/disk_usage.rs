@@ -1,7 +1,7 @@
 //! Disk usage levels. A node refuses more as its disk fills, so that the operations that free space can still run.
 //!
 //! ```text
-//!   reserve ───────── reserve / 2 ───────── reserve / 8 ───────── 0 bytes free
+//!   reserve ───────── reserve / 2 ───────── reserve / 16 ──────── 0 bytes free
 //!  Normal │ AlmostFull      │ AlreadyFull         │ Exhausted
 //!         │ client writes are refused; leaders transfer to stores with free space
 //!         │ operations that free space run ───────┤
@@ -18,6 +18,9 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use proto::kvrpcpb::DiskFullOpt;
 use proto::{disk_usage, kvrpcpb};
 
+/// The quota of an exhausted disk for transactional deletes.
+const EXHAUSTED_DELETE_BYTES: u64 = 4 << 20;
+
 /// How full a store's disk is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
@@ -29,7 +32,7 @@ pub enum DiskUsage {
     AlmostFull,
     /// Less than half of the reserve is free.
     AlreadyFull,
-    /// Less than an eighth of the reserve is free. The rest is kept for flushes and compactions.
+    /// Less than a sixteenth of the reserve is free. The rest is kept for flushes and compactions.
     Exhausted,
 }
 
@@ -40,7 +43,7 @@ impl DiskUsage {
         let level = |bytes: u64| match bytes {
             _ if bytes >= reserve => DiskUsage::Normal,
             _ if bytes >= reserve / 2 => DiskUsage::AlmostFull,
-            _ if bytes >= reserve / 8 => DiskUsage::AlreadyFull,
+            _ if bytes >= reserve / 16 => DiskUsage::AlreadyFull,
             _ => DiskUsage::Exhausted,
         };
         let (current, with_margin) = (level(available), level(available - available / 9));
@@ -78,6 +81,8 @@ impl DiskUsage {
 pub struct DiskGauge {
     usage: AtomicU8,
     unflushed: AtomicU64,
+    /// The bytes of transactional deletes that were admitted since the disk became exhausted.
+    delete_bytes: AtomicU64,
 }
 
 impl DiskGauge {
@@ -94,6 +99,16 @@ impl DiskGauge {
     /// Publishes a new level.
     pub fn set(&self, usage: DiskUsage) {
         self.usage.store(usage as u8, Ordering::Relaxed);
+        if usage < DiskUsage::Exhausted {
+            self.delete_bytes.store(0, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns whether a transaction may write delete records of `bytes`. They take space until GC, which needs space
+    /// itself, so an exhausted disk admits only a limited amount.
+    pub fn admit_txn_deletes(&self, bytes: u64) -> bool {
+        self.usage() < DiskUsage::Exhausted
+            || self.delete_bytes.fetch_add(bytes, Ordering::Relaxed) < EXHAUSTED_DELETE_BYTES
     }
 
     /// Returns the bytes in memtables and logs that flushes have yet to write to SSTs.
@@ -113,10 +128,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_exhausted_disk_limits_transactional_deletes() {
+        let gauge = DiskGauge::default();
+        for usage in [DiskUsage::Exhausted, DiskUsage::AlreadyFull, DiskUsage::Exhausted] {
+            gauge.set(usage);
+            assert!(gauge.admit_txn_deletes(EXHAUSTED_DELETE_BYTES));
+            assert_eq!(gauge.admit_txn_deletes(1), usage < DiskUsage::Exhausted);
+        }
+    }
+
+    #[test]
     fn usage_rises_in_steps_and_falls_with_hysteresis() {
         let mut usage = DiskUsage::Normal;
         let mut seen = Vec::new();
-        for available in [900, 800, 799, 820, 898, 900, 399, 430, 460, 99, 105, 120, 2000, 0] {
+        for available in [900, 800, 799, 820, 898, 900, 399, 430, 460, 49, 52, 60, 2000, 0] {
             usage = DiskUsage::of(available, 800, usage);
             seen.push(usage);
         }

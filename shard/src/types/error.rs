@@ -58,7 +58,7 @@ pub enum RegionError {
     #[error("raft entry of {entry_bytes} bytes is too large")]
     EntryTooLarge { region: RegionId, entry_bytes: u64 },
     /// There is not enough disk space for client writes.
-    #[error("the disks of stores {stores:?} are full")]
+    #[error("the disks of stores {:?} are full; delete data, free space or add nodes", .stores.iter().map(|store| store.0).collect::<Vec<_>>())]
     DiskFull {
         /// The leader's store, or the full stores that a quorum needs.
         stores: Vec<StoreId>,
