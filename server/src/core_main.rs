@@ -13,7 +13,7 @@ use shard::{CoordinatorMessage, CoreHost, DiskUsage, Environment, Opened, RaftCl
 
 use crate::coordinator::{self, Coordinator};
 use crate::node::{CoreStart, FromCore, ToCore};
-use crate::{Node, NodeError, NodeIdent, dispatch, shard_dir, shutdown};
+use crate::{Node, NodeError, NodeIdent, disk_monitor, dispatch, shard_dir, shutdown};
 
 /// Runs one core of the node. The future completes when the node has stopped.
 ///
@@ -83,6 +83,7 @@ async fn run_shards(
             erase.iter().filter(|(shard, _)| *shard == id).map(|(_, region)| *region).collect();
         host.add_shard(opened.start(&to_erase).await?);
     }
+    let counter = executor::spawn_local(Class::Raft, disk_monitor::count_unflushed(node.clone(), host.clone()));
     let ticker = executor::spawn_local(Class::Raft, tick(node.clone(), host.clone()));
     let splitter = executor::spawn_local(Class::Background, shard::admin::split_hot_regions(host.clone()));
     let dispatcher = dispatch::start(node, &host, coordinator.as_ref(), mailbox);
@@ -100,6 +101,7 @@ async fn run_shards(
     let _ = node.to_coordinator.send(FromCore::LeadersEvicted(core)).await;
     shutdown::drain(node, core, &dispatcher, &mut commands).await;
     ticker.cancel();
+    counter.cancel();
     dispatcher.max_ts_sync.cancel();
     for shard in host.shards() {
         shard::close(&shard).await;
@@ -152,7 +154,6 @@ const DISK_FULL_TRANSFERS_PER_TICK: usize = 16;
 /// ticks, the interval is one second. That suffices for age-based flushes and TTL expiry, and lets an idle core sleep.
 async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
     const SECOND: Duration = Duration::from_secs(1);
-    let mut unflushed = 0;
     loop {
         node.source.tick(executor::unix_time().seconds());
         let shards = host.shards();
@@ -160,17 +161,14 @@ async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
         let tick = raft_tick.unwrap_or(SECOND);
         executor::sleep(tick).await;
         let is_full = host.node.resources.disk.usage() > DiskUsage::Normal;
-        let before = std::mem::take(&mut unflushed);
         for shard in shards {
             shard::raft::watch_log(&shard, tick);
             shard::raft::trim_entry_cache(&shard);
             shard.tick();
-            unflushed += shard.ctx.metrics.log_unflushed_bytes.get();
             if is_full {
                 shard::raft::evict_leaders_for_space(&shard, DISK_FULL_TRANSFERS_PER_TICK);
             }
         }
-        host.node.resources.disk.update_unflushed(before, unflushed);
         shard::import::collect_if_due(&host);
     }
 }

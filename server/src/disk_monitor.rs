@@ -1,23 +1,21 @@
-//! Monitors free disk space for all cores and for PD, and manages the reserve file.
-//!
-//! The reserve file holds an eighth of the reserved space, or the space needed to start if that is more. It is deleted
-//! when the disk is exhausted, at the latest on the next start. Flushes and compactions can then run even if another
-//! process filled the disk, and a node can start with zero bytes free.
+//! Monitors free disk space for all cores and for PD, and decides when to create and release the reserve files.
 
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use shard::DiskUsage;
+use shard::{CoreHost, DiskUsage};
 
 use crate::coordinator::Coordinator;
-use crate::{Node, NodeConfig};
+use crate::{Node, NodeConfig, reserve_files};
 
 /// The polling interval. Even a fast disk takes longer than this to fill half of the default reserved space.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The space needed to open one shard. RocksDB preallocates 4 MiB for a manifest.
-const START_BYTES: u64 = 8 << 20;
+/// The polling interval while a fast disk could fill up within the ordinary one, which takes a small reserve.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The free space below which a disk that accepts writes is polled fast.
+const FAST_POLL_BYTES: u64 = 2 << 30;
 /// The default reserved space, unless it exceeds a twentieth of the disk.
 const RESERVE_BYTES: u64 = 5 << 30;
 
@@ -52,7 +50,7 @@ base::metrics! {
         Gauge capacity_bytes "The size of the data disk, or `raftstore.capacity` if that is less." = report.space.capacity;
         Gauge available_bytes "The free part of the capacity, including the reserve." = report.space.available;
         Gauge reserve_bytes "The space that the node keeps free by rejecting writes." = report.reserve;
-        Gauge full_level "0 normal, 1 below the reserve, 2 below half of it, 3 below an eighth." = report.usage as u64;
+        Gauge full_level "0 normal, 1 below the reserve, 2 below half of it, 3 below a sixteenth." = report.usage as u64;
     }
 }
 
@@ -75,10 +73,6 @@ fn reserve(config: &NodeConfig, limits: DiskConfig, capacity: u64) -> u64 {
     limits.reserve_bytes.unwrap_or(default_bytes)
 }
 
-fn reserve_file(config: &NodeConfig) -> PathBuf {
-    config.data_dir.join("reserve")
-}
-
 /// Returns the space of the data directory's file system, or `None` if the query fails.
 async fn query_space(config: &NodeConfig) -> Option<Space> {
     let space = executor::fs::disk_space(&config.data_dir).await;
@@ -87,31 +81,17 @@ async fn query_space(config: &NodeConfig) -> Option<Space> {
     Some(Space { capacity, available })
 }
 
-/// Deletes the reserve file if the disk is too full to open the shards.
-pub(crate) async fn free_space_for_startup(config: &NodeConfig) {
-    let Some(disk) = query_space(config).await else { return };
-    if disk.available < reserve(config, config.disk, disk.capacity) / 8 {
-        remove_reserve_file(config).await;
-    }
-}
-
-async fn remove_reserve_file(config: &NodeConfig) {
-    match executor::fs::remove_file(reserve_file(config)).await {
-        Ok(()) => tracing::warn!("deleted the reserve file because the disk is full"),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        Err(error) => tracing::warn!(%error, "failed to delete the reserve file"),
-    }
-}
-
-/// Creates the reserve file unless it exists. Returns false if the caller should retry.
-async fn create_reserve_file(config: &NodeConfig, bytes: u64) -> bool {
-    match executor::fs::allocate(reserve_file(config), bytes).await {
-        Ok(()) => true,
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => true,
-        Err(error) => {
-            tracing::warn!(%error, "failed to create the reserve file; a full disk may keep this node from starting");
-            error.kind() == std::io::ErrorKind::Unsupported
+/// Publishes the space that the next flushes of this core's shards need.
+pub(crate) async fn count_unflushed(node: Arc<Node>, host: Rc<CoreHost>) {
+    let mut unflushed = 0;
+    loop {
+        let before = std::mem::take(&mut unflushed);
+        for shard in host.shards() {
+            unflushed += shard.ctx.metrics.log_unflushed_bytes.get().max(shard.ctx.engine.memtable_bytes());
         }
+        host.node.resources.disk.update_unflushed(before, unflushed);
+        let is_fast = node.polls_disk_fast.load(Ordering::Relaxed);
+        executor::sleep(if is_fast { FAST_POLL_INTERVAL } else { 2 * POLL_INTERVAL }).await;
     }
 }
 
@@ -149,16 +129,20 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
                 coordinator.wake_store_heartbeat.notify();
             }
             if usage == DiskUsage::Exhausted && before != usage {
-                remove_reserve_file(config).await;
+                reserve_files::release(config).await;
                 has_reserve = false;
             }
-            // Create the file only if it fits on top of the reserved space.
-            if !has_reserve && usage == DiskUsage::Normal && space.available > reserve.saturating_add(reserve / 4) {
-                let bytes = (reserve / 8).max(START_BYTES * host.node.mailboxes.len() as u64);
-                has_reserve = create_reserve_file(config, bytes).await;
+            // Create the files only if they fit on top of the reserved space.
+            let needed =
+                reserve.saturating_add(unflushed).saturating_add(2 * reserve_files::reserve_bytes(config, reserve));
+            if !has_reserve && usage == DiskUsage::Normal && space.available > needed {
+                has_reserve = reserve_files::create_all(config, reserve).await;
             }
         }
         coordinator.disk.set((space.capacity > 0).then(|| DiskReport { space, reserve, usage: disk.usage() }));
-        executor::sleep(POLL_INTERVAL).await;
+        let free = space.available.saturating_sub(disk.unflushed_bytes());
+        let is_fast = reserve > 0 && disk.usage() == DiskUsage::Normal && (1..FAST_POLL_BYTES).contains(&free);
+        node.polls_disk_fast.store(is_fast, Ordering::Relaxed);
+        executor::sleep(if is_fast { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
 }

@@ -23,6 +23,10 @@ pub enum NodeError {
         "this store was removed from the cluster and is a tombstone, so its data is outdated; to add the machine again, start it with an empty data directory"
     )]
     Removed,
+    #[error(
+        "another node bootstrapped the cluster, and this node failed to destroy its own first region: {0}; it holds no data, so start it with an empty data directory"
+    )]
+    LostBootstrap(String),
     #[error("there is no cluster yet to join; start its first node with --pd")]
     NoCluster,
     #[error("{} lacks the shards of store {store}; remove node.json to start a wiped directory as a new store", dir.display())]

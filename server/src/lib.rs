@@ -34,6 +34,7 @@ mod ident;
 mod log_repair;
 mod node;
 mod pd;
+mod reserve_files;
 mod shutdown;
 mod status;
 mod survey;

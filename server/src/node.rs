@@ -13,6 +13,7 @@
 //! migration can leave a region on two shards, so the coordinator picks one copy and has the other erased.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use base::{CoreId, PeerId, RegionId, ShardId};
@@ -93,6 +94,8 @@ pub struct Node {
     pub(crate) on_ready: Box<dyn Fn(NodeReady) + Send + Sync>,
     failure: Mutex<Option<String>>,
     disk_limits: Mutex<DiskConfig>,
+    /// Whether the disk could fill up between two ordinary polls.
+    pub(crate) polls_disk_fast: AtomicBool,
     pub(crate) connections: Vec<net::ConnectionCounter>,
     pub(crate) backup_workers: Arc<BackupWorkers>,
     /// The rate limit for the reads of background comparisons.
@@ -117,6 +120,7 @@ impl Node {
         let starts = receivers.map(|(mailbox, commands)| Some(CoreStart { commands, mailbox })).collect();
         Arc::new(Node {
             disk_limits: Mutex::new(config.disk),
+            polls_disk_fast: AtomicBool::new(false),
             backup_workers: BackupWorkers::new(config.shard.backup),
             compare_io: config.shard.compare.bucket(),
             destroyed_ranges: DestroyedRanges::default(),

@@ -23,7 +23,7 @@ use crate::node::{FromCore, ToCore};
 use crate::pd::heartbeat::{region_heartbeats, report_splits, request_reports, store_heartbeats};
 use crate::pd::{addresses, keyspace_bounds, resolved_ts, watermarks};
 use crate::shutdown::{self, DRAIN_GRACE, DRAIN_LIMIT, wait_all_drained, wait_all_evicted};
-use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, balance, disk_monitor, gc, status};
+use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, balance, disk_monitor, gc, reserve_files, status};
 
 /// The pause between attempts to reach PD during start-up.
 const PD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -57,7 +57,6 @@ async fn serve(
     executor::fs::create_dir_all(data_dir).await.map_err(io("create"))?;
     // Two processes sharing a data directory would be two stores with the same id.
     let _lock = executor::fs::lock_dir(data_dir).await.map_err(io("lock"))?;
-    disk_monitor::free_space_for_startup(&node.config).await;
     let starting = start(node, &coordinator, from_cores);
     let (ident, start) = futures_util::select_biased! {
         started = starting.fuse() => started?,
@@ -82,7 +81,7 @@ async fn serve(
         ..Default::default()
     };
     let registered = retry_while_pd_is_down(async || {
-        coordinator.bootstrap(&store, node.config.join_only).await?;
+        coordinator.bootstrap(&store, &node.config).await?;
         coordinator.pd()?.put_store(store.clone(), start.as_ref()).await.map_err(pd_error)?;
         // The node must know the removed stores before it accepts their connections.
         addresses::fetch_all(&coordinator).await
@@ -145,6 +144,20 @@ async fn start(
         pd = retry_while_pd_is_down(async || connect(&node.config).await).fuse() => pd?,
         never = pd_probe::report_endpoints(&node.config).fuse() => match never {},
     };
+    let is_disk_full = reserve_files::release_for_start(&node.config).await;
+    let started = start_shards(node, coordinator, from_cores, pd).await;
+    if is_disk_full {
+        reserve_files::restore_after_start(&node.config).await;
+    }
+    started
+}
+
+async fn start_shards(
+    node: &Arc<Node>,
+    coordinator: &Rc<Coordinator>,
+    from_cores: &mut MailboxReceiver<FromCore>,
+    pd: PdClient,
+) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let (ident, start) = retry_while_pd_is_down(async || identify(node, &pd).await).await?;
     // This is set only once.
     let _ = coordinator.pd.set(pd);
