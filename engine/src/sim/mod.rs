@@ -246,8 +246,7 @@ impl SimEngine {
         Ok(())
     }
 
-    /// Snapshots are isolated in both modes.
-    pub(crate) fn ingest_with(&self, cf: Cf, files: &[PathBuf], _: IngestMode) -> Result<(), EngineError> {
+    pub(crate) fn ingest_with(&self, cf: Cf, files: &[PathBuf], mode: IngestMode) -> Result<(), EngineError> {
         let mut store = self.shared.lock();
         store.check_writable()?;
         let mut disk = self.shared.disk.lock();
@@ -257,7 +256,7 @@ impl SimEngine {
             store.make_durable(&mut disk);
         }
         for sst in ssts {
-            store.ingest(cf, sst, &mut disk);
+            store.ingest(cf, sst, mode, &mut disk);
         }
         Ok(())
     }

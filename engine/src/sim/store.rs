@@ -10,7 +10,7 @@ use mvcc::{Cf, ReadError};
 
 use super::SimEngineFaults;
 use super::corrupt::CorruptFile;
-use crate::{BatchOp, CorruptionReports, EncodedBatch, EngineError, Tier, WriteCompactionFilter};
+use crate::{BatchOp, CorruptionReports, EncodedBatch, EngineError, IngestMode, Tier, WriteCompactionFilter};
 
 type CfMap<V> = BTreeMap<Bytes, V>;
 
@@ -212,12 +212,23 @@ impl Store {
         self.memtable[cf.index()].range(first.clone()..=last.clone()).next().is_some()
     }
 
-    /// Makes `sst` durable without flushing the memtable.
-    pub(super) fn ingest(&mut self, cf: Cf, sst: Vec<(Bytes, Bytes)>, disk: &mut Durable) {
-        self.sequence += 1;
+    /// Returns whether a value or a tombstone lies between the first and the last key of `sst`.
+    fn overlaps_data(&self, cf: Cf, sst: &[(Bytes, Bytes)], disk: &Durable) -> bool {
+        let (Some((first, _)), Some((last, _))) = (sst.first(), sst.last()) else { return false };
+        self.cfs[cf.index()].range::<Bytes, _>(first..=last).next().is_some()
+            || disk.hidden[cf.index()].range::<Bytes, _>(first..=last).next().is_some()
+    }
+
+    /// Makes `sst` durable without flushing the memtable. As in RocksDB, it takes a sequence number only if it overlaps
+    /// other data or must be hidden from an open snapshot. Without one, all snapshots see it.
+    pub(super) fn ingest(&mut self, cf: Cf, sst: Vec<(Bytes, Bytes)>, mode: IngestMode, disk: &mut Durable) {
+        let is_hidden = mode == IngestMode::Isolated && !self.snapshots.is_empty();
+        let takes_sequence = is_hidden || self.overlaps_data(cf, &sst, disk);
+        self.sequence += u64::from(takes_sequence);
+        let sequence = if takes_sequence { self.sequence } else { 0 };
         for (key, value) in sst {
             disk.set(cf, key.clone(), Some(value.clone()));
-            self.push(cf, key, Version::from_sst(self.sequence, value));
+            self.push(cf, key, Version::from_sst(sequence, value));
         }
     }
 

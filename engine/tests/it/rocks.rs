@@ -279,6 +279,27 @@ fn only_an_isolated_ingestion_into_an_empty_range_takes_a_sequence_number() {
 }
 
 #[test]
+fn the_simulated_engine_shows_an_ingestion_to_the_same_snapshots() {
+    use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
+    for mode in [IngestMode::Isolated, IngestMode::Immediate] {
+        for (stored, has_snapshot) in [(b"zb", true), (b"zb", false), (b"zd", true), (b"zd", false)] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let simulated = SimEngine::open(&SimEngineDisk::new(), 1, SimEngineFaults::default()).expect("a free disk");
+            let [real, simulated] = [open(dir.path()), Engine::Sim(simulated)].map(|engine| {
+                put(&engine, Cf::Default, stored, b"value");
+                let path = write_sst(&engine, dir.path().join("table"), &[b"za", b"zc"]);
+                let before = engine.snapshot().sequence();
+                let snapshot = has_snapshot.then(|| engine.snapshot());
+                engine.ingest_with(Cf::Default, &[path], mode).expect("ingested");
+                let seen = snapshot.map(|snapshot| snapshot.get(Cf::Default, b"za", Tier::Disk).expect("readable"));
+                (seen, engine.snapshot().sequence() > before)
+            });
+            assert_eq!(simulated, real, "{mode:?}, {stored:?}, {has_snapshot}");
+        }
+    }
+}
+
+#[test]
 fn build_sst_requires_ascending_entries() {
     let dir = tempfile::tempdir().expect("a directory");
     let engine = open(dir.path());
