@@ -6,6 +6,7 @@ use engine::{EngineSnapshot, Tier, TtlFilter, data_range};
 use mvcc::Cf;
 use proto::metapb;
 
+use crate::admin::split_keys::without_timestamp;
 use crate::peer::Measured;
 use crate::types::ShardConfig;
 
@@ -55,22 +56,24 @@ pub(crate) fn scan_region(
             .max_by_key(|(_, cf_size)| cf_size.bytes),
     };
     if let Some((cf, cf_size)) = source {
-        let mut split_keys: Vec<Vec<u8>> = cf_size.split_keys;
-        if is_versioned(cf, transactional, config) {
-            split_keys.iter_mut().for_each(|key| key.truncate(key.len().saturating_sub(8)));
-        }
-        split_keys.dedup();
-        split_keys
-            .retain(|key| *key > region.start_key && base::keys::contains(&region.start_key, &region.end_key, key));
+        let is_versioned = is_versioned(cf, transactional, config);
+        let bounds = cf_size.split_keys.iter().map(|key| bound_at(key, is_versioned)).collect();
+        let mut split_keys = split_keys_inside(region, bounds);
         split_keys.truncate(config.batch_split_limit);
         total.split_keys = split_keys;
     }
     Ok(total)
 }
 
-/// Returns whether the CF's keys end in a timestamp, which a split key must not include.
+/// Returns whether the CF's keys are known to end in a timestamp.
 fn is_versioned(cf: Cf, transactional: bool, config: &ShardConfig) -> bool {
     cf == Cf::Write || (cf == Cf::Default && (transactional || config.versioned_raw_keys))
+}
+
+/// Returns the region bound for a stored key, which must not include a timestamp.
+fn bound_at(key: &[u8], is_versioned: bool) -> Vec<u8> {
+    let bound = if is_versioned { &key[..key.len().saturating_sub(8)] } else { without_timestamp(key) };
+    bound.to_vec()
 }
 
 /// Returns the `keys` that are strictly inside `region`, sorted and deduplicated.
@@ -105,8 +108,8 @@ pub(crate) fn middle_key(
         }
     }
     let Some((cf, sample)) = largest else { return Ok(None) };
-    let suffix = if is_versioned(cf, transactional, config) { 8 } else { 0 };
-    Ok(sample.middle(suffix).filter(|key| !split_keys_inside(region, vec![key.clone()]).is_empty()))
+    let middle = sample.middle(is_versioned(cf, transactional, config));
+    Ok(middle.filter(|key| !split_keys_inside(region, vec![key.clone()]).is_empty()))
 }
 
 /// A bounded, evenly spaced sample of a scan's keys, each with the number of bytes before it.
@@ -144,13 +147,10 @@ impl Sample {
         self.bytes += size;
     }
 
-    /// Returns the key nearest to the middle, other than the first key, without its last `suffix` bytes.
-    fn middle(self, suffix: usize) -> Option<Vec<u8>> {
+    /// Returns the key nearest to the middle, other than the first key, without its timestamp.
+    fn middle(self, is_versioned: bool) -> Option<Vec<u8>> {
         let half = self.bytes / 2;
-        let mut keys = self.keys.into_iter().map(|(before, mut key)| {
-            key.truncate(key.len().saturating_sub(suffix));
-            (before, key)
-        });
+        let mut keys = self.keys.into_iter().map(|(before, key)| (before, bound_at(&key, is_versioned)));
         let (_, first) = keys.next()?;
         keys.filter(|(_, key)| *key > first).min_by_key(|(before, _)| before.abs_diff(half)).map(|(_, key)| key)
     }
@@ -212,19 +212,19 @@ mod tests {
     fn middle_key_halves_bytes_not_keys() {
         let sizes = [10, 10, 10, 10, 1000, 10];
         let found = sample(sizes.iter().enumerate().map(|(at, size)| (vec![at as u8], *size)));
-        assert_eq!(found.middle(0), Some(vec![4]), "40 bytes before it, 1010 from it on");
+        assert_eq!(found.middle(false), Some(vec![4]), "40 bytes before it, 1010 from it on");
         let found = sample((0..100_000_u32).map(|at| (at.to_be_bytes().to_vec(), 7)));
         assert!(found.keys.len() <= Sample::KEYS_MAX);
-        let middle = found.middle(0).map(|key| u32::from_be_bytes(key.try_into().expect("four bytes")));
+        let middle = found.middle(false).map(|key| u32::from_be_bytes(key.try_into().expect("four bytes")));
         assert!(middle.is_some_and(|middle| middle.abs_diff(50_000) < 200), "{middle:?}");
     }
 
     #[test]
     fn versions_of_one_key_stay_together() {
         let versions = |keys: &[u8]| sample(keys.iter().map(|key| (vec![*key, 0, 0, 0, 0, 0, 0, 0, 1], 10)));
-        assert_eq!(versions(b"aaaaaaaaab").middle(8), Some(b"b".to_vec()));
-        assert_eq!(versions(b"aaaa").middle(8), None, "a single key cannot be split");
-        assert_eq!(versions(b"").middle(8), None);
+        assert_eq!(versions(b"aaaaaaaaab").middle(true), Some(b"b".to_vec()));
+        assert_eq!(versions(b"aaaa").middle(true), None, "a single key cannot be split");
+        assert_eq!(versions(b"").middle(true), None);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Converts requested split keys into valid region bounds.
 //!
 //! Transactional and API V2 clients decode every bound, and a bound with a timestamp would separate the versions of a
-//! key. Only raw API V1 data can be split at any bytes.
+//! key. Only raw API V1 data can be split at any bytes. A region without write records need not be raw, though: an
+//! import may ingest the values of a transactional range before its write records.
 
 use base::codec::{decode_memcomparable, memcomparable};
 use engine::{Tier, data_range};
@@ -12,8 +13,11 @@ use proto::metapb;
 use crate::state::Shard;
 use crate::types::ApiMode;
 
+/// No timestamp reaches this before the year 2500.
+const TIMESTAMP_END: u64 = 1 << 62;
+
 /// Returns the bounds for a split of `region` at `keys`. Where bounds must be encoded, an encoded key is stripped
-/// of its suffix, and any other key is encoded.
+/// of its suffix, and any other key is encoded. Elsewhere only timestamps are stripped.
 pub async fn safe_bounds(
     shard: &Shard,
     api: ApiMode,
@@ -22,18 +26,32 @@ pub async fn safe_bounds(
 ) -> Result<Vec<Vec<u8>>, String> {
     let bounds: Vec<Vec<u8>> = keys.iter().map(|key| encoded_bound(key)).collect();
     let encode = bounds == keys || api == ApiMode::V2 || has_transactional_data(shard, region).await?;
-    Ok(if encode { bounds } else { keys })
+    Ok(if encode { bounds } else { keys.iter().map(|key| without_timestamp(key).to_vec()).collect() })
+}
+
+/// Strips the timestamp if `key` has the form of a version: an encoded key and a timestamp. For a raw key that happens
+/// to have this form, the result is as valid a bound.
+pub(super) fn without_timestamp(key: &[u8]) -> &[u8] {
+    let Some((encoded, suffix)) = key.split_last_chunk() else { return key };
+    let is_encoded = decode_memcomparable(encoded).is_ok_and(|(_, len)| len == encoded.len());
+    // Timestamps are stored inverted.
+    let ts = !u64::from_be_bytes(*suffix);
+    if is_encoded && ts < TIMESTAMP_END { encoded } else { key }
 }
 
 async fn has_transactional_data(shard: &Shard, region: &metapb::Region) -> Result<bool, String> {
     let snapshot = shard.ctx.engine.snapshot();
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
     executor::blocking(Class::Background, move || {
-        for cf in [Cf::Write, Cf::Lock] {
+        for cf in [Cf::Write, Cf::Lock, Cf::Default] {
             let mut iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
             let first = iter.seek(&lower).map_err(|error| error.to_string())?;
-            // Raw API V1 clients may write plain keys to these column families.
-            if first.is_some_and(|(key, _)| decode_memcomparable(&key[1..]).is_ok()) {
+            // Raw API V1 clients may write plain keys to any column family.
+            let is_transactional = |key: &[u8]| match cf {
+                Cf::Default => without_timestamp(key) != key,
+                _ => decode_memcomparable(key).is_ok(),
+            };
+            if first.is_some_and(|(key, _)| is_transactional(&key[1..])) {
                 return Ok(true);
             }
         }
@@ -54,6 +72,16 @@ fn encoded_bound(key: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_version_loses_its_suffix() {
+        let encoded = memcomparable(b"m");
+        let with = |suffix: &[u8]| [&encoded[..], suffix].concat();
+        assert_eq!(without_timestamp(&with(&(!7_u64).to_be_bytes())), encoded);
+        for raw in [with(b""), with(&7_u64.to_be_bytes()), with(&[0xFF; 9]), vec![0xFF; 17], Vec::new()] {
+            assert_eq!(without_timestamp(&raw), raw);
+        }
+    }
 
     #[test]
     fn a_bound_is_one_encoded_key_without_a_timestamp() {
