@@ -35,9 +35,10 @@ pub(super) fn dispatchers(member: &Rc<Member>) -> Vec<Rc<dyn Service>> {
 }
 
 impl Dispatcher {
-    /// Starts a call on the leader's service, after any short lapse of the lease.
+    /// Starts a call on the leader's service, after any short lapse of the lease. A stream ends with its client.
     fn serve<T: 'static>(
         &self,
+        is_stream: bool,
         start: impl FnOnce(&dyn Service) -> LocalFuture<Result<T, Status>> + 'static,
     ) -> LocalFuture<Result<T, Status>> {
         let (member, name) = (Rc::clone(&self.member), self.name);
@@ -48,7 +49,8 @@ impl Dispatcher {
             }
             let term = member.serving_term().ok_or_else(not_leader)?;
             let service = term.service(name).ok_or_else(|| Status::no_method(name, ""))?;
-            until_term_ends(&term.leader_state, start(&**service)).await
+            let work = start(&**service);
+            if is_stream { until_term_ends(&term.leader_state, work).await } else { term.requests.run(work).await }
         })
     }
 
@@ -122,7 +124,7 @@ impl Service for Dispatcher {
             return response;
         }
         let method = method.to_owned();
-        self.serve(move |service| service.unary(&method, cx, request))
+        self.serve(false, move |service| service.unary(&method, cx, request))
     }
 
     fn stream(
@@ -146,6 +148,6 @@ impl Service for Dispatcher {
             return service.stream(method, cx, inbound, outbound);
         }
         let method = method.to_owned();
-        self.serve(move |service| service.stream(&method, cx, inbound, outbound))
+        self.serve(true, move |service| service.stream(&method, cx, inbound, outbound))
     }
 }

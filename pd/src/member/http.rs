@@ -115,7 +115,11 @@ pub(super) async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -
         ("GET", ["health"]) => json_of(&json!({ "health": member.leader().is_some().to_string() })),
         ("GET", ["version"]) => json_of(&json!({ "etcdserver": "3.5.0", "etcdcluster": "3.5.0" })),
         _ => match member.serving_term() {
-            Some(term) => http::handle(Rc::clone(&term.leader_state), request).await,
+            Some(term) => {
+                let (leader_state, request) = (Rc::clone(&term.leader_state), request.clone());
+                let work = Box::pin(async move { Ok(http::handle(leader_state, &request).await) });
+                term.requests.run(work).await.unwrap_or_else(|status| error(503, &status.message))
+            }
             None => no_leader(),
         },
     }

@@ -8,6 +8,7 @@ use net::{NetMetrics, ReloadCounts};
 use proto::metapb::{Store, StoreState};
 
 use super::Member;
+use super::requests::Requests;
 use crate::metrics::PdMetrics;
 use crate::raft::Node;
 use crate::region_tree::StoreTotals;
@@ -45,6 +46,12 @@ base::metrics! {
         Counter schedule_operators_count["type", "event"] "Operator events in this term." = Samples::labelled(
             leader_state.scheduler().controller().counts().iter().map(|((name, event), count)| ([name, event], *count))
         );
+    }
+}
+
+base::metrics! {
+    const REQUESTS("pd_", []) = |requests: Requests| {
+        Gauge abandoned_requests "Running requests whose client has left." = requests.abandoned() as u64;
     }
 }
 
@@ -120,7 +127,8 @@ fn count_stores(leader_state: &LeaderState, status: StoreStatus) -> u64 {
 pub fn metric_families() -> [Vec<Family>; 2] {
     let member = [PdMetrics::TABLE.describe(), RAFT.describe()];
     let process = [EXECUTOR.describe(), NET.describe(), RELOADS.describe(), PROCESS.describe()];
-    [[member.concat(), process.concat()].concat(), [LEADER.describe(), REGIONS.describe(), STORE.describe()].concat()]
+    let leader = [LEADER.describe(), REQUESTS.describe(), REGIONS.describe(), STORE.describe()];
+    [[member.concat(), process.concat()].concat(), leader.concat()]
 }
 
 pub(super) fn render(member: &Member, net: &NetMetrics) -> String {
@@ -132,5 +140,6 @@ pub(super) fn render(member: &Member, net: &NetMetrics) -> String {
     families.extend(RELOADS.read(&reloads, &[]));
     families.extend(PROCESS.read(&(), &[]));
     families.extend(member.serving_term().iter().flat_map(|term| read_leader(&term.leader_state)));
+    families.extend(member.serving_term().iter().flat_map(|term| REQUESTS.read(&term.requests, &[])));
     net::encode_metrics(&families)
 }

@@ -26,6 +26,7 @@ mod join;
 mod metrics;
 mod raft_client;
 mod raft_loop;
+mod requests;
 mod status;
 mod term;
 

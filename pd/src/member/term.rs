@@ -1,6 +1,7 @@
 //! The state, services and background tasks that a member has while it is the leader.
 
 use super::Member;
+use super::requests::Requests;
 use crate::console;
 use crate::service::{self, Identity, LeaderState, MemberContext};
 use crate::state::State;
@@ -14,6 +15,7 @@ use std::rc::Rc;
 pub(crate) struct Term {
     pub(crate) number: u64,
     pub(crate) leader_state: Rc<LeaderState>,
+    pub(super) requests: Requests,
     services: Vec<Rc<dyn Service>>,
     /// Whether the term's initial changes are committed.
     pub(super) ready: Cell<bool>,
@@ -54,6 +56,7 @@ impl Member {
             number,
             services: service::services(&leader_state),
             leader_state: Rc::clone(&leader_state),
+            requests: Requests::new(Rc::clone(&leader_state)),
             ready: Cell::new(false),
             tasks: RefCell::default(),
         });

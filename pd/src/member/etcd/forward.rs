@@ -3,7 +3,7 @@
 //! A request waits through an election. It is sent again only if it is known to have had no effect, or is idempotent.
 
 use crate::member::Member;
-use crate::member::dispatch::{method_path, until_term_ends};
+use crate::member::dispatch::method_path;
 use crate::member::term::Term;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -97,7 +97,7 @@ impl Call {
             return Ok(rpc::encode(&term.leader_state.renew_lease(rpc::decode(self.request.clone())?).await?));
         }
         let service = term.service(self.service).ok_or_else(|| Status::no_method(self.service, &self.method))?;
-        until_term_ends(&term.leader_state, service.unary(&self.method, self.cx.clone(), self.request.clone())).await
+        term.requests.run(service.unary(&self.method, self.cx.clone(), self.request.clone())).await
     }
 
     /// Sends the request to another member, and gives up soon after that member has ceased to be the leader.
