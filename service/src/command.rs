@@ -82,6 +82,12 @@ pub(crate) fn name(tag: u32) -> &'static str {
     index(tag).map_or("", |index| COMMANDS[index].0)
 }
 
+/// Returns whether a command must run to its end even if its client leaves. These update the in-memory pessimistic
+/// locks after a write. Commands that latch their keys start a task of their own.
+pub(crate) fn must_finish(tag: u32) -> bool {
+    matches!(tag, tag::DELETE_RANGE | tag::PREPARE_FLASHBACK_TO_VERSION | SPLIT_REGION)
+}
+
 /// Returns whether the command with this tag is supported.
 pub(crate) fn is_supported(tag: u32) -> bool {
     index(tag).is_some()

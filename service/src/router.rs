@@ -24,7 +24,7 @@ use crate::metrics::count;
 use crate::request::Request;
 use crate::response::encode_region_error;
 use crate::tracker::Tracker;
-use crate::{TikvService, batch, errors, txn, undetermined};
+use crate::{TikvService, batch, command, errors, txn, undetermined};
 use shard::{RegionError, RemoteRequest, RemoteResponse, RequestTimes};
 
 /// How long a request is retried while its region migrates or the target mailbox is full.
@@ -40,7 +40,8 @@ impl TikvService {
         deadline: Option<Instant>,
     ) -> LocalFuture<RemoteResponse> {
         let tracker = Tracker { arrived, started: arrived, ..Default::default() };
-        txn::execute(Request::new(self.clone(), deadline, tracker), tag, body)
+        let work = txn::execute(Request::new(self.clone(), deadline, tracker), tag, body);
+        if command::must_finish(tag) { Box::pin(executor::spawn_local(Class::Foreground, work)) } else { work }
     }
 
     /// Admits and serves a request on this core.

@@ -22,6 +22,8 @@ const LOCKS_PER_ENTRY: usize = 256;
 
 /// Persists the in-memory locks of `region` before it or its leader changes, and suspends in-memory locking.
 ///
+/// Must not be cancelled: that would release the latches during the write, and leave the locks in both places.
+///
 /// # Errors
 /// Those of a write. Some locks may have been persisted.
 pub(crate) async fn persist_locks(shard: &Shard, region: RegionId) -> Result<(), RegionError> {

@@ -1,5 +1,6 @@
 //! Receives a Raft snapshot on its connection's core, verifies it, and has the target shard build its SSTs.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -32,12 +33,12 @@ struct Reservation {
     host: Rc<CoreHost>,
     region: RegionId,
     shard: ShardId,
-    files: Vec<String>,
+    files: RefCell<Vec<String>>,
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let (shard, files) = (self.shard, std::mem::take(&mut self.files));
+        let (shard, files) = (self.shard, self.files.take());
         if !files.is_empty() {
             self.host.control(self.host.core_of(shard), SnapshotMessage::Discard { shard, files });
         }
@@ -47,7 +48,7 @@ impl Drop for Reservation {
 
 /// A snapshot being received.
 struct IncomingSnapshot {
-    reservation: Reservation,
+    reservation: Rc<Reservation>,
     /// The sender.
     leader: metapb::Peer,
     /// The sender's term.
@@ -88,7 +89,7 @@ pub async fn receive(
 async fn install(host: Rc<CoreHost>, mut incoming: IncomingSnapshot) -> Result<(), Status> {
     let (shard, leader, term) = (incoming.reservation.shard, incoming.leader, incoming.term);
     // The shard owns the SSTs from this point. If it closes, its log may hold a record that needs them in recovery.
-    let files = std::mem::take(&mut incoming.reservation.files);
+    let files = incoming.reservation.files.take();
     let pairs = std::mem::take(&mut incoming.inline).into_iter().flat_map(|(cf, entries)| {
         entries.into_iter().map(move |(key, value)| raft_serverpb::KeyValue { key: with_cf_prefix(cf, &key), value })
     });
@@ -133,7 +134,7 @@ async fn start_receiving(
         ..Default::default()
     };
     Ok(IncomingSnapshot {
-        reservation,
+        reservation: Rc::new(reservation),
         leader: envelope.from_peer.ok_or_else(invalid)?,
         term: message.term,
         prefix: format!("{}-{}-{}-{}", envelope.region_id, to.id, metadata.index, host.unique_name()),
@@ -154,7 +155,7 @@ async fn reserve(host: Rc<CoreHost>, region: metapb::Region, peer: PeerId, term:
     host.control(base::CoreId(0), CoordinatorMessage::SnapshotReserve { region, peer, term, reply });
     let closing = || Status::unavailable("the node is closing");
     let shard = receiver.wait().await.ok_or_else(closing)?.map_err(Status::failed_precondition)?;
-    Ok(Reservation { host, region: id, shard, files: Vec::new() })
+    Ok(Reservation { host, region: id, shard, files: RefCell::default() })
 }
 
 /// Returns the next chunk, or fails after `IDLE_TIMEOUT` without data.
@@ -240,7 +241,7 @@ impl IncomingSnapshot {
     /// Finishes the current CF. Its pairs become SSTs unless the snapshot may still be inline.
     async fn finish_cf(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
         let bytes: u64 = self.sums.iter().map(|sum| sum.bytes).sum();
-        if !self.reservation.files.is_empty() || bytes > host.node.small_snapshot_bytes {
+        if !self.reservation.files.borrow().is_empty() || bytes > host.node.small_snapshot_bytes {
             return self.build_ssts(host).await;
         }
         self.inline.push((self.cf, std::mem::take(&mut self.buffer)));
@@ -260,10 +261,13 @@ impl IncomingSnapshot {
             )
             .await;
             let cf = Cf::DATA[cf];
-            let name = format!("{}-{}.{}", self.prefix, self.reservation.files.len(), cf.name());
-            self.reservation.files.push(name.clone());
-            let shard = self.reservation.shard;
-            call_shard(host, shard, |reply| SnapshotMessage::BuildSst { shard, cf, name, entries, reply }).await?;
+            let name = format!("{}-{}.{}", self.prefix, self.reservation.files.borrow().len(), cf.name());
+            self.reservation.files.borrow_mut().push(name.clone());
+            let (shard, reservation) = (self.reservation.shard, self.reservation.clone());
+            let message = move |reply| SnapshotMessage::BuildSst { shard, cf, name, entries, reply };
+            // The task keeps the reservation, so that a broken connection discards the SST only once it is built.
+            let build = async move { call_shard(&reservation.host, shard, message).await };
+            executor::spawn_local(Class::Background, build).await?;
         }
         Ok(())
     }
