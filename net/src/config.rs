@@ -4,6 +4,9 @@ use crate::tls::Tls;
 use proto::rpc::Metadata;
 use std::time::Duration;
 
+/// The metadata that holds a client's user agent; see [`ServerConfig::passes_user_agent`].
+pub const USER_AGENT_KEY: &str = "basalt-user-agent";
+
 /// Configuration of a [`Server`](crate::Server): timeouts, and resource limits per connection and per core.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
@@ -69,6 +72,9 @@ pub struct ServerConfig {
     /// Whether to gzip responses of at least 1 KiB for clients that accept it. Default: off, because CPU costs more
     /// than bandwidth within a data center.
     pub gzip: bool,
+    /// Whether handlers get the user agent as the metadata [`USER_AGENT_KEY`]. A forwarded call keeps that of its
+    /// original client. Default: off, which saves allocations in each call.
+    pub passes_user_agent: bool,
     /// Maximum size of the body of a plain HTTP request, in bytes. It also applies over HTTP/2. Default: 1 MiB.
     pub http1_body_bytes_max: usize,
     /// Idle timeout of an HTTP/1.1 connection between requests. Default: 75 s, slightly above that of common clients.
@@ -103,6 +109,7 @@ impl Default for ServerConfig {
             control_frames_burst: 10_000,
             resets_burst: 4_000,
             gzip: false,
+            passes_user_agent: false,
             http1_body_bytes_max: 1 << 20,
             http1_idle_timeout: Duration::from_secs(75),
             tls: None,

@@ -36,7 +36,7 @@ mod tls;
 
 pub use acceptor::{Acceptor, ConnectionCounter, PlacedConnection, Target};
 pub use channel::{Channel, Transport};
-pub use config::{ChannelConfig, ServerConfig};
+pub use config::{ChannelConfig, ServerConfig, USER_AGENT_KEY};
 pub use exposition::encode_metrics;
 pub use fetch::fetch;
 pub use forward::{MethodPaths, forwarded_context, relay};

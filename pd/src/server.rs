@@ -118,6 +118,7 @@ impl PdServer {
         let router = member.routes(Router::new().add(health.service()));
         let metrics = Rc::new(NetMetrics::default());
         let http_handler = Rc::new(RestHandler { member: Rc::clone(&member), net: Rc::clone(&metrics) });
+        let server_config = net::ServerConfig { passes_user_agent: true, ..server_config };
         let server = Server::new(Rc::new(router), Some(http_handler), server_config, Rc::clone(&metrics));
         let serve = |listener| executor::spawn_local(Class::Foreground, accept(listener, server.clone()));
         let mut tasks: Vec<Task<()>> = listeners.into_iter().map(serve).collect();

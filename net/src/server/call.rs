@@ -159,7 +159,14 @@ impl Call {
         if let Some(deadline) = deadline {
             shared.schedule_check(deadline);
         }
-        let context = CallContext { deadline, metadata: headers::metadata(&parts.headers), peer: shared.peer };
+        let mut metadata = headers::metadata(&parts.headers);
+        if shared.config().passes_user_agent
+            && metadata.get(crate::USER_AGENT_KEY).is_none()
+            && let Some(agent) = parts.headers.get(http::header::USER_AGENT)
+        {
+            metadata.push(crate::USER_AGENT_KEY, agent.as_bytes());
+        }
+        let context = CallContext { deadline, metadata, peer: shared.peer };
         let mut reader = Reader::new(body, encoding, shape, shared);
         let stage = if shape == Shape::Unary {
             Stage::Collect(Collect {

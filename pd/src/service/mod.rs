@@ -2,6 +2,7 @@
 
 mod cluster_clock;
 mod cores;
+mod disconnected_peers;
 mod etcd;
 mod etcd_lease;
 mod etcd_txn;

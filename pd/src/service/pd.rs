@@ -24,17 +24,21 @@ macro_rules! methods {
     };
 }
 
-/// Like `methods!`, but the methods return an error header until the cluster is bootstrapped.
+/// Like `methods!`, but the methods return an error header until the cluster is bootstrapped. A method after the
+/// response's type adapts the response to its client.
 macro_rules! cluster_methods {
-    ($($method:ident: $request:ident => $response:ident;)*) => {
+    ($($method:ident: $request:ident => $response:ident $(, $adapt:ident)?;)*) => {
         $(
             #[allow(clippy::needless_update, reason = "some responses have only a header")]
-            async fn $method(&self, _: CallContext, request: $request) -> Result<$response, Status> {
+            async fn $method(&self, _cx: CallContext, request: $request) -> Result<$response, Status> {
                 self.0.check_request(request.header.as_ref())?;
                 if let Some(header) = self.0.not_bootstrapped_header() {
                     return Ok($response { header: Some(header), ..$response::default() });
                 }
-                self.0.$method(request).await
+                self.0.$method(request).await$(.map(|mut response| {
+                    self.0.$adapt(&_cx, &mut response);
+                    response
+                }))?
             }
         )*
     };
@@ -144,8 +148,8 @@ impl Pd for PdHandler {
         get_all_stores: GetAllStoresRequest => GetAllStoresResponse;
         get_region: GetRegionRequest => GetRegionResponse;
         get_prev_region: GetRegionRequest => GetRegionResponse;
-        get_region_by_id: GetRegionByIdRequest => GetRegionResponse;
-        scan_regions: ScanRegionsRequest => ScanRegionsResponse;
+        get_region_by_id: GetRegionByIdRequest => GetRegionResponse, omit_disconnected_pending_peers;
+        scan_regions: ScanRegionsRequest => ScanRegionsResponse, omit_disconnected_peers;
         batch_scan_regions: BatchScanRegionsRequest => BatchScanRegionsResponse;
         ask_split: AskSplitRequest => AskSplitResponse;
         report_split: ReportSplitRequest => ReportSplitResponse;
