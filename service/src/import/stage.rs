@@ -83,6 +83,16 @@ impl Stager {
         &self.writer
     }
 
+    /// Returns the expiry time for a TTL in seconds, or 0 for none. `start` must be the same for a whole stream.
+    pub(super) fn expiry(&mut self, start: u64, ttl: u64) -> u64 {
+        if ttl == 0 {
+            return 0;
+        }
+        self.writer.set_ttl_start(start);
+        // A saturated sum could not be shifted to the leader's start.
+        start + ttl.min(u64::MAX / 2)
+    }
+
     /// Runs `work` on the blocking pool, unless the disk is full.
     pub(super) async fn run(
         self,

@@ -51,7 +51,7 @@ fn put_batch(stager: &mut Stager, batch: pb::WriteBatch, txn_source: u64, api: A
     Ok(())
 }
 
-/// Stages raw pairs, in the encoding of the store's API version.
+/// Stages raw pairs, in the encoding of the store's API version. TTLs count from the start of the stream.
 pub(super) async fn receive_raw(
     importer: &Importer,
     mut requests: Inbound<pb::RawWriteRequest>,
@@ -60,16 +60,15 @@ pub(super) async fn receive_raw(
     let Some(raw_write_request::Chunk::Meta(meta)) = first.chunk else { return Err(misplaced_chunk()) };
     importer.check_cluster(&first.context.unwrap_or_default())?;
     let mut stager = Stager::start(importer, &SstMeta { cf_name: Cf::Default.name().into(), ..meta.clone() }).await?;
-    let api = importer.host.node.api;
+    let (api, start) = (importer.host.node.api, executor::unix_time().seconds());
     while let Some(request) = next(&mut requests).await? {
         let Some(raw_write_request::Chunk::Batch(batch)) = request.chunk else { return Err(misplaced_chunk()) };
-        let now = executor::unix_time().seconds();
-        stager = stager.run(move |stager| put_raw_batch(stager, &batch, api, now)).await?;
+        stager = stager.run(move |stager| put_raw_batch(stager, &batch, api, start)).await?;
     }
     stager.finish(&meta).await
 }
 
-fn put_raw_batch(stager: &mut Stager, batch: &pb::RawWriteBatch, api: ApiMode, now: u64) -> Result<(), StagingError> {
+fn put_raw_batch(stager: &mut Stager, batch: &pb::RawWriteBatch, api: ApiMode, start: u64) -> Result<(), StagingError> {
     let mode = crate::raw::mode_of(api);
     if batch.ttl != 0 && !mode.has_ttl() {
         return Err(invalid("the batch has a TTL, but TTL is not enabled"));
@@ -77,7 +76,7 @@ fn put_raw_batch(stager: &mut Stager, batch: &pb::RawWriteBatch, api: ApiMode, n
     if mode == RawMode::V2 && batch.ts == 0 && !batch.pairs.is_empty() {
         return Err(invalid("the batch has no timestamp, which API V2 requires"));
     }
-    let expires = if batch.ttl == 0 { 0 } else { now.saturating_add(batch.ttl) };
+    let expires = stager.expiry(start, batch.ttl);
     for pair in &batch.pairs {
         let value = match checked_op(pair, api, true)? {
             Op::Put => mode.encode_value(&pair.value, expires),

@@ -25,8 +25,8 @@ impl CausalTsProvider {
     pub(crate) async fn next(&self, host: &CoreHost, region: RegionId) -> Result<u64, RegionError> {
         loop {
             let next = self.next.get();
-            // The batch is invalid for a region that this core began to lead, or that gained keys, after the batch was
-            // requested.
+            // The batch is invalid for a region that this core began to lead, that gained keys, or that started an
+            // import after the batch was requested.
             if next < self.end.get() && host.is_ts_valid(self.generation.get(), region) {
                 self.next.set(next + 1);
                 return Ok(next);

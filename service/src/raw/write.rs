@@ -46,10 +46,14 @@ impl Request {
 
     /// Returns the timestamp for a raw write under API V2, and 0 under the other API versions.
     pub(crate) async fn write_timestamp(&self, context: &Context, reader: RawReader) -> Outcome<u64> {
-        match reader.mode {
-            RawMode::V2 => Ok(self.service.causal_ts.next(&self.service.host, RegionId(context.region_id)).await?),
-            _ => Ok(0),
+        if reader.mode != RawMode::V2 {
+            return Ok(0);
         }
+        let ts = self.service.causal_ts.next(&self.service.host, RegionId(context.region_id)).await?;
+        // The timestamp is above the region's versions only if this core serves the region now. The write's own check
+        // may come after a wait for flow control, during which the peer can be elected.
+        self.shard(context)?.check_accepts_write(context)?;
+        Ok(ts)
     }
 
     pub(crate) async fn write(&mut self, context: &Context, changes: Vec<Modify>) -> Outcome<()> {

@@ -11,7 +11,7 @@ use crate::router::core::CoreHost;
 use crate::router::message::Route;
 use crate::router::raft_client::RaftClient;
 use crate::state::Environment;
-use crate::types::ShardEvent;
+use crate::types::{ApiMode, ShardEvent};
 
 /// Connects the shards of `host` to their core, to core 0 and to other stores. `observe` receives the events that
 /// the node handles itself: [`ShardEvent::Failed`] and [`ShardEvent::BecameLeader`].
@@ -40,6 +40,10 @@ fn route_event(host: Rc<CoreHost>, shard: ShardId, event: ShardEvent) {
     let message = match event {
         ShardEvent::Failed(_) | ShardEvent::BecameLeader { .. } => return,
         ShardEvent::LeaderReady(region) => return host.invalidate_timestamps(region),
+        ShardEvent::ImportStarting(region) if host.node.api == ApiMode::V2 => {
+            return host.invalidate_timestamps(region);
+        }
+        ShardEvent::ImportStarting(_) => return,
         ShardEvent::SplitDue { region, keys } => {
             executor::spawn_local(Class::Background, async move {
                 let id = region.id;

@@ -10,14 +10,15 @@ use base::{RegionId, StoreId};
 use bytes::Bytes;
 use engine::Engine;
 use executor::Class;
+use mvcc::raw::RawMode;
 use proto::import_sstpb::SstMeta;
 use proto::rpc::{self, CallContext, Channel as _, Status};
 
-use crate::import::locate;
+use crate::import::on_shard;
 use crate::router::core::CoreHost;
-use crate::staging::{StagedFile, Staging};
+use crate::staging::{StagedFile, Staging, align_expiry};
 use crate::state::Shard;
-use crate::types::InjectedBug;
+use crate::types::{ApiMode, DiskUsage, InjectedBug, RegionError};
 
 /// The name of the service. All its methods take [`StagedFiles`]. The two in this module have an empty response.
 pub const PEER_SERVICE: &str = "basalt.ImportPeer";
@@ -38,6 +39,9 @@ pub struct StagedFiles {
     /// The leader's applied index. The entry follows it.
     #[prost(uint64, tag = "2")]
     pub after: u64,
+    /// For each file, the Unix time in seconds from which the leader counts its TTLs; 0 or absent if it has none.
+    #[prost(uint64, repeated, tag = "3")]
+    pub ttl_starts: Vec<u64>,
 }
 
 impl StagedFiles {
@@ -51,8 +55,18 @@ impl StagedFiles {
 /// # Errors
 /// NOT_FOUND with the reason.
 pub async fn confirm(host: &CoreHost, files: &StagedFiles) -> Result<(), Status> {
-    let (_, engine) = locate(host, files.region()).await.map_err(|error| Status::not_found(error.to_string()))?;
+    let find = async |shard: Rc<Shard>| Ok((shard.ctx.engine.clone(), shard.ctx.config.import));
+    let found = on_shard(host, files.region(), RegionError::Closing, find).await;
+    let (engine, config) = found.map_err(|error| Status::not_found(error.to_string()))?;
     let staging = &host.node.resources.staging;
+    let mode = if host.node.api == ApiMode::V2 { RawMode::V2 } else { RawMode::V1Ttl };
+    for (sst, &ttl_start) in files.ssts.iter().zip(&files.ttl_starts) {
+        if ttl_start != 0 && host.node.resources.disk.usage() == DiskUsage::Normal {
+            let (staging, engine, sst) = (staging.clone(), engine.clone(), sst.clone());
+            let align = move || align_expiry(staging, &engine, config, mode, &sst, ttl_start);
+            executor::blocking(Class::Background, align).await.map_err(|error| Status::not_found(error.to_string()))?;
+        }
+    }
     verify(staging, &engine, &files.ssts, Some(files.after)).await.map(drop).map_err(Status::not_found)
 }
 
@@ -84,7 +98,7 @@ pub(super) fn discard_at(shard: &Rc<Shard>, store: StoreId, ssts: &[SstMeta]) {
     if store == shard.ctx.store {
         return shard.ctx.resources.staging.discard(ssts);
     }
-    let (shard, files) = (shard.clone(), StagedFiles { ssts: ssts.to_vec(), after: 0 });
+    let (shard, files) = (shard.clone(), StagedFiles { ssts: ssts.to_vec(), ..Default::default() });
     executor::spawn_local(Class::Background, async move {
         if let Err(status) = call(&shard, store, "/basalt.ImportPeer/Discard", &files).await {
             tracing::debug!(%store, %status, "failed to discard the files of an import");

@@ -17,13 +17,14 @@ use std::sync::Arc;
 use engine::{EngineError, IngestMode};
 use executor::Class;
 use mvcc::Cf;
+use raftstore::Input as RaftInput;
 
 use crate::apply::{apply_entry, apply_import};
 use crate::import::confirm::verify;
 use crate::import::lost::{RETRY_INTERVAL, attempt_recovery, may_skip};
+use crate::import::visibility::ingest_values_first;
 use crate::peer::{PausedImport, PeerState, Phase, WriteResponse};
 use crate::raft::{AfterFlush, Flusher};
-use crate::snapshot::install::ingest_ssts;
 use crate::staging::StagedFile;
 use crate::state::{Background, EngineInput, ImportId, Input, Shard, WRITE_PAUSE_MAX};
 use crate::types::{ReadyBatch, RegionError, ShardFailure, add, engine_failed};
@@ -79,7 +80,8 @@ pub(crate) async fn step_verified(
         };
         if !was_stranded {
             add(&shard.ctx.metrics.import_files_lost_total, 1);
-            tracing::error!(region = %import.region, %why, "an import has lost its files on this node");
+            base::rare::reached("replica without the files of an import");
+            tracing::warn!(region = %import.region, %why, "this node lacks the files of an import");
         }
         if may_skip(shard, peer, paused) {
             tracing::error!(region = %import.region, "skipping an import whose files are lost on all replicas");
@@ -98,14 +100,16 @@ pub(crate) async fn step_verified(
 
 /// Starts ingesting `files` in the background after the first flush. Returns `false` if the peer is gone.
 pub(crate) fn import_flushed(shard: &Rc<Shard>, import: ImportId, files: Vec<Arc<StagedFile>>) -> bool {
-    let start = |peer: &mut PeerState, _: &mut PausedImport| {
-        // Reads may see an unfinished import, but a consistency check at an earlier index must not.
-        let mode = if peer.consistency.hashing.is_some() { IngestMode::Isolated } else { IngestMode::Immediate };
+    // Reads may see an unfinished import, but a consistency check at an earlier index must not. After a split, the
+    // check of these keys may belong to another region.
+    let is_hashing = shard.peers.borrow().values().any(|peer| peer.consistency.hashing.is_some());
+    let mode = if is_hashing { IngestMode::Isolated } else { IngestMode::Immediate };
+    let start = |_: &mut PeerState, _: &mut PausedImport| {
         let shard = shard.clone();
         executor::spawn_local(Class::Background, async move {
             compact_if_small(&shard).await;
             let ssts = files.iter().flat_map(|file| file.ssts()).collect();
-            let result = ingest_ssts(&shard.ctx.engine, ssts, mode).await;
+            let result = ingest_values_first(&shard.ctx.engine, ssts, mode).await;
             shard.inbox.push(EngineInput::SstOpFinished(result));
         });
     };
@@ -185,10 +189,12 @@ pub(crate) fn resume_imported(
     let resumed = with_paused(shard, import, |peer, paused| {
         let index = paused.committed.entry.index;
         shard.ctx.resources.staging.release(&paused.ingest.ssts, Some(index));
+        // Reads report this index to followers and to the coprocessor cache, so it must advance before the response.
+        peer.raft.handle(RaftInput::Applied { index });
         if let Some(waiter) = paused.committed.proposal.and_then(|id| peer.proposals.waiting.remove(&id)) {
             waiter.respond(result.map(|()| WriteResponse { index, ..Default::default() }));
         }
-        // The apply pass that follows reports the applied index to Raft, serves waiting reads and checks the size.
+        // The apply pass that follows serves waiting reads and checks the size.
         ready.add_committed(import.region, std::mem::take(&mut paused.later));
     });
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&import.region).filter(|_| resumed.is_some()) {

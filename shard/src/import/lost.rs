@@ -1,4 +1,4 @@
-//! Recovers a region in which peers have lost the files of a committed import. Such a peer is *stranded* at the entry.
+//! Recovers a region in which peers lack the files of a committed import. Such a peer is *stranded* at the entry.
 //!
 //! | Who can still apply the entry | Recovery |
 //! |---|---|
@@ -59,7 +59,7 @@ pub(super) fn attempt_recovery(shard: &Rc<Shard>, import: ImportId, peer: &PeerS
     if std::mem::replace(&mut paused.is_asking, true) {
         return;
     }
-    let files = StagedFiles { ssts: paused.ingest.ssts.clone(), after: peer.meta.applied_index };
+    let files = StagedFiles { ssts: paused.ingest.ssts.clone(), after: peer.meta.applied_index, ..Default::default() };
     let (shard, term) = (shard.clone(), peer.raft.term());
     executor::spawn_local(Class::Background, async move {
         let is_lost = ask_peers(&shard, import.region, &others, &files).await;

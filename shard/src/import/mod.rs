@@ -1,6 +1,6 @@
 //! Imports: replicates the ingestion of staged files. See docs/internals/import.md.
 //!
-//! `propose` runs on the leader, and asks the other replicas through `confirm`. `ingest` applies the entry on every
+//! `propose` runs on the leader, and waits for a `quorum` to `confirm` the files. `ingest` applies the entry on every
 //! replica, and `lost` recovers those that lack its files. `collect` deletes the files that are no longer needed.
 //!
 //! The public functions may be called on any core.
@@ -10,6 +10,8 @@ mod confirm;
 pub(crate) mod ingest;
 mod lost;
 mod propose;
+mod quorum;
+mod visibility;
 
 use std::rc::Rc;
 use std::sync::Arc;

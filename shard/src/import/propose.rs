@@ -1,4 +1,4 @@
-//! The leader's side of an import. A small one becomes an ordinary write. For any other, every replica confirms that
+//! The leader's side of an import. A small one becomes an ordinary write. For any other, a quorum confirms that
 //! it has the files, and the Raft entry only names them.
 
 use std::rc::Rc;
@@ -6,22 +6,21 @@ use std::sync::Arc;
 
 use base::{RegionId, StoreId};
 use executor::Class;
-use futures_util::future::join_all;
 use mvcc::{Cf, Modify};
 use proto::import_sstpb::SstMeta;
 use proto::kvrpcpb::Context;
-use proto::rpc::{Code, Status};
 use raftstore::command::{Ingest, encode_ingest};
 use raftstore::epoch::epoch_of;
 
 use crate::apply::check_import;
-use crate::import::confirm::{StagedFiles, confirm_at, discard_at};
+use crate::import::confirm::{StagedFiles, discard_at};
+use crate::import::quorum::confirm_at_quorum;
 use crate::import::{IMPORT_WAIT, POLL_INTERVAL, on_shard};
 use crate::peer::{ImportProposal, Proposal, epoch_not_match, header};
 use crate::router::core::CoreHost;
 use crate::staging::{FileId, StagedFile, StagingError};
 use crate::state::Shard;
-use crate::types::{ApiMode, RegionError, add, busy};
+use crate::types::{ApiMode, InjectedBug, RegionError, ShardEvent, add, busy};
 
 /// Why an import was not applied.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -32,7 +31,7 @@ pub enum ImportError {
     /// The request is malformed.
     #[error(transparent)]
     Invalid(#[from] StagingError),
-    /// A replica lacks a file. The client must send the files again.
+    /// The leader lacks a file, or too many other replicas do. The client must send the files again.
     #[error("store {0} lacks a file of the import: {1}")]
     NotStaged(StoreId, String),
     /// A replica is on a release without imports.
@@ -58,11 +57,14 @@ pub async fn ingest(host: &CoreHost, context: Context, ssts: &[SstMeta]) -> Resu
         result => Ok(result),
     };
     let ingested = on_shard(host, region, RegionError::Undetermined, work).await;
-    if host.node.api == ApiMode::V2 {
-        // A raw write with a timestamp that its core obtained earlier would be hidden by an ingested version.
+    if host.node.api == ApiMode::V2 && host.shards().iter().any(|shard| keeps_timestamps(shard)) {
         host.run_on(host.route(region), async move |host: Rc<CoreHost>| host.invalidate_timestamps(region)).await;
     }
     ingested?
+}
+
+fn keeps_timestamps(shard: &Shard) -> bool {
+    shard.ctx.config.is_injected(InjectedBug::ImportKeepsCachedTimestamps)
 }
 
 async fn ingest_on(shard: &Rc<Shard>, context: &Context, ids: &[FileId]) -> Result<(), ImportError> {
@@ -71,6 +73,12 @@ async fn ingest_on(shard: &Rc<Shard>, context: &Context, ids: &[FileId]) -> Resu
     let files = ids.iter().map(|id| shard.ctx.resources.staging.latest(*id).ok_or_else(not_staged));
     let files = files.collect::<Result<Vec<_>, _>>()?;
     let ssts: Vec<SstMeta> = files.iter().map(|file| file.meta.clone()).collect();
+    let ttl_starts = files.iter().map(|file| file.ttl_start).collect();
+    // An imported version would hide a later raw write with a timestamp that this core has cached. Those that it gets
+    // from now on are above the files' ones. Any other core drops its own before it starts to serve these keys.
+    if !keeps_timestamps(shard) {
+        shard.ctx.emit(ShardEvent::ImportStarting(RegionId(context.region_id)));
+    }
     match read_inline(shard, files).await?.filter(|changes| shard.fits_one_entry(changes)) {
         Some(changes) => {
             shard.write(context, changes, true, None).await?;
@@ -78,7 +86,7 @@ async fn ingest_on(shard: &Rc<Shard>, context: &Context, ids: &[FileId]) -> Resu
             stores.into_iter().for_each(|store| discard_at(shard, store, &ssts));
             Ok(())
         }
-        None => propose_files(shard, context, ids, ssts).await,
+        None => propose_files(shard, context, ids, StagedFiles { ssts, after: 0, ttl_starts }).await,
     }
 }
 
@@ -111,21 +119,20 @@ async fn read_inline(shard: &Shard, files: Vec<Arc<StagedFile>>) -> Result<Optio
     executor::blocking(Class::Background, read).await.map_err(unreadable)
 }
 
-/// Has all replicas confirm the files, and proposes their ingestion. Starts over if the region has changed meanwhile.
+/// Has a quorum confirm the files, and proposes their ingestion. Starts over if the region has changed meanwhile.
 async fn propose_files(
     shard: &Shard,
     context: &Context,
     ids: &[FileId],
-    ssts: Vec<SstMeta>,
+    mut files: StagedFiles,
 ) -> Result<(), ImportError> {
     let (region, started) = (RegionId(context.region_id), executor::now());
     shard.flow.throttle(&shard.ctx, || 0, None).await?;
     while executor::now().since(started) < IMPORT_WAIT {
-        let stores = check_leader(shard, context, ids)?;
-        if let Some(proposal) = prepare(shard, region, &ssts)? {
-            let files = StagedFiles { ssts: ssts.clone(), after: proposal.after };
-            let confirm = async |store| confirm_at(shard, store, &files).await.map_err(|why| unconfirmed(store, why));
-            join_all(stores.into_iter().map(confirm)).await.into_iter().collect::<Result<(), _>>()?;
+        check_leader(shard, context, ids)?;
+        if let Some(proposal) = prepare(shard, region, &files.ssts)? {
+            files.after = proposal.after;
+            confirm_at_quorum(shard, &files).await?;
             check_leader(shard, context, ids)?;
             match shard.propose(region, Proposal::Import(Box::new(proposal))).await {
                 Err(RegionError::NeedsReroute(_)) => {}
@@ -150,12 +157,4 @@ fn prepare(shard: &Shard, region: RegionId, ssts: &[SstMeta]) -> Result<Option<I
         return Err(RegionError::EntryTooLarge { region, entry_bytes: data.len() as u64 });
     }
     Ok(Some(ImportProposal { data, term: peer.role.term, epoch: ingest.header.epoch, after: peer.meta.applied_index }))
-}
-
-fn unconfirmed(store: StoreId, status: Status) -> ImportError {
-    match status.code {
-        Code::NotFound => ImportError::NotStaged(store, status.message),
-        Code::Unimplemented => ImportError::Unsupported(store),
-        _ => busy(&format!("store {store} did not confirm the files of the import: {}", status.message)).into(),
-    }
 }

@@ -20,6 +20,9 @@ pub(super) struct Manifest {
     /// A copy of all encoded pairs if the file is small, and otherwise empty.
     #[prost(bytes = "bytes", tag = "3")]
     pub(super) pairs: Bytes,
+    /// The Unix time in seconds from which the TTLs of the values count; 0 if the client sent none.
+    #[prost(uint64, tag = "4")]
+    pub(super) ttl_start: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -75,7 +78,12 @@ mod tests {
         encode_pair(b"a", b"1", &mut pairs);
         encode_pair(b"b", b"", &mut pairs);
         let meta = SstMeta { cf_name: "write".into(), region_id: 7, total_kvs: 2, ..Default::default() };
-        Manifest { meta, ssts: vec![ManifestSst { number: 3, checksum: 0x0403_0201 }], pairs: pairs.into() }
+        Manifest {
+            meta,
+            ssts: vec![ManifestSst { number: 3, checksum: 0x0403_0201 }],
+            pairs: pairs.into(),
+            ttl_start: 0,
+        }
     }
 
     #[test]
@@ -87,6 +95,13 @@ mod tests {
         assert_eq!(decoded, manifest());
         let pairs: Vec<_> = decode_pairs(&decoded.pairs).collect();
         assert_eq!(pairs, [(&b"za"[..], &b"1"[..]), (b"zb", b"")]);
+    }
+
+    #[test]
+    fn the_start_of_ttls_is_an_optional_field_of_version_1() {
+        let stored = "010a0b2a057772697465300748021207080315010203041a09027a610131027a6200200962516913";
+        let stored = Bytes::from(hex::decode(stored).expect("hex"));
+        assert_eq!(Manifest::from_file(&stored), Some(Manifest { ttl_start: 9, ..manifest() }));
     }
 
     #[test]

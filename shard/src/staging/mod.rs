@@ -5,6 +5,7 @@
 //! [`Staging`] keeps track of the complete ones.
 
 mod downloads;
+mod expiry;
 mod manifest;
 mod store;
 mod switches;
@@ -19,6 +20,7 @@ use proto::import_sstpb::SstMeta;
 use proto::metapb::RegionEpoch;
 
 pub use downloads::{DownloadTurn, Downloads};
+pub(crate) use expiry::align_expiry;
 pub(crate) use store::{IdleFile, StagedFile};
 pub use store::{Staging, StagingPath};
 pub use switches::ImportSwitches;

@@ -54,6 +54,8 @@ pub(crate) struct StagedFile {
     pub(crate) meta: SstMeta,
     /// The size of the copy of the pairs in the manifest; `None` if the file is too large for one.
     pub(crate) inline_bytes: Option<usize>,
+    /// The Unix time in seconds from which the TTLs of the values count; 0 if the client sent none.
+    pub(crate) ttl_start: u64,
     pub(super) manifest: StagingPath,
     /// The SSTs, with their checksums. A manifest without any revokes the identity; see [`Staging::revoke`].
     pub(super) ssts: Vec<(StagingPath, u32)>,
@@ -146,13 +148,13 @@ impl Staging {
         manifest: StagingPath,
         found: &mut BTreeMap<PathBuf, StagingPath>,
     ) -> Option<StagedFile> {
-        let Manifest { mut meta, ssts, pairs } = read_manifest(engine, &manifest.path).ok()?;
+        let Manifest { mut meta, ssts, pairs, ttl_start } = read_manifest(engine, &manifest.path).ok()?;
         let ssts = ssts.iter().map(|sst| Some((found.remove(&self.path_of(sst.number, SST))?, sst.checksum)));
         // The decoded fields would keep the whole manifest in memory.
         let keys = meta.range.iter_mut().flat_map(|range| [&mut range.start, &mut range.end]);
         keys.chain([&mut meta.uuid]).for_each(|bytes| *bytes = Bytes::copy_from_slice(bytes));
         let (id, inline_bytes) = (FileId::of(&meta).ok()?, Some(pairs.len()).filter(|bytes| *bytes > 0));
-        Some(StagedFile { id, meta, inline_bytes, manifest, ssts: ssts.collect::<Option<_>>()? })
+        Some(StagedFile { id, meta, inline_bytes, ttl_start, manifest, ssts: ssts.collect::<Option<_>>()? })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -206,7 +208,8 @@ impl Staging {
         engine.create_external_dir(self.dir())?;
         let (manifest, contents) = (self.new_path(MANIFEST), Manifest { meta, ..Default::default() });
         engine.append_external_file(manifest.path(), &contents.to_file())?;
-        self.insert(StagedFile { id, meta: contents.meta, inline_bytes: None, manifest, ssts: Vec::new() }, Some(0));
+        let file = StagedFile { id, meta: contents.meta, inline_bytes: None, ttl_start: 0, manifest, ssts: Vec::new() };
+        self.insert(file, Some(0));
         Ok(())
     }
 

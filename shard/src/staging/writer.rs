@@ -30,6 +30,7 @@ pub struct StagingWriter {
     config: ImportConfig,
     region: Arc<metapb::Region>,
     uuid: Bytes,
+    ttl_start: u64,
     /// The default CF and the write CF.
     cfs: [CfWriter; 2],
 }
@@ -78,7 +79,12 @@ impl StagingWriter {
         }
         engine.create_external_dir(place.0.dir())?;
         let (uuid, cfs) = (Bytes::copy_from_slice(uuid), [Cf::Default, Cf::Write].map(CfWriter::new));
-        Ok(StagingWriter { place, engine, config, region, uuid, cfs })
+        Ok(StagingWriter { place, engine, config, region, uuid, ttl_start: 0, cfs })
+    }
+
+    /// Records that the values' expiry times were calculated from TTLs at this Unix time, in seconds.
+    pub fn set_ttl_start(&mut self, seconds: u64) {
+        self.ttl_start = seconds;
     }
 
     /// Returns the engine that writes the files.
@@ -147,10 +153,12 @@ impl StagingWriter {
             let ssts =
                 writer.ssts.iter().map(|(sst, checksum)| ManifestSst { number: sst.number, checksum: *checksum });
             let inline_bytes = is_small.then_some(rest.len());
-            let contents = Manifest { meta, ssts: ssts.collect(), pairs: rest.slice(..inline_bytes.unwrap_or(0)) };
+            let (pairs, ttl_start) = (rest.slice(..inline_bytes.unwrap_or(0)), self.ttl_start);
+            let contents = Manifest { meta, ssts: ssts.collect(), pairs, ttl_start };
             let (id, manifest) = (FileId::of(&contents.meta)?, staging.new_path(MANIFEST));
             self.engine.append_external_file(manifest.path(), &contents.to_file())?;
-            staging.insert(StagedFile { id, meta: contents.meta, inline_bytes, manifest, ssts: writer.ssts }, None);
+            let file = StagedFile { id, meta: contents.meta, inline_bytes, ttl_start, manifest, ssts: writer.ssts };
+            staging.insert(file, None);
             cfs.push(writer.cf);
         }
         Ok(cfs)

@@ -318,6 +318,12 @@ impl Shard {
         Ok(self.enqueue(region, data, retry, valid_at_version))
     }
 
+    /// Checks that the local peer of the region of `context` would accept a write now.
+    pub fn check_accepts_write(&self, context: &kvrpcpb::Context) -> Result<(), RegionError> {
+        check_store(self.ctx.store, context)?;
+        self.check_write(None, &*self.peers.find(RegionId(context.region_id))?, context)
+    }
+
     /// Checks that `peer` can accept a client's write, and that its term is `term` if one is given.
     pub(crate) fn check_write(
         &self,

@@ -48,6 +48,8 @@ pub enum ShardEvent {
     BecameLeader { region: RegionId, peer: PeerId, term: u64 },
     /// A new leader has applied an entry of its term and is about to serve requests.
     LeaderReady(RegionId),
+    /// A leader is about to propose an import, whose versions may be above the timestamps that its core has cached.
+    ImportStarting(RegionId),
     /// A peer has had no leader for a long time.
     LeaderMissing(PeerView),
     /// A merge needs its source on its target's shard. `version` is the target's at PrepareMerge.

@@ -78,6 +78,11 @@ impl Links {
         self.stores.get(&store).is_some_and(|link| link.shards.iter().any(|shard| shard.is_live))
     }
 
+    /// Returns whether a beacon of `store` has arrived since this node started.
+    pub(crate) fn has_sent_beacon(&self, store: StoreId) -> bool {
+        self.stores.get(&store).is_some_and(|link| link.incarnation != 0)
+    }
+
     /// Returns whether all shards of `store` are live.
     pub(crate) fn is_healthy(&self, store: StoreId) -> bool {
         self.is_reachable(store) && self.stores[&store].shards.iter().all(|shard| shard.is_live)

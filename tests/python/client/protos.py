@@ -25,7 +25,7 @@ def _load(names: "list[str]") -> list:
             sys.path.remove(folder)
 
 
-kv, tikv, errorpb, metapb, pdpb, deadlock, health, _tikv_stubs, _pd_stubs, _health_stubs = _load(
+kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, _sst_stubs, _tikv_stubs, _pd_stubs, _health_stubs = _load(
     [
         "kvrpcpb_pb2",
         "tikvpb_pb2",
@@ -34,11 +34,14 @@ kv, tikv, errorpb, metapb, pdpb, deadlock, health, _tikv_stubs, _pd_stubs, _heal
         "pdpb_pb2",
         "deadlock_pb2",
         "health_pb2",
+        "import_sstpb_pb2",
+        "import_sstpb_pb2_grpc",
         "tikvpb_pb2_grpc",
         "pdpb_pb2_grpc",
         "health_pb2_grpc",
     ]
 )
+ImportStub = _sst_stubs.ImportSSTStub
 TikvStub = _tikv_stubs.TikvStub
 PdStub = _pd_stubs.PDStub
 HealthStub = _health_stubs.HealthStub

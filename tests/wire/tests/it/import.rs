@@ -153,34 +153,34 @@ fn staged_files_survive_a_crash_and_reach_every_replica() {
 }
 
 #[test]
-fn an_ingest_needs_intact_files_on_every_replica() {
+fn an_ingest_needs_intact_files_on_a_quorum() {
     let cluster = three_replicas();
     block_on(async {
         let clients = Clients::connect(&cluster).await;
         let route = clients.route(b"").await;
         let last = route.followers().last().expect("a follower");
-        let others: Vec<_> = route.region.peers.iter().copied().filter(|peer| *peer != last).collect();
-        let assert_refused = async |ssts: &[SstMeta], why: &str| {
+        let assert_refused = async |ssts: &[SstMeta]| {
             let error = ingest_at_leader(&clients, ssts).await.expect("an error");
-            assert!(error.stale_command.is_some() && error.message.contains(why), "{error:?}");
+            assert!(error.stale_command.is_some() && error.message.contains("lacks a file"), "{error:?}");
         };
-        let ssts = stage_on(&clients, &route, &others, 0..LARGE).await;
-        assert_refused(&ssts, "is not staged").await;
+        let ssts = stage_on(&clients, &route, &[route.leader], 0..LARGE).await;
+        assert_refused(&ssts).await;
 
         write(clients.store(last), &meta(&route.region, 0), batch(0..LARGE, 11)).await.expect("other pairs");
-        assert_refused(&ssts, "is not staged").await;
+        assert_refused(&ssts).await;
 
         stage_on(&clients, &route, &[last], 0..LARGE).await;
         let node = cluster.nodes.iter().find(|node| node.store_id == last.store_id).expect("its node");
         let files = staged_files(&node.data_dir);
         let is_sst = |file: &&PathBuf| file.extension().is_some_and(|extension| extension == "sst");
         files.iter().filter(is_sst).for_each(|file| fs::write(file, "corrupt").expect("a write"));
-        assert_refused(&ssts, "fails its checksum").await;
+        assert_refused(&ssts).await;
 
         stage_on(&clients, &route, &[last], 0..LARGE).await;
         assert_eq!(ingest_at_leader(&clients, &ssts).await, None);
     });
-    cluster.check_consistency();
+    let lost = || (0..3).map(|number| cluster.metric(number, "basalt_shard_import_files_lost_total")).sum::<u64>();
+    wait_for("the third replica to miss the files", || lost() > 0);
     wait_for("the files to be deleted", || cluster.nodes.iter().all(|node| staged_files(&node.data_dir).is_empty()));
 }
 
