@@ -1,5 +1,6 @@
-//! Scenarios in which peers lose the staged files of an import between its confirmation and its apply.
+//! Scenarios in which peers never get the files of an import, or lose them between its confirmation and its apply.
 
+use std::fmt::Debug;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -82,9 +83,38 @@ impl Cluster {
 
         self.must_put(&client, "last", RECOVERY_LIMIT);
         let expected = if loss.losers.len() < order.len() { pairs() } else { Vec::new() };
-        self.must_hold(&client, &expected, loss);
+        self.must_hold(&client, &expected, &loss);
         self.crash_all();
-        self.must_hold(&client, &expected, loss);
+        self.must_hold(&client, &expected, &loss);
+        self.wait_until_imports_are_collected();
+    }
+
+    /// Imports pairs while one of three nodes is down. The region then splits if `splits`, the leader's node is lost,
+    /// and the first node returns.
+    ///
+    /// # Panics
+    /// If the import succeeds without a quorum or fails with one, or if the two remaining nodes do not serve the pairs.
+    pub fn import_without_a_node(mut self, splits: bool) {
+        let (client, order) = self.start_with_learners(3);
+        let region = self.region_of(b"first");
+        let leader = *region.peers.iter().find(|peer| peer.store_id == self.store_of(order[0])).expect("a leader");
+        self.kill(order[2]);
+        for (index, is_quorum) in [(order[0], false), (order[1], true)] {
+            let ssts = self.stage_on(&client, index, meta(&region, 1), pairs()).expect("a healthy node stages files");
+            let (importer, region) = (client.clone(), region.clone());
+            let result = self.block_on(RECOVERY_LIMIT, async move { importer.ingest(&region, leader, &ssts).await });
+            let is_done = result == CallResult::Done(());
+            assert_eq!(is_done, is_quorum, "seed {}: an import needs exactly a quorum: {result:?}", self.seed);
+        }
+        if splits {
+            self.split_at(b"key-10", RECOVERY_LIMIT);
+        }
+        self.kill(order[0]);
+        self.restart_node(order[2]);
+        self.must_put(&client, "first", RECOVERY_LIMIT);
+        self.must_put(&client, "last", RECOVERY_LIMIT);
+        self.restart_node(order[0]);
+        self.must_hold(&client, &pairs(), &splits);
         self.wait_until_imports_are_collected();
     }
 
@@ -201,7 +231,7 @@ impl Cluster {
     }
 
     /// Waits until all replicas are equal, and compares their imported pairs with `expected`.
-    fn must_hold(&self, client: &Rc<Client>, expected: &[(Bytes, Bytes)], loss: FileLoss) {
+    fn must_hold(&self, client: &Rc<Client>, expected: &[(Bytes, Bytes)], case: &dyn Debug) {
         self.run_until_ok(RECOVERY_LIMIT, invariants::compare);
         let client = client.clone();
         let found = self.block_on(RECOVERY_LIMIT, async move {
@@ -211,7 +241,7 @@ impl Cluster {
                 }
             }
         });
-        assert_eq!(found, expected, "seed {}: {loss:?}", self.seed);
+        assert_eq!(found, expected, "seed {}: {case:?}", self.seed);
     }
 
     fn crash_all(&mut self) {

@@ -2,5 +2,7 @@
 
 mod backups;
 mod comparison;
+mod import_quorum;
+mod pd_cancellation;
 mod pd_heartbeats;
 mod simulator;
