@@ -155,6 +155,8 @@ fn staged_files_survive_a_crash_and_reach_every_replica() {
 #[test]
 fn an_ingest_needs_intact_files_on_a_quorum() {
     let cluster = three_replicas();
+    let snapshots = || (0..3).map(|number| cluster.metric(number, "basalt_shard_ingests_total")).sum::<u64>();
+    let snapshots_before = snapshots();
     block_on(async {
         let clients = Clients::connect(&cluster).await;
         let route = clients.route(b"").await;
@@ -179,9 +181,11 @@ fn an_ingest_needs_intact_files_on_a_quorum() {
         stage_on(&clients, &route, &[last], 0..LARGE).await;
         assert_eq!(ingest_at_leader(&clients, &ssts).await, None);
     });
-    let lost = || (0..3).map(|number| cluster.metric(number, "basalt_shard_import_files_lost_total")).sum::<u64>();
-    wait_for("the third replica to miss the files", || lost() > 0);
-    wait_for("the files to be deleted", || cluster.nodes.iter().all(|node| staged_files(&node.data_dir).is_empty()));
+    wait_for("the third replica to get a snapshot", || snapshots() > snapshots_before);
+    cluster.check_consistency();
+    for node in cluster.nodes.iter().filter(|node| node.data_dir.join("import").exists()) {
+        wait_for("the files to be deleted", || staged_files(&node.data_dir).is_empty());
+    }
 }
 
 #[test]
