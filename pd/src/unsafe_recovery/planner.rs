@@ -63,11 +63,13 @@ pub(super) struct Round {
     pub(super) plans: BTreeMap<u64, RecoveryPlan>,
     /// The regions that the round rebuilds from a survivor.
     pub(super) rebuilt: Vec<Region>,
+    /// The regions whose chosen survivor has a corrupt SST in its range.
+    pub(super) corrupt: Vec<Region>,
 }
 
 impl Round {
     fn new(stage: Stage) -> Round {
-        Round { stage, plans: BTreeMap::new(), rebuilt: Vec::new() }
+        Round { stage, plans: BTreeMap::new(), rebuilt: Vec::new(), corrupt: Vec::new() }
     }
 
     fn plan(&mut self, store: u64) -> &mut RecoveryPlan {
@@ -97,11 +99,16 @@ impl<'a> Survivor<'a> {
         Some(Survivor { peer, region, report, is_available: state.state() != PeerState::Unavailable })
     }
 
-    /// Orders the peers of a region by how up to date their logs are.
-    fn rank(&self) -> (u64, u64, bool, u64) {
+    /// Returns whether the peer needs a snapshot to replace a corrupt SST.
+    fn is_corrupt(&self) -> bool {
+        self.report.region_state.as_ref().is_some_and(|state| state.state() == PeerState::Applying)
+    }
+
+    /// Orders the peers of a region by how up to date their logs are, and prefers an intact one among equals.
+    fn rank(&self) -> (u64, u64, bool, bool, u64) {
         let log = self.report.raft_state.clone().unwrap_or_default();
         let last_term = HardState::decode(log.hard_state).unwrap_or_default().term;
-        (last_term, log.last_index, self.report.is_force_leader, self.report.applied_index)
+        (last_term, log.last_index, self.report.is_force_leader, !self.is_corrupt(), self.report.applied_index)
     }
 
     fn epoch(&self) -> (u64, u64) {
@@ -201,6 +208,9 @@ fn force_leaders(groups: &[Group<'_>]) -> Option<Round> {
 /// Plans what becomes of a lost region, of whose range newer regions have left only `parts`.
 fn rebuild(group: &Group<'_>, parts: Vec<Range>, alloc_id: &mut dyn FnMut() -> u64, round: &mut Round) {
     let Survivor { peer, region, .. } = group.head;
+    if group.head.is_corrupt() && !parts.is_empty() {
+        round.corrupt.push(region.clone());
+    }
     match &parts[..] {
         [] => group.survivors.iter().for_each(|other| round.plan(other.peer.store_id).tombstones.push(region.id)),
         [(start, end)] if (start, end) == (&region.start_key, &region.end_key) => {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
 use proto::pdpb::{PeerReport, StoreReport};
-use proto::raft_serverpb::{RaftLocalState, RegionLocalState};
+use proto::raft_serverpb::{PeerState, RaftLocalState, RegionLocalState};
 use raftstore::epoch::epoch_of;
 use raftstore::eraftpb::HardState;
 use raftstore::membership::has_quorum;
@@ -234,4 +234,31 @@ fn a_later_term_beats_a_longer_log() {
     let reports = Reports::from([(1, report(7, 20)), (2, report(6, 30))]);
     let round = next_round(&reports, &Known::default(), &mut || 0).expect("a round");
     assert_eq!((round.stage, round.plans.into_keys().collect()), (Stage::ForceLeader, vec![1]));
+}
+
+#[test]
+fn a_corrupt_survivor_is_chosen_only_for_a_longer_log_and_is_named() {
+    let peers = (1..=5).map(|id| Peer { id, store_id: id, ..Peer::default() }).collect();
+    let region = Region { id: 9, peers, ..Region::default() };
+    let report = |state: PeerState, last_index, is_force_leader| {
+        let peer = PeerReport {
+            raft_state: Some(RaftLocalState { last_index, ..Default::default() }),
+            region_state: Some(RegionLocalState {
+                region: Some(region.clone()),
+                state: state as i32,
+                ..Default::default()
+            }),
+            is_force_leader,
+            ..PeerReport::default()
+        };
+        StoreReport { peer_reports: vec![peer], step: 0 }
+    };
+    let round = |last_index, is_forced| {
+        let reports =
+            [(1, report(PeerState::Normal, 20, false)), (2, report(PeerState::Applying, last_index, is_forced))];
+        next_round(&reports.into(), &Known::default(), &mut || 0).expect("a round")
+    };
+    assert_eq!(Vec::from_iter(round(20, false).plans.into_keys()), [1]);
+    assert_eq!(Vec::from_iter(round(21, false).plans.into_keys()), [2]);
+    assert_eq!(round(21, true).corrupt.first(), Some(&region));
 }

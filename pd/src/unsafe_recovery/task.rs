@@ -30,6 +30,8 @@ pub struct Task {
     /// The ranges that may have lost writes, and those that have lost all data, by start key.
     rebuilt: BTreeMap<bytes::Bytes, Region>,
     created: BTreeMap<bytes::Bytes, Region>,
+    /// The ranges that were rebuilt from a peer with a corrupt SST.
+    corrupt: BTreeMap<bytes::Bytes, Region>,
     is_running: bool,
 }
 
@@ -56,6 +58,7 @@ impl Task {
             stages: vec![StageOutput::new("Unsafe recovery enters collect report stage", details, time)],
             rebuilt: BTreeMap::new(),
             created: BTreeMap::new(),
+            corrupt: BTreeMap::new(),
             is_running: true,
         };
         task.start_round(BTreeMap::new());
@@ -147,6 +150,7 @@ impl Task {
         }
         let by_start = |region: &Region| (region.start_key.clone(), region.clone());
         self.rebuilt.extend(round.rebuilt.iter().map(by_start));
+        self.corrupt.extend(round.corrupt.iter().map(by_start));
         self.created.extend(round.plans.values().flat_map(|plan| &plan.creates).map(by_start));
         // A plan without this part would end the force leaders of earlier rounds.
         for store in self.alive.iter().filter(|_| round.stage == Stage::ForceLeader) {
@@ -164,7 +168,11 @@ impl Task {
     }
 
     fn end(&mut self, info: String, mut details: Vec<String>, time: UnixTime) {
-        for (regions, loss) in [(&self.created, "lost all data"), (&self.rebuilt, "may have lost writes")] {
+        for (regions, loss) in [
+            (&self.created, "lost all data"),
+            (&self.rebuilt, "may have lost writes"),
+            (&self.corrupt, "has a corrupt SST; restore the keys that cannot be read"),
+        ] {
             details.extend(capped(regions.values().map(|region| format!("{} {loss}", describe(region)))));
         }
         tracing::warn!(?details, "{info}");

@@ -16,7 +16,7 @@ pub fn peer_reports(host: &CoreHost) -> Option<Vec<pdpb::PeerReport>> {
             if peer.phase == Phase::Stopped {
                 return None;
             }
-            reports.push(peer_report(peer));
+            reports.push(peer_report(peer, shard.repairs.needs_snapshot(peer)));
         }
     }
     Some(reports)
@@ -24,11 +24,13 @@ pub fn peer_reports(host: &CoreHost) -> Option<Vec<pdpb::PeerReport>> {
 
 /// PD ranks peers by their reported term, last index and commit index. The term is therefore that of the last entry,
 /// which makes the ranking Raft's own. The current term would favour a peer that has merely voted.
-fn peer_report(peer: &PeerState) -> pdpb::PeerReport {
+fn peer_report(peer: &PeerState, is_corrupt: bool) -> pdpb::PeerReport {
     let (meta, last) = (&peer.meta, last_applicable(peer));
     let hard_state = HardState { term: last.term, vote: 0, commit: meta.applied_index.min(last.index) };
     let state = match &meta.merge {
         _ if peer.is_blocked() => raft_serverpb::PeerState::Unavailable,
+        // The state of a peer whose data a snapshot has yet to replace.
+        _ if is_corrupt => raft_serverpb::PeerState::Applying,
         Some(_) => raft_serverpb::PeerState::Merging,
         None => raft_serverpb::PeerState::Normal,
     };
