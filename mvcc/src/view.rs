@@ -11,7 +11,10 @@ pub enum ReadError {
     /// view of the same engine snapshot.
     #[error("not in the cache")]
     NotCached,
-    /// The engine failed: a bad checksum, an I/O error or a closed database. A retry will not help.
+    /// An SST has a bad checksum or an unreadable sector, or is missing. Another replica may serve the read.
+    #[error("read failed: {0}")]
+    Corrupt(String),
+    /// Any other failure, such as a malformed record or a closed database. A retry will not help.
     #[error("read failed: {0}")]
     Failed(String),
 }

@@ -23,6 +23,9 @@ use shard::{ApiMode, RegionError, RegionRead, RemoteResponse, Row, Shard, check_
 /// back off for longer or give up, as client-rust does after ten errors.
 const MERGE_WAIT: Duration = Duration::from_millis(800);
 
+/// How long a request that has hit a corrupt SST waits for another leader, so that its error can name that leader.
+const REPAIR_WAIT: Duration = Duration::from_millis(800);
+
 /// Maximum bytes of a response that come from the row cache. These bytes need no reservation in the response quota; the
 /// rest of the response is read from the engine, under the quota.
 const ROW_CACHE_BYTES_MAX: usize = 1 << 20;
@@ -119,7 +122,19 @@ impl Request {
                 R::region(*error)
             }
             Err(CommandError::Request(error)) => R::request(error),
-            Err(CommandError::Read(error)) => self.read_failure(error),
+            Err(CommandError::Read(error)) => R::read(error),
+            Err(CommandError::Corrupt(message)) => match self.start_repair() {
+                Some(RegionError::NotLeader { region, leader: None })
+                    if now.since(self.tracker.arrived) < REPAIR_WAIT =>
+                {
+                    return RemoteResponse::NeedsReroute(region);
+                }
+                Some(error) => {
+                    count(&self.service.metrics.region_errors);
+                    R::region(proto::errorpb::Error { message, ..region_error(error) })
+                }
+                None => R::read(message),
+            },
             Err(CommandError::Key(error)) => R::key(*error),
         };
         self.observe(tag, 1, now);
@@ -143,19 +158,10 @@ impl Request {
         self.service.host.local(RegionId(context.region_id))
     }
 
-    /// Returns the response to a failed read. If the read hit corruption and the region has other voters, starts a
-    /// repair of this replica and returns `NotLeader`, so that the client tries another one.
-    fn read_failure<R: ErrorResponse>(&self, error: String) -> R {
-        let is_replicated = |region: &RegionId| {
-            self.service.host.local(*region).is_ok_and(|shard| shard::maintenance::start_repair(&shard, *region))
-        };
-        match self.region.get().filter(|_| error.contains("Corruption")).filter(is_replicated) {
-            Some(region) => {
-                let not_leader = region_error(RegionError::NotLeader { region, leader: None });
-                R::region(proto::errorpb::Error { message: error, ..not_leader })
-            }
-            None => R::read(error),
-        }
+    /// Starts a repair after a read hit corruption. Returns the error for the client, unless there is no other replica.
+    fn start_repair(&self) -> Option<RegionError> {
+        let region = self.region.get()?;
+        self.service.host.local(region).map_or_else(Some, |shard| shard::maintenance::start_repair(&shard, region))
     }
 
     pub(crate) fn storage_version(&self) -> &'static str {

@@ -18,6 +18,8 @@ pub(crate) enum CommandError {
     Request(String),
     /// The engine failed a valid read, or the response is too large.
     Read(String),
+    /// A read hit a corrupt SST.
+    Corrupt(String),
     /// A transaction's key error.
     Key(Box<kv::KeyError>),
     /// A region error from the leader on another store.
@@ -32,7 +34,10 @@ impl From<RegionError> for CommandError {
 
 impl From<ReadError> for CommandError {
     fn from(error: ReadError) -> Self {
-        CommandError::Read(error.to_string())
+        match error {
+            ReadError::Corrupt(_) => CommandError::Corrupt(error.to_string()),
+            ReadError::NotCached | ReadError::Failed(_) => CommandError::Read(error.to_string()),
+        }
     }
 }
 

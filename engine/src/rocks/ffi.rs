@@ -7,6 +7,7 @@ use std::sync::Arc;
 use librocksdb_sys as sys;
 use rocksdb::{AsRawPtr as _, DB, Options};
 
+use super::repair::is_unreadable_sst;
 use crate::sst::file_number;
 use crate::{CorruptionReports, EngineError};
 
@@ -28,7 +29,7 @@ pub(super) fn survive_corrupt_compactions(options: &mut Options, reports: &Arc<C
         unsafe {
             sys::rocksdb_status_ptr_get_error(status, &raw mut error);
             let message = take_error(error).unwrap_or_default();
-            if reason == REASON_COMPACTION && message.starts_with("Corruption") {
+            if reason == REASON_COMPACTION && is_unreadable_sst(&message) {
                 (*state.cast_const().cast::<CorruptionReports>()).report_error(&message);
                 sys::rocksdb_reset_status(status);
             }

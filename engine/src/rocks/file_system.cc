@@ -1,5 +1,6 @@
 // A RocksDB file system that passes reads of SSTs to file_system.rs. RocksDB's C interface cannot define one.
 
+#include <cerrno>
 #include <cstddef>
 #include <cstdint>
 #include <memory>
@@ -30,6 +31,16 @@ using rocksdb::IOStatus;
 // Only the reads of cores have a timeout.
 bool MayWait(const IOOptions& options) { return options.timeout.count() == 0; }
 
+// An error that concerns one file's content is corruption: a bad sector (EIO, ENODATA), a checksum of the device or the
+// file system (EILSEQ, EBADMSG, EUCLEAN), or an impossible offset from a corrupt footer (EINVAL).
+IOStatus ReadFailure(const std::string& path, int error) {
+  const std::string what = "cannot read " + path;
+  const std::string why = std::generic_category().message(error);
+  const bool is_corrupt =
+      error == EIO || error == ENODATA || error == EILSEQ || error == EBADMSG || error == EUCLEAN || error == EINVAL;
+  return is_corrupt ? IOStatus::Corruption(what, why) : IOStatus::IOError(what, why);
+}
+
 class SstFile final : public rocksdb::FSRandomAccessFile {
  public:
   SstFile(const BasaltSst* sst, std::string path, uint64_t size)
@@ -47,7 +58,7 @@ class SstFile final : public rocksdb::FSRandomAccessFile {
     }
     const int64_t count = basalt_sst_read(sst_.get(), offset, scratch, len);
     if (count < 0) {
-      return IOStatus::IOError("cannot read " + path_, std::generic_category().message(static_cast<int>(-count)));
+      return ReadFailure(path_, static_cast<int>(-count));
     }
     *result = rocksdb::Slice(scratch, static_cast<size_t>(count));
     return IOStatus::OK();

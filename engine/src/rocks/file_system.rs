@@ -20,7 +20,7 @@ const BLOCK_BYTES_MAX: usize = 256 << 10;
 const ATTEMPT_BYTES_MAX: usize = 1 << 20;
 
 /// Linux's error number for a failed read.
-const EIO: i32 = 5;
+pub(super) const EIO: i32 = 5;
 
 thread_local! {
     /// The bytes that the running [`attempt`] may still read. `None` outside an attempt.
@@ -94,7 +94,9 @@ extern "C" fn basalt_sst_close(sst: Box<Sst>) {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn basalt_sst_read(sst: &Sst, offset: u64, buffer: *mut u8, len: usize) -> i64 {
     // SAFETY: guaranteed by the caller.
-    match sst.read(offset, unsafe { scratch(buffer, len) }) {
+    let buffer = unsafe { scratch(buffer, len) };
+    // An error may start a repair, so it must occur twice.
+    match sst.read(offset, buffer).or_else(|_| sst.read(offset, buffer)) {
         Ok(count) => count as i64,
         Err(error) => -i64::from(error.raw_os_error().unwrap_or(EIO)),
     }

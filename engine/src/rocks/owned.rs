@@ -13,9 +13,9 @@ use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadO
 
 use super::admission::Admission;
 use super::call_counts::count;
-use super::is_corruption;
 use super::lookup::{Lookup, LookupGuard};
 use super::open::Opener;
+use super::repair::is_unreadable_sst;
 use crate::{CorruptionReports, Entry, GetResult, Tier, versions_range};
 
 /// Shorter values are copied out of the cache; longer ones pin their block.
@@ -80,8 +80,9 @@ impl Handle {
             }
             return ReadError::NotCached;
         }
-        if is_corruption(&kind, error.as_ref()) {
+        if is_unreadable_sst(error.as_ref()) {
             self.corruption.report_error(error.as_ref());
+            return ReadError::Corrupt(error.into_string());
         }
         ReadError::Failed(error.into_string())
     }

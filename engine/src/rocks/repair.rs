@@ -10,12 +10,25 @@ use std::sync::atomic::Ordering;
 use mvcc::Cf;
 
 use super::external::scan_sst;
+use super::file_system::EIO;
 use super::{RocksEngine, engine_error, ffi, io_error, manifest, open};
 use crate::sst::file_number;
 use crate::{EncodedBatch, EngineError, ScrubCursor, SstFile, Tier, WriteMode};
 
 /// Batch size of [`RocksEngine::ingest_by_write`]. The core's writes wait for each batch.
 const COPY_BATCH_BYTES: usize = 256 << 10;
+
+/// Returns whether the status of a failed read or compaction blames an SST. RocksDB's C API passes a status only as
+/// text, which starts with the name of its code.
+pub(super) fn is_unreadable_sst(status: &str) -> bool {
+    match status.split_once(':') {
+        // A flipped bit in a footer can look like an unknown format.
+        Some(("Corruption" | "Not implemented", _)) => true,
+        // RocksDB tries to open an SST with a corrupt footer at each read, also after the file has been dropped.
+        Some(("IO error", why)) => why.contains("No such file") && why.contains("for random read"),
+        _ => false,
+    }
+}
 
 /// The backend of [`Engine`](crate::Engine), which documents these methods.
 impl RocksEngine {
@@ -47,7 +60,7 @@ impl RocksEngine {
             Err(error) => {
                 // A missing file is reported as corrupt. Usually a compaction has just replaced it, which is harmless:
                 // the shard's repair ignores reports of files that are not live.
-                if error.kind() == ErrorKind::NotFound {
+                if error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(EIO) {
                     self.shared.corruption.report(file.number);
                 } else {
                     tracing::warn!(file = file.number, %error, "the scrub cannot open an SST and skips it in this pass");

@@ -333,7 +333,7 @@ impl Store {
     fn check_blocks(&self, cf: Cf, scanned: (Bound<&[u8]>, Bound<&[u8]>)) -> Result<(), ReadError> {
         let Some(corrupt) = self.corrupt.iter().find(|file| file.affects_read(cf, scanned)) else { return Ok(()) };
         self.corruption.report(corrupt.file.number);
-        Err(ReadError::Failed(format!("Corruption: block checksum mismatch in {:06}.sst", corrupt.file.number)))
+        Err(ReadError::Corrupt(format!("Corruption: block checksum mismatch in {:06}.sst", corrupt.file.number)))
     }
 
     fn check_readable(&mut self, tier: Tier) -> Result<(), ReadError> {

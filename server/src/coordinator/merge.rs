@@ -41,18 +41,28 @@ impl Coordinator {
                 pinned.insert(target, now + PIN_DURATION);
             }
         }
-        if self.region_map.borrow().is_migrating(target) {
+        if self.shard_of(source) != Some(target_shard) {
+            let coordinator = self.clone();
+            executor::spawn_local(Class::Background, async move { coordinator.migrate_source(source, target).await });
+        }
+    }
+
+    /// Migrates `source` to the shard of `target`, unless their merge is rolled back instead.
+    async fn migrate_source(&self, source: RegionId, target: RegionId) {
+        let Ok(host) = self.host() else { return };
+        if !shard::admin::review_merge(&host, source, target).await || self.region_map.borrow().is_migrating(target) {
             return;
         }
+        let Some(target_shard) = self.shard_of(target) else { return };
         let Some(ticket) = self.region_map.borrow_mut().reserve(source, target_shard) else { return };
-        let coordinator = self.clone();
-        executor::spawn_local(Class::Background, async move {
-            match coordinator.migrate(&ticket, true).await {
-                Some(Ok(())) => tracing::debug!(?ticket, "migrated a merge source to its target's shard"),
-                Some(Err(error)) => tracing::debug!(?ticket, %error, "failed to migrate a merge source"),
-                None => {}
+        match self.migrate(&ticket, true).await {
+            Some(Ok(())) => tracing::debug!(?ticket, "migrated a merge source to its target's shard"),
+            Some(Err(MigrationError::Failed(error))) => {
+                tracing::warn!(?ticket, %error, "failed to copy a merge source")
             }
-        });
+            Some(Err(error)) => tracing::debug!(?ticket, %error, "failed to migrate a merge source"),
+            None => {}
+        }
     }
 
     /// Tells `source` to roll back its merge, because `target` was merged into another region before it absorbed

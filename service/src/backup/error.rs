@@ -23,6 +23,8 @@ pub(super) enum BackupError {
     WrongCluster(ClusterIdError),
     /// The request is invalid, or its data cannot be read or stored.
     Failed(String),
+    /// A read hit a corrupt SST.
+    Corrupt(String),
     /// The call has ended.
     Disconnected(Status),
 }
@@ -41,7 +43,7 @@ impl BackupError {
             BackupError::Region(error) => vec![Some(Detail::RegionError(*error))],
             BackupError::Locked(locks) => locks.into_iter().map(locked).collect(),
             BackupError::WrongCluster(ids) => vec![Some(Detail::ClusterIdError(ids))],
-            BackupError::Failed(_) | BackupError::Disconnected(_) => vec![None],
+            BackupError::Failed(_) | BackupError::Corrupt(_) | BackupError::Disconnected(_) => vec![None],
         };
         details.into_iter().map(|detail| pb::Error { msg: msg.clone(), detail }).collect()
     }
@@ -55,7 +57,7 @@ impl fmt::Display for BackupError {
             BackupError::WrongCluster(ClusterIdError { current, request }) => {
                 write!(out, "the request is for cluster {request}, but this store belongs to cluster {current}")
             }
-            BackupError::Failed(message) => out.write_str(message),
+            BackupError::Failed(message) | BackupError::Corrupt(message) => out.write_str(message),
             BackupError::Disconnected(status) => status.fmt(out),
         }
     }
@@ -76,6 +78,7 @@ impl From<CommandError> for BackupError {
                 Some(lock) => BackupError::Locked(vec![lock]),
                 None => BackupError::Failed(format!("failed to check the locks: {error:?}")),
             },
+            CommandError::Corrupt(message) => BackupError::Corrupt(message),
             CommandError::Request(message) | CommandError::Read(message) => BackupError::Failed(message),
         }
     }
@@ -83,7 +86,7 @@ impl From<CommandError> for BackupError {
 
 impl From<ReadError> for BackupError {
     fn from(error: ReadError) -> BackupError {
-        BackupError::Failed(error.to_string())
+        CommandError::from(error).into()
     }
 }
 

@@ -197,6 +197,7 @@ impl Request {
         let context = message.context.clone().unwrap_or_default();
         let reader = self.check_raw_write(&context, &message.cf, [&message.key])?;
         let expires = self.expiry_from_ttl(reader, message.ttl)?;
+        self.region.set(Some(context.region_id.into()));
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
         // Run in a separate task, so that a client disconnect cannot release the latch between the read and the write.
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {

@@ -1,5 +1,5 @@
 //! Region merge: the target region takes over the range of its neighbour, the source, which is destroyed. This module
-//! proposes the steps, and `merge_commit` applies the last one.
+//! proposes the steps, `merge_commit` applies the last one, and `merge_abort` ends a merge that cannot finish.
 //!
 //! ```text
 //!  source's leader                 every node                          target's leader
@@ -30,7 +30,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::RegionId;
+use base::{PeerId, RegionId};
 use executor::Class;
 use proto::raft_cmdpb::AdminCmdType;
 use proto::raft_serverpb::MergeState;
@@ -38,11 +38,12 @@ use proto::{metapb, raft_cmdpb};
 use raftstore::command;
 use raftstore::epoch::epoch_of;
 
+use crate::admin::merge_abort::{is_stuck, request_fence};
 use crate::locks::persist::persist_locks;
-use crate::peer::{PeerMeta, PeerState, Phase, Proposal, epoch_not_match, header};
+use crate::peer::{Health, PeerMeta, PeerState, Phase, Proposal, epoch_not_match, header};
 use crate::raft::step_transfer;
 use crate::state::{MergeInput, Peers, PeersMut, Shard, keep_awake};
-use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardEvent};
+use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardEvent, busy};
 
 /// How long the source's leader keeps serving and waits for its followers before it abandons the merge.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,7 +70,7 @@ fn follower_lagging() -> RegionError {
 }
 
 /// Returns whether the target's local peer proves that no CommitMerge for `state` was or will be applied.
-fn must_roll_back(target: &PeerMeta, state: &MergeState) -> bool {
+pub(super) fn must_roll_back(target: &PeerMeta, state: &MergeState) -> bool {
     let expected = state.target.as_ref().map(epoch_of).unwrap_or_default();
     let (version, conf_ver) = (target.version(), target.conf_ver());
     let has_changed = version > expected.version || conf_ver > expected.conf_ver;
@@ -77,11 +78,13 @@ fn must_roll_back(target: &PeerMeta, state: &MergeState) -> bool {
     has_changed && (version == expected.version || target.initial_version <= expected.version)
 }
 
-/// Returns whether both regions have only voters, on the same stores.
-fn same_voters(one: &metapb::Region, other: &metapb::Region) -> bool {
-    let is_voter = |peer: &metapb::Peer| peer.role() == metapb::PeerRole::Voter;
-    let has = |store: u64| other.peers.iter().any(|peer| peer.store_id == store && is_voter(peer));
-    one.peers.len() == other.peers.len() && one.peers.iter().all(|peer| is_voter(peer) && has(peer.store_id))
+/// Returns whether both regions have peers of the same roles on the same stores, and no joint configuration.
+fn on_same_stores(one: &metapb::Region, other: &metapb::Region) -> bool {
+    let has_match = |peer: &metapb::Peer| {
+        matches!(peer.role(), metapb::PeerRole::Voter | metapb::PeerRole::Learner)
+            && other.peers.iter().any(|found| (found.store_id, found.role) == (peer.store_id, peer.role))
+    };
+    one.peers.len() == other.peers.len() && one.peers.iter().all(has_match)
 }
 
 /// Starts merging a region led by this shard into `target`. On return the source is frozen, and the merge is later
@@ -96,13 +99,23 @@ pub(crate) async fn prepare_merge(
     epoch: &metapb::RegionEpoch,
     target: metapb::Region,
 ) -> Result<(), RegionError> {
-    if !shard.ctx.config.merges {
+    if !shard.ctx.config.merges || target.id == region.0 {
         return Err(RegionError::StaleCommand);
     }
     wait_for_followers(shard, region, epoch, &target).await?;
+    freeze(shard, region, epoch, &target).await
+}
+
+/// Drains `region` and replicates PrepareMerge. For a fence, `target` is the region itself.
+pub(super) async fn freeze(
+    shard: &Shard,
+    region: RegionId,
+    epoch: &metapb::RegionEpoch,
+    target: &metapb::Region,
+) -> Result<(), RegionError> {
     persist_locks(shard, region).await?;
-    start_preparing_merge(shard, region, epoch, &target)?;
-    let outcome = match drain(shard, region, epoch, &target).await {
+    start_preparing_merge(shard, region, epoch, target)?;
+    let outcome = match drain(shard, region, epoch, target).await {
         Ok(data) => shard.propose(region, Proposal::Admin(data)).await.map(drop),
         Err(error) => Err(error),
     };
@@ -156,8 +169,16 @@ fn check_merge_source<'a>(
     if epoch_of(&peer.meta.region) != *epoch {
         return Err(epoch_not_match(&peer.meta, vec![(*peer.meta.region).clone()]));
     }
+    if target.id == region.0 {
+        return if peer.merging.parked.is_empty() { Ok(peer) } else { Err(RegionError::StaleCommand) };
+    }
+    let is_intact = !peer.is_under_repair()
+        && peer.meta.region.peers.iter().all(|other| peer.health_of(other.id) == Health::Intact);
+    if !is_intact && !shard.ctx.config.is_injected(InjectedBug::MergeWaitsForCorruptSource) {
+        return Err(busy("a replica awaits a repair"));
+    }
     let source = raftstore::merge::prepare(&peer.meta.region);
-    let is_valid = same_voters(&source, target) && raftstore::merge::commit(&source, target).is_ok();
+    let is_valid = on_same_stores(&source, target) && raftstore::merge::commit(&source, target).is_ok();
     if !is_valid || target.is_in_flashback {
         return Err(RegionError::StaleCommand);
     }
@@ -201,7 +222,8 @@ async fn drain(
             }
             let last = peer.raft.last_index();
             let is_drained = peer.proposals.waiting.is_empty() && peer.meta.applied_index == last;
-            if is_drained && followers_have(shard, peer, last) {
+            // A fence is never committed, so its followers may lag.
+            if is_drained && (target.id == region.0 || followers_have(shard, peer, last)) {
                 let request = raft_cmdpb::AdminRequest {
                     cmd_type: AdminCmdType::PrepareMerge as i32,
                     prepare_merge: Some(raft_cmdpb::PrepareMergeRequest {
@@ -225,6 +247,7 @@ pub(crate) fn tick_merge(shard: &Shard, region: RegionId, peer: &mut PeerState) 
     if peer.meta.merge.is_none() || peer.phase != Phase::Serving {
         return;
     }
+    peer.merging.prepared_at.get_or_insert_with(executor::now);
     peer.merging.ticks += 1;
     if peer.merging.ticks >= CHECK_TICKS || peer.raft.is_sole_voter() {
         peer.merging.ticks = 0;
@@ -250,6 +273,9 @@ pub(crate) fn check_merge(shard: &Rc<Shard>, region: RegionId, ready: &mut Ready
         return;
     };
     if epoch_of(&target.meta.region) == epoch_of(&expected) {
+        if request_fence(shard, target, is_stuck(shard, source)) && target.is_leader() {
+            return;
+        }
         let can_propose = target.is_leader() && target.role.readable && target.phase == Phase::Serving;
         if can_propose && target.merging.parked.is_empty() && !target.is_merging() {
             let request = raft_cmdpb::AdminRequest {
@@ -271,6 +297,9 @@ pub(crate) fn check_merge(shard: &Rc<Shard>, region: RegionId, ready: &mut Ready
             source.merging.checks += 1;
             if source.merging.checks.is_multiple_of(CHECKS_BEFORE_RECLAIM) {
                 peers.get_mut(&target_id).expect("the target was found above").role.reclaim_ticks = 1;
+                if shard.ctx.config.is_injected(InjectedBug::MergeWaitsForCorruptSource) {
+                    peers.skip_wakeups();
+                }
             }
         }
     } else if is_leader && must_roll_back(&target.meta, &state) {
@@ -285,15 +314,22 @@ pub(crate) fn check_merge(shard: &Rc<Shard>, region: RegionId, ready: &mut Ready
 fn count_undecided_check(shard: &Rc<Shard>, region: RegionId, mut peers: PeersMut<'_>, ready: &mut ReadyBatch) {
     let source = peers.get_mut(&region).expect("the caller found the source");
     source.merging.checks += 1;
-    if source.merging.checks.is_multiple_of(CHECKS_BEFORE_TRANSFER)
-        && let Some(transferee) = source.transferee()
+    if source.merging.checks >= CHECKS_BEFORE_TRANSFER
+        && let Some(transferee) = next_voter(source)
     {
+        source.merging.checks = 0;
         drop(peers);
         step_transfer(shard, region, transferee, ready);
     }
 }
 
-/// Rolls back the prepared merge of `region`, because `target` was merged into another region first.
+/// Returns the next voter by id that can take over from `leader`, so that repeated transfers reach every voter.
+fn next_voter(leader: &PeerState) -> Option<PeerId> {
+    let voters = leader.raft.followers().into_iter().map(|(id, _)| id).filter(|id| leader.raft.can_transfer_to(*id));
+    voters.min_by_key(|id| id.0.wrapping_sub(leader.meta.peer.id))
+}
+
+/// Rolls back the prepared merge of `region`. The caller has proof that `target` will never absorb it.
 pub fn rollback_merge(shard: &Rc<Shard>, region: RegionId, target: RegionId) {
     let mut peers = shard.peers.borrow_mut();
     let Some(source) = peers.get_mut(&region).filter(|peer| peer.phase == Phase::Serving) else { return };

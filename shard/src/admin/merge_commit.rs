@@ -79,8 +79,9 @@ pub fn merge_source_destroyed(shard: &Shard, target: RegionId, source: RegionId,
     state.merging.is_stranded = true;
     state.merging.next_snapshot_request = now + SNAPSHOT_REQUEST_INTERVAL;
     if !state.is_leader() {
-        if let Some((leader, message)) = state.snapshot_request() {
-            shard.ctx.transport.send_raft(leader, message);
+        let donor = state.donors(&shard.ctx).first().copied().or(state.role.leader);
+        if let Some((store, message)) = donor.and_then(|donor| state.snapshot_request_to(donor)) {
+            shard.ctx.transport.send_raft(store, message);
         }
     } else if let Some(transferee) = state.transferee() {
         shard.inbox.push(PeerInput::TransferLeader { region: target, to: transferee });

@@ -124,11 +124,11 @@ fn leader_region(
 /// Returns the candidate with the longest log among those that can take over at once. Ties go to the first.
 fn best_transferee(shard: &Shard, region: RegionId, candidates: &[PeerId]) -> Option<PeerId> {
     let peers = shard.peers.borrow();
-    let raft = &peers.get(&region)?.raft;
-    let followers = raft.followers();
+    let peer = peers.get(&region)?;
+    let followers = peer.raft.followers();
     let matched = |to: &PeerId| followers.iter().find(|(id, _)| id == to).map(|(_, matched)| *matched);
     // `max_by_key` returns the last of equal maxima.
-    candidates.iter().rev().filter(|to| raft.can_transfer_to(**to)).max_by_key(|to| matched(to)).copied()
+    candidates.iter().rev().filter(|to| peer.can_transfer_to(&shard.ctx, **to)).max_by_key(|to| matched(to)).copied()
 }
 
 /// Finds a region's middle key on the blocking pool. At most one size scan runs per region.

@@ -206,6 +206,7 @@ impl<'a> ApplyPass<'a> {
                 Outcome::Merging { region: next, merge } => {
                     add(&ctx.metrics.merge_rollbacks_total, u64::from(merge.is_none()));
                     let frozen = merge.is_some();
+                    (peer.merging.prepared_at, peer.merging.checks, peer.merging.ticks) = (None, 0, 0);
                     self.record_membership_change(&next);
                     apply_merge_state(&mut peer.meta, next, merge, &mut self.batch);
                     peer.raft.set_region((*peer.meta.region).clone());

@@ -19,6 +19,7 @@ use raftlog::{RaftLog, Record};
 use raftstore::Input as RaftInput;
 
 use crate::admin::merge::{check_merge, step_merge_proposal_done, tick_merge};
+use crate::admin::merge_abort::step_fence;
 use crate::admin::merge_commit::{MergeTargets, merge_flushed};
 use crate::admin::region_size::{save_stats, step_forget_sizes, step_measure, step_measured};
 use crate::driver::apply_pass::ApplyPass;
@@ -195,6 +196,7 @@ impl RaftLoop {
             Input::Migration(MigrationInput::Unfreeze(region)) => unfreeze(shard, region),
             Input::Migration(MigrationInput::ReclaimLeadership(region)) => step_reclaim(shard, region),
             Input::Merge(MergeInput::Check(region)) => check_merge(shard, region, ready),
+            Input::Merge(MergeInput::Fence { target, epoch }) => step_fence(shard, target, epoch),
             Input::Merge(MergeInput::StepFinished(region)) => step_merge_proposal_done(shard, region),
             Input::ImportVerified { import, files } => step_verified(shard, import, files, &mut self.flusher).await?,
             Input::Stats(StatsInput::Measure { region, reply }) => step_measure(shard, region, reply),

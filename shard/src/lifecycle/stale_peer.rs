@@ -10,6 +10,9 @@ use crate::peer::{Force, PeerState, Phase};
 use crate::state::Shard;
 use crate::types::{InjectedBug, ShardEvent};
 
+/// Election timeouts without a leader after which a learner probes the other peers.
+const LEARNER_PROBE_TIMEOUTS: u32 = 4;
+
 /// Runs on each tick. Reports `peer` to the node if it has had no leader for too long.
 pub(crate) fn check_leader_missing(shard: &Shard, peer: &mut PeerState) {
     if peer.force != Force::Off {
@@ -21,6 +24,11 @@ pub(crate) fn check_leader_missing(shard: &Shard, peer: &mut PeerState) {
     let is_sole_voter = peer.raft.is_sole_voter() && !peer.is_broken();
     if peer.is_leader() || is_sole_voter || !may_be_destroyed {
         peer.role.leader_seen_at = now;
+    }
+    // A learner that has missed a merge blocks the target's snapshot, so it asks about as soon as a voter campaigns.
+    let is_silent = now.since(peer.role.leader_seen_at) > LEARNER_PROBE_TIMEOUTS * shard.ctx.config.election_timeout();
+    if is_silent && peer.meta.peer.role() == metapb::PeerRole::Learner && peer.phase == Phase::Serving {
+        peer.tick_removal(&shard.ctx);
     }
     let is_missing = now.since(peer.role.leader_seen_at) > shard.ctx.config.leader_missing_timeout;
     if is_missing && !shard.ctx.config.is_injected(InjectedBug::RemovedPeerNotDestroyed) {

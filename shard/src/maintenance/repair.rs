@@ -8,6 +8,8 @@
 //! Applying does not read, so a peer with corrupt data keeps voting, appending and applying. Nothing is removed before
 //! its replacement is durable, so a repair keeps no state on disk: after a restart the corruption is found again. A
 //! region without another replica keeps the SST, and only reads of the corrupt block fail.
+//!
+//! `peer::health` chooses the next leader and the *donor*, the intact peer that sends the snapshot.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,9 +20,9 @@ use executor::Class;
 use mvcc::Cf;
 
 use crate::maintenance::gaps::TakenRanges;
-use crate::peer::{PeerMeta, PeerState, Phase, next_backoff};
+use crate::peer::{Health, PeerMeta, PeerState, Phase, backoff};
 use crate::state::{CorruptFile, EngineInput, PeerInput, Shard};
-use crate::types::{ShardFailure, add, engine_failed, put_event};
+use crate::types::{InjectedBug, RegionError, ShardFailure, add, engine_failed, put_event};
 
 /// Maximum peers per shard that wait for a snapshot. Each lags behind its leader meanwhile.
 const REQUESTS_MAX: usize = 2;
@@ -33,24 +35,45 @@ const WAIT_MIN: Duration = Duration::from_secs(5);
 
 const SLOWEST_SNAPSHOT: u64 = 4 << 20;
 
-/// Starts a repair at once after a read of `region` hit corruption. Returns false if there is no other voter.
-pub fn start_repair(shard: &Rc<Shard>, region: RegionId) -> bool {
+/// How long a peer avoids the leadership after a read has hit corruption, even if the SST is not identified.
+const SUSPECT_PERIOD: Duration = Duration::from_secs(10);
+
+/// Starts a repair at once after a read of `region` hit corruption. Returns the error that makes a client retry at the
+/// leader, or `None` if the region has no other replica.
+pub fn start_repair(shard: &Rc<Shard>, region: RegionId) -> Option<RegionError> {
     list_corrupt_files(shard);
-    shard.peers.borrow().get(&region).is_some_and(|peer| !peer.raft.is_sole_voter())
+    let mut peers = shard.peers.borrow_mut();
+    let Some(peer) = peers.get_mut(&region) else { return Some(RegionError::RegionNotFound(region)) };
+    if peer.meta.region.peers.len() == 1 {
+        return None;
+    }
+    if !peer.is_under_repair() {
+        peer.repair.suspect_until = executor::now() + SUSPECT_PERIOD;
+        shard.repairs.assess(peer, shard.flow.is_backlogged());
+    }
+    stop_leading(shard, peer);
+    Some(RegionError::NotLeader { region, leader: peer.leader_peer().filter(|_| !peer.is_leader()) })
 }
 
 /// Advances all repairs. Returns whether there are any.
 pub(crate) fn tick_repairs(shard: &Rc<Shard>) -> bool {
     list_corrupt_files(shard);
-    if !shard.repairs.has_corrupt_files() {
+    if !shard.repairs.start_assessment() {
         return false;
     }
     let mut peers = shard.peers.borrow_mut();
     let mut waiting = peers.values().filter(|peer| peer.repair.waits_until.is_some()).count();
-    for (region, peer) in peers.iter_mut().filter(|(_, peer)| peer.phase == Phase::Serving) {
-        if peer.is_leader() || !shard.repairs.needs_snapshot(peer) {
-            peer.repair.waits_until = None;
-            stop_leading_corrupt(shard, *region, peer);
+    for peer in peers.values_mut() {
+        shard.repairs.assess(peer, shard.flow.is_backlogged());
+        if !peer.is_under_repair() {
+            continue;
+        }
+        if !may_wait_for_snapshot(peer) {
+            peer.repair.cancel_wait();
+            // Queued peers wake at a bounded rate, which also paces their transfers.
+            if peer.hibernation.is_awake() {
+                stop_leading(shard, peer);
+            }
         } else if peer.repair.waits_until.is_some() {
             request_snapshot(shard, peer);
         } else if waiting < REQUESTS_MAX && request_snapshot(shard, peer) {
@@ -58,6 +81,18 @@ pub(crate) fn tick_repairs(shard: &Rc<Shard>) -> bool {
         }
     }
     true
+}
+
+/// A leader waits for a snapshot only if it is the sole voter. Otherwise a follower is repaired first, and takes over.
+/// A merge source waits for the end of its merge.
+fn may_wait_for_snapshot(peer: &PeerState) -> bool {
+    peer.repair.data_health == Health::Corrupt
+        && peer.phase == Phase::Serving
+        && (!peer.is_leader() || peer.raft.is_sole_voter())
+        && !peer.is_merging()
+        && !peer.removal.pending_remove
+        && !peer.is_force_leader()
+        && !peer.must_yield_to_other_repairs()
 }
 
 /// Looks up the reported SSTs, and forgets those that no longer exist.
@@ -69,9 +104,6 @@ fn list_corrupt_files(shard: &Rc<Shard>) {
         shard.repairs.finish_listing(&reported, listed.as_deref().ok());
         let Ok(live) = listed else { return };
         live.into_iter().filter(|file| reported.contains(&file.number)).for_each(|file| record_corrupt(&shard, file));
-        if !shard.repairs.has_corrupt_files() {
-            shard.peers.borrow_mut().values_mut().for_each(|peer| peer.repair.waits_until = None);
-        }
         shard.tick();
     });
 }
@@ -92,32 +124,50 @@ fn record_corrupt(shard: &Shard, file: SstFile) {
     shard.repairs.add(file);
 }
 
-/// Transfers the leadership of a region with a corrupt SST in its range: reads may hit it even after a snapshot.
-fn stop_leading_corrupt(shard: &Shard, region: RegionId, peer: &mut PeerState) {
+/// Transfers the leadership of a peer under repair to a healthier one.
+fn stop_leading(shard: &Shard, peer: &mut PeerState) {
     let now = executor::now();
-    if !peer.is_leader() || now < peer.repair.next_leader_transfer || shard.repairs.newest_in(peer).is_none() {
+    if !peer.is_leader() || peer.meta.merge.is_some() || now < peer.repair.next_leader_transfer {
         return;
     }
-    if let Some(to) = peer.raft.best_transferee_among(|_| true) {
-        peer.repair.next_leader_transfer = now + next_backoff(&mut peer.repair.leader_transfers);
-        shard.inbox.push(PeerInput::TransferLeader { region, to });
+    if peer.meta.region.peers.iter().any(|other| peer.health_of(other.id) == Health::Corrupt) {
+        base::rare::reached("corrupt leader with a corrupt follower");
+    }
+    if let Some(to) = peer.healthiest_transferee(&shard.ctx) {
+        let is_prompt = !shard.ctx.config.is_injected(InjectedBug::CorruptPeerLeads);
+        peer.repair.leader_transfers += 1;
+        peer.repair.next_leader_transfer = now + backoff(peer.repair.leader_transfers, is_prompt);
+        shard.inbox.push(PeerInput::TransferLeader { region: peer.meta.region_id(), to });
     }
 }
 
-/// Requests a snapshot from the leader if a request is due. Returns whether it sent one.
+/// Requests a snapshot if a request is due. Returns whether it sent one.
 fn request_snapshot(shard: &Shard, peer: &mut PeerState) -> bool {
     let now = executor::now();
     if peer.repair.waits_until.is_some_and(|until| now >= until) {
         peer.repair.stop_waiting();
     }
-    let is_due = now >= peer.repair.next_snapshot_request && !peer.is_merging() && !peer.removal.pending_remove;
-    let Some((leader, request)) = peer.snapshot_request().filter(|_| is_due) else { return false };
-    // The leader's shard may divide its rate limit among four snapshots. A rate of 0 is unlimited.
+    let mut candidates = peer.donors(&shard.ctx);
+    let has_donor = !candidates.is_empty();
+    if !has_donor && peer.is_leader() {
+        // Without an intact learner, a pause of the writes would most likely be in vain.
+        peer.repair.cancel_wait();
+    } else if !has_donor && peer.role.leader.is_some() {
+        // The corrupt block of another peer may lie outside this region.
+        candidates.extend(peer.meta.region.peers.iter().map(|other| other.id).filter(|id| *id != peer.meta.peer.id));
+    }
+    if candidates.is_empty() || !peer.repair.is_request_due(has_donor) {
+        return false;
+    }
+    let donor = candidates[peer.repair.failed_requests as usize % candidates.len()];
+    let Some((store, request)) = peer.snapshot_request_to(donor) else { return false };
+    peer.repair.has_donor = has_donor;
+    // The donor's shard may divide its rate limit among four snapshots. A rate of 0 is unlimited.
     let rate = Some(shard.ctx.resources.snapshot_io.rate() / 4).filter(|rate| *rate > 0).unwrap_or(u64::MAX);
     let limit = WAIT_MIN + Duration::from_secs(peer.meta.approximate_bytes / rate.min(SLOWEST_SNAPSHOT));
     peer.repair.waits_until.get_or_insert(now + limit);
     peer.repair.next_snapshot_request = now + REQUEST_PAUSE;
-    shard.ctx.transport.send_raft(leader, request);
+    shard.ctx.transport.send_raft(store, request);
     true
 }
 

@@ -126,7 +126,8 @@ impl PeerState {
         }
     }
 
-    fn send_extra(&self, ctx: &ShardContext, to: metapb::Peer, kind: ExtraMessageType, is_final: bool) {
+    /// Sends a message without a Raft payload. `is_final` matters only in a hibernation request.
+    pub(crate) fn send_extra(&self, ctx: &ShardContext, to: metapb::Peer, kind: ExtraMessageType, is_final: bool) {
         let agreement = Agreement { term: self.raft.term(), index: self.raft.last_index(), shard: ctx.id.0, is_final };
         let message = RaftMessage {
             region_id: self.meta.region.id,

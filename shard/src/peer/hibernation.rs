@@ -140,16 +140,26 @@ impl PeerState {
         }
     }
 
-    /// Returns whether the peer has work that needs ticks.
+    /// Returns whether the peer has work, or serves reads under its lease.
     pub(super) fn is_busy(&self) -> bool {
+        self.lease.is_in_use() || self.has_work()
+    }
+
+    /// Returns whether the peer hibernates although it needs ticks. `PeersMut` queues such a peer.
+    pub(crate) fn hibernates_with_work(&self) -> bool {
+        self.hibernation.state == Wakefulness::Hibernating && self.has_work()
+    }
+
+    /// Returns whether the peer has work that needs ticks. This must depend on no state that changes behind `&self`.
+    fn has_work(&self) -> bool {
         let now = executor::now();
         self.phase != Phase::Serving
             || !self.proposals.waiting.is_empty()
-            || self.lease.is_in_use()
             || self.is_merging()
             || !self.merging.parked.is_empty()
             || self.imports.paused.is_some()
             || self.repair.waits_until.is_some()
+            || (self.is_under_repair() && self.meta.region.peers.len() > 1)
             || self.removal.pending_remove
             || !self.removal.conf_change_durable
             || self.force != Force::Off

@@ -33,11 +33,17 @@ impl Lag {
 }
 
 impl PeerState {
-    /// Returns the followers that have not acknowledged any entry, or lag behind.
-    pub(crate) fn pending_peers(&self) -> Vec<metapb::Peer> {
+    /// Returns the followers that have not acknowledged any entry, lag behind or await a repair.
+    pub(crate) fn pending_peers(&self, ctx: &ShardContext) -> Vec<metapb::Peer> {
         let due_index = self.replication.lag.due_index.max(1);
         let lags = |peer: &&metapb::Peer| self.raft.matched(PeerId(peer.id)).is_some_and(|matched| matched < due_index);
-        self.meta.region.peers.iter().filter(lags).copied().collect()
+        self.meta
+            .region
+            .peers
+            .iter()
+            .filter(|peer| lags(peer) || self.is_pending_repair(ctx, peer.id))
+            .copied()
+            .collect()
     }
 
     /// Runs on a leader's ticks. Reports to PD at once when a follower falls behind or catches up.
@@ -60,8 +66,8 @@ impl PeerState {
         self.report_if_pending_changed(ctx);
     }
 
-    fn report_if_pending_changed(&mut self, ctx: &ShardContext) {
-        if self.role.readable && self.pending_peers().len() != self.replication.reported_pending {
+    pub(super) fn report_if_pending_changed(&mut self, ctx: &ShardContext) {
+        if self.role.readable && self.pending_peers(ctx).len() != self.replication.reported_pending {
             self.report(ctx);
         }
     }

@@ -67,6 +67,11 @@ impl Contacts {
         self.seen_at(peer).is_some_and(|seen| now.since(seen) <= limit)
     }
 
+    /// Returns whether the last message of some peer is older than `limit`.
+    pub(super) fn is_any_silent(&self, limit: std::time::Duration) -> bool {
+        self.last_seen.iter().any(|(_, seen)| executor::now().since(*seen) > limit)
+    }
+
     /// Resets the arrival times after a leader change.
     pub(crate) fn reset(&mut self) {
         self.last_seen.clear();
@@ -94,7 +99,10 @@ impl PeerState {
             start_key,
             end_key,
             extra_ctx: match message.msg_type() {
-                MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => self.hash_report(),
+                MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => {
+                    self.with_health_report(self.hash_report())
+                }
+                MessageType::MsgTimeoutNow => self.with_health_report(Bytes::new()),
                 _ => Bytes::new(),
             },
             ..Default::default()
@@ -185,7 +193,7 @@ impl PeerState {
         }
     }
 
-    /// Ticks a removed peer, which probes the others once per election timeout.
+    /// Ticks a peer that is or may be removed, which probes the others once per election timeout.
     pub(crate) fn tick_removal(&mut self, ctx: &ShardContext) {
         self.removal.removal_probe_ticks = self.removal.removal_probe_ticks.saturating_sub(1);
         if self.removal.removal_probe_ticks > 0 {

@@ -1,18 +1,25 @@
 //! A peer's part in the repair of a corrupt SST: its wait for a Raft snapshot.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::Instant;
 use raftstore::eraftpb::Message;
 
+use crate::peer::health::{Health, HealthReport};
 use crate::peer::state::PeerState;
 
 /// A peer that waits for a snapshot ignores appends. It gives up the wait once the leader has been unable to commit new
-/// entries without it for this long.
+/// entries without it for this long. The time doubles whenever that interrupts a snapshot from an intact peer, or a
+/// region that always needs this peer would never be repaired under load.
 const QUORUM_WAIT: Duration = Duration::from_secs(1);
 
-/// Initial and maximum backoff after a failed attempt. Every replica may be corrupt.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
+/// The backoff after the first failed attempt.
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
+/// The maximum backoff while an intact replica is known.
+const BACKOFF_MAX: Duration = Duration::from_secs(4);
+/// The maximum backoff otherwise. Every replica may be corrupt.
+const BACKOFF_WITHOUT_DONOR_MAX: Duration = Duration::from_secs(60);
 
 /// A peer's repair state.
 #[derive(Debug, Default, PartialEq)]
@@ -20,16 +27,32 @@ pub(crate) struct PeerRepair {
     /// The number of corrupt SSTs that the shard had found when a snapshot last rewrote the peer's range. The peer has
     /// no live data in those SSTs.
     pub(crate) corruptions_repaired: u64,
+    /// How the shard's corrupt SSTs affect the peer, as of the last tick.
+    pub(crate) data_health: Health,
+    /// A corrupt SST has let the shard's compactions fall behind by the hard limit.
+    pub(crate) is_backlogged: bool,
+    /// Until then the peer is impaired, because a read has hit corruption. The error may not have named the SST.
+    pub(crate) suspect_until: Instant,
+    /// The reports that are not empty, by sender. A follower keeps only its leader's.
+    pub(super) reports: BTreeMap<u64, HealthReport>,
     /// The deadline of its snapshot request.
     pub(crate) waits_until: Option<Instant>,
+    /// The last request went to an intact peer.
+    pub(crate) has_donor: bool,
     /// Since when the leader has had entries that it cannot commit without this peer.
     needed_since: Option<Instant>,
     /// The earliest time for the next snapshot request.
     pub(crate) next_snapshot_request: Instant,
-    /// The earliest time for the next leader transfer. Only a follower can receive a snapshot.
+    /// The earliest time for the next leader transfer.
     pub(crate) next_leader_transfer: Instant,
-    /// The number of abandoned snapshot requests, which sets the backoff.
-    failed_requests: u32,
+    /// The earliest time for the next attempt to migrate this peer as a merge source.
+    pub(crate) next_migration: Instant,
+    /// The number of abandoned snapshot requests, which sets the backoff and selects the peer to ask.
+    pub(crate) failed_requests: u32,
+    /// When the last request was abandoned.
+    failed_at: Option<Instant>,
+    /// How many requests to an intact peer were abandoned for the quorum's sake.
+    interruptions: u32,
     /// The number of leader transfers started for repairs, which sets their backoff.
     pub(crate) leader_transfers: u32,
 }
@@ -37,15 +60,37 @@ pub(crate) struct PeerRepair {
 impl PeerRepair {
     /// Abandons the wait for a snapshot, and backs off before the next request.
     pub(crate) fn stop_waiting(&mut self) {
+        self.cancel_wait();
+        self.failed_at = Some(executor::now());
+        self.failed_requests += 1;
+    }
+
+    /// Ends the wait for a snapshot without a backoff.
+    pub(crate) fn cancel_wait(&mut self) {
         (self.waits_until, self.needed_since) = (None, None);
-        self.next_snapshot_request = executor::now() + QUORUM_WAIT + next_backoff(&mut self.failed_requests);
+    }
+
+    /// Returns whether the backoff allows a request. It shortens as soon as the peer `has_donor`.
+    pub(crate) fn is_request_due(&self, has_donor: bool) -> bool {
+        let (now, pause) = (executor::now(), self.quorum_wait() + backoff(self.failed_requests, has_donor));
+        now >= self.next_snapshot_request && self.failed_at.is_none_or(|at| now.since(at) >= pause)
+    }
+
+    fn quorum_wait(&self) -> Duration {
+        QUORUM_WAIT * if self.has_donor { 1 << self.interruptions.min(6) } else { 1 }
+    }
+
+    /// Forgets the attempts of a repair that has ended.
+    pub(crate) fn finish(&mut self) {
+        let (corruptions_repaired, reports) = (self.corruptions_repaired, std::mem::take(&mut self.reports));
+        *self = PeerRepair { corruptions_repaired, reports, ..PeerRepair::default() };
     }
 }
 
-/// Counts an attempt, and returns the exponential backoff that follows it.
-pub(crate) fn next_backoff(attempts: &mut u32) -> Duration {
-    *attempts += 1;
-    BACKOFF.0.saturating_mul(1 << (*attempts - 1).min(16)).min(BACKOFF.1)
+/// Returns the exponential backoff after a number of `attempts`.
+pub(crate) fn backoff(attempts: u32, has_donor: bool) -> Duration {
+    let max = if has_donor { BACKOFF_MAX } else { BACKOFF_WITHOUT_DONOR_MAX };
+    BACKOFF_MIN.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(max)
 }
 
 impl PeerState {
@@ -53,13 +98,15 @@ impl PeerState {
     /// index, so it stops appending while it waits for one. It resumes if the quorum needs its acknowledgements.
     pub(crate) fn skips_for_repair(&mut self, append: &Message) -> bool {
         if self.repair.waits_until.is_none() {
-            return false;
+            return !append.entries.is_empty() && self.skips_for_backlog();
         }
         let (now, last) = (executor::now(), self.raft.last_index());
         let is_needed = append.index + append.entries.len() as u64 > last && append.commit <= last;
-        self.repair.needed_since = is_needed.then(|| self.repair.needed_since.unwrap_or(now));
-        if self.repair.needed_since.is_some_and(|since| now.since(since) > QUORUM_WAIT) {
-            self.repair.stop_waiting();
+        let repair = &mut *self.repair;
+        repair.needed_since = is_needed.then(|| repair.needed_since.unwrap_or(now));
+        if repair.needed_since.is_some_and(|since| now.since(since) > repair.quorum_wait()) {
+            repair.interruptions += u32::from(repair.has_donor);
+            repair.stop_waiting();
             return false;
         }
         true

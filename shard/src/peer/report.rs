@@ -50,7 +50,7 @@ impl PeerState {
     /// Builds the region's report to PD, and resets the traffic counters.
     pub(crate) fn take_report(&mut self, ctx: &ShardContext) -> RegionReport {
         let (shard, approximate_bytes) = (ctx.id, self.reported_bytes(ctx));
-        let pending = self.pending_peers();
+        let pending = self.pending_peers(ctx);
         self.replication.reported_pending = pending.len();
         let traffic = std::mem::replace(&mut self.activity.traffic, Traffic::start());
         RegionReport {

@@ -182,6 +182,8 @@ pub(crate) struct MergeProgress {
     pub(crate) preparing: bool,
     /// This node has a CommitMerge or RollbackMerge for this source in flight.
     pub(crate) proposed: bool,
+    /// When this source first checked its prepared merge on this shard.
+    pub(crate) prepared_at: Option<Instant>,
     /// Ticks since the last check of the merge.
     pub(crate) ticks: u32,
     /// The number of checks that made no progress.
@@ -208,6 +210,7 @@ impl MergeProgress {
         let MergeProgress {
             preparing,
             proposed,
+            prepared_at,
             ticks,
             checks,
             parked,
@@ -215,7 +218,7 @@ impl MergeProgress {
             next_snapshot_request,
             committing,
         } = self;
-        let is_flagged = *preparing || *proposed || *is_stranded || *committing;
+        let is_flagged = *preparing || *proposed || *is_stranded || *committing || prepared_at.is_some();
         !is_flagged && (*ticks, *checks) == (0, 0) && parked.is_empty() && *next_snapshot_request <= executor::now()
     }
 }

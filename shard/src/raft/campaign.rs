@@ -23,6 +23,7 @@ pub(crate) fn activate_peer(shard: &Shard, region: RegionId, force: bool, ready:
         && matches!(peer.phase, Phase::Serving | Phase::Inactive)
     {
         peer.phase = Phase::Serving;
+        shard.repairs.assess(peer, shard.flow.is_backlogged());
         peer.release_permit(&shard.ctx);
         if peer.meta.stats.measured_bytes.is_none() {
             shard.run_state.wake(Background::Maintenance);

@@ -10,12 +10,17 @@ use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use raftstore::Input as RaftInput;
 
 use crate::peer::{PeerState, Phase, Wakefulness};
-use crate::state::{PeerTable, Shard, wake};
+use crate::state::{MergeInput, PeerTable, Shard, wake};
 use crate::types::{ReadyBatch, ShardConfig};
 
 /// Runs a tick: exchanges beacons, calls `tick` for the awake peers whose turn it is, and wakes some queued peers.
 pub(crate) fn tick_awake(shard: &Shard, mut tick: impl FnMut(RegionId, &mut PeerState)) {
     let (wakeups, limit) = (&shard.peers.wakeups, shard.ctx.config.peers_per_tick);
+    if shard.ctx.config.halts_on_missed_wakeup {
+        for (region, peer) in shard.peers.borrow().iter() {
+            assert!(wakeups.serves(peer), "the peer of region {region} has work, but gets no ticks");
+        }
+    }
     let skipped_ticks = wakeups.counts().0.saturating_sub(1) / limit;
     exchange_beacons(shard, skipped_ticks as u32);
     let (mut peers, has_backlog) = (shard.peers.borrow_mut(), wakeups.counts().1 > 0);
@@ -134,6 +139,10 @@ pub(super) fn step_extra(
             peer.hibernation.postpone();
             peer.raft.handle(RaftInput::Ping);
             ready.mark_dirty(peer.meta.region_id());
+        }
+        Some(ExtraMessageType::MsgWantRollbackMerge) => {
+            let epoch = message.region_epoch.unwrap_or_default();
+            shard.inbox.push(MergeInput::Fence { target: peer.meta.region_id(), epoch });
         }
         Some(ExtraMessageType::MsgHibernateRequest | ExtraMessageType::MsgHibernateResponse)
             if peer.hibernation.is_awake() =>

@@ -23,6 +23,10 @@ pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, repl
         Some(peer) if matches!(&body, Proposal::Import(import) if !peer.may_propose_import(import)) => {
             Some(RegionError::NeedsReroute(region))
         }
+        // A sole voter cannot install a learner's snapshot if it applies further entries meanwhile.
+        Some(peer) if peer.repair.waits_until.is_some() && peer.raft.is_sole_voter() => {
+            Some(RegionError::NeedsReroute(region))
+        }
         // The recovery from lost files relies on the region being unchanged until a leader has applied the import.
         Some(peer) if matches!(body, Proposal::Admin(_) | Proposal::ConfChange(_)) && peer.has_unfinished_import() => {
             Some(busy("the region is ingesting an import"))
@@ -66,7 +70,10 @@ pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut Re
     peer.prefetch_addresses(ctx);
     peer.replication.round_trip = ctx.links.borrow().round_trip(&peer.meta.region);
     let slow_leader_ticks = ctx.config.raft.election_ticks * peer.ticks_skipped_by_leader(ctx);
-    peer.raft.set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip) + slow_leader_ticks);
+    // An intact peer campaigns first. This one must still campaign in the end, because it may have the longest log.
+    let repair_ticks = ctx.config.raft.election_ticks * u32::from(peer.is_under_repair() && !peer.is_leader());
+    peer.raft
+        .set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip) + slow_leader_ticks + repair_ticks);
     peer.raft.handle(RaftInput::Tick);
     ready.mark_dirty(peer.meta.region_id());
     if peer.role.reclaim_ticks > 0 {
@@ -164,6 +171,14 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         return;
     }
     peer.replication.contacts.record(&peer.meta.region, from);
+    let has_health_report = match message.msg_type() {
+        MessageType::MsgHeartbeat | MessageType::MsgTimeoutNow => true,
+        MessageType::MsgHeartbeatResponse => peer.is_leader(),
+        _ => false,
+    };
+    if has_health_report && message.term >= peer.role.term {
+        peer.record_health(&shard.ctx, from.id, &envelope.extra_ctx);
+    }
     if message.msg_type() == MessageType::MsgAppend
         && message.term == peer.role.term
         && (peer.skips_for_repair(&message)
@@ -187,7 +202,9 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         MessageType::MsgHeartbeat => peer.check_leader_hash(&shard.ctx, from.id, &envelope.extra_ctx),
         MessageType::MsgHeartbeatResponse => peer.check_follower_hash(&shard.ctx, from.id, &envelope.extra_ctx),
         // A peer that cannot apply serves nothing as a leader, and only as a follower can it get a snapshot.
-        MessageType::MsgTimeoutNow => !peer.imports.is_stranded(),
+        MessageType::MsgTimeoutNow => {
+            !peer.imports.is_stranded() && peer.allows_transfer(&shard.ctx, peer.health_of(from.id), peer.health())
+        }
         _ if is_vote => executor::now() >= peer.role.no_vote_until || raftstore::is_transfer(&message),
         _ => true,
     };

@@ -11,8 +11,8 @@ use crate::peer::{PeerState, Phase, no_vote_ticks};
 use crate::state::{PeerInput, Shard, keep_awake};
 use crate::types::{InjectedBug, ReadyBatch};
 
-/// Transfers the leadership of `region` to peer `to`, if this shard leads it and `to` is active and up to date. The
-/// outcome shows only in later region reports.
+/// Transfers the leadership of `region` to peer `to`, if this shard leads it and `to` is active, up to date and healthy.
+/// The outcome shows only in later region reports.
 pub fn transfer_leader(shard: &Rc<Shard>, region: RegionId, to: base::PeerId) {
     shard.inbox.push(PeerInput::TransferLeader { region, to });
 }
@@ -21,7 +21,7 @@ pub fn transfer_leader(shard: &Rc<Shard>, region: RegionId, to: base::PeerId) {
 pub(crate) fn step_transfer(shard: &Rc<Shard>, region: RegionId, to: base::PeerId, ready: &mut ReadyBatch) {
     keep_awake(shard, region);
     let can_transfer =
-        |peer: &PeerState| peer.is_leader() && peer.phase == Phase::Serving && peer.raft.can_transfer_to(to);
+        |peer: &PeerState| peer.is_leader() && peer.phase == Phase::Serving && peer.can_transfer_to(&shard.ctx, to);
     let may_start = shard.peers.borrow().get(&region).is_some_and(can_transfer);
     if !may_start || persist_locks_before_transfer(shard, region, to) {
         return;
@@ -66,6 +66,7 @@ fn evict_leaders_to(shard: &Rc<Shard>, limit: usize, is_eligible: impl Fn(&metap
         if transfers.len() < limit
             && let Some(to) = peer.raft.best_transferee_among(|id: PeerId| {
                 peer.meta.region.peers.iter().any(|other| other.id == id.0 && is_eligible(other))
+                    && peer.can_transfer_to(&shard.ctx, id)
             })
         {
             transfers.push((*region, to));

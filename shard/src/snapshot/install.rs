@@ -13,6 +13,7 @@ use prost::Message as _;
 use proto::{metapb, raft_serverpb};
 use raftlog::{LifecycleKind, LogEntry};
 use raftstore::LogPosition;
+use raftstore::epoch::epoch_of;
 use raftstore::eraftpb::{Message, MessageType};
 
 use crate::gc::safe_point::adopt_gc_horizon;
@@ -211,6 +212,10 @@ fn incoming_peer(shard: &Shard, record: &mut ApplyingRecord) -> (PeerRecord, Pee
     let peer_record = record.peer.as_mut().expect("step_ingest validated the record");
     if let Some(replaced) = shard.peers.borrow().get(&region_of(peer_record)) {
         peer_record.migration_number = replaced.meta.migration_number;
+        if peer_record.region.as_ref().is_some_and(|region| epoch_of(region).version == replaced.meta.version()) {
+            // The snapshot skips no merge, so the peer can still prove that a source must roll back.
+            peer_record.initial_version = replaced.meta.initial_version;
+        }
     }
     let meta = meta_from_record(peer_record, shard.ctx.store).expect("step_ingest validated the record");
     (peer_record.clone(), meta)

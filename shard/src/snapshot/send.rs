@@ -110,11 +110,10 @@ impl SnapshotSender {
     }
 }
 
-/// Learners and peers without a leader send snapshots too, for a peer that has lost the files of an import. A skipped
-/// import must not reach another peer while a crash could still undo the skip.
+/// Followers and learners send snapshots too, for a peer that has a corrupt SST or has lost the files of an import. A
+/// skipped import must not reach another peer while a crash could still undo the skip.
 fn may_send(peer: &PeerState) -> bool {
-    let is_source =
-        peer.is_leader() || peer.role.leader.is_none() || peer.meta.peer.role() == metapb::PeerRole::Learner;
+    let is_source = peer.is_leader() || !peer.has_hash_mismatch();
     is_source && peer.phase == Phase::Serving && !peer.has_unflushed_import()
 }
 

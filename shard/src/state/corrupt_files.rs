@@ -8,7 +8,7 @@ use std::time::Duration;
 use base::Instant;
 use engine::{CorruptionReports, SstFile};
 
-use crate::peer::PeerState;
+use crate::peer::{Health, PeerState};
 use crate::types::add;
 
 /// Interval between checks whether a compaction has already replaced a corrupt SST.
@@ -29,6 +29,8 @@ pub(crate) struct Repairs {
     next_listing: Cell<Option<Instant>>,
     /// The earliest time for the next attempt to drop corrupt SSTs.
     next_drop: Cell<Instant>,
+    /// Some peer has been assessed as not intact.
+    has_affected_peers: Cell<bool>,
 }
 
 impl Repairs {
@@ -40,6 +42,7 @@ impl Repairs {
             corruptions_found: Cell::new(0),
             next_listing,
             next_drop: Cell::default(),
+            has_affected_peers: Cell::default(),
         }
     }
 
@@ -66,6 +69,28 @@ impl Repairs {
     /// Returns whether the peer may have live data in a corrupt SST.
     pub(crate) fn needs_snapshot(&self, peer: &PeerState) -> bool {
         self.newest_in(peer).is_some_and(|ordinal| ordinal > peer.repair.corruptions_repaired)
+    }
+
+    /// Updates the health of the peer's data. A shard that `is_backlogged` impairs all its peers.
+    pub(crate) fn assess(&self, peer: &mut PeerState, is_backlogged: bool) {
+        let health = if self.needs_snapshot(peer) {
+            Health::Corrupt
+        } else if is_backlogged || self.newest_in(peer).is_some() || executor::now() < peer.repair.suspect_until {
+            Health::Impaired
+        } else {
+            Health::Intact
+        };
+        if health != Health::Intact {
+            (peer.repair.data_health, peer.repair.is_backlogged) = (health, is_backlogged);
+            self.has_affected_peers.set(true);
+        } else if peer.is_under_repair() {
+            peer.repair.finish();
+        }
+    }
+
+    /// Returns whether any peer's health may have changed. If so, the caller must assess all peers.
+    pub(crate) fn start_assessment(&self) -> bool {
+        self.has_affected_peers.take() || self.has_corrupt_files()
     }
 
     pub(crate) fn files(&self) -> Ref<'_, BTreeMap<u64, CorruptFile>> {

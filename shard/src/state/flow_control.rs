@@ -25,6 +25,7 @@ const SLOW_FLUSH: Duration = Duration::from_millis(100);
 pub(crate) struct FlowControl {
     stats: RefCell<EngineStats>,
     pressure: Cell<u64>,
+    has_corrupt_files: Cell<bool>,
     /// The earliest start of the next throttled write.
     next_write: Cell<Instant>,
     flush_started: Cell<Option<Instant>>,
@@ -39,10 +40,15 @@ impl FlowControl {
         self.pressure.get()
     }
 
+    /// Returns whether compactions, which cannot pass a corrupt SST, have fallen behind by the hard limit.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.has_corrupt_files.get() && self.pressure.get() == PRESSURE_MAX
+    }
+
     /// Sets the pressure from new statistics, and returns the previous ones.
     pub(crate) fn update(&self, ctx: &ShardContext, stats: &EngineStats, has_corrupt_files: bool) -> EngineStats {
-        // Throttling does not help if a corrupt SST blocks compactions.
-        let pressure = if has_corrupt_files { 0 } else { pressure(stats, &ctx.config.maintenance) };
+        self.has_corrupt_files.set(has_corrupt_files);
+        let pressure = pressure(stats, &ctx.config.maintenance);
         let was_throttled = self.pressure.replace(pressure) > 0;
         ctx.resources.storage.update_throttled(was_throttled, pressure > 0);
         self.stats.replace(stats.clone())
@@ -72,7 +78,8 @@ impl FlowControl {
         deadline: Option<Instant>,
     ) -> Result<(), RegionError> {
         let pressure = self.pressure.get();
-        if pressure == 0 {
+        // A backlogged shard refuses writes only after the leadership check, which sends clients to the new leader.
+        if pressure == 0 || self.is_backlogged() {
             return Ok(());
         }
         add(&ctx.metrics.throttled_writes_total, 1);

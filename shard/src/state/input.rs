@@ -125,6 +125,8 @@ pub(crate) enum MigrationInput {
 }
 
 pub(crate) enum MergeInput {
+    /// Aborts the merges that were prepared for this epoch of the target.
+    Fence { target: RegionId, epoch: metapb::RegionEpoch },
     /// Checks the progress of a merge source that has applied PrepareMerge.
     Check(RegionId),
     /// A merge step that was proposed for this source has finished.

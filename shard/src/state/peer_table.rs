@@ -23,6 +23,8 @@ pub(super) const PEERS_PER_SLICE: usize = 512;
 /// No borrow of the peers may be held across an await.
 pub(crate) struct PeerTable {
     peers: RefCell<Peers>,
+    /// The buffer of [`PeersMut`].
+    touched: RefCell<Vec<RegionId>>,
     /// The peers' ranges. See [`PeerTable::reindex`].
     ranges: RefCell<RangeIndex<Arc<metapb::Region>>>,
     /// The highest destroyed peer of each region.
@@ -76,19 +78,39 @@ impl Peers {
 }
 
 /// Mutable access to the peers, which cannot add or remove any.
-pub(crate) struct PeersMut<'a>(RefMut<'a, Peers>);
+///
+/// This is the only way to change a peer. When the access ends, each hibernating peer that it has left with work is
+/// queued to wake up, so no caller can forget that.
+pub(crate) struct PeersMut<'a> {
+    peers: RefMut<'a, Peers>,
+    /// The sleeping peers that the caller may have changed.
+    touched: RefMut<'a, Vec<RegionId>>,
+    wakeups: &'a Wakeups,
+}
 
 impl Deref for PeersMut<'_> {
     type Target = Peers;
 
     fn deref(&self) -> &Peers {
-        &self.0
+        &self.peers
+    }
+}
+
+impl Drop for PeersMut<'_> {
+    fn drop(&mut self) {
+        while let Some(region) = self.touched.pop() {
+            if let Some(peer) = self.peers.0.get_mut(&region).filter(|peer| peer.hibernates_with_work()) {
+                base::rare::reached("work for a hibernating peer");
+                peer.hibernation.queue();
+                self.wakeups.add(peer);
+            }
+        }
     }
 }
 
 impl PeersMut<'_> {
     pub(crate) fn get_mut(&mut self, region: &RegionId) -> Option<&mut PeerState> {
-        self.0.0.get_mut(region).map(Box::as_mut)
+        self.peers.0.get_mut(region).map(|peer| touch(&mut self.touched, peer))
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&RegionId, &mut PeerState)> {
@@ -96,21 +118,35 @@ impl PeersMut<'_> {
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut PeerState> {
-        self.0.0.values_mut().map(Box::as_mut)
+        self.iter_mut().map(|(_, peer)| peer)
     }
 
     pub(crate) fn range_mut(
         &mut self,
         range: RangeFrom<RegionId>,
     ) -> impl Iterator<Item = (&RegionId, &mut PeerState)> {
-        self.0.0.range_mut(range).map(|(region, peer)| (region, &mut **peer))
+        let touched = &mut *self.touched;
+        self.peers.0.range_mut(range).map(move |(region, peer)| (region, touch(touched, peer)))
     }
+
+    /// The injected bug that leaves the changed peers asleep.
+    pub(crate) fn skip_wakeups(&mut self) {
+        self.touched.clear();
+    }
+}
+
+fn touch<'a>(touched: &mut Vec<RegionId>, peer: &'a mut PeerState) -> &'a mut PeerState {
+    if !peer.hibernation.is_awake() {
+        touched.push(peer.meta.region_id());
+    }
+    peer
 }
 
 impl PeerTable {
     pub(crate) fn new(tombstones: Tombstones, last_event: u64, gc: Option<Arc<GcContext>>) -> PeerTable {
         PeerTable {
             peers: Peers(BTreeMap::new()).into(),
+            touched: RefCell::default(),
             ranges: RefCell::default(),
             tombstones: tombstones.into(),
             last_event: last_event.into(),
@@ -176,7 +212,7 @@ impl PeerTable {
     }
 
     pub(crate) fn borrow_mut(&self) -> PeersMut<'_> {
-        PeersMut(self.peers.borrow_mut())
+        PeersMut { peers: self.peers.borrow_mut(), touched: self.touched.borrow_mut(), wakeups: &self.wakeups }
     }
 
     /// Returns the peer of `region`, or [`RegionError::RegionNotFound`].

@@ -337,6 +337,10 @@ impl Shard {
             checked => checked?,
         }
         self.check_writable(peer)?;
+        if self.flow.is_backlogged() || peer.needs_backlogged_followers() {
+            let reason = "a corrupt SST blocks compactions; writes resume after its repair".into();
+            return Err(RegionError::ServerIsBusy { reason, backoff_ms: 500 });
+        }
         self.full_stores.check(&self.ctx, &peer.meta.region, context)?;
         if term.is_some_and(|term| term != peer.role.term) {
             return Err(RegionError::NotLeader { region: peer.meta.region_id(), leader: None });

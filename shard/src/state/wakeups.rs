@@ -36,6 +36,15 @@ impl Wakeups {
         }
     }
 
+    /// Returns whether `peer` gets ticks, will get them, or needs none.
+    pub(crate) fn serves(&self, peer: &PeerState) -> bool {
+        match peer.hibernation.state {
+            Wakefulness::Awake => self.awake.borrow().contains(&peer.meta.region_id()),
+            Wakefulness::Queued => self.queued.borrow().contains(&peer.meta.region_id()),
+            Wakefulness::Hibernating => !peer.hibernates_with_work(),
+        }
+    }
+
     pub(crate) fn remove_awake(&self, region: RegionId) {
         self.awake.borrow_mut().remove(&region);
     }

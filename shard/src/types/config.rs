@@ -107,6 +107,10 @@ pub struct ShardConfig {
     /// How long a peer goes without a leader before it asks PD whether it was removed, and the interval between such
     /// requests. Each peer of a region without a quorum sends one request per interval.
     pub leader_missing_timeout: Duration,
+    /// How long a prepared merge may keep its source's keys unavailable before it is aborted.
+    pub merge_timeout: Duration,
+    /// For tests: visit all peers on each tick, and panic if one has work but will get no ticks.
+    pub halts_on_missed_wakeup: bool,
     /// For tests: panic on any apply hash mismatch.
     pub halts_on_divergence: bool,
     /// For tests: faults to inject into outgoing Raft messages.
@@ -254,6 +258,8 @@ impl Default for ShardConfig {
             row_cache_bytes: 8 << 20,
             merges: true,
             leader_missing_timeout: Duration::from_secs(300),
+            merge_timeout: Duration::from_secs(30),
+            halts_on_missed_wakeup: false,
             halts_on_divergence: false,
             message_faults: None,
             injected_bug: None,

@@ -95,7 +95,11 @@ func main() {
 	v.Add(err == nil, "the run and the final comparison finish", "error: %v", err)
 	v.Add(wrong.Load() == 0, "no wrong answer", "%d", wrong.Load())
 	v.Add(process.UnexpectedExits.Load() == 0, "no process exits by itself", "%d", process.UnexpectedExits.Load())
-	v.Add(good > 9*bad, "over 90 % of requests succeed", "%d succeeded, %d failed", good, bad)
+	if bitflips {
+		v.Add(good > 0 && bad == 0, "no request fails", "%d succeeded, %d failed", good, bad)
+	} else {
+		v.Add(good > 9*bad, "over 90 % of requests succeed", "%d succeeded, %d failed", good, bad)
+	}
 	v.Print()
 	if !v.Met() {
 		fmt.Println("logs and data are kept in", dir)

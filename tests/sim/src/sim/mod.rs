@@ -28,6 +28,7 @@ mod pd_group;
 mod pd_recovery_scenarios;
 mod quorum_loss;
 mod quorum_loss_scenario;
+mod repair_scenarios;
 mod rules;
 mod scenarios;
 mod sst_corruption;
@@ -46,6 +47,7 @@ pub use engines::start_fault_free_node;
 pub use faults::{Fault, LEGACY_SEED_LIMIT};
 pub use import_scenarios::{FileLoss, Sequel};
 pub use quorum_loss::run_quorum_loss;
+pub use repair_scenarios::RepairLayout;
 pub use scenarios::BUGS_WITH_SCENARIO;
 
 /// The kind of faults and client behaviour that a run emphasizes.

@@ -5,4 +5,5 @@ mod comparison;
 mod import_quorum;
 mod pd_cancellation;
 mod pd_heartbeats;
+mod repair;
 mod simulator;

@@ -1,0 +1,190 @@
+//! The health of a region's replicas, which decides which peer may lead and which sends a repair snapshot.
+//!
+//! A peer reports its health in heartbeats, heartbeat responses and leader transfers. An intact peer sends an empty
+//! report, and so does a peer of a release without reports. Leadership moves only to an intact peer or to a healthier
+//! one, so corrupt peers cannot pass it back and forth. Reports affect only progress, never Raft's safety.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use base::PeerId;
+use bytes::Bytes;
+use prost::Message as _;
+
+use crate::peer::quorum::is_quorum;
+use crate::peer::state::PeerState;
+use crate::types::{InjectedBug, ShardContext};
+
+/// A follower that is silent for this long counts neither for a quorum nor as a donor.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+
+/// How well a peer could serve as the leader, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub(crate) enum Health {
+    Intact = 0,
+    /// It needs no snapshot, but a corrupt SST on its shard may still fail its reads or block its writes.
+    Impaired = 1,
+    /// It may have live data in a corrupt SST, and needs a snapshot.
+    Corrupt = 2,
+    /// It cannot apply its log.
+    Blocked = 3,
+}
+
+/// Follows the apply hash in `RaftMessage.extra_ctx`, with field numbers that the hash does not use.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct HealthReport {
+    #[prost(enumeration = "Health", tag = "100")]
+    health: i32,
+    /// The sender waits for a snapshot, and appends nothing.
+    #[prost(bool, tag = "101")]
+    is_waiting: bool,
+    /// A corrupt SST has let the sender's compactions fall behind by the hard limit.
+    #[prost(bool, tag = "102")]
+    is_backlogged: bool,
+    /// From a leader that is not intact: the followers to request snapshots from instead.
+    #[prost(uint64, repeated, tag = "103")]
+    donors: Vec<u64>,
+    /// From a leader: the followers that wait for a snapshot.
+    #[prost(uint64, repeated, tag = "104")]
+    waiting: Vec<u64>,
+    /// From a leader: it has no quorum without its backlogged followers, and refuses client writes.
+    #[prost(bool, tag = "105")]
+    needs_backlogged: bool,
+}
+
+impl PeerState {
+    pub(crate) fn health(&self) -> Health {
+        if self.is_blocked() { Health::Blocked } else { self.repair.data_health }
+    }
+
+    /// Returns whether a corrupt SST affects this peer.
+    pub(crate) fn is_under_repair(&self) -> bool {
+        self.repair.data_health != Health::Intact
+    }
+
+    /// Returns the health that another peer has last reported.
+    pub(crate) fn health_of(&self, peer: u64) -> Health {
+        self.repair.reports.get(&peer).map_or(Health::Intact, HealthReport::health)
+    }
+
+    /// Appends this peer's report to the `extra_ctx` of a message.
+    pub(super) fn with_health_report(&self, context: Bytes) -> Bytes {
+        let health = self.health();
+        if health == Health::Intact && self.repair.reports.is_empty() {
+            return context;
+        }
+        let is_waiting = |id: &u64| self.repair.reports.get(id).is_some_and(|report| report.is_waiting);
+        let report = HealthReport {
+            health: health as i32,
+            is_waiting: self.repair.waits_until.is_some(),
+            is_backlogged: self.repair.is_backlogged,
+            donors: if health == Health::Intact { Vec::new() } else { self.followers_with(Health::Intact) },
+            waiting: self.responsive_followers().filter(is_waiting).collect(),
+            needs_backlogged: self.needs_backlogged_followers(),
+        };
+        [&context[..], &report.encode_to_vec()].concat().into()
+    }
+
+    /// Records the report in the `extra_ctx` of a message. A leader tells PD of a change at once.
+    pub(crate) fn record_health(&mut self, ctx: &ShardContext, from: u64, context: &Bytes) {
+        let report = HealthReport::decode(&context[..]).ok().filter(|report| *report != HealthReport::default());
+        if report.is_none() && self.repair.reports.is_empty() {
+            return;
+        }
+        let (is_leader, peers) = (self.is_leader(), &self.meta.region.peers);
+        self.repair.reports.retain(|id, _| is_leader && *id != from && peers.iter().any(|peer| peer.id == *id));
+        self.repair.reports.extend(report.map(|report| (from, report)));
+        if is_leader {
+            self.report_if_pending_changed(ctx);
+        }
+    }
+
+    /// Returns a leader's initialized followers that have responded recently.
+    fn responsive_followers(&self) -> impl Iterator<Item = u64> {
+        let initialized = self.raft.followers().into_iter().filter(|(_, matched)| *matched > 0).map(|(id, _)| id.0);
+        initialized.filter(|id| self.replication.contacts.seen_within(*id, executor::now(), SILENCE_MAX))
+    }
+
+    fn followers_with(&self, health: Health) -> Vec<u64> {
+        self.responsive_followers().filter(|id| self.health_of(*id) == health).collect()
+    }
+
+    fn leader_report(&self) -> Option<&HealthReport> {
+        self.repair.reports.get(&self.role.leader?)
+    }
+
+    /// Returns whether the leadership may pass between peers of these healths. A merge source serves no requests, and
+    /// its merge may depend on a particular leader.
+    pub(super) fn is_sound_transfer(&self, from: Health, to: Health) -> bool {
+        to == Health::Intact || to < from || self.meta.merge.is_some()
+    }
+
+    /// Like `is_sound_transfer`, for the checks at both ends of every transfer.
+    pub(crate) fn allows_transfer(&self, ctx: &ShardContext, from: Health, to: Health) -> bool {
+        self.is_sound_transfer(from, to)
+            || ctx.config.is_injected(InjectedBug::CorruptPeerLeads)
+            || (from != Health::Intact && ctx.config.is_injected(InjectedBug::RepairIgnoresCorruptFollowers))
+    }
+
+    /// Returns whether this leader can transfer its leadership to `to` now.
+    pub(crate) fn can_transfer_to(&self, ctx: &ShardContext, to: PeerId) -> bool {
+        self.raft.can_transfer_to(to) && self.allows_transfer(ctx, self.health(), self.health_of(to.0))
+    }
+
+    /// Returns the healthiest follower that can take over from this leader, and of those the one with the longest log.
+    pub(crate) fn healthiest_transferee(&self, ctx: &ShardContext) -> Option<PeerId> {
+        if ctx.config.is_injected(InjectedBug::RepairIgnoresCorruptFollowers) {
+            return self.raft.best_transferee();
+        }
+        let candidates = self.raft.followers().into_iter().filter(|(id, _)| self.can_transfer_to(ctx, *id));
+        candidates.min_by_key(|(id, matched)| (self.health_of(id.0), Reverse(*matched))).map(|(id, _)| id)
+    }
+
+    /// Returns the peers that can be expected to send a whole snapshot: an intact leader, or else its intact followers.
+    pub(crate) fn donors(&self, ctx: &ShardContext) -> Vec<u64> {
+        let mut donors = match self.leader_report() {
+            _ if ctx.config.is_injected(InjectedBug::RepairIgnoresCorruptFollowers) => Vec::from_iter(self.role.leader),
+            _ if self.is_leader() => self.followers_with(Health::Intact),
+            Some(report) if report.health() != Health::Intact => report.donors.clone(),
+            _ => Vec::from_iter(self.role.leader),
+        };
+        donors.retain(|id| *id != self.meta.peer.id);
+        donors
+    }
+
+    /// Returns whether the region has no quorum if this follower waits for a snapshot while others do. Of two that have
+    /// started to wait at the same time, the one with the higher id yields.
+    pub(crate) fn must_yield_to_other_repairs(&self) -> bool {
+        let (own, Some(report)) = (self.meta.peer.id, self.leader_report()) else { return false };
+        let goes_first =
+            |id: u64| id != own && report.waiting.contains(&id) && (id < own || self.repair.waits_until.is_none());
+        report.waiting.iter().any(|id| goes_first(*id))
+            && !is_quorum(&self.meta.region, |id| id != own && !goes_first(id))
+    }
+
+    /// Returns whether this leader has no quorum without its backlogged followers.
+    pub(crate) fn needs_backlogged_followers(&self) -> bool {
+        let is_backlogged = |id| self.repair.reports.get(&id).is_some_and(|report| report.is_backlogged);
+        let keeps_up = |id| !is_backlogged(id) && self.responsive_followers().any(|other| other == id);
+        self.repair.reports.values().any(|report| report.is_backlogged)
+            && self.is_leader()
+            && !is_quorum(&self.meta.region, |id| id == self.meta.peer.id || keeps_up(id))
+    }
+
+    /// Returns whether this follower takes no entries, in order to bound level 0.
+    pub(crate) fn skips_for_backlog(&self) -> bool {
+        self.repair.is_backlogged && !self.leader_report().is_some_and(|report| report.needs_backlogged)
+    }
+
+    /// Returns whether PD is to see `follower` as pending, and so give it no leadership. PD replaces a lost peer only
+    /// if a quorum is not pending, so an impaired follower does not count while another is silent.
+    pub(super) fn is_pending_repair(&self, ctx: &ShardContext, follower: u64) -> bool {
+        let is_pending = match self.health_of(follower) {
+            Health::Intact | Health::Blocked => false,
+            Health::Impaired => !self.replication.contacts.is_any_silent(SILENCE_MAX),
+            Health::Corrupt => true,
+        };
+        is_pending && !ctx.config.is_injected(InjectedBug::CorruptPeerLeads)
+    }
+}
