@@ -98,6 +98,7 @@ UNPLANNED = {
         "state/",
         "apply/load.rs",
         "snapshot/install.rs",
+        "import/visibility.rs",
         "admin/split_keys.rs",
         "consistency/",
         "maintenance/gaps.rs",
