@@ -1,9 +1,14 @@
 """Commands whose client leaves while they are replicated."""
 
+import contextlib
+
+import grpc
 import pytest
 from client.calls import MAX, pessimistic_lock, scan_lock
+from client.codec import encoded
 from client.patience import wait_for
-from client.protos import kv
+from client.process import stopped
+from client.protos import kv, pdpb
 from client.replicas import CONFIG, abandon, settle
 
 
@@ -33,3 +38,11 @@ def test_an_abandoned_split_continues_after_it_has_persisted_the_locks(cluster, 
     wait_for("a lock", lambda: is_served(cluster, key, pessimistic_lock(10, 10, key)))
     abandon(cluster, client, lambda: client.begin(kv.SplitRegionRequest(split_keys=[key])))
     wait_for("the split", lambda: cluster.place(key).region.start_key)
+
+
+def test_pd_scatters_after_a_split_whose_client_has_left(cluster, key):
+    keys = [encoded(key + b"%d" % number) for number in range(6)]
+    request = pdpb.SplitAndScatterRegionsRequest(header=cluster.header, split_keys=keys, retry_limit=20)
+    with stopped(*(store.pid for store in cluster.stores)), contextlib.suppress(grpc.RpcError):
+        cluster.pd.SplitAndScatterRegions(request, timeout=1)
+    wait_for("a scatter", lambda: "scatter-region" in str(cluster.http("operators/records")))

@@ -13,6 +13,7 @@ CONFIG = """
 basalt.election-delay = "5s"
 raftstore.pd-heartbeat-tick-interval = "200ms"
 raftstore.pd-store-heartbeat-tick-interval = "1s"
+storage.reserve-space = "0MiB"
 """
 """Leaders keep their role while followers pause briefly."""
 
