@@ -13,3 +13,10 @@ fn a_backup_and_its_restore_are_a_function_of_the_seed() {
         assert_eq!(restore_without_a_node(seed, 1 << 20), restore_without_a_node(seed, 1 << 20), "seed {seed}");
     }
 }
+
+#[test]
+fn a_restore_of_ssts_needs_only_a_quorum() {
+    for seed in 0..3 {
+        restore_without_a_node(seed, 0);
+    }
+}
