@@ -3,6 +3,8 @@
 import os
 import subprocess
 
+import pytest
+
 from client.answers import is_empty
 from client.patience import wait_for
 from client.protos import kv
@@ -48,9 +50,16 @@ def reads_mark(client):
     return client.ask(kv.RawGetRequest(key=MARKED_KEY)).value == MARK
 
 
+def flip_bit(path, offset):
+    content = bytearray(path.read_bytes())
+    content[offset] ^= 2
+    path.write_bytes(content)
+
+
 def flushed_mark(start, folder, name, nodes):
     """Fills and stops a cluster. Returns the first node's SST with the marked value, and an offset in that value."""
     with start(name, nodes=nodes, keeps_data=True) as cluster:
+        cluster.http("config", {"low-space-ratio": 0.999})
         wait_for("all voters", lambda: [peer.role for peer in cluster.place(b"").region.peers] == [0] * nodes)
         wait_for("the write", lambda: is_empty(cluster.client(b"").ask(batch_put())))
         wait_for("its apply", lambda: reads_mark(client_at(cluster, cluster.stores[0]).using(replica_read=True)))
@@ -80,11 +89,26 @@ def test_a_bad_sector_is_a_region_error_and_is_repaired(start, folder, monkeypat
 
 def test_writes_stop_when_a_corrupt_sst_lets_level_0_reach_its_limit(start, folder):
     path, offset = flushed_mark(start, folder, "backlog", 1)
-    with path.open("r+b") as file:
-        os.pwrite(file.fileno(), bytes([MARK[100] ^ 1]), offset)
+    flip_bit(path, offset)
     config = 'storage.flow-control.l0-files-threshold = 5\nbasalt.flush-min-size = "1MiB"\n'
     with start("backlog", config=config) as cluster:
         client = cluster.client(b"")
         reasons = (client.ask(batch_put()).region_error.server_is_busy.reason for _ in range(2000))
         wait_for("a refusal", lambda: "corrupt SST" in next(reasons))
         assert client.ask(kv.RawGetRequest(key=KEYS[0])).value
+
+
+def test_a_node_starts_with_a_corrupt_sst_that_rocksdb_does_not_name(start, folder):
+    path, _ = flushed_mark(start, folder, "properties", 1)
+    # This puts the names of the table's properties out of order.
+    flip_bit(path, path.read_bytes().rindex(b"column.family.id"))
+    with start("properties") as cluster:
+        wait_for("the scrub", lambda: cluster.stores[0].metric("basalt_shard_corrupt_ranges") == 1)
+
+
+def test_a_node_does_not_start_with_a_corrupt_manifest(start, folder):
+    path, _ = flushed_mark(start, folder, "manifest", 1)
+    manifest = max(path.parent.glob("MANIFEST-*"))
+    flip_bit(manifest, manifest.read_bytes().rindex(b"FileChecksumCrc32c"))
+    with pytest.raises(RuntimeError, match="checksum mismatch"), start("manifest"):
+        pass

@@ -45,12 +45,13 @@ impl Opener {
             executor::with_low_priority(|| DB::open_cf_descriptors(&db_options, path, cf_descriptors))
         };
         let db = match attempt(true) {
-            Err(error) if error.as_ref().contains(".sst") && error.kind() != ErrorKind::IOError => {
+            Err(error) if may_blame_sst(&error) => {
+                let db = attempt(false).map_err(engine_error)?;
                 tracing::error!(%error, "an SST cannot be opened; reads of its key range fail until it is repaired");
                 self.corruption.report_error(error.as_ref());
-                // RocksDB's error names only the first corrupt SST. The scrub finds any others.
+                // RocksDB's error names at most the first corrupt SST. The scrub finds any others.
                 self.corruption.request_scrub();
-                attempt(false)
+                Ok(db)
             }
             opened => opened,
         };
@@ -64,6 +65,16 @@ impl Opener {
             }
         }
         Ok(handle)
+    }
+}
+
+/// Returns whether a corrupt SST may have failed an open. Some errors, such as "properties unsorted", name only the
+/// manifest. A manifest that is really corrupt fails an open without paranoid checks too.
+fn may_blame_sst(error: &rocksdb::Error) -> bool {
+    match error.kind() {
+        ErrorKind::Corruption | ErrorKind::NotSupported => true,
+        ErrorKind::IOError => false,
+        _ => error.as_ref().contains(".sst"),
     }
 }
 
