@@ -4,7 +4,6 @@ import os
 import subprocess
 
 import pytest
-
 from client.answers import is_empty
 from client.patience import wait_for
 from client.protos import kv
