@@ -63,9 +63,14 @@ def test_the_rules_are_those_of_the_machine(node):
 
 
 def test_another_offset_is_refused_with_the_remedy(node):
-    for name in "Asia/Almaty", "Europe/Berlin", "System", "UTC":
+    for name in "Asia/Almaty", "Europe/Berlin", "UTC":
         error = str(local_hour(node, name, 5))
         assert "18000 s in TiDB" in error and "same version of tzdata" in error
+
+
+def test_a_starting_tidb_may_be_on_a_machine_in_another_zone(node):
+    assert local_hour(node, "System", 8) == 8
+    assert "out of range" in local_hour(node, "System", 24)
 
 
 def test_only_zones_of_the_database_are_read(node, zones):

@@ -26,12 +26,17 @@ pub(super) fn is_valid_name(name: &str) -> bool {
     name.len() <= NAME_BYTES_MAX && !name.starts_with('/') && name.bytes().all(is_allowed)
 }
 
+/// Returns whether `name` stands for a machine's own zone.
+pub(super) fn is_system(name: &str) -> bool {
+    name.eq_ignore_ascii_case("System")
+}
+
 /// Returns the zone with a valid name, or the machine's own for `System`. Blocks.
 ///
 /// # Errors
 /// If the zone's file cannot be read. Other rules are then no safe substitute.
 pub(super) fn load(name: &str) -> Result<Option<Rules>, String> {
-    if !name.eq_ignore_ascii_case("System") {
+    if !is_system(name) {
         return search(name);
     }
     let setting = std::env::var("TZ").unwrap_or_else(|_| "/etc/localtime".into());

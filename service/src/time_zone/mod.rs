@@ -67,15 +67,19 @@ impl TimeZones {
             format!("unknown time zone {name:?}; install the same version of tzdata on all TiDB and Basalt machines")
         })?;
         let now = executor::unix_time();
-        match offset {
-            Some(offset) if !is_plausible(&rules.zone, offset, request.start_ts, now) => Err(format!(
+        match offset.filter(|offset| !is_plausible(&rules.zone, *offset, request.start_ts, now)) {
+            // A starting TiDB sends this name for its own machine's zone, which need not be the node's.
+            Some(offset) if database::is_system(&name) => {
+                TimeZone::from_request("", offset).map(Some).map_err(|error| error.to_string())
+            }
+            Some(offset) => Err(format!(
                 "the rules of time zone {name:?} differ: its UTC offset is {offset} s in TiDB, but {} s in this store's \
                  {}; install the same version of tzdata on all TiDB and Basalt machines and restart TiDB, or set \
                  time_zone to an offset such as '+00:00'",
                 rules.zone.offset_seconds(now),
                 rules.origin,
             )),
-            _ => Ok(Some(rules.zone.clone())),
+            None => Ok(Some(rules.zone.clone())),
         }
     }
 
