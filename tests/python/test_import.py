@@ -108,6 +108,17 @@ def test_a_go_client_imports_while_a_node_is_down(cluster, client, key):
         wait_for("PD to list the peer", lambda: len(scan(go).region.peers) == 3)
 
 
+def test_a_node_that_stops_right_after_joining_blocks_no_import(start):
+    with start("import-new-node", nodes=3, config=CONFIG) as cluster:
+        settle(cluster)
+        client = cluster.client(b"key")
+        (up, down), meta = followers(cluster, client), new_file(client)
+        with stopped(down.pid):
+            stage([client.store, up], meta, sst.RawWriteBatch(pairs=pairs(b"key", LARGE)))
+            wait_for("the import", lambda: ingest(client, meta).result() == sst.IngestResponse())
+        wait_for("the node to catch up", lambda: value_at(cluster, down, b"key0000") == VALUE)
+
+
 @pytest.mark.parametrize("kind", ["size", "middle", "key"])
 def test_no_split_separates_values_from_their_later_write_records(start, kind):
     small = 'coprocessor.region-split-size = "1MiB"\nraftstore.region-split-check-diff = "1MiB"\n'

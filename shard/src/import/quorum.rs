@@ -19,6 +19,8 @@ use crate::types::busy;
 
 /// Once a quorum has confirmed, the other running stores get as much time again, and at least this much.
 const GRACE_MIN: Duration = Duration::from_secs(1);
+/// A follower that is silent for this long counts as down. Its store may have died before its first beacon.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Returns once the leader may propose the ingestion of `files`.
 pub(super) async fn confirm_at_quorum(shard: &Shard, files: &StagedFiles) -> Result<(), ImportError> {
@@ -62,13 +64,14 @@ pub(super) async fn confirm_at_quorum(shard: &Shard, files: &StagedFiles) -> Res
     Ok(())
 }
 
-/// Returns the peers that must confirm whatever the quorum: the leader, and followers whose store sends no beacons.
-/// Such a store may run a release that fails on the entry.
+/// Returns the peers that must confirm whatever the quorum: the leader, and running followers whose store sends no
+/// beacons. Such a store may run a release that fails on the entry.
 fn required_peers(shard: &Shard, leader: &PeerState) -> Vec<u64> {
     let links = shard.ctx.links();
     let may_be_old = |peer: &metapb::Peer| {
         let has_responded = leader.raft.matched(PeerId(peer.id)).is_some_and(|matched| matched > 0);
-        has_responded && !links.has_sent_beacon(StoreId(peer.store_id))
+        let is_running = leader.replication.contacts.seen_within(peer.id, executor::now(), SILENCE_MAX);
+        has_responded && is_running && !links.has_sent_beacon(StoreId(peer.store_id))
     };
     let peers = leader.meta.region.peers.iter();
     peers.filter(|peer| peer.id == leader.meta.peer.id || may_be_old(peer)).map(|peer| peer.id).collect()
