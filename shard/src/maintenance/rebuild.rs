@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use base::{Instant, RegionId};
+use proto::metapb::{Peer, PeerRole};
 
 use crate::consistency::protocol::ReplicaRequest;
 use crate::consistency::session::with_peer;
@@ -73,11 +74,12 @@ async fn wait_for_snapshot(shard: &Shard, request: &ReplicaRequest, deadline: In
     Err("no snapshot has arrived in time; if the region has no quorum without this replica, pause its writes".into())
 }
 
-/// A leader transfers its leadership first.
+/// A leader transfers its leadership first, to a source unless all of them are learners.
 fn request_snapshot(shard: &Shard, peer: &PeerState, sources: &[u64]) {
     if peer.is_leader() {
-        let source = peer.raft.best_transferee_among(|id| sources.contains(&id.0));
-        if let Some(to) = source.or_else(|| peer.raft.best_transferee()) {
+        let is_good_voter = |other: &Peer| sources.contains(&other.id) && other.role() != PeerRole::Learner;
+        let has_good_voter = peer.meta.region.peers.iter().any(is_good_voter);
+        if let Some(to) = peer.raft.best_transferee_among(|id| sources.contains(&id.0) || !has_good_voter) {
             shard.inbox.push(PeerInput::TransferLeader { region: peer.meta.region_id(), to });
         }
     } else if let Some(leader) = peer.role.leader

@@ -17,6 +17,11 @@ fn a_finding_lasts_until_its_replica_is_rebuilt() {
 }
 
 #[test]
+fn the_last_good_replica_is_kept_and_rebuilds_the_others() {
+    (0..4).for_each(|seed| cluster(seed).rebuild_from_last_good_replica(seed < 2));
+}
+
+#[test]
 fn a_pass_resumes_after_a_crash() {
     cluster(0).compare_between_crashes();
 }
