@@ -44,7 +44,9 @@ pub(super) fn is_stuck(shard: &Shard, source: &PeerState) -> bool {
 pub(super) fn request_fence(shard: &Shard, target: &PeerState, is_stuck: bool) -> bool {
     let is_wanted = is_stuck || (target.is_under_repair() && target.meta.region.peers.len() > 1);
     let is_committed = !target.merging.parked.is_empty();
-    if !is_wanted || is_committed || shard.ctx.config.is_injected(InjectedBug::MergeWaitsForCorruptSource) {
+    // A flashback admits CommitMerge but no fence, and its client finishes it only once the source serves again.
+    let is_possible = !is_committed && !target.meta.region.is_in_flashback;
+    if !is_wanted || !is_possible || shard.ctx.config.is_injected(InjectedBug::MergeWaitsForCorruptSource) {
         return false;
     }
     if target.is_leader() {

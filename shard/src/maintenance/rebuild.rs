@@ -41,7 +41,8 @@ pub async fn rebuild(shard: &Shard, request: &ReplicaRequest) -> Result<(), Stri
     tracing::warn!(%region, sources = ?request.sources, "rebuilding a replica");
     let result = wait_for_snapshot(shard, request, deadline).await;
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&region).filter(|peer| peer.consistency.is_rebuilding) {
-        (peer.consistency.is_rebuilding, peer.repair.waits_until) = (false, None);
+        peer.consistency.is_rebuilding = false;
+        peer.repair.cancel_wait();
     }
     result
 }

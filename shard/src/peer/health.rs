@@ -172,9 +172,12 @@ impl PeerState {
             && !is_quorum(&self.meta.region, |id| id == self.meta.peer.id || keeps_up(id))
     }
 
-    /// Returns whether this follower takes no entries, in order to bound level 0.
+    /// Returns whether this follower takes no entries, in order to bound level 0. A merge source takes them: it is
+    /// repaired only after its RollbackMerge, and the backlog lasts until then.
     pub(crate) fn skips_for_backlog(&self) -> bool {
-        self.repair.is_backlogged && !self.leader_report().is_some_and(|report| report.needs_backlogged)
+        self.repair.is_backlogged
+            && !self.is_merging()
+            && !self.leader_report().is_some_and(|report| report.needs_backlogged)
     }
 
     /// Returns whether PD is to see `follower` as pending, and so give it no leadership. PD replaces a lost peer only
@@ -186,5 +189,34 @@ impl PeerState {
             Health::Corrupt => true,
         };
         is_pending && !ctx.config.is_injected(InjectedBug::CorruptPeerLeads)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use executor::sim::{Sim, SimConfig};
+    use proto::metapb;
+
+    use super::*;
+    use crate::peer::{PeerMeta, Phase};
+    use crate::types::ShardConfig;
+
+    #[test]
+    fn a_backlogged_follower_takes_entries_only_until_its_merge_ends() {
+        let scenario = async {
+            let peers = (1..=3).map(|id| metapb::Peer { id, store_id: id, ..Default::default() }).collect();
+            let region = metapb::Region { id: 7, peers, ..Default::default() };
+            let meta = PeerMeta::initial(region.clone(), base::StoreId(1)).expect("a local peer");
+            let init = raftstore::PeerInit::for_new_region(region, meta.peer);
+            let raft = raftstore::Peer::new(init, &ShardConfig::default().raft).expect("a valid peer");
+            let mut peer = PeerState::new(meta, raft, Phase::Serving);
+            peer.repair.is_backlogged = true;
+            peer.meta.merge = Some(Box::default());
+            assert!(!peer.skips_for_backlog());
+            peer.meta.merge = None;
+            assert!(peer.skips_for_backlog());
+        };
+        let sim = Sim::new(0, SimConfig::default());
+        sim.block_on(sim.add_node("node", [10, 0, 0, 1].into()), scenario, Duration::from_secs(1)).expect("no timeout");
     }
 }

@@ -3,6 +3,7 @@
 mod gc;
 mod idle_regions;
 mod mailbox;
+mod overdue_merge;
 mod recovery;
 mod region_isolation;
 mod region_size;

@@ -32,8 +32,8 @@ const SETTLE: Duration = Duration::from_secs(60);
 type Entry = (Cf, Bytes, Bytes);
 
 /// One core with two shards. The first has the region.
-struct Node {
-    host: Rc<CoreHost>,
+pub(super) struct Node {
+    pub(super) host: Rc<CoreHost>,
     shard: Rc<Shard>,
 }
 
@@ -122,7 +122,7 @@ fn dispatch(host: &Rc<CoreHost>, message: CoreMessage) {
     }
 }
 
-fn run<T: 'static>(seed: u64, config: ShardConfig, scenario: impl AsyncFnOnce(Node) -> T + 'static) -> T {
+pub(super) fn run<T: 'static>(seed: u64, config: ShardConfig, scenario: impl AsyncFnOnce(Node) -> T + 'static) -> T {
     let sim = Sim::new(seed, SimConfig::default());
     let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
     sim.block_on(node, async move { scenario(Node::start(config).await).await }, 10 * SETTLE).expect("no timeout")
