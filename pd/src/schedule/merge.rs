@@ -7,7 +7,7 @@ use super::step::{Step, have_the_same_stores};
 use super::view::{StoreView, is_joint, peer_on};
 use crate::region_tree::Region;
 use base::Instant;
-use proto::metapb::Peer;
+use proto::metapb::{Peer, PeerRole};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -123,20 +123,43 @@ pub fn plan(ctx: &PlanContext<'_>, source: &Region, target: &Region) -> Option<P
         return Some(Plan::new(source.meta.id, "merge-region", Kind::Merge, vec![merge]));
     }
     // Peers move one at a time, so the region is correctly placed even if the merge is abandoned.
-    let (old, candidate) = next_move(ctx, source, target)?;
-    let steps = ctx.replace(source, old, new_peer(candidate.id))?;
+    let steps = match next_move(ctx, source, target) {
+        Some((old, candidate)) => ctx.replace(source, old, new_peer(candidate.id))?,
+        None => exchange_roles(ctx, source, target)?,
+    };
     let plan = Plan::new(source.meta.id, "move-for-merge", Kind::Merge, steps);
     Some(Plan { colocate_with: Some(target.meta.id), ..plan })
 }
 
 /// Picks a peer of `source` and a store of `target` to move it to, without worsening the fit.
 fn next_move<'a>(ctx: &PlanContext<'a>, source: &'a Region, target: &Region) -> Option<(&'a Peer, &'a StoreView)> {
-    let mut outgoing = source.meta.peers.iter().filter(|peer| peer_on(target, peer.store_id).is_none());
+    let mut outgoing = source.meta.peers.iter().filter(|peer| role_on(target, peer.store_id) != Some(peer.role()));
     outgoing.find_map(|old| {
         let same_role = target.meta.peers.iter().filter(|peer| peer.role() == old.role());
         let mut stores = same_role.filter_map(|peer| ctx.cluster.stores.get(&peer.store_id));
         Some((old, stores.find(|store| ctx.may_move(source, old, store) && ctx.is_ready_for_peer(source, store))?))
     })
+}
+
+/// Lets a learner and a voter of `source` exchange their roles, if `target` has the opposite ones on their stores.
+fn exchange_roles(ctx: &PlanContext<'_>, source: &Region, target: &Region) -> Option<Vec<Step>> {
+    let changing = |from, to| {
+        source.meta.peers.iter().filter(move |peer| peer.role() == from && role_on(target, peer.store_id) == Some(to))
+    };
+    let may_replace = |new: &Peer, old: &Peer| {
+        ctx.slot_of(source, old)
+            .zip(ctx.cluster.stores.get(&new.store_id))
+            .is_some_and(|(slot, store)| slot.accepts(store))
+    };
+    changing(PeerRole::Learner, PeerRole::Voter).find_map(|learner| {
+        let voter = changing(PeerRole::Voter, PeerRole::Learner)
+            .find(|voter| may_replace(learner, voter) && may_replace(voter, learner))?;
+        Some([vec![Step::Promote(*learner)], ctx.demote(source, voter)?].concat())
+    })
+}
+
+fn role_on(region: &Region, store: u64) -> Option<PeerRole> {
+    peer_on(region, store).map(Peer::role)
 }
 
 /// Returns whether a region has a leader, and healthy peers that satisfy its rules.
@@ -151,7 +174,7 @@ pub fn is_fully_replicated(ctx: &PlanContext<'_>, region: &Region) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::balance::balance_region;
-    use super::super::testing::{NOW, TestCluster, heartbeat, voter};
+    use super::super::testing::{NOW, TestCluster, heartbeat, peer, voter};
     use super::*;
     use base::Prng;
 
@@ -182,6 +205,25 @@ mod tests {
         assert_eq!(check_region(&env, 1, &splits), None, "region 1 is too large");
         env.report(heartbeat(2, ("b", "d"), 4, &[voter(1), voter(2), voter(4)]));
         assert_eq!(check_region(&env, 2, &splits).and_then(|plan| plan.merge_target()), Some(3));
+    }
+
+    #[test]
+    fn a_learner_on_another_store_does_not_prevent_a_merge() {
+        let learner = |store| peer(store, PeerRole::Learner);
+        let steps = |target: [Peer; 4]| {
+            let mut env = TestCluster::new(5);
+            env.config.split_merge_interval = Duration::ZERO;
+            env.set_rules(&["voter 3", "learner 1"]);
+            env.report(heartbeat(1, ("", "m"), 1, &[voter(1), voter(2), voter(3), learner(4)]));
+            env.report(heartbeat(2, ("m", ""), 1, &target));
+            check_region(&env, 1, &Splits::new(NOW)).expect("a plan").steps
+        };
+        assert_eq!(
+            steps([voter(1), voter(2), learner(3), voter(4)]),
+            [Step::Promote(learner(4)), Step::Demote(voter(3))]
+        );
+        let moved = steps([voter(1), voter(2), learner(3), voter(5)]);
+        assert!(matches!(moved[0], Step::AddLearner(new) if new.store_id == 5), "{moved:?}");
     }
 
     #[test]
