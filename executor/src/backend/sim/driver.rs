@@ -2,7 +2,7 @@
 
 use super::clock::Clock;
 use super::config::{Link, SimConfig, nanos};
-use super::context::Core;
+use super::context::{self, Core};
 use super::disk::SimDisk;
 use super::node::Node;
 use super::process::ExitKind;
@@ -71,6 +71,7 @@ impl Sim {
             parked: RefCell::default(),
             next_port: Cell::new(0),
             pool_delay: Cell::new(0),
+            background_delay: Cell::new((0, 0)),
         }));
         SimNode(index)
     }
@@ -200,6 +201,12 @@ impl Sim {
         self.node(node).pool_delay.set(nanos(by));
     }
 
+    /// Makes one in `one_in` awaits of the node's background tasks last up to `longest` longer, as on a busy core.
+    /// A `one_in` of 0 ends that.
+    pub fn delay_background_tasks(&self, node: SimNode, one_in: u64, longest: Duration) {
+        self.node(node).background_delay.set((one_in, nanos(longest)));
+    }
+
     /// Pauses the node for `duration`, as SIGSTOP does. Its tasks are not polled, but its clock and disk keep running.
     /// A second call replaces the end of the first pause.
     pub fn pause(&self, node: SimNode, duration: Duration) {
@@ -279,4 +286,9 @@ impl Drop for Sim {
     fn drop(&mut self) {
         self.world.tear_down();
     }
+}
+
+/// Returns the name of the machine whose code is running and the world time, or `None` outside a simulated task.
+pub fn current_machine() -> Option<(String, Instant)> {
+    context::active().then(|| context::with(|core| (core.node.name.clone(), Instant(core.world.now()))))
 }

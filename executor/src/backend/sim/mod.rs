@@ -45,7 +45,7 @@ pub(crate) use context::active;
 pub(crate) use disk::SimLogFile;
 pub(crate) use disk::fs;
 pub use disk::{DiskCounters, SimDisk};
-pub use driver::{Sim, SimNode};
+pub use driver::{Sim, SimNode, current_machine};
 pub(crate) use net::{SimHandoff, SimListener, SimStream};
 pub(crate) use process::{request_shutdown, shutdown_signal};
 pub(crate) use task::{SimTask, spawn_local};

@@ -26,6 +26,8 @@ pub(super) struct Node {
     pub(super) next_port: Cell<u16>,
     /// An injected delay before each blocking job starts, in nanoseconds.
     pub(super) pool_delay: Cell<u64>,
+    /// One in how many polls of background tasks is delayed, and the longest delay in nanoseconds.
+    pub(super) background_delay: Cell<(u64, u64)>,
 }
 
 impl Node {

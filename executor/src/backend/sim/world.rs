@@ -8,8 +8,8 @@ use super::node::Node;
 use super::process::Parked;
 use super::task::{ReadyQueue, Runnable, TaskId, Tasks};
 use super::timer::{Event, Key, Timers};
-use crate::types::LocalFuture;
 use crate::types::metrics::add;
+use crate::types::{Class, LocalFuture};
 use base::{Prng, hash};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -211,6 +211,7 @@ impl World {
                     entry.core.node.parked.borrow_mut().push(Parked::Task(id));
                     None
                 }
+                Some(entry) if entry.class == Class::Background && self.maybe_delay(&entry.core, id) => None,
                 _ => tasks.start_poll(id, self.now(), self.config.busy_polls_max),
             }
         };
@@ -224,6 +225,17 @@ impl World {
         self.poll(id, runnable);
         self.now.set(self.now() + cost);
         self.reap_exited_cores();
+    }
+
+    /// Randomly postpones a woken background task. Returns whether it did.
+    fn maybe_delay(&self, core: &Rc<Core>, id: TaskId) -> bool {
+        let ((one_in, longest), mut prng) = (core.node.background_delay.get(), self.rngs.pool.borrow_mut());
+        let is_delayed = one_in > 0 && prng.one_in(one_in);
+        if is_delayed {
+            let ready = self.ready.clone();
+            self.run_on(core, prng.below(longest + 1), move || ready.push(id));
+        }
+        is_delayed
     }
 
     fn poll(&self, id: TaskId, runnable: Runnable) {
