@@ -52,7 +52,9 @@ impl Coordinator {
                 self.region_map.borrow_mut().release_snapshot(region);
                 self.wake_balancer.notify();
             }
-            CoordinatorMessage::PeerCreated { shard, region, bytes } => self.register_region(shard, &region, bytes),
+            CoordinatorMessage::PeerCreated { shard, region, peer, bytes } => {
+                self.on_peer_created(shard, &region, peer, bytes)
+            }
             CoordinatorMessage::Colocate { source, target, version } => self.colocate(source, target, version),
             CoordinatorMessage::LeaderMissing { shard, peer } => self.check_stale_peer(shard, *peer),
             CoordinatorMessage::MergedRemotely { shard, region, peer, target } => {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use base::{CoreId, PeerId, RegionId, ShardId};
 use bytes::Bytes;
 use proto::metapb;
-use shard::{Control, MigrationTicket, Placement, Route, SnapshotRefusal};
+use shard::{Control, InjectedBug, MigrationTicket, Placement, Route, Shard, SnapshotRefusal};
 
 use super::{Coordinator, version_of};
 
@@ -38,6 +38,23 @@ impl Coordinator {
         self.broadcast(&[(id, Some(shard))]);
     }
 
+    /// Registers a peer that has installed a snapshot. The receiver reports that from another task, so the peer may
+    /// already be merged or removed. Its range would then stay in the map, and block all snapshots that overlap it.
+    pub(super) fn on_peer_created(&self, shard: ShardId, region: &metapb::Region, peer: PeerId, bytes: u64) {
+        let id = RegionId(region.id);
+        let is_injected = |shard: &Rc<Shard>| shard.ctx.config.is_injected(InjectedBug::DestroyedPeerRegistered);
+        if !self.is_destroyed(id, peer) || self.host().is_ok_and(|host| host.shards().iter().any(is_injected)) {
+            return self.register_region(shard, region, bytes);
+        }
+        base::rare::reached("peer destroyed before its snapshot is reported");
+        // The receiver's core has set a route too.
+        self.broadcast(&[(id, self.shard_of(id))]);
+    }
+
+    fn is_destroyed(&self, region: RegionId, peer: PeerId) -> bool {
+        self.tombstones.borrow().get(&region).is_some_and(|last| last.peer >= peer)
+    }
+
     pub(super) fn broadcast(&self, routes: &[Route]) {
         let Ok(host) = self.host() else { return };
         host.update_routes(routes);
@@ -66,7 +83,7 @@ impl Coordinator {
         term: u64,
     ) -> Result<ShardId, SnapshotRejected> {
         let id = RegionId(region.id);
-        if self.tombstones.borrow().get(&id).is_some_and(|last| last.peer >= peer) {
+        if self.is_destroyed(id, peer) {
             return Err(SnapshotRejected::Tombstone { region: id, peer });
         }
         let reserved = self.region_map.borrow_mut().reserve_snapshot(region, term);

@@ -85,7 +85,7 @@ pub enum CoordinatorMessage {
     /// Releases the reservation of a snapshot that was installed or aborted.
     SnapshotRelease { region: RegionId },
     /// A snapshot of about `bytes` has created a peer.
-    PeerCreated { shard: ShardId, region: metapb::Region, bytes: u64 },
+    PeerCreated { shard: ShardId, region: metapb::Region, peer: PeerId, bytes: u64 },
     /// Co-locates the source and target of a merge. `version` is the target's when the merge was prepared.
     Colocate { source: RegionId, target: RegionId, version: u64 },
     /// Another node reports that `region` was merged into `target`, which is given in its pre-merge state.

@@ -98,7 +98,8 @@ async fn install(host: Rc<CoreHost>, mut incoming: IncomingSnapshot) -> Result<(
     let region = incoming.record.region.clone().unwrap_or_default();
     let bytes = incoming.sums.iter().map(|sum| sum.bytes).sum();
     host.update_routes(&[(RegionId(region.id), Some(shard))]);
-    host.control(base::CoreId(0), CoordinatorMessage::PeerCreated { shard, region, bytes });
+    let peer = region.peers.iter().find(|peer| peer.store_id == host.node.store.0).map_or(0, |peer| peer.id).into();
+    host.control(base::CoreId(0), CoordinatorMessage::PeerCreated { shard, region, peer, bytes });
     Ok(())
 }
 

@@ -173,11 +173,13 @@ pub enum InjectedBug {
     MergeWaitsForCorruptSource,
     /// A corrupt leader chooses its successor without regard to corruption, so two corrupt peers choose each other.
     RepairIgnoresCorruptFollowers,
+    /// Core 0 records the range of an installed snapshot although its peer has been destroyed since.
+    DestroyedPeerRegistered,
 }
 
 impl InjectedBug {
     /// All variants.
-    pub const ALL: [InjectedBug; 78] = [
+    pub const ALL: [InjectedBug; 85] = [
         InjectedBug::AckBeforeLog,
         InjectedBug::NoSync,
         InjectedBug::RecoveryDropsLastEntry,
@@ -256,6 +258,13 @@ impl InjectedBug {
         InjectedBug::PendingSplitIgnored,
         InjectedBug::ImportSkipsLostFile,
         InjectedBug::ImportUnconfirmed,
+        InjectedBug::GcOutlivesSnapshot,
+        InjectedBug::ImportKeepsCachedTimestamps,
+        InjectedBug::GcOvertakesFlashback,
+        InjectedBug::CorruptPeerLeads,
+        InjectedBug::MergeWaitsForCorruptSource,
+        InjectedBug::RepairIgnoresCorruptFollowers,
+        InjectedBug::DestroyedPeerRegistered,
     ];
 }
 
