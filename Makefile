@@ -6,9 +6,7 @@ BUILD := . scripts/env.sh && cargo build --release --package feature-set
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/basalt
 
-N ?= 200
-SIM_NODES ?= 1
-SIM_FLAGS ?= --nodes $(SIM_NODES)
+SIM_FLAGS ?= $(if $(SIM_NODES),--nodes $(SIM_NODES),explore)
 WHAT ?= kills
 NUMBER ?=
 BENCH_FLAGS ?=
@@ -139,10 +137,11 @@ audit:
 fuzz:
 	scripts/fuzz.sh $(or $(MINUTES),10) $(DECODER)
 
-## The simulator: `make sim SEED=42` replays one seed, `make sim N=2000` runs many, `SIM_FLAGS=--random-plan` varies the cluster.
+## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
+## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
 sim:
 	$(BUILD) --package basalt-tests --bin sim
-	$(TARGET)/release/sim $(if $(SEED),--seed $(SEED),--count $(N)) $(SIM_FLAGS)
+	$(TARGET)/release/sim $(SIM_FLAGS) $(if $(SEED),--seed $(SEED),$(if $(N),--count $(N)) $(if $(MINUTES),--minutes $(MINUTES)))
 
 ## Benchmark Basalt against this machine's hardware limits, and against etcd and Redis if they are installed.
 ## BENCH_FLAGS go to `basalt perf bench`: `--steady 3600` runs an hour of steady load.

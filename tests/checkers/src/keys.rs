@@ -1,5 +1,5 @@
-//! Keys and values of the workloads. A key starts with a hash of its remainder, which spreads each workload over all
-//! regions. A value starts with a unique id.
+//! Keys and values of the workloads. A key starts with `t`, like TiDB's, which makes it valid under API V2 too. A hash
+//! of its remainder follows, which spreads each workload over all regions. A value starts with a unique id.
 
 use bytes::Bytes;
 
@@ -33,9 +33,9 @@ const KEY_KINDS: [(KeyKind, &str); 7] = [
 ];
 
 /// A lower bound of all keys.
-pub const FIRST: &str = "00-";
+pub const FIRST: &str = "t00-";
 /// An upper bound of all keys.
-pub const LAST: &str = "99~";
+pub const LAST: &str = "t99~";
 /// Returns the key of the first account. The simulator's multi-step faults target the leader of its region.
 pub fn hot() -> Bytes {
     key(KeyKind::Bank, 0)
@@ -45,7 +45,7 @@ pub fn hot() -> Bytes {
 pub fn key(kind: KeyKind, number: u64) -> Bytes {
     let name = KEY_KINDS.iter().find(|(other, _)| *other == kind).map_or("", |(_, name)| name);
     let text = format!("{name}-{number:05}");
-    format!("{:02}-{text}", base::hash::fold_bytes(7, text.as_bytes()) % 100).into()
+    format!("t{:02}-{text}", base::hash::fold_bytes(7, text.as_bytes()) % 100).into()
 }
 
 /// Returns the workload and number of a key.

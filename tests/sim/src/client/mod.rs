@@ -13,6 +13,7 @@
 mod backoff;
 mod batch;
 mod import;
+mod keys;
 mod pd;
 mod raw;
 mod region_cache;
@@ -29,6 +30,8 @@ use base::Prng;
 use proto::rpc::{CallContext, Status};
 
 pub(crate) use backoff::{Backoff, Wait};
+pub(crate) use import::ImportKind;
+pub(crate) use keys::KeyCodec;
 pub(crate) use region_cache::CachedRegion;
 pub(crate) use selector::Route;
 pub(crate) use sender::{Call, Failure, NextStep, Stub};
@@ -78,6 +81,9 @@ pub struct Client {
     version: Version,
     /// False corresponds to `max-batch-size = 0` in client-go.
     uses_batches: bool,
+    pub(crate) codec: KeyCodec,
+    /// One attempt in this many is cancelled shortly after it starts. 0 means never.
+    cancel_one_in: u64,
     /// Number of failed attempts.
     pub retries: Cell<u64>,
     /// The timeout of one attempt.
@@ -89,6 +95,16 @@ pub(crate) fn call_context(limit: Duration) -> CallContext {
     CallContext::with_deadline(executor::now() + limit)
 }
 
+/// Runs `rpc`. One time in `one_in`, drops it after 50 µs to 0.1 s, which makes the store drop a unary call's handler.
+async fn maybe_cancel<T>(one_in: u64, rpc: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let rpc = std::pin::pin!(rpc);
+    if one_in == 0 || !executor::with_rng(|prng| prng.one_in(one_in)) {
+        return rpc.await;
+    }
+    let limit = Duration::from_micros(executor::with_rng(|prng| prng.range(50, 100) << prng.below(11)));
+    executor::timeout(limit, rpc).await.unwrap_or_else(|_| Err(Status::unavailable("the client cancelled the call")))
+}
+
 impl Client {
     /// Creates a client from comma-separated PD addresses.
     pub fn new(pd: &str) -> Client {
@@ -98,6 +114,8 @@ impl Client {
             stores: RefCell::default(),
             version: Version::Newest,
             uses_batches: true,
+            codec: KeyCodec::V1,
+            cancel_one_in: 0,
             retries: Cell::new(0),
             timeout: Cell::new(TIMEOUT),
         }
@@ -107,6 +125,15 @@ impl Client {
     pub fn arbitrary(pd: &str, prng: &mut Prng) -> Client {
         let version = if prng.one_in(2) { Version::Oldest } else { Version::Newest };
         Client { version, uses_batches: !prng.one_in(4), ..Client::new(pd) }
+    }
+
+    pub(crate) fn with_codec(self, codec: KeyCodec) -> Client {
+        Client { codec, ..self }
+    }
+
+    /// Makes the client cancel one attempt in `one_in`.
+    pub(crate) fn cancelling(self, one_in: u64) -> Client {
+        Client { cancel_one_in: one_in, ..self }
     }
 
     /// Creates a call with retries. The store may work on an attempt until it times out.
@@ -136,6 +163,11 @@ impl Client {
                 Err(status) => return Err(Failure { reason: status.message, next: NextStep::GiveUp }),
             }
         }
+    }
+
+    /// Returns a stub for requests that concern a whole store.
+    pub(crate) async fn stub(&self, store: u64) -> Result<Stub, Status> {
+        Ok(Stub::new(store::Transport::new(self.store(store).await?)))
     }
 
     async fn store(&self, id: u64) -> Result<Rc<Store>, Status> {

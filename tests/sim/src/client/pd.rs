@@ -157,6 +157,20 @@ impl Pd {
         Ok(header.is_some_and(|header| header.error.is_none()) && min_safe_point <= safe_point)
     }
 
+    /// Advances the safe point of a keyspace that has its own, and keeps the nodes from advancing it further. Returns
+    /// `false` if GC is already beyond it.
+    pub(crate) async fn set_keyspace_safe_point(&self, keyspace_id: u32, safe_point: u64) -> Result<bool, Status> {
+        let calls = self.call(async |pd, header| {
+            let (service_id, ttl) = ("simulator".into(), 1 << 20);
+            let request = pdpb::UpdateServiceSafePointV2Request { header, keyspace_id, service_id, safe_point, ttl };
+            let held = pd.update_service_safe_point_v2(call_context(TIMEOUT), &request).await?;
+            let request = pdpb::UpdateGcSafePointV2Request { header, keyspace_id, safe_point };
+            pd.update_gc_safe_point_v2(call_context(TIMEOUT), &request).await?;
+            Ok(held.header.is_some_and(|header| header.error.is_none()) && held.min_safe_point <= safe_point)
+        });
+        calls.await
+    }
+
     pub(crate) async fn safe_point(&self) -> Result<u64, Status> {
         let response = self.call(async |pd, header| {
             pd.get_gc_safe_point(call_context(TIMEOUT), &pdpb::GetGcSafePointRequest { header }).await

@@ -25,7 +25,7 @@ impl Client {
         rpc: impl AsyncFn(Stub, kv::Context, CallContext, &metapb::Region) -> Response<T>,
     ) -> Outcome<T> {
         let result = loop {
-            let result = match self.locate(key, &mut call.backoff).await {
+            let result = match self.locate(&self.codec.region_key(key), &mut call.backoff).await {
                 Ok(cached) => {
                     self.send(&mut call, &cached, async |stub, context, cx| {
                         rpc(stub, context, cx, &cached.region).await
@@ -55,7 +55,12 @@ impl Client {
 
     /// Sets `key`.
     pub async fn put(&self, key: &Bytes, value: &Bytes) -> Outcome<()> {
-        self.write(Route::Leader, true, key, Some(value), false).await
+        self.put_with_ttl(key, value, 0).await
+    }
+
+    /// Sets `key` for `ttl` seconds, or for good if that is 0.
+    pub async fn put_with_ttl(&self, key: &Bytes, value: &Bytes, ttl: u64) -> Outcome<()> {
+        self.write(Route::Leader, true, key, Some((value, ttl)), false).await
     }
 
     /// Removes `key`.
@@ -65,12 +70,12 @@ impl Client {
 
     /// Sets `key`, or deletes it if `value` is `None`, atomically with respect to compare-and-swap.
     pub async fn write_atomically(&self, key: &Bytes, value: Option<&Bytes>) -> Outcome<()> {
-        self.write(Route::Leader, true, key, value, true).await
+        self.write(Route::Leader, true, key, value.map(|value| (value, 0)), true).await
     }
 
     /// Like [`Client::write_atomically`], but makes a single attempt at the region's peer number `peer`.
     pub async fn write_once(&self, key: &Bytes, value: Option<&Bytes>, peer: usize) -> Outcome<()> {
-        self.write(Route::AsLeader(peer), false, key, value, true).await
+        self.write(Route::AsLeader(peer), false, key, value.map(|value| (value, 0)), true).await
     }
 
     async fn write(
@@ -78,18 +83,18 @@ impl Client {
         route: Route,
         retries: bool,
         key: &Bytes,
-        value: Option<&Bytes>,
+        value_and_ttl: Option<(&Bytes, u64)>,
         for_cas: bool,
     ) -> Outcome<()> {
-        let call = if value.is_some() { self.call(route) } else { self.write_call(route) };
+        let call = if value_and_ttl.is_some() { self.call(route) } else { self.write_call(route) };
         self.run(if retries { call } else { call.once() }, key, async |stub, context, cx, _| {
-            let (context, key) = (Some(context), key.clone());
-            let Some(value) = value.cloned() else {
+            let (context, key) = (Some(context), self.codec.request_key(key));
+            let Some((value, ttl)) = value_and_ttl else {
                 let request = kv::RawDeleteRequest { context, key, for_cas, ..Default::default() };
                 let response = stub.raw_delete(cx, &request).await?;
                 return Ok((response.region_error, (response.error, ())));
             };
-            let request = kv::RawPutRequest { context, key, value, for_cas, ..Default::default() };
+            let request = kv::RawPutRequest { context, key, value: value.clone(), ttl, for_cas, ..Default::default() };
             let response = stub.raw_put(cx, &request).await?;
             Ok((response.region_error, (response.error, ())))
         })
@@ -110,7 +115,8 @@ impl Client {
 
     async fn read(&self, call: Call, key: &Bytes) -> CallResult<Option<Bytes>> {
         let outcome = self.run(call, key, async |stub, context, cx, _| {
-            let request = kv::RawGetRequest { context: Some(context), key: key.clone(), ..Default::default() };
+            let request =
+                kv::RawGetRequest { context: Some(context), key: self.codec.request_key(key), ..Default::default() };
             let response = stub.raw_get(cx, &request).await?;
             Ok((response.region_error, (response.error, (!response.not_found).then_some(response.value))))
         });
@@ -122,7 +128,7 @@ impl Client {
         self.run(self.write_call(Route::Leader), key, async |stub, context, cx, _| {
             let request = kv::RawCasRequest {
                 context: Some(context),
-                key: key.clone(),
+                key: self.codec.request_key(key),
                 value: value.clone(),
                 previous_not_exist: expected.is_none(),
                 previous_value: expected.clone().unwrap_or_default(),
@@ -142,19 +148,31 @@ impl Client {
 
     /// Returns all pairs in `[start, end)`. An empty `end` is unbounded.
     pub async fn scan(&self, start: &Bytes, end: &Bytes) -> CallResult<Vec<(Bytes, Bytes)>> {
+        self.scan_regions(start, end, false).await
+    }
+
+    /// Like [`Client::scan`], and in the same order. With `reverse`, each region is read backwards in one request.
+    pub async fn scan_regions(&self, start: &Bytes, end: &Bytes, reverse: bool) -> CallResult<Vec<(Bytes, Bytes)>> {
         let mut cursor = start.clone();
         let mut pairs = Vec::new();
         loop {
             let outcome = self.run(self.call(Route::Leader), &cursor, async |stub, context, cx, region| {
-                let upper = min_end_key(&region.end_key, end);
-                let request = kv::RawScanRequest {
+                let upper = min_end_key(&self.codec.application_end(&region.end_key), end);
+                let mut request = kv::RawScanRequest {
                     context: Some(context),
-                    start_key: cursor.clone(),
-                    end_key: upper.clone(),
+                    start_key: self.codec.request_key(&cursor),
+                    end_key: self.codec.request_end(&upper),
                     limit: SCAN_LIMIT as u32,
                     ..Default::default()
                 };
-                let response = stub.raw_scan(cx, &request).await?;
+                if reverse {
+                    (request.reverse, request.limit) = (true, u32::MAX);
+                    std::mem::swap(&mut request.start_key, &mut request.end_key);
+                }
+                let mut response = stub.raw_scan(cx, &request).await?;
+                if reverse {
+                    response.kvs.reverse();
+                }
                 Ok((response.region_error, (String::new(), (response.kvs, upper))))
             });
             let (found, upper) = match outcome.await.result {
@@ -163,7 +181,7 @@ impl Client {
                 CallResult::Unknown(reason) => return CallResult::Unknown(reason),
             };
             let is_full = found.len() == SCAN_LIMIT;
-            pairs.extend(found.into_iter().map(|pair| (pair.key, pair.value)));
+            pairs.extend(found.into_iter().map(|pair| (self.codec.application_key(pair.key), pair.value)));
             cursor = match pairs.last() {
                 Some((last, _)) if is_full => [&last[..], &[0]].concat().into(),
                 _ if upper == *end => return CallResult::Done(pairs),
@@ -177,11 +195,11 @@ impl Client {
         let (mut cursor, mut unknown_attempts) = (start.clone(), 0);
         while cursor < *end {
             let outcome = self.run(self.write_call(Route::Leader), &cursor, async |stub, context, cx, region| {
-                let upper = min_end_key(&region.end_key, end);
+                let upper = min_end_key(&self.codec.application_end(&region.end_key), end);
                 let request = kv::RawDeleteRangeRequest {
                     context: Some(context),
-                    start_key: cursor.clone(),
-                    end_key: upper.clone(),
+                    start_key: self.codec.request_key(&cursor),
+                    end_key: self.codec.request_end(&upper),
                     ..Default::default()
                 };
                 let response = stub.raw_delete_range(cx, &request).await?;

@@ -14,7 +14,7 @@ use super::backoff::{Backoff, Wait};
 use super::region_cache::CachedRegion;
 use super::selector::{Route, Selector, Target};
 use super::store::Transport;
-use super::{Client, Version, call_context};
+use super::{Client, Version, call_context, maybe_cancel};
 
 pub(crate) type Stub = tikvpb::TikvClient<Transport>;
 
@@ -116,6 +116,7 @@ impl Client {
             region_id: cached.region.id,
             region_epoch: cached.region.region_epoch,
             peer: Some(peer),
+            api_version: self.codec.api_version(),
             replica_read: target.is_replica_read,
             stale_read: target.is_stale_read,
             is_retry_request: std::mem::replace(&mut call.is_retry, true),
@@ -123,7 +124,8 @@ impl Client {
             ..Default::default()
         };
         let transport = Transport::new(store.clone());
-        match rpc(Stub::new(transport.clone()), context, call_context(call.timeout)).await {
+        let response = Box::pin(rpc(Stub::new(transport.clone()), context, call_context(call.timeout)));
+        match maybe_cancel(self.cancel_one_in, response).await {
             Ok((None, response)) => {
                 if !target.is_replica_read && !target.is_stale_read {
                     cached.leader.set(target.index);

@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,23 +11,19 @@ use std::time::Duration;
 use base::{Instant, Prng, RegionId, StoreId};
 use executor::sim::{Link, Sim, SimConfig, SimNode};
 use executor::{Io, IoKind};
-use pd_client::PdOptions;
-use server::BalanceConfig;
-use server::{DEFAULT_MAILBOX_CAPACITY, DiskConfig, Node, NodeConfig, NodeReady, run_core};
-use shard::{ApiMode, InjectedBug, MessageFaults, ShardConfig, SnapshotConfig};
+use server::{Node, NodeConfig, NodeReady, run_core};
 
 use super::durability::{Disks, NodeDisks};
 use super::engines::SimEngineSource;
 use super::hot_keys::{self, ClientMode};
 use super::invariants::{self, Leaders, NodeView, PeerHistory};
+use super::node_config::{self, NODE_IP};
 use super::pd_group::{PD_ENDPOINTS, PdMachine};
-use super::txn::{CLIENTS, GC_LIFE_TIME, GcDriver, TxnRun, TxnStats};
+use super::txn::{CLIENTS, GcDriver, TxnRun, TxnStats};
 use super::workload::{self, Blocked, History, Worker};
-use super::{Fault, Focus, Plan, Report, imports, operators};
+use super::{Feature, Focus, Plan, Report, operators};
 use crate::client::{CallResult, Client};
 
-/// The first node's address. The other nodes start at 10.0.1.1.
-const NODE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
 const CLIENT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
 const WORKERS: u64 = 4;
 const TSO_CLIENTS: u64 = 2;
@@ -84,8 +79,8 @@ pub struct Cluster {
     pub(super) corrupt_store: Option<StoreId>,
     /// Number of replicas that log corruption forced to be replaced.
     pub(super) corrupt_replicas: u64,
-    /// Set if clients run transactions.
-    txns: Option<TxnRun>,
+    /// Set if clients run transactions or GC.
+    pub(super) txns: Option<TxnRun>,
 }
 
 impl Cluster {
@@ -102,53 +97,8 @@ impl Cluster {
         let leaders = Arc::default();
         let is_cache_cold = plan.focus == Focus::Leaders;
         let engines = SimEngineSource::new(&mut prng, &leaders, is_cache_cold);
-        let mut config = node_config(&mut prng);
-        config.shard.message_faults = config.shard.message_faults.filter(|_| !is_fault_free);
-        if plan.focus == Focus::Leaders {
-            config.shard.message_faults = config.shard.message_faults.map(|_| DELAYED_MESSAGES);
-            // Larger entries are applied on the blocking pool, so a slow pool would stall the leader.
-            config.shard.entry_cut_bytes = 32 << 10;
-        }
-        if !is_fault_free {
-            randomize_timing(&mut config, plan.focus, &mut prng);
-            config.snapshots = draw_snapshot_config(seed);
-            config.shard.row_cache_bytes = draw_row_cache_bytes(seed);
-            config.shard.precopy_bytes = draw_precopy_bytes(seed);
-            config.shard.replay_batch_bytes = draw_replay_batch_bytes(seed);
-            config.mailbox_capacity = draw_mailbox_capacity(seed);
-            config.pd_options = draw_pd_options(seed);
-            config.shard.wakeups_per_tick = draw_wakeups_per_tick(seed);
-            config.shard.log_retention_bytes = draw_log_retention(seed) * config.shard.replay_cap_bytes;
-        }
-        // Advancing the resolved ts raises `max_ts`, which would hide the bugs that fault-free scenarios test for.
-        config.shard.advance_ts_interval =
-            if is_fault_free { Duration::ZERO } else { draw_ts_interval(seed, plan.txn) };
-        if plan.only_fault == Some(Fault::RestartDuringPartition) {
-            // Longer ticks let a lease outlast a follower's restart. Message faults are off, because a delayed vote
-            // request would arrive after the lease has expired.
-            config.shard.message_faults = None;
-            config.shard.tick = Duration::from_millis(150);
-            config.shard.raft.election_ticks = 12;
-        }
-        let gc_driver = match seed % 6 {
-            2 if plan.txn => Some(GcDriver::Client),
-            5 if plan.txn => Some(GcDriver::Nodes),
-            _ => None,
-        };
-        if let Some(driver) = gc_driver {
-            config.shard.gc.poll_interval = Duration::from_millis(500);
-            config.shard.gc.life_time = if driver == GcDriver::Nodes { GC_LIFE_TIME } else { Duration::ZERO };
-        }
-        config.shard.raft.panic_on_log_loss = true;
-        config.shard.leader_missing_timeout = Duration::from_millis(prng.range(2000, 20_000));
-        config.shard.injected_bug = plan.injected_bug;
-        config.shard.merges = plan.merges;
-        config.shard.import = imports::draw_config(seed);
-        if !is_fault_free && prng.one_in(2) {
-            config.balance = draw_balance_config(&mut prng);
-        }
-        config.log.injected_no_sync = plan.injected_bug == Some(InjectedBug::NoSync);
-        config.log.injected_lost_hard_states = plan.injected_bug == Some(InjectedBug::LogRecyclingDropsHardState);
+        let gc_driver = GcDriver::of(seed, &plan);
+        let config = node_config::draw(seed, &plan, gc_driver, &mut prng);
         let mut nodes = vec![ClusterNode { sim: node, engines, config: config.clone(), serving_store: Arc::default() }];
         for number in 1..plan.nodes {
             let ip = IpAddr::V4(Ipv4Addr::new(10, 0, 1, number as u8));
@@ -162,7 +112,8 @@ impl Cluster {
             nodes.push(ClusterNode { sim, engines, config, serving_store: Arc::default() });
         }
         let replicas = if plan.nodes > 3 && prng.one_in(2) { 5 } else { 3 };
-        let txns = plan.txn.then(|| TxnRun::new(&mut prng, is_fault_free, gc_driver, seed.is_multiple_of(2)));
+        let has_txns = plan.txn || plan.has(Feature::Tables) || gc_driver.is_some();
+        let txns = has_txns.then(|| TxnRun::new(&mut prng, &plan, gc_driver, plan.txn && seed.is_multiple_of(2)));
         Cluster {
             seed,
             plan,
@@ -275,7 +226,7 @@ impl Cluster {
         };
         let disks = Disks::new(self.nodes.iter().map(disks).collect(), self.is_log_corrupted.clone());
         let imports = self.plan.imports.then_some(self.nodes[0].config.shard.import);
-        Rc::new(History::new(disks, self.blocked.clone(), imports))
+        Rc::new(History::new(disks, self.blocked.clone(), imports, self.plan))
     }
 
     pub(super) fn terms(&self) -> BTreeMap<RegionId, Vec<u64>> {
@@ -356,7 +307,7 @@ impl Cluster {
 
     /// Returns the encoded key whose region multi-step faults target.
     pub(super) fn hot_key(&self) -> Vec<u8> {
-        if self.plan.txn { TxnRun::hot_key() } else { hot_keys::KEYS[0].into() }
+        if self.plan.has_raw() { self.plan.codec().region_key(hot_keys::KEYS[0].as_bytes()) } else { TxnRun::hot_key() }
     }
 
     /// Runs the cluster for `duration`, and checks the invariants periodically.
@@ -436,7 +387,12 @@ impl Cluster {
     pub(super) fn start_node(&mut self, index: usize) {
         let mut config = self.nodes[index].config.clone();
         if self.plan.focus != Focus::FaultFree {
-            config.cores = self.prng.range(1, 5) as usize;
+            let most = match self.plan.is_mixed() {
+                true if self.plan.has(Feature::Cores) => 3,
+                true => 1,
+                false => 4,
+            };
+            config.cores = self.prng.range(1, most + 1) as usize;
         }
         let cores = config.cores;
         config.pd = self.pd_addresses();
@@ -464,15 +420,22 @@ impl Cluster {
         }
     }
 
-    fn heal(&mut self) {
+    /// A fault that stops a node also restarts it, so a node that is down between faults has exited without a cause.
+    pub(super) fn assert_all_nodes_run(&self) {
+        let stopped = self.nodes.iter().position(|node| !self.sim.running(node.sim));
+        assert_eq!(stopped, None, "seed {}: a node has exited by itself", self.seed);
+    }
+
+    pub(super) fn heal(&mut self) {
         self.sim.heal_all();
         for node in &self.nodes {
             self.sim.disk(node.sim).slow(Duration::ZERO);
             node.set_full(&self.sim, false);
             self.sim.slow_pool(node.sim, Duration::ZERO);
+            self.sim.delay_background_tasks(node.sim, 0, Duration::ZERO);
         }
         self.make_links_reliable();
-        self.restart_stopped_nodes();
+        self.assert_all_nodes_run();
     }
 
     pub(super) fn make_links_reliable(&self) {
@@ -486,11 +449,18 @@ impl Cluster {
     }
 
     /// Reads all keys, restarts every node, reads all keys again, and compares all replicas.
-    fn verify(mut self, history: Rc<History>) -> Report {
+    pub(super) fn verify(mut self, history: Rc<History>) -> Report {
         self.check_all(&history, "at the end", false);
         // Compare before the restart too, which could hide a stuck peer.
         self.wait_until_equal();
+        if self.plan.has(Feature::LostQuorum) {
+            self.recover_from_one_node();
+        }
         self.nodes.iter().for_each(|node| self.sim.kill(node.sim));
+        if self.plan.has(Feature::Ttl) {
+            self.nodes.iter().for_each(|node| self.sim.step_clock(node.sim, workload::EXPIRY_STEP.as_nanos() as i64));
+            history.keys.expire();
+        }
         (0..self.nodes.len()).for_each(|index| self.restart_node(index));
         self.check_all(&history, "after one more crash", true);
         let undecided = match history.hot_keys.check() {
@@ -502,7 +472,8 @@ impl Cluster {
             Err(violation) => panic!("seed {}: {violation}", self.seed),
         };
         let (regions, replicas) = self.wait_until_equal();
-        if self.plan.imports {
+        // This wait is longer than the rest of a mixed run.
+        if self.plan.imports && (!self.plan.is_mixed() || self.prng.one_in(10)) {
             self.wait_until_imports_are_collected();
         }
         self.check_invariants();
@@ -576,15 +547,18 @@ impl Cluster {
     fn check_all(&self, history: &Rc<History>, when: &str, is_recheck: bool) {
         if let Some(txns) = &self.txns {
             let resolving = txns.resolve_and_verify(PD_ENDPOINTS, is_recheck);
-            return match self.sim.block_on(self.client, resolving, RESOLVE_LIMIT) {
+            match self.sim.block_on(self.client, resolving, RESOLVE_LIMIT) {
                 Some(Ok(())) => {}
                 Some(Err(violation)) => panic!("seed {}: {when}: {violation}", self.seed),
                 None => panic!("seed {}: {when}: transactions are not resolved", self.seed),
-            };
+            }
+        }
+        if !self.plan.has_raw() {
+            return;
         }
         let history = history.clone();
         let read = async move {
-            let client = Client::new(PD_ENDPOINTS);
+            let client = Client::new(PD_ENDPOINTS).with_codec(history.plan.codec());
             let mut attempts = 0;
             loop {
                 let start = executor::now().0;
@@ -614,147 +588,4 @@ async fn put(client: &Client, number: usize) -> CallResult<()> {
 
 fn reliable_link() -> Link {
     Link { latency: Duration::from_micros(100), jitter: Duration::from_micros(100), reset_rate: 0.0 }
-}
-
-/// Draws a configuration that makes rare events frequent: small regions, a small log, early flushes.
-fn node_config(prng: &mut Prng) -> NodeConfig {
-    let split_keys = prng.range(10, 100);
-    let replay_cap = prng.range(256 << 10, 2 << 20);
-    NodeConfig {
-        listen: SocketAddr::new(NODE_IP, 20160),
-        advertise: String::new(),
-        status_listen: SocketAddr::new(NODE_IP, 20180),
-        advertise_status: String::new(),
-        pd: Vec::new(),
-        pd_options: PdOptions::default(),
-        join_only: false,
-        data_dir: PathBuf::from("/node"),
-        // A reserve file uses memory in the simulator, so only the full disk scenarios enable it.
-        disk: DiskConfig { reserve_bytes: Some(0), ..DiskConfig::default() },
-        cores: 1,
-        mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
-        api: ApiMode::V1,
-        labels: Vec::new(),
-        shard: ShardConfig {
-            region_max_keys: split_keys * 2,
-            region_split_keys: split_keys,
-            // Raw data splits by size. Most of its values are short, and a few are long.
-            region_max_bytes: split_keys * 800,
-            region_split_bytes: split_keys * 400,
-            split_check_diff_bytes: prng.range(100, 10_000),
-            replay_cap_bytes: replay_cap,
-            flush_at_bytes: replay_cap / 2,
-            // In a quarter of the runs, small memtables are flushed early. The engine then often has more durable data
-            // than the Raft log has recorded as flushed.
-            flush_bytes_min: if replay_cap.is_multiple_of(4) { replay_cap / 64 } else { u64::MAX },
-            flush_age: Duration::from_millis(prng.range(500, 60_000)),
-            entry_cut_bytes: prng.range(100, 4096) as usize,
-            halts_on_divergence: true,
-            message_faults: draw_message_faults(prng),
-            ..Default::default()
-        },
-        snapshots: SnapshotConfig::default(),
-        log: raftlog::LogConfig {
-            segment_bytes: 64 << 10,
-            sync: Some(executor::LogSync::Fdatasync),
-            replay_cap_bytes: replay_cap,
-            ..Default::default()
-        },
-        server: net::ServerConfig::default(),
-        region_heartbeat: Duration::from_secs(5),
-        store_heartbeat: Duration::from_secs(10),
-        source: None,
-        memory_budget: Default::default(),
-        balance: Default::default(),
-        seed: 0,
-    }
-}
-
-/// Draws the region heartbeat interval, which paces PD's operators, and in half of the runs the election timeout.
-fn randomize_timing(config: &mut NodeConfig, focus: Focus, prng: &mut Prng) {
-    let longest = if focus == Focus::Leaders { 1000 } else { 10_000 };
-    config.region_heartbeat = Duration::from_millis(prng.range(200, longest));
-    if prng.one_in(2) {
-        config.shard.tick = Duration::from_millis([50, 100, 150][prng.below(3) as usize]);
-        config.shard.raft.election_ticks = [6, 8, 12][prng.below(3) as usize];
-    }
-}
-
-/// Draws the bandwidth of snapshots, and the size above which they are installed as SSTs. Like all `draw_` functions
-/// that take `seed`, it uses its own PRNG, so that it does not change the run's other random choices.
-fn draw_snapshot_config(seed: u64) -> SnapshotConfig {
-    let mut prng = Prng::new(base::hash::fold(seed, 0x5AA5));
-    let bytes_per_second = match prng.below(3) {
-        0 => prng.range(10_000, 200_000),
-        _ => SnapshotConfig::default().bytes_per_second,
-    };
-    let small_bytes = [0, prng.range(1, 4000), SnapshotConfig::default().small_bytes][prng.below(3) as usize];
-    SnapshotConfig { bytes_per_second, small_bytes }
-}
-
-/// Draws how many times the replay cap the log keeps for lagging followers.
-fn draw_log_retention(seed: u64) -> u64 {
-    [0, 1, 4][Prng::new(base::hash::fold(seed, 0x4E7A)).below(3) as usize]
-}
-
-/// Draws whether peers can wait in the wake-up queue for longer than a fault lasts.
-fn draw_wakeups_per_tick(seed: u64) -> usize {
-    [1, ShardConfig::default().wakeups_per_tick][Prng::new(base::hash::fold(seed, 0x3A4E)).below(2) as usize]
-}
-
-/// Draws a row cache that holds no rows, a few, many or all.
-fn draw_row_cache_bytes(seed: u64) -> u64 {
-    [0, 2 << 10, 64 << 10, 1 << 20][Prng::new(base::hash::fold(seed, 0x4095)).below(4) as usize]
-}
-
-/// Draws whether a migration copies a region's data before it freezes the peer: always, above a small size, or never.
-fn draw_precopy_bytes(seed: u64) -> u64 {
-    [0, 2000, u64::MAX][Prng::new(base::hash::fold(seed, 0xA4EA)).below(3) as usize]
-}
-
-/// Draws whether the log replay at startup uses many write batches, a few or one.
-fn draw_replay_batch_bytes(seed: u64) -> usize {
-    [500, 20_000, 32 << 20][Prng::new(base::hash::fold(seed, 0xBA7C)).below(3) as usize]
-}
-
-/// Returns the interval at which the resolved ts advances: the default or, with transactions, possibly a much shorter
-/// one.
-fn draw_ts_interval(seed: u64, txn: bool) -> Duration {
-    let choice = if txn { Prng::new(base::hash::fold(seed, 0x4E50)).below(3) } else { 0 };
-    Duration::from_millis([20_000, 3000, 500][choice as usize])
-}
-
-/// Draws mailboxes that are full often, sometimes or never.
-fn draw_mailbox_capacity(seed: u64) -> usize {
-    [2, 20, DEFAULT_MAILBOX_CAPACITY][Prng::new(base::hash::fold(seed, 0x3A11)).below(3) as usize]
-}
-
-/// Draws frequent refreshes of PD's member list, so that membership changes need not wait long.
-fn draw_pd_options(seed: u64) -> PdOptions {
-    let mut prng = Prng::new(base::hash::fold(seed, 0x9D09));
-    PdOptions { update_interval: Duration::from_millis(prng.range(500, 2000)), enable_forwarding: prng.one_in(2) }
-}
-
-/// Draws a policy that migrates regions between cores often.
-fn draw_balance_config(prng: &mut Prng) -> BalanceConfig {
-    BalanceConfig {
-        interval: Duration::from_millis(prng.range(100, 2000)),
-        rounds: prng.range(1, 4) as u32,
-        overload_percent: prng.range(101, 140),
-        load_min: prng.range(1, 100),
-        cooldown: Duration::from_millis(prng.range(500, 20_000)),
-        reports_to_pd: false,
-    }
-}
-
-/// Delays many Raft messages, so that their contents are stale on arrival.
-const DELAYED_MESSAGES: MessageFaults =
-    MessageFaults { lose_one_in: 100, duplicate_one_in: 100, delay_one_in: 3, delay_max: Duration::from_millis(1500) };
-
-/// In half of the runs, drops, duplicates and delays Raft messages beyond the effects of broken connections.
-fn draw_message_faults(prng: &mut Prng) -> Option<MessageFaults> {
-    let mut rate = || [0, 10, 100, 1000][prng.below(4) as usize];
-    let (lose_one_in, duplicate_one_in, delay_one_in) = (rate(), rate(), rate());
-    let delay_max = Duration::from_millis(prng.range(1, 2000));
-    prng.one_in(2).then_some(MessageFaults { lose_one_in, duplicate_one_in, delay_one_in, delay_max })
 }

@@ -172,12 +172,24 @@ const ALIASES: [(&str, Fault); 13] = [
     ("PdLinkCut", Fault::PdPartition),
 ];
 
+impl Fault {
+    /// Returns all faults.
+    pub fn all() -> impl Iterator<Item = Fault> {
+        WEIGHTS.iter().map(|weights| weights.fault)
+    }
+
+    /// Returns how often the fault is drawn, relative to the others.
+    pub(super) fn weight(self) -> u64 {
+        WEIGHTS.iter().find(|weights| weights.fault == self).map_or(0, |weights| weights.any)
+    }
+}
+
 impl FromStr for Fault {
     type Err = String;
 
     /// Parses a variant's name as `Debug` prints it, or an alias.
     fn from_str(name: &str) -> Result<Fault, String> {
-        let found = WEIGHTS.iter().map(|weights| weights.fault).find(|fault| format!("{fault:?}") == name);
+        let found = Fault::all().find(|fault| format!("{fault:?}") == name);
         let alias = || ALIASES.iter().find(|(alias, _)| *alias == name).map(|(_, fault)| *fault);
         found.or_else(alias).ok_or_else(|| format!("unknown fault: {name}"))
     }
@@ -186,16 +198,20 @@ impl FromStr for Fault {
 impl Cluster {
     /// Draws a fault and injects it.
     pub(super) fn inject_fault(&mut self) {
-        self.faults += 1;
-        // A node stops by itself when its engine or its log fails.
-        self.restart_stopped_nodes();
+        self.assert_all_nodes_run();
         let mut index = self.draw_node();
         if self.plan.focus == Focus::Leaders && !self.prng.one_in(4) {
             index = self.hot_key_leader().map_or(index, |leader| leader.node);
         }
-        let node = self.nodes[index].sim;
         let drawn = draw(&mut self.prng, self.plan.focus, self.nodes.len(), self.seed);
-        match self.plan.only_fault.unwrap_or(drawn) {
+        self.inject(self.plan.only_fault.unwrap_or(drawn), index);
+    }
+
+    /// Injects `fault`, on node `index` if it concerns one node.
+    pub(super) fn inject(&mut self, fault: Fault, index: usize) {
+        self.faults += 1;
+        let node = self.nodes[index].sim;
+        match fault {
             Fault::Kill => {
                 self.kill(index);
                 self.wait_ms(0, 2000);
@@ -275,7 +291,7 @@ impl Cluster {
         }
     }
 
-    fn draw_node(&mut self) -> usize {
+    pub(super) fn draw_node(&mut self) -> usize {
         self.prng.below(self.nodes.len() as u64) as usize
     }
 

@@ -179,7 +179,7 @@ pub(super) enum ClientMode {
 pub(super) async fn run(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, mode: ClientMode) {
     let ClientMode::Mixed(pause) = mode else { return probe(seed, history, stop, mode).await };
     let (mut prng, hot_keys) = (Prng::new(seed), &history.hot_keys);
-    let client = Client::arbitrary(PD_ENDPOINTS, &mut prng);
+    let client = history.raw_client(&mut prng);
     let mut seen: [Value; KEYS.len()] = Default::default();
     while !stop.get() {
         let index = prng.below(KEYS.len() as u64) as usize;
@@ -208,7 +208,7 @@ pub(super) async fn run(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, m
 /// Runs a client in one of the modes that use only the first hot key.
 async fn probe(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, mode: ClientMode) {
     let (mut prng, hot_keys) = (Prng::new(seed), &history.hot_keys);
-    let client = Client::arbitrary(PD_ENDPOINTS, &mut prng);
+    let client = history.raw_client(&mut prng);
     client.timeout.set(Duration::from_millis(100));
     // The node drops requests that are past their deadline. Swaps get a long timeout, so that one that a fault stalls
     // on the node still continues afterwards.

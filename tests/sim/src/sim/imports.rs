@@ -1,7 +1,7 @@
 //! Imports in the raw workload. A worker imports its own keys between its other operations, so the checks of its reads
 //! cover the imported values too.
 //!
-//! Some imports are abandoned, sent twice at once, or not staged on one follower. During others, the first node's
+//! Some imports are abandoned, sent twice at once, or not staged on some followers. During others, the first node's
 //! staged files are corrupted. At the end, no staged file may remain.
 
 use std::path::Path;
@@ -11,11 +11,13 @@ use base::Prng;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
 use proto::import_sstpb::SstMeta;
+use proto::metapb::{Peer, PeerRole};
 use shard::staging::ImportConfig;
 
+use super::Feature;
 use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::workload::{History, count};
-use crate::client::{CallResult, Client, Outcome};
+use crate::client::{CallResult, Client, ImportKind, Outcome};
 
 /// The staging directory of every node.
 pub(super) const IMPORT_DIR: &str = "/node/import";
@@ -43,28 +45,46 @@ pub(super) fn draw_config(seed: u64) -> ImportConfig {
 /// `None` if no ingest was sent.
 ///
 /// # Panics
-/// If an import succeeds by naming files that a replica does not have.
+/// If an import succeeds by naming files that no quorum has.
 pub(super) async fn import(
     client: &Client,
     history: &History,
     prng: &mut Prng,
+    kind: ImportKind,
     pairs: &mut Vec<(Bytes, Bytes)>,
 ) -> Option<Outcome<()>> {
-    let (region, leader) = client.import_route(&pairs.first()?.0).await?;
-    pairs.retain(|(key, _)| base::keys::contains(&region.start_key, &region.end_key, key));
+    let (codec, is_raw) = (client.codec, matches!(kind, ImportKind::Raw { .. }));
+    let region_key = |key: &Bytes| if is_raw { codec.region_key(key) } else { base::codec::memcomparable(key) };
+    let (region, leader) = client.import_route(&region_key(&pairs.first()?.0)).await?;
+    pairs.retain(|(key, _)| base::keys::contains(&region.start_key, &region.end_key, &region_key(key)));
+    let request_key = |key: &Bytes| if is_raw { codec.request_key(key) } else { key.clone() };
+    let pairs: &Vec<_> = &pairs.iter().map(|(key, value)| (request_key(key), value.clone())).collect();
     let uuid = [prng.next_u64(), prng.next_u64()].map(u64::to_le_bytes).concat().into();
-    let meta = SstMeta { uuid, region_id: region.id, region_epoch: region.region_epoch, ..Default::default() };
-    // One import in ten is not staged on one follower.
-    let skipped = region.peers.iter().find(|peer| **peer != leader).filter(|_| prng.one_in(10));
-    let peers = region.peers.iter().filter(|peer| Some(*peer) != skipped);
-    let staged = join_all(peers.map(|peer| client.stage(peer.store_id, &meta, pairs))).await;
+    let meta = SstMeta {
+        uuid,
+        region_id: region.id,
+        region_epoch: region.region_epoch,
+        api_version: codec.api_version(),
+        ..Default::default()
+    };
+    // One import in five is not staged on one or two followers.
+    let mut peers = region.peers.clone();
+    prng.shuffle(&mut peers);
+    peers.sort_by_key(|peer| *peer != leader);
+    let skipped = if prng.one_in(5) { prng.range(1, 3) as usize } else { 0 };
+    // A replica without the files needs a snapshot, which it cannot get if the others are corrupt.
+    if !history.plan.has(Feature::SstCorruption) {
+        peers.truncate(peers.len().saturating_sub(skipped).max(1));
+    }
+    let staged = join_all(peers.iter().map(|peer| client.stage_as(kind, peer.store_id, &meta, pairs))).await;
     // One import in ten is abandoned after staging.
     let ssts = staged.into_iter().collect::<Result<Vec<_>, _>>().ok()?.pop().filter(|_| !prng.one_in(10))?;
 
     let (copies, corrupts) = (if prng.one_in(5) { 2 } else { 1 }, prng.one_in(4));
     let delay = Duration::from_micros(200 << prng.below(8));
     let corrupt = async {
-        if corrupts {
+        // Other corruption could hit the only replicas that have the files.
+        if corrupts && !history.plan.has(Feature::SstCorruption) {
             executor::sleep(delay).await;
             history.disks.corrupt_import_files();
         }
@@ -75,7 +95,13 @@ pub(super) async fn import(
     if result == CallResult::Done(()) {
         let bytes: usize = pairs.iter().map(|(key, value)| key.len() + value.len()).sum();
         let is_inline = history.imports.is_some_and(|config| bytes <= config.inline_bytes);
-        assert!(is_inline || skipped.is_none(), "region {} ingested files that {skipped:?} lacks", region.id);
+        let votes = |peers: &[Peer]| {
+            peers.iter().filter(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter)).count()
+        };
+        assert!(
+            is_inline || 2 * votes(&peers) > votes(&region.peers),
+            "{region:?} ingested files that only {peers:?} have"
+        );
         count(&history.imported);
     }
     Some(Outcome { result, unknown_attempts })

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use shard::InjectedBug;
 
-use super::{BUGS_WITH_SCENARIO, Cluster, Fault, Focus, Plan};
+use super::mixed::Mix;
+use super::{BUGS_WITH_SCENARIO, Cluster, Fault, Feature, Focus, Plan};
 
 /// Returns a plan that injects `bug` and is likely to expose it.
 pub fn plan(bug: InjectedBug) -> Plan {
@@ -18,6 +19,7 @@ pub fn plan(bug: InjectedBug) -> Plan {
         | Bug::DestroyWithoutFlush
         | Bug::DestroyKeepsData
         | Bug::ReplayPastDestroy
+        | Bug::DestroyedPeerRegistered
         | Bug::RecoverySkipsIngest => (4, Focus::FaultFree),
         _ if BUGS_WITH_SCENARIO.contains(&bug) => (3, Focus::FaultFree),
         Bug::AckBeforeLog
@@ -94,14 +96,33 @@ fn triggering_fault(bug: InjectedBug) -> Option<Fault> {
     }
 }
 
+/// Returns the features that must meet to expose `bug`, if only mixed runs do.
+fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
+    use Feature::*;
+    Some(match bug {
+        InjectedBug::GcOutlivesSnapshot => &[ApiV2, Raw, Gc, Imports],
+        InjectedBug::ImportKeepsCachedTimestamps => &[ApiV2, Raw, Imports, Cancellation],
+        InjectedBug::GcOvertakesFlashback => &[Tables, Gc, Flashback],
+        InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],
+        InjectedBug::MergeWaitsForCorruptSource => &[Tables, Merges, Operators, Cores, Hibernation, SstCorruption],
+        InjectedBug::RepairIgnoresCorruptFollowers => &[Raw, SstCorruption],
+        _ => return None,
+    })
+}
+
 /// Returns a test of whether a seed panics with `bug` enabled and passes with `bug` disabled. `only_fault` overrides
 /// the plan's field of that name.
 pub fn detector(bug: InjectedBug, only_fault: Option<Fault>) -> impl Fn(u64) -> bool + Sync {
     let plan = plan(bug);
     let plan = Plan { only_fault: only_fault.or(plan.only_fault), ..plan };
     let run = if BUGS_WITH_SCENARIO.contains(&bug) { Cluster::run_scenario } else { run };
-    let fails = move |seed, plan| catch_unwind(AssertUnwindSafe(|| run(Cluster::new(seed, plan), bug))).is_err();
-    move |seed| fails(seed, plan) && !fails(seed, Plan { injected_bug: None, ..plan })
+    let fails = move |seed, injected_bug| match crossing_features(bug) {
+        Some(features) => {
+            Mix { features: features.iter().copied().collect(), injected_bug, ..Mix::draw(seed) }.run().is_err()
+        }
+        None => catch_unwind(AssertUnwindSafe(|| run(Cluster::new(seed, Plan { injected_bug, ..plan }), bug))).is_err(),
+    };
+    move |seed| fails(seed, Some(bug)) && !fails(seed, None)
 }
 
 fn run(cluster: Cluster, _: InjectedBug) {

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use base::{PeerId, RegionId, StoreId};
-use engine::{Engine, data_range};
+use engine::{Engine, RegionView, Tier, data_range};
+use mvcc::Modify;
+use mvcc::raw::{RawSweep, Step};
 use proto::metapb;
-use shard::{StoredPair, StoredPeer, live_data, stored_peers};
+use shard::{StoredPair, StoredPeer, stored_peers};
 
 use super::cluster::ClusterNode;
 
@@ -169,7 +171,8 @@ pub(super) fn compare(nodes: &[NodeView]) -> Result<(u64, u64), String> {
     }
     check_coverage(&regions)?;
     let engines = || nodes.iter().flat_map(|node| &node.engines);
-    let safe_point = engines().map(|engine| engine.gc_context().safe_point()).max().unwrap_or(0);
+    let safe_point =
+        engines().filter_map(|engine| Some(engine.gc_context().safe_points()?.highest())).max().unwrap_or(0);
     let mut pairs = 0;
     for replicas in regions.values() {
         pairs += compare_region(replicas, safe_point)?;
@@ -183,6 +186,26 @@ pub(super) fn compare(nodes: &[NodeView]) -> Result<(u64, u64), String> {
         return Err(format!("the nodes hold {stored} pairs, of which {pairs} are in regions: {outside}"));
     }
     Ok((regions.len() as u64, regions.values().map(|replicas| replicas.len() as u64).sum()))
+}
+
+/// Returns the pairs in a range of engine keys, without the transactional and raw versions that GC may remove.
+fn live_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, String> {
+    let mut pairs = shard::live_data(engine, start, end, safe_point)?;
+    if safe_point == 0 {
+        return Ok(pairs);
+    }
+    let [lower, upper] =
+        [start, end].map(|key| bytes::Bytes::copy_from_slice(base::keys::origin_key(key).unwrap_or_default()));
+    let mut sweep = RawSweep::new(safe_point, &lower, &upper);
+    let view = RegionView::new(engine.snapshot(), Tier::Disk, lower, upper);
+    while sweep.step(&view, u64::MAX, u64::MAX).map_err(|error| error.to_string())? == Step::More {}
+    let garbage = sweep.drain().into_iter().filter_map(|change| match change {
+        Modify::Delete { key, .. } => Some(base::keys::data_key(&key)),
+        Modify::Put { .. } | Modify::DeleteRange { .. } => None,
+    });
+    let garbage: BTreeSet<Vec<u8>> = garbage.collect();
+    pairs.retain(|(_, key, _)| !garbage.contains(&key[..]));
+    Ok(pairs)
 }
 
 /// Describes each engine's first pair that is outside all of the engine's regions.

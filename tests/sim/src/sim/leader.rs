@@ -9,10 +9,10 @@ use bytes::Bytes;
 use proto::metapb;
 
 use super::cluster::Cluster;
-use super::operators;
 use super::pd_group::PD_ENDPOINTS;
 use super::workload::Blocked;
-use crate::client::{CallResult, Client};
+use super::{Feature, hot_keys, operators};
+use crate::client::{CallResult, Client, KeyCodec};
 
 /// How long PD may take to run an operator, and the interval at which the operator is resubmitted.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -70,10 +70,12 @@ impl Cluster {
         is_ready
     }
 
-    /// Returns whether a region has the configured number of peers, all of them voters.
+    /// Returns whether a region has the configured number of voters, and no learner unless rules add one.
     pub(super) fn is_replicated(&self, region: &metapb::Region) -> bool {
-        let is_voter = |peer: &metapb::Peer| peer.role() == metapb::PeerRole::Voter;
-        region.peers.len() as u64 == self.replicas.min(self.nodes.len() as u64) && region.peers.iter().all(is_voter)
+        let voters = region.peers.iter().filter(|peer| peer.role() == metapb::PeerRole::Voter).count();
+        let may_have_learners = self.plan.has(Feature::Learners) || self.plan.has(Feature::Rules);
+        voters as u64 == self.replicas.min(self.nodes.len() as u64)
+            && (may_have_learners || voters == region.peers.len())
     }
 
     /// Returns the position of node `index`'s peer among the peers of `key`'s region.
@@ -87,8 +89,10 @@ impl Cluster {
     pub(super) fn try_leader_read(&self, index: usize) -> bool {
         let key = Bytes::from(self.hot_key());
         let Some(peer) = self.find_peer(&key, index) else { return false };
+        let codec = self.plan.codec();
+        let key = if codec == KeyCodec::V2 { hot_keys::KEYS[0].into() } else { key };
         let read = async move {
-            let client = Client::new(PD_ENDPOINTS);
+            let client = Client::new(PD_ENDPOINTS).with_codec(codec);
             client.timeout.set(READ_TIMEOUT);
             client.read_once(&key, Some(peer), false).await
         };

@@ -106,7 +106,7 @@ impl Cluster {
         self.blocked.set(Blocked::Nothing);
     }
 
-    fn has_three_voters_everywhere(&self) -> bool {
+    pub(super) fn has_three_voters_everywhere(&self) -> bool {
         let views = self.views();
         let is_voter = |peer: &&Peer| matches!(peer.role(), PeerRole::Voter | PeerRole::DemotingVoter);
         // A peer that a split creates exists only once its store has applied the split or received a snapshot.

@@ -12,6 +12,8 @@ mod durability;
 mod engines;
 mod failure_scenarios;
 mod faults;
+mod features;
+mod gc_holds;
 mod hibernation_scenarios;
 mod hot_keys;
 mod import_scenarios;
@@ -21,13 +23,16 @@ mod invariants;
 mod leader;
 mod liveness_scenarios;
 mod log_corruption;
+pub mod mixed;
 mod multi_step_faults;
+mod node_config;
 mod operators;
 mod partial_failures;
 mod pd_group;
 mod pd_recovery_scenarios;
 mod quorum_loss;
 mod quorum_loss_scenario;
+mod raw_model;
 mod repair_scenarios;
 mod rules;
 mod scenarios;
@@ -40,11 +45,15 @@ mod workload;
 use std::time::Duration;
 
 use base::Prng;
+use base::codec::memcomparable;
 use shard::InjectedBug;
+
+use crate::client::KeyCodec;
 
 pub use cluster::Cluster;
 pub use engines::start_fault_free_node;
 pub use faults::{Fault, LEGACY_SEED_LIMIT};
+pub use features::{Feature, Features};
 pub use import_scenarios::{FileLoss, Sequel};
 pub use quorum_loss::run_quorum_loss;
 pub use repair_scenarios::RepairLayout;
@@ -86,6 +95,8 @@ pub struct Plan {
     pub txn: bool,
     /// Whether the raw workload includes imports.
     pub imports: bool,
+    /// The features of a [mixed] run. Empty in other runs.
+    pub features: Features,
     /// Selects the fault weights and the client mix.
     pub focus: Focus,
     /// If set, the only fault that is injected.
@@ -106,6 +117,7 @@ impl Default for Plan {
             rules: false,
             txn: false,
             imports: false,
+            features: Features::default(),
             focus: Focus::Any,
             only_fault: None,
             injected_bug: None,
@@ -124,6 +136,46 @@ impl Plan {
         let merges = prng.one_in(2);
         let pd_members = if seed >= LEGACY_SEED_LIMIT && prng.one_in(2) { 3 } else { 1 };
         Plan { nodes, pd_members, focus, operations, duration, merges, ..Plan::default() }
+    }
+
+    fn has(&self, feature: Feature) -> bool {
+        self.features.has(feature)
+    }
+
+    fn is_mixed(&self) -> bool {
+        self.features != Features::default()
+    }
+
+    /// Returns whether the raw workload runs.
+    fn has_raw(&self) -> bool {
+        if self.is_mixed() { self.has(Feature::Raw) } else { !self.txn }
+    }
+
+    fn codec(&self) -> KeyCodec {
+        if self.has(Feature::ApiV2) { KeyCodec::V2 } else { KeyCodec::V1 }
+    }
+
+    /// Returns in how many attempts clients cancel one, or 0.
+    fn cancel_one_in(&self) -> u64 {
+        if self.has(Feature::Cancellation) { 15 } else { 0 }
+    }
+
+    /// Draws a region bound among the keys of the workloads.
+    fn draw_bound(&self, prng: &mut Prng) -> Vec<u8> {
+        let mut bounds = Vec::new();
+        if self.has_raw() {
+            bounds.push(self.codec().region_key(format!("key-{:05}", prng.below(150)).as_bytes()));
+        }
+        if self.has(Feature::Raw) {
+            bounds.push(self.codec().region_key(format!("own-{}-{:03}", prng.below(2), prng.below(12)).as_bytes()));
+        }
+        if self.txn {
+            bounds.push(memcomparable(format!("t{:02}-", prng.below(100)).as_bytes()));
+        }
+        if self.has(Feature::Tables) {
+            bounds.push(memcomparable(&txn::draw_table_key(self, prng)));
+        }
+        bounds.swap_remove(prng.below(bounds.len() as u64) as usize)
     }
 
     /// Switches the plan to transactions. Lowers the minimums, because a transaction takes as long as ten operations.

@@ -10,9 +10,9 @@ use executor::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use executor::net::TcpStream;
 use proto::metapb;
 
-use super::Plan;
 use super::pd_group::{PD_ENDPOINTS, PD_MACHINES, pd_address};
 use super::workload::{Blocked, History, count};
+use super::{Feature, Plan};
 use crate::client::Client;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,7 +44,10 @@ fn draw_operator(prng: &mut Prng, regions: &[metapb::Region], stores: &[u64], pl
     let peer_store = region.peers[draw_index(region.peers.len())].store_id;
     match draw_index(if plan.merges { 10 } else { 8 }) {
         0..=2 => format!(r#"{{"name":"transfer-leader","region_id":{id},"to_store_id":{peer_store}}}"#),
-        3 => format!(r#"{{"name":"remove-peer","region_id":{id},"store_id":{peer_store}}}"#),
+        // The peer could be the last intact one.
+        3 if !plan.has(Feature::SstCorruption) => {
+            format!(r#"{{"name":"remove-peer","region_id":{id},"store_id":{peer_store}}}"#)
+        }
         4 => format!(r#"{{"name":"add-peer","region_id":{id},"store_id":{store}}}"#),
         5 => {
             format!(r#"{{"name":"transfer-peer","region_id":{id},"from_store_id":{peer_store},"to_store_id":{store}}}"#)
@@ -53,11 +56,9 @@ fn draw_operator(prng: &mut Prng, regions: &[metapb::Region], stores: &[u64], pl
         8 => format!(r#"{{"name":"merge-region","source_region_id":{id},"target_region_id":{}}}"#, next.id),
         9 => format!(r#"{{"name":"merge-region","source_region_id":{},"target_region_id":{id}}}"#, next.id),
         _ => {
-            let key = match plan.txn {
-                false => format!("key-{:05}", draw_index(150)).into_bytes(),
-                true => base::codec::memcomparable(format!("{:02}-", draw_index(100)).as_bytes()),
-            };
-            split(id, &key)
+            let key = plan.draw_bound(prng);
+            let owner = regions.iter().find(|region| base::keys::contains(&region.start_key, &region.end_key, &key));
+            split(owner.filter(|_| plan.is_mixed()).map_or(id, |region| region.id), &key)
         }
     }
 }

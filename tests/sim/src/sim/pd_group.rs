@@ -132,8 +132,8 @@ impl Cluster {
             },
             schedule: pd::schedule::ScheduleConfig {
                 merge_schedule_limit: if self.plan.merges { 8 } else { 0 },
-                split_merge_interval: Duration::from_secs(5),
-                max_merge_region_keys: 60,
+                split_merge_interval: Duration::from_secs(if self.plan.is_mixed() { 2 } else { 5 }),
+                max_merge_region_keys: if self.plan.is_mixed() { 30 } else { 60 },
                 max_replicas: self.replicas,
                 leader_schedule_limit: balancing,
                 region_schedule_limit: balancing,

@@ -24,6 +24,7 @@ use super::{Focus, Plan, Report, operators};
 use crate::client::{CallResult, Client};
 
 pub(super) const PATH: &str = "/pd/api/v1/admin/unsafe/remove-failed-stores";
+const NO_MOVES: &str = r#"{"region-schedule-limit":0,"merge-schedule-limit":0}"#;
 const WRITERS: u64 = 3;
 /// Longer than PD takes to consider a store disconnected, and than a removed peer takes to find out.
 pub(super) const SILENCE: Duration = Duration::from_secs(30);
@@ -102,6 +103,21 @@ impl Cluster {
             replicas,
             ..Report::default()
         }
+    }
+
+    /// Loses all nodes but one that has a replica of every region, if there is one, and recovers. The replicas must be
+    /// equal, so that no write may be lost.
+    pub(super) fn recover_from_one_node(&mut self) {
+        self.call_pd("POST", "/pd/api/v1/config".into(), NO_MOVES.into());
+        self.call_pd("DELETE", "/pd/api/v1/operators".into(), String::new());
+        let (regions, _) = self.run_until_ok(LIMIT, invariants::compare);
+        let Some(index) = self.views().iter().rposition(|view| view.regions().len() as u64 == regions) else { return };
+        let survivor = self.nodes.remove(index);
+        let lost = std::mem::replace(&mut self.nodes, vec![survivor]);
+        lost.iter().for_each(|node| self.sim.kill(node.sim));
+        self.run_for(SILENCE);
+        self.recover(&lost.iter().map(|node| node.serving_store.load(Ordering::Relaxed)).collect::<Vec<_>>());
+        base::rare::reached("unsafe recovery from one node");
     }
 
     /// Takes at least two nodes out of the cluster. They are killed or, in some runs, keep running among themselves.

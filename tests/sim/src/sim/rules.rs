@@ -6,13 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base::Prng;
-use base::codec::memcomparable;
+use base::codec::{decode_memcomparable, memcomparable};
 use proto::metapb::{self, PeerRole};
 
-use super::Cluster;
 use super::operators::{self, hex, http_request};
 use super::pd_group::PD_ENDPOINTS;
 use super::workload::{Blocked, History, count};
+use super::{Cluster, Feature, Plan};
 use crate::client::Client;
 
 const PAUSE_MAX_MS: u64 = 15_000;
@@ -28,6 +28,8 @@ struct Policy {
     /// Whether the other voters must not lead.
     has_followers: bool,
     learner_node: Option<usize>,
+    /// Whether a rule of another group gives every region a learner.
+    adds_any_learner: bool,
     voters: usize,
 }
 
@@ -36,19 +38,22 @@ struct Policy {
 struct Shape {
     nodes: usize,
     voters: usize,
-    is_txn: bool,
+    plan: Plan,
 }
 
 impl Policy {
-    fn draw(prng: &mut Prng, Shape { nodes, voters, is_txn }: Shape) -> Policy {
-        let key = if is_txn { format!("{:02}-", prng.below(4) * 25) } else { format!("key-{:05}", prng.below(4) * 40) };
+    fn draw(prng: &mut Prng, Shape { nodes, voters, plan }: Shape) -> Policy {
+        // PD accepts only encoded keys, and raw keys of API V1 are not encoded.
+        let bound = plan.draw_bound(prng);
+        let start = if decode_memcomparable(&bound).is_ok() { bound } else { memcomparable(&bound) };
         let mut order: Vec<usize> = (0..nodes).collect();
         prng.shuffle(&mut order);
         Policy {
-            start: if prng.one_in(3) { Vec::new() } else { memcomparable(key.as_bytes()) },
+            start: if prng.one_in(3) { Vec::new() } else { start },
             leader_node: order[0],
             has_followers: prng.one_in(2),
-            learner_node: order.get(voters).copied().filter(|_| prng.one_in(2)),
+            learner_node: order.get(voters).copied().filter(|_| !plan.has(Feature::Learners) && prng.one_in(2)),
+            adds_any_learner: plan.has(Feature::Learners),
             voters,
         }
     }
@@ -81,7 +86,9 @@ impl Policy {
             true => leader == stores[self.leader_node],
             false => !region.end_key.is_empty() && region.end_key <= self.start,
         };
-        if is_placed && on(PeerRole::Voter).count() == self.voters && on(PeerRole::Learner).eq(learner) {
+        let learners = on(PeerRole::Learner);
+        let has_learners = if self.adds_any_learner { learners.count() == 1 } else { learners.eq(learner) };
+        if is_placed && on(PeerRole::Voter).count() == self.voters && has_learners {
             return Ok(());
         }
         Err(format!("{region:?}, led by store {leader}, breaks {self:?} on stores {stores:?}"))
@@ -90,7 +97,7 @@ impl Policy {
 
 impl Cluster {
     fn shape(&self) -> Shape {
-        Shape { nodes: self.nodes.len(), voters: self.replicas as usize, is_txn: self.plan.txn }
+        Shape { nodes: self.nodes.len(), voters: self.replicas as usize, plan: self.plan }
     }
 
     /// Starts the task that changes the rules, if the plan has rules. Returns the number of tasks started.
@@ -101,14 +108,26 @@ impl Cluster {
         let (mut prng, shape) = (self.prng.fork(), self.shape());
         self.sim.spawn_on(self.client, async move {
             while !stop.get() {
-                executor::sleep(Duration::from_millis(prng.below(PAUSE_MAX_MS))).await;
                 if history.blocked.get() == Blocked::Nothing {
                     Policy::draw(&mut prng, shape).post().await;
+                }
+                let next = executor::now() + Duration::from_millis(prng.below(PAUSE_MAX_MS));
+                while !stop.get() && executor::now() < next {
+                    executor::sleep(CHECK_INTERVAL).await;
                 }
             }
             count(&history.workers_done);
         });
         1
+    }
+
+    /// Gives every region a learner, whatever other rules are set.
+    pub(super) fn add_learner_rule(&self) {
+        let bundle = r#"{"group_index":2,"rules":[{"id":"learner","role":"learner","count":1}]}"#;
+        self.retry_until_some("accept the learner rule", async move |_| {
+            let request = http_request("POST /pd/api/v1/config/placement-rule/learners", bundle);
+            executor::timeout(TIMEOUT, request).await.ok()?.ok()?.then_some(())
+        });
     }
 
     /// Sets a last policy, and waits until every region meets it.

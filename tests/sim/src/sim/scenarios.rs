@@ -17,7 +17,7 @@ use super::{invariants, operators};
 use crate::client::CallResult;
 
 /// The injected bugs that have a scenario.
-pub const BUGS_WITH_SCENARIO: [InjectedBug; 24] = [
+pub const BUGS_WITH_SCENARIO: [InjectedBug; 25] = [
     InjectedBug::LeaseIgnoresSuspend,
     InjectedBug::LogRecyclingDropsHardState,
     InjectedBug::SplitBeforeRecord,
@@ -42,6 +42,7 @@ pub const BUGS_WITH_SCENARIO: [InjectedBug; 24] = [
     InjectedBug::HibernationIgnoresLostLeader,
     InjectedBug::HibernationIgnoresMissedRemoval,
     InjectedBug::PendingSplitIgnored,
+    InjectedBug::DestroyedPeerRegistered,
 ];
 
 /// Number of lifecycle events (splits, and creations or destructions of peers) that one scenario interrupts.
@@ -87,6 +88,7 @@ impl Cluster {
             InjectedBug::HibernationIgnoresLostLeader => self.kill_hibernating_leader(),
             InjectedBug::HibernationIgnoresMissedRemoval => self.remove_isolated_hibernating_peer(),
             InjectedBug::PendingSplitIgnored => self.split_with_a_slow_follower(),
+            InjectedBug::DestroyedPeerRegistered => self.report_snapshot_late(),
             _ => self.run_txn_scenario(bug),
         }
     }
@@ -116,6 +118,30 @@ impl Cluster {
         self.split_at(b"second", RECOVERY_LIMIT);
         self.wait_until_replicated();
         assert_eq!(self.shard_metric("snapshots_sent_total"), snapshots, "seed {}: a needless snapshot", self.seed);
+    }
+
+    /// The task that has received a snapshot pauses until its peer is removed again. The node must still accept another
+    /// region in that range.
+    fn report_snapshot_late(&mut self) {
+        self.nodes.iter_mut().for_each(|node| node.config.shard.leader_missing_timeout = Duration::from_secs(2));
+        self.start_scenario();
+        let region = self.region_of(b"first").id;
+        let spare =
+            (0..self.nodes.len()).find(|index| self.find_peer(b"first", *index).is_none()).expect("a fourth node");
+        let (other, machine) = ((spare + 1) % self.nodes.len(), self.nodes[spare].sim);
+        self.trigger_event(&self.transfer_peer_operator(region, other, spare), spare);
+        self.sim.delay_background_tasks(machine, 1, EVENT_LIMIT);
+        self.run_for(Duration::from_millis(1));
+        self.sim.delay_background_tasks(machine, 0, Duration::ZERO);
+        self.block_on(RECOVERY_LIMIT, operators::cancel_all()).expect("PD responds");
+        let store = self.nodes[spare].serving_store.load(Ordering::Relaxed);
+        self.trigger_event(&format!(r#"{{"name":"remove-peer","region_id":{region},"store_id":{store}}}"#), spare);
+        self.run_for(EVENT_LIMIT);
+        self.split_at(b"second", RECOVERY_LIMIT);
+        self.wait_until_replicated();
+        if self.find_peer(b"first", spare).is_none() {
+            self.trigger_event(&self.transfer_peer_operator(self.region_of(b"first").id, other, spare), spare);
+        }
     }
 
     /// Splits regions and moves peers between nodes. Each time, an involved node crashes as soon as its set of peers

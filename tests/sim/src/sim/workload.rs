@@ -14,11 +14,14 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use shard::staging::ImportConfig;
 
+use super::backup_client::{self, Mode, Selection};
 use super::durability::Disks;
+use super::gc_holds::GcHolds;
 use super::hot_keys::HotKeys;
-use super::imports;
 use super::pd_group::PD_ENDPOINTS;
-use crate::client::{CallResult, Client, Outcome};
+use super::raw_model::RawModel;
+use super::{Feature, Plan, imports};
+use crate::client::{CallResult, Client, ImportKind, KeyCodec, Outcome};
 
 const KEYS_PER_WORKER: u64 = 150;
 const COUNTERS: u64 = 3;
@@ -27,20 +30,10 @@ const PRIVATE_KEYS: u64 = 60;
 /// Calls that a worker sometimes issues at once, so that they share a message of the batch stream.
 const BATCHED_CALLS: usize = 4;
 
-/// The values that one key may hold.
-#[derive(Clone, Debug, Default)]
-struct Expected {
-    /// The last acknowledged value. `None` means deleted or never written.
-    acknowledged: Option<Bytes>,
-    /// The values of writes with an unknown outcome. Any of them may be stored now or appear later.
-    in_doubt: BTreeSet<Option<Bytes>>,
-}
-
-impl Expected {
-    fn allows(&self, found: &Option<Bytes>) -> bool {
-        self.acknowledged == *found || self.in_doubt.contains(found)
-    }
-}
+/// TTLs in seconds, and the step of the nodes' clocks at the end of a run, which only the long TTL outlasts.
+const SHORT_TTL: u64 = 3;
+const LONG_TTL: u64 = 1_000_000;
+pub(super) const EXPIRY_STEP: Duration = Duration::from_secs(3600);
 
 /// The client activity that is suspended, so that a multi-step fault finds the cluster in the state that it needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -79,7 +72,9 @@ pub(super) struct History {
     pub(super) timestamps: Cell<u64>,
     /// The highest timestamp received.
     highest_timestamp: Cell<u64>,
-    keys: RefCell<BTreeMap<Bytes, Expected>>,
+    pub(super) plan: Plan,
+    pub(super) gc_holds: GcHolds,
+    pub(super) keys: RawModel,
     /// Per counter: acknowledged increments, and increments in doubt.
     counters: RefCell<BTreeMap<Bytes, (u64, u64)>>,
 }
@@ -89,8 +84,12 @@ pub(super) fn count(cell: &Cell<u64>) {
 }
 
 impl History {
-    pub(super) fn new(disks: Disks, blocked: Rc<Cell<Blocked>>, imports: Option<ImportConfig>) -> History {
-        History { disks, blocked, imports, ..History::default() }
+    pub(super) fn new(disks: Disks, blocked: Rc<Cell<Blocked>>, imports: Option<ImportConfig>, plan: Plan) -> History {
+        History { disks, blocked, imports, plan, ..History::default() }
+    }
+
+    pub(super) fn raw_client(&self, prng: &mut Prng) -> Client {
+        Client::arbitrary(PD_ENDPOINTS, prng).with_codec(self.plan.codec()).cancelling(self.plan.cancel_one_in())
     }
 
     /// Compares a scan of the whole cluster with the model.
@@ -102,11 +101,9 @@ impl History {
             return Err(format!("a scan returned {:?} before {:?}", pair[0].0, pair[1].0));
         }
         let found: BTreeMap<&Bytes, &Bytes> = pairs.iter().map(|(key, value)| (key, value)).collect();
-        for (key, expected) in self.keys.borrow().iter() {
-            let actual = found.get(key).map(|value| (*value).clone());
-            if !expected.allows(&actual) {
-                return Err(format!("{key:?} is {actual:?}, expected {expected:?}"));
-            }
+        let written = self.keys.written(..);
+        for key in &written {
+            self.keys.observe(key, found.get(key).copied())?;
         }
         for (key, (acknowledged, in_doubt)) in self.counters.borrow().iter() {
             let actual = found.get(key).map_or(0, |value| number(value));
@@ -117,9 +114,7 @@ impl History {
             }
         }
         let unexpected = found.keys().filter(|key| {
-            !HotKeys::is_key(key)
-                && !self.keys.borrow().contains_key(**key)
-                && !self.counters.borrow().contains_key(**key)
+            !HotKeys::is_key(key) && !written.contains(**key) && !self.counters.borrow().contains_key(**key)
         });
         match unexpected.count() {
             0 => Ok(()),
@@ -146,7 +141,7 @@ impl Worker {
     }
 
     pub(super) async fn run(mut self) {
-        let client = Client::arbitrary(PD_ENDPOINTS, &mut self.prng);
+        let client = self.history.raw_client(&mut self.prng);
         while !self.stop.get() {
             if self.history.blocked.get() != Blocked::All {
                 self.operation(&client).await;
@@ -161,14 +156,28 @@ impl Worker {
 
     fn key(&mut self) -> Bytes {
         // Workers' keys are interleaved, so that every region sees all workers.
-        match self.prng.one_in(4) {
+        match self.prng.one_in(if self.history.plan.is_mixed() { 2 } else { 4 }) {
             true => self.private_key(),
             false => format!("key-{:05}-{}", self.prng.below(KEYS_PER_WORKER), self.number).into(),
         }
     }
 
     fn private_key(&mut self) -> Bytes {
-        format!("own-{}-{:03}", self.number, self.prng.below(PRIVATE_KEYS)).into()
+        // A short run needs few keys, so that each has several versions.
+        let keys = if self.history.plan.is_mixed() { PRIVATE_KEYS / 5 } else { PRIVATE_KEYS };
+        format!("own-{}-{:03}", self.number, self.prng.below(keys)).into()
+    }
+
+    /// Draws the TTL of new values.
+    fn ttl(&mut self, pairs: &[(Bytes, Bytes)]) -> u64 {
+        if !self.history.plan.has(Feature::Ttl) {
+            return 0;
+        }
+        let ttl = [0, SHORT_TTL, LONG_TTL][self.prng.below(3) as usize];
+        if ttl == SHORT_TTL {
+            pairs.iter().for_each(|(_, value)| self.history.keys.let_expire(value));
+        }
+        ttl
     }
 
     fn value(&mut self) -> Bytes {
@@ -180,7 +189,11 @@ impl Worker {
     async fn operation(&mut self, client: &Client) {
         match self.prng.below(30) {
             0..=20 | 22 if self.history.blocked.get() != Blocked::Nothing => self.read(client, 1).await,
-            0..=3 if self.history.imports.is_some() => self.import(client).await,
+            0..=3 if self.history.imports.is_some() => Box::pin(self.import(client)).await,
+            4..=6 if self.history.plan.has(Feature::Gc) => self.leave_garbage(client).await,
+            7 if self.history.plan.has(Feature::Backups) && self.number == 0 => {
+                Box::pin(self.back_up_and_restore(client)).await
+            }
             0..=13 => self.put(client, 1).await,
             14 => self.put(client, BATCHED_CALLS).await,
             15..=17 => {
@@ -202,12 +215,27 @@ impl Worker {
 
     async fn put(&mut self, client: &Client, count: usize) {
         let pairs: Vec<(Bytes, Bytes)> = self.keys(count).into_iter().map(|key| (key, self.value())).collect();
-        let worker = &*self;
+        self.put_pairs(client, pairs).await;
+    }
+
+    async fn put_pairs(&mut self, client: &Client, pairs: Vec<(Bytes, Bytes)>) {
+        let (ttl, worker) = (self.ttl(&pairs), &*self);
         join_all(pairs.into_iter().map(async |(key, value)| {
-            let outcome = client.put(&key, &value).await;
+            let outcome = client.put_with_ttl(&key, &value, ttl).await;
             worker.record_write(key, Some(value), &outcome);
         }))
         .await;
+    }
+
+    /// Writes a key several times, and deletes it.
+    async fn leave_garbage(&mut self, client: &Client) {
+        let key = self.key();
+        for _ in 0..self.prng.range(1, 5) {
+            let pairs = vec![(key.clone(), self.value())];
+            self.put_pairs(client, pairs).await;
+        }
+        let outcome = client.delete(&key).await;
+        self.record_write(key, None, &outcome);
     }
 
     async fn import(&mut self, client: &Client) {
@@ -216,38 +244,81 @@ impl Worker {
             if self.prng.one_in(2) { self.keys(20) } else { (0..8).map(|_| self.private_key()).collect() };
         let skipped = self.prng.below(keys.len() as u64) as usize / 2;
         let mut pairs: Vec<(Bytes, Bytes)> = keys.into_iter().skip(skipped).map(|key| (key, self.value())).collect();
-        let Some(outcome) = imports::import(client, &self.history, &mut self.prng, &mut pairs).await else { return };
-        pairs.into_iter().for_each(|(key, value)| self.record_write(key, Some(value), &outcome));
+        let hold = self.history.gc_holds.hold();
+        let Ok(ts) = (if client.codec == KeyCodec::V2 { client.pd.timestamp().await } else { Ok(0) }) else { return };
+        let kind = ImportKind::Raw { ts, ttl: self.ttl(&pairs) };
+        let Some(outcome) = imports::import(client, &self.history, &mut self.prng, kind, &mut pairs).await else {
+            return;
+        };
+        pairs.iter().for_each(|(key, value)| self.record_write(key.clone(), Some(value.clone()), &outcome));
+        if outcome.unknown_attempts > 0 {
+            hold.keep();
+        }
+        if self.history.plan.is_mixed() && self.prng.one_in(2) {
+            executor::sleep(Duration::from_millis(self.prng.below(100))).await;
+            self.update(client, pairs.swap_remove(0).0).await;
+        }
+    }
+
+    /// Backs up a private range, changes keys, and restores the range.
+    async fn back_up_and_restore(&mut self, client: &Client) {
+        let (history, (start, end)) = (self.history.clone(), self.range());
+        let keys = history.keys.written(start.clone()..end.clone());
+        let saved: Vec<_> = keys.iter().map(|key| (key.clone(), history.keys.possible(key))).collect();
+        let selection =
+            Selection { keyspace: None, start: client.codec.request_key(&start), end: client.codec.request_key(&end) };
+        let location = format!("raw-{}", self.prng.next_u64());
+        if keys.is_empty() || backup_client::back_up(&location, Mode::Raw, selection).await.is_err() {
+            return;
+        }
+        self.put(client, BATCHED_CALLS).await;
+        self.delete_range(client).await;
+        let hold = history.gc_holds.hold();
+        let is_done = backup_client::restore(&location, true).await.is_ok();
+        if is_done {
+            base::rare::reached("raw range restored");
+        } else {
+            hold.keep();
+        }
+        saved.into_iter().for_each(|(key, values)| history.keys.record_restore(key, values, is_done));
+        self.read_keys(client, keys).await;
+    }
+
+    /// Reads a key, overwrites it, and reads it again.
+    async fn update(&mut self, client: &Client, key: Bytes) {
+        self.read_keys(client, [key.clone()].into()).await;
+        let pairs = vec![(key.clone(), self.value())];
+        self.put_pairs(client, pairs).await;
+        self.read_keys(client, [key].into()).await;
     }
 
     fn record_write(&self, key: Bytes, value: Option<Bytes>, outcome: &Outcome<()>) {
-        let mut keys = self.history.keys.borrow_mut();
-        let expected = keys.entry(key.clone()).or_default();
         if outcome.unknown_attempts > 0 {
             count(&self.history.unknown);
-            expected.in_doubt.insert(value.clone());
         }
         if outcome.result == CallResult::Done(()) {
             count(&self.history.acknowledged);
             if let Some(value) = &value {
-                self.history.disks.on_acknowledged(&key, value);
+                self.history.disks.on_acknowledged(&self.history.plan.codec().region_key(&key), value);
             }
-            expected.acknowledged = value;
         }
+        self.history.keys.record(key, value, outcome);
     }
 
     async fn read(&mut self, client: &Client, count: usize) {
         let keys = self.keys(count);
+        self.read_keys(client, keys).await;
+    }
+
+    async fn read_keys(&mut self, client: &Client, keys: BTreeSet<Bytes>) {
         // A worker's acknowledged writes must be visible at every peer.
         let replica = self.prng.one_in(3).then(|| self.prng.below(60) as usize);
         let history = &self.history;
         join_all(keys.into_iter().map(async |key| {
             let CallResult::Done(found) = client.get(&key, replica).await else { return };
-            let expected = history.keys.borrow().get(&key).cloned().unwrap_or_default();
-            assert!(
-                expected.allows(&found),
-                "{key:?} reads as {found:?} (replica: {replica:?}), expected {expected:?}"
-            );
+            if let Err(violation) = history.keys.observe(&key, found.as_ref()) {
+                panic!("a get (replica: {replica:?}): {violation}");
+            }
         }))
         .await;
     }
@@ -262,12 +333,14 @@ impl Worker {
         if start == end {
             return;
         }
-        let CallResult::Done(pairs) = client.scan(&start, &end).await else { return };
+        let reverse = self.prng.one_in(2);
+        let CallResult::Done(pairs) = client.scan_regions(&start, &end, reverse).await else { return };
         assert!(pairs.windows(2).all(|pair| pair[0].0 < pair[1].0), "a scan is out of order: {pairs:?}");
         let mut found: BTreeMap<Bytes, Bytes> = pairs.into_iter().collect();
-        for (key, expected) in self.history.keys.borrow().range(start.clone()..end.clone()) {
-            let actual = found.remove(key);
-            assert!(expected.allows(&actual), "{key:?} scans as {actual:?}, expected {expected:?}");
+        for key in self.history.keys.written(start.clone()..end.clone()) {
+            if let Err(violation) = self.history.keys.observe(&key, found.remove(&key).as_ref()) {
+                panic!("a scan (reverse: {reverse}): {violation}");
+            }
         }
         assert!(found.is_empty(), "keys from {start:?} to {end:?} that were never written: {found:?}");
     }

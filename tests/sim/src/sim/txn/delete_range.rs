@@ -22,7 +22,8 @@ const KEYS: u64 = 8;
 const ATTEMPTS: u32 = 30;
 const PAUSE_MS: u64 = 500;
 /// A quarter of the deletes are duplicated at once, and half are duplicated after a delay.
-const RPC_FAULTS: RpcFaults = RpcFaults { duplicate_one_in: 4, delay_one_in: 2, delay_ms_max: u64::MAX };
+const RPC_FAULTS: RpcFaults =
+    RpcFaults { duplicate_one_in: 4, delay_one_in: 2, delay_ms_max: u64::MAX, cancel_one_in: 0 };
 
 /// The expected contents of all ranges of a run.
 #[derive(Default)]
@@ -32,15 +33,15 @@ pub(super) struct DeleteRangeWorkload {
     in_doubt: RefCell<BTreeSet<Bytes>>,
 }
 
-/// Returns a range's start key, which also ends the previous range. It sorts above the keys of all other workloads.
+/// Returns a range's start key, which also ends the previous range. It sorts above the keys of the transactions.
 fn start(range: u64) -> Bytes {
-    format!("A{range:06}").into()
+    format!("tA{range:06}").into()
 }
 
 impl DeleteRangeWorkload {
     /// Returns bounds that cover all ranges.
     pub(super) fn bounds() -> (Bytes, Bytes) {
-        ("A".into(), "B".into())
+        ("tA".into(), "tB".into())
     }
 
     /// Writes one range after another, and deletes the previous one each time.
@@ -59,7 +60,7 @@ impl DeleteRangeWorkload {
             if history.blocked.get() == Blocked::Nothing {
                 range += 1;
                 for number in 0..KEYS {
-                    self.write(&writer, format!("A{range:06}-{number}").into()).await;
+                    self.write(&writer, format!("tA{range:06}-{number}").into()).await;
                 }
                 self.remove(&remover, range - 1).await;
                 self.verify(&writer).await;

@@ -14,16 +14,31 @@ use super::history::TxnHistory;
 use super::requests::{RpcError, TxnClient};
 use super::run::{resolve_all, verify_outcome};
 use crate::sim::workload::{Blocked, History, count};
+use crate::sim::{Feature, Plan};
 
-/// The minimum age of the safe point. Historical reads and requests in flight use newer timestamps.
-pub(in crate::sim) const GC_LIFE_TIME: Duration = Duration::from_secs(12);
-const INTERVAL: Duration = Duration::from_secs(3);
+/// Returns the minimum age of the safe point.
+pub(in crate::sim) fn gc_life_time(plan: &Plan) -> Duration {
+    Duration::from_secs(if plan.is_mixed() { 1 } else { 12 })
+}
 
 /// Who advances the safe point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::sim) enum GcDriver {
     Client,
     Nodes,
+}
+
+impl GcDriver {
+    /// Returns the driver of a run, or `None` if it has no GC.
+    pub(in crate::sim) fn of(seed: u64, plan: &Plan) -> Option<GcDriver> {
+        match seed % 6 {
+            _ if plan.has(Feature::NodeGc) => Some(GcDriver::Nodes),
+            _ if plan.is_mixed() => plan.has(Feature::Gc).then_some(GcDriver::Client),
+            2 if plan.txn => Some(GcDriver::Client),
+            5 if plan.txn => Some(GcDriver::Nodes),
+            _ => None,
+        }
+    }
 }
 
 /// Periodically advances the safe point, or lets the nodes advance it.
@@ -34,27 +49,28 @@ pub(super) async fn run(
     history: Rc<History>,
     stop: Rc<Cell<bool>>,
 ) {
+    let interval = gc_life_time(&history.plan) / 4;
     while txns.awaits_hold.get() && !stop.get() {
-        match hold_safe_point(&client, &txns).await {
+        match hold_safe_point(&client, &txns, &history).await {
             Ok(true) => txns.awaits_hold.set(false),
-            Ok(false) | Err(_) => executor::sleep(INTERVAL / 10).await,
+            Ok(false) | Err(_) => executor::sleep(interval / 10).await,
         }
     }
     while !stop.get() {
-        executor::sleep(INTERVAL).await;
+        executor::sleep(interval).await;
         if history.blocked.get() == Blocked::Nothing {
             // The next round retries after an error.
-            drop(advance(driver, &client, &txns, &stop).await);
+            drop(advance(driver, &client, &txns, &history, &stop).await);
         }
     }
     count(&history.workers_done);
 }
 
 /// Sets the first service safe point. Returns whether PD has accepted it.
-async fn hold_safe_point(client: &TxnClient, txns: &TxnHistory) -> Result<bool, RpcError> {
+async fn hold_safe_point(client: &TxnClient, txns: &TxnHistory, history: &History) -> Result<bool, RpcError> {
     // The margin covers reads of past versions.
-    let recent = client.timestamp().await?.saturating_sub((GC_LIFE_TIME.as_millis() as u64 / 2) << 18);
-    set_service_safe_point(client, txns, recent).await
+    let recent = client.timestamp().await?.saturating_sub((gc_life_time(&history.plan).as_millis() as u64 / 2) << 18);
+    set_service_safe_point(client, txns, history.gc_holds.advance(recent)).await
 }
 
 async fn set_service_safe_point(client: &TxnClient, txns: &TxnHistory, safe_point: u64) -> Result<bool, RpcError> {
@@ -64,11 +80,16 @@ async fn set_service_safe_point(client: &TxnClient, txns: &TxnHistory, safe_poin
 }
 
 /// Verifies the outcomes of the transactions up to a new safe point, and then lets GC advance to it.
-async fn advance(driver: GcDriver, client: &TxnClient, txns: &TxnHistory, stop: &Cell<bool>) -> Result<(), RpcError> {
-    let lagged_ts = client.timestamp().await?.saturating_sub((GC_LIFE_TIME.as_millis() as u64) << 18);
-    let oldest = txns.open.borrow().values().copied().min().unwrap_or(u64::MAX);
-    let safe_point = lagged_ts.min(oldest.min(client.delayed.oldest()) - 1);
-    if driver == GcDriver::Client {
+async fn advance(
+    driver: GcDriver,
+    client: &TxnClient,
+    txns: &TxnHistory,
+    history: &History,
+    stop: &Cell<bool>,
+) -> Result<(), RpcError> {
+    let lagged_ts = client.timestamp().await?.saturating_sub((gc_life_time(&history.plan).as_millis() as u64) << 18);
+    let safe_point = history.gc_holds.advance(lagged_ts.min(client.delayed.oldest() - 1));
+    if driver == GcDriver::Client && history.plan.txn {
         resolve_all(client, safe_point).await?;
     }
     let count = txns.txns.borrow().len();

@@ -10,8 +10,6 @@ use checkers::txn::{Txn, TxnOutcome};
 pub(super) struct TxnHistory {
     pub(super) txns: RefCell<Vec<Txn>>,
     pub(super) last_value_id: Cell<u64>,
-    /// The start timestamp of each worker's running transaction, by worker number.
-    pub(super) open: RefCell<BTreeMap<u64, u64>>,
     pub(super) gc_rounds: Cell<u64>,
     /// The highest safe point that PD has reported.
     pub(super) safe_point: Cell<u64>,

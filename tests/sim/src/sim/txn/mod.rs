@@ -5,6 +5,7 @@
 //!                  └────┬───────┘
 //!            requests, lock_resolver     RPCs with duplicates; other transactions' locks
 //!  gc, delete_range                      safe point advances and range deletes during the run
+//!  table                                 one owner's range under imports, flashbacks, restores and drops
 //!  scenarios, max_ts                     scripted scenarios for injected bugs
 //!  history ─▶ checks ─▶ `checkers`       the final verdict
 //! ```
@@ -23,7 +24,9 @@ mod max_ts;
 mod requests;
 mod run;
 mod scenarios;
+mod table;
 mod workload;
 
-pub(super) use gc::{GC_LIFE_TIME, GcDriver};
+pub(super) use gc::{GcDriver, gc_life_time};
 pub(super) use run::{CLIENTS, TxnRun, TxnStats};
+pub(super) use table::{TABLES, draw_table_key};

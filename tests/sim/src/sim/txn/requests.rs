@@ -30,7 +30,7 @@ pub(super) enum RpcError {
     Unknown(String),
 }
 
-/// The rates at which requests are duplicated. Zero means never.
+/// The rates at which requests are duplicated or cancelled. Zero means never.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RpcFaults {
     /// The request is sent twice at about the same time.
@@ -38,12 +38,14 @@ pub(super) struct RpcFaults {
     /// The request is sent again within seconds, or after the run's transactions have finished.
     pub(super) delay_one_in: u64,
     pub(super) delay_ms_max: u64,
+    /// An attempt is cancelled.
+    pub(super) cancel_one_in: u64,
 }
 
 impl RpcFaults {
     pub(super) fn arbitrary(prng: &mut Prng) -> RpcFaults {
         let mut rate = || [0, 5, 20, 100][prng.below(4) as usize];
-        RpcFaults { duplicate_one_in: rate(), delay_one_in: rate(), delay_ms_max: u64::MAX }
+        RpcFaults { duplicate_one_in: rate(), delay_one_in: rate(), delay_ms_max: u64::MAX, cancel_one_in: 0 }
     }
 }
 
@@ -90,7 +92,7 @@ pub(super) struct TxnClient {
 impl TxnClient {
     pub(super) fn new(pd: &str, seed: u64, faults: RpcFaults, delayed: &Rc<Duplicates>) -> Rc<TxnClient> {
         let mut prng = Prng::new(seed);
-        let client = Rc::new(Client::arbitrary(pd, &mut prng));
+        let client = Rc::new(Client::arbitrary(pd, &mut prng).cancelling(faults.cancel_one_in));
         Rc::new(TxnClient { inner: client, prng: RefCell::new(prng), faults, delayed: delayed.clone() })
     }
 
@@ -325,7 +327,7 @@ fn rpc_error(call: &Call, failure: Failure) -> RpcError {
 /// selects the peer, so this is a multiple of every peer count.
 pub(super) const STALE_READ_BASE: u64 = 60;
 
-fn route(replica: Option<u64>) -> Route {
+pub(super) fn route(replica: Option<u64>) -> Route {
     match replica {
         None => Route::Leader,
         Some(number @ ..STALE_READ_BASE) => Route::ReplicaRead(number as usize),

@@ -1,6 +1,6 @@
 //! The transactional part of a run: creates its workers, resolves all transactions at the end, and checks the history.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -16,9 +16,11 @@ use super::gc::{self, GcDriver};
 use super::history::TxnHistory;
 use super::lock_resolver::TxnStatus;
 use super::requests::{Duplicates, RpcError, RpcFaults, TxnClient, encode};
+use super::table::Table;
 use super::workload::Worker;
 use crate::sim::cluster::RECOVERY_LIMIT;
 use crate::sim::workload::History;
+use crate::sim::{Focus, Plan};
 
 pub(in crate::sim) const CLIENTS: u64 = 7;
 /// Maximum attempts of a request that must eventually succeed.
@@ -42,6 +44,7 @@ pub(in crate::sim) struct TxnRun {
     pause_ms: u64,
     gc_driver: Option<GcDriver>,
     ranges: Option<Rc<DeleteRangeWorkload>>,
+    tables: RefCell<Vec<Rc<Table>>>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,8 +60,8 @@ pub(in crate::sim) struct TxnStats {
 
 impl TxnRun {
     /// Draws the workload's parameters. With `deletes`, an extra worker deletes whole ranges.
-    pub(in crate::sim) fn new(prng: &mut Prng, no_faults: bool, gc_driver: Option<GcDriver>, deletes: bool) -> TxnRun {
-        let faults = RpcFaults::arbitrary(prng);
+    pub(in crate::sim) fn new(prng: &mut Prng, plan: &Plan, gc_driver: Option<GcDriver>, deletes: bool) -> TxnRun {
+        let faults = RpcFaults { cancel_one_in: plan.cancel_one_in(), ..RpcFaults::arbitrary(prng) };
         let faults = if gc_driver.is_some() { RpcFaults { delay_ms_max: DELAY_MS_MAX, ..faults } } else { faults };
         TxnRun {
             history: Rc::new(TxnHistory {
@@ -66,11 +69,12 @@ impl TxnRun {
                 ..Default::default()
             }),
             delayed: Rc::default(),
-            faults: if no_faults { RpcFaults::default() } else { faults },
+            faults: if plan.focus == Focus::FaultFree { RpcFaults::default() } else { faults },
             ttl_ms: [100, 400, 1500, 5000][prng.below(4) as usize],
-            pause_ms: [5, 30, 150][prng.below(3) as usize],
+            pause_ms: if plan.is_mixed() { 400 } else { [5, 30, 150][prng.below(3) as usize] },
             gc_driver,
             ranges: deletes.then(Rc::default),
+            tables: RefCell::default(),
         }
     }
 
@@ -99,6 +103,34 @@ impl TxnRun {
             pause_ms: self.pause_ms,
         };
         worker.run()
+    }
+
+    /// Returns the task of the owner of table `number`.
+    pub(in crate::sim) fn table_task(
+        &self,
+        number: u64,
+        prng: &mut Prng,
+        history: &Rc<History>,
+        stop: &Rc<Cell<bool>>,
+    ) -> impl Future<Output = ()> + 'static {
+        let table = Rc::new(Table::new(number, prng.fork(), history.clone(), self.delayed.clone()));
+        self.tables.borrow_mut().push(table.clone());
+        table.run(stop.clone())
+    }
+
+    /// Destroys the ranges of all dropped tables again, as TiDB does a day later.
+    pub(in crate::sim) fn destroy_dropped_tables(&self) -> impl Future<Output = ()> + 'static {
+        let tables = self.tables.borrow().clone();
+        async move {
+            for table in tables {
+                table.destroy_dropped().await;
+            }
+        }
+    }
+
+    /// Returns whether the nodes may still collect any version, because no service safe point is set yet.
+    pub(in crate::sim) fn awaits_hold(&self) -> bool {
+        self.history.awaits_hold.get()
     }
 
     pub(in crate::sim) fn gc_task(
@@ -131,7 +163,7 @@ impl TxnRun {
     ) -> impl Future<Output = Result<(), String>> + 'static {
         let (history, delayed) = (self.history.clone(), self.delayed.clone());
         let client = TxnClient::new(pd, 1, RpcFaults::default(), &delayed);
-        let ranges = self.ranges.clone();
+        let (ranges, tables) = (self.ranges.clone(), self.tables.borrow().clone());
         async move {
             let phase = if is_recheck { PHASE_AFTER_RESOLVE } else { PHASE_BEFORE_RESOLVE };
             delayed.release(phase);
@@ -156,6 +188,9 @@ impl TxnRun {
                 ranges.check(&scan(&client, &start, &end, last.start_ts).await.map_err(describe)?)?;
             }
             history.txns.borrow_mut().push(last);
+            for table in tables {
+                table.verify().await;
+            }
             Ok(())
         }
     }

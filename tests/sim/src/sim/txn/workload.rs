@@ -93,8 +93,9 @@ impl Worker {
         if matches!(kind, Kind::Insert) {
             options.is_pessimistic = false;
         }
+        let hold = self.history.gc_holds.hold();
         let Ok(mut txn) = Coordinator::begin(&self.client, options).await else { return };
-        self.txns.open.borrow_mut().insert(self.number, txn.start_ts);
+        hold.raise(txn.start_ts - 1);
         let done = match kind {
             Kind::Transfer => self.transfer(&mut txn).await,
             Kind::Append => self.append(&mut txn).await,
@@ -115,7 +116,6 @@ impl Worker {
             TxnOutcome::Aborted => {}
         }
         self.txns.txns.borrow_mut().push(txn);
-        self.txns.open.borrow_mut().remove(&self.number);
     }
 
     fn value(&mut self, payload: &str) -> Bytes {

@@ -1,8 +1,11 @@
 //! The simulator's command line. Exits with status 1 if a seed fails or an injected bug goes undetected.
 //!
+//! `sim explore` runs mixed plans, in which each seed draws all features and faults. The other options focus on a few:
 //! `sim --seed 42` replays one seed and `sim --count 2000` runs many. `sim --fault LoseVote --nodes 3` injects only one
 //! kind of fault. `sim --inject NoSync --count 50` counts the seeds that detect a bug, and `--inject-all` does so for
 //! every bug. `sim --bug-scenario RecoverySkipsIngest` runs a bug's scenario without the bug.
+
+mod explore;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
@@ -15,12 +18,22 @@ use basalt_tests::sim::{
 use clap::Parser;
 use shard::InjectedBug;
 use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::fmt::format::Writer;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+#[derive(clap::Subcommand)]
+enum Command {
+    /// Run seeds that each switch every feature and fault on or off.
+    Explore(explore::Explore),
+}
+
 #[derive(Parser)]
+#[command(args_conflicts_with_subcommands = true)]
 struct Args {
+    #[command(subcommand)]
+    command: Option<Command>,
     // The aliases are the former names of the flags.
     /// Replay one seed, and print the nodes' log to standard error.
     #[arg(long)]
@@ -98,12 +111,29 @@ struct Results {
     failed: Vec<u64>,
 }
 
+fn log_to_stderr(is_verbose: bool) {
+    // Lines start with the virtual time and the machine.
+    let timer: fn(&mut Writer<'_>) -> std::fmt::Result = |line| match executor::sim::current_machine() {
+        Some((name, now)) => write!(line, "{:8.3} {name:<6}", now.0 as f64 / 1e9),
+        None => Ok(()),
+    };
+    let level = if is_verbose { LevelFilter::DEBUG } else { LevelFilter::INFO };
+    tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .with_timer(timer)
+        .with_max_level(level)
+        .init();
+}
+
 fn main() {
     let args = Args::parse();
+    if let Some(Command::Explore(explore)) = &args.command {
+        std::process::exit(i32::from(!explore.run()));
+    }
     let (from, count) = args.seed.map_or((args.from, args.count), |seed| (seed, 1));
     if args.seed.is_some() {
-        let level = if args.verbose { LevelFilter::DEBUG } else { LevelFilter::INFO };
-        tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_max_level(level).init();
+        log_to_stderr(args.verbose);
     }
     if args.inject_all || (args.inject.is_some() && args.seed.is_none()) {
         return count_detections(&args);

@@ -1,0 +1,157 @@
+//! The features that a seed of a mixed run switches on or off.
+
+use std::fmt;
+
+use base::Prng;
+
+macro_rules! features {
+    ($($(#[$doc:meta])+ $name:ident $percent:literal,)+) => {
+        /// A workload, a setting, or a fault that lasts while others are injected.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Feature {
+            $($(#[$doc])+ $name,)+
+        }
+
+        /// Each feature, and the percentage of seeds that draw it.
+        const CHANCES: &[(Feature, u64)] = &[$((Feature::$name, $percent),)+];
+    };
+}
+
+features! {
+    /// Nodes use API V2, under which raw and transactional data coexist.
+    ApiV2 50,
+    /// Raw puts, deletes, swaps, scans and range deletes.
+    Raw 55,
+    /// Concurrent transactions of all kinds.
+    Transactions 30,
+    /// Transactional key ranges with one owner each, whose exact history is known.
+    Tables 65,
+    /// Raw values expire.
+    Ttl 50,
+    /// Each table has a keyspace, and the middle one has its own safe point.
+    Keyspaces 50,
+    /// The safe point follows a second behind the clients.
+    Gc 65,
+    /// The nodes advance the safe point, instead of a client.
+    NodeGc 30,
+    /// Raw and transactional imports.
+    Imports 50,
+    /// Backups, which are restored later.
+    Backups 35,
+    /// Flashbacks of a table.
+    Flashback 50,
+    /// Tables are dropped with `UnsafeDestroyRange`.
+    DestroyRange 30,
+    /// Coprocessor checksums, with TiDB's result cache.
+    Coprocessor 50,
+    /// Shared locks.
+    SharedLocks 50,
+    /// Placement rules that pin leaders, and change.
+    Rules 35,
+    /// Every region has a learner.
+    Learners 25,
+    /// PD merges small regions.
+    Merges 50,
+    /// An administrator submits random operators.
+    Operators 60,
+    /// Nodes have several cores, between which regions migrate.
+    Cores 50,
+    /// Idle regions hibernate.
+    Hibernation 75,
+    /// Clients pause around some faults.
+    IdlePeriods 30,
+    /// Replicas compare their data every few seconds.
+    Comparison 35,
+    /// Five nodes, with three or five voters.
+    FiveNodes 15,
+    /// PD starts with three members.
+    PdGroup 20,
+    /// Nodes are tens of milliseconds apart.
+    WideArea 20,
+    /// Raft messages are lost, duplicated and delayed.
+    MessageFaults 35,
+    /// Clients cancel requests.
+    Cancellation 50,
+    /// Background tasks pause for long at their awaits.
+    BackgroundPauses 50,
+    /// SST blocks are corrupted, on up to two nodes at a time.
+    SstCorruption 40,
+    /// A disk is full during other faults.
+    FullDisks 25,
+    /// A node is down or isolated during other faults.
+    Outages 40,
+    /// At the end, all nodes but one are lost.
+    LostQuorum 10,
+}
+
+impl Feature {
+    /// Returns all features.
+    pub fn all() -> impl Iterator<Item = Feature> {
+        CHANCES.iter().map(|(feature, _)| *feature)
+    }
+
+    /// Returns whether the feature has any effect among `others`.
+    fn applies(self, others: Features) -> bool {
+        use Feature::{ApiV2, Raw, Tables};
+        match self {
+            Feature::Ttl => others.has(Raw),
+            Feature::Keyspaces => others.has(ApiV2) && others.has(Tables),
+            Feature::Gc => others.has(ApiV2) || !others.has(Raw),
+            Feature::NodeGc => others.has(Feature::Gc),
+            Feature::Imports | Feature::Backups => others.has(Raw) || others.has(Tables),
+            Feature::Flashback | Feature::DestroyRange | Feature::Coprocessor | Feature::SharedLocks => {
+                others.has(Tables)
+            }
+            _ => true,
+        }
+    }
+}
+
+/// A set of features.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct Features(u64);
+
+impl Features {
+    /// Draws each feature independently.
+    pub(super) fn draw(prng: &mut Prng) -> Features {
+        let drawn = CHANCES.iter().filter(|(_, percent)| prng.below(100) < *percent);
+        drawn.map(|(feature, _)| *feature).collect()
+    }
+
+    /// Returns the nearest set that can run. Under API V2 all features fit together, so every pair is valid.
+    pub(super) fn made_valid(mut self) -> Features {
+        if !self.has(Feature::ApiV2) && self.has(Feature::Raw) {
+            self = self.without(Feature::Transactions).without(Feature::Tables);
+        }
+        if !self.has(Feature::Raw) && !self.has(Feature::Transactions) {
+            self.0 |= 1 << Feature::Tables as u64;
+        }
+        Feature::all().fold(self, |set, feature| if feature.applies(set) { set } else { set.without(feature) })
+    }
+
+    pub(super) fn without(self, feature: Feature) -> Features {
+        Features(self.0 & !(1 << feature as u64))
+    }
+
+    /// Returns whether the set contains `feature`.
+    pub fn has(self, feature: Feature) -> bool {
+        self.0 & 1 << feature as u64 != 0
+    }
+
+    /// Returns the features of the set.
+    pub fn iter(self) -> impl Iterator<Item = Feature> {
+        Feature::all().filter(move |feature| self.has(*feature))
+    }
+}
+
+impl FromIterator<Feature> for Features {
+    fn from_iter<I: IntoIterator<Item = Feature>>(features: I) -> Features {
+        Features(features.into_iter().fold(0, |bits, feature| bits | 1 << feature as u64))
+    }
+}
+
+impl fmt::Debug for Features {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.iter()).finish()
+    }
+}

@@ -1,0 +1,69 @@
+//! What a campaign of mixed runs has reached.
+
+use std::collections::BTreeSet;
+
+use base::rare::Counts;
+
+use super::{Mix, Switch};
+
+/// The name of every [`base::rare`] mark. A test compares the list with the source.
+pub const RARE_STATES: &[&str] = &[
+    "GC overtakes a flashback",
+    "a restore compares raw keys one by one",
+    "a restore leaves out a replica",
+    "a resumed restore ingests a piece again",
+    "comparison at a barrier",
+    "coprocessor cache hit",
+    "corrupt leader with a corrupt follower",
+    "corrupt merge source",
+    "destruction during a migration",
+    "destruction during a size scan",
+    "external storage fails",
+    "import during a GC sweep",
+    "import that a replica has not confirmed",
+    "import whose replicas count TTLs from different times",
+    "merge fenced at its target",
+    "old write during a GC sweep",
+    "peer destroyed before its snapshot is reported",
+    "raw range restored",
+    "read refused below the safe point",
+    "replica changed during a comparison",
+    "replica without the files of an import",
+    "snapshot during a GC sweep",
+    "split or merge during a GC sweep",
+    "start on a full disk",
+    "table restored",
+    "unsafe recovery from one node",
+    "work for a hibernating peer",
+    "write blocked by a shared lock",
+];
+
+/// The pairs of switches and the rare states of some runs.
+#[derive(Debug, Default)]
+pub struct Coverage {
+    pairs: BTreeSet<(Switch, Switch)>,
+    /// The number of runs that reached each rare state.
+    pub states: Counts,
+}
+
+fn pairs(switches: &BTreeSet<Switch>) -> impl Iterator<Item = (Switch, Switch)> {
+    switches.iter().flat_map(|second| switches.range(..second).map(|first| (*first, *second)))
+}
+
+impl Coverage {
+    /// Adds a run and its rare states.
+    pub fn add(&mut self, mix: &Mix, states: &Counts) {
+        self.pairs.extend(pairs(&mix.switches()));
+        states.keys().for_each(|state| *self.states.entry(state).or_default() += 1);
+    }
+
+    /// Returns the pairs of features and faults that no run has had together.
+    pub fn missing_pairs(&self) -> Vec<(Switch, Switch)> {
+        pairs(&Switch::all().collect()).filter(|pair| !self.pairs.contains(pair)).collect()
+    }
+
+    /// Returns the rare states that no run has reached.
+    pub fn missing_states(&self) -> Vec<&'static str> {
+        RARE_STATES.iter().copied().filter(|state| !self.states.contains_key(state)).collect()
+    }
+}

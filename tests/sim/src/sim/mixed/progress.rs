@@ -1,0 +1,64 @@
+//! After the faults, all work must end while clients are silent. A request could wake a peer that has fallen asleep
+//! with work to do, and a restart could free one that is stuck.
+
+use std::time::Duration;
+
+use base::codec::{decode_memcomparable, memcomparable};
+use proto::metapb::Region;
+
+use crate::sim::cluster::RECOVERY_LIMIT;
+use crate::sim::invariants::{self, NodeView};
+use crate::sim::{Cluster, Feature};
+
+/// Longer than a removed peer that nobody has told waits before it asks PD.
+pub(super) const LIMIT: Duration = Duration::from_secs(400);
+/// The starts of two regions above all data. The first must be merged with a neighbour.
+pub(super) const EMPTY_REGIONS: [&[u8]; 2] = [b"z1", b"z2"];
+
+impl Cluster {
+    pub(super) fn wait_until_work_ends(&mut self) {
+        self.run_until_ok(LIMIT, |views| {
+            self.assert_all_nodes_run();
+            match &self.corrupt_nodes()[..] {
+                [] => self.check_regions(views)?,
+                nodes => return Err(format!("the corrupt SSTs of nodes {nodes:?} are not repaired")),
+            }
+            self.check_operators()
+        });
+        if self.plan.rules {
+            self.wait_until_rules_hold();
+        }
+        self.run_until_ok(LIMIT, |views| {
+            // A lagging replica or a snapshot may have brought dropped rows back.
+            self.txns.iter().for_each(|txns| self.block_on(RECOVERY_LIMIT, txns.destroy_dropped_tables()));
+            invariants::compare(views)
+        });
+        if self.plan.has(Feature::Comparison) {
+            assert_eq!(self.differences(), [], "the comparison reports equal replicas as different");
+        }
+        tracing::info!(time = ?self.sim.now(), "all work has ended");
+    }
+
+    fn check_regions(&self, views: &[NodeView]) -> Result<(), String> {
+        let has_versions = self.plan.has(Feature::ApiV2) || !self.plan.has(Feature::Raw);
+        for Region { id, start_key, end_key, is_in_flashback, .. } in views.iter().flat_map(NodeView::regions) {
+            let is_key =
+                start_key.is_empty() || decode_memcomparable(&start_key).is_ok_and(|(_, len)| len == start_key.len());
+            assert!(is_key || !has_versions, "region {id} starts inside a key, at {start_key:?}");
+            if [&start_key, &end_key].into_iter().eq(&EMPTY_REGIONS.map(memcomparable)) {
+                return Err(format!("the empty region {id} is not merged"));
+            }
+            if is_in_flashback {
+                return Err(format!("region {id} is in a flashback"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_operators(&self) -> Result<(), String> {
+        match self.call_pd("GET", "/pd/api/v1/operators".into(), String::new()).trim() {
+            "[]" => Ok(()),
+            operators => Err(format!("PD's operators do not end: {operators}")),
+        }
+    }
+}
