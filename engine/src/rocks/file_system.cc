@@ -39,7 +39,7 @@ IOStatus ReadFailure(const std::string& path, int error) {
   const bool is_corrupt =
       error == EIO || error == ENODATA || error == EILSEQ || error == EBADMSG || error == EUCLEAN || error == EINVAL;
   return is_corrupt ? IOStatus::Corruption(what, why) : IOStatus::IOError(what, why);
-}
+}  // NOLINT(clang-analyzer-cplusplus.NewDeleteLeaks): the returned status owns its message.
 
 class SstFile final : public rocksdb::FSRandomAccessFile {
  public:
