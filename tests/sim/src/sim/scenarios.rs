@@ -137,7 +137,7 @@ impl Cluster {
         let store = self.nodes[spare].serving_store.load(Ordering::Relaxed);
         self.trigger_event(&format!(r#"{{"name":"remove-peer","region_id":{region},"store_id":{store}}}"#), spare);
         self.run_for(EVENT_LIMIT);
-        self.split_at(b"second", RECOVERY_LIMIT);
+        self.trigger_event(&operators::split(region, b"second"), self.must_get_leader().node);
         self.wait_until_replicated();
         if self.find_peer(b"first", spare).is_none() {
             self.trigger_event(&self.transfer_peer_operator(self.region_of(b"first").id, other, spare), spare);
