@@ -192,7 +192,15 @@ fn raw_backups_of_every_api_version_match_the_stores_checksum() {
 
             let sub_ranges = vec![range("r\0\0\0k0099", "r\0\0\0k0101"), range("r\0\0\0k0400", "r\0\0\0k0401")];
             let request = BackupRequest { sub_ranges, dst_api_version: ApiVersion::V2 as i32, ..request };
-            let responses = back_up(&node.tikv, &request).await;
+            let mut responses = Vec::new();
+            // A backup leaves out a region that is migrating to the other core after the split.
+            for _ in 0..300 {
+                responses = back_up(&node.tikv, &request).await;
+                if responses.len() >= 3 {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
             let prefix: &[u8] = if is_v2 { b"" } else { b"r\0\0\0" };
             assert_eq!((responses.len(), sums(&responses).2), (3, 3 * (prefix.len() as u64 + 1009)));
             assert_eq!(responses[0].files[0].start_key, [prefix, &responses[0].start_key].concat());
