@@ -6,7 +6,7 @@
 //! - an atomic flush before or after any write;
 //! - a rejected core write ([`WriteError::Incomplete`]) or a cache miss (`ReadError::NotCached`);
 //! - a failed flush, whose data may still be durable, and background errors that stop all writes;
-//! - after an automatic flush, a compaction that drops MVCC garbage from part of the write CF and ignores snapshots;
+//! - after an automatic flush, a compaction that drops some MVCC garbage and expired values, and ignores snapshots;
 //! - `delete_files_in_range` dropping any part of the range, so that older values reappear.
 //!
 //! [`SimEngine::corrupt`] injects a corrupt SST block. The differential tests compare this engine with RocksDB.
@@ -184,6 +184,11 @@ impl SimEngine {
         }
     }
 
+    /// Lets compactions expire raw values.
+    pub fn set_ttl_filter(&self, filter: TtlFilter) {
+        self.shared.lock().ttl = Some(filter);
+    }
+
     /// Changes the fault rates.
     pub fn set_faults(&self, faults: SimEngineFaults) {
         self.shared.lock().faults = faults;
@@ -277,6 +282,8 @@ impl SimEngine {
         disk.compact(cf, start, end);
         if cf == Cf::Write {
             store.run_gc_filter(start, end, self.shared.gc.filter(), false, &mut disk);
+        } else if cf == Cf::Default {
+            store.run_ttl_filter(start, end, false, &mut disk);
         }
         Ok(())
     }
@@ -324,9 +331,8 @@ impl SimEngine {
         self.shared.lock().corruption.clone()
     }
 
-    /// Compactions of the simulated engine do not expire raw values.
     pub(crate) fn ttl(&self) -> Option<TtlFilter> {
-        None
+        self.shared.lock().ttl.clone()
     }
 
     pub(crate) fn close(&self) -> Result<(), EngineError> {
@@ -348,6 +354,9 @@ impl SimEngine {
         let gc = &self.shared.gc;
         if gc.safe_point() > 0 && store.chance(3) {
             store.run_gc_filter(b"", b"", gc.filter(), true, &mut disk);
+        }
+        if store.ttl.is_some() && store.chance(3) {
+            store.run_ttl_filter(b"", b"", true, &mut disk);
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ use mvcc::{Cf, ReadError};
 
 use super::SimEngineFaults;
 use super::corrupt::CorruptFile;
+use crate::ttl::{TOMBSTONE_V2, TtlDecision, TtlFilter};
 use crate::{BatchOp, CorruptionReports, EncodedBatch, EngineError, IngestMode, Tier, WriteCompactionFilter};
 
 type CfMap<V> = BTreeMap<Bytes, V>;
@@ -83,6 +84,7 @@ pub(super) struct Store {
     pub(super) corrupt: Vec<CorruptFile>,
     /// Receives the corruptions that reads find.
     pub(super) corruption: Arc<CorruptionReports>,
+    pub(super) ttl: Option<TtlFilter>,
     /// Sequence number up to which manual or automatic flushes have made writes durable.
     durable_sequence: u64,
     failed: Option<EngineError>,
@@ -110,6 +112,7 @@ impl Store {
             background_errors: 0,
             corrupt: durable.corrupt.clone(),
             corruption: Arc::default(),
+            ttl: None,
             durable_sequence: 0,
             failed: None,
             prng,
@@ -275,6 +278,26 @@ impl Store {
         for key in dropped {
             entries.remove(&key);
             self.cfs[Cf::Write.index()].remove(&key);
+        }
+    }
+
+    /// Like `run_gc_filter`, for the TTL filter and the default CF.
+    pub(super) fn run_ttl_filter(&mut self, start: &[u8], end: &[u8], is_partial: bool, disk: &mut Durable) {
+        let Some(filter) = &self.ttl else { return };
+        let mut expired = Vec::new();
+        for (key, value) in disk.cfs[Cf::Default.index()].range::<[u8], _>(bounds(start, end)) {
+            let decision = filter.decide(key, value);
+            if decision != TtlDecision::Keep && (!is_partial || self.prng.one_in(2)) {
+                let marker = (decision == TtlDecision::MarkDeleted).then(|| Bytes::from_static(TOMBSTONE_V2));
+                expired.push((key.clone(), marker));
+            }
+        }
+        for (key, marker) in expired {
+            base::rare::reached("a compaction expires a value");
+            if let Some(newest) = self.cfs[Cf::Default.index()].get_mut(&key).and_then(|versions| versions.last_mut()) {
+                newest.value.clone_from(&marker);
+            }
+            disk.set(Cf::Default, key, marker);
         }
     }
 

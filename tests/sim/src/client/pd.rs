@@ -37,7 +37,7 @@ impl Pd {
         }
     }
 
-    pub(super) fn cluster_id(&self) -> u64 {
+    pub(crate) fn cluster_id(&self) -> u64 {
         self.cluster_id.get()
     }
 
@@ -125,7 +125,7 @@ impl Pd {
         Ok(response.await?.stores.iter().map(|store| store.id).collect())
     }
 
-    pub(super) async fn store_address(&self, store_id: u64) -> Result<String, Status> {
+    pub(crate) async fn store_address(&self, store_id: u64) -> Result<String, Status> {
         let response = self.call(async |pd, header| {
             pd.get_store(call_context(TIMEOUT), &pdpb::GetStoreRequest { header, store_id }).await
         });

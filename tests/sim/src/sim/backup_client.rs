@@ -48,10 +48,16 @@ pub async fn restore(location: &str, allows_non_empty: bool) -> Result<(), Error
         keyspace_match: KeyspaceMatch::Name,
         allows_non_empty,
         bytes_per_second: 0,
-        concurrency: None,
+        concurrency: executor::with_rng(|prng| prng.one_in(2)).then_some(1),
     };
     let (cluster, archive) = connect(location).await?;
     Box::pin(backup::restore(&cluster, &archive, &options, &Silent)).await.map(drop)
+}
+
+/// Starts a restore, and drops it at a random time, as if its process were killed. It may have finished by then.
+pub(super) async fn interrupt_restore(location: &str, allows_non_empty: bool) {
+    let limit_ms = executor::with_rng(|prng| prng.range(10, 20) << prng.below(9));
+    drop(executor::timeout(Duration::from_millis(limit_ms), Box::pin(restore(location, allows_non_empty))).await);
 }
 
 async fn connect(location: &str) -> Result<(Cluster, Archive), Error> {

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use base::{PeerId, Prng, RegionId, ShardId};
-use engine::Engine;
 use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
+use engine::{Engine, RawFormat, TtlFilter};
 use executor::sim::{Sim, SimNode};
 use executor::{Io, IoKind};
 use server::{EngineSource, Node, NodeConfig, run_core};
@@ -18,6 +19,8 @@ use super::invariants::Leaders;
 pub(super) struct SimEngineSource {
     state: Arc<Mutex<SourceState>>,
     leaders: Arc<Mutex<Leaders>>,
+    /// The node's wall clock.
+    unix_seconds: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -27,6 +30,7 @@ struct SourceState {
     opens: u64,
     seed: u64,
     faults: SimEngineFaults,
+    ttl: Option<TtlFilter>,
 }
 
 impl SimEngineSource {
@@ -50,6 +54,11 @@ impl SimEngineSource {
 
     fn with<T>(&self, update: impl FnOnce(&mut SourceState) -> T) -> T {
         update(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Lets the compactions of engines that open from now on expire raw values.
+    pub(super) fn expire_values(&self, format: RawFormat) {
+        self.with(|state| state.ttl = Some(TtlFilter::new(format, self.unix_seconds.clone())));
     }
 
     /// Kills the open engines, as the end of their process would.
@@ -119,9 +128,14 @@ impl EngineSource for SimEngineSource {
             let new = state.disks.values().next().map(SimEngineDisk::sibling).unwrap_or_default();
             let disk = state.disks.entry(shard).or_insert(new);
             let engine = SimEngine::open(disk, seed, state.faults).map_err(|error| error.to_string())?;
+            state.ttl.iter().for_each(|filter| engine.set_ttl_filter(filter.clone()));
             state.open.push(engine.clone());
             Ok(engine.into())
         })
+    }
+
+    fn tick(&self, unix_seconds: u64) {
+        self.unix_seconds.store(unix_seconds, Ordering::Relaxed);
     }
 
     fn on_leader(&self, region: RegionId, peer: PeerId, term: u64) {

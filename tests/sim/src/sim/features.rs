@@ -62,6 +62,8 @@ features! {
     IdlePeriods 30,
     /// Replicas compare their data every few seconds.
     Comparison 35,
+    /// An administrator rebuilds replicas, so that snapshots replace the data of running peers.
+    Rebuilds 35,
     /// Five nodes, with three or five voters.
     FiveNodes 15,
     /// PD starts with three members.

@@ -4,13 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use base::{PeerId, RegionId, StoreId};
-use engine::{Engine, RegionView, Tier, data_range};
-use mvcc::Modify;
+use engine::{Engine, RegionView, Tier, TtlFilter, data_range};
 use mvcc::raw::{RawSweep, Step};
+use mvcc::{Cf, Modify};
 use proto::metapb;
 use shard::{StoredPair, StoredPeer, stored_peers};
 
 use super::cluster::ClusterNode;
+use super::workload::LONG_TTL;
+
+/// The value of a deleted raw key under API V2.
+const DELETION_MARKER: &[u8] = &[2];
 
 /// Every leader of the run, by region and term.
 #[derive(Debug, Default)]
@@ -191,6 +195,9 @@ pub(super) fn compare(nodes: &[NodeView]) -> Result<(u64, u64), String> {
 /// Returns the pairs in a range of engine keys, without the transactional and raw versions that GC may remove.
 fn live_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, String> {
     let mut pairs = shard::live_data(engine, start, end, safe_point)?;
+    if let Some(filter) = engine.ttl() {
+        pairs.retain_mut(|pair| expire(&filter, pair, safe_point));
+    }
     if safe_point == 0 {
         return Ok(pairs);
     }
@@ -206,6 +213,18 @@ fn live_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Resu
     let garbage: BTreeSet<Vec<u8>> = garbage.collect();
     pairs.retain(|(_, key, _)| !garbage.contains(&key[..]));
     Ok(pairs)
+}
+
+/// Does to a value with a short TTL what compactions and GC do on each replica in their own time. Returns whether the
+/// pair remains.
+fn expire(filter: &TtlFilter, (cf, key, value): &mut StoredPair, safe_point: u64) -> bool {
+    let is_short = |expiry: u64| expiry < filter.now() + LONG_TTL / 2;
+    if *cf != Cf::Default.index() || !filter.expiry(key, value).is_some_and(is_short) {
+        return true;
+    }
+    *value = bytes::Bytes::from_static(DELETION_MARKER);
+    // Of the workloads' keys, only those of API V2 have this prefix, and a timestamp.
+    key.starts_with(b"zr") && key.last_chunk().is_some_and(|ts| !u64::from_be_bytes(*ts) > safe_point)
 }
 
 /// Describes each engine's first pair that is outside all of the engine's regions.

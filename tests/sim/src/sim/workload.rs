@@ -32,7 +32,7 @@ const BATCHED_CALLS: usize = 4;
 
 /// TTLs in seconds, and the step of the nodes' clocks at the end of a run, which only the long TTL outlasts.
 const SHORT_TTL: u64 = 3;
-const LONG_TTL: u64 = 1_000_000;
+pub(super) const LONG_TTL: u64 = 1_000_000;
 pub(super) const EXPIRY_STEP: Duration = Duration::from_secs(3600);
 
 /// The client activity that is suspended, so that a multi-step fault finds the cluster in the state that it needs.
@@ -203,7 +203,10 @@ impl Worker {
             }
             18..=20 => self.increment(client).await,
             21 => self.scan(client).await,
-            22 if self.prng.one_in(4) => self.delete_range(client).await,
+            22 if self.prng.one_in(4) => {
+                let range = self.range();
+                self.delete_range(client, range).await;
+            }
             23 => self.read(client, BATCHED_CALLS).await,
             _ => self.read(client, 1).await,
         }
@@ -272,12 +275,19 @@ impl Worker {
             return;
         }
         self.put(client, BATCHED_CALLS).await;
-        self.delete_range(client).await;
+        // A restore compares its result with the backup only if the range was empty.
+        let deleted = if self.prng.one_in(2) { (start, end) } else { self.range() };
+        self.delete_range(client, deleted).await;
         let hold = history.gc_holds.hold();
+        let is_interrupted = history.plan.has(Feature::Cancellation) && self.prng.one_in(2);
+        if is_interrupted {
+            backup_client::interrupt_restore(&location, true).await;
+        }
         let is_done = backup_client::restore(&location, true).await.is_ok();
         if is_done {
             base::rare::reached("raw range restored");
-        } else {
+        }
+        if is_interrupted || !is_done {
             hold.keep();
         }
         saved.into_iter().for_each(|(key, values)| history.keys.record_restore(key, values, is_done));
@@ -345,8 +355,7 @@ impl Worker {
         assert!(found.is_empty(), "keys from {start:?} to {end:?} that were never written: {found:?}");
     }
 
-    async fn delete_range(&mut self, client: &Client) {
-        let (start, end) = self.range();
+    async fn delete_range(&self, client: &Client, (start, end): (Bytes, Bytes)) {
         let outcome = client.delete_range(&start, &end).await;
         for number in 0..PRIVATE_KEYS {
             let key: Bytes = format!("own-{}-{number:03}", self.number).into();

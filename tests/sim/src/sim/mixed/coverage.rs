@@ -9,6 +9,7 @@ use super::{Mix, Switch};
 /// The name of every [`base::rare`] mark. A test compares the list with the source.
 pub const RARE_STATES: &[&str] = &[
     "GC overtakes a flashback",
+    "a compaction expires a value",
     "a restore compares raw keys one by one",
     "a restore leaves out a replica",
     "a resumed restore ingests a piece again",
@@ -28,6 +29,7 @@ pub const RARE_STATES: &[&str] = &[
     "raw range restored",
     "read refused below the safe point",
     "replica changed during a comparison",
+    "replica rebuilt",
     "replica without the files of an import",
     "snapshot during a GC sweep",
     "split or merge during a GC sweep",

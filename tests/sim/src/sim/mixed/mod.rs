@@ -9,6 +9,7 @@
 
 mod coverage;
 mod progress;
+mod rebuilds;
 mod rounds;
 mod settings;
 mod setup;
@@ -153,6 +154,7 @@ impl Mix {
 
 impl Cluster {
     fn run_mixed(mut self, rounds: &[Option<Fault>]) -> Report {
+        let differences = server::differences_found();
         self.draw_node_settings();
         self.set_up();
         let (history, stop) = (self.history(), Rc::default());
@@ -164,6 +166,8 @@ impl Cluster {
         let finished = self.sim.run_until(progress::LIMIT, || history.workers_done.get() == clients);
         assert!(finished, "clients hang after all faults are over");
         self.wait_until_work_ends();
-        self.verify(history)
+        let report = self.verify(history);
+        assert_eq!(server::differences_found(), differences, "a comparison has found different replicas");
+        report
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use base::Prng;
+use engine::RawFormat;
 use server::NodeConfig;
 use shard::{ApiMode, MessageFaults};
 
@@ -21,6 +22,11 @@ impl Cluster {
             let mut prng = self.prng.fork();
             draw_sizes(&mut node.config, &self.plan, &mut prng);
             apply_features(&mut node.config, &self.plan, &mut prng);
+            match node.config.api {
+                ApiMode::V1 => {}
+                ApiMode::V1Ttl => node.engines.expire_values(RawFormat::V1Ttl),
+                ApiMode::V2 => node.engines.expire_values(RawFormat::V2),
+            }
         }
     }
 }
@@ -76,6 +82,7 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     shard.leader_missing_timeout = Duration::from_secs(pick(prng, [5, 20, 20, 300]));
     shard.advance_ts_interval = Duration::from_millis(pick(prng, [700, 3000, 20_000]));
     shard.maintenance.check_interval = Duration::from_secs(pick(prng, [1, 10]));
+    shard.maintenance.ttl_interval = Duration::from_secs(pick(prng, [2, 3600]));
     shard.gc.bytes_per_second = pick(prng, [0, 300, 2000, 20_000]);
     shard.gc.slice_records = pick(prng, [1, 2, 5, 4096]);
     shard.gc.slice_bytes = pick(prng, [100, 2 << 20]);

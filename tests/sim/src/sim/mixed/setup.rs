@@ -86,6 +86,9 @@ impl Cluster {
             let pause = Duration::from_millis(prng.range(300, 2000));
             tasks.push(operators::run(prng.next_u64(), history(), stop(), pause, plan).boxed_local());
         }
+        if plan.has(Feature::Rebuilds) {
+            tasks.push(super::rebuilds::run(prng.fork(), history(), stop()).boxed_local());
+        }
         let count = tasks.len() as u64 + u64::from(plan.has(Feature::Gc));
         tasks.into_iter().for_each(|task| self.sim.spawn_on(self.client, task));
         count + self.start_rule_changes(history(), stop())

@@ -8,6 +8,7 @@ use proto::kvrpcpb as kv;
 
 use super::{ROWS, Table, prefix};
 use crate::client::call_context;
+use crate::sim::Feature;
 use crate::sim::backup_client::{self, Mode, Selection};
 use crate::sim::workload::count;
 
@@ -78,9 +79,19 @@ impl Table {
             true => self.write().await,
             false => self.commit(keys.iter().map(|key| (key.clone(), None)).collect()).await,
         }
-        let (_hold, now) = (self.holds().hold(), self.timestamp().await);
+        let (hold, now) = (self.holds().hold(), self.timestamp().await);
         let has_rows = keys.iter().any(|key| self.rows.borrow().at(key, now).iter().any(Option::is_some));
-        self.retry("restore a backup", async || backup_client::restore(&location, has_rows).await).await;
+        let is_interrupted = self.history.plan.has(Feature::Cancellation) && self.client.one_in(2);
+        if is_interrupted {
+            hold.keep();
+            backup_client::interrupt_restore(&location, has_rows).await;
+        }
+        let restore = async || match backup_client::restore(&location, has_rows).await {
+            // The first run has finished. The next reads check that.
+            Err(backup_client::Error::NotEmpty(_)) if is_interrupted => Ok(()),
+            result => result,
+        };
+        self.retry("restore a backup", restore).await;
         base::rare::reached("table restored");
         // No read uses a timestamp from during the restore, so the exact one does not matter.
         let (restored_ts, mut rows) = (self.timestamp().await, self.rows.borrow_mut());
