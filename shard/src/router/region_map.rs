@@ -426,6 +426,19 @@ mod tests {
     }
 
     #[test]
+    fn concurrent_snapshots_of_a_new_range_never_go_to_two_shards() {
+        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1)], Vec::new(), &BTreeMap::new());
+        let region = |id: u64| metapb::Region { id, end_key: "m".into(), ..Default::default() };
+        assert_eq!(map.reserve_snapshot(&region(1), 7), Ok(ShardId(0)));
+        map.update(RegionId(3), Placement { start: "m".into(), ..placement(0, 0) });
+        assert_eq!(map.emptiest(), Some(ShardId(1)));
+        for id in [1, 2] {
+            assert_eq!(map.reserve_snapshot(&region(id), 7), Err(SnapshotRefusal::OverlapsSnapshot(RegionId(1))));
+        }
+        assert_eq!(map.reserve_snapshot(&region(1), 8), Ok(ShardId(0)));
+    }
+
+    #[test]
     fn incoming_snapshots_are_limited() {
         let (mut map, _) = RegionMap::from_claims([ShardId(0)], Vec::new(), &BTreeMap::new());
         let region = |id: u64| metapb::Region {

@@ -2,12 +2,14 @@
 
 mod gc;
 mod idle_regions;
+mod import;
 mod mailbox;
 mod overdue_merge;
 mod recovery;
 mod region_isolation;
 mod region_size;
 mod replaced_ranges;
+mod replicas;
 
 use std::rc::Rc;
 use std::sync::Arc;

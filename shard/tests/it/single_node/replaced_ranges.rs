@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::{CoreId, RegionId, ShardId, StoreId, TokenBucket};
@@ -34,6 +35,7 @@ type Entry = (Cf, Bytes, Bytes);
 /// One core with two shards. The first has the region.
 pub(super) struct Node {
     pub(super) host: Rc<CoreHost>,
+    pub(super) resources: Arc<NodeResources>,
     shard: Rc<Shard>,
 }
 
@@ -59,7 +61,7 @@ impl Node {
         let shard = host.shard(ShardId(0)).expect("just added");
         shard::lifecycle::create_peer(&shard, region()).await.expect("create the peer");
         executor::sleep(Duration::from_secs(1)).await;
-        Node { host, shard }
+        Node { host, resources, shard }
     }
 
     async fn write(&self, entries: &[Entry]) {
@@ -110,7 +112,7 @@ impl Node {
     }
 }
 
-fn dispatch(host: &Rc<CoreHost>, message: CoreMessage) {
+pub(super) fn dispatch(host: &Rc<CoreHost>, message: CoreMessage) {
     let CoreMessage::Control(control) = message else { return };
     match *control {
         Control::Call(call) => call(host),

@@ -8,7 +8,7 @@
 //!
 //! To run more seeds: `BASALT_RECOVERY_SEEDS=200 cargo test --release -p shard --test it single_node::recovery`.
 
-mod crash_points;
+pub(super) mod crash_points;
 mod disk_full;
 mod follower;
 mod harness;

@@ -1,0 +1,6 @@
+//! Scripted tests of a region's replicas. One simulated machine hosts several stores, without PD or a coordinator.
+
+mod harness;
+mod membership;
+mod merge;
+mod replay;
