@@ -160,3 +160,86 @@ impl Coordinator {
         host.control(host.core_of(shard), ShardMessage::DestroyPeer { shard, region, peer, reply });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::net::Ipv4Addr;
+    use std::sync::Arc;
+
+    use base::{ClusterId, CoreId, StoreId, TokenBucket};
+    use executor::sim::{Sim, SimConfig};
+    use shard::{ApiMode, Control, CoreHost, CoreMessage, NodeResources, NodeShared, ShardConfig};
+
+    use super::*;
+
+    fn region(id: u64, start: &'static str, end: &'static str, version: u64) -> metapb::Region {
+        let region_epoch = Some(metapb::RegionEpoch { conf_ver: 1, version });
+        metapb::Region { id, start_key: start.into(), end_key: end.into(), region_epoch, ..Default::default() }
+    }
+
+    fn local(region: metapb::Region, is_broken: bool) -> PeerView {
+        PeerView { peer: PeerId(region.id), region, initial_version: 1, leader: None, merge_target: None, is_broken }
+    }
+
+    /// Starts a core that stands in for the shard of `peers`, and records the regions that it is told to destroy.
+    fn start_core(peers: [PeerView; 2], destroyed: Rc<RefCell<Vec<u64>>>) -> Rc<CoreHost> {
+        let (sender, receiver) = executor::mailbox(16);
+        let node = NodeShared {
+            cluster: ClusterId(1),
+            store: StoreId(1),
+            mailboxes: vec![sender],
+            api: ApiMode::V1,
+            resources: NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded()),
+            small_snapshot_bytes: 0,
+        };
+        let host = CoreHost::new(CoreId(0), Arc::new(node));
+        let handler = move |message| {
+            let CoreMessage::Control(control) = message else { return };
+            match *control {
+                Control::Shard(ShardMessage::GetPeerView { region, reply, .. }) => {
+                    reply.send(peers.iter().find(|peer| peer.region.id == region.0).cloned())
+                }
+                Control::Shard(ShardMessage::DestroyPeer { region, .. }) => destroyed.borrow_mut().push(region.0),
+                _ => {}
+            }
+        };
+        executor::spawn_local(Class::Foreground, host.clone().run_mailbox(receiver, handler));
+        host
+    }
+
+    /// Reports `merges`, each a source and its target, to a node with `peers`. Returns the regions that it destroys.
+    fn destroyed_after(peers: [PeerView; 2], merges: Vec<(u64, metapb::Region)>) -> Vec<u64> {
+        let sim = Sim::new(1, SimConfig::default());
+        let scenario = async move {
+            let (coordinator, destroyed) = (Coordinator::new(&ShardConfig::default()), Rc::new(RefCell::default()));
+            peers.iter().for_each(|peer| coordinator.register_region(ShardId(0), &peer.region, 0));
+            coordinator.attach(start_core(peers, destroyed.clone()));
+            for (source, target) in merges {
+                coordinator.destroy_stale_source(ShardId(0), RegionId(source), PeerId(source), &target).await;
+            }
+            executor::sleep(Duration::from_secs(1)).await;
+            destroyed.take()
+        };
+        let node = sim.add_node("node", Ipv4Addr::new(10, 0, 0, 1).into());
+        sim.block_on(node, scenario, Duration::from_secs(10)).expect("no timeout")
+    }
+
+    #[test]
+    fn a_stale_source_is_kept_for_its_target_unless_it_is_broken() {
+        for (is_broken, destroyed) in [(false, vec![]), (true, vec![1])] {
+            let target = region(2, "b", "c", 1);
+            let peers = [local(region(1, "a", "b", 1), is_broken), local(target.clone(), false)];
+            assert_eq!(destroyed_after(peers, vec![(1, target)]), destroyed);
+        }
+    }
+
+    /// Region 1 waits for its target, region 2. The target of that is not on the node, and overlaps region 1.
+    #[test]
+    fn two_stale_sources_do_not_wait_for_each_other() {
+        let peers = [region(1, "a", "b", 1), region(2, "b", "c", 1)].map(|region| local(region, false));
+        let (first, second) = ((1, region(2, "b", "c", 1)), (2, region(3, "a", "b", 5)));
+        assert!(destroyed_after(peers.clone(), vec![second.clone()]).is_empty(), "region 1 may still split");
+        assert_eq!(destroyed_after(peers, vec![first, second]), [2]);
+    }
+}
