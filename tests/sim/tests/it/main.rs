@@ -8,3 +8,4 @@ mod pd_cancellation;
 mod pd_heartbeats;
 mod repair;
 mod simulator;
+mod startup;

@@ -15,20 +15,20 @@ use proto::rpc::CallContext;
 use server::{DEFAULT_MAILBOX_CAPACITY, NodeConfig};
 use shard::{ApiMode, ShardConfig};
 
-const PD: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 2379);
-const NODE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)), 20160);
+pub(super) const PD: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)), 2379);
+pub(super) const NODE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)), 20160);
 const STATUS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2)), 20180);
-const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
+pub(super) const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 9));
 const HOUR: Duration = Duration::from_secs(3600);
 /// The limit for each step in virtual time, far below the heartbeat interval.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A cluster of one node, and a machine for clients.
-struct Fixture {
-    sim: Sim,
-    pd: SimNode,
-    node: SimNode,
-    client: SimNode,
+pub(super) struct Fixture {
+    pub(super) sim: Sim,
+    pub(super) pd: SimNode,
+    pub(super) node: SimNode,
+    pub(super) client: SimNode,
 }
 
 impl Fixture {
@@ -43,7 +43,7 @@ impl Fixture {
         fixture
     }
 
-    fn start_pd(&self) {
+    pub(super) fn start_pd(&self) {
         self.sim.start(self.pd, 1, |_| {
             Box::pin(async {
                 let config = pd::PdConfig { listen: PD, data_dir: PathBuf::from("/pd"), ..Default::default() };
@@ -52,11 +52,11 @@ impl Fixture {
         });
     }
 
-    fn run<T: 'static>(&self, step: &str, future: impl Future<Output = T> + 'static) -> T {
+    pub(super) fn run<T: 'static>(&self, step: &str, future: impl Future<Output = T> + 'static) -> T {
         self.sim.block_on(self.client, future, TIMEOUT).unwrap_or_else(|| panic!("{step}: not within {TIMEOUT:?}"))
     }
 
-    fn write(&self, keys: std::ops::Range<u32>) {
+    pub(super) fn write(&self, keys: std::ops::Range<u32>) {
         self.run("writing", async move {
             let client = Client::new(&PD.to_string());
             for number in keys {
@@ -106,11 +106,11 @@ fn key(number: u32) -> Bytes {
     format!("key-{number:04}").into()
 }
 
-fn cx() -> CallContext {
+pub(super) fn cx() -> CallContext {
     CallContext::with_deadline(executor::now() + Duration::from_secs(20))
 }
 
-async fn connect_pd() -> (pdpb::PdClient<net::Channel>, Option<pdpb::RequestHeader>) {
+pub(super) async fn connect_pd() -> (pdpb::PdClient<net::Channel>, Option<pdpb::RequestHeader>) {
     let pd = pdpb::PdClient::new(net::Channel::new(PD.to_string(), net::ChannelConfig::default()));
     loop {
         if let Ok(members) = pd.get_members(cx(), &pdpb::GetMembersRequest::default()).await {
@@ -131,7 +131,7 @@ async fn regions() -> Vec<RegionInfo> {
         .collect()
 }
 
-async fn http(to: SocketAddr, method: &'static str, path: &'static str, body: String) -> String {
+pub(super) async fn http(to: SocketAddr, method: &'static str, path: &'static str, body: String) -> String {
     let mut stream = executor::net::TcpStream::connect(to).await.expect("connects");
     let length = body.len();
     let request =
@@ -145,7 +145,7 @@ async fn http(to: SocketAddr, method: &'static str, path: &'static str, body: St
     body.to_owned()
 }
 
-fn config(cores: usize) -> NodeConfig {
+pub(super) fn config(cores: usize) -> NodeConfig {
     NodeConfig {
         listen: NODE,
         advertise: String::new(),
