@@ -89,10 +89,6 @@ pub enum Fault {
     FrozenFollowers,
 }
 
-/// Seeds below this never draw [`Fault::LeaderInboundPartition`] or the variants after it. Regression seeds were
-/// recorded without those faults, and must keep drawing the same ones.
-pub const LEGACY_SEED_LIMIT: u64 = 1_000_000;
-
 /// Builds a table row from the weights for [`Focus::Any`], `Leaders`, `Crashes` and `Membership`.
 const fn weights(fault: Fault, [any, leaders, crashes, membership]: [u64; 4]) -> FaultWeights {
     let suits_one_node = matches!(fault, Fault::Kill | Fault::Stop | Fault::Pause | Fault::KillPd | Fault::Clock)
@@ -137,10 +133,9 @@ const WEIGHTS: [FaultWeights; 32] = [
     weights(Fault::FrozenFollowers, [1, 4, 0, 1]),
 ];
 
-fn draw(prng: &mut Prng, focus: Focus, nodes: usize, seed: u64) -> Fault {
+fn draw(prng: &mut Prng, focus: Focus, nodes: usize) -> Fault {
     let weight = |weights: &FaultWeights| match focus {
         _ if nodes == 1 && weights.needs_several_nodes => 0,
-        _ if seed < LEGACY_SEED_LIMIT && weights.fault >= Fault::LeaderInboundPartition => 0,
         Focus::Any | Focus::FaultFree => weights.any,
         Focus::Leaders => weights.leaders,
         Focus::Crashes => weights.crashes,
@@ -203,7 +198,7 @@ impl Cluster {
         if self.plan.focus == Focus::Leaders && !self.prng.one_in(4) {
             index = self.hot_key_leader().map_or(index, |leader| leader.node);
         }
-        let drawn = draw(&mut self.prng, self.plan.focus, self.nodes.len(), self.seed);
+        let drawn = draw(&mut self.prng, self.plan.focus, self.nodes.len());
         self.inject(self.plan.only_fault.unwrap_or(drawn), index);
     }
 

@@ -13,6 +13,7 @@ mod engines;
 mod failure_scenarios;
 mod faults;
 mod features;
+mod gc_hold_scenario;
 mod gc_holds;
 mod hibernation_scenarios;
 mod hot_keys;
@@ -52,7 +53,7 @@ use crate::client::KeyCodec;
 
 pub use cluster::Cluster;
 pub use engines::start_fault_free_node;
-pub use faults::{Fault, LEGACY_SEED_LIMIT};
+pub use faults::Fault;
 pub use features::{Feature, Features};
 pub use import_scenarios::{FileLoss, Sequel};
 pub use quorum_loss::run_quorum_loss;
@@ -134,7 +135,7 @@ impl Plan {
         let seconds = [15, 15, 30, 60][prng.below(4) as usize];
         let (operations, duration) = (seconds * 30, Duration::from_secs(seconds));
         let merges = prng.one_in(2);
-        let pd_members = if seed >= LEGACY_SEED_LIMIT && prng.one_in(2) { 3 } else { 1 };
+        let pd_members = if prng.one_in(2) { 3 } else { 1 };
         Plan { nodes, pd_members, focus, operations, duration, merges, ..Plan::default() }
     }
 

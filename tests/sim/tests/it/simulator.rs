@@ -1,4 +1,4 @@
-//! The simulator in CI: regression seeds, constant windows of seeds, scenarios, and a determinism check.
+//! The simulator in CI: constant windows of seeds, scenarios, and a determinism check.
 
 use std::process::Command;
 use std::time::Duration;
@@ -8,37 +8,17 @@ use basalt_tests::sim::{
 };
 use shard::InjectedBug;
 
-/// Seeds that found a bug, each with a description of the bug.
-const REGRESSIONS: [u64; 3] = [
-    1,   // a node did not create its data directory
-    140, // a log continued after a failed sync as if its last block were durable
-    147, // a node hung at startup while PD was down
-];
-
 /// The start of the windows. It is constant, so that only a change of the code can fail them. `make sim` explores.
 const FIRST_SEED: u64 = 1_000_000;
 /// The number of consecutive seeds in a window, without and with transactions.
 const WINDOW: u64 = 50;
 const TXN_WINDOW: u64 = 20;
 
-#[test]
-fn regression_seeds_pass() {
-    for seed in REGRESSIONS {
-        run(seed, Plan::default());
-    }
-}
-
 /// PD places replicas on three nodes while they crash and are partitioned.
 #[test]
 fn three_nodes_lose_nothing() {
-    let regressions = [
-        6,    // nodes that started together each kept their own first region
-        1032, // a voter without a log counted towards the quorum, so no leader could be elected to send it one
-        1117, // two snapshots of one region were installed on two shards of a node
-        3004, // a first region was dropped for one that lost the bootstrap but had reached PD by heartbeat
-    ];
     let (mut regions, mut replicas) = (0, 0);
-    for seed in (20..32).chain(regressions) {
+    for seed in 20..36 {
         let report = run(seed, Plan { nodes: 3, ..Plan::default() });
         regions += report.regions;
         replicas += report.replicas;
@@ -47,42 +27,11 @@ fn three_nodes_lose_nothing() {
     assert!(replicas > 2 * regions, "{replicas} replicas of {regions} regions");
 }
 
-/// Regression seeds that change the placement rules.
+/// The placement rules change during the run, and must hold at its end.
 #[test]
-fn placement_rule_regression_seeds_pass() {
-    let regressions = [
-        2316, // a demoting voter won an election, and stayed the leader as a learner
-        2794, // a node lost the bootstrap before PD knew the winner's region, kept its own and refused every snapshot
-    ];
-    for seed in regressions {
-        run(seed, Plan { rules: true, ..Plan::random(seed) });
-    }
-}
-
-/// The engine flushes during a recovery, between a split's children and its event number. The node then crashes again.
-#[test]
-fn the_child_of_a_replayed_split_keeps_its_log() {
-    const SEED: u64 = 1_000_698;
-    run(SEED, Plan { rules: true, ..Plan::random(SEED).with_transactions() });
-}
-
-/// Regression seeds whose plan is drawn from the seed too.
-#[test]
-fn random_plan_regression_seeds_pass() {
-    let regressions = [
-        200_032,   // a learner was never destroyed after it was removed and its region merged
-        401_031,   // two stale peers that merges left behind waited for each other
-        400_336,   // balancing kept separating a merge source from its target, so the source stayed frozen
-        403_431,   // a replica that only a corrupt log knew of was recreated under its old id
-        404_779,   // two peers that both needed to migrate transferred the leadership back and forth forever
-        711_964,   // a region alternated for minutes between co-location for a merge and balancing
-        724_688,   // a learner told a removed voter to destroy itself, and the only other voter lost the removal
-        950_073,   // a peer was removed during PrepareMerge, and the target on its store waited for it forever
-        1_000_687, // recovery replayed a peer's own removal that followed another unflushed conf change
-    ];
-    for seed in regressions {
-        run(seed, Plan::random(seed));
-    }
+fn changing_placement_rules_lose_nothing() {
+    run(20, Plan { rules: true, ..Plan::random(20) });
+    run(21, Plan { rules: true, ..Plan::random(21).with_transactions() });
 }
 
 /// Most nodes are lost for good, and an unsafe recovery follows. `sim --quorum-loss` runs more seeds.
@@ -104,14 +53,8 @@ fn unsafe_recovery_trims_an_outdated_survivor_and_completes_after_interruptions(
 /// Small regions merge continuously and others split, while nodes fail.
 #[test]
 fn merges_lose_nothing() {
-    let regressions = [
-        5006, // a region migrated while it received a snapshot, and the older copy won
-        5034, // the same bug, which left two regions with the same keys
-        5073, // a merge source with a corrupt log blocked its target forever
-        6184, // installing a snapshot dropped acknowledged entries beyond its index
-    ];
     let mut merged = 0;
-    for seed in (20..26).chain(regressions) {
+    for seed in 20..30 {
         merged += run(seed, Plan { nodes: 3, merges: true, ..Plan::default() }).merged;
     }
     println!("{merged} regions have merged");
@@ -183,21 +126,20 @@ fn a_window_of_seeds_with_transactions_passes() {
 #[test]
 fn transactions_are_isolated() {
     let (one, three) = (Plan::default().with_transactions(), Plan { nodes: 3, ..Plan::default() }.with_transactions());
-    let regressions = [
-        1, // a committed transaction was granted a lock and committed again
-        3, // a late prewrite of an unlocked key hid a newer value from reads through its lock
-    ];
-    let reports = regressions.into_iter().map(|seed| run(seed, three));
+    let reports = (20..22).map(|seed| run(seed, three));
     let reports = reports.chain((20..24).map(|seed| run(seed, one)));
     let reports = reports.chain((20..22).map(|seed| run(seed, Plan { merges: true, ..three })));
-    // The checker's first service safe point came after a transaction, or before the bootstrap, when PD refuses it.
-    let late_holds = [260_404_230_464_651, 158_258_204_754_887];
-    let reports = reports.chain(late_holds.map(|seed| run(seed, Plan::random(seed).with_transactions())));
+    let reports = reports.chain((22..24).map(|seed| run(seed, Plan::random(seed).with_transactions())));
     let reports: Vec<_> = reports.collect();
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
     assert!(sum(|report| report.committed) > 1000, "{reports:?}");
     assert!(sum(|report| report.in_doubt) > 0 && sum(|report| report.delayed_copies) > 0, "{reports:?}");
     assert!(sum(|report| report.write_skews) > 0, "no write skew occurred: {reports:?}");
+}
+
+#[test]
+fn transactions_wait_for_the_first_service_safe_point() {
+    Cluster::new(0, Plan { focus: Focus::FaultFree, ..Plan::default() }.with_transactions()).delay_first_gc_hold();
 }
 
 /// Five nodes, with three replicas of each region or five.

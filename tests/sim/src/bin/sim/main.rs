@@ -12,9 +12,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use basalt_tests::sim::{
-    BUGS_WITH_SCENARIO, Cluster, Fault, Focus, LEGACY_SEED_LIMIT, Plan, Report, injected_bugs, run_quorum_loss,
-};
+use basalt_tests::sim::{BUGS_WITH_SCENARIO, Cluster, Fault, Focus, Plan, Report, injected_bugs, run_quorum_loss};
 use clap::Parser;
 use shard::InjectedBug;
 use tracing_subscriber::filter::LevelFilter;
@@ -41,8 +39,8 @@ struct Args {
     /// Number of seeds to run.
     #[arg(long, default_value_t = 200)]
     count: u64,
-    /// First seed. Seeds below the default never choose the newer kinds of fault, so that they replay unchanged.
-    #[arg(long, default_value_t = LEGACY_SEED_LIMIT)]
+    /// First seed.
+    #[arg(long, default_value_t = 1_000_000)]
     from: u64,
     /// Number of seeds to run in parallel, one per thread.
     #[arg(long, default_value_t = 2)]
