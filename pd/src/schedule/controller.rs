@@ -325,8 +325,13 @@ impl Controller {
             *count -= 1;
         }
         match status {
-            OperatorStatus::Timeout => drop(self.cooldowns.insert(id, now + COOLDOWN_AFTER_TIMEOUT)),
-            OperatorStatus::Cancel => drop(self.cooldowns.insert(id, now + COOLDOWN_AFTER_CANCEL)),
+            // A split is sent only once, and may find no key, so its timeout says little about the region.
+            OperatorStatus::Timeout if operator.plan.kind != Kind::Split => {
+                self.cooldowns.insert(id, now + COOLDOWN_AFTER_TIMEOUT);
+            }
+            OperatorStatus::Timeout | OperatorStatus::Cancel => {
+                self.cooldowns.insert(id, now + COOLDOWN_AFTER_CANCEL);
+            }
             _ => {}
         }
         let Plan { desc, kind, .. } = operator.plan;
@@ -451,6 +456,7 @@ mod tests {
         env.now = NOW + Duration::from_secs(10);
         assert_eq!(env.with(|controller, cluster| controller.tick(cluster)), []);
         assert_eq!(last_status(&env), OperatorStatus::Timeout);
+        assert!(env.controller.is_schedulable(1, env.now + COOLDOWN_AFTER_CANCEL), "a missing replica would wait");
     }
 
     #[test]
