@@ -53,14 +53,36 @@ fn draw_operator(prng: &mut Prng, regions: &[metapb::Region], stores: &[u64], pl
             format!(r#"{{"name":"transfer-peer","region_id":{id},"from_store_id":{peer_store},"to_store_id":{store}}}"#)
         }
         6 => format!(r#"{{"name":"scatter-region","region_id":{id}}}"#),
-        8 => format!(r#"{{"name":"merge-region","source_region_id":{id},"target_region_id":{}}}"#, next.id),
-        9 => format!(r#"{{"name":"merge-region","source_region_id":{},"target_region_id":{id}}}"#, next.id),
+        8 => merge(id, next.id),
+        9 => merge(next.id, id),
         _ => {
-            let key = plan.draw_bound(prng);
+            // A split at an existing bound only times out, so few are drawn.
+            let is_new = |key: &Vec<u8>| regions.iter().all(|region| region.start_key != *key);
+            let key = (0..3).map(|_| plan.draw_bound(prng)).find(is_new).unwrap_or_else(|| plan.draw_bound(prng));
             let owner = regions.iter().find(|region| base::keys::contains(&region.start_key, &region.end_key, &key));
             split(owner.filter(|_| plan.is_mixed()).map_or(id, |region| region.id), &key)
         }
     }
+}
+
+/// Requests merges of random neighbours.
+pub(super) async fn merge_some(mut prng: Prng) {
+    let regions = Client::new(PD_ENDPOINTS).pd.regions().await.unwrap_or_default();
+    for pair in regions.windows(2) {
+        let operator = match prng.below(3) {
+            0 => merge(pair[0].id, pair[1].id),
+            1 => merge(pair[1].id, pair[0].id),
+            _ => continue,
+        };
+        // PD refuses a region that is busy with the previous merge.
+        if executor::timeout(TIMEOUT, post(&operator)).await.is_err() {
+            return;
+        }
+    }
+}
+
+fn merge(source: u64, target: u64) -> String {
+    format!(r#"{{"name":"merge-region","source_region_id":{source},"target_region_id":{target}}}"#)
 }
 
 /// Returns the operator that splits a region at an encoded key.

@@ -121,8 +121,11 @@ impl Explore {
     fn run_seed(&self, seed: u64, campaign: &Mutex<Campaign>) -> bool {
         let mix = self.mix(seed);
         let (violation, states) = (mix.run().err(), base::rare::counts());
-        let violation =
-            violation.filter(|_| self.inject.is_none() || Mix { injected_bug: None, ..mix.clone() }.run().is_ok());
+        let passes_without_bug = || {
+            let result = Mix { injected_bug: None, ..mix.clone() }.run();
+            result.inspect_err(|other| println!("seed {seed} also fails without the bug: {other:.VIOLATION_CHARS$}"))
+        };
+        let violation = violation.filter(|_| self.inject.is_none() || passes_without_bug().is_ok());
         let mut campaign = campaign.lock().expect("the lock is not poisoned");
         campaign.coverage.add(&mix, &states);
         match &violation {

@@ -81,7 +81,7 @@ impl Mix {
         let enabled = Fault::all().filter(|_| prng.one_in(2));
         let tickets: Vec<Fault> =
             enabled.flat_map(|fault| std::iter::repeat_n(fault, fault.weight() as usize)).collect();
-        let count = if prng.one_in(25) { prng.range(5, 12) } else { prng.range(2, 4) };
+        let count = if prng.one_in(50) { prng.range(5, 12) } else { prng.range(2, 4) };
         let rounds = (0..count).map(|_| prng.pick(&tickets).copied().filter(|_| !prng.one_in(4))).collect();
         Mix { seed, features, rounds, injected_bug: None }
     }
@@ -165,6 +165,7 @@ impl Cluster {
         tracing::info!(time = ?self.sim.now(), "all faults are over");
         let finished = self.sim.run_until(progress::LIMIT, || history.workers_done.get() == clients);
         assert!(finished, "clients hang after all faults are over");
+        self.run_silent_round();
         self.wait_until_work_ends();
         let report = self.verify(history);
         assert_eq!(server::differences_found(), differences, "a comparison has found different replicas");

@@ -8,8 +8,9 @@ use std::time::Duration;
 use engine::Engine;
 use mvcc::Cf;
 
+use crate::sim::cluster::RECOVERY_LIMIT;
 use crate::sim::workload::Blocked;
-use crate::sim::{Cluster, Fault, Feature};
+use crate::sim::{Cluster, Fault, Feature, operators};
 
 impl Cluster {
     pub(super) fn run_rounds(&mut self, rounds: &[Option<Fault>]) {
@@ -26,9 +27,22 @@ impl Cluster {
             self.wait_ms(500, 2000);
             self.run_round(*fault);
         }
-        // Damage that clients never read must be repaired too.
-        self.maybe_corrupt_ssts();
         self.wait_ms(0, 1000);
+    }
+
+    /// The last round, after the clients have stopped. No request reads the damage first, or wakes a peer.
+    pub(super) fn run_silent_round(&mut self) {
+        if !self.plan.has(Feature::SstCorruption) && !self.plan.has(Feature::IdlePeriods) {
+            return;
+        }
+        self.wait_election_percent(100, 400);
+        if self.plan.has(Feature::SstCorruption) {
+            self.corrupt_some_ssts();
+        }
+        if self.plan.merges {
+            let merges = operators::merge_some(self.prng.fork());
+            self.block_on(RECOVERY_LIMIT, merges);
+        }
     }
 
     fn run_round(&mut self, fault: Option<Fault>) {
@@ -50,7 +64,9 @@ impl Cluster {
     }
 
     fn overlap_faults(&mut self, fault: Option<Fault>, index: usize) {
-        self.maybe_corrupt_ssts();
+        if self.plan.has(Feature::SstCorruption) && self.prng.one_in(2) {
+            self.corrupt_some_ssts();
+        }
         let (full, out) = (self.maybe_draw_node(Feature::FullDisks), self.maybe_draw_node(Feature::Outages));
         let down = out.filter(|_| self.prng.one_in(2));
         tracing::info!(time = ?self.sim.now(), ?fault, index, full, out, down, "a round starts");
@@ -79,17 +95,17 @@ impl Cluster {
     }
 
     /// Corrupts blocks of data on one or two nodes, if all earlier damage is repaired.
-    fn maybe_corrupt_ssts(&mut self) {
-        let Some(first) = self.maybe_draw_node(Feature::SstCorruption) else { return };
+    fn corrupt_some_ssts(&mut self) {
         if self.is_log_corrupted.get() || !self.corrupt_nodes().is_empty() || !self.has_three_voters_everywhere() {
             return;
         }
-        let nodes = BTreeSet::from([first, self.draw_node()]);
+        self.faults += 1;
+        let (nodes, blocks_max) = (BTreeSet::from([self.draw_node(), self.draw_node()]), 1 << self.prng.below(4));
         tracing::info!(time = ?self.sim.now(), ?nodes, "corrupting SSTs");
         for engine in nodes.iter().flat_map(|node| self.nodes[*node].engines.current()) {
             let Engine::Sim(engine) = engine else { continue };
             for cf in Cf::DATA {
-                if !self.prng.one_in(4) {
+                for _ in 0..self.prng.below(blocks_max + 1) {
                     engine.corrupt(cf, &mut self.prng);
                 }
             }

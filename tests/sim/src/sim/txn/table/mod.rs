@@ -78,6 +78,9 @@ impl Table {
         if self.own_holds.is_some() {
             self.retry("hold the safe point", async || self.advance_own_safe_point(self.timestamp().await).await).await;
         }
+        if self.history.plan.has(Feature::Gc) {
+            Box::pin(self.leave_garbage()).await;
+        }
         while !stop.get() {
             if self.history.blocked.get() == Blocked::Nothing {
                 let now = self.timestamp().await;
@@ -106,6 +109,9 @@ impl Table {
             11 if has(Feature::Backups) => Box::pin(self.back_up_and_restore(now)).await,
             12..=14 => drop(self.scan(now, self.draw_replica()).await),
             15..=17 => drop(self.scan(self.draw_moment(), self.draw_replica()).await),
+            18 if has(Feature::Gc) && self.client.one_in(2) => self.leave_garbage().await,
+            // TiDB destroys a range a second time.
+            19 | 20 if self.generation.get() > 0 => self.destroy_dropped().await,
             _ => self.write().await,
         }
     }
