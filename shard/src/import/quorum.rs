@@ -2,6 +2,7 @@
 //!
 //! The leader and a quorum must have them, so that the data survives the same failures as a committed entry. Any other
 //! replica catches up by a snapshot. That costs more than a short wait, so the leader grants one to running stores.
+//! A replica that can send this snapshot must have the files too, or the import would strand the last intact ones.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use proto::rpc::{Code, Status};
 
 use crate::import::ImportError;
 use crate::import::confirm::{StagedFiles, confirm_at};
-use crate::peer::{PeerState, is_quorum};
+use crate::peer::{Health, PeerState, is_quorum};
 use crate::state::Shard;
 use crate::types::busy;
 
@@ -24,11 +25,14 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Returns once the leader may propose the ingestion of `files`.
 pub(super) async fn confirm_at_quorum(shard: &Shard, files: &StagedFiles) -> Result<(), ImportError> {
-    let (region, required) = {
+    let (region, required, donors) = {
         let leader = shard.peers.find(files.region())?;
-        (leader.meta.region.clone(), required_peers(shard, &leader))
+        (leader.meta.region.clone(), required_peers(shard, &leader), possible_donors(&leader))
     };
-    let suffice = |counts: &dyn Fn(u64) -> bool| required.iter().all(|id| counts(*id)) && is_quorum(&region, counts);
+    let suffice = |counts: &dyn Fn(u64) -> bool| {
+        let has_donor = donors.is_empty() || donors.iter().any(|id| counts(*id));
+        has_donor && required.iter().all(|id| counts(*id)) && is_quorum(&region, counts)
+    };
     let confirm = async |peer: metapb::Peer| (peer, confirm_at(shard, StoreId(peer.store_id), files).await);
     let mut calls: FuturesUnordered<_> = region.peers.iter().copied().map(confirm).collect();
     let (started, mut grace_end) = (executor::now(), None);
@@ -75,6 +79,12 @@ fn required_peers(shard: &Shard, leader: &PeerState) -> Vec<u64> {
     };
     let peers = leader.meta.region.peers.iter();
     peers.filter(|peer| peer.id == leader.meta.peer.id || may_be_old(peer)).map(|peer| peer.id).collect()
+}
+
+/// Returns the peers that are not known to need a snapshot themselves.
+fn possible_donors(leader: &PeerState) -> Vec<u64> {
+    let health = |id| if id == leader.meta.peer.id { leader.health() } else { leader.health_of(id) };
+    leader.meta.region.peers.iter().map(|peer| peer.id).filter(|id| health(*id) < Health::Corrupt).collect()
 }
 
 fn is_down(shard: &Shard, store: StoreId) -> bool {

@@ -12,6 +12,7 @@ use proto::metapb::{self, PeerRole};
 use proto::rpc::{Code, Status};
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};
+use super::hibernation_scenarios::SETTLE;
 use super::imports::IMPORT_DIR;
 use super::{invariants, operators};
 use crate::client::{CallResult, Client};
@@ -116,6 +117,32 @@ impl Cluster {
         self.restart_node(order[0]);
         self.must_hold(&client, &pairs(), &splits);
         self.wait_until_imports_are_collected();
+    }
+
+    /// Imports pairs while two replicas are corrupt and the third is down.
+    ///
+    /// # Panics
+    /// If the import succeeds, or the third replica does not repair the others when it returns.
+    pub fn import_without_the_intact_replica(mut self) {
+        self.nodes.iter_mut().for_each(|node| node.config.shard.flush_age = LOG_WRITE);
+        let (client, order) = self.start_with_learners(3);
+        self.run_for(SETTLE);
+        let (region, mut ssts) = (self.region_of(b"first"), Vec::new());
+        self.kill(order[2]);
+        for index in &order[..2] {
+            self.corrupt_default_cf(*index);
+            ssts = self.stage_on(&client, *index, meta(&region, 1), pairs()).expect("a running node stages files");
+        }
+        self.scrub_everywhere();
+        self.run_for(SETTLE);
+        let store = self.store_of(self.must_get_leader().node);
+        let leader = *region.peers.iter().find(|peer| peer.store_id == store).expect("a leader");
+        let importer = client.clone();
+        let result = self.block_on(RECOVERY_LIMIT, async move { importer.ingest(&region, leader, &ssts).await });
+        self.restart_node(order[2]);
+        self.wait_until_ssts_are_intact();
+        assert!(format!("{result:?}").contains("did not confirm"), "seed {}: {result:?}", self.seed);
+        self.must_hold(&client, &[], &result);
     }
 
     /// Stages too long a key, and too many files.

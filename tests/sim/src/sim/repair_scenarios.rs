@@ -153,18 +153,18 @@ impl Cluster {
         self.ensure_leader_on(key, node);
     }
 
-    fn corrupt_default_cf(&mut self, node: usize) {
+    pub(super) fn corrupt_default_cf(&mut self, node: usize) {
         let corrupt = |engine: &Engine| matches!(engine, Engine::Sim(sim) if sim.corrupt(Cf::Default, &mut self.prng));
         let corrupted = self.nodes[node].engines.current().into_iter().filter(corrupt).count();
         assert!(corrupted > 0, "seed {}: node {node} has no SST", self.seed);
     }
 
-    fn scrub_everywhere(&self) {
+    pub(super) fn scrub_everywhere(&self) {
         let engines = self.nodes.iter().flat_map(|node| node.engines.current());
         engines.for_each(|engine| engine.corruption().request_scrub());
     }
 
-    fn wait_until_ssts_are_intact(&self) {
+    pub(super) fn wait_until_ssts_are_intact(&self) {
         self.run_until_ok(RECOVERY_LIMIT, |views| {
             // The simulated engine lists only its corrupt SSTs.
             let is_intact = |engine: &Engine| engine.sst_files().is_ok_and(|files| files.is_empty());

@@ -23,3 +23,8 @@ fn an_unconfirmed_import_is_detected() {
 fn a_skipped_import_is_detected() {
     cluster(0, Some(InjectedBug::ImportSkipsLostFile)).import_without_a_node(false);
 }
+
+#[test]
+fn an_import_does_not_strand_the_only_intact_replica() {
+    (0..3).for_each(|seed| cluster(seed, None).import_without_the_intact_replica());
+}
