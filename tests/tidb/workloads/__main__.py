@@ -11,10 +11,13 @@ from harness.process import Failure
 
 from .features import features
 from .imports import import_into, lightning
-from .index import index
+from .index import index, index_without_node
 from .oltp import sysbench, tpcc
 
-WORKLOADS = {workload.__name__: workload for workload in (features, index, import_into, lightning, sysbench, tpcc)}
+WORKLOADS = {
+    workload.__name__: workload
+    for workload in (features, index, index_without_node, import_into, lightning, sysbench, tpcc)
+}
 
 
 def parse_options() -> argparse.Namespace:

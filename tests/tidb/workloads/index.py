@@ -1,4 +1,4 @@
-"""ADD UNIQUE INDEX while the table is written."""
+"""ADD UNIQUE INDEX while the table is written, and ADD INDEX while a node is down."""
 
 from __future__ import annotations
 
@@ -43,11 +43,15 @@ def _write(cluster: Cluster, codes: dict[int, int], writer: int, options: Namesp
     return writes
 
 
-def index(cluster: Cluster, session: Session, options: Namespace) -> None:
+def _create_table(session: Session, options: Namespace) -> None:
     session.execute("create table t (id int primary key, code int, repeated int)")
     for start in range(0, options.rows, 5000):
         rows = range(start, min(start + 5000, options.rows))
         session.execute("insert into t values " + ",".join(f"({row}, {row}, {row // 2})" for row in rows))
+
+
+def index(cluster: Cluster, session: Session, options: Namespace) -> None:
+    _create_table(session, options)
     codes = {row: row for row in range(options.rows)}
 
     stop = threading.Event()
@@ -69,4 +73,19 @@ def index(cluster: Cluster, session: Session, options: Namespace) -> None:
     expect("a duplicate row", refusal(session, duplicate_row).code, DUPLICATE_ENTRY)
     duplicate_index = "alter table t add unique index by_repeated (repeated)"
     expect("a unique index over duplicates", refusal(session, duplicate_index).code, DUPLICATE_ENTRY)
+    check_tables(session)
+
+
+def index_without_node(cluster: Cluster, session: Session, options: Namespace) -> None:
+    if len(cluster.nodes) < 3:
+        print("index_without_node: SKIPPED, since it needs three nodes")
+        return
+    _create_table(session, options)
+    cluster.nodes[-1].kill()
+    try:
+        session.execute("alter table t add index by_code (code)")
+    finally:
+        cluster.restart(cluster.nodes[-1])
+    job = " ".join(session.rows("admin show ddl jobs 1")[0])
+    expect(f"ingestion in the job {job}", "ingest" in job, True)
     check_tables(session)
