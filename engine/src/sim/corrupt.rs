@@ -55,6 +55,12 @@ impl SimEngine {
         store.corrupt.clone_from(&disk.corrupt);
         true
     }
+
+    /// Makes all corrupt blocks readable again, with their old data.
+    pub fn undo_corruption(&self) {
+        self.shared.lock().corrupt.clear();
+        self.shared.disk.lock().corrupt.clear();
+    }
 }
 
 /// The backend of [`Engine`](crate::Engine), which documents these methods.

@@ -27,7 +27,7 @@ pub(super) async fn run(seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>, p
             continue;
         }
         let operator = draw_operator(&mut prng, &regions, &stores, plan);
-        if let Ok(Ok(true)) = executor::timeout(TIMEOUT, post(&operator)).await {
+        if submit(&operator).await {
             count(&history.operators);
         }
     }
@@ -43,7 +43,7 @@ fn draw_operator(prng: &mut Prng, regions: &[metapb::Region], stores: &[u64], pl
     let store = stores[draw_index(stores.len())];
     let peer_store = region.peers[draw_index(region.peers.len())].store_id;
     match draw_index(if plan.merges { 10 } else { 8 }) {
-        0..=2 => format!(r#"{{"name":"transfer-leader","region_id":{id},"to_store_id":{peer_store}}}"#),
+        0..=2 => transfer_leader(id, peer_store),
         // The peer could be the last intact one.
         3 if !plan.has(Feature::SstCorruption) => {
             format!(r#"{{"name":"remove-peer","region_id":{id},"store_id":{peer_store}}}"#)
@@ -65,23 +65,11 @@ fn draw_operator(prng: &mut Prng, regions: &[metapb::Region], stores: &[u64], pl
     }
 }
 
-/// Requests merges of random neighbours.
-pub(super) async fn merge_some(mut prng: Prng) {
-    let regions = Client::new(PD_ENDPOINTS).pd.regions().await.unwrap_or_default();
-    for pair in regions.windows(2) {
-        let operator = match prng.below(3) {
-            0 => merge(pair[0].id, pair[1].id),
-            1 => merge(pair[1].id, pair[0].id),
-            _ => continue,
-        };
-        // PD refuses a region that is busy with the previous merge.
-        if executor::timeout(TIMEOUT, post(&operator)).await.is_err() {
-            return;
-        }
-    }
+pub(super) fn transfer_leader(region: u64, store: u64) -> String {
+    format!(r#"{{"name":"transfer-leader","region_id":{region},"to_store_id":{store}}}"#)
 }
 
-fn merge(source: u64, target: u64) -> String {
+pub(super) fn merge(source: u64, target: u64) -> String {
     format!(r#"{{"name":"merge-region","source_region_id":{source},"target_region_id":{target}}}"#)
 }
 
@@ -107,6 +95,11 @@ pub(super) fn hex(key: &[u8]) -> String {
 /// Submits an operator. Returns whether PD accepted it.
 pub(super) async fn post(body: &str) -> std::io::Result<bool> {
     http_request("POST /pd/api/v1/operators", body).await
+}
+
+/// Like [`post`], but takes an error or a timeout for a refusal.
+pub(super) async fn submit(body: &str) -> bool {
+    matches!(executor::timeout(TIMEOUT, post(body)).await, Ok(Ok(true)))
 }
 
 /// Changes PD's configuration. Returns whether PD accepted the change.

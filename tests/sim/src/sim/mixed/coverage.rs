@@ -35,6 +35,7 @@ pub const RARE_STATES: &[&str] = &[
     "split or merge during a GC sweep",
     "start on a full disk",
     "table restored",
+    "two corrupt replicas and an outdated one",
     "unsafe recovery from one node",
     "work for a hibernating peer",
     "write blocked by a shared lock",

@@ -7,12 +7,14 @@
 //! A run is short, because a campaign reaches more combinations with many short runs than with a few long ones. To make
 //! up for that, slices and rate limits are tiny, so that a background task spends most of its time half done.
 
+mod corruption;
 mod coverage;
 mod progress;
 mod rebuilds;
 mod rounds;
 mod settings;
 mod setup;
+mod silent_round;
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -2,15 +2,10 @@
 //!
 //! Together they must leave each region one intact replica, and a quorum of intact logs.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use engine::Engine;
-use mvcc::Cf;
-
-use crate::sim::cluster::RECOVERY_LIMIT;
 use crate::sim::workload::Blocked;
-use crate::sim::{Cluster, Fault, Feature, operators};
+use crate::sim::{Cluster, Fault, Feature};
 
 impl Cluster {
     pub(super) fn run_rounds(&mut self, rounds: &[Option<Fault>]) {
@@ -28,21 +23,6 @@ impl Cluster {
             self.run_round(*fault);
         }
         self.wait_ms(0, 1000);
-    }
-
-    /// The last round, after the clients have stopped. No request reads the damage first, or wakes a peer.
-    pub(super) fn run_silent_round(&mut self) {
-        if !self.plan.has(Feature::SstCorruption) && !self.plan.has(Feature::IdlePeriods) {
-            return;
-        }
-        self.wait_election_percent(100, 400);
-        if self.plan.has(Feature::SstCorruption) {
-            self.corrupt_some_ssts();
-        }
-        if self.plan.merges {
-            let merges = operators::merge_some(self.prng.fork());
-            self.block_on(RECOVERY_LIMIT, merges);
-        }
     }
 
     fn run_round(&mut self, fault: Option<Fault>) {
@@ -92,31 +72,5 @@ impl Cluster {
         let node = (self.plan.has(feature) && self.prng.one_in(2)).then(|| self.draw_node());
         self.faults += u64::from(node.is_some());
         node
-    }
-
-    /// Corrupts blocks of data on one or two nodes, if all earlier damage is repaired.
-    fn corrupt_some_ssts(&mut self) {
-        if self.is_log_corrupted.get() || !self.corrupt_nodes().is_empty() || !self.has_three_voters_everywhere() {
-            return;
-        }
-        self.faults += 1;
-        let (nodes, blocks_max) = (BTreeSet::from([self.draw_node(), self.draw_node()]), 1 << self.prng.below(4));
-        tracing::info!(time = ?self.sim.now(), ?nodes, "corrupting SSTs");
-        for engine in nodes.iter().flat_map(|node| self.nodes[*node].engines.current()) {
-            let Engine::Sim(engine) = engine else { continue };
-            for cf in Cf::DATA {
-                for _ in 0..self.prng.below(blocks_max + 1) {
-                    engine.corrupt(cf, &mut self.prng);
-                }
-            }
-        }
-    }
-
-    /// Returns the nodes that have a corrupt SST, or whose engines are not open.
-    pub(super) fn corrupt_nodes(&self) -> Vec<usize> {
-        // The simulated engine lists only its corrupt SSTs.
-        let is_intact = |engine: &Engine| engine.sst_files().is_ok_and(|files| files.is_empty());
-        let is_corrupt = |engines: Vec<Engine>| engines.is_empty() || !engines.iter().all(is_intact);
-        (0..self.nodes.len()).filter(|index| is_corrupt(self.nodes[*index].engines.current())).collect()
     }
 }
