@@ -154,7 +154,9 @@ fn exchange_roles(ctx: &PlanContext<'_>, source: &Region, target: &Region) -> Op
     changing(PeerRole::Learner, PeerRole::Voter).find_map(|learner| {
         let voter = changing(PeerRole::Voter, PeerRole::Learner)
             .find(|voter| may_replace(learner, voter) && may_replace(voter, learner))?;
-        Some([vec![Step::Promote(*learner)], ctx.demote(source, voter)?].concat())
+        // If no other voter can lead, the promoted one does.
+        let hand_over = || vec![Step::TransferLeader { from: voter.store_id, to: *learner }, Step::Demote(*voter)];
+        Some([vec![Step::Promote(*learner)], ctx.demote(source, voter).unwrap_or_else(hand_over)].concat())
     })
 }
 
@@ -224,6 +226,19 @@ mod tests {
         );
         let moved = steps([voter(1), voter(2), learner(3), voter(5)]);
         assert!(matches!(moved[0], Step::AddLearner(new) if new.store_id == 5), "{moved:?}");
+    }
+
+    #[test]
+    fn a_sole_voter_exchanges_roles_with_its_learner_for_a_merge() {
+        let (mut env, learner) = (TestCluster::new(2), |store| peer(store, PeerRole::Learner));
+        env.config.split_merge_interval = Duration::ZERO;
+        env.set_rules(&["voter 1", "learner 1"]);
+        env.report(heartbeat(1, ("", "m"), 1, &[voter(1), learner(2)]));
+        env.report(heartbeat(2, ("m", ""), 1, &[voter(2), learner(1)]));
+        assert_eq!(
+            check_region(&env, 1, &Splits::new(NOW)).expect("a plan").steps,
+            [Step::Promote(learner(2)), Step::TransferLeader { from: 1, to: learner(2) }, Step::Demote(voter(1))]
+        );
     }
 
     #[test]
