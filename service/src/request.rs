@@ -220,6 +220,13 @@ impl Request {
     }
 }
 
+/// Starts the repair of a corrupt replica, from any core. Returns the error that makes the client ask another one, if
+/// there is any.
+pub(crate) async fn start_repair_on(host: &shard::CoreHost, region: RegionId) -> Option<RegionError> {
+    let start = async move |shard: Rc<Shard>| Ok(shard::maintenance::start_repair(&shard, region));
+    shard::import::on_shard(host, region, RegionError::Closing, start).await.unwrap_or_else(Some)
+}
+
 pub(crate) fn region_view(read: &RegionRead, tier: Tier) -> RegionView {
     RegionView::new(read.snapshot.clone(), tier, read.region.start_key.clone(), read.region.end_key.clone())
 }

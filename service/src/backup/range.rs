@@ -1,11 +1,7 @@
 //! Copies one region's part of a requested range, and sends a response for each piece.
 
-use std::rc::Rc;
-
-use base::RegionId;
 use proto::backup::BackupResponse;
 use proto::kvrpcpb::KeyRange;
-use shard::{RegionError, Shard};
 
 use super::Call;
 use super::error::BackupError;
@@ -14,6 +10,7 @@ use super::regions::{self, Part};
 use super::scanner::{PieceEnd, Scanner};
 use super::upload::PieceUpload;
 use crate::metrics::count;
+use crate::request::start_repair_on;
 
 /// Copies `part`, or reports the locks or the region error that prevent it.
 ///
@@ -27,7 +24,9 @@ pub(super) async fn copy(call: &Call<'_>, part: Part) -> Result<(), BackupError>
     let _running = Tracked::new(&metrics.running_ranges);
     let error = match copy_pieces(call, &part).await {
         Err(error) if error.is_retryable() => error,
-        Err(error @ BackupError::Corrupt(_)) => start_repair(call, part.region).await.ok_or(error)?.into(),
+        Err(error @ BackupError::Corrupt(_)) => {
+            start_repair_on(&call.service.host, part.region).await.ok_or(error)?.into()
+        }
         result => return result,
     };
     count(&metrics.range_errors);
@@ -37,12 +36,6 @@ pub(super) async fn copy(call: &Call<'_>, part: Part) -> Result<(), BackupError>
         send(call, BackupResponse { error: Some(error), start_key, end_key, ..Default::default() }).await?;
     }
     Ok(())
-}
-
-/// Starts the repair of a corrupt replica. Returns the error that makes the client ask another one, if there is any.
-async fn start_repair(call: &Call<'_>, region: RegionId) -> Option<RegionError> {
-    let start = async move |shard: Rc<Shard>| Ok(shard::maintenance::start_repair(&shard, region));
-    shard::import::on_shard(&call.service.host, region, RegionError::Closing, start).await.unwrap_or_else(Some)
 }
 
 async fn copy_pieces(call: &Call<'_>, part: &Part) -> Result<(), BackupError> {

@@ -3,6 +3,7 @@
 //! Only keys whose newest record is above `min_commit_ts` are checked. The older puts of such a key are duplicates. The
 //! search of a key's versions stops at a deletion, or after the first put at or below `min_commit_ts`.
 
+use base::RegionId;
 use bytes::Bytes;
 use engine::{RegionView, Tier};
 use executor::Class;
@@ -14,7 +15,7 @@ use shard::{check_store, hex};
 
 use crate::errors::region_error;
 use crate::import::Importer;
-use crate::request::region_view;
+use crate::request::{region_view, start_repair_on};
 
 /// A response is sent once it has this many pairs or bytes.
 const RESPONSE_MAX: (usize, usize) = (4096, 1 << 20);
@@ -30,6 +31,7 @@ pub(super) async fn serve(
 ) -> Result<(), Status> {
     let context = request.context.take().unwrap_or_default();
     importer.check_cluster(&context)?;
+    let region = RegionId(context.region_id);
     let read = async {
         check_store(importer.host.node.store, &context)?;
         shard::import::leader_read(&importer.host, context).await
@@ -47,6 +49,12 @@ pub(super) async fn serve(
             Ok(pairs) if pairs.is_empty() => {}
             Ok(pairs) => responses.send(&Response { pairs, ..Default::default() }).await?,
             Err(error) => {
+                if matches!(error, ReadError::Corrupt(_))
+                    && let Some(redirect) = start_repair_on(&importer.host, region).await
+                {
+                    let region_error = Some(region_error(redirect));
+                    return responses.send(&Response { region_error, ..Default::default() }).await;
+                }
                 let key_error = Some(pb::Error { message: error.to_string(), store_error: None });
                 return responses.send(&Response { key_error, ..Default::default() }).await;
             }

@@ -104,7 +104,7 @@ impl Client {
         }
     }
 
-    async fn importer(&self, store: u64) -> Result<ImportSstClient<Transport>, Status> {
+    pub(crate) async fn importer(&self, store: u64) -> Result<ImportSstClient<Transport>, Status> {
         Ok(ImportSstClient::new(Transport::new(self.store(store).await?)))
     }
 }

@@ -5,13 +5,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::Engine;
+use engine::{Engine, WriteMode};
 use mvcc::Cf;
+use proto::import_sstpb::{DuplicateDetectRequest, DuplicateDetectResponse};
+use proto::kvrpcpb::Context;
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::hibernation_scenarios::SETTLE;
 use super::{invariants, operators};
-use crate::client::{CallResult, Client};
+use crate::client::{CallResult, Client, call_context};
 
 const KEYS: usize = 40;
 static VALUE: Bytes = Bytes::from_static(&[7; 1000]);
@@ -97,6 +99,28 @@ impl Cluster {
             assert!(merge_until(&|| self.region_of(SPLIT_KEY).id == target), "seed {}: not merged", self.seed);
             self.check_repaired_keys(client);
         }
+    }
+
+    /// Asks a leader with a corrupt block in its write CF for duplicates, and returns the first response.
+    pub fn detect_duplicates_on_corrupt_leader(mut self) -> DuplicateDetectResponse {
+        let (client, order) = self.start_with_layout(RepairLayout { roles: &["voter"; 3], corrupt: 1 });
+        self.lead_from(b"", order[0]);
+        for engine in self.nodes[order[0]].engines.current() {
+            let mut batch = engine.batch();
+            batch.put_data(Cf::Write, b"key", b"unreadable");
+            assert!(engine.write(batch, WriteMode::Blocking).is_ok() && engine.flush().is_ok());
+            assert!(matches!(engine, Engine::Sim(engine) if engine.corrupt(Cf::Write, &mut self.prng)));
+        }
+        let region = self.region_of(b"");
+        let peer = region.peers[self.find_peer(b"", order[0]).expect("each node has a peer")];
+        let context =
+            Context { region_id: region.id, region_epoch: region.region_epoch, peer: Some(peer), ..Default::default() };
+        let request = DuplicateDetectRequest { context: Some(context), ..Default::default() };
+        let call = async move {
+            let importer = client.importer(peer.store_id).await?;
+            importer.duplicate_detect(call_context(SETTLE), &request).await?.one().await
+        };
+        self.block_on(RECOVERY_LIMIT, call).expect("a response")
     }
 
     /// Starts one region with data. Returns the nodes in the order of [`RepairLayout::corrupt`].

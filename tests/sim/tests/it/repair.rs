@@ -85,3 +85,10 @@ fn a_merge_that_no_voter_can_finish_is_rolled_back() {
 fn a_merge_of_the_only_replica_is_rolled_back() {
     merge(RepairLayout { roles: &["voter"], corrupt: 1 }, None);
 }
+
+#[test]
+fn duplicate_detection_is_sent_to_an_intact_replica() {
+    for response in clusters(ONE_OF_THREE, None).map(Cluster::detect_duplicates_on_corrupt_leader) {
+        assert!(response.region_error.as_ref().is_some_and(|error| error.not_leader.is_some()), "{response:?}");
+    }
+}
