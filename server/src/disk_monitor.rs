@@ -14,7 +14,7 @@ use crate::{Node, NodeConfig, reserve_files};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The polling interval while a fast disk could fill up within the ordinary one, which takes a small reserve.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The free space below which a disk that accepts writes is polled fast.
+/// The free space below which a disk that accepts entries is polled fast.
 const FAST_POLL_BYTES: u64 = 2 << 30;
 /// The default reserved space, unless it exceeds a twentieth of the disk.
 const RESERVE_BYTES: u64 = 5 << 30;
@@ -141,7 +141,10 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         }
         coordinator.disk.set((space.capacity > 0).then(|| DiskReport { space, reserve, usage: disk.usage() }));
         let free = space.available.saturating_sub(disk.unflushed_bytes());
-        let is_fast = reserve > 0 && disk.usage() == DiskUsage::Normal && (1..FAST_POLL_BYTES).contains(&free);
+        if space.capacity > 0 {
+            disk.set_low(free < reserve / 4);
+        }
+        let is_fast = reserve > 0 && (reserve / 4 + 1..FAST_POLL_BYTES).contains(&free);
         node.polls_disk_fast.store(is_fast, Ordering::Relaxed);
         executor::sleep(if is_fast { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }

@@ -11,6 +11,7 @@ pub(crate) mod hibernation;
 pub(crate) mod import;
 pub(crate) mod lag;
 pub(crate) mod lease;
+pub(crate) mod low_space;
 pub(crate) mod messages;
 pub(crate) mod meta;
 pub(crate) mod migration_permit;

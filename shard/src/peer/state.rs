@@ -15,6 +15,7 @@ use crate::peer::hibernation::Hibernation;
 use crate::peer::import::PeerImports;
 use crate::peer::lag::Lag;
 use crate::peer::lease::Lease;
+use crate::peer::low_space::LowSpace;
 use crate::peer::messages::Contacts;
 use crate::peer::meta::PeerMeta;
 use crate::peer::migration_permit::MigrationPermits;
@@ -127,6 +128,7 @@ pub(crate) struct Replication {
     /// The number of pending peers in the last report to PD.
     pub(crate) reported_pending: usize,
     pub(crate) lag: Sparse<Lag>,
+    pub(crate) low_space: Sparse<LowSpace>,
     /// The longest round trip to the other peers' stores, as of the last tick.
     pub(crate) round_trip: std::time::Duration,
 }
@@ -200,6 +202,7 @@ pub(crate) struct MergeProgress {
 
 sparse!(Consistency);
 sparse!(Lag);
+sparse!(LowSpace);
 sparse!(MergeProgress);
 sparse!(MigrationState);
 sparse!(PeerRepair);
@@ -268,6 +271,7 @@ impl PeerState {
     /// Frees the state that has no content, and the apply hashes that a hibernating peer does not need.
     pub(super) fn release_unused_state(&mut self) {
         self.release_consistency();
+        self.replication.low_space.release_if(LowSpace::has_expired);
         self.replication.lag.release_if(|lag| *lag == Lag::default());
         self.merging.release_if(MergeProgress::is_unused);
         self.migration.release_if(|migration| migration.delta.is_none() && migration.permits.is_unused());

@@ -11,7 +11,7 @@ use raftstore::eraftpb::{Message, MessageType};
 use crate::peer::{PeerState, Phase, Proposal, Replies, Waiter};
 use crate::raft::hibernation::step_extra;
 use crate::state::{LifecycleInput, PeerInput, Shard, wake};
-use crate::types::{DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, add, busy};
+use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, add, busy};
 
 /// Proposes `body` to Raft, and registers `replies` to wait for its entry. Fails them if the peer is not serving.
 pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, replies: Replies, ready: &mut ReadyBatch) {
@@ -162,9 +162,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     }
     add(&shard.ctx.metrics.raft_received_total, 1);
     shard.full_stores.record(StoreId(from.store_id), envelope.disk_usage());
-    if message.msg_type() == MessageType::MsgAppend
-        && !message.entries.is_empty()
-        && shard.ctx.disk() == DiskUsage::Exhausted
+    if message.msg_type() == MessageType::MsgAppend && peer.skips_for_space(&shard.ctx, &message, envelope.disk_usage())
     {
         // Drop the append. The leader retransmits it, and proceeds with the peers that have space.
         add(&shard.ctx.metrics.disk_refused_total, 1);

@@ -109,9 +109,6 @@ async fn start_receiving(
     envelope: &raft_serverpb::RaftMessage,
 ) -> Result<IncomingSnapshot, Status> {
     let invalid = || Status::invalid_argument("invalid snapshot header");
-    if host.node.resources.disk.usage() == DiskUsage::Exhausted {
-        return Err(Status::unavailable("the disk is full"));
-    }
     let message = Message::decode(envelope.message.clone()).map_err(|_| invalid())?;
     let snapshot = message.snapshot.ok_or_else(invalid)?;
     let metadata = snapshot.metadata.ok_or_else(invalid)?;
@@ -121,6 +118,9 @@ async fn start_receiving(
     let is_listed = region.peers.iter().any(|peer| peer.id == to.id && peer.store_id == host.node.store.0);
     if !is_listed || region.id != envelope.region_id || metadata.index == 0 || metadata.term == 0 {
         return Err(invalid());
+    }
+    if host.node.resources.disk.is_low() && !frees_space(host, RegionId(region.id), data.file_size).await {
+        return Err(Status::unavailable("the disk is full"));
     }
     // Spawned, so that the reservation is released even if the connection breaks before core 0 replies.
     let reserved = reserve(host.clone(), region.clone(), PeerId(to.id), message.term);
@@ -147,6 +147,24 @@ async fn start_receiving(
         sums: Default::default(),
         last_key: Bytes::new(),
     })
+}
+
+/// Returns whether a snapshot of about `bytes` is a tenth smaller than the local replica, and fits on the disk beside it
+/// and the next flushes.
+async fn frees_space(host: &CoreHost, region: RegionId, bytes: u64) -> bool {
+    let disk = &host.node.resources.disk;
+    // An exhausted disk ingests no SSTs.
+    if bytes == 0 || (disk.usage() == DiskUsage::Exhausted && bytes > host.node.small_snapshot_bytes) {
+        return false;
+    }
+    let needed = bytes.saturating_mul(2).saturating_add(disk.unflushed_bytes());
+    let check = async move |host: Rc<CoreHost>| {
+        let Ok(shard) = host.local(region) else { return false };
+        let stored = shard.peers.find(region).map_or(0, |peer| peer.meta.approximate_bytes);
+        bytes < stored - stored / 10
+            && executor::fs::disk_space(&shard.ctx.snap_dir).await.is_ok_and(|(_, free)| free >= needed)
+    };
+    host.run_on(host.route(region), check).await.unwrap_or(false)
 }
 
 /// Asks core 0 to reserve the region's range on a shard.

@@ -206,7 +206,14 @@ async fn with_keepalives<T>(
 
 fn header_message(job: &SendJob) -> raft_serverpb::RaftMessage {
     let region = &job.meta.region;
-    let data = raft_serverpb::RaftSnapshotData { region: Some((**region).clone()), version: 2, ..Default::default() };
+    // An estimate, for a receiver that is low on space. 0 means unknown.
+    let file_size = job.meta.stats.measured_bytes.map_or(0, |_| job.meta.approximate_bytes.max(1));
+    let data = raft_serverpb::RaftSnapshotData {
+        region: Some((**region).clone()),
+        file_size,
+        version: 2,
+        ..Default::default()
+    };
     let metadata = SnapshotMetadata {
         conf_state: Some(raftstore::conf_state(region)),
         index: job.meta.applied_index,

@@ -11,9 +11,10 @@
 //! Unflushed data counts as used. A flush that runs out of space is retried; the shard continues up to its replay cap.
 //!
 //! A leader refuses writes if its own store is full, or if the stores that are not full form no quorum. It learns their
-//! levels from `disk_usage` in Raft messages. A full follower accepts entries for as long as it can.
+//! levels from `disk_usage` in Raft messages. Below a quarter of the reserve, space is *low*: a follower then
+//! keeps the rest for the snapshots and compactions that can empty it (`peer::low_space`).
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use proto::kvrpcpb::DiskFullOpt;
 use proto::{disk_usage, kvrpcpb};
@@ -80,6 +81,7 @@ impl DiskUsage {
 #[derive(Debug, Default)]
 pub struct DiskGauge {
     usage: AtomicU8,
+    is_low: AtomicBool,
     unflushed: AtomicU64,
     /// The bytes of transactional deletes that were admitted since the disk became exhausted.
     delete_bytes: AtomicU64,
@@ -102,6 +104,16 @@ impl DiskGauge {
         if usage < DiskUsage::Exhausted {
             self.delete_bytes.store(0, Ordering::Relaxed);
         }
+    }
+
+    /// Returns whether followers save the remaining space.
+    pub(crate) fn is_low(&self) -> bool {
+        self.is_low.load(Ordering::Relaxed) || self.usage() == DiskUsage::Exhausted
+    }
+
+    /// Publishes whether less than a quarter of the reserve is free.
+    pub fn set_low(&self, is_low: bool) {
+        self.is_low.store(is_low, Ordering::Relaxed);
     }
 
     /// Returns whether a transaction may write delete records of `bytes`. They take space until GC, which needs space

@@ -223,6 +223,30 @@ impl Cluster {
         self.must_read(&client, "fifth", Some("value"));
     }
 
+    /// One of three disks is nearly exhausted while the others take more writes. All data is then deleted.
+    ///
+    /// # Panics
+    /// If the full node stores the writes, or keeps the deleted data.
+    pub fn empty_full_follower(mut self, free_bytes: u64) {
+        for node in &mut self.nodes {
+            node.config.disk = DiskConfig::default();
+            node.config.shard.maintenance.check_interval = Duration::from_secs(1);
+        }
+        let client = self.start_scenario();
+        let keys = || {
+            let ((start, end), engines) = (engine::data_range(b"", b""), self.nodes[0].engines.current());
+            shard::stored_data(&engines[0], &start, &end).expect("the engine is open").len()
+        };
+        self.disks()[0].limit_free_space(free_bytes);
+        self.run_for(DETECTION_DELAY);
+        self.must_put(&client, "second", RECOVERY_LIMIT);
+        self.run_for(RECOVERY_LIMIT / 2);
+        assert_eq!(keys(), 1, "seed {}: the follower has spent its last space", self.seed);
+        ["first", "second"].into_iter().for_each(|key| self.must_delete(&client, key));
+        self.run_until_ok(RECOVERY_LIMIT, invariants::compare);
+        assert_eq!(keys(), 0, "seed {}", self.seed);
+    }
+
     /// The disks of three nodes fill up one by one. With one full disk, the leader moves away and writes continue. With
     /// two, puts are rejected and deletes continue.
     ///

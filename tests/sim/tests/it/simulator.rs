@@ -304,6 +304,16 @@ fn writes_succeed_until_a_majority_of_disks_is_full() {
 }
 
 #[test]
+fn a_follower_on_a_low_disk_skips_puts_but_is_emptied() {
+    (0..3).for_each(|seed| three_quiet_nodes(seed).empty_full_follower(1 << 30));
+}
+
+#[test]
+fn a_follower_on_an_exhausted_disk_is_emptied() {
+    (0..3).for_each(|seed| three_quiet_nodes(seed).empty_full_follower(100 << 20));
+}
+
+#[test]
 fn corrupt_ssts_are_repaired_from_the_other_replicas() {
     for seed in 0..12 {
         let corrupted = Cluster::new(seed, Plan { nodes: 3, merges: seed % 2 == 1, ..Plan::default() }).corrupt_ssts();

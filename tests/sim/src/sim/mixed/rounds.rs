@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use super::settings::RESERVE_BYTES;
 use crate::sim::workload::Blocked;
 use crate::sim::{Cluster, Fault, Feature};
 
@@ -50,7 +51,7 @@ impl Cluster {
         let (full, out) = (self.maybe_draw_node(Feature::FullDisks), self.maybe_draw_node(Feature::Outages));
         let down = out.filter(|_| self.prng.one_in(2));
         tracing::info!(time = ?self.sim.now(), ?fault, index, full, out, down, "a round starts");
-        full.inspect(|node| self.nodes[*node].set_full(&self.sim, true));
+        full.inspect(|node| self.fill_disk(*node));
         match (down, out) {
             (Some(node), _) => self.kill(node),
             (None, Some(node)) => self.isolate(node),
@@ -64,6 +65,14 @@ impl Cluster {
         full.inspect(|node| self.nodes[*node].set_full(&self.sim, false));
         if let Some(node) = down.filter(|node| !self.sim.running(self.nodes[*node].sim)) {
             self.restart_node(node);
+        }
+    }
+
+    /// Leaves no space, or a part of the reserve.
+    fn fill_disk(&mut self, index: usize) {
+        match self.prng.one_in(2) {
+            true => self.nodes[index].set_full(&self.sim, true),
+            false => self.sim.disk(self.nodes[index].sim).limit_free_space(RESERVE_BYTES >> self.prng.range(1, 6)),
         }
     }
 

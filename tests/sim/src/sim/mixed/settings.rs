@@ -9,6 +9,9 @@ use shard::{ApiMode, MessageFaults};
 
 use crate::sim::{Cluster, Feature, Plan, node_config};
 
+/// So much of a simulated disk that no reserve file, which would take real memory, fits beside it.
+pub(super) const RESERVE_BYTES: u64 = 85 << 30;
+
 fn pick<T: Copy, const N: usize>(prng: &mut Prng, choices: [T; N]) -> T {
     choices[prng.below(N as u64) as usize]
 }
@@ -54,6 +57,9 @@ fn apply_features(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
         config.snapshots.bytes_per_second = pick(prng, [3000, 20_000, 0]);
         shard.flush_age = Duration::from_millis(prng.range(200, 2000));
         shard.maintenance.scrub_interval = Duration::from_secs(prng.range(1, 12));
+    }
+    if plan.has(Feature::FullDisks) {
+        config.disk.reserve_bytes = Some(pick(prng, [0, RESERVE_BYTES, RESERVE_BYTES]));
     }
     if plan.has(Feature::Comparison) {
         shard.compare.interval = Duration::from_secs(prng.range(2, 8));
