@@ -60,12 +60,15 @@ impl RawModel {
         self.keys.borrow_mut().entry(key.clone()).or_default().possible().cloned().collect()
     }
 
-    /// Records the restore of a backup that has one of `saved` for `key`.
-    pub(super) fn record_restore(&self, key: Bytes, saved: BTreeSet<Value>, is_done: bool) {
+    /// Records the restore of a backup that has one of `saved` for `key`. Up to `late` of its ingests may still arrive.
+    pub(super) fn record_restore(&self, key: Bytes, saved: BTreeSet<Value>, is_done: bool, late: u32) {
         let mut keys = self.keys.borrow_mut();
         let expected = keys.entry(key).or_default();
-        // The restore does not report which of its attempts may still arrive.
-        expected.in_doubt.extend(saved.iter().flatten().map(|value| (Some(value.clone()), u32::MAX)));
+        for value in saved.iter().filter(|value| value.is_some()) {
+            let attempts = expected.in_doubt.entry(value.clone()).or_default();
+            *attempts = attempts.saturating_add(late);
+            expected.current.insert(value.clone());
+        }
         let is_in_backup = |value: &Value| value.as_ref().is_some_and(|value| !self.expiring.borrow().contains(value));
         if is_done && saved.iter().all(is_in_backup) {
             expected.current = saved;

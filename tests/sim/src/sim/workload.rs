@@ -290,7 +290,9 @@ impl Worker {
         if is_interrupted || !is_done {
             hold.keep();
         }
-        saved.into_iter().for_each(|(key, values)| history.keys.record_restore(key, values, is_done));
+        // A restore does not report its attempts. Under API V2, a late one has a lower timestamp than any later write.
+        let late = if is_done && !is_interrupted && client.codec == KeyCodec::V2 { 0 } else { u32::MAX };
+        saved.into_iter().for_each(|(key, values)| history.keys.record_restore(key, values, is_done, late));
         self.read_keys(client, keys).await;
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use engine::Engine;
 use mvcc::Cf;
+use proto::metapb::Region;
 use shard::{StoredPeer, stored_peers};
 
 use super::progress::LIMIT;
@@ -56,7 +57,12 @@ impl Cluster {
             let has_reached = |peers: &[StoredPeer], due: &StoredPeer| {
                 peers.iter().any(|peer| peer.region.id == due.region.id && peer.applied_index >= due.applied_index)
             };
-            if due.iter().any(|due| has_reached(&corrupt, due) && !has_reached(&intact, due)) {
+            let is_lost = |due: &StoredPeer| {
+                has_reached(&corrupt, due)
+                    && !has_reached(&intact, due)
+                    && [first, second].into_iter().all(|node| self.is_corrupt_on(node, &due.region))
+            };
+            if due.iter().any(is_lost) {
                 base::rare::reached("two corrupt replicas and an outdated one");
                 for engine in self.nodes[first].engines.current() {
                     let Engine::Sim(engine) = engine else { continue };
@@ -64,6 +70,14 @@ impl Cluster {
                 }
             }
         }
+    }
+
+    /// Returns whether a node has a peer of `region`, and a corrupt SST in its range.
+    fn is_corrupt_on(&self, node: usize, region: &Region) -> bool {
+        let engines = self.nodes[node].engines.current();
+        let mut files = engines.iter().flat_map(Engine::sst_files).flatten();
+        self.peers_on(&[node]).iter().any(|peer| peer.region.id == region.id)
+            && files.any(|file| file.overlaps(&region.start_key, &region.end_key))
     }
 
     fn peers_on(&self, nodes: &[usize]) -> Vec<StoredPeer> {

@@ -89,6 +89,9 @@ impl Table {
         let restore = async || match backup_client::restore(&location, has_rows).await {
             // The first run has finished. The next reads check that.
             Err(backup_client::Error::NotEmpty(_)) if is_interrupted => Ok(()),
+            Err(error @ backup_client::Error::Checksum { .. }) if !has_rows => {
+                panic!("a restore is not whole: {error}")
+            }
             result => result,
         };
         self.retry("restore a backup", restore).await;

@@ -27,6 +27,8 @@ pub(in crate::sim) const TABLES: u64 = 3;
 /// The table whose keyspace has its own safe point.
 const OWN_GC_TABLE: u64 = 1;
 const ROWS: u64 = 16;
+/// The prefix of the keys that are only written for GC to remove.
+const GARBAGE_ROW: u64 = ROWS + 2;
 /// How long a step that must succeed is retried. It outlasts all faults of a run.
 const RETRY_LIMIT: Duration = Duration::from_secs(240);
 

@@ -8,7 +8,7 @@ use prost::Message as _;
 use proto::rpc::{CallContext, Status};
 use proto::{coprocessor as cop, errorpb, kvrpcpb as kv, tipb};
 
-use super::{ROWS, Table};
+use super::{GARBAGE_ROW, ROWS, Table};
 use crate::client::Stub;
 use crate::sim::txn::requests::{RpcError, STALE_READ_BASE, clamp_to_region, route};
 
@@ -58,11 +58,11 @@ impl Table {
 
     /// Scans the table at `ts`, forwards or backwards, and checks the rows.
     pub(super) async fn scan(&self, ts: u64, replica: Option<u64>) -> Result<(), RpcError> {
-        let (mut cursor, end, reverse) = (self.key(0), self.key(ROWS), self.client.one_in(2));
+        let (mut cursor, end, reverse) = (self.key(0), self.key(GARBAGE_ROW + 1), self.client.one_in(2));
         while cursor < end {
             let response = self.send_for_range((&cursor, &end), replica, async |stub, context, cx, upper| {
                 let (start_key, end_key) = if reverse { (upper, cursor.clone()) } else { (cursor.clone(), upper) };
-                let (context, limit) = (Some(context), 2 * ROWS as u32);
+                let (context, limit) = (Some(context), u32::from(u16::MAX));
                 let request =
                     kv::ScanRequest { context, start_key, end_key, limit, reverse, version: ts, ..Default::default() };
                 let mut response = stub.kv_scan(cx, &request).await?;
@@ -86,7 +86,8 @@ impl Table {
                     for key in self.keys_in(&cursor, &upper) {
                         self.rows.borrow().check(&reader, &key, ts, found.remove(&key));
                     }
-                    assert!(found.is_empty(), "{reader}: rows that were never written: {found:?}");
+                    // The rest are keys for GC whose deletion has not committed.
+                    found.into_iter().for_each(|(key, value)| self.rows.borrow().check(&reader, &key, ts, Some(value)));
                 }
             }
             cursor = upper;

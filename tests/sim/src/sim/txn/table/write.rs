@@ -23,7 +23,7 @@ impl Table {
 
     /// Writes new keys behind the rows, and deletes them for good. No later write hides one that GC brings back.
     pub(super) async fn leave_garbage(&self) {
-        let (prefix, batch) = (self.key(super::ROWS + 2), self.values_generated.get());
+        let (prefix, batch) = (self.key(super::GARBAGE_ROW), self.values_generated.get());
         let keys = || (0..6).map(|key| Bytes::from([&prefix, format!("-{batch}-{key}").as_bytes()].concat()));
         for is_put in [true, true, false] {
             self.commit(keys().map(|key| (key, is_put.then(|| self.draw_value()))).collect()).await;
