@@ -14,7 +14,7 @@ use crate::{Node, NodeConfig, reserve_files};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The polling interval while a fast disk could fill up within the ordinary one, which takes a small reserve.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The free space below which a disk that accepts entries is polled fast.
+/// A disk is polled fast while it is within this much of low space.
 const FAST_POLL_BYTES: u64 = 2 << 30;
 /// The default reserved space, unless it exceeds a twentieth of the disk.
 const RESERVE_BYTES: u64 = 5 << 30;
@@ -71,6 +71,11 @@ fn reserve(config: &NodeConfig, limits: DiskConfig, capacity: u64) -> u64 {
     let flushes = 2 * config.cores.max(1) as u64 * config.shard.replay_cap_bytes;
     let default_bytes = RESERVE_BYTES.min(capacity / 20).max(flushes.min(capacity / 10));
     limits.reserve_bytes.unwrap_or(default_bytes)
+}
+
+/// Returns the free space that followers keep for emptying the disk. Any append may allocate a log segment.
+fn low_space_bytes(config: &NodeConfig, reserve: u64) -> u64 {
+    reserve.min(reserve / 4 + config.cores.max(1) as u64 * config.log.segment_bytes)
 }
 
 /// Returns the space of the data directory's file system, or `None` if the query fails.
@@ -141,10 +146,13 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         }
         coordinator.disk.set((space.capacity > 0).then(|| DiskReport { space, reserve, usage: disk.usage() }));
         let free = space.available.saturating_sub(disk.unflushed_bytes());
+        let spare = free.saturating_sub(low_space_bytes(config, reserve));
+        let is_scarce = reserve > 0 && spare < FAST_POLL_BYTES;
         if space.capacity > 0 {
-            disk.set_low(free < reserve / 4);
+            // An entry takes space in the log and in an SST, and the next poll may not see it yet.
+            disk.set_append_quota(is_scarce.then_some((spare / 4) as u32));
         }
-        let is_fast = reserve > 0 && (reserve / 4 + 1..FAST_POLL_BYTES).contains(&free);
+        let is_fast = is_scarce && spare > 0;
         node.polls_disk_fast.store(is_fast, Ordering::Relaxed);
         executor::sleep(if is_fast { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }

@@ -54,7 +54,8 @@ impl PeerState {
         append: &Message,
         leader_disk: disk_usage::DiskUsage,
     ) -> bool {
-        if append.entries.is_empty() || !ctx.resources.disk.is_low() {
+        let bytes = || append.entries.iter().map(|entry| entry.data.len()).sum();
+        if append.entries.is_empty() || ctx.resources.disk.admit_append(bytes) {
             return false;
         }
         let (now, lags) = (executor::now(), append.commit > self.raft.last_index());

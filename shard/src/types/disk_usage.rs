@@ -11,10 +11,10 @@
 //! Unflushed data counts as used. A flush that runs out of space is retried; the shard continues up to its replay cap.
 //!
 //! A leader refuses writes if its own store is full, or if the stores that are not full form no quorum. It learns their
-//! levels from `disk_usage` in Raft messages. Below a quarter of the reserve, space is *low*: a follower then
-//! keeps the rest for the snapshots and compactions that can empty it (`peer::low_space`).
+//! levels from `disk_usage` in Raft messages. Well before the disk is exhausted, space is *low*: a follower
+//! then keeps the rest for the snapshots and compactions that can empty it (`peer::low_space`).
 
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 
 use proto::kvrpcpb::DiskFullOpt;
 use proto::{disk_usage, kvrpcpb};
@@ -81,7 +81,10 @@ impl DiskUsage {
 #[derive(Debug, Default)]
 pub struct DiskGauge {
     usage: AtomicU8,
-    is_low: AtomicBool,
+    /// Whether `append_quota` applies. Otherwise the cores share no counter.
+    has_append_quota: AtomicBool,
+    /// The bytes that followers may append until the next poll.
+    append_quota: AtomicI64,
     unflushed: AtomicU64,
     /// The bytes of transactional deletes that were admitted since the disk became exhausted.
     delete_bytes: AtomicU64,
@@ -108,12 +111,23 @@ impl DiskGauge {
 
     /// Returns whether followers save the remaining space.
     pub(crate) fn is_low(&self) -> bool {
-        self.is_low.load(Ordering::Relaxed) || self.usage() == DiskUsage::Exhausted
+        (self.has_append_quota.load(Ordering::Relaxed) && self.append_quota.load(Ordering::Relaxed) <= 0)
+            || self.usage() == DiskUsage::Exhausted
     }
 
-    /// Publishes whether less than a quarter of the reserve is free.
-    pub fn set_low(&self, is_low: bool) {
-        self.is_low.store(is_low, Ordering::Relaxed);
+    /// Sets the bytes of entries after which space is low. A follower that catches up is faster than the polls.
+    pub fn set_append_quota(&self, bytes: Option<u32>) {
+        self.append_quota.store(bytes.map_or(i64::MAX, i64::from), Ordering::Relaxed);
+        self.has_append_quota.store(bytes.is_some(), Ordering::Relaxed);
+    }
+
+    /// Returns false if space is low. Otherwise charges the append to the quota.
+    pub(crate) fn admit_append(&self, bytes: impl FnOnce() -> usize) -> bool {
+        let is_admitted = !self.is_low();
+        if is_admitted && self.has_append_quota.load(Ordering::Relaxed) {
+            self.append_quota.fetch_sub(bytes() as i64, Ordering::Relaxed);
+        }
+        is_admitted
     }
 
     /// Returns whether a transaction may write delete records of `bytes`. They take space until GC, which needs space
@@ -146,6 +160,15 @@ mod tests {
             gauge.set(usage);
             assert!(gauge.admit_txn_deletes(EXHAUSTED_DELETE_BYTES));
             assert_eq!(gauge.admit_txn_deletes(1), usage < DiskUsage::Exhausted);
+        }
+    }
+
+    #[test]
+    fn appends_stop_between_two_polls() {
+        let gauge = DiskGauge::default();
+        for (quota, admitted) in [(Some(250), 3), (Some(0), 0), (None, 10)] {
+            gauge.set_append_quota(quota);
+            assert_eq!((0..10).filter(|_| gauge.admit_append(|| 100)).count(), admitted);
         }
     }
 
