@@ -101,7 +101,7 @@ impl PeerState {
     }
 
     /// Returns a leader's initialized followers that have responded recently.
-    fn responsive_followers(&self) -> impl Iterator<Item = u64> {
+    pub(super) fn responsive_followers(&self) -> impl Iterator<Item = u64> {
         let initialized = self.raft.followers().into_iter().filter(|(_, matched)| *matched > 0).map(|(id, _)| id.0);
         initialized.filter(|id| self.replication.contacts.seen_within(*id, executor::now(), SILENCE_MAX))
     }

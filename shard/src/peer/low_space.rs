@@ -2,14 +2,17 @@
 //!
 //! The other replicas may go on writing, so later deletes lie behind more entries than the disk can take. The follower
 //! therefore stops appending while it can still flush and compact, unless the quorum needs it. It asks for snapshots
-//! instead, and accepts one that is smaller than its data.
+//! instead, and accepts one that is smaller than its data. Leaders up to 0.2.0 mark no snapshot as optional.
 
 use std::time::Duration;
 
-use base::Instant;
+use base::{Instant, PeerId};
+use bytes::Bytes;
 use proto::disk_usage;
+use proto::raft_serverpb::RaftMessage;
 use raftstore::eraftpb::Message;
 
+use crate::peer::quorum::is_quorum;
 use crate::peer::state::PeerState;
 use crate::types::{DiskUsage, ShardContext};
 
@@ -19,6 +22,15 @@ const STALL_MAX: Duration = Duration::from_millis(500);
 const APPEND_PERIOD: Duration = Duration::from_secs(10);
 /// Time between two requests for a snapshot.
 const REQUEST_PAUSE: Duration = Duration::from_secs(10);
+
+/// The `extra_ctx` of an append that has only committed entries, from a leader that also has others.
+const HAS_UNCOMMITTED: &[u8] = &[1];
+/// The context of a snapshot for a peer that the quorum can spare.
+pub(crate) const OPTIONAL_SNAPSHOT: &[u8] = &[1];
+
+fn last_index(append: &Message) -> u64 {
+    append.index.saturating_add(append.entries.len() as u64)
+}
 
 #[derive(Default)]
 pub(crate) struct LowSpace {
@@ -34,10 +46,10 @@ impl LowSpace {
         executor::now() >= stalled_until.max(self.appends_until).max(self.next_snapshot_request)
     }
 
-    fn is_needed(&mut self, append: &Message) -> bool {
+    fn is_needed(&mut self, append: &Message, context: &[u8]) -> bool {
         let now = executor::now();
         let since = self.stall.filter(|(commit, _)| *commit == append.commit).map_or(now, |(_, since)| since);
-        let has_uncommitted = append.index + append.entries.len() as u64 > append.commit;
+        let has_uncommitted = last_index(append) > append.commit || context == HAS_UNCOMMITTED;
         self.stall = has_uncommitted.then_some((append.commit, since));
         if has_uncommitted && now.since(since) >= STALL_MAX {
             self.appends_until = now + APPEND_PERIOD;
@@ -47,25 +59,33 @@ impl LowSpace {
 }
 
 impl PeerState {
+    /// Returns the `extra_ctx` of a leader's append.
+    pub(super) fn append_context(&self, append: &Message) -> Bytes {
+        let is_old = !append.entries.is_empty() && last_index(append) <= append.commit;
+        Bytes::from_static(if is_old && append.commit < self.raft.last_index() { HAS_UNCOMMITTED } else { &[] })
+    }
+
+    /// Returns whether this peer leads, and has a quorum without `follower` and without other snapshots.
+    pub(crate) fn has_quorum_without(&self, follower: PeerId) -> bool {
+        let has_log = |id| self.raft.matched(PeerId(id)).is_some_and(|matched| matched >= self.raft.truncated());
+        let others: Vec<u64> = self.responsive_followers().filter(|id| *id != follower.0 && has_log(*id)).collect();
+        self.is_leader() && is_quorum(&self.meta.region, |id| id == self.meta.peer.id || others.contains(&id))
+    }
+
     /// Returns whether the peer drops `append` to save disk space, and requests a snapshot if one is due.
-    pub(crate) fn skips_for_space(
-        &mut self,
-        ctx: &ShardContext,
-        append: &Message,
-        leader_disk: disk_usage::DiskUsage,
-    ) -> bool {
+    pub(crate) fn skips_for_space(&mut self, ctx: &ShardContext, append: &Message, envelope: &RaftMessage) -> bool {
         let bytes = || append.entries.iter().map(|entry| entry.data.len()).sum();
         if append.entries.is_empty() || ctx.resources.disk.admit_append(bytes) {
             return false;
         }
         let (now, lags) = (executor::now(), append.commit > self.raft.last_index());
         let state = &mut *self.replication.low_space;
-        // A leader that is full itself proposes little but deletes.
-        let frees_space = leader_disk != disk_usage::DiskUsage::Normal;
-        if ctx.disk() < DiskUsage::Exhausted && (frees_space || state.is_needed(append)) {
+        // The newest entries of a leader that is full itself are mostly deletes.
+        let frees_space = envelope.disk_usage() != disk_usage::DiskUsage::Normal && last_index(append) >= append.commit;
+        if ctx.disk() < DiskUsage::Exhausted && (frees_space || state.is_needed(append, &envelope.extra_ctx)) {
             return false;
         }
-        if lags && now >= state.next_snapshot_request {
+        if lags && ctx.disk() > DiskUsage::Normal && now >= state.next_snapshot_request {
             state.next_snapshot_request = now + REQUEST_PAUSE;
             self.snapshot_request().into_iter().for_each(|(store, request)| ctx.transport.send_raft(store, request));
         }

@@ -102,6 +102,7 @@ impl PeerState {
                 MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => {
                     self.with_health_report(self.hash_report())
                 }
+                MessageType::MsgAppend => self.append_context(message),
                 MessageType::MsgTimeoutNow => self.with_health_report(Bytes::new()),
                 _ => Bytes::new(),
             },

@@ -162,8 +162,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     }
     add(&shard.ctx.metrics.raft_received_total, 1);
     shard.full_stores.record(StoreId(from.store_id), envelope.disk_usage());
-    if message.msg_type() == MessageType::MsgAppend && peer.skips_for_space(&shard.ctx, &message, envelope.disk_usage())
-    {
+    if message.msg_type() == MessageType::MsgAppend && peer.skips_for_space(&shard.ctx, &message, envelope) {
         // Drop the append. The leader retransmits it, and proceeds with the peers that have space.
         add(&shard.ctx.metrics.disk_refused_total, 1);
         return;

@@ -14,6 +14,7 @@ use proto::rpc::{Inbound, Status};
 use proto::{metapb, raft_serverpb};
 use raftstore::eraftpb::Message;
 
+use crate::peer::low_space::OPTIONAL_SNAPSHOT;
 use crate::peer::reported_hash_at;
 use crate::router::control::{CoordinatorMessage, SnapshotMessage};
 use crate::router::core::CoreHost;
@@ -119,7 +120,8 @@ async fn start_receiving(
     if !is_listed || region.id != envelope.region_id || metadata.index == 0 || metadata.term == 0 {
         return Err(invalid());
     }
-    if host.node.resources.disk.is_low() && !frees_space(host, RegionId(region.id), data.file_size).await {
+    let has_space = host.node.resources.disk.admit_snapshot(data.file_size, message.context == OPTIONAL_SNAPSHOT);
+    if !has_space && !frees_space(host, RegionId(region.id), data.file_size).await {
         return Err(Status::unavailable("the disk is full"));
     }
     // Spawned, so that the reservation is released even if the connection breaks before core 0 replies.

@@ -14,6 +14,7 @@ use proto::{metapb, raft_serverpb, tikvpb};
 use raftstore::eraftpb::{Message, MessageType, Snapshot, SnapshotMetadata};
 
 use crate::gc::safe_point::gc_horizon;
+use crate::peer::low_space::OPTIONAL_SNAPSHOT;
 use crate::peer::{PeerMeta, PeerState, Phase, snapshot_hash_report};
 use crate::snapshot::format::{
     CHUNK_BYTES, CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, read_chunk, with_cf_prefix,
@@ -48,6 +49,7 @@ struct SendJob {
     term: u64,
     snapshot: PlanSnapshot,
     timeout: Duration,
+    is_optional: bool,
 }
 
 /// Returns the timeout for a snapshot of `bytes`, assuming that it shares `rate` bytes per second with the maximum
@@ -96,6 +98,7 @@ impl SnapshotSender {
                 term: peer.role.term,
                 snapshot: plan.snapshot(shard),
                 timeout,
+                is_optional: peer.has_quorum_without(to),
             };
             let (shard, sending) = (shard.clone(), self.sending.clone());
             executor::spawn_local(Class::Background, async move {
@@ -225,6 +228,7 @@ fn header_message(job: &SendJob) -> raft_serverpb::RaftMessage {
         to: job.to.id,
         term: job.term,
         snapshot: Some(Snapshot { data: data.encode_to_vec().into(), metadata: Some(metadata) }),
+        context: if job.is_optional { OPTIONAL_SNAPSHOT.into() } else { Default::default() },
         ..Message::default()
     };
     raft_serverpb::RaftMessage {

@@ -110,7 +110,7 @@ impl DiskGauge {
     }
 
     /// Returns whether followers save the remaining space.
-    pub(crate) fn is_low(&self) -> bool {
+    fn is_low(&self) -> bool {
         (self.has_append_quota.load(Ordering::Relaxed) && self.append_quota.load(Ordering::Relaxed) <= 0)
             || self.usage() == DiskUsage::Exhausted
     }
@@ -128,6 +128,13 @@ impl DiskGauge {
             self.append_quota.fetch_sub(bytes() as i64, Ordering::Relaxed);
         }
         is_admitted
+    }
+
+    /// Returns whether there is space for a snapshot. Unlike an entry, it is written only once.
+    pub(crate) fn admit_snapshot(&self, bytes: u64, is_optional: bool) -> bool {
+        let fits = !self.has_append_quota.load(Ordering::Relaxed)
+            || (bytes / 2) as i64 <= self.append_quota.load(Ordering::Relaxed);
+        (fits && self.admit_append(|| bytes as usize / 2)) || (!is_optional && self.usage() < DiskUsage::Exhausted)
     }
 
     /// Returns whether a transaction may write delete records of `bytes`. They take space until GC, which needs space
@@ -170,6 +177,16 @@ mod tests {
             gauge.set_append_quota(quota);
             assert_eq!((0..10).filter(|_| gauge.admit_append(|| 100)).count(), admitted);
         }
+    }
+
+    #[test]
+    fn only_a_snapshot_that_the_quorum_needs_exceeds_the_quota() {
+        let gauge = DiskGauge::default();
+        gauge.set_append_quota(Some(100));
+        assert_eq!([300, 150, 150].map(|bytes| gauge.admit_snapshot(bytes, true)), [false, true, false]);
+        assert!(gauge.admit_snapshot(300, false));
+        gauge.set(DiskUsage::Exhausted);
+        assert!(!gauge.admit_snapshot(1, false));
     }
 
     #[test]

@@ -247,6 +247,36 @@ impl Cluster {
         assert_eq!(keys(), 0, "seed {}", self.seed);
     }
 
+    /// A follower on a low disk skips many writes and a split. Another node then dies.
+    ///
+    /// # Panics
+    /// If the follower does not catch up for the quorum's sake: by snapshots, or from the log if the leader `keeps_log`.
+    pub fn need_full_follower(mut self, keeps_log: bool) {
+        for node in &mut self.nodes {
+            node.config.disk = DiskConfig::default();
+            let shard = &mut node.config.shard;
+            (shard.region_max_keys, shard.region_max_bytes) = (u64::MAX, u64::MAX);
+            (shard.raft.message_bytes_max, shard.raft.cache_bytes) = (1000, 0);
+            shard.flush_age = Duration::from_millis(500);
+            shard.log_retention_bytes = if keeps_log { 64 << 20 } else { 0 };
+        }
+        let client = self.start_scenario();
+        self.disks()[0].limit_free_space(ALREADY_FULL);
+        self.run_for(DETECTION_DELAY);
+        for _ in 0..40 {
+            let (client, value) = (client.clone(), Bytes::from(vec![7; 10_000]));
+            self.block_on(RECOVERY_LIMIT, async move { client.put(&"large".into(), &value).await });
+        }
+        let split = super::operators::split(self.region_of(b"first").id, b"g");
+        let is_split = |pause| self.sim.run_until(pause, || self.views()[2].regions().len() == 2);
+        assert!(self.submit_until(RECOVERY_LIMIT, &split, is_split), "seed {}: no split", self.seed);
+        self.run_for(DETECTION_DELAY);
+        assert_eq!(self.views()[0].regions().len(), 1, "seed {}: the follower does not lag", self.seed);
+        self.kill(1);
+        self.run_for(2 * DETECTION_DELAY);
+        ["first", "large"].into_iter().for_each(|key| self.must_delete(&client, key));
+    }
+
     /// The disks of three nodes fill up one by one. With one full disk, the leader moves away and writes continue. With
     /// two, puts are rejected and deletes continue.
     ///

@@ -314,6 +314,16 @@ fn a_follower_on_an_exhausted_disk_is_emptied() {
 }
 
 #[test]
+fn a_follower_on_a_low_disk_takes_the_log_that_the_quorum_needs() {
+    (0..3).for_each(|seed| three_quiet_nodes(seed).need_full_follower(true));
+}
+
+#[test]
+fn a_follower_on_a_low_disk_takes_the_snapshots_that_the_quorum_needs() {
+    (0..3).for_each(|seed| three_quiet_nodes(seed).need_full_follower(false));
+}
+
+#[test]
 fn corrupt_ssts_are_repaired_from_the_other_replicas() {
     for seed in 0..12 {
         let corrupted = Cluster::new(seed, Plan { nodes: 3, merges: seed % 2 == 1, ..Plan::default() }).corrupt_ssts();
