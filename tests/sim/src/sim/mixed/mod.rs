@@ -165,6 +165,7 @@ impl Cluster {
         stop.set(true);
         self.heal();
         tracing::info!(time = ?self.sim.now(), "all faults are over");
+        self.undo_unrepairable_damage();
         let finished = self.sim.run_until(progress::LIMIT, || history.workers_done.get() == clients);
         assert!(finished, "clients hang after all faults are over");
         self.run_silent_round();
