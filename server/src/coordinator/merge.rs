@@ -106,6 +106,11 @@ impl Coordinator {
         }
     }
 
+    /// Returns whether other local regions have just blocked a snapshot of `region`.
+    pub(super) fn is_snapshot_rejected(&self, region: RegionId) -> bool {
+        self.rejected_snapshots.borrow().get(&region).is_some_and(|(until, _)| executor::now() < *until)
+    }
+
     /// Returns the state of the region's local peer.
     async fn peer_view(&self, region: RegionId) -> Option<PeerView> {
         let host = self.host().ok()?;

@@ -4,24 +4,86 @@ use std::rc::Rc;
 
 use base::{RegionId, ShardId};
 use executor::Class;
+use proto::metapb::Region;
 use shard::{PeerView, ShardMessage, reply};
 
-use super::Coordinator;
+use super::{Coordinator, version_of};
 
 impl Coordinator {
-    /// Queries PD for the region, and destroys the peer if a newer epoch no longer lists it. If PD does not know the
-    /// region, nothing happens and the peer requests another check later.
+    /// Destroys the peer if PD shows that it is stale. Otherwise the peer requests another check later.
     pub(super) fn check_stale_peer(self: &Rc<Self>, shard: ShardId, peer: PeerView) {
         let coordinator = self.clone();
         executor::spawn_local(Class::Background, async move {
-            let Ok(pd) = coordinator.pd() else { return };
-            let Ok(Some(latest)) = pd.region_by_id(peer.region.id).await else { return };
-            if peer.is_removed_in(&latest) {
+            if coordinator.is_stale(&peer).await {
                 let region = RegionId(peer.region.id);
                 tracing::info!(%region, peer = peer.peer.0, "destroying a stale peer that was removed from its region");
                 let (reply, _) = reply();
                 coordinator.send_to_shard(shard, ShardMessage::DestroyPeer { shard, region, peer: peer.peer, reply });
             }
         });
+    }
+
+    async fn is_stale(&self, peer: &PeerView) -> bool {
+        let (Ok(pd), Ok(host)) = (self.pd(), self.host()) else { return false };
+        match pd.region_by_id(peer.region.id).await {
+            Ok(Some(latest)) => peer.is_removed_in(&latest),
+            Ok(None) => {
+                // A local peer of the successor may still get its data from this one, by a merge or a split.
+                let needs_data = |successor: &Region| {
+                    successor.peers.iter().any(|peer| peer.store_id == host.node.store.0)
+                        && !self.is_snapshot_rejected(RegionId(successor.id))
+                };
+                let successor_at = async |key| Some(pd.region(key).await.ok()??.0).filter(|next| !needs_data(next));
+                is_superseded(&peer.region, successor_at).await
+            }
+            Err(_) => false,
+        }
+    }
+}
+
+/// Returns whether newer regions cover the whole range of `region`, which was then merged away. That PD does not know
+/// a region proves nothing: it may be new, or PD may have heard only of the other half of its split.
+async fn is_superseded(region: &Region, region_at: impl AsyncFn(bytes::Bytes) -> Option<Region>) -> bool {
+    let mut key = region.start_key.clone();
+    while let Some(next) = region_at(key).await {
+        if next.id == region.id || version_of(&next) <= version_of(region) {
+            return false;
+        }
+        if next.end_key.is_empty() || (!region.end_key.is_empty() && next.end_key >= region.end_key) {
+            return true;
+        }
+        key = next.end_key;
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use proto::metapb::RegionEpoch;
+
+    use super::*;
+
+    fn region(id: u64, start: &'static str, end: &'static str, version: u64) -> Region {
+        let region_epoch = Some(RegionEpoch { conf_ver: 1, version });
+        Region { id, start_key: start.into(), end_key: end.into(), region_epoch, ..Default::default() }
+    }
+
+    #[test]
+    fn only_newer_regions_over_the_whole_range_supersede_a_region() {
+        for (what, end, known, expected) in [
+            ("a merge", "d", vec![region(2, "", "", 6)], true),
+            ("a merge and a split", "d", vec![region(3, "a", "c", 7), region(2, "c", "d", 7)], true),
+            ("half of a split", "d", vec![region(2, "b", "c", 6)], false),
+            ("half of the last region's split", "", vec![region(2, "b", "c", 6)], false),
+            ("a split that is reported meanwhile", "d", vec![region(2, "b", "c", 6), region(1, "c", "d", 6)], false),
+            ("the parent before the split", "d", vec![region(2, "", "", 4)], false),
+            ("a recovered PD", "d", vec![], false),
+        ] {
+            let region_at = async |key: bytes::Bytes| {
+                known.iter().find(|known| base::keys::contains(&known.start_key, &known.end_key, &key)).cloned()
+            };
+            assert_eq!(is_superseded(&region(1, "b", end, 5), region_at).now_or_never(), Some(expected), "{what}");
+        }
     }
 }

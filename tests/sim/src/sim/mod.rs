@@ -38,6 +38,7 @@ mod repair_scenarios;
 mod rules;
 mod scenarios;
 mod sst_corruption;
+mod stale_peer_scenario;
 mod txn;
 mod wakeup_queue_scenarios;
 mod wide_area;

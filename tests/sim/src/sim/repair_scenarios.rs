@@ -153,20 +153,27 @@ impl Cluster {
         (client, order)
     }
 
-    fn place_replicas(&self, roles: &[&str]) {
+    /// Sets rules that give each node a replica in its role, or none if the role is empty.
+    pub(super) fn set_roles(&self, roles: &[&str]) {
         let rule = |(node, role): (usize, &&str)| {
             let constraint = format!(r#"{{"key":"node","op":"in","values":["{node}"]}}"#);
             format!(r#"{{"id":"{node}","role":"{role}","count":1,"label_constraints":[{constraint}]}}"#)
         };
-        let rules: Vec<_> = roles.iter().enumerate().map(rule).collect();
+        let rules: Vec<_> = roles.iter().enumerate().filter(|(_, role)| !role.is_empty()).map(rule).collect();
         let bundle = format!(r#"{{"group_index":1,"group_override":true,"rules":[{}]}}"#, rules.join(","));
         let post = async move { operators::http_request("POST /pd/api/v1/config/placement-rule/sim", &bundle).await };
         assert!(matches!(self.block_on(RECOVERY_LIMIT, post), Ok(true)), "seed {}: rules refused", self.seed);
+    }
+
+    /// Like [`Cluster::set_roles`], and waits until the first region obeys the rules.
+    pub(super) fn place_replicas(&self, roles: &[&str]) {
+        self.set_roles(roles);
         self.run_until_ok(2 * RECOVERY_LIMIT, |views| {
             invariants::compare(views)?;
             let peers = self.region_of(b"").peers;
             let is_placed = roles.iter().enumerate().all(|(node, role)| {
-                self.find_peer(b"", node).is_some_and(|at| peers[at].role == i32::from(*role == "learner"))
+                self.find_peer(b"", node)
+                    .map_or(role.is_empty(), |at| !role.is_empty() && peers[at].role == i32::from(*role == "learner"))
             });
             is_placed.then_some(()).ok_or_else(|| format!("the peers are {peers:?}"))
         });

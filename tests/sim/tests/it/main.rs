@@ -8,4 +8,5 @@ mod pd_cancellation;
 mod pd_heartbeats;
 mod repair;
 mod simulator;
+mod stale_peers;
 mod startup;
