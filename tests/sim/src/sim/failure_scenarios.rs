@@ -261,15 +261,21 @@ impl Cluster {
             shard.log_retention_bytes = if keeps_log { 64 << 20 } else { 0 };
         }
         let client = self.start_scenario();
+        self.ensure_leader_on(b"first", 2);
         self.disks()[0].limit_free_space(ALREADY_FULL);
         self.run_for(DETECTION_DELAY);
-        for _ in 0..40 {
+        // The log is truncated by whole files.
+        for _ in 0..if keeps_log { 40 } else { 600 } {
             let (client, value) = (client.clone(), Bytes::from(vec![7; 10_000]));
             self.block_on(RECOVERY_LIMIT, async move { client.put(&"large".into(), &value).await });
         }
         let split = super::operators::split(self.region_of(b"first").id, b"g");
         let is_split = |pause| self.sim.run_until(pause, || self.views()[2].regions().len() == 2);
         assert!(self.submit_until(RECOVERY_LIMIT, &split, is_split), "seed {}: no split", self.seed);
+        // After a restart the leader probes, and sends only the oldest of the missing entries.
+        self.kill(0);
+        self.run_for(DETECTION_DELAY);
+        self.restart_node(0);
         self.run_for(DETECTION_DELAY);
         assert_eq!(self.views()[0].regions().len(), 1, "seed {}: the follower does not lag", self.seed);
         self.kill(1);
