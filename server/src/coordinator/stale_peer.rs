@@ -1,13 +1,18 @@
 //! Destroys leaderless peers that were removed from their region.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use base::{RegionId, ShardId};
 use executor::Class;
-use proto::metapb::Region;
-use shard::{PeerView, ShardMessage, reply};
+use proto::metapb::{Peer, PeerRole, Region};
+use proto::rpc::CallContext;
+use proto::tikvpb::TikvClient;
+use shard::{CoreHost, PeerView, ShardMessage, reply};
 
 use super::{Coordinator, version_of};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Coordinator {
     /// Destroys the peer if PD shows that it is stale. Otherwise the peer requests another check later.
@@ -26,19 +31,42 @@ impl Coordinator {
     async fn is_stale(&self, peer: &PeerView) -> bool {
         let (Ok(pd), Ok(host)) = (self.pd(), self.host()) else { return false };
         match pd.region_by_id(peer.region.id).await {
-            Ok(Some(latest)) => peer.is_removed_in(&latest),
+            Ok(Some(latest)) => peer.is_removed_in(&latest) && has_live_voter(&host, &latest).await,
             Ok(None) => {
-                // A local peer of the successor may still get its data from this one, by a merge or a split.
-                let needs_data = |successor: &Region| {
-                    successor.peers.iter().any(|peer| peer.store_id == host.node.store.0)
-                        && !self.is_snapshot_rejected(RegionId(successor.id))
+                let successor_at = async |key| {
+                    let (next, _) = pd.region(key).await.ok()??;
+                    // A local peer of the successor may still get its data from this one, by a merge or a split.
+                    let is_independent = if next.peers.iter().any(|peer| peer.store_id == host.node.store.0) {
+                        self.is_snapshot_rejected(RegionId(next.id))
+                    } else {
+                        has_live_voter(&host, &next).await
+                    };
+                    is_independent.then_some(next)
                 };
-                let successor_at = async |key| Some(pd.region(key).await.ok()??.0).filter(|next| !needs_data(next));
+                // A region can also leave its whole range by a merge and a split, and may have been reported meanwhile.
                 is_superseded(&peer.region, successor_at).await
+                    && matches!(pd.region_by_id(peer.region.id).await, Ok(None))
             }
             Err(_) => false,
         }
     }
+}
+
+/// Returns whether the store of one of the region's voters responds. If all are lost, a stale peer has the last copy
+/// of the data, and unsafe recovery needs it.
+async fn has_live_voter(host: &CoreHost, region: &Region) -> bool {
+    let Some(transport) = host.shards().first().map(|shard| shard.ctx.transport.clone()) else { return false };
+    let is_other_voter = |peer: &&Peer| peer.role() != PeerRole::Learner && peer.store_id != host.node.store.0;
+    for store in region.peers.iter().filter(is_other_voter).map(|peer| peer.store_id) {
+        let Some(channel) = transport.channel(store.into()).await else { continue };
+        let cx = CallContext::with_deadline(executor::now() + PROBE_TIMEOUT);
+        let response = TikvClient::new(channel).get_health_feedback(cx, &Default::default()).await;
+        // Another store may have taken the address.
+        if response.is_ok_and(|response| response.health_feedback.is_some_and(|health| health.store_id == store)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns whether newer regions cover the whole range of `region`, which was then merged away. That PD does not know

@@ -13,7 +13,7 @@ impl Cluster {
     /// merged region, whose snapshot the stale peer blocks. Needs four nodes.
     ///
     /// # Panics
-    /// If the stale peer stays.
+    /// If the stale peer stays, or is destroyed while the merged region is down.
     pub fn return_after_move_and_merge(mut self, is_needed: bool) {
         for (index, node) in self.nodes.iter_mut().enumerate() {
             node.config.labels = vec![("node".into(), index.to_string())];
@@ -36,7 +36,12 @@ impl Cluster {
         });
         assert!(is_merged, "seed {}: not merged", self.seed);
 
+        self.sim.kill(self.nodes[0].sim);
         self.restart_node(3);
+        self.run_for(RECOVERY_LIMIT);
+        assert_eq!(self.views()[2].regions().len(), 2, "seed {}: a last copy was destroyed", self.seed);
+        self.sim.kill(self.nodes[3].sim);
+        [0, 3].into_iter().for_each(|node| self.restart_node(node));
         self.run_for(SETTLE);
         if is_needed {
             self.place_replicas(&["voter", "", "", "voter"]);
