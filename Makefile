@@ -168,7 +168,7 @@ scan-bench:
 ## PD's scheduler on 200 simulated stores: convergence, CPU per heartbeat and memory. NUMBER (1000000) counts regions.
 .PHONY: pd-scale
 pd-scale:
-	$(BUILD) --package pd --example scale
+	$(BUILD) --package pd-core --example scale
 	$(TARGET)/release/examples/scale $(NUMBER)
 
 ## Measure failover and scaling on real processes. WHAT is kills, restarts, disk, balance, scale, moves (region migration

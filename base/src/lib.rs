@@ -11,9 +11,11 @@ pub mod metrics;
 mod prng;
 pub mod rare;
 mod time;
+mod timestamp;
 mod token_bucket;
 
 pub use ids::{ClusterId, CoreId, PeerId, RegionId, ShardId, StoreId};
 pub use prng::Prng;
 pub use time::{Instant, UnixTime};
+pub use timestamp::{LOGICAL_BITS, TimeStamp};
 pub use token_bucket::TokenBucket;

@@ -20,5 +20,5 @@ pub use differences::{Difference, ReplicaHash};
 pub use error::PdClientError;
 pub use heartbeat::PdEvent;
 pub use members::PdOptions;
+pub use proto::Watermarks;
 pub use rpc::StoreStart;
-pub use watermarks::Watermarks;

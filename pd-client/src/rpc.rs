@@ -76,7 +76,7 @@ impl PdClient {
             if let Some(start) = start {
                 cx.metadata.push(STORE_START, start.to_string());
             }
-            self.watermarks().attach(&mut cx);
+            self.attach_watermarks(&mut cx);
             async move { stub.put_store(cx, &request).await }
         };
         self.0.call(rpc, |response| &response.header).await.map(drop)
@@ -132,7 +132,7 @@ impl PdClient {
         };
         let rpc = |stub: Stub, mut cx: CallContext| {
             let request = request.clone();
-            self.watermarks().attach(&mut cx);
+            self.attach_watermarks(&mut cx);
             async move { stub.store_heartbeat(cx, &request).await }
         };
         self.0.call_once(rpc, |response| &response.header).await

@@ -153,5 +153,5 @@ fn largest_of(response: &TsoResponse, count: u32) -> Result<u64, PdClientError> 
         return Err(Status::internal(format!("invalid TSO response: requested {count}, got {}", response.count)).into());
     }
     // A timestamp has the physical milliseconds above an 18-bit logical counter.
-    Ok((physical << 18) + logical)
+    Ok((physical << base::LOGICAL_BITS) + logical)
 }

@@ -1,109 +1,14 @@
-//! The highest values that a store has seen of PD's counters. They outlive PD's data, so a recovered PD can resume
-//! above everything that its predecessor issued.
-
-use std::time::Duration;
+//! Reads PD's counters, and reports the store's [`Watermarks`] to PD.
 
 use bytes::Bytes;
 use net::Channel;
+use proto::Watermarks;
 use proto::etcdserverpb::{KvClient, RangeRequest, RequestOp, TxnRequest, request_op, response_op};
 use proto::rpc::{CallContext, Status};
-use serde::{Deserialize, Serialize};
 
 use crate::client::CALL_TIMEOUT;
 use crate::etcd::SAVED_SAFE_POINT;
 use crate::{PdClient, PdClientError};
-
-/// The margin for ids that were allocated after the watermark was taken; the same as pd-recover's.
-const ID_MARGIN: u64 = 100_000_000;
-/// The same margin for keyspace ids, of which there are only 2^24.
-const KEYSPACE_ID_MARGIN: u64 = 1000;
-/// Covers two [`Watermarks::TIMESTAMP_STEP_MS`], one unsaved and one unannounced, and the skew between clocks.
-const TIMESTAMP_MARGIN_MS: u64 = 60_000;
-/// The year 2248. PD stores times in nanoseconds, which must fit in 64 bits.
-const MILLIS_MAX: u64 = 1 << 43;
-
-/// Upper bounds of what PD has issued.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Watermarks {
-    /// Increases with each recovery of PD; 0 before the first.
-    pub incarnation: u64,
-    /// The bound of store, region and peer ids.
-    pub id: u64,
-    /// The bound of keyspace ids.
-    pub keyspace_id: u64,
-    /// The bound of the physical part of timestamps; 0 if it is unknown.
-    pub timestamp_ms: u64,
-    /// The observer's wall clock when it first saw `timestamp_ms`.
-    pub observed_at_ms: u64,
-    /// The cluster's txn safe point.
-    pub txn_safe_point: u64,
-}
-
-impl Watermarks {
-    /// Metadata of `PutStore` and `StoreHeartbeat`: a JSON array of the watermarks and the sender's wall clock.
-    pub const METADATA: &str = "basalt-watermarks";
-    /// The key of the incarnation, below the cluster's root.
-    pub const INCARNATION_KEY: &str = "basalt/recovery/incarnation";
-    /// The key of a time that timestamps are about to jump to, below the cluster's root.
-    pub const ANNOUNCED_KEY: &str = "basalt/recovery/announced_timestamp";
-    /// The pause between two polls by a store.
-    pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
-    /// A store saves its watermarks when the timestamp has advanced this far, and PD announces a longer jump.
-    pub const TIMESTAMP_STEP_MS: u64 = 20_000;
-
-    /// Returns the maximum of each value.
-    pub fn join(self, other: Watermarks) -> Watermarks {
-        let later = if other.timestamp_ms > self.timestamp_ms { other } else { self };
-        Watermarks {
-            incarnation: self.incarnation.max(other.incarnation),
-            id: self.id.max(other.id),
-            keyspace_id: self.keyspace_id.max(other.keyspace_id),
-            txn_safe_point: self.txn_safe_point.max(other.txn_safe_point),
-            ..later
-        }
-    }
-
-    /// Advances the timestamp by the time since it was observed, in which PD may have kept issuing timestamps.
-    pub fn aged(self, now_ms: u64) -> Watermarks {
-        if self.timestamp_ms == 0 || now_ms < self.observed_at_ms {
-            return self;
-        }
-        let timestamp_ms = self.timestamp_ms.saturating_add(now_ms - self.observed_at_ms);
-        Watermarks { timestamp_ms, observed_at_ms: now_ms, ..self }
-    }
-
-    /// Raises the timestamp to the wall clock, which PD's timestamps follow unless they are ahead.
-    pub fn at_least(self, now_ms: u64) -> Watermarks {
-        self.join(Watermarks { timestamp_ms: now_ms, observed_at_ms: now_ms, ..Watermarks::default() })
-    }
-
-    /// Adds the margins for what PD may have issued unobserved.
-    pub fn with_margins(self) -> Watermarks {
-        Watermarks {
-            id: self.id.saturating_add(ID_MARGIN),
-            keyspace_id: self.keyspace_id.saturating_add(KEYSPACE_ID_MARGIN),
-            timestamp_ms: self.timestamp_ms.saturating_add(TIMESTAMP_MARGIN_MS),
-            ..self
-        }
-    }
-
-    /// Returns whether PD can continue from these values without overflowing a counter.
-    pub fn is_in_range(&self) -> bool {
-        self.id.max(self.keyspace_id) <= 1 << 53 && self.timestamp_ms.max(self.incarnation) < MILLIS_MAX
-    }
-
-    /// Parses the value of [`Watermarks::METADATA`].
-    pub fn from_metadata(text: &str) -> Option<(Watermarks, u64)> {
-        serde_json::from_str(text).ok()
-    }
-
-    pub(crate) fn attach(self, cx: &mut CallContext) {
-        if let Ok(text) = serde_json::to_string(&(self, executor::unix_time().millis())) {
-            cx.metadata.push(Watermarks::METADATA, text);
-        }
-    }
-}
 
 impl PdClient {
     /// Returns the watermarks that this client sends with registrations and store heartbeats.
@@ -114,6 +19,12 @@ impl PdClient {
     /// Raises the client's watermarks. From then on it ignores PD members of earlier incarnations.
     pub fn raise_watermarks(&self, to: Watermarks) {
         self.0.members.watermarks.set(self.watermarks().join(to));
+    }
+
+    pub(crate) fn attach_watermarks(&self, cx: &mut CallContext) {
+        if let Ok(text) = serde_json::to_string(&(self.watermarks(), executor::unix_time().millis())) {
+            cx.metadata.push(Watermarks::METADATA, text);
+        }
     }
 
     /// Reads PD's current counters. The call is not retried.
@@ -148,24 +59,4 @@ pub(crate) async fn fetch(channel: &Channel, cluster_id: u64) -> Result<Watermar
         observed_at_ms: executor::unix_time().millis(),
         txn_safe_point: value(5).and_then(decimal).unwrap_or(0),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn seen(timestamp_ms: u64, observed_at_ms: u64) -> Watermarks {
-        Watermarks { timestamp_ms, observed_at_ms, ..Watermarks::default() }
-    }
-
-    #[test]
-    fn a_timestamp_keeps_its_lead_over_the_clock() {
-        // An idle PD does not renew its bound, but its clock runs on.
-        let marks = seen(9000, 1000).join(seen(9000, 3000));
-        for (now_ms, expected) in [(500, 9000), (1000, 9000), (4000, 12_000)] {
-            assert_eq!(marks.aged(now_ms).timestamp_ms, expected, "at {now_ms}");
-        }
-        assert_eq!(marks.aged(2000).aged(4000), marks.aged(4000));
-        assert_eq!(seen(0, 0).aged(4000), seen(0, 0), "an unknown timestamp stays unknown");
-    }
 }

@@ -9,7 +9,7 @@ const STEP_MIN: Duration = Duration::from_secs(1);
 const SLOWDOWN: u32 = 20;
 /// While at most this far ahead of the wall clock, the steady clock runs at half speed. Such an offset is normal,
 /// because a new leader starts its clock at the TSO upper bound that the previous leader persisted.
-const SMALL_OFFSET: Duration = Duration::from_millis(crate::tso::WINDOW_MS);
+const SMALL_OFFSET: Duration = Duration::from_millis(pd_core::tso::WINDOW_MS);
 
 /// Returns the boot time clock, which also advances during suspend, so that a lease expires while the machine sleeps.
 pub(crate) fn lease_now() -> Instant {

@@ -1,8 +1,8 @@
 //! Configuration of a PD member.
 
-use crate::raft::Faults;
-use crate::schedule::ScheduleConfig;
 use crate::storage::JournalConfig;
+use pd_core::raft::Faults;
+use pd_core::schedule::ScheduleConfig;
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -6,15 +6,15 @@ use crate::member::{
     legacy_group_id, member_names, new_cluster_id, scheme, single_member_group_id, with_scheme,
 };
 use crate::metrics::PdMetrics;
-use crate::raft::{
-    MemberRecord, MemberRole, Membership, Node, NodeConfig, NodeError, PersistentState, PersistentStateError, Stage,
-};
-use crate::state::{LoadError, State};
 use crate::storage::{FileJournal, JournalError, Recovered};
 use base::ClusterId;
 use executor::net::TcpListener;
 use executor::{Class, Task};
 use net::{Health, NetMetrics, Router, Server, Serving};
+use pd_core::raft::{
+    MemberRecord, MemberRole, Membership, Node, NodeConfig, NodeError, PersistentState, PersistentStateError, Stage,
+};
+use pd_core::state::{LoadError, State};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;

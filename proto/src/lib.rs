@@ -13,6 +13,9 @@
 pub mod command;
 pub mod rpc;
 pub mod shallow;
+mod watermarks;
+
+pub use watermarks::Watermarks;
 
 /// The `FileDescriptorSet` of all packages, imports included, for tools that compare or print the protocol.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

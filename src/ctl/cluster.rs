@@ -17,8 +17,6 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Head start of each PD address over the next, so that a hung member causes little delay.
 const HEAD_START: Duration = Duration::from_millis(200);
 const REGIONS_PER_SCAN: i32 = 1000;
-/// A timestamp has the physical milliseconds above a logical counter of this width.
-pub(super) const TS_LOGICAL_BITS: u32 = 18;
 
 pub(super) struct Cluster {
     pub(super) pd: pdpb::PdClient<net::Channel>,
@@ -116,7 +114,7 @@ impl Cluster {
         requests.send(&pdpb::TsoRequest { header: self.header(), count: 1, dc_location: "global".into() }).await?;
         let timestamp = responses.next().await?.and_then(|response| response.timestamp);
         let timestamp = timestamp.context("PD returned no timestamp")?;
-        Ok(timestamp.physical.unsigned_abs() << TS_LOGICAL_BITS | timestamp.logical.unsigned_abs())
+        Ok(timestamp.physical.unsigned_abs() << base::LOGICAL_BITS | timestamp.logical.unsigned_abs())
     }
 
     /// Passes all regions that PD knows to `visit`, in key order.

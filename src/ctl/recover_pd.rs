@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use pd::state::RECOVERY_BARRIER;
-use pd::tso::Timestamp;
 use pd_client::Watermarks;
+use pd_core::state::RECOVERY_BARRIER;
+use pd_core::tso::Timestamp;
 use serde_json::{Value, json};
 use server::StoreSurvey;
 

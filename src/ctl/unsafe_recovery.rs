@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
-use pd::unsafe_recovery::{FAILED, FINISHED, StageOutput, has_quorum};
+use pd_core::unsafe_recovery::{FAILED, FINISHED, StageOutput, has_quorum};
 use proto::metapb;
 use serde_json::{Value, json};
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use base::LOGICAL_BITS;
 use base::codec::memcomparable;
 use bytes::Bytes;
 use proto::command::RegionCommand;
@@ -11,9 +12,6 @@ use super::Cluster;
 use super::retry::{Attempt, Failure};
 use crate::Result;
 use crate::range::KeyRange;
-
-/// The bits of a timestamp below its milliseconds.
-const LOGICAL_BITS: u32 = 18;
 
 /// What became of a transaction.
 enum Outcome {

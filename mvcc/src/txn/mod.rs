@@ -33,9 +33,9 @@ mod scan;
 mod shared_locks;
 mod span;
 mod status_cache;
-mod ts;
 mod write;
 
+pub use base::TimeStamp;
 pub use codec::{LastChange, SHORT_VALUE_BYTES_MAX};
 pub use deadlock::{Wait, WaitGraph, key_hash};
 pub use error::{Conflict, FailedAssertion, TxnError};
@@ -53,7 +53,6 @@ pub use reader::{Reader, Stats, TxnRecord, Versions};
 pub use scan::{Scan, ScanRequest};
 pub use shared_locks::{KeyLocks, SharedLocks, holder_infos, lock_infos};
 pub use status_cache::{TxnState, TxnStatusCache};
-pub use ts::TimeStamp;
 pub use write::{WriteKind, WriteRecord};
 
 pub(crate) use long_values::LongValues;

@@ -8,9 +8,9 @@ mod heat_map;
 mod requests;
 mod view;
 
-use crate::region_tree::Region;
 use crate::service::LeaderState;
 use heat_map::{ColumnBuilder, HeatMap};
+use pd_core::region_tree::Region;
 use requests::Requests;
 use std::cell::RefCell;
 use std::collections::BTreeMap;

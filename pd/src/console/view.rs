@@ -3,8 +3,8 @@
 //! Keys are in hex, and timestamps are strings, because JavaScript's numbers have only 53 bits.
 
 use super::requests::SlowEntry;
-use crate::schedule::load::{HotPeer, StoreLoad};
 use crate::service::LeaderState;
+use pd_core::schedule::load::{HotPeer, StoreLoad};
 use proto::metapb::{self, StoreState};
 use serde_json::{Value, json};
 

@@ -1,9 +1,9 @@
 //! `/admin`: operations for restoring a cluster from a backup.
 
 use super::{Failure, Reply, json_body, ok, regions, unsafe_recovery};
-use crate::schedule::config::as_number;
 use crate::service::LeaderState;
 use net::{HttpRequest, HttpResponse};
+use pd_core::schedule::config::as_number;
 use serde_json::{Value, json};
 use std::rc::Rc;
 

@@ -2,9 +2,9 @@
 
 use super::schedulers::pause_period;
 use super::{Failure, Reply, ok};
-use crate::schedule::Checker;
 use crate::service::LeaderState;
 use net::HttpRequest;
+use pd_core::schedule::Checker;
 use serde_json::json;
 
 /// `GET /checker/{name}`.

@@ -81,7 +81,7 @@ pub(super) fn rfc3339(time: UnixTime) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schedule::duration;
+    use pd_core::schedule::duration;
     use std::time::Duration;
 
     #[test]

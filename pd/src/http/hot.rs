@@ -2,11 +2,11 @@
 
 use super::encoding::{Query, rfc3339};
 use super::{Failure, Reply, ok};
-use crate::region_tree::{Region, RegionTree, read_queries, write_queries};
-use crate::schedule::load::{HotPeer, StoreLoad};
-use crate::schedule::view::peer_on;
 use crate::service::LeaderState;
 use base::UnixTime;
+use pd_core::region_tree::{Region, RegionTree, read_queries, write_queries};
+use pd_core::schedule::load::{HotPeer, StoreLoad};
+use pd_core::schedule::view::peer_on;
 use proto::metapb::{PeerRole, StoreState};
 use proto::pdpb::{StoreStats, TimeInterval};
 use serde_json::{Value, json};

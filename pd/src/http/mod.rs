@@ -18,9 +18,9 @@ mod unsafe_recovery;
 
 use crate::console;
 use crate::service::LeaderState;
-use crate::state::{GcScope, State};
 use encoding::{Query, unescape};
 use net::{HttpRequest, HttpResponse};
+use pd_core::state::{GcScope, State};
 use proto::metapb::StoreState;
 use regions::parse_id;
 use serde_json::{Value, json};

@@ -3,10 +3,10 @@
 use super::encoding::{Query, unhex};
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
-use crate::schedule::{CoreMove, Kind, Request, RequestError};
 use crate::service::{AddOperatorError, LeaderState};
 use bytes::Bytes;
 use net::HttpRequest;
+use pd_core::schedule::{CoreMove, Kind, Request, RequestError};
 use proto::pdpb::CheckPolicy;
 use serde::Deserialize;
 use serde_json::{Value, json};

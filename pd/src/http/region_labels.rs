@@ -3,9 +3,9 @@
 use super::encoding::segment_text;
 use super::regions::find;
 use super::{Failure, Reply, json_body, ok};
-use crate::schedule::{LabelRule, RegionLabels};
 use crate::service::LeaderState;
 use net::HttpRequest;
+use pd_core::schedule::{LabelRule, RegionLabels};
 use proto::rpc::Code;
 use serde_json::json;
 

@@ -2,13 +2,13 @@
 
 use super::encoding::{Query, unescape, unhex};
 use super::{Failure, Reply, json_body, ok};
-use crate::region_tree::{Region, RegionTree};
-use crate::schedule::view::{is_leader_peer, is_pending, peer_on, voters};
-use crate::schedule::{Scheduler, merge};
 use crate::service::LeaderState;
 use base::codec::memcomparable;
 use bytes::Bytes;
 use net::{HttpRequest, HttpResponse};
+use pd_core::region_tree::{Region, RegionTree};
+use pd_core::schedule::view::{is_leader_peer, is_pending, peer_on, voters};
+use pd_core::schedule::{Scheduler, merge};
 use proto::metapb;
 use proto::pdpb::PeerStats;
 use serde_json::{Value, json};

@@ -3,13 +3,13 @@
 use super::encoding::{Query, segment_text, unhex};
 use super::regions::{find, peer_to_json};
 use super::{Failure, Reply, json_body, ok};
-use crate::region_tree::Region;
-use crate::schedule::PlacementState;
-use crate::schedule::fit::{Member, RuleFit};
-use crate::schedule::rules::{Bundle, Rule, RuleError, RuleSet};
 use crate::service::{ChangeRulesError, LeaderState};
 use bytes::Bytes;
 use net::HttpRequest;
+use pd_core::region_tree::Region;
+use pd_core::schedule::PlacementState;
+use pd_core::schedule::fit::{Member, RuleFit};
+use pd_core::schedule::rules::{Bundle, Rule, RuleError, RuleSet};
 use proto::rpc::Code;
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};

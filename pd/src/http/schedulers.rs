@@ -3,12 +3,12 @@
 use super::encoding::{Query, rfc3339};
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
-use crate::schedule::config::{Schedulers, as_batch, as_number};
-use crate::schedule::{BALANCE_CORE, BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER, HOT_REGION, Kind};
 use crate::service::LeaderState;
-use crate::state::ClusterError;
 use base::{Instant, UnixTime};
 use net::HttpRequest;
+use pd_core::schedule::config::{Schedulers, as_batch, as_number};
+use pd_core::schedule::{BALANCE_CORE, BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER, HOT_REGION, Kind};
+use pd_core::state::ClusterError;
 use serde_json::{Map, Value, json};
 use std::ops::Range;
 use std::time::Duration;

@@ -2,10 +2,10 @@
 
 use super::encoding::Query;
 use super::{Failure, Reply, json_body, ok, process, stores};
-use crate::schedule::fixed_config;
 use crate::service::LeaderState;
 use base::UnixTime;
 use net::HttpRequest;
+use pd_core::schedule::fixed_config;
 use serde_json::{Value, json};
 
 pub(super) fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {

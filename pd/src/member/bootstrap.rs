@@ -7,9 +7,9 @@
 use super::Member;
 use super::conf_change::stage_from_wire;
 use super::group::{GroupError, MemberInfo};
-use crate::raft::Stage;
 use base::Instant;
 use futures_util::future::join_all;
+use pd_core::raft::Stage;
 use std::future::pending;
 use std::time::Duration;
 

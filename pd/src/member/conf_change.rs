@@ -5,9 +5,9 @@
 
 use super::Member;
 use super::group::member_names;
-use crate::raft::{ChangeError, MemberChange, MemberRecord, MemberRole, Membership, Stage, strip_scheme};
 use base::Instant;
 use net::Channel;
+use pd_core::raft::{ChangeError, MemberChange, MemberRecord, MemberRole, Membership, Stage, strip_scheme};
 use proto::memberpb::{self, MemberAction, MemberRequest, MemberResponse, MembersClient};
 use proto::rpc::{CallContext, Code, Status};
 use std::cell::RefCell;

@@ -7,12 +7,12 @@ use super::conf_change::stage_from_wire;
 use super::join::query;
 use super::{GroupError, InitialCluster, Member};
 use crate::config::PdConfig;
-use crate::raft::{MemberRecord, MemberRole, PersistentState, Stage};
 use crate::server::PdError;
 use base::ClusterId;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use pd_core::raft::{MemberRecord, MemberRole, PersistentState, Stage};
 use proto::memberpb::MemberResponse;
 use std::time::Duration;
 

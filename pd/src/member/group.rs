@@ -1,8 +1,8 @@
 //! A member's view of the group: the replicated membership combined with its own configuration.
 
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION, PdConfig};
-use crate::raft::{MemberRecord, MemberRole, Membership, strip_scheme};
 use base::{ClusterId, hash};
+use pd_core::raft::{MemberRecord, MemberRole, Membership, strip_scheme};
 use proto::{etcdserverpb, pdpb};
 use std::collections::BTreeMap;
 
@@ -240,7 +240,7 @@ pub(crate) fn scheme(config: &PdConfig) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::MemberChange;
+    use pd_core::raft::MemberChange;
 
     fn config(name: &str, members: &[&str]) -> PdConfig {
         let member = |(at, name): (usize, &&str)| ((*name).to_owned(), format!("10.0.0.{at}:2379"));

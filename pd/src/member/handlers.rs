@@ -3,9 +3,9 @@
 use super::Member;
 use super::conf_change::from_wire;
 use super::raft_client::REMOVED;
-use crate::raft::{Membership, Snapshot};
 use bytes::BytesMut;
 use net::HttpRequest;
+use pd_core::raft::{Membership, Snapshot};
 use prost::Message as _;
 use proto::memberpb::{
     ForwardedHttpRequest, ForwardedHttpResponse, MemberRequest, MemberResponse, Members, RaftBatch, RaftResponse,

@@ -3,8 +3,8 @@
 use super::conf_change::from_wire;
 use super::group::with_scheme;
 use crate::config::PdConfig;
-use crate::raft::{Membership, PersistentState, strip_scheme};
 use net::{Channel, ChannelConfig};
+use pd_core::raft::{Membership, PersistentState, strip_scheme};
 use proto::memberpb::{MemberAction, MemberRequest, MemberResponse, MembersClient};
 use proto::rpc::{CallContext, Code, Status};
 use std::time::Duration;

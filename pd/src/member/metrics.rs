@@ -10,9 +10,9 @@ use proto::metapb::{Store, StoreState};
 use super::Member;
 use super::requests::Requests;
 use crate::metrics::PdMetrics;
-use crate::raft::Node;
-use crate::region_tree::StoreTotals;
 use crate::service::{LeaderState, RegionHealth, StoreStatus};
+use pd_core::raft::Node;
+use pd_core::region_tree::StoreTotals;
 
 const EXECUTOR: Table<CoreMetrics> = CoreMetrics::TABLE.with("pd_core_", &[]);
 const NET: Table<NetMetrics> = NetMetrics::TABLE.with("pd_net_", &[]);

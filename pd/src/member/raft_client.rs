@@ -4,11 +4,11 @@
 
 use super::conf_change::to_wire;
 use super::group::{Group, MemberInfo};
-use crate::raft::Snapshot;
 use bytes::Bytes;
 use executor::{Class, Notify, Task};
 use futures_util::FutureExt as _;
 use net::{Channel, ChannelConfig};
+use pd_core::raft::Snapshot;
 use prost::Message as _;
 use proto::health::{HealthCheckRequest, HealthClient};
 use proto::memberpb::{MembersClient, RaftBatch, SnapshotChunk, SnapshotHeader};

@@ -3,9 +3,9 @@
 use super::Member;
 use super::conf_change::from_wire;
 use super::group::MemberInfo;
-use crate::raft::MemberRecord;
 use base::Instant;
 use bytes::Bytes;
+use pd_core::raft::MemberRecord;
 use proto::etcdserverpb::{self as etcd, Cluster, Maintenance, MaintenanceClient};
 use proto::memberpb::{self, MemberAction, MemberRequest};
 use proto::pdpb::{self, ServiceMode};

@@ -2,8 +2,8 @@
 
 use super::{AddOperatorError, LeaderState};
 use crate::metrics::add;
-use crate::schedule::CoreMove;
-use crate::state::ClusterError;
+use pd_core::schedule::CoreMove;
+use pd_core::state::ClusterError;
 use proto::corepb::{CoreHeartbeatRequest, CoreHeartbeatResponse, CoreScheduler};
 use proto::metapb::StoreState;
 use proto::rpc::{CallContext, Status};

@@ -7,7 +7,7 @@
 //! Only Go clients get such responses. The other Go caller, client-go's region cache, drops down peers anyway.
 
 use super::LeaderState;
-use crate::schedule::DISCONNECTED_AFTER;
+use pd_core::schedule::DISCONNECTED_AFTER;
 use proto::metapb::Peer;
 use proto::pdpb::{GetRegionResponse, PeerStats, ScanRegionsResponse};
 use proto::rpc::CallContext;

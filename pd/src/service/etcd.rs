@@ -3,9 +3,9 @@
 use super::LeaderState;
 use super::etcd_txn::{self, query};
 use super::pd_recover::PdRecover;
-use crate::kv::RangeError;
-use crate::state::State;
 use bytes::Bytes;
+use pd_core::kv::RangeError;
+use pd_core::state::State;
 use proto::etcdserverpb::*;
 use proto::rpc::{CallContext, Status};
 use std::rc::Rc;

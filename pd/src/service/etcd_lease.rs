@@ -2,7 +2,7 @@
 
 use super::LeaderState;
 use super::etcd::{EtcdHandler, lease_not_found};
-use crate::state::State;
+use pd_core::state::State;
 use proto::etcdserverpb::*;
 use proto::rpc::{CallContext, Status};
 use std::rc::Rc;

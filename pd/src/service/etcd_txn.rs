@@ -2,9 +2,9 @@
 //! select a path through the branches. Only that path is validated, and its operations run in order at one revision.
 
 use super::etcd::{lease_not_found, range_status};
-use crate::kv::{Op, RangeQuery, RangeResult, Record, SortBy};
-use crate::state::State;
 use bytes::Bytes;
+use pd_core::kv::{Op, RangeQuery, RangeResult, Record, SortBy};
+use pd_core::state::State;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use proto::etcdserverpb::request_op::Request;

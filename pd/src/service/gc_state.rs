@@ -3,9 +3,9 @@
 //! Errors are returned in the response header, with a code that clients match on.
 
 use super::LeaderState;
-use crate::state::{Barrier, GcError, GcScope, NULL_KEYSPACE, State};
 use base::UnixTime;
 use bytes::Bytes;
+use pd_core::state::{Barrier, GcError, GcScope, NULL_KEYSPACE, State};
 use proto::rpc::{self, Shape, Status};
 use proto::{keyspacepb, pdpb};
 

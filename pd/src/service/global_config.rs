@@ -2,9 +2,9 @@
 
 use super::LeaderState;
 use super::watch::{Compacted, prefix_end};
-use crate::kv::{Event, Op};
-use crate::state::{CONTROLLER_KEY, State};
 use bytes::Bytes;
+use pd_core::kv::{Event, Op};
+use pd_core::state::{CONTROLLER_KEY, State};
 use proto::pdpb::*;
 use proto::rpc::{Outbound, Status};
 
@@ -51,7 +51,7 @@ impl LeaderState {
                 Some(payload) => item(name.clone(), payload.clone()),
                 None => missing(name),
             };
-            let all = |(key, record): (&Bytes, &crate::kv::Record)| {
+            let all = |(key, record): (&Bytes, &pd_core::kv::Record)| {
                 item(String::from_utf8_lossy(key).into_owned(), record.value.clone())
             };
             let items = if request.names.is_empty() {

@@ -1,7 +1,7 @@
 //! Maps errors to the response header types that PD's clients expect.
 
 use super::LeaderState;
-use crate::state::{BootstrapError, ClusterError, KeyspaceError};
+use pd_core::state::{BootstrapError, ClusterError, KeyspaceError};
 use proto::pdpb::{ErrorType, ResponseHeader};
 
 /// An error that is reported in a response header.

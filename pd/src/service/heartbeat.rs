@@ -2,7 +2,7 @@
 
 use super::LeaderState;
 use crate::metrics::add;
-use crate::region_tree::UpdateError;
+use pd_core::region_tree::UpdateError;
 use proto::pdpb::{
     ErrorType, RegionHeartbeatRequest, RegionHeartbeatResponse, ReportBucketsRequest, ReportBucketsResponse,
 };

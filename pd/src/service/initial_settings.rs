@@ -2,8 +2,8 @@
 //! they hold for every leader, whatever its own file says.
 
 use super::scheduling::Scheduling;
-use crate::schedule::ScheduleConfig;
-use crate::state::State;
+use pd_core::schedule::ScheduleConfig;
+use pd_core::state::State;
 use serde_json::Value;
 
 /// Stores `items` if the cluster is new. Otherwise logs those that differ from the cluster's settings.

@@ -1,7 +1,7 @@
 //! The `keyspacepb.Keyspace` service.
 
 use super::LeaderState;
-use crate::state::KeyspaceError;
+use pd_core::state::KeyspaceError;
 use proto::keyspacepb::*;
 use proto::rpc::{CallContext, Outbound, Status};
 use std::rc::Rc;

@@ -14,12 +14,12 @@ use crate::clock::{SteadyClock, lease_now};
 use crate::config::PdConfig;
 use crate::console::Console;
 use crate::metrics::PdMetrics;
-use crate::raft::LeaseState;
-use crate::region_tree::RegionTree;
 use crate::signal::Signal;
-use crate::state::State;
 use base::ClusterId;
 use executor::Notify;
+use pd_core::raft::LeaseState;
+use pd_core::region_tree::RegionTree;
+use pd_core::state::State;
 use proto::pdpb::{self, ErrorType};
 use proto::rpc::Status;
 use std::cell::{Cell, Ref, RefCell};
@@ -71,7 +71,7 @@ pub(crate) struct LeaderState {
     pub(crate) lease_granted: Signal,
     pub(crate) scheduling: Scheduling,
     /// The last unsafe recovery of this term.
-    pub(super) recovery: RefCell<Option<crate::unsafe_recovery::Task>>,
+    pub(super) recovery: RefCell<Option<pd_core::unsafe_recovery::Task>>,
     pub(crate) metrics: Rc<PdMetrics>,
     /// The Raft leader lease, which is unrelated to etcd's leases.
     lease_state: Rc<Cell<LeaseState>>,

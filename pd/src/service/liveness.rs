@@ -5,8 +5,8 @@
 //! a store. For all others it counts from the start of its term, however long there was no leader.
 
 use super::LeaderState;
-use crate::schedule::DISCONNECTED_AFTER;
 use base::UnixTime;
+use pd_core::schedule::DISCONNECTED_AFTER;
 use proto::metapb::{self, StoreState};
 use proto::rpc::Status;
 use std::time::Duration;

@@ -2,9 +2,9 @@
 //! method (`crate::member`).
 
 use super::LeaderState;
-use crate::kv::{Op, RangeQuery, Record};
-use crate::state::State;
 use bytes::Bytes;
+use pd_core::kv::{Op, RangeQuery, Record};
+use pd_core::state::State;
 use proto::meta_storagepb::*;
 use proto::rpc::{CallContext, Status};
 use std::rc::Rc;

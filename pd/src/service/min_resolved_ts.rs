@@ -9,7 +9,7 @@
 //!   previous leader's store.
 
 use super::LeaderState;
-use crate::region_tree::RegionTree;
+use pd_core::region_tree::RegionTree;
 use proto::metapb;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,7 +5,7 @@
 //! WatchGCSafePointV2 is not served by stock PD either.
 
 use super::LeaderState;
-use crate::state::{STORE_START, StoreStart};
+use pd_core::state::{STORE_START, StoreStart};
 use proto::pdpb::*;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use std::rc::Rc;

@@ -5,8 +5,8 @@
 
 use super::LeaderState;
 use super::gc_state::GC_METHODS;
-use crate::region_tree::Region;
 use bytes::Bytes;
+use pd_core::region_tree::Region;
 use proto::pdpb::PeerStats;
 use proto::rpc::{CallContext, Inbound, LocalFuture, Outbound, RawInbound, RawOutbound, Service, Shape, Status};
 use proto::{metapb, pdpb, rpc};

@@ -1,7 +1,7 @@
 //! The GC safe point methods of release 8.5.
 
 use super::LeaderState;
-use crate::state::{GcError, GcScope, ServiceSafePoint, State};
+use pd_core::state::{GcError, GcScope, ServiceSafePoint, State};
 use proto::pdpb::*;
 use proto::rpc::Status;
 

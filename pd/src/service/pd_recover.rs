@@ -3,9 +3,9 @@
 
 use super::LeaderState;
 use super::recovery::Recovery;
-use crate::state::{CLUSTER_ID, Keys};
 use base::ClusterId;
-use pd_client::Watermarks;
+use pd_core::state::{CLUSTER_ID, Keys};
+use proto::Watermarks;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::request_op::Request;
 use proto::etcdserverpb::response_op::Response;

@@ -1,7 +1,7 @@
 //! Region lookups, split id allocation and split reports.
 
 use super::LeaderState;
-use crate::region_tree::{RangesError, Region, ScanRange};
+use pd_core::region_tree::{RangesError, Region, ScanRange};
 use proto::metapb;
 use proto::pdpb::*;
 use proto::rpc::Status;

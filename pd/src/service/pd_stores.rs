@@ -2,7 +2,7 @@
 
 use super::{LeaderState, tso};
 use crate::metrics::add;
-use crate::state::{ClusterError, State, StoreStart};
+use pd_core::state::{ClusterError, State, StoreStart};
 use proto::metapb::{self, StoreState};
 use proto::pdpb::*;
 use proto::rpc::Status;

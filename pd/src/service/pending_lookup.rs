@@ -11,9 +11,9 @@
 //! has no region, so these lookups wait too.
 
 use super::LeaderState;
-use crate::region_tree::{Region, RegionTree};
 use base::Instant;
 use executor::Notify;
+use pd_core::region_tree::{Region, RegionTree};
 use proto::metapb;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

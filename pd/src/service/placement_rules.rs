@@ -4,10 +4,10 @@
 //! rule. A member of a release without rules can therefore change them while it leads.
 
 use super::LeaderState;
-use crate::kv::Op;
-use crate::schedule::ScheduleConfig;
-use crate::schedule::rules::{DEFAULT_RULE, PlacementRules, Rule, RuleError, RuleSet};
-use crate::state::{Keys, State};
+use pd_core::kv::Op;
+use pd_core::schedule::ScheduleConfig;
+use pd_core::schedule::rules::{DEFAULT_RULE, PlacementRules, Rule, RuleError, RuleSet};
+use pd_core::state::{Keys, State};
 use proto::metapb::StoreState;
 use proto::rpc::Status;
 use serde::{Serialize, de::DeserializeOwned};

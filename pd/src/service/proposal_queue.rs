@@ -8,9 +8,9 @@
 
 use super::not_leader;
 use crate::signal::Signal;
-use crate::state::State;
 use bytes::{Bytes, BytesMut};
 use executor::Notify;
+use pd_core::state::State;
 use proto::rpc::Status;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

@@ -1,9 +1,9 @@
 //! Recovery from the loss of PD's data: by request, and from what the stores report.
 
 use super::LeaderState;
-use crate::schedule::Repair;
-use crate::state::{RECOVERY_BARRIER, RecoveryError, State};
-use pd_client::Watermarks;
+use pd_core::schedule::Repair;
+use pd_core::state::{RECOVERY_BARRIER, RecoveryError, State};
+use proto::Watermarks;
 use proto::metapb;
 use proto::rpc::{CallContext, Status};
 use std::collections::BTreeMap;
@@ -62,7 +62,7 @@ impl LeaderState {
     /// Raises the counters to the watermarks in the metadata of a store's request. If the store `has_regions`, it has
     /// known the cluster before, and timestamps are no longer withheld.
     pub(super) async fn learn_from_store(&self, cx: &CallContext, has_regions: bool) -> Result<(), Status> {
-        let reported = cx.metadata.get_str(Watermarks::METADATA).and_then(Watermarks::from_metadata);
+        let reported = cx.metadata.get_str(Watermarks::METADATA).and_then(|text| serde_json::from_str(text).ok());
         let floors = reported.map(|(marks, now_ms)| floors_of(&self.peek(), marks, now_ms)).unwrap_or_default();
         let floors = Some(floors).filter(Watermarks::is_in_range).unwrap_or_default();
         let ends_wait = has_regions && self.peek().is_awaiting_store();

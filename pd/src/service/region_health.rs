@@ -4,10 +4,10 @@
 //! the heartbeats of their stores.
 
 use super::LeaderState;
-use crate::region_tree::Region;
-use crate::schedule::DISCONNECTED_AFTER;
-use crate::schedule::view::is_pending;
 use pd_client::Difference;
+use pd_core::region_tree::Region;
+use pd_core::schedule::DISCONNECTED_AFTER;
+use pd_core::schedule::view::is_pending;
 use proto::metapb::{Peer, PeerRole, StoreState};
 use std::collections::BTreeSet;
 use std::rc::Rc;

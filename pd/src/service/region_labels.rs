@@ -1,16 +1,16 @@
 //! Stores region label rules, passes them to the scheduler, and removes expired labels.
 
 use super::LeaderState;
-use crate::kv::Op;
-use crate::schedule::{LabelRule, RegionLabels};
-use crate::state::State;
 use base::UnixTime;
+use pd_core::kv::Op;
+use pd_core::schedule::{LabelRule, RegionLabels};
+use pd_core::state::State;
 use proto::rpc::Status;
 
 /// Returns the stored rules.
 pub(super) fn load(state: &State) -> Vec<LabelRule> {
     let prefix = state.keys().label_rule("");
-    let decode = |(key, record): (&bytes::Bytes, &crate::kv::Record)| {
+    let decode = |(key, record): (&bytes::Bytes, &pd_core::kv::Record)| {
         let rule = LabelRule::decode(&record.value);
         if rule.is_none() {
             tracing::warn!(?key, "ignoring a stored region label rule that is not valid");

@@ -1,11 +1,11 @@
 //! The `resource_manager.ResourceManager` service: resource groups and their tokens.
 
 use super::LeaderState;
-use crate::resource::{Bucket, add_consumption};
-use crate::state::{ResourceGroupError, State, token_bucket};
+use pd_core::resource::{Bucket, add_consumption};
+use pd_core::state::{ResourceGroupError, State, token_bucket};
 use prost::Message as _;
 use proto::resource_manager::*;
-use proto::rpc::{CallContext, Code, Inbound, Outbound, Status};
+use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -37,13 +37,6 @@ impl UsageTable {
 
 fn limit_of(group: &mut ResourceGroup) -> TokenLimitSettings {
     token_bucket(group).and_then(|bucket| bucket.settings).unwrap_or_default()
-}
-
-/// PD reports all these errors with the code UNKNOWN.
-impl From<ResourceGroupError> for Status {
-    fn from(error: ResourceGroupError) -> Status {
-        Status::new(Code::Unknown, error.to_string())
-    }
 }
 
 impl LeaderState {

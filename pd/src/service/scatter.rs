@@ -1,7 +1,7 @@
 //! ScatterRegion and GetOperator.
 
 use super::LeaderState;
-use crate::schedule::AdmitError;
+use pd_core::schedule::AdmitError;
 use proto::pdpb::*;
 use proto::rpc::Status;
 use std::time::Duration;

@@ -2,12 +2,12 @@
 
 use super::LeaderState;
 use crate::config::PdConfig;
-use crate::schedule::{
-    AdmitError, DISCONNECTED_AFTER, Plan, Request, RequestError, ScheduleCommand, ScheduleConfig, Scheduler, StoreView,
-};
-use crate::state::State;
 use base::{Instant, UnixTime};
 use bytes::Bytes;
+use pd_core::schedule::{
+    AdmitError, DISCONNECTED_AFTER, Plan, Request, RequestError, ScheduleCommand, ScheduleConfig, Scheduler, StoreView,
+};
+use pd_core::state::State;
 use proto::metapb::{self, StoreState};
 use proto::pdpb::RegionHeartbeatResponse;
 use proto::rpc::Status;

@@ -1,8 +1,8 @@
 //! Splits regions at keys given by a client. PD sends the split to each region's leader on its heartbeat stream.
 
 use super::LeaderState;
-use crate::schedule::Request;
 use bytes::Bytes;
+use pd_core::schedule::Request;
 use proto::pdpb::*;
 use proto::rpc::Status;
 use std::collections::BTreeMap;

@@ -6,10 +6,10 @@
 use super::LeaderState;
 use crate::metrics::add;
 use crate::signal::Signal;
-use crate::tso::{AllocError, LOGICAL_BITS, Oracle, Timestamp};
-use base::Instant;
+use base::{Instant, LOGICAL_BITS};
 use executor::Class;
-use pd_client::Watermarks;
+use pd_core::tso::{AllocError, Oracle, Timestamp};
+use proto::Watermarks;
 use proto::pdpb::{self, TsoRequest, TsoResponse};
 use proto::rpc::{Inbound, Outbound, Status};
 use std::cell::{Cell, RefCell};

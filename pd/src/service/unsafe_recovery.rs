@@ -1,9 +1,9 @@
 //! Starts an unsafe recovery, drives it with store heartbeats, and persists its outcome.
 
 use super::LeaderState;
-use crate::schedule::DISCONNECTED_AFTER;
-use crate::state::State;
-use crate::unsafe_recovery::{StageOutput, Task, has_quorum};
+use pd_core::schedule::DISCONNECTED_AFTER;
+use pd_core::state::State;
+use pd_core::unsafe_recovery::{StageOutput, Task, has_quorum};
 use proto::metapb::{self, StoreState};
 use proto::pdpb::{RecoveryPlan, StoreReport};
 use proto::rpc::Status;

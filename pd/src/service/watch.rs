@@ -1,8 +1,8 @@
 //! Helpers for all watch methods: selecting the events of a range.
 
 use super::LeaderState;
-use crate::kv::{Event, in_range};
 use bytes::Bytes;
+use pd_core::kv::{Event, in_range};
 use prost::Message;
 use proto::rpc::Status;
 use std::rc::Rc;

@@ -1,5 +1,5 @@
 //! Durable storage for a member's Raft log and state: a journal (write-ahead log) of records, which one image
-//! (checkpoint) replaces when it is full. [`crate::raft::PersistentState`] defines the payloads.
+//! (checkpoint) replaces when it is full. [`pd_core::raft::PersistentState`] defines the payloads.
 
 mod block;
 mod file;

@@ -2,10 +2,5 @@
 
 mod api;
 mod common;
-mod gc_model;
-mod load_model;
 mod members;
-mod raft_model;
-mod schedule_model;
-mod scripts;
 mod simulated;

@@ -18,6 +18,7 @@ use executor::{Class, IoKind};
 use prost::Message as _;
 use proto::coprocessor::Request;
 
+use base::LOGICAL_BITS;
 use database::Rules;
 
 /// How long a core keeps a zone's rules. An update of the machine's database takes effect within this time.
@@ -31,8 +32,6 @@ const CLOCK_SKEW_SECONDS: u64 = 300;
 const STATEMENT_SECONDS_MAX: u64 = 7 * 86_400;
 /// No zone keeps an offset for less than this.
 const OFFSET_SECONDS_MIN: usize = 3600;
-/// The bits of a timestamp below its milliseconds.
-const LOGICAL_BITS: u32 = 18;
 
 /// The time zone fields of a `tipb.DAGRequest`. Decoding them skips the executors.
 #[derive(prost::Message)]

@@ -1,7 +1,7 @@
 //! The `schedule`, `replication` and `pd-server` sections of a PD member's file.
 
 use anyhow::{Context as _, Result, ensure};
-use pd::schedule::{ScheduleConfig, fixed_config};
+use pd_core::schedule::{ScheduleConfig, fixed_config};
 use serde_json::{Value, json};
 
 use crate::config::Notes;
@@ -57,7 +57,7 @@ pub(super) fn items(settings: &[Setting], notes: &mut Notes) -> Result<Vec<(Stri
 
 /// Compares a value of a file with one of PD's JSON, which has booleans as strings and durations in full.
 fn is_same(value: &Value, fixed: &Value) -> bool {
-    let duration = |value: &Value| value.as_str().and_then(pd::schedule::duration::parse);
+    let duration = |value: &Value| value.as_str().and_then(pd_core::schedule::duration::parse);
     match value {
         Value::Bool(flag) => fixed.as_str() == Some(flag.to_string().as_str()),
         Value::Number(number) => number.as_f64() == fixed.as_f64(),

@@ -13,7 +13,6 @@ use proto::kvrpcpb::{
 };
 
 use super::client::Client;
-use crate::ctl::cluster::TS_LOGICAL_BITS;
 use crate::ctl::escape;
 
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -89,7 +88,7 @@ fn is_pessimistic(lock: &LockInfo) -> bool {
 }
 
 fn has_expired(lock: &LockInfo, now_ts: u64) -> bool {
-    (lock.lock_version >> TS_LOGICAL_BITS).saturating_add(lock.lock_ttl) < now_ts >> TS_LOGICAL_BITS
+    (lock.lock_version >> base::LOGICAL_BITS).saturating_add(lock.lock_ttl) < now_ts >> base::LOGICAL_BITS
 }
 
 impl Client<'_> {

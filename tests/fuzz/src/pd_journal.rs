@@ -11,10 +11,12 @@ use base::{ClusterId, Instant};
 use bytes::{Bytes, BytesMut};
 use executor::fs;
 use executor::sim::{Sim, SimConfig};
-use pd::kv::Op;
-use pd::raft::{Faults, MemberChange, MemberRecord, MemberRole, Membership, Node, NodeConfig, PersistentState, Write};
-use pd::state::State;
 use pd::storage::{FileJournal, JournalConfig, Recovered};
+use pd_core::kv::Op;
+use pd_core::raft::{
+    Faults, MemberChange, MemberRecord, MemberRole, Membership, Node, NodeConfig, PersistentState, Write,
+};
+use pd_core::state::State;
 use proto::metapb;
 use raftstore::RaftConfig;
 use std::net::Ipv4Addr;

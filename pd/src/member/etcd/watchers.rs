@@ -1,8 +1,8 @@
 //! The watches of one etcd stream, without I/O. The headers of the responses have only their revision set.
 
-use crate::kv::{Event, KeySpace};
 use crate::service::etcd_key_value;
 use bytes::Bytes;
+use pd_core::kv::{Event, KeySpace};
 use prost::Message as _;
 use proto::etcdserverpb::watch_create_request::FilterType;
 use proto::etcdserverpb::watch_request::RequestUnion;
@@ -173,7 +173,7 @@ fn to_event(event: &Event, with_prev_kv: bool) -> mvccpb::Event {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::Op;
+    use pd_core::kv::Op;
     use proto::etcdserverpb::{WatchCancelRequest, WatchProgressRequest};
 
     fn handle(watchers: &mut Watchers, request: RequestUnion, revision: i64) -> Option<WatchResponse> {

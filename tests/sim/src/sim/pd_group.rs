@@ -111,7 +111,7 @@ impl Cluster {
     }
 
     fn pd_config(&self, index: usize) -> PdConfig {
-        let defaults = pd::schedule::ScheduleConfig::default();
+        let defaults = pd_core::schedule::ScheduleConfig::default();
         let balancing = if self.plan.focus == Focus::FaultFree { 0 } else { defaults.leader_schedule_limit };
         let PdMachine { generation, origin, .. } = self.pd[index];
         let initial = if generation == 0 && self.plan.pd_members > 1 { self.plan.pd_members } else { 0 };
@@ -125,12 +125,12 @@ impl Cluster {
             join: if generation == 0 || origin == Origin::Empty { Vec::new() } else { self.pd_addresses() },
             force_new_cluster: (origin == Origin::Forced).then_some(0),
             max_replicas: self.replicas as u32,
-            faults: pd::raft::Faults {
+            faults: pd_core::raft::Faults {
                 bound_not_persisted: self.plan.injected_bug == Some(InjectedBug::TsoBoundNotPersisted),
                 keeps_leadership_when_stalled: self.plan.injected_bug == Some(InjectedBug::PdLeadsWithStalledDisk),
                 ..Default::default()
             },
-            schedule: pd::schedule::ScheduleConfig {
+            schedule: pd_core::schedule::ScheduleConfig {
                 merge_schedule_limit: if self.plan.merges { 8 } else { 0 },
                 split_merge_interval: Duration::from_secs(if self.plan.is_mixed() { 2 } else { 5 }),
                 max_merge_region_keys: if self.plan.is_mixed() { 30 } else { 60 },

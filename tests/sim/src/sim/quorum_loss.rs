@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::Prng;
 use bytes::Bytes;
 use engine::data_range;
-use pd::unsafe_recovery::{FAILED, FINISHED};
+use pd_core::unsafe_recovery::{FAILED, FINISHED};
 use server::NodeConfig;
 use shard::{stored_data, stored_peers};
 

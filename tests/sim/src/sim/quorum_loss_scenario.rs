@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use pd::unsafe_recovery::FAILED;
+use pd_core::unsafe_recovery::FAILED;
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::pd_group::PD_ENDPOINTS;

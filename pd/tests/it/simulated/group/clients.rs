@@ -210,7 +210,7 @@ async fn check_setting(observed: &Observed, members: &[usize]) {
             }
             executor::sleep(Duration::from_millis(50)).await;
         };
-        let default = pd::schedule::ScheduleConfig::default().leader_schedule_limit;
+        let default = pd_core::schedule::ScheduleConfig::default().leader_schedule_limit;
         let is_possible = (acknowledged..=tried).contains(&found) || acknowledged == 0 && found == default;
         assert!(is_possible, "the setting is {found}, not {acknowledged} to {tried}");
     }

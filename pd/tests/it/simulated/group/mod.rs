@@ -4,7 +4,7 @@ mod clients;
 mod world;
 
 use base::Prng;
-use pd::raft::Faults;
+use pd_core::raft::Faults;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 use world::World;

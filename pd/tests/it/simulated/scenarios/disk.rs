@@ -1,7 +1,7 @@
 //! Hung and slow disks.
 
 use super::{Cluster, cx, region_heartbeat, secs, stub};
-use pd::raft::Faults;
+use pd_core::raft::Faults;
 use proto::pdpb;
 use proto::rpc::CallContext;
 use std::time::Duration;

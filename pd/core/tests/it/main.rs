@@ -1,0 +1,7 @@
+//! The model and script tests of `pd-core`, in one binary so that they are linked once.
+
+mod gc_model;
+mod load_model;
+mod raft_model;
+mod schedule_model;
+mod scripts;
