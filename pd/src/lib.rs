@@ -17,15 +17,18 @@
 mod clock;
 mod config;
 mod console;
+mod error;
+mod grpc;
 mod http;
+mod leader;
 mod member;
 mod metrics;
 mod server;
-mod service;
 mod signal;
 pub mod storage;
 
 pub use config::{ANNOUNCED_VERSION, PdConfig, ProcessConfig};
-pub use member::{GroupError, metric_families};
+pub use error::{GroupError, PdError};
+pub use member::metric_families;
 pub use metrics::PdMetrics;
-pub use server::{PdError, PdServer, run};
+pub use server::{PdServer, run};

@@ -1,24 +1,21 @@
 //! Start-up and shutdown of a PD member.
 
 use crate::config::PdConfig;
+use crate::error::{GroupError, PdError};
 use crate::member::{
-    GroupError, InitialCluster, LocalInfo, Member, RestHandler, fetch_member_urls, force_new_group, join,
-    legacy_group_id, member_names, new_cluster_id, scheme, single_member_group_id, with_scheme,
+    InitialCluster, LocalInfo, Member, RestHandler, fetch_member_urls, force_new_group, join, legacy_group_id,
+    member_names, new_cluster_id, scheme, single_member_group_id, with_scheme,
 };
 use crate::metrics::PdMetrics;
-use crate::storage::{FileJournal, JournalError, Recovered};
+use crate::storage::{FileJournal, Recovered};
 use base::ClusterId;
 use executor::net::TcpListener;
 use executor::{Class, Task};
 use net::{Health, NetMetrics, Router, Server, Serving};
-use pd_core::raft::{
-    MemberRecord, MemberRole, Membership, Node, NodeConfig, NodeError, PersistentState, PersistentStateError, Stage,
-};
-use pd_core::state::{LoadError, State};
+use pd_core::raft::{MemberRecord, MemberRole, Membership, Node, NodeConfig, PersistentState, Stage};
+use pd_core::state::State;
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -30,34 +27,6 @@ const DRAIN_TIME: Duration = Duration::from_millis(500);
 
 /// Bytes of applied entries kept for lagging members: a quarter of a journal file.
 const KEEP_BYTES: usize = 1 << 20;
-
-/// The reason a PD member fails to start or stops running.
-#[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the error messages say it all")]
-pub enum PdError {
-    #[error("failed to open the data directory {path}")]
-    DataDir { path: PathBuf, source: io::Error },
-    #[error("failed to read or write the journal")]
-    Journal(#[from] JournalError),
-    #[error("the state in the journal is invalid")]
-    State(#[from] LoadError),
-    #[error("the Raft log in the journal is invalid")]
-    PersistentState(#[from] PersistentStateError),
-    #[error("the member's Raft state machine failed")]
-    Node(#[from] NodeError),
-    #[error(transparent)]
-    Group(#[from] GroupError),
-    #[error("cannot join the group: {0}")]
-    Join(proto::rpc::Status),
-    /// The member was removed while running.
-    #[error("this member was removed from its group and has stopped serving")]
-    Removed,
-    #[error("failed to listen on {addr}")]
-    Listen { addr: SocketAddr, source: io::Error },
-    /// The advertised URL has an empty or unspecified host.
-    #[error("clients cannot connect to {0}; set --advertise-url or --advertise-client-urls")]
-    Advertise(String),
-}
 
 /// A running member. Dropping it cancels its tasks; [`PdServer::stop`] shuts it down gracefully.
 pub struct PdServer {

@@ -2,8 +2,10 @@
 //!
 //! Keys are in hex, and timestamps are strings, because JavaScript's numbers have only 53 bits.
 
-use super::requests::SlowEntry;
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
+use crate::leader::history::requests::SlowEntry;
+use crate::leader::regions::health::differences;
+use crate::leader::stores::liveness::store_status;
 use pd_core::schedule::load::{HotPeer, StoreLoad};
 use proto::metapb::{self, StoreState};
 use serde_json::{Value, json};
@@ -16,22 +18,22 @@ pub(crate) fn state(leader_state: &LeaderState) -> Value {
     let stores = leader_state.peek().stores();
     let stores = stores.iter().filter(|store| store.state() != StoreState::Tombstone);
     // A count from before the first region heartbeat would show a new cluster as healthy.
-    let unhealthy = leader_state.region_health.get().filter(|health| health.checked > 0).map(|health| {
+    let unhealthy = leader_state.regions.health().filter(|health| health.checked > 0).map(|health| {
         json!({
             "unavailable": health.unavailable,
             "under_replicated": health.under_replicated,
             "leaderless": health.leaderless,
         })
     });
-    let requests = leader_state.console.requests.borrow();
+    let requests = leader_state.history.requests();
     json!({
         "cluster_id": leader_state.identity.cluster_id.0.to_string(),
         "version": env!("CARGO_PKG_VERSION"),
         "leader": leader_state.identity.name,
         "low_space_ratio": leader_state.scheduler().config().low_space_ratio,
-        "regions": leader_state.region_tree.borrow().len(),
+        "regions": leader_state.regions.tree().len(),
         "unhealthy_regions": unhealthy,
-        "differences": leader_state.differences().iter().map(ToString::to_string).collect::<Value>(),
+        "differences": differences(leader_state).iter().map(ToString::to_string).collect::<Value>(),
         "stores": stores.map(|store| describe_store(leader_state, store)).collect::<Value>(),
         "operators": operators(leader_state),
         "points": requests.points,
@@ -41,7 +43,7 @@ pub(crate) fn state(leader_state: &LeaderState) -> Value {
 
 /// Returns the rows of the heat map, and its columns from the oldest.
 pub(crate) fn heat_map(leader_state: &LeaderState) -> Value {
-    let map = leader_state.console.heat_map.borrow();
+    let map = leader_state.history.heat_map();
     let rows = map.rows().iter().map(|row| json!({ "start_key": hex::encode(&row.start_key), "regions": row.regions }));
     let columns = map.columns().map(|(time, loads)| {
         json!({ "time_s": time.seconds(), "loads": loads.iter().map(|load| (load * 10.0).round() / 10.0).collect::<Value>() })
@@ -50,17 +52,17 @@ pub(crate) fn heat_map(leader_state: &LeaderState) -> Value {
 }
 
 fn describe_store(leader_state: &LeaderState, store: &metapb::Store) -> Value {
-    let stats = leader_state.store_stats.borrow().get(store.id).stats;
-    let (tree, scheduler) = (leader_state.region_tree.borrow(), leader_state.scheduler());
+    let stats = leader_state.stores.report(store.id).stats;
+    let (tree, scheduler) = (leader_state.regions.tree(), leader_state.scheduler());
     let (regions, leaders) = tree.store_totals(store.id).map_or((0, 0), |totals| (totals.regions(), totals.leaders()));
-    let is_reporting = leader_state.console.requests.borrow().is_reporting(store.id, executor::now());
+    let is_reporting = leader_state.history.requests().is_reporting(store.id, executor::now());
     let load = scheduler.controller().loads.stores().get(&store.id).filter(|_| is_reporting);
     json!({
         "id": store.id,
         "address": store.address,
         "labels": store.labels.iter().map(|label| json!([label.key, label.value])).collect::<Value>(),
-        "status": leader_state.store_status(store).name(),
-        "silent_s": leader_state.store_silence(store.id).as_secs(),
+        "status": store_status(leader_state, store).name(),
+        "silent_s": leader_state.stores.silence(store.id).as_secs(),
         "capacity": stats.capacity,
         "available": stats.available,
         "slow_score": stats.slow_score,

@@ -1,7 +1,9 @@
 //! `/admin`: operations for restoring a cluster from a backup.
 
 use super::{Failure, Reply, json_body, ok, regions, unsafe_recovery};
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
+use crate::leader::recovery::recover;
+use crate::leader::tso::raise_timestamps;
 use net::{HttpRequest, HttpResponse};
 use pd_core::schedule::config::as_number;
 use serde_json::{Value, json};
@@ -30,7 +32,7 @@ pub(super) async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest
         ("POST", ["base-alloc-id"]) => skip_ids(leader_state, request).await,
         ("POST", ["unsafe", "remove-failed-stores"]) => unsafe_recovery::start(leader_state, request).await,
         ("POST", ["recover"]) => {
-            leader_state.recover(&json_body(request)?, true).await?.map_err(|reason| Failure::new(403, reason))?;
+            recover(leader_state, &json_body(request)?, true).await?.map_err(|reason| Failure::new(403, reason))?;
             ok(json!("The cluster is recovered."))
         }
         ("POST", ["reset-ts"]) => reset_ts(leader_state, request).await,
@@ -46,7 +48,7 @@ async fn skip_ids(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     if !leader_state.read(|state| state.is_snapshot_recovering()).await? {
         return Err(Failure::new(403, "can only recover alloc id when recovering mark marked"));
     }
-    leader_state.skip_ids(id).await?;
+    crate::leader::recovery::skip_ids(leader_state, id).await?;
     Ok(HttpResponse::text(200, ""))
 }
 
@@ -55,7 +57,7 @@ async fn reset_ts(leader_state: &Rc<LeaderState>, request: &HttpRequest) -> Repl
     let body: Value = json_body(request)?;
     let to = body["tso"].as_str().and_then(|tso| tso.parse().ok());
     let to = to.ok_or_else(|| Failure::bad_request("invalid tso value"))?;
-    let raised = leader_state.raise_timestamps(to, body["force-use-larger"] == true).await?;
+    let raised = raise_timestamps(leader_state, to, body["force-use-larger"] == true).await?;
     raised.map_err(|reason| Failure::new(403, reason))?;
     ok(json!("Reset ts successfully."))
 }

@@ -2,7 +2,7 @@
 
 use super::schedulers::pause_period;
 use super::{Failure, Reply, ok};
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
 use net::HttpRequest;
 use pd_core::schedule::Checker;
 use serde_json::json;

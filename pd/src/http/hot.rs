@@ -2,7 +2,7 @@
 
 use super::encoding::{Query, rfc3339};
 use super::{Failure, Reply, ok};
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
 use base::UnixTime;
 use pd_core::region_tree::{Region, RegionTree, read_queries, write_queries};
 use pd_core::schedule::load::{HotPeer, StoreLoad};
@@ -39,9 +39,9 @@ pub(super) fn get(leader_state: &LeaderState, path: &[&str], query: &Query) -> R
 
 /// Returns the latest stats of all stores except tombstones.
 fn reports(leader_state: &LeaderState) -> Vec<(u64, StoreStats)> {
-    let (state, reports) = (leader_state.peek(), leader_state.store_stats.borrow());
+    let (state, reports) = (leader_state.peek(), &leader_state.stores);
     let live = state.stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
-    live.map(|store| (store.id, reports.get(store.id).stats)).collect()
+    live.map(|store| (store.id, reports.report(store.id).stats)).collect()
 }
 
 fn seconds(interval: Option<TimeInterval>) -> f64 {
@@ -119,7 +119,7 @@ fn peers(
     (bytes_min, keys_min): (f64, f64),
 ) -> Value {
     let selected: Vec<&[u8]> = query.all("store_id").collect();
-    let region_tree = leader_state.region_tree.borrow();
+    let region_tree = leader_state.regions.tree();
     let (mut as_peer, mut as_leader) = (BTreeMap::new(), BTreeMap::new());
     for (store, stats) in reports(leader_state) {
         if !selected.is_empty() && !selected.contains(&store.to_string().as_bytes()) {

@@ -3,7 +3,8 @@
 use super::encoding::Query;
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
+use crate::leader::scheduling::keyspace_bounds::split_keyspaces;
 use net::HttpRequest;
 use pd_core::state::KeyspaceError;
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
@@ -41,7 +42,7 @@ pub(super) async fn route(leader_state: &LeaderState, request: &HttpRequest, pat
             }
             let created = leader_state.write(|state| state.create_keyspace(&name, config, now)).await?;
             let created = created.map_err(failure)?;
-            leader_state.split_keyspaces(&[created.id]).await;
+            split_keyspaces(leader_state, &[created.id]).await;
             ok(to_json(&created))
         }
         ("GET", []) => list(leader_state, query).await,

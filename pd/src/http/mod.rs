@@ -17,7 +17,8 @@ mod stores;
 mod unsafe_recovery;
 
 use crate::console;
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
+use crate::leader::regions::resolved_ts::resolved_ts_by_store;
 use encoding::{Query, unescape};
 use net::{HttpRequest, HttpResponse};
 use pd_core::state::{GcScope, State};
@@ -189,9 +190,9 @@ async fn cluster_status(leader_state: &LeaderState) -> Reply {
 /// Returns the minimum resolved timestamp of the cluster or of one store. `scope=cluster` or `scope=1,4` adds each
 /// store's value. An unknown or excluded store is reported as `u64::MAX`, which makes clients query it directly.
 fn min_resolved_ts(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
-    let by_store = leader_state.resolved_ts_by_store();
+    let by_store = resolved_ts_by_store(leader_state);
     let store_ts = |store: u64| (store, by_store.get(&store).copied().unwrap_or(u64::MAX));
-    let all = || leader_state.min_resolved_ts().unwrap_or(u64::MAX);
+    let all = || crate::leader::regions::resolved_ts::min_resolved_ts(leader_state).unwrap_or(u64::MAX);
     let (ts, stores) = match (path, query.text("scope").unwrap_or_default()) {
         ([], "") => (all(), None),
         ([], "cluster") => {
@@ -215,7 +216,7 @@ fn min_resolved_ts(leader_state: &LeaderState, path: &[&str], query: &Query) -> 
 }
 
 async fn gc_safe_point(leader_state: &LeaderState) -> Reply {
-    let now = leader_state.now();
+    let now = leader_state.clock.now();
     let read = |state: &State| (state.gc_state(GcScope::CLUSTER, now), state.global_gc_barriers(now));
     let (state, global) = leader_state.read(read).await?;
     let barriers = state.barriers.iter().chain(&global);
@@ -232,7 +233,7 @@ async fn gc_safe_point(leader_state: &LeaderState) -> Reply {
 
 /// `DELETE /gc/safepoint/{service}`: removes a service safe point. That of `gc_worker` cannot be removed.
 async fn delete_service_safe_point(leader_state: &LeaderState, service: &str) -> Reply {
-    let (service, now) = (unescape(service, false), leader_state.now());
+    let (service, now) = (unescape(service, false), leader_state.clock.now());
     let service = String::from_utf8_lossy(&service);
     let deleted =
         leader_state.write(|state| state.update_service_safe_point(GcScope::CLUSTER, &service, 0, 0, now)).await?;

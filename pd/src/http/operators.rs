@@ -3,7 +3,9 @@
 use super::encoding::{Query, unhex};
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
-use crate::service::{AddOperatorError, LeaderState};
+use crate::leader::LeaderState;
+use crate::leader::scheduling::operators::{AddOperatorError, add_core_operator, add_operator};
+use crate::leader::scheduling::scatter::{scatter_one, scatter_regions};
 use bytes::Bytes;
 use net::HttpRequest;
 use pd_core::schedule::{CoreMove, Kind, Request, RequestError};
@@ -45,7 +47,7 @@ pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Re
     let body: Body = json_body(request)?;
     match body.name.as_str() {
         "scatter-region" => {
-            let outcome = leader_state.scatter_one(body.region_id, &body.group).await;
+            let outcome = scatter_one(leader_state, body.region_id, &body.group).await;
             outcome.map_err(|refused| failure(AddOperatorError::Refused(refused)))?;
         }
         "scatter-regions" => {
@@ -57,11 +59,11 @@ pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Re
             let store = body.store_id.ok_or_else(|| Failure::bad_request("invalid store id"))?;
             let to_core = body.to_core.ok_or_else(|| Failure::bad_request("missing core to transfer the peer to"))?;
             let plan = CoreMove { region: body.region_id, store, to_core, is_admin: true };
-            leader_state.add_core_operator(plan).map_err(failure)?;
+            add_core_operator(leader_state, plan).map_err(failure)?;
         }
         _ => {
             let (region, request) = parse_request(&body)?;
-            leader_state.add_operator(region, &request).await.map_err(failure)?;
+            add_operator(leader_state, region, &request).await.map_err(failure)?;
         }
     }
     ok(json!("The operator is created."))
@@ -120,9 +122,9 @@ pub(super) async fn scatter(
     retry_limit: u64,
 ) -> Reply {
     if regions.is_empty() {
-        regions = leader_state.region_tree.borrow().scan(start, end).map(|region| region.meta.id).collect();
+        regions = leader_state.regions.tree().scan(start, end).map(|region| region.meta.id).collect();
     }
-    let scattered = leader_state.scatter_regions(&regions, group, retry_limit).await?;
+    let scattered = scatter_regions(leader_state, &regions, group, retry_limit).await?;
     ok(json!({ "processed-percentage": scattered.percentage }))
 }
 

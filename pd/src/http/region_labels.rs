@@ -3,7 +3,8 @@
 use super::encoding::segment_text;
 use super::regions::find;
 use super::{Failure, Reply, json_body, ok};
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
+use crate::leader::scheduling::region_labels::{patch_labels, read_labels};
 use net::HttpRequest;
 use pd_core::schedule::{LabelRule, RegionLabels};
 use proto::rpc::Code;
@@ -20,14 +21,14 @@ struct Patch {
 pub(super) async fn route(leader_state: &LeaderState, request: &HttpRequest, path: &[&str]) -> Reply {
     match (request.method.as_str(), path) {
         ("GET", ["rules"]) => {
-            ok(leader_state.read_labels(|labels| labels.rules().values().map(|rule| json!(rule)).collect()).await?)
+            ok(read_labels(leader_state, |labels| labels.rules().values().map(|rule| json!(rule)).collect()).await?)
         }
         ("GET", ["rules", "ids"]) => {
             let ids = json_body::<Option<std::collections::BTreeSet<String>>>(request)?.unwrap_or_default();
             let select = |labels: &RegionLabels| {
                 ids.iter().filter_map(|id| labels.rules().get(id)).map(|rule| json!(rule)).collect()
             };
-            ok(leader_state.read_labels(select).await?)
+            ok(read_labels(leader_state, select).await?)
         }
         ("GET", ["rule", id]) => ok(json!(rule(leader_state, id).await?)),
         ("POST", ["rule"]) => {
@@ -58,19 +59,19 @@ pub(super) async fn of_region(leader_state: &LeaderState, id: &str, path: &[&str
             _ => Err(Failure::not_found()),
         }
     };
-    leader_state.read_labels(reply).await?
+    read_labels(leader_state, reply).await?
 }
 
 async fn rule(leader_state: &LeaderState, segment: &str) -> Result<LabelRule, Failure> {
     let id = segment_text(segment);
-    let rule = leader_state.read_labels(|labels| labels.rules().get(&id).cloned()).await?;
+    let rule = read_labels(leader_state, |labels| labels.rules().get(&id).cloned()).await?;
     rule.ok_or_else(|| Failure::new(404, format!("region label rule not found for id {id}")))
 }
 
 async fn patch(leader_state: &LeaderState, deletes: &[String], sets: Vec<LabelRule>) -> Result<(), Failure> {
-    let now = leader_state.now();
+    let now = leader_state.clock.now();
     let sets = sets.into_iter().map(|rule| rule.accept(now)).collect::<Result<_, _>>().map_err(Failure::bad_request)?;
-    leader_state.patch_labels(deletes, sets).await.map_err(|status| match status.code {
+    patch_labels(leader_state, deletes, sets).await.map_err(|status| match status.code {
         Code::InvalidArgument => Failure::bad_request(status.message),
         _ => status.into(),
     })

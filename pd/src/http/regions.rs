@@ -2,7 +2,8 @@
 
 use super::encoding::{Query, unescape, unhex};
 use super::{Failure, Reply, json_body, ok};
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
+use crate::leader::scheduling::split::split_at;
 use base::codec::memcomparable;
 use bytes::Bytes;
 use net::{HttpRequest, HttpResponse};
@@ -29,7 +30,7 @@ const REGION_MAX_MIB: u64 = 384;
 
 pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
     let regions: Vec<Rc<Region>> = {
-        let region_tree = leader_state.region_tree.borrow();
+        let region_tree = leader_state.regions.tree();
         match path {
             [] => region_tree.iter().cloned().collect(),
             ["key"] => {
@@ -188,13 +189,13 @@ fn histogram(region_tree: &RegionTree, query: &Query, metric: fn(&Region) -> u64
 /// Returns the region whose id is this segment of a path.
 pub(super) fn find(leader_state: &LeaderState, id: &str) -> Result<Rc<Region>, Failure> {
     let id = parse_id(id)?;
-    let region = leader_state.region_tree.borrow().by_id(id).cloned();
+    let region = leader_state.regions.tree().by_id(id).cloned();
     region.ok_or_else(|| Failure::new(404, format!("region {id} not found")))
 }
 
 /// `/region/id/{id}`. Like PD, returns a region with id 0 if there is none.
 pub(super) fn by_id(leader_state: &LeaderState, id: &str) -> Reply {
-    let region_tree = leader_state.region_tree.borrow();
+    let region_tree = leader_state.regions.tree();
     ok(to_json(region_tree.by_id(parse_id(id)?).map_or(&Region::default(), Rc::as_ref)))
 }
 
@@ -203,7 +204,7 @@ pub(super) fn by_key(leader_state: &LeaderState, key: &str, query: &Query) -> Re
     if query.text("format") == Some("hex") {
         key = unhex(&key).ok_or_else(Failure::not_hex)?;
     }
-    let region_tree = leader_state.region_tree.borrow();
+    let region_tree = leader_state.regions.tree();
     ok(to_json(region_tree.by_key(&key).map_or(&Region::default(), Rc::as_ref)))
 }
 
@@ -213,7 +214,7 @@ pub(super) fn stats(leader_state: &LeaderState, query: &Query) -> Reply {
     let (mut count, mut empty, mut size, mut keys) = (0_u64, 0_u64, 0_u64, 0_u64);
     // Per store: the number of leaders and of peers, their sizes in MiB, and their key counts, in that order.
     let mut by_store: BTreeMap<u64, [u64; 6]> = BTreeMap::new();
-    for region in leader_state.region_tree.borrow().scan(&start, &end) {
+    for region in leader_state.regions.tree().scan(&start, &end) {
         count += 1;
         empty += u64::from(region.size_mib() <= 1);
         size += region.size_mib();
@@ -255,7 +256,7 @@ pub(super) async fn split(leader_state: &LeaderState, request: &HttpRequest) -> 
     let key = |key: &Value| key.as_str().and_then(|digits| unhex(digits.as_bytes()));
     let keys: Option<Vec<Bytes>> = body["split_keys"].as_array().and_then(|keys| keys.iter().map(key).collect());
     let keys = keys.ok_or_else(|| Failure::bad_request("split_keys should be provided, in hexadecimal digits"))?;
-    let (percentage, regions) = leader_state.split_at(&keys, body["retry_limit"].as_u64().unwrap_or(0)).await;
+    let (percentage, regions) = split_at(leader_state, &keys, body["retry_limit"].as_u64().unwrap_or(0)).await;
     ok(json!({ "processed-percentage": percentage, "regions-id": regions }))
 }
 
@@ -273,7 +274,7 @@ pub(super) async fn scatter(leader_state: &LeaderState, request: &HttpRequest) -
 
 /// `DELETE /admin/cache/region/{id}`: drops a region until its next heartbeat.
 pub(super) fn drop_from_cache(leader_state: &LeaderState, id: &str) -> Reply {
-    leader_state.region_tree.borrow_mut().remove(parse_id(id)?);
+    leader_state.regions.evict(parse_id(id)?);
     ok(json!("The region is removed from server cache."))
 }
 

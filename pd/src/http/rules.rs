@@ -3,7 +3,9 @@
 use super::encoding::{Query, segment_text, unhex};
 use super::regions::{find, peer_to_json};
 use super::{Failure, Reply, json_body, ok};
-use crate::service::{ChangeRulesError, LeaderState};
+use crate::leader::LeaderState;
+use crate::leader::scheduling::placement_rules::{ChangeRulesError, change_rules, read_rules};
+use crate::leader::scheduling::refresh_stores;
 use bytes::Bytes;
 use net::HttpRequest;
 use pd_core::region_tree::Region;
@@ -11,7 +13,8 @@ use pd_core::schedule::PlacementState;
 use pd_core::schedule::fit::{Member, RuleFit};
 use pd_core::schedule::rules::{Bundle, Rule, RuleError, RuleSet};
 use proto::rpc::Code;
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::rc::Rc;
 
@@ -38,7 +41,7 @@ pub(super) fn is_route(path: &[&str]) -> bool {
 
 /// Handles the rule routes under `GET /config`.
 pub(super) async fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
-    leader_state.read_rules(|set| read(leader_state, set, path)).await?
+    read_rules(leader_state, |set| read(leader_state, set, path)).await?
 }
 
 fn read(leader_state: &LeaderState, set: &RuleSet, path: &[&str]) -> Reply {
@@ -70,7 +73,7 @@ fn read(leader_state: &LeaderState, set: &RuleSet, path: &[&str]) -> Reply {
 /// Handles the routes that change rules. Every refusal has status 400, because TiDB takes 404 and 412 for success.
 pub(super) async fn change(leader_state: &LeaderState, request: &HttpRequest, path: &[&str], query: &Query) -> Reply {
     let mut message = "";
-    let changed = leader_state.change_rules(|set| edit(set, request, path, query).map(|text| message = text)).await;
+    let changed = change_rules(leader_state, |set| edit(set, request, path, query).map(|text| message = text)).await;
     changed.map_err(|error| match error {
         ChangeRulesError::Failed(status) if status.code != Code::InvalidArgument => status.into(),
         error => Failure::bad_request(error),
@@ -159,8 +162,8 @@ fn rule_to_json(rule: &Rc<Rule>) -> Value {
 /// `GET /config/rules/region/{id}/detail`: the assignment of a region's peers to its rules.
 pub(super) fn fit(leader_state: &LeaderState, id: &str) -> Reply {
     let region = find(leader_state, id)?;
-    leader_state.refresh_stores();
-    let (scheduler, region_tree) = (leader_state.scheduler(), leader_state.region_tree.borrow());
+    refresh_stores(leader_state);
+    let (scheduler, region_tree) = (leader_state.scheduler(), leader_state.regions.tree());
     let fit = scheduler.fit(executor::now(), &region_tree, &region);
     let peer = |member: &Member<'_>| peer_to_json(&member.peer);
     let rule_fit = |fit: &RuleFit<'_>| {
@@ -181,7 +184,7 @@ pub(super) fn fit(leader_state: &LeaderState, id: &str) -> Reply {
 pub(super) async fn replicated(leader_state: &LeaderState, query: &Query) -> Reply {
     let key = |name| unhex(query.bytes(name).unwrap_or_default()).ok_or_else(Failure::not_hex);
     let (mut next, end) = (Some(key("startKey")?), key("endKey")?);
-    leader_state.refresh_stores();
+    refresh_stores(leader_state);
     let mut worst = PlacementState::Replicated;
     while let Some(start) = next.filter(|_| worst != PlacementState::Pending) {
         let state;
@@ -194,7 +197,7 @@ pub(super) async fn replicated(leader_state: &LeaderState, query: &Query) -> Rep
 
 /// Returns the worst state among the first regions of a range, and where the others start.
 fn worst_of_batch(leader_state: &LeaderState, start: &[u8], end: &[u8]) -> (PlacementState, Option<Bytes>) {
-    let (scheduler, region_tree, now) = (leader_state.scheduler(), leader_state.region_tree.borrow(), executor::now());
+    let (scheduler, region_tree, now) = (leader_state.scheduler(), leader_state.regions.tree(), executor::now());
     let mut regions = region_tree.scan(start, end);
     let state = |region: &Rc<Region>| scheduler.placement_state(now, &region_tree, region);
     let worst = regions.by_ref().take(YIELD_EVERY).map(state).max().unwrap_or(PlacementState::Replicated);

@@ -3,7 +3,8 @@
 use super::encoding::{Query, rfc3339};
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
+use crate::leader::scheduling::change_settings;
 use base::{Instant, UnixTime};
 use net::HttpRequest;
 use pd_core::schedule::config::{Schedulers, as_batch, as_number};
@@ -94,7 +95,7 @@ pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Re
     if name != EVICT_LEADER && Schedulers::default().switches().iter().all(|(known, _)| *known != name) {
         return Err(Failure::bad_request("unknown scheduler"));
     }
-    leader_state.change_settings(|config| change(&mut config.schedulers)).await?;
+    change_settings(leader_state, |config| change(&mut config.schedulers)).await?;
     ok(json!("The scheduler is created."))
 }
 
@@ -111,7 +112,7 @@ pub(super) async fn remove(leader_state: &LeaderState, name: &str) -> Reply {
         (_, Some(store)) => drop(running.evict_leader.remove(&store)),
         _ => drop(running.switch(name, false)),
     };
-    leader_state.change_settings(|config| change(&mut config.schedulers)).await?;
+    change_settings(leader_state, |config| change(&mut config.schedulers)).await?;
     ok(json!("The scheduler is removed."))
 }
 
@@ -186,11 +187,10 @@ pub(super) async fn set_config(leader_state: &LeaderState, request: &HttpRequest
 async fn set_batch(leader_state: &LeaderState, name: &str, batch: &Value) -> Reply {
     let bad = || Failure::bad_request("invalid batch size which should be an integer between 1 and 10");
     let batch = as_batch(batch).ok_or_else(bad)?;
-    leader_state
-        .change_settings(|config| match name {
-            EVICT_LEADER => config.evict_leader_batch = batch,
-            _ => config.balance_leader_batch = batch,
-        })
-        .await?;
+    change_settings(leader_state, |config| match name {
+        EVICT_LEADER => config.evict_leader_batch = batch,
+        _ => config.balance_leader_batch = batch,
+    })
+    .await?;
     ok(json!("Config is updated."))
 }

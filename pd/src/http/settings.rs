@@ -2,7 +2,9 @@
 
 use super::encoding::Query;
 use super::{Failure, Reply, json_body, ok, process, stores};
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
+use crate::leader::scheduling::change_settings;
+use crate::leader::scheduling::placement_rules::check_rules_follow;
 use base::UnixTime;
 use net::HttpRequest;
 use pd_core::schedule::fixed_config;
@@ -57,7 +59,7 @@ pub(super) async fn set(leader_state: &LeaderState, path: &[&str], request: &Htt
     let body: Value = json_body(request)?;
     let items = body.as_object().ok_or_else(|| Failure::bad_request("the body is not an object"))?;
     let ttl = query.text("ttlSecond").filter(|ttl| !ttl.is_empty()).map(str::parse::<u32>);
-    let (ttl, now) = (ttl.transpose().map_err(Failure::bad_request)?, leader_state.now());
+    let (ttl, now) = (ttl.transpose().map_err(Failure::bad_request)?, leader_state.clock.now());
     let until = |seconds: u32| (seconds > 0).then(|| UnixTime(now.0 + u64::from(seconds) * 1_000_000_000));
     leader_state.admit_write().await?;
     let mut config = leader_state.settings().clone();
@@ -78,9 +80,9 @@ pub(super) async fn set(leader_state: &LeaderState, path: &[&str], request: &Htt
         };
         outcome.map_err(Failure::bad_request)?;
     }
-    leader_state.check_rules_follow(&config).map_err(Failure::bad_request)?;
+    check_rules_follow(leader_state, &config).map_err(Failure::bad_request)?;
     log_level.map_or(Ok(()), |level| process::set_log_level(&leader_state.config, level))?;
-    leader_state.change_settings(|current| *current = config).await?;
+    change_settings(leader_state, |current| *current = config).await?;
     ok(json!("The config is updated."))
 }
 

@@ -3,7 +3,11 @@
 use super::encoding::{Query, byte_size, rfc3339};
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
-use crate::service::{LeaderState, StoreStatsEntry, StoreStatus};
+use crate::leader::LeaderState;
+use crate::leader::scheduling::change_settings;
+use crate::leader::stores::StoreStatsEntry;
+use crate::leader::stores::liveness::{StoreStatus, store_status};
+use crate::leader::stores::removal::forget_stores;
 use base::UnixTime;
 use net::HttpRequest;
 use pd_core::region_tree::StoreTotals;
@@ -44,7 +48,10 @@ pub(super) async fn check(leader_state: &LeaderState, query: &Query) -> Reply {
         return list(leader_state, query).await;
     }
     let stores = leader_state.read(|state| state.stores()).await?;
-    ok(list_json(leader_state, stores.into_iter().filter(|store| selected.contains(&leader_state.store_status(store)))))
+    ok(list_json(
+        leader_state,
+        stores.into_iter().filter(|store| selected.contains(&store_status(leader_state, store))),
+    ))
 }
 
 fn list_json(leader_state: &LeaderState, stores: impl Iterator<Item = metapb::Store>) -> Value {
@@ -128,9 +135,9 @@ pub(super) async fn remove(leader_state: &LeaderState, id: &str, query: &Query) 
 
 /// `DELETE /stores/remove-tombstone`. Keeps the tombstones on which a region still has a peer.
 pub(super) async fn remove_tombstones(leader_state: &LeaderState) -> Reply {
-    let is_referenced = |id| leader_state.region_tree.borrow().has_peer_on(id);
+    let is_referenced = |id| leader_state.regions.tree().has_peer_on(id);
     let (referenced, removed) = leader_state.write(|state| state.remove_tombstones(is_referenced)).await?;
-    leader_state.forget_stores(&removed).await?;
+    forget_stores(leader_state, &removed).await?;
     if referenced.is_empty() {
         return ok(json!("Remove tombstone successfully."));
     }
@@ -171,15 +178,14 @@ pub(super) async fn set_limit(leader_state: &LeaderState, id: Option<&str>, requ
             rates.remove_peer = rate;
         }
     };
-    leader_state
-        .change_settings(|config| match id {
-            Some(id) => set(config.store_limit.entry(id).or_insert(config.default_store_limit)),
-            None => {
-                set(&mut config.default_store_limit);
-                config.store_limit.values_mut().for_each(set);
-            }
-        })
-        .await?;
+    change_settings(leader_state, |config| match id {
+        Some(id) => set(config.store_limit.entry(id).or_insert(config.default_store_limit)),
+        None => {
+            set(&mut config.default_store_limit);
+            config.store_limit.values_mut().for_each(set);
+        }
+    })
+    .await?;
     ok(json!("The store's limit is updated."))
 }
 
@@ -191,7 +197,7 @@ pub(super) async fn set_weight(leader_state: &LeaderState, id: &str, request: &H
     let field =
         |name: &str| as_float(&body[name]).ok_or_else(|| Failure::bad_request(format!("bad format {name} weight")));
     let weight = Weight { leader: field("leader")?, region: field("region")? };
-    leader_state.change_settings(|config| config.store_weight.extend([(id, weight)])).await?;
+    change_settings(leader_state, |config| config.store_weight.extend([(id, weight)])).await?;
     ok(json!("The store's weight is updated."))
 }
 
@@ -210,10 +216,10 @@ fn failure(error: ClusterError) -> Failure {
 }
 
 fn to_json(leader_state: &LeaderState, store: metapb::Store) -> Value {
-    let report = leader_state.store_stats.borrow().get(store.id);
-    let (region_tree, empty) = (leader_state.region_tree.borrow(), StoreTotals::default());
+    let report = leader_state.stores.report(store.id);
+    let (region_tree, empty) = (leader_state.regions.tree(), StoreTotals::default());
     let totals = region_tree.store_totals(store.id).unwrap_or(&empty);
-    let store = leader_state.with_heartbeat(store);
+    let store = leader_state.stores.with_heartbeat(store);
     let labels: Vec<Value> =
         store.labels.iter().map(|label| json!({ "key": label.key, "value": label.value })).collect();
     json!({
@@ -230,7 +236,7 @@ fn to_json(leader_state: &LeaderState, store: metapb::Store) -> Value {
             "last_heartbeat": store.last_heartbeat,
             "node_state": store.node_state,
             "state": store.state,
-            "state_name": leader_state.store_status(&store).name(),
+            "state_name": store_status(leader_state, &store).name(),
             "node_state_name": store.node_state().as_str_name(),
         },
         "status": status(&report, store.last_heartbeat, totals, leader_state.settings().weight(store.id)),

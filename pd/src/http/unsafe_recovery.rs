@@ -1,7 +1,8 @@
 //! `/admin/unsafe/remove-failed-stores`.
 
 use super::{Failure, Reply, json_body, ok, operators};
-use crate::service::{FailedStores, LeaderState};
+use crate::leader::LeaderState;
+use crate::leader::unsafe_recovery::{FailedStores, show_recovery, start_recovery};
 use net::HttpRequest;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use std::time::Duration;
 const DEFAULT_TIMEOUT_SECONDS: u64 = 600;
 
 pub(super) async fn show(leader_state: &LeaderState) -> Reply {
-    ok(json!(leader_state.show_recovery().await?))
+    ok(json!(show_recovery(leader_state).await?))
 }
 
 /// `{"stores": [id, ...]}` or `{"auto-detect": true}`, with an optional `"timeout"` in seconds.
@@ -20,7 +21,7 @@ pub(super) async fn start(leader_state: &LeaderState, request: &HttpRequest) -> 
         seconds => seconds.as_u64().filter(|seconds| *seconds > 0),
     };
     let timeout = timeout.ok_or_else(|| Failure::bad_request("the timeout must be a positive number of seconds"))?;
-    let started = leader_state.start_recovery(failed_stores(&body)?, Duration::from_secs(timeout)).await?;
+    let started = start_recovery(leader_state, failed_stores(&body)?, Duration::from_secs(timeout)).await?;
     started.map_err(|error| Failure::new(500, error))?;
     operators::remove_all(leader_state)?;
     ok(json!("Request has been accepted."))

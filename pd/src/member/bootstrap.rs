@@ -6,7 +6,8 @@
 
 use super::Member;
 use super::conf_change::stage_from_wire;
-use super::group::{GroupError, MemberInfo};
+use super::group::MemberInfo;
+use crate::error::GroupError;
 use base::Instant;
 use futures_util::future::join_all;
 use pd_core::raft::Stage;

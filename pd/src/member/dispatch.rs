@@ -8,7 +8,8 @@
 //! ```
 
 use super::{Member, etcd};
-use crate::service::{LeaderState, SERVICES, not_leader};
+use crate::grpc::SERVICES;
+use crate::leader::{LeaderState, not_leader};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use proto::rpc::{self, CallContext, Channel as _, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status};

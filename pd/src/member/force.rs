@@ -5,9 +5,9 @@
 
 use super::conf_change::stage_from_wire;
 use super::join::query;
-use super::{GroupError, InitialCluster, Member};
+use super::{InitialCluster, Member};
 use crate::config::PdConfig;
-use crate::server::PdError;
+use crate::error::{GroupError, PdError};
 use base::ClusterId;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;

@@ -1,6 +1,7 @@
 //! A member's view of the group: the replicated membership combined with its own configuration.
 
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION, PdConfig};
+use crate::error::GroupError;
 use base::{ClusterId, hash};
 use pd_core::raft::{MemberRecord, MemberRole, Membership, strip_scheme};
 use proto::{etcdserverpb, pdpb};
@@ -36,43 +37,6 @@ pub(crate) struct LocalInfo {
     /// For each member id: a URL learned outside the log, such as from `--initial-cluster`, and the URL that the
     /// membership had for that member at start-up. The first is used as long as the membership still has the second.
     pub(crate) url_hints: BTreeMap<u64, (String, String)>,
-}
-
-/// The reason a member cannot start in the configured group.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the error messages say it all")]
-pub enum GroupError {
-    #[error("the initial cluster has no member named {0}; check --name and --initial-cluster")]
-    NotAMember(String),
-    #[error("the initial cluster names {0} twice")]
-    DuplicateName(String),
-    /// The number of initial members is unsupported. An even number tolerates no more failures than one member fewer.
-    #[error("the initial cluster must have 1, 3 or 5 members, not {0}")]
-    Size(usize),
-    #[error("this member was removed from its group; to rejoin, start it with an empty data directory and --join")]
-    Removed,
-    #[error(
-        "this member has lost its data: its data directory is empty but the group is already bootstrapped; remove it from the group, then start it with --join"
-    )]
-    LostData,
-    #[error("the data directory belongs to a group of {stored}, not of {given}")]
-    OtherGroup { stored: String, given: String },
-    #[error(
-        "another member has replaced this member's group with --force-new-cluster; start this one with an empty data directory and --join"
-    )]
-    Superseded,
-    #[error(
-        "--force-new-cluster needs the data directory of a surviving member, but this one holds no cluster; without a survivor, use `basalt ctl recover-pd`"
-    )]
-    NothingToForce,
-    #[error(
-        "--force-new-cluster would split a working group: enough members are running for a quorum; remove the flag"
-    )]
-    HasQuorum,
-    #[error(
-        "--force-new-cluster is left from an earlier recovery, or names another group; remove it or, if this group has lost its quorum, pass --force-new-cluster={0}"
-    )]
-    ForceUnconfirmed(u64),
 }
 
 /// The initial group, as configured by `initial-cluster`.

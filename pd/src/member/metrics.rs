@@ -9,8 +9,10 @@ use proto::metapb::{Store, StoreState};
 
 use super::Member;
 use super::requests::Requests;
+use crate::leader::LeaderState;
+use crate::leader::regions::health::{RegionHealth, differences};
+use crate::leader::stores::liveness::{StoreStatus, store_status};
 use crate::metrics::PdMetrics;
-use crate::service::{LeaderState, RegionHealth, StoreStatus};
 use pd_core::raft::Node;
 use pd_core::region_tree::StoreTotals;
 
@@ -29,12 +31,12 @@ base::metrics! {
 
 base::metrics! {
     const LEADER("pd_", []) = |leader_state: LeaderState| {
-        Gauge regions "Regions in the cluster." = leader_state.region_tree.borrow().len() as u64;
+        Gauge regions "Regions in the cluster." = leader_state.regions.tree().len() as u64;
         Gauge stores "Stores in the cluster." = leader_state.peek().stores().len() as u64;
         Gauge keys "Keys in the etcd key space." = leader_state.peek().space().len() as u64;
         Gauge keys_bytes "Bytes in the etcd key space." = leader_state.peek().space().bytes() as u64;
         Gauge journal_backlog_bytes "Bytes in the proposal queue." = leader_state.proposals.backlog() as u64;
-        Gauge clock_lead_seconds "How far cluster time is ahead of the wall clock." = leader_state.clock_offset().as_secs();
+        Gauge clock_lead_seconds "How far cluster time is ahead of the wall clock." = leader_state.clock.offset().as_secs();
         Gauge cluster_status["type"] "Stores by status." = Samples::labelled(StoreStatus::ALL.map(|status| {
             ([format!("store_{}_count", status.name().to_lowercase())], count_stores(leader_state, status))
         }));
@@ -92,21 +94,21 @@ struct StoreSample {
 }
 
 fn read_store(leader_state: &LeaderState, store: &Store) -> Vec<Family> {
-    let region_tree = leader_state.region_tree.borrow();
+    let region_tree = leader_state.regions.tree();
     let totals = region_tree.store_totals(store.id);
     let sample = StoreSample {
-        status: leader_state.store_status(store),
-        silence_s: leader_state.store_silence(store.id).as_secs(),
+        status: store_status(leader_state, store),
+        silence_s: leader_state.stores.silence(store.id).as_secs(),
         regions: totals.map_or(0, StoreTotals::regions),
         leaders: totals.map_or(0, StoreTotals::leaders),
-        slow_score: leader_state.store_stats.borrow().get(store.id).stats.slow_score.max(1),
+        slow_score: leader_state.stores.report(store.id).stats.slow_score.max(1),
     };
     STORE.read(&sample, &[&store.id.to_string(), &store.address])
 }
 
 fn read_leader(leader_state: &LeaderState) -> Vec<Family> {
     let mut families = LEADER.read(leader_state, &[]);
-    families.extend(leader_state.region_health.get().iter().flat_map(|health| REGIONS.read(health, &[])));
+    families.extend(leader_state.regions.health().iter().flat_map(|health| REGIONS.read(health, &[])));
     let stores = leader_state.peek().stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
     families.extend(stores.flat_map(|store| read_store(leader_state, &store)));
     families
@@ -114,13 +116,13 @@ fn read_leader(leader_state: &LeaderState) -> Vec<Family> {
 
 /// Returns pairs of region and store. A region that has split can have two records for a while.
 fn odd_replicas(leader_state: &LeaderState) -> BTreeSet<[u64; 2]> {
-    let differences = leader_state.differences();
+    let differences = differences(leader_state);
     differences.iter().flat_map(|found| found.odd_stores().into_iter().map(|store| [found.region, store])).collect()
 }
 
 fn count_stores(leader_state: &LeaderState, status: StoreStatus) -> u64 {
     let stores = leader_state.peek().stores();
-    stores.iter().filter(|store| leader_state.store_status(store) == status).count() as u64
+    stores.iter().filter(|store| store_status(leader_state, store) == status).count() as u64
 }
 
 /// Returns the declarations of the metrics that every member exports, and of those that only the leader exports.

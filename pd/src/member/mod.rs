@@ -31,7 +31,6 @@ mod status;
 mod term;
 
 pub(crate) use force::force_new_group;
-pub use group::GroupError;
 pub(crate) use group::{
     Group, InitialCluster, LocalInfo, legacy_group_id, member_names, scheme, single_member_group_id, with_scheme,
 };
@@ -42,6 +41,7 @@ pub(crate) use term::new_cluster_id;
 
 use crate::clock::lease_now;
 use crate::config::PdConfig;
+use crate::error::GroupError;
 use crate::metrics::PdMetrics;
 use crate::signal::Signal;
 use crate::storage::FileJournal;

@@ -6,8 +6,8 @@
 use super::Member;
 use super::conf_change::ChangeOutcome;
 use crate::clock::lease_now;
+use crate::error::PdError;
 use crate::metrics::add;
-use crate::server::PdError;
 use crate::storage::JournalError;
 use base::{ClusterId, Instant};
 use futures_util::FutureExt as _;

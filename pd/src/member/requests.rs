@@ -4,7 +4,7 @@
 //! region tree, the scheduler, the id watermark. The commit happens with or without the client, and so must the rest.
 
 use super::dispatch::until_term_ends;
-use crate::service::LeaderState;
+use crate::leader::LeaderState;
 use executor::Class;
 use futures_util::FutureExt as _;
 use proto::rpc::{LocalFuture, Status};

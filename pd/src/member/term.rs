@@ -2,8 +2,13 @@
 
 use super::Member;
 use super::requests::Requests;
-use crate::console;
-use crate::service::{self, Identity, LeaderState, MemberContext};
+use crate::leader::etcd_leases::expire_leases;
+use crate::leader::history::{sample_regions, sample_requests};
+use crate::leader::regions::health::watch_region_health;
+use crate::leader::resource_usage::save_consumption;
+use crate::leader::scheduling::keyspace_bounds::keep_keyspace_bounds;
+use crate::leader::scheduling::schedule;
+use crate::leader::{Identity, LeaderState, MemberContext};
 use base::ClusterId;
 use executor::{Class, Task};
 use pd_core::state::State;
@@ -54,7 +59,7 @@ impl Member {
         tracing::info!(term = number, name = own.name, "became the PD leader");
         let term = Rc::new(Term {
             number,
-            services: service::services(&leader_state),
+            services: crate::grpc::services(&leader_state),
             leader_state: Rc::clone(&leader_state),
             requests: Requests::new(Rc::clone(&leader_state)),
             ready: Cell::new(false),
@@ -73,13 +78,13 @@ impl Member {
         };
         let tasks = vec![
             executor::spawn_local(Class::Foreground, commit),
-            executor::spawn_local(Class::Background, Rc::clone(&leader_state).expire_leases()),
-            executor::spawn_local(Class::Background, Rc::clone(&leader_state).keep_keyspace_bounds()),
-            executor::spawn_local(Class::Background, Rc::clone(&leader_state).save_consumption()),
-            executor::spawn_local(Class::Background, Rc::clone(&leader_state).watch_region_health()),
-            executor::spawn_local(Class::Background, console::sample_requests(Rc::clone(&leader_state))),
-            executor::spawn_local(Class::Background, console::sample_regions(Rc::clone(&leader_state))),
-            executor::spawn_local(Class::Background, leader_state.schedule()),
+            executor::spawn_local(Class::Background, expire_leases(Rc::clone(&leader_state))),
+            executor::spawn_local(Class::Background, keep_keyspace_bounds(Rc::clone(&leader_state))),
+            executor::spawn_local(Class::Background, save_consumption(Rc::clone(&leader_state))),
+            executor::spawn_local(Class::Background, watch_region_health(Rc::clone(&leader_state))),
+            executor::spawn_local(Class::Background, sample_requests(Rc::clone(&leader_state))),
+            executor::spawn_local(Class::Background, sample_regions(Rc::clone(&leader_state))),
+            executor::spawn_local(Class::Background, schedule(leader_state)),
         ];
         *term.tasks.borrow_mut() = tasks;
         *self.term.borrow_mut() = Some(term);

@@ -2,6 +2,7 @@
 //!
 //! A request waits through an election. It is sent again only if it is known to have had no effect, or is idempotent.
 
+use crate::leader::etcd_leases::renew_lease;
 use crate::member::Member;
 use crate::member::dispatch::method_path;
 use crate::member::term::Term;
@@ -94,7 +95,7 @@ impl Call {
 
     async fn run_locally(&self, term: &Term) -> Result<Bytes, Status> {
         if self.method == KEEP_ALIVE {
-            return Ok(rpc::encode(&term.leader_state.renew_lease(rpc::decode(self.request.clone())?).await?));
+            return Ok(rpc::encode(&renew_lease(&term.leader_state, rpc::decode(self.request.clone())?).await?));
         }
         let service = term.service(self.service).ok_or_else(|| Status::no_method(self.service, &self.method))?;
         term.requests.run(service.unary(&self.method, self.cx.clone(), self.request.clone())).await

@@ -1,8 +1,9 @@
 //! The Watch method of `meta_storagepb.MetaStorage`. As in PD, a watch outlives its member's leadership: clients resume
 //! from the revision of their last event, which may be too old by then.
 
+use crate::grpc::meta_key_value;
+use crate::leader::check_cluster_id;
 use crate::member::Member;
-use crate::service::{check_cluster_id, meta_key_value};
 use pd_core::kv::Event;
 use proto::meta_storagepb::{self as meta, ErrorType, MetaStorage, ResponseHeader, WatchRequest, WatchResponse};
 use proto::rpc::{CallContext, Outbound, Status};

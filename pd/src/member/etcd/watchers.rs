@@ -1,6 +1,6 @@
 //! The watches of one etcd stream, without I/O. The headers of the responses have only their revision set.
 
-use crate::service::etcd_key_value;
+use crate::grpc::etcd_key_value;
 use bytes::Bytes;
 use pd_core::kv::{Event, KeySpace};
 use prost::Message as _;

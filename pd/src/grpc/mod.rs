@@ -1,0 +1,68 @@
+//! The leader's gRPC services: functions over the [`LeaderState`] that decode, check and respond.
+
+mod cores;
+mod disconnected_peers;
+mod etcd;
+mod etcd_lease;
+mod etcd_txn;
+mod gc_state;
+mod global_config;
+mod heartbeat;
+mod keyspace;
+mod meta_storage;
+mod pd;
+mod pd_extensions;
+mod pd_gc;
+mod pd_operators;
+mod pd_recover;
+mod pd_regions;
+mod pd_stores;
+mod pd_timestamps;
+mod resource_manager;
+mod watch;
+
+pub(crate) use etcd_txn::key_value as etcd_key_value;
+pub(crate) use meta_storage::key_value as meta_key_value;
+
+use crate::leader::LeaderState;
+use proto::corepb::{CORE_SCHEDULER_METHODS, CORE_SCHEDULER_NAME, CoreSchedulerService};
+use proto::etcdserverpb::{KvService, LeaseService};
+use proto::keyspacepb::KeyspaceService;
+use proto::meta_storagepb::MetaStorageService;
+use proto::pdpb::PdService;
+use proto::resource_manager::{RESOURCE_MANAGER_METHODS, RESOURCE_MANAGER_NAME, ResourceManagerService};
+use proto::rpc::{Service, Shape};
+use proto::{etcdserverpb, keyspacepb, meta_storagepb, pdpb};
+use std::rc::Rc;
+
+/// Creates the leader's services.
+pub(crate) fn services(leader_state: &Rc<LeaderState>) -> Vec<Rc<dyn Service>> {
+    let pd = PdService::new(Rc::new(pd::PdHandler(Rc::clone(leader_state))));
+    let etcd = Rc::new(etcd::EtcdHandler(Rc::clone(leader_state)));
+    vec![
+        Rc::new(pd_extensions::ExtendedPdService { inner: pd, leader_state: Rc::clone(leader_state) }),
+        Rc::new(ResourceManagerService::new(Rc::new(resource_manager::ResourceManagerHandler(Rc::clone(
+            leader_state,
+        ))))),
+        Rc::new(KeyspaceService::new(Rc::new(keyspace::KeyspaceHandler(Rc::clone(leader_state))))),
+        Rc::new(MetaStorageService::new(Rc::new(meta_storage::MetaStorageHandler(Rc::clone(leader_state))))),
+        Rc::new(CoreSchedulerService::new(Rc::new(cores::CoreHandler(Rc::clone(leader_state))))),
+        Rc::new(KvService::new(Rc::clone(&etcd))),
+        Rc::new(LeaseService::new(etcd)),
+    ]
+}
+
+/// The names and methods of the services that the dispatcher accepts on every member. etcd's `Cluster` and
+/// `Maintenance` are not listed, because each member serves them directly.
+pub(crate) const SERVICES: &[(&str, &[(&str, Shape)])] = &[
+    (pdpb::PD_NAME, pdpb::PD_METHODS),
+    (pdpb::PD_NAME, pd_extensions::EXTENSION_METHODS),
+    (pdpb::PD_NAME, gc_state::GC_METHODS),
+    (RESOURCE_MANAGER_NAME, RESOURCE_MANAGER_METHODS),
+    (keyspacepb::KEYSPACE_NAME, keyspacepb::KEYSPACE_METHODS),
+    (meta_storagepb::META_STORAGE_NAME, meta_storagepb::META_STORAGE_METHODS),
+    (CORE_SCHEDULER_NAME, CORE_SCHEDULER_METHODS),
+    (etcdserverpb::KV_NAME, etcdserverpb::KV_METHODS),
+    (etcdserverpb::LEASE_NAME, etcdserverpb::LEASE_METHODS),
+    (etcdserverpb::WATCH_NAME, etcdserverpb::WATCH_METHODS),
+];

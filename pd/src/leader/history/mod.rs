@@ -1,0 +1,94 @@
+//! The recent history of the cluster that the console shows. The leader keeps it in memory for one term.
+
+mod heat_map;
+pub(crate) mod requests;
+
+use super::handle::LeaderState;
+use heat_map::{ColumnBuilder, HeatMap};
+use pd_core::region_tree::Region;
+use requests::Requests;
+use std::cell::{Ref, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The interval between two points of the charts, and between the nodes' reports.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between two columns of the heat map, unless there are more than 200,000 regions.
+const COLUMN_INTERVAL: Duration = Duration::from_secs(10);
+const PAUSE_PER_REGION: Duration = Duration::from_micros(50);
+/// Regions that are visited between two yields to other tasks.
+const BATCH: usize = 1024;
+/// The bytes that count as one request, as in the load of a core.
+const BYTES_PER_UNIT: f64 = 4096.0;
+
+/// Request statistics and the heat map.
+#[derive(Default)]
+pub(crate) struct History {
+    requests: RefCell<Requests>,
+    heat_map: RefCell<HeatMap>,
+}
+
+impl History {
+    pub(crate) fn record(&self, heartbeat: proto::corepb::CoreHeartbeatRequest) {
+        self.requests.borrow_mut().record(executor::now(), heartbeat);
+    }
+
+    pub(crate) fn requests(&self) -> Ref<'_, Requests> {
+        self.requests.borrow()
+    }
+
+    pub(crate) fn heat_map(&self) -> Ref<'_, HeatMap> {
+        self.heat_map.borrow()
+    }
+}
+
+/// Adds points to the charts until the term ends.
+pub(crate) async fn sample_requests(leader_state: Rc<LeaderState>) {
+    loop {
+        executor::sleep(SAMPLE_INTERVAL).await;
+        leader_state.history.requests.borrow_mut().sample(executor::now(), executor::unix_time());
+    }
+}
+
+/// Adds columns to the heat map until the term ends.
+pub(crate) async fn sample_regions(leader_state: Rc<LeaderState>) {
+    loop {
+        let regions = leader_state.regions.tree().len();
+        let (mut column, hot) = (ColumnBuilder::new(regions), hot_leaders(&leader_state));
+        let mut cursor = Some(bytes::Bytes::new());
+        while let Some(from) = cursor {
+            cursor = {
+                let (tree, now_s) = (leader_state.regions.tree(), executor::unix_time().seconds());
+                let mut rest = tree.scan(&from, b"");
+                for region in rest.by_ref().take(BATCH) {
+                    let load = hot.get(&region.meta.id).copied().unwrap_or_else(|| reported_load(region, now_s));
+                    column.add(&region.meta.start_key, load);
+                }
+                rest.next().map(|region| region.meta.start_key.clone())
+            };
+            executor::yield_now().await;
+        }
+        leader_state.history.heat_map.borrow_mut().push(executor::unix_time(), column);
+        executor::sleep(COLUMN_INTERVAL.max(PAUSE_PER_REGION * u32::try_from(regions).unwrap_or(u32::MAX))).await;
+    }
+}
+
+/// Returns the load of the hot regions from the core heartbeats, which are more recent than the region heartbeats.
+fn hot_leaders(leader_state: &LeaderState) -> BTreeMap<u64, f64> {
+    let (scheduler, requests) = (leader_state.scheduler(), leader_state.history.requests());
+    let stores = scheduler.controller().loads.stores().iter();
+    let reporting = stores.filter(|(store, _)| requests.is_reporting(**store, executor::now()));
+    let peers = reporting.flat_map(|(_, load)| load.peers().values());
+    peers.filter(|peer| peer.is_leader).map(|peer| (peer.region, peer.load)).collect()
+}
+
+/// Returns the load in a region's last heartbeat, or 0 if the next one is overdue.
+fn reported_load(region: &Region, now_s: u64) -> f64 {
+    let (flow, seconds) = (&region.flow, region.flow_seconds());
+    if now_s.saturating_sub(region.reported_s) > seconds.saturating_mul(2) {
+        return 0.0;
+    }
+    let bytes = flow.bytes_read as f64 + flow.bytes_written as f64;
+    (flow.read_queries as f64 + flow.write_queries as f64 + bytes / BYTES_PER_UNIT) / seconds as f64
+}

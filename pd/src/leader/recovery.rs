@@ -1,0 +1,136 @@
+//! Recovery from the loss of PD's data: by request, and from what the stores report.
+
+use super::LeaderState;
+use super::scheduling::ids_allocated;
+use super::tso::jump_to;
+use pd_core::schedule::Repair;
+use pd_core::state::{RECOVERY_BARRIER, RecoveryError, State};
+use proto::pdpb::*;
+use proto::rpc::{CallContext, Status};
+use proto::{Watermarks, metapb};
+use std::collections::BTreeMap;
+
+/// A request to continue an existing cluster.
+#[derive(Debug, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Recovery {
+    pub(crate) cluster_id: u64,
+    /// Includes the margins.
+    pub(crate) floors: Watermarks,
+    /// The ids of lost keyspaces, by name.
+    #[serde(default)]
+    pub(crate) keyspaces: BTreeMap<String, u32>,
+}
+
+/// Rebuilds a new PD, or amends the recovery of one that already serves the cluster. `is_complete` means that the
+/// floors come from the stores, so timestamps need not wait for one.
+///
+/// A change of the cluster id ends the term, whose responses carry the old one.
+pub(crate) async fn recover(
+    leader_state: &LeaderState,
+    request: &Recovery,
+    is_complete: bool,
+) -> Result<Result<(), RecoveryError>, Status> {
+    leader_state.admit_write().await?;
+    // The replica counts are lost, and the default must not trim the regions that have more.
+    let mut settings = leader_state.settings().clone();
+    settings.disabled_repairs.insert(Repair::Extra);
+    let settings = leader_state.scheduling.encode(&settings);
+    let (now, max_peer_count) = (executor::unix_time(), leader_state.config.max_replicas);
+    raise_counters(leader_state, |state| {
+        state.check_keyspaces_restorable(&request.keyspaces)?;
+        if state.is_bootstrapped() && state.cluster_id().0 == request.cluster_id {
+            state.amend_recovery(&request.floors, now)?;
+        } else {
+            state.rebuild(metapb::Cluster { id: request.cluster_id, max_peer_count }, &request.floors, now)?;
+            state.put_settings(settings);
+            tracing::warn!(
+                cluster_id = request.cluster_id,
+                "recovered the cluster without its settings, placement rules, keyspaces and safe points; once they \
+                 are restored, delete the service safe point {RECOVERY_BARRIER} and set {} to true",
+                Repair::Extra.name()
+            );
+        }
+        state.restore_keyspaces(&request.keyspaces, now);
+        if is_complete {
+            state.stop_awaiting_store();
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Raises the counters to the watermarks in the metadata of a store's request. If the store `has_regions`, it has
+/// known the cluster before, and timestamps are no longer withheld.
+pub(crate) async fn learn_from_store(
+    leader_state: &LeaderState,
+    cx: &CallContext,
+    has_regions: bool,
+) -> Result<(), Status> {
+    let reported = cx.metadata.get_str(Watermarks::METADATA).and_then(|text| serde_json::from_str(text).ok());
+    let floors = reported.map(|(marks, now_ms)| floors_of(&leader_state.peek(), marks, now_ms)).unwrap_or_default();
+    let floors = Some(floors).filter(Watermarks::is_in_range).unwrap_or_default();
+    let ends_wait = has_regions && leader_state.peek().is_awaiting_store();
+    if !ends_wait && !leader_state.peek().is_below(&floors) {
+        return Ok(());
+    }
+    tracing::info!(?floors, "resuming above the watermarks of a store");
+    raise_counters(leader_state, |state| {
+        state.raise_to(&floors);
+        if ends_wait {
+            state.stop_awaiting_store();
+        }
+    })
+    .await
+}
+
+/// Ensures that no id of a reported region is allocated again, even if PD's counter was set too low.
+pub(crate) fn skip_ids_of(leader_state: &LeaderState, region: &metapb::Region) {
+    let id = region.peers.iter().map(|peer| peer.id.max(peer.store_id)).fold(region.id, u64::max);
+    let floors = Watermarks { id, ..Watermarks::default() };
+    if id > leader_state.peek().last_id() && floors.is_in_range() {
+        leader_state.state_mut().skip_ids(id);
+        leader_state.proposals.enqueue_changes();
+        ids_allocated(leader_state, id);
+    }
+}
+
+/// Runs a command that may raise the counters or change the cluster id, and makes the leader follow at once.
+pub(crate) async fn raise_counters<T>(
+    leader_state: &LeaderState,
+    command: impl FnOnce(&mut State) -> T,
+) -> Result<T, Status> {
+    leader_state.proposals.admit().await?;
+    leader_state.check_serving()?;
+    let (id, bound) = (leader_state.peek().last_id(), leader_state.peek().timestamp_bound());
+    let result = command(&mut leader_state.state_mut());
+    if leader_state.peek().cluster_id() != leader_state.identity.cluster_id {
+        leader_state.stop();
+    }
+    let (raised_id, raised_bound) = (leader_state.peek().last_id(), leader_state.peek().timestamp_bound());
+    if raised_id > id {
+        ids_allocated(leader_state, raised_id);
+    }
+    if raised_bound > bound {
+        jump_to(leader_state, raised_bound);
+    }
+    leader_state.tso.withhold(leader_state.peek().is_awaiting_store());
+    leader_state.proposals.wait_committed().await?;
+    Ok(result)
+}
+
+/// Returns the floors that follow from a store's watermarks, which it sent at `now_ms` by its own clock.
+fn floors_of(state: &State, marks: Watermarks, now_ms: u64) -> Watermarks {
+    if marks.incarnation < state.incarnation() {
+        return marks.aged(now_ms).with_margins();
+    }
+    // Clients may lower the txn safe point through its etcd key.
+    Watermarks { incarnation: 0, txn_safe_point: 0, ..marks }
+}
+
+/// Skips all ids up to `to`, because the data of a restored backup uses them.
+pub(crate) async fn skip_ids(leader_state: &LeaderState, to: u64) -> Result<(), Status> {
+    leader_state.write(|state| state.skip_ids(to)).await?;
+    ids_allocated(leader_state, to);
+    Ok(())
+}
