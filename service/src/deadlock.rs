@@ -3,13 +3,14 @@
 use std::rc::Rc;
 
 use base::CoreId;
-use mvcc::txn::{TimeStamp, Wait, key_hash};
+use mvcc::txn::{TimeStamp, Wait};
 use proto::deadlock::{
     Deadlock, DeadlockRequest, DeadlockResponse, WaitForEntriesRequest, WaitForEntriesResponse, WaitForEntry,
 };
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
-use crate::txn::waiter_manager;
+use crate::state::waiter_manager;
+pub use crate::state::waiter_manager::entry_of;
 use shard::{CoordinatorMessage, CoreHost, reply};
 
 /// One core's handle to the deadlock service.
@@ -43,18 +44,6 @@ impl Deadlock for DeadlockHandle {
             }
         }
         Ok(())
-    }
-}
-
-/// Converts a wait to its protobuf form.
-pub fn entry_of(wait: &Wait) -> WaitForEntry {
-    WaitForEntry {
-        txn: wait.txn.0,
-        wait_for_txn: wait.holder.0,
-        key_hash: key_hash(&wait.key),
-        key: wait.key.clone(),
-        resource_group_tag: wait.tag.clone(),
-        ..Default::default()
     }
 }
 

@@ -1,50 +1,30 @@
 //! The handlers of the `tikvpb.Tikv` and `deadlock.Deadlock` gRPC services. Each core runs its own [`TikvService`].
 //!
-//! A request passes through these modules in order:
+//! Any core accepts a request, and the core of its region executes it:
 //!
-//! - `tikv` receives unary RPCs, and `batch` the `BatchCommands` stream. `forward` proxies calls for other stores.
-//! - `router` sends the request to the core of the region in its `header`.
-//! - `admission` rejects it if that core is overloaded. `health` reports the overload to clients and PD.
-//! - `request` decodes it, admits it under the `memory_quota`, and takes snapshots for it.
-//! - `raw`, `txn` or `split` executes it, reading through `point_read` and `scan` and latching through `latch_wait`.
-//! - `response`, `errors` and `undetermined` encode its failures. `tracker`, `stage` and `metrics` record its cost,
-//!   and `request_stats` reports it to PD's console.
+//! - `dispatch` receives unary RPCs and `BatchCommands`, and routes each request by its header, without decoding it.
+//! - `request` decodes it, admits it under the memory quota, and gives it latches and snapshots.
+//! - `raw`, `txn` or `split` executes it.
+//! - `state` outlives it: admission control, memory locks, lock waiters, metrics. `types` encodes its response.
 //!
 //! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector,
 //! [`backup`] backups, and [`import`] bulk imports.
 
-mod admission;
 pub mod backup;
 mod backup_file;
-mod batch;
-mod command;
 pub mod deadlock;
-mod errors;
-mod forward;
-mod header;
-mod health;
+mod dispatch;
 pub mod import;
-mod latch_wait;
-mod memory_quota;
-mod metrics;
-mod point_read;
 mod raft;
 mod raw;
 mod request;
-mod request_stats;
-mod response;
-mod router;
-mod sampling;
-mod scan;
 mod split;
-mod stage;
-mod tikv;
-mod time_zone;
-mod tracker;
+mod state;
 mod txn;
-mod undetermined;
+mod types;
 
-pub use forward::Forwarding;
-pub use health::heartbeat_slow_score;
-pub use router::serve_remote;
-pub use tikv::{ServiceHandle, TikvService};
+pub use dispatch::ServiceHandle;
+pub use dispatch::forward::Forwarding;
+pub use dispatch::router::serve_remote;
+pub use state::TikvService;
+pub use state::health::heartbeat_slow_score;

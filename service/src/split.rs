@@ -5,7 +5,7 @@ use mvcc::raw::RawMode;
 use proto::kvrpcpb as kv;
 
 use crate::request::Request;
-use crate::response::{CommandError, Outcome};
+use crate::types::response::{CommandError, Outcome};
 use shard::SplitError;
 use shard::admin::{safe_bounds, split_at, split_keys_inside};
 

@@ -11,8 +11,8 @@ use proto::kvrpcpb::{KeyError, LockInfo};
 use proto::rpc::Status;
 use shard::RegionError;
 
-use crate::errors::region_error;
-use crate::response::CommandError;
+use crate::types::errors::region_error;
+use crate::types::response::CommandError;
 
 pub(super) enum BackupError {
     /// The client asks for the range again.

@@ -8,7 +8,6 @@
 
 mod error;
 mod job;
-mod metrics;
 mod piece;
 mod range;
 mod regions;
@@ -24,10 +23,9 @@ use proto::backup::{Backup, BackupRequest, BackupResponse, BackupService, Error}
 use proto::rpc::{CallContext, Outbound, Status};
 
 use crate::TikvService;
-use crate::metrics::count;
+use crate::state::metrics::count;
 use error::BackupError;
 use job::Job;
-pub(crate) use metrics::BackupMetrics;
 pub use workers::BackupWorkers;
 
 /// BR gives up once a store has sent it this many unknown errors in one round. After fewer, or after errors that name a

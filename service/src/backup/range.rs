@@ -5,12 +5,12 @@ use proto::kvrpcpb::KeyRange;
 
 use super::Call;
 use super::error::BackupError;
-use super::metrics::Tracked;
 use super::regions::{self, Part};
 use super::scanner::{PieceEnd, Scanner};
 use super::upload::PieceUpload;
-use crate::metrics::count;
 use crate::request::start_repair_on;
+use crate::state::backup_metrics::Tracked;
+use crate::state::metrics::count;
 
 /// Copies `part`, or reports the locks or the region error that prevent it.
 ///

@@ -15,8 +15,9 @@ use shard::{CoreHost, RangePlan, RegionError, RegionRead, Shard};
 
 use super::error::BackupError;
 use super::job::Job;
+use crate::TikvService;
 use crate::txn::request_read_index;
-use crate::{TikvService, command};
+use crate::types::command;
 
 /// Regions that a core lists before it yields.
 const REGIONS_PER_SLICE: usize = 256;

@@ -11,8 +11,8 @@ use proto::metapb;
 
 use super::Call;
 use super::error::BackupError;
-use super::metrics::add;
 use super::piece::Chunk;
+use crate::state::backup_metrics::add;
 
 /// Dropping it discards the unfinished files.
 pub(super) struct PieceUpload<'a> {

@@ -13,9 +13,9 @@ use proto::import_sstpb::{self as pb, DuplicateDetectResponse as Response};
 use proto::rpc::{Outbound, Status};
 use shard::{check_store, hex};
 
-use crate::errors::region_error;
 use crate::import::Importer;
 use crate::request::{region_view, start_repair_on};
+use crate::types::errors::region_error;
 
 /// A response is sent once it has this many pairs or bytes.
 const RESPONSE_MAX: (usize, usize) = (4096, 1 << 20);

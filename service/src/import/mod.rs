@@ -27,8 +27,8 @@ use shard::import::ImportError;
 use shard::staging::ImportConfig;
 use shard::{CoreHost, RegionError, ShardConfig, check_store};
 
-use crate::errors::region_error;
-use crate::tikv::WRONG_CLUSTER;
+use crate::state::WRONG_CLUSTER;
+use crate::types::errors::region_error;
 pub use check::add_check_service;
 
 /// The longest suspension of imports, as in TiKV.

@@ -10,7 +10,7 @@ use shard::CoreHost;
 use shard::import::{CONFIRM_METHOD, DISCARD_METHOD, GIVE_UP_METHOD, PEER_SERVICE, StagedFiles, confirm, give_up};
 
 use crate::raft;
-use crate::tikv::WRONG_CLUSTER;
+use crate::state::WRONG_CLUSTER;
 
 pub(super) struct PeerService(pub(super) Rc<CoreHost>);
 

@@ -1,6 +1,5 @@
 //! RawKV commands: dispatch, and the checks that reads and writes share.
 
-pub(crate) mod causal_ts;
 pub(crate) mod read;
 pub(crate) mod write;
 
@@ -11,9 +10,9 @@ use proto::kvrpcpb::{self as kv, Context};
 use proto::rpc::LocalFuture;
 use proto::shallow::tag;
 
-use crate::command;
 use crate::request::Request;
-use crate::response::{CommandError, Outcome};
+use crate::types::command;
+use crate::types::response::{CommandError, Outcome};
 use shard::{ApiMode, RegionError, RegionRead, RemoteResponse, hex};
 
 /// Serves an encoded raw or `SplitRegion` request on this core.

@@ -9,9 +9,9 @@ use mvcc::raw::{Checksum, RawMode, RawRange, RawReader, RawValue, ScanOptions, S
 use mvcc::{Cf, Cursors, EncodedPairs, ReadError};
 use proto::kvrpcpb::{self as kv, Context};
 
+use crate::request::scan::SCAN_SLICE;
 use crate::request::{Request, region_view};
-use crate::response::{CommandError, Outcome, ScanResponse, check_response_size};
-use crate::scan::SCAN_SLICE;
+use crate::types::response::{CommandError, Outcome, ScanResponse, check_response_size};
 use engine::{RegionView, Tier};
 use shard::{KeyKind, RegionError, RegionRead, Row, Shard};
 

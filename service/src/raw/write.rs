@@ -11,7 +11,7 @@ use proto::kvrpcpb::{self as kv, Context};
 
 use super::read::value_bytes;
 use crate::request::Request;
-use crate::response::{CommandError, Outcome};
+use crate::types::response::{CommandError, Outcome};
 use shard::{InjectedBug, RegionError, Retry};
 
 /// Maximum length of a written user key (TiKV's `storage.max-key-size`). Reads of a longer key find nothing.

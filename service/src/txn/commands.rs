@@ -10,7 +10,7 @@ use super::scheduler::Job;
 use super::{check_length, fault};
 use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
-use crate::response::{CommandError, Outcome};
+use crate::types::response::{CommandError, Outcome};
 use engine::RegionView;
 use shard::locks::{remove_memory_locks, with_pessimistic_locks};
 use shard::{InjectedBug, RegionError};
@@ -19,7 +19,7 @@ use shard::{InjectedBug, RegionError};
 const LOCKS_PER_BATCH: usize = 256;
 
 impl Request {
-    pub(super) async fn kv_prewrite(&mut self, mut message: kv::PrewriteRequest) -> Outcome<kv::PrewriteResponse> {
+    pub(crate) async fn kv_prewrite(&mut self, mut message: kv::PrewriteRequest) -> Outcome<kv::PrewriteResponse> {
         self.inject_into_prewrite(&mut message);
         let ignores_max_ts = match self.injected_bug_in(&message.context) {
             Some(InjectedBug::OnePcIgnoresMaxTs) => message.try_one_pc,
@@ -47,7 +47,7 @@ impl Request {
         }
     }
 
-    pub(super) async fn kv_commit(&mut self, message: kv::CommitRequest) -> Outcome<kv::CommitResponse> {
+    pub(crate) async fn kv_commit(&mut self, message: kv::CommitRequest) -> Outcome<kv::CommitResponse> {
         let job =
             Job { may_commit_txn: true, ..Job::allowed_on_full_disk(message.context.clone(), message.keys.clone()) };
         let changes_ts = self.has_bug(&job.context, InjectedBug::CommitTsSilentlyRaised);
@@ -63,7 +63,7 @@ impl Request {
         .await
     }
 
-    pub(super) async fn kv_cleanup(&mut self, message: kv::CleanupRequest) -> Outcome<kv::CleanupResponse> {
+    pub(crate) async fn kv_cleanup(&mut self, message: kv::CleanupRequest) -> Outcome<kv::CleanupResponse> {
         // Raise `max_ts`, so that no later async commit or 1PC gets the timestamp of the rollback record.
         let raises_max_ts_to = TimeStamp(message.start_version);
         let job =
@@ -76,7 +76,7 @@ impl Request {
         .await
     }
 
-    pub(super) async fn kv_batch_rollback(
+    pub(crate) async fn kv_batch_rollback(
         &mut self,
         message: kv::BatchRollbackRequest,
     ) -> Outcome<kv::BatchRollbackResponse> {
@@ -91,7 +91,7 @@ impl Request {
         .await
     }
 
-    pub(super) async fn kv_heart_beat(
+    pub(crate) async fn kv_heart_beat(
         &mut self,
         message: kv::TxnHeartBeatRequest,
     ) -> Outcome<kv::TxnHeartBeatResponse> {
@@ -99,7 +99,7 @@ impl Request {
         self.command(job, move |reader| command::heart_beat(reader, &message)).await
     }
 
-    pub(super) async fn kv_check_txn_status(
+    pub(crate) async fn kv_check_txn_status(
         &mut self,
         mut message: kv::CheckTxnStatusRequest,
     ) -> Outcome<kv::CheckTxnStatusResponse> {
@@ -121,7 +121,7 @@ impl Request {
         .await
     }
 
-    pub(super) async fn kv_check_secondary_locks(
+    pub(crate) async fn kv_check_secondary_locks(
         &mut self,
         message: kv::CheckSecondaryLocksRequest,
     ) -> Outcome<kv::CheckSecondaryLocksResponse> {
@@ -138,7 +138,7 @@ impl Request {
         .await
     }
 
-    pub(super) async fn kv_resolve_lock(
+    pub(crate) async fn kv_resolve_lock(
         &mut self,
         mut message: kv::ResolveLockRequest,
     ) -> Outcome<kv::ResolveLockResponse> {
@@ -156,7 +156,7 @@ impl Request {
         Ok(kv::ResolveLockResponse::default())
     }
 
-    pub(super) async fn kv_pessimistic_rollback(
+    pub(crate) async fn kv_pessimistic_rollback(
         &mut self,
         message: kv::PessimisticRollbackRequest,
     ) -> Outcome<kv::PessimisticRollbackResponse> {
@@ -207,7 +207,7 @@ impl Request {
         }
     }
 
-    pub(super) async fn kv_delete_range(
+    pub(crate) async fn kv_delete_range(
         &mut self,
         message: kv::DeleteRangeRequest,
     ) -> Outcome<kv::DeleteRangeResponse> {

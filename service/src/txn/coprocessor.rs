@@ -3,21 +3,17 @@
 use bytes::Bytes;
 use coprocessor::Task;
 use executor::Class;
-use futures_util::future::{join, join_all};
 use mvcc::raw::Step;
 use mvcc::txn::{ReadOptions, TimeStamp, TxnError, key};
 use mvcc::{Cursors, ReadError};
-use prost::Message as _;
 use proto::coprocessor as cop;
 use proto::kvrpcpb::{self as kv, Context};
-use proto::shallow::tag;
 
 use super::coprocessor_pool::{BYTES_PER_POOL_JOB, MAINTENANCE_SLICE, QUERY_SLICE};
 use super::gc_horizon;
-use crate::memory_quota::RESPONSE_BYTES_MAX;
+use crate::request::scan::SCAN_SLICE;
 use crate::request::{Request, region_view};
-use crate::response::{CommandError, ErrorResponse, Outcome};
-use crate::scan::SCAN_SLICE;
+use crate::types::response::{CommandError, ErrorResponse, Outcome};
 use engine::{RegionView, Tier};
 use shard::{RegionError, RegionRead};
 
@@ -25,31 +21,9 @@ use shard::{RegionError, RegionRead};
 const SLICES_ON_CORE: usize = 8;
 /// The largest plan that starts on the core. A larger one may take long to build, and to evaluate for each row.
 const PLAN_BYTES_ON_CORE: usize = 16 << 10;
-/// The most tasks of a store batch that are served. TiDB sends the others again, one by one.
-const BATCHED_TASKS_MAX: usize = 64;
 
 impl Request {
-    pub(super) async fn coprocess(&mut self, mut message: cop::Request) -> Outcome<cop::Response> {
-        let (service, arrived, deadline) = (self.service.clone(), self.tracker.arrived, self.deadline);
-        let tasks = std::mem::take(&mut message.tasks).into_iter().take(BATCHED_TASKS_MAX);
-        // The regions of a batch's tasks may be on other cores, so each is routed like a request of its own.
-        let batched = join_all(tasks.map(async |task| {
-            let task_id = task.task_id;
-            let body = request_of(task, &message).encode_to_vec().into();
-            task_response(task_id, service.call(tag::COPROCESSOR, body, arrived, deadline).await.ok()?)
-        }));
-        let (response, batched) = join(self.coprocess_region(&message), batched).await;
-        let mut response = response?;
-        let mut bytes = response.data.len();
-        let fits = |task: &cop::StoreBatchTaskResponse| {
-            bytes += task.data.len();
-            bytes as u64 <= RESPONSE_BYTES_MAX
-        };
-        response.batch_responses = batched.into_iter().flatten().take_while(fits).collect();
-        Ok(response)
-    }
-
-    async fn coprocess_region(&mut self, message: &cop::Request) -> Outcome<cop::Response> {
+    pub(crate) async fn coprocess_region(&mut self, message: &cop::Request) -> Outcome<cop::Response> {
         let default = Context::default();
         let context = message.context.as_ref().unwrap_or(&default);
         let Some((start, end)) = covering_range(&message.ranges) else {
@@ -185,20 +159,6 @@ fn check_covers(read: &RegionRead, lower: &[u8], upper: &[u8]) -> Result<(), Reg
         () => return Ok(()),
     };
     Err(RegionError::KeyNotInRegion { key: key.to_vec(), region: Box::new((*read.region).clone()) })
-}
-
-/// Returns the request that a task of a store batch stands for. It uses neither paging nor TiDB's result cache.
-fn request_of(task: cop::StoreBatchTask, message: &cop::Request) -> cop::Request {
-    let cop::StoreBatchTask { region_id, region_epoch, peer, ranges, .. } = task;
-    let context = Some(Context { region_id, region_epoch, peer, ..message.context.clone().unwrap_or_default() });
-    let (tp, data, start_ts) = (message.tp, message.data.clone(), message.start_ts);
-    cop::Request { context, tp, data, start_ts, ranges, ..Default::default() }
-}
-
-fn task_response(task_id: u64, encoded: Bytes) -> Option<cop::StoreBatchTaskResponse> {
-    let cop::Response { data, region_error, locked, other_error, exec_details_v2, .. } =
-        cop::Response::decode(encoded).ok()?;
-    Some(cop::StoreBatchTaskResponse { data, region_error, locked, other_error, task_id, exec_details_v2 })
 }
 
 impl ErrorResponse for cop::Response {

@@ -14,7 +14,7 @@ use proto::kvrpcpb::Context;
 use shard::RegionError;
 
 use crate::request::Request;
-use crate::response::Outcome;
+use crate::types::response::Outcome;
 
 /// Entries per slice of a query. The thread yields its CPU after each slice.
 pub(super) const QUERY_SLICE: u64 = 1024;

@@ -22,7 +22,7 @@ use shard::{InjectedBug, RegionRead};
 
 use super::scheduler::allow_on_almost_full_disk;
 use crate::request::Request;
-use crate::response::{CommandError, Outcome};
+use crate::types::response::{CommandError, Outcome};
 
 /// The data that a flashback needs: an encoded range at a timestamp.
 struct Source {
@@ -54,7 +54,7 @@ impl Source {
 }
 
 impl Request {
-    pub(super) async fn kv_prepare_flashback(
+    pub(crate) async fn kv_prepare_flashback(
         &mut self,
         message: kv::PrepareFlashbackToVersionRequest,
     ) -> Outcome<kv::PrepareFlashbackToVersionResponse> {
@@ -71,7 +71,7 @@ impl Request {
         Ok(kv::PrepareFlashbackToVersionResponse::default())
     }
 
-    pub(super) async fn kv_flashback(
+    pub(crate) async fn kv_flashback(
         &mut self,
         message: kv::FlashbackToVersionRequest,
     ) -> Outcome<kv::FlashbackToVersionResponse> {

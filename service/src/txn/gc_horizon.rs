@@ -4,7 +4,7 @@ use bytes::Bytes;
 use mvcc::Horizon;
 use mvcc::txn::{TimeStamp, key};
 
-use crate::response::{CommandError, Outcome};
+use crate::types::response::{CommandError, Outcome};
 use shard::RegionRead;
 
 /// Checks a read of encoded ranges at `ts`. Call it after the read: compaction filters ignore engine snapshots, so GC

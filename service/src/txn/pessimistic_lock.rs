@@ -10,14 +10,14 @@ use proto::kvrpcpb as kv;
 use proto::kvrpcpb::write_conflict::Reason;
 
 use super::scheduler::{Job, Queued, RunResult, WaitOptions, holders};
-use super::waiter_manager::Edges;
 use crate::request::Request;
-use crate::response::{CommandError, Outcome};
+use crate::state::waiter_manager::Edges;
+use crate::types::response::{CommandError, Outcome};
 use engine::RegionView;
 
 impl Request {
     /// Acquires pessimistic locks. If another transaction holds one, waits until its release, a timeout or a deadlock.
-    pub(super) async fn kv_pessimistic_lock(
+    pub(crate) async fn kv_pessimistic_lock(
         &mut self,
         message: kv::PessimisticLockRequest,
     ) -> Outcome<kv::PessimisticLockResponse> {

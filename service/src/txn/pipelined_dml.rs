@@ -11,12 +11,12 @@ use proto::kvrpcpb as kv;
 use super::scheduler::Job;
 use super::{encode_all, reader};
 use crate::request::Request;
-use crate::response::{Outcome, check_response_size};
+use crate::types::response::{Outcome, check_response_size};
 use engine::RegionView;
 use shard::TxnMessage;
 
 impl Request {
-    pub(super) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
+    pub(crate) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
         let raises_max_ts_to = command::flush_read_ts(&message);
         let job = Job {
@@ -28,7 +28,7 @@ impl Request {
     }
 
     /// Reads the values that a transaction has flushed. They are in its own locks, so other transactions do not matter.
-    pub(super) async fn kv_buffer_batch_get(
+    pub(crate) async fn kv_buffer_batch_get(
         &mut self,
         message: kv::BufferBatchGetRequest,
     ) -> Outcome<kv::BufferBatchGetResponse> {
@@ -58,7 +58,7 @@ impl Request {
     }
 
     /// Updates the status cache of every core. A busy core may miss the update; its readers then check the primary.
-    pub(super) async fn broadcast_txn_status(
+    pub(crate) async fn broadcast_txn_status(
         &mut self,
         message: kv::BroadcastTxnStatusRequest,
     ) -> Outcome<kv::BroadcastTxnStatusResponse> {

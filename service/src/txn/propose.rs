@@ -11,7 +11,7 @@ use mvcc::{Cf, Modify};
 use proto::kvrpcpb::Context;
 
 use crate::request::Request;
-use crate::response::Outcome;
+use crate::types::response::Outcome;
 use shard::locks::{keep_in_memory, remove_memory_locks, will_apply, with_pessimistic_locks};
 use shard::{InjectedBug, LatchGuard, RegionError, Retry};
 

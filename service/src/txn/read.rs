@@ -10,8 +10,8 @@ use proto::kvrpcpb as kv;
 use super::response::pair;
 use super::{encode_all, gc_horizon, ranges_of, reader};
 use crate::request::Request;
-use crate::response::{Outcome, ScanResponse, check_response_size};
-use crate::scan::TxnScanner;
+use crate::request::scan::TxnScanner;
+use crate::types::response::{Outcome, ScanResponse, check_response_size};
 use engine::RegionView;
 use shard::locks::with_pessimistic_locks;
 use shard::{KeyKind, RegionRead, Row};
@@ -20,7 +20,7 @@ use shard::{KeyKind, RegionRead, Row};
 type Found = Result<txn::Found, TxnError>;
 
 impl Request {
-    pub(super) async fn kv_get(&mut self, message: kv::GetRequest) -> Outcome<kv::GetResponse> {
+    pub(crate) async fn kv_get(&mut self, message: kv::GetRequest) -> Outcome<kv::GetResponse> {
         let context = message.context.unwrap_or_default();
         let key = message.key;
         self.check_txn(&context, [&key])?;
@@ -55,7 +55,7 @@ impl Request {
         })
     }
 
-    pub(super) async fn kv_batch_get(&mut self, message: kv::BatchGetRequest) -> Outcome<kv::BatchGetResponse> {
+    pub(crate) async fn kv_batch_get(&mut self, message: kv::BatchGetRequest) -> Outcome<kv::BatchGetResponse> {
         let context = message.context.unwrap_or_default();
         let keys = message.keys;
         self.check_txn(&context, &keys)?;
@@ -116,7 +116,7 @@ impl Request {
         Ok(kv::BatchGetResponse { pairs, ..Default::default() })
     }
 
-    pub(super) async fn kv_scan(&mut self, message: kv::ScanRequest) -> Outcome<ScanResponse<kv::ScanResponse>> {
+    pub(crate) async fn kv_scan(&mut self, message: kv::ScanRequest) -> Outcome<ScanResponse<kv::ScanResponse>> {
         let context = message.context.unwrap_or_default();
         let (start, end) = match message.reverse {
             true => (message.end_key, message.start_key),
@@ -151,7 +151,7 @@ impl Request {
         Ok(pairs.into())
     }
 
-    pub(super) async fn kv_scan_lock(&mut self, message: kv::ScanLockRequest) -> Outcome<kv::ScanLockResponse> {
+    pub(crate) async fn kv_scan_lock(&mut self, message: kv::ScanLockRequest) -> Outcome<kv::ScanLockResponse> {
         let context = message.context.unwrap_or_default();
         let max = TimeStamp(message.max_version);
         // The API version is not checked, because GC scans all locks.
@@ -169,7 +169,7 @@ impl Request {
         Ok(kv::ScanLockResponse { locks, ..Default::default() })
     }
 
-    pub(super) async fn mvcc_get_by_key(
+    pub(crate) async fn mvcc_get_by_key(
         &mut self,
         message: kv::MvccGetByKeyRequest,
     ) -> Outcome<kv::MvccGetByKeyResponse> {
@@ -184,7 +184,7 @@ impl Request {
         Ok(kv::MvccGetByKeyResponse { info: Some(info), ..Default::default() })
     }
 
-    pub(super) async fn mvcc_get_by_start_ts(
+    pub(crate) async fn mvcc_get_by_start_ts(
         &mut self,
         message: kv::MvccGetByStartTsRequest,
     ) -> Outcome<kv::MvccGetByStartTsResponse> {

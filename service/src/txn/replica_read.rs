@@ -21,7 +21,7 @@ use proto::rpc::{CallContext, Status};
 use proto::tikvpb::TikvClient;
 
 use crate::request::Request;
-use crate::response::{CommandError, Outcome};
+use crate::types::response::{CommandError, Outcome};
 use shard::{InjectedBug, RegionError, RegionRead, Shard};
 
 /// How long a read waits for the leader's response.

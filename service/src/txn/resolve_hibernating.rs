@@ -20,7 +20,7 @@ use proto::kvrpcpb as kv;
 use super::resolved_ts::check_leader;
 use crate::TikvService;
 use crate::request::Request;
-use crate::tracker::Tracker;
+use crate::types::tracker::Tracker;
 use shard::Shard;
 use shard::read::{HibernatingLeader, hibernating_leader, set_lock_free, try_set_resolved_ts};
 

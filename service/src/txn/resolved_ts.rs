@@ -24,9 +24,9 @@ use proto::tikvpb::TikvClient;
 
 use crate::TikvService;
 use crate::request::Request;
-use crate::response::Outcome;
-use crate::scan::OldestLock;
-use crate::tracker::Tracker;
+use crate::request::scan::OldestLock;
+use crate::types::response::Outcome;
+use crate::types::tracker::Tracker;
 use shard::read::Leaders;
 use shard::{InjectedBug, RegionRead, ResolvedTimestamps, Shard};
 

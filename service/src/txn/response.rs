@@ -2,7 +2,7 @@
 
 use proto::{errorpb, kvrpcpb as kv};
 
-use crate::response::ErrorResponse;
+use crate::types::response::ErrorResponse;
 
 macro_rules! impl_error_response {
     ($($response:ty $(, $details:ident)?: $fill:expr;)+) => {$(

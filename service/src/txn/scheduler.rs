@@ -10,11 +10,11 @@ use mvcc::txn::{Plan, Planned, Reader, TimeStamp, TxnError, Waiter, holder_infos
 use proto::kvrpcpb::{self as kv, Context};
 
 use super::propose::Proposal;
-use super::waiter_manager::WaitHandle;
 use super::{check_length, encode_all, fault, is_storable, reader};
 use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
-use crate::response::Outcome;
+use crate::state::waiter_manager::WaitHandle;
+use crate::types::response::Outcome;
 use engine::RegionView;
 use shard::{InjectedBug, RegionError, RegionStatus};
 

@@ -13,21 +13,19 @@
 //!
 //! Without readers, the safe timestamp follows `resolved_ts`, which advances less often and stops at the oldest lock.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::{Instant, RegionId};
+use base::RegionId;
 use executor::Class;
 use mvcc::txn::{ReadOptions, TimeStamp};
 use proto::kvrpcpb::{self as kv, Context};
 
-use super::concurrency_manager::PD_TIMEOUT;
 use super::replica_read::request_read_index;
 use crate::TikvService;
 use crate::request::Request;
-use crate::response::{CommandError, Outcome};
+use crate::state::concurrency_manager::PD_TIMEOUT;
+use crate::types::response::{CommandError, Outcome};
 use shard::read::{read_applied, remote_leader, safe_ts};
 use shard::{InjectedBug, RegionError, RegionRead, Shard};
 
@@ -37,13 +35,6 @@ const ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
 const ACTIVE_FOR: Duration = Duration::from_secs(30);
 /// Maximum number of regions per core whose safe timestamps advance. Reads of other regions ask the leader.
 const REGIONS_MAX: usize = 10_000;
-
-/// One core's regions with recent stale reads, and the time of the last such read.
-#[derive(Default)]
-pub(crate) struct StaleReads {
-    active: RefCell<BTreeMap<RegionId, Instant>>,
-    is_running: Cell<bool>,
-}
 
 /// A region's resolved timestamp, as its leader sent it with CheckLeader.
 struct LeaderReadState {

@@ -1,0 +1,138 @@
+//! Raw gets that share one snapshot.
+//!
+//! This path never waits for a lease, the disk or the memory quota. A get that must wait is served individually.
+
+use std::rc::Rc;
+
+use base::{Instant, RegionId};
+use bytes::Bytes;
+use mvcc::raw::{RawMode, RawReader, RawValue};
+use mvcc::txn::TimeStamp;
+use prost::Message as _;
+use proto::kvrpcpb::{Context, RawGetResponse};
+use proto::shallow::tag;
+use proto::shallow::wire::{Fields, bytes_len, put_bytes};
+
+use super::RequestGroup;
+use crate::TikvService;
+use crate::raw::read::cache_row;
+use crate::request::{Request, region_view};
+use crate::types::tracker::Tracker;
+use engine::{RegionView, Tier};
+use shard::read::lacks_lease;
+use shard::{KeyKind, RegionRead, Row, Shard};
+
+/// Field numbers of `kvrpcpb.RawGetRequest` (`KEY`, `CF`) and `RawGetResponse` (`VALUE`).
+const KEY: u32 = 2;
+const CF: u32 = 3;
+const VALUE: u32 = 3;
+
+/// By how many the misses of a group may exceed its hits before the remaining gets are served individually.
+const INITIAL_CREDIT: u32 = 3;
+
+impl TikvService {
+    /// Returns each get's response in order, or `None` if it must be served individually. `get` extracts the body.
+    pub(crate) fn get_group<T>(
+        self: &Rc<Self>,
+        gets: &RequestGroup<T>,
+        get: impl Fn(&T) -> &Bytes,
+        arrived: Instant,
+    ) -> Vec<Option<Bytes>> {
+        let Some(mut shared_read) = SharedRead::new(self, &gets.context, arrived) else {
+            return vec![None; gets.requests.len()];
+        };
+        let responses: Vec<_> = gets.requests.iter().map(|request| shared_read.get(get(request))).collect();
+        let (tracker, region) = (&shared_read.request.tracker, RegionId(shared_read.read.region.id));
+        let served = responses.iter().flatten().count();
+        let shared = served.saturating_sub(1) as u64;
+        shared_read.shard.record_read(region, tracker.keys, tracker.bytes);
+        shared_read.shard.record_shared_reads(region, shared);
+        self.metrics.shared_reads.update(|before| before + shared);
+        shared_read.request.observe(tag::RAW_GET, served, executor::now());
+        responses
+    }
+}
+
+/// Returns the key of a get, or `None` if the get is malformed or names a CF.
+fn key_of(body: &Bytes) -> Option<Bytes> {
+    let mut key = &[][..];
+    for field in Fields::new(body) {
+        match field.ok()? {
+            (KEY, value) => key = value.message(KEY).ok()?,
+            (CF, _) => return None,
+            _ => {}
+        }
+    }
+    Some(body.slice_ref(key))
+}
+
+/// The state that the gets of a group share.
+struct SharedRead {
+    request: Request,
+    context: Context,
+    reader: RawReader,
+    shard: Rc<Shard>,
+    read: RegionRead,
+    view: RegionView,
+    /// Rises with each engine lookup that succeeds, and falls with each that needs the disk. At zero the lookups stop,
+    /// because the individual path repeats those that miss.
+    credit: u32,
+}
+
+impl SharedRead {
+    /// Returns `None` unless the local peer is the leader and can read without waiting.
+    fn new(service: &Rc<TikvService>, context: &Bytes, arrived: Instant) -> Option<SharedRead> {
+        let context = Context::decode(context.clone()).ok()?;
+        let request =
+            Request::new(service.clone(), None, Tracker { arrived, started: executor::now(), ..Tracker::default() });
+        let reader = request.check_raw_request(&context, "", []).ok()?;
+        let shard = request.shard(&context).ok()?;
+        if context.replica_read || context.stale_read || lacks_lease(&shard, RegionId(context.region_id)) {
+            return None;
+        }
+        let read = shard.read(&context, TimeStamp::MAX).ok()?;
+        let view = region_view(&read, Tier::Cache);
+        Some(SharedRead { request, context, reader, shard, read, view, credit: INITIAL_CREDIT })
+    }
+
+    fn get(&mut self, body: &Bytes) -> Option<Bytes> {
+        let key = key_of(body)?;
+        self.request.check_raw_request(&self.context, "", [&key]).ok()?;
+        self.request.check_keys(&self.read, [&key]).ok()?;
+        self.get_from_row_cache(&key).or_else(|| self.get_from_block_cache(&key))
+    }
+
+    fn get_from_row_cache(&mut self, key: &[u8]) -> Option<Bytes> {
+        let encode = |row: Row<&[u8]>| {
+            let is_alive = RawValue { value: row.value, expires: row.time, deleted: false }.is_alive(self.reader.now);
+            if is_alive { encode_value(&mut self.request, row.value) } else { None }
+        };
+        match self.reader.mode {
+            RawMode::V2 => self.shard.with_row(&self.read, KeyKind::Raw, &RawMode::V2.prefix(key), encode)?,
+            _ => self.shard.with_row(&self.read, KeyKind::Raw, key, encode)?,
+        }
+    }
+
+    fn get_from_block_cache(&mut self, key: &[u8]) -> Option<Bytes> {
+        if self.credit == 0 {
+            return None;
+        }
+        let result = mvcc::raw::get(&self.view, self.reader, key);
+        self.credit = if result.is_ok() { self.credit + 1 } else { self.credit - 1 };
+        let Some(value) = result.ok()? else {
+            return Some(proto::rpc::encode(&RawGetResponse { not_found: true, ..Default::default() }));
+        };
+        cache_row(&self.shard, &self.read, self.reader, key, &value);
+        encode_value(&mut self.request, &value.value)
+    }
+}
+
+/// Encodes the response for `value`, or returns `None` if the response quota is exhausted.
+fn encode_value(request: &mut Request, value: &[u8]) -> Option<Bytes> {
+    let quota = Some(&request.service.response_quota).filter(|quota| quota.has_space(value.len()))?;
+    request.tracker.keys += 1;
+    request.tracker.bytes += value.len() as u64;
+    let mut response = Vec::with_capacity(bytes_len(VALUE, value));
+    put_bytes(VALUE, value, &mut response);
+    Some(quota.track(response))
+}

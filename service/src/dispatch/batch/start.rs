@@ -1,0 +1,214 @@
+//! Starts the commands of a `BatchCommands` stream: in a group, individually, or on another core.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{CoreId, Instant};
+use bytes::Bytes;
+use executor::Class;
+use futures_util::FutureExt as _;
+use prost::Message as _;
+use proto::shallow::{Command, tag};
+use proto::{kvrpcpb, tikvpb};
+
+use super::stream::Stream;
+use super::{RequestGroup, group_by_context, group_gets};
+use crate::state::intake::{Intake, Received};
+use crate::state::metrics::count;
+use crate::types::response::{encode_region_error, text_error};
+use crate::types::{command, errors, undetermined};
+use shard::{RegionError, RemoteResponse};
+
+/// Maximum number of commands that are routed and grouped together. Clients send as many in one message.
+const SLICE_COMMANDS: usize = 128;
+/// Maximum number of pending pessimistic lock requests per stream.
+const LOCKS_MAX: usize = 16_384;
+/// Maximum delay of the response to `Empty`: one day, which cannot overflow a timer.
+const DELAY_MS_MAX: u64 = 24 * 3600 * 1000;
+
+/// Takes the next commands from `intake`. Starts those for other cores, and raw puts and gets. Appends the remaining
+/// ones, which may take long, to `singles`.
+pub(super) fn start_slice(stream: &Rc<Stream>, intake: &mut Intake, singles: &mut VecDeque<Received>, now: Instant) {
+    let (host, len) = (&stream.service.host, intake.len().min(SLICE_COMMANDS));
+    let (mut puts, mut gets) = (Vec::new(), Vec::new());
+    stream.in_flight.update(|before| before + len);
+    for received in std::iter::from_fn(|| intake.pop()).take(len) {
+        if received.command.tag == tag::PESSIMISTIC_LOCK && !count_lock(stream, &received.command) {
+            continue;
+        }
+        let Some(header) = &received.header else {
+            start_unrouted(stream, received.command);
+            continue;
+        };
+        let group = match (host.route(header.region), received.command.tag) {
+            (core, _) if core != host.core => {
+                start_remote(stream, core, received);
+                continue;
+            }
+            (_, tag::RAW_PUT) => &mut puts,
+            (_, tag::RAW_GET) => &mut gets,
+            _ => {
+                singles.push_back(received);
+                continue;
+            }
+        };
+        if admit(stream, &received, now) {
+            group.reserve(len - group.len());
+            group.push(received);
+        }
+    }
+    let (groups, puts) = group_by_context(puts, body_of);
+    groups.into_iter().for_each(|puts| start_puts(stream, puts));
+    let (groups, gets) = group_gets(gets, body_of);
+    groups.into_iter().for_each(|gets| start_gets(stream, gets));
+    puts.into_iter().chain(gets).for_each(|received| start_local(stream, received));
+}
+
+/// Starts one of the `singles` of [`start_slice`].
+pub(super) fn start_single(stream: &Rc<Stream>, received: Received, now: Instant) {
+    if admit(stream, &received, now) {
+        start_local(stream, received);
+    }
+}
+
+fn body_of(received: &Received) -> Option<&Bytes> {
+    Some(&received.command.body)
+}
+
+/// Returns whether a local command may start. Otherwise responds with the rejection.
+fn admit(stream: &Stream, Received { command, header, arrived }: &Received, now: Instant) -> bool {
+    let header = header.unwrap_or_default();
+    let rejection = stream.service.admission.reject(command.tag, &command.body, &header, *arrived, now);
+    rejection.map(|response| stream.respond(command.id, command.tag, response)).is_none()
+}
+
+/// Counts a pessimistic lock request and returns whether it may start. Otherwise responds with the rejection.
+fn count_lock(stream: &Stream, command: &Command) -> bool {
+    stream.locks.update(|locks| locks + 1);
+    if stream.locks.get() <= LOCKS_MAX {
+        return true;
+    }
+    let reason = "too many requests wait for locks".into();
+    let error = errors::region_error(RegionError::ServerIsBusy { reason, backoff_ms: 100 });
+    stream.respond(command.id, command.tag, encode_region_error(command.tag, &error));
+    false
+}
+
+/// Starts a command that has no region.
+fn start_unrouted(stream: &Rc<Stream>, command: Command) {
+    match command.tag {
+        tag::EMPTY => start_empty(stream, command),
+        tag::GET_HEALTH_FEEDBACK => {
+            let health_feedback = Some(stream.service.health());
+            let response = kvrpcpb::GetHealthFeedbackResponse { health_feedback, ..Default::default() };
+            stream.respond(command.id, command.tag, response.encode_to_vec().into());
+        }
+        tag if command::is_supported(tag) => respond_malformed(stream, &command),
+        // A response without a command tells the client that the command is unsupported.
+        _ => stream.respond(command.id, 0, Bytes::new()),
+    }
+}
+
+fn start_empty(stream: &Rc<Stream>, command: Command) {
+    let request = tikvpb::BatchCommandsEmptyRequest::decode(command.body).unwrap_or_default();
+    let response = tikvpb::BatchCommandsEmptyResponse { test_id: request.test_id }.encode_to_vec();
+    if request.delay_time == 0 {
+        return stream.respond(command.id, tag::EMPTY, response.into());
+    }
+    let number = stream.next_delayed.get();
+    stream.next_delayed.set(number + 1);
+    let weak = Rc::downgrade(stream);
+    let task = executor::spawn_local(Class::Foreground, async move {
+        executor::sleep(Duration::from_millis(request.delay_time.min(DELAY_MS_MAX))).await;
+        if let Some(stream) = weak.upgrade() {
+            stream.delayed.borrow_mut().remove(&number);
+            stream.respond(command.id, tag::EMPTY, response.into());
+        }
+    });
+    stream.delayed.borrow_mut().insert(number, task);
+}
+
+fn respond_malformed(stream: &Stream, command: &Command) {
+    let error = text_error("failed to decode the request".into());
+    stream.respond(command.id, command.tag, encode_region_error(command.tag, &error));
+}
+
+/// Runs a command on this core. No task is spawned if it completes at once, as cached reads do.
+fn start_local(stream: &Rc<Stream>, Received { command, header, arrived }: Received) {
+    let mut work = stream.service.execute(command.tag, command.body.clone(), arrived, None);
+    if let Some(result) = (&mut work).now_or_never() {
+        return finish(stream, command, result, arrived);
+    }
+    let in_flight = stream.service.admission.track(command.tag, &header.unwrap_or_default(), 1);
+    let stream = stream.clone();
+    executor::spawn_local(Class::Foreground, async move {
+        let result = work.await;
+        drop(in_flight);
+        finish(&stream, command, result, arrived);
+    });
+}
+
+/// Runs raw puts on this core as one write, or individually if that write is rejected.
+fn start_puts(stream: &Rc<Stream>, puts: RequestGroup<Received>) {
+    let Received { header, arrived, .. } = puts.requests[0];
+    let in_flight = stream.service.admission.track(tag::RAW_PUT, &header.unwrap_or_default(), puts.requests.len());
+    let stream = stream.clone();
+    executor::spawn_local(Class::Foreground, async move {
+        let response = stream.service.put_group(&puts, |put| &put.command.body, arrived).await;
+        drop(in_flight);
+        for put in puts.requests {
+            match &response {
+                Some(response) => stream.respond(put.command.id, tag::RAW_PUT, response.clone()),
+                None => start_local(&stream, put),
+            }
+        }
+    });
+}
+
+/// Serves raw gets on this core from one snapshot, and the remaining ones individually.
+fn start_gets(stream: &Rc<Stream>, gets: RequestGroup<Received>) {
+    let responses = stream.service.get_group(&gets, |get| &get.command.body, gets.requests[0].arrived);
+    for (get, response) in gets.requests.into_iter().zip(responses) {
+        match response {
+            Some(response) => stream.respond(get.command.id, tag::RAW_GET, response),
+            None => start_local(stream, get),
+        }
+    }
+}
+
+fn start_remote(stream: &Rc<Stream>, core: CoreId, Received { command, arrived, .. }: Received) {
+    count(&stream.service.metrics.hops);
+    let (weak, sent) = (Rc::downgrade(stream), command.clone());
+    let on_response = move |result| {
+        if let Some(stream) = weak.upgrade() {
+            finish(&stream, sent, result, arrived);
+        }
+    };
+    let Command { id, tag, body } = command;
+    let times = shard::RequestTimes { arrived, queued: arrived, deadline: None };
+    if let Err(shard::Overloaded(body)) = stream.service.host.forward(core, (tag, body), times, on_response) {
+        retry(stream, Command { id, tag, body }, arrived);
+    }
+}
+
+fn finish(stream: &Rc<Stream>, command: Command, result: RemoteResponse, arrived: Instant) {
+    match result {
+        RemoteResponse::Bytes(body) => stream.respond(command.id, command.tag, body),
+        RemoteResponse::Undetermined => {
+            stream.respond_with_result(command.id, command.tag, undetermined::response(command.tag))
+        }
+        RemoteResponse::Malformed(_) => respond_malformed(stream, &command),
+        RemoteResponse::NeedsReroute(_) => retry(stream, command, arrived),
+    }
+}
+
+/// Retries a command on the unary path, which waits for a migrating region or a full mailbox.
+fn retry(stream: &Rc<Stream>, command: Command, arrived: Instant) {
+    let stream = stream.clone();
+    executor::spawn_local(Class::Foreground, async move {
+        executor::sleep(Duration::from_millis(1)).await;
+        let Command { id, tag, body } = command;
+        stream.respond_with_result(id, tag, stream.service.call(tag, body, arrived, None).await);
+    });
+}

@@ -1,0 +1,270 @@
+//! The `BatchCommands` stream. A message carries many commands, and their responses are sent in completion order.
+//!
+//! One task reads commands into the stream's [`Intake`] and starts them. It yields regularly, so that the connection
+//! reads more and sends responses. These are queued and sent in batches. No command starts while too many are in flight.
+//! Pending pessimistic lock requests do not count, because they may wait for commits that come later in the stream.
+//! They have a separate limit, above which they are rejected.
+//!
+//! `grpc-timeout` applies to the stream: when it expires, the stream and its commands in flight end. A command's own
+//! deadline is `max_execution_duration_ms` in its context.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use base::Instant;
+use bytes::Bytes;
+use executor::{Notify, Task};
+use proto::rpc::{Code, RawInbound, RawOutbound, Status};
+use proto::shallow::{self, Command, StoreStatus, tag};
+
+use super::start::{start_single, start_slice};
+use crate::TikvService;
+use crate::state::intake::{Intake, Received};
+use crate::state::metrics::count;
+use crate::types::command;
+use crate::types::header::Header;
+use crate::types::response::{encode_region_error, text_error};
+
+/// No more commands start while a stream has this many in flight.
+const IN_FLIGHT_MAX: usize = 4096;
+/// A stream stops reading ahead while this many responses wait for its client.
+const UNSENT_MAX: usize = 1024;
+/// How long a stream starts commands before it yields.
+const RUN_TIME_MAX: Duration = Duration::from_micros(500);
+/// Maximum number of responses per message, as in TiKV.
+const RESPONSES_PER_MESSAGE: usize = 128;
+/// Maximum size of the responses in a message. A single response may exceed it.
+const BYTES_PER_MESSAGE: usize = 1 << 20;
+/// Interval of health feedback on a stream.
+const HEALTH_PERIOD: Duration = Duration::from_secs(1);
+
+/// The state that a stream shares with the tasks of its commands.
+pub(super) struct Stream {
+    pub(super) service: Rc<TikvService>,
+    responses: RefCell<VecDeque<Command>>,
+    response_ready: Notify,
+    capacity_freed: Notify,
+    /// The commands that have left the intake and whose responses have not been sent.
+    pub(super) in_flight: Cell<usize>,
+    /// The pessimistic lock requests among `in_flight` that have no response yet.
+    pub(super) locks: Cell<usize>,
+    is_reading: Cell<bool>,
+    /// Delayed responses to `Empty`. The client chooses the delay, so these tasks are cancelled with the stream.
+    pub(super) delayed: RefCell<BTreeMap<u64, Task<()>>>,
+    pub(super) next_delayed: Cell<u64>,
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        for task in std::mem::take(self.delayed.get_mut()).into_values() {
+            task.cancel();
+        }
+    }
+}
+
+impl Stream {
+    pub(super) fn respond(&self, id: u64, tag: u32, body: Bytes) {
+        self.respond_as(id, tag, tag, body);
+    }
+
+    /// Responds to a command of type `tag` with a response of type `response_tag`.
+    fn respond_as(&self, id: u64, tag: u32, response_tag: u32, body: Bytes) {
+        if tag == tag::PESSIMISTIC_LOCK {
+            self.locks.set(self.locks.get() - 1);
+        }
+        let mut responses = self.responses.borrow_mut();
+        responses.push_back(Command { id, tag: response_tag, body });
+        // The writer waits only after it has emptied the queue.
+        if responses.len() == 1 {
+            self.response_ready.notify();
+        }
+    }
+
+    fn has_capacity(&self) -> bool {
+        self.in_flight.get() - self.locks.get() < IN_FLIGHT_MAX
+    }
+
+    /// Responds with the result of a unary call. `Unavailable` becomes a response without a command (tag 0), which
+    /// client-go treats as a failed call.
+    pub(super) fn respond_with_result(&self, id: u64, tag: u32, result: Result<Bytes, Status>) {
+        match result {
+            Ok(body) => self.respond(id, tag, body),
+            Err(status) if status.code == Code::Unavailable => self.respond_as(id, tag, 0, Bytes::new()),
+            Err(status) => self.respond(id, tag, encode_region_error(tag, &text_error(status.message))),
+        }
+    }
+}
+
+/// Serves one stream until the client closes it and all responses are sent.
+pub(crate) async fn serve(
+    service: Rc<TikvService>,
+    inbound: Box<dyn RawInbound>,
+    outbound: Rc<dyn RawOutbound>,
+) -> Result<(), Status> {
+    let stream = Rc::new(Stream {
+        service,
+        responses: RefCell::default(),
+        response_ready: Notify::new(),
+        capacity_freed: Notify::new(),
+        in_flight: Cell::new(0),
+        locks: Cell::new(0),
+        is_reading: Cell::new(true),
+        delayed: RefCell::default(),
+        next_delayed: Cell::new(0),
+    });
+    let reader = async {
+        let result = read(&stream, inbound).await;
+        stream.is_reading.set(false);
+        stream.response_ready.notify();
+        result
+    };
+    let (read, written) = futures_util::join!(reader, write(&stream, outbound));
+    read.and(written)
+}
+
+/// The receiving side of a stream.
+struct Reader<'a> {
+    stream: &'a Rc<Stream>,
+    inbound: Box<dyn RawInbound>,
+    intake: Intake,
+    /// Local commands of the latest slice that have not started. They count as in flight.
+    singles: VecDeque<Received>,
+    /// How the inbound stream ended. The commands that were read before still run.
+    end: Option<Result<(), Status>>,
+}
+
+async fn read(stream: &Rc<Stream>, inbound: Box<dyn RawInbound>) -> Result<(), Status> {
+    let intake = Intake::new(stream.service.read_ahead.clone());
+    let mut reader = Reader { stream, inbound, intake, singles: VecDeque::new(), end: None };
+    loop {
+        let mut freed = std::pin::pin!(stream.capacity_freed.notified());
+        let step = poll_fn(|cx| match reader.poll(cx) {
+            Poll::Ready(result) => Poll::Ready(Some(result)),
+            Poll::Pending if reader.is_blocked() => freed.as_mut().poll(cx).map(|()| None),
+            Poll::Pending => Poll::Pending,
+        });
+        if let Some(result) = step.await {
+            return result;
+        }
+    }
+}
+
+impl Reader<'_> {
+    /// Reads the available messages, and starts commands for a limited time. Unless [`Reader::is_blocked`], the task is
+    /// woken when there is more to do.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let now = executor::now();
+        let is_drained = self.read_messages(cx, now);
+        self.start_commands(now);
+        if self.intake.is_empty()
+            && self.singles.is_empty()
+            && let Some(result) = self.end.take()
+        {
+            return Poll::Ready(result);
+        }
+        if self.can_start() || (!is_drained && self.can_read()) {
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+
+    fn can_read(&self) -> bool {
+        self.end.is_none() && self.intake.has_space() && self.stream.responses.borrow().len() < UNSENT_MAX
+    }
+
+    fn can_start(&self) -> bool {
+        !self.singles.is_empty() || (!self.intake.is_empty() && self.stream.has_capacity())
+    }
+
+    /// Returns whether the reader waits for responses to be sent.
+    fn is_blocked(&self) -> bool {
+        !self.can_start() && (!self.intake.is_empty() || !self.can_read())
+    }
+
+    /// Returns whether all available messages were read.
+    fn read_messages(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
+        while self.can_read() {
+            match self.inbound.poll_message(cx) {
+                Poll::Pending => return true,
+                Poll::Ready(None) => self.end = Some(Ok(())),
+                Poll::Ready(Some(message)) => {
+                    self.end = message.and_then(|message| self.receive(&message, now)).err().map(Err);
+                }
+            }
+        }
+        false
+    }
+
+    fn receive(&mut self, message: &Bytes, arrived: Instant) -> Result<(), Status> {
+        let service = &self.stream.service;
+        count(&service.metrics.batches);
+        self.intake.push(shallow::batch_commands(message)?, message.len(), |command| {
+            let header = if command::is_supported(command.tag) { Header::parse(&command.body).ok() } else { None };
+            // A message for another cluster closes the stream before any of its commands starts.
+            header.as_ref().map_or(Ok(()), |header| service.check_cluster(header))?;
+            Ok(Received { command, header, arrived })
+        })
+    }
+
+    fn start_commands(&mut self, started: Instant) {
+        let mut now = started;
+        while self.can_start() && now.since(started) < RUN_TIME_MAX {
+            match self.singles.pop_front() {
+                Some(received) => start_single(self.stream, received, now),
+                None => start_slice(self.stream, &mut self.intake, &mut self.singles, now),
+            }
+            if self.can_start() {
+                now = executor::now();
+            }
+        }
+    }
+}
+
+/// Sends responses as they become ready, batching those that are queued.
+async fn write(stream: &Rc<Stream>, outbound: Rc<dyn RawOutbound>) -> Result<(), Status> {
+    let mut health_sent: Option<Instant> = None;
+    loop {
+        let responses = take_responses(stream);
+        if responses.is_empty() {
+            if !stream.is_reading.get() && stream.in_flight.get() == 0 {
+                return Ok(());
+            }
+            stream.response_ready.notified().await;
+            continue;
+        }
+        let now = executor::now();
+        // client-go reads the health feedback from the batch message, not from the `GetHealthFeedback` response in it.
+        let is_requested = responses.iter().any(|response| response.tag == tag::GET_HEALTH_FEEDBACK);
+        let due = is_requested || health_sent.is_none_or(|sent| now.since(sent) >= HEALTH_PERIOD);
+        let status = due.then(|| {
+            health_sent = Some(now);
+            StoreStatus {
+                transport_layer_load: stream.service.transport_load(),
+                health_feedback: stream.service.health(),
+            }
+        });
+        let mut parts = shallow::encode_batch_response(&responses, status.as_ref());
+        count(&stream.service.metrics.batch_responses);
+        poll_fn(|cx| outbound.poll_send_parts(cx, &mut parts)).await?;
+        stream.in_flight.set(stream.in_flight.get() - responses.len());
+        stream.capacity_freed.notify();
+    }
+}
+
+fn take_responses(stream: &Stream) -> Vec<Command> {
+    let mut queue = stream.responses.borrow_mut();
+    let mut bytes = 0;
+    let mut count = 0;
+    for response in queue.iter().take(RESPONSES_PER_MESSAGE) {
+        if count > 0 && bytes + response.body.len() > BYTES_PER_MESSAGE {
+            break;
+        }
+        bytes += response.body.len();
+        count += 1;
+    }
+    queue.drain(..count).collect()
+}

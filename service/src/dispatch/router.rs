@@ -1,0 +1,224 @@
+//! Routes each request to the core of its region.
+//!
+//! ```text
+//!  connection's core                          region's core
+//!  shallow parse ── local region ───────────▶ execute ──▶ response
+//!        └──────── other core: one message ─▶ execute ──▶ one message back
+//! ```
+//!
+//! If the region is migrating between shards, the request is routed again after a short backoff.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{CoreId, Instant};
+use bytes::Bytes;
+use executor::Class;
+use futures_channel::oneshot;
+use futures_util::FutureExt as _;
+use proto::rpc::{LocalFuture, Status};
+use proto::shallow::tag;
+
+use super::batch;
+use crate::TikvService;
+use crate::request::Request;
+use crate::state::metrics::count;
+use crate::types::header::Header;
+use crate::types::response::encode_region_error;
+use crate::types::tracker::Tracker;
+use crate::types::{command, errors, undetermined};
+use shard::{RegionError, RemoteRequest, RemoteResponse, RequestTimes};
+
+/// How long a request is retried while its region migrates or the target mailbox is full.
+const REROUTE_LIMIT: Duration = Duration::from_secs(1);
+
+impl TikvService {
+    /// Serves a request on this core.
+    pub(crate) fn execute(
+        self: &Rc<Self>,
+        tag: u32,
+        body: Bytes,
+        arrived: Instant,
+        deadline: Option<Instant>,
+    ) -> LocalFuture<RemoteResponse> {
+        let tracker = Tracker { arrived, started: arrived, ..Default::default() };
+        let work = super::commands::execute(Request::new(self.clone(), deadline, tracker), tag, body);
+        if command::must_finish(tag) { Box::pin(executor::spawn_local(Class::Foreground, work)) } else { work }
+    }
+
+    /// Admits and serves a request on this core.
+    async fn serve(self: &Rc<Self>, tag: u32, body: Bytes, header: &Header, times: RequestTimes) -> RemoteResponse {
+        let now = executor::now();
+        if let Some(rejection) = self.admission.reject(tag, &body, header, times.queued, now) {
+            return RemoteResponse::Bytes(rejection);
+        }
+        if tag == tag::RAW_GET
+            && !is_expired(&times, now)
+            && let Some(get) = batch::RequestGroup::of_one(&body)
+            && let Some(Some(response)) = self.get_group(&get, |body| body, times.arrived).pop()
+        {
+            return RemoteResponse::Bytes(response);
+        }
+        let mut work = self.execute(tag, body, times.arrived, times.deadline);
+        if let Some(response) = (&mut work).now_or_never() {
+            return response;
+        }
+        let _in_flight = self.admission.track(tag, header, 1);
+        work.await
+    }
+
+    /// Like [`TikvService::route`], for a request that has not waited for a core since it `arrived`.
+    pub(crate) async fn call(
+        self: &Rc<Self>,
+        tag: u32,
+        body: Bytes,
+        arrived: Instant,
+        deadline: Option<Instant>,
+    ) -> Result<Bytes, Status> {
+        let header = parse_header(&body)?;
+        self.route(tag, body, &header, RequestTimes { arrived, queued: executor::now(), deadline }).await
+    }
+
+    /// Sends a request to the core of its region and returns the response, retrying while the region migrates.
+    pub(crate) async fn route(
+        self: &Rc<Self>,
+        tag: u32,
+        body: Bytes,
+        header: &Header,
+        mut times: RequestTimes,
+    ) -> Result<Bytes, Status> {
+        let (region, RequestTimes { arrived, deadline, .. }) = (header.region, times);
+        let mut backoff = Duration::from_millis(1);
+        loop {
+            let core = self.host.route(region);
+            let mut is_full = false;
+            let result = if core == self.host.core {
+                self.serve(tag, body.clone(), header, times).await
+            } else {
+                count(&self.metrics.hops);
+                let (sender, receiver) = oneshot::channel();
+                // The send fails if the client has disconnected.
+                let on_response = |result| drop(sender.send(result));
+                match self.host.forward(core, (tag, body.clone()), times, on_response) {
+                    // A core that has stopped may have executed the request.
+                    Ok(()) => receiver.await.unwrap_or(RemoteResponse::Undetermined),
+                    Err(_full) => {
+                        is_full = true;
+                        RemoteResponse::NeedsReroute(region)
+                    }
+                }
+            };
+            match result {
+                RemoteResponse::Bytes(response) => return Ok(response),
+                RemoteResponse::Undetermined => return undetermined::response(tag),
+                RemoteResponse::Malformed(reason) => return Err(Status::internal(format!("request: {reason}"))),
+                RemoteResponse::NeedsReroute(_) => {}
+            }
+            let now = executor::now();
+            let is_expired = deadline.is_some_and(|deadline| now + backoff >= deadline);
+            if is_expired || now.since(arrived) >= REROUTE_LIMIT {
+                let error = if is_expired {
+                    RegionError::DeadlineExceeded
+                } else if self.host.node.mailboxes[usize::from(core.0)].is_closed() {
+                    RegionError::RegionNotFound(region)
+                } else if is_full {
+                    RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 50 }
+                } else {
+                    // Clients retry `NotLeader`, whereas some pass `ServerIsBusy` on to the application.
+                    RegionError::NotLeader { region, leader: None }
+                };
+                return Ok(encode_region_error(tag, &errors::region_error(error)));
+            }
+            count(&self.metrics.retries);
+            executor::sleep(backoff).await;
+            times.queued = executor::now();
+            backoff = (backoff * 2).min(Duration::from_millis(20));
+        }
+    }
+}
+
+pub(crate) fn parse_header(body: &Bytes) -> Result<Header, Status> {
+    Header::parse(body).map_err(|error| Status::internal(format!("request: {error}")))
+}
+
+/// A group of gets never waits, so it can serve any get whose deadline has not passed.
+fn is_expired(times: &RequestTimes, now: Instant) -> bool {
+    times.deadline.is_some_and(|deadline| now >= deadline)
+}
+
+/// A request from another core, with its header.
+type Remote = (RemoteRequest, Header);
+
+/// Serves requests that another core sent.
+pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<RemoteRequest>) {
+    let (now, len) = (executor::now(), requests.len());
+    let (mut puts, mut gets, mut singles) = (Vec::new(), Vec::new(), Vec::new());
+    for request in requests {
+        // The sending core has parsed the header, so this cannot fail.
+        let header = Header::parse(&request.body).unwrap_or_default();
+        let group = match request.tag {
+            tag::RAW_PUT if request.times.deadline.is_none() => &mut puts,
+            tag::RAW_GET if !is_expired(&request.times, now) => &mut gets,
+            _ => &mut singles,
+        };
+        group.reserve(len - group.len());
+        group.push((request, header));
+    }
+    puts.retain(|put| admit_remote(service, from, put, now));
+    gets.retain(|get| admit_remote(service, from, get, now));
+    let (groups, puts) = batch::group_by_context(puts, |(put, _)| Some(&put.body));
+    groups.into_iter().for_each(|puts| serve_puts(service, from, puts));
+    let (groups, gets) = batch::group_gets(gets, |(get, _)| Some(&get.body));
+    groups.into_iter().for_each(|gets| serve_gets(service, from, gets));
+    puts.into_iter().chain(gets).for_each(|request| serve_single(service, from, request));
+    for request in singles {
+        if admit_remote(service, from, &request, executor::now()) {
+            serve_single(service, from, request);
+        }
+    }
+}
+
+/// Returns whether a request may start. Otherwise responds with the rejection.
+fn admit_remote(service: &TikvService, from: CoreId, (request, header): &Remote, now: Instant) -> bool {
+    let rejection = service.admission.reject(request.tag, &request.body, header, request.times.queued, now);
+    rejection.map(|response| service.host.reply(from, request.token, RemoteResponse::Bytes(response))).is_none()
+}
+
+fn serve_puts(service: &Rc<TikvService>, from: CoreId, puts: batch::RequestGroup<Remote>) {
+    let (first, header) = &puts.requests[0];
+    let (arrived, in_flight) = (first.times.arrived, service.admission.track(first.tag, header, puts.requests.len()));
+    let service = service.clone();
+    executor::spawn_local(Class::Foreground, async move {
+        let response = service.put_group(&puts, |(put, _)| &put.body, arrived).await;
+        drop(in_flight);
+        for put in puts.requests {
+            match &response {
+                Some(response) => service.host.reply(from, put.0.token, RemoteResponse::Bytes(response.clone())),
+                None => serve_single(&service, from, put),
+            }
+        }
+    });
+}
+
+fn serve_gets(service: &Rc<TikvService>, from: CoreId, gets: batch::RequestGroup<Remote>) {
+    let responses = service.get_group(&gets, |(get, _)| &get.body, gets.requests[0].0.times.arrived);
+    for (get, response) in gets.requests.into_iter().zip(responses) {
+        match response {
+            Some(response) => service.host.reply(from, get.0.token, RemoteResponse::Bytes(response)),
+            None => serve_single(service, from, get),
+        }
+    }
+}
+
+fn serve_single(service: &Rc<TikvService>, from: CoreId, (RemoteRequest { token, tag, times, body }, header): Remote) {
+    let mut work = service.execute(tag, body, times.arrived, times.deadline);
+    if let Some(response) = (&mut work).now_or_never() {
+        return service.host.reply(from, token, response);
+    }
+    let (service, in_flight) = (service.clone(), service.admission.track(tag, &header, 1));
+    executor::spawn_local(Class::Foreground, async move {
+        let response = work.await;
+        drop(in_flight);
+        service.host.reply(from, token, response);
+    });
+}

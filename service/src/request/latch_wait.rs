@@ -1,0 +1,47 @@
+//! Waiting for latches. A waiter checks its region again whenever the region's status changes, because the latch holder
+//! may stay blocked for a while after this peer has stopped serving.
+
+use std::pin::pin;
+
+use base::RegionId;
+use futures_util::FutureExt as _;
+use proto::kvrpcpb::Context;
+
+use crate::request::Request;
+use crate::types::response::Outcome;
+use crate::types::stage::Stage;
+use shard::LatchGuard;
+
+impl Request {
+    /// Waits for the latches of `keys`. While it waits, it fails if this peer can no longer serve the region as leader.
+    pub(crate) async fn latch<'k>(
+        &mut self,
+        context: &Context,
+        keys: impl IntoIterator<Item = &'k [u8]>,
+    ) -> Outcome<LatchGuard> {
+        let latches = self.service.host.latches.clone();
+        let mut acquire = pin!(latches.lock(keys).fuse());
+        if let Some(latched) = acquire.as_mut().now_or_never() {
+            return Ok(latched);
+        }
+        let since = executor::now();
+        let latched = loop {
+            let mut region_changed = pin!(self.region_changed(context).fuse());
+            futures_util::select_biased! {
+                latched = acquire => break Ok(latched),
+                result = region_changed => if let Err(error) = result { break Err(error) },
+            }
+        };
+        self.tracker.record_wait(Stage::LatchWait, since);
+        latched
+    }
+
+    /// Checks that this peer serves the region of `context`, then waits until the region's status changes.
+    async fn region_changed(&mut self, context: &Context) -> Outcome<()> {
+        let (shard, region) = (self.shard(context)?, RegionId(context.region_id));
+        let status = shard.region_status(region);
+        self.leader_snapshot(context).await?;
+        shard.wait_for_status_change(region, status).await;
+        Ok(())
+    }
+}

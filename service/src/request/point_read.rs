@@ -1,0 +1,89 @@
+//! Point reads of the engine. They run on the core, which loads missing blocks through its ring if they are few, and
+//! otherwise in the blocking pool.
+
+use std::sync::Arc;
+
+use executor::Class;
+use mvcc::ReadError;
+
+use crate::request::{Request, region_view};
+use crate::types::response::Outcome;
+use crate::types::stage::Stage;
+use engine::{RegionView, Tier};
+use shard::RegionRead;
+
+/// Maximum number of keys in a read that shares a pool job with other reads. A longer read would delay them.
+const BATCHED_KEYS_MAX: usize = 4;
+
+/// Maximum number of blocks that a read loads through the ring. It starts again after each.
+const LOADS_MAX: usize = 6;
+
+impl Request {
+    /// Runs a read of `keys` keys, repeating it on the same snapshot after a cache miss. A result over the memory quota
+    /// (`bytes` measures it) is dropped, and read again when the quota allows.
+    pub(crate) async fn point_read<T: Send + 'static>(
+        &mut self,
+        read: &RegionRead,
+        keys: usize,
+        bytes: fn(&T) -> usize,
+        work: impl Fn(&RegionView) -> Result<T, ReadError> + Send + Sync + 'static,
+    ) -> Outcome<T> {
+        let view = region_view(read, Tier::Cache);
+        let mut loads_left = if keys <= BATCHED_KEYS_MAX { LOADS_MAX } else { 0 };
+        let cached = loop {
+            let (cached, missed) = engine::rocks::attempt(|| work(&view));
+            if !matches!(cached, Err(ReadError::NotCached)) {
+                break cached;
+            }
+            self.record_cache_miss();
+            let Some(block) = missed.filter(|_| loads_left > 0) else { break cached };
+            loads_left -= 1;
+            let since = executor::now();
+            let is_loaded = Box::pin(block.load()).await;
+            self.tracker.record_wait(Stage::CacheMiss, since);
+            if !is_loaded {
+                break cached;
+            }
+        };
+        // The size of the result, if that is known and exceeded the quota.
+        let mut needed = 0;
+        match cached {
+            Err(ReadError::NotCached) => {}
+            Ok(found) if !self.service.response_quota.has_space(bytes(&found)) => needed = bytes(&found),
+            other => return Ok(other?),
+        }
+        let (work, view) = (Arc::new(work), view.with_tier(Tier::Disk));
+        loop {
+            if needed > 0 {
+                self.wait_for_quota().await?;
+                // Reserve before reading: when the quota frees up, many requests wake at once.
+                self.service.response_quota.reserve(&mut self.reservation, needed as u64);
+            }
+            let (work_copy, view) = (work.clone(), view.clone());
+            let (job, since) = (move || work_copy(&view), executor::now());
+            let found = if keys <= BATCHED_KEYS_MAX {
+                executor::blocking_read(job).await?
+            } else {
+                executor::blocking(Class::Foreground, job).await?
+            };
+            if needed == 0 {
+                self.tracker.record_wait(Stage::CacheMiss, since);
+            }
+            // A repeated read of the same snapshot has the same size, which is already reserved.
+            if needed > 0 || self.service.response_quota.has_space(bytes(&found)) {
+                return Ok(found);
+            }
+            needed = bytes(&found);
+        }
+    }
+
+    /// [`Request::point_read`] for one key.
+    pub(crate) fn point_get<T: Send + 'static>(
+        &mut self,
+        read: &RegionRead,
+        bytes: fn(&T) -> usize,
+        work: impl Fn(&RegionView) -> Result<T, ReadError> + Send + Sync + 'static,
+    ) -> impl Future<Output = Outcome<T>> {
+        self.point_read(read, 1, bytes, work)
+    }
+}

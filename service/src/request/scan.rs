@@ -1,0 +1,243 @@
+//! Runs scans in slices of a bounded number of entries and bytes, on the core or on the blocking pool.
+
+use std::rc::Rc;
+
+use executor::Class;
+use mvcc::raw::{ScanState, Step};
+use mvcc::txn::command::{Flashback, StartTsSearch};
+use mvcc::txn::{LockScan, Scan, TimeStamp, TxnError};
+use mvcc::{ReadError, ReadView};
+
+use crate::TikvService;
+use crate::request::{Request, region_view};
+use crate::types::memory_quota::Reservation;
+use crate::types::response::Outcome;
+use crate::types::stage::Stage;
+use engine::{RegionView, Tier};
+use shard::RegionRead;
+
+type Cursors = mvcc::Cursors<<RegionView as ReadView>::Cursor>;
+
+/// Entries that a scan visits before it yields. With large entries it yields after 128 KiB.
+pub(crate) const SCAN_SLICE: usize = 256;
+
+/// Entries per slice on the core after the first slice. With `SCAN_SLICE` entries, a scan would take several times the
+/// CPU share of its scheduling class, `Class::Scan`.
+const LONG_SCAN_SLICE: usize = 64;
+
+/// Bytes that a scan collects in the blocking pool before it returns to its core to reserve more quota.
+const BYTES_PER_POOL_JOB: u64 = 1 << 20;
+
+/// A scan is short for about this many times `SCAN_SLICE` entries, and until it has collected `SHORT_SCAN_BYTES`. Short
+/// scans run on the core and fill the block cache, because they are often repeated. A long one would evict useful blocks.
+const SHORT_SCAN_SLICES: usize = 16;
+const SHORT_SCAN_BYTES: u64 = 1 << 20;
+
+impl Request {
+    /// Runs `scan` to completion: on the core while it is short and in memory, otherwise in the blocking pool.
+    ///
+    /// `before` is the size of the results that earlier scans of the same request have collected.
+    pub(crate) async fn run_scan<W: Scanner>(&mut self, read: &RegionRead, mut scan: W, before: u64) -> Outcome<W> {
+        // Wait for the quota before collecting anything.
+        self.wait_for_quota().await?;
+        let view = region_view(read, Tier::Cache).fill_cache(read.fills_cache);
+        let mut cursors = Cursors::default();
+        let mut step = scan.step(&view, &mut cursors, SCAN_SLICE);
+        if step == Ok(Step::More) {
+            self.reserve_quota(before + scan.bytes())?;
+            let (service, reservation) = (self.service.clone(), std::mem::take(&mut self.reservation));
+            let rest = ShortScan { service, reservation, view: view.clone(), cursors, scan, before };
+            (scan, self.reservation, step) = executor::spawn_local(Class::Scan, rest.run()).await?;
+        }
+        match step {
+            Ok(Step::Done) => self.reserve_quota(before + scan.bytes())?,
+            Ok(Step::More) => scan = self.scan_in_pool(view, scan, before, false, None).await?,
+            Err(ReadError::NotCached) => {
+                self.record_cache_miss();
+                scan = self.scan_in_pool(view, scan, before, read.fills_cache, Some(executor::now())).await?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        self.tracker.entries_visited += scan.entries_visited();
+        Ok(scan)
+    }
+
+    /// Completes `scan` in the blocking pool. Only the first job, which is as long as a short scan, may fill the cache.
+    /// After a cache miss at `missed_at`, that job counts as the wait for the missing blocks.
+    async fn scan_in_pool<W: Scanner>(
+        &mut self,
+        view: RegionView,
+        mut scan: W,
+        before: u64,
+        mut fills_cache: bool,
+        mut missed_at: Option<base::Instant>,
+    ) -> Outcome<W> {
+        let view = view.with_tier(Tier::Disk);
+        let mut slices = SHORT_SCAN_SLICES;
+        loop {
+            self.wait_for_quota().await?;
+            // Reserve before reading: many scans may be queued for the pool.
+            self.reserve_quota(before + scan.bytes() + BYTES_PER_POOL_JOB)?;
+            let view = view.clone().fill_cache(fills_cache);
+            let work = move || {
+                let (enough, mut cursors) = (scan.bytes() + BYTES_PER_POOL_JOB, Cursors::default());
+                for _ in 0..slices {
+                    let step = scan.step(&view, &mut cursors, SCAN_SLICE)?;
+                    if step == Step::Done || scan.bytes() >= enough {
+                        return Ok::<_, ReadError>((scan, step));
+                    }
+                    executor::yield_cpu();
+                }
+                Ok((scan, Step::More))
+            };
+            (fills_cache, slices) = (false, usize::MAX);
+            let step;
+            (scan, step) = executor::blocking(Class::Scan, work).await?;
+            if let Some(since) = missed_at.take() {
+                self.tracker.record_wait(Stage::CacheMiss, since);
+            }
+            if step == Step::Done {
+                return Ok(scan);
+            }
+        }
+    }
+}
+
+/// A scan after its first slice. One task runs it within the CPU share of the scan class, and holds the request's
+/// reservation meanwhile.
+struct ShortScan<W> {
+    service: Rc<TikvService>,
+    reservation: Reservation,
+    view: RegionView,
+    cursors: Cursors,
+    scan: W,
+    before: u64,
+}
+
+impl<W: Scanner> ShortScan<W> {
+    /// Runs slices until the scan is complete, fails or turns out to be long. Also returns the last slice's result.
+    async fn run(mut self) -> Outcome<(W, Reservation, Result<Step, ReadError>)> {
+        let (quota, mut step) = (&self.service.response_quota, Ok(Step::More));
+        for _ in 0..SHORT_SCAN_SLICES * SCAN_SLICE / LONG_SCAN_SLICE {
+            quota.wait(&mut self.reservation).await?;
+            step = self.scan.step(&self.view, &mut self.cursors, LONG_SCAN_SLICE);
+            quota.reserve(&mut self.reservation, self.before + self.scan.bytes());
+            if step != Ok(Step::More) || self.scan.bytes() >= SHORT_SCAN_BYTES {
+                break;
+            }
+            executor::yield_now().await;
+        }
+        Ok((self.scan, self.reservation, step))
+    }
+}
+
+/// A resumable scan. It holds no snapshot between steps.
+pub(crate) trait Scanner: Send + 'static {
+    /// Visits about `entries` entries of `view`. It may keep cursors for the next step on the same view.
+    fn step(&mut self, view: &RegionView, cursors: &mut Cursors, entries: usize) -> Result<Step, ReadError>;
+    /// Returns the size of the keys and values collected so far, or 0 if the scan collects none.
+    fn bytes(&self) -> u64 {
+        0
+    }
+    /// Returns the number of entries visited so far, or 0 if the scan does not count them.
+    fn entries_visited(&self) -> u64 {
+        0
+    }
+}
+
+impl Scanner for ScanState {
+    fn step(&mut self, view: &RegionView, cursors: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
+        self.step_with(view, cursors, entries)
+    }
+
+    fn bytes(&self) -> u64 {
+        ScanState::bytes(self)
+    }
+
+    fn entries_visited(&self) -> u64 {
+        ScanState::entries_visited(self)
+    }
+}
+
+/// A transactional scan, which stops at its first error.
+pub(crate) struct TxnScanner {
+    pub(crate) scan: Scan,
+    pub(crate) error: Option<TxnError>,
+}
+
+impl Scanner for TxnScanner {
+    fn step(&mut self, view: &RegionView, cursors: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
+        match self.scan.step_with(view, cursors, entries as u64) {
+            Ok(step) => Ok(step),
+            Err(TxnError::Read(error)) => Err(error),
+            Err(error) => {
+                self.error = Some(error);
+                Ok(Step::Done)
+            }
+        }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.scan.stats().bytes
+    }
+
+    fn entries_visited(&self) -> u64 {
+        self.scan.stats().entries_visited
+    }
+}
+
+impl Scanner for LockScan {
+    fn step(&mut self, view: &RegionView, _: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
+        LockScan::step(self, view, entries as u64)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.buffered() as u64 * LOCK_BYTES
+    }
+
+    fn entries_visited(&self) -> u64 {
+        LockScan::entries_visited(self)
+    }
+}
+
+/// The approximate size of a collected lock.
+const LOCK_BYTES: u64 = 512;
+
+/// Finds the oldest transaction with a prewrite lock, without collecting the locks.
+pub(crate) struct OldestLock {
+    pub(crate) scan: LockScan,
+    pub(crate) start_ts: TimeStamp,
+}
+
+impl Scanner for OldestLock {
+    fn step(&mut self, view: &RegionView, _: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
+        let step = self.scan.step(view, entries as u64);
+        let prewritten = self.scan.drain().filter(|lock| !lock.is_pessimistic() && !lock.is_shared);
+        self.start_ts = prewritten.fold(self.start_ts, |oldest, lock| oldest.min(lock.start_ts));
+        step
+    }
+
+    fn entries_visited(&self) -> u64 {
+        self.scan.entries_visited()
+    }
+}
+
+impl Scanner for StartTsSearch {
+    fn step(&mut self, view: &RegionView, _: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
+        StartTsSearch::step(self, view, entries as u64)
+    }
+}
+
+impl Scanner for Flashback {
+    fn step(&mut self, view: &RegionView, _: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
+        Flashback::step(self, view, entries as u64)
+    }
+
+    fn bytes(&self) -> u64 {
+        Flashback::bytes(self)
+    }
+
+    fn entries_visited(&self) -> u64 {
+        Flashback::entries_visited(self)
+    }
+}

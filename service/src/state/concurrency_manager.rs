@@ -1,0 +1,202 @@
+//! One core's `max_ts` and the memory locks of async commit and 1PC prewrites in flight. As in TiKV's concurrency
+//! manager, a memory lock shows a prewrite to readers until it is applied. It is not an in-memory pessimistic lock.
+//!
+//! A region may have been read above this core's `max_ts`: on another node, on another core, or in a region that was
+//! merged into it. When the core starts to serve a region, it therefore *invalidates* `max_ts` for that region
+//! ([`CoreHost::invalidate_timestamps`]). It then *syncs* `max_ts`: it raises it to a fresh PD timestamp, which is
+//! above all completed reads. Until then, async commit and 1PC wait in that region only. The child of a split holds an
+//! election, so it also waits for a timestamp.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::{CoreId, Instant, RegionId};
+use bytes::Bytes;
+use mvcc::txn::{Lock, MemoryLocks, ReadOptions, TimeStamp, TxnError};
+
+use crate::TikvService;
+use shard::{CoordinatorMessage, CoreHost, InjectedBug, RegionError, Shard, reply};
+
+/// How long a request waits for a timestamp. This covers a PD restart or leader transfer, which matters because some
+/// clients pass `ServerIsBusy` on to the application.
+pub(crate) const PD_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a stale read waits for PD. Its client has a quick alternative: an ordinary read at the leader.
+const STALE_READ_PD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Pause after a failed attempt to sync `max_ts` in the background.
+const SYNC_PAUSE: Duration = Duration::from_millis(200);
+
+/// How far a client's timestamp may be ahead of PD's clock (`max-ts.max-drift`).
+const DRIFT_MS_MAX: u64 = 60_000;
+
+#[derive(Default)]
+pub(crate) struct ConcurrencyManager {
+    locks: RefCell<MemoryLocks>,
+    /// The [`CoreHost::ts_generation`], which counts the invalidations, at the start of the last successful sync.
+    synced_generation: Cell<Option<u64>>,
+    /// The newest timestamp received from PD, and when it arrived.
+    newest: Cell<Option<(TimeStamp, Instant)>>,
+}
+
+/// Removes its memory locks on drop.
+pub(crate) struct MemoryLockGuard<'a> {
+    manager: &'a ConcurrencyManager,
+    keys: Vec<Bytes>,
+}
+
+impl Drop for MemoryLockGuard<'_> {
+    fn drop(&mut self) {
+        self.manager.locks.borrow_mut().remove(&self.keys);
+    }
+}
+
+impl ConcurrencyManager {
+    /// Raises `max_ts` for a read at `ts`. The reader must check the memory locks and take its snapshot with no await
+    /// in between.
+    pub(crate) fn update_max_ts(&self, ts: TimeStamp) {
+        self.locks.borrow_mut().update_max_ts(ts);
+    }
+
+    /// Fails if a memory lock blocks a read of `key`.
+    pub(crate) fn check(&self, key: &Bytes, options: &ReadOptions) -> Result<(), TxnError> {
+        self.locks.borrow().check(key, options)
+    }
+
+    /// Fails if a memory lock blocks a read of the encoded range `[start, end)`.
+    pub(crate) fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<(), TxnError> {
+        self.locks.borrow().check_range(start, end, options)
+    }
+
+    /// Fails if a lock scan would miss a lock that is still being written.
+    pub(crate) fn check_scan_lock(&self, start: &[u8], end: &[u8], max: TimeStamp) -> Result<(), TxnError> {
+        self.locks.borrow().check_scan_lock(start, end, max)
+    }
+
+    /// Returns the lowest `start_ts` of the memory locks in the encoded range `[start, end)`.
+    pub(crate) fn min_lock_ts(&self, start: &[u8], end: &[u8]) -> Option<TimeStamp> {
+        self.locks.borrow().min_start_ts(start, end)
+    }
+
+    /// Returns the highest timestamp of any read.
+    pub(crate) fn max_ts(&self) -> TimeStamp {
+        self.locks.borrow().max_ts()
+    }
+
+    /// Returns the number of memory locks.
+    pub(crate) fn len(&self) -> usize {
+        self.locks.borrow().len()
+    }
+
+    /// Makes `locks` visible to readers until the guard is dropped.
+    pub(crate) fn insert_locks(&self, locks: &[(Bytes, Lock)]) -> MemoryLockGuard<'_> {
+        self.locks.borrow_mut().insert(locks);
+        MemoryLockGuard { manager: self, keys: locks.iter().map(|(key, _)| key.clone()).collect() }
+    }
+
+    /// Returns whether `max_ts` covers all reads that `region` has served elsewhere.
+    pub(crate) fn is_synced(&self, host: &CoreHost, region: RegionId) -> bool {
+        self.synced_generation.get().is_some_and(|generation| host.is_ts_valid(generation, region))
+    }
+
+    /// Waits until [`is_synced`](Self::is_synced), or until the local peer is not the leader: `NotLeader` needs no PD.
+    /// The caller must check `is_synced` before it uses `max_ts`. Fails if PD does not respond in time.
+    pub(crate) async fn sync(&self, host: &CoreHost, region: RegionId) -> Result<(), RegionError> {
+        let started = executor::now();
+        let is_leader = |shard: Rc<Shard>| shard.is_leader(region);
+        while !self.is_synced(host, region) && host.local(region).is_ok_and(is_leader) {
+            let left = PD_TIMEOUT.saturating_sub(executor::now().since(started));
+            self.sync_once(host, left).await.map_err(|_| RegionError::MaxTimestampNotSynced(region))?;
+        }
+        Ok(())
+    }
+
+    /// Raises `max_ts` to a fresh timestamp, which covers every invalidation before this call.
+    async fn sync_once(&self, host: &CoreHost, wait: Duration) -> Result<(), String> {
+        let generation = host.ts_generation();
+        self.update_max_ts(self.fetch(host, wait).await?);
+        self.synced_generation.set(self.synced_generation.get().max(Some(generation)));
+        Ok(())
+    }
+
+    /// Returns the newest known PD timestamp, fetching one if it is below `wanted`. Does not raise `max_ts`.
+    pub(crate) async fn newest_pd_ts(&self, host: &CoreHost, wanted: TimeStamp) -> Result<TimeStamp, String> {
+        match self.newest.get() {
+            Some((newest, _)) if newest >= wanted => Ok(newest),
+            _ => self.fetch(host, STALE_READ_PD_TIMEOUT).await,
+        }
+    }
+
+    /// Records a timestamp that has just come from PD.
+    pub(crate) fn record_pd_ts(&self, ts: TimeStamp) {
+        if self.newest.get().is_none_or(|(newest, _)| newest < ts) {
+            self.newest.set(Some((ts, executor::now())));
+        }
+    }
+
+    /// Checks that a client's timestamp is plausible. One far in the future would force all commits above it.
+    pub(crate) async fn validate_ts(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
+        // A timestamp that does not raise `max_ts` needs no check against PD.
+        if ts.is_max() || ts <= self.max_ts() || self.is_plausible(ts) {
+            return Ok(());
+        }
+        self.fetch(host, PD_TIMEOUT).await.map_err(busy)?;
+        if self.is_plausible(ts) { Ok(()) } else { Err(RegionError::InvalidMaxTs(ts.0)) }
+    }
+
+    /// Waits until PD has allocated `ts` or a later timestamp, so that no other transaction can get `ts`. Timestamps up
+    /// to `max_ts` count as allocated. Fails with `ServerIsBusy` after [`PD_TIMEOUT`].
+    pub(crate) async fn wait_until_allocated(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
+        let started = executor::now();
+        while self.max_ts() < ts {
+            let left = PD_TIMEOUT.saturating_sub(executor::now().since(started));
+            let allocated = self.fetch(host, left).await.map_err(busy)?;
+            self.update_max_ts(allocated);
+            // Usually `ts` was PD's next timestamp, and the sleep is zero.
+            let ahead = Duration::from_millis(ts.millis().saturating_sub(allocated.millis()));
+            executor::sleep(ahead.min(left)).await;
+        }
+        Ok(())
+    }
+
+    /// Returns whether `ts` is within the allowed drift of PD's clock, as estimated from its last timestamp.
+    pub(crate) fn is_plausible(&self, ts: TimeStamp) -> bool {
+        self.newest.get().is_some_and(|(newest, at)| {
+            let since = executor::now().since(at).as_millis() as u64;
+            ts.millis() <= newest.millis().saturating_add(since).saturating_add(DRIFT_MS_MAX)
+        })
+    }
+
+    /// Fetches a timestamp from PD, waiting for at most `wait`.
+    pub(crate) async fn fetch(&self, host: &CoreHost, wait: Duration) -> Result<TimeStamp, String> {
+        let (reply, receiver) = reply();
+        host.control(CoreId(0), CoordinatorMessage::Timestamps { count: 1, reply });
+        let response = executor::timeout(wait, receiver.wait()).await;
+        let response = response.map_err(|_| "PD did not respond in time".to_owned())?;
+        let ts = TimeStamp(response.ok_or_else(|| "the node is shutting down".to_owned())??);
+        self.record_pd_ts(ts);
+        Ok(ts)
+    }
+}
+
+impl TikvService {
+    /// Syncs `max_ts` after each invalidation, so that a region's first async commit need not wait for PD.
+    pub async fn keep_max_ts_synced(self: Rc<Self>) {
+        let (concurrency, host) = (&self.concurrency, &self.host);
+        if host.shards().iter().any(|shard| shard.ctx.config.is_injected(InjectedBug::MaxTsNotSynced)) {
+            return;
+        }
+        loop {
+            if concurrency.synced_generation.get() == Some(host.ts_generation()) {
+                host.ts_invalidated.notified().await;
+            } else if concurrency.sync_once(host, PD_TIMEOUT).await.is_err() {
+                executor::sleep(SYNC_PAUSE).await;
+            }
+        }
+    }
+}
+
+pub(crate) fn busy(reason: String) -> RegionError {
+    RegionError::ServerIsBusy { reason: format!("timestamps: {reason}"), backoff_ms: 100 }
+}

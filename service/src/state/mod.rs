@@ -1,0 +1,99 @@
+//! The state of one core's service, which outlives requests. No other core touches it, so it needs no locks.
+
+pub(crate) mod admission;
+pub(crate) mod backup_metrics;
+pub(crate) mod causal_ts;
+pub(crate) mod concurrency_manager;
+pub(crate) mod health;
+pub(crate) mod intake;
+pub(crate) mod metrics;
+pub(crate) mod request_stats;
+pub(crate) mod stale_reads;
+pub(crate) mod time_zone;
+pub(crate) mod waiter_manager;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use mvcc::txn::TxnStatusCache;
+use proto::kvrpcpb;
+use proto::rpc::Status;
+use shard::CoreHost;
+
+use crate::state::admission::Admission;
+use crate::state::causal_ts::CausalTsProvider;
+use crate::state::concurrency_manager::ConcurrencyManager;
+use crate::state::intake::ReadAhead;
+use crate::state::metrics::ServiceMetrics;
+use crate::state::request_stats::RequestStats;
+use crate::state::time_zone::TimeZones;
+use crate::state::waiter_manager::WaiterManager;
+use crate::types::header::Header;
+use crate::types::memory_quota::{RequestQuota, ResponseQuota};
+use backup_metrics::BackupMetrics;
+use stale_reads::StaleReads;
+
+/// TiKV's error text for a request that addresses another cluster.
+pub(crate) const WRONG_CLUSTER: &str = "the cluster id of the request does not match the TiKV cluster";
+
+/// The part of a core's request quota that its streams may additionally read ahead.
+const READ_AHEAD_DIVISOR: u64 = 8;
+
+/// One core's instance of the `tikvpb.Tikv` service.
+pub struct TikvService {
+    pub(crate) host: Rc<CoreHost>,
+    pub(crate) metrics: ServiceMetrics,
+    pub(crate) request_stats: RequestStats,
+    pub(crate) backup: BackupMetrics,
+    pub(crate) admission: Admission,
+    pub(crate) read_ahead: Rc<ReadAhead>,
+    pub(crate) concurrency: ConcurrencyManager,
+    pub(crate) waiters: Rc<WaiterManager>,
+    pub(crate) stale_reads: StaleReads,
+    /// The transaction statuses received through `BroadcastTxnStatus`, if any.
+    pub(crate) txn_statuses: RefCell<Option<Arc<TxnStatusCache>>>,
+    pub(crate) time_zones: TimeZones,
+    pub(crate) causal_ts: CausalTsProvider,
+    pub(crate) response_quota: ResponseQuota,
+    pub(crate) request_quota: RequestQuota,
+}
+
+impl TikvService {
+    /// Creates the service for the core of `host`.
+    pub fn new(host: Rc<CoreHost>, config: &shard::ShardConfig) -> Rc<TikvService> {
+        Rc::new(TikvService {
+            admission: Admission::new(host.node.resources.clone()),
+            read_ahead: ReadAhead::new(config.request_bytes / READ_AHEAD_DIVISOR),
+            host,
+            metrics: ServiceMetrics::default(),
+            request_stats: RequestStats::default(),
+            backup: BackupMetrics::default(),
+            concurrency: ConcurrencyManager::default(),
+            waiters: Rc::default(),
+            stale_reads: StaleReads::default(),
+            txn_statuses: RefCell::default(),
+            time_zones: TimeZones::default(),
+            causal_ts: CausalTsProvider::default(),
+            response_quota: ResponseQuota::new(config.response_bytes),
+            request_quota: RequestQuota::new(config.request_bytes),
+        })
+    }
+
+    /// Adds broadcast transaction statuses to this core's cache.
+    pub fn record_txn_statuses(&self, statuses: &[kvrpcpb::TxnStatus]) {
+        let mut cache = self.txn_statuses.borrow_mut();
+        // Copy on write: reads in progress keep the old cache.
+        let cache = Arc::make_mut(cache.get_or_insert_default());
+        statuses.iter().for_each(|status| cache.update(status));
+    }
+
+    /// Rejects a request that carries another cluster's id.
+    pub(crate) fn check_cluster(&self, header: &Header) -> Result<(), Status> {
+        match header.cluster {
+            0 => Ok(()),
+            id if id == self.host.node.cluster.0 => Ok(()),
+            _ => Err(Status::invalid_argument(WRONG_CLUSTER)),
+        }
+    }
+}

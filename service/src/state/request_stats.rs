@@ -1,0 +1,70 @@
+//! What a core tells PD's console about its requests: their latencies, and where the slowest spent their time.
+
+use std::cell::RefCell;
+
+use proto::corepb;
+use shard::LatencyHistogram;
+
+use super::admission;
+use crate::TikvService;
+use crate::types::command;
+
+/// The slow requests that a core keeps between two reports.
+const SLOW_REQUESTS_MAX: usize = 8;
+
+/// A core's state between two reports.
+#[derive(Default)]
+pub(crate) struct RequestStats {
+    /// Slowest first.
+    slow: RefCell<Vec<corepb::SlowRequest>>,
+    /// The bucket counts of reads and of writes at the last report.
+    reported: RefCell<[Vec<u64>; 2]>,
+}
+
+impl RequestStats {
+    /// Keeps a request that took `total_us` if it is among the slowest. Calls `describe` only then.
+    pub(crate) fn offer(&self, total_us: u64, describe: impl FnOnce() -> corepb::SlowRequest) {
+        let mut slow = self.slow.borrow_mut();
+        let rank = slow.partition_point(|other| other.total_us >= total_us);
+        if rank < SLOW_REQUESTS_MAX {
+            slow.truncate(SLOW_REQUESTS_MAX - 1);
+            slow.insert(rank, describe());
+        }
+    }
+}
+
+impl TikvService {
+    /// Returns the statistics of the requests that have finished since the last call.
+    pub fn take_request_stats(&self) -> corepb::RequestStats {
+        let bounds_us = LatencyHistogram::BOUNDS_MICROS.to_vec();
+        let mut totals = [(); 2].map(|()| vec![0_u64; bounds_us.len() + 1]);
+        for (tag, latencies) in command::tags().zip(self.metrics.latencies_by_command()) {
+            let totals = &mut totals[usize::from(!admission::is_read(tag))];
+            totals.iter_mut().zip(latencies.counts()).for_each(|(total, count)| *total = total.saturating_add(count));
+        }
+        let before = self.request_stats.reported.replace(totals.clone());
+        for (totals, before) in totals.iter_mut().zip(before) {
+            totals.iter_mut().zip(before).for_each(|(total, before)| *total -= before);
+        }
+        let [reads, writes] = totals;
+        corepb::RequestStats { bounds_us, reads, writes, slow_requests: self.request_stats.slow.take() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_slowest_requests_are_described_and_kept() {
+        let (stats, mut described) = (RequestStats::default(), 0);
+        for total_us in [5, 90, 20, 70, 10, 60, 30, 80, 40, 50, 15, 20] {
+            stats.offer(total_us, || {
+                described += 1;
+                corepb::SlowRequest { total_us, ..Default::default() }
+            });
+        }
+        let kept: Vec<u64> = stats.slow.take().iter().map(|request| request.total_us).collect();
+        assert_eq!((kept, described), (vec![90, 80, 70, 60, 50, 40, 30, 20], 10));
+    }
+}
