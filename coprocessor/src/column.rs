@@ -2,24 +2,13 @@
 
 use std::cmp::Ordering;
 
+pub(crate) use crate::types::context::{BYTES_MAX, check_size};
 use crate::types::decimal::DecimalValues;
 use crate::types::{Decimal, Duration, EvalType, FieldType, Json, JsonRef, Str, Time, Vector, VectorRef, number};
-use crate::{Error, EvalContext, Result, code};
-
-/// The most data that one batch may have in a function's result, in a projection or in its encoded form.
-pub(crate) const BYTES_MAX: usize = 256 << 20;
+use crate::{EvalContext, Result};
 
 /// The approximate memory of one value in a column, without its variable-length data.
 pub(crate) const CELL_BYTES: usize = 32;
-
-/// Checks the size of a batch's data while it grows.
-#[inline]
-pub(crate) fn check_size(bytes: usize) -> Result<()> {
-    if bytes > BYTES_MAX {
-        return Err(Error::sql(code::UNKNOWN, "the values computed for one batch of rows exceed 256 MiB"));
-    }
-    Ok(())
-}
 
 /// Values of variable length in one buffer.
 #[derive(Clone, Debug, Default)]

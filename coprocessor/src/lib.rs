@@ -20,7 +20,6 @@ mod analyze;
 mod checksum;
 mod codec;
 pub mod column;
-mod context;
 mod dag;
 mod error;
 mod executors;
@@ -32,7 +31,7 @@ mod parts;
 mod task;
 pub mod types;
 
-pub use context::{EvalContext, Flags};
 pub use error::{Error, Result, code};
 pub use functions::signatures;
 pub use task::{ANALYZE, CHECKSUM, DAG, Task};
+pub use types::context::{EvalContext, Flags};

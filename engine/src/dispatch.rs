@@ -176,6 +176,14 @@ impl Engine {
         dispatch!(self, engine => engine.compact(cf, start, end))
     }
 
+    /// Pauses automatic compactions after a failure on a nearly full disk, and resumes them after a minute or once
+    /// there is space. [`Engine::compact`] still works. Call it every second with new statistics. Blocks.
+    pub fn pause_failing_compactions(&self, stats: &EngineStats) {
+        if let Engine::Rocks(engine) = self {
+            engine.pause_failing_compactions(stats);
+        }
+    }
+
     /// Returns the size on disk of each range of `cf`. Memtables are excluded: the shard tracks unflushed writes.
     pub fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
         dispatch!(self, engine => engine.approximate_bytes(cf, ranges))

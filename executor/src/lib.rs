@@ -1,11 +1,12 @@
 //! Cores, tasks, clocks, sockets, files, mailboxes and the blocking pool. No other crate depends on an async runtime.
 //!
 //! Other crates call plain functions and never see a runtime's types. Thread-local state selects the backend. Each
-//! module imports only those listed below it, except that `runtime::run` starts the facade:
+//! module imports only those listed below it:
 //!
 //! ```text
+//!   run        starting and stopping cores
 //!   facade/    task, time, net, fs, logfile, blocking: the only code that chooses among backends
-//!   runtime/   a core's context, its tasks, the stall watchdog; starting and stopping cores
+//!   runtime/   a core's context, its tasks, the stall watchdog
 //!   backend/   uring    one ring per core for sockets, log files, timers and wake-ups (the default)
 //!              glommio  one glommio executor per core
 //!              epoll    one tokio current-thread runtime per core
@@ -21,6 +22,7 @@
 mod backend;
 mod facade;
 mod pool;
+mod run;
 mod runtime;
 mod sync;
 mod system;
@@ -36,7 +38,7 @@ pub use facade::shutdown::{request_shutdown, shutdown_signal};
 pub use facade::task::{Task, spawn_local, yield_now};
 pub use facade::time::{Clocks, Elapsed, Sleep, clocks, now, sleep, sleep_until, timeout, unix_time};
 pub use facade::{fs, net};
-pub use runtime::run::{StartError, run_cores, run_one};
+pub use run::{StartError, run_cores, run_one};
 pub use runtime::watchdog::STALL_THRESHOLD;
 pub use sync::mailbox::{Closed, Full, MailboxReceiver, MailboxSender, mailbox};
 pub use sync::notify::{Notified, Notify};

@@ -28,3 +28,12 @@ impl<C> Default for Cursors<C> {
         Cursors { entries: None, values: None, finished: Vec::new(), lookahead: None }
     }
 }
+
+/// The result of one step of a scan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The range is exhausted or the limit is reached.
+    Done,
+    /// The scan needs another step.
+    More,
+}

@@ -63,6 +63,14 @@ pub trait ReadView {
     /// Returns a forward-only cursor over the write records of one encoded key. It may seek only to versions of that
     /// key, so the engine can skip SSTs that have none.
     fn versions(&self, encoded: &[u8]) -> Result<Self::Cursor, ReadError> {
-        self.cursor(Cf::Write, encoded, &crate::txn::key::after(encoded))
+        self.cursor(Cf::Write, encoded, &after(encoded))
     }
+}
+
+/// A suffix that sorts after every timestamp.
+pub(super) const PAST_VERSIONS: [u8; size_of::<base::TimeStamp>() + 1] = [0xFF; size_of::<base::TimeStamp>() + 1];
+
+/// Returns a bound above all versions of an encoded key and below the versions of the next key.
+pub fn after(encoded: &[u8]) -> Vec<u8> {
+    [encoded, &PAST_VERSIONS].concat()
 }

@@ -1,7 +1,7 @@
 //! A one-shot HTTP/1.1 client, for tools that query PD's REST API and status pages.
 
 use crate::channel::Transport;
-use crate::plain::HttpResponse;
+use crate::server::plain::HttpResponse;
 use crate::tls::{Alpn, Tls};
 use bytes::Bytes;
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};

@@ -29,14 +29,6 @@ base::metrics! {
     }
 }
 
-base::metrics! {
-    /// The certificate reloads of a process.
-    pub const TLS_RELOAD_METRICS("basalt_net_", []) = |counts: crate::ReloadCounts| {
-        Counter tls_reloads_total "Reloads that installed new certificates." = counts.swapped;
-        Counter tls_reloads_refused_total "Reloads that kept the old certificates: invalid files." = counts.refused;
-    }
-}
-
 pub(crate) fn add(counter: &Cell<u64>, by: u64) {
     counter.set(counter.get().wrapping_add(by));
 }

@@ -1,21 +1,13 @@
 //! The initial state of a peer, as recovered by its shard, and its validation.
 
 use crate::eraftpb::{ConfState, Entry, HardState};
-use crate::log_view::LogView;
+use crate::log_view::{LogPosition, LogView};
 use proto::metapb::{self, PeerRole};
 
 /// The initial truncated index of a new region's log, as in TiKV.
 pub const RAFT_INIT_LOG_INDEX: u64 = 5;
 /// The initial truncated term of a new region's log, as in TiKV.
 pub const RAFT_INIT_LOG_TERM: u64 = 5;
-
-/// The index and term of a log entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the field names say it all")]
-pub struct LogPosition {
-    pub index: u64,
-    pub term: u64,
-}
 
 /// The initial state of a peer.
 #[derive(Clone, Debug)]

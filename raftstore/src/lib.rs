@@ -32,10 +32,9 @@ pub mod unsafe_recovery;
 mod validate;
 
 pub use config::RaftConfig;
-pub use init::{
-    InitError, LogPosition, PeerInit, RAFT_INIT_LOG_INDEX, RAFT_INIT_LOG_TERM, conf_state, initial_hard_state,
-};
+pub use init::{InitError, PeerInit, RAFT_INIT_LOG_INDEX, RAFT_INIT_LOG_TERM, conf_state, initial_hard_state};
 pub use io::{Committed, Effect, Input, RejectReason, Role, RoleKind};
+pub use log_view::LogPosition;
 pub use peer::{Peer, PeerLoad, is_transfer, read_context};
 /// The messages of raft-rs.
 pub use raft_proto::eraftpb;

@@ -12,7 +12,6 @@
 //! `LogTemporarilyUnavailable`. raft-rs retries once the shard has read the entries from its log.
 
 use crate::eraftpb::{ConfState, Entry, HardState, Snapshot};
-use crate::init::LogPosition;
 use prost::Message;
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 use std::cell::RefCell;
@@ -298,3 +297,11 @@ impl Storage for LogView {
 
 #[cfg(test)]
 mod tests;
+
+/// The index and term of a log entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the field names say it all")]
+pub struct LogPosition {
+    pub index: u64,
+    pub term: u64,
+}

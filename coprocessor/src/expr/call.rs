@@ -23,7 +23,7 @@ impl Call {
         Call { field, args, metadata: Bytes::new() }
     }
 
-    pub(super) fn with_metadata(self, metadata: Bytes) -> Call {
+    pub(crate) fn with_metadata(self, metadata: Bytes) -> Call {
         Call { metadata, ..self }
     }
 

@@ -1,10 +1,7 @@
 //! Type-checked expression trees, evaluated over a batch of rows at a time.
 
-mod build;
 mod call;
 mod operand;
-#[cfg(test)]
-pub(crate) mod testing;
 
 pub(crate) use call::{Call, Row, collect};
 pub(crate) use operand::{Input, Operand};

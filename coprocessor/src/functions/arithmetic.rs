@@ -192,7 +192,7 @@ fn mod_decimal(cx: &mut EvalContext, a: Decimal, b: Decimal) -> Result<Option<De
 mod tests {
     use super::Sig::*;
     use crate::Flags;
-    use crate::expr::testing::{call, call_in, context, decimal, field, int, null, real, uint, unsigned};
+    use crate::functions::testing::{call, call_in, context, decimal, field, int, null, real, uint, unsigned};
     use crate::types::{FieldType, SqlType};
 
     fn signed() -> FieldType {

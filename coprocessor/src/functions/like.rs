@@ -36,7 +36,7 @@ mod tests {
     use super::*;
     use crate::column::Value;
     use crate::expr::Input;
-    use crate::expr::testing::{call, context, field, int, null, show, string};
+    use crate::functions::testing::{call, context, field, int, null, show, string};
     use crate::types::{Collation, FieldType, SqlType};
 
     #[test]

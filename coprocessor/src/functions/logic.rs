@@ -138,7 +138,7 @@ impl Truth for Json {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::expr::testing::{call, decimal, int, null, real, string, unsigned};
+    use crate::functions::testing::{call, decimal, int, null, real, string, unsigned};
 
     #[test]
     fn operators_match_tidb() {

@@ -197,7 +197,7 @@ fn format_in_radix(value: i128, radix: u32) -> Str {
 #[cfg(test)]
 mod tests {
     use super::Sig::*;
-    use crate::expr::testing::{call, decimal, field, int, null, real, string, uint};
+    use crate::functions::testing::{call, decimal, field, int, null, real, string, uint};
     use crate::types::SqlType;
 
     #[test]

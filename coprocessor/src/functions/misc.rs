@@ -50,7 +50,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::expr::testing::{call, context, field, null, string};
+    use crate::functions::testing::{call, context, field, null, string};
     use crate::types::SqlType;
 
     #[test]

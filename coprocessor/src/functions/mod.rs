@@ -13,7 +13,10 @@ mod memo;
 mod misc;
 mod regexp;
 mod string;
+#[cfg(test)]
+pub(crate) mod testing;
 mod time;
+mod tree;
 mod vector;
 
 use proto::tipb::ScalarFuncSig as Sig;

@@ -67,7 +67,7 @@ fn cast_as_vector(call: Call) -> Result<Expr> {
 mod tests {
     use super::*;
     use crate::column::Value;
-    use crate::expr::testing::{call, field};
+    use crate::functions::testing::{call, field};
     use crate::types::{FieldType, SqlType};
 
     fn encode(elements: &[f32]) -> Vec<u8> {

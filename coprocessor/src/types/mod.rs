@@ -1,6 +1,7 @@
 //! MySQL's types as TiDB implements them.
 
 pub mod collation;
+pub(crate) mod context;
 pub mod decimal;
 mod field_type;
 pub mod json;

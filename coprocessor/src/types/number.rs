@@ -195,7 +195,7 @@ pub fn format_f64_compact(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::expr::testing::context;
+    use crate::functions::testing::context;
 
     fn outcome<T>(convert: fn(&mut EvalContext, &[u8]) -> Result<T>, text: &str) -> (T, Vec<i32>) {
         let mut cx = context();

@@ -11,9 +11,9 @@ use mvcc::Cf;
 use rocksdb::{AsRawPtr as _, Options};
 
 use super::RocksEngine;
-use crate::{Engine, EngineStats};
+use crate::EngineStats;
 
-/// The length of a pause, in calls of [`Engine::pause_failing_compactions`].
+/// The length of a pause, in calls of [`crate::Engine::pause_failing_compactions`].
 const PAUSE_POLLS: u32 = 60;
 
 /// Free space that suffices for the compactions of a database of any size.
@@ -49,23 +49,18 @@ impl CompactionPause {
     }
 }
 
-impl Engine {
-    /// Pauses automatic compactions after a failure on a nearly full disk, and resumes them after a minute or once
-    /// there is space. [`Engine::compact`] still works. Call it every second with new statistics. Blocks.
-    pub fn pause_failing_compactions(&self, stats: &EngineStats) {
-        let Engine::Rocks(engine) = self else { return };
+impl RocksEngine {
+    pub(crate) fn pause_failing_compactions(&self, stats: &EngineStats) {
         let has_space = || {
-            let space = executor::fs::disk_space_blocking(&engine.shared.path);
+            let space = executor::fs::disk_space_blocking(&self.shared.path);
             space.ok().is_none_or(|(_, free)| free >= stats.disk_bytes.min(AMPLE_BYTES))
         };
-        let mut pause = engine.shared.compaction_pause.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pause = self.shared.compaction_pause.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(is_paused) = pause.poll(stats.background_errors, has_space) {
-            engine.set_compactions_paused(is_paused);
+            self.set_compactions_paused(is_paused);
         }
     }
-}
 
-impl RocksEngine {
     fn set_compactions_paused(&self, is_paused: bool) {
         if is_paused {
             tracing::warn!(path = %self.shared.path.display(), "pausing automatic compactions: the disk is full");

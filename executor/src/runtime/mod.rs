@@ -1,6 +1,5 @@
-//! Core start-up, shutdown and state. The facade uses `context`, `registry` and `watchdog`; `run` uses the facade.
+//! The state of a running core: its context, its tasks and the stall watchdog.
 
 pub(crate) mod context;
 pub(crate) mod registry;
-pub(crate) mod run;
 pub(crate) mod watchdog;

@@ -8,7 +8,8 @@ mod codec;
 mod gc;
 mod read;
 
+pub use crate::step::Step;
 pub use checksum::Checksum;
 pub use codec::{RawMode, RawValue, ValueError};
 pub use gc::RawSweep;
-pub use read::{RawRange, RawReader, ScanOptions, ScanState, Step, batch_ranges, get};
+pub use read::{RawRange, RawReader, ScanOptions, ScanState, batch_ranges, get};

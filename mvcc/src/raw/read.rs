@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::codec::{RawMode, RawValue, ValueError};
-use crate::step::step_bytes;
+use crate::step::{Step, step_bytes};
 use crate::{Cf, Cursor, Cursors, EncodedPairs, ReadError, ReadView};
 
 /// The parameters of a raw read.
@@ -65,15 +65,6 @@ pub struct ScanOptions {
 
 /// Old versions of one key that a scan steps over before it seeks past the rest.
 const VERSIONS_BEFORE_SEEK: u32 = 8;
-
-/// The result of one step of a scan.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// The range is exhausted or the limit is reached.
-    Done,
-    /// The scan needs another step.
-    More,
-}
 
 /// A scan in progress. It holds no view, so it can resume on another view of the same engine snapshot: later, or on the
 /// blocking pool after [`ReadError::NotCached`].

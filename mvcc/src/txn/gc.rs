@@ -22,7 +22,7 @@
 use bytes::Bytes;
 
 use super::{TimeStamp, WriteKind, WriteRecord, key};
-use crate::raw::Step;
+use crate::step::Step;
 use crate::{Cf, Cursor, GarbageForecast, Horizon, Modify, ReadError, ReadView};
 
 /// The GC decision for a write record.

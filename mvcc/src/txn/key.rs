@@ -11,12 +11,10 @@ use bytes::Bytes;
 
 use super::TimeStamp;
 use crate::ReadError;
+pub use crate::view::after;
 
 /// The length of a versioned key's timestamp suffix.
 pub const TS_BYTES: usize = 8;
-
-/// A suffix that sorts after every timestamp.
-pub(super) const PAST_VERSIONS: [u8; TS_BYTES + 1] = [0xFF; TS_BYTES + 1];
 
 /// Encodes a user key. The result is the key in the lock CF, and the prefix of its versions in the other CFs.
 pub fn encode(user_key: &[u8]) -> Bytes {
@@ -65,11 +63,6 @@ pub fn split(stored_key: &[u8]) -> Result<(&[u8], TimeStamp), ReadError> {
     let short = || ReadError::Failed(format!("a versioned key of {} bytes has no timestamp", stored_key.len()));
     let (encoded, ts) = stored_key.split_last_chunk::<TS_BYTES>().ok_or_else(short)?;
     Ok((encoded, TimeStamp(!u64::from_be_bytes(*ts))))
-}
-
-/// Returns a bound above all versions of an encoded key and below the versions of the next key.
-pub fn after(encoded: &[u8]) -> Vec<u8> {
-    [encoded, &PAST_VERSIONS].concat()
 }
 
 #[cfg(test)]

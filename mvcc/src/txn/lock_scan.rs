@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::peeked::Peeked;
 use super::scan::clip;
 use super::{KeyLocks, Lock, PessimisticLocks, Reader, TimeStamp, key};
-use crate::raw::Step;
+use crate::step::Step;
 use crate::{Cf, ReadError, ReadView};
 
 /// Selects the locks that a scan returns.

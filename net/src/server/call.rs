@@ -16,7 +16,7 @@ use crate::grpc::headers::{self, GRPC_TIMEOUT};
 use crate::grpc::{gzip, timeout};
 use crate::memory::{BodyCharge, OutMessage};
 use crate::metrics::{NetMetrics, add};
-use crate::plain::{HttpHandler, Rejection};
+use crate::server::plain::{HttpHandler, Rejection};
 use base::Instant;
 use bytes::Bytes;
 use h2::RecvStream;

@@ -4,7 +4,7 @@ use super::shared::ConnectionShared;
 use super::writer::response;
 use crate::memory::OutMessage;
 use crate::metrics::{add, sub};
-use crate::plain::{BodyBuffer, HEAD_BYTES_MAX, HEADERS_MAX, HttpHandler, HttpResponse, Rejection};
+use crate::server::plain::{BodyBuffer, HEAD_BYTES_MAX, HEADERS_MAX, HttpHandler, HttpResponse, Rejection};
 use h2::RecvStream;
 use h2::server::SendResponse;
 use http::header::{CONTENT_LENGTH, EXPECT, HeaderMap};

@@ -3,7 +3,7 @@
 use crate::config::ServerConfig;
 use crate::memory::{ConnectionMemory, CoreMemory};
 use crate::metrics::{NetMetrics, add, sub};
-use crate::plain::HttpHandler;
+use crate::server::plain::HttpHandler;
 use crate::server::router::Router;
 use base::Instant;
 use std::cell::{Cell, RefCell};

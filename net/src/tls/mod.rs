@@ -22,7 +22,7 @@ mod stream;
 
 pub(crate) use config::Alpn;
 pub use config::{TlsConfig, TlsError};
-pub use reload::{Reload, ReloadCounts, Tls};
+pub use reload::{Reload, ReloadCounts, TLS_RELOAD_METRICS, Tls};
 pub(crate) use stream::TlsStream;
 
 #[cfg(test)]

@@ -176,6 +176,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+base::metrics! {
+    /// The certificate reloads of a process.
+    pub const TLS_RELOAD_METRICS("basalt_net_", []) = |counts: ReloadCounts| {
+        Counter tls_reloads_total "Reloads that installed new certificates." = counts.swapped;
+        Counter tls_reloads_refused_total "Reloads that kept the old certificates: invalid files." = counts.refused;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

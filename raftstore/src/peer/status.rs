@@ -1,8 +1,9 @@
 //! Accessors for the state of a peer.
 
 use super::Peer;
+use crate::LogPosition;
 use crate::eraftpb::HardState;
-use crate::init::{LogPosition, conf_state};
+use crate::init::conf_state;
 use crate::io::{Effect, RejectReason};
 use base::{PeerId, RegionId};
 use proto::metapb;

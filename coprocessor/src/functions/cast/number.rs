@@ -234,7 +234,7 @@ fn fit_digits(cx: &mut EvalContext, value: Decimal, precision: i32, scale: i32) 
 mod tests {
     use super::Sig::*;
     use super::*;
-    use crate::expr::testing::{call, call_in, context, decimal, field, int, real, string, uint, unsigned};
+    use crate::functions::testing::{call, call_in, context, decimal, field, int, real, string, uint, unsigned};
 
     fn signed() -> FieldType {
         field(SqlType::LongLong)

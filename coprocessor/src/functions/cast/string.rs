@@ -75,7 +75,7 @@ mod tests {
     use super::*;
     use crate::Flags;
     use crate::column::Value;
-    use crate::expr::testing::{call, call_in, context, decimal, field, int, null, real, string, uint};
+    use crate::functions::testing::{call, call_in, context, decimal, field, int, null, real, string, uint};
     use crate::types::Collation;
 
     /// `collation` is a protocol id: -46 is `utf8mb4_bin`, and -63 is `binary`.

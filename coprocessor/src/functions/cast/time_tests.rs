@@ -1,6 +1,6 @@
 //! Expected outcomes are TiDB's, unless a test says otherwise.
 
-use crate::expr::testing::context;
+use crate::functions::testing::context;
 use crate::functions::time::testing::{check, in_berlin, in_update};
 
 #[test]

@@ -2,7 +2,7 @@ use base::Prng;
 
 use super::Sig;
 use crate::column::Value;
-use crate::expr::testing::{Arg, call, decimal, field, int, null, real, string, uint};
+use crate::functions::testing::{Arg, call, decimal, field, int, null, real, string, uint};
 use crate::types::{Collation, FieldType, Json, SqlType};
 
 fn test(sig: Sig, args: &[Arg<'_>]) -> String {

@@ -4,8 +4,8 @@ use base::Prng;
 
 use super::Sig;
 use crate::column::{Column, Value};
-use crate::expr::testing::{call, context, field, int, null, string};
 use crate::expr::{Call, Expr, Input};
+use crate::functions::testing::{call, context, field, int, null, string};
 use crate::types::{Duration, FieldType, SqlType};
 use crate::{Error, functions};
 

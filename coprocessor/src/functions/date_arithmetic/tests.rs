@@ -5,9 +5,9 @@ use proto::tipb::ScalarFuncSig as Sig;
 
 use super::FUNCTIONS;
 use crate::column::{Column, Value};
-use crate::expr::testing::{call, context, decimal, field, int, real, show, string, uint};
 use crate::expr::{Call, Expr, Input};
 use crate::functions;
+use crate::functions::testing::{call, context, decimal, field, int, real, show, string, uint};
 use crate::functions::time::testing::{check, in_update};
 use crate::types::{Duration, SqlType, Time, TimeKind};
 

@@ -1,6 +1,6 @@
 use super::Sig;
 use crate::column::Value;
-use crate::expr::testing::{call, field, int, string};
+use crate::functions::testing::{call, field, int, string};
 use crate::types::{Json, SqlType};
 
 const DOC: &str = r#"{"a": [1, {"a": 2}], "b": null}"#;

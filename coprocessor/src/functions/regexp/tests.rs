@@ -2,7 +2,7 @@ use base::Prng;
 
 use super::*;
 use crate::column::Value;
-use crate::expr::testing::{Arg, call, call_in, context, field, int, null, string};
+use crate::functions::testing::{Arg, call, call_in, context, field, int, null, string};
 use crate::types::{Collation, FieldType, SqlType};
 
 const ERROR: &str = "error 1139";

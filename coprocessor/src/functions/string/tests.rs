@@ -1,7 +1,7 @@
 use base::Prng;
 
 use super::*;
-use crate::expr::testing::{self, Arg, call, call_in, context, int, null, real, string, uint};
+use crate::functions::testing::{self, Arg, call, call_in, context, int, null, real, string, uint};
 use crate::types::{Collation, FieldType, SqlType};
 
 /// Returns a string type in a collation: -46 `utf8mb4_bin`, -45 `utf8mb4_general_ci`, -255 `utf8mb4_0900_ai_ci`, -63

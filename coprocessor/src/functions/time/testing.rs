@@ -6,7 +6,7 @@
 use proto::tipb::ScalarFuncSig as Sig;
 
 use crate::column::Value;
-use crate::expr::testing::{Arg, call_in, context, field, string, unsigned};
+use crate::functions::testing::{Arg, call_in, context, field, string, unsigned};
 use crate::types::time::{TimeFields, text};
 use crate::types::{Duration, FieldType, SqlType, Time, TimeZone};
 use crate::{EvalContext, Flags, functions};

@@ -1,7 +1,7 @@
 //! Expected outcomes are TiDB's.
 
 use super::testing::{check, in_berlin, in_update};
-use crate::expr::testing::context;
+use crate::functions::testing::context;
 
 #[test]
 fn fields_are_extracted() {

@@ -1,7 +1,7 @@
 use base::Prng;
 
 use super::*;
-use crate::expr::testing::context;
+use crate::functions::testing::context;
 
 fn zone(name: &str) -> TimeZone {
     TimeZone::from_request(name, 0).expect("a zone")

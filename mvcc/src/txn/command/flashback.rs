@@ -15,7 +15,7 @@ use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
 use super::commit::check_order;
-use crate::raw::Step;
+use crate::step::Step;
 use crate::txn::peeked::{Peeked, skip};
 use crate::txn::rollback::Rollback;
 use crate::txn::{KeyLocks, Plan, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
-use crate::raw::Step;
+use crate::step::Step;
 use crate::txn::peeked::Peeked;
 use crate::txn::{KeyLocks, Lock, LockFilter, PessimisticLocks, Reader, TimeStamp, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};

@@ -13,7 +13,7 @@ use self::results::Results;
 use super::read::LockAction;
 use super::span::{Span, SpanLimit};
 use super::{Isolation, KeyLocks, ReadOptions, Reader, Stats, TxnError, key};
-use crate::raw::Step;
+use crate::step::Step;
 use crate::{Cf, Cursor, Cursors, EncodedPairs, ReadError, ReadView};
 
 /// The parameters of a scan.

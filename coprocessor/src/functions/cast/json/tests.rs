@@ -1,6 +1,6 @@
 use super::*;
 use crate::column::Value;
-use crate::expr::testing::{call, decimal, field, int, real, string, uint, unsigned};
+use crate::functions::testing::{call, decimal, field, int, real, string, uint, unsigned};
 use crate::types::SqlType::{Date, DateTime, Decimal, Double, LongLong};
 
 fn sized(tp: SqlType, flen: i32, decimal: i32) -> FieldType {

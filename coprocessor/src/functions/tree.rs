@@ -3,9 +3,9 @@
 use prost::Message;
 use proto::tipb::{self, ExprType};
 
-use super::{Call, Expr};
 use crate::codec::datum::{decode_f64, decode_i64, decode_u64};
 use crate::column::Value;
+use crate::expr::{Call, Expr};
 use crate::types::{Collation, Decimal, Duration, EvalType, FieldType, JsonRef, SqlType, Time, VectorRef};
 use crate::{Error, EvalContext, Result, functions};
 
@@ -128,7 +128,7 @@ mod tests {
 
     use super::*;
     use crate::expr::Input;
-    use crate::expr::testing::{context, show};
+    use crate::functions::testing::{context, show};
 
     /// Returns a type with the collation utf8mb4_general_ci, whatever the character set.
     fn sent(tp: SqlType, flen: i32, charset: &str) -> tipb::FieldType {

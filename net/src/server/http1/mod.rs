@@ -7,8 +7,8 @@ mod stream;
 
 use crate::memory::BodyCharge;
 use crate::metrics::add;
-use crate::plain::{BodyBuffer, HEAD_BYTES_MAX, HttpHandler, HttpRequest, HttpResponse, Rejection};
 use crate::server::CoreShared;
+use crate::server::plain::{BodyBuffer, HEAD_BYTES_MAX, HttpHandler, HttpRequest, HttpResponse, Rejection};
 use bytes::Bytes;
 use executor::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use http::header::{CONNECTION, HeaderValue};

@@ -3,8 +3,8 @@
 use base::UnixTime;
 use proto::tipb::ScalarFuncSig;
 
-use super::{Call, Expr, Input};
 use crate::column::{Column, Value};
+use crate::expr::{Call, Expr, Input};
 use crate::types::{FieldFlags, FieldType, SqlType};
 use crate::{EvalContext, functions};
 

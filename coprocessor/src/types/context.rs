@@ -83,7 +83,7 @@ impl EvalContext {
     /// Adds to the memory held for the current batch, and checks its limit.
     pub(crate) fn hold(&mut self, bytes: usize) -> Result<()> {
         self.held_bytes = self.held_bytes.saturating_add(bytes);
-        crate::column::check_size(self.held_bytes)
+        check_size(self.held_bytes)
     }
 
     /// Records a warning.
@@ -129,4 +129,16 @@ impl EvalContext {
     pub fn warning_count(&self) -> u64 {
         self.warning_count
     }
+}
+
+/// The most data that one batch may have in a function's result, in a projection or in its encoded form.
+pub(crate) const BYTES_MAX: usize = 256 << 20;
+
+/// Checks the size of a batch's data while it grows.
+#[inline]
+pub(crate) fn check_size(bytes: usize) -> Result<()> {
+    if bytes > BYTES_MAX {
+        return Err(Error::sql(code::UNKNOWN, "the values computed for one batch of rows exceed 256 MiB"));
+    }
+    Ok(())
 }

@@ -14,12 +14,13 @@ use std::time::Duration;
 
 use base::{CoreId, Prng};
 
-use super::context::{self, Core};
-use super::registry::Registry;
 use crate::facade::launch::{self, Launch, yield_to_tasks};
 use crate::facade::task::spawn_local;
 use crate::facade::time;
 use crate::pool::{Pool, PoolClient, PoolThreads};
+use crate::runtime::context;
+use crate::runtime::context::Core;
+use crate::runtime::registry::Registry;
 use crate::system::panic::{ABORT_ON_PANIC, abort_on_panic};
 use crate::system::probe::{self, PreflightError, Selected};
 use crate::system::ring_setup::RingMode;

@@ -5,7 +5,7 @@
 
 use super::Connection;
 use crate::metrics::add;
-use crate::plain::{HttpResponse, Rejection};
+use crate::server::plain::{HttpResponse, Rejection};
 use bytes::{Buf, Bytes, BytesMut};
 use executor::Sleep;
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
