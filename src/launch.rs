@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-use crate::cli::ConfigArgs;
+use crate::config::ConfigArgs;
 use crate::config::{Config, Notes, Role, refuse_foreign_data};
 use crate::logging::{self, LogFilter, LogSettings};
 

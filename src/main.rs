@@ -36,9 +36,15 @@ fn run() -> Result<()> {
         Command::Dev(args) => dev::run(args),
         Command::Serve(args) => serve::run(args),
         Command::Pd(args) => pd::run(args),
-        Command::Ctl(args) => ctl::run(args),
+        Command::Ctl(args) => ctl::run(args, <Cli as clap::CommandFactory>::command),
         Command::Backup(args) => basalt::backup::run_backup(*args),
         Command::Restore(args) => basalt::backup::run_restore(*args),
-        Command::Perf(args) => perf::run(args.perf, args.security.config()),
+        Command::Perf(args) => {
+            let shard::ShardConfig { flush_at_bytes, backup, .. } = Default::default();
+            let early_flush_bytes = |bytes| shard::ShardConfig::default().early_flush_bytes(bytes);
+            let shard =
+                perf::ShardDefaults { flush_at_bytes, early_flush_bytes, backup_piece_bytes: backup.piece_bytes };
+            perf::run(args.perf, args.security.config(), shard)
+        }
     }
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Result;
-use basalt::cli::PdArgs;
+use basalt::config::PdArgs;
 use basalt::config::{MemberConfig, Role};
 use basalt::launch::{self, Launch};
 use basalt::logging::LogFilter;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow};
-use basalt::cli::ServeArgs;
+use basalt::config::ServeArgs;
 use basalt::config::{Config, FAULT_LABEL, LiveConfig, Machine, Role, Sizing};
 use basalt::engine::RocksSource;
 use basalt::launch::{self, Launch};

@@ -1,7 +1,6 @@
 //! Why a backup, a restore or a verification fails.
 
 use std::fmt;
-use std::time::Duration;
 
 use crate::Mode;
 
@@ -18,10 +17,8 @@ pub enum Error {
     Storage(#[from] external_storage::Error),
     #[error(transparent)]
     Pd(#[from] pd_client::PdClientError),
-    #[error("failed to {action}: {cause}")]
-    Refused { action: &'static str, cause: String },
-    #[error("failed to {action}: no progress for {}s: {cause}", .waited.as_secs())]
-    Stalled { action: &'static str, waited: Duration, cause: String },
+    #[error(transparent)]
+    Cluster(#[from] client::Error),
     #[error("interrupted; run the same command again to continue")]
     Interrupted,
     #[error("another {0} is running in the same place; wait for it, or stop it")]

@@ -5,10 +5,10 @@
 //!   create/    reserves the place, asks the stores for ranges until none is left, writes `backupmeta`
 //!   restore/   checks the target, splits it, has each piece downloaded and ingested, compares checksums
 //!   verify     compares the files with `backupmeta`
-//!   cluster/   PD and the stores: retries, locks, GC, mutual exclusion
+//!   cluster/   PD and the stores: contents, GC, mutual exclusion
 //!   manifest   `backupmeta`
 //!   archive    the files of a backup, and their encryption
-//!   scope      which keys of which kind; `range` has their arithmetic
+//!   scope      which keys of which kind
 //! ```
 //!
 //! A *piece* is a key range with the files that hold its data: none, one, or one for each column family.

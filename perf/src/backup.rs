@@ -15,11 +15,11 @@ use serde_json::Value;
 use crate::bench;
 use crate::calibrate::rocks::Bench;
 use crate::load::pace::{Pace, WaitMode};
-use crate::report::table::{Table, short};
 use crate::server::child::{Child, TempDir};
 use crate::server::cluster::ClusterConfig;
 use crate::server::cpus::Cpus;
 use crate::server::multi_node::MultiNode;
+use crate::table::{Table, short};
 use crate::workload::data::{self, KEY_BYTES, VALUE_BYTES};
 use crate::workload::driver::{Driver, Workload};
 

@@ -8,12 +8,13 @@ use executor::{IoChoice, run_one};
 
 use crate::calibrate::{self, Calibration, rocks};
 use crate::case::Settings;
-use crate::report::{Machine, Report, html};
+use crate::competitors::COMPETITORS;
+use crate::report::html;
+use crate::results::outcomes::INTERVAL_SECONDS;
+use crate::results::{Machine, Report};
 use crate::scenarios::{
-    self, Run, Scenario, cores, disruptions, mixed, pairs, replicas, restart, round, run_scenario, steady,
+    self, Run, Scenario, cores, disruptions, empty, mixed, pairs, replicas, restart, round, run_scenario, steady,
 };
-use crate::server::empty;
-use crate::workload::competitors::COMPETITORS;
 use crate::workload::ycsb::{Parameters, WORKLOADS};
 
 /// Arguments of `basalt perf bench`.
@@ -53,7 +54,7 @@ pub(crate) struct BenchArgs {
     keys: Option<u64>,
     /// Duration of the steady load, in 10-second intervals; default 120 (quick: 20). Use an hour to detect memory
     /// growth.
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(2 * steady::INTERVAL_SECONDS..))]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(2 * INTERVAL_SECONDS..))]
     steady: Option<u64>,
     /// Number of times to kill the node with the most leaders; default 30 (quick: 2). Each kill takes about five
     /// seconds.

@@ -363,7 +363,7 @@ impl Case {
     /// Formats the load: `64` in flight, or `20,000/s`.
     pub(crate) fn load(&self) -> String {
         match self.offered_per_second {
-            Some(rate) => format!("{}/s", crate::report::table::grouped(rate)),
+            Some(rate) => format!("{}/s", crate::table::grouped(rate)),
             None => self.in_flight.to_string(),
         }
     }

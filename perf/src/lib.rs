@@ -20,19 +20,23 @@ mod bench;
 mod calibrate;
 mod case;
 mod client;
+mod competitors;
 mod headline;
 mod load;
 mod report;
+mod results;
 mod scenarios;
 mod server;
 mod single;
 mod suite;
+mod table;
 mod versus;
 mod workload;
 
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
+pub use calibrate::rocks::ShardDefaults;
 
 /// Arguments of `basalt perf`.
 #[derive(clap::Args)]
@@ -77,7 +81,8 @@ struct ShowArgs {
 ///
 /// # Errors
 /// Fails if an argument is invalid, a file cannot be read or written, or a server does not start or returns an error.
-pub fn run(args: PerfArgs, security: net::TlsConfig) -> Result<()> {
+pub fn run(args: PerfArgs, security: net::TlsConfig, shard: ShardDefaults) -> Result<()> {
+    calibrate::rocks::SHARD_DEFAULTS.get_or_init(|| shard);
     let result = match args.command {
         PerfCommand::Bench(args) => bench::run(&args, security),
         PerfCommand::Run(args) => single::run(args, security),
@@ -85,7 +90,7 @@ pub fn run(args: PerfArgs, security: net::TlsConfig) -> Result<()> {
         PerfCommand::Backup(args) => backup::run(args, security),
         PerfCommand::Compare(args) => report::compare::run(&args),
         PerfCommand::Versus(args) => versus::run(args, security),
-        PerfCommand::Show(args) => report::Report::load(&args.run).and_then(|run| match &args.html {
+        PerfCommand::Show(args) => results::Report::load(&args.run).and_then(|run| match &args.html {
             Some(path) => bench::write(path, &report::html::render(&run)),
             None => {
                 print!("{}", run.render());

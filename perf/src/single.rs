@@ -11,9 +11,9 @@ use crate::bench;
 use crate::case::{self, Case};
 use crate::client::tikv::Tikv;
 use crate::load::pace::{Pace, WaitMode};
-use crate::report::table::{Table, grouped, short};
 use crate::report::tables::GENERATOR_LIMIT;
 use crate::server::monitor::Monitor;
+use crate::table::{Table, grouped, short};
 use crate::workload::data;
 use crate::workload::driver::{Driver, Workload};
 

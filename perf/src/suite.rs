@@ -15,7 +15,7 @@ use crate::server::cluster::Cluster;
 use crate::server::monitor::Monitor;
 use crate::workload::calls::{CallWorker, DELETED, RawCall, TimestampWorker};
 use crate::workload::data::{RAW, VALUE_BYTES, key};
-use crate::workload::raw::{self, EchoWorker, RawOperation, RawWorker, RawWorkload};
+use crate::workload::raw::{self, EchoWorker, RawOperation, RawWorker, RawWorkload, raw_workload_name};
 use crate::workload::txn::{self, Kind, TxnWorker};
 use crate::workload::ycsb::{self, Parameters, Records, YcsbWorker};
 
@@ -104,11 +104,6 @@ impl Echo<'_> {
         let name = CaseName { section: Section::Raw, server: self.server, workload, in_flight };
         case::measure(name, &self.monitor, workers, Pace::Closed, &self.settings).await
     }
-}
-
-/// Returns the name of a raw workload in tables.
-pub(crate) fn raw_workload_name((operation, mode): RawWorkload) -> String {
-    format!("raw {}, {}", operation.name(), mode.name())
 }
 
 fn wait_mode(operation: RawOperation) -> WaitMode {

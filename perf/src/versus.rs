@@ -12,8 +12,7 @@ use executor::{IoChoice, run_one};
 
 use crate::case::{self, Case};
 use crate::load::pace::Pace;
-use crate::report::table::{Table, grouped, short};
-use crate::scenarios::pairs::{Pairs, alternate};
+use crate::results::pairs::{Pairs, alternate};
 use crate::scenarios::replicas;
 use crate::server::child::TempDir;
 use crate::server::cluster::ClusterConfig;
@@ -21,6 +20,7 @@ use crate::server::cpus::Cpus;
 use crate::server::monitor::Monitor;
 use crate::server::multi_node::MultiNode;
 use crate::suite::{PEAK_IN_FLIGHT, REPLICAS};
+use crate::table::{Table, grouped, short};
 use crate::workload::driver::{Driver, Workload};
 use crate::workload::raw;
 

@@ -54,6 +54,11 @@ commands! {
     GetRequest, GetResponse, kv_get;
     BatchGetRequest, BatchGetResponse, kv_batch_get;
     ScanRequest, ScanResponse, kv_scan;
+    RawGetRequest, RawGetResponse, raw_get;
+    RawPutRequest, RawPutResponse, raw_put;
+    RawDeleteRequest, RawDeleteResponse, raw_delete;
+    RawScanRequest, RawScanResponse, raw_scan;
+    SplitRegionRequest, SplitRegionResponse, split_region;
     ScanLockRequest, ScanLockResponse, kv_scan_lock;
     PrewriteRequest, PrewriteResponse, kv_prewrite;
     FlushRequest, FlushResponse, kv_flush;

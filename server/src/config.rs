@@ -1,15 +1,14 @@
 //! The settings of a node.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::balance::BalanceConfig;
+use base::ShardId;
 use pd_client::PdOptions;
 use raftlog::LogConfig;
 use shard::{ApiMode, ShardConfig, SnapshotConfig};
-
-use crate::DiskConfig;
 
 /// The TiKV version reported to PD and clients. BR 8.5 refuses stores older than 8.2.
 pub(crate) const ANNOUNCED_VERSION: &str = "8.5.0";
@@ -91,4 +90,51 @@ pub struct MemoryBudget {
     pub total_bytes: u64,
     /// Name and bytes of each part, for all cores together.
     pub parts: Vec<(&'static str, u64)>,
+}
+
+/// Settings of [`BalancePolicy`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BalanceConfig {
+    /// Interval between rounds; zero disables load balancing. Each round visits the active regions of every core.
+    pub interval: Duration,
+    /// Consecutive rounds for which the same core must be overloaded. Shorter bursts end before a migration would.
+    pub rounds: u32,
+    /// Overload threshold in percent of the mean core load. Latency suffers from saturation, not from imbalance, so a
+    /// small excess is not worth a copy.
+    pub overload_percent: u64,
+    /// The node's total load per round below which nothing migrates. The default is about 1,000 requests per second.
+    pub load_min: u64,
+    /// How long a migrated region stays in place.
+    pub cooldown: Duration,
+    /// Whether the node reports its load to PD. If not, it behaves as under a PD that does not schedule cores.
+    pub reports_to_pd: bool,
+}
+
+impl Default for BalanceConfig {
+    fn default() -> BalanceConfig {
+        BalanceConfig {
+            interval: Duration::from_secs(2),
+            rounds: 5,
+            overload_percent: 130,
+            load_min: 2000,
+            cooldown: Duration::from_secs(60),
+            reports_to_pd: true,
+        }
+    }
+}
+
+/// Limits on a node's disk usage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskConfig {
+    /// The maximum size of the store's SSTs and Raft logs, in bytes (`raftstore.capacity`). 0 means the whole disk.
+    pub capacity_bytes: u64,
+    /// The space to keep free, in bytes (`storage.reserve-space`). With less free, client writes that add data are
+    /// rejected. The default is 5 GiB or a twentieth of the capacity, whichever is less, but up to a tenth of the
+    /// capacity on a node with many cores. 0 disables the check.
+    pub reserve_bytes: Option<u64>,
+}
+
+/// Returns the directory of a shard.
+pub fn shard_dir(data_dir: &Path, shard: ShardId) -> PathBuf {
+    data_dir.join(format!("shard-{:03}", shard.0))
 }

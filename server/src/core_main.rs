@@ -8,11 +8,12 @@ use base::{CoreId, RegionId, ShardId};
 use executor::{Class, MailboxReceiver};
 use futures_util::future::LocalBoxFuture;
 use proto::rpc::LocalFuture;
-use shard::Tombstones;
-use shard::{CoordinatorMessage, CoreHost, DiskUsage, Environment, Opened, RaftClient, ShardEvent, core_of, reply};
+use shard::{
+    CoordinatorMessage, CoreHost, DiskUsage, Environment, Opened, RaftClient, ShardEvent, Tombstones, core_of, reply,
+};
 
-use crate::coordinator::{self, Coordinator};
-use crate::node::{CoreStart, FromCore, ToCore};
+use crate::coordinator::Coordinator;
+use crate::node::{CoreStart, FromCore, ToCore, stop_removed};
 use crate::{Node, NodeError, NodeIdent, disk_monitor, dispatch, shard_dir, shutdown};
 
 /// Runs one core of the node. The future completes when the node has stopped.
@@ -27,8 +28,10 @@ pub fn run_core(node: Arc<Node>, core: CoreId) -> LocalBoxFuture<'static, ()> {
         let from_cores = node.from_cores.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(from_cores) = from_cores else { return };
         let coordinator = Coordinator::new(&node.config.shard);
-        let coordinator_task =
-            executor::spawn_local(Class::Foreground, coordinator::run(node.clone(), coordinator.clone(), from_cores));
+        let coordinator_task = executor::spawn_local(
+            Class::Foreground,
+            crate::startup::run(node.clone(), coordinator.clone(), from_cores),
+        );
         serve_core(&node, core, start, Some(coordinator)).await;
         coordinator_task.await;
     })
@@ -133,7 +136,7 @@ fn raft_client(node: &Arc<Node>, host: &Rc<CoreHost>) -> RaftClient {
         }
     };
     let (removed_node, removed_host) = (node.clone(), Rc::downgrade(host));
-    let on_removed = move || removed_host.upgrade().iter().for_each(|host| shutdown::stop_removed(&removed_node, host));
+    let on_removed = move || removed_host.upgrade().iter().for_each(|host| stop_removed(&removed_node, host));
     let (channels, config) = (node.config.channel_config(), &node.config.shard);
     RaftClient::new(host.node.cluster, Rc::new(resolve), Rc::new(on_unreachable), Rc::new(on_removed), channels, config)
 }

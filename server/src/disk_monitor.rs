@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use shard::{CoreHost, DiskUsage};
 
+use crate::config::DiskConfig;
 use crate::coordinator::Coordinator;
+use crate::coordinator::metrics::{DiskReport, Space};
 use crate::{Node, NodeConfig, reserve_files};
 
 /// The polling interval. Even a fast disk takes longer than this to fill half of the default reserved space.
@@ -18,52 +20,6 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FAST_POLL_BYTES: u64 = 2 << 30;
 /// The default reserved space, unless it exceeds a twentieth of the disk.
 const RESERVE_BYTES: u64 = 5 << 30;
-
-/// Limits on a node's disk usage.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DiskConfig {
-    /// The maximum size of the store's SSTs and Raft logs, in bytes (`raftstore.capacity`). 0 means the whole disk.
-    pub capacity_bytes: u64,
-    /// The space to keep free, in bytes (`storage.reserve-space`). With less free, client writes that add data are
-    /// rejected. The default is 5 GiB or a twentieth of the capacity, whichever is less, but up to a tenth of the
-    /// capacity on a node with many cores. 0 disables the check.
-    pub reserve_bytes: Option<u64>,
-}
-
-/// The capacity and free space of a disk, in bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Space {
-    pub(crate) capacity: u64,
-    pub(crate) available: u64,
-}
-
-/// The result of a poll of the disk.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct DiskReport {
-    space: Space,
-    reserve: u64,
-    usage: DiskUsage,
-}
-
-base::metrics! {
-    pub(crate) const DISK_METRICS("basalt_disk_", []) = |report: DiskReport| {
-        Gauge capacity_bytes "The size of the data disk, or `raftstore.capacity` if that is less." = report.space.capacity;
-        Gauge available_bytes "The free part of the capacity, including the reserve." = report.space.available;
-        Gauge reserve_bytes "The space that the node keeps free by rejecting writes." = report.reserve;
-        Gauge full_level "0 normal, 1 below the reserve, 2 below half of it, 3 below a sixteenth." = report.usage as u64;
-    }
-}
-
-impl DiskConfig {
-    /// Limits `disk` to the configured capacity, of which the store occupies `used` bytes.
-    fn limit(&self, disk: Space, used: u64) -> Space {
-        if self.capacity_bytes == 0 {
-            return disk;
-        }
-        let capacity = disk.capacity.min(self.capacity_bytes);
-        Space { capacity, available: disk.available.min(capacity.saturating_sub(used)) }
-    }
-}
 
 /// Returns the space to keep free. The default covers twice the replay caps of all shards, if that is within a tenth of
 /// `capacity`. That leaves room for one flush of each shard, and for the compaction of its output.
@@ -103,7 +59,7 @@ pub(crate) async fn count_unflushed(node: Arc<Node>, host: Rc<CoreHost>) {
 /// Returns the store's capacity and free space, as reported to PD.
 pub(crate) async fn space(node: &Node, coordinator: &Coordinator) -> Space {
     let used = coordinator.host().map_or(0, |host| host.node.resources.storage.file_bytes());
-    query_space(&node.config).await.map_or(Space::default(), |disk| node.disk_limits().limit(disk, used))
+    query_space(&node.config).await.map_or(Space::default(), |disk| limit(*node.disk_limits(), disk, used))
 }
 
 /// Polls the disk, and publishes changes of its usage level to all cores and to PD.
@@ -156,4 +112,13 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         node.polls_disk_fast.store(is_fast, Ordering::Relaxed);
         executor::sleep(if is_fast { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
+}
+
+/// Limits `disk` to the configured capacity, of which the store occupies `used` bytes.
+fn limit(limits: DiskConfig, disk: Space, used: u64) -> Space {
+    if limits.capacity_bytes == 0 {
+        return disk;
+    }
+    let capacity = disk.capacity.min(limits.capacity_bytes);
+    Space { capacity, available: disk.available.min(capacity.saturating_sub(used)) }
 }

@@ -8,11 +8,15 @@ use executor::{Class, MailboxReceiver, Task};
 use proto::deadlock::DeadlockService;
 use service::deadlock::DeadlockHandle;
 use service::{self, Forwarding, TikvService};
-use shard::{Control, CoordinatorMessage, CoreHost, CoreMessage, MigrationMessage, ShardMessage, TxnMessage};
-use shard::{admin, consistency, gc, lifecycle, migration, snapshot};
+use shard::{
+    Control, CoordinatorMessage, CoreHost, CoreMessage, MigrationMessage, ShardMessage, TxnMessage, admin, consistency,
+    gc, lifecycle, migration, snapshot,
+};
 
-use crate::compare::{ReplicaService, record_destruction};
+use crate::compare::ReplicaService;
 use crate::coordinator::Coordinator;
+use crate::coordinator::regions::uninitialized::step_uninitialized;
+use crate::node::destroyed::record_destruction;
 use crate::{Node, status};
 
 /// The maximum number of region reports per message. The reporting task yields after each message.
@@ -68,12 +72,12 @@ pub(crate) fn start(
             }
             Control::Coordinator(message) => {
                 if let Some(coordinator) = &coordinator {
-                    coordinator.handle(message);
+                    crate::control::handle(coordinator, message);
                 }
             }
             Control::Raft(message) => match (handler_host.local(RegionId(message.region_id)), &coordinator) {
                 (Err(_), Some(coordinator)) if handler_host.route(RegionId(message.region_id)) == CoreId(0) => {
-                    coordinator.step_uninitialized(&message)
+                    step_uninitialized(coordinator, &message)
                 }
                 _ => handler_host.deliver(message),
             },

@@ -4,8 +4,6 @@ use std::path::PathBuf;
 
 use pd_client::PdClientError;
 
-use crate::IdentError;
-
 /// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages say it all")]
@@ -54,4 +52,19 @@ pub(crate) fn pd_error(error: PdClientError) -> NodeError {
         PdClientError::Refused { .. } => NodeError::Refused(error.to_string()),
         _ => NodeError::Pd(error.to_string()),
     }
+}
+
+/// The reason why a node's identity cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
+pub enum IdentError {
+    /// The file is malformed or has a newer format.
+    #[error("failed to parse node.json: {0}")]
+    Unreadable(String),
+    #[error(
+        "cluster ID mismatch: the data belongs to cluster {ours}, but PD belongs to cluster {theirs}; check the PD endpoints or, if PD has lost its data, run `basalt ctl recover-pd`"
+    )]
+    Cluster { ours: u64, theirs: u64 },
+    #[error("storage.api-version: the data was written as {stored}, but the configuration sets {configured}")]
+    Api { stored: String, configured: String },
 }

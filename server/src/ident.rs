@@ -8,8 +8,8 @@ use proto::metapb;
 use serde::{Deserialize, Serialize};
 use shard::ApiMode;
 
-use crate::error::pd_error;
-use crate::{Node, NodeConfig, NodeError, shard_dir};
+use crate::error::{IdentError, pd_error};
+use crate::{NodeConfig, NodeError, shard_dir};
 
 /// The contents of `node.json`. See docs/reference/formats.md.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,21 +32,6 @@ pub struct NodeIdent {
     /// copy. This check also works with upstream PD.
     #[serde(default)]
     pub start_timestamp: u64,
-}
-
-/// The reason why a node's identity cannot be used.
-#[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the error messages say it all")]
-pub enum IdentError {
-    /// The file is malformed or has a newer format.
-    #[error("failed to parse node.json: {0}")]
-    Unreadable(String),
-    #[error(
-        "cluster ID mismatch: the data belongs to cluster {ours}, but PD belongs to cluster {theirs}; check the PD endpoints or, if PD has lost its data, run `basalt ctl recover-pd`"
-    )]
-    Cluster { ours: u64, theirs: u64 },
-    #[error("storage.api-version: the data was written as {stored}, but the configuration sets {configured}")]
-    Api { stored: String, configured: String },
 }
 
 /// Returns the name of an API mode in `node.json`.
@@ -124,9 +109,8 @@ impl NodeIdent {
 
 /// Loads the identity, or allocates a store id from PD and persists it before it is used. Each start is counted in the
 /// file. If the disk is too full for that, the start is not reported to PD.
-pub(crate) async fn identify(node: &Node, pd: &PdClient) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
-    let config = &node.config;
-    let cores = u32::try_from(node.mailboxes.len()).unwrap_or(1);
+pub(crate) async fn identify(config: &NodeConfig, pd: &PdClient) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
+    let cores = u32::try_from(config.cores.max(1)).unwrap_or(1);
     let ident = match NodeIdent::load(&config.data_dir).await? {
         Some(ident) => {
             ident.check(pd.cluster_id(), config.api)?;

@@ -4,28 +4,24 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `node`, `config`, `error` | the node handle, its settings and its start-up errors |
+//! | `config`, `error`, `node` | the node's settings, its start-up errors, and the handle that all cores share |
 //! | `ident` | the store's identity in `node.json` |
-//! | `core_main` | the main task of each core: opens, ticks and closes its shards |
-//! | `dispatch` | reads a core's mailbox and dispatches the messages |
-//! | `coordinator` | node-wide state on core 0: start-up, the region map, merges, uninitialized peers, unsafe recovery |
-//! | `pd` | heartbeats, PD's responses, store addresses, the resolved timestamp |
-//! | `gc` | follows the GC safe point, and advances it in clusters without TiDB |
-//! | `balance` | migrates regions between the node's shards |
-//! | `compare` | compares replicas in the background, and rebuilds one that differs |
-//! | `deadlock` | the distributed deadlock detector |
+//! | `coordinator` | node-wide state on core 0: the region map, merges, the balancer, the deadlock detector |
 //! | `disk_monitor` | watches free disk space |
+//! | `pd` | heartbeats, watermarks, the resolved timestamp |
+//! | `gc` | follows the GC safe point, and advances it in clusters without TiDB |
+//! | `compare` | compares replicas in the background, and rebuilds one that differs |
+//! | `unsafe_recovery`, `log_repair`, `survey` | recovery from a lost quorum, a corrupt Raft log, or a lost PD |
 //! | `status` | the HTTP status port and `/metrics` |
-//! | `shutdown` | leader eviction and connection draining |
-//! | `log_repair` | offline inspection and repair of corrupt Raft logs |
-//! | `survey` | what a store knows that the recovery of PD needs |
+//! | `control`, `dispatch` | the messages to the coordinator, and those in a core's mailbox |
+//! | `shutdown`, `startup` | leader eviction and connection draining; the coordinator's main task |
+//! | `core_main` | the main task of each core: opens, ticks and closes its shards |
 
-mod balance;
 mod compare;
 mod config;
+mod control;
 mod coordinator;
 mod core_main;
-mod deadlock;
 mod disk_monitor;
 mod dispatch;
 mod error;
@@ -36,17 +32,21 @@ mod node;
 mod pd;
 mod reserve_files;
 mod shutdown;
+mod startup;
+mod state_file;
 mod status;
 mod survey;
+mod unsafe_recovery;
 
-pub use balance::{BalanceConfig, BalancePolicy, MigrationPlan, RegionLoad};
 pub use compare::{CompareError, Comparer, RebuildError, Rebuilt, differences_found};
-pub use config::{ConfigSource, DEFAULT_MAILBOX_CAPACITY, MemoryBudget, NodeConfig};
+pub use config::{
+    BalanceConfig, ConfigSource, DEFAULT_MAILBOX_CAPACITY, DiskConfig, MemoryBudget, NodeConfig, shard_dir,
+};
+pub use coordinator::balance::{BalancePolicy, MigrationPlan, RegionLoad};
 pub use core_main::run_core;
-pub use disk_monitor::DiskConfig;
-pub use error::NodeError;
-pub use ident::{IdentError, NodeIdent};
+pub use error::{IdentError, NodeError};
+pub use ident::NodeIdent;
 pub use log_repair::check_node_logs;
-pub use node::{EngineSource, Node, NodeReady, shard_dir};
+pub use node::{EngineSource, Node, NodeReady};
 pub use status::{StatusReport, metric_families};
 pub use survey::StoreSurvey;

@@ -7,7 +7,6 @@ use base::CoreId;
 use executor::MailboxReceiver;
 use shard::CoreHost;
 
-use crate::NodeError;
 use crate::dispatch::Dispatcher;
 use crate::node::{FromCore, Node, ToCore};
 
@@ -25,14 +24,6 @@ const LEADERS_PER_ROUND: usize = 64;
 pub(crate) const DRAIN_LIMIT: Duration = Duration::from_secs(5);
 /// The extra time that the coordinator and the cores allow each other beyond a limit.
 pub(crate) const DRAIN_GRACE: Duration = Duration::from_secs(1);
-
-/// Stops a node that has learned of its removal from the cluster, unless it has no peers. Other removed stores may give
-/// those peers a quorum, with which they would serve outdated data.
-pub(crate) fn stop_removed(node: &Node, host: &CoreHost) {
-    if node.failure().is_none() && !host.routes().is_empty() {
-        node.fail(NodeError::Removed.to_string());
-    }
-}
 
 /// Transfers all leaders of this core to responsive, up-to-date followers. Returns immediately if no leader can be
 /// transferred, as in a single-node cluster.

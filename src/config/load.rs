@@ -13,7 +13,7 @@ use toml::Value;
 use super::file::{Document, dotted};
 use super::role::ALIASES;
 use super::{Config, MEMORY_LIMIT_VARIABLE, Notes, Role, member, security, spelling};
-use crate::cli::ConfigArgs;
+use crate::config::ConfigArgs;
 
 impl Config {
     /// Loads the defaults, then `file`, then environment variables such as `BASALT_COPROCESSOR__REGION_MAX_KEYS`.

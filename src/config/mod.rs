@@ -9,6 +9,7 @@ mod effective;
 mod file;
 #[cfg(test)]
 mod file_tests;
+mod flags;
 pub(crate) mod keys;
 pub(crate) mod load;
 mod machine;
@@ -20,6 +21,7 @@ pub(crate) mod role;
 mod security;
 mod sizing;
 mod spelling;
+pub(crate) mod stock_flags;
 #[cfg(test)]
 mod tests;
 mod validate;
@@ -31,6 +33,7 @@ use shard::{ApiMode, SnapshotConfig};
 use crate::logging::LogFile;
 
 pub use data_dir::refuse_foreign_data;
+pub use flags::{PdArgs, ServeArgs};
 pub use keys::Config;
 pub use machine::Machine;
 pub use member::MemberConfig;
@@ -38,6 +41,7 @@ pub use notes::Notes;
 pub use online::LiveConfig;
 pub use role::Role;
 pub use sizing::Sizing;
+pub use stock_flags::ConfigArgs;
 pub use values::{GrpcCompression, LogSyncMode, SstCompression};
 pub(crate) use values::{parse_duration, parse_size};
 

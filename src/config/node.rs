@@ -8,7 +8,7 @@ use toml::Value;
 use super::address::resolve;
 use super::load::Loader;
 use super::{Config, GrpcCompression, Notes, Role, missing};
-use crate::cli::ServeArgs;
+use crate::config::ServeArgs;
 
 /// TiKV's keys that put a write-ahead log on another disk.
 pub(super) const LOG_DIRECTORY_KEYS: [&str; 5] =

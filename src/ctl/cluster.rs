@@ -1,4 +1,4 @@
-//! A minimal cluster client: finds the PD leader, locates keys and retries region errors.
+//! PD's members and APIs. Unlike `pd-client`, this connects while PD has no leader, so that `ctl health` can say so.
 
 use std::time::Duration;
 
@@ -6,13 +6,11 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use net::HttpResponse;
-use proto::{kvrpcpb, metapb, pdpb, rpc, tikvpb};
+use proto::{kvrpcpb, pdpb, rpc};
 use serde_json::Value;
 
 use super::pd_api::PdRequest;
 
-/// Attempts before a region error or a lost connection is reported.
-const ATTEMPTS: u32 = 10;
 const RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Head start of each PD address over the next, so that a hung member causes little delay.
 const HEAD_START: Duration = Duration::from_millis(200);
@@ -29,29 +27,8 @@ pub(super) struct Cluster {
     pub(super) channels: net::ChannelConfig,
 }
 
-/// The region of a key, and a client for the store of its leader.
-pub(super) struct Location {
-    pub(super) context: Option<kvrpcpb::Context>,
-    pub(super) region: metapb::Region,
-    pub(super) client: tikvpb::TikvClient<net::Channel>,
-}
-
-/// The outcome of one RPC: a failed call, a region error or a response.
-pub(super) type Attempt<T> = Result<Result<T, proto::errorpb::Error>, rpc::Status>;
-
 pub(super) fn rpc_context() -> rpc::CallContext {
     rpc::CallContext::with_deadline(executor::now() + RPC_TIMEOUT)
-}
-
-/// Repeats `attempt` with backoff until it succeeds. Returns the last error if it never does.
-pub(super) async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    for retries in 1..ATTEMPTS {
-        if let Ok(outcome) = attempt().await {
-            return Ok(outcome);
-        }
-        executor::sleep(Duration::from_millis(20 << retries.min(5))).await;
-    }
-    attempt().await
 }
 
 impl Cluster {
@@ -84,6 +61,12 @@ impl Cluster {
         Ok(pd_client::PdClient::connect(std::slice::from_ref(&self.pd_url), self.channels.clone()).await?)
     }
 
+    /// Returns a client of the stores, for API V1.
+    pub(super) async fn store_client(&self) -> Result<client::Client> {
+        let timeouts = client::Timeouts { call: RPC_TIMEOUT, retry: RPC_TIMEOUT };
+        Ok(client::Client::new(self.pd_client().await?, self.channels.clone(), kvrpcpb::ApiVersion::V1, timeouts))
+    }
+
     pub(super) fn header(&self) -> Option<pdpb::RequestHeader> {
         Some(pdpb::RequestHeader { cluster_id: self.cluster_id, ..Default::default() })
     }
@@ -108,15 +91,6 @@ impl Cluster {
         bail!(message)
     }
 
-    /// Returns a new timestamp.
-    pub(super) async fn timestamp(&self) -> Result<u64> {
-        let (requests, mut responses) = self.pd.tso(rpc_context()).await?;
-        requests.send(&pdpb::TsoRequest { header: self.header(), count: 1, dc_location: "global".into() }).await?;
-        let timestamp = responses.next().await?.and_then(|response| response.timestamp);
-        let timestamp = timestamp.context("PD returned no timestamp")?;
-        Ok(timestamp.physical.unsigned_abs() << base::LOGICAL_BITS | timestamp.logical.unsigned_abs())
-    }
-
     /// Passes all regions that PD knows to `visit`, in key order.
     pub(super) async fn for_each_region(&self, mut visit: impl FnMut(pdpb::Region)) -> Result<()> {
         let mut request =
@@ -137,29 +111,5 @@ impl Cluster {
         let mut regions = Vec::new();
         self.for_each_region(|region| regions.push(region)).await?;
         Ok(regions)
-    }
-
-    async fn locate(&self, key: &[u8]) -> Result<Location> {
-        let request =
-            pdpb::GetRegionRequest { header: self.header(), region_key: key.to_vec().into(), ..Default::default() };
-        let response = self.pd.get_region(rpc_context(), &request).await?;
-        let region = response.region.context("PD has no region for this key yet")?;
-        let leader = response.leader.context("the region has no leader yet")?;
-        let request = pdpb::GetStoreRequest { header: self.header(), store_id: leader.store_id };
-        let store =
-            self.pd.get_store(rpc_context(), &request).await?.store.context("PD does not know the leader's store")?;
-        let context = kvrpcpb::Context {
-            region_id: region.id,
-            region_epoch: region.region_epoch,
-            peer: Some(leader),
-            ..Default::default()
-        };
-        let channel = net::Channel::new(store.address, self.channels.clone());
-        Ok(Location { context: Some(context), region, client: tikvpb::TikvClient::new(channel) })
-    }
-
-    /// Locates `key` and calls `attempt`. Retries with backoff after a region error or a failed RPC.
-    pub(super) async fn retry<T>(&self, key: &[u8], attempt: impl AsyncFn(Location) -> Attempt<T>) -> Result<T> {
-        with_retries(async || attempt(self.locate(key).await?).await?.map_err(|error| anyhow!(error.message))).await
     }
 }

@@ -108,18 +108,18 @@ struct ConsistencyArgs {
 ///
 /// # Errors
 /// The command is invalid, the cluster rejects it, or the cluster is unreachable.
-pub fn run(args: CtlArgs) -> Result<()> {
+pub fn run(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<()> {
     let takes_keys = matches!(args.command, CtlCommand::Key(_));
     ensure!(
         takes_keys || args.keys == KeyArgs::default(),
         "--txn, --keyspace, --api-version, --literal and --lock-wait apply only to get, put, delete, scan and split"
     );
-    let outcome = executor::run_one(executor::IoChoice::Epoll, move || Box::pin(dispatch(args)));
+    let outcome = executor::run_one(executor::IoChoice::Epoll, move || Box::pin(dispatch(args, command_line)));
     // An error may quote text from the cluster.
     outcome.map_err(|error| anyhow!(escape::lines(&crate::error_chain(&error))))
 }
 
-async fn dispatch(args: CtlArgs) -> Result<()> {
+async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<()> {
     let console = &Console::new(args.json, args.hex);
     let tls = args.security.config().load()?;
     let connect = async || Cluster::connect(&args.pd, tls.clone()).await;
@@ -141,7 +141,7 @@ async fn dispatch(args: CtlArgs) -> Result<()> {
         // `region` is `None` with `--all`.
         CtlCommand::Consistency(ConsistencyArgs { region, .. }) => connect().await?.consistency(region, console).await,
         CtlCommand::RebuildReplica(args) => Box::pin(rebuild::run(args, &connect().await?, console)).await,
-        CtlCommand::Completions { shell } => completions(shell, console),
+        CtlCommand::Completions { shell } => completions(shell, command_line(), console),
     }
 }
 
@@ -153,9 +153,9 @@ async fn show(request: &PdRequest, cluster: &Cluster, console: &Console) -> Resu
     console.result(&response, &output::render(request.format, &response))
 }
 
-fn completions(shell: Shell, console: &Console) -> Result<()> {
+fn completions(shell: Shell, mut command_line: clap::Command, console: &Console) -> Result<()> {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut crate::cli::Cli::command(), "basalt", &mut script);
+    clap_complete::generate(shell, &mut command_line, "basalt", &mut script);
     let script = String::from_utf8_lossy(&script);
     console.result(&json!({ "shell": shell.to_string(), "script": script }), &script)
 }

@@ -7,8 +7,9 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
+use client::{Attempt, Failure};
 
-use super::retry::{Attempt, Failure, keep, tidy};
+use super::guard::{keep, tidy};
 use super::{Cluster, unique_id};
 use crate::{Error, Result};
 

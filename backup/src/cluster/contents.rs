@@ -2,10 +2,10 @@
 
 use base::codec::decode_memcomparable;
 use bytes::Bytes;
+use client::{Attempt, Failure, Region};
 use proto::kvrpcpb::{self as kv, ApiVersion};
 
-use super::retry::{self, Attempt, Failure};
-use super::{Cluster, Region, call_context};
+use super::{Cluster, call_context};
 use crate::range::KeyRange;
 use crate::scope::Scope;
 use crate::{Mode, Result};
@@ -67,7 +67,7 @@ impl Cluster {
         };
         loop {
             let response = store.raw_scan(call_context(), &request).await?;
-            retry::check(response.region_error)?;
+            client::check(response.region_error)?;
             if let Some(error) = response.kvs.iter().find_map(|pair| pair.error.as_ref()) {
                 return Err(Failure::Unknown(error.abort.clone()));
             }

@@ -3,10 +3,11 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use client::Attempt;
 use proto::kvrpcpb::ApiVersion;
 
 use super::Cluster;
-use super::retry::{Attempt, keep, tidy};
+use super::guard::{keep, tidy};
 use crate::range::KeyRange;
 use crate::scope::Scope;
 use crate::{Error, Mode, Result};

@@ -1,27 +1,23 @@
-//! A client of PD and the stores.
+//! What backups and restores ask of PD and the stores.
 
 pub(crate) mod claim;
 mod contents;
 pub(crate) mod gc;
-mod locks;
-pub(crate) mod retry;
+pub(crate) mod guard;
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use net::{Channel, ChannelConfig};
+use net::ChannelConfig;
 use pd_client::PdClient;
 use proto::command::RegionCommand;
 use proto::kvrpcpb::{self as kv, ApiVersion};
 use proto::metapb;
 use proto::rpc::CallContext;
-use proto::tikvpb::TikvClient;
 use serde_json::Value;
 
+use client::{Attempt, Client, Failure, Timeouts};
 pub(crate) use contents::Depth;
-use retry::{Attempt, Failure};
 
 use crate::manifest::Keyspaces;
 use crate::range::KeyRange;
@@ -33,22 +29,14 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 const KEYSPACES_PER_PAGE: u32 = 1024;
 
 /// A connection to a cluster, bound to one core.
-pub struct Cluster {
-    pub(crate) pd: PdClient,
-    pub(crate) api: ApiVersion,
-    /// How long an action is retried without progress.
-    pub(crate) retry_timeout: Duration,
-    config: ChannelConfig,
-    /// The address of each store that was looked up since the last failure.
-    addresses: RefCell<BTreeMap<u64, String>>,
-    channels: RefCell<BTreeMap<String, Channel>>,
-}
+pub struct Cluster(Client);
 
-/// A region and its leader, as PD knows them.
-pub(crate) struct Region {
-    pub(crate) meta: metapb::Region,
-    pub(crate) leader: metapb::Peer,
-    pub(crate) range: KeyRange,
+impl std::ops::Deref for Cluster {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.0
+    }
 }
 
 impl Cluster {
@@ -59,10 +47,14 @@ impl Cluster {
     pub async fn connect(endpoints: &[String], tls: Option<net::Tls>, retry_timeout: Duration) -> Result<Cluster> {
         let config = ChannelConfig { tls, ..Default::default() };
         let pd = PdClient::connect(endpoints, config.clone()).await?;
-        let (addresses, channels) = Default::default();
-        let mut cluster = Cluster { pd, api: ApiVersion::V1, retry_timeout, config, addresses, channels };
-        cluster.api = cluster.retry("find the API version", async || cluster.probe_api().await).await?;
+        let timeouts = Timeouts { call: CALL_TIMEOUT, retry: retry_timeout };
+        let mut cluster = Cluster(Client::new(pd, config, ApiVersion::V1, timeouts));
+        cluster.0.api = cluster.retry("find the API version", async || cluster.probe_api().await).await?;
         Ok(cluster)
+    }
+
+    pub(crate) async fn retry<T>(&self, action: &'static str, attempt: impl AsyncFn() -> Attempt<T>) -> Result<T> {
+        Ok(self.0.retry(action, attempt).await?)
     }
 
     /// Stores do not register their API version, so this sends requests that only some versions accept.
@@ -72,18 +64,14 @@ impl Cluster {
         let context = |api: ApiVersion| Some(kv::Context { api_version: api as i32, ..self.context(&region, b"") });
         let request = kv::RawChecksumRequest { context: context(ApiVersion::V2), ..Default::default() };
         let response = store.raw_checksum(call_context(), &request).await?;
-        retry::check(response.region_error)?;
+        client::check(response.region_error)?;
         if response.error.is_empty() {
             return Ok(ApiVersion::V2);
         }
         let request = kv::RawGetKeyTtlRequest { context: context(ApiVersion::V1), ..Default::default() };
         let response = store.raw_get_key_ttl(call_context(), &request).await?;
-        retry::check(response.region_error)?;
+        client::check(response.region_error)?;
         Ok(if response.error.is_empty() { ApiVersion::V1ttl } else { ApiVersion::V1 })
-    }
-
-    pub(crate) async fn timestamp(&self) -> Result<u64> {
-        self.retry("get a timestamp", async || Ok(self.pd.timestamps(1).await?)).await
     }
 
     /// Returns the id of the selection's keyspace, if it names one.
@@ -117,57 +105,6 @@ impl Cluster {
         Ok(stores.into_iter().filter(serves).map(|store| store.id).collect())
     }
 
-    pub(crate) async fn channel(&self, store: u64) -> Attempt<Channel> {
-        let known = self.addresses.borrow().get(&store).cloned();
-        let address = match known {
-            Some(address) => address,
-            None => self.pd.store(store).await?.address,
-        };
-        self.addresses.borrow_mut().insert(store, address.clone());
-        let connect = |address: &String| Channel::new(address.clone(), self.config.clone());
-        Ok(self.channels.borrow_mut().entry(address).or_insert_with_key(connect).clone())
-    }
-
-    /// Makes the next calls look their stores up again, because a store may restart at another address.
-    pub(crate) fn forget_addresses(&self) {
-        self.addresses.borrow_mut().clear();
-    }
-
-    pub(crate) async fn leader_of(&self, region: &Region) -> Attempt<TikvClient<Channel>> {
-        Ok(TikvClient::new(self.channel(region.leader.store_id).await?))
-    }
-
-    /// Returns the region of a key in its stored form.
-    pub(crate) async fn locate(&self, stored: &Bytes) -> Attempt<Region> {
-        match self.pd.region(stored.clone()).await? {
-            Some((meta, Some(leader))) if leader.store_id != 0 => {
-                Ok(Region { range: KeyRange::new(&meta.start_key, &meta.end_key), meta, leader })
-            }
-            _ => Err(Failure::Transient(format!("the region of key \"{}\" has no leader", stored.escape_ascii()))),
-        }
-    }
-
-    /// Returns the context of a request to the leader of `region` about keys like `key`.
-    pub(crate) fn context(&self, region: &Region, key: &[u8]) -> kv::Context {
-        let has_keyspace = self.api == ApiVersion::V2 && !matches!(key.first(), Some(b'm' | b't'));
-        kv::Context {
-            region_id: region.meta.id,
-            region_epoch: region.meta.region_epoch,
-            peer: Some(region.leader),
-            api_version: if has_keyspace { ApiVersion::V2 } else { ApiVersion::V1 } as i32,
-            not_fill_cache: true,
-            ..Default::default()
-        }
-    }
-
-    /// Sends a transactional command about keys like `key` to the leader of `region`, once.
-    async fn send<C: RegionCommand>(&self, region: &Region, key: &[u8], mut command: C) -> Attempt<C::Response> {
-        *command.context() = Some(self.context(region, key));
-        let mut response = command.send(&self.leader_of(region).await?, call_context()).await?;
-        retry::check(C::region_error(&mut response))?;
-        Ok(response)
-    }
-
     /// Calls PD's REST API once. `path` follows `/pd/api/v1/`, and a null `body` is not sent.
     pub(crate) async fn http(&self, method: &str, path: &str, body: &Value) -> Attempt<Value> {
         let (address, path) = (self.pd.leader_address().await?, format!("/pd/api/v1/{path}"));
@@ -184,7 +121,8 @@ impl Cluster {
 
     /// Returns the number of regions that overlap a range of stored keys.
     pub(crate) async fn count_regions(&self, stored: &KeyRange) -> Result<u64> {
-        let escape = |key: &Bytes| key.iter().map(|byte| format!("%{byte:02X}")).collect::<String>();
+        let escape =
+            |key: &Bytes| percent_encoding::percent_encode(key, percent_encoding::NON_ALPHANUMERIC).to_string();
         let path = format!("stats/region?start_key={}&end_key={}&count", escape(&stored.start), escape(&stored.end));
         let stats = self.retry("count the regions", async || self.http("GET", &path, &Value::Null).await).await?;
         Ok(stats["count"].as_u64().unwrap_or(0))

@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use base::Instant;
+use client::{Backoff, Extent, Failure, LockPolicy, UNKNOWN_FAILURES_MAX};
 use executor::Notify;
 use futures_util::StreamExt as _;
 use futures_util::future::{Either, select};
@@ -21,7 +22,6 @@ use proto::rpc::CallContext;
 
 use super::Run;
 use super::checkpoint::{Checkpoint, first_absent};
-use crate::cluster::retry::{Backoff, Failure, UNKNOWN_FAILURES_MAX};
 use crate::scope::{DEFAULT_CF, Scope};
 use crate::{Error, Mode, Result};
 
@@ -91,22 +91,23 @@ impl Collector<'_> {
         let rate = Some(self.run.options.bytes_per_second).filter(|rate| (1..SLOW_BYTES_PER_SECOND).contains(rate));
         let extra = if is_copying { UNREPORTED_BYTES_MAX / rate.unwrap_or(SLOW_BYTES_PER_SECOND) } else { 0 };
         let waited = now.since(self.progressed.get());
-        if waited > self.run.cluster.retry_timeout.saturating_add(Duration::from_secs(extra)) {
+        if waited > self.run.cluster.timeouts.retry.saturating_add(Duration::from_secs(extra)) {
             let gap = self.checkpoint.gaps(1).pop().unwrap_or_default();
             let describe = |(store, obstacle)| format!("; store {store}: {obstacle}");
             let obstacles: String = self.obstacles.borrow().iter().map(describe).collect();
-            return Err(Error::Stalled {
+            return Err(client::Error::Stalled {
                 action: "back up",
                 waited,
                 cause: format!("no store delivers {gap}{obstacles}"),
-            });
+            }
+            .into());
         }
         self.run.cluster.stores().await
     }
 
     /// Asks one store for the gaps until it is dropped, or fails for good.
     async fn drive(&self, store: u64) -> Error {
-        let (mut backoff, mut unknown_failures) = (Backoff::new(), 0);
+        let (mut backoff, mut unknown_failures) = (Backoff::default(), 0);
         loop {
             self.open.borrow_mut().insert(store, executor::now());
             let round = Box::pin(self.round(store)).await;
@@ -116,7 +117,7 @@ impl Collector<'_> {
                 Err(error) => return error,
             };
             if has_progressed {
-                (backoff, unknown_failures) = (Backoff::new(), 0);
+                (backoff, unknown_failures) = (Backoff::default(), 0);
             }
             unknown_failures += u32::from(matches!(failure, Some(Failure::Unknown(_))));
             match failure {
@@ -159,7 +160,11 @@ impl Collector<'_> {
             }
         }
         drop(responses);
-        let resolution = self.run.cluster.resolve_locks(&round.locks, request.end_version).await?;
+        let resolution = self
+            .run
+            .cluster
+            .resolve_locks(&round.locks, LockPolicy::Push(request.end_version), Extent::Regions)
+            .await?;
         let pushed = resolution.pushed.into_iter().filter(|start_ts| self.pushed.borrow_mut().insert(*start_ts));
         if pushed.count() > 0 || resolution.has_removed {
             self.progressed.set(executor::now());

@@ -18,7 +18,7 @@ use checkpoint::Checkpoint;
 
 use crate::cluster::claim::Claim;
 use crate::cluster::gc::{GcHold, GcRequest};
-use crate::cluster::retry::{guarded, interruption, tidy};
+use crate::cluster::guard::{guarded, interruption, tidy};
 use crate::manifest::{self, Keyspaces, MANIFEST, codec};
 use crate::scope::Scope;
 use crate::{Archive, Cluster, Error, Mode, Progress, Result, Selection, Summary, Unit};

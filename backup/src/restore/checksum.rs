@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use client::{Attempt, Failure, Region};
 use prost::Message as _;
 use proto::import_sstpb::DownloadRequest;
 use proto::kvrpcpb::{self as kv, ApiVersion};
@@ -14,8 +15,7 @@ use proto::{coprocessor as cop, rpc, tipb};
 use super::Run;
 use super::download::new_uuid;
 use super::placement::{Part, PlacedPiece};
-use crate::cluster::retry::{self, Attempt, Failure};
-use crate::cluster::{Region, call_context};
+use crate::cluster::call_context;
 use crate::range::KeyRange;
 use crate::{Error, Mode, Result, Summary};
 
@@ -122,7 +122,7 @@ impl Run<'_> {
             response => response?,
         };
         let kv::RawScanResponse { region_error, mut kvs } = rpc::decode(response)?;
-        retry::check(region_error)?;
+        client::check(region_error)?;
         Ok(kvs.pop().map_or(Comparison::Equal, |pair| Comparison::Different(Error::KeyDiffers(pair.key))))
     }
 
@@ -133,7 +133,7 @@ impl Run<'_> {
             ranges: vec![kv::KeyRange { start_key: keys.start, end_key: keys.end }],
         };
         let response = self.cluster.leader_of(region).await?.raw_checksum(call_context(), &request).await?;
-        retry::check(response.region_error)?;
+        client::check(response.region_error)?;
         let sum = Checksum { crc: response.checksum, keys: response.total_kvs, bytes: response.total_bytes };
         if response.error.is_empty() { Ok(sum) } else { Err(Failure::Unknown(response.error)) }
     }
@@ -152,7 +152,7 @@ impl Run<'_> {
             ..Default::default()
         };
         let response = self.cluster.leader_of(region).await?.coprocessor(call_context(), &request).await?;
-        retry::check(response.region_error)?;
+        client::check(response.region_error)?;
         if let Some(lock) = response.locked {
             return Err(Failure::Transient(format!("a client has locked \"{}\"", lock.key.escape_ascii())));
         }

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use client::{Attempt, Failure, Region};
 use futures_util::future::try_join_all;
 use proto::backup::File;
 use proto::import_sstpb::{self as pb, DownloadRequest, ImportSstClient, SstMeta};
@@ -14,8 +15,7 @@ use proto::rpc::{CallContext, Code, Status};
 
 use super::Run;
 use super::placement::Part;
-use crate::cluster::retry::{Attempt, Failure};
-use crate::cluster::{Region, call_context, unique_id};
+use crate::cluster::{call_context, unique_id};
 use crate::manifest::Piece;
 use crate::range::KeyRange;
 use crate::{Mode, Result};

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
+use client::{Attempt, Backoff, Failure, Region};
 use proto::backup::File;
 use proto::import_sstpb::{self as pb, ImportSstClient, SstMeta};
 use proto::kvrpcpb::Context;
@@ -11,8 +12,7 @@ use super::Run;
 use super::download::new_uuid;
 use super::placement::{Part, PlacedPiece};
 use crate::Result;
-use crate::cluster::retry::{self, Attempt, Backoff, Failure};
-use crate::cluster::{Region, call_context};
+use crate::cluster::call_context;
 use crate::range::KeyRange;
 
 /// How often the same staged files are offered to a busy or new leader.
@@ -53,7 +53,7 @@ impl Run<'_> {
             return Ok(());
         }
         let mut request = pb::MultiIngestRequest { context: None, ssts };
-        let (mut leader, mut backoff, mut last_error) = (region.leader, Backoff::new(), None);
+        let (mut leader, mut backoff, mut last_error) = (region.leader, Backoff::default(), None);
         for _ in 0..INGEST_ATTEMPTS {
             request.context = Some(Context { peer: Some(leader), ..self.cluster.context(region, b"") });
             let client = ImportSstClient::new(self.cluster.channel(leader.store_id).await?);
@@ -69,6 +69,6 @@ impl Run<'_> {
             leader = error.not_leader.as_ref().and_then(|hint| hint.leader).unwrap_or(leader);
             backoff.wait().await;
         }
-        retry::check(last_error).map_err(|failure| failure.at(leader.store_id))
+        client::check(last_error).map_err(|failure| failure.at(leader.store_id))
     }
 }

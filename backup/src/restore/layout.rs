@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use client::{Attempt, Backoff};
 use futures_util::future::join_all;
 use proto::import_sstpb::{self as pb, ImportSstClient};
 use proto::kvrpcpb::SplitRegionRequest;
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{PAUSE_TTL, Run};
 use crate::cluster::call_context;
-use crate::cluster::retry::{self, Attempt, Backoff, tidy};
+use crate::cluster::guard::tidy;
 use crate::range::KeyRange;
 use crate::{Mode, Result, Unit};
 
@@ -101,9 +102,9 @@ impl Run<'_> {
         let (context, is_raw_kv) = (Some(self.cluster.context(&region, &keys[0])), self.scope.mode == Mode::Raw);
         let request = SplitRegionRequest { context, split_keys, is_raw_kv, ..Default::default() };
         let response = self.cluster.leader_of(&region).await?.split_region(call_context(), &request).await?;
-        match retry::check(response.region_error) {
+        match client::check(response.region_error) {
             // The store may refuse a bound, for example a plain key among transactional data. Ingestion needs none.
-            Ok(()) | Err(retry::Failure::Unknown(_)) => {
+            Ok(()) | Err(client::Failure::Unknown(_)) => {
                 Ok((request.split_keys.len(), response.regions.iter().map(|region| region.id).collect()))
             }
             Err(failure) => Err(failure),
@@ -114,7 +115,7 @@ impl Run<'_> {
         let (pd, deadline) = (&self.cluster.pd, executor::now() + SCATTER_WAIT);
         pd.scatter_regions(regions.to_vec(), &self.rule_id()).await?;
         for region in regions {
-            let mut backoff = Backoff::new();
+            let mut backoff = Backoff::default();
             while executor::now() < deadline && pd.has_operator(*region).await? {
                 backoff.wait().await;
             }

@@ -32,7 +32,7 @@ use record::Record;
 use crate::cluster::Depth;
 use crate::cluster::claim::Claim;
 use crate::cluster::gc::{GcHold, GcRequest};
-use crate::cluster::retry::{guarded, interruption, keep, tidy};
+use crate::cluster::guard::{guarded, interruption, keep, tidy};
 use crate::manifest::{self, Manifest, Piece};
 use crate::scope::Scope;
 use crate::verify::verify_files;
@@ -204,7 +204,7 @@ impl Run<'_> {
             .retry("advance the TSO", async || self.cluster.http("POST", "admin/reset-ts", &body).await)
             .await?;
         self.progress.note(&format!("advanced the TSO from {now} past the backup's timestamp, {backup_ts}"));
-        self.cluster.timestamp().await
+        Ok(self.cluster.timestamp().await?)
     }
 
     async fn load_pieces(&self, ts: u64, record: &RefCell<Record>) -> Result<u64> {

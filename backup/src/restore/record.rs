@@ -2,11 +2,11 @@
 //! no longer empty, and shows which incremental backup may follow.
 
 use bytes::Bytes;
+use client::Failure;
 use prost::Message as _;
 
 use super::{KeyspaceMatch, Run};
 use crate::cluster::Depth;
-use crate::cluster::retry::Failure;
 use crate::manifest::Manifest;
 use crate::scope::Scope;
 use crate::{Error, Result};

@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
@@ -10,7 +11,6 @@ use base::{Prng, keys};
 use engine::rocks::{BackupCompression, BlockCache, RocksEngine, RocksOptions, SstStream};
 use engine::{Engine, Tier, WriteMode};
 use mvcc::Cf;
-use shard::ShardConfig;
 
 use crate::case::Settings;
 use crate::client::http2::BATCH;
@@ -64,6 +64,22 @@ pub(crate) async fn measure(dir: PathBuf, cpus: Cpus, settings: Settings) -> Res
     .await
 }
 
+/// The settings of a shard that bare RocksDB copies. Importing them would recompile this crate whenever `shard` changes.
+pub struct ShardDefaults {
+    /// The memtable size that triggers a flush.
+    pub flush_at_bytes: u64,
+    /// The lower threshold of an engine with few bytes of SSTs.
+    pub early_flush_bytes: fn(u64) -> u64,
+    /// The size of a backup's files.
+    pub backup_piece_bytes: u64,
+}
+
+pub(crate) static SHARD_DEFAULTS: OnceLock<ShardDefaults> = OnceLock::new();
+
+fn shard_defaults() -> &'static ShardDefaults {
+    SHARD_DEFAULTS.get().expect("`run` sets them")
+}
+
 /// A RocksDB instance with a shard's settings and the keys of the raw workloads. All methods block.
 pub(crate) struct Bench {
     engine: Engine,
@@ -77,7 +93,7 @@ impl Bench {
     /// Opens or creates the instance in `dir`.
     pub(crate) fn open(dir: &Path, cache_bytes: usize, keys: u64, seed: u64) -> Result<Bench> {
         let engine = RocksEngine::open(dir, &BlockCache::new(cache_bytes), &RocksOptions::default())?;
-        let flush_bytes = ShardConfig::default().flush_at_bytes;
+        let flush_bytes = shard_defaults().flush_at_bytes;
         Ok(Bench { engine: Engine::Rocks(engine), keys, prng: Prng::new(seed), flush_bytes })
     }
 
@@ -143,7 +159,7 @@ impl Bench {
     /// Returns the time of the copy.
     pub(crate) fn scan_into_ssts(&mut self, dir: &Path) -> Result<Duration> {
         self.flush()?;
-        let keys_per_file = ShardConfig::default().backup.piece_bytes / (KEY_BYTES + VALUE_BYTES) as u64;
+        let keys_per_file = shard_defaults().backup_piece_bytes / (KEY_BYTES + VALUE_BYTES) as u64;
         let started = executor::now();
         let mut iter = self.engine.snapshot().iter(Cf::Default, b"", b"", Tier::Disk, false);
         for first in (0..self.keys).step_by(keys_per_file as usize) {
@@ -172,8 +188,8 @@ impl Bench {
     /// Flushes, and sets the next flush threshold as a shard would.
     fn flush(&mut self) -> Result<()> {
         self.engine.flush()?;
-        let shard = ShardConfig::default();
-        self.flush_bytes = shard.early_flush_bytes(self.engine.disk_bytes()).min(shard.flush_at_bytes);
+        let shard = shard_defaults();
+        self.flush_bytes = (shard.early_flush_bytes)(self.engine.disk_bytes()).min(shard.flush_at_bytes);
         Ok(())
     }
 

@@ -8,19 +8,19 @@ use super::rows::{CaseRows, Goal, Rows};
 use super::testbed::{Cache, Testbed};
 use super::{Headline, IO, LARGE_KEYS, Plan};
 use crate::case::Case;
-use crate::report::Report;
+use crate::competitors::{ComparisonSide, DURABLE_REDIS, KEYS_MAX};
 use crate::report::limits::Limit;
-use crate::report::table::short;
 use crate::report::tables::GENERATOR_LIMIT;
-use crate::scenarios::overload::{self, Overload};
-use crate::scenarios::pairs::alternate;
-use crate::scenarios::{self, cores, run_scenario, with_echo};
+use crate::results::Report;
+use crate::results::outcomes::Overload;
+use crate::results::pairs::alternate;
+use crate::scenarios::{self, cores, overload, run_scenario, with_echo};
 use crate::server::page_cache;
-use crate::suite::{REPLICAS, raw_workload_name};
-use crate::workload::competitors::{ComparisonSide, DURABLE_REDIS, KEYS_MAX};
+use crate::suite::REPLICAS;
+use crate::table::short;
 use crate::workload::data;
 use crate::workload::driver::Workload;
-use crate::workload::raw::RawOperation;
+use crate::workload::raw::{RawOperation, raw_workload_name};
 
 /// Lengths of intervals of writes, in intervals of reads. Those on the hot set include a few flushes. At the steady
 /// state, all rounds together include a few compactions.

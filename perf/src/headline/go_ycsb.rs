@@ -10,11 +10,11 @@ use anyhow::{Context as _, Result, ensure};
 use super::rows::{Goal, Rows};
 use super::testbed::{LOAD_SETTLE_MAX, node_settings, start_clusters};
 use super::{Headline, Plan};
-use crate::report::table::{grouped, short};
-use crate::scenarios::pairs::alternate;
+use crate::results::pairs::alternate;
 use crate::server::child::Child;
 use crate::server::multi_node::MultiNode;
 use crate::server::page_cache;
+use crate::table::{grouped, short};
 
 /// The workloads in the order in which they run, and their operations per round at scale 1.
 const WORKLOADS: [(char, u64); 3] = [('c', 100_000), ('a', 30_000), ('e', 2000)];

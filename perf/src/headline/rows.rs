@@ -1,9 +1,9 @@
 //! The results of the headline cases: one figure per row, with its value for each build and round.
 
-use crate::report::compare::median;
 use crate::report::limits::MODEL_ERROR;
 use crate::report::plot;
-use crate::report::table::{Table, grouped, short};
+use crate::results::pairs::median;
+use crate::table::{Table, grouped, short};
 
 const LEGEND: &str = "\
 Medians over the rounds, with their range. gain: how many times better than the baseline in the same round.\n\

@@ -1,11 +1,10 @@
 //! Tables for the failover, disruption, restart and steady-load scenarios.
 
 use crate::case::Section;
-use crate::report::Report;
-use crate::report::table::{Table, grouped, short};
 use crate::report::tables::percent;
-use crate::scenarios::failover::Failover;
-use crate::scenarios::steady::{INTERVAL_SECONDS, Interval, SteadyLoad};
+use crate::results::Report;
+use crate::results::outcomes::{Failover, INTERVAL_SECONDS, Interval, SteadyLoad};
+use crate::table::{Table, grouped, short};
 
 impl Report {
     /// Two rows for each cluster whose leaders were killed.
@@ -94,8 +93,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::scenarios::failover::Outages;
-    use crate::scenarios::restart::Restart;
+    use crate::results::outcomes::{Outages, Restart};
 
     #[test]
     fn the_restart_table_shows_the_replayed_size() {

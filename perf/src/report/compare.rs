@@ -10,8 +10,9 @@ use anyhow::Result;
 use base::Prng;
 
 use crate::case::{Case, Slice};
-use crate::report::Report;
-use crate::report::table::{Table, short};
+use crate::results::Report;
+use crate::results::pairs::median;
+use crate::table::{Table, short};
 
 /// Arguments of `basalt perf compare`.
 #[derive(clap::Args, Clone, Debug)]
@@ -61,16 +62,6 @@ impl Change {
     fn is_significant(&self, drift: f64) -> bool {
         let least = CHANGE_MIN.max(drift);
         (self.low > 1.0 || self.high < 1.0) && (self.ratio > 1.0 + least || self.ratio < 1.0 / (1.0 + least))
-    }
-}
-
-/// Returns the median, or 0 without samples.
-pub(crate) fn median(mut samples: Vec<f64>) -> f64 {
-    samples.sort_by(f64::total_cmp);
-    match samples.len() {
-        0 => 0.0,
-        count if count % 2 == 1 => samples[count / 2],
-        count => (samples[count / 2 - 1] + samples[count / 2]) / 2.0,
     }
 }
 

@@ -3,12 +3,11 @@
 use std::fmt::Write as _;
 
 use crate::case::{Case, Section};
-use crate::report::Report;
 use crate::report::clusters::buckets;
 use crate::report::plot::{self, Scale, Series, escape};
-use crate::scenarios::failover::Failover;
-use crate::scenarios::pairs::Pairs;
-use crate::scenarios::steady::{INTERVAL_SECONDS, Interval};
+use crate::results::Report;
+use crate::results::outcomes::{Failover, INTERVAL_SECONDS, Interval};
+use crate::results::pairs::Pairs;
 use crate::suite::PEAK_IN_FLIGHT;
 
 /// Concurrency of the transaction cases that are plotted.

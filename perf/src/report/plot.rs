@@ -5,7 +5,7 @@ use plotters::coord::ranged1d::{AsRangedCoord, ValueFormatter};
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
-use crate::report::table::short;
+use crate::table::short;
 
 const WIDTH: u32 = 640;
 const HEIGHT: u32 = 300;

@@ -2,10 +2,10 @@
 
 use crate::calibrate::Calibration;
 use crate::case::{Case, Section};
-use crate::report::Report;
 use crate::report::limits::MODEL_ERROR;
-use crate::report::table::{Table, grouped, short};
 use crate::report::targets::targets;
+use crate::results::Report;
+use crate::table::{Table, grouped, short};
 
 /// CPU usage at which the generator is flagged as the bottleneck.
 pub(crate) const GENERATOR_LIMIT: f64 = 0.95;

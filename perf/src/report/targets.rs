@@ -2,15 +2,13 @@
 
 use crate::calibrate::rocks;
 use crate::case::{Case, Section};
-use crate::report::Report;
-use crate::report::compare::median;
 use crate::report::limits::MODEL_ERROR;
-use crate::report::table::short;
-use crate::scenarios::overload::Overload;
-use crate::scenarios::steady::SteadyLoad;
+use crate::results::Report;
+use crate::results::outcomes::{EmptyNode, Overload, SteadyLoad};
+use crate::results::pairs::median;
 use crate::scenarios::{cores, mixed, restart};
-use crate::server::empty::EmptyNode;
 use crate::suite::{PEAK_IN_FLIGHT, RAW_WORKLOADS, TXN_CONCURRENCY};
+use crate::table::short;
 use crate::workload::raw::RawOperation;
 use crate::workload::txn::Kind;
 
@@ -233,7 +231,7 @@ impl Evaluator<'_> {
 mod tests {
     use super::*;
     use crate::report::limits::tests::case;
-    use crate::scenarios::steady::Interval;
+    use crate::results::outcomes::Interval;
 
     #[test]
     fn reads_with_background_load_are_compared_with_the_baseline() {

@@ -8,13 +8,13 @@ use anyhow::Result;
 use crate::case::{Case, Section};
 use crate::client::http2::BATCH;
 use crate::client::tikv::RpcMode;
-use crate::report::Report;
-use crate::scenarios::pairs::Pairs;
+use crate::results::Report;
+use crate::results::pairs::Pairs;
 use crate::scenarios::{Run, with_node};
 use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::monitor::Monitor;
-use crate::suite::{PEAK_IN_FLIGHT, RAW_WORKLOADS, SystemUnderTest, raw_workload_name};
-use crate::workload::raw::{self, RawOperation, RawWorkload};
+use crate::suite::{PEAK_IN_FLIGHT, RAW_WORKLOADS, SystemUnderTest};
+use crate::workload::raw::{self, RawOperation, RawWorkload, raw_workload_name};
 
 /// Number of shards (one per core) in the connection cases, and the connection counts to measure.
 const SHARDS: usize = 4;

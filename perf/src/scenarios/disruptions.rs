@@ -10,7 +10,7 @@ use crate::case::{Case, CaseName, Section};
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::pace::{Pace, WaitMode};
 use crate::load::{Completion, Load, Worker};
-use crate::report::Report;
+use crate::results::Report;
 use crate::scenarios::{Run, replicas};
 use crate::server::cluster::ClusterConfig;
 use crate::server::multi_node::{MultiNode, SLOW_DISK_FLAGS};

@@ -14,6 +14,7 @@ use executor::{Class, Task};
 use proto::kvrpcpb::{RawPutRequest, RawScanRequest};
 
 use crate::client::tikv::{RpcMode, Tikv};
+use crate::results::outcomes::Failover;
 use crate::server::multi_node::MultiNode;
 use crate::workload::data::{RAW, key, key_number};
 use crate::workload::raw;
@@ -29,62 +30,6 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Page size of the verification scan.
 const PAGE_KEYS: u32 = 1000;
-/// Maximum number of histogram buckets, and the candidate bucket widths.
-const BUCKETS_MAX: f64 = 12.0;
-const BUCKET_MILLIS: [f64; 9] = [10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1000.0, 2000.0, 5000.0];
-
-#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-#[serde(default)]
-pub(crate) struct Failover {
-    pub(crate) server: String,
-    pub(crate) kills: u32,
-    /// Number of acknowledged writes. A lost write fails the scenario.
-    pub(crate) writes: u64,
-    /// Number of regions checked for consistency afterwards. A mismatch fails the scenario.
-    pub(crate) regions: usize,
-    /// The outage of each range whose leader was killed.
-    #[serde(rename = "gaps_millis")]
-    pub(crate) range_millis: Outages,
-    /// For each kill, the time until all ranges were writable.
-    #[serde(rename = "whole_millis")]
-    pub(crate) all_ranges_millis: Outages,
-}
-
-/// Sorted outage durations in milliseconds.
-#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Outages(Vec<f64>);
-
-impl FromIterator<Duration> for Outages {
-    fn from_iter<T: IntoIterator<Item = Duration>>(outages: T) -> Outages {
-        let mut outages: Vec<f64> = outages.into_iter().map(|outage| outage.as_nanos() as f64 / 1e6).collect();
-        outages.sort_by(f64::total_cmp);
-        Outages(outages)
-    }
-}
-
-impl Outages {
-    pub(crate) fn count(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Returns the nearest-rank `quantile` (0 to 1), or 0 without samples.
-    pub(crate) fn quantile(&self, quantile: f64) -> f64 {
-        let rank = (quantile * self.0.len() as f64).ceil() as usize;
-        self.0.get(rank.saturating_sub(1)).copied().unwrap_or(0.0)
-    }
-
-    /// Returns equal-width buckets from the shortest outage to the longest, as `(start, end, count)`.
-    pub(crate) fn histogram(&self) -> Vec<(f64, f64, usize)> {
-        let (Some(first), Some(last)) = (self.0.first(), self.0.last()) else {
-            return Vec::new();
-        };
-        let fits = |width: &f64| (last / width).floor() - (first / width).floor() < BUCKETS_MAX;
-        let width = BUCKET_MILLIS.into_iter().find(fits).unwrap_or(last - first);
-        let bucket = |outage: &f64| (outage / width) as usize;
-        let count = |at: usize| self.0.iter().filter(|outage| bucket(outage) == at).count();
-        (bucket(first)..=bucket(last)).map(|at| (at as f64 * width, (at + 1) as f64 * width, count(at))).collect()
-    }
-}
 
 /// Splits the first `keys` keys into ranges, then kills and restarts the node with the most leaders `kills` times.
 ///
@@ -273,6 +218,7 @@ async fn write(client: Rc<Tikv>, worker: usize, range: Rc<Range>, is_stopped: Rc
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::results::outcomes::Outages;
 
     #[test]
     fn quantiles_are_observed_values() {

@@ -14,7 +14,7 @@ use crate::case::Case;
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::pace::{Pace, WaitMode};
 use crate::load::{Completion, Load, Worker};
-use crate::report::Report;
+use crate::results::Report;
 use crate::scenarios::{Run, with_node};
 use crate::server::cluster::ClusterConfig;
 use crate::suite::{OPEN_IN_FLIGHT, PEAK_IN_FLIGHT, SystemUnderTest};

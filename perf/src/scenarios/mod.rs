@@ -2,6 +2,7 @@
 
 pub(crate) mod cores;
 pub(crate) mod disruptions;
+pub(crate) mod empty;
 pub(crate) mod failover;
 pub(crate) mod mixed;
 pub(crate) mod overload;
@@ -22,7 +23,7 @@ use executor::{IoChoice, run_one};
 use crate::case::{Section, Settings};
 use crate::client::http2::Http2;
 use crate::client::tikv::Tikv;
-use crate::report::Report;
+use crate::results::Report;
 use crate::server::child::{Child, TempDir};
 use crate::server::cluster::{Cluster, ClusterConfig};
 use crate::server::cpus::Cpus;

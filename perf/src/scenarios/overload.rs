@@ -12,8 +12,9 @@ use crate::client::http2::BATCH;
 use crate::client::tikv::RpcMode;
 use crate::load::Load;
 use crate::load::pace::{Pace, WaitMode};
-use crate::suite::{SystemUnderTest, raw_workload_name};
-use crate::workload::raw::{self, RawOperation, RawWorker};
+use crate::results::outcomes::Overload;
+use crate::suite::SystemUnderTest;
+use crate::workload::raw::{self, RawOperation, RawWorker, raw_workload_name};
 
 /// The default of `basalt.latency-target`.
 pub(crate) const DEFAULT_TARGET: Duration = Duration::from_millis(50);
@@ -25,40 +26,6 @@ const ONSET: Duration = Duration::from_secs(3);
 const WORKERS_MIN: usize = 256;
 /// Bounds the generator's memory to a few hundred MiB. Beyond it requests are sent late, which counts as latency.
 const WORKERS_MAX: usize = 16 << 10;
-
-/// The results of offering twice the peak rate.
-#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-#[serde(default)]
-pub(crate) struct Overload {
-    pub(crate) server: String,
-    /// The name of the measured requests, such as `raw put, batched`.
-    #[serde(rename = "path")]
-    pub(crate) workload: String,
-    pub(crate) offered_per_second: f64,
-    /// Goodput: the requests that the server accepted.
-    pub(crate) operations_per_second: f64,
-    pub(crate) refused_per_second: f64,
-    /// p99 of the accepted requests in microseconds, at half of the peak rate and at twice the peak rate.
-    pub(crate) p99_before: f64,
-    pub(crate) p99: f64,
-    /// The same during the onset of the overload, which the other figures leave out.
-    pub(crate) p99_onset: f64,
-    /// The server's latency target.
-    pub(crate) target_micros: f64,
-    /// Time from the last request to the last response.
-    pub(crate) recovery_seconds: f64,
-    /// CPU usage of the generator. Near 1, it may have offered less than it should.
-    pub(crate) generator_cpus: f64,
-    /// Fraction of the window in which the generator was stalled. Stalls add to the latency.
-    pub(crate) stalled_share: f64,
-}
-
-impl Overload {
-    /// Returns the goodput divided by the peak rate.
-    pub(crate) fn goodput_share(&self) -> f64 {
-        self.operations_per_second / (self.offered_per_second / 2.0)
-    }
-}
 
 /// Measures the closed-loop peak, then offers half of it and twice it. `target` is the server's latency target.
 pub(crate) async fn measure(system: &SystemUnderTest, operation: RawOperation, target: Duration) -> Result<Overload> {

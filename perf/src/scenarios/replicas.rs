@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use crate::case::Section;
-use crate::report::Report;
+use crate::results::Report;
 use crate::scenarios::{Run, failover};
 use crate::server::cluster::ClusterConfig;
 use crate::server::monitor::Monitor;

@@ -6,7 +6,8 @@ use base::Prng;
 use crate::client::tikv::RpcMode;
 use crate::load::Load;
 use crate::load::pace::Pace;
-use crate::report::Report;
+use crate::results::Report;
+use crate::results::outcomes::Restart;
 use crate::scenarios::Run;
 use crate::server::cluster::ClusterConfig;
 use crate::server::multi_node::MultiNode;
@@ -21,18 +22,6 @@ const SETTINGS: &str = "[basalt]\nreplay-cap = \"576MiB\"\nflush-min-size = \"57
 const WINDOWS: u32 = 30;
 /// Polls of the unflushed log size per window.
 const POLLS_PER_WINDOW: u32 = 20;
-
-#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-#[serde(default)]
-pub(crate) struct Restart {
-    pub(crate) server: String,
-    /// Size of the Raft log to replay.
-    pub(crate) unflushed_bytes: u64,
-    /// Time from process start to the ready line, and to the first response to a new client.
-    pub(crate) ready_seconds: f64,
-    #[serde(rename = "answer_seconds")]
-    pub(crate) response_seconds: f64,
-}
 
 /// Writes to a new node, kills it and restarts it.
 pub(crate) async fn run(run: &Run, io: &str, report: &mut Report) -> Result<()> {

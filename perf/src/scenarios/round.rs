@@ -6,7 +6,7 @@
 use anyhow::Result;
 
 use crate::case::{Section, Settings};
-use crate::report::Report;
+use crate::results::Report;
 use crate::scenarios::{Run, overload, replicas, with_echo, with_node};
 use crate::suite::{PEAK_IN_FLIGHT, RAW_WORKLOADS, RPC_MODES, SystemUnderTest, TXN_CONCURRENCY};
 use crate::workload::txn::{self, Kind};

@@ -1,6 +1,5 @@
 //! Stability of a node's throughput, latency and memory under a sustained load.
 
-use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -10,76 +9,15 @@ use crate::case::{self, CaseName, Section, Settings};
 use crate::client::tikv::RpcMode;
 use crate::load::pace::{Pace, WaitMode};
 use crate::load::{Completion, Load, Worker};
-use crate::report::Report;
-use crate::report::compare::median;
+use crate::results::Report;
+use crate::results::outcomes::{INTERVAL_SECONDS, Interval, SteadyLoad};
 use crate::scenarios::{Run, with_node};
 use crate::suite::{OPEN_IN_FLIGHT, PEAK_IN_FLIGHT, SystemUnderTest};
 use crate::workload::raw::{RawOperation, RawWorker};
 
-/// Length of one interval. A steady load has at least two.
-pub(crate) const INTERVAL_SECONDS: u64 = 10;
-
 /// Requests that find no free worker within this time are dropped. A stall therefore lowers the throughput of its own
 /// interval and leaves no backlog.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// The results of raw gets and puts at a fixed rate, by interval.
-#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-#[serde(default)]
-pub(crate) struct SteadyLoad {
-    pub(crate) server: String,
-    /// Half of the closed-loop peak.
-    pub(crate) offered_per_second: f64,
-    /// Consecutive intervals of [`INTERVAL_SECONDS`].
-    #[serde(rename = "slots")]
-    pub(crate) intervals: Vec<Interval>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
-pub(crate) struct Interval {
-    /// Completed, not offered.
-    pub(crate) operations_per_second: f64,
-    /// In microseconds, measured from the scheduled send time.
-    pub(crate) p99: f64,
-    /// The node's CPU microseconds per operation.
-    pub(crate) cpu_micros: f64,
-    /// CPU usage of all processes other than the node and the generator.
-    pub(crate) other_cpus: f64,
-    /// See [`Case::stalled_share`](crate::case::Case::stalled_share).
-    #[serde(default)]
-    pub(crate) stalled_share: f64,
-    /// The node's resident memory at the end of the interval.
-    pub(crate) resident_bytes: u64,
-}
-
-impl Interval {
-    pub(crate) fn resident_mebibytes(&self) -> f64 {
-        self.resident_bytes as f64 / f64::from(1 << 20)
-    }
-}
-
-impl SteadyLoad {
-    /// Returns a metric's standard deviation over the intervals, in percent of its mean.
-    pub(crate) fn spread_percent(&self, of: impl Fn(&Interval) -> f64) -> f64 {
-        let count = self.intervals.len() as f64;
-        let mean = self.intervals.iter().map(&of).sum::<f64>() / count;
-        let variance = self.intervals.iter().map(|interval| (of(interval) - mean).powi(2)).sum::<f64>() / count;
-        variance.sqrt() / mean * 100.0
-    }
-
-    /// Returns a metric's median over the given quarters of the run (numbered from 0), or 0 if they are empty.
-    pub(crate) fn median(&self, quarters: Range<usize>, of: impl Fn(&Interval) -> f64) -> f64 {
-        let interval = |quarter| self.intervals.len() * quarter / 4;
-        median(self.intervals[interval(quarters.start)..interval(quarters.end)].iter().map(of).collect())
-    }
-
-    /// Returns the memory growth in percent from the second quarter to the last; the first quarter is warm-up. Returns
-    /// `None` with fewer than four intervals.
-    pub(crate) fn growth_percent(&self) -> Option<f64> {
-        let resident = |quarter| self.median(quarter..quarter + 1, Interval::resident_mebibytes);
-        (self.intervals.len() >= 4).then(|| (resident(3) / resident(1) - 1.0) * 100.0)
-    }
-}
 
 pub(crate) async fn run(run: &Run, io: &str, report: &mut Report) -> Result<()> {
     let config = run.cluster_config(io, "steady");

@@ -4,7 +4,6 @@ pub(crate) mod child;
 pub(crate) mod cluster;
 pub(crate) mod cpus;
 pub(crate) mod echo_server;
-pub(crate) mod empty;
 pub(crate) mod metrics;
 pub(crate) mod monitor;
 pub(crate) mod multi_node;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use base::Prng;
 use bytes::Bytes;
 
-use crate::report::table::{grouped, short};
+use crate::table::{grouped, short};
 
 pub(crate) const KEY_BYTES: usize = 16;
 /// Default value size.

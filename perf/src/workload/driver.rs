@@ -68,7 +68,7 @@ impl Workload {
     /// Returns the name in reports, by which the cost model also finds its formula.
     pub(crate) fn name(self) -> String {
         match self.requests() {
-            Requests::Raw(operation, mode) => crate::suite::raw_workload_name((operation, mode)),
+            Requests::Raw(operation, mode) => raw::raw_workload_name((operation, mode)),
             Requests::Scan(mode) => format!("{}, {}", RawCall::Scan.name(), mode.name()),
             Requests::Txn(kind) => kind.name().to_owned(),
         }

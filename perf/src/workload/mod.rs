@@ -1,7 +1,6 @@
 //! Workloads: raw requests and the echo, transactions, YCSB, and requests to other stores.
 
 pub(crate) mod calls;
-pub(crate) mod competitors;
 pub(crate) mod data;
 pub(crate) mod driver;
 pub(crate) mod raw;

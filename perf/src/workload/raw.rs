@@ -245,6 +245,11 @@ impl Worker for EchoWorker {
     }
 }
 
+/// Returns the name of a raw workload in tables.
+pub(crate) fn raw_workload_name((operation, mode): RawWorkload) -> String {
+    format!("raw {}, {}", operation.name(), mode.name())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,15 +4,12 @@
 //! in PD. `review` follows a recorded difference through splits, merges and conf changes.
 
 mod comparer;
-mod destroyed;
 mod patrol;
 mod rebuild;
 mod review;
 mod service;
-mod state_file;
 
 pub use comparer::{CompareError, Comparer, differences_found};
-pub(crate) use destroyed::{DestroyedRanges, record_destruction};
-pub(crate) use patrol::{CompareMetrics, run};
+pub(crate) use patrol::run;
 pub use rebuild::{RebuildError, Rebuilt};
 pub(crate) use service::ReplicaService;

@@ -13,9 +13,9 @@ use proto::metapb;
 use serde::{Deserialize, Serialize};
 use shard::CoreHost;
 
-use super::{CompareError, Comparer, review, state_file};
-use crate::Node;
+use super::{CompareError, Comparer, review};
 use crate::coordinator::Coordinator;
+use crate::{Node, state_file};
 
 const FILE: &str = "compare-progress.json";
 /// The longest wait for a node's first pass, and before a postponed region or a failed store is tried again.
@@ -24,15 +24,6 @@ const RETRY_PAUSE: Duration = Duration::from_secs(600);
 const REGION_PAUSE: Duration = Duration::from_millis(50);
 /// The most progress that a restart loses, besides the current region.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-
-base::metrics! {
-    /// Counters of the comparisons that a node starts.
-    pub(crate) struct CompareMetrics("basalt_compare_", ["core"]) {
-        Counter regions_total "Regions whose replicas this node has compared in the background.";
-        Counter passes_total "Passes that have visited all of this node's regions.";
-        Gauge postponed_regions "Regions that could not be compared, and are tried again.";
-    }
-}
 
 /// The position of a node's passes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use proto::metapb;
 
 use super::{CompareError, Comparer};
+use crate::coordinator::deadlock::leads_first_region;
 use crate::coordinator::{Coordinator, version_of};
 
 const PERIOD_MAX: Duration = Duration::from_secs(60);
@@ -14,7 +15,7 @@ const PERIOD_MAX: Duration = Duration::from_secs(60);
 pub(super) async fn run(coordinator: &Coordinator, comparer: &Comparer, interval: Duration) {
     loop {
         executor::sleep(if interval.is_zero() { PERIOD_MAX } else { interval.min(PERIOD_MAX) }).await;
-        if !coordinator.leads_first_region().await {
+        if !leads_first_region(coordinator).await {
             continue;
         }
         // The next round repeats a failed request.

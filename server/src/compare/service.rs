@@ -10,8 +10,8 @@ use shard::consistency::protocol::{Method, ReplicaRequest, ReplicaResponse, SERV
 use shard::consistency::session;
 use shard::{CoreHost, maintenance};
 
-use super::destroyed::destroyed_in;
 use crate::Node;
+use crate::node::destroyed::destroyed_in;
 
 const STOPPING: &str = "the node is stopping";
 

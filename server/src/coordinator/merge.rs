@@ -1,13 +1,16 @@
 //! The coordinator's part in merges: co-locates source and target on one shard, and destroys stale source peers.
 
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::{PeerId, RegionId, ShardId};
+use base::{Instant, PeerId, RegionId, ShardId};
 use executor::Class;
 use proto::metapb;
-use shard::{MigrationError, MigrationMessage, MigrationTicket, PeerView, ShardMessage, reply};
+use shard::{MigrationError, PeerView, ShardMessage, reply};
 
+use super::regions::migrate;
 use super::{Coordinator, version_of};
 
 /// How long the balancer leaves the regions of a merge in place after a co-location request.
@@ -17,81 +20,21 @@ const PINS_MAX: usize = 1024;
 /// How long a rejected snapshot is remembered. Its sender retries sooner than this.
 const REJECTION_TTL: Duration = Duration::from_secs(10);
 
-impl Coordinator {
+/// What the node remembers of the merges in progress.
+#[derive(Default)]
+pub(super) struct Merges {
+    /// Regions that the balancer must not migrate, each with the expiry of its pin.
+    pinned: RefCell<BTreeMap<RegionId, Instant>>,
+    /// Local regions that other stores report as merged.
+    merged_elsewhere: RefCell<BTreeSet<RegionId>>,
+    /// Snapshots rejected for overlapping local regions: the record's expiry and the snapshot's region version.
+    rejected_snapshots: RefCell<BTreeMap<RegionId, (Instant, u64)>>,
+}
+
+impl Merges {
     /// Returns whether the balancer must leave `region` on its shard.
     pub(crate) fn is_pinned(&self, region: RegionId) -> bool {
         self.pinned.borrow().get(&region).is_some_and(|until| executor::now() < *until)
-    }
-
-    /// Migrates `source` to the shard of `target`, unless it is there or already migrating. If either region is gone,
-    /// the other is notified. `version` is the target's version when the merge was prepared.
-    pub(super) fn colocate(self: &Rc<Self>, source: RegionId, target: RegionId, version: u64) {
-        let Some(target_shard) = self.shard_of(target) else {
-            return self.notify_target_merged(source, target, version);
-        };
-        if self.shard_of(source).is_none() {
-            return self.notify_source_destroyed(source, target, target_shard);
-        }
-        let now = executor::now();
-        {
-            let mut pinned = self.pinned.borrow_mut();
-            pinned.retain(|_, until| now < *until);
-            if pinned.len() < PINS_MAX {
-                pinned.insert(source, now + PIN_DURATION);
-                pinned.insert(target, now + PIN_DURATION);
-            }
-        }
-        if self.shard_of(source) != Some(target_shard) {
-            let coordinator = self.clone();
-            executor::spawn_local(Class::Background, async move { coordinator.migrate_source(source, target).await });
-        }
-    }
-
-    /// Migrates `source` to the shard of `target`, unless their merge is rolled back instead.
-    async fn migrate_source(&self, source: RegionId, target: RegionId) {
-        let Ok(host) = self.host() else { return };
-        if !shard::admin::review_merge(&host, source, target).await || self.region_map.borrow().is_migrating(target) {
-            return;
-        }
-        let Some(target_shard) = self.shard_of(target) else { return };
-        let Some(ticket) = self.region_map.borrow_mut().reserve(source, target_shard) else { return };
-        match self.migrate(&ticket, true).await {
-            Some(Ok(())) => tracing::debug!(?ticket, "migrated a merge source to its target's shard"),
-            Some(Err(MigrationError::Failed(error))) => {
-                tracing::warn!(?ticket, %error, "failed to copy a merge source")
-            }
-            Some(Err(error)) => tracing::debug!(?ticket, %error, "failed to migrate a merge source"),
-            None => {}
-        }
-    }
-
-    /// Tells `source` to roll back its merge, because `target` was merged into another region before it absorbed
-    /// `source`. That is certain only if the local target peer was created at or before `version`, and so has applied
-    /// every later entry from its log.
-    fn notify_target_merged(&self, source: RegionId, target: RegionId, version: u64) {
-        let merged = self.tombstones.borrow().get(&target).and_then(|tombstone| tombstone.merged.clone());
-        if merged.is_some_and(|merged| merged.initial_version <= version)
-            && let Some(shard) = self.shard_of(source)
-        {
-            self.send_to_shard(shard, ShardMessage::RollbackMerge { shard, region: source, target });
-        }
-    }
-
-    /// Notifies a target that its local source peer was destroyed before the merge was applied.
-    fn notify_source_destroyed(&self, source: RegionId, target: RegionId, shard: ShardId) {
-        let Some(peer) = self.tombstones.borrow().get(&source).map(|tombstone| tombstone.peer) else { return };
-        self.send_to_shard(shard, ShardMessage::MergeSourceDestroyed { shard, region: target, source, peer });
-    }
-
-    /// Runs a reserved migration, with `force` even if the region has no leader. Returns `None` during shutdown.
-    pub(crate) async fn migrate(&self, ticket: &MigrationTicket, force: bool) -> Option<Result<(), MigrationError>> {
-        let host = self.host().ok()?;
-        let (reply, response) = reply();
-        host.control(host.core_of(ticket.source), MigrationMessage::Migrate { ticket: ticket.clone(), force, reply });
-        let result = response.wait().await;
-        self.region_map.borrow_mut().release(ticket);
-        self.wake_balancer.notify();
-        result
     }
 
     /// Records that a snapshot of `region` was rejected because it overlaps other local regions. If those are sources
@@ -110,64 +53,128 @@ impl Coordinator {
     pub(super) fn is_snapshot_rejected(&self, region: RegionId) -> bool {
         self.rejected_snapshots.borrow().get(&region).is_some_and(|(until, _)| executor::now() < *until)
     }
+}
 
-    /// Returns the state of the region's local peer.
-    async fn peer_view(&self, region: RegionId) -> Option<PeerView> {
-        let host = self.host().ok()?;
-        let shard = self.shard_of(region)?;
-        let (reply, response) = reply();
-        host.control(host.core_of(shard), ShardMessage::GetPeerView { shard, region, reply });
-        response.wait().await?
+/// Migrates `source` to the shard of `target`, unless it is there or already migrating. If either region is gone,
+/// the other is notified. `version` is the target's version when the merge was prepared.
+pub(crate) fn colocate(coordinator: &Rc<Coordinator>, source: RegionId, target: RegionId, version: u64) {
+    let Some(target_shard) = coordinator.shard_of(target) else {
+        return notify_target_merged(coordinator, source, target, version);
+    };
+    if coordinator.shard_of(source).is_none() {
+        return notify_source_destroyed(coordinator, source, target, target_shard);
     }
+    let now = executor::now();
+    {
+        let mut pinned = coordinator.merges.pinned.borrow_mut();
+        pinned.retain(|_, until| now < *until);
+        if pinned.len() < PINS_MAX {
+            pinned.insert(source, now + PIN_DURATION);
+            pinned.insert(target, now + PIN_DURATION);
+        }
+    }
+    if coordinator.shard_of(source) != Some(target_shard) {
+        let coordinator = coordinator.clone();
+        executor::spawn_local(Class::Background, async move { migrate_source(&coordinator, source, target).await });
+    }
+}
 
-    /// Destroys the local peer of the merge source `region`, which other stores report as merged into `target`. Keeps
-    /// the peer if the local target peer will still apply the merge from its log, and so needs the source's data.
-    /// `target` has the epoch and range from before the merge.
-    ///
-    /// - The source is kept if the local target peer was created before the merge. The merge is committed, so a quorum
-    ///   of the target's peers have it in their logs, and their nodes keep the source until they apply it.
-    /// - The source is kept if a local region may still create the target peer by a split.
-    /// - The source is not needed if a snapshot from after the merge created the target peer, or if the target peer
-    ///   will never be created.
-    /// - The source must go if the target peer waits for a snapshot from after the merge, because the source's range
-    ///   blocks that snapshot. The snapshot's sender has the source's data.
-    ///
-    /// Another source that was reported as merged does not count as a region that may create the target. If a source is
-    /// destroyed too early, a snapshot of the target restores its data.
-    pub(super) async fn destroy_stale_source(
-        &self,
-        shard: ShardId,
-        region: RegionId,
-        peer: PeerId,
-        target: &metapb::Region,
-    ) {
-        let id = RegionId(target.id);
-        let has_target = self.shard_of(id).is_some();
-        self.merged_elsewhere.borrow_mut().retain(|region| self.shard_of(*region).is_some());
-        self.merged_elsewhere.borrow_mut().insert(region);
-        let rejected = self.rejected_snapshots.borrow().get(&id).map(|(_, version)| *version);
-        // A corrupt source cannot be merged, so the target needs a snapshot.
-        let is_broken = self.peer_view(region).await.is_some_and(|source| source.is_broken);
-        let will_merge = !is_broken
-            && match self.peer_view(id).await {
-                Some(local) => {
-                    local.initial_version <= version_of(target)
-                        && rejected.is_none_or(|later| later <= version_of(target))
-                }
-                None => {
-                    has_target
-                        || self.region_map.borrow().may_split_into(region, target, &self.merged_elsewhere.borrow())
-                }
-            };
-        let Some(host) = self.host().ok().filter(|_| !will_merge) else { return };
-        tracing::info!(%region, target = target.id, "destroying a stale peer whose region was merged on other stores");
-        let (reply, _) = reply();
-        host.control(host.core_of(shard), ShardMessage::DestroyPeer { shard, region, peer, reply });
+/// Migrates `source` to the shard of `target`, unless their merge is rolled back instead.
+async fn migrate_source(coordinator: &Coordinator, source: RegionId, target: RegionId) {
+    let Ok(host) = coordinator.host() else { return };
+    if !shard::admin::review_merge(&host, source, target).await || coordinator.regions.map().is_migrating(target) {
+        return;
     }
+    let Some(target_shard) = coordinator.shard_of(target) else { return };
+    let Some(ticket) = coordinator.regions.reserve(source, target_shard) else { return };
+    match migrate(coordinator, &ticket, true).await {
+        Some(Ok(())) => tracing::debug!(?ticket, "migrated a merge source to its target's shard"),
+        Some(Err(MigrationError::Failed(error))) => {
+            tracing::warn!(?ticket, %error, "failed to copy a merge source")
+        }
+        Some(Err(error)) => tracing::debug!(?ticket, %error, "failed to migrate a merge source"),
+        None => {}
+    }
+}
+
+/// Tells `source` to roll back its merge, because `target` was merged into another region before it absorbed
+/// `source`. That is certain only if the local target peer was created at or before `version`, and so has applied
+/// every later entry from its log.
+fn notify_target_merged(coordinator: &Coordinator, source: RegionId, target: RegionId, version: u64) {
+    let merged = coordinator.regions.tombstone(target).and_then(|tombstone| tombstone.merged);
+    if merged.is_some_and(|merged| merged.initial_version <= version)
+        && let Some(shard) = coordinator.shard_of(source)
+    {
+        coordinator.send_to_shard(shard, ShardMessage::RollbackMerge { shard, region: source, target });
+    }
+}
+
+/// Notifies a target that its local source peer was destroyed before the merge was applied.
+fn notify_source_destroyed(coordinator: &Coordinator, source: RegionId, target: RegionId, shard: ShardId) {
+    let Some(peer) = coordinator.regions.tombstone(source).map(|tombstone| tombstone.peer) else { return };
+    coordinator.send_to_shard(shard, ShardMessage::MergeSourceDestroyed { shard, region: target, source, peer });
+}
+
+/// Returns the state of the region's local peer.
+async fn peer_view(coordinator: &Coordinator, region: RegionId) -> Option<PeerView> {
+    let host = coordinator.host().ok()?;
+    let shard = coordinator.shard_of(region)?;
+    let (reply, response) = reply();
+    host.control(host.core_of(shard), ShardMessage::GetPeerView { shard, region, reply });
+    response.wait().await?
+}
+
+/// Destroys the local peer of the merge source `region`, which other stores report as merged into `target`. Keeps
+/// the peer if the local target peer will still apply the merge from its log, and so needs the source's data.
+/// `target` has the epoch and range from before the merge.
+///
+/// - The source is kept if the local target peer was created before the merge. The merge is committed, so a quorum
+///   of the target's peers have it in their logs, and their nodes keep the source until they apply it.
+/// - The source is kept if a local region may still create the target peer by a split.
+/// - The source is not needed if a snapshot from after the merge created the target peer, or if the target peer
+///   will never be created.
+/// - The source must go if the target peer waits for a snapshot from after the merge, because the source's range
+///   blocks that snapshot. The snapshot's sender has the source's data.
+///
+/// Another source that was reported as merged does not count as a region that may create the target. If a source is
+/// destroyed too early, a snapshot of the target restores its data.
+pub(crate) async fn destroy_stale_source(
+    coordinator: &Coordinator,
+    shard: ShardId,
+    region: RegionId,
+    peer: PeerId,
+    target: &metapb::Region,
+) {
+    let id = RegionId(target.id);
+    let has_target = coordinator.shard_of(id).is_some();
+    coordinator.merges.merged_elsewhere.borrow_mut().retain(|region| coordinator.shard_of(*region).is_some());
+    coordinator.merges.merged_elsewhere.borrow_mut().insert(region);
+    let rejected = coordinator.merges.rejected_snapshots.borrow().get(&id).map(|(_, version)| *version);
+    // A corrupt source cannot be merged, so the target needs a snapshot.
+    let is_broken = peer_view(coordinator, region).await.is_some_and(|source| source.is_broken);
+    let will_merge = !is_broken
+        && match peer_view(coordinator, id).await {
+            Some(local) => {
+                local.initial_version <= version_of(target) && rejected.is_none_or(|later| later <= version_of(target))
+            }
+            None => {
+                has_target
+                    || coordinator.regions.map().may_split_into(
+                        region,
+                        target,
+                        &coordinator.merges.merged_elsewhere.borrow(),
+                    )
+            }
+        };
+    let Some(host) = coordinator.host().ok().filter(|_| !will_merge) else { return };
+    tracing::info!(%region, target = target.id, "destroying a stale peer whose region was merged on other stores");
+    let (reply, _) = reply();
+    host.control(host.core_of(shard), ShardMessage::DestroyPeer { shard, region, peer, reply });
 }
 
 #[cfg(test)]
 mod tests {
+    use crate::coordinator::regions::register_region;
     use std::cell::RefCell;
     use std::net::Ipv4Addr;
     use std::sync::Arc;
@@ -218,10 +225,10 @@ mod tests {
         let sim = Sim::new(1, SimConfig::default());
         let scenario = async move {
             let (coordinator, destroyed) = (Coordinator::new(&ShardConfig::default()), Rc::new(RefCell::default()));
-            peers.iter().for_each(|peer| coordinator.register_region(ShardId(0), &peer.region, 0));
+            peers.iter().for_each(|peer| register_region(&coordinator, ShardId(0), &peer.region, 0));
             coordinator.attach(start_core(peers, destroyed.clone()));
             for (source, target) in merges {
-                coordinator.destroy_stale_source(ShardId(0), RegionId(source), PeerId(source), &target).await;
+                destroy_stale_source(&coordinator, ShardId(0), RegionId(source), PeerId(source), &target).await;
             }
             executor::sleep(Duration::from_secs(1)).await;
             destroyed.take()

@@ -1,101 +1,95 @@
-//! The coordinator: node-wide state and tasks on core 0, such as the region map, the PD client and the balancer.
+//! The coordinator: the node-wide state on core 0. Cores know only their own shards, so whatever must hold for the whole
+//! node is decided here: one peer per range, one shard per region, one connection to PD.
+//!
+//! [`Coordinator`] is a handle to several *owners*, one per module, whose fields are private. What involves several of
+//! them is a function over the handle, in the module of the owner that it changes.
 
-mod advertise;
-mod bootstrap;
-mod control;
-mod merge;
-mod pd_probe;
-mod routes;
-mod stale_peer;
-mod startup;
-mod uninitialized;
-mod unsafe_recovery;
+pub(crate) mod addresses;
+pub(crate) mod balance;
+pub(crate) mod deadlock;
+mod flow;
+pub(crate) mod merge;
+pub(crate) mod metrics;
+pub(crate) mod pd_stream;
+mod recovery;
+pub(crate) mod region_reports;
+pub(crate) mod regions;
+pub(crate) mod stale_peer;
 
-use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 
 use base::{RegionId, ShardId};
 use pd_client::PdClient;
 use proto::metapb;
-use shard::{CoreHost, RegionMap, ShardMessage, Tombstones, UninitializedPeers};
+use shard::{CoreHost, ShardMessage};
 
 use crate::NodeError;
-use crate::balance::Balancer;
-use crate::compare::CompareMetrics;
-use crate::deadlock::Detector;
-use crate::disk_monitor::DiskReport;
-use crate::pd::addresses::StoreAddresses;
-use crate::pd::flow::FlowStats;
-use crate::pd::response::PdStreamMetrics;
-
-pub(crate) use startup::run;
+use addresses::StoreAddresses;
+use balance::Balancer;
+use deadlock::Detector;
+use flow::FlowStats;
+use merge::Merges;
+use metrics::{CompareMetrics, DiskReport};
+use pd_stream::PdStreamMetrics;
+use recovery::Recovery;
+use region_reports::RegionReports;
+use regions::LocalRegions;
 
 /// The state that the coordinator's tasks share.
 pub(crate) struct Coordinator {
-    pub(crate) region_map: RefCell<RegionMap>,
     pd: OnceCell<PdClient>,
     host: OnceCell<Rc<CoreHost>>,
+    is_stopping: Cell<bool>,
+    merges: Merges,
+    addresses: Rc<StoreAddresses>,
+    pub(crate) regions: LocalRegions,
+    pub(crate) reports: RegionReports,
     pub(crate) flow: FlowStats,
-    pub(crate) addresses: Rc<StoreAddresses>,
     pub(crate) balancer: Balancer,
-    pub(crate) wake_balancer: executor::Notify,
-    /// Splits not yet reported to PD, oldest first. Bounded by the number of splits during one round trip to PD.
-    pub(crate) unreported_splits: RefCell<VecDeque<(ShardId, Vec<metapb::Region>)>>,
-    /// Regions created by local splits for which PD has had no heartbeat yet, each with its parent's id.
-    pub(crate) unannounced_regions: RefCell<Vec<(u64, metapb::Region)>>,
-    pub(crate) wake_split_reporter: executor::Notify,
+    pub(crate) detector: Detector,
+    pub(crate) recovery: Recovery,
     pub(crate) wake_store_heartbeat: executor::Notify,
-    /// Whether the node is evicting its leaders in order to shut down.
-    pub(crate) is_stopping: Cell<bool>,
     pub(crate) compare_metrics: CompareMetrics,
     pub(crate) pd_metrics: PdStreamMetrics,
     /// The last poll of the disk, unless it failed. A scrape reads it, so that a hung disk does not block the scrape.
     pub(crate) disk: Cell<Option<DiskReport>>,
-    /// Whether the store is registered with PD and bootstrap is complete. No region is reported before that.
-    pub(crate) registered: Cell<bool>,
-    /// The last destroyed peer of each region on this node.
-    pub(crate) tombstones: RefCell<Tombstones>,
-    pub(crate) detector: Detector,
-    pub(crate) recovery: unsafe_recovery::Recovery,
-    /// Regions that the balancer must not migrate, each with the expiry of its pin.
-    pub(crate) pinned: RefCell<BTreeMap<RegionId, base::Instant>>,
-    /// Local regions that other stores report as merged.
-    pub(crate) merged_elsewhere: RefCell<BTreeSet<RegionId>>,
-    /// Peers that receive Raft messages on this node but have no data yet.
-    pub(crate) uninitialized: RefCell<UninitializedPeers>,
-    /// Snapshots rejected for overlapping local regions: the record's expiry and the snapshot's region version.
-    pub(crate) rejected_snapshots: RefCell<BTreeMap<RegionId, (base::Instant, u64)>>,
 }
 
 impl Coordinator {
     pub(crate) fn new(config: &shard::ShardConfig) -> Rc<Coordinator> {
-        let (region_map, _) = RegionMap::from_claims([], Vec::new(), &BTreeMap::new());
         Rc::new(Coordinator {
-            region_map: RefCell::new(region_map),
             pd: OnceCell::new(),
             host: OnceCell::new(),
-            flow: FlowStats::default(),
-            addresses: Rc::default(),
-            balancer: Balancer::default(),
-            wake_balancer: executor::Notify::new(),
-            unreported_splits: RefCell::default(),
-            unannounced_regions: RefCell::default(),
-            tombstones: RefCell::default(),
-            detector: Detector::new(config.pessimistic.wait_max),
-            recovery: unsafe_recovery::Recovery::default(),
-            pinned: RefCell::default(),
-            uninitialized: RefCell::default(),
-            rejected_snapshots: RefCell::default(),
-            merged_elsewhere: RefCell::default(),
-            wake_split_reporter: executor::Notify::new(),
-            wake_store_heartbeat: executor::Notify::new(),
             is_stopping: Cell::new(false),
+            merges: Merges::default(),
+            addresses: Rc::default(),
+            regions: LocalRegions::new(),
+            reports: RegionReports::default(),
+            flow: FlowStats::default(),
+            balancer: Balancer::default(),
+            detector: Detector::new(config.pessimistic.wait_max),
+            recovery: Recovery::default(),
+            wake_store_heartbeat: executor::Notify::new(),
             compare_metrics: CompareMetrics::default(),
             pd_metrics: PdStreamMetrics::default(),
             disk: Cell::new(None),
-            registered: Cell::new(false),
         })
+    }
+
+    pub(crate) fn attach_pd(&self, pd: PdClient) {
+        assert!(self.pd.set(pd).is_ok(), "a node connects to PD once");
+    }
+
+    /// Returns whether the node is evicting its leaders in order to shut down.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.get()
+    }
+
+    /// Reports to PD that the node is stopping, so that PD transfers no leaders to it.
+    pub(crate) fn report_stopping(&self) {
+        self.is_stopping.set(true);
+        self.wake_store_heartbeat.notify();
     }
 
     /// Gives the coordinator access to the shards and routes of core 0.
@@ -110,7 +104,7 @@ impl Coordinator {
 
     /// Returns the shard that holds `region`, if the region is on this node.
     pub(crate) fn shard_of(&self, region: RegionId) -> Option<ShardId> {
-        self.region_map.borrow().placement(region).map(|placement| placement.shard)
+        self.regions.map().placement(region).map(|placement| placement.shard)
     }
 
     /// Sends `message` to the core of `shard`.

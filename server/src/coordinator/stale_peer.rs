@@ -14,41 +14,38 @@ use super::{Coordinator, version_of};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Coordinator {
-    /// Destroys the peer if PD shows that it is stale. Otherwise the peer requests another check later.
-    pub(super) fn check_stale_peer(self: &Rc<Self>, shard: ShardId, peer: PeerView) {
-        let coordinator = self.clone();
-        executor::spawn_local(Class::Background, async move {
-            if coordinator.is_stale(&peer).await {
-                let region = RegionId(peer.region.id);
-                tracing::info!(%region, peer = peer.peer.0, "destroying a stale peer that was removed from its region");
-                let (reply, _) = reply();
-                coordinator.send_to_shard(shard, ShardMessage::DestroyPeer { shard, region, peer: peer.peer, reply });
-            }
-        });
-    }
-
-    async fn is_stale(&self, peer: &PeerView) -> bool {
-        let (Ok(pd), Ok(host)) = (self.pd(), self.host()) else { return false };
-        match pd.region_by_id(peer.region.id).await {
-            Ok(Some(latest)) => peer.is_removed_in(&latest) && has_live_voter(&host, &latest).await,
-            Ok(None) => {
-                let successor_at = async |key| {
-                    let (next, _) = pd.region(key).await.ok()??;
-                    // A local peer of the successor may still get its data from this one, by a merge or a split.
-                    let is_independent = if next.peers.iter().any(|peer| peer.store_id == host.node.store.0) {
-                        self.is_snapshot_rejected(RegionId(next.id))
-                    } else {
-                        has_live_voter(&host, &next).await
-                    };
-                    is_independent.then_some(next)
-                };
-                // A region can also leave its whole range by a merge and a split, and may have been reported meanwhile.
-                is_superseded(&peer.region, successor_at).await
-                    && matches!(pd.region_by_id(peer.region.id).await, Ok(None))
-            }
-            Err(_) => false,
+/// Destroys the peer if PD shows that it is stale. Otherwise the peer requests another check later.
+pub(crate) fn check_stale_peer(coordinator: &Rc<Coordinator>, shard: ShardId, peer: PeerView) {
+    let coordinator = coordinator.clone();
+    executor::spawn_local(Class::Background, async move {
+        if is_stale(&coordinator, &peer).await {
+            let region = RegionId(peer.region.id);
+            tracing::info!(%region, peer = peer.peer.0, "destroying a stale peer that was removed from its region");
+            let (reply, _) = reply();
+            coordinator.send_to_shard(shard, ShardMessage::DestroyPeer { shard, region, peer: peer.peer, reply });
         }
+    });
+}
+
+async fn is_stale(coordinator: &Coordinator, peer: &PeerView) -> bool {
+    let (Ok(pd), Ok(host)) = (coordinator.pd(), coordinator.host()) else { return false };
+    match pd.region_by_id(peer.region.id).await {
+        Ok(Some(latest)) => peer.is_removed_in(&latest) && has_live_voter(&host, &latest).await,
+        Ok(None) => {
+            let successor_at = async |key| {
+                let (next, _) = pd.region(key).await.ok()??;
+                // A local peer of the successor may still get its data from this one, by a merge or a split.
+                let is_independent = if next.peers.iter().any(|peer| peer.store_id == host.node.store.0) {
+                    coordinator.merges.is_snapshot_rejected(RegionId(next.id))
+                } else {
+                    has_live_voter(&host, &next).await
+                };
+                is_independent.then_some(next)
+            };
+            // A region can also leave its whole range by a merge and a split, and may have been reported meanwhile.
+            is_superseded(&peer.region, successor_at).await && matches!(pd.region_by_id(peer.region.id).await, Ok(None))
+        }
+        Err(_) => false,
     }
 }
 

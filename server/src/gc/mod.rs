@@ -1,5 +1,4 @@
 //! The node's part in MVCC GC: following the safe point, and advancing it in clusters without TiDB.
 
-mod resolve_locks;
 pub(crate) mod safe_point;
 pub(crate) mod worker;

@@ -12,51 +12,60 @@
 //! duplicate the work, which is harmless.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use mvcc::txn::TimeStamp;
+use bytes::Bytes;
+use client::{Client, Extent, LockPolicy, Timeouts};
+use mvcc::txn::{TimeStamp, holder_infos, key};
 use pd_client::{PdClient, PdClientError};
-use proto::rpc::Status;
+use proto::kvrpcpb as kv;
 use shard::ApiMode;
 
-use super::resolve_locks::{AttemptError, LockResolver};
 use crate::coordinator::Coordinator;
+use crate::coordinator::deadlock::leads_first_region;
+use crate::node::Node;
 
 /// The longest interval between two rounds, the same as TiDB's.
 const PERIOD_MAX: Duration = Duration::from_secs(600);
 /// How long clients may cache a safe point (`GcStateCacheInterval` in client-go).
 const CLIENT_CACHE_TTL: Duration = Duration::from_secs(100);
+/// The retries outlast an election.
+const TIMEOUTS: Timeouts = Timeouts { call: Duration::from_secs(5), retry: Duration::from_secs(15) };
+/// The number of locks per scan. With 8 KiB keys and the secondaries of async commits, a page takes a few megabytes.
+const PAGE_LOCKS: u32 = 256;
+/// The number of consecutive scans without progress after which a region's locks count as unresolvable.
+const STALLED_SCANS_MAX: u32 = 5;
 
 /// The reason why a round failed. The next round starts from the beginning.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum GcWorkerError {
+enum GcWorkerError {
     #[error(transparent)]
     Pd(#[from] PdClientError),
-    #[error("an RPC to a store failed: {0}")]
-    Call(#[from] Status),
+    #[error(transparent)]
+    Call(#[from] client::Error),
     #[error("a range bound is not an encoded key: {0}")]
     Bound(#[from] mvcc::ReadError),
-    #[error("failed to reach the leader for key {key}: {last}")]
-    RetriesExhausted { key: String, last: AttemptError },
-    #[error("failed to resolve the locks of transaction {start_ts}: {reason}")]
-    Unresolved { start_ts: u64, reason: String },
+    #[error("failed to resolve a lock: {0:?}")]
+    Unresolved(Box<kv::KeyError>),
 }
 
 /// Periodically advances the safe point to `life_time` ago. Does nothing if that is zero or under API V1 with TTL.
-pub(crate) async fn run(coordinator: Rc<Coordinator>, api: ApiMode, life_time: Duration) {
-    let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
-    let Some(transport) = host.shards().first().map(|shard| shard.ctx.transport.clone()) else { return };
+pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>) {
+    let (api, life_time) = (node.config.api, node.config.shard.gc.life_time);
+    let Ok(pd) = coordinator.pd() else { return };
     if life_time.is_zero() || api == ApiMode::V1Ttl {
         return;
     }
-    let resolver = LockResolver { pd: pd.clone(), transport, api };
+    let version = if api == ApiMode::V2 { kv::ApiVersion::V2 } else { kv::ApiVersion::V1 };
     loop {
         let percent = executor::with_rng(|rng| rng.range(80, 121));
         executor::sleep((life_time / 6).min(PERIOD_MAX) * percent as u32 / 100).await;
-        if !coordinator.leads_first_region().await {
+        if !leads_first_region(&coordinator).await {
             continue;
         }
-        if let Err(error) = round(&pd, &resolver, api, life_time).await {
+        let client = Client::new(pd.clone(), node.config.channel_config(), version, TIMEOUTS);
+        if let Err(error) = round(&pd, &client, api, life_time).await {
             tracing::warn!(%error, "failed to advance the GC safe point");
         }
     }
@@ -64,7 +73,7 @@ pub(crate) async fn run(coordinator: Rc<Coordinator>, api: ApiMode, life_time: D
 
 /// Runs one round. A scope is the cluster or a keyspace with its own safe point. Each scope advances independently, and
 /// a failure in one does not stop the others.
-async fn round(pd: &PdClient, resolver: &LockResolver, api: ApiMode, life_time: Duration) -> Result<(), GcWorkerError> {
+async fn round(pd: &PdClient, client: &Client, api: ApiMode, life_time: Duration) -> Result<(), GcWorkerError> {
     if pd.has_tidb().await? {
         return Ok(());
     }
@@ -88,7 +97,7 @@ async fn round(pd: &PdClient, resolver: &LockResolver, api: ApiMode, life_time: 
     executor::sleep(CLIENT_CACHE_TTL.min(life_time / 10)).await;
     for (keyspace, safe_point) in advancing {
         let advance = async {
-            let resolved = resolve_scope(resolver, keyspace, &independent, safe_point).await?;
+            let resolved = resolve_scope(client, keyspace, &independent, safe_point).await?;
             pd.update_gc_safe_point(keyspace, safe_point).await?;
             Ok::<_, GcWorkerError>(resolved)
         };
@@ -118,7 +127,7 @@ async fn advance_txn_safe_point(
 
 /// Resolves the locks of `keyspace`, or for `None` the locks outside the `independent` keyspaces (sorted by id).
 async fn resolve_scope(
-    resolver: &LockResolver,
+    client: &Client,
     keyspace: Option<u32>,
     independent: &[(u32, u64)],
     safe_point: u64,
@@ -126,15 +135,47 @@ async fn resolve_scope(
     if let Some(id) = keyspace {
         // The last two bounds are those of the keyspace's transactional range.
         let [_, _, start, end] = base::keyspace::bounds(id);
-        return resolver.resolve_range(&start, &end, safe_point).await;
+        return resolve_range(client, &start, &end, safe_point).await;
     }
     let (mut from, mut resolved) = (Vec::new(), 0);
     for (id, _) in independent {
         let [_, _, start, end] = base::keyspace::bounds(*id);
         if from < start {
-            resolved += resolver.resolve_range(&from, &start, safe_point).await?;
+            resolved += resolve_range(client, &from, &start, safe_point).await?;
         }
         from = end;
     }
-    Ok(resolved + resolver.resolve_range(&from, b"", safe_point).await?)
+    Ok(resolved + resolve_range(client, &from, b"", safe_point).await?)
+}
+
+/// Resolves the locks with a start timestamp up to `safe_point` in the encoded range `[start, end)`, and returns their
+/// number. An empty `end` is unbounded. After an error, some locks may remain.
+async fn resolve_range(client: &Client, start: &[u8], end: &[u8], safe_point: u64) -> Result<u64, GcWorkerError> {
+    let user_key = |bound: &[u8]| if bound.is_empty() { Ok(Bytes::new()) } else { key::decode(bound) };
+    let (start_key, end_key) = (user_key(start)?, user_key(end)?);
+    let scan = kv::ScanLockRequest { max_version: safe_point, start_key, end_key, limit: PAGE_LOCKS, context: None };
+    let (mut at, mut resolved, mut previous, mut stalled_scans) = (Bytes::copy_from_slice(start), 0, None, 0);
+    loop {
+        let (response, region) = client.call(&at, b"", scan.clone()).await?;
+        let mut holders = response.locks.iter().flat_map(holder_infos).peekable();
+        // A scan has made no progress if it starts with the same lock as the last one. The key alone does not show
+        // that, because the shared locks of one key may fill many pages.
+        let first = holders.peek().map(|lock| (lock.key.clone(), lock.lock_version));
+        let is_stalled = response.error.is_some() || (first.is_some() && first == previous);
+        stalled_scans = if is_stalled { stalled_scans + 1 } else { 0 };
+        if stalled_scans >= STALLED_SCANS_MAX {
+            let locked = kv::KeyError { locked: holders.next().cloned(), ..Default::default() };
+            return Err(GcWorkerError::Unresolved(response.error.unwrap_or(locked).into()));
+        } else if response.error.is_some() {
+            // One of the locks is being written.
+            executor::sleep(Duration::from_secs(1)).await;
+        } else if first.is_some() {
+            (previous, resolved) = (first, resolved + holders.count() as u64);
+            client.resolve_locks(&response.locks, LockPolicy::Force, Extent::Keys).await?;
+        } else if region.range.end.is_empty() || (!end.is_empty() && region.range.end[..] >= *end) {
+            return Ok(resolved);
+        } else {
+            at = region.range.end;
+        }
+    }
 }

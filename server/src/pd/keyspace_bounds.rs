@@ -24,7 +24,7 @@ pub(crate) async fn ensure(coordinator: &Rc<Coordinator>, api: ApiMode) {
 
 async fn split(coordinator: Rc<Coordinator>) {
     let keys: Vec<Bytes> = base::keyspace::bounds(0).into_iter().map(Bytes::from).collect();
-    while !coordinator.is_stopping.get() {
+    while !coordinator.is_stopping() {
         let Ok(pd) = coordinator.pd() else { return };
         match pd.split_regions(keys.clone()).await {
             // 100 percent of the bounds exist.

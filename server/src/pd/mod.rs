@@ -1,9 +1,6 @@
 //! The node's communication with PD. All of it runs on core 0.
 
-pub(crate) mod addresses;
-pub(crate) mod flow;
 pub(crate) mod heartbeat;
 pub(crate) mod keyspace_bounds;
 pub(crate) mod resolved_ts;
-pub(crate) mod response;
 pub(crate) mod watermarks;

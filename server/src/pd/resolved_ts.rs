@@ -20,7 +20,7 @@ pub(crate) async fn advance(coordinator: Rc<Coordinator>, pause: Duration) {
     let mut pacer = Pacer::default();
     loop {
         executor::sleep(pause).await;
-        let regions = coordinator.region_map.borrow().routes().len();
+        let regions = coordinator.regions.map().routes().len();
         let result = if pacer.includes_idle(regions / host.node.mailboxes.len()) {
             resolve_all(&coordinator, &host, &pd).await
         } else {
@@ -60,7 +60,7 @@ async fn resolve_all(coordinator: &Coordinator, host: &CoreHost, pd: &PdClient) 
     let mut resolved: ResolvedTimestamps = per_core.concat();
     // Each shard's regions are in order, so this only merges them.
     resolved.sort();
-    let min_ts = min_resolved_ts(coordinator.region_map.borrow().versions(), &resolved, fresh);
+    let min_ts = min_resolved_ts(coordinator.regions.map().versions(), &resolved, fresh);
     match min_ts {
         Some(min_ts) => pd.report_min_resolved_ts(host.node.store.0, min_ts.0).await,
         None => Ok(()),

@@ -7,6 +7,7 @@ use pd_client::{PdClient, PdClientError, StoreStart, Watermarks};
 use proto::metapb;
 use serde::{Deserialize, Serialize};
 
+use super::heartbeat::on_pd_recovered;
 use crate::coordinator::Coordinator;
 
 const FILE: &str = "pd-watermarks.json";
@@ -92,7 +93,7 @@ async fn poll(
         let registered = pd.put_store(store.clone(), start).await;
         registered.inspect_err(|error| tracing::warn!(%error, "failed to register with the recovered PD"))?;
         tracing::info!(incarnation = current.incarnation, "registered with the recovered PD");
-        coordinator.on_pd_recovered();
+        on_pd_recovered(coordinator);
     }
     pd.raise_watermarks(current);
     Ok(())

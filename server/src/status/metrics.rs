@@ -10,11 +10,10 @@ use shard::status::{corrupt_files, engine_stats, write_pressure};
 use shard::{Control, CoreHost, Shard, ShardMetrics, reply};
 
 use super::Status;
-use crate::balance::BALANCER_METRICS;
-use crate::compare::CompareMetrics;
 use crate::coordinator::Coordinator;
-use crate::disk_monitor::DISK_METRICS;
-use crate::pd::response::PdStreamMetrics;
+use crate::coordinator::balance::BALANCER_METRICS;
+use crate::coordinator::metrics::{CompareMetrics, DISK_METRICS};
+use crate::coordinator::pd_stream::PdStreamMetrics;
 use crate::{MemoryBudget, NodeIdent};
 
 base::metrics! {

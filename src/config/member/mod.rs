@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::effective::nest;
 use super::load::{Loader, Setting};
 use super::{Config, Notes, Role, missing, online};
-use crate::cli::PdArgs;
+use crate::config::PdArgs;
 use crate::logging::LogFilter;
 
 const REPLICATION_MODE: &str = "replication-mode.replication-mode";

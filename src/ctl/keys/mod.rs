@@ -1,9 +1,9 @@
 //! The commands that take keys: `get`, `put`, `delete`, `scan` and `split`.
 
-mod client;
 mod locks;
 mod raw;
 mod scope;
+mod session;
 mod split;
 mod txn;
 
@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 use super::cluster::Cluster;
 use super::console::{Console, note};
 use super::escape;
-use client::{Client, Mode};
 pub(super) use scope::KeyArgs;
+use session::{Mode, Session};
 
 /// Time limit of a read that only serves to explain a result.
 const HINT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -93,7 +93,7 @@ impl Keys<'_> {
         let (key, client) = (self.parse_key(argument)?, self.args.client(self.cluster).await?);
         match client.get(&key).await? {
             Some(value) => self.console.result(&self.pair_json(&key, &value), &(self.console.value(&value) + "\n")),
-            None => match self.explain_absence(client, &key, argument).await {
+            None => match self.explain_absence(&client, &key, argument).await {
                 Some(hint) => bail!("not found, but {hint}"),
                 None => bail!("not found"),
             },
@@ -105,8 +105,8 @@ impl Keys<'_> {
         let value = if self.console.is_hex { escape::parse_hex(value)? } else { value.to_vec() };
         let client = self.args.client(self.cluster).await?;
         client.put(&key, value.into()).await?;
-        if exists(client.other_mode(), &key).await {
-            note(&format!("the key was set, but {}", other_mode_hint(client, "it also exists as a", "key")));
+        if exists(&client.other_mode(), &key).await {
+            note(&format!("the key was set, but {}", other_mode_hint(&client, "it also exists as a", "key")));
         }
         self.console.result(&json!({ "key": self.console.key(&key) }), "")
     }
@@ -116,7 +116,7 @@ impl Keys<'_> {
         let (key, client) = (self.parse_key(argument)?, self.args.client(self.cluster).await?);
         let is_deleted = client.delete(&key).await?;
         if !is_deleted {
-            match self.explain_absence(client, &key, argument).await {
+            match self.explain_absence(&client, &key, argument).await {
                 Some(hint) => bail!("nothing was deleted: the key was not found, but {hint}"),
                 None => note("nothing was deleted: the key was not found"),
             }
@@ -142,8 +142,8 @@ impl Keys<'_> {
         if console.is_json {
             console.print(if is_empty { "[]\n" } else { "]\n" })?;
         }
-        if is_empty && limit > 0 && has_key_in(client.other_mode(), &start, &end).await {
-            note(&format!("no keys were found, but {}", other_mode_hint(client, "the range has", "keys")));
+        if is_empty && limit > 0 && has_key_in(&client.other_mode(), &start, &end).await {
+            note(&format!("no keys were found, but {}", other_mode_hint(&client, "the range has", "keys")));
         } else if has_versioned_key {
             note("some of these keys look like stored versions of transactional keys; use --txn for those");
         }
@@ -159,10 +159,11 @@ impl Keys<'_> {
             is_encoded |= scope.keyspace.is_some();
         }
         ensure!(!(raw && is_encoded), "--raw is only for raw keys under API V1");
+        let stores = self.cluster.store_client().await?;
         // The encoded form would sort differently among unencoded keys.
-        let is_raw_kv = !is_encoded && (raw || self.cluster.has_unencoded_keys(&key).await?);
+        let is_raw_kv = !is_encoded && (raw || split::has_unencoded_keys(&stores, &key).await?);
         let (mut list, mut text) = (Vec::new(), String::new());
-        for region in self.cluster.split(&key, is_raw_kv).await? {
+        for region in split::split(&stores, &key, is_raw_kv).await? {
             let (start, end) = (self.console.key(&region.start_key), self.console.key(&region.end_key));
             text += &format!("{}  {start} .. {end}\n", region.id);
             list.push(json!({ "id": region.id, "start_key": start, "end_key": end }));
@@ -190,9 +191,9 @@ impl Keys<'_> {
     }
 
     /// Looks for an existing key that the user may have meant instead of the missing `key`.
-    async fn explain_absence(&self, client: Client<'_>, key: &[u8], argument: &OsStr) -> Option<String> {
+    async fn explain_absence(&self, client: &Session, key: &[u8], argument: &OsStr) -> Option<String> {
         let literal = argument.as_encoded_bytes();
-        if exists(client.other_mode(), key).await {
+        if exists(&client.other_mode(), key).await {
             Some(other_mode_hint(client, "it exists as a", "key"))
         } else if !self.console.is_hex && literal != key && exists(client, literal).await {
             Some("a key with these literal backslashes exists; add --literal".to_owned())
@@ -202,18 +203,18 @@ impl Keys<'_> {
     }
 }
 
-fn other_mode_hint(client: Client<'_>, before: &str, after: &str) -> String {
+fn other_mode_hint(client: &Session, before: &str, after: &str) -> String {
     match client.scope.mode {
         Mode::Raw => format!("{before} transactional {after}; add --txn"),
         Mode::Txn => format!("{before} raw {after}; omit --txn"),
     }
 }
 
-async fn exists(client: Client<'_>, key: &[u8]) -> bool {
+async fn exists(client: &Session, key: &[u8]) -> bool {
     has_key_in(client, key, &[key, &[0]].concat()).await
 }
 
 /// A hint must neither fail a command nor hold it up, so any failure counts as false.
-async fn has_key_in(client: Client<'_>, start: &[u8], end: &[u8]) -> bool {
+async fn has_key_in(client: &Session, start: &[u8], end: &[u8]) -> bool {
     matches!(executor::timeout(HINT_TIMEOUT, client.has_key_in(start, end)).await, Ok(Ok(true)))
 }

@@ -8,8 +8,8 @@ use proto::keyspacepb::{KeyspaceClient, KeyspaceState, LoadKeyspaceRequest};
 use proto::kvrpcpb::{ApiVersion, Context, RawGetRequest};
 use proto::{pdpb, tikvpb};
 
-use super::client::{Client, Mode, Scope};
-use crate::ctl::cluster::{Cluster, rpc_context, with_retries};
+use super::session::{Mode, Scope, Session};
+use crate::ctl::cluster::{Cluster, rpc_context};
 
 /// The ID of the keyspace `DEFAULT`.
 const DEFAULT_KEYSPACE: u32 = 0;
@@ -49,10 +49,13 @@ impl KeyArgs {
     }
 
     /// Returns the client for the selected keys.
-    pub(super) async fn client<'a>(&self, cluster: &'a Cluster) -> Result<Client<'a>> {
+    pub(super) async fn client(&self, cluster: &Cluster) -> Result<Session> {
+        let mut stores = cluster.store_client().await?;
+        let probe =
+            async || cluster.is_api_v2().await.map_err(|error| client::Failure::Transient(format!("{error:#}")));
         let is_v2 = match self.api_version {
             Some(version) => version == 2,
-            None => with_retries(async || cluster.is_api_v2().await).await?,
+            None => stores.retry("find the API version", probe).await?,
         };
         let keyspace = match &self.keyspace {
             None => is_v2.then_some(DEFAULT_KEYSPACE),
@@ -60,7 +63,8 @@ impl KeyArgs {
             Some(_) => bail!("--keyspace needs API V2, but API V1 is in use; see `storage.api-version`"),
         };
         let lock_wait = Duration::from_secs(self.lock_wait.unwrap_or(LOCK_WAIT_DEFAULT_S).into());
-        Ok(Client { cluster, scope: Scope { mode: self.mode(), keyspace }, lock_wait })
+        stores.api = if is_v2 { ApiVersion::V2 } else { ApiVersion::V1 };
+        Ok(Session { stores: stores.into(), scope: Scope { mode: self.mode(), keyspace }, lock_wait })
     }
 }
 

@@ -5,49 +5,34 @@ use bytes::Bytes;
 use proto::command::RegionCommand;
 use proto::kvrpcpb::{CommitRequest, GetRequest, KeyError, Mutation, Op, PrewriteRequest, ScanRequest};
 
-use super::client::{Client, Cursor, Page};
 use super::locks::{Snapshot, Wait, failure, lock_of};
-use crate::ctl::cluster::{Location, rpc_context};
+use super::session::{Cursor, Page, Session};
 
 /// How long others wait for the lock of a command that dies before its commit. TiKV's clients use the same.
 const LOCK_TTL_MS: u64 = 3000;
 
-impl Client<'_> {
-    /// Sends a transactional request to the region of a full key. All of them are safe to repeat.
-    pub(super) async fn send<C: RegionCommand>(&self, key: &[u8], command: C) -> Result<C::Response> {
-        self.send_in(key, command, &Snapshot::at(0)).await
-    }
-
-    async fn send_in<C: RegionCommand>(&self, key: &[u8], command: C, snapshot: &Snapshot) -> Result<C::Response> {
-        let send = async |Location { context, client, .. }| {
-            let mut command = command.clone();
-            *command.context() = snapshot.context(context);
-            let mut response = command.send(&client, rpc_context()).await?;
-            Ok(C::region_error(&mut response).map_or(Ok(response), Err))
-        };
-        self.call(key, send).await
-    }
-
+impl Session {
     pub(super) async fn txn_get(&self, key: &Bytes, snapshot: &mut Snapshot) -> Result<Option<Bytes>> {
         let mut wait = Wait::new(self.lock_wait);
         loop {
-            let request = GetRequest { key: key.clone(), version: snapshot.ts, ..Default::default() };
-            let response = self.send_in(key, request, snapshot).await?;
+            let request = GetRequest {
+                key: key.clone(),
+                version: snapshot.ts,
+                context: snapshot.context(),
+                ..Default::default()
+            };
+            let response = self.send(key, request).await?;
             let Some(error) = response.error else { return Ok((!response.not_found).then_some(response.value)) };
             self.pass_lock(&lock_of(error)?, Some(&mut *snapshot), &mut wait).await?;
         }
     }
 
     pub(super) async fn txn_page(&self, cursor: &Cursor, limit: u32, snapshot: &Snapshot) -> Result<Page> {
-        let scan = async |Location { context, client, region }| {
-            let (context, version) = (snapshot.context(context), snapshot.ts);
-            let (start_key, end_key) = (cursor.start.clone(), cursor.end.clone());
-            let request = ScanRequest { context, start_key, end_key, limit, version, ..Default::default() };
-            let response = client.kv_scan(rpc_context(), &request).await?;
-            let page = Page { pairs: response.pairs, error: response.error, region_end: region.end_key };
-            Ok(response.region_error.map_or(Ok(page), Err))
-        };
-        self.call_region(&cursor.region_key, scan).await
+        let (context, version) = (snapshot.context(), snapshot.ts);
+        let (start_key, end_key) = (cursor.start.clone(), cursor.end.clone());
+        let request = ScanRequest { context, start_key, end_key, limit, version, ..Default::default() };
+        let (response, region_end) = self.send_at(&cursor.region_key, request).await?;
+        Ok(Page { pairs: response.pairs, error: response.error, region_end })
     }
 
     /// Sets a key, or deletes it if `value` is `None`. Returns false if there was nothing to delete.
@@ -56,7 +41,7 @@ impl Client<'_> {
         let mutation = Mutation { op: op.into(), key: key.clone(), value: value.unwrap_or_default(), assertion: 0 };
         let mut wait = Wait::new(self.lock_wait);
         loop {
-            let start_ts = self.cluster.timestamp().await?;
+            let start_ts = self.stores.timestamp().await?;
             if op == Op::Del && self.txn_get(key, &mut Snapshot::at(start_ts)).await?.is_none() {
                 return Ok(false);
             }
@@ -82,7 +67,7 @@ impl Client<'_> {
 
     /// Returns false if the lock has expired and another client has rolled the transaction back.
     async fn commit(&self, key: &Bytes, start_ts: u64) -> Result<bool> {
-        let commit_version = self.cluster.timestamp().await?;
+        let commit_version = self.stores.timestamp().await?;
         let request =
             CommitRequest { start_version: start_ts, keys: vec![key.clone()], commit_version, ..Default::default() };
         let response = self.send(key, request).await;

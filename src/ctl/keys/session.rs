@@ -1,14 +1,15 @@
 //! A client for the keys of one mode and keyspace: their prefix, their routing, and scans across regions.
 
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use base::codec::{decode_memcomparable, memcomparable};
 use bytes::Bytes;
-use proto::kvrpcpb::{ApiVersion, Context, KeyError, KvPair};
+use proto::command::RegionCommand;
+use proto::kvrpcpb::{KeyError, KvPair};
 
 use super::locks::{Snapshot, Wait, lock_of};
-use crate::ctl::cluster::{Attempt, Cluster, Location};
 
 /// Maximum number of pairs per scan request.
 const PAGE_PAIRS: u32 = 256;
@@ -94,19 +95,18 @@ pub(super) struct Page {
 }
 
 /// Reads and writes the keys of one scope. The methods here take user keys; those of each mode take full keys.
-#[derive(Clone, Copy)]
-pub(super) struct Client<'a> {
-    pub(super) cluster: &'a Cluster,
+pub(super) struct Session {
+    pub(super) stores: Rc<client::Client>,
     pub(super) scope: Scope,
     /// How long to wait for the lock of a running transaction.
     pub(super) lock_wait: Duration,
 }
 
-impl Client<'_> {
+impl Session {
     /// Returns the client for the other mode of the same keyspace.
-    pub(super) fn other_mode(self) -> Self {
+    pub(super) fn other_mode(&self) -> Self {
         let mode = if self.scope.mode == Mode::Raw { Mode::Txn } else { Mode::Raw };
-        Client { scope: Scope { mode, ..self.scope }, ..self }
+        Session { scope: Scope { mode, ..self.scope }, stores: self.stores.clone(), ..*self }
     }
 
     pub(super) async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
@@ -183,7 +183,7 @@ impl Client<'_> {
     }
 
     async fn snapshot(&self) -> Result<Snapshot> {
-        Ok(Snapshot::at(if self.scope.mode == Mode::Txn { self.cluster.timestamp().await? } else { 0 }))
+        Ok(Snapshot::at(if self.scope.mode == Mode::Txn { self.stores.timestamp().await? } else { 0 }))
     }
 
     fn cursor(&self, start: &[u8], end: &[u8]) -> Cursor {
@@ -223,20 +223,16 @@ impl Client<'_> {
         Ok((key, value))
     }
 
-    /// Calls the leader of the region of a full key, with retries.
-    pub(super) async fn call<T>(&self, key: &[u8], attempt: impl AsyncFn(Location) -> Attempt<T>) -> Result<T> {
-        self.call_region(&self.scope.region_key(key), attempt).await
+    /// Sends a request to the leader of the region of a full key, with retries.
+    pub(super) async fn send<C: RegionCommand>(&self, key: &[u8], command: C) -> Result<C::Response> {
+        Ok(self.send_at(&self.scope.region_key(key), command).await?.0)
     }
 
-    /// Like [`Self::call`], for a key in the form of region bounds.
-    pub(super) async fn call_region<T>(&self, key: &[u8], attempt: impl AsyncFn(Location) -> Attempt<T>) -> Result<T> {
-        let api_version = if self.scope.keyspace.is_some() { ApiVersion::V2 } else { ApiVersion::V1 }.into();
-        let keyspace_id = self.scope.keyspace.unwrap_or(0);
-        let in_scope = async |location: Location| {
-            let context = location.context.map(|context| Context { api_version, keyspace_id, ..context });
-            attempt(Location { context, ..location }).await
-        };
-        self.cluster.retry(key, in_scope).await
+    /// Like [`Self::send`], for a key in the form of region bounds. Also returns the region's end key.
+    pub(super) async fn send_at<C: RegionCommand>(&self, at: &[u8], mut command: C) -> Result<(C::Response, Bytes)> {
+        command.context().get_or_insert_default().keyspace_id = self.scope.keyspace.unwrap_or(0);
+        let (response, region) = self.stores.call(at, b"", command).await?;
+        Ok((response, region.range.end))
     }
 }
 

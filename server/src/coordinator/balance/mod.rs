@@ -14,11 +14,13 @@ use std::time::Duration;
 use base::metrics::Samples;
 use base::{CoreId, RegionId, ShardId};
 use pd_moves::PdMoves;
-pub use policy::{BalanceConfig, BalancePolicy, MigrationPlan, RegionLoad};
+pub use policy::{BalancePolicy, MigrationPlan, RegionLoad};
 use proto::{corepb, metapb};
 use shard::{DiskUsage, MigrationTicket};
 pub(crate) use watch::watch_load;
 
+use super::regions::migrate;
+use crate::config::BalanceConfig;
 use crate::coordinator::Coordinator;
 
 /// How often the balancer retries while uneven region counts remain. Even ones are checked again after a route changes.
@@ -44,6 +46,7 @@ pub(crate) struct Balancer {
     policy: RefCell<BalancePolicy>,
     proposal: Cell<Option<MigrationPlan>>,
     pd_moves: RefCell<PdMoves>,
+    wake: executor::Notify,
     /// The last search found a migration that was due but not possible.
     is_blocked: Cell<bool>,
     /// Completed migrations, by cause.
@@ -51,6 +54,11 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
+    /// Makes the balancer search for a migration.
+    pub(crate) fn wake(&self) {
+        self.wake.notify();
+    }
+
     /// Registers the shards that take part in migrations, each with its core.
     pub(crate) fn init(&self, config: BalanceConfig, shard_cores: impl IntoIterator<Item = (ShardId, CoreId)>) {
         *self.policy.borrow_mut() = BalancePolicy::new(config, shard_cores);
@@ -73,69 +81,67 @@ base::metrics! {
     }
 }
 
-impl Coordinator {
-    /// Reserves the next migration: one of PD's, the one proposed for load, or one that evens out region counts.
-    fn next_migration(&self) -> Option<(MigrationTicket, Cause)> {
-        let now = executor::now();
-        let mut pd_moves = self.balancer.pd_moves.borrow_mut();
-        while let Some(next) = pd_moves.start(now) {
-            match self.reserve_move(&next) {
-                Ok(Some(ticket)) => return Some((ticket, Cause::Operator)),
-                Ok(None) => pd_moves.finish(Ok(())),
-                Err(reason) => pd_moves.finish(Err(reason.to_owned())),
-            }
+/// Reserves the next migration: one of PD's, the one proposed for load, or one that evens out region counts.
+fn next_migration(coordinator: &Coordinator) -> Option<(MigrationTicket, Cause)> {
+    let now = executor::now();
+    let mut pd_moves = coordinator.balancer.pd_moves.borrow_mut();
+    while let Some(next) = pd_moves.start(now) {
+        match reserve_move(coordinator, &next) {
+            Ok(Some(ticket)) => return Some((ticket, Cause::Operator)),
+            Ok(None) => pd_moves.finish(Ok(())),
+            Err(reason) => pd_moves.finish(Err(reason.to_owned())),
         }
-        self.balancer.is_blocked.set(self.lacks_space());
-        if self.balancer.is_blocked.get() {
-            return None;
-        }
-        let is_under_pd = pd_moves.is_pd_in_charge(now);
-        let mut region_map = self.region_map.borrow_mut();
-        let proposal = self.balancer.proposal.take().filter(|plan| !is_under_pd && !self.is_pinned(plan.region));
-        if let Some(ticket) = proposal.and_then(|proposal| region_map.reserve(proposal.region, proposal.target)) {
-            return Some((ticket, Cause::Load));
-        }
-        let policy = self.balancer.policy.borrow();
-        let ticket = region_map.next_balancing_migration(|region, target| {
-            self.balancer.is_blocked.set(true);
-            let stays = self.is_pinned(region) || (is_under_pd && !policy.is_idle(region));
-            if stays { None } else { policy.migration_cost(now, region, target) }
-        });
-        Some((ticket?, Cause::Count))
     }
+    coordinator.balancer.is_blocked.set(lacks_space(coordinator));
+    if coordinator.balancer.is_blocked.get() {
+        return None;
+    }
+    let is_under_pd = pd_moves.is_pd_in_charge(now);
+    let proposal =
+        coordinator.balancer.proposal.take().filter(|plan| !is_under_pd && !coordinator.merges.is_pinned(plan.region));
+    if let Some(ticket) = proposal.and_then(|proposal| coordinator.regions.reserve(proposal.region, proposal.target)) {
+        return Some((ticket, Cause::Load));
+    }
+    let policy = coordinator.balancer.policy.borrow();
+    let ticket = coordinator.regions.reserve_balancing(|region, target| {
+        coordinator.balancer.is_blocked.set(true);
+        let stays = coordinator.merges.is_pinned(region) || (is_under_pd && !policy.is_idle(region));
+        if stays { None } else { policy.migration_cost(now, region, target) }
+    });
+    Some((ticket?, Cause::Count))
+}
 
-    /// Reserves the migration for one of PD's moves. Returns `None` if the region is on that core already.
-    fn reserve_move(&self, next: &corepb::Move) -> Result<Option<MigrationTicket>, &'static str> {
-        let region = RegionId(next.region_id);
-        let source = self.shard_of(region).ok_or("the region has no peer on this store")?;
-        let core = u16::try_from(next.to_core).ok().map(CoreId);
-        if self.host().is_ok_and(|host| Some(host.core_of(source)) == core) {
-            return Ok(None);
-        }
-        let target = core.and_then(|core| self.balancer.policy.borrow().idlest_shard(core));
-        let target = target.ok_or("the core has no shard that accepts regions")?;
-        if self.lacks_space() {
-            return Err("the disk is full");
-        }
-        if self.is_pinned(region) {
-            return Err("the region is being merged");
-        }
-        let ticket = self.region_map.borrow_mut().reserve(region, target);
-        ticket.map(Some).ok_or("the region is migrating or receiving a snapshot")
+/// Reserves the migration for one of PD's moves. Returns `None` if the region is on that core already.
+fn reserve_move(coordinator: &Coordinator, next: &corepb::Move) -> Result<Option<MigrationTicket>, &'static str> {
+    let region = RegionId(next.region_id);
+    let source = coordinator.shard_of(region).ok_or("the region has no peer on this store")?;
+    let core = u16::try_from(next.to_core).ok().map(CoreId);
+    if coordinator.host().is_ok_and(|host| Some(host.core_of(source)) == core) {
+        return Ok(None);
     }
+    let target = core.and_then(|core| coordinator.balancer.policy.borrow().idlest_shard(core));
+    let target = target.ok_or("the core has no shard that accepts regions")?;
+    if lacks_space(coordinator) {
+        return Err("the disk is full");
+    }
+    if coordinator.merges.is_pinned(region) {
+        return Err("the region is being merged");
+    }
+    let ticket = coordinator.regions.reserve(region, target);
+    ticket.map(Some).ok_or("the region is migrating or receiving a snapshot")
+}
 
-    /// A migration writes a second copy of the region, so it would stall halfway on a full disk.
-    fn lacks_space(&self) -> bool {
-        self.host().is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::AlmostFull)
-    }
+/// A migration writes a second copy of the region, so it would stall halfway on a full disk.
+fn lacks_space(coordinator: &Coordinator) -> bool {
+    coordinator.host().is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::AlmostFull)
 }
 
 /// Runs migrations, one at a time.
 pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
     let balancer = &coordinator.balancer;
     loop {
-        let Some((ticket, cause)) = coordinator.next_migration() else {
-            let woken = coordinator.wake_balancer.notified();
+        let Some((ticket, cause)) = next_migration(&coordinator) else {
+            let woken = coordinator.balancer.wake.notified();
             if balancer.is_blocked.get() {
                 let _ = executor::timeout(BALANCE_PERIOD, woken).await;
             } else {
@@ -143,7 +149,7 @@ pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
             }
             continue;
         };
-        let Some(result) = coordinator.migrate(&ticket, false).await else { return };
+        let Some(result) = migrate(&coordinator, &ticket, false).await else { return };
         if cause == Cause::Operator {
             balancer.pd_moves.borrow_mut().finish(result.as_ref().copied().map_err(ToString::to_string));
         }

@@ -13,8 +13,7 @@ use proto::{kvrpcpb, metapb};
 use serde::{Deserialize, Serialize};
 use shard::CoreHost;
 
-use super::state_file;
-use crate::Node;
+use crate::{Node, state_file};
 
 const FILE: &str = "destroyed-ranges.json";
 const RETENTION_S: u64 = 7 * 86_400;
@@ -116,7 +115,7 @@ pub(crate) async fn record_destruction(node: &Arc<Node>, host: &CoreHost, start:
 }
 
 /// Returns the destroyed ranges that overlap `region`, or `None` if the node is stopping.
-pub(super) async fn destroyed_in(
+pub(crate) async fn destroyed_in(
     node: &Arc<Node>,
     host: &CoreHost,
     region: &metapb::Region,

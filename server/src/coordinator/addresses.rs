@@ -62,14 +62,12 @@ impl StoreAddresses {
     }
 }
 
-impl Coordinator {
-    /// Replies to a core's request for a store's address.
-    pub(crate) fn store_address(&self, store: StoreId, lookup: Lookup, reply: Reply<Option<String>>) {
-        let pd = self.pd();
-        let fetch = async move { pd.ok()?.store(store.0).await.ok() };
-        let found = self.addresses.clone().find(store, lookup, fetch);
-        executor::spawn_local(Class::Raft, async move { reply.send(found.await) });
-    }
+/// Replies to a core's request for a store's address.
+pub(crate) fn store_address(coordinator: &Coordinator, store: StoreId, lookup: Lookup, reply: Reply<Option<String>>) {
+    let pd = coordinator.pd();
+    let fetch = async move { pd.ok()?.store(store.0).await.ok() };
+    let found = coordinator.addresses.clone().find(store, lookup, fetch);
+    executor::spawn_local(Class::Raft, async move { reply.send(found.await) });
 }
 
 /// Fetches the addresses of all stores, and shuts out those that were removed.

@@ -1,5 +1,9 @@
 //! The coordinator's main task: starts the node, runs the background tasks, and orders the shutdown.
 
+mod advertise;
+mod bootstrap;
+mod pd_probe;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -12,18 +16,22 @@ use executor::{Class, MailboxReceiver, Task};
 use futures_util::FutureExt as _;
 use pd_client::{PdClient, PdClientError, StoreStart};
 use proto::metapb;
-use shard::{Claim, RegionMap, Tombstone, Tombstones, merge_tombstones};
-use shard::{CoreHost, CoreMessage, NodeShared, Route, core_of};
+use shard::{
+    Claim, CoreHost, CoreMessage, NodeShared, RegionMap, Route, Tombstone, Tombstones, core_of, merge_tombstones,
+};
 
-use super::{Coordinator, advertise, pd_probe, unsafe_recovery};
+use super::unsafe_recovery;
 use crate::config::ANNOUNCED_VERSION;
+use crate::coordinator::pd_stream::listen_to_pd;
+use crate::coordinator::region_reports::report_splits;
+use crate::coordinator::{Coordinator, addresses, balance};
 use crate::error::pd_error;
 use crate::ident::identify;
 use crate::node::{FromCore, ToCore};
-use crate::pd::heartbeat::{region_heartbeats, report_splits, request_reports, store_heartbeats};
-use crate::pd::{addresses, keyspace_bounds, resolved_ts, watermarks};
+use crate::pd::heartbeat::{region_heartbeats, store_heartbeats};
+use crate::pd::{keyspace_bounds, resolved_ts, watermarks};
 use crate::shutdown::{self, DRAIN_GRACE, DRAIN_LIMIT, wait_all_drained, wait_all_evicted};
-use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, balance, disk_monitor, gc, reserve_files, status};
+use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, disk_monitor, gc, reserve_files, status};
 
 /// The pause between attempts to reach PD during start-up.
 const PD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -81,7 +89,7 @@ async fn serve(
         ..Default::default()
     };
     let registered = retry_while_pd_is_down(async || {
-        coordinator.bootstrap(&store, &node.config).await?;
+        bootstrap::bootstrap(&coordinator, &store, &node.config).await?;
         coordinator.pd()?.put_store(store.clone(), start.as_ref()).await.map_err(pd_error)?;
         // The node must know the removed stores before it accepts their connections.
         addresses::fetch_all(&coordinator).await
@@ -91,9 +99,8 @@ async fn serve(
         () = executor::shutdown_signal().fuse() => return Ok(()),
     }
     let host = coordinator.host()?;
-    coordinator.registered.set(true);
-    request_reports(&host);
-    coordinator.listen_to_pd()?;
+    coordinator.reports.start(&host);
+    listen_to_pd(&coordinator)?;
     let tasks = [
         executor::spawn_local(Class::Foreground, acceptor(node, &host).run(listener)),
         spawn_background(status::serve(node.clone(), host.clone(), ident.clone(), status_listener)),
@@ -106,7 +113,7 @@ async fn serve(
         spawn_background(disk_monitor::watch(node.clone(), coordinator.clone())),
         spawn_background(gc::safe_point::watch(node.clone(), coordinator.clone())),
         spawn_background(resolved_ts::advance(coordinator.clone(), node.config.shard.advance_ts_interval)),
-        spawn_background(gc::worker::run(coordinator.clone(), node.config.api, node.config.shard.gc.life_time)),
+        spawn_background(gc::worker::run(node.clone(), coordinator.clone())),
         spawn_background(crate::compare::run(node.clone(), coordinator.clone())),
         spawn_background(store_heartbeats(node.clone(), coordinator.clone(), ident.start_timestamp)),
         spawn_background(region_heartbeats(node.clone(), host.clone())),
@@ -158,9 +165,8 @@ async fn start_shards(
     from_cores: &mut MailboxReceiver<FromCore>,
     pd: PdClient,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
-    let (ident, start) = retry_while_pd_is_down(async || identify(node, &pd).await).await?;
-    // This is set only once.
-    let _ = coordinator.pd.set(pd);
+    let (ident, start) = retry_while_pd_is_down(async || identify(&node.config, &pd).await).await?;
+    coordinator.attach_pd(pd);
     let shared = Arc::new(NodeShared {
         cluster: ident.cluster_id.into(),
         store: ident.store_id.into(),
@@ -193,8 +199,7 @@ async fn start_shards(
     // loss, unless it had migrated to another shard.
     let lost = all_lost.into_iter().filter(|(region, _)| region_map.placement(*region).is_none());
     merge_tombstones(&mut all_tombstones, &lost.map(|(region, peer)| (region, Tombstone::of(peer))).collect());
-    *coordinator.region_map.borrow_mut() = region_map;
-    *coordinator.tombstones.borrow_mut() = all_tombstones;
+    coordinator.regions.init(region_map, all_tombstones);
     send_to_cores(node, || ToCore::Serve { erase: erase.clone(), routes: routes.clone() }).await?;
     for _ in &node.to_cores {
         let Some(FromCore::Started) = from_cores.recv().await else { return Err(NodeError::Stopped) };

@@ -12,7 +12,9 @@
 //! The coordinator is the node-wide task on core 0. Each shard claims the peers that it has recovered. A crash during a
 //! migration can leave a region on two shards, so the coordinator picks one copy and has the other erased.
 
-use std::path::{Path, PathBuf};
+pub(crate) mod destroyed;
+
+use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -20,10 +22,10 @@ use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::Engine;
 use executor::{MailboxReceiver, MailboxSender};
 use service::backup::BackupWorkers;
-use shard::{Claim, CoreMessage, NodeShared, Tombstones};
+use shard::{Claim, CoreHost, CoreMessage, NodeShared, Tombstones};
 
-use crate::compare::DestroyedRanges;
-use crate::{DiskConfig, NodeConfig, NodeIdent};
+use crate::{DiskConfig, NodeConfig, NodeError, NodeIdent};
+use destroyed::DestroyedRanges;
 
 /// Opens the storage engines of a node's shards.
 pub trait EngineSource: Send + Sync + 'static {
@@ -159,7 +161,10 @@ impl Node {
     }
 }
 
-/// Returns the directory of a shard.
-pub fn shard_dir(data_dir: &Path, shard: ShardId) -> PathBuf {
-    data_dir.join(format!("shard-{:03}", shard.0))
+/// Stops a node that has learned of its removal from the cluster, unless it has no peers. Other removed stores may give
+/// those peers a quorum, with which they would serve outdated data.
+pub(crate) fn stop_removed(node: &Node, host: &CoreHost) {
+    if node.failure().is_none() && !host.routes().is_empty() {
+        node.fail(NodeError::Removed.to_string());
+    }
 }

@@ -20,39 +20,10 @@ use std::time::Duration;
 
 use base::{CoreId, Instant, RegionId, ShardId};
 
+use crate::config::BalanceConfig;
+
 /// Cooldown after a failed migration. An election finishes within this time.
 const FAILURE_COOLDOWN: Duration = Duration::from_secs(2);
-
-/// Settings of [`BalancePolicy`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BalanceConfig {
-    /// Interval between rounds; zero disables load balancing. Each round visits the active regions of every core.
-    pub interval: Duration,
-    /// Consecutive rounds for which the same core must be overloaded. Shorter bursts end before a migration would.
-    pub rounds: u32,
-    /// Overload threshold in percent of the mean core load. Latency suffers from saturation, not from imbalance, so a
-    /// small excess is not worth a copy.
-    pub overload_percent: u64,
-    /// The node's total load per round below which nothing migrates. The default is about 1,000 requests per second.
-    pub load_min: u64,
-    /// How long a migrated region stays in place.
-    pub cooldown: Duration,
-    /// Whether the node reports its load to PD. If not, it behaves as under a PD that does not schedule cores.
-    pub reports_to_pd: bool,
-}
-
-impl Default for BalanceConfig {
-    fn default() -> BalanceConfig {
-        BalanceConfig {
-            interval: Duration::from_secs(2),
-            rounds: 5,
-            overload_percent: 130,
-            load_min: 2000,
-            cooldown: Duration::from_secs(60),
-            reports_to_pd: true,
-        }
-    }
-}
 
 /// The load of one region in one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,5 @@
 //! Executes the unsafe recovery plans that PD sends in store heartbeat responses, and prepares the store's reports.
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -10,10 +9,10 @@ use futures_util::future::join_all;
 use proto::{metapb, pdpb};
 use shard::{CoreHost, unsafe_recovery};
 
-use super::{Coordinator, version_of};
 use crate::NodeError;
-use crate::pd::addresses;
-use crate::pd::heartbeat::request_reports;
+use crate::coordinator::region_reports::request_reports;
+use crate::coordinator::regions::register_region;
+use crate::coordinator::{Coordinator, addresses, version_of};
 
 /// The pause before each attempt to take a report. It also bounds the rate of rounds in which nothing changes.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -22,49 +21,14 @@ const REPORT_ATTEMPTS: u32 = 300;
 /// The pauses between the extra heartbeats after a plan, in milliseconds.
 const FOLLOW_UP_MS: [u64; 9] = [250, 250, 500, 1000, 1000, 2000, 4000, 8000, 16_000];
 
-/// The exchange between the store heartbeats and the task that executes the plans.
-#[derive(Default)]
-pub(crate) struct Recovery {
-    plan: RefCell<Option<pdpb::RecoveryPlan>>,
-    has_plan: executor::Notify,
-    /// The step of the plan that is being executed.
-    running: Cell<Option<u64>>,
-    /// The report that PD has yet to receive.
-    report: RefCell<Option<pdpb::StoreReport>>,
-}
-
-impl Recovery {
-    /// Returns the report to send with the next store heartbeat.
-    pub(crate) fn report(&self) -> Option<pdpb::StoreReport> {
-        self.report.borrow().clone()
-    }
-
-    /// Handles the response to a store heartbeat that carried the report of step `reported`, if any.
-    pub(crate) fn on_response(&self, reported: Option<u64>, plan: Option<pdpb::RecoveryPlan>) {
-        self.report.borrow_mut().take_if(|report| Some(report.step) == reported);
-        // PD repeats a plan that takes long.
-        if let Some(plan) = plan.filter(|plan| Some(plan.step) != self.running.get()) {
-            self.plan.replace(Some(plan));
-            self.has_plan.notify();
-        }
-    }
-}
-
 /// Executes PD's plans, one at a time.
 pub(crate) async fn run(coordinator: Rc<Coordinator>) {
     let (recovery, Ok(host)) = (&coordinator.recovery, coordinator.host()) else { return };
     loop {
-        let Some(plan) = recovery.plan.take() else {
-            recovery.has_plan.notified().await;
-            continue;
-        };
+        let plan = recovery.next_plan().await;
         let step = plan.step;
-        recovery.running.set(Some(step));
-        match execute(&coordinator, &host, plan).await {
-            Ok(peer_reports) => drop(recovery.report.replace(Some(pdpb::StoreReport { peer_reports, step }))),
-            Err(error) => tracing::warn!(step, %error, "failed to execute an unsafe recovery plan"),
-        }
-        recovery.running.set(None);
+        let warn = |error| tracing::warn!(step, %error, "failed to execute an unsafe recovery plan");
+        recovery.finish(execute(&coordinator, &host, plan).await.map_err(warn).ok());
         follow_up(&coordinator, &host).await;
     }
 }
@@ -74,8 +38,7 @@ pub(crate) async fn run(coordinator: Rc<Coordinator>) {
 async fn follow_up(coordinator: &Coordinator, host: &CoreHost) {
     for pause in FOLLOW_UP_MS {
         coordinator.wake_store_heartbeat.notify();
-        let _ = executor::timeout(Duration::from_millis(pause), coordinator.recovery.has_plan.notified()).await;
-        if coordinator.recovery.plan.borrow().is_some() {
+        if coordinator.recovery.has_plan_within(Duration::from_millis(pause)).await {
             return;
         }
         request_reports(host);
@@ -131,14 +94,14 @@ async fn create(coordinator: &Coordinator, host: &CoreHost, region: &metapb::Reg
     if region.id == 0 || (!region.end_key.is_empty() && region.start_key >= region.end_key) {
         return Err("the region has no id or no keys".into());
     }
-    let shard = coordinator.region_map.borrow_mut().reserve_snapshot(region, 0).map_err(|error| error.to_string())?;
+    let shard = coordinator.regions.reserve_range(region, 0).map_err(|error| error.to_string())?;
     let new = region.clone();
     let on_core = async move |host: Rc<CoreHost>| Some(shard::lifecycle::create_peer(&*host.shard(shard)?, new).await);
     let created = host.run_on(host.core_of(shard), on_core).await.flatten();
     if created == Some(Ok(())) {
-        coordinator.register_region(shard, region, 0);
+        register_region(coordinator, shard, region, 0);
     }
-    coordinator.region_map.borrow_mut().release_snapshot(id);
+    coordinator.regions.release_range(id);
     created.ok_or("the node is stopping")?.map_err(|error| error.to_string())
 }
 
@@ -153,6 +116,6 @@ async fn peer_reports(coordinator: &Coordinator, host: &CoreHost) -> Option<Vec<
             reports.insert((RegionId(region.id), version_of(region)), report);
         }
     }
-    let is_complete = coordinator.region_map.borrow().versions().eq(reports.keys().copied());
+    let is_complete = coordinator.regions.map().versions().eq(reports.keys().copied());
     is_complete.then(|| reports.into_values().collect())
 }

@@ -4,31 +4,14 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::report::Report;
+use crate::results::Report;
+use crate::results::outcomes::EmptyNode;
 use crate::scenarios::Run;
 use crate::server::cluster::{Cluster, ClusterConfig};
 
 const CORES: usize = 4;
 /// Time for start-up work to finish.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
-
-#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
-pub(crate) struct EmptyNode {
-    pub(crate) cores: usize,
-    /// Time from spawning `basalt dev` with an empty data directory to the first response. It includes PD's start and
-    /// the cluster bootstrap.
-    pub(crate) first_start_millis: f64,
-    /// The same time for a restart on the existing data directory.
-    pub(crate) second_start_millis: f64,
-    /// This and the following fields cover only the node, not PD.
-    pub(crate) resident_bytes: u64,
-    pub(crate) threads: u64,
-    /// CPU usage; 0.01 is 1% of one CPU.
-    pub(crate) cpus: f64,
-    pub(crate) switches_per_second: f64,
-    /// Duration of the observation.
-    pub(crate) seconds: f64,
-}
 
 /// Starts a four-core node twice, and observes it idle after the second start.
 pub(crate) async fn measure(run: &Run, io: &str, report: &mut Report) -> Result<()> {

@@ -33,7 +33,7 @@ pub struct ConfigArgs {
 }
 
 /// If the program is named `tikv-server` or `pd-server`, returns the equivalent arguments of `basalt`.
-pub(super) fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
+pub(crate) fn translate(arguments: Vec<OsString>) -> Vec<OsString> {
     let Some((program, flags)) = arguments.split_first() else { return arguments };
     let (command, flags) = match Path::new(program).file_name().and_then(|name| name.to_str()) {
         Some("tikv-server") => ("serve", flags.to_vec()),

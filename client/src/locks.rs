@@ -1,0 +1,187 @@
+//! Resolves the locks of other transactions.
+//!
+//! The primary key decides a transaction: `CheckTxnStatus` returns its commit timestamp, or rolls it back if its lock
+//! has expired. If the primary of an async commit is still locked, its secondaries decide. The other locks then follow
+//! that decision. Every step is idempotent, and may race with the transaction itself and with other resolvers.
+
+use std::collections::BTreeMap;
+
+use base::TimeStamp;
+use base::codec::memcomparable;
+use proto::command::RegionCommand;
+use proto::kvrpcpb::{self as kv, LockInfo, Op};
+
+use crate::{Attempt, Client, Error, Failure};
+
+/// What happens to a transaction that is still running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LockPolicy {
+    /// Nothing. The caller waits.
+    Wait,
+    /// If possible, it is made to commit after a read at this timestamp.
+    Push(u64),
+    /// It counts as expired.
+    Force,
+}
+
+/// Which prewritten locks of a decided transaction are resolved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Extent {
+    /// The given ones.
+    Keys,
+    /// All that are in the regions of the given ones.
+    Regions,
+}
+
+/// What [`Client::resolve_locks`] has achieved.
+#[derive(Default)]
+pub struct Resolution {
+    /// Whether any locks were committed or rolled back.
+    pub has_removed: bool,
+    /// The start timestamps of the transactions whose locks the read may ignore.
+    pub pushed: Vec<u64>,
+}
+
+enum TxnStatus {
+    /// Committed at this timestamp, or rolled back if that is 0.
+    Decided(u64),
+    Pushed,
+    Running,
+}
+
+impl Client {
+    /// Resolves those of `locks` whose transactions have finished or expired. The caller then repeats its request.
+    pub async fn resolve_locks(
+        &self,
+        locks: &[LockInfo],
+        policy: LockPolicy,
+        extent: Extent,
+    ) -> Result<Resolution, Error> {
+        // A pessimistic lock may name an earlier primary, whose status says nothing about the transaction's other locks.
+        let mut groups = BTreeMap::<_, Vec<&LockInfo>>::new();
+        for lock in locks.iter().flat_map(holders) {
+            groups.entry((lock.lock_version, is_pessimistic(lock), &lock.primary_lock)).or_default().push(lock);
+        }
+        let mut resolution = Resolution::default();
+        for mut group in groups.into_values() {
+            group.sort_by_key(|lock| &lock.key);
+            match self.retry("check a transaction", async || self.txn_status(group[0], policy).await).await? {
+                TxnStatus::Decided(commit_ts) => {
+                    while !group.is_empty() {
+                        let release = async || self.release(&group, commit_ts, policy, extent).await;
+                        let released = self.retry("resolve a lock", release).await?;
+                        group.drain(..released);
+                    }
+                    resolution.has_removed = true;
+                }
+                TxnStatus::Pushed => resolution.pushed.push(group[0].lock_version),
+                TxnStatus::Running => {}
+            }
+        }
+        Ok(resolution)
+    }
+
+    /// Commits or rolls back the sorted `locks` that are in the region of the first, and returns their number.
+    async fn release(
+        &self,
+        locks: &[&LockInfo],
+        commit_version: u64,
+        policy: LockPolicy,
+        extent: Extent,
+    ) -> Attempt<usize> {
+        let (first, start_version) = (locks[0], locks[0].lock_version);
+        let region = self.locate(&memcomparable(&first.key)).await?;
+        let is_inside = |lock: &&LockInfo| region.range.end.is_empty() || memcomparable(&lock.key) < region.range.end;
+        let locks = &locks[..locks.partition_point(is_inside).max(1)];
+        let keys = locks.iter().map(|lock| lock.key.clone()).collect();
+        if is_pessimistic(first) {
+            // It has nothing to commit. Its transaction may still run, and lock the key again with a later timestamp.
+            let oldest = locks.iter().map(|lock| lock.lock_for_update_ts).min();
+            let for_update_ts = oldest.filter(|_| policy != LockPolicy::Force).unwrap_or(u64::MAX);
+            let request = kv::PessimisticRollbackRequest { start_version, for_update_ts, keys, context: None };
+            check(self.send(&region, &first.key, request).await?.errors.pop())?;
+        } else {
+            let keys = if extent == Extent::Keys { keys } else { Vec::new() };
+            let request = kv::ResolveLockRequest { start_version, commit_version, keys, ..Default::default() };
+            check(self.send(&region, &first.key, request).await?.error)?;
+        }
+        Ok(locks.len())
+    }
+
+    async fn txn_status(&self, lock: &LockInfo, policy: LockPolicy) -> Attempt<TxnStatus> {
+        let now = if policy == LockPolicy::Force { TimeStamp::MAX } else { TimeStamp(self.pd.timestamps(1).await?) };
+        let has_expired =
+            |ttl| now.is_max() || TimeStamp(lock.lock_version).millis().saturating_add(ttl) < now.millis();
+        let mut request = kv::CheckTxnStatusRequest {
+            primary_key: lock.primary_lock.clone(),
+            lock_ts: lock.lock_version,
+            caller_start_ts: if let LockPolicy::Push(read_ts) = policy { read_ts } else { 0 },
+            current_ts: now.0,
+            // Until then, the primary's prewrite may still be on its way.
+            rollback_if_not_exist: has_expired(lock.lock_ttl),
+            resolving_pessimistic_lock: is_pessimistic(lock),
+            verify_is_primary: true,
+            ..Default::default()
+        };
+        let mut status = self.send_for(&lock.primary_lock, request.clone()).await?;
+        if let Some(primary) = status.lock_info.as_ref().filter(|primary| primary.use_async_commit) {
+            if !has_expired(primary.lock_ttl) {
+                return Ok(TxnStatus::Running);
+            }
+            if let Some(commit_ts) = self.async_commit_ts(primary).await? {
+                return Ok(TxnStatus::Decided(commit_ts));
+            }
+            request.force_sync_commit = true;
+            status = self.send_for(&lock.primary_lock, request).await?;
+        }
+        match status.error.take() {
+            Some(error) if error.txn_not_found.is_some() => return Ok(TxnStatus::Running),
+            // The transaction has chosen another primary since it took this lock, which is therefore stale.
+            Some(error) if error.primary_mismatch.is_some() && is_pessimistic(lock) => {
+                return Ok(TxnStatus::Decided(0));
+            }
+            error => check(error)?,
+        }
+        Ok(match status.action() {
+            kv::Action::MinCommitTsPushed => TxnStatus::Pushed,
+            _ if status.lock_ttl > 0 || status.lock_info.is_some() => TxnStatus::Running,
+            _ => TxnStatus::Decided(status.commit_version),
+        })
+    }
+
+    /// Decides an expired async commit, which has committed if all its keys were prewritten. Returns its commit
+    /// timestamp, 0 for a rollback, or `None` if it fell back to two-phase commit.
+    async fn async_commit_ts(&self, primary: &LockInfo) -> Attempt<Option<u64>> {
+        let mut commit_ts = primary.min_commit_ts;
+        for key in &primary.secondaries {
+            let (keys, start_version) = (vec![key.clone()], primary.lock_version);
+            let response =
+                self.send_for(key, kv::CheckSecondaryLocksRequest { keys, start_version, context: None }).await?;
+            check(response.error)?;
+            match response.locks.first() {
+                None => return Ok(Some(response.commit_ts)),
+                Some(lock) if lock.use_async_commit => commit_ts = commit_ts.max(lock.min_commit_ts),
+                Some(_) => return Ok(None),
+            }
+        }
+        Ok(Some(commit_ts))
+    }
+
+    async fn send_for<C: RegionCommand>(&self, key: &[u8], command: C) -> Attempt<C::Response> {
+        let region = self.locate(&memcomparable(key)).await?;
+        self.send(&region, key, command).await
+    }
+}
+
+/// Returns the holders of a shared lock, or any other lock itself.
+fn holders(lock: &LockInfo) -> &[LockInfo] {
+    if lock.shared_lock_infos.is_empty() { std::slice::from_ref(lock) } else { &lock.shared_lock_infos }
+}
+
+fn is_pessimistic(lock: &LockInfo) -> bool {
+    matches!(lock.lock_type(), Op::PessimisticLock | Op::SharedPessimisticLock)
+}
+
+fn check(error: Option<kv::KeyError>) -> Attempt<()> {
+    error.map_or(Ok(()), |error| Err(Failure::Unknown(format!("{error:?}"))))
+}
