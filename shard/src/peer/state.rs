@@ -318,7 +318,9 @@ impl PeerState {
     /// Returns whether the peer can only be replaced: its log is corrupt, it has diverged, it has lost the files of an
     /// import, or it is a merge target with neither a source nor a leader.
     pub(crate) fn is_broken(&self) -> bool {
-        let is_stranded = self.merging.is_stranded && !self.merging.parked.is_empty() && self.role.leader.is_none();
+        // A learner never campaigns, so it does not forget a leader that is gone.
+        let may_lack_leader = self.role.leader.is_none() || self.meta.peer.role() == metapb::PeerRole::Learner;
+        let is_stranded = self.merging.is_stranded && !self.merging.parked.is_empty() && may_lack_leader;
         matches!(self.phase, Phase::Corrupt | Phase::Diverged) || is_stranded || self.imports.is_stranded()
     }
 
@@ -379,6 +381,29 @@ impl PeerState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_target_without_its_source_is_broken_unless_it_can_trust_its_leader() {
+        use metapb::PeerRole::{Learner, Voter};
+        for (role, leader, is_broken) in [(Voter, Some(2), false), (Voter, None, true), (Learner, Some(2), true)] {
+            let peers = [(1, role), (2, Voter)].map(|(id, role)| metapb::Peer {
+                id,
+                store_id: id,
+                role: role.into(),
+                ..Default::default()
+            });
+            let region = metapb::Region { id: 7, peers: peers.into(), ..Default::default() };
+            let meta = PeerMeta::initial(region.clone(), base::StoreId(1)).expect("a local peer");
+            let init = raftstore::PeerInit::for_new_region(region, meta.peer);
+            let raft = raftstore::Peer::new(init, &crate::types::ShardConfig::default().raft).expect("a valid peer");
+            let mut peer = PeerState::new(meta, raft, Phase::Serving);
+            peer.role.leader = leader;
+            peer.merging.parked.push(raftstore::Committed { entry: Default::default(), proposal: None });
+            assert!(!peer.view().is_broken, "the source may still come");
+            peer.merging.is_stranded = true;
+            assert_eq!(peer.view().is_broken, is_broken, "{role:?} of {leader:?}");
+        }
+    }
 
     /// The allocator rounds anything larger up to 3 KiB, which is half of an idle replica's budget.
     #[test]
