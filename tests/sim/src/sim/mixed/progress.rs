@@ -28,9 +28,14 @@ impl Cluster {
         if self.plan.rules {
             self.wait_until_rules_hold();
         }
+        let (started, due) = (self.sim.now(), std::cell::Cell::new(self.sim.now()));
         self.run_until_ok(LIMIT, |views| {
-            // A lagging replica or a snapshot may have brought dropped rows back.
-            self.txns.iter().for_each(|txns| self.block_on(RECOVERY_LIMIT, txns.destroy_dropped_tables()));
+            // A lagging replica or a snapshot may have brought dropped rows back. Each destruction cancels the
+            // snapshots in its range, so the pauses grow until a slow one fits.
+            if self.sim.now() >= due.get() {
+                self.txns.iter().for_each(|txns| self.block_on(RECOVERY_LIMIT, txns.destroy_dropped_tables()));
+                due.set(self.sim.now() + self.sim.now().since(started) / 4);
+            }
             invariants::compare(views)
         });
         if self.plan.has(Feature::Comparison) {
