@@ -1,4 +1,8 @@
 //! The leader's gRPC services: functions over the [`LeaderState`] that decode, check and respond.
+//!
+//! A response must come from committed state, under the lease. `LeaderState::read` and `write` ensure that for the
+//! durable state. A handler that responds from memory checks the lease after its last await, and a stream for each
+//! message.
 
 mod cores;
 mod disconnected_peers;

@@ -143,7 +143,8 @@ async fn serve_queries(
     responses: Outbound<QueryRegionResponse>,
 ) -> Result<(), Status> {
     while let Some(request) = requests.next().await? {
-        leader_state.check_cluster(request.header.as_ref().map_or(0, |header| header.cluster_id))?;
+        leader_state.wait_for_lease().await;
+        leader_state.check_request(request.header.as_ref())?;
         let response = match leader_state.not_bootstrapped_header() {
             Some(header) => QueryRegionResponse { header: Some(header), ..QueryRegionResponse::default() },
             None => query(leader_state, &request),

@@ -5,6 +5,7 @@ mod clock;
 mod disk;
 mod etcd;
 mod members;
+mod queries;
 mod stores;
 
 use super::first_region;
