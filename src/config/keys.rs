@@ -180,7 +180,7 @@ keys! {
     #[key("raftstore.pd-store-heartbeat-tick-interval", "duration")]
     pd_store_heartbeat: Duration = Duration::from_secs(10),
 
-    /// Size above which a region is split; at least `region-split-size`. Default: 1.5 times that size.
+    /// Size above which a region is split; at least `region-split-size`. Default: 1.5 times `region-split-size`.
     #[key("coprocessor.region-max-size", "size")]
     region_max_size: Option<u64> = None,
     /// Size of the regions that a split creates; not 0.
@@ -334,7 +334,7 @@ keys! {
     /// `0s` to reject none. Can be changed at run time.
     #[key("basalt.latency-target", "duration")]
     latency_target: Duration = ShardConfig::default().latency_target,
-    /// The console lists the slowest of the requests that take at least this long. Can be changed at run time.
+    /// Requests that take at least this long are reported in the log and the console. Can be changed at run time.
     #[key("basalt.slow-request-threshold", "duration")]
     slow_request_threshold: Duration = ShardConfig::default().slow_request_threshold,
     /// A hot region is split only while it has more than this fraction of its shard's load. 0 splits as far as TiKV

@@ -22,12 +22,17 @@ impl Request {
         self.service.metrics.observe(tag, requests, &self.tracker, now);
         let elapsed = now.since(self.tracker.arrived);
         if elapsed >= self.service.host.node.resources.slow_request_threshold() && requests > 0 {
-            self.report_slow(tag, elapsed);
+            self.report_slow(tag, requests, elapsed);
         }
     }
 
     #[cold]
-    fn report_slow(&self, tag: u32, elapsed: Duration) {
+    fn report_slow(&self, tag: u32, requests: usize, elapsed: Duration) {
+        let now = self.tracker.arrived + elapsed;
+        if let Some(omitted) = self.service.request_stats.admit_log_line(now) {
+            let (command, micros, stages) = (command::name(tag), micros(elapsed), self.tracker.all_stages());
+            tracing::warn!(command, requests, micros, ?stages, details = ?self.tracker.details(now), omitted, "slow request");
+        }
         self.service.request_stats.offer(micros(elapsed), || corepb::SlowRequest {
             finished_unix_ms: executor::unix_time().0 / 1_000_000,
             command: command::name(tag).to_owned(),

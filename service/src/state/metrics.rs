@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use base::Instant;
 use base::metrics::{Family, Samples};
@@ -15,9 +14,6 @@ use crate::state::admission::Admission;
 use crate::types::command;
 use crate::types::stage::Stage;
 use crate::types::tracker::Tracker;
-
-/// Slower requests are logged.
-const SLOW_THRESHOLD: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 struct PerCommand {
@@ -113,11 +109,6 @@ impl ServiceMetrics {
         let (elapsed, stages) = (now.since(tracker.arrived), tracker.all_stages());
         latencies.observe(elapsed, requests as u64);
         stages.iter().for_each(|(index, time)| self.commands.stages[index].observe(time, requests as u64));
-        if elapsed > SLOW_THRESHOLD && requests > 0 {
-            let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-            let command = command::name(tag);
-            tracing::warn!(command, requests, micros, ?stages, details = ?tracker.details(now), "slow request");
-        }
     }
 
     /// Returns the latencies of the commands, in index order.

@@ -1,7 +1,9 @@
 //! What a core tells PD's console about its requests: their latencies, and where the slowest spent their time.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
 
+use base::Instant;
 use proto::corepb;
 use shard::LatencyHistogram;
 
@@ -9,12 +11,16 @@ use super::admission;
 use crate::TikvService;
 use crate::types::command;
 
+/// The least time between two slow requests in a core's log. Under overload every request is slow.
+const LOG_INTERVAL: Duration = Duration::from_millis(100);
 /// The slow requests that a core keeps between two reports.
 const SLOW_REQUESTS_MAX: usize = 8;
 
 /// A core's state between two reports.
 #[derive(Default)]
 pub(crate) struct RequestStats {
+    /// When the log may take the next slow request, and how many it has omitted since the last.
+    log: Cell<(Instant, u64)>,
     /// Slowest first.
     slow: RefCell<Vec<corepb::SlowRequest>>,
     /// The bucket counts of reads and of writes at the last report.
@@ -22,6 +28,13 @@ pub(crate) struct RequestStats {
 }
 
 impl RequestStats {
+    /// If a slow request may be logged now, returns the number of those that were omitted before it.
+    pub(crate) fn admit_log_line(&self, now: Instant) -> Option<u64> {
+        let (due, omitted) = self.log.get();
+        self.log.set(if now < due { (due, omitted + 1) } else { (now + LOG_INTERVAL, 0) });
+        (now >= due).then_some(omitted)
+    }
+
     /// Keeps a request that took `total_us` if it is among the slowest. Calls `describe` only then.
     pub(crate) fn offer(&self, total_us: u64, describe: impl FnOnce() -> corepb::SlowRequest) {
         let mut slow = self.slow.borrow_mut();

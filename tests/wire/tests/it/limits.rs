@@ -120,3 +120,19 @@ fn raft_stream_for_another_store_is_rejected() {
         assert_eq!(error.expect_err("refused").code, code::FAILED_PRECONDITION);
     });
 }
+
+#[test]
+fn the_log_obeys_the_slow_request_threshold_at_a_limited_rate() {
+    let cluster = one_node("basalt.slow-request-threshold = '0s'");
+    let started = std::time::Instant::now();
+    block_on(async {
+        let clients = Clients::connect(&cluster).await;
+        let route = clients.put(b"key", b"value").await;
+        for _ in 0..200 {
+            clients.get(&route.context(route.leader), b"key").await;
+        }
+    });
+    let lines = || cluster.node_log(0).matches("slow request").count() as u128;
+    basalt_wire::process::wait_for("a slow request in the log", || lines() > 0);
+    assert!(lines() <= 1 + started.elapsed().as_millis() / 100, "{} lines", lines());
+}
