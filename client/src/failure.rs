@@ -66,7 +66,11 @@ impl From<PdClientError> for Failure {
     fn from(error: PdClientError) -> Failure {
         match error {
             PdClientError::Call(status) => status.into(),
-            PdClientError::NoLeader(_) | PdClientError::Busy => Failure::Transient(error.to_string()),
+            PdClientError::NoLeader(_)
+            | PdClientError::Busy
+            | PdClientError::Refused { kind: proto::pdpb::ErrorType::NotBootstrapped, .. } => {
+                Failure::Transient(error.to_string())
+            }
             _ => Failure::Permanent(error.to_string()),
         }
     }

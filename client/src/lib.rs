@@ -11,7 +11,7 @@ mod retry;
 mod routing;
 
 pub use failure::{Attempt, Error, Failure, check};
-pub use locks::{Extent, LockPolicy, Resolution};
+pub use locks::{Extent, LockPolicy, Resolution, describe_key_error};
 pub use range::KeyRange;
 pub use retry::{Backoff, UNKNOWN_FAILURES_MAX, Walk};
 pub use routing::{Client, Region, Timeouts};

@@ -183,5 +183,11 @@ fn is_pessimistic(lock: &LockInfo) -> bool {
 }
 
 fn check(error: Option<kv::KeyError>) -> Attempt<()> {
-    error.map_or(Ok(()), |error| Err(Failure::Unknown(format!("{error:?}"))))
+    error.map_or(Ok(()), |error| Err(Failure::Unknown(describe_key_error(&error))))
+}
+
+/// Returns the store's message, if the error has one.
+pub fn describe_key_error(error: &kv::KeyError) -> String {
+    let text = [&error.abort, &error.retryable].into_iter().find(|text| !text.is_empty());
+    text.cloned().unwrap_or_else(|| format!("the store rejected the request: {error:?}"))
 }

@@ -20,7 +20,7 @@ mod rules;
 mod unsafe_recovery;
 
 use anyhow::{Result, anyhow, ensure};
-use clap::{CommandFactory as _, Subcommand};
+use clap::Subcommand;
 use clap_complete::Shell;
 use serde_json::json;
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use net::ChannelConfig;
 use pd_client::PdClient;
-use proto::command::RegionCommand;
 use proto::kvrpcpb::{self as kv, ApiVersion};
 use proto::metapb;
 use proto::rpc::CallContext;

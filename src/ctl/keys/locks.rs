@@ -57,10 +57,7 @@ impl Wait {
 
 /// Describes an error that no retry resolves.
 pub(super) fn failure(error: &KeyError) -> anyhow::Error {
-    match [&error.abort, &error.retryable].into_iter().find(|text| !text.is_empty()) {
-        Some(text) => anyhow!(text.clone()),
-        None => anyhow!("the store rejected the request: {error:?}"),
-    }
+    anyhow!(client::describe_key_error(error))
 }
 
 /// Returns the lock that `error` reports. Any other error is a failure.

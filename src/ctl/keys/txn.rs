@@ -2,7 +2,6 @@
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
-use proto::command::RegionCommand;
 use proto::kvrpcpb::{CommitRequest, GetRequest, KeyError, Mutation, Op, PrewriteRequest, ScanRequest};
 
 use super::locks::{Snapshot, Wait, failure, lock_of};
