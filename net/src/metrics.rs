@@ -34,6 +34,6 @@ pub(crate) fn add(counter: &Cell<u64>, by: u64) {
 }
 
 pub(crate) fn sub(gauge: &Cell<u64>, by: u64) {
-    debug_assert!(gauge.get() >= by, "gauge below zero");
-    gauge.set(gauge.get().saturating_sub(by));
+    assert!(gauge.get() >= by, "gauge below zero");
+    gauge.set(gauge.get() - by);
 }

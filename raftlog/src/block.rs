@@ -123,7 +123,7 @@ pub(crate) fn unescape(payload: Bytes, length: u32, escapes: u32) -> Option<Byte
 
 /// Writes the block to the start of the zeroed buffer `out`, and sets `header.crc`.
 pub(crate) fn write(header: &mut Header, payload: &[u8], out: &mut [u8]) {
-    debug_assert_eq!(payload.len(), body_len(header.length, header.escapes));
+    assert_eq!(payload.len(), body_len(header.length, header.escapes));
     let mut at = 0;
     let mut put = |bytes: &[u8]| {
         out[at..at + bytes.len()].copy_from_slice(bytes);
@@ -146,7 +146,7 @@ pub(crate) fn write(header: &mut Header, payload: &[u8], out: &mut [u8]) {
     put(&header.event.to_le_bytes());
     put(&header.escapes.to_le_bytes());
     put(&[0; 12]);
-    debug_assert_eq!(at, HEADER);
+    assert_eq!(at, HEADER);
     out[HEADER..HEADER + payload.len()].copy_from_slice(payload);
     header.crc = checksum(&out[..HEADER + payload.len()]);
     out[8..12].copy_from_slice(&header.crc.to_le_bytes());

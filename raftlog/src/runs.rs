@@ -86,7 +86,7 @@ impl LiveUsage {
         counts.items -= 1;
         counts.bytes -= bytes;
         if counts.items == 0 {
-            debug_assert_eq!(counts.bytes, 0);
+            assert_eq!(counts.bytes, 0);
             self.segments.remove(&segment);
         }
         self.total.items -= 1;
@@ -143,7 +143,7 @@ impl Runs {
     pub(crate) fn push(&mut self, mut run: Run, usage: &mut LiveUsage) {
         run.live = self.is_live(&run);
         if let Some(last) = self.runs.back_mut() {
-            debug_assert!(last.next() <= run.first);
+            assert!(last.next() <= run.first);
             let near = run.start >= last.start && run.start - last.start <= RUN_SPAN_UNITS;
             let count = last.count.checked_add(run.count);
             let bytes = last.bytes.checked_add(run.bytes);

@@ -92,7 +92,7 @@ pub struct MemoryBudget {
     pub parts: Vec<(&'static str, u64)>,
 }
 
-/// Settings of [`BalancePolicy`].
+/// Settings of [`BalancePolicy`](crate::BalancePolicy).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BalanceConfig {
     /// Interval between rounds; zero disables load balancing. Each round visits the active regions of every core.

@@ -30,7 +30,7 @@ pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage)
         CoordinatorMessage::AskSplit { region, count, reply } => {
             let coordinator = coordinator.clone();
             executor::spawn_local(Class::Background, async move {
-                reply.send(ask_split(&coordinator, region, count).await.map_err(|error| error.to_string()));
+                reply.send(ask_split(&coordinator, region, count).await.map_err(Into::into));
             });
         }
         CoordinatorMessage::SplitDone { shard, is_leader, regions, bytes } => {
@@ -53,7 +53,7 @@ pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage)
             });
         }
         CoordinatorMessage::SnapshotReserve { region, peer, term, reply } => {
-            reply.send(reserve_snapshot(coordinator, &region, peer, term).map_err(|error| error.to_string()));
+            reply.send(reserve_snapshot(coordinator, &region, peer, term).map_err(Into::into));
         }
         CoordinatorMessage::SnapshotRelease { region } => {
             tracing::debug!(%region, "finished or aborted receiving a snapshot");
@@ -93,12 +93,12 @@ async fn find_store_by_address(coordinator: &Coordinator, address: &str) -> Opti
     stores.iter().find(has_address).map(|store| store.id.into())
 }
 
-fn fetch_timestamps(coordinator: &Rc<Coordinator>, count: u32, reply: Reply<Result<u64, String>>) {
+fn fetch_timestamps(coordinator: &Rc<Coordinator>, count: u32, reply: Reply<Result<u64, shard::CoordinatorError>>) {
     let coordinator = coordinator.clone();
     executor::spawn_local(Class::Foreground, async move {
         let result = match coordinator.pd() {
-            Ok(pd) => pd.timestamps(count).await.map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
+            Ok(pd) => pd.timestamps(count).await.map_err(Into::into),
+            Err(error) => Err(error.into()),
         };
         reply.send(result);
     });

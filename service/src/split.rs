@@ -20,7 +20,7 @@ impl Request {
         let requested = requested.iter().map(key).collect();
         // Unless the region has only raw API V1 data, a bound must be an encoded key without a timestamp.
         let bounds = safe_bounds(&shard, self.service.host.node.api, &read.region, requested).await;
-        let keys = split_keys_inside(&read.region, bounds.map_err(CommandError::Request)?);
+        let keys = split_keys_inside(&read.region, bounds.map_err(|error| CommandError::Request(error.to_string()))?);
         if keys.is_empty() {
             return Err(CommandError::Request("no split key is inside the region".into()));
         }

@@ -77,7 +77,7 @@ pub use types::config::{
 };
 pub use types::context::{EventHandler, ShardContext, ShardEvent, Transport};
 pub use types::disk_usage::{DiskGauge, DiskUsage};
-pub use types::error::{MigrationError, RegionError, ShardFailure};
+pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError};
 pub use types::histogram::LatencyHistogram;
 pub use types::injected_bug::InjectedBug;
 pub use types::load::{CoreLoad, Load, LoadSplitConfig, PeerLoad};

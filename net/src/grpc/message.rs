@@ -52,7 +52,7 @@ impl Deframer {
 
     /// Supplies the next chunk. Call it only after [`Deframer::next_message`] has returned `None`.
     pub fn feed(&mut self, chunk: Bytes) {
-        debug_assert!(self.chunk.is_empty(), "the previous chunk was not consumed");
+        assert!(self.chunk.is_empty(), "the previous chunk was not consumed");
         self.chunk = chunk;
     }
 

@@ -50,7 +50,7 @@ impl ReadBuffer {
     /// Consumes `count` bytes.
     pub(crate) fn advance(&mut self, count: usize) {
         self.at += count;
-        debug_assert!(self.at <= self.len, "advanced past the end of the buffer");
+        assert!(self.at <= self.len, "advanced past the end of the buffer");
     }
 }
 

@@ -5,7 +5,6 @@ use super::scheduling::ids_allocated;
 use super::tso::jump_to;
 use pd_core::schedule::Repair;
 use pd_core::state::{RECOVERY_BARRIER, RecoveryError, State};
-use proto::pdpb::*;
 use proto::rpc::{CallContext, Status};
 use proto::{Watermarks, metapb};
 use std::collections::BTreeMap;

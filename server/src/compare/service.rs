@@ -8,7 +8,7 @@ use bytes::Bytes;
 use proto::rpc::{self, CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 use shard::consistency::protocol::{Method, ReplicaRequest, ReplicaResponse, SERVICE};
 use shard::consistency::session;
-use shard::{CoreHost, maintenance};
+use shard::{CoreHost, TaskError, maintenance};
 
 use crate::Node;
 use crate::node::destroyed::destroyed_in;
@@ -41,7 +41,7 @@ impl Service for ReplicaService {
             let core = host.route(RegionId(request.region.id));
             let work = async move |host: Rc<CoreHost>| serve(&node, &host, method, &request).await;
             let response = host.run_on(core, work).await.ok_or_else(|| Status::unavailable(STOPPING))?;
-            Ok(rpc::encode(&response.map_err(Status::aborted)?))
+            Ok(rpc::encode(&response.map_err(|error| Status::aborted(error.to_string()))?))
         })
     }
 
@@ -61,10 +61,10 @@ async fn serve(
     host: &CoreHost,
     method: Method,
     request: &ReplicaRequest,
-) -> Result<ReplicaResponse, String> {
+) -> Result<ReplicaResponse, TaskError> {
     let region = RegionId(request.region.id);
-    let shard = host.local(region).map_err(|error| error.to_string())?;
-    let destroyed = async || destroyed_in(node, host, &request.region).await.ok_or(STOPPING);
+    let shard = host.local(region)?;
+    let destroyed = async || destroyed_in(node, host, &request.region).await.ok_or(TaskError::Refused(STOPPING));
     let mut response = ReplicaResponse::default();
     match method {
         Method::Open => {
@@ -75,7 +75,7 @@ async fn serve(
         Method::Hash => {
             response = session::hash(&shard, request, &node.compare_io).await?;
             if response.hash.is_some() && !request.removals.covers(&destroyed().await?) {
-                return Err("a range was destroyed during the comparison".into());
+                return Err(TaskError::Refused("a range was destroyed during the comparison"));
             }
         }
         Method::Close => session::close(&shard, region, request.session),

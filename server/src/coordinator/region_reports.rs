@@ -5,7 +5,6 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use base::{CoreId, RegionId, ShardId};
-use futures_util::FutureExt as _;
 use pd_client::PdClient;
 use proto::{metapb, pdpb};
 use shard::{CoreHost, RegionReport, ShardMessage};

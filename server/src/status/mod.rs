@@ -168,7 +168,7 @@ impl Status {
         let safe_point = query_number(query, "safe_point").unwrap_or(0);
         let control = ShardMessage::ComputeHash { region, safe_point, reply: sender };
         self.host.control(self.host.route(region), control);
-        match response.wait().await.unwrap_or_else(|| Err("the node is shutting down".into())) {
+        match response.wait().await.unwrap_or_else(|| Err(shard::TaskError::Refused("the node is shutting down"))) {
             Ok(index) => HttpResponse::json(200, format!("{{\"region\": {region}, \"index\": {index}}}")),
             Err(reason) => HttpResponse::text(409, format!("{reason}\n")),
         }

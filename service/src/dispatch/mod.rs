@@ -35,7 +35,7 @@ impl TikvService {
             return Ok(());
         }
         let (start, end) = (mvcc::txn::key::encode(start), mvcc::txn::key::encode(end));
-        shard::admin::destroy_on_node(&self.host, start, end).await
+        shard::admin::destroy_on_node(&self.host, start, end).await.map_err(|error| error.to_string())
     }
 
     /// Returns the lowest safe timestamp of this store's peers in `range`, or 0 if none is known.

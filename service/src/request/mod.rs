@@ -1,4 +1,7 @@
 //! A request on the core of its region: decoding, admission, snapshots, and encoding of the response.
+//!
+//! A [`Request`] carries the deadline and the cost of one command, and each command is a method of it. A client may
+//! cancel the command at any await, so work that must follow a write runs in a task of its own.
 
 pub(crate) mod latch_wait;
 pub(crate) mod point_read;

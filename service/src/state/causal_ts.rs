@@ -35,7 +35,7 @@ impl CausalTsProvider {
             let (reply, receiver) = reply();
             host.control(CoreId(0), CoordinatorMessage::Timestamps { count: BATCH_SIZE, reply });
             let last = match executor::timeout(PD_TIMEOUT, receiver.wait()).await {
-                Ok(response) => response.ok_or(RegionError::Closing)?.map_err(busy)?,
+                Ok(response) => response.ok_or(RegionError::Closing)?.map_err(|error| busy(error.to_string()))?,
                 Err(_) => return Err(busy("PD did not respond in time".into())),
             };
             // Another task may have refilled meanwhile. Keep the higher batch: it is valid wherever the lower one is.

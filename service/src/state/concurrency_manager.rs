@@ -174,7 +174,9 @@ impl ConcurrencyManager {
         host.control(CoreId(0), CoordinatorMessage::Timestamps { count: 1, reply });
         let response = executor::timeout(wait, receiver.wait()).await;
         let response = response.map_err(|_| "PD did not respond in time".to_owned())?;
-        let ts = TimeStamp(response.ok_or_else(|| "the node is shutting down".to_owned())??);
+        let ts = TimeStamp(
+            response.ok_or_else(|| "the node is shutting down".to_owned())?.map_err(|error| error.to_string())?,
+        );
         self.record_pd_ts(ts);
         Ok(ts)
     }

@@ -21,6 +21,7 @@ use crate::router::control::ShardMessage;
 use crate::router::core::CoreHost;
 use crate::router::message::Reply;
 use crate::state::{RangeChange, RunningChange, Shard, StatsInput};
+use crate::types::{RegionError, TaskError};
 
 /// The longest wait for the Raft loop, which may itself wait for the space that the destruction frees.
 const RAFT_LOOP_WAIT: Duration = Duration::from_millis(100);
@@ -29,8 +30,7 @@ const RAFT_LOOP_WAIT: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// If the node is closing or an engine fails. Part of the range may then be deleted.
-pub async fn destroy_on_node(host: &CoreHost, start: Bytes, end: Bytes) -> Result<(), String> {
-    const CLOSING: &str = "TiKV is Closing";
+pub async fn destroy_on_node(host: &CoreHost, start: Bytes, end: Bytes) -> Result<(), TaskError> {
     // Stop the range's migrations first. One could carry data from a shard that still has it to one that is done.
     let stop_migrations = |core: usize| {
         let (start, end) = (start.clone(), end.clone());
@@ -40,15 +40,15 @@ pub async fn destroy_on_node(host: &CoreHost, start: Bytes, end: Bytes) -> Resul
         })
     };
     let stopped = join_all((0..host.node.mailboxes.len()).map(stop_migrations)).await;
-    let _stopped = stopped.into_iter().collect::<Option<Vec<_>>>().ok_or(CLOSING)?;
+    let _stopped = stopped.into_iter().collect::<Option<Vec<_>>>().ok_or(RegionError::Closing)?;
     let message = |reply| ShardMessage::DestroyRange { start: start.clone(), end: end.clone(), reply };
-    host.request_all(message).await.ok_or(CLOSING)?.into_iter().collect()
+    host.request_all(message).await.ok_or(RegionError::Closing)?.into_iter().collect()
 }
 
 /// Durably deletes `[start, end)` from this shard. The keys have no `z` prefix.
 ///
 /// Costs an engine flush and a scan of the keys that remain in the range.
-async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<(), String> {
+async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<(), TaskError> {
     let destruction = shard.peers.plans.start_change(RangeChange::Destruction, start, end);
     // The erasure's flush makes this durable, so the regions are measured again even after a crash.
     let forget = shard.call(|reply| StatsInput::Forget { range: Box::new((start.clone(), end.clone())), reply });
@@ -56,7 +56,7 @@ async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<
     let engine = shard.ctx.engine.clone();
     let (lower, upper) = data_range(start, end);
     let work = move || engine.erase(&Cf::DATA, &lower, &upper);
-    executor::blocking(Class::Background, work).await.map_err(|error| error.to_string())?;
+    executor::blocking(Class::Background, work).await?;
     drop(destruction);
     for peer in shard.peers.borrow_mut().values_mut() {
         peer.pessimistic_locks.remove_range(start, end);
@@ -73,7 +73,7 @@ async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<
 }
 
 /// Deletes the range from all shards of this core. Runs on every core.
-pub fn start_destroy_range(host: &Rc<CoreHost>, start: Bytes, end: Bytes, reply: Reply<Result<(), String>>) {
+pub fn start_destroy_range(host: &Rc<CoreHost>, start: Bytes, end: Bytes, reply: Reply<Result<(), TaskError>>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         let mut result = Ok(());

@@ -128,7 +128,10 @@ fn finish_round(config: &LoadSplitConfig, region: &mut HotRegion, heat: Heat) ->
 
 async fn split(host: Rc<CoreHost>, shard: Rc<Shard>, region: Arc<metapb::Region>, keys: Vec<Vec<u8>>) {
     let split = async {
-        let keys = split_keys_inside(&region, safe_bounds(&shard, host.node.api, &region, keys).await?);
+        let keys = split_keys_inside(
+            &region,
+            safe_bounds(&shard, host.node.api, &region, keys).await.map_err(|error| error.to_string())?,
+        );
         if keys.is_empty() {
             return Err("no sampled key is inside the region".to_owned());
         }

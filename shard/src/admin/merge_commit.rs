@@ -151,7 +151,8 @@ pub(crate) async fn merge_flushed(
     };
     let before = meta.region.clone();
     let mut batch = shard.ctx.engine.batch();
-    apply_merge(&mut meta, Some(&source_meta), &record, &mut batch).map_err(ShardFailure::Log)?;
+    apply_merge(&mut meta, Some(&source_meta), &record, &mut batch)
+        .map_err(|error| ShardFailure::Log(error.to_string()))?;
     put_event(&mut batch, event);
     let ends = vec![LogEffect::End { region: source, peer: source_meta.peer_id() }];
     log.append(lifecycle_record(event, LifecycleKind::CommitMerge, &meta, ends, &record))?;

@@ -19,7 +19,7 @@ use crate::peer::epoch_not_match;
 use crate::raft::transfer_leader;
 use crate::router::core::CoreHost;
 use crate::state::{Purpose, RangePlan, Shard};
-use crate::types::{Operator, RegionError, SplitOperator};
+use crate::types::{Operator, RegionError, SplitOperator, TaskError};
 
 /// Why an operator failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -38,7 +38,7 @@ enum OperatorError {
     Measuring(RegionId),
     /// The engine could not be read.
     #[error("failed to scan region {0}: {1}")]
-    Engine(RegionId, String),
+    Engine(RegionId, TaskError),
 }
 
 /// Executes an operator in the background.

@@ -10,7 +10,7 @@ use futures_channel::oneshot;
 use crate::admin::split_check::scan_region;
 use crate::peer::{Measured, PeerMeta, PeerState, Phase};
 use crate::state::{Background, Purpose, RangePlan, Shard, StatsInput};
-use crate::types::{ShardEvent, add};
+use crate::types::{ShardEvent, TaskError, add};
 
 /// Delay before the periodic check retries a failed scan.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -51,7 +51,7 @@ fn start_measuring(shard: &Rc<Shard>, peer: &mut PeerState, reply: oneshot::Send
     let (snapshot, ttl, region) = (plan.snapshot(&shard), shard.ctx.engine.ttl(), before.region.clone());
     executor::spawn_local(Class::Background, async move {
         let scanned = snapshot.read(move |snapshot| scan_region(snapshot, &region, &config, ttl.as_ref())).await;
-        let result = scanned.unwrap_or_else(|change| Err(change.to_string()));
+        let result = scanned.unwrap_or(Err(TaskError::Refused("the range has changed during the scan")));
         shard.inbox.push(StatsInput::Measured { plan, before, result, reply });
     });
 }
@@ -61,7 +61,7 @@ pub(crate) fn step_measured(
     shard: &Shard,
     plan: RangePlan,
     before: &PeerMeta,
-    result: Result<Measured, String>,
+    result: Result<Measured, TaskError>,
     reply: oneshot::Sender<u64>,
 ) {
     let region = before.region_id();

@@ -37,8 +37,11 @@ pub async fn split_at(
     let (reply, receiver) = reply();
     let count = u32::try_from(keys.len()).unwrap_or(u32::MAX);
     host.control(CoreId(0), CoordinatorMessage::AskSplit { region: region.clone(), count, reply });
-    let ids: Vec<pdpb::SplitId> =
-        receiver.wait().await.ok_or_else(|| SplitError::Pd("core 0 is closing".into()))?.map_err(SplitError::Pd)?;
+    let ids: Vec<pdpb::SplitId> = receiver
+        .wait()
+        .await
+        .ok_or_else(|| SplitError::Pd("core 0 is closing".into()))?
+        .map_err(|error| SplitError::Pd(error.to_string()))?;
     if ids.len() != keys.len() {
         return Err(SplitError::Pd(format!("got {} ids for {} keys", ids.len(), keys.len())));
     }

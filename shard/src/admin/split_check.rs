@@ -8,7 +8,7 @@ use proto::metapb;
 
 use crate::admin::split_keys::without_timestamp;
 use crate::peer::Measured;
-use crate::types::ShardConfig;
+use crate::types::{ShardConfig, TaskError};
 
 #[derive(Default)]
 struct CfSize {
@@ -30,7 +30,7 @@ pub(crate) fn scan_region(
     region: &metapb::Region,
     config: &ShardConfig,
     ttl: Option<&TtlFilter>,
-) -> Result<Measured, String> {
+) -> Result<Measured, TaskError> {
     let default = measure_cf(snapshot, Cf::Default, region, config, ttl)?;
     let lock = measure_cf(snapshot, Cf::Lock, region, config, None)?;
     let write = measure_cf(snapshot, Cf::Write, region, config, None)?;
@@ -90,17 +90,17 @@ pub(crate) fn middle_key(
     snapshot: &EngineSnapshot,
     region: &metapb::Region,
     config: &ShardConfig,
-) -> Result<Option<Vec<u8>>, String> {
+) -> Result<Option<Vec<u8>>, TaskError> {
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
     let mut largest: Option<(Cf, Sample)> = None;
     let mut transactional = false;
     for cf in Cf::DATA {
         let mut iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
         let mut sample = Sample::new();
-        let mut at = iter.seek(&lower).map_err(|error| error.to_string())?;
+        let mut at = iter.seek(&lower)?;
         while let Some((key, value)) = at {
             sample.add(&key[1..], (key.len() - 1 + value.len()) as u64);
-            at = iter.next().map_err(|error| error.to_string())?;
+            at = iter.next()?;
         }
         transactional |= cf != Cf::Default && sample.entries > 0;
         if largest.as_ref().is_none_or(|(_, best)| sample.bytes > best.bytes) {
@@ -163,13 +163,13 @@ fn measure_cf(
     region: &metapb::Region,
     config: &ShardConfig,
     ttl: Option<&TtlFilter>,
-) -> Result<CfSize, String> {
+) -> Result<CfSize, TaskError> {
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
     let mut iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
     let mut cf_size = CfSize::default();
     let split_keys = if cf == Cf::Write { config.region_split_keys } else { u64::MAX };
     let (mut part_bytes, mut part_keys, now) = (0, 0, ttl.map_or(0, TtlFilter::now));
-    let mut at = iter.seek(&lower).map_err(|error| error.to_string())?;
+    let mut at = iter.seek(&lower)?;
     while let Some((key, value)) = at {
         let size = (key.len() - 1 + value.len()) as u64;
         let expiry = ttl.and_then(|ttl| ttl.expiry(key, value));
@@ -190,7 +190,7 @@ fn measure_cf(
             part_bytes += size;
             part_keys += 1;
         }
-        at = iter.next().map_err(|error| error.to_string())?;
+        at = iter.next()?;
     }
     if part_bytes < config.region_split_bytes / 2 && part_keys < split_keys / 2 && cf_size.split_keys.len() > 1 {
         cf_size.split_keys.pop();

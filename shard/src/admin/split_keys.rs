@@ -11,7 +11,7 @@ use mvcc::Cf;
 use proto::metapb;
 
 use crate::state::Shard;
-use crate::types::ApiMode;
+use crate::types::{ApiMode, TaskError};
 
 /// No timestamp reaches this before the year 2500.
 const TIMESTAMP_END: u64 = 1 << 62;
@@ -23,7 +23,7 @@ pub async fn safe_bounds(
     api: ApiMode,
     region: &metapb::Region,
     keys: Vec<Vec<u8>>,
-) -> Result<Vec<Vec<u8>>, String> {
+) -> Result<Vec<Vec<u8>>, TaskError> {
     let bounds: Vec<Vec<u8>> = keys.iter().map(|key| encoded_bound(key)).collect();
     let encode = bounds == keys || api == ApiMode::V2 || has_transactional_data(shard, region).await?;
     Ok(if encode { bounds } else { keys.iter().map(|key| without_timestamp(key).to_vec()).collect() })
@@ -39,13 +39,13 @@ pub(super) fn without_timestamp(key: &[u8]) -> &[u8] {
     if is_encoded && ts < TIMESTAMP_END { encoded } else { key }
 }
 
-async fn has_transactional_data(shard: &Shard, region: &metapb::Region) -> Result<bool, String> {
+async fn has_transactional_data(shard: &Shard, region: &metapb::Region) -> Result<bool, TaskError> {
     let snapshot = shard.ctx.engine.snapshot();
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
     executor::blocking(Class::Background, move || {
         for cf in [Cf::Write, Cf::Lock, Cf::Default] {
             let mut iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
-            let first = iter.seek(&lower).map_err(|error| error.to_string())?;
+            let first = iter.seek(&lower)?;
             // Raw API V1 clients may write plain keys to any column family.
             let is_transactional = |key: &[u8]| match cf {
                 Cf::Default => without_timestamp(key) != key,

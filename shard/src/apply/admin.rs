@@ -13,7 +13,7 @@ use raftstore::membership::change_peers;
 
 use crate::apply::entry::{check_header, is_split_or_merge};
 use crate::peer::{PeerMeta, with_own_keys};
-use crate::types::MergeRecord;
+use crate::types::{MergeRecord, TaskError};
 
 /// Returns the peer changes in an admin command; `None` if it is not a conf change.
 pub(crate) fn peer_changes(request: &raft_cmdpb::AdminRequest) -> Option<Vec<raft_cmdpb::ChangePeerRequest>> {
@@ -95,10 +95,10 @@ pub(crate) fn apply_merge(
     source: Option<&PeerMeta>,
     record: &MergeRecord,
     batch: &mut EncodedBatch,
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     if let Some(source) = source {
         if source.applied_index + 1 < record.commit {
-            return Err(format!("merge source {} has unapplied entries", source.region.id));
+            return Err(TaskError::Inconsistent("a merge source has unapplied entries"));
         }
         target.approximate_bytes += source.approximate_bytes;
         target.approximate_keys += source.approximate_keys;

@@ -7,7 +7,9 @@ use prost::Message as _;
 use proto::raft_serverpb;
 
 use crate::peer::{ApplyExtra, ApplyHash, PeerMeta};
-use crate::types::{PeerExtra, SHARD_STATE_KEY, ShardState, Tombstone, Tombstones, merged_away, peer_extra_key};
+use crate::types::{
+    PeerExtra, SHARD_STATE_KEY, ShardState, TaskError, Tombstone, Tombstones, merged_away, peer_extra_key,
+};
 
 /// The contents of the Raft CF.
 pub(crate) struct RaftCfContents {
@@ -18,37 +20,38 @@ pub(crate) struct RaftCfContents {
 }
 
 /// Reads all peers, the tombstones and the last event number from the Raft CF.
-pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<RaftCfContents, String> {
+pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<RaftCfContents, TaskError> {
     let snapshot = engine.snapshot();
-    let get = |key: &[u8]| snapshot.get(Cf::Raft, key, Tier::Disk).map_err(|error| error.to_string());
+    let get = |key: &[u8]| snapshot.get(Cf::Raft, key, Tier::Disk).map_err(TaskError::from);
     let last_event = match get(SHARD_STATE_KEY)? {
-        Some(bytes) => ShardState::decode(bytes).map_err(|error| error.to_string())?.last_event,
+        Some(bytes) => ShardState::decode(bytes)?.last_event,
         None => 0,
     };
     let mut metas = Vec::new();
     let mut tombstones = Tombstones::new();
     // The keys of region states start with these two bytes, as in TiKV.
     let mut iter = snapshot.iter(Cf::Raft, &[0x01, 0x03], &[0x01, 0x04], Tier::Disk, false);
-    let mut at = iter.seek(&[0x01, 0x03]).map_err(|error| error.to_string())?;
+    let mut at = iter.seek(&[0x01, 0x03])?;
     while let Some((key, value)) = at {
         if let Some(region) = base::keys::decode_region_state(key) {
-            let state = raft_serverpb::RegionLocalState::decode(value).map_err(|error| error.to_string())?;
+            let state = raft_serverpb::RegionLocalState::decode(value)?;
             if state.state() == raft_serverpb::PeerState::Tombstone {
                 let destroyed = state.region.and_then(|region| PeerMeta::initial(region, store));
-                let peer = destroyed.ok_or("a tombstone has no peer on this store")?.peer_id();
+                let peer = destroyed.ok_or(TaskError::Inconsistent("a tombstone has no peer on this store"))?.peer_id();
                 let extra = get(&peer_extra_key(region))?.map(PeerExtra::decode);
-                let extra = extra.transpose().map_err(|error| error.to_string())?;
+                let extra = extra.transpose()?;
                 let target = state.merge_state.and_then(|merge| merge.target);
                 let merged = extra.zip(target).map(|(extra, target)| merged_away(extra.initial_version, &target));
                 tombstones.insert(region, Tombstone { peer, merged });
-                at = iter.next().map_err(|error| error.to_string())?;
+                at = iter.next()?;
                 continue;
             }
-            let applied = get(&base::keys::apply_state(region))?.ok_or("a region has no apply state")?;
+            let applied =
+                get(&base::keys::apply_state(region))?.ok_or(TaskError::Inconsistent("a region has no apply state"))?;
             let extra = get(&peer_extra_key(region))?.unwrap_or_default();
             metas.push(load_meta(state, &applied, &extra, store)?);
         }
-        at = iter.next().map_err(|error| error.to_string())?;
+        at = iter.next()?;
     }
     Ok(RaftCfContents { metas, tombstones, last_event })
 }
@@ -58,13 +61,14 @@ fn load_meta(
     applied: &[u8],
     extra: &[u8],
     store: StoreId,
-) -> Result<PeerMeta, String> {
-    let region = state.region.ok_or("a region state has no region")?;
+) -> Result<PeerMeta, TaskError> {
+    let region = state.region.ok_or(TaskError::Inconsistent("a region state has no region"))?;
     let merge = state.merge_state;
-    let ApplyExtra { apply_hash, stats } = ApplyExtra::decode(applied).map_err(|error| error.to_string())?;
-    let applied = raft_serverpb::RaftApplyState::decode(applied).map_err(|error| error.to_string())?;
-    let extra = PeerExtra::decode(extra).map_err(|error| error.to_string())?;
-    let mut meta = PeerMeta::initial(region, store).ok_or("a region has no peer on this store")?;
+    let ApplyExtra { apply_hash, stats } = ApplyExtra::decode(applied)?;
+    let applied = raft_serverpb::RaftApplyState::decode(applied)?;
+    let extra = PeerExtra::decode(extra)?;
+    let mut meta =
+        PeerMeta::initial(region, store).ok_or(TaskError::Inconsistent("a region has no peer on this store"))?;
     meta.applied_index = applied.applied_index;
     meta.applied_term = applied.commit_term;
     meta.apply_hash = ApplyHash::from_record(apply_hash, meta.region_id(), applied.applied_index);

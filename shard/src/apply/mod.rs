@@ -1,4 +1,7 @@
 //! The state machine: turns committed entries into engine writes. The Raft loop and recovery share it.
+//!
+//! The result may depend only on the entry and the peer's metadata, never on a clock or on stored data. All replicas
+//! and every replay then produce the same writes, and refuse the same entries.
 
 pub(crate) mod admin;
 pub(crate) mod entry;

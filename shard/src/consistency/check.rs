@@ -19,7 +19,7 @@ use crate::peer::{PeerState, Proposal, header};
 use crate::router::core::CoreHost;
 use crate::router::message::Reply;
 use crate::state::Shard;
-use crate::types::{RegionError, RegionHash};
+use crate::types::{RegionError, RegionHash, TaskError};
 
 /// Raw values that expire within this many seconds are excluded: a compaction may drop them before a replica hashes.
 const EXPIRY_MARGIN: u64 = 600;
@@ -79,7 +79,7 @@ async fn hash_all(
     mut hasher: Box<DataHasher>,
     index: u64,
     safe_point: u64,
-) -> Result<RegionHash, String> {
+) -> Result<RegionHash, TaskError> {
     loop {
         (hasher, _) = hasher.advance(shard.ctx.config.compare.slice_bytes).await?;
         if let Some(hash) = hasher.hash().map(|hash| format!("{hash:016x}")) {
@@ -89,13 +89,13 @@ async fn hash_all(
 }
 
 /// Handles the status port's request for a consistency check, on the region's core.
-pub fn start_check(host: &Rc<CoreHost>, region: RegionId, safe_point: u64, reply: Reply<Result<u64, String>>) {
+pub fn start_check(host: &Rc<CoreHost>, region: RegionId, safe_point: u64, reply: Reply<Result<u64, TaskError>>) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
         let result = match host.local(region) {
             Ok(shard) => compute_hash(&shard, region, safe_point).await,
             Err(error) => Err(error),
         };
-        reply.send(result.map_err(|error| error.to_string()));
+        reply.send(result.map_err(TaskError::from));
     });
 }

@@ -11,6 +11,7 @@ use mvcc::{Cf, Modify};
 use proto::metapb;
 
 use crate::apply::load;
+use crate::types::TaskError;
 
 /// A peer as stored in the engine.
 #[derive(Clone, Debug, PartialEq)]
@@ -27,7 +28,7 @@ pub struct StoredPeer {
 pub type StoredPair = (usize, Bytes, Bytes);
 
 /// Returns the peers of `store` in this engine, ordered by region.
-pub fn stored_peers(engine: &Engine, store: StoreId) -> Result<Vec<StoredPeer>, String> {
+pub fn stored_peers(engine: &Engine, store: StoreId) -> Result<Vec<StoredPeer>, TaskError> {
     let metas = load(engine, store)?.metas.into_iter();
     let stored = metas.map(|meta| StoredPeer {
         region: (*meta.region).clone(),
@@ -38,27 +39,27 @@ pub fn stored_peers(engine: &Engine, store: StoreId) -> Result<Vec<StoredPeer>, 
 }
 
 /// Returns all pairs of the data CFs in `[start, end)`, ordered by CF and key.
-pub fn stored_data(engine: &Engine, start: &[u8], end: &[u8]) -> Result<Vec<StoredPair>, String> {
+pub fn stored_data(engine: &Engine, start: &[u8], end: &[u8]) -> Result<Vec<StoredPair>, TaskError> {
     let snapshot = engine.snapshot();
     let mut pairs = Vec::new();
     for cf in Cf::DATA {
         let mut iter = snapshot.iter(cf, start, end, Tier::Disk, false);
-        let mut entry = iter.first().map_err(|error| error.to_string())?;
+        let mut entry = iter.first()?;
         while let Some((key, value)) = entry {
             pairs.push((cf.index(), Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-            entry = iter.next().map_err(|error| error.to_string())?;
+            entry = iter.next()?;
         }
     }
     Ok(pairs)
 }
 
 /// Like [`stored_data`], without the versions that are garbage at `safe_point`.
-pub fn live_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, String> {
+pub fn live_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, TaskError> {
     let bound = |key: &[u8]| Bytes::copy_from_slice(keys::origin_key(key).unwrap_or_default());
     let (lower, upper) = (bound(start), bound(end));
     let mut sweep = Sweep::new(TimeStamp(safe_point), &lower, &upper);
     let view = RegionView::new(engine.snapshot(), Tier::Disk, lower, upper);
-    while sweep.step(&view, u64::MAX).map_err(|error| error.to_string())? == Step::More {}
+    while sweep.step(&view, u64::MAX)? == Step::More {}
     let garbage = sweep.drain().into_iter().filter_map(|change| match change {
         Modify::Delete { cf, key } => Some((cf.index(), Bytes::from(keys::data_key(&key)))),
         Modify::Put { .. } | Modify::DeleteRange { .. } => None,

@@ -19,7 +19,7 @@ use crate::peer::comparison::CompareSession;
 use crate::peer::data_hash::{DataHasher, Exclusions};
 use crate::peer::{PeerState, Phase};
 use crate::state::Shard;
-use crate::types::{DiskUsage, add};
+use crate::types::{DiskUsage, TaskError, add};
 
 /// A session ends when it is unused for this long, because its caller may have died.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,14 +37,14 @@ const EXPIRY_MARGIN: u64 = 3600;
 pub(crate) fn with_peer<T>(
     shard: &Shard,
     request: &ReplicaRequest,
-    work: impl FnOnce(&mut PeerState) -> Result<T, String>,
-) -> Result<T, String> {
+    work: impl FnOnce(&mut PeerState) -> Result<T, TaskError>,
+) -> Result<T, TaskError> {
     match shard.peers.borrow_mut().get_mut(&RegionId(request.region.id)) {
         Some(peer) if peer.meta.region.region_epoch != request.region.region_epoch => {
-            Err("the replica has another region epoch".into())
+            Err(TaskError::Refused("the replica has another region epoch"))
         }
         Some(peer) if peer.phase == Phase::Serving && !shard.run_state.is_closing() => work(peer),
-        _ => Err("the replica is not serving".into()),
+        _ => Err(TaskError::Refused("the replica is not serving")),
     }
 }
 
@@ -52,10 +52,11 @@ fn with_session<T>(
     shard: &Shard,
     request: &ReplicaRequest,
     work: impl FnOnce(&mut CompareSession) -> T,
-) -> Result<T, String> {
+) -> Result<T, TaskError> {
     let result = with_peer(shard, request, |peer| {
         let session = peer.consistency.sessions.iter_mut().find(|session| session.id == request.session);
-        let session = session.ok_or("a snapshot, a migration, an import or a timeout has ended the comparison")?;
+        let session = session
+            .ok_or(TaskError::Refused("a snapshot, a migration, an import or a timeout has ended the comparison"))?;
         session.expires = executor::now() + IDLE_TIMEOUT;
         Ok(work(session))
     });
@@ -63,7 +64,7 @@ fn with_session<T>(
 }
 
 /// Serves `Open`. The caller adds the node's destroyed ranges to the response.
-pub async fn open(shard: &Rc<Shard>, request: &ReplicaRequest) -> Result<ReplicaResponse, String> {
+pub async fn open(shard: &Rc<Shard>, request: &ReplicaRequest) -> Result<ReplicaResponse, TaskError> {
     if request.index == 0 {
         with_peer(shard, request, |peer| start(shard, peer, request))?;
     }
@@ -71,11 +72,12 @@ pub async fn open(shard: &Rc<Shard>, request: &ReplicaRequest) -> Result<Replica
     let pinned_index = || with_session(shard, request, |session| session.index);
     while pinned_index()? < request.index {
         if executor::now() >= deadline {
-            return Err("the replica lags behind its leader".into());
+            return Err(TaskError::Refused("the replica lags behind its leader"));
         }
         executor::sleep(BARRIER_POLL).await;
     }
-    let safe_points = shard.ctx.engine.gc_context().safe_points().ok_or("the GC safe point is not known yet")?;
+    let safe_points =
+        shard.ctx.engine.gc_context().safe_points().ok_or(TaskError::Refused("the GC safe point is not known yet"))?;
     // The data may have come from a store that knew a higher safe point.
     let horizon =
         shard.ctx.engine.gc_context().horizons().max_in_range(&request.region.start_key, &request.region.end_key);
@@ -89,13 +91,13 @@ pub async fn open(shard: &Rc<Shard>, request: &ReplicaRequest) -> Result<Replica
     })
 }
 
-fn start(shard: &Rc<Shard>, peer: &mut PeerState, request: &ReplicaRequest) -> Result<(), String> {
+fn start(shard: &Rc<Shard>, peer: &mut PeerState, request: &ReplicaRequest) -> Result<(), TaskError> {
     if shard.ctx.disk() > DiskUsage::Normal {
         // Pinned data would keep compactions from freeing space.
-        return Err("the disk is full".into());
+        return Err(TaskError::Refused("the disk is full"));
     }
     if peer.consistency.sessions.len() >= SESSIONS_MAX {
-        return Err("too many comparisons of the region are running".into());
+        return Err(TaskError::Refused("too many comparisons of the region are running"));
     }
     let (id, expires) = (request.session, executor::now() + IDLE_TIMEOUT);
     let _filter_pause = request.is_exact.then(|| shard.ctx.engine.gc_context().pause_filters());
@@ -145,21 +147,25 @@ pub fn close(shard: &Shard, region: RegionId, id: u64) {
 }
 
 /// Serves `Barrier`.
-pub async fn barrier(shard: &Shard, request: &ReplicaRequest) -> Result<ReplicaResponse, String> {
+pub async fn barrier(shard: &Shard, request: &ReplicaRequest) -> Result<ReplicaResponse, TaskError> {
     with_session(shard, request, |_| ())?;
     let index = propose_compute_hash(shard, RegionId(request.region.id), &[0, 0, request.session]).await;
-    Ok(ReplicaResponse { index: index.map_err(|error| error.to_string())?, ..Default::default() })
+    Ok(ReplicaResponse { index: index?, ..Default::default() })
 }
 
 /// Serves `Hash`, within the node's `bandwidth`. The caller checks that no further range was destroyed meanwhile.
-pub async fn hash(shard: &Shard, request: &ReplicaRequest, bandwidth: &TokenBucket) -> Result<ReplicaResponse, String> {
+pub async fn hash(
+    shard: &Shard,
+    request: &ReplicaRequest,
+    bandwidth: &TokenBucket,
+) -> Result<ReplicaResponse, TaskError> {
     let Removals { safe_point, expiry, .. } = request.removals;
     let hasher = with_session(shard, request, |session| {
         let excluded = || Exclusions { safe_point, expiry, orphans: true, ranges: request.removals.destroyed_keys() };
         let new = |snapshot| DataHasher::new(&shard.ctx, snapshot, &request.region, excluded());
         session.snapshot.take().map(new).or(session.hasher.take()).filter(|_| session.index == request.index)
     });
-    let mut hasher = hasher?.ok_or("the replica has no data at that index")?;
+    let mut hasher = hasher?.ok_or(TaskError::Refused("the replica has no data at that index"))?;
     let deadline = executor::now() + CALL_DURATION;
     let pause = loop {
         let read_bytes;
@@ -173,7 +179,7 @@ pub async fn hash(shard: &Shard, request: &ReplicaRequest, bandwidth: &TokenBuck
         with_session(shard, request, |_| ())?;
     };
     if shard.ctx.engine.ttl().is_some_and(|ttl| ttl.is_needed() && ttl.now() > expiry) {
-        return Err("hashed values may have expired during the comparison".into());
+        return Err(TaskError::Refused("hashed values may have expired during the comparison"));
     }
     let (hash, keys, pause_ms) = (hasher.hash(), hasher.keys, pause.as_millis() as u64);
     with_session(shard, request, |session| {

@@ -1,4 +1,8 @@
 //! Applies committed entries to the engine, and responds to their proposals.
+//!
+//! One write batch holds the changes of many regions together with their applied indexes, so the engine always has a
+//! prefix of each log. Responses, reads and the children of splits wait until the batch is written. A merge or an
+//! import needs more than the batch: it parks its region's later entries, and the other regions go on.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -263,6 +267,7 @@ impl<'a> ApplyPass<'a> {
         let (resolved_ts, before) = (peer.resolved_ts(), peer.meta.region.clone());
         let children = apply_split(&mut peer.meta, regions.clone(), self.shard.ctx.store, &mut self.batch);
         self.shard.peers.reindex(&before, &peer.meta.region);
+        assert_ne!(peer.meta.region.region_epoch, before.region_epoch, "a split must void requests of the old epoch");
         peer.inherit_resolved_ts(resolved_ts);
         let starts = children.iter().map(|child| start_effect(child, initial_hard_state())).collect();
         self.ready.add_record(lifecycle_record(event, LifecycleKind::Split, &peer.meta, starts, &record));
@@ -290,6 +295,10 @@ impl<'a> ApplyPass<'a> {
         }
         for region in &self.touched {
             if let Some(peer) = self.shard.peers.borrow_mut().get_mut(region) {
+                assert!(
+                    peer.meta.applied_index <= peer.raft.committed(),
+                    "region {region} applies an uncommitted entry"
+                );
                 peer.record_delta(&self.batch);
                 peer.meta.put_applied(&mut self.batch);
             }

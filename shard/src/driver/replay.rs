@@ -115,7 +115,7 @@ pub(crate) async fn load_shard<'a>(
         let engine = engine.clone();
         executor::blocking(executor::Class::Background, move || load(&engine, store))
             .await
-            .map_err(|why| OpenError::Engine { shard: id, why })?
+            .map_err(|why| OpenError::Engine { shard: id, why: why.to_string() })?
     };
     let state = EngineState {
         peers: metas.iter().map(|meta| (meta.region_id(), (meta.peer_id(), meta.applied_index))).collect(),
@@ -189,7 +189,7 @@ pub(crate) struct Replay<'a> {
     /// See [`ShardConfig::replay_batch_bytes`].
     pub(super) batch_bytes: usize,
     /// The previous batch's write, which may still be running on the blocking pool.
-    pub(super) writing: Option<executor::Task<Result<(), String>>>,
+    pub(super) writing: Option<executor::Task<Result<(), engine::WriteError>>>,
     /// Size of `batch` at the last yield.
     pub(super) yielded_at: usize,
     /// The log has lost durable records.
@@ -302,7 +302,7 @@ impl Replay<'_> {
         merge_tombstones(&mut self.tombstones, &Tombstones::from([(source, tombstone)]));
         peer.entries.retain(|entry| entry.index > record.index);
         apply_merge(&mut peer.meta, removed.as_ref().map(|removed| &removed.meta), record, &mut self.batch)
-            .map_err(|why| self.inconsistent(&why))?;
+            .map_err(|why| self.inconsistent(&why.to_string()))?;
         peer.hard_state.commit = peer.hard_state.commit.max(record.index);
         self.peers.insert(target, peer);
         Ok(())
@@ -360,7 +360,7 @@ impl Replay<'_> {
         let ranges: Vec<_> = replaced.into_iter().chain([(region.start_key, region.end_key)]).collect();
         if record.files.is_empty() {
             return write_snapshot_pairs(&mut self.batch, &ranges, &record.pairs)
-                .map_err(|why| self.inconsistent(&why));
+                .map_err(|why| self.inconsistent(&why.to_string()));
         }
         let ingested = ingest_files(self.engine, self.snap_dir, &record.files, ranges, true).await;
         ingested.map_err(|error| self.engine_failed(error.to_string()))
@@ -450,7 +450,7 @@ impl Replay<'_> {
         let work = move || {
             let ordered = sort_batch(&batch);
             drop(batch);
-            engine.write(ordered, WriteMode::Blocking).map_err(|error| error.to_string())
+            engine.write(ordered, WriteMode::Blocking)
         };
         let writing = executor::blocking(executor::Class::Background, work);
         self.writing = Some(executor::spawn_local(executor::Class::Background, writing));
@@ -460,7 +460,7 @@ impl Replay<'_> {
     /// Waits for the running write.
     async fn wait_for_write(&mut self) -> Result<(), OpenError> {
         match self.writing.take() {
-            Some(writing) => writing.await.map_err(|why| self.engine_failed(why)),
+            Some(writing) => writing.await.map_err(|why| self.engine_failed(why.to_string())),
             None => Ok(()),
         }
     }

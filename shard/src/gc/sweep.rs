@@ -17,7 +17,7 @@ use proto::metapb;
 use crate::gc::due::is_collectable;
 use crate::state::{Purpose, RangeChange, RangePlan, Shard};
 use crate::types::config::GcConfig;
-use crate::types::{InjectedBug, add};
+use crate::types::{InjectedBug, TaskError, add};
 
 /// Bytes of deletions after which a flush is requested. Nothing else bounds the memtables of an idle shard.
 const FLUSH_AFTER_BYTES: u64 = 8 << 20;
@@ -89,7 +89,7 @@ enum Interruption {
     #[error("the peer may not be collected now")]
     Unavailable,
     #[error("{0}")]
-    Failed(String),
+    Failed(TaskError),
 }
 
 /// The finished part of a sweep.
@@ -121,7 +121,7 @@ impl Sweeper {
         safe_point: u64,
         start: &[u8],
         sweep_from: impl Fn(&[u8]) -> S,
-    ) -> Result<Option<GarbageForecast>, String> {
+    ) -> Result<Option<GarbageForecast>, TaskError> {
         let (mut from, mut forecast, mut attempts) = (start.to_vec(), GarbageForecast::default(), 0);
         while attempts < ATTEMPTS_MAX {
             let mut progress = Progress { frontier: from.clone(), forecast: GarbageForecast::default() };
@@ -187,9 +187,9 @@ impl Sweeper {
         let work = move |snapshot: &EngineSnapshot| {
             let (start, end) = (&region.start_key, &region.end_key);
             let view = RegionView::new(snapshot.clone(), Tier::Disk, start.clone(), end.clone()).fill_cache(false);
-            let step = sweep.step(&view, &config).map_err(|error| error.to_string())?;
+            let step = sweep.step(&view, &config)?;
             if raises_horizon && sweep.horizon() != Horizon::default() {
-                garbage.horizons().raise(&[(start, end, sweep.horizon())]).map_err(|error| error.to_string())?;
+                garbage.horizons().raise(&[(start, end, sweep.horizon())])?;
             }
             Ok((sweep, step))
         };
@@ -215,7 +215,7 @@ impl Sweeper {
                 match plan.write(&self.shard, batch)? {
                     Ok(()) => break,
                     Err(WriteError::Incomplete(refused)) => batch = refused,
-                    Err(WriteError::Failed(error)) => return Err(Interruption::Failed(error.to_string())),
+                    Err(WriteError::Failed(error)) => return Err(Interruption::Failed(error.into())),
                 }
                 add(&ctx.metrics.engine_refusals_total, 1);
                 executor::sleep(backoff).await;

@@ -38,7 +38,7 @@ use mvcc::txn::{Sweep, TimeStamp, key};
 use crate::gc::due::{due_bytes, due_regions};
 use crate::gc::sweep::Sweeper;
 use crate::state::{Background, Check, Shard, StatsInput};
-use crate::types::{InjectedBug, add};
+use crate::types::{InjectedBug, TaskError, add};
 
 /// Delay before a failed sweep is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -71,7 +71,7 @@ impl GcWorker {
             let result = if garbage.horizons().is_incomplete() {
                 // The engine lacks a record of some earlier removals, so raise all GC horizons to the safe point.
                 let garbage = garbage.clone();
-                let complete = move || garbage.horizons().complete(&safe_points).map_err(|error| error.to_string());
+                let complete = move || garbage.horizons().complete(&safe_points).map_err(TaskError::from);
                 executor::blocking(Class::Background, complete).await
             } else if let Some(keys) = Some(garbage.take_deferred_keys()).filter(|keys| !keys.is_empty()) {
                 self.collect_keys(keys, &safe_points).await
@@ -103,7 +103,7 @@ impl GcWorker {
     }
 
     /// Sweeps `region` if it is still due, and replaces its garbage estimate with the sweep's.
-    async fn collect_region(&self, region: RegionId, safe_points: &SafePoints) -> Result<(), String> {
+    async fn collect_region(&self, region: RegionId, safe_points: &SafePoints) -> Result<(), TaskError> {
         let (range, row_bytes) = {
             let mut peers = self.shard.peers.borrow_mut();
             let Some(peer) = peers.get_mut(&region).filter(|peer| due_bytes(&self.shard, peer, safe_points).is_some())
@@ -125,7 +125,7 @@ impl GcWorker {
                 let Some(raw) = self.sweeper.sweep(&range, safe_point, start, raw).await? else { return Ok(None) };
                 forecast.append(&raw);
             }
-            Ok::<_, String>(Some(forecast))
+            Ok::<_, TaskError>(Some(forecast))
         }
         .await;
         // `is_sweeping` is false if a split, merge or snapshot has reset the statistics meanwhile.
@@ -150,7 +150,7 @@ impl GcWorker {
     }
 
     /// Collects the keys whose garbage the compaction filter found but could not drop.
-    async fn collect_keys(&self, mut found: Vec<Bytes>, safe_points: &SafePoints) -> Result<(), String> {
+    async fn collect_keys(&self, mut found: Vec<Bytes>, safe_points: &SafePoints) -> Result<(), TaskError> {
         found.sort_unstable();
         found.dedup();
         let mut regions: Vec<_> = self.shard.peers.borrow().values().map(|peer| peer.meta.region.clone()).collect();

@@ -18,7 +18,7 @@ use crate::import::on_shard;
 use crate::router::core::CoreHost;
 use crate::staging::{StagedFile, Staging, align_expiry};
 use crate::state::Shard;
-use crate::types::{ApiMode, DiskUsage, InjectedBug, RegionError};
+use crate::types::{ApiMode, DiskUsage, InjectedBug, RegionError, TaskError};
 
 /// The name of the service. All its methods take [`StagedFiles`]. The two in this module have an empty response.
 pub const PEER_SERVICE: &str = "basalt.ImportPeer";
@@ -67,7 +67,10 @@ pub async fn confirm(host: &CoreHost, files: &StagedFiles) -> Result<(), Status>
             executor::blocking(Class::Background, align).await.map_err(|error| Status::not_found(error.to_string()))?;
         }
     }
-    verify(staging, &engine, &files.ssts, Some(files.after)).await.map(drop).map_err(Status::not_found)
+    verify(staging, &engine, &files.ssts, Some(files.after))
+        .await
+        .map(drop)
+        .map_err(|error| Status::not_found(error.to_string()))
 }
 
 /// Returns the node's files for `ssts` if all are intact. See `Staging::find` for `promised_after`.
@@ -76,12 +79,12 @@ pub(super) async fn verify(
     engine: &Engine,
     ssts: &[SstMeta],
     promised_after: Option<u64>,
-) -> Result<Vec<Arc<StagedFile>>, String> {
-    let missing = |sst: &SstMeta| format!("the {} file {} is not staged", sst.cf_name, hex::encode(&sst.uuid));
+) -> Result<Vec<Arc<StagedFile>>, TaskError> {
+    let missing = |sst: &SstMeta| TaskError::NotStaged { cf: sst.cf_name.clone(), uuid: sst.uuid.clone() };
     let files = ssts.iter().map(|sst| staging.find(sst, promised_after).ok_or_else(|| missing(sst)));
     let (files, engine) = (files.collect::<Result<Vec<_>, _>>()?, engine.clone());
     let work = move || files.iter().try_for_each(|file| file.verify(&engine)).map(|()| files);
-    executor::blocking(Class::Background, work).await.map_err(|error| error.to_string())
+    executor::blocking(Class::Background, work).await.map_err(TaskError::from)
 }
 
 /// Has `store` confirm `files`.
@@ -90,7 +93,7 @@ pub(super) async fn confirm_at(shard: &Shard, store: StoreId, files: &StagedFile
         return call(shard, store, "/basalt.ImportPeer/Confirm", files).await.map(drop);
     }
     let verified = verify(&shard.ctx.resources.staging, &shard.ctx.engine, &files.ssts, Some(files.after)).await;
-    verified.map(drop).map_err(Status::not_found)
+    verified.map(drop).map_err(|error| Status::not_found(error.to_string()))
 }
 
 /// Has `store` delete `ssts`, without waiting. If the call fails, the store collects them as abandoned.

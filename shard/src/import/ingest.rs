@@ -27,7 +27,7 @@ use crate::peer::{PausedImport, PeerState, Phase, WriteResponse};
 use crate::raft::{AfterFlush, Flusher};
 use crate::staging::StagedFile;
 use crate::state::{Background, EngineInput, ImportId, Input, Shard, WRITE_PAUSE_MAX};
-use crate::types::{ReadyBatch, RegionError, ShardFailure, add, engine_failed};
+use crate::types::{ReadyBatch, RegionError, ShardFailure, TaskError, add, engine_failed};
 
 /// Pauses the apply of `peer` at an import, and starts to verify its files.
 pub(crate) fn pause_at_import(shard: &Rc<Shard>, peer: &mut PeerState, paused: Box<PausedImport>) {
@@ -65,13 +65,13 @@ fn with_paused<T>(
 pub(crate) async fn step_verified(
     shard: &Rc<Shard>,
     import: ImportId,
-    files: Result<Vec<Arc<StagedFile>>, String>,
+    files: Result<Vec<Arc<StagedFile>>, TaskError>,
     flusher: &mut Flusher,
 ) -> Result<(), ShardFailure> {
     let skips = with_paused(shard, import, |peer, paused| {
         let was_stranded = std::mem::replace(&mut paused.is_stranded, false);
         let why = match files {
-            Ok(_) if paused.has_given_up => "the peer has given up the import".into(),
+            Ok(_) if paused.has_given_up => TaskError::Refused("the peer has given up the import"),
             Ok(files) => {
                 flusher.after_flush(AfterFlush::Import { import, files });
                 return false;

@@ -13,6 +13,7 @@ use crate::consistency::protocol::ReplicaRequest;
 use crate::consistency::session::with_peer;
 use crate::peer::{PeerState, Phase};
 use crate::state::{PeerInput, Shard, keep_awake};
+use crate::types::TaskError;
 
 /// Time between two requests for a snapshot.
 const REQUEST_PAUSE: Duration = Duration::from_millis(300);
@@ -24,16 +25,18 @@ const SLOWEST_SNAPSHOT: u64 = 1 << 20;
 
 /// Serves `Rebuild`, and must run to its end. Returns when a new state of the peer serves. A migration has the same
 /// effect as the snapshot, so the caller must compare the replicas again.
-pub async fn rebuild(shard: &Shard, request: &ReplicaRequest) -> Result<(), String> {
+pub async fn rebuild(shard: &Shard, request: &ReplicaRequest) -> Result<(), TaskError> {
     let region = RegionId(request.region.id);
     let deadline = with_peer(shard, request, |peer| {
         let is_other_peer =
             |id: &u64| *id != peer.meta.peer.id && peer.meta.region.peers.iter().any(|other| other.id == *id);
         if request.sources.is_empty() || !request.sources.iter().all(is_other_peer) {
-            return Err("the sources must be other peers of the region".into());
+            return Err(TaskError::Refused("the sources must be other peers of the region"));
         }
         if peer.raft.is_sole_voter() {
-            return Err("the replica is the region's only voter; add a voter with a placement rule".into());
+            return Err(TaskError::Refused(
+                "the replica is the region's only voter; add a voter with a placement rule",
+            ));
         }
         peer.consistency.is_rebuilding = true;
         Ok(executor::now() + TIMEOUT_MIN + Duration::from_secs(peer.meta.approximate_bytes / SLOWEST_SNAPSHOT))
@@ -47,7 +50,7 @@ pub async fn rebuild(shard: &Shard, request: &ReplicaRequest) -> Result<(), Stri
     result
 }
 
-async fn wait_for_snapshot(shard: &Shard, request: &ReplicaRequest, deadline: Instant) -> Result<(), String> {
+async fn wait_for_snapshot(shard: &Shard, request: &ReplicaRequest, deadline: Instant) -> Result<(), TaskError> {
     let (region, mut was_waiting) = (RegionId(request.region.id), false);
     while executor::now() < deadline && !shard.run_state.is_closing() {
         let state = |peer: &PeerState| (peer.phase, peer.consistency.is_rebuilding, peer.repair.waits_until);
@@ -72,7 +75,9 @@ async fn wait_for_snapshot(shard: &Shard, request: &ReplicaRequest, deadline: In
         }
         executor::sleep(REQUEST_PAUSE).await;
     }
-    Err("no snapshot has arrived in time; if the region has no quorum without this replica, pause its writes".into())
+    Err(TaskError::Refused(
+        "no snapshot has arrived in time; if the region has no quorum without this replica, pause its writes",
+    ))
 }
 
 /// A leader transfers its leadership first, to a source unless all of them are learners.

@@ -77,7 +77,7 @@ async fn send_data(
             let upper = upper.clone();
             let work = move |snapshot: &EngineSnapshot| read_chunk(snapshot, cf, &at, &upper, chunk_bytes);
             let entries;
-            (entries, from) = snapshot.read(work).await?.map_err(MigrationError::Failed)?;
+            (entries, from) = snapshot.read(work).await?.map_err(|error| MigrationError::Failed(error.to_string()))?;
             if !entries.is_empty() {
                 let (reply, written) = reply();
                 let mut changes = EncodedBatch::with_capacity(2 * chunk_bytes);

@@ -17,7 +17,7 @@ use mvcc::raw::RawMode;
 use mvcc::txn::{GcClassifier, GcDecision, TimeStamp, WriteRecord, key};
 use proto::metapb;
 
-use crate::types::{KeyRanges, ShardContext};
+use crate::types::{KeyRanges, ShardContext, TaskError};
 
 /// What a hash excludes. Hashes are comparable only if their exclusions are equal.
 #[derive(Clone, Debug, Default)]
@@ -138,11 +138,11 @@ impl DataHasher {
     }
 
     /// Reads about `slice_bytes` on the blocking pool. Returns the bytes read, which include excluded entries.
-    pub(crate) async fn advance(mut self: Box<Self>, slice_bytes: u64) -> Result<(Box<DataHasher>, u64), String> {
+    pub(crate) async fn advance(mut self: Box<Self>, slice_bytes: u64) -> Result<(Box<DataHasher>, u64), TaskError> {
         executor::blocking(Class::Background, move || self.read_slice(slice_bytes).map(|bytes| (self, bytes))).await
     }
 
-    fn read_slice(&mut self, slice_bytes: u64) -> Result<u64, String> {
+    fn read_slice(&mut self, slice_bytes: u64) -> Result<u64, TaskError> {
         let mut read_bytes = 0;
         for cf in [Cf::Lock, Cf::Default, Cf::Write, Cf::Default] {
             read_bytes += self.read_cf(cf, slice_bytes.max(1).saturating_sub(read_bytes))?;
@@ -150,14 +150,14 @@ impl DataHasher {
         Ok(read_bytes)
     }
 
-    fn read_cf(&mut self, cf: Cf, bytes_max: u64) -> Result<u64, String> {
+    fn read_cf(&mut self, cf: Cf, bytes_max: u64) -> Result<u64, TaskError> {
         let scan = self.scans.iter_mut().find(|scan| scan.cf == cf).expect("each data CF has a scan");
         let end = if cf == Cf::Default { &self.classified_to } else { &self.end }.clone();
         if bytes_max == 0 || scan.next >= end {
             return Ok(0);
         }
         let (mut iter, mut read_bytes) = (self.snapshot.iter(cf, &scan.next, &end, Tier::Disk, false), 0);
-        let mut entry = iter.first().map_err(|error| error.to_string())?;
+        let mut entry = iter.first()?;
         while let Some((key, value)) = entry.filter(|_| read_bytes < bytes_max) {
             let bytes = (key.len() + value.len()) as u64;
             read_bytes += bytes;
@@ -165,7 +165,7 @@ impl DataHasher {
                 scan.sum = hash::fold_bytes(hash::fold_bytes(scan.sum, key), value);
                 (self.keys, self.bytes) = (self.keys + 1, self.bytes + bytes);
             }
-            entry = iter.next().map_err(|error| error.to_string())?;
+            entry = iter.next()?;
         }
         scan.next = entry.map_or_else(|| end.clone(), |(key, _)| key.to_vec());
         match (cf, &self.filter.txn_key) {

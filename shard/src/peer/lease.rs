@@ -65,6 +65,7 @@ impl Lease {
     /// Returns whether the lease is valid now.
     pub(crate) fn is_valid(&self, config: &ShardConfig) -> bool {
         let Some(start) = self.start else { return false };
+        assert!(!self.transfer_started, "a leader has no lease after it has started a transfer");
         let (now, limit) = (executor::clocks(), lease_duration(config));
         if config.is_injected(InjectedBug::LeaseIgnoresSuspend) {
             return now.monotonic_raw.since(start.monotonic_raw) < limit;
@@ -262,6 +263,7 @@ impl PeerState {
     /// Handles a confirmed read index.
     pub(crate) fn read_ready(&mut self, ctx: &ShardContext, id: u64, index: u64, ready: &mut ReadyBatch) {
         if let Some(request) = self.lease.reads.pending.as_mut().filter(|request| request.id == id) {
+            assert!(!self.raft.is_leader() || index <= self.raft.last_index(), "a leader's read index is in its log");
             request.index = Some(index);
             self.finish_reads(ctx, ready);
         }

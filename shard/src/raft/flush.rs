@@ -1,4 +1,7 @@
 //! Flushes the engine, which has no write-ahead log of its own, so that the Raft log can drop applied entries.
+//!
+//! Each peer's applied index is recorded *before* a flush starts, and passed to the log once it has finished. The flush
+//! may cover more, but never less. Work that the log cannot redo, such as an ingest, waits for a flush as an action.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -216,6 +219,7 @@ fn flush_marks(shard: &Shard) -> Vec<FlushMark> {
         marks.push((region, peer.meta.peer_id(), peer.meta.applied_index));
         true
     });
+    assert!(marks.is_sorted_by(|a, b| a.0 < b.0), "each region has one flush mark, in ascending order");
     marks
 }
 

@@ -1,4 +1,7 @@
 //! Writes, seals and purges a shard's Raft log.
+//!
+//! All peers share one log, so a turn costs one durable write however many regions it has. The engine may flush at any
+//! time, so the record of a lifecycle event must be durable before its effects are written there.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -19,8 +19,8 @@ use crate::router::raft_client::Lookup;
 use crate::router::region_map::MigrationTicket;
 use crate::state::UninitializedVote;
 use crate::types::{
-    ApplyingRecord, CoreLoad, MigrationError, Operator, PeerRecord, PeerView, RegionReport, ResolvedTimestamps,
-    ShardDescription, Tombstone,
+    ApplyingRecord, CoordinatorError, CoreLoad, MigrationError, Operator, PeerRecord, PeerView, RegionReport,
+    ResolvedTimestamps, ShardDescription, TaskError, Tombstone,
 };
 
 /// Internal messages between cores. Each `reply` is sent once, or dropped if the receiving core is closing.
@@ -60,13 +60,13 @@ pub enum CoordinatorMessage {
     /// The estimated sizes of regions whose local peer is not the leader.
     Sizes(Vec<(RegionId, u64)>),
     /// Allocates ids for `count` new regions from PD.
-    AskSplit { region: metapb::Region, count: u32, reply: Reply<Result<Vec<pdpb::SplitId>, String>> },
+    AskSplit { region: metapb::Region, count: u32, reply: Reply<Result<Vec<pdpb::SplitId>, CoordinatorError>> },
     /// A split has produced `regions`, in key order, of about `bytes` each. `is_leader` refers to the parent.
     SplitDone { shard: ShardId, is_leader: bool, regions: Vec<metapb::Region>, bytes: u64 },
     /// A region has left its source shard and is durable at the target. Replies when the region map is updated.
     MigrationCommit { ticket: MigrationTicket, reply: MigrationReply },
     /// Allocates `count` timestamps from PD, and replies with the last.
-    Timestamps { count: u32, reply: Reply<Result<u64, String>> },
+    Timestamps { count: u32, reply: Reply<Result<u64, CoordinatorError>> },
     /// A transaction starts waiting for a lock; `id` is unique on this node. `on_deadlock` receives the cycle, this
     /// edge first, or is dropped when the wait ends. `None` skips detection.
     Wait { id: u64, wait: mvcc::txn::Wait, on_deadlock: Option<Reply<Vec<mvcc::txn::Wait>>> },
@@ -81,7 +81,7 @@ pub enum CoordinatorMessage {
     /// Finds the store that advertises `address`; `None` if PD knows none or does not respond.
     StoreAt { address: String, reply: Reply<Option<StoreId>> },
     /// Reserves a range and a shard for a snapshot to `peer` from the leader of `term`.
-    SnapshotReserve { region: metapb::Region, peer: PeerId, term: u64, reply: Reply<Result<ShardId, String>> },
+    SnapshotReserve { region: metapb::Region, peer: PeerId, term: u64, reply: Reply<Result<ShardId, CoordinatorError>> },
     /// Releases the reservation of a snapshot that was installed or aborted.
     SnapshotRelease { region: RegionId },
     /// A snapshot of about `bytes` has created a peer.
@@ -110,7 +110,7 @@ pub enum ShardMessage {
     /// Sends the heartbeats of the leaders among `regions` to core 0.
     ReportRegions { shard: ShardId, regions: Vec<RegionId> },
     /// Starts a consistency check that excludes garbage at `safe_point`. Replies with the index that is hashed.
-    ComputeHash { region: RegionId, safe_point: u64, reply: Reply<Result<u64, String>> },
+    ComputeHash { region: RegionId, safe_point: u64, reply: Reply<Result<u64, TaskError>> },
     /// The source that the merge target `region` waits for was destroyed on this node; `peer` was its last peer.
     MergeSourceDestroyed { shard: ShardId, region: RegionId, source: RegionId, peer: PeerId },
     /// Rolls back the prepared merge of `region`, because `target` was merged into another region first.
@@ -122,7 +122,7 @@ pub enum ShardMessage {
     /// Destroys a stale peer. Replies even if that fails.
     DestroyPeer { shard: ShardId, region: RegionId, peer: PeerId, reply: Reply<()> },
     /// Durably deletes `[start, end)`. The keys have no `z` prefix, and `end` is not empty.
-    DestroyRange { start: Bytes, end: Bytes, reply: Reply<Result<(), String>> },
+    DestroyRange { start: Bytes, end: Bytes, reply: Reply<Result<(), TaskError>> },
     /// New GC safe points.
     SafePoint(engine::SafePoints),
     /// Reports and resets the load of the regions. Idle regions are omitted.
@@ -171,7 +171,7 @@ pub enum SnapshotMessage {
 }
 
 /// Receives the result of a snapshot step.
-pub type SnapshotReply = Reply<Result<(), String>>;
+pub type SnapshotReply = Reply<Result<(), TaskError>>;
 
 /// A message to the transaction layer of every core.
 #[allow(missing_docs, reason = "each variant documents its fields")]

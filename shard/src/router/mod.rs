@@ -1,4 +1,7 @@
 //! Routing between the cores of a node and between stores.
+//!
+//! Core 0 owns the region map, and each core has a copy of the routes. A copy may be outdated, so the receiving core
+//! checks again, and a request for a region that has moved is routed anew.
 
 pub(crate) mod control;
 pub(crate) mod core;

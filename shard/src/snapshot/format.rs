@@ -18,12 +18,12 @@
 use std::time::Duration;
 
 use base::TokenBucket;
-use bytes::BufMut as _;
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut as _, Bytes, BytesMut};
 use engine::{EngineSnapshot, HorizonRecord, Tier};
 use mvcc::Cf;
 use proto::raft_serverpb;
 
+use crate::types::TaskError;
 use crate::types::records::HorizonPart;
 
 /// Interval of the sender's keepalives while it waits for the disk or the rate limiter.
@@ -94,18 +94,18 @@ pub(crate) fn read_chunk(
     at: &[u8],
     upper: &[u8],
     chunk_bytes: usize,
-) -> Result<(Entries, Option<Vec<u8>>), String> {
+) -> Result<(Entries, Option<Vec<u8>>), TaskError> {
     let mut iter = snapshot.iter(cf, at, upper, Tier::Disk, false);
     let mut entries = Vec::new();
     let mut bytes = 0;
-    let mut entry = iter.seek(at).map_err(|error| error.to_string())?;
+    let mut entry = iter.seek(at)?;
     while let Some((key, value)) = entry {
         if bytes >= chunk_bytes.max(1) {
             return Ok((entries, Some(key.to_vec())));
         }
         bytes += key.len() + value.len();
         entries.push((cf, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        entry = iter.next().map_err(|error| error.to_string())?;
+        entry = iter.next()?;
     }
     Ok((entries, None))
 }

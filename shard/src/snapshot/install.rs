@@ -25,8 +25,8 @@ use crate::router::control::SnapshotMessage;
 use crate::router::core::CoreHost;
 use crate::state::{EngineInput, EventReply, LifecycleInput, PeerInput, Shard, WRITE_PAUSE_MAX};
 use crate::types::{
-    ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardFailure, TAIL_BYTES_MAX, add, busy,
-    hard_state_from_record, put_event, region_of,
+    ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardFailure, TAIL_BYTES_MAX, TaskError, add,
+    busy, engine_failed, hard_state_from_record, put_event, region_of,
 };
 
 /// The pause after each ingested SST, during which the core can write to the engine.
@@ -60,7 +60,7 @@ impl IngestingSnapshot {
 pub fn handle(host: &Rc<CoreHost>, message: SnapshotMessage) {
     let host = host.clone();
     executor::spawn_local(Class::Background, async move {
-        let find = |shard| host.shard(shard).ok_or_else(|| format!("shard {shard} is not on this core"));
+        let find = |shard| host.shard(shard).ok_or(TaskError::Refused("the shard is not on this core"));
         match message {
             SnapshotMessage::BuildSst { shard, cf, name, entries, reply } => {
                 let result = match find(shard) {
@@ -68,7 +68,7 @@ pub fn handle(host: &Rc<CoreHost>, message: SnapshotMessage) {
                     Ok(shard) => {
                         let (engine, path) = (shard.ctx.engine.clone(), shard.ctx.snap_dir.join(name));
                         let build = move || engine.build_sst(cf, &path, entries).map(drop);
-                        executor::blocking(Class::Background, build).await.map_err(|error| error.to_string())
+                        executor::blocking(Class::Background, build).await.map_err(TaskError::from)
                     }
                 };
                 reply.send(result);
@@ -86,7 +86,7 @@ pub fn handle(host: &Rc<CoreHost>, message: SnapshotMessage) {
                         if result.as_ref().is_err_and(|error| *error != RegionError::Closing) {
                             remove_files(&shard, files).await;
                         }
-                        let result = result.map_err(|error| error.to_string());
+                        let result = result.map_err(TaskError::from);
                         // Acknowledge a duplicate too: the leader has missed the first acknowledgement.
                         acknowledge_snapshot(&shard, region, leader, term);
                         result
@@ -261,7 +261,7 @@ async fn ingest_pairs(
         record.pairs.pop();
     }
     let mut batch = shard.ctx.engine.batch();
-    write_snapshot_pairs(&mut batch, &ranges_to_erase(shard, &meta), &record.pairs).map_err(ShardFailure::Engine)?;
+    write_snapshot_pairs(&mut batch, &ranges_to_erase(shard, &meta), &record.pairs).map_err(engine_failed)?;
     meta.put_all(&mut batch);
     put_event(&mut batch, event);
     let corruptions_repaired = shard.repairs.corruptions_found();
@@ -397,13 +397,15 @@ pub(crate) fn write_snapshot_pairs(
     batch: &mut EncodedBatch,
     ranges: &[(Bytes, Bytes)],
     pairs: &[raft_serverpb::KeyValue],
-) -> Result<(), String> {
+) -> Result<(), TaskError> {
     for (start, end) in ranges {
         erase_range(batch, start, end);
     }
     for pair in pairs {
-        let (&cf_index, key) = pair.key.split_first().ok_or("a snapshot pair has an empty key")?;
-        let cf = Cf::DATA.get(usize::from(cf_index)).ok_or_else(|| format!("CF {cf_index} is not a data CF"))?;
+        let (&cf_index, key) =
+            pair.key.split_first().ok_or(TaskError::Inconsistent("a snapshot pair has an empty key"))?;
+        let cf =
+            Cf::DATA.get(usize::from(cf_index)).ok_or(TaskError::Inconsistent("a snapshot pair has no data CF"))?;
         batch.put(*cf, key, &pair.value);
     }
     Ok(())

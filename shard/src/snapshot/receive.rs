@@ -20,7 +20,7 @@ use crate::router::control::{CoordinatorMessage, SnapshotMessage};
 use crate::router::core::CoreHost;
 use crate::router::message::{Reply, reply};
 use crate::snapshot::format::{CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, with_cf_prefix};
-use crate::types::{ApplyingRecord, DiskUsage, InjectedBug, PeerRecord};
+use crate::types::{ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, TaskError};
 
 /// The receiver aborts and frees the range after waiting this long without any data, even part of a chunk.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -175,7 +175,8 @@ async fn reserve(host: Rc<CoreHost>, region: metapb::Region, peer: PeerId, term:
     let (reply, receiver) = reply();
     host.control(base::CoreId(0), CoordinatorMessage::SnapshotReserve { region, peer, term, reply });
     let closing = || Status::unavailable("the node is closing");
-    let shard = receiver.wait().await.ok_or_else(closing)?.map_err(Status::failed_precondition)?;
+    let shard =
+        receiver.wait().await.ok_or_else(closing)?.map_err(|error| Status::failed_precondition(error.to_string()))?;
     Ok(Reservation { host, region: id, shard, files: RefCell::default() })
 }
 
@@ -297,10 +298,10 @@ impl IncomingSnapshot {
 async fn call_shard(
     host: &Rc<CoreHost>,
     shard: ShardId,
-    message: impl FnOnce(Reply<Result<(), String>>) -> SnapshotMessage,
+    message: impl FnOnce(Reply<Result<(), TaskError>>) -> SnapshotMessage,
 ) -> Result<(), Status> {
     let (reply, receiver) = reply();
     host.control(host.core_of(shard), message(reply));
     let closing = || Status::unavailable("the node is closing");
-    receiver.wait().await.ok_or_else(closing)?.map_err(Status::failed_precondition)
+    receiver.wait().await.ok_or_else(closing)?.map_err(|error| Status::failed_precondition(error.to_string()))
 }

@@ -163,7 +163,12 @@ async fn send_chunks(
             let upper = upper.clone();
             let read = async {
                 let work = move |snapshot: &EngineSnapshot| read_chunk(snapshot, cf, &at, &upper, CHUNK_BYTES);
-                let (entries, next) = job.snapshot.read(work).await.map_err(|change| change.to_string())??;
+                let (entries, next) = job
+                    .snapshot
+                    .read(work)
+                    .await
+                    .map_err(|change| change.to_string())?
+                    .map_err(|error| error.to_string())?;
                 let bytes = entries.iter().map(|(_, key, value)| key.len() + value.len()).sum();
                 acquire_bandwidth(io, bytes).await;
                 Ok((entries, next, bytes))

@@ -12,7 +12,7 @@ use raftlog::LogEntry;
 use crate::peer::{Delta, Measured, PeerMeta, PeerState, Proposal, ReadReply, Replies, build_peer_record};
 use crate::staging::StagedFile;
 use crate::state::range_plan::RangePlan;
-use crate::types::{ApplyingRecord, PeerRecord, RegionError, region_of};
+use crate::types::{ApplyingRecord, PeerRecord, RegionError, TaskError, region_of};
 
 /// An input to the Raft loop.
 pub(crate) enum Input {
@@ -43,7 +43,7 @@ pub(crate) enum Input {
     /// A step of a merge.
     Merge(MergeInput),
     /// The files of a committed import have been verified.
-    ImportVerified { import: ImportId, files: Result<Vec<Arc<StagedFile>>, String> },
+    ImportVerified { import: ImportId, files: Result<Vec<Arc<StagedFile>>, TaskError> },
     /// Updates a region's statistics.
     Stats(StatsInput),
     /// A background operation of the engine has finished.
@@ -137,7 +137,12 @@ pub(crate) enum StatsInput {
     /// Starts a size scan. `reply` gets the bytes that it has read.
     Measure { region: RegionId, reply: oneshot::Sender<u64> },
     /// A size scan has finished. `before` is the peer's state at its start.
-    Measured { plan: RangePlan, before: Box<PeerMeta>, result: Result<Measured, String>, reply: oneshot::Sender<u64> },
+    Measured {
+        plan: RangePlan,
+        before: Box<PeerMeta>,
+        result: Result<Measured, TaskError>,
+        reply: oneshot::Sender<u64>,
+    },
     /// An encoded range is about to be destroyed, so the sizes of its regions become unknown.
     Forget { range: Box<(Bytes, Bytes)>, reply: oneshot::Sender<()> },
     /// A region's statistics have changed without an apply.

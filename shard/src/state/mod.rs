@@ -1,4 +1,7 @@
 //! The [`Shard`] handle, and the state that requests and background tasks share with the Raft loop.
+//!
+//! All of them run on one core, so the state needs no locks. Any await lets the others run: after it, a peer may have
+//! split, moved or been replaced. Look it up again, or hold a `RangePlan`, which such a change makes void.
 
 pub(crate) mod check_lists;
 pub(crate) mod corrupt_files;

@@ -424,7 +424,7 @@ impl Shard {
                     executor::sleep(pause).await;
                     pause = (pause * 2).min(pause_max);
                 }
-                Err(error) => return Err(ShardFailure::Engine(error.to_string())),
+                Err(error) => return Err(ShardFailure::Engine(engine::EngineError::from(error).into())),
             }
         }
     }

@@ -130,6 +130,31 @@ pub enum MigrationError {
     Closing,
 }
 
+/// Why a task on a region's stored data failed: a scan, a sweep, a comparison or a step of a snapshot.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[allow(missing_docs, reason = "the causes say it all")]
+pub enum TaskError {
+    #[error(transparent)]
+    Region(#[from] RegionError),
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error(transparent)]
+    Read(#[from] mvcc::ReadError),
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    /// Stored or received state contradicts itself. A retry will not help.
+    #[error("{0}")]
+    Inconsistent(&'static str),
+    /// The peer's current state does not allow the task.
+    #[error("{0}")]
+    Refused(&'static str),
+    #[error("the {cf} file {} is not staged", hex::encode(.uuid))]
+    NotStaged { cf: String, uuid: bytes::Bytes },
+}
+
+/// The coordinator's reason for failing a request. Its types belong to crates above this one.
+pub type CoordinatorError = Box<dyn std::error::Error + Send + Sync>;
+
 /// A fatal error of a shard.
 #[derive(Debug, thiserror::Error)]
 pub enum ShardFailure {
@@ -138,13 +163,13 @@ pub enum ShardFailure {
     Log(String),
     /// The engine could not be written or flushed.
     #[error("engine: {0}")]
-    Engine(String),
+    Engine(TaskError),
 }
 
 pub(crate) fn log_failed(error: raftlog::LogError) -> ShardFailure {
     ShardFailure::Log(error.to_string())
 }
 
-pub(crate) fn engine_failed(error: EngineError) -> ShardFailure {
-    ShardFailure::Engine(error.to_string())
+pub(crate) fn engine_failed(error: impl Into<TaskError>) -> ShardFailure {
+    ShardFailure::Engine(error.into())
 }

@@ -25,7 +25,10 @@ pub(crate) mod tombstone;
 pub(crate) use config::{ApiMode, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig};
 pub(crate) use context::{EventHandler, ShardContext, ShardEvent, Transport};
 pub(crate) use disk_usage::DiskUsage;
-pub(crate) use error::{MigrationError, RegionError, ShardFailure, busy, engine_failed, flashback_error, log_failed};
+pub(crate) use error::{
+    CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError, busy, engine_failed, flashback_error,
+    log_failed,
+};
 pub(crate) use injected_bug::InjectedBug;
 pub(crate) use key_ranges::KeyRanges;
 pub(crate) use links::{Links, RemoteShard, Session};

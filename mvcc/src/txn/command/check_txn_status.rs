@@ -116,7 +116,7 @@ impl<V: ReadView> Check<'_, '_, V> {
             return Ok(response_with(kv::Action::LockNotExistDoNothing));
         }
         let found = self.rollback().without_lock(self.reader, plan, other)?;
-        debug_assert_eq!(found, MissingLockStatus::NoRecord, "the write records were just checked");
+        assert_eq!(found, MissingLockStatus::NoRecord, "the write records were just checked");
         Ok(response_with(kv::Action::LockNotExistRollback))
     }
 

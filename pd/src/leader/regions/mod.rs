@@ -16,7 +16,7 @@ use pd_core::state::State;
 use pd_core::unsafe_recovery::{Task, has_quorum};
 use pending_lookup::PendingLookups;
 use proto::metapb;
-use proto::pdpb::{RegionHeartbeatRequest, RegionHeartbeatResponse, *};
+use proto::pdpb::{RegionHeartbeatRequest, RegionHeartbeatResponse};
 use proto::rpc::Status;
 use resolved_ts::ResolvedTsTracker;
 use std::cell::{Cell, Ref, RefCell};

@@ -90,7 +90,7 @@ impl NodeView {
     fn replicas(&self) -> Result<Vec<Replica<'_>>, String> {
         let mut replicas = Vec::new();
         for engine in &self.engines {
-            let peers = stored_peers(engine, self.store)?.into_iter();
+            let peers = stored_peers(engine, self.store).map_err(|error| error.to_string())?.into_iter();
             replicas.extend(peers.map(|peer| Replica { store: self.store, engine, peer }));
         }
         Ok(replicas)
@@ -194,7 +194,7 @@ pub(super) fn compare(nodes: &[NodeView]) -> Result<(u64, u64), String> {
 
 /// Returns the pairs in a range of engine keys, without the transactional and raw versions that GC may remove.
 fn live_data(engine: &Engine, start: &[u8], end: &[u8], safe_point: u64) -> Result<Vec<StoredPair>, String> {
-    let mut pairs = shard::live_data(engine, start, end, safe_point)?;
+    let mut pairs = shard::live_data(engine, start, end, safe_point).map_err(|error| error.to_string())?;
     if let Some(filter) = engine.ttl() {
         pairs.retain_mut(|pair| expire(&filter, pair, safe_point));
     }
