@@ -8,6 +8,8 @@ command -v c++ >/dev/null || missing+=(g++)
 command -v make >/dev/null || missing+=(make)
 command -v clang >/dev/null || missing+=(clang)
 command -v ccache >/dev/null || missing+=(ccache)
+command -v python3 >/dev/null || missing+=(python3)
+[ ! -e "$(dirname "$0")/../.git" ] || command -v git >/dev/null || missing+=(git)
 compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null || compgen -G '/usr/lib/*/libclang*.so*' >/dev/null ||
   missing+=(libclang-dev)
 case ${1:-} in

@@ -2,7 +2,7 @@
 # The build environment. Every script and make target sources this file; `. scripts/env.sh` in bash gives plain cargo the same.
 #
 # It installs missing system packages, chooses between a prebuilt and a compiled RocksDB, and keeps cargo's intermediate
-# products in the cache directory, where a new clone finds them. CONTRIBUTING.md lists the variables.
+# products in the cache directory, where a new clone finds them (scripts/bin/cargo). CONTRIBUTING.md lists the variables.
 
 # Prints the first of micromamba, mamba and conda that is installed.
 find_conda() {
@@ -97,28 +97,6 @@ choose_rocksdb() {
   fi
 }
 
-# Lets all checkouts share compiled dependencies, but not the workspace's own crates.
-#
-# Cargo judges those by relative path and modification time, so one checkout could take another's stale crate for its own.
-# The wrapper's path is part of their hash, which keeps them apart. Clippy replaces the wrapper, but checks again when
-# CLIPPY_CONF_DIR changes.
-share_build_directory() {
-  export CARGO_BUILD_BUILD_DIR=${CARGO_BUILD_BUILD_DIR:-$BASALT_CACHE/build}
-  export RUSTC_WORKSPACE_WRAPPER=$BASALT_ROOT/scripts/rustc-wrapper.sh CLIPPY_CONF_DIR=$BASALT_ROOT
-
-  local list=$BASALT_CACHE/checkouts checkout deleted=0
-  touch "$list" || return
-  ! grep -qxF "$BASALT_ROOT" "$list" || return 0
-  while read -r checkout; do
-    [ -d "$checkout" ] || deleted=$((deleted + 1))
-  done <"$list"
-  # Cargo cannot remove the crates of one checkout, so those of all checkouts are removed once three checkouts are gone.
-  if [ "$deleted" -ge 3 ]; then
-    cargo clean --quiet --release --workspace --manifest-path "$BASALT_ROOT/Cargo.toml" && : >"$list"
-  fi
-  echo "$BASALT_ROOT" >>"$list"
-}
-
 set_up_build() {
   BASALT_ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
   # A script that another one calls inherits the environment.
@@ -133,7 +111,8 @@ set_up_build() {
   [[ ${CC:-} == *ccache* ]] || export CC="ccache ${CC:-cc}"
   [[ ${CXX:-} == *ccache* ]] || export CXX="ccache ${CXX:-c++}"
 
-  choose_rocksdb && share_build_directory || return
+  choose_rocksdb || return
+  export PATH=$BASALT_ROOT/scripts/bin:$PATH
   export BASALT_SET_UP="$BASALT_ROOT ${BASALT_ROCKSDB:-auto}"
 }
 

@@ -3,7 +3,7 @@
 # the tests that need them. Skipped without Go.
 #
 # The server is cached in ${XDG_CACHE_HOME:-~/.cache}/basalt/pd-VERSION, so that only the first run builds it.
-# BASALT_STOCK_PD=FILE uses an existing server binary.
+# BASALT_STOCK_PD=FILE uses an existing server binary. `scripts/interop.sh build` runs no tests.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
@@ -45,7 +45,6 @@ fi
 
 if [ -z "${BASALT_STOCK_PD:-}" ]; then
   export BASALT_STOCK_PD=$cache/pd-server
-  require_cached_server "$BASALT_STOCK_PD" interop
   if [ ! -x "$BASALT_STOCK_PD" ]; then
     step "build pd-server $pd_release" with_go_module "github.com/tikv/pd@$pd_version" "$pd_sum" build_pd
   fi
@@ -53,6 +52,7 @@ fi
 
 export BASALT_CLIENT_GO=$BASALT_TARGET_DIR/interop
 step "build the Go clients" build_clients
+[ "${1:-}" != build ] || exit 0
 step "checkers of make faults" test_fault_checkers
-step "build" build_basalt
-step "interop tests" wire_tests interop_pd:: interop_client_go:: --ignored
+build_basalt
+step "interop tests" wire_tests interop_pd:: interop_client_go:: --run-ignored only

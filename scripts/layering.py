@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks the order of imports between crates and between the modules of `shard`, and what only `executor` may use.
+"""Checks the order of imports between crates and between their modules, and what only `executor` may use.
 
 ARCHITECTURE.md lists the rules under "Invariants". Prints each violation, and exits with 1 if there is one.
 """
@@ -25,8 +25,9 @@ ALLOWED: dict[str, set[str]] = {
     "engine": {"base", "executor", "mvcc"},
     "raftlog": {"base", "executor"},
     "pd-client": {"base", "proto", "executor", "net"},
+    "client": {"base", "proto", "executor", "net", "pd-client"},
     "external-storage": {"base", "proto", "executor"},
-    "backup": {"base", "proto", "executor", "net", "pd-client", "external-storage"},
+    "backup": {"base", "proto", "executor", "net", "pd-client", "client", "external-storage"},
     "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "engine", "raftlog"},
     "service": {"base", "proto", "executor", "net", "mvcc", "coprocessor", "engine", "external-storage", "shard"},
     "server": {
@@ -39,10 +40,12 @@ ALLOWED: dict[str, set[str]] = {
         "engine",
         "raftlog",
         "pd-client",
+        "client",
         "shard",
         "service",
     },
-    "pd": {"base", "proto", "executor", "net", "diagnostics", "raftstore", "pd-client"},
+    "pd-core": {"base", "proto", "raftstore"},
+    "pd": {"base", "proto", "executor", "net", "diagnostics", "raftstore", "pd-client", "pd-core"},
 }
 # Third-party crates that only these crates may import, except as dev-dependencies.
 OWNERS = {
@@ -59,29 +62,24 @@ OWNERS = {
 }
 # Test and benchmark crates, which may import anything.
 TESTERS = {"basalt-tests", "basalt-wire", "perf", "test-certificates"}
-# The modules of `shard`. Each may import only those before it.
-SHARD_MODULES = [
-    "staging",
-    "types",
-    "peer",
-    "apply",
-    "state",
-    "locks",
-    "raft",
-    "router",
-    "read",
-    "lifecycle",
-    "gc",
-    "snapshot",
-    "import",
-    "admin",
-    "migration",
-    "consistency",
-    "maintenance",
-    "unsafe_recovery",
-    "status",
-    "driver",
-]
+# The modules of the large crates. Each may import only those before it. Other crates must only be free of cycles.
+MODULE_ORDER = {
+    "shard": "staging types peer apply state locks raft router read lifecycle gc snapshot import admin migration "
+    "consistency maintenance unsafe_recovery status driver",
+    "pd": "clock metrics signal storage config error leader grpc console http member server",
+    "service": "types state request raw txn split raft deadlock dispatch backup_file backup import",
+    "server": "config error ident state_file node reserve_files coordinator disk_monitor pd gc compare unsafe_recovery "
+    "log_repair survey status control dispatch shutdown startup core_main",
+    "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
+    "versus headline backup",
+}
+# The handles of shared state, each with the one file that has its methods.
+HANDLES = {
+    "shard": ("Shard", "state/shard.rs"),
+    "pd": ("LeaderState", "leader/handle.rs"),
+    "server": ("Coordinator", "coordinator/mod.rs"),
+}
+ROOTS = ("lib", "main", "bin")
 # Clocks, threads, sockets and runtimes, which the simulator could not control outside `executor`.
 FORBIDDEN = re.compile(
     r"std::time::(Instant|SystemTime)|\bInstant::now\(\)|SystemTime::now\(\)|std::thread\b|std::net::(Tcp|Udp)|"
@@ -90,7 +88,7 @@ FORBIDDEN = re.compile(
 # The S3 client needs a tokio runtime. docs/decisions/runtime.md explains the exception.
 OWN_RUNTIME = ("external-storage/src/threads.rs", "external-storage/src/s3/upload.rs")
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
-PURE_CRATES = ("base", "mvcc", "raftstore", "coprocessor")
+PURE_CRATES = ("base", "mvcc", "raftstore", "coprocessor", "pd/core")
 # Engine access that no `RangePlan` guards, and the parts of `shard` that may use it: those that act within a turn of
 # the Raft loop or before it starts, that replace a range themselves, or that change no data based on what they read.
 UNPLANNED = {
@@ -127,7 +125,7 @@ def check_dependencies(packages: list[dict[str, Any]]) -> Iterator[str]:
 
 
 def check_effects(root: Path) -> Iterator[str]:
-    for directory in ["src", *(f"{crate}/src" for crate in ALLOWED if crate != "executor")]:
+    for directory in ["src", "pd/core/src", *(f"{crate}/src" for crate in ALLOWED if crate != "executor")]:
         for path in sorted((root / directory).rglob("*.rs")):
             for number, code in code_lines(path):
                 place = f"{path.relative_to(root)}:{number}"
@@ -137,22 +135,65 @@ def check_effects(root: Path) -> Iterator[str]:
                     yield f"{place}: this crate must stay pure: {code.strip()}"
 
 
+def module_imports(source: Path) -> dict[str, dict[str, Path]]:
+    """Maps each top-level module to those that it imports, also through the crate's root, each with one such file."""
+    imports: dict[str, dict[str, Path]] = {path.stem: {} for path in source.iterdir() if path.stem not in ROOTS}
+    exports = re.findall(r"use (\w+)::([^;]*);", (source / "lib.rs").read_text())
+    homes = {name: module for module, names in exports for name in re.findall(r"\w+", names) if module in imports}
+    for path in sorted(source.rglob("*.rs")):
+        parts = path.relative_to(source).with_suffix("").parts
+        if parts[0] in ROOTS or any(part.endswith("tests") for part in parts):
+            continue
+        code = "\n".join(line for _, line in code_lines(path))
+        to_root = "super::" * (len(parts) - (parts[-1] == "mod"))
+        for names in re.findall(rf"(?<![:\w$])(?:crate::|{to_root})(\{{[^;]*|\w+)", code):
+            for name in re.findall(r"(?<![:\w])\w+", names):
+                target = name if name in imports else homes.get(name, parts[0])
+                if target != parts[0]:
+                    imports[parts[0]].setdefault(target, path)
+    return imports
+
+
+def check_modules(crate: str, source: Path) -> Iterator[str]:
+    imports, order = module_imports(source), MODULE_ORDER.get(crate, "").split()
+    if order and set(order) != set(imports):
+        yield f"{source}: MODULE_ORDER must list exactly the modules, but differs in {set(order) ^ set(imports)}"
+        return
+    for module, targets in imports.items():
+        for target, path in targets.items():
+            reached = [target]
+            for other in reached:
+                reached.extend(imports[other].keys() - reached)
+            if order and order.index(target) > order.index(module):
+                yield f"{path}: {module} must not import the later module {target}"
+            elif not order and module in reached and (source / module).is_dir():
+                yield f"{path}: {module} imports {target}, which leads back to it"
+    if crate in HANDLES:
+        name, home = HANDLES[crate]
+        for path in source.rglob("*.rs"):
+            if f"\nimpl {name} {{" in path.read_text() and path != source / home:
+                yield f"{path}: `impl {name}` belongs in {home}; write a function over the handle"
+
+
+def check_paths(package: Path) -> Iterator[str]:
+    """Checkouts share compiled crates, so a crate must not contain or depend on the absolute path of one."""
+    for path in (path for part in ("src", "tests/it", "examples") for path in (package / part).rglob("*.rs")):
+        text = path.read_text()
+        included = re.findall(r'(?:include\w*!\((?:concat!\()?|#\[path = )"([^"]*)"', text)
+        is_outside = any(not (path.parent / name).resolve().is_relative_to(package) for name in included)
+        if is_outside or 'env!("CARGO_MANIFEST_DIR")' in text:
+            yield f"{path}: open the file at run time, by a path relative to the package"
+
+
 def check_shard(source: Path) -> Iterator[str]:
-    """Checks the module order. Methods could bypass it, so each type's methods must be in the type's own module."""
+    """Checks engine access. Methods could bypass the module order, so they must be in their type's own module."""
     defined: dict[str, set[str]] = {}
     impls: list[tuple[str, str, Path]] = []
     for path in sorted(source.rglob("*.rs")):
         module = path.relative_to(source).parts[0]
         if module == "lib.rs" or path.name == "tests.rs":
             continue
-        if module not in SHARD_MODULES:
-            yield f"{path}: add the module to SHARD_MODULES"
-            continue
-        earlier = SHARD_MODULES[: SHARD_MODULES.index(module) + 1]
         for number, code in code_lines(path):
-            for target in re.findall(r"\b(?:crate|super::super)::(\w*)", code):
-                if target not in earlier:
-                    yield f"{path}:{number}: {module} may import only by a path into an earlier module: {code.strip()}"
             for call, exempt in UNPLANNED.items():
                 if call in code and not str(path.relative_to(source)).startswith(exempt):
                     yield f"{path}:{number}: a background task must use a RangePlan: {code.strip()}"
@@ -163,14 +204,17 @@ def check_shard(source: Path) -> Iterator[str]:
     for name, module, path in impls:
         if module not in defined.get(name, ()):
             yield f"{path}: `impl {name}` belongs in the module that defines {name}"
-        if name == "Shard" and path != source / "state" / "shard.rs":
-            yield f"{path}: `impl Shard` belongs in state/shard.rs; write a function over the handle"
 
 
 def main() -> int:
     metadata = json.loads(subprocess.check_output(["cargo", "metadata", "--format-version", "1", "--no-deps"]))
     root = Path(metadata["workspace_root"])
     violations = [*check_dependencies(metadata["packages"]), *check_effects(root), *check_shard(root / "shard" / "src")]
+    for package in metadata["packages"]:
+        directory = Path(package["manifest_path"]).parent
+        violations += check_paths(directory)
+        if (directory / "src" / "lib.rs").exists():
+            violations += check_modules(package["name"], directory / "src")
     print(*violations, f"layering: {len(violations)} violations", sep="\n")
     return 1 if violations else 0
 

@@ -17,32 +17,18 @@ build_basalt() {
   cargo build --release --package feature-set --package basalt --bin basalt
 }
 
-# filtered_tests CARGO_ARGUMENT... -- FILTER... [OPTION...]: `cargo test`, but a filter that selects no test is an error.
-filtered_tests() {
-  local cargo=(cargo test --release --package feature-set) filters=() filter listed
-  while [ "$1" != -- ]; do
-    cargo+=("$1")
-    shift
-  done
-  shift
-  while [[ $# -gt 0 && $1 != -* ]]; do
-    filters+=("$1")
-    shift
-  done
-  "${cargo[@]}" --no-run || return
-  for filter in "${filters[@]}"; do
-    listed=$("${cargo[@]}" --quiet -- --list "$filter" "$@" --format terse) || return
-    if ! grep -q ': test$' <<<"$listed"; then
-      echo "no test matches '$filter'" >&2
-      return 1
-    fi
-  done
-  "${cargo[@]}" -- "${filters[@]}" "$@"
+# nextest ARGUMENT...: runs tests, each in its own process and with a timeout. Selecting no test is an error.
+nextest() {
+  local version=0.9.132
+  local prefix=$BASALT_CACHE/cargo-nextest-$version
+  [ -x "$prefix/bin/cargo-nextest" ] || conda_install cargo-nextest "$version" ||
+    (cd / && cargo install --locked --root "$prefix" "cargo-nextest@$version") || return
+  PATH=$prefix/bin:$PATH cargo nextest run --release --package feature-set "$@"
 }
 
-# wire_tests FILTER... [OPTION...]: runs the matching tests of basalt-wire.
+# wire_tests ARGUMENT...: runs tests of basalt-wire.
 wire_tests() {
-  filtered_tests --package basalt-wire --test it -- "$@"
+  nextest --package basalt-wire --test it "$@"
 }
 
 # wait_for_cluster PID OUTPUT: waits until this `basalt dev` reports in the file OUTPUT that it is ready. Prints PD's address.
@@ -61,13 +47,6 @@ wait_for_cluster() {
 use_go() {
   export PATH=$PATH:/usr/local/go/bin GOTOOLCHAIN=local
   command -v go >/dev/null
-}
-
-# require_cached_server FILE TARGET: with BASALT_CACHED_SERVERS_ONLY set, ends the script unless FILE has been built.
-require_cached_server() {
-  [[ -n ${BASALT_CACHED_SERVERS_ONLY:-} && ! -x $1 ]] || return 0
-  echo "SKIPPED: $2, since $1 is not built. Run \`make $2\` once on this machine."
-  exit 0
 }
 
 # with_go_module MODULE@VERSION SUM COMMAND...: runs the command in a temporary copy of a Go module that has this sum.

@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
 skip() {
-  echo "python: left out, since $1"
+  echo "SKIPPED: python, since $1"
   exit 0
 }
 
@@ -24,4 +24,4 @@ binary=${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}
 environment=$(python_environment tests/python/requirements.txt)
 
 BASALT_BIN=$(realpath "$binary") PYTHONDONTWRITEBYTECODE=1 \
-  exec "$environment/bin/python" -m pytest -c tests/python/pytest.ini --rootdir tests/python --ignore tests/monitoring --ignore tests/console -q "$@"
+  exec "$environment/bin/python" -m pytest -c tests/python/pytest.ini --rootdir tests/python --ignore tests/monitoring --ignore tests/console --ignore tests/scripts -q "$@"

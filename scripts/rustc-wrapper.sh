@@ -1,6 +1,5 @@
 #!/bin/sh
-# Runs rustc for the workspace's crates. Its path gives each checkout's crates their own hash: see share_build_directory
-# in env.sh.
+# Runs rustc for the workspace's crates.
 #
 # Test programs take much longer to optimize than they gain from it. The libraries that they link stay optimized.
 case ${CARGO_PKG_NAME:-}/${CARGO_CRATE_NAME:-} in

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs one crate's tests with the features of `make test`, and builds only what they need.
 #
-# Usage: scripts/test-one.sh CRATE [all|lib|it] [FILTER...] [OPTION...]    The options are those of the test harness.
+# Usage: scripts/test-one.sh CRATE [all|lib|it] [FILTER...] [OPTION...]    The options are those of nextest.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -26,4 +26,4 @@ quick=()
 for setting in incremental=true codegen-units=256 opt-level=1; do
   quick+=(--config "profile.release.package.$crate.$setting")
 done
-filtered_tests --package "$crate" "${quick[@]}" "${targets[@]}" -- "${@:3}"
+nextest --package "$crate" "${quick[@]}" "${targets[@]}" "${@:3}"

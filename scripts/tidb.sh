@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs stock TiDB on Basalt: `scripts/tidb.sh COMMAND [OPTION...]`. `COMMAND --help` lists the options. Skipped without Go.
 #
+#   build         only builds TiDB
 #   start         a cluster with TiDB, until Ctrl-C
 #   test          the subset that CI runs
 #   suite         TiDB's tests/integrationtest
@@ -54,9 +55,9 @@ run() {
 
 command=${1:-}
 case $command in
-  start | test | suite | differential | workloads | backup | bench | sysbench) shift ;;
+  build | start | test | suite | differential | workloads | backup | bench | sysbench) shift ;;
   *)
-    echo "usage: scripts/tidb.sh start|test|suite|differential|workloads|backup|bench|sysbench [OPTION...]" >&2
+    echo "usage: scripts/tidb.sh build|start|test|suite|differential|workloads|backup|bench|sysbench [OPTION...]" >&2
     exit 2
     ;;
 esac
@@ -66,7 +67,6 @@ if ! use_go; then
   exit 0
 fi
 
-require_cached_server "$BASALT_TIDB/tidb-server" tidb-test
 build_once "$BASALT_TIDB/tidb-server" "TiDB $release" build_tidb
 python=$(python_environment tests/tidb/requirements.txt)/bin/python
 [ -n "${BASALT_BIN:-}" ] || build_basalt
@@ -88,6 +88,7 @@ if [ "$command" = backup ] && conda_install seaweedfs "$seaweedfs_version"; then
 fi
 
 case $command in
+  build) ;;
   start) run harness "$@" ;;
   test)
     (run differential "$@")

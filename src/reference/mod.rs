@@ -10,7 +10,7 @@ const UPDATE_COMMAND: &str = "BASALT_UPDATE_DOCS=1 make test-one CRATE=basalt FI
 
 /// Compares a page with `text`, or rewrites the page if `BASALT_UPDATE_DOCS=1`.
 fn assert_current(page: &str, text: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference").join(page);
+    let path = Path::new("docs/reference").join(page);
     let expected = format!("<!-- Generated from the code. To update it, run: {UPDATE_COMMAND} -->\n\n{text}");
     if std::env::var("BASALT_UPDATE_DOCS").is_ok_and(|value| value == "1") {
         std::fs::write(&path, &expected).expect("the page is writable");

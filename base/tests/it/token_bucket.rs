@@ -31,7 +31,7 @@ impl script_runner::World for World {
 #[test]
 fn scripts() {
     // Fails if there are fewer than 6 scripts.
-    script_runner::run_dir::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 6);
+    script_runner::run_dir::<World>("tests/scripts", 6);
 }
 
 /// Waits match a naive bucket whose balance may go negative. No window exceeds the rate plus the burst or one request.

@@ -33,7 +33,7 @@ fn filled() -> Option<(Engine, tempfile::TempDir)> {
     engine.write(batch, WriteMode::Blocking).expect("written");
     engine.flush().expect("flushed");
     if !BufferedFile::open(&dir.path().join("CURRENT")).expect("RocksDB has created it").can_miss() {
-        eprintln!("SKIPPED: the filesystem of {} cannot read without waiting", dir.path().display());
+        test_support::skip(format!("the filesystem of {} cannot read without waiting", dir.path().display()));
         return None;
     }
     Some((engine, dir))

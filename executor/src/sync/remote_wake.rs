@@ -82,7 +82,7 @@ unsafe impl Send for Slot {}
 impl Slot {
     /// Replaces the runtime waker. Must be called on the owner's thread.
     fn swap(&self, waker: Option<Waker>) -> Option<Waker> {
-        debug_assert!(self.is_on_owner_thread());
+        assert!(self.is_on_owner_thread());
         // SAFETY: only the owner's thread calls this, and no reference into the cell outlives the statement.
         unsafe { std::mem::replace(&mut *self.waker.get(), waker) }
     }

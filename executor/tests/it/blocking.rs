@@ -177,7 +177,7 @@ fn pool_threads_are_not_pinned_to_the_cpu_of_a_core(io: IoChoice) {
     }
     let all = cpus_of_this_thread();
     if !all.contains(['-', ',']) {
-        eprintln!("skipped: one CPU only");
+        test_support::skip("there is only one CPU");
         return;
     }
     let config = CoresConfig { cores: 1, io, name: "pinned".to_owned(), ..CoresConfig::default() };

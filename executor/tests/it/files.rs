@@ -232,7 +232,7 @@ impl Drop for LoopDisk {
 
 fn a_frozen_filesystem_blocks_the_write_but_not_the_core(io: IoChoice) {
     let Some(disk) = LoopDisk::mount().filter(|_| available(io)) else {
-        return eprintln!("skipped: cannot mount a loop device, which requires root");
+        return test_support::skip("it cannot mount a loop device, which requires root");
     };
     let path = disk.path();
     let (served, has_served) = std::sync::mpsc::channel();

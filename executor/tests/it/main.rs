@@ -1,4 +1,4 @@
-//! Runs the same tests on every real backend. Without io_uring, the tests that need it print "skipped" and pass.
+//! Runs the same tests on every real backend. Without io_uring, the tests that need it are reported as skipped.
 
 mod blocking;
 mod files;

@@ -9,7 +9,7 @@ pub(crate) fn available(io: IoChoice) -> bool {
     match preflight(io, None) {
         Ok(_) => true,
         Err(error) => {
-            eprintln!("skipped: {error}");
+            test_support::skip(error);
             false
         }
     }

@@ -2,14 +2,14 @@
 //! client and must have freed its memory.
 
 use crate::common::client::{Client, block_on, request_with};
-use crate::common::raw::{
-    self, ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, End, HEADERS, PING, RST_STREAM, Raw, SETTINGS,
-    WINDOW_UPDATE, call, frame, go_away, header, message,
-};
-use crate::common::{TestServer, in_own_process, io_backends, resident_bytes};
+use crate::common::{TestServer, io_backends, resident_bytes};
 use net::ServerConfig;
 use std::io::{Read, Write};
 use std::time::Duration;
+use test_support::raw::{
+    self, ACK, CONTINUATION, DATA, END_HEADERS, END_STREAM, End, HEADERS, PING, RST_STREAM, Raw, SETTINGS,
+    WINDOW_UPDATE, call, frame, go_away, header, message,
+};
 
 const ENHANCE_YOUR_CALM: u32 = 11;
 /// Long enough for a busy machine.
@@ -25,7 +25,11 @@ fn on_each(config: ServerConfig, test: impl Fn(&TestServer)) {
         assert_eq!(server.metric("streams"), 0);
         assert_eq!(server.metric("inbound_bytes"), 0);
         assert_eq!(server.metric("outbound_bytes"), 0);
-        assert_eq!(server.handlers.started(), server.handlers.started().max(server.handlers.dropped()));
+        assert_eq!(
+            server.handlers.started(),
+            server.handlers.ended.load(std::sync::atomic::Ordering::SeqCst),
+            "handlers have leaked"
+        );
     }
 }
 
@@ -384,10 +388,6 @@ fn requests_over_the_quota_wait_and_then_are_refused() {
 
 #[test]
 fn partial_messages_use_bounded_memory() {
-    in_own_process("hostile::partial_messages_use_bounded_memory", half_sent_messages_on_many_connections);
-}
-
-fn half_sent_messages_on_many_connections() {
     let config = ServerConfig {
         core_inbound_bytes: 16 << 20,
         connection_inbound_bytes: 4 << 20,

@@ -1,11 +1,7 @@
 //! Tests of a connection's lifecycle: handshake, placement, shutdown and cleanup.
 
 use crate::common::client::{Client, block_on, request_with};
-use crate::common::raw::{
-    self, ACK, DATA, END_HEADERS, END_STREAM, End, Frame, GOAWAY, HEADERS, PING, RST_STREAM, Raw, SETTINGS,
-    WINDOW_UPDATE, call, frame, header, message,
-};
-use crate::common::{HandlerCounts, TestServer, in_own_process, io_backends, resident_bytes, server};
+use crate::common::{HandlerCounts, TestServer, io_backends, resident_bytes, server};
 use bytes::Bytes;
 use executor::Class;
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -22,6 +18,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
+use test_support::raw::{
+    self, ACK, DATA, END_HEADERS, END_STREAM, End, Frame, GOAWAY, HEADERS, PING, RST_STREAM, Raw, SETTINGS,
+    WINDOW_UPDATE, call, frame, header, message,
+};
 use tonic::Code;
 
 /// Long enough for a busy machine.
@@ -282,10 +282,6 @@ fn a_closed_connection_frees_its_window() {
 
 #[test]
 fn connection_churn_leaks_nothing() {
-    in_own_process("lifecycle::connection_churn_leaks_nothing", open_and_close_many_connections);
-}
-
-fn open_and_close_many_connections() {
     for io in io_backends() {
         let server = TestServer::start(io, ServerConfig::default());
         let churn = |count: u32| {

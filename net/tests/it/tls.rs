@@ -1,7 +1,6 @@
 //! Tests of mutual TLS: accepted and rejected peers, the refusal log, and certificate reloading.
 
 use crate::common::certificates::Files;
-use crate::common::raw;
 use crate::common::{HandlerCounts, TestServer, io_backends, server};
 use bytes::Bytes;
 use executor::Class;
@@ -18,6 +17,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 use test_certificates::{Authority, CertificateSpec, Identity};
+use test_support::raw;
 
 const GET: &[u8] = b"GET /page HTTP/1.1\r\nHost: x\r\n\r\n";
 const PAGE: &str = "GET /page \"\" ";

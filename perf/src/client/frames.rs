@@ -60,7 +60,7 @@ pub(crate) fn initial_window(settings: &[u8]) -> Option<i64> {
 }
 
 fn put_header(out: &mut Vec<u8>, length: usize, kind: u8, flags: u8, stream: u32) {
-    debug_assert!(length <= PAYLOAD_MAX);
+    assert!(length <= PAYLOAD_MAX);
     out.extend_from_slice(&(length as u32).to_be_bytes()[1..]);
     out.extend_from_slice(&[kind, flags]);
     out.extend_from_slice(&stream.to_be_bytes());

@@ -3,7 +3,6 @@
 pub(crate) mod outcomes;
 pub(crate) mod pairs;
 
-use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 

@@ -99,7 +99,7 @@ mod tests {
     #[test]
     fn counts_own_system_calls_if_tracing_is_permitted() {
         let Some(mut counter) = SyscallCounter::open(&[std::process::id()]) else {
-            eprintln!("skipped: tracing is not permitted");
+            test_support::skip("tracing is not permitted");
             return;
         };
         let mut of_another =

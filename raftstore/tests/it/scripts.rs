@@ -21,7 +21,7 @@ use std::fmt::Write;
 #[test]
 fn scripts() {
     // The test fails if it finds fewer than 16 scripts.
-    script_runner::run_dir::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 16);
+    script_runner::run_dir::<World>("tests/scripts", 16);
 }
 
 #[derive(Default)]

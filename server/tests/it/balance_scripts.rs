@@ -99,7 +99,7 @@ impl Interpreter {
 
 #[test]
 fn scripts_produce_the_expected_output() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/balance");
+    let dir = Path::new("tests/balance");
     let entries = std::fs::read_dir(dir).expect("scripts");
     let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
     paths.sort();

@@ -3,19 +3,15 @@
 //! With `BASALT_TLS=1`, the harness and every process that it starts use mutual TLS on all ports. The shared
 //! certificate is valid for 127.0.0.1 only.
 
-mod authority;
-
 use std::ffi::OsString;
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use rustls::{ClientConnection, StreamOwned};
 use tikv_client::Config;
 
 use crate::process::binary;
 
-pub use authority::Authority;
+pub use crate::authority::Authority;
 pub use test_certificates::Identity;
 
 /// Common name of the shared certificate.
@@ -70,14 +66,10 @@ impl Certificates {
         ]
     }
 
-    /// Wraps `socket` in TLS with the current contents of the files. The handshake starts at the first I/O.
-    ///
-    /// # Panics
-    /// If the files cannot be read.
-    pub fn wrap(&self, socket: TcpStream) -> StreamOwned<ClientConnection, TcpStream> {
+    /// Reads the CA certificate and the identity that the files hold now.
+    pub(crate) fn read(&self) -> (String, Identity) {
         let read = |path: &Path| std::fs::read_to_string(path).expect("a certificate file");
-        let identity = Identity { certificate: read(&self.cert), key: read(&self.key) };
-        authority::tls_stream(&read(&self.ca), Some(&identity), socket)
+        (read(&self.ca), Identity { certificate: read(&self.cert), key: read(&self.key) })
     }
 }
 

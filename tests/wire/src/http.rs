@@ -1,25 +1,27 @@
-//! A minimal HTTP/1.1 client, with or without TLS, and a parser for Prometheus metrics.
+//! HTTP requests, with or without TLS, and a parser for Prometheus metrics.
 
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
 use std::time::Duration;
 
 use serde_json::Value;
+use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 
-use crate::certificates::Certificates;
+use crate::certificates::{Certificates, Identity};
+
+/// A request whose URI is only a path.
+pub type Request = ureq::http::Request<String>;
 
 /// An HTTP response.
 #[derive(Clone, Debug)]
 pub struct Response {
-    pub(crate) head: String,
-    /// The body, with any chunked encoding removed.
+    pub(crate) status: u16,
+    /// The body.
     pub body: String,
 }
 
 impl Response {
     /// Returns whether the status is 200.
     pub fn is_ok(&self) -> bool {
-        self.head.starts_with("HTTP/1.1 200 ")
+        self.status == 200
     }
 
     /// Returns the body.
@@ -27,33 +29,32 @@ impl Response {
     /// # Panics
     /// If the status is not 200.
     pub fn expect_ok(self, what: &str) -> String {
-        assert!(self.is_ok(), "{what}: {}", self.head);
+        assert!(self.is_ok(), "{what}: {self:?}");
         self.body
     }
 }
 
-/// Formats a GET request.
-pub fn get(path: &str) -> String {
-    format!("GET {path} HTTP/1.1\r\nHost: basalt\r\nConnection: close\r\n\r\n")
+/// Returns a GET request.
+pub fn get(path: &str) -> Request {
+    request("GET", path, &Value::Null)
 }
 
-/// Formats a POST request.
-pub fn post(path: &str, body: &Value) -> String {
+/// Returns a POST request.
+pub fn post(path: &str, body: &Value) -> Request {
     request("POST", path, body)
 }
 
-/// Formats a request with any method. A `Null` body is omitted.
-pub fn request(method: &str, path: &str, body: &Value) -> String {
+/// Returns a request with any method. A `Null` body is omitted.
+pub fn request(method: &str, path: &str, body: &Value) -> Request {
     let body = if body.is_null() { String::new() } else { body.to_string() };
-    let length = body.len();
-    format!("{method} {path} HTTP/1.1\r\nHost: basalt\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}")
+    ureq::http::Request::builder().method(method).uri(path).body(body).expect("a valid request")
 }
 
 /// Sends a request to `host:port`, over TLS if `certificates` is set, and returns the response.
 ///
 /// # Panics
 /// If no response arrives within a minute.
-pub fn send(address: &str, certificates: Option<&Certificates>, request: &str) -> Response {
+pub fn send(address: &str, certificates: Option<&Certificates>, request: &Request) -> Response {
     try_send(address, certificates, request).unwrap_or_else(|error| panic!("{address}: {error}"))
 }
 
@@ -61,55 +62,33 @@ pub fn send(address: &str, certificates: Option<&Certificates>, request: &str) -
 ///
 /// # Errors
 /// Fails on a connection error, a truncated response, or a one-minute timeout.
-pub fn try_send(address: &str, certificates: Option<&Certificates>, request: &str) -> io::Result<Response> {
-    let socket = TcpStream::connect(address)?;
-    socket.set_read_timeout(Some(Duration::from_secs(60)))?;
-    match certificates {
-        None => exchange(socket, request),
-        Some(certificates) => exchange(certificates.wrap(socket), request),
+pub fn try_send(
+    address: &str,
+    certificates: Option<&Certificates>,
+    request: &Request,
+) -> Result<Response, ureq::Error> {
+    exchange(address, certificates.map(Certificates::read).as_ref().map(|(ca, own)| (ca.as_str(), own)), request)
+}
+
+/// Sends a request on a new connection. `tls` has the trusted CA in PEM, and the client's identity.
+pub(crate) fn exchange(
+    address: &str,
+    tls: Option<(&str, &Identity)>,
+    request: &Request,
+) -> Result<Response, ureq::Error> {
+    let mut config = ureq::Agent::config_builder().proxy(None).max_redirects(0).http_status_as_error(false);
+    if let Some((ca, identity)) = tls {
+        let [ca, own] = [ca, &identity.certificate].map(|pem| Certificate::from_pem(pem.as_bytes()));
+        let own = ClientCert::new_with_certs(&[own?], PrivateKey::from_pem(identity.key.as_bytes())?);
+        let tls = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&[ca?])).client_cert(Some(own));
+        let ring = rustls::crypto::ring::default_provider();
+        config = config.tls_config(tls.unversioned_rustls_crypto_provider(ring.into()).build());
     }
-}
-
-/// Sends one request and reads the response until the server closes the connection.
-pub(crate) fn exchange(mut stream: impl Read + Write, request: &str) -> io::Result<Response> {
-    stream.write_all(request.as_bytes())?;
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response)?;
-    parse_response(&response)
-}
-
-/// Returns the bytes before and after the first `mark`.
-fn split_at_mark<'a>(bytes: &'a [u8], mark: &[u8]) -> io::Result<(&'a [u8], &'a [u8])> {
-    let at = bytes.windows(mark.len()).position(|window| window == mark).ok_or(io::ErrorKind::UnexpectedEof)?;
-    Ok((&bytes[..at], &bytes[at + mark.len()..]))
-}
-
-fn text(bytes: &[u8]) -> io::Result<String> {
-    String::from_utf8(bytes.to_vec()).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-}
-
-fn parse_response(response: &[u8]) -> io::Result<Response> {
-    let (head, body) = split_at_mark(response, b"\r\n\r\n")?;
-    let head = text(head)?;
-    let is_chunked = head.to_ascii_lowercase().contains("\r\ntransfer-encoding: chunked");
-    let body = if is_chunked { text(&decode_chunks(body)?)? } else { text(body)? };
-    Ok(Response { head, body })
-}
-
-/// Decodes a chunked body (RFC 9112, section 7.1).
-fn decode_chunks(mut rest: &[u8]) -> io::Result<Vec<u8>> {
-    let mut body = Vec::new();
-    loop {
-        let (line, after) = split_at_mark(rest, b"\r\n")?;
-        let digits = std::str::from_utf8(line).unwrap_or("").split(';').next().unwrap_or("").trim();
-        let length = usize::from_str_radix(digits, 16).map_err(|_| io::ErrorKind::InvalidData)?;
-        if length == 0 {
-            return Ok(body);
-        }
-        let (chunk, next) = after.split_at_checked(length).ok_or(io::ErrorKind::UnexpectedEof)?;
-        body.extend_from_slice(chunk);
-        rest = next.strip_prefix(b"\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
-    }
+    let agent = config.timeout_global(Some(Duration::from_secs(60))).build().new_agent();
+    let url = format!("{}://{address}{}", if tls.is_some() { "https" } else { "http" }, request.uri());
+    let (head, body) = (ureq::http::Request::builder().method(request.method()).uri(url), request.body());
+    let mut response = if body.is_empty() { agent.run(head.body(())?) } else { agent.run(head.body(body)?) }?;
+    Ok(Response { status: response.status().as_u16(), body: response.body_mut().with_config().read_to_string()? })
 }
 
 /// Returns a metric from a Prometheus text page, summed over all labels.
@@ -124,25 +103,4 @@ pub fn metric(page: &str, name: &str) -> u64 {
         .peekable();
     assert!(values.peek().is_some(), "there is no metric {name}");
     values.sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse_response;
-
-    #[test]
-    fn parses_plain_and_chunked_bodies() {
-        let plain = parse_response(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\na\r\n1").expect("a response");
-        assert!(plain.is_ok());
-        assert_eq!(plain.body, "a\r\n1");
-        let head = "HTTP/1.1 404 Not Found\r\nTransfer-Encoding: chunked\r\n\r\n";
-        // The second chunk starts inside a UTF-8 character.
-        let chunks = [head.as_bytes(), b"2\r\na\xc3\r\nC;x=1\r\n\xa4 twelve byt\r\n0\r\n\r\n"].concat();
-        let chunked = parse_response(&chunks).expect("a response");
-        assert!(!chunked.is_ok());
-        assert_eq!(chunked.body, "a\u{e4} twelve byt");
-        for end in head.len()..chunks.len() - 4 {
-            assert!(parse_response(&chunks[..end]).is_err(), "cut off after {end} bytes");
-        }
-    }
 }

@@ -8,6 +8,7 @@
 //! `BASALT_TLS=1` runs a suite over mutual TLS (see [`certificates`]). `BASALT_KEEP_LOGS=DIR` copies the logs of each
 //! multi-node cluster to `DIR` when the cluster is dropped.
 
+mod authority;
 pub mod certificates;
 pub mod cluster;
 pub mod disk_faults;

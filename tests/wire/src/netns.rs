@@ -34,7 +34,7 @@ impl TestNetwork {
         if network.build() {
             return Some(network);
         }
-        println!("skipped: failed to create network namespaces; this needs root, `ip` and veth interfaces");
+        test_support::skip("it cannot create network namespaces; this needs root, `ip` and veth interfaces");
         None
     }
 

@@ -1,6 +1,5 @@
 //! PD members as separate processes that can be killed, added and removed individually.
 
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
@@ -26,9 +25,7 @@ impl PdCluster {
     /// # Panics
     /// If no port is free.
     pub fn new(dir: &Path, count: usize) -> PdCluster {
-        let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("a port")).collect();
-        let address = |listener: &TcpListener| listener.local_addr().expect("bound").to_string();
-        PdCluster::with_prefixes(dir, listeners.iter().map(|listener| (Vec::new(), address(listener))))
+        PdCluster::with_prefixes(dir, (0..count).map(|_| (Vec::new(), test_support::reserve_address().to_string())))
     }
 
     /// Takes a wrapper command and an address for each member. Starts none of them.

@@ -23,7 +23,7 @@ impl SmallDisk {
         if mounted.is_ok_and(|status| status.success()) {
             return Some(SmallDisk { dir });
         }
-        println!("skipped: failed to mount a tmpfs; this needs root");
+        test_support::skip("it cannot mount a tmpfs; this needs root");
         None
     }
 

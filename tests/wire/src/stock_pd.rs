@@ -1,7 +1,6 @@
 //! The stock PD (tikv/pd) as a process that can be killed and restarted. `make interop` builds it and sets
 //! `BASALT_STOCK_PD` to its path.
 
-use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -24,12 +23,6 @@ pub struct StockPd {
     dir: tempfile::TempDir,
 }
 
-/// Returns an address that was free a moment ago. PD must know its advertised addresses before it binds them.
-fn free_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    listener.local_addr().expect("a local address").to_string()
-}
-
 impl StockPd {
     /// Starts PD for a new cluster and waits until it is the leader.
     ///
@@ -38,7 +31,12 @@ impl StockPd {
     pub fn start() -> StockPd {
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("pd.toml"), CONFIG).expect("a configuration file");
-        let mut pd = StockPd { address: free_address(), peer_address: free_address(), child: None, dir };
+        let mut pd = StockPd {
+            address: test_support::reserve_address().to_string(),
+            peer_address: test_support::reserve_address().to_string(),
+            child: None,
+            dir,
+        };
         pd.launch();
         pd
     }

@@ -189,7 +189,7 @@ impl Ring {
     /// # Safety
     /// As for [`Ring::start`].
     pub(super) unsafe fn start_inline(&self, handler: Rc<dyn Handler>, tag: u8, entry: squeue::Entry) -> OpId {
-        debug_assert_eq!(self.mode(), RingMode::Full);
+        assert_eq!(self.mode(), RingMode::Full);
         self.enqueue(handler, tag, entry, true)
     }
 

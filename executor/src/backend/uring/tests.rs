@@ -25,7 +25,7 @@ fn on_rings<F: Future<Output = ()> + 'static>(test: impl Fn(Rc<Ring>) -> F + Cop
     let modes = match probe::select(IoChoice::Uring).map(|selected| selected.mode) {
         Ok(RingMode::Full) => &[RingMode::Full, RingMode::Basic][..],
         Ok(RingMode::Basic) => &[RingMode::Basic],
-        Err(error) => return eprintln!("skipped: {error}"),
+        Err(error) => return test_support::skip(error),
     };
     for mode in modes {
         let (idle_spin, worker_cpus, metrics) = (Duration::ZERO, CpuSet::allowed(), Rc::default());

@@ -10,7 +10,7 @@
 mod render;
 mod script;
 
-const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts");
+const SCRIPTS: &str = "tests/scripts";
 
 #[test]
 fn scripts() {

@@ -3,7 +3,6 @@
 pub(crate) mod certificates;
 pub(crate) mod client;
 mod log;
-pub(crate) mod raw;
 
 use bytes::Bytes;
 use executor::{Class, IoChoice, MailboxSender};
@@ -24,7 +23,7 @@ pub(crate) fn io_backends() -> Vec<IoChoice> {
     let mut backends = vec![IoChoice::Epoll];
     match executor::preflight(IoChoice::Uring, None) {
         Ok(_) => backends.extend([IoChoice::Uring, IoChoice::UringBasic, IoChoice::Glommio]),
-        Err(error) => eprintln!("skipping io_uring: {error}"),
+        Err(error) => test_support::skip(error),
     }
     backends
 }
@@ -36,6 +35,8 @@ pub(crate) struct HandlerCounts {
     pub started: AtomicU64,
     /// Handlers that were dropped before they finished.
     pub dropped: AtomicU64,
+    /// Handlers that have finished or were dropped.
+    pub ended: AtomicU64,
 }
 
 impl HandlerCounts {
@@ -68,6 +69,7 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
+        self.handlers.ended.fetch_add(1, Ordering::SeqCst);
         if !self.is_done.get() {
             self.handlers.dropped.fetch_add(1, Ordering::SeqCst);
         }
@@ -343,19 +345,6 @@ fn snapshot(metrics: &NetMetrics) -> Vec<(&'static str, u64)> {
         ("inbound_bytes", metrics.inbound_bytes.get()),
         ("outbound_bytes", metrics.outbound_bytes.get()),
     ]
-}
-
-/// Runs `body` in a child process, so that other tests do not affect [`resident_bytes`]. `test` is the test's full
-/// name.
-pub(crate) fn in_own_process(test: &str, body: impl FnOnce()) {
-    const CHILD: &str = "BASALT_TEST_CHILD";
-    if std::env::var_os(CHILD).is_some() {
-        return body();
-    }
-    let mut command = std::process::Command::new(std::env::current_exe().expect("this program"));
-    let output = command.args(["--exact", test]).env(CHILD, "1").output().expect("this program starts");
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success() && stdout.contains(" 1 passed;"), "{stdout}{stderr}");
 }
 
 /// Returns the resident memory of this process, in bytes.

@@ -262,5 +262,5 @@ impl World {
 #[test]
 fn scripts() {
     // The test fails if it finds fewer than 10 scripts.
-    script_runner::run_dir::<World>(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts"), 10);
+    script_runner::run_dir::<World>("tests/scripts", 10);
 }

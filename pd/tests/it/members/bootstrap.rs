@@ -61,7 +61,7 @@ fn wiped_initial_member_cannot_vote() {
 #[test]
 fn a_new_group_waits_for_its_slowest_member() {
     on_core(|path| async move {
-        let cluster = free_addresses(3).await;
+        let cluster = free_addresses(3);
         let mut group = Group { servers: vec![None, None, None], cluster, dir: path };
         group.start_member(0).await;
         group.start_member(1).await;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// Starts a group of one member, with addresses for `count`.
 async fn group_of_one(dir: &Path, count: usize) -> Group {
-    let cluster = free_addresses(count).await;
+    let cluster = free_addresses(count);
     let mut group = Group { servers: Vec::new(), cluster, dir: dir.to_owned() };
     group.servers.push(Some(PdServer::start(config(&group, 0, &[])).await.expect("the first member")));
     group.servers.resize_with(count, || None);
@@ -175,7 +175,7 @@ fn members_restart_from_their_data_directories() {
         group.leader().await;
         // Restart one member at a new address, which the others learn.
         group.servers[1].take().expect("running").stop().await.expect("stops");
-        let moved = free_addresses(1).await.remove(0).1;
+        let moved = free_addresses(1).remove(0).1;
         group.cluster[1].1.clone_from(&moved);
         group.servers[1] = Some(PdServer::start(config(&group, 1, &[])).await.expect("starts"));
         let wait = async {

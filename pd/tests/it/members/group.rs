@@ -19,7 +19,7 @@ pub(crate) struct Group {
 
 impl Group {
     pub(crate) async fn start(dir: &Path) -> Group {
-        let cluster = free_addresses(3).await;
+        let cluster = free_addresses(3);
         let mut group = Group { servers: vec![None, None, None], cluster, dir: dir.to_owned() };
         for index in 0..3 {
             group.start_member(index).await;
@@ -94,12 +94,6 @@ impl Group {
 }
 
 /// Returns names and free URLs for `count` members.
-pub(crate) async fn free_addresses(count: usize) -> Vec<(String, String)> {
-    let mut listeners = Vec::new();
-    for _ in 0..count {
-        let any = "127.0.0.1:0".parse().expect("an address");
-        listeners.push(executor::net::TcpListener::bind(any).await.expect("a port"));
-    }
-    let url = |listener: &executor::net::TcpListener| format!("http://{}", listener.local_addr().expect("bound"));
-    listeners.iter().enumerate().map(|(index, listener)| (format!("pd-{index}"), url(listener))).collect()
+pub(crate) fn free_addresses(count: usize) -> Vec<(String, String)> {
+    (0..count).map(|index| (format!("pd-{index}"), format!("http://{}", test_support::reserve_address()))).collect()
 }

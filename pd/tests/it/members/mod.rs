@@ -175,7 +175,7 @@ fn data_directory_of_another_member_is_rejected() {
 #[test]
 fn v1_data_directory_is_upgraded() {
     on_core(|path| async move {
-        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_dir_v1");
+        let from = Path::new("tests/data_dir_v1");
         for name in ["image", "journal-0000000000000001"] {
             let bytes = executor::fs::read(&from.join(name)).await.expect("the fixture exists");
             executor::fs::write_atomic(&path.join(name), &bytes).await.expect("copied");
@@ -212,7 +212,7 @@ fn v1_data_directory_is_upgraded() {
 fn v1_data_directory_cannot_be_a_member_of_three() {
     on_core(|path| async move {
         let group = Group::start(&path.join("group")).await;
-        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_dir_v1");
+        let from = Path::new("tests/data_dir_v1");
         let mut config = group.config(0);
         config.data_dir = path.join("old");
         config.listen = "127.0.0.1:0".parse().expect("an address");
@@ -228,7 +228,7 @@ fn v1_data_directory_cannot_be_a_member_of_three() {
 #[test]
 fn v2_data_directory_is_upgraded() {
     on_core(|path| async move {
-        let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data_dir_v2");
+        let from = Path::new("tests/data_dir_v2");
         for name in ["image", "journal-0000000000000001"] {
             let bytes = executor::fs::read(&from.join(name)).await.expect("the fixture exists");
             executor::fs::write_atomic(&path.join(name), &bytes).await.expect("copied");

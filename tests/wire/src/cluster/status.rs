@@ -33,7 +33,7 @@ fn has_line_for(report: &str, region: &str) -> bool {
 }
 
 impl Cluster {
-    fn http(&self, address: &str, request: &str) -> Response {
+    fn http(&self, address: &str, request: &http::Request) -> Response {
         http::send(address, self.options.certificates.as_ref(), request)
     }
 

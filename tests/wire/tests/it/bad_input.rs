@@ -1,9 +1,6 @@
 //! Bad input against a real node. Each case must get its exact error. Afterwards the node must still serve, keep its
 //! data, and stay within the memory budgets of `net::ServerConfig`.
 
-#[path = "../../../../net/tests/it/common/raw.rs"]
-mod raw;
-
 use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
@@ -17,7 +14,7 @@ use proto::kvrpcpb::{self as kv, Context};
 use proto::tikvpb::batch_commands_request::{Request, request::Cmd};
 use proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
 use proto::{errorpb, metapb};
-use raw::{DATA, END_HEADERS, END_STREAM, HEADERS, Raw, WINDOW_UPDATE, call, frame, message};
+use test_support::raw::{self, DATA, END_HEADERS, END_STREAM, HEADERS, Raw, WINDOW_UPDATE, call, frame, message};
 
 const MIB: u64 = 1 << 20;
 /// Maximum key length.

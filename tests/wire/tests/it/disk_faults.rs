@@ -15,26 +15,6 @@ use basalt_wire::steal_time::StealTime;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb::Peer;
 
-const OUTAGE_MAX: Duration = Duration::from_secs(2);
-
-fn check_outage(fault: DiskFault) {
-    let mut faulty = FaultyCluster::start(fault);
-    let steal = StealTime::now();
-    let gaps = block_on(faulty.run(2, Duration::from_secs(8)));
-    println!("{fault:?}: write outage per key: {}", quantiles(&gaps));
-    assert!(gaps[gaps.len() - 1] < OUTAGE_MAX + steal.since(), "{gaps:?}");
-}
-
-#[test]
-fn node_with_a_hung_disk_transfers_its_leaders() {
-    check_outage(DiskFault::Hang);
-}
-
-#[test]
-fn node_with_a_failed_disk_exits_and_the_others_continue() {
-    check_outage(DiskFault::Fail);
-}
-
 #[test]
 fn next_leader_decides_a_cas_in_a_stalled_leaders_log() {
     let faulty = FaultyCluster::start(DiskFault::Hang);
@@ -229,4 +209,28 @@ fn paused_leader_serves_no_stale_read() {
         }
     });
     cluster.check_consistency();
+}
+
+mod timed {
+    use super::*;
+
+    const OUTAGE_MAX: Duration = Duration::from_secs(2);
+
+    fn check_outage(fault: DiskFault) {
+        let mut faulty = FaultyCluster::start(fault);
+        let steal = StealTime::now();
+        let gaps = block_on(faulty.run(2, Duration::from_secs(8)));
+        println!("{fault:?}: write outage per key: {}", quantiles(&gaps));
+        assert!(gaps[gaps.len() - 1] < OUTAGE_MAX + steal.since(), "{gaps:?}");
+    }
+
+    #[test]
+    fn node_with_a_hung_disk_transfers_its_leaders() {
+        check_outage(DiskFault::Hang);
+    }
+
+    #[test]
+    fn node_with_a_failed_disk_exits_and_the_others_continue() {
+        check_outage(DiskFault::Fail);
+    }
 }

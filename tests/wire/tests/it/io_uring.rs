@@ -12,7 +12,7 @@ fn requests_take_few_ring_calls_and_no_log_thread() {
     if !executor::preflight(IoChoice::Auto, None)
         .is_ok_and(|io| io.kind == IoKind::Uring && !io.reason.contains("basic"))
     {
-        return println!("skipped: this kernel has no io_uring with all features");
+        return test_support::skip("this kernel has no io_uring with all features");
     }
     let (cluster, dir) = start(1, "uring", "[basalt]\nlog-sync = \"dsync\"\n", &[]);
     block_on(async {

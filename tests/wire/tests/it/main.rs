@@ -26,6 +26,7 @@ mod max_ts;
 mod operations;
 mod pd_members;
 mod pd_recovery;
+mod perf;
 mod raft_transport;
 mod raw_api;
 mod read_results;

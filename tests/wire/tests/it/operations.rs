@@ -135,25 +135,6 @@ fn ctl_supports_pd_ctl_commands() {
     assert!(ctl_error(&cluster, &["operator", "add", "fly", "1"]).contains("transfer-leader REGION STORE"));
 }
 
-#[test]
-fn rolling_restart_causes_no_client_errors() {
-    let mut cluster = Cluster::replicated(3, 1, CONFIG);
-    let steal = StealTime::now();
-    let RestartReport { gaps, errors } = block_on(restart_one_by_one(&mut cluster, 1));
-    let longest = OUTAGE_MAX + steal.since();
-    assert!(gaps.iter().all(|gap| *gap < longest), "{gaps:?}");
-    assert!(errors.is_empty(), "{errors:?}");
-    let logs: Vec<String> = (0..3).map(|number| cluster.node_log(number)).collect();
-    let evictions =
-        logs.iter().filter_map(|log| log.lines().find(|line| line.contains("transferred leaders to other nodes")));
-    let left: Vec<bool> = evictions.map(|line| !line.contains("left=0")).collect();
-    assert!(
-        left.len() >= 2 && !left.contains(&true),
-        "{} of three stops logged a leader eviction; leaders remained: {left:?}",
-        left.len()
-    );
-}
-
 /// A node that is down does not count towards a healthy quorum, because it may return without its log.
 #[test]
 fn remove_peer_is_refused_with_too_few_healthy_voters() {
@@ -352,5 +333,28 @@ fn copy_dir(from: &Path, to: &Path) {
         } else {
             std::fs::copy(entry.path(), target).expect("a file");
         }
+    }
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn rolling_restart_causes_no_client_errors() {
+        let mut cluster = Cluster::replicated(3, 1, CONFIG);
+        let steal = StealTime::now();
+        let RestartReport { gaps, errors } = block_on(restart_one_by_one(&mut cluster, 1));
+        let longest = OUTAGE_MAX + steal.since();
+        assert!(gaps.iter().all(|gap| *gap < longest), "{gaps:?}");
+        assert!(errors.is_empty(), "{errors:?}");
+        let logs: Vec<String> = (0..3).map(|number| cluster.node_log(number)).collect();
+        let evictions =
+            logs.iter().filter_map(|log| log.lines().find(|line| line.contains("transferred leaders to other nodes")));
+        let left: Vec<bool> = evictions.map(|line| !line.contains("left=0")).collect();
+        assert!(
+            left.len() >= 2 && !left.contains(&true),
+            "{} of three stops logged a leader eviction; leaders remained: {left:?}",
+            left.len()
+        );
     }
 }

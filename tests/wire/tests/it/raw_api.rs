@@ -23,7 +23,7 @@ fn regions(cluster: &DevCluster) -> u64 {
 /// Exercises the API on one backend while regions split and, with several cores, migrate.
 fn exercise_on(io: executor::IoChoice, cores: usize) {
     if let Err(error) = executor::preflight(io, None) {
-        println!("skipped {io}: {error}");
+        test_support::skip(error);
         return;
     }
     let (cluster, _dir) = start(cores, &io.to_string(), SMALL_REGIONS, &[]);
@@ -123,53 +123,59 @@ async fn longest_pause(client: RawClient, key: Vec<u8>, done: Arc<AtomicBool>) -
     longest.max(last.elapsed())
 }
 
-/// Overwrites keys while regions migrate between four cores. Each core allocates timestamps from its own batch, and a
-/// migrated region must never get a timestamp older than its existing versions. Outages must stay short.
-#[test]
-fn api_v2_overwrites_stay_ordered_across_migrations() {
-    const ROUNDS: u32 = 8;
-    // Regions of 10 to 20 versions (38 bytes each, with the encoded key).
-    let config = "[coprocessor]\nregion-max-size = \"760B\"\nregion-split-size = \"380B\"\n\
-                  [raftstore]\nregion-split-check-diff = \"76B\"\n[storage]\napi-version = 2\n";
-    let (cluster, _dir) = start(4, "auto", config, &[]);
-    block_on(async {
-        let config = with_shared_tls(Config::default().with_default_keyspace().with_timeout(Duration::from_secs(10)));
-        let client = RawClient::new_with_config(vec![cluster.pd.clone()], config).await.expect("a client");
-        let done = Arc::new(AtomicBool::new(false));
-        // About one key in every second region.
-        let probed = (0..KEYS).step_by(30).map(|i| [key(i), b"-probed".to_vec()].concat());
-        let probes: Vec<_> = probed.map(|key| tokio::spawn(longest_pause(client.clone(), key, done.clone()))).collect();
-        let mut writers = Vec::new();
-        for part in 0..8 {
-            let client = client.clone();
-            writers.push(tokio::spawn(async move {
-                for round in 0..ROUNDS {
-                    for i in (0..KEYS).filter(|i| i % 8 == part) {
-                        client.put(key(i), value(i, round)).await.expect("a put");
-                        let found = client.get(key(i)).await.expect("a get");
-                        assert_eq!(found, Some(value(i, round)), "read your own write in round {round}");
+mod timed {
+    use super::*;
+
+    /// Overwrites keys while regions migrate between four cores. Each core allocates timestamps from its own batch, and a
+    /// migrated region must never get a timestamp older than its existing versions. Outages must stay short.
+    #[test]
+    fn api_v2_overwrites_stay_ordered_across_migrations() {
+        const ROUNDS: u32 = 8;
+        // Regions of 10 to 20 versions (38 bytes each, with the encoded key).
+        let config = "[coprocessor]\nregion-max-size = \"760B\"\nregion-split-size = \"380B\"\n\
+                      [raftstore]\nregion-split-check-diff = \"76B\"\n[storage]\napi-version = 2\n";
+        let (cluster, _dir) = start(4, "auto", config, &[]);
+        block_on(async {
+            let config =
+                with_shared_tls(Config::default().with_default_keyspace().with_timeout(Duration::from_secs(10)));
+            let client = RawClient::new_with_config(vec![cluster.pd.clone()], config).await.expect("a client");
+            let done = Arc::new(AtomicBool::new(false));
+            // About one key in every second region.
+            let probed = (0..KEYS).step_by(30).map(|i| [key(i), b"-probed".to_vec()].concat());
+            let probes: Vec<_> =
+                probed.map(|key| tokio::spawn(longest_pause(client.clone(), key, done.clone()))).collect();
+            let mut writers = Vec::new();
+            for part in 0..8 {
+                let client = client.clone();
+                writers.push(tokio::spawn(async move {
+                    for round in 0..ROUNDS {
+                        for i in (0..KEYS).filter(|i| i % 8 == part) {
+                            client.put(key(i), value(i, round)).await.expect("a put");
+                            let found = client.get(key(i)).await.expect("a get");
+                            assert_eq!(found, Some(value(i, round)), "read your own write in round {round}");
+                        }
                     }
-                }
-            }));
-        }
-        for writer in writers {
-            writer.await.expect("a writer");
-        }
-        done.store(true, Ordering::Relaxed);
-        let mut pause = Duration::ZERO;
-        for probe in probes {
-            pause = pause.max(probe.await.expect("a probe"));
-        }
-        let migrations = cluster.metric("basalt_shard_moves_in_total");
-        println!("{migrations} migrations, longest write outage {pause:?}");
-        assert!(migrations > 0 && pause < PAUSE_MAX, "{migrations} migrations, write outage of {pause:?}");
-        for i in 0..KEYS {
-            assert_eq!(client.get(key(i)).await.expect("a get"), Some(value(i, ROUNDS - 1)));
-        }
-        client.delete(key(3)).await.expect("a delete");
-        assert_eq!(client.get(key(3)).await.expect("a get"), None);
-        let keys = client.scan_keys(key(0)..key(20), 19).await.expect("a scan");
-        assert_eq!(keys.len(), 19, "a scan returns each live key once");
-    });
-    cluster.stop();
+                }));
+            }
+            for writer in writers {
+                writer.await.expect("a writer");
+            }
+            done.store(true, Ordering::Relaxed);
+            let mut pause = Duration::ZERO;
+            for probe in probes {
+                pause = pause.max(probe.await.expect("a probe"));
+            }
+            let migrations = cluster.metric("basalt_shard_moves_in_total");
+            println!("{migrations} migrations, longest write outage {pause:?}");
+            assert!(migrations > 0 && pause < PAUSE_MAX, "{migrations} migrations, write outage of {pause:?}");
+            for i in 0..KEYS {
+                assert_eq!(client.get(key(i)).await.expect("a get"), Some(value(i, ROUNDS - 1)));
+            }
+            client.delete(key(3)).await.expect("a delete");
+            assert_eq!(client.get(key(3)).await.expect("a get"), None);
+            let keys = client.scan_keys(key(0)..key(20), 19).await.expect("a scan");
+            assert_eq!(keys.len(), 19, "a scan returns each live key once");
+        });
+        cluster.stop();
+    }
 }

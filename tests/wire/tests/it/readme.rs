@@ -5,5 +5,6 @@ fn readme_example_matches_the_compiled_example() {
     let example = include_str!("../../examples/first_session.rs");
     let (_, program) = example.split_once("\n\n").expect("a blank line after the file header");
     let shown = format!("```rust\n{program}```\n");
-    assert!(include_str!("../../../../README.md").contains(&shown), "the README must contain this program:\n{shown}");
+    let readme = std::fs::read_to_string("../../README.md").expect("the README");
+    assert!(readme.contains(&shown), "the README must contain this program:\n{shown}");
 }

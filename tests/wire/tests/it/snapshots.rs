@@ -63,54 +63,6 @@ fn early_flushes_keep_the_log_for_followers() {
     });
 }
 
-#[test]
-fn snapshots_share_the_bandwidth_limit_and_do_not_block_writes() {
-    let mut cluster = Cluster::start(ClusterOptions { nodes: 1, config: CONFIG.into(), ..ClusterOptions::default() });
-    cluster.post("/pd/api/v1/config", &low_space_settings());
-    block_on(async {
-        let client = RawClient::new_with_config(vec![cluster.pd.clone()], with_shared_tls(Config::default())).await;
-        let client = client.expect("a client");
-        for number in 0..VALUES {
-            client.put(format!("large-{number:03}"), vec![7; VALUE_BYTES as usize]).await.expect("a put");
-        }
-        let stop = Arc::new(AtomicBool::new(false));
-        let steal = StealTime::now();
-        let writes = tokio::spawn(write(client, stop.clone()));
-        for number in 1..3 {
-            let data_dir = cluster.nodes[0].data_dir.with_file_name(format!("node-{number}"));
-            cluster.add(data_dir, "127.0.0.1:0");
-        }
-        // Samples the snapshot read counter, with the times before and after.
-        let sample = |cluster: &Cluster| {
-            let before = Instant::now();
-            let bytes = cluster.metric(0, READ_BYTES);
-            (before, bytes, Instant::now())
-        };
-        let mut samples = vec![sample(&cluster)];
-        let limit = Instant::now() + Duration::from_secs(120);
-        while !all_replicated(&cluster.get("/pd/api/v1/regions"), 3) {
-            assert!(Instant::now() < limit, "replication timed out; last sample: {:?}", samples.last());
-            samples.push(sample(&cluster));
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        stop.store(true, Ordering::Relaxed);
-        let longest = writes.await.expect("the writer");
-        samples.push(sample(&cluster));
-
-        let total = samples[samples.len() - 1].1;
-        assert!(total >= 2 * VALUES * VALUE_BYTES, "two snapshots read only {total} bytes");
-        for (i, (started, before, _)) in samples.iter().enumerate() {
-            for (_, after, ended) in &samples[i..] {
-                let time = *ended - *started;
-                let share = (time.as_secs_f64() * RATE as f64) as u64;
-                assert!(after - before <= share + BURST, "{} bytes in {time:?}", after - before);
-            }
-        }
-        println!("{total} bytes in {:?}, longest write {longest:?}", samples[samples.len() - 1].2 - samples[0].0);
-        assert!(longest < WRITE_MAX + steal.since(), "a write took {longest:?}");
-    });
-}
-
 /// The required `eraftpb` fields of a snapshot's first message.
 mod eraftpb {
     #[derive(Clone, PartialEq, prost::Message)]
@@ -334,4 +286,57 @@ fn unbatched_raft_message_reaches_its_peer() {
         store.bytes("/tikvpb.Tikv/Raft", &removal.encode_to_vec(), &[]).await.expect("the message is accepted");
     });
     wait_for("the peer to log its removal", is_removed);
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn snapshots_share_the_bandwidth_limit_and_do_not_block_writes() {
+        let mut cluster =
+            Cluster::start(ClusterOptions { nodes: 1, config: CONFIG.into(), ..ClusterOptions::default() });
+        cluster.post("/pd/api/v1/config", &low_space_settings());
+        block_on(async {
+            let client = RawClient::new_with_config(vec![cluster.pd.clone()], with_shared_tls(Config::default())).await;
+            let client = client.expect("a client");
+            for number in 0..VALUES {
+                client.put(format!("large-{number:03}"), vec![7; VALUE_BYTES as usize]).await.expect("a put");
+            }
+            let stop = Arc::new(AtomicBool::new(false));
+            let steal = StealTime::now();
+            let writes = tokio::spawn(write(client, stop.clone()));
+            for number in 1..3 {
+                let data_dir = cluster.nodes[0].data_dir.with_file_name(format!("node-{number}"));
+                cluster.add(data_dir, "127.0.0.1:0");
+            }
+            // Samples the snapshot read counter, with the times before and after.
+            let sample = |cluster: &Cluster| {
+                let before = Instant::now();
+                let bytes = cluster.metric(0, READ_BYTES);
+                (before, bytes, Instant::now())
+            };
+            let mut samples = vec![sample(&cluster)];
+            let limit = Instant::now() + Duration::from_secs(120);
+            while !all_replicated(&cluster.get("/pd/api/v1/regions"), 3) {
+                assert!(Instant::now() < limit, "replication timed out; last sample: {:?}", samples.last());
+                samples.push(sample(&cluster));
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+            stop.store(true, Ordering::Relaxed);
+            let longest = writes.await.expect("the writer");
+            samples.push(sample(&cluster));
+
+            let total = samples[samples.len() - 1].1;
+            assert!(total >= 2 * VALUES * VALUE_BYTES, "two snapshots read only {total} bytes");
+            for (i, (started, before, _)) in samples.iter().enumerate() {
+                for (_, after, ended) in &samples[i..] {
+                    let time = *ended - *started;
+                    let share = (time.as_secs_f64() * RATE as f64) as u64;
+                    assert!(after - before <= share + BURST, "{} bytes in {time:?}", after - before);
+                }
+            }
+            println!("{total} bytes in {:?}, longest write {longest:?}", samples[samples.len() - 1].2 - samples[0].0);
+            assert!(longest < WRITE_MAX + steal.since(), "a write took {longest:?}");
+        });
+    }
 }

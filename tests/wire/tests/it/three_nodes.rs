@@ -13,7 +13,7 @@ use basalt_wire::leader_kills::{CONFIG, kill_repeatedly};
 use basalt_wire::steal_time::StealTime;
 use base::Prng;
 use serde_json::{Value, json};
-use tikv_client::{Backoff, RawClient};
+use tikv_client::RawClient;
 
 /// State shared with the thread that adds random operators.
 #[derive(Default)]
@@ -91,9 +91,8 @@ fn raw_api_works_during_transfers_splits_and_merges() {
         let operator_thread = scope.spawn(|| add_random_operators(&cluster, &nemesis));
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             block_on(async {
-                // A merge blocks its source for a migration and several flushes. The client's default of 1.5 s for all
-                // retries would test the disk's speed, so it gets the 20 s of client-go.
-                let client = client(&cluster.pd).await.with_backoff(Backoff::no_jitter_backoff(2, 500, 47));
+                // A merge blocks its source for a migration and several flushes.
+                let client = client(&cluster.pd).await.with_backoff(crate::common::txn::REGION_BACKOFF);
                 exercise_api_with(client.clone(), KEYS, || nemesis.seen.load(Ordering::Relaxed)).await;
                 use_while_regions_merge(&client, &nemesis).await;
             });
@@ -114,19 +113,23 @@ fn raw_api_works_during_transfers_splits_and_merges() {
     cluster.check_consistency();
 }
 
-/// Returns the number of kills; `measure kills` does more. Over TLS, one is enough to test reconnection.
-fn kills() -> u32 {
-    if shared().is_some() { 1 } else { 4 }
-}
+mod timed {
+    use super::*;
 
-/// Maximum time until all keys are writable. The target is one second, tripled for busy machines.
-const OUTAGE_MAX: Duration = Duration::from_secs(3);
+    /// Returns the number of kills; `measure kills` does more. Over TLS, one is enough to test reconnection.
+    fn kills() -> u32 {
+        if shared().is_some() { 1 } else { 4 }
+    }
 
-#[test]
-fn killing_the_node_with_most_leaders_loses_no_write() {
-    let mut cluster = Cluster::replicated(3, 1, CONFIG);
-    let steal = StealTime::now();
-    let kills = block_on(kill_repeatedly(&mut cluster, kills()));
-    let longest = OUTAGE_MAX + steal.since();
-    assert!(kills.all.iter().all(|gap| *gap < longest), "{kills:?}");
+    /// Maximum time until all keys are writable. The target is one second, tripled for busy machines.
+    const OUTAGE_MAX: Duration = Duration::from_secs(3);
+
+    #[test]
+    fn killing_the_node_with_most_leaders_loses_no_write() {
+        let mut cluster = Cluster::replicated(3, 1, CONFIG);
+        let steal = StealTime::now();
+        let kills = block_on(kill_repeatedly(&mut cluster, kills()));
+        let longest = OUTAGE_MAX + steal.since();
+        assert!(kills.all.iter().all(|gap| *gap < longest), "{kills:?}");
+    }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::common::block_on;
 use basalt_wire::certificates::{Authority, Certificates};
 use basalt_wire::cluster::{Cluster, ClusterOptions, all_replicated, low_space_settings};
-use basalt_wire::http::{get, metric, post};
+use basalt_wire::http::{metric, post};
 use basalt_wire::process::{binary, wait_for};
 use tikv_client::{Config, KvPair, RawClient};
 
@@ -133,7 +133,7 @@ fn untrusted_clients_are_rejected_and_logged_on_every_port() {
         expect_rejection(case, reason, &|address| {
             let mut client = authority.dial(address, identity);
             let peer = client.sock.local_addr().expect("connected");
-            let sent = client.write_all(get("/metrics").as_bytes());
+            let sent = client.write_all(b"GET /metrics HTTP/1.1\r\nHost: basalt\r\nConnection: close\r\n\r\n");
             let mut response = Vec::new();
             let read = client.read_to_end(&mut response);
             assert!((sent.is_err() || read.is_err()) && response.is_empty(), "{case} must get no response");
@@ -185,7 +185,9 @@ fn replaced_certificates_are_reloaded_without_a_restart() {
     let cluster = Cluster::start(options);
     let server_certificate = |address: &str| {
         let mut client = authority.dial(address, Some(&first));
-        client.write_all(get("/").as_bytes()).expect("the client is accepted");
+        client
+            .write_all(b"GET / HTTP/1.1\r\nHost: basalt\r\nConnection: close\r\n\r\n")
+            .expect("the client is accepted");
         client.conn.peer_certificates().expect("a server certificate")[0].clone().into_owned()
     };
     let ports = [cluster.nodes[0].address.clone(), cluster.nodes[0].status.clone(), cluster.pd.clone()];

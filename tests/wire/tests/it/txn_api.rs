@@ -309,40 +309,6 @@ async fn waits(client: &TransactionClient) -> Result<()> {
 }
 
 #[test]
-fn deadlock_is_reported_to_one_transaction() {
-    with_client(4, "", async |client, _| {
-        put(client, &[("a", "0"), ("b", "0")]).await?;
-        let mut one = client.begin_with_options(pessimistic()).await?;
-        let mut two = client.begin_with_options(pessimistic()).await?;
-        one.lock_keys([to_key("a")]).await?;
-        two.lock_keys([to_key("b")]).await?;
-        let started = Instant::now();
-        let first = async {
-            let locked = one.lock_keys([to_key("b")]).await;
-            if locked.is_err() {
-                one.rollback().await.expect("a rollback");
-            }
-            locked
-        };
-        let second = async {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            let locked = two.lock_keys([to_key("a")]).await;
-            if locked.is_err() {
-                two.rollback().await.expect("a rollback");
-            }
-            locked
-        };
-        let (first, second) = tokio::join!(first, second);
-        // The other transaction gets its lock or a write conflict.
-        let refused = [first, second].into_iter().filter_map(|locked| locked.err().map(|error| format!("{error:?}")));
-        let deadlocks = refused.filter(|error| error.contains("deadlock: Some"));
-        assert_eq!(deadlocks.count(), 1, "exactly one transaction must get the deadlock error");
-        assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
-        Ok(())
-    });
-}
-
-#[test]
 fn pessimistic_counter_loses_no_increment() {
     with_client(2, "", async |client, cluster| {
         counts(client).await?;
@@ -723,4 +689,43 @@ async fn large_transactions(client: &TransactionClient, keys: u32) -> Result<()>
         assert_eq!(found.filter(|pair| pair.1 == wanted).count(), keys as usize);
     }
     Ok(())
+}
+
+mod timed {
+    use super::*;
+
+    #[test]
+    fn deadlock_is_reported_to_one_transaction() {
+        with_client(4, "", async |client, _| {
+            put(client, &[("a", "0"), ("b", "0")]).await?;
+            let mut one = client.begin_with_options(pessimistic()).await?;
+            let mut two = client.begin_with_options(pessimistic()).await?;
+            one.lock_keys([to_key("a")]).await?;
+            two.lock_keys([to_key("b")]).await?;
+            let started = Instant::now();
+            let first = async {
+                let locked = one.lock_keys([to_key("b")]).await;
+                if locked.is_err() {
+                    one.rollback().await.expect("a rollback");
+                }
+                locked
+            };
+            let second = async {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                let locked = two.lock_keys([to_key("a")]).await;
+                if locked.is_err() {
+                    two.rollback().await.expect("a rollback");
+                }
+                locked
+            };
+            let (first, second) = tokio::join!(first, second);
+            // The other transaction gets its lock or a write conflict.
+            let refused =
+                [first, second].into_iter().filter_map(|locked| locked.err().map(|error| format!("{error:?}")));
+            let deadlocks = refused.filter(|error| error.contains("deadlock: Some"));
+            assert_eq!(deadlocks.count(), 1, "exactly one transaction must get the deadlock error");
+            assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
+            Ok(())
+        });
+    }
 }

@@ -176,6 +176,11 @@ fn zones(seed: u64, fault: Option<Fault>) -> Checked {
     world.stores.get_mut(&5).expect("a store").state = StoreState::Offline;
     world.run_until_quiet(2 * HOUR)?;
     zones_differ(&world)?;
+    // Only two zones remain, so the replicas stay on the offline store.
+    world.stores.get_mut(&6).expect("a store").state = StoreState::Offline;
+    world.run_until_quiet(2 * HOUR)?;
+    replicas_are(&world, 3)?;
+    zones_differ(&world)?;
     operators_are_at_most(&world, 12 * REGIONS)
 }
 

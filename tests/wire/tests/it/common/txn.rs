@@ -7,7 +7,9 @@ use std::time::Duration;
 use basalt_wire::certificates::with_shared_tls;
 use base::Prng;
 use tikv_client::transaction::ResolveLocksOptions;
-use tikv_client::{CheckLevel, Config, Key, KvPair, RetryOptions, Transaction, TransactionClient, TransactionOptions};
+use tikv_client::{
+    Backoff, CheckLevel, Config, Key, KvPair, RetryOptions, Transaction, TransactionClient, TransactionOptions,
+};
 use tokio::task::JoinHandle;
 
 /// Number of accounts.
@@ -22,14 +24,19 @@ pub(crate) async fn client(pd: &str) -> TransactionClient {
     TransactionClient::new_with_config(vec![pd.to_string()], config).await.expect("a client")
 }
 
+/// Retries region errors for 20 s, as client-go does. The default of 1.5 s would test the machine's speed.
+pub(crate) const REGION_BACKOFF: Backoff = Backoff::no_jitter_backoff(2, 500, 47);
+
 /// Optimistic 2PC, without the drop check.
 pub(crate) fn optimistic() -> TransactionOptions {
-    TransactionOptions::new_optimistic().drop_check(CheckLevel::None)
+    let retries = RetryOptions { region_backoff: REGION_BACKOFF, ..RetryOptions::default_optimistic() };
+    TransactionOptions::new_optimistic().retry_options(retries).drop_check(CheckLevel::None)
 }
 
 /// Pessimistic, without the drop check.
 pub(crate) fn pessimistic() -> TransactionOptions {
-    TransactionOptions::new_pessimistic().drop_check(CheckLevel::None)
+    let retries = RetryOptions { region_backoff: REGION_BACKOFF, ..RetryOptions::default_pessimistic() };
+    TransactionOptions::new_pessimistic().retry_options(retries).drop_check(CheckLevel::None)
 }
 
 /// Selects a commit protocol by number.

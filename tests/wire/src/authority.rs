@@ -9,22 +9,11 @@ use rustls::{ClientConnection, DEFAULT_VERSIONS, StreamOwned};
 use serde_json::Value;
 use test_certificates::{CertificateSpec, Identity};
 
-use super::Certificates;
+use crate::certificates::Certificates;
 use crate::http;
 
 /// A certificate authority.
 pub struct Authority(test_certificates::Authority);
-
-/// Wraps `socket` in a TLS client that trusts `ca` (PEM) and presents `identity`, if any.
-pub(super) fn tls_stream(
-    ca: &str,
-    identity: Option<&Identity>,
-    socket: TcpStream,
-) -> StreamOwned<ClientConnection, TcpStream> {
-    let config = test_certificates::client(ca, identity, DEFAULT_VERSIONS);
-    let name = ServerName::try_from("127.0.0.1").expect("a name");
-    StreamOwned::new(ClientConnection::new(config, name).expect("settings"), socket)
-}
 
 impl Authority {
     /// Creates a CA with a new key.
@@ -68,17 +57,19 @@ impl Authority {
     pub fn dial(&self, address: &str, identity: Option<&Identity>) -> StreamOwned<ClientConnection, TcpStream> {
         let socket = TcpStream::connect(address).expect("the port accepts");
         socket.set_read_timeout(Some(Duration::from_secs(30))).expect("a socket");
-        tls_stream(&self.0.pem, identity, socket)
+        let config = test_certificates::client(&self.0.pem, identity, DEFAULT_VERSIONS);
+        let name = ServerName::try_from("127.0.0.1").expect("a name");
+        StreamOwned::new(ClientConnection::new(config, name).expect("settings"), socket)
     }
 
     /// Sends one HTTP/1.1 request and returns the response body.
     ///
     /// # Errors
-    /// Returns the I/O error, or the response head if the status is not 200.
-    pub fn send(&self, address: &str, identity: &Identity, request: &str) -> Result<String, String> {
+    /// Returns the I/O error, or the status if it is not 200.
+    pub fn send(&self, address: &str, identity: &Identity, request: &http::Request) -> Result<String, String> {
         let response =
-            http::exchange(self.dial(address, Some(identity)), request).map_err(|error| error.to_string())?;
-        if response.is_ok() { Ok(response.body) } else { Err(response.head) }
+            http::exchange(address, Some((&self.0.pem, identity)), request).map_err(|error| error.to_string())?;
+        if response.is_ok() { Ok(response.body) } else { Err(response.status.to_string()) }
     }
 
     /// Sends a GET and returns the response body.

@@ -1,27 +1,27 @@
 //! A frame-level HTTP/2 client, for sending input that a real client would not.
-#![allow(dead_code, reason = "the wire tests include this file too, and use a part of it")]
+#![allow(missing_docs, reason = "the names are those of RFC 9113")]
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-pub(crate) const DATA: u8 = 0;
-pub(crate) const HEADERS: u8 = 1;
-pub(crate) const RST_STREAM: u8 = 3;
-pub(crate) const SETTINGS: u8 = 4;
-pub(crate) const PING: u8 = 6;
-pub(crate) const GOAWAY: u8 = 7;
-pub(crate) const WINDOW_UPDATE: u8 = 8;
-pub(crate) const CONTINUATION: u8 = 9;
-pub(crate) const END_STREAM: u8 = 1;
-pub(crate) const ACK: u8 = 1;
-pub(crate) const END_HEADERS: u8 = 4;
+pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub const DATA: u8 = 0;
+pub const HEADERS: u8 = 1;
+pub const RST_STREAM: u8 = 3;
+pub const SETTINGS: u8 = 4;
+pub const PING: u8 = 6;
+pub const GOAWAY: u8 = 7;
+pub const WINDOW_UPDATE: u8 = 8;
+pub const CONTINUATION: u8 = 9;
+pub const END_STREAM: u8 = 1;
+pub const ACK: u8 = 1;
+pub const END_HEADERS: u8 = 4;
 
-pub(crate) struct Raw(pub TcpStream);
+pub struct Raw(pub TcpStream);
 
 #[derive(Debug)]
-pub(crate) struct Frame {
+pub struct Frame {
     pub kind: u8,
     pub flags: u8,
     pub stream: u32,
@@ -30,12 +30,12 @@ pub(crate) struct Frame {
 
 /// Why a read returned no frame.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub enum End {
     Closed,
     TimedOut,
 }
 
-pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut out = (payload.len() as u32).to_be_bytes()[1..].to_vec();
     out.extend_from_slice(&[kind, flags]);
     out.extend_from_slice(&stream.to_be_bytes());
@@ -44,7 +44,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
 }
 
 /// Encodes a header as an HPACK literal without indexing.
-pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
+pub fn header(name: &str, value: &str) -> Vec<u8> {
     let mut out = vec![0];
     for text in [name, value] {
         if text.len() < 127 {
@@ -64,7 +64,7 @@ pub(crate) fn header(name: &str, value: &str) -> Vec<u8> {
 }
 
 /// Returns the header block of a gRPC call.
-pub(crate) fn call(path: &str) -> Vec<u8> {
+pub fn call(path: &str) -> Vec<u8> {
     let pairs = [
         (":method", "POST"),
         (":scheme", "http"),
@@ -77,7 +77,7 @@ pub(crate) fn call(path: &str) -> Vec<u8> {
 }
 
 /// Frames a gRPC message.
-pub(crate) fn message(body: &[u8]) -> Vec<u8> {
+pub fn message(body: &[u8]) -> Vec<u8> {
     let mut out = vec![0];
     out.extend_from_slice(&(body.len() as u32).to_be_bytes());
     out.extend_from_slice(body);
@@ -85,7 +85,7 @@ pub(crate) fn message(body: &[u8]) -> Vec<u8> {
 }
 
 impl Raw {
-    pub(crate) fn connect(address: SocketAddr) -> Raw {
+    pub fn connect(address: SocketAddr) -> Raw {
         let stream = TcpStream::connect(address).expect("the server accepts");
         stream.set_nodelay(true).expect("a socket");
         stream.set_write_timeout(Some(Duration::from_secs(5))).expect("a socket");
@@ -93,7 +93,7 @@ impl Raw {
     }
 
     /// Connects, and sends the preface and `settings` as (identifier, value) pairs.
-    pub(crate) fn handshake(address: SocketAddr, settings: &[(u16, u32)]) -> Raw {
+    pub fn handshake(address: SocketAddr, settings: &[(u16, u32)]) -> Raw {
         let mut raw = Raw::connect(address);
         let mut payload = Vec::new();
         for (number, value) in settings {
@@ -107,12 +107,12 @@ impl Raw {
     }
 
     /// Writes `bytes`. Returns `false` if the write failed, as it does after the server has closed the connection.
-    pub(crate) fn send(&mut self, bytes: &[u8]) -> bool {
+    pub fn send(&mut self, bytes: &[u8]) -> bool {
         self.0.write_all(bytes).is_ok()
     }
 
     /// Reads the next frame. Fails at EOF, or after `timeout` without data.
-    pub(crate) fn frame(&mut self, timeout: Duration) -> Result<Frame, End> {
+    pub fn frame(&mut self, timeout: Duration) -> Result<Frame, End> {
         self.0.set_read_timeout(Some(timeout)).expect("a socket");
         let mut head = [0; 9];
         self.fill(&mut head)?;
@@ -123,7 +123,7 @@ impl Raw {
     }
 
     /// Reads frames until EOF or `timeout` without data. Returns them with the reason for stopping.
-    pub(crate) fn read_to_close(&mut self, timeout: Duration) -> (Vec<Frame>, End) {
+    pub fn read_to_close(&mut self, timeout: Duration) -> (Vec<Frame>, End) {
         let mut frames = Vec::new();
         loop {
             match self.frame(timeout) {
@@ -142,7 +142,7 @@ impl Raw {
 }
 
 /// Returns the error code of the first GOAWAY.
-pub(crate) fn go_away(frames: &[Frame]) -> Option<u32> {
+pub fn go_away(frames: &[Frame]) -> Option<u32> {
     let frame = frames.iter().find(|frame| frame.kind == GOAWAY)?;
     let code = frame.payload.get(4..8)?;
     Some(u32::from_be_bytes(code.try_into().expect("four bytes")))
