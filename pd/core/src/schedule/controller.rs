@@ -82,6 +82,8 @@ pub struct Controller {
     colocating: BTreeMap<u64, Instant>,
     /// The pool of allocated ids for new peers.
     ids: VecDeque<u64>,
+    /// The highest id that was added to the pool or allocated elsewhere.
+    last_id: u64,
     wants_ids: bool,
     /// The region id at which the next tick continues to check operators.
     check_cursor: u64,
@@ -211,9 +213,11 @@ impl Controller {
         if self.wants_ids { ID_BATCH } else { 0 }
     }
 
-    /// Adds newly allocated ids to the pool.
+    /// Adds newly allocated ids to the pool. They arrive after their commit, so a later allocation may have overtaken
+    /// them. They are then dropped, because the ids of a region's new peers must ascend.
     pub fn add_ids(&mut self, ids: impl IntoIterator<Item = u64>) {
-        self.ids.extend(ids);
+        self.ids.extend(ids.into_iter().filter(|id| *id > self.last_id));
+        self.last_id = self.last_id.max(self.ids.back().copied().unwrap_or(0));
         self.wants_ids = false;
     }
 
@@ -221,6 +225,7 @@ impl Controller {
     /// of the same region with a lower id.
     pub fn discard_ids_up_to(&mut self, last: u64) {
         self.ids.retain(|id| *id > last);
+        self.last_id = self.last_id.max(last);
     }
 
     /// Advances a region's operator after a heartbeat. Returns the command for the current step if one is due.
@@ -407,6 +412,16 @@ mod tests {
 
     fn last_status(env: &TestCluster) -> OperatorStatus {
         env.controller.records().next_back().expect("a record").status
+    }
+
+    #[test]
+    fn ids_that_a_later_allocation_has_overtaken_are_not_used() {
+        let mut controller = Controller::default();
+        controller.discard_ids_up_to(20);
+        for batch in [10..13, 40..42, 30..33] {
+            controller.add_ids(batch);
+        }
+        assert_eq!(controller.ids, [40, 41]);
     }
 
     #[test]
