@@ -21,17 +21,23 @@ FAULTS_FLAGS ?=
 TIDB_PORT ?= 4000
 TIDB_FLAGS ?=
 
-.PHONY: run build deps test test-one python interop ycsb soak bitflips faults check audit sim bench measure clean distclean
+### Build and run
+.PHONY: run tidb build baseline deps dist clean distclean help
 
-## Build, start a cluster on this machine, and print its addresses.
+## Build, start a cluster on this machine, and print its addresses. Takes NODES, CORES, PD_PORT and DATA_DIR.
 run: build
 	exec $(TARGET)/release/basalt dev --nodes $(NODES) --cores $(CORES) --pd-port $(PD_PORT) --data-dir $(DATA_DIR)
 
+## Start a cluster with stock TiDB on this machine, and print the `mysql` command. The first run builds TiDB. Needs Go.
+## TIDB_FLAGS go to every target that runs TiDB: `TIDB_FLAGS=--help` lists them.
+tidb:
+	exec scripts/tidb.sh start --nodes $(NODES) --port $(TIDB_PORT) --data-dir $(DATA_DIR)/tidb $(TIDB_FLAGS)
+
+## Build target/release/basalt.
 build:
 	$(BUILD) --package basalt --bin basalt
 
 ## Build the last release into the cache, unless it is there, and print its path for BASELINE=. COMMIT names another.
-.PHONY: baseline
 baseline:
 	@scripts/baseline.sh $(COMMIT)
 
@@ -39,13 +45,38 @@ baseline:
 deps:
 	@. scripts/env.sh
 
-## Everything that CI checks, apart from `monitoring-test`, `console-test`, `interop` and `tidb-test`.
+## A tarball and a Debian package of the last commit, in target/dist. The first run compiles RocksDB.
+## The binary is built twice, for profile-guided optimization, unless BASALT_PGO=off.
+dist:
+	scripts/dist.sh
+
+## Remove cargo's output, including the build directory that checkouts share. Downloaded tools stay.
+clean:
+	CARGO_BUILD_BUILD_DIR="$${CARGO_BUILD_BUILD_DIR:-$(CACHE)/build}" cargo clean
+
+## Also remove the rest of the cache: the prebuilt RocksDB, linters, Python environments and Go programs.
+distclean: clean
+	rm -rf "$(CACHE)"
+
+## List the targets.
+help:
+	@awk '/^### / { print "\n" substr($$0, 5) } /^## / { text[n++] = substr($$0, 4) } \
+		/^[a-z-]+:/ { sub(/:.*/, ""); for (i = 0; i < n; i++) printf "  %-16s %s\n", i ? "" : $$0, text[i]; n = 0 }' Makefile
+
+### Tests that CI runs
+.PHONY: test test-one check python interop tidb-test monitoring-test console-test
+
+## Everything that CI runs: the Rust tests, and the other targets of this group.
 test:
 	scripts/test.sh
 
 ## One crate's tests: `make test-one CRATE=shard FILTER=crash`. SUITE=lib or SUITE=it builds only one test program.
 test-one:
 	scripts/test-one.sh '$(CRATE)' '$(SUITE)' $(FILTER)
+
+## Formatting, layering, features, lints, licences, documentation.
+check:
+	scripts/check.sh
 
 ## The Python client tests (tests/python). Skipped without Python.
 python: build
@@ -55,10 +86,27 @@ python: build
 interop:
 	scripts/interop.sh
 
-## go-ycsb, workload A, raw and transactional, on three nodes. RECORDS, OPERATIONS and THREADS size it. Needs Go.
-## With BASELINE=old/basalt, compares two builds in workloads C, A and E. CASES and BENCH_FLAGS go to `basalt perf headline`.
-ycsb:
-	scripts/ycsb.sh $(BENCH_FLAGS)
+## The TiDB tests that CI runs: the differential test, the feature checks and a few integration files. Skipped without Go.
+tidb-test:
+	scripts/tidb.sh test $(TIDB_FLAGS)
+
+## A real Prometheus scrapes a TLS cluster, and checks the alert rules and the dashboard.
+## Needs curl, OpenSSL 3, and apt or Prometheus on the path.
+monitoring-test: build
+	scripts/monitoring.sh
+
+## The web console in headless Chromium. Saves screenshots in target/console. Needs apt, or Chromium on the path.
+console-test: build
+	scripts/console.sh
+
+### Longer tests
+.PHONY: sim soak bitflips faults fuzz tidb-suite tidb-workloads backup-test dist-test audit
+
+## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
+## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
+sim:
+	$(BUILD) --package basalt-tests --bin sim
+	$(TARGET)/release/sim $(SIM_FLAGS) $(if $(SEED),--seed $(SEED),$(if $(N),--count $(N)) $(if $(MINUTES),--minutes $(MINUTES)))
 
 ## client-go on three nodes with restarts and kills, checked against a model. MINUTES (30), SEED, SOAK_FLAGS (-h). Needs Go.
 soak:
@@ -73,16 +121,9 @@ bitflips:
 faults:
 	scripts/faults.sh $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(FAULTS_FLAGS)
 
-.PHONY: tidb tidb-test tidb-suite tidb-workloads tidb-bench tidb-sysbench backup-test
-
-## Start a cluster with stock TiDB on this machine, and print the `mysql` command. The first run builds TiDB. Needs Go.
-## TIDB_FLAGS go to this and the next six targets: `TIDB_FLAGS=--help` lists them.
-tidb:
-	exec scripts/tidb.sh start --nodes $(NODES) --port $(TIDB_PORT) --data-dir $(DATA_DIR)/tidb $(TIDB_FLAGS)
-
-## The TiDB tests that CI runs: the differential test, the feature checks and a few integration files. Skipped without Go.
-tidb-test:
-	scripts/tidb.sh test $(TIDB_FLAGS)
+## Fuzz the decoders with cargo-fuzz, for MINUTES (10) each. DECODER names one of fuzz/fuzz_targets to run alone.
+fuzz:
+	scripts/fuzz.sh $(or $(MINUTES),10) $(DECODER)
 
 ## TiDB's own integration tests. They take over an hour: `TIDB_FLAGS="--part 1/4 --clusters 2"` runs a quarter. Needs Go.
 tidb-suite:
@@ -92,56 +133,20 @@ tidb-suite:
 tidb-workloads:
 	scripts/tidb.sh workloads $(TIDB_FLAGS)
 
-## Pushdown speed against the same TiDB on its built-in store. Needs Go.
-tidb-bench:
-	scripts/tidb.sh bench $(TIDB_FLAGS)
-
-## sysbench's speed through TiDB, in turn with BASELINE=old/basalt if it is given. Needs Go and sysbench.
-tidb-sysbench:
-	scripts/tidb.sh sysbench $(if $(BASELINE),--baseline $(BASELINE)) $(TIDB_FLAGS)
-
 ## Backup and restore with br and with Basalt's commands, in a directory and in S3, under faults. Needs Go, and conda for S3.
 backup-test:
 	scripts/tidb.sh backup $(TIDB_FLAGS)
-
-## A real Prometheus scrapes a TLS cluster, and checks the alert rules and the dashboard. Needs apt, or Prometheus on the path.
-.PHONY: monitoring-test
-monitoring-test: build
-	scripts/monitoring.sh
-
-## The web console in headless Chromium. Saves screenshots in target/console. Needs apt, or Chromium on the path.
-.PHONY: console-test
-console-test: build
-	scripts/console.sh
-
-## A tarball and a Debian package of the last commit, in target/dist. The first run compiles RocksDB.
-## The binary is built twice, for profile-guided optimization, unless BASALT_PGO=off.
-.PHONY: dist dist-test
-dist:
-	scripts/dist.sh
 
 ## Run a cluster from each product of `make dist`, with the checkout and the build directories hidden. Needs root.
 dist-test:
 	scripts/dist-test.sh
 
-## Formatting, layering, features, lints, licences, documentation.
-check:
-	scripts/check.sh
-
 ## Security advisories and yanked crates. Needs the internet.
 audit:
 	scripts/deny.sh advisories
 
-## Fuzz the decoders with cargo-fuzz, for MINUTES (10) each. DECODER names one of fuzz/fuzz_targets to run alone.
-.PHONY: fuzz
-fuzz:
-	scripts/fuzz.sh $(or $(MINUTES),10) $(DECODER)
-
-## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
-## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
-sim:
-	$(BUILD) --package basalt-tests --bin sim
-	$(TARGET)/release/sim $(SIM_FLAGS) $(if $(SEED),--seed $(SEED),$(if $(N),--count $(N)) $(if $(MINUTES),--minutes $(MINUTES)))
+### Benchmarks
+.PHONY: bench headline measure ycsb tidb-bench tidb-sysbench backup-bench scan-bench pd-scale
 
 ## Benchmark Basalt against this machine's hardware limits, and against etcd and Redis if they are installed.
 ## BENCH_FLAGS go to `basalt perf bench`: `--steady 3600` runs an hour of steady load.
@@ -149,27 +154,9 @@ bench: build
 	$(TARGET)/release/basalt perf bench --json $(TARGET)/bench.json --html $(TARGET)/bench.html $(BENCH_FLAGS)
 
 ## The headline cases at real data sizes, in turn with BASELINE=old/basalt if it is given. Takes BENCH_FLAGS. Needs Redis.
-.PHONY: headline
 headline: build
 	$(TARGET)/release/basalt perf headline --json $(TARGET)/headline.json \
 		$(if $(BASELINE),--baseline $(BASELINE) --svg $(TARGET)/headline.svg) $(BENCH_FLAGS)
-
-## Backup and restore against a bare RocksDB scan and batch puts. SIZES (0.5,5) lists the data sizes in GB. Takes BENCH_FLAGS.
-.PHONY: backup-bench
-backup-bench: build
-	$(TARGET)/release/basalt perf backup --json $(TARGET)/backup-bench.json $(if $(SIZES),--sizes $(SIZES)) $(BENCH_FLAGS)
-
-## The coprocessor's CPU cost per row, against a bare RocksDB iteration. NUMBER (3000000) counts rows.
-.PHONY: scan-bench
-scan-bench:
-	$(BUILD) --package coprocessor --example scan
-	$(TARGET)/release/examples/scan $(NUMBER)
-
-## PD's scheduler on 200 simulated stores: convergence, CPU per heartbeat and memory. NUMBER (1000000) counts regions.
-.PHONY: pd-scale
-pd-scale:
-	$(BUILD) --package pd-core --example scale
-	$(TARGET)/release/examples/scale $(NUMBER)
 
 ## Measure failover and scaling on real processes. WHAT is kills, restarts, disk, balance, scale, moves (region migration
 ## between cores) or replica-moves (the same with three replicas). NUMBER counts kills, rounds, regions or MiB.
@@ -180,10 +167,29 @@ measure:
 	$(BUILD) --package basalt --package basalt-wire --bin basalt --example measure
 	$(TARGET)/release/examples/measure $(WHAT) $(or $(NUMBER),$(BASELINE))
 
-## Remove cargo's output, including the build directory that checkouts share. Downloaded tools stay.
-clean:
-	CARGO_BUILD_BUILD_DIR="$${CARGO_BUILD_BUILD_DIR:-$(CACHE)/build}" cargo clean
+## go-ycsb, workload A, raw and transactional, on three nodes. RECORDS, OPERATIONS and THREADS size it. Needs Go.
+## With BASELINE=old/basalt, compares two builds in workloads C, A and E. CASES and BENCH_FLAGS go to `basalt perf headline`.
+ycsb:
+	scripts/ycsb.sh $(BENCH_FLAGS)
 
-## Also remove the rest of the cache: the prebuilt RocksDB, linters, Python environments and Go programs.
-distclean: clean
-	rm -rf "$(CACHE)"
+## Pushdown speed against the same TiDB on its built-in store. Needs Go.
+tidb-bench:
+	scripts/tidb.sh bench $(TIDB_FLAGS)
+
+## sysbench's speed through TiDB, in turn with BASELINE=old/basalt if it is given. Needs Go and sysbench.
+tidb-sysbench:
+	scripts/tidb.sh sysbench $(if $(BASELINE),--baseline $(BASELINE)) $(TIDB_FLAGS)
+
+## Backup and restore against a bare RocksDB scan and batch puts. SIZES (0.5,5) lists the data sizes in GB. Takes BENCH_FLAGS.
+backup-bench: build
+	$(TARGET)/release/basalt perf backup --json $(TARGET)/backup-bench.json $(if $(SIZES),--sizes $(SIZES)) $(BENCH_FLAGS)
+
+## The coprocessor's CPU cost per row, against a bare RocksDB iteration. NUMBER (3000000) counts rows.
+scan-bench:
+	$(BUILD) --package coprocessor --example scan
+	$(TARGET)/release/examples/scan $(NUMBER)
+
+## PD's scheduler on 200 simulated stores: convergence, CPU per heartbeat and memory. NUMBER (1000000) counts regions.
+pd-scale:
+	$(BUILD) --package pd-core --example scale
+	$(TARGET)/release/examples/scale $(NUMBER)
