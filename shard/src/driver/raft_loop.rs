@@ -36,8 +36,8 @@ use crate::migration::freeze::{FrozenPeers, unfreeze};
 use crate::migration::precopy::step_precopy;
 use crate::raft::{
     AfterFlush, Flusher, LogWriter, activate_peer, collect_effects, final_flush, notify_persisted, resign_leaders,
-    send_persisted_messages, start_fetches, step_fetched, step_propose, step_raft, step_reclaim, step_transfer,
-    step_wake, tick_awake, tick_peer,
+    send_persisted_messages, start_fetches, step_down_source, step_fetched, step_propose, step_raft, step_reclaim,
+    step_transfer, step_wake, tick_awake, tick_peer,
 };
 use crate::read::read_index::step_read;
 use crate::snapshot::install::{finish_ingest, ingest_done, ingest_flushed, step_ingest};
@@ -229,6 +229,7 @@ impl RaftLoop {
             PeerInput::Fetched { region, low, entries } => step_fetched(shard, region, low, entries, ready),
             PeerInput::SnapshotSent { region, to } => step_snapshot_sent(shard, region, to),
             PeerInput::TransferLeader { region, to } => step_transfer(shard, region, to, ready),
+            PeerInput::StepDown(region) => step_down_source(shard, region, ready),
             PeerInput::Unreachable { region, peer } => {
                 if let Some(local) = shard.peers.borrow_mut().get_mut(&region) {
                     local.raft.handle(RaftInput::Unreachable { peer });

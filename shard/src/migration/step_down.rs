@@ -7,12 +7,15 @@ use base::{PeerId, RegionId};
 
 use crate::peer::PeerState;
 use crate::raft::transfer_leader;
-use crate::state::{MigrationInput, Shard, keep_awake};
+use crate::state::{MigrationInput, PeerInput, Shard, keep_awake};
 use crate::types::{MigrationError, RegionError};
 
 /// Timeout for the leader transfer and the permit together, to which [`STEP_DOWN_ROUND_TRIPS`] are added.
 const STEP_DOWN_LIMIT: Duration = Duration::from_secs(3);
 const STEP_DOWN_ROUND_TRIPS: u32 = 10;
+
+/// The part of the limit in which a merge source tries to transfer its leadership.
+const SOURCE_TRANSFER_LIMIT: Duration = Duration::from_secs(2);
 
 /// Pause between two attempts.
 const STEP_DOWN_PAUSE: Duration = Duration::from_millis(20);
@@ -43,7 +46,8 @@ pub(crate) async fn step_down(
         let (step, round_trip) = {
             let peer = &*source.peers.find(region)?;
             let is_merge_source = force || peer.meta.merge.is_some();
-            (next_step(role_of(peer, is_merge_source), was_leader, is_merge_source), peer.replication.round_trip)
+            let role = role_of(peer, is_merge_source);
+            (next_step(role, was_leader, is_merge_source, executor::now().since(started)), peer.replication.round_trip)
         };
         match step {
             Step::Proceed => return Ok(was_leader),
@@ -64,6 +68,7 @@ pub(crate) async fn step_down(
                 // The peer is the leader again, or there is none. The next iteration handles both.
                 Err(_) => {}
             },
+            Step::BecomeFollower => source.inbox.push(PeerInput::StepDown(region)),
             Step::Wait => {}
             Step::Abort => return Err(RegionError::NotLeader { region, leader: None }.into()),
         }
@@ -122,15 +127,18 @@ fn role_of(peer: &PeerState, is_merge_source: bool) -> Role {
 enum Step {
     Proceed,
     TransferLeader(PeerId),
+    BecomeFollower,
     RequestPermit,
     Wait,
     Abort,
 }
 
-fn next_step(role: Role, was_leader: bool, is_merge_source: bool) -> Step {
+fn next_step(role: Role, was_leader: bool, is_merge_source: bool, waited: Duration) -> Step {
     match role {
         Role::SoleVoter => Step::Proceed,
         Role::Undecided => Step::Wait,
+        // The peers that have not merged yet may all refuse to lead, and still keep this leader's quorum alive.
+        Role::Leader(_) if is_merge_source && waited > SOURCE_TRANSFER_LIMIT => Step::BecomeFollower,
         Role::Leader(transferee) => transferee.map_or(Step::Wait, Step::TransferLeader),
         // A merge source accepts no writes, so it delays none. It must not wait for a leader either: if the other peers
         // have already merged, none is ever elected.
@@ -148,12 +156,15 @@ mod tests {
 
     #[test]
     fn migration_preserves_leader_and_quorum() {
-        assert_eq!(next_step(Role::Leader(Some(PeerId(7))), false, false), Step::TransferLeader(PeerId(7)));
-        assert_eq!(next_step(Role::Leader(None), false, false), Step::Wait);
-        assert_eq!(next_step(Role::Leaderless, true, false), Step::Wait, "waits for the transferee");
-        assert_eq!(next_step(Role::Follower, true, false), Step::RequestPermit);
-        assert_eq!(next_step(Role::Leaderless, false, false), Step::Abort);
-        assert_eq!(next_step(Role::SoleVoter, false, false), Step::Proceed);
+        assert_eq!(
+            next_step(Role::Leader(Some(PeerId(7))), false, false, Duration::ZERO),
+            Step::TransferLeader(PeerId(7))
+        );
+        assert_eq!(next_step(Role::Leader(None), false, false, Duration::ZERO), Step::Wait);
+        assert_eq!(next_step(Role::Leaderless, true, false, Duration::ZERO), Step::Wait, "waits for the transferee");
+        assert_eq!(next_step(Role::Follower, true, false, Duration::ZERO), Step::RequestPermit);
+        assert_eq!(next_step(Role::Leaderless, false, false, Duration::ZERO), Step::Abort);
+        assert_eq!(next_step(Role::SoleVoter, false, false, Duration::ZERO), Step::Proceed);
     }
 
     /// The merge target serves nothing while it waits for its source, so the source must migrate without delay.
@@ -161,9 +172,25 @@ mod tests {
     fn merge_source_needs_no_leader_or_permit() {
         for role in [Role::Follower, Role::Leaderless] {
             for was_leader in [true, false] {
-                assert_eq!(next_step(role, was_leader, true), Step::Proceed, "{role:?}, was leader: {was_leader}");
+                assert_eq!(
+                    next_step(role, was_leader, true, Duration::ZERO),
+                    Step::Proceed,
+                    "{role:?}, was leader: {was_leader}"
+                );
             }
         }
-        assert_eq!(next_step(Role::Leader(Some(PeerId(7))), false, true), Step::TransferLeader(PeerId(7)));
+        assert_eq!(
+            next_step(Role::Leader(Some(PeerId(7))), false, true, Duration::ZERO),
+            Step::TransferLeader(PeerId(7))
+        );
+    }
+
+    #[test]
+    fn only_a_merge_source_gives_up_a_leadership_that_no_peer_takes() {
+        let waited = STEP_DOWN_LIMIT - 10 * STEP_DOWN_PAUSE;
+        for role in [Role::Leader(Some(PeerId(7))), Role::Leader(None)] {
+            assert_eq!(next_step(role, true, true, waited), Step::BecomeFollower);
+            assert_ne!(next_step(role, true, false, waited), Step::BecomeFollower);
+        }
     }
 }

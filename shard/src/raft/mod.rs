@@ -21,4 +21,4 @@ pub(crate) use hibernation::{queue_recovered, step_wake, tick_awake};
 pub(crate) use log_stall::{observe_stalled, resign_leaders};
 pub(crate) use log_writer::LogWriter;
 pub(crate) use step::{step_propose, step_raft, tick_peer};
-pub(crate) use transfer_leader::{step_reclaim, step_transfer};
+pub(crate) use transfer_leader::{step_down_source, step_reclaim, step_transfer};

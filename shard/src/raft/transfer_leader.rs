@@ -35,6 +35,17 @@ pub(crate) fn step_transfer(shard: &Rc<Shard>, region: RegionId, to: base::PeerI
     ready.mark_dirty(region);
 }
 
+/// Ends the leadership of a prepared merge source. It serves no requests, so none waits for the election.
+pub(crate) fn step_down_source(shard: &Shard, region: RegionId, ready: &mut ReadyBatch) {
+    let mut peers = shard.peers.borrow_mut();
+    let Some(peer) = peers.get_mut(&region).filter(|peer| peer.phase == Phase::Serving) else { return };
+    if peer.meta.merge.is_some() && peer.raft.is_leader() && !peer.is_force_leader() {
+        peer.lease.revoke();
+        peer.raft.handle(RaftInput::StepDown);
+        ready.mark_dirty(region);
+    }
+}
+
 /// Schedules a migrated former leader to request its leadership back once it may vote again.
 pub(crate) fn step_reclaim(shard: &Shard, region: RegionId) {
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&region).filter(|peer| !peer.raft.is_sole_voter()) {

@@ -58,6 +58,8 @@ pub(crate) enum PeerInput {
     Activate(RegionId),
     /// Like `Activate`, but always campaigns, as the child of a split does if its parent is the leader.
     ForceCampaign(RegionId),
+    /// Makes the leader of a merge source a follower, without a successor.
+    StepDown(RegionId),
     /// A request has reached a sleeping peer that cannot serve it.
     Wake(RegionId),
     /// A log read for a lagging follower has finished.
