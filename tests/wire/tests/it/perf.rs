@@ -29,12 +29,12 @@ mod timed {
     fn headline_compares_two_builds() {
         let (_, run) =
             perf("headline --only hot-get --scale 0.001 --rounds 1 --millis 100 --baseline ./build --json run.json");
-        assert!(run.to_string().contains("hot-get"), "{run}");
+        assert!((0..2).all(|build| run["cases"][0]["rows"][0]["builds"][build][0].as_f64() > Some(0.0)), "{run}");
     }
 
     #[test]
     fn versus_compares_two_builds() {
         let (output, _) = perf("versus ./build ./build --paths batched-get --rounds 2 --keys 1000");
-        assert!(output.contains("get") && !output.contains("NaN"), "{output}");
+        assert!(output.matches("BatchedGet").count() == 2 && !output.contains("NaN"), "{output}");
     }
 }
