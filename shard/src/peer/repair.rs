@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::Instant;
+use proto::metapb;
 use raftstore::eraftpb::Message;
 
 use crate::peer::health::{Health, HealthReport};
@@ -51,6 +52,8 @@ pub(crate) struct PeerRepair {
     pub(crate) failed_requests: u32,
     /// When the last request was abandoned.
     failed_at: Option<Instant>,
+    /// The region's version when the peer last refused a snapshot from after a split.
+    refused_at_version: Option<u64>,
     /// How many requests to an intact peer were abandoned for the quorum's sake.
     interruptions: u32,
     /// The number of leader transfers started for repairs, which sets their backoff.
@@ -94,6 +97,22 @@ pub(crate) fn backoff(attempts: u32, has_donor: bool) -> Duration {
 }
 
 impl PeerState {
+    /// Returns whether the peer refuses a snapshot of `next`, which it has requested, and catches up from the log first.
+    /// After a split, the snapshot would erase the other part of its range without a replacement, and no intact replica
+    /// of that part may exist. It refuses only once, because the log may be gone.
+    pub(crate) fn refuses_partial_repair(&mut self, next: &metapb::Region) -> bool {
+        let own = &self.meta.region;
+        let ends_earlier = !next.end_key.is_empty() && (own.end_key.is_empty() || next.end_key < own.end_key);
+        let refuses = self.repair.waits_until.is_some()
+            && (next.start_key > own.start_key || ends_earlier)
+            && self.repair.refused_at_version != Some(self.meta.version());
+        if refuses {
+            self.repair.refused_at_version = Some(self.meta.version());
+            self.repair.stop_waiting();
+        }
+        refuses
+    }
+
     /// Returns whether the peer ignores `append`. A peer cannot install a snapshot that is older than its applied
     /// index, so it stops appending while it waits for one. It resumes if the quorum needs its acknowledgements.
     pub(crate) fn skips_for_repair(&mut self, append: &Message) -> bool {

@@ -171,11 +171,14 @@ pub(crate) async fn step_ingest(
     let is_new = !shard.peers.borrow().contains_key(&meta.region_id());
     let is_corrupt = |peer: &PeerState| peer.phase == Phase::Corrupt;
     let keeps_log = !shard.peers.borrow().get(&meta.region_id()).is_some_and(is_corrupt);
+    let is_partial = |peer: &mut PeerState| peer.refuses_partial_repair(&meta.region);
     let accepted = if flusher.has_snapshot_in(&meta.region) {
         Err(busy("a snapshot is being installed in the range"))
     } else if !record.files.is_empty() && shard.ctx.disk() == DiskUsage::Exhausted {
         // The ingest would wait for disk space and block other events meanwhile.
         Err(RegionError::DiskFull { stores: vec![shard.ctx.store] })
+    } else if may_replace(shard, &meta) && shard.peers.borrow_mut().get_mut(&meta.region_id()).is_some_and(is_partial) {
+        Err(busy("the peer must apply a split before its repair"))
     } else if may_create(shard, &meta) || may_replace(shard, &meta) {
         stop_peer(shard, meta.region_id())
     } else {

@@ -3,4 +3,5 @@
 mod harness;
 mod membership;
 mod merge;
+mod repair;
 mod replay;
