@@ -22,10 +22,17 @@ fn a_repair_does_not_erase_the_range_that_was_split_off_unless_the_leader_insist
             region_epoch: Some(RegionEpoch { conf_ver: 1, version: 2 }),
             ..whole.clone()
         };
-        let peer = PeerRecord { region: Some(half.clone()), applied_index: 20, applied_term: 6, ..Default::default() };
+        let peer = PeerRecord {
+            region: Some(half.clone()),
+            peer_id: half.peers[0].id,
+            applied_index: 20,
+            applied_term: 6,
+            ..Default::default()
+        };
         let record = ApplyingRecord { peer: Some(peer), ..Default::default() };
         let install = async || shard::snapshot::install_snapshot(&stores.shard(1), record.clone()).await;
-        assert!(matches!(install().await, Err(RegionError::ServerIsBusy { .. })));
+        let first = install().await;
+        assert!(matches!(first, Err(RegionError::ServerIsBusy { .. })), "{first:?}");
         assert_eq!(stores.region_on(1), whole);
         // By now the peer waits again.
         sleep(std::time::Duration::from_secs(10)).await;
