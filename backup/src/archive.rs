@@ -1,7 +1,5 @@
 //! The place of a backup, and the key of its files.
 
-use std::fmt;
-
 use bytes::Bytes;
 use external_storage::{Cipher, IV_BYTES, Storage};
 use proto::backup::storage_backend::Backend;
@@ -14,6 +12,8 @@ use crate::{Error, Result};
 const METADATA_BYTES_MAX: usize = 1 << 30;
 
 /// A directory or an S3 prefix with one backup. `Display` gives its URL without secrets.
+#[derive(derive_more::Display)]
+#[display("{storage}")]
 pub struct Archive {
     pub(crate) storage: Storage,
     /// The storage and the key as the stores receive them.
@@ -78,11 +78,5 @@ impl Archive {
         let Some(cipher) = &self.cipher else { return Some(stored) };
         let mut plain = Vec::from(stored);
         cipher.apply(iv, &mut plain).ok().map(|()| plain.into())
-    }
-}
-
-impl fmt::Display for Archive {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.storage.fmt(f)
     }
 }

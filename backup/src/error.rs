@@ -1,7 +1,5 @@
 //! Why a backup, a restore or a verification fails.
 
-use std::fmt;
-
 use crate::Mode;
 
 /// The result of a backup, a restore or a verification.
@@ -77,22 +75,13 @@ pub enum Error {
 }
 
 /// A file that differs from its description in the backup's metadata.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 #[allow(missing_docs, reason = "the names say it all")]
 pub enum Damage {
+    #[display("{} is missing", name.escape_debug())]
     Missing { name: String },
+    #[display("{} is truncated to {bytes} of {expected} bytes", name.escape_debug())]
     Truncated { name: String, bytes: u64, expected: u64 },
+    #[display("{} is altered", name.escape_debug())]
     Altered { name: String },
-}
-
-impl fmt::Display for Damage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Damage::Missing { name } => write!(f, "{} is missing", name.escape_debug()),
-            Damage::Truncated { name, bytes, expected } => {
-                write!(f, "{} is truncated to {bytes} of {expected} bytes", name.escape_debug())
-            }
-            Damage::Altered { name } => write!(f, "{} is altered", name.escape_debug()),
-        }
-    }
 }

@@ -1,7 +1,5 @@
 //! The keys that a backup or a restore is about: their kind, their range and their stored form.
 
-use std::fmt;
-
 use bytes::Bytes;
 use proto::kvrpcpb::ApiVersion;
 
@@ -12,10 +10,12 @@ pub(crate) const DEFAULT_CF: &str = "default";
 const WRITE_CF: &str = "write";
 
 /// A kind of data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[allow(missing_docs, reason = "the names say it all")]
 pub enum Mode {
+    #[display("transactional")]
     Txn,
+    #[display("raw")]
     Raw,
 }
 
@@ -32,12 +32,6 @@ impl Mode {
 
     pub(crate) fn other(self) -> Mode {
         if self == Mode::Txn { Mode::Raw } else { Mode::Txn }
-    }
-}
-
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Mode::Txn { "transactional" } else { "raw" })
     }
 }
 

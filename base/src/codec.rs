@@ -89,15 +89,6 @@ pub fn encode_u64_desc(value: u64, out: &mut Vec<u8>) {
     out.extend_from_slice(&(!value).to_be_bytes());
 }
 
-/// Decodes the output of [`encode_u64_desc`] from the first 8 bytes.
-///
-/// # Errors
-/// [`DecodeError::Truncated`] if there are fewer.
-pub fn decode_u64_desc(bytes: &[u8]) -> Result<u64, DecodeError> {
-    let bytes = bytes.first_chunk::<8>().ok_or(DecodeError::Truncated)?;
-    Ok(!u64::from_be_bytes(*bytes))
-}
-
 /// Appends `value` as unsigned LEB128, 1 to 10 bytes.
 #[inline]
 pub fn encode_varint(mut value: u64, out: &mut Vec<u8>) {

@@ -92,6 +92,12 @@ impl<T> Table<T> {
     }
 }
 
+/// Adds to a counter or gauge.
+#[inline]
+pub fn add(cell: &std::cell::Cell<u64>, amount: u64) {
+    cell.set(cell.get().wrapping_add(amount));
+}
+
 /// Declares metrics, after a name prefix and the labels that they share. The HELP texts are also the fields' docs.
 ///
 /// - `struct Name("prefix_", ["label"]) { Counter field "Help."; }` defines a struct of `Cell<u64>` and its

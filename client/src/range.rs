@@ -1,13 +1,12 @@
 //! The arithmetic of key ranges.
 
-use std::fmt;
-
 use base::codec::{decode_memcomparable, memcomparable};
 use bytes::Bytes;
 
 /// The keys in `[start, end)`. An empty end is unbounded, so the default is all keys.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Display)]
 #[allow(missing_docs, reason = "the field names say it all")]
+#[display("[\"{}\", \"{}\")", start.escape_ascii(), end.escape_ascii())]
 pub struct KeyRange {
     pub start: Bytes,
     pub end: Bytes,
@@ -75,11 +74,5 @@ impl KeyRange {
             Err(_) => key.is_empty().then(Bytes::new),
         };
         Some(KeyRange { start: decode(&self.start)?, end: decode(&self.end)? })
-    }
-}
-
-impl fmt::Display for KeyRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "[\"{}\", \"{}\")", self.start.escape_ascii(), self.end.escape_ascii())
     }
 }

@@ -7,9 +7,7 @@ use std::fmt::Display;
 pub mod code {
     pub const UNKNOWN: i32 = 1105;
     pub const REGEXP: i32 = 1139;
-    pub const WRONG_ARGUMENTS: i32 = 1210;
     pub const ZLIB_DATA: i32 = 1259;
-    pub const WARN_DATA_OUT_OF_RANGE: i32 = 1264;
     pub const DATA_TRUNCATED: i32 = 1265;
     pub const TRUNCATED_WRONG_VALUE: i32 = 1292;
     pub const INVALID_CHARACTER_STRING: i32 = 1300;

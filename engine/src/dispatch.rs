@@ -14,26 +14,15 @@ use super::{
 };
 
 /// A handle to one shard's database, which closes when the last clone, snapshot and iterator are dropped.
-#[derive(Clone)]
+#[derive(Clone, derive_more::From)]
 pub enum Engine {
     /// RocksDB.
     Rocks(RocksEngine),
     /// The simulated engine.
     Sim(SimEngine),
     /// Another engine behind a test hook.
+    #[from(skip)]
     Hooked(Arc<dyn EngineHook>),
-}
-
-impl From<RocksEngine> for Engine {
-    fn from(engine: RocksEngine) -> Engine {
-        Engine::Rocks(engine)
-    }
-}
-
-impl From<SimEngine> for Engine {
-    fn from(engine: SimEngine) -> Engine {
-        Engine::Sim(engine)
-    }
 }
 
 /// Evaluates `$call` with `$engine` bound to the backend.

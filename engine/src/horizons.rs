@@ -129,6 +129,8 @@ impl Map {
 type Persist = Box<dyn Fn(&[u8]) -> Result<(), EngineError> + Send + Sync>;
 
 /// An engine's GC horizons, by encoded key without the `z` prefix. They never decrease.
+#[derive(derive_more::Debug)]
+#[debug("Horizons(up to {highest_ts:?})")]
 pub struct Horizons {
     map: RwLock<Map>,
     /// No horizon is above this, so most requests take no lock.
@@ -138,12 +140,6 @@ pub struct Horizons {
     is_unsaved: AtomicBool,
     /// The limits of the horizons; `None` until PD has reported them.
     pub(super) safe_points: RwLock<Option<Arc<SafePoints>>>,
-}
-
-impl std::fmt::Debug for Horizons {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Horizons").field("highest_ts", &self.highest_ts).finish_non_exhaustive()
-    }
 }
 
 impl Default for Horizons {

@@ -16,7 +16,8 @@ use crate::{Error, ErrorKind, Result};
 pub const IV_BYTES: usize = 16;
 
 /// An AES key of 128, 192 or 256 bits.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Cipher(aes{}-ctr)", key.len() * 8)]
 pub struct Cipher {
     key: Bytes,
 }
@@ -61,12 +62,6 @@ impl Cipher {
             24 => keystream::<Ctr128BE<Aes192>>(&self.key, iv),
             _ => keystream::<Ctr128BE<Aes256>>(&self.key, iv),
         }
-    }
-}
-
-impl std::fmt::Debug for Cipher {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Cipher(aes{}-ctr)", self.key.len() * 8)
     }
 }
 

@@ -1,6 +1,5 @@
 //! The asynchronous interface to a directory or bucket.
 
-use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,7 +19,9 @@ const PAGE_ENTRIES: usize = 1000;
 ///
 /// File names are relative, with `/` between directories. A name with `..`, or one that leads through a symbolic link,
 /// is refused. A file becomes visible only when it is complete and durable. `Display` gives the URL without secrets.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Display, derive_more::Debug)]
+#[display("{url}")]
+#[debug("Storage({url})")]
 pub struct Storage {
     backend: Arc<dyn Backend>,
     url: Arc<str>,
@@ -125,18 +126,6 @@ impl Storage {
 
     pub(crate) fn failure(&self, verb: &str, name: &str) -> String {
         format!("cannot {verb} {self}/{name}")
-    }
-}
-
-impl fmt::Display for Storage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.url)
-    }
-}
-
-impl fmt::Debug for Storage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Storage({self})")
     }
 }
 

@@ -12,6 +12,7 @@ pub(crate) fn step_bytes(entries: u64) -> usize {
 ///
 /// They belong to one scan and one view, and must be passed to every step from their first on. Dropping them is always
 /// safe. A step that fails leaves none.
+#[derive(smart_default::SmartDefault)]
 pub struct Cursors<C> {
     /// The cursor over the scanned CF.
     pub(crate) entries: Option<C>,
@@ -21,12 +22,6 @@ pub struct Cursors<C> {
     pub(crate) finished: Vec<u8>,
     /// The entry that a reverse transactional scan has read beyond its last key.
     pub(crate) lookahead: Option<(Bytes, Bytes)>,
-}
-
-impl<C> Default for Cursors<C> {
-    fn default() -> Cursors<C> {
-        Cursors { entries: None, values: None, finished: Vec::new(), lookahead: None }
-    }
 }
 
 /// The result of one step of a scan.

@@ -8,66 +8,88 @@ use std::time::Duration;
 pub const USER_AGENT_KEY: &str = "basalt-user-agent";
 
 /// Configuration of a [`Server`](crate::Server): timeouts, and resource limits per connection and per core.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct ServerConfig {
     /// Initial HTTP/2 stream window, in bytes. It grows up to eightfold while it limits a client. Default: 2 MiB, as in
     /// TiKV.
+    #[default(2 << 20)]
     pub stream_window_bytes: u32,
     /// Initial HTTP/2 connection window, in bytes, reserved from the first half of `core_window_bytes`. If too little
     /// is left, the connection starts with HTTP/2's default of 64 KiB and grows with use. Default: 16 MiB, so that a
     /// few streams with slow handlers do not block the others.
+    #[default(16 << 20)]
     pub connection_window_bytes: u32,
     /// Limit on the sum of a core's connection windows, in bytes. Default: 512 MiB.
+    #[default(512 << 20)]
     pub core_window_bytes: u64,
     /// Maximum open streams per connection. Further streams are refused, which is safe to retry. Default: 1024, as in
     /// TiKV.
+    #[default(1024)]
     pub streams_max: u32,
     /// Maximum HTTP/2 frame size, in bytes. Default: 256 KiB, so that clients that honor the setting (h2, gRPC C++)
     /// send a large message in few frames.
+    #[default(256 << 10)]
     pub frame_bytes_max: u32,
     /// Maximum decompressed size of a request's headers, in bytes. Default: 32 KiB. Clients send less than 1 KiB.
+    #[default(32 << 10)]
     pub header_bytes_max: u32,
     /// Maximum decompressed message size, in bytes. Default: 256 MiB, because batches are limited by count, not by
     /// size.
+    #[default(256 << 20)]
     pub message_bytes_max: usize,
     /// A connection's quota for buffered and in-flight requests, in bytes. Above it, window updates stop. Default: 64
     /// MiB.
+    #[default(64 << 20)]
     pub connection_inbound_bytes: u64,
     /// A core's quota for requests, in bytes. One message at a time may exceed it, to ensure progress. Default: 512
     /// MiB.
+    #[default(512 << 20)]
     pub core_inbound_bytes: u64,
     /// A connection's quota for unwritten responses, in bytes. Above it, new calls wait. Default: 64 MiB.
+    #[default(64 << 20)]
     pub connection_outbound_bytes: u64,
     /// A core's quota for unwritten responses, in bytes. Default: 512 MiB.
+    #[default(512 << 20)]
     pub core_outbound_bytes: u64,
     /// A stream's quota for unwritten responses, in bytes. Above it, the handler waits. Default: 1 MiB.
+    #[default(1 << 20)]
     pub stream_outbound_bytes: u64,
     /// Maximum connections per core. Further connections are refused immediately. Default: 4096.
+    #[default(4096)]
     pub connections_max: u64,
     /// Maximum calls in progress per core. Further calls fail with RESOURCE_EXHAUSTED. Default: 65536.
+    #[default(65_536)]
     pub calls_max: u64,
     /// Timeout for the TLS handshake and the client's first bytes. It then applies again to the client's first HTTP/2
     /// SETTINGS frame. Default: 10 s.
+    #[default(Duration::from_secs(10))]
     pub handshake_timeout: Duration,
     /// Timeout for progress on a partial frame, header block or message, and for a whole plain HTTP request.
     /// Default: 30 s.
+    #[default(Duration::from_secs(30))]
     pub half_sent_timeout: Duration,
     /// How long output may wait for a client that does not read, before the connection is closed. Default: 30 s.
+    #[default(Duration::from_secs(30))]
     pub stalled_write_timeout: Duration,
     /// How long a message may wait without progress for `core_inbound_bytes` or `connection_inbound_bytes`, before its
     /// call fails with RESOURCE_EXHAUSTED. One message per core may exceed these quotas, and its timeout is twice as
     /// long. Default: 5 s.
+    #[default(Duration::from_secs(5))]
     pub memory_wait: Duration,
     /// Time without a read after which the server pings a client. `None` disables pings. Default: 60 s, which only has
     /// to detect dead clients, because live clients ping sooner.
+    #[default(Some(Duration::from_secs(60)))]
     pub keepalive_interval: Option<Duration>,
     /// How long a client may take to acknowledge a ping, before the connection is closed. Default: 20 s.
+    #[default(Duration::from_secs(20))]
     pub keepalive_timeout: Duration,
     /// Burst limit for a client's frames that make no progress, such as pings, settings, window updates and priorities.
     /// Requests, data frames and time replenish it. Default: 10,000.
+    #[default(10_000)]
     pub control_frames_burst: u32,
     /// Burst limit for a client's stream resets. A quarter of it is replenished per second. Default: 4,000, so that a
     /// client's 1,024 calls can time out together a few times.
+    #[default(4_000)]
     pub resets_burst: u32,
     /// Whether to gzip responses of at least 1 KiB for clients that accept it. Default: off, because CPU costs more
     /// than bandwidth within a data center.
@@ -76,101 +98,59 @@ pub struct ServerConfig {
     /// original client. Default: off, which saves allocations in each call.
     pub passes_user_agent: bool,
     /// Maximum size of the body of a plain HTTP request, in bytes. It also applies over HTTP/2. Default: 1 MiB.
+    #[default(1 << 20)]
     pub http1_body_bytes_max: usize,
     /// Idle timeout of an HTTP/1.1 connection between requests. Default: 75 s, slightly above that of common clients.
+    #[default(Duration::from_secs(75))]
     pub http1_idle_timeout: Duration,
     /// If set, the server accepts only mutual TLS. Otherwise it accepts only plaintext. Default: `None`.
     pub tls: Option<Tls>,
 }
 
-impl Default for ServerConfig {
-    fn default() -> ServerConfig {
-        ServerConfig {
-            stream_window_bytes: 2 << 20,
-            connection_window_bytes: 16 << 20,
-            core_window_bytes: 512 << 20,
-            streams_max: 1024,
-            frame_bytes_max: 256 << 10,
-            header_bytes_max: 32 << 10,
-            message_bytes_max: 256 << 20,
-            connection_inbound_bytes: 64 << 20,
-            core_inbound_bytes: 512 << 20,
-            connection_outbound_bytes: 64 << 20,
-            core_outbound_bytes: 512 << 20,
-            stream_outbound_bytes: 1 << 20,
-            connections_max: 4096,
-            calls_max: 65_536,
-            handshake_timeout: Duration::from_secs(10),
-            half_sent_timeout: Duration::from_secs(30),
-            stalled_write_timeout: Duration::from_secs(30),
-            memory_wait: Duration::from_secs(5),
-            keepalive_interval: Some(Duration::from_secs(60)),
-            keepalive_timeout: Duration::from_secs(20),
-            control_frames_burst: 10_000,
-            resets_burst: 4_000,
-            gzip: false,
-            passes_user_agent: false,
-            http1_body_bytes_max: 1 << 20,
-            http1_idle_timeout: Duration::from_secs(75),
-            tls: None,
-        }
-    }
-}
-
 /// Configuration of a [`Channel`](crate::Channel).
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct ChannelConfig {
     /// HTTP/2 stream window, in bytes. Default: 2 MiB.
+    #[default(2 << 20)]
     pub stream_window_bytes: u32,
     /// HTTP/2 connection window, in bytes. Default: 16 MiB.
+    #[default(16 << 20)]
     pub connection_window_bytes: u32,
     /// Maximum size of a received message, in bytes. Default: 256 MiB.
+    #[default(256 << 20)]
     pub message_bytes_max: usize,
     /// A stream's quota for unwritten requests, in bytes. Above it, the sender waits. Default: 1 MiB.
+    #[default(1 << 20)]
     pub stream_outbound_bytes: u64,
     /// Timeout for connecting, including the DNS lookup and the TLS handshake. Default: 3 s.
+    #[default(Duration::from_secs(3))]
     pub connect_timeout: Duration,
     /// Initial reconnect backoff, multiplied by 1.6 per failure. Calls fail immediately during it. Default: 100 ms.
+    #[default(Duration::from_millis(100))]
     pub backoff_min: Duration,
     /// Maximum reconnect backoff. Default: 3 s.
+    #[default(Duration::from_secs(3))]
     pub backoff_max: Duration,
     /// Time without a read, while calls are open, after which the channel pings the server. `None` disables pings.
     /// Default: 10 s, as in TiKV's clients.
+    #[default(Some(Duration::from_secs(10)))]
     pub keepalive_interval: Option<Duration>,
     /// How long the server may take to acknowledge a ping, before the connection is closed. Default: 3 s.
+    #[default(Duration::from_secs(3))]
     pub keepalive_timeout: Duration,
     /// The slowest link to allow for. A ping queues behind earlier writes, so their transfer time at this rate is added
     /// to `keepalive_timeout`, up to `stalled_write_timeout`. Default: `None`, which adds nothing.
     pub keepalive_bytes_per_second: Option<u64>,
     /// How long output may wait for a server that does not read. Default: 30 s.
+    #[default(Duration::from_secs(30))]
     pub stalled_write_timeout: Duration,
     /// `TCP_USER_TIMEOUT`: how long sent bytes may stay unacknowledged before the connection is closed. A slow link
     /// does not trigger it. Default: `None`, which leaves the kernel's limit of about 15 minutes.
     pub user_timeout: Option<Duration>,
     /// Metadata that is added to every call. Default: empty.
+    #[default(Metadata::new())]
     pub metadata: Metadata,
     /// If set, every connection uses mutual TLS regardless of the address's scheme. TiKV's clients do the same, because
     /// addresses from PD have no scheme or the wrong one. If unset, `https://` addresses fail. Default: `None`.
     pub tls: Option<Tls>,
-}
-
-impl Default for ChannelConfig {
-    fn default() -> ChannelConfig {
-        ChannelConfig {
-            stream_window_bytes: 2 << 20,
-            connection_window_bytes: 16 << 20,
-            message_bytes_max: 256 << 20,
-            stream_outbound_bytes: 1 << 20,
-            connect_timeout: Duration::from_secs(3),
-            backoff_min: Duration::from_millis(100),
-            backoff_max: Duration::from_secs(3),
-            keepalive_interval: Some(Duration::from_secs(10)),
-            keepalive_timeout: Duration::from_secs(3),
-            keepalive_bytes_per_second: None,
-            stalled_write_timeout: Duration::from_secs(30),
-            user_timeout: None,
-            metadata: Metadata::new(),
-            tls: None,
-        }
-    }
 }

@@ -34,20 +34,12 @@ fn health_response(status: ServingStatus) -> HealthCheckResponse {
 }
 
 /// The health service of one core. The empty service name stands for the whole server, which starts as serving.
+#[derive(smart_default::SmartDefault)]
 pub struct Health {
+    #[default(RefCell::new(BTreeMap::from([(String::new(), Serving::Yes)])))]
     services: RefCell<BTreeMap<String, Serving>>,
     changed: Notify,
     is_stopped: Cell<bool>,
-}
-
-impl Default for Health {
-    fn default() -> Health {
-        Health {
-            services: RefCell::new(BTreeMap::from([(String::new(), Serving::Yes)])),
-            changed: Notify::new(),
-            is_stopped: Cell::new(false),
-        }
-    }
 }
 
 impl Health {

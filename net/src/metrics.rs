@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 
+pub(crate) use base::metrics::add;
+
 base::metrics! {
     /// The network metrics of one core. They are plain cells, because no other core writes them.
     pub struct NetMetrics("basalt_net_", ["core"]) {
@@ -27,10 +29,6 @@ base::metrics! {
         Gauge inbound_bytes "Bytes of buffered and in-flight requests.";
         Gauge outbound_bytes "Bytes of unwritten responses.";
     }
-}
-
-pub(crate) fn add(counter: &Cell<u64>, by: u64) {
-    counter.set(counter.get().wrapping_add(by));
 }
 
 pub(crate) fn sub(gauge: &Cell<u64>, by: u64) {

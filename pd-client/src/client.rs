@@ -28,11 +28,14 @@ pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A PD client. Clones share their connection and state.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("PdClient({:?})", _0.members.addresses())]
 pub struct PdClient(pub(crate) Rc<Handle>);
 
 /// The state that clones share. Dropping it cancels the background tasks.
+#[derive(derive_more::Deref)]
 pub(crate) struct Handle {
+    #[deref(forward)]
     inner: Rc<Inner>,
     tasks: Vec<Task<()>>,
 }
@@ -40,14 +43,6 @@ pub(crate) struct Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         self.tasks.drain(..).for_each(Task::cancel);
-    }
-}
-
-impl std::ops::Deref for Handle {
-    type Target = Inner;
-
-    fn deref(&self) -> &Inner {
-        &self.inner
     }
 }
 
@@ -175,12 +170,6 @@ impl Inner {
 
     pub(crate) fn call_timeout(&self) -> Duration {
         if self.members.has_several() { FAILOVER_CALL_TIMEOUT } else { CALL_TIMEOUT }
-    }
-}
-
-impl std::fmt::Debug for PdClient {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "PdClient({:?})", self.0.members.addresses())
     }
 }
 

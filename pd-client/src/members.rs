@@ -41,19 +41,14 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const DIRECT_RETRY: Duration = Duration::from_secs(1);
 
 /// The `pd` section of a node's configuration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct PdOptions {
     /// `pd.update-interval`: time between refreshes of the member list. The default is 10 s (TiKV: 10 min), because a
     /// node that does not know the new members loses PD when the old ones are removed.
+    #[default(Duration::from_secs(10))]
     pub update_interval: Duration,
     /// `pd.enable-forwarding`: whether calls go through a follower while the leader is unreachable. Off, as in TiKV.
     pub enable_forwarding: bool,
-}
-
-impl Default for PdOptions {
-    fn default() -> PdOptions {
-        PdOptions { update_interval: Duration::from_secs(10), enable_forwarding: false }
-    }
 }
 
 /// The destination of calls.
@@ -84,6 +79,7 @@ impl Route {
 }
 
 /// One client's view of PD's members.
+#[derive(Default)]
 pub(super) struct Members {
     /// The configured addresses. Every search includes them.
     endpoints: Vec<String>,
@@ -132,15 +128,10 @@ impl Members {
         let second = Duration::from_secs(1);
         Members {
             endpoints: endpoints.to_vec(),
-            listed: RefCell::default(),
-            foreign: RefCell::default(),
-            watermarks: Cell::default(),
             cluster_id: Cell::new(cluster_id),
-            route: RefCell::default(),
-            path: RefCell::default(),
-            changed: executor::Notify::new(),
             channels: ChannelConfig { connect_timeout: second, backoff_max: second, ..channels },
             options,
+            ..Default::default()
         }
     }
 

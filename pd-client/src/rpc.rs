@@ -13,18 +13,13 @@ use crate::{PdClient, PdClientError, PdEvent};
 const STORE_START: &str = "basalt-store-start";
 
 /// Identifies one start of a store, so that PD can distinguish two processes on copies of one data directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{count}-{nonce:016x}")]
 pub struct StoreStart {
     /// The number of starts, including this one.
     pub count: u64,
     /// A random value chosen at this start.
     pub nonce: u64,
-}
-
-impl std::fmt::Display for StoreStart {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}-{:016x}", self.count, self.nonce)
-    }
 }
 
 /// Calls a method of the stub with retries, or without them if the last argument is `call_once`.

@@ -16,9 +16,10 @@ pub const ANNOUNCED_VERSION: &str = "v8.5.0";
 pub(crate) const ANNOUNCED_HASH: &str = "basalt";
 
 /// Configuration of one member. The names in parentheses are PD's keys.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct PdConfig {
     /// The listen address (`client-urls`). Port 0 picks a free port.
+    #[default(SocketAddr::from(([127, 0, 0, 1], 2379)))]
     pub listen: SocketAddr,
     /// Further listen addresses (`client-urls`, `peer-urls`), which serve the same as `listen`.
     pub also_listen: Vec<SocketAddr>,
@@ -26,8 +27,10 @@ pub struct PdConfig {
     /// must be able to reach it. It defaults to the bound address, which then must not be 0.0.0.0.
     pub advertise_url: Option<String>,
     /// The directory of the journal (`data-dir`).
+    #[default(PathBuf::from("pd"))]
     pub data_dir: PathBuf,
     /// The member's name (`name`).
+    #[default("pd")]
     pub name: String,
     /// The names and URLs of all initial members, including this one (`initial-cluster`); empty for a single member. A
     /// data directory belongs to the group that it was bootstrapped in and tracks later membership changes. The URLs
@@ -42,15 +45,18 @@ pub struct PdConfig {
     /// the id of the old group. It may be 0 unless that group was forced itself.
     pub force_new_cluster: Option<u64>,
     /// The Raft tick interval.
+    #[default(Duration::from_millis(50))]
     pub raft_tick: Duration,
     /// Ticks without a leader before a member grants a vote. A lease lasts 0.9 × (ticks − 1). Members campaign after at
     /// least two more ticks and before twice as many. With 50 ms and 8 ticks, a dead leader is replaced in 0.5 to 0.8
     /// s, and so is one that pauses for 0.4 s.
+    #[default(8)]
     pub raft_election_ticks: u32,
     /// Time by which campaigns and the leader's quorum checks are delayed (`--election-delay`). The lease is unchanged,
     /// so members may differ in it.
     pub election_delay: Duration,
     /// The number of replicas per region (`replication.max-replicas`). A value set over HTTP overrides it.
+    #[default(3)]
     pub max_replicas: u32,
     /// Scheduling settings (`schedule`, `replication`). Values set over HTTP override them.
     pub schedule: ScheduleConfig,
@@ -59,6 +65,7 @@ pub struct PdConfig {
     /// The settings of the process. Without them, the log level cannot be changed.
     pub process: Option<Arc<dyn ProcessConfig>>,
     /// The maximum size of the keys and values that clients store in PD's memory (`quota-backend-bytes`).
+    #[default(256 << 20)]
     pub quota_backend_bytes: usize,
     /// Journal settings.
     pub journal: JournalConfig,
@@ -74,31 +81,4 @@ pub trait ProcessConfig: std::fmt::Debug + Send + Sync {
     fn document(&self) -> Value;
     /// Changes the log level until the process exits, or returns the reason for the refusal.
     fn set_log_level(&self, level: &Value) -> Result<(), String>;
-}
-
-impl Default for PdConfig {
-    fn default() -> Self {
-        PdConfig {
-            listen: SocketAddr::from(([127, 0, 0, 1], 2379)),
-            also_listen: Vec::new(),
-            advertise_url: None,
-            data_dir: PathBuf::from("pd"),
-            name: String::from("pd"),
-            initial_cluster: Vec::new(),
-            has_peer_urls: false,
-            join: Vec::new(),
-            force_new_cluster: None,
-            raft_tick: Duration::from_millis(50),
-            raft_election_ticks: 8,
-            election_delay: Duration::ZERO,
-            max_replicas: 3,
-            schedule: ScheduleConfig::default(),
-            initial_settings: Vec::new(),
-            process: None,
-            quota_backend_bytes: 256 << 20,
-            journal: JournalConfig::default(),
-            server: net::ServerConfig::default(),
-            faults: Faults::default(),
-        }
-    }
 }

@@ -1,6 +1,6 @@
 //! PD's counters.
 
-use std::cell::Cell;
+pub(crate) use base::metrics::add;
 
 base::metrics! {
     /// The counters of one member. They are plain cells, because a member runs on one core.
@@ -21,9 +21,4 @@ base::metrics! {
         Counter clock_steps_backward_total "Backward steps of the wall clock while this member was the leader.";
         Counter clock_steps_forward_total "Forward steps of the wall clock while this member was the leader.";
     }
-}
-
-/// Adds to a counter.
-pub(crate) fn add(counter: &Cell<u64>, by: u64) {
-    counter.set(counter.get().wrapping_add(by));
 }

@@ -29,6 +29,8 @@ const DRAIN_TIME: Duration = Duration::from_millis(500);
 const KEEP_BYTES: usize = 1 << 20;
 
 /// A running member. Dropping it cancels its tasks; [`PdServer::stop`] shuts it down gracefully.
+#[derive(derive_more::Debug)]
+#[debug("PdServer({url} on {addr})")]
 pub struct PdServer {
     addr: SocketAddr,
     url: String,
@@ -39,12 +41,6 @@ pub struct PdServer {
     run: Option<Task<Result<(), PdError>>>,
     tasks: Vec<Task<()>>,
     _lock: executor::fs::DirLock,
-}
-
-impl std::fmt::Debug for PdServer {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PdServer").field("addr", &self.addr).field("url", &self.url).finish_non_exhaustive()
-    }
 }
 
 impl PdServer {
@@ -186,27 +182,19 @@ pub async fn run(config: PdConfig) -> Result<(), PdError> {
 
 async fn accept(listener: TcpListener, server: Server) {
     // Cancelling this task cancels the connections too.
-    let mut connections = CancelOnDrop(Vec::new());
+    let mut connections = scopeguard::guard(Vec::<Task<()>>::new(), |tasks| tasks.into_iter().for_each(Task::cancel));
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                connections.0.retain(|connection| !connection.is_done());
+                connections.retain(|connection| !connection.is_done());
                 let server = server.clone();
-                connections.0.push(executor::spawn_local(Class::Foreground, async move { server.serve(stream).await }));
+                connections.push(executor::spawn_local(Class::Foreground, async move { server.serve(stream).await }));
             }
             Err(error) => {
                 tracing::warn!(%error, "accept failed");
                 executor::sleep(ACCEPT_ERROR_WAIT).await;
             }
         }
-    }
-}
-
-struct CancelOnDrop(Vec<Task<()>>);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.drain(..).for_each(Task::cancel);
     }
 }
 

@@ -53,24 +53,30 @@ pub const RECORD_BYTES_MAX: usize = 2 * ENTRY_BYTES_MAX;
 const COUNTER_MAX: u64 = u64::MAX / 2;
 
 /// The configuration of a log.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct LogConfig {
     /// Size of a segment file, a multiple of 4 KiB. Larger files rotate less often, but take more space when idle.
+    #[default(16 << 20)]
     pub segment_bytes: u64,
     /// Size limit of a block, which only a single larger record can exceed. Reading one entry reads its whole block.
+    #[default(256 << 10)]
     pub block_bytes: usize,
     /// The sync method. With `None`, a probe chooses it at every open.
     pub sync: Option<LogSync>,
     /// The shard's limit on unflushed log data. When the log reaches about twice this size, [`RaftLog::purge`] rewrites
     /// the live records of the oldest segments.
+    #[default(256 << 20)]
     pub replay_cap_bytes: u64,
     /// Preallocated segment files, so that no commit waits for a file to be zeroed. The last one is reserved for
     /// restart and purge on a full disk. At least 1.
+    #[default(2)]
     pub spare_segments: usize,
     /// Idle time after a commit until [`RaftLog::seal`] is due.
+    #[default(Duration::from_millis(10))]
     pub seal_after: Duration,
     /// Number of index runs above which [`RaftLog::flushed`] drops the runs of flushed entries. A run locates
     /// consecutive entries of one peer and takes 48 bytes.
+    #[default(1 << 18)]
     pub index_runs_max: u64,
     /// Injected bug for tests: skips all syncs.
     pub injected_no_sync: bool,
@@ -85,22 +91,6 @@ impl LogConfig {
     fn rewrite_threshold_bytes(&self) -> u64 {
         let spare = self.spare_segments as u64 * self.segment_bytes;
         (2 * self.replay_cap_bytes).saturating_sub(spare).max(self.replay_cap_bytes)
-    }
-}
-
-impl Default for LogConfig {
-    fn default() -> LogConfig {
-        LogConfig {
-            segment_bytes: 16 << 20,
-            block_bytes: 256 << 10,
-            sync: None,
-            replay_cap_bytes: 256 << 20,
-            spare_segments: 2,
-            seal_after: Duration::from_millis(10),
-            index_runs_max: 1 << 18,
-            injected_no_sync: false,
-            injected_lost_hard_states: false,
-        }
     }
 }
 
@@ -144,6 +134,8 @@ pub struct PeerSummary {
 }
 
 /// A shard's Raft log. It is used from one core. Calls may overlap, but commits are serialized.
+#[derive(derive_more::Debug)]
+#[debug("RaftLog(shard {shard}, {} of {} bytes live)", self.live_bytes(), self.size_bytes())]
 pub struct RaftLog<D: Disk = LogFiles> {
     disk: D,
     config: LogConfig,
@@ -235,15 +227,5 @@ impl<D: Disk> RaftLog<D> {
     /// Returns the term of entry `index` of `region`, if the entry is in the log or is the last truncated one.
     pub fn term(&self, region: RegionId, index: u64) -> Option<u64> {
         self.state.borrow().index.peers.get(&region)?.term(index)
-    }
-}
-
-impl<D: Disk> std::fmt::Debug for RaftLog<D> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftLog")
-            .field("shard", &self.shard)
-            .field("size_bytes", &self.size_bytes())
-            .field("live_bytes", &self.live_bytes())
-            .finish_non_exhaustive()
     }
 }

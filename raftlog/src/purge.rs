@@ -70,7 +70,7 @@ impl<D: Disk> RaftLog<D> {
         if self.is_purging.replace(true) {
             return Ok(stats);
         }
-        let _reset = ClearOnDrop(&self.is_purging);
+        scopeguard::defer!(self.is_purging.set(false));
         self.state.borrow().check()?;
         stats.segments_freed += self.free_segments().await?;
         // Each round frees a segment. More rounds than segments would only rewrite what this call has written.
@@ -279,12 +279,4 @@ impl<F: DiskFile> super::write::State<F> {
 
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-struct ClearOnDrop<'a>(&'a std::cell::Cell<bool>);
-
-impl Drop for ClearOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.set(false);
-    }
 }

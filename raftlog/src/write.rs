@@ -398,10 +398,12 @@ impl<D: Disk> RaftLog<D> {
         }
         self.assign_files(reserve).await?;
         let (writes, blocks, sequence) = self.state.borrow_mut().plan(self.shard.0);
-        let mut failure = FailIfDropped { state: &self.state, armed: true };
+        // The durable state is unknown after a cancelled write.
+        let failure = scopeguard::guard(&self.state, |state| {
+            state.borrow_mut().fail("a commit was cancelled during its write".to_owned());
+        });
         let written = self.execute_writes(writes).await;
-        failure.armed = false;
-        drop(failure);
+        scopeguard::ScopeGuard::into_inner(failure);
         let mut state = self.state.borrow_mut();
         let (bytes, writes) = written.map_err(|error| state.fail(error.to_string()))?;
         let last = state.closed.drain(..blocks).next_back();
@@ -469,20 +471,6 @@ impl<D: Disk> RaftLog<D> {
                 let _ = self.disk.remove(&name).await;
                 Err(error)
             }
-        }
-    }
-}
-
-/// Fails the log if a commit is dropped during its write, because the durable state is then unknown.
-struct FailIfDropped<'a, F> {
-    state: &'a RefCell<State<F>>,
-    armed: bool,
-}
-
-impl<F> Drop for FailIfDropped<'_, F> {
-    fn drop(&mut self) {
-        if self.armed {
-            self.state.borrow_mut().fail("a commit was cancelled during its write".to_owned());
         }
     }
 }

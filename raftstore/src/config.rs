@@ -3,12 +3,14 @@
 use base::Prng;
 
 /// Raft settings. Times are in ticks, and the caller chooses the tick interval (100 ms in production).
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct RaftConfig {
     /// Ticks between two heartbeats of a leader.
+    #[default(1)]
     pub heartbeat_ticks: u32,
     /// The minimum election timeout. The maximum is `2 * election_ticks - 1`. With the default of six heartbeats, one
     /// lost heartbeat starts no election and a dead leader is replaced within a second.
+    #[default(6)]
     pub election_ticks: u32,
     /// Ticks added to the minimum election timeout. Voters ignore vote requests for `election_ticks` after their
     /// leader's last message, and their tick counts may lag the candidate's by one. A candidate that campaigns too
@@ -18,44 +20,32 @@ pub struct RaftConfig {
     /// differ in it.
     pub election_delay_ticks: u32,
     /// Maximum bytes of entries in one append message. The default is TiKV's.
+    #[default(1 << 20)]
     pub message_bytes_max: u64,
     /// Maximum append messages in flight to one follower. The default is TiKV's.
+    #[default(256)]
     pub messages_inflight_max: u32,
     /// Maximum bytes of entries in one [`Apply`](crate::Effect::Apply). The default is TiKV's.
+    #[default(16 << 20)]
     pub apply_bytes_max: u64,
     /// Limit on the apply backlog, in bytes. Above it, a leader rejects proposals and a follower drops appended
     /// entries. The default is four full `Apply`s, so a slow engine causes backpressure before memory runs out.
+    #[default(64 << 20)]
     pub applying_bytes_max: usize,
     /// Limit on a leader's uncommitted proposals, in bytes. One proposal is always allowed.
+    #[default(64 << 20)]
     pub uncommitted_bytes_max: u64,
     /// Limit on the number of a leader's unapplied proposals.
+    #[default(16 << 10)]
     pub proposals_max: usize,
     /// Limit on the number of ReadIndex requests that wait for a quorum.
+    #[default(4 << 10)]
     pub reads_max: usize,
     /// Bytes of applied entries to cache for lagging followers. A group with one peer caches none.
+    #[default(1 << 20)]
     pub cache_bytes: usize,
     /// For tests: panic if the leader commits entries that this peer acknowledged and then lost.
     pub panic_on_log_loss: bool,
-}
-
-impl Default for RaftConfig {
-    fn default() -> RaftConfig {
-        RaftConfig {
-            heartbeat_ticks: 1,
-            election_ticks: 6,
-            election_margin_ticks: 0,
-            election_delay_ticks: 0,
-            message_bytes_max: 1 << 20,
-            messages_inflight_max: 256,
-            apply_bytes_max: 16 << 20,
-            applying_bytes_max: 64 << 20,
-            uncommitted_bytes_max: 64 << 20,
-            proposals_max: 16 << 10,
-            reads_max: 4 << 10,
-            cache_bytes: 1 << 20,
-            panic_on_log_loss: false,
-        }
-    }
 }
 
 impl RaftConfig {

@@ -93,34 +93,27 @@ pub struct MemoryBudget {
 }
 
 /// Settings of [`BalancePolicy`](crate::BalancePolicy).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct BalanceConfig {
     /// Interval between rounds; zero disables load balancing. Each round visits the active regions of every core.
+    #[default(Duration::from_secs(2))]
     pub interval: Duration,
     /// Consecutive rounds for which the same core must be overloaded. Shorter bursts end before a migration would.
+    #[default(5)]
     pub rounds: u32,
     /// Overload threshold in percent of the mean core load. Latency suffers from saturation, not from imbalance, so a
     /// small excess is not worth a copy.
+    #[default(130)]
     pub overload_percent: u64,
     /// The node's total load per round below which nothing migrates. The default is about 1,000 requests per second.
+    #[default(2000)]
     pub load_min: u64,
     /// How long a migrated region stays in place.
+    #[default(Duration::from_secs(60))]
     pub cooldown: Duration,
     /// Whether the node reports its load to PD. If not, it behaves as under a PD that does not schedule cores.
+    #[default(true)]
     pub reports_to_pd: bool,
-}
-
-impl Default for BalanceConfig {
-    fn default() -> BalanceConfig {
-        BalanceConfig {
-            interval: Duration::from_secs(2),
-            rounds: 5,
-            overload_percent: 130,
-            load_min: 2000,
-            cooldown: Duration::from_secs(60),
-            reports_to_pd: true,
-        }
-    }
 }
 
 /// Limits on a node's disk usage.

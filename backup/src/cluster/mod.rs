@@ -28,15 +28,8 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 const KEYSPACES_PER_PAGE: u32 = 1024;
 
 /// A connection to a cluster, bound to one core.
+#[derive(derive_more::Deref)]
 pub struct Cluster(Client);
-
-impl std::ops::Deref for Cluster {
-    type Target = Client;
-
-    fn deref(&self) -> &Client {
-        &self.0
-    }
-}
 
 impl Cluster {
     /// Connects to PD through `endpoints`, and asks a store for its API version.

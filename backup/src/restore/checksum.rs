@@ -3,8 +3,6 @@
 //! The checksums in the metadata usually suffice. Raw keys that may have expired, have another prefix or are only a part
 //! of their file are compared one by one, by their region's leader.
 
-use std::fmt;
-
 use client::{Attempt, Failure, Region};
 use prost::Message as _;
 use proto::import_sstpb::DownloadRequest;
@@ -30,7 +28,8 @@ pub(super) enum Comparison {
     Impossible,
 }
 
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, derive_more::Display)]
+#[display("{keys} keys, {bytes} bytes and CRC {crc:016x}")]
 struct Checksum {
     crc: u64,
     keys: u64,
@@ -42,12 +41,6 @@ impl Checksum {
         self.crc ^= other.crc;
         self.keys = self.keys.saturating_add(other.keys);
         self.bytes = self.bytes.saturating_add(other.bytes);
-    }
-}
-
-impl fmt::Display for Checksum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} keys, {} bytes and CRC {:016x}", self.keys, self.bytes, self.crc)
     }
 }
 

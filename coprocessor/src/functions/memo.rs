@@ -3,13 +3,8 @@
 use std::cell::{Ref, RefCell};
 
 /// The result of compiling a pattern with a byte of options.
+#[derive(smart_default::SmartDefault)]
 pub(super) struct Memo<T>(RefCell<Option<(Vec<u8>, u8, T)>>);
-
-impl<T> Default for Memo<T> {
-    fn default() -> Memo<T> {
-        Memo(RefCell::new(None))
-    }
-}
 
 impl<T> Memo<T> {
     /// Returns the compiled pattern. Calls `compile` unless the previous call had the same pattern and options.

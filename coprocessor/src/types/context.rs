@@ -18,16 +18,12 @@ impl Flags {
     pub const IN_INSERT: Flags = Flags(1 << 3);
     /// The statement is an UPDATE or a DELETE.
     pub const IN_UPDATE_OR_DELETE: Flags = Flags(1 << 4);
-    /// The statement is a SELECT.
-    pub const IN_SELECT: Flags = Flags(1 << 5);
     /// Overflow in a conversion is a warning.
     pub const OVERFLOW_AS_WARNING: Flags = Flags(1 << 6);
     /// A date may have a zero month or day.
     pub const IGNORE_ZERO_IN_DATE: Flags = Flags(1 << 7);
     /// Division by zero is a warning.
     pub const DIVISION_BY_ZERO_AS_WARNING: Flags = Flags(1 << 8);
-    /// The statement is a LOAD DATA.
-    pub const IN_LOAD_DATA: Flags = Flags(1 << 10);
     /// The flags of a SELECT.
     pub const SELECT: Flags = Flags(1 << 1 | 1 << 5 | 1 << 6 | 1 << 7 | 1 << 8);
 

@@ -23,7 +23,7 @@ pub enum EvalType {
 }
 
 /// A MySQL column type. The discriminants are MySQL's type codes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
 #[allow(missing_docs, reason = "MySQL's names")]
 pub enum SqlType {
     Unspecified = 0,
@@ -58,13 +58,7 @@ pub enum SqlType {
 impl SqlType {
     /// Returns the type with a MySQL type code.
     pub fn from_code(code: i32) -> Result<SqlType> {
-        use SqlType::*;
-        #[rustfmt::skip]
-        const ALL: [SqlType; 27] = [
-            LongLong, Long, VarChar, Decimal, String, VarString, Tiny, Short, Int24, Float, Double, Null, Timestamp, Date,
-            Duration, DateTime, Year, Bit, Vector, Json, Enum, Set, TinyBlob, MediumBlob, LongBlob, Blob, Unspecified,
-        ];
-        ALL.into_iter().find(|tp| *tp as i32 == code).ok_or_else(|| Error::plan(format!("unknown field type {code}")))
+        SqlType::from_repr(code as usize).ok_or_else(|| Error::plan(format!("unknown field type {code}")))
     }
 
     /// Returns the representation of this type's values.
@@ -99,16 +93,12 @@ impl FieldFlags {
     pub const NOT_NULL: FieldFlags = FieldFlags(1);
     /// The number is unsigned. An `i64` then holds the bits of a `u64`.
     pub const UNSIGNED: FieldFlags = FieldFlags(1 << 5);
-    /// The number is displayed with leading zeros.
-    pub const ZEROFILL: FieldFlags = FieldFlags(1 << 6);
     /// The string is binary.
     pub const BINARY: FieldFlags = FieldFlags(1 << 7);
     /// A cast to JSON parses the string.
     pub const PARSE_TO_JSON: FieldFlags = FieldFlags(1 << 18);
     /// The integer is a boolean.
     pub const BOOLEAN: FieldFlags = FieldFlags(1 << 19);
-    /// The ENUM or SET is used as a number.
-    pub const ENUM_SET_AS_INT: FieldFlags = FieldFlags(1 << 21);
 }
 
 /// The declared type of a column or an expression.

@@ -105,15 +105,6 @@ impl Drop for SpaceReservation {
     }
 }
 
-/// Core writes are rejected while this guard exists.
-struct BlockingCallGuard<'a>(&'a AtomicU32);
-
-impl Drop for BlockingCallGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Release);
-    }
-}
-
 impl RocksEngine {
     /// Opens or creates the database in the directory `path`. Blocks.
     pub fn open(path: &Path, cache: &BlockCache, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
@@ -156,9 +147,10 @@ impl RocksEngine {
         self.shared.instance_use.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn start_blocking_call(&self) -> BlockingCallGuard<'_> {
+    /// Core writes are rejected while the returned guard exists.
+    fn start_blocking_call(&self) -> impl Drop {
         self.shared.blocking_calls.fetch_add(1, Ordering::Acquire);
-        BlockingCallGuard(&self.shared.blocking_calls)
+        scopeguard::guard((), |()| _ = self.shared.blocking_calls.fetch_sub(1, Ordering::Release))
     }
 
     fn check_open(&self) -> Result<(), EngineError> {

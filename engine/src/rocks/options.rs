@@ -46,24 +46,30 @@ impl BlockCache {
 }
 
 /// The configurable options of a shard's database.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct RocksOptions {
     /// Memtable size per CF at which RocksDB flushes by itself. It is a backstop: the shard flushes much earlier.
     /// Default 512 MiB, twice a shard's replay cap. Memory is allocated on demand.
+    #[default(512 << 20)]
     pub memtable_bytes_max: usize,
     /// Threads for flushes and compactions of the whole process. Default 4: one flush and three compactions.
+    #[default(4)]
     pub background_jobs: i32,
     /// Expiry of raw values in compactions. Default none.
     pub ttl: Option<TtlFilter>,
     /// Whether compactions drop MVCC versions below the safe point (`gc.enable-compaction-filter`). Default true.
+    #[default(true)]
     pub enable_compaction_filter: bool,
     /// Uncompressed size of the data blocks of new SSTs. A get that misses the cache reads and decompresses a whole
     /// block, while scans, the index and a cold page cache favour large ones. Default 8 KiB.
+    #[default(8 << 10)]
     pub block_bytes: usize,
     /// Compression of the bottommost level, which holds 90% of the data. Default LZ4.
+    #[default(Compression::Lz4)]
     pub bottommost_compression: Compression,
     /// Whether [`Tier::Cache`](crate::Tier::Cache) includes the page cache. Default true. Without it, a read in that
     /// tier shows whether a block is in the block cache.
+    #[default(true)]
     pub reads_page_cache: bool,
 }
 
@@ -74,20 +80,6 @@ pub enum Compression {
     Lz4,
     /// Smaller files, for more CPU on each cache miss.
     Zstd,
-}
-
-impl Default for RocksOptions {
-    fn default() -> RocksOptions {
-        RocksOptions {
-            memtable_bytes_max: 512 << 20,
-            background_jobs: 4,
-            ttl: None,
-            enable_compaction_filter: true,
-            block_bytes: 8 << 10,
-            bottommost_compression: Compression::Lz4,
-            reads_page_cache: true,
-        }
-    }
 }
 
 /// Returns the database-wide options.

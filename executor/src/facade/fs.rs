@@ -121,19 +121,17 @@ pub fn disk_space_blocking(path: &Path) -> io::Result<(u64, u64)> {
 }
 
 /// Holds the lock on a directory until it is dropped.
-#[derive(Debug)]
-pub struct DirLock(#[expect(dead_code, reason = "held only to be dropped")] Lock);
+#[derive(derive_more::Debug)]
+pub struct DirLock(
+    #[debug(skip)]
+    #[expect(dead_code, reason = "held only to be dropped")]
+    Lock,
+);
 
 #[expect(dead_code, reason = "held only to be dropped")]
 enum Lock {
     Real(File),
     Sim(sim::fs::SimDirLock),
-}
-
-impl std::fmt::Debug for Lock {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("..")
-    }
 }
 
 fn create_and_sync(path: &Path) -> io::Result<()> {

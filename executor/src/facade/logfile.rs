@@ -25,18 +25,12 @@ use crate::types::{ALIGNMENT, AlignedBuf, Class, CoreMetrics, FillRate, IoKind, 
 #[derive(Debug)]
 pub struct LogFile(Kind);
 
+#[derive(derive_more::Debug)]
 enum Kind {
+    #[debug("{}", _0.path.display())]
     Real(RealFile),
+    #[debug("sim")]
     Sim(sim::SimLogFile),
-}
-
-impl std::fmt::Debug for Kind {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Kind::Real(file) => write!(f, "{}", file.path.display()),
-            Kind::Sim(_) => f.write_str("sim"),
-        }
-    }
 }
 
 struct RealFile {
@@ -234,7 +228,9 @@ fn log_thread(core: &context::Core) -> io::Result<&LogThread> {
 }
 
 /// A running operation on a [`LogFile`]. Dropping it does not stop the operation.
+#[derive(derive_more::Debug)]
 #[must_use = "the operation may fail, so its result must be checked"]
+#[debug("LogOp")]
 pub struct LogOp<T>(State<T>);
 
 enum State<T> {
@@ -284,12 +280,6 @@ impl<T> LogOp<T> {
 
     fn sim(operation: impl Future<Output = io::Result<T>> + 'static) -> LogOp<T> {
         LogOp(State::Sim(Box::pin(operation)))
-    }
-}
-
-impl<T> std::fmt::Debug for LogOp<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("LogOp")
     }
 }
 

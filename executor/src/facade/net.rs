@@ -22,20 +22,14 @@ const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const BIND_TRIES: u32 = 50;
 
 /// A listening socket of one core.
-#[derive(Debug)]
-pub struct TcpListener(Listener);
+#[derive(derive_more::Debug)]
+pub struct TcpListener(#[debug(skip)] Listener);
 
 enum Listener {
     Uring(uring::Listener),
     Glommio(glommio::Listener),
     Epoll(epoll::Listener),
     Sim(sim::SimListener),
-}
-
-impl std::fmt::Debug for Listener {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("..")
-    }
 }
 
 impl TcpListener {
@@ -80,20 +74,14 @@ impl TcpListener {
 }
 
 /// One TCP connection, bound to its core; see [`TcpStream::into_handoff`].
-#[derive(Debug)]
-pub struct TcpStream(Stream);
+#[derive(derive_more::Debug)]
+pub struct TcpStream(#[debug(skip)] Stream);
 
 enum Stream {
     Uring(uring::Stream),
     Glommio(glommio::Stream),
     Epoll(epoll::Stream),
     Sim(sim::SimStream),
-}
-
-impl std::fmt::Debug for Stream {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("..")
-    }
 }
 
 impl TcpStream {

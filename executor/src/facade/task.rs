@@ -34,18 +34,12 @@ pub fn spawn_local<T: 'static>(class: Class, future: impl Future<Output = T> + '
 }
 
 /// A handle to a spawned task. Awaiting it returns the task's output.
-#[derive(Debug)]
-pub struct Task<T>(Handle<T>);
+#[derive(derive_more::Debug)]
+pub struct Task<T>(#[debug(skip)] Handle<T>);
 
 enum Handle<T> {
     Core(Rc<Shared<T>>),
     Sim(sim::SimTask<T>),
-}
-
-impl<T> std::fmt::Debug for Handle<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("..")
-    }
 }
 
 impl<T: 'static> Task<T> {

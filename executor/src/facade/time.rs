@@ -74,7 +74,9 @@ pub fn sleep_until(deadline: Instant) -> Sleep {
 }
 
 /// See [`sleep`].
+#[derive(derive_more::Debug)]
 #[must_use = "a timer does nothing unless it is awaited"]
+#[debug("Sleep({deadline:?})")]
 pub struct Sleep {
     deadline: Instant,
     timer: Timer,
@@ -91,12 +93,6 @@ impl Sleep {
     /// Returns the time at which the timer fires.
     pub fn deadline(&self) -> Instant {
         self.deadline
-    }
-}
-
-impl std::fmt::Debug for Sleep {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Sleep({:?})", self.deadline)
     }
 }
 

@@ -25,15 +25,6 @@ pub(crate) struct PoolClient {
     is_gathering_reads: Cell<bool>,
 }
 
-/// Runs a closure when dropped, including when the task is cancelled.
-struct OnDrop<F: FnMut()>(F);
-
-impl<F: FnMut()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        (self.0)();
-    }
-}
-
 impl PoolClient {
     pub(crate) fn new(pool: Arc<Pool>, core: usize, metrics: Rc<CoreMetrics>) -> PoolClient {
         PoolClient { pool, core, metrics, is_gathering_reads: Cell::new(false) }
@@ -48,7 +39,7 @@ impl PoolClient {
         add(&self.metrics.blocking_total[class], 1);
         add(&self.metrics.blocking_queued[class], 1);
         // If the caller is cancelled, the job still runs, but the gauge no longer counts it.
-        let _queued = OnDrop(|| decrement(&self.metrics.blocking_queued[class]));
+        let _queued = scopeguard::guard((), |()| decrement(&self.metrics.blocking_queued[class]));
         self.schedule(lane).await;
         receiver.await.unwrap_or_else(|panic| resume_unwind(panic))
     }
@@ -58,7 +49,7 @@ impl PoolClient {
         let sender = &self.pool.queues.queue(lane, self.core).sender;
         let Err(full) = sender.try_send(job) else { return };
         // The job may enter the queue just before the caller is cancelled. The guard ensures that a worker runs it.
-        let _schedule = OnDrop(|| self.pool.schedule(lane, self.core));
+        let _schedule = scopeguard::guard((), |()| self.pool.schedule(lane, self.core));
         let (mut remote_waker, mut send) = (RemoteWaker::default(), Box::pin(sender.send_async(full.into_inner())));
         let sent = poll_fn(|cx| Pin::new(&mut send).poll(&mut Context::from_waker(&remote_waker.waker(cx)))).await;
         assert!(sent.is_ok(), "the pool owns the receiver");
@@ -69,7 +60,7 @@ impl PoolClient {
             self.pool.schedule(lane, self.core);
         } else if !self.is_gathering_reads.replace(true) {
             // The other runnable tasks add their reads first, so that one wake-up of a worker serves them all.
-            let _schedule = OnDrop(|| {
+            let _schedule = scopeguard::guard((), |()| {
                 self.is_gathering_reads.set(false);
                 self.pool.schedule(lane, self.core);
             });

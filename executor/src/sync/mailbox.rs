@@ -126,6 +126,8 @@ pub struct Full<T>(pub T);
 pub struct Closed<T>(pub T);
 
 /// The sending end of a [`mailbox`]. Clones send to the same receiver.
+#[derive(derive_more::Debug)]
+#[debug("MailboxSender({} of {})", self.len(), self.capacity())]
 pub struct MailboxSender<T> {
     shared: Arc<Shared<T>>,
 }
@@ -142,12 +144,6 @@ impl<T> Drop for MailboxSender<T> {
         if self.shared.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.shared.close();
         }
-    }
-}
-
-impl<T> std::fmt::Debug for MailboxSender<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "MailboxSender({} of {})", self.len(), self.capacity())
     }
 }
 
@@ -268,6 +264,8 @@ impl<T> Drop for SendWaiter<'_, T> {
 }
 
 /// The receiving end of a [`mailbox`]. It may move to another core, and is used by one task at a time.
+#[derive(derive_more::Debug)]
+#[debug("MailboxReceiver({} of {})", shared.queue.len(), shared.queue.capacity())]
 pub struct MailboxReceiver<T> {
     shared: Arc<Shared<T>>,
     remote_waker: RemoteWaker,
@@ -280,12 +278,6 @@ impl<T> Drop for MailboxReceiver<T> {
         // A sender that has not yet seen `closed` sees it after its push, and drops the message itself.
         fence(Ordering::SeqCst);
         self.shared.drain();
-    }
-}
-
-impl<T> std::fmt::Debug for MailboxReceiver<T> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "MailboxReceiver({} of {})", self.shared.queue.len(), self.shared.queue.capacity())
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
-use std::ops::Deref;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
@@ -31,8 +30,9 @@ fn open_files() -> MutexGuard<'static, Vec<(u64, u64)>> {
 ///
 /// An io_uring write can outlive its killed process and overwrite data of the next process. The write keeps the file
 /// open and therefore locked, so waiting for the lock also waits for such writes.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub(crate) struct DirectFile {
+    #[deref]
     file: File,
     id: (u64, u64),
 }
@@ -62,14 +62,6 @@ impl DirectFile {
     /// The file's size, rounded down to a multiple of [`ALIGNMENT`].
     pub(crate) fn usable_len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len() / ALIGNMENT as u64 * ALIGNMENT as u64)
-    }
-}
-
-impl Deref for DirectFile {
-    type Target = File;
-
-    fn deref(&self) -> &File {
-        &self.file
     }
 }
 

@@ -7,6 +7,8 @@ use std::ptr::NonNull;
 pub const ALIGNMENT: usize = 4096;
 
 /// A zero-initialized buffer whose address and length are multiples of [`ALIGNMENT`], as `O_DIRECT` requires.
+#[derive(derive_more::Debug)]
+#[debug("AlignedBuf({len} bytes)")]
 pub struct AlignedBuf {
     start: NonNull<u8>,
     len: usize,
@@ -66,12 +68,6 @@ impl Drop for AlignedBuf {
             // SAFETY: allocated in `zeroed` with the same layout.
             unsafe { dealloc(self.start.as_ptr(), layout(self.len)) }
         }
-    }
-}
-
-impl std::fmt::Debug for AlignedBuf {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "AlignedBuf({} bytes)", self.len)
     }
 }
 

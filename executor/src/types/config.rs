@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 /// The requested I/O backend.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "kebab-case", parse_err_ty = UnknownIo, parse_err_fn = UnknownIo::from)]
 pub enum IoChoice {
     /// io_uring where it works, else epoll, with the reason in [`Io::reason`].
     #[default]
@@ -18,40 +19,15 @@ pub enum IoChoice {
     Epoll,
 }
 
-impl std::str::FromStr for IoChoice {
-    type Err = UnknownIo;
-
-    fn from_str(text: &str) -> Result<IoChoice, UnknownIo> {
-        match text {
-            "auto" => Ok(IoChoice::Auto),
-            "uring" => Ok(IoChoice::Uring),
-            "uring-basic" => Ok(IoChoice::UringBasic),
-            "glommio" => Ok(IoChoice::Glommio),
-            "epoll" => Ok(IoChoice::Epoll),
-            _ => Err(UnknownIo(text.to_owned())),
-        }
-    }
-}
-
-impl std::fmt::Display for IoChoice {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            IoChoice::Auto => "auto",
-            IoChoice::Uring => "uring",
-            IoChoice::UringBasic => "uring-basic",
-            IoChoice::Glommio => "glommio",
-            IoChoice::Epoll => "epoll",
-        })
-    }
-}
-
 /// The error for a string that is not a valid [`IoChoice`].
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, derive_more::From)]
 #[error("unknown I/O backend {0:?}; expected auto, uring, uring-basic, glommio or epoll")]
+#[from(forward)]
 pub struct UnknownIo(String);
 
 /// The I/O backend in use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum IoKind {
     /// One io_uring ring per core, for sockets, log files, timers and wake-ups.
     Uring,
@@ -61,17 +37,6 @@ pub enum IoKind {
     Epoll,
     /// The deterministic simulator.
     Sim,
-}
-
-impl std::fmt::Display for IoKind {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            IoKind::Uring => "uring",
-            IoKind::Glommio => "glommio",
-            IoKind::Epoll => "epoll",
-            IoKind::Sim => "sim",
-        })
-    }
 }
 
 /// The result of [`preflight`](crate::preflight): the selected backend and the reason for the choice.
@@ -86,7 +51,8 @@ pub struct Io {
 }
 
 /// A task's scheduling class. Each class has its own CPU shares, blocking pool queue and metrics.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Class {
     /// Point requests and connections.
     Foreground,
@@ -110,13 +76,8 @@ impl Class {
     }
 
     /// Returns the name used in logs and metrics.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Class::Foreground => "foreground",
-            Class::Raft => "raft",
-            Class::Scan => "scan",
-            Class::Background => "background",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 
     /// Returns the class's weight when classes compete for a core or for pool threads.
@@ -130,34 +91,25 @@ impl Class {
 }
 
 /// Configuration of the cores of one process.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct CoresConfig {
     /// The number of cores, at least 1. If it exceeds the number of CPUs, no core is pinned.
+    #[default(1)]
     pub cores: usize,
     /// The I/O backend.
+    #[default(IoChoice::Auto)]
     pub io: IoChoice,
     /// Whether to pin each core to its own CPU within the process's affinity mask.
+    #[default(true)]
     pub pin: bool,
     /// The number of blocking pool threads; `None` means max(8, 2 × cores).
     pub pool_threads: Option<usize>,
     /// Prefix of the thread names. At most 9 bytes of it fit into the kernel's thread names.
+    #[default("basalt")]
     pub name: String,
     /// How long an idle core spins before it sleeps. Applies only to pinned cores, and not to epoll.
+    #[default(Duration::from_micros(20))]
     pub idle_spin: Duration,
     /// Seed of the cores' PRNGs. With 0, the operating system provides the seed.
     pub seed: u64,
-}
-
-impl Default for CoresConfig {
-    fn default() -> CoresConfig {
-        CoresConfig {
-            cores: 1,
-            io: IoChoice::Auto,
-            pin: true,
-            pool_threads: None,
-            name: "basalt".to_owned(),
-            idle_spin: Duration::from_micros(20),
-            seed: 0,
-        }
-    }
 }

@@ -12,8 +12,9 @@ const TRIGGER_FILE_ENV: &str = "BASALT_PLANT_WHILE";
 const HANG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A fault that can be injected into the log I/O of this process.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr)]
 #[repr(u8)]
+#[strum(serialize_all = "kebab-case")]
 pub enum LogFault {
     /// No fault.
     #[default]
@@ -59,14 +60,7 @@ impl LogFault {
 
     /// Returns the name that `--inject-fault` accepts.
     pub fn name(self) -> &'static str {
-        match self {
-            LogFault::None => "none",
-            LogFault::NoSync => "no-sync",
-            LogFault::LateSync => "late-sync",
-            LogFault::Hang => "hang",
-            LogFault::Fail => "fail",
-            LogFault::Slow => "slow",
-        }
+        self.into()
     }
 
     /// Returns the name of the fault that is injected into this process, if any.

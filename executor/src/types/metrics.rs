@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 
+pub(crate) use base::metrics::add;
+
 use super::config::Class;
 
 base::metrics! {
@@ -26,10 +28,6 @@ base::metrics! {
         Counter ring_overflows_total "Batches of completions that overflowed the completion queue. None is lost.";
         Counter ring_buffer_shortages_total "Receives that found no free provided buffer and were resubmitted.";
     }
-}
-
-pub(crate) fn add(counter: &Cell<u64>, by: u64) {
-    counter.set(counter.get().wrapping_add(by));
 }
 
 pub(crate) fn decrement(gauge: &Cell<u64>) {

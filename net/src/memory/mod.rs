@@ -31,6 +31,7 @@ pub const SMALL_WINDOW: &str = "basalt-small-window";
 const SMALL_WINDOW_BYTES: u32 = 1 << 20;
 
 /// The memory quotas of one core.
+#[derive(Default)]
 pub(crate) struct CoreMemory {
     inbound_max: u64,
     outbound_max: u64,
@@ -54,10 +55,8 @@ impl CoreMemory {
             outbound_max: config.core_outbound_bytes,
             window_left: Cell::new(config.core_window_bytes),
             window_growth_bytes: config.core_window_bytes / 2,
-            queue: RefCell::default(),
-            inbound_waiters: RefCell::default(),
-            outbound_waiters: RefCell::default(),
             metrics,
+            ..Default::default()
         })
     }
 

@@ -3,7 +3,6 @@
 use super::config::{Alpn, RustlsConfigs, TlsConfig, TlsError};
 use executor::Class;
 use rustls::{ClientConfig, ServerConfig};
-use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +16,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// Changed files are reloaded automatically: at most once per second, a new inbound or outbound connection checks them
 /// on the blocking pool. [`Tls::reload_if_changed`] checks them immediately.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Tls({:?})", _0.config)]
 pub struct Tls(Arc<Shared>);
 
 struct Shared {
@@ -163,12 +163,6 @@ impl Tls {
             Alpn::Http1 => &current.http1_client,
             Alpn::Http2 => &current.http2_client,
         })
-    }
-}
-
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Tls").field(&self.0.config).finish()
     }
 }
 

@@ -21,21 +21,6 @@ const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 
 pub(super) struct MembersHandler(pub(super) Rc<Member>);
 
-/// A stream of Raft messages. A dead process closes its connections at once, so when the stream ends or is cancelled,
-/// this member stops referring clients to the sender.
-struct RaftStream<'a> {
-    member: &'a Member,
-    from: Option<u64>,
-}
-
-impl Drop for RaftStream<'_> {
-    fn drop(&mut self) {
-        if let Some(from) = self.from {
-            self.member.node.borrow_mut().connection_closed(from);
-        }
-    }
-}
-
 impl MembersHandler {
     /// Checks the group id, not the membership: a new member may send messages before this one applies its addition.
     fn check(&self, group: u64, from: u64, to: u64) -> Result<(), Status> {
@@ -73,8 +58,14 @@ impl MembersHandler {
 
 impl Members for MembersHandler {
     async fn raft(&self, _cx: CallContext, request: Inbound<RaftBatch>) -> Result<RaftResponse, Status> {
-        let mut stream = RaftStream { member: &self.0, from: None };
-        self.receive_messages(request, &mut stream.from).await
+        // A dead process closes its connections at once, so when the stream ends or is cancelled, this member stops
+        // referring clients to the sender.
+        let mut sender = scopeguard::guard(None, |sender| {
+            if let Some(sender) = sender {
+                self.0.node.borrow_mut().connection_closed(sender);
+            }
+        });
+        self.receive_messages(request, &mut sender).await
     }
 
     async fn snapshot(

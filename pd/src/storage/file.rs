@@ -22,19 +22,15 @@ const PREFIX: &str = "journal-";
 const COUNTER_MAX: u64 = u64::MAX / 2;
 
 /// Configuration of the journal.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct JournalConfig {
     /// The size of a journal file; an image is written when it is full. Under load a TSO upper bound and its seal take
     /// 8 KiB every 1.5 s, so 4 MiB last about 13 minutes.
+    #[default(4 << 20)]
     pub file_bytes: u64,
     /// How writes are made durable.
+    #[default(LogSync::Fdatasync)]
     pub sync: LogSync,
-}
-
-impl Default for JournalConfig {
-    fn default() -> Self {
-        JournalConfig { file_bytes: 4 << 20, sync: LogSync::Fdatasync }
-    }
 }
 
 /// The contents of a journal, as read when it was opened.

@@ -66,7 +66,7 @@ impl Monitor {
     pub(crate) fn sample(&self) -> Result<ProcSample> {
         let mut sum = ProcSample::default();
         for pid in &self.pids {
-            sum.add(&ProcSample::read(*pid)?);
+            sum += ProcSample::read(*pid)?;
         }
         Ok(sum)
     }

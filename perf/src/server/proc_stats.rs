@@ -5,7 +5,7 @@ use procfs::process::{Process, Schedstat};
 use procfs::{CpuTime, CurrentSI as _, FromRead as _, KernelStats};
 
 /// Counters of one process, their difference, or the sum of several.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, derive_more::AddAssign)]
 pub(crate) struct ProcSample {
     /// User CPU time, with a resolution of 10 ms.
     pub(crate) user_nanos: u64,
@@ -49,19 +49,6 @@ impl ProcSample {
             sample.threads += 1;
         }
         Ok(sample)
-    }
-
-    /// Adds the counters of another process.
-    pub(crate) fn add(&mut self, other: &ProcSample) {
-        self.user_nanos += other.user_nanos;
-        self.system_nanos += other.system_nanos;
-        self.run_nanos += other.run_nanos;
-        self.context_switches += other.context_switches;
-        self.io_calls += other.io_calls;
-        self.device_bytes += other.device_bytes;
-        self.device_read_bytes += other.device_read_bytes;
-        self.resident_bytes += other.resident_bytes;
-        self.threads += other.threads;
     }
 
     /// Returns the increase since `earlier`. Memory and thread count keep their current values.
@@ -140,7 +127,7 @@ mod tests {
     fn samples_are_summed_over_processes() {
         let one = ProcSample { run_nanos: 1, device_bytes: 2, threads: 3, ..ProcSample::default() };
         let mut sum = one;
-        sum.add(&one);
+        sum += one;
         assert_eq!(sum, ProcSample { run_nanos: 2, device_bytes: 4, threads: 6, ..ProcSample::default() });
     }
 

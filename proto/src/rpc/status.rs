@@ -1,9 +1,7 @@
 //! gRPC status codes and errors.
 
-use std::fmt;
-
 /// gRPC's status codes, with their numbers on the wire.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::FromRepr)]
 pub enum Code {
     /// Success.
     Ok = 0,
@@ -49,32 +47,15 @@ impl Code {
 
     /// Returns the code for a wire number. An undefined number maps to UNKNOWN, as gRPC specifies.
     pub fn from_number(number: u32) -> Code {
-        match number {
-            0 => Code::Ok,
-            1 => Code::Cancelled,
-            3 => Code::InvalidArgument,
-            4 => Code::DeadlineExceeded,
-            5 => Code::NotFound,
-            6 => Code::AlreadyExists,
-            7 => Code::PermissionDenied,
-            8 => Code::ResourceExhausted,
-            9 => Code::FailedPrecondition,
-            10 => Code::Aborted,
-            11 => Code::OutOfRange,
-            12 => Code::Unimplemented,
-            13 => Code::Internal,
-            14 => Code::Unavailable,
-            15 => Code::DataLoss,
-            16 => Code::Unauthenticated,
-            _ => Code::Unknown,
-        }
+        Code::from_repr(number as usize).unwrap_or(Code::Unknown)
     }
 }
 
 /// Why a call failed: `grpc-status` and `grpc-message`.
 ///
 /// The message is arbitrary Unicode text. The transport percent-encodes it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{code:?}: {message}")]
 pub struct Status {
     /// The status code.
     pub code: Code,
@@ -132,14 +113,6 @@ impl Status {
         unauthenticated => Unauthenticated;
     }
 }
-
-impl fmt::Display for Status {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.code, self.message)
-    }
-}
-
-impl std::error::Error for Status {}
 
 #[cfg(test)]
 mod tests {

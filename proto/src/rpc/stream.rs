@@ -2,7 +2,6 @@
 
 use super::{Status, decode, encode};
 use bytes::Bytes;
-use std::fmt;
 use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::rc::Rc;
@@ -51,6 +50,8 @@ pub trait RawOutbound {
 }
 
 /// The typed receiving half of a call.
+#[derive(derive_more::Debug)]
+#[debug("Inbound")]
 pub struct Inbound<M> {
     raw: Box<dyn RawInbound>,
     message: PhantomData<fn() -> M>,
@@ -97,6 +98,8 @@ impl<M: prost::Message + Default> Inbound<M> {
 }
 
 /// The typed sending half of a call. Clones send on the same call.
+#[derive(derive_more::Debug)]
+#[debug("Outbound")]
 pub struct Outbound<M> {
     raw: Rc<dyn RawOutbound>,
     message: PhantomData<fn(M)>,
@@ -136,17 +139,5 @@ impl<M: prost::Message> Outbound<M> {
 impl<M> Clone for Outbound<M> {
     fn clone(&self) -> Outbound<M> {
         Outbound { raw: Rc::clone(&self.raw), message: PhantomData }
-    }
-}
-
-impl<M> fmt::Debug for Inbound<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Inbound")
-    }
-}
-
-impl<M> fmt::Debug for Outbound<M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Outbound")
     }
 }

@@ -21,7 +21,6 @@ pub use batch::{
 };
 
 use crate::rpc::Status;
-use std::fmt;
 use wire::Fields;
 
 /// The field number of a request's `kvrpcpb.Context`.
@@ -75,42 +74,31 @@ fn context_varint<const FIELD: u32>(request: &[u8]) -> Result<u64, ShallowError>
 }
 
 /// Why a message is malformed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the field names say it all")]
 pub enum ShallowError {
     /// A field extends beyond the end of its message.
+    #[error("a field goes beyond the end of its message")]
     Truncated,
     /// A varint does not fit into 64 bits.
+    #[error("an integer does not fit into 64 bits")]
     VarintTooLong,
     /// A field's number is 0 or above 2^29-1, or its wire type does not exist.
+    #[error("invalid field key {0}")]
     BadKey(u64),
     /// A field has the wrong wire type.
+    #[error("field {field} has the wrong wire type")]
     WrongType { field: u32 },
     /// A group's start and end do not match, or groups are nested more than 100 levels deep.
+    #[error("a group is unbalanced or nested too deep")]
     BadGroup,
     /// A batch has different numbers of commands and ids.
+    #[error("the batch has {commands} commands but {ids} ids")]
     IdsDoNotMatch { commands: usize, ids: usize },
     /// A batch holds more than [`BATCH_COMMANDS_MAX`] commands or ids.
+    #[error("the batch has more than {BATCH_COMMANDS_MAX} commands")]
     TooMany,
 }
-
-impl fmt::Display for ShallowError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ShallowError::Truncated => f.write_str("a field goes beyond the end of its message"),
-            ShallowError::VarintTooLong => f.write_str("an integer does not fit into 64 bits"),
-            ShallowError::BadKey(key) => write!(f, "invalid field key {key}"),
-            ShallowError::WrongType { field } => write!(f, "field {field} has the wrong wire type"),
-            ShallowError::BadGroup => f.write_str("a group is unbalanced or nested too deep"),
-            ShallowError::IdsDoNotMatch { commands, ids } => {
-                write!(f, "the batch has {commands} commands but {ids} ids")
-            }
-            ShallowError::TooMany => write!(f, "the batch has more than {BATCH_COMMANDS_MAX} commands"),
-        }
-    }
-}
-
-impl std::error::Error for ShallowError {}
 
 /// An oversized batch maps to RESOURCE_EXHAUSTED. Other errors map to INTERNAL, like any decoding error.
 impl From<ShallowError> for Status {

@@ -1,7 +1,5 @@
 //! Why a range or a whole request failed, and how a response reports it.
 
-use std::fmt;
-
 use engine::EngineError;
 use mvcc::ReadError;
 use proto::backup::error::Detail;
@@ -14,12 +12,16 @@ use shard::RegionError;
 use crate::types::errors::region_error;
 use crate::types::response::CommandError;
 
+#[derive(derive_more::Display)]
 pub(super) enum BackupError {
     /// The client asks for the range again.
+    #[display("{}", _0.message)]
     Region(Box<errorpb::Error>),
     /// The client resolves these locks, and asks for the range again.
+    #[display("a key is locked")]
     Locked(Vec<LockInfo>),
     /// The request is meant for another cluster.
+    #[display("the request is for cluster {}, but this store belongs to cluster {}", _0.request, _0.current)]
     WrongCluster(ClusterIdError),
     /// The request is invalid, or its data cannot be read or stored.
     Failed(String),
@@ -46,20 +48,6 @@ impl BackupError {
             BackupError::Failed(_) | BackupError::Corrupt(_) | BackupError::Disconnected(_) => vec![None],
         };
         details.into_iter().map(|detail| pb::Error { msg: msg.clone(), detail }).collect()
-    }
-}
-
-impl fmt::Display for BackupError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            BackupError::Region(error) => out.write_str(&error.message),
-            BackupError::Locked(_) => out.write_str("a key is locked"),
-            BackupError::WrongCluster(ClusterIdError { current, request }) => {
-                write!(out, "the request is for cluster {request}, but this store belongs to cluster {current}")
-            }
-            BackupError::Failed(message) | BackupError::Corrupt(message) => out.write_str(message),
-            BackupError::Disconnected(status) => status.fmt(out),
-        }
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 
+pub(crate) use base::metrics::add;
+
 base::metrics! {
     /// Counters of one core's backup service.
     pub(crate) struct BackupMetrics("basalt_backup_", ["core"]) {
@@ -15,10 +17,6 @@ base::metrics! {
         Gauge running_ranges "Ranges being copied.";
         Gauge waiting_ranges "Ranges that wait because the node copies `backup.num-threads` others.";
     }
-}
-
-pub(crate) fn add(counter: &Cell<u64>, amount: u64) {
-    counter.set(counter.get().saturating_add(amount));
 }
 
 /// Counts in a gauge until it is dropped.

@@ -15,19 +15,13 @@ use crate::types::command;
 use crate::types::stage::Stage;
 use crate::types::tracker::Tracker;
 
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 struct PerCommand {
+    #[default(std::array::from_fn(|_| LatencyHistogram::default()))]
     latencies: [LatencyHistogram; command::COUNT],
     stages: [LatencyHistogram; Stage::NAMES.len()],
     /// How often each scalar function has appeared in a coprocessor plan.
     signatures: RefCell<BTreeMap<i32, u64>>,
-}
-
-impl Default for PerCommand {
-    fn default() -> PerCommand {
-        let latencies = std::array::from_fn(|_| LatencyHistogram::default());
-        PerCommand { latencies, stages: Default::default(), signatures: RefCell::default() }
-    }
 }
 
 base::metrics! {

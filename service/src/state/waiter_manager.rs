@@ -32,7 +32,9 @@ const WAITERS_MAX: usize = 10_000;
 /// been woken or have reported the new holder, so the detector no longer has their finished waits.
 const CONFIRM_DELAY: Duration = Duration::from_millis(50);
 
+#[derive(smart_default::SmartDefault)]
 pub(crate) struct WaiterManager {
+    #[default(RefCell::new(LockWaitQueues::new(WAITERS_MAX)))]
     queues: RefCell<LockWaitQueues>,
     /// Unbounded, but a waiter gets at most one holder change per 10 ms, and waits for at most a second.
     senders: RefCell<BTreeMap<WaiterId, mpsc::UnboundedSender<WakeUp>>>,
@@ -46,13 +48,6 @@ pub(crate) struct WaitHandle {
     id: WaiterId,
     until: Instant,
     wake_ups: mpsc::UnboundedReceiver<WakeUp>,
-}
-
-impl Default for WaiterManager {
-    fn default() -> WaiterManager {
-        let queues = RefCell::new(LockWaitQueues::new(WAITERS_MAX));
-        WaiterManager { queues, senders: RefCell::default(), is_timer_running: Cell::new(false) }
-    }
 }
 
 impl WaiterManager {

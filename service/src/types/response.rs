@@ -12,7 +12,9 @@ use shard::RegionError;
 pub(crate) type Outcome<T> = Result<T, CommandError>;
 
 /// Why a command failed.
+#[derive(derive_more::From)]
 pub(crate) enum CommandError {
+    #[from]
     Region(RegionError),
     /// The request is invalid. The text goes into the response's `error` field.
     Request(String),
@@ -24,12 +26,6 @@ pub(crate) enum CommandError {
     Key(Box<kv::KeyError>),
     /// A region error from the leader on another store.
     Relayed(Box<proto::errorpb::Error>),
-}
-
-impl From<RegionError> for CommandError {
-    fn from(error: RegionError) -> Self {
-        CommandError::Region(error)
-    }
 }
 
 impl From<ReadError> for CommandError {

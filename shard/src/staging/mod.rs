@@ -27,32 +27,25 @@ pub use switches::ImportSwitches;
 pub use writer::StagingWriter;
 
 /// Limits for imported files.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct ImportConfig {
     /// An import of at most this many bytes is replicated as an ordinary write, which needs no flush and adds no SST.
     /// The Raft loop waits for its write to the memtables, for some 15 ms at the default.
+    #[default(1 << 20)]
     pub inline_bytes: usize,
     /// Bytes of keys and values per SST. The core's writes wait while one is ingested.
+    #[default(8 << 20)]
     pub sst_bytes: usize,
     /// An engine with fewer bytes of SSTs is compacted before an import, in less time than a region takes to ingest.
+    #[default(8 << 20)]
     pub compact_below_bytes: u64,
     /// How long a file that no request has used is kept. Lightning writes for up to 15 minutes, and then retries its
     /// ingest for about as long.
+    #[default(Duration::from_secs(3600))]
     pub abandon_after: Duration,
     /// No stream starts while the node has this many staged files, each of which keeps two keys in memory.
+    #[default(16 << 10)]
     pub files_max: usize,
-}
-
-impl Default for ImportConfig {
-    fn default() -> Self {
-        ImportConfig {
-            inline_bytes: 1 << 20,
-            sst_bytes: 8 << 20,
-            compact_below_bytes: 8 << 20,
-            abandon_after: Duration::from_secs(3600),
-            files_max: 16 << 10,
-        }
-    }
 }
 
 /// Why a file was not staged.

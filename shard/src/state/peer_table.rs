@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::collections::BTreeMap;
-use std::ops::{Deref, RangeFrom};
+use std::ops::RangeFrom;
 use std::sync::Arc;
 
 use base::RegionId;
@@ -81,19 +81,13 @@ impl Peers {
 ///
 /// This is the only way to change a peer. When the access ends, each hibernating peer that it has left with work is
 /// queued to wake up, so no caller can forget that.
+#[derive(derive_more::Deref)]
 pub(crate) struct PeersMut<'a> {
+    #[deref(forward)]
     peers: RefMut<'a, Peers>,
     /// The sleeping peers that the caller may have changed.
     touched: RefMut<'a, Vec<RegionId>>,
     wakeups: &'a Wakeups,
-}
-
-impl Deref for PeersMut<'_> {
-    type Target = Peers;
-
-    fn deref(&self) -> &Peers {
-        &self.peers
-    }
 }
 
 impl Drop for PeersMut<'_> {

@@ -10,80 +10,110 @@ use crate::types::injected_bug::InjectedBug;
 use crate::types::load::LoadSplitConfig;
 
 /// The configuration of a shard.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct ShardConfig {
     /// A region above this many bytes is split (`coprocessor.region-max-size`).
+    #[default(384 << 20)]
     pub region_max_bytes: u64,
     /// Target size of the regions that a split creates (`coprocessor.region-split-size`).
+    #[default(256 << 20)]
     pub region_split_bytes: u64,
     /// A region above this many keys is split (`coprocessor.region-max-keys`).
+    #[default(3_840_000)]
     pub region_max_keys: u64,
     /// Target key count of the regions that a split creates (`coprocessor.region-split-keys`).
+    #[default(2_560_000)]
     pub region_split_keys: u64,
     /// Bytes written to a region between two split checks (`raftstore.region-split-check-diff`).
+    #[default(16 << 20)]
     pub split_check_diff_bytes: u64,
     /// Maximum split keys per split (`coprocessor.batch-split-limit`). The next check splits the rest.
+    #[default(10)]
     pub batch_split_limit: usize,
     /// When and where hot regions are split.
     pub load_split: LoadSplitConfig,
     /// Maximum bytes of log per shard that a restart has to replay. 256 MiB replay within seconds.
+    #[default(256 << 20)]
     pub replay_cap_bytes: u64,
     /// Size of the sorted batches that the replay writes. Large batches improve key locality: replaying 256 MiB of
     /// small puts takes 4.5 s with 8 MiB and 3.2 s with 32 MiB. Up to three batches are in memory at once.
+    #[default(32 << 20)]
     pub replay_batch_bytes: usize,
     /// Unflushed log bytes that trigger a flush. Half the replay cap, so that writes continue during the flush.
+    #[default(128 << 20)]
     pub flush_at_bytes: u64,
     /// A shard flushes early once its memtables reach this size and a quarter of its SST size
     /// (`basalt.flush-min-size`), unless a quarter of them are locks and write records. Large memtables save
     /// compactions only on large shards, and small ones fit the CPU cache: with 15 MiB of data, a put takes 20% less
     /// CPU at 16 MiB than at 128 MiB, flushes included.
+    #[default(16 << 20)]
     pub flush_bytes_min: u64,
     /// Age of the oldest unflushed write that triggers a flush, so that an idle shard can purge its log.
+    #[default(Duration::from_secs(600))]
     pub flush_age: Duration,
     /// Minimum region size for a pre-copy. A smaller region is frozen while it is copied, for tens of milliseconds.
+    #[default(2 << 20)]
     pub precopy_bytes: u64,
     /// Bytes of keys and values that a migration reads and writes at a time.
+    #[default(256 << 10)]
     pub migration_chunk_bytes: usize,
     /// Bytes of changes that a flashback plans and writes at a time.
+    #[default(mvcc::txn::command::Flashback::SLICE_BYTES)]
     pub flashback_batch_bytes: usize,
     /// Maximum size of a Raft entry, in bytes (`raftstore.raft-entry-max-size`).
+    #[default(8 << 20)]
     pub entry_max_bytes: u64,
     /// Size at which raw batches are split into several entries, and of the write batches that a core writes itself. A
     /// larger write would block the core for milliseconds.
+    #[default(256 << 10)]
     pub entry_cut_bytes: usize,
     /// Bytes of proposals in the inbox above which writers wait.
+    #[default(64 << 20)]
     pub inbox_max_bytes: usize,
     /// Bytes of cached Raft entries for all peers together. Enough for 64 full caches, more than are busy at a time.
+    #[default(64 << 20)]
     pub entry_cache_bytes: usize,
     /// Bytes of outgoing Raft messages that a core queues for all stores together.
+    #[default(256 << 20)]
     pub raft_queue_bytes: usize,
     /// Bytes of large requests that a core processes at a time.
+    #[default(256 << 20)]
     pub request_bytes: u64,
     /// Bytes of responses that a core buffers until their sockets accept them.
+    #[default(256 << 20)]
     pub response_bytes: u64,
     /// The initial latency target of admission control (`basalt.latency-target`). Zero disables load shedding.
+    #[default(Duration::from_millis(50))]
     pub latency_target: Duration,
     /// The initial time from which a request is reported as slow (`basalt.slow-request-threshold`).
+    #[default(Duration::from_millis(100))]
     pub slow_request_threshold: Duration,
     /// How long a throttled writer waits before it gets `ServerIsBusy`.
+    #[default(Duration::from_secs(1))]
     pub busy_timeout: Duration,
     /// Raw keys end in an 8-byte timestamp (API V2), which split keys must omit.
     pub versioned_raw_keys: bool,
     /// How long a log write may take before the shard's leaders step down (`basalt.log-stall`). A healthy disk takes
     /// milliseconds, and followers start an election after 700 ms without a heartbeat.
+    #[default(Duration::from_millis(500))]
     pub log_stall: Duration,
     /// Raft tick interval for peers that have other voters.
+    #[default(Duration::from_millis(100))]
     pub tick: Duration,
     /// Raft settings, in ticks.
     pub raft: raftstore::RaftConfig,
     /// Whether idle regions hibernate (`raftstore.hibernate-regions`).
+    #[default(true)]
     pub hibernates: bool,
     /// The most peers that one tick serves. More peers that are awake take turns, which bounds their heartbeats.
+    #[default(2048)]
     pub peers_per_tick: usize,
     /// Queued peers that a shard wakes per tick. Each stays awake for about 15 ticks, so the loss or restart of a store
     /// adds the load of 15 times as many active regions to a shard, however many it has.
+    #[default(64)]
     pub wakeups_per_tick: usize,
     /// Bytes of flushed Raft log that a shard keeps for lagging followers (`basalt.log-retention`).
+    #[default(1 << 30)]
     pub log_retention_bytes: u64,
     /// GC settings.
     pub gc: GcConfig,
@@ -97,17 +127,22 @@ pub struct ShardConfig {
     pub compare: CompareConfig,
     /// Interval at which leaders advance the resolved timestamp (`resolved-ts.advance-ts-interval`); zero disables it.
     /// The default is TiKV's, which TiDB's timeouts assume.
+    #[default(Duration::from_secs(20))]
     pub advance_ts_interval: Duration,
     /// Where pessimistic locks are kept.
     pub pessimistic: PessimisticConfig,
     /// This shard's part of the node's row cache, in bytes (`basalt.row-cache`); 0 disables it.
+    #[default(8 << 20)]
     pub row_cache_bytes: u64,
     /// Whether to carry out PD's merge operators.
+    #[default(true)]
     pub merges: bool,
     /// How long a peer goes without a leader before it asks PD whether it was removed, and the interval between such
     /// requests. Each peer of a region without a quorum sends one request per interval.
+    #[default(Duration::from_secs(300))]
     pub leader_missing_timeout: Duration,
     /// How long a prepared merge may keep its source's keys unavailable before it is aborted.
+    #[default(Duration::from_secs(30))]
     pub merge_timeout: Duration,
     /// For tests: visit all peers on each tick, and panic if one has work but will get no ticks.
     pub halts_on_missed_wakeup: bool,
@@ -120,49 +155,44 @@ pub struct ShardConfig {
 }
 
 /// Compaction checks, the scrub and flow control. Rates and sizes are per node; a [`ShardConfig`] holds a shard's part.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct MaintenanceConfig {
     /// Interval of the checks for regions to compact (`raftstore.region-compact-check-interval`); zero disables them.
+    #[default(Duration::from_secs(10))]
     pub check_interval: Duration,
     /// Minimum time between two compactions of a region for expired values (`storage.ttl-check-poll-interval`).
+    #[default(Duration::from_secs(60))]
     pub ttl_interval: Duration,
     /// Read rate of the scrub (`basalt.scrub-max-bytes-per-sec`); 0 turns it off.
+    #[default(8 << 20)]
     pub scrub_bytes_per_second: u64,
     /// Time between two passes of the scrub (`basalt.scrub-interval`).
+    #[default(Duration::from_secs(24 * 3600))]
     pub scrub_interval: Duration,
     /// Whether writes are slowed while compactions lag (`storage.flow-control.enable`).
+    #[default(true)]
     pub flow_control: bool,
     /// Level-0 files from which writes are slowed (`storage.flow-control.l0-files-threshold`).
+    #[default(20)]
     pub l0_files_threshold: u64,
     /// Compaction debt from which writes are slowed (`storage.flow-control.soft-pending-compaction-bytes-limit`).
+    #[default(192 << 30)]
     pub soft_pending_bytes: u64,
     /// Compaction debt from which writes are refused (`storage.flow-control.hard-pending-compaction-bytes-limit`).
+    #[default(1024 << 30)]
     pub hard_pending_bytes: u64,
 }
 
-impl Default for MaintenanceConfig {
-    fn default() -> Self {
-        MaintenanceConfig {
-            check_interval: Duration::from_secs(10),
-            ttl_interval: Duration::from_secs(60),
-            scrub_bytes_per_second: 8 << 20,
-            scrub_interval: Duration::from_secs(24 * 3600),
-            flow_control: true,
-            l0_files_threshold: 20,
-            soft_pending_bytes: 192 << 30,
-            hard_pending_bytes: 1024 << 30,
-        }
-    }
-}
-
 /// Node-wide limits for Raft snapshots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct SnapshotConfig {
     /// Disk bandwidth for sending and receiving snapshots (`server.snap-io-max-bytes-per-sec`); 0 is unlimited. The
     /// default leaves capacity for requests and copies a typical region within seconds.
+    #[default(100 << 20)]
     pub bytes_per_second: u64,
     /// A snapshot with at most this many bytes of keys and values is written as one batch, without SSTs or flushes. The
     /// core writes the batch itself, so this must stay small.
+    #[default(64 << 10)]
     pub small_bytes: u64,
 }
 
@@ -170,12 +200,6 @@ impl SnapshotConfig {
     /// Returns a rate limiter with a burst of 100 ms.
     pub fn bucket(&self) -> TokenBucket {
         TokenBucket::new(self.bytes_per_second, self.bytes_per_second / 10)
-    }
-}
-
-impl Default for SnapshotConfig {
-    fn default() -> Self {
-        SnapshotConfig { bytes_per_second: 100 << 20, small_bytes: 64 << 10 }
     }
 }
 
@@ -212,61 +236,6 @@ impl ShardConfig {
     }
 }
 
-impl Default for ShardConfig {
-    fn default() -> Self {
-        ShardConfig {
-            region_max_bytes: 384 << 20,
-            region_split_bytes: 256 << 20,
-            region_max_keys: 3_840_000,
-            region_split_keys: 2_560_000,
-            split_check_diff_bytes: 16 << 20,
-            batch_split_limit: 10,
-            load_split: LoadSplitConfig::default(),
-            replay_cap_bytes: 256 << 20,
-            replay_batch_bytes: 32 << 20,
-            flush_at_bytes: 128 << 20,
-            flush_bytes_min: 16 << 20,
-            flush_age: Duration::from_secs(600),
-            precopy_bytes: 2 << 20,
-            migration_chunk_bytes: 256 << 10,
-            flashback_batch_bytes: mvcc::txn::command::Flashback::SLICE_BYTES,
-            entry_max_bytes: 8 << 20,
-            entry_cut_bytes: 256 << 10,
-            inbox_max_bytes: 64 << 20,
-            entry_cache_bytes: 64 << 20,
-            raft_queue_bytes: 256 << 20,
-            request_bytes: 256 << 20,
-            latency_target: Duration::from_millis(50),
-            slow_request_threshold: Duration::from_millis(100),
-            response_bytes: 256 << 20,
-            busy_timeout: Duration::from_secs(1),
-            versioned_raw_keys: false,
-            log_stall: Duration::from_millis(500),
-            tick: Duration::from_millis(100),
-            raft: raftstore::RaftConfig::default(),
-            hibernates: true,
-            peers_per_tick: 2048,
-            wakeups_per_tick: 64,
-            log_retention_bytes: 1 << 30,
-            gc: GcConfig::default(),
-            backup: BackupConfig::default(),
-            import: ImportConfig::default(),
-            maintenance: MaintenanceConfig::default(),
-            compare: CompareConfig::default(),
-            advance_ts_interval: Duration::from_secs(20),
-            pessimistic: PessimisticConfig::default(),
-            row_cache_bytes: 8 << 20,
-            merges: true,
-            leader_missing_timeout: Duration::from_secs(300),
-            merge_timeout: Duration::from_secs(30),
-            halts_on_missed_wakeup: false,
-            halts_on_divergence: false,
-            message_faults: None,
-            injected_bug: None,
-        }
-    }
-}
-
 impl MaintenanceConfig {
     /// Returns the interval between checks. Sizes are checked even if compactions are disabled.
     pub(crate) fn period(&self) -> Duration {
@@ -275,36 +244,29 @@ impl MaintenanceConfig {
 }
 
 /// GC settings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct GcConfig {
     /// How long old versions are kept (`basalt.gc-life-time`). Without TiDB, the node that leads the first region
     /// advances the safe point to this age; zero leaves that to clients. Older transactions may be refused, and not
     /// every client holds the safe point back, so the default is a day rather than TiDB's ten minutes.
+    #[default(Duration::from_secs(86_400))]
     pub life_time: Duration,
     /// Interval at which the safe point is fetched from PD (`basalt.gc-poll-interval`). The default is TiKV's.
+    #[default(Duration::from_secs(10))]
     pub poll_interval: Duration,
     /// Node-wide rate limit for GC reads and deletions (`basalt.gc-io-max-bytes-per-sec`); 0 is unlimited. The default
     /// is a third of that for snapshots, because GC runs continuously.
+    #[default(32 << 20)]
     pub bytes_per_second: u64,
     /// Records that a sweep scans per blocking-pool job. The default takes a few milliseconds from memory.
+    #[default(4096)]
     pub slice_records: u64,
     /// Bytes of raw values that a sweep scans per job.
+    #[default(2 << 20)]
     pub slice_bytes: u64,
     /// Deletions per engine write. The default occupies the core for a few hundred microseconds.
+    #[default(256)]
     pub batch_deletes: usize,
-}
-
-impl Default for GcConfig {
-    fn default() -> Self {
-        GcConfig {
-            life_time: Duration::from_secs(86_400),
-            poll_interval: Duration::from_secs(10),
-            bytes_per_second: 32 << 20,
-            slice_records: 4096,
-            slice_bytes: 2 << 20,
-            batch_deletes: 256,
-        }
-    }
 }
 
 impl GcConfig {
@@ -315,49 +277,37 @@ impl GcConfig {
 }
 
 /// Node-wide limits for backups.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct BackupConfig {
     /// Ranges that are copied at a time (`backup.num-threads`). Each keeps about one thread busy.
+    #[default(1)]
     pub threads: usize,
     /// Bytes of keys and values after which a backup starts new files (`backup.sst-max-size`). The default bounds the
     /// work that a failure loses, and the temporary space of a restore.
+    #[default(96 << 20)]
     pub piece_bytes: u64,
     /// Rate limit for all requests that have none (`basalt.backup-io-max-bytes-per-sec`); 0 is unlimited, as in TiKV.
     pub default_bytes_per_second: u64,
 }
 
-impl Default for BackupConfig {
-    fn default() -> Self {
-        BackupConfig { threads: 1, piece_bytes: 96 << 20, default_bytes_per_second: 0 }
-    }
-}
-
-/// Settings for pessimistic locks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Settings for pessimistic locks, with TiKV's defaults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct PessimisticConfig {
     /// Respond once the locks are in the leader's log, without waiting for the apply (`pessimistic-txn.pipelined`).
+    #[default(true)]
     pub pipelined: bool,
     /// Keep locks in memory within the limits below. Requires `pipelined` (`pessimistic-txn.in-memory`).
+    #[default(true)]
     pub in_memory: bool,
     /// Memory limit per region (`pessimistic-txn.in-memory-peer-size-limit`).
+    #[default(512 << 10)]
     pub region_bytes_max: usize,
     /// Memory limit per node (`pessimistic-txn.in-memory-instance-size-limit`).
+    #[default(100 << 20)]
     pub node_bytes_max: usize,
     /// The default and longest wait for a lock (`pessimistic-txn.wait-for-lock-timeout`).
+    #[default(Duration::from_secs(1))]
     pub wait_max: Duration,
-}
-
-impl Default for PessimisticConfig {
-    /// TiKV's defaults.
-    fn default() -> Self {
-        PessimisticConfig {
-            pipelined: true,
-            in_memory: true,
-            region_bytes_max: 512 << 10,
-            node_bytes_max: 100 << 20,
-            wait_max: Duration::from_secs(1),
-        }
-    }
 }
 
 /// The combination of `storage.api-version` and `storage.enable-ttl`. Fixed at the first start.

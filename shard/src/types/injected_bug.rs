@@ -2,8 +2,10 @@
 
 use std::str::FromStr;
 
+use strum::IntoEnumIterator;
+
 /// A bug that can be injected into a node or PD. Command-line options accept the variants' names and aliases.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::EnumIter)]
 pub enum InjectedBug {
     /// Writes are applied and acknowledged before they are logged.
     AckBeforeLog,
@@ -177,97 +179,6 @@ pub enum InjectedBug {
     DestroyedPeerRegistered,
 }
 
-impl InjectedBug {
-    /// All variants.
-    pub const ALL: [InjectedBug; 85] = [
-        InjectedBug::AckBeforeLog,
-        InjectedBug::NoSync,
-        InjectedBug::RecoveryDropsLastEntry,
-        InjectedBug::RecoverySkipsSplit,
-        InjectedBug::SplitBeforeRecord,
-        InjectedBug::MigrateWithoutFreeze,
-        InjectedBug::FlushLoggedButNotDone,
-        InjectedBug::NewLeaderReadsBeforeApply,
-        InjectedBug::NoLatches,
-        InjectedBug::EngineBeforeRecord,
-        InjectedBug::DestroyWithoutFlush,
-        InjectedBug::DestroyKeepsData,
-        InjectedBug::ReplayPastDestroy,
-        InjectedBug::RecoverySkipsIngest,
-        InjectedBug::ReplicaReadWithoutReadIndex,
-        InjectedBug::FollowerDiverges,
-        InjectedBug::LeaderDiverges,
-        InjectedBug::AckBeforeSync,
-        InjectedBug::VoteBeforePersist,
-        InjectedBug::HardStateNotLogged,
-        InjectedBug::LogRecyclingDropsHardState,
-        InjectedBug::AckBeforeCommit,
-        InjectedBug::NoVoteDelayAfterRestart,
-        InjectedBug::LeaseStartsAtResponse,
-        InjectedBug::LeaseTooLong,
-        InjectedBug::LeaseIgnoresSuspend,
-        InjectedBug::LeaseUnchecked,
-        InjectedBug::TransferKeepsLease,
-        InjectedBug::FollowerServesLeaderReads,
-        InjectedBug::CasSkipsTermCheck,
-        InjectedBug::EpochUnchecked,
-        InjectedBug::SnapshotSkipsLastSst,
-        InjectedBug::IngestWithoutFlush,
-        InjectedBug::MergeWithoutCatchUp,
-        InjectedBug::SnapshotExceedsRegion,
-        InjectedBug::MigrateWithoutRecord,
-        InjectedBug::MigrateDropsUnappliedEntries,
-        InjectedBug::ConfChangeIgnored,
-        InjectedBug::RemovedPeerNotDestroyed,
-        InjectedBug::TsoBoundNotPersisted,
-        InjectedBug::StaleRowCache,
-        InjectedBug::GcIgnoresSafePoint,
-        InjectedBug::ReadSkipsMaxTsUpdate,
-        InjectedBug::TxnReadWithoutReadIndex,
-        InjectedBug::TxnNoLatches,
-        InjectedBug::MaxTsNotSynced,
-        InjectedBug::AsyncCommitIgnoresMaxTs,
-        InjectedBug::OnePcIgnoresMaxTs,
-        InjectedBug::PrewriteSkipsMemoryLocks,
-        InjectedBug::TxnSkipsTermCheck,
-        InjectedBug::TxnSplitAcrossEntries,
-        InjectedBug::RollbackWritesNoRecord,
-        InjectedBug::CommitDropsLastWriteRecord,
-        InjectedBug::MinCommitTsPushNotWritten,
-        InjectedBug::MissingSecondaryNotRolledBack,
-        InjectedBug::PrewriteSkipsConflictCheck,
-        InjectedBug::PrewriteSkipsPessimisticLockCheck,
-        InjectedBug::InsertSkipsExistenceCheck,
-        InjectedBug::ResolveLockRollsBackCommitted,
-        InjectedBug::AsyncCommitRollbackSkipsSecondaryCheck,
-        InjectedBug::RollbackOfCommittedSucceeds,
-        InjectedBug::CommitTsSilentlyRaised,
-        InjectedBug::PrimaryOmitsSecondaries,
-        InjectedBug::ReplicaReadBeforeEngineWrite,
-        InjectedBug::ReplacedMemoryLockNotRemoved,
-        InjectedBug::SafeTsIgnoresAppliedIndex,
-        InjectedBug::UndecidedWriteRetried,
-        InjectedBug::StaleReadRaisesMaxTs,
-        InjectedBug::PdLeadsWithStalledDisk,
-        InjectedBug::MaxTsInvalidatedPerCore,
-        InjectedBug::HeartbeatsQueuedBehindEntries,
-        InjectedBug::LeaseRenewedWithoutQuorum,
-        InjectedBug::WokenPeerVotesAtOnce,
-        InjectedBug::HibernationIgnoresLostLeader,
-        InjectedBug::HibernationIgnoresMissedRemoval,
-        InjectedBug::PendingSplitIgnored,
-        InjectedBug::ImportSkipsLostFile,
-        InjectedBug::ImportUnconfirmed,
-        InjectedBug::GcOutlivesSnapshot,
-        InjectedBug::ImportKeepsCachedTimestamps,
-        InjectedBug::GcOvertakesFlashback,
-        InjectedBug::CorruptPeerLeads,
-        InjectedBug::MergeWaitsForCorruptSource,
-        InjectedBug::RepairIgnoresCorruptFollowers,
-        InjectedBug::DestroyedPeerRegistered,
-    ];
-}
-
 /// Other names that command-line options accept, including those of release 0.1.0.
 const ALIASES: [(&str, InjectedBug); 55] = [
     ("AnswerBeforeLog", InjectedBug::AckBeforeLog),
@@ -332,7 +243,7 @@ impl FromStr for InjectedBug {
 
     /// Parses a variant's name as `Debug` prints it, or an alias.
     fn from_str(name: &str) -> Result<InjectedBug, String> {
-        let found = InjectedBug::ALL.into_iter().find(|bug| format!("{bug:?}") == name);
+        let found = InjectedBug::iter().find(|bug| format!("{bug:?}") == name);
         let alias = || ALIASES.iter().find(|(alias, _)| *alias == name).map(|(_, bug)| *bug);
         found.or_else(alias).ok_or_else(|| format!("unknown injected bug: {name}"))
     }

@@ -207,38 +207,31 @@ impl LoadCounter {
 }
 
 /// Settings of load-based splits. The names and defaults are those of TiKV's `[split]` section.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, smart_default::SmartDefault)]
 pub struct LoadSplitConfig {
     /// Requests per second from which a region is hot.
+    #[default(3000)]
     pub qps_threshold: u64,
     /// Bytes read and written per second from which a region is hot.
+    #[default(30 << 20)]
     pub byte_threshold: u64,
     /// The difference between the requests on the two sides of a split key, over their sum, must be below this.
+    #[default(0.25)]
     pub balance_score: f64,
     /// The fraction of requests that span a split key must be below this.
+    #[default(0.5)]
     pub contained_score: f64,
     /// Consecutive seconds for which a region must be hot.
+    #[default(10)]
     pub detect_times: u64,
     /// Samples per second of a hot region.
+    #[default(20)]
     pub sample_num: u64,
     /// The minimum number of samples for a split.
+    #[default(100)]
     pub sample_threshold: u64,
     /// A region with at most this fraction of its shard's load is not hot (`basalt.split-min-load-share`). Smaller
     /// regions would not balance better, and would break up the batches of reads and writes.
+    #[default(0.2)]
     pub load_share_min: f64,
-}
-
-impl Default for LoadSplitConfig {
-    fn default() -> Self {
-        LoadSplitConfig {
-            qps_threshold: 3000,
-            byte_threshold: 30 << 20,
-            balance_score: 0.25,
-            contained_score: 0.5,
-            detect_times: 10,
-            sample_num: 20,
-            sample_threshold: 100,
-            load_share_min: 0.2,
-        }
-    }
 }

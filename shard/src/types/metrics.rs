@@ -1,6 +1,6 @@
 //! A shard's counters.
 
-use std::cell::Cell;
+pub(crate) use base::metrics::add;
 
 use super::histogram::LatencyHistogram;
 
@@ -65,9 +65,4 @@ impl ShardMetrics {
     pub fn log_syncs(&self) -> &LatencyHistogram {
         &self.log_syncs
     }
-}
-
-/// Adds to a counter.
-pub(crate) fn add(cell: &Cell<u64>, by: u64) {
-    cell.set(cell.get() + by);
 }

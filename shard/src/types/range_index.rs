@@ -77,18 +77,12 @@ impl<R: RegionRange> PartialEq for ByStart<R> {
 impl<R: RegionRange> Eq for ByStart<R> {}
 
 /// An index of key ranges.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub(crate) struct RangeIndex<R> {
     /// Ranges that do not overlap each other.
     disjoint: BTreeSet<ByStart<R>>,
     /// Ranges that overlap one of `disjoint`. There are some only until a split or a merge is completely recorded.
     others: Vec<R>,
-}
-
-impl<R> Default for RangeIndex<R> {
-    fn default() -> Self {
-        RangeIndex { disjoint: BTreeSet::new(), others: Vec::new() }
-    }
 }
 
 impl<R: RegionRange> RangeIndex<R> {

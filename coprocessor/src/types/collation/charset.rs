@@ -4,8 +4,9 @@ use super::utf8;
 use super::weights::{NOT_IN_GBK, Weighting};
 
 /// A character set.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[allow(missing_docs, reason = "MySQL's names")]
+#[strum(serialize_all = "lowercase")]
 pub enum Charset {
     Binary,
     Ascii,
@@ -31,14 +32,7 @@ impl Charset {
 
     /// Returns MySQL's name.
     pub fn name(self) -> &'static str {
-        match self {
-            Charset::Binary => "binary",
-            Charset::Ascii => "ascii",
-            Charset::Latin1 => "latin1",
-            Charset::Utf8 => "utf8",
-            Charset::Utf8Mb4 => "utf8mb4",
-            Charset::Gbk => "gbk",
-        }
+        self.into()
     }
 
     /// Converts a string to the character set's own encoding. `Err` holds the first character that the set lacks.

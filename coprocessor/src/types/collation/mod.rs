@@ -117,12 +117,6 @@ impl Collation {
         !matches!(self.order, Order::Weights(_))
     }
 
-    /// Returns whether trailing spaces are ignored.
-    #[inline]
-    pub fn pads(self) -> bool {
-        self.pads
-    }
-
     /// Returns whether regular expressions ignore case by default. They do so under the old framework too.
     pub fn regexp_ignores_case(self) -> bool {
         self.named_ci

@@ -16,7 +16,6 @@ mod values;
 mod wide;
 
 use std::cmp::Ordering;
-use std::fmt;
 
 pub use arithmetic::Inexact;
 pub use text::ParseError;
@@ -44,7 +43,8 @@ const fn padded(digits: u8) -> u8 {
 }
 
 /// A decimal number of up to 81 digits. Equality and order ignore the scale; formatting does not.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, derive_more::Debug)]
+#[debug("{}", self.unrounded())]
 pub struct Decimal {
     /// The low 128 bits of the coefficient, in two's complement. An `i128` would make the struct 48 bytes long.
     low: [u64; 2],
@@ -192,9 +192,3 @@ impl PartialEq for Decimal {
 }
 
 impl Eq for Decimal {}
-
-impl fmt::Debug for Decimal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.unrounded(), f)
-    }
-}

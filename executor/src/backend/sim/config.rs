@@ -67,63 +67,56 @@ impl Link {
 }
 
 /// Settings of a [`super::Sim`]. The default is a healthy data center; [`SimConfig::arbitrary`] picks harsher ones.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct SimConfig {
     /// The link between any two nodes, unless [`super::Sim::set_link`] overrides it.
+    #[default(Link { latency: Duration::from_micros(80), jitter: Duration::from_micros(120), reset_rate: 0.0 })]
     pub link: Link,
     /// The link from a node to itself.
+    #[default(Link { latency: Duration::from_micros(8), jitter: Duration::from_micros(12), reset_rate: 0.0 })]
     pub loopback: Link,
     /// The maximum of written but unread bytes in one direction of a connection. The writer waits beyond it.
+    #[default(256 << 10)]
     pub window_bytes: usize,
     /// One in this many socket reads and writes is short. 0 disables short I/O.
+    #[default(8)]
     pub short_io_one_in: u64,
     /// How long a connection attempt waits for a response.
+    #[default(Duration::from_secs(5))]
     pub connect_timeout: Duration,
     /// How long sent bytes may stay unacknowledged before the sender aborts the connection.
+    #[default(Duration::from_secs(15))]
     pub retransmit_timeout: Duration,
     /// The maximum of pending connections per listener. Further attempts are dropped, and the client retries them.
+    #[default(128)]
     pub backlog: usize,
     /// The latency of a file write, a file read or a directory change.
+    #[default(Delay::micros(15, 120).with_slow(200, Duration::from_millis(8)))]
     pub disk: Delay,
     /// The latency of a sync, which is also added to a write with `LogSync::Dsync`.
+    #[default(Delay::micros(40, 900).with_slow(100, Duration::from_millis(40)))]
     pub disk_sync: Delay,
     /// Size of each disk.
+    #[default(100 << 30)]
     pub disk_capacity_bytes: u64,
     /// The delay before a blocking job starts.
+    #[default(Delay::micros(10, 150).with_slow(100, Duration::from_millis(10)))]
     pub pool: Delay,
     /// The delay before the core receives the result of a blocking job.
+    #[default(Delay::micros(2, 30).with_slow(200, Duration::from_millis(2)))]
     pub wake: Delay,
     /// The half-open range of virtual nanoseconds that one poll takes.
+    #[default((60, 400))]
     pub poll_ns: (u64, u64),
     /// The simulation panics with a busy loop if one task is polled more often than this in 100 virtual milliseconds.
+    #[default(80_000)]
     pub busy_polls_max: u32,
     /// The wall-clock time at the start, before each node's offset is applied.
+    #[default(UnixTime(1_767_225_600_000_000_000))] // 2026-01-01T00:00:00Z
     pub unix_start: UnixTime,
     /// The maximum offset of a node's wall clock in either direction.
+    #[default(Duration::from_millis(250))]
     pub clock_offset: Duration,
-}
-
-impl Default for SimConfig {
-    fn default() -> SimConfig {
-        SimConfig {
-            link: Link { latency: Duration::from_micros(80), jitter: Duration::from_micros(120), reset_rate: 0.0 },
-            loopback: Link { latency: Duration::from_micros(8), jitter: Duration::from_micros(12), reset_rate: 0.0 },
-            window_bytes: 256 << 10,
-            short_io_one_in: 8,
-            connect_timeout: Duration::from_secs(5),
-            retransmit_timeout: Duration::from_secs(15),
-            backlog: 128,
-            disk: Delay::micros(15, 120).with_slow(200, Duration::from_millis(8)),
-            disk_sync: Delay::micros(40, 900).with_slow(100, Duration::from_millis(40)),
-            disk_capacity_bytes: 100 << 30,
-            pool: Delay::micros(10, 150).with_slow(100, Duration::from_millis(10)),
-            wake: Delay::micros(2, 30).with_slow(200, Duration::from_millis(2)),
-            poll_ns: (60, 400),
-            busy_polls_max: 80_000,
-            unix_start: UnixTime(1_767_225_600_000_000_000), // 2026-01-01T00:00:00Z
-            clock_offset: Duration::from_millis(250),
-        }
-    }
 }
 
 impl SimConfig {

@@ -22,20 +22,18 @@ use crate::types::metrics::add;
 pub(super) const IGNORED: u64 = u64::MAX;
 
 /// The capacities of a ring. They do not limit the number of operations: the excess waits in memory.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, smart_default::SmartDefault)]
 pub(crate) struct RingSizes {
     /// Entries of the submission queue; at least 2.
+    #[default(256)]
     pub(crate) submissions: u32,
+    #[default(1024)]
     pub(crate) completions: u32,
     /// Provided receive buffers; a power of two.
+    #[default(64)]
     pub(crate) buffers: u16,
+    #[default(16 << 10)]
     pub(crate) buffer_bytes: usize,
-}
-
-impl Default for RingSizes {
-    fn default() -> RingSizes {
-        RingSizes { submissions: 256, completions: 1024, buffers: 64, buffer_bytes: 16 << 10 }
-    }
 }
 
 /// One completion of an operation.

@@ -46,11 +46,13 @@ impl Op {
 }
 
 /// The revisioned key-value map: etcd's key space. It is unrelated to the keyspaces of API V2.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct KeySpace {
     map: BTreeMap<Bytes, Record>,
     /// The keys attached to each lease.
     leased: BTreeMap<i64, BTreeSet<Bytes>>,
+    /// Starts at 1, as in etcd.
+    #[default(1)]
     revision: i64,
     /// Events at or below this revision are compacted.
     compacted_revision: i64,
@@ -58,21 +60,6 @@ pub struct KeySpace {
     history_bytes: usize,
     /// The total size of the keys and values in `map`.
     bytes: usize,
-}
-
-impl Default for KeySpace {
-    /// Creates an empty map at revision 1, as etcd does.
-    fn default() -> Self {
-        KeySpace {
-            map: BTreeMap::new(),
-            leased: BTreeMap::new(),
-            revision: 1,
-            compacted_revision: 0,
-            history: VecDeque::new(),
-            history_bytes: 0,
-            bytes: 0,
-        }
-    }
 }
 
 impl KeySpace {

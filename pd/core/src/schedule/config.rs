@@ -29,9 +29,10 @@ const TTL_SETTINGS: [&str; 10] = [
 const ONLY_CHANGED: &str = "only-changed";
 
 /// The scheduling configuration. PD's JSON uses the field names with dashes.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, smart_default::SmartDefault)]
 pub struct ScheduleConfig {
     /// Voters that each region should have.
+    #[default(3)]
     pub max_replicas: u64,
     /// Store label keys, from the widest failure domain to the narrowest, such as `zone`, `rack`, `host`. Replicas are
     /// spread across them as far as possible.
@@ -39,37 +40,52 @@ pub struct ScheduleConfig {
     /// One of the location labels, or empty. No two replicas are placed in the same domain at this level.
     pub isolation_level: String,
     /// `table`, `txn` or `raw`. Unless it is `raw`, the bounds of placement rules must be encoded keys.
+    #[default("table")]
     pub key_type: String,
     /// A store's replicas are replaced after this long without a heartbeat.
+    #[default(Duration::from_secs(30 * 60))]
     pub max_store_down_time: Duration,
     /// Maximum number of running leader transfer operators.
+    #[default(4)]
     pub leader_schedule_limit: u64,
     /// Maximum number of running balance-region operators.
+    #[default(2048)]
     pub region_schedule_limit: u64,
     /// Maximum number of running replica repair operators.
+    #[default(64)]
     pub replica_schedule_limit: u64,
     /// Maximum number of running merge operators.
+    #[default(8)]
     pub merge_schedule_limit: u64,
     /// Maximum number of running hot-region operators.
+    #[default(4)]
     pub hot_region_schedule_limit: u64,
     /// A hot peer of more than this many MiB is not moved to another store or core.
+    #[default(512)]
     pub max_movable_hot_peer_size: u64,
     /// Regions of at most this many MiB are merged with a neighbour; 0 disables merging.
+    #[default(54)]
     pub max_merge_region_size: u64,
     /// The same limit in keys; 0 means 10,000 per MiB of `max_merge_region_size`.
     pub max_merge_region_keys: u64,
     /// A region is not merged for this long after a split.
+    #[default(Duration::from_secs(3600))]
     pub split_merge_interval: Duration,
     /// A store with more snapshots in flight gets no new peer.
+    #[default(64)]
     pub max_snapshot_count: u64,
     /// A store with more pending peers gets no new peer.
+    #[default(64)]
     pub max_pending_peer_count: u64,
     /// A store gets no new peer if more than this fraction of its capacity is used.
+    #[default(0.8)]
     pub low_space_ratio: f64,
     /// Interval between patrol batches while there is work. PD's default is 10 ms. Ours is 100 ms, which is cheaper and
     /// suffices because heartbeats trigger the urgent checks.
+    #[default(Duration::from_millis(100))]
     pub patrol_region_interval: Duration,
     /// Whether a voter is replaced in one step, through a joint configuration.
+    #[default(true)]
     pub enable_joint_consensus: bool,
     /// Store limits that override `default_store_limit`, by store id.
     pub store_limit: BTreeMap<u64, Rates>,
@@ -80,8 +96,10 @@ pub struct ScheduleConfig {
     /// The enabled schedulers.
     pub schedulers: Schedulers,
     /// Maximum number of leaders that `balance-leader-scheduler` transfers per tick.
+    #[default(4)]
     pub balance_leader_batch: u64,
     /// Maximum number of leaders that `evict-leader-scheduler` transfers per store and tick.
+    #[default(4)]
     pub evict_leader_batch: u64,
     /// Repairs that the replica checker skips.
     pub disabled_repairs: BTreeSet<Repair>,
@@ -98,66 +116,32 @@ pub struct Temporary {
 }
 
 /// A store's weights, relative to the other stores.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, smart_default::SmartDefault)]
 #[allow(missing_docs, reason = "the field names say it all")]
 pub struct Weight {
+    #[default(1.0)]
     pub leader: f64,
+    #[default(1.0)]
     pub region: f64,
 }
 
-impl Default for Weight {
-    fn default() -> Self {
-        Weight { leader: 1.0, region: 1.0 }
-    }
-}
-
 /// The enabled schedulers.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Schedulers {
     /// `balance-leader-scheduler`.
+    #[default(true)]
     pub balance_leader: bool,
     /// `balance-region-scheduler`.
+    #[default(true)]
     pub balance_region: bool,
     /// `balance-hot-region-scheduler`.
+    #[default(true)]
     pub hot_region: bool,
     /// `balance-core-scheduler`.
+    #[default(true)]
     pub balance_core: bool,
     /// Stores of `evict-leader-scheduler-{id}`.
     pub evict_leader: BTreeSet<u64>,
-}
-
-impl Default for ScheduleConfig {
-    fn default() -> Self {
-        ScheduleConfig {
-            max_replicas: 3,
-            location_labels: Vec::new(),
-            isolation_level: String::new(),
-            key_type: "table".into(),
-            max_store_down_time: Duration::from_secs(30 * 60),
-            leader_schedule_limit: 4,
-            region_schedule_limit: 2048,
-            replica_schedule_limit: 64,
-            merge_schedule_limit: 8,
-            hot_region_schedule_limit: 4,
-            max_movable_hot_peer_size: 512,
-            max_merge_region_size: 54,
-            max_merge_region_keys: 0,
-            split_merge_interval: Duration::from_secs(3600),
-            max_snapshot_count: 64,
-            max_pending_peer_count: 64,
-            low_space_ratio: 0.8,
-            patrol_region_interval: Duration::from_millis(100),
-            enable_joint_consensus: true,
-            store_limit: BTreeMap::new(),
-            default_store_limit: Rates::default(),
-            store_weight: BTreeMap::new(),
-            schedulers: Schedulers::default(),
-            balance_leader_batch: 4,
-            evict_leader_batch: 4,
-            disabled_repairs: BTreeSet::new(),
-            temporary: BTreeMap::new(),
-        }
-    }
 }
 
 /// Why a setting is rejected.
@@ -401,13 +385,6 @@ fn merge_objects(mut all: Value, more: Value) -> Value {
         all.extend(more);
     }
     all
-}
-
-impl Default for Schedulers {
-    fn default() -> Self {
-        let evict_leader = BTreeSet::new();
-        Schedulers { balance_leader: true, balance_region: true, hot_region: true, balance_core: true, evict_leader }
-    }
 }
 
 impl Schedulers {

@@ -18,7 +18,8 @@ const SENDS_MAX: u32 = 6;
 const IGNORED_AFTER: Duration = Duration::from_secs(20);
 
 /// The purpose of an operator. Each kind has its own schedule limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Kind {
     /// Transfers a leader.
     Leader,
@@ -33,6 +34,7 @@ pub enum Kind {
     /// Moves a region's peers to stores that have fewer peers of its scatter group.
     Scatter,
     /// Moves a hot leader or peer.
+    #[strum(serialize = "hot-region")]
     Hot,
     /// Moves a peer to another core of its store.
     Core,
@@ -41,16 +43,7 @@ pub enum Kind {
 impl Kind {
     /// Returns PD's name for the kind.
     pub fn name(self) -> &'static str {
-        match self {
-            Kind::Leader => "leader",
-            Kind::Region => "region",
-            Kind::Replica => "replica",
-            Kind::Merge => "merge",
-            Kind::Split => "split",
-            Kind::Scatter => "scatter",
-            Kind::Hot => "hot-region",
-            Kind::Core => "core",
-        }
+        self.into()
     }
 }
 

@@ -8,7 +8,8 @@ use super::view::is_joint;
 use crate::region_tree::Region;
 
 /// The state of a region's placement, best first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "UPPERCASE")]
 pub enum PlacementState {
     /// The rules are met, and no operator is running.
     Replicated,
@@ -21,11 +22,7 @@ pub enum PlacementState {
 impl PlacementState {
     /// Returns PD's name for the state.
     pub fn name(self) -> &'static str {
-        match self {
-            PlacementState::Replicated => "REPLICATED",
-            PlacementState::InProgress => "INPROGRESS",
-            PlacementState::Pending => "PENDING",
-        }
+        self.into()
     }
 }
 

@@ -12,17 +12,13 @@ pub const SMALL_PEER_COST: f64 = 0.2;
 const SMALL_MIB: u64 = 20;
 
 /// A store's limits, in peers per minute.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, smart_default::SmartDefault)]
 #[allow(missing_docs, reason = "the field names say it all")]
 pub struct Rates {
+    #[default(15.0)]
     pub add_peer: f64,
+    #[default(15.0)]
     pub remove_peer: f64,
-}
-
-impl Default for Rates {
-    fn default() -> Self {
-        Rates { add_peer: 15.0, remove_peer: 15.0 }
-    }
 }
 
 impl Rates {

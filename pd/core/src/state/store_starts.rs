@@ -16,7 +16,8 @@ use proto::metapb;
 pub const STORE_START: &str = "basalt-store-start";
 
 /// One start of a store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{count}-{nonce:016x}")]
 pub struct StoreStart {
     /// The number of starts, including this one.
     pub count: u64,
@@ -29,12 +30,6 @@ impl StoreStart {
     pub fn parse(text: &str) -> Option<StoreStart> {
         let (count, nonce) = text.split_once('-')?;
         Some(StoreStart { count: count.parse().ok()?, nonce: u64::from_str_radix(nonce, 16).ok()? })
-    }
-}
-
-impl std::fmt::Display for StoreStart {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}-{:016x}", self.count, self.nonce)
     }
 }
 

@@ -12,7 +12,7 @@ use proto::rpc::Status;
 use std::time::Duration;
 
 /// A store's state together with its liveness.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 pub(crate) enum StoreStatus {
     Up,
     Disconnected,
@@ -26,13 +26,7 @@ impl StoreStatus {
 
     /// Returns PD's `state_name`.
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            StoreStatus::Up => "Up",
-            StoreStatus::Disconnected => "Disconnected",
-            StoreStatus::Down => "Down",
-            StoreStatus::Offline => "Offline",
-            StoreStatus::Tombstone => "Tombstone",
-        }
+        self.into()
     }
 }
 

@@ -9,7 +9,8 @@ use crate::types::command;
 const FOR_UPDATE_TS: u32 = 9;
 
 /// Commands that wait for the same resource once they have started. Each lane is shed separately.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Lane {
     /// Point reads, which wait for the blocking pool after a cache miss.
     Read,
@@ -59,11 +60,7 @@ impl Lane {
     }
 
     pub(super) fn name(self) -> &'static str {
-        match self {
-            Lane::Read => "read",
-            Lane::Scan => "scan",
-            Lane::Write => "write",
-        }
+        self.into()
     }
 }
 

@@ -7,6 +7,7 @@ use basalt_tests::sim::{
     BUGS_WITH_SCENARIO, Cluster, Fault, FileLoss, Focus, Plan, Report, Sequel, injected_bugs, run, run_quorum_loss,
 };
 use shard::InjectedBug;
+use strum::IntoEnumIterator;
 
 /// The start of the windows. It is constant, so that only a change of the code can fail them. `make sim` explores.
 const FIRST_SEED: u64 = 1_000_000;
@@ -264,7 +265,7 @@ const SCRIPTED_ELSEWHERE: [InjectedBug; 4] = [
 #[test]
 fn injected_bugs_are_detected() {
     let mut missed = Vec::new();
-    for bug in InjectedBug::ALL.into_iter().filter(|bug| !SCRIPTED_ELSEWHERE.contains(bug)) {
+    for bug in InjectedBug::iter().filter(|bug| !SCRIPTED_ELSEWHERE.contains(bug)) {
         let detects = injected_bugs::detector(bug, None);
         match (1..).take(ATTEMPTS).find(|seed| detects(*seed)) {
             Some(first) => println!("{bug:?} is detected by seed {first}"),

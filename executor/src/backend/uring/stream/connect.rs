@@ -13,7 +13,7 @@ use io_uring::types::Fd;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use super::Stream;
-use crate::backend::uring::ring::{Completion, Handler, OpId, Ring};
+use crate::backend::uring::ring::{Completion, Handler, Ring};
 
 struct Connect {
     socket: Socket,
@@ -31,20 +31,6 @@ impl Handler for Connect {
     }
 }
 
-/// Cancels the connect when its future is dropped. The operation would otherwise keep the socket for minutes.
-struct CancelOnDrop {
-    ring: Rc<Ring>,
-    op: Option<OpId>,
-}
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        if let Some(op) = self.op {
-            self.ring.cancel(op);
-        }
-    }
-}
-
 pub(crate) async fn connect(address: SocketAddr) -> io::Result<Stream> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     let state =
@@ -53,13 +39,14 @@ pub(crate) async fn connect(address: SocketAddr) -> io::Result<Stream> {
     let ring = Ring::current();
     // SAFETY: the handler owns the socket and the address, and never changes them.
     let op = unsafe { ring.start(Rc::clone(&state) as Rc<dyn Handler>, 0, entry.build()) };
-    let mut guard = CancelOnDrop { ring, op: Some(op) };
+    // An abandoned connect would keep its socket for minutes.
+    let cancel = scopeguard::guard(op, |op| ring.cancel(op));
     let completion = poll_fn(|cx| {
         state.waker.set(Some(cx.waker().clone()));
         state.completion.take().map_or(Poll::Pending, Poll::Ready)
     })
     .await;
-    guard.op = None;
+    scopeguard::ScopeGuard::into_inner(cancel);
     completion.count()?;
     let state = Rc::into_inner(state).expect("the ring releases a handler with its last completion");
     Ok(Stream::new(state.socket.into()))

@@ -15,6 +15,7 @@ use std::time::Instant;
 use basalt_tests::sim::{BUGS_WITH_SCENARIO, Cluster, Fault, Focus, Plan, Report, injected_bugs, run_quorum_loss};
 use clap::Parser;
 use shard::InjectedBug;
+use strum::IntoEnumIterator;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::Writer;
 
@@ -242,7 +243,7 @@ fn run_seeds(args: &Args, next: &AtomicU64, end: u64, results: &Mutex<Results>) 
 /// Prints, for each bug, how many seeds detect it and the first few of them.
 fn count_detections(args: &Args) {
     std::panic::set_hook(Box::new(|_| {}));
-    let faults = InjectedBug::ALL.into_iter().filter(|bug| args.inject.is_none_or(|selected| selected == *bug));
+    let faults = InjectedBug::iter().filter(|bug| args.inject.is_none_or(|selected| selected == *bug));
     let mut is_missed = false;
     for bug in faults {
         let detects = injected_bugs::detector(bug, args.fault);
