@@ -196,6 +196,14 @@ impl Cluster {
         child.wait().expect("the process exits");
     }
 
+    /// Kills a node, and restarts it once all its regions have other leaders.
+    pub fn kill_until_failover(&mut self, number: usize) {
+        self.kill(number);
+        let is_led_by_it = |region: &Value| region["leader"]["store_id"] == self.nodes[number].store_id;
+        crate::process::wait_for("new leaders", || !self.regions().iter().any(is_led_by_it));
+        self.launch(number);
+    }
+
     /// Stops a node gracefully (SIGTERM) and waits for it to exit.
     ///
     /// # Panics

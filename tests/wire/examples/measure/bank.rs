@@ -4,12 +4,12 @@
 //! rolls back: after a timeout the primary key may be committed, and a rollback would still remove the other key's lock.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 use base::Prng;
 use tikv_client::TransactionClient;
 
-use crate::common::txn::{ACCOUNTS, account, balance, count, final_balances, optimistic, spawn_readers};
+use crate::common::txn::{ACCOUNTS, Progress, account, balance, count, final_balances, optimistic, spawn_readers};
 
 const CLIENTS: u64 = 6;
 
@@ -26,13 +26,13 @@ async fn transfer(client: &TransactionClient, prng: &mut Prng) -> tikv_client::R
 
 /// Transfers money and checks the total until `stop` completes. Returns the numbers of transfers and of checks.
 pub(crate) async fn run(client: TransactionClient, stop: impl Future<Output = ()>) -> (u64, u64) {
-    let done = Arc::new(AtomicBool::new(false));
-    let readers = spawn_readers(&client, &done);
+    let progress = Arc::new(Progress::default());
+    let readers = spawn_readers(&client, &progress);
     let spawn = |seed| {
-        let (client, done) = (client.clone(), done.clone());
+        let (client, progress) = (client.clone(), progress.clone());
         tokio::spawn(async move {
             let (mut prng, mut transfers) = (Prng::new(seed), 0);
-            while !done.load(Ordering::Relaxed) {
+            while !progress.done.load(Ordering::Relaxed) {
                 transfers += u64::from(transfer(&client, &mut prng).await.is_ok());
             }
             transfers
@@ -40,7 +40,7 @@ pub(crate) async fn run(client: TransactionClient, stop: impl Future<Output = ()
     };
     let writers: Vec<_> = (0..CLIENTS).map(spawn).collect();
     stop.await;
-    done.store(true, Ordering::Relaxed);
+    progress.done.store(true, Ordering::Relaxed);
     let counts = (count(writers).await, count(readers).await);
     final_balances(&client, false).await;
     counts

@@ -1,4 +1,4 @@
-//! Benchmarks on local processes. The Makefile's `measure` target lists them, and docs/performance.md has the results.
+//! Benchmarks on local processes. `make help` lists them under `measure`.
 
 mod balance;
 mod bank;

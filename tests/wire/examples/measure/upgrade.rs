@@ -92,7 +92,9 @@ pub(crate) fn run(old: &Path) {
                 report(format!("node {node}")).await;
             }
         };
-        let stats = pessimistic_bank::run_transfers(bank, pessimistic_bank::FailedCommit::LeaveLocks, upgrade).await;
+        let stats =
+            pessimistic_bank::run_transfers(bank, pessimistic_bank::FailedCommit::LeaveLocks, async |_| upgrade.await)
+                .await;
         println!("no transfer is lost: {stats:?}");
         let (acknowledged, errors) = (probes.acknowledged(), probes.errors());
         probes.finish().await;

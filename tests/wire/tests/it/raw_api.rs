@@ -139,6 +139,7 @@ mod timed {
             let config =
                 with_shared_tls(Config::default().with_default_keyspace().with_timeout(Duration::from_secs(10)));
             let client = RawClient::new_with_config(vec![cluster.pd.clone()], config).await.expect("a client");
+            let client = client.with_backoff(crate::common::txn::REGION_BACKOFF);
             let done = Arc::new(AtomicBool::new(false));
             // About one key in every second region.
             let probed = (0..KEYS).step_by(30).map(|i| [key(i), b"-probed".to_vec()].concat());

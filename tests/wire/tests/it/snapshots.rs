@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use crate::common::clients::Clients;
 use crate::common::rpc::{Rpc, Status, code};
 use crate::common::{block_on, bytes};
-use basalt_wire::certificates::with_shared_tls;
 use basalt_wire::cluster::{Cluster, ClusterOptions, all_replicated, low_space_settings};
 use basalt_wire::process::wait_for;
 use basalt_wire::steal_time::StealTime;
@@ -16,7 +15,7 @@ use prost::Message as _;
 use proto::metapb::{Peer, Region};
 use proto::raft_serverpb::{KeyValue, RaftMessage, RaftSnapshotData, SnapshotCfFile, SnapshotChunk, SnapshotMeta};
 use serde_json::json;
-use tikv_client::{Config, RawClient};
+use tikv_client::RawClient;
 
 const MIB: u64 = 1 << 20;
 /// The node's snapshot bandwidth in bytes per second, and the size of the test data.
@@ -50,8 +49,7 @@ async fn write(client: RawClient, stop: Arc<AtomicBool>) -> Duration {
 fn early_flushes_keep_the_log_for_followers() {
     let cluster = Cluster::replicated(3, 1, &format!("{CONFIG}[basalt]\nflush-min-size = \"1MiB\"\n"));
     block_on(async {
-        let client = RawClient::new_with_config(vec![cluster.pd.clone()], with_shared_tls(Config::default())).await;
-        let client = client.expect("a client");
+        let client = crate::common::raw::client(&cluster.pd).await;
         let flushes = || cluster.metric(0, "basalt_shard_flushes_total");
         let (before, mut written) = (flushes(), 0);
         while flushes() < before + 8 {
@@ -297,8 +295,7 @@ mod timed {
             Cluster::start(ClusterOptions { nodes: 1, config: CONFIG.into(), ..ClusterOptions::default() });
         cluster.post("/pd/api/v1/config", &low_space_settings());
         block_on(async {
-            let client = RawClient::new_with_config(vec![cluster.pd.clone()], with_shared_tls(Config::default())).await;
-            let client = client.expect("a client");
+            let client = crate::common::raw::client(&cluster.pd).await;
             for number in 0..VALUES {
                 client.put(format!("large-{number:03}"), vec![7; VALUE_BYTES as usize]).await.expect("a put");
             }

@@ -92,7 +92,7 @@ fn raw_api_works_during_transfers_splits_and_merges() {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             block_on(async {
                 // A merge blocks its source for a migration and several flushes.
-                let client = client(&cluster.pd).await.with_backoff(crate::common::txn::REGION_BACKOFF);
+                let client = client(&cluster.pd).await;
                 exercise_api_with(client.clone(), KEYS, || nemesis.seen.load(Ordering::Relaxed)).await;
                 use_while_regions_merge(&client, &nemesis).await;
             });

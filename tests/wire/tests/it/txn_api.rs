@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::txn::{
-    account, client, no_retries, open_bank, optimistic, pairs, pessimistic, run_bank, run_transfers, to_key,
+    Progress, account, client, no_retries, open_bank, optimistic, pairs, pessimistic, run_transfers, to_key,
 };
 use crate::common::{FAST_HEARTBEATS, block_on, start};
 use basalt_wire::certificates::{shared, with_shared_tls};
 use basalt_wire::cluster::Cluster;
 use basalt_wire::http;
-use basalt_wire::process::DevCluster;
+use basalt_wire::process::{DevCluster, wait_for};
 use serde_json::{Value, json};
 use tikv_client::transaction::{HeartbeatOption, Mutation, ResolveLocksOptions};
 use tikv_client::{Backoff, Config, Error, Key, Result, TimestampExt as _, TransactionClient};
@@ -364,19 +364,36 @@ async fn increment(client: &TransactionClient, own: &Key, round: u32) -> Result<
 
 #[test]
 fn bank_is_consistent_during_splits_and_migrations() {
-    with_client(4, SMALL_REGIONS, async |_, cluster| {
-        let (transfers, snapshots) = run_bank(&cluster.pd, Duration::from_secs(10)).await;
-        println!("{transfers} transfers, {snapshots} snapshots");
-        assert!(transfers > 100 && snapshots > 10, "{transfers} {snapshots}");
-        assert!(cluster.metric("basalt_shard_moves_in_total") > 0);
+    with_client(4, SMALL_REGIONS, async |client, cluster| {
+        open_bank(client).await;
+        let scenario = |progress: &Progress| {
+            wait_for("a migration", || cluster.metric("basalt_shard_moves_in_total") > 0);
+            (0..10).for_each(|_| progress.wait_for_more(100, 2));
+        };
+        run_transfers(client.clone(), scenario).await;
         Ok(())
     });
 }
 
-/// Adds leader transfers, peer removals and merges until `done`. Counts merged regions, and returns the number of
-/// accepted operators.
-fn add_operators(cluster: &Cluster, done: &AtomicBool, merged: &AtomicU64) -> u64 {
-    let (mut accepted, mut step, mut seen) = (0u64, 0usize, BTreeSet::new());
+/// Counts what [`add_operators`] has caused so far.
+#[derive(Debug, Default)]
+struct RegionChanges {
+    operators: AtomicU64,
+    merges: AtomicU64,
+    snapshots: AtomicU64,
+}
+
+impl RegionChanges {
+    fn has_every_kind(&self) -> bool {
+        let exceeds = |count: &AtomicU64, bound| count.load(Ordering::Relaxed) > bound;
+        exceeds(&self.operators, 5) && exceeds(&self.merges, 0) && exceeds(&self.snapshots, 0)
+    }
+}
+
+/// Adds leader transfers, peer removals and merges until `done`.
+fn add_operators(cluster: &Cluster, done: &AtomicBool, changes: &RegionChanges) {
+    let snapshots = || (0..3).map(|number| cluster.metric(number, "basalt_shard_snapshots_sent_total")).sum::<u64>();
+    let (snapshots_before, mut step, mut seen) = (snapshots(), 0usize, BTreeSet::new());
     while !done.load(Ordering::Relaxed) {
         std::thread::sleep(Duration::from_millis(200));
         let regions = cluster.regions();
@@ -384,7 +401,8 @@ fn add_operators(cluster: &Cluster, done: &AtomicBool, merged: &AtomicU64) -> u6
         let Some(region) = regions.get(step % regions.len().max(1)) else { continue };
         step += 1;
         seen.extend(&current);
-        merged.store(seen.difference(&current).count() as u64, Ordering::Relaxed);
+        changes.snapshots.store(snapshots() - snapshots_before, Ordering::Relaxed);
+        changes.merges.store(seen.difference(&current).count() as u64, Ordering::Relaxed);
         let leader = region["leader"]["store_id"].as_u64();
         let peers = region["peers"].as_array().map_or(&[][..], Vec::as_slice);
         let other = peers.iter().filter_map(|peer| peer["store_id"].as_u64()).find(|id| Some(*id) != leader);
@@ -399,90 +417,51 @@ fn add_operators(cluster: &Cluster, done: &AtomicBool, merged: &AtomicU64) -> u6
             (1, _) if peers.len() == 3 => json!({ "name": "remove-peer", "region_id": id, "store_id": store }),
             _ => json!({ "name": "transfer-leader", "region_id": id, "to_store_id": store }),
         };
-        accepted += u64::from(cluster.add_operator(&operator));
+        changes.operators.fetch_add(cluster.add_operator(&operator).into(), Ordering::Relaxed);
     }
-    accepted
 }
 
-/// Runs `test` while regions change, and checks that they did. `test` receives the number of merges so far.
-fn while_regions_change<T>(cluster: &Cluster, test: impl AsyncFnOnce(&AtomicU64) -> T) -> T {
-    let placed = || (0..3).map(|number| cluster.metric(number, "basalt_shard_snapshots_sent_total")).sum::<u64>();
-    let (done, merged, placed_before) = (AtomicBool::new(false), AtomicU64::new(0), placed());
-    let (result, accepted) = std::thread::scope(|scope| {
-        let operator_thread = scope.spawn(|| add_operators(cluster, &done, &merged));
-        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| block_on(test(&merged))));
-        done.store(true, Ordering::Relaxed);
-        (result, operator_thread.join().expect("the operator thread"))
+/// Runs `test` while regions change, and checks that they did.
+fn while_regions_change(cluster: &Cluster, test: impl AsyncFnOnce(&RegionChanges)) {
+    let (done, changes) = (AtomicBool::new(false), RegionChanges::default());
+    std::thread::scope(|scope| {
+        scope.spawn(|| add_operators(cluster, &done, &changes));
+        scopeguard::defer!(done.store(true, Ordering::Relaxed));
+        block_on(test(&changes));
     });
-    let result = result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    let (merged, placed) = (merged.into_inner(), placed() - placed_before);
-    println!("{accepted} operators, {merged} merged regions, {placed} replaced replicas");
-    assert!(accepted > 5 && merged > 0 && placed > 0, "{accepted} {merged} {placed}");
-    result
+    assert!(changes.has_every_kind(), "{changes:?}");
 }
 
 #[test]
 fn bank_is_consistent_during_transfers_and_merges() {
     let cluster = Cluster::replicated(3, 1, &format!("{SMALL_REGIONS}{FAST_HEARTBEATS}"));
     block_on(async { open_bank(&client(&cluster.pd).await).await });
-    let (transfers, snapshots) = while_regions_change(&cluster, async |merged| {
-        let client = client(&cluster.pd).await;
-        let stop = async {
-            for second in 0..60 {
-                if second >= 15 && merged.load(Ordering::Relaxed) > 0 {
-                    break;
-                }
-                tokio::time::sleep(Duration::from_secs(1)).await;
+    while_regions_change(&cluster, async |changes| {
+        let scenario = |progress: &Progress| {
+            for step in 1..=10 {
+                wait_for("operators", || changes.operators.load(Ordering::Relaxed) >= 4 * step);
+                progress.wait_for_more(10, 1);
             }
+            wait_for("merges and replaced replicas", || changes.has_every_kind());
         };
-        run_transfers(client, stop).await
+        run_transfers(client(&cluster.pd).await, scenario).await;
     });
-    println!("{transfers} transfers, {snapshots} snapshots");
-    assert!(transfers > 50 && snapshots > 5, "{transfers} {snapshots}");
-}
-
-/// Waits a second, kills the node with the most leaders, and restarts it two seconds later.
-fn kill_a_leader(cluster: &mut Cluster) {
-    std::thread::sleep(Duration::from_secs(1));
-    let leader = cluster.with_most_leaders();
-    cluster.kill(leader);
-    std::thread::sleep(Duration::from_secs(2));
-    cluster.launch(leader);
 }
 
 #[test]
 fn bank_is_consistent_while_nodes_are_killed() {
-    let mut cluster = Cluster::replicated(3, 1, SMALL_REGIONS);
-    let (pd, is_open, done) = (cluster.pd.clone(), AtomicBool::new(false), AtomicBool::new(false));
-    std::thread::scope(|scope| {
-        let bank = scope.spawn(|| {
-            block_on(async {
-                let client = client(&pd).await;
-                open_bank(&client).await;
-                is_open.store(true, Ordering::Relaxed);
-                let stop = async {
-                    // Stop after a minute in case the killing thread has panicked.
-                    for _ in 0..1200 {
-                        if done.load(Ordering::Relaxed) {
-                            break;
-                        }
-                        tokio::time::sleep(Duration::from_millis(50)).await;
-                    }
-                };
-                run_transfers(client, stop).await
-            })
-        });
-        while !is_open.load(Ordering::Relaxed) && !bank.is_finished() {
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        for _ in 0..3 {
-            kill_a_leader(&mut cluster);
-        }
-        std::thread::sleep(Duration::from_secs(2));
-        done.store(true, Ordering::Relaxed);
-        let (transfers, snapshots) = bank.join().expect("the bank's checks pass");
-        println!("{transfers} transfers, {snapshots} snapshots");
-        assert!(transfers > 50 && snapshots > 5, "{transfers} {snapshots}");
+    let mut cluster = Cluster::replicated(3, 1, &format!("{SMALL_REGIONS}{FAST_HEARTBEATS}"));
+    block_on(async {
+        let client = client(&cluster.pd).await;
+        open_bank(&client).await;
+        let scenario = |progress: &Progress| {
+            for _ in 0..3 {
+                progress.wait_for_more(50, 2);
+                cluster.kill_until_failover(cluster.with_most_leaders());
+            }
+            progress.wait_for_more(50, 2);
+        };
+        run_transfers(client, scenario).await;
     });
 }
 
@@ -546,10 +525,10 @@ async fn run_all_scenarios(pd: &str) {
 #[test]
 fn everything_works_on_three_nodes_while_regions_split_merge_and_move() {
     let cluster = Cluster::replicated(3, 1, KEYSPACES);
-    while_regions_change(&cluster, async |merged| {
+    while_regions_change(&cluster, async |changes| {
         for _ in 0..3 {
             run_all_scenarios(&cluster.pd).await;
-            if merged.load(Ordering::Relaxed) > 0 {
+            if changes.has_every_kind() {
                 break;
             }
         }
@@ -563,8 +542,9 @@ fn everything_works_on_three_nodes_while_nodes_are_killed() {
     std::thread::scope(|scope| {
         let user = scope.spawn(|| block_on(run_all_scenarios(&pd)));
         while !user.is_finished() {
-            kill_a_leader(&mut cluster);
-            std::thread::sleep(Duration::from_secs(6));
+            cluster.kill_until_failover(cluster.with_most_leaders());
+            // The pause sets the rate of faults.
+            std::thread::sleep(Duration::from_secs(8));
         }
         user.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     });

@@ -486,9 +486,7 @@ fn kill_node_with_locks(cluster: &mut Cluster) {
         holder = cluster.with_most_leaders();
         cluster.metric(holder, "basalt_shard_lock_memory_bytes") > 0
     });
-    cluster.kill(holder);
-    std::thread::sleep(Duration::from_secs(2));
-    cluster.launch(holder);
+    cluster.kill_until_failover(holder);
     cluster.wait_for_replicas(3);
 }
 
@@ -539,13 +537,15 @@ fn bank_loses_no_transfer_when_in_memory_locks_are_lost() {
         let bank = txn::client(&cluster.pd).await;
         open_bank(&bank).await;
         let mut transferred = 0;
-        let faults = async {
-            for _ in 0..KILLS {
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                transferred += tokio::task::block_in_place(|| transfer_leaders(&cluster));
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                tokio::task::block_in_place(|| kill_node_with_locks(&mut cluster));
-            }
+        let faults = async |progress: &txn::Progress| {
+            tokio::task::block_in_place(|| {
+                for _ in 0..KILLS {
+                    progress.wait_for_more(50, 1);
+                    transferred += transfer_leaders(&cluster);
+                    progress.wait_for_more(50, 1);
+                    kill_node_with_locks(&mut cluster);
+                }
+            });
         };
         let stats = pessimistic_bank::run_transfers(bank, pessimistic_bank::FailedCommit::RollBack, faults).await;
         println!("{KILLS} kills, {transferred} leader transfers: {stats:?}");

@@ -2,14 +2,16 @@
 //! balances must match those records, even if in-memory locks and responses were lost when nodes were killed.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use base::Prng;
 use tikv_client::transaction::ResolveLocksOptions;
 use tikv_client::{Error, Result, TimestampExt, Transaction, TransactionClient};
 
-use super::txn::{ACCOUNTS, OPENING_BALANCE, account, balance, count, final_balances, pessimistic, spawn_readers};
+use super::txn::{
+    ACCOUNTS, OPENING_BALANCE, Progress, account, balance, count, final_balances, pessimistic, spawn_readers,
+};
 
 const CLIENTS: u64 = 6;
 /// The longest that a client may go without a transfer. It is below `tikv-client`'s 20 s lock TTL, so the test fails if
@@ -152,14 +154,15 @@ async fn transfer_loop(
     client: TransactionClient,
     number: u64,
     policy: FailedCommit,
-    done: Arc<AtomicBool>,
+    progress: Arc<Progress>,
 ) -> TransferLog {
     let (mut log, mut prng, mut last) = (TransferLog::new(number), Prng::new(number), Instant::now());
-    while !done.load(Ordering::Relaxed) || log.undetermined.is_some() {
+    while !progress.done.load(Ordering::Relaxed) || log.undetermined.is_some() {
         let from = prng.below(u64::from(ACCOUNTS) - 1);
         let to = prng.range(from + 1, ACCOUNTS.into()) as usize;
         let transfer = Transfer { from: from as usize, to, amount: prng.below(100) as i64 - 50 };
         let result = log.transfer(&client, transfer, policy).await;
+        progress.transfers.fetch_add(result.is_ok().into(), Ordering::Relaxed);
         let waited = last.elapsed();
         log.longest = log.longest.max(waited);
         match result {
@@ -173,21 +176,22 @@ async fn transfer_loop(
     log
 }
 
-/// Runs transfers and snapshot reads on an [open](super::txn::open_bank) bank until `stop` completes.
+/// Runs transfers and snapshot reads on an [open](super::txn::open_bank) bank until `scenario` completes.
 ///
 /// # Panics
 /// If a snapshot has the wrong total, a transfer is lost, or a client makes no progress.
 pub(crate) async fn run_transfers(
     client: TransactionClient,
     policy: FailedCommit,
-    stop: impl Future<Output = ()>,
+    scenario: impl AsyncFnOnce(&Progress),
 ) -> BankStats {
-    let done = Arc::new(AtomicBool::new(false));
-    let readers = spawn_readers(&client, &done);
-    let clients = (0..CLIENTS).map(|number| tokio::spawn(transfer_loop(client.clone(), number, policy, done.clone())));
+    let progress = Arc::new(Progress::default());
+    let readers = spawn_readers(&client, &progress);
+    let clients =
+        (0..CLIENTS).map(|number| tokio::spawn(transfer_loop(client.clone(), number, policy, progress.clone())));
     let clients: Vec<_> = clients.collect();
-    stop.await;
-    done.store(true, Ordering::Relaxed);
+    scenario(&progress).await;
+    progress.done.store(true, Ordering::Relaxed);
     let mut expected = vec![OPENING_BALANCE; ACCOUNTS as usize];
     let mut stats = BankStats { transfers: 0, retries: 0, snapshots: count(readers).await, longest: Duration::ZERO };
     for client in clients {

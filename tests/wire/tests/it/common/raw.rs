@@ -3,13 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-pub(crate) use basalt_wire::probe::client;
 use basalt_wire::process::wait_for;
 use tikv_client::{Key, KvPair, RawClient, Value};
 
 /// Raw data splits by size only. A pair takes 21 bytes, so 1,200 keys make about 90 regions.
 pub(crate) const SMALL_REGIONS: &str = "[coprocessor]\nregion-max-size = \"420B\"\nregion-split-size = \"210B\"\n\
                                         [raftstore]\nregion-split-check-diff = \"42B\"\n";
+
+/// Connects a raw client that retries for as long as client-go does.
+pub(crate) async fn client(pd: &str) -> RawClient {
+    basalt_wire::probe::client(pd).await.with_backoff(super::txn::REGION_BACKOFF)
+}
 pub(crate) const KEYS: u32 = 1200;
 pub(crate) const REGIONS: u64 = 50;
 

@@ -1,16 +1,18 @@
 //! Transaction helpers and a bank workload on `tikv-client`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use basalt_wire::certificates::with_shared_tls;
+use basalt_wire::process::wait_for;
 use base::Prng;
 use tikv_client::transaction::ResolveLocksOptions;
 use tikv_client::{
-    Backoff, CheckLevel, Config, Key, KvPair, RetryOptions, Transaction, TransactionClient, TransactionOptions,
+    Backoff, CheckLevel, Config, Key, KvPair, RetryOptions, Timestamp, Transaction, TransactionClient,
+    TransactionOptions,
 };
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 /// Number of accounts.
 pub(crate) const ACCOUNTS: u32 = 100;
@@ -96,16 +98,21 @@ async fn move_money(txn: &mut Transaction, from: u32, to: u32, amount: i64) -> t
     txn.commit().await.map(drop)
 }
 
-/// Returns a timestamp, or `None` after an error or a timeout. `tikv-client` sets no timeout for timestamps, and may wait
-/// forever once PD's leader has died. Only a new client recovers from that.
+/// Requests a timestamp with a timeout. `tikv-client` sets none, and may wait forever once PD's leader has died. Only a
+/// new client recovers from that.
+pub(crate) async fn timestamp(client: &TransactionClient) -> tikv_client::Result<Timestamp> {
+    let timed_out = |_| tikv_client::Error::StringError("timed out waiting for a timestamp".into());
+    tokio::time::timeout(Duration::from_secs(5), client.current_timestamp()).await.map_err(timed_out)?
+}
+
+/// Returns a timestamp, or `None` after an error or a timeout.
 pub(crate) async fn try_timestamp(client: &TransactionClient) -> Option<u64> {
-    let timestamp = tokio::time::timeout(Duration::from_secs(5), client.current_timestamp()).await.ok()?.ok()?;
-    Some(tikv_client::TimestampExt::version(&timestamp))
+    Some(tikv_client::TimestampExt::version(&timestamp(client).await.ok()?))
 }
 
 /// Reads all balances in one snapshot and checks their total. Returns `None` if the read fails.
 async fn read_balances(client: &TransactionClient, reverse: bool) -> Option<Vec<i64>> {
-    let now = client.current_timestamp().await.ok()?;
+    let now = timestamp(client).await.ok()?;
     let mut snapshot = client.snapshot(now, optimistic().read_only());
     let range = account(0)..account(ACCOUNTS);
     let all = match reverse {
@@ -121,14 +128,34 @@ async fn read_balances(client: &TransactionClient, reverse: bool) -> Option<Vec<
     Some(balances)
 }
 
-/// Spawns a forward and a reverse reader of all accounts. Each runs until `done` and returns its number of snapshots.
-pub(crate) fn spawn_readers(client: &TransactionClient, done: &Arc<AtomicBool>) -> [JoinHandle<u64>; 2] {
+/// What the clients of a bank have completed, and whether they must stop.
+#[derive(Default)]
+pub(crate) struct Progress {
+    pub(crate) transfers: AtomicU64,
+    snapshots: AtomicU64,
+    pub(crate) done: AtomicBool,
+}
+
+impl Progress {
+    /// Blocks until the clients have completed this many further transfers and snapshot reads.
+    pub(crate) fn wait_for_more(&self, transfers: u64, snapshots: u64) {
+        let goals = [(&self.transfers, transfers), (&self.snapshots, snapshots)];
+        let goals = goals.map(|(count, more)| (count, count.load(Ordering::Relaxed) + more));
+        let is_reached = || goals.iter().all(|(count, goal)| count.load(Ordering::Relaxed) >= *goal);
+        wait_for(&format!("{transfers} transfers and {snapshots} snapshots"), is_reached);
+    }
+}
+
+/// Spawns a forward and a reverse reader of all accounts. Each returns its number of snapshots.
+pub(crate) fn spawn_readers(client: &TransactionClient, progress: &Arc<Progress>) -> [JoinHandle<u64>; 2] {
     [false, true].map(|reverse| {
-        let (client, done) = (client.clone(), done.clone());
+        let (client, progress) = (client.clone(), progress.clone());
         tokio::spawn(async move {
             let mut snapshots = 0;
-            while !done.load(Ordering::Relaxed) {
-                snapshots += u64::from(read_balances(&client, reverse).await.is_some());
+            while !progress.done.load(Ordering::Relaxed) {
+                let read = u64::from(read_balances(&client, reverse).await.is_some());
+                progress.snapshots.fetch_add(read, Ordering::Relaxed);
+                snapshots += read;
             }
             snapshots
         })
@@ -142,42 +169,33 @@ pub(crate) async fn final_balances(client: &TransactionClient, reverse: bool) ->
             return balances;
         }
         // `tikv-client` does not resolve another client's async commit on its own, and one may have been abandoned.
-        if let Ok(now) = client.current_timestamp().await {
+        if let Ok(now) = timestamp(client).await {
             let _ = client.cleanup_locks(.., &now, ResolveLocksOptions::default()).await;
         }
     }
     panic!("failed to read the final balances");
 }
 
-/// Opens a bank and [runs transfers](run_transfers) for `duration`.
-pub(crate) async fn run_bank(pd: &str, duration: Duration) -> (u64, u64) {
-    let client = client(pd).await;
-    open_bank(&client).await;
-    run_transfers(client, tokio::time::sleep(duration)).await
-}
-
-/// Runs transfers and snapshot reads until `stop` completes. Returns the numbers of transfers and snapshots.
-pub(crate) async fn run_transfers(client: TransactionClient, stop: impl Future<Output = ()>) -> (u64, u64) {
-    let done = Arc::new(AtomicBool::new(false));
-    let snapshots = spawn_readers(&client, &done);
-    let transfers = (0..6).map(|seed| {
-        let (client, done) = (client.clone(), done.clone());
-        tokio::spawn(async move {
-            let (mut prng, mut transfers) = (Prng::new(seed), 0);
-            while !done.load(Ordering::Relaxed) {
-                transfers += u64::from(transfer(&client, &mut prng).await.is_ok());
+/// Runs transfers and snapshot reads during `scenario`, and then checks the balances.
+pub(crate) async fn run_transfers(client: TransactionClient, scenario: impl FnOnce(&Progress)) {
+    let progress = Arc::new(Progress::default());
+    let readers = spawn_readers(&client, &progress);
+    let mut writers = JoinSet::new();
+    for seed in 0..6 {
+        let (client, progress, mut prng) = (client.clone(), progress.clone(), Prng::new(seed));
+        writers.spawn(async move {
+            while !progress.done.load(Ordering::Relaxed) {
+                progress.transfers.fetch_add(transfer(&client, &mut prng).await.is_ok().into(), Ordering::Relaxed);
             }
-            transfers
-        })
-    });
-    let transfers: Vec<_> = transfers.collect();
-    stop.await;
-    done.store(true, Ordering::Relaxed);
-    let counts = (count(transfers).await, count(snapshots).await);
+        });
+    }
+    tokio::task::block_in_place(|| scenario(&progress));
+    progress.done.store(true, Ordering::Relaxed);
+    writers.join_all().await;
+    println!("{:?} transfers, {} snapshots", progress.transfers, count(readers).await);
     for reverse in [false, true] {
         final_balances(&client, reverse).await;
     }
-    counts
 }
 
 /// Sums the counts that the tasks return.
