@@ -196,11 +196,13 @@ impl Cluster {
         child.wait().expect("the process exits");
     }
 
-    /// Kills a node, and restarts it once all its regions have other leaders.
+    /// Kills a node, and restarts it a second after all its regions have other leaders.
     pub fn kill_until_failover(&mut self, number: usize) {
         self.kill(number);
         let is_led_by_it = |region: &Value| region["leader"]["store_id"] == self.nodes[number].store_id;
         crate::process::wait_for("new leaders", || !self.regions().iter().any(is_led_by_it));
+        // The node misses some writes.
+        std::thread::sleep(std::time::Duration::from_secs(1));
         self.launch(number);
     }
 

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::block_on;
-use crate::common::raw::{KEYS, client, exercise_api, key, value};
+use crate::common::raw::{KEYS, exercise_api, key, value};
 use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::http;
+use basalt_wire::probe::client;
 use basalt_wire::process::wait_for;
 use basalt_wire::stock_pd::StockPd;
 use base::Prng;

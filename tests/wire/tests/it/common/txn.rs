@@ -76,10 +76,8 @@ pub(crate) async fn open_bank(client: &TransactionClient) {
 
 /// Transfers money between two accounts. After an error, the outcome is unknown.
 async fn transfer(client: &TransactionClient, prng: &mut Prng) -> tikv_client::Result<()> {
-    let (from, to) = (prng.below(u64::from(ACCOUNTS)) as u32, prng.below(u64::from(ACCOUNTS)) as u32);
-    if from == to {
-        return Ok(());
-    }
+    let from = prng.below(ACCOUNTS.into()) as u32;
+    let to = (from + 1 + prng.below(u64::from(ACCOUNTS) - 1) as u32) % ACCOUNTS;
     let amount = prng.below(50) as i64;
     let mut txn = client.begin_with_options(commit_protocol(prng.next_u64())).await?;
     let result = move_money(&mut txn, from, to, amount).await;
