@@ -103,7 +103,8 @@ impl PeerState {
     pub(crate) fn refuses_partial_repair(&mut self, next: &metapb::Region) -> bool {
         let own = &self.meta.region;
         let ends_earlier = !next.end_key.is_empty() && (own.end_key.is_empty() || next.end_key < own.end_key);
-        let refuses = self.repair.waits_until.is_some()
+        // The snapshot may arrive after the peer has stopped waiting for it.
+        let refuses = (self.repair.data_health == Health::Corrupt || self.consistency.is_rebuilding)
             && (next.start_key > own.start_key || ends_earlier)
             && self.repair.refused_at_version != Some(self.meta.version());
         if refuses {
@@ -129,5 +130,32 @@ impl PeerState {
             return false;
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use executor::sim::{Sim, SimConfig};
+
+    use super::*;
+    use crate::peer::{PeerMeta, Phase};
+
+    #[test]
+    fn a_corrupt_peer_refuses_a_partial_snapshot_once_even_if_it_no_longer_waits() {
+        let refusals = async {
+            let peers = vec![metapb::Peer { id: 1, store_id: 1, ..Default::default() }];
+            let whole = metapb::Region { id: 7, peers, ..Default::default() };
+            let half = metapb::Region { end_key: "m".into(), ..whole.clone() };
+            let meta = PeerMeta::initial(whole.clone(), base::StoreId(1)).expect("a local peer");
+            let init = raftstore::PeerInit::for_new_region(whole.clone(), meta.peer);
+            let raft = raftstore::Peer::new(init, &Default::default()).expect("a valid peer");
+            let mut peer = PeerState::new(meta, raft, Phase::Serving);
+            assert!(!peer.refuses_partial_repair(&half), "an intact peer needs its snapshot to catch up");
+            peer.repair.data_health = Health::Corrupt;
+            [&whole, &half, &half].map(|region| peer.refuses_partial_repair(region))
+        };
+        let sim = Sim::new(1, SimConfig::default());
+        let node = sim.add_node("node", [10, 0, 0, 1].into());
+        assert_eq!(sim.block_on(node, refusals, BACKOFF_MAX).expect("no timeout"), [false, true, false]);
     }
 }
