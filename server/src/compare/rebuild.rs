@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use pd_client::Difference;
 use proto::metapb;
 use shard::consistency::protocol::{Method, ReplicaRequest};
 
 use super::{CompareError, Comparer};
+use crate::coordinator::version_of;
 
 /// Attempts to compare the region, which a split, an election or a migration may interrupt.
 const COMPARE_ATTEMPTS: u32 = 10;
@@ -20,6 +22,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub enum RebuildError {
     #[error("region {0} does not exist; it may have been merged, so run `basalt ctl health` again")]
     NoRegion(u64),
+    #[error("the region has been merged with another; run `basalt ctl health` again")]
+    Merged,
+    #[error(transparent)]
+    Pd(#[from] pd_client::PdClientError),
     #[error("the region has no replica on store {0}")]
     NoReplica(u64),
     #[error("this is the region's only replica")]
@@ -73,20 +79,56 @@ fn check_stores(region: &metapb::Region, store: u64, from: Option<u64>) -> Resul
     }
 }
 
+fn ends_before(first: &metapb::Region, second: &metapb::Region) -> bool {
+    !first.end_key.is_empty() && (second.end_key.is_empty() || first.end_key < second.end_key)
+}
+
 impl Comparer {
     /// Gives the replica of `region` on `store` the data of the majority, or that of the replica on the store `from`.
+    /// If the region splits meanwhile, this covers all its parts.
     pub async fn rebuild(&self, region: u64, store: u64, from: Option<u64>) -> Result<Rebuilt, RebuildError> {
+        let whole = self.pd.region_by_id(region).await?.ok_or(RebuildError::NoRegion(region))?;
+        let (mut key, mut rebuilt) = (whole.start_key.clone(), Rebuilt { was_replaced: false, remaining: None });
+        loop {
+            let (part, Rebuilt { was_replaced, remaining }) =
+                Box::pin(self.rebuild_part(&whole, &key, store, from)).await?;
+            rebuilt.was_replaced |= was_replaced;
+            rebuilt.remaining = rebuilt.remaining.or(remaining);
+            if ends_before(&part, &whole) {
+                key = part.end_key;
+                continue;
+            }
+            if version_of(&part) != version_of(&whole) {
+                // The results of the parts replace the old record.
+                self.pd.record_comparison(&whole, None).await?;
+            }
+            return match rebuilt.remaining {
+                Some(difference) if !rebuilt.was_replaced && from.is_none() => {
+                    Err(RebuildError::InMajority(difference.to_string()))
+                }
+                _ => Ok(rebuilt),
+            };
+        }
+    }
+
+    /// Rebuilds the part of `whole` that holds `key`, and returns that part's region.
+    async fn rebuild_part(
+        &self,
+        whole: &metapb::Region,
+        key: &Bytes,
+        store: u64,
+        from: Option<u64>,
+    ) -> Result<(metapb::Region, Rebuilt), RebuildError> {
         let mut failure = None;
         for attempt in 0..=SNAPSHOT_ATTEMPTS {
-            let (region, difference) = Box::pin(self.compare_current(region, store, from)).await?;
-            let was_replaced = attempt > 0;
-            let Some(difference) = difference else { return Ok(Rebuilt { was_replaced, remaining: None }) };
-            let good = good_stores(&difference, store, from)?;
+            let (region, remaining) = Box::pin(self.compare_current(key, store, from)).await?;
+            let good = remaining.as_ref().map_or(Ok(vec![store]), |difference| good_stores(difference, store, from))?;
             if good.contains(&store) {
-                return match was_replaced || from.is_some() {
-                    true => Ok(Rebuilt { was_replaced, remaining: Some(difference) }),
-                    false => Err(RebuildError::InMajority(difference.to_string())),
-                };
+                return Ok((region, Rebuilt { was_replaced: attempt > 0, remaining }));
+            }
+            // The administrator has not judged the keys that a merge has added.
+            if region.start_key < whole.start_key || ends_before(whole, &region) {
+                return Err(RebuildError::Merged);
             }
             if attempt < SNAPSHOT_ATTEMPTS {
                 let sources =
@@ -98,28 +140,27 @@ impl Comparer {
         Err(failure.map_or(RebuildError::StillDiffers, RebuildError::Snapshot))
     }
 
-    /// Fetches the region from PD, checks that it is on the given stores, and compares it.
+    /// Fetches the region of `key` from PD, checks that it is on the given stores, and compares it.
     async fn compare_current(
         &self,
-        id: u64,
+        key: &Bytes,
         store: u64,
         from: Option<u64>,
     ) -> Result<(metapb::Region, Option<Difference>), RebuildError> {
-        let mut attempts = 1;
-        loop {
-            let region = self.pd.region_by_id(id).await.map_err(|error| RebuildError::Compare(error.into()))?;
-            let region = region.ok_or(RebuildError::NoRegion(id))?;
+        let mut failure = CompareError::Changed;
+        for attempt in 0..COMPARE_ATTEMPTS {
+            executor::sleep(RETRY_PAUSE * attempt).await;
+            let Some((region, _)) = self.pd.region(key.clone()).await? else { continue };
             check_stores(&region, store, from)?;
             match self.compare(&region, true).await {
                 Ok(difference) => return Ok((region, difference)),
-                Err(error @ (CompareError::Unreachable(..) | CompareError::Unsupported(_))) => {
-                    return Err(RebuildError::Compare(error));
-                }
-                Err(error) if attempts == COMPARE_ATTEMPTS => return Err(RebuildError::Compare(error)),
-                Err(_) => executor::sleep(RETRY_PAUSE * attempts).await,
+                Err(error) => failure = error,
             }
-            attempts += 1;
+            if matches!(failure, CompareError::Unreachable(..) | CompareError::Unsupported(_)) {
+                break;
+            }
         }
+        Err(RebuildError::Compare(failure))
     }
 }
 

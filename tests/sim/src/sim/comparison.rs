@@ -80,6 +80,25 @@ impl Cluster {
         self.expect_key_gone();
     }
 
+    /// Splits the revived key off while its replica, which leads, is being rebuilt.
+    pub fn split_during_rebuild(mut self) {
+        self.start_scenario();
+        self.revive_key(1);
+        self.lead_key_from(1);
+        let (region, store) = (self.region_of(KEY).id, self.serving_store_of(1));
+        let (rebuilt, split) = self.block_on(3 * RECOVERY_LIMIT, async move {
+            let comparer = Comparer::new(connect().await.expect("PD serves"), Default::default());
+            let split = async {
+                executor::sleep(Duration::from_millis(100)).await;
+                operators::submit(&operators::split(region, b"e")).await
+            };
+            futures_util::future::join(comparer.rebuild(region, store, None), split).await
+        });
+        assert_ne!(self.region_of(KEY).id, region, "seed {}: {split:?}", self.seed);
+        assert_eq!(rebuilt.expect("a rebuild"), Rebuilt { was_replaced: true, remaining: None });
+        self.expect_key_gone();
+    }
+
     /// Revives a key in the region that a pass visits last, and crashes the nodes more often than a pass takes.
     pub fn compare_between_crashes(mut self) {
         let client = self.start_scenario();

@@ -22,6 +22,11 @@ fn the_last_good_replica_is_kept_and_rebuilds_the_others() {
 }
 
 #[test]
+fn a_rebuild_covers_the_range_that_is_split_off_meanwhile() {
+    (0..4).for_each(|seed| cluster(seed).split_during_rebuild());
+}
+
+#[test]
 fn a_pass_resumes_after_a_crash() {
     cluster(0).compare_between_crashes();
 }
