@@ -17,7 +17,8 @@ const TAG_CF_RANGE_DELETION: u8 = 0xE;
 const TAG_RANGE_DELETION: u8 = 0xF;
 
 /// An atomic batch of operations on engine keys (with the `z` prefix). The last operation on a key wins.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("EncodedBatch({count} entries, {data_bytes} bytes)")]
 pub struct EncodedBatch {
     bytes: Vec<u8>,
     count: u32,
@@ -40,13 +41,6 @@ impl<'a> BatchOp<'a> {
     pub fn cf_and_key(&self) -> (Cf, &'a [u8]) {
         let (Self::Put(cf, key, _) | Self::Delete(cf, key) | Self::DeleteRange(cf, key, _)) = *self;
         (cf, key)
-    }
-}
-
-impl std::fmt::Debug for EncodedBatch {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The data is omitted: it belongs to clients and can be long.
-        f.debug_struct("EncodedBatch").field("count", &self.count).field("data_bytes", &self.data_bytes).finish()
     }
 }
 

@@ -5,6 +5,8 @@ use std::rc::Rc;
 use anyhow::Result;
 use base::Prng;
 
+use strum::IntoEnumIterator;
+
 use crate::case::{self, Case, CaseName, Section, Settings};
 use crate::client::http2::GrpcConnection;
 use crate::client::tikv::{RpcMode, Tikv};
@@ -262,7 +264,7 @@ impl SystemUnderTest {
         let (mut cases, mut prng, keys) = (Vec::new(), self.prng(), self.settings.keys);
         eprintln!("{}: loading {keys} keys for transactions into each of two regions", self.name);
         let snapshot = txn::prepare(&self.client, keys, &mut prng).await?;
-        for kind in Kind::ALL {
+        for kind in Kind::iter() {
             for in_flight in TXN_IN_FLIGHT {
                 cases.push(self.txn_case(kind, in_flight, snapshot, &mut prng).await?);
             }

@@ -284,8 +284,12 @@ impl<T> Drop for MailboxReceiver<T> {
 impl<T: Send + 'static> MailboxReceiver<T> {
     /// Receives the next message, or `None` once the mailbox is empty and all senders are dropped. Cancel-safe.
     pub async fn recv(&mut self) -> Option<T> {
-        let guard = RecvGuard { receiver: self };
-        poll_fn(|cx| guard.receiver.poll_recv(cx)).await
+        // Deregisters the waker when this future is dropped.
+        let mut receiver = scopeguard::guard(self, |receiver| match receiver.shared.asleep.load(Ordering::Relaxed) {
+            true => receiver.mark_awake(),
+            false => receiver.remote_waker.clear(),
+        });
+        poll_fn(|cx| receiver.poll_recv(cx)).await
     }
 
     /// Returns the next message without waiting, if there is one.
@@ -350,20 +354,5 @@ impl<T> MailboxReceiver<T> {
     fn mark_awake(&mut self) {
         self.shared.asleep.store(false, Ordering::Relaxed);
         self.remote_waker.clear();
-    }
-}
-
-/// Deregisters the receiver's waker when a `recv` future is dropped.
-struct RecvGuard<'a, T> {
-    receiver: &'a mut MailboxReceiver<T>,
-}
-
-impl<T> Drop for RecvGuard<'_, T> {
-    fn drop(&mut self) {
-        if self.receiver.shared.asleep.load(Ordering::Relaxed) {
-            self.receiver.mark_awake();
-        } else {
-            self.receiver.remote_waker.clear();
-        }
     }
 }

@@ -6,13 +6,15 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use strum::VariantArray;
+
 /// Names the trigger file. [`LogFault::Hang`], [`LogFault::Fail`] and [`LogFault::Slow`] act only while it exists.
 const TRIGGER_FILE_ENV: &str = "BASALT_PLANT_WHILE";
 /// How often a hung log write checks the trigger file.
 const HANG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A fault that can be injected into the log I/O of this process.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
 #[repr(u8)]
 #[strum(serialize_all = "kebab-case")]
 pub enum LogFault {
@@ -39,10 +41,6 @@ fn trigger_file() -> Option<&'static PathBuf> {
 }
 
 impl LogFault {
-    /// All faults, in the order of their discriminants.
-    const ALL: [LogFault; 6] =
-        [LogFault::None, LogFault::NoSync, LogFault::LateSync, LogFault::Hang, LogFault::Fail, LogFault::Slow];
-
     /// Injects this fault into the process. Every log write checks it, but a file that is already open with `O_DSYNC`
     /// still syncs its writes. Does not apply to the simulator, whose disk has its own faults.
     pub fn inject(self) {
@@ -69,7 +67,7 @@ impl LogFault {
     }
 
     pub(crate) fn active() -> LogFault {
-        LogFault::ALL[usize::from(ACTIVE_FAULT.load(Ordering::Relaxed))]
+        LogFault::VARIANTS[usize::from(ACTIVE_FAULT.load(Ordering::Relaxed))]
     }
 
     /// Whether writes are reported as durable before any sync.
@@ -109,7 +107,7 @@ impl std::str::FromStr for LogFault {
     type Err = String;
 
     fn from_str(text: &str) -> Result<LogFault, String> {
-        let fault = LogFault::ALL.into_iter().find(|fault| fault.name() == text);
+        let fault = LogFault::VARIANTS.iter().copied().find(|fault| fault.name() == text);
         fault.ok_or_else(|| format!("unknown fault `{text}`; expected none, no-sync, late-sync, hang, fail or slow"))
     }
 }

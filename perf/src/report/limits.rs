@@ -18,6 +18,8 @@
 //! When several nodes share the CPU and the disk, each follower adds one batched request, a RocksDB write and a log
 //! append to every write. The logs are written in parallel, and the client waits for one round trip to a follower.
 
+use strum::IntoEnumIterator;
+
 use crate::calibrate::Calibration;
 use crate::calibrate::rocks::{self, RocksCase};
 use crate::case::{Case, Section};
@@ -72,7 +74,7 @@ impl MinimumWork {
                 RawCall::Delete => MinimumWork { writes: 1.0, entries: 1.0, durable: 1.0, ..read },
             });
         }
-        let kind = Kind::ALL.into_iter().find(|kind| kind.name() == workload)?;
+        let kind = Kind::iter().find(|kind| kind.name() == workload)?;
         // A read checks the lock CF, then seeks to the newest version. A short value is inlined in the write record.
         let version = MinimumWork { gets: 1.0, seeks: 1.0, ..read };
         // Two regions: two prewrites, then two commits that each read a lock, delete it and add a write record.

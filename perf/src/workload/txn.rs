@@ -47,7 +47,7 @@ const LOADERS: usize = 8;
 const LOAD_KEYS: u64 = 100;
 const LOCK_TTL_MILLIS: u64 = 3000;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumIter)]
 pub(crate) enum Kind {
     Get,
     BatchGet,
@@ -60,17 +60,6 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    pub(crate) const ALL: [Kind; 8] = [
-        Kind::Get,
-        Kind::BatchGet,
-        Kind::Scan,
-        Kind::OnePhase,
-        Kind::AsyncCommit,
-        Kind::TwoPhase,
-        Kind::Counter,
-        Kind::Transfer,
-    ];
-
     pub(crate) fn name(self) -> &'static str {
         match self {
             Kind::Get => "snapshot get",
