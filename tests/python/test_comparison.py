@@ -24,6 +24,19 @@ def wait_for_comparisons(cluster):
     wait_for("two comparisons", lambda: total(cluster, "basalt_compare_regions_total") >= before + 2)
 
 
+def lead_from_first_node(cluster):
+    """That node stops last. With another leader, a stopped replica would miss the entry of a leader transfer, and
+    catch up by a snapshot that replaces its data."""
+    first = cluster.stores[0].id
+    Ctl(cluster.pd_address)("store", "label", str(first), "leads=yes")
+    for name, role, count, op in [("pin", "leader", 1, "in"), ("default", "follower", 2, "notIn")]:
+        constraints = [{"key": "leads", "op": op, "values": ["yes"]}]
+        rule = {"group_id": "pd", "id": name, "role": role, "count": count, "label_constraints": constraints}
+        cluster.http("config/rule", rule)
+    wait_for("the first node to lead", lambda: cluster.place(b"").leader.store_id == first)
+    wait_for_comparisons(cluster)
+
+
 def page(cluster, path):
     with urllib.request.urlopen(f"http://{cluster.pd_address}{path}", timeout=30) as response:
         return response.read().decode()
@@ -37,12 +50,12 @@ def test_a_key_that_only_the_leader_has_is_reported_and_removed(start, folder):
         ctl = Ctl(cluster.pd_address)
         ctl("config", "set", "low-space-ratio", "0.999")
         wait_for("three replicas", lambda: ctl.run("health").returncode == 0)
-        wait_for_comparisons(cluster)
+        lead_from_first_node(cluster)
         odd, good, _ = (store.id for store in cluster.stores)
         for store in cluster.stores[1:]:
             assert not store.ask(kv.UnsafeDestroyRangeRequest(start_key=b"d", end_key=b"e")).error
     with start("compare", nodes=3, config=CONFIG, keeps_data=True) as cluster:
-        wait_for_comparisons(cluster)
+        lead_from_first_node(cluster)
         assert differences(Ctl(cluster.pd_address)) == [], "a range that is being destroyed is not compared"
     # Without these records, the key looks as if it had returned on one replica.
     for record in (folder / "compare").rglob("destroyed-ranges.json"):
@@ -56,12 +69,7 @@ def test_a_key_that_only_the_leader_has_is_reported_and_removed(start, folder):
         assert f'pd_replica_differs{{region="{region}",store="{odd}"}} 1' in page(cluster, "/metrics")
         assert f"region {region} differs on store {odd} " in page(cluster, "/console/data/state")
 
-        ctl("store", "label", str(odd), "leads=yes")
-        for name, role, count, op in [("pin", "leader", 1, "in"), ("default", "follower", 2, "notIn")]:
-            constraints = [{"key": "leads", "op": op, "values": ["yes"]}]
-            rule = {"group_id": "pd", "id": name, "role": role, "count": count, "label_constraints": constraints}
-            cluster.http("config/rule", rule)
-        wait_for("the odd replica to lead", lambda: cluster.place(b"").leader.store_id == odd)
+        lead_from_first_node(cluster)
         txn = Ctl(cluster.pd_address, "--txn")
         assert "dropped" in txn("scan")
 
