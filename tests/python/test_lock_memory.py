@@ -61,18 +61,21 @@ def test_a_rollback_of_a_region_finds_locks_in_memory(cluster, client, key):
 @pytest.mark.parametrize("attempt", range(10))
 def test_who_gets_a_lock_while_the_region_is_split_keeps_it(cluster, key, attempt):
     keys = [key + b"%03d" % number for number in range(200)]
+    # The split may overtake all concurrent requests, so one lock precedes it.
+    first = keys[0] + b"-first"
+    wait_for("the first lock", lambda: is_empty(served(cluster, key).ask(pessimistic_lock(10, 10, first))))
     client = served(cluster, key)
     calls = [client.begin(pessimistic_lock(10, 10, one)) for one in keys[:100]]
     split = client.begin(kv.SplitRegionRequest(split_keys=[keys[100]]))
     calls += [client.begin(pessimistic_lock(10, 10, one)) for one in keys[100:]]
     # The others are told that the region has changed.
     told = {one for one, call in zip(keys, calls) if is_empty(without_costs(call.result()))}
-    assert told and not split.result().HasField("region_error")
+    assert not split.result().HasField("region_error")
     held = set()
     for one in (keys[0], keys[100]):
         answer = served(cluster, one).ask(scan_lock(10, keys[0], key + b"\xff"))
         held |= {info.key for info in answer.locks}
-    assert told <= held
+    assert told | {first} <= held
 
 
 def test_locks_go_along_when_regions_are_split_moved_and_merged(cluster, key):
