@@ -60,10 +60,13 @@ def test_a_rollback_of_a_region_finds_locks_in_memory(cluster, client, key):
 
 @pytest.mark.parametrize("attempt", range(10))
 def test_who_gets_a_lock_while_the_region_is_split_keeps_it(cluster, key, attempt):
+    # A race in which no request gets its lock proves nothing.
+    assert any(lock_during_split(cluster, key + b"%d/" % race) for race in range(5))
+
+
+def lock_during_split(cluster, key):
+    """Returns the keys whose locks were granted, after checking that they are still held."""
     keys = [key + b"%03d" % number for number in range(200)]
-    # The split may overtake all concurrent requests, so one lock precedes it.
-    first = keys[0] + b"-first"
-    wait_for("the first lock", lambda: is_empty(served(cluster, key).ask(pessimistic_lock(10, 10, first))))
     client = served(cluster, key)
     calls = [client.begin(pessimistic_lock(10, 10, one)) for one in keys[:100]]
     split = client.begin(kv.SplitRegionRequest(split_keys=[keys[100]]))
@@ -75,7 +78,8 @@ def test_who_gets_a_lock_while_the_region_is_split_keeps_it(cluster, key, attemp
     for one in (keys[0], keys[100]):
         answer = served(cluster, one).ask(scan_lock(10, keys[0], key + b"\xff"))
         held |= {info.key for info in answer.locks}
-    assert told | {first} <= held
+    assert told <= held
+    return told
 
 
 def test_locks_go_along_when_regions_are_split_moved_and_merged(cluster, key):
