@@ -69,6 +69,11 @@ pub fn overlaps(a_start: &[u8], a_end: &[u8], b_start: &[u8], b_end: &[u8]) -> b
     (a_end.is_empty() || b_start < a_end) && (b_end.is_empty() || a_start < b_end)
 }
 
+/// Returns whether the range end `first` is below the range end `second`. An empty end is unbounded.
+pub fn ends_before(first: &[u8], second: &[u8]) -> bool {
+    !first.is_empty() && (second.is_empty() || first < second)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use base::keys::ends_before;
 use bytes::Bytes;
 use pd_client::Difference;
 use proto::metapb;
@@ -79,10 +80,6 @@ fn check_stores(region: &metapb::Region, store: u64, from: Option<u64>) -> Resul
     }
 }
 
-fn ends_before(first: &metapb::Region, second: &metapb::Region) -> bool {
-    !first.end_key.is_empty() && (second.end_key.is_empty() || first.end_key < second.end_key)
-}
-
 impl Comparer {
     /// Gives the replica of `region` on `store` the data of the majority, or that of the replica on the store `from`.
     /// If the region splits meanwhile, this covers all its parts.
@@ -94,7 +91,7 @@ impl Comparer {
                 Box::pin(self.rebuild_part(&whole, &key, store, from)).await?;
             rebuilt.was_replaced |= was_replaced;
             rebuilt.remaining = rebuilt.remaining.or(remaining);
-            if ends_before(&part, &whole) {
+            if ends_before(&part.end_key, &whole.end_key) {
                 key = part.end_key;
                 continue;
             }
@@ -127,7 +124,7 @@ impl Comparer {
                 return Ok((region, Rebuilt { was_replaced: attempt > 0, remaining }));
             }
             // The administrator has not judged the keys that a merge has added.
-            if region.start_key < whole.start_key || ends_before(whole, &region) {
+            if region.start_key < whole.start_key || ends_before(&whole.end_key, &region.end_key) {
                 return Err(RebuildError::Merged);
             }
             if attempt < SNAPSHOT_ATTEMPTS {

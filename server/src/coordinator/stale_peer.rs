@@ -74,7 +74,7 @@ async fn is_superseded(region: &Region, region_at: impl AsyncFn(bytes::Bytes) ->
         if next.id == region.id || version_of(&next) <= version_of(region) {
             return false;
         }
-        if next.end_key.is_empty() || (!region.end_key.is_empty() && next.end_key >= region.end_key) {
+        if !base::keys::ends_before(&next.end_key, &region.end_key) {
             return true;
         }
         key = next.end_key;

@@ -102,10 +102,9 @@ impl PeerState {
     /// of that part may exist. It refuses only once, because the log may be gone.
     pub(crate) fn refuses_partial_repair(&mut self, next: &metapb::Region) -> bool {
         let own = &self.meta.region;
-        let ends_earlier = !next.end_key.is_empty() && (own.end_key.is_empty() || next.end_key < own.end_key);
         // The snapshot may arrive after the peer has stopped waiting for it.
         let refuses = (self.repair.data_health == Health::Corrupt || self.consistency.is_rebuilding)
-            && (next.start_key > own.start_key || ends_earlier)
+            && (next.start_key > own.start_key || base::keys::ends_before(&next.end_key, &own.end_key))
             && self.repair.refused_at_version != Some(self.meta.version());
         if refuses {
             self.repair.refused_at_version = Some(self.meta.version());

@@ -69,10 +69,9 @@ fn is_valid_trim(meta: &PeerMeta, regions: &[metapb::Region]) -> bool {
         peer.id != 0 && peer.store_id == meta.peer.store_id && peer.role() == metapb::PeerRole::Voter
     };
     let is_part = |region: &metapb::Region| {
-        let ends_inside = old.end_key.is_empty() || (!region.end_key.is_empty() && region.end_key <= old.end_key);
         let has_keys = overlaps(&region.start_key, &region.end_key, &region.start_key, &region.end_key);
         region.start_key >= old.start_key
-            && ends_inside
+            && !base::keys::ends_before(&old.end_key, &region.end_key)
             && has_keys
             && raftstore::epoch::epoch_of(region).version > meta.version()
             && matches!(&region.peers[..], [peer] if is_own_voter(peer))

@@ -147,7 +147,7 @@ impl KeyRange {
 
     /// Returns whether all of `[start, end)` is in this range.
     pub(super) fn covers(&self, start: &[u8], end: &[u8]) -> bool {
-        *self.start <= *start && (self.end.is_empty() || (!end.is_empty() && *end <= *self.end))
+        *self.start <= *start && !base::keys::ends_before(&self.end, end)
     }
 }
 
