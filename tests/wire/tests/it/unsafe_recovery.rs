@@ -55,6 +55,9 @@ fn prepare(cluster: &Cluster) {
         );
         is_done
     });
+    // A removed voter stays until the others have logged its removal, and the recovery would use its data.
+    let path = format!("/region?region={}", region_of(cluster, LOST_KEYS.start)["id"]);
+    wait_for("the destruction of the peer", || cluster.status(0, &path).is_none());
     block_on(async {
         let raw = client(&cluster.pd).await;
         for number in 0..KEYS {
