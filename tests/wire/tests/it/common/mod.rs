@@ -3,6 +3,7 @@
 pub(crate) mod clients;
 pub(crate) mod pessimistic_bank;
 pub(crate) mod raw;
+pub(crate) mod region_changes;
 pub(crate) mod rpc;
 pub(crate) mod storage;
 pub(crate) mod sync_trace;
