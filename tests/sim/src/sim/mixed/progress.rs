@@ -17,6 +17,7 @@ pub(super) const EMPTY_REGIONS: [&[u8]; 2] = [b"z1", b"z2"];
 
 impl Cluster {
     pub(super) fn wait_until_work_ends(&mut self) {
+        self.wait_for_merge_of_empty_region();
         self.run_until_ok(LIMIT, |views| {
             self.assert_all_nodes_run();
             match &self.corrupt_nodes()[..] {
@@ -44,15 +45,26 @@ impl Cluster {
         tracing::info!(time = ?self.sim.now(), "all work has ended");
     }
 
+    /// PD needs the region's size, whose scan waits until the earlier scans have paid the GC rate limit.
+    fn wait_for_merge_of_empty_region(&self) {
+        self.run_until_ok(LIMIT, |_| Ok(()));
+        let slowest =
+            self.nodes.iter().map(|node| node.config.shard.gc.bytes_per_second).filter(|rate| *rate > 0).min();
+        let debt = Duration::from_secs(slowest.map_or(0, |rate| self.shard_metric("measured_bytes_total") / rate));
+        let is_empty =
+            |region: &Region| [&region.start_key, &region.end_key].into_iter().eq(&EMPTY_REGIONS.map(memcomparable));
+        self.run_until_ok(LIMIT + debt, |views| match views.iter().flat_map(NodeView::regions).find(is_empty) {
+            Some(region) => Err(format!("the empty region {} is not merged", region.id)),
+            None => Ok(()),
+        });
+    }
+
     fn check_regions(&self, views: &[NodeView]) -> Result<(), String> {
         let has_versions = self.plan.has(Feature::ApiV2) || !self.plan.has(Feature::Raw);
-        for Region { id, start_key, end_key, is_in_flashback, .. } in views.iter().flat_map(NodeView::regions) {
+        for Region { id, start_key, is_in_flashback, .. } in views.iter().flat_map(NodeView::regions) {
             let is_key =
                 start_key.is_empty() || decode_memcomparable(&start_key).is_ok_and(|(_, len)| len == start_key.len());
             assert!(is_key || !has_versions, "region {id} starts inside a key, at {start_key:?}");
-            if [&start_key, &end_key].into_iter().eq(&EMPTY_REGIONS.map(memcomparable)) {
-                return Err(format!("the empty region {id} is not merged"));
-            }
             if is_in_flashback {
                 return Err(format!("region {id} is in a flashback"));
             }
