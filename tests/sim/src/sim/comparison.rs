@@ -99,6 +99,33 @@ impl Cluster {
         self.expect_key_gone();
     }
 
+    /// Merges a neighbour with a revived key into a region whose rebuild has started. The rebuild must leave that key.
+    pub fn merge_during_rebuild(mut self) {
+        self.nodes.iter_mut().for_each(|node| node.config.shard.merges = true);
+        self.start_scenario();
+        self.split_at(b"e", RECOVERY_LIMIT);
+        self.run_for(Duration::from_secs(2));
+        self.revive_key(1);
+        let (source, target, store) = (self.region_of(KEY).id, self.region_of(b"e").id, self.serving_store_of(1));
+        let rebuilt = self.block_on(3 * RECOVERY_LIMIT, async move {
+            let comparer = Comparer::new(connect().await.expect("PD serves"), Default::default());
+            // Within a few polls the rebuild has fetched its region, but not compared it. It then rests during the merge.
+            let mut rebuild = Box::pin(comparer.rebuild(target, store, None));
+            for _ in 0..3 {
+                assert!(futures_util::poll!(&mut rebuild).is_pending());
+                executor::sleep(Duration::from_millis(100)).await;
+            }
+            let pd = connect().await.expect("PD serves");
+            while pd.region_by_id(source).await.expect("PD responds").is_some() {
+                operators::submit(&operators::merge(source, target)).await;
+                executor::sleep(Duration::from_millis(100)).await;
+            }
+            rebuild.await
+        });
+        assert!(matches!(rebuilt, Err(RebuildError::Merged)), "seed {}: {rebuilt:?}", self.seed);
+        self.wait_for_finding(1);
+    }
+
     /// Revives a key in the region that a pass visits last, and crashes the nodes more often than a pass takes.
     pub fn compare_between_crashes(mut self) {
         let client = self.start_scenario();

@@ -27,6 +27,11 @@ fn a_rebuild_covers_the_range_that_is_split_off_meanwhile() {
 }
 
 #[test]
+fn a_rebuild_leaves_a_range_alone_that_is_merged_in_meanwhile() {
+    (0..4).for_each(|seed| cluster(seed).merge_during_rebuild());
+}
+
+#[test]
 fn a_pass_resumes_after_a_crash() {
     cluster(0).compare_between_crashes();
 }
