@@ -72,9 +72,13 @@ pub(crate) async fn persist_sole_voter_locks(shard: &Shard) {
 }
 
 /// Persists the in-memory locks and then transfers the leadership to `to`. Returns false if there are no locks.
+///
+/// Also returns false for a leader that cannot apply its log. It loses its locks, as in a crash: their write would never end.
 pub(crate) fn persist_locks_before_transfer(shard: &Rc<Shard>, region: RegionId, to: PeerId) -> bool {
     let mut peers = shard.peers.borrow_mut();
-    let Some(peer) = peers.get_mut(&region).filter(|peer| !peer.pessimistic_locks.locks.is_empty()) else {
+    let Some(peer) =
+        peers.get_mut(&region).filter(|peer| !peer.pessimistic_locks.locks.is_empty() && !peer.is_blocked())
+    else {
         return false;
     };
     if !std::mem::replace(&mut peer.pessimistic_locks.is_transferring, true) {

@@ -37,6 +37,8 @@ pub struct FileLoss {
 pub enum Sequel {
     /// Nothing else happens.
     Nothing,
+    /// The leader holds a pessimistic lock in memory, which it can no longer write.
+    HeldLock,
     /// All nodes crash after the commit.
     Crash,
     /// PD removes the last peer before the leader has applied the import.
@@ -66,6 +68,9 @@ impl Cluster {
     /// If the region does not serve again, its replicas differ, or it lacks the pairs although a peer kept its files.
     pub fn lose_staged_files(mut self, loss: FileLoss) {
         let (client, order) = self.start_with_learners(loss.voters);
+        if loss.sequel == Sequel::HeldLock {
+            self.take_memory_lock();
+        }
         let region = self.region_of(b"first");
         let mut ssts = Vec::new();
         for index in &order {
@@ -196,7 +201,7 @@ impl Cluster {
         let last = order[order.len() - 1];
         let id = region.id;
         let operator = match sequel {
-            Sequel::Nothing => return,
+            Sequel::Nothing | Sequel::HeldLock => return,
             Sequel::Crash => {
                 self.sim.run_for(2 * LOG_WRITE);
                 return self.crash_all();

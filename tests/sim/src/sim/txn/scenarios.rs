@@ -220,10 +220,11 @@ impl Cluster {
         }
     }
 
-    /// A pessimistic lock is acquired, prewritten and committed. The key must then be unlocked.
-    fn relock_after_commit(&mut self, client: &Rc<TxnClient>) {
-        let (key, start_ts, client) = (key(0), self.timestamp(client), client.clone());
-        let errors = self.must_succeed(async move {
+    /// Takes a pessimistic lock, which the leader keeps in memory. Returns its key and its timestamp.
+    pub(in crate::sim) fn take_memory_lock(&self) -> (Bytes, u64) {
+        let client = TxnClient::new(PD_ENDPOINTS, self.seed, RpcFaults::default(), &Rc::default());
+        let (key, start_ts) = (key(0), self.timestamp(&client));
+        self.must_succeed(async move {
             let lock = kv::PessimisticLockRequest {
                 mutations: vec![kv::Mutation {
                     op: kv::Op::PessimisticLock as i32,
@@ -239,6 +240,14 @@ impl Cluster {
             };
             let locked = client.call(&key, &lock).await?;
             assert!(locked.errors.is_empty(), "{locked:?}");
+            Ok((key, start_ts))
+        })
+    }
+
+    /// A pessimistic lock is acquired, prewritten and committed. The key must then be unlocked.
+    fn relock_after_commit(&mut self, client: &Rc<TxnClient>) {
+        let ((key, start_ts), client) = (self.take_memory_lock(), client.clone());
+        let errors = self.must_succeed(async move {
             let keys = [key.clone()];
             let prewrite = kv::PrewriteRequest {
                 for_update_ts: start_ts,
