@@ -13,7 +13,7 @@ use raftstore::flashback;
 
 use crate::apply::admin::peer_changes;
 use crate::apply::import::check_import;
-use crate::peer::{PeerMeta, WriteStats, epoch_not_match, fold_region};
+use crate::peer::{PeerMeta, WriteStats, epoch_not_match, erase_range, fold_region};
 use crate::types::{RegionError, flashback_error};
 
 /// The outcome of applying an entry.
@@ -143,7 +143,7 @@ pub(crate) fn check_changes(
         };
         let region = &meta.region;
         let starts_inside = base::keys::contains(&region.start_key, &region.end_key, first);
-        let is_past = |end: &&[u8]| !region.end_key.is_empty() && (end.is_empty() || **end > *region.end_key);
+        let is_past = |end: &&[u8]| base::keys::ends_before(&region.end_key, end);
         let outside = if starts_inside { last.filter(is_past) } else { Some(first) };
         if let Some(key) = outside {
             return Err(RegionError::KeyNotInRegion { key: key.to_vec(), region: Box::new((**region).clone()) });
@@ -258,12 +258,13 @@ fn merge_step(meta: &PeerMeta, request: &AdminRequest) -> Option<Outcome> {
 }
 
 /// Applies a split: narrows `meta` to its new range and adds the initial state of each new region to `batch`. Returns
-/// the new regions that have a peer on `store`.
+/// the new regions that have a peer on `store`. The range of one that `creates` refuses is erased instead.
 pub(crate) fn apply_split(
     meta: &mut PeerMeta,
     regions: Vec<metapb::Region>,
     store: StoreId,
     batch: &mut EncodedBatch,
+    creates: impl Fn(&PeerMeta) -> bool,
 ) -> Vec<PeerMeta> {
     let pieces = regions.len().max(1) as u64;
     let (bytes, keys) = (meta.approximate_bytes / pieces, meta.approximate_keys / pieces);
@@ -276,6 +277,10 @@ pub(crate) fn apply_split(
             meta.approximate_keys = keys;
             meta.put_all(batch);
         } else if let Some(mut child) = PeerMeta::initial(region, store) {
+            if !creates(&child) {
+                erase_range(batch, &child.region.start_key, &child.region.end_key);
+                continue;
+            }
             child.approximate_bytes = bytes;
             child.approximate_keys = keys;
             child.stats = meta.stats.clone();

@@ -25,7 +25,7 @@ use crate::consistency::check::start_hash;
 use crate::consistency::session::pin;
 use crate::driver::sst_gate::SstGate;
 use crate::import::ingest::pause_at_import;
-use crate::lifecycle::event::fresh_peer;
+use crate::lifecycle::event::{claim_peer, fresh_peer};
 use crate::lifecycle::record::{initial_hard_state, lifecycle_record, start_effect};
 use crate::lifecycle::removal::{log_conf_change, start_removal};
 use crate::peer::{PausedImport, PeerMeta, PeerState, Phase, Waiter, WriteResponse};
@@ -60,7 +60,7 @@ pub(crate) struct ApplyPass<'a> {
     regions_to_report: Vec<RegionId>,
     /// Consistency checks to start: region, entry index, safe point, expiry and session.
     hashes: Vec<(RegionId, u64, u64, u64, Option<u64>)>,
-    /// Applied splits: whether the parent is the leader, the resulting regions, and the approximate bytes.
+    /// Applied splits: whether to report each to PD, its local regions, and the approximate bytes.
     splits: Vec<(bool, Vec<metapb::Region>, u64)>,
 }
 
@@ -261,24 +261,29 @@ impl<'a> ApplyPass<'a> {
     }
 
     /// Applies a split and queues its lifecycle record. `write_pass` starts the children.
-    fn apply_split(&mut self, peer: &mut PeerState, index: u64, regions: Vec<metapb::Region>) {
+    fn apply_split(&mut self, peer: &mut PeerState, index: u64, mut regions: Vec<metapb::Region>) {
         let event = self.shard.peers.next_event();
-        let record = SplitRecord { index, regions: regions.clone() };
         let (resolved_ts, before) = (peer.resolved_ts(), peer.meta.region.clone());
-        let children = apply_split(&mut peer.meta, regions.clone(), self.shard.ctx.store, &mut self.batch);
+        let claim = |child: &PeerMeta| claim_peer(self.shard, child);
+        let children = apply_split(&mut peer.meta, regions.clone(), self.shard.ctx.store, &mut self.batch, claim);
+        peer.record_split(&regions);
+        let created: BTreeSet<u64> = children.iter().map(|child| child.region.id).collect();
+        // PD accepts only the report of a whole split.
+        let reports = peer.is_leader() && created.len() + 1 == regions.len();
+        regions.retain(|region| region.id == before.id || created.contains(&region.id));
+        let record = SplitRecord { index, regions: regions.clone() };
         self.shard.peers.reindex(&before, &peer.meta.region);
         assert_ne!(peer.meta.region.region_epoch, before.region_epoch, "a split must void requests of the old epoch");
         peer.inherit_resolved_ts(resolved_ts);
         let starts = children.iter().map(|child| start_effect(child, initial_hard_state())).collect();
         self.ready.add_record(lifecycle_record(event, LifecycleKind::Split, &peer.meta, starts, &record));
         peer.raft.set_region((*peer.meta.region).clone());
-        peer.record_split(&regions);
         peer.pessimistic_locks.retain_in_region(&peer.meta.region);
         // The children can elect leaders only after the followers have applied the split.
         peer.raft.handle(RaftInput::Ping);
         put_event(&mut self.batch, event);
         add(&self.shard.ctx.metrics.splits_total, 1);
-        self.splits.push((peer.is_leader(), regions, peer.meta.approximate_bytes));
+        self.splits.push((reports, regions, peer.meta.approximate_bytes));
         let (is_leader, corruptions_repaired) = (peer.is_leader(), peer.repair.corruptions_repaired);
         self.children.extend(children.into_iter().map(|child| (child, is_leader, resolved_ts, corruptions_repaired)));
         self.shard.run_state.wake(Background::Maintenance);

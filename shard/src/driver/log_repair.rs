@@ -205,7 +205,7 @@ impl Replay<'_> {
         let shared = self.shared.clone();
         let has_entries = |peer: &RecoveringPeer| peer.is_only_replica(&shared) && !peer.entries.is_empty();
         while let Some(region) = self.peers.iter().find(|(_, peer)| has_entries(peer)).map(|(&region, _)| region) {
-            self.replay_through(region, u64::MAX, 0).await?;
+            self.replay_through(region, u64::MAX, None).await?;
         }
         Ok(())
     }
@@ -219,7 +219,7 @@ impl Replay<'_> {
         peer.meta.applied_index = record.index;
         peer.meta.applied_term = peer.meta.applied_term.max(peer.hard_state.term);
         peer.meta.apply_hash = ApplyHash::UNKNOWN;
-        let children = apply_split(&mut peer.meta, record.regions, self.store, &mut self.batch);
+        let children = apply_split(&mut peer.meta, record.regions, self.store, &mut self.batch, |_| true);
         self.add_children(children, event);
     }
 

@@ -122,7 +122,8 @@ pub fn open<'a>(
         };
         let claims = peers.values().map(|peer| claim(id, &peer.meta)).collect();
         let gc = (!config.is_injected(InjectedBug::GcOvertakesFlashback)).then(|| engine.gc_context());
-        let table = PeerTable::new(tombstones.clone(), last_event.max(last_logged), gc);
+        let table =
+            PeerTable::new(tombstones.clone(), last_event.max(last_logged), gc, environment.resources.peers.clone());
         for (region, peer) in peers {
             let peer = RecoveringPeer { is_corrupt: peer.is_corrupt || corruption.is_some(), ..peer };
             let peer = restore_peer(peer, &config, seed)

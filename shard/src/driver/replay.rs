@@ -219,7 +219,7 @@ impl Replay<'_> {
         let regions: Vec<RegionId> = self.peers.keys().copied().collect();
         for region in regions {
             let committed = self.peers.get(&region).map_or(0, |peer| peer.before_event(peer.hard_state.commit));
-            self.replay_through(region, committed, 0).await?;
+            self.replay_through(region, committed, None).await?;
         }
         self.write().await?;
         self.wait_for_write().await
@@ -239,7 +239,7 @@ impl Replay<'_> {
         match kind {
             LifecycleKind::Split => {
                 let record: SplitRecord = self.decode(payload)?;
-                self.replay_through(region, record.index, number).await?;
+                self.replay_through(region, record.index, Some((number, &record))).await?;
                 self.attach_child_logs(&record, number);
                 if self.discards_unreadable {
                     self.force_split(region, record, number);
@@ -247,7 +247,7 @@ impl Replay<'_> {
             }
             LifecycleKind::MigratedOut | LifecycleKind::Destroyed => {
                 let record: RemovalRecord = self.decode(payload)?;
-                self.replay_through(region, record.applied_index, 0).await?;
+                self.replay_through(region, record.applied_index, None).await?;
                 self.remove_peer(region, peer, kind);
             }
             LifecycleKind::MigratedIn => {
@@ -290,7 +290,7 @@ impl Replay<'_> {
 
     /// Replays a merge. The engine was flushed before its record, so it holds both regions up to the merge.
     async fn merge(&mut self, target: RegionId, record: &MergeRecord) -> Result<(), OpenError> {
-        self.replay_through(target, record.index.saturating_sub(1), 0).await?;
+        self.replay_through(target, record.index.saturating_sub(1), None).await?;
         let source = RegionId(record.source);
         let removed = self.peers.remove(&source).filter(|removed| removed.meta.peer.id == record.source_peer);
         let mut tombstone = Tombstone::of(PeerId(record.source_peer));
@@ -366,10 +366,15 @@ impl Replay<'_> {
         ingested.map_err(|error| self.engine_failed(error.to_string()))
     }
 
-    /// Applies the entries of `region` up to `index` that the engine lacks. `event` is the number of the lifecycle
-    /// event of the split among them, or 0 if there is none. There is at most one such split: earlier splits were
+    /// Applies the entries of `region` up to `index` that the engine lacks. `split` is the event number and the
+    /// record of the split among them, if there is one. There is at most one such split: earlier splits were
     /// replayed with their own events, and callers stop before a split that has no record.
-    pub(super) async fn replay_through(&mut self, region: RegionId, index: u64, event: u64) -> Result<(), OpenError> {
+    pub(super) async fn replay_through(
+        &mut self,
+        region: RegionId,
+        index: u64,
+        split: Option<(u64, &SplitRecord)>,
+    ) -> Result<(), OpenError> {
         let replayed = self.replayed;
         while let Some(peer) = self.peers.get_mut(&region) {
             // The removal of this peer is left to Raft. Recognizing it needs all earlier conf changes applied.
@@ -389,8 +394,11 @@ impl Replay<'_> {
             self.replayed += 1;
             match effect.outcome {
                 Outcome::Split(regions) => {
-                    let children = apply_split(meta, regions, self.store, &mut self.batch);
-                    self.add_children(children, event);
+                    let is_recorded = |child: &PeerMeta| {
+                        split.is_none_or(|(_, record)| record.regions.iter().any(|made| made.id == child.region.id))
+                    };
+                    let children = apply_split(meta, regions, self.store, &mut self.batch, is_recorded);
+                    self.add_children(children, split.map_or(0, |(event, _)| event));
                 }
                 Outcome::ConfChange { region, .. } => apply_conf_change(meta, region, &mut self.batch),
                 Outcome::Merging { region, merge } => apply_merge_state(meta, region, merge, &mut self.batch),

@@ -76,6 +76,15 @@ pub(crate) fn may_create(shard: &Shard, meta: &PeerMeta) -> bool {
         && !shard.peers.overlaps(None, &region.start_key, &region.end_key)
 }
 
+/// Claims the creation of `meta`'s peer for this shard. Fails if a split or a snapshot came first, on any shard.
+pub(crate) fn claim_peer(shard: &Shard, meta: &PeerMeta) -> bool {
+    let is_first = shard.ctx.resources.peers.claim(meta.region_id(), meta.peer_id());
+    if !is_first {
+        tracing::info!(region = meta.region.id, peer = meta.peer.id, "not creating a peer that the node already knows");
+    }
+    is_first || shard.ctx.config.is_injected(InjectedBug::PeerCreatedTwice)
+}
+
 /// Creates the initial peer of a region, with no data.
 pub(crate) async fn step_create(
     shard: &Shard,

@@ -17,7 +17,7 @@ use raftstore::epoch::epoch_of;
 use raftstore::eraftpb::{Message, MessageType};
 
 use crate::gc::safe_point::adopt_gc_horizon;
-use crate::lifecycle::event::{inactive_peer, may_create, stop_peer};
+use crate::lifecycle::event::{claim_peer, inactive_peer, may_create, stop_peer};
 use crate::lifecycle::record::{initial_hard_state, lifecycle_record, logged_hard_state, start_effect_with};
 use crate::peer::{PeerMeta, PeerState, Phase, erase_range, meta_from_record, range_of};
 use crate::raft::{AfterFlush, Flusher, LogWriter, retry_on_no_space};
@@ -148,7 +148,7 @@ async fn remove_files(shard: &Shard, files: Vec<String>) {
 ///
 /// # Errors
 /// [`RegionError::StaleCommand`] if the region has no such peer on this store, another local region overlaps it,
-/// the peer id is not above the region's tombstone, or the local state is at least as new.
+/// the peer id is not above the region's tombstone, another shard has the region, or the local state is at least as new.
 /// [`RegionError::ServerIsBusy`] while the peer migrates or is being destroyed, or SSTs for the range are pending.
 /// After [`RegionError::Closing`] the outcome is unknown.
 pub async fn install_snapshot(shard: &Shard, record: ApplyingRecord) -> Result<(), RegionError> {
@@ -179,7 +179,7 @@ pub(crate) async fn step_ingest(
         Err(RegionError::DiskFull { stores: vec![shard.ctx.store] })
     } else if may_replace(shard, &meta) && shard.peers.borrow_mut().get_mut(&meta.region_id()).is_some_and(is_partial) {
         Err(busy("the peer must apply a split before its repair"))
-    } else if may_create(shard, &meta) || may_replace(shard, &meta) {
+    } else if (may_create(shard, &meta) && claim_peer(shard, &meta)) || may_replace(shard, &meta) {
         stop_peer(shard, meta.region_id())
     } else {
         Err(RegionError::StaleCommand)

@@ -13,7 +13,9 @@ use crate::peer::{PeerState, Phase};
 use crate::state::check_lists::CheckLists;
 use crate::state::plan_registry::{PlanRegistry, Purpose, RangeChange};
 use crate::state::wakeups::Wakeups;
-use crate::types::{ActiveRegions, LoadCounter, RangeIndex, RegionError, Tombstone, Tombstones};
+use crate::types::{
+    ActiveRegions, LoadCounter, PeerRegistry, Presence, RangeIndex, RegionError, Tombstone, Tombstones,
+};
 
 /// Peers that a background task visits without yielding.
 pub(super) const PEERS_PER_SLICE: usize = 512;
@@ -29,6 +31,8 @@ pub(crate) struct PeerTable {
     ranges: RefCell<RangeIndex<Arc<metapb::Region>>>,
     /// The highest destroyed peer of each region.
     tombstones: RefCell<Tombstones>,
+    /// Learns of every peer and tombstone in this table.
+    registry: Arc<PeerRegistry>,
     last_event: Cell<u64>,
     /// Counts insertions and removals.
     generation: Cell<u64>,
@@ -137,12 +141,19 @@ fn touch<'a>(touched: &mut Vec<RegionId>, peer: &'a mut PeerState) -> &'a mut Pe
 }
 
 impl PeerTable {
-    pub(crate) fn new(tombstones: Tombstones, last_event: u64, gc: Option<Arc<GcContext>>) -> PeerTable {
+    pub(crate) fn new(
+        tombstones: Tombstones,
+        last_event: u64,
+        gc: Option<Arc<GcContext>>,
+        registry: Arc<PeerRegistry>,
+    ) -> PeerTable {
+        tombstones.iter().for_each(|(region, last)| registry.record(*region, last.peer, Presence::Destroyed));
         PeerTable {
             peers: Peers(BTreeMap::new()).into(),
             touched: RefCell::default(),
             ranges: RefCell::default(),
             tombstones: tombstones.into(),
+            registry,
             last_event: last_event.into(),
             generation: Cell::default(),
             unreplicated_at: Cell::default(),
@@ -253,6 +264,7 @@ impl PeerTable {
     /// Adds a peer. It may replace only one that has stopped, and so has no pending requests.
     pub(crate) fn insert(&self, mut peer: PeerState) {
         let region = peer.meta.region_id();
+        self.registry.record(region, peer.meta.peer_id(), Presence::Live);
         peer.activity.load = LoadCounter::new(&self.loaded, region);
         self.wakeups.add(&peer);
         self.checks.add(region);
@@ -287,6 +299,7 @@ impl PeerTable {
     pub(crate) fn add_tombstone(&self, region: RegionId, tombstone: Tombstone) {
         let is_stopped = self.peers.borrow().get(&region).is_none_or(|peer| peer.phase == Phase::Stopped);
         assert!(is_stopped, "region {region} gets a tombstone while its peer runs");
+        self.registry.record(region, tombstone.peer, Presence::Destroyed);
         self.tombstones.borrow_mut().insert(region, tombstone);
     }
 

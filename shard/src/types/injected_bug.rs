@@ -177,6 +177,8 @@ pub enum InjectedBug {
     RepairIgnoresCorruptFollowers,
     /// Core 0 records the range of an installed snapshot although its peer has been destroyed since.
     DestroyedPeerRegistered,
+    /// A split and a snapshot may both create the same peer.
+    PeerCreatedTwice,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

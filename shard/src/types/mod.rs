@@ -14,6 +14,7 @@ pub(crate) mod load;
 pub(crate) mod metrics;
 pub(crate) mod operator;
 pub(crate) mod overload;
+pub(crate) mod peer_registry;
 pub(crate) mod range_index;
 pub(crate) mod ready;
 pub(crate) mod records;
@@ -35,6 +36,7 @@ pub(crate) use links::{Links, RemoteShard, Session};
 pub(crate) use load::{ActiveRegions, CoreLoad, Load, LoadCounter, LoadSplitConfig, PeerLoad};
 pub(crate) use metrics::{ShardMetrics, add};
 pub(crate) use operator::{Operator, SplitOperator};
+pub(crate) use peer_registry::{PeerRegistry, Presence};
 pub(crate) use range_index::RangeIndex;
 pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch};
 pub(crate) use records::{

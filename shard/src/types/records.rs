@@ -76,7 +76,7 @@ pub struct SplitRecord {
     /// Index of the parent's entry.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// The resulting regions, including the parent.
+    /// The parent, and the new regions whose peers the split has created on this node.
     #[prost(message, repeated, tag = "2")]
     pub regions: Vec<metapb::Region>,
 }

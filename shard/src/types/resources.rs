@@ -9,6 +9,7 @@ use crate::staging::{Downloads, ImportSwitches, Staging};
 use crate::types::disk_usage::DiskGauge;
 use crate::types::liveness::Liveness;
 use crate::types::overload::OverloadGauge;
+use crate::types::peer_registry::PeerRegistry;
 use crate::types::removed_stores::RemovedStores;
 
 /// The gauges and rate limiters that all shards of a node share.
@@ -39,6 +40,7 @@ pub struct NodeResources {
     pub removed_stores: RemovedStores,
     /// The beacons to and from other stores.
     pub(crate) liveness: Liveness,
+    pub(crate) peers: Arc<PeerRegistry>,
 }
 
 impl NodeResources {
@@ -58,6 +60,7 @@ impl NodeResources {
             import_switches,
             downloads: Downloads::default(),
             removed_stores: RemovedStores::default(),
+            peers: Arc::default(),
             liveness,
         })
     }

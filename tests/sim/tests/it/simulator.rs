@@ -74,7 +74,7 @@ fn imports_lose_nothing() {
 #[test]
 fn a_region_recovers_whichever_peers_lose_the_files_of_an_import() {
     // Nodes, voters, the peers that lose their files, and what happens then.
-    let cases: [(usize, usize, &[usize], Sequel); 19] = [
+    let cases: [(usize, usize, &[usize], Sequel); 20] = [
         (1, 1, &[0], Sequel::Nothing),
         (2, 1, &[0], Sequel::Nothing),
         (2, 1, &[0], Sequel::Crash),
@@ -94,6 +94,7 @@ fn a_region_recovers_whichever_peers_lose_the_files_of_an_import() {
         (3, 3, &[0, 1, 2], Sequel::Split),
         (3, 2, &[1], Sequel::LeaderCrash),
         (3, 3, &[1], Sequel::LeaderCrash),
+        (3, 3, &[0], Sequel::HeldLock),
     ];
     for (seed, (nodes, voters, losers, sequel)) in (0..).zip(cases) {
         let plan = Plan { nodes, focus: Focus::FaultFree, ..Plan::default() };
@@ -254,7 +255,8 @@ fn replicas_with_a_corrupt_log_are_replaced() {
 const ATTEMPTS: usize = 24;
 
 /// Random plans need more seeds for these bugs. Scripted tests detect them, in `repair.rs` and in the crate `shard`.
-const SCRIPTED_ELSEWHERE: [InjectedBug; 4] = [
+const SCRIPTED_ELSEWHERE: [InjectedBug; 5] = [
+    InjectedBug::PeerCreatedTwice,
     InjectedBug::GcOutlivesSnapshot,
     InjectedBug::CorruptPeerLeads,
     InjectedBug::MergeWaitsForCorruptSource,

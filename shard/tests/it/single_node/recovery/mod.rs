@@ -12,6 +12,7 @@ pub(super) mod crash_points;
 mod disk_full;
 mod follower;
 mod harness;
+mod late_split;
 mod model;
 mod pipelining;
 mod scenario;
