@@ -12,7 +12,7 @@ use proto::kvrpcpb;
 use crate::locks::memory::{remove_memory_locks, with_pessimistic_locks};
 use crate::peer::{PeerState, Retry};
 use crate::state::{PeerInput, Shard};
-use crate::types::RegionError;
+use crate::types::{RegionError, busy};
 
 /// How long new locks go to the Raft log instead of memory after `persist_locks`. The split, merge or other operation
 /// that follows normally finishes within this time.
@@ -32,6 +32,9 @@ pub(crate) async fn persist_locks(shard: &Shard, region: RegionId) -> Result<(),
         let keys = {
             let mut peers = shard.peers.borrow_mut();
             let Some(peer) = peers.get_mut(&region) else { return Ok(()) };
+            if peer.is_blocked() && !peer.pessimistic_locks.locks.is_empty() {
+                return Err(busy("the leader cannot apply its log"));
+            }
             peer.pessimistic_locks.suspended_until = Some(executor::now() + SUSPEND_DURATION);
             peer.pessimistic_locks.locks.first_keys(LOCKS_PER_ENTRY)
         };

@@ -39,6 +39,8 @@ pub enum Sequel {
     Nothing,
     /// The leader holds a pessimistic lock in memory, which it can no longer write.
     HeldLock,
+    /// The leader holds such a lock, the last peer dies, and the leader is told to stop.
+    Shutdown,
     /// All nodes crash after the commit.
     Crash,
     /// PD removes the last peer before the leader has applied the import.
@@ -68,7 +70,7 @@ impl Cluster {
     /// If the region does not serve again, its replicas differ, or it lacks the pairs although a peer kept its files.
     pub fn lose_staged_files(mut self, loss: FileLoss) {
         let (client, order) = self.start_with_learners(loss.voters);
-        if loss.sequel == Sequel::HeldLock {
+        if matches!(loss.sequel, Sequel::HeldLock | Sequel::Shutdown) {
             self.take_memory_lock();
         }
         let region = self.region_of(b"first");
@@ -204,6 +206,14 @@ impl Cluster {
             Sequel::Nothing | Sequel::HeldLock => return,
             Sequel::Crash => {
                 self.sim.run_for(2 * LOG_WRITE);
+                return self.crash_all();
+            }
+            Sequel::Shutdown => {
+                let leader = self.nodes[order[0]].sim;
+                self.kill(last);
+                self.sim.run_for(4 * LOG_WRITE);
+                self.sim.stop(leader);
+                assert!(self.sim.run_until(RECOVERY_LIMIT, || !self.sim.running(leader)), "the leader does not stop");
                 return self.crash_all();
             }
             Sequel::Restaging => return self.stage_again(client, region, last),

@@ -74,7 +74,7 @@ fn imports_lose_nothing() {
 #[test]
 fn a_region_recovers_whichever_peers_lose_the_files_of_an_import() {
     // Nodes, voters, the peers that lose their files, and what happens then.
-    let cases: [(usize, usize, &[usize], Sequel); 20] = [
+    let cases: [(usize, usize, &[usize], Sequel); 21] = [
         (1, 1, &[0], Sequel::Nothing),
         (2, 1, &[0], Sequel::Nothing),
         (2, 1, &[0], Sequel::Crash),
@@ -95,6 +95,7 @@ fn a_region_recovers_whichever_peers_lose_the_files_of_an_import() {
         (3, 2, &[1], Sequel::LeaderCrash),
         (3, 3, &[1], Sequel::LeaderCrash),
         (3, 3, &[0], Sequel::HeldLock),
+        (2, 1, &[0], Sequel::Shutdown),
     ];
     for (seed, (nodes, voters, losers, sequel)) in (0..).zip(cases) {
         let plan = Plan { nodes, focus: Focus::FaultFree, ..Plan::default() };
