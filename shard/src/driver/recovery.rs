@@ -21,7 +21,7 @@ use crate::peer::{PeerMeta, PeerState, Phase, no_vote_ticks};
 use crate::raft::{queue_recovered, retry_on_no_space};
 use crate::router::region_map::{Claim, Placement};
 use crate::state::{Environment, PeerInput, PeerTable, RunState, Shard};
-use crate::types::{InjectedBug, ShardConfig, ShardContext, ShardMetrics, Tombstones, put_event};
+use crate::types::{InjectedBug, Presence, ShardConfig, ShardContext, ShardMetrics, Tombstones, put_event};
 
 /// A recovered shard that does not serve yet.
 pub struct Opened {
@@ -120,6 +120,10 @@ pub fn open<'a>(
             Some(_) => logged.iter().map(|(region, peer)| (*region, peer.peer)).collect(),
             None => Vec::new(),
         };
+        // An uninitialized peer that has voted has no entries, and a split may still create it.
+        for (region, peer) in logged.iter().filter(|(_, peer)| corruption.is_some() && peer.truncated.index > 0) {
+            environment.resources.peers.record(*region, peer.peer, Presence::Lost);
+        }
         let claims = peers.values().map(|peer| claim(id, &peer.meta)).collect();
         let gc = (!config.is_injected(InjectedBug::GcOvertakesFlashback)).then(|| engine.gc_context());
         let table =

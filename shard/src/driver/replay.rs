@@ -367,8 +367,8 @@ impl Replay<'_> {
     }
 
     /// Applies the entries of `region` up to `index` that the engine lacks. `split` is the event number and the
-    /// record of the split among them, if there is one. There is at most one such split: earlier splits were
-    /// replayed with their own events, and callers stop before a split that has no record.
+    /// record of the split at `index`, if there is one. Earlier splits were replayed with their own events, unless a
+    /// corrupt log has lost those. Other callers stop before a split that has no record.
     pub(super) async fn replay_through(
         &mut self,
         region: RegionId,
@@ -394,8 +394,9 @@ impl Replay<'_> {
             self.replayed += 1;
             match effect.outcome {
                 Outcome::Split(regions) => {
+                    let own = split.filter(|(_, record)| record.index == entry.index);
                     let is_recorded = |child: &PeerMeta| {
-                        split.is_none_or(|(_, record)| record.regions.iter().any(|made| made.id == child.region.id))
+                        own.is_none_or(|(_, record)| record.regions.iter().any(|made| made.id == child.region.id))
                     };
                     let children = apply_split(meta, regions, self.store, &mut self.batch, is_recorded);
                     self.add_children(children, split.map_or(0, |(event, _)| event));

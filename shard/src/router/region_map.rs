@@ -106,12 +106,12 @@ pub struct RegionMap {
 }
 
 impl RegionMap {
-    /// Builds the map from the claims of all shards. Among copies of a region, the highest migration number wins. A
+    /// Builds the map from the claims of all shards. The latest peer's copy with the highest migration number wins. A
     /// peer with a tombstone on any shard loses, because a migration left that copy behind. Only `shards` take part in
     /// migrations. Also returns the copies that must be erased before their shards serve.
     pub fn from_claims(
         shards: impl IntoIterator<Item = ShardId>,
-        claims: Vec<Claim>,
+        mut claims: Vec<Claim>,
         tombstones: &Tombstones,
     ) -> (RegionMap, Vec<(ShardId, RegionId)>) {
         let mut map = RegionMap {
@@ -123,19 +123,13 @@ impl RegionMap {
             shards: shards.into_iter().collect(),
         };
         let mut erase = Vec::new();
+        claims.sort_by_key(|claim| std::cmp::Reverse((claim.peer, claim.placement.migration_number)));
         for claim in claims {
-            if tombstones.get(&claim.region).is_some_and(|last| last.peer >= claim.peer) {
+            let is_destroyed = tombstones.get(&claim.region).is_some_and(|last| last.peer >= claim.peer);
+            if is_destroyed || map.regions.contains_key(&claim.region) {
                 erase.push((claim.placement.shard, claim.region));
-                continue;
-            }
-            match map.regions.get(&claim.region) {
-                Some(current) if current.migration_number >= claim.placement.migration_number => {
-                    erase.push((claim.placement.shard, claim.region));
-                }
-                other => {
-                    erase.extend(other.map(|current| (current.shard, claim.region)));
-                    map.set(claim.region, Some(claim.placement));
-                }
+            } else {
+                map.set(claim.region, Some(claim.placement));
             }
         }
         (map, erase)
@@ -383,6 +377,14 @@ mod tests {
             assert_eq!(map.placement(RegionId(1)), Some(&placement(1, 2)));
             assert_eq!(erase, vec![(ShardId(0), RegionId(1))]);
         }
+    }
+
+    /// A corrupt log may have lost the destruction of the earlier peer.
+    #[test]
+    fn a_later_peer_wins_over_a_higher_migration_number() {
+        let claims = vec![claim(1, 0, 5), Claim { peer: PeerId(200), ..claim(1, 1, 0) }];
+        let (_, erase) = RegionMap::from_claims([ShardId(0), ShardId(1)], claims, &BTreeMap::new());
+        assert_eq!(erase, [(ShardId(0), RegionId(1))]);
     }
 
     #[test]

@@ -12,6 +12,8 @@ use base::{PeerId, RegionId};
 /// The state of a peer. It only moves forward.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Presence {
+    /// Only a corrupt log knows the peer. Its vote and its entries may be gone.
+    Lost,
     Live,
     Destroyed,
 }
@@ -34,7 +36,7 @@ impl PeerRegistry {
     /// Returns whether the caller may create `peer`. It must then do so.
     pub(crate) fn claim(&self, region: RegionId, peer: PeerId) -> bool {
         let mut peers = self.lock();
-        let is_free = peers.get(&region).is_none_or(|&(last, presence)| last < peer && presence == Presence::Destroyed);
+        let is_free = peers.get(&region).is_none_or(|&(last, presence)| last < peer && presence != Presence::Live);
         if is_free {
             peers.insert(region, (peer, Presence::Live));
         }

@@ -76,17 +76,22 @@ impl Machine {
         result.expect("no timeout")
     }
 
-    /// Corrupts the second block of store 1's log and accepts the loss, so that its replicated peers stay closed.
-    pub(super) fn corrupt_first_log(&self) {
-        let (disk, [log_dir, snap_dir]) = (self.sim.disk(self.node), directories(1));
+    /// Corrupts a block of store 1's log.
+    pub(super) fn corrupt_first_log(&self, block: u64) {
+        let (disk, [log_dir, _]) = (self.sim.disk(self.node), directories(1));
         let (path, _) = disk.files().into_iter().find(|(path, _)| path.starts_with(&log_dir)).expect("a log file");
-        disk.corrupt(path, 4096 + 8, &[0xA5; 16]);
+        disk.corrupt(path, block * 4096 + 8, &[0xA5; 16]);
+    }
+
+    /// Accepts any loss in store 1's log, so that its replicated peers stay closed. Returns whether there was one.
+    pub(super) fn accept_data_loss(&self) -> bool {
+        let [log_dir, snap_dir] = directories(1);
         self.run_offline(async move |engines| {
             let (engine, accept) = (&engines[0], RepairContext::default());
             let report =
                 shard::inspect_corruption(SHARD, StoreId(1), engine, &log_dir, &snap_dir, log_config(), Some(&accept));
-            assert!(!report.await.expect("repair the log").is_intact());
-        });
+            !report.await.expect("repair the log").is_intact()
+        })
     }
 }
 

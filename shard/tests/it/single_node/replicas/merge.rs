@@ -79,7 +79,8 @@ fn a_peer_with_a_corrupt_log_finds_out_that_its_region_was_merged() {
         stores.create_peer(1, &source()).await;
         shard::close(&stores.shard(1)).await;
     });
-    machine.corrupt_first_log();
+    machine.corrupt_first_log(1);
+    assert!(machine.accept_data_loss());
     machine.run(async |stores| {
         assert!(shard::status::peer_of(&stores.shard(1), REGION).is_some_and(|peer| peer.is_broken));
         assert_learns_of_merge(&stores).await;
