@@ -6,6 +6,7 @@ import urllib.error
 import grpc
 import pytest
 
+from client import replicas
 from client.answers import committed, is_empty, lock_info, locked, only, pairs, region_error, stored
 from client.batch import Stream
 from client.calls import (
@@ -23,7 +24,6 @@ from client.calls import (
 from client.cluster import without_costs
 from client.every import NAMES, requests
 from client.patience import wait_for
-from client.process import stopped
 from client.protos import errorpb, kv
 from client.waits import PATIENT, TooSlow, again_if_slow, waiting
 
@@ -33,12 +33,8 @@ CONFIG = '[raftstore]\npd-heartbeat-tick-interval = "200ms"\npd-store-heartbeat-
 @pytest.fixture(scope="module")
 def cluster(start):
     """Three nodes of one core, with three replicas of everything."""
-    with start("three", nodes=3, config=CONFIG) as cluster:
-        # Disks of test machines are nearly full, where nothing would be placed.
-        cluster.http("config", {"low-space-ratio": 0.999})
-        wait_for("three replicas", lambda: is_whole(cluster))
-        # From now on nothing moves but by order.
-        cluster.http("config", {"leader-schedule-limit": 0, "region-schedule-limit": 0, "merge-schedule-limit": 0})
+    with start("three", nodes=3, config=replicas.CONFIG) as cluster:
+        replicas.settle(cluster)
         yield cluster
 
 
@@ -230,6 +226,8 @@ def test_a_leader_tells_all_that_came_of_a_split_with_all_peers(cluster, place, 
 def test_after_a_transfer_the_old_leader_names_the_new_one(cluster, place, client, key):
     committed(client, 10, 15, {key: b"v"})
     new = hand_over(cluster, place, key)
+    # The new leader needs only the third peer to serve.
+    wait_for("the old leader to hear of it", lambda: client.ask(get(key, 1)).region_error.not_leader.leader.id)
     error = region_error(client.ask(prewrite(20, put(key))), "not_leader")
     assert error.not_leader == errorpb.NotLeader(region_id=place.region.id, leader=new.context.peer)
     assert new.ask(get(key, 20)) == kv.GetResponse(value=b"v")
@@ -318,27 +316,3 @@ def test_circles_are_found_though_they_are_looked_for_elsewhere_now(cluster, key
         # Nodes take it for granted for a second who leads the first region.
         time.sleep(1.1)
         find_circle(cluster.client_of(place.region, place.leader), key)
-
-
-def test_a_request_behind_another_is_told_at_once_that_nobody_leads(cluster, place, client, key):
-    with stopped(*(cluster.store(peer.store_id).pid for peer in followers(place))):
-        calls = [client.begin(prewrite(start, put(key))) for start in (10, 11)]
-        # One is in the log, and for a while nobody knows what becomes of it; the other waits for its latch.
-        ended = []
-        for call in calls:
-            call.add_done_callback(ended.append)
-        wait_for("an answer", lambda: ended)
-        region_error(without_costs(ended[0].result()), "not_leader")
-
-
-def test_a_leader_without_a_majority_knows_of_none(cluster, place, client, key):
-    # The last test: the other nodes stand still meanwhile.
-    with stopped(*(cluster.store(peer.store_id).pid for peer in followers(place))):
-
-        def leaderless():
-            error = client.ask(get(key, 10)).region_error
-            return error if error.HasField("not_leader") and not error.not_leader.HasField("leader") else None
-
-        error = wait_for("the leader to give up", leaderless)
-        assert error.not_leader == errorpb.NotLeader(region_id=place.region.id)
-    wait_for("a leader again", lambda: (found := cluster.place(key)).leader.id and serves(cluster, found, key))

@@ -5,19 +5,26 @@ from contextlib import contextmanager
 
 import grpc
 import pytest
-import test_three_nodes
+from client.answers import region_error
 from client.batch import Stream
 from client.calls import commit, get, prewrite, put
 from client.cluster import without_costs
 from client.patience import wait_for
 from client.process import stopped
-from client.protos import kv
+from client.protos import errorpb, kv
+from client.replicas import settle
 from client.waits import TooSlow, again_if_slow
-from test_three_nodes import followers, led
-
-cluster = test_three_nodes.cluster
+from test_three_nodes import CONFIG, followers, led, serves
 
 LEASE_SECONDS = 0.5
+
+
+@pytest.fixture(scope="module")
+def cluster(start):
+    """Has the default election timeout, so a leader without a quorum soon steps down."""
+    with start("undecided", nodes=3, config=CONFIG) as cluster:
+        settle(cluster)
+        yield cluster
 
 
 @contextmanager
@@ -98,3 +105,31 @@ def test_an_undecided_commit_fails_as_a_call(cluster, key):
         return None if answer.HasField("region_error") else answer
 
     assert wait_for("a leader", retried) == kv.CommitResponse(commit_version=15)
+
+
+def test_a_request_behind_another_is_told_at_once_that_nobody_leads(cluster, key):
+    place = led(cluster, key)
+    client = cluster.client_of(place.region, place.leader)
+    with stopped(*(cluster.store(peer.store_id).pid for peer in followers(place))):
+        calls = [client.begin(prewrite(start, put(key))) for start in (10, 11)]
+        # One is in the log, and for a while nobody knows what becomes of it; the other waits for its latch.
+        ended = []
+        for call in calls:
+            call.add_done_callback(ended.append)
+        wait_for("an answer", lambda: ended)
+        region_error(without_costs(ended[0].result()), "not_leader")
+
+
+def test_a_leader_without_a_majority_knows_of_none(cluster, key):
+    place = led(cluster, key)
+    client = cluster.client_of(place.region, place.leader)
+    # The last test: the other nodes stand still meanwhile.
+    with stopped(*(cluster.store(peer.store_id).pid for peer in followers(place))):
+
+        def leaderless():
+            error = client.ask(get(key, 10)).region_error
+            return error if error.HasField("not_leader") and not error.not_leader.HasField("leader") else None
+
+        error = wait_for("the leader to give up", leaderless)
+        assert error.not_leader == errorpb.NotLeader(region_id=place.region.id)
+    wait_for("a leader again", lambda: (found := cluster.place(key)).leader.id and serves(cluster, found, key))

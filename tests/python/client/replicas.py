@@ -11,11 +11,12 @@ from .protos import kv
 
 CONFIG = """
 basalt.election-delay = "5s"
+basalt.log-stall = "5s"
 raftstore.pd-heartbeat-tick-interval = "200ms"
 raftstore.pd-store-heartbeat-tick-interval = "1s"
 storage.reserve-space = "0MiB"
 """
-"""Leaders keep their role while followers pause briefly."""
+"""Leaders keep their role while processes or disks pause briefly."""
 
 
 def settle(cluster: Cluster) -> None:

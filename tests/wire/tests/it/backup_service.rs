@@ -14,7 +14,7 @@ use proto::{metapb, pdpb};
 
 use crate::common::clients::Clients;
 use crate::common::rpc::Rpc;
-use crate::common::{FAST_HEARTBEATS, block_on, bytes, context, with_node};
+use crate::common::{FAST_HEARTBEATS, STEADY_LEADERS, block_on, bytes, context, with_node};
 
 const METHOD: &str = "/backup.Backup/backup";
 
@@ -88,7 +88,7 @@ async fn prewrite(rpc: &Rpc, context: &Context, ts: u64, try_one_pc: bool, mutat
 
 #[test]
 fn leaders_and_followers_back_up_one_timestamp() {
-    let config = format!("[basalt]\ngc-poll-interval = \"200ms\"\n[raftstore]\n{FAST_HEARTBEATS}");
+    let config = format!("{STEADY_LEADERS}gc-poll-interval = \"200ms\"\n[raftstore]\n{FAST_HEARTBEATS}");
     let (cluster, dir) = (Cluster::replicated(3, 2, &config), tempfile::tempdir().expect("a directory"));
     block_on(async {
         let clients = Clients::connect(&cluster).await;

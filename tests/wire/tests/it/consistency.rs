@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use crate::common::block_on;
 use crate::common::raw::client;
 use basalt_wire::cluster::Cluster;
+use basalt_wire::process::wait_for;
 use serde_json::Value;
 use tikv_client::RawClient;
 
@@ -66,6 +67,7 @@ fn replicas_are_consistent_under_writes() {
         for i in 0..300 {
             client.put(format!("key-{i:04}").into_bytes(), vec![b'v'; i]).await.expect("a put");
         }
+        wait_for("the splits", || cluster.regions().len() > 3);
         cluster.wait_for_replicas(3);
         let regions: Vec<u64> = cluster.regions().iter().filter_map(|region| region["id"].as_u64()).collect();
         assert!(regions.len() > 3, "{} regions", regions.len());

@@ -15,7 +15,7 @@ use test_plans::{
 
 use crate::common::clients::Clients;
 use crate::common::rpc::Rpc;
-use crate::common::{block_on, context};
+use crate::common::{STEADY_LEADERS, block_on, context};
 
 const DAG: i64 = 103;
 const CHECKSUM: i64 = 105;
@@ -288,7 +288,7 @@ async fn only_a_checksum_is_served_during_a_flashback(peer: &Peer<'_>) {
 
 #[test]
 fn followers_serve_replica_and_stale_reads() {
-    let cluster = Cluster::replicated(3, 1, "");
+    let cluster = Cluster::replicated(3, 1, STEADY_LEADERS);
     block_on(async {
         let clients = Clients::connect(&cluster).await;
         let route = clients.route(b"").await;

@@ -195,7 +195,9 @@ fn paused_leader_serves_no_stale_read() {
             // After it resumes, the node must serve the new leader's writes.
             for _ in 0..20 {
                 let now = counter.put(&clients).await;
-                let found = clients.get(&now.context(route.leader), COUNTER).await.0;
+                // The peer's role may change before the read.
+                let context = Context { replica_read: true, ..now.context(route.leader) };
+                let found = clients.get(&context, COUNTER).await.0;
                 assert_eq!(found, Some(bytes(counter.acked().to_string())));
             }
             done.store(true, Ordering::Relaxed);

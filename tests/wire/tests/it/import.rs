@@ -14,7 +14,7 @@ use proto::{errorpb, metapb};
 
 use crate::common::clients::{Clients, Route};
 use crate::common::rpc::{Rpc, Status, code};
-use crate::common::{FAST_HEARTBEATS, block_on, bytes, context, with_node};
+use crate::common::{FAST_HEARTBEATS, STEADY_LEADERS, block_on, bytes, context, with_node};
 
 const UNKNOWN: u32 = 2;
 /// With these many keys, an import is too large to be replicated as an ordinary write.
@@ -92,8 +92,8 @@ pub(crate) fn staged_files(data_dir: &Path) -> Vec<PathBuf> {
     entries.map(|entry| entry.expect("an entry").path()).collect()
 }
 
-fn three_replicas() -> Cluster {
-    Cluster::replicated(3, 2, &format!("[raftstore]\n{FAST_HEARTBEATS}"))
+fn three_replicas(config: &str) -> Cluster {
+    Cluster::replicated(3, 2, &format!("{config}[raftstore]\n{FAST_HEARTBEATS}"))
 }
 
 async fn stage_on(clients: &Clients, route: &Route, peers: &[metapb::Peer], numbers: Range<u32>) -> Vec<SstMeta> {
@@ -119,7 +119,7 @@ async fn ingest_at_leader(clients: &Clients, ssts: &[SstMeta]) -> Option<errorpb
 
 #[test]
 fn staged_files_survive_a_crash_and_reach_every_replica() {
-    let mut cluster = three_replicas();
+    let mut cluster = three_replicas("");
     let (large, small) = block_on(async {
         let clients = Clients::connect(&cluster).await;
         let route = clients.route(b"").await;
@@ -164,7 +164,7 @@ async fn wait_for_beacons(cluster: &Cluster, clients: &Clients) {
 
 #[test]
 fn an_ingest_needs_intact_files_on_a_quorum() {
-    let cluster = three_replicas();
+    let cluster = three_replicas(STEADY_LEADERS);
     let snapshots = || (0..3).map(|number| cluster.metric(number, "basalt_shard_ingests_total")).sum::<u64>();
     let snapshots_before = snapshots();
     block_on(async {

@@ -5,6 +5,7 @@ use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::http::{get, send};
 use basalt_wire::process::command;
 use prost::Message as _;
+use proto::kvrpcpb::Context;
 use proto::metapb::Peer;
 use proto::raft_serverpb::RaftMessage;
 use proto::tikvpb::BatchRaftMessage;
@@ -34,7 +35,9 @@ fn entry_larger_than_a_segment_is_replicated_replayed_and_caught_up() {
         cluster.launch(lagging);
         let clients = Clients::connect(&cluster).await;
         let route = clients.put(b"small", b"again").await;
-        let (found, _) = clients.get(&route.context(route.leader), b"large").await;
+        // The peer may lose its leadership before the read.
+        let context = Context { replica_read: true, ..route.context(route.leader) };
+        let (found, _) = clients.get(&context, b"large").await;
         assert!(found.is_some_and(|found| found == value));
     });
     cluster.wait_for_replicas(3);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use crate::common::block_on;
+use crate::common::{STEADY_LEADERS, block_on};
 use basalt_wire::cluster::{Cluster, ClusterOptions, all_replicated};
 use basalt_wire::leader_kills::CONFIG;
 use basalt_wire::process::{Log, command, signal, start, wait_for};
@@ -115,6 +115,8 @@ fn ctl_supports_pd_ctl_commands() {
     // Cancel a store deletion, then complete one.
     let drained = peers[0].to_string();
     cluster.ctl(&["scheduler", "pause", "all", "60"]);
+    // The rule checker is not a scheduler, and would drain the store before the cancellation.
+    cluster.post("/pd/api/v1/checker/rule", &json!({ "delay": 600 }));
     cluster.ctl(&["store", "delete", &drained]);
     cluster.ctl(&["store", "cancel-delete", &drained]);
     let state = |id: u64| {
@@ -122,6 +124,7 @@ fn ctl_supports_pd_ctl_commands() {
             .and_then(|store| store["store"]["state_name"].as_str().map(str::to_string))
     };
     assert_eq!(state(peers[0]).as_deref(), Some("Up"));
+    cluster.post("/pd/api/v1/checker/rule", &json!({ "delay": 0 }));
     cluster.ctl(&["scheduler", "resume", "all"]);
     cluster.ctl(&["store", "delete", &drained]);
     wait_for("the store to become a tombstone", || state(peers[0]).as_deref() == Some("Tombstone"));
@@ -138,8 +141,9 @@ fn ctl_supports_pd_ctl_commands() {
 /// A node that is down does not count towards a healthy quorum, because it may return without its log.
 #[test]
 fn remove_peer_is_refused_with_too_few_healthy_voters() {
-    let mut cluster = Cluster::replicated(3, 1, FAST_HEARTBEATS);
-    cluster.wait_for_replicas(3);
+    let mut cluster = Cluster::replicated(3, 1, &format!("{STEADY_LEADERS}{FAST_HEARTBEATS}"));
+    // Every replica then has the whole log. With a pending peer, PD would not send the removal to the leader.
+    cluster.check_consistency();
     let leader = cluster.with_most_leaders();
     let (kept, down) = ((leader + 1) % 3, (leader + 2) % 3);
     let refusals = |cluster: &Cluster| cluster.node_log(leader).matches("no healthy quorum").count();

@@ -1,7 +1,7 @@
 //! Follower reads through plain gRPC: every peer must immediately return a write that the leader has acknowledged.
 
 use crate::common::clients::{Clients, Route};
-use crate::common::{block_on, bytes, split_request};
+use crate::common::{STEADY_LEADERS, block_on, bytes, split_request};
 use basalt_wire::cluster::Cluster;
 use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, Context};
@@ -15,7 +15,8 @@ fn number(round: u64) -> Bytes {
 #[test]
 fn followers_return_the_latest_acknowledged_write() {
     // One core per node, so that migrations do not transfer leaders.
-    let cluster = Cluster::replicated(3, 1, "");
+    let cluster = Cluster::replicated(3, 1, STEADY_LEADERS);
+    cluster.ctl(&["scheduler", "pause", "all", "600"]);
     block_on(async {
         let clients = Clients::connect(&cluster).await;
         let mut total_retries = 0;

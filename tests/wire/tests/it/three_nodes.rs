@@ -10,6 +10,7 @@ use crate::common::{FAST_HEARTBEATS, block_on};
 use basalt_wire::certificates::shared;
 use basalt_wire::cluster::Cluster;
 use basalt_wire::leader_kills::{CONFIG, kill_repeatedly};
+use basalt_wire::process::wait_for;
 use basalt_wire::steal_time::StealTime;
 use base::Prng;
 use serde_json::{Value, json};
@@ -103,6 +104,8 @@ fn raw_api_works_during_transfers_splits_and_merges() {
             std::panic::resume_unwind(panic);
         }
     });
+    // A region looks fully replicated until its removal takes effect.
+    wait_for("the last removals", || !cluster.get("/pd/api/v1/operators").to_string().contains("admin-remove-peer"));
     cluster.wait_for_replicas(3);
     println!(
         "{} operators accepted, {} of {} regions merged",

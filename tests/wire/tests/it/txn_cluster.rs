@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::clients::{Clients, Route};
 use crate::common::rpc::{Rpc, code};
 use crate::common::txn::{ACCOUNTS, account, open_bank};
-use crate::common::{block_on, bytes, pessimistic_bank, txn};
+use crate::common::{STEADY_LEADERS, block_on, bytes, pessimistic_bank, txn};
 use basalt_wire::cluster::Cluster;
 use basalt_wire::process::wait_for;
 use bytes::Bytes;
@@ -166,8 +166,6 @@ impl Client {
 
 /// Distributes the leaders of the keys' regions over the nodes, round-robin.
 async fn spread_leaders(cluster: &Cluster, client: &Client, keys: usize) {
-    // Keep the leader balancer from interfering.
-    cluster.ctl(&["scheduler", "pause", "all", "600"]);
     for number in 0..keys {
         let store = cluster.nodes[number % cluster.nodes.len()].store_id;
         for round in 0.. {
@@ -242,6 +240,8 @@ fn distributed_deadlocks_are_detected_and_described() {
     const KEYS: usize = 10;
     // Persist the locks. An in-memory lock is lost with its leader, and a waiter could then acquire it.
     let mut cluster = Cluster::replicated(3, 1, "[pessimistic-txn]\npipelined = false\n");
+    // A pause does not cancel the leader balancer's operators, so it precedes the splits.
+    cluster.ctl(&["scheduler", "pause", "all", "600"]);
     block_on(async {
         let client = Rc::new(Client { clients: Clients::connect(&cluster).await, dead: None });
         client.split(&(1..KEYS).map(key).collect::<Vec<_>>()).await;
@@ -349,7 +349,7 @@ fn follower_reads_are_repeatable() {
 #[test]
 fn check_leader_advances_a_followers_safe_ts() {
     // Without resolved-ts rounds and stale reads, only CheckLeader moves the safe timestamp.
-    let cluster = Cluster::replicated(3, 1, "[resolved-ts]\nadvance-ts-interval = \"0s\"\n");
+    let cluster = Cluster::replicated(3, 1, &format!("{STEADY_LEADERS}[resolved-ts]\nadvance-ts-interval = \"0s\"\n"));
     let key = bytes("key");
     block_on(async {
         let client = Client { clients: Clients::connect(&cluster).await, dead: None };

@@ -19,6 +19,9 @@ use rpc::Rpc;
 pub(crate) const FAST_HEARTBEATS: &str =
     "pd-heartbeat-tick-interval = \"1s\"\npd-store-heartbeat-tick-interval = \"1s\"\n";
 
+/// A `[basalt]` section for tests that rely on one leader: a brief pause of a process or a disk causes no election.
+pub(crate) const STEADY_LEADERS: &str = "[basalt]\nelection-delay = \"5s\"\nlog-stall = \"5s\"\n";
+
 /// A single-node cluster with connections to the node and PD.
 pub(crate) struct Node {
     pub(crate) cluster: DevCluster,
