@@ -17,7 +17,15 @@ impl Cluster {
         let prefix = format!("basalt_shard_{name}{{");
         let running = self.nodes.iter().filter(|node| self.sim.running(node.sim));
         let read = |address: String| {
-            let get = async move { net::fetch(&address, None, ("GET", "/metrics"), &[], OUTAGE_MAX).await };
+            // A pause of the node may outlast the other faults.
+            let get = async move {
+                loop {
+                    match net::fetch(&address, None, ("GET", "/metrics"), &[], OUTAGE_MAX).await {
+                        Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {}
+                        result => return result,
+                    }
+                }
+            };
             let response = self.block_on(RECOVERY_LIMIT, get).expect("the status port responds");
             let text = String::from_utf8_lossy(&response.body).into_owned();
             let values = text.lines().filter(|line| line.starts_with(&prefix)).map(|line| line.rsplit(' ').next());
