@@ -18,3 +18,10 @@ pub fn is_bound(key: &[u8]) -> bool {
     // The memcomparable form of four bytes: four bytes of padding, then the marker 0xFF - 4.
     matches!(key, [b'r' | b'x', _, _, _, 0, 0, 0, 0, 0xFB] | [b's' | b'y', 0, 0, 0, 0, 0, 0, 0, 0xFB])
 }
+
+/// Returns whether the user keys `[start, end)` lie within one key mode. The last keyspace ends at the next mode byte,
+/// which clients may pad to the length of a keyspace prefix.
+pub fn is_within_mode(mode: u8, start: &[u8], end: &[u8]) -> bool {
+    let ends_with_mode = matches!(end, [next] | [next, 0, 0, 0] if mode.checked_add(1) == Some(*next));
+    start.first() == Some(&mode) && (end.first() == Some(&mode) || ends_with_mode)
+}

@@ -206,3 +206,17 @@ def test_raw_keys_are_apart(cluster, numbers):
     assert client.ask(kv.RawGetRequest(key=key)) == kv.RawGetResponse(not_found=True)
     assert client.ask(kv.RawScanRequest(start_key=key, end_key=key + b"\xff", limit=9)) == kv.RawScanResponse()
     assert client.ask(kv.RawPutRequest(key=SPACE + b"k", value=b"v")).error
+
+
+def test_the_last_keyspace_is_scanned_up_to_its_padded_end(cluster):
+    low, high = b"x\xff\xff\xff", b"y\0\0\0"
+    client, written = cluster.client(low), {low + b"key": b"v"}
+    committed(client, 10, 15, written)
+    assert client.ask(scan(low, high, 20)).pairs == pairs(written)
+    assert client.ask(scan(high, low, 20, reverse=True)).pairs == pairs(written)
+    assert "InvalidKeyRangeMode" in client.ask(scan(low, b"y\0\0\1", 20)).pairs[0].error.abort
+
+    low, high = b"r\xff\xff\xff", b"s\0\0\0"
+    client = cluster.client(low)
+    assert is_empty(client.ask(kv.RawPutRequest(key=low + b"key", value=b"v")))
+    assert client.ask(kv.RawScanRequest(start_key=low, end_key=high, limit=9)).kvs == pairs({low + b"key": b"v"})

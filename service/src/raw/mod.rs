@@ -101,8 +101,7 @@ impl Request {
 
     /// Under API V2, checks that both bounds lie within the raw key mode.
     pub(crate) fn check_range(&self, start: &[u8], end: &[u8]) -> Outcome<()> {
-        let raw = |key: &[u8]| key.first() == Some(&b'r');
-        if self.mode() != RawMode::V2 || (raw(start) && (raw(end) || end == b"s")) {
+        if self.mode() != RawMode::V2 || base::keyspace::is_within_mode(b'r', start, end) {
             return Ok(());
         }
         let (start, end) = (hex(start), hex(end));

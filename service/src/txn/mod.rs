@@ -96,10 +96,7 @@ impl Request {
             return Ok(());
         }
         let modes: &[u8] = if context.api_version == kv::ApiVersion::V2 as i32 { b"x" } else { b"mt" };
-        let is_inside = modes.iter().any(|mode| {
-            start.first() == Some(mode) && (end.first() == Some(mode) || end[..] == [mode.saturating_add(1)])
-        });
-        if is_inside {
+        if modes.iter().any(|mode| base::keyspace::is_within_mode(*mode, start, end)) {
             return Ok(());
         }
         let (start, end) = (shard::hex(start), shard::hex(end));
