@@ -73,6 +73,12 @@ base::metrics! {
     }
 }
 
+base::metrics! {
+    const CPU_QUOTA("tikv_server_", []) = |cores: u64| {
+        Gauge cpu_cores_quota "The number of cores, from which TiDB's `CALIBRATE RESOURCE` estimates capacity." = *cores;
+    }
+}
+
 /// Returns the declarations of all metrics of a node.
 pub fn metric_families() -> Vec<Family> {
     let shard = [ShardMetrics::TABLE.describe(), SHARD.describe(), TikvService::metric_families()];
@@ -84,7 +90,8 @@ pub fn metric_families() -> Vec<Family> {
         CompareMetrics::TABLE.describe(),
     ];
     let process = [THREAD.describe(), MEMORY.describe(), PROCESS.describe(), TLS_RELOAD_METRICS.describe()];
-    [shard.concat(), core.concat(), coordinator.concat(), process.concat(), IDENTITY.describe()].concat()
+    [shard.concat(), core.concat(), coordinator.concat(), process.concat(), IDENTITY.describe(), CPU_QUOTA.describe()]
+        .concat()
 }
 
 /// Reads the metrics of the calling core. `coordinator` is set only on core 0.
@@ -131,6 +138,7 @@ impl Status {
         families.extend(MEMORY.read(&self.node.config.memory_budget, &[]));
         families.extend(PROCESS.read(&(), &[]));
         families.extend(IDENTITY.read(&self.ident, &[]));
+        families.extend(CPU_QUOTA.read(&(self.host.node.mailboxes.len() as u64), &[]));
         net::encode_metrics(&families)
     }
 }

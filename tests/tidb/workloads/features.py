@@ -23,6 +23,8 @@ def resource_groups(_: Cluster, session: Session) -> None:
     expect("a read in the group", session.value("select /*+ resource_group(limited) */ sum(id) from t"), SUM)
     session.execute("drop resource group limited")
     expect("the dropped group", session.rows(listing), [])
+    capacity = session.value("calibrate resource workload oltp_read_write")
+    expect("a positive capacity", int(capacity or 0) > 0, True)
 
 
 def table_attributes(_: Cluster, session: Session) -> None:
