@@ -31,6 +31,14 @@ impl Flags {
     pub fn has(self, flags: Flags) -> bool {
         self.0 & flags.0 != 0
     }
+
+    /// Returns whether the statement is a strict write under an `sql_mode` that relaxes the checks of dates. Other
+    /// statements have `IGNORE_ZERO_IN_DATE` under every mode, so that it tells nothing about theirs.
+    pub(crate) fn allow_zero_dates(self) -> bool {
+        self.has(Flags::IGNORE_ZERO_IN_DATE)
+            && !self.has(Flags::TRUNCATE_AS_WARNING)
+            && !self.has(Flags::IGNORE_TRUNCATE)
+    }
 }
 
 /// The settings and warnings of one request.

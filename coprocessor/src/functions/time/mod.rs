@@ -1,6 +1,6 @@
 //! Date and time functions other than arithmetic.
 //!
-//! Requests carry neither `sql_mode` nor `default_week_format`, so their defaults apply.
+//! Requests carry neither `sql_mode` nor `default_week_format`, so their defaults apply unless the flags tell more.
 
 mod format;
 #[cfg(test)]
@@ -87,7 +87,11 @@ fn week_with_mode(call: Call) -> Result<Expr> {
 }
 
 fn date(cx: &mut EvalContext, time: Time) -> Result<Option<Time>> {
-    if time.is_zero() { invalid(cx, time) } else { Ok(Some(time.midnight().with_kind(TimeKind::Date))) }
+    if time.is_zero() && !cx.flags.allow_zero_dates() {
+        invalid(cx, time)
+    } else {
+        Ok(Some(time.midnight().with_kind(TimeKind::Date)))
+    }
 }
 
 fn date_diff(cx: &mut EvalContext, end: Time, start: Time) -> Result<Option<i64>> {
@@ -95,7 +99,11 @@ fn date_diff(cx: &mut EvalContext, end: Time, start: Time) -> Result<Option<i64>
 }
 
 fn month_name(cx: &mut EvalContext, time: Time) -> Result<Option<Str>> {
-    if time.is_zero() { invalid(cx, time) } else { Ok(format::month_name(time.fields().month).map(Str::from)) }
+    if time.is_zero() && !cx.flags.allow_zero_dates() {
+        invalid(cx, time)
+    } else {
+        Ok(format::month_name(time.fields().month).map(Str::from))
+    }
 }
 
 /// Days in the year 0 and days far beyond 9999 give the zero date, and the first days of 10000 give NULL.

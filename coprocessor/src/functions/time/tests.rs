@@ -123,3 +123,17 @@ fn incomplete_dates_fail_a_strict_write() {
         Date date | date 0000-00-00 => error 1292";
     check(in_update, table);
 }
+
+#[test]
+fn a_strict_write_may_allow_zero_dates() {
+    let allowing = || {
+        let mut cx = in_update();
+        cx.flags.0 |= crate::Flags::IGNORE_ZERO_IN_DATE.0;
+        cx
+    };
+    let table = "
+        Date date | date 0000-00-00 => 0000-00-00
+        MonthName char | date 0000-00-00 => NULL
+        DayOfWeek int | date 0000-00-00 => error 1292";
+    check(allowing, table);
+}
