@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use mvcc::txn::Pairs;
 use prost::Message;
+use prost::encoding::{self, WireType};
 use proto::tipb;
 
 use super::sketch::FmSketch;
@@ -14,6 +14,11 @@ use crate::column::check_size;
 use crate::executors::{Batch, COLUMNS_MAX, Scan, TableScan};
 use crate::handler::Handler;
 use crate::{Error, EvalContext, Result};
+
+// The field numbers of `AnalyzeColumnsResp.row_collector`, `RowSampleCollector.samples` and `RowSample.row`.
+const COLLECTOR_FIELD: u32 = 3;
+const SAMPLES_FIELD: u32 = 1;
+const ROW_FIELD: u32 = 1;
 
 /// The totals of a column or of a group of columns.
 #[derive(Clone)]
@@ -37,8 +42,8 @@ pub(super) struct RowSampling {
 struct Sampler {
     size: usize,
     rate: f64,
-    /// The datums of the sampled rows, by weight and row number.
-    samples: BTreeMap<(i64, i64), Vec<Bytes>>,
+    /// The encoded `RowSample`s, by weight and row number. Decoded, a small number would take ten times the memory.
+    samples: BTreeMap<(i64, i64), Vec<u8>>,
     bytes: usize,
 }
 
@@ -54,8 +59,8 @@ impl Sampler {
     }
 
     /// `number` is the row's position in the scan, which tells rows of equal weight apart.
-    fn insert(&mut self, weight: i64, number: i64, row: Vec<Bytes>) {
-        let bytes_of = |row: &[Bytes]| size_of_val(row) + row.iter().map(Bytes::len).sum::<usize>();
+    fn insert(&mut self, weight: i64, number: i64, row: Vec<u8>) {
+        let bytes_of = |row: &[u8]| size_of::<((i64, i64), Vec<u8>)>() + row.len();
         self.bytes += bytes_of(&row);
         self.samples.insert((weight, number), row);
         if self.size > 0 && self.samples.len() > self.size {
@@ -124,26 +129,36 @@ impl Handler for RowSampling {
             }
             self.rows += 1;
             if let Some(weight) = self.sampler.draw(cx) {
-                let datum = |(position, field)| {
+                let mut sample = tipb::RowSample { row: Vec::new(), weight }.encode_to_vec();
+                for (position, field) in schema.iter().enumerate() {
                     scratch.clear();
                     encode_value(batch.column(position).get(row), field, &mut scratch)?;
-                    Ok(Bytes::copy_from_slice(&scratch))
-                };
-                self.sampler.insert(weight, self.rows, schema.iter().enumerate().map(datum).collect::<Result<_>>()?);
+                    encoding::bytes::encode(ROW_FIELD, &scratch, &mut sample);
+                }
+                sample.shrink_to_fit();
+                self.sampler.insert(weight, self.rows, sample);
             }
         }
         Ok(())
     }
 
     fn finish(&mut self, _: &mut EvalContext, _: Duration) -> Result<Vec<u8>> {
-        let samples = std::mem::take(&mut self.sampler.samples).into_iter();
+        let samples = Vec::from_iter(std::mem::take(&mut self.sampler.samples).into_values());
         let collector = tipb::RowSampleCollector {
-            samples: samples.map(|((weight, _), row)| tipb::RowSample { row, weight }).collect(),
+            samples: Vec::new(),
             null_counts: self.totals().map(|totals| totals.nulls).collect(),
             count: self.rows,
             fm_sketch: self.totals().map(|totals| totals.distinct.to_proto()).collect(),
             total_size: self.totals().map(|totals| totals.size).collect(),
         };
-        Ok(tipb::AnalyzeColumnsResp { row_collector: Some(collector), ..Default::default() }.encode_to_vec())
+        let totals = collector.encode_to_vec();
+        let len = encoding::bytes::encoded_len_repeated(SAMPLES_FIELD, &samples) + totals.len();
+        let mut response = Vec::new();
+        encoding::encode_key(COLLECTOR_FIELD, WireType::LengthDelimited, &mut response);
+        encoding::encode_varint(len as u64, &mut response);
+        response.reserve_exact(len);
+        encoding::bytes::encode_repeated(SAMPLES_FIELD, &samples, &mut response);
+        response.extend(totals);
+        Ok(response)
     }
 }

@@ -9,7 +9,7 @@ use proto::tipb::{self, AnalyzeColumnsReq, AnalyzeIndexReq, AnalyzeReq, AnalyzeT
 use test_plans::Cell::{Int, Null};
 use test_plans::*;
 
-use crate::support::{decode, run};
+use crate::support::{decode, run, task};
 
 const ROWS: i64 = 500;
 
@@ -204,4 +204,19 @@ fn checksum_is_the_xor_of_each_pairs_crc() {
     assert_eq!(sum(0, 2, 18), decode(&checksum(&[("12", "3456789"), ("1234", "56789")], None)));
     assert_eq!(sum(CHECK, 1, 9), decode(&checksum(&[("x4", "56789")], Some(("123", "x")))));
     assert!(checksum(&[("y4", "56789")], Some(("123", "x"))).other_error.contains("new prefix"));
+}
+
+#[test]
+fn samples_of_wide_rows_are_charged_about_their_encoded_size() {
+    let row = row_v2(&Vec::from_iter((2..152).map(|id| (id, Int(id % 5)))), false);
+    let store: Store = (0..ROWS).map(|id| (row_key(id), row.clone())).collect();
+    let columns_info = (2..152).map(|id| column(id, INT)).collect();
+    let col_req = Some(AnalyzeColumnsReq { columns_info, sample_size: 0, sample_rate: 1.0, ..column_request() });
+    let plan = AnalyzeReq { tp: AnalyzeType::TypeFullSampling.into(), col_req, ..Default::default() };
+    let mut task = task(&request(ANALYZE, &plan));
+    while task.step(&store, 50).expect("the store is readable") == mvcc::raw::Step::More {}
+    let (charged, response) = (task.bytes() as usize, task.finish(Default::default()));
+    assert!(charged < 2 * response.data.len(), "{charged} for {}", response.data.len());
+    let samples = decode::<tipb::AnalyzeColumnsResp>(&response).row_collector.expect("a collector").samples;
+    assert_eq!(Vec::from_iter(samples.iter().map(|sample| sample.row.len())), [150; ROWS as usize]);
 }

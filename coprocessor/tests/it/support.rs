@@ -92,3 +92,8 @@ pub(crate) fn error_of(store: &Store, plan: &DagRequest) -> String {
     let evaluation = SelectResponse::decode(response.data).expect("a response").error;
     evaluation.map_or(response.other_error, |error| error.msg)
 }
+
+pub(crate) fn task(request: &Request) -> Task {
+    let options = ReadOptions { ts: TimeStamp(10), ..ReadOptions::default() };
+    Task::new(request, options, UnixTime(0), 1).expect("a valid plan")
+}
