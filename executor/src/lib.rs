@@ -36,7 +36,7 @@ pub use facade::logfile::{LogFile, LogOp};
 pub use facade::page_cache::FileRange;
 pub use facade::shutdown::{request_shutdown, shutdown_signal};
 pub use facade::task::{Task, spawn_local, yield_now};
-pub use facade::time::{Clocks, Elapsed, Sleep, clocks, now, sleep, sleep_until, timeout, unix_time};
+pub use facade::time::{Clocks, Elapsed, Sleep, clocks, now, sleep, sleep_until, thread_cpu_time, timeout, unix_time};
 pub use facade::{fs, net};
 pub use run::{StartError, run_cores, run_one};
 pub use runtime::watchdog::STALL_THRESHOLD;

@@ -57,3 +57,12 @@ def test_stopped_followers_count_as_replication_and_a_busy_key_as_latch_wait(sta
             return long == {"replication", "latch_wait"} and {"propose", "log_sync", "apply"} <= grown.keys()
 
         wait_for("the wait to be attributed", is_attributed)
+
+
+def test_a_wait_is_not_reported_as_processing(client, key):
+    assert is_empty(client.ask(pessimistic_lock(10, 10, key)))
+    response = client.begin(pessimistic_lock(20, 20, key, wait_timeout=int(WAIT_SECONDS * 1000))).result()
+    assert response.errors
+    times = response.exec_details_v2.time_detail_v2
+    parts = (times.wait_wall_time_ns, times.process_wall_time_ns, times.process_suspend_wall_time_ns)
+    assert all(parts[1:]) and sum(parts) == times.total_rpc_wall_time_ns

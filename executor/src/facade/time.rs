@@ -21,6 +21,11 @@ pub fn unix_time() -> UnixTime {
     if sim::active() { sim::unix_time() } else { UnixTime(read_clock(libc::CLOCK_REALTIME)) }
 }
 
+/// Returns the CPU time of the calling thread, at the cost of a system call. In the simulator it is always zero.
+pub fn thread_cpu_time() -> Duration {
+    if sim::active() { Duration::ZERO } else { Duration::from_nanos(read_clock(libc::CLOCK_THREAD_CPUTIME_ID)) }
+}
+
 /// A reading of two clocks, for leases. While they agree within the drift allowance, neither has been stopped, slewed
 /// or stepped. See [`Clocks::within`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

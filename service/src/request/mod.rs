@@ -3,6 +3,7 @@
 //! A [`Request`] carries the deadline and the cost of one command, and each command is a method of it. A client may
 //! cancel the command at any await, so work that must follow a write runs in a task of its own.
 
+pub(crate) mod cost;
 pub(crate) mod latch_wait;
 pub(crate) mod point_read;
 pub(crate) mod sampling;
@@ -10,6 +11,7 @@ pub(crate) mod scan;
 pub(crate) mod slow;
 
 use std::cell::Cell;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -92,10 +94,12 @@ impl Request {
         };
         self.tracker.started = executor::now();
         let service = self.service.clone();
-        let outcome = match service.request_quota.acquire(bytes).await {
-            Ok(_permit) => handler(self, message).await,
-            Err(error) => Err(error.into()),
+        let (permit, queued) = cost::with_suspended_time(pin!(service.request_quota.acquire(bytes))).await;
+        let (outcome, suspended) = match permit {
+            Ok(_permit) => cost::with_suspended_time(pin!(handler(self, message))).await,
+            Err(error) => (Err(error.into()), Duration::ZERO),
         };
+        self.tracker.suspended = queued + suspended;
         let now = executor::now();
         service.admission.record_replication(1, &self.tracker);
         let response = match outcome {

@@ -64,7 +64,7 @@ impl Request {
             let found = if keys <= BATCHED_KEYS_MAX {
                 executor::blocking_read(job).await?
             } else {
-                executor::blocking(Class::Foreground, job).await?
+                self.in_pool(Class::Foreground, job).await?
             };
             if needed == 0 {
                 self.tracker.record_wait(Stage::CacheMiss, since);

@@ -47,7 +47,7 @@ impl Request {
             self.reserve_quota(before + scan.bytes())?;
             let (service, reservation) = (self.service.clone(), std::mem::take(&mut self.reservation));
             let rest = ShortScan { service, reservation, view: view.clone(), cursors, scan, before };
-            (scan, self.reservation, step) = executor::spawn_local(Class::Scan, rest.run()).await?;
+            (scan, self.reservation, step) = self.in_task(Class::Scan, move || rest.run()).await?;
         }
         match step {
             Ok(Step::Done) => self.reserve_quota(before + scan.bytes())?,
@@ -92,7 +92,7 @@ impl Request {
             };
             (fills_cache, slices) = (false, usize::MAX);
             let step;
-            (scan, step) = executor::blocking(Class::Scan, work).await?;
+            (scan, step) = self.in_pool(Class::Scan, work).await?;
             if let Some(since) = missed_at.take() {
                 self.tracker.record_wait(Stage::CacheMiss, since);
             }

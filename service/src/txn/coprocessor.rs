@@ -94,7 +94,7 @@ impl Request {
             Task::in_zone(message, zone, options, now, seed)
         } else {
             let message = message.clone();
-            executor::blocking(Class::Scan, move || Task::in_zone(&message, zone, options, now, seed)).await
+            self.in_pool(Class::Scan, move || Task::in_zone(&message, zone, options, now, seed)).await
         };
         let mut task = Box::new(task.map_err(|error| CommandError::Request(error.to_string()))?);
         self.service.metrics.count_signatures(task.signatures());
@@ -117,7 +117,7 @@ impl Request {
         self.reserve_quota(bytes)?;
         let (is_large, elapsed) = (bytes > BYTES_PER_POOL_JOB, executor::now().since(started));
         let finish = move || task.finish_parts(later, elapsed);
-        Ok(if is_large { executor::blocking(Class::Scan, finish).await } else { finish() })
+        Ok(if is_large { self.in_pool(Class::Scan, finish).await } else { finish() })
     }
 
     /// Runs the first slices while their blocks are cached. Returns whether the task is done.

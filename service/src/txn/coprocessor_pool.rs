@@ -14,6 +14,7 @@ use proto::kvrpcpb::Context;
 use shard::RegionError;
 
 use crate::request::Request;
+use crate::request::cost::with_cpu_time;
 use crate::types::response::Outcome;
 
 /// Entries per slice of a query. The thread yields its CPU after each slice.
@@ -90,9 +91,10 @@ impl Request {
                 let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
                 let (may_split, view) = (is_long && scans + 1 < SCANS_PER_CORE, view.clone());
                 let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));
-                running.push(executor::blocking(Class::Scan, job));
+                running.push(executor::blocking(Class::Scan, move || with_cpu_time(job)));
             }
-            let Some(finished) = running.next().await else { break };
+            let Some((finished, cpu)) = running.next().await else { break };
+            self.tracker.offloaded += cpu;
             let (part, step, rest, share) = finished?;
             reserved -= share;
             if step == Step::Done {

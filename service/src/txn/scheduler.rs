@@ -13,6 +13,7 @@ use super::propose::Proposal;
 use super::{check_length, encode_all, fault, is_storable, reader};
 use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
+use crate::request::cost::with_busy_time;
 use crate::state::waiter_manager::WaitHandle;
 use crate::types::response::Outcome;
 use engine::RegionView;
@@ -110,7 +111,8 @@ impl Request {
         self.region.set(Some(RegionId(job.context.region_id)));
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
-            let result = inner.run(job, work, finish).await;
+            let (result, busy) = with_busy_time(std::pin::pin!(inner.run(job, work, finish))).await;
+            inner.tracker.offloaded += busy;
             (result, inner.tracker)
         })
         .await;

@@ -17,6 +17,10 @@ pub(crate) struct Tracker {
     pub(crate) started: Instant,
     /// When its engine snapshot was taken.
     pub(crate) snapshot: Instant,
+    /// How long its task did not run after `started`.
+    pub(crate) suspended: Duration,
+    /// The work of other tasks and threads for it.
+    pub(crate) offloaded: Duration,
     pub(crate) entries_visited: u64,
     /// The number of keys that the request found.
     pub(crate) keys: u64,
@@ -58,7 +62,8 @@ impl Tracker {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let time_detail_v2 = Some(kvrpcpb::TimeDetailV2 {
             wait_wall_time_ns: nanos(self.started.since(self.arrived)),
-            process_wall_time_ns: nanos(now.since(self.started)),
+            process_wall_time_ns: nanos(now.since(self.started).saturating_sub(self.suspended) + self.offloaded),
+            process_suspend_wall_time_ns: nanos(self.suspended.saturating_sub(self.offloaded)),
             total_rpc_wall_time_ns: nanos(now.since(self.arrived)),
             ..Default::default()
         });

@@ -1,0 +1,55 @@
+//! Separates a request's work from its waits. TiDB charges request units for the time that is reported as processing.
+//!
+//! A request works while its future is polled. What other tasks and threads do for it is added to that.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use executor::Class;
+
+use crate::request::Request;
+
+/// Awaits `future`, and also returns the time between its polls. It reads no clock if the first poll completes.
+pub(crate) fn with_suspended_time<F: Future>(mut future: Pin<&mut F>) -> impl Future<Output = (F::Output, Duration)> {
+    let (mut suspended, mut since) = (Duration::ZERO, None);
+    poll_fn(move |cx| {
+        suspended += since.map_or(Duration::ZERO, |since| executor::now().since(since));
+        let poll = future.as_mut().poll(cx);
+        since = poll.is_pending().then(executor::now);
+        poll.map(|output| (output, suspended))
+    })
+}
+
+/// Awaits `future`, and also returns the time in its polls.
+pub(crate) async fn with_busy_time<F: Future>(future: Pin<&mut F>) -> (F::Output, Duration) {
+    let started = executor::now();
+    let (output, suspended) = with_suspended_time(future).await;
+    (output, executor::now().since(started).saturating_sub(suspended))
+}
+
+/// Runs `work`, and also returns its CPU time.
+pub(crate) fn with_cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
+    let before = executor::thread_cpu_time();
+    (work(), executor::thread_cpu_time().saturating_sub(before))
+}
+
+impl Request {
+    /// Runs `work` in the blocking pool, and charges the request for it.
+    pub(crate) async fn in_pool<T: Send + 'static>(
+        &mut self,
+        class: Class,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let (output, cpu) = executor::blocking(class, move || with_cpu_time(work)).await;
+        self.tracker.offloaded += cpu;
+        output
+    }
+
+    /// Runs `work` in a task of `class`, and charges the request for it.
+    pub(crate) async fn in_task<T: 'static>(&mut self, class: Class, work: impl AsyncFnOnce() -> T + 'static) -> T {
+        let (output, busy) = executor::spawn_local(class, async move { with_busy_time(pin!(work())).await }).await;
+        self.tracker.offloaded += busy;
+        output
+    }
+}
