@@ -16,7 +16,7 @@ use crate::checksum::Checksum;
 use crate::dag::{self, Dag};
 use crate::handler::Handler;
 use crate::types::TimeZone;
-use crate::{Error, EvalContext, Result, analyze, parts};
+use crate::{Error, EvalContext, Result, analyze, functions, parts};
 
 /// The request type of a plan of executors.
 pub const DAG: i64 = 103;
@@ -28,6 +28,12 @@ pub const CHECKSUM: i64 = 105;
 /// Batches start small, because a LIMIT after a filter may need few rows. They double up to the maximum.
 const BATCH_ROWS_MIN: usize = 32;
 const BATCH_ROWS_MAX: usize = 1024;
+
+/// Batches shrink if a step takes longer than this.
+const STEP_TIME: Duration = Duration::from_millis(2);
+
+/// The most that a cheap batch costs: its bytes, times one more than the number of the plan's functions.
+const CHEAP_BATCH_COST: usize = 256 << 10;
 
 /// The length of a key's mode byte and keyspace id under API V2.
 const KEYSPACE_LEN: usize = 4;
@@ -74,6 +80,8 @@ pub struct Task {
     origin: Bytes,
     paging_size: usize,
     pairs: Pairs,
+    /// Whether `pairs` have been read but not processed.
+    is_deferred: bool,
     batch_rows: usize,
     rows: u64,
     error: Option<Error>,
@@ -113,7 +121,20 @@ impl Task {
 
     fn start(cx: EvalContext, handler: Box<dyn Handler>, plan: Plan, scan: RangeScan, paging_size: usize) -> Task {
         let (origin, pairs) = (scan.position().cloned().unwrap_or_default(), Pairs::default());
-        Task { cx, handler, plan, origin, scan, paging_size, pairs, batch_rows: BATCH_ROWS_MIN, rows: 0, error: None }
+        let batch_rows = if cx.signatures.iter().copied().any(functions::is_regexp) { 1 } else { BATCH_ROWS_MIN };
+        Task {
+            cx,
+            handler,
+            plan,
+            origin,
+            scan,
+            paging_size,
+            pairs,
+            is_deferred: false,
+            batch_rows,
+            rows: 0,
+            error: None,
+        }
     }
 
     /// Moves about the second half of the remaining rows to a new task, if the plan aggregates them into few groups.
@@ -150,9 +171,56 @@ impl Task {
         if self.is_complete() {
             return Ok(Step::Done);
         }
+        let scanned = self.read_batch(view, cursors, entries);
+        self.process_batch(scanned)
+    }
+
+    /// Like [`step_with`](Self::step_with), for a thread that must not be held up. Returns `None` if the step may take
+    /// long. The task then continues with `step_with`, on any view of the same engine snapshot.
+    pub fn step_if_cheap<V: ReadView>(
+        &mut self,
+        view: &V,
+        cursors: &mut mvcc::Cursors<V::Cursor>,
+        entries: u64,
+    ) -> std::result::Result<Option<Step>, TxnError> {
+        if self.is_complete() {
+            return Ok(Some(Step::Done));
+        }
+        if self.plan.request_type != DAG || self.cx.signatures.iter().copied().any(functions::is_costly) {
+            return Ok(None);
+        }
+        let scanned = self.read_batch(view, cursors, entries);
+        if self.pairs.bytes() * (1 + self.cx.signatures.len()) > CHEAP_BATCH_COST {
+            // A scan does not advance past an error, so a later step meets it again.
+            self.is_deferred = true;
+            return Ok(None);
+        }
+        self.process_batch(scanned).map(Some)
+    }
+
+    /// Sizes the next batch by the CPU time that the last step took.
+    pub fn pace(&mut self, step_time: Duration) {
+        if step_time > STEP_TIME {
+            self.batch_rows = ((self.pairs.len() as f64 * STEP_TIME.div_duration_f64(step_time)) as usize).max(1);
+        }
+    }
+
+    fn read_batch<V: ReadView>(
+        &mut self,
+        view: &V,
+        cursors: &mut mvcc::Cursors<V::Cursor>,
+        entries: u64,
+    ) -> std::result::Result<(), TxnError> {
+        if std::mem::take(&mut self.is_deferred) {
+            return Ok(());
+        }
         self.pairs.truncate(0);
         let rows = self.batch_rows.min(self.handler.rows_wanted());
-        let scanned = self.scan.step_with(view, cursors, rows, entries, &mut self.pairs);
+        self.scan.step_with(view, cursors, rows, entries, &mut self.pairs)
+    }
+
+    /// Processes the rows that were read. An error of the scan after them counts only if more rows are needed.
+    fn process_batch(&mut self, scanned: std::result::Result<(), TxnError>) -> std::result::Result<Step, TxnError> {
         self.batch_rows = BATCH_ROWS_MAX.min(2 * self.batch_rows);
         self.rows += self.pairs.len() as u64;
         self.error = self.handler.push(&mut self.cx, &self.pairs).err();
@@ -165,7 +233,8 @@ impl Task {
     }
 
     fn is_complete(&self) -> bool {
-        self.error.is_some() || self.scan.position().is_none() || self.handler.rows_wanted() == 0
+        let is_exhausted = self.scan.position().is_none() && !self.is_deferred;
+        self.error.is_some() || is_exhausted || self.handler.rows_wanted() == 0
     }
 
     /// Returns the approximate memory that the task holds.

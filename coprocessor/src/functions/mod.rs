@@ -53,6 +53,20 @@ pub fn signatures() -> impl Iterator<Item = Sig> {
     TABLES.iter().copied().flatten().map(|(sig, _)| *sig)
 }
 
+/// Returns whether one call of a function may take milliseconds, even on short arguments.
+pub(crate) fn is_regexp(sig: i32) -> bool {
+    has(regexp::FUNCTIONS, sig)
+}
+
+/// Returns whether a function's cost may be out of proportion to the size of its arguments.
+pub(crate) fn is_costly(sig: i32) -> bool {
+    is_regexp(sig) || has(json::FUNCTIONS, sig) || sig == Sig::Space as i32 || sig == Sig::Replace as i32
+}
+
+fn has(table: Table, sig: i32) -> bool {
+    table.iter().any(|(known, _)| *known as i32 == sig)
+}
+
 /// Builds a call of the function with the signature number `sig`.
 pub(crate) fn build(sig: i32, call: Call) -> Result<Expr> {
     let name = || Sig::try_from(sig).map_or_else(|_| sig.to_string(), |sig| sig.as_str_name().to_owned());

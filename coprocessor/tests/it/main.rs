@@ -5,4 +5,5 @@ mod bad_plans;
 mod encodings;
 mod executors;
 mod signatures;
+mod steps;
 mod support;

@@ -4,12 +4,11 @@ use std::rc::Rc;
 
 use base::RegionId;
 use bytes::Bytes;
-use executor::Class;
 use mvcc::raw::{Checksum, RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step, batch_ranges};
-use mvcc::{Cf, Cursors, EncodedPairs, ReadError};
+use mvcc::{Cf, EncodedPairs, ReadError};
 use proto::kvrpcpb::{self as kv, Context};
 
-use crate::request::scan::SCAN_SLICE;
+use crate::request::scan::{Cursors, Scanner};
 use crate::request::{Request, region_view};
 use crate::types::response::{CommandError, Outcome, ScanResponse, check_response_size};
 use engine::{RegionView, Tier};
@@ -210,25 +209,9 @@ impl Request {
             self.check_range(&range.start_key, &range.end_key)?;
             let range = RawRange { start: range.start_key, end: range.end_key };
             let options = ScanOptions { reverse: false, key_only: false, limit: usize::MAX };
-            let mut scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
-            let view = region_view(&read, Tier::Disk).fill_cache(false);
-            let work = move || {
-                let (mut sum, mut cursors) = (Checksum::default(), Cursors::default());
-                loop {
-                    let step = scan.step_with(&view, &mut cursors, SCAN_SLICE)?;
-                    for pair in scan.drain_pairs().decode() {
-                        sum.add(&pair.key, &pair.value);
-                    }
-                    if step == Step::Done {
-                        return Ok::<_, ReadError>(sum);
-                    }
-                    executor::yield_cpu();
-                }
-            };
-            let part = executor::blocking(Class::Scan, work).await?;
-            sum.checksum ^= part.checksum;
-            sum.pairs += part.pairs;
-            sum.bytes += part.bytes;
+            let scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
+            let view = region_view(&read, Tier::Disk);
+            sum = self.scan_in_pool(view, ChecksumScan { scan, sum }, 0, false, None).await?.sum;
         }
         let Checksum { checksum, pairs, bytes } = sum;
         Ok(kv::RawChecksumResponse { checksum, total_kvs: pairs, total_bytes: bytes, ..Default::default() })
@@ -239,6 +222,22 @@ impl Request {
         message: kv::RawCoprocessorRequest,
     ) -> Outcome<kv::RawCoprocessorResponse> {
         Err(CommandError::Request(format!("Coprocessor plugin '{}' not found", message.copr_name)))
+    }
+}
+
+/// A scan that adds its pairs to a checksum.
+struct ChecksumScan {
+    scan: ScanState,
+    sum: Checksum,
+}
+
+impl Scanner for ChecksumScan {
+    fn step(&mut self, view: &RegionView, cursors: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
+        let step = self.scan.step_with(view, cursors, entries)?;
+        for pair in self.scan.drain_pairs().decode() {
+            self.sum.add(&pair.key, &pair.value);
+        }
+        Ok(step)
     }
 }
 

@@ -34,6 +34,34 @@ pub(crate) fn with_cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (work(), executor::thread_cpu_time().saturating_sub(before))
 }
 
+/// The CPU time after which a pool job returns to its core. The core checks the deadline, drops the work of a client
+/// that has left, and queues the next job behind those of other requests.
+const JOB_CPU_TIME: Duration = Duration::from_millis(8);
+
+/// The CPU time of a pool job that works in slices.
+pub(crate) struct JobTimer {
+    started: Duration,
+    slice_started: Duration,
+}
+
+impl JobTimer {
+    pub(crate) fn start() -> JobTimer {
+        let started = executor::thread_cpu_time();
+        JobTimer { started, slice_started: started }
+    }
+
+    /// Returns the CPU time of the slice.
+    pub(crate) fn end_slice(&mut self) -> Duration {
+        let now = executor::thread_cpu_time();
+        now.saturating_sub(std::mem::replace(&mut self.slice_started, now))
+    }
+
+    /// Returns whether the ended slices have used up the job's time.
+    pub(crate) fn is_spent(&self) -> bool {
+        self.slice_started >= self.started + JOB_CPU_TIME
+    }
+}
+
 impl Request {
     /// Runs `work` in the blocking pool, and charges the request for it.
     pub(crate) async fn in_pool<T: Send + 'static>(

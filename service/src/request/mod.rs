@@ -45,6 +45,8 @@ const ROW_CACHE_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct Request {
     pub(crate) service: Rc<TikvService>,
     pub(crate) deadline: Option<Instant>,
+    /// The earlier of `deadline` and the command's own, once the request has looked up its region.
+    effective_deadline: Cell<Option<Instant>>,
     pub(crate) tracker: Tracker,
     /// The quota reserved for the response while it is built.
     pub(crate) reservation: Reservation,
@@ -57,7 +59,15 @@ pub(crate) struct Request {
 impl Request {
     pub(crate) fn new(service: Rc<TikvService>, deadline: Option<Instant>, tracker: Tracker) -> Request {
         let (reservation, region, awaited_lock) = Default::default();
-        Request { service, deadline, tracker, reservation, region, awaited_lock }
+        Request {
+            service,
+            deadline,
+            effective_deadline: Cell::new(deadline),
+            tracker,
+            reservation,
+            region,
+            awaited_lock,
+        }
     }
 
     /// Returns the future that serves the request. Each command has its own future type, so reads allocate half as much
@@ -161,10 +171,17 @@ impl Request {
         [self.deadline, own].into_iter().flatten().min()
     }
 
-    pub(crate) fn shard(&self, context: &Context) -> Result<Rc<Shard>, RegionError> {
-        if self.deadline_of(context).is_some_and(|deadline| executor::now() >= deadline) {
-            return Err(RegionError::DeadlineExceeded);
+    /// Long work calls this between its parts.
+    pub(crate) fn check_deadline(&self) -> Result<(), RegionError> {
+        match self.effective_deadline.get() {
+            Some(deadline) if executor::now() >= deadline => Err(RegionError::DeadlineExceeded),
+            _ => Ok(()),
         }
+    }
+
+    pub(crate) fn shard(&self, context: &Context) -> Result<Rc<Shard>, RegionError> {
+        self.effective_deadline.set(self.deadline_of(context));
+        self.check_deadline()?;
         // Check the store first: `RegionNotFound` would mislead a client that addresses another store.
         check_store(self.service.host.node.store, context)?;
         self.region.set(Some(RegionId(context.region_id)));

@@ -9,6 +9,7 @@ use mvcc::txn::{LockScan, Scan, TimeStamp, TxnError};
 use mvcc::{ReadError, ReadView};
 
 use crate::TikvService;
+use crate::request::cost::JobTimer;
 use crate::request::{Request, region_view};
 use crate::types::memory_quota::Reservation;
 use crate::types::response::Outcome;
@@ -16,7 +17,7 @@ use crate::types::stage::Stage;
 use engine::{RegionView, Tier};
 use shard::RegionRead;
 
-type Cursors = mvcc::Cursors<<RegionView as ReadView>::Cursor>;
+pub(crate) type Cursors = mvcc::Cursors<<RegionView as ReadView>::Cursor>;
 
 /// Entries that a scan visits before it yields. With large entries it yields after 128 KiB.
 pub(crate) const SCAN_SLICE: usize = 256;
@@ -64,7 +65,7 @@ impl Request {
 
     /// Completes `scan` in the blocking pool. Only the first job, which is as long as a short scan, may fill the cache.
     /// After a cache miss at `missed_at`, that job counts as the wait for the missing blocks.
-    async fn scan_in_pool<W: Scanner>(
+    pub(crate) async fn scan_in_pool<W: Scanner>(
         &mut self,
         view: RegionView,
         mut scan: W,
@@ -75,15 +76,18 @@ impl Request {
         let view = view.with_tier(Tier::Disk);
         let mut slices = SHORT_SCAN_SLICES;
         loop {
+            self.check_deadline()?;
             self.wait_for_quota().await?;
             // Reserve before reading: many scans may be queued for the pool.
             self.reserve_quota(before + scan.bytes() + BYTES_PER_POOL_JOB)?;
             let view = view.clone().fill_cache(fills_cache);
             let work = move || {
                 let (enough, mut cursors) = (scan.bytes() + BYTES_PER_POOL_JOB, Cursors::default());
+                let mut timer = JobTimer::start();
                 for _ in 0..slices {
                     let step = scan.step(&view, &mut cursors, SCAN_SLICE)?;
-                    if step == Step::Done || scan.bytes() >= enough {
+                    timer.end_slice();
+                    if step == Step::Done || scan.bytes() >= enough || timer.is_spent() {
                         return Ok::<_, ReadError>((scan, step));
                     }
                     executor::yield_cpu();

@@ -99,12 +99,11 @@ impl Request {
         let mut task = Box::new(task.map_err(|error| CommandError::Request(error.to_string()))?);
         self.service.metrics.count_signatures(task.signatures());
         let view = region_view(read, Tier::Cache).fill_cache(read.fills_cache);
-        let starts_on_core = message.tp == coprocessor::DAG && is_small;
-        let is_done = starts_on_core && self.step_on_core(&mut task, &view).await?;
+        let is_done = is_small && self.step_on_core(&mut task, &view).await?;
         let mut later = Vec::new();
         if !is_done {
             let slice = if message.tp == coprocessor::DAG { QUERY_SLICE } else { MAINTENANCE_SLICE };
-            (task, later) = self.run_in_pool(context, task, view.with_tier(Tier::Disk), slice).await?;
+            (task, later) = self.run_in_pool(task, view.with_tier(Tier::Disk), slice).await?;
         }
         let mut bytes = 0;
         for part in std::iter::once(&*task).chain(&later) {
@@ -120,13 +119,14 @@ impl Request {
         Ok(if is_large { self.in_pool(Class::Scan, finish).await } else { finish() })
     }
 
-    /// Runs the first slices while their blocks are cached. Returns whether the task is done.
+    /// Runs the first slices while they are cheap and their blocks are cached. Returns whether the task is done.
     async fn step_on_core(&mut self, task: &mut Task, view: &RegionView) -> Outcome<bool> {
         let mut cursors = Cursors::default();
         for _ in 0..SLICES_ON_CORE {
-            match task.step_with(view, &mut cursors, SCAN_SLICE as u64) {
-                Ok(Step::Done) => return Ok(true),
-                Ok(Step::More) => self.reserve_quota(task.bytes())?,
+            match task.step_if_cheap(view, &mut cursors, SCAN_SLICE as u64) {
+                Ok(None) => break,
+                Ok(Some(Step::Done)) => return Ok(true),
+                Ok(Some(Step::More)) => self.reserve_quota(task.bytes())?,
                 Err(TxnError::Read(ReadError::NotCached)) => {
                     self.record_cache_miss();
                     break;

@@ -10,11 +10,9 @@ use futures_util::stream::FuturesUnordered;
 use mvcc::Cursors;
 use mvcc::raw::Step;
 use mvcc::txn::TxnError;
-use proto::kvrpcpb::Context;
-use shard::RegionError;
 
 use crate::request::Request;
-use crate::request::cost::with_cpu_time;
+use crate::request::cost::{JobTimer, with_cpu_time};
 use crate::types::response::Outcome;
 
 /// Entries per slice of a query. The thread yields its CPU after each slice.
@@ -23,7 +21,7 @@ pub(super) const QUERY_SLICE: u64 = 1024;
 pub(super) const MAINTENANCE_SLICE: u64 = 64;
 /// Bytes that a task may add in one job before it returns to its core to reserve more quota.
 pub(super) const BYTES_PER_POOL_JOB: u64 = 1 << 20;
-/// Entries of one job. Between jobs the core checks the deadline, and drops the task of a client that has left.
+/// The most entries of one job, which also ends when its CPU time is spent.
 const ENTRIES_PER_POOL_JOB: u64 = 64 << 10;
 /// No task is divided while its core has this many scans in the pool, whichever requests they belong to.
 const SCANS_PER_CORE: u64 = 4;
@@ -44,9 +42,11 @@ impl Part {
         if may_split && let Some(rest) = self.split_off(view)? {
             return Ok((Step::More, Some(rest)));
         }
+        let mut timer = JobTimer::start();
         for _ in 0..ENTRIES_PER_POOL_JOB / slice {
             let step = self.task.step_with(view, &mut cursors, slice)?;
-            if step == Step::Done || self.task.bytes() >= enough {
+            self.task.pace(timer.end_slice());
+            if step == Step::Done || self.task.bytes() >= enough || timer.is_spent() {
                 return Ok((step, None));
             }
             executor::yield_cpu();
@@ -70,7 +70,6 @@ impl Request {
     /// Runs `task` to its end. Returns it, and the parts that were split off from it in scan order.
     pub(super) async fn run_in_pool(
         &mut self,
-        context: &Context,
         task: Box<Task>,
         view: RegionView,
         slice: u64,
@@ -80,9 +79,7 @@ impl Request {
         let (mut running, mut done, mut reserved) = (FuturesUnordered::new(), Vec::new(), 0);
         loop {
             for (mut part, is_long) in waiting.drain(..) {
-                if self.deadline_of(context).is_some_and(|deadline| executor::now() >= deadline) {
-                    return Err(RegionError::DeadlineExceeded.into());
-                }
+                self.check_deadline()?;
                 self.wait_for_quota().await?;
                 // Reserve before reading: many tasks may be queued for the pool.
                 let share = part.task.bytes() + BYTES_PER_POOL_JOB;
