@@ -8,6 +8,7 @@ use mvcc::raw::{Checksum, RawMode, RawRange, RawReader, RawValue, ScanOptions, S
 use mvcc::{Cf, EncodedPairs, ReadError};
 use proto::kvrpcpb::{self as kv, Context};
 
+use crate::request::point_read::KEYS_PER_SLICE;
 use crate::request::scan::{Cursors, Scanner};
 use crate::request::{Request, region_view};
 use crate::types::response::{CommandError, Outcome, ScanResponse, check_response_size};
@@ -16,6 +17,9 @@ use shard::{KeyKind, RegionError, RegionRead, Row, Shard};
 
 /// Keys per engine call in a batch get.
 const KEYS_PER_CALL: usize = 32;
+
+/// Ranges that a batch scan reads before it yields.
+const RANGES_PER_SLICE: usize = 8;
 
 impl Request {
     /// Takes a snapshot at the leader, or at any peer for a replica read or stale read.
@@ -63,34 +67,54 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let reader = self.check_raw_request(&context, &message.cf, &message.keys)?;
         let (shard, read) = self.raw_snapshot(&context).await?;
-        self.check_keys(&read, &message.keys)?;
-        let mut bytes = 0;
-        let mut rows = Vec::with_capacity(message.keys.len());
-        for key in &message.keys {
-            let row = self.cached_value(&shard, &read, reader, key, bytes);
+        let mut pairs = Vec::with_capacity(message.keys.len());
+        for (index, keys) in message.keys.chunks(KEYS_PER_SLICE).enumerate() {
+            if index > 0 {
+                self.yield_between_slices(self.tracker.bytes).await?;
+            }
+            self.get_raw_slice(&shard, &read, reader, keys, &mut pairs).await?;
+        }
+        Ok(kv::RawBatchGetResponse { pairs, ..Default::default() })
+    }
+
+    /// Appends the pairs of one slice of a batch get.
+    async fn get_raw_slice(
+        &mut self,
+        shard: &Shard,
+        read: &RegionRead,
+        reader: RawReader,
+        keys: &[Bytes],
+        pairs: &mut Vec<kv::KvPair>,
+    ) -> Outcome<()> {
+        self.check_keys(read, keys)?;
+        let mut bytes = self.tracker.bytes as usize;
+        let mut rows = Vec::with_capacity(keys.len());
+        for key in keys {
+            let row = self.cached_value(shard, read, reader, key, bytes);
             bytes += row.as_ref().map_or(0, |row| row.value.len());
             rows.push(row);
         }
-        let missing = message.keys.iter().zip(&rows).filter(|(_, row)| row.is_none());
+        let missing = keys.iter().zip(&rows).filter(|(_, row)| row.is_none());
         let missing: Vec<Bytes> = missing.map(|(key, _)| key.clone()).collect();
         let fetched = match missing.len() {
             0 => Vec::new(),
-            keys => self.point_read(&read, keys, pairs_bytes, move |view| get_many(view, reader, &missing)).await?,
+            keys => {
+                self.point_read(read, keys, pairs_bytes, move |view| get_many(view, reader, &missing, bytes)).await?
+            }
         };
         let mut fetched = fetched.into_iter().peekable();
-        let mut pairs = Vec::with_capacity(rows.len());
-        for (key, row) in message.keys.into_iter().zip(rows) {
+        for (key, row) in keys.iter().zip(rows) {
             // `fetched` is in the order of the request and omits the keys that were not found.
             let value = row.or_else(|| {
-                let (_, value) = fetched.next_if(|(found, _)| *found == key)?;
-                cache_row(&shard, &read, reader, &key, &value);
+                let (_, value) = fetched.next_if(|(found, _)| found == key)?;
+                cache_row(shard, read, reader, key, &value);
                 Some(value)
             });
             let Some(value) = value else { continue };
-            self.record_read(&shard, &read, 1, (key.len() + value.value.len()) as u64);
-            pairs.push(kv::KvPair { key, value: value.value, ..Default::default() });
+            self.record_read(shard, read, 1, (key.len() + value.value.len()) as u64);
+            pairs.push(kv::KvPair { key: key.clone(), value: value.value, ..Default::default() });
         }
-        Ok(kv::RawBatchGetResponse { pairs, ..Default::default() })
+        Ok(())
     }
 
     /// Returns a key's value from the row cache, if it fits in a response that already has `before` bytes.
@@ -186,7 +210,10 @@ impl Request {
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.each_limit as usize };
         let (shard, read) = self.raw_snapshot(&context).await?;
         let mut all = EncodedPairs::default();
-        for range in &ranges {
+        for (index, range) in ranges.iter().enumerate() {
+            if index > 0 && index % RANGES_PER_SLICE == 0 {
+                self.yield_between_slices(all.bytes()).await?;
+            }
             self.check_reverse_start(&read, options, range)?;
             self.sample_key(&read, || reader.mode.prefix(if options.reverse { &range.end } else { &range.start }));
             let scan = ScanState::new(reader, options, range, &read.region.start_key, &read.region.end_key);
@@ -248,10 +275,14 @@ pub(crate) fn cache_row(shard: &Shard, read: &RegionRead, reader: RawReader, key
     }
 }
 
-/// Reads many keys of one region. Unversioned keys (all modes but API V2) are read in batches.
-fn get_many(view: &RegionView, reader: RawReader, keys: &[Bytes]) -> Result<Vec<(Bytes, RawValue)>, ReadError> {
+/// Reads many keys for a response that already has `bytes`. Unversioned keys (all modes but API V2) are read in batches.
+fn get_many(
+    view: &RegionView,
+    reader: RawReader,
+    keys: &[Bytes],
+    mut bytes: usize,
+) -> Result<Vec<(Bytes, RawValue)>, ReadError> {
     let mut out = Vec::with_capacity(keys.len());
-    let mut bytes = 0;
     if reader.mode == RawMode::V2 {
         for key in keys {
             if let Some(value) = mvcc::raw::get(view, reader, key)? {

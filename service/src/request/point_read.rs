@@ -18,7 +18,17 @@ const BATCHED_KEYS_MAX: usize = 4;
 /// Maximum number of blocks that a read loads through the ring. It starts again after each.
 const LOADS_MAX: usize = 6;
 
+/// Keys that a batch get reads before it yields.
+pub(crate) const KEYS_PER_SLICE: usize = 128;
+
 impl Request {
+    /// Lets other requests run between two slices of a read that has collected `bytes`.
+    pub(crate) async fn yield_between_slices(&mut self, bytes: u64) -> Outcome<()> {
+        self.reserve_quota(bytes)?;
+        executor::yield_now().await;
+        Ok(self.check_deadline()?)
+    }
+
     /// Runs a read of `keys` keys, repeating it on the same snapshot after a cache miss. A result over the memory quota
     /// (`bytes` measures it) is dropped, and read again when the quota allows.
     pub(crate) async fn point_read<T: Send + 'static>(
@@ -57,7 +67,8 @@ impl Request {
             if needed > 0 {
                 self.wait_for_quota().await?;
                 // Reserve before reading: when the quota frees up, many requests wake at once.
-                self.service.response_quota.reserve(&mut self.reservation, needed as u64);
+                let total = self.tracker.bytes + needed as u64;
+                self.service.response_quota.reserve(&mut self.reservation, total);
             }
             let (work_copy, view) = (work.clone(), view.clone());
             let (job, since) = (move || work_copy(&view), executor::now());

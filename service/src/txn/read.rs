@@ -10,6 +10,7 @@ use proto::kvrpcpb as kv;
 use super::response::pair;
 use super::{encode_all, gc_horizon, ranges_of, reader};
 use crate::request::Request;
+use crate::request::point_read::KEYS_PER_SLICE;
 use crate::request::scan::TxnScanner;
 use crate::types::response::{Outcome, ScanResponse, check_response_size};
 use engine::RegionView;
@@ -63,28 +64,53 @@ impl Request {
         let read = self.snapshot_at(&context, &options, || ranges_of(&keys)).await?;
         let lock_checks: Vec<Result<(), TxnError>> =
             keys.iter().map(|key| self.service.concurrency.check(key, &options)).collect();
-        let encoded = encode_all(&keys);
-        self.check_inside(&read, &encoded)?;
-        let mut bytes = 0;
+        let (mut lock_checks, mut pairs) = (lock_checks.into_iter(), Vec::with_capacity(keys.len()));
+        for (index, keys) in keys.chunks(KEYS_PER_SLICE).enumerate() {
+            if index > 0 {
+                self.yield_between_slices(self.tracker.bytes).await?;
+            }
+            let lock_checks = lock_checks.by_ref().take(keys.len());
+            self.get_txn_slice(&context, &read, &options, keys, lock_checks, &mut pairs).await?;
+        }
+        if !message.need_commit_ts {
+            pairs.iter_mut().for_each(|pair| pair.commit_ts = 0);
+        }
+        Ok(kv::BatchGetResponse { pairs, ..Default::default() })
+    }
+
+    /// Appends the pairs of one slice of a batch get. `lock_checks` has each key's memory lock at the time of `read`.
+    async fn get_txn_slice(
+        &mut self,
+        context: &kv::Context,
+        read: &RegionRead,
+        options: &ReadOptions,
+        keys: &[Bytes],
+        lock_checks: impl Iterator<Item = Result<(), TxnError>>,
+        pairs: &mut Vec<kv::KvPair>,
+    ) -> Outcome<()> {
+        let encoded = encode_all(keys);
+        self.check_inside(read, &encoded)?;
+        let before = self.tracker.bytes as usize;
+        let mut bytes = before;
         let mut cached: Vec<Option<Found>> = Vec::with_capacity(keys.len());
         for (encoded, lock_check) in encoded.iter().zip(lock_checks) {
             cached.push(match lock_check {
-                Ok(()) => self.cached_value_at(&read, encoded, &options, bytes).map(|found| {
+                Ok(()) => self.cached_value_at(read, encoded, options, bytes).map(|found| {
                     bytes += found.value.as_ref().map_or(0, Bytes::len);
                     Ok(found)
                 }),
                 Err(error) => Some(Err(error)),
             });
         }
-        let user_keys = keys.clone();
+        let (owned_keys, owned_options) = (keys.to_vec(), options.clone());
         let work = move |view: &RegionView| {
             let reader = reader(view);
-            let mut bytes = 0;
-            let mut out: Vec<Found> = Vec::with_capacity(keys.len());
-            for (key, cached) in keys.iter().zip(&cached) {
+            let mut bytes = before;
+            let mut out: Vec<Found> = Vec::with_capacity(cached.len());
+            for (key, cached) in owned_keys.iter().zip(&cached) {
                 let found = match cached {
                     Some(cached) => cached.clone(),
-                    None => lift_read_error(txn::find(&reader, key, &options))?,
+                    None => lift_read_error(txn::find(&reader, key, &owned_options))?,
                 };
                 bytes += key.len() + value_bytes(&found);
                 check_response_size(bytes)?;
@@ -93,27 +119,25 @@ impl Request {
             Ok((out, reader.stats().entries_visited))
         };
         let bytes = |(found, _): &(Vec<Found>, u64)| found.iter().map(value_bytes).sum::<usize>();
-        let (found, entries_visited) = self.point_read(&read, user_keys.len(), bytes, work).await?;
+        let (found, entries_visited) = self.point_read(read, keys.len(), bytes, work).await?;
         self.tracker.entries_visited += entries_visited;
-        self.record_visited(&context, entries_visited, found.len() as u64);
-        gc_horizon::check_read(&read, TimeStamp(message.version), gc_horizon::ranges_of(&encoded))?;
-        let mut pairs = Vec::with_capacity(found.len());
-        for ((key, encoded), found) in user_keys.into_iter().zip(encoded).zip(found) {
+        self.record_visited(context, entries_visited, found.len() as u64);
+        gc_horizon::check_read(read, options.ts, gc_horizon::ranges_of(&encoded))?;
+        for ((key, encoded), found) in keys.iter().cloned().zip(encoded).zip(found) {
             if let Ok(found) = &found {
-                self.cache_committed(&read, &encoded, found);
+                self.cache_committed(read, &encoded, found);
             }
             match found {
                 Ok(txn::Found { value: None, .. }) => {}
                 Ok(txn::Found { value: Some(value), commit_ts, .. }) => {
-                    let commit_ts = if message.need_commit_ts { commit_ts.0 } else { 0 };
-                    self.record_keys_read(&context, 1, (key.len() + value.len()) as u64);
-                    pairs.push(kv::KvPair { key, value, commit_ts, ..Default::default() });
+                    self.record_keys_read(context, 1, (key.len() + value.len()) as u64);
+                    pairs.push(kv::KvPair { key, value, commit_ts: commit_ts.0, ..Default::default() });
                 }
                 Err(error @ TxnError::KeyIsLocked(_)) => pairs.push(pair(error.key_error())),
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(kv::BatchGetResponse { pairs, ..Default::default() })
+        Ok(())
     }
 
     pub(crate) async fn kv_scan(&mut self, message: kv::ScanRequest) -> Outcome<ScanResponse<kv::ScanResponse>> {
