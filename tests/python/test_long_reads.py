@@ -1,7 +1,6 @@
 """Reads that are served in slices: they are whole, and they end at their deadline."""
 
 import pytest
-
 from client.answers import committed, is_empty, pairs, region_error
 from client.calls import batch_get, prewrite, put
 from client.protos import kv
@@ -40,4 +39,4 @@ def test_a_read_of_many_ranges_ends_at_its_deadline(client, key, method):
     }
     request = client.filled(requests[method])
     request.context.max_execution_duration_ms = 30
-    assert "deadline" in region_error(client.store.ask(request), "server_is_busy").reason
+    assert "deadline" in region_error(client.store.ask(request), "server_is_busy").server_is_busy.reason

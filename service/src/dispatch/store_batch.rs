@@ -45,6 +45,10 @@ fn request_of(task: cop::StoreBatchTask, message: &cop::Request) -> cop::Request
 }
 
 fn task_response(task_id: u64, encoded: Bytes) -> Option<cop::StoreBatchTaskResponse> {
+    // Such a response cannot fit the batch, and the other tasks may be waiting for its memory.
+    if encoded.len() as u64 > RESPONSE_BYTES_MAX {
+        return None;
+    }
     let cop::Response { data, region_error, locked, other_error, exec_details_v2, .. } =
         cop::Response::decode(encoded).ok()?;
     Some(cop::StoreBatchTaskResponse { data, region_error, locked, other_error, task_id, exec_details_v2 })

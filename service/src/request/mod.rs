@@ -5,6 +5,7 @@
 
 pub(crate) mod cost;
 pub(crate) mod latch_wait;
+mod oversize;
 pub(crate) mod point_read;
 pub(crate) mod sampling;
 pub(crate) mod scan;
@@ -41,6 +42,9 @@ const REPAIR_WAIT: Duration = Duration::from_millis(800);
 /// rest of the response is read from the engine, under the quota.
 const ROW_CACHE_BYTES_MAX: usize = 1 << 20;
 
+/// A larger response is encoded in the blocking pool.
+const ENCODED_ON_CORE_MAX: u64 = 2 << 20;
+
 /// The state of one request on the core of its region.
 pub(crate) struct Request {
     pub(crate) service: Rc<TikvService>,
@@ -50,6 +54,8 @@ pub(crate) struct Request {
     pub(crate) tracker: Tracker,
     /// The quota reserved for the response while it is built.
     pub(crate) reservation: Reservation,
+    /// Replaces `reservation` once the response has outgrown the quota.
+    oversize: Option<oversize::OversizePermit>,
     /// The region that the request has looked up.
     pub(crate) region: Cell<Option<RegionId>>,
     /// The lock that the request has last waited for.
@@ -58,13 +64,14 @@ pub(crate) struct Request {
 
 impl Request {
     pub(crate) fn new(service: Rc<TikvService>, deadline: Option<Instant>, tracker: Tracker) -> Request {
-        let (reservation, region, awaited_lock) = Default::default();
+        let (reservation, oversize, region, awaited_lock) = Default::default();
         Request {
             service,
             deadline,
             effective_deadline: Cell::new(deadline),
             tracker,
             reservation,
+            oversize,
             region,
             awaited_lock,
         }
@@ -80,7 +87,7 @@ impl Request {
     ) -> LocalFuture<RemoteResponse>
     where
         M: prost::Message + Default + 'static,
-        R: ErrorResponse + 'static,
+        R: ErrorResponse,
     {
         // Allocate first. Otherwise the whole future is built on the stack and then copied.
         let future = Box::write(Box::new_uninit(), async move { self.handle(tag, body, handler).await });
@@ -161,7 +168,22 @@ impl Request {
             Err(CommandError::Key(error)) => R::key(*error),
         };
         self.observe(tag, 1, now);
-        RemoteResponse::Bytes(self.service.response_quota.track(response.into_encoded()))
+        // Most responses are known to be small without being measured.
+        let may_be_large =
+            self.oversize.is_some() || self.reservation.bytes().max(self.tracker.bytes) > ENCODED_ON_CORE_MAX;
+        let bytes = if may_be_large { response.bytes_to_encode() as u64 } else { 0 };
+        let encoded = if bytes > ENCODED_ON_CORE_MAX {
+            if self.oversize.is_none() {
+                service.response_quota.reserve(&mut self.reservation, bytes);
+            }
+            Box::pin(executor::blocking(executor::Class::Scan, move || response.into_encoded())).await
+        } else {
+            response.into_encoded()
+        };
+        RemoteResponse::Bytes(match self.oversize.take() {
+            Some(permit) if bytes > RESPONSE_BYTES_MAX => permit.track(encoded),
+            _ => service.response_quota.track(encoded),
+        })
     }
 
     /// Returns the earlier of the RPC's deadline and the command's.
@@ -237,6 +259,9 @@ impl Request {
 
     /// Waits until the quota lets the response grow.
     pub(crate) async fn wait_for_quota(&mut self) -> Outcome<()> {
+        if self.oversize.is_some() {
+            return Ok(());
+        }
         Ok(self.service.response_quota.wait(&mut self.reservation).await?)
     }
 

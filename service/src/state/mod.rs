@@ -56,6 +56,7 @@ pub struct TikvService {
     pub(crate) time_zones: TimeZones,
     pub(crate) causal_ts: CausalTsProvider,
     pub(crate) response_quota: ResponseQuota,
+    pub(crate) result_bytes_max: u64,
     pub(crate) request_quota: RequestQuota,
 }
 
@@ -76,6 +77,7 @@ impl TikvService {
             time_zones: TimeZones::default(),
             causal_ts: CausalTsProvider::default(),
             response_quota: ResponseQuota::new(config.response_bytes),
+            result_bytes_max: config.result_bytes_max,
             request_quota: RequestQuota::new(config.request_bytes),
         })
     }

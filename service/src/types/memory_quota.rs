@@ -20,10 +20,10 @@ use shard::RegionError;
 /// Smaller messages are not counted. Their number is bounded, and most are short-lived.
 const COUNTED_MIN: usize = 4 << 10;
 /// How long a read waits for the response quota.
-const RESPONSE_WAIT: Duration = Duration::from_secs(5);
+pub(crate) const RESPONSE_WAIT: Duration = Duration::from_secs(5);
 /// How long a request waits for the request quota.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
-/// Maximum size of a response. Clients do not accept larger messages.
+/// Maximum size of a response within the quota. Only a coprocessor's result may be larger.
 pub(crate) const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 
 /// One core's quota for responses.
@@ -123,6 +123,12 @@ impl ResponseQuota {
         }
         self.complete.fetch_add(bytes.len() as u64, Ordering::Relaxed);
         Bytes::from_owner(TrackedResponse { bytes, complete: self.complete.clone() })
+    }
+}
+
+impl Reservation {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
     }
 }
 

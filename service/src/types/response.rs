@@ -39,10 +39,17 @@ impl From<ReadError> for CommandError {
 
 /// A response that can be sent.
 pub(crate) trait Encode {
+    /// Returns how many bytes `into_encoded` has to write.
+    fn bytes_to_encode(&self) -> usize;
+
     fn into_encoded(self) -> Vec<u8>;
 }
 
 impl<M: prost::Message> Encode for M {
+    fn bytes_to_encode(&self) -> usize {
+        self.encoded_len()
+    }
+
     fn into_encoded(self) -> Vec<u8> {
         self.encode_to_vec()
     }
@@ -58,6 +65,10 @@ impl<R> From<EncodedPairs> for ScanResponse<R> {
 }
 
 impl<R> Encode for ScanResponse<R> {
+    fn bytes_to_encode(&self) -> usize {
+        0
+    }
+
     fn into_encoded(self) -> Vec<u8> {
         self.0
     }
@@ -82,7 +93,7 @@ impl<R: ErrorResponse> ErrorResponse for ScanResponse<R> {
 }
 
 /// A response type that can carry errors.
-pub(crate) trait ErrorResponse: Encode + Sized {
+pub(crate) trait ErrorResponse: Encode + Sized + Send + 'static {
     /// Returns a response with only a region error.
     fn region(error: proto::errorpb::Error) -> Self;
     /// Returns a response with only an error text.

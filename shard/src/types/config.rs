@@ -82,6 +82,9 @@ pub struct ShardConfig {
     /// Bytes of responses that a core buffers until their sockets accept them.
     #[default(256 << 20)]
     pub response_bytes: u64,
+    /// Maximum size of a coprocessor result. Encoding one takes twice its size.
+    #[default(1 << 30)]
+    pub result_bytes_max: u64,
     /// The initial latency target of admission control (`basalt.latency-target`). Zero disables load shedding.
     #[default(Duration::from_millis(50))]
     pub latency_target: Duration,

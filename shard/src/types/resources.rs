@@ -1,7 +1,7 @@
 //! The resources that all shards of a node share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use base::TokenBucket;
 
@@ -30,6 +30,8 @@ pub struct NodeResources {
     pub gc_io: TokenBucket,
     /// Bytes used by in-memory pessimistic locks.
     pub lock_bytes: Arc<AtomicUsize>,
+    /// Whether a core holds a response that is too large for its quota.
+    pub has_oversize_response: AtomicBool,
     /// The files that wait to be ingested.
     pub staging: Arc<Staging>,
     /// The import mode, and whether imports are suspended.
@@ -56,6 +58,7 @@ impl NodeResources {
             snapshot_io,
             gc_io,
             lock_bytes,
+            has_oversize_response: AtomicBool::new(false),
             staging,
             import_switches,
             downloads: Downloads::default(),

@@ -160,6 +160,27 @@ fn a_long_aggregation_is_divided_and_counts_each_row_once() {
     });
 }
 
+#[test]
+fn a_result_may_take_an_eighth_of_the_memory_budget() {
+    const ROW_BYTES: usize = 32 << 10;
+    let cluster = Cluster::replicated(1, 1, "memory-usage-limit = '2560MiB'");
+    block_on(async {
+        let clients = Clients::connect(&cluster).await;
+        let peer = Peer::leader(&clients).await;
+        peer.insert(0..11_000).await;
+        let wide = projection(vec![call(ScalarFuncSig::Space, TEXT, &[constant(Cell::Int(ROW_BYTES as i64))])]);
+        let plan = dag(vec![table_scan(&[handle_column()], &[], false), wide], 1);
+        // A result that is sent and one that is refused must both make way for the next.
+        for (rows, fits) in [(8500, true), (11_000, false), (8500, true)] {
+            let request = Request { data: plan.encode_to_vec().into(), ..peer.scan(handles(0, rows)).await };
+            let Response { data, region_error, other_error, .. } = peer.send(&request).await;
+            assert_eq!(region_error, None);
+            assert_eq!(other_error.contains("larger than 320 MiB"), !fits, "{other_error}");
+            assert_eq!(data.len() > rows as usize * ROW_BYTES, fits, "{other_error}");
+        }
+    });
+}
+
 async fn rows_and_errors(peer: &Peer<'_>) {
     let scan = peer.scan(handles(0, 3000)).await;
     let elsewhere = Request { context: Some(Context { region_id: 9999, ..peer.context.clone() }), ..scan.clone() };
