@@ -30,7 +30,7 @@ mod types;
 
 pub use backend::sim;
 pub use facade::blocking::{blocking, blocking_read};
-pub use facade::current::{core, cores, io_kind, metrics, with_rng};
+pub use facade::current::{core, cores, io_kind, metrics, resident_bytes, with_rng};
 pub use facade::dns::lookup_host;
 pub use facade::logfile::{LogFile, LogOp};
 pub use facade::page_cache::FileRange;
@@ -47,7 +47,7 @@ pub use system::allocations::{CountingAllocator, allocations};
 pub use system::buffered_file::{BufferedFile, CachedRead};
 pub use system::probe::{PreflightError, preflight};
 pub use system::process::{
-    allowed_cpus, die_with_parent, memory_bytes, raise_open_files_limit, resident_bytes, terminate, usable_cpus,
+    allowed_cpus, die_with_parent, memory_bytes, raise_open_files_limit, terminate, usable_cpus,
 };
 pub use types::{
     ALIGNMENT, AlignedBuf, Class, CoreMetrics, CoresConfig, FillRate, Io, IoChoice, IoKind, LocalFuture, LogFault,

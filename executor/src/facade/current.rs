@@ -51,3 +51,8 @@ pub fn with_rng<T>(f: impl FnOnce(&mut Prng) -> T) -> T {
         _ => f(&mut current().rng.borrow_mut()),
     }
 }
+
+/// Returns the resident set size of the process. A simulated node reports 0, so that a run depends only on its seed.
+pub fn resident_bytes() -> u64 {
+    if sim::active() { 0 } else { crate::system::process::resident_bytes() }
+}

@@ -39,7 +39,7 @@ pub fn memory_bytes() -> u64 {
 }
 
 /// Returns the resident set size of this process, or 0 without `/proc`.
-pub fn resident_bytes() -> u64 {
+pub(crate) fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
     kib.unwrap_or(0u64) << 10

@@ -16,6 +16,7 @@ fn server(
 ) -> impl Fn(CoreId) -> LocalFuture<()> {
     move |core| {
         assert_eq!(crate::io_kind(), IoKind::Sim);
+        assert_eq!(crate::resident_bytes(), 0);
         match core {
             CoreId(0) => Box::pin(front(core_1.clone())),
             _ => Box::pin(back(inbox.take().expect("core 1 starts once"))),
