@@ -4,7 +4,7 @@ import time
 import urllib.request
 
 from client.answers import is_empty
-from client.calls import pessimistic_lock, prewrite, put
+from client.calls import force_lock, pessimistic_lock, prewrite, put
 from client.cluster import CALL_SECONDS, Store
 from client.patience import wait_for
 from client.process import stopped
@@ -61,7 +61,7 @@ def test_stopped_followers_count_as_replication_and_a_busy_key_as_latch_wait(sta
 
 def test_a_wait_is_not_reported_as_processing(client, key):
     assert is_empty(client.ask(pessimistic_lock(10, 10, key)))
-    response = client.begin(pessimistic_lock(20, 20, key, wait_timeout=int(WAIT_SECONDS * 1000))).result()
+    response = client.begin(force_lock(20, 20, key, wait_timeout=int(WAIT_SECONDS * 1000))).result()
     assert response.errors
     times = response.exec_details_v2.time_detail_v2
     parts = (times.wait_wall_time_ns, times.process_wall_time_ns, times.process_suspend_wall_time_ns)

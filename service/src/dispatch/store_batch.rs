@@ -45,7 +45,7 @@ fn request_of(task: cop::StoreBatchTask, message: &cop::Request) -> cop::Request
 }
 
 fn task_response(task_id: u64, encoded: Bytes) -> Option<cop::StoreBatchTaskResponse> {
-    // Such a response cannot fit the batch, and the other tasks may be waiting for its memory.
+    // Such a response cannot fit the batch, and the other tasks may need its memory.
     if encoded.len() as u64 > RESPONSE_BYTES_MAX {
         return None;
     }

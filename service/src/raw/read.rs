@@ -259,6 +259,8 @@ struct ChecksumScan {
 }
 
 impl Scanner for ChecksumScan {
+    const USES_QUOTA: bool = false;
+
     fn step(&mut self, view: &RegionView, cursors: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
         let step = self.scan.step_with(view, cursors, entries)?;
         for pair in self.scan.drain_pairs().decode() {

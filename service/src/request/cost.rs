@@ -34,8 +34,8 @@ pub(crate) fn with_cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (work(), executor::thread_cpu_time().saturating_sub(before))
 }
 
-/// The CPU time after which a pool job returns to its core. The core checks the deadline, drops the work of a client
-/// that has left, and queues the next job behind those of other requests.
+/// The CPU time after which a pool job returns to its core, which checks the deadline and queues the next job behind
+/// those of other requests.
 const JOB_CPU_TIME: Duration = Duration::from_millis(8);
 
 /// The CPU time of a pool job that works in slices.
@@ -69,7 +69,9 @@ impl Request {
         class: Class,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let (output, cpu) = executor::blocking(class, move || with_cpu_time(work)).await;
+        // The job keeps its memory even if the request is cancelled.
+        let permit = self.oversize.clone();
+        let ((output, cpu), _) = executor::blocking(class, move || (with_cpu_time(work), permit)).await;
         self.tracker.offloaded += cpu;
         output
     }

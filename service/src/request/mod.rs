@@ -14,10 +14,12 @@ pub(crate) mod slow;
 use std::cell::Cell;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Instant, RegionId};
 use bytes::Bytes;
+use executor::Class;
 use mvcc::txn::TimeStamp;
 use proto::kvrpcpb::Context;
 use proto::rpc::LocalFuture;
@@ -55,7 +57,7 @@ pub(crate) struct Request {
     /// The quota reserved for the response while it is built.
     pub(crate) reservation: Reservation,
     /// Replaces `reservation` once the response has outgrown the quota.
-    oversize: Option<oversize::OversizePermit>,
+    oversize: Option<Arc<oversize::OversizePermit>>,
     /// The region that the request has looked up.
     pub(crate) region: Cell<Option<RegionId>>,
     /// The lock that the request has last waited for.
@@ -176,7 +178,8 @@ impl Request {
             if self.oversize.is_none() {
                 service.response_quota.reserve(&mut self.reservation, bytes);
             }
-            Box::pin(executor::blocking(executor::Class::Scan, move || response.into_encoded())).await
+            let class = if tag == proto::shallow::tag::COPROCESSOR { Class::Scan } else { Class::Foreground };
+            Box::pin(self.in_pool(class, move || response.into_encoded())).await
         } else {
             response.into_encoded()
         };

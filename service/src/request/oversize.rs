@@ -1,28 +1,25 @@
 //! Coprocessor results above [`RESPONSE_BYTES_MAX`]. ADD INDEX reads a whole region without paging, and cannot ask for
 //! less.
 //!
-//! A node holds one such result at a time, until its last byte is sent. The result leaves its core's response quota,
-//! where it would keep all other reads waiting.
+//! A node holds one such result at a time. The result leaves its core's response quota, where it would keep all other
+//! reads waiting. For the same reason a second one does not wait on the node: its client backs off and retries.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
 use shard::{NodeResources, RegionError};
 
 use crate::request::Request;
-use crate::types::memory_quota::{RESPONSE_BYTES_MAX, RESPONSE_WAIT, Reservation};
+use crate::types::memory_quota::{RESPONSE_BYTES_MAX, Reservation};
 use crate::types::response::{CommandError, Outcome};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
 /// The right to hold the node's oversize response. Any core may drop it.
-pub(super) struct OversizePermit(Arc<NodeResources>);
+pub(crate) struct OversizePermit(Arc<NodeResources>);
 
 impl OversizePermit {
     /// Keeps the permit until `response` is dropped.
-    pub(super) fn track(self, response: Vec<u8>) -> Bytes {
+    pub(super) fn track(self: Arc<Self>, response: Vec<u8>) -> Bytes {
         Bytes::from_owner(OversizeResponse { response, _permit: self })
     }
 }
@@ -35,7 +32,7 @@ impl Drop for OversizePermit {
 
 struct OversizeResponse {
     response: Vec<u8>,
-    _permit: OversizePermit,
+    _permit: Arc<OversizePermit>,
 }
 
 impl AsRef<[u8]> for OversizeResponse {
@@ -46,7 +43,7 @@ impl AsRef<[u8]> for OversizeResponse {
 
 impl Request {
     /// Reserves a total of `bytes` for a coprocessor result.
-    pub(crate) async fn reserve_result(&mut self, bytes: u64) -> Outcome<()> {
+    pub(crate) fn reserve_result(&mut self, bytes: u64) -> Outcome<()> {
         let limit = self.service.result_bytes_max.max(RESPONSE_BYTES_MAX);
         if bytes > limit {
             return Err(CommandError::Read(format!(
@@ -58,22 +55,18 @@ impl Request {
             Some(_) => Ok(()),
             None if bytes <= RESPONSE_BYTES_MAX => self.reserve_quota(bytes),
             None => {
-                self.oversize = Some(self.wait_for_permit().await?);
+                self.oversize = Some(Arc::new(self.acquire_permit()?));
                 self.reservation = Reservation::default();
                 Ok(())
             }
         }
     }
 
-    async fn wait_for_permit(&self) -> Result<OversizePermit, RegionError> {
-        let (resources, started) = (&self.service.host.node.resources, executor::now());
-        while resources.has_oversize_response.swap(true, Ordering::Acquire) {
-            self.check_deadline()?;
-            if executor::now().since(started) > RESPONSE_WAIT {
-                let reason = "another very large response is in progress".into();
-                return Err(RegionError::ServerIsBusy { reason, backoff_ms: 500 });
-            }
-            executor::sleep(POLL_INTERVAL).await;
+    fn acquire_permit(&self) -> Result<OversizePermit, RegionError> {
+        let resources = &self.service.host.node.resources;
+        if resources.has_oversize_response.swap(true, Ordering::Acquire) {
+            let reason = "another very large response is in progress".into();
+            return Err(RegionError::ServerIsBusy { reason, backoff_ms: 500 });
         }
         Ok(OversizePermit(resources.clone()))
     }

@@ -59,7 +59,9 @@ impl Request {
         let mut needed = 0;
         match cached {
             Err(ReadError::NotCached) => {}
-            Ok(found) if !self.service.response_quota.has_space(bytes(&found)) => needed = bytes(&found),
+            Ok(found) if !self.service.response_quota.can_grow(&self.reservation, bytes(&found)) => {
+                needed = bytes(&found)
+            }
             other => return Ok(other?),
         }
         let (work, view) = (Arc::new(work), view.with_tier(Tier::Disk));
@@ -81,7 +83,7 @@ impl Request {
                 self.tracker.record_wait(Stage::CacheMiss, since);
             }
             // A repeated read of the same snapshot has the same size, which is already reserved.
-            if needed > 0 || self.service.response_quota.has_space(bytes(&found)) {
+            if needed > 0 || self.service.response_quota.can_grow(&self.reservation, bytes(&found)) {
                 return Ok(found);
             }
             needed = bytes(&found);

@@ -77,9 +77,11 @@ impl Request {
         let mut slices = SHORT_SCAN_SLICES;
         loop {
             self.check_deadline()?;
-            self.wait_for_quota().await?;
-            // Reserve before reading: many scans may be queued for the pool.
-            self.reserve_quota(before + scan.bytes() + BYTES_PER_POOL_JOB)?;
+            if W::USES_QUOTA {
+                self.wait_for_quota().await?;
+                // Reserve before reading: many scans may be queued for the pool.
+                self.reserve_quota(before + scan.bytes() + BYTES_PER_POOL_JOB)?;
+            }
             let view = view.clone().fill_cache(fills_cache);
             let work = move || {
                 let (enough, mut cursors) = (scan.bytes() + BYTES_PER_POOL_JOB, Cursors::default());
@@ -137,6 +139,9 @@ impl<W: Scanner> ShortScan<W> {
 
 /// A resumable scan. It holds no snapshot between steps.
 pub(crate) trait Scanner: Send + 'static {
+    /// Whether the scan's pool jobs count against the response quota.
+    const USES_QUOTA: bool = true;
+
     /// Visits about `entries` entries of `view`. It may keep cursors for the next step on the same view.
     fn step(&mut self, view: &RegionView, cursors: &mut Cursors, entries: usize) -> Result<Step, ReadError>;
     /// Returns the size of the keys and values collected so far, or 0 if the scan collects none.

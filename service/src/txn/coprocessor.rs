@@ -113,7 +113,7 @@ impl Request {
             self.record_keys_read(context, rows, stats.bytes);
             bytes += part.bytes();
         }
-        self.reserve_result(bytes).await?;
+        self.reserve_result(bytes)?;
         let (is_large, elapsed) = (bytes > BYTES_PER_POOL_JOB, executor::now().since(started));
         let finish = move || task.finish_parts(later, elapsed);
         Ok(if is_large { self.in_pool(Class::Scan, finish).await } else { finish() })

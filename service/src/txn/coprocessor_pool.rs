@@ -84,7 +84,7 @@ impl Request {
                 // Reserve before reading: many tasks may be queued for the pool.
                 let share = part.task.bytes() + BYTES_PER_POOL_JOB;
                 reserved += share;
-                self.reserve_result(reserved).await?;
+                self.reserve_result(reserved)?;
                 let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
                 let (may_split, view) = (is_long && scans + 1 < SCANS_PER_CORE, view.clone());
                 let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));

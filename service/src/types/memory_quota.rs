@@ -20,7 +20,7 @@ use shard::RegionError;
 /// Smaller messages are not counted. Their number is bounded, and most are short-lived.
 const COUNTED_MIN: usize = 4 << 10;
 /// How long a read waits for the response quota.
-pub(crate) const RESPONSE_WAIT: Duration = Duration::from_secs(5);
+const RESPONSE_WAIT: Duration = Duration::from_secs(5);
 /// How long a request waits for the request quota.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
 /// Maximum size of a response within the quota. Only a coprocessor's result may be larger.
@@ -89,7 +89,15 @@ impl ResponseQuota {
 
     /// Returns whether a read of `bytes` can proceed without waiting.
     pub(crate) fn has_space(&self, bytes: usize) -> bool {
-        bytes < COUNTED_MIN || self.used() < self.bytes_max
+        self.can_grow(&Reservation::default(), bytes)
+    }
+
+    /// Returns whether a read that holds `reservation` can add `bytes` without waiting.
+    pub(crate) fn can_grow(&self, reservation: &Reservation, bytes: usize) -> bool {
+        bytes == 0
+            || reservation.bytes as usize + bytes < COUNTED_MIN
+            || reservation.may_overdraw
+            || self.used() - reservation.bytes < self.bytes_max
     }
 
     /// Waits until `reservation` may grow or overdraw the quota. Fails with `ServerIsBusy` after [`RESPONSE_WAIT`].
@@ -239,6 +247,7 @@ mod tests {
             "one read may overdraw"
         );
         assert!(!quota.has_space(COUNTED_MIN) && quota.has_space(COUNTED_MIN - 1));
+        assert!(quota.can_grow(&full, COUNTED_MIN) && quota.can_grow(&overdraft, COUNTED_MIN));
         drop(full);
         assert!(quota.has_space(COUNTED_MIN));
         assert!(overdraft.may_overdraw && quota.in_progress.is_overdrawn.get());
