@@ -23,6 +23,8 @@ pub(super) const MAINTENANCE_SLICE: u64 = 64;
 pub(super) const BYTES_PER_POOL_JOB: u64 = 1 << 20;
 /// The most entries of one job, which also ends when its CPU time is spent.
 const ENTRIES_PER_POOL_JOB: u64 = 64 << 10;
+/// Entries that a part reads before it is divided. A query that is slow over few rows thus takes only one thread.
+const ENTRIES_PER_SPLIT: u64 = 48 << 10;
 /// No task is divided while its core has this many scans in the pool, whichever requests they belong to.
 const SCANS_PER_CORE: u64 = 4;
 /// The most parts of one task.
@@ -33,13 +35,18 @@ struct Part {
     task: Box<Task>,
     /// The positions in scan order that belong to this part and to those that will be split off from it.
     positions: Range<u32>,
+    /// The entries that the task had read at the last attempt to divide it.
+    split_at_entries: u64,
 }
 
 impl Part {
-    /// Runs one job, which first tries to split off a second part if `may_split`. Blocks.
+    /// Runs one job, which first tries to divide a long part if `may_split`. Blocks.
     fn run(&mut self, view: &RegionView, slice: u64, may_split: bool) -> Result<(Step, Option<Part>), TxnError> {
         let (enough, mut cursors) = (self.task.bytes() + BYTES_PER_POOL_JOB, Cursors::default());
-        if may_split && let Some(rest) = self.split_off(view)? {
+        if may_split
+            && self.entries() >= self.split_at_entries + ENTRIES_PER_SPLIT
+            && let Some(rest) = self.split_off(view)?
+        {
             return Ok((Step::More, Some(rest)));
         }
         let mut timer = JobTimer::start();
@@ -54,14 +61,20 @@ impl Part {
         Ok((Step::More, None))
     }
 
+    fn entries(&self) -> u64 {
+        let (rows, stats) = self.task.stats();
+        rows.max(stats.entries_visited)
+    }
+
     fn split_off(&mut self, view: &RegionView) -> Result<Option<Part>, TxnError> {
+        self.split_at_entries = self.entries();
         let Range { start, end } = self.positions;
         if end - start < 2 {
             return Ok(None);
         }
         Ok(self.task.split_off(view)?.map(|task| {
             self.positions.end = start.midpoint(end);
-            Part { task: Box::new(task), positions: self.positions.end..end }
+            Part { task: Box::new(task), positions: self.positions.end..end, split_at_entries: 0 }
         }))
     }
 }
@@ -74,11 +87,10 @@ impl Request {
         view: RegionView,
         slice: u64,
     ) -> Outcome<(Box<Task>, Vec<Task>)> {
-        // Each waiting part comes with whether it has just scanned for a whole job, and so is worth dividing.
-        let mut waiting = vec![(Part { task, positions: 0..PARTS_MAX }, false)];
+        let mut waiting = vec![Part { task, positions: 0..PARTS_MAX, split_at_entries: 0 }];
         let (mut running, mut done, mut reserved) = (FuturesUnordered::new(), Vec::new(), 0);
         loop {
-            for (mut part, is_long) in waiting.drain(..) {
+            for mut part in waiting.drain(..) {
                 self.check_deadline()?;
                 self.wait_for_quota().await?;
                 // Reserve before reading: many tasks may be queued for the pool.
@@ -86,7 +98,7 @@ impl Request {
                 reserved += share;
                 self.reserve_result(reserved)?;
                 let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
-                let (may_split, view) = (is_long && scans + 1 < SCANS_PER_CORE, view.clone());
+                let (may_split, view) = (scans + 1 < SCANS_PER_CORE, view.clone());
                 let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));
                 running.push(executor::blocking(Class::Scan, move || with_cpu_time(job)));
             }
@@ -98,8 +110,8 @@ impl Request {
                 reserved += part.task.bytes();
                 done.push(part);
             } else {
-                waiting.push((part, rest.is_none()));
-                waiting.extend(rest.map(|rest| (rest, false)));
+                waiting.push(part);
+                waiting.extend(rest);
             }
         }
         done.sort_unstable_by_key(|part| part.positions.start);

@@ -161,6 +161,21 @@ fn a_long_aggregation_is_divided_and_counts_each_row_once() {
 }
 
 #[test]
+fn a_costly_aggregation_of_few_rows_is_not_divided() {
+    let cluster = Cluster::replicated(1, 1, "");
+    block_on(async {
+        let clients = Clients::connect(&cluster).await;
+        let peer = Peer::leader(&clients).await;
+        peer.insert(0..3000).await;
+        let digest = call(ScalarFuncSig::Md5, TEXT, &[constant(Cell::Text(vec![0; 20_000]))]);
+        let count = aggregation(vec![aggregate(tipb::ExprType::Count, INT, &[digest])], Vec::new(), true);
+        let plan = dag(vec![table_scan(&[handle_column()], &[], false), count], 1);
+        let request = Request { data: plan.encode_to_vec().into(), ..peer.scan(handles(0, 3000)).await };
+        assert_eq!(rows_in(&peer.served(&request).await.data), Cell::Int(3000).datum());
+    });
+}
+
+#[test]
 fn a_result_may_take_an_eighth_of_the_memory_budget() {
     const ROW_BYTES: usize = 32 << 10;
     let cluster = Cluster::replicated(1, 1, "memory-usage-limit = '2560MiB'");
