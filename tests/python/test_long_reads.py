@@ -40,3 +40,18 @@ def test_a_read_of_many_ranges_ends_at_its_deadline(client, key, method):
     request = client.filled(requests[method])
     request.context.max_execution_duration_ms = 30
     assert "deadline" in region_error(client.store.ask(request), "server_is_busy").server_is_busy.reason
+
+
+def test_a_long_raw_checksum_equals_that_of_its_short_parts(client, key):
+    """The first pool job of a range ends after 4,096 entries."""
+    keys = numbered(key, 10_001)
+    assert is_empty(client.ask(kv.RawBatchPutRequest(pairs=pairs({each: b"%d" % n**3 for n, each in enumerate(keys)}))))
+    parts = [kv.KeyRange(start_key=keys[at], end_key=keys[at + 1000]) for at in range(0, 10_000, 1000)]
+    expected = kv.RawChecksumResponse(total_kvs=10_000)
+    for part in parts:
+        response = client.ask(kv.RawChecksumRequest(ranges=[part]))
+        expected.checksum ^= response.checksum
+        expected.total_bytes += response.total_bytes
+    assert expected.checksum != 0
+    for ranges in (parts, [kv.KeyRange(start_key=keys[0], end_key=keys[-1])]):
+        assert client.ask(kv.RawChecksumRequest(ranges=ranges)) == expected
