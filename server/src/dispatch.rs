@@ -16,7 +16,7 @@ use shard::{
 use crate::compare::ReplicaService;
 use crate::coordinator::Coordinator;
 use crate::coordinator::regions::uninitialized::step_uninitialized;
-use crate::node::destroyed::record_destruction;
+use crate::node::destroyed::{record_destruction, record_ranges};
 use crate::{Node, status};
 
 /// The maximum number of region reports per message. The reporting task yields after each message.
@@ -134,6 +134,14 @@ fn handle_shard_message(node: &Arc<Node>, host: &Rc<CoreHost>, service: &TikvSer
             executor::spawn_local(Class::Background, async move {
                 if record_destruction(&node, &host, &start, &end).await {
                     admin::start_destroy_range(&host, start, end, reply);
+                }
+            });
+        }
+        ShardMessage::RecordDestroyed { ranges, reply } => {
+            let (node, host) = (node.clone(), host.clone());
+            executor::spawn_local(Class::Background, async move {
+                if record_ranges(&node, &host, ranges).await {
+                    reply.send(());
                 }
             });
         }

@@ -76,6 +76,7 @@ pub use types::config::{
     ApiMode, BackupConfig, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig, SnapshotConfig,
 };
 pub use types::context::{EventHandler, ShardContext, ShardEvent, Transport};
+pub use types::destroyed_ranges::{DestroyedRange, DestroyedRanges};
 pub use types::disk_usage::{DiskGauge, DiskUsage};
 pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError};
 pub use types::histogram::LatencyHistogram;

@@ -92,6 +92,45 @@ def test_a_key_that_only_the_leader_has_is_reported_and_removed(start, folder):
         wait_for("comparisons that wake no peer", compares_while_hibernating)
 
 
+def place_on(cluster, leader, *followers):
+    """Moves the only region to these stores, and waits until it has left all others."""
+    rules = [
+        {
+            "group_id": "pd",
+            "id": name,
+            "role": role,
+            "count": len(stores),
+            "label_constraints": [{"key": "name", "op": "in", "values": [f"s{store}" for store in stores]}],
+        }
+        for name, role, stores in [("default", "leader", [leader]), ("second", "follower", followers)]
+    ]
+    cluster.http("config/rules", rules)
+
+    def is_placed():
+        place = cluster.place(b"")
+        stores = {peer.store_id for peer in place.region.peers}
+        return place.leader.store_id == leader and stores == {leader, *followers} and not place.pending_peers
+
+    wait_for("the placement", is_placed)
+
+
+def test_a_snapshot_carries_the_ranges_that_its_sender_has_destroyed(start):
+    with start("carried", nodes=3, config=CONFIG) as cluster:
+        ctl, txn = Ctl(cluster.pd_address), Ctl(cluster.pd_address, "--txn")
+        ctl("config", "set", "low-space-ratio", "0.999")
+        sender, missed, receiver = (store.id for store in cluster.stores)
+        for store in sender, missed, receiver:
+            ctl("store", "label", str(store), f"name=s{store}")
+        place_on(cluster, sender, missed)
+        txn("put", "dropped", "old")
+        assert not cluster.store(sender).ask(kv.UnsafeDestroyRangeRequest(start_key=b"d", end_key=b"e")).error
+        place_on(cluster, sender, missed, receiver)
+        place_on(cluster, receiver, missed)
+        assert "dropped" not in txn("scan"), "the snapshot came from the store that destroyed the range"
+        wait_for_comparisons(cluster)
+        assert differences(ctl) == []
+
+
 def test_an_only_replica_is_not_rebuilt(cluster):
     region, store = str(cluster.place(b"").region.id), str(cluster.stores[0].id)
     assert "only replica" in Ctl(cluster.pd_address).error("rebuild-replica", "--region", region, "--store", store)

@@ -2,16 +2,16 @@
 //!
 //! Each store destroys a range at its own time, and a lagging follower or a snapshot can bring parts of it back. TiDB
 //! therefore repeats the request a day later. A range counts as destroyed for a week after the last request, if the
-//! store of any replica has recorded it.
+//! store of any replica has recorded it. A Raft snapshot passes the record on with the data.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
-use base::{CoreId, keys};
+use base::CoreId;
 use bytes::Bytes;
 use futures_util::lock::Mutex;
 use proto::{kvrpcpb, metapb};
-use serde::{Deserialize, Serialize};
-use shard::CoreHost;
+use shard::{CoreHost, DestroyedRange as Range, NodeResources};
 
 use crate::{Node, state_file};
 
@@ -22,18 +22,11 @@ const REPEAT_S: u64 = 3600;
 /// Above this many ranges, neighbours are merged. Merging excludes more keys, never fewer.
 const RANGES_MAX: usize = 4096;
 
-/// The encoded keys are in hexadecimal, which keeps their order.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct Range {
-    start_key: String,
-    end_key: String,
-    destroyed_at_s: u64,
-}
-
-/// A node's destroyed ranges, which are loaded at first use. Only core 0 takes the lock.
+/// A node's destroyed ranges. Only core 0 takes the lock.
 #[derive(Default)]
-pub(crate) struct DestroyedRanges(Mutex<Option<Ranges>>);
+pub(crate) struct DestroyedRangesFile(Mutex<Ranges>);
 
+#[derive(Default)]
 struct Ranges {
     /// Ascending.
     ranges: Vec<Range>,
@@ -42,15 +35,13 @@ struct Ranges {
 
 impl Ranges {
     fn add(&mut self, new: Range) {
-        let is_same = |old: &Range| old.start_key == new.start_key && old.end_key == new.end_key;
-        if self
-            .ranges
-            .iter()
-            .any(|old| is_same(old) && new.destroyed_at_s.saturating_sub(old.destroyed_at_s) < REPEAT_S)
-        {
-            return;
+        let by_keys = |old: &Range| (&old.start_key, &old.end_key).cmp(&(&new.start_key, &new.end_key));
+        if let Ok(at) = self.ranges.binary_search_by(by_keys) {
+            if new.destroyed_at_s.saturating_sub(self.ranges[at].destroyed_at_s) < REPEAT_S {
+                return;
+            }
+            self.ranges.remove(at);
         }
-        self.ranges.retain(|old| !is_same(old));
         if self.ranges.len() >= RANGES_MAX {
             self.merge_closest();
         }
@@ -71,20 +62,28 @@ impl Ranges {
     }
 
     fn forget_old(&mut self, now_s: u64) {
-        self.ranges.retain(|range| now_s.saturating_sub(range.destroyed_at_s) < RETENTION_S);
+        self.ranges.retain(|range| is_recent(range, now_s));
     }
 
     fn overlapping(&self, start: &[u8], end: &[u8]) -> Vec<kvrpcpb::KeyRange> {
         let (start, end) = (shard::hex(start), shard::hex(end));
-        let overlaps = |range: &&Range| {
-            keys::overlaps(range.start_key.as_bytes(), range.end_key.as_bytes(), start.as_bytes(), end.as_bytes())
-        };
         let decode = |range: &Range| {
             let (start, end) = (hex::decode(&range.start_key).ok()?, hex::decode(&range.end_key).ok()?);
             Some(kvrpcpb::KeyRange { start_key: start.into(), end_key: end.into() })
         };
-        self.ranges.iter().filter(overlaps).filter_map(decode).collect()
+        self.ranges.iter().filter(|range| range.overlaps(&start, &end)).filter_map(decode).collect()
     }
+}
+
+fn is_recent(range: &Range, now_s: u64) -> bool {
+    now_s.saturating_sub(range.destroyed_at_s) < RETENTION_S
+}
+
+/// Reads the stored ranges. Call it before any shard can send a snapshot.
+pub(crate) async fn load(node: &Node, resources: &NodeResources) {
+    let ranges: Vec<Range> = state_file::load(&node.config.data_dir.join(FILE)).await.unwrap_or_default();
+    resources.destroyed_ranges.publish(&ranges);
+    *node.destroyed_ranges.0.lock().await = Ranges { ranges, is_saved: true };
 }
 
 /// Runs `work` on core 0, and then saves any change. A full disk must not stop a destruction, so the next use repeats
@@ -92,16 +91,17 @@ impl Ranges {
 async fn with_ranges<T: Send + 'static>(
     node: &Arc<Node>,
     host: &CoreHost,
-    work: impl FnOnce(&mut Ranges) -> T + Send + 'static,
+    work: impl AsyncFnOnce(&mut Ranges) -> T + Send + 'static,
 ) -> Option<T> {
     let node = node.clone();
-    let on_core_0 = async move |_| {
-        let (mut loaded, path) = (node.destroyed_ranges.0.lock().await, node.config.data_dir.join(FILE));
-        let stored = if loaded.is_none() { state_file::load(&path).await } else { None };
-        let current = loaded.get_or_insert(Ranges { ranges: stored.unwrap_or_default(), is_saved: true });
+    let on_core_0 = async move |host: Rc<CoreHost>| {
+        let mut current = node.destroyed_ranges.0.lock().await;
         current.forget_old(executor::unix_time().seconds());
-        let result = work(current);
-        current.is_saved = current.is_saved || state_file::save(&path, &current.ranges).await;
+        let result = work(&mut current).await;
+        if !current.is_saved {
+            host.node.resources.destroyed_ranges.publish(&current.ranges);
+            current.is_saved = state_file::save(&node.config.data_dir.join(FILE), &current.ranges).await;
+        }
         result
     };
     host.run_on(CoreId(0), on_core_0).await
@@ -111,7 +111,20 @@ async fn with_ranges<T: Send + 'static>(
 pub(crate) async fn record_destruction(node: &Arc<Node>, host: &CoreHost, start: &Bytes, end: &Bytes) -> bool {
     let destroyed_at_s = executor::unix_time().seconds();
     let range = Range { start_key: shard::hex(start), end_key: shard::hex(end), destroyed_at_s };
-    with_ranges(node, host, move |ranges| ranges.add(range)).await.is_some()
+    record_ranges(node, host, vec![range]).await
+}
+
+/// Records ranges with their original times, so that snapshots do not prolong them. Returns `false` if the node is
+/// stopping.
+pub(crate) async fn record_ranges(node: &Arc<Node>, host: &CoreHost, mut new: Vec<Range>) -> bool {
+    new.retain(|range| is_recent(range, executor::unix_time().seconds()));
+    let add = async move |ranges: &mut Ranges| {
+        for range in new {
+            ranges.add(range);
+            executor::yield_now().await;
+        }
+    };
+    with_ranges(node, host, add).await.is_some()
 }
 
 /// Returns the destroyed ranges that overlap `region`, or `None` if the node is stopping.
@@ -121,7 +134,7 @@ pub(crate) async fn destroyed_in(
     region: &metapb::Region,
 ) -> Option<Vec<kvrpcpb::KeyRange>> {
     let (start, end) = (region.start_key.clone(), region.end_key.clone());
-    with_ranges(node, host, move |ranges| ranges.overlapping(&start, &end)).await
+    with_ranges(node, host, async move |ranges: &mut Ranges| ranges.overlapping(&start, &end)).await
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use service::backup::BackupWorkers;
 use shard::{Claim, CoreHost, CoreMessage, NodeShared, Tombstones};
 
 use crate::{DiskConfig, NodeConfig, NodeError, NodeIdent};
-use destroyed::DestroyedRanges;
+use destroyed::DestroyedRangesFile;
 
 /// Opens the storage engines of a node's shards.
 pub trait EngineSource: Send + Sync + 'static {
@@ -102,7 +102,7 @@ pub struct Node {
     pub(crate) backup_workers: Arc<BackupWorkers>,
     /// The rate limit for the reads of background comparisons.
     pub(crate) compare_io: base::TokenBucket,
-    pub(crate) destroyed_ranges: DestroyedRanges,
+    pub(crate) destroyed_ranges: DestroyedRangesFile,
 }
 
 impl Node {
@@ -125,7 +125,7 @@ impl Node {
             polls_disk_fast: AtomicBool::new(false),
             backup_workers: BackupWorkers::new(config.shard.backup),
             compare_io: config.shard.compare.bucket(),
-            destroyed_ranges: DestroyedRanges::default(),
+            destroyed_ranges: DestroyedRangesFile::default(),
             config,
             source,
             io,

@@ -175,6 +175,7 @@ async fn start_shards(
         resources: shard::NodeResources::new(node.config.snapshots.bucket(), node.config.shard.gc.bucket()),
         small_snapshot_bytes: node.config.snapshots.small_bytes,
     });
+    crate::node::destroyed::load(node, &shared.resources).await;
     shared.resources.overload.set_target(node.config.shard.latency_target);
     shared.resources.set_slow_request_threshold(node.config.shard.slow_request_threshold);
     send_to_cores(node, || ToCore::Open { shared: shared.clone(), shards: ident.shards, ident: ident.clone() }).await?;

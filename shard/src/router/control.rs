@@ -18,6 +18,7 @@ use crate::router::message::{Reply, Route};
 use crate::router::raft_client::Lookup;
 use crate::router::region_map::MigrationTicket;
 use crate::state::UninitializedVote;
+use crate::types::destroyed_ranges::DestroyedRange;
 use crate::types::{
     ApplyingRecord, CoordinatorError, CoreLoad, MigrationError, Operator, PeerRecord, PeerView, RegionReport,
     ResolvedTimestamps, ShardDescription, TaskError, Tombstone,
@@ -123,6 +124,8 @@ pub enum ShardMessage {
     DestroyPeer { shard: ShardId, region: RegionId, peer: PeerId, reply: Reply<()> },
     /// Durably deletes `[start, end)`. The keys have no `z` prefix, and `end` is not empty.
     DestroyRange { start: Bytes, end: Bytes, reply: Reply<Result<(), TaskError>> },
+    /// Records the destroyed ranges that a Raft snapshot has carried.
+    RecordDestroyed { ranges: Vec<DestroyedRange>, reply: Reply<()> },
     /// New GC safe points.
     SafePoint(engine::SafePoints),
     /// Reports and resets the load of the regions. Idle regions are omitted.

@@ -24,6 +24,7 @@ use mvcc::Cf;
 use proto::raft_serverpb;
 
 use crate::types::TaskError;
+use crate::types::destroyed_ranges::DestroyedRange;
 use crate::types::records::HorizonPart;
 
 /// Interval of the sender's keepalives while it waits for the disk or the rate limiter.
@@ -34,9 +35,11 @@ pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct SnapshotExtra {
     #[prost(message, optional, tag = "1000")]
     pub(crate) gc_horizon: Option<HorizonRecord>,
-    /// Release 0.2.0 neither sends nor reads this.
+    /// Release 0.2.0 neither sends nor reads this or the next field.
     #[prost(message, repeated, tag = "1001")]
     pub(crate) gc_horizon_parts: Vec<HorizonPart>,
+    #[prost(message, repeated, tag = "1002")]
+    pub(crate) destroyed_ranges: Vec<DestroyedRange>,
 }
 
 /// The size and checksum of one CF's pairs.

@@ -16,7 +16,7 @@ use raftstore::eraftpb::Message;
 
 use crate::peer::low_space::OPTIONAL_SNAPSHOT;
 use crate::peer::reported_hash_at;
-use crate::router::control::{CoordinatorMessage, SnapshotMessage};
+use crate::router::control::{CoordinatorMessage, ShardMessage, SnapshotMessage};
 use crate::router::core::CoreHost;
 use crate::router::message::{Reply, reply};
 use crate::snapshot::format::{CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, with_cf_prefix};
@@ -201,13 +201,14 @@ async fn receive_chunks(
     incoming: &mut IncomingSnapshot,
     chunks: &mut Inbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<(), Status> {
-    let mut last = None;
+    let (mut last, mut destroyed) = (None, Vec::new());
     while let Some(chunk) = next_chunk(chunks).await? {
         let invalid = |_| Status::invalid_argument("failed to decode a snapshot chunk");
         let data = raft_serverpb::RaftSnapshotData::decode(chunk.data.clone()).map_err(invalid)?;
         if data.meta.is_some() {
             let extra = SnapshotExtra::decode(chunk.data).map_err(invalid)?;
             (incoming.record.gc_horizon, incoming.record.gc_horizon_parts) = (extra.gc_horizon, extra.gc_horizon_parts);
+            destroyed = extra.destroyed_ranges;
         }
         for pair in data.data {
             incoming.add_pair(host, pair).await?;
@@ -218,6 +219,12 @@ async fn receive_chunks(
     let sums = Cf::DATA.into_iter().zip(incoming.sums).map(|(cf, sum)| sum.file(cf)).collect::<Vec<_>>();
     if last.is_none_or(|meta| meta.cf_files != sums) {
         return Err(Status::data_loss("snapshot size or checksum mismatch"));
+    }
+    // The sender may be the only store that knows why the data lacks these ranges, and it may leave the region.
+    if !destroyed.is_empty() {
+        let (reply, receiver) = reply();
+        host.control(base::CoreId(0), ShardMessage::RecordDestroyed { ranges: destroyed, reply });
+        receiver.wait().await.ok_or_else(|| Status::unavailable("the node is closing"))?;
     }
     incoming.record.approximate_bytes = incoming.sums.iter().map(|sum| sum.bytes).sum();
     // Data in SSTs has already passed the rate limiter.

@@ -192,7 +192,8 @@ async fn send_chunks(
     let last = raft_serverpb::RaftSnapshotData { meta: Some(meta), ..Default::default() };
     // Read the GC horizon last, because a compaction filter may have dropped versions during the scan.
     let (gc_horizon, gc_horizon_parts) = gc_horizon(shard, &region);
-    let extra = SnapshotExtra { gc_horizon, gc_horizon_parts };
+    let destroyed_ranges = shard.ctx.resources.destroyed_ranges.for_snapshot(&region);
+    let extra = SnapshotExtra { gc_horizon, gc_horizon_parts, destroyed_ranges };
     let data = [last.encode_to_vec(), extra.encode_to_vec()].concat().into();
     chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() }).await?;
     Ok(())

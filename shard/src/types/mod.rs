@@ -3,6 +3,7 @@
 pub(crate) mod compare_config;
 pub(crate) mod config;
 pub(crate) mod context;
+pub(crate) mod destroyed_ranges;
 pub(crate) mod disk_usage;
 pub(crate) mod error;
 pub(crate) mod histogram;

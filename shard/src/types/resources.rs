@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use base::TokenBucket;
 
 use crate::staging::{Downloads, ImportSwitches, Staging};
+use crate::types::destroyed_ranges::DestroyedRanges;
 use crate::types::disk_usage::DiskGauge;
 use crate::types::liveness::Liveness;
 use crate::types::overload::OverloadGauge;
@@ -40,6 +41,8 @@ pub struct NodeResources {
     pub downloads: Downloads,
     /// The stores whose Raft messages are refused.
     pub removed_stores: RemovedStores,
+    /// The ranges that this store may lack because of `UnsafeDestroyRange`.
+    pub destroyed_ranges: DestroyedRanges,
     /// The beacons to and from other stores.
     pub(crate) liveness: Liveness,
     pub(crate) peers: Arc<PeerRegistry>,
@@ -63,6 +66,7 @@ impl NodeResources {
             import_switches,
             downloads: Downloads::default(),
             removed_stores: RemovedStores::default(),
+            destroyed_ranges: DestroyedRanges::default(),
             peers: Arc::default(),
             liveness,
         })

@@ -1,0 +1,68 @@
+//! The ranges of recent `UnsafeDestroyRange` requests, as all cores see them. The server records and stores them.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use proto::metapb;
+
+/// A destroyed range, on disk and in Raft snapshots. The encoded keys are in hexadecimal, which keeps their order.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, prost::Message, serde::Serialize, serde::Deserialize)]
+pub struct DestroyedRange {
+    /// The first key.
+    #[prost(string, tag = "1")]
+    pub start_key: String,
+    /// The key after the range.
+    #[prost(string, tag = "2")]
+    pub end_key: String,
+    /// The Unix time of the last request.
+    #[prost(uint64, tag = "3")]
+    pub destroyed_at_s: u64,
+}
+
+impl DestroyedRange {
+    /// Returns whether the range overlaps `[start, end)`, given in hexadecimal.
+    pub fn overlaps(&self, start: &str, end: &str) -> bool {
+        base::keys::overlaps(self.start_key.as_bytes(), self.end_key.as_bytes(), start.as_bytes(), end.as_bytes())
+    }
+}
+
+/// The most key bytes that one snapshot carries, so that its last chunk always fits in a message. The ranges of 4,096
+/// dropped indexes take half as much.
+const SNAPSHOT_BYTES_MAX: usize = 1 << 20;
+
+/// A node's destroyed ranges.
+#[derive(Default)]
+pub struct DestroyedRanges(Mutex<Arc<[DestroyedRange]>>);
+
+impl DestroyedRanges {
+    /// Replaces all ranges.
+    pub fn publish(&self, ranges: &[DestroyedRange]) {
+        let ranges = ranges.into();
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = ranges;
+    }
+
+    /// Returns the ranges whose data a snapshot of `region` may lack.
+    pub(crate) fn for_snapshot(&self, region: &metapb::Region) -> Vec<DestroyedRange> {
+        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let (start, end) = (hex::encode_upper(&region.start_key), hex::encode_upper(&region.end_key));
+        let mut room = SNAPSHOT_BYTES_MAX;
+        let fits = |range: &&DestroyedRange| {
+            room.checked_sub(range.start_key.len() + range.end_key.len()).inspect(|left| room = *left).is_some()
+        };
+        all.iter().filter(|range| range.overlaps(&start, &end)).filter(fits).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_carries_the_overlapping_ranges_that_fit() {
+        let range =
+            |start: &str, end: &str| DestroyedRange { start_key: start.into(), end_key: end.into(), destroyed_at_s: 1 };
+        let all = DestroyedRanges::default();
+        all.publish(&[range("61", "6A"), range("6A", &"6B".repeat(SNAPSHOT_BYTES_MAX)), range("6C", "6D")]);
+        let region = metapb::Region { start_key: "j".into(), ..Default::default() };
+        assert_eq!(all.for_snapshot(&region), [range("6C", "6D")]);
+    }
+}
