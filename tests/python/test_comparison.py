@@ -131,6 +131,17 @@ def test_a_snapshot_carries_the_ranges_that_its_sender_has_destroyed(start):
         assert differences(ctl) == []
 
 
+def test_a_failed_write_of_the_destroyed_ranges_is_repeated(start, folder):
+    with start("unsaved") as cluster:
+        [ident] = (folder / "unsaved").rglob("node.json")
+        record = ident.with_name("destroyed-ranges.json")
+        record.mkdir()
+        assert not cluster.stores[0].ask(kv.UnsafeDestroyRangeRequest(start_key=b"d", end_key=b"e")).error
+        record.rmdir()
+        wait_for("the file", record.is_file)
+        assert len(json.loads(record.read_text())["state"]) == 1
+
+
 def test_an_only_replica_is_not_rebuilt(cluster):
     region, store = str(cluster.place(b"").region.id), str(cluster.stores[0].id)
     assert "only replica" in Ctl(cluster.pd_address).error("rebuild-replica", "--region", region, "--store", store)

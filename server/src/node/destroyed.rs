@@ -4,8 +4,10 @@
 //! therefore repeats the request a day later. A range counts as destroyed for a week after the last request, if the
 //! store of any replica has recorded it. A Raft snapshot passes the record on with the data.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::CoreId;
 use bytes::Bytes;
@@ -19,6 +21,8 @@ const FILE: &str = "destroyed-ranges.json";
 const RETENTION_S: u64 = 7 * 86_400;
 /// A request that is repeated within this time is not recorded again. Every core reports each request.
 const REPEAT_S: u64 = 3600;
+/// How often old ranges are forgotten, and a failed write is repeated.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Above this many ranges, neighbours are merged. Merging excludes more keys, never fewer.
 const RANGES_MAX: usize = 4096;
 
@@ -34,35 +38,63 @@ struct Ranges {
 }
 
 impl Ranges {
-    fn add(&mut self, new: Range) {
-        let by_keys = |old: &Range| (&old.start_key, &old.end_key).cmp(&(&new.start_key, &new.end_key));
-        if let Ok(at) = self.ranges.binary_search_by(by_keys) {
-            if new.destroyed_at_s.saturating_sub(self.ranges[at].destroyed_at_s) < REPEAT_S {
-                return;
-            }
-            self.ranges.remove(at);
+    fn add(&mut self, mut new: Vec<Range>) {
+        new.retain(|range| !self.covers(range));
+        if new.is_empty() {
+            return;
         }
-        if self.ranges.len() >= RANGES_MAX {
-            self.merge_closest();
+        self.ranges.append(&mut new);
+        self.ranges.sort();
+        self.merge_where(|_, left, right| left.start_key == right.start_key && left.end_key == right.end_key);
+        if self.ranges.len() > RANGES_MAX {
+            self.merge_closest(self.ranges.len() - RANGES_MAX);
         }
-        self.ranges.insert(self.ranges.partition_point(|old| *old < new), new);
         self.is_saved = false;
     }
 
-    /// Merges two neighbours that touch, or else those with the longest common prefix around their gap.
-    fn merge_closest(&mut self) {
-        let closeness = |at: &usize| {
-            let (end, start) = (&self.ranges[at - 1].end_key, &self.ranges[*at].start_key);
-            (end >= start, end.bytes().zip(start.bytes()).take_while(|(a, b)| a == b).count())
-        };
-        let Some(at) = (1..self.ranges.len()).max_by_key(closeness) else { return };
-        let (right, left) = (self.ranges.remove(at), &mut self.ranges[at - 1]);
-        left.end_key = right.end_key.max(std::mem::take(&mut left.end_key));
-        left.destroyed_at_s = left.destroyed_at_s.max(right.destroyed_at_s);
+    /// Returns whether a neighbour of `new` contains it, and is about as recent.
+    fn covers(&self, new: &Range) -> bool {
+        let at = self.ranges.partition_point(|old| (&old.start_key, &old.end_key) < (&new.start_key, &new.end_key));
+        self.ranges.iter().skip(at.saturating_sub(1)).take(2).any(|old| {
+            let is_as_recent = new.destroyed_at_s.saturating_sub(old.destroyed_at_s) < REPEAT_S;
+            is_as_recent && old.start_key <= new.start_key && new.end_key <= old.end_key
+        })
     }
 
+    /// Merges `count` pairs of neighbours: those that touch, or else have the longest common prefix around their gap.
+    fn merge_closest(&mut self, count: usize) {
+        let mut gaps: Vec<usize> = (1..self.ranges.len()).collect();
+        gaps.sort_by_cached_key(|at| {
+            let (end, start) = (&self.ranges[at - 1].end_key, &self.ranges[*at].start_key);
+            (end >= start, end.bytes().zip(start.bytes()).take_while(|(a, b)| a == b).count())
+        });
+        let closed: BTreeSet<usize> = gaps.into_iter().rev().take(count).collect();
+        self.merge_where(|at, _, _| closed.contains(&at));
+    }
+
+    /// Merges each range into the one before it if `merges(index, before, range)`.
+    fn merge_where(&mut self, merges: impl Fn(usize, &Range, &Range) -> bool) {
+        for (at, right) in std::mem::take(&mut self.ranges).into_iter().enumerate() {
+            match self.ranges.last_mut().filter(|left| merges(at, left, &right)) {
+                Some(left) => {
+                    left.end_key = right.end_key.max(std::mem::take(&mut left.end_key));
+                    left.destroyed_at_s = left.destroyed_at_s.max(right.destroyed_at_s);
+                }
+                None => self.ranges.push(right),
+            }
+        }
+    }
+
+    /// Forgets old ranges. Those from a clock that was far ahead count as destroyed now.
     fn forget_old(&mut self, now_s: u64) {
-        self.ranges.retain(|range| is_recent(range, now_s));
+        self.ranges.retain_mut(|range| {
+            let is_ahead = range.destroyed_at_s > now_s + REPEAT_S;
+            if is_ahead {
+                range.destroyed_at_s = now_s;
+            }
+            self.is_saved &= !is_ahead && is_recent(range, now_s);
+            is_recent(range, now_s)
+        });
     }
 
     fn overlapping(&self, start: &[u8], end: &[u8]) -> Vec<kvrpcpb::KeyRange> {
@@ -91,13 +123,13 @@ pub(crate) async fn load(node: &Node, resources: &NodeResources) {
 async fn with_ranges<T: Send + 'static>(
     node: &Arc<Node>,
     host: &CoreHost,
-    work: impl AsyncFnOnce(&mut Ranges) -> T + Send + 'static,
+    work: impl FnOnce(&mut Ranges) -> T + Send + 'static,
 ) -> Option<T> {
     let node = node.clone();
     let on_core_0 = async move |host: Rc<CoreHost>| {
         let mut current = node.destroyed_ranges.0.lock().await;
         current.forget_old(executor::unix_time().seconds());
-        let result = work(&mut current).await;
+        let result = work(&mut current);
         if !current.is_saved {
             host.node.resources.destroyed_ranges.publish(&current.ranges);
             current.is_saved = state_file::save(&node.config.data_dir.join(FILE), &current.ranges).await;
@@ -114,17 +146,22 @@ pub(crate) async fn record_destruction(node: &Arc<Node>, host: &CoreHost, start:
     record_ranges(node, host, vec![range]).await
 }
 
-/// Records ranges with their original times, so that snapshots do not prolong them. Returns `false` if the node is
-/// stopping.
+/// Records ranges with the times of their requests. Returns `false` if the node is stopping.
 pub(crate) async fn record_ranges(node: &Arc<Node>, host: &CoreHost, mut new: Vec<Range>) -> bool {
-    new.retain(|range| is_recent(range, executor::unix_time().seconds()));
-    let add = async move |ranges: &mut Ranges| {
-        for range in new {
-            ranges.add(range);
-            executor::yield_now().await;
+    let now_s = executor::unix_time().seconds();
+    new.retain(|range| is_recent(range, now_s));
+    new.iter_mut().for_each(|range| range.destroyed_at_s = range.destroyed_at_s.min(now_s));
+    with_ranges(node, host, move |ranges| ranges.add(new)).await.is_some()
+}
+
+/// Repeats failed writes, at intervals and when the node stops.
+pub(crate) async fn keep_saved(node: Arc<Node>, host: Rc<CoreHost>) {
+    loop {
+        let is_stopping = executor::timeout(SAVE_INTERVAL, executor::shutdown_signal()).await.is_ok();
+        if with_ranges(&node, &host, |_| ()).await.is_none() || is_stopping {
+            return;
         }
-    };
-    with_ranges(node, host, add).await.is_some()
+    }
 }
 
 /// Returns the destroyed ranges that overlap `region`, or `None` if the node is stopping.
@@ -134,7 +171,7 @@ pub(crate) async fn destroyed_in(
     region: &metapb::Region,
 ) -> Option<Vec<kvrpcpb::KeyRange>> {
     let (start, end) = (region.start_key.clone(), region.end_key.clone());
-    with_ranges(node, host, async move |ranges: &mut Ranges| ranges.overlapping(&start, &end)).await
+    with_ranges(node, host, move |ranges| ranges.overlapping(&start, &end)).await
 }
 
 #[cfg(test)]
@@ -147,9 +184,9 @@ mod tests {
         let mut all = Ranges { ranges: state_file::parse(format_1).expect("ranges"), is_saved: true };
         assert_eq!(all.overlapping(b"c", b""), [kvrpcpb::KeyRange { start_key: "b".into(), end_key: "m".into() }]);
         assert_eq!(all.overlapping(b"m", b""), []);
-        all.add(Range { destroyed_at_s: 101, ..all.ranges[0].clone() });
+        all.add(vec![Range { destroyed_at_s: 101, ..all.ranges[0].clone() }]);
         assert!(all.is_saved);
-        all.add(Range { destroyed_at_s: 9000, ..all.ranges[0].clone() });
+        all.add(vec![Range { destroyed_at_s: 9000, ..all.ranges[0].clone() }]);
         all.forget_old(8999 + RETENTION_S);
         assert_eq!((all.ranges.len(), all.is_saved), (1, false));
         all.forget_old(9000 + RETENTION_S);
@@ -165,7 +202,19 @@ mod tests {
         };
         let mut all = Ranges { ranges: (0..RANGES_MAX).map(|at| range(2 * at, 2 * at + 1)).collect(), is_saved: true };
         all.ranges[5] = range(10, 12);
-        all.add(range(60_000, 60_001));
+        all.add(vec![range(60_000, 60_001)]);
         assert_eq!((all.ranges.len(), &all.ranges[5]), (RANGES_MAX, &range(10, 13)));
+        let others: Vec<Range> = (0..RANGES_MAX).map(|at| range(20_000 + 2 * at, 20_001 + 2 * at)).collect();
+        all.add(others.clone());
+        all.is_saved = true;
+        all.add(others);
+        assert_eq!((all.ranges.len(), all.is_saved), (RANGES_MAX, true), "the merged ranges cover their parts");
+    }
+
+    #[test]
+    fn a_range_from_the_future_lasts_a_week() {
+        let mut all = Ranges { ranges: vec![Range { destroyed_at_s: u64::MAX, ..Range::default() }], is_saved: true };
+        all.forget_old(100);
+        assert_eq!((all.ranges[0].destroyed_at_s, all.is_saved), (100, false));
     }
 }

@@ -115,6 +115,7 @@ async fn serve(
         spawn_background(resolved_ts::advance(coordinator.clone(), node.config.shard.advance_ts_interval)),
         spawn_background(gc::worker::run(node.clone(), coordinator.clone())),
         spawn_background(crate::compare::run(node.clone(), coordinator.clone())),
+        spawn_background(crate::node::destroyed::keep_saved(node.clone(), host.clone())),
         spawn_background(store_heartbeats(node.clone(), coordinator.clone(), ident.start_timestamp)),
         spawn_background(region_heartbeats(node.clone(), host.clone())),
     ];
