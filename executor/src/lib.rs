@@ -42,9 +42,10 @@ pub use run::{StartError, run_cores, run_one};
 pub use runtime::watchdog::STALL_THRESHOLD;
 pub use sync::mailbox::{Closed, Full, MailboxReceiver, MailboxSender, mailbox};
 pub use sync::notify::{Notified, Notify};
-pub use system::affinity::{with_low_priority, yield_cpu};
+pub use system::affinity::{thread_name, with_low_priority, yield_cpu};
 pub use system::allocations::{CountingAllocator, allocations};
 pub use system::buffered_file::{BufferedFile, CachedRead};
+pub use system::cpu_share::{share_cpu, share_cpu_in_background};
 pub use system::probe::{PreflightError, preflight};
 pub use system::process::{
     allowed_cpus, die_with_parent, memory_bytes, raise_open_files_limit, terminate, usable_cpus,

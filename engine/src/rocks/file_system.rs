@@ -95,6 +95,7 @@ extern "C" fn basalt_sst_close(sst: Box<Sst>) {
 unsafe extern "C" fn basalt_sst_read(sst: &Sst, offset: u64, buffer: *mut u8, len: usize) -> i64 {
     // SAFETY: guaranteed by the caller.
     let buffer = unsafe { scratch(buffer, len) };
+    super::throttle::step();
     // An error may start a repair, so it must occur twice.
     match sst.read(offset, buffer).or_else(|_| sst.read(offset, buffer)) {
         Ok(count) => count as i64,

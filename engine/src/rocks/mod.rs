@@ -134,7 +134,7 @@ impl RocksEngine {
                 compaction_pause: Mutex::default(),
             }),
         };
-        throttle::suspend_if_behind(&engine.stats());
+        throttle::report_backlog(&engine.stats());
         Ok(engine)
     }
 
@@ -253,7 +253,7 @@ impl RocksEngine {
             throttle::suspend();
         })?;
         self.shared.flushed_sequence.fetch_max(sequence, Ordering::AcqRel);
-        throttle::suspend_if_behind(&self.stats());
+        throttle::report_backlog(&self.stats());
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use rocksdb::{
 
 use super::lookup::Lookup;
 use super::memtable;
-use super::throttle::Throttle;
+use super::throttle;
 use crate::ttl::TOMBSTONE_V2;
 use crate::{GcContext, TtlDecision, TtlFilter, WriteCompactionFilter};
 use mvcc::Cf;
@@ -239,12 +239,7 @@ impl CompactionFilterFactory for FilterFactory {
     type Filter = Filter;
 
     fn create(&mut self, _: CompactionFilterContext) -> Filter {
-        Filter {
-            throttle: Throttle::new(),
-            ttl: self.ttl.clone(),
-            gc: self.gc.as_ref().map(|gc| gc.filter()),
-            lookup: self.lookup.clone(),
-        }
+        Filter { ttl: self.ttl.clone(), gc: self.gc.as_ref().map(|gc| gc.filter()), lookup: self.lookup.clone() }
     }
 
     fn name(&self) -> &CStr {
@@ -253,7 +248,6 @@ impl CompactionFilterFactory for FilterFactory {
 }
 
 struct Filter {
-    throttle: Throttle,
     ttl: Option<TtlFilter>,
     gc: Option<WriteCompactionFilter>,
     lookup: Lookup,
@@ -261,7 +255,7 @@ struct Filter {
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        self.throttle.step();
+        throttle::step();
         if self.gc.as_mut().is_some_and(|gc| gc.should_drop_with(key, value, |key| self.lookup.has_write_record(key))) {
             return CompactionDecision::Remove;
         }

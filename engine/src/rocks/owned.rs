@@ -316,6 +316,7 @@ impl RocksIter {
     #[inline]
     pub(crate) fn next(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.steps_total, 1);
+        executor::share_cpu_in_background();
         self.iter.next();
         self.current()
     }

@@ -13,7 +13,9 @@ use super::queues::{Claim, Queues};
 use super::read_batch::ReadBatches;
 use crate::system::affinity::CpuSet;
 use crate::system::clock::monotonic_nanos;
+use crate::system::cpu_share::IN_BACKGROUND_JOB;
 use crate::system::panic::ABORT_ON_PANIC;
+use crate::types::Class;
 
 /// The blocking pool of one process.
 pub(crate) struct Pool {
@@ -114,9 +116,11 @@ impl Pool {
     fn run_job(&self, claim: Claim) {
         let job = self.queues.take_one(claim);
         self.wake_if_more_work(claim.core);
+        IN_BACKGROUND_JOB.set(claim.lane == Lane::Class(Class::Background));
         if let Some(waker) = job.and_then(|job| job()) {
             waker.wake();
         }
+        IN_BACKGROUND_JOB.set(false);
         self.queues.release(claim.lane);
     }
 

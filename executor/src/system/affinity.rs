@@ -87,6 +87,14 @@ pub fn yield_cpu() {
     std::thread::yield_now();
 }
 
+/// Returns the kernel's name for the calling thread, which Rust need not have started.
+pub fn thread_name() -> String {
+    let mut name = [0_u8; 16];
+    // SAFETY: the kernel writes at most 16 bytes.
+    unsafe { libc::prctl(libc::PR_GET_NAME, name.as_mut_ptr()) };
+    String::from_utf8_lossy(&name).trim_end_matches('\0').to_owned()
+}
+
 /// Requests a short time slice for the calling thread, so that on waking it can preempt a busy core. Its CPU share does
 /// not change. Needs Linux 6.12 (`sched_setattr(2)`); older kernels ignore the request.
 pub(crate) fn request_short_time_slice() -> io::Result<()> {

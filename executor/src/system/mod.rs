@@ -5,6 +5,7 @@ pub(crate) mod allocations;
 pub(crate) mod buffered_file;
 pub(crate) mod cgroup;
 pub(crate) mod clock;
+pub(crate) mod cpu_share;
 pub(crate) mod direct_file;
 pub(crate) mod filesystem;
 pub(crate) mod panic;

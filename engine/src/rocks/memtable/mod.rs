@@ -105,6 +105,7 @@ unsafe extern "C" fn basalt_memtable_find(index: &Index, key: *const u8, len: us
     // SAFETY: guaranteed by the caller.
     let key = (!key.is_null()).then(|| parse_key(unsafe { std::slice::from_raw_parts(key, len) }));
     let gap = if is_after { key.map_or(Gap::End, Gap::After) } else { key.map_or(Gap::Start, Gap::Before) };
+    super::throttle::step();
     let tree = index.tree.read().unwrap_or_else(PoisonError::into_inner);
     let found = tree.find(gap);
     (run.len, run.position) = (found.entries.len(), found.position);
