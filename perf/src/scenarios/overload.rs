@@ -20,7 +20,7 @@ use crate::workload::raw::{self, RawOperation, RawWorker, raw_workload_name};
 pub(crate) const DEFAULT_TARGET: Duration = Duration::from_millis(50);
 /// Operations in flight at which the peak is measured. With fewer, group commit is not at its best.
 const PEAK_IN_FLIGHT: usize = 1024;
-/// The start of an overload, which is measured separately. A server queues requests for a second before it sheds any,
+/// The start of an overload, which is measured separately. A server queues requests for a while before it sheds any,
 /// and then has to drain that queue.
 const ONSET: Duration = Duration::from_secs(3);
 const WORKERS_MIN: usize = 256;

@@ -10,6 +10,8 @@
 //!    └◀──────────────────────────────────── after nine seconds ─────────────────────────────────────┘
 //! ```
 //!
+//! A queue that is still growing when its wait passes the target starts the shedding at once (`surge`).
+//!
 //! The queue must also be long, because a rejected client backs off for seconds. A few hundred clients that each wait
 //! for their response limit the queue themselves, and are better off waiting.
 
@@ -19,6 +21,7 @@ use base::Instant;
 use proto::kvrpcpb::CommandPri;
 
 use super::lane::Lane;
+use super::surge::Surge;
 
 /// The period over which waits and rates are averaged.
 const WINDOW: Duration = Duration::from_millis(100);
@@ -55,6 +58,7 @@ pub(super) struct Controller {
 struct LaneState {
     phase: Phase,
     window: Window,
+    surge: Surge,
     in_flight: u64,
     /// A moving average of the requests that finish per second, among those that did not finish at once.
     finished_per_second: u64,
@@ -125,10 +129,19 @@ impl Controller {
     }
 
     /// Records a request that was `queued` for so long, and returns its wait. Every request must be recorded.
-    pub(super) fn observe(&mut self, lane: Option<Lane>, queued: Duration) -> u64 {
+    pub(super) fn observe(&mut self, lane: Option<Lane>, queued: Duration, now: Instant) -> u64 {
         self.queued = self.queued.saturating_add(nanos(queued));
         let Some(state) = lane.map(|lane| &mut self.lanes[lane as usize]) else { return nanos(queued) };
-        let wait = nanos(queued).saturating_add(state.backlog());
+        let backlog = state.backlog();
+        let wait = nanos(queued).saturating_add(backlog);
+        // With distant replicas, any rise of the load inflates the backlog for a round trip.
+        if let Some(growing) = state.surge.observe(now, nanos(queued), if state.remote == 0 { backlog } else { 0 })
+            && (1..growing.wait).contains(&self.target)
+            && growing.queue_len + state.backlog_len() >= QUEUE_MIN
+            && matches!(state.phase, Phase::Open | Phase::Standing { .. })
+        {
+            state.phase = Phase::Shedding { since: now, admitted: 0, rejected: 0 };
+        }
         state.window.offered += 1;
         state.window.waited = state.window.waited.saturating_add(wait);
         wait
@@ -157,6 +170,7 @@ impl Controller {
     pub(super) fn finish(&mut self, lane: Lane, requests: u64) {
         let state = &mut self.lanes[lane as usize];
         state.in_flight -= requests;
+        state.surge.finish();
         state.window.finished += requests;
     }
 

@@ -5,6 +5,7 @@
 
 mod controller;
 mod lane;
+mod surge;
 #[cfg(test)]
 mod tests;
 
@@ -95,7 +96,7 @@ impl Admission {
     pub(crate) fn reject(&self, tag: u32, body: &[u8], header: &Header, since: Instant, now: Instant) -> Option<Bytes> {
         self.advance(now);
         let (mut controller, lane) = (self.controller.borrow_mut(), Lane::of(tag));
-        let wait = controller.observe(lane, now.since(since));
+        let wait = controller.observe(lane, now.since(since), now);
         let lane = lane?;
         // Like TiKV's, this estimate is an average. One late read is better served than sent to a follower.
         let threshold = u64::from(header.busy_threshold_ms) * 1_000_000;

@@ -69,6 +69,7 @@ struct Model {
     latencies: Vec<u64>,
     /// By priority.
     rejected: [u64; 3],
+    first_rejection: u64,
     last_rejection: u64,
 }
 
@@ -85,6 +86,7 @@ impl Model {
             replicating: VecDeque::new(),
             latencies: Vec::new(),
             rejected: [0; 3],
+            first_rejection: u64::MAX,
             last_rejection: 0,
         };
         while model.now < END {
@@ -125,10 +127,11 @@ impl Model {
             self.controller.close_window(now, Duration::from_nanos(load.target), |_| true);
         }
         let priority = *self.prng.pick(load.priorities).expect("a priority");
-        let wait = self.controller.observe(Some(load.lane), now.since(Instant(sent)));
+        let wait = self.controller.observe(Some(load.lane), now.since(Instant(sent)), now);
         if self.controller.sheds(load.lane, wait, priority, || false) {
             self.now += load.reject;
             self.rejected[priority as usize] += 1;
+            self.first_rejection = self.first_rejection.min(self.now);
             self.last_rejection = self.now;
             self.queue.extend((load.clients > 0).then(|| Reverse(self.now + self.prng.range(BACKOFF / 2, BACKOFF))));
         } else if load.lane == Lane::Write {
@@ -176,18 +179,29 @@ fn overload_keeps_the_target_and_the_goodput() {
     }
 }
 
+/// At twice the capacity, the wait passes the target after 100 ms. The next whole sample shows that.
 #[test]
-fn only_a_standing_queue_causes_rejections() {
+fn shedding_starts_when_the_wait_passes_the_target() {
+    for lane in Lane::ALL {
+        let load = Load { lane, serve: 20 * MICRO, reject: MICRO, percent: (50, 200), calm_from: SECOND, ..IDLE };
+        let first = Model::run(load).first_rejection;
+        assert!((SECOND..SECOND + 140 * MILLI).contains(&first), "{first}: {load:?}");
+    }
+}
+
+#[test]
+fn only_a_standing_or_growing_queue_causes_rejections() {
     for load in [
         Load { percent: (95, 95), ..IDLE },
         Load { percent: (70, 70), pause: 300 * MILLI, ..IDLE },
         Load { percent: (70, 70), pause: 2 * SECOND, ..IDLE },
-        Load { percent: (300, 50), calm_from: 300 * MILLI, ..IDLE },
+        Load { percent: (300, 50), calm_from: 30 * MILLI, ..IDLE },
         Load { clients: 64, serve: 200 * MILLI, lane: Lane::Scan, ..IDLE },
         Load { clients: 512, serve: MILLI, ..IDLE },
         Load { clients: 512, pause: 5 * SECOND, ..IDLE },
         Load { clients: 512, serve: MILLI, lane: Lane::Write, ..IDLE },
         Load { percent: (80, 80), lane: Lane::Write, round_trip: 150 * MILLI, ..IDLE },
+        Load { percent: (20, 90), calm_from: SECOND, lane: Lane::Write, round_trip: 150 * MILLI, ..IDLE },
         Load { target: 0, ..OVERLOAD },
     ] {
         assert_eq!(Model::run(load).rejected, [0; 3], "{load:?}");
