@@ -10,6 +10,7 @@ mod error;
 mod etcd;
 mod heartbeat;
 mod members;
+mod resource_groups;
 mod rpc;
 mod tools;
 mod tso;

@@ -71,6 +71,7 @@ pub use state::read_cache::RegionRead;
 pub use state::row_cache::{KeyKind, Row};
 pub use state::shard::{Environment, Shard};
 pub use state::write::PendingWrite;
+pub use types::background_limit::BackgroundLimit;
 pub use types::compare_config::CompareConfig;
 pub use types::config::{
     ApiMode, BackupConfig, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig, SnapshotConfig,

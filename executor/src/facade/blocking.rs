@@ -25,3 +25,44 @@ pub async fn blocking_read<T: Send + 'static>(work: impl FnOnce() -> T + Send + 
     }
     context::current().pool.run(Lane::Reads, work).await
 }
+
+/// [`blocking`] in the scan class. Of a core's waiting scans, the one that is `due` first starts first, whether or not
+/// that time has come. If the future is dropped, work that has not started may never run.
+pub async fn blocking_scan<T: Send + 'static>(due: base::Instant, work: impl FnOnce() -> T + Send + 'static) -> T {
+    if context::backend() == IoKind::Sim {
+        return sim::blocking(Class::Scan, work).await;
+    }
+    context::current().pool.run_ranked(due.0, work).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn scans_start_in_the_order_of_their_due_times_unless_cancelled() {
+        let (report, started) = channel();
+        crate::run_one(crate::IoChoice::Epoll, async move || {
+            // This job occupies the only worker that scans may use.
+            let (release, released) = channel::<()>();
+            let mut first = Box::pin(blocking_scan(base::Instant(0), move || released.recv()));
+            assert!(first.as_mut().now_or_never().is_none());
+            let mut scans = Vec::new();
+            for (due, name) in [(9, "late"), (5, "early"), (5, "equal"), (1, "cancelled")] {
+                let report = report.clone();
+                let mut scan = Box::pin(blocking_scan(base::Instant(due), move || report.send(name)));
+                assert!(scan.as_mut().now_or_never().is_none());
+                scans.push(scan);
+            }
+            drop((scans.pop(), release));
+            for scan in scans {
+                scan.await.expect("the test listens");
+            }
+        });
+        assert_eq!(started.try_iter().collect::<Vec<_>>(), ["early", "equal", "late"]);
+    }
+}

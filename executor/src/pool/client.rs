@@ -13,9 +13,9 @@ use super::queues::Job;
 use super::workers::Pool;
 use crate::sync::oneshot::oneshot;
 use crate::sync::remote_wake::RemoteWaker;
-use crate::types::CoreMetrics;
 use crate::types::future::reschedule;
 use crate::types::metrics::{add, decrement};
+use crate::types::{Class, CoreMetrics};
 
 pub(crate) struct PoolClient {
     pool: Arc<Pool>,
@@ -35,13 +35,35 @@ impl PoolClient {
         let (sender, receiver) = oneshot();
         // Under `run_cores` a panic aborts the process before it unwinds. Under `run_one` it propagates to the caller.
         self.enqueue(lane, Box::new(move || sender.store(catch_unwind(AssertUnwindSafe(work))))).await;
-        let class = lane.class().index();
-        add(&self.metrics.blocking_total[class], 1);
-        add(&self.metrics.blocking_queued[class], 1);
-        // If the caller is cancelled, the job still runs, but the gauge no longer counts it.
-        let _queued = scopeguard::guard((), |()| decrement(&self.metrics.blocking_queued[class]));
+        let _queued = self.count_job(lane.class());
         self.schedule(lane).await;
         receiver.await.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    /// Like [`PoolClient::run`], for a scan that starts before this core's scans of a higher `rank`.
+    pub(crate) async fn run_ranked<T: Send + 'static>(
+        &self,
+        rank: u64,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let (lane, (sender, receiver)) = (Lane::Class(Class::Scan), oneshot());
+        let _queued = self.count_job(Class::Scan);
+        let rank = (rank, self.metrics.blocking_total[Class::Scan.index()].get());
+        let queue = self.pool.queues.queue(lane, self.core);
+        queue.ranked().insert(rank, Box::new(move || sender.store(catch_unwind(AssertUnwindSafe(work)))));
+        let _withdraw = scopeguard::guard((), |()| {
+            // The job is dropped after the lock is released.
+            let _job = queue.ranked().remove(&rank);
+        });
+        self.pool.schedule(lane, self.core);
+        receiver.await.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    /// Counts a job as unfinished until the result is dropped, even if a cancelled caller leaves it running.
+    fn count_job(&self, class: Class) -> impl Sized {
+        add(&self.metrics.blocking_total[class.index()], 1);
+        add(&self.metrics.blocking_queued[class.index()], 1);
+        scopeguard::guard((), move |()| decrement(&self.metrics.blocking_queued[class.index()]))
     }
 
     /// Adds `job` to this core's queue for `lane`, and waits while the queue is full.

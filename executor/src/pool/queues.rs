@@ -3,12 +3,15 @@
 //! A *lane* is a kind of blocking work, with one queue per core. The *long* lanes are those of scans and background
 //! work. Their jobs may run for a long time, so the number of workers in them is limited.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering, fence};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use crossbeam_queue::ArrayQueue;
 
 use super::lane::{Lane, StrideScheduler};
+use crate::types::Class;
 
 /// The number of jobs that one core may queue in one lane. Further callers wait.
 const QUEUE_MAX: usize = 1024;
@@ -22,6 +25,17 @@ pub(super) struct Queue {
     pub(super) receiver: flume::Receiver<Job>,
     /// Whether the core is on its lane's ready list, or a worker has just popped it.
     is_ready: AtomicBool,
+    /// Scans that run after the jobs of the channel. Each has a waiting caller, which bounds their number.
+    ranked: Mutex<BTreeMap<Rank, Job>>,
+}
+
+/// A job's rank, and a sequence number that orders equal ranks.
+pub(super) type Rank = (u64, u64);
+
+impl Queue {
+    pub(super) fn ranked(&self) -> MutexGuard<'_, BTreeMap<Rank, Job>> {
+        self.ranked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 struct LaneQueues {
@@ -53,7 +67,7 @@ impl Queues {
     pub(super) fn new(cores: usize, workers: usize) -> Queues {
         let queue = |_| {
             let (sender, receiver) = flume::bounded(QUEUE_MAX);
-            Queue { sender, receiver, is_ready: AtomicBool::new(false) }
+            Queue { sender, receiver, is_ready: AtomicBool::new(false), ranked: Mutex::default() }
         };
         let lane = |_| LaneQueues {
             cores: (0..cores).map(queue).collect(),
@@ -75,7 +89,7 @@ impl Queues {
     /// Adds a non-empty queue to its lane's ready list, unless it is already on it. Returns whether the queue has jobs.
     pub(super) fn mark_ready(&self, lane: Lane, core: usize) -> bool {
         let queue = self.queue(lane, core);
-        let has_jobs = !queue.receiver.is_empty();
+        let has_jobs = !queue.receiver.is_empty() || (lane == Lane::Class(Class::Scan) && !queue.ranked().is_empty());
         if has_jobs && !queue.is_ready.swap(true, Ordering::SeqCst) {
             self.lanes[lane.index()].ready.push(core).expect("each core is on the ready list at most once");
         }
@@ -142,7 +156,8 @@ impl Queues {
 
     /// Takes one job from a claimed queue, and marks the queue ready again if it has more.
     pub(super) fn take_one(&self, Claim { lane, core }: Claim) -> Option<Job> {
-        let job = self.queue(lane, core).receiver.try_recv().ok();
+        let queue = self.queue(lane, core);
+        let job = queue.receiver.try_recv().ok().or_else(|| Some(queue.ranked().pop_first()?.1));
         self.mark_ready(lane, core);
         job
     }
@@ -151,7 +166,6 @@ impl Queues {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Class;
 
     const WORKERS: usize = 4;
 

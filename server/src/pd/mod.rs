@@ -3,4 +3,5 @@
 pub(crate) mod heartbeat;
 pub(crate) mod keyspace_bounds;
 pub(crate) mod resolved_ts;
+pub(crate) mod resource_groups;
 pub(crate) mod watermarks;

@@ -107,6 +107,7 @@ async fn serve(
         spawn_background(balance::run_migrations(coordinator.clone())),
         spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
         spawn_background(addresses::refresh(coordinator.clone(), node.config.store_heartbeat)),
+        spawn_background(crate::pd::resource_groups::follow(coordinator.clone(), node.config.store_heartbeat)),
         spawn_background(unsafe_recovery::run(coordinator.clone())),
         spawn_background(watermarks::follow(coordinator.clone(), data_dir.clone(), store.clone(), start)),
         spawn_background(report_splits(coordinator.clone())),

@@ -42,8 +42,9 @@ async fn copy_pieces(call: &Call<'_>, part: &Part) -> Result<(), BackupError> {
     let Some((plan, read, mut range)) = regions::snapshot(call.service, &call.job, part).await? else { return Ok(()) };
     let mut scanner = Scanner::open(&call.job, plan, &read, &range, call.workers.config.piece_bytes).await?;
     let mut upload = PieceUpload::new(call, &read.region, range.clone());
+    let limit = call.service.background_limit(&call.job.context);
     let mut batch;
-    (scanner, batch) = scanner.next().await?;
+    (scanner, batch) = scanner.next(limit.clone()).await?;
     loop {
         if let Some(PieceEnd::Range) = batch.end {
             // Release the engine's files before the last upload.
@@ -52,7 +53,7 @@ async fn copy_pieces(call: &Call<'_>, part: &Part) -> Result<(), BackupError> {
             return send(call, upload.into_response(None)).await;
         }
         // The next job runs while the output of the last one is uploaded.
-        let (next, ()) = futures_util::try_join!(scanner.next(), upload.write(batch.chunks))?;
+        let (next, ()) = futures_util::try_join!(scanner.next(limit.clone()), upload.write(batch.chunks))?;
         if let Some(PieceEnd::Before(cut)) = batch.end {
             send(call, upload.into_response(Some(cut.clone()))).await?;
             range.start_key = cut;

@@ -1,5 +1,7 @@
 //! Reads one range of a snapshot into pieces, in short jobs on the blocking pool.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use engine::{RegionCursor, RegionView, Tier};
 use executor::Class;
@@ -12,6 +14,7 @@ use shard::{RangePlan, RegionError, RegionRead};
 use super::error::BackupError;
 use super::job::Job;
 use super::piece::{Chunk, Piece};
+use crate::request::priority::charged;
 use crate::request::region_view;
 
 /// Entries per slice, which takes about 100 µs. After each slice, a job yields its CPU to a core that waits for it.
@@ -74,8 +77,14 @@ impl Scanner {
     }
 
     /// Runs the next job. The scan is complete after [`PieceEnd::Range`].
-    pub(super) async fn next(mut self: Box<Self>) -> Result<(Box<Scanner>, Batch), BackupError> {
-        executor::blocking(Class::Background, move || self.run_job().map(|batch| (self, batch))).await
+    pub(super) async fn next(
+        mut self: Box<Self>,
+        limit: Option<Arc<shard::BackgroundLimit>>,
+    ) -> Result<(Box<Scanner>, Batch), BackupError> {
+        if let Some(limit) = &limit {
+            executor::sleep_until(limit.next_start()).await;
+        }
+        executor::blocking(Class::Background, charged(limit, move || self.run_job().map(|batch| (self, batch)))).await.0
     }
 
     fn run_job(&mut self) -> Result<Batch, BackupError> {

@@ -34,8 +34,7 @@ pub(crate) fn with_cpu_time<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     (work(), executor::thread_cpu_time().saturating_sub(before))
 }
 
-/// The CPU time after which a pool job returns to its core, which checks the deadline and queues the next job behind
-/// those of other requests.
+/// The CPU time after which a pool job returns to its core, which checks the deadline and queues the next job.
 const JOB_CPU_TIME: Duration = Duration::from_millis(8);
 
 /// The CPU time of a pool job that works in slices.
@@ -71,7 +70,11 @@ impl Request {
     ) -> T {
         // The job keeps its memory even if the request is cancelled.
         let permit = self.oversize.clone();
-        let ((output, cpu), _) = executor::blocking(class, move || (with_cpu_time(work), permit)).await;
+        let work = move || (work(), permit);
+        let ((output, _), cpu) = match class {
+            Class::Scan => Box::pin(self.scan_job(work)).await,
+            _ => executor::blocking(class, move || with_cpu_time(work)).await,
+        };
         self.tracker.offloaded += cpu;
         output
     }

@@ -7,6 +7,7 @@ pub(crate) mod cost;
 pub(crate) mod latch_wait;
 mod oversize;
 pub(crate) mod point_read;
+pub(crate) mod priority;
 pub(crate) mod sampling;
 pub(crate) mod scan;
 pub(crate) mod slow;
@@ -21,12 +22,13 @@ use base::{Instant, RegionId};
 use bytes::Bytes;
 use executor::Class;
 use mvcc::txn::TimeStamp;
-use proto::kvrpcpb::Context;
+use proto::kvrpcpb::{CommandPri, Context};
 use proto::rpc::LocalFuture;
 
 use crate::TikvService;
 use crate::state::metrics::count;
 use crate::types::errors::region_error;
+use crate::types::header::effective_priority;
 use crate::types::memory_quota::{RESPONSE_BYTES_MAX, Reservation};
 use crate::types::response::{CommandError, ErrorResponse, Outcome, response_too_large};
 use crate::types::tracker::Tracker;
@@ -53,6 +55,10 @@ pub(crate) struct Request {
     pub(crate) deadline: Option<Instant>,
     /// The earlier of `deadline` and the command's own, once the request has looked up its region.
     effective_deadline: Cell<Option<Instant>>,
+    /// Known once the request has looked up its region.
+    priority: Cell<CommandPri>,
+    /// Set for the scans of TiDB's background tasks.
+    pub(crate) background: Option<Arc<shard::BackgroundLimit>>,
     pub(crate) tracker: Tracker,
     /// The quota reserved for the response while it is built.
     pub(crate) reservation: Reservation,
@@ -71,6 +77,8 @@ impl Request {
             service,
             deadline,
             effective_deadline: Cell::new(deadline),
+            priority: Cell::default(),
+            background: None,
             tracker,
             reservation,
             oversize,
@@ -207,6 +215,8 @@ impl Request {
     pub(crate) fn shard(&self, context: &Context) -> Result<Rc<Shard>, RegionError> {
         self.effective_deadline.set(self.deadline_of(context));
         self.check_deadline()?;
+        let group_priority = context.resource_control_context.as_ref().map_or(0, |control| control.override_priority);
+        self.priority.set(effective_priority(context.priority(), group_priority));
         // Check the store first: `RegionNotFound` would mislead a client that addresses another store.
         check_store(self.service.host.node.store, context)?;
         self.region.set(Some(RegionId(context.region_id)));

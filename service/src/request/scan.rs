@@ -76,7 +76,7 @@ impl Request {
         let view = view.with_tier(Tier::Disk);
         let mut slices = SHORT_SCAN_SLICES;
         loop {
-            self.check_deadline()?;
+            self.wait_for_turn().await?;
             if W::USES_QUOTA {
                 self.wait_for_quota().await?;
                 // Reserve before reading: many scans may be queued for the pool.

@@ -28,6 +28,7 @@ base::metrics! {
     /// Counters of one core's service.
     pub(crate) struct ServiceMetrics("basalt_service_", ["core"]) {
         Counter region_errors as region_errors_total "Requests that failed with a region error.";
+        Counter background as background_total "Scans, coprocessor requests and backup ranges of TiDB's background tasks.";
         Counter undetermined as undetermined_total "Writes with an undetermined result.";
         Counter hops as hops_total "Requests that were sent to another core.";
         Counter retries as retries_total "Retries because a region was migrating or merging, or a mailbox was full.";

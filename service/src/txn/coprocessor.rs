@@ -32,6 +32,7 @@ impl Request {
         if message.ranges.iter().any(|range| !range.end.is_empty() && range.start > range.end) {
             return Err(CommandError::Request("a key range of the coprocessor request ends before its start".into()));
         }
+        self.background = self.service.background_limit(context);
         self.check_txn_range(context, start, end)?;
         let options = self.read_options(context, message.start_ts);
         let ranges = || {
@@ -99,7 +100,7 @@ impl Request {
         let mut task = Box::new(task.map_err(|error| CommandError::Request(error.to_string()))?);
         self.service.metrics.count_signatures(task.signatures());
         let view = region_view(read, Tier::Cache).fill_cache(read.fills_cache);
-        let is_done = is_small && self.step_on_core(&mut task, &view).await?;
+        let is_done = is_small && self.background.is_none() && self.step_on_core(&mut task, &view).await?;
         let mut later = Vec::new();
         if !is_done {
             let slice = if message.tp == coprocessor::DAG { QUERY_SLICE } else { MAINTENANCE_SLICE };

@@ -12,7 +12,7 @@ use mvcc::raw::Step;
 use mvcc::txn::TxnError;
 
 use crate::request::Request;
-use crate::request::cost::{JobTimer, with_cpu_time};
+use crate::request::cost::JobTimer;
 use crate::types::response::Outcome;
 
 /// Entries per slice of a query. The thread yields its CPU after each slice.
@@ -91,16 +91,16 @@ impl Request {
         let (mut running, mut done, mut reserved) = (FuturesUnordered::new(), Vec::new(), 0);
         loop {
             for mut part in waiting.drain(..) {
-                self.check_deadline()?;
+                self.wait_for_turn().await?;
                 self.wait_for_quota().await?;
                 // Reserve before reading: many tasks may be queued for the pool.
                 let share = part.task.bytes() + BYTES_PER_POOL_JOB;
                 reserved += share;
                 self.reserve_result(reserved)?;
                 let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
-                let (may_split, view) = (scans + 1 < SCANS_PER_CORE, view.clone());
+                let (may_split, view) = (scans + 1 < SCANS_PER_CORE && self.background.is_none(), view.clone());
                 let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));
-                running.push(executor::blocking(Class::Scan, move || with_cpu_time(job)));
+                running.push(self.scan_job(job));
             }
             let Some((finished, cpu)) = running.next().await else { break };
             self.tracker.offloaded += cpu;

@@ -146,6 +146,7 @@ impl Request {
             true => (message.end_key, message.start_key),
             false => (message.start_key, message.end_key),
         };
+        self.background = self.service.background_limit(&context);
         self.check_txn_range(&context, &start, &end)?;
         let options = self.read_options(&context, message.version);
         let range = || vec![kv::KeyRange { start_key: start.clone(), end_key: end.clone() }];

@@ -12,7 +12,20 @@ const REGION_ID: u32 = 1;
 const PRIORITY: u32 = 6;
 const REPLICA_READ: u32 = 12;
 const BUSY_THRESHOLD_MS: u32 = 27;
+const RESOURCE_CONTROL: u32 = 28;
 const CLUSTER_ID: u32 = 35;
+/// The field of `kvrpcpb.ResourceControlContext` in which client-go sends the priority of the resource group.
+const OVERRIDE_PRIORITY: u32 = 3;
+
+/// Returns the priority of a request whose resource group has the priority `group`. TiDB's LOW, MEDIUM and HIGH are 1,
+/// 8 and 16. The request's `own` priority counts in a medium group, and without a group.
+pub(crate) fn effective_priority(own: CommandPri, group: u64) -> CommandPri {
+    match group {
+        1..=5 => CommandPri::Low,
+        0 | 6..=10 => own,
+        11.. => CommandPri::High,
+    }
+}
 
 /// A part of a `kvrpcpb.Context`. Absent fields are zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,7 +40,7 @@ pub(crate) struct Header {
 impl Header {
     /// Reads the header of an encoded request. The result agrees with a full decoder whenever that succeeds.
     pub(crate) fn parse(request: &[u8]) -> Result<Header, ShallowError> {
-        let mut header = Header::default();
+        let (mut header, mut group_priority) = (Header::default(), 0);
         for field in Fields::new(request) {
             let (CONTEXT, context) = field? else { continue };
             for field in Fields::new(context.message(CONTEXT)?) {
@@ -37,11 +50,18 @@ impl Header {
                     (BUSY_THRESHOLD_MS, Value::Varint(millis)) => header.busy_threshold_ms = millis as u32,
                     (PRIORITY, Value::Varint(value)) => header.priority = (value as i32).try_into().unwrap_or_default(),
                     (REPLICA_READ, Value::Varint(flag)) => header.is_replica_read = flag != 0,
+                    (RESOURCE_CONTROL, Value::Bytes(control)) => {
+                        for field in Fields::new(control).map_while(Result::ok) {
+                            if let (OVERRIDE_PRIORITY, Value::Varint(priority)) = field {
+                                group_priority = priority;
+                            }
+                        }
+                    }
                     _ => {}
                 }
             }
         }
-        Ok(header)
+        Ok(Header { priority: effective_priority(header.priority, group_priority), ..header })
     }
 }
 
@@ -51,6 +71,18 @@ mod tests {
     use proto::rpc::encode;
 
     use super::*;
+
+    #[test]
+    fn the_priority_of_a_resource_group_comes_first() {
+        let parsed = |(priority, override_priority): (CommandPri, u64)| {
+            let control = proto::kvrpcpb::ResourceControlContext { override_priority, ..Default::default() };
+            let context =
+                Context { priority: priority.into(), resource_control_context: Some(control), ..Context::default() };
+            Header::parse(&encode(&RawGetRequest { context: Some(context), ..Default::default() })).map(|h| h.priority)
+        };
+        let (low, high) = (CommandPri::Low, CommandPri::High);
+        assert_eq!([(high, 1), (low, 8), (high, 8), (low, 16)].map(parsed), [low, low, high, high].map(Ok));
+    }
 
     #[test]
     fn fields_match_the_encoder_and_repeated_contexts_merge() {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use base::TokenBucket;
 
 use crate::staging::{Downloads, ImportSwitches, Staging};
+use crate::types::background_limit::BackgroundLimit;
 use crate::types::destroyed_ranges::DestroyedRanges;
 use crate::types::disk_usage::DiskGauge;
 use crate::types::liveness::Liveness;
@@ -29,6 +30,8 @@ pub struct NodeResources {
     pub snapshot_io: TokenBucket,
     /// The rate limit for GC reads and deletions.
     pub gc_io: TokenBucket,
+    /// The CPU limit for TiDB's background tasks.
+    pub background: Arc<BackgroundLimit>,
     /// Bytes used by in-memory pessimistic locks.
     pub lock_bytes: Arc<AtomicUsize>,
     /// Whether a core holds a response that is too large for its quota.
@@ -60,6 +63,7 @@ impl NodeResources {
             slow_request_nanos: AtomicU64::new(u64::MAX),
             snapshot_io,
             gc_io,
+            background: Arc::default(),
             lock_bytes,
             has_oversize_response: AtomicBool::new(false),
             staging,

@@ -25,8 +25,9 @@ def _load(names: "list[str]") -> list:
             sys.path.remove(folder)
 
 
-kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, _sst_stubs, _tikv_stubs, _pd_stubs, _health_stubs = _load(
+groups, kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, *_stubs = _load(
     [
+        "resource_manager_pb2",
         "kvrpcpb_pb2",
         "tikvpb_pb2",
         "errorpb_pb2",
@@ -41,6 +42,7 @@ kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, _sst_stubs, _tikv_stubs,
         "health_pb2_grpc",
     ]
 )
+_sst_stubs, _tikv_stubs, _pd_stubs, _health_stubs = _stubs
 ImportStub = _sst_stubs.ImportSSTStub
 TikvStub = _tikv_stubs.TikvStub
 PdStub = _pd_stubs.PDStub

@@ -1,0 +1,25 @@
+//! Follows the background settings of the default resource group, the only one for which TiDB accepts them.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use crate::coordinator::Coordinator;
+use crate::error::{NodeError, pd_error};
+
+/// Fetches the settings once per `period`. The last ones stay in force while PD is unavailable.
+pub(crate) async fn follow(coordinator: Rc<Coordinator>, period: Duration) {
+    loop {
+        if let Err(error) = fetch(&coordinator).await {
+            tracing::debug!(%error, "failed to fetch the default resource group");
+        }
+        executor::sleep(period).await;
+    }
+}
+
+async fn fetch(coordinator: &Coordinator) -> Result<(), NodeError> {
+    let group = coordinator.pd()?.resource_group("default").await.map_err(pd_error)?;
+    let (settings, node) = (group.background_settings.unwrap_or_default(), &coordinator.host()?.node);
+    let percent = settings.utilization_limit.min(100) * node.mailboxes.len() as u64;
+    node.resources.background.set(settings.job_types, percent);
+    Ok(())
+}

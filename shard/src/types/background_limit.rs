@@ -1,0 +1,72 @@
+//! The CPU limit of the requests that TiDB's resource control marks as background tasks.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use base::Instant;
+
+/// The limit that all cores of a node share.
+#[derive(Default)]
+pub struct BackgroundLimit(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    task_types: Vec<String>,
+    /// In percent of one CPU; 0 means unlimited.
+    percent: u64,
+    /// When the limit has caught up with the CPU time used so far.
+    paid_at: Instant,
+}
+
+impl BackgroundLimit {
+    /// Limits the tasks of these types to `percent` of one CPU together; 0 means unlimited.
+    pub fn set(&self, task_types: Vec<String>, percent: u64) {
+        let mut state = self.state();
+        if (&state.task_types, state.percent) != (&task_types, percent) {
+            tracing::info!(?task_types, percent, "the limit of background tasks has changed");
+            *state = State { task_types, percent, paid_at: Instant::default() };
+        }
+    }
+
+    /// Returns whether a request is a background task. Its source ends in its type, as in `internal_ddl`.
+    pub fn applies_to(&self, request_source: &str) -> bool {
+        request_source.rsplit_once('_').is_some_and(|(_, own)| self.state().task_types.iter().any(|name| name == own))
+    }
+
+    /// Records a job that has `started` then, and has used `cpu`.
+    pub fn charge(&self, started: Instant, cpu: Duration) {
+        let mut state = self.state();
+        if let Some(time) = (cpu * 100).checked_div(u32::try_from(state.percent).unwrap_or(u32::MAX)) {
+            state.paid_at = state.paid_at.max(started) + time;
+        }
+    }
+
+    /// Returns the earliest start of the next job.
+    pub fn next_start(&self) -> Instant {
+        self.state().paid_at
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_listed_tasks_share_the_limit_until_it_is_lifted() {
+        let limit = BackgroundLimit::default();
+        limit.set(vec!["ddl".into()], 20);
+        let sources = ["leader_internal_ddl", "internal_ddl_stats", "ddl", ""];
+        assert_eq!(sources.map(|source| limit.applies_to(source)), [true, false, false, false]);
+        limit.charge(Instant(1000), Duration::from_nanos(8));
+        limit.charge(Instant(1001), Duration::from_nanos(2));
+        limit.set(vec!["ddl".into()], 20);
+        assert_eq!(limit.next_start(), Instant(1050));
+        limit.set(vec!["ddl".into()], 0);
+        limit.charge(Instant(1000), Duration::from_secs(1));
+        assert_eq!(limit.next_start(), Instant(0));
+    }
+}

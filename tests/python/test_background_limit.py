@@ -1,0 +1,42 @@
+"""The CPU limit of TiDB's background tasks."""
+
+import time
+
+import grpc
+from client.answers import committed
+from client.calls import scan
+from client.patience import wait_for
+from client.protos import groups
+
+CONFIG = '[raftstore]\npd-store-heartbeat-tick-interval = "200ms"\n'
+
+
+def set_background(cluster, **settings):
+    group = groups.ResourceGroup(name="default", mode=groups.RUMode, background_settings=settings)
+    group.r_u_settings.r_u.settings.fill_rate = 1 << 30
+    with grpc.insecure_channel(cluster.pd_address) as channel:
+        modify = channel.unary_unary("/resource_manager.ResourceManager/ModifyResourceGroup")
+        modify(groups.PutResourceGroupRequest(group=group).SerializeToString(), timeout=30)
+
+
+def test_background_scans_keep_to_their_limit(start):
+    with start("background", cores=1, config=CONFIG) as cluster:
+        client = cluster.client(b"k")
+        committed(client, 10, 15, {b"k%06d" % number: b"v" for number in range(20_000)})
+        ddl, stats = (client.using(request_source=f"internal_{task}") for task in ["ddl", "stats"])
+
+        def is_background(sender):
+            before = client.store.metric("basalt_service_background_total")
+            sender.ask(scan(b"k", b"l", 20, limit=1))
+            return client.store.metric("basalt_service_background_total") > before
+
+        set_background(cluster, job_types=["ddl"], utilization_limit=1)
+        wait_for("the setting", lambda: is_background(ddl))
+        assert not is_background(stats)
+        started = time.monotonic()
+        for _ in range(4):
+            assert len(ddl.ask(scan(b"k", b"l", 20, limit=20_000)).pairs) == 20_000
+        # The pool reads 15,000 rows of each scan. Even at 100 ns a row, three scans take this long at 1% of a CPU.
+        assert time.monotonic() - started >= 0.45
+        set_background(cluster)
+        wait_for("the end of the setting", lambda: not is_background(ddl))
