@@ -1,9 +1,12 @@
-"""Reads that are served in slices: they are whole, and they end at their deadline."""
+"""Reads that are served in slices: they are whole, and they end at their deadline or with their client."""
 
+import grpc
 import pytest
 from client.answers import committed, is_empty, pairs, region_error
+from client.batch import Stream
 from client.calls import batch_get, prewrite, put
-from client.protos import kv
+from client.patience import wait_for
+from client.protos import TikvStub, kv
 
 
 def numbered(prefix, count):
@@ -55,3 +58,38 @@ def test_a_long_raw_checksum_equals_that_of_its_short_parts(client, key):
     assert expected.checksum != 0
     for ranges in (parts, [kv.KeyRange(start_key=keys[0], end_key=keys[-1])]):
         assert client.ask(kv.RawChecksumRequest(ranges=ranges)) == expected
+
+
+@pytest.mark.parametrize("batched", [False, True])
+def test_a_long_read_ends_with_its_call_on_any_core(start, batched):
+    """The whole read would skip 100 million tombstones."""
+    with start(f"cancelled-{batched}", cores=2) as cluster:
+        client = cluster.client(b"k")
+        store, ranges = client.store, [kv.KeyRange(start_key=b"k", end_key=b"l")] * 200_000
+        assert is_empty(client.ask(kv.RawBatchDeleteRequest(keys=numbered(b"k", 500))))
+        request = client.filled(kv.RawBatchScanRequest(ranges=ranges, each_limit=1))
+
+        def seeks():
+            return store.metric("basalt_engine_seeks_total")
+
+        def seeks_of_a_cancelled_read():
+            before = seeks()
+            if batched:
+                with Stream(store) as stream:
+                    stream.send([request])
+                    wait_for("the read to start", lambda: seeks() > before + 100)
+            else:
+                call = store.begin(request)
+                wait_for("the read to start", lambda: seeks() > before + 100)
+                call.cancel()
+            wait_for("the read to end", lambda: len({seeks() for _ in range(10)}) == 1)
+            return seeks() - before
+
+        # Each new connection goes to the core that has the fewest.
+        channels, hops = [], set()
+        while hops != {0, 1}:
+            assert len(channels) < 8
+            channels.append(grpc.insecure_channel(store.address, [("grpc.use_local_subchannel_pool", 1)]))
+            store.stub, before = TikvStub(channels[-1]), store.metric("basalt_service_hops_total")
+            assert seeks_of_a_cancelled_read() < len(ranges)
+            hops.add(store.metric("basalt_service_hops_total") - before)

@@ -27,10 +27,12 @@ use crate::types::header::Header;
 use crate::types::response::encode_region_error;
 use crate::types::tracker::Tracker;
 use crate::types::{command, errors, undetermined};
-use shard::{RegionError, RemoteRequest, RemoteResponse, RequestTimes};
+use shard::{CancelOnDrop, Cancellation, RegionError, RemoteRequest, RemoteResponse, RequestTimes};
 
 /// How long a request is retried while its region migrates or the target mailbox is full.
 const REROUTE_LIMIT: Duration = Duration::from_secs(1);
+/// How often [`unless_cancelled`] checks.
+const CANCELLATION_POLL: Duration = Duration::from_millis(20);
 
 impl TikvService {
     /// Serves a request on this core.
@@ -40,9 +42,12 @@ impl TikvService {
         body: Bytes,
         arrived: Instant,
         deadline: Option<Instant>,
+        cancellation: Option<Cancellation>,
     ) -> LocalFuture<RemoteResponse> {
         let tracker = Tracker { arrived, started: arrived, ..Default::default() };
-        let work = super::commands::execute(Request::new(self.clone(), deadline, tracker), tag, body);
+        let mut request = Request::new(self.clone(), deadline, tracker);
+        request.cancellation = cancellation;
+        let work = super::commands::execute(request, tag, body);
         if command::must_finish(tag) { Box::pin(executor::spawn_local(Class::Foreground, work)) } else { work }
     }
 
@@ -59,7 +64,7 @@ impl TikvService {
         {
             return RemoteResponse::Bytes(response);
         }
-        let mut work = self.execute(tag, body, times.arrived, times.deadline);
+        let mut work = self.execute(tag, body, times.arrived, times.deadline, None);
         if let Some(response) = (&mut work).now_or_never() {
             return response;
         }
@@ -99,7 +104,9 @@ impl TikvService {
                 let (sender, receiver) = oneshot::channel();
                 // The send fails if the client has disconnected.
                 let on_response = |result| drop(sender.send(result));
-                match self.host.forward(core, (tag, body.clone()), times, on_response) {
+                let client = command::is_long_read(tag).then(CancelOnDrop::default);
+                let cancellation = client.as_ref().map(|client| client.0.clone());
+                match self.host.forward(core, (tag, body.clone()), times, cancellation, on_response) {
                     // A core that has stopped may have executed the request.
                     Ok(()) => receiver.await.unwrap_or(RemoteResponse::Undetermined),
                     Err(_full) => {
@@ -135,6 +142,21 @@ impl TikvService {
             backoff = (backoff * 2).min(Duration::from_millis(20));
         }
     }
+}
+
+/// Awaits routed `work`, or drops it soon after a `cancellation`.
+pub(super) async fn unless_cancelled<T>(
+    cancellation: Option<Cancellation>,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let mut work = Box::pin(work);
+    let Some(cancellation) = cancellation else { return Some(work.await) };
+    while !cancellation.is_cancelled() {
+        if let Ok(done) = executor::timeout(CANCELLATION_POLL, work.as_mut()).await {
+            return Some(done);
+        }
+    }
+    None
 }
 
 pub(crate) fn parse_header(body: &Bytes) -> Result<Header, Status> {
@@ -210,8 +232,9 @@ fn serve_gets(service: &Rc<TikvService>, from: CoreId, gets: batch::RequestGroup
     }
 }
 
-fn serve_single(service: &Rc<TikvService>, from: CoreId, (RemoteRequest { token, tag, times, body }, header): Remote) {
-    let mut work = service.execute(tag, body, times.arrived, times.deadline);
+fn serve_single(service: &Rc<TikvService>, from: CoreId, (request, header): Remote) {
+    let RemoteRequest { token, tag, times, body, cancellation } = request;
+    let mut work = service.execute(tag, body, times.arrived, times.deadline, cancellation);
     if let Some(response) = (&mut work).now_or_never() {
         return service.host.reply(from, token, response);
     }

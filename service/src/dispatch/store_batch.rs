@@ -7,6 +7,7 @@ use proto::coprocessor as cop;
 use proto::kvrpcpb::Context;
 use proto::shallow::tag;
 
+use super::router::unless_cancelled;
 use crate::request::Request;
 use crate::types::memory_quota::RESPONSE_BYTES_MAX;
 use crate::types::response::Outcome;
@@ -17,12 +18,14 @@ const BATCHED_TASKS_MAX: usize = 64;
 impl Request {
     pub(super) async fn coprocess(&mut self, mut message: cop::Request) -> Outcome<cop::Response> {
         let (service, arrived, deadline) = (self.service.clone(), self.tracker.arrived, self.deadline);
+        let cancellation = self.cancellation.clone();
         let tasks = std::mem::take(&mut message.tasks).into_iter().take(BATCHED_TASKS_MAX);
         // The regions of a batch's tasks may be on other cores, so each is routed like a request of its own.
         let batched = join_all(tasks.map(async |task| {
             let task_id = task.task_id;
             let body = request_of(task, &message).encode_to_vec().into();
-            task_response(task_id, service.call(tag::COPROCESSOR, body, arrived, deadline).await.ok()?)
+            let call = service.call(tag::COPROCESSOR, body, arrived, deadline);
+            task_response(task_id, unless_cancelled(cancellation.clone(), call).await?.ok()?)
         }));
         let (response, batched) = join(self.coprocess_region(&message), batched).await;
         let mut response = response?;

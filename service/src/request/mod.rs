@@ -55,6 +55,8 @@ pub(crate) struct Request {
     pub(crate) deadline: Option<Instant>,
     /// The earlier of `deadline` and the command's own, once the request has looked up its region.
     effective_deadline: Cell<Option<Instant>>,
+    /// Stops a long read whose future is not dropped with its client's call.
+    pub(crate) cancellation: Option<shard::Cancellation>,
     /// Known once the request has looked up its region.
     priority: Cell<CommandPri>,
     /// Set for the scans of TiDB's background tasks.
@@ -78,6 +80,7 @@ impl Request {
             deadline,
             effective_deadline: Cell::new(deadline),
             priority: Cell::default(),
+            cancellation: None,
             background: None,
             tracker,
             reservation,
@@ -204,10 +207,13 @@ impl Request {
         [self.deadline, own].into_iter().flatten().min()
     }
 
-    /// Long work calls this between its parts.
+    /// Long work calls this between its parts. A cancellation counts as a deadline that has passed.
     pub(crate) fn check_deadline(&self) -> Result<(), RegionError> {
         match self.effective_deadline.get() {
             Some(deadline) if executor::now() >= deadline => Err(RegionError::DeadlineExceeded),
+            _ if self.cancellation.as_ref().is_some_and(shard::Cancellation::is_cancelled) => {
+                Err(RegionError::DeadlineExceeded)
+            }
             _ => Ok(()),
         }
     }

@@ -88,6 +88,13 @@ pub(crate) fn must_finish(tag: u32) -> bool {
     matches!(tag, tag::DELETE_RANGE | tag::PREPARE_FLASHBACK_TO_VERSION | SPLIT_REGION)
 }
 
+/// Returns whether a command only reads, and may take long enough to be worth cancelling.
+pub(crate) fn is_long_read(tag: u32) -> bool {
+    let is_batch_get = matches!(tag, tag::RAW_BATCH_GET | tag::BATCH_GET | tag::BUFFER_BATCH_GET);
+    let is_scan = matches!(tag, tag::RAW_SCAN | tag::RAW_BATCH_SCAN | tag::SCAN | tag::SCAN_LOCK);
+    is_batch_get || is_scan || matches!(tag, tag::COPROCESSOR | RAW_CHECKSUM | MVCC_GET_BY_START_TS)
+}
+
 /// Returns whether the command with this tag is supported.
 pub(crate) fn is_supported(tag: u32) -> bool {
     index(tag).is_some()

@@ -13,7 +13,9 @@ use slab::Slab;
 
 use crate::raft::observe_stalled;
 use crate::router::control::Control;
-use crate::router::message::{CoreMessage, RemoteRequest, RemoteResponse, Reply, RequestTimes, Route, reply};
+use crate::router::message::{
+    Cancellation, CoreMessage, RemoteRequest, RemoteResponse, Reply, RequestTimes, Route, reply,
+};
 use crate::router::outbox::Outbox;
 use crate::state::{Latches, PeerInput, Shard};
 use crate::types::{ApiMode, InjectedBug, NodeResources, RegionError, add};
@@ -202,6 +204,7 @@ impl CoreHost {
         core: CoreId,
         (tag, body): (u32, Bytes),
         times: RequestTimes,
+        cancellation: Option<Cancellation>,
         on_response: impl FnOnce(RemoteResponse) + 'static,
     ) -> Result<(), Overloaded> {
         let outbox = self.outbox(core);
@@ -209,7 +212,7 @@ impl CoreHost {
             return Err(Overloaded(body));
         }
         let token = self.pending.borrow_mut().insert(Box::new(on_response)) as u64;
-        outbox.request(RemoteRequest { token, tag, times, body });
+        outbox.request(RemoteRequest { token, tag, times, body, cancellation });
         Ok(())
     }
 

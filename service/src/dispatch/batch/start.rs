@@ -14,6 +14,7 @@ use proto::{kvrpcpb, tikvpb};
 
 use super::stream::Stream;
 use super::{RequestGroup, group_by_context, group_gets};
+use crate::dispatch::router::unless_cancelled;
 use crate::state::intake::{Intake, Received};
 use crate::state::metrics::count;
 use crate::types::response::{encode_region_error, text_error};
@@ -136,7 +137,8 @@ fn respond_malformed(stream: &Stream, command: &Command) {
 
 /// Runs a command on this core. No task is spawned if it completes at once, as cached reads do.
 fn start_local(stream: &Rc<Stream>, Received { command, header, arrived }: Received) {
-    let mut work = stream.service.execute(command.tag, command.body.clone(), arrived, None);
+    let mut work =
+        stream.service.execute(command.tag, command.body.clone(), arrived, None, stream.cancellation_of(command.tag));
     if let Some(result) = (&mut work).now_or_never() {
         return finish(stream, command, result, arrived);
     }
@@ -187,7 +189,9 @@ fn start_remote(stream: &Rc<Stream>, core: CoreId, Received { command, arrived, 
     };
     let Command { id, tag, body } = command;
     let times = shard::RequestTimes { arrived, queued: arrived, deadline: None };
-    if let Err(shard::Overloaded(body)) = stream.service.host.forward(core, (tag, body), times, on_response) {
+    if let Err(shard::Overloaded(body)) =
+        stream.service.host.forward(core, (tag, body), times, stream.cancellation_of(tag), on_response)
+    {
         retry(stream, Command { id, tag, body }, arrived);
     }
 }
@@ -209,6 +213,9 @@ fn retry(stream: &Rc<Stream>, command: Command, arrived: Instant) {
     executor::spawn_local(Class::Foreground, async move {
         executor::sleep(Duration::from_millis(1)).await;
         let Command { id, tag, body } = command;
-        stream.respond_with_result(id, tag, stream.service.call(tag, body, arrived, None).await);
+        let call = stream.service.call(tag, body, arrived, None);
+        if let Some(result) = unless_cancelled(stream.cancellation_of(tag), call).await {
+            stream.respond_with_result(id, tag, result);
+        }
     });
 }

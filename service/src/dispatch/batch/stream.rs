@@ -20,6 +20,7 @@ use bytes::Bytes;
 use executor::{Notify, Task};
 use proto::rpc::{Code, RawInbound, RawOutbound, Status};
 use proto::shallow::{self, Command, StoreStatus, tag};
+use shard::{CancelOnDrop, Cancellation};
 
 use super::start::{start_single, start_slice};
 use crate::TikvService;
@@ -53,6 +54,8 @@ pub(super) struct Stream {
     /// The pessimistic lock requests among `in_flight` that have no response yet.
     pub(super) locks: Cell<usize>,
     is_reading: Cell<bool>,
+    /// Set once the stream has ended.
+    cancellation: Cancellation,
     /// Delayed responses to `Empty`. The client chooses the delay, so these tasks are cancelled with the stream.
     pub(super) delayed: RefCell<BTreeMap<u64, Task<()>>>,
     pub(super) next_delayed: Cell<u64>,
@@ -84,6 +87,10 @@ impl Stream {
         }
     }
 
+    pub(super) fn cancellation_of(&self, tag: u32) -> Option<Cancellation> {
+        command::is_long_read(tag).then(|| self.cancellation.clone())
+    }
+
     fn has_capacity(&self) -> bool {
         self.in_flight.get() - self.locks.get() < IN_FLIGHT_MAX
     }
@@ -105,7 +112,9 @@ pub(crate) async fn serve(
     inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
 ) -> Result<(), Status> {
+    let client = CancelOnDrop::default();
     let stream = Rc::new(Stream {
+        cancellation: client.0.clone(),
         service,
         responses: RefCell::default(),
         response_ready: Notify::new(),

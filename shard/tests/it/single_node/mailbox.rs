@@ -68,7 +68,7 @@ fn requests_are_batched_and_rejected_when_the_mailbox_is_full() {
         let ((own, _own_receiver), (sender, mut receiver)) = (mailbox(1), mailbox(1));
         let host: Rc<CoreHost> =
             CoreHost::new(CoreId(0), crate::single_node::node_shared(StoreId(1), vec![own, sender]));
-        let send_request = || host.forward(OTHER, Default::default(), Default::default(), drop);
+        let send_request = || host.forward(OTHER, Default::default(), Default::default(), None, drop);
         for count in [3, 2] {
             (0..count).for_each(|_| send_request().expect("no message is queued"));
             executor::sleep(Duration::from_secs(1)).await;
