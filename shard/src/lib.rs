@@ -83,6 +83,7 @@ pub use types::disk_usage::{DiskGauge, DiskUsage};
 pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError};
 pub use types::histogram::LatencyHistogram;
 pub use types::injected_bug::InjectedBug;
+pub use types::key_limit::KeyLimit;
 pub use types::load::{CoreLoad, Load, LoadSplitConfig, PeerLoad};
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};

@@ -18,6 +18,7 @@ impl Config {
             backup_threads: Some(sizing.shard.backup.threads as u64),
             block_cache: Some(sizing.block_cache_bytes),
             enable_ttl: self.enable_ttl || self.api_version == 2,
+            max_key_size: sizing.shard.key_bytes_max as u64,
             raft_entry_max_size: sizing.shard.entry_max_bytes,
             region_max_size: Some(sizing.shard.region_max_bytes),
             region_max_keys: Some(sizing.shard.region_max_keys),

@@ -59,6 +59,11 @@ impl Config {
         Ok((resolve(&self.addr).context("invalid server.addr")?, status))
     }
 
+    /// Returns `storage.max-key-size` within its bounds.
+    pub(super) fn key_bytes_max(&self) -> u64 {
+        self.max_key_size.clamp(1 << 10, shard::KeyLimit::BYTES_MAX as u64)
+    }
+
     /// Describes the settings that are accepted, but do not do what they do in TiKV.
     pub(super) fn warnings(&self, loader: &Loader) -> Vec<String> {
         let logs = self.data_dir.join("shard-*/log");
@@ -76,6 +81,9 @@ impl Config {
             warnings.push(
                 "server.grpc-compression-type: deflate is not supported, so nothing is compressed; use gzip".into(),
             );
+        }
+        if self.key_bytes_max() != self.max_key_size {
+            warnings.push(format!("storage.max-key-size must be from 1KiB to 32KiB; using {}", self.key_bytes_max()));
         }
         if self.status_addr.is_empty() {
             warnings.push(

@@ -299,6 +299,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         flush_bytes_min: config.flush_min_size,
         entry_max_bytes: config.raft_entry_max_size.min(ENTRY_BYTES_MAX as u64),
         log_stall: config.log_stall,
+        key_bytes_max: config.key_bytes_max() as usize,
         latency_target: config.latency_target,
         slow_request_threshold: config.slow_request_threshold,
         hibernates: config.hibernate_regions,

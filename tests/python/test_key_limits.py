@@ -1,11 +1,11 @@
 """Keys that are too long to be stored, and scans that start outside their region."""
 
 from client.answers import abort_of, committed, is_empty, pairs, region_error, stored
-from client.calls import batch_get, batch_rollback, flush, get, pessimistic_lock, prewrite, put
+from client.calls import batch_get, batch_rollback, commit, flush, get, pessimistic_lock, prewrite, put
 from client.codec import encoded
 from client.protos import kv
 
-PADDING = b"k" * 8200
+PADDING = b"k" * 33_000
 
 
 def test_a_key_that_is_too_long_is_absent(client, key):
@@ -23,6 +23,20 @@ def test_a_transaction_with_a_key_that_is_too_long_is_rolled_back(client, key):
     assert is_empty(client.ask(batch_rollback(10, key, long)))
     assert client.ask(get(key, 20)) == kv.GetResponse(not_found=True)
     assert stored(client, long) == kv.MvccInfo()
+
+
+def test_a_node_with_a_lower_limit_commits_a_long_key(start):
+    long = b"k" * 20_000
+    with start("long-keys", config="[storage]\nmax-key-size = 24000\n", keeps_data=True) as cluster:
+        client = cluster.client(b"k")
+        assert is_empty(client.ask(prewrite(10, put(long))))
+        assert is_empty(client.ask(kv.RawPutRequest(key=b"r" * 24_000, value=b"v")))
+        assert client.ask(kv.RawPutRequest(key=b"r" * 24_001, value=b"v")).error.endswith("limit: 24000")
+    with start("long-keys") as cluster:
+        client = cluster.client(b"k")
+        assert not client.ask(commit(10, 15, long)).HasField("error")
+        assert client.ask(get(long, 20)).value == b"v"
+        abort_of(client.ask(prewrite(30, put(long))), "limit: 8192")
 
 
 def test_a_reverse_raw_scan_must_start_in_its_region(own_region, key):

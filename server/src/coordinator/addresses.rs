@@ -73,7 +73,9 @@ pub(crate) fn store_address(coordinator: &Coordinator, store: StoreId, lookup: L
 /// Fetches the addresses of all stores, and shuts out those that were removed.
 pub(crate) async fn fetch_all(coordinator: &Coordinator) -> Result<(), NodeError> {
     let host = coordinator.host()?;
-    for store in coordinator.pd()?.stores().await.map_err(pd_error)? {
+    let stores = coordinator.pd()?.stores().await.map_err(pd_error)?;
+    host.node.resources.key_limit.observe_stores(&stores);
+    for store in stores {
         if store.state() == metapb::StoreState::Tombstone {
             host.node.resources.removed_stores.insert(StoreId(store.id));
         }

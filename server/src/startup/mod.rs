@@ -83,6 +83,7 @@ async fn serve(
         address: address.clone(),
         status_address: status_address.clone(),
         version: ANNOUNCED_VERSION.into(),
+        git_hash: concat!("basalt-", env!("CARGO_PKG_VERSION")).into(),
         start_timestamp: i64::try_from(ident.start_timestamp).unwrap_or(0),
         deploy_path: node.config.data_dir.display().to_string(),
         labels: node.config.labels.iter().map(label).collect(),

@@ -14,9 +14,6 @@ use crate::request::Request;
 use crate::types::response::{CommandError, Outcome};
 use shard::{InjectedBug, RegionError, Retry};
 
-/// Maximum length of a written user key (TiKV's `storage.max-key-size`). Reads of a longer key find nothing.
-const KEY_BYTES_MAX: usize = 8 << 10;
-
 /// How long a write without a deadline waits for its result after the leader is lost.
 const UNDETERMINED_WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -29,7 +26,7 @@ impl Request {
         keys: impl IntoIterator<Item = &'a Bytes> + Clone,
     ) -> Outcome<RawReader> {
         let reader = self.check_raw_request(context, cf, keys.clone())?;
-        check_lengths(keys)?;
+        keys.into_iter().try_for_each(|key| self.check_key_size(key.len()))?;
         Ok(reader)
     }
 
@@ -182,7 +179,7 @@ impl Request {
         let context = allow_on_full_disk(message.context);
         let reader = self.check_raw_request(&context, &message.cf, [])?;
         self.check_range(&message.start_key, &message.end_key)?;
-        check_lengths([&message.start_key, &message.end_key])?;
+        [&message.start_key, &message.end_key].into_iter().try_for_each(|key| self.check_key_size(key.len()))?;
         if !message.end_key.is_empty() && message.start_key >= message.end_key {
             self.leader_snapshot(&context).await?;
             return Ok(kv::RawDeleteRangeResponse::default());
@@ -242,11 +239,6 @@ impl Request {
             ..Default::default()
         })
     }
-}
-
-fn check_lengths<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
-    let Some(size) = keys.into_iter().map(Bytes::len).find(|size| *size > KEY_BYTES_MAX) else { return Ok(()) };
-    Err(CommandError::Request(format!("max key size exceeded, size: {size}, limit: {KEY_BYTES_MAX}")))
 }
 
 pub(crate) fn put_change(reader: RawReader, key: &Bytes, value: &Bytes, expires: u64, ts: u64) -> Modify {

@@ -235,6 +235,12 @@ impl Request {
         self.service.host.local(region).map_or_else(Some, |shard| shard::maintenance::start_repair(&shard, region))
     }
 
+    /// Rejects a key that is too long to be written.
+    pub(crate) fn check_key_size(&self, size: usize) -> Outcome<()> {
+        let limit = &self.service.host.node.resources.key_limit;
+        limit.check(size, self.service.key_bytes_max).map_err(CommandError::Request)
+    }
+
     pub(crate) fn storage_version(&self) -> &'static str {
         match self.service.host.node.api {
             ApiMode::V1 => "V1",

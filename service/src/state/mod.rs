@@ -57,6 +57,7 @@ pub struct TikvService {
     pub(crate) causal_ts: CausalTsProvider,
     pub(crate) response_quota: ResponseQuota,
     pub(crate) result_bytes_max: u64,
+    pub(crate) key_bytes_max: usize,
     pub(crate) request_quota: RequestQuota,
 }
 
@@ -78,6 +79,7 @@ impl TikvService {
             causal_ts: CausalTsProvider::default(),
             response_quota: ResponseQuota::new(config.response_bytes),
             result_bytes_max: config.result_bytes_max,
+            key_bytes_max: config.key_bytes_max,
             request_quota: RequestQuota::new(config.request_bytes),
         })
     }

@@ -6,8 +6,8 @@ use mvcc::txn::command::{self, Prewritten};
 use mvcc::txn::{LockFilter, LockScan, Plan, Planned, Reader, TimeStamp, TxnError};
 use proto::kvrpcpb::{self as kv, Context};
 
+use super::fault;
 use super::scheduler::Job;
-use super::{check_length, fault};
 use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
 use crate::types::response::{CommandError, Outcome};
@@ -213,8 +213,8 @@ impl Request {
     ) -> Outcome<kv::DeleteRangeResponse> {
         let context = allow_on_full_disk(message.context.clone());
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
-        check_length(&message.start_key)?;
-        check_length(&message.end_key)?;
+        self.check_length(&message.start_key)?;
+        self.check_length(&message.end_key)?;
         let changes = command::delete_range(&message);
         if changes.is_empty() {
             self.leader_snapshot(&context).await?;

@@ -40,9 +40,6 @@ use crate::types::response::{CommandError, Outcome};
 use engine::{RegionView, Tier};
 use shard::{ApiMode, InjectedBug, RegionError, RegionRead};
 
-/// Maximum length of an encoded key (TiKV's `storage.max-key-size`).
-const KEY_BYTES_MAX: usize = 8 << 10;
-
 /// Entries that a command may visit on the core before it moves to the blocking pool.
 const STEPS_ON_CORE: u64 = 2048;
 
@@ -115,6 +112,10 @@ impl Request {
         Ok(())
     }
 
+    fn check_length(&self, user_key: &Bytes) -> Outcome<()> {
+        self.check_key_size(base::codec::memcomparable_len(user_key.len()))
+    }
+
     fn read_options(&self, context: &Context, ts: u64) -> ReadOptions {
         let status_cache = self.service.txn_statuses.borrow().clone();
         ReadOptions { status_cache, ..ReadOptions::from_context(context, ts) }
@@ -181,16 +182,7 @@ fn ranges_of<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<kv::KeyRange>
     keys.into_iter().map(range).collect()
 }
 
-/// Rejects a key that is too long to store. Reads and rollbacks treat such a key as absent.
-fn check_length(key: &Bytes) -> Outcome<()> {
-    let size = base::codec::memcomparable_len(key.len());
-    if size > KEY_BYTES_MAX {
-        return Err(CommandError::Request(format!("max key size exceeded, size: {size}, limit: {KEY_BYTES_MAX}")));
-    }
-    Ok(())
-}
-
-/// Returns whether a change's key passes [`check_length`]. A rollback record on a longer key would protect nothing.
+/// Returns whether any node could accept a change's key. A rollback record on a longer key would protect nothing.
 fn is_storable(change: &Modify) -> bool {
-    !matches!(change, Modify::Put { key, .. } if key.len() > KEY_BYTES_MAX + size_of::<TimeStamp>())
+    !matches!(change, Modify::Put { key, .. } if key.len() > shard::KeyLimit::BYTES_MAX + size_of::<TimeStamp>())
 }

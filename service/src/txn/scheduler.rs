@@ -10,7 +10,7 @@ use mvcc::txn::{Plan, Planned, Reader, TimeStamp, TxnError, Waiter, holder_infos
 use proto::kvrpcpb::{self as kv, Context};
 
 use super::propose::Proposal;
-use super::{check_length, encode_all, fault, is_storable, reader};
+use super::{encode_all, fault, is_storable, reader};
 use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
 use crate::request::cost::with_busy_time;
@@ -104,7 +104,7 @@ impl Request {
     ) -> Outcome<RunResult<A>> {
         if job.locking_txn.is_some() {
             self.check_txn(&job.context, &job.keys)?;
-            job.keys.iter().try_for_each(check_length)?;
+            job.keys.iter().try_for_each(|key| self.check_length(key))?;
         } else {
             self.check_txn_api(&job.context)?;
         }

@@ -20,8 +20,8 @@ const WRITERS_MAX: usize = 256;
 /// Bytes that the writers of a node buffer together. The more are open, the smaller their SSTs get.
 const BUFFERED_BYTES_MAX: usize = 256 << 20;
 
-/// Maximum length of a stored key. The longest key that a write accepts, 8 KiB, takes about 9 KiB when it is encoded.
-const KEY_BYTES_MAX: usize = 16 << 10;
+/// Maximum length of a stored key. The longest key that any node accepts, 32 KiB, takes about 36 KiB when it is encoded.
+const KEY_BYTES_MAX: usize = 40 << 10;
 
 /// Stages the pairs for one region. All methods block. Dropping the writer deletes what it has not finished.
 pub struct StagingWriter {

@@ -60,6 +60,9 @@ pub struct ShardConfig {
     /// Bytes of changes that a flashback plans and writes at a time.
     #[default(mvcc::txn::command::Flashback::SLICE_BYTES)]
     pub flashback_batch_bytes: usize,
+    /// Maximum length of a raw key, and of an encoded transactional key (`storage.max-key-size`).
+    #[default(super::key_limit::KeyLimit::DEFAULT_BYTES)]
+    pub key_bytes_max: usize,
     /// Maximum size of a Raft entry, in bytes (`raftstore.raft-entry-max-size`).
     #[default(8 << 20)]
     pub entry_max_bytes: u64,

@@ -9,6 +9,7 @@ pub(crate) mod disk_usage;
 pub(crate) mod error;
 pub(crate) mod histogram;
 pub(crate) mod injected_bug;
+pub(crate) mod key_limit;
 pub(crate) mod key_ranges;
 pub(crate) mod links;
 pub(crate) mod liveness;
