@@ -70,7 +70,7 @@ def test_a_long_read_ends_with_its_call_on_any_core(start, batched):
         request = client.filled(kv.RawBatchScanRequest(ranges=ranges, each_limit=1))
 
         def seeks():
-            return store.metric("basalt_engine_seeks_total")
+            return store.metric("basalt_core_engine_seeks_total")
 
         def seeks_of_a_cancelled_read():
             before = seeks()
