@@ -16,7 +16,7 @@ use super::call_counts::count;
 /// The largest block that a core reads. Copying, verifying and decompressing it takes up to about 200 µs.
 const BLOCK_BYTES_MAX: usize = 256 << 10;
 
-/// Bytes that one [`attempt`] may read from the page cache: about half a millisecond of work.
+/// Bytes that one [`attempt`] may read from the page cache, or get as large values: about half a millisecond of work.
 const ATTEMPT_BYTES_MAX: usize = 1 << 20;
 
 /// Linux's error number for a failed read.
@@ -36,6 +36,12 @@ pub fn attempt<T>(read: impl FnOnce() -> T) -> (T, Option<FileRange>) {
     let result = read();
     BUDGET.set(None);
     (result, MISSED.take())
+}
+
+/// Charges the running attempt for a large value, which RocksDB may have copied. Returns `false` if earlier reads had
+/// used up its budget.
+pub(super) fn charge_value(bytes: usize) -> bool {
+    BUDGET.replace(BUDGET.get().map(|left| left.saturating_sub(bytes))) != Some(0)
 }
 
 /// Makes a database that is opened with `options` read its SSTs through this module.

@@ -13,6 +13,7 @@ use rocksdb::{ColumnFamily, DB, DBPinnableSlice, DBRawIterator, ErrorKind, ReadO
 
 use super::admission::Admission;
 use super::call_counts::count;
+use super::file_system::charge_value;
 use super::lookup::{Lookup, LookupGuard};
 use super::open::Opener;
 use super::repair::is_unreadable_sst;
@@ -116,10 +117,11 @@ impl Handle {
 
     fn get_with(self: &Arc<Handle>, cf: Cf, key: &[u8], options: &ReadOptions) -> GetResult {
         count(|calls| &calls.gets_total, 1);
-        extend_lifetime(&self.db)
-            .get_pinned_cf_opt(self.cfs[cf.index()], key, options)
-            .map(|value| value.map(|value| self.to_bytes(value)))
-            .map_err(|error| self.read_error(error))
+        let found = extend_lifetime(&self.db).get_pinned_cf_opt(self.cfs[cf.index()], key, options);
+        match found.map_err(|error| self.read_error(error))? {
+            Some(value) if value.len() >= COPY_BELOW && !charge_value(value.len()) => Err(ReadError::NotCached),
+            value => Ok(value.map(|value| self.to_bytes(value))),
+        }
     }
 
     fn multi_get_with<K: AsRef<[u8]>>(

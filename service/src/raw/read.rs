@@ -277,7 +277,7 @@ pub(crate) fn cache_row(shard: &Shard, read: &RegionRead, reader: RawReader, key
     }
 }
 
-/// Reads many keys for a response that already has `bytes`. Unversioned keys (all modes but API V2) are read in batches.
+/// Reads many keys for a response that already has `bytes`. The pool reads unversioned keys in batches.
 fn get_many(
     view: &RegionView,
     reader: RawReader,
@@ -285,7 +285,7 @@ fn get_many(
     mut bytes: usize,
 ) -> Result<Vec<(Bytes, RawValue)>, ReadError> {
     let mut out = Vec::with_capacity(keys.len());
-    if reader.mode == RawMode::V2 {
+    if reader.mode == RawMode::V2 || view.tier() == engine::Tier::Cache {
         for key in keys {
             if let Some(value) = mvcc::raw::get(view, reader, key)? {
                 bytes += key.len() + value.value.len();

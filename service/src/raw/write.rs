@@ -85,9 +85,9 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let reader = self.check_raw_write(&context, &message.cf, [&message.key])?;
         let expires = self.expiry_from_ttl(reader, message.ttl)?;
-        let keys = vec![message.key.clone()];
+        let latched = message.for_cas.then(|| vec![message.key.clone()]);
         let change = move |ts| vec![put_change(reader, &message.key, &message.value, expires, ts)];
-        self.write_changes(context, reader, keys, message.for_cas, change).await?;
+        self.write_changes(context, reader, 1, latched, change).await?;
         Ok(kv::RawPutResponse::default())
     }
 
@@ -104,13 +104,13 @@ impl Request {
         for i in 0..message.pairs.len() {
             expires.push(self.expiry_from_ttl(reader, ttl(i)?)?);
         }
-        let keys = message.pairs.iter().map(|pair| pair.key.clone()).collect();
-        let pairs = message.pairs;
+        let latched = message.for_cas.then(|| message.pairs.iter().map(|pair| pair.key.clone()).collect());
+        let (count, pairs) = (message.pairs.len(), message.pairs);
         let changes = move |ts| {
             let put = |(pair, expires): (&kv::KvPair, &u64)| put_change(reader, &pair.key, &pair.value, *expires, ts);
             pairs.iter().zip(&expires).map(put).collect()
         };
-        self.write_changes(context, reader, keys, message.for_cas, changes).await?;
+        self.write_changes(context, reader, count, latched, changes).await?;
         Ok(kv::RawBatchPutResponse::default())
     }
 
@@ -119,7 +119,7 @@ impl Request {
         let reader = self.check_raw_write(&context, &message.cf, [&message.key])?;
         let key = message.key.clone();
         let change = move |ts| vec![delete_change(reader, &key, ts)];
-        self.write_changes(context, reader, vec![message.key], message.for_cas, change).await?;
+        self.write_changes(context, reader, 1, message.for_cas.then(|| vec![message.key]), change).await?;
         Ok(kv::RawDeleteResponse::default())
     }
 
@@ -129,13 +129,13 @@ impl Request {
     ) -> Outcome<kv::RawBatchDeleteResponse> {
         let context = allow_on_full_disk(message.context);
         let reader = self.check_raw_write(&context, &message.cf, &message.keys)?;
-        let keys = message.keys.clone();
+        let (count, latched, keys) = (message.keys.len(), message.for_cas.then(|| message.keys.clone()), message.keys);
         let changes = move |ts| keys.iter().map(|key| delete_change(reader, key, ts)).collect();
-        self.write_changes(context, reader, message.keys, message.for_cas, changes).await?;
+        self.write_changes(context, reader, count, latched, changes).await?;
         Ok(kv::RawBatchDeleteResponse::default())
     }
 
-    /// Writes `changes(ts)`. If `latched`, holds the keys' latches to serialize with compare-and-swap.
+    /// Writes the `count` results of `changes(ts)`. Holds the latches of `latched` to serialize with compare-and-swap.
     ///
     /// The timestamp is taken under the latches. With an earlier one, this write would be an older version than a
     /// compare-and-swap that it waited for, and reads would not see it.
@@ -143,26 +143,28 @@ impl Request {
         &mut self,
         context: Context,
         reader: RawReader,
-        keys: Vec<Bytes>,
-        latched: bool,
-        changes: impl FnOnce(u64) -> Vec<Modify> + 'static,
+        count: usize,
+        latched: Option<Vec<Bytes>>,
+        changes: impl FnOnce(u64) -> Vec<Modify> + Send + 'static,
     ) -> Outcome<()> {
-        if keys.is_empty() {
+        if count == 0 {
             // There is nothing to replicate, but the region is still checked.
             self.leader_snapshot(&context).await?;
             return Ok(());
         }
-        if !latched {
+        let Some(keys) = latched else {
             let ts = self.write_timestamp(&context, reader).await?;
-            return self.write(&context, changes(ts)).await;
-        }
+            let changes = self.for_keys(count, move || changes(ts)).await;
+            return self.write(&context, changes).await;
+        };
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
         // Run in a separate task, so that a client disconnect cannot release the latches before the write completes.
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
             let result = async {
                 let _latches = inner.latch(&context, keys.iter().map(|key| &key[..])).await?;
                 let ts = inner.write_timestamp(&context, reader).await?;
-                inner.write(&context, changes(ts)).await
+                let changes = inner.for_keys(count, move || changes(ts)).await;
+                inner.write(&context, changes).await
             }
             .await;
             (result, inner.tracker)

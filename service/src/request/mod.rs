@@ -46,6 +46,9 @@ const REPAIR_WAIT: Duration = Duration::from_millis(800);
 /// rest of the response is read from the engine, under the quota.
 const ROW_CACHE_BYTES_MAX: usize = 1 << 20;
 
+/// A larger request is decoded in the blocking pool. It may have tens of thousands of fields, and so may its response.
+const DECODED_ON_CORE_MAX: usize = 128 << 10;
+
 /// A larger response is encoded in the blocking pool.
 const ENCODED_ON_CORE_MAX: u64 = 2 << 20;
 
@@ -114,11 +117,14 @@ impl Request {
         handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<R>,
     ) -> RemoteResponse
     where
-        M: prost::Message + Default,
+        M: prost::Message + Default + 'static,
         R: ErrorResponse,
     {
         let bytes = body.len();
-        let message = match M::decode(body) {
+        let is_large = bytes > DECODED_ON_CORE_MAX;
+        let decode = move || M::decode(body);
+        let decoded = if is_large { Box::pin(executor::blocking(Class::Foreground, decode)).await } else { decode() };
+        let message = match decoded {
             Ok(message) => message,
             Err(error) => return RemoteResponse::Malformed(error.to_string()),
         };
@@ -182,22 +188,31 @@ impl Request {
         };
         self.observe(tag, 1, now);
         // Most responses are known to be small without being measured.
-        let may_be_large =
-            self.oversize.is_some() || self.reservation.bytes().max(self.tracker.bytes) > ENCODED_ON_CORE_MAX;
-        let bytes = if may_be_large { response.bytes_to_encode() as u64 } else { 0 };
-        let encoded = if bytes > ENCODED_ON_CORE_MAX {
-            if self.oversize.is_none() {
-                service.response_quota.reserve(&mut self.reservation, bytes);
-            }
+        let expected = self.reservation.bytes().max(self.tracker.bytes);
+        RemoteResponse::Bytes(if is_large || self.oversize.is_some() || expected > ENCODED_ON_CORE_MAX {
             let class = if tag == proto::shallow::tag::COPROCESSOR { Class::Scan } else { Class::Foreground };
-            Box::pin(self.in_pool(class, move || response.into_encoded())).await
+            Box::pin(self.encode_large(class, response)).await
+        } else {
+            service.response_quota.track(response.into_encoded())
+        })
+    }
+
+    /// Measures and encodes a response in the blocking pool.
+    async fn encode_large(&mut self, class: Class, response: impl ErrorResponse) -> Bytes {
+        let measure = move || (response.bytes_to_encode() as u64, response);
+        let (bytes, response) = self.in_pool(Class::Foreground, measure).await;
+        let encoded = if bytes > DECODED_ON_CORE_MAX as u64 {
+            if self.oversize.is_none() {
+                self.service.response_quota.reserve(&mut self.reservation, bytes);
+            }
+            self.in_pool(class, move || response.into_encoded()).await
         } else {
             response.into_encoded()
         };
-        RemoteResponse::Bytes(match self.oversize.take() {
+        match self.oversize.take() {
             Some(permit) if bytes > RESPONSE_BYTES_MAX => permit.track(encoded),
-            _ => service.response_quota.track(encoded),
-        })
+            _ => self.service.response_quota.track(encoded),
+        }
     }
 
     /// Returns the earlier of the RPC's deadline and the command's.

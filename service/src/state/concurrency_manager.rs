@@ -64,6 +64,21 @@ impl ConcurrencyManager {
         self.locks.borrow().check(key, options)
     }
 
+    /// Checks each key against the present memory locks, even if the results are taken later. For many keys, it is
+    /// faster to copy the locks than to check all keys now.
+    pub(crate) fn check_each<'a>(
+        &self,
+        keys: &'a [Bytes],
+        options: &'a ReadOptions,
+    ) -> Box<dyn Iterator<Item = Result<(), TxnError>> + 'a> {
+        let locks = self.locks.borrow();
+        if locks.len() >= keys.len() / 2 {
+            return Box::new(keys.iter().map(|key| locks.check(key, options)).collect::<Vec<_>>().into_iter());
+        }
+        let locks = locks.clone();
+        Box::new(keys.iter().map(move |key| locks.check(key, options)))
+    }
+
     /// Fails if a memory lock blocks a read of the encoded range `[start, end)`.
     pub(crate) fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<(), TxnError> {
         self.locks.borrow().check_range(start, end, options)

@@ -35,8 +35,9 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let (keys, start_ts) = (message.keys, TimeStamp(message.version));
         self.check_txn(&context, &keys)?;
+        let (encoded, keys) = self.for_keys(keys.len(), move || (encode_all(&keys), keys)).await;
         let read = self.leader_snapshot(&context).await?.1;
-        self.check_inside(&read, &encode_all(&keys))?;
+        self.check_inside(&read, &encoded)?;
         let work = move |view: &RegionView| {
             let reader = reader(view);
             let (mut found, mut bytes) = (Vec::new(), 0);
@@ -51,7 +52,7 @@ impl Request {
         };
         let bytes =
             |found: &Vec<(Bytes, Bytes)>| found.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-        let found = self.point_read(&read, usize::MAX, bytes, work).await?;
+        let found = self.point_read(&read, encoded.len(), bytes, work).await?;
         self.record_keys_read(&context, found.len() as u64, bytes(&found) as u64);
         let pairs = found.into_iter().map(|(key, value)| kv::KvPair { key, value, ..Default::default() }).collect();
         Ok(kv::BufferBatchGetResponse { pairs, ..Default::default() })

@@ -62,18 +62,18 @@ impl Request {
         self.check_txn(&context, &keys)?;
         let options = self.get_options(&context, message.version, message.need_commit_ts);
         let read = self.snapshot_at(&context, &options, || ranges_of(&keys)).await?;
-        let lock_checks: Vec<Result<(), TxnError>> =
-            keys.iter().map(|key| self.service.concurrency.check(key, &options)).collect();
-        let (mut lock_checks, mut pairs) = (lock_checks.into_iter(), Vec::with_capacity(keys.len()));
+        let mut lock_checks = self.service.concurrency.check_each(&keys, &options);
+        let mut pairs = Vec::with_capacity(keys.len());
         for (index, keys) in keys.chunks(KEYS_PER_SLICE).enumerate() {
             if index > 0 {
                 self.yield_between_slices(self.tracker.bytes).await?;
             }
             let lock_checks = lock_checks.by_ref().take(keys.len());
+            let before = pairs.len();
             self.get_txn_slice(&context, &read, &options, keys, lock_checks, &mut pairs).await?;
-        }
-        if !message.need_commit_ts {
-            pairs.iter_mut().for_each(|pair| pair.commit_ts = 0);
+            if !message.need_commit_ts {
+                pairs[before..].iter_mut().for_each(|pair| pair.commit_ts = 0);
+            }
         }
         Ok(kv::BatchGetResponse { pairs, ..Default::default() })
     }
@@ -190,7 +190,8 @@ impl Request {
         with_pessimistic_locks(&*self.shard(&context)?, RegionId(read.region.id), |locks| {
             scan.include_pessimistic_locks(locks)
         })?;
-        let locks = txn::lock_infos(&self.run_scan(&read, scan, 0).await?.into_locks());
+        let locks = self.run_scan(&read, scan, 0).await?.into_locks();
+        let locks = self.for_keys(locks.len(), move || txn::lock_infos(&locks)).await;
         Ok(kv::ScanLockResponse { locks, ..Default::default() })
     }
 

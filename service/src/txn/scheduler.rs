@@ -139,7 +139,7 @@ impl Request {
         let service = self.service.clone();
         let (concurrency, host) = (&service.concurrency, &service.host);
         concurrency.validate_ts(host, raises_max_ts_to).await?;
-        let encoded = encode_all(&keys);
+        let encoded = self.for_keys(keys.len(), move || encode_all(&keys)).await;
         let bug = self.injected_bug(&context);
         let latch_keys = if bug == Some(InjectedBug::TxnNoLatches) { &[] } else { &encoded[..] };
         let latch_guard = self.latch(&context, latch_keys.iter().map(|key| &key[..])).await?;

@@ -7,6 +7,9 @@ use std::rc::Rc;
 
 use futures_channel::oneshot;
 
+/// Latches that a command acquires before it yields.
+const LATCHES_PER_SLICE: usize = 2048;
+
 /// The latches of one core.
 #[derive(Default)]
 pub struct Latches {
@@ -49,6 +52,9 @@ impl Latches {
                 guard.waiting = None;
             }
             guard.slots.push(slot);
+            if guard.slots.len().is_multiple_of(LATCHES_PER_SLICE) {
+                executor::yield_now().await;
+            }
         }
         guard
     }
