@@ -30,7 +30,7 @@ use crate::lifecycle::record::{initial_hard_state, lifecycle_record, start_effec
 use crate::lifecycle::removal::{log_conf_change, start_removal};
 use crate::peer::{PausedImport, PeerMeta, PeerState, Phase, Waiter, WriteResponse};
 use crate::raft::{LogWriter, retry_campaign};
-use crate::state::{Background, MergeInput, PeerInput, RangeChange, Shard, WRITE_PAUSE_MAX};
+use crate::state::{Background, MergeInput, PeerInput, RangeChange, Shard, WRITE_PAUSE_MAX, write_cost};
 use crate::types::{
     CommittedEntries, InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, SplitRecord, add, put_event,
 };
@@ -115,11 +115,17 @@ impl<'a> ApplyPass<'a> {
         }
         while entries.peek().is_some() {
             self.apply_some(region, &mut entries);
-            if self.batch.data_bytes() >= self.shard.ctx.config.entry_cut_bytes || !self.hashes.is_empty() {
+            if self.is_batch_complete() {
                 self.write_pass().await?;
+                executor::yield_now().await;
             }
         }
         Ok(())
+    }
+
+    /// A consistency check hashes the engine's contents, so its entry must be the last of a batch.
+    fn is_batch_complete(&self) -> bool {
+        write_cost(&self.batch) >= self.shard.ctx.config.entry_cut_bytes || !self.hashes.is_empty()
     }
 
     /// Applies entries of one region until the batch is full or no entry is left.
@@ -142,8 +148,7 @@ impl<'a> ApplyPass<'a> {
             return;
         }
         self.touched.insert(region);
-        // A consistency check hashes the engine's contents, so its entry must be the last of a batch.
-        while self.batch.data_bytes() < ctx.config.entry_cut_bytes && self.hashes.is_empty() {
+        while !self.is_batch_complete() {
             let Some(Committed { entry, proposal }) = entries.next() else { return };
             if removes_self(&peer.meta, &entry) {
                 start_removal(self.shard, region, peer);

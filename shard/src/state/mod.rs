@@ -41,4 +41,4 @@ pub(crate) use read_cache::RegionRead;
 pub(crate) use run_state::{Background, RunState};
 pub(crate) use shard::{Environment, Shard, WRITE_PAUSE_MAX};
 pub(crate) use wakeups::{keep_awake, request_wake, wake};
-pub(crate) use write::split_into_entries;
+pub(crate) use write::{split_into_entries, write_cost};

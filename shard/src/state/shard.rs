@@ -17,7 +17,6 @@ use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 use raftstore::command;
 
-use crate::apply::check_changes;
 use crate::peer::{PeerState, Phase, Proposal, RegionStatus, Responder, Retry, WriteResponse, check_store, header};
 use crate::state::corrupt_files::Repairs;
 use crate::state::flow_control::FlowControl;
@@ -35,7 +34,10 @@ use crate::state::row_cache::{KeyKind, Row};
 use crate::state::run_state::RunState;
 use crate::state::stall_detector::StallDetector;
 use crate::state::wakeups::request_wake;
-use crate::state::write::{HEADER_BYTES_MAX, OP_OVERHEAD_BYTES, PendingWrite, WriteReceiver, split_into_entries};
+use crate::state::write::{
+    EncodedEntry, HEADER_BYTES_MAX, OP_OVERHEAD_BYTES, PendingWrite, WriteReceiver, encode_entries, split_into_entries,
+    write_cost,
+};
 use crate::types::{EventHandler, InjectedBug, NodeResources, RegionError, ShardContext, ShardFailure, Transport, add};
 
 /// The longest pause before a write that the engine has refused is retried.
@@ -248,18 +250,44 @@ impl Shard {
         deadline: Option<Instant>,
         retry: Retry,
     ) -> Result<PendingWrite, RegionError> {
-        self.flow.throttle(&self.ctx, || changes.iter().map(Modify::data_bytes).sum(), deadline).await?;
+        let bytes: usize = changes.iter().map(Modify::data_bytes).sum();
+        self.flow.throttle(&self.ctx, || bytes, deadline).await?;
+        if bytes + changes.len() * OP_OVERHEAD_BYTES > self.ctx.config.entry_cut_bytes * 2 {
+            return Box::pin(self.start_large_write(term, context, changes, atomic, deadline, retry)).await;
+        }
         let entries = split_into_entries(&self.ctx.config, RegionId(context.region_id), changes, atomic)?;
         self.wait_for_capacity(deadline).await?;
-        let mut receivers = Vec::with_capacity(entries.len());
-        for ops in &entries {
-            match self.propose_write(term, context, ops, retry) {
-                Ok(receiver) => receivers.push(receiver),
-                Err(error) if receivers.is_empty() => return Err(error),
-                Err(error) => return Ok(PendingWrite { receivers, refused: Some(error) }),
-            }
-        }
-        Ok(PendingWrite { receivers, refused: None })
+        PendingWrite::of(entries.iter().map(|ops| {
+            self.propose_write(term, context, ops, retry, |peer| Ok(EncodedEntry::new(&peer.meta, &header(peer), ops)))
+        }))
+    }
+
+    /// Encodes a write in the blocking pool, and proposes it unless the peer's term or epoch has changed meanwhile.
+    async fn start_large_write(
+        &self,
+        term: Option<u64>,
+        context: &kvrpcpb::Context,
+        changes: Vec<Modify>,
+        atomic: bool,
+        deadline: Option<Instant>,
+        retry: Retry,
+    ) -> Result<PendingWrite, RegionError> {
+        let (region, config) = (RegionId(context.region_id), self.ctx.config.clone());
+        // Waiting writes should not hold a second copy of their data.
+        self.wait_for_capacity(deadline).await?;
+        self.check_accepts_write(context)?;
+        let (meta, encoded_for) = self.peers.find(region).map(|peer| (peer.meta.clone(), header(&peer)))?;
+        let encode = move || {
+            split_into_entries(&config, region, changes, atomic)
+                .map(|entries| (encode_entries(&meta, &encoded_for, entries), encoded_for))
+        };
+        let (entries, encoded_for) = executor::blocking(Class::Foreground, encode).await?;
+        self.wait_for_capacity(deadline).await?;
+        PendingWrite::of(entries.into_iter().map(|(entry, sample)| {
+            let if_current =
+                |peer: &PeerState| (header(peer) == encoded_for).then_some(entry).ok_or(RegionError::StaleCommand);
+            self.propose_write(term, context, &sample, retry, if_current)
+        }))
     }
 
     /// Waits until Raft has accepted or rejected all earlier proposals.
@@ -291,26 +319,24 @@ impl Shard {
         Ok(())
     }
 
-    /// Checks `ops` and queues them as one proposal.
+    /// Checks the peer, and queues the entry that `encode` returns for it. `ops` count as its load.
     fn propose_write(
         &self,
         term: Option<u64>,
         context: &kvrpcpb::Context,
         ops: &[command::WriteOp],
         retry: Retry,
+        encode: impl FnOnce(&PeerState) -> Result<EncodedEntry, RegionError>,
     ) -> Result<WriteReceiver, RegionError> {
         check_store(self.ctx.store, context)?;
         let region = RegionId(context.region_id);
-        let (data, valid_at_version) = {
+        let EncodedEntry { proposal: data, valid_at_version } = {
             let peer = &*self.peers.find(region)?;
             self.check_write(term, peer, context)?;
             if peer.activity.load.count_write(term.is_some()) {
                 self.load.sample_write(region, self.ctx.config.load_split.sample_num, ops);
             }
-            let header = header(peer);
-            let is_valid = check_changes(&peer.meta, &header, ops).is_ok();
-            let data = Proposal::Write { data: command::EncodedWrite::new(&header, ops), is_valid };
-            (data, is_valid.then(|| peer.meta.version()))
+            encode(peer)?
         };
         if data.len() as u64 > self.ctx.config.entry_max_bytes {
             return Err(RegionError::EntryTooLarge { region, entry_bytes: data.len() as u64 });
@@ -406,7 +432,7 @@ impl Shard {
 
     /// Writes `batch` without blocking inside the engine. Backs off and retries while the engine refuses it.
     pub(crate) async fn write_engine(&self, mut batch: EncodedBatch, pause_max: Duration) -> Result<(), ShardFailure> {
-        let is_large = batch.data_bytes() > self.ctx.config.entry_cut_bytes * 2;
+        let is_large = write_cost(&batch) > self.ctx.config.entry_cut_bytes * 2;
         let mut pause = Duration::from_micros(200);
         loop {
             let written = if is_large {

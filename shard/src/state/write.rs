@@ -5,7 +5,8 @@ use futures_channel::oneshot;
 use mvcc::Modify;
 use raftstore::command;
 
-use crate::peer::WriteResponse;
+use crate::apply::check_changes;
+use crate::peer::{PeerMeta, Proposal, WriteResponse};
 use crate::types::{RegionError, ShardConfig};
 
 /// Upper bound on the encoding overhead of one operation.
@@ -13,6 +14,9 @@ pub(crate) const OP_OVERHEAD_BYTES: usize = 32;
 
 /// Upper bound on the size of an entry's header.
 pub(crate) const HEADER_BYTES_MAX: usize = 128;
+
+/// The most operations of a large entry that load-based splits see.
+const SAMPLED_OPS: usize = 64;
 
 /// Receives the result of one entry.
 pub(crate) type WriteReceiver = oneshot::Receiver<Result<WriteResponse, RegionError>>;
@@ -25,6 +29,21 @@ pub struct PendingWrite {
 }
 
 impl PendingWrite {
+    /// Takes proposals up to the first that is refused. Fails if that is the first of all.
+    pub(super) fn of(
+        proposals: impl Iterator<Item = Result<WriteReceiver, RegionError>>,
+    ) -> Result<PendingWrite, RegionError> {
+        let mut receivers = Vec::with_capacity(proposals.size_hint().0);
+        for proposal in proposals {
+            match proposal {
+                Ok(receiver) => receivers.push(receiver),
+                Err(error) if receivers.is_empty() => return Err(error),
+                Err(error) => return Ok(PendingWrite { receivers, refused: Some(error) }),
+            }
+        }
+        Ok(PendingWrite { receivers, refused: None })
+    }
+
     /// Waits until all entries are applied.
     ///
     /// # Errors
@@ -76,6 +95,38 @@ pub(crate) fn split_into_entries(
         }
     }
     Ok(entries)
+}
+
+/// Returns the work of writing `batch` in the unit of `entry_cut_bytes`. Many small changes cost more than their bytes.
+pub(crate) fn write_cost(batch: &engine::EncodedBatch) -> usize {
+    batch.data_bytes().max(batch.count() * OP_OVERHEAD_BYTES)
+}
+
+/// An entry that is checked and encoded for one header.
+pub(super) struct EncodedEntry {
+    pub(super) proposal: Proposal,
+    /// The region's version, if the entry passes the apply checks.
+    pub(super) valid_at_version: Option<u64>,
+}
+
+impl EncodedEntry {
+    pub(super) fn new(meta: &PeerMeta, header: &command::Header, ops: &[command::WriteOp]) -> EncodedEntry {
+        let is_valid = check_changes(meta, header, ops).is_ok();
+        let proposal = Proposal::Write { data: command::EncodedWrite::new(header, ops), is_valid };
+        EncodedEntry { proposal, valid_at_version: is_valid.then(|| meta.version()) }
+    }
+}
+
+/// Encodes each entry, and keeps a sample of its operations for load-based splits. Frees the others.
+pub(super) fn encode_entries(
+    meta: &PeerMeta,
+    header: &command::Header,
+    entries: Vec<Vec<command::WriteOp>>,
+) -> Vec<(EncodedEntry, Vec<command::WriteOp>)> {
+    let encode = |ops: Vec<command::WriteOp>| {
+        (EncodedEntry::new(meta, header, &ops), ops.iter().step_by(ops.len() / SAMPLED_OPS + 1).cloned().collect())
+    };
+    entries.into_iter().map(encode).collect()
 }
 
 fn write_op(change: Modify) -> command::WriteOp {
