@@ -60,7 +60,8 @@ pub(crate) fn is_regexp(sig: i32) -> bool {
 
 /// Returns whether a function's cost may be out of proportion to the size of its arguments.
 pub(crate) fn is_costly(sig: i32) -> bool {
-    is_regexp(sig) || has(json::FUNCTIONS, sig) || sig == Sig::Space as i32 || sig == Sig::Replace as i32
+    let others = [Sig::LikeSig, Sig::Space, Sig::Replace];
+    is_regexp(sig) || has(json::FUNCTIONS, sig) || others.iter().any(|other| *other as i32 == sig)
 }
 
 fn has(table: Table, sig: i32) -> bool {
