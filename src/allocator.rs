@@ -41,16 +41,32 @@ unsafe impl GlobalAlloc for Allocator {
     }
 }
 
-const PURGE_INTERVAL: Duration = Duration::from_secs(5);
+const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Periodically returns memory that has been free for a second to the kernel.
+/// `mi_option_purge_delay`, which the binding does not name.
+const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
+/// mimalloc purges by itself only if the blocking pool has not done so for this long.
+const PURGE_DELAY_MS: std::ffi::c_long = 10_000;
+
+/// Periodically returns free memory to the kernel.
 ///
-/// mimalloc has no background thread and purges only when it frees a whole page. An idle node may free none for a long
-/// time and would keep its peak memory: 150 MiB instead of 40 MiB with four empty shards.
+/// mimalloc has no background thread, and purges on whichever thread frees a whole page. That would stop a core for
+/// 10 ms after each flush. An idle node may free no page for a long time, and would keep its peak memory.
 pub(crate) async fn purge() {
+    // SAFETY: this stores one word, and other threads work with its old value and with its new one.
+    unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
     loop {
         executor::sleep(PURGE_INTERVAL).await;
         // SAFETY: `mi_collect` may be called from any thread at any time, and touches no memory that is in use.
-        executor::blocking(Class::Background, || unsafe { libmimalloc_sys::mi_collect(false) }).await;
+        executor::blocking(Class::Background, || unsafe { libmimalloc_sys::mi_collect(true) }).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_number_of_the_purge_delay_is_that_of_this_mimalloc() {
+        // SAFETY: no test sets an option.
+        assert_eq!(unsafe { libmimalloc_sys::mi_option_get(super::PURGE_DELAY_OPTION) }, 1000, "the default");
     }
 }
