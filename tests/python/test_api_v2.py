@@ -220,3 +220,17 @@ def test_the_last_keyspace_is_scanned_up_to_its_padded_end(cluster):
     client = cluster.client(low)
     assert is_empty(client.ask(kv.RawPutRequest(key=low + b"key", value=b"v")))
     assert client.ask(kv.RawScanRequest(start_key=low, end_key=high, limit=9)).kvs == pairs({low + b"key": b"v"})
+
+
+def test_a_large_raw_batch_overwrites_the_puts_that_precede_it(cluster):
+    keys = [b"r\x00\x00\x09%05d" % number for number in range(30_000)]
+    client = cluster.client(keys[0])
+    for value in b"1", b"2", b"3":
+        batch, earlier = client.begin(kv.RawBatchPutRequest(pairs=pairs(dict.fromkeys(keys, value)))), [keys[-1]]
+        for key in keys[:-1]:
+            assert is_empty(client.ask(kv.RawPutRequest(key=key, value=b"put")))
+            if client.ask(kv.RawGetRequest(key=keys[-1])).value == value:
+                break
+            earlier.append(key)
+        assert is_empty(batch.result())
+        assert {pair.value for pair in client.ask(kv.RawBatchGetRequest(keys=earlier)).pairs} == {value}

@@ -153,18 +153,14 @@ impl Request {
             return Ok(());
         }
         let Some(keys) = latched else {
-            let ts = self.write_timestamp(&context, reader).await?;
-            let changes = self.for_keys(count, move || changes(ts)).await;
-            return self.write(&context, changes).await;
+            return self.stamp_and_write(&context, reader, count, changes).await;
         };
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
         // Run in a separate task, so that a client disconnect cannot release the latches before the write completes.
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
             let result = async {
                 let _latches = inner.latch(&context, keys.iter().map(|key| &key[..])).await?;
-                let ts = inner.write_timestamp(&context, reader).await?;
-                let changes = inner.for_keys(count, move || changes(ts)).await;
-                inner.write(&context, changes).await
+                inner.stamp_and_write(&context, reader, count, changes).await
             }
             .await;
             (result, inner.tracker)
@@ -172,6 +168,21 @@ impl Request {
         .await;
         self.tracker = tracker;
         result
+    }
+
+    async fn stamp_and_write(
+        &mut self,
+        context: &Context,
+        reader: RawReader,
+        count: usize,
+        changes: impl FnOnce(u64) -> Vec<Modify> + Send + 'static,
+    ) -> Outcome<()> {
+        let changes = match self.write_timestamp(context, reader).await? {
+            // Writes with later timestamps would overtake this one in the pool, and hide a part of it.
+            ts if reader.mode == RawMode::V2 => changes(ts),
+            ts => self.for_keys(count, move || changes(ts)).await,
+        };
+        self.write(context, changes).await
     }
 
     pub(super) async fn delete_range(

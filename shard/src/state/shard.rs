@@ -252,7 +252,10 @@ impl Shard {
     ) -> Result<PendingWrite, RegionError> {
         let bytes: usize = changes.iter().map(Modify::data_bytes).sum();
         self.flow.throttle(&self.ctx, || bytes, deadline).await?;
-        if bytes + changes.len() * OP_OVERHEAD_BYTES > self.ctx.config.entry_cut_bytes * 2 {
+        // The raw writes of API V2 are ordered by their timestamps, so they must not overtake each other in the pool.
+        let is_timestamped =
+            || self.ctx.config.versioned_raw_keys && changes.iter().all(|change| change.cf() == mvcc::Cf::Default);
+        if bytes + changes.len() * OP_OVERHEAD_BYTES > self.ctx.config.entry_cut_bytes * 2 && !is_timestamped() {
             return Box::pin(self.start_large_write(term, context, changes, atomic, deadline, retry)).await;
         }
         let entries = split_into_entries(&self.ctx.config, RegionId(context.region_id), changes, atomic)?;
