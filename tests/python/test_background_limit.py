@@ -36,7 +36,7 @@ def test_background_scans_keep_to_their_limit(start):
         started = time.monotonic()
         for _ in range(4):
             assert len(ddl.ask(scan(b"k", b"l", 20, limit=20_000)).pairs) == 20_000
-        # The pool reads 15,000 rows of each scan. Even at 100 ns a row, three scans take this long at 1% of a CPU.
+        # Even at 75 ns a row, three scans take this long at 1% of a CPU.
         assert time.monotonic() - started >= 0.45
         set_background(cluster)
         wait_for("the end of the setting", lambda: not is_background(ddl))

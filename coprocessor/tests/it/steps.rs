@@ -32,6 +32,7 @@ fn a_costly_step_is_left_to_another_thread_and_loses_no_row() {
     for (rows, len, conditions, is_cheap) in [
         (20, 100, vec![length()], true),
         (20, 100, vec![regexp()], false),
+        (20, 100, vec![call(Sig::LikeSig, INT, &[input(1), input(1), length()])], false),
         (20, 100, vec![length(); 200], false),
         (90, 100, vec![length(); 200], false),
         (1, 200_000, vec![length()], false),

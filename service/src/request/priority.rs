@@ -19,7 +19,7 @@ const PRIORITY_STEP: Duration = Duration::from_millis(400);
 const AGE_FACTOR: u32 = 4;
 const AGE_DELAY_MAX: Duration = Duration::from_millis(200);
 /// How often a request that waits for the background limit checks whether it should still run.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 fn delay(priority: CommandPri, used: Duration) -> Duration {
     let steps = match priority {
@@ -59,12 +59,17 @@ impl Request {
         if let Some(limit) = &self.background {
             // Later charges do not prolong the wait, or other requests could starve this one.
             let start = limit.next_start();
-            while executor::now() < start.min(limit.next_start()) {
+            while executor::now() < start.min(limit.next_start()) && !self.holds_scarce_memory() {
                 self.check_deadline()?;
                 executor::sleep_until(start.min(executor::now() + RECHECK_INTERVAL)).await;
             }
         }
         self.check_deadline()
+    }
+
+    /// Such a request must finish instead of waiting. The next background tasks pay for its CPU time.
+    fn holds_scarce_memory(&self) -> bool {
+        self.oversize.is_some() || self.service.response_quota.is_needed_by_others(&self.reservation)
     }
 
     /// Runs `work` in the scan class of the blocking pool, and also returns its CPU time.

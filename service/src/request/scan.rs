@@ -39,6 +39,12 @@ impl Request {
     ///
     /// `before` is the size of the results that earlier scans of the same request have collected.
     pub(crate) async fn run_scan<W: Scanner>(&mut self, read: &RegionRead, mut scan: W, before: u64) -> Outcome<W> {
+        if self.background.is_some() {
+            // Only pool jobs count against the limit.
+            return Box::pin(self.scan_in_pool(region_view(read, Tier::Disk), scan, before, false, None))
+                .await
+                .inspect(|scan| self.tracker.entries_visited += scan.entries_visited());
+        }
         // Wait for the quota before collecting anything.
         self.wait_for_quota().await?;
         let view = region_view(read, Tier::Cache).fill_cache(read.fills_cache);

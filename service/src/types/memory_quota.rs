@@ -78,6 +78,11 @@ impl ResponseQuota {
         self.complete.load(Ordering::Relaxed) + self.in_progress.bytes.get()
     }
 
+    /// Returns whether other reads may soon have to wait for the release of `reservation`.
+    pub(crate) fn is_needed_by_others(&self, reservation: &Reservation) -> bool {
+        reservation.may_overdraw || (reservation.bytes > 0 && self.used() > self.bytes_max / 2)
+    }
+
     /// Grows `reservation` to a total of `bytes`. It never shrinks.
     pub(crate) fn reserve(&self, reservation: &mut Reservation, bytes: u64) {
         if bytes > reservation.bytes {
@@ -200,6 +205,15 @@ mod tests {
 
     const RESPONSE_BYTES: u64 = 16 << 20;
     const REQUEST_BYTES: u64 = 16 << 20;
+
+    #[test]
+    fn reservations_are_needed_once_half_of_the_quota_is_used() {
+        let (quota, mut held) = (ResponseQuota::new(100), Reservation::default());
+        quota.reserve(&mut held, 50);
+        assert!(!quota.is_needed_by_others(&held));
+        quota.reserve(&mut held, 51);
+        assert!(quota.is_needed_by_others(&held) && !quota.is_needed_by_others(&Reservation::default()));
+    }
 
     #[test]
     fn large_requests_wait_for_the_quota_and_time_out() {
