@@ -15,6 +15,9 @@ pub(crate) const OP_OVERHEAD_BYTES: usize = 32;
 /// Upper bound on the size of an entry's header.
 pub(crate) const HEADER_BYTES_MAX: usize = 128;
 
+/// The least that one change counts in a write batch. A core inserts about a thousand in a millisecond.
+const CHANGE_COST_BYTES: usize = 64;
+
 /// The most operations of a large entry that load-based splits see.
 const SAMPLED_OPS: usize = 64;
 
@@ -99,7 +102,7 @@ pub(crate) fn split_into_entries(
 
 /// Returns the work of writing `batch` in the unit of `entry_cut_bytes`. Many small changes cost more than their bytes.
 pub(crate) fn write_cost(batch: &engine::EncodedBatch) -> usize {
-    batch.data_bytes().max(batch.count() * OP_OVERHEAD_BYTES)
+    batch.data_bytes().max(batch.count() * CHANGE_COST_BYTES)
 }
 
 /// An entry that is checked and encoded for one header.
