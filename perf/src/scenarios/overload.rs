@@ -32,7 +32,12 @@ pub(crate) async fn measure(system: &SystemUnderTest, operation: RawOperation, t
     let (op_mode, window, monitor) = ((operation, RpcMode::Batched), system.settings.window, &system.monitor);
     let mut prng = system.prng();
     let closed = system.raw_workers(op_mode, raw::spread(RpcMode::Batched, PEAK_IN_FLIGHT), &mut prng);
-    let peak = case::interval(Load::start(closed, Pace::Closed), monitor, window).await?.operations_per_second;
+    // Like the overload, the peak is measured after an onset, so that both include flushes and compactions.
+    let peak = Load::start(closed, Pace::Closed).run_during(async |load| {
+        executor::sleep(ONSET).await;
+        case::observe(load, monitor, window).await
+    });
+    let peak = peak.await?.operations_per_second;
     let mut offer = |per_second: f64| {
         let messages = per_second / BATCH as f64;
         let count = ((messages * window.as_secs_f64()) as usize).clamp(WORKERS_MIN, WORKERS_MAX);
