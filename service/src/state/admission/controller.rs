@@ -151,12 +151,14 @@ impl Controller {
     pub(super) fn sheds(&mut self, lane: Lane, wait: u64, priority: CommandPri, is_exempt: impl Fn() -> bool) -> bool {
         let Phase::Shedding { admitted, rejected, .. } = &mut self.lanes[lane as usize].phase else { return false };
         // The rest of the target is left for the request's own work, its response and the error of the estimate.
-        let quarters = match priority {
+        let parts = match priority {
             CommandPri::Low => 1,
             CommandPri::Normal => 2,
             CommandPri::High => 3,
         };
-        let sheds = wait > self.target / 4 * quarters && !is_exempt();
+        // Writes finish in batches, so the slowest wait nearly three times the mean.
+        let part = self.target / if lane == Lane::Write { 6 } else { 4 };
+        let sheds = wait > part * parts && !is_exempt();
         *(if sheds { rejected } else { admitted }) += 1;
         sheds
     }
@@ -225,7 +227,7 @@ impl LaneState {
         self.finished_per_second = self.finished_per_second.midpoint(rate);
         if let Some(replication) = window.replication.checked_div(window.replicated) {
             // The measured time includes the apply, which is local work.
-            self.remote = replication.saturating_sub(target / 4);
+            self.remote = replication.saturating_sub(target / 8);
         }
         self.saturated_windows =
             if is_saturated { SATURATED_WINDOWS } else { self.saturated_windows.saturating_sub(1) };

@@ -14,8 +14,8 @@ const SAMPLES: usize = 4;
 const GAP: u64 = 100_000_000;
 /// A gap after a sample with this many requests is a stall.
 const BUSY_REQUESTS: u64 = 16;
-/// For how long after a stall no surge is detected.
-const RECOVERY: u64 = 1_000_000_000;
+/// After a stall, no surge is detected for as long again, up to this time.
+const RECOVERY_MAX: u64 = 1_000_000_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Surge {
@@ -71,7 +71,7 @@ impl Surge {
         let last = std::mem::replace(&mut self.current, Sample { start: now, ..Sample::default() });
         if now - last.start >= GAP {
             if self.ended.back().is_some_and(|before| before.requests >= BUSY_REQUESTS) {
-                self.recovers_until = now + RECOVERY;
+                self.recovers_until = now + (now - last.start).min(RECOVERY_MAX);
             }
             self.ended.clear();
             return None;
@@ -81,7 +81,8 @@ impl Surge {
         let (span, wait) = (last.start - first.start, last.mean_wait());
         let grows = wait >= first.mean_wait() + span / 8 && self.ended.iter().all(|sample| sample.mean_wait() <= wait);
         let has_arrivals = last.mean_queued() < first.mean_queued() + span / 8 * 7;
-        let has_progress = self.ended.iter().all(|sample| sample.has_finished_any || sample.waited == sample.queued);
+        let has_progress =
+            self.ended.iter().skip(1).any(|sample| sample.has_finished_any || sample.waited == sample.queued);
         let is_surge = grows && has_arrivals && has_progress && now >= self.recovers_until;
         is_surge.then(|| Growing { wait, queue_len: last.queued / (now - last.start) })
     }
@@ -107,6 +108,6 @@ mod tests {
         assert!(!detects(&mut Surge::default(), 0, |time| (0, time)), "a stalled disk");
         let mut stalled = Surge::default();
         assert!(!detects(&mut stalled, 0, |_| (0, 0)));
-        assert!(!detects(&mut stalled, 800, overload), "the sockets deliver the backlog of a stall");
+        assert!(!detects(&mut stalled, 1100, overload), "the sockets deliver the backlog of a stall");
     }
 }
