@@ -38,15 +38,17 @@ pub(crate) async fn measure(system: &SystemUnderTest, operation: RawOperation, t
         case::observe(load, monitor, window).await
     });
     let peak = peak.await?.operations_per_second;
-    let mut offer = |per_second: f64| {
+    let mut prepare = |per_second: f64| {
         let messages = per_second / BATCH as f64;
         let count = ((messages * window.as_secs_f64()) as usize).clamp(WORKERS_MIN, WORKERS_MAX);
         let workers = system.raw_workers(op_mode, (count, BATCH), &mut prng);
         let workers = workers.into_iter().map(RawWorker::without_busy_retries).collect();
-        Load::start(workers, Pace::open(messages, None, WaitMode::Sleep))
+        move || Load::start(workers, Pace::open(messages, None, WaitMode::Sleep))
     };
-    let before = case::interval(offer(peak / 2.0), monitor, window / 4).await?;
-    let observed = offer(peak * 2.0).run_during(async |load| {
+    // Creating workers between the loads would take long enough to look like a pause of the server.
+    let (half, twice) = (prepare(peak / 2.0), prepare(peak * 2.0));
+    let before = case::interval(half(), monitor, window / 4).await?;
+    let observed = twice().run_during(async |load| {
         let onset = case::observe(load, monitor, ONSET).await?;
         Ok((onset, case::observe(load, monitor, window).await?, executor::now()))
     });
