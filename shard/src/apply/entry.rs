@@ -80,11 +80,8 @@ impl Applied {
 /// # Panics
 /// If the entry does not follow `meta.applied_index` or cannot be decoded. Continuing would make replicas diverge.
 pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut EncodedBatch) -> Applied {
-    assert_eq!(entry.index, meta.applied_index + 1, "entries of {:?} must be applied in order", meta.region_id());
     let command = Command::decode(entry).expect("a committed entry must be a valid command");
-    meta.applied_index = entry.index;
-    meta.applied_term = entry.term;
-    let applied = match command {
+    advance(meta, entry, |meta| match command {
         Command::Empty => Applied::without_writes(Outcome::Done),
         Command::Write(write) => match check_changes(meta, &write.header, &write.ops) {
             Err(error) => Applied::without_writes(Outcome::Refused(error)),
@@ -95,7 +92,15 @@ pub(crate) fn apply_entry(meta: &mut PeerMeta, entry: &Entry, batch: &mut Encode
             let error = check_import(meta, &ingest).err().unwrap_or(RegionError::Undetermined);
             Applied::without_writes(Outcome::Refused(error))
         }
-    };
+    })
+}
+
+/// Moves the applied index to `entry`, runs `apply`, and adds its result to the apply hash.
+pub(super) fn advance(meta: &mut PeerMeta, entry: &Entry, apply: impl FnOnce(&mut PeerMeta) -> Applied) -> Applied {
+    assert_eq!(entry.index, meta.applied_index + 1, "entries of {:?} must be applied in order", meta.region_id());
+    meta.applied_index = entry.index;
+    meta.applied_term = entry.term;
+    let applied = apply(meta);
     meta.apply_hash.add(entry.index, digest(&applied.outcome, applied.write_hash));
     applied
 }
@@ -154,6 +159,16 @@ pub(crate) fn check_changes(
 
 /// Adds checked operations to `batch`, updates the region's statistics, and hashes the writes.
 pub(crate) fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: &mut PeerMeta) -> Applied {
+    let (applied, written) = encode_ops(ops, batch, &meta.region);
+    meta.record_writes(written);
+    applied
+}
+
+pub(super) fn encode_ops(
+    ops: &[WriteOp<&[u8]>],
+    batch: &mut EncodedBatch,
+    region: &metapb::Region,
+) -> (Applied, WriteStats) {
     let (mut applied, mut written) = (Applied::without_writes(Outcome::Done), WriteStats::default());
     let mut batch = HashingBatch::new(batch);
     for op in ops {
@@ -173,7 +188,7 @@ pub(crate) fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: 
             }
             WriteOp::DeleteRange { notify_only: true, .. } => {}
             WriteOp::DeleteRange { cf, start, end, .. } => {
-                let end = if end.is_empty() { &meta.region.end_key[..] } else { end };
+                let end = if end.is_empty() { &region.end_key[..] } else { end };
                 let (start, end) = data_range(start, end);
                 batch.delete_range(to_cf(*cf), &start, &end);
                 if start < end {
@@ -183,8 +198,7 @@ pub(crate) fn write_ops(ops: &[WriteOp<&[u8]>], batch: &mut EncodedBatch, meta: 
         }
     }
     applied.oldest_ts = written.oldest_ts();
-    meta.record_writes(written);
-    Applied { write_hash: batch.hash, ..applied }
+    (Applied { write_hash: batch.hash, ..applied }, written)
 }
 
 fn to_cf(name: CfName) -> Cf {

@@ -8,6 +8,7 @@ pub(crate) mod entry;
 pub(crate) mod import;
 pub(crate) mod injected;
 pub(crate) mod load;
+pub(crate) mod prepared;
 
 pub(crate) use admin::{
     apply_conf_change, apply_flashback, apply_merge, apply_merge_state, committed_merge, merged_region, removes_self,
@@ -16,3 +17,4 @@ pub(crate) use entry::{Outcome, apply_entry, apply_split, check_changes, is_spli
 pub(crate) use import::{apply_import, check_import, committed_import};
 pub(crate) use injected::{apply_unchecked, maybe_tampered};
 pub(crate) use load::{RaftCfContents, load};
+pub(crate) use prepared::PreparedWrite;

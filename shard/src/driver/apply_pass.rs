@@ -18,8 +18,8 @@ use raftstore::{Committed, Input as RaftInput};
 use crate::admin::merge_commit::MergeTargets;
 use crate::admin::region_size::measure_if_due;
 use crate::apply::{
-    Outcome, apply_conf_change, apply_entry, apply_flashback, apply_merge_state, apply_split, apply_unchecked,
-    committed_import, committed_merge, maybe_tampered, removes_self,
+    Outcome, PreparedWrite, apply_conf_change, apply_entry, apply_flashback, apply_merge_state, apply_split,
+    apply_unchecked, committed_import, committed_merge, maybe_tampered, removes_self,
 };
 use crate::consistency::check::start_hash;
 use crate::consistency::session::pin;
@@ -111,10 +111,11 @@ impl<'a> ApplyPass<'a> {
         let mut entries = entries.into_iter().peekable();
         if entries.peek().is_none() {
             // The peer has resumed after an import, and its applied index has advanced.
-            self.apply_some(region, &mut entries);
+            self.apply_some(region, &mut entries, None);
         }
-        while entries.peek().is_some() {
-            self.apply_some(region, &mut entries);
+        while let Some(next) = entries.peek() {
+            let prepared = if self.is_large(next) { Box::pin(self.prepare(region, next)).await? } else { None };
+            self.apply_some(region, &mut entries, prepared);
             if self.is_batch_complete() {
                 self.write_pass().await?;
                 executor::yield_now().await;
@@ -123,13 +124,33 @@ impl<'a> ApplyPass<'a> {
         Ok(())
     }
 
+    fn is_large(&self, next: &Committed) -> bool {
+        next.entry.data.len() > self.shard.ctx.config.entry_cut_bytes * 2
+    }
+
+    /// Writes the pending batch, and builds that of a large entry in the blocking pool.
+    async fn prepare(&mut self, region: RegionId, next: &Committed) -> Result<Option<PreparedWrite>, ShardFailure> {
+        if !raftstore::command::Command::is_write(&next.entry) {
+            return Ok(None);
+        }
+        self.write_pass().await?;
+        let Some(meta) = self.shard.peers.borrow().get(&region).map(|peer| peer.meta.clone()) else { return Ok(None) };
+        let entry = next.entry.clone();
+        Ok(executor::blocking(executor::Class::Foreground, move || PreparedWrite::new(&meta, &entry)).await)
+    }
+
     /// A consistency check hashes the engine's contents, so its entry must be the last of a batch.
     fn is_batch_complete(&self) -> bool {
         write_cost(&self.batch) >= self.shard.ctx.config.entry_cut_bytes || !self.hashes.is_empty()
     }
 
-    /// Applies entries of one region until the batch is full or no entry is left.
-    fn apply_some(&mut self, region: RegionId, entries: &mut std::iter::Peekable<std::vec::IntoIter<Committed>>) {
+    /// Applies entries of one region until the batch is full, or the next entry is large. `prepared` is for the first.
+    fn apply_some(
+        &mut self,
+        region: RegionId,
+        entries: &mut std::iter::Peekable<std::vec::IntoIter<Committed>>,
+        mut prepared: Option<PreparedWrite>,
+    ) {
         let (ctx, mut peers) = (&self.shard.ctx, self.shard.peers.borrow_mut());
         // A stopped peer applies nothing more, because the flush that it waits for might miss those writes. A peer that
         // a committed entry has removed applies nothing more either.
@@ -175,9 +196,10 @@ impl<'a> ApplyPass<'a> {
             }
             add(&ctx.metrics.applied_total, 1);
             let entry = maybe_tampered(&ctx.config, peer, entry);
-            let effect = match ctx.config.is_injected(InjectedBug::EpochUnchecked) {
-                true => apply_unchecked(&mut peer.meta, &entry, &mut self.batch),
-                false => apply_entry(&mut peer.meta, &entry, &mut self.batch),
+            let effect = match (ctx.config.is_injected(InjectedBug::EpochUnchecked), prepared.take()) {
+                (true, _) => apply_unchecked(&mut peer.meta, &entry, &mut self.batch),
+                (false, Some(prepared)) => prepared.apply(&mut peer.meta, &entry, &mut self.batch),
+                (false, None) => apply_entry(&mut peer.meta, &entry, &mut self.batch),
             };
             peer.consistency.hash_checkpoints.record(&peer.meta);
             if let Some(ts) = effect.oldest_ts {
@@ -254,6 +276,9 @@ impl<'a> ApplyPass<'a> {
             }
             if let Some(waiter) = proposal.and_then(|id| peer.proposals.waiting.remove(&id)) {
                 self.responses.push((waiter, result.map(|()| done)));
+            }
+            if entries.peek().is_some_and(|next| self.is_large(next)) {
+                return;
             }
         }
     }

@@ -19,6 +19,8 @@ const RAFT_INBOX_MAX: usize = 8192;
 
 /// Maximum inputs per turn. Bounds the latency of the first one.
 const INPUTS_PER_TURN: usize = 4096;
+/// A turn ends after this many bytes of proposals, which the core copies into the log at once.
+const PROPOSAL_BYTES_PER_TURN: usize = 4 << 20;
 
 /// The inputs for a shard's next turns, in arrival order. Only writes and replication messages may pass each other.
 #[derive(Default)]
@@ -111,7 +113,13 @@ impl Inbox {
     /// Takes the inputs of one turn. A finished SST operation is the last of them, because it requeues deferred events.
     pub(crate) fn take_turn(&self) -> Vec<Input> {
         let mut queue = self.queue.borrow_mut();
-        let is_last = |input: &Input| matches!(input, Input::Engine(EngineInput::SstOpFinished(_)));
+        let mut bytes = 0;
+        let is_last = |input: &Input| {
+            if let Input::Propose { body, .. } = input {
+                bytes += body.len();
+            }
+            bytes >= PROPOSAL_BYTES_PER_TURN || matches!(input, Input::Engine(EngineInput::SstOpFinished(_)))
+        };
         let last = queue.iter().take(INPUTS_PER_TURN).position(is_last);
         let count = last.map_or(queue.len().min(INPUTS_PER_TURN), |at| at + 1);
         queue.drain(..count).collect()
