@@ -6,6 +6,8 @@ use proto::rpc::Status;
 pub(crate) const PREFIX_BYTES: usize = 5;
 /// The buffer of a message that spans chunks grows to this multiple of the bytes received.
 const GROWTH_FACTOR: usize = 4;
+/// Beyond this size it grows to the whole message, because a later copy would hold the core for too long.
+const COPIED_BYTES_MAX: usize = 4 << 20;
 
 /// A received message, not yet decompressed.
 #[derive(Debug, PartialEq, Eq)]
@@ -92,7 +94,8 @@ impl Deframer {
     fn gather(&mut self, count: usize) {
         let needed = self.body.len() + count;
         if needed > self.body.capacity() {
-            self.body.reserve_exact((GROWTH_FACTOR * needed).min(self.message_len()) - self.body.len());
+            let wanted = Some(GROWTH_FACTOR * needed).filter(|bytes| *bytes <= COPIED_BYTES_MAX).unwrap_or(usize::MAX);
+            self.body.reserve_exact(wanted.min(self.message_len()) - self.body.len());
         }
         self.body.extend_from_slice(&self.chunk[..count]);
         self.chunk.advance(count);
@@ -206,5 +209,12 @@ mod tests {
         deframer.feed(Bytes::from_static(&[0, 0x10, 0, 0, 0, 1, 2, 3]));
         assert_eq!(deframer.next_message(), Ok(None));
         assert!(deframer.body.capacity() < 4096);
+    }
+
+    #[test]
+    fn a_large_body_is_not_copied_again() {
+        let mut deframer = Deframer::new(1 << 28);
+        deframer.feed([&prefix(false, 64 << 20)[..], &vec![0; 2 << 20]].concat().into());
+        assert_eq!((deframer.next_message(), deframer.body.capacity()), (Ok(None), 64 << 20));
     }
 }
