@@ -13,7 +13,7 @@ use crate::router::control::CoordinatorMessage;
 use crate::router::core::CoreHost;
 use crate::router::message::reply;
 use crate::state::Shard;
-use crate::types::RegionError;
+use crate::types::{RegionError, busy};
 
 /// Why a split failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -79,6 +79,10 @@ pub async fn propose_split(
             return Err(RegionError::NotLeader { region: id, leader: None });
         }
         shard.check_writable(peer)?;
+        // A lagging replica could get a snapshot of the readable part, which would erase its copy of the other part.
+        if peer.depends_on_other_copies() {
+            return Err(busy("the leader awaits a repair"));
+        }
         let epoch = region.region_epoch.unwrap_or_default();
         command::encode_admin(&command::Header { epoch, ..header(peer) }, admin)
     };

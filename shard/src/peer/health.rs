@@ -68,6 +68,12 @@ impl PeerState {
         self.repair.reports.get(&peer).map_or(Health::Intact, HealthReport::health)
     }
 
+    /// Returns whether this leader is corrupt, and another replica may have the data that it lacks.
+    pub(crate) fn depends_on_other_copies(&self) -> bool {
+        let mut others = self.meta.region.peers.iter().filter(|other| other.id != self.meta.peer.id);
+        self.repair.data_health == Health::Corrupt && others.any(|other| self.health_of(other.id) != Health::Corrupt)
+    }
+
     /// Appends this peer's report to the `extra_ctx` of a message.
     pub(super) fn with_health_report(&self, context: Bytes) -> Bytes {
         let health = self.health();

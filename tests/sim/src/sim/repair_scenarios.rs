@@ -101,6 +101,29 @@ impl Cluster {
         }
     }
 
+    /// Tries to split a region whose only voter is corrupt, while its intact learners are down.
+    ///
+    /// # Panics
+    /// If it splits before its repair, or does not split afterwards.
+    pub fn split_under_corrupt_leader(mut self, layout: RepairLayout) {
+        let (client, order) = self.start_with_layout(layout);
+        self.lead_from(b"", order[0]);
+        order[1..].iter().for_each(|node| self.kill(*node));
+        self.corrupt_default_cf(order[0]);
+        self.scrub_everywhere();
+        self.run_for(2 * SETTLE);
+        let region = self.region_of(b"");
+        let has_split = self.submit_until(2 * SETTLE, &operators::split(region.id, SPLIT_KEY), |pause| {
+            self.run_for(pause);
+            self.region_of(b"").end_key != region.end_key
+        });
+        assert!(!has_split, "seed {}: a corrupt leader has split", self.seed);
+        order[1..].iter().for_each(|node| self.restart_node(*node));
+        self.wait_until_ssts_are_intact();
+        self.split_at(SPLIT_KEY, RECOVERY_LIMIT);
+        self.check_repaired_keys(client);
+    }
+
     /// Asks a leader with a corrupt block in its write CF for duplicates, and returns the first response.
     pub fn detect_duplicates_on_corrupt_leader(mut self) -> DuplicateDetectResponse {
         let (client, order) = self.start_with_layout(RepairLayout { roles: &["voter"; 3], corrupt: 1 });

@@ -92,3 +92,9 @@ fn duplicate_detection_is_sent_to_an_intact_replica() {
         assert!(response.region_error.as_ref().is_some_and(|error| error.not_leader.is_some()), "{response:?}");
     }
 }
+
+#[test]
+fn a_corrupt_leader_splits_only_after_its_repair() {
+    let layout = RepairLayout { roles: &["voter", "learner", "learner"], corrupt: 1 };
+    clusters(layout, None).for_each(|cluster| cluster.split_under_corrupt_leader(layout));
+}
