@@ -162,7 +162,7 @@ impl Cluster {
         let client = self.start_scenario();
         let region = self.region_of(b"first");
         let refusal = |uuid, pairs| self.stage_on(&client, 0, meta(&region, uuid), pairs).err().map(|why| why.code);
-        assert_eq!(refusal(0, vec![(vec![b'k'; 17 << 10].into(), "value".into())]), Some(Code::InvalidArgument));
+        assert_eq!(refusal(0, vec![(vec![b'k'; 41 << 10].into(), "value".into())]), Some(Code::InvalidArgument));
         (0..FILES_MAX).for_each(|uuid| assert_eq!(refusal(uuid, pairs()), None));
         assert_eq!(refusal(FILES_MAX, pairs()), Some(Code::ResourceExhausted));
         self.wait_until_imports_are_collected();
