@@ -64,6 +64,8 @@ struct LaneState {
     finished_per_second: u64,
     /// The part of a request's time in flight that it waits for other stores.
     remote: u64,
+    /// Whether replication and apply take a small part of the target.
+    is_local: bool,
     /// While this is positive, the requests in flight are a queue. Otherwise they wait for locks, disks or replicas.
     saturated_windows: u32,
     /// The mean wait in the previous window.
@@ -149,15 +151,17 @@ impl Controller {
 
     /// Returns whether to reject a request with this `wait`. `is_exempt` is called only if it would be rejected.
     pub(super) fn sheds(&mut self, lane: Lane, wait: u64, priority: CommandPri, is_exempt: impl Fn() -> bool) -> bool {
-        let Phase::Shedding { admitted, rejected, .. } = &mut self.lanes[lane as usize].phase else { return false };
+        let state = &mut self.lanes[lane as usize];
+        let Phase::Shedding { admitted, rejected, .. } = &mut state.phase else { return false };
         // The rest of the target is left for the request's own work, its response and the error of the estimate.
         let parts = match priority {
             CommandPri::Low => 1,
             CommandPri::Normal => 2,
             CommandPri::High => 3,
         };
-        // Writes finish in batches, so the slowest wait nearly three times the mean.
-        let part = self.target / if lane == Lane::Write { 6 } else { 4 };
+        // Writes finish in batches, so the slowest wait nearly three times the mean. With distant replicas, so
+        // short a queue would leave the core idle.
+        let part = self.target / if lane == Lane::Write && state.is_local { 6 } else { 4 };
         let sheds = wait > part * parts && !is_exempt();
         *(if sheds { rejected } else { admitted }) += 1;
         sheds
@@ -227,7 +231,8 @@ impl LaneState {
         self.finished_per_second = self.finished_per_second.midpoint(rate);
         if let Some(replication) = window.replication.checked_div(window.replicated) {
             // The measured time includes the apply, which is local work.
-            self.remote = replication.saturating_sub(target / 8);
+            self.remote = replication.saturating_sub(target / 4);
+            self.is_local = replication < target / 5;
         }
         self.saturated_windows =
             if is_saturated { SATURATED_WINDOWS } else { self.saturated_windows.saturating_sub(1) };

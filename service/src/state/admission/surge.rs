@@ -81,8 +81,7 @@ impl Surge {
         let (span, wait) = (last.start - first.start, last.mean_wait());
         let grows = wait >= first.mean_wait() + span / 8 && self.ended.iter().all(|sample| sample.mean_wait() <= wait);
         let has_arrivals = last.mean_queued() < first.mean_queued() + span / 8 * 7;
-        let has_progress =
-            self.ended.iter().skip(1).any(|sample| sample.has_finished_any || sample.waited == sample.queued);
+        let has_progress = self.ended.iter().all(|sample| sample.has_finished_any || sample.waited == sample.queued);
         let is_surge = grows && has_arrivals && has_progress && now >= self.recovers_until;
         is_surge.then(|| Growing { wait, queue_len: last.queued / (now - last.start) })
     }

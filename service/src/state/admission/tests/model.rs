@@ -170,6 +170,7 @@ fn overload_keeps_the_target_and_the_goodput() {
         Load { lane: Lane::Scan, serve: MILLI / 2, ..OVERLOAD },
         Load { lane: Lane::Write, ..OVERLOAD },
         Load { lane: Lane::Write, round_trip: 2 * MILLI, ..OVERLOAD },
+        Load { lane: Lane::Write, round_trip: 8 * MILLI, ..OVERLOAD },
         Load { lane: Lane::Write, round_trip: 150 * MILLI, ..OVERLOAD },
     ] {
         let mut model = Model::run(load);
