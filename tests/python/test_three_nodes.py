@@ -288,6 +288,7 @@ def test_a_waiter_is_told_that_its_region_has_another_leader(cluster, key):
     with waiting(client, pessimistic_lock(11, 11, key, **PATIENT)) as answers:
         transfer(cluster, place.region.id, followers(place)[0])
     region_error(answers[0], "not_leader")
+    wait_for("PD to know the new leader", lambda: led(cluster, key).leader == followers(place)[0])
 
 
 def find_circle(client, key):

@@ -130,7 +130,13 @@ class Cluster:
 
     def split(self, key: bytes, *at: bytes) -> "list[metapb.Region]":
         """Splits the region of `key` and waits until the placement driver knows; the regions that result, in order."""
-        answer = self.client(key).ask(kv.SplitRegionRequest(split_keys=at))
+
+        def at_leader() -> Optional[kv.SplitRegionResponse]:
+            # PD learns of a new leader only after its election.
+            answer = self.client(key).ask(kv.SplitRegionRequest(split_keys=at))
+            return None if answer.region_error.HasField("not_leader") else answer
+
+        answer = wait_for("the leader to split", at_leader)
         assert not answer.HasField("region_error"), answer
         self.wait_until_known(answer.regions)
         return list(answer.regions)
