@@ -316,10 +316,11 @@ impl PeerState {
     }
 
     /// Returns whether the peer can only be replaced: its log is corrupt, it has diverged, it has lost the files of an
-    /// import, or it is a merge target with neither a source nor a leader.
+    /// import, or it is a merge target with neither a source nor a leader that could send it a snapshot.
     pub(crate) fn is_broken(&self) -> bool {
         // A learner never campaigns, so it does not forget a leader that is gone.
-        let may_lack_leader = self.role.leader.is_none() || self.meta.peer.role() == metapb::PeerRole::Learner;
+        let may_lack_leader =
+            self.role.leader.is_none() || self.is_leader() || self.meta.peer.role() == metapb::PeerRole::Learner;
         let is_stranded = self.merging.is_stranded && !self.merging.parked.is_empty() && may_lack_leader;
         matches!(self.phase, Phase::Corrupt | Phase::Diverged) || is_stranded || self.imports.is_stranded()
     }

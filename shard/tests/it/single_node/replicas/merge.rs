@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::RegionId;
+use base::{PeerId, RegionId};
 use executor::sleep;
 use proto::eraftpb::ConfChangeType::RemoveNode;
 use proto::metapb::PeerRole::{Learner, Voter};
@@ -84,5 +84,40 @@ fn a_peer_with_a_corrupt_log_finds_out_that_its_region_was_merged() {
     machine.run(async |stores| {
         assert!(shard::status::peer_of(&stores.shard(1), REGION).is_some_and(|peer| peer.is_broken));
         assert_learns_of_merge(&stores).await;
+    });
+}
+
+/// Only store 3 applies the first merge, and then merges the target away. The other two keep a quorum and a leader.
+#[test]
+fn a_leader_that_has_lost_its_source_finds_out_that_its_region_was_merged() {
+    Machine::new(3).run(async |stores| {
+        let (id, epoch) = (RegionId(target().id), source().region_epoch.unwrap_or_default());
+        stores.create_region(&source(), 3).await;
+        stores.create_region(&target(), 3).await;
+        stores.drop_messages(|message| message.region_id != REGION.0);
+        admin::spawn_operator(stores.host(3), Operator::Merge { region: REGION, epoch, target: Box::new(target()) });
+        sleep(8 * LATENCY).await;
+        for store in [1, 2] {
+            let destroyed =
+                shard::lifecycle::destroy_peer(&stores.shard(store), REGION, PeerId(REGION.0 + store)).await;
+            destroyed.expect("destroy the source");
+        }
+        stores.drop_messages(|_| false);
+        sleep(SETTLE).await;
+        assert_eq!(stores.shard(3).region_ids(), [id]);
+        for store in [1, 2] {
+            admin::merge_source_destroyed(&stores.shard(store), id, REGION, PeerId(REGION.0 + store));
+        }
+        stores.drop_messages(|message| link(message).contains(&3));
+        sleep(2 * SETTLE).await;
+        let leader = (1..=2).find(|store| stores.shard(*store).is_leader(id)).expect("a leader");
+        let message = stores.take_sent().into_iter().rfind(|message| link(message) == [leader, 3]);
+        let notice = shard::merged_response(&message.expect("a heartbeat"), &region(RegionId(30), &[Voter; 3]));
+        shard::push_raft(&stores.shard(leader), Box::new(notice));
+        sleep(LATENCY).await;
+        assert_eq!(stores.count_events(leader, |event| matches!(event, ShardEvent::MergedRemotely { .. })), 1);
+        let checks =
+            stores.count_events(leader, |event| matches!(event, ShardEvent::LeaderMissing(peer) if peer.is_broken));
+        assert!(checks > 0, "if store 3 is gone, only PD knows of the merge");
     });
 }
