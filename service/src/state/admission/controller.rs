@@ -38,6 +38,8 @@ const SUSPENSION: Duration = Duration::from_secs(9);
 const CONCURRENCY: u64 = 16;
 /// For how many windows a lane counts as saturated after it was last seen so.
 const SATURATED_WINDOWS: u32 = 5;
+/// For how many windows with writes the replicas count as near after they were last seen so.
+const LOCAL_WINDOWS: u32 = 4;
 /// The limit of a backlog's estimated duration, which is infinite while nothing finishes.
 const BACKLOG_NANOS_MAX: u64 = 10_000_000_000;
 
@@ -66,6 +68,8 @@ struct LaneState {
     remote: u64,
     /// Whether replication and apply take a small part of the target.
     is_local: bool,
+    /// Positive if the lane was local in a recent window. An overload slows the apply, which looks like distance.
+    local_windows: u32,
     /// While this is positive, the requests in flight are a queue. Otherwise they wait for locks, disks or replicas.
     saturated_windows: u32,
     /// The mean wait in the previous window.
@@ -137,7 +141,10 @@ impl Controller {
         let backlog = state.backlog();
         let wait = nanos(queued).saturating_add(backlog);
         // With distant replicas, any rise of the load inflates the backlog for a round trip.
-        if let Some(growing) = state.surge.observe(now, nanos(queued), if state.remote == 0 { backlog } else { 0 })
+        let is_near = state.local_windows > 0;
+        let local_backlog = if is_near || state.remote == 0 { backlog } else { 0 };
+        if let Some(growing) = state.surge.observe(now, nanos(queued), local_backlog)
+            && (growing.is_steady || is_near)
             && (1..growing.wait).contains(&self.target)
             && growing.queue_len + state.backlog_len() >= QUEUE_MIN
             && matches!(state.phase, Phase::Open | Phase::Standing { .. })
@@ -233,6 +240,7 @@ impl LaneState {
             // The measured time includes the apply, which is local work.
             self.remote = replication.saturating_sub(target / 4);
             self.is_local = replication < target / 5;
+            self.local_windows = if self.is_local { LOCAL_WINDOWS } else { self.local_windows.saturating_sub(1) };
         }
         self.saturated_windows =
             if is_saturated { SATURATED_WINDOWS } else { self.saturated_windows.saturating_sub(1) };

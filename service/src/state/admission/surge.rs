@@ -50,6 +50,8 @@ pub(super) struct Growing {
     pub(super) wait: u64,
     /// The requests that have not started.
     pub(super) queue_len: u64,
+    /// Requests finished in every sample. Otherwise they finish in large batches, or wait for a long round trip.
+    pub(super) is_steady: bool,
 }
 
 impl Surge {
@@ -81,9 +83,10 @@ impl Surge {
         let (span, wait) = (last.start - first.start, last.mean_wait());
         let grows = wait >= first.mean_wait() + span / 8 && self.ended.iter().all(|sample| sample.mean_wait() <= wait);
         let has_arrivals = last.mean_queued() < first.mean_queued() + span / 8 * 7;
-        let has_progress = self.ended.iter().all(|sample| sample.has_finished_any || sample.waited == sample.queued);
+        let advances = |sample: &Sample| sample.has_finished_any || sample.waited == sample.queued;
+        let (has_progress, is_steady) = (self.ended.iter().skip(1).any(advances), self.ended.iter().all(advances));
         let is_surge = grows && has_arrivals && has_progress && now >= self.recovers_until;
-        is_surge.then(|| Growing { wait, queue_len: last.queued / (now - last.start) })
+        is_surge.then(|| Growing { wait, queue_len: last.queued / (now - last.start), is_steady })
     }
 }
 

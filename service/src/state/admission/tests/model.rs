@@ -190,6 +190,29 @@ fn shedding_starts_when_the_wait_passes_the_target() {
     }
 }
 
+/// From one second on, 40 writes arrive per millisecond, and 900 finish together after every 45 ms.
+#[test]
+fn shedding_starts_early_although_writes_finish_in_large_batches() {
+    let (mut controller, lane) = (Controller::new(Instant(0)), Lane::Write);
+    let first = (0..3000).find(|ms| {
+        let now = Instant(ms * MILLI);
+        if controller.due_window(now).is_some() {
+            controller.close_window(now, Duration::from_nanos(TARGET), |_| true);
+        }
+        let (arrivals, period, batch) = if *ms < 1000 { (18, 1, 18) } else { (40, 45, 900) };
+        for _ in 0..arrivals {
+            controller.observe(Some(lane), Duration::ZERO, now);
+        }
+        controller.start(lane, arrivals);
+        if ms % period == 0 {
+            controller.finish(lane, batch);
+            controller.record_replication(batch, Duration::from_millis(period / 2));
+        }
+        controller.is_shedding(lane)
+    });
+    assert!(first.is_some_and(|ms| (1000..1150).contains(&ms)), "{first:?}");
+}
+
 #[test]
 fn only_a_standing_or_growing_queue_causes_rejections() {
     for load in [
