@@ -34,6 +34,7 @@ pub use facade::current::{core, cores, io_kind, metrics, resident_bytes, with_rn
 pub use facade::dns::lookup_host;
 pub use facade::logfile::{LogFile, LogOp};
 pub use facade::page_cache::FileRange;
+pub use facade::pool_drop::PoolDrop;
 pub use facade::shutdown::{request_shutdown, shutdown_signal};
 pub use facade::task::{Task, spawn_local, yield_now};
 pub use facade::time::{Clocks, Elapsed, Sleep, clocks, now, sleep, sleep_until, thread_cpu_time, timeout, unix_time};

@@ -8,6 +8,7 @@ pub(crate) mod launch;
 pub(crate) mod logfile;
 pub mod net;
 pub(crate) mod page_cache;
+pub(crate) mod pool_drop;
 pub(crate) mod shutdown;
 pub(crate) mod task;
 pub(crate) mod time;

@@ -59,6 +59,18 @@ impl PoolClient {
         receiver.await.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
+    /// Drops `value` on a worker, or at once if the queue is full.
+    pub(crate) fn discard(&self, value: Box<dyn Send>) {
+        let lane = Lane::Class(Class::Foreground);
+        let job = Box::new(move || {
+            drop(value);
+            None
+        });
+        if self.pool.queues.queue(lane, self.core).sender.try_send(job).is_ok() {
+            self.pool.schedule(lane, self.core);
+        }
+    }
+
     /// Counts a job as unfinished until the result is dropped, even if a cancelled caller leaves it running.
     fn count_job(&self, class: Class) -> impl Sized {
         add(&self.metrics.blocking_total[class.index()], 1);
