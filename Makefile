@@ -146,7 +146,7 @@ audit:
 	scripts/deny.sh advisories
 
 ### Benchmarks
-.PHONY: bench headline measure ycsb tidb-bench tidb-sysbench backup-bench scan-bench pd-scale
+.PHONY: bench headline measure ycsb tidb-bench tidb-sysbench backup-bench scan-bench core-holds pd-scale
 
 ## Benchmark Basalt against this machine's hardware limits, and against etcd and Redis if they are installed.
 ## BENCH_FLAGS go to `basalt perf bench`: `--steady 3600` runs an hour of steady load.
@@ -188,6 +188,11 @@ backup-bench: build
 scan-bench:
 	$(BUILD) --package coprocessor --example scan
 	$(TARGET)/release/examples/scan $(NUMBER)
+
+## The longest poll of a core under very large requests, over ROUNDS (5).
+core-holds: build
+	. scripts/env.sh && BASALT_BIN=$(TARGET)/release/basalt \
+		"$$(python_environment tests/python/requirements.txt)/bin/python" -B tests/python/core_holds.py
 
 ## PD's scheduler on 200 simulated stores: convergence, CPU per heartbeat and memory. NUMBER (1000000) counts regions.
 pd-scale:

@@ -65,8 +65,9 @@ pub use router::message::{
 pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
 pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};
 pub use state::input::UninitializedVote;
-pub use state::latches::{LatchGuard, Latches};
+pub use state::latches::{LATCHES_PER_SLICE, LatchGuard, LatchSet, Latches};
 pub use state::plan_registry::RangeChange;
+pub use state::propose::{WriteOptions, fits_one_entry, is_large_write, start_write};
 pub use state::range_plan::RangePlan;
 pub use state::read_cache::RegionRead;
 pub use state::row_cache::{KeyKind, Row};

@@ -1,12 +1,14 @@
 """The CPU limit of TiDB's background tasks."""
 
+import os
 import time
 
 import grpc
+import pytest
 from client.answers import committed
 from client.calls import scan
 from client.patience import wait_for
-from client.protos import groups
+from client.protos import ImportStub, groups, sst
 
 CONFIG = '[raftstore]\npd-store-heartbeat-tick-interval = "200ms"\n'
 
@@ -40,3 +42,25 @@ def test_background_scans_keep_to_their_limit(start):
         assert time.monotonic() - started >= 0.45
         set_background(cluster)
         wait_for("the end of the setting", lambda: not is_background(ddl))
+
+
+def test_a_background_import_waits_until_the_limit_is_lifted(start):
+    with start("background-import", cores=1, config=CONFIG) as cluster:
+        client = cluster.client(b"k").using(request_source="internal_lightning")
+        set_background(cluster, job_types=["lightning"], utilization_limit=1)
+
+        def is_limited():
+            client.ask(scan(b"k", b"l", 20))
+            return client.store.metric("basalt_service_background_total") > 0
+
+        wait_for("the setting", is_limited)
+        context, pairs = client.context, [sst.Pair(key=b"k%06d" % number, value=b"v") for number in range(400_000)]
+        meta = sst.SSTMeta(uuid=os.urandom(16), region_id=context.region_id, region_epoch=context.region_epoch)
+        batches = [sst.WriteRequest(batch=sst.WriteBatch(commit_ts=10, pairs=part)) for part in (pairs, [])]
+        stream = iter([sst.WriteRequest(meta=meta, context=context), *batches])
+        call = ImportStub(client.store.channel).Write.future(stream, timeout=120)
+        # Even at 50 ns a pair, the first batch takes this long at 1% of a CPU.
+        with pytest.raises(grpc.FutureTimeoutError):
+            call.result(timeout=2)
+        set_background(cluster)
+        assert [meta.cf_name for meta in call.result().metas] == ["write"]

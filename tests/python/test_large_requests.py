@@ -4,7 +4,7 @@ import urllib.request
 
 import pytest
 from client.answers import committed, is_empty, pairs
-from client.calls import batch_get
+from client.calls import batch_get, flashback, get, prepare_flashback, prewrite, put
 from client.protos import kv
 
 
@@ -39,3 +39,42 @@ def test_a_large_raw_write_is_whole_or_refused(own_region, key, for_cas):
     assert refused.region_error.HasField("key_not_in_region") and not own_region.ask(read).pairs
     assert is_empty(own_region.ask(kv.RawBatchPutRequest(pairs=pairs(written), for_cas=for_cas)))
     assert own_region.ask(read) == kv.RawBatchGetResponse(pairs=pairs(written))
+
+
+@pytest.mark.parametrize("mode", ["try_one_pc", "use_async_commit"])
+def test_a_large_prewrite_commits_above_every_read_that_missed_it(cluster, own_region, key, mode):
+    puts, missed = [put(key + b"%05d" % number) for number in range(30_000)], [0]
+    call = own_region.begin(prewrite(cluster.timestamps(1), *puts, **{mode: True}))
+    while not call.done():
+        now = cluster.timestamps(1)
+        if own_region.ask(get(puts[-1].key, now)).not_found:
+            missed.append(now)
+    assert max(call.result().one_pc_commit_ts, call.result().min_commit_ts) > max(missed)
+
+
+def test_a_large_prewrite_does_not_commit_below_a_flashback_that_overtook_it(cluster, own_region, key):
+    version, puts = cluster.timestamps(1), [put(key + b"%05d" % number) for number in range(60_000)]
+    call = own_region.begin(prewrite(cluster.timestamps(1), *puts, try_one_pc=True))
+    while not call.done() and own_region.ask(get(puts[0].key, cluster.timestamps(1))).not_found:
+        pass
+    start, bounds = cluster.timestamps(1), (key, key + b"z")
+    assert is_empty(own_region.ask(prepare_flashback(version, start, *bounds)))
+    assert is_empty(own_region.ask(flashback(version, start, cluster.timestamps(1), *bounds)))
+    assert call.result().one_pc_commit_ts <= start
+    assert own_region.ask(get(puts[0].key, cluster.timestamps(1))).not_found
+
+
+def test_no_put_overtakes_a_large_batch_with_an_earlier_timestamp(start):
+    """If the batch is still invisible after a put, it must overwrite that put."""
+    with start("large-v2", api_version=kv.V2, config="storage.api-version = 2\n") as cluster:
+        keys = [b"r\0\0\0%05d" % number for number in range(50_000)]
+        client, before = cluster.client(keys[0]), []
+        call = client.begin(kv.RawBatchPutRequest(pairs=pairs(dict.fromkeys(keys, b"batch"))))
+        for key in keys[1:]:
+            assert is_empty(client.ask(kv.RawPutRequest(key=key, value=b"put")))
+            if call.done() or not client.ask(kv.RawGetRequest(key=keys[0])).not_found:
+                break
+            before.append(key)
+        assert is_empty(call.result())
+        read = client.ask(kv.RawBatchGetRequest(keys=[keys[0], *before]))
+        assert {pair.value for pair in read.pairs} == {b"batch"}

@@ -5,18 +5,23 @@
 //! A reader raises `max_ts`, checks the memory locks, and then takes its snapshot. A writer derives its commit
 //! timestamp from `max_ts` and inserts its locks in one atomic step, and removes them once they are applied. Either the
 //! reader sees the lock, or the writer commits above the read.
+//!
+//! A large prewrite inserts its locks as one *batch*, which another thread has built before the commit timestamp was
+//! known. Their `min_commit_ts` may therefore be too low, which only blocks more readers.
 
-use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{Lock, ReadOptions, TimeStamp, TxnError, key};
+use super::{Lock, LocksByKey, ReadOptions, TimeStamp, TxnError, key};
 
 /// The `max_ts` and memory locks of one core.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLocks {
     max_ts: TimeStamp,
-    locks: BTreeMap<Bytes, Lock>,
+    locks: LocksByKey,
+    batches: Vec<Arc<LocksByKey>>,
 }
 
 impl MemoryLocks {
@@ -44,14 +49,29 @@ impl MemoryLocks {
         }
     }
 
+    /// Like [`insert`](Self::insert), in constant time, for locks of one transaction.
+    pub fn insert_batch(&mut self, batch: Arc<LocksByKey>) {
+        self.batches.push(batch);
+    }
+
+    /// Removes a batch whose write was applied or has failed.
+    pub fn remove_batch(&mut self, batch: &Arc<LocksByKey>) {
+        self.batches.retain(|other| !Arc::ptr_eq(other, batch));
+    }
+
+    /// Returns the number of locks outside batches, which a clone copies.
+    pub fn unbatched_len(&self) -> usize {
+        self.locks.len()
+    }
+
     /// Returns the number of locks.
     pub fn len(&self) -> usize {
-        self.locks.len()
+        self.tables().map(LocksByKey::len).sum()
     }
 
     /// Returns whether the table is empty.
     pub fn is_empty(&self) -> bool {
-        self.locks.is_empty()
+        self.tables().all(LocksByKey::is_empty)
     }
 
     /// Checks a point read against the memory locks.
@@ -59,16 +79,17 @@ impl MemoryLocks {
     /// # Errors
     /// The errors of a read that meets the same lock in the engine.
     pub fn check(&self, user_key: &Bytes, options: &ReadOptions) -> Result<(), TxnError> {
-        if self.locks.is_empty() {
+        if self.is_empty() {
             return Ok(());
         }
-        self.locks.get(&key::encode(user_key)).map_or(Ok(()), |lock| options.check_memory(lock, user_key))
+        let encoded = key::encode(user_key);
+        self.tables().filter_map(|table| table.get(&encoded)).try_for_each(|lock| options.check_memory(lock, user_key))
     }
 
     /// Checks a read of the encoded range `[start, end)`. An empty `end` is unbounded.
     ///
     /// # Errors
-    /// As [`check`](Self::check), for the first blocking lock.
+    /// As [`check`](Self::check), for a blocking lock.
     pub fn check_range(&self, start: &[u8], end: &[u8], options: &ReadOptions) -> Result<(), TxnError> {
         for (encoded, lock) in self.in_range(start, end) {
             options.check_memory(lock, &key::decode(encoded)?)?;
@@ -92,8 +113,43 @@ impl MemoryLocks {
         self.in_range(start, end).map(|(_, lock)| lock.start_ts).min()
     }
 
-    fn in_range<'a>(&'a self, start: &[u8], end: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Lock)> {
-        let from = Bytes::copy_from_slice(start);
-        self.locks.range(from..).take_while(move |(key, _)| end.is_empty() || key.as_ref() < end)
+    fn tables(&self) -> impl Iterator<Item = &LocksByKey> {
+        std::iter::once(&self.locks).chain(self.batches.iter().map(Arc::as_ref))
+    }
+
+    fn in_range<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = (&'a Bytes, &'a Lock)> {
+        self.tables().flat_map(move |table| {
+            let from_start = table.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
+            from_start.take_while(move |(key, _)| end.is_empty() || key.as_ref() < end)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::txn::LockKind;
+
+    #[test]
+    fn a_batch_blocks_every_kind_of_read_until_it_is_removed() {
+        let lock = Lock::new(LockKind::Put, "b".into(), TimeStamp(10), 1000);
+        let [first, second] = [b"b", b"d"].map(|name| Arc::new(LocksByKey::from([(key::encode(name), lock.clone())])));
+        let options = ReadOptions::from_context(&Default::default(), 20);
+        let blocks = |table: &MemoryLocks, name: &'static str| {
+            let start = key::encode(name.as_bytes());
+            let end = key::after(&start);
+            [
+                table.check(&name.into(), &options).is_err(),
+                table.check_range(&start, &end, &options).is_err(),
+                table.check_scan_lock(&start, &end, options.ts).is_err(),
+                table.min_start_ts(&start, &end) == Some(lock.start_ts),
+            ]
+        };
+        let mut table = MemoryLocks::default();
+        table.insert_batch(first.clone());
+        table.insert_batch(second);
+        assert_eq!(["b", "c", "d"].map(|name| blocks(&table, name)), [[true; 4], [false; 4], [true; 4]]);
+        table.remove_batch(&first);
+        assert_eq!(["b", "d"].map(|name| blocks(&table, name)), [[false; 4], [true; 4]]);
     }
 }

@@ -70,7 +70,7 @@ impl PessimisticLocks {
     /// changes through Raft.
     pub fn try_apply(&mut self, changes: &[Modify], quota: usize) -> bool {
         let mut growth = 0;
-        let mut updates = Vec::with_capacity(changes.len());
+        let mut updates = Vec::new();
         for change in changes {
             match change {
                 Modify::Put { cf: Cf::Lock, key, value } => match Lock::decode(value) {
@@ -83,9 +83,9 @@ impl PessimisticLocks {
                 Modify::Delete { cf: Cf::Lock, key } => updates.push((key, None)),
                 _ => return false,
             }
-        }
-        if growth > quota {
-            return false;
+            if growth > quota {
+                return false;
+            }
         }
         for (key, lock) in updates {
             self.remove(key);

@@ -78,6 +78,14 @@ impl<M: prost::Message + Default> Inbound<M> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
+    /// Like [`next`](Inbound::next), but leaves the decoding to the caller.
+    ///
+    /// # Errors
+    /// The call's status.
+    pub async fn next_encoded(&mut self) -> Result<Option<Bytes>, Status> {
+        poll_fn(|cx| self.raw.poll_message(cx)).await.transpose()
+    }
+
     /// The polling form of [`next`](Inbound::next).
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<M>, Status>> {
         self.raw.poll_message(cx).map(|message| message.transpose()?.map(decode).transpose())

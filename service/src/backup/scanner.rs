@@ -14,7 +14,7 @@ use shard::{RangePlan, RegionError, RegionRead};
 use super::error::BackupError;
 use super::job::Job;
 use super::piece::{Chunk, Piece};
-use crate::request::priority::{RECHECK_INTERVAL, charged};
+use crate::request::priority::{charged, wait_for_limit};
 use crate::request::region_view;
 
 /// Entries per slice, which takes about 100 µs. After each slice, a job yields its CPU to a core that waits for it.
@@ -82,10 +82,7 @@ impl Scanner {
         limit: Option<Arc<shard::BackgroundLimit>>,
     ) -> Result<(Box<Scanner>, Batch), BackupError> {
         if let Some(limit) = &limit {
-            let start = limit.next_start();
-            while executor::now() < start.min(limit.next_start()) {
-                executor::sleep_until(start.min(executor::now() + RECHECK_INTERVAL)).await;
-            }
+            wait_for_limit(limit, || false).await;
         }
         executor::blocking(Class::Background, charged(limit, move || self.run_job().map(|batch| (self, batch)))).await.0
     }

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use executor::Class;
 use proto::kvrpcpb;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 
@@ -20,6 +21,9 @@ use crate::state::{TikvService, WRONG_CLUSTER};
 use crate::types::command;
 use crate::types::header::Header;
 use shard::{Control, Reply, RequestTimes, TxnMessage};
+
+/// A larger unary request may have so many fields that the blocking pool searches it for its header.
+const SCANNED_ON_CORE_MAX: usize = 1 << 20;
 
 impl TikvService {
     /// Removes all versions and locks of the user keys in `[start, end)` from this store.
@@ -133,7 +137,12 @@ impl Service for ServiceHandle {
                 let arrived = net::call_arrival().unwrap_or_else(executor::now);
                 let times = RequestTimes { arrived, queued: arrived, deadline: cx.deadline };
                 Box::pin(async move {
-                    let header = parse_header(&request)?;
+                    let header = if request.len() > SCANNED_ON_CORE_MAX {
+                        let body = request.clone();
+                        Box::pin(executor::blocking(Class::Foreground, move || parse_header(&body))).await?
+                    } else {
+                        parse_header(&request)?
+                    };
                     service.check_cluster(&header)?;
                     service.route(tag, request, &header, times).await
                 })

@@ -1,6 +1,9 @@
 //! TiDB's store batches: one coprocessor request with tasks for further regions of this store.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use executor::PoolDrop;
 use futures_util::future::{join, join_all};
 use prost::Message as _;
 use proto::coprocessor as cop;
@@ -20,6 +23,7 @@ impl Request {
         let (service, arrived, deadline) = (self.service.clone(), self.tracker.arrived, self.deadline);
         let cancellation = self.cancellation.clone();
         let tasks = std::mem::take(&mut message.tasks).into_iter().take(BATCHED_TASKS_MAX);
+        let message = Arc::new(PoolDrop::new(self.are_many(message.ranges.len()), message));
         // The regions of a batch's tasks may be on other cores, so each is routed like a request of its own.
         let batched = join_all(tasks.map(async |task| {
             let task_id = task.task_id;

@@ -47,14 +47,15 @@ pub(super) async fn with_file<T>(
     request: &pb::DownloadRequest,
     consume: impl AsyncFnOnce(Stager, &SstMeta, Entries) -> Result<T, Status>,
 ) -> Result<T, Status> {
-    importer.check_cluster(&request.context.clone().unwrap_or_default())?;
+    let context = request.context.clone().unwrap_or_default();
+    importer.check_cluster(&context)?;
     let meta = request.sst.as_ref().ok_or_else(|| refusal("the request has no SST meta"))?;
     let cipher = Cipher::from_info(request.cipher_info.as_ref()).map_err(refusal)?;
     let storage = Storage::open(&request.storage_backend.clone().unwrap_or_default()).await.map_err(refusal)?;
     let downloads = &importer.host.node.resources.downloads;
     let _turn = downloads.wait_for_turn(RUNNING_PER_CORE * executor::cores()).await.map_err(to_status)?;
 
-    let stager = Stager::start_download(importer, meta).await?;
+    let stager = Stager::start_download(importer, meta).await?.limited_for(&context);
     let cf = Cf::from_name(&meta.cf_name).unwrap_or(Cf::Default);
     let rewriter = Rewriter::new(request, cf, &stager.writer().region().end_key).map_err(to_status)?;
     let (file, limiter) = (stager.writer().temporary_path(), downloads.limiter());

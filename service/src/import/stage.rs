@@ -11,13 +11,15 @@ use engine::{Engine, EngineError};
 use executor::Class;
 use mvcc::Cf;
 use proto::import_sstpb::SstMeta;
-use proto::kvrpcpb::ApiVersion;
+use proto::kvrpcpb::{ApiVersion, Context};
 use proto::metapb;
-use proto::rpc::{Inbound, Status};
+use proto::rpc::{Inbound, Status, decode};
 use shard::staging::{StagingError, StagingWriter, check_identity};
-use shard::{ApiMode, DiskUsage, NodeResources};
+use shard::{ApiMode, BackgroundLimit, DiskUsage, NodeResources};
 
 use crate::import::Importer;
+use crate::request::DECODED_ON_CORE_MAX;
+use crate::request::priority::{charged, wait_for_limit};
 
 /// How long a stream waits for the local peer to reach the file's region epoch. Clients write right after they have
 /// split a region, when this peer may not have applied the split yet.
@@ -34,6 +36,7 @@ pub(super) struct Stager {
     resources: Arc<NodeResources>,
     /// The first bytes that keys may have; `None` for any.
     key_modes: Option<&'static [u8]>,
+    background: Option<Arc<BackgroundLimit>>,
 }
 
 impl Stager {
@@ -76,7 +79,13 @@ impl Stager {
         let staging = resources.staging.clone();
         let start = move || StagingWriter::new(staging, engine, config, region, &uuid);
         let writer = executor::blocking(Class::Background, start).await.map_err(to_status)?;
-        Ok(Stager { writer, resources, key_modes })
+        Ok(Stager { writer, resources, key_modes, background: None })
+    }
+
+    /// Applies the CPU limit of background tasks, if `context` is that of one.
+    pub(super) fn limited_for(self, context: &Context) -> Stager {
+        let limit = &self.resources.background;
+        Stager { background: limit.applies_to(&context.request_source).then(|| limit.clone()), ..self }
     }
 
     pub(super) fn writer(&self) -> &StagingWriter {
@@ -106,9 +115,12 @@ impl Stager {
         mut self,
         work: impl FnOnce(&mut Stager) -> Result<T, StagingError> + Send + 'static,
     ) -> Result<(Stager, T), Status> {
+        if let Some(limit) = &self.background {
+            wait_for_limit(limit, || false).await;
+        }
         check_space(&self.resources).map_err(to_status)?;
-        let work = move || work(&mut self).map(|output| (self, output));
-        executor::blocking(Class::Background, work).await.map_err(to_status)
+        let work = charged(self.background.clone(), move || work(&mut self).map(|output| (self, output)));
+        executor::blocking(Class::Background, work).await.0.map_err(to_status)
     }
 
     /// Adds a pair in its stored form, without the `z` prefix. Blocks.
@@ -127,9 +139,16 @@ impl Stager {
 }
 
 /// Returns the next message of a stream.
-pub(super) async fn next<M: prost::Message + Default>(requests: &mut Inbound<M>) -> Result<Option<M>, Status> {
-    let next = executor::timeout(IDLE_TIMEOUT, requests.next()).await;
-    next.map_err(|_| Status::deadline_exceeded("timed out waiting for import data"))?
+pub(super) async fn next<M: prost::Message + Default + 'static>(
+    requests: &mut Inbound<M>,
+) -> Result<Option<M>, Status> {
+    let next = executor::timeout(IDLE_TIMEOUT, requests.next_encoded()).await;
+    match next.map_err(|_| Status::deadline_exceeded("timed out waiting for import data"))?? {
+        Some(large) if large.len() > DECODED_ON_CORE_MAX => {
+            executor::blocking(Class::Background, move || decode(large)).await.map(Some)
+        }
+        small => small.map(decode).transpose(),
+    }
 }
 
 /// The error for a stream that is not one meta followed by data.

@@ -26,10 +26,12 @@ pub(super) async fn receive(importer: &Importer, mut requests: Inbound<pb::Uploa
     while let Some(request) = next(&mut requests).await? {
         let Some(upload_request::Chunk::Data(data)) = request.chunk else { return Err(misplaced_chunk()) };
         length += data.len() as u64;
-        checksum.update(&data);
-        buffer.extend_from_slice(&data);
-        if buffer.len() >= APPEND_BYTES {
-            stager = append(stager, &file, std::mem::take(&mut buffer)).await?;
+        for part in data.chunks(APPEND_BYTES) {
+            checksum.update(part);
+            buffer.extend_from_slice(part);
+            if buffer.len() >= APPEND_BYTES {
+                stager = append(stager, &file, std::mem::take(&mut buffer)).await?;
+            }
         }
     }
     if ![0, length].contains(&meta.length) || ![0, checksum.finalize()].contains(&meta.crc32) {

@@ -21,7 +21,9 @@ pub(super) async fn receive(
     let Some(write_request::Chunk::Meta(meta)) = first.chunk else { return Err(misplaced_chunk()) };
     let context = first.context.unwrap_or_default();
     importer.check_cluster(&context)?;
-    let mut stager = Stager::start(importer, &SstMeta { cf_name: Cf::Write.name().into(), ..meta.clone() }).await?;
+    let mut stager = Stager::start(importer, &SstMeta { cf_name: Cf::Write.name().into(), ..meta.clone() })
+        .await?
+        .limited_for(&context);
     let (txn_source, api) = (context.txn_source, importer.host.node.api);
     while let Some(request) = next(&mut requests).await? {
         let Some(write_request::Chunk::Batch(batch)) = request.chunk else { return Err(misplaced_chunk()) };
@@ -58,8 +60,11 @@ pub(super) async fn receive_raw(
 ) -> Result<Vec<SstMeta>, Status> {
     let first = next(&mut requests).await?.unwrap_or_default();
     let Some(raw_write_request::Chunk::Meta(meta)) = first.chunk else { return Err(misplaced_chunk()) };
-    importer.check_cluster(&first.context.unwrap_or_default())?;
-    let mut stager = Stager::start(importer, &SstMeta { cf_name: Cf::Default.name().into(), ..meta.clone() }).await?;
+    let context = first.context.unwrap_or_default();
+    importer.check_cluster(&context)?;
+    let mut stager = Stager::start(importer, &SstMeta { cf_name: Cf::Default.name().into(), ..meta.clone() })
+        .await?
+        .limited_for(&context);
     let (api, start) = (importer.host.node.api, executor::unix_time().seconds());
     while let Some(request) = next(&mut requests).await? {
         let Some(raw_write_request::Chunk::Batch(batch)) = request.chunk else { return Err(misplaced_chunk()) };

@@ -65,10 +65,11 @@ impl Request {
 
     pub(super) async fn batch_get(&mut self, message: kv::RawBatchGetRequest) -> Outcome<kv::RawBatchGetResponse> {
         let context = message.context.unwrap_or_default();
-        let reader = self.check_raw_request(&context, &message.cf, &message.keys)?;
+        let (keys, reader) = (self.pool_dropped(message.keys), self.check_raw_request(&context, &message.cf, [])?);
+        self.in_slices(&keys, |keys| self.check_raw_request(&context, &message.cf, keys).map(drop)).await?;
         let (shard, read) = self.raw_snapshot(&context).await?;
-        let mut pairs = Vec::with_capacity(message.keys.len());
-        for (index, keys) in message.keys.chunks(KEYS_PER_SLICE).enumerate() {
+        let mut pairs = Vec::with_capacity(keys.len());
+        for (index, keys) in keys.chunks(KEYS_PER_SLICE).enumerate() {
             if index > 0 {
                 self.yield_between_slices(self.tracker.bytes).await?;
             }
@@ -200,12 +201,14 @@ impl Request {
     ) -> Outcome<ScanResponse<kv::RawBatchScanResponse>> {
         let context = message.context.unwrap_or_default();
         let reader = self.check_raw_request(&context, &message.cf, [])?;
-        let requested: Vec<(Bytes, Bytes)> =
-            message.ranges.into_iter().map(|range| (range.start_key, range.end_key)).collect();
-        let ranges = batch_ranges(&requested, message.reverse).map_err(CommandError::Request)?;
-        for range in &ranges {
-            self.check_range(&range.start, &range.end)?;
-        }
+        let (count, requested) = (message.ranges.len(), message.ranges.into_iter());
+        let bounds = requested.map(|range| (range.start_key, range.end_key));
+        let ranges = self.for_keys(count, move || batch_ranges(&Vec::from_iter(bounds), message.reverse)).await;
+        let ranges = self.pool_dropped(ranges.map_err(CommandError::Request)?);
+        self.in_slices(&ranges, |ranges| {
+            ranges.iter().try_for_each(|range| self.check_range(&range.start, &range.end))
+        })
+        .await?;
         let options =
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.each_limit as usize };
         let (shard, read) = self.raw_snapshot(&context).await?;

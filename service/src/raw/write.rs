@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use base::RegionId;
 use bytes::Bytes;
 use executor::Class;
 use mvcc::Modify;
 use mvcc::raw::{RawMode, RawReader};
 use proto::kvrpcpb::{self as kv, Context};
 
+use super::order::Stamp;
 use super::read::value_bytes;
 use crate::request::Request;
 use crate::types::response::{CommandError, Outcome};
-use shard::{InjectedBug, RegionError, Retry};
+use shard::{InjectedBug, LatchSet, RegionError, Retry, WriteOptions};
 
 /// How long a write without a deadline waits for its result after the leader is lost.
 const UNDETERMINED_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -41,30 +41,23 @@ impl Request {
         }
     }
 
-    /// Returns the timestamp for a raw write under API V2, and 0 under the other API versions.
-    pub(crate) async fn write_timestamp(&self, context: &Context, reader: RawReader) -> Outcome<u64> {
-        if reader.mode != RawMode::V2 {
-            return Ok(0);
-        }
-        let ts = self.service.causal_ts.next(&self.service.host, RegionId(context.region_id)).await?;
-        // The timestamp is above the region's versions only if this core serves the region now. The write's own check
-        // may come after a wait for flow control, during which the peer can be elected.
-        self.shard(context)?.check_accepts_write(context)?;
-        Ok(ts)
-    }
-
-    pub(crate) async fn write(&mut self, context: &Context, changes: Vec<Modify>) -> Outcome<()> {
-        self.write_in_term(None, context, changes).await
-    }
-
-    /// Writes `changes`. With a `term`, fails unless this peer is still the leader of that term.
-    async fn write_in_term(&mut self, term: Option<u64>, context: &Context, changes: Vec<Modify>) -> Outcome<()> {
+    /// Writes `changes` under the conditions in `options`. Keeps `turn` until they are proposed.
+    pub(crate) async fn write_with(
+        &mut self,
+        context: &Context,
+        changes: Vec<Modify>,
+        options: WriteOptions,
+        turn: Option<Stamp>,
+    ) -> Outcome<()> {
         let shard = self.shard(context)?;
         let is_retried = shard.ctx.config.is_injected(InjectedBug::UndecidedWriteRetried);
         let retry = if is_retried { Retry::Safe } else { self.unsafe_retry_policy(context, shard.ctx.config.tick) };
         // A leader change between the entries of one write would leave it half applied.
-        let is_atomic = shard.fits_one_entry(&changes);
-        match shard.write_in_term(term, context, changes, is_atomic, self.deadline, retry).await {
+        let atomic = shard::fits_one_entry(&shard, &changes);
+        let options = WriteOptions { atomic, deadline: self.deadline, retry, ..options };
+        let writing = shard::start_write(&shard, context, changes, options).await?;
+        drop(turn);
+        match writing.wait().await {
             Ok(done) => self.tracker.record_write(&done),
             Err(RegionError::Undetermined) if is_retried => return Err(RegionError::StaleCommand.into()),
             Err(error) => return Err(error.into()),
@@ -85,7 +78,7 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let reader = self.check_raw_write(&context, &message.cf, [&message.key])?;
         let expires = self.expiry_from_ttl(reader, message.ttl)?;
-        let latched = message.for_cas.then(|| vec![message.key.clone()]);
+        let latched = message.for_cas.then(|| LatchSet::of([&message.key]));
         let change = move |ts| vec![put_change(reader, &message.key, &message.value, expires, ts)];
         self.write_changes(context, reader, 1, latched, change).await?;
         Ok(kv::RawPutResponse::default())
@@ -93,22 +86,25 @@ impl Request {
 
     pub(super) async fn batch_put(&mut self, message: kv::RawBatchPutRequest) -> Outcome<kv::RawBatchPutResponse> {
         let context = message.context.unwrap_or_default();
-        let reader = self.check_raw_write(&context, &message.cf, message.pairs.iter().map(|pair| &pair.key))?;
-        let ttl = |i: usize| match message.ttls.as_slice() {
-            [] => Ok(0),
-            [one] => Ok(*one),
-            many if many.len() == message.pairs.len() => Ok(many[i]),
-            _ => Err(CommandError::Request("The length of ttls does not equal to the length of pairs".into())),
+        let (pairs, ttls) = (self.pool_dropped(message.pairs), message.ttls);
+        let (count, reader) = (pairs.len(), self.check_raw_request(&context, &message.cf, [])?);
+        let check = |pairs: &[kv::KvPair]| {
+            self.check_raw_write(&context, &message.cf, pairs.iter().map(|pair| &pair.key)).map(drop)
         };
-        let mut expires = Vec::with_capacity(message.pairs.len());
-        for i in 0..message.pairs.len() {
-            expires.push(self.expiry_from_ttl(reader, ttl(i)?)?);
+        self.in_slices(&pairs, check).await?;
+        if count > 0 && ttls.len() > 1 && ttls.len() != count {
+            return Err(CommandError::Request("The length of ttls does not equal to the length of pairs".into()));
         }
-        let latched = message.for_cas.then(|| message.pairs.iter().map(|pair| pair.key.clone()).collect());
-        let (count, pairs) = (message.pairs.len(), message.pairs);
+        let expires = ttls.into_iter().take(count).map(|ttl| self.expiry_from_ttl(reader, ttl));
+        let expires = expires.collect::<Outcome<Vec<u64>>>()?;
+        let (latched, pairs) = match message.for_cas {
+            true => self.for_keys(count, move || (Some(LatchSet::of(pairs.iter().map(|pair| &pair.key))), pairs)).await,
+            false => (None, pairs),
+        };
         let changes = move |ts| {
             let put = |(pair, expires): (&kv::KvPair, &u64)| put_change(reader, &pair.key, &pair.value, *expires, ts);
-            pairs.iter().zip(&expires).map(put).collect()
+            // One TTL applies to all pairs.
+            pairs.iter().zip(expires.iter().cycle().chain(std::iter::repeat(&0))).map(put).collect()
         };
         self.write_changes(context, reader, count, latched, changes).await?;
         Ok(kv::RawBatchPutResponse::default())
@@ -119,7 +115,7 @@ impl Request {
         let reader = self.check_raw_write(&context, &message.cf, [&message.key])?;
         let key = message.key.clone();
         let change = move |ts| vec![delete_change(reader, &key, ts)];
-        self.write_changes(context, reader, 1, message.for_cas.then(|| vec![message.key]), change).await?;
+        self.write_changes(context, reader, 1, message.for_cas.then(|| LatchSet::of([message.key])), change).await?;
         Ok(kv::RawDeleteResponse::default())
     }
 
@@ -128,14 +124,19 @@ impl Request {
         message: kv::RawBatchDeleteRequest,
     ) -> Outcome<kv::RawBatchDeleteResponse> {
         let context = allow_on_full_disk(message.context);
-        let reader = self.check_raw_write(&context, &message.cf, &message.keys)?;
-        let (count, latched, keys) = (message.keys.len(), message.for_cas.then(|| message.keys.clone()), message.keys);
+        let keys = self.pool_dropped(message.keys);
+        let (count, reader) = (keys.len(), self.check_raw_request(&context, &message.cf, [])?);
+        self.in_slices(&keys, |keys| self.check_raw_write(&context, &message.cf, keys).map(drop)).await?;
+        let (latched, keys) = match message.for_cas {
+            true => self.for_keys(count, move || (Some(LatchSet::of(&*keys)), keys)).await,
+            false => (None, keys),
+        };
         let changes = move |ts| keys.iter().map(|key| delete_change(reader, key, ts)).collect();
         self.write_changes(context, reader, count, latched, changes).await?;
         Ok(kv::RawBatchDeleteResponse::default())
     }
 
-    /// Writes the `count` results of `changes(ts)`. Holds the latches of `latched` to serialize with compare-and-swap.
+    /// Writes the `count` results of `changes(ts)`. Holds `latched` to serialize with compare-and-swap.
     ///
     /// The timestamp is taken under the latches. With an earlier one, this write would be an older version than a
     /// compare-and-swap that it waited for, and reads would not see it.
@@ -144,7 +145,7 @@ impl Request {
         context: Context,
         reader: RawReader,
         count: usize,
-        latched: Option<Vec<Bytes>>,
+        latched: Option<LatchSet>,
         changes: impl FnOnce(u64) -> Vec<Modify> + Send + 'static,
     ) -> Outcome<()> {
         if count == 0 {
@@ -152,15 +153,18 @@ impl Request {
             self.leader_snapshot(&context).await?;
             return Ok(());
         }
-        let Some(keys) = latched else {
+        let Some(latches) = latched else {
             return self.stamp_and_write(&context, reader, count, changes).await;
         };
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
+        inner.body_bytes = self.body_bytes;
         // Run in a separate task, so that a client disconnect cannot release the latches before the write completes.
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
             let result = async {
-                let _latches = inner.latch(&context, keys.iter().map(|key| &key[..])).await?;
-                inner.stamp_and_write(&context, reader, count, changes).await
+                let latches = inner.latch(&context, latches).await?;
+                let written = inner.stamp_and_write(&context, reader, count, changes).await;
+                latches.release().await;
+                written
             }
             .await;
             (result, inner.tracker)
@@ -177,12 +181,17 @@ impl Request {
         count: usize,
         changes: impl FnOnce(u64) -> Vec<Modify> + Send + 'static,
     ) -> Outcome<()> {
-        let changes = match self.write_timestamp(context, reader).await? {
-            // Writes with later timestamps would overtake this one in the pool, and hide a part of it.
-            ts if reader.mode == RawMode::V2 => changes(ts),
-            ts => self.for_keys(count, move || changes(ts)).await,
-        };
-        self.write(context, changes).await
+        let mut stamp = self.stamp(context, reader).await?;
+        let ts = stamp.ts;
+        if count > 1 && self.are_large(count) {
+            self.keep_turn(context, &mut stamp).await?;
+        }
+        let changes = self.for_pairs(count, move || changes(ts)).await;
+        let is_large_batch = count > 1 && shard::is_large_write(&*self.shard(context)?, &changes);
+        if is_large_batch {
+            self.keep_turn(context, &mut stamp).await?;
+        }
+        self.write_with(context, changes, stamp.options(), is_large_batch.then_some(stamp)).await
     }
 
     pub(super) async fn delete_range(
@@ -199,7 +208,8 @@ impl Request {
         }
         let start = reader.mode.prefix(&message.start_key).into();
         let end = if message.end_key.is_empty() { Bytes::new() } else { reader.mode.prefix(&message.end_key).into() };
-        self.write(&context, vec![Modify::DeleteRange { cf: reader.cf, start, end }]).await?;
+        let changes = vec![Modify::DeleteRange { cf: reader.cf, start, end }];
+        self.write_with(&context, changes, WriteOptions::default(), None).await?;
         Ok(kv::RawDeleteRangeResponse::default())
     }
 
@@ -209,6 +219,7 @@ impl Request {
         let expires = self.expiry_from_ttl(reader, message.ttl)?;
         self.region.set(Some(context.region_id.into()));
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
+        inner.body_bytes = self.body_bytes;
         // Run in a separate task, so that a client disconnect cannot release the latch between the read and the write.
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
             let result = inner.swap(context, reader, expires, message).await;
@@ -228,7 +239,7 @@ impl Request {
     ) -> Outcome<kv::RawCasResponse> {
         let unlatched = self.shard(&context)?.ctx.config.is_injected(InjectedBug::NoLatches);
         let latched = (!unlatched).then_some(&message.key[..]);
-        let _latches = self.latch(&context, latched).await?;
+        let _latches = self.latch(&context, LatchSet::of(latched)).await?;
         let (_, read) = self.leader_snapshot(&context).await?;
         self.check_keys(&read, [&message.key])?;
         let key = message.key.clone();
@@ -238,12 +249,13 @@ impl Request {
             Some(value) => !message.previous_not_exist && value.value == message.previous_value,
         };
         if expected {
-            let ts = self.write_timestamp(&context, reader).await?;
-            let change = put_change(reader, &message.key, &message.value, expires, ts);
+            let ts = self.stamp(&context, reader).await?.ts;
+            let change = self.for_pairs(1, move || put_change(reader, &message.key, &message.value, expires, ts)).await;
             // Another leader may have written between two terms of this peer.
             let ignores_term = self.shard(&context)?.ctx.config.is_injected(InjectedBug::CasSkipsTermCheck);
             let term = (!ignores_term).then_some(read.term);
-            self.write_in_term(term, &context, vec![change]).await?;
+            self.write_with(&context, vec![change], WriteOptions { term, has_read: true, ..Default::default() }, None)
+                .await?;
         }
         Ok(kv::RawCasResponse {
             succeed: expected,

@@ -10,17 +10,13 @@ use proto::kvrpcpb::Context;
 use crate::request::Request;
 use crate::types::response::Outcome;
 use crate::types::stage::Stage;
-use shard::LatchGuard;
+use shard::{LatchGuard, LatchSet};
 
 impl Request {
-    /// Waits for the latches of `keys`. While it waits, it fails if this peer can no longer serve the region as leader.
-    pub(crate) async fn latch<'k>(
-        &mut self,
-        context: &Context,
-        keys: impl IntoIterator<Item = &'k [u8]>,
-    ) -> Outcome<LatchGuard> {
+    /// Waits for a set of latches. While it waits, it fails if this peer can no longer serve the region as leader.
+    pub(crate) async fn latch(&mut self, context: &Context, set: LatchSet) -> Outcome<LatchGuard> {
         let latches = self.service.host.latches.clone();
-        let mut acquire = pin!(latches.lock(keys).fuse());
+        let mut acquire = pin!(latches.acquire(set).fuse());
         if let Some(latched) = acquire.as_mut().now_or_never() {
             return Ok(latched);
         }

@@ -5,6 +5,7 @@
 
 pub(crate) mod cost;
 pub(crate) mod latch_wait;
+mod many_keys;
 mod oversize;
 pub(crate) mod point_read;
 pub(crate) mod priority;
@@ -47,7 +48,7 @@ const REPAIR_WAIT: Duration = Duration::from_millis(800);
 const ROW_CACHE_BYTES_MAX: usize = 1 << 20;
 
 /// A larger request is decoded in the blocking pool. It may have tens of thousands of fields, and so may its response.
-const DECODED_ON_CORE_MAX: usize = 128 << 10;
+pub(crate) const DECODED_ON_CORE_MAX: usize = 128 << 10;
 
 /// A larger response is encoded in the blocking pool.
 const ENCODED_ON_CORE_MAX: u64 = 2 << 20;
@@ -65,6 +66,8 @@ pub(crate) struct Request {
     /// Set for the scans of TiDB's background tasks.
     pub(crate) background: Option<Arc<shard::BackgroundLimit>>,
     pub(crate) tracker: Tracker,
+    /// The size of the encoded request.
+    pub(crate) body_bytes: usize,
     /// The quota reserved for the response while it is built.
     pub(crate) reservation: Reservation,
     /// Replaces `reservation` once the response has outgrown the quota.
@@ -86,6 +89,7 @@ impl Request {
             cancellation: None,
             background: None,
             tracker,
+            body_bytes: 0,
             reservation,
             oversize,
             region,
@@ -121,21 +125,29 @@ impl Request {
         R: ErrorResponse,
     {
         let bytes = body.len();
+        self.body_bytes = bytes;
         let is_large = bytes > DECODED_ON_CORE_MAX;
-        let decode = move || M::decode(body);
-        let decoded = if is_large { Box::pin(executor::blocking(Class::Foreground, decode)).await } else { decode() };
-        let message = match decoded {
-            Ok(message) => message,
-            Err(error) => return RemoteResponse::Malformed(error.to_string()),
-        };
-        self.tracker.started = executor::now();
         let service = self.service.clone();
-        let (permit, queued) = cost::with_suspended_time(pin!(service.request_quota.acquire(bytes))).await;
-        let (outcome, suspended) = match permit {
-            Ok(_permit) => cost::with_suspended_time(pin!(handler(self, message))).await,
-            Err(error) => (Err(error.into()), Duration::ZERO),
+        // The quota comes first, because a decoded request can take several times the memory.
+        let permit = service.request_quota.acquire(bytes).await;
+        let outcome = match permit {
+            Ok(_permit) => {
+                let decode = move || M::decode(body);
+                let decoded = if is_large { Box::pin(self.in_pool(Class::Foreground, decode)).await } else { decode() };
+                let message = match decoded {
+                    Ok(message) => message,
+                    Err(error) => return RemoteResponse::Malformed(error.to_string()),
+                };
+                self.tracker.started = executor::now();
+                let (outcome, suspended) = cost::with_suspended_time(pin!(handler(self, message))).await;
+                self.tracker.suspended = suspended;
+                outcome
+            }
+            Err(error) => {
+                self.tracker.started = executor::now();
+                Err(error.into())
+            }
         };
-        self.tracker.suspended = queued + suspended;
         let now = executor::now();
         service.admission.record_replication(1, &self.tracker);
         let response = match outcome {

@@ -15,9 +15,6 @@ use shard::RegionRead;
 /// Maximum number of keys in a read that shares a pool job with other reads. A longer read would delay them.
 const BATCHED_KEYS_MAX: usize = 4;
 
-/// Work on more keys than this does not start on the core.
-pub(crate) const KEYS_ON_CORE_MAX: usize = 1024;
-
 /// Maximum number of blocks that a read loads through the ring. It starts again after each.
 const LOADS_MAX: usize = 6;
 
@@ -32,15 +29,6 @@ impl Request {
         Ok(self.check_deadline()?)
     }
 
-    /// Runs `work` that takes time for each of `keys` keys: at once if they are few, otherwise in the blocking pool.
-    pub(crate) async fn for_keys<T: Send + 'static>(
-        &mut self,
-        keys: usize,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
-        if keys <= KEYS_ON_CORE_MAX { work() } else { Box::pin(self.in_pool(Class::Foreground, work)).await }
-    }
-
     /// Runs a read of `keys` keys, repeating it on the same snapshot after a cache miss. A result over the memory quota
     /// (`bytes` measures it) is dropped, and read again when the quota allows.
     pub(crate) async fn point_read<T: Send + 'static>(
@@ -53,7 +41,7 @@ impl Request {
         let view = region_view(read, Tier::Cache);
         let mut loads_left = if keys <= BATCHED_KEYS_MAX { LOADS_MAX } else { 0 };
         let cached = loop {
-            if keys > KEYS_ON_CORE_MAX {
+            if self.are_many(keys) {
                 break Err(ReadError::NotCached);
             }
             let (cached, missed) = engine::rocks::attempt(|| work(&view));
@@ -94,7 +82,7 @@ impl Request {
             } else {
                 self.in_pool(Class::Foreground, job).await?
             };
-            if needed == 0 && keys <= KEYS_ON_CORE_MAX {
+            if needed == 0 && !self.are_many(keys) {
                 self.tracker.record_wait(Stage::CacheMiss, since);
             }
             // A repeated read of the same snapshot has the same size, which is already reserved.

@@ -19,7 +19,7 @@ const PRIORITY_STEP: Duration = Duration::from_millis(400);
 const AGE_FACTOR: u32 = 4;
 const AGE_DELAY_MAX: Duration = Duration::from_millis(200);
 /// How often a request that waits for the background limit checks whether it should still run.
-pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 fn delay(priority: CommandPri, used: Duration) -> Duration {
     let steps = match priority {
@@ -45,6 +45,15 @@ pub(crate) fn charged<T>(
     }
 }
 
+/// Waits until `limit` allows the next job, or the caller `must_stop` waiting.
+pub(crate) async fn wait_for_limit(limit: &BackgroundLimit, must_stop: impl Fn() -> bool) {
+    // Later charges do not prolong the wait, or other requests could starve this one.
+    let start = limit.next_start();
+    while executor::now() < start.min(limit.next_start()) && !must_stop() {
+        executor::sleep_until(start.min(executor::now() + RECHECK_INTERVAL)).await;
+    }
+}
+
 impl crate::TikvService {
     /// Returns the limit for a request that is one of TiDB's background tasks.
     pub(crate) fn background_limit(&self, context: &Context) -> Option<Arc<BackgroundLimit>> {
@@ -57,12 +66,7 @@ impl Request {
     /// Waits until the background limit allows the next job, and checks that the request should still run.
     pub(crate) async fn wait_for_turn(&self) -> Result<(), RegionError> {
         if let Some(limit) = &self.background {
-            // Later charges do not prolong the wait, or other requests could starve this one.
-            let start = limit.next_start();
-            while executor::now() < start.min(limit.next_start()) && !self.holds_scarce_memory() {
-                self.check_deadline()?;
-                executor::sleep_until(start.min(executor::now() + RECHECK_INTERVAL)).await;
-            }
+            wait_for_limit(limit, || self.holds_scarce_memory() || self.check_deadline().is_err()).await;
         }
         self.check_deadline()
     }

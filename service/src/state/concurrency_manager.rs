@@ -9,11 +9,13 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::{CoreId, Instant, RegionId};
 use bytes::Bytes;
-use mvcc::txn::{Lock, MemoryLocks, ReadOptions, TimeStamp, TxnError};
+use executor::PoolDrop;
+use mvcc::txn::{Lock, LocksByKey, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 
 use crate::TikvService;
 use shard::{CoordinatorMessage, CoreHost, InjectedBug, RegionError, Shard, reply};
@@ -44,11 +46,16 @@ pub(crate) struct ConcurrencyManager {
 pub(crate) struct MemoryLockGuard<'a> {
     manager: &'a ConcurrencyManager,
     keys: Vec<Bytes>,
+    batch: Option<PoolDrop<Arc<LocksByKey>>>,
 }
 
 impl Drop for MemoryLockGuard<'_> {
     fn drop(&mut self) {
-        self.manager.locks.borrow_mut().remove(&self.keys);
+        let mut locks = self.manager.locks.borrow_mut();
+        locks.remove(&self.keys);
+        if let Some(batch) = &self.batch {
+            locks.remove_batch(batch);
+        }
     }
 }
 
@@ -72,7 +79,7 @@ impl ConcurrencyManager {
         options: &'a ReadOptions,
     ) -> Box<dyn Iterator<Item = Result<(), TxnError>> + 'a> {
         let locks = self.locks.borrow();
-        if locks.len() >= keys.len() / 2 {
+        if locks.unbatched_len() >= keys.len() / 2 {
             return Box::new(keys.iter().map(|key| locks.check(key, options)).collect::<Vec<_>>().into_iter());
         }
         let locks = locks.clone();
@@ -107,7 +114,14 @@ impl ConcurrencyManager {
     /// Makes `locks` visible to readers until the guard is dropped.
     pub(crate) fn insert_locks(&self, locks: &[(Bytes, Lock)]) -> MemoryLockGuard<'_> {
         self.locks.borrow_mut().insert(locks);
-        MemoryLockGuard { manager: self, keys: locks.iter().map(|(key, _)| key.clone()).collect() }
+        MemoryLockGuard { manager: self, keys: locks.iter().map(|(key, _)| key.clone()).collect(), batch: None }
+    }
+
+    /// Like [`insert_locks`](Self::insert_locks), in constant time.
+    pub(crate) fn insert_batch(&self, batch: LocksByKey) -> MemoryLockGuard<'_> {
+        let batch = PoolDrop::new(!batch.is_empty(), Arc::new(batch));
+        self.locks.borrow_mut().insert_batch(Arc::clone(&batch));
+        MemoryLockGuard { manager: self, keys: Vec::new(), batch: Some(batch) }
     }
 
     /// Returns whether `max_ts` covers all reads that `region` has served elsewhere.

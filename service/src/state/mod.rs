@@ -19,7 +19,7 @@ use std::sync::Arc;
 use mvcc::txn::TxnStatusCache;
 use proto::kvrpcpb;
 use proto::rpc::Status;
-use shard::CoreHost;
+use shard::{CoreHost, Latches};
 
 use crate::state::admission::Admission;
 use crate::state::causal_ts::CausalTsProvider;
@@ -55,9 +55,12 @@ pub struct TikvService {
     pub(crate) txn_statuses: RefCell<Option<Arc<TxnStatusCache>>>,
     pub(crate) time_zones: TimeZones,
     pub(crate) causal_ts: CausalTsProvider,
+    /// One latch per region; see `raw::order`.
+    pub(crate) write_turns: Rc<Latches>,
     pub(crate) response_quota: ResponseQuota,
     pub(crate) result_bytes_max: u64,
     pub(crate) key_bytes_max: usize,
+    pub(crate) keys_on_core_max: usize,
     pub(crate) request_quota: RequestQuota,
 }
 
@@ -77,9 +80,12 @@ impl TikvService {
             txn_statuses: RefCell::default(),
             time_zones: TimeZones::default(),
             causal_ts: CausalTsProvider::default(),
+            write_turns: Rc::default(),
             response_quota: ResponseQuota::new(config.response_bytes),
             result_bytes_max: config.result_bytes_max,
             key_bytes_max: config.key_bytes_max,
+            // Memory locks outside a batch are removed by key, so their latches must be released without a yield.
+            keys_on_core_max: config.keys_on_core_max.clamp(1, shard::LATCHES_PER_SLICE),
             request_quota: RequestQuota::new(config.request_bytes),
         })
     }

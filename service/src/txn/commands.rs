@@ -2,7 +2,7 @@
 
 use base::RegionId;
 use bytes::Bytes;
-use mvcc::txn::command::{self, Prewritten};
+use mvcc::txn::command;
 use mvcc::txn::{LockFilter, LockScan, Plan, Planned, Reader, TimeStamp, TxnError};
 use proto::kvrpcpb::{self as kv, Context};
 
@@ -13,7 +13,7 @@ use crate::request::Request;
 use crate::types::response::{CommandError, Outcome};
 use engine::RegionView;
 use shard::locks::{remove_memory_locks, with_pessimistic_locks};
-use shard::{InjectedBug, RegionError};
+use shard::{InjectedBug, RegionError, WriteOptions};
 
 /// Locks per batch in a command that covers a whole region.
 const LOCKS_PER_BATCH: usize = 256;
@@ -32,13 +32,11 @@ impl Request {
             raises_max_ts_to: command::prewrite_read_ts(&message),
             calculates_commit_ts,
             may_commit_txn: calculates_commit_ts,
+            ignores_max_ts,
             ..Job::new(self.prewrite_context(&message.context, &message.mutations), keys)
                 .with_locking_txn(message.start_version)
         };
-        let finish = move |prewritten: Prewritten, max_ts| {
-            prewritten.finish(if ignores_max_ts { TimeStamp::ZERO } else { max_ts })
-        };
-        match self.schedule(job, move |reader| Ok(command::prewrite(reader, &message)?), finish).await {
+        match self.schedule(job, move |reader| Ok(command::prewrite(reader, &message)?)).await {
             // An ordinary prewrite commits nothing, so a plain retry is all that its client needs.
             Err(CommandError::Region(RegionError::Undetermined)) if !calculates_commit_ts => {
                 Err(RegionError::StaleCommand.into())
@@ -224,7 +222,8 @@ impl Request {
         // The in-memory pessimistic locks in the range are not in the engine, so they are removed after the write.
         let replaced = with_pessimistic_locks(&shard, region, |locks| locks.replaced_by(&changes));
         let retry = self.unsafe_retry_policy(&context, shard.ctx.config.tick);
-        let done = shard.write_in_term(None, &context, changes, true, self.deadline, retry).await?;
+        let options = WriteOptions { deadline: self.deadline, retry, ..Default::default() };
+        let done = shard.write_with(&context, changes, options).await?;
         remove_memory_locks(&shard, region, &replaced);
         shard.record_range_deletion(region);
         self.tracker.record_write(&done);

@@ -1,8 +1,10 @@
 //! Coprocessor requests: the read protocol around a [`Task`], TiDB's result cache, and store batches.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use coprocessor::Task;
-use executor::Class;
+use executor::{Class, PoolDrop};
 use mvcc::raw::Step;
 use mvcc::txn::{ReadOptions, TimeStamp, TxnError, key};
 use mvcc::{Cursors, ReadError};
@@ -23,17 +25,14 @@ const SLICES_ON_CORE: usize = 8;
 const PLAN_BYTES_ON_CORE: usize = 16 << 10;
 
 impl Request {
-    pub(crate) async fn coprocess_region(&mut self, message: &cop::Request) -> Outcome<cop::Response> {
+    pub(crate) async fn coprocess_region(&mut self, message: &Arc<PoolDrop<cop::Request>>) -> Outcome<cop::Response> {
         let default = Context::default();
         let context = message.context.as_ref().unwrap_or(&default);
-        let Some((start, end)) = covering_range(&message.ranges) else {
-            return Err(CommandError::Request("a coprocessor request needs at least one key range".into()));
-        };
-        if message.ranges.iter().any(|range| !range.end.is_empty() && range.start > range.end) {
-            return Err(CommandError::Request("a key range of the coprocessor request ends before its start".into()));
-        }
+        let shared = message.clone();
+        let covering = self.for_keys(message.ranges.len(), move || covering_range(&shared.ranges)).await;
+        let (start, end) = covering.map_err(|why| CommandError::Request(why.into()))?;
         self.background = self.service.background_limit(context);
-        self.check_txn_range(context, start, end)?;
+        self.check_txn_range(context, &start, &end)?;
         let options = self.read_options(context, message.start_ts);
         let ranges = || {
             let range =
@@ -45,7 +44,7 @@ impl Request {
         } else {
             self.snapshot_at(context, &options, ranges).await?
         };
-        let (lower, upper) = encode_range(start, end);
+        let (lower, upper) = encode_range(&start, &end);
         check_covers(&read, &lower, &upper)?;
         self.sample_range(&read, &lower, &upper);
         // One check of the covering range usually suffices. If it finds a lock, that may lie between the ranges.
@@ -84,13 +83,14 @@ impl Request {
         &mut self,
         context: &Context,
         read: &RegionRead,
-        message: &cop::Request,
+        message: &Arc<PoolDrop<cop::Request>>,
         options: ReadOptions,
     ) -> Outcome<cop::Response> {
         let zone = self.service.time_zones.of_request(message).await.map_err(CommandError::Request)?;
         self.wait_for_quota().await?;
         let (started, seed) = (executor::now(), executor::with_rng(|prng| prng.next_u64()));
-        let (now, is_small) = (executor::unix_time(), message.data.len() <= PLAN_BYTES_ON_CORE);
+        let now = executor::unix_time();
+        let is_small = message.data.len() <= PLAN_BYTES_ON_CORE && !self.are_many(message.ranges.len());
         let task = if is_small {
             Task::in_zone(message, zone, options, now, seed)
         } else {
@@ -115,7 +115,8 @@ impl Request {
             bytes += part.bytes();
         }
         self.reserve_result(bytes)?;
-        let (is_large, elapsed) = (bytes > BYTES_PER_POOL_JOB, executor::now().since(started));
+        let (is_large, elapsed) =
+            (bytes > BYTES_PER_POOL_JOB || self.are_many(message.ranges.len()), executor::now().since(started));
         let finish = move || task.finish_parts(later, elapsed);
         Ok(if is_large { self.in_pool(Class::Scan, finish).await } else { finish() })
     }
@@ -141,10 +142,13 @@ impl Request {
 }
 
 /// Returns the lowest start and the highest end of the ranges. An empty end is unbounded.
-fn covering_range(ranges: &[cop::KeyRange]) -> Option<(&Bytes, &Bytes)> {
-    let start = ranges.iter().map(|range| &range.start).min()?;
-    let end = ranges.iter().map(|range| &range.end).max_by_key(|end| (end.is_empty(), *end))?;
-    Some((start, end))
+fn covering_range(ranges: &[cop::KeyRange]) -> Result<(Bytes, Bytes), &'static str> {
+    if ranges.iter().any(|range| !range.end.is_empty() && range.start > range.end) {
+        return Err("a key range of the coprocessor request ends before its start");
+    }
+    let start = ranges.iter().map(|range| &range.start).min();
+    let end = ranges.iter().map(|range| &range.end).max_by_key(|end| (end.is_empty(), *end));
+    start.cloned().zip(end.cloned()).ok_or("a coprocessor request needs at least one key range")
 }
 
 fn encode_range(start: &[u8], end: &[u8]) -> (Bytes, Bytes) {

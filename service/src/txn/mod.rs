@@ -13,6 +13,7 @@ mod commands;
 mod coprocessor;
 mod coprocessor_pool;
 mod fault;
+mod finish;
 mod flashback;
 mod full_disk;
 mod gc_horizon;

@@ -1,9 +1,11 @@
 //! The `KvPessimisticLock` RPC and its lock wait loop.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Instant, RegionId};
+use executor::PoolDrop;
 use futures_util::FutureExt as _;
 use mvcc::txn::{Conflict, HolderChange, Reader, TimeStamp, TxnError, Wait, WakeUp, command};
 use proto::kvrpcpb as kv;
@@ -22,6 +24,7 @@ impl Request {
         message: kv::PessimisticLockRequest,
     ) -> Outcome<kv::PessimisticLockResponse> {
         let allows_conflict = message.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock;
+        let message = Arc::new(PoolDrop::new(self.are_many(message.mutations.len()), message));
         match self.lock_or_wait(&message, allows_conflict).await {
             Err(CommandError::Key(error)) if allows_conflict => {
                 let mut failed = kv::PessimisticLockKeyResult::default();
@@ -34,7 +37,7 @@ impl Request {
 
     async fn lock_or_wait(
         &mut self,
-        message: &kv::PessimisticLockRequest,
+        message: &Arc<PoolDrop<kv::PessimisticLockRequest>>,
         allows_conflict: bool,
     ) -> Outcome<kv::PessimisticLockResponse> {
         let context = message.context.clone().unwrap_or_default();
@@ -56,7 +59,7 @@ impl Request {
             };
             let request = message.clone();
             let work = move |reader: &Reader<'_, RegionView>| command::pessimistic_lock(reader, &request);
-            let Queued { info, handle, status } = match self.schedule(job, work, |planned, _| planned).await? {
+            let Queued { info, handle, status } = match self.schedule(job, work).await? {
                 RunResult::Done(response) => return Ok(response),
                 RunResult::Waiting(queued) => queued,
             };

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use base::CoreId;
-use bytes::Bytes;
 use mvcc::txn::{TimeStamp, command};
 use proto::kvrpcpb as kv;
 
@@ -34,27 +33,25 @@ impl Request {
     ) -> Outcome<kv::BufferBatchGetResponse> {
         let context = message.context.unwrap_or_default();
         let (keys, start_ts) = (message.keys, TimeStamp(message.version));
-        self.check_txn(&context, &keys)?;
+        self.in_slices(&keys, |keys| self.check_txn(&context, keys)).await?;
         let (encoded, keys) = self.for_keys(keys.len(), move || (encode_all(&keys), keys)).await;
+        let (encoded, keys) = (self.pool_dropped(encoded), self.pool_dropped(keys));
         let read = self.leader_snapshot(&context).await?.1;
-        self.check_inside(&read, &encoded)?;
+        self.in_slices(&encoded, |encoded| self.check_inside(&read, encoded)).await?;
         let work = move |view: &RegionView| {
             let reader = reader(view);
             let (mut found, mut bytes) = (Vec::new(), 0);
-            for key in &keys {
+            for key in &*keys {
                 if let Some(value) = command::buffer_get(&reader, key, start_ts)? {
                     bytes += key.len() + value.len();
                     check_response_size(bytes)?;
-                    found.push((key.clone(), value));
+                    found.push(kv::KvPair { key: key.clone(), value, ..Default::default() });
                 }
             }
-            Ok(found)
+            Ok((found, bytes))
         };
-        let bytes =
-            |found: &Vec<(Bytes, Bytes)>| found.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-        let found = self.point_read(&read, encoded.len(), bytes, work).await?;
-        self.record_keys_read(&context, found.len() as u64, bytes(&found) as u64);
-        let pairs = found.into_iter().map(|(key, value)| kv::KvPair { key, value, ..Default::default() }).collect();
+        let (pairs, bytes) = self.point_read(&read, encoded.len(), |(_, bytes)| *bytes, work).await?;
+        self.record_keys_read(&context, pairs.len() as u64, bytes as u64);
         Ok(kv::BufferBatchGetResponse { pairs, ..Default::default() })
     }
 

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use base::RegionId;
 use bytes::Bytes;
-use executor::Class;
+use executor::{Class, PoolDrop};
 use futures_util::FutureExt as _;
 use mvcc::txn::Released;
 use mvcc::{Cf, Modify};
@@ -13,18 +13,22 @@ use proto::kvrpcpb::Context;
 use crate::request::Request;
 use crate::types::response::Outcome;
 use shard::locks::{keep_in_memory, remove_memory_locks, will_apply, with_pessimistic_locks};
-use shard::{InjectedBug, LatchGuard, RegionError, Retry};
+use shard::{InjectedBug, LatchGuard, RegionError, Retry, WriteOptions};
 
 /// The changes of one command, and how to write them.
 pub(super) struct Proposal {
     /// The term of the snapshot that the command read.
     pub(super) term: Option<u64>,
+    /// The last flashback in that snapshot.
+    pub(super) last_flashback_ts: u64,
     /// Whether the changes must go into one Raft entry.
     pub(super) is_atomic: bool,
     pub(super) context: Context,
     pub(super) changes: Vec<Modify>,
     /// The locks that the changes release. Their waiters are woken after the write.
-    pub(super) released: Vec<Released>,
+    pub(super) released: PoolDrop<Vec<Released>>,
+    /// The [`written_locks`].
+    pub(super) locks: PoolDrop<Vec<(Bytes, Bytes)>>,
     /// Whether the command found a lock in the engine. If so, its changes need a Raft entry.
     pub(super) met_stored_lock: bool,
     /// Whether to respond before the changes are applied. They are pessimistic locks, which may be lost.
@@ -40,21 +44,23 @@ impl Request {
     pub(super) async fn propose(&mut self, proposal: Proposal) -> Outcome<()> {
         let Proposal {
             term,
+            last_flashback_ts,
             is_atomic,
             context,
             changes,
             released,
+            locks,
             met_stored_lock,
             is_pipelined,
             may_commit_txn,
             latch_guard,
         } = proposal;
         let (shard, region, service) = (self.shard(&context)?, RegionId(context.region_id), self.service.clone());
-        let locks: Vec<(Bytes, Bytes)> = changes.iter().filter_map(lock_of).collect();
         let notify_waiters = move || {
             locks.iter().for_each(|(key, value)| service.waiters.on_locked(key, value));
             service.waiters.on_released(&released);
         };
+        shard.check_no_flashback_since(region, last_flashback_ts)?;
         if !met_stored_lock && keep_in_memory(&shard, term, &context, &changes)? {
             notify_waiters();
             return Ok(());
@@ -67,12 +73,19 @@ impl Request {
         // once.
         let awaits_result = may_commit_txn && self.deadline.is_some();
         let retry = if awaits_result { self.unsafe_retry_policy(&context, shard.ctx.config.tick) } else { Retry::Safe };
-        let writing = shard.start_write(term, &context, changes, is_atomic, self.deadline, retry).await?;
+        let options = WriteOptions {
+            term,
+            has_read: true,
+            last_flashback_ts: Some(last_flashback_ts),
+            atomic: is_atomic,
+            deadline: self.deadline,
+            retry,
+        };
+        let writing = shard::start_write(&shard, &context, changes, options).await?;
         let replaced =
             if shard.ctx.config.is_injected(InjectedBug::ReplacedMemoryLockNotRemoved) { Vec::new() } else { replaced };
         let lock_shard = shard.clone();
         let completion = async move {
-            let _latches = latch_guard;
             let done = writing.wait().await;
             if matches!(done, Ok(_) | Err(RegionError::Undetermined)) {
                 remove_memory_locks(&lock_shard, region, &replaced);
@@ -80,6 +93,7 @@ impl Request {
             if done.is_ok() {
                 notify_waiters();
             }
+            latch_guard.release().await;
             done
         };
         if !is_pipelined || !shard.ctx.config.pessimistic.pipelined {
@@ -110,10 +124,11 @@ impl Request {
     }
 }
 
-/// Returns the key and value of the lock that a change writes.
-fn lock_of(change: &Modify) -> Option<(Bytes, Bytes)> {
-    match change {
+/// Returns the key and value of each lock that `changes` write.
+pub(super) fn written_locks(changes: &[Modify]) -> Vec<(Bytes, Bytes)> {
+    let lock_of = |change: &Modify| match change {
         Modify::Put { cf: Cf::Lock, key, value } => Some((key.clone(), value.clone())),
         _ => None,
-    }
+    };
+    changes.iter().filter_map(lock_of).collect()
 }

@@ -15,7 +15,7 @@ use crate::request::scan::TxnScanner;
 use crate::types::response::{Outcome, ScanResponse, check_response_size};
 use engine::RegionView;
 use shard::locks::with_pessimistic_locks;
-use shard::{KeyKind, RegionRead, Row};
+use shard::{KeyKind, LatchSet, RegionRead, Row};
 
 /// The result of reading one key.
 type Found = Result<txn::Found, TxnError>;
@@ -58,10 +58,10 @@ impl Request {
 
     pub(crate) async fn kv_batch_get(&mut self, message: kv::BatchGetRequest) -> Outcome<kv::BatchGetResponse> {
         let context = message.context.unwrap_or_default();
-        let keys = message.keys;
-        self.check_txn(&context, &keys)?;
+        let keys = self.pool_dropped(message.keys);
+        self.in_slices(&keys, |keys| self.check_txn(&context, keys)).await?;
         let options = self.get_options(&context, message.version, message.need_commit_ts);
-        let read = self.snapshot_at(&context, &options, || ranges_of(&keys)).await?;
+        let read = self.snapshot_at(&context, &options, || ranges_of(&*keys)).await?;
         let mut lock_checks = self.service.concurrency.check_each(&keys, &options);
         let mut pairs = Vec::with_capacity(keys.len());
         for (index, keys) in keys.chunks(KEYS_PER_SLICE).enumerate() {
@@ -203,7 +203,7 @@ impl Request {
         self.check_txn_api(&context)?;
         let encoded = encode_all([&message.key]);
         // A pipelined lock is granted before it is applied; its latch is held until then.
-        let _latches = self.latch(&context, encoded.iter().map(|key| &key[..])).await?;
+        let _latches = self.latch(&context, LatchSet::of(&encoded)).await?;
         let read = self.leader_snapshot(&context).await?.1;
         self.check_inside(&read, &encoded)?;
         let info = self.mvcc_info(&read, message.key).await?;

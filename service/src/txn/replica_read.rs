@@ -55,7 +55,10 @@ impl Request {
         if !self.has_bug(&context, InjectedBug::ReadSkipsMaxTsUpdate) {
             service.concurrency.update_max_ts(options.ts);
         }
-        for range in &message.ranges {
+        let (ranges, region) = (self.pool_dropped(message.ranges), &read.region);
+        let is_unlocked = self.are_many(ranges.len())
+            && service.concurrency.check_range(&region.start_key, &region.end_key, &options).is_ok();
+        for range in if is_unlocked { &[] } else { &ranges[..] } {
             let (start, end) = clip_to_region(&read.region, range);
             match service.concurrency.check_range(&start, &end, &options) {
                 Ok(()) => {}

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use base::{Instant, RegionId};
 use bytes::Bytes;
-use executor::Class;
-use mvcc::txn::{Plan, Planned, Reader, TimeStamp, TxnError, Waiter, holder_infos, key};
+use executor::{Class, PoolDrop};
+use mvcc::txn::{LocksByKey, Plan, Planned, Reader, TimeStamp, TxnError, Waiter, holder_infos, key};
 use proto::kvrpcpb::{self as kv, Context};
 
-use super::propose::Proposal;
+use super::finish::Finish;
+use super::propose::{Proposal, written_locks};
 use super::{encode_all, fault, is_storable, reader};
 use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
@@ -17,7 +18,7 @@ use crate::request::cost::with_busy_time;
 use crate::state::waiter_manager::WaitHandle;
 use crate::types::response::Outcome;
 use engine::RegionView;
-use shard::{InjectedBug, RegionError, RegionStatus};
+use shard::{InjectedBug, LatchSet, RegionError, RegionStatus};
 
 /// How long an async commit or 1PC prewrite repeats its read because `max_ts` was invalidated during the read. That
 /// happens when this core begins to lead the region or the region gains keys; see `concurrency_manager`.
@@ -41,6 +42,8 @@ pub(super) struct Job {
     pub(super) wait: Option<WaitOptions>,
     /// Whether the command takes only pessimistic locks and may respond before they are applied.
     pub(super) is_pipelined: bool,
+    /// An injected bug.
+    pub(super) ignores_max_ts: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -90,28 +93,30 @@ impl Request {
         job: Job,
         work: impl Fn(&Reader<'_, RegionView>) -> Result<Planned<A>, TxnError> + Send + Sync + 'static,
     ) -> Outcome<A> {
-        self.schedule(job, work, |planned, _| planned).await?.into_response()
+        self.schedule(job, work).await?.into_response()
     }
 
-    /// Latches the keys of `job`, runs `work` on a snapshot, and writes the plan of `finish(result, max_ts)`.
+    /// Latches the keys of `job`, runs `work` on a snapshot, and writes the plan of its result.
     ///
     /// Runs in a separate task, so that a client disconnect cannot release the latches between the read and the write.
-    pub(super) async fn schedule<T: Send + 'static, A: 'static>(
+    pub(super) async fn schedule<T: Finish>(
         &mut self,
         job: Job,
         work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
-        finish: impl FnOnce(T, TimeStamp) -> Planned<A> + 'static,
-    ) -> Outcome<RunResult<A>> {
+    ) -> Outcome<RunResult<T::Response>> {
         if job.locking_txn.is_some() {
-            self.check_txn(&job.context, &job.keys)?;
-            job.keys.iter().try_for_each(|key| self.check_length(key))?;
+            let check = |keys: &[Bytes]| {
+                self.check_txn(&job.context, keys)?;
+                keys.iter().try_for_each(|key| self.check_length(key))
+            };
+            self.in_slices(&job.keys, check).await?;
         } else {
             self.check_txn_api(&job.context)?;
         }
         self.region.set(Some(RegionId(job.context.region_id)));
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
-            let (result, busy) = with_busy_time(std::pin::pin!(inner.run(job, work, finish))).await;
+            let (result, busy) = with_busy_time(std::pin::pin!(inner.run(job, work))).await;
             inner.tracker.offloaded += busy;
             (result, inner.tracker)
         })
@@ -120,12 +125,11 @@ impl Request {
         result
     }
 
-    async fn run<T: Send + 'static, A>(
+    async fn run<T: Finish>(
         &mut self,
         job: Job,
         work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
-        finish: impl FnOnce(T, TimeStamp) -> Planned<A>,
-    ) -> Outcome<RunResult<A>> {
+    ) -> Outcome<RunResult<T::Response>> {
         let Job {
             context,
             keys,
@@ -135,28 +139,34 @@ impl Request {
             may_commit_txn,
             wait,
             is_pipelined,
+            ignores_max_ts,
         } = job;
-        let service = self.service.clone();
+        let (service, count, is_large) = (self.service.clone(), keys.len(), self.are_many(keys.len()));
+        let work = Arc::new(PoolDrop::new(is_large, work));
         let (concurrency, host) = (&service.concurrency, &service.host);
         concurrency.validate_ts(host, raises_max_ts_to).await?;
-        let encoded = self.for_keys(keys.len(), move || encode_all(&keys)).await;
         let bug = self.injected_bug(&context);
-        let latch_keys = if bug == Some(InjectedBug::TxnNoLatches) { &[] } else { &encoded[..] };
-        let latch_guard = self.latch(&context, latch_keys.iter().map(|key| &key[..])).await?;
+        let encode = move || {
+            let encoded = encode_all(&keys);
+            let latches =
+                if bug == Some(InjectedBug::TxnNoLatches) { LatchSet::default() } else { LatchSet::of(&encoded) };
+            (PoolDrop::new(is_large, encoded), latches)
+        };
+        let (encoded, latches) = self.for_keys(count, encode).await;
+        let latch_guard = self.latch(&context, latches).await?;
         let must_sync = calculates_commit_ts && bug != Some(InjectedBug::MaxTsNotSynced);
         let region = RegionId(context.region_id);
-        let work = Arc::new(work);
         let started = executor::now();
-        let (read, output, met_stored_lock) = loop {
+        let (read, (batch, output), met_stored_lock) = loop {
             if must_sync {
                 concurrency.sync(host, region).await?;
             }
             let (shard, read) = self.leader_snapshot(&context).await?;
             let status = shard.region_status(region);
             concurrency.update_max_ts(raises_max_ts_to);
-            self.check_inside(&read, &encoded)?;
-            let locks = shard::locks::with_pessimistic_locks(&shard, region, |locks| locks.get_all(&encoded));
+            let locks = shard::locks::with_pessimistic_locks(&shard, region, |locks| locks.get_all(&*encoded));
             let newest_ts = locking_txn.and_then(|_| shard.find_newest_ts(&read, &encoded));
+            self.in_slices(&encoded, |encoded| self.check_inside(&read, encoded)).await?;
             let work = work.clone();
             let execute = move |view: &RegionView| {
                 let reader = reader(view).with_pessimistic_locks(&locks).with_newest_ts(newest_ts);
@@ -165,7 +175,7 @@ impl Request {
                     // `met_stored_lock`: the command found a lock in the engine. `overwritten_commit_ts`: the newest
                     // commit above `for_update_ts` that the command overwrites, or 0.
                     output => Ok((
-                        output,
+                        output.map(|output| (if is_large { output.memory_locks() } else { LocksByKey::new() }, output)),
                         reader.met_stored_lock(),
                         reader.overwritten_commit_ts(),
                         reader.stats().entries_visited,
@@ -194,26 +204,40 @@ impl Request {
                 return Err(RegionError::MaxTimestampNotSynced(region).into());
             }
         };
-        let Planned { mut plan, response } = finish(output, concurrency.max_ts());
-        fault::inject_into_plan(bug, &mut plan);
-        let Plan { mut changes, in_memory, released } = plan;
-        changes.retain(is_storable);
-        // Readers see these memory locks until the write completes, so none misses a commit at or below its timestamp.
-        let _guard = (bug != Some(InjectedBug::PrewriteSkipsMemoryLocks)).then(|| concurrency.insert_locks(&in_memory));
+        let max_ts = if ignores_max_ts { TimeStamp::ZERO } else { concurrency.max_ts() };
+        // Readers see the memory locks from the moment at which `max_ts` was read until the write completes, so none
+        // misses a commit at or below its timestamp. With few keys, `for_keys` does not suspend.
+        let shows_locks = bug != Some(InjectedBug::PrewriteSkipsMemoryLocks);
+        let batch_guard = (shows_locks && is_large).then(|| concurrency.insert_batch(batch));
+        let finish = move || {
+            let Planned { mut plan, response } = output.finish(max_ts);
+            fault::inject_into_plan(bug, &mut plan);
+            plan.changes.retain(is_storable);
+            if is_large {
+                plan.in_memory = Vec::new();
+            }
+            (written_locks(&plan.changes), plan, response)
+        };
+        let (locks, Plan { changes, in_memory, released }, response) = self.for_keys(count, finish).await;
+        let _guard = batch_guard.or_else(|| shows_locks.then(|| concurrency.insert_locks(&in_memory)));
         if !changes.is_empty() {
             let proposal = Proposal {
                 // Write only in the snapshot's term. Otherwise another leader may have written since the read.
                 term: (bug != Some(InjectedBug::TxnSkipsTermCheck)).then_some(read.term),
+                last_flashback_ts: read.last_flashback_ts,
                 is_atomic: bug != Some(InjectedBug::TxnSplitAcrossEntries),
                 context,
                 changes,
-                released,
+                released: self.pool_dropped(released),
+                locks: self.pool_dropped(locks),
                 met_stored_lock,
                 is_pipelined,
                 may_commit_txn,
                 latch_guard,
             };
             self.propose(proposal).await?;
+        } else {
+            latch_guard.release().await;
         }
         Ok(RunResult::Done(response))
     }

@@ -136,7 +136,7 @@ impl<'a> ApplyPass<'a> {
         self.write_pass().await?;
         let Some(meta) = self.shard.peers.borrow().get(&region).map(|peer| peer.meta.clone()) else { return Ok(None) };
         let entry = next.entry.clone();
-        Ok(executor::blocking(executor::Class::Foreground, move || PreparedWrite::new(&meta, &entry)).await)
+        Ok(executor::blocking(executor::Class::Raft, move || PreparedWrite::new(&meta, &entry)).await)
     }
 
     /// A consistency check hashes the engine's contents, so its entry must be the last of a batch.

@@ -319,6 +319,7 @@ impl RaftLoop {
 
     /// Makes the records durable. If only data writes are committed, applies them meanwhile.
     async fn write_log(&mut self) -> Result<(), ShardFailure> {
+        self.log.yield_before_copy(self.ready.entry_bytes()).await;
         self.log.append_all(&mut self.ready)?;
         if self.ready.has_committed_only_writes() {
             let (committed, is_writing) = (self.ready.take_committed(), self.log.has_pending());
@@ -326,6 +327,7 @@ impl RaftLoop {
             let pass = ApplyPass::new(shard, log, ready, merges, gate.is_ingesting());
             let (written, applied) = futures_util::join!(log.sync(), async {
                 if is_writing {
+                    log.yield_before_copy(log.raft_log().pending_bytes() as usize).await;
                     // The core submits the log write when this task yields.
                     executor::yield_now().await;
                 }

@@ -79,7 +79,7 @@ async fn ingest_on(shard: &Rc<Shard>, context: &Context, ids: &[FileId]) -> Resu
     if !keeps_timestamps(shard) {
         shard.ctx.emit(ShardEvent::ImportStarting(RegionId(context.region_id)));
     }
-    match read_inline(shard, files).await?.filter(|changes| shard.fits_one_entry(changes)) {
+    match read_inline(shard, files).await?.filter(|changes| crate::state::propose::fits_one_entry(shard, changes)) {
         Some(changes) => {
             shard.write(context, changes, true, None).await?;
             add(&shard.ctx.metrics.imports_inline_total, 1);

@@ -10,7 +10,8 @@ use mvcc::txn::{LocksByKey, to_modifies};
 use proto::kvrpcpb;
 
 use crate::locks::memory::{remove_memory_locks, with_pessimistic_locks};
-use crate::peer::{PeerState, Retry};
+use crate::peer::PeerState;
+use crate::state::propose::WriteOptions;
 use crate::state::{PeerInput, Shard};
 use crate::types::{RegionError, busy};
 
@@ -54,7 +55,8 @@ async fn persist_lock_batch(shard: &Shard, region: RegionId, locks: &LocksByKey)
     let Some((mut context, _)) = shard.context_of(region).filter(|_| !locks.is_empty()) else { return Ok(()) };
     // Allowed on a full disk: the locks take no more space than their transactions free.
     context.set_disk_full_opt(kvrpcpb::DiskFullOpt::AllowedOnAlreadyFull);
-    let stored = shard.write_in_term(term, &context, to_modifies(locks), true, None, Retry::Safe).await;
+    let options = WriteOptions { term, has_read: true, ..Default::default() };
+    let stored = shard.write_with(&context, to_modifies(locks), options).await;
     if matches!(stored, Ok(_) | Err(RegionError::Undetermined)) {
         let keys: Vec<Bytes> = locks.keys().cloned().collect();
         remove_memory_locks(shard, region, &keys);

@@ -104,6 +104,13 @@ impl LogWriter {
         self.sync().await
     }
 
+    /// Entries are copied into a record, into the log's buffer and into blocks. Lets requests run between large copies.
+    pub(crate) async fn yield_before_copy(&self, bytes: usize) {
+        if bytes > self.shard.ctx.config.entry_cut_bytes * 4 {
+            executor::yield_now().await;
+        }
+    }
+
     /// Appends the turn's records, for [`sync`](Self::sync) to write.
     pub(crate) fn append_all(&self, ready: &mut ReadyBatch) -> Result<(), ShardFailure> {
         ready.drain_records().try_for_each(|record| self.append(record))
@@ -117,6 +124,7 @@ impl LogWriter {
     /// Makes the appended records durable, if there are any.
     pub(crate) async fn sync(&self) -> Result<(), ShardFailure> {
         if self.has_pending() {
+            self.yield_before_copy(self.log.pending_bytes() as usize).await;
             let started = executor::now();
             self.commit().await?;
             self.written_at.set(executor::now());

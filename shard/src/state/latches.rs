@@ -2,18 +2,37 @@
 //! keys may share a latch, which only causes an extra wait.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::rc::Rc;
 
+use foldhash::fast::FixedState;
 use futures_channel::oneshot;
 
-/// Latches that a command acquires before it yields.
-const LATCHES_PER_SLICE: usize = 2048;
+/// Latches that a command releases before it yields.
+pub const LATCHES_PER_SLICE: usize = 2048;
+
+/// The first latches in a table that has just grown each cost a page fault, so acquiring needs shorter slices.
+const ACQUIRED_PER_SLICE: usize = 256;
 
 /// The latches of one core.
 #[derive(Default)]
 pub struct Latches {
-    held: RefCell<BTreeMap<u64, VecDeque<oneshot::Sender<()>>>>,
+    held: RefCell<HashMap<u64, VecDeque<oneshot::Sender<()>>, FixedState>>,
+}
+
+/// The latches of some keys. All callers acquire them in the same order, which prevents deadlocks.
+#[derive(Default)]
+pub struct LatchSet(Vec<u64>);
+
+impl LatchSet {
+    /// Hashes and sorts `keys`.
+    pub fn of(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> LatchSet {
+        let mut slots: Vec<u64> = keys.into_iter().map(|key| base::hash::fold_bytes(0, key.as_ref())).collect();
+        slots.sort_unstable();
+        slots.dedup();
+        LatchSet(slots)
+    }
 }
 
 /// A set of acquired latches, released on drop.
@@ -24,11 +43,21 @@ pub struct LatchGuard {
 }
 
 impl Latches {
-    /// Acquires the latches of `keys`. All callers acquire them in the same order, which prevents deadlocks.
+    /// Returns whether no latch is held.
+    pub fn is_empty(&self) -> bool {
+        self.held.borrow().is_empty()
+    }
+
+    /// Acquires the latches of `keys`.
     pub async fn lock<'a>(self: &Rc<Self>, keys: impl IntoIterator<Item = &'a [u8]>) -> LatchGuard {
-        let mut slots: Vec<u64> = keys.into_iter().map(|key| base::hash::fold_bytes(0, key)).collect();
-        slots.sort_unstable();
-        slots.dedup();
+        self.acquire(LatchSet::of(keys)).await
+    }
+
+    /// Acquires a set of latches.
+    pub async fn acquire(self: &Rc<Self>, LatchSet(slots): LatchSet) -> LatchGuard {
+        // Growing in steps would rehash the latches that this call has acquired.
+        self.held.borrow_mut().reserve(slots.len());
+        let is_large = slots.len() > LATCHES_PER_SLICE;
         let mut guard = LatchGuard { latches: self.clone(), slots: Vec::with_capacity(slots.len()), waiting: None };
         for slot in slots {
             let grant = {
@@ -52,11 +81,35 @@ impl Latches {
                 guard.waiting = None;
             }
             guard.slots.push(slot);
-            if guard.slots.len().is_multiple_of(LATCHES_PER_SLICE) {
+            if guard.slots.len().is_multiple_of(ACQUIRED_PER_SLICE) && is_large {
                 executor::yield_now().await;
             }
         }
         guard
+    }
+
+    fn release(&self, slots: &[u64]) {
+        let mut held = self.held.borrow_mut();
+        for slot in slots {
+            let Entry::Occupied(mut waiting) = held.entry(*slot) else { continue };
+            // Skip waiters that were cancelled.
+            if !std::iter::from_fn(|| waiting.get_mut().pop_front()).any(|next| next.send(()).is_ok()) {
+                waiting.remove();
+            }
+        }
+        if held.is_empty() {
+            held.shrink_to(LATCHES_PER_SLICE);
+        }
+    }
+}
+
+impl LatchGuard {
+    /// Like a drop, but yields between slices of many latches.
+    pub async fn release(mut self) {
+        while self.slots.len() > LATCHES_PER_SLICE {
+            self.latches.release(&self.slots.split_off(self.slots.len() - LATCHES_PER_SLICE));
+            executor::yield_now().await;
+        }
     }
 }
 
@@ -68,21 +121,7 @@ impl Drop for LatchGuard {
         {
             self.slots.push(slot);
         }
-        let mut held = self.latches.held.borrow_mut();
-        for slot in &self.slots {
-            let Some(waiting) = held.get_mut(slot) else { continue };
-            let mut granted = false;
-            while let Some(next) = waiting.pop_front() {
-                // Skip waiters that were cancelled.
-                if next.send(()).is_ok() {
-                    granted = true;
-                    break;
-                }
-            }
-            if !granted {
-                held.remove(slot);
-            }
-        }
+        self.latches.release(&self.slots);
     }
 }
 
@@ -109,5 +148,18 @@ mod tests {
         assert!(latches.lock([b"l".as_slice()]).now_or_never().is_some(), "l was released");
         drop(third);
         assert!(latches.held.borrow().is_empty());
+    }
+
+    #[test]
+    fn a_cancelled_release_frees_the_remaining_latches() {
+        executor::run_one(executor::IoChoice::Epoll, async || {
+            let latches = Rc::new(Latches::default());
+            let guard = latches.acquire(LatchSet::of((0..3 * LATCHES_PER_SLICE).map(usize::to_be_bytes))).await;
+            let mut release = Box::pin(guard.release());
+            assert!(release.as_mut().now_or_never().is_none());
+            assert_eq!(latches.held.borrow().len(), 2 * LATCHES_PER_SLICE);
+            drop(release);
+            assert!(latches.is_empty());
+        });
     }
 }

@@ -29,6 +29,8 @@ pub struct RegionRead {
     pub applied_index: u64,
     /// The peer's term when the view was taken.
     pub term: u64,
+    /// The `start_ts` of the last flashback that the peer had finished.
+    pub last_flashback_ts: u64,
     /// Whether a short scan may fill the block cache (the inverse of `Context.not_fill_cache`).
     pub fills_cache: bool,
     /// Whether the read should pass its keys to [`Shard::sample_read`](crate::Shard::sample_read).

@@ -8,36 +8,23 @@
 //! number. An import therefore invalidates all rows itself. A Raft snapshot deletes its range first, which advances the
 //! number, and the range is not read until the ingestion has finished.
 
-use std::hash::{BuildHasher, Hash, Hasher};
 use std::rc::Rc;
 
-use base::{hash, keys};
+use base::keys;
 use bytes::Bytes;
 use engine::{BatchOp, EncodedBatch};
 use mvcc::Cf;
 use mvcc::txn::TimeStamp;
-use quick_cache::unsync::{Cache, DefaultLifecycle};
-use quick_cache::{Equivalent, Weighter};
 
 use crate::state::recent_reads::RecentReads;
+pub use crate::state::row_table::KeyKind;
+use crate::state::row_table::{Entry, RowTable};
 
 /// Longer values are not cached, because copying one takes as long as the lookup.
 const VALUE_BYTES_MAX: usize = 16 << 10;
 
-/// Overhead per row: an allocation and a cache slot.
-const ROW_OVERHEAD_BYTES: usize = 192;
-
 /// Length of a versioned key's timestamp suffix.
 const VERSION_BYTES: usize = 8;
-
-/// The API that a key belongs to. The same bytes can be both a raw and a transactional key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyKind {
-    /// A raw key as stored in the default CF, without its version.
-    Raw,
-    /// An encoded transactional key.
-    Txn,
-}
 
 /// A cached read result.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +37,7 @@ pub struct Row<B = Bytes> {
 
 /// The row cache of one shard.
 pub(crate) struct RowCache {
-    cache: Cache<CacheKey, Entry, Weight, SeededState, DefaultLifecycle<CacheKey, Entry>>,
+    cache: RowTable,
     recent: RecentReads,
     /// The engine sequence number at which the rows are valid.
     sequence: u64,
@@ -59,23 +46,16 @@ pub(crate) struct RowCache {
     versioned_raw_keys: bool,
 }
 
-struct Entry {
-    generation: u64,
-    time: u64,
-    /// The key and then the value, shared with the [`CacheKey`], so a key comparison also prefetches the value.
-    pair: Rc<[u8]>,
-}
-
 impl RowCache {
     /// Creates a cache of about `bytes_max`; 0 disables it. Eviction is deterministic for a given `seed`.
     pub(crate) fn new(bytes_max: u64, versioned_raw_keys: bool, seed: u64) -> RowCache {
-        let cache = Cache::with(bytes_max, Weight, SeededState(seed), DefaultLifecycle::default());
+        let cache = RowTable::new(bytes_max, seed);
         RowCache { cache, recent: RecentReads::default(), sequence: 0, generation: 0, versioned_raw_keys }
     }
 
     /// Returns the memory in use, including invalidated rows.
     pub(crate) fn bytes(&self) -> u64 {
-        self.cache.weight()
+        self.cache.bytes()
     }
 
     /// Returns whether every miss is admitted. The last eighth of the capacity is reserved for frequently read keys.
@@ -87,7 +67,7 @@ impl RowCache {
         if sequence != self.sequence {
             return None;
         }
-        let entry = self.cache.get(&KeyRef { kind, key }).filter(|entry| entry.generation == self.generation)?;
+        let entry = self.cache.get(kind, key).filter(|entry| entry.generation == self.generation)?;
         Some(Row { value: &entry.pair[key.len()..], time: entry.time })
     }
 
@@ -97,8 +77,7 @@ impl RowCache {
         }
         // Copy the value, because it may pin a block of the engine's block cache.
         let pair: Rc<[u8]> = [key, &row.value].concat().into();
-        let cache_key = CacheKey { kind, key_len: key.len() as u32, pair: pair.clone() };
-        self.cache.insert(cache_key, Entry { generation: self.generation, time: row.time, pair });
+        self.cache.insert(kind, key, Entry { generation: self.generation, time: row.time, pair });
     }
 
     /// Returns the timestamp of the newest write record of an encoded key, if a recent read has seen it.
@@ -122,7 +101,7 @@ impl RowCache {
 
     /// Removes the rows that `batch` is about to change.
     pub(crate) fn invalidate(&mut self, batch: &EncodedBatch) {
-        if self.cache.is_empty() && self.recent.is_empty() {
+        if self.bytes() == 0 && self.recent.is_empty() {
             return;
         }
         for change in batch.ops() {
@@ -139,7 +118,7 @@ impl RowCache {
                 Cf::Write => (KeyKind::Txn, without_version(key)),
                 Cf::Raft => continue,
             };
-            self.cache.remove(&KeyRef { kind, key });
+            self.cache.remove(kind, key);
             if cf == Cf::Write {
                 self.recent.remove(key);
             }
@@ -161,88 +140,6 @@ impl RowCache {
 
 fn without_version(key: &[u8]) -> &[u8] {
     &key[..key.len().saturating_sub(VERSION_BYTES)]
-}
-
-struct CacheKey {
-    kind: KeyKind,
-    key_len: u32,
-    pair: Rc<[u8]>,
-}
-
-/// A borrowed [`CacheKey`] for lookups.
-struct KeyRef<'a> {
-    kind: KeyKind,
-    key: &'a [u8],
-}
-
-impl CacheKey {
-    fn key_ref(&self) -> KeyRef<'_> {
-        KeyRef { kind: self.kind, key: &self.pair[..self.key_len as usize] }
-    }
-}
-
-impl Hash for KeyRef<'_> {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        state.write_u8(self.kind as u8);
-        state.write(self.key);
-    }
-}
-
-impl Hash for CacheKey {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.key_ref().hash(state);
-    }
-}
-
-impl PartialEq for CacheKey {
-    fn eq(&self, other: &CacheKey) -> bool {
-        self.key_ref().equivalent(other)
-    }
-}
-
-impl Eq for CacheKey {}
-
-impl Equivalent<CacheKey> for KeyRef<'_> {
-    fn equivalent(&self, name: &CacheKey) -> bool {
-        self.kind == name.kind && self.key == name.key_ref().key
-    }
-}
-
-#[derive(Clone)]
-struct Weight;
-
-impl Weighter<CacheKey, Entry> for Weight {
-    fn weight(&self, _: &CacheKey, entry: &Entry) -> u64 {
-        (entry.pair.len() + ROW_OVERHEAD_BYTES) as u64
-    }
-}
-
-/// A seeded hasher. The standard one differs between processes, which would make eviction nondeterministic.
-#[derive(Clone)]
-struct SeededState(u64);
-
-impl BuildHasher for SeededState {
-    type Hasher = FoldHasher;
-
-    fn build_hasher(&self) -> FoldHasher {
-        FoldHasher(self.0)
-    }
-}
-
-struct FoldHasher(u64);
-
-impl Hasher for FoldHasher {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = hash::fold_bytes(self.0, bytes);
-    }
-
-    fn write_u8(&mut self, value: u8) {
-        self.0 ^= u64::from(value);
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
-    }
 }
 
 #[cfg(test)]

@@ -15,9 +15,8 @@ use futures_channel::oneshot;
 use mvcc::Modify;
 use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
-use raftstore::command;
 
-use crate::peer::{PeerState, Phase, Proposal, RegionStatus, Responder, Retry, WriteResponse, check_store, header};
+use crate::peer::{PeerState, Phase, Proposal, RegionStatus, Responder, Retry, WriteResponse, check_store};
 use crate::state::corrupt_files::Repairs;
 use crate::state::flow_control::FlowControl;
 use crate::state::full_stores::FullStores;
@@ -28,16 +27,14 @@ use crate::state::input::Input;
 use crate::state::latches::Latches;
 use crate::state::load_tracker::{LoadTracker, Sample};
 use crate::state::peer_table::PeerTable;
+use crate::state::propose::{WriteOptions, start_write};
 use crate::state::read_cache::{ReadCache, RegionRead};
 use crate::state::region_watch::RegionWatchers;
 use crate::state::row_cache::{KeyKind, Row};
 use crate::state::run_state::RunState;
 use crate::state::stall_detector::StallDetector;
 use crate::state::wakeups::request_wake;
-use crate::state::write::{
-    EncodedEntry, HEADER_BYTES_MAX, OP_OVERHEAD_BYTES, PendingWrite, WriteReceiver, encode_entries, split_into_entries,
-    write_cost,
-};
+use crate::state::write::{WriteReceiver, write_cost};
 use crate::types::{EventHandler, InjectedBug, NodeResources, RegionError, ShardContext, ShardFailure, Transport, add};
 
 /// The longest pause before a write that the engine has refused is retried.
@@ -106,6 +103,7 @@ impl Shard {
             garbage: self.ctx.engine.gc_context(),
             applied_index: self.readable_index(peer),
             term: peer.role.term,
+            last_flashback_ts: peer.proposals.last_flashback_ts,
             fills_cache: !context.not_fill_cache,
             is_sampled: peer.activity.load.count_read(),
         }
@@ -217,92 +215,26 @@ impl Shard {
         atomic: bool,
         deadline: Option<Instant>,
     ) -> Result<WriteResponse, RegionError> {
-        self.write_in_term(None, context, changes, atomic, deadline, Retry::Safe).await
+        self.write_with(context, changes, WriteOptions { atomic, deadline, ..Default::default() }).await
     }
 
-    /// Like [`write`](Self::write), but only if this peer is still the leader of `term`. Data read in that term can
-    /// then have changed only by this peer's own writes.
+    /// Like [`write`](Self::write), with all options.
     ///
     /// # Errors
     /// Those of [`write`](Self::write), and [`RegionError::NotLeader`] if the term has changed.
-    pub async fn write_in_term(
+    pub async fn write_with(
         &self,
-        term: Option<u64>,
         context: &kvrpcpb::Context,
         changes: Vec<Modify>,
-        atomic: bool,
-        deadline: Option<Instant>,
-        retry: Retry,
+        options: WriteOptions,
     ) -> Result<WriteResponse, RegionError> {
-        self.start_write(term, context, changes, atomic, deadline, retry).await?.wait().await
-    }
-
-    /// Like [`write_in_term`](Self::write_in_term), but returns as soon as the changes are proposed.
-    ///
-    /// # Errors
-    /// Those of [`write_in_term`](Self::write_in_term). Nothing is proposed on error.
-    pub async fn start_write(
-        &self,
-        term: Option<u64>,
-        context: &kvrpcpb::Context,
-        changes: Vec<Modify>,
-        atomic: bool,
-        deadline: Option<Instant>,
-        retry: Retry,
-    ) -> Result<PendingWrite, RegionError> {
-        let bytes: usize = changes.iter().map(Modify::data_bytes).sum();
-        self.flow.throttle(&self.ctx, || bytes, deadline).await?;
-        // The raw writes of API V2 are ordered by their timestamps, so they must not overtake each other in the pool.
-        let is_timestamped =
-            || self.ctx.config.versioned_raw_keys && changes.iter().all(|change| change.cf() == mvcc::Cf::Default);
-        if bytes + changes.len() * OP_OVERHEAD_BYTES > self.ctx.config.entry_cut_bytes * 2 && !is_timestamped() {
-            return Box::pin(self.start_large_write(term, context, changes, atomic, deadline, retry)).await;
-        }
-        let entries = split_into_entries(&self.ctx.config, RegionId(context.region_id), changes, atomic)?;
-        self.wait_for_capacity(deadline).await?;
-        PendingWrite::of(entries.iter().map(|ops| {
-            self.propose_write(term, context, ops, retry, |peer| Ok(EncodedEntry::new(&peer.meta, &header(peer), ops)))
-        }))
-    }
-
-    /// Encodes a write in the blocking pool, and proposes it unless the peer's term or epoch has changed meanwhile.
-    async fn start_large_write(
-        &self,
-        term: Option<u64>,
-        context: &kvrpcpb::Context,
-        changes: Vec<Modify>,
-        atomic: bool,
-        deadline: Option<Instant>,
-        retry: Retry,
-    ) -> Result<PendingWrite, RegionError> {
-        let (region, config) = (RegionId(context.region_id), self.ctx.config.clone());
-        // Waiting writes should not hold a second copy of their data.
-        self.wait_for_capacity(deadline).await?;
-        self.check_accepts_write(context)?;
-        let (meta, encoded_for) = self.peers.find(region).map(|peer| (peer.meta.clone(), header(&peer)))?;
-        let encode = move || {
-            split_into_entries(&config, region, changes, atomic)
-                .map(|entries| (encode_entries(&meta, &encoded_for, entries), encoded_for))
-        };
-        let (entries, encoded_for) = executor::blocking(Class::Foreground, encode).await?;
-        self.wait_for_capacity(deadline).await?;
-        PendingWrite::of(entries.into_iter().map(|(entry, sample)| {
-            let if_current =
-                |peer: &PeerState| (header(peer) == encoded_for).then_some(entry).ok_or(RegionError::StaleCommand);
-            self.propose_write(term, context, &sample, retry, if_current)
-        }))
+        start_write(self, context, changes, options).await?.wait().await
     }
 
     /// Waits until Raft has accepted or rejected all earlier proposals.
     pub async fn proposal_barrier(&self) {
         // A closed shard accepts nothing, and fails the proposals themselves.
         let _ = self.call(|reply| Input::Barrier { reply }).await;
-    }
-
-    /// Returns whether `changes` can be written atomically.
-    pub fn fits_one_entry(&self, changes: &[Modify]) -> bool {
-        let bytes: usize = changes.iter().map(|change| change.data_bytes() + OP_OVERHEAD_BYTES).sum();
-        (bytes + HEADER_BYTES_MAX) as u64 <= self.ctx.config.entry_max_bytes
     }
 
     /// Waits while the inbox is too large or a flush is behind. Fails at `deadline` or after `busy_timeout`.
@@ -322,35 +254,18 @@ impl Shard {
         Ok(())
     }
 
-    /// Checks the peer, and queues the entry that `encode` returns for it. `ops` count as its load.
-    fn propose_write(
-        &self,
-        term: Option<u64>,
-        context: &kvrpcpb::Context,
-        ops: &[command::WriteOp],
-        retry: Retry,
-        encode: impl FnOnce(&PeerState) -> Result<EncodedEntry, RegionError>,
-    ) -> Result<WriteReceiver, RegionError> {
-        check_store(self.ctx.store, context)?;
-        let region = RegionId(context.region_id);
-        let EncodedEntry { proposal: data, valid_at_version } = {
-            let peer = &*self.peers.find(region)?;
-            self.check_write(term, peer, context)?;
-            if peer.activity.load.count_write(term.is_some()) {
-                self.load.sample_write(region, self.ctx.config.load_split.sample_num, ops);
-            }
-            encode(peer)?
-        };
-        if data.len() as u64 > self.ctx.config.entry_max_bytes {
-            return Err(RegionError::EntryTooLarge { region, entry_bytes: data.len() as u64 });
-        }
-        Ok(self.enqueue(region, data, retry, valid_at_version))
+    /// Checks that no flashback has finished since a read saw `last_flashback_ts`. A flashback takes no latches and
+    /// keeps the term and the epoch, but outdates what a command has read and the commit timestamp that it has chosen.
+    pub fn check_no_flashback_since(&self, region: RegionId, last_flashback_ts: u64) -> Result<(), RegionError> {
+        let is_same = self.peers.find(region)?.proposals.last_flashback_ts == last_flashback_ts;
+        if is_same { Ok(()) } else { Err(RegionError::StaleCommand) }
     }
 
-    /// Checks that the local peer of the region of `context` would accept a write now.
-    pub fn check_accepts_write(&self, context: &kvrpcpb::Context) -> Result<(), RegionError> {
+    /// Checks that the local peer of the region of `context` would accept a write now, and returns its term.
+    pub fn check_accepts_write(&self, context: &kvrpcpb::Context) -> Result<u64, RegionError> {
         check_store(self.ctx.store, context)?;
-        self.check_write(None, &*self.peers.find(RegionId(context.region_id))?, context)
+        let peer = self.peers.find(RegionId(context.region_id))?;
+        self.check_write(None, &peer, context).map(|()| peer.role.term)
     }
 
     /// Checks that `peer` can accept a client's write, and that its term is `term` if one is given.
@@ -411,7 +326,13 @@ impl Shard {
         async move { receiver.await.map_err(|_| RegionError::Undetermined)? }
     }
 
-    fn enqueue(&self, region: RegionId, body: Proposal, retry: Retry, valid_at_version: Option<u64>) -> WriteReceiver {
+    pub(super) fn enqueue(
+        &self,
+        region: RegionId,
+        body: Proposal,
+        retry: Retry,
+        valid_at_version: Option<u64>,
+    ) -> WriteReceiver {
         let (sender, receiver) = oneshot::channel();
         self.inbox.propose(
             region,
@@ -441,7 +362,7 @@ impl Shard {
             let written = if is_large {
                 // A large entry would block the core, so it is written on the blocking pool.
                 let engine = self.ctx.engine.clone();
-                executor::blocking(Class::Foreground, move || engine.write(batch, WriteMode::Blocking)).await
+                executor::blocking(Class::Raft, move || engine.write(batch, WriteMode::Blocking)).await
             } else {
                 self.read_cache.write_through(&self.ctx, batch)
             };

@@ -1,5 +1,6 @@
 //! The CPU limit of the requests that TiDB's resource control marks as background tasks.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -7,7 +8,11 @@ use base::Instant;
 
 /// The limit that all cores of a node share.
 #[derive(Default)]
-pub struct BackgroundLimit(Mutex<State>);
+pub struct BackgroundLimit {
+    state: Mutex<State>,
+    /// Whether any task type is listed. Otherwise the cores need not share the lock.
+    is_set: AtomicBool,
+}
 
 #[derive(Default)]
 struct State {
@@ -24,13 +29,17 @@ impl BackgroundLimit {
         let mut state = self.state();
         if (&state.task_types, state.percent) != (&task_types, percent) {
             tracing::info!(?task_types, percent, "the limit of background tasks has changed");
+            self.is_set.store(!task_types.is_empty(), Ordering::Relaxed);
             *state = State { task_types, percent, paid_at: Instant::default() };
         }
     }
 
     /// Returns whether a request is a background task. Its source ends in its type, as in `internal_ddl`.
     pub fn applies_to(&self, request_source: &str) -> bool {
-        request_source.rsplit_once('_').is_some_and(|(_, own)| self.state().task_types.iter().any(|name| name == own))
+        self.is_set.load(Ordering::Relaxed)
+            && request_source
+                .rsplit_once('_')
+                .is_some_and(|(_, own)| self.state().task_types.iter().any(|name| name == own))
     }
 
     /// Records a job that has `started` then, and has used `cpu`.
@@ -47,7 +56,7 @@ impl BackgroundLimit {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

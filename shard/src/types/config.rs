@@ -70,6 +70,9 @@ pub struct ShardConfig {
     /// larger write would block the core for milliseconds.
     #[default(256 << 10)]
     pub entry_cut_bytes: usize,
+    /// Work on more keys than this runs in the blocking pool, or in slices.
+    #[default(1024)]
+    pub keys_on_core_max: usize,
     /// Bytes of proposals in the inbox above which writers wait.
     #[default(64 << 20)]
     pub inbox_max_bytes: usize,

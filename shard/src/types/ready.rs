@@ -63,6 +63,15 @@ impl ReadyBatch {
         self.records.push(record);
     }
 
+    /// Returns the size of the entries among the records.
+    pub(crate) fn entry_bytes(&self) -> usize {
+        let bytes = |record: &Record| match record {
+            Record::Entries { entries, .. } => entries.iter().map(|entry| entry.data.len()).sum(),
+            _ => 0,
+        };
+        self.records.iter().map(bytes).sum()
+    }
+
     pub(crate) fn drain_records(&mut self) -> impl Iterator<Item = Record> {
         self.records.drain(..)
     }

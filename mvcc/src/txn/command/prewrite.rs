@@ -10,8 +10,8 @@ use crate::txn::codec::{LastChange, SHORT_VALUE_BYTES_MAX};
 use crate::txn::error::{Conflict, FailedAssertion};
 use crate::txn::reader::last_change_after;
 use crate::txn::{
-    KeyLocks, Lock, LockKind, Plan, Planned, Reader, SharedLocks, TimeStamp, TxnError, TxnRecord, WriteKind,
-    WriteRecord, key,
+    KeyLocks, Lock, LockKind, LocksByKey, Plan, Planned, Reader, SharedLocks, TimeStamp, TxnError, TxnRecord,
+    WriteKind, WriteRecord, key,
 };
 use crate::{Cf, Cursor, ReadError, ReadView};
 
@@ -578,6 +578,16 @@ fn is_empty_range<V: ReadView>(reader: &Reader<'_, V>, request: &kv::PrewriteReq
 }
 
 impl Prewritten {
+    /// Returns locks that block every read that [`Plan::in_memory`] will block, whatever `max_ts` is.
+    pub fn memory_locks(&self) -> LocksByKey {
+        match &self.outcome {
+            Outcome::Locks(locks, constraints) if self.mode != CommitMode::TwoPc && !constraints.falls_back => {
+                locks.iter().map(|key| (key.encoded.clone(), key.lock.clone())).collect()
+            }
+            _ => LocksByKey::new(),
+        }
+    }
+
     /// Returns the changes and the response. An async commit or 1PC gets a timestamp above `max_ts`, the highest read
     /// timestamp. From this call on, readers must check [`Plan::in_memory`].
     pub fn finish(self, max_ts: TimeStamp) -> Planned<kv::PrewriteResponse> {

@@ -1,0 +1,62 @@
+//! Timestamps of raw writes under API V2.
+//!
+//! A large batch is encoded in the blocking pool after it has taken its timestamp. A write with a later timestamp must
+//! not overtake it there, because that write would hide a part of a batch that readers have yet to see. So the batch
+//! holds its region's *turn* until it is proposed, and the region's other writes take their timestamps after that.
+
+use base::RegionId;
+use mvcc::raw::{RawMode, RawReader};
+use proto::kvrpcpb::Context;
+use shard::{LatchGuard, LatchSet, RegionError, WriteOptions};
+
+use crate::request::Request;
+use crate::state::concurrency_manager::PD_TIMEOUT;
+use crate::types::response::Outcome;
+
+/// The timestamp of a write, which is 0 except under API V2.
+#[derive(Default)]
+pub(crate) struct Stamp {
+    pub(crate) ts: u64,
+    /// The term in which the timestamp was taken.
+    term: Option<u64>,
+    turn: Option<LatchGuard>,
+}
+
+impl Stamp {
+    /// Confines the write to the timestamp's term. Another leader or core respects neither its turn nor its latches.
+    pub(crate) fn options(&self) -> WriteOptions {
+        WriteOptions { term: self.term, ..Default::default() }
+    }
+}
+
+impl Request {
+    pub(crate) async fn stamp(&self, context: &Context, reader: RawReader) -> Outcome<Stamp> {
+        let (mut stamp, service) = (Stamp::default(), &self.service);
+        if reader.mode != RawMode::V2 {
+            return Ok(stamp);
+        }
+        loop {
+            stamp.ts = service.causal_ts.next(&service.host, RegionId(context.region_id)).await?;
+            if stamp.turn.is_some() || service.write_turns.is_empty() {
+                break;
+            }
+            self.keep_turn(context, &mut stamp).await?;
+        }
+        // The timestamp is above the region's versions only if this core serves the region now. The write's own check
+        // may come after a wait for flow control, during which the peer can be elected.
+        stamp.term = Some(self.shard(context)?.check_accepts_write(context)?);
+        Ok(stamp)
+    }
+
+    /// Makes later writes wait until `stamp` is dropped. Does not suspend if nothing has since [`Request::stamp`].
+    pub(super) async fn keep_turn(&self, context: &Context, stamp: &mut Stamp) -> Outcome<()> {
+        if stamp.ts != 0 && stamp.turn.is_none() {
+            // The holder may wait for PD, and then for flow control.
+            let limit = PD_TIMEOUT + self.shard(context)?.ctx.config.busy_timeout;
+            let acquire = self.service.write_turns.acquire(LatchSet::of([context.region_id.to_be_bytes()]));
+            let busy = |_| RegionError::ServerIsBusy { reason: "large writes are queued".into(), backoff_ms: 100 };
+            stamp.turn = Some(Box::pin(executor::timeout(limit, acquire)).await.map_err(busy)?);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,39 @@
+//! The last step of a command, which reads nothing: it picks the commit timestamp, and lists the changes.
+
+use mvcc::txn::command::Prewritten;
+use mvcc::txn::{LocksByKey, Planned, TimeStamp};
+use proto::kvrpcpb::PrewriteResponse;
+
+/// The result of a command's reads.
+pub(super) trait Finish: Send + 'static {
+    type Response: Send + 'static;
+
+    /// Returns locks that can stand in for those of the plan. With them, `finish` can run on another thread.
+    fn memory_locks(&self) -> LocksByKey;
+
+    fn finish(self, max_ts: TimeStamp) -> Planned<Self::Response>;
+}
+
+impl<A: Send + 'static> Finish for Planned<A> {
+    type Response = A;
+
+    fn memory_locks(&self) -> LocksByKey {
+        self.plan.in_memory.iter().cloned().collect()
+    }
+
+    fn finish(self, _: TimeStamp) -> Planned<A> {
+        self
+    }
+}
+
+impl Finish for Prewritten {
+    type Response = PrewriteResponse;
+
+    fn memory_locks(&self) -> LocksByKey {
+        Prewritten::memory_locks(self)
+    }
+
+    fn finish(self, max_ts: TimeStamp) -> Planned<PrewriteResponse> {
+        Prewritten::finish(self, max_ts)
+    }
+}

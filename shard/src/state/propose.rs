@@ -1,0 +1,134 @@
+//! The way of a write into the inbox: flow control, the checks of its peer, and encoding.
+
+use base::{Instant, RegionId};
+use executor::Class;
+use mvcc::Modify;
+use proto::kvrpcpb;
+use raftstore::command;
+
+use crate::peer::{PeerState, Retry, check_store, header};
+use crate::state::shard::Shard;
+use crate::state::write::{
+    EncodedEntry, HEADER_BYTES_MAX, OP_OVERHEAD_BYTES, PendingWrite, WriteReceiver, encode_entries, split_into_entries,
+};
+use crate::types::RegionError;
+
+/// How to propose a write.
+#[derive(Clone, Copy, Debug)]
+pub struct WriteOptions {
+    /// The write fails unless this peer is still the leader of this term. Data read in that term can then have changed
+    /// only by this peer's own writes.
+    pub term: Option<u64>,
+    /// The request has already counted as a read in the load statistics.
+    pub has_read: bool,
+    /// See [`Shard::check_no_flashback_since`].
+    pub last_flashback_ts: Option<u64>,
+    /// The changes form one entry even if they exceed `entry_cut_bytes`.
+    pub atomic: bool,
+    /// When to stop waiting for flow control.
+    pub deadline: Option<Instant>,
+    /// Whether the client may repeat the write.
+    pub retry: Retry,
+}
+
+impl Default for WriteOptions {
+    fn default() -> WriteOptions {
+        WriteOptions {
+            term: None,
+            has_read: false,
+            last_flashback_ts: None,
+            atomic: true,
+            deadline: None,
+            retry: Retry::Safe,
+        }
+    }
+}
+
+fn entry_bytes(changes: &[Modify]) -> usize {
+    changes.iter().map(|change| change.data_bytes() + OP_OVERHEAD_BYTES).sum()
+}
+
+/// Returns whether `changes` are encoded in the blocking pool, where later writes may overtake them.
+pub fn is_large_write(shard: &Shard, changes: &[Modify]) -> bool {
+    let limit = shard.ctx.config.entry_cut_bytes * 2;
+    changes.len() * OP_OVERHEAD_BYTES > limit || entry_bytes(changes) > limit
+}
+
+/// Like [`write_with`](Shard::write_with), but returns as soon as the changes are proposed.
+///
+/// # Errors
+/// Those of [`write_with`](Shard::write_with). Nothing is proposed on error.
+pub async fn start_write(
+    shard: &Shard,
+    context: &kvrpcpb::Context,
+    changes: Vec<Modify>,
+    options: WriteOptions,
+) -> Result<PendingWrite, RegionError> {
+    let WriteOptions { atomic, deadline, .. } = options;
+    shard.flow.throttle(&shard.ctx, || changes.iter().map(Modify::data_bytes).sum(), deadline).await?;
+    if is_large_write(shard, &changes) {
+        return Box::pin(start_large_write(shard, context, changes, options)).await;
+    }
+    let entries = split_into_entries(&shard.ctx.config, RegionId(context.region_id), changes, atomic)?;
+    shard.wait_for_capacity(deadline).await?;
+    PendingWrite::of(entries.iter().map(|ops| {
+        propose_write(shard, context, ops, options, |peer| Ok(EncodedEntry::new(&peer.meta, &header(peer), ops)))
+    }))
+}
+
+/// Encodes a write in the blocking pool, and proposes it unless the peer's term or epoch has changed meanwhile.
+async fn start_large_write(
+    shard: &Shard,
+    context: &kvrpcpb::Context,
+    changes: Vec<Modify>,
+    options: WriteOptions,
+) -> Result<PendingWrite, RegionError> {
+    let WriteOptions { atomic, deadline, .. } = options;
+    let (region, config) = (RegionId(context.region_id), shard.ctx.config.clone());
+    // Waiting writes should not hold a second copy of their data.
+    shard.wait_for_capacity(deadline).await?;
+    shard.check_accepts_write(context)?;
+    let (meta, encoded_for) = shard.peers.find(region).map(|peer| (peer.meta.clone(), header(&peer)))?;
+    let encode = move || {
+        split_into_entries(&config, region, changes, atomic)
+            .map(|entries| (encode_entries(&meta, &encoded_for, entries), encoded_for))
+    };
+    let (entries, encoded_for) = executor::blocking(Class::Foreground, encode).await?;
+    shard.wait_for_capacity(deadline).await?;
+    PendingWrite::of(entries.into_iter().map(|(entry, sample)| {
+        let if_current =
+            |peer: &PeerState| (header(peer) == encoded_for).then_some(entry).ok_or(RegionError::StaleCommand);
+        propose_write(shard, context, &sample, options, if_current)
+    }))
+}
+
+/// Returns whether `changes` can be written atomically.
+pub fn fits_one_entry(shard: &Shard, changes: &[Modify]) -> bool {
+    let limit = (shard.ctx.config.entry_max_bytes as usize).saturating_sub(HEADER_BYTES_MAX);
+    changes.len() * OP_OVERHEAD_BYTES <= limit && entry_bytes(changes) <= limit
+}
+
+/// Checks the peer, and queues the entry that `encode` returns for it. `ops` count as its load.
+fn propose_write(
+    shard: &Shard,
+    context: &kvrpcpb::Context,
+    ops: &[command::WriteOp],
+    WriteOptions { term, has_read, last_flashback_ts, retry, .. }: WriteOptions,
+    encode: impl FnOnce(&PeerState) -> Result<EncodedEntry, RegionError>,
+) -> Result<WriteReceiver, RegionError> {
+    check_store(shard.ctx.store, context)?;
+    let region = RegionId(context.region_id);
+    let EncodedEntry { proposal: data, valid_at_version } = {
+        let peer = &*shard.peers.find(region)?;
+        shard.check_write(term, peer, context)?;
+        last_flashback_ts.map_or(Ok(()), |seen| shard.check_no_flashback_since(region, seen))?;
+        if peer.activity.load.count_write(has_read) {
+            shard.load.sample_write(region, shard.ctx.config.load_split.sample_num, ops);
+        }
+        encode(peer)?
+    };
+    if data.len() as u64 > shard.ctx.config.entry_max_bytes {
+        return Err(RegionError::EntryTooLarge { region, entry_bytes: data.len() as u64 });
+    }
+    Ok(shard.enqueue(region, data, retry, valid_at_version))
+}
