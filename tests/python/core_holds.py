@@ -12,11 +12,12 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
-from client import calls
 from client.batch import ask_in_batch
 from client.cluster import CALL_SECONDS, Cluster
 from client.process import dev
 from client.protos import ImportStub, _load, kv, sst
+
+from client import calls
 
 coprocessor, tipb = _load(["coprocessor_pb2", "tipb_pb2"])
 
