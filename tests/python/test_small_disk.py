@@ -20,6 +20,10 @@ basalt.log-segment-size = "1MiB"
 """
 
 
+def is_allocated(path):
+    return path.exists() and path.stat().st_size > 0
+
+
 class Node:
     """The only node of a cluster, on a disk of its own."""
 
@@ -29,7 +33,7 @@ class Node:
         self.pd = start_pd(stack, root).ready()
         self.launch()
         self.connect()
-        wait_for("the reserve file", (self.disk / "reserve").exists)
+        wait_for("the reserve file", lambda: is_allocated(self.disk / "reserve"))
 
     def launch(self):
         self.server = start_node(self.stack, self.root, self.disk, self.pd["address"], self.config)
@@ -122,7 +126,7 @@ def test_node_restarts_repeatedly_with_zero_bytes_free(node):
     assert not any(node.get(key) for key in keys)
     (node.disk / "ballast").unlink()
     node.write(large_put(0))
-    wait_for("the reserve file", (node.disk / "reserve").exists)
+    wait_for("the reserve file", lambda: is_allocated(node.disk / "reserve"))
 
 
 def test_start_without_reserve_files_waits_for_space(node):

@@ -104,7 +104,8 @@ fn full_node_serves_reads_and_deletes_and_recovers() {
             clients.put(key.as_bytes(), b"value").await;
         }
         tokio::task::block_in_place(|| {
-            wait_for("the reserve file", || reserve.exists());
+            // The file exists before its space is allocated.
+            wait_for("the reserve file", || reserve.metadata().is_ok_and(|file| file.len() == 32 * MEBIBYTE));
             disk.leave_free(72 * MEBIBYTE);
         });
         assert_eq!(until_rejected(&clients, DiskFullOpt::NotAllowedOnFull).await, [store]);
