@@ -271,7 +271,9 @@ async fn a_stall_is_logged_with_its_class_and_length() {
     drop(guard);
     let lines = log.0.lock().expect("no panic").clone();
     for class in [Class::Raft, Class::Background] {
-        let line = lines.iter().find(|line| line.contains(class.name())).expect("a line for each class");
+        let mut of_class = lines.iter().filter(|line| line.contains(class.name()));
+        assert!(of_class.clone().any(|line| line.contains("DEBUG") && line.contains("held_us=")), "{lines:?}");
+        let line = of_class.find(|line| !line.contains("DEBUG")).expect("a line for each class");
         assert!(line.contains("WARN") && line.contains("a task blocked its core") && line.contains("core=0"), "{line}");
         let held = line.split_once("held_ms=").expect("its length").1.split(' ').next().expect("a number");
         assert!(held.parse::<u64>().expect("a number") >= 10, "{line}");
