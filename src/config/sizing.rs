@@ -98,6 +98,7 @@ impl Sizing {
         };
         sizing.budget.parts.push(("reserve", PROGRAM_BYTES + shards * IDLE_CORE_BYTES + total_bytes / 8 / MIB * MIB));
         sizing.size_caches(config, machine, shards);
+        sizing.size_large_result();
         sizing.size_write_path(config, shards);
         sizing.server.stream_window_bytes = u32::try_from(config.stream_window_size).unwrap_or(u32::MAX);
         sizing.size_traffic();
@@ -136,6 +137,16 @@ impl Sizing {
         self.shard.row_cache_bytes = rows / shards;
         self.shard.pessimistic.node_bytes_max = locks as usize;
         self.budget.parts.extend([("block-cache", blocks), ("row-cache", rows), ("pessimistic-locks", locks)]);
+    }
+
+    /// Makes room for the one coprocessor result that may leave the response quotas. While it is encoded, it takes twice
+    /// its size. A small node cannot spare that much, and also draws on the eighth in its reserve.
+    fn size_large_result(&mut self) {
+        let part_max = self.budget.total_bytes / 16 / MIB * MIB;
+        self.shard.result_bytes_max = self.shard.result_bytes_max.min(part_max.midpoint(self.budget.total_bytes / 8));
+        if self.shard.result_bytes_max > ShardConfig::RESPONSE_BYTES_MAX {
+            self.budget.parts.push(("large-result", part_max.min(2 * self.shard.result_bytes_max)));
+        }
     }
 
     fn size_write_path(&mut self, config: &Config, shards: u64) {
@@ -190,7 +201,6 @@ impl Sizing {
         server.connection_outbound_bytes = server.connection_outbound_bytes.min(server.core_outbound_bytes / 2);
         server.connection_window_bytes = server.connection_window_bytes.min((server.core_window_bytes / 16) as u32);
         server.stream_window_bytes = server.stream_window_bytes.min(server.connection_window_bytes / 2);
-        shard.result_bytes_max = shard.result_bytes_max.min(self.budget.total_bytes / 8);
         // A single message may exceed the limits above: a Raft message holds one full entry and a batch of others.
         let message_bytes = (self.budget.total_bytes / 4).max(shard.entry_max_bytes + 4 * MIB);
         server.message_bytes_max = server.message_bytes_max.min(message_bytes as usize);

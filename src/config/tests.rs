@@ -286,6 +286,15 @@ fn the_parts_fit_into_the_budget_on_any_machine() {
 }
 
 #[test]
+fn the_budget_has_room_for_a_large_result() {
+    let room = |gib: u64| {
+        let budget = size_for(&format!("memory-usage-limit = '{gib}GiB'"), LARGE, 1).expect("fits the machine").budget;
+        budget.parts.iter().find(|(part, _)| *part == "large-result").map(|(_, bytes)| bytes / MIB)
+    };
+    assert_eq!([2, 4, 16, 128].map(room), [None, Some(256), Some(1024), Some(2048)]);
+}
+
+#[test]
 fn stored_shards_share_the_budget_of_fewer_cores() {
     let (config, _) = load("memory-usage-limit = '2GiB'").expect("valid");
     let cap = |shards| Sizing::new(&config, &LARGE, 1, shards).expect("fits the machine").shard.replay_cap_bytes;

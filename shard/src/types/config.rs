@@ -213,6 +213,9 @@ impl SnapshotConfig {
 }
 
 impl ShardConfig {
+    /// Maximum size of a response within a core's quota. Only a coprocessor's result may be larger.
+    pub const RESPONSE_BYTES_MAX: u64 = 256 << 20;
+
     /// Returns the size up to which writes share an entry. A larger entry would delay its first write.
     pub(crate) fn shared_entry_bytes(&self) -> usize {
         self.entry_cut_bytes / 4

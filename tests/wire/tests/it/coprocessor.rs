@@ -176,9 +176,9 @@ fn a_costly_aggregation_of_few_rows_is_not_divided() {
 }
 
 #[test]
-fn a_result_may_take_an_eighth_of_the_memory_budget() {
+fn the_memory_budget_limits_a_result() {
     const ROW_BYTES: usize = 32 << 10;
-    let cluster = Cluster::replicated(1, 1, "memory-usage-limit = '2560MiB'");
+    let cluster = Cluster::replicated(1, 1, "memory-usage-limit = '3416MiB'");
     block_on(async {
         let clients = Clients::connect(&cluster).await;
         let peer = Peer::leader(&clients).await;
