@@ -12,6 +12,7 @@ pub mod code {
     pub const TRUNCATED_WRONG_VALUE: i32 = 1292;
     pub const INVALID_CHARACTER_STRING: i32 = 1300;
     pub const ALLOWED_PACKET_OVERFLOWED: i32 = 1301;
+    pub const QUERY_INTERRUPTED: i32 = 1317;
     pub const DIVISION_BY_ZERO: i32 = 1365;
     pub const DATA_TOO_LONG: i32 = 1406;
     pub const DATETIME_OVERFLOW: i32 = 1441;

@@ -26,6 +26,7 @@ mod executors;
 mod expr;
 mod functions;
 mod handler;
+mod interrupt;
 mod output;
 mod parts;
 mod task;
@@ -33,5 +34,6 @@ pub mod types;
 
 pub use error::{Error, Result, code};
 pub use functions::signatures;
+pub use interrupt::{Interrupt, InterruptOnDrop};
 pub use task::{ANALYZE, CHECKSUM, DAG, Task};
 pub use types::context::{EvalContext, Flags};

@@ -16,7 +16,7 @@ use crate::checksum::Checksum;
 use crate::dag::{self, Dag};
 use crate::handler::Handler;
 use crate::types::TimeZone;
-use crate::{Error, EvalContext, Result, analyze, functions, parts};
+use crate::{Error, EvalContext, Interrupt, Result, analyze, functions, parts};
 
 /// The request type of a plan of executors.
 pub const DAG: i64 = 103;
@@ -196,6 +196,11 @@ impl Task {
             return Ok(None);
         }
         self.process_batch(scanned).map(Some)
+    }
+
+    /// Makes the task fail as soon as `interrupt` is set, even within a step.
+    pub fn set_interrupt(&mut self, interrupt: Interrupt) {
+        self.cx.interrupt = interrupt;
     }
 
     /// Sizes the next batch by the CPU time that the last step took.

@@ -104,7 +104,10 @@ impl Call {
             for arg in args {
                 operands.push(arg.eval(cx, input)?);
             }
-            collect(input.len(), |position| f(cx, Row { operands: &operands, position }))
+            collect(input.len(), |position| {
+                cx.interrupt.check()?;
+                f(cx, Row { operands: &operands, position })
+            })
         })
     }
 

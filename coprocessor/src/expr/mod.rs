@@ -72,6 +72,7 @@ impl Expr {
 
     /// Returns one value for each row of `input`.
     pub(crate) fn eval<'a>(&'a self, cx: &mut EvalContext, input: Input<'a>) -> Result<Operand<'a>> {
+        cx.interrupt.check()?;
         let held_bytes = cx.held_bytes;
         let operand = match &self.node {
             Node::Column(position) => input.column(*position),

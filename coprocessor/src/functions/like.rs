@@ -22,12 +22,14 @@ fn like(call: Call) -> Result<Expr> {
             Some(memo.get(pattern, escape, || Pattern::new(pattern, escape, collation)))
         };
         let rows = 0..input.len();
-        Ok(Column::Int(if args[1..].iter().all(|arg| arg.as_constant().is_some()) {
+        let matches = if args[1..].iter().all(|arg| arg.as_constant().is_some()) {
             let pattern = compiled(0);
-            rows.map(|row| Some(pattern.as_ref()?.matches(text(row)?).into())).collect()
+            rows.map(|row| Some(pattern.as_ref()?.matches(text(row)?, &cx.interrupt).into())).collect()
         } else {
-            rows.map(|row| Some(compiled(row)?.matches(text(row)?).into())).collect()
-        }))
+            rows.map(|row| Some(compiled(row)?.matches(text(row)?, &cx.interrupt).into())).collect()
+        };
+        cx.interrupt.check()?;
+        Ok(Column::Int(matches))
     })
 }
 

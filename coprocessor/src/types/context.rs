@@ -3,7 +3,7 @@
 use base::{Prng, UnixTime};
 
 use crate::types::TimeZone;
-use crate::{Error, Result, code};
+use crate::{Error, Interrupt, Result, code};
 
 /// The statement flags of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,6 +62,7 @@ pub struct EvalContext {
     pub(crate) signatures: Vec<i32>,
     /// The memory of the operands that the current executor holds for the current batch.
     pub(crate) held_bytes: usize,
+    pub(crate) interrupt: Interrupt,
     warnings: Vec<Error>,
     warning_count: u64,
 }
@@ -79,6 +80,7 @@ impl EvalContext {
             warnings_max: 64,
             signatures: Vec::new(),
             held_bytes: 0,
+            interrupt: Interrupt::default(),
             warnings: Vec::new(),
             warning_count: 0,
         }

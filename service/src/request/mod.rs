@@ -43,6 +43,9 @@ const MERGE_WAIT: Duration = Duration::from_millis(800);
 /// How long a request that has hit a corrupt SST waits for another leader, so that its error can name that leader.
 const REPAIR_WAIT: Duration = Duration::from_millis(800);
 
+/// How often a long read that waits for another thread checks whether it should still run.
+pub(crate) const CANCELLATION_POLL: Duration = Duration::from_millis(20);
+
 /// Maximum bytes of a response that come from the row cache. These bytes need no reservation in the response quota; the
 /// rest of the response is read from the engine, under the quota.
 const ROW_CACHE_BYTES_MAX: usize = 1 << 20;

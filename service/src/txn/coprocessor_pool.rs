@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use coprocessor::Task;
+use coprocessor::{Interrupt, InterruptOnDrop, Task};
 use engine::RegionView;
 use executor::Class;
 use futures_util::StreamExt as _;
@@ -11,8 +11,8 @@ use mvcc::Cursors;
 use mvcc::raw::Step;
 use mvcc::txn::TxnError;
 
-use crate::request::Request;
 use crate::request::cost::JobTimer;
+use crate::request::{CANCELLATION_POLL, Request};
 use crate::types::response::Outcome;
 
 /// Entries per slice of a query. The thread yields its CPU after each slice.
@@ -89,6 +89,7 @@ impl Request {
     ) -> Outcome<(Box<Task>, Vec<Task>)> {
         let mut waiting = vec![Part { task, positions: 0..PARTS_MAX, split_at_entries: 0 }];
         let (mut running, mut done, mut reserved) = (FuturesUnordered::new(), Vec::new(), 0);
+        let interrupt = InterruptOnDrop::default();
         loop {
             for mut part in waiting.drain(..) {
                 self.wait_for_turn().await?;
@@ -99,15 +100,22 @@ impl Request {
                 self.reserve_result(reserved)?;
                 let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
                 let (may_split, view) = (scans + 1 < SCANS_PER_CORE && self.background.is_none(), view.clone());
+                part.task.set_interrupt(interrupt.flag());
                 let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));
                 running.push(self.scan_job(job));
             }
-            let Some((finished, cpu)) = running.next().await else { break };
+            let Ok(next) = executor::timeout(CANCELLATION_POLL, running.next()).await else {
+                self.check_deadline()?;
+                continue;
+            };
+            let Some((finished, cpu)) = next else { break };
             self.tracker.offloaded += cpu;
-            let (part, step, rest, share) = finished?;
+            let (mut part, step, rest, share) = finished?;
             reserved -= share;
             if step == Step::Done {
                 reserved += part.task.bytes();
+                // The task is finished after `interrupt` has been dropped.
+                part.task.set_interrupt(Interrupt::default());
                 done.push(part);
             } else {
                 waiting.push(part);

@@ -101,6 +101,7 @@ fn replace(call: Call) -> Result<Expr> {
         let matches = regex.captures_iter(subject.as_str()).skip(skipped_before(occurrence));
         let (mut result, mut copied) = (before.to_vec(), 0);
         for groups in matches.take(if occurrence == 0 { usize::MAX } else { 1 }) {
+            cx.interrupt.check()?;
             let found = groups.get_match();
             result.extend_from_slice(subject.original(copied..found.start()));
             if !expand(cx, replacement, &groups, &subject, &mut result)? {

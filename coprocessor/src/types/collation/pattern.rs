@@ -4,6 +4,7 @@ use memchr::memmem::Finder;
 
 use super::weights::Weighting;
 use super::{Collation, Order, utf8};
+use crate::Interrupt;
 
 /// A compiled LIKE pattern. Trailing spaces are significant in every collation.
 #[derive(Debug)]
@@ -42,16 +43,16 @@ impl Pattern {
         Pattern(byte_matcher(&tokens, order).unwrap_or(Matcher::Tokens { tokens, order }))
     }
 
-    /// Returns whether the whole of `text` matches.
+    /// Returns whether the whole of `text` matches. The result is meaningless once `interrupt` is set.
     #[inline]
-    pub fn matches(&self, text: &[u8]) -> bool {
+    pub fn matches(&self, text: &[u8], interrupt: &Interrupt) -> bool {
         match &self.0 {
             Matcher::Exact(bytes) => text == bytes,
             Matcher::Parts { prefix, middle, suffix } => {
                 let inner = text.strip_prefix(&prefix[..]).and_then(|rest| rest.strip_suffix(&suffix[..]));
                 inner.is_some_and(|inner| contains_in_order(inner, middle))
             }
-            Matcher::Tokens { tokens, order } => match_tokens(tokens, *order, text),
+            Matcher::Tokens { tokens, order } => match_tokens(tokens, *order, text, interrupt),
         }
     }
 }
@@ -103,7 +104,7 @@ fn contains_in_order(text: &[u8], parts: &[Finder<'_>]) -> bool {
     parts.iter().try_fold(text, |rest, part| Some(&rest[part.find(rest)? + part.needle().len()..])).is_some()
 }
 
-fn match_tokens(mut tokens: &[Token], order: Order, mut text: &[u8]) -> bool {
+fn match_tokens(mut tokens: &[Token], order: Order, mut text: &[u8], interrupt: &Interrupt) -> bool {
     let is_like = |a: char, b: char| match order {
         Order::Weights(weighting) => weighting.is_like(a.into(), b.into()),
         Order::Bytes | Order::CodePoints => a == b,
@@ -127,7 +128,7 @@ fn match_tokens(mut tokens: &[Token], order: Order, mut text: &[u8]) -> bool {
             },
         };
         if !matched {
-            let Some((behind, start)) = &mut retry else { return false };
+            let Some((behind, start)) = retry.as_mut().filter(|_| interrupt.check().is_ok()) else { return false };
             take_char(start, order);
             (tokens, text) = (*behind, *start);
         }

@@ -126,7 +126,7 @@ fn patterns_agree_with_a_model() {
                 }
             };
             let expected = model_like(&characters(&pattern), &characters(&text));
-            let matches = Pattern::new(&pattern, b'\\', collation(id)).matches(&text);
+            let matches = Pattern::new(&pattern, b'\\', collation(id)).matches(&text, &Default::default());
             assert_eq!(matches, expected, "{text:?} LIKE {pattern:?} in {id}");
         }
     }
